@@ -265,6 +265,7 @@ class ApiServer:
         self.node.command = [
             binary,
             "--etcd-servers=" + ",".join(f"http://127.0.0.1:{node.port}" for node in cluster.nodes),
+            "--bind-address=127.0.0.1",
             f"--secure-port={self.node.port}",
             f"--cert-dir={home}",
             f"--token-auth-file={home}/tokens.csv",
