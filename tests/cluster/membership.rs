@@ -419,3 +419,19 @@ fn forgotten_member_delays_new_cluster() {
     assert_eq!(cluster.nodes[forgotten].must_get("k?consistency=stale"), b"old");
     assert!(cluster.nodes.iter_mut().all(|node| node.is_running()));
 }
+
+/// An operator empties the machines one after the other. The first new member meets the last old
+/// one, and must not take that one's data directory for the right one.
+#[test]
+fn new_founder_forgets_members_of_old_cluster() {
+    let mut cluster = Cluster::start(2);
+    cluster.nodes[0].must_put("k", "old");
+    cluster.nodes[0].kill();
+    fs::remove_dir_all(&cluster.nodes[0].dir).unwrap();
+    cluster.nodes[0].start();
+    cluster.nodes[0].wait_logged("belongs to an older cluster", 1);
+    cluster.nodes.iter_mut().for_each(|node| node.kill());
+    fs::remove_dir_all(&cluster.nodes[1].dir).unwrap();
+    cluster.start_all();
+    assert_eq!(cluster.nodes[1].get("k").unwrap().status, 404, "the new cluster is empty");
+}

@@ -29,6 +29,7 @@ pub enum OnDurable {
     Persisted(u64),
     /// A peer's handshake continues: its data directory is on record.
     AcceptPeer(oneshot::Sender<PeerCheck>),
+    Nothing,
 }
 
 /// The log as the node writes it. The node never waits for the disk: it hears of durable appends by
@@ -80,6 +81,7 @@ impl DurableLog {
                     match then {
                         OnDurable::Persisted(write) => core.persisted(write),
                         OnDurable::AcceptPeer(reply) => channel::answer(reply, PeerCheck::Known),
+                        OnDurable::Nothing => {}
                     }
                 }
             }

@@ -39,6 +39,8 @@ pub struct Members {
     processes: BTreeMap<u64, Process>,
     /// What the replicated log says of them.
     logged: BTreeMap<u64, Process>,
+    /// The nonces from handshakes that this node has not written to its disk yet.
+    unwritten_nonces: BTreeMap<u64, u64>,
     /// The newest format of the commands in the log.
     command_format: u32,
     /// The nonce with which each member was last refused.
@@ -91,6 +93,7 @@ impl Members {
             removed: BTreeSet::new(),
             processes: nonces.into_iter().map(|(id, nonce)| (id, process(nonce))).collect(),
             logged: BTreeMap::new(),
+            unwritten_nonces: BTreeMap::new(),
             command_format: 0,
             refused: BTreeMap::new(),
             fresh,
@@ -314,10 +317,22 @@ impl Members {
             }
             Some(_) => NonceCheck::Other,
             None => {
+                self.unwritten_nonces.insert(peer, process.nonce);
                 self.processes.insert(peer, process);
                 NonceCheck::New
             }
         }
+    }
+
+    /// Returns the new nonces that this node must write to its disk now, with their members.
+    ///
+    /// The nonce of a peer that may belong to an older cluster waits in memory. On disk, it would
+    /// lock out the new member with the same ID for ever.
+    pub fn take_nonces_to_write(&mut self) -> Vec<(u64, u64)> {
+        let mut unwritten = mem::take(&mut self.unwritten_nonces);
+        let due = unwritten.extract_if(.., |peer, _| !self.may_be_of_older_cluster(*peer)).collect();
+        self.unwritten_nonces = unwritten;
+        due
     }
 
     /// Notes that a peer connects that the log does not list yet.
@@ -471,10 +486,10 @@ impl Members {
         !self.fresh || (self.refused_by.is_empty() || self.store.is_some()) && is_accepted()
     }
 
-    /// Whether this node must not listen to `peer` yet.
+    /// Whether `peer` may be left over from an older cluster, so that this node must not listen to it.
     ///
     /// A founder without a log would believe any leader. So it waits until the peer has accepted it.
-    pub fn is_stranger(&self, peer: u64) -> bool {
+    pub fn may_be_of_older_cluster(&self, peer: u64) -> bool {
         self.fresh && self.store.is_none() && !self.accepted_by.contains(&peer)
     }
 

@@ -63,6 +63,7 @@ impl<A: Send + 'static> Node<A> {
             Event::CheckPeer { peer, process, reply } => self.check_peer(peer, process, reply),
             Event::Accepted { peer, leader } => {
                 self.members.accepted(peer, leader);
+                self.write_nonces();
                 for request in self.members.release_votes() {
                     self.on_message(request)?;
                 }
@@ -113,7 +114,7 @@ impl<A: Send + 'static> Node<A> {
     }
 
     fn on_message(&mut self, message: Message) -> Result<(), Stopped> {
-        if self.members.is_stranger(message.from) && !is_response(message.get_msg_type()) {
+        if self.members.may_be_of_older_cluster(message.from) && !is_response(message.get_msg_type()) {
             match message.get_msg_type() {
                 MessageType::MsgRequestVote | MessageType::MsgRequestPreVote => self.members.hold_vote(message),
                 _ => self.count_refused("sender has not accepted this member"),
@@ -253,18 +254,29 @@ impl<A: Send + 'static> Node<A> {
         Ok(())
     }
 
+    /// Writes the nonces of peers that have turned out to belong to this cluster. The log keeps its
+    /// order, so they are durable before any vote or entry that follows.
+    pub(super) fn write_nonces(&mut self) {
+        let nonces = self.members.take_nonces_to_write();
+        if !nonces.is_empty() {
+            self.log.append(Append { nonces, ..Append::default() }, OnDurable::Nothing);
+        }
+    }
+
     /// Answers a handshake: is this the data directory that the member always had? A new one is put
     /// on record first.
     fn check_peer(&mut self, peer: u64, process: Process, reply: oneshot::Sender<PeerCheck>) {
         let nonce = process.nonce;
         match self.members.check_process(peer, process) {
-            // An earlier handshake may have brought it a moment ago. Then it is durable when
-            // everything appended is.
-            NonceCheck::Known if self.log.is_durable() => channel::answer(reply, PeerCheck::Known),
-            NonceCheck::Known => self.log.append(Append::default(), OnDurable::AcceptPeer(reply)),
-            NonceCheck::New => {
-                let append = Append { nonces: vec![(peer, nonce)], ..Append::default() };
-                self.log.append(append, OnDurable::AcceptPeer(reply));
+            NonceCheck::Known | NonceCheck::New => {
+                let nonces = self.members.take_nonces_to_write();
+                // An earlier handshake may have brought the nonce a moment ago. Then it is durable
+                // when everything appended is.
+                if nonces.is_empty() && self.log.is_durable() {
+                    channel::answer(reply, PeerCheck::Known);
+                } else {
+                    self.log.append(Append { nonces, ..Append::default() }, OnDurable::AcceptPeer(reply));
+                }
             }
             NonceCheck::Other => {
                 if self.members.is_new_refusal(peer, nonce) {

@@ -50,7 +50,7 @@ pub enum Event {
     Join { newcomer: Newcomer, reply: ChangeReply },
     /// A process of a peer shows its data directory, and tells about itself, for the first time.
     ///
-    /// The transport accepts the peer once the node has recorded the nonce durably and answers
+    /// The transport accepts the peer once the node has recorded the nonce and answers
     /// [`PeerCheck::Known`]. After any other answer, it asks again when the peer connects again.
     CheckPeer { peer: u64, process: Process, reply: oneshot::Sender<PeerCheck> },
     /// The peer accepted this member, and the stream of the peer's messages is open. `leader` is

@@ -26,6 +26,19 @@ fn process(nonce: u64) -> Process {
 }
 
 #[test]
+fn founder_writes_only_nonces_of_its_own_cluster() {
+    let mut members = members(1, 3, true);
+    members.check_process(2, process(22));
+    members.check_process(3, process(33));
+    assert_eq!(members.take_nonces_to_write(), []);
+    assert_eq!(members.check_process(3, process(34)), NonceCheck::Other, "the nonce counts in memory");
+    members.accepted(2, 0);
+    assert_eq!(members.take_nonces_to_write(), [(2, 22)]);
+    members.learn_store(StoreId::new(7).unwrap(), 1);
+    assert_eq!(members.take_nonces_to_write(), [(3, 33)]);
+}
+
+#[test]
 fn member_with_other_nonce_is_refused() {
     let mut members = members(1, 3, false);
     assert_eq!(members.check_process(2, process(77)), NonceCheck::New);
