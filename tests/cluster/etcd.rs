@@ -42,6 +42,16 @@ fn writes_and_reads_have_their_revisions() {
     assert_eq!(future, (400, json!({ "error": text, "message": text, "code": 11 })));
 }
 
+/// etcdctl sends `member remove` to any of its endpoints, perhaps to the member that is to go.
+#[test]
+fn member_that_removes_itself_reports_success() {
+    let mut cluster = Cluster::start(3);
+    let follower = cluster.follower();
+    let node = &cluster.nodes[follower];
+    let answer = must_call(node, "cluster/member/remove", &json!({ "ID": node.id }));
+    assert_eq!(answer["members"].as_array().unwrap().len(), 2, "{answer}");
+}
+
 /// Compares see the state before the transaction, in nested ones too. Patroni takes its leader key
 /// in this way.
 #[test]

@@ -30,6 +30,11 @@ impl Etcd {
         Ok((Some(self.header_without_revision()), listed.into_iter().map(member).collect()))
     }
 
+    /// Returns the members after a change. The change is made, so no error may say otherwise.
+    async fn changed_members(&self) -> Result<(Option<ResponseHeader>, Vec<Member>), Status> {
+        self.members(Consistency::Linearizable).await.map_err(|_| error::change(kv::ChangeFailure::Unknown))
+    }
+
     async fn check_member(&self, id: u64) -> Result<(), Status> {
         let (_, members) = self.members(Consistency::Linearizable).await?;
         match members.iter().any(|member| member.id == id) {
@@ -53,7 +58,7 @@ impl Cluster for Etcd {
         // Every new member learns first. This one waits until it is promoted.
         let newcomer = Newcomer { id: 0, urls, stays_learner: is_learner, directory: None };
         let id = self.change(Change::Join(newcomer)).await?;
-        let (header, members) = self.members(Consistency::Linearizable).await?;
+        let (header, members) = self.changed_members().await?;
         let member = members.iter().find(|member| member.id == id).cloned();
         Ok(Response::new(MemberAddResponse { header, member, members }))
     }
@@ -62,8 +67,12 @@ impl Cluster for Etcd {
         &self,
         request: Request<MemberRemoveRequest>,
     ) -> Result<Response<MemberRemoveResponse>, Status> {
-        self.change(Change::Remove(request.into_inner().id)).await?;
-        let (header, members) = self.members(Consistency::Linearizable).await?;
+        let id = request.into_inner().id;
+        // A member that has removed itself can read nothing afterwards.
+        let before = self.members(Consistency::Stale).await?;
+        self.change(Change::Remove(id)).await?;
+        let (header, mut members) = if id == self.service.id() { before } else { self.changed_members().await? };
+        members.retain(|member| member.id != id);
         Ok(Response::new(MemberRemoveResponse { header, members }))
     }
 
@@ -75,7 +84,7 @@ impl Cluster for Etcd {
         let urls = peer_urls(&peer_ur_ls)?;
         self.check_member(id).await?;
         self.change(Change::Add(kv::Member { id, urls })).await?;
-        let (header, members) = self.members(Consistency::Linearizable).await?;
+        let (header, members) = self.changed_members().await?;
         Ok(Response::new(MemberUpdateResponse { header, members }))
     }
 
@@ -93,7 +102,7 @@ impl Cluster for Etcd {
         let id = request.into_inner().id;
         self.check_member(id).await?;
         self.change(Change::Promote(id)).await?;
-        let (header, members) = self.members(Consistency::Linearizable).await?;
+        let (header, members) = self.changed_members().await?;
         Ok(Response::new(MemberPromoteResponse { header, members }))
     }
 }

@@ -25,7 +25,7 @@ use tonic::{Request, Response, Status, Streaming};
 
 use super::kv::{key_value, keys};
 use super::{Etcd, error, needs_leader};
-use crate::kv::{self, Entry, Refused, Watcher};
+use crate::kv::{self, At, Entry, Refused, Watcher};
 
 /// Answers that wait for the client. Further events stay in the history of the store.
 const ANSWERS_MAX: usize = 16;
@@ -35,6 +35,9 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
 
 /// How long a watcher may take to say how far it is. A slower one still has events to send.
 const PROGRESS_REPLY_TIME: Duration = Duration::from_millis(100);
+
+/// How often the watchers are asked for one progress request, while new events outdate their replies.
+const PROGRESS_ROUNDS_MAX: usize = 5;
 
 /// A client that wants a leader hears after this time that there is none, and goes to another member.
 const LEADERLESS_MAX: Duration = Duration::from_secs(3);
@@ -47,7 +50,9 @@ type AnswerSender = mpsc::Sender<Result<WatchResponse, Status>>;
 
 /// One watcher at a time reads events and sends them. So the pieces of an answer stay together, as
 /// clientv3 expects it, and a client that reads nothing costs little memory.
-type Turn = Arc<Mutex<()>>;
+///
+/// The lock holds the newest revision that a watcher has sent.
+type Turn = Arc<Mutex<u64>>;
 
 #[tonic::async_trait]
 impl Watch for Etcd {
@@ -107,13 +112,11 @@ struct RunningWatcher {
 }
 
 impl RunningWatcher {
-    /// Returns whether the watcher has sent all events up to this revision.
-    async fn has_sent_all(&self, revision: u64) -> bool {
+    /// Returns the revision up to which the watcher has sent all events, or `None` if it is busy.
+    async fn sent_up_to(&self) -> Option<u64> {
         let (reply, seen) = oneshot::channel();
-        // A watcher that starts later has no progress to report.
-        self.first_revision <= revision + 1
-            && self.progress.try_send(reply).is_ok()
-            && matches!(timeout(PROGRESS_REPLY_TIME, seen).await, Ok(Ok(seen)) if seen >= revision)
+        self.progress.try_send(reply).ok()?;
+        timeout(PROGRESS_REPLY_TIME, seen).await.ok()?.ok()
     }
 }
 
@@ -257,18 +260,36 @@ impl WatchStream {
     }
 
     /// Tells the client that it has all events up to now, if that is so.
+    ///
+    /// The revision must not be older than an event that was sent. A client that reconnects goes on
+    /// after this revision, and would get that event twice.
     async fn tell_progress(&mut self) -> bool {
         let at = self.etcd.service.position();
         self.note_ended();
-        if self.running.is_empty() {
+        // A watcher that starts later has no progress to report.
+        if self.running.values().any(|running| running.first_revision > at.revision + 1) {
             return true;
         }
-        for running in self.running.values() {
-            if !running.has_sent_all(at.revision).await {
-                return true;
+        for _ in 0..PROGRESS_ROUNDS_MAX {
+            let Some(revision) = self.all_sent_up_to().await else { break };
+            let newest_sent = self.turn.lock().await;
+            if revision >= at.revision.max(*newest_sent) {
+                let header = self.etcd.header(At { revision, ..at });
+                let answer = WatchResponse { header, watch_id: -1, ..Default::default() };
+                return self.answers.send(Ok(answer)).await.is_ok();
             }
         }
-        self.send(WatchResponse { header: self.etcd.header(at), watch_id: -1, ..Default::default() }).await
+        true
+    }
+
+    /// Returns the revision up to which all watchers have sent their events. Returns `None` if a
+    /// watcher is busy, or if there is none.
+    async fn all_sent_up_to(&self) -> Option<u64> {
+        let mut revisions = Vec::new();
+        for running in self.running.values() {
+            revisions.push(running.sent_up_to().await?);
+        }
+        revisions.into_iter().min()
     }
 }
 
@@ -287,7 +308,7 @@ impl WatcherTask {
     async fn run(self, mut watcher: Watcher, mut asked: mpsc::Receiver<oneshot::Sender<u64>>) {
         let mut last_sent = Instant::now();
         loop {
-            let turn = self.turn.lock().await;
+            let mut newest_sent = self.turn.lock().await;
             let mut events = Vec::new();
             let mut revision = 0;
             // All events of a revision come together.
@@ -304,12 +325,13 @@ impl WatcherTask {
             }
             if !events.is_empty() {
                 last_sent = Instant::now();
+                *newest_sent = revision.max(*newest_sent);
                 // A client may go on after the revision in the header, so it is that of the last event.
                 if !self.send(events, revision).await {
                     return;
                 }
             }
-            drop(turn);
+            drop(newest_sent);
             let progress = async {
                 match self.progress_interval {
                     Some(interval) => sleep_until(last_sent + interval).await,
@@ -326,9 +348,14 @@ impl WatcherTask {
             match reply {
                 // The stream may have ended.
                 Some(reply) => drop(reply.send(seen)),
+                // A client that reconnects would go on from there, before the revision that it asked for.
+                None if self.request.progress_notify && seen.cast_signed() + 1 < self.request.start_revision => {
+                    last_sent = Instant::now();
+                }
                 None => {
                     last_sent = Instant::now();
-                    let _turn = self.turn.lock().await;
+                    let mut newest_sent = self.turn.lock().await;
+                    *newest_sent = seen.max(*newest_sent);
                     if !self.send(Vec::new(), seen).await {
                         return;
                     }

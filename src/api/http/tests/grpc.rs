@@ -147,6 +147,50 @@ async fn watch_header_has_the_revision_of_the_last_event() {
     }
 }
 
+/// After an interruption, clientv3 asks for the revisions after the last progress that it was told.
+#[tokio::test(flavor = "multi_thread")]
+async fn progress_is_in_order_with_the_events() {
+    let server = Server::start().await;
+    let progress = WatchRequest { request_union: Some(RequestUnion::ProgressRequest(Default::default())) };
+    let create = |key| watch(key, WatchCreateRequest { start_revision: 2, ..Default::default() });
+    // Writes arrive while the stream asks all these watchers. The last request marks the end.
+    let requests = [vec![create(b"k")], vec![create(b"quiet"); 50], vec![progress; 300], vec![create(b"end")]];
+    let client = Grpc::connect(&server).await;
+    let (_sender, mut answers) = client.begin("etcdserverpb.Watch/Watch", requests.concat()).await;
+    let writes = async {
+        for _ in 0..200 {
+            server.other_client().put(b"k", b"v").await.unwrap();
+        }
+    };
+    let reads = async {
+        let mut last_event = 1;
+        loop {
+            let answer: WatchResponse = answers.next().await.unwrap();
+            last_event = answer.events.last().map_or(last_event, |event| event.kv.as_ref().unwrap().mod_revision);
+            match answer.watch_id {
+                -1 => assert_eq!(answer.header.unwrap().revision, last_event),
+                51 => break,
+                _ => {}
+            }
+        }
+    };
+    tokio::join!(writes, reads);
+}
+
+/// Kubernetes learns in this way that its cache is current, although only other keys have changed.
+#[tokio::test]
+async fn progress_includes_changes_of_other_keys() {
+    let server = Server::start().await;
+    server.other_client().put(b"other", b"v").await.unwrap();
+    let create = watch(b"k", WatchCreateRequest { start_revision: 1, ..Default::default() });
+    let progress = WatchRequest { request_union: Some(RequestUnion::ProgressRequest(Default::default())) };
+    let client = Grpc::connect(&server).await;
+    let (_sender, mut answers) = client.begin("etcdserverpb.Watch/Watch", vec![create, progress]).await;
+    assert!(answers.next::<WatchResponse>().await.unwrap().created);
+    let answer: WatchResponse = answers.next().await.unwrap();
+    assert_eq!((answer.watch_id, answer.header.unwrap().revision), (-1, 2));
+}
+
 /// A client calls with a time limit, and tries again. Then it goes away.
 #[tokio::test]
 async fn client_that_gives_up_leaves_the_queue_for_a_lock() {
