@@ -63,6 +63,7 @@ const ANSWERS: &str = "
     SET new 2 NX GET            1
     SET a 3 NX XX               error
     SET a 3 EX 0                error
+    SET a 3 EXAT 0              error
     SET a 3 EX 100 KEEPTTL      error
     SETNX a 9                   0
     SETNX b 9                   1
@@ -226,6 +227,28 @@ fn transaction_is_applied_whole_or_not_at_all() {
     let before = cluster.nodes[0].status().unwrap()["revision"].as_u64();
     assert_eq!(ask(&mut connection, "EXEC"), "[OK OK]");
     assert_eq!(cluster.nodes[0].status().unwrap()["revision"].as_u64(), before.map(|before| before + 1));
+}
+
+/// A client sends its transaction without reading the answer to `WATCH`.
+#[test]
+fn transaction_after_failed_watch_applies_nothing() {
+    let (_cluster, ports) = start(1);
+    let mut connection = connect(ports[0]);
+    let watch = format!("WATCH {} a", "too-long".repeat(1000));
+    let lines = [&watch, "MULTI", "SET a 1", "EXEC", "MULTI", "INCR a", "EXEC"];
+    assert_eq!(lines.map(|line| ask(&mut connection, line)), ["error", "OK", "QUEUED", "nil", "OK", "QUEUED", "[1]"]);
+}
+
+/// redis-py sends its pipelines as transactions.
+#[test]
+fn transaction_takes_10000_commands_with_options() {
+    let (_cluster, ports) = start(1);
+    let (mut connection, mut pipe) = (connect(ports[0]), redis::pipe());
+    for key in 0..10_000 {
+        pipe.cmd("SET").arg(key).arg("v".repeat(200)).arg("EX").arg(1000);
+    }
+    pipe.atomic().exec(&mut connection).unwrap();
+    assert_eq!(ask(&mut connection, "DBSIZE"), "10000");
 }
 
 /// A scan goes on over another connection. Every key comes once.

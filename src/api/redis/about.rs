@@ -92,7 +92,7 @@ pub fn config(arguments: &[Bytes]) -> Frame {
         return Frame::error("only CONFIG GET works here; `raftkv help` lists the settings");
     }
     let is_wanted = |name: &str| {
-        let matches = |pattern: &Bytes| glob::matches(&pattern.to_ascii_lowercase(), name.as_bytes());
+        let matches = |pattern: &Bytes| glob::matches(&pattern.to_ascii_lowercase(), name.as_bytes()) == Some(true);
         arguments[2..].iter().any(matches)
     };
     let found = CONFIG.into_iter().filter(|(name, _)| is_wanted(name));

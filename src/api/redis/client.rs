@@ -16,7 +16,7 @@ pub struct Client {
     pub name: Bytes,
     /// The commands since `MULTI`.
     pub queue: Option<Queue>,
-    pub watched: Vec<Watched>,
+    pub watched: Watched,
     /// The client has sent `QUIT`.
     pub is_leaving: bool,
 }
@@ -26,9 +26,9 @@ impl Client {
         Client { id, ..Client::default() }
     }
 
-    /// Returns the bytes of the commands since `MULTI`.
-    pub fn queued_bytes(&self) -> usize {
-        self.queue.as_ref().map_or(0, |queue| queue.bytes)
+    /// Returns the memory that the watched keys and the commands since `MULTI` take.
+    pub fn memory_bytes(&self) -> usize {
+        self.watched.memory_bytes() + self.queue.as_ref().map_or(0, Queue::memory_bytes)
     }
 
     fn set_name(&mut self, name: &Bytes) -> Frame {
@@ -42,7 +42,8 @@ impl Client {
 }
 
 pub fn auth(_: &mut Client, _: &[Bytes]) -> Frame {
-    Frame::error("raftkv has no users and passwords; connect without one")
+    // ioredis goes on if it finds the words "without any password configured for the default user".
+    Frame::error("raftkv runs without any password configured for the default user; connect without one")
 }
 
 /// `HELLO [version [AUTH user password] [SETNAME name]]`
@@ -129,6 +130,6 @@ pub fn discard(client: &mut Client, _: &[Bytes]) -> Frame {
 }
 
 pub fn unwatch(client: &mut Client, _: &[Bytes]) -> Frame {
-    client.watched.clear();
+    client.watched = Watched::default();
     Frame::OK
 }

@@ -84,7 +84,8 @@ pub const COMMANDS: &[Command] = &[
     write("APPEND", 3, Keys::First, strings::append, "Adds to the end of a value"),
     other("AUTH", -2, Run::Client(client::auth), "Fails, because there are no passwords"),
     other("CLIENT", -2, Run::Client(client::client), "Names the connection"),
-    other("COMMAND", -1, Run::Plain(about::command), "Lists the commands"),
+    // Its answer is large, so it must not pile up in a batch or in a transaction.
+    other("COMMAND", -1, Run::Client(|_, arguments| about::command(arguments)), "Lists the commands"),
     other("CONFIG", -2, Run::Plain(about::config), "Shows settings"),
     read("DBSIZE", 1, Keys::None, keys::dbsize, "Counts all keys"),
     write("DECR", 2, Keys::First, strings::decr, "Subtracts 1 from a number"),
@@ -132,7 +133,7 @@ pub const COMMANDS: &[Command] = &[
     write("UNLINK", -2, Keys::All, keys::del, "Deletes keys"),
     other("UNWATCH", 1, Run::Client(client::unwatch), "Forgets the watched keys"),
     other("WAIT", 3, Run::Alone(Alone::Wait), "Returns how many other members have the last write, at least"),
-    other("WATCH", -2, Run::Alone(Alone::Watch), "Lets EXEC do nothing if one of these keys changes before"),
+    other("WATCH", -2, Run::Alone(Alone::Watch), "Aborts the next EXEC if one of these keys changes"),
 ];
 
 /// What commands of Redis need that raftkv does not have, by the beginnings of their names.
@@ -145,7 +146,7 @@ const MISSING: &[(&str, &[&str])] = &[
         &["SADD", "SCARD", "SDIFF", "SINTER", "SIS", "SME", "SMI", "SMO", "SPOP", "SRAND", "SREM", "SSCAN", "SUNION"],
     ),
     ("sorted sets", &["BZ", "GEO", "Z"]),
-    ("hashes", &["H"]),
+    ("hashes", &["HDEL", "HEX", "HGET", "HINCR", "HKEYS", "HLEN", "HM", "HP", "HRAND", "HS", "HTTL", "HVALS"]),
     ("streams", &["X"]),
     ("bits", &["BIT", "GETBIT", "SETBIT"]),
     ("sketches", &["PF"]),
@@ -197,7 +198,7 @@ impl Command {
     }
 
     /// Returns whether the command runs at once after `MULTI`.
-    pub fn is_about_queue(&self) -> bool {
+    pub fn bypasses_queue(&self) -> bool {
         matches!(self.name, "DISCARD" | "EXEC" | "MULTI" | "QUIT" | "RESET" | "WATCH")
     }
 }

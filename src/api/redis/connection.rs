@@ -9,8 +9,8 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 use raftkv_net::Connection;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, ReadHalf, WriteHalf};
-use tokio::sync::Semaphore;
 use tokio::sync::mpsc::{self, UnboundedReceiver, UnboundedSender};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tracing::debug;
@@ -27,7 +27,7 @@ const READ_BYTES: usize = 4 << 10;
 /// How long a client may pause inside a command. Between commands, there is no limit.
 const PAUSE_MAX: Duration = Duration::from_secs(60);
 
-/// Bytes of answers that wait for a client which sends on without taking them.
+/// Bytes of answers that one client has not taken yet.
 const UNTAKEN_BYTES_MAX: usize = 16 << 20;
 
 /// Serves a client until it leaves, or until `stopping` and the end of the commands in flight.
@@ -51,51 +51,62 @@ async fn serve_halves(
     let (reader, writer) = tokio::io::split(connection);
     let (queue, answers) = mpsc::unbounded_channel();
     let room = Arc::new(Semaphore::new(UNTAKEN_BYTES_MAX));
-    let mut writing = pin!(write(answers, room.clone(), writer));
+    let outbox = Outbox { queue, room, shared_room: api.answers.clone() };
+    let mut writing = pin!(write(answers, writer));
     tokio::select! {
         biased;
         // It goes on until all answers are written, or until the client does not take them.
         failed = &mut writing => failed,
-        read = run(api, id, address, reader, Outbox { queue, room }, stopping) => writing.await.and(read),
+        read = run(api, id, address, reader, outbox, stopping) => writing.await.and(read),
     }
 }
 
 /// The answers on their way to a client.
 pub struct Outbox {
-    queue: UnboundedSender<Vec<u8>>,
+    queue: UnboundedSender<Untaken>,
+    /// One permit for each byte that may wait for this client, and for all clients together.
     room: Arc<Semaphore>,
+    shared_room: Arc<Semaphore>,
+}
+
+/// Answers, and the room that they take until they are written.
+struct Untaken {
+    answers: Vec<u8>,
+    _room: OwnedSemaphorePermit,
+    _shared_room: Option<OwnedSemaphorePermit>,
 }
 
 impl Outbox {
     /// Sends answers. This waits only if the client has left too many of them. Some clients take
     /// none before they have sent all their commands.
     pub async fn send(&self, answers: Vec<u8>) -> io::Result<()> {
-        let gone = |_| io::Error::from(io::ErrorKind::BrokenPipe);
-        self.room.acquire_many(room_of(&answers)).await.map_err(gone)?.forget();
-        self.queue.send(answers).map_err(|_| io::ErrorKind::BrokenPipe.into())
+        let bytes = answers.len();
+        let _shared_room = if bytes > SMALL_BYTES_MAX { Some(self.take_shared_room(bytes).await?) } else { None };
+        let _room = self.take_room(bytes.min(UNTAKEN_BYTES_MAX)).await;
+        self.queue.send(Untaken { answers, _room, _shared_room }).map_err(|_| io::ErrorKind::BrokenPipe.into())
     }
-}
 
-fn room_of(answers: &[u8]) -> u32 {
-    answers.len().min(UNTAKEN_BYTES_MAX) as u32
+    async fn take_room(&self, bytes: usize) -> OwnedSemaphorePermit {
+        self.room.clone().acquire_many_owned(bytes as u32).await.expect("the semaphore is never closed")
+    }
+
+    /// Fails if other clients leave no room. Waiting for them would keep these answers in memory, too.
+    async fn take_shared_room(&self, bytes: usize) -> io::Result<OwnedSemaphorePermit> {
+        if self.shared_room.available_permits() < bytes {
+            // The client makes room itself when it takes its earlier answers.
+            drop(self.take_room(UNTAKEN_BYTES_MAX).await);
+        }
+        let room = self.shared_room.clone().try_acquire_many_owned(bytes as u32);
+        room.map_err(|_| io::Error::other("too many bytes of answers wait for their clients"))
+    }
 }
 
 /// Writes answers until there are no more, or until the client has taken nothing for too long.
-async fn write(
-    mut answers: UnboundedReceiver<Vec<u8>>,
-    room: Arc<Semaphore>,
-    mut writer: WriteHalf<&mut Connection>,
-) -> io::Result<()> {
-    let mut outcome = Ok(());
-    while let Some(next) = answers.recv().await {
-        outcome = writer.write_all(&next).await;
-        if outcome.is_err() {
-            break;
-        }
-        room.add_permits(room_of(&next) as usize);
+async fn write(mut queue: UnboundedReceiver<Untaken>, mut writer: WriteHalf<&mut Connection>) -> io::Result<()> {
+    while let Some(untaken) = queue.recv().await {
+        writer.write_all(&untaken.answers).await?;
     }
-    room.close();
-    outcome
+    Ok(())
 }
 
 /// Reads commands and runs them.
@@ -125,7 +136,7 @@ async fn run(
                 return outbox.send(last_answer(&Frame::error(bad.to_string()))).await;
             }
         };
-        let held = needed + client.queued_bytes();
+        let held = needed + client.memory_bytes();
         if held > SMALL_BYTES_MAX {
             charge = match charge.take() {
                 Some(charge) => charge.raise(held),
@@ -135,8 +146,9 @@ async fn run(
                 let reason = "TRYAGAIN not applied: too many bytes of commands in flight";
                 return outbox.send(last_answer(&Frame::Error(reason.to_owned()))).await;
             }
-        } else {
-            charge = None;
+        } else if charge.take().is_some() {
+            // An idle connection would keep the memory of its largest command.
+            buffer = BytesMut::from(&buffer[..]);
         }
         while buffer.len() < needed {
             buffer.reserve(read_bytes.max(needed - buffer.len()));
@@ -173,5 +185,26 @@ fn take_commands(buffer: &mut BytesMut) -> (Vec<Vec<Bytes>>, Result<usize, BadIn
             Ok(Input::Partial(needed)) => return (commands, Ok(needed)),
             Err(bad) => return (commands, Err(bad)),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn large_answers_of_all_clients_share_a_limit() {
+        let shared_room = Arc::new(Semaphore::new(1 << 20));
+        let connect = || {
+            let (queue, untaken) = mpsc::unbounded_channel();
+            let room = Arc::new(Semaphore::new(UNTAKEN_BYTES_MAX));
+            (Outbox { queue, room, shared_room: shared_room.clone() }, untaken)
+        };
+        let ((first, mut untaken), (second, _untaken)) = (connect(), connect());
+        first.send(vec![0; 1 << 20]).await.unwrap();
+        assert!(second.send(vec![0; 1 << 20]).await.is_err());
+        second.send(b"+OK\r\n".to_vec()).await.expect("small answers go on");
+        let (sent, ()) = tokio::join!(first.send(vec![0; 1 << 20]), async { drop(untaken.recv().await) });
+        sent.expect("the client has taken its first answer");
     }
 }

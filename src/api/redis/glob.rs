@@ -1,46 +1,71 @@
 //! Patterns of keys, as `KEYS` and `SCAN` take them: `*`, `?`, `[a-z]`, `[^a]` and `\` before any
 //! of these.
 
+use bytes::Bytes;
+
+use super::resp::Frame;
+
+/// Bytes of a pattern that are read for each byte of a key, on average. Without a limit, one command
+/// could keep a thread of the server busy for hours.
+const STEPS_PER_BYTE_MAX: usize = 64;
+/// A shorter key gets as many steps as one of this length.
+const KEY_BYTES_MIN: usize = 16;
+
 /// Returns the bytes with which all matching keys begin.
 pub fn prefix(pattern: &[u8]) -> &[u8] {
     let end = pattern.iter().position(|byte| b"*?[\\".contains(byte));
     &pattern[..end.unwrap_or(pattern.len())]
 }
 
-/// Returns whether a key matches. This takes at most the product of both lengths.
-pub fn matches(pattern: &[u8], key: &[u8]) -> bool {
+/// Returns the array of the keys that match, or an error if the pattern takes too many steps.
+pub fn filter(pattern: &[u8], keys: impl Iterator<Item = Bytes>) -> Result<Frame, Frame> {
+    let mut matching = Vec::new();
+    for key in keys {
+        if matches(pattern, &key).ok_or_else(|| Frame::error("the pattern takes too long; use a simpler one"))? {
+            matching.push(Frame::Bulk(key));
+        }
+    }
+    Ok(Frame::Array(matching))
+}
+
+/// Returns whether a key matches, or `None` if that takes too many steps.
+pub fn matches(pattern: &[u8], key: &[u8]) -> Option<bool> {
+    let mut steps_left = STEPS_PER_BYTE_MAX * key.len().max(KEY_BYTES_MIN);
     let (mut at, mut place) = (0, 0);
     // The last star, and the place in the key up to which it reaches.
     let mut star: Option<(usize, usize)> = None;
     while place < key.len() {
-        match one(&pattern[at..], key[place]) {
+        let (is_match, len) = one(&pattern[at..], key[place]);
+        steps_left = steps_left.checked_sub(len)?;
+        match is_match {
             _ if pattern.get(at) == Some(&b'*') => {
                 at += 1;
                 star = Some((at, place));
             }
-            Some(len) => {
+            true => {
                 at += len;
                 place += 1;
             }
             // The last star takes one byte more.
-            None => match &mut star {
+            false => match &mut star {
                 Some((after, reached)) => {
                     *reached += 1;
                     (at, place) = (*after, *reached);
                 }
-                None => return false,
+                None => return Some(false),
             },
         }
     }
-    pattern[at..].iter().all(|byte| *byte == b'*')
+    let stars = pattern[at..].iter().take_while(|byte| **byte == b'*').count();
+    (stars <= steps_left).then_some(at + stars == pattern.len())
 }
 
-/// Matches one byte with the first element of a pattern. Returns the length of the element.
-fn one(pattern: &[u8], byte: u8) -> Option<usize> {
+/// Returns whether the first element of a pattern matches a byte, and the length of the element.
+fn one(pattern: &[u8], byte: u8) -> (bool, usize) {
     match pattern {
-        [] => None,
-        [b'?', ..] => Some(1),
-        [b'\\', escaped, ..] => (*escaped == byte).then_some(2),
+        [] => (false, 0),
+        [b'?', ..] => (true, 1),
+        [b'\\', escaped, ..] => (*escaped == byte, 2),
         [b'[', rest @ ..] => {
             let (is_negated, rest) = match rest {
                 [b'^', rest @ ..] => (true, rest),
@@ -66,9 +91,9 @@ fn one(pattern: &[u8], byte: u8) -> Option<usize> {
             }
             // A set without an end reaches to the end of the pattern.
             let len = 1 + usize::from(is_negated) + at.min(rest.len()) + 1;
-            (found != is_negated).then_some(len.min(pattern.len()))
+            (found != is_negated, len.min(pattern.len()))
         }
-        [literal, ..] => (*literal == byte).then_some(1),
+        [literal, ..] => (*literal == byte, 1),
     }
 }
 
@@ -89,11 +114,19 @@ mod tests {
             ("", &[""], &["a"]),
             ("[a", &["a"], &["b"]),
         ] {
-            yes.iter().for_each(|key| assert!(matches(pattern.as_bytes(), key.as_bytes()), "{pattern} {key}"));
-            no.iter().for_each(|key| assert!(!matches(pattern.as_bytes(), key.as_bytes()), "{pattern} {key}"));
+            yes.iter().for_each(|key| assert!(matches(pattern.as_bytes(), key.as_bytes()).unwrap(), "{pattern} {key}"));
+            no.iter().for_each(|key| assert!(!matches(pattern.as_bytes(), key.as_bytes()).unwrap(), "{pattern} {key}"));
         }
         assert_eq!((prefix(b"user:*"), prefix(b"a\\*"), prefix(b"abc")), (&b"user:"[..], &b"a"[..], &b"abc"[..]));
         // It would take years if each star were tried with each length.
-        assert!(!matches("a*".repeat(50).as_bytes(), "a".repeat(49).as_bytes()));
+        assert!(!matches("a*".repeat(50).as_bytes(), "a".repeat(49).as_bytes()).unwrap());
+    }
+
+    #[test]
+    fn pattern_with_too_many_steps_is_refused() {
+        let long = "a".repeat(1000);
+        for pattern in [format!("*[^{long}]"), format!("*{long}b"), "*".repeat(1 << 20)] {
+            assert_eq!(matches(pattern.as_bytes(), &[b'a'; 4096]), None);
+        }
     }
 }

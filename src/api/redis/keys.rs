@@ -94,7 +94,7 @@ pub fn keys(arguments: &[Bytes]) -> Planned<'_> {
     let query = names(KeyRange::Prefix(glob::prefix(pattern).into()));
     Ok(Step::new(vec![Op::Get(query)], move |answer| {
         let keys = page(answer).entries.into_iter().map(|entry| entry.key);
-        Frame::Array(keys.filter(|key| glob::matches(pattern, key)).map(Frame::Bulk).collect())
+        glob::filter(pattern, keys).unwrap_or_else(|refusal| refusal)
     }))
 }
 

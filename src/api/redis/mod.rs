@@ -30,6 +30,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use raftkv_net::{Connection, Limits, Protocol};
 use tokio::net::TcpListener;
+use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 
 use self::scan::Cursors;
@@ -40,12 +41,17 @@ use crate::metrics::Metrics;
 /// Bytes of large commands and of transactions in memory, over all connections.
 const REQUESTS_BYTES_MAX: usize = 256 << 20;
 
+/// Bytes of large answers that clients have not taken yet, over all connections.
+const ANSWERS_BYTES_MAX: usize = 512 << 20;
+
 /// The front end for clients of Redis.
 #[derive(Debug)]
 pub struct Api {
     service: Service,
     metrics: Arc<Metrics>,
     requests: Budget,
+    /// One permit for each byte of a large answer.
+    answers: Arc<Semaphore>,
     cursors: Cursors,
     /// How many clients have connected.
     clients: AtomicU64,
@@ -54,7 +60,8 @@ pub struct Api {
 impl Api {
     pub fn new(service: Service, metrics: Arc<Metrics>) -> Self {
         let requests = Budget::new(REQUESTS_BYTES_MAX);
-        Api { service, metrics, requests, cursors: Cursors::default(), clients: AtomicU64::new(0) }
+        let answers = Arc::new(Semaphore::new(ANSWERS_BYTES_MAX));
+        Api { service, metrics, requests, answers, cursors: Cursors::default(), clients: AtomicU64::new(0) }
     }
 }
 

@@ -39,7 +39,7 @@ pub async fn run(
         batch: Batch::default(),
         is_current: false,
         failure: None,
-        goes_on: true,
+        keeps_connection: true,
     };
     for arguments in commands {
         pipeline.run(arguments).await?;
@@ -53,7 +53,7 @@ pub async fn run(
     pipeline.write_batch().await?;
     pipeline.send().await?;
     api.metrics.redis_commands.inc_by(commands.len() as u64);
-    Ok(pipeline.goes_on && !pipeline.client.is_leaving)
+    Ok(pipeline.keeps_connection && !pipeline.client.is_leaving)
 }
 
 struct Pipeline<'a> {
@@ -66,12 +66,11 @@ struct Pipeline<'a> {
     batch: Batch<'a>,
     /// Whether this member has every write that was acknowledged before the commands came.
     is_current: bool,
-    /// The answer to all later commands, after the cluster has not run one. So they do not wait for
-    /// a time-out each.
+    /// The error for the remaining commands after a failure of the cluster. It saves each a time-out.
     failure: Option<Frame>,
     /// False once the outcome of a write is unknown. It may still be applied, so no later command
     /// may overtake it.
-    goes_on: bool,
+    keeps_connection: bool,
 }
 
 /// Writes that have not been proposed yet.
@@ -99,7 +98,7 @@ impl<'a> Pipeline<'a> {
             }
         };
         if let Some(queue) = &mut self.client.queue
-            && !command.is_about_queue()
+            && !command.bypasses_queue()
         {
             match queue.add(command, arguments) {
                 Ok(()) => self.answer(Frame::Simple("QUEUED")),
@@ -127,6 +126,9 @@ impl<'a> Pipeline<'a> {
                 self.write_batch().await?;
                 self.send().await?;
                 let outcome = self.run_alone(kind, arguments).await;
+                if kind == Alone::Watch && self.client.queue.is_none() {
+                    self.client.watched.is_spoiled |= !matches!(outcome, Ok(Frame::Simple(_)));
+                }
                 self.answer_or_fail(outcome);
             }
         }
@@ -151,8 +153,7 @@ impl<'a> Pipeline<'a> {
         }
     }
 
-    /// Runs a read. Those of single keys ask the leader once for all commands, and then take what
-    /// this member has.
+    /// Runs a read. Reads of single keys catch up with the leader once per pipeline, then read locally.
     async fn read(&mut self, step: Step<'_>) -> Result<Frame, Error> {
         if let Some(failure) = &self.failure {
             return Ok(failure.clone());
@@ -238,7 +239,7 @@ impl<'a> Pipeline<'a> {
         let answer = match error {
             Error::NotApplied(_) => refusal(&error),
             Error::Unknown => {
-                self.goes_on = false;
+                self.keeps_connection = false;
                 Frame::Error("TRYAGAIN not applied: the outcome of an earlier command is unknown".to_owned())
             }
             _ => return,

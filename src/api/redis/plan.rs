@@ -14,7 +14,7 @@ use crate::kv::{
 /// Longest time to live: 3660 days.
 const TTL_MILLIS_MAX: i64 = 3660 * 24 * 3_600_000;
 
-/// A command on keys, and how its result is told.
+/// The operations of a command, and the function that makes its answer.
 pub struct Step<'a> {
     pub block: Block<'a>,
     pub answer: Answer<'a>,
@@ -23,7 +23,7 @@ pub struct Step<'a> {
 /// Makes an answer from what a block did. `TTL` also needs the time that leases have left.
 pub type Answer<'a> = Box<dyn FnOnce(&Leases<'_>, TxnAnswer) -> Frame + Send + 'a>;
 
-/// Knows how long leases go on.
+/// Looks up the time that leases have left.
 pub struct Leases<'a> {
     kv: Session<'a>,
     /// The milliseconds that some leases had left before the block ran. It may have ended them.
@@ -171,18 +171,18 @@ pub fn syntax_error() -> Frame {
     Frame::error("syntax error")
 }
 
-/// A time as a client gives it: its unit in milliseconds, and whether it is a time of day.
+/// A time as a client gives it: its unit in milliseconds, and whether it is a Unix time.
 #[derive(Clone, Copy)]
 pub struct TimeUnit {
     millis: i64,
-    is_time_of_day: bool,
+    is_timestamp: bool,
 }
 
 impl TimeUnit {
-    pub const SECONDS: TimeUnit = TimeUnit { millis: 1000, is_time_of_day: false };
-    pub const MILLIS: TimeUnit = TimeUnit { millis: 1, is_time_of_day: false };
-    pub const UNIX_SECONDS: TimeUnit = TimeUnit { millis: 1000, is_time_of_day: true };
-    pub const UNIX_MILLIS: TimeUnit = TimeUnit { millis: 1, is_time_of_day: true };
+    pub const SECONDS: TimeUnit = TimeUnit { millis: 1000, is_timestamp: false };
+    pub const MILLIS: TimeUnit = TimeUnit { millis: 1, is_timestamp: false };
+    pub const UNIX_SECONDS: TimeUnit = TimeUnit { millis: 1000, is_timestamp: true };
+    pub const UNIX_MILLIS: TimeUnit = TimeUnit { millis: 1, is_timestamp: true };
 
     /// Returns the unit of an option of `SET` or `GETEX`.
     pub fn of_option(argument: &Bytes) -> Option<Self> {
@@ -193,11 +193,11 @@ impl TimeUnit {
 
     /// Returns the time that is left, in milliseconds. It is not positive if the time has passed.
     ///
-    /// A time of day is compared with the clock of this member.
+    /// A Unix time is compared with the clock of this member.
     pub fn millis_left(self, text: &[u8]) -> Result<i64, Frame> {
         let invalid = || Frame::error("invalid expire time");
         let millis = integer(text)?.checked_mul(self.millis).ok_or_else(invalid)?;
-        let start = match self.is_time_of_day {
+        let start = match self.is_timestamp {
             true => SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis() as i64),
             false => 0,
         };
@@ -205,12 +205,12 @@ impl TimeUnit {
         if left > TTL_MILLIS_MAX { Err(Frame::error("invalid expire time: at most 3660 days")) } else { Ok(left) }
     }
 
-    /// Returns the lease of a key that is written now, or `None` for a time of day that has passed.
-    /// A relative time must be positive.
+    /// Returns the lease of a key that is written now, or `None` for a Unix time that has passed.
+    /// The number must be positive.
     pub fn lease(self, text: &[u8]) -> Result<Option<Attach>, Frame> {
         match self.millis_left(text)? {
             left @ 1.. => Ok(Some(Attach::TtlMillis(left as u64))),
-            _ if self.is_time_of_day => Ok(None),
+            _ if self.is_timestamp && integer(text)? > 0 => Ok(None),
             _ => Err(Frame::error("invalid expire time")),
         }
     }

@@ -14,6 +14,9 @@ const ARGUMENTS_MAX: usize = 1 << 15;
 /// A line of words. A header of an array or a string is much shorter.
 const LINE_BYTES_MAX: usize = 16 << 10;
 
+/// The first bytes of a request over HTTPS.
+const TLS_HANDSHAKE: &[u8] = b"\x16\x03";
+
 /// What the buffer begins with.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Input {
@@ -101,8 +104,8 @@ fn read_words(buffer: &mut BytesMut) -> Result<Option<Vec<Bytes>>, BadInput> {
     };
     let line = buffer.split_to(end).freeze();
     buffer.advance(1);
-    let is_http = |line: &[u8]| line.windows(6).any(|part| part == b" HTTP/") || line.starts_with(b"Host:");
-    if is_http(&line) {
+    let names_host = line.get(..5).is_some_and(|start| start.eq_ignore_ascii_case(b"Host:"));
+    if names_host || line.starts_with(TLS_HANDSHAKE) || line.windows(6).any(|part| part == b" HTTP/") {
         return Err(BadInput::Http);
     }
     let words = line.split(u8::is_ascii_whitespace).filter(|word| !word.is_empty());

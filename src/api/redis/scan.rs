@@ -33,8 +33,7 @@ struct Places {
 #[derive(Debug)]
 struct Place {
     last: Bytes,
-    /// The number of the part before. It is kept until the scan has gone on twice, so that a client
-    /// can try again.
+    /// The previous cursor. It stays valid for one more part, so that a client can try again.
     previous: u64,
 }
 
@@ -77,8 +76,10 @@ pub async fn scan(kv: &Session<'_>, cursors: &Cursors, arguments: &[Bytes]) -> R
         Some(last) if page.more => cursors.keep(last.key.clone(), previous),
         _ => 0,
     };
-    let keys = page.entries.into_iter().map(|entry| entry.key).filter(|key| glob::matches(&pattern, key));
-    Ok(Frame::Array(vec![Frame::text(next.to_string()), Frame::Array(keys.map(Frame::Bulk).collect())]))
+    Ok(match glob::filter(&pattern, page.entries.into_iter().map(|entry| entry.key)) {
+        Ok(keys) => Frame::Array(vec![Frame::text(next.to_string()), keys]),
+        Err(refusal) => refusal,
+    })
 }
 
 fn plan(cursors: &Cursors, arguments: &[Bytes]) -> Result<(Query<'static>, Bytes, u64), Frame> {

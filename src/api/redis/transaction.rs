@@ -14,6 +14,9 @@ use crate::kv::{Block, Compare, Consistency, Error, KeyRange, OPS_MAX, Op, OpAns
 /// transaction.
 const BYTES_MAX: usize = 4 << 20;
 
+/// Arguments of all commands of a transaction. `SET key value NX GET EX 10` has the most for one key.
+const ARGUMENTS_MAX: usize = 7 * OPS_MAX;
+
 /// Bytes that each argument takes beside its own.
 const ARGUMENT_BYTES: usize = 64;
 
@@ -21,7 +24,9 @@ const ARGUMENT_BYTES: usize = 64;
 #[derive(Debug, Default)]
 pub struct Queue {
     commands: Vec<(&'static Command, Vec<Bytes>)>,
-    pub bytes: usize,
+    /// The number of all arguments, and their bytes.
+    arguments: usize,
+    bytes: usize,
     /// A command was refused, so `EXEC` will apply nothing.
     pub is_spoiled: bool,
 }
@@ -30,24 +35,38 @@ pub struct Queue {
 #[derive(Debug)]
 pub struct Transaction {
     pub queue: Queue,
-    pub watched: Vec<Watched>,
+    pub watched: Watched,
 }
 
-/// A key, and the revision that it had at `WATCH`. That of a missing key is 0.
-#[derive(Debug)]
+/// The keys that must not change before `EXEC`.
+#[derive(Debug, Default)]
 pub struct Watched {
-    key: Bytes,
-    revision: u64,
+    /// Each has the revision that it had at `WATCH`. That of a missing key is 0.
+    keys: Vec<(Bytes, u64)>,
+    bytes: usize,
+    /// A `WATCH` has failed, so `EXEC` will apply nothing. The client may not have read the error yet.
+    pub is_spoiled: bool,
+}
+
+impl Watched {
+    pub fn memory_bytes(&self) -> usize {
+        self.bytes + self.keys.len() * ARGUMENT_BYTES
+    }
 }
 
 impl Queue {
+    pub fn memory_bytes(&self) -> usize {
+        self.bytes + self.arguments * ARGUMENT_BYTES
+    }
+
     pub fn add(&mut self, command: &'static Command, arguments: &[Bytes]) -> Result<(), Frame> {
         command.plan(arguments)?;
         if self.is_spoiled {
             return Ok(());
         }
-        self.bytes += arguments.iter().map(|argument| ARGUMENT_BYTES + argument.len()).sum::<usize>();
-        if self.bytes > BYTES_MAX || self.commands.len() >= OPS_MAX {
+        self.arguments += arguments.len();
+        self.bytes += arguments.iter().map(Bytes::len).sum::<usize>();
+        if self.bytes > BYTES_MAX || self.arguments > ARGUMENTS_MAX || self.commands.len() >= OPS_MAX {
             *self = Queue { is_spoiled: true, ..Queue::default() };
             return Err(refusal_of_size());
         }
@@ -68,15 +87,17 @@ pub async fn watch(kv: &Session<'_>, client: &mut Client, keys: &[Bytes]) -> Res
     if client.queue.is_some() {
         return Ok(Frame::error("WATCH inside MULTI is not allowed"));
     }
-    let watched = client.watched.iter().map(|watched| &watched.key).chain(keys);
-    if client.watched.len() + keys.len() > OPS_MAX || watched.map(Bytes::len).sum::<usize>() > BYTES_MAX {
+    let watched = &mut client.watched;
+    let bytes: usize = keys.iter().map(Bytes::len).sum();
+    if watched.keys.len() + keys.len() > OPS_MAX || watched.bytes + bytes > BYTES_MAX {
         return Ok(Frame::error(format!("at most {OPS_MAX} keys can be watched, with {} MiB", BYTES_MAX >> 20)));
     }
     let mut consistency = Consistency::Linearizable;
     for key in keys {
         let found = kv.get(key, None, consistency).await.map_err(|refusal| refusal.value)?.value;
         let revision = found.map_or(0, |found| found.revisions.modify);
-        client.watched.push(Watched { key: Bytes::copy_from_slice(key), revision });
+        watched.keys.push((Bytes::copy_from_slice(key), revision));
+        watched.bytes += key.len();
         // The member has caught up.
         consistency = Consistency::Stale;
     }
@@ -90,14 +111,18 @@ pub async fn exec(kv: &Session<'_>, transaction: Option<Transaction>) -> Result<
         let reason = "EXECABORT not applied: an earlier command of the transaction was refused";
         return Ok(Frame::Error(reason.to_owned()));
     }
+    if watched.is_spoiled {
+        return Ok(Frame::NilArray);
+    }
     // The first block runs the others. Each of them sees what the ones before it have done.
-    let is_unchanged = |watched: &'_ Watched| Compare {
-        keys: KeyRange::One(watched.key.to_vec().into()),
+    let is_unchanged = |(key, revision): &(Bytes, u64)| Compare {
+        keys: KeyRange::One(key.to_vec().into()),
         relation: Relation::Equal,
-        operand: Operand::ModRevision(watched.revision),
+        operand: Operand::ModRevision(*revision),
     };
     let steps = (1..=queue.commands.len() as u32).map(Op::Step).collect();
-    let mut blocks = vec![Block { when: watched.iter().map(is_unchanged).collect(), then: steps, or_else: Vec::new() }];
+    let mut blocks =
+        vec![Block { when: watched.keys.iter().map(is_unchanged).collect(), then: steps, or_else: Vec::new() }];
     let mut answers: Vec<Answer<'_>> = Vec::new();
     let mut leases = Leases::now(*kv);
     for (command, arguments) in &queue.commands {
