@@ -84,7 +84,7 @@ struct Pages {
     revision: Value,
     /// The number of all keys.
     count: u64,
-    /// Keys of the next page.
+    /// How many keys to request for the next page.
     limit: usize,
 }
 

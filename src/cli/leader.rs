@@ -19,7 +19,7 @@ pub struct Leader {
 enum Command {
     /// Hand leadership over, for example before a machine is stopped, and print the new leader
     Transfer {
-        /// The next leader [default: the follower that lacks the least of the log]
+        /// The next leader [default: the most up-to-date follower]
         #[arg(value_parser = whole::<u64>())]
         id: Option<u64>,
     },

@@ -80,7 +80,7 @@ fn oldest(name: &[u8]) -> Query<'static> {
 impl Etcd {
     /// Waits for the turn of a client.
     async fn take_turn(&self, name: &[u8], lease: i64, value: Bytes) -> Result<(At, Place), Status> {
-        // If the client gives up the call, the write still ends. The place is dropped then.
+        // The task finishes the write even if the client gives up. Dropping the place then leaves the queue.
         let entered = tokio::spawn(self.clone().enter(name.to_vec(), lease, value)).await;
         let mut place = entered.map_err(|error| Status::internal(error.to_string()))??;
         // The one just before this client in the queue.
@@ -89,8 +89,8 @@ impl Etcd {
         let at = loop {
             let Reply { at, value } =
                 self.kv().range(before.clone(), Consistency::Linearizable).await.map_err(error::of)?;
-            let Some(next) = value.page.entries.into_iter().next() else { break at };
-            let keys = KeyRange::One(next.key.to_vec().into());
+            let Some(predecessor) = value.page.entries.into_iter().next() else { break at };
+            let keys = KeyRange::One(predecessor.key.to_vec().into());
             let mut watcher = self.kv().resume(keys, (at.revision + 1, 0));
             // Wait until that key is deleted.
             while watcher.read().is_ok_and(|found| found.events.iter().all(|event| event.after.is_some())) {
