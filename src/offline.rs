@@ -4,6 +4,7 @@
 mod inspect;
 
 use std::fmt;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use raftkv_log::cluster::Member;
@@ -12,7 +13,7 @@ use raftkv_log::replica::rescue::{self, Saved, Unused};
 use raftkv_log::wal::{self, identity};
 
 pub use self::inspect::{Findings, inspect};
-use crate::store::State;
+use crate::store::{BadImage, State, read_revision};
 
 /// Why nothing was done.
 #[derive(Debug, thiserror::Error)]
@@ -24,6 +25,17 @@ pub enum Error {
     InUse(PathBuf),
     #[error("{} does not exist", .0.display())]
     Missing(PathBuf),
+    #[error("{} is not a file; a backup that comes through a pipe must be saved first", .0.display())]
+    NotAFile(PathBuf),
+    #[error("{} is a part of a log; inspect the data directory that has it", .0.display())]
+    PartOfLog(PathBuf),
+    #[error(
+        "{} belongs to user {uid}, who could not read the new files; run this command with: sudo -u '#{uid}'",
+        data_dir.display()
+    )]
+    OtherUser { data_dir: PathBuf, uid: u32 },
+    #[error(transparent)]
+    Image(#[from] BadImage),
     #[error(transparent)]
     Start(#[from] StartError),
     #[error(transparent)]
@@ -52,22 +64,32 @@ impl Summary {
     }
 }
 
+/// Checks that a backup is intact, and returns its revision.
+pub fn verify_backup(backup: &Path) -> Result<u64, Error> {
+    rescue::verify_backup(backup)?;
+    let (_, image) = rescue::open_image(backup)?;
+    Ok(read_revision(image)?)
+}
+
 /// Makes the data directory of a new cluster from a backup. `own` is its only member.
-pub fn restore(backup: &Path, data_dir: &Path, own: Member) -> Result<Summary, Error> {
+pub fn restore(backup: &Path, data_dir: &Path, own: Member, skipped_revisions: u64) -> Result<Summary, Error> {
+    if backup.exists() && !backup.is_file() {
+        return Err(Error::NotAFile(backup.to_owned()));
+    }
     if [identity::IDENTITY, identity::LOG_DIR, identity::SNAPSHOT_DIR].iter().any(|name| data_dir.join(name).exists()) {
         return Err(Error::InUse(data_dir.to_owned()));
     }
     let Saved { meta, state, .. } = rescue::read_backup::<State>(backup)?;
-    let state = in_new_store(&state.state());
+    let state = in_new_store(&state.state(), skipped_revisions)?;
     rescue::found(data_dir, own, &meta, &state, Vec::new())?;
     Ok(Summary::of(&state))
 }
 
 /// Returns a copy of the state that can continue in a new store.
-fn in_new_store(state: &State) -> State {
+fn in_new_store(state: &State, skipped_revisions: u64) -> Result<State, Error> {
     let mut state = state.clone();
-    state.begin_new_store();
-    state
+    state.begin_new_store(skipped_revisions, getrandom::u64().map_err(wal::Error::Random)?);
+    Ok(state)
 }
 
 /// The last member of a cluster that has lost its majority.
@@ -88,6 +110,11 @@ impl Survivor {
         if !data_dir.exists() {
             return Err(Error::Missing(data_dir.to_owned()));
         }
+        if let Ok(file) = data_dir.join(identity::IDENTITY).metadata()
+            && file.uid() != rustix::process::geteuid().as_raw()
+        {
+            return Err(Error::OtherUser { data_dir: data_dir.to_owned(), uid: file.uid() });
+        }
         let directory = Unused::open(data_dir)?;
         let saved = directory.save()?;
         Ok(Survivor { directory, saved })
@@ -98,8 +125,8 @@ impl Survivor {
     }
 
     /// Founds a new cluster in the directory. Returns where the old files are now.
-    pub fn rescue(&self) -> Result<(Summary, PathBuf), Error> {
-        let state = in_new_store(&self.saved.state.state());
+    pub fn rescue(&self, skipped_revisions: u64) -> Result<(Summary, PathBuf), Error> {
+        let state = in_new_store(&self.saved.state.state(), skipped_revisions)?;
         let old = self.directory.replace(&self.saved, &state)?;
         Ok((Summary::of(&state), old))
     }

@@ -8,11 +8,11 @@ use std::path::{Path, PathBuf};
 use clap::Args;
 use indicatif::{ProgressBar, ProgressStyle};
 use raftkv_client::{Backup as Incoming, Client};
-use raftkv_log::replica::rescue::verify_backup;
 use serde_json::json;
 
 use super::client::{Failure, Request};
 use super::printer::Printer;
+use crate::offline::verify_backup;
 
 const EXAMPLES: &str = "\
 The file has every write that was acknowledged before the backup began, with leases. Writes go on meanwhile. An existing
@@ -52,10 +52,11 @@ impl Request for Backup {
         let mut file = File::options().write(true).create_new(true).mode(0o600).open(&unfinished.0).map_err(failed)?;
         receive(&mut backup, &progress, &mut file).await?;
         file.sync_all().map_err(failed)?;
-        verify_backup(&unfinished.0).map_err(|error| Failure::File(error.to_string()))?;
+        let revision = verify_backup(&unfinished.0).map_err(|error| Failure::File(error.to_string()))?;
         let bytes = file.metadata().map_err(failed)?.len();
         fs::rename(&unfinished.0, &target).map_err(failed)?;
-        let (path, revision) = (self.file.display().to_string(), backup.revision);
+        sync_name(&target).map_err(|error| Failure::File(format!("sync {}: {error}", target.display())))?;
+        let path = self.file.display().to_string();
         let plain = format!("{path}: {bytes} bytes, revision {revision}");
         out.result(&json!({ "file": path, "bytes": bytes, "revision": revision }), &plain)
     }
@@ -68,6 +69,11 @@ async fn receive(backup: &mut Incoming, progress: &ProgressBar, out: &mut dyn Wr
     }
     progress.finish_and_clear();
     Ok(())
+}
+
+/// Makes the name of a file durable. Otherwise a power cut could undo the renaming.
+fn sync_name(file: &Path) -> io::Result<()> {
+    File::open(fs::canonicalize(file)?.parent().expect("a file is in a directory"))?.sync_all()
 }
 
 fn style() -> ProgressStyle {

@@ -22,8 +22,7 @@ enum Command {
     List,
     /// Add a member before its first start, and print its ID
     ///
-    /// This is needed for a learner, and where machines must not join by themselves. Otherwise
-    /// `raftkv --join URL` adds the machine on which it runs.
+    /// This is needed only for a learner. `raftkv --join URL` adds the machine on which it runs.
     Add {
         /// The URL at which the other members will reach it, like http://10.0.0.4:9021
         url: String,
@@ -58,7 +57,9 @@ impl Request for Member {
             Command::Add { url, learner } => {
                 let id = client.add_member(&url, learner).await?;
                 let known = url_for(&url, client).await;
-                let plain = format!("member {id} added; start it on its machine with: raftkv --join {known}");
+                let plain = format!(
+                    "member {id} added; start it on its machine with: raftkv --join {known} --advertise-peer {url}"
+                );
                 return out.result(&json!({ "id": id }), &plain);
             }
             Command::Remove(Id { id }) => client.remove_member(id).await.map(|()| id)?,

@@ -7,6 +7,7 @@ use std::process::ExitCode;
 use clap::Args;
 
 use super::exit::{complain, printed_line};
+use super::restore::NewStore;
 use crate::offline::Survivor;
 
 const EXAMPLES: &str = "\
@@ -32,6 +33,9 @@ pub struct Recover {
     /// Do not ask for confirmation
     #[arg(long)]
     yes: bool,
+
+    #[command(flatten)]
+    new_store: NewStore,
 }
 
 impl Recover {
@@ -50,17 +54,20 @@ impl Recover {
             Ok(survivor) => survivor,
             Err(error) => return complain(error, 1),
         };
+        if let Err(error) = explain(&survivor) {
+            return complain(format_args!("print what may be lost: {error}"), 1);
+        }
         if !self.yes {
             if !io::stdin().is_terminal() {
                 return complain("this needs a confirmation: run it in a terminal, or add --yes", 2);
             }
-            match confirm(&survivor) {
+            match confirm() {
                 Ok(true) => {}
                 Ok(false) => return complain("nothing was changed", 1),
                 Err(error) => return complain(format_args!("ask for confirmation: {error}"), 1),
             }
         }
-        match survivor.rescue() {
+        match survivor.rescue(self.new_store.bump_revision) {
             Ok((summary, old)) => {
                 let (dir, old) = (self.data_dir.display(), old.display());
                 printed_line(format_args!(
@@ -73,13 +80,16 @@ impl Recover {
     }
 }
 
-/// Explains what may be lost, and asks.
-fn confirm(survivor: &Survivor) -> io::Result<bool> {
+/// Explains what may be lost.
+fn explain(survivor: &Survivor) -> io::Result<()> {
     let (member, meta) = (survivor.member(), &survivor.saved.meta);
     let others: Vec<String> = meta.members.iter().filter(|other| other.id != member).map(describe).collect();
     let mut err = io::stderr().lock();
     for damage in &survivor.saved.damage {
         writeln!(err, "Damaged: {damage}")?;
+    }
+    if !survivor.saved.damage.is_empty() {
+        writeln!(err, "Writes after the damage may be missing. Another directory or a backup may have more.")?;
     }
     writeln!(
         err,
@@ -92,7 +102,11 @@ fn confirm(survivor: &Survivor) -> io::Result<bool> {
         meta.index,
         meta.term,
         if others.is_empty() { "there are none".to_owned() } else { others.join(", ") }
-    )?;
+    )
+}
+
+fn confirm() -> io::Result<bool> {
+    let mut err = io::stderr().lock();
     write!(err, "Type yes to go on: ")?;
     err.flush()?;
     let mut answer = String::new();

@@ -9,7 +9,7 @@ use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 use tracing::info;
 
-use super::{Error, Result, Session};
+use super::{Consistency, Error, Reply, Result, Session};
 use raftkv_log::replica;
 
 /// Parts that are made before the client has taken the earlier ones.
@@ -29,13 +29,17 @@ const TURN_TIME: Duration = Duration::from_secs(1);
 impl Session<'_> {
     /// Returns a copy of the store with every write that was acknowledged before. Fails with
     /// [`Error::BackupRuns`] if another one is still sent a second later.
+    ///
+    /// The copy has all writes up to the position of the reply, and perhaps later ones.
     pub async fn backup(&self) -> Result<Backup> {
         let turn = timeout(TURN_TIME, self.service.backups.clone().acquire_owned()).await;
         let turn = turn.map_err(|_| self.refuse(Error::BackupRuns))?.expect("the semaphore is never closed");
+        self.wait_for(Consistency::Linearizable).await?;
+        let at = self.service.position();
         let copy = self.service.log.backup().await.map_err(|rejection| self.refuse(Error::NotApplied(rejection)))?;
         info!(caller = %self.caller, "backup");
-        let state = self.service.log.state();
-        Ok(self.reply(&state, Backup { copy, about_bytes: state.image_bytes(), turn }))
+        let about_bytes = self.service.log.state().image_bytes();
+        Ok(Reply { at, value: Backup { copy, about_bytes, turn } })
     }
 }
 

@@ -7,6 +7,7 @@ use std::path::Path;
 use raftkv_log::cluster::LogPosition;
 use raftkv_log::replica::StartError;
 use raftkv_log::replica::rescue::{self, Contents, Saved};
+use raftkv_log::wal;
 use raftkv_log::wal::disk::RealDisk;
 use raftkv_log::wal::identity::Identity;
 use raftkv_log::wal::snapshot::Meta;
@@ -67,7 +68,12 @@ fn directory(path: &Path) -> Result<Findings, Error> {
     }
     let unknown = Identity { member: 1, ..Identity::default() };
     match rescue::save::<State>(path, identity.as_ref().unwrap_or(&unknown)) {
-        Ok(Saved { meta, state, .. }) => {
+        Ok(Saved { meta, state, damage }) => {
+            // The lines above name all other damage.
+            if let Some(gap) = damage.iter().find(|damage| matches!(damage, wal::Error::SnapshotMissing { .. })) {
+                is_damaged = true;
+                lines.push(format!("snapshots: {gap}"));
+            }
             let state = state.state().clone();
             lines.push(format!("can be saved: {}", describe(&meta, &state)));
             if is_damaged {
@@ -92,8 +98,7 @@ fn file(path: &Path) -> Result<Findings, Error> {
     let mut magic = [0; 8];
     let opened = File::open(path).and_then(|mut file| file.read_exact(&mut magic));
     if opened.is_ok() && magic == *b"raftkvW\n" {
-        let line = "this is a part of a log; inspect the data directory that has it".to_owned();
-        return Ok(Findings { lines: vec![line], state: None, is_damaged: false });
+        return Err(Error::PartOfLog(path.to_owned()));
     }
     let (meta, image) = rescue::open_image(path)?;
     let (state, damage) = read_damaged(image);

@@ -31,7 +31,7 @@ pub struct Leases {
     /// The keys of all leases, each after the ID of its lease.
     keys: Tree<()>,
     deadlines: Deadlines,
-    /// How many IDs the state has chosen.
+    /// Rises with each ID that the state chooses.
     pub chosen: u64,
 }
 

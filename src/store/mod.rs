@@ -38,7 +38,7 @@ pub use self::deadlines::Ends;
 pub use self::history::{Change, Version};
 pub use self::leases::Lease;
 pub use self::outcomes::KEPT_MILLIS;
-pub use self::snapshot::{BadImage, read_damaged, read_image, write_image};
+pub use self::snapshot::{BadImage, read_damaged, read_image, read_revision, write_image};
 pub use self::state::State;
 pub use self::value::{KeyValue, Revisions};
 

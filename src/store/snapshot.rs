@@ -119,14 +119,22 @@ pub fn read_damaged(image: impl Read) -> (State, Option<BadImage>) {
     (state, damage)
 }
 
+/// Reads the revision at the start of an image, without checking the rest.
+pub fn read_revision(image: impl Read) -> Result<u64, BadImage> {
+    read_start(&mut HashedReader::new(image)).map(|(_, revision)| revision)
+}
+
+/// Checks the format. Returns the applied index and the revision.
+fn read_start(input: &mut HashedReader<impl Read>) -> Result<(u64, u64), BadImage> {
+    match input.array()? {
+        [FORMAT] => Ok((input.number()?, input.number()?)),
+        [format] => Err(BadImage::OtherFormat(format)),
+    }
+}
+
 fn read_into(state: &mut State, image: impl Read) -> Result<(), BadImage> {
     let mut input = HashedReader::new(image);
-    match input.array()? {
-        [FORMAT] => {}
-        [format] => return Err(BadImage::OtherFormat(format)),
-    }
-    state.applied = input.number()?;
-    state.revision = input.number()?;
+    (state.applied, state.revision) = read_start(&mut input)?;
     state.compacted = input.number()?;
     state.next_compaction = input.number()?;
     state.clock_millis = input.number()?;

@@ -37,10 +37,6 @@ const LEASE_BYTES: u64 = 128;
 /// leases without keys. The next reading ends the others. Meanwhile, other writes wait.
 const EXPIRED_KEYS_MAX: u64 = 5000;
 
-/// Revisions that a new store skips, as etcd's tools do. At 50,000 writes per second, they last for
-/// 5 hours.
-const REVISIONS_SKIPPED: u64 = 1_000_000_000;
-
 /// Bytes of a key in an image, besides its name and its value.
 const KEY_IMAGE_BYTES: u64 = 40;
 
@@ -361,8 +357,12 @@ impl State {
     /// Clients of the old store may have seen later revisions. So the present one rises by more
     /// than the old store can have had, and all earlier ones count as compacted. Then no client
     /// takes an old answer for a new one, and watchers hear that they have missed something.
-    pub fn begin_new_store(&mut self) {
-        self.revision += REVISIONS_SKIPPED;
+    ///
+    /// Clients may also hold later leases. `random` gives the new leases other IDs than those.
+    pub fn begin_new_store(&mut self, skipped_revisions: u64, random: u64) {
+        // The upper half of the numbers is left for counting.
+        self.leases.chosen = random >> 1;
+        self.revision += skipped_revisions;
         self.compacted = self.revision;
         self.next_compaction = self.revision + 1;
         (self.history, self.deleted, self.readings) = Default::default();

@@ -119,6 +119,7 @@ fn machine_joins_while_leaders_die() {
             let leader = cluster.leader();
             let machine = cluster.new_machine((leader + 1) % 3);
             cluster.nodes[machine].start();
+            cluster.nodes[machine].wait_logged("joining the cluster", 1);
             cluster.nodes[leader].kill();
             cluster.wait_joined(&[machine]);
             cluster.nodes[leader].start();
@@ -136,14 +137,14 @@ fn machine_joins_while_leaders_die() {
 #[test]
 fn ten_machines_join_one_after_another() {
     let mut cluster = Cluster::start(1);
-    let machines: Vec<usize> = (0..9).map(|through| cluster.new_machine(through)).collect();
+    let machines: Vec<usize> = (0..10).map(|through| cluster.new_machine(through)).collect();
     for at in &machines {
         cluster.nodes[*at].start();
         cluster.nodes[*at].wait_alive();
     }
     cluster.wait_joined(&machines);
-    assert_eq!(ids(&cluster.nodes[9]), (1..=10).collect::<Vec<_>>());
-    cluster.nodes[9].must_put("k", "v");
+    assert_eq!(ids(&cluster.nodes[10]), (1..=11).collect::<Vec<_>>());
+    cluster.nodes[10].must_put("k", "v");
     cluster.must_agree();
 }
 

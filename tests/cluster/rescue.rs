@@ -1,6 +1,6 @@
 //! Backups, and what an administrator does after the worst day.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::AtomicBool;
@@ -13,8 +13,21 @@ fn text(path: &Path) -> &str {
     path.to_str().unwrap()
 }
 
-fn back_up(node: &Node, file: &Path) {
-    must_run(&["backup", text(file), &format!("--endpoints=http://127.0.0.1:{}", node.port)]);
+/// Returns the revision that the command prints.
+fn back_up(node: &Node, file: &Path) -> u64 {
+    let said = must_run(&["backup", text(file), &format!("--endpoints=http://127.0.0.1:{}", node.port)]);
+    said.split_whitespace().last().unwrap().parse().unwrap()
+}
+
+/// Restores a backup into a directory beside it, and starts the new cluster.
+fn restore(file: &Path, name: &str, flags: &[&str]) -> Node {
+    let dir = file.with_file_name(name);
+    must_run(&[&["restore", text(file), "--data-dir", text(&dir)], flags].concat());
+    let mut restored = Node::at(1, "", &dir, &[]);
+    restored.use_free_peer_port();
+    restored.start();
+    restored.wait_ready();
+    restored
 }
 
 /// Returns all keys, each with its revisions and its lease.
@@ -36,29 +49,19 @@ fn backup_under_load_is_restored_key_by_key() {
     assert_eq!(lease.status, 201);
     assert_eq!(request("PUT", cluster.nodes[0].port, "/v1/kv/leased?lease=7", b"x").unwrap().status, 204);
     let (stop, ports) = (AtomicBool::new(false), cluster.nodes.iter().map(|node| node.port).collect::<Vec<_>>());
-    let (before, written) = std::thread::scope(|scope| {
-        let load = StopOnDrop(&stop);
-        let writer = scope.spawn(|| write_until(&stop, "w", |n| ports[n % 3]));
+    let newest = std::thread::scope(|scope| {
+        let _load = StopOnDrop(&stop);
+        scope.spawn(|| write_until(&stop, "w", |n| ports[n % 3]));
         wait_for("some writes", || (revision(&cluster.nodes[follower]) > 50).then_some(()));
-        let before = keys(&cluster.nodes[follower]);
-        back_up(&cluster.nodes[follower], &file);
-        drop(load);
-        (before, writer.join().unwrap().len())
+        back_up(&cluster.nodes[follower], &file)
     });
-    assert!(written > 50);
+    assert!(newest > 50);
     assert!(must_run(&["inspect", text(&file)]).contains("intact"));
 
-    let dir = cluster.root.path().join("restored");
-    must_run(&["restore", text(&file), "--data-dir", text(&dir)]);
-    let mut restored = Node::at(1, "", &dir, &[]);
-    restored.use_free_peer_port();
-    restored.start();
-    restored.wait_ready();
-    let found = keys(&restored);
-    for (key, value) in &before {
-        assert_eq!(found.get(key), Some(value), "values, revisions and leases are the same");
-    }
-    let newest = found.values().map(|key| key["mod_revision"].as_u64().unwrap()).max().unwrap();
+    let restored = restore(&file, "restored", &[]);
+    let mut expected = keys(&cluster.nodes[follower]);
+    expected.retain(|_, key| key["mod_revision"].as_u64().unwrap() <= newest);
+    assert_eq!(keys(&restored), expected, "values, revisions and leases are the same");
     assert_eq!(revision(&restored), newest + 1_000_000_000);
     let lease = request("GET", restored.port, "/v1/leases/7", b"").unwrap().json();
     assert_eq!(lease["keys"], json!([{ "key": "leased" }]));
@@ -66,6 +69,38 @@ fn backup_under_load_is_restored_key_by_key() {
     let watch = request("GET", restored.port, &format!("/v1/watch?revision={}&wait=1s", newest + 500), b"").unwrap();
     assert_eq!((watch.status, watch.json()["code"].as_str()), (410, Some("compacted")), "{}", watch.text());
     restored.must_put("k", "v");
+}
+
+/// A client got a lease after the backup. If a restored store gave the same ID to another client,
+/// both would believe that they hold one lock.
+#[test]
+fn restored_stores_reuse_no_lease_and_no_revision() {
+    let cluster = Cluster::start(1);
+    let file = cluster.root.path().join("backup");
+    let saved = back_up(&cluster.nodes[0], &file);
+    let (first, second) = (restore(&file, "first", &[]), restore(&file, "second", &["--bump-revision=2000000000"]));
+    let grant = |node: &Node| request("POST", node.port, "/v1/leases?ttl=1h", b"").unwrap().json()["id"].to_string();
+    let ids = BTreeSet::from([&cluster.nodes[0], &first, &second].map(grant));
+    assert_eq!(ids.len(), 3, "{ids:?}");
+    assert_eq!(revision(&second), saved + 2_000_000_000);
+}
+
+/// The log does not continue the snapshot that is left. The operator must hear of the gap.
+#[test]
+fn survivor_without_its_snapshot_is_called_damaged() {
+    let cluster = Cluster::start(1);
+    let [older, newer] = ["older", "newer"].map(|name| {
+        let file = cluster.root.path().join("backup");
+        cluster.nodes[0].must_put(name, "v");
+        back_up(&cluster.nodes[0], &file);
+        restore(&file, name, &[]).dir.clone()
+    });
+    fs::remove_dir_all(newer.join("snap")).unwrap();
+    copy_dir(&older.join("snap"), &newer.join("snap"));
+    let (code, found, _) = run(&["inspect", text(&newer)]);
+    assert!(code == Some(1) && found.contains("holds no snapshot of entry"), "{found}");
+    let (code, _, warning) = run(&["recover", "--yes", "--data-dir", text(&newer)]);
+    assert!(code == Some(0) && warning.contains("holds no snapshot of entry"), "{warning}");
 }
 
 /// A backup with any damage is refused, but the keys before the damage can still be read.

@@ -16,7 +16,7 @@ const SILENCE_MAX: Duration = Duration::from_secs(30);
 /// A backup that arrives. It is complete once [`Backup::next`] returns `None`.
 #[derive(Debug)]
 pub struct Backup {
-    /// The revision of the store in the backup.
+    /// The backup has all writes up to this revision, and perhaps later ones.
     pub revision: u64,
     /// About how many bytes will come.
     pub about_bytes: Option<u64>,

@@ -183,12 +183,13 @@ pub fn found<S: StateMachine>(
         removed: from.removed.clone(),
         ..Meta::founding(&founders)
     };
+    // A log without an identity keeps a server from taking an unfinished directory for a new one.
+    let options = wal::Options { dir: data_dir.join(LOG_DIR), segment_bytes: SEGMENT_BYTES };
+    let (mut wal, _) = Wal::create(disk.clone(), &options, &founders, now_micros(), Arc::default())?;
     let image = state.snapshot();
     // The new log has none of the old writes, so none of them can come twice.
     let seen = SeenRequests::default();
     Snapshots::open(disk.clone(), data_dir)?.write(&meta, |out| seen.write(out).and_then(|()| image(out)))?;
-    let options = wal::Options { dir: data_dir.join(LOG_DIR), segment_bytes: SEGMENT_BYTES };
-    let (mut wal, _) = Wal::create(disk.clone(), &options, &founders, now_micros(), Arc::default())?;
     let hard_state = HardState { term: meta.term, commit: meta.index, ..HardState::default() };
     let snapshot = Some((meta.index, meta.term));
     wal.append(&[Append { number: 1, snapshot, hard_state: Some(hard_state), ..Append::default() }])?;
@@ -250,6 +251,12 @@ pub fn save<S: StateMachine>(data_dir: &Path, identity: &Identity) -> Result<Sav
     let continues = recovered.entries.continues(base.index, base.term);
     if !continues && newest.is_none() {
         return Err(wal::Error::SnapshotMissing { dir: data_dir.join(SNAPSHOT_DIR), index: base.index }.into());
+    }
+    let before_entries = recovered.entries.last().map(|last| last - recovered.entries.len());
+    if let Some(index) = before_entries.or(recovered.compacted.map(|(index, _)| index))
+        && index > base.index
+    {
+        damage.push(wal::Error::SnapshotMissing { dir: data_dir.join(SNAPSHOT_DIR), index });
     }
     if !continues {
         recovered.entries.clear();

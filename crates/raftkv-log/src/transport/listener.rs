@@ -151,7 +151,8 @@ async fn route(
         if is_stranger && !shared.has_met_strangers.swap(true, Ordering::Relaxed) {
             warn!(
                 "members of another cluster look for one of theirs at this address: if this machine has lost its data, stop \
-                 it, delete its new data directory, and let it join the other members with --join"
+                 it, delete its new data directory, and let it join the other members with --join. If it was restored \
+                 from a backup, stop those members instead"
             );
         }
     })?;
