@@ -32,12 +32,17 @@ pub struct Metrics {
     pub store_keys: Gauge,
     pub store_revision: Gauge,
     pub history_short: Gauge,
+    /// These two have the names that tools for etcd look for.
+    has_leader: Gauge,
+    resident_bytes: Gauge,
 }
 
 impl Metrics {
     pub fn new() -> Self {
-        let mut registry = Registry::with_prefix("raftkv");
-        let to = &mut registry;
+        let mut registry = Registry::default();
+        let has_leader = add(&mut registry, "etcd_server_has_leader", "1 if this member knows a leader");
+        let resident_bytes = add(&mut registry, "process_resident_memory_bytes", "Memory in use, or 0 if unknown");
+        let to = registry.sub_registry_with_prefix("raftkv");
         to.register("log_lines_dropped", "Log lines dropped because stderr was not read", logs::DROPPED.clone());
         Metrics {
             log: Arc::new(log::Metrics::new(to)),
@@ -49,16 +54,27 @@ impl Metrics {
             store_keys: add(to, "store_keys", "Keys in the store"),
             store_revision: add(to, "store_revision", "Revision of the store"),
             history_short: add(to, "history_short", "1 if --history-bytes has no room for the last 10 minutes"),
+            has_leader,
+            resident_bytes,
             registry,
         }
     }
 
     /// Returns the metrics in the OpenMetrics text format.
     pub fn encode(&self) -> String {
+        self.has_leader.set((self.log.raft_leader.get() != 0).into());
+        self.resident_bytes.set(resident_bytes().unwrap_or(0));
         let mut encoded = String::new();
         text::encode(&mut encoded, &self.registry).expect("a String takes any text");
         encoded
     }
+}
+
+/// Returns the memory that this process uses. Only Linux tells it.
+fn resident_bytes() -> Option<i64> {
+    let status = std::fs::read_to_string("/proc/self/status").ok()?;
+    let size = status.lines().find_map(|line| line.strip_prefix("VmRSS:"))?;
+    Some(size.trim().strip_suffix(" kB")?.parse::<i64>().ok()? * 1024)
 }
 
 impl Default for Metrics {

@@ -52,6 +52,33 @@ fn member_that_removes_itself_reports_success() {
     assert_eq!(answer["members"].as_array().unwrap().len(), 2, "{answer}");
 }
 
+/// A script that believed it had added a member could undo that, and remove a running one.
+#[test]
+fn change_that_is_made_already_is_refused() {
+    let cluster = Cluster::start(1);
+    let node = &cluster.nodes[0];
+    let refusal = |name, body| call(node, &format!("cluster/member/{name}"), &body).1["error"].clone();
+    let learner = json!({ "peerURLs": [format!("http://127.0.0.1:{}", free_port())], "isLearner": true });
+    must_call(node, "cluster/member/add", &learner);
+    assert_eq!(refusal("add", learner), "etcdserver: Peer URLs already exists");
+    assert_eq!(refusal("promote", json!({ "ID": 1 })), "etcdserver: can only promote a learner member");
+    must_call(node, "cluster/member/remove", &json!({ "ID": 2 }));
+    assert_eq!(refusal("remove", json!({ "ID": 2 })), "etcdserver: member not found");
+    let added = run(&["member", "add", &node.url(), &format!("--endpoints=http://127.0.0.1:{}", node.port)]);
+    assert_ne!(added.0, Some(0), "{added:?}");
+}
+
+#[test]
+fn tools_for_etcd_find_metrics_and_downgrade() {
+    let cluster = Cluster::start(1);
+    let node = &cluster.nodes[0];
+    let metrics = node.get("metrics").unwrap().text();
+    assert!(metrics.contains("\netcd_server_has_leader 1\n"), "{metrics}");
+    assert!(metrics.contains("\nprocess_resident_memory_bytes "), "{metrics}");
+    let validate = |version| call(node, "maintenance/downgrade", &json!({ "version": version })).0;
+    assert_eq!(["3.4", "3.3", "x"].map(validate), [200, 400, 400]);
+}
+
 /// Compares see the state before the transaction, in nested ones too. Patroni takes its leader key
 /// in this way.
 #[test]

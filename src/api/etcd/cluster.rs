@@ -1,4 +1,7 @@
 //! The members of the cluster.
+//!
+//! raftkv accepts a change that is made already, and etcd refuses it. So each call reads the members
+//! first.
 
 use raftkv_etcd_proto::etcdserverpb::cluster_server::Cluster;
 use raftkv_etcd_proto::etcdserverpb::{
@@ -14,6 +17,14 @@ use crate::kv::{self, Change, Consistency, Newcomer, PeerUrl, Reply};
 fn peer_urls(urls: &[String]) -> Result<Vec<PeerUrl>, Status> {
     let parsed: Option<Vec<PeerUrl>> = urls.iter().map(|url| PeerUrl::parse(url).ok()).collect();
     parsed.filter(|urls| !urls.is_empty()).ok_or_else(|| error::invalid("given member URLs are invalid"))
+}
+
+fn find(members: &[Member], id: u64) -> Result<&Member, Status> {
+    members.iter().find(|member| member.id == id).ok_or_else(|| conflict(kv::Conflict::NoMember(id)))
+}
+
+fn conflict(conflict: kv::Conflict) -> Status {
+    error::change(kv::ChangeFailure::Conflict(conflict))
 }
 
 impl Etcd {
@@ -35,14 +46,6 @@ impl Etcd {
         self.members(Consistency::Linearizable).await.map_err(|_| error::change(kv::ChangeFailure::Unknown))
     }
 
-    async fn check_member(&self, id: u64) -> Result<(), Status> {
-        let (_, members) = self.members(Consistency::Linearizable).await?;
-        match members.iter().any(|member| member.id == id) {
-            true => Ok(()),
-            false => Err(error::change(kv::ChangeFailure::Conflict(kv::Conflict::NoMember(id)))),
-        }
-    }
-
     /// Changes the members. Returns the ID that the change is about.
     async fn change(&self, change: Change) -> Result<u64, Status> {
         let changed = self.kv().reconfigure(change).await;
@@ -55,6 +58,10 @@ impl Cluster for Etcd {
     async fn member_add(&self, request: Request<MemberAddRequest>) -> Result<Response<MemberAddResponse>, Status> {
         let MemberAddRequest { peer_ur_ls, is_learner } = request.into_inner();
         let urls = peer_urls(&peer_ur_ls)?;
+        let (_, before) = self.members(Consistency::Linearizable).await?;
+        if before.iter().any(|member| urls.iter().any(|url| member.peer_ur_ls.contains(&url.to_string()))) {
+            return Err(error::urls_in_use());
+        }
         // Every new member learns first. This one waits until it is promoted.
         let newcomer = Newcomer { id: 0, urls, stays_learner: is_learner, directory: None };
         let id = self.change(Change::Join(newcomer)).await?;
@@ -68,10 +75,12 @@ impl Cluster for Etcd {
         request: Request<MemberRemoveRequest>,
     ) -> Result<Response<MemberRemoveResponse>, Status> {
         let id = request.into_inner().id;
-        // A member that has removed itself can read nothing afterwards.
-        let before = self.members(Consistency::Stale).await?;
+        let (header, before) = self.members(Consistency::Linearizable).await?;
+        find(&before, id)?;
         self.change(Change::Remove(id)).await?;
-        let (header, mut members) = if id == self.service.id() { before } else { self.changed_members().await? };
+        // A member that has removed itself can read nothing any more.
+        let (header, mut members) =
+            if id == self.service.id() { (header, before) } else { self.changed_members().await? };
         members.retain(|member| member.id != id);
         Ok(Response::new(MemberRemoveResponse { header, members }))
     }
@@ -82,7 +91,8 @@ impl Cluster for Etcd {
     ) -> Result<Response<MemberUpdateResponse>, Status> {
         let MemberUpdateRequest { id, peer_ur_ls } = request.into_inner();
         let urls = peer_urls(&peer_ur_ls)?;
-        self.check_member(id).await?;
+        let (_, before) = self.members(Consistency::Linearizable).await?;
+        find(&before, id)?;
         self.change(Change::Add(kv::Member { id, urls })).await?;
         let (header, members) = self.changed_members().await?;
         Ok(Response::new(MemberUpdateResponse { header, members }))
@@ -100,7 +110,10 @@ impl Cluster for Etcd {
         request: Request<MemberPromoteRequest>,
     ) -> Result<Response<MemberPromoteResponse>, Status> {
         let id = request.into_inner().id;
-        self.check_member(id).await?;
+        let (_, before) = self.members(Consistency::Linearizable).await?;
+        if !find(&before, id)?.is_learner {
+            return Err(conflict(kv::Conflict::NotALearner(id)));
+        }
         self.change(Change::Promote(id)).await?;
         let (header, members) = self.changed_members().await?;
         Ok(Response::new(MemberPromoteResponse { header, members }))

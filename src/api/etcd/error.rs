@@ -26,6 +26,10 @@ pub fn no_leader() -> Status {
     etcd(Code::Unavailable, "no leader")
 }
 
+pub fn urls_in_use() -> Status {
+    etcd(Code::FailedPrecondition, "Peer URLs already exists")
+}
+
 /// Ends a stream when the server stops.
 pub fn stopped() -> Status {
     etcd(Code::Unavailable, "server stopped")
@@ -87,7 +91,7 @@ pub fn change(failure: ChangeFailure) -> Status {
         ChangeFailure::Unknown => etcd(Code::Unavailable, "request timed out"),
         ChangeFailure::Conflict(conflict) => match conflict {
             Conflict::NoMember(_) | Conflict::RemovedId(_) => etcd(Code::NotFound, "member not found"),
-            Conflict::AddressInUse { .. } => precondition("Peer URLs already exists"),
+            Conflict::AddressInUse { .. } => urls_in_use(),
             Conflict::NotALearner(_) => precondition("can only promote a learner member"),
             Conflict::Behind(_) => precondition("can only promote a learner member which is in sync with leader"),
             Conflict::CannotLead(_) | Conflict::DoesNotTakeOver(_) => precondition("bad leader transferee"),

@@ -1,6 +1,7 @@
 //! What operators and health checks ask for.
 
 use raftkv_etcd_proto::etcdserverpb::alarm_request::AlarmAction;
+use raftkv_etcd_proto::etcdserverpb::downgrade_request::DowngradeAction;
 use raftkv_etcd_proto::etcdserverpb::maintenance_server::Maintenance;
 use raftkv_etcd_proto::etcdserverpb::{
     AlarmMember, AlarmRequest, AlarmResponse, AlarmType, DefragmentRequest, DefragmentResponse, DowngradeRequest,
@@ -94,16 +95,33 @@ impl Maintenance for Etcd {
             return Err(error::etcd(Code::FailedPrecondition, "not leader"));
         }
         let changed = self.kv().reconfigure(Change::Lead(target)).await;
-        let reply = changed.map_err(|refusal| match refusal.value {
+        changed.map_err(|refusal| match refusal.value {
             ChangeFailure::Conflict(_) => error::etcd(Code::FailedPrecondition, "bad leader transferee"),
             failure => error::change(failure),
         })?;
-        Ok(Response::new(MoveLeaderResponse { header: self.header(reply.at) }))
+        // etcd sends no header here.
+        Ok(Response::new(MoveLeaderResponse::default()))
     }
 
-    async fn downgrade(&self, _: Request<DowngradeRequest>) -> Result<Response<DowngradeResponse>, Status> {
-        Err(error::invalid("invalid downgrade target version"))
+    /// Checks the request as etcd does. raftkv has no format of etcd to convert, so nothing changes.
+    async fn downgrade(&self, request: Request<DowngradeRequest>) -> Result<Response<DowngradeResponse>, Status> {
+        let DowngradeRequest { action, version } = request.into_inner();
+        let (major, minor) = major_and_minor(VERSION).expect("the version is valid");
+        if action != DowngradeAction::Cancel as i32 {
+            let target =
+                major_and_minor(&version).ok_or_else(|| error::invalid("wrong downgrade target version format"))?;
+            if target != (major, minor - 1) {
+                return Err(error::invalid("invalid downgrade target version"));
+            }
+        }
+        let header = self.header(self.service.position());
+        Ok(Response::new(DowngradeResponse { header, version: format!("{major}.{minor}") }))
     }
+}
+
+fn major_and_minor(version: &str) -> Option<(u32, u32)> {
+    let mut numbers = version.split('.').map(|number| number.parse().ok());
+    Some((numbers.next()??, numbers.next()??))
 }
 
 /// Sends a backup as etcdctl wants a snapshot: with zeros up to a multiple of 512 bytes, and a

@@ -111,15 +111,6 @@ struct RunningWatcher {
     first_revision: u64,
 }
 
-impl RunningWatcher {
-    /// Returns the revision up to which the watcher has sent all events, or `None` if it is busy.
-    async fn sent_up_to(&self) -> Option<u64> {
-        let (reply, seen) = oneshot::channel();
-        self.progress.try_send(reply).ok()?;
-        timeout(PROGRESS_REPLY_TIME, seen).await.ok()?.ok()
-    }
-}
-
 impl WatchStream {
     async fn serve(
         mut self,
@@ -285,9 +276,16 @@ impl WatchStream {
     /// Returns the revision up to which all watchers have sent their events. Returns `None` if a
     /// watcher is busy, or if there is none.
     async fn all_sent_up_to(&self) -> Option<u64> {
-        let mut revisions = Vec::new();
+        // All are asked at once, so that few events come between their replies.
+        let mut replies = Vec::new();
         for running in self.running.values() {
-            revisions.push(running.sent_up_to().await?);
+            let (reply, seen) = oneshot::channel();
+            running.progress.try_send(reply).ok()?;
+            replies.push(seen);
+        }
+        let mut revisions = Vec::new();
+        for seen in replies {
+            revisions.push(timeout(PROGRESS_REPLY_TIME, seen).await.ok()?.ok()?);
         }
         revisions.into_iter().min()
     }

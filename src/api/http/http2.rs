@@ -40,7 +40,10 @@ const STREAM_WINDOW_BYTES: u32 = 256 << 10;
 
 /// Bytes of all request bodies that a client may send before they are read. h2 counts a small piece as
 /// 256 bytes, and ends the connection if such pieces fill half of this.
-const CONNECTION_WINDOW_BYTES: u32 = 1 << 20;
+///
+/// So this has room for a whole stream window of the smallest requests, which have 7 bytes. A client
+/// that cancels thousands of watches at once then waits, and keeps its connection.
+const CONNECTION_WINDOW_BYTES: u32 = STREAM_WINDOW_BYTES / 7 * 256 * 2;
 
 /// Requests that a client may give up before the server has seen them. After a pause, all that wait
 /// may end at once. With more, the connection ends.

@@ -99,10 +99,9 @@ impl Members {
                 return self.judge_addition(&member, &moved, conf_state);
             }
         }
-        let expected = self.iter().find(|member| {
-            let is_unused = newcomer.directory.is_none() || !self.has_started(member.id);
-            is_unused && member.urls.iter().any(|url| newcomer.urls.contains(url))
-        });
+        let expected = self
+            .iter()
+            .find(|member| !self.has_started(member.id) && member.urls.iter().any(|url| newcomer.urls.contains(url)));
         let id = match expected {
             Some(member) if newcomer.directory.is_none() => return Ok(Verdict::AlreadySo(member.id)),
             Some(member) => member.id,

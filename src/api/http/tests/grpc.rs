@@ -30,7 +30,9 @@ struct Answers {
 impl Grpc {
     async fn connect(server: &Server) -> Self {
         let stream = TokioIo::new(TcpStream::connect(server.address).await.unwrap());
-        let (sender, connection) = Builder::new(TokioExecutor::new()).handshake(stream).await.unwrap();
+        // With a smaller window, h2 ends a connection on which thousands of small answers wait.
+        let mut builder = Builder::new(TokioExecutor::new());
+        let (sender, connection) = builder.initial_connection_window_size(16 << 20).handshake(stream).await.unwrap();
         tokio::spawn(connection);
         Grpc(sender)
     }
@@ -98,6 +100,18 @@ async fn leases_that_are_renewed_at_once_all_go_on() {
     for _ in requests {
         let answer: LeaseKeepAliveResponse = answers.next().await.unwrap();
         assert_eq!((answer.id, answer.ttl), (id, 60));
+    }
+}
+
+/// A program with thousands of watches has connected again, and asks for all of them at once.
+#[tokio::test]
+async fn burst_of_watch_requests_keeps_the_connection() {
+    let server = Server::start().await;
+    let requests = vec![watch(b"k", WatchCreateRequest::default()); 5000];
+    let client = Grpc::connect(&server).await;
+    let (_sender, mut answers) = client.begin("etcdserverpb.Watch/Watch", requests.clone()).await;
+    for _ in requests {
+        assert!(answers.next::<WatchResponse>().await.unwrap().created);
     }
 }
 
