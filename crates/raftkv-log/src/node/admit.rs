@@ -117,7 +117,7 @@ pub fn admit(message: &Message, core: &Core) -> Result<(), Refusal> {
     }
 }
 
-pub fn is_response(kind: MessageType) -> bool {
+fn is_response(kind: MessageType) -> bool {
     matches!(
         kind,
         MessageType::MsgAppendResponse

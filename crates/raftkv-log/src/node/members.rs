@@ -335,6 +335,17 @@ impl Members {
         due
     }
 
+    /// Forgets the data directories of the peers that have refused this founder. Call it once the
+    /// founder has a store, which shows that those peers were left over.
+    pub fn forget_older_cluster(&mut self) {
+        for (peer, _) in self.unwritten_nonces.extract_if(.., |peer, _| self.refused_by.contains(peer)) {
+            match self.logged.get(&peer) {
+                Some(logged) => self.processes.insert(peer, logged.clone()),
+                None => self.processes.remove(&peer),
+            };
+        }
+    }
+
     /// Notes that a peer connects that the log does not list yet.
     pub fn note_stranger(&mut self, peer: u64) {
         self.strangers.insert(peer);

@@ -5,7 +5,7 @@ use raft::eraftpb::{Message, MessageType};
 use tokio::sync::oneshot;
 use tracing::{debug, warn};
 
-use super::admit::{Refusal, admit, is_response};
+use super::admit::{Refusal, admit};
 use super::durable_log::OnDurable;
 use super::members::NonceCheck;
 use super::report::LAGS_QUESTION;
@@ -114,7 +114,7 @@ impl<A: Send + 'static> Node<A> {
     }
 
     fn on_message(&mut self, message: Message) -> Result<(), Stopped> {
-        if self.members.may_be_of_older_cluster(message.from) && !is_response(message.get_msg_type()) {
+        if self.members.may_be_of_older_cluster(message.from) {
             match message.get_msg_type() {
                 MessageType::MsgRequestVote | MessageType::MsgRequestPreVote => self.members.hold_vote(message),
                 _ => self.count_refused("sender has not accepted this member"),

@@ -378,6 +378,7 @@ impl<A: Send + 'static> Node<A> {
         if !had_store && let Some(store) = self.members.store() {
             info!(%store, "the store has its identity");
             self.peers.set_store(store);
+            self.members.forget_older_cluster();
             self.write_nonces();
         }
         // Reads come after the writes that they must see, and a snapshot after all that it covers.

@@ -38,6 +38,18 @@ fn founder_writes_only_nonces_of_its_own_cluster() {
     assert_eq!(members.take_nonces_to_write(), [(3, 33)]);
 }
 
+/// The other founders have made a store while this one waited because of an old member 5.
+#[test]
+fn founder_accepts_the_successor_of_an_old_member() {
+    let mut members = members(1, 5, true);
+    members.check_process(5, process(55));
+    members.refused(5);
+    members.learn_store(StoreId::new(7).unwrap(), 1);
+    members.forget_older_cluster();
+    assert_eq!(members.take_nonces_to_write(), []);
+    assert_eq!(members.check_process(5, process(56)), NonceCheck::New);
+}
+
 #[test]
 fn member_with_other_nonce_is_refused() {
     let mut members = members(1, 3, false);
