@@ -17,7 +17,7 @@ use tracing::debug;
 
 use super::client::Client;
 use super::resp::{self, BadInput, Frame, Input, Protocol};
-use super::{Api, pipeline};
+use super::{ANSWERS_BYTES_MAX, Api, pipeline};
 use crate::api::budget::{Charge, SMALL_BYTES_MAX};
 use crate::kv::Caller;
 
@@ -79,25 +79,26 @@ struct Untaken {
 impl Outbox {
     /// Sends answers. This waits only if the client has left too many of them. Some clients take
     /// none before they have sent all their commands.
+    ///
+    /// Fails if all clients together have left too many. To wait for them would keep these answers in
+    /// memory, too.
     pub async fn send(&self, answers: Vec<u8>) -> io::Result<()> {
         let bytes = answers.len();
-        let _shared_room = if bytes > SMALL_BYTES_MAX { Some(self.take_shared_room(bytes).await?) } else { None };
+        let is_charged = UNTAKEN_BYTES_MAX - self.room.available_permits() + bytes > SMALL_BYTES_MAX;
+        let shared_room = is_charged.then(|| self.shared_room.clone().try_acquire_many_owned(bytes as u32));
+        let _shared_room =
+            shared_room.transpose().map_err(|_| io::Error::other("too many answers wait for clients"))?;
         let _room = self.take_room(bytes.min(UNTAKEN_BYTES_MAX)).await;
-        self.queue.send(Untaken { answers, _room, _shared_room }).map_err(|_| io::ErrorKind::BrokenPipe.into())
+        self.queue.send(Untaken { answers, _room, _shared_room }).map_err(|_| io::ErrorKind::BrokenPipe)?;
+        // While room is short, a client takes its answers before its next command runs.
+        if is_charged && self.shared_room.available_permits() < ANSWERS_BYTES_MAX / 2 {
+            drop(self.take_room(UNTAKEN_BYTES_MAX).await);
+        }
+        Ok(())
     }
 
     async fn take_room(&self, bytes: usize) -> OwnedSemaphorePermit {
         self.room.clone().acquire_many_owned(bytes as u32).await.expect("the semaphore is never closed")
-    }
-
-    /// Fails if other clients leave no room. Waiting for them would keep these answers in memory, too.
-    async fn take_shared_room(&self, bytes: usize) -> io::Result<OwnedSemaphorePermit> {
-        if self.shared_room.available_permits() < bytes {
-            // The client makes room itself when it takes its earlier answers.
-            drop(self.take_room(UNTAKEN_BYTES_MAX).await);
-        }
-        let room = self.shared_room.clone().try_acquire_many_owned(bytes as u32);
-        room.map_err(|_| io::Error::other("too many bytes of answers wait for their clients"))
     }
 }
 
@@ -201,10 +202,13 @@ mod tests {
             (Outbox { queue, room, shared_room: shared_room.clone() }, untaken)
         };
         let ((first, mut untaken), (second, _untaken)) = (connect(), connect());
-        first.send(vec![0; 1 << 20]).await.unwrap();
-        assert!(second.send(vec![0; 1 << 20]).await.is_err());
-        second.send(b"+OK\r\n".to_vec()).await.expect("small answers go on");
-        let (sent, ()) = tokio::join!(first.send(vec![0; 1 << 20]), async { drop(untaken.recv().await) });
-        sent.expect("the client has taken its first answer");
+        let meanwhile = async {
+            let large = untaken.recv().await;
+            assert!(second.send(vec![0; 1 << 20]).await.is_err());
+            second.send(b"+OK\r\n".to_vec()).await.expect("small answers go on");
+            drop(large);
+        };
+        tokio::join!(first.send(vec![0; 1 << 20]), meanwhile).0.unwrap();
+        assert_eq!(shared_room.available_permits(), 1 << 20);
     }
 }
