@@ -40,7 +40,8 @@ pub async fn answer(
     let serve = async |body: &mut Incoming, reply| match v1 {
         Some(path) => v1::answer(context, &method, path, uri.query(), conditions, body, reply).await,
         None => match v3::call(uri.path()).filter(|_| method == Method::POST) {
-            Some(call) => v3::answer(context, call, body, reply).await,
+            // Boxed, because hyper moves the future of each request, and this part is large.
+            Some(call) => Box::pin(v3::answer(context, call, body, reply)).await,
             None => route(context, &method, &uri, conditions, body, reply).await,
         },
     };
