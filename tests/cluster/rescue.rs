@@ -79,7 +79,8 @@ fn restored_stores_reuse_no_lease_and_no_revision() {
     let file = cluster.root.path().join("backup");
     let saved = back_up(&cluster.nodes[0], &file);
     let (first, second) = (restore(&file, "first", &[]), restore(&file, "second", &["--bump-revision=2000000000"]));
-    let grant = |node: &Node| request("POST", node.port, "/v1/leases?ttl=1h", b"").unwrap().json()["id"].to_string();
+    let grant =
+        |node: &Node| request("POST", node.port, "/v1/leases?ttl=1h", b"").unwrap().json()["lease"].as_u64().unwrap();
     let ids = BTreeSet::from([&cluster.nodes[0], &first, &second].map(grant));
     assert_eq!(ids.len(), 3, "{ids:?}");
     assert_eq!(revision(&second), saved + 2_000_000_000);
