@@ -389,16 +389,14 @@ fn forgotten_member_delays_new_cluster() {
     let mut cluster = Cluster::start(3);
     cluster.nodes[0].must_put("k", "old");
     let forgotten = cluster.add_member(0, 4);
+    let url = cluster.nodes[forgotten].url();
+    cluster.nodes[..3].iter_mut().for_each(|node| node.kill());
+    // One after the other, because two that have not heard of the old member yet would found a store.
     for node in &mut cluster.nodes[..3] {
-        node.kill();
         fs::remove_dir_all(&node.dir).unwrap();
         node.start();
+        node.wait_logged(&format!("member 4 at {url} belongs to an older cluster"), 1);
     }
-    let url = cluster.nodes[forgotten].url();
-    wait_for("the new members name the old one", || {
-        let names_it = |log: String| log.contains(&format!("member 4 at {url} belongs to an older cluster"));
-        cluster.nodes[..3].iter().all(|node| names_it(node.log())).then_some(())
-    });
     for node in &cluster.nodes[..3] {
         assert_eq!(node.get("k").unwrap().status, 503, "{}", node.log());
     }
