@@ -351,7 +351,8 @@ fn full_store_takes_deletions_in_a_pipeline() {
     let mut key = 0;
     wait_for("a full store", || {
         key += 1;
-        let outcome = redis::cmd("SET").arg(key).arg(&value[..]).query::<Value>(&mut connection);
+        // `SET` is refused earlier, when a small value still fits.
+        let outcome = redis::cmd("APPEND").arg(key).arg(&value[..]).query::<Value>(&mut connection);
         outcome.err().filter(|error| error.to_string().contains("store is full"))
     });
     let mut raw = TcpStream::connect(("127.0.0.1", ports[0])).unwrap();
