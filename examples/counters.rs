@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use anyhow::Context;
 use bytes::Bytes;
-use raftkv_log::{Entry, Error, Member, Options, PeerUrl, Replica, Start, StateMachine, WriteImage};
+use raftkv_log::{Entry, Error, Member, Options, PeerUrl, Replica, Start, StateMachine, WriteSnapshot};
 use serde::{Deserialize, Serialize};
 
 /// The state that every member holds.
@@ -25,7 +25,7 @@ fn parse(command: &[u8]) -> Option<(&str, i64)> {
 
 impl StateMachine for Counters {
     /// The counter's new total.
-    type Answer = i64;
+    type Output = i64;
 
     fn initial(_index: u64) -> Self {
         Counters { totals: BTreeMap::new() }
@@ -45,7 +45,7 @@ impl StateMachine for Counters {
         Ok(())
     }
 
-    fn snapshot(&self) -> WriteImage {
+    fn snapshot(&self) -> WriteSnapshot {
         let state = self.clone();
         Box::new(move |file| Ok(serde_json::to_writer(file, &state)?))
     }
@@ -66,7 +66,7 @@ async fn main() -> anyhow::Result<()> {
     }
     let mut replicas = Vec::new();
     for id in 1..=3 {
-        let options = Options::new(id, Start::Found(members.clone()), root.path().join(id.to_string()));
+        let options = Options::new(id, Start::Bootstrap(members.clone()), root.path().join(id.to_string()));
         replicas.push(Replica::<Counters>::start(options, Arc::default()).await?);
     }
 

@@ -201,21 +201,21 @@ impl Config {
     }
 
     /// Returns the ID of this member in a new cluster.
-    pub fn founder_id(&self) -> u64 {
+    pub fn initial_member_id(&self) -> u64 {
         self.id.unwrap_or(1)
     }
 
     /// Returns this member's own URLs in `--cluster`. Only a first start needs them. Later the data
     /// directory knows the members, and the list may be out of date.
-    pub fn founding_urls(&self) -> Result<&[PeerUrl], NotAFounder> {
-        let id = self.founder_id();
+    pub fn initial_urls(&self) -> Result<&[PeerUrl], NotAnInitialMember> {
+        let id = self.initial_member_id();
         let own = self.cluster.iter().find(|member| member.id == id);
-        own.map(|member| &*member.urls).ok_or(NotAFounder { id, founders: self.cluster.len() })
+        own.map(|member| &*member.urls).ok_or(NotAnInitialMember { id, initial_members: self.cluster.len() })
     }
 
     /// Returns the directory of the log, the snapshots and this member's identity.
     pub fn data_dir(&self) -> PathBuf {
-        self.data_dir.clone().unwrap_or_else(|| format!("raftkv-{}", self.founder_id()).into())
+        self.data_dir.clone().unwrap_or_else(|| format!("raftkv-{}", self.initial_member_id()).into())
     }
 }
 
@@ -231,10 +231,10 @@ pub enum Join {
 
 /// `--id` has no entry in `--cluster`.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("--id {id} has no entry in --cluster, which lists members 1 to {founders}; a first start needs one")]
-pub struct NotAFounder {
+#[error("--id {id} has no entry in --cluster, which lists members 1 to {initial_members}; a first start needs one")]
+pub struct NotAnInitialMember {
     id: u64,
-    founders: usize,
+    initial_members: usize,
 }
 
 /// How log lines are written to stderr.

@@ -33,15 +33,12 @@
 
 pub mod api;
 pub mod cli;
-pub mod command;
 pub mod config;
 #[cfg(any(test, fuzzing))]
 #[path = "../fuzz/properties/mod.rs"]
 pub mod fuzzing;
-pub mod kv;
 pub mod logs;
 pub mod metrics;
 pub mod offline;
 pub mod origin;
 pub mod server;
-pub mod store;

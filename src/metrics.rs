@@ -60,6 +60,14 @@ impl Metrics {
         }
     }
 
+    /// Updates the gauges of the store.
+    pub fn record_store(&self, stats: raftkv_kv::StoreStats) {
+        self.applied_index.set(stats.applied.cast_signed());
+        self.store_keys.set(stats.keys as i64);
+        self.store_revision.set(stats.revision.cast_signed());
+        self.history_short.set(stats.has_short_history.into());
+    }
+
     /// Returns the metrics in the OpenMetrics text format.
     pub fn encode(&self) -> String {
         self.has_leader.set((self.log.raft_leader.get() != 0).into());

@@ -13,7 +13,7 @@ use raftkv_log::replica::rescue::{self, Saved, Unused};
 use raftkv_log::wal::{self, identity};
 
 pub use self::inspect::{Findings, inspect};
-use crate::store::{BadImage, State, read_revision};
+use raftkv_kv::store::{InvalidSnapshot, State, read_revision};
 
 /// Why nothing was done.
 #[derive(Debug, thiserror::Error)]
@@ -35,7 +35,7 @@ pub enum Error {
     )]
     OtherUser { data_dir: PathBuf, uid: u32 },
     #[error(transparent)]
-    Image(#[from] BadImage),
+    SnapshotReader(#[from] InvalidSnapshot),
     #[error(transparent)]
     Start(#[from] StartError),
     #[error(transparent)]
@@ -67,7 +67,7 @@ impl Summary {
 /// Checks that a backup is intact, and returns its revision.
 pub fn verify_backup(backup: &Path) -> Result<u64, Error> {
     rescue::verify_backup(backup)?;
-    let (_, image) = rescue::open_image(backup)?;
+    let (_, image) = rescue::open_data(backup)?;
     Ok(read_revision(image)?)
 }
 
@@ -80,15 +80,15 @@ pub fn restore(backup: &Path, data_dir: &Path, own: Member, skipped_revisions: u
         return Err(Error::InUse(data_dir.to_owned()));
     }
     let Saved { meta, state, .. } = rescue::read_backup::<State>(backup)?;
-    let state = in_new_store(&state.state(), skipped_revisions)?;
+    let state = in_new_cluster(&state.state(), skipped_revisions)?;
     rescue::found(data_dir, own, &meta, &state, Vec::new())?;
     Ok(Summary::of(&state))
 }
 
 /// Returns a copy of the state that can continue in a new store.
-fn in_new_store(state: &State, skipped_revisions: u64) -> Result<State, Error> {
+fn in_new_cluster(state: &State, skipped_revisions: u64) -> Result<State, Error> {
     let mut state = state.clone();
-    state.begin_new_store(skipped_revisions, getrandom::u64().map_err(wal::Error::Random)?);
+    state.begin_new_cluster(skipped_revisions, getrandom::u64().map_err(wal::Error::Random)?);
     Ok(state)
 }
 
@@ -126,7 +126,7 @@ impl Survivor {
 
     /// Founds a new cluster in the directory. Returns where the old files are now.
     pub fn rescue(&self, skipped_revisions: u64) -> Result<(Summary, PathBuf), Error> {
-        let state = in_new_store(&self.saved.state.state(), skipped_revisions)?;
+        let state = in_new_cluster(&self.saved.state.state(), skipped_revisions)?;
         let old = self.directory.replace(&self.saved, &state)?;
         Ok((Summary::of(&state), old))
     }

@@ -75,7 +75,7 @@ fn default_port(scheme: &str) -> u16 {
 
 /// Why a request is refused.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum Refused {
+pub enum OriginError {
     #[error("web pages of {0} may not use this server; --allow-origin {0} permits them")]
     ForeignPage(Origin),
     /// A page without an origin of its own, or a link on one.
@@ -104,7 +104,7 @@ impl OriginPolicy {
     /// On a `loopback` connection, `Host` must name this machine. On others it may be any name,
     /// because a server cannot know all names that its network gives it. There only the name of a
     /// page is checked.
-    pub fn check(&self, headers: &HeaderMap, uri: &Uri, loopback: bool) -> Result<bool, Refused> {
+    pub fn check(&self, headers: &HeaderMap, uri: &Uri, loopback: bool) -> Result<bool, OriginError> {
         let header = |name: &HeaderName| headers.get(name).map(|value| value.to_str().unwrap_or("?"));
         let host = uri.authority().map(Authority::as_str).or_else(|| header(&HOST));
         let page = header(&ORIGIN);
@@ -115,12 +115,12 @@ impl OriginPolicy {
         if !allowed {
             let same = page.is_none() || origin.as_ref().zip(host).is_some_and(|(origin, host)| origin.matches(host));
             if !same || header(&SEC_FETCH_SITE) == Some("cross-site") {
-                return Err(origin.map_or(Refused::UnnamedPage, Refused::ForeignPage));
+                return Err(origin.map_or(OriginError::UnnamedPage, OriginError::ForeignPage));
             }
         }
         let name = if loopback { host.map(|host| split_port(host).0) } else { origin.as_ref().map(|page| &*page.host) };
         match name {
-            Some(name) if !self.is_own_name(name) => Err(Refused::UnknownHost(shown(name))),
+            Some(name) if !self.is_own_name(name) => Err(OriginError::UnknownHost(shown(name))),
             Some(_) | None => Ok(allowed),
         }
     }
@@ -247,8 +247,8 @@ mod tests {
             for (loopback, expected) in [(true, local), (false, remote)] {
                 let found = match policy.check(&headers, &Uri::from_static("/key"), loopback) {
                     Ok(_) => "ok",
-                    Err(Refused::ForeignPage(_) | Refused::UnnamedPage) => "page",
-                    Err(Refused::UnknownHost(_)) => "host",
+                    Err(OriginError::ForeignPage(_) | OriginError::UnnamedPage) => "page",
+                    Err(OriginError::UnknownHost(_)) => "host",
                 };
                 assert_eq!(found, expected, "{line}, loopback: {loopback}");
             }
@@ -260,6 +260,6 @@ mod tests {
         let headers = HeaderMap::from_iter([(HOST, "localhost".parse().unwrap())]);
         let check = |uri| OriginPolicy::default().check(&headers, &Uri::from_static(uri), true);
         assert_eq!(check("http://localhost:9121/key"), Ok(false));
-        assert_eq!(check("http://evil.example/key"), Err(Refused::UnknownHost("'evil.example'".to_owned())));
+        assert_eq!(check("http://evil.example/key"), Err(OriginError::UnknownHost("'evil.example'".to_owned())));
     }
 }

@@ -28,12 +28,12 @@ use self::first_start::FirstStart;
 use self::plan::Plan;
 use crate::api::http::{Api, Limits};
 use crate::api::{port, redis};
-use crate::config::{Config, HISTORY_BYTES_DEFAULT, Join, NotAFounder};
-use crate::kv::Service;
+use crate::config::{Config, HISTORY_BYTES_DEFAULT, Join, NotAnInitialMember};
 use crate::logs;
 use crate::metrics::Metrics;
 use crate::origin::OriginPolicy;
-use crate::store::State;
+use raftkv_kv::Service;
+use raftkv_kv::store::State;
 
 /// Time for the last answers to reach their clients at a stop, in addition to the request time-out.
 const GRACE: Duration = Duration::from_secs(1);
@@ -42,7 +42,7 @@ const GRACE: Duration = Duration::from_secs(1);
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     #[error(transparent)]
-    NotAFounder(#[from] NotAFounder),
+    NotAnInitialMember(#[from] NotAnInitialMember),
     #[error(
         "--id {0} cannot be used with --join URL, because the cluster chooses the ID; leave --id away, or give --join \
          without a URL"
@@ -98,7 +98,7 @@ impl Error {
     pub fn exit_code(&self) -> u8 {
         match self {
             Error::Start { error: StartError::AlreadyRemoved { .. } } => 0,
-            Error::NotAFounder(_)
+            Error::NotAnInitialMember(_)
             | Error::ChosenId(_)
             | Error::OwnCluster { .. }
             | Error::Start {
@@ -237,10 +237,10 @@ async fn serve(config: Config, started: Instant) -> Result<(), Error> {
     let client_urls = config.advertise_client.clone();
     let client_urls = client_urls.unwrap_or_else(|| vec![describe::client_url(addresses[0], prepared.own_urls())]);
     prepared.describe(name, client_urls);
-    let first_start = prepared.first_start().map(|founders| FirstStart {
+    let first_start = prepared.first_start().map(|initial_members| FirstStart {
         id,
         own_urls: prepared.own_urls().to_vec(),
-        founders: founders.to_vec(),
+        initial_members: initial_members.to_vec(),
     });
     let replica = prepared.start()?;
     let log = replica.handle();

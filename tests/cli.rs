@@ -29,7 +29,7 @@ fn command(args: &[&str], variables: &[(&str, &str)], directory: &TempDir) -> Co
 
 /// Checks that `raftkv` exits with 2 and prints exactly one line, on stderr. Returns the line
 /// without the program name.
-fn refusal(args: &[&str], variables: &[(&str, &str)]) -> String {
+fn rejection(args: &[&str], variables: &[(&str, &str)]) -> String {
     let output = run(args, variables);
     let stderr = String::from_utf8(output.stderr).expect("text");
     assert_eq!(output.status.code(), Some(2), "{args:?} {variables:?}: {stderr}");
@@ -101,31 +101,31 @@ fn invalid_argument_exits_2_with_one_line() {
         (&["bench", "127.0.0.1:9121"], ["endpoint \"127.0.0.1:9121\"", "use http://HOST:PORT"]),
         (&["--id", "1", "bench"], ["unexpected argument \"bench\"", "--help"]),
     ] {
-        let line = refusal(args, &[]);
+        let line = rejection(args, &[]);
         assert!(parts.iter().all(|part| line.contains(part)), "{args:?}: {line}");
     }
 }
 
 #[test]
 fn first_start_with_unlisted_id_is_refused() {
-    let line = refusal(&["-id=4", "-cluster=http://127.0.0.1:1,http://127.0.0.1:2"], &[]);
+    let line = rejection(&["-id=4", "-cluster=http://127.0.0.1:1,http://127.0.0.1:2"], &[]);
     assert!(line.contains("--id 4") && line.contains("members 1 to 2"), "{line}");
 }
 
 #[test]
 fn flag_overrides_environment_and_default() {
-    let line = refusal(&[], &[("RAFTKV_ID", "7")]);
+    let line = rejection(&[], &[("RAFTKV_ID", "7")]);
     assert!(line.contains("--id 7"), "{line}");
-    let line = refusal(&["--id", "9"], &[("RAFTKV_ID", "7")]);
+    let line = rejection(&["--id", "9"], &[("RAFTKV_ID", "7")]);
     assert!(line.contains("--id 9"), "{line}");
-    let line = refusal(&["--id", "9"], &[("RAFTKV_ID", "not a number")]);
+    let line = rejection(&["--id", "9"], &[("RAFTKV_ID", "not a number")]);
     assert!(line.contains("--id 9"), "the flag overrides the invalid variable: {line}");
-    let line = refusal(&["--id", "9"], &[("RAFTKV_TICK", ""), ("RAFTKV_LISTEN", "")]);
+    let line = rejection(&["--id", "9"], &[("RAFTKV_TICK", ""), ("RAFTKV_LISTEN", "")]);
     assert!(line.contains("--id 9"), "an empty variable counts as unset: {line}");
     let get = run(&["get", "k", "--timeout", "100ms"], &[("RAFTKV_ENDPOINTS", "")]);
     assert_eq!(get.status.code(), Some(3), "the default is used: {get:?}");
-    let line = refusal(&["lease"], &[("RAFTKV_ENDPOINTS", "http://127.0.0.1:1")]);
-    assert_eq!(line, refusal(&["lease"], &[]), "the variable does not change the error");
+    let line = rejection(&["lease"], &[("RAFTKV_ENDPOINTS", "http://127.0.0.1:1")]);
+    assert_eq!(line, rejection(&["lease"], &[]), "the variable does not change the error");
 }
 
 /// The operator has to fix a unit file or a manifest, so the error names the variable and not the
@@ -147,7 +147,7 @@ fn invalid_variable_is_named_in_error() {
         ("RAFTKV_LOG_FORMAT", "xml"),
         ("RUST_LOG", "raftkv=loud=er"),
     ] {
-        let line = refusal(&[], &[(variable, value)]);
+        let line = rejection(&[], &[(variable, value)]);
         assert!(line.starts_with(&format!("{variable} \"{value}\": ")), "{line}");
     }
 }

@@ -5,8 +5,8 @@ mod model;
 use bytes::Bytes;
 use model::Model;
 use proptest::prelude::*;
-use raftkv::command::{Attach, Block, Command, Compare, KeyRange, Op, Operand, Order, OrderBy, Query, Relation};
-use raftkv::store::{State, read_image, write_image};
+use raftkv_kv::command::{Attach, Block, Command, Compare, KeyRange, Op, Operand, Order, OrderBy, Query, Relation};
+use raftkv_kv::store::{State, read_snapshot, write_snapshot};
 use raftkv_log::channel::{RequestId, Writes};
 use raftkv_log::state_machine::Entry;
 
@@ -233,12 +233,12 @@ proptest! {
 
     #[test]
     fn store_agrees_with_model(steps in prop::collection::vec(step(), 1..60)) {
-        let (mut state, mut model) = (State::founded(1), Model::default());
+        let (mut state, mut model) = (State::bootstrapped(1), Model::default());
         for (counter, step) in (1..).zip(&steps) {
             let Some(command) = encode(step, &state) else {
                 let mut image = Vec::new();
-                write_image(&state, &mut image).unwrap();
-                let restored = read_image(&image[..]).unwrap();
+                write_snapshot(&state, &mut image).unwrap();
+                let restored = read_snapshot(&image[..]).unwrap();
                 assert_eq!(restored, state);
                 state = restored;
                 continue;

@@ -4,10 +4,10 @@
 use hyper::Uri;
 use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
 
-use super::reply::Refusal;
+use super::reply::ApiError;
 use super::target::{Route, consistency, key, no_parameters};
 use super::v1::{addresses, member_id};
-use crate::command::KEY_BYTES_MAX;
+use raftkv_kv::command::KEY_BYTES_MAX;
 use raftkv_log::cluster::{PeerUrl, URLS_MAX};
 
 /// Largest error response, in bytes. It must stay short even if it quotes a long request.
@@ -27,16 +27,16 @@ pub fn target(bytes: &[u8]) {
             assert_eq!((&again, Route::of(&again)), (&found, Route::of(&found)));
             match member_id(&found, "usage") {
                 Ok(id) => assert!(id != 0 && found.iter().all(u8::is_ascii_digit)),
-                Err(refusal) => one_line(&refusal),
+                Err(rejection) => one_line(&rejection),
             }
         }
-        Err(refusal) => one_line(&refusal),
+        Err(rejection) => one_line(&rejection),
     }
     let query = uri.query();
     match (consistency(query), no_parameters(query)) {
-        (Ok(_), Err(refusal)) | (Err(refusal), Ok(())) => one_line(&refusal),
-        (Err(refusal), Err(other)) => {
-            one_line(&refusal);
+        (Ok(_), Err(rejection)) | (Err(rejection), Ok(())) => one_line(&rejection),
+        (Err(rejection), Err(other)) => {
+            one_line(&rejection);
             one_line(&other);
         }
         (Ok(_), Ok(())) => assert!(query.is_none_or(|query| query.bytes().all(|byte| byte == b'&'))),
@@ -48,15 +48,15 @@ pub fn target(bytes: &[u8]) {
 pub fn addresses_body(bytes: &[u8]) {
     let urls = match addresses(bytes) {
         Ok(urls) => urls,
-        Err(refusal) => return one_line(&refusal),
+        Err(rejection) => return one_line(&rejection),
     };
     assert!((1..=URLS_MAX).contains(&urls.len()), "one member has {} URLs", urls.len());
     let text = urls.iter().map(PeerUrl::to_string).collect::<Vec<_>>().join("+");
     assert_eq!(addresses(text.as_bytes()).ok(), Some(urls));
 }
 
-fn one_line(refusal: &Refusal) {
-    let line = refusal.line();
+fn one_line(rejection: &ApiError) {
+    let line = rejection.line();
     let text = line.strip_suffix('\n').expect("an error ends with a newline");
     assert!(line.len() <= REFUSAL_BYTES_MAX, "the error has {} bytes", line.len());
     assert!(!text.is_empty() && !text.contains(char::is_control), "{line:?}");

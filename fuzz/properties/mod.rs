@@ -5,9 +5,10 @@
 //! `fuzz/regressions`, so a fixed bug stays fixed without a fuzzer. Released binaries do not
 //! contain them.
 
+use raftkv_kv::store;
 use raftkv_log::{node, transport, wal};
 
-use crate::{api, store};
+use crate::api;
 
 /// A function, and its name. The name is also that of its directory in `fuzz/corpus`.
 type Target = (&'static str, fn(&[u8]));

@@ -51,7 +51,7 @@ impl Protocol for Port {
     async fn serve(self, mut connection: Connection, stopping: CancellationToken) {
         let protocol = tokio::select! {
             biased;
-            protocol = recognize(&mut connection, self.http.limits().head_time) => protocol,
+            protocol = recognize(&mut connection, self.http.limits().header_timeout) => protocol,
             () = stopping.cancelled() => return,
         };
         match protocol {
@@ -65,10 +65,10 @@ impl Protocol for Port {
         }
     }
 
-    async fn refuse(self, mut connection: Connection) {
-        match recognize(&mut connection, self.http.limits().net.linger_time).await {
+    async fn reject(self, mut connection: Connection) {
+        match recognize(&mut connection, self.http.limits().net.linger_timeout).await {
             Some(WireProtocol::Http1 | WireProtocol::Tls) => connection.finish(http::http1::busy().as_bytes()).await,
-            Some(WireProtocol::Http2) => http::http2::refuse(self.http, connection).await,
+            Some(WireProtocol::Http2) => http::http2::reject(self.http, connection).await,
             None => {}
         }
     }

@@ -124,7 +124,7 @@ impl Failure {
         match self {
             Failure::Client(Error::NotFound(_) | Error::Condition(_)) => 1,
             Failure::Usage(_) | Failure::Client(Error::InvalidEndpoint(_)) => 2,
-            Failure::Client(Error::Refused(_) | Error::NotApplied(_)) | Failure::File(_) | Failure::Runtime(_) => 3,
+            Failure::Client(Error::Rejected(_) | Error::NotApplied(_)) | Failure::File(_) | Failure::Runtime(_) => 3,
             // A write was applied before its result could not be printed.
             Failure::Client(Error::Unknown(_)) | Failure::Partly { .. } | Failure::Output(_) => 4,
         }

@@ -121,11 +121,11 @@ impl Pages {
         for key in &found {
             last = BASE64_STANDARD
                 .decode(key["key"].as_str().unwrap_or_default())
-                .map_err(|error| Error::Refused(format!("etcd has sent a key that is not base64: {error}")))?;
+                .map_err(|error| Error::Rejected(format!("etcd has sent a key that is not base64: {error}")))?;
             if last.len() > KEY_BYTES_MAX {
                 let (name, len) = (String::from_utf8_lossy(&last[..64]).into_owned(), last.len());
                 let why = format!("the key {name:?}… has {len} bytes, and raftkv takes {KEY_BYTES_MAX}");
-                return Err(Error::Refused(why));
+                return Err(Error::Rejected(why));
             }
         }
         last.push(0);

@@ -38,7 +38,7 @@ impl Inspect {
             Ok(found) => found,
             Err(error) => return complain(error, 1),
         };
-        match (printed(print(&found, self.keys)), found.is_damaged) {
+        match (printed(print(&found, self.keys)), found.is_corrupt) {
             (code, false) => code,
             (_, true) => ExitCode::from(1),
         }

@@ -85,10 +85,10 @@ fn explain(survivor: &Survivor) -> io::Result<()> {
     let (member, meta) = (survivor.member(), &survivor.saved.meta);
     let others: Vec<String> = meta.members.iter().filter(|other| other.id != member).map(describe).collect();
     let mut err = io::stderr().lock();
-    for damage in &survivor.saved.damage {
-        writeln!(err, "Damaged: {damage}")?;
+    for corruption in &survivor.saved.corruption {
+        writeln!(err, "Damaged: {corruption}")?;
     }
-    if !survivor.saved.damage.is_empty() {
+    if !survivor.saved.corruption.is_empty() {
         writeln!(err, "Writes after the damage may be missing. Another directory or a backup may have more.")?;
     }
     writeln!(

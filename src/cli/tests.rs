@@ -30,7 +30,7 @@ fn serve(line: &str) -> Result<Config, String> {
 #[test]
 fn defaults_start_one_node_on_port_9121() {
     let config = serve("").unwrap();
-    assert_eq!((config.founder_id(), config.port, config.log_format), (1, 9121, LogFormat::Text));
+    assert_eq!((config.initial_member_id(), config.port, config.log_format), (1, 9121, LogFormat::Text));
     assert_eq!(config.cluster.len(), 1);
     assert_eq!(config.cluster[0].id, 1);
     assert_eq!(config.cluster[0].urls, [PeerUrl::parse("http://127.0.0.1:9021").unwrap()]);
@@ -46,7 +46,7 @@ fn defaults_start_one_node_on_port_9121() {
 async fn defaults_are_those_of_the_log() {
     let config = serve("").unwrap();
     let (members, own_urls) = (config.cluster.clone(), Some(config.cluster[0].urls.clone()));
-    let library = Options { own_urls, ..Options::new(1, Start::Found(members), config.data_dir()) };
+    let library = Options { own_urls, ..Options::new(1, Start::Bootstrap(members), config.data_dir()) };
     let plan = Plan::first(&config).await.unwrap();
     assert_eq!(format!("{:?}", options(&config, plan)), format!("{library:?}"));
 }
@@ -73,7 +73,7 @@ fn every_flag_sets_its_value() {
                 --wal-segment-bytes 1GiB --log-format json";
     for line in [line.to_owned(), line.replace("--", "-"), line.replace("10s", "10000ms").replace("4MiB", "4194304")] {
         let config = serve(&line).unwrap();
-        assert_eq!((config.founder_id(), config.port, config.log_format), (2, 0, LogFormat::Json));
+        assert_eq!((config.initial_member_id(), config.port, config.log_format), (2, 0, LogFormat::Json));
         let urls: Vec<_> = config.cluster.iter().map(|member| (member.id, member.urls.len())).collect();
         assert_eq!(urls, [(1, 1), (2, 2)]);
         let old: Vec<String> = config.moved_from.iter().flatten().map(ToString::to_string).collect();
@@ -92,7 +92,7 @@ fn every_flag_sets_its_value() {
         assert_eq!(config.request_timeout, Duration::from_secs(600));
         assert_eq!((config.max_value_bytes, config.wal_segment_bytes), (4 << 20, 1 << 30));
         assert_eq!(config.quota_bytes, Some(2 << 30));
-        config.founding_urls().unwrap();
+        config.initial_urls().unwrap();
     }
 }
 
@@ -228,7 +228,7 @@ fn every_command_and_argument_is_described() {
 #[test]
 fn unlisted_id_is_refused_by_the_server_only() {
     let config = serve("--id 4 --cluster http://a:1,http://b:1").unwrap();
-    let error = config.founding_urls().unwrap_err().to_string();
+    let error = config.initial_urls().unwrap_err().to_string();
     assert!(error.contains("--id 4") && error.contains("members 1 to 2"), "{error}");
 }
 
@@ -242,10 +242,10 @@ fn procfile_and_script_start_same_members() {
     for line in procfile.lines() {
         let (_, flags) = line.split_once(" -- ").expect("flags after --");
         let config = serve(flags).unwrap();
-        config.founding_urls().expect("the ID is in the list");
+        config.initial_urls().expect("the ID is in the list");
         let urls: Vec<_> = config.cluster.iter().flat_map(|member| &member.urls).map(ToString::to_string).collect();
         assert!(script.contains(&format!("readonly members={}\n", urls.join(","))), "{line}");
-        ids.push(config.founder_id());
+        ids.push(config.initial_member_id());
         ports.push(config.port);
     }
     assert_eq!((ids, ports), (vec![1, 2, 3], vec![12380, 22380, 32380]));

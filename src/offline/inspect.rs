@@ -13,7 +13,7 @@ use raftkv_log::wal::identity::Identity;
 use raftkv_log::wal::snapshot::Meta;
 
 use super::Error;
-use crate::store::{State, read_damaged};
+use raftkv_kv::store::{State, read_corrupt};
 
 /// What was found.
 pub struct Findings {
@@ -21,7 +21,7 @@ pub struct Findings {
     pub lines: Vec<String>,
     /// The keys that can be saved.
     pub state: Option<State>,
-    pub is_damaged: bool,
+    pub is_corrupt: bool,
 }
 
 /// Looks at a data directory, a snapshot or a backup, without changing it.
@@ -36,9 +36,12 @@ fn directory(path: &Path) -> Result<Findings, Error> {
     let mut lines = Vec::new();
     let identity = match Identity::load(&RealDisk, path) {
         Ok(Some(identity)) => {
-            let store = identity.store.map_or_else(String::new, |store| format!(", store {store}"));
+            let store = identity.cluster_id.map_or_else(String::new, |store| format!(", store {store}"));
             let removed = if identity.is_removed { ", removed from the cluster" } else { "" };
-            lines.push(format!("member {} of cluster {:016x}{store}{removed}", identity.member, identity.cluster));
+            lines.push(format!(
+                "member {} of cluster {:016x}{store}{removed}",
+                identity.member, identity.bootstrap_hash
+            ));
             Some(identity)
         }
         Ok(None) => return Err(StartError::NothingToResume { data_dir: path.to_owned() }.into()),
@@ -47,20 +50,20 @@ fn directory(path: &Path) -> Result<Findings, Error> {
             None
         }
     };
-    let Contents { entries, segments, damage, snapshots } = rescue::contents(path)?;
+    let Contents { entries, segments, corruption, snapshots } = rescue::contents(path)?;
     lines.push(match entries {
         Some((first, LogPosition { term, index })) => {
             format!("log: entries {first} to {index}, term {term}, in {segments} files")
         }
         None => format!("log: no entries, in {segments} files"),
     });
-    let mut is_damaged = identity.is_none() || damage.is_some();
-    lines.extend(damage.map(|damage| format!("log: {damage}")));
+    let mut is_corrupt = identity.is_none() || corruption.is_some();
+    lines.extend(corruption.map(|corruption| format!("log: {corruption}")));
     for (place, file) in &snapshots {
         let state = match rescue::verify_backup(file) {
             Ok(_) => "intact".to_owned(),
             Err(error) => {
-                is_damaged = true;
+                is_corrupt = true;
                 error.to_string()
             }
         };
@@ -68,15 +71,17 @@ fn directory(path: &Path) -> Result<Findings, Error> {
     }
     let unknown = Identity { member: 1, ..Identity::default() };
     match rescue::save::<State>(path, identity.as_ref().unwrap_or(&unknown)) {
-        Ok(Saved { meta, state, damage }) => {
+        Ok(Saved { meta, state, corruption }) => {
             // The lines above name all other damage.
-            if let Some(gap) = damage.iter().find(|damage| matches!(damage, wal::Error::SnapshotMissing { .. })) {
-                is_damaged = true;
+            if let Some(gap) =
+                corruption.iter().find(|corruption| matches!(corruption, wal::Error::SnapshotMissing { .. }))
+            {
+                is_corrupt = true;
                 lines.push(format!("snapshots: {gap}"));
             }
             let state = state.state().clone();
             lines.push(format!("can be saved: {}", describe(&meta, &state)));
-            if is_damaged {
+            if is_corrupt {
                 let advice = "if the other members have a majority, replace this one; if not, ";
                 // A rescue needs to know whose directory it is.
                 let rescue = match &identity {
@@ -85,11 +90,11 @@ fn directory(path: &Path) -> Result<Findings, Error> {
                 };
                 lines.push(format!("{advice}{rescue}"));
             }
-            Ok(Findings { lines, state: Some(state), is_damaged })
+            Ok(Findings { lines, state: Some(state), is_corrupt })
         }
         Err(error) => {
             lines.push(format!("nothing can be saved: {error}"));
-            Ok(Findings { lines, state: None, is_damaged: true })
+            Ok(Findings { lines, state: None, is_corrupt: true })
         }
     }
 }
@@ -100,22 +105,24 @@ fn file(path: &Path) -> Result<Findings, Error> {
     if opened.is_ok() && magic == *b"raftkvW\n" {
         return Err(Error::PartOfLog(path.to_owned()));
     }
-    let (meta, image) = rescue::open_image(path)?;
-    let (state, damage) = read_damaged(image);
-    let is_damaged = damage.is_some();
-    let mut lines =
-        vec![format!("backup or snapshot of store {}", meta.store.map_or_else(String::new, |store| store.to_string()))];
-    lines.push(match &damage {
+    let (meta, image) = rescue::open_data(path)?;
+    let (state, corruption) = read_corrupt(image);
+    let is_corrupt = corruption.is_some();
+    let mut lines = vec![format!(
+        "backup or snapshot of store {}",
+        meta.cluster_id.map_or_else(String::new, |store| store.to_string())
+    )];
+    lines.push(match &corruption {
         None => format!("intact: {}", describe(&meta, &state)),
-        Some(damage) => format!("{damage}"),
+        Some(corruption) => format!("{corruption}"),
     });
-    if is_damaged {
+    if is_corrupt {
         lines.push(format!(
             "raftkv restore refuses it; raftkv inspect --keys prints the {} keys before the damage",
             state.len()
         ));
     }
-    Ok(Findings { lines, state: Some(state), is_damaged })
+    Ok(Findings { lines, state: Some(state), is_corrupt })
 }
 
 fn describe(meta: &Meta, state: &State) -> String {

@@ -5,14 +5,14 @@ use std::path::Path;
 use std::time::Duration;
 
 use raftkv_log::channel::Leadership;
-use raftkv_log::cluster::{Introduction, Member, PeerUrl, cluster_id};
+use raftkv_log::cluster::{Introduction, Member, PeerUrl, bootstrap_hash};
 use raftkv_log::state_machine::StateMachine;
 use raftkv_log::transport::{IntroduceError, introduce};
 use tokio::sync::watch;
 use tokio::time::timeout;
 use tracing::warn;
 
-use crate::store::State;
+use raftkv_kv::store::State;
 
 /// Time until the first line. Members that start together need less.
 const PATIENCE: Duration = Duration::from_secs(2);
@@ -24,7 +24,7 @@ pub struct FirstStart {
     pub id: u64,
     pub own_urls: Vec<PeerUrl>,
     /// The founding members that the directory knows.
-    pub founders: Vec<Member>,
+    pub initial_members: Vec<Member>,
 }
 
 impl FirstStart {
@@ -44,7 +44,7 @@ impl FirstStart {
 
     /// Asks the other founding members whether they know this one.
     async fn reason(&self) -> Option<String> {
-        let others = self.founders.iter().filter(|member| member.id != self.id);
+        let others = self.initial_members.iter().filter(|member| member.id != self.id);
         let mut silent = Vec::new();
         for url in others.flat_map(|member| &member.urls) {
             match introduce(self.id, &self.own_urls, State::FORMAT, url).await {
@@ -76,16 +76,16 @@ impl FirstStart {
 
     /// Returns what is wrong if the member at `url` belongs to another cluster than this one.
     fn compare(&self, url: &PeerUrl, known: &Introduction) -> Option<String> {
-        if known.cluster == cluster_id(&self.founders) {
+        if known.bootstrap_hash == bootstrap_hash(&self.initial_members) {
             return None;
         }
-        if known.founders.iter().all(|founder| founder.id != self.id) {
+        if known.initial_members.iter().all(|initial_member| initial_member.id != self.id) {
             return Some(format!(
                 "member {} was added to the cluster of {url}, but started without --join; start it with --join",
                 self.id
             ));
         }
-        let (theirs, ours) = (list(&known.founders), list(&self.founders));
+        let (theirs, ours) = (list(&known.initial_members), list(&self.initial_members));
         Some(format!(
             "{url} was started with --cluster {theirs}, and this member with {ours}. Give all members the same list, in \
              the same order"

@@ -12,7 +12,7 @@ use tracing::{info, warn};
 use super::describe::host;
 use crate::config::PEER_PORT_DEFAULT;
 
-const CONNECT_TIME: Duration = Duration::from_secs(3);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// Time between two attempts, and between two log lines about them.
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
@@ -48,7 +48,7 @@ pub async fn find(url: &PeerUrl, advertised: Option<Vec<PeerUrl>>) -> Found {
 }
 
 async fn ask(url: &PeerUrl, advertised: Option<Vec<PeerUrl>>) -> Result<Found, String> {
-    let connected = timeout(CONNECT_TIME, TcpStream::connect(url.authority())).await;
+    let connected = timeout(CONNECT_TIMEOUT, TcpStream::connect(url.authority())).await;
     let connection = connected.unwrap_or_else(|_| Err(std::io::ErrorKind::TimedOut.into()));
     let connection = connection.map_err(|error| {
         format!(
@@ -60,7 +60,7 @@ async fn ask(url: &PeerUrl, advertised: Option<Vec<PeerUrl>>) -> Result<Found, S
     let local = connection.local_addr().map_err(|error| error.to_string())?.ip();
     drop(connection);
     let client = Client::new(&url.to_string()).map_err(|error| error.to_string())?;
-    let members = client.timeout(CONNECT_TIME).members_stale().await.map_err(|error| {
+    let members = client.timeout(CONNECT_TIMEOUT).members_stale().await.map_err(|error| {
         format!("{url} answers: {error}; --join takes the URL for clients of a member, with port 9121 by default")
     })?;
     let others = members.iter().flat_map(|member| &member.urls).filter_map(|url| PeerUrl::parse(url).ok());

@@ -20,7 +20,7 @@ impl Plan {
     pub fn again(config: &Config, owner: Owner) -> Result<Self, Error> {
         // Otherwise this machine would go on alone, while its operator believes that it has joined.
         if let Join::Through(url) = &config.join
-            && owner.is_founder
+            && owner.is_initial_member
         {
             return Err(Error::OwnCluster { data_dir: config.data_dir(), url: url.clone() });
         }
@@ -32,7 +32,7 @@ impl Plan {
             Some(from) => Start::Move { from, to: config.cluster.clone() },
             // The default says nothing about the cluster that is meant.
             None if config.is_default_cluster() => Start::Resume,
-            None => Start::Found(config.cluster.clone()),
+            None => Start::Bootstrap(config.cluster.clone()),
         };
         Plan { id: config.id.unwrap_or(owner), start, own_urls: config.advertise_peer.clone() }
     }
@@ -41,7 +41,7 @@ impl Plan {
     pub async fn first(config: &Config) -> Result<Self, Error> {
         if config.moved_from.is_some() {
             // The log refuses a directory without data.
-            return Ok(Plan::resume(config, config.founder_id()));
+            return Ok(Plan::resume(config, config.initial_member_id()));
         }
         if let Join::Through(url) = &config.join {
             if let Some(id) = config.id {
@@ -50,15 +50,15 @@ impl Plan {
             let join::Found { others, own_urls } = join::find(url, config.advertise_peer.clone()).await;
             return Ok(Plan { id: 0, start: Start::Enter(others), own_urls: Some(own_urls) });
         }
-        let id = config.founder_id();
+        let id = config.initial_member_id();
         let urls = match &config.advertise_peer {
             Some(urls) => urls.clone(),
-            None => config.founding_urls()?.to_vec(),
+            None => config.initial_urls()?.to_vec(),
         };
         let start = match config.join {
             Join::Listed => Start::Join(config.cluster.clone()),
-            _ if config.is_default_cluster() => Start::Found(vec![Member { id, urls: urls.clone() }]),
-            _ => Start::Found(config.cluster.clone()),
+            _ if config.is_default_cluster() => Start::Bootstrap(vec![Member { id, urls: urls.clone() }]),
+            _ => Start::Bootstrap(config.cluster.clone()),
         };
         Ok(Plan { id, start, own_urls: Some(urls) })
     }

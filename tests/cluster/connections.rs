@@ -78,16 +78,16 @@ fn unusual_requests_get_the_right_status() {
 #[test]
 fn client_port_is_on_loopback_if_peers_are() {
     let root = tempfile::tempdir().unwrap();
-    let (founding, other) = (format!("127.0.0.1:{}", free_port()), format!("127.0.0.1:{}", free_port()));
+    let (bootstrap, other) = (format!("127.0.0.1:{}", free_port()), format!("127.0.0.1:{}", free_port()));
     for (name, host, listen, expected) in [
         ("local", "127.0.0.1", None, "clients=[127.0.0.1:PORT"),
         ("named", "kv.internal", None, "clients=[[::]:PORT]"),
         ("container", "127.0.0.1", Some("0.0.0.0"), "clients=[0.0.0.0:PORT]"),
         ("sidecar", "kv.internal", Some("127.0.0.1"), "clients=[127.0.0.1:PORT]"),
     ] {
-        let own = founding.replace("127.0.0.1", host);
+        let own = bootstrap.replace("127.0.0.1", host);
         let mut node = Node::at(1, &format!("http://{own}"), &root.path().join(name), &[]);
-        let mut flags = vec!["--listen-peer".to_owned(), founding.clone()];
+        let mut flags = vec!["--listen-peer".to_owned(), bootstrap.clone()];
         flags.extend(listen.map(|address| format!("--listen={address}:{}", node.port)));
         let flags: Vec<&str> = flags.iter().map(String::as_str).collect();
         node.set_flags(&flags);

@@ -1,5 +1,5 @@
 //! A data directory as a value. It can be read from disk, written back with its holes, and stored
-//! in the repository as text without the zeros. `formats` stores directories, `damage` copies them.
+//! in the repository as text without the zeros. `formats` stores directories, `corruption` copies them.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};

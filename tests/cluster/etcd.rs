@@ -57,13 +57,13 @@ fn member_that_removes_itself_reports_success() {
 fn change_that_is_made_already_is_refused() {
     let cluster = Cluster::start(1);
     let node = &cluster.nodes[0];
-    let refusal = |name, body| call(node, &format!("cluster/member/{name}"), &body).1["error"].clone();
+    let rejection = |name, body| call(node, &format!("cluster/member/{name}"), &body).1["error"].clone();
     let learner = json!({ "peerURLs": [format!("http://127.0.0.1:{}", free_port())], "isLearner": true });
     must_call(node, "cluster/member/add", &learner);
-    assert_eq!(refusal("add", learner), "etcdserver: Peer URLs already exists");
-    assert_eq!(refusal("promote", json!({ "ID": 1 })), "etcdserver: can only promote a learner member");
+    assert_eq!(rejection("add", learner), "etcdserver: Peer URLs already exists");
+    assert_eq!(rejection("promote", json!({ "ID": 1 })), "etcdserver: can only promote a learner member");
     must_call(node, "cluster/member/remove", &json!({ "ID": 2 }));
-    assert_eq!(refusal("remove", json!({ "ID": 2 })), "etcdserver: member not found");
+    assert_eq!(rejection("remove", json!({ "ID": 2 })), "etcdserver: member not found");
     let added = run(&["member", "add", &node.url(), &format!("--endpoints=http://127.0.0.1:{}", node.port)]);
     assert_ne!(added.0, Some(0), "{added:?}");
 }
@@ -113,8 +113,8 @@ fn transaction_writes_a_key_once_as_far_as_etcd_notices() {
         ([put("a"), delete("b", "c")], true),
     ] {
         let (status, answer) = call(&cluster.nodes[0], "kv/txn", &json!({ "success": ops }));
-        let refusal = json!("etcdserver: duplicate key given in txn request");
-        assert!(if is_accepted { status == 200 } else { answer["message"] == refusal }, "{ops:?}: {answer}");
+        let rejection = json!("etcdserver: duplicate key given in txn request");
+        assert!(if is_accepted { status == 200 } else { answer["message"] == rejection }, "{ops:?}: {answer}");
     }
     assert_eq!(cluster.nodes[0].get("a").unwrap().status, 200, "the key was written after the deletion");
 }

@@ -23,7 +23,7 @@ use crate::harness::{Node, free_port, request, wait_for};
 
 /// The log contains the addresses of the members, so the members of a recorded cluster must listen
 /// at the same ones. No other test uses them.
-const FOUNDERS: &str = "http://127.0.1.1:7021,http://127.0.1.2:7021,http://127.0.1.3:7021,http://127.0.1.4:7021";
+const INITIAL_MEMBERS: &str = "http://127.0.1.1:7021,http://127.0.1.2:7021,http://127.0.1.3:7021,http://127.0.1.4:7021";
 const SINGLE: &str = "http://127.0.1.1:7021";
 /// The member that was removed from the recorded cluster.
 const REMOVED: u64 = 4;
@@ -218,7 +218,7 @@ fn record_single_node(dir: &Path, to: &Path, flags: &[&str], large: usize) {
 fn record_cluster(root: &Path, to: &Path) {
     let _lock = lock_addresses();
     let mut nodes: Vec<Node> =
-        (1..=4).map(|id| Node::at(id, FOUNDERS, &root.join(format!("member-{id}")), SMALL)).collect();
+        (1..=4).map(|id| Node::at(id, INITIAL_MEMBERS, &root.join(format!("member-{id}")), SMALL)).collect();
     nodes.iter_mut().for_each(Node::start);
     nodes.iter().for_each(Node::wait_ready);
     let mut values = BTreeMap::new();
@@ -229,7 +229,7 @@ fn record_cluster(root: &Path, to: &Path) {
             assert_eq!(nodes[3].wait().code(), Some(0), "{}", nodes[3].log());
         }
     }
-    stop_and_record(&mut nodes, FOUNDERS, SMALL, vec![REMOVED], values, to);
+    stop_and_record(&mut nodes, INITIAL_MEMBERS, SMALL, vec![REMOVED], values, to);
 }
 
 fn put(node: &Node, values: &mut BTreeMap<String, Value>, key: String, value: Value) {
@@ -406,7 +406,7 @@ fn recorded_directories_cover_all_log_states() {
 }
 
 /// Changes one file of a recorded directory and starts the node. Returns the error of the node.
-fn refusal(file: &str, change: impl FnOnce(&mut Vec<u8>)) -> String {
+fn rejection(file: &str, change: impl FnOnce(&mut Vec<u8>)) -> String {
     let root = tempfile::tempdir().unwrap();
     let recorded = recorded().into_iter().find(|recorded| recorded.dir.ends_with("snapshot")).unwrap();
     let mut node = recorded.member(1, root.path());
@@ -431,20 +431,20 @@ fn put_crc(bytes: &mut [u8], at: usize, crc: u32) {
 
 #[test]
 fn other_format_is_refused_for_each_file_kind() {
-    let error = refusal("identity", |bytes| {
+    let error = rejection("identity", |bytes| {
         let lines = "raftkv identity, format 9\nsomething else\n";
         *bytes = format!("{lines}crc32c {:08x}\n", crc32c::crc32c(lines.as_bytes())).into_bytes();
     });
     assert!(error.contains("the file has format 9"), "{error}");
 
-    let error = refusal(".wal", |bytes| {
+    let error = rejection(".wal", |bytes| {
         bytes[8] = 9;
         let crc = crc32c::crc32c_append(crc32c::crc32c(&bytes[..12]), &bytes[16..48]);
         put_crc(bytes, 12, crc);
     });
     assert!(error.contains("the file has format 9"), "{error}");
 
-    let error = refusal(".snap", |bytes| {
+    let error = rejection(".snap", |bytes| {
         bytes[8] = 9;
         let meta = 28..block_at(bytes);
         let crc = crc32c::crc32c_append(crc32c::crc32c(&bytes[..24]), &bytes[meta]);
@@ -452,7 +452,7 @@ fn other_format_is_refused_for_each_file_kind() {
     });
     assert!(error.contains("the file has format 9"), "{error}");
 
-    let error = refusal(".snap", |bytes| {
+    let error = rejection(".snap", |bytes| {
         let image = image_at(bytes);
         bytes[image] = 9;
         let first = block_at(bytes);
@@ -460,7 +460,7 @@ fn other_format_is_refused_for_each_file_kind() {
     });
     assert!(error.contains("the state has format 9") && !error.contains("remove"), "{error}");
 
-    let error = refusal(".wal", |bytes| {
+    let error = rejection(".wal", |bytes| {
         let command = command(bytes, *entries(bytes).last().unwrap());
         bytes[command] = 9;
         fix_frame_checksum(bytes, command);
@@ -471,14 +471,14 @@ fn other_format_is_refused_for_each_file_kind() {
 /// Recomputes the checksums of the blocks of a snapshot. The first block is at `at`.
 fn fix_block_checksums(bytes: &mut [u8], mut at: usize) {
     let salt = bytes[12..20].to_vec();
-    let mut image_crc = 0;
+    let mut data_crc = 0;
     for number in 0u64.. {
         let len = u32_at(bytes, at) as usize;
         let end = at + 8 + if len == 0 { 12 } else { len };
         if len == 0 {
-            put_crc(bytes, end - 4, image_crc);
+            put_crc(bytes, end - 4, data_crc);
         } else {
-            image_crc = crc32c::crc32c_append(image_crc, &bytes[at + 8..end]);
+            data_crc = crc32c::crc32c_append(data_crc, &bytes[at + 8..end]);
         }
         let head = [&salt[..], &number.to_le_bytes(), &(len as u32).to_le_bytes()].concat();
         let crc = crc32c::crc32c_append(crc32c::crc32c(&head), &bytes[at + 8..end]);

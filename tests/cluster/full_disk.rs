@@ -66,7 +66,9 @@ fn full_disk_refuses_writes_and_serves_reads() {
     let status = || request("GET", port, "/status", b"").unwrap().json();
     // The log segment and the spare segment take 32 of 56 MiB. The filler leaves no space for a
     // third segment.
-    wait_for("the spare segment is ready", || (status()["wal"]["room_bytes"].as_u64() > Some(17 << 20)).then_some(()));
+    wait_for("the spare segment is ready", || {
+        (status()["wal"]["available_bytes"].as_u64() > Some(17 << 20)).then_some(())
+    });
     let filler = disk.inside().join("filler");
     fs::write(&filler, vec![7; 16 << 20]).unwrap();
     let mut acknowledged = 0;

@@ -183,13 +183,13 @@ fn rolling_restart_serves_clients_throughout() {
 fn all_founders_are_replaced_one_by_one() {
     let mut cluster = Cluster::start(3);
     cluster.nodes[0].must_put("k", "v");
-    for founder in 0..3 {
-        let through = founder + 1;
+    for initial_member in 0..3 {
+        let through = initial_member + 1;
         let machine = cluster.new_machine(through);
         cluster.nodes[machine].start();
         cluster.wait_joined(&[machine]);
-        must_run(&cluster.nodes[through], &format!("member remove {}", founder + 1));
-        assert_eq!(cluster.nodes[founder].wait().code(), Some(0));
+        must_run(&cluster.nodes[through], &format!("member remove {}", initial_member + 1));
+        assert_eq!(cluster.nodes[initial_member].wait().code(), Some(0));
     }
     assert_eq!(ids(&cluster.nodes[3]), [4, 5, 6]);
     cluster.nodes[4].must_put("k", "w");

@@ -8,7 +8,7 @@
 mod bench;
 mod client;
 mod connections;
-mod damage;
+mod corruption;
 mod data_directory;
 mod data_model;
 mod etcd;
@@ -26,7 +26,7 @@ mod logging;
 mod membership;
 mod proxy;
 mod redis;
-mod refusals;
+mod rejections;
 mod requests;
 mod rescue;
 mod single_node;

@@ -113,19 +113,19 @@ fn damaged_backup_is_refused_but_not_worthless() {
     let file = cluster.root.path().join("backup");
     back_up(&cluster.nodes[0], &file);
     let whole = fs::read(&file).unwrap();
-    let (damaged, dir) = (cluster.root.path().join("damaged"), cluster.root.path().join("restored"));
+    let (corrupt, dir) = (cluster.root.path().join("damaged"), cluster.root.path().join("restored"));
     for at in [0, 9, 30, whole.len() / 2, whole.len() - 1] {
         let mut flipped = whole.clone();
         flipped[at] ^= 1;
         for bytes in [&flipped[..], &whole[..at]] {
-            fs::write(&damaged, bytes).unwrap();
-            let (code, _, why) = run(&["restore", text(&damaged), "--data-dir", text(&dir)]);
+            fs::write(&corrupt, bytes).unwrap();
+            let (code, _, why) = run(&["restore", text(&corrupt), "--data-dir", text(&dir)]);
             assert!(code == Some(1) && !dir.exists(), "{at}: {why}");
-            assert_eq!(run(&["inspect", text(&damaged)]).0, Some(1), "{at}");
+            assert_eq!(run(&["inspect", text(&corrupt)]).0, Some(1), "{at}");
         }
     }
-    fs::write(&damaged, &whole[..whole.len() * 3 / 8]).unwrap();
-    let (code, readable, why) = run(&["inspect", "--keys", text(&damaged)]);
+    fs::write(&corrupt, &whole[..whole.len() * 3 / 8]).unwrap();
+    let (code, readable, why) = run(&["inspect", "--keys", text(&corrupt)]);
     let readable: Vec<&str> = readable.lines().collect();
     assert!(code == Some(1) && (25..99).contains(&readable.len()), "{} keys, {why}", readable.len());
     assert!(readable.iter().all(|line| line.ends_with(&value)));

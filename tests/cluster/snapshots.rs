@@ -31,7 +31,7 @@ fn fill_until_compacted(cluster: &mut Cluster, at: usize, name: &str, acknowledg
 }
 
 /// Flips one bit in the middle of a file.
-fn damage(bytes: &mut [u8]) {
+fn corruption(bytes: &mut [u8]) {
     let middle = bytes.len() / 2;
     bytes[middle] ^= 1;
 }
@@ -194,7 +194,7 @@ fn leader_replaces_damaged_snapshot() {
     });
     for file in fs::read_dir(cluster.nodes[leader].dir.join("snap")).unwrap().map(|entry| entry.unwrap().path()) {
         let mut bytes = fs::read(&file).unwrap();
-        damage(&mut bytes);
+        corruption(&mut bytes);
         fs::write(&file, bytes).unwrap();
     }
     cluster.nodes[lagging].start();
@@ -237,9 +237,9 @@ fn node_with_damaged_snapshot_refuses_to_start() {
     let newest =
         fs::read_dir(cluster.nodes[0].dir.join("snap")).unwrap().map(|entry| entry.unwrap().path()).max().unwrap();
     let intact = fs::read(&newest).unwrap();
-    let mut damaged = intact.clone();
-    damage(&mut damaged);
-    fs::write(&newest, damaged).unwrap();
+    let mut corrupt = intact.clone();
+    corruption(&mut corrupt);
+    fs::write(&newest, corrupt).unwrap();
     cluster.nodes[0].start();
     assert_eq!(cluster.nodes[0].wait().code(), Some(1));
     let log = cluster.nodes[0].log();

@@ -44,7 +44,7 @@ pub struct Answered {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Answer {
     /// A condition did not hold.
-    Refused,
+    Rejected,
     /// One result for each operation: the value that `Get` found, the new number of `Add`, and how
     /// many keys `Delete` deleted.
     Done(Vec<Option<String>>),
@@ -121,7 +121,7 @@ fn run(request: &Request, state: &State) -> (Answer, BTreeMap<String, Option<Str
     let mut changes = BTreeMap::new();
     let revision = |key| state.get(key).map_or(0, |(revision, _)| *revision);
     if request.conditions.iter().any(|(key, expected)| revision(key) != *expected) {
-        return (Answer::Refused, changes);
+        return (Answer::Rejected, changes);
     }
     let value = |key| state.get(key).map(|(_, value)| value.clone());
     let results = request.operations.iter().map(|operation| match operation {

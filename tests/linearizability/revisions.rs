@@ -45,7 +45,7 @@ fn all_operations_pass() {
         revision: 5,
         answer: Answer::Done(vec![Some("1".into()), None]),
     };
-    let late = Answered { revision: 6, invoked: 30, at: 40, answer: Answer::Refused, ..transfer.clone() };
+    let late = Answered { revision: 6, invoked: 30, at: 40, answer: Answer::Rejected, ..transfer.clone() };
     let answered = [
         put("1", 2, 0, 1),
         add("2", 3, 3),

@@ -6,8 +6,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use raftkv::command::{Attach, Block, Command, Compare, KeyRange, Op, Operand, OrderBy, Query, Relation};
-use raftkv::store::{Answer, Done, Ends, Entry, KEPT_MILLIS, KeyValue, OpAnswer, Page, Refused, Revisions, TxnAnswer};
+use raftkv_kv::command::{Attach, Block, Command, Compare, KeyRange, Op, Operand, OrderBy, Query, Relation};
+use raftkv_kv::store::{
+    ApplyError, CommandResult, Done, Ends, Entry, KEPT_MILLIS, KeyValue, OpResult, Page, Revisions, TxnResult,
+};
 use xxhash_rust::xxh3::xxh3_64;
 
 /// Limit of the store that the model shares.
@@ -38,7 +40,7 @@ pub struct Model {
     pub leases: BTreeMap<u64, Lease>,
     /// How many lease IDs the store has chosen.
     chosen_leases: u64,
-    pub outcomes: BTreeMap<Vec<u8>, (Vec<u8>, Answer, Ends)>,
+    pub outcomes: BTreeMap<Vec<u8>, (Vec<u8>, CommandResult, Ends)>,
 }
 
 /// One key that a revision changed, with its value before and after.
@@ -64,11 +66,11 @@ impl Default for Model {
 
 impl Model {
     /// Applies a command of the entry at this index and term.
-    pub fn apply(&mut self, index: u64, term: u64, command: &Command<'_>) -> Answer {
+    pub fn apply(&mut self, index: u64, term: u64, command: &Command<'_>) -> CommandResult {
         let result = match command {
             Command::Once { id, command } => match self.outcomes.get(*id) {
                 Some((known, answer, _)) if known == command => return answer.clone(),
-                Some(_) => Err(Refused::OtherCommand),
+                Some(_) => Err(ApplyError::OtherCommand),
                 None => {
                     let inner = Command::decode(command).expect("the outer command was decoded");
                     let answer = self.apply(index, term, &inner);
@@ -78,10 +80,10 @@ impl Model {
             },
             other => self.run_command(index, term, other),
         };
-        Answer { revision: self.revision, result }
+        CommandResult { revision: self.revision, result }
     }
 
-    fn run_command(&mut self, index: u64, term: u64, command: &Command<'_>) -> Result<Done, Refused> {
+    fn run_command(&mut self, index: u64, term: u64, command: &Command<'_>) -> Result<Done, ApplyError> {
         match command {
             Command::Put { key, value } => {
                 let (key, value) = ((*key).into(), Some((*value).into()));
@@ -91,10 +93,10 @@ impl Model {
             Command::Txn(blocks) => self.transact(index, blocks),
             Command::Compact { revision } => {
                 if *revision > self.revision {
-                    return Err(Refused::FutureRevision { revision: *revision, newest: self.revision });
+                    return Err(ApplyError::FutureRevision { revision: *revision, newest: self.revision });
                 }
                 if self.compactions.last().is_some_and(|last| revision <= last) {
-                    return Err(Refused::Compacted { revision: *revision, oldest: self.compacted });
+                    return Err(ApplyError::Compacted { revision: *revision, oldest: self.compacted });
                 }
                 self.compacted = self.compacted.max(*revision);
                 self.compactions.insert(*revision);
@@ -102,7 +104,7 @@ impl Model {
             }
             Command::Grant { lease, ttl_millis } => {
                 if self.leases.contains_key(lease) {
-                    return Err(Refused::LeaseExists(*lease));
+                    return Err(ApplyError::LeaseExists(*lease));
                 }
                 let id = if *lease == 0 { self.choose_lease() } else { *lease };
                 let lease = Lease { ttl_millis: *ttl_millis, is_of_key: false, ends: Ends::AfterEntry(index) };
@@ -113,7 +115,7 @@ impl Model {
                 self.end_lease(*lease);
                 Ok(Done::Revoked)
             }
-            Command::Revoke { lease } => Err(Refused::LeaseNotFound(*lease)),
+            Command::Revoke { lease } => Err(ApplyError::LeaseNotFound(*lease)),
             Command::Renew { leases } => Ok(Done::Renewed(
                 leases
                     .iter()
@@ -143,13 +145,13 @@ impl Model {
     }
 
     /// Returns what a transaction that only reads finds at a revision.
-    pub fn read_txn_at(&self, revision: u64, blocks: &[Block<'_>]) -> Result<Done, Refused> {
+    pub fn read_txn_at(&self, revision: u64, blocks: &[Block<'_>]) -> Result<Done, ApplyError> {
         let newest = self.all_at(revision).into_iter().collect();
         let mut past = Model { newest, revision, compacted: 0, ..self.clone() };
         past.transact(0, blocks)
     }
 
-    fn transact(&mut self, index: u64, blocks: &[Block<'_>]) -> Result<Done, Refused> {
+    fn transact(&mut self, index: u64, blocks: &[Block<'_>]) -> Result<Done, ApplyError> {
         let before = self.clone();
         let mut draft = Draft { keys: self.newest.clone(), changed: Vec::new() };
         let succeeded = holds_all(&before.newest, &blocks[0]);
@@ -174,43 +176,43 @@ impl Model {
         succeeded: bool,
         before: &Model,
         draft: &mut Draft,
-    ) -> Result<TxnAnswer, Refused> {
+    ) -> Result<TxnResult, ApplyError> {
         let mut results = Vec::new();
         for op in if succeeded { &blocks[nth].then } else { &blocks[nth].or_else } {
             results.push(match op {
                 Op::Txn(later) | Op::Step(later) => {
                     let seen = if let Op::Step(_) = op { &draft.keys } else { &before.newest };
                     let succeeded = holds_all(seen, &blocks[*later as usize]);
-                    OpAnswer::Txn(self.run_block(index, (blocks, *later as usize), succeeded, before, draft)?)
+                    OpResult::Txn(self.run_block(index, (blocks, *later as usize), succeeded, before, draft)?)
                 }
                 Op::Get(query @ Query { revision: Some(revision), .. }) => {
                     before.check_revision(*revision)?;
-                    OpAnswer::Got(read(before.all_at(*revision), query))
+                    OpResult::Got(read(before.all_at(*revision), query))
                 }
                 Op::Get(query) => {
-                    OpAnswer::Got(read(draft.keys.iter().map(|(key, found)| (key.clone(), found.clone())), query))
+                    OpResult::Got(read(draft.keys.iter().map(|(key, found)| (key.clone(), found.clone())), query))
                 }
                 change => self.change(index, change, draft)?,
             });
         }
-        Ok(TxnAnswer { succeeded, results })
+        Ok(TxnResult { succeeded, results })
     }
 
-    fn change(&mut self, index: u64, op: &Op<'_>, draft: &mut Draft) -> Result<OpAnswer, Refused> {
+    fn change(&mut self, index: u64, op: &Op<'_>, draft: &mut Draft) -> Result<OpResult, ApplyError> {
         match op {
             Op::Put { key, value, lease, prev } => {
                 let found = draft.keys.get(&**key).cloned();
                 let value = match (value, &found) {
                     (Some(value), _) => value.to_vec(),
                     (None, Some(found)) => found.value.to_vec(),
-                    (None, None) => return Err(Refused::KeyNotFound),
+                    (None, None) => return Err(ApplyError::KeyNotFound),
                 };
                 let lease = match *lease {
                     Attach::None => 0,
-                    Attach::Keep { must_exist: true } if found.is_none() => return Err(Refused::KeyNotFound),
+                    Attach::Keep { must_exist: true } if found.is_none() => return Err(ApplyError::KeyNotFound),
                     Attach::Keep { .. } => found.as_ref().map_or(0, |found| found.revisions.lease),
                     Attach::Lease(id) if self.leases.get(&id).is_some_and(|lease| !lease.is_of_key) => id,
-                    Attach::Lease(id) => return Err(Refused::LeaseNotFound(id)),
+                    Attach::Lease(id) => return Err(ApplyError::LeaseNotFound(id)),
                     Attach::TtlMillis(ttl_millis) => {
                         let id = self.choose_lease();
                         let lease = Lease { ttl_millis, is_of_key: true, ends: Ends::AfterEntry(index) };
@@ -219,30 +221,30 @@ impl Model {
                     }
                 };
                 self.write(draft, key, &value, lease);
-                Ok(OpAnswer::Put { prev: found.filter(|_| *prev) })
+                Ok(OpResult::Put { prev: found.filter(|_| *prev) })
             }
             Op::Delete { keys, prev } => {
                 let gone = entries(draft.keys.clone(), keys);
                 gone.iter().for_each(|entry| draft.delete(&entry.key));
-                Ok(OpAnswer::Deleted { count: gone.len() as u64, prev: if *prev { gone } else { Vec::new() } })
+                Ok(OpResult::Deleted { count: gone.len() as u64, prev: if *prev { gone } else { Vec::new() } })
             }
             Op::Add { key, by } => {
                 let found = draft.keys.get(&**key);
                 let number = found.map_or(Ok(0), |found| {
                     let text = std::str::from_utf8(&found.value).ok().filter(|text| !text.starts_with('+'));
-                    text.and_then(|text| text.parse::<i64>().ok()).ok_or(Refused::NotANumber)
+                    text.and_then(|text| text.parse::<i64>().ok()).ok_or(ApplyError::NotANumber)
                 })?;
                 let lease = found.map_or(0, |found| found.revisions.lease);
-                let number = number.checked_add(*by).ok_or(Refused::Overflow)?;
+                let number = number.checked_add(*by).ok_or(ApplyError::Overflow)?;
                 self.write(draft, key, number.to_string().as_bytes(), lease);
-                Ok(OpAnswer::Added { number })
+                Ok(OpResult::Added { number })
             }
             Op::Append { key, value } => {
                 let found = draft.keys.get(&**key);
                 let lease = found.map_or(0, |found| found.revisions.lease);
                 let whole = [found.map_or(&[][..], |found| &found.value), value].concat();
                 self.write(draft, key, &whole, lease);
-                Ok(OpAnswer::Appended { length: whole.len() as u64 })
+                Ok(OpResult::Appended { length: whole.len() as u64 })
             }
             Op::Get(_) | Op::Txn(_) | Op::Step(_) => unreachable!("these change nothing by themselves"),
         }
@@ -333,11 +335,11 @@ impl Model {
         }
     }
 
-    pub fn check_revision(&self, revision: u64) -> Result<(), Refused> {
+    pub fn check_revision(&self, revision: u64) -> Result<(), ApplyError> {
         if revision > self.revision {
-            Err(Refused::FutureRevision { revision, newest: self.revision })
+            Err(ApplyError::FutureRevision { revision, newest: self.revision })
         } else if revision < self.compacted {
-            Err(Refused::Compacted { revision, oldest: self.compacted })
+            Err(ApplyError::Compacted { revision, oldest: self.compacted })
         } else {
             Ok(())
         }

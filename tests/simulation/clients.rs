@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use fastrand::Rng;
-use raftkv::kv::{Consistency, Error, Service};
+use raftkv_kv::{Consistency, Error, Service};
 use raftkv_log::channel::{Change, ChangeFailure, Rejection};
 use tokio::time::{sleep, timeout};
 
@@ -165,7 +165,7 @@ async fn write_within(
     let answer = answer.unwrap_or(Err(Error::Unknown));
     let outcome = match &answer {
         Ok(written) => {
-            world.oracle.acknowledged(&value, written.at);
+            world.oracle.acknowledged(&value, written.header);
             Outcome::Done { at, read: None }
         }
         Err(Error::NotApplied(_)) => {
@@ -202,7 +202,7 @@ pub async fn read(
     let at = world.instant();
     let read = answer.unwrap_or(Err(Error::Unknown))?;
     let found = read.value.map(|entry| entry.value);
-    world.oracle.read(host, &key, read.at.index, found.as_ref());
+    world.oracle.read(host, &key, read.header.index, found.as_ref());
     world.digest_numbers(&[6, client, host, at]);
     if consistency == Consistency::Linearizable {
         let outcome = Outcome::Done { at, read: found.as_ref().map(|value| value.to_vec()) };

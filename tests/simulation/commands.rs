@@ -37,7 +37,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use protobuf::ProtobufEnum as _;
 use raft::eraftpb::MessageType;
-use raftkv::kv::{Consistency, Service};
+use raftkv_kv::{Consistency, Service};
 use raftkv_log::channel::{Change, ChangeFailure};
 use raftkv_log::status::Role;
 use raftkv_log::wal::disk_memory::MemoryDisk;
@@ -50,7 +50,7 @@ use crate::host::{State, member};
 use crate::settings::Settings;
 use crate::slow_link::SlowLink;
 use crate::world::{CALLER, Millis, Shared, World, lock, run_until};
-use crate::{clients, damage, faults, run};
+use crate::{clients, corruption, faults, run};
 
 /// Seed of the simulated disks.
 const SEED: u64 = 1;
@@ -173,7 +173,7 @@ impl Cluster {
             let mut world = lock(&self.world);
             world.has_old_versions = is_old;
             (1..=count).for_each(|id| world.add_host(id, true));
-            world.oracle.founded(1..=count);
+            world.oracle.bootstrapped(1..=count);
             (1..=count).for_each(|id| world.start(id));
         }
         self.wait_for_leader().await?;
@@ -465,12 +465,12 @@ fn flip(world: &mut World, id: u64) -> Outcome {
     let mut rng = world.rng.fork();
     for _ in 0..1000 {
         let disk = world.hosts[&id].disk.fork();
-        let flip = damage::flip(&disk, segment_bytes, &mut rng)?;
+        let flip = corruption::flip(&disk, segment_bytes, &mut rng)?;
         let opened = Wal::open(Arc::new(disk.fork()), &options, 1, Arc::default());
         if let (Some(flip), Err(_)) = (flip, opened) {
             world.note(format_args!("host {id}: flipped {flip}"));
             let host = world.host(id);
-            (host.disk, host.damaged) = (disk, true);
+            (host.disk, host.corrupt) = (disk, true);
             host.flipped.insert(flip.file);
             return Ok(());
         }

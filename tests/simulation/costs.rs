@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
-use raftkv::kv::Consistency;
+use raftkv_kv::Consistency;
 use raftkv_log::wal::disk::Disk as _;
 use tokio::task::JoinHandle;
 

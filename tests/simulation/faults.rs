@@ -11,7 +11,7 @@ use raftkv_log::cluster::Member;
 use raftkv_log::wal::disk_memory::MemoryDisk;
 
 use crate::clients::{self, ClientLoad};
-use crate::damage;
+use crate::corruption;
 use crate::host::{Host, State, member, url};
 use crate::progress;
 use crate::settings::Settings;
@@ -85,7 +85,7 @@ const SNAPSHOT_RETRY_MILLIS: Millis = 10_000;
 /// The parameters of a run. They follow from the seed.
 #[derive(Debug, Clone)]
 pub struct Parameters {
-    pub founders: u64,
+    pub initial_members: u64,
     pub settings: Settings,
     pub settings_vary: bool,
     /// Number of requests of a member that the state machine remembers.
@@ -111,7 +111,7 @@ pub struct Parameters {
 
 impl Parameters {
     pub fn random(rng: &mut Rng) -> Self {
-        let founders = pick(rng, &[1, 2, 3, 3, 3, 3, 3, 3, 4, 5, 5, 5, 6, 7]);
+        let initial_members = pick(rng, &[1, 2, 3, 3, 3, 3, 3, 3, 4, 5, 5, 5, 6, 7]);
         let chance = pick(rng, &[15, 30, 60]);
         let mut faults: Vec<Fault> = ALL.into_iter().filter(|_| rng.u32(0..100) < chance).collect();
         let is_upgraded = rng.u32(0..4) == 0;
@@ -120,7 +120,7 @@ impl Parameters {
             faults.retain(|fault| !matches!(fault, Fault::Wipe | Fault::FlippedBit));
         }
         Parameters {
-            founders,
+            initial_members,
             settings: Settings::random(rng),
             settings_vary: rng.bool(),
             window: pick(rng, &[64, 64, 1 << 16]),
@@ -335,7 +335,7 @@ fn can_lose_one(world: &World) -> bool {
         host.process.is_some()
             && world.oracle.knows_voters(**id)
             && !host.wiped
-            && !host.damaged
+            && !host.corrupt
             && !world.removals.contains_key(id)
     };
     // A learner can become a voter at any time by an entry that is already in flight.
@@ -352,11 +352,11 @@ fn flip(world: &mut World, id: u64) {
     world.kill(id, generation);
     let mut rng = world.rng.fork();
     let segment_bytes = world.hosts[&id].settings.segment_bytes;
-    match damage::flip(&world.hosts[&id].disk, segment_bytes, &mut rng) {
+    match corruption::flip(&world.hosts[&id].disk, segment_bytes, &mut rng) {
         Ok(Some(flip)) => {
             world.note(format_args!("host {id}: flipped {flip}"));
             let host = world.host(id);
-            host.damaged = true;
+            host.corrupt = true;
             host.flipped.insert(flip.file);
         }
         Ok(None) => {}
@@ -369,10 +369,10 @@ fn flip(world: &mut World, id: u64) {
 fn wipe(world: &mut World, id: u64) {
     // A single founder with an empty directory would found its cluster again, because it has no
     // other member to ask.
-    let only_founder = world.hosts.values().filter(|host| !host.joiner).all(|host| host.id == id);
+    let only_initial_member = world.hosts.values().filter(|host| !host.joiner).all(|host| host.id == id);
     // If only some members know the old directory, the others would accept the new one.
     let is_known = world.oracle.voters().iter().all(|voter| *voter == id || world.witnesses.contains(&(*voter, id)));
-    if only_founder || !is_known || !can_lose_one(world) || world.hosts[&id].generation == 0 {
+    if only_initial_member || !is_known || !can_lose_one(world) || world.hosts[&id].generation == 0 {
         return;
     }
     let generation = world.hosts[&id].generation;

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use raftkv_log::cluster::{Introduction, Member, PeerUrl, cluster_id};
+use raftkv_log::cluster::{Introduction, Member, PeerUrl, bootstrap_hash};
 use raftkv_log::metrics::Metrics;
 use raftkv_log::replica::data_dir::DataDir;
 use raftkv_log::transport::{self, Event};
@@ -78,7 +78,7 @@ pub struct Host {
     pub snapshot_waits_until: Millis,
     /// A bit was flipped since the last run. The next start may be refused with the name of a file
     /// in `flipped`.
-    pub damaged: bool,
+    pub corrupt: bool,
     /// All files with a flipped bit. Recovery may have skipped a damaged frame earlier and notice
     /// only now that data is missing.
     pub flipped: BTreeSet<PathBuf>,
@@ -105,9 +105,9 @@ pub fn member(id: u64) -> Member {
 impl World {
     /// Adds a host without starting it. On its first start, a founder founds the cluster and any
     /// other host joins it.
-    pub fn add_host(&mut self, id: u64, founder: bool) {
+    pub fn add_host(&mut self, id: u64, initial_member: bool) {
         let disk = MemoryDisk::seeded(self.rng.u64(..));
-        let is_old = self.has_old_versions && (founder || self.scripted || self.rng.bool());
+        let is_old = self.has_old_versions && (initial_member || self.scripted || self.rng.bool());
         let host = Host {
             id,
             settings: self.settings.clone(),
@@ -121,7 +121,7 @@ impl World {
             generation: 0,
             process: None,
             joining: false,
-            joiner: !founder,
+            joiner: !initial_member,
             tick: Duration::from_millis(100),
             sync_millis: 1,
             syncs_until: 0,
@@ -130,7 +130,7 @@ impl World {
             disk_fault: false,
             disk_limited: false,
             snapshot_waits_until: 0,
-            damaged: false,
+            corrupt: false,
             flipped: BTreeSet::new(),
             wiped: false,
             refused: false,
@@ -198,9 +198,9 @@ impl World {
             Ok(Some(identity)) => data_dir.recover(identity, clock),
             Ok(None) if joiner => return self.join(id),
             Ok(None) => {
-                let founders: Vec<Member> =
+                let initial_members: Vec<Member> =
                     self.hosts.values().filter(|host| !host.joiner).map(|host| member(host.id)).collect();
-                data_dir.create(cluster_id(&founders), id, None, &founders, clock)
+                data_dir.create(bootstrap_hash(&initial_members), id, None, &initial_members, clock)
             }
             Err(error) => Err(error),
         };
@@ -226,9 +226,9 @@ impl World {
         // recovery then reports the older segment as missing.
         let is_of_log = |file: &PathBuf| file.starts_with("/data/wal");
         let is_missing = why.contains("/data/wal") && why.contains("is missing") && host.flipped.iter().any(is_of_log);
-        let damaged = host.damaged && (is_missing || host.flipped.iter().any(is_named));
+        let corrupt = host.corrupt && (is_missing || host.flipped.iter().any(is_named));
         self.note_because(format_args!("host {id} does not start: "), why);
-        if damaged {
+        if corrupt {
             self.host(id).state = State::Lost(why.to_owned());
         } else if disk_failed {
             self.start_later(id, 1000);
@@ -249,9 +249,9 @@ impl World {
         let sent =
             asked.filter(|other| self.net.reaches(id, *other) && self.net.reaches(*other, id)).is_some_and(|other| {
                 let process = self.hosts[&other].process.as_ref().expect("the process is running");
-                let newcomer = Member { id, urls: self.hosts[&id].urls.clone() };
+                let join_request = Member { id, urls: self.hosts[&id].urls.clone() };
                 let command_format = self.hosts[&id].command_format();
-                process.peer_events.try_send(Event::Introduce { newcomer, command_format, reply }).is_ok()
+                process.peer_events.try_send(Event::Introduce { join_request, command_format, reply }).is_ok()
             });
         if !sent {
             return self.after(JOIN_RETRY_MILLIS, move |world| world.start(id));
@@ -275,7 +275,7 @@ impl World {
                 }
                 Ok(transport::Introduction::NotAMember(_)) | Err(_) => None,
             };
-            match introduction.filter(|known| known.store.is_some()) {
+            match introduction.filter(|known| known.cluster_id.is_some()) {
                 Some(introduction) => world.create_joiner(id, introduction),
                 None => world.after(JOIN_RETRY_MILLIS, move |world| world.start(id)),
             }
@@ -284,8 +284,8 @@ impl World {
 
     fn create_joiner(&mut self, id: u64, introduction: Introduction) {
         let (data_dir, clock) = (self.data_dir(id), self.wall_clock_micros(id));
-        let Introduction { cluster, store, founders, members } = introduction;
-        match data_dir.create(cluster, id, store, &founders, clock) {
+        let Introduction { bootstrap_hash: cluster, cluster_id: store, initial_members, members } = introduction;
+        match data_dir.create(cluster, id, store, &initial_members, clock) {
             Ok(opened) if !self.hosts[&id].disk.has_stopped() => self.run(id, &data_dir, opened, members),
             Ok(_) => self.cut_power(id),
             Err(error) => self.start_failed(id, &error.to_string()),

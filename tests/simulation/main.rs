@@ -6,8 +6,8 @@
 
 mod clients;
 mod commands;
+mod corruption;
 mod costs;
-mod damage;
 mod event_log;
 mod faults;
 #[path = "../history/mod.rs"]

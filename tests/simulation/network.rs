@@ -12,9 +12,9 @@ use std::pin::Pin;
 use bytes::Bytes;
 use raft::eraftpb::{Message, MessageType};
 use raftkv_log::channel::{Rejection, RequestId};
-use raftkv_log::cluster::{Member, PeerUrl, StoreId};
+use raftkv_log::cluster::{ClusterId, Member, PeerUrl};
 use raftkv_log::status::PeerStatus;
-use raftkv_log::transport::{Event, ForwardFuture, PeerCheck, PeerRefusal, Peers, ProposeError};
+use raftkv_log::transport::{Event, ForwardFuture, PeerCheck, PeerRejection, Peers, ProposeError};
 use raftkv_log::window::{Seen, Window};
 use tokio::sync::mpsc::error::TrySendError;
 use tokio::sync::oneshot;
@@ -108,12 +108,12 @@ pub struct PeerTable {
 
 impl PeerTable {
     /// Records the boot of a peer. Refuses a boot that is older than a known one.
-    fn check_boot(&mut self, peer: u64, boot: u64) -> Option<PeerRefusal> {
+    fn check_boot(&mut self, peer: u64, boot: u64) -> Option<PeerRejection> {
         let received = self.received.entry(peer).or_insert_with(|| (boot, Window::new(WINDOW_FRAMES)));
         if boot > received.0 {
             *received = (boot, Window::new(WINDOW_FRAMES));
         }
-        (boot < received.0).then_some(PeerRefusal::Superseded)
+        (boot < received.0).then_some(PeerRejection::Superseded)
     }
 }
 
@@ -161,7 +161,7 @@ impl Peers for SimulatedPeers {
         self.with(|world| world.peer_table(self.id).leader = leader);
     }
 
-    fn set_store(&self, store: StoreId) {
+    fn set_cluster_id(&self, store: ClusterId) {
         self.with(|world| {
             let first = *world.store.get_or_insert(store);
             if first != store {
@@ -402,15 +402,15 @@ impl World {
 
     /// The connection request arrives at the peer.
     fn connect(&mut self, caller: (u64, u64), peer: (u64, u64)) {
-        self.check_peer(peer, caller, move |world, refusal| {
+        self.check_peer(peer, caller, move |world, rejection| {
             let delay = world.delay();
             if !world.net.reaches(peer.0, caller.0) {
                 return;
             }
-            if let Some(refusal) = refusal {
-                world.host(caller.0).refused |= refusal == PeerRefusal::OtherNonce;
+            if let Some(rejection) = rejection {
+                world.host(caller.0).refused |= rejection == PeerRejection::OtherDirectory;
                 world.after(delay, move |world| {
-                    world.send_event(caller.0, caller.1, Event::Refused { peer: peer.0, refusal });
+                    world.send_event(caller.0, caller.1, Event::Rejected { peer: peer.0, rejection });
                 });
                 return;
             }
@@ -419,8 +419,8 @@ impl World {
                 world.dial(peer.0, peer.1, caller.0);
             }
             world.after(delay, move |world| {
-                world.check_peer(caller, peer, move |world, refusal| {
-                    if refusal.is_none() {
+                world.check_peer(caller, peer, move |world, rejection| {
+                    if rejection.is_none() {
                         world.open_stream(caller, peer);
                     }
                 });
@@ -452,17 +452,17 @@ impl World {
         &mut self,
         (id, generation): (u64, u64),
         (peer, peer_generation): (u64, u64),
-        then: impl FnOnce(&mut World, Option<PeerRefusal>) + Send + 'static,
+        then: impl FnOnce(&mut World, Option<PeerRejection>) + Send + 'static,
     ) {
         let Some(other) = self.process(peer, peer_generation) else { return };
         let process = other.process.clone();
-        let (nonce, boot) = (process.nonce, process.boot);
+        let (directory_id, boot) = (process.directory_id, process.boot);
         if self.process(id, generation).is_none() {
             return;
         }
-        if self.peer_table(id).accepted.get(&peer) == Some(&(nonce, boot)) {
-            let refusal = self.peer_table(id).check_boot(peer, boot);
-            return then(self, refusal);
+        if self.peer_table(id).accepted.get(&peer) == Some(&(directory_id, boot)) {
+            let rejection = self.peer_table(id).check_boot(peer, boot);
+            return then(self, rejection);
         }
         let dropped = self.peer_table(id).dropped;
         let (reply, answer) = oneshot::channel();
@@ -477,17 +477,17 @@ impl World {
             if world.process(id, generation).is_none() || world.peer_table(id).dropped != dropped {
                 return;
             }
-            let refusal = match check {
+            let rejection = match check {
                 PeerCheck::Known => {
-                    world.peer_table(id).accepted.insert(peer, (nonce, boot));
+                    world.peer_table(id).accepted.insert(peer, (directory_id, boot));
                     world.witnesses.insert((id, peer));
                     world.peer_table(id).check_boot(peer, boot)
                 }
-                PeerCheck::OtherNonce => Some(PeerRefusal::OtherNonce),
-                PeerCheck::NotAMember => Some(PeerRefusal::NotAMember),
-                PeerCheck::Removed => Some(PeerRefusal::Removed),
+                PeerCheck::OtherDirectory => Some(PeerRejection::OtherDirectory),
+                PeerCheck::NotAMember => Some(PeerRejection::NotAMember),
+                PeerCheck::Removed => Some(PeerRejection::Removed),
             };
-            then(&mut world, refusal);
+            then(&mut world, rejection);
         });
     }
 
@@ -584,8 +584,8 @@ impl World {
         }
         let snapshots = receiver.snapshots.clone();
         let loss = self.net.loss;
-        let damaged = self.chance(loss);
-        if damaged {
+        let corrupt = self.chance(loss);
+        if corrupt {
             let at = self.rng.usize(0..bytes.len());
             bytes[at] ^= 1;
         }
@@ -597,7 +597,7 @@ impl World {
             self.cut_power(to);
             return false;
         }
-        if damaged && outcome.is_ok() {
+        if corrupt && outcome.is_ok() {
             self.oracle.fail(format!("host {to} took a damaged snapshot of entry {index}"));
         }
         let now = self.now();

@@ -4,11 +4,11 @@
 use std::time::Duration;
 
 use fastrand::Rng;
-use raftkv::kv::{
-    Attach, Block, Compare, Consistency, Error, KeyRange, Op, Operand, Order, OrderBy, Query, Refused, Relation, Reply,
-    Service,
+use raftkv_kv::store::{CommandResult, Done};
+use raftkv_kv::{
+    ApplyError, Attach, Block, Compare, Consistency, Error, KeyRange, Op, Operand, Order, OrderBy, Query, Relation,
+    Revisioned, Service,
 };
-use raftkv::store::{Answer, Done};
 use tokio::time::{sleep, timeout};
 
 use crate::faults::pick;
@@ -97,7 +97,7 @@ async fn operate(world: &Shared, until: Millis, mut rng: Rng) {
             _ => {
                 let oldest = lock(world).oracle.model().revision.saturating_sub(rng.u64(0..200));
                 let compacted = timeout(PATIENCE, service.by(&CALLER).compact(oldest, None)).await;
-                compacted.map(|done| done.map(|done| done.at.index).map_err(|refused| refused.value))
+                compacted.map(|done| done.map(|done| done.header.index).map_err(|refused| refused.value))
             }
         };
         // An operation includes everything that was acknowledged before.
@@ -195,8 +195,8 @@ fn random_txn(rng: &mut Rng) -> Vec<Block<'static>> {
 async fn transact(world: &Shared, service: &Service, seed: u8, once: Option<&[u8]>) -> Result<u64, Error> {
     let txn = random_txn(&mut Rng::with_seed(seed.into()));
     let outcome = service.by(&CALLER).transact(txn.clone(), once).await;
-    let Reply { at, value } = outcome.map_err(|refused| refused.value)?;
-    let answer = Answer { revision: at.revision, result: Ok(Done::Txn(value)) };
+    let Revisioned { header: at, value } = outcome.map_err(|refused| refused.value)?;
+    let answer = CommandResult { revision: at.revision, result: Ok(Done::Txn(value)) };
     if once.is_none() && txn.iter().flat_map(Block::ops).all(|op| matches!(op, Op::Get(_) | Op::Txn(_) | Op::Step(_))) {
         lock(world).oracle.read_in_txn(&txn, &answer);
         return Ok(at.index);
@@ -214,7 +214,7 @@ async fn read(world: &Shared, service: &Service, rng: &mut Rng) -> Result<u64, E
     let consistency = pick(rng, &[Consistency::Linearizable, Consistency::Linearizable, Consistency::Stale]);
     let query = Query { revision, ..random_query(rng) };
     let outcome = service.by(&CALLER).list(query.clone(), consistency).await;
-    let outcome = outcome.map(|Reply { at, value: list }| {
+    let outcome = outcome.map(|Revisioned { header: at, value: list }| {
         lock(world).oracle.listed(&query, list.revision, &list.page);
         at.index
     });
@@ -222,7 +222,7 @@ async fn read(world: &Shared, service: &Service, rng: &mut Rng) -> Result<u64, E
     match outcome {
         Ok(_) if consistency == Consistency::Stale => Ok(0),
         // The history has moved on, or this member is behind.
-        Err(Error::Refused(Refused::Compacted { .. } | Refused::FutureRevision { .. })) => Ok(0),
+        Err(Error::Apply(ApplyError::Compacted { .. } | ApplyError::FutureRevision { .. })) => Ok(0),
         outcome => outcome,
     }
 }
@@ -250,7 +250,7 @@ async fn hold_leases(world: &Shared, until: Millis, mut rng: Rng) {
             let sent_at = now(world);
             match timeout(PATIENCE, renewing.by(&CALLER).renew(id, None)).await {
                 Ok(Ok(_)) => renewed_at = sent_at,
-                Ok(Err(Reply { value: Error::Refused(Refused::LeaseNotFound(_)), .. })) => {
+                Ok(Err(Revisioned { value: Error::Apply(ApplyError::LeaseNotFound(_)), .. })) => {
                     let held_millis = now(world) - renewed_at;
                     if held_millis < ttl_millis {
                         let why = format!("lease {id} ended after {held_millis} ms instead of {ttl_millis} ms");
@@ -330,7 +330,7 @@ async fn watch(world: &Shared, until: Millis, mut rng: Rng) {
                         found.events.into_iter().map(|event| (event.revision, event.key, event.before, event.after)),
                     );
                 }
-                Err(Refused::Compacted { oldest, .. }) => {
+                Err(ApplyError::Compacted { oldest, .. }) => {
                     lock(world).oracle.watched(&seen);
                     (next, seen) = ((oldest, 0), Vec::new());
                     break;

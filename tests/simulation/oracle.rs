@@ -11,16 +11,16 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use bytes::Bytes;
 use protobuf::Message as _;
 use raft::eraftpb::{ConfChangeType, ConfChangeV2, Entry, EntryType, Message, MessageType};
-use raftkv::command::Command;
-use raftkv::kv::{At, Block, KeyRange, Query};
-use raftkv::store::{Answer, KeyValue, Page, State};
+use raftkv_kv::command::Command;
+use raftkv_kv::store::{CommandResult, KeyValue, Page, State};
+use raftkv_kv::{Block, Header, KeyRange, Query};
 use raftkv_log::channel::{Commit, RequestId};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::model::{self, Model};
 
 /// Index of the snapshot that every founder starts from.
-const FOUNDING_INDEX: u64 = 1;
+const BOOTSTRAP_INDEX: u64 = 1;
 
 #[derive(Default)]
 pub struct Oracle {
@@ -80,8 +80,8 @@ struct Writes {
     sent: usize,
     /// Writes whose clients were told that they will never be applied.
     rejected: usize,
-    applied: Vec<At>,
-    acknowledged: Vec<At>,
+    applied: Vec<Header>,
+    acknowledged: Vec<Header>,
 }
 
 /// The expected state: every command applied once, in the order of the log.
@@ -92,7 +92,7 @@ struct Reference {
     /// The newest boot of each member, and the highest counter of that boot.
     newest: HashMap<u64, (u64, u64)>,
     /// The answers to the commands of each entry.
-    answers: HashMap<u64, Vec<Answer>>,
+    answers: HashMap<u64, Vec<CommandResult>>,
 }
 
 impl Reference {
@@ -140,7 +140,7 @@ impl Oracle {
     }
 
     /// Sets the founding members.
-    pub fn founded(&mut self, voters: impl Iterator<Item = u64>) {
+    pub fn bootstrapped(&mut self, voters: impl Iterator<Item = u64>) {
         self.voters = voters.collect();
         self.members = self.voters.clone();
     }
@@ -260,7 +260,7 @@ impl Oracle {
     }
 
     fn at(&self, index: u64) -> Option<&Committed> {
-        self.committed.get(index.checked_sub(FOUNDING_INDEX + 1)? as usize)
+        self.committed.get(index.checked_sub(BOOTSTRAP_INDEX + 1)? as usize)
     }
 
     /// A process starts from a snapshot at this index and will publish the entries after it.
@@ -304,7 +304,7 @@ impl Oracle {
             return;
         }
         let same = {
-            let at = (index - FOUNDING_INDEX - 1) as usize;
+            let at = (index - BOOTSTRAP_INDEX - 1) as usize;
             let known = &mut self.committed[at];
             known.known_in = known.known_in.min(term.max(entry_term));
             (known.term, known.hash) == (entry_term, hash)
@@ -376,12 +376,12 @@ impl Oracle {
 
     /// Returns the index of the last entry known to be committed.
     pub fn last(&self) -> u64 {
-        FOUNDING_INDEX + self.committed.len() as u64
+        BOOTSTRAP_INDEX + self.committed.len() as u64
     }
 
     fn apply(&mut self, (index, term): (u64, u64), request: RequestId, command: &Bytes) {
         let Some(value) = self.reference.apply((index, term), request, command, self.window) else { return };
-        let written = At { index, term, revision: self.reference.model.revision };
+        let written = Header { index, term, revision: self.reference.model.revision };
         self.writes.entry(value.clone()).or_default().applied.push(written);
         self.check_count(&value);
     }
@@ -404,7 +404,7 @@ impl Oracle {
 
     /// Checks the result of a read at a host that had applied the entries up to `index`.
     pub fn read(&mut self, host: u64, key: &[u8], index: u64, found: Option<&Bytes>) {
-        if index <= FOUNDING_INDEX {
+        if index <= BOOTSTRAP_INDEX {
             return self.expect(found.is_none(), || format!("host {host} has a value before the first write"));
         }
         let Some(revision) = self.at(index).map(|committed| committed.revision) else {
@@ -424,7 +424,7 @@ impl Oracle {
         let found = (state.content_hash(), state.log_hash());
         let first = *self.hashes.entry(index).or_insert(found);
         self.expect(first == found, || format!("host {host} has a different state at entry {index}"));
-        if index > FOUNDING_INDEX {
+        if index > BOOTSTRAP_INDEX {
             let expected = self.at(index).map(|committed| committed.revision);
             self.expect(expected == Some(state.revision()), || {
                 format!("host {host} has revision {} at entry {index} instead of {expected:?}", state.revision())
@@ -458,7 +458,7 @@ impl Oracle {
 
     /// A client got this answer to a command of the entry at `index`. A request with an
     /// `Idempotency-Key` may be a repeated one.
-    pub fn answered(&mut self, index: u64, answer: &Answer, is_repeated: bool) {
+    pub fn answered(&mut self, index: u64, answer: &CommandResult, is_repeated: bool) {
         self.acknowledged_index = self.acknowledged_index.max(index);
         let answers = self.reference.answers.get(&index);
         // A member without room in its log returns the first answer from its state, with the index of
@@ -471,7 +471,7 @@ impl Oracle {
     }
 
     /// A client got this answer to a transaction that only reads.
-    pub fn read_in_txn(&mut self, txn: &[Block<'_>], answer: &Answer) {
+    pub fn read_in_txn(&mut self, txn: &[Block<'_>], answer: &CommandResult) {
         let expected = self.reference.model.read_txn_at(answer.revision, txn);
         self.expect(answer.result == expected, || format!("{txn:?} finds {answer:?}, not {expected:?}"));
     }
@@ -500,7 +500,7 @@ impl Oracle {
     }
 
     /// A client was told that its write is applied.
-    pub fn acknowledged(&mut self, value: &Bytes, written: At) {
+    pub fn acknowledged(&mut self, value: &Bytes, written: Header) {
         let Writes { applied, acknowledged, .. } = self.writes.get_mut(value).expect("the write was sent");
         if !applied.contains(&written) || acknowledged.contains(&written) {
             let why = format!(

@@ -11,9 +11,9 @@ use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use raftkv::command::Command;
-use raftkv::kv::Service;
-use raftkv::store::{Answer, State as Store};
+use raftkv_kv::Service;
+use raftkv_kv::command::Command;
+use raftkv_kv::store::{CommandResult, State as Store};
 use raftkv_log::channel::{self, Commit, CommitReceiver, CommitSender, Leadership};
 use raftkv_log::cluster::{self, Member, Profile};
 use raftkv_log::metrics::Metrics;
@@ -192,7 +192,7 @@ impl World {
         let host = self.host(id);
         let settings = host.settings.clone();
         host.generation = generation;
-        host.damaged = false;
+        host.corrupt = false;
         host.metrics = Arc::default();
         let (proposals_in, proposals) = mpsc::channel(settings.proposals_max);
         let (peer_events_in, peer_events) = mpsc::channel(settings.peer_events_max);
@@ -209,7 +209,7 @@ impl World {
         let view = applier.view();
         let node_settings = node::Settings {
             id,
-            cluster: identity.cluster,
+            bootstrap_hash: identity.bootstrap_hash,
             process: process.clone(),
             tick: host.tick,
             election_ticks: settings.election_ticks,
@@ -283,11 +283,11 @@ impl World {
     fn replay(&mut self, id: u64, data_dir: &DataDir, opened: &Opened<Store>) -> Result<(), wal::Error> {
         let Opened { recovered, meta, .. } = opened;
         let entries = recovered.entries.read().collect::<Result<Vec<_>, _>>()?;
-        self.oracle.recovered(id, recovered.compacted.map_or(cluster::FOUNDING.term, |(_, term)| term), &entries);
+        self.oracle.recovered(id, recovered.compacted.map_or(cluster::BOOTSTRAP.term, |(_, term)| term), &entries);
         self.oracle.starts(id, meta.index);
         let mut replay = Replay::new(id, recovered, meta, 0, data_dir.policy.clone());
         for entry in entries {
-            let commit = replay.take::<Answer>(entry).expect("the store accepted the entry");
+            let commit = replay.take::<CommandResult>(entry).expect("the store accepted the entry");
             if let Some(commit) = commit {
                 self.oracle.committed(id, recovered.hard_state.term, &commit);
             }
@@ -370,8 +370,8 @@ async fn check_commits(
     world: Shared,
     id: u64,
     generation: u64,
-    mut commits: CommitReceiver<Answer>,
-    store: CommitSender<Answer>,
+    mut commits: CommitReceiver<CommandResult>,
+    store: CommitSender<CommandResult>,
     view: View<Store>,
 ) {
     let mut batch = Vec::new();

@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use raftkv::kv::Error;
+use raftkv_kv::Error;
 use raftkv_log::channel::Leadership;
 use tokio::time::sleep;
 
@@ -201,8 +201,8 @@ fn is_majority(world: &World, processes: &BTreeMap<u64, u64>) -> bool {
 fn is_healthy(world: &World, id: u64, generation: u64) -> bool {
     let host = &world.hosts[&id];
     let runs = world.process(id, generation).is_some_and(|process| !process.gate.is_frozen() && !process.stopping);
-    let has_room = !host.disk.is_short() && host.snapshot_waits_until <= world.now();
-    let disk_works = !host.disk_fault && has_room && !host.disk.has_stopped() && !*host.hung.borrow();
+    let has_space = !host.disk.is_short() && host.snapshot_waits_until <= world.now();
+    let disk_works = !host.disk_fault && has_space && !host.disk.has_stopped() && !*host.hung.borrow();
     let is_fast = host.sync_millis <= SYNC_MILLIS_MAX && host.syncs_until <= world.now() + SYNC_MILLIS_MAX;
     let is_fast = is_fast && !world.net.slow.contains_key(&id);
     runs && disk_works && is_fast && host.state == State::Healthy && !host.wiped

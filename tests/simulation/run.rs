@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use fastrand::Rng;
-use raftkv::kv::Consistency;
+use raftkv_kv::Consistency;
 use raftkv_log::cluster::{Member, Profile};
 use raftkv_log::replica;
 use raftkv_log::status::Queues;
@@ -73,7 +73,7 @@ pub fn run(seed: u64, fault_millis: Millis, keep_events: bool) -> Outcome {
     };
     let ran = catch_unwind(AssertUnwindSafe(|| {
         runtime.block_on(async {
-            found_cluster(&mut lock(&world), &parameters, keep_events);
+            bootstrap_cluster(&mut lock(&world), &parameters, keep_events);
             faults::inject_until(&mut lock(&world), parameters.clone(), fault_millis);
             clients::start(&world, parameters.client_load, fault_millis);
             operations::start(&world, parameters.operations, fault_millis);
@@ -97,20 +97,20 @@ pub fn run(seed: u64, fault_millis: Millis, keep_events: bool) -> Outcome {
     outcome(&world)
 }
 
-fn found_cluster(world: &mut World, parameters: &Parameters, keep_events: bool) {
+fn bootstrap_cluster(world: &mut World, parameters: &Parameters, keep_events: bool) {
     world.events = keep_events.then(Vec::new);
     world.note(format_args!("{parameters:?}"));
     world.settings_vary = parameters.settings_vary;
     world.has_old_versions = parameters.is_upgraded;
     world.store_lag_millis = parameters.store_lag_millis;
-    for id in 1..=parameters.founders {
+    for id in 1..=parameters.initial_members {
         world.add_host(id, true);
         let skew = world.rng.u64(0..=2 * parameters.skew);
         world.host(id).tick = Duration::from_millis(100 - parameters.skew + skew);
     }
-    world.oracle.founded(1..=parameters.founders);
+    world.oracle.bootstrapped(1..=parameters.initial_members);
     faults::reset_faults(world, parameters);
-    for id in 1..=parameters.founders {
+    for id in 1..=parameters.initial_members {
         let pause = world.rng.u64(0..300);
         world.after(pause, move |world| world.start(id));
     }

@@ -10,8 +10,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
 use fastrand::Rng;
-use raftkv::kv::Caller;
-use raftkv_log::cluster::StoreId;
+use raftkv_kv::Caller;
+use raftkv_log::cluster::ClusterId;
 use raftkv_log::replica::window_size;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep_until};
@@ -68,7 +68,7 @@ pub struct World {
     pub removed: BTreeSet<u64>,
     pub net: Network,
     /// The identity of the store, as the first member has learned it.
-    pub store: Option<StoreId>,
+    pub store: Option<ClusterId>,
     pub oracle: Oracle,
     pub history: History,
     /// All hosts are paused since this time.

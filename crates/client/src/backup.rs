@@ -29,7 +29,7 @@ impl Client {
         let request = Request::new(Method::GET, "/v1/backup");
         let (first, mut last) = (self.current(), None);
         for nth in 0..self.endpoints().len() {
-            let connect_by = Instant::now() + self.connect_time(nth);
+            let connect_by = Instant::now() + self.connect_timeout(nth);
             let opening = self.open((first + nth) % self.endpoints().len(), &request, connect_by);
             let silent = || Err(request.not_sent("no answer in time"));
             match timeout(SILENCE_MAX, opening).await.unwrap_or_else(|_| silent()) {

@@ -26,7 +26,7 @@ const TIMEOUT_MAX: Duration = Duration::from_secs(30);
 /// Pause after each member was tried once.
 const PAUSE: Duration = Duration::from_millis(100);
 /// Time in which a connection must open before the next member is tried.
-const CONNECT_TIME: Duration = Duration::from_millis(300);
+const CONNECT_TIMEOUT: Duration = Duration::from_millis(300);
 /// Time to connect to all addresses of one host name. A lost packet costs 1 s.
 const CONNECT_TIME_MAX: Duration = Duration::from_secs(3);
 
@@ -44,7 +44,7 @@ pub enum Error {
     Condition(String),
     /// The server does not accept the request. Nothing was changed.
     #[error("{0}")]
-    Refused(String),
+    Rejected(String),
     /// No member could serve the request. Nothing was changed.
     #[error("{0}")]
     NotApplied(String),
@@ -208,7 +208,7 @@ impl Client {
         for nth in 0.. {
             let at = (first + nth) % self.endpoints.len();
             let deadline_of_member = deadline.min(Instant::now() + share);
-            let outcome = self.attempt(at, &request, self.connect_time(nth), deadline_of_member).await;
+            let outcome = self.attempt(at, &request, self.connect_timeout(nth), deadline_of_member).await;
             match &outcome {
                 Err(error @ (Error::NotApplied(_) | Error::Unknown(_))) if Instant::now() < deadline => {
                     self.report(nth + 1, error);
@@ -221,7 +221,7 @@ impl Client {
                 Err(error @ Error::NotApplied(_)) => last = error,
                 Err(Error::Unknown(why)) => unknown = Some(why),
                 // This member may have other limits than the one that has applied the first attempt.
-                Err(Error::Refused(_)) if unknown.is_some() => break,
+                Err(Error::Rejected(_)) if unknown.is_some() => break,
                 Err(error) => return Err(error),
             }
             if (nth + 1) % self.endpoints.len() == 0 {
@@ -247,10 +247,10 @@ impl Client {
 
     /// Returns the time in which a connection must open after this number of failed attempts. It
     /// doubles with each round, so that a slow member is reached as well.
-    pub(crate) fn connect_time(&self, failures: usize) -> Duration {
+    pub(crate) fn connect_timeout(&self, failures: usize) -> Duration {
         match self.endpoints.len() {
             1 => self.timeout,
-            members => CONNECT_TIME * (1 << (failures / members).min(8)),
+            members => CONNECT_TIMEOUT * (1 << (failures / members).min(8)),
         }
     }
 
@@ -258,10 +258,10 @@ impl Client {
         &self,
         endpoint: usize,
         request: &Request,
-        connect_time: Duration,
+        connect_timeout: Duration,
         deadline: Instant,
     ) -> Result<Answer, Error> {
-        let connect_by = deadline.min(Instant::now() + connect_time);
+        let connect_by = deadline.min(Instant::now() + connect_timeout);
         let answer = async {
             let (status, headers, body) = self.open(endpoint, request, connect_by).await?;
             let body = body.collect().await.map_err(|error| request.lost(error.to_string()))?.to_bytes();
@@ -283,7 +283,7 @@ impl Client {
         let url = format!("{}{}", self.endpoints[endpoint], request.target);
         let mut sent = hyper::Request::new(Full::new(request.body.clone()));
         *sent.method_mut() = request.method.clone();
-        *sent.uri_mut() = url.parse().map_err(|_| Error::Refused(format!("{url:?} is no URL")))?;
+        *sent.uri_mut() = url.parse().map_err(|_| Error::Rejected(format!("{url:?} is no URL")))?;
         *sent.headers_mut() = request.headers.clone();
         let connection = capture_connection(&mut sent);
         let mut answer = pin!(self.http.request(sent));
@@ -320,7 +320,7 @@ pub(crate) fn check(status: StatusCode, body: &[u8]) -> Result<(), Error> {
         // The error says that itself.
         StatusCode::GATEWAY_TIMEOUT => Error::Unknown(why.trim_start_matches("outcome unknown: ").to_owned()),
         status if is_temporary(status) => Error::NotApplied(why),
-        _ => Error::Refused(why),
+        _ => Error::Rejected(why),
     })
 }
 

@@ -92,7 +92,7 @@ impl Watch {
                 (None, Some(revision)) => request.parameter("revision", &revision.to_string()),
                 (None, None) => request,
             };
-            let connect_by = Instant::now() + self.client.connect_time(self.failures);
+            let connect_by = Instant::now() + self.client.connect_timeout(self.failures);
             let opening = self.client.open(self.endpoint, &request, connect_by);
             let opened = timeout(SILENCE_MAX, opening).await;
             let opened = opened.unwrap_or_else(|_| Err(Error::NotApplied("no answer in time".to_owned())));
@@ -147,7 +147,7 @@ impl Watch {
                 let entry = fields.entry().ok_or_else(|| Error::unexpected("invalid base64"))?;
                 Ok(Some(Event { revision, is_delete: kind == "delete", entry, prev }))
             }
-            "error" => Err(Error::Refused(data.to_owned())),
+            "error" => Err(Error::Rejected(data.to_owned())),
             _ => Ok(None),
         }
     }

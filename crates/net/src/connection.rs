@@ -18,7 +18,7 @@ use super::Limits;
 
 /// Writes up to this size are copied and sent in one piece. That costs less than a system call with
 /// a list of pieces.
-const PIECE_BYTES_MAX: usize = 1 << 10;
+const CHUNK_BYTES_MAX: usize = 1 << 10;
 
 /// Bytes that [`Connection::read_ahead`] reads at once. Most first requests are smaller.
 const AHEAD_BYTES: usize = 1 << 10;
@@ -29,8 +29,8 @@ pub struct Connection<S = TcpStream> {
     stream: S,
     /// What [`Connection::read_ahead`] has read.
     ahead: Bytes,
-    write_time: Duration,
-    linger_time: Duration,
+    write_timeout: Duration,
+    linger_timeout: Duration,
     /// Runs while the other side takes nothing.
     stalled: Option<Pin<Box<Sleep>>>,
 }
@@ -69,8 +69,8 @@ impl Connection {
 
 impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
     fn over(stream: S, limits: &Limits) -> Self {
-        let Limits { write_time, linger_time, .. } = *limits;
-        Connection { stream, ahead: Bytes::new(), write_time, linger_time, stalled: None }
+        let Limits { write_timeout, linger_timeout, .. } = *limits;
+        Connection { stream, ahead: Bytes::new(), write_timeout, linger_timeout, stalled: None }
     }
 
     /// Waits for more bytes, and returns all that have arrived. Later reads return them again.
@@ -98,9 +98,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
             return debug!(%error, "cannot close a connection");
         }
         let mut dropped = vec![0; 16 << 10];
-        let linger_time = self.linger_time;
+        let linger_timeout = self.linger_timeout;
         let until_end = async { while matches!(self.read(&mut dropped).await, Ok(1..)) {} };
-        if timeout(linger_time, until_end).await.is_err() {
+        if timeout(linger_timeout, until_end).await.is_err() {
             debug!("the other side of a closed connection still sends; disconnecting");
         }
     }
@@ -111,8 +111,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
             self.stalled = None;
             return written;
         }
-        let write_time = self.write_time;
-        let stalled = self.stalled.get_or_insert_with(|| Box::pin(sleep(write_time)));
+        let write_timeout = self.write_timeout;
+        let stalled = self.stalled.get_or_insert_with(|| Box::pin(sleep(write_timeout)));
         stalled.as_mut().poll(cx).map(|()| Err(io::ErrorKind::TimedOut.into()))
     }
 }
@@ -141,8 +141,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for Connection<S> {
     ) -> Poll<io::Result<usize>> {
         let stream = Pin::new(&mut self.stream);
         let len: usize = slices.iter().map(|slice| slice.len()).sum();
-        let written = if len <= PIECE_BYTES_MAX {
-            let mut piece = [0; PIECE_BYTES_MAX];
+        let written = if len <= CHUNK_BYTES_MAX {
+            let mut piece = [0; CHUNK_BYTES_MAX];
             let mut room = &mut piece[..];
             slices.iter().for_each(|slice| room.put_slice(slice));
             stream.poll_write(cx, &piece[..len])

@@ -28,15 +28,19 @@ pub struct Limits {
     /// wait without a reason.
     pub connections_max: usize,
     /// A client that takes no byte of its answer for this long is disconnected.
-    pub write_time: Duration,
+    pub write_timeout: Duration,
     /// How long a client may go on sending after the server has closed. Closing earlier would reset
     /// the connection, and the reset can overtake the answer.
-    pub linger_time: Duration,
+    pub linger_timeout: Duration,
 }
 
 impl Default for Limits {
     fn default() -> Self {
-        Limits { connections_max: 10_000, write_time: Duration::from_secs(30), linger_time: Duration::from_secs(1) }
+        Limits {
+            connections_max: 10_000,
+            write_timeout: Duration::from_secs(30),
+            linger_timeout: Duration::from_secs(1),
+        }
     }
 }
 
@@ -46,7 +50,7 @@ pub trait Protocol: Clone + Send + 'static {
     fn serve(self, connection: Connection, stopping: CancellationToken) -> impl Future<Output = ()> + Send;
 
     /// Tells a client that there are too many connections.
-    fn refuse(self, connection: Connection) -> impl Future<Output = ()> + Send;
+    fn reject(self, connection: Connection) -> impl Future<Output = ()> + Send;
 }
 
 /// Accepts connections until `shutdown`. Then it closes the listeners, lets requests in flight
@@ -83,7 +87,7 @@ pub async fn serve(
                 if connections.len() < limits.connections_max {
                     connections.spawn(protocol.clone().serve(connection, shutdown.child_token()));
                 } else if connections.len() < limits.connections_max + REFUSED_MAX {
-                    connections.spawn(protocol.clone().refuse(connection));
+                    connections.spawn(protocol.clone().reject(connection));
                 }
             }
             // The client left before it was accepted.

@@ -15,9 +15,9 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use bytes::Bytes;
 use tokio::sync::{mpsc, oneshot};
 
-pub use self::change::{Change, ChangeFailure, ChangeReply, Conflict, Directory, Newcomer};
+pub use self::change::{Change, ChangeFailure, ChangeReply, Conflict, Directory, JoinRequest};
 pub use self::writes::{SHARED_COMMAND_BYTES_MAX, Writes};
-use crate::cluster::{Member, StoreId};
+use crate::cluster::{ClusterId, Member};
 use crate::status::{Lags, NodeStatus};
 
 /// The largest command in bytes.
@@ -80,7 +80,7 @@ pub enum Space {
 #[derive(Debug)]
 pub enum Proposal<A> {
     /// Replicates `command`. The answer comes when this node has applied it, or when it failed.
-    Write { command: Bytes, reply: Reply<A> },
+    Write { command: Bytes, reply: Responder<A> },
     /// Makes a read of the local state linearizable. The answer comes when this node has applied
     /// every entry that was committed at the time of the request.
     Read { reply: ReadReply },
@@ -99,11 +99,11 @@ pub struct StateCopy {
     /// Index and term of the last entry in the copy.
     pub index: u64,
     pub term: u64,
-    pub store: Option<StoreId>,
+    pub cluster_id: Option<ClusterId>,
     /// The newest format of the commands in the log.
     pub command_format: u32,
     pub members: Vec<Member>,
-    pub image: oneshot::Receiver<WriteImage>,
+    pub image: oneshot::Receiver<WriteSnapshot>,
 }
 
 impl fmt::Debug for StateCopy {
@@ -120,7 +120,7 @@ pub struct Leadership {
     pub leader: u64,
 }
 
-pub type Reply<A> = oneshot::Sender<Result<Applied<A>, Failure>>;
+pub type Responder<A> = oneshot::Sender<Result<Applied<A>, Failure>>;
 pub type ReadReply = oneshot::Sender<Result<(), Rejection>>;
 
 /// Sends an answer. A client that no longer waits does not get it.
@@ -133,7 +133,7 @@ pub fn answer<T>(reply: oneshot::Sender<T>, value: T) {
 pub struct Applied<A> {
     pub index: u64,
     pub term: u64,
-    pub answer: A,
+    pub output: A,
 }
 
 /// Why a write failed.
@@ -168,28 +168,28 @@ pub enum Rejection {
 }
 
 /// Writes the service's state at one index, in the service's own format.
-pub type WriteImage = Box<dyn FnOnce(&mut dyn io::Write) -> io::Result<()> + Send>;
+pub type WriteSnapshot = Box<dyn FnOnce(&mut dyn io::Write) -> io::Result<()> + Send>;
 
 /// An instruction from the node to the service. The service follows them in order.
 pub enum Commit<A> {
     /// Apply the writes of an entry.
     ///
     /// `replies` has one element for each write: `Some` if its client waits at this node.
-    Apply { index: u64, term: u64, writes: Writes, replies: Vec<Option<Reply<A>>> },
+    Apply { index: u64, term: u64, writes: Writes, replies: Vec<Option<Responder<A>>> },
     /// Advance the applied index. The entry contains nothing for the service.
     Skip { index: u64, term: u64 },
     /// Advance the applied index. The entry names the store. This comes once, before the first write.
-    Identify { index: u64, term: u64, store: StoreId },
+    Identify { index: u64, term: u64, cluster_id: ClusterId },
     /// Answer these reads, because everything before them is applied.
     Barrier { replies: Vec<ReadReply> },
     /// Return the state at exactly this place in the log.
     ///
     /// This must be fast: another thread writes the state to a file while the service continues.
-    Snapshot { reply: oneshot::Sender<WriteImage> },
+    Snapshot { reply: oneshot::Sender<WriteSnapshot> },
     /// Replace the whole state by that of another member at `index`.
     ///
     /// The image is verified. Read it to its end.
-    Restore { index: u64, store: Option<StoreId>, image: Box<dyn io::Read + Send> },
+    Restore { index: u64, cluster_id: Option<ClusterId>, image: Box<dyn io::Read + Send> },
 }
 
 impl<A> fmt::Debug for Commit<A> {
@@ -200,7 +200,7 @@ impl<A> fmt::Debug for Commit<A> {
                 write!(f, "Apply({index}, term {term}, {requests:?})")
             }
             Commit::Skip { index, term } => write!(f, "Skip({index}, term {term})"),
-            Commit::Identify { index, term, store } => write!(f, "Identify({index}, term {term}, {store})"),
+            Commit::Identify { index, term, cluster_id } => write!(f, "Identify({index}, term {term}, {cluster_id})"),
             Commit::Barrier { replies } => write!(f, "Barrier({} reads)", replies.len()),
             Commit::Snapshot { .. } => write!(f, "Snapshot"),
             Commit::Restore { index, .. } => write!(f, "Restore({index})"),

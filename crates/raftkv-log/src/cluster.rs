@@ -26,7 +26,7 @@ pub struct LogPosition {
 
 /// The place of the synthetic snapshot from which every founding member starts. The first entry follows
 /// it.
-pub const FOUNDING: LogPosition = LogPosition { term: 1, index: 1 };
+pub const BOOTSTRAP: LogPosition = LogPosition { term: 1, index: 1 };
 
 /// A member of the cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -48,21 +48,21 @@ pub struct PeerUrl {
 impl PeerUrl {
     /// Parses and normalizes a URL.
     pub fn parse(text: &str) -> Result<Self, InvalidPeerUrl> {
-        let refuse = |why| Err(InvalidPeerUrl { url: text.chars().take(SHOWN_CHARS_MAX).collect(), why });
+        let reject = |why| Err(InvalidPeerUrl { url: text.chars().take(SHOWN_CHARS_MAX).collect(), why });
         let Some(authority) = text.strip_prefix("http://") else {
-            return refuse("does not start with http://");
+            return reject("does not start with http://");
         };
         if authority.contains(['/', '?', '#']) {
-            return refuse("has a path, a query or a trailing slash");
+            return reject("has a path, a query or a trailing slash");
         }
         if authority.contains('@') {
-            return refuse("has user information");
+            return reject("has user information");
         }
         let Some((host, port)) = authority.rsplit_once(':') else {
-            return refuse("has no port");
+            return reject("has no port");
         };
         if host.len() > HOST_BYTES_MAX {
-            return refuse("has a host of more than 253 bytes");
+            return reject("has a host of more than 253 bytes");
         }
         let host = match host.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')) {
             // Each address has one spelling, so that duplicates are found.
@@ -74,16 +74,16 @@ impl PeerUrl {
             }
         };
         let Some(host) = host else {
-            return refuse("has no valid host (a name, an IPv4 address, or an IPv6 address in brackets)");
+            return reject("has no valid host (a name, an IPv4 address, or an IPv6 address in brackets)");
         };
         let port = match port.parse() {
             Ok(number) if number != 0 && port.bytes().all(|b| b.is_ascii_digit()) => number,
-            _ => return refuse("has no valid port (1 to 65535)"),
+            _ => return reject("has no valid port (1 to 65535)"),
         };
         let url = PeerUrl { host, port };
         match url.address() {
             Some(address) if address.to_canonical().is_unspecified() => {
-                refuse("means all interfaces, and leads other machines nowhere")
+                reject("means all interfaces, and leads other machines nowhere")
             }
             _ => Ok(url),
         }
@@ -202,7 +202,8 @@ pub struct Profile {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Process {
     /// Identifies the data directory.
-    pub nonce: u64,
+    #[serde(rename = "nonce")]
+    pub directory_id: u64,
     /// Rises with each start on that directory.
     pub boot: u64,
     #[serde(flatten)]
@@ -215,19 +216,19 @@ pub struct Process {
 /// is founded again at the same addresses gets another one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
-pub struct StoreId(NonZeroU64);
+pub struct ClusterId(NonZeroU64);
 
-impl StoreId {
+impl ClusterId {
     /// Returns `None` for 0.
     pub fn new(number: u64) -> Option<Self> {
-        NonZeroU64::new(number).map(StoreId)
+        NonZeroU64::new(number).map(ClusterId)
     }
 
     /// Parses 16 hexadecimal digits.
     pub fn parse(text: &str) -> Option<Self> {
         // `from_str_radix` alone would accept a sign.
         let is_hex = text.len() == 16 && text.bytes().all(|digit| digit.is_ascii_hexdigit());
-        is_hex.then(|| u64::from_str_radix(text, 16).ok().and_then(StoreId::new))?
+        is_hex.then(|| u64::from_str_radix(text, 16).ok().and_then(ClusterId::new))?
     }
 
     pub fn get(self) -> u64 {
@@ -235,22 +236,22 @@ impl StoreId {
     }
 }
 
-impl fmt::Display for StoreId {
+impl fmt::Display for ClusterId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{:016x}", self.0)
     }
 }
 
 /// Returns stores as hexadecimal numbers with commas between them, or as 0 if there are none.
-pub fn format_stores(stores: &[StoreId]) -> String {
-    let stores: Vec<String> = stores.iter().map(StoreId::to_string).collect();
+pub fn format_cluster_ids(stores: &[ClusterId]) -> String {
+    let stores: Vec<String> = stores.iter().map(ClusterId::to_string).collect();
     if stores.is_empty() { format!("{:016x}", 0) } else { stores.join(",") }
 }
 
-pub fn parse_stores(text: &str) -> Option<Vec<StoreId>> {
+pub fn parse_cluster_ids(text: &str) -> Option<Vec<ClusterId>> {
     let numbers = text.split(',').map(|number| u64::from_str_radix(number, 16).ok());
     let numbers: Option<Vec<u64>> = numbers.collect();
-    numbers.map(|numbers| numbers.into_iter().filter_map(StoreId::new).collect())
+    numbers.map(|numbers| numbers.into_iter().filter_map(ClusterId::new).collect())
 }
 
 /// Says why two members cannot reach each other, if one is on loopback and the other is not.
@@ -271,19 +272,22 @@ pub fn separation(one: &Member, other: &Member) -> Option<String> {
 /// What a joining member learns from a member of the cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Introduction {
-    pub cluster: u64,
+    #[serde(rename = "cluster")]
+    pub bootstrap_hash: u64,
     /// `None` before the first leader has founded the store.
-    pub store: Option<StoreId>,
-    pub founders: Vec<Member>,
+    #[serde(rename = "store")]
+    pub cluster_id: Option<ClusterId>,
+    #[serde(rename = "founders")]
+    pub initial_members: Vec<Member>,
     pub members: Vec<Member>,
 }
 
 /// Returns the identity of a cluster: a hash of its founding members, which must be sorted by ID.
 ///
 /// Clusters with different founding members never mix, even if addresses are reused later.
-pub fn cluster_id(founders: &[Member]) -> u64 {
+pub fn bootstrap_hash(initial_members: &[Member]) -> u64 {
     let mut text = String::new();
-    for member in founders {
+    for member in initial_members {
         text.push_str(&member.id.to_string());
         for url in &member.urls {
             text.push('=');
@@ -373,8 +377,11 @@ mod tests {
         let list = |urls: &[&str]| -> Vec<Member> {
             (1..).zip(urls).map(|(id, url)| Member { id, urls: vec![PeerUrl::parse(url).unwrap()] }).collect()
         };
-        assert_eq!(cluster_id(&list(&["http://a:1"])), cluster_id(&list(&["http://A:1"])));
-        assert_ne!(cluster_id(&list(&["http://a:1"])), cluster_id(&list(&["http://a:2"])));
-        assert_ne!(cluster_id(&list(&["http://a:1", "http://b:1"])), cluster_id(&list(&["http://b:1", "http://a:1"])));
+        assert_eq!(bootstrap_hash(&list(&["http://a:1"])), bootstrap_hash(&list(&["http://A:1"])));
+        assert_ne!(bootstrap_hash(&list(&["http://a:1"])), bootstrap_hash(&list(&["http://a:2"])));
+        assert_ne!(
+            bootstrap_hash(&list(&["http://a:1", "http://b:1"])),
+            bootstrap_hash(&list(&["http://b:1", "http://a:1"]))
+        );
     }
 }

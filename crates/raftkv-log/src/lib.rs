@@ -132,8 +132,8 @@ pub mod wal;
 #[doc(hidden)]
 pub mod window;
 
-pub use channel::{Applied, Change, ChangeFailure, Failure, Leadership, Rejection, Space, WriteImage};
-pub use cluster::{Member, PeerUrl, StoreId};
+pub use channel::{Applied, Change, ChangeFailure, Failure, Leadership, Rejection, Space, WriteSnapshot};
+pub use cluster::{ClusterId, Member, PeerUrl};
 pub use metrics::Metrics;
 pub use node::Policy as SnapshotPolicy;
 pub use replica::{Handle, Options, Replica, Start, StartError, Stopped};

@@ -32,7 +32,7 @@ pub struct Metrics {
     pub raft_commit_index: Gauge,
     pub proposals_pending: Gauge,
     pub proposals_unresolved: Family<Reason, Counter>,
-    pub messages_refused: Family<Reason, Counter>,
+    pub messages_rejected: Family<Reason, Counter>,
     pub snapshot_failures: Counter,
 
     pub wal_fsync_seconds: Histogram,
@@ -49,8 +49,8 @@ pub struct Metrics {
     pub peer_dropped_messages: Family<Peer, Counter>,
     pub peer_round_trip_seconds: Family<Peer, Gauge<f64, AtomicU64>>,
     pub peer_clock_drift_seconds: Family<Peer, Gauge<f64, AtomicU64>>,
-    pub transport_refused: Family<Reason, Counter>,
-    pub transport_repeats: Counter,
+    pub transport_rejected: Family<Reason, Counter>,
+    pub transport_duplicates: Counter,
 }
 
 impl Metrics {
@@ -66,7 +66,7 @@ impl Metrics {
             raft_commit_index: add(to, "raft_commit_index", "Highest index known committed"),
             proposals_pending: add(to, "proposals_pending", "Writes that wait for their outcome"),
             proposals_unresolved: add(to, "proposals_unresolved", "Requests rejected or given up"),
-            messages_refused: add(to, "messages_refused", "Peer messages kept away from raft"),
+            messages_rejected: add(to, "messages_refused", "Peer messages kept away from raft"),
             snapshot_failures: add(to, "snapshot_failures", "Snapshots that this member could not take"),
             wal_fsync_seconds,
             wal_written_bytes: add_with_unit(to, "wal_written", "Bytes written to the log", bytes.clone()),
@@ -105,8 +105,8 @@ impl Metrics {
                 "The peer's clock minus this member's",
                 Unit::Seconds,
             ),
-            transport_refused: add(to, "transport_refused", "Connections and frames refused"),
-            transport_repeats: add(to, "transport_repeats", "Frames that came twice"),
+            transport_rejected: add(to, "transport_refused", "Connections and frames refused"),
+            transport_duplicates: add(to, "transport_repeats", "Frames that came twice"),
         }
     }
 }

@@ -2,7 +2,7 @@
 
 use std::io::Read;
 
-use crate::channel::{Space, WriteImage, Writes};
+use crate::channel::{Space, WriteSnapshot, Writes};
 
 /// Why a state machine cannot continue. Its member stops.
 pub type Error = Box<dyn std::error::Error + Send + Sync>;
@@ -13,7 +13,7 @@ pub type Error = Box<dyn std::error::Error + Send + Sync>;
 /// a clock, on chance or on local settings. Otherwise the members drift apart.
 pub trait StateMachine: Sized + Send + Sync + 'static {
     /// What the client that sent a command gets back.
-    type Answer: Send + 'static;
+    type Output: Send + 'static;
 
     /// Returns the state of a new cluster, the same on every member. Its first entry follows
     /// `index`.
@@ -57,11 +57,11 @@ pub trait StateMachine: Sized + Send + Sync + 'static {
     /// Nothing of it may be applied then. The member stops before the entry, and again at each start
     /// until it can apply it. If the command itself is the reason, this happens to all members. So a
     /// command that a client got wrong is no error: refuse it in `format`, or say so in the answer.
-    fn apply(&mut self, entry: &Entry<'_>, answer: impl FnMut(Self::Answer)) -> Result<(), Error>;
+    fn apply(&mut self, entry: &Entry<'_>, answer: impl FnMut(Self::Output)) -> Result<(), Error>;
 
     /// Returns a function that writes the present state. It runs on another thread while the state
     /// changes, so this call should be cheap.
-    fn snapshot(&self) -> WriteImage;
+    fn snapshot(&self) -> WriteSnapshot;
 
     /// Reads what a snapshot at `index` has written, here or on another member.
     ///

@@ -11,9 +11,9 @@ use crate::cluster::{PeerUrl, Profile};
 pub struct NodeStatus {
     pub id: u64,
     /// The cluster's identity as 16 hexadecimal digits.
-    pub cluster: String,
+    pub bootstrap_hash: String,
     /// The store's identity as 16 hexadecimal digits, once this member knows it.
-    pub store: Option<String>,
+    pub cluster_id: Option<String>,
     pub role: Role,
     pub term: u64,
     /// 0 if no leader is known.
@@ -125,7 +125,7 @@ pub struct WalStatus {
     /// Used space in the active segment.
     pub active_bytes: u64,
     /// Free space in the active segment and the spare.
-    pub room_bytes: u64,
+    pub available_bytes: u64,
     pub queued_bytes: u64,
     pub full: bool,
     /// The disk hangs, and the member refuses writes.

@@ -21,7 +21,7 @@ pub enum Seen {
     /// The counter was not seen before.
     New,
     /// The counter was seen before.
-    Repeat,
+    Duplicate,
     /// The counter is below the window. It may have been seen before.
     TooOld,
 }
@@ -53,10 +53,10 @@ impl Window {
             return Seen::New;
         }
         if counter == 0 || self.highest - counter >= self.size() {
-            return if counter == 0 && self.highest < self.size() { Seen::Repeat } else { Seen::TooOld };
+            return if counter == 0 && self.highest < self.size() { Seen::Duplicate } else { Seen::TooOld };
         }
         self.with_bit(counter, |word, mask| {
-            let seen = if *word & mask == 0 { Seen::New } else { Seen::Repeat };
+            let seen = if *word & mask == 0 { Seen::New } else { Seen::Duplicate };
             *word |= mask;
             seen
         })
@@ -107,9 +107,9 @@ mod tests {
     fn counter_leaves_window_after_size_newer_ones() {
         for size in [64, 128] {
             let mut window = Window::new(size as usize);
-            assert_eq!([1, size, 1].map(|counter| window.mark(counter)), [Seen::New, Seen::New, Seen::Repeat]);
+            assert_eq!([1, size, 1].map(|counter| window.mark(counter)), [Seen::New, Seen::New, Seen::Duplicate]);
             assert_eq!([size + 1, 1, 2].map(|counter| window.mark(counter)), [Seen::New, Seen::TooOld, Seen::New]);
-            assert_eq!([size + 1, size, 2].map(|counter| window.mark(counter)), [Seen::Repeat; 3]);
+            assert_eq!([size + 1, size, 2].map(|counter| window.mark(counter)), [Seen::Duplicate; 3]);
         }
     }
 
@@ -120,7 +120,7 @@ mod tests {
         let (highest, bits) = window.parts();
         let mut restored = Window::from_parts(highest, bits.to_vec()).unwrap();
         assert_eq!(restored, window);
-        assert_eq!([9, 8, 3].map(|counter| restored.mark(counter)), [Seen::Repeat, Seen::New, Seen::TooOld]);
+        assert_eq!([9, 8, 3].map(|counter| restored.mark(counter)), [Seen::Duplicate, Seen::New, Seen::TooOld]);
         assert!(Window::from_parts(0, vec![0]).is_some());
         for (highest, bits) in [(0, vec![]), (5, vec![0]), (0, vec![1])] {
             assert_eq!(Window::from_parts(highest, bits), None);
@@ -139,7 +139,7 @@ mod tests {
                 } else if seen.insert(counter) {
                     Seen::New
                 } else {
-                    Seen::Repeat
+                    Seen::Duplicate
                 };
                 highest = highest.max(counter);
                 prop_assert_eq!(window.mark(counter), expected);

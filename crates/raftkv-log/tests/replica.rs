@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use raftkv_log::{Entry, Error, Failure, Member, Options, PeerUrl, Replica, Start, StateMachine, WriteImage};
+use raftkv_log::{Entry, Error, Failure, Member, Options, PeerUrl, Replica, Start, StateMachine, WriteSnapshot};
 use tempfile::TempDir;
 use tokio::runtime::Runtime;
 use tokio::time::timeout;
@@ -18,7 +18,7 @@ use tokio::time::timeout;
 struct Forgetful;
 
 impl StateMachine for Forgetful {
-    type Answer = ();
+    type Output = ();
 
     fn initial(_: u64) -> Self {
         Forgetful
@@ -33,7 +33,7 @@ impl StateMachine for Forgetful {
         Ok(())
     }
 
-    fn snapshot(&self) -> WriteImage {
+    fn snapshot(&self) -> WriteSnapshot {
         Box::new(|_| Ok(()))
     }
 
@@ -46,7 +46,7 @@ impl StateMachine for Forgetful {
 async fn start(dir: &TempDir) -> Replica<Forgetful> {
     let port = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
     let member = Member { id: 1, urls: vec![PeerUrl::parse(&format!("http://127.0.0.1:{port}")).unwrap()] };
-    let options = Options::new(1, Start::Found(vec![member]), dir.path().join("data"));
+    let options = Options::new(1, Start::Bootstrap(vec![member]), dir.path().join("data"));
     let options = Options { segment_bytes: 4 << 20, ..options };
     let replica = Replica::start(options, Arc::default()).await.unwrap();
     replica.handle().watch_leadership().wait_for(|now| now.leader == 1).await.unwrap();

@@ -4,7 +4,7 @@ use std::hint::black_box;
 
 use bytes::{Bytes, BytesMut};
 use raft::eraftpb::{Message, MessageType};
-use raftkv::command::Command;
+use raftkv_kv::command::Command;
 use raftkv_log::transport::frame;
 
 use super::{Run, VALUE, command, entry, key};

@@ -5,7 +5,7 @@
 use bytes::Bytes;
 use raft::eraftpb::{HardState, Message, MessageType, SnapshotMetadata};
 use raftkv_log::channel::{RequestId, Writes};
-use raftkv_log::cluster::{FOUNDING, LogPosition};
+use raftkv_log::cluster::{BOOTSTRAP, LogPosition};
 use raftkv_log::node::core::{Core, Start, Turn};
 
 use super::{COMPACT_EVERY, Run, command, request};
@@ -34,15 +34,15 @@ impl Leader {
         let voters: Vec<u64> = (ID..ID + voters).collect();
         let core = Core::new(Start {
             id: ID,
-            base: FOUNDING,
-            applied: snapshot(FOUNDING, &voters),
+            base: BOOTSTRAP,
+            applied: snapshot(BOOTSTRAP, &voters),
             hard_state: HardState::default(),
             entries: Vec::new(),
             election_ticks: 10,
             seed: 1,
             message_bytes_max: 1 << 20,
         });
-        let mut leader = Leader { core, voters, proposals: Vec::new(), proposed: 0, compacted: FOUNDING.index };
+        let mut leader = Leader { core, voters, proposals: Vec::new(), proposed: 0, compacted: BOOTSTRAP.index };
         leader.core.campaign();
         leader.run_until_idle();
         assert!(leader.core.is_leader(), "all voters accept the candidate");

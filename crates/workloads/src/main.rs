@@ -15,7 +15,7 @@ use std::process::ExitCode;
 
 use bytes::Bytes;
 use raft::eraftpb::Entry;
-use raftkv::command::Command;
+use raftkv_kv::command::Command;
 use raftkv_log::channel::RequestId;
 
 /// The approximate number of operations to count. Enough to average out the growth of buffers, and

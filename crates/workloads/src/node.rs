@@ -10,10 +10,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use raft::eraftpb::Message;
-use raftkv::kv::{Caller, Service};
-use raftkv::store::State;
+use raftkv_kv::store::State;
+use raftkv_kv::{Caller, Service};
 use raftkv_log::channel::{self, Leadership, RequestId};
-use raftkv_log::cluster::{Member, PeerUrl, Profile, StoreId, cluster_id};
+use raftkv_log::cluster::{ClusterId, Member, PeerUrl, Profile, bootstrap_hash};
 use raftkv_log::node::{self, Node, NodeIo, Policy, Rules};
 use raftkv_log::replica::Handle;
 use raftkv_log::replica::data_dir::{DataDir, Opened};
@@ -100,7 +100,7 @@ impl SingleNode {
 /// Starts node, log and store as tasks.
 fn start_tasks() -> (Service, watch::Receiver<Leadership>) {
     let member = Member { id: ID, urls: vec![PeerUrl::parse("http://10.0.0.1:1").expect("the URL is valid")] };
-    let founders = [member];
+    let initial_members = [member];
     let data_dir = DataDir {
         disk: Arc::new(PlainDisk::default()),
         path: "/data".into(),
@@ -110,8 +110,9 @@ fn start_tasks() -> (Service, watch::Receiver<Leadership>) {
         policy: Policy { writes: u64::MAX, log_bytes: 1 << 30, ..Policy::default() },
         metrics: Arc::default(),
     };
-    let opened: Opened<State> =
-        data_dir.create(cluster_id(&founders), ID, None, &founders, 1).expect("the disk has no faults");
+    let opened: Opened<State> = data_dir
+        .create(bootstrap_hash(&initial_members), ID, None, &initial_members, 1)
+        .expect("the disk has no faults");
     let process = opened.process(Profile { command_format: State::FORMAT, ..Profile::default() });
     let Opened { identity, wal, snapshots, replay, applier, .. } = opened;
     let (proposals_in, proposals) = mpsc::channel(8192);
@@ -125,7 +126,7 @@ fn start_tasks() -> (Service, watch::Receiver<Leadership>) {
         Service::new(1, Handle::new(proposals_in, leadership.clone(), applier.view(), Vec::new()), VALUE.len());
     let settings = node::Settings {
         id: ID,
-        cluster: identity.cluster,
+        bootstrap_hash: identity.bootstrap_hash,
         process,
         tick: Duration::from_millis(100),
         election_ticks: 10,
@@ -192,7 +193,7 @@ impl Peers for NoPeers {
 
     fn set_leader(&self, _leader: u64) {}
 
-    fn set_store(&self, _store: StoreId) {}
+    fn set_cluster_id(&self, _store: ClusterId) {}
 
     fn set_peers(&self, _peers: Vec<Member>) {}
 

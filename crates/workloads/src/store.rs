@@ -5,9 +5,9 @@ use std::hint::black_box;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use raftkv::store::{State, read_image, write_image};
+use raftkv_kv::store::{self, State};
 use raftkv_log::channel::Writes;
-use raftkv_log::cluster::FOUNDING;
+use raftkv_log::cluster::BOOTSTRAP;
 use raftkv_log::state_machine::Entry;
 use raftkv_log::wal::snapshot::{Meta, Snapshots};
 
@@ -42,7 +42,7 @@ fn commands(count: u64) -> Vec<Bytes> {
 
 /// Returns a store in which every key is written.
 fn filled_state() -> State {
-    let mut state = State::founded(FOUNDING.index);
+    let mut state = State::bootstrapped(BOOTSTRAP.index);
     apply_all(&mut state, &commands(KEYS));
     assert_eq!(state.len() as u64, KEYS, "every key is written once");
     state
@@ -71,7 +71,9 @@ impl SnapshotFixture {
 
     /// Writes the snapshot file, and replaces an earlier one.
     fn write(&self) {
-        self.snapshots.write(&self.meta, |out| write_image(&self.state, out)).expect("the disk has no faults");
+        self.snapshots
+            .write(&self.meta, |out| store::write_snapshot(&self.state, out))
+            .expect("the disk has no faults");
     }
 }
 
@@ -86,6 +88,6 @@ pub fn read_snapshot() -> Run {
     Box::new(move || {
         let (_, image) =
             fixture.snapshots.read(fixture.meta.index, fixture.meta.term).expect("the snapshot was written");
-        black_box(read_image(image).expect("the snapshot is complete"));
+        black_box(store::read_snapshot(image).expect("the snapshot is complete"));
     })
 }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use raft::eraftpb::Entry;
-use raftkv_log::cluster::FOUNDING;
+use raftkv_log::cluster::BOOTSTRAP;
 use raftkv_log::wal::{Append, Options, SEGMENT_BYTES_MIN, Wal, record};
 
 use super::disk::PlainDisk;
@@ -36,9 +36,9 @@ pub fn append(count: u64) -> Run {
     let options = Options { dir: "/data/wal".into(), segment_bytes: SEGMENT_BYTES_MIN };
     let (mut wal, _) = Wal::create(Arc::new(PlainDisk::default()), &options, &[], 1, Arc::default()).expect(NO_FAULTS);
     wal.prepare_spare().expect(NO_FAULTS);
-    let entries = entries(FOUNDING.index + 1, count, &command(0, 1));
+    let entries = entries(BOOTSTRAP.index + 1, count, &command(0, 1));
     let mut append = Append { entries, ..Append::default() };
-    let mut compacted = FOUNDING.index;
+    let mut compacted = BOOTSTRAP.index;
     Box::new(move || {
         append.number += 1;
         wal.append(slice::from_ref(&append)).expect(NO_FAULTS);

@@ -12,7 +12,7 @@ use raftkv_etcd_proto::etcdserverpb::{
 use tonic::{Request, Response, Status};
 
 use super::{Etcd, error};
-use crate::kv::{self, Change, Consistency, Newcomer, PeerUrl, Reply};
+use raftkv_kv::{self as kv, Change, Consistency, JoinRequest, PeerUrl, Revisioned};
 
 fn peer_urls(urls: &[String]) -> Result<Vec<PeerUrl>, Status> {
     let parsed: Option<Vec<PeerUrl>> = urls.iter().map(|url| PeerUrl::parse(url).ok()).collect();
@@ -49,7 +49,7 @@ impl Etcd {
     /// Changes the members. Returns the ID that the change is about.
     async fn change(&self, change: Change) -> Result<u64, Status> {
         let changed = self.kv().reconfigure(change).await;
-        changed.map(|Reply { value, .. }| value).map_err(|refusal| error::change(refusal.value))
+        changed.map(|Revisioned { value, .. }| value).map_err(|rejection| error::change(rejection.value))
     }
 }
 
@@ -63,8 +63,8 @@ impl Cluster for Etcd {
             return Err(error::urls_in_use());
         }
         // Every new member learns first. This one waits until it is promoted.
-        let newcomer = Newcomer { id: 0, urls, stays_learner: is_learner, directory: None };
-        let id = self.change(Change::Join(newcomer)).await?;
+        let join_request = JoinRequest { id: 0, urls, stays_learner: is_learner, directory: None };
+        let id = self.change(Change::Join(join_request)).await?;
         let (header, members) = self.changed_members().await?;
         let member = members.iter().find(|member| member.id == id).cloned();
         Ok(Response::new(MemberAddResponse { header, member, members }))

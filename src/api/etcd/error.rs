@@ -2,7 +2,7 @@
 
 use tonic::{Code, Status};
 
-use crate::kv::{ChangeFailure, Conflict, Error, Refused, Rejection, Reply};
+use raftkv_kv::{ApplyError, ChangeFailure, Conflict, Error, Rejection, Revisioned};
 
 /// Returns an error whose text begins as all of etcd's do.
 pub fn etcd(code: Code, text: &str) -> Status {
@@ -35,8 +35,8 @@ pub fn stopped() -> Status {
     etcd(Code::Unavailable, "server stopped")
 }
 
-pub fn of(refusal: Reply<Error>) -> Status {
-    status(refusal.value)
+pub fn of(rejection: Revisioned<Error>) -> Status {
+    status(rejection.value)
 }
 
 pub fn status(error: Error) -> Status {
@@ -45,28 +45,30 @@ pub fn status(error: Error) -> Status {
         Error::KeyTooLong { .. } | Error::ValueTooLarge { .. } | Error::TxnTooLarge => invalid("request is too large"),
         Error::StoreFull => etcd(Code::ResourceExhausted, "mvcc: database space exceeded"),
         Error::TooManyLists | Error::BackupRuns => busy(),
-        Error::AnotherStore => etcd(Code::FailedPrecondition, "cluster ID mismatch"),
-        Error::Refused(refused) => refusal(refused),
+        Error::AnotherCluster => etcd(Code::FailedPrecondition, "cluster ID mismatch"),
+        Error::Apply(refused) => apply_error(refused),
         Error::NotApplied(rejection) => self::rejection(rejection),
         // clientv3 repeats a read then, but no write.
         Error::Unknown => etcd(Code::Unavailable, "request timed out"),
     }
 }
 
-fn refusal(refused: Refused) -> Status {
+fn apply_error(refused: ApplyError) -> Status {
     match refused {
-        Refused::LeaseNotFound(_) => etcd(Code::NotFound, "requested lease not found"),
-        Refused::LeaseExists(_) => etcd(Code::FailedPrecondition, "lease already exists"),
-        Refused::KeyNotFound => invalid("key not found"),
-        Refused::Compacted { .. } => etcd(Code::OutOfRange, "mvcc: required revision has been compacted"),
-        Refused::FutureRevision { .. } => etcd(Code::OutOfRange, "mvcc: required revision is a future revision"),
-        Refused::ValueTooLarge | Refused::AnswerTooLarge | Refused::TooManyBytes => invalid("request is too large"),
+        ApplyError::LeaseNotFound(_) => etcd(Code::NotFound, "requested lease not found"),
+        ApplyError::LeaseExists(_) => etcd(Code::FailedPrecondition, "lease already exists"),
+        ApplyError::KeyNotFound => invalid("key not found"),
+        ApplyError::Compacted { .. } => etcd(Code::OutOfRange, "mvcc: required revision has been compacted"),
+        ApplyError::FutureRevision { .. } => etcd(Code::OutOfRange, "mvcc: required revision is a future revision"),
+        ApplyError::ValueTooLarge | ApplyError::ResultTooLarge | ApplyError::TooManyBytes => {
+            invalid("request is too large")
+        }
         // No call of this API has these.
-        Refused::NotANumber
-        | Refused::Overflow
-        | Refused::OtherCommand
-        | Refused::TooManyAnswers
-        | Refused::TooManyLargeAnswers => Status::internal(refused.to_string()),
+        ApplyError::NotANumber
+        | ApplyError::Overflow
+        | ApplyError::OtherCommand
+        | ApplyError::TooManyResults
+        | ApplyError::TooManyLargeResults => Status::internal(refused.to_string()),
     }
 }
 

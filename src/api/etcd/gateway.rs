@@ -21,7 +21,7 @@ use tonic::codegen::tokio_stream::{self, Stream, StreamExt};
 use tonic::{Code, Request, Response, Status};
 
 use super::Etcd;
-use crate::api::large_answers::{self, AnswerPermit};
+use crate::api::large_responses::{self, ResponsePermit};
 
 /// After this time without events, a watcher says how far it is. Some clients take such an answer for
 /// an error, so it is rare.
@@ -137,8 +137,8 @@ async fn unary<Q: DeserializeOwned, A: Serialize, F: Future<Output = Result<Resp
     call: impl FnOnce(Request<Q>) -> F,
 ) -> Result<Bytes, Status> {
     let mut answer = call(Request::new(parse(body)?)).await?;
-    let permit = answer.extensions_mut().remove::<AnswerPermit>();
-    Ok(large_answers::body(permit, to_json(answer.get_ref()).into()))
+    let permit = answer.extensions_mut().remove::<ResponsePermit>();
+    Ok(large_responses::body(permit, to_json(answer.get_ref()).into()))
 }
 
 fn parse<T: DeserializeOwned>(body: Value) -> Result<T, Status> {

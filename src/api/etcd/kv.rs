@@ -15,7 +15,9 @@ use tonic::codegen::tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Request, Response, Status};
 
 use super::{Etcd, error, txn};
-use crate::kv::{self, Attach, Block, Consistency, Entry, KeyRange, Op, OpAnswer, Order, OrderBy, Page, Query, Reply};
+use raftkv_kv::{
+    self as kv, Attach, Block, Consistency, Entry, KeyRange, Op, OpResult, Order, OrderBy, Page, Query, Revisioned,
+};
 
 /// A part of a streamed range ends with the key that reaches one of these limits. The last part has
 /// the header and the count.
@@ -119,16 +121,16 @@ pub fn delete(request: &DeleteRangeRequest) -> Result<Op<'_>, Status> {
 impl Etcd {
     async fn read(&self, query: Query<'static>, is_serializable: bool) -> Result<RangeResponse, Status> {
         let consistency = if is_serializable { Consistency::Stale } else { Consistency::Linearizable };
-        let Reply { at, value } = self.kv().range(query, consistency).await.map_err(error::of)?;
-        Ok(range_response(self.header(at), value.page))
+        let Revisioned { header, value } = self.kv().range(query, consistency).await.map_err(error::of)?;
+        Ok(range_response(self.header(header), value.page))
     }
 
     /// Runs one operation.
-    pub async fn run(&self, op: Op<'_>) -> Result<Reply<OpAnswer>, Status> {
+    pub async fn run(&self, op: Op<'_>) -> Result<Revisioned<OpResult>, Status> {
         let block = Block { then: vec![op], ..Block::default() };
-        let Reply { at, value } = self.kv().transact(vec![block], None).await.map_err(error::of)?;
+        let Revisioned { header, value } = self.kv().transact(vec![block], None).await.map_err(error::of)?;
         let value = value.results.into_iter().next().expect("the operation has an answer");
-        Ok(Reply { at, value })
+        Ok(Revisioned { header, value })
     }
 }
 
@@ -184,14 +186,14 @@ impl Kv for Etcd {
         let op = put(&request)?;
         // The log has a shorter form for it.
         let is_plain = matches!(op, Op::Put { value: Some(_), lease: Attach::None, prev: false, .. });
-        let (at, prev) = if is_plain {
-            (self.kv().put(&request.key, &request.value).await.map_err(error::of)?.at, None)
+        let (header, prev) = if is_plain {
+            (self.kv().put(&request.key, &request.value).await.map_err(error::of)?.header, None)
         } else {
-            let Reply { at, value } = self.run(op).await?;
-            (at, if let OpAnswer::Put { prev } = value { prev } else { None })
+            let Revisioned { header, value } = self.run(op).await?;
+            (header, if let OpResult::Put { prev } = value { prev } else { None })
         };
         let prev_kv = prev.map(|found| key_value(Entry { key: request.key, found }));
-        Ok(self.permitted(None, PutResponse { header: self.header(at), prev_kv }).await)
+        Ok(self.permitted(None, PutResponse { header: self.header(header), prev_kv }).await)
     }
 
     async fn delete_range(
@@ -201,10 +203,10 @@ impl Kv for Etcd {
         let request = request.into_inner();
         let permit =
             if request.prev_kv && !request.range_end.is_empty() { Some(self.permits.acquire().await) } else { None };
-        let Reply { at, value } = self.run(delete(&request)?).await?;
-        let OpAnswer::Deleted { count, prev } = value else { unreachable!("the operation deletes") };
+        let Revisioned { header, value } = self.run(delete(&request)?).await?;
+        let OpResult::Deleted { count, prev } = value else { unreachable!("the operation deletes") };
         let prev_kvs = prev.into_iter().map(key_value).collect();
-        let answer = DeleteRangeResponse { header: self.header(at), deleted: count.cast_signed(), prev_kvs };
+        let answer = DeleteRangeResponse { header: self.header(header), deleted: count.cast_signed(), prev_kvs };
         Ok(self.permitted(permit, answer).await)
     }
 
@@ -216,8 +218,8 @@ impl Kv for Etcd {
             true => self.kv().read_stale(blocks).await,
             false => self.kv().transact(blocks, None).await,
         };
-        let Reply { at, value } = done.map_err(error::of)?;
-        let answer = TxnResponse { header: self.header(at), ..txn::response(&request, value, at) };
+        let Revisioned { header, value } = done.map_err(error::of)?;
+        let answer = TxnResponse { header: self.header(header), ..txn::response(&request, value, header) };
         Ok(self.permitted(permit, answer).await)
     }
 
@@ -226,6 +228,6 @@ impl Kv for Etcd {
             return Err(error::etcd(Code::OutOfRange, "mvcc: required revision has been compacted"));
         };
         let reply = self.kv().compact(revision, None).await.map_err(error::of)?;
-        Ok(Response::new(CompactionResponse { header: self.header(reply.at) }))
+        Ok(Response::new(CompactionResponse { header: self.header(reply.header) }))
     }
 }

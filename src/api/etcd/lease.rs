@@ -12,7 +12,7 @@ use tonic::codegen::tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Request, Response, Status, Streaming};
 
 use super::{Etcd, error};
-use crate::kv::Reply;
+use raftkv_kv::Revisioned;
 
 /// The shortest time that etcd grants by default, and the longest.
 const TTL_MIN: i64 = 2;
@@ -28,10 +28,10 @@ impl Etcd {
     /// Renews leases with one entry of the log.
     pub async fn keep_alive(&self, ids: &[i64]) -> Result<Vec<LeaseKeepAliveResponse>, Status> {
         let leases = ids.iter().map(|id| id.cast_unsigned()).collect();
-        let Reply { at, value } = self.kv().renew_all(leases, None).await.map_err(error::of)?;
+        let Revisioned { header, value } = self.kv().renew_all(leases, None).await.map_err(error::of)?;
         let answer = |(id, ttl_millis): (&i64, Option<u64>)| {
             // A client takes 0 for a lease that is lost.
-            LeaseKeepAliveResponse { header: self.header(at), id: *id, ttl: seconds(ttl_millis.unwrap_or(0)) }
+            LeaseKeepAliveResponse { header: self.header(header), id: *id, ttl: seconds(ttl_millis.unwrap_or(0)) }
         };
         Ok(ids.iter().zip(value).map(answer).collect())
     }
@@ -79,8 +79,8 @@ impl Lease for Etcd {
         }
         let ttl = ttl.max(TTL_MIN);
         let granted = self.kv().grant(id.cast_unsigned(), 1000 * ttl.cast_unsigned(), None).await;
-        let Reply { at, value } = granted.map_err(error::of)?;
-        let header = self.header(at);
+        let Revisioned { header, value } = granted.map_err(error::of)?;
+        let header = self.header(header);
         Ok(Response::new(LeaseGrantResponse { header, id: value.cast_signed(), ttl, error: String::new() }))
     }
 
@@ -90,7 +90,7 @@ impl Lease for Etcd {
     ) -> Result<Response<LeaseRevokeResponse>, Status> {
         let id = request.into_inner().id.cast_unsigned();
         let reply = self.kv().revoke(id, None).await.map_err(error::of)?;
-        Ok(Response::new(LeaseRevokeResponse { header: self.header(reply.at) }))
+        Ok(Response::new(LeaseRevokeResponse { header: self.header(reply.header) }))
     }
 
     async fn lease_keep_alive(
@@ -117,8 +117,9 @@ impl Lease for Etcd {
         request: Request<LeaseTimeToLiveRequest>,
     ) -> Result<Response<LeaseTimeToLiveResponse>, Status> {
         let LeaseTimeToLiveRequest { id, keys } = request.into_inner();
-        let Reply { at, value } = self.kv().lease(id.cast_unsigned()).await.map_err(error::of)?;
-        let lost = LeaseTimeToLiveResponse { header: self.header(at), id, ttl: -1, granted_ttl: 0, keys: Vec::new() };
+        let Revisioned { header, value } = self.kv().lease(id.cast_unsigned()).await.map_err(error::of)?;
+        let lost =
+            LeaseTimeToLiveResponse { header: self.header(header), id, ttl: -1, granted_ttl: 0, keys: Vec::new() };
         Ok(Response::new(match value {
             None => lost,
             Some(lease) => LeaseTimeToLiveResponse {
@@ -131,8 +132,8 @@ impl Lease for Etcd {
     }
 
     async fn lease_leases(&self, _: Request<LeaseLeasesRequest>) -> Result<Response<LeaseLeasesResponse>, Status> {
-        let Reply { at, value } = self.kv().leases().await.map_err(error::of)?;
+        let Revisioned { header, value } = self.kv().leases().await.map_err(error::of)?;
         let leases = value.into_iter().map(|id| LeaseStatus { id: id.cast_signed() }).collect();
-        Ok(Response::new(LeaseLeasesResponse { header: self.header(at), leases }))
+        Ok(Response::new(LeaseLeasesResponse { header: self.header(header), leases }))
     }
 }

@@ -18,9 +18,9 @@ use tonic::{Code, Request, Response, Status};
 
 use super::kv::key_value;
 use super::{Etcd, error};
-use crate::kv::{
-    At, Attach, Block, Compare, Consistency, Entry, KeyRange, Op, OpAnswer, Operand, Order, OrderBy, Query, Relation,
-    Reply,
+use raftkv_kv::{
+    Attach, Block, Compare, Consistency, Entry, Header, KeyRange, Op, OpResult, Operand, Order, OrderBy, Query,
+    Relation, Revisioned,
 };
 
 /// Time to live of the lease that a client gets if its request names none.
@@ -79,19 +79,19 @@ fn oldest(name: &[u8]) -> Query<'static> {
 
 impl Etcd {
     /// Waits for the turn of a client.
-    async fn take_turn(&self, name: &[u8], lease: i64, value: Bytes) -> Result<(At, Place), Status> {
+    async fn take_turn(&self, name: &[u8], lease: i64, value: Bytes) -> Result<(Header, Place), Status> {
         // The task finishes the write even if the client gives up. Dropping the place then leaves the queue.
         let entered = tokio::spawn(self.clone().enter(name.to_vec(), lease, value)).await;
         let mut place = entered.map_err(|error| Status::internal(error.to_string()))??;
         // The one just before this client in the queue.
         let order = Order { by: OrderBy::CreateRevision, descending: true };
         let before = Query { created: 0..=place.created - 1, order, ..oldest(name) };
-        let at = loop {
-            let Reply { at, value } =
+        let header = loop {
+            let Revisioned { header, value } =
                 self.kv().range(before.clone(), Consistency::Linearizable).await.map_err(error::of)?;
-            let Some(predecessor) = value.page.entries.into_iter().next() else { break at };
+            let Some(predecessor) = value.page.entries.into_iter().next() else { break header };
             let keys = KeyRange::One(predecessor.key.to_vec().into());
-            let mut watcher = self.kv().resume(keys, (at.revision + 1, 0));
+            let mut watcher = self.kv().resume(keys, (header.revision + 1, 0));
             // Wait until that key is deleted.
             while watcher.read().is_ok_and(|found| found.events.iter().all(|event| event.after.is_some())) {
                 tokio::select! {
@@ -104,7 +104,7 @@ impl Etcd {
         let own = self.kv().get(&place.key, None, Consistency::Stale).await.map_err(error::of)?.value;
         // Another call with the same lease may have left the queue, and entered it again at its end.
         let is_same = own.is_some_and(|own| own.revisions.create == place.created);
-        if is_same { Ok((at, place)) } else { Err(expired()) }
+        if is_same { Ok((header, place)) } else { Err(expired()) }
     }
 
     /// Enters a client into a queue. A client that is in it already keeps its place.
@@ -120,22 +120,22 @@ impl Etcd {
         let put = |prev| Op::Put { key: (&key[..]).into(), value: Some((&value[..]).into()), lease: attach, prev };
         let or_else = vec![put(true), Op::Get(oldest(&name))];
         let block = Block { when: vec![is_created_at(&key, 0)], then: vec![put(false)], or_else };
-        let Reply { at, value: done } = self.kv().transact(vec![block], None).await.map_err(error::of)?;
+        let Revisioned { header, value: done } = self.kv().transact(vec![block], None).await.map_err(error::of)?;
         let (created, has_lock) = match &done.results[..] {
-            [OpAnswer::Put { prev: Some(before) }, OpAnswer::Got(first)] => {
+            [OpResult::Put { prev: Some(before) }, OpResult::Got(first)] => {
                 (before.revisions.create, first.entries.iter().any(|first| first.key == key))
             }
-            _ => (at.revision, false),
+            _ => (header.revision, false),
         };
-        Ok(Place { etcd: self.clone(), key, created, lease, written: at.revision, is_waiting: !has_lock })
+        Ok(Place { etcd: self.clone(), key, created, lease, written: header.revision, is_waiting: !has_lock })
     }
 
     /// Deletes a key if it is still the same one.
-    async fn leave(&self, key: &[u8], same: Operand<'_>) -> Result<At, Status> {
+    async fn leave(&self, key: &[u8], same: Operand<'_>) -> Result<Header, Status> {
         let delete = Op::Delete { keys: KeyRange::One(key.into()), prev: false };
         let is_same = Compare { keys: KeyRange::One(key.into()), relation: Relation::Equal, operand: same };
         let block = Block { when: vec![is_same], then: vec![delete], or_else: Vec::new() };
-        Ok(self.kv().transact(vec![block], None).await.map_err(error::of)?.at)
+        Ok(self.kv().transact(vec![block], None).await.map_err(error::of)?.header)
     }
 }
 
@@ -159,8 +159,8 @@ fn leader_key(leader: Option<LeaderKey>) -> Result<LeaderKey, Status> {
 impl Lock for Etcd {
     async fn lock(&self, request: Request<LockRequest>) -> Result<Response<LockResponse>, Status> {
         let LockRequest { name, lease } = request.into_inner();
-        let (at, place) = self.take_turn(&name, lease, Bytes::new()).await.map_err(without_code)?;
-        Ok(Response::new(LockResponse { header: self.header(at), key: place.key.clone() }))
+        let (header, place) = self.take_turn(&name, lease, Bytes::new()).await.map_err(without_code)?;
+        Ok(Response::new(LockResponse { header: self.header(header), key: place.key.clone() }))
     }
 
     async fn unlock(&self, request: Request<UnlockRequest>) -> Result<Response<UnlockResponse>, Status> {
@@ -169,8 +169,8 @@ impl Lock for Etcd {
             return Err(error::etcd(Code::Unknown, "key is not provided"));
         }
         let delete = Op::Delete { keys: KeyRange::One((&key[..]).into()), prev: false };
-        let at = self.run(delete).await?.at;
-        Ok(Response::new(UnlockResponse { header: self.header(at) }))
+        let header = self.run(delete).await?.header;
+        Ok(Response::new(UnlockResponse { header: self.header(header) }))
     }
 }
 
@@ -178,9 +178,9 @@ impl Lock for Etcd {
 impl Election for Etcd {
     async fn campaign(&self, request: Request<CampaignRequest>) -> Result<Response<CampaignResponse>, Status> {
         let CampaignRequest { name, lease, value } = request.into_inner();
-        let (at, place) = self.take_turn(&name, lease, value).await.map_err(without_code)?;
+        let (header, place) = self.take_turn(&name, lease, value).await.map_err(without_code)?;
         let leader = LeaderKey { name, key: place.key.clone(), rev: place.created.cast_signed(), lease: place.lease };
-        Ok(Response::new(CampaignResponse { header: self.header(at), leader: Some(leader) }))
+        Ok(Response::new(CampaignResponse { header: self.header(header), leader: Some(leader) }))
     }
 
     async fn proclaim(&self, request: Request<ProclaimRequest>) -> Result<Response<ProclaimResponse>, Status> {
@@ -190,19 +190,20 @@ impl Election for Etcd {
         let put = Op::Put { key: (&leader.key[..]).into(), value: Some((&value[..]).into()), lease, prev: false };
         let when = vec![is_created_at(&leader.key, leader.rev.cast_unsigned())];
         let block = Block { when, then: vec![put], or_else: Vec::new() };
-        let Reply { at, value } = self.kv().transact(vec![block], None).await.map_err(error::of)?;
+        let Revisioned { header, value } = self.kv().transact(vec![block], None).await.map_err(error::of)?;
         if !value.succeeded {
             return Err(Status::unknown("election: not leader"));
         }
-        Ok(Response::new(ProclaimResponse { header: self.header(at) }))
+        Ok(Response::new(ProclaimResponse { header: self.header(header) }))
     }
 
     async fn leader(&self, request: Request<LeaderRequest>) -> Result<Response<LeaderResponse>, Status> {
         let name = request.into_inner().name;
-        let Reply { at, value } = self.kv().range(oldest(&name), Consistency::Linearizable).await.map_err(error::of)?;
+        let Revisioned { header, value } =
+            self.kv().range(oldest(&name), Consistency::Linearizable).await.map_err(error::of)?;
         let leader = value.page.entries.into_iter().next();
         let leader = leader.ok_or_else(|| Status::unknown("election: no leader"))?;
-        Ok(Response::new(LeaderResponse { header: self.header(at), kv: Some(key_value(leader)) }))
+        Ok(Response::new(LeaderResponse { header: self.header(header), kv: Some(key_value(leader)) }))
     }
 
     async fn observe(&self, request: Request<LeaderRequest>) -> Result<Response<BoxStream<LeaderResponse>>, Status> {
@@ -224,8 +225,8 @@ impl Election for Etcd {
 
     async fn resign(&self, request: Request<ResignRequest>) -> Result<Response<ResignResponse>, Status> {
         let leader = leader_key(request.into_inner().leader)?;
-        let at = self.leave(&leader.key, Operand::CreateRevision(leader.rev.cast_unsigned())).await?;
-        Ok(Response::new(ResignResponse { header: self.header(at) }))
+        let header = self.leave(&leader.key, Operand::CreateRevision(leader.rev.cast_unsigned())).await?;
+        Ok(Response::new(ResignResponse { header: self.header(header) }))
     }
 }
 
@@ -234,18 +235,18 @@ impl Etcd {
     async fn tell_leaders(&self, name: &[u8], to: &mpsc::Sender<Result<LeaderResponse, Status>>) -> Result<(), Status> {
         let mut last: Option<(Bytes, u64)> = None;
         loop {
-            let Reply { at, value } =
+            let Revisioned { header, value } =
                 self.kv().range(oldest(name), Consistency::Linearizable).await.map_err(error::of)?;
             let leader: Option<Entry> = value.page.entries.into_iter().next();
             let now = leader.as_ref().map(|leader| (leader.key.clone(), leader.found.revisions.modify));
             if let Some(leader) = leader.filter(|_| now != last) {
                 last = now;
-                let answer = LeaderResponse { header: self.header(at), kv: Some(key_value(leader)) };
+                let answer = LeaderResponse { header: self.header(header), kv: Some(key_value(leader)) };
                 if to.send(Ok(answer)).await.is_err() {
                     return Ok(());
                 }
             }
-            let mut watcher = self.kv().resume(KeyRange::Prefix(queue(name).into()), (at.revision + 1, 0));
+            let mut watcher = self.kv().resume(KeyRange::Prefix(queue(name).into()), (header.revision + 1, 0));
             while watcher.read().is_ok_and(|found| found.events.is_empty()) {
                 watcher.changed().await;
             }

@@ -18,7 +18,7 @@ use tonic::codegen::tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Request, Response, Status};
 
 use super::{Etcd, VERSION, error};
-use crate::kv::{Backup, Change, ChangeFailure, Reply, etcd_padding};
+use raftkv_kv::{Backup, Change, ChangeFailure, Revisioned, etcd_padding};
 
 #[tonic::async_trait]
 impl Maintenance for Etcd {
@@ -57,17 +57,17 @@ impl Maintenance for Etcd {
     }
 
     async fn hash(&self, _: Request<HashRequest>) -> Result<Response<HashResponse>, Status> {
-        let Reply { at, value } = self.kv().hash(None).await.map_err(error::of)?;
-        Ok(Response::new(HashResponse { header: self.header(at), hash: value as u32 }))
+        let Revisioned { header, value } = self.kv().hash(None).await.map_err(error::of)?;
+        Ok(Response::new(HashResponse { header: self.header(header), hash: value as u32 }))
     }
 
     async fn hash_kv(&self, request: Request<HashKvRequest>) -> Result<Response<HashKvResponse>, Status> {
         let revision = request.into_inner().revision.max(0).cast_unsigned();
         let status = self.service.status().await.map_err(error::status)?;
         let revision = if revision == 0 { status.revision } else { revision };
-        let Reply { at, value } = self.kv().hash(Some(revision)).await.map_err(error::of)?;
+        let Revisioned { header, value } = self.kv().hash(Some(revision)).await.map_err(error::of)?;
         Ok(Response::new(HashKvResponse {
-            header: self.header(at),
+            header: self.header(header),
             hash: value as u32,
             // A new store was never compacted.
             compact_revision: if status.compacted > 1 { status.compacted.cast_signed() } else { -1 },
@@ -95,7 +95,7 @@ impl Maintenance for Etcd {
             return Err(error::etcd(Code::FailedPrecondition, "not leader"));
         }
         let changed = self.kv().reconfigure(Change::Lead(target)).await;
-        changed.map_err(|refusal| match refusal.value {
+        changed.map_err(|rejection| match rejection.value {
             ChangeFailure::Conflict(_) => error::etcd(Code::FailedPrecondition, "bad leader transferee"),
             failure => error::change(failure),
         })?;

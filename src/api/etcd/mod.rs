@@ -1,5 +1,5 @@
 //! The etcd v3 API, for the clients that exist. It translates between etcd's messages and
-//! [`kv::Session`](crate::kv::Session).
+//! [`kv::Session`](raftkv_kv::Session).
 //!
 //! ```text
 //! kv.rs           Range, Put, DeleteRange, Compact    cluster.rs      the members
@@ -39,8 +39,8 @@ use tonic::Status;
 use tonic::body::Body;
 use tonic::codegen::Service as _;
 
-use crate::api::large_answers::{AnswerPermit, AnswerPermits, SMALL_ANSWER_BYTES_MAX};
-use crate::kv::{At, Caller, Service, Session};
+use crate::api::large_responses::{ResponsePermit, ResponsePermits, SMALL_ANSWER_BYTES_MAX};
+use raftkv_kv::{Caller, Header, Service, Session};
 
 /// The version of etcd that clients see. Kubernetes asks for progress of watches only from 3.5.13
 /// on, and Patroni takes only numbers and dots.
@@ -53,7 +53,7 @@ pub struct Etcd {
     caller: Caller,
     /// Ends all streams.
     stopping: CancellationToken,
-    permits: AnswerPermits,
+    permits: ResponsePermits,
 }
 
 /// Returns whether the client wants an error while there is no leader, so that it can try another
@@ -68,7 +68,7 @@ pub fn is_grpc<B>(request: &Request<B>) -> bool {
 }
 
 impl Etcd {
-    pub fn new(service: Service, caller: Caller, stopping: CancellationToken, permits: AnswerPermits) -> Self {
+    pub fn new(service: Service, caller: Caller, stopping: CancellationToken, permits: ResponsePermits) -> Self {
         Etcd { service, caller: Caller { protocol: "the etcd API", ..caller }, stopping, permits }
     }
 
@@ -77,7 +77,7 @@ impl Etcd {
     ///
     /// Calls that copy many keys need the permit before they read. A single large value is shared
     /// with the store until it is encoded, so it can wait for the permit here.
-    async fn permitted<T: Message>(&self, permit: Option<AnswerPermit>, answer: T) -> tonic::Response<T> {
+    async fn permitted<T: Message>(&self, permit: Option<ResponsePermit>, answer: T) -> tonic::Response<T> {
         let is_large = answer.encoded_len() > SMALL_ANSWER_BYTES_MAX;
         let mut answer = tonic::Response::new(answer);
         if is_large {
@@ -120,13 +120,13 @@ impl Etcd {
     }
 
     /// Returns the header of an answer that is true at this position.
-    fn header(&self, at: At) -> Option<ResponseHeader> {
-        Some(ResponseHeader { revision: at.revision.cast_signed(), ..self.header_without_revision() })
+    fn header(&self, header: Header) -> Option<ResponseHeader> {
+        Some(ResponseHeader { revision: header.revision.cast_signed(), ..self.header_without_revision() })
     }
 
     fn header_without_revision(&self) -> ResponseHeader {
         ResponseHeader {
-            cluster_id: self.service.known_store().map_or(0, |store| store.get()),
+            cluster_id: self.service.known_cluster_id().map_or(0, |store| store.get()),
             member_id: self.service.id(),
             revision: 0,
             // The term of an entry may be older, and clients leave a member whose term goes back.

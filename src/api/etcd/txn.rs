@@ -13,7 +13,7 @@ use raftkv_etcd_proto::etcdserverpb::{
 use tonic::Status;
 
 use super::{error, kv};
-use crate::kv::{At, Block, Compare, Entry, KeyRange, Op, OpAnswer, Operand, Relation, TxnAnswer};
+use raftkv_kv::{Block, Compare, Entry, Header, KeyRange, Op, OpResult, Operand, Relation, TxnResult};
 
 /// The largest size of a transaction, as in etcd (`--max-txn-ops`). The size is the length of the
 /// longest list (compares, success or failure), and that of the largest transaction inside it.
@@ -198,27 +198,27 @@ fn written_by_ops(ops: &[RequestOp]) -> Result<WrittenKeys<'_>, Status> {
 }
 
 /// Returns what a transaction has done, without its header.
-pub fn response(txn: &TxnRequest, answer: TxnAnswer, at: At) -> TxnResponse {
+pub fn response(txn: &TxnRequest, answer: TxnResult, at: Header) -> TxnResponse {
     let ops = if answer.succeeded { &txn.success } else { &txn.failure };
     let done = ops.iter().zip(answer.results);
     let responses = done.map(|(op, result)| ResponseOp { response: response_op(op, result, at) });
     TxnResponse { header: Some(ResponseHeader::default()), succeeded: answer.succeeded, responses: responses.collect() }
 }
 
-fn response_op(op: &RequestOp, result: OpAnswer, at: At) -> Option<Response> {
+fn response_op(op: &RequestOp, result: OpResult, at: Header) -> Option<Response> {
     let header = Some(ResponseHeader { revision: at.revision.cast_signed(), ..ResponseHeader::default() });
     Some(match (op.request.as_ref()?, result) {
-        (_, OpAnswer::Got(page)) => Response::ResponseRange(kv::range_response(header, page)),
-        (Request::RequestPut(put), OpAnswer::Put { prev }) => {
+        (_, OpResult::Got(page)) => Response::ResponseRange(kv::range_response(header, page)),
+        (Request::RequestPut(put), OpResult::Put { prev }) => {
             let prev_kv = prev.map(|found| kv::key_value(Entry { key: put.key.clone(), found }));
             Response::ResponsePut(PutResponse { header, prev_kv })
         }
-        (_, OpAnswer::Deleted { count, prev }) => Response::ResponseDeleteRange(DeleteRangeResponse {
+        (_, OpResult::Deleted { count, prev }) => Response::ResponseDeleteRange(DeleteRangeResponse {
             header,
             deleted: count.cast_signed(),
             prev_kvs: prev.into_iter().map(kv::key_value).collect(),
         }),
-        (Request::RequestTxn(txn), OpAnswer::Txn(inner)) => Response::ResponseTxn(response(txn, inner, at)),
+        (Request::RequestTxn(txn), OpResult::Txn(inner)) => Response::ResponseTxn(response(txn, inner, at)),
         (_, other) => unreachable!("the store answers another operation: {other:?}"),
     })
 }

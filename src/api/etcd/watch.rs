@@ -25,7 +25,7 @@ use tonic::{Request, Response, Status, Streaming};
 
 use super::kv::{key_value, keys};
 use super::{Etcd, error, needs_leader};
-use crate::kv::{self, At, Entry, Refused, Watcher};
+use raftkv_kv::{self as kv, ApplyError, Entry, Header, Watcher};
 
 /// Answers that wait for the client. Further events stay in the history of the store.
 const ANSWERS_MAX: usize = 16;
@@ -184,7 +184,7 @@ impl WatchStream {
         let at = self.etcd.service.position();
         let header = self.etcd.header(at);
         let ends_early = !matches!(request.range_end[..], [] | [0]) && request.range_end <= request.key;
-        let refusal = match request.start_revision {
+        let rejection = match request.start_revision {
             ..0 => Some("etcdserver: mvcc: required revision has been compacted"),
             _ if ends_early => Some("mvcc: watcher range is empty"),
             _ if self.running.contains_key(&request.watch_id) && request.watch_id != 0 => {
@@ -192,7 +192,7 @@ impl WatchStream {
             }
             _ => None,
         };
-        if let Some(reason) = refusal {
+        if let Some(reason) = rejection {
             let cancel_reason = reason.to_owned();
             let answer = WatchResponse { header, watch_id: -1, created: true, canceled: true, ..Default::default() };
             return self.send(WatchResponse { cancel_reason, ..answer }).await;
@@ -265,7 +265,7 @@ impl WatchStream {
             let Some(revision) = self.all_sent_up_to().await else { break };
             let newest_sent = self.turn.lock().await;
             if revision >= at.revision.max(*newest_sent) {
-                let header = self.etcd.header(At { revision, ..at });
+                let header = self.etcd.header(Header { revision, ..at });
                 let answer = WatchResponse { header, watch_id: -1, ..Default::default() };
                 return self.answers.send(Ok(answer)).await.is_ok();
             }
@@ -411,8 +411,9 @@ impl WatcherTask {
     }
 
     /// Tells the client that the history lacks the next events.
-    async fn send_canceled(&self, refused: Refused) {
-        let compact_revision = if let Refused::Compacted { oldest, .. } = refused { oldest.cast_signed() } else { 0 };
+    async fn send_canceled(&self, refused: ApplyError) {
+        let compact_revision =
+            if let ApplyError::Compacted { oldest, .. } = refused { oldest.cast_signed() } else { 0 };
         let header = Some(self.etcd.header_without_revision());
         let answer =
             WatchResponse { header, watch_id: self.watch_id, canceled: true, compact_revision, ..Default::default() };

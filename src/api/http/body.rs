@@ -10,10 +10,10 @@ use hyper::StatusCode;
 use hyper::body::{Body, Frame, Incoming};
 use tokio::time::{Instant, Sleep, sleep_until};
 
-use super::reply::Refusal;
+use super::reply::ApiError;
 use super::{Api, Limits};
 use crate::api::budget::{Charge, SMALL_BYTES_MAX};
-use crate::kv;
+use raftkv_kv as kv;
 
 /// A whole body. It counts for the budget until it is dropped.
 #[derive(Debug)]
@@ -23,9 +23,9 @@ pub struct Whole<'a> {
 }
 
 /// Reads a body that will become a value.
-pub async fn value<'a>(api: &'a Api, body: &mut Incoming) -> Result<Whole<'a>, Refusal> {
+pub async fn value<'a>(api: &'a Api, body: &mut Incoming) -> Result<Whole<'a>, ApiError> {
     let max = api.service.value_bytes_max();
-    read(api, body, max, || Refusal::unwritten(kv::Error::ValueTooLarge { max })).await
+    read(api, body, max, || ApiError::unwritten(kv::Error::ValueTooLarge { max })).await
 }
 
 /// Reads a body of up to `max` bytes.
@@ -35,8 +35,8 @@ pub async fn read<'a>(
     api: &'a Api,
     body: &mut Incoming,
     max: usize,
-    too_large: impl Fn() -> Refusal,
-) -> Result<Whole<'a>, Refusal> {
+    too_large: impl Fn() -> ApiError,
+) -> Result<Whole<'a>, ApiError> {
     // Chunked bodies and those of gRPC have no length before their end. They are charged as they
     // arrive.
     let expected = match body.size_hint().exact() {
@@ -85,7 +85,7 @@ impl<'a> BodyTimeout<'a> {
         BodyTimeout { limits, timer: None }
     }
 
-    async fn next(&mut self, body: &mut Incoming) -> Result<Option<Frame<Bytes>>, Refusal> {
+    async fn next(&mut self, body: &mut Incoming) -> Result<Option<Frame<Bytes>>, ApiError> {
         if body.is_end_stream() {
             return Ok(None);
         }
@@ -110,23 +110,23 @@ impl<'a> BodyTimeout<'a> {
     /// Sets the timer for the next piece.
     fn wait(&mut self) {
         let now = Instant::now();
-        let gap_end = now + self.limits.body_gap_time;
+        let gap_end = now + self.limits.body_idle_timeout;
         let (end, sleep) =
-            self.timer.get_or_insert_with(|| (now + self.limits.body_time, Box::pin(sleep_until(gap_end))));
+            self.timer.get_or_insert_with(|| (now + self.limits.body_timeout, Box::pin(sleep_until(gap_end))));
         sleep.as_mut().reset(gap_end.min(*end));
     }
 }
 
-fn busy() -> Refusal {
+fn busy() -> ApiError {
     let reason = "not applied: too many bytes of request bodies in flight; try again";
-    Refusal::new(StatusCode::SERVICE_UNAVAILABLE, reason).retry()
+    ApiError::new(StatusCode::SERVICE_UNAVAILABLE, reason).retry()
 }
 
-fn stalled() -> Refusal {
-    Refusal::new(StatusCode::REQUEST_TIMEOUT, "not applied: the body did not come in time")
+fn stalled() -> ApiError {
+    ApiError::new(StatusCode::REQUEST_TIMEOUT, "not applied: the body did not come in time")
 }
 
-fn broken(error: &hyper::Error) -> Refusal {
+fn broken(error: &hyper::Error) -> ApiError {
     let cause = error.source().map_or_else(|| error.to_string(), ToString::to_string);
-    Refusal::bad_request(format!("not applied: the body is broken: {}", cause.escape_debug())).close()
+    ApiError::bad_request(format!("not applied: the body is broken: {}", cause.escape_debug())).close()
 }

@@ -7,7 +7,7 @@ use hyper::{Request, Response, StatusCode};
 use tokio_util::sync::CancellationToken;
 use tonic::body::Body;
 
-use super::reply::Refusal;
+use super::reply::ApiError;
 use super::{Api, Client, body, router};
 use crate::api::etcd::{self, Etcd};
 
@@ -43,14 +43,14 @@ pub async fn answer(
     let (head, mut body) = request.into_parts();
     match body::read(api, &mut body, REQUEST_BYTES_MAX, too_large).await {
         Ok(whole) => etcd.answer(Request::from_parts(head, Body::new(Full::new(whole.bytes.clone())))).await,
-        Err(refusal) => {
+        Err(rejection) => {
             router::read_rest(api, &head.method, &mut body).await;
-            let is_too_large = refusal.status() == StatusCode::PAYLOAD_TOO_LARGE;
+            let is_too_large = rejection.status() == StatusCode::PAYLOAD_TOO_LARGE;
             if is_too_large { etcd::too_large() } else { etcd::busy() }.into_http()
         }
     }
 }
 
-pub fn too_large() -> Refusal {
-    Refusal::new(StatusCode::PAYLOAD_TOO_LARGE, "not applied: etcdserver: request is too large")
+pub fn too_large() -> ApiError {
+    ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, "not applied: etcdserver: request is too large")
 }

@@ -6,8 +6,8 @@
 use hyper::header::{ACCEPT, HeaderMap, HeaderName, HeaderValue, IF_MATCH, IF_NONE_MATCH};
 use hyper::{Method, StatusCode};
 
-use super::reply::Refusal;
-use crate::kv::{Compare, KeyRange, Operand, Relation};
+use super::reply::ApiError;
+use raftkv_kv::{Compare, KeyRange, Operand, Relation};
 
 /// Longest `Idempotency-Key`, in bytes.
 const IDEMPOTENCY_KEY_BYTES_MAX: usize = 255;
@@ -65,7 +65,7 @@ impl Headers {
     }
 
     /// Takes all conditions that a write of `key` can have.
-    pub fn when<'k>(&mut self, key: &'k [u8]) -> Result<When<'k>, Refusal> {
+    pub fn when<'k>(&mut self, key: &'k [u8]) -> Result<When<'k>, ApiError> {
         let mut compares = Vec::new();
         for (name, same, other) in
             [(IF_MATCH, Relation::Equal, Relation::NotEqual), (IF_NONE_MATCH, Relation::NotEqual, Relation::Equal)]
@@ -79,7 +79,7 @@ impl Headers {
                 None => {
                     let reason =
                         "not applied: If-Match and If-None-Match take * or one ETag of this key, such as \"7\"";
-                    return Err(Refusal::bad_request(reason));
+                    return Err(ApiError::bad_request(reason));
                 }
             };
             compares.push(Compare { keys: KeyRange::One(key.into()), relation, operand });
@@ -88,7 +88,7 @@ impl Headers {
     }
 
     /// Takes the client's ID of a write that may come twice.
-    pub fn once(&mut self) -> Result<Option<Vec<u8>>, Refusal> {
+    pub fn once(&mut self) -> Result<Option<Vec<u8>>, ApiError> {
         match self.condition(&IDEMPOTENCY_KEY) {
             None => Ok(None),
             Some(id)
@@ -97,24 +97,24 @@ impl Headers {
             {
                 Ok(Some(id.as_bytes().to_vec()))
             }
-            Some(_) => Err(Refusal::bad_request(format!(
+            Some(_) => Err(ApiError::bad_request(format!(
                 "not applied: an Idempotency-Key has 1 to {IDEMPOTENCY_KEY_BYTES_MAX} visible ASCII characters"
             ))),
         }
     }
 
     fn condition(&mut self, name: &HeaderName) -> Option<HeaderValue> {
-        let at = self.conditions.iter().position(|(other, _)| other == name)?;
-        Some(self.conditions.swap_remove(at).1)
+        let header = self.conditions.iter().position(|(other, _)| other == name)?;
+        Some(self.conditions.swap_remove(header).1)
     }
 
     /// Refuses the conditions that were not taken.
-    pub fn end(&self) -> Result<(), Refusal> {
+    pub fn end(&self) -> Result<(), ApiError> {
         let Some((name, _)) = self.conditions.first() else { return Ok(()) };
         let outcome = if self.is_read { "not read" } else { "not applied" };
         let status = if *name == "expect" { StatusCode::EXPECTATION_FAILED } else { StatusCode::BAD_REQUEST };
         let reason = format!("{outcome}: this request cannot obey the header {name}, or has it twice; leave it out");
-        Err(Refusal::new(status, reason))
+        Err(ApiError::new(status, reason))
     }
 }
 

@@ -13,7 +13,7 @@ use raftkv_net::Connection;
 use tokio_util::sync::CancellationToken;
 use tracing::debug;
 
-use super::reply::{CLOSE, Refusal};
+use super::reply::{ApiError, CLOSE};
 use super::{Api, Client, router};
 
 pub async fn serve(api: &Api, connection: Connection, stopping: CancellationToken) {
@@ -61,7 +61,7 @@ pub async fn serve(api: &Api, connection: Connection, stopping: CancellationToke
 
 /// Returns the answer for a client that is one too many.
 pub fn busy() -> String {
-    Refusal::too_many_connections().raw()
+    ApiError::too_many_connections().raw()
 }
 
 /// Returns the answer for a client that began with TLS.
@@ -69,5 +69,5 @@ pub fn busy() -> String {
 /// It cannot be encrypted. But Go names the reason when it sees plain HTTP, and the others say at least
 /// that this is not TLS.
 pub fn no_tls() -> String {
-    Refusal::bad_request("this port speaks HTTP without TLS; use http:// instead of https://").raw()
+    ApiError::bad_request("this port speaks HTTP without TLS; use http:// instead of https://").raw()
 }

@@ -26,10 +26,10 @@ use tokio::time::{Instant, interval_at, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::debug;
 
-use super::reply::{Refusal, Reply};
+use super::reply::{ApiError, ResponseBuilder};
 use super::{Api, Client, HEAD_BYTES_MAX, HEADERS_MAX, grpc, router};
 use crate::api::etcd;
-use crate::api::large_answers::AnswerPermit;
+use crate::api::large_responses::ResponsePermit;
 
 /// Requests in progress on one connection. Clients of etcd send all of theirs over one, with each
 /// watch.
@@ -50,7 +50,7 @@ const CONNECTION_WINDOW_BYTES: u32 = STREAM_WINDOW_BYTES / 7 * 256 * 2;
 const GIVEN_UP_MAX: usize = 1000;
 
 /// Bytes of an answer that are handed to hyper at once.
-const PIECE_BYTES_MAX: usize = 64 << 10;
+const CHUNK_BYTES_MAX: usize = 64 << 10;
 
 /// HTTP/2 counts this much for each header, in addition to its name and its value.
 const HEADER_OVERHEAD_BYTES: usize = 32;
@@ -81,9 +81,9 @@ pub async fn serve(api: Arc<Api>, connection: Connection, stopping: Cancellation
             if etcd::is_grpc(&request) {
                 let may_wait = grpc::may_wait(&request);
                 let mut answer = grpc::answer(&api, client, stopping, request).await;
-                let permit = answer.extensions_mut().remove::<AnswerPermit>();
+                let permit = answer.extensions_mut().remove::<ResponsePermit>();
                 let pieces =
-                    |body| Either::Left(Pieces { body, rest: Bytes::new(), stream, may_wait, _permit: permit });
+                    |body| Either::Left(Chunks { body, rest: Bytes::new(), stream, may_wait, _permit: permit });
                 return Ok::<_, Infallible>(answer.map(pieces));
             }
             // Boxed, because otherwise the task of each gRPC call would be as large as this future.
@@ -91,13 +91,13 @@ pub async fn serve(api: Arc<Api>, connection: Connection, stopping: Cancellation
             // HTTP/2 forbids this header.
             answer.headers_mut().remove(CONNECTION);
             let pieces =
-                |body| Either::Right(Pieces { body, rest: Bytes::new(), stream, may_wait: false, _permit: None });
+                |body| Either::Right(Chunks { body, rest: Bytes::new(), stream, may_wait: false, _permit: None });
             Ok(answer.map(pieces))
         }
     });
     let mut served = pin!(api.http2.serve_connection(TokioIo::new(connection), service));
     let every = |time| interval_at(Instant::now() + time, time);
-    let (mut idle, mut stuck) = (every(api.limits.head_time), every(api.limits.net.write_time));
+    let (mut idle, mut stuck) = (every(api.limits.header_timeout), every(api.limits.net.write_timeout));
     let mut is_closing = false;
     loop {
         let should_close = tokio::select! {
@@ -126,24 +126,24 @@ pub async fn serve(api: Arc<Api>, connection: Connection, stopping: Cancellation
         served.as_mut().graceful_shutdown();
         is_closing = true;
         // hyper waits until the client answers a ping, which some never do.
-        idle = every(api.limits.net.linger_time);
+        idle = every(api.limits.net.linger_timeout);
         // Forgets the requests that ended before.
         activity.was_idle();
     }
 }
 
 /// Refuses all requests of a client above the limit of connections, then disconnects it.
-pub async fn refuse(api: Arc<Api>, connection: Connection) {
+pub async fn reject(api: Arc<Api>, connection: Connection) {
     let service = service_fn(|request: Request<Incoming>| {
         let api = api.clone();
         async move {
             let (Parts { method, headers, .. }, mut body) = request.into_parts();
             router::read_rest(&api, &method, &mut body).await;
-            Ok::<_, Infallible>(Reply::new(headers).refusal(&Refusal::too_many_connections()))
+            Ok::<_, Infallible>(ResponseBuilder::new(headers).rejection(&ApiError::too_many_connections()))
         }
     });
     let served = api.http2.serve_connection(TokioIo::new(connection), service);
-    if let Ok(Err(error)) = timeout(api.limits.net.linger_time, served).await {
+    if let Ok(Err(error)) = timeout(api.limits.net.linger_timeout, served).await {
         debug!(%error, "a refused client's connection ended");
     }
 }
@@ -159,7 +159,7 @@ struct Activity {
     checks: AtomicUsize,
     /// Pieces of answers that wait for the client: those that began to wait after an even number of
     /// checks, and after an odd one.
-    untaken: [AtomicUsize; 2],
+    unread: [AtomicUsize; 2],
 }
 
 impl Activity {
@@ -170,38 +170,38 @@ impl Activity {
 
     /// Returns whether a piece has waited since before the last call.
     ///
-    /// For example, a piece that begins to wait after check 4 is counted in `untaken[0]`. Check 5 looks
-    /// at `untaken[1]`, and check 6 finds the piece if it still waits.
+    /// For example, a piece that begins to wait after check 4 is counted in `unread[0]`. Check 5 looks
+    /// at `unread[1]`, and check 6 finds the piece if it still waits.
     fn is_stuck(&self) -> bool {
         let checks = self.checks.fetch_add(1, Ordering::Relaxed) + 1;
-        self.untaken[checks % 2].load(Ordering::Relaxed) > 0
+        self.unread[checks % 2].load(Ordering::Relaxed) > 0
     }
 }
 
 /// A request in progress.
 struct Stream {
     activity: Arc<Activity>,
-    /// The place in [`Activity::untaken`] that counts a piece of this answer.
-    untaken: Option<usize>,
+    /// The place in [`Activity::unread`] that counts a piece of this answer.
+    unread: Option<usize>,
 }
 
 impl Stream {
     fn begin(activity: &Arc<Activity>) -> Self {
         activity.streams.fetch_add(1, Ordering::Relaxed);
-        Stream { activity: activity.clone(), untaken: None }
+        Stream { activity: activity.clone(), unread: None }
     }
 
     /// Notes that a piece begins to wait for the client.
     fn offer(&mut self) {
         let place = self.activity.checks.load(Ordering::Relaxed) % 2;
-        self.activity.untaken[place].fetch_add(1, Ordering::Relaxed);
-        self.untaken = Some(place);
+        self.activity.unread[place].fetch_add(1, Ordering::Relaxed);
+        self.unread = Some(place);
     }
 
     /// Notes that the client has taken the last piece, if there was one.
     fn taken(&mut self) {
-        if let Some(place) = self.untaken.take() {
-            self.activity.untaken[place].fetch_sub(1, Ordering::Relaxed);
+        if let Some(place) = self.unread.take() {
+            self.activity.unread[place].fetch_sub(1, Ordering::Relaxed);
         }
     }
 }
@@ -215,16 +215,16 @@ impl Drop for Stream {
 }
 
 /// The body of an answer in pieces. hyper asks for the next one when the client has room for the last.
-struct Pieces<B> {
+struct Chunks<B> {
     body: B,
     rest: Bytes,
     stream: Stream,
     /// Whether the client may leave the answer unread without being disconnected.
     may_wait: bool,
-    _permit: Option<AnswerPermit>,
+    _permit: Option<ResponsePermit>,
 }
 
-impl<B: Body<Data = Bytes, Error: Into<Box<dyn Error + Send + Sync>>> + Unpin> Body for Pieces<B> {
+impl<B: Body<Data = Bytes, Error: Into<Box<dyn Error + Send + Sync>>> + Unpin> Body for Chunks<B> {
     type Data = Bytes;
     type Error = Box<dyn Error + Send + Sync>;
 
@@ -243,7 +243,7 @@ impl<B: Body<Data = Bytes, Error: Into<Box<dyn Error + Send + Sync>>> + Unpin> B
         if !this.may_wait {
             this.stream.offer();
         }
-        let piece = this.rest.split_to(this.rest.len().min(PIECE_BYTES_MAX));
+        let piece = this.rest.split_to(this.rest.len().min(CHUNK_BYTES_MAX));
         Poll::Ready(Some(Ok(Frame::data(piece))))
     }
 

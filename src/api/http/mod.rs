@@ -41,10 +41,10 @@ use raftkv_net::Connection;
 use tokio_util::sync::CancellationToken;
 
 use crate::api::budget::Budget;
-use crate::api::large_answers::AnswerPermits;
-use crate::kv::{self, Caller, KEY_BYTES_MAX, Session};
+use crate::api::large_responses::ResponsePermits;
 use crate::metrics::Metrics;
 use crate::origin::OriginPolicy;
+use raftkv_kv::{self as kv, Caller, KEY_BYTES_MAX, Session};
 
 /// Number of the headers of a request, which hyper limits for HTTP/1.
 const HEADERS_MAX: usize = 100;
@@ -68,13 +68,13 @@ pub struct Limits {
     pub bodies_bytes_max: usize,
     /// From the end of one request to the end of the next one's headers. Then the connection is
     /// closed.
-    pub head_time: Duration,
+    pub header_timeout: Duration,
     /// From one piece of a body to the next. Beyond that, requests get 408.
-    pub body_gap_time: Duration,
+    pub body_idle_timeout: Duration,
     /// From the first to the last piece of a body. Beyond that, requests get 408.
-    pub body_time: Duration,
+    pub body_timeout: Duration,
     /// How long `/readyz` and `/status` wait for the node.
-    pub probe_time: Duration,
+    pub probe_timeout: Duration,
 }
 
 impl Default for Limits {
@@ -82,10 +82,10 @@ impl Default for Limits {
         Limits {
             net: raftkv_net::Limits::default(),
             bodies_bytes_max: 256 << 20,
-            head_time: Duration::from_secs(75),
-            body_gap_time: Duration::from_secs(10),
-            body_time: Duration::from_secs(60),
-            probe_time: Duration::from_secs(1),
+            header_timeout: Duration::from_secs(75),
+            body_idle_timeout: Duration::from_secs(10),
+            body_timeout: Duration::from_secs(60),
+            probe_timeout: Duration::from_secs(1),
         }
     }
 }
@@ -107,7 +107,7 @@ struct Client {
     caller: Caller,
     /// Whether it has connected to an address that only this machine has.
     is_local: bool,
-    permits: AnswerPermits,
+    permits: ResponsePermits,
 }
 
 impl Client {
@@ -115,7 +115,7 @@ impl Client {
         Ok(Client {
             caller: Caller { protocol, address: connection.peer_addr()? },
             is_local: connection.local_addr()?.ip().is_loopback(),
-            permits: AnswerPermits::new(),
+            permits: ResponsePermits::new(),
         })
     }
 }
@@ -142,7 +142,7 @@ impl Api {
             // answer.
             .half_close(true)
             .timer(TokioTimer::new())
-            .header_read_timeout(limits.head_time)
+            .header_read_timeout(limits.header_timeout)
             .max_header_size(HEAD_BYTES_MAX)
             .max_buf_size(READ_BUFFER_BYTES_MAX)
             // With one flush for all pipelined requests, an answer would wait for the next request,

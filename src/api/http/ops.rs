@@ -7,10 +7,10 @@ use tokio::time::timeout;
 
 use super::Api;
 use super::headers::Headers;
-use super::reply::{Answer, JSON, Refusal, Reply, TEXT};
+use super::reply::{ApiError, HttpResponse, JSON, ResponseBuilder, TEXT};
 use super::target::{RESERVED, Service};
 use crate::api::etcd;
-use crate::kv::{self, Rejection};
+use raftkv_kv::{self as kv, Rejection};
 
 const ALLOW: &str = "GET, HEAD";
 const OPENMETRICS: HeaderValue = HeaderValue::from_static("application/openmetrics-text; version=1.0.0; charset=utf-8");
@@ -22,25 +22,25 @@ pub async fn answer(
     service: Option<Service>,
     query: Option<&str>,
     headers: &Headers,
-    reply: Reply,
-) -> Answer {
+    reply: ResponseBuilder,
+) -> HttpResponse {
     let result = match (method, service) {
-        (&Method::PUT, _) => Err(Refusal::new(
+        (&Method::PUT, _) => Err(ApiError::new(
             StatusCode::CONFLICT,
             format!("not applied: reserved for services: {RESERVED}; choose another key"),
         )),
         (&Method::GET | &Method::HEAD, Some(service)) => match headers.end() {
             Ok(()) => content(api, service, query).await,
-            Err(refusal) => Err(refusal),
+            Err(rejection) => Err(rejection),
         },
         (&Method::GET | &Method::HEAD, None) => {
-            Err(Refusal::new(StatusCode::NOT_FOUND, "reserved for services, and nothing lives here yet"))
+            Err(ApiError::new(StatusCode::NOT_FOUND, "reserved for services, and nothing lives here yet"))
         }
-        _ => Err(Refusal::method(ALLOW)),
+        _ => Err(ApiError::method(ALLOW)),
     };
     match result {
         Ok((status, kind, content)) => reply.content(status, kind, content),
-        Err(refusal) => reply.refusal(&refusal),
+        Err(rejection) => reply.rejection(&rejection),
     }
 }
 
@@ -48,10 +48,10 @@ async fn content(
     api: &Api,
     service: Service,
     query: Option<&str>,
-) -> Result<(StatusCode, HeaderValue, String), Refusal> {
+) -> Result<(StatusCode, HeaderValue, String), ApiError> {
     let (kind, content) = match service {
         Service::Metrics => {
-            api.service.measure(&api.metrics);
+            api.metrics.record_store(api.service.stats());
             (OPENMETRICS, api.metrics.encode())
         }
         Service::Health => {
@@ -91,33 +91,33 @@ async fn sickness(api: &Api, query: &str) -> &'static str {
 }
 
 /// Checks that there is a leader, that this member has caught up with it, and that its disk works.
-async fn ready(api: &Api) -> Result<(), Refusal> {
+async fn ready(api: &Api) -> Result<(), ApiError> {
     let checks = async {
         if api.service.status().await?.node.wal.hung {
             return Err(kv::Error::NotApplied(Rejection::DiskHung));
         }
         api.service.caught_up().await
     };
-    match timeout(api.limits.probe_time, checks).await {
+    match timeout(api.limits.probe_timeout, checks).await {
         Ok(Ok(())) => Ok(()),
-        Ok(Err(error)) => Err(unavailable(format!("not ready: {}", Refusal::unread(error).line().trim_end()))),
+        Ok(Err(error)) => Err(unavailable(format!("not ready: {}", ApiError::unread(error).line().trim_end()))),
         Err(_) => Err(unavailable(format!(
             "not ready: no leader, or this member has not caught up, within {:?}",
-            api.limits.probe_time
+            api.limits.probe_timeout
         ))),
     }
 }
 
-async fn status(api: &Api) -> Result<String, Refusal> {
-    match timeout(api.limits.probe_time, api.service.status()).await {
+async fn status(api: &Api) -> Result<String, ApiError> {
+    match timeout(api.limits.probe_timeout, api.service.status()).await {
         Ok(Ok(status)) => serde_json::to_string(&status).map(|json| json + "\n").map_err(|error| {
-            Refusal::new(StatusCode::INTERNAL_SERVER_ERROR, format!("cannot write the status down: {error}"))
+            ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, format!("cannot write the status down: {error}"))
         }),
-        Ok(Err(error)) => Err(Refusal::unread(error)),
-        Err(_) => Err(unavailable(format!("the node did not answer within {:?}", api.limits.probe_time))),
+        Ok(Err(error)) => Err(ApiError::unread(error)),
+        Err(_) => Err(unavailable(format!("the node did not answer within {:?}", api.limits.probe_timeout))),
     }
 }
 
-fn unavailable(reason: String) -> Refusal {
-    Refusal::new(StatusCode::SERVICE_UNAVAILABLE, reason).retry()
+fn unavailable(reason: String) -> ApiError {
+    ApiError::new(StatusCode::SERVICE_UNAVAILABLE, reason).retry()
 }

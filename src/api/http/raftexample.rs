@@ -15,10 +15,10 @@ use hyper::http::HeaderValue;
 use hyper::{Method, StatusCode, header};
 
 use super::headers::Headers;
-use super::reply::{Answer, BYTES, Refusal, Reply};
+use super::reply::{ApiError, BYTES, HttpResponse, ResponseBuilder};
 use super::v1::{self, member_id, read_urls};
 use super::{Api, Context, body, target};
-use crate::kv::{self, At, Attach, Change, KeyValue, Member};
+use raftkv_kv::{self as kv, Attach, Change, Header, KeyValue, Member};
 
 const ALLOW: &str = "PUT, GET, HEAD, POST, DELETE";
 
@@ -29,39 +29,39 @@ pub async fn answer(
     query: Option<&str>,
     headers: Headers,
     body: &mut Incoming,
-    reply: Reply,
-) -> Answer {
+    reply: ResponseBuilder,
+) -> HttpResponse {
     let api = context.api;
-    let refusal = match *method {
+    let rejection = match *method {
         Method::PUT => match put(context, key, query, headers, body).await {
-            Ok(at) => return done(api, reply.revision(at.revision), at),
-            Err(refusal) => refusal,
+            Ok(header) => return done(api, reply.revision(header.revision), header),
+            Err(rejection) => rejection,
         },
         Method::GET | Method::HEAD => match get(context, key, query, &headers).await {
             Ok(read) => return value(api, method, read, &headers, reply),
-            Err(refusal) => refusal,
+            Err(rejection) => rejection,
         },
         Method::POST => match add(context, key, query, &headers, body).await {
-            Ok(at) => return done(api, reply, at),
-            Err(refusal) => refusal,
+            Ok(header) => return done(api, reply, header),
+            Err(rejection) => rejection,
         },
         Method::DELETE => match remove(context, key, query, &headers).await {
-            Ok(at) => return done(api, reply, at),
-            Err(refusal) => refusal,
+            Ok(header) => return done(api, reply, header),
+            Err(rejection) => rejection,
         },
-        _ => Refusal::method(ALLOW),
+        _ => ApiError::method(ALLOW),
     };
-    refuse(api, method, reply, refusal)
+    reject(api, method, reply, rejection)
 }
 
 /// Answers a request for a key with an error. An unknown method comes first.
-pub fn refuse(api: &Api, method: &Method, reply: Reply, refusal: Refusal) -> Answer {
-    let at = refusal.position().unwrap_or_else(|| api.service.position());
-    let reply = reply.raft(at, api.service.leadership().leader);
+pub fn reject(api: &Api, method: &Method, reply: ResponseBuilder, rejection: ApiError) -> HttpResponse {
+    let header = rejection.position().unwrap_or_else(|| api.service.position());
+    let reply = reply.raft(header, api.service.leadership().leader);
     match *method {
-        Method::PUT | Method::GET | Method::HEAD | Method::POST | Method::DELETE => reply.refusal(&refusal),
+        Method::PUT | Method::GET | Method::HEAD | Method::POST | Method::DELETE => reply.rejection(&rejection),
         // Whatever is wrong with the path, this comes first: `OPTIONS *` has none.
-        _ => reply.refusal(&Refusal::method(ALLOW)),
+        _ => reply.rejection(&ApiError::method(ALLOW)),
     }
 }
 
@@ -71,7 +71,7 @@ async fn put(
     query: Option<&str>,
     mut headers: Headers,
     body: &mut Incoming,
-) -> Result<At, Refusal> {
+) -> Result<Header, ApiError> {
     target::no_parameters(query)?;
     let when = headers.when(key)?;
     headers.end()?;
@@ -84,16 +84,22 @@ async fn get(
     key: &[u8],
     query: Option<&str>,
     headers: &Headers,
-) -> Result<kv::Reply<Option<KeyValue>>, Refusal> {
+) -> Result<kv::Revisioned<Option<KeyValue>>, ApiError> {
     let consistency = target::consistency(query)?;
     headers.end()?;
-    context.kv.get(key, None, consistency).await.map_err(Refusal::read)
+    context.kv.get(key, None, consistency).await.map_err(ApiError::read)
 }
 
-fn value(api: &Api, method: &Method, read: kv::Reply<Option<KeyValue>>, headers: &Headers, reply: Reply) -> Answer {
-    let reply = reply.raft(read.at, api.service.leadership().leader);
+fn value(
+    api: &Api,
+    method: &Method,
+    read: kv::Revisioned<Option<KeyValue>>,
+    headers: &Headers,
+    reply: ResponseBuilder,
+) -> HttpResponse {
+    let reply = reply.raft(read.header, api.service.leadership().leader);
     let Some(entry) = read.value else {
-        return reply.refusal(&Refusal::new(StatusCode::NOT_FOUND, "Failed to GET"));
+        return reply.rejection(&ApiError::new(StatusCode::NOT_FOUND, "Failed to GET"));
     };
     let reply = reply.revision(entry.revisions.modify);
     if headers.know(entry.revisions.modify) {
@@ -106,8 +112,8 @@ fn value(api: &Api, method: &Method, read: kv::Reply<Option<KeyValue>>, headers:
     }
 }
 
-fn done(api: &Api, reply: Reply, at: At) -> Answer {
-    reply.raft(at, api.service.leadership().leader).empty(StatusCode::NO_CONTENT)
+fn done(api: &Api, reply: ResponseBuilder, header: Header) -> HttpResponse {
+    reply.raft(header, api.service.leadership().leader).empty(StatusCode::NO_CONTENT)
 }
 
 /// Adds a member, or changes the URLs of one.
@@ -117,7 +123,7 @@ async fn add(
     query: Option<&str>,
     headers: &Headers,
     body: &mut Incoming,
-) -> Result<At, Refusal> {
+) -> Result<Header, ApiError> {
     target::no_parameters(query)?;
     headers.end()?;
     let member = member_id(
@@ -127,10 +133,10 @@ async fn add(
     let urls = read_urls(context.api, body).await?;
     refuse_key(context, id).await?;
     let added = context.kv.reconfigure(Change::Add(Member { id: member, urls })).await;
-    added.map(|done| done.at).map_err(Refusal::change)
+    added.map(|done| done.header).map_err(ApiError::change)
 }
 
-async fn remove(context: Context<'_>, id: &[u8], query: Option<&str>, headers: &Headers) -> Result<At, Refusal> {
+async fn remove(context: Context<'_>, id: &[u8], query: Option<&str>, headers: &Headers) -> Result<Header, ApiError> {
     target::no_parameters(query)?;
     headers.end()?;
     let member = member_id(
@@ -139,17 +145,17 @@ async fn remove(context: Context<'_>, id: &[u8], query: Option<&str>, headers: &
     )?;
     refuse_key(context, id).await?;
     let removed = context.kv.reconfigure(Change::Remove(member)).await;
-    removed.map(|done| done.at).map_err(Refusal::change)
+    removed.map(|done| done.header).map_err(ApiError::change)
 }
 
 /// Refuses to change a member if there is or was a key of this name, which the client may mean.
-async fn refuse_key(context: Context<'_>, id: &[u8]) -> Result<(), Refusal> {
-    if !context.kv.knows(id).await.map_err(Refusal::write)?.value {
+async fn refuse_key(context: Context<'_>, id: &[u8]) -> Result<(), ApiError> {
+    if !context.kv.knows(id).await.map_err(ApiError::write)?.value {
         return Ok(());
     }
     let id = String::from_utf8_lossy(id);
     let reason = format!(
         "not applied: there is or was a key {id}; use /v1/kv/{id} for the key, or /v1/members/{id} for the member"
     );
-    Err(Refusal::new(StatusCode::CONFLICT, reason))
+    Err(ApiError::new(StatusCode::CONFLICT, reason))
 }

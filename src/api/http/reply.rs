@@ -11,12 +11,12 @@ use hyper::http::HeaderValue;
 use hyper::{HeaderMap, Response, StatusCode};
 
 use super::HEADER_BYTES_MAX;
-use crate::kv::{self, At, ChangeFailure, Refused, Rejection};
-use crate::origin::Refused as RefusedPage;
+use crate::origin::OriginError as RefusedPage;
+use raftkv_kv::{self as kv, ApplyError, ChangeFailure, Header, Rejection};
 
 /// Most answers are there as a whole. Lists and watches can be longer than the memory.
-pub type Answer = Response<AnswerBody>;
-pub type AnswerBody = Either<Full<Bytes>, Stream>;
+pub type HttpResponse = Response<ResponseBody>;
+pub type ResponseBody = Either<Full<Bytes>, Stream>;
 
 /// A body that is written while it is sent.
 pub type Stream = Channel<Bytes, Cut>;
@@ -44,23 +44,23 @@ static X_RAFT_LEADER: HeaderName = HeaderName::from_static("x-raft-leader");
 
 /// Builds an answer in the header map of the request. hyper uses the map again, so no request
 /// allocates one.
-pub struct Reply {
+pub struct ResponseBuilder {
     headers: HeaderMap,
 }
 
-impl Reply {
+impl ResponseBuilder {
     pub fn new(mut headers: HeaderMap) -> Self {
         headers.clear();
         // Browsers must not show values as pages, and caches must not keep linearizable reads.
         headers.insert(header::X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
         headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
-        Reply { headers }
+        ResponseBuilder { headers }
     }
 
     /// Adds where the answer is true, and the leader that this member knows, 0 for none.
-    pub fn raft(mut self, at: At, leader: u64) -> Self {
-        self.headers.insert(&X_RAFT_INDEX, number(at.index));
-        self.headers.insert(&X_RAFT_TERM, number(at.term));
+    pub fn raft(mut self, header: Header, leader: u64) -> Self {
+        self.headers.insert(&X_RAFT_INDEX, number(header.index));
+        self.headers.insert(&X_RAFT_TERM, number(header.term));
         if leader != 0 {
             self.headers.insert(&X_RAFT_LEADER, number(leader));
         }
@@ -89,59 +89,59 @@ impl Reply {
     }
 
     /// Answers a browser that asks whether such a page may send a request at all.
-    pub fn preflight(self, origin: HeaderValue) -> Answer {
+    pub fn preflight(self, origin: HeaderValue) -> HttpResponse {
         self.readable_by(origin)
             .with(header::ACCESS_CONTROL_ALLOW_METHODS, ANY)
             .with(header::ACCESS_CONTROL_ALLOW_HEADERS, ANY)
             .empty(StatusCode::NO_CONTENT)
     }
 
-    pub fn empty(self, status: StatusCode) -> Answer {
+    pub fn empty(self, status: StatusCode) -> HttpResponse {
         self.send(status, Bytes::new())
     }
 
-    pub fn content(self, status: StatusCode, kind: HeaderValue, content: impl Into<Bytes>) -> Answer {
+    pub fn content(self, status: StatusCode, kind: HeaderValue, content: impl Into<Bytes>) -> HttpResponse {
         self.with(header::CONTENT_TYPE, kind).send(status, content.into())
     }
 
-    pub fn refusal(self, refusal: &Refusal) -> Answer {
-        self.refuse(refusal, TEXT, refusal.line())
+    pub fn rejection(self, rejection: &ApiError) -> HttpResponse {
+        self.reject(rejection, TEXT, rejection.line())
     }
 
-    fn refuse(self, refusal: &Refusal, kind: HeaderValue, content: String) -> Answer {
+    fn reject(self, rejection: &ApiError, kind: HeaderValue, content: String) -> HttpResponse {
         let mut reply = self;
-        if let Some(allow) = refusal.allow {
+        if let Some(allow) = rejection.allow {
             reply = reply.with(header::ALLOW, HeaderValue::from_static(allow));
         }
-        if refusal.retries {
+        if rejection.retries {
             reply = reply.with(header::RETRY_AFTER, HeaderValue::from_static("1"));
         }
-        if refusal.closes {
+        if rejection.closes {
             reply = reply.with(header::CONNECTION, CLOSE);
         }
-        if let Some(revision) = refusal.revision {
+        if let Some(revision) = rejection.revision {
             reply = reply.revision(revision);
         }
-        reply.content(refusal.status, kind, content)
+        reply.content(rejection.status, kind, content)
     }
 
     /// Returns an error as RFC 9457 describes it. `writes` says whether the request could change
     /// anything, and `may_repeat` whether it has an `Idempotency-Key`.
-    pub fn problem(self, refusal: &Refusal, writes: bool, may_repeat: bool) -> Answer {
-        let status = refusal.status;
+    pub fn problem(self, rejection: &ApiError, writes: bool, may_repeat: bool) -> HttpResponse {
+        let status = rejection.status;
         let is_unknown = status == StatusCode::GATEWAY_TIMEOUT;
         let mut problem = serde_json::json!({
             "type": "about:blank",
             "title": status.canonical_reason(),
             "status": status.as_u16(),
-            "code": refusal.code(),
-            "detail": refusal.reason,
+            "code": rejection.code(),
+            "detail": rejection.reason,
             "retryable": status == StatusCode::SERVICE_UNAVAILABLE || is_unknown && (may_repeat || !writes),
         });
         if writes {
             problem["outcome"] = if is_unknown { "unknown" } else { "not_applied" }.into();
         }
-        self.refuse(refusal, PROBLEM, format!("{problem}\n"))
+        self.reject(rejection, PROBLEM, format!("{problem}\n"))
     }
 
     /// Tells about how long a stream is, for progress bars.
@@ -151,18 +151,18 @@ impl Reply {
 
     /// Sends a body while it is written. Proxies must pass on each piece at once: nginx would collect
     /// them, and others would to compress them.
-    pub fn stream(self, status: StatusCode, kind: HeaderValue, stream: Stream) -> Answer {
+    pub fn stream(self, status: StatusCode, kind: HeaderValue, stream: Stream) -> HttpResponse {
         self.with(header::CONTENT_TYPE, kind)
             .with(header::CACHE_CONTROL, HeaderValue::from_static("no-store, no-transform"))
             .with(X_ACCEL_BUFFERING.clone(), HeaderValue::from_static("no"))
             .respond(status, Either::Right(stream))
     }
 
-    fn send(self, status: StatusCode, content: Bytes) -> Answer {
+    fn send(self, status: StatusCode, content: Bytes) -> HttpResponse {
         self.respond(status, Either::Left(Full::new(content)))
     }
 
-    fn respond(self, status: StatusCode, body: AnswerBody) -> Answer {
+    fn respond(self, status: StatusCode, body: ResponseBody) -> HttpResponse {
         let mut answer = Response::new(body);
         *answer.status_mut() = status;
         *answer.headers_mut() = self.headers;
@@ -182,7 +182,7 @@ fn quoted_number(number: u64) -> HeaderValue {
 
 /// Why a request was not served.
 #[derive(Debug)]
-pub struct Refusal {
+pub struct ApiError {
     status: StatusCode,
     /// One line, without its end.
     reason: Cow<'static, str>,
@@ -195,20 +195,20 @@ pub struct Refusal {
     /// The present revision of the key.
     revision: Option<u64>,
     /// Where the refusal is true, if the service has refused.
-    at: Option<At>,
+    header: Option<Header>,
     closes: bool,
 }
 
-impl Refusal {
+impl ApiError {
     pub fn new(status: StatusCode, reason: impl Into<Cow<'static, str>>) -> Self {
-        Refusal {
+        ApiError {
             status,
             reason: reason.into(),
             code: None,
             allow: None,
             retries: false,
             revision: None,
-            at: None,
+            header: None,
             closes: false,
         }
     }
@@ -221,20 +221,20 @@ impl Refusal {
             }
             None => "not applied: the key does not exist".to_owned(),
         };
-        Refusal { revision, ..Refusal::new(StatusCode::PRECONDITION_FAILED, reason) }
+        ApiError { revision, ..ApiError::new(StatusCode::PRECONDITION_FAILED, reason) }
     }
 
     pub fn status(&self) -> StatusCode {
         self.status
     }
 
-    pub fn at(self, at: At) -> Self {
-        Refusal { at: Some(at), ..self }
+    pub fn header(self, header: Header) -> Self {
+        ApiError { header: Some(header), ..self }
     }
 
     /// Returns where the refusal is true, if the service has refused.
-    pub fn position(&self) -> Option<At> {
-        self.at
+    pub fn position(&self) -> Option<Header> {
+        self.header
     }
 
     /// Returns a word for programs.
@@ -262,18 +262,18 @@ impl Refusal {
     }
 
     pub fn bad_request(reason: impl Into<Cow<'static, str>>) -> Self {
-        Refusal::new(StatusCode::BAD_REQUEST, reason)
+        ApiError::new(StatusCode::BAD_REQUEST, reason)
     }
 
     /// There is nothing under this path of `/v1`.
     pub fn no_path() -> Self {
-        Refusal::new(StatusCode::NOT_FOUND, "there is no such path; /v1/openapi.json lists all")
+        ApiError::new(StatusCode::NOT_FOUND, "there is no such path; /v1/openapi.json lists all")
     }
 
     pub fn method(allow: &'static str) -> Self {
-        let mut refusal = Refusal::new(StatusCode::METHOD_NOT_ALLOWED, format!("only {allow} are served here"));
-        refusal.allow = Some(allow);
-        refusal
+        let mut rejection = ApiError::new(StatusCode::METHOD_NOT_ALLOWED, format!("only {allow} are served here"));
+        rejection.allow = Some(allow);
+        rejection
     }
 
     /// A web page sent the request, and may not use this server.
@@ -282,17 +282,17 @@ impl Refusal {
             RefusedPage::ForeignPage(_) | RefusedPage::UnnamedPage => StatusCode::FORBIDDEN,
             RefusedPage::UnknownHost(_) => StatusCode::MISDIRECTED_REQUEST,
         };
-        Refusal::new(status, format!("not applied: {refused}"))
+        ApiError::new(status, format!("not applied: {refused}"))
     }
 
     pub fn large_headers() -> Self {
         let reason = format!("more than 100 headers, or more than {HEADER_BYTES_MAX} bytes of them");
-        Refusal::new(StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE, reason)
+        ApiError::new(StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE, reason)
     }
 
     pub fn too_many_connections() -> Self {
         let reason = "not applied: too many connections; try again";
-        Refusal::new(StatusCode::SERVICE_UNAVAILABLE, reason).retry()
+        ApiError::new(StatusCode::SERVICE_UNAVAILABLE, reason).retry()
     }
 
     /// Tells the client to try again in a second.
@@ -302,13 +302,13 @@ impl Refusal {
     }
 
     /// The service has refused a write.
-    pub fn write(refused: kv::Reply<kv::Error>) -> Self {
-        Refusal::unwritten(refused.value).at(refused.at)
+    pub fn write(refused: kv::Revisioned<kv::Error>) -> Self {
+        ApiError::unwritten(refused.value).header(refused.header)
     }
 
     /// The service has refused a read.
-    pub fn read(refused: kv::Reply<kv::Error>) -> Self {
-        Refusal::unread(refused.value).at(refused.at)
+    pub fn read(refused: kv::Revisioned<kv::Error>) -> Self {
+        ApiError::unread(refused.value).header(refused.header)
     }
 
     /// Explains why a write was not done.
@@ -331,15 +331,15 @@ impl Refusal {
             | kv::Error::StoreFull
             | kv::Error::TooManyLists
             | kv::Error::BackupRuns
-            | kv::Error::AnotherStore
-            | kv::Error::Refused(_) => "",
+            | kv::Error::AnotherCluster
+            | kv::Error::Apply(_) => "",
         };
         // These errors say nothing about the outcome, because reads have them, too.
         let outcome = match error {
             kv::Error::StoreFull | kv::Error::NotApplied(_) | kv::Error::Unknown => "",
             _ => "not applied: ",
         };
-        Refusal::of(error, format!("{outcome}{error}{hint}"))
+        ApiError::of(error, format!("{outcome}{error}{hint}"))
     }
 
     /// Explains why a read was not answered.
@@ -355,27 +355,27 @@ impl Refusal {
             kv::Error::TooManyLists => format!("not read: {error}; try again"),
             other => other.to_string(),
         };
-        Refusal::of(error, reason)
+        ApiError::of(error, reason)
     }
 
     /// A change of the membership was not made.
-    pub fn change(refused: kv::Reply<ChangeFailure>) -> Self {
+    pub fn change(refused: kv::Revisioned<ChangeFailure>) -> Self {
         let reason = refused.value.to_string();
-        let refusal = match refused.value {
-            ChangeFailure::Invalid(_) => Refusal::bad_request(reason),
-            ChangeFailure::Conflict(_) => Refusal::new(StatusCode::CONFLICT, reason),
-            ChangeFailure::Rejected(rejection) => Refusal::of(kv::Error::NotApplied(rejection), reason),
-            ChangeFailure::Unknown => Refusal::of(kv::Error::Unknown, reason),
+        let rejection = match refused.value {
+            ChangeFailure::Invalid(_) => ApiError::bad_request(reason),
+            ChangeFailure::Conflict(_) => ApiError::new(StatusCode::CONFLICT, reason),
+            ChangeFailure::Rejected(rejection) => ApiError::of(kv::Error::NotApplied(rejection), reason),
+            ChangeFailure::Unknown => ApiError::of(kv::Error::Unknown, reason),
         };
-        refusal.at(refused.at)
+        rejection.header(refused.header)
     }
 
     fn of(error: kv::Error, reason: String) -> Self {
-        let mut refusal = Refusal::new(status(error), reason);
-        if error == kv::Error::AnotherStore {
-            refusal.code = Some("another_store");
+        let mut rejection = ApiError::new(status(error), reason);
+        if error == kv::Error::AnotherCluster {
+            rejection.code = Some("another_store");
         }
-        if refusal.status == StatusCode::SERVICE_UNAVAILABLE { refusal.retry() } else { refusal }
+        if rejection.status == StatusCode::SERVICE_UNAVAILABLE { rejection.retry() } else { rejection }
     }
 
     /// Closes the connection, because the rest of the request cannot be read.
@@ -410,15 +410,17 @@ fn status(error: kv::Error) -> StatusCode {
         kv::Error::EmptyKey => StatusCode::BAD_REQUEST,
         kv::Error::KeyTooLong { .. } => StatusCode::URI_TOO_LONG,
         kv::Error::ValueTooLarge { .. } | kv::Error::TxnTooLarge => StatusCode::PAYLOAD_TOO_LARGE,
-        kv::Error::AnotherStore => StatusCode::GONE,
-        kv::Error::Refused(refused) => match refused {
-            Refused::LeaseNotFound(_) | Refused::KeyNotFound => StatusCode::NOT_FOUND,
-            Refused::LeaseExists(_) | Refused::NotANumber | Refused::Overflow => StatusCode::CONFLICT,
-            Refused::ValueTooLarge | Refused::AnswerTooLarge | Refused::TooManyBytes => StatusCode::PAYLOAD_TOO_LARGE,
-            Refused::Compacted { .. } => StatusCode::GONE,
-            Refused::FutureRevision { .. } => StatusCode::BAD_REQUEST,
-            Refused::OtherCommand => StatusCode::UNPROCESSABLE_ENTITY,
-            Refused::TooManyAnswers | Refused::TooManyLargeAnswers => StatusCode::SERVICE_UNAVAILABLE,
+        kv::Error::AnotherCluster => StatusCode::GONE,
+        kv::Error::Apply(refused) => match refused {
+            ApplyError::LeaseNotFound(_) | ApplyError::KeyNotFound => StatusCode::NOT_FOUND,
+            ApplyError::LeaseExists(_) | ApplyError::NotANumber | ApplyError::Overflow => StatusCode::CONFLICT,
+            ApplyError::ValueTooLarge | ApplyError::ResultTooLarge | ApplyError::TooManyBytes => {
+                StatusCode::PAYLOAD_TOO_LARGE
+            }
+            ApplyError::Compacted { .. } => StatusCode::GONE,
+            ApplyError::FutureRevision { .. } => StatusCode::BAD_REQUEST,
+            ApplyError::OtherCommand => StatusCode::UNPROCESSABLE_ENTITY,
+            ApplyError::TooManyResults | ApplyError::TooManyLargeResults => StatusCode::SERVICE_UNAVAILABLE,
         },
         kv::Error::NotApplied(
             Rejection::NoLeader

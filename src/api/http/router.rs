@@ -14,7 +14,7 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
 use super::headers::{Headers, is_read};
-use super::reply::{Answer, Refusal, Reply};
+use super::reply::{ApiError, HttpResponse, ResponseBuilder};
 use super::target::{self, Route};
 use super::{Api, Client, Context, HEADER_BYTES_MAX, HEADERS_MAX, ops, raftexample, v1, v3};
 use crate::metrics;
@@ -25,7 +25,7 @@ pub async fn answer(
     client: &Client,
     stopping: &CancellationToken,
     request: Request<Incoming>,
-) -> (Answer, bool) {
+) -> (HttpResponse, bool) {
     let context = Context { api, client, kv: api.service.by(&client.caller), stopping };
     let (Parts { method, uri, mut headers, version, .. }, mut body) = request.into_parts();
     let waits_for_continue = !body.is_end_stream() && headers.contains_key(EXPECT);
@@ -36,7 +36,7 @@ pub async fn answer(
     // Matched as it is, so that no escape in a key matters.
     let v1 = uri.path().strip_prefix("/v1/");
     let conditions = Headers::take(&method, &mut headers);
-    let reply = Reply::new(headers);
+    let reply = ResponseBuilder::new(headers);
     let serve = async |body: &mut Incoming, reply| match v1 {
         Some(path) => v1::answer(context, &method, path, uri.query(), conditions, body, reply).await,
         None => match v3::call(uri.path()).filter(|_| method == Method::POST) {
@@ -46,8 +46,8 @@ pub async fn answer(
         },
     };
     let answer = match page {
-        _ if oversized => reply.refusal(&Refusal::large_headers()),
-        Err(refused) => reply.refusal(&Refusal::page(&refused)),
+        _ if oversized => reply.rejection(&ApiError::large_headers()),
+        Err(refused) => reply.rejection(&ApiError::page(&refused)),
         Ok(None) => serve(&mut body, reply).await,
         Ok(Some(origin)) if preflight => reply.preflight(origin),
         Ok(Some(origin)) => serve(&mut body, reply.readable_by(origin)).await,
@@ -68,7 +68,7 @@ pub async fn answer(
 pub async fn read_rest(api: &Api, method: &Method, body: &mut Incoming) {
     if !is_read(method) && !body.is_end_stream() {
         let rest = async { while let Some(Ok(_)) = body.frame().await {} };
-        timeout(api.limits.net.linger_time, rest).await.ok();
+        timeout(api.limits.net.linger_timeout, rest).await.ok();
     }
 }
 
@@ -82,12 +82,12 @@ async fn route(
     uri: &Uri,
     headers: Headers,
     body: &mut Incoming,
-    reply: Reply,
-) -> Answer {
+    reply: ResponseBuilder,
+) -> HttpResponse {
     let api = context.api;
     let key = match target::key(uri) {
         Ok(key) => key,
-        Err(refusal) => return raftexample::refuse(api, method, reply, refusal),
+        Err(rejection) => return raftexample::reject(api, method, reply, rejection),
     };
     match Route::of(&key) {
         Route::Key => raftexample::answer(context, method, &key, uri.query(), headers, body, reply).await,

@@ -8,8 +8,8 @@ use std::borrow::Cow;
 
 use hyper::Uri;
 
-use super::reply::Refusal;
-use crate::kv::{self, Consistency, KEY_BYTES_MAX};
+use super::reply::ApiError;
+use raftkv_kv::{self as kv, Consistency, KEY_BYTES_MAX};
 
 const PREFIXES: [&[u8]; 7] = [b"api/", b"v1/", b"v2/", b"v3/", b"v3beta/", b"raft/", b"ui/"];
 
@@ -53,27 +53,27 @@ impl Route {
 }
 
 /// Returns the key that a target names, with 1 to [`KEY_BYTES_MAX`] bytes.
-pub fn key(uri: &Uri) -> Result<Cow<'_, [u8]>, Refusal> {
+pub fn key(uri: &Uri) -> Result<Cow<'_, [u8]>, ApiError> {
     let Some(path) = uri.path().strip_prefix('/') else {
-        return Err(Refusal::bad_request("the request target has no path"));
+        return Err(ApiError::bad_request("the request target has no path"));
     };
     decode_key(path)
 }
 
 /// Decodes a key in a path.
-pub fn decode_key(path: &str) -> Result<Cow<'_, [u8]>, Refusal> {
+pub fn decode_key(path: &str) -> Result<Cow<'_, [u8]>, ApiError> {
     let key = decode(path.as_bytes()).ok_or_else(|| {
-        Refusal::bad_request("malformed percent escape in the key; a percent sign itself is written %25")
+        ApiError::bad_request("malformed percent escape in the key; a percent sign itself is written %25")
     })?;
     match key.len() {
-        0 => Err(Refusal::unread(kv::Error::EmptyKey)),
+        0 => Err(ApiError::unread(kv::Error::EmptyKey)),
         1..=KEY_BYTES_MAX => Ok(key),
-        _ => Err(Refusal::unread(kv::Error::KeyTooLong { max: KEY_BYTES_MAX })),
+        _ => Err(ApiError::unread(kv::Error::KeyTooLong { max: KEY_BYTES_MAX })),
     }
 }
 
 /// Reads the parameter `consistency`. Refuses unknown parameters, so that no mistake is ignored.
-pub fn consistency(query: Option<&str>) -> Result<Consistency, Refusal> {
+pub fn consistency(query: Option<&str>) -> Result<Consistency, ApiError> {
     let mut asked = None;
     for (name, value) in parameters(query) {
         let this = match (name, value) {
@@ -81,19 +81,19 @@ pub fn consistency(query: Option<&str>) -> Result<Consistency, Refusal> {
             ("consistency", "stale") => Consistency::Stale,
             ("consistency", _) => {
                 let reason = format!("consistency is linearizable or stale, not {}", quoted(value));
-                return Err(Refusal::bad_request(reason));
+                return Err(ApiError::bad_request(reason));
             }
             _ => return Err(unknown(name)),
         };
         if asked.replace(this).is_some_and(|earlier| earlier != this) {
-            return Err(Refusal::bad_request("consistency is given twice, and not the same"));
+            return Err(ApiError::bad_request("consistency is given twice, and not the same"));
         }
     }
     Ok(asked.unwrap_or(Consistency::Linearizable))
 }
 
 /// Refuses any parameter.
-pub fn no_parameters(query: Option<&str>) -> Result<(), Refusal> {
+pub fn no_parameters(query: Option<&str>) -> Result<(), ApiError> {
     match parameters(query).next() {
         Some((name, _)) => Err(unknown(name)),
         None => Ok(()),
@@ -105,9 +105,9 @@ fn parameters(query: Option<&str>) -> impl Iterator<Item = (&str, &str)> {
     pairs.map(|pair| pair.split_once('=').unwrap_or((pair, "")))
 }
 
-fn unknown(name: &str) -> Refusal {
+fn unknown(name: &str) -> ApiError {
     let name = quoted(name);
-    Refusal::bad_request(format!("unknown query parameter {name} for this method; a question mark in a key is %3F"))
+    ApiError::bad_request(format!("unknown query parameter {name} for this method; a question mark in a key is %3F"))
 }
 
 /// Returns a client's text in quotes, shortened and escaped for an error message.
@@ -192,8 +192,8 @@ mod tests {
             ("x", "'x'"),
             ("consistency=stale&consistency=linearizable", "twice"),
         ] {
-            let refusal = consistency(Some(query)).unwrap_err();
-            assert!(refusal.line().contains(named), "{query}: {}", refusal.line());
+            let rejection = consistency(Some(query)).unwrap_err();
+            assert!(rejection.line().contains(named), "{query}: {}", rejection.line());
         }
         assert!(no_parameters(Some("consistency=stale")).is_err());
     }

@@ -5,7 +5,7 @@ use hyper::StatusCode;
 use hyper::body::Incoming;
 use tonic::codegen::tokio_stream::StreamExt;
 
-use super::reply::{Answer, JSON, Reply, Stream, TEXT};
+use super::reply::{HttpResponse, JSON, ResponseBuilder, Stream, TEXT};
 use super::{Context, body, grpc};
 use crate::api::etcd::{Etcd, gateway};
 
@@ -15,11 +15,11 @@ pub fn call(path: &str) -> Option<&str> {
     path.strip_prefix("/v3/").or_else(|| path.strip_prefix("/v3beta/"))
 }
 
-pub async fn answer(context: Context<'_>, call: &str, body: &mut Incoming, reply: Reply) -> Answer {
+pub async fn answer(context: Context<'_>, call: &str, body: &mut Incoming, reply: ResponseBuilder) -> HttpResponse {
     let Context { api, client, stopping, .. } = context;
     let whole = match body::read(api, body, grpc::REQUEST_BYTES_MAX, grpc::too_large).await {
         Ok(whole) => whole,
-        Err(refusal) => return reply.refusal(&refusal),
+        Err(rejection) => return reply.rejection(&rejection),
     };
     let etcd = Etcd::new(api.service.clone(), client.caller, stopping.clone(), client.permits.clone());
     match gateway::answer(&etcd, call, &whole.bytes).await {

@@ -6,7 +6,7 @@ use super::commands::{COMMANDS, Command, wrong_number};
 use super::plan::is;
 use super::resp::Frame;
 use super::{Api, glob};
-use crate::kv::Error;
+use raftkv_kv::Error;
 
 /// The version of Redis whose commands these are. Clients choose by it what they send.
 pub const REDIS_VERSION: &str = "7.2.0";

@@ -86,7 +86,7 @@ pub fn select(_: &mut Client, arguments: &[Bytes]) -> Frame {
     match integer(&arguments[1]) {
         Ok(0) => Frame::OK,
         Ok(_) => Frame::error("there is only database 0; use a prefix in the names of keys instead"),
-        Err(refusal) => refusal,
+        Err(rejection) => rejection,
     }
 }
 

@@ -159,10 +159,10 @@ const EXISTING: &str = "it has strings, counters, expiry, transactions, and lock
 pub fn find(arguments: &[Bytes]) -> Result<&'static Command, Frame> {
     let name = &arguments[0];
     let upper = name.to_ascii_uppercase();
-    let Ok(at) = COMMANDS.binary_search_by(|command| command.name.as_bytes().cmp(&upper)) else {
+    let Ok(index) = COMMANDS.binary_search_by(|command| command.name.as_bytes().cmp(&upper)) else {
         return Err(unknown(name));
     };
-    let (command, given) = (&COMMANDS[at], arguments.len() as i64);
+    let (command, given) = (&COMMANDS[index], arguments.len() as i64);
     let fits = if command.arguments < 0 { given >= -command.arguments } else { given == command.arguments };
     if fits { Ok(command) } else { Err(wrong_number(command.name)) }
 }
@@ -188,7 +188,7 @@ impl Command {
         match self.run {
             Run::Keys(plan) => plan(arguments),
             Run::Plain(run) => match run(arguments) {
-                refusal @ Frame::Error(_) => Err(refusal),
+                rejection @ Frame::Error(_) => Err(rejection),
                 answer => Ok(Step::new(Vec::new(), |_| answer)),
             },
             Run::Client(_) | Run::Alone(_) => {

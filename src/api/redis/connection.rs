@@ -19,7 +19,7 @@ use super::client::Client;
 use super::resp::{self, BadInput, Frame, Input, Protocol};
 use super::{ANSWERS_BYTES_MAX, Api, pipeline};
 use crate::api::budget::{Charge, SMALL_BYTES_MAX};
-use crate::kv::Caller;
+use raftkv_kv::Caller;
 
 /// Bytes that are read at once from a client that sends little.
 const READ_BYTES: usize = 4 << 10;
@@ -28,7 +28,7 @@ const READ_BYTES: usize = 4 << 10;
 const PAUSE_MAX: Duration = Duration::from_secs(60);
 
 /// Bytes of answers that one client has not taken yet.
-const UNTAKEN_BYTES_MAX: usize = 16 << 20;
+const UNREAD_BYTES_MAX: usize = 16 << 20;
 
 /// Serves a client until it leaves, or until `stopping` and the end of the commands in flight.
 pub async fn serve(api: &Api, id: u64, mut connection: Connection, stopping: CancellationToken) {
@@ -50,7 +50,7 @@ async fn serve_halves(
 ) -> io::Result<()> {
     let (reader, writer) = tokio::io::split(connection);
     let (queue, answers) = mpsc::unbounded_channel();
-    let room = Arc::new(Semaphore::new(UNTAKEN_BYTES_MAX));
+    let room = Arc::new(Semaphore::new(UNREAD_BYTES_MAX));
     let outbox = Outbox { queue, room, shared_room: api.answers.clone() };
     let mut writing = pin!(write(answers, writer));
     tokio::select! {
@@ -63,14 +63,14 @@ async fn serve_halves(
 
 /// The answers on their way to a client.
 pub struct Outbox {
-    queue: UnboundedSender<Untaken>,
+    queue: UnboundedSender<Unread>,
     /// One permit for each byte that may wait for this client, and for all clients together.
     room: Arc<Semaphore>,
     shared_room: Arc<Semaphore>,
 }
 
 /// Answers, and the room that they take until they are written.
-struct Untaken {
+struct Unread {
     answers: Vec<u8>,
     _room: OwnedSemaphorePermit,
     _shared_room: Option<OwnedSemaphorePermit>,
@@ -84,15 +84,15 @@ impl Outbox {
     /// memory, too.
     pub async fn send(&self, answers: Vec<u8>) -> io::Result<()> {
         let bytes = answers.len();
-        let is_charged = UNTAKEN_BYTES_MAX - self.room.available_permits() + bytes > SMALL_BYTES_MAX;
+        let is_charged = UNREAD_BYTES_MAX - self.room.available_permits() + bytes > SMALL_BYTES_MAX;
         let shared_room = is_charged.then(|| self.shared_room.clone().try_acquire_many_owned(bytes as u32));
         let _shared_room =
             shared_room.transpose().map_err(|_| io::Error::other("too many answers wait for clients"))?;
-        let _room = self.take_room(bytes.min(UNTAKEN_BYTES_MAX)).await;
-        self.queue.send(Untaken { answers, _room, _shared_room }).map_err(|_| io::ErrorKind::BrokenPipe)?;
+        let _room = self.take_room(bytes.min(UNREAD_BYTES_MAX)).await;
+        self.queue.send(Unread { answers, _room, _shared_room }).map_err(|_| io::ErrorKind::BrokenPipe)?;
         // While room is short, a client takes its answers before its next command runs.
         if is_charged && self.shared_room.available_permits() < ANSWERS_BYTES_MAX / 2 {
-            drop(self.take_room(UNTAKEN_BYTES_MAX).await);
+            drop(self.take_room(UNREAD_BYTES_MAX).await);
         }
         Ok(())
     }
@@ -103,9 +103,9 @@ impl Outbox {
 }
 
 /// Writes answers until there are no more, or until the client has taken nothing for too long.
-async fn write(mut queue: UnboundedReceiver<Untaken>, mut writer: WriteHalf<&mut Connection>) -> io::Result<()> {
-    while let Some(untaken) = queue.recv().await {
-        writer.write_all(&untaken.answers).await?;
+async fn write(mut queue: UnboundedReceiver<Unread>, mut writer: WriteHalf<&mut Connection>) -> io::Result<()> {
+    while let Some(unread) = queue.recv().await {
+        writer.write_all(&unread.answers).await?;
     }
     Ok(())
 }
@@ -197,13 +197,13 @@ mod tests {
     async fn large_answers_of_all_clients_share_a_limit() {
         let shared_room = Arc::new(Semaphore::new(1 << 20));
         let connect = || {
-            let (queue, untaken) = mpsc::unbounded_channel();
-            let room = Arc::new(Semaphore::new(UNTAKEN_BYTES_MAX));
-            (Outbox { queue, room, shared_room: shared_room.clone() }, untaken)
+            let (queue, unread) = mpsc::unbounded_channel();
+            let room = Arc::new(Semaphore::new(UNREAD_BYTES_MAX));
+            (Outbox { queue, room, shared_room: shared_room.clone() }, unread)
         };
-        let ((first, mut untaken), (second, _untaken)) = (connect(), connect());
+        let ((first, mut unread), (second, _unread)) = (connect(), connect());
         let meanwhile = async {
-            let large = untaken.recv().await;
+            let large = unread.recv().await;
             assert!(second.send(vec![0; 1 << 20]).await.is_err());
             second.send(b"+OK\r\n".to_vec()).await.expect("small answers go on");
             drop(large);

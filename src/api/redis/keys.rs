@@ -5,15 +5,15 @@ use bytes::Bytes;
 use super::glob;
 use super::plan::{Planned, Step, TimeUnit, delete, found, is, names, one_if_done, put, syntax_error};
 use super::resp::Frame;
-use crate::kv::{Attach, KeyRange, Op, OpAnswer, Operand, Page, Query, Relation, TxnAnswer};
+use raftkv_kv::{Attach, KeyRange, Op, OpResult, Operand, Page, Query, Relation, TxnResult};
 
 fn one(key: &Bytes) -> KeyRange<'_> {
     KeyRange::One((&key[..]).into())
 }
 
 pub fn del(arguments: &[Bytes]) -> Planned<'_> {
-    let deleted = |result: &OpAnswer| if let OpAnswer::Deleted { count, .. } = result { *count as i64 } else { 0 };
-    let count = move |answer: TxnAnswer| Frame::Integer(answer.results.iter().map(deleted).sum());
+    let deleted = |result: &OpResult| if let OpResult::Deleted { count, .. } = result { *count as i64 } else { 0 };
+    let count = move |answer: TxnResult| Frame::Integer(answer.results.iter().map(deleted).sum());
     Ok(Step::new(arguments[1..].iter().map(|key| delete(key, false)).collect(), count))
 }
 
@@ -94,14 +94,14 @@ pub fn keys(arguments: &[Bytes]) -> Planned<'_> {
     let query = names(KeyRange::Prefix(glob::prefix(pattern).into()));
     Ok(Step::new(vec![Op::Get(query)], move |answer| {
         let keys = page(answer).entries.into_iter().map(|entry| entry.key);
-        glob::filter(pattern, keys).unwrap_or_else(|refusal| refusal)
+        glob::filter(pattern, keys).unwrap_or_else(|rejection| rejection)
     }))
 }
 
 /// Returns what the only read of a block has found.
-fn page(answer: TxnAnswer) -> Page {
+fn page(answer: TxnResult) -> Page {
     match answer.results.into_iter().next() {
-        Some(OpAnswer::Got(page)) => page,
+        Some(OpResult::Got(page)) => page,
         _ => unreachable!("the operation reads"),
     }
 }

@@ -1,4 +1,4 @@
-//! The Redis protocol. It translates between commands and [`kv::Service`](crate::kv::Service).
+//! The Redis protocol. It translates between commands and [`kv::Service`](raftkv_kv::Service).
 //!
 //! ```text
 //! connection.rs  reads what a client sends       strings.rs  GET, SET, INCR, …
@@ -35,8 +35,8 @@ use tokio_util::sync::CancellationToken;
 
 use self::scan::Cursors;
 use crate::api::budget::Budget;
-use crate::kv::Service;
 use crate::metrics::Metrics;
+use raftkv_kv::Service;
 
 /// Bytes of large commands and of transactions in memory, over all connections.
 const REQUESTS_BYTES_MAX: usize = 256 << 20;
@@ -80,7 +80,7 @@ impl Protocol for Port {
         connection::serve(&self.0, id, connection, stopping).await;
     }
 
-    async fn refuse(self, connection: Connection) {
+    async fn reject(self, connection: Connection) {
         connection.finish(b"-ERR max number of clients reached\r\n").await;
     }
 }

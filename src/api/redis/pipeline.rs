@@ -13,7 +13,7 @@ use super::connection::Outbox;
 use super::plan::{self, Answer, Leases, Step};
 use super::resp::Frame;
 use super::{Api, about, scan, transaction};
-use crate::kv::{Caller, Consistency, Entry, Error, OpAnswer, Page, Session, TxnAnswer, Write};
+use raftkv_kv::{Caller, Consistency, Entry, Error, OpResult, Page, Session, TxnResult, Write};
 
 /// Writes in one entry of the log, and their bytes. A larger write has an entry of its own.
 const BATCH_WRITES_MAX: usize = 1000;
@@ -92,8 +92,8 @@ impl<'a> Pipeline<'a> {
     async fn run(&mut self, arguments: &'a [Bytes]) -> io::Result<()> {
         let command = match commands::find(arguments) {
             Ok(command) => command,
-            Err(refusal) => {
-                self.refuse(refusal);
+            Err(rejection) => {
+                self.reject(rejection);
                 return Ok(());
             }
         };
@@ -102,7 +102,7 @@ impl<'a> Pipeline<'a> {
         {
             match queue.add(command, arguments) {
                 Ok(()) => self.answer(Frame::Simple("QUEUED")),
-                Err(refusal) => self.refuse(refusal),
+                Err(rejection) => self.reject(rejection),
             }
             return Ok(());
         }
@@ -114,7 +114,7 @@ impl<'a> Pipeline<'a> {
                     self.answer_or_fail(found);
                 }
                 Ok(step) => self.write(step, arguments).await?,
-                Err(refusal) => self.refuse(refusal),
+                Err(rejection) => self.reject(rejection),
             },
             Run::Plain(run) => self.answer(run(arguments)),
             Run::Client(run) => {
@@ -145,7 +145,7 @@ impl<'a> Pipeline<'a> {
             Alone::Watch => transaction::watch(&self.kv, self.client, &arguments[1..]).await,
             Alone::Scan => scan::scan(&self.kv, &self.api.cursors, arguments).await,
             Alone::RandomKey => {
-                let key = self.kv.random_key().await.map_err(|refusal| refusal.value)?;
+                let key = self.kv.random_key().await.map_err(|rejection| rejection.value)?;
                 Ok(key.value.map_or(Frame::Nil, Frame::Bulk))
             }
             Alone::Info => about::info(self.api, &arguments[1..]).await,
@@ -164,11 +164,12 @@ impl<'a> Pipeline<'a> {
                     self.api.service.caught_up().await?;
                     self.is_current = true;
                 }
-                let found = self.kv.get(key, None, Consistency::Stale).await.map_err(|refusal| refusal.value)?.value;
+                let found =
+                    self.kv.get(key, None, Consistency::Stale).await.map_err(|rejection| rejection.value)?.value;
                 let entries = found.map(|found| Entry { key: Bytes::new(), found }).into_iter().collect();
-                TxnAnswer { succeeded: true, results: vec![OpAnswer::Got(Page { entries, ..Page::default() })] }
+                TxnResult { succeeded: true, results: vec![OpResult::Got(Page { entries, ..Page::default() })] }
             }
-            None => self.kv.transact(vec![step.block], None).await.map_err(|refusal| refusal.value)?.value,
+            None => self.kv.transact(vec![step.block], None).await.map_err(|rejection| rejection.value)?.value,
         };
         Ok((step.answer)(&Leases::now(self.kv), answer))
     }
@@ -187,7 +188,7 @@ impl<'a> Pipeline<'a> {
             return Ok(());
         }
         if let Err(error) = self.kv.check(&write) {
-            self.answer(refusal(&error));
+            self.answer(rejection(&error));
             return Ok(());
         }
         self.batch.writes.push(write);
@@ -210,7 +211,7 @@ impl<'a> Pipeline<'a> {
                 self.is_current = true;
                 Ok(reply.value)
             }
-            Err(refusal) => Err(refusal.value),
+            Err(rejection) => Err(rejection.value),
         };
         let (mut outcomes, leases) = (outcomes.map(Vec::into_iter), Leases::now(self.kv));
         for answer in answers {
@@ -218,9 +219,9 @@ impl<'a> Pipeline<'a> {
                 (Pending::Ready(answer), _) => answer,
                 (Pending::Write(answer), Ok(outcomes)) => match outcomes.next().expect("each write has an outcome") {
                     Ok(done) => answer(&leases, done),
-                    Err(error) => refusal(&error),
+                    Err(error) => rejection(&error),
                 },
-                (Pending::Write(_), Err(error)) => refusal(error),
+                (Pending::Write(_), Err(error)) => rejection(error),
             };
             frame.write(self.client.protocol, &mut self.answers);
         }
@@ -237,7 +238,7 @@ impl<'a> Pipeline<'a> {
     /// Remembers that the cluster did not run a command.
     fn note_failure(&mut self, error: Error) {
         let answer = match error {
-            Error::NotApplied(_) => refusal(&error),
+            Error::NotApplied(_) => rejection(&error),
             Error::Unknown => {
                 self.keeps_connection = false;
                 Frame::Error("TRYAGAIN not applied: the outcome of an earlier command is unknown".to_owned())
@@ -250,17 +251,17 @@ impl<'a> Pipeline<'a> {
     fn answer_or_fail(&mut self, outcome: Result<Frame, Error>) {
         let answer = outcome.unwrap_or_else(|error| {
             self.note_failure(error);
-            refusal(&error)
+            rejection(&error)
         });
         self.answer(answer);
     }
 
     /// Answers a command that cannot run. It also spoils the transaction that it would belong to.
-    fn refuse(&mut self, refusal: Frame) {
+    fn reject(&mut self, rejection: Frame) {
         if let Some(queue) = &mut self.client.queue {
             queue.is_spoiled = true;
         }
-        self.answer(refusal);
+        self.answer(rejection);
     }
 
     /// Answers a command, after those before it.
@@ -273,7 +274,7 @@ impl<'a> Pipeline<'a> {
 }
 
 /// Returns the answer for an error. Its first word tells a program what to do.
-pub fn refusal(error: &Error) -> Frame {
+pub fn rejection(error: &Error) -> Frame {
     let code = match error {
         Error::Unknown => "UNKNOWN",
         Error::NotApplied(_) => "TRYAGAIN",

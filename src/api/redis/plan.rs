@@ -6,9 +6,9 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use bytes::Bytes;
 
 use super::resp::Frame;
-use crate::kv::{
-    Attach, Block, Compare, Consistency, Error, KeyRange, KeyValue, Op, OpAnswer, Operand, Query, Relation, Session,
-    TxnAnswer, Write,
+use raftkv_kv::{
+    Attach, Block, Compare, Consistency, Error, KeyRange, KeyValue, Op, OpResult, Operand, Query, Relation, Session,
+    TxnResult, Write,
 };
 
 /// Longest time to live: 3660 days.
@@ -21,7 +21,7 @@ pub struct Step<'a> {
 }
 
 /// Makes an answer from what a block did. `TTL` also needs the time that leases have left.
-pub type Answer<'a> = Box<dyn FnOnce(&Leases<'_>, TxnAnswer) -> Frame + Send + 'a>;
+pub type Answer<'a> = Box<dyn FnOnce(&Leases<'_>, TxnResult) -> Frame + Send + 'a>;
 
 /// Looks up the time that leases have left.
 pub struct Leases<'a> {
@@ -37,7 +37,7 @@ impl<'a> Leases<'a> {
 
     /// Notes how long the lease of a key goes on.
     pub async fn note(&mut self, key: &[u8]) -> Result<(), Error> {
-        let found = self.kv.get(key, None, Consistency::Stale).await.map_err(|refusal| refusal.value)?.value;
+        let found = self.kv.get(key, None, Consistency::Stale).await.map_err(|rejection| rejection.value)?.value;
         let lease = found.map_or(0, |found| found.revisions.lease);
         self.before.extend(self.kv.time_left(lease).map(|left_millis| (lease, left_millis)));
         Ok(())
@@ -53,7 +53,7 @@ impl<'a> Leases<'a> {
 pub type Planned<'a> = Result<Step<'a>, Frame>;
 
 impl<'a> Step<'a> {
-    pub fn new(ops: Vec<Op<'a>>, answer: impl FnOnce(TxnAnswer) -> Frame + Send + 'a) -> Self {
+    pub fn new(ops: Vec<Op<'a>>, answer: impl FnOnce(TxnResult) -> Frame + Send + 'a) -> Self {
         Step { block: Block { then: ops, ..Block::default() }, answer: Box::new(|_, done| answer(done)) }
     }
 
@@ -138,11 +138,11 @@ pub fn put_until<'a>(key: &'a [u8], value: Option<&'a [u8]>, lease: Option<Attac
 }
 
 /// Returns the keys that each read of a block has found, one after the other.
-pub fn found(answer: TxnAnswer) -> impl Iterator<Item = Option<KeyValue>> {
+pub fn found(answer: TxnResult) -> impl Iterator<Item = Option<KeyValue>> {
     answer.results.into_iter().map(|result| match result {
-        OpAnswer::Got(page) => page.entries.into_iter().next().map(|entry| entry.found),
-        OpAnswer::Put { prev } => prev,
-        OpAnswer::Deleted { prev, .. } => prev.into_iter().next().map(|entry| entry.found),
+        OpResult::Got(page) => page.entries.into_iter().next().map(|entry| entry.found),
+        OpResult::Put { prev } => prev,
+        OpResult::Deleted { prev, .. } => prev.into_iter().next().map(|entry| entry.found),
         _ => None,
     })
 }
@@ -152,7 +152,7 @@ pub fn value(found: Option<KeyValue>) -> Frame {
 }
 
 /// Answers 1 if the block has done something, and otherwise 0.
-pub fn one_if_done(answer: TxnAnswer) -> Frame {
+pub fn one_if_done(answer: TxnResult) -> Frame {
     Frame::Integer(i64::from(!answer.results.is_empty()))
 }
 

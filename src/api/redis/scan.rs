@@ -8,7 +8,7 @@ use bytes::Bytes;
 use super::glob;
 use super::plan::{integer, is, names, syntax_error};
 use super::resp::Frame;
-use crate::kv::{Consistency, Error, KeyRange, Query, Session};
+use raftkv_kv::{Consistency, Error, KeyRange, Query, Session};
 
 /// Scans that can go on. Each takes the memory of a key.
 const CURSORS_MAX: usize = 10_000;
@@ -69,16 +69,16 @@ impl Cursors {
 pub async fn scan(kv: &Session<'_>, cursors: &Cursors, arguments: &[Bytes]) -> Result<Frame, Error> {
     let (query, pattern, previous) = match plan(cursors, arguments) {
         Ok(planned) => planned,
-        Err(refusal) => return Ok(refusal),
+        Err(rejection) => return Ok(rejection),
     };
-    let page = kv.list(query, Consistency::Linearizable).await.map_err(|refusal| refusal.value)?.value.page;
+    let page = kv.list(query, Consistency::Linearizable).await.map_err(|rejection| rejection.value)?.value.page;
     let next = match page.entries.last() {
         Some(last) if page.more => cursors.keep(last.key.clone(), previous),
         _ => 0,
     };
     Ok(match glob::filter(&pattern, page.entries.into_iter().map(|entry| entry.key)) {
         Ok(keys) => Frame::Array(vec![Frame::text(next.to_string()), keys]),
-        Err(refusal) => refusal,
+        Err(rejection) => rejection,
     })
 }
 

@@ -6,7 +6,7 @@ use super::plan::{
     Planned, Step, TimeUnit, delete, found, get as read, integer, is, one_if_done, put, put_until, syntax_error, value,
 };
 use super::resp::Frame;
-use crate::kv::{Attach, Op, OpAnswer, TxnAnswer};
+use raftkv_kv::{Attach, Op, OpResult, TxnResult};
 
 pub fn get(arguments: &[Bytes]) -> Planned<'_> {
     Ok(Step::new(vec![read(&arguments[1])], |answer| value(found(answer).next().flatten())))
@@ -87,7 +87,7 @@ pub fn mget(arguments: &[Bytes]) -> Planned<'_> {
     Ok(Step::new(reads, |answer| Frame::Array(found(answer).map(value).collect())))
 }
 
-fn set_many(arguments: &[Bytes], answer: fn(TxnAnswer) -> Frame) -> Planned<'_> {
+fn set_many(arguments: &[Bytes], answer: fn(TxnResult) -> Frame) -> Planned<'_> {
     let (pairs, []) = arguments[1..].as_chunks::<2>() else {
         return Err(Frame::error("wrong number of arguments: each key needs a value"));
     };
@@ -106,7 +106,7 @@ pub fn msetnx(arguments: &[Bytes]) -> Planned<'_> {
 pub fn append(arguments: &[Bytes]) -> Planned<'_> {
     let append = Op::Append { key: (&arguments[1][..]).into(), value: (&arguments[2][..]).into() };
     Ok(Step::new(vec![append], |answer| match answer.results[..] {
-        [OpAnswer::Appended { length }] => Frame::Integer(length as i64),
+        [OpResult::Appended { length }] => Frame::Integer(length as i64),
         _ => unreachable!("the operation appends"),
     }))
 }
@@ -126,7 +126,7 @@ pub fn getrange(arguments: &[Bytes]) -> Planned<'_> {
         if start < 0 && end < start {
             return Frame::Bulk(Bytes::new());
         }
-        let place = |at: i64| if at < 0 { (len + at).max(0) } else { at };
+        let place = |index: i64| if index < 0 { (len + index).max(0) } else { index };
         let (start, end) = (place(start), place(end).saturating_add(1).min(len));
         // -100 is before the first byte, and an end there selects nothing but that byte.
         let part = if start < end { whole.slice(start as usize..end as usize) } else { Bytes::new() };
@@ -136,7 +136,7 @@ pub fn getrange(arguments: &[Bytes]) -> Planned<'_> {
 
 fn add(key: &Bytes, by: i64) -> Planned<'_> {
     Ok(Step::new(vec![Op::Add { key: (&key[..]).into(), by }], |answer| match answer.results[..] {
-        [OpAnswer::Added { number }] => Frame::Integer(number),
+        [OpResult::Added { number }] => Frame::Integer(number),
         _ => unreachable!("the operation adds"),
     }))
 }

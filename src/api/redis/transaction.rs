@@ -8,7 +8,7 @@ use super::client::Client;
 use super::commands::Command;
 use super::plan::{Answer, Leases};
 use super::resp::Frame;
-use crate::kv::{Block, Compare, Consistency, Error, KeyRange, OPS_MAX, Op, OpAnswer, Operand, Relation, Session};
+use raftkv_kv::{Block, Compare, Consistency, Error, KeyRange, OPS_MAX, Op, OpResult, Operand, Relation, Session};
 
 /// Bytes of the commands between `MULTI` and `EXEC`, and of watched keys. The log takes no larger
 /// transaction.
@@ -94,7 +94,7 @@ pub async fn watch(kv: &Session<'_>, client: &mut Client, keys: &[Bytes]) -> Res
     }
     let mut consistency = Consistency::Linearizable;
     for key in keys {
-        let found = kv.get(key, None, consistency).await.map_err(|refusal| refusal.value)?.value;
+        let found = kv.get(key, None, consistency).await.map_err(|rejection| rejection.value)?.value;
         let revision = found.map_or(0, |found| found.revisions.modify);
         watched.keys.push((Bytes::copy_from_slice(key), revision));
         watched.bytes += key.len();
@@ -134,13 +134,13 @@ pub async fn exec(kv: &Session<'_>, transaction: Option<Transaction>) -> Result<
                 blocks.push(step.block);
                 answers.push(step.answer);
             }
-            Err(refusal) => return Ok(refusal),
+            Err(rejection) => return Ok(rejection),
         }
     }
     let done = match kv.transact(blocks, None).await {
         Ok(reply) => reply.value,
-        Err(refusal) => match refusal.value {
-            Error::Refused(refused) => return Ok(Frame::Error(format!("EXECABORT not applied: {refused}"))),
+        Err(rejection) => match rejection.value {
+            Error::Apply(refused) => return Ok(Frame::Error(format!("EXECABORT not applied: {refused}"))),
             Error::TxnTooLarge => return Ok(refusal_of_size()),
             error => return Err(error),
         },
@@ -148,8 +148,8 @@ pub async fn exec(kv: &Session<'_>, transaction: Option<Transaction>) -> Result<
     if !done.succeeded {
         return Ok(Frame::NilArray);
     }
-    let answer = |(answer, result): (Answer<'_>, OpAnswer)| match result {
-        OpAnswer::Txn(done) => answer(&leases, done),
+    let answer = |(answer, result): (Answer<'_>, OpResult)| match result {
+        OpResult::Txn(done) => answer(&leases, done),
         other => unreachable!("each operation runs a block: {other:?}"),
     };
     Ok(Frame::Array(answers.into_iter().zip(done.results).map(answer).collect()))

@@ -17,7 +17,7 @@ pub enum Change {
     /// For a known ID, this changes the member's URLs.
     Add(Member),
     /// Adds a learner whose ID the leader chooses.
-    Join(Newcomer),
+    Join(JoinRequest),
     /// Removes a member. Its ID is never used again.
     Remove(u64),
     /// Makes a learner that has caught up a voter.
@@ -31,7 +31,7 @@ pub enum Change {
 /// The leader gives it the lowest ID that no member has ever had. A data directory that asks again
 /// gets its first ID again.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Newcomer {
+pub struct JoinRequest {
     /// 0 until the leader has chosen it.
     pub id: u64,
     pub urls: Vec<PeerUrl>,
@@ -45,7 +45,8 @@ pub struct Newcomer {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Directory {
     /// Identifies the data directory.
-    pub nonce: u64,
+    #[serde(rename = "nonce")]
+    pub directory_id: u64,
     /// The newest format of commands that the member can apply.
     pub command_format: u32,
 }
@@ -55,7 +56,7 @@ impl Change {
     pub fn member(&self) -> u64 {
         match self {
             Change::Add(Member { id, .. })
-            | Change::Join(Newcomer { id, .. })
+            | Change::Join(JoinRequest { id, .. })
             | Change::Remove(id)
             | Change::Promote(id)
             | Change::Lead(id) => *id,
@@ -67,7 +68,7 @@ impl fmt::Display for Change {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Change::Add(Member { id, urls }) => write!(f, "add member {id} at {}", list(urls)),
-            Change::Join(Newcomer { urls, .. }) => write!(f, "add a member at {}", list(urls)),
+            Change::Join(JoinRequest { urls, .. }) => write!(f, "add a member at {}", list(urls)),
             Change::Remove(id) => write!(f, "remove member {id}"),
             Change::Promote(id) => write!(f, "promote member {id} to voter"),
             Change::Lead(id) => write!(f, "make member {id} the leader"),

@@ -9,7 +9,7 @@ use raft::eraftpb::{Entry, EntryType, Message, MessageType};
 
 use super::core::Core;
 use crate::channel::{COMMAND_BYTES_MAX, RequestId, Writes};
-use crate::cluster::FOUNDING;
+use crate::cluster::BOOTSTRAP;
 
 /// How far a message's term may be ahead of this node's.
 ///
@@ -22,7 +22,7 @@ const CONTEXT_BYTES_MAX: usize = 64;
 
 /// Why raft does not get a message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Refusal {
+pub enum AdmitError {
     /// The message is malformed or impossible. The text is a label for logs and metrics.
     Invalid(&'static str),
     /// The leader's commit index is beyond this node's log. This node acknowledged these entries,
@@ -31,35 +31,35 @@ pub enum Refusal {
 }
 
 /// Decides whether raft may process `message`.
-pub fn admit(message: &Message, core: &Core) -> Result<(), Refusal> {
+pub fn admit(message: &Message, core: &Core) -> Result<(), AdmitError> {
     let status = core.status();
-    let refuse = |reason| Err(Refusal::Invalid(reason));
+    let reject = |reason| Err(AdmitError::Invalid(reason));
     let kind = message.get_msg_type();
     if message.to != status.id {
-        return refuse("receiver");
+        return reject("receiver");
     }
     // Responses must come from members. Requests may come from others: a member that was away
     // learns from them who has joined.
     if message.from == status.id || message.from == 0 || (is_response(kind) && !core.is_member(message.from)) {
-        return refuse("sender");
+        return reject("sender");
     }
     // Only a read-index request carries no term.
     if (message.term == 0) != (kind == MessageType::MsgReadIndex) || message.term > status.term + TERM_LEAP_MAX {
-        return refuse("term");
+        return reject("term");
     }
     if message.context.len() > CONTEXT_BYTES_MAX {
-        return refuse("context");
+        return reject("context");
     }
     if message.request_snapshot != 0 || message.has_snapshot() != (kind == MessageType::MsgSnapshot) {
-        return refuse("snapshot");
+        return reject("snapshot");
     }
     if !message.entries.is_empty()
         && !matches!(kind, MessageType::MsgAppend | MessageType::MsgReadIndex | MessageType::MsgReadIndexResp)
     {
-        return refuse("entries");
+        return reject("entries");
     }
     if [message.index, message.commit, message.log_term, message.reject_hint, message.commit_term].contains(&u64::MAX) {
-        return refuse("number");
+        return reject("number");
     }
     match kind {
         MessageType::MsgAppend => check_append(message, core),
@@ -67,38 +67,38 @@ pub fn admit(message: &Message, core: &Core) -> Result<(), Refusal> {
             // Raft ignores responses of older terms. A newer term ends this node's leadership.
             let is_processed = message.term == status.term && core.is_leader();
             if is_processed && (message.index > status.last || message.reject_hint > status.last) {
-                return refuse("response index");
+                return reject("response index");
             }
             Ok(())
         }
         MessageType::MsgHeartbeat => {
             if message.term == status.term && status.leader != 0 && status.leader != message.from {
-                return refuse("two leaders");
+                return reject("two leaders");
             }
             // A heartbeat's commit index never exceeds what this follower has acknowledged.
             if message.term >= status.term && message.commit > status.last {
-                return Err(Refusal::DataLost { commit: message.commit, last: status.last });
+                return Err(AdmitError::DataLost { commit: message.commit, last: status.last });
             }
             Ok(())
         }
         MessageType::MsgReadIndex | MessageType::MsgReadIndexResp => match message.entries.as_ref() {
             [request] if request.data.len() == RequestId::BYTES => Ok(()),
-            _ => refuse("read context"),
+            _ => reject("read context"),
         },
         MessageType::MsgTimeoutNow => {
             if message.from != status.leader {
-                return refuse("not the leader");
+                return reject("not the leader");
             }
             // The only voter would win at once, and raft asserts that a new leader's log is
             // durable. A leader hands over only to a member that has acknowledged its whole log.
             if !core.log_is_durable() {
-                return refuse("log not durable");
+                return reject("log not durable");
             }
             Ok(())
         }
         // A node asks for votes only when its log is durable. Raft asserts this for a new leader.
         MessageType::MsgRequestVoteResponse | MessageType::MsgRequestPreVoteResponse if !core.log_is_durable() => {
-            refuse("vote without a request")
+            reject("vote without a request")
         }
         MessageType::MsgRequestVote
         | MessageType::MsgRequestVoteResponse
@@ -113,7 +113,7 @@ pub fn admit(message: &Message, core: &Core) -> Result<(), Refusal> {
         | MessageType::MsgUnreachable
         | MessageType::MsgSnapStatus
         | MessageType::MsgCheckQuorum
-        | MessageType::MsgTransferLeader => refuse("type"),
+        | MessageType::MsgTransferLeader => reject("type"),
     }
 }
 
@@ -128,24 +128,24 @@ fn is_response(kind: MessageType) -> bool {
 }
 
 /// Checks that a snapshot includes this node and fits the committed entries.
-fn check_snapshot(message: &Message, core: &Core) -> Result<(), Refusal> {
+fn check_snapshot(message: &Message, core: &Core) -> Result<(), AdmitError> {
     let status = core.status();
     let metadata = message.get_snapshot().get_metadata();
     let members = metadata.get_conf_state();
     if message.term == status.term && core.is_leader() {
-        return Err(Refusal::Invalid("two leaders"));
+        return Err(AdmitError::Invalid("two leaders"));
     }
     if !message.get_snapshot().data.is_empty()
-        || metadata.index <= FOUNDING.index
+        || metadata.index <= BOOTSTRAP.index
         || metadata.index > u64::MAX / 2
         || metadata.term == 0
         || metadata.term > message.term
     {
-        return Err(Refusal::Invalid("snapshot position"));
+        return Err(AdmitError::Invalid("snapshot position"));
     }
     // Raft would discard the log from this index on.
     if metadata.index <= status.commit && core.term_at(metadata.index).is_some_and(|term| term != metadata.term) {
-        return Err(Refusal::Invalid("committed entry"));
+        return Err(AdmitError::Invalid("committed entry"));
     }
     let distinct = |ids: &[u64]| ids.iter().collect::<BTreeSet<_>>().len() == ids.len() && !ids.contains(&0);
     let (voters, learners) = (&members.voters, &members.learners);
@@ -156,58 +156,58 @@ fn check_snapshot(message: &Message, core: &Core) -> Result<(), Refusal> {
         && !members.auto_leave
         && distinct(&[voters.as_slice(), learners.as_slice()].concat())
         && (voters.contains(&status.id) || learners.contains(&status.id));
-    if is_valid { Ok(()) } else { Err(Refusal::Invalid("snapshot members")) }
+    if is_valid { Ok(()) } else { Err(AdmitError::Invalid("snapshot members")) }
 }
 
 /// Checks that entries have no gaps, that terms do not fall, and that committed entries stay.
-fn check_append(message: &Message, core: &Core) -> Result<(), Refusal> {
-    let refuse = |reason| Err(Refusal::Invalid(reason));
+fn check_append(message: &Message, core: &Core) -> Result<(), AdmitError> {
+    let reject = |reason| Err(AdmitError::Invalid(reason));
     let status = core.status();
     if message.term == status.term && core.is_leader() {
-        return refuse("two leaders");
+        return reject("two leaders");
     }
     // Every log starts after the founding snapshot. Raft uses term 0 for entries beyond the end of
     // the log, so a previous entry with term 0 would match there.
     if message.index == 0 || message.log_term == 0 {
-        return refuse("previous entry");
+        return reject("previous entry");
     }
     let (mut index, mut term) = (message.index, message.log_term);
     for entry in &message.entries {
         index = match index.checked_add(1) {
             Some(next) if next == entry.index && next != u64::MAX => next,
-            _ => return refuse("gap"),
+            _ => return reject("gap"),
         };
         if entry.term < term || entry.term > message.term {
-            return refuse("entry term");
+            return reject("entry term");
         }
         // Only the first entry of a term may be empty. Many empty entries would make a message that
         // no frame can hold.
         if entry.term == term && entry.data.is_empty() && entry.context.is_empty() {
-            return refuse("empty entry");
+            return reject("empty entry");
         }
         term = entry.term;
         check_entry(entry)?;
         if index <= status.commit && core.term_at(index).is_some_and(|term| term != entry.term) {
-            return refuse("committed entry");
+            return reject("committed entry");
         }
     }
     // Raft compares the previous entry before it appends, and panics on a conflict with a committed
     // one.
     if message.index <= status.commit && core.term_at(message.index).is_some_and(|term| term != message.log_term) {
-        return refuse("committed entry");
+        return reject("committed entry");
     }
     Ok(())
 }
 
-fn check_entry(entry: &Entry) -> Result<(), Refusal> {
+fn check_entry(entry: &Entry) -> Result<(), AdmitError> {
     let has_no_writes = entry.context.is_empty() && entry.data.len() <= COMMAND_BYTES_MAX;
     if !has_no_writes && Writes::read(entry.context.clone(), entry.data.clone()).is_none() {
-        return Err(Refusal::Invalid("entry size"));
+        return Err(AdmitError::Invalid("entry size"));
     }
     match entry.get_entry_type() {
         EntryType::EntryNormal | EntryType::EntryConfChangeV2 => Ok(()),
         // No version writes this older type.
-        EntryType::EntryConfChange => Err(Refusal::Invalid("entry type")),
+        EntryType::EntryConfChange => Err(AdmitError::Invalid("entry type")),
     }
 }
 
@@ -215,7 +215,7 @@ fn check_entry(entry: &Entry) -> Result<(), Refusal> {
 mod tests {
     use proptest::prelude::*;
 
-    use super::super::core::{Start, founding};
+    use super::super::core::{Start, bootstrap};
     use super::*;
 
     fn core() -> Core {
@@ -223,8 +223,8 @@ mod tests {
         let hard_state = raft::eraftpb::HardState { term: 3, commit: 4, ..Default::default() };
         Core::new(Start {
             id: 1,
-            base: FOUNDING,
-            applied: founding(&[1, 2, 3], &[]),
+            base: BOOTSTRAP,
+            applied: bootstrap(&[1, 2, 3], &[]),
             hard_state,
             entries,
             election_ticks: 10,
@@ -241,7 +241,7 @@ mod tests {
 
     fn refused(message: Message) -> &'static str {
         match admit(&message, &core()) {
-            Err(Refusal::Invalid(reason)) => reason,
+            Err(AdmitError::Invalid(reason)) => reason,
             other => panic!("{other:?}"),
         }
     }
@@ -288,16 +288,16 @@ mod tests {
         let append = Message { index: 5, log_term: 2, entries: vec![entry].into(), ..message(MessageType::MsgAppend) };
         assert_eq!(admit(&append, &core), Ok(()));
         core.step(append);
-        let refusals = [
+        let rejections = [
             (MessageType::MsgRequestVoteResponse, "vote without a request"),
             (MessageType::MsgRequestPreVoteResponse, "vote without a request"),
             (MessageType::MsgTimeoutNow, "log not durable"),
         ];
-        for (kind, reason) in refusals {
-            assert_eq!(admit(&message(kind), &core), Err(Refusal::Invalid(reason)));
+        for (kind, reason) in rejections {
+            assert_eq!(admit(&message(kind), &core), Err(AdmitError::Invalid(reason)));
         }
         turn(&mut core);
-        for (kind, _) in refusals {
+        for (kind, _) in rejections {
             assert_eq!(admit(&message(kind), &core), Ok(()));
         }
     }
@@ -305,7 +305,7 @@ mod tests {
     #[test]
     fn commit_index_beyond_log_means_lost_data() {
         let heartbeat = Message { commit: 6, ..message(MessageType::MsgHeartbeat) };
-        assert_eq!(admit(&heartbeat, &core()), Err(Refusal::DataLost { commit: 6, last: 5 }));
+        assert_eq!(admit(&heartbeat, &core()), Err(AdmitError::DataLost { commit: 6, last: 5 }));
         let delayed = Message { commit: 6, term: 2, ..message(MessageType::MsgHeartbeat) };
         assert_eq!(admit(&delayed, &core()), Ok(()), "raft ignores leaders of older terms");
     }

@@ -16,12 +16,12 @@ use tokio::task::{JoinError, JoinSet};
 use tracing::{debug, info};
 
 use super::core::Core;
+use super::decision::{Decision, addition, voters_after};
 use super::election::Election;
+use super::liveness_check::{LivenessCheck, Presence};
 use super::logged_change::LoggedChange;
 use super::members::Members;
 use super::notice::Notice;
-use super::roll_call::{Presence, RollCall};
-use super::verdict::{Verdict, addition, voters_after};
 use crate::blocking;
 use crate::channel::{self, Change, ChangeFailure, ChangeReply, Conflict, Rejection, RequestId};
 use crate::status::{Progress, ProgressState};
@@ -75,12 +75,13 @@ impl Waiting {
 
 /// The leader's answer to a member that forwards a change.
 #[derive(Debug, Serialize, Deserialize)]
-enum LeaderAnswer {
+enum LeaderResponse {
     /// The change is in the log.
     Taken,
     /// The membership is as the change wants it. Holds the ID of the member.
     Made(u64),
-    Refused(ChangeFailure),
+    #[serde(rename = "Refused")]
+    Rejected(ChangeFailure),
     /// Another member may lead now.
     NotLeader,
 }
@@ -112,7 +113,7 @@ pub struct Changes {
     made: VecDeque<(RequestId, u64)>,
     /// The round in which each learner catches up.
     rounds: BTreeMap<u64, Round>,
-    pub roll_call: RollCall,
+    pub liveness_check: LivenessCheck,
     /// Ticks since this member knows a leader.
     ticks_with_leader: u64,
     forwards: JoinSet<Forwarded>,
@@ -129,7 +130,7 @@ impl Changes {
             in_flight: None,
             made,
             rounds: BTreeMap::new(),
-            roll_call: RollCall::default(),
+            liveness_check: LivenessCheck::default(),
             ticks_with_leader: 0,
             forwards: JoinSet::new(),
         }
@@ -146,10 +147,10 @@ impl Changes {
     pub fn accept_forwarded(&mut self, body: &[u8], reply: oneshot::Sender<Bytes>, leads: bool, deadline: u64) {
         let Ok(logged) = serde_json::from_slice(body) else {
             let failure = ChangeFailure::Invalid("a change that cannot be read".to_owned());
-            return respond(reply, &LeaderAnswer::Refused(failure));
+            return respond(reply, &LeaderResponse::Rejected(failure));
         };
         if !leads {
-            return respond(reply, &LeaderAnswer::NotLeader);
+            return respond(reply, &LeaderResponse::NotLeader);
         }
         self.wait(logged, Requester::Member(reply), deadline);
     }
@@ -161,7 +162,7 @@ impl Changes {
 
     fn wait(&mut self, logged: LoggedChange, requester: Requester, deadline: u64) {
         if self.waiting.len() >= CHANGES_MAX {
-            return requester.refuse(ChangeFailure::Rejected(Rejection::Busy));
+            return requester.reject(ChangeFailure::Rejected(Rejection::Busy));
         }
         self.waiting.push_back(Waiting { logged, requester, deadline, proposed: false, open_requests: 0, ask_from: 0 });
     }
@@ -184,7 +185,7 @@ impl Changes {
         // Members asked this one because it led. They ask the next leader themselves.
         while let Some(at) = self.waiting.iter().position(|waiting| matches!(waiting.requester, Requester::Member(_))) {
             if let Some(Waiting { requester: Requester::Member(reply), .. }) = self.waiting.remove(at) {
-                respond(reply, &LeaderAnswer::NotLeader);
+                respond(reply, &LeaderResponse::NotLeader);
             }
         }
         for waiting in &mut self.waiting {
@@ -218,50 +219,50 @@ impl Changes {
         if self.in_flight == Some(request) {
             return waiting.requester.taken().map(|requester| Waiting { requester, ..waiting });
         }
-        let verdict = members.judge(&waiting.logged, core.conf_state());
+        let decision = members.judge(&waiting.logged, core.conf_state());
         // An earlier attempt may be in a log. Then only the log or the deadline can tell.
-        if waiting.is_in_doubt() && (self.in_flight.is_some() || verdict.is_err()) {
+        if waiting.is_in_doubt() && (self.in_flight.is_some() || decision.is_err()) {
             return Some(waiting);
         }
         // Another change, or a change of leader, is under way.
         if self.in_flight.is_some() || !core.may_change() {
             return Some(waiting);
         }
-        let verdict = match (verdict, &waiting.logged.change) {
-            (Ok(Verdict::Propose(_)), Change::Promote(id))
+        let decision = match (decision, &waiting.logged.change) {
+            (Ok(Decision::Propose(_)), Change::Promote(id))
                 if !self.rounds.get(id).is_some_and(|round| round.is_level) =>
             {
                 Err(Conflict::Behind(*id).into())
             }
-            (verdict @ Ok(Verdict::HandOver(_) | Verdict::Propose(_)), _) => {
-                match presence(&mut self.roll_call, &waiting.logged.change, core, now) {
-                    Presence::Majority => verdict,
+            (decision @ Ok(Decision::LeadershipTransfer(_) | Decision::Propose(_)), _) => {
+                match presence(&mut self.liveness_check, &waiting.logged.change, core, now) {
+                    Presence::Majority => decision,
                     Presence::Unknown => return Some(waiting),
                     Presence::Silent(silent) => {
                         Err(Conflict::NoQuorum { change: Box::new(waiting.logged.change.clone()), silent }.into())
                     }
                 }
             }
-            (verdict, _) => verdict,
+            (decision, _) => decision,
         };
-        match verdict {
+        match decision {
             Err(failure) => {
-                waiting.requester.refuse(failure);
+                waiting.requester.reject(failure);
                 None
             }
-            Ok(Verdict::AlreadySo(member)) => {
+            Ok(Decision::AlreadySo(member)) => {
                 waiting.requester.confirm(member);
                 None
             }
-            Ok(Verdict::HandOver(to)) => {
+            Ok(Decision::LeadershipTransfer(to)) => {
                 let begins = core.hand_over(|id| election.is_up(id, now) && to.is_none_or(|to| to == id));
                 if let Some(to) = to.filter(|_| !begins) {
-                    waiting.requester.refuse(Conflict::DoesNotTakeOver(to).into());
+                    waiting.requester.reject(Conflict::DoesNotTakeOver(to).into());
                     return None;
                 }
                 Some(waiting)
             }
-            Ok(Verdict::Propose(change)) => {
+            Ok(Decision::Propose(change)) => {
                 if core.propose_change(change).is_err() {
                     return Some(waiting);
                 }
@@ -285,14 +286,14 @@ impl Changes {
         };
         waiting.open_requests -= 1;
         match answer.map(|body| serde_json::from_slice(&body)) {
-            Ok(Ok(LeaderAnswer::Taken)) => waiting.proposed = true,
-            Ok(Ok(LeaderAnswer::Made(member))) => return waiting.requester.confirm(member),
-            Ok(Ok(LeaderAnswer::Refused(failure))) if !waiting.is_in_doubt() => {
-                return waiting.requester.refuse(failure);
+            Ok(Ok(LeaderResponse::Taken)) => waiting.proposed = true,
+            Ok(Ok(LeaderResponse::Made(member))) => return waiting.requester.confirm(member),
+            Ok(Ok(LeaderResponse::Rejected(failure))) if !waiting.is_in_doubt() => {
+                return waiting.requester.reject(failure);
             }
             // It may collide with its own earlier attempt. Wait for the commit.
-            Ok(Ok(LeaderAnswer::Refused(failure))) => debug!(%failure, "a repeated change was refused"),
-            Ok(Ok(LeaderAnswer::NotLeader)) => waiting.ask_from = now + 1,
+            Ok(Ok(LeaderResponse::Rejected(failure))) => debug!(%failure, "a repeated change was refused"),
+            Ok(Ok(LeaderResponse::NotLeader)) => waiting.ask_from = now + 1,
             Err(ProposeError::NotSent(why)) => {
                 debug!(why, "change not forwarded");
                 waiting.ask_from = now + 1;
@@ -333,7 +334,7 @@ impl Changes {
     /// The last leader's changes may come back committed, or not at all.
     pub fn leader_changed(&mut self) {
         self.in_flight = None;
-        self.roll_call.leader_changed();
+        self.liveness_check.leader_changed();
         self.rounds.clear();
         self.waiting.iter_mut().for_each(|waiting| waiting.ask_from = 0);
     }
@@ -347,7 +348,7 @@ impl Changes {
                 _ if waiting.is_in_doubt() => ChangeFailure::Unknown,
                 _ => ChangeFailure::Rejected(Rejection::NoLeader),
             };
-            waiting.requester.refuse(failure);
+            waiting.requester.reject(failure);
         }
         self.log_moves(members, core, now);
         if core.may_change() && self.in_flight.is_none() {
@@ -411,8 +412,8 @@ impl Changes {
                 continue;
             }
             let logged = LoggedChange { request: self.next_request(), change: Change::Promote(id) };
-            if let Ok(Verdict::Propose(change)) = members.judge(&logged, core.conf_state())
-                && presence(&mut self.roll_call, &logged.change, core, now) == Presence::Majority
+            if let Ok(Decision::Propose(change)) = members.judge(&logged, core.conf_state())
+                && presence(&mut self.liveness_check, &logged.change, core, now) == Presence::Majority
                 && core.propose_change(change).is_ok()
             {
                 info!(id, "the learner has caught up: it becomes a voter");
@@ -436,25 +437,25 @@ pub(super) fn remember(made: &mut VecDeque<(RequestId, u64)>, change: &LoggedCha
 }
 
 /// Returns whether a majority of the voters after a change is there.
-fn presence(roll_call: &mut RollCall, change: &Change, core: &mut Core, now: u64) -> Presence {
+fn presence(liveness_check: &mut LivenessCheck, change: &Change, core: &mut Core, now: u64) -> Presence {
     match voters_after(change, core.conf_state()) {
-        Some(voters) => roll_call.ask(change, &voters, core, now, ANSWER_TICKS),
+        Some(voters) => liveness_check.ask(change, &voters, core, now, ANSWER_TICKS),
         None => Presence::Majority,
     }
 }
 
 impl Requester {
-    fn refuse(self, failure: ChangeFailure) {
+    fn reject(self, failure: ChangeFailure) {
         match self {
             Requester::Client(reply) => channel::answer(reply, Err(failure)),
-            Requester::Member(reply) => respond(reply, &LeaderAnswer::Refused(failure)),
+            Requester::Member(reply) => respond(reply, &LeaderResponse::Rejected(failure)),
         }
     }
 
     fn confirm(self, member: u64) {
         match self {
             Requester::Client(reply) => channel::answer(reply, Ok(member)),
-            Requester::Member(reply) => respond(reply, &LeaderAnswer::Made(member)),
+            Requester::Member(reply) => respond(reply, &LeaderResponse::Made(member)),
         }
     }
 
@@ -463,13 +464,13 @@ impl Requester {
         match self {
             Requester::Client(_) => Some(self),
             Requester::Member(reply) => {
-                respond(reply, &LeaderAnswer::Taken);
+                respond(reply, &LeaderResponse::Taken);
                 None
             }
         }
     }
 }
 
-fn respond(reply: oneshot::Sender<Bytes>, answer: &LeaderAnswer) {
+fn respond(reply: oneshot::Sender<Bytes>, answer: &LeaderResponse) {
     channel::answer(reply, serde_json::to_vec(answer).expect("an answer is plain data").into());
 }

@@ -8,8 +8,8 @@ use super::commit_notifier::CommitNotifier;
 use super::core::Core;
 use super::members::Members;
 use super::notice::Notice;
-use crate::channel::{Commit, CommitSender, ReadReply, Reply, RequestId, Writes};
-use crate::cluster::StoreId;
+use crate::channel::{Commit, CommitSender, ReadReply, RequestId, Responder, Writes};
+use crate::cluster::ClusterId;
 
 /// Bytes of commands that may wait for the service before proposals are refused.
 const BACKLOG_BYTES_MAX: usize = 64 << 20;
@@ -46,7 +46,7 @@ impl<A> Commits<A> {
         &mut self,
         entry: Entry,
         members: &mut Members,
-        reply_to: impl FnMut(RequestId) -> Option<Reply<A>>,
+        reply_to: impl FnMut(RequestId) -> Option<Responder<A>>,
     ) -> Result<(), Stopped> {
         self.published = entry.index;
         self.batch.push(commit(entry, members, reply_to)?);
@@ -54,9 +54,9 @@ impl<A> Commits<A> {
     }
 
     /// Adds a received snapshot, which replaces the service's state.
-    pub fn restore(&mut self, index: u64, store: Option<StoreId>, image: Box<dyn std::io::Read + Send>) {
+    pub fn restore(&mut self, index: u64, cluster_id: Option<ClusterId>, image: Box<dyn std::io::Read + Send>) {
         self.published = index;
-        self.batch.push(Commit::Restore { index, store, image });
+        self.batch.push(Commit::Restore { index, cluster_id, image });
     }
 
     /// Adds reads that may be answered once everything before them is applied.
@@ -67,7 +67,7 @@ impl<A> Commits<A> {
     }
 
     /// Asks the service for its state at this place in the log.
-    pub fn request_snapshot(&mut self, reply: tokio::sync::oneshot::Sender<crate::channel::WriteImage>) {
+    pub fn request_snapshot(&mut self, reply: tokio::sync::oneshot::Sender<crate::channel::WriteSnapshot>) {
         self.batch.push(Commit::Snapshot { reply });
     }
 
@@ -94,7 +94,7 @@ impl<A> Commits<A> {
 pub fn commit<A>(
     entry: Entry,
     members: &mut Members,
-    mut reply_to: impl FnMut(RequestId) -> Option<Reply<A>>,
+    mut reply_to: impl FnMut(RequestId) -> Option<Responder<A>>,
 ) -> Result<Commit<A>, Stopped> {
     let Entry { index, term, .. } = entry;
     match entry.get_entry_type() {
@@ -105,8 +105,8 @@ pub fn commit<A>(
     // Another version may apply what this one would skip. Then the replicas would differ.
     if entry.context.is_empty() {
         match Notice::read(&entry).map_err(|_| Stopped::NewerEntry { index })? {
-            Some(Notice::Store { id, command_format }) if members.learn_store(id, command_format) => {
-                return Ok(Commit::Identify { index, term, store: id });
+            Some(Notice::Store { id, command_format }) if members.learn_cluster_id(id, command_format) => {
+                return Ok(Commit::Identify { index, term, cluster_id: id });
             }
             Some(Notice::Member { id, process }) => members.learn(id, process),
             Some(Notice::Store { .. } | Notice::Probe) | None => {}
@@ -125,7 +125,7 @@ mod tests {
     use bytes::Bytes;
     use tokio::sync::oneshot;
 
-    use super::super::members::NonceCheck;
+    use super::super::members::DirectoryCheck;
     use super::*;
     use crate::channel::{self, Applied};
     use crate::cluster::{Member, PeerUrl, Process};
@@ -133,7 +133,7 @@ mod tests {
 
     fn members() -> Members {
         let member = |id| Member { id, urls: vec![PeerUrl::parse("http://a:1").unwrap()] };
-        Members::new(1, &Meta::founding(&[member(1), member(2)]), BTreeMap::new(), false)
+        Members::new(1, &Meta::bootstrap(&[member(1), member(2)]), BTreeMap::new(), false)
     }
 
     fn writes(count: u64, bytes: usize) -> Entry {
@@ -153,7 +153,7 @@ mod tests {
         let commit: Commit<u64> = commit(writes(3, 1), &mut members(), reply_to).unwrap();
         let Commit::Apply { index: 2, term: 3, writes, replies } = commit else { panic!("{commit:?}") };
         for ((request, _), reply) in writes.iter().zip(replies) {
-            let answer = Applied { index: 2, term: 3, answer: request.counter };
+            let answer = Applied { index: 2, term: 3, output: request.counter };
             reply.into_iter().for_each(|reply| channel::answer(reply, Ok(answer.clone())));
             let received = clients.get_mut(&request.counter).unwrap().try_recv().ok();
             assert_eq!(received, (request.counter != 2).then_some(Ok(answer)));
@@ -179,8 +179,8 @@ mod tests {
             Ok(Commit::Skip { .. })
         ));
         assert!(matches!(commit(r#""of a later version""#), Err(Stopped::NewerEntry { index: 2 })));
-        assert_eq!((members.store(), members.profile(2).name), (StoreId::new(5), "b".to_owned()));
-        assert_eq!(members.check_process(2, Process { nonce: 77, ..Process::default() }), NonceCheck::Known);
+        assert_eq!((members.cluster_id(), members.profile(2).name), (ClusterId::new(5), "b".to_owned()));
+        assert_eq!(members.check_process(2, Process { directory_id: 77, ..Process::default() }), DirectoryCheck::Known);
     }
 
     /// The service gets everything in the order of the log, and the backlog counts its commands.

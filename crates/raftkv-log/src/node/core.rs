@@ -28,7 +28,7 @@ use super::memory_log::MemoryLog;
 use super::notice::Notice;
 use crate::channel::{Rejection, RequestId, Writes};
 #[cfg(test)]
-use crate::cluster::FOUNDING;
+use crate::cluster::BOOTSTRAP;
 use crate::cluster::LogPosition;
 use crate::status::{Progress, ProgressState, Role};
 
@@ -490,8 +490,8 @@ impl Core {
 
 /// Returns the synthetic snapshot from which every founding member starts.
 #[cfg(test)]
-pub fn founding(voters: &[u64], learners: &[u64]) -> SnapshotMetadata {
-    let mut snapshot = SnapshotMetadata { index: FOUNDING.index, term: FOUNDING.term, ..SnapshotMetadata::default() };
+pub fn bootstrap(voters: &[u64], learners: &[u64]) -> SnapshotMetadata {
+    let mut snapshot = SnapshotMetadata { index: BOOTSTRAP.index, term: BOOTSTRAP.term, ..SnapshotMetadata::default() };
     snapshot.set_conf_state((voters.to_vec(), learners.to_vec()).into());
     snapshot
 }

@@ -15,7 +15,7 @@ use crate::channel::{self, Space};
 use crate::status::WalStatus;
 use crate::transport::PeerCheck;
 use crate::wal::writer::{Event, Writer};
-use crate::wal::{Append, Room};
+use crate::wal::{Append, FreeSpace};
 
 /// Bytes that may wait for the disk before proposals and appends are refused.
 const QUEUED_BYTES_MAX: u64 = 64 << 20;
@@ -40,7 +40,7 @@ pub struct DurableLog {
     /// Appends that are not durable yet, by number.
     in_flight: VecDeque<(u64, OnDurable)>,
     last_number: u64,
-    room: Room,
+    room: FreeSpace,
     /// The followers of this leader whose disks are full.
     full_followers: BTreeSet<u64>,
     /// No majority is left without them.
@@ -58,7 +58,7 @@ impl DurableLog {
             events,
             in_flight: VecDeque::new(),
             last_number: 0,
-            room: Room::Ok,
+            room: FreeSpace::Ok,
             full_followers: BTreeSet::new(),
             needs_full_followers: false,
             reserve_bytes,
@@ -85,19 +85,21 @@ impl DurableLog {
                     }
                 }
             }
-            Event::Room(room) => self.on_room(room),
+            Event::FreeSpace(room) => self.on_free_space(room),
             Event::Failed(error) => return Err(error.into()),
         }
         Ok(())
     }
 
-    fn on_room(&mut self, room: Room) {
+    fn on_free_space(&mut self, room: FreeSpace) {
         if room == self.room {
             return;
         }
         match room {
-            Room::Full => error!("the disk is full: until there is room, only writes that free space are accepted"),
-            Room::Ok => info!("there is room on the disk again: writes are accepted"),
+            FreeSpace::Full => {
+                error!("the disk is full: until there is room, only writes that free space are accepted")
+            }
+            FreeSpace::Ok => info!("there is room on the disk again: writes are accepted"),
         }
         self.room = room;
     }
@@ -163,7 +165,7 @@ impl DurableLog {
 
     fn reserve_beside(&mut self, kept_bytes: u64, bytes: usize) -> bool {
         let entering_bytes = self.entering_bytes + bytes as u64;
-        let fits = !self.is_congested() && self.writer.has_room_for(entering_bytes + kept_bytes);
+        let fits = !self.is_congested() && self.writer.has_space_for(entering_bytes + kept_bytes);
         if fits {
             self.entering_bytes = entering_bytes;
         }
@@ -192,7 +194,7 @@ impl DurableLog {
     }
 
     pub fn is_full(&self) -> bool {
-        self.room == Room::Full
+        self.room == FreeSpace::Full
     }
 
     /// Whether a full disk keeps a command out of the log. `space` is called only then.
@@ -200,7 +202,7 @@ impl DurableLog {
         (self.is_full() || self.needs_full_followers)
             && match space() {
                 Space::Takes => true,
-                Space::Keeps => !self.writer.has_room_for(self.entering_bytes + 2 * self.reserve_bytes),
+                Space::Keeps => !self.writer.has_space_for(self.entering_bytes + 2 * self.reserve_bytes),
                 Space::Frees => false,
             }
     }
@@ -255,7 +257,7 @@ mod tests {
             let (reply, answer) = oneshot::channel();
             let (entries, hard_state) = (vec![entry(index, 50)], Some(HardState::default()));
             log.append(
-                Append { entries, hard_state, nonces: vec![(2, 7)], ..Append::default() },
+                Append { entries, hard_state, directory_ids: vec![(2, 7)], ..Append::default() },
                 OnDurable::AcceptPeer(reply),
             );
             answer
@@ -293,7 +295,7 @@ mod tests {
     #[test]
     fn reserved_room_is_free_again_after_write() {
         let (mut log, _disk) = new_log(SEGMENT_BYTES, RESERVE_BYTES);
-        let room = (log.status().room_bytes - RESERVE_BYTES) as usize;
+        let room = (log.status().available_bytes - RESERVE_BYTES) as usize;
         assert!(!log.reserve(room + 1), "the room for votes is left");
         assert!(log.reserve(room - 10) && log.reserve(10) && !log.reserve(1));
         log.write(Vec::new());
@@ -305,10 +307,10 @@ mod tests {
     #[tokio::test]
     async fn commands_leave_room_for_those_that_free_space() {
         let ((mut log, _disk), mut core) = (new_log(SEGMENT_BYTES, RESERVE_BYTES), new_core(&[1], &[]));
-        let room = (log.status().room_bytes - RESERVE_BYTES) as usize - COMMAND_OVERHEAD_BYTES;
+        let room = (log.status().available_bytes - RESERVE_BYTES) as usize - COMMAND_OVERHEAD_BYTES;
         assert!(!log.reserve_commands([room].into_iter()) && !log.is_full_for(|| Space::Takes));
         assert!(log.reserve_commands([room - RESERVE_BYTES as usize].into_iter()));
-        log.on_event(Event::Room(Room::Full), &mut core).unwrap();
+        log.on_event(Event::FreeSpace(FreeSpace::Full), &mut core).unwrap();
         let is_full_for = [Space::Takes, Space::Keeps, Space::Frees].map(|space| log.is_full_for(|| space));
         assert_eq!(is_full_for, [true, false, false]);
         assert!(log.reserve(RESERVE_BYTES as usize) && log.is_full_for(|| Space::Keeps));
@@ -330,8 +332,10 @@ mod tests {
     #[test]
     fn disk_is_full_until_there_is_room() {
         let ((mut log, _disk), mut core) = (new_log(SEGMENT_BYTES, RESERVE_BYTES), new_core(&[1, 2, 3], &[]));
-        for (room, full) in [(Room::Ok, false), (Room::Full, true), (Room::Full, true), (Room::Ok, false)] {
-            log.on_event(Event::Room(room), &mut core).unwrap();
+        for (room, full) in
+            [(FreeSpace::Ok, false), (FreeSpace::Full, true), (FreeSpace::Full, true), (FreeSpace::Ok, false)]
+        {
+            log.on_event(Event::FreeSpace(room), &mut core).unwrap();
             assert_eq!(log.is_full(), full);
         }
     }

@@ -193,7 +193,7 @@ mod tests {
 
     fn members(is_fresh: bool) -> Members {
         let member = |id| Member { id, urls: vec![PeerUrl::parse("http://a:1").unwrap()] };
-        Members::new(1, &Meta::founding(&[1, 2, 3].map(member)), BTreeMap::new(), is_fresh)
+        Members::new(1, &Meta::bootstrap(&[1, 2, 3].map(member)), BTreeMap::new(), is_fresh)
     }
 
     /// Has the node follow member 2 in this term.

@@ -6,7 +6,7 @@ use protobuf::Message as _;
 use raft::eraftpb::{ConfChangeSingle, ConfChangeType, ConfChangeV2, Entry, EntryType};
 use serde::{Deserialize, Serialize};
 
-use crate::channel::{Change, Newcomer, RequestId};
+use crate::channel::{Change, JoinRequest, RequestId};
 use crate::cluster::Member;
 
 /// A membership change as the log records it, in the context of raft's own record.
@@ -44,7 +44,7 @@ pub fn members_with<'a>(members: Vec<Member>, entries: impl Iterator<Item = &'a 
         }
         match LoggedChange::of(&change).map(|logged| logged.change) {
             Some(Change::Add(member)) => members.insert(member.id, member),
-            Some(Change::Join(Newcomer { id, urls, .. })) => members.insert(id, Member { id, urls }),
+            Some(Change::Join(JoinRequest { id, urls, .. })) => members.insert(id, Member { id, urls }),
             _ => None,
         };
     }

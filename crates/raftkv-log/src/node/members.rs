@@ -15,7 +15,7 @@ use raft::eraftpb::{ConfState, Message};
 use tracing::warn;
 
 use crate::channel::{Change, Conflict, Directory};
-use crate::cluster::{Introduction, Member, PeerUrl, Process, Profile, StoreId};
+use crate::cluster::{ClusterId, Introduction, Member, PeerUrl, Process, Profile};
 use crate::wal::snapshot::Meta;
 
 /// The membership as this node knows it.
@@ -23,8 +23,8 @@ use crate::wal::snapshot::Meta;
 pub struct Members {
     id: u64,
     /// The first one in the log counts.
-    store: Option<StoreId>,
-    founders: Vec<Member>,
+    cluster_id: Option<ClusterId>,
+    initial_members: Vec<Member>,
     members: BTreeMap<u64, Member>,
     /// The URLs of this member, until the log lists it.
     unlisted_urls: Option<Vec<PeerUrl>>,
@@ -40,7 +40,7 @@ pub struct Members {
     /// What the replicated log says of them.
     logged: BTreeMap<u64, Process>,
     /// The nonces from handshakes that this node has not written to its disk yet.
-    unwritten_nonces: BTreeMap<u64, u64>,
+    unwritten_directory_ids: BTreeMap<u64, u64>,
     /// The newest format of the commands in the log.
     command_format: u32,
     /// The nonce with which each member was last refused.
@@ -53,7 +53,7 @@ pub struct Members {
     /// Peers that accepted a handshake of this process.
     accepted_by: BTreeSet<u64>,
     /// Peers that know this member by another data directory.
-    refused_by: BTreeSet<u64>,
+    rejected_by: BTreeSet<u64>,
     /// Peers that knew no leader when they accepted the last handshake.
     leaderless: BTreeSet<u64>,
     /// Peers that receive messages from this node.
@@ -64,7 +64,7 @@ pub struct Members {
 
 /// The result of comparing a peer's nonce with the known one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum NonceCheck {
+pub enum DirectoryCheck {
     /// It is the known nonce of this member.
     Known,
     /// No nonce was known for this member. This one must be durable before its messages count.
@@ -78,28 +78,28 @@ pub enum NonceCheck {
 }
 
 impl Members {
-    /// Returns the membership of a snapshot. `nonces` are those that this node has on record.
-    pub fn new(id: u64, meta: &Meta, nonces: BTreeMap<u64, u64>, fresh: bool) -> Self {
-        let process = |nonce| Process { nonce, ..Process::default() };
+    /// Returns the membership of a snapshot. `directory_ids` are those that this node has on record.
+    pub fn new(id: u64, meta: &Meta, directory_ids: BTreeMap<u64, u64>, fresh: bool) -> Self {
+        let process = |directory_id| Process { directory_id, ..Process::default() };
         let mut members = Members {
             id,
-            store: None,
-            founders: meta.founders.clone(),
+            cluster_id: None,
+            initial_members: meta.initial_members.clone(),
             members: BTreeMap::new(),
             unlisted_urls: None,
             moved: BTreeMap::new(),
             voters: BTreeSet::new(),
             held: BTreeSet::new(),
             removed: BTreeSet::new(),
-            processes: nonces.into_iter().map(|(id, nonce)| (id, process(nonce))).collect(),
+            processes: directory_ids.into_iter().map(|(id, directory_id)| (id, process(directory_id))).collect(),
             logged: BTreeMap::new(),
-            unwritten_nonces: BTreeMap::new(),
+            unwritten_directory_ids: BTreeMap::new(),
             command_format: 0,
             refused: BTreeMap::new(),
             fresh,
             strangers: BTreeSet::new(),
             accepted_by: BTreeSet::new(),
-            refused_by: BTreeSet::new(),
+            rejected_by: BTreeSet::new(),
             leaderless: BTreeSet::new(),
             attached: BTreeSet::new(),
             held_votes: BTreeMap::new(),
@@ -110,7 +110,7 @@ impl Members {
 
     /// Replaces the membership by that of a snapshot.
     pub fn restore(&mut self, meta: &Meta) {
-        self.store = self.store.or(meta.store);
+        self.cluster_id = self.cluster_id.or(meta.cluster_id);
         let before =
             mem::replace(&mut self.members, meta.members.iter().map(|member| (member.id, member.clone())).collect());
         self.moved.retain(|id, _| before.get(id) == self.members.get(id));
@@ -134,14 +134,14 @@ impl Members {
         Meta {
             index,
             term,
-            store: self.store,
+            cluster_id: self.cluster_id,
             voters: conf_state.voters.clone(),
             voters_outgoing: conf_state.voters_outgoing.clone(),
             learners: conf_state.learners.clone(),
             learners_next: conf_state.learners_next.clone(),
             auto_leave: conf_state.auto_leave,
             members: self.list(),
-            founders: self.founders.clone(),
+            initial_members: self.initial_members.clone(),
             processes: self.logged.clone(),
             command_format: self.command_format,
             held: self.held.clone(),
@@ -149,19 +149,19 @@ impl Members {
         }
     }
 
-    pub fn store(&self) -> Option<StoreId> {
-        self.store
+    pub fn cluster_id(&self) -> Option<ClusterId> {
+        self.cluster_id
     }
 
     /// Records an identity of the store from the log, and the format with which its commands begin.
     /// Returns whether it is the first one, which counts.
-    pub fn learn_store(&mut self, store: StoreId, command_format: u32) -> bool {
+    pub fn learn_cluster_id(&mut self, cluster_id: ClusterId, command_format: u32) -> bool {
         // A joining member knows the store before it has the log.
         if self.command_format == 0 {
             self.command_format = command_format;
         }
-        let is_first = self.store.is_none();
-        self.store.get_or_insert(store);
+        let is_first = self.cluster_id.is_none();
+        self.cluster_id.get_or_insert(cluster_id);
         is_first
     }
 
@@ -180,8 +180,8 @@ impl Members {
     }
 
     /// Returns the member that the log knows with this data directory.
-    pub fn id_of_directory(&self, nonce: u64) -> Option<u64> {
-        self.logged.iter().find(|(_, process)| process.nonce == nonce).map(|(id, _)| *id)
+    pub fn id_of_directory(&self, directory_id: u64) -> Option<u64> {
+        self.logged.iter().find(|(_, process)| process.directory_id == directory_id).map(|(id, _)| *id)
     }
 
     /// Whether the data directory of this member is known.
@@ -272,27 +272,32 @@ impl Members {
     /// commands in the log.
     ///
     /// The error is the reason for a refusal, or `None` if the member was removed.
-    pub fn introduce(&self, cluster: u64, newcomer: &Member, format: u32) -> Result<Introduction, Option<String>> {
-        if self.removed.contains(&newcomer.id) {
+    pub fn introduce(
+        &self,
+        bootstrap_hash: u64,
+        join_request: &Member,
+        format: u32,
+    ) -> Result<Introduction, Option<String>> {
+        if self.removed.contains(&join_request.id) {
             return Err(None);
         }
-        match self.members.get(&newcomer.id) {
+        match self.members.get(&join_request.id) {
             Some(_) if format < self.command_format => Err(Some(format!(
                 "member {} runs a version that is too old for the cluster: its newest command format is {format}, and the \
                  log has {}; upgrade it",
-                newcomer.id, self.command_format
+                join_request.id, self.command_format
             ))),
-            Some(known) if known.urls.iter().any(|url| newcomer.urls.contains(url)) => Ok(Introduction {
-                cluster,
-                store: self.store,
-                founders: self.founders.clone(),
+            Some(known) if known.urls.iter().any(|url| join_request.urls.contains(url)) => Ok(Introduction {
+                bootstrap_hash,
+                cluster_id: self.cluster_id,
+                initial_members: self.initial_members.clone(),
                 members: self.addresses(),
             }),
             Some(known) => {
                 let urls: Vec<String> = known.urls.iter().map(ToString::to_string).collect();
-                Err(Some(format!("member {} was added with {}", newcomer.id, urls.join(" and "))))
+                Err(Some(format!("member {} was added with {}", join_request.id, urls.join(" and "))))
             }
-            None => Err(Some(format!("member {} was not added here", newcomer.id))),
+            None => Err(Some(format!("member {} was not added here", join_request.id))),
         }
     }
 
@@ -300,26 +305,26 @@ impl Members {
     /// itself.
     ///
     /// If no nonce is known, this one is from now on.
-    pub fn check_process(&mut self, peer: u64, process: Process) -> NonceCheck {
+    pub fn check_process(&mut self, peer: u64, process: Process) -> DirectoryCheck {
         if self.removed.contains(&peer) {
-            return NonceCheck::Removed;
+            return DirectoryCheck::Removed;
         }
         if peer == self.id || !self.members.contains_key(&peer) {
-            return NonceCheck::NotAMember;
+            return DirectoryCheck::NotAMember;
         }
         match self.processes.get_mut(&peer) {
-            Some(known) if known.nonce == process.nonce => {
+            Some(known) if known.directory_id == process.directory_id => {
                 // An earlier process may speak late.
                 if known.boot < process.boot {
                     *known = process;
                 }
-                NonceCheck::Known
+                DirectoryCheck::Known
             }
-            Some(_) => NonceCheck::Other,
+            Some(_) => DirectoryCheck::Other,
             None => {
-                self.unwritten_nonces.insert(peer, process.nonce);
+                self.unwritten_directory_ids.insert(peer, process.directory_id);
                 self.processes.insert(peer, process);
-                NonceCheck::New
+                DirectoryCheck::New
             }
         }
     }
@@ -328,17 +333,17 @@ impl Members {
     ///
     /// The nonce of a peer that may belong to an older cluster waits in memory. On disk, it would
     /// lock out the new member with the same ID for ever.
-    pub fn take_nonces_to_write(&mut self) -> Vec<(u64, u64)> {
-        let mut unwritten = mem::take(&mut self.unwritten_nonces);
+    pub fn take_directory_ids_to_write(&mut self) -> Vec<(u64, u64)> {
+        let mut unwritten = mem::take(&mut self.unwritten_directory_ids);
         let due = unwritten.extract_if(.., |peer, _| !self.may_be_of_older_cluster(*peer)).collect();
-        self.unwritten_nonces = unwritten;
+        self.unwritten_directory_ids = unwritten;
         due
     }
 
     /// Forgets the data directories of the peers that have refused this founder. Call it once the
     /// founder has a store, which shows that those peers were left over.
     pub fn forget_older_cluster(&mut self) {
-        for (peer, _) in self.unwritten_nonces.extract_if(.., |peer, _| self.refused_by.contains(peer)) {
+        for (peer, _) in self.unwritten_directory_ids.extract_if(.., |peer, _| self.rejected_by.contains(peer)) {
             match self.logged.get(&peer) {
                 Some(logged) => self.processes.insert(peer, logged.clone()),
                 None => self.processes.remove(&peer),
@@ -358,14 +363,14 @@ impl Members {
     }
 
     /// Records a refused nonce. Returns whether the last refusal of this peer was for another one.
-    pub fn is_new_refusal(&mut self, peer: u64, nonce: u64) -> bool {
-        self.refused.insert(peer, nonce) != Some(nonce)
+    pub fn is_new_refusal(&mut self, peer: u64, directory_id: u64) -> bool {
+        self.refused.insert(peer, directory_id) != Some(directory_id)
     }
 
     /// Records what the log says about a member. What it said at an earlier start does not count, nor
     /// another data directory.
     pub fn learn(&mut self, id: u64, process: Process) {
-        let replaces = |logged: &Process| logged.nonce == process.nonce && logged.boot <= process.boot;
+        let replaces = |logged: &Process| logged.directory_id == process.directory_id && logged.boot <= process.boot;
         if self.members.contains_key(&id) && self.logged.get(&id).is_none_or(replaces) {
             self.processes.entry(id).or_insert_with(|| process.clone());
             self.logged.insert(id, process);
@@ -381,7 +386,9 @@ impl Members {
     pub fn news(&self) -> Option<(u64, &Process)> {
         let is_news = |(id, process): &(&u64, &Process)| {
             let differs = |logged: &Process| {
-                logged.boot < process.boot && logged.profile != process.profile && logged.nonce == process.nonce
+                logged.boot < process.boot
+                    && logged.profile != process.profile
+                    && logged.directory_id == process.directory_id
             };
             self.members.contains_key(id) && self.logged.get(id).is_none_or(differs)
         };
@@ -420,17 +427,17 @@ impl Members {
                 self.moved.remove(&member.id);
                 self.find_self();
             }
-            Change::Join(newcomer) => {
-                let id = newcomer.id;
-                self.members.insert(id, Member { id, urls: newcomer.urls.clone() });
-                if newcomer.stays_learner {
+            Change::Join(join_request) => {
+                let id = join_request.id;
+                self.members.insert(id, Member { id, urls: join_request.urls.clone() });
+                if join_request.stays_learner {
                     self.held.insert(id);
                 }
                 self.find_self();
-                if let Some(Directory { nonce, command_format }) = newcomer.directory {
+                if let Some(Directory { directory_id, command_format }) = join_request.directory {
                     // Its first start says more, and counts from then on.
                     let profile = Profile { command_format, ..Profile::default() };
-                    self.learn(id, Process { nonce, boot: 0, profile });
+                    self.learn(id, Process { directory_id, boot: 0, profile });
                 }
             }
             Change::Remove(id) => {
@@ -453,7 +460,7 @@ impl Members {
     /// Notes that `peer` accepted a handshake of this node, and which leader it knew (0 for none).
     pub fn accepted(&mut self, peer: u64, leader: u64) {
         self.accepted_by.insert(peer);
-        self.refused_by.remove(&peer);
+        self.rejected_by.remove(&peer);
         if leader == 0 {
             self.leaderless.insert(peer);
         } else {
@@ -480,7 +487,7 @@ impl Members {
     /// Notes that `peer` knows this member by another data directory. Returns whether it is news.
     pub fn refused(&mut self, peer: u64) -> bool {
         self.held_votes.remove(&peer);
-        self.refused_by.insert(peer)
+        self.rejected_by.insert(peer)
     }
 
     /// Whether this node may vote, and stand for election.
@@ -494,14 +501,14 @@ impl Members {
     pub fn may_vote(&self) -> bool {
         let has_accepted = |id: &&u64| **id == self.id || self.accepted_by.contains(id);
         let is_accepted = || self.voters.iter().filter(has_accepted).count() > self.voters.len() / 2;
-        !self.fresh || (self.refused_by.is_empty() || self.store.is_some()) && is_accepted()
+        !self.fresh || (self.rejected_by.is_empty() || self.cluster_id.is_some()) && is_accepted()
     }
 
     /// Whether `peer` may be left over from an older cluster, so that this node must not listen to it.
     ///
     /// A founder without a log would believe any leader. So it waits until the peer has accepted it.
     pub fn may_be_of_older_cluster(&self, peer: u64) -> bool {
-        self.fresh && self.store.is_none() && !self.accepted_by.contains(&peer)
+        self.fresh && self.cluster_id.is_none() && !self.accepted_by.contains(&peer)
     }
 
     /// Keeps a vote request until this node may vote.

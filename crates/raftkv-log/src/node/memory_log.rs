@@ -289,14 +289,14 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::cluster::FOUNDING;
+    use crate::cluster::BOOTSTRAP;
 
     fn entry(index: u64, term: u64) -> Entry {
         Entry { index, term, data: vec![7; 100].into(), ..Entry::default() }
     }
 
     fn memory_log(entries: Vec<Entry>) -> MemoryLog {
-        MemoryLog::new(FOUNDING, ConfState::default(), HardState::default(), entries)
+        MemoryLog::new(BOOTSTRAP, ConfState::default(), HardState::default(), entries)
     }
 
     #[test]
@@ -332,7 +332,7 @@ mod tests {
         fn memory_log_behaves_like_a_list(steps in prop::collection::vec((0..6u8, any::<u16>()), 1..40)) {
             let one = entry_memory_bytes(&entry(2, 1));
             let mut log = memory_log(Vec::new());
-            let (mut start, mut list, mut appended) = (FOUNDING, VecDeque::new(), 0);
+            let (mut start, mut list, mut appended) = (BOOTSTRAP, VecDeque::new(), 0);
             for (step, number) in steps {
                 let number = u64::from(number);
                 let index = start.index + 1 + number % (list.len() as u64 + 1);

@@ -5,16 +5,16 @@ use raft::eraftpb::{Message, MessageType};
 use tokio::sync::oneshot;
 use tracing::{debug, warn};
 
-use super::admit::{Refusal, admit};
+use super::admit::{AdmitError, admit};
 use super::durable_log::OnDurable;
-use super::members::NonceCheck;
+use super::members::DirectoryCheck;
 use super::report::LAGS_QUESTION;
 use super::snapshotter::Received;
 use super::{Node, Stopped};
 use crate::channel::{self, COMMAND_BYTES_MAX, Change, Proposal, Rejection, RequestId, Space, Writes};
 use crate::cluster::{Member, Process};
 use crate::metrics::Reason;
-use crate::transport::{Event, Introduction, PeerCheck, PeerRefusal};
+use crate::transport::{Event, Introduction, PeerCheck, PeerRejection};
 use crate::wal::Append;
 use crate::wal::record::entry_bytes;
 
@@ -45,16 +45,16 @@ impl<A: Send + 'static> Node<A> {
                 self.snapshotter.on_sent(peer, delivered, &mut self.core, self.now);
             }
             Event::Reconfigure { body, reply, .. } if body == LAGS_QUESTION => self.tell_lags(reply),
-            Event::Join { newcomer, reply } => {
-                self.on_request(Proposal::Reconfigure { change: Change::Join(newcomer), reply });
+            Event::Join { join_request, reply } => {
+                self.on_request(Proposal::Reconfigure { change: Change::Join(join_request), reply });
             }
             Event::Reconfigure { body, reply, .. } => {
                 let leads = self.core.is_leader() && self.stop_by.is_none();
                 let deadline = self.now + self.request_ticks + 1;
                 self.changes.accept_forwarded(&body, reply, leads, deadline);
             }
-            Event::Introduce { newcomer, command_format, reply } => {
-                channel::answer(reply, self.introduce(&newcomer, command_format));
+            Event::Introduce { join_request, command_format, reply } => {
+                channel::answer(reply, self.introduce(&join_request, command_format));
             }
             Event::Propose { from, proposals, reply } => {
                 let outcomes = self.append_forwarded(from, &proposals);
@@ -63,7 +63,7 @@ impl<A: Send + 'static> Node<A> {
             Event::CheckPeer { peer, process, reply } => self.check_peer(peer, process, reply),
             Event::Accepted { peer, leader } => {
                 self.members.accepted(peer, leader);
-                self.write_nonces();
+                self.write_directory_ids();
                 for request in self.members.release_votes() {
                     self.on_message(request)?;
                 }
@@ -84,11 +84,13 @@ impl<A: Send + 'static> Node<A> {
                     self.election.on_leader_gone(&mut self.core, &self.members);
                 }
             }
-            Event::Refused { peer, refusal: PeerRefusal::OtherNonce } => return self.on_unknown_directory(peer),
-            Event::Refused { peer, refusal: PeerRefusal::Superseded } => return Err(Stopped::Superseded { peer }),
-            Event::Refused { refusal: PeerRefusal::Removed, .. } => return Err(Stopped::Removed),
-            Event::Refused { peer, refusal: PeerRefusal::Replaced } => return Err(Stopped::Replaced { peer }),
-            Event::Refused { peer, refusal } => debug!(peer, ?refusal, "refused by a peer"),
+            Event::Rejected { peer, rejection: PeerRejection::OtherDirectory } => {
+                return self.on_unknown_directory(peer);
+            }
+            Event::Rejected { peer, rejection: PeerRejection::Superseded } => return Err(Stopped::Superseded { peer }),
+            Event::Rejected { rejection: PeerRejection::Removed, .. } => return Err(Stopped::Removed),
+            Event::Rejected { peer, rejection: PeerRejection::Replaced } => return Err(Stopped::Replaced { peer }),
+            Event::Rejected { peer, rejection } => debug!(peer, ?rejection, "refused by a peer"),
         }
         Ok(())
     }
@@ -96,7 +98,7 @@ impl<A: Send + 'static> Node<A> {
     /// A peer knows this member by another data directory.
     fn on_unknown_directory(&mut self, peer: u64) -> Result<(), Stopped> {
         // Both have the same store, so this directory was wiped.
-        if !self.members.is_fresh() || self.members.store().is_some() {
+        if !self.members.is_fresh() || self.members.cluster_id().is_some() {
             return Err(Stopped::OtherDirectory { peer });
         }
         if self.members.refused(peer) {
@@ -117,12 +119,12 @@ impl<A: Send + 'static> Node<A> {
         if self.members.may_be_of_older_cluster(message.from) {
             match message.get_msg_type() {
                 MessageType::MsgRequestVote | MessageType::MsgRequestPreVote => self.members.hold_vote(message),
-                _ => self.count_refused("sender has not accepted this member"),
+                _ => self.count_rejected("sender has not accepted this member"),
             }
             return Ok(());
         }
-        if let Err(refusal) = admit(&message, &self.core) {
-            return self.on_refused(&message, refusal);
+        if let Err(rejection) = admit(&message, &self.core) {
+            return self.on_refused(&message, rejection);
         }
         self.election.heard(message.from, self.now);
         if is_answer_to_leader(&message) {
@@ -134,14 +136,14 @@ impl<A: Send + 'static> Node<A> {
             MessageType::MsgRequestVote | MessageType::MsgRequestPreVote if !self.members.may_vote() => {
                 self.members.hold_vote(message);
             }
-            MessageType::MsgTimeoutNow if !self.members.may_vote() => self.count_refused("no vote yet"),
+            MessageType::MsgTimeoutNow if !self.members.may_vote() => self.count_rejected("no vote yet"),
             // It would have to refuse all writes. The present leader tries another member.
-            MessageType::MsgTimeoutNow if self.log.is_full() => self.count_refused("no room in the log"),
-            MessageType::MsgTimeoutNow if self.hung_disk.is_late() => self.count_refused("the disk is late"),
+            MessageType::MsgTimeoutNow if self.log.is_full() => self.count_rejected("no room in the log"),
+            MessageType::MsgTimeoutNow if self.hung_disk.is_late() => self.count_rejected("the disk is late"),
             // The leader must not count on this member, and the answers would wait for the disk.
-            MessageType::MsgHeartbeat if self.hung_disk.is_left_behind() => self.count_refused("the disk hangs"),
+            MessageType::MsgHeartbeat if self.hung_disk.is_left_behind() => self.count_rejected("the disk hangs"),
             // The leader sends it again, as if it had been lost on its way.
-            MessageType::MsgAppend if !self.has_room_for(&message) => self.count_refused("no room in the log"),
+            MessageType::MsgAppend if !self.has_space_for(&message) => self.count_rejected("no room in the log"),
             MessageType::MsgReadIndex => {
                 // A client of that follower waits. If the follower lacks committed entries, it
                 // should hear of them at once.
@@ -157,7 +159,7 @@ impl<A: Send + 'static> Node<A> {
             }
             MessageType::MsgHeartbeatResponse => {
                 if message.term == self.core.status().term {
-                    self.changes.roll_call.heard(&message);
+                    self.changes.liveness_check.heard(&message);
                 }
                 self.core.step(message);
             }
@@ -166,24 +168,26 @@ impl<A: Send + 'static> Node<A> {
         Ok(())
     }
 
-    fn on_refused(&self, message: &Message, refusal: Refusal) -> Result<(), Stopped> {
-        match refusal {
-            Refusal::Invalid(reason) => {
+    fn on_refused(&self, message: &Message, rejection: AdmitError) -> Result<(), Stopped> {
+        match rejection {
+            AdmitError::Invalid(reason) => {
                 debug!(from = message.from, kind = ?message.get_msg_type(), reason, "message refused");
-                self.count_refused(reason);
+                self.count_rejected(reason);
                 Ok(())
             }
             // This directory never held the entries, so another directory acknowledged them.
-            Refusal::DataLost { .. } if self.members.is_fresh() => Err(Stopped::OtherDirectory { peer: message.from }),
-            Refusal::DataLost { commit, last } => Err(Stopped::DataLost { leader: message.from, commit, last }),
+            AdmitError::DataLost { .. } if self.members.is_fresh() => {
+                Err(Stopped::OtherDirectory { peer: message.from })
+            }
+            AdmitError::DataLost { commit, last } => Err(Stopped::DataLost { leader: message.from, commit, last }),
         }
     }
 
-    fn count_refused(&self, reason: &'static str) {
-        self.metrics.messages_refused.get_or_create(&Reason { reason }).inc();
+    fn count_rejected(&self, reason: &'static str) {
+        self.metrics.messages_rejected.get_or_create(&Reason { reason }).inc();
     }
 
-    fn has_room_for(&mut self, append: &Message) -> bool {
+    fn has_space_for(&mut self, append: &Message) -> bool {
         append.entries.is_empty() || self.log.reserve(append.entries.iter().map(entry_bytes).sum())
     }
 
@@ -193,7 +197,7 @@ impl<A: Send + 'static> Node<A> {
             return Ok(());
         }
         if !received.matches(&message) {
-            self.count_refused("snapshot meta");
+            self.count_rejected("snapshot meta");
             return Ok(());
         }
         match admit(&message, &self.core) {
@@ -202,13 +206,13 @@ impl<A: Send + 'static> Node<A> {
                 self.core.step(message);
                 Ok(())
             }
-            Err(refusal) => self.on_refused(&message, refusal),
+            Err(rejection) => self.on_refused(&message, rejection),
         }
     }
 
     /// Tells a joining member which cluster it belongs to.
-    fn introduce(&self, newcomer: &Member, command_format: u32) -> Introduction {
-        match self.members.introduce(self.settings.cluster, newcomer, command_format) {
+    fn introduce(&self, join_request: &Member, command_format: u32) -> Introduction {
+        match self.members.introduce(self.settings.bootstrap_hash, join_request, command_format) {
             Ok(introduction) => {
                 let body = serde_json::to_vec(&introduction).expect("an introduction is plain data").into();
                 Introduction::Member { body }
@@ -226,7 +230,7 @@ impl<A: Send + 'static> Node<A> {
             |(request, command): &(RequestId, Bytes)| request.node == from && command.len() <= COMMAND_BYTES_MAX;
         if !proposals.iter().all(is_valid) {
             warn!(from, "forwarded commands refused: too large, or in another member's name");
-            self.count_refused("forwarded command");
+            self.count_rejected("forwarded command");
             return vec![Err(Rejection::NotUnderstood { member: self.settings.id }); proposals.len()];
         }
         let check = |(_, command): &(_, Bytes)| self.rules.check(command, &self.core, &self.members, &self.log);
@@ -256,40 +260,40 @@ impl<A: Send + 'static> Node<A> {
 
     /// Writes the nonces of peers that have turned out to belong to this cluster. The log keeps its
     /// order, so they are durable before any vote or entry that follows.
-    pub(super) fn write_nonces(&mut self) {
-        let nonces = self.members.take_nonces_to_write();
-        if !nonces.is_empty() {
-            self.log.append(Append { nonces, ..Append::default() }, OnDurable::Nothing);
+    pub(super) fn write_directory_ids(&mut self) {
+        let directory_ids = self.members.take_directory_ids_to_write();
+        if !directory_ids.is_empty() {
+            self.log.append(Append { directory_ids, ..Append::default() }, OnDurable::Nothing);
         }
     }
 
     /// Answers a handshake: is this the data directory that the member always had? A new one is put
     /// on record first.
     fn check_peer(&mut self, peer: u64, process: Process, reply: oneshot::Sender<PeerCheck>) {
-        let nonce = process.nonce;
+        let directory_id = process.directory_id;
         match self.members.check_process(peer, process) {
-            NonceCheck::Known | NonceCheck::New => {
-                let nonces = self.members.take_nonces_to_write();
+            DirectoryCheck::Known | DirectoryCheck::New => {
+                let directory_ids = self.members.take_directory_ids_to_write();
                 // An earlier handshake may have brought the nonce a moment ago. Then it is durable
                 // when everything appended is.
-                if nonces.is_empty() && self.log.is_durable() {
+                if directory_ids.is_empty() && self.log.is_durable() {
                     channel::answer(reply, PeerCheck::Known);
                 } else {
-                    self.log.append(Append { nonces, ..Append::default() }, OnDurable::AcceptPeer(reply));
+                    self.log.append(Append { directory_ids, ..Append::default() }, OnDurable::AcceptPeer(reply));
                 }
             }
-            NonceCheck::Other => {
-                if self.members.is_new_refusal(peer, nonce) {
+            DirectoryCheck::Other => {
+                if self.members.is_new_refusal(peer, directory_id) {
                     warn!(peer, "refused: this member used another data directory before");
                 }
-                channel::answer(reply, PeerCheck::OtherNonce);
+                channel::answer(reply, PeerCheck::OtherDirectory);
             }
-            NonceCheck::Removed => channel::answer(reply, PeerCheck::Removed),
+            DirectoryCheck::Removed => channel::answer(reply, PeerCheck::Removed),
             // The leader knows all members. Another member may have been away when this one joined.
             // It must listen to the newcomer to learn of it; raft accepts no answers from
             // non-members.
-            NonceCheck::NotAMember if self.core.is_leader() => channel::answer(reply, PeerCheck::NotAMember),
-            NonceCheck::NotAMember => {
+            DirectoryCheck::NotAMember if self.core.is_leader() => channel::answer(reply, PeerCheck::NotAMember),
+            DirectoryCheck::NotAMember => {
                 self.members.note_stranger(peer);
                 channel::answer(reply, PeerCheck::Known);
             }

@@ -16,7 +16,7 @@
 //! | `commits` | the commit channel, the notification of followers |
 //! | `reads` | reads that wait until this member is current |
 //! | `members` | the membership, and what members say about themselves |
-//! | `changes`, `verdict`, `roll_call` | changes of the members on their way, and whether they may be made |
+//! | `changes`, `decision`, `liveness_check` | changes of the members on their way, and whether they may be made |
 //! | `snapshotter`, `retention` | snapshots, and how much of the log is kept |
 //!
 //! Every message of a peer passes `admit` first. `replay` reads the log at a start. `rules` asks
@@ -28,6 +28,7 @@ mod commit_notifier;
 mod commits;
 #[doc(hidden)]
 pub mod core;
+mod decision;
 mod durable_log;
 mod election;
 #[cfg(any(test, feature = "testing"))]
@@ -35,6 +36,7 @@ mod election;
 pub mod fuzzing;
 mod group_commit;
 mod hung_disk;
+mod liveness_check;
 mod logged_change;
 mod logger;
 mod members;
@@ -47,13 +49,11 @@ mod reads;
 mod replay;
 mod report;
 mod retention;
-mod roll_call;
 mod rules;
 mod snapshotter;
 #[cfg(test)]
 mod tests;
 mod timer;
-mod verdict;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -88,7 +88,7 @@ use crate::blocking;
 use crate::channel::{
     self, Change, ChangeFailure, CommitSender, Failure, Leadership, Proposal, Rejection, ServiceGone, Space, StateCopy,
 };
-use crate::cluster::{Process, StoreId};
+use crate::cluster::{ClusterId, Process};
 use crate::metrics::{Metrics, Reason};
 use crate::transport::{self, Peers};
 use crate::wal;
@@ -110,7 +110,7 @@ const FULL_TIMEOUTS: u64 = 2;
 #[derive(Debug)]
 pub struct Settings {
     pub id: u64,
-    pub cluster: u64,
+    pub bootstrap_hash: u64,
     /// This process, and what it says about itself.
     pub process: Process,
     pub tick: Duration,
@@ -337,7 +337,7 @@ impl<A: Send + 'static> Node<A> {
         self.proposals.propose(&mut self.core, &self.members, &mut self.log, &*self.peers, self.rules, now);
         self.changes.propose(&mut self.core, &self.members, &self.election, &*self.peers, now);
         // A reader may ask for the identity of the store.
-        let had_store = self.members.store().is_some();
+        let had_store = self.members.cluster_id().is_some();
         if had_store {
             self.reads.request_index(&mut self.core, now);
         }
@@ -375,11 +375,11 @@ impl<A: Send + 'static> Node<A> {
             return Err(Stopped::TooOld { format: self.members.command_format() });
         }
         self.proposals.note_committed();
-        if !had_store && let Some(store) = self.members.store() {
-            info!(%store, "the store has its identity");
-            self.peers.set_store(store);
+        if !had_store && let Some(cluster_id) = self.members.cluster_id() {
+            info!(%cluster_id, "the store has its identity");
+            self.peers.set_cluster_id(cluster_id);
             self.members.forget_older_cluster();
-            self.write_nonces();
+            self.write_directory_ids();
         }
         // Reads come after the writes that they must see, and a snapshot after all that it covers.
         self.commits.release_reads(self.reads.release(reads, self.commits.published()));
@@ -430,11 +430,11 @@ impl<A: Send + 'static> Node<A> {
         let Some(Leadership { term, leader }) = self.election.publish_change(&self.core) else {
             return;
         };
-        if self.core.is_leader() && self.members.store().is_none() {
+        if self.core.is_leader() && self.members.cluster_id().is_none() {
             let process = &self.settings.process;
             // Each such leader has another number. The first one that is committed counts.
-            let random = xxh3_64_with_seed(&process.nonce.to_le_bytes(), self.settings.seed ^ term);
-            let id = StoreId::new(random.max(1)).expect("the number is not 0");
+            let random = xxh3_64_with_seed(&process.directory_id.to_le_bytes(), self.settings.seed ^ term);
+            let id = ClusterId::new(random.max(1)).expect("the number is not 0");
             let command_format = process.profile.command_format;
             self.core.propose_notice(&Notice::Store { id, command_format }).expect("a new leader accepts an entry");
         }
@@ -475,8 +475,8 @@ impl<A: Send + 'static> Node<A> {
         let term = self.core.term_at(index).filter(|_| !self.core.is_restoring()).ok_or(Rejection::Busy)?;
         let (reply, image) = oneshot::channel();
         self.commits.request_snapshot(reply);
-        let (store, command_format) = (self.members.store(), self.members.command_format());
-        Ok(StateCopy { index, term, store, command_format, members: self.members.list(), image })
+        let (cluster_id, command_format) = (self.members.cluster_id(), self.members.command_format());
+        Ok(StateCopy { index, term, cluster_id, command_format, members: self.members.list(), image })
     }
 
     /// Returns why a write is not accepted now, from a client or from another member.

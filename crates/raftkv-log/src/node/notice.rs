@@ -3,7 +3,7 @@
 use raft::eraftpb::Entry;
 use serde::{Deserialize, Serialize};
 
-use crate::cluster::{Process, StoreId};
+use crate::cluster::{ClusterId, Process};
 
 /// An entry that the leader writes by itself. Its data is JSON, and it has no context, unlike a write.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -11,7 +11,7 @@ use crate::cluster::{Process, StoreId};
 pub enum Notice {
     /// Founds the store. Only the first such notice in the log counts. Until every member can apply
     /// a newer format, commands have at most the format `command_format`.
-    Store { id: StoreId, command_format: u32 },
+    Store { id: ClusterId, command_format: u32 },
     /// Announces a process of member `id`: its name, its URLs, and the formats that it can apply.
     Member { id: u64, process: Process },
     /// Has no effect. A leader whose disk hangs sees from its commit that the others' disks work.

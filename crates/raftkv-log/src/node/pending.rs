@@ -14,7 +14,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
 
-use crate::channel::{self, Failure, Rejection, Reply, RequestId};
+use crate::channel::{self, Failure, Rejection, RequestId, Responder};
 
 /// Writes that may be pending at one node. Further ones are rejected as busy.
 const WRITES_MAX: usize = 16_384;
@@ -38,7 +38,7 @@ pub struct Pending<A> {
 /// A write and the client that waits for it.
 struct PendingWrite<A> {
     command: Bytes,
-    reply: Reply<A>,
+    reply: Responder<A>,
     /// The tick at which the client gets an answer at the latest.
     deadline: u64,
     /// Attempts whose outcome is unknown. If any remain at the deadline, the client gets `Unknown`.
@@ -77,7 +77,7 @@ impl<A> Pending<A> {
     /// Accepts a write, or rejects it if too many are pending.
     ///
     /// No deadline may be earlier than the one before.
-    pub fn accept(&mut self, command: Bytes, reply: Reply<A>, deadline: u64) {
+    pub fn accept(&mut self, command: Bytes, reply: Responder<A>, deadline: u64) {
         if self.writes.len() >= WRITES_MAX || self.bytes + command.len() > BYTES_MAX {
             channel::answer(reply, Err(Failure::Rejected(Rejection::Busy)));
             return;
@@ -177,7 +177,7 @@ impl<A> Pending<A> {
     /// Removes a committed write, and returns the reply channel of its client.
     ///
     /// Returns `None` if another process accepted the write, or if its client has an answer.
-    pub fn committed(&mut self, request: RequestId) -> Option<Reply<A>> {
+    pub fn committed(&mut self, request: RequestId) -> Option<Responder<A>> {
         if (request.node, request.boot) != (self.node, self.boot) {
             return None;
         }
@@ -411,7 +411,7 @@ mod tests {
                         let in_log = clients.iter().filter(|(_, client)| client.2 > 0).map(|(counter, _)| *counter).next();
                         if let Some(counter) = in_log {
                             let reply = pending.committed(RequestId { node: 1, boot: 7, counter }).expect("a client waits");
-                            reply.send(Ok(Applied { index: 2, term: 1, answer: () })).unwrap();
+                            reply.send(Ok(Applied { index: 2, term: 1, output: () })).unwrap();
                         }
                     }
                     9 => {

@@ -14,7 +14,7 @@ use super::group_commit::GroupCommit;
 use super::members::Members;
 use super::pending::{Pending, Proposed};
 use crate::blocking;
-use crate::channel::{Rejection, Reply, RequestId, Writes};
+use crate::channel::{Rejection, RequestId, Responder, Writes};
 use crate::metrics::{Metrics, Reason};
 use crate::transport::{Peers, ProposeError};
 
@@ -68,7 +68,7 @@ impl<A> Proposals<A> {
     }
 
     /// Accepts a client's write, or rejects it if too many are pending.
-    pub fn accept(&mut self, command: Bytes, reply: Reply<A>, deadline: u64) {
+    pub fn accept(&mut self, command: Bytes, reply: Responder<A>, deadline: u64) {
         self.pending.accept(command, reply, deadline);
     }
 
@@ -211,7 +211,7 @@ impl<A> Proposals<A> {
     }
 
     /// Returns the reply channel of a committed write if its client waits here.
-    pub fn committed(&mut self, request: RequestId) -> Option<Reply<A>> {
+    pub fn committed(&mut self, request: RequestId) -> Option<Responder<A>> {
         self.pending.committed(request)
     }
 
@@ -257,7 +257,7 @@ mod tests {
     use super::super::tests::{Others, new_core, new_log, settle};
     use super::*;
     use crate::channel::{Applied, Failure, Space};
-    use crate::wal::Room;
+    use crate::wal::FreeSpace;
     use crate::wal::snapshot::Meta;
     use crate::wal::writer::Event;
 
@@ -294,7 +294,7 @@ mod tests {
             propose(&mut proposals, &mut core, &mut log, 0);
             assert!(answer.try_recv().is_err(), "it waits for room");
             if is_full {
-                log.on_event(Event::Room(Room::Full), &mut core).unwrap();
+                log.on_event(Event::FreeSpace(FreeSpace::Full), &mut core).unwrap();
                 propose(&mut proposals, &mut core, &mut log, 0);
             } else {
                 proposals.expire(5, Rejection::Busy);

@@ -22,7 +22,7 @@ use super::retention::{Growth, Retention};
 use super::snapshotter::Origin;
 use super::{Policy, Settings, Stopped, metadata};
 use crate::channel::{Commit, Conflict, RequestId};
-use crate::cluster::{FOUNDING, LogPosition, Member, PeerUrl, StoreId};
+use crate::cluster::{BOOTSTRAP, ClusterId, LogPosition, Member, PeerUrl};
 use crate::wal::Recovered;
 use crate::wal::record::entry_bytes;
 use crate::wal::snapshot::Meta;
@@ -56,9 +56,9 @@ impl Replay {
     /// Starts after the snapshot `meta` that the service has restored. Its file has
     /// `snapshot_bytes`, 0 if there is none.
     pub fn new(id: u64, recovered: &Recovered, meta: &Meta, snapshot_bytes: u64, policy: Policy) -> Self {
-        let Recovered { hard_state, entries, nonces, compacted, .. } = recovered;
-        let base = compacted.map_or(FOUNDING, |(index, term)| LogPosition { term, index });
-        let fresh = hard_state.term == 0 && entries.is_empty() && base == FOUNDING;
+        let Recovered { hard_state, entries, directory_ids, compacted, .. } = recovered;
+        let base = compacted.map_or(BOOTSTRAP, |(index, term)| LogPosition { term, index });
+        let fresh = hard_state.term == 0 && entries.is_empty() && base == BOOTSTRAP;
         let mut hard_state = hard_state.clone();
         hard_state.commit = hard_state.commit.max(meta.index);
         let place = LogPosition { term: meta.term, index: meta.index };
@@ -74,7 +74,7 @@ impl Replay {
         });
         Replay {
             id,
-            members: Members::new(id, meta, nonces.clone(), fresh),
+            members: Members::new(id, meta, directory_ids.clone(), fresh),
             made: VecDeque::new(),
             raft,
             hard_state,
@@ -142,8 +142,8 @@ impl Replay {
     }
 
     /// Returns the identity of the store, if this member knows it already.
-    pub fn store(&self) -> Option<StoreId> {
-        self.members.store()
+    pub fn cluster_id(&self) -> Option<ClusterId> {
+        self.members.cluster_id()
     }
 
     /// Uses the URLs in `new` for the members that the log lists at `old` ones. The error is a member
@@ -179,7 +179,7 @@ impl Replay {
             seed: settings.seed,
             message_bytes_max: settings.message_bytes_max,
         });
-        if self.snapshot.index > FOUNDING.index {
+        if self.snapshot.index > BOOTSTRAP.index {
             core.compact(metadata(&self.snapshot), self.base.index);
         }
         let retention = Retention::new(self.policy, settings.tick, self.snapshot.index, self.snapshot_bytes);
@@ -245,7 +245,7 @@ mod tests {
         let mut entry = match kind {
             0 => Entry::default(),
             1 => {
-                let process = Process { nonce: number % 2, boot: number % 7, ..Process::default() };
+                let process = Process { directory_id: number % 2, boot: number % 7, ..Process::default() };
                 Entry { data: Notice::Member { id, process }.to_bytes().into(), ..Entry::default() }
             }
             2 => change(ConfChangeType::AddLearnerNode, id, Change::Add(member(id)), index),
@@ -276,8 +276,8 @@ mod tests {
     fn recovered(entries: &[Entry], commit: u64, base: u64) -> Recovered {
         let disk = Arc::new(MemoryDisk::new());
         let options = Options { dir: Path::new("/data/wal").into(), segment_bytes: 8 << 10 };
-        let founders = [member(1), member(2), member(3)];
-        let (mut wal, _) = Wal::create(disk.clone(), &options, &founders, 1, Arc::default()).unwrap();
+        let initial_members = [member(1), member(2), member(3)];
+        let (mut wal, _) = Wal::create(disk.clone(), &options, &initial_members, 1, Arc::default()).unwrap();
         let term = entries.last().map_or(1, |last| last.term);
         let hard_state = HardState { term, vote: 1, commit, ..HardState::default() };
         let append = Append { entries: entries.to_vec(), hard_state: Some(hard_state), ..Append::default() };
@@ -293,7 +293,7 @@ mod tests {
     fn by_raft(recovered: &Recovered, entries: Vec<Entry>, meta: &Meta) -> (Vec<String>, Meta) {
         let mut core = Core::new(Start {
             id: ID,
-            base: FOUNDING,
+            base: BOOTSTRAP,
             applied: metadata(meta),
             hard_state: recovered.hard_state.clone(),
             entries,
@@ -301,7 +301,7 @@ mod tests {
             seed: 0,
             message_bytes_max: 1 << 20,
         });
-        let mut members = Members::new(ID, meta, recovered.nonces.clone(), false);
+        let mut members = Members::new(ID, meta, recovered.directory_ids.clone(), false);
         let Turn { committed, changes, .. } = core.turn();
         let (mut commits, mut changes) = (Vec::new(), changes.into_iter().peekable());
         let mut place = (meta.index, meta.term);
@@ -324,8 +324,8 @@ mod tests {
     fn an_entry_of_a_newer_kind_stops_a_start() {
         for context in [1, 23, 28, 57, 28 * 513] {
             let newer = Entry { index: 2, term: 1, context: vec![0; context].into(), ..Entry::default() };
-            let founding = Meta::founding(&[member(1)]);
-            let mut replay = Replay::new(ID, &recovered(&[entry(0, 0, 2)], 2, 1), &founding, 0, policy(1000));
+            let bootstrap = Meta::bootstrap(&[member(1)]);
+            let mut replay = Replay::new(ID, &recovered(&[entry(0, 0, 2)], 2, 1), &bootstrap, 0, policy(1000));
             let taken: Result<Option<Commit<()>>, Stopped> = replay.take(newer);
             assert!(matches!(taken, Err(Stopped::NewerEntry { index: 2 })), "{context} bytes of context");
         }
@@ -346,9 +346,9 @@ mod tests {
                 (2..).zip(&kinds).map(|(index, (kind, number))| entry(*kind, *number, index)).collect();
             let last = 1 + entries.len() as u64;
             let commit = 1 + commit % last;
-            let (covered, founding) = (1 + snapshot % commit, Meta::founding(&[member(1), member(2), member(3)]));
+            let (covered, bootstrap) = (1 + snapshot % commit, Meta::bootstrap(&[member(1), member(2), member(3)]));
             let before = recovered(&entries, covered, 1);
-            let meta = by_raft(&before, entries.clone(), &founding).1;
+            let meta = by_raft(&before, entries.clone(), &bootstrap).1;
             prop_assert_eq!(meta.index, covered);
 
             // The log on disk begins anywhere up to the snapshot.
@@ -376,7 +376,7 @@ mod tests {
             prop_assert!(is_full, "followers may need more than {} bytes", replay.kept_bytes);
             let settings = Settings {
                 id: ID,
-                cluster: 1,
+                bootstrap_hash: 1,
                 process: Process::default(),
                 tick: std::time::Duration::from_millis(100),
                 election_ticks: 10,

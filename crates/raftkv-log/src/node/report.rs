@@ -6,7 +6,7 @@ use tokio::sync::oneshot;
 
 use super::Node;
 use crate::channel;
-use crate::cluster::StoreId;
+use crate::cluster::ClusterId;
 use crate::status::{Lag, Lags, MemberStatus, NodeStatus, Queues, WalStatus};
 
 /// A follower sends this to the leader in the place of a change of the members.
@@ -26,8 +26,8 @@ impl<A: Send + 'static> Node<A> {
         });
         NodeStatus {
             id: core.id,
-            cluster: format!("{:016x}", self.settings.cluster),
-            store: self.members.store().as_ref().map(StoreId::to_string),
+            bootstrap_hash: format!("{:016x}", self.settings.bootstrap_hash),
+            cluster_id: self.members.cluster_id().as_ref().map(ClusterId::to_string),
             role: self.core.role(),
             term: core.term,
             leader: core.leader,

@@ -22,7 +22,7 @@ impl Rules {
         if format > members.command_format() {
             // A new leader may not have applied yet how the store began, or that all members have
             // been upgraded. The write waits.
-            let is_current = core.has_applied_own_term() && members.store().is_some();
+            let is_current = core.has_applied_own_term() && members.cluster_id().is_some();
             let too_old = members.too_old_for(format).filter(|_| is_current);
             return Err(too_old.map_or(Rejection::NoLeader, |member| Rejection::NotUnderstood { member }));
         }

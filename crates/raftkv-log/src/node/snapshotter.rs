@@ -20,8 +20,8 @@ use super::election::Election;
 use super::members::Members;
 use super::retention::{Growth, Retention};
 use crate::blocking;
-use crate::channel::WriteImage;
-use crate::cluster::{FOUNDING, LogPosition};
+use crate::channel::WriteSnapshot;
+use crate::cluster::{BOOTSTRAP, LogPosition};
 use crate::status::SnapshotStatus;
 use crate::wal;
 use crate::wal::snapshot::{Meta, Snapshots};
@@ -49,7 +49,7 @@ const FULL_TICKS: u64 = 10;
 const FULL_PART: u64 = 10;
 
 /// A snapshot's image, verified, as it is read from its file.
-pub type Image = Box<dyn io::Read + Send>;
+pub type SnapshotData = Box<dyn io::Read + Send>;
 
 /// Work on a snapshot that is done.
 pub enum Done {
@@ -66,7 +66,7 @@ pub enum Done {
 pub struct Received {
     meta: Box<Meta>,
     size_bytes: u64,
-    image: Image,
+    image: SnapshotData,
 }
 
 impl Received {
@@ -159,7 +159,7 @@ impl Snapshotter {
     }
 
     pub fn status(&self) -> SnapshotStatus {
-        let index = Some(self.retention.index()).filter(|index| *index > FOUNDING.index).unwrap_or(0);
+        let index = Some(self.retention.index()).filter(|index| *index > BOOTSTRAP.index).unwrap_or(0);
         SnapshotStatus { index, log_from: self.log_base + 1, error: self.error.clone() }
     }
 
@@ -392,7 +392,7 @@ impl Snapshotter {
         self.log_base = meta.index;
         let (files, keep, index) = (self.files.clone(), self.retention.policy().files, meta.index);
         self.work.spawn(async move { Done::Purged(blocking::run(move || files.purge(keep, index)).await) });
-        commits.restore(meta.index, meta.store, image);
+        commits.restore(meta.index, meta.cluster_id, image);
     }
 
     /// Returns the lowest index that the log of a member has reached. Only members count that are up or
@@ -439,7 +439,13 @@ impl Snapshotter {
 
 /// Writes a snapshot, and removes older ones until `keep` are left. `last` is the index of the last
 /// one.
-fn take(files: &Snapshots, last: u64, meta: Meta, image: WriteImage, keep: usize) -> Result<(Meta, u64), wal::Error> {
+fn take(
+    files: &Snapshots,
+    last: u64,
+    meta: Meta,
+    image: WriteSnapshot,
+    keep: usize,
+) -> Result<(Meta, u64), wal::Error> {
     // The last one stays until the new one is durable.
     files.purge(keep, last)?;
     let bytes = files.write(&meta, image)?;
@@ -471,7 +477,7 @@ mod tests {
     use raft::eraftpb::{Entry, HardState};
     use tokio::sync::watch;
 
-    use super::super::core::{Start, founding};
+    use super::super::core::{Start, bootstrap};
     use super::super::retention::Policy;
     use super::super::tests::settle;
     use super::*;
@@ -486,8 +492,8 @@ mod tests {
         let entry = |index| Entry { index, term: 1, data: data.clone(), ..Entry::default() };
         let mut core = Core::new(Start {
             id: 1,
-            base: FOUNDING,
-            applied: SnapshotMetadata { index: 71, ..founding(&[1, 2, 3], &[]) },
+            base: BOOTSTRAP,
+            applied: SnapshotMetadata { index: 71, ..bootstrap(&[1, 2, 3], &[]) },
             hard_state: HardState { term: 1, commit: 71, ..HardState::default() },
             entries: (2..=71).map(entry).collect(),
             election_ticks: 10,
@@ -505,8 +511,8 @@ mod tests {
     #[test]
     fn slow_member_holds_256_mib_of_log_at_most() {
         let url = PeerUrl::parse("http://a:1").unwrap();
-        let founders: Vec<Member> = (1..=3).map(|id| Member { id, urls: vec![url.clone()] }).collect();
-        let members = Members::new(1, &Meta::founding(&founders), BTreeMap::new(), false);
+        let initial_members: Vec<Member> = (1..=3).map(|id| Member { id, urls: vec![url.clone()] }).collect();
+        let members = Members::new(1, &Meta::bootstrap(&initial_members), BTreeMap::new(), false);
         let mut election = Election::new(1, 10, watch::channel(Leadership::default()).0, Arc::default());
         election.heard(3, 0);
         for (snapshot, dropped) in [(30, 8), (5, 5)] {

@@ -7,8 +7,8 @@ use tokio::sync::{oneshot, watch};
 
 use super::seen::SeenRequests;
 use crate::blocking;
-use crate::channel::{self, Applied, Commit, CommitReceiver, ReadReply, Reply, WriteImage, Writes};
-use crate::cluster::StoreId;
+use crate::channel::{self, Applied, Commit, CommitReceiver, ReadReply, Responder, WriteSnapshot, Writes};
+use crate::cluster::ClusterId;
 use crate::state_machine::{Entry, Error, StateMachine};
 
 /// Writes that are applied under one lock, not counting the last entry's.
@@ -18,13 +18,13 @@ const SLICE_WRITES: usize = 512;
 #[derive(Debug)]
 pub struct View<S> {
     state: Arc<RwLock<S>>,
-    store: Arc<OnceLock<StoreId>>,
+    cluster_id: Arc<OnceLock<ClusterId>>,
     changes: watch::Receiver<()>,
 }
 
 impl<S> Clone for View<S> {
     fn clone(&self) -> Self {
-        View { state: self.state.clone(), store: self.store.clone(), changes: self.changes.clone() }
+        View { state: self.state.clone(), cluster_id: self.cluster_id.clone(), changes: self.changes.clone() }
     }
 }
 
@@ -37,8 +37,8 @@ impl<S> View<S> {
     }
 
     /// Returns the identity of the store, which comes before its first write.
-    pub fn store(&self) -> Option<StoreId> {
-        self.store.get().copied()
+    pub fn cluster_id(&self) -> Option<ClusterId> {
+        self.cluster_id.get().copied()
     }
 
     /// Returns a receiver that sees a change after each batch that was applied.
@@ -77,7 +77,7 @@ pub struct Applier<S> {
 impl<S: StateMachine> Applier<S> {
     pub fn new(state: S) -> Self {
         let (changed, changes) = watch::channel(());
-        let view = View { state: Arc::new(RwLock::new(state)), store: Arc::default(), changes };
+        let view = View { state: Arc::new(RwLock::new(state)), cluster_id: Arc::default(), changes };
         Applier { view, seen: Mutex::default(), changed }
     }
 
@@ -86,24 +86,24 @@ impl<S: StateMachine> Applier<S> {
     }
 
     /// Names the store. Only the first name counts.
-    pub fn identify(&self, store: StoreId) {
-        self.view.store.get_or_init(|| store);
+    pub fn identify(&self, cluster_id: ClusterId) {
+        self.view.cluster_id.get_or_init(|| cluster_id);
     }
 
     /// Applies commits until the node ends.
-    pub async fn run(self, mut commits: CommitReceiver<S::Answer>) -> Result<(), Stopped> {
+    pub async fn run(self, mut commits: CommitReceiver<S::Output>) -> Result<(), Stopped> {
         let applier = Arc::new(self);
         let mut batch = Vec::new();
         while commits.receive(&mut batch).await {
             let mut commits = batch.drain(..).peekable();
             while let Some(next) = commits.next() {
-                if let Commit::Restore { index, store, mut image } = next {
+                if let Commit::Restore { index, cluster_id, mut image } = next {
                     let restoring = applier.clone();
                     blocking::run(move || restoring.restore(index, &mut image)).await?;
-                    store.into_iter().for_each(|store| applier.identify(store));
+                    cluster_id.into_iter().for_each(|cluster_id| applier.identify(cluster_id));
                 } else {
                     let mut writes = count(&next);
-                    let mut in_slice = |commit: &Commit<S::Answer>| {
+                    let mut in_slice = |commit: &Commit<S::Output>| {
                         let fits = !matches!(commit, Commit::Restore { .. }) && writes < SLICE_WRITES;
                         writes += count(commit);
                         fits
@@ -127,7 +127,7 @@ impl<S: StateMachine> Applier<S> {
     /// Replaces the state by that of a snapshot, once its whole image is read. Readers see the old
     /// state until then. This waits for the disk.
     pub fn restore(&self, index: u64, image: &mut dyn Read) -> Result<(), Stopped> {
-        let restored = read_image(index, image);
+        let restored = read_snapshot(index, image);
         let (seen, state) = restored.map_err(|source| Stopped::Restore { index, source })?;
         *self.seen() = seen;
         // The old state is freed after the lock is released. That takes long for a million keys.
@@ -142,7 +142,7 @@ impl<S: StateMachine> Applier<S> {
     }
 
     /// Applies commits, none of which is a restoration.
-    pub fn apply(&self, commits: impl IntoIterator<Item = Commit<S::Answer>>) -> Result<(), Stopped> {
+    pub fn apply(&self, commits: impl IntoIterator<Item = Commit<S::Output>>) -> Result<(), Stopped> {
         let mut commits = commits.into_iter();
         while let Some(long) = self.apply_short(&mut commits)? {
             self.apply_long(long)?;
@@ -151,7 +151,7 @@ impl<S: StateMachine> Applier<S> {
     }
 
     /// Applies commits under one lock, up to the first that takes long. Returns that one.
-    fn apply_short(&self, slice: impl IntoIterator<Item = Commit<S::Answer>>) -> Result<Option<Long<S>>, Stopped> {
+    fn apply_short(&self, slice: impl IntoIterator<Item = Commit<S::Output>>) -> Result<Option<Long<S>>, Stopped> {
         let (mut answers, mut long) = (Vec::new(), None);
         let (mut state, mut seen) = (self.view.state_mut(), self.seen());
         for commit in slice {
@@ -184,17 +184,17 @@ impl<S: StateMachine> Applier<S> {
         &self,
         state: &mut S,
         seen: &mut SeenRequests,
-        commit: Commit<S::Answer>,
-        answers: &mut Vec<Answer<S::Answer>>,
+        commit: Commit<S::Output>,
+        answers: &mut Vec<Answer<S::Output>>,
     ) -> Result<(), Stopped> {
         let failed = |index| move |source| Stopped::Apply { index, source };
         match commit {
             Commit::Skip { index, term } => {
                 state.apply(&Entry::new(index, term, &Writes::none()), |_| {}).map_err(failed(index))?;
             }
-            Commit::Identify { index, term, store } => {
+            Commit::Identify { index, term, cluster_id } => {
                 state.apply(&Entry::new(index, term, &Writes::none()), |_| {}).map_err(failed(index))?;
-                self.identify(store);
+                self.identify(cluster_id);
             }
             Commit::Barrier { replies } => answers.push(Answer::Reads(replies)),
             Commit::Apply { index, term, writes, replies } => {
@@ -207,7 +207,7 @@ impl<S: StateMachine> Applier<S> {
                 let answer = |answer| {
                     count += 1;
                     if let Some(reply) = replies.next().flatten() {
-                        answers.push(Answer::Write(reply, Applied { index, term, answer }));
+                        answers.push(Answer::Write(reply, Applied { index, term, output: answer }));
                     }
                 };
                 state.apply(&Entry::new(index, term, &writes).without(&repeats), answer).map_err(failed(index))?;
@@ -228,14 +228,14 @@ impl<S: StateMachine> Applier<S> {
     }
 
     /// Answers clients after the lock is released, when readers can see what the answers promise.
-    fn show(&self, answers: Vec<Answer<S::Answer>>) {
+    fn show(&self, answers: Vec<Answer<S::Output>>) {
         self.changed.send_replace(());
         answers.into_iter().for_each(Answer::send);
     }
 }
 
 /// Reads the image of a snapshot: the writes that the state contains, and the state.
-fn read_image<S: StateMachine>(index: u64, image: &mut dyn Read) -> Result<(SeenRequests, S), Error> {
+fn read_snapshot<S: StateMachine>(index: u64, image: &mut dyn Read) -> Result<(SeenRequests, S), Error> {
     let seen = SeenRequests::read(image)?;
     let state = S::restore(index, image)?;
     // Only the end of the image shows that it is complete.
@@ -248,7 +248,7 @@ fn read_image<S: StateMachine>(index: u64, image: &mut dyn Read) -> Result<(Seen
 /// A commit that takes long, and the copy of the state that it will change.
 struct Long<S: StateMachine> {
     copy: S,
-    commit: Commit<S::Answer>,
+    commit: Commit<S::Output>,
 }
 
 /// Counts the writes of a commit. Any other kind counts for one.
@@ -265,9 +265,9 @@ fn count<A>(commit: &Commit<A>) -> usize {
 
 /// An answer that is sent once the lock is released.
 enum Answer<A> {
-    Write(Reply<A>, Applied<A>),
+    Write(Responder<A>, Applied<A>),
     Reads(Vec<ReadReply>),
-    Snapshot(oneshot::Sender<WriteImage>, WriteImage),
+    Snapshot(oneshot::Sender<WriteSnapshot>, WriteSnapshot),
 }
 
 impl<A> Answer<A> {
@@ -316,7 +316,7 @@ mod tests {
     }
 
     impl StateMachine for Large {
-        type Answer = ();
+        type Output = ();
 
         fn initial(_: u64) -> Self {
             Large::default()
@@ -339,7 +339,7 @@ mod tests {
             Ok(())
         }
 
-        fn snapshot(&self) -> WriteImage {
+        fn snapshot(&self) -> WriteSnapshot {
             Box::new(|_| Ok(()))
         }
 
@@ -380,7 +380,7 @@ mod tests {
         sender.publish(commits).unwrap();
         let running = tokio::spawn(applier.run(receiver));
         for (index, answer) in answers {
-            assert_eq!(answer.await.unwrap(), Ok(Applied { index, term: 1, answer: () }));
+            assert_eq!(answer.await.unwrap(), Ok(Applied { index, term: 1, output: () }));
             assert!(view.state().applied >= index);
         }
         drop(sender);
@@ -422,7 +422,7 @@ mod tests {
             let answers: [_; 2] = answers.try_into().unwrap();
             let [repeat, new] = answers;
             assert!(repeat.await.is_err(), "the client hears that the outcome is unknown");
-            assert_eq!(new.await.unwrap(), Ok(Applied { index: 3, term: 1, answer: () }));
+            assert_eq!(new.await.unwrap(), Ok(Applied { index: 3, term: 1, output: () }));
         }
     }
 

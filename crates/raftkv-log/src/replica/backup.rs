@@ -4,22 +4,30 @@
 
 use std::io::Write;
 
-use crate::channel::{StateCopy, WriteImage};
+use crate::channel::{StateCopy, WriteSnapshot};
 use crate::wal;
 use crate::wal::snapshot::{self, Meta};
 
 /// The state at one place in the log. It takes memory while clients write.
 pub struct Backup {
     meta: Meta,
-    image: WriteImage,
+    image: WriteSnapshot,
 }
 
 impl Backup {
-    pub(super) fn new(copy: StateCopy, image: WriteImage) -> Self {
-        let StateCopy { index, term, store, command_format, members, .. } = copy;
+    pub(super) fn new(copy: StateCopy, image: WriteSnapshot) -> Self {
+        let StateCopy { index, term, cluster_id, command_format, members, .. } = copy;
         let voters = members.iter().map(|member| member.id).collect();
-        let meta =
-            Meta { index, term, store, command_format, voters, founders: members.clone(), members, ..Meta::default() };
+        let meta = Meta {
+            index,
+            term,
+            cluster_id,
+            command_format,
+            voters,
+            initial_members: members.clone(),
+            members,
+            ..Meta::default()
+        };
         Backup { meta, image }
     }
 

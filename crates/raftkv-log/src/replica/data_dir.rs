@@ -9,7 +9,7 @@ use tracing::info;
 
 use super::StartError;
 use super::apply::Applier;
-use crate::cluster::{FOUNDING, Member, Process, Profile, StoreId};
+use crate::cluster::{BOOTSTRAP, ClusterId, Member, Process, Profile};
 use crate::metrics::Metrics;
 use crate::node::{Policy, Replay};
 use crate::state_machine::StateMachine;
@@ -49,7 +49,7 @@ pub struct Opened<S> {
 impl<S> Opened<S> {
     /// Returns the process that this start begins, with what it says about itself.
     pub fn process(&self, profile: Profile) -> Process {
-        Process { nonce: self.identity.nonce, boot: self.recovered.boot, profile }
+        Process { directory_id: self.identity.directory_id, boot: self.recovered.boot, profile }
     }
 }
 
@@ -86,15 +86,15 @@ impl DataDir {
     }
 
     /// Returns the nonce of a directory without a log. It stays the same if the process is killed.
-    pub fn nonce(&self) -> Result<u64, StartError> {
-        Ok(Identity::create(self.disk.as_ref(), &self.path, 0, 0, None)?.nonce)
+    pub fn directory_id(&self) -> Result<u64, StartError> {
+        Ok(Identity::create(self.disk.as_ref(), &self.path, 0, 0, None)?.directory_id)
     }
 
     /// Recovers what an earlier start left.
     pub fn recover<S: StateMachine>(&self, identity: Identity, now_micros: u64) -> Result<Opened<S>, StartError> {
         let (wal, recovered) = Wal::open(self.disk.clone(), &self.log(), now_micros, self.metrics.clone())?;
         let snapshots = Arc::new(Snapshots::open(self.disk.clone(), &self.path)?);
-        let base = recovered.compacted.unwrap_or((FOUNDING.index, FOUNDING.term));
+        let base = recovered.compacted.unwrap_or((BOOTSTRAP.index, BOOTSTRAP.term));
         let last = recovered.entries.last().unwrap_or(base.0);
         let newest = snapshots.newest(base, last, |index| recovered.entries.term(index))?;
         let (meta, replay, applier) = self.restore(&identity, &recovered, &snapshots, newest)?;
@@ -110,7 +110,7 @@ impl DataDir {
         snapshots: &Snapshots,
         newest: Option<Meta>,
     ) -> Result<(Meta, Replay, Applier<S>), StartError> {
-        let applier = Applier::new(S::initial(FOUNDING.index));
+        let applier = Applier::new(S::initial(BOOTSTRAP.index));
         let (meta, snapshot_bytes) = match newest {
             Some(meta) => {
                 let (_, mut image) = snapshots.read(meta.index, meta.term)?;
@@ -121,9 +121,9 @@ impl DataDir {
                 applier.restore(meta.index, &mut image)?;
                 (meta, bytes)
             }
-            None => (Meta { store: identity.store, ..Meta::founding(&recovered.founders) }, 0),
+            None => (Meta { cluster_id: identity.cluster_id, ..Meta::bootstrap(&recovered.initial_members) }, 0),
         };
-        meta.store.into_iter().for_each(|store| applier.identify(store));
+        meta.cluster_id.into_iter().for_each(|cluster_id| applier.identify(cluster_id));
         let mut replay = self.replay(identity, recovered, &meta, snapshot_bytes);
         let (mut told, last) = (Instant::now(), recovered.entries.last());
         for entry in recovered.entries.read() {
@@ -137,23 +137,24 @@ impl DataDir {
     }
 
     /// Creates the directory of a member that starts for the first time. A joining member knows the
-    /// `store`.
+    /// `cluster_id`.
     pub fn create<S: StateMachine>(
         &self,
-        cluster: u64,
+        bootstrap_hash: u64,
         id: u64,
-        store: Option<StoreId>,
-        founders: &[Member],
+        cluster_id: Option<ClusterId>,
+        initial_members: &[Member],
         now_micros: u64,
     ) -> Result<Opened<S>, StartError> {
         let disk = self.disk.clone();
-        let identity = Identity::create(disk.as_ref(), &self.path, cluster, id, store)?;
-        let (wal, recovered) = Wal::create(disk.clone(), &self.log(), founders, now_micros, self.metrics.clone())?;
+        let identity = Identity::create(disk.as_ref(), &self.path, bootstrap_hash, id, cluster_id)?;
+        let (wal, recovered) =
+            Wal::create(disk.clone(), &self.log(), initial_members, now_micros, self.metrics.clone())?;
         let identity = identity.note_log(disk.as_ref(), &self.path)?;
         let snapshots = Arc::new(Snapshots::open(disk, &self.path)?);
-        let meta = Meta { store, ..Meta::founding(founders) };
+        let meta = Meta { cluster_id, ..Meta::bootstrap(initial_members) };
         let applier = Applier::new(S::initial(meta.index));
-        store.into_iter().for_each(|store| applier.identify(store));
+        cluster_id.into_iter().for_each(|cluster_id| applier.identify(cluster_id));
         let replay = self.replay(&identity, &recovered, &meta, 0);
         Ok(Opened { identity, wal, recovered, snapshots, meta, replay, applier })
     }

@@ -9,14 +9,14 @@ use tokio::sync::{mpsc, oneshot, watch};
 use super::apply::View;
 use super::backup::Backup;
 use crate::channel::{Applied, Change, ChangeFailure, Failure, Leadership, Proposal, Rejection};
-use crate::cluster::{PeerUrl, StoreId};
+use crate::cluster::{ClusterId, PeerUrl};
 use crate::state_machine::StateMachine;
 use crate::status::{Lags, NodeStatus};
 
 /// Talks to a running member. Clones are cheap.
 #[derive(Debug)]
 pub struct Handle<S: StateMachine> {
-    proposals: mpsc::Sender<Proposal<S::Answer>>,
+    proposals: mpsc::Sender<Proposal<S::Output>>,
     leadership: watch::Receiver<Leadership>,
     view: View<S>,
     own_urls: Arc<[PeerUrl]>,
@@ -37,7 +37,7 @@ impl<S: StateMachine> Handle<S> {
     /// Makes a handle from the ends of a member's channels. [`super::Replica::handle`] returns one
     /// for a running member.
     pub fn new(
-        proposals: mpsc::Sender<Proposal<S::Answer>>,
+        proposals: mpsc::Sender<Proposal<S::Output>>,
         leadership: watch::Receiver<Leadership>,
         view: View<S>,
         own_urls: Vec<PeerUrl>,
@@ -49,7 +49,7 @@ impl<S: StateMachine> Handle<S> {
     ///
     /// If the caller drops the future, the command may still be applied. After
     /// [`Failure::Unknown`], too: repeat it only if applying it twice does no harm.
-    pub async fn write(&self, command: Bytes) -> Result<Applied<S::Answer>, Failure> {
+    pub async fn write(&self, command: Bytes) -> Result<Applied<S::Output>, Failure> {
         let (reply, answer) = oneshot::channel();
         self.send(Proposal::Write { command, reply }).map_err(Failure::Rejected)?;
         // If the member ends first, the write may be in a log.
@@ -83,8 +83,8 @@ impl<S: StateMachine> Handle<S> {
 
     /// Returns the identity of the replicated state. `None` only before the first write, and in a
     /// member that has not received it yet. After [`Handle::barrier`] it is known.
-    pub fn store(&self) -> Option<StoreId> {
-        self.view.store()
+    pub fn cluster_id(&self) -> Option<ClusterId> {
+        self.view.cluster_id()
     }
 
     /// Returns a receiver that sees a change after each batch of writes that was applied here.
@@ -137,7 +137,7 @@ impl<S: StateMachine> Handle<S> {
         &self.own_urls
     }
 
-    fn send(&self, proposal: Proposal<S::Answer>) -> Result<(), Rejection> {
+    fn send(&self, proposal: Proposal<S::Output>) -> Result<(), Rejection> {
         self.proposals.try_send(proposal).map_err(|error| match error {
             mpsc::error::TrySendError::Full(_) => Rejection::Busy,
             mpsc::error::TrySendError::Closed(_) => Rejection::Stopping,

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use tracing::info;
 
 use super::StartError;
-use crate::channel::{ChangeFailure, Directory, Newcomer};
+use crate::channel::{ChangeFailure, Directory, JoinRequest};
 use crate::cluster::{Introduction, Member, PeerUrl};
 use crate::transport::{self, IntroduceError};
 
@@ -21,12 +21,12 @@ const LOG_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Asks the members at these URLs to add this one, until one has. Returns the new ID.
 pub async fn ask_for_id(others: &[PeerUrl], own_urls: Vec<PeerUrl>, directory: Directory) -> Result<u64, StartError> {
-    let newcomer = Newcomer { id: 0, urls: own_urls, stays_learner: false, directory: Some(directory) };
+    let join_request = JoinRequest { id: 0, urls: own_urls, stays_learner: false, directory: Some(directory) };
     let mut waiting = Waiting::default();
     loop {
         let mut answers = Vec::new();
         for url in others {
-            match transport::join(&newcomer, url).await {
+            match transport::join(&join_request, url).await {
                 Ok(Ok(id)) => return Ok(id),
                 Ok(Err(refused @ (ChangeFailure::Invalid(_) | ChangeFailure::Conflict(_)))) => {
                     return Err(StartError::NotTaken { url: url.clone(), refused });
@@ -47,7 +47,7 @@ pub async fn find_cluster(
     command_format: u32,
     patience: Duration,
 ) -> Result<Introduction, StartError> {
-    let not_added = |refusals| StartError::NotAdded { id: own.id, refusals };
+    let not_added = |rejections| StartError::NotAdded { id: own.id, rejections };
     if others.is_empty() {
         return Err(not_added("the list of members has no other member to ask".to_owned()));
     }
@@ -55,23 +55,23 @@ pub async fn find_cluster(
     let deadline = Instant::now() + patience;
     let mut waiting = Waiting::default();
     loop {
-        let (mut refusals, mut silent) = (Vec::new(), Vec::new());
+        let (mut rejections, mut silent) = (Vec::new(), Vec::new());
         for url in others {
             match transport::introduce(own.id, &own.urls, command_format, url).await {
                 Ok(body) => match serde_json::from_slice::<Introduction>(&body) {
-                    Ok(introduction) if introduction.store.is_some() => return Ok(introduction),
-                    Ok(_) => refusals.push(format!("{url} has no leader yet")),
-                    Err(error) => refusals.push(format!("{url} gives an answer that cannot be read: {error}")),
+                    Ok(introduction) if introduction.cluster_id.is_some() => return Ok(introduction),
+                    Ok(_) => rejections.push(format!("{url} has no leader yet")),
+                    Err(error) => rejections.push(format!("{url} gives an answer that cannot be read: {error}")),
                 },
-                Err(IntroduceError::NotAMember(reason)) => refusals.push(format!("{url} says: {reason}")),
+                Err(IntroduceError::NotAMember(reason)) => rejections.push(format!("{url} says: {reason}")),
                 Err(IntroduceError::Removed) => return Err(StartError::WasRemoved { id: own.id }),
                 Err(IntroduceError::Unreachable(error)) => silent.push(error),
             }
         }
         if silent.len() < others.len() && Instant::now() > deadline {
-            return Err(not_added(refusals.join("; ")));
+            return Err(not_added(rejections.join("; ")));
         }
-        waiting.next("joining: waiting for a member that knows this one", &[refusals, silent].concat()).await;
+        waiting.next("joining: waiting for a member that knows this one", &[rejections, silent].concat()).await;
     }
 }
 

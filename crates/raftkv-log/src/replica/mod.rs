@@ -33,7 +33,7 @@ use self::listen::listen;
 pub use self::seen::{set_window_size, window_size};
 pub use self::start::{Options, Owner, Start, StartError, owner};
 use crate::channel::{self, Directory, Leadership};
-use crate::cluster::{ClientUrl, Introduction, Member, PeerUrl, Profile, cluster_id, separation};
+use crate::cluster::{ClientUrl, Introduction, Member, PeerUrl, Profile, bootstrap_hash, separation};
 use crate::metrics::Metrics;
 use crate::node::{self, Node, NodeIo, Rules};
 use crate::state_machine::StateMachine;
@@ -157,10 +157,10 @@ impl<S: StateMachine> Prepared<S> {
                     return Err(StartError::NothingToResume { data_dir: options.data_dir });
                 }
                 Start::Enter(_) if options.own_urls.is_none() => return Err(StartError::NoAddress { id: options.id }),
-                Start::Found(members) | Start::Join(members) if urls_of(members, options.id).is_none() => {
+                Start::Bootstrap(members) | Start::Join(members) if urls_of(members, options.id).is_none() => {
                     return Err(StartError::NotListed { id: options.id });
                 }
-                Start::Enter(_) | Start::Found(_) | Start::Join(_) => {}
+                Start::Enter(_) | Start::Bootstrap(_) | Start::Join(_) => {}
             }
         }
         let lock = Arc::new(lock(&options).await?);
@@ -195,7 +195,7 @@ impl<S: StateMachine> Prepared<S> {
 
     /// Returns the founding members if the data directory has never taken part in a cluster.
     pub fn first_start(&self) -> Option<&[Member]> {
-        self.opened.replay.is_fresh().then_some(&*self.opened.recovered.founders)
+        self.opened.replay.is_fresh().then_some(&*self.opened.recovered.initial_members)
     }
 
     async fn again(
@@ -220,7 +220,7 @@ impl<S: StateMachine> Prepared<S> {
             opened.replay.relocate_self(urls).map_err(StartError::OwnUrls)?;
         }
         let members = opened.replay.members_in_log();
-        check_cluster(&options, &members, &opened.recovered.founders)?;
+        check_cluster(&options, &members, &opened.recovered.initial_members)?;
         let own_urls = urls_of(&members, options.id).or_else(|| urls_of(options.start.members(), options.id));
         // A new member that was killed before it received the log does not find itself there.
         let own_urls = own_urls.or_else(|| options.own_urls.clone()).unwrap_or_default();
@@ -241,7 +241,7 @@ impl<S: StateMachine> Prepared<S> {
         let listed = options.start.members();
         let own_urls = options.own_urls.clone().or_else(|| urls_of(listed, options.id));
         let own_urls = own_urls.ok_or(StartError::NotListed { id: options.id })?;
-        if matches!(options.start, Start::Found(_)) {
+        if matches!(options.start, Start::Bootstrap(_)) {
             let separated = |one| listed.iter().find_map(|other| separation(one, other));
             if let Some(reason) = listed.iter().find_map(separated) {
                 return Err(StartError::Separated(reason));
@@ -251,7 +251,7 @@ impl<S: StateMachine> Prepared<S> {
         let listeners = listen(&options, &own_urls, listed).await?;
         let others = match &options.start {
             Start::Enter(others) => {
-                let directory = Directory { nonce: data_dir.nonce()?, command_format: S::FORMAT };
+                let directory = Directory { directory_id: data_dir.directory_id()?, command_format: S::FORMAT };
                 options.id = join::ask_for_id(others, own_urls.clone(), directory).await?;
                 Some(others.clone())
             }
@@ -259,19 +259,25 @@ impl<S: StateMachine> Prepared<S> {
                 let others = listed.iter().filter(|member| member.id != options.id);
                 Some(others.flat_map(|member| member.urls.clone()).collect())
             }
-            Start::Found(_) | Start::Resume | Start::Move { .. } => None,
+            Start::Bootstrap(_) | Start::Resume | Start::Move { .. } => None,
         };
-        let Introduction { cluster, store, founders, members } = match others {
+        let Introduction { bootstrap_hash, cluster_id, initial_members, members } = match others {
             Some(others) => {
                 let own = Member { id: options.id, urls: own_urls.clone() };
                 join::find_cluster(&own, &others, S::FORMAT, options.request_timeout).await?
             }
             None => {
-                let founders = options.start.members().to_vec();
-                Introduction { cluster: cluster_id(&founders), store: None, members: founders.clone(), founders }
+                let initial_members = options.start.members().to_vec();
+                Introduction {
+                    bootstrap_hash: bootstrap_hash(&initial_members),
+                    cluster_id: None,
+                    members: initial_members.clone(),
+                    initial_members,
+                }
             }
         };
-        let mut opened: Opened<S> = data_dir.create(cluster, options.id, store, &founders, now_micros())?;
+        let mut opened: Opened<S> =
+            data_dir.create(bootstrap_hash, options.id, cluster_id, &initial_members, now_micros())?;
         opened.replay.relocate_self(&own_urls).map_err(StartError::OwnUrls)?;
         info!(data_dir = %options.data_dir.display(), "first start: the data directory is new");
         let profile = profile(options.id, S::FORMAT);
@@ -285,7 +291,7 @@ impl<S: StateMachine> Prepared<S> {
         let Opened { identity, wal, snapshots, replay, applier, .. } = opened;
         info!(
             id = options.id,
-            cluster = %format_args!("{:016x}", identity.cluster),
+            bootstrap_hash = %format_args!("{:016x}", identity.bootstrap_hash),
             members = members.len(),
             applied = replay.applied(),
             "data directory open"
@@ -305,9 +311,9 @@ impl<S: StateMachine> Prepared<S> {
         let transport = Transport::start(
             transport::Settings {
                 id: options.id,
-                cluster: identity.cluster,
+                bootstrap_hash: identity.bootstrap_hash,
                 process: process.clone(),
-                store: replay.store(),
+                cluster_id: replay.cluster_id(),
                 replaces: identity.replaces.clone(),
                 urls: own_urls.clone(),
                 snapshots: Arc::new(Files(snapshots.clone())),
@@ -320,7 +326,7 @@ impl<S: StateMachine> Prepared<S> {
         );
         let settings = node::Settings {
             id: options.id,
-            cluster: identity.cluster,
+            bootstrap_hash: identity.bootstrap_hash,
             process,
             tick: options.tick,
             election_ticks: options.election_ticks,
@@ -347,7 +353,7 @@ impl<S: StateMachine> Prepared<S> {
         let node = async move {
             let outcome = node.await;
             // A member without a store may have heard it from a member of an older cluster.
-            if matches!(outcome, Err(node::Stopped::Removed)) && view.store().is_some() {
+            if matches!(outcome, Err(node::Stopped::Removed)) && view.cluster_id().is_some() {
                 note_removal(identity, options.data_dir).await;
             }
             outcome
@@ -398,15 +404,15 @@ async fn lock(options: &Options) -> Result<Lock, StartError> {
 /// Checks that a data directory belongs to the cluster in the options. Their list may be out of date,
 /// because the log knows the members. But if they share no address, another cluster is meant, and
 /// serving this one instead would be wrong.
-fn check_cluster(options: &Options, members: &[Member], founders: &[Member]) -> Result<(), StartError> {
+fn check_cluster(options: &Options, members: &[Member], initial_members: &[Member]) -> Result<(), StartError> {
     // A new member that was killed before it received the log knows only the founders. All of them
     // may be gone.
     let is_listed = |known: &[Member]| known.iter().any(|member| member.id == options.id);
     let expected = options.start.members();
-    if expected.is_empty() || (!is_listed(members) && !is_listed(founders)) {
+    if expected.is_empty() || (!is_listed(members) && !is_listed(initial_members)) {
         return Ok(());
     }
-    let is_known = |url: &PeerUrl| members.iter().chain(founders).any(|member| member.urls.contains(url));
+    let is_known = |url: &PeerUrl| members.iter().chain(initial_members).any(|member| member.urls.contains(url));
     if expected.iter().flat_map(|member| &member.urls).any(is_known) {
         return Ok(());
     }
@@ -463,14 +469,14 @@ mod tests {
 
     fn options(id: u64, urls: &[&str]) -> Options {
         let members = (1..).zip(urls).map(|(id, url)| member(id, url));
-        Options::new(id, Start::Found(members.collect()), PathBuf::new())
+        Options::new(id, Start::Bootstrap(members.collect()), PathBuf::new())
     }
 
     #[test]
     fn list_without_a_known_member_is_refused() {
-        let founders = [member(1, "http://a:1")];
+        let initial_members = [member(1, "http://a:1")];
         let members = [member(2, "http://b:1")];
-        let is_accepted = |urls| check_cluster(&options(2, urls), &members, &founders).is_ok();
+        let is_accepted = |urls| check_cluster(&options(2, urls), &members, &initial_members).is_ok();
         assert!(is_accepted(&["http://a:1", "http://x:1"]), "out of date, but of this cluster");
         assert!(is_accepted(&["http://x:1", "http://b:1"]));
         assert!(is_accepted(&["http://b:1", "http://x:1"]), "member 2 has moved up, as member 1 was removed");
@@ -480,7 +486,10 @@ mod tests {
     /// The list has today's members. The directory knows only founders that are gone.
     #[test]
     fn new_member_killed_early_may_start_again() {
-        let founders = [member(1, "http://a:1")];
-        assert!(check_cluster(&options(3, &["http://x:1", "http://b:1", "http://c:1"]), &founders, &founders).is_ok());
+        let initial_members = [member(1, "http://a:1")];
+        assert!(
+            check_cluster(&options(3, &["http://x:1", "http://b:1", "http://c:1"]), &initial_members, &initial_members)
+                .is_ok()
+        );
     }
 }

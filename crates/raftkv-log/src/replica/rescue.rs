@@ -17,12 +17,12 @@ use super::apply::{Applier, View};
 use super::data_dir::DataDir;
 use super::seen::SeenRequests;
 use super::{StartError, now_micros};
-use crate::cluster::{FOUNDING, LogPosition, Member, StoreId, cluster_id};
+use crate::cluster::{BOOTSTRAP, ClusterId, LogPosition, Member, bootstrap_hash};
 use crate::node::Policy;
 use crate::state_machine::StateMachine;
 use crate::wal::disk::{Disk, DiskError, RealDisk};
-use crate::wal::identity::{IDENTITY, Identity, LOG_DIR, Lock, SNAPSHOT_DIR, UNFINISHED_RESCUE};
-use crate::wal::snapshot::{Image, Meta, Snapshots};
+use crate::wal::identity::{IDENTITY, Identity, LOG_DIR, Lock, SNAPSHOT_DIR, UNFINISHED_RECOVERY};
+use crate::wal::snapshot::{Meta, SnapshotReader, Snapshots};
 use crate::wal::{self, Append, Recovered, Wal};
 
 /// The size of the first log segment of a new cluster.
@@ -34,7 +34,7 @@ pub struct Saved<S> {
     pub meta: Meta,
     pub state: View<S>,
     /// What cannot be read.
-    pub damage: Vec<wal::Error>,
+    pub corruption: Vec<wal::Error>,
 }
 
 /// A data directory that no member uses.
@@ -74,11 +74,11 @@ impl Unused {
         for part in [SNAPSHOT_DIR, LOG_DIR].map(|name| self.path.join(name)) {
             check_can_move(&part)?;
         }
-        let new = self.path.join(UNFINISHED_RESCUE);
+        let new = self.path.join(UNFINISHED_RECOVERY);
         if new.exists() {
             fs::remove_dir_all(&new).map_err(disk_error("remove", &new))?;
         }
-        let replaces = self.identity.replaces.iter().copied().chain(meta.store).collect();
+        let replaces = self.identity.replaces.iter().copied().chain(meta.cluster_id).collect();
         found(&new, own, &meta, state, replaces)?;
         Ok(swap(&self.path)?)
     }
@@ -87,7 +87,7 @@ impl Unused {
 /// Completes a rescue that was interrupted. Returns where the old files are, or `None` if there was
 /// none.
 pub fn finish(data_dir: &Path) -> Result<Option<PathBuf>, wal::Error> {
-    if !data_dir.join(UNFINISHED_RESCUE).exists() || data_dir.join(IDENTITY).exists() {
+    if !data_dir.join(UNFINISHED_RECOVERY).exists() || data_dir.join(IDENTITY).exists() {
         // It had not begun to replace anything.
         return Ok(None);
     }
@@ -98,10 +98,10 @@ pub fn finish(data_dir: &Path) -> Result<Option<PathBuf>, wal::Error> {
 /// Puts the new cluster into the place of the old one. A crash leaves a directory that refuses to
 /// start until this is repeated.
 fn swap(data_dir: &Path) -> Result<PathBuf, wal::Error> {
-    let new = data_dir.join(UNFINISHED_RESCUE);
+    let new = data_dir.join(UNFINISHED_RECOVERY);
     // The nonce is new, so no earlier rescue has used this name.
-    let nonce = Identity::load(&RealDisk, &new)?.map_or(0, |identity| identity.nonce);
-    let old = data_dir.join(format!("old-cluster-{nonce:016x}"));
+    let directory_id = Identity::load(&RealDisk, &new)?.map_or(0, |identity| identity.directory_id);
+    let old = data_dir.join(format!("old-cluster-{directory_id:016x}"));
     RealDisk.create_dir(&old)?;
     // Without its identity, the directory belongs to no member.
     for name in [IDENTITY, SNAPSHOT_DIR, LOG_DIR] {
@@ -138,23 +138,23 @@ fn check_can_move(part: &Path) -> Result<(), wal::Error> {
 
 /// Reads a backup.
 pub fn read_backup<S: StateMachine>(file: &Path) -> Result<Saved<S>, StartError> {
-    let (meta, mut image) = Image::open(RealDisk.open(file).map_err(wal::Error::from)?, file)?;
-    let applier = Applier::new(S::initial(FOUNDING.index));
+    let (meta, mut image) = SnapshotReader::open(RealDisk.open(file).map_err(wal::Error::from)?, file)?;
+    let applier = Applier::new(S::initial(BOOTSTRAP.index));
     applier.restore(meta.index, &mut image)?;
-    Ok(Saved { meta, state: applier.view(), damage: Vec::new() })
+    Ok(Saved { meta, state: applier.view(), corruption: Vec::new() })
 }
 
 /// Opens a snapshot or a backup. Returns its description and the image of the state, which is
 /// verified while it is read.
-pub fn open_image(file: &Path) -> Result<(Meta, Image), wal::Error> {
-    let (meta, mut image) = Image::open(RealDisk.open(file)?, file)?;
-    SeenRequests::read(&mut image).map_err(wal::Error::Image)?;
+pub fn open_data(file: &Path) -> Result<(Meta, SnapshotReader), wal::Error> {
+    let (meta, mut image) = SnapshotReader::open(RealDisk.open(file)?, file)?;
+    SeenRequests::read(&mut image).map_err(wal::Error::SnapshotReader)?;
     Ok((meta, image))
 }
 
 /// Verifies a backup without restoring it.
 pub fn verify_backup(file: &Path) -> Result<Meta, wal::Error> {
-    let (meta, image) = Image::open(RealDisk.open(file).map_err(wal::Error::from)?, file)?;
+    let (meta, image) = SnapshotReader::open(RealDisk.open(file).map_err(wal::Error::from)?, file)?;
     image.verify()?;
     Ok(meta)
 }
@@ -169,23 +169,23 @@ pub fn found<S: StateMachine>(
     own: Member,
     from: &Meta,
     state: &S,
-    replaces: Vec<StoreId>,
+    replaces: Vec<ClusterId>,
 ) -> Result<(), StartError> {
     let disk: Arc<dyn Disk> = Arc::new(RealDisk);
     let _lock = Lock::take(data_dir)?;
-    let (id, founders) = (own.id, vec![own]);
+    let (id, initial_members) = (own.id, vec![own]);
     let random = || disk.random().map(|number| number.max(1)).map_err(wal::Error::Random);
     let meta = Meta {
         index: from.index,
         term: from.term,
-        store: StoreId::new(random()?),
+        cluster_id: ClusterId::new(random()?),
         command_format: from.command_format,
         removed: from.removed.clone(),
-        ..Meta::founding(&founders)
+        ..Meta::bootstrap(&initial_members)
     };
     // A log without an identity keeps a server from taking an unfinished directory for a new one.
     let options = wal::Options { dir: data_dir.join(LOG_DIR), segment_bytes: SEGMENT_BYTES };
-    let (mut wal, _) = Wal::create(disk.clone(), &options, &founders, now_micros(), Arc::default())?;
+    let (mut wal, _) = Wal::create(disk.clone(), &options, &initial_members, now_micros(), Arc::default())?;
     let image = state.snapshot();
     // The new log has none of the old writes, so none of them can come twice.
     let seen = SeenRequests::default();
@@ -194,10 +194,10 @@ pub fn found<S: StateMachine>(
     let snapshot = Some((meta.index, meta.term));
     wal.append(&[Append { number: 1, snapshot, hard_state: Some(hard_state), ..Append::default() }])?;
     let identity = Identity {
-        cluster: cluster_id(&founders),
+        bootstrap_hash: bootstrap_hash(&initial_members),
         member: id,
-        nonce: random()?,
-        store: None,
+        directory_id: random()?,
+        cluster_id: None,
         replaces,
         has_log: true,
         is_removed: false,
@@ -212,7 +212,7 @@ pub struct Contents {
     pub entries: Option<(u64, LogPosition)>,
     pub segments: usize,
     /// Why no later entries can be read.
-    pub damage: Option<wal::Error>,
+    pub corruption: Option<wal::Error>,
     /// Place and file of each snapshot, the oldest first.
     pub snapshots: Vec<(LogPosition, PathBuf)>,
 }
@@ -220,13 +220,13 @@ pub struct Contents {
 /// Looks at the files of a data directory, without changing them.
 pub fn contents(data_dir: &Path) -> Result<Contents, wal::Error> {
     let disk: Arc<dyn Disk> = Arc::new(RealDisk);
-    let (Recovered { entries, segments, .. }, damage) = Recovered::read(disk.clone(), &data_dir.join(LOG_DIR))?;
+    let (Recovered { entries, segments, .. }, corruption) = Recovered::read(disk.clone(), &data_dir.join(LOG_DIR))?;
     let last = entries.last().map(|index| LogPosition { term: entries.term(index).unwrap_or(0), index });
     let entries = last.map(|last| (last.index + 1 - entries.len(), last));
     let snapshots = Snapshots::look(disk, data_dir);
     let found = snapshots.list()?.into_iter();
     let found = found.map(|(index, term)| (LogPosition { term, index }, snapshots.path(index, term)));
-    Ok(Contents { entries, segments, damage, snapshots: found.collect() })
+    Ok(Contents { entries, segments, corruption, snapshots: found.collect() })
 }
 
 /// Returns the newest snapshot that is intact, with the entries after it up to the first damage.
@@ -234,8 +234,8 @@ pub fn contents(data_dir: &Path) -> Result<Contents, wal::Error> {
 /// `identity` says whose directory this is. This changes nothing.
 pub fn save<S: StateMachine>(data_dir: &Path, identity: &Identity) -> Result<Saved<S>, StartError> {
     let disk: Arc<dyn Disk> = Arc::new(RealDisk);
-    let (mut recovered, damage) = Recovered::read(disk.clone(), &data_dir.join(LOG_DIR))?;
-    let mut damage: Vec<wal::Error> = damage.into_iter().collect();
+    let (mut recovered, corruption) = Recovered::read(disk.clone(), &data_dir.join(LOG_DIR))?;
+    let mut corruption: Vec<wal::Error> = corruption.into_iter().collect();
     let snapshots = Snapshots::look(disk.clone(), data_dir);
     let mut newest = None;
     for (index, term) in snapshots.list()?.into_iter().rev() {
@@ -244,10 +244,10 @@ pub fn save<S: StateMachine>(data_dir: &Path, identity: &Identity) -> Result<Sav
                 newest = Some(meta);
                 break;
             }
-            Err(error) => damage.push(error),
+            Err(error) => corruption.push(error),
         }
     }
-    let base = newest.as_ref().map_or(FOUNDING, |meta| LogPosition { term: meta.term, index: meta.index });
+    let base = newest.as_ref().map_or(BOOTSTRAP, |meta| LogPosition { term: meta.term, index: meta.index });
     let continues = recovered.entries.continues(base.index, base.term);
     if !continues && newest.is_none() {
         return Err(wal::Error::SnapshotMissing { dir: data_dir.join(SNAPSHOT_DIR), index: base.index }.into());
@@ -256,7 +256,7 @@ pub fn save<S: StateMachine>(data_dir: &Path, identity: &Identity) -> Result<Sav
     if let Some(index) = before_entries.or(recovered.compacted.map(|(index, _)| index))
         && index > base.index
     {
-        damage.push(wal::Error::SnapshotMissing { dir: data_dir.join(SNAPSHOT_DIR), index });
+        corruption.push(wal::Error::SnapshotMissing { dir: data_dir.join(SNAPSHOT_DIR), index });
     }
     if !continues {
         recovered.entries.clear();
@@ -270,10 +270,10 @@ pub fn save<S: StateMachine>(data_dir: &Path, identity: &Identity) -> Result<Sav
         metrics: Arc::default(),
     };
     let (_, replay, applier) = directory.restore(identity, &recovered, &snapshots, newest)?;
-    if replay.applied() == FOUNDING.index {
+    if replay.applied() == BOOTSTRAP.index {
         return Err(StartError::NothingToResume { data_dir: data_dir.to_owned() });
     }
-    Ok(Saved { meta: replay.meta(), state: applier.view(), damage })
+    Ok(Saved { meta: replay.meta(), state: applier.view(), corruption })
 }
 
 fn disk_error(operation: &'static str, path: &Path) -> impl FnOnce(io::Error) -> wal::Error {

@@ -43,7 +43,7 @@ pub struct Options {
 #[derive(Debug, Clone)]
 pub enum Start {
     /// A first start founds a cluster with these members. All of them start with the same list.
-    Found(Vec<Member>),
+    Bootstrap(Vec<Member>),
     /// A first start joins the cluster of these members. This member was added to the cluster before,
     /// and is in the list too.
     Join(Vec<Member>),
@@ -60,7 +60,7 @@ pub enum Start {
 impl Start {
     pub(super) fn members(&self) -> &[Member] {
         match self {
-            Start::Found(members) | Start::Join(members) | Start::Move { to: members, .. } => members,
+            Start::Bootstrap(members) | Start::Join(members) | Start::Move { to: members, .. } => members,
             Start::Enter(_) | Start::Resume => &[],
         }
     }
@@ -116,8 +116,8 @@ pub enum StartError {
          this machine under a new ID, with an empty directory", data_dir.display()
     )]
     AlreadyRemoved { id: u64, data_dir: PathBuf },
-    #[error("the cluster does not take member {id} ({refusals})")]
-    NotAdded { id: u64, refusals: String },
+    #[error("the cluster does not take member {id} ({rejections})")]
+    NotAdded { id: u64, rejections: String },
     #[error("the cluster does not take this member; {url} says: {refused}")]
     NotTaken { url: PeerUrl, refused: ChangeFailure },
     #[error("{url}, the URL of member {id}, leads to {ip}, which is another machine, but member {here} is at this one")]
@@ -137,13 +137,13 @@ pub enum StartError {
 pub struct Owner {
     pub id: u64,
     /// It has founded its cluster, and has not rescued it.
-    pub is_founder: bool,
+    pub is_initial_member: bool,
 }
 
 /// Returns the owner of a data directory. `None` if it has no log yet, or does not exist.
 pub fn owner(data_dir: &Path) -> Result<Option<Owner>, StartError> {
     let Some(identity) = Identity::load(&RealDisk, data_dir)? else { return Ok(None) };
     let has_log = identity.has_log || Wal::exists(&RealDisk, &data_dir.join(LOG_DIR))?;
-    let is_founder = identity.store.is_none() && identity.replaces.is_empty();
-    Ok(has_log.then_some(Owner { id: identity.member, is_founder }))
+    let is_initial_member = identity.cluster_id.is_none() && identity.replaces.is_empty();
+    Ok(has_log.then_some(Owner { id: identity.member, is_initial_member }))
 }

@@ -9,9 +9,9 @@ use raft::eraftpb::Message;
 use tokio::sync::{Notify, mpsc, oneshot};
 use tokio::time::timeout;
 
-use super::refusal::PeerRefusal;
+use super::rejection::PeerRejection;
 use super::{IO_TIMEOUT, locked};
-use crate::channel::{ChangeReply, Newcomer, Rejection, RequestId};
+use crate::channel::{ChangeReply, JoinRequest, Rejection, RequestId};
 use crate::cluster::{Member, Process};
 
 /// An event for the node.
@@ -45,9 +45,9 @@ pub enum Event {
     ///
     /// It claims this ID and these URLs; the transport cannot verify them. `command_format` is the
     /// newest that its version can apply. Dropping `reply` makes the joiner ask again.
-    Introduce { newcomer: Member, command_format: u32, reply: oneshot::Sender<Introduction> },
+    Introduce { join_request: Member, command_format: u32, reply: oneshot::Sender<Introduction> },
     /// A joiner asks for an ID. The answer comes when the change is committed.
-    Join { newcomer: Newcomer, reply: ChangeReply },
+    Join { join_request: JoinRequest, reply: ChangeReply },
     /// A process of a peer shows its data directory, and tells about itself, for the first time.
     ///
     /// The transport accepts the peer once the node has recorded the nonce and answers
@@ -68,9 +68,9 @@ pub enum Event {
     ConnectionRefused { peer: u64 },
     /// The peer refused this member. Repeated with each attempt to connect.
     ///
-    /// `OtherNonce`, `Superseded`, `NotAMember` and `Removed` come from the verified peer. The
+    /// `OtherDirectory`, `Superseded`, `NotAMember` and `Removed` come from the verified peer. The
     /// other refusals can come from any process at the peer's address.
-    Refused { peer: u64, refusal: PeerRefusal },
+    Rejected { peer: u64, rejection: PeerRejection },
 }
 
 /// The node's answer to [`Event::CheckPeer`].
@@ -80,7 +80,7 @@ pub enum PeerCheck {
     /// a member.
     Known,
     /// The ID belongs to another data directory.
-    OtherNonce,
+    OtherDirectory,
     NotAMember,
     Removed,
 }

@@ -16,7 +16,7 @@ use tokio::time::timeout;
 use super::dial::connect;
 use super::handshake::Responder;
 use super::peer::Peer;
-use super::refusal::{PeerRefusal, RequestError};
+use super::rejection::{PeerRejection, RequestError};
 use super::shared::Shared;
 use super::{IO_TIMEOUT, locked};
 
@@ -147,17 +147,17 @@ pub async fn verify_response<T>(
     let verified = match shared.identity.check_response(response.headers(), peer.id) {
         Ok(responder) => match shared.known_peers.check(&shared.events, peer.id, &responder.sender).await {
             Ok(()) => {
-                peer.note_store(responder.store);
+                peer.note_cluster_id(responder.cluster_id);
                 peer.check_incarnation(responder.sender.incarnation).map(|()| responder).map_err(RequestError::from)
             }
             Err(error) => Err(error),
         },
-        Err(refusal) => Err(refusal.into()),
+        Err(rejection) => Err(rejection.into()),
     };
     if let Err(error) = &verified {
-        shared.count_refused(error.token());
+        shared.count_rejected(error.token());
         // Both have learned their stores since they connected. The next handshake fails.
-        if *error == RequestError::Refused(PeerRefusal::AnotherStore) {
+        if *error == RequestError::Rejected(PeerRejection::AnotherCluster) {
             peer.disconnect();
         }
     }
@@ -168,16 +168,17 @@ pub async fn verify_response<T>(
 ///
 /// Some refusals make this process stop. Only the verified peer can send those: another process may
 /// have taken over the peer's address.
-pub async fn trusted_refusal<T>(shared: &Shared, peer: &Peer, response: &Response<T>) -> Option<PeerRefusal> {
-    let refusal = PeerRefusal::from_headers(response.headers())?;
-    match refusal {
-        PeerRefusal::ClusterMismatch
-        | PeerRefusal::AnotherStore
-        | PeerRefusal::WrongReceiver
-        | PeerRefusal::Version => Some(refusal),
-        PeerRefusal::Replaced => shared.identity.is_replaced_by(response.headers()).then_some(refusal),
-        PeerRefusal::OtherNonce | PeerRefusal::Superseded | PeerRefusal::NotAMember | PeerRefusal::Removed => {
-            verify_response(shared, peer, response).await.is_ok().then_some(refusal)
-        }
+pub async fn trusted_refusal<T>(shared: &Shared, peer: &Peer, response: &Response<T>) -> Option<PeerRejection> {
+    let rejection = PeerRejection::from_headers(response.headers())?;
+    match rejection {
+        PeerRejection::BootstrapMismatch
+        | PeerRejection::AnotherCluster
+        | PeerRejection::WrongReceiver
+        | PeerRejection::Version => Some(rejection),
+        PeerRejection::Replaced => shared.identity.is_replaced_by(response.headers()).then_some(rejection),
+        PeerRejection::OtherDirectory
+        | PeerRejection::Superseded
+        | PeerRejection::NotAMember
+        | PeerRejection::Removed => verify_response(shared, peer, response).await.is_ok().then_some(rejection),
     }
 }

@@ -64,7 +64,7 @@ pub enum FrameError {
 }
 
 impl FrameError {
-    /// Returns the value of `X-Raft-Refusal`, which is the reason in the metrics too.
+    /// Returns the value of `X-Raft-AdmitError`, which is the reason in the metrics too.
     pub fn token(self) -> &'static str {
         match self {
             FrameError::TooLong(_) => "frame-too-long",

@@ -12,8 +12,8 @@ use http_body_util::Full;
 use hyper::header::{HOST, HeaderMap, HeaderName, HeaderValue};
 use hyper::{Method, Request};
 
-use super::refusal::{PeerRefusal, RequestError};
-use crate::cluster::{Member, PeerUrl, Process, Profile, StoreId, URLS_MAX, format_stores, parse_stores};
+use super::rejection::{PeerRejection, RequestError};
+use crate::cluster::{ClusterId, Member, PeerUrl, Process, Profile, URLS_MAX, format_cluster_ids, parse_cluster_ids};
 
 /// The versions of the peer protocol that this member speaks: headers, endpoints, frames and the
 /// encoding of proposals.
@@ -43,7 +43,7 @@ const NEWEST: HeaderName = HeaderName::from_static("x-raft-newest-version");
 const PROFILE: HeaderName = HeaderName::from_static("x-raft-profile");
 const STORE: HeaderName = HeaderName::from_static("x-raft-store-id");
 const REPLACES: HeaderName = HeaderName::from_static("x-raft-replaces-store-id");
-const NONCE: HeaderName = HeaderName::from_static("x-raft-nonce");
+const DIRECTORY_ID: HeaderName = HeaderName::from_static("x-raft-nonce");
 const BOOT: HeaderName = HeaderName::from_static("x-raft-boot");
 const URLS: HeaderName = HeaderName::from_static("x-raft-peer-urls");
 const LEADER: HeaderName = HeaderName::from_static("x-raft-leader");
@@ -51,11 +51,11 @@ const LEADER: HeaderName = HeaderName::from_static("x-raft-leader");
 /// This member, as it identifies itself to peers.
 pub struct Identity {
     pub id: u64,
-    pub cluster: u64,
+    pub bootstrap_hash: u64,
     /// Set once this member knows it.
-    store: OnceLock<StoreId>,
+    cluster_id: OnceLock<ClusterId>,
     /// The stores of the lost clusters that this member has rescued.
-    replaces: Vec<StoreId>,
+    replaces: Vec<ClusterId>,
     sender: Sender,
     urls: HeaderValue,
 }
@@ -70,7 +70,7 @@ pub struct Sender {
 
 impl Sender {
     fn new(process: &Process) -> Self {
-        let incarnation = Incarnation { nonce: process.nonce, boot: process.boot };
+        let incarnation = Incarnation { directory_id: process.directory_id, boot: process.boot };
         Sender { incarnation, profile: format_profile(&process.profile) }
     }
 
@@ -81,8 +81,8 @@ impl Sender {
 
     /// Parses what the sender says about itself.
     pub fn process(&self) -> Result<Process, RequestError> {
-        let Incarnation { nonce, boot } = self.incarnation;
-        Ok(Process { nonce, boot, profile: parse_profile(&self.profile)? })
+        let Incarnation { directory_id, boot } = self.incarnation;
+        Ok(Process { directory_id, boot, profile: parse_profile(&self.profile)? })
     }
 }
 
@@ -90,7 +90,7 @@ impl Sender {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Incarnation {
     /// Identifies the data directory. A copy of the directory has the same nonce.
-    pub nonce: u64,
+    pub directory_id: u64,
     /// Rises with each start of a process on the directory.
     pub boot: u64,
 }
@@ -99,7 +99,7 @@ pub struct Incarnation {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Caller {
     pub id: u64,
-    pub store: Option<StoreId>,
+    pub cluster_id: Option<ClusterId>,
     pub sender: Sender,
     pub urls: Vec<PeerUrl>,
 }
@@ -107,38 +107,38 @@ pub struct Caller {
 /// The sender of a response.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Responder {
-    pub store: Option<StoreId>,
+    pub cluster_id: Option<ClusterId>,
     pub sender: Sender,
     /// The leader that the sender knows, 0 for none.
     pub leader: u64,
 }
 
 impl Identity {
-    pub fn new(id: u64, cluster: u64, process: &Process, urls: &[PeerUrl]) -> Self {
-        let (store, sender, urls) = (OnceLock::new(), Sender::new(process), format_urls(urls));
-        Identity { id, cluster, store, replaces: Vec::new(), sender, urls }
+    pub fn new(id: u64, bootstrap_hash: u64, process: &Process, urls: &[PeerUrl]) -> Self {
+        let (cluster_id, sender, urls) = (OnceLock::new(), Sender::new(process), format_urls(urls));
+        Identity { id, bootstrap_hash, cluster_id, replaces: Vec::new(), sender, urls }
     }
 
     /// Tells the members of these stores to stop.
-    pub fn replacing(self, replaces: Vec<StoreId>) -> Self {
+    pub fn replacing(self, replaces: Vec<ClusterId>) -> Self {
         Identity { replaces, ..self }
     }
 
     /// Whether the sender of a response has rescued the cluster of this member. Only such a member
     /// knows this one's store.
     pub fn is_replaced_by(&self, headers: &HeaderMap) -> bool {
-        let replaced = headers.get(&REPLACES).and_then(|stores| parse_stores(stores.to_str().ok()?));
-        self.store.get().is_some_and(|own| replaced.is_some_and(|replaced| replaced.contains(own)))
+        let replaced = headers.get(&REPLACES).and_then(|stores| parse_cluster_ids(stores.to_str().ok()?));
+        self.cluster_id.get().is_some_and(|own| replaced.is_some_and(|replaced| replaced.contains(own)))
     }
 
     /// Sets the store, which never changes.
-    pub fn set_store(&self, store: StoreId) {
-        self.store.get_or_init(|| store);
+    pub fn set_cluster_id(&self, cluster_id: ClusterId) {
+        self.cluster_id.get_or_init(|| cluster_id);
     }
 
     /// Whether a member with this store belongs to another cluster than this one.
-    pub fn is_another_store(&self, store: Option<StoreId>) -> bool {
-        store.is_some_and(|store| self.store.get().is_some_and(|own| *own != store))
+    pub fn is_another_cluster(&self, cluster_id: Option<ClusterId>) -> bool {
+        cluster_id.is_some_and(|cluster_id| self.cluster_id.get().is_some_and(|own| *own != cluster_id))
     }
 
     /// Returns the boot number of this process.
@@ -169,18 +169,19 @@ impl Identity {
         self.insert_sender(headers);
         headers.insert(LEADER, leader.into());
         if !self.replaces.is_empty() {
-            let stores = HeaderValue::try_from(format_stores(&self.replaces)).expect("numbers and commas are valid");
+            let stores =
+                HeaderValue::try_from(format_cluster_ids(&self.replaces)).expect("numbers and commas are valid");
             headers.insert(REPLACES, stores);
         }
     }
 
     fn insert_sender(&self, headers: &mut HeaderMap) {
         headers.insert(FROM, self.id.into());
-        headers.insert(CLUSTER, format_hex(self.cluster));
-        if let Some(store) = self.store.get() {
-            headers.insert(STORE, format_hex(store.get()));
+        headers.insert(CLUSTER, format_hex(self.bootstrap_hash));
+        if let Some(cluster_id) = self.cluster_id.get() {
+            headers.insert(STORE, format_hex(cluster_id.get()));
         }
-        headers.insert(NONCE, format_hex(self.sender.incarnation.nonce));
+        headers.insert(DIRECTORY_ID, format_hex(self.sender.incarnation.directory_id));
         headers.insert(BOOT, self.sender.incarnation.boot.into());
         headers.insert(PROFILE, self.sender.profile.clone());
         insert_versions(headers);
@@ -193,47 +194,47 @@ impl Identity {
         check_host_and_version(headers)?;
         let id = decimal(headers, &FROM).filter(|id| *id != 0).ok_or(RequestError::Malformed("X-Raft-From"))?;
         let to = decimal(headers, &TO).ok_or(RequestError::Malformed("X-Raft-To"))?;
-        let cluster = hex(headers, &CLUSTER).ok_or(RequestError::Malformed("X-Raft-Cluster-ID"))?;
-        let nonce = hex(headers, &NONCE).ok_or(RequestError::Malformed("X-Raft-Nonce"))?;
+        let bootstrap_hash = hex(headers, &CLUSTER).ok_or(RequestError::Malformed("X-Raft-Cluster-ID"))?;
+        let directory_id = hex(headers, &DIRECTORY_ID).ok_or(RequestError::Malformed("X-Raft-Nonce"))?;
         let boot = decimal(headers, &BOOT).ok_or(RequestError::Malformed("X-Raft-Boot"))?;
         let urls = urls(headers).ok_or(RequestError::Malformed("X-Raft-Peer-URLs"))?;
-        let store = store(headers);
-        if store.is_some_and(|store| self.replaces.contains(&store)) {
-            return Err(PeerRefusal::Replaced.into());
+        let cluster_id = cluster_id(headers);
+        if cluster_id.is_some_and(|cluster_id| self.replaces.contains(&cluster_id)) {
+            return Err(PeerRejection::Replaced.into());
         }
-        if cluster != self.cluster {
-            return Err(PeerRefusal::ClusterMismatch.into());
+        if bootstrap_hash != self.bootstrap_hash {
+            return Err(PeerRejection::BootstrapMismatch.into());
         }
         if to != self.id {
-            return Err(PeerRefusal::WrongReceiver.into());
+            return Err(PeerRejection::WrongReceiver.into());
         }
         if id == self.id {
             return Err(RequestError::Malformed("X-Raft-From is the receiver"));
         }
-        if self.is_another_store(store) {
-            return Err(PeerRefusal::AnotherStore.into());
+        if self.is_another_cluster(cluster_id) {
+            return Err(PeerRejection::AnotherCluster.into());
         }
-        Ok(Caller { id, store, sender: Sender::of(headers, Incarnation { nonce, boot }), urls })
+        Ok(Caller { id, cluster_id, sender: Sender::of(headers, Incarnation { directory_id, boot }), urls })
     }
 
     /// Checks that a response comes from member `peer` of this cluster.
     ///
     /// The caller still has to check the sender's nonce and boot number.
-    pub fn check_response(&self, headers: &HeaderMap, peer: u64) -> Result<Responder, PeerRefusal> {
-        if hex(headers, &CLUSTER) != Some(self.cluster) {
-            return Err(PeerRefusal::ClusterMismatch);
+    pub fn check_response(&self, headers: &HeaderMap, peer: u64) -> Result<Responder, PeerRejection> {
+        if hex(headers, &CLUSTER) != Some(self.bootstrap_hash) {
+            return Err(PeerRejection::BootstrapMismatch);
         }
-        let store = store(headers);
-        if self.is_another_store(store) {
-            return Err(PeerRefusal::AnotherStore);
+        let cluster_id = cluster_id(headers);
+        if self.is_another_cluster(cluster_id) {
+            return Err(PeerRejection::AnotherCluster);
         }
-        match (decimal(headers, &FROM), hex(headers, &NONCE), decimal(headers, &BOOT)) {
-            (Some(from), Some(nonce), Some(boot)) if from == peer => Ok(Responder {
-                store,
-                sender: Sender::of(headers, Incarnation { nonce, boot }),
+        match (decimal(headers, &FROM), hex(headers, &DIRECTORY_ID), decimal(headers, &BOOT)) {
+            (Some(from), Some(directory_id), Some(boot)) if from == peer => Ok(Responder {
+                cluster_id,
+                sender: Sender::of(headers, Incarnation { directory_id, boot }),
                 leader: decimal(headers, &LEADER).unwrap_or(0),
             }),
-            _ => Err(PeerRefusal::WrongReceiver),
+            _ => Err(PeerRejection::WrongReceiver),
         }
     }
 }
@@ -253,8 +254,8 @@ pub fn introduction_request(id: u64, own_urls: &[PeerUrl], command_format: u32) 
 }
 
 /// Creates the request of a joiner that has no ID yet. It names no cluster either.
-pub fn join_request(newcomer: Bytes) -> Request<Full<Bytes>> {
-    let mut request = Request::new(Full::new(newcomer));
+pub fn join_request(join_request: Bytes) -> Request<Full<Bytes>> {
+    let mut request = Request::new(Full::new(join_request));
     (*request.method_mut(), *request.uri_mut()) = (Method::POST, hyper::Uri::from_static(JOIN));
     let headers = request.headers_mut();
     headers.insert(HOST, PEER_HOST);
@@ -288,7 +289,7 @@ pub fn check_host_and_version(headers: &HeaderMap) -> Result<(), RequestError> {
     }
     match decimal(headers, &PROTOCOL) {
         Some(version) if VERSIONS.contains(&version) => Ok(()),
-        Some(_) => Err(PeerRefusal::Version.into()),
+        Some(_) => Err(PeerRejection::Version.into()),
         None => Err(RequestError::Malformed("X-Raft-Version")),
     }
 }
@@ -304,8 +305,8 @@ fn hex(headers: &HeaderMap, name: &HeaderName) -> Option<u64> {
     is_hex.then(|| u64::from_str_radix(text, 16).ok())?
 }
 
-fn store(headers: &HeaderMap) -> Option<StoreId> {
-    hex(headers, &STORE).and_then(StoreId::new)
+fn cluster_id(headers: &HeaderMap) -> Option<ClusterId> {
+    hex(headers, &STORE).and_then(ClusterId::new)
 }
 
 fn decimal(headers: &HeaderMap, name: &HeaderName) -> Option<u64> {
@@ -346,13 +347,13 @@ mod tests {
     fn process() -> Process {
         let client_urls = vec![ClientUrl::parse("https://kv.example:443").unwrap()];
         let profile = Profile { name: "Jürgen's\tmachine".to_owned(), client_urls, command_format: 3 };
-        Process { nonce: 0xabc, boot: 7, profile }
+        Process { directory_id: 0xabc, boot: 7, profile }
     }
 
-    fn identity(id: u64, cluster: u64) -> Identity {
+    fn identity(id: u64, bootstrap_hash: u64) -> Identity {
         Identity::new(
             id,
-            cluster,
+            bootstrap_hash,
             &process(),
             &[PeerUrl::parse("http://a:1").unwrap(), PeerUrl::parse("http://b:2").unwrap()],
         )
@@ -381,10 +382,10 @@ mod tests {
     fn request_is_checked_version_first_receiver_last() {
         let check = |headers: &HeaderMap| identity(2, 9).check_request(headers).unwrap_err();
         let mut headers = request(&identity(1, 8), 3);
-        assert_eq!(check(&headers), PeerRefusal::ClusterMismatch.into(), "the receiver differs too");
+        assert_eq!(check(&headers), PeerRejection::BootstrapMismatch.into(), "the receiver differs too");
         headers.insert(PROTOCOL, (VERSIONS.end() + 1).into());
-        assert_eq!(check(&headers), PeerRefusal::Version.into());
-        assert_eq!(check(&request(&identity(1, 9), 3)), PeerRefusal::WrongReceiver.into());
+        assert_eq!(check(&headers), PeerRejection::Version.into());
+        assert_eq!(check(&request(&identity(1, 9), 3)), PeerRejection::WrongReceiver.into());
         assert!(matches!(check(&request(&identity(2, 9), 2)), RequestError::Malformed(_)));
     }
 
@@ -396,7 +397,7 @@ mod tests {
             (TO, "+2"),
             (CLUSTER, "9"),
             (PROTOCOL, "one"),
-            (NONCE, "+00000000000000a"),
+            (DIRECTORY_ID, "+00000000000000a"),
             (BOOT, "-1"),
             (URLS, "http://a:1/"),
             (FROM, "18446744073709551616"),
@@ -419,12 +420,12 @@ mod tests {
         let receiver = identity(1, 9);
         assert_eq!(
             receiver.check_response(&headers, 2),
-            Ok(Responder { store: None, sender: Sender::new(&process()), leader: 3 })
+            Ok(Responder { cluster_id: None, sender: Sender::new(&process()), leader: 3 })
         );
-        assert_eq!(receiver.check_response(&headers, 4), Err(PeerRefusal::WrongReceiver));
-        assert_eq!(identity(1, 8).check_response(&headers, 2), Err(PeerRefusal::ClusterMismatch));
-        assert_eq!(receiver.check_response(&HeaderMap::new(), 2), Err(PeerRefusal::ClusterMismatch));
+        assert_eq!(receiver.check_response(&headers, 4), Err(PeerRejection::WrongReceiver));
+        assert_eq!(identity(1, 8).check_response(&headers, 2), Err(PeerRejection::BootstrapMismatch));
+        assert_eq!(receiver.check_response(&HeaderMap::new(), 2), Err(PeerRejection::BootstrapMismatch));
         headers.remove(BOOT);
-        assert_eq!(receiver.check_response(&headers, 2), Err(PeerRefusal::WrongReceiver));
+        assert_eq!(receiver.check_response(&headers, 2), Err(PeerRejection::WrongReceiver));
     }
 }

@@ -1,5 +1,5 @@
 //! A joiner asks a member for an ID, with `POST /raft/join`, and for the cluster and its members, with
-//! `GET /raft/cluster`.
+//! `GET /raft/bootstrap_hash`.
 //!
 //! The joiner cannot verify the answers, because it does not know the cluster yet. It trusts the URL
 //! that the operator gave it.
@@ -16,9 +16,9 @@ use super::dial::{Connected, connect_to, drive};
 use super::events::{Event, Introduction};
 use super::exchange::{describe_failure, read_response};
 use super::handshake::{check_introduction, introduction_request, join_request};
-use super::refusal::{PeerRefusal, RequestError};
+use super::rejection::{PeerRejection, RequestError};
 use super::shared::Shared;
-use crate::channel::{ChangeFailure, Newcomer};
+use crate::channel::{ChangeFailure, JoinRequest};
 use crate::cluster::PeerUrl;
 
 /// The largest description of a cluster.
@@ -53,14 +53,14 @@ pub async fn introduce(
     let response = exchanged.unwrap_or_else(|_| Err(format!("ask {ask}: no answer in time")));
     let response = response.map_err(IntroduceError::Unreachable)?;
     // The status alone proves nothing: the server at this URL may not be a member.
-    match PeerRefusal::from_headers(response.headers()) {
+    match PeerRejection::from_headers(response.headers()) {
         None if response.status() == StatusCode::OK => Ok(response.into_body()),
-        Some(PeerRefusal::NotAMember) => {
+        Some(PeerRejection::NotAMember) => {
             let text = String::from_utf8_lossy(response.body());
             let reason = text.lines().next().unwrap_or_default();
             Err(IntroduceError::NotAMember(reason.chars().take(REASON_CHARS_MAX).collect()))
         }
-        Some(PeerRefusal::Removed) => Err(IntroduceError::Removed),
+        Some(PeerRejection::Removed) => Err(IntroduceError::Removed),
         _ => Err(IntroduceError::Unreachable(format!("ask {ask}: {}", describe_failure(&response)))),
     }
 }
@@ -68,8 +68,8 @@ pub async fn introduce(
 /// Asks the member at URL `ask` to take a newcomer into its cluster. Returns the newcomer's ID.
 ///
 /// The error is text if the member gave no answer. Then it may have made the change.
-pub async fn join(newcomer: &Newcomer, ask: &PeerUrl) -> Result<Result<u64, ChangeFailure>, String> {
-    let body = serde_json::to_vec(newcomer).expect("a newcomer is plain data");
+pub async fn join(request: &JoinRequest, ask: &PeerUrl) -> Result<Result<u64, ChangeFailure>, String> {
+    let body = serde_json::to_vec(request).expect("a newcomer is plain data");
     // The member itself gives up after half of this time, and says so.
     let exchanged = timeout(2 * IO_TIMEOUT, exchange(join_request(body.into()), ask)).await;
     let response = exchanged.unwrap_or_else(|_| Err(format!("ask {ask}: no answer in time")))?;
@@ -90,9 +90,9 @@ async fn exchange(request: Request<Full<Bytes>>, ask: &PeerUrl) -> Result<Respon
 
 /// Answers a joiner. The node decides the answer.
 pub async fn respond<B>(shared: &Shared, request: &Request<B>) -> Result<Response<Full<Bytes>>, RequestError> {
-    let (newcomer, command_format) = check_introduction(request)?;
+    let (join_request, command_format) = check_introduction(request)?;
     // `Busy` makes the joiner ask again, which is safe because the question changes nothing.
-    let introduction = shared.events.ask(|reply| Event::Introduce { newcomer, command_format, reply }).await;
+    let introduction = shared.events.ask(|reply| Event::Introduce { join_request, command_format, reply }).await;
     match introduction.ok_or(RequestError::Busy)? {
         Introduction::Member { body } => {
             let mut response = Response::new(Full::new(body));
@@ -100,6 +100,6 @@ pub async fn respond<B>(shared: &Shared, request: &Request<B>) -> Result<Respons
             Ok(response)
         }
         Introduction::NotAMember(reason) => Err(RequestError::UnknownJoiner(reason)),
-        Introduction::Removed => Err(PeerRefusal::Removed.into()),
+        Introduction::Removed => Err(PeerRejection::Removed.into()),
     }
 }

@@ -6,7 +6,7 @@ use std::sync::Mutex;
 use super::events::{Event, EventSender, PeerCheck};
 use super::handshake::{Incarnation, Sender};
 use super::locked;
-use super::refusal::{PeerRefusal, RequestError};
+use super::rejection::{PeerRejection, RequestError};
 
 /// Remembers each [`PeerCheck::Known`], so that not every connection has to ask the node.
 #[derive(Default)]
@@ -50,9 +50,9 @@ impl KnownPeers {
                 known.processes.insert(peer, incarnation);
                 Ok(())
             }
-            PeerCheck::OtherNonce => Err(PeerRefusal::OtherNonce.into()),
-            PeerCheck::NotAMember => Err(PeerRefusal::NotAMember.into()),
-            PeerCheck::Removed => Err(PeerRefusal::Removed.into()),
+            PeerCheck::OtherDirectory => Err(PeerRejection::OtherDirectory.into()),
+            PeerCheck::NotAMember => Err(PeerRejection::NotAMember.into()),
+            PeerCheck::Removed => Err(PeerRejection::Removed.into()),
         }
     }
 

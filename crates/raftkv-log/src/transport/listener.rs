@@ -31,7 +31,7 @@ use super::introduce;
 use super::peer::Peer;
 use super::probe::Probe;
 use super::propose::{PROPOSE_BYTES_MAX, decode_proposals, encode_outcomes};
-use super::refusal::{PeerRefusal, REFUSAL, RequestError};
+use super::rejection::{PeerRejection, REFUSAL, RequestError};
 use super::shared::Shared;
 use super::snapshot::receive::receive_snapshot;
 use super::stream::send::MessageStream;
@@ -64,7 +64,7 @@ impl Protocol for Port {
         stop.run_until_cancelled(serve_connection(&self.0, connection, stop.clone())).await;
     }
 
-    async fn refuse(self, _: Connection) {
+    async fn reject(self, _: Connection) {
         tracing::warn!("closed a connection to the peer port: {CONNECTIONS_MAX} are open");
     }
 }
@@ -106,7 +106,7 @@ async fn respond(
     let mut response = match route(supervisor, connection, request).await {
         Ok(response) => response,
         Err(error) => {
-            shared.count_refused(error.token());
+            shared.count_rejected(error.token());
             tracing::debug!(%error, "refused a peer's request");
             error_response(&error)
         }
@@ -147,7 +147,7 @@ async fn route(
     let caller = shared.identity.check_request(request.headers()).inspect_err(|error| {
         // A cluster that the same machine founds again has the same ID, but another store.
         let is_stranger =
-            matches!(error, RequestError::Refused(PeerRefusal::ClusterMismatch | PeerRefusal::AnotherStore));
+            matches!(error, RequestError::Rejected(PeerRejection::BootstrapMismatch | PeerRejection::AnotherCluster));
         if is_stranger && !shared.has_met_strangers.swap(true, Ordering::Relaxed) {
             warn!(
                 "members of another cluster look for one of theirs at this address: if this machine has lost its data, stop \
@@ -193,8 +193,8 @@ async fn propose(shared: &Shared, peer: &Peer, body: Incoming) -> Result<Respons
 /// Adds a newcomer. Without an answer in time, it asks again, and gets the same ID.
 async fn join(shared: &Shared, body: Incoming) -> Result<Response<ResponseBody>, RequestError> {
     let body = read_body(shared, body, RECONFIGURE_BYTES_MAX).await?;
-    let newcomer = serde_json::from_slice(&body).map_err(|_| RequestError::Malformed("the newcomer"))?;
-    let answer = shared.events.ask(|reply| Event::Join { newcomer, reply }).await;
+    let join_request = serde_json::from_slice(&body).map_err(|_| RequestError::Malformed("the newcomer"))?;
+    let answer = shared.events.ask(|reply| Event::Join { join_request, reply }).await;
     Ok(json(serde_json::to_vec(&answer.ok_or(RequestError::Unanswered)?).expect("an answer is plain data").into()))
 }
 
@@ -252,13 +252,13 @@ fn error_response(error: &RequestError) -> Response<ResponseBody> {
         RequestError::Frame(_)
         | RequestError::Malformed(_)
         | RequestError::TooLarge
-        | RequestError::SnapshotDamaged
+        | RequestError::SnapshotCorrupt
         | RequestError::SnapshotMismatch
         | RequestError::SnapshotNotStored => {
             headers.insert(CONNECTION, HeaderValue::from_static("close"));
         }
         RequestError::NotFound
-        | RequestError::Refused(_)
+        | RequestError::Rejected(_)
         | RequestError::UnknownJoiner(_)
         | RequestError::Busy
         | RequestError::Unanswered => {}

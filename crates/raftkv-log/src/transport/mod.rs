@@ -26,7 +26,7 @@
 //!
 //! # Reading order
 //!
-//! 1. Formats, without I/O: `frame`, `propose`, `refusal`, `handshake`.
+//! 1. Formats, without I/O: `frame`, `propose`, `rejection`, `handshake`.
 //! 2. State: `log_throttle`, `events`, `outbox`, `snapshot/progress`, `peer`, `known_peers`,
 //!    `tasks`, `shared`.
 //! 3. Connections to a peer: `dial`, `exchange`, `stream`, `pipeline`, `probe`.
@@ -55,7 +55,7 @@ mod peer;
 mod pipeline;
 mod probe;
 mod propose;
-mod refusal;
+mod rejection;
 mod shared;
 mod snapshot;
 mod stream;
@@ -80,12 +80,12 @@ pub use self::forward::{ProposeError, RECONFIGURE_BYTES_MAX};
 pub use self::frame::{FRAME_BYTES_MAX, FRAME_ENTRIES_MAX, FRAME_OVERHEAD_BYTES};
 pub use self::introduce::{IntroduceError, introduce, join};
 pub use self::propose::PROPOSE_BYTES_MAX;
-pub use self::refusal::PeerRefusal;
+pub use self::rejection::PeerRejection;
 use self::shared::Shared;
 pub use self::snapshot::{SnapshotFiles, SnapshotSink};
 use self::supervisor::Supervisor;
 use crate::channel::{Rejection, RequestId};
-use crate::cluster::{Member, PeerUrl, Process, StoreId};
+use crate::cluster::{ClusterId, Member, PeerUrl, Process};
 use crate::metrics::Metrics;
 use crate::status::PeerStatus;
 
@@ -100,7 +100,7 @@ pub struct Transport {
 /// The identity of this member, and what the transport needs from the rest of the process.
 pub struct Settings {
     pub id: u64,
-    pub cluster: u64,
+    pub bootstrap_hash: u64,
     /// What this member says about itself.
     ///
     /// Peers refuse a member that comes back with another nonce. The boot number must be durable
@@ -108,9 +108,9 @@ pub struct Settings {
     /// processes on copies of one directory, they refuse the one with the lower number.
     pub process: Process,
     /// The store, if this member knows it already.
-    pub store: Option<StoreId>,
+    pub cluster_id: Option<ClusterId>,
     /// The stores of the lost clusters that this member has rescued. Their members are told to stop.
-    pub replaces: Vec<StoreId>,
+    pub replaces: Vec<ClusterId>,
     pub urls: Vec<PeerUrl>,
     pub metrics: Arc<Metrics>,
     pub snapshots: Arc<dyn SnapshotFiles>,
@@ -170,7 +170,7 @@ pub trait Peers: Send {
     fn set_leader(&self, leader: u64);
 
     /// Sets the store, once the node knows it. Members with another one are refused from now on.
-    fn set_store(&self, store: StoreId);
+    fn set_cluster_id(&self, cluster_id: ClusterId);
 
     /// Sets the members that the log lists.
     ///
@@ -233,8 +233,8 @@ impl Peers for Transport {
         self.supervisor.shared.set_leader(leader);
     }
 
-    fn set_store(&self, store: StoreId) {
-        self.supervisor.set_store(store);
+    fn set_cluster_id(&self, cluster_id: ClusterId) {
+        self.supervisor.set_cluster_id(cluster_id);
     }
 
     fn set_peers(&self, peers: Vec<Member>) {

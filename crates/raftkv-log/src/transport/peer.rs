@@ -15,9 +15,9 @@ use super::handshake::Incarnation;
 use super::locked;
 use super::log_throttle::LogThrottle;
 use super::outbox::Outbox;
-use super::refusal::PeerRefusal;
+use super::rejection::PeerRejection;
 use super::snapshot::progress::Transfers;
-use crate::cluster::{PeerUrl, StoreId};
+use crate::cluster::{ClusterId, PeerUrl};
 use crate::metrics::{self, Metrics};
 use crate::status::PeerStatus;
 use crate::window::{Seen, Window};
@@ -49,7 +49,7 @@ pub struct Peer {
     address: Mutex<Address>,
     received: Mutex<ReceivedFrames>,
     /// The store that the peer last named.
-    store: Mutex<Option<StoreId>>,
+    cluster_id: Mutex<Option<ClusterId>>,
     health: Mutex<Health>,
 }
 
@@ -108,7 +108,7 @@ struct Health {
 pub enum StreamState {
     Open,
     Unreachable,
-    Refused(PeerRefusal),
+    Rejected(PeerRejection),
 }
 
 impl Peer {
@@ -135,8 +135,8 @@ impl Peer {
                 connections: stop.child_token(),
             }),
             stop,
-            received: Mutex::new(ReceivedFrames::new(Incarnation { nonce: 0, boot: 0 })),
-            store: Mutex::default(),
+            received: Mutex::new(ReceivedFrames::new(Incarnation { directory_id: 0, boot: 0 })),
+            cluster_id: Mutex::default(),
             health: Mutex::default(),
         }
     }
@@ -179,13 +179,13 @@ impl Peer {
     }
 
     /// Notes the store that the peer names in a handshake, if it knows it.
-    pub fn note_store(&self, store: Option<StoreId>) {
-        *locked(&self.store) = store;
+    pub fn note_cluster_id(&self, cluster_id: Option<ClusterId>) {
+        *locked(&self.cluster_id) = cluster_id;
     }
 
     /// Returns the store that the peer last named.
-    pub fn store(&self) -> Option<StoreId> {
-        *locked(&self.store)
+    pub fn cluster_id(&self) -> Option<ClusterId> {
+        *locked(&self.cluster_id)
     }
 
     /// Returns the token that is cancelled when the URLs change or the peer is removed.
@@ -257,9 +257,10 @@ impl Peer {
     /// The older process has ended and its packets arrive late, or it runs on a copy of the
     /// directory and must stop. A new incarnation is recorded. Boot numbers of different
     /// directories are not compared: the node decides which directory is the member's.
-    pub fn check_incarnation(&self, incarnation: Incarnation) -> Result<(), PeerRefusal> {
+    pub fn check_incarnation(&self, incarnation: Incarnation) -> Result<(), PeerRejection> {
         let mut received = locked(&self.received);
-        if received.incarnation.nonce == incarnation.nonce && incarnation.boot < received.incarnation.boot {
+        if received.incarnation.directory_id == incarnation.directory_id && incarnation.boot < received.incarnation.boot
+        {
             if self.log_throttles.superseded.is_due() {
                 let (peer, boot, newest) = (self.id, incarnation.boot, received.incarnation.boot);
                 tracing::warn!(
@@ -269,7 +270,7 @@ impl Peer {
                     "refused an older process of this peer; check whether it runs twice"
                 );
             }
-            return Err(PeerRefusal::Superseded);
+            return Err(PeerRejection::Superseded);
         }
         if received.incarnation != incarnation {
             *received = ReceivedFrames::new(incarnation);
@@ -290,7 +291,7 @@ impl Peer {
             Seen::New => Ok(true),
             // A frame below the window counts as a repeat: raft tolerates every lost message, but
             // not every repeated one.
-            Seen::Repeat | Seen::TooOld => Ok(false),
+            Seen::Duplicate | Seen::TooOld => Ok(false),
         }
     }
 
@@ -314,7 +315,7 @@ impl Peer {
         match stream {
             StreamState::Open => tracing::info!(peer, "connected to peer"),
             StreamState::Unreachable => tracing::warn!(peer, error, "peer is unreachable"),
-            StreamState::Refused(refusal) => tracing::warn!(peer, error, "peer refused this member: {refusal}"),
+            StreamState::Rejected(rejection) => tracing::warn!(peer, error, "peer refused this member: {rejection}"),
         }
     }
 
@@ -367,14 +368,14 @@ mod tests {
 
     #[test]
     fn older_boot_on_same_directory_is_refused() {
-        let (peer, incarnation) = (unlisted_peer(), |nonce, boot| Incarnation { nonce, boot });
+        let (peer, incarnation) = (unlisted_peer(), |directory_id, boot| Incarnation { directory_id, boot });
         assert_eq!(peer.check_incarnation(incarnation(1, 5)), Ok(()));
         assert_eq!(peer.check_sequence(5, 1), Ok(true));
         assert_eq!(peer.check_incarnation(incarnation(1, 5)), Ok(()));
         assert_eq!(peer.check_sequence(5, 1), Ok(false), "a second handshake keeps the received sequence numbers");
         assert_eq!(peer.check_incarnation(incarnation(1, 6)), Ok(()));
         assert_eq!(peer.check_sequence(5, 2), Err(FrameError::OldBoot(5)), "open streams of the older boot end");
-        assert_eq!(peer.check_incarnation(incarnation(1, 5)), Err(PeerRefusal::Superseded));
+        assert_eq!(peer.check_incarnation(incarnation(1, 5)), Err(PeerRejection::Superseded));
         assert_eq!(peer.check_incarnation(incarnation(2, 1)), Ok(()), "the node decides between directories");
     }
 

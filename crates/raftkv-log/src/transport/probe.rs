@@ -26,14 +26,19 @@ const DRIFT_SECONDS_MAX: f64 = 1.0;
 pub struct Probe {
     pub id: u64,
     /// 16 hex digits, as in the headers.
-    pub cluster: String,
+    #[serde(rename = "cluster")]
+    pub bootstrap_hash: String,
     pub unix_micros: u64,
 }
 
 impl Probe {
     /// Returns this member's answer.
     pub fn new(identity: &Identity) -> Self {
-        Probe { id: identity.id, cluster: format!("{:016x}", identity.cluster), unix_micros: unix_micros() }
+        Probe {
+            id: identity.id,
+            bootstrap_hash: format!("{:016x}", identity.bootstrap_hash),
+            unix_micros: unix_micros(),
+        }
     }
 }
 

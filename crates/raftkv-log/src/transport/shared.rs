@@ -44,9 +44,9 @@ pub struct Shared {
 
 impl Shared {
     pub fn new(settings: Settings, events: mpsc::Sender<Event>, stop: CancellationToken) -> Arc<Shared> {
-        let Settings { id, cluster, process, store, replaces, urls, metrics, snapshots } = settings;
-        let identity = Identity::new(id, cluster, &process, &urls).replacing(replaces);
-        store.into_iter().for_each(|store| identity.set_store(store));
+        let Settings { id, bootstrap_hash, process, cluster_id, replaces, urls, metrics, snapshots } = settings;
+        let identity = Identity::new(id, bootstrap_hash, &process, &urls).replacing(replaces);
+        cluster_id.into_iter().for_each(|cluster_id| identity.set_cluster_id(cluster_id));
         Arc::new(Shared {
             identity,
             metrics,
@@ -95,7 +95,7 @@ impl Shared {
         }
         let is_new = peer.check_sequence(boot, sequence)?;
         if !is_new {
-            self.metrics.transport_repeats.inc();
+            self.metrics.transport_duplicates.inc();
         }
         Ok(is_new.then_some(message))
     }
@@ -109,7 +109,7 @@ impl Shared {
     }
 
     /// Counts a refused request, response or frame.
-    pub fn count_refused(&self, reason: &'static str) {
-        self.metrics.transport_refused.get_or_create(&Reason { reason }).inc();
+    pub fn count_rejected(&self, reason: &'static str) {
+        self.metrics.transport_rejected.get_or_create(&Reason { reason }).inc();
     }
 }

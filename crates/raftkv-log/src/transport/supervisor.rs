@@ -6,10 +6,10 @@ use std::sync::{Arc, Mutex};
 use super::handshake::Caller;
 use super::outbox::PIPELINE_WORKERS;
 use super::peer::Peer;
-use super::refusal::RequestError;
+use super::rejection::RequestError;
 use super::shared::Shared;
 use super::{locked, pipeline, probe, stream};
-use crate::cluster::{Member, PeerUrl, StoreId};
+use crate::cluster::{ClusterId, Member, PeerUrl};
 use crate::metrics::{self, Metrics};
 use crate::status::PeerStatus;
 
@@ -68,7 +68,7 @@ impl Supervisor {
     /// Adds the peer if the log does not list it, with the URLs that it names. This member may have
     /// been away while the peer joined, and may need the peer's entries to learn that.
     pub async fn admit(self: &Arc<Self>, caller: Caller) -> Result<Arc<Peer>, RequestError> {
-        let Caller { id, store, sender, urls } = caller;
+        let Caller { id, cluster_id, sender, urls } = caller;
         let incarnation = sender.incarnation;
         let known_peers = &self.shared.known_peers;
         known_peers.check(&self.shared.events, id, &sender).await?;
@@ -80,7 +80,7 @@ impl Supervisor {
         if let Some(peer) = peers.get(&id) {
             peer.check_incarnation(incarnation)?;
             peer.set_claimed_urls(urls);
-            peer.note_store(store);
+            peer.note_cluster_id(cluster_id);
             return Ok(peer.clone());
         }
         if peers.values().filter(|peer| !peer.is_listed()).count() >= UNLISTED_PEERS_MAX {
@@ -89,18 +89,18 @@ impl Supervisor {
         tracing::info!(peer = id, "a member connected that this member's log does not list yet");
         let peer = self.start(id, urls, false);
         peer.check_incarnation(incarnation)?;
-        peer.note_store(store);
+        peer.note_cluster_id(cluster_id);
         peers.insert(id, peer.clone());
         Ok(peer)
     }
 
     /// Sets the store of this member, and starts anew with the peers that have named another one.
-    pub fn set_store(self: &Arc<Self>, store: StoreId) {
+    pub fn set_cluster_id(self: &Arc<Self>, cluster_id: ClusterId) {
         let identity = &self.shared.identity;
-        identity.set_store(store);
+        identity.set_cluster_id(cluster_id);
         let mut peers = locked(&self.peers);
         let strangers: Vec<_> =
-            peers.values().filter(|peer| identity.is_another_store(peer.store())).cloned().collect();
+            peers.values().filter(|peer| identity.is_another_cluster(peer.cluster_id())).cloned().collect();
         for stranger in strangers {
             self.remove_from(&mut peers, stranger.id);
             if stranger.is_listed() {
@@ -190,9 +190,9 @@ mod tests {
     async fn peer_listed_while_given_up_stays() {
         let settings = Settings {
             id: 1,
-            cluster: 1,
+            bootstrap_hash: 1,
             process: Process::default(),
-            store: None,
+            cluster_id: None,
             replaces: Vec::new(),
             urls: vec![],
             metrics: Arc::default(),

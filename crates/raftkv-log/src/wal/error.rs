@@ -31,7 +31,7 @@ pub enum Error {
     #[error("{} is missing, but {} has data; {REPLACE_OR_RESTORE}", identity.display(), data.display())]
     IdentityMissing { identity: PathBuf, data: PathBuf },
     #[error("the rescue of {} was interrupted; run `raftkv recover` again", .0.display())]
-    RescueInterrupted(PathBuf),
+    RecoveryInterrupted(PathBuf),
     #[error(
         "the log in {} is missing; check that its volume is mounted. If the log is lost and the other members of the \
          cluster have a quorum, remove this member and add the machine under a new ID",
@@ -49,7 +49,7 @@ pub enum Error {
     #[error("the snapshot needs {needed_bytes} bytes, and {missing_bytes} of them are missing on the disk: {source}")]
     SnapshotTooLarge { needed_bytes: u64, missing_bytes: u64, source: DiskError },
     #[error("cannot write the state into a snapshot: {0}")]
-    Image(std::io::Error),
+    SnapshotReader(std::io::Error),
     #[error("a log record of {bytes} bytes does not fit into a frame of {max} bytes; increase --wal-segment-bytes")]
     RecordTooLarge { bytes: u64, max: u64 },
     #[error("the log stopped after an earlier error; restart the server")]

@@ -2,7 +2,7 @@
 
 use super::disk::{DiskError, DiskFile};
 use super::record::{FRAME_HEADER_BYTES, Frame, read_frame, read_frame_header};
-use super::segment::{HEADER_BYTES, Header};
+use super::segment::{HEADER_BYTES, SegmentHeader};
 
 /// The number of bytes to read at a time. A longer frame is still read as a whole. Tests use a
 /// small value, so that frames cross the end of the buffer in every way.
@@ -21,8 +21,8 @@ pub struct FrameReader {
 }
 
 impl FrameReader {
-    pub fn new(file: Box<dyn DiskFile>, header: &Header) -> Self {
-        let Header { salt, size_bytes, .. } = *header;
+    pub fn new(file: Box<dyn DiskFile>, header: &SegmentHeader) -> Self {
+        let SegmentHeader { salt, size_bytes, .. } = *header;
         let tail = HEADER_BYTES;
         FrameReader { file, size_bytes, salt, tail, buffer: Vec::new(), buffer_offset: tail }
     }

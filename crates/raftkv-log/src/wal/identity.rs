@@ -10,13 +10,13 @@ use std::path::{Path, PathBuf};
 use super::disk::{Disk, DiskError, create_private_dir, read_all};
 use super::error::Error;
 use super::segment;
-use crate::cluster::{StoreId, format_stores, parse_stores};
+use crate::cluster::{ClusterId, format_cluster_ids, parse_cluster_ids};
 
 const LOCK: &str = "LOCK";
 pub const IDENTITY: &str = "identity";
 /// A new cluster that takes the place of the one in this directory. It exists only while an
 /// operator rescues it.
-pub const UNFINISHED_RESCUE: &str = "new-cluster";
+pub const UNFINISHED_RECOVERY: &str = "new-cluster";
 const VERSION: u32 = 2;
 const TITLE: &str = "raftkv identity, format ";
 
@@ -55,15 +55,15 @@ impl Lock {
 /// The content of the file `identity`.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Identity {
-    pub cluster: u64,
+    pub bootstrap_hash: u64,
     /// 0 while the member asks a cluster for an ID.
     pub member: u64,
     /// Random and never 0. It is chosen when the directory is first used.
-    pub nonce: u64,
+    pub directory_id: u64,
     /// The store that a joining member was told to expect. A founder learns it from its log.
-    pub store: Option<StoreId>,
+    pub cluster_id: Option<ClusterId>,
     /// The stores of the lost clusters that this member has rescued. Their members have to stop.
-    pub replaces: Vec<StoreId>,
+    pub replaces: Vec<ClusterId>,
     /// The log was created. If it is missing now, it was lost.
     pub has_log: bool,
     /// The member was removed from the cluster, for good.
@@ -76,8 +76,8 @@ impl Identity {
     pub fn load(disk: &dyn Disk, data_dir: &Path) -> Result<Option<Identity>, Error> {
         let path = data_dir.join(IDENTITY);
         if disk.size(&path)?.is_none() {
-            if disk.size(&data_dir.join(UNFINISHED_RESCUE))?.is_some() {
-                return Err(Error::RescueInterrupted(data_dir.to_owned()));
+            if disk.size(&data_dir.join(UNFINISHED_RECOVERY))?.is_some() {
+                return Err(Error::RecoveryInterrupted(data_dir.to_owned()));
             }
             let (log, snapshots) = (data_dir.join(LOG_DIR), data_dir.join(SNAPSHOT_DIR));
             // An interrupted restore leaves a snapshot without a log.
@@ -98,16 +98,23 @@ impl Identity {
     pub fn create(
         disk: &dyn Disk,
         data_dir: &Path,
-        cluster: u64,
+        bootstrap_hash: u64,
         member: u64,
-        store: Option<StoreId>,
+        cluster_id: Option<ClusterId>,
     ) -> Result<Identity, Error> {
-        let mut nonce = Identity::load(disk, data_dir)?.map_or(0, |begun| begun.nonce);
-        while nonce == 0 {
-            nonce = disk.random().map_err(Error::Random)?;
+        let mut directory_id = Identity::load(disk, data_dir)?.map_or(0, |begun| begun.directory_id);
+        while directory_id == 0 {
+            directory_id = disk.random().map_err(Error::Random)?;
         }
-        let identity =
-            Identity { cluster, member, nonce, store, replaces: Vec::new(), has_log: false, is_removed: false };
+        let identity = Identity {
+            bootstrap_hash,
+            member,
+            directory_id,
+            cluster_id,
+            replaces: Vec::new(),
+            has_log: false,
+            is_removed: false,
+        };
         identity.save(disk, data_dir)?;
         Ok(identity)
     }
@@ -144,12 +151,12 @@ impl Identity {
     }
 
     fn to_text(&self) -> String {
-        let Identity { cluster, member, nonce, store, replaces, has_log, is_removed } = self;
-        let store = store.map_or(0, StoreId::get);
-        let replaces = format_stores(replaces);
+        let Identity { bootstrap_hash, member, directory_id, cluster_id, replaces, has_log, is_removed } = self;
+        let cluster_id = cluster_id.map_or(0, ClusterId::get);
+        let replaces = format_cluster_ids(replaces);
         let [log, removed] = [has_log, is_removed].map(|flag| u64::from(*flag));
         let lines = format!(
-            "{TITLE}{VERSION}\ncluster {cluster:016x}\nmember {member}\nnonce {nonce:016x}\nstore {store:016x}\n\
+            "{TITLE}{VERSION}\ncluster {bootstrap_hash:016x}\nmember {member}\nnonce {directory_id:016x}\nstore {cluster_id:016x}\n\
              replaces {replaces}\nlog {log}\nremoved {removed}\n"
         );
         let crc = crc32c::crc32c(lines.as_bytes());
@@ -157,16 +164,16 @@ impl Identity {
     }
 
     fn parse(bytes: &[u8], file: PathBuf) -> Result<Identity, Error> {
-        let damaged = |file, why: &str| Err(Error::Corrupt { file, offset: 0, why: why.to_owned() });
+        let corrupt = |file, why: &str| Err(Error::Corrupt { file, offset: 0, why: why.to_owned() });
         let Some((lines, crc)) = std::str::from_utf8(bytes).ok().and_then(|text| {
             let (lines, crc) = text.split_at_checked(text.len().checked_sub("crc32c 01234567\n".len())?)?;
             let crc = crc.strip_prefix("crc32c ")?.strip_suffix('\n')?;
             Some((lines, u32::from_str_radix(crc, 16).ok()?))
         }) else {
-            return damaged(file, "the last line is not a checksum");
+            return corrupt(file, "the last line is not a checksum");
         };
         if crc32c::crc32c(lines.as_bytes()) != crc {
-            return damaged(file, "the checksum does not match");
+            return corrupt(file, "the checksum does not match");
         }
         let mut lines = lines.lines();
         let version = lines.next().and_then(|line| line.strip_prefix(TITLE)?.parse().ok());
@@ -176,15 +183,15 @@ impl Identity {
         let mut text = |name: &str| lines.next()?.strip_prefix(name)?.strip_prefix(' ');
         let mut identity = || {
             let number = |text, radix| u64::from_str_radix(text, radix).ok();
-            let (cluster, member) = (number(text("cluster")?, 16)?, number(text("member")?, 10)?);
-            let (nonce, store) = (number(text("nonce")?, 16)?, StoreId::new(number(text("store")?, 16)?));
-            let replaces = parse_stores(text("replaces")?)?;
+            let (bootstrap_hash, member) = (number(text("cluster")?, 16)?, number(text("member")?, 10)?);
+            let (directory_id, cluster_id) = (number(text("nonce")?, 16)?, ClusterId::new(number(text("store")?, 16)?));
+            let replaces = parse_cluster_ids(text("replaces")?)?;
             let (has_log, is_removed) = (text("log")? == "1", text("removed")? == "1");
-            Some(Identity { cluster, member, nonce, store, replaces, has_log, is_removed })
+            Some(Identity { bootstrap_hash, member, directory_id, cluster_id, replaces, has_log, is_removed })
         };
         match version.and_then(|_| identity()) {
             Some(identity) => Ok(identity),
-            None => damaged(file, "a line is missing or invalid"),
+            None => corrupt(file, "a line is missing or invalid"),
         }
     }
 }
@@ -210,15 +217,23 @@ mod tests {
                         crc32c 2661c9ec\n";
 
     fn identity() -> Identity {
-        let (nonce, store) = (0x0123_4567_89ab_cdef, StoreId::new(0xa7));
-        Identity { cluster: 0xc1, member: 3, nonce, store, replaces: Vec::new(), has_log: true, is_removed: false }
+        let (directory_id, cluster_id) = (0x0123_4567_89ab_cdef, ClusterId::new(0xa7));
+        Identity {
+            bootstrap_hash: 0xc1,
+            member: 3,
+            directory_id,
+            cluster_id,
+            replaces: Vec::new(),
+            has_log: true,
+            is_removed: false,
+        }
     }
 
     #[test]
     fn identity_encoding_matches_golden_text() {
         assert_eq!(identity().to_text(), TEXT);
         assert_eq!(Identity::parse(TEXT.as_bytes(), PathBuf::new()).unwrap(), identity());
-        let replaces = [1, 2].into_iter().filter_map(StoreId::new).collect();
+        let replaces = [1, 2].into_iter().filter_map(ClusterId::new).collect();
         let rescued = Identity { replaces, ..identity() };
         assert!(rescued.to_text().contains("\nreplaces 0000000000000001,0000000000000002\n"));
         assert_eq!(Identity::parse(rescued.to_text().as_bytes(), PathBuf::new()).unwrap(), rescued);
@@ -236,10 +251,10 @@ mod tests {
         let one = Identity::create(&RealDisk, &data_dir, 7, 1, None).unwrap();
         assert_eq!(Identity::load(&RealDisk, &data_dir).unwrap().as_ref(), Some(&one));
         let again = Identity::create(&RealDisk, &data_dir, 8, 2, None).unwrap();
-        assert_eq!((again.nonce, again.member), (one.nonce, 2), "the first start was interrupted");
+        assert_eq!((again.directory_id, again.member), (one.directory_id, 2), "the first start was interrupted");
         drop(lock);
         fs::remove_dir_all(&data_dir).unwrap();
-        assert_ne!(Identity::create(&RealDisk, &data_dir, 7, 1, None).unwrap().nonce, one.nonce);
+        assert_ne!(Identity::create(&RealDisk, &data_dir, 7, 1, None).unwrap().directory_id, one.directory_id);
     }
 
     #[test]

@@ -17,7 +17,7 @@ use super::recovery;
 use super::segment::{self, ClosedSegment, FIRST_ID, HEADER_BYTES, Segment};
 use super::spare::Spare;
 use super::terms::Terms;
-use super::{Append, Options, Recovered, Room};
+use super::{Append, FreeSpace, Options, Recovered};
 use crate::cluster::Member;
 use crate::metrics::Metrics;
 
@@ -46,10 +46,10 @@ pub struct Wal {
 /// removed.
 #[derive(Debug)]
 struct Checkpoint {
-    founders: Vec<Member>,
+    initial_members: Vec<Member>,
     boot: u64,
     hard_state: Option<HardState>,
-    nonces: BTreeMap<u64, u64>,
+    directory_ids: BTreeMap<u64, u64>,
     /// Index and term of the entry before the first one.
     base: (u64, u64),
     last_index: u64,
@@ -61,7 +61,7 @@ pub(super) struct Stats {
     pub(super) segments: AtomicU64,
     pub(super) segments_bytes: AtomicU64,
     pub(super) active_bytes: AtomicU64,
-    pub(super) active_room_bytes: AtomicU64,
+    pub(super) active_available_bytes: AtomicU64,
     pub(super) syncs: AtomicU64,
     pub(super) written_bytes: AtomicU64,
     pub(super) cut_bytes: AtomicU64,
@@ -82,7 +82,7 @@ impl Wal {
     pub fn create(
         disk: Arc<dyn Disk>,
         options: &Options,
-        founders: &[Member],
+        initial_members: &[Member],
         now_micros: u64,
         metrics: Arc<Metrics>,
     ) -> Result<(Wal, Recovered), Error> {
@@ -95,25 +95,25 @@ impl Wal {
             Segment::draft(disk.as_ref(), &options.dir, spare.take()?, options.segment_bytes, FIRST_ID, 1)?;
         let mut frame = Vec::new();
         record::begin_frame(&mut frame);
-        record::put_founding(&mut frame, founders);
+        record::put_bootstrap(&mut frame, initial_members);
         record::put_boot(&mut frame, now_micros);
         active.write(&mut frame)?;
         active.publish(disk.as_ref(), &options.dir)?;
 
         let checkpoint = Checkpoint {
-            founders: founders.to_vec(),
+            initial_members: initial_members.to_vec(),
             boot: now_micros,
             hard_state: None,
-            nonces: BTreeMap::new(),
-            base: record::FOUNDING,
-            last_index: record::FOUNDING.0,
+            directory_ids: BTreeMap::new(),
+            base: record::BOOTSTRAP,
+            last_index: record::BOOTSTRAP.0,
         };
         let recovered = Recovered {
-            founders: founders.to_vec(),
+            initial_members: initial_members.to_vec(),
             boot: now_micros,
             hard_state: HardState::default(),
             entries: Entries::new(disk.clone(), &options.dir, FIRST_ID..=FIRST_ID, Terms::default()),
-            nonces: BTreeMap::new(),
+            directory_ids: BTreeMap::new(),
             compacted: None,
             cut_bytes: 0,
             segments: 1,
@@ -152,13 +152,13 @@ impl Wal {
         let replay = found.replay;
         let last_index = replay.last_index();
         let hard_state = replay.hard_state();
-        let founders = replay.founders.expect("recovery checks that the founding record exists");
+        let initial_members = replay.initial_members.expect("recovery checks that the founding record exists");
         let base = replay.base.expect("recovery checks that the log has a beginning");
         let checkpoint = Checkpoint {
-            founders: founders.clone(),
+            initial_members: initial_members.clone(),
             boot: now_micros.max(replay.boot.saturating_add(1)),
             hard_state: Some(hard_state.clone()),
-            nonces: replay.nonces.clone(),
+            directory_ids: replay.directory_ids.clone(),
             base,
             last_index,
         };
@@ -170,12 +170,12 @@ impl Wal {
         record::put_boot(&mut wal.frame, wal.checkpoint.boot);
         wal.flush()?;
         let recovered = Recovered {
-            founders,
+            initial_members,
             boot: wal.checkpoint.boot,
             hard_state,
             entries,
-            nonces: replay.nonces,
-            compacted: Some(base).filter(|base| *base != record::FOUNDING),
+            directory_ids: replay.directory_ids,
+            compacted: Some(base).filter(|base| *base != record::BOOTSTRAP),
             cut_bytes: found.cut_bytes,
             segments: wal.closed.len() + 1,
         };
@@ -248,13 +248,13 @@ impl Wal {
     }
 
     /// Returns `Full` if the disk had no space for the last spare segment.
-    pub fn room(&self) -> Room {
+    pub fn room(&self) -> FreeSpace {
         self.spare.room()
     }
 
     /// Returns the space left in the active segment and the spare.
-    pub fn room_bytes(&self) -> u64 {
-        self.active.room_bytes() + self.spare.room_bytes()
+    pub fn available_bytes(&self) -> u64 {
+        self.active.available_bytes() + self.spare.available_bytes()
     }
 
     /// Runs an operation. After an error or a panic, all later operations fail.
@@ -286,10 +286,10 @@ impl Wal {
                 record::put_hard_state(&mut self.frame, state);
                 self.checkpoint.hard_state = Some(state.clone());
             }
-            for (member, nonce) in &append.nonces {
-                self.reserve(record::NONCE_BYTES)?;
-                record::put_nonce(&mut self.frame, *member, *nonce);
-                self.checkpoint.nonces.insert(*member, *nonce);
+            for (member, directory_id) in &append.directory_ids {
+                self.reserve(record::DIRECTORY_ID_BYTES)?;
+                record::put_directory_id(&mut self.frame, *member, *directory_id);
+                self.checkpoint.directory_ids.insert(*member, *directory_id);
             }
         }
         self.flush()
@@ -334,7 +334,7 @@ impl Wal {
     /// it.
     fn put_checkpoint(&mut self) -> Result<(), Error> {
         let (mut records, checkpoint) = (Vec::new(), &self.checkpoint);
-        record::put_founding(&mut records, &checkpoint.founders);
+        record::put_bootstrap(&mut records, &checkpoint.initial_members);
         record::put_boot(&mut records, checkpoint.boot);
         // This record comes before the hard state, whose commit index refers to entries that are in
         // the log or compacted.
@@ -342,8 +342,8 @@ impl Wal {
         if let Some(state) = &checkpoint.hard_state {
             record::put_hard_state(&mut records, state);
         }
-        for (member, nonce) in &checkpoint.nonces {
-            record::put_nonce(&mut records, *member, *nonce);
+        for (member, directory_id) in &checkpoint.directory_ids {
+            record::put_directory_id(&mut records, *member, *directory_id);
         }
         self.reserve(records.len())?;
         self.frame.extend_from_slice(&records);
@@ -388,7 +388,7 @@ impl Wal {
         if self.frame.len() == record::FRAME_HEADER_BYTES {
             return Ok(());
         }
-        let fits = self.frame.len().next_multiple_of(record::FRAME_ALIGN) as u64 <= self.active.room_bytes();
+        let fits = self.frame.len().next_multiple_of(record::FRAME_ALIGN) as u64 <= self.active.available_bytes();
         let full = if fits { None } else { Some(self.rotate()?) };
         self.active.write(&mut self.frame)?;
         let started = Instant::now();
@@ -434,6 +434,6 @@ impl Wal {
         self.stats.segments_bytes.store(closed_bytes + self.active.header.size_bytes, Ordering::Relaxed);
         self.metrics.wal_segments.set(i64::try_from(segments).expect("the number of files fits an i64"));
         self.stats.active_bytes.store(self.active.tail, Ordering::Relaxed);
-        self.stats.active_room_bytes.store(self.active.room_bytes(), Ordering::Relaxed);
+        self.stats.active_available_bytes.store(self.active.available_bytes(), Ordering::Relaxed);
     }
 }

@@ -80,7 +80,7 @@ pub struct Append {
     pub entries: Vec<Entry>,
     pub hard_state: Option<HardState>,
     /// Member IDs and the nonces of their data directories.
-    pub nonces: Vec<(u64, u64)>,
+    pub directory_ids: Vec<(u64, u64)>,
 }
 
 impl Append {
@@ -89,14 +89,14 @@ impl Append {
         let entries: usize = self.entries.iter().map(record::entry_bytes).sum();
         let state = self.hard_state.as_ref().map_or(0, |_| record::HARD_STATE_BYTES);
         let snapshot = self.snapshot.map_or(0, |_| record::COMPACTED_BYTES);
-        (snapshot + entries + state + self.nonces.len() * record::NONCE_BYTES) as u64
+        (snapshot + entries + state + self.directory_ids.len() * record::DIRECTORY_ID_BYTES) as u64
     }
 }
 
 /// The content of a log when it was opened.
 #[derive(Debug, Clone)]
 pub struct Recovered {
-    pub founders: Vec<Member>,
+    pub initial_members: Vec<Member>,
     /// The number of this start. It is durable and higher than that of every earlier start.
     pub boot: u64,
     /// The last hard state. Its commit index covers all compacted entries, even if that commit
@@ -105,7 +105,7 @@ pub struct Recovered {
     /// Contiguous entries. They begin after `compacted`, or at index 2.
     pub entries: Entries,
     /// Member IDs and the nonces of their data directories.
-    pub nonces: BTreeMap<u64, u64>,
+    pub directory_ids: BTreeMap<u64, u64>,
     /// Index and term of the last entry that was compacted away or replaced by an installed
     /// snapshot.
     pub compacted: Option<(u64, u64)>,
@@ -119,28 +119,28 @@ impl Recovered {
     /// Reads a log without changing it, as far as it is intact. Also returns the damage.
     pub fn read(disk: Arc<dyn Disk>, dir: &Path) -> Result<(Self, Option<Error>), Error> {
         let ids = segment::ids(disk.as_ref(), dir)?;
-        let (replay, damage) = match recovery::recover(disk.as_ref(), dir) {
+        let (replay, corruption) = match recovery::recover(disk.as_ref(), dir) {
             Ok(whole) => (whole.replay, None),
-            Err(damage) => (recovery::read_until_damage(disk.as_ref(), dir, &ids).0, Some(damage)),
+            Err(corruption) => (recovery::read_until_corruption(disk.as_ref(), dir, &ids).0, Some(corruption)),
         };
         let (first, last) = (ids.first().copied().unwrap_or(1), ids.last().copied().unwrap_or(0));
         let recovered = Recovered {
-            founders: replay.founders.clone().unwrap_or_default(),
+            initial_members: replay.initial_members.clone().unwrap_or_default(),
             boot: replay.boot,
             hard_state: replay.hard_state(),
-            compacted: replay.base.filter(|base| *base != record::FOUNDING),
+            compacted: replay.base.filter(|base| *base != record::BOOTSTRAP),
             entries: Entries::new(disk, dir, first..=last, replay.entries),
-            nonces: replay.nonces,
+            directory_ids: replay.directory_ids,
             cut_bytes: 0,
             segments: ids.len(),
         };
-        Ok((recovered, damage))
+        Ok((recovered, corruption))
     }
 }
 
 /// Tells the node if the disk has space for the next segment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Room {
+pub enum FreeSpace {
     Ok,
     /// The disk is full. The node refuses proposals until the state is `Ok` again.
     Full,

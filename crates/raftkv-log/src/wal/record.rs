@@ -20,33 +20,33 @@ pub const FRAME_ALIGN: usize = 8;
 
 /// Index and term of the synthetic snapshot that every founding member starts from. The first entry
 /// of a log follows it.
-pub const FOUNDING: (u64, u64) = (1, 1);
+pub const BOOTSTRAP: (u64, u64) = (1, 1);
 
 /// Type u8, length u32.
 const RECORD_HEADER_BYTES: usize = 5;
 /// Term u64, index u64, type u8, context length u32, data length u32.
 const ENTRY_FIXED_BYTES: usize = 25;
 
-const KIND_FOUNDING: u8 = 1;
+const KIND_BOOTSTRAP: u8 = 1;
 const KIND_ENTRY: u8 = 2;
 const KIND_HARD_STATE: u8 = 3;
 const KIND_BOOT: u8 = 4;
-const KIND_NONCE: u8 = 5;
+const KIND_DIRECTORY_ID: u8 = 5;
 const KIND_COMPACTED: u8 = 6;
 
 /// A record of the log.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Record {
     /// The founding members of the cluster.
-    Founding(Vec<Member>),
+    Bootstrap(Vec<Member>),
     Entry(Entry),
     HardState(HardState),
     /// The boot number: each start of the node has a higher one.
     Boot(u64),
     /// The nonce of another member's data directory, as this member first saw it.
-    Nonce {
+    DirectoryId {
         member: u64,
-        nonce: u64,
+        directory_id: u64,
     },
     /// The entries up to `index`, which has the term `term`, were compacted away. The log holds the
     /// entries after `index` up to `last`. If `last` equals `index`, a snapshot replaced the whole
@@ -145,8 +145,8 @@ pub fn entry_bytes(entry: &Entry) -> usize {
 
 /// Number of bytes that [`put_hard_state`] appends.
 pub const HARD_STATE_BYTES: usize = RECORD_HEADER_BYTES + 24;
-/// Number of bytes that [`put_nonce`] appends.
-pub const NONCE_BYTES: usize = RECORD_HEADER_BYTES + 16;
+/// Number of bytes that [`put_directory_id`] appends.
+pub const DIRECTORY_ID_BYTES: usize = RECORD_HEADER_BYTES + 16;
 /// Number of bytes that [`put_compacted`] appends.
 pub const COMPACTED_BYTES: usize = RECORD_HEADER_BYTES + 24;
 
@@ -177,10 +177,10 @@ pub fn put_boot(out: &mut Vec<u8>, number: u64) {
     put_u64(out, number);
 }
 
-pub fn put_nonce(out: &mut Vec<u8>, member: u64, nonce: u64) {
-    put_header(out, KIND_NONCE, 16);
+pub fn put_directory_id(out: &mut Vec<u8>, member: u64, directory_id: u64) {
+    put_header(out, KIND_DIRECTORY_ID, 16);
     put_u64(out, member);
-    put_u64(out, nonce);
+    put_u64(out, directory_id);
 }
 
 pub fn put_compacted(out: &mut Vec<u8>, index: u64, term: u64, last: u64) {
@@ -191,10 +191,10 @@ pub fn put_compacted(out: &mut Vec<u8>, index: u64, term: u64, last: u64) {
 }
 
 /// The members are JSON, as in the description of a snapshot.
-pub fn put_founding(out: &mut Vec<u8>, founders: &[Member]) {
-    let founders = serde_json::to_vec(founders).expect("members are valid JSON");
-    put_header(out, KIND_FOUNDING, founders.len());
-    out.extend_from_slice(&founders);
+pub fn put_bootstrap(out: &mut Vec<u8>, initial_members: &[Member]) {
+    let initial_members = serde_json::to_vec(initial_members).expect("members are valid JSON");
+    put_header(out, KIND_BOOTSTRAP, initial_members.len());
+    out.extend_from_slice(&initial_members);
 }
 
 fn put_header(out: &mut Vec<u8>, kind: u8, len: usize) {
@@ -234,7 +234,7 @@ impl<'a> Decoder<'a> {
         let len = self.len()?;
         let mut body = Decoder(self.take(len)?);
         let record = match kind {
-            KIND_FOUNDING => Record::Founding(body.founders()?),
+            KIND_BOOTSTRAP => Record::Bootstrap(body.initial_members()?),
             KIND_ENTRY => Record::Entry(body.entry()?),
             KIND_HARD_STATE => {
                 let mut state = HardState::new();
@@ -242,7 +242,7 @@ impl<'a> Decoder<'a> {
                 Record::HardState(state)
             }
             KIND_BOOT => Record::Boot(body.u64()?),
-            KIND_NONCE => Record::Nonce { member: body.u64()?, nonce: body.u64()? },
+            KIND_DIRECTORY_ID => Record::DirectoryId { member: body.u64()?, directory_id: body.u64()? },
             KIND_COMPACTED => Record::Compacted { index: body.u64()?, term: body.u64()?, last: body.u64()? },
             _ => return Err(Malformed("a record has an unknown type")),
         };
@@ -266,10 +266,11 @@ impl<'a> Decoder<'a> {
         Ok(entry)
     }
 
-    fn founders(&mut self) -> Result<Vec<Member>, Malformed> {
-        let founders: Option<Vec<Member>> = serde_json::from_slice(std::mem::take(&mut self.0)).ok();
-        let founders = founders.filter(|founders| founders.iter().all(|member| member.id != 0));
-        founders.ok_or(Malformed("the founding members are invalid"))
+    fn initial_members(&mut self) -> Result<Vec<Member>, Malformed> {
+        let initial_members: Option<Vec<Member>> = serde_json::from_slice(std::mem::take(&mut self.0)).ok();
+        let initial_members =
+            initial_members.filter(|initial_members| initial_members.iter().all(|member| member.id != 0));
+        initial_members.ok_or(Malformed("the founding members are invalid"))
     }
 
     fn take(&mut self, len: usize) -> Result<&'a [u8], Malformed> {
@@ -307,11 +308,11 @@ mod tests {
 
     fn put(out: &mut Vec<u8>, record: &Record) {
         match record {
-            Record::Founding(founders) => put_founding(out, founders),
+            Record::Bootstrap(initial_members) => put_bootstrap(out, initial_members),
             Record::Entry(entry) => put_entry(out, entry),
             Record::HardState(state) => put_hard_state(out, state),
             Record::Boot(number) => put_boot(out, *number),
-            Record::Nonce { member, nonce } => put_nonce(out, *member, *nonce),
+            Record::DirectoryId { member, directory_id } => put_directory_id(out, *member, *directory_id),
             Record::Compacted { index, term, last } => put_compacted(out, *index, *term, *last),
         }
     }
@@ -337,12 +338,12 @@ mod tests {
         let member = (1u64.., urls)
             .prop_map(|(id, urls)| Member { id, urls: urls.iter().map(|url| PeerUrl::parse(url).unwrap()).collect() });
         prop_oneof![
-            proptest::collection::vec(member, 0..4).prop_map(Record::Founding),
+            proptest::collection::vec(member, 0..4).prop_map(Record::Bootstrap),
             (any::<u64>(), any::<u64>(), 0..3u8, bytes(), bytes())
                 .prop_map(|(term, index, kind, context, data)| Record::Entry(entry(term, index, kind, context, data))),
             any::<[u64; 3]>().prop_map(|[term, vote, commit]| Record::HardState(hard_state(term, vote, commit))),
             any::<u64>().prop_map(Record::Boot),
-            any::<[u64; 2]>().prop_map(|[member, nonce]| Record::Nonce { member, nonce }),
+            any::<[u64; 2]>().prop_map(|[member, directory_id]| Record::DirectoryId { member, directory_id }),
             any::<[u64; 3]>().prop_map(|[index, term, last]| Record::Compacted { index, term, last }),
         ]
     }
@@ -383,11 +384,11 @@ mod tests {
         let member = Member { id: 1, urls: vec![PeerUrl::parse("http://a:1").unwrap()] };
         let mut frame = Vec::new();
         begin_frame(&mut frame);
-        put_founding(&mut frame, &[member]);
+        put_bootstrap(&mut frame, &[member]);
         put_entry(&mut frame, &entry(2, 3, 1, b"c".to_vec(), b"data".to_vec()));
         put_hard_state(&mut frame, &hard_state(2, 1, 3));
         put_boot(&mut frame, 7);
-        put_nonce(&mut frame, 2, 0x0123_4567_89ab_cdef);
+        put_directory_id(&mut frame, 2, 0x0123_4567_89ab_cdef);
         put_compacted(&mut frame, 3, 2, 9);
         seal_frame(&mut frame, 0x5a17, 42);
         let hex: Vec<String> =

@@ -20,7 +20,7 @@ use super::error::Error;
 use super::frame_reader::{FrameReader, READ_BYTES};
 use super::record::{self, FRAME_ALIGN, FRAME_HEADER_BYTES, Record};
 use super::replay::Replay;
-use super::segment::{self, BadHeader, ClosedSegment, FIRST_ID, HEADER_BYTES, Header, Segment};
+use super::segment::{self, BadHeader, ClosedSegment, FIRST_ID, HEADER_BYTES, Segment, SegmentHeader};
 
 /// A log as recovery found it.
 pub struct RecoveredLog {
@@ -90,7 +90,7 @@ pub fn recover(disk: &dyn Disk, dir: &Path) -> Result<RecoveredLog, Error> {
 }
 
 /// Reads the segments up to the first damage, and returns it. The log may lack its beginning, too.
-pub fn read_until_damage(disk: &dyn Disk, dir: &Path, ids: &[u64]) -> (Replay, Option<Error>) {
+pub fn read_until_corruption(disk: &dyn Disk, dir: &Path, ids: &[u64]) -> (Replay, Option<Error>) {
     let replay = Replay::new(ids.first() == Some(&FIRST_ID));
     let mut scanner = Scanner { replay, closed: VecDeque::new(), previous: None };
     let mut last = None;
@@ -112,7 +112,7 @@ pub fn read_until_damage(disk: &dyn Disk, dir: &Path, ids: &[u64]) -> (Replay, O
 ///
 /// The payload of that frame does not matter. The header alone proves that the frame before it was
 /// durable once, because the log writes a frame only after the sync of the one before.
-fn find_later_frame(file: &dyn DiskFile, header: &Header, tail: u64) -> Result<Option<(u64, u64)>, DiskError> {
+fn find_later_frame(file: &dyn DiskFile, header: &SegmentHeader, tail: u64) -> Result<Option<(u64, u64)>, DiskError> {
     let mut bytes = Vec::new();
     for start in (tail + FRAME_ALIGN as u64..header.size_bytes).step_by(READ_BYTES) {
         // Each part overlaps the next one by the length of a header.
@@ -202,7 +202,7 @@ impl Scanner {
 
 /// A segment that is open for reading.
 pub struct OpenedSegment {
-    header: Header,
+    header: SegmentHeader,
     header_block: Vec<u8>,
     pub frames: FrameReader,
 }
@@ -212,14 +212,14 @@ pub fn open_segment(disk: &dyn Disk, path: &Path, id: u64) -> Result<OpenedSegme
     let file = disk.open(path)?;
     let file_bytes = file.size()?;
     let header_block = read(file.as_ref(), 0, file_bytes.min(HEADER_BYTES))?;
-    let header = match Header::decode(&header_block) {
+    let header = match SegmentHeader::decode(&header_block) {
         Ok(header) if header.id == id => header,
         Ok(header) => {
             let why = format!("the file was renamed: it contains segment {:016x}", header.id);
             return Err(corrupt(path, 0, why));
         }
         Err(BadHeader::OtherFormat { version }) => return Err(Error::OtherFormat { file: path.to_owned(), version }),
-        Err(BadHeader::Damaged) => return Err(corrupt(path, 0, "the segment header is invalid")),
+        Err(BadHeader::Corrupt) => return Err(corrupt(path, 0, "the segment header is invalid")),
     };
     if file_bytes < header.size_bytes {
         let why = format!("the file ends here, but its full size is {} bytes", header.size_bytes);

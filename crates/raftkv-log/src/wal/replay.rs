@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use raft::eraftpb::HardState;
 
-use super::record::{FOUNDING, Record};
+use super::record::{BOOTSTRAP, Record};
 use super::terms::Terms;
 use crate::cluster::Member;
 
@@ -12,10 +12,10 @@ use crate::cluster::Member;
 #[derive(Debug, Default)]
 pub struct Replay {
     /// `None` until the founding record was applied.
-    pub founders: Option<Vec<Member>>,
+    pub initial_members: Option<Vec<Member>>,
     pub boot: u64,
     pub hard_state: HardState,
-    pub nonces: BTreeMap<u64, u64>,
+    pub directory_ids: BTreeMap<u64, u64>,
     pub entries: Terms,
     /// Index and term of the entry before the first one.
     ///
@@ -28,17 +28,17 @@ impl Replay {
     /// Creates an empty state. `from_start` says that the records begin with the first one ever
     /// written.
     pub fn new(from_start: bool) -> Self {
-        Replay { base: from_start.then_some(FOUNDING), ..Replay::default() }
+        Replay { base: from_start.then_some(BOOTSTRAP), ..Replay::default() }
     }
 
     /// Applies a record. An error says why the record cannot follow the earlier ones.
     pub fn apply(&mut self, record: Record) -> Result<(), String> {
         match record {
-            Record::Founding(founders) => self.founders = Some(founders),
+            Record::Bootstrap(initial_members) => self.initial_members = Some(initial_members),
             Record::Boot(number) => self.boot = self.boot.max(number),
             Record::HardState(state) => self.hard_state = state,
-            Record::Nonce { member, nonce } => {
-                self.nonces.insert(member, nonce);
+            Record::DirectoryId { member, directory_id } => {
+                self.directory_ids.insert(member, directory_id);
             }
             Record::Entry(entry) => self.apply_entry(entry.index, entry.term)?,
             Record::Compacted { index, term, last } => self.apply_compaction(index, term, last)?,
@@ -98,7 +98,7 @@ impl Replay {
     /// can be durable before the commit index that allowed it.
     pub fn hard_state(&self) -> HardState {
         let mut state = self.hard_state.clone();
-        state.commit = state.commit.max(self.base.filter(|base| *base != FOUNDING).map_or(0, |(index, _)| index));
+        state.commit = state.commit.max(self.base.filter(|base| *base != BOOTSTRAP).map_or(0, |(index, _)| index));
         state
     }
 
@@ -108,7 +108,7 @@ impl Replay {
 
     /// Checks that the records form a complete log.
     pub fn check(&self) -> Result<(), String> {
-        if self.founders.is_none() {
+        if self.initial_members.is_none() {
             return Err("the record of the founding members is missing".to_owned());
         }
         if self.base.is_none() {
@@ -139,7 +139,7 @@ mod tests {
 
     fn replay(from_start: bool, records: Vec<Record>) -> Result<Vec<(u64, u64)>, String> {
         let mut replay = Replay::new(from_start);
-        replay.founders = Some(Vec::new());
+        replay.initial_members = Some(Vec::new());
         records.into_iter().try_for_each(|record| replay.apply(record))?;
         replay.check()?;
         let (first, end) = (replay.entries.first().unwrap_or(1), replay.entries.last().map_or(1, |last| last + 1));

@@ -44,7 +44,7 @@ static ZEROS: [u8; ZERO_AHEAD_BYTES_MAX as usize] = [0; ZERO_AHEAD_BYTES_MAX as 
 /// An open segment. Frames are appended at its tail.
 pub struct Segment {
     file: Box<dyn DiskFile>,
-    pub header: Header,
+    pub header: SegmentHeader,
     /// Offset of the next frame.
     pub tail: u64,
     /// The sequence number of the next frame.
@@ -70,7 +70,7 @@ impl Segment {
         first_sequence: u64,
     ) -> Result<Segment, Error> {
         let salt = disk.random().map_err(Error::Random)?;
-        let header = Header { id, salt, first_sequence, size_bytes };
+        let header = SegmentHeader { id, salt, first_sequence, size_bytes };
         let (mut file, written) = match spare {
             Some(file) => {
                 let mut magic = [0; MAGIC.len()];
@@ -108,14 +108,20 @@ impl Segment {
     }
 
     /// Reopens the last segment for appending, with the tail that recovery found.
-    pub fn resume(file: Box<dyn DiskFile>, header: Header, tail: u64, next_sequence: u64, last_index: u64) -> Segment {
+    pub fn resume(
+        file: Box<dyn DiskFile>,
+        header: SegmentHeader,
+        tail: u64,
+        next_sequence: u64,
+        last_index: u64,
+    ) -> Segment {
         // It is unknown which blocks after the tail were written before, so the next write adds zeros
         // again.
         Segment { file, header, tail, next_sequence, written: tail, zero_ahead_bytes: 0, last_index }
     }
 
     /// Returns the space left for frames.
-    pub fn room_bytes(&self) -> u64 {
+    pub fn available_bytes(&self) -> u64 {
         self.header.size_bytes - self.tail
     }
 
@@ -159,7 +165,7 @@ pub struct ClosedSegment {
 
 /// The header of a segment, in its first block.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Header {
+pub struct SegmentHeader {
     pub id: u64,
     /// Random. The checksum of every frame header starts from it.
     pub salt: u64,
@@ -172,13 +178,13 @@ pub struct Header {
 /// Why a block is not a valid header.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum BadHeader {
-    Damaged,
+    Corrupt,
     OtherFormat { version: u32 },
 }
 
-impl Header {
+impl SegmentHeader {
     pub fn encode(&self) -> Vec<u8> {
-        let Header { id, salt, first_sequence, size_bytes } = *self;
+        let SegmentHeader { id, salt, first_sequence, size_bytes } = *self;
         let mut block = Vec::with_capacity(HEADER_BYTES as usize);
         block.extend_from_slice(&MAGIC);
         block.extend_from_slice(&VERSION.to_le_bytes());
@@ -190,16 +196,19 @@ impl Header {
         block
     }
 
-    pub fn decode(block: &[u8]) -> Result<Header, BadHeader> {
-        let fields = block.get(..FIELDS_BYTES).ok_or(BadHeader::Damaged)?;
+    pub fn decode(block: &[u8]) -> Result<SegmentHeader, BadHeader> {
+        let fields = block.get(..FIELDS_BYTES).ok_or(BadHeader::Corrupt)?;
         let number = |at: usize| u64::from_le_bytes(fields[at..at + 8].try_into().expect("eight bytes"));
         if fields[..8] != MAGIC || fields[CRC_AT..CRC_END] != crc(fields) {
-            return Err(BadHeader::Damaged);
+            return Err(BadHeader::Corrupt);
         }
         match number(8) as u32 {
-            VERSION => {
-                Ok(Header { id: number(16), salt: number(24), first_sequence: number(32), size_bytes: number(40) })
-            }
+            VERSION => Ok(SegmentHeader {
+                id: number(16),
+                salt: number(24),
+                first_sequence: number(32),
+                size_bytes: number(40),
+            }),
             version => Err(BadHeader::OtherFormat { version }),
         }
     }
@@ -210,7 +219,7 @@ impl Header {
         match block.get(END_MARKER_AT..END_MARKER_AT + 8) {
             Some([0, 0, 0, 0, 0, 0, 0, 0]) => Ok(false),
             Some(marker) if *marker == self.salt.to_le_bytes() => Ok(true),
-            _ => Err(BadHeader::Damaged),
+            _ => Err(BadHeader::Corrupt),
         }
     }
 }
@@ -258,7 +267,7 @@ mod tests {
     use super::super::disk_memory::MemoryDisk;
     use super::*;
 
-    const HEADER: Header = Header { id: 2, salt: 0x5a17, first_sequence: 9, size_bytes: 0x2000 };
+    const HEADER: SegmentHeader = SegmentHeader { id: 2, salt: 0x5a17, first_sequence: 9, size_bytes: 0x2000 };
 
     #[test]
     fn header_encoding_matches_golden_bytes() {
@@ -267,7 +276,7 @@ mod tests {
             block[..56].chunks(8).map(|line| line.iter().map(|byte| format!("{byte:02x}")).collect()).collect();
         assert_eq!(hex, GOLDEN, "the format changed: describe it in docs/design/formats.md");
         assert_eq!(block.len() as u64, HEADER_BYTES);
-        assert_eq!(Header::decode(&block), Ok(HEADER));
+        assert_eq!(SegmentHeader::decode(&block), Ok(HEADER));
     }
 
     const GOLDEN: [&str; 7] = [
@@ -286,9 +295,9 @@ mod tests {
         for bit in 0..FIELDS_BYTES * 8 {
             let mut block = block.clone();
             block[bit / 8] ^= 1 << (bit % 8);
-            assert_eq!(Header::decode(&block), Err(BadHeader::Damaged), "bit {bit}");
+            assert_eq!(SegmentHeader::decode(&block), Err(BadHeader::Corrupt), "bit {bit}");
         }
-        assert_eq!(Header::decode(&block[..10]), Err(BadHeader::Damaged));
+        assert_eq!(SegmentHeader::decode(&block[..10]), Err(BadHeader::Corrupt));
     }
 
     #[test]
@@ -300,7 +309,7 @@ mod tests {
         for bit in END_MARKER_AT * 8..(END_MARKER_AT + 8) * 8 {
             let mut block = block.clone();
             block[bit / 8] ^= 1 << (bit % 8);
-            assert_eq!(HEADER.is_full(&block), Err(BadHeader::Damaged), "bit {bit}");
+            assert_eq!(HEADER.is_full(&block), Err(BadHeader::Corrupt), "bit {bit}");
         }
     }
 
@@ -310,7 +319,7 @@ mod tests {
         block[8] = 9;
         let crc = crc(&block);
         block[CRC_AT..CRC_END].copy_from_slice(&crc);
-        assert_eq!(Header::decode(&block), Err(BadHeader::OtherFormat { version: 9 }));
+        assert_eq!(SegmentHeader::decode(&block), Err(BadHeader::OtherFormat { version: 9 }));
     }
 
     #[test]

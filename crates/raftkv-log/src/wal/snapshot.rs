@@ -19,14 +19,14 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use self::image::ImageWriter;
-pub use self::image::{Image, etcd_padding};
+use self::image::SnapshotWriter;
+pub use self::image::{SnapshotReader, etcd_padding};
 pub use self::meta::Meta;
 use self::synced_appender::{Append, Outgoing, SyncedAppender};
 use super::disk::{Disk, DiskFile};
 use super::error::Error;
 use super::identity::SNAPSHOT_DIR;
-use super::record::FOUNDING;
+use super::record::BOOTSTRAP;
 
 const SUFFIX: &str = ".snap";
 /// The suffix of a file that is being written or received.
@@ -62,9 +62,9 @@ impl Snapshots {
     /// After an error there is no such snapshot. The exception is an error of the last directory
     /// sync, which may leave a complete one.
     pub fn write(&self, meta: &Meta, image: impl FnOnce(&mut dyn io::Write) -> io::Result<()>) -> Result<u64, Error> {
-        meta.check().map_err(|why| Error::Image(io::Error::other(why)))?;
+        meta.check().map_err(|why| Error::SnapshotReader(io::Error::other(why)))?;
         let mut unfinished = Unfinished::create(self)?;
-        let mut writer = ImageWriter::begin(&mut unfinished.file, meta, self.disk.random().map_err(Error::Random)?)?;
+        let mut writer = SnapshotWriter::begin(&mut unfinished.file, meta, self.disk.random().map_err(Error::Random)?)?;
         let outcome = image(&mut writer);
         writer.end(outcome)?;
         let size_bytes = unfinished.file.size_bytes();
@@ -89,9 +89,9 @@ impl Snapshots {
     }
 
     /// Opens a snapshot for restoring. Only the end of the image shows that it is complete.
-    pub fn read(&self, index: u64, term: u64) -> Result<(Meta, Image), Error> {
+    pub fn read(&self, index: u64, term: u64) -> Result<(Meta, SnapshotReader), Error> {
         let path = self.path(index, term);
-        let (meta, image) = Image::open(self.disk.open(&path)?, &path)?;
+        let (meta, image) = SnapshotReader::open(self.disk.open(&path)?, &path)?;
         if (meta.index, meta.term) != (index, term) {
             let why =
                 format!("the file was renamed: it contains the snapshot of entry {}, term {}", meta.index, meta.term);
@@ -115,7 +115,7 @@ impl Snapshots {
         last: u64,
         term_at: impl Fn(u64) -> Option<u64>,
     ) -> Result<Option<Meta>, Error> {
-        let mut damaged = None;
+        let mut corrupt = None;
         for (index, term) in self.list()?.into_iter().rev() {
             let is_in_log = match index {
                 _ if !(base.0..=last).contains(&index) => false,
@@ -131,13 +131,13 @@ impl Snapshots {
                 Ok(meta) => return Ok(Some(meta)),
                 Err(error @ Error::Corrupt { .. }) => {
                     tracing::warn!(%error, "a snapshot is damaged; looking for an older one");
-                    damaged = damaged.or(Some(error));
+                    corrupt = corrupt.or(Some(error));
                 }
                 Err(error) => return Err(error),
             }
         }
-        match damaged {
-            _ if base == FOUNDING => Ok(None),
+        match corrupt {
+            _ if base == BOOTSTRAP => Ok(None),
             Some(error) => Err(error),
             None => Err(Error::SnapshotMissing { dir: self.dir.clone(), index: base.0 }),
         }
@@ -200,7 +200,7 @@ pub fn send(
     image: impl FnOnce(&mut dyn io::Write) -> io::Result<()>,
 ) -> Result<(), Error> {
     let mut out = Outgoing { stream, len: 0 };
-    let mut writer = ImageWriter::begin(&mut out, meta, salt)?;
+    let mut writer = SnapshotWriter::begin(&mut out, meta, salt)?;
     let outcome = image(&mut writer);
     writer.end(outcome)
 }
@@ -271,7 +271,7 @@ impl Incoming {
             });
         }
         let Unfinished { snapshots, path, .. } = &self.unfinished;
-        let verified = Image::open(snapshots.disk.open(path)?, path).and_then(|(meta, image)| {
+        let verified = SnapshotReader::open(snapshots.disk.open(path)?, path).and_then(|(meta, image)| {
             image.verify()?;
             Ok(meta)
         });

@@ -15,7 +15,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use super::disk::{Disk, DiskFile};
 use super::error::Error;
 use super::segment::{HEADER_BYTES, draft_path};
-use super::{Options, Room};
+use super::{FreeSpace, Options};
 use crate::metrics::Metrics;
 
 const NAME: &str = "spare";
@@ -158,12 +158,12 @@ impl Spare {
     }
 
     /// Returns `Full` if the disk had no space for the last spare.
-    pub fn room(&self) -> Room {
-        if self.full.load(Ordering::Relaxed) { Room::Full } else { Room::Ok }
+    pub fn room(&self) -> FreeSpace {
+        if self.full.load(Ordering::Relaxed) { FreeSpace::Full } else { FreeSpace::Ok }
     }
 
     /// Returns the space for frames in the spare, or 0 if it is not ready.
-    pub fn room_bytes(&self) -> u64 {
+    pub fn available_bytes(&self) -> u64 {
         if self.is_ready() { self.segment_bytes - HEADER_BYTES } else { 0 }
     }
 
@@ -205,9 +205,9 @@ mod tests {
             let disk = MemoryDisk::new();
             open(&disk, SEGMENT_BYTES).prepare().unwrap();
             let (spare, fits) = (open(&disk, size), size == SEGMENT_BYTES);
-            assert_eq!(spare.room_bytes(), if fits { SEGMENT_BYTES - HEADER_BYTES } else { 0 });
+            assert_eq!(spare.available_bytes(), if fits { SEGMENT_BYTES - HEADER_BYTES } else { 0 });
             assert_eq!(disk.list(DIR.as_ref()).unwrap().len(), usize::from(fits), "{size} bytes");
-            assert_eq!((spare.take().unwrap().is_some(), spare.room_bytes()), (fits, 0));
+            assert_eq!((spare.take().unwrap().is_some(), spare.available_bytes()), (fits, 0));
             assert!(spare.take().unwrap().is_none(), "there was one spare at most");
         }
     }
@@ -232,9 +232,9 @@ mod tests {
         disk.set_content(old, vec![7; SEGMENT_BYTES as usize]);
         disk.set_capacity(Some(2 * SEGMENT_BYTES - 1));
         assert!(spare.prepare().unwrap_err().is_disk_full());
-        assert_eq!((spare.room(), spare.room_bytes()), (Room::Full, 0));
+        assert_eq!((spare.room(), spare.available_bytes()), (FreeSpace::Full, 0));
         spare.recycle(old).unwrap();
-        assert_eq!((spare.room(), spare.room_bytes()), (Room::Ok, SEGMENT_BYTES - HEADER_BYTES));
+        assert_eq!((spare.room(), spare.available_bytes()), (FreeSpace::Ok, SEGMENT_BYTES - HEADER_BYTES));
         spare.prepare().unwrap();
         assert_eq!(disk.used_bytes(), SEGMENT_BYTES, "there is a spare already");
     }
@@ -245,7 +245,7 @@ mod tests {
         let spare = open(&disk, SEGMENT_BYTES);
         disk.fail_at(disk.operations() + 1);
         assert!(!spare.prepare().unwrap_err().is_disk_full());
-        assert_eq!((spare.room(), spare.room_bytes(), disk.used_bytes()), (Room::Ok, 0, 0));
+        assert_eq!((spare.room(), spare.available_bytes(), disk.used_bytes()), (FreeSpace::Ok, 0, 0));
         spare.prepare().unwrap();
         assert!(spare.take().unwrap().is_some());
     }
@@ -258,8 +258,8 @@ mod tests {
         spare.prepare().unwrap();
         spare.take().unwrap().unwrap();
         disk.set_content(&Path::new(DIR).join(PREPARED), vec![0; SEGMENT_BYTES as usize]);
-        assert_eq!((spare.room_bytes(), disk.used_bytes()), (0, 2 * SEGMENT_BYTES));
+        assert_eq!((spare.available_bytes(), disk.used_bytes()), (0, 2 * SEGMENT_BYTES));
         let spare = open(&disk, SEGMENT_BYTES);
-        assert_eq!((spare.room_bytes(), disk.used_bytes()), (0, 0));
+        assert_eq!((spare.available_bytes(), disk.used_bytes()), (0, 0));
     }
 }

@@ -33,7 +33,7 @@ pub use self::manual_writer::ManualWriter;
 use super::log::Stats;
 use super::record::FRAME_BYTES_MAX;
 use super::spare::Spare;
-use super::{Append, Error, Room, Wal};
+use super::{Append, Error, FreeSpace, Wal};
 use crate::metrics::Metrics;
 use crate::status::WalStatus;
 
@@ -79,7 +79,7 @@ impl Writer {
             under_way: under_way.clone(),
             writes: 0,
             metrics: metrics.clone(),
-            room: Room::Ok,
+            room: FreeSpace::Ok,
             spare_requests,
             spare_requested_at: 0,
         };
@@ -117,9 +117,9 @@ impl Writer {
 
     /// Returns true if `bytes` more bytes fit into the existing segments, after everything that is
     /// queued. Otherwise it requests a spare segment. This never blocks.
-    pub fn has_room_for(&self, bytes: u64) -> bool {
-        let active = self.stats.active_room_bytes.load(Ordering::Relaxed);
-        let spare = self.spare.room_bytes();
+    pub fn has_space_for(&self, bytes: u64) -> bool {
+        let active = self.stats.active_available_bytes.load(Ordering::Relaxed);
+        let spare = self.spare.available_bytes();
         // A frame does not span segments, so up to a frame's length may stay unused at the end of
         // the active segment.
         let both = (active + spare).saturating_sub(if spare > 0 { FRAME_BYTES_MAX } else { 0 });
@@ -142,9 +142,9 @@ impl Writer {
             segments: get(&self.stats.segments),
             disk_bytes: get(&self.stats.segments_bytes) + self.spare.disk_bytes(),
             active_bytes: get(&self.stats.active_bytes),
-            room_bytes: get(&self.stats.active_room_bytes) + self.spare.room_bytes(),
+            available_bytes: get(&self.stats.active_available_bytes) + self.spare.available_bytes(),
             queued_bytes: self.queued_bytes(),
-            full: self.spare.room() == Room::Full,
+            full: self.spare.room() == FreeSpace::Full,
             // The node knows how long a write may take.
             hung: false,
             syncs: get(&self.stats.syncs),
@@ -236,7 +236,7 @@ mod tests {
         let (writer, events) = spawn(&disk);
         (2..100).for_each(|index| writer.append(append(index)));
         let status = writer.status();
-        assert!(status.segments >= 1 && status.room_bytes > 0);
+        assert!(status.segments >= 1 && status.available_bytes > 0);
         let (queued_bytes, stats) = (writer.queued_bytes.clone(), writer.stats.clone());
         writer.close();
         assert_eq!(queued_bytes.load(Ordering::Relaxed), 0);
@@ -303,12 +303,12 @@ mod tests {
         disk.set_capacity(Some(SEGMENT_BYTES));
         writer.append(append(2));
         assert!(matches!(wait(&events), Event::Persisted { number: 2 }));
-        assert!(matches!(wait(&events), Event::Room(Room::Full)));
+        assert!(matches!(wait(&events), Event::FreeSpace(FreeSpace::Full)));
         assert!(writer.status().full);
         disk.set_capacity(None);
-        assert!(matches!(wait(&events), Event::Room(Room::Ok)));
+        assert!(matches!(wait(&events), Event::FreeSpace(FreeSpace::Ok)));
         let status = writer.status();
-        assert!(!status.full && status.room_bytes > SEGMENT_BYTES - HEADER_BYTES);
+        assert!(!status.full && status.available_bytes > SEGMENT_BYTES - HEADER_BYTES);
         writer.close();
     }
 
@@ -327,7 +327,7 @@ mod tests {
         let options = Options { dir: "/data/wal".into(), segment_bytes: SEGMENT_BYTES };
         let (wal, _) = Wal::open(Arc::new(disk.clone()), &options, 1, Arc::default()).unwrap();
         let writer = Writer::spawn(wal, |_| {}).unwrap();
-        until("room", || writer.has_room_for(1000));
+        until("room", || writer.has_space_for(1000));
         writer.close();
     }
 
@@ -337,15 +337,15 @@ mod tests {
         let disk = MemoryDisk::new();
         let (writer, events) = spawn(&disk);
         writer.append(append(2));
-        until("a spare", || writer.spare.room_bytes() > 0);
+        until("a spare", || writer.spare.available_bytes() > 0);
         // These appends fill the first segment. The second one uses the spare.
         for index in 3..10 {
             writer.append(append(index));
             while !matches!(wait(&events), Event::Persisted { number } if number == index) {}
         }
-        assert_eq!((writer.spare.room_bytes(), writer.status().segments), (0, 2));
-        assert!(writer.stats.active_room_bytes.load(Ordering::Relaxed) > (SEGMENT_BYTES - HEADER_BYTES) / 4 * 3);
-        until("room", || writer.has_room_for(SEGMENT_BYTES - HEADER_BYTES - 100));
+        assert_eq!((writer.spare.available_bytes(), writer.status().segments), (0, 2));
+        assert!(writer.stats.active_available_bytes.load(Ordering::Relaxed) > (SEGMENT_BYTES - HEADER_BYTES) / 4 * 3);
+        until("room", || writer.has_space_for(SEGMENT_BYTES - HEADER_BYTES - 100));
         writer.close();
     }
 
@@ -369,7 +369,7 @@ mod tests {
         disk.fail_at(disk.operations() + 3);
         writer.append(append(2));
         assert!(matches!(wait(&events), Event::Persisted { number: 2 }));
-        until("a spare", || writer.spare.room_bytes() > 0);
+        until("a spare", || writer.spare.available_bytes() > 0);
         assert!(!disk.is_to_fail());
         writer.close();
     }
@@ -397,9 +397,9 @@ mod tests {
         let (writer, mut disk) = ManualWriter::new(wal, |_| {});
         let whole = 2 * FRAME_BYTES_MAX;
         let is_room = |active_bytes, bytes| {
-            writer.stats.active_room_bytes.store(active_bytes, Ordering::Relaxed);
-            assert!(writer.has_room_for(bytes), "{active_bytes} bytes in the active segment");
-            assert!(!writer.has_room_for(bytes + 1), "{active_bytes} bytes in the active segment");
+            writer.stats.active_available_bytes.store(active_bytes, Ordering::Relaxed);
+            assert!(writer.has_space_for(bytes), "{active_bytes} bytes in the active segment");
+            assert!(!writer.has_space_for(bytes + 1), "{active_bytes} bytes in the active segment");
         };
         is_room(1000, 1000);
         disk.work().await;

@@ -13,15 +13,15 @@ use protobuf::Message as _;
 use raft::eraftpb::{Entry, HardState, Message, MessageType};
 
 use self::choices::{any_change, any_message};
-use super::admit::{Refusal, admit};
+use super::admit::{AdmitError, admit};
 use super::core::{Core, Start, Turn};
+use super::decision::Decision;
 use super::logged_change::LoggedChange;
 use super::members::Members;
 use super::notice::Notice;
 use super::snapshotter::{conf_state, metadata};
-use super::verdict::Verdict;
-use crate::channel::{Change, Directory, Newcomer, RequestId, Writes};
-use crate::cluster::{FOUNDING, Introduction, LogPosition, Member, PeerUrl, StoreId, URLS_MAX};
+use crate::channel::{Change, Directory, JoinRequest, RequestId, Writes};
+use crate::cluster::{BOOTSTRAP, ClusterId, Introduction, LogPosition, Member, PeerUrl, URLS_MAX};
 use crate::wal::Append;
 use crate::wal::snapshot::Meta;
 
@@ -34,8 +34,8 @@ pub fn admit_step(bytes: &[u8]) {
 }
 
 fn run(u: &mut Unstructured<'_>) -> Result<()> {
-    let cluster: u8 = u.arbitrary()?;
-    let mut node = TestNode::new(1 + u64::from(cluster % 5), u64::from(cluster / 5 % 2));
+    let shape: u8 = u.arbitrary()?;
+    let mut node = TestNode::new(1 + u64::from(shape % 5), u64::from(shape / 5 % 2));
     while !u.is_empty() && !node.has_stopped {
         node.act(u)?;
     }
@@ -109,20 +109,20 @@ impl TestNode {
     fn new(voters: u64, learners: u64) -> Self {
         let url = |id| PeerUrl::parse(&format!("http://a:{id}")).expect("a URL");
         let member = |id| Member { id, urls: vec![url(id)] };
-        let founders: Vec<Member> = (1..=voters).map(member).collect();
-        let mut snapshot = Meta::founding(&founders);
+        let initial_members: Vec<Member> = (1..=voters).map(member).collect();
+        let mut snapshot = Meta::bootstrap(&initial_members);
         for id in voters + 1..=voters + learners {
             snapshot.learners.push(id);
             snapshot.members.push(member(id));
         }
-        let disk = Disk { base: FOUNDING, snapshot, hard_state: HardState::default(), entries: Vec::new() };
+        let disk = Disk { base: BOOTSTRAP, snapshot, hard_state: HardState::default(), entries: Vec::new() };
         let (core, members) = disk.start();
         TestNode {
             core,
             members,
             disk,
             writing: VecDeque::new(),
-            published: FOUNDING.index,
+            published: BOOTSTRAP.index,
             committed: BTreeMap::new(),
             received: None,
             taking: None,
@@ -234,8 +234,8 @@ impl TestNode {
                 }
                 self.core.step(message);
             }
-            Err(Refusal::Invalid(_)) => {}
-            Err(Refusal::DataLost { .. }) => self.has_stopped = true,
+            Err(AdmitError::Invalid(_)) => {}
+            Err(AdmitError::DataLost { .. }) => self.has_stopped = true,
         }
     }
 
@@ -386,7 +386,7 @@ impl Disk {
             message_bytes_max: 1 << 20,
         };
         let mut core = Core::new(start);
-        if snapshot.index > FOUNDING.index {
+        if snapshot.index > BOOTSTRAP.index {
             core.compact(metadata(&snapshot), base.index);
         }
         (core, members)
@@ -442,7 +442,7 @@ pub fn foreign_change(bytes: &[u8]) {
     }
     let Ok(logged) = serde_json::from_slice::<LoggedChange>(bytes) else { return };
     let node = TestNode::new(3, 1);
-    let Ok(Verdict::Propose(change)) = node.members.judge(&logged, node.core.conf_state()) else {
+    let Ok(Decision::Propose(change)) = node.members.judge(&logged, node.core.conf_state()) else {
         return;
     };
     let proposed = LoggedChange::of(&change).expect("the log can read what the leader writes");
@@ -450,12 +450,12 @@ pub fn foreign_change(bytes: &[u8]) {
     assert_ne!(proposed.change.member(), 0);
     match (&logged.change, &proposed.change) {
         // The leader has chosen the ID, or knows the directory.
-        (Change::Join(asked), Change::Join(Newcomer { urls, .. }) | Change::Add(Member { urls, .. })) => {
+        (Change::Join(asked), Change::Join(JoinRequest { urls, .. }) | Change::Add(Member { urls, .. })) => {
             assert_eq!(urls, &asked.urls);
         }
         (asked, proposed) => assert_eq!(asked, proposed, "the log contains another change"),
     }
-    if let Change::Add(Member { urls, .. }) | Change::Join(Newcomer { urls, .. }) = &proposed.change {
+    if let Change::Add(Member { urls, .. }) | Change::Join(JoinRequest { urls, .. }) = &proposed.change {
         assert!((1..=URLS_MAX).contains(&urls.len()), "a member without a URL, or with too many: {urls:?}");
     }
 }
@@ -487,15 +487,15 @@ pub fn seeds() -> [Vec<Vec<u8>>; 3] {
     let meta = node.members.meta(7, 2, node.core.conf_state());
     let member = |id| Member { id, urls: vec![PeerUrl::parse("http://b:1").expect("a URL")] };
     let request = RequestId { node: 2, boot: 1, counter: 1 };
-    let directory = Some(Directory { nonce: 7, command_format: 1 });
-    let newcomer = Newcomer { id: 0, urls: member(5).urls, stays_learner: false, directory };
+    let directory = Some(Directory { directory_id: 7, command_format: 1 });
+    let join_request = JoinRequest { id: 0, urls: member(5).urls, stays_learner: false, directory };
     let changes =
-        [Change::Add(member(5)), Change::Join(newcomer), Change::Remove(2), Change::Promote(4), Change::Lead(2)];
+        [Change::Add(member(5)), Change::Join(join_request), Change::Remove(2), Change::Promote(4), Change::Lead(2)];
     let mut changes: Vec<Vec<u8>> =
         changes.map(|change| serde_json::to_vec(&LoggedChange { request, change }).expect("plain data")).into();
-    let store = StoreId::new(9).expect("the number is not 0");
-    let (founders, members) = (vec![member(1)], vec![member(1), member(2)]);
-    let introduction = Introduction { cluster: 7, store: Some(store), founders, members };
+    let cluster_id = ClusterId::new(9).expect("the number is not 0");
+    let (initial_members, members) = (vec![member(1)], vec![member(1), member(2)]);
+    let introduction = Introduction { bootstrap_hash: 7, cluster_id: Some(cluster_id), initial_members, members };
     changes.push(serde_json::to_vec(&introduction).expect("plain data"));
     [vec![events], vec![serde_json::to_vec(&meta).expect("plain data")], changes]
 }

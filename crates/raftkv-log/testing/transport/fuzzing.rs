@@ -10,11 +10,11 @@ use raft::eraftpb::Message;
 use super::frame::{self, Decoder, FRAME_OVERHEAD_BYTES, Frame, FrameError, KEEP_ALIVE, decode_one};
 use super::handshake::{Caller, Identity, PROPOSE, check_introduction, introduction_request};
 use super::propose::{decode_outcomes, decode_proposals, encode_outcomes, encode_proposals};
-use super::refusal::{PeerRefusal, REFUSAL};
+use super::rejection::{PeerRejection, REFUSAL};
 use crate::cluster::Process;
 
 fn process() -> Process {
-    Process { nonce: 0xabc, boot: 7, ..Process::default() }
+    Process { directory_id: 0xabc, boot: 7, ..Process::default() }
 }
 
 /// Decodes any bytes as a frame, as the message of a valid frame, and as a stream in chunks.
@@ -101,13 +101,13 @@ pub fn handshake(bytes: &[u8]) {
         }
     }
     if let Ok(caller) = identity.check_request(&headers) {
-        let Caller { id, store, sender, urls } = &caller;
+        let Caller { id, cluster_id, sender, urls } = &caller;
         if let Ok(process) = sender.process() {
             let again = Identity::new(*id, 0xc1, &process, urls);
-            store.iter().for_each(|store| again.set_store(*store));
+            cluster_id.iter().for_each(|cluster_id| again.set_cluster_id(*cluster_id));
             let again = again.request(Method::POST, PROPOSE, 1, Bytes::new());
             let again = identity.check_request(again.headers()).expect("the headers of a member are valid");
-            assert_eq!((again.id, again.store, &again.urls), (*id, *store, urls));
+            assert_eq!((again.id, again.cluster_id, &again.urls), (*id, *cluster_id, urls));
             assert_eq!(again.sender.process(), Ok(process));
         }
     }
@@ -116,25 +116,25 @@ pub fn handshake(bytes: &[u8]) {
     {
         let mut response = HeaderMap::new();
         let peer = Identity::new(2, 0xc1, &process, &[]);
-        responder.store.iter().for_each(|store| peer.set_store(*store));
+        responder.cluster_id.iter().for_each(|cluster_id| peer.set_cluster_id(*cluster_id));
         peer.insert_response_headers(&mut response, responder.leader);
         let again = identity.check_response(&response, 2).expect("the headers of a member are valid");
         assert_eq!(
-            (again.store, again.leader, again.sender.process()),
-            (responder.store, responder.leader, Ok(process))
+            (again.cluster_id, again.leader, again.sender.process()),
+            (responder.cluster_id, responder.leader, Ok(process))
         );
     }
-    if let Some(refusal) = PeerRefusal::from_headers(&headers) {
-        assert_eq!(refusal.token().as_bytes(), headers[REFUSAL].as_bytes());
+    if let Some(rejection) = PeerRejection::from_headers(&headers) {
+        assert_eq!(rejection.token().as_bytes(), headers[REFUSAL].as_bytes());
     }
     let mut request = Request::new(());
     *request.headers_mut() = headers;
     let target = [b"/raft/cluster?", query].concat();
     if let Ok(uri) = target.as_slice().try_into() {
         *request.uri_mut() = uri;
-        if let Ok((newcomer, format)) = check_introduction(&request) {
-            let again = introduction_request(newcomer.id, &newcomer.urls, format);
-            assert_eq!(check_introduction(&again).ok(), Some((newcomer, format)));
+        if let Ok((join_request, format)) = check_introduction(&request) {
+            let again = introduction_request(join_request.id, &join_request.urls, format);
+            assert_eq!(check_introduction(&again).ok(), Some((join_request, format)));
         }
     }
 }

@@ -15,8 +15,8 @@ use raft::eraftpb::{Entry, HardState};
 use super::disk::Disk;
 use super::disk_memory::MemoryDisk;
 use super::record::{self, FRAME_ALIGN, FRAME_HEADER_BYTES, Frame, Malformed, Record, read_frame};
-use super::segment::{self, HEADER_BYTES, Header};
-use super::snapshot::{Image, Meta, Snapshots};
+use super::segment::{self, HEADER_BYTES, SegmentHeader};
+use super::snapshot::{Meta, SnapshotReader, Snapshots};
 use super::{Append, Error, Options, Recovered, Wal, recovery};
 use crate::cluster::{Member, PeerUrl};
 
@@ -54,18 +54,18 @@ fn payload(bytes: &[u8]) {
     records.iter().for_each(|record| put(&mut again, record));
     assert_eq!(read(&again).as_ref(), Ok(&records));
     // The founding members are JSON, which can be written in several ways.
-    if !records.iter().any(|record| matches!(record, Record::Founding(_))) {
+    if !records.iter().any(|record| matches!(record, Record::Bootstrap(_))) {
         assert_eq!(again, bytes);
     }
 }
 
 fn put(out: &mut Vec<u8>, record: &Record) {
     match record {
-        Record::Founding(founders) => record::put_founding(out, founders),
+        Record::Bootstrap(initial_members) => record::put_bootstrap(out, initial_members),
         Record::Entry(entry) => record::put_entry(out, entry),
         Record::HardState(state) => record::put_hard_state(out, state),
         Record::Boot(number) => record::put_boot(out, *number),
-        Record::Nonce { member, nonce } => record::put_nonce(out, *member, *nonce),
+        Record::DirectoryId { member, directory_id } => record::put_directory_id(out, *member, *directory_id),
         Record::Compacted { index, term, last } => record::put_compacted(out, *index, *term, *last),
     }
 }
@@ -84,7 +84,7 @@ fn build_segment(u: &mut Unstructured<'_>) -> Result<()> {
     let (mut bytes, mut sequence) = (vec![0; HEADER_BYTES as usize], 1);
     if flags & 1 == 0 {
         let mut first = Vec::new();
-        record::put_founding(&mut first, &founders());
+        record::put_bootstrap(&mut first, &initial_members());
         record::put_boot(&mut first, 1);
         bytes.extend(seal(&first, SALT, sequence));
         sequence += 1;
@@ -103,8 +103,8 @@ fn build_segment(u: &mut Unstructured<'_>) -> Result<()> {
             _ => bytes.resize(bytes.len().next_multiple_of(FRAME_ALIGN) + usize::from(len), 0),
         }
     }
-    let header = Header { id: segment::FIRST_ID, salt: SALT, first_sequence: 1, size_bytes: bytes.len() as u64 };
-    assert_eq!(Header::decode(&header.encode()), Ok(header));
+    let header = SegmentHeader { id: segment::FIRST_ID, salt: SALT, first_sequence: 1, size_bytes: bytes.len() as u64 };
+    assert_eq!(SegmentHeader::decode(&header.encode()), Ok(header));
     bytes[..HEADER_BYTES as usize].copy_from_slice(&header.encode());
     let disk = MemoryDisk::new();
     disk.set_content(&segment::path(&options().dir, header.id), bytes);
@@ -126,12 +126,12 @@ pub fn recover(bytes: &[u8]) {
 
 fn recover_with(u: &mut Unstructured<'_>) -> Result<()> {
     let disk = MemoryDisk::new();
-    let (wal, _) = Wal::create(Arc::new(disk.clone()), &options(), &founders(), 100, Arc::default())
+    let (wal, _) = Wal::create(Arc::new(disk.clone()), &options(), &initial_members(), 100, Arc::default())
         .expect("the memory disk does not fail");
     let history = write_history(u, &disk, wal)?;
     let mut forged = false;
     for _ in 0..u.int_in_range(0..=3)? {
-        forged |= damage(u, &disk)?;
+        forged |= corruption(u, &disk)?;
     }
     if let Ok((wal, recovered)) = open(&disk) {
         let content = content(&recovered);
@@ -145,25 +145,25 @@ fn open(disk: &MemoryDisk) -> std::result::Result<(Wal, Recovered), Error> {
     Wal::open(Arc::new(disk.clone()), &options(), 50, Arc::default())
 }
 
-fn founders() -> Vec<Member> {
+fn initial_members() -> Vec<Member> {
     vec![Member { id: 1, urls: vec![PeerUrl::parse("http://a:1").expect("the URL is valid")] }]
 }
 
 /// The content of a log, without what each start changes.
 #[derive(Debug, Clone, PartialEq)]
 struct Content {
-    founders: Vec<Member>,
+    initial_members: Vec<Member>,
     hard_state: HardState,
     entries: Vec<Entry>,
-    nonces: BTreeMap<u64, u64>,
+    directory_ids: BTreeMap<u64, u64>,
     compacted: Option<(u64, u64)>,
 }
 
 fn content(recovered: &Recovered) -> Content {
-    let Recovered { founders, hard_state, entries, nonces, compacted, .. } = recovered.clone();
+    let Recovered { initial_members, hard_state, entries, directory_ids, compacted, .. } = recovered.clone();
     let entries: Vec<Entry> = entries.read().collect::<std::result::Result<_, _>>().expect("the entries are readable");
     assert!(entries.iter().all(|entry| recovered.entries.term(entry.index) == Some(entry.term)));
-    Content { founders, hard_state, entries, nonces, compacted }
+    Content { initial_members, hard_state, entries, directory_ids, compacted }
 }
 
 /// Writes to a log and returns its content after each step.
@@ -205,7 +205,7 @@ fn write_history(u: &mut Unstructured<'_>, disk: &MemoryDisk, mut wal: Wal) -> R
             last = index;
         }
         if append.entries.is_empty() && append.snapshot.is_none() {
-            append.nonces.push((u64::from(what), u64::from(count)));
+            append.directory_ids.push((u64::from(what), u64::from(count)));
         }
         commit = if what & 0x80 == 0 { commit } else { last };
         append.hard_state = Some(HardState { term, vote: 1, commit, ..HardState::default() });
@@ -227,7 +227,7 @@ fn term_at(log: &Content, index: u64) -> u64 {
 
 /// Damages the files. Returns true if a frame was changed and its checksum corrected. Then recovery
 /// may return any log.
-fn damage(u: &mut Unstructured<'_>, disk: &MemoryDisk) -> Result<bool> {
+fn corruption(u: &mut Unstructured<'_>, disk: &MemoryDisk) -> Result<bool> {
     let dir = options().dir;
     let ids = segment::ids(disk, &dir).expect("the memory disk does not fail");
     let Some(last) = ids.last() else { return Ok(false) };
@@ -278,7 +278,7 @@ fn damage(u: &mut Unstructured<'_>, disk: &MemoryDisk) -> Result<bool> {
 
 /// Changes the payload of a frame and corrects its checksum. Returns false if there is no frame.
 fn change_sealed_frame(u: &mut Unstructured<'_>, bytes: &mut [u8], nth: usize) -> Result<bool> {
-    let Ok(Header { salt, .. }) = Header::decode(bytes) else { return Ok(false) };
+    let Ok(SegmentHeader { salt, .. }) = SegmentHeader::decode(bytes) else { return Ok(false) };
     let mut at = HEADER_BYTES as usize;
     for _ in 0..nth % 8 {
         at += read_frame(&bytes[at.min(bytes.len())..], salt).map_or(0, |frame| frame.size_bytes());
@@ -322,10 +322,10 @@ pub fn snapshot(bytes: &[u8]) {
         drop(read_all(image));
     }
     // An error means that the input has no more bytes.
-    damaged_snapshot(&mut Unstructured::new(bytes), &disk, &snapshots).ok();
+    corrupt_snapshot(&mut Unstructured::new(bytes), &disk, &snapshots).ok();
 }
 
-fn damaged_snapshot(u: &mut Unstructured<'_>, disk: &MemoryDisk, snapshots: &Snapshots) -> Result<()> {
+fn corrupt_snapshot(u: &mut Unstructured<'_>, disk: &MemoryDisk, snapshots: &Snapshots) -> Result<()> {
     let len: u16 = u.arbitrary()?;
     let Ok(meta) = serde_json::from_slice::<Meta>(u.bytes(usize::from(len).min(u.len()))?) else { return Ok(()) };
     let len: u16 = u.arbitrary()?;
@@ -364,7 +364,7 @@ fn snapshot_path(index: u64, term: u64) -> PathBuf {
 }
 
 /// Returns the content of an image, or `None` if it is damaged.
-fn read_all(mut image: Image) -> Option<Vec<u8>> {
+fn read_all(mut image: SnapshotReader) -> Option<Vec<u8>> {
     let mut bytes = Vec::new();
     let outcome: io::Result<usize> = image.read_to_end(&mut bytes);
     outcome.ok().map(|_| bytes)
@@ -375,11 +375,11 @@ pub fn seeds() -> [Vec<Vec<u8>>; 3] {
     let entry = Entry { term: 2, index: 2, data: "data".into(), context: "context".into(), ..Entry::default() };
     let state = HardState { term: 2, vote: 1, commit: 2, ..HardState::default() };
     let records = [
-        Record::Founding(founders()),
+        Record::Bootstrap(initial_members()),
         Record::Boot(7),
         Record::Entry(entry),
         Record::HardState(state),
-        Record::Nonce { member: 2, nonce: 9 },
+        Record::DirectoryId { member: 2, directory_id: 9 },
         Record::Compacted { index: 2, term: 2, last: 2 },
     ];
     let payloads = records.map(|record| {
@@ -396,8 +396,8 @@ pub fn seeds() -> [Vec<Vec<u8>>; 3] {
     // A few steps, and then one damage of each kind.
     let steps = [6, 0, 3, 0x81, 3, 4, 2, 0x82, 3, 5, 1, 7, 2];
     let histories = (0..9).map(|what| [&steps[..], &[1, what, 0, 33, 0, 9, 1, 2, 3]].concat()).collect();
-    let meta =
-        serde_json::to_vec(&Meta { index: 2, ..Meta::founding(&founders()) }).expect("the description is valid JSON");
+    let meta = serde_json::to_vec(&Meta { index: 2, ..Meta::bootstrap(&initial_members()) })
+        .expect("the description is valid JSON");
     let mut file = (meta.len() as u16).to_le_bytes().to_vec();
     file.extend(meta);
     file.extend([5, 0]);

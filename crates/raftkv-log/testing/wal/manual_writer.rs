@@ -56,7 +56,7 @@ impl ManualWriter {
         }
         self.preparer.prepare(&self.spare);
         if let Some(work) = self.work.upgrade() {
-            work.send(Work::CheckRoom).expect("this value owns the receiver");
+            work.send(Work::CheckSpace).expect("this value owns the receiver");
         }
     }
 }

@@ -16,7 +16,7 @@ use raftkv_etcd_proto::etcdserverpb::{
 use raftkv_etcd_proto::v3lockpb::{LockRequest, LockResponse, UnlockRequest, UnlockResponse};
 
 use super::*;
-use crate::kv::{Block, Consistency, KeyRange, Op};
+use raftkv_kv::{Block, Consistency, KeyRange, Op};
 
 /// A connection. Its clones share it.
 #[derive(Clone)]

@@ -22,7 +22,7 @@ async fn garbage_gets_400_and_is_disconnected() {
         assert_eq!((answer.status, answer.closes()), (400, true), "{garbage:?}");
         client.closed().await;
     }
-    server.ask(get("k")).await.refuses(404, "Failed to GET");
+    server.ask(get("k")).await.rejects(404, "Failed to GET");
 }
 
 #[tokio::test]
@@ -52,16 +52,16 @@ async fn half_a_request_is_not_applied() {
         let mut client = server.client().await;
         client.send(half).await;
         client.stream.shutdown().await.unwrap();
-        client.receive().await.refuses(400, "not applied: the body is broken");
+        client.receive().await.rejects(400, "not applied: the body is broken");
         client.closed().await;
     }
     for broken in ["zz\r\n", "4\r\nlies--", "fffffffffffffffff\r\n"] {
         let mut client = server.client().await;
         let answer = client.ask(format!("PUT /k HTTP/1.1\r\ntransfer-encoding: chunked\r\n\r\n{broken}")).await;
-        answer.refuses(400, "not applied: the body is broken");
+        answer.rejects(400, "not applied: the body is broken");
         assert!(answer.closes());
     }
-    server.ask(get("k")).await.refuses(404, "Failed to GET");
+    server.ask(get("k")).await.rejects(404, "Failed to GET");
 }
 
 /// If the declared length is too small, the rest of the body is read as the next request.
@@ -113,7 +113,7 @@ async fn headers_are_limited_in_number_and_size() {
         assert_eq!(server.ask(numbered(count)).await.status, 431, "{count} headers");
     }
     assert_eq!(server.ask(sized(16_000)).await.status, 404);
-    server.ask(sized(17_000)).await.refuses(431, "16384 bytes");
+    server.ask(sized(17_000)).await.rejects(431, "16384 bytes");
     for bytes in [40_000, 100_000] {
         assert_eq!(server.ask(sized(bytes)).await.status, 431, "{bytes} bytes");
     }

@@ -9,7 +9,7 @@ use hyper::{Request, Response};
 use hyper_util::rt::{TokioExecutor, TokioIo};
 
 use super::*;
-use crate::api::large_answers::LARGE_ANSWERS_MAX;
+use crate::api::large_responses::LARGE_ANSWERS_MAX;
 
 /// What an HTTP/2 client sends first: the preface and empty `SETTINGS`.
 const HELLO: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
@@ -116,7 +116,7 @@ async fn stopping_server_finishes_http2_requests() {
 /// The second one never answers the server's farewell.
 #[tokio::test]
 async fn idle_http2_connection_is_closed() {
-    let server = Server::with(Limits { head_time: Duration::from_millis(300), ..Limits::default() }).await;
+    let server = Server::with(Limits { header_timeout: Duration::from_millis(300), ..Limits::default() }).await;
     let client = Http2::connect(&server).await;
     assert_eq!(client.ask("PUT", "/k", "v").await.status(), 204);
     let mut silent = server.client().await;
@@ -127,28 +127,28 @@ async fn idle_http2_connection_is_closed() {
 /// The client has room for 2 MiB, and reads none of them.
 #[tokio::test]
 async fn http2_client_that_takes_nothing_is_disconnected() {
-    let net = raftkv_net::Limits { write_time: Duration::from_millis(50), ..Default::default() };
+    let net = raftkv_net::Limits { write_timeout: Duration::from_millis(50), ..Default::default() };
     let server = Server::with(Limits { net, ..Limits::default() }).await;
     for key in 0..200_u8 {
         server.other_client().put(&[key], &[b'v'; VALUE_BYTES_MAX]).await.unwrap();
     }
     let client = Http2::connect(&server).await;
-    let untaken = client.ask("GET", "/v1/kv", "").await;
+    let unread = client.ask("GET", "/v1/kv", "").await;
     all_closed(&server).await;
-    assert!(untaken.into_body().collect().await.is_err(), "the list does not look complete");
+    assert!(unread.into_body().collect().await.is_err(), "the list does not look complete");
 }
 
 /// Events of the watch arrive all the time.
 #[tokio::test]
 async fn watch_does_not_hide_untaken_answer() {
-    let net = raftkv_net::Limits { write_time: Duration::from_millis(50), ..Default::default() };
+    let net = raftkv_net::Limits { write_timeout: Duration::from_millis(50), ..Default::default() };
     let server = Server::with(Limits { net, ..Limits::default() }).await;
     for key in 0..200_u8 {
         server.other_client().put(&[key], &[b'v'; VALUE_BYTES_MAX]).await.unwrap();
     }
     let client = Http2::connect(&server).await;
     let mut watch = client.ask("GET", "/v1/watch?key=k", "").await.into_body();
-    let _untaken = client.ask("GET", "/v1/kv", "").await;
+    let _unread = client.ask("GET", "/v1/kv", "").await;
     let events = async {
         while let Some(Ok(_)) = watch.frame().await {
             server.other_client().put(b"k", b"v").await.unwrap();
@@ -174,24 +174,24 @@ async fn list_waits_until_client_takes_others() {
         let answer = sender.clone().send_request(request);
         async { timeout(PATIENCE, answer).await.unwrap().unwrap() }
     };
-    let mut untaken = Vec::new();
+    let mut unread = Vec::new();
     for _ in 0..LARGE_ANSWERS_MAX / 2 {
-        untaken.push(ask("GET", "/v1/kv", "").await);
-        untaken.push(ask("POST", "/v3/kv/range", r#"{"key":"AA==","range_end":"AA=="}"#).await);
+        unread.push(ask("GET", "/v1/kv", "").await);
+        unread.push(ask("POST", "/v3/kv/range", r#"{"key":"AA==","range_end":"AA=="}"#).await);
     }
     let next = tokio::spawn(ask("GET", "/v1/kv", ""));
     for _ in 0..100 {
         assert_eq!(ask("GET", "/k?consistency=stale", "").await.status(), 404);
     }
     assert!(!next.is_finished(), "reads of one key overtake the list");
-    untaken.pop();
+    unread.pop();
     assert_eq!(next.await.unwrap().status(), 200);
 }
 
 /// Some clients end the stream of a request only after they have its answer.
 #[tokio::test]
 async fn http2_read_does_not_wait_for_end_of_stream() {
-    let net = raftkv_net::Limits { linger_time: PATIENCE * 2, ..Default::default() };
+    let net = raftkv_net::Limits { linger_timeout: PATIENCE * 2, ..Default::default() };
     let server = Server::with(Limits { net, ..Limits::default() }).await;
     let stream = TokioIo::new(TcpStream::connect(server.address).await.unwrap());
     let (mut sender, connection) = Builder::new(TokioExecutor::new()).handshake(stream).await.unwrap();
@@ -204,7 +204,7 @@ async fn http2_read_does_not_wait_for_end_of_stream() {
 /// The first client has sent only its greeting, and the second never answers a ping.
 #[tokio::test]
 async fn silent_http2_clients_do_not_delay_stop() {
-    let net = raftkv_net::Limits { linger_time: Duration::from_millis(50), ..Default::default() };
+    let net = raftkv_net::Limits { linger_timeout: Duration::from_millis(50), ..Default::default() };
     let server = Server::with(Limits { net, ..Limits::default() }).await;
     let mut clients = [server.client().await, server.client().await];
     clients[0].send(&HELLO[..24]).await;
@@ -250,5 +250,5 @@ async fn http2_client_beyond_limit_gets_503() {
 async fn tls_client_is_told_to_use_http() {
     let server = Server::start().await;
     let mut client = server.client().await;
-    client.ask(b"\x16\x03\x01\x02\x00\x01").await.refuses(400, "use http:// instead of https://");
+    client.ask(b"\x16\x03\x01\x02\x00\x01").await.rejects(400, "use http:// instead of https://");
 }

@@ -14,7 +14,7 @@ async fn declared_length_is_refused_before_body() {
             let mut client = server.client().await;
             let head = format!("PUT /k HTTP/1.1\r\nhost: localhost\r\n{expect}content-length: {length}\r\n\r\n");
             let answer = client.ask(head).await;
-            answer.refuses(413, "larger than 65536 bytes");
+            answer.rejects(413, "larger than 65536 bytes");
             assert!(answer.closes());
             client.stream.shutdown().await.unwrap();
             client.closed().await;
@@ -36,13 +36,14 @@ async fn refused_client_that_sends_on_gets_reason() {
     });
     let write = timeout(PATIENCE, sending).await.unwrap().unwrap();
     let mut client = Client { stream: read.reunite(write).unwrap(), read: Vec::new() };
-    client.receive().await.refuses(413, "larger");
+    client.receive().await.rejects(413, "larger");
 }
 
 #[tokio::test]
 async fn endless_chunked_body_is_cut_off() {
     let server =
-        Server::with(limits(raftkv_net::Limits { linger_time: Duration::from_millis(50), ..Default::default() })).await;
+        Server::with(limits(raftkv_net::Limits { linger_timeout: Duration::from_millis(50), ..Default::default() }))
+            .await;
     let client = server.client().await;
     let (read, mut write) = client.stream.into_split();
     let sending = tokio::spawn(async move {
@@ -58,7 +59,7 @@ async fn endless_chunked_body_is_cut_off() {
     let length = read.try_read(&mut answer).unwrap();
     assert!(answer[..length].starts_with(b"HTTP/1.1 413 "), "{:?}", String::from_utf8_lossy(&answer));
     timeout(PATIENCE, sending).await.expect("hung up").unwrap();
-    server.ask(get("k")).await.refuses(404, "Failed to GET");
+    server.ask(get("k")).await.rejects(404, "Failed to GET");
 }
 
 #[tokio::test]
@@ -69,7 +70,7 @@ async fn bodies_share_a_budget() {
     first.send(put("k", &"v".repeat(60))).await;
     server.holds(1).await;
     let refused = server.ask(put("k", &"v".repeat(60))).await;
-    refused.refuses(503, "not applied: too many bytes");
+    refused.rejects(503, "not applied: too many bytes");
     assert_eq!(refused.header("retry-after"), Some("1"));
     let mut second = server.client().await;
     second.send(put("k", &"v".repeat(40))).await;
@@ -103,7 +104,7 @@ async fn connection_beyond_limit_gets_503() {
     }
     let mut third = server.client().await;
     let answer = third.ask(get("k")).await;
-    answer.refuses(503, "too many connections");
+    answer.rejects(503, "too many connections");
     assert!(answer.closes());
     assert_eq!(answer.header("retry-after"), Some("1"));
     let [mut first, second] = open;
@@ -134,7 +135,7 @@ async fn idle_connections_do_not_block_others() {
 
 #[tokio::test]
 async fn idle_and_slow_connections_are_closed() {
-    let server = Server::with(Limits { head_time: Duration::from_millis(50), ..Limits::default() }).await;
+    let server = Server::with(Limits { header_timeout: Duration::from_millis(50), ..Limits::default() }).await;
     for slow in ["", "G", "PUT /k HTTP/1.1\r\nhost: localhost\r\ncontent-length: 1\r\n"] {
         let mut client = server.client().await;
         client.send(slow).await;
@@ -150,7 +151,7 @@ async fn idle_and_slow_connections_are_closed() {
 /// Each further byte does not extend the time.
 #[tokio::test]
 async fn trickling_headers_are_cut_off() {
-    let server = Server::with(Limits { head_time: Duration::from_millis(50), ..Limits::default() }).await;
+    let server = Server::with(Limits { header_timeout: Duration::from_millis(50), ..Limits::default() }).await;
     let mut client = server.client().await;
     let trickle = async {
         client.send("GET /k HTTP/1.1\r\nx: ").await;
@@ -165,8 +166,8 @@ async fn trickling_headers_are_cut_off() {
 #[tokio::test]
 async fn request_in_flight_is_not_idle() {
     let tight = Duration::from_millis(150);
-    let net = raftkv_net::Limits { write_time: tight, ..Default::default() };
-    let mut server = Server::with(Limits { head_time: tight, ..limits(net) }).await;
+    let net = raftkv_net::Limits { write_timeout: tight, ..Default::default() };
+    let mut server = Server::with(Limits { header_timeout: tight, ..limits(net) }).await;
     server.mode.send_replace(Mode::Hold);
     let mut held = server.client().await;
     held.send(put("k", "v")).await;
@@ -182,8 +183,8 @@ async fn request_in_flight_is_not_idle() {
 /// Only a pause between two pieces may not be that long.
 #[tokio::test]
 async fn steady_upload_may_take_its_time() {
-    let body_gap_time = Duration::from_secs(1);
-    let server = Server::with(Limits { body_gap_time, ..Limits::default() }).await;
+    let body_idle_timeout = Duration::from_secs(1);
+    let server = Server::with(Limits { body_idle_timeout, ..Limits::default() }).await;
     let mut client = server.client().await;
     client.send("PUT /k HTTP/1.1\r\nhost: localhost\r\ncontent-length: 65\r\n\r\n").await;
     let mut pieces = tokio::time::interval(Duration::from_millis(20));
@@ -196,8 +197,8 @@ async fn steady_upload_may_take_its_time() {
 
 #[tokio::test]
 async fn slow_body_gets_408() {
-    let gap = Limits { body_gap_time: Duration::from_millis(30), ..Limits::default() };
-    let whole = Limits { body_time: Duration::from_millis(30), ..Limits::default() };
+    let gap = Limits { body_idle_timeout: Duration::from_millis(30), ..Limits::default() };
+    let whole = Limits { body_timeout: Duration::from_millis(30), ..Limits::default() };
     for limits in [gap, whole] {
         let server = Server::with(limits).await;
         for slow in [
@@ -207,12 +208,12 @@ async fn slow_body_gets_408() {
         ] {
             let mut client = server.client().await;
             let answer = client.ask(slow).await;
-            answer.refuses(408, "not applied: the body did not come in time");
+            answer.rejects(408, "not applied: the body did not come in time");
             assert!(answer.closes());
             client.stream.shutdown().await.unwrap();
             client.closed().await;
         }
-        server.ask(get("k")).await.refuses(404, "Failed to GET");
+        server.ask(get("k")).await.rejects(404, "Failed to GET");
     }
 }
 
@@ -220,7 +221,8 @@ async fn slow_body_gets_408() {
 #[tokio::test]
 async fn client_that_does_not_read_is_disconnected() {
     let server =
-        Server::with(limits(raftkv_net::Limits { write_time: Duration::from_millis(50), ..Default::default() })).await;
+        Server::with(limits(raftkv_net::Limits { write_timeout: Duration::from_millis(50), ..Default::default() }))
+            .await;
     assert_eq!(server.ask(put("k", &"v".repeat(VALUE_BYTES_MAX))).await.status, 204);
     let mut client = server.client().await;
     // 64 MiB of answers fit no socket's buffers.
@@ -238,7 +240,8 @@ async fn client_that_does_not_read_is_disconnected() {
 #[tokio::test]
 async fn broken_off_list_does_not_look_complete() {
     let server =
-        Server::with(limits(raftkv_net::Limits { write_time: Duration::from_millis(50), ..Default::default() })).await;
+        Server::with(limits(raftkv_net::Limits { write_timeout: Duration::from_millis(50), ..Default::default() }))
+            .await;
     // More than the buffers of the sockets hold.
     for key in 0..400_u32 {
         server.other_client().put(&key.to_be_bytes(), &[b'v'; VALUE_BYTES_MAX]).await.unwrap();

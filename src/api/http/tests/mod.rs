@@ -24,16 +24,16 @@ use tokio_util::sync::CancellationToken;
 
 use super::{Api, Limits};
 use crate::api::port;
-use crate::kv::tests::CALLER;
-use crate::kv::{Service, Session};
 use crate::metrics::Metrics;
 use crate::origin::OriginPolicy;
-use crate::store::{Answer, State};
+use raftkv_kv::store::{CommandResult, State};
+use raftkv_kv::testing::CALLER;
+use raftkv_kv::{Service, Session};
 use raftkv_log::channel::{
     self, Change, ChangeFailure, Commit, CommitSender, Conflict, Failure, Leadership, Proposal, Rejection, RequestId,
     StateCopy, Writes,
 };
-use raftkv_log::cluster::{ClientUrl, Member, PeerUrl, Profile, StoreId};
+use raftkv_log::cluster::{ClientUrl, ClusterId, Member, PeerUrl, Profile};
 use raftkv_log::replica::{Applier, Handle};
 use raftkv_log::status::{Lag, MemberStatus, NodeStatus, Queues, Role, SnapshotStatus, WalStatus};
 
@@ -85,8 +85,8 @@ impl Server {
 
     pub async fn with_quota(limits: Limits, origins: OriginPolicy, quota_bytes: u64) -> Self {
         let metrics = Arc::new(Metrics::new());
-        let applier = Applier::new(State::founded(1));
-        applier.identify(StoreId::parse(STORE).unwrap());
+        let applier = Applier::new(State::bootstrapped(1));
+        applier.identify(ClusterId::parse(STORE).unwrap());
         let (proposals, proposed) = mpsc::channel(1);
         let (leadership, leads) = watch::channel(Leadership { term: 3, leader: 7 });
         let other_member = Service::new(1, Handle::new(proposals, leads, applier.view(), Vec::new()), VALUE_BYTES_MAX);
@@ -130,15 +130,15 @@ impl Server {
 }
 
 struct Node {
-    commits: CommitSender<Answer>,
+    commits: CommitSender<CommandResult>,
     index: u64,
-    held: Vec<Proposal<Answer>>,
+    held: Vec<Proposal<CommandResult>>,
     holding: watch::Sender<usize>,
     taking: watch::Sender<usize>,
 }
 
 impl Node {
-    async fn run(mut self, mut proposals: mpsc::Receiver<Proposal<Answer>>, mut mode: watch::Receiver<Mode>) {
+    async fn run(mut self, mut proposals: mpsc::Receiver<Proposal<CommandResult>>, mut mode: watch::Receiver<Mode>) {
         loop {
             let now = *mode.borrow_and_update();
             tokio::select! {
@@ -163,7 +163,7 @@ impl Node {
         }
     }
 
-    fn answer(&mut self, proposal: Proposal<Answer>, mode: Mode) {
+    fn answer(&mut self, proposal: Proposal<CommandResult>, mode: Mode) {
         match (proposal, mode) {
             (Proposal::Write { reply, .. }, Mode::Refuse(failure)) => channel::answer(reply, Err(failure)),
             // Reads go on while a disk is full.
@@ -201,7 +201,8 @@ impl Node {
                 let (image_reply, image) = oneshot::channel();
                 self.commits.publish(vec![Commit::Snapshot { reply: image_reply }]).unwrap();
                 let members = vec![Member { id: 1, urls: Vec::new() }];
-                let copy = StateCopy { index: self.index, term: 3, store: None, command_format: 1, members, image };
+                let copy =
+                    StateCopy { index: self.index, term: 3, cluster_id: None, command_format: 1, members, image };
                 channel::answer(reply, Ok(copy));
             }
         }
@@ -211,8 +212,8 @@ impl Node {
 fn status(commit: u64) -> NodeStatus {
     NodeStatus {
         id: 7,
-        cluster: "0123456789abcdef".into(),
-        store: Some(STORE.into()),
+        bootstrap_hash: "0123456789abcdef".into(),
+        cluster_id: Some(STORE.into()),
         role: Role::Leader,
         term: 3,
         leader: 7,
@@ -234,7 +235,7 @@ fn status(commit: u64) -> NodeStatus {
             segments: 1,
             disk_bytes: 0,
             active_bytes: 0,
-            room_bytes: 0,
+            available_bytes: 0,
             queued_bytes: 0,
             full: false,
             hung: false,
@@ -327,7 +328,7 @@ impl Received {
     }
 
     /// Checks the status, and that the body is one line of text that contains `what`.
-    pub fn refuses(&self, status: u16, what: &str) {
+    pub fn rejects(&self, status: u16, what: &str) {
         assert_eq!(self.status, status, "{self:?}: {}", self.text());
         assert!(self.text().contains(what), "{what}: {}", self.text());
         assert_eq!(self.text().matches('\n').count(), 1, "{}", self.text());

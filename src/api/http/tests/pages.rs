@@ -27,11 +27,11 @@ async fn foreign_page_cannot_change_members_or_keys() {
             "host: localhost:9121\nsec-fetch-site: cross-site",
         ] {
             let answer = client.ask(request_with(method, target, headers)).await;
-            answer.refuses(403, "not applied: ");
+            answer.rejects(403, "not applied: ");
             assert_eq!(answer.header("access-control-allow-origin"), None);
         }
         let rebound = client.ask(request_with(method, target, "host: evil.example:9121")).await;
-        rebound.refuses(421, "'evil.example' is not a name of this server");
+        rebound.rejects(421, "'evil.example' is not a name of this server");
     }
     assert_eq!(client.ask(get("k")).await.text(), "kept");
 }
@@ -59,7 +59,7 @@ async fn allowed_page_can_write_and_read() {
     server
         .ask(request_with("PUT", "/k", &page.replace("kv.", "other.")))
         .await
-        .refuses(403, "--allow-origin https://other.example permits");
+        .rejects(403, "--allow-origin https://other.example permits");
 }
 
 #[tokio::test]
@@ -68,5 +68,5 @@ async fn reverse_proxy_is_served_by_allowed_name() {
     for headers in ["host: kv.example", "host: kv.example\norigin: https://kv.example\nsec-fetch-site: same-origin"] {
         assert_eq!(server.ask(request_with("PUT", "/k", headers)).await.status, 204, "{headers}");
     }
-    server.ask(request_with("PUT", "/k", "host: other.example")).await.refuses(421, "--allow-origin");
+    server.ask(request_with("PUT", "/k", "host: other.example")).await.rejects(421, "--allow-origin");
 }

@@ -29,7 +29,7 @@ async fn written_value_is_read() {
     let head = client.ask(request("HEAD", "/my-key")).await;
     assert_eq!((head.status, head.header("content-length"), head.header("etag")), (200, Some("5"), Some("\"2\"")));
     let absent = client.ask(get("other")).await;
-    absent.refuses(404, "Failed to GET\n");
+    absent.rejects(404, "Failed to GET\n");
     assert_eq!((absent.header("etag"), absent.header("x-raft-index")), (None, Some("2")));
     assert_eq!(client.ask(put("my-key", "")).await.status, 204);
     let empty = client.ask(get("my-key")).await;
@@ -44,11 +44,11 @@ async fn short_path_obeys_conditions() {
     let with = |headers: &str, value: &str| put("lock", value).replacen("host", &format!("{headers}\r\nhost"), 1);
     assert_eq!(server.ask(with("if-none-match: *", "first")).await.status, 204);
     let late = server.ask(with("if-none-match: *", "second")).await;
-    late.refuses(412, "not applied: the condition does not hold; the ETag of the key is \"2\"");
+    late.rejects(412, "not applied: the condition does not hold; the ETag of the key is \"2\"");
     assert_eq!((late.header("etag"), late.header("x-raft-index")), (Some("\"2\""), Some("3")));
     assert_eq!(server.ask(with("if-match: \"2\"", "third")).await.status, 204);
-    server.ask(with("if-match: \"2\"", "fourth")).await.refuses(412, "\"3\"");
-    server.ask(with("if-match: \"0\"", "fourth")).await.refuses(400, "one ETag of this key");
+    server.ask(with("if-match: \"2\"", "fourth")).await.rejects(412, "\"3\"");
+    server.ask(with("if-match: \"0\"", "fourth")).await.rejects(400, "one ETag of this key");
     for value in ["A", "B", "A"] {
         let headers = if value == "A" { "idempotency-key: 7" } else { "x: y" };
         assert_eq!(server.ask(with(headers, value)).await.status, 204);
@@ -74,12 +74,12 @@ async fn short_path_spares_member_with_name_of_key() {
         for request in
             [request("DELETE", "/3"), request("DELETE", "/%33"), put("3", "http://a:1").replace("PUT", "POST")]
         {
-            server.ask(request).await.refuses(409, "use /v1/kv/3 for the key, or /v1/members/3 for the member");
+            server.ask(request).await.rejects(409, "use /v1/kv/3 for the key, or /v1/members/3 for the member");
         }
         // It is remembered after its end.
         server.ask(request("DELETE", "/v1/kv/3")).await;
     }
-    server.ask(request("DELETE", "/03")).await.refuses(400, "DELETE /v1/kv/{key} deletes a key");
+    server.ask(request("DELETE", "/03")).await.rejects(400, "DELETE /v1/kv/{key} deletes a key");
     assert_eq!(server.ask(request("DELETE", "/v1/members/3")).await.status, 204);
     assert_eq!(server.ask(request("DELETE", "/5")).await.status, 204, "there was never a key 5");
 }
@@ -158,7 +158,7 @@ async fn invalid_request_gets_status_and_reason() {
             assert_eq!(answer.status, status, "{method} {target}");
             continue;
         }
-        answer.refuses(status, what);
+        answer.rejects(status, what);
         match status {
             405 => assert!(answer.header("allow").unwrap().starts_with(what), "{method} {target}"),
             _ => assert_eq!(answer.header("allow"), None),
@@ -205,16 +205,16 @@ async fn failed_proposal_gets_its_status() {
     ] {
         server.mode.send_replace(mode);
         let answer = server.ask(put("k", "v")).await;
-        answer.refuses(status, what);
+        answer.rejects(status, what);
         assert_eq!(answer.header("retry-after"), (status == 503).then_some("1"));
         assert_eq!(answer.header("x-raft-term"), Some("3"));
     }
     server.mode.send_replace(rejected(Rejection::NoLeader));
     server.leadership.send_replace(Leadership { term: 4, leader: 0 });
     let answer = server.ask(get("k")).await;
-    answer.refuses(503, "not read: no leader");
+    answer.rejects(503, "not read: no leader");
     assert_eq!((answer.header("x-raft-leader"), answer.header("x-raft-term")), (None, Some("4")));
-    server.ask(get("k?consistency=stale")).await.refuses(404, "Failed to GET");
+    server.ask(get("k?consistency=stale")).await.rejects(404, "Failed to GET");
 }
 
 #[tokio::test]
@@ -233,7 +233,7 @@ async fn full_queue_refuses_writes() {
         answer = one.receive() => answer,
         answer = other.receive() => answer,
     };
-    refused.refuses(503, "not applied: too many requests in flight");
+    refused.rejects(503, "not applied: too many requests in flight");
     assert_eq!(refused.header("retry-after"), Some("1"));
     server.mode.send_replace(Mode::Apply);
     assert_eq!(first.receive().await.status, 204);
@@ -258,17 +258,17 @@ async fn service_paths_answer() {
     let head = server.ask(request("HEAD", "/metrics")).await;
     assert_eq!(head.status, 200);
     server.mode.send_replace(rejected(Rejection::NoLeader));
-    server.ask(get("readyz")).await.refuses(503, "not ready: not read: no leader");
+    server.ask(get("readyz")).await.rejects(503, "not ready: not read: no leader");
     assert_eq!(server.ask(get("livez")).await.status, 200);
 }
 
 #[tokio::test]
 async fn readiness_has_a_time_limit() {
-    let limits = Limits { probe_time: Duration::from_millis(20), ..Limits::default() };
+    let limits = Limits { probe_timeout: Duration::from_millis(20), ..Limits::default() };
     let server = Server::with(limits).await;
     server.mode.send_replace(Mode::Hold);
-    server.ask(get("readyz")).await.refuses(503, "not ready");
-    server.ask(get("status")).await.refuses(503, "did not answer");
+    server.ask(get("readyz")).await.rejects(503, "not ready");
+    server.ask(get("status")).await.rejects(503, "did not answer");
 }
 
 #[tokio::test]
@@ -360,7 +360,7 @@ async fn expect_continue_is_answered_before_body() {
     assert_eq!(client.ask(get("k")).await.text(), "hello");
     // Refused: no body is asked for, and none is waited for.
     let refused = client.ask(head.replace("/k", "/metrics")).await;
-    refused.refuses(409, "reserved");
+    refused.rejects(409, "reserved");
     assert!(refused.closes());
     client.closed().await;
 }

@@ -6,7 +6,7 @@ use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine};
 use serde_json::{Value, json};
 
 use super::*;
-use crate::kv::{Attach, Block, Op};
+use raftkv_kv::{Attach, Block, Op};
 
 fn request_with(method: &str, target: &str, headers: &str, body: &str) -> String {
     let length = body.len();
@@ -259,10 +259,10 @@ async fn txn_that_only_reads_needs_no_log_entry() {
     let server = Server::start().await;
     let mut client = server.client().await;
     client.v1("PUT", "kv/a", "", "1").await;
-    let at = client.v1("GET", "kv/a", "", "").await.header("x-raft-index").map(str::to_owned);
+    let header = client.v1("GET", "kv/a", "", "").await.header("x-raft-index").map(str::to_owned);
     server.mode.send_replace(Mode::Refuse(Failure::Rejected(Rejection::DiskFull)));
     let read = client.v1("POST", "txn", "", r#"{"then": [{"get": {"key": "a"}}]}"#).await;
-    assert_eq!((read.status, read.header("x-raft-index").map(str::to_owned)), (200, at));
+    assert_eq!((read.status, read.header("x-raft-index").map(str::to_owned)), (200, header));
     assert!(read.text().contains(r#""value":"1""#), "{}", read.text());
 }
 

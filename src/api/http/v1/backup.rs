@@ -8,16 +8,16 @@ use tokio::sync::mpsc;
 
 use super::super::reply::{BYTES, Cut, Stream, StreamSender};
 use super::{Content, Outcome, Request, Success};
-use crate::api::http::reply::Refusal;
-use crate::kv::Reply;
+use crate::api::http::reply::ApiError;
+use raftkv_kv::Revisioned;
 
 pub async fn get(request: Request<'_>) -> Outcome {
     request.end()?;
-    let Reply { at, value: backup } = request.kv.backup().await.map_err(Refusal::read)?;
+    let Revisioned { header, value: backup } = request.kv.backup().await.map_err(ApiError::read)?;
     let about_bytes = Some(backup.about_bytes);
     let (sender, body) = Stream::new(1);
     tokio::spawn(send(backup.parts(), sender));
-    Ok(Success::new(StatusCode::OK, at, Content::Stream { kind: BYTES, body, about_bytes }))
+    Ok(Success::new(StatusCode::OK, header, Content::Stream { kind: BYTES, body, about_bytes }))
 }
 
 /// Sends the file. If it breaks off, the client sees a broken connection.

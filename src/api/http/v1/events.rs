@@ -11,7 +11,7 @@ use tokio::sync::Mutex;
 use tokio::task::yield_now;
 
 use super::json::{write_array, write_bytes, write_entry};
-use crate::kv::{Event, Events, KeyRange, Refused, StoreId, Watcher};
+use raftkv_kv::{ApplyError, ClusterId, Event, Events, KeyRange, Watcher};
 
 /// Text that is kept for other watchers. The newest part stays even if it is larger.
 const BYTES_MAX: usize = 8 << 20;
@@ -23,7 +23,7 @@ pub enum Format {
     /// Server-sent events.
     Stream { prev: bool },
     /// One JSON object.
-    Answer { prev: bool },
+    HttpResponse { prev: bool },
 }
 
 /// Events as a client gets them.
@@ -60,8 +60,8 @@ impl SharedEvents {
         &self,
         watcher: &mut Watcher,
         format: Format,
-        store: StoreId,
-    ) -> Result<Option<Encoded>, Refused> {
+        cluster_id: ClusterId,
+    ) -> Result<Option<Encoded>, ApplyError> {
         // This lock is fair, and waiting for it keeps no thread busy.
         let mut recent = self.0.lock().await;
         let from = watcher.position();
@@ -81,8 +81,8 @@ impl SharedEvents {
             return Ok(None);
         }
         let text = match format {
-            Format::Stream { prev } => encode_stream(&events, store, prev),
-            Format::Answer { prev } => encode_answer(&events, revision, watcher.position(), store, prev),
+            Format::Stream { prev } => encode_stream(&events, cluster_id, prev),
+            Format::HttpResponse { prev } => encode_answer(&events, revision, watcher.position(), cluster_id, prev),
         };
         let events = Encoded { text: text.into(), revision };
         let (keys, next) = (watcher.keys().clone(), watcher.position());
@@ -104,10 +104,10 @@ impl Recent {
     }
 }
 
-fn encode_stream(events: &[Event], store: StoreId, prev: bool) -> Vec<u8> {
+fn encode_stream(events: &[Event], cluster_id: ClusterId, prev: bool) -> Vec<u8> {
     let mut text = Vec::new();
     for event in events {
-        let id = id((event.revision, event.number), store);
+        let id = id((event.revision, event.number), cluster_id);
         write!(text, "event: {}\nid: {id}\ndata: {{", kind(event)).expect("writing to a Vec succeeds");
         write_event(&mut text, event, prev);
         text.extend_from_slice(b"}\n\n");
@@ -117,15 +117,21 @@ fn encode_stream(events: &[Event], store: StoreId, prev: bool) -> Vec<u8> {
 
 /// Encodes the answer to a watch that waits. `next` is where the client continues if there are no
 /// events.
-pub fn encode_answer(events: &[Event], revision: u64, next: (u64, usize), store: StoreId, prev: bool) -> Vec<u8> {
+pub fn encode_answer(
+    events: &[Event],
+    revision: u64,
+    next: (u64, usize),
+    cluster_id: ClusterId,
+    prev: bool,
+) -> Vec<u8> {
     let next = events.last().map_or(next, |last| (last.revision, last.number));
     let mut json = format!("{{\"revision\":{revision},\"events\":").into_bytes();
     write_array(&mut json, events, |json, event| {
-        let id = id((event.revision, event.number), store);
+        let id = id((event.revision, event.number), cluster_id);
         write!(json, "\"type\":\"{}\",\"id\":\"{id}\",", kind(event)).expect("writing to a Vec succeeds");
         write_event(json, event, prev);
     });
-    json.extend_from_slice(format!(",\"last_event_id\":\"{}\"}}\n", id(next, store)).as_bytes());
+    json.extend_from_slice(format!(",\"last_event_id\":\"{}\"}}\n", id(next, cluster_id)).as_bytes());
     json
 }
 
@@ -147,15 +153,15 @@ fn write_event(json: &mut Vec<u8>, event: &Event, prev: bool) {
 }
 
 /// Returns the ID of a place in the changes: a revision, and the number of a change in it.
-pub fn id((revision, number): (u64, usize), store: StoreId) -> String {
-    format!("{revision}.{number}.{store}")
+pub fn id((revision, number): (u64, usize), cluster_id: ClusterId) -> String {
+    format!("{revision}.{number}.{cluster_id}")
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::command::Command;
-    use crate::kv::tests::Member;
+    use raftkv_kv::command::Command;
+    use raftkv_kv::testing::Member;
 
     /// Thousands of watchers would otherwise keep the member busy for seconds.
     #[tokio::test]
@@ -164,17 +170,17 @@ mod tests {
         let put = |index, key: &[u8]| member.apply(index, Command::Put { key, value: b"v" });
         put(2, b"a/1");
         put(3, b"b/1");
-        let (events, store) = (SharedEvents::default(), StoreId::new(7).unwrap());
+        let (events, cluster_id) = (SharedEvents::default(), ClusterId::new(7).unwrap());
         let watch = |prefix: &str| member.session().resume(KeyRange::Prefix(prefix.as_bytes().to_vec().into()), (2, 0));
         let stream = Format::Stream { prev: false };
         let mut watchers = [watch("a"), watch("a")];
         let mut texts = Vec::new();
         for watcher in &mut watchers {
-            texts.push(events.next(watcher, stream, store).await.unwrap().unwrap().text);
+            texts.push(events.next(watcher, stream, cluster_id).await.unwrap().unwrap().text);
         }
         assert_eq!(texts[0].as_ptr(), texts[1].as_ptr());
-        for (mut watcher, format) in [(watch("b"), stream), (watch("a"), Format::Answer { prev: false })] {
-            let other = events.next(&mut watcher, format, store).await.unwrap().unwrap();
+        for (mut watcher, format) in [(watch("b"), stream), (watch("a"), Format::HttpResponse { prev: false })] {
+            let other = events.next(&mut watcher, format, cluster_id).await.unwrap().unwrap();
             assert_ne!(other.text, texts[0]);
         }
         // The change came after the text was encoded.
@@ -182,7 +188,7 @@ mod tests {
         let [first, second] = &mut watchers;
         for watcher in [first, second, &mut watch("a")] {
             let mut text = Vec::new();
-            while let Some(next) = events.next(watcher, stream, store).await.unwrap() {
+            while let Some(next) = events.next(watcher, stream, cluster_id).await.unwrap() {
                 text.extend_from_slice(&next.text);
             }
             assert!(String::from_utf8(text).unwrap().contains("a/2"));

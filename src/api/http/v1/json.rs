@@ -5,7 +5,7 @@ use std::io::Write;
 use base64::Engine;
 use base64::prelude::{BASE64_STANDARD, BASE64_URL_SAFE_NO_PAD};
 
-use crate::kv::{KeyValue, Revisions};
+use raftkv_kv::{KeyValue, Revisions};
 
 /// Writes a field, such as `"key":"a"` or `"key_base64":"/w=="`.
 pub fn write_bytes(out: &mut Vec<u8>, name: &str, bytes: &[u8]) {

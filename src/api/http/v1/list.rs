@@ -7,9 +7,9 @@ use tokio::time::timeout_at;
 
 use super::json::{self, write_array, write_entry};
 use super::{Content, Outcome, Request, Success};
-use crate::api::http::reply::{Cut, Refusal, Stream, StreamSender};
-use crate::api::large_answers;
-use crate::kv::{KeyRange, List, Parts, Query, Reply, StoreId};
+use crate::api::http::reply::{ApiError, Cut, Stream, StreamSender};
+use crate::api::large_responses;
+use raftkv_kv::{ClusterId, KeyRange, List, Parts, Query, Revisioned};
 
 const LIMIT_DEFAULT: u64 = 1000;
 
@@ -20,7 +20,7 @@ pub async fn get(mut request: Request<'_>) -> Outcome {
     let keys = parameters.range()?.unwrap_or(KeyRange::ALL);
     let limit = parameters.number("limit")?;
     if limit == Some(0) {
-        return Err(Refusal::bad_request("limit= takes a whole number from 1"));
+        return Err(ApiError::bad_request("limit= takes a whole number from 1"));
     }
     let cursor = parameters.bytes("cursor");
     let (keys_only, count_only) = (parameters.flag("keys_only")?, parameters.flag("count_only")?);
@@ -30,48 +30,53 @@ pub async fn get(mut request: Request<'_>) -> Outcome {
     let accept = request.headers.accept.as_ref().and_then(|accept| accept.to_str().ok()).unwrap_or_default();
     let query = |limit| Query { revision, limit, keys_only, count: true, ..Query::new(keys.clone()) };
     if count_only {
-        let Reply { at, value: list } = request.kv.list(query(0), consistency).await.map_err(Refusal::read)?;
-        return Ok(Success::json(at, &serde_json::json!({ "revision": list.revision, "count": list.page.count })));
+        let Revisioned { header, value: list } =
+            request.kv.list(query(0), consistency).await.map_err(ApiError::read)?;
+        return Ok(Success::json(header, &serde_json::json!({ "revision": list.revision, "count": list.page.count })));
     }
     if accept.contains("ndjson") {
         if cursor.is_some() {
-            return Err(Refusal::bad_request("a list line by line has no cursor"));
+            return Err(ApiError::bad_request("a list line by line has no cursor"));
         }
-        let parts = request.kv.parts(query(limit.unwrap_or(u64::MAX)), consistency).await.map_err(Refusal::read)?;
+        let parts = request.kv.parts(query(limit.unwrap_or(u64::MAX)), consistency).await.map_err(ApiError::read)?;
         let (sender, body) = Stream::new(2);
         tokio::spawn(send_lines(parts.value, keys_only, sender));
-        return Ok(Success::new(StatusCode::OK, parts.at, Content::Stream { kind: LINES, body, about_bytes: None }));
+        return Ok(Success::new(
+            StatusCode::OK,
+            parts.header,
+            Content::Stream { kind: LINES, body, about_bytes: None },
+        ));
     }
     let (mut query, mut count_before) = (query(limit.unwrap_or(LIMIT_DEFAULT)), None);
     if let Some(cursor) = cursor {
         let cursor = Cursor::decode(&cursor)
-            .ok_or_else(|| Refusal::bad_request("this is no cursor; use the one of the last answer as it is"))?;
+            .ok_or_else(|| ApiError::bad_request("this is no cursor; use the one of the last answer as it is"))?;
         if revision.is_some_and(|revision| revision != cursor.revision) {
-            return Err(Refusal::bad_request("the cursor belongs to another revision"));
+            return Err(ApiError::bad_request("the cursor belongs to another revision"));
         }
-        request.kv.check_store(cursor.store).await.map_err(Refusal::read)?;
+        request.kv.check_cluster_id(cursor.cluster_id).await.map_err(ApiError::read)?;
         query = Query { keys: keys.after(&cursor.last), revision: Some(cursor.revision), count: false, ..query };
         count_before = Some(cursor.count);
     }
     let permit = request.client.permits.acquire().await;
-    let Reply { at, value: list } = request.kv.list(query, consistency).await.map_err(Refusal::read)?;
+    let Revisioned { header, value: list } = request.kv.list(query, consistency).await.map_err(ApiError::read)?;
     let List { revision, page } = list;
     let count = count_before.or(page.count).expect("the first page has the count");
     let mut json = format!("{{\"revision\":{revision},\"count\":{count},\"kvs\":").into_bytes();
     write_array(&mut json, &page.entries, |json, entry| write_entry(json, &entry.key, &entry.found, !keys_only));
     if let Some(last) = page.entries.last().filter(|_| page.more) {
-        let store = request.api.service.store().await.map_err(Refusal::unread)?;
-        let cursor = Cursor { store, revision, count, last: last.key.to_vec() }.encode();
+        let cluster_id = request.api.service.cluster_id().await.map_err(ApiError::unread)?;
+        let cursor = Cursor { cluster_id, revision, count, last: last.key.to_vec() }.encode();
         json.extend_from_slice(format!(",\"cursor\":\"{cursor}\"").as_bytes());
     }
     json.extend_from_slice(b"}\n");
-    Ok(Success::new(StatusCode::OK, at, Content::Json(large_answers::body(Some(permit), json))))
+    Ok(Success::new(StatusCode::OK, header, Content::Json(large_responses::body(Some(permit), json))))
 }
 
 /// Where the next page starts.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Cursor {
-    store: StoreId,
+    cluster_id: ClusterId,
     revision: u64,
     /// The number of keys in the whole range.
     count: u64,
@@ -81,7 +86,7 @@ struct Cursor {
 
 impl Cursor {
     fn encode(&self) -> String {
-        let numbers = [self.store.get(), self.revision, self.count].map(u64::to_be_bytes);
+        let numbers = [self.cluster_id.get(), self.revision, self.count].map(u64::to_be_bytes);
         json::url_safe(&[numbers.as_flattened(), &self.last[..]].concat())
     }
 
@@ -90,7 +95,7 @@ impl Cursor {
         let (numbers, last) = bytes.split_first_chunk::<24>()?;
         let mut numbers = numbers.as_chunks().0.iter().map(|number| u64::from_be_bytes(*number));
         let mut number = || numbers.next().expect("the chunk has three numbers");
-        Some(Cursor { store: StoreId::new(number())?, revision: number(), count: number(), last: last.to_vec() })
+        Some(Cursor { cluster_id: ClusterId::new(number())?, revision: number(), count: number(), last: last.to_vec() })
     }
 }
 
@@ -117,8 +122,8 @@ mod tests {
     use http_body_util::BodyExt;
 
     use super::*;
-    use crate::command::Command;
-    use crate::kv::{Consistency, tests::Member};
+    use raftkv_kv::command::Command;
+    use raftkv_kv::{Consistency, testing::Member};
 
     /// The client must notice that keys are missing.
     #[tokio::test(start_paused = true)]
@@ -143,7 +148,7 @@ mod tests {
 
     #[test]
     fn cursor_is_read_as_written() {
-        let cursor = Cursor { store: StoreId::new(5).unwrap(), revision: 7, count: 9, last: vec![0, 255, b'a'] };
+        let cursor = Cursor { cluster_id: ClusterId::new(5).unwrap(), revision: 7, count: 9, last: vec![0, 255, b'a'] };
         assert_eq!(Cursor::decode(cursor.encode().as_bytes()), Some(cursor));
         for wrong in [&b""[..], b"abc", b"!!!!!!!!!!!!!!!!!!!!!!!!!!!!"] {
             assert_eq!(Cursor::decode(wrong), None);

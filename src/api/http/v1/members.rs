@@ -5,17 +5,17 @@ use hyper::{Method, StatusCode};
 use serde_json::{Value, json};
 
 use super::{Outcome, Request, Success};
-use crate::api::http::reply::Refusal;
+use crate::api::http::reply::ApiError;
 use crate::api::http::{Api, body};
-use crate::kv::{Change, ListedMember, Member, Newcomer, PeerUrl, Profile, Reply, URLS_MAX};
+use raftkv_kv::{Change, JoinRequest, ListedMember, Member, PeerUrl, Profile, Revisioned, URLS_MAX};
 
 /// Bytes of the URLs of one member. A host name has up to 253.
 const URLS_BYTES_MAX: usize = URLS_MAX * 512;
 
 pub async fn list(mut request: Request<'_>) -> Outcome {
-    let Reply { at, value: members } = members(&mut request).await?;
+    let Revisioned { header, value: members } = members(&mut request).await?;
     let members: Vec<Value> = members.iter().map(describe).collect();
-    Ok(Success::json(at, &json!({ "members": members })))
+    Ok(Success::json(header, &json!({ "members": members })))
 }
 
 /// Adds a member whose ID the cluster chooses.
@@ -24,9 +24,10 @@ pub async fn add(mut request: Request<'_>) -> Outcome {
     request.headers.once()?;
     request.end()?;
     let urls = read_urls(request.api, request.body).await?;
-    let newcomer = Newcomer { id: 0, urls, stays_learner, directory: None };
-    let Reply { at, value: id } = request.kv.reconfigure(Change::Join(newcomer)).await.map_err(Refusal::change)?;
-    Ok(Success { status: StatusCode::CREATED, ..Success::json(at, &json!({ "id": id })) })
+    let join_request = JoinRequest { id: 0, urls, stays_learner, directory: None };
+    let Revisioned { header, value: id } =
+        request.kv.reconfigure(Change::Join(join_request)).await.map_err(ApiError::change)?;
+    Ok(Success { status: StatusCode::CREATED, ..Success::json(header, &json!({ "id": id })) })
 }
 
 /// Answers a request for `ID`, `ID/promote` or `ID/lead`.
@@ -44,13 +45,13 @@ pub async fn answer(mut request: Request<'_>, path: &str) -> Outcome {
             request.end()?;
             Change::Lead(id)
         }
-        _ if matches!(action, Some("promote" | "lead")) => return Err(Refusal::method("POST")),
-        _ if action.is_some() => return Err(Refusal::no_path()),
+        _ if matches!(action, Some("promote" | "lead")) => return Err(ApiError::method("POST")),
+        _ if action.is_some() => return Err(ApiError::no_path()),
         Method::GET | Method::HEAD => {
-            let Reply { at, value: members } = members(&mut request).await?;
-            let missing = || Refusal::new(StatusCode::NOT_FOUND, format!("there is no member {id}")).at(at);
+            let Revisioned { header, value: members } = members(&mut request).await?;
+            let missing = || ApiError::new(StatusCode::NOT_FOUND, format!("there is no member {id}")).header(header);
             let member = members.iter().find(|member| member.status.id == id).ok_or_else(missing)?;
-            return Ok(Success::json(at, &describe(member)));
+            return Ok(Success::json(header, &describe(member)));
         }
         Method::PUT => {
             request.end()?;
@@ -60,16 +61,16 @@ pub async fn answer(mut request: Request<'_>, path: &str) -> Outcome {
             request.end()?;
             Change::Remove(id)
         }
-        _ => return Err(Refusal::method("GET, HEAD, PUT, DELETE")),
+        _ => return Err(ApiError::method("GET, HEAD, PUT, DELETE")),
     };
-    let changed = request.kv.reconfigure(change).await.map_err(Refusal::change)?;
-    Ok(Success::done(changed.at))
+    let changed = request.kv.reconfigure(change).await.map_err(ApiError::change)?;
+    Ok(Success::done(changed.header))
 }
 
-async fn members(request: &mut Request<'_>) -> Result<Reply<Vec<ListedMember>>, Refusal> {
+async fn members(request: &mut Request<'_>) -> Result<Revisioned<Vec<ListedMember>>, ApiError> {
     let consistency = request.parameters.consistency()?;
     request.end()?;
-    request.kv.members(consistency).await.map_err(Refusal::read)
+    request.kv.members(consistency).await.map_err(ApiError::read)
 }
 
 fn describe(ListedMember { status, leads, lag }: &ListedMember) -> Value {
@@ -87,20 +88,20 @@ fn describe(ListedMember { status, leads, lag }: &ListedMember) -> Value {
 }
 
 /// Reads the ID of a member, as this server writes it. `/03` may be the name of a key.
-pub fn member_id(id: &[u8], usage: &'static str) -> Result<u64, Refusal> {
+pub fn member_id(id: &[u8], usage: &'static str) -> Result<u64, ApiError> {
     let number = std::str::from_utf8(id).ok().and_then(|id| id.parse::<u64>().ok());
     match number.filter(|number| number.to_string().as_bytes() == id) {
-        Some(0) => Err(Refusal::bad_request("not applied: ID 0 means nobody; IDs start at 1")),
+        Some(0) => Err(ApiError::bad_request("not applied: ID 0 means nobody; IDs start at 1")),
         Some(id) => Ok(id),
-        None => Err(Refusal::bad_request(usage)),
+        None => Err(ApiError::bad_request(usage)),
     }
 }
 
 /// Reads a body with the peer URLs of a member.
-pub async fn read_urls(api: &Api, body: &mut Incoming) -> Result<Vec<PeerUrl>, Refusal> {
+pub async fn read_urls(api: &Api, body: &mut Incoming) -> Result<Vec<PeerUrl>, ApiError> {
     let too_large = || {
         let reason = format!("not applied: the URLs of a member have up to {URLS_BYTES_MAX} bytes");
-        Refusal::new(StatusCode::PAYLOAD_TOO_LARGE, reason)
+        ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, reason)
     };
     addresses(&body::read(api, body, URLS_BYTES_MAX, too_large).await?.bytes)
 }
@@ -109,17 +110,17 @@ pub async fn read_urls(api: &Api, body: &mut Incoming) -> Result<Vec<PeerUrl>, R
 ///
 /// An invalid URL is refused before it is replicated. In raftexample, one with a trailing slash
 /// prevented every later start.
-pub fn addresses(body: &[u8]) -> Result<Vec<PeerUrl>, Refusal> {
+pub fn addresses(body: &[u8]) -> Result<Vec<PeerUrl>, ApiError> {
     let text =
-        std::str::from_utf8(body).map_err(|_| Refusal::bad_request("not applied: the body is no URL: not UTF-8"))?;
+        std::str::from_utf8(body).map_err(|_| ApiError::bad_request("not applied: the body is no URL: not UTF-8"))?;
     let mut urls: Vec<PeerUrl> = Vec::new();
     for url in text.split('+') {
-        let url = PeerUrl::parse(url).map_err(|error| Refusal::bad_request(format!("not applied: {error}")))?;
+        let url = PeerUrl::parse(url).map_err(|error| ApiError::bad_request(format!("not applied: {error}")))?;
         if urls.contains(&url) {
-            return Err(Refusal::bad_request(format!("not applied: {url} is named twice")));
+            return Err(ApiError::bad_request(format!("not applied: {url} is named twice")));
         }
         if urls.len() == URLS_MAX {
-            return Err(Refusal::bad_request(format!("not applied: a member has at most {URLS_MAX} URLs")));
+            return Err(ApiError::bad_request(format!("not applied: a member has at most {URLS_MAX} URLs")));
         }
         urls.push(url);
     }

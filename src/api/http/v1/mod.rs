@@ -1,7 +1,7 @@
 //! The API under `/v1`: everything that people do with keys. `docs/http-api.md` describes it for
 //! users, and `openapi.json` for programs.
 //!
-//! These files only translate between HTTP and [`Service`](crate::kv::Service). Errors are JSON as
+//! These files only translate between HTTP and [`Service`](raftkv_kv::Service). Errors are JSON as
 //! of RFC 9457.
 
 mod backup;
@@ -28,9 +28,9 @@ pub use self::members::addresses;
 pub use self::members::{member_id, read_urls};
 use self::parameters::Parameters;
 use super::headers::{Headers, is_read};
-use super::reply::{Answer, JSON, Refusal, Reply};
+use super::reply::{ApiError, HttpResponse, JSON, ResponseBuilder};
 use super::{Api, Client, Context};
-use crate::kv::{At, Session};
+use raftkv_kv::{Header, Session};
 
 /// Describes this API. A test compares it with the handlers.
 const OPENAPI: &str = include_str!("openapi.json");
@@ -50,7 +50,7 @@ struct Request<'a> {
 /// What a request achieved.
 struct Success {
     status: StatusCode,
-    at: At,
+    header: Header,
     /// The revision of the key.
     etag: Option<u64>,
     content: Content,
@@ -72,20 +72,20 @@ enum Content {
 }
 
 impl Success {
-    fn new(status: StatusCode, at: At, content: Content) -> Self {
-        Success { status, at, etag: None, content }
+    fn new(status: StatusCode, header: Header, content: Content) -> Self {
+        Success { status, header, etag: None, content }
     }
 
-    fn done(at: At) -> Self {
-        Success::new(StatusCode::NO_CONTENT, at, Content::None)
+    fn done(header: Header) -> Self {
+        Success::new(StatusCode::NO_CONTENT, header, Content::None)
     }
 
-    fn json(at: At, json: &serde_json::Value) -> Self {
-        Success::new(StatusCode::OK, at, Content::Json(format!("{json}\n").into()))
+    fn json(header: Header, json: &serde_json::Value) -> Self {
+        Success::new(StatusCode::OK, header, Content::Json(format!("{json}\n").into()))
     }
 }
 
-type Outcome = Result<Success, Refusal>;
+type Outcome = Result<Success, ApiError>;
 
 /// Answers a request. `path` is the target after `/v1/`, not decoded.
 pub async fn answer(
@@ -95,24 +95,24 @@ pub async fn answer(
     query: Option<&str>,
     headers: Headers,
     body: &mut Incoming,
-    reply: Reply,
-) -> Answer {
+    reply: ResponseBuilder,
+) -> HttpResponse {
     let may_repeat = headers.may_repeat();
     let outcome = match Parameters::parse(query) {
         Ok(parameters) => route(Request { api, client, kv, stopping, method, headers, parameters, body }, path).await,
-        Err(refusal) => Err(refusal),
+        Err(rejection) => Err(rejection),
     };
     let leader = api.service.leadership().leader;
     let (reply, content) = match outcome {
-        Ok(Success { status, at, etag, content }) => {
-            let reply = reply.raft(at, leader).store_revision(at.revision);
+        Ok(Success { status, header, etag, content }) => {
+            let reply = reply.raft(header, leader).store_revision(header.revision);
             let reply = if let Some(etag) = etag { reply.revision(etag) } else { reply };
             (reply, (status, content))
         }
-        Err(refusal) => {
-            let at = refusal.position().unwrap_or_else(|| api.service.position());
-            let reply = reply.raft(at, leader).store_revision(at.revision);
-            return reply.problem(&refusal, !is_read(method), may_repeat);
+        Err(rejection) => {
+            let header = rejection.position().unwrap_or_else(|| api.service.position());
+            let reply = reply.raft(header, leader).store_revision(header.revision);
+            return reply.problem(&rejection, !is_read(method), may_repeat);
         }
     };
     match content {
@@ -124,7 +124,7 @@ pub async fn answer(
             .with(header::CONTENT_TYPE, super::reply::BYTES)
             .empty(status),
         (status, Content::Stream { kind, body, about_bytes }) => {
-            about_bytes.into_iter().fold(reply, Reply::about_length).stream(status, kind, body)
+            about_bytes.into_iter().fold(reply, ResponseBuilder::about_length).stream(status, kind, body)
         }
     }
 }
@@ -139,46 +139,46 @@ async fn route(request: Request<'_>, path: &str) -> Outcome {
         "kv" => match *method {
             Method::GET | Method::HEAD => list::get(request).await,
             Method::DELETE => keys::delete_range(request).await,
-            _ => Err(Refusal::method("GET, HEAD, DELETE")),
+            _ => Err(ApiError::method("GET, HEAD, DELETE")),
         },
         "txn" => match *method {
             Method::POST => txn::post(request).await,
-            _ => Err(Refusal::method("POST")),
+            _ => Err(ApiError::method("POST")),
         },
         "watch" => match *method {
             Method::GET => watch::get(request).await,
-            _ => Err(Refusal::method("GET")),
+            _ => Err(ApiError::method("GET")),
         },
         "leases" => match *method {
             Method::GET | Method::HEAD => leases::list(request).await,
             Method::POST => leases::grant(request).await,
-            _ => Err(Refusal::method("GET, HEAD, POST")),
+            _ => Err(ApiError::method("GET, HEAD, POST")),
         },
         "members" => match *method {
             Method::GET | Method::HEAD => members::list(request).await,
             Method::POST => members::add(request).await,
-            _ => Err(Refusal::method("GET, HEAD, POST")),
+            _ => Err(ApiError::method("GET, HEAD, POST")),
         },
         "backup" => match *method {
             Method::GET => backup::get(request).await,
-            _ => Err(Refusal::method("GET")),
+            _ => Err(ApiError::method("GET")),
         },
         "compact" => match *method {
             Method::POST => compact(request).await,
-            _ => Err(Refusal::method("POST")),
+            _ => Err(ApiError::method("POST")),
         },
         "openapi.json" => match *method {
             Method::GET | Method::HEAD => {
-                let at = request.api.service.position();
-                Ok(Success::new(StatusCode::OK, at, Content::Json(Bytes::from_static(OPENAPI.as_bytes()))))
+                let header = request.api.service.position();
+                Ok(Success::new(StatusCode::OK, header, Content::Json(Bytes::from_static(OPENAPI.as_bytes()))))
             }
-            _ => Err(Refusal::method("GET, HEAD")),
+            _ => Err(ApiError::method("GET, HEAD")),
         },
         _ => match path.split_once('/') {
             Some(("kv", key)) => keys::answer(request, key).await,
             Some(("leases", id)) => leases::answer(request, id).await,
             Some(("members", path)) => members::answer(request, path).await,
-            _ => Err(Refusal::no_path()),
+            _ => Err(ApiError::no_path()),
         },
     }
 }
@@ -186,14 +186,14 @@ async fn route(request: Request<'_>, path: &str) -> Outcome {
 async fn compact(mut request: Request<'_>) -> Outcome {
     let (revision, once) = (request.parameters.number("revision")?, request.headers.once()?);
     request.end()?;
-    let revision = revision.ok_or_else(|| Refusal::bad_request("revision= is missing"))?;
-    let compacted = request.kv.compact(revision, once.as_deref()).await.map_err(Refusal::write)?;
-    Ok(Success::done(compacted.at))
+    let revision = revision.ok_or_else(|| ApiError::bad_request("revision= is missing"))?;
+    let compacted = request.kv.compact(revision, once.as_deref()).await.map_err(ApiError::write)?;
+    Ok(Success::done(compacted.header))
 }
 
 impl Request<'_> {
     /// Refuses the parameters and the conditions that were not taken.
-    fn end(&self) -> Result<(), Refusal> {
+    fn end(&self) -> Result<(), ApiError> {
         self.parameters.end()?;
         self.headers.end()
     }

@@ -5,16 +5,16 @@ use std::borrow::Cow;
 
 use percent_encoding::percent_decode;
 
-use super::super::reply::Refusal;
+use super::super::reply::ApiError;
 use super::super::target::quoted;
-use crate::kv::{Consistency, KeyRange};
+use raftkv_kv::{Consistency, KeyRange};
 
 /// Names and values, both decoded.
 #[derive(Debug)]
 pub struct Parameters(Vec<(String, Vec<u8>)>);
 
 impl Parameters {
-    pub fn parse(query: Option<&str>) -> Result<Self, Refusal> {
+    pub fn parse(query: Option<&str>) -> Result<Self, ApiError> {
         let mut parameters: Vec<(String, Vec<u8>)> = Vec::new();
         for pair in query.unwrap_or("").split('&').filter(|pair| !pair.is_empty()) {
             let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
@@ -24,7 +24,7 @@ impl Parameters {
             });
             let name = String::from_utf8_lossy(&name).into_owned();
             if parameters.iter().any(|(other, _)| *other == name) {
-                return Err(Refusal::bad_request(format!("{} is given twice", quoted(&name))));
+                return Err(ApiError::bad_request(format!("{} is given twice", quoted(&name))));
             }
             parameters.push((name, value));
         }
@@ -33,30 +33,30 @@ impl Parameters {
 
     /// Takes a parameter of any bytes.
     pub fn bytes(&mut self, name: &str) -> Option<Vec<u8>> {
-        let at = self.0.iter().position(|(other, _)| other == name)?;
-        Some(self.0.swap_remove(at).1)
+        let header = self.0.iter().position(|(other, _)| other == name)?;
+        Some(self.0.swap_remove(header).1)
     }
 
-    fn parsed<T>(&mut self, name: &str, what: &str, parse: impl Fn(&str) -> Option<T>) -> Result<Option<T>, Refusal> {
+    fn parsed<T>(&mut self, name: &str, what: &str, parse: impl Fn(&str) -> Option<T>) -> Result<Option<T>, ApiError> {
         let Some(value) = self.bytes(name) else { return Ok(None) };
         let parsed = std::str::from_utf8(&value).ok().and_then(parse);
         parsed.map(Some).ok_or_else(|| {
-            Refusal::bad_request(format!("{name}= takes {what}, not {}", quoted(&String::from_utf8_lossy(&value))))
+            ApiError::bad_request(format!("{name}= takes {what}, not {}", quoted(&String::from_utf8_lossy(&value))))
         })
     }
 
     /// Takes a number from 0 to 2^63 - 1.
-    pub fn number(&mut self, name: &str) -> Result<Option<u64>, Refusal> {
+    pub fn number(&mut self, name: &str) -> Result<Option<u64>, ApiError> {
         let is_valid = |text: &str, number: u64| !text.starts_with('+') && i64::try_from(number).is_ok();
         self.parsed(name, "a whole number", |text| text.parse().ok().filter(|number| is_valid(text, *number)))
     }
 
-    pub fn signed(&mut self, name: &str) -> Result<Option<i64>, Refusal> {
+    pub fn signed(&mut self, name: &str) -> Result<Option<i64>, ApiError> {
         self.parsed(name, "a whole number", |text| text.parse().ok())
     }
 
     /// Takes `name`, `name=true` or `name=false`.
-    pub fn flag(&mut self, name: &str) -> Result<bool, Refusal> {
+    pub fn flag(&mut self, name: &str) -> Result<bool, ApiError> {
         let flag = self.parsed(name, "true or false", |text| match text {
             "" | "true" | "1" => Some(true),
             "false" | "0" => Some(false),
@@ -66,11 +66,11 @@ impl Parameters {
     }
 
     /// Takes a time like `30s`, in milliseconds.
-    pub fn millis(&mut self, name: &str) -> Result<Option<u64>, Refusal> {
+    pub fn millis(&mut self, name: &str) -> Result<Option<u64>, ApiError> {
         self.parsed(name, "a time like 30s, 5m or 2h, up to 3660d", parse_millis)
     }
 
-    pub fn consistency(&mut self) -> Result<Consistency, Refusal> {
+    pub fn consistency(&mut self) -> Result<Consistency, ApiError> {
         let consistency = self.parsed("consistency", "linearizable or stale", |text| match text {
             "linearizable" => Some(Consistency::Linearizable),
             "stale" => Some(Consistency::Stale),
@@ -81,21 +81,21 @@ impl Parameters {
 
     /// Takes a range: `prefix=`, or `start=` and `end=`, or `key=`. Returns `None` if there is
     /// none.
-    pub fn range(&mut self) -> Result<Option<KeyRange<'static>>, Refusal> {
+    pub fn range(&mut self) -> Result<Option<KeyRange<'static>>, ApiError> {
         let [key, prefix, start, end] = ["key", "prefix", "start", "end"].map(|name| self.bytes(name).map(Cow::Owned));
         match (key, prefix, start, end) {
             (None, None, None, None) => Ok(None),
             (Some(key), None, None, None) => Ok(Some(KeyRange::One(key))),
             (None, Some(prefix), None, None) => Ok(Some(KeyRange::Prefix(prefix))),
             (None, None, start, end) => Ok(Some(KeyRange::Span { start: start.unwrap_or_default(), end })),
-            _ => Err(Refusal::bad_request("use either key=, or prefix=, or start= and end=")),
+            _ => Err(ApiError::bad_request("use either key=, or prefix=, or start= and end=")),
         }
     }
 
     /// Refuses what was not taken.
-    pub fn end(&self) -> Result<(), Refusal> {
+    pub fn end(&self) -> Result<(), ApiError> {
         match self.0.first() {
-            Some((name, _)) => Err(Refusal::bad_request(format!("unknown parameter {}", quoted(name)))),
+            Some((name, _)) => Err(ApiError::bad_request(format!("unknown parameter {}", quoted(name)))),
             None => Ok(()),
         }
     }

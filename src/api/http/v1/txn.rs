@@ -15,9 +15,11 @@ use super::json::{from_base64, write_array, write_bytes, write_entry};
 use super::parameters::parse_millis;
 use super::{Content, Outcome, Request, Success};
 use crate::api::http::body;
-use crate::api::http::reply::Refusal;
-use crate::api::large_answers;
-use crate::kv::{self, Attach, Block, Entry, KeyRange, OpAnswer, Operand, Query, Relation, Reply, TxnAnswer};
+use crate::api::http::reply::ApiError;
+use crate::api::large_responses;
+use raftkv_kv::{
+    self as kv, Attach, Block, Entry, KeyRange, OpResult, Operand, Query, Relation, Revisioned, TxnResult,
+};
 
 /// Bytes of a transaction as JSON. Its keys and values can have half of that, so base64 always fits.
 const TEXT_BYTES_MAX: usize = 8 << 20;
@@ -128,18 +130,18 @@ pub async fn post(mut request: Request<'_>) -> Outcome {
     request.end()?;
     let too_large = || {
         let reason = "not applied: the JSON text of a transaction has up to 8 MiB; base64 takes less room than escapes";
-        Refusal::new(StatusCode::PAYLOAD_TOO_LARGE, reason)
+        ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, reason)
     };
     let text = body::read(request.api, request.body, TEXT_BYTES_MAX, too_large).await?;
     let txn: Txn = serde_json::from_slice(&text.bytes)
-        .map_err(|error| Refusal::bad_request(format!("not applied: this is no transaction: {error}")))?;
+        .map_err(|error| ApiError::bad_request(format!("not applied: this is no transaction: {error}")))?;
     let mut blocks = Vec::new();
     add_block(&mut blocks, txn)?;
     let lists: [fn(&Block<'_>) -> usize; 3] =
         [|block| block.when.len(), |block| block.then.len(), |block| block.or_else.len()];
     if lists.iter().any(|len| blocks.iter().map(len).sum::<usize>() > ITEMS_MAX) {
         let reason = format!("not applied: a transaction has up to {ITEMS_MAX} conditions and {ITEMS_MAX} operations");
-        return Err(Refusal::new(StatusCode::PAYLOAD_TOO_LARGE, reason));
+        return Err(ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, reason));
     }
     // Other answers are small.
     let reads = |op: &kv::Op<'_>| {
@@ -147,15 +149,16 @@ pub async fn post(mut request: Request<'_>) -> Outcome {
     };
     let has_reads = blocks.iter().any(|block| block.then.iter().chain(&block.or_else).any(reads));
     let permit = if has_reads { Some(request.client.permits.acquire().await) } else { None };
-    let Reply { at, value: answer } = request.kv.transact(blocks, once.as_deref()).await.map_err(Refusal::write)?;
-    let mut json = format!("{{\"revision\":{},", at.revision).into_bytes();
+    let Revisioned { header, value: answer } =
+        request.kv.transact(blocks, once.as_deref()).await.map_err(ApiError::write)?;
+    let mut json = format!("{{\"revision\":{},", header.revision).into_bytes();
     write_answer(&mut json, &answer);
     json.extend_from_slice(b"}\n");
-    Ok(Success::new(StatusCode::OK, at, Content::Json(large_answers::body(permit, json))))
+    Ok(Success::new(StatusCode::OK, header, Content::Json(large_responses::body(permit, json))))
 }
 
 /// Adds a transaction, followed by those inside it. Returns its place.
-fn add_block(blocks: &mut Vec<Block<'static>>, txn: Txn) -> Result<u32, Refusal> {
+fn add_block(blocks: &mut Vec<Block<'static>>, txn: Txn) -> Result<u32, ApiError> {
     let place = blocks.len();
     blocks.push(Block::default());
     let when = txn.when.into_iter().map(Compare::read).collect::<Result<_, _>>()?;
@@ -165,35 +168,35 @@ fn add_block(blocks: &mut Vec<Block<'static>>, txn: Txn) -> Result<u32, Refusal>
     Ok(place as u32)
 }
 
-fn write_answer(json: &mut Vec<u8>, answer: &TxnAnswer) {
+fn write_answer(json: &mut Vec<u8>, answer: &TxnResult) {
     json.extend_from_slice(format!("\"succeeded\":{},\"results\":", answer.succeeded).as_bytes());
     write_array(json, &answer.results, write_result);
 }
 
-fn write_result(json: &mut Vec<u8>, result: &OpAnswer) {
+fn write_result(json: &mut Vec<u8>, result: &OpResult) {
     let write = |json: &mut Vec<u8>, entry: &Entry| write_entry(json, &entry.key, &entry.found, true);
     match result {
-        OpAnswer::Put { prev: None } => json.extend_from_slice(b"\"put\":{}"),
-        OpAnswer::Put { prev: Some(prev) } => {
+        OpResult::Put { prev: None } => json.extend_from_slice(b"\"put\":{}"),
+        OpResult::Put { prev: Some(prev) } => {
             json.extend_from_slice(b"\"put\":{\"prev\":{");
             write_bytes(json, "value", &prev.value);
             json.extend_from_slice(format!(",\"mod_revision\":{}}}}}", prev.revisions.modify).as_bytes());
         }
-        OpAnswer::Deleted { count, prev } => {
+        OpResult::Deleted { count, prev } => {
             json.extend_from_slice(format!("\"delete\":{{\"deleted\":{count},\"prev\":").as_bytes());
             write_array(json, prev, write);
             json.push(b'}');
         }
-        OpAnswer::Got(page) => {
+        OpResult::Got(page) => {
             json.extend_from_slice(b"\"get\":{\"kvs\":");
             write_array(json, &page.entries, write);
             json.extend_from_slice(format!(",\"more\":{}}}", page.more).as_bytes());
         }
-        OpAnswer::Added { number } => json.extend_from_slice(format!("\"add\":{{\"value\":{number}}}").as_bytes()),
-        OpAnswer::Appended { length } => {
+        OpResult::Added { number } => json.extend_from_slice(format!("\"add\":{{\"value\":{number}}}").as_bytes()),
+        OpResult::Appended { length } => {
             json.extend_from_slice(format!("\"append\":{{\"length\":{length}}}").as_bytes());
         }
-        OpAnswer::Txn(answer) => {
+        OpResult::Txn(answer) => {
             json.extend_from_slice(b"\"txn\":{");
             write_answer(json, answer);
             json.push(b'}');
@@ -202,24 +205,24 @@ fn write_result(json: &mut Vec<u8>, result: &OpAnswer) {
 }
 
 /// Returns the bytes of a field that is given as text or as base64.
-fn bytes(name: &str, text: Option<String>, base64: Option<String>) -> Result<Option<Vec<u8>>, Refusal> {
+fn bytes(name: &str, text: Option<String>, base64: Option<String>) -> Result<Option<Vec<u8>>, ApiError> {
     match (text, base64) {
         (None, None) => Ok(None),
         (Some(text), None) => Ok(Some(text.into_bytes())),
         (None, Some(base64)) => match from_base64(&base64) {
             Some(bytes) => Ok(Some(bytes)),
-            None => Err(Refusal::bad_request(format!("{name}_base64 is no base64"))),
+            None => Err(ApiError::bad_request(format!("{name}_base64 is no base64"))),
         },
-        (Some(_), Some(_)) => Err(Refusal::bad_request(format!("use either {name} or {name}_base64"))),
+        (Some(_), Some(_)) => Err(ApiError::bad_request(format!("use either {name} or {name}_base64"))),
     }
 }
 
-fn key(text: Option<String>, base64: Option<String>) -> Result<Vec<u8>, Refusal> {
-    bytes("key", text, base64)?.ok_or_else(|| Refusal::bad_request("key is missing"))
+fn key(text: Option<String>, base64: Option<String>) -> Result<Vec<u8>, ApiError> {
+    bytes("key", text, base64)?.ok_or_else(|| ApiError::bad_request("key is missing"))
 }
 
-fn value(text: Option<String>, base64: Option<String>) -> Result<Vec<u8>, Refusal> {
-    bytes("value", text, base64)?.ok_or_else(|| Refusal::bad_request("value is missing"))
+fn value(text: Option<String>, base64: Option<String>) -> Result<Vec<u8>, ApiError> {
+    bytes("value", text, base64)?.ok_or_else(|| ApiError::bad_request("value is missing"))
 }
 
 /// Returns the keys that an object names.
@@ -228,7 +231,7 @@ fn range(
     prefix: Option<String>,
     start: Option<String>,
     end: Option<String>,
-) -> Result<KeyRange<'static>, Refusal> {
+) -> Result<KeyRange<'static>, ApiError> {
     match (key, prefix, start, end) {
         (Some(key), None, None, None) => Ok(KeyRange::One(key.into())),
         (None, Some(prefix), None, None) => Ok(KeyRange::Prefix(prefix.into_bytes().into())),
@@ -236,12 +239,12 @@ fn range(
             let end = end.map(|end| end.into_bytes().into());
             Ok(KeyRange::Span { start: start.unwrap_or_default().into_bytes().into(), end })
         }
-        _ => Err(Refusal::bad_request("use either key, or prefix, or start and end")),
+        _ => Err(ApiError::bad_request("use either key, or prefix, or start and end")),
     }
 }
 
 impl Compare {
-    fn read(self) -> Result<kv::Compare<'static>, Refusal> {
+    fn read(self) -> Result<kv::Compare<'static>, ApiError> {
         let mut relation = match self.is {
             Is::Equal => Relation::Equal,
             Is::NotEqual => Relation::NotEqual,
@@ -258,14 +261,14 @@ impl Compare {
         ];
         if let Some(exists) = self.exists {
             if !matches!(self.is, Is::Equal) {
-                return Err(Refusal::bad_request("exists takes no other relation than ="));
+                return Err(ApiError::bad_request("exists takes no other relation than ="));
             }
             relation = if exists { Relation::NotEqual } else { Relation::Equal };
             operands.push(Some(Operand::Version(0)));
         }
         let mut operands = operands.into_iter().flatten();
         let (Some(operand), None) = (operands.next(), operands.next()) else {
-            return Err(Refusal::bad_request(
+            return Err(ApiError::bad_request(
                 "a compare has exactly one of value, exists, create_revision, mod_revision, version and lease",
             ));
         };
@@ -276,12 +279,12 @@ impl Compare {
 
 impl Op {
     /// Returns the operation. A transaction inside becomes a further block.
-    fn read(self, blocks: &mut Vec<Block<'static>>) -> Result<kv::Op<'static>, Refusal> {
+    fn read(self, blocks: &mut Vec<Block<'static>>) -> Result<kv::Op<'static>, ApiError> {
         match self {
             Op::Put(put) => put.read(),
-            Op::Delete(Range { limit: Some(_), .. }) => Err(Refusal::bad_request("delete takes no limit")),
+            Op::Delete(Range { limit: Some(_), .. }) => Err(ApiError::bad_request("delete takes no limit")),
             Op::Delete(range) => Ok(kv::Op::Delete { prev: range.prev, keys: range.read()? }),
-            Op::Get(Range { prev: true, .. }) => Err(Refusal::bad_request("get takes no prev")),
+            Op::Get(Range { prev: true, .. }) => Err(ApiError::bad_request("get takes no prev")),
             Op::Get(range) => {
                 let limit = range.limit.unwrap_or(u64::MAX);
                 Ok(kv::Op::Get(Query { limit, ..Query::new(range.read()?) }))
@@ -297,15 +300,15 @@ impl Op {
 }
 
 impl Put {
-    fn read(self) -> Result<kv::Op<'static>, Refusal> {
+    fn read(self) -> Result<kv::Op<'static>, ApiError> {
         let ttl = self.ttl.map(|ttl| {
-            parse_millis(&ttl).ok_or_else(|| Refusal::bad_request("ttl takes a time like 30s, 5m or 2h, up to 3660d"))
+            parse_millis(&ttl).ok_or_else(|| ApiError::bad_request("ttl takes a time like 30s, 5m or 2h, up to 3660d"))
         });
         let lease = match (ttl.transpose()?, self.lease) {
             (None, None | Some(0)) => Attach::None,
             (Some(ttl_millis), None) => Attach::TtlMillis(ttl_millis),
             (None, Some(lease)) => Attach::Lease(lease),
-            (Some(_), Some(_)) => return Err(Refusal::bad_request("use either ttl or lease")),
+            (Some(_), Some(_)) => return Err(ApiError::bad_request("use either ttl or lease")),
         };
         let value = value(self.value, self.value_base64)?.into();
         Ok(kv::Op::Put { key: key(self.key, self.key_base64)?.into(), value: Some(value), lease, prev: self.prev })
@@ -313,7 +316,7 @@ impl Put {
 }
 
 impl Range {
-    fn read(self) -> Result<KeyRange<'static>, Refusal> {
+    fn read(self) -> Result<KeyRange<'static>, ApiError> {
         range(bytes("key", self.key, self.key_base64)?, self.prefix, self.start, self.end)
     }
 }

@@ -15,8 +15,8 @@ use tokio_util::sync::CancellationToken;
 
 use super::events::{Encoded, Format, SharedEvents, encode_answer, id};
 use super::{Content, Outcome, Request, Success};
-use crate::api::http::reply::{Refusal, Stream, StreamSender};
-use crate::kv::{At, KeyRange, Refused, Reply, StoreId, Watcher};
+use crate::api::http::reply::{ApiError, Stream, StreamSender};
+use raftkv_kv::{ApplyError, ClusterId, Header, KeyRange, Revisioned, Watcher};
 
 /// Time between two progress events. They also show whether the client is still there.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
@@ -34,25 +34,25 @@ pub async fn get(mut request: Request<'_>) -> Outcome {
     // The header is newer: a browser repeats the URL, and sends the ID of the last event.
     let watch = match header.or(last) {
         Some(id) => {
-            let (position, store) = parse_id(&id)
-                .ok_or_else(|| Refusal::bad_request("this is no event ID; use the one of the last event as it is"))?;
-            request.kv.check_store(store).await.map(|same| same.map(|()| request.kv.resume(range, position)))
+            let (position, cluster_id) = parse_id(&id)
+                .ok_or_else(|| ApiError::bad_request("this is no event ID; use the one of the last event as it is"))?;
+            request.kv.check_cluster_id(cluster_id).await.map(|same| same.map(|()| request.kv.resume(range, position)))
         }
         None => request.kv.watch(range, revision).await,
     };
-    let Reply { at, value: watcher } = watch.map_err(Refusal::read)?;
-    let store = request.api.service.store().await.map_err(Refusal::unread)?;
+    let Revisioned { header, value: watcher } = watch.map_err(ApiError::read)?;
+    let cluster_id = request.api.service.cluster_id().await.map_err(ApiError::unread)?;
     let stop = request.stopping.clone();
-    let format = if wait_millis.is_some() { Format::Answer { prev } } else { Format::Stream { prev } };
-    let mut reader = Reader { watcher, events: request.api.events.clone(), format, store };
+    let format = if wait_millis.is_some() { Format::HttpResponse { prev } } else { Format::Stream { prev } };
+    let mut reader = Reader { watcher, events: request.api.events.clone(), format, cluster_id };
     if let Some(millis) = wait_millis {
-        return wait(reader, Duration::from_millis(millis), at, &stop).await;
+        return wait(reader, Duration::from_millis(millis), header, &stop).await;
     }
     // A watcher whose position is gone hears it at once, with a status that ends a browser's tries.
-    let first = reader.next().await.map_err(|refused| Refusal::unread(refused.into()))?;
+    let first = reader.next().await.map_err(|refused| ApiError::unread(refused.into()))?;
     let (sender, body) = Stream::new(1);
     tokio::spawn(send(reader, first, sender, stop));
-    Ok(Success::new(StatusCode::OK, at, Content::Stream { kind: EVENTS, body, about_bytes: None }))
+    Ok(Success::new(StatusCode::OK, header, Content::Stream { kind: EVENTS, body, about_bytes: None }))
 }
 
 /// A watcher whose events are encoded.
@@ -60,30 +60,30 @@ struct Reader {
     watcher: Watcher,
     events: Arc<SharedEvents>,
     format: Format,
-    store: StoreId,
+    cluster_id: ClusterId,
 }
 
 impl Reader {
-    async fn next(&mut self) -> Result<Option<Encoded>, Refused> {
-        self.events.next(&mut self.watcher, self.format, self.store).await
+    async fn next(&mut self) -> Result<Option<Encoded>, ApplyError> {
+        self.events.next(&mut self.watcher, self.format, self.cluster_id).await
     }
 }
 
 /// Answers with the first events, or with none after `time` or when the server stops.
-async fn wait(mut reader: Reader, time: Duration, at: At, stop: &CancellationToken) -> Outcome {
+async fn wait(mut reader: Reader, time: Duration, header: Header, stop: &CancellationToken) -> Outcome {
     let deadline = Instant::now() + time;
     let Encoded { text, revision } = loop {
-        if let Some(found) = reader.next().await.map_err(|refused| Refusal::unread(refused.into()))? {
+        if let Some(found) = reader.next().await.map_err(|refused| ApiError::unread(refused.into()))? {
             break found;
         }
         let watcher = &mut reader.watcher;
         let changed = timeout_at(deadline, stop.run_until_cancelled(watcher.changed())).await;
         if !matches!(changed, Ok(Some(()))) {
             let (next, revision) = (watcher.position(), watcher.seen());
-            break Encoded { text: encode_answer(&[], revision, next, reader.store, false).into(), revision };
+            break Encoded { text: encode_answer(&[], revision, next, reader.cluster_id, false).into(), revision };
         }
     };
-    Ok(Success::new(StatusCode::OK, At { revision, ..at }, Content::Json(text)))
+    Ok(Success::new(StatusCode::OK, Header { revision, ..header }, Content::Json(text)))
 }
 
 /// Sends events until the client leaves, the server stops, or the history has lost the watcher's
@@ -109,7 +109,7 @@ async fn send(mut reader: Reader, first: Option<Encoded>, mut sender: StreamSend
             () = reader.watcher.changed() => {}
             _ = progress.tick() => {
                 let watcher = &mut reader.watcher;
-                let (id, seen) = (id(watcher.position(), reader.store), watcher.seen());
+                let (id, seen) = (id(watcher.position(), reader.cluster_id), watcher.seen());
                 let text = format!("event: progress\nid: {id}\ndata: {{\"revision\":{seen}}}\n\n");
                 if sender.send_data(Bytes::from(text)).await.is_err() {
                     return;
@@ -120,16 +120,16 @@ async fn send(mut reader: Reader, first: Option<Encoded>, mut sender: StreamSend
     }
 }
 
-fn encode_error(refused: Refused) -> Bytes {
+fn encode_error(refused: ApplyError) -> Bytes {
     let data = serde_json::json!({ "code": "compacted", "detail": refused.to_string() });
     format!("event: error\ndata: {data}\n\n").into()
 }
 
 /// Returns the position in the changes, and the store.
-fn parse_id(id: &[u8]) -> Option<((u64, usize), StoreId)> {
+fn parse_id(id: &[u8]) -> Option<((u64, usize), ClusterId)> {
     let mut parts = std::str::from_utf8(id).ok()?.splitn(3, '.');
     let (revision, number) = (parts.next()?.parse().ok()?, parts.next()?.parse::<u32>().ok()?);
-    Some(((revision, number as usize), StoreId::parse(parts.next()?)?))
+    Some(((revision, number as usize), ClusterId::parse(parts.next()?)?))
 }
 
 #[cfg(test)]
@@ -138,14 +138,14 @@ mod tests {
     use tokio::time::timeout;
 
     use super::*;
-    use crate::kv::tests::Member;
+    use raftkv_kv::testing::Member;
 
     /// Otherwise the connections of clients that are gone would use up all places.
     #[tokio::test(start_paused = true)]
     async fn lost_client_is_noticed_although_nothing_changes() {
         let watcher = Member::start().session().resume(KeyRange::ALL, (2, 0));
         let format = Format::Stream { prev: false };
-        let reader = Reader { watcher, events: Arc::default(), format, store: StoreId::new(7).unwrap() };
+        let reader = Reader { watcher, events: Arc::default(), format, cluster_id: ClusterId::new(7).unwrap() };
         let (sender, mut body) = Stream::new(1);
         let sending = tokio::spawn(send(reader, None, sender, CancellationToken::new()));
         for _ in 0..3 {

@@ -52,7 +52,7 @@ impl Disk {
 
     /// Returns the place of the entry before the first one.
     fn base(&self) -> LogPosition {
-        self.snapshot.map_or(FOUNDING, |(index, term)| LogPosition { term, index })
+        self.snapshot.map_or(BOOTSTRAP, |(index, term)| LogPosition { term, index })
     }
 
     fn last(&self) -> u64 {
@@ -61,7 +61,7 @@ impl Disk {
 
     fn start(&self, id: u64, voters: &[u64]) -> Core {
         let LogPosition { term, index } = self.base();
-        self.start_from(id, SnapshotMetadata { index, term, ..founding(voters, &[]) })
+        self.start_from(id, SnapshotMetadata { index, term, ..bootstrap(voters, &[]) })
     }
 
     fn start_from(&self, id: u64, snapshot: SnapshotMetadata) -> Core {
@@ -187,7 +187,7 @@ impl Cluster {
             );
             let known = self.committed.entry(entry.index).or_insert_with(|| (entry.term, entry.data.clone()));
             assert_eq!(*known, (entry.term, entry.data.clone()), "two entries were committed at index {}", entry.index);
-            assert_eq!(entry.index, node.committed.last().map_or(FOUNDING.index, |last| last.index) + 1);
+            assert_eq!(entry.index, node.committed.last().map_or(BOOTSTRAP.index, |last| last.index) + 1);
             node.committed.push(entry.clone());
         }
         if node.core.is_leader() {
@@ -246,7 +246,7 @@ fn check_durable(message: &Message, disk: &Disk) {
     let kind = message.get_msg_type();
     let relies_on_term = !matches!(kind, MsgRequestPreVote | MsgRequestPreVoteResponse | MsgReadIndex);
     assert!(
-        !relies_on_term || message.term <= disk.hard_state.term.max(FOUNDING.term),
+        !relies_on_term || message.term <= disk.hard_state.term.max(BOOTSTRAP.term),
         "{kind:?} was sent before term {} was durable",
         message.term
     );
@@ -303,7 +303,7 @@ proptest! {
 /// entries earlier.
 #[test]
 fn only_voter_sends_entries_after_vote_is_durable() {
-    let mut core = Disk::default().start_from(1, founding(&[1], &[2]));
+    let mut core = Disk::default().start_from(1, bootstrap(&[1], &[2]));
     core.campaign();
     let turn = core.turn();
     assert!(core.is_leader());
@@ -394,7 +394,7 @@ fn follower_restoring_snapshot_does_not_campaign() {
     let mut core = Disk::default().start(1, &[1, 2, 3]);
     let mut message = Message { from: 2, to: 1, term: 2, ..Message::default() };
     message.set_msg_type(MessageType::MsgSnapshot);
-    let snapshot = SnapshotMetadata { index: 7, term: 2, ..founding(&[1, 2, 3], &[]) };
+    let snapshot = SnapshotMetadata { index: 7, term: 2, ..bootstrap(&[1, 2, 3], &[]) };
     message.mut_snapshot().set_metadata(snapshot);
     assert_eq!(admit(&message, &core), Ok(()));
     core.step(message);
@@ -567,7 +567,7 @@ fn follower_reaches_snapshot_while_it_is_sent() {
     let mut core = new_core(&[1, 2], &[3]);
     core.campaign();
     settle(&mut core, &[2]);
-    core.compact(SnapshotMetadata { index: 2, term: 2, ..founding(&[1, 2], &[3]) }, 2);
+    core.compact(SnapshotMetadata { index: 2, term: 2, ..bootstrap(&[1, 2], &[3]) }, 2);
     for delivered in [false, true] {
         assert_eq!((core.reached(3), core.is_sending_snapshot(3)), (Some(0), false));
         answer(&mut core, 3, MessageType::MsgHeartbeatResponse, 0);

@@ -67,7 +67,7 @@ impl Core {
                 }
                 self.last_write = number;
                 let hard_state = self.unwritten_hard_state();
-                turn.writes.push(Append { number, snapshot, entries, hard_state, nonces: Vec::new() });
+                turn.writes.push(Append { number, snapshot, entries, hard_state, directory_ids: Vec::new() });
             }
             let committed = ready.take_committed_entries();
             turn.reads.append(&mut ready.take_read_states());

@@ -2,8 +2,8 @@
 
 use raft::eraftpb::ConfChangeType;
 
+use super::super::decision::{Decision, voters_after};
 use super::super::logged_change::LoggedChange;
-use super::super::verdict::{Verdict, voters_after};
 use super::*;
 use crate::channel::{ChangeFailure, RequestId};
 use crate::cluster::URLS_MAX;
@@ -13,16 +13,16 @@ fn member(id: u64, port: u64) -> Member {
 }
 
 fn members(id: u64, count: u64, fresh: bool) -> Members {
-    let founders: Vec<Member> = (1..=count).map(|id| member(id, 9000 + id)).collect();
-    let meta = Meta::founding(&founders);
+    let initial_members: Vec<Member> = (1..=count).map(|id| member(id, 9000 + id)).collect();
+    let meta = Meta::bootstrap(&initial_members);
     // The log may still have the nonce of a removed member.
     let mut members = Members::new(id, &meta, BTreeMap::from([(9, 99)]), fresh);
     members.set_own(process(10 + id));
     members
 }
 
-fn process(nonce: u64) -> Process {
-    Process { nonce, boot: 1, ..Process::default() }
+fn process(directory_id: u64) -> Process {
+    Process { directory_id, boot: 1, ..Process::default() }
 }
 
 #[test]
@@ -30,12 +30,12 @@ fn founder_writes_only_nonces_of_its_own_cluster() {
     let mut members = members(1, 3, true);
     members.check_process(2, process(22));
     members.check_process(3, process(33));
-    assert_eq!(members.take_nonces_to_write(), []);
-    assert_eq!(members.check_process(3, process(34)), NonceCheck::Other, "the nonce counts in memory");
+    assert_eq!(members.take_directory_ids_to_write(), []);
+    assert_eq!(members.check_process(3, process(34)), DirectoryCheck::Other, "the nonce counts in memory");
     members.accepted(2, 0);
-    assert_eq!(members.take_nonces_to_write(), [(2, 22)]);
-    members.learn_store(StoreId::new(7).unwrap(), 1);
-    assert_eq!(members.take_nonces_to_write(), [(3, 33)]);
+    assert_eq!(members.take_directory_ids_to_write(), [(2, 22)]);
+    members.learn_cluster_id(ClusterId::new(7).unwrap(), 1);
+    assert_eq!(members.take_directory_ids_to_write(), [(3, 33)]);
 }
 
 /// The other founders have made a store while this one waited because of an old member 5.
@@ -44,29 +44,29 @@ fn founder_accepts_the_successor_of_an_old_member() {
     let mut members = members(1, 5, true);
     members.check_process(5, process(55));
     members.refused(5);
-    members.learn_store(StoreId::new(7).unwrap(), 1);
+    members.learn_cluster_id(ClusterId::new(7).unwrap(), 1);
     members.forget_older_cluster();
-    assert_eq!(members.take_nonces_to_write(), []);
-    assert_eq!(members.check_process(5, process(56)), NonceCheck::New);
+    assert_eq!(members.take_directory_ids_to_write(), []);
+    assert_eq!(members.check_process(5, process(56)), DirectoryCheck::New);
 }
 
 #[test]
 fn member_with_other_nonce_is_refused() {
     let mut members = members(1, 3, false);
-    assert_eq!(members.check_process(2, process(77)), NonceCheck::New);
-    assert_eq!(members.check_process(2, process(77)), NonceCheck::Known);
+    assert_eq!(members.check_process(2, process(77)), DirectoryCheck::New);
+    assert_eq!(members.check_process(2, process(77)), DirectoryCheck::Known);
     assert_eq!(
         members.check_process(2, process(78)),
-        NonceCheck::Other,
+        DirectoryCheck::Other,
         "the directory was wiped, or belongs to another member"
     );
-    assert_eq!(members.check_process(4, process(77)), NonceCheck::NotAMember);
-    assert_eq!(members.check_process(1, process(77)), NonceCheck::NotAMember, "a peer uses the ID of this node");
+    assert_eq!(members.check_process(4, process(77)), DirectoryCheck::NotAMember);
+    assert_eq!(members.check_process(1, process(77)), DirectoryCheck::NotAMember, "a peer uses the ID of this node");
     members.learn(2, process(79));
     members.learn(3, process(80));
     assert_eq!(
         (members.check_process(2, process(77)), members.check_process(3, process(81))),
-        (NonceCheck::Known, NonceCheck::Other)
+        (DirectoryCheck::Known, DirectoryCheck::Other)
     );
     assert_eq!(members.news(), Some((1, &process(11))));
     members.learn(1, process(11));
@@ -87,7 +87,7 @@ fn fresh_member_votes_after_quorum_accepted_it() {
     assert!(members(1, 1, true).may_vote(), "it is the only member");
     // A member of an older cluster knows another directory of this one.
     assert!(five.refused(9) && !five.refused(9) && !five.may_vote());
-    five.store = StoreId::new(7);
+    five.cluster_id = ClusterId::new(7);
     assert!(five.may_vote(), "the others have founded a store");
     assert!(members(1, 5, false).may_vote());
 }
@@ -114,12 +114,12 @@ fn conf_state(members: &Members) -> ConfState {
     (voters, learners).into()
 }
 
-fn judge(members: &Members, change: Change) -> Result<Verdict, ChangeFailure> {
+fn judge(members: &Members, change: Change) -> Result<Decision, ChangeFailure> {
     let logged = LoggedChange { request: RequestId { node: 1, boot: 1, counter: 1 }, change };
     members.judge(&logged, &conf_state(members))
 }
 
-fn refusal(members: &Members, change: Change) -> String {
+fn rejection(members: &Members, change: Change) -> String {
     match judge(members, change) {
         Err(ChangeFailure::Conflict(reason)) => reason.to_string(),
         other => panic!("{other:?}"),
@@ -129,15 +129,15 @@ fn refusal(members: &Members, change: Change) -> String {
 #[test]
 fn harmful_change_is_refused_with_reason() {
     let mut three = members(1, 3, false);
-    assert!(refusal(&three, Change::Add(member(4, 9002))).contains("address of member 2"));
-    assert!(refusal(&three, Change::Remove(4)).contains("no member 4"));
-    assert!(matches!(judge(&three, Change::Remove(3)), Ok(Verdict::Propose(_))));
-    assert_eq!(judge(&three, Change::Remove(1)), Ok(Verdict::HandOver(None)));
-    assert!(refusal(&members(1, 1, false), Change::Remove(1)).contains("last voter"));
+    assert!(rejection(&three, Change::Add(member(4, 9002))).contains("address of member 2"));
+    assert!(rejection(&three, Change::Remove(4)).contains("no member 4"));
+    assert!(matches!(judge(&three, Change::Remove(3)), Ok(Decision::Propose(_))));
+    assert_eq!(judge(&three, Change::Remove(1)), Ok(Decision::LeadershipTransfer(None)));
+    assert!(rejection(&members(1, 1, false), Change::Remove(1)).contains("last voter"));
     three.apply(&Change::Remove(3), &(vec![1, 2], vec![]).into());
-    assert!(refusal(&three, Change::Add(member(3, 9003))).contains("never used again"));
-    assert!(matches!(judge(&three, Change::Add(member(4, 9003))), Ok(Verdict::Propose(_))), "its successor");
-    assert_eq!(three.check_process(3, process(1)), NonceCheck::Removed);
+    assert!(rejection(&three, Change::Add(member(3, 9003))).contains("never used again"));
+    assert!(matches!(judge(&three, Change::Add(member(4, 9003))), Ok(Decision::Propose(_))), "its successor");
+    assert_eq!(three.check_process(3, process(1)), DirectoryCheck::Removed);
 }
 
 /// A URL on loopback leads each machine to itself.
@@ -145,15 +145,15 @@ fn harmful_change_is_refused_with_reason() {
 fn member_out_of_reach_is_refused() {
     let mut members = members(1, 1, false);
     let at = |id, url| Change::Add(Member { id, urls: vec![PeerUrl::parse(url).unwrap()] });
-    assert!(refusal(&members, at(2, "http://10.0.0.2:1")).contains("only its own machine reaches member 1"));
+    assert!(rejection(&members, at(2, "http://10.0.0.2:1")).contains("only its own machine reaches member 1"));
     let moved = at(1, "http://10.0.0.1:1");
     assert!(judge(&members, moved.clone()).is_ok());
     members.apply(&moved, &(vec![1], vec![]).into());
-    assert!(refusal(&members, at(2, "http://localhost:1")).contains("only its own machine reaches member 2"));
+    assert!(rejection(&members, at(2, "http://localhost:1")).contains("only its own machine reaches member 2"));
     let added = at(2, "http://10.0.0.2:1");
     assert!(judge(&members, added.clone()).is_ok());
     members.apply(&added, &(vec![1], vec![2]).into());
-    assert!(refusal(&members, at(2, "http://localhost:1")).contains("only its own machine"), "no way back");
+    assert!(rejection(&members, at(2, "http://localhost:1")).contains("only its own machine"), "no way back");
 }
 
 /// Another version may forward it. No snapshot could record the member, or no peer would
@@ -172,9 +172,9 @@ fn member_without_id_or_valid_urls_is_refused() {
 #[test]
 fn new_member_is_learner_and_moved_one_keeps_its_vote() {
     let mut three = members(1, 3, false);
-    assert_eq!(judge(&three, Change::Add(member(2, 9002))), Ok(Verdict::AlreadySo(2)));
+    assert_eq!(judge(&three, Change::Add(member(2, 9002))), Ok(Decision::AlreadySo(2)));
     let kind = |members: &Members, change| match judge(members, change) {
-        Ok(Verdict::Propose(change)) => change.changes[0].get_change_type(),
+        Ok(Decision::Propose(change)) => change.changes[0].get_change_type(),
         other => panic!("{other:?}"),
     };
     assert_eq!(kind(&three, Change::Add(member(4, 9004))), ConfChangeType::AddLearnerNode);
@@ -217,8 +217,8 @@ fn only_change_of_voters_needs_a_quorum() {
     assert_eq!(after(Change::Promote(4)), Some(vec![1, 2, 3, 4]));
     assert_eq!(after(Change::Remove(2)), Some(vec![1, 3]));
     assert_eq!((after(Change::Remove(4)), after(Change::Add(member(5, 9005)))), (None, None));
-    assert_eq!(judge(&three, Change::Promote(2)), Ok(Verdict::AlreadySo(2)));
-    assert!(refusal(&three, Change::Promote(5)).contains("not a learner"));
+    assert_eq!(judge(&three, Change::Promote(2)), Ok(Decision::AlreadySo(2)));
+    assert!(rejection(&three, Change::Promote(5)).contains("not a learner"));
 }
 
 #[test]
@@ -238,8 +238,8 @@ fn removed_voter_no_longer_counts() {
 #[test]
 fn added_member_is_introduced_by_url() {
     let mut three = members(1, 3, false);
-    assert_eq!(three.introduce(7, &member(2, 9002), 1).unwrap().store, None, "there was no leader yet");
-    three.learn_store(StoreId::new(9).unwrap(), 1);
+    assert_eq!(three.introduce(7, &member(2, 9002), 1).unwrap().cluster_id, None, "there was no leader yet");
+    three.learn_cluster_id(ClusterId::new(9).unwrap(), 1);
     assert_eq!(three.introduce(7, &member(2, 9002), 1).unwrap().members.len(), 3);
     let urls = vec![member(2, 9009).urls[0].clone(), member(2, 9002).urls[0].clone()];
     assert!(three.introduce(7, &Member { id: 2, urls }, 1).is_ok(), "one address is enough");
@@ -260,14 +260,18 @@ fn membership_survives_snapshot() {
     assert_eq!(other.list(), three.list());
     assert_eq!(
         (other.check_process(3, process(1)), other.check_process(4, process(1))),
-        (NonceCheck::Removed, NonceCheck::New)
+        (DirectoryCheck::Removed, DirectoryCheck::New)
     );
     assert_eq!(meta.processes, BTreeMap::from([(2, process(77))]), "only members that are in the log");
 }
 
 /// Returns a member that says this at its nth start.
 fn started(id: u64, boot: u64, name: &str, command_format: u32) -> Process {
-    Process { nonce: 10 + id, boot, profile: Profile { name: name.to_owned(), command_format, ..Profile::default() } }
+    Process {
+        directory_id: 10 + id,
+        boot,
+        profile: Profile { name: name.to_owned(), command_format, ..Profile::default() },
+    }
 }
 
 /// The log changes if a member was started with another name. An earlier start, of which a new
@@ -276,14 +280,14 @@ fn started(id: u64, boot: u64, name: &str, command_format: u32) -> Process {
 fn log_follows_what_members_say_about_themselves() {
     let mut two = members(1, 2, false);
     two.set_own(started(1, 1, "a", 1));
-    assert_eq!(two.check_process(2, started(2, 5, "b", 1)), NonceCheck::New);
+    assert_eq!(two.check_process(2, started(2, 5, "b", 1)), DirectoryCheck::New);
     for id in [1, 2] {
         let news = two.news().map(|(id, process)| (id, process.clone())).unwrap();
         assert_eq!(news.0, id);
         two.learn(news.0, news.1);
     }
     assert_eq!(two.news(), None);
-    assert_eq!(two.check_process(2, started(2, 6, "b", 1)), NonceCheck::Known);
+    assert_eq!(two.check_process(2, started(2, 6, "b", 1)), DirectoryCheck::Known);
     assert_eq!(two.news(), None, "it says the same as before");
     let renamed = started(2, 7, "c", 1);
     two.check_process(2, renamed.clone());
@@ -292,7 +296,7 @@ fn log_follows_what_members_say_about_themselves() {
     assert_eq!(two.news(), Some((2, &renamed)), "its earlier process spoke late");
     two.learn(2, started(2, 8, "d", 1));
     assert_eq!((two.news(), two.profile(2).name), (None, "d".to_owned()), "another leader knows of a later start");
-    two.learn(2, Process { nonce: 5, ..started(2, 9, "e", 1) });
+    two.learn(2, Process { directory_id: 5, ..started(2, 9, "e", 1) });
     assert_eq!(two.profile(2).name, "d", "another data directory");
 }
 
@@ -300,8 +304,8 @@ fn log_follows_what_members_say_about_themselves() {
 #[test]
 fn new_format_is_used_once_all_members_know_it() {
     let mut three = members(1, 3, false);
-    three.learn_store(StoreId::new(9).unwrap(), 4);
-    three.learn_store(StoreId::new(8).unwrap(), 5);
+    three.learn_cluster_id(ClusterId::new(9).unwrap(), 4);
+    three.learn_cluster_id(ClusterId::new(8).unwrap(), 5);
     assert_eq!(three.command_format(), 4, "the first store counts");
     for id in [1, 2] {
         three.learn(id, started(id, 1, "", 5));

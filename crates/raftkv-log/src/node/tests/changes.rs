@@ -2,7 +2,7 @@
 
 use super::leader::Leader;
 use super::*;
-use crate::channel::{Conflict, Directory, Newcomer};
+use crate::channel::{Conflict, Directory, JoinRequest};
 use crate::cluster::Process;
 use crate::transport::PeerCheck;
 
@@ -152,7 +152,7 @@ async fn early_newcomer_introduces_itself_again() {
     let mut leader = Leader::of(&node);
     leader.members = vec![member(1), member(2), member(4)];
     let (reply, answer) = oneshot::channel();
-    node.others.say(Event::CheckPeer { peer: 4, process: Process { nonce: 4, ..Process::default() }, reply });
+    node.others.say(Event::CheckPeer { peer: 4, process: Process { directory_id: 4, ..Process::default() }, reply });
     assert_eq!(answer.await, Ok(PeerCheck::Known), "it may have the entry that adds it");
     assert!(!node.others.state().dropped.contains(&4));
     leader.send_snapshot(&node.disk, &Counter::default());
@@ -204,10 +204,10 @@ async fn second_change_waits_for_the_first() {
 #[tokio::test(start_paused = true)]
 async fn joining_directory_gets_one_id() {
     let node = TestNode::leader().await;
-    let join = |nonce, url: &str| {
+    let join = |directory_id, url: &str| {
         let urls = vec![PeerUrl::parse(url).unwrap()];
-        let directory = Some(Directory { nonce, command_format: 1 });
-        node.handle.reconfigure(Change::Join(Newcomer { id: 0, urls, stays_learner: false, directory }))
+        let directory = Some(Directory { directory_id, command_format: 1 });
+        node.handle.reconfigure(Change::Join(JoinRequest { id: 0, urls, stays_learner: false, directory }))
     };
     let both = tokio::join!(join(44, "http://c:4"), join(55, "http://c:5"));
     assert_eq!(both, (Ok(4), Ok(5)));
@@ -224,10 +224,10 @@ async fn joining_directory_gets_one_id() {
 async fn held_learner_votes_once_promoted() {
     let node = TestNode::leader().await;
     let urls = member(4).urls;
-    let newcomer = Newcomer { id: 0, urls, stays_learner: true, directory: None };
+    let join_request = JoinRequest { id: 0, urls, stays_learner: true, directory: None };
     node.others.state().behind.insert(4);
     for _ in 0..2 {
-        assert_eq!(node.handle.reconfigure(Change::Join(newcomer.clone())).await, Ok(4), "the same request");
+        assert_eq!(node.handle.reconfigure(Change::Join(join_request.clone())).await, Ok(4), "the same request");
     }
     let refused = node.change(Change::Promote(4)).await;
     assert!(is_conflict(&refused, "lacks a part of the log"), "{refused:?}");
@@ -328,7 +328,8 @@ async fn member_that_is_too_old_stops() {
     let node = TestNode::start(&MemoryDisk::new(), 3, Policy::default());
     let mut leader = Leader::of(&node);
     for id in 1..=3 {
-        let process = Process { nonce: id, boot: 1, profile: Profile { command_format: 2, ..Profile::default() } };
+        let process =
+            Process { directory_id: id, boot: 1, profile: Profile { command_format: 2, ..Profile::default() } };
         leader.append(Bytes::new(), Notice::Member { id, process }.to_bytes().into());
     }
     leader.commit();

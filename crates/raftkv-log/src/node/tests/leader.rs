@@ -35,8 +35,8 @@ impl Leader {
         let is_first = self.log.is_empty();
         self.append(Bytes::new(), Bytes::new());
         if is_first {
-            let store = Notice::Store { id: StoreId::new(7).unwrap(), command_format: 1 };
-            self.append(Bytes::new(), store.to_bytes().into());
+            let cluster_id = Notice::Store { id: ClusterId::new(7).unwrap(), command_format: 1 };
+            self.append(Bytes::new(), cluster_id.to_bytes().into());
         }
         self.send_heartbeat();
     }
@@ -80,9 +80,9 @@ impl Leader {
     /// Commits everything, and sends a snapshot instead of the entries.
     pub fn send_snapshot(&mut self, disk: &MemoryDisk, state: &Counter) {
         self.committed = self.log.len();
-        let founders: Vec<Member> = (1..=3).map(member).collect();
+        let initial_members: Vec<Member> = (1..=3).map(member).collect();
         let (index, term) = self.committed();
-        let meta = Meta { index, term, founders, command_format: 1, ..Meta::founding(&self.members) };
+        let meta = Meta { index, term, initial_members, command_format: 1, ..Meta::bootstrap(&self.members) };
         let snapshots = Snapshots::open(Arc::new(disk.clone()), "/data".as_ref()).unwrap();
         // The state includes no requests.
         let image = [&[0; 8], &serde_json::to_vec(state).unwrap()[..]].concat();
@@ -106,12 +106,12 @@ impl Leader {
     /// Returns index and term of the last committed entry.
     fn committed(&self) -> (u64, u64) {
         let last = self.committed.checked_sub(1).map(|last| &self.log[last]);
-        last.map_or((FOUNDING.index, FOUNDING.term), |last| (last.index, last.term))
+        last.map_or((BOOTSTRAP.index, BOOTSTRAP.term), |last| (last.index, last.term))
     }
 
     fn message(&self, kind: MessageType) -> Message {
         let mut message =
-            Message { from: 2 + self.term % 2, to: 1, term: self.term, commit: FOUNDING.index, ..Message::default() };
+            Message { from: 2 + self.term % 2, to: 1, term: self.term, commit: BOOTSTRAP.index, ..Message::default() };
         message.set_msg_type(kind);
         message
     }

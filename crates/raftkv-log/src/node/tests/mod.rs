@@ -20,11 +20,11 @@ use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout};
 
 use self::leader::Leader;
-use super::core::{Start, founding};
+use super::core::{Start, bootstrap};
 use super::*;
 use crate::blocking;
-use crate::channel::{RequestId, WriteImage, Writes};
-use crate::cluster::{FOUNDING, Member, PeerUrl, Profile};
+use crate::channel::{RequestId, WriteSnapshot, Writes};
+use crate::cluster::{BOOTSTRAP, Member, PeerUrl, Profile};
 use crate::replica::Handle;
 use crate::replica::data_dir::DataDir;
 use crate::state_machine::{Entry, Error, StateMachine};
@@ -46,7 +46,7 @@ struct Counter {
 }
 
 impl StateMachine for Counter {
-    type Answer = u64;
+    type Output = u64;
 
     fn initial(_: u64) -> Self {
         Counter::default()
@@ -73,7 +73,7 @@ impl StateMachine for Counter {
         Ok(())
     }
 
-    fn snapshot(&self) -> WriteImage {
+    fn snapshot(&self) -> WriteSnapshot {
         let state = serde_json::to_vec(self).unwrap();
         Box::new(move |out| out.write_all(&state))
     }
@@ -221,7 +221,7 @@ impl Peers for Others {
 
     fn set_leader(&self, _: u64) {}
 
-    fn set_store(&self, _: StoreId) {}
+    fn set_cluster_id(&self, _: ClusterId) {}
 
     fn set_peers(&self, peers: Vec<Member>) {
         self.state().listed = peers;
@@ -268,8 +268,8 @@ fn answer(message: &Message, kind: MessageType, index: u64) -> Message {
 pub fn new_core(voters: &[u64], learners: &[u64]) -> Core {
     Core::new(Start {
         id: 1,
-        base: FOUNDING,
-        applied: founding(voters, learners),
+        base: BOOTSTRAP,
+        applied: bootstrap(voters, learners),
         hard_state: HardState::default(),
         entries: Vec::new(),
         election_ticks: 10,
@@ -323,15 +323,15 @@ struct TestNode {
 }
 
 impl TestNode {
-    /// Starts a node in a new cluster of `founders` members, or continues from its disk. All others
+    /// Starts a node in a new cluster of `initial_members` members, or continues from its disk. All others
     /// are up.
-    fn start(disk: &MemoryDisk, founders: u64, policy: Policy) -> TestNode {
+    fn start(disk: &MemoryDisk, initial_members: u64, policy: Policy) -> TestNode {
         blocking::in_place();
         let metrics = Arc::<Metrics>::default();
         let data_dir = data_dir(disk, policy, &metrics);
         let opened = match data_dir.identity(1).unwrap() {
             Some(identity) => data_dir.recover::<Counter>(identity, 1),
-            None => data_dir.create(7, 1, None, &(1..=founders).map(member).collect::<Vec<_>>(), 1),
+            None => data_dir.create(7, 1, None, &(1..=initial_members).map(member).collect::<Vec<_>>(), 1),
         };
         let opened = opened.unwrap();
         let (requests_in, requests) = mpsc::channel(1000);
@@ -343,7 +343,7 @@ impl TestNode {
         let (wal, mut log) = ManualWriter::new(opened.wal, move |event| drop(wal_events_in.send(event)));
         let settings = Settings {
             id: 1,
-            cluster: 7,
+            bootstrap_hash: 7,
             process,
             tick: TICK,
             election_ticks: 10,
@@ -364,7 +364,7 @@ impl TestNode {
             snapshots: opened.snapshots,
             metrics,
         };
-        for peer in 2..=founders {
+        for peer in 2..=initial_members {
             others.say(Event::Accepted { peer, leader: 0 });
             others.say(Event::StreamOpened { peer });
         }

@@ -18,7 +18,7 @@ use crate::channel;
 use crate::transport::events::Event;
 use crate::transport::frame::{Decoder, Frame};
 use crate::transport::peer::Peer;
-use crate::transport::refusal::RequestError;
+use crate::transport::rejection::RequestError;
 use crate::transport::shared::Shared;
 
 type Sink = Box<dyn SnapshotSink>;
@@ -170,7 +170,7 @@ async fn finish_file(
 fn store_error(error: &io::Error) -> RequestError {
     tracing::warn!(%error, "store a received snapshot");
     match error.kind() {
-        io::ErrorKind::InvalidData | io::ErrorKind::UnexpectedEof => RequestError::SnapshotDamaged,
+        io::ErrorKind::InvalidData | io::ErrorKind::UnexpectedEof => RequestError::SnapshotCorrupt,
         _ => RequestError::SnapshotNotStored,
     }
 }

@@ -19,7 +19,7 @@ use crate::transport::exchange::{trusted_refusal, verify_response};
 use crate::transport::frame::Decoder;
 use crate::transport::handshake::STREAM;
 use crate::transport::peer::{Peer, StreamState};
-use crate::transport::refusal::PeerRefusal;
+use crate::transport::rejection::PeerRejection;
 use crate::transport::shared::Shared;
 
 /// The backoff starts again after a stream that was open for at least this time.
@@ -47,10 +47,10 @@ pub async fn keep_open(shared: &Shared, peer: &Peer) {
                 shared.events.send(Event::ConnectionRefused { peer: peer.id }).await;
                 (StreamState::Unreachable, error)
             }
-            Ended::Refused(refusal) => {
-                shared.count_refused(refusal.token());
-                shared.events.send(Event::Refused { peer: peer.id, refusal }).await;
-                (StreamState::Refused(refusal), refusal.to_string())
+            Ended::Rejected(rejection) => {
+                shared.count_rejected(rejection.token());
+                shared.events.send(Event::Rejected { peer: peer.id, rejection }).await;
+                (StreamState::Rejected(rejection), rejection.to_string())
             }
             Ended::Broken(error) => {
                 last_open = Instant::now();
@@ -76,7 +76,7 @@ pub async fn keep_open(shared: &Shared, peer: &Peer) {
 enum Ended {
     NotOpened(String),
     ConnectionRefused(String),
-    Refused(PeerRefusal),
+    Rejected(PeerRejection),
     /// The stream was open.
     Broken(String),
 }
@@ -110,7 +110,7 @@ async fn open_and_read(shared: &Shared, peer: &Peer) -> Ended {
     };
     if response.status() != StatusCode::OK {
         return match trusted_refusal(shared, peer, &response).await {
-            Some(refusal) => Ended::Refused(refusal),
+            Some(rejection) => Ended::Rejected(rejection),
             None => Ended::NotOpened(format!("open the stream: it answered {}", response.status())),
         };
     }
@@ -174,7 +174,7 @@ where
                 Err(error) => Err(error),
             };
             if let Err(error) = delivered {
-                shared.count_refused(error.token());
+                shared.count_rejected(error.token());
                 return format!("closed the stream: {error}");
             }
         }

@@ -8,11 +8,11 @@ async fn ask(node: &mut Node, answer: Option<Introduction>) -> Result<Bytes, Int
     let urls = vec![own_url.clone()];
     let asked = tokio::spawn(async move { introduce(4, &urls, 1, &url).await });
     let wanted = |event| match event {
-        Event::Introduce { newcomer, command_format: 1, reply } => Some((newcomer, reply)),
+        Event::Introduce { join_request, command_format: 1, reply } => Some((join_request, reply)),
         _ => None,
     };
-    let (newcomer, reply) = node.event("a joiner", wanted).await;
-    assert_eq!(newcomer, member(4, &own_url));
+    let (join_request, reply) = node.event("a joiner", wanted).await;
+    assert_eq!(join_request, member(4, &own_url));
     match answer {
         Some(answer) => reply.send(answer).unwrap(),
         None => drop(reply),
@@ -80,7 +80,7 @@ async fn introduction_with_invalid_version_id_or_urls_fails() {
             .unwrap();
         let response = call(&one.url, request).await;
         assert_eq!(
-            (response.status().as_u16(), refusal(response.headers())),
+            (response.status().as_u16(), rejection(response.headers())),
             (status, token),
             "{query} {version} {urls}"
         );

@@ -14,7 +14,11 @@ async fn members_exchange_messages_in_both_directions() {
     let status = one.transport.status();
     assert!(status.len() == 1 && status[0].id == 2 && status[0].stream_in && status[0].stream_out, "{status:?}");
     assert!(serde_json::to_string(&status).unwrap().contains("\"urls\":[\"http://127.0.0.1:"));
-    assert_eq!(*one.checked_peers.lock().unwrap(), [(2, nonce(2))], "the node is asked once for all connections");
+    assert_eq!(
+        *one.checked_peers.lock().unwrap(),
+        [(2, directory_id(2))],
+        "the node is asked once for all connections"
+    );
     one.close().await;
     two.close().await;
 }
@@ -30,7 +34,7 @@ async fn appends_arrive_in_order_and_once() {
             next += 1;
         }
     }
-    assert_eq!(two.metrics.transport_repeats.get(), 0);
+    assert_eq!(two.metrics.transport_duplicates.get(), 0);
 }
 
 /// The reader of the stream stalls, so that appends wait in the outbox when the heartbeat is sent.
@@ -84,10 +88,10 @@ async fn repeated_frame_reaches_the_node_once() {
     }
     let received = [one.message().await.index, one.message().await.index, one.message().await.index];
     assert_eq!(received, [10, 12, 13]);
-    assert_eq!(one.metrics.transport_repeats.get(), 1);
+    assert_eq!(one.metrics.transport_duplicates.get(), 1);
     let late = boot_8.request(Method::POST, PIPELINE, 1, frame(7, 3, &heartbeat(2, 1, 14)));
     let response = call(&one.url, late).await;
-    assert_eq!((response.status().as_u16(), refusal(response.headers())), (400, "frame-old-boot"));
+    assert_eq!((response.status().as_u16(), rejection(response.headers())), (400, "frame-old-boot"));
 }
 
 /// The reader of the stream stalls until the outbox is full.

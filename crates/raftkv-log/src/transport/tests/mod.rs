@@ -5,7 +5,7 @@ mod forwarding;
 mod joining;
 mod messages;
 mod peers;
-mod refusals;
+mod rejections;
 mod snapshots;
 
 use std::collections::HashMap;
@@ -45,12 +45,12 @@ struct Node {
     event_loop: JoinHandle<()>,
 }
 
-fn nonce(id: u64) -> u64 {
+fn directory_id(id: u64) -> u64 {
     0x1000 + id
 }
 
 fn process(id: u64, boot: u64) -> Process {
-    Process { nonce: nonce(id), boot, ..Process::default() }
+    Process { directory_id: directory_id(id), boot, ..Process::default() }
 }
 
 async fn listen() -> (TcpListener, PeerUrl) {
@@ -91,7 +91,7 @@ impl Node {
         let event_loop = tokio::spawn(async move {
             while let Some(event) = receiver.recv().await {
                 if let Event::CheckPeer { peer, process, reply } = event {
-                    questions.lock().unwrap().push((peer, process.nonce));
+                    questions.lock().unwrap().push((peer, process.directory_id));
                     let answer = answers.lock().unwrap().get(&peer).copied().unwrap_or(PeerCheck::Known);
                     reply.send(answer).ok();
                 } else if passed.send(event).is_err() {
@@ -151,8 +151,9 @@ impl Node {
         self.event("an unreachable peer", wanted).await
     }
 
-    async fn refused(&mut self) -> (u64, PeerRefusal) {
-        let wanted = |event| if let Event::Refused { peer, refusal } = event { Some((peer, refusal)) } else { None };
+    async fn refused(&mut self) -> (u64, PeerRejection) {
+        let wanted =
+            |event| if let Event::Rejected { peer, rejection } = event { Some((peer, rejection)) } else { None };
         self.event("a refusal", wanted).await
     }
 
@@ -163,7 +164,7 @@ impl Node {
 
     /// Returns how many requests, responses and frames the transport has refused for this reason.
     fn refused_total(&self, reason: &'static str) -> u64 {
-        self.metrics.transport_refused.get_or_create(&Reason { reason }).get()
+        self.metrics.transport_rejected.get_or_create(&Reason { reason }).get()
     }
 
     /// Waits until the transport has refused a request or response for this reason.
@@ -224,7 +225,7 @@ fn identity_at(id: u64, boot: u64, url: &PeerUrl) -> Identity {
 fn response_headers(id: u64) -> String {
     format!(
         "X-Raft-From: {id}\r\nX-Raft-Cluster-ID: {CLUSTER:016x}\r\nX-Raft-Nonce: {:016x}\r\nX-Raft-Boot: 1\r\n\r\n",
-        nonce(id)
+        directory_id(id)
     )
 }
 
@@ -235,7 +236,7 @@ async fn call(url: &PeerUrl, request: Request<Full<Bytes>>) -> Response<Incoming
     timeout(DEADLINE, sender.send_request(request)).await.unwrap().unwrap()
 }
 
-fn refusal(headers: &HeaderMap) -> &str {
+fn rejection(headers: &HeaderMap) -> &str {
     headers.get("x-raft-refusal").map_or("", |token| token.to_str().unwrap())
 }
 
@@ -266,9 +267,9 @@ async fn fake_peer(id: u64, status: &'static str, body: Bytes) -> (PeerUrl, Join
 fn settings(id: u64, boot: u64, url: &PeerUrl, snapshots: Arc<dyn SnapshotFiles>) -> Settings {
     Settings {
         id,
-        cluster: CLUSTER,
+        bootstrap_hash: CLUSTER,
         process: process(id, boot),
-        store: None,
+        cluster_id: None,
         replaces: Vec::new(),
         urls: vec![url.clone()],
         metrics: Arc::default(),

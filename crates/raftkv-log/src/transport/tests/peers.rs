@@ -114,7 +114,7 @@ async fn unlisted_member_that_connects_becomes_a_peer() {
     one.peer_checks.lock().unwrap().insert(2, PeerCheck::Removed);
     one.transport.set_peers(vec![member(1, &one.url)]);
     assert!(one.transport.status().is_empty());
-    assert_eq!(two.refused().await, (1, PeerRefusal::Removed), "the removed member learns it at its next attempt");
+    assert_eq!(two.refused().await, (1, PeerRejection::Removed), "the removed member learns it at its next attempt");
     one.close().await;
     two.close().await;
 }
@@ -160,7 +160,7 @@ async fn removed_peer_is_disconnected_and_refused() {
     one.transport.set_peers(vec![member(1, &one.url)]);
     two.unreachable(1).await;
     two.until("the end of the stream to member 1", |two| !two.transport.status()[0].stream_out).await;
-    assert_eq!(two.refused().await, (1, PeerRefusal::Removed));
+    assert_eq!(two.refused().await, (1, PeerRejection::Removed));
     let change = two.transport.reconfigure(1, Bytes::new()).await;
     assert!(matches!(&change, Err(ProposeError::NotSent(text)) if text.contains("410")), "{change:?}");
     assert!(one.transport.status().is_empty());
@@ -179,7 +179,7 @@ async fn removed_unlisted_peer_is_disconnected_and_refused() {
     two.connected(1).await;
     one.peer_checks.lock().unwrap().insert(2, PeerCheck::Removed);
     one.transport.drop_peer(2);
-    assert_eq!(two.refused().await, (1, PeerRefusal::Removed));
+    assert_eq!(two.refused().await, (1, PeerRejection::Removed));
     two.until("the end of the stream to member 1", |two| !two.transport.status()[0].stream_out).await;
     assert!(one.transport.status().is_empty());
 }

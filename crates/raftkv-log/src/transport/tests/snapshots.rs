@@ -70,7 +70,7 @@ impl SnapshotFiles for SharedFiles {
 
     fn receive(&self) -> io::Result<Box<dyn SnapshotSink>> {
         self.0.open_sinks.fetch_add(1, Ordering::SeqCst);
-        Ok(Box::new(Sink { files: self.0.clone(), offset: 0, damaged: false }))
+        Ok(Box::new(Sink { files: self.0.clone(), offset: 0, corrupt: false }))
     }
 }
 
@@ -121,7 +121,7 @@ impl Gate {
 struct Sink {
     files: Arc<Files>,
     offset: u64,
-    damaged: bool,
+    corrupt: bool,
 }
 
 impl SnapshotSink for Sink {
@@ -129,7 +129,7 @@ impl SnapshotSink for Sink {
         assert!(bytes.len() <= 256 << 10, "a block of {}", bytes.len());
         self.files.writing.pass();
         for byte in bytes {
-            self.damaged |= *byte != byte_at(self.offset);
+            self.corrupt |= *byte != byte_at(self.offset);
             self.offset += 1;
         }
         self.files.written.fetch_add(bytes.len() as u64, Ordering::SeqCst);
@@ -137,7 +137,7 @@ impl SnapshotSink for Sink {
     }
 
     fn finish(self: Box<Self>) -> io::Result<(u64, u64)> {
-        if self.damaged || self.offset != self.files.size_bytes {
+        if self.corrupt || self.offset != self.files.size_bytes {
             return Err(io::ErrorKind::InvalidData.into());
         }
         self.files.finished_sinks.fetch_add(1, Ordering::SeqCst);
@@ -482,7 +482,7 @@ async fn invalid_snapshot_request_is_refused() {
         (&identity(2, &dead), 1, Bytes::from([long, vec![0; 200_000]].concat()), 413, "too-large"),
     ] {
         let response = call(&one.url, sender.request(Method::POST, SNAPSHOT, to, body)).await;
-        assert_eq!((response.status().as_u16(), refusal(response.headers())), (status, token));
+        assert_eq!((response.status().as_u16(), rejection(response.headers())), (status, token));
     }
     assert!(one.has_no_event() && files.has_no_received_file());
     let good = identity(5, &dead).request(Method::POST, SNAPSHOT, 1, body(&snapshot(5, 1)));

@@ -41,26 +41,26 @@ pub fn etcd_padding(bytes: u64) -> usize {
 }
 
 /// Writes a snapshot file. The image of the service goes in through [`Write`].
-pub struct ImageWriter<'a> {
+pub struct SnapshotWriter<'a> {
     out: &'a mut dyn Append,
     salt: u64,
     /// The current block. It begins with space for its header.
     block: Vec<u8>,
     number: u64,
-    image_bytes: u64,
-    image_crc: u32,
+    snapshot_bytes: u64,
+    data_crc: u32,
     /// The first disk error. The service sees only a copy of it, and none if the disk is full.
     failed: Option<DiskError>,
     /// Bytes for which the disk has no room. They are counted to the end of the image.
     missing_bytes: u64,
 }
 
-impl<'a> ImageWriter<'a> {
+impl<'a> SnapshotWriter<'a> {
     pub fn begin(out: &'a mut dyn Append, meta: &Meta, salt: u64) -> Result<Self, Error> {
-        let meta = serde_json::to_vec(meta).map_err(|error| Error::Image(error.into()))?;
+        let meta = serde_json::to_vec(meta).map_err(|error| Error::SnapshotReader(error.into()))?;
         if meta.len() > META_BYTES_MAX {
             let why = format!("its description has {} bytes, but at most {META_BYTES_MAX} are allowed", meta.len());
-            return Err(Error::Image(io::Error::other(why)));
+            return Err(Error::SnapshotReader(io::Error::other(why)));
         }
         let mut header = Vec::with_capacity(HEADER_BYTES + meta.len());
         header.extend_from_slice(&MAGIC);
@@ -73,14 +73,14 @@ impl<'a> ImageWriter<'a> {
         let failed = out.append(&header).err();
         let missing_bytes = if failed.is_some() { header.len() as u64 } else { 0 };
         let block = vec![0; BLOCK_HEADER_BYTES];
-        Ok(ImageWriter { out, salt, block, number: 0, image_bytes: 0, image_crc: 0, failed, missing_bytes })
+        Ok(SnapshotWriter { out, salt, block, number: 0, snapshot_bytes: 0, data_crc: 0, failed, missing_bytes })
     }
 
     /// Writes the end block. `outcome` is the result of the service that wrote the image. Nothing
     /// is synced yet.
     pub fn end(mut self, outcome: io::Result<()>) -> Result<(), Error> {
         if self.failed.is_none() {
-            outcome.map_err(Error::Image)?;
+            outcome.map_err(Error::SnapshotReader)?;
             self.failed = self.write_end().err();
         }
         match self.failed {
@@ -98,8 +98,8 @@ impl<'a> ImageWriter<'a> {
         if self.block.len() > BLOCK_HEADER_BYTES {
             self.write_block()?;
         }
-        self.block.extend_from_slice(&self.image_bytes.to_le_bytes());
-        self.block.extend_from_slice(&self.image_crc.to_le_bytes());
+        self.block.extend_from_slice(&self.snapshot_bytes.to_le_bytes());
+        self.block.extend_from_slice(&self.data_crc.to_le_bytes());
         seal(&mut self.block, self.salt, self.number, 0);
         self.append_block()
     }
@@ -110,8 +110,8 @@ impl<'a> ImageWriter<'a> {
 
     fn write_block(&mut self) -> Result<(), DiskError> {
         let bytes = &self.block[BLOCK_HEADER_BYTES..];
-        self.image_bytes += bytes.len() as u64;
-        self.image_crc = crc32c::crc32c_append(self.image_crc, bytes);
+        self.snapshot_bytes += bytes.len() as u64;
+        self.data_crc = crc32c::crc32c_append(self.data_crc, bytes);
         let len = bytes.len() as u32;
         seal(&mut self.block, self.salt, self.number, len);
         self.append_block()?;
@@ -121,7 +121,7 @@ impl<'a> ImageWriter<'a> {
     }
 }
 
-impl Write for ImageWriter<'_> {
+impl Write for SnapshotWriter<'_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         match &self.failed {
             Some(error) if error.is_disk_full() => {
@@ -170,7 +170,7 @@ fn block_crc(salt: u64, number: u64, len: u32, bytes: &[u8]) -> u32 {
 ///
 /// Each block is verified before its data is returned. Reading reaches the end only if the file is
 /// complete. Otherwise it returns an error.
-pub struct Image {
+pub struct SnapshotReader {
     file: Box<dyn DiskFile>,
     path: PathBuf,
     file_bytes: u64,
@@ -181,21 +181,21 @@ pub struct Image {
     block: Vec<u8>,
     /// How many bytes of `block` were returned.
     consumed: usize,
-    image_bytes: u64,
-    image_crc: u32,
+    snapshot_bytes: u64,
+    data_crc: u32,
     finished: bool,
 }
 
-impl Image {
+impl SnapshotReader {
     /// Returns the size of the whole file.
     pub fn size_bytes(&self) -> u64 {
         self.file_bytes
     }
 
     /// Opens a file and reads its description.
-    pub fn open(file: Box<dyn DiskFile>, path: &Path) -> Result<(Meta, Image), Error> {
+    pub fn open(file: Box<dyn DiskFile>, path: &Path) -> Result<(Meta, SnapshotReader), Error> {
         let file_bytes = file.size()?;
-        let mut image = Image {
+        let mut image = SnapshotReader {
             file,
             path: path.to_owned(),
             file_bytes,
@@ -204,8 +204,8 @@ impl Image {
             number: 0,
             block: Vec::new(),
             consumed: 0,
-            image_bytes: 0,
-            image_crc: 0,
+            snapshot_bytes: 0,
+            data_crc: 0,
             finished: false,
         };
         let header = image.read_next(HEADER_BYTES)?;
@@ -261,7 +261,7 @@ impl Image {
             return Err(self.corrupt(start, "the checksum of a block does not match"));
         }
         if len == 0 {
-            if (u64_at(&bytes, 0), u32_at(&bytes, 8)) != (self.image_bytes, self.image_crc) {
+            if (u64_at(&bytes, 0), u32_at(&bytes, 8)) != (self.snapshot_bytes, self.data_crc) {
                 return Err(self.corrupt(start, "the end block does not match the data before it"));
             }
             let left = self.file_bytes - self.at;
@@ -271,8 +271,8 @@ impl Image {
             self.finished = true;
             return Ok(());
         }
-        self.image_bytes += u64::from(len);
-        self.image_crc = crc32c::crc32c_append(self.image_crc, &bytes);
+        self.snapshot_bytes += u64::from(len);
+        self.data_crc = crc32c::crc32c_append(self.data_crc, &bytes);
         self.number += 1;
         (self.block, self.consumed) = (bytes, 0);
         Ok(())
@@ -295,7 +295,7 @@ impl Image {
     }
 }
 
-impl Read for Image {
+impl Read for SnapshotReader {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         while self.consumed == self.block.len() && !self.finished {
             self.next_block().map_err(io::Error::other)?;

@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use crate::cluster::{Member, Process, StoreId};
-use crate::wal::record::FOUNDING;
+use crate::cluster::{ClusterId, Member, Process};
+use crate::wal::record::BOOTSTRAP;
 
 /// The description of a snapshot: its place in the log, and the members of the cluster at that
 /// place.
@@ -17,7 +17,8 @@ pub struct Meta {
     pub index: u64,
     pub term: u64,
     /// `None` only before the first leader's first entry.
-    pub store: Option<StoreId>,
+    #[serde(rename = "store")]
+    pub cluster_id: Option<ClusterId>,
     pub voters: Vec<u64>,
     /// The old voters during a joint configuration, otherwise empty.
     pub voters_outgoing: Vec<u64>,
@@ -27,7 +28,8 @@ pub struct Meta {
     pub auto_leave: bool,
     /// The members and their URLs.
     pub members: Vec<Member>,
-    pub founders: Vec<Member>,
+    #[serde(rename = "founders")]
+    pub initial_members: Vec<Member>,
     /// What the members say about themselves, by ID.
     pub processes: BTreeMap<u64, Process>,
     /// The newest format of the commands in the log.
@@ -40,13 +42,13 @@ pub struct Meta {
 
 impl Meta {
     /// Returns the synthetic snapshot that every member starts from. It has no file.
-    pub fn founding(founders: &[Member]) -> Self {
+    pub fn bootstrap(initial_members: &[Member]) -> Self {
         Meta {
-            index: FOUNDING.0,
-            term: FOUNDING.1,
-            voters: founders.iter().map(|member| member.id).collect(),
-            members: founders.to_vec(),
-            founders: founders.to_vec(),
+            index: BOOTSTRAP.0,
+            term: BOOTSTRAP.1,
+            voters: initial_members.iter().map(|member| member.id).collect(),
+            members: initial_members.to_vec(),
+            initial_members: initial_members.to_vec(),
             ..Meta::default()
         }
     }
@@ -60,7 +62,7 @@ impl Meta {
         if self.voters.is_empty() {
             return Err("the snapshot has no voters");
         }
-        if ids().chain(self.members.iter().chain(&self.founders).map(|member| &member.id)).any(|id| *id == 0) {
+        if ids().chain(self.members.iter().chain(&self.initial_members).map(|member| &member.id)).any(|id| *id == 0) {
             return Err("a member of the snapshot has the ID 0");
         }
         if self.learners.iter().any(|id| self.voters.contains(id) || self.voters_outgoing.contains(id)) {

@@ -5,7 +5,7 @@ use std::io::{Read, Write};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use super::image::{BLOCK_BYTES_MAX, ImageWriter};
+use super::image::{BLOCK_BYTES_MAX, SnapshotWriter};
 use super::synced_appender::SyncedAppender;
 use super::{Incoming, Meta, Snapshots};
 use crate::cluster::{Member, PeerUrl, Process};
@@ -23,8 +23,8 @@ fn path(index: u64, term: u64) -> PathBuf {
     format!("{DATA}/snap/{term:016x}-{index:016x}.snap").into()
 }
 
-fn process(nonce: u64) -> Process {
-    Process { nonce, ..Process::default() }
+fn process(directory_id: u64) -> Process {
+    Process { directory_id, ..Process::default() }
 }
 
 fn meta(index: u64, term: u64) -> Meta {
@@ -35,7 +35,7 @@ fn meta(index: u64, term: u64) -> Meta {
         voters: vec![1, 2],
         learners: vec![4],
         members: vec![member(1), member(2), member(4)],
-        founders: vec![member(1)],
+        initial_members: vec![member(1)],
         processes: [(1, process(77)), (2, process(u64::MAX))].into(),
         command_format: 3,
         removed: [3].into(),
@@ -96,7 +96,7 @@ fn snapshot_encoding_matches_golden_bytes() {
     let mut out = SyncedAppender::new(disk.create(Path::new("/file")).unwrap());
     let meta =
         Meta { voters: vec![1], processes: [(1, process(7))].into(), ..Meta { index: 3, term: 2, ..Meta::default() } };
-    let mut writer = ImageWriter::begin(&mut out, &meta, 0x5a17).unwrap();
+    let mut writer = SnapshotWriter::begin(&mut out, &meta, 0x5a17).unwrap();
     let outcome = writer.write_all(b"image");
     writer.end(outcome).unwrap();
     let bytes = disk.content(Path::new("/file")).unwrap();

@@ -16,8 +16,8 @@ use raft::eraftpb::{Entry, HardState};
 use super::disk::{Disk, RealDisk};
 use super::disk_memory::MemoryDisk;
 use super::record::FRAME_BYTES_MAX;
-use super::segment::{HEADER_BYTES, Header};
-use super::{Append, Error, Options, Recovered, Room, SEGMENT_BYTES_MIN, Wal, record, segment};
+use super::segment::{HEADER_BYTES, SegmentHeader};
+use super::{Append, Error, FreeSpace, Options, Recovered, SEGMENT_BYTES_MIN, Wal, record, segment};
 use crate::cluster::Member;
 use crate::metrics::Metrics;
 
@@ -32,12 +32,12 @@ fn segment_path(id: u64) -> PathBuf {
     segment::path(&options().dir, id)
 }
 
-fn founders() -> Vec<Member> {
+fn initial_members() -> Vec<Member> {
     vec![Member { id: 1, urls: vec![crate::cluster::PeerUrl::parse("http://a:1").unwrap()] }]
 }
 
 fn create(disk: &MemoryDisk) -> Result<Wal, Error> {
-    let created = Wal::create(Arc::new(disk.clone()), &options(), &founders(), 100, Arc::default());
+    let created = Wal::create(Arc::new(disk.clone()), &options(), &initial_members(), 100, Arc::default());
     created.map(|(wal, _)| wal)
 }
 
@@ -68,7 +68,7 @@ fn append(term: u64, indexes: Range<u64>) -> Append {
         snapshot: None,
         entries: entries.collect(),
         hard_state: Some(state),
-        nonces: vec![(2, indexes.end)],
+        directory_ids: vec![(2, indexes.end)],
     }
 }
 
@@ -83,7 +83,7 @@ fn entry(term: u64, index: u64, data: Vec<u8>) -> Entry {
 struct Model {
     entries: BTreeMap<u64, Entry>,
     hard_state: HardState,
-    nonces: BTreeMap<u64, u64>,
+    directory_ids: BTreeMap<u64, u64>,
 }
 
 impl Model {
@@ -98,7 +98,7 @@ impl Model {
             next.entries.insert(entry.index, entry.clone());
         }
         next.hard_state = append.hard_state.clone().unwrap_or(next.hard_state);
-        next.nonces.extend(append.nonces.iter().copied());
+        next.directory_ids.extend(append.directory_ids.iter().copied());
         next
     }
 
@@ -114,10 +114,10 @@ impl Model {
 
 impl From<&Recovered> for Model {
     fn from(recovered: &Recovered) -> Model {
-        let (hard_state, nonces) = (recovered.hard_state.clone(), recovered.nonces.clone());
+        let (hard_state, directory_ids) = (recovered.hard_state.clone(), recovered.directory_ids.clone());
         let entries: BTreeMap<u64, Entry> = read(recovered).into_iter().map(|entry| (entry.index, entry)).collect();
         assert_eq!(entries.len() as u64, recovered.entries.len());
-        Model { entries, hard_state, nonces }
+        Model { entries, hard_state, directory_ids }
     }
 }
 
@@ -172,7 +172,7 @@ fn appends_are_recovered_and_boot_numbers_rise() {
     for boot in [101, 102] {
         let (_, recovered) = open(&disk).unwrap();
         assert_eq!(Model::from(&recovered), Model::default().with(&first).with(&second));
-        assert_eq!((recovered.founders, recovered.boot), (founders(), boot));
+        assert_eq!((recovered.initial_members, recovered.boot), (initial_members(), boot));
         assert_eq!((recovered.compacted, recovered.cut_bytes, recovered.segments), (None, 0, 1));
     }
     let (_, recovered) = Wal::open(Arc::new(disk), &options(), 5000, Arc::default()).unwrap();
@@ -185,7 +185,7 @@ fn log_on_real_disk_is_recovered_after_compaction() {
     let options = Options { dir: dir.path().join("wal"), segment_bytes: SEGMENT_BYTES_MIN };
     let disk: Arc<dyn Disk> = Arc::new(RealDisk);
     assert!(!Wal::exists(disk.as_ref(), &options.dir).unwrap());
-    let (mut wal, _) = Wal::create(disk.clone(), &options, &founders(), 1, Arc::default()).unwrap();
+    let (mut wal, _) = Wal::create(disk.clone(), &options, &initial_members(), 1, Arc::default()).unwrap();
     wal.append(&[append(1, 2..5)]).unwrap();
     wal.prepare_spare().unwrap();
     for index in 5..12 {
@@ -199,8 +199,8 @@ fn log_on_real_disk_is_recovered_after_compaction() {
     assert_eq!(recovered.compacted, Some((8, 1)));
     assert_eq!(read(&recovered).iter().map(|entry| entry.index).collect::<Vec<_>>(), [9, 10, 11]);
     // The founders and the nonces were in the first segment, which was removed.
-    assert_eq!((recovered.segments, recovered.founders), (2, founders()));
-    assert_eq!(recovered.nonces, BTreeMap::from([(2, 5)]));
+    assert_eq!((recovered.segments, recovered.initial_members), (2, initial_members()));
+    assert_eq!(recovered.directory_ids, BTreeMap::from([(2, 5)]));
     assert_eq!((recovered.hard_state.term, recovered.hard_state.commit), (1, 8), "compacted entries are committed");
 }
 
@@ -222,7 +222,7 @@ fn batch_of_appends_needs_one_sync() {
 fn only_small_frames_need_zeros_ahead() {
     let disk = MemoryDisk::new();
     let options = Options { segment_bytes: SEGMENT_BYTES_MIN, ..options() };
-    let (mut wal, _) = Wal::create(Arc::new(disk.clone()), &options, &founders(), 1, Arc::default()).unwrap();
+    let (mut wal, _) = Wal::create(Arc::new(disk.clone()), &options, &initial_members(), 1, Arc::default()).unwrap();
     let mut indexes = 2..;
     let mut operations = |appends: usize, bytes: usize| {
         let before = disk.operations();
@@ -240,7 +240,7 @@ fn only_small_frames_need_zeros_ahead() {
 fn batch_larger_than_a_frame_is_split() {
     let disk = MemoryDisk::new();
     let options = Options { segment_bytes: SEGMENT_BYTES_MIN, ..options() };
-    let (mut wal, _) = Wal::create(Arc::new(disk.clone()), &options, &founders(), 1, Arc::default()).unwrap();
+    let (mut wal, _) = Wal::create(Arc::new(disk.clone()), &options, &initial_members(), 1, Arc::default()).unwrap();
     let syncs = disk.syncs();
     let entries: Vec<Entry> = (2..7).map(|index| entry(1, index, vec![index as u8; 4_200_000])).collect();
     wal.append(&[Append { number: 1, entries: entries.clone(), ..Append::default() }]).unwrap();
@@ -260,7 +260,7 @@ fn last_frame_torn_at_any_byte_is_cut() {
     let whole = disk.content(&segment_path(3)).unwrap();
     let start = last_frame.start as usize;
     let zeros_at_end = whole[..last_frame.end as usize].iter().rev().take_while(|byte| **byte == 0).count() as u64;
-    let salt = Header::decode(&whole).unwrap().salt;
+    let salt = SegmentHeader::decode(&whole).unwrap().salt;
     let frame_bytes = record::read_frame_header(&whole[start..], salt).unwrap().frame_bytes();
     for cut in last_frame.start..=last_frame.end {
         let mut zeros = whole.clone();
@@ -293,7 +293,7 @@ fn last_frame_torn_at_any_byte_is_cut() {
 fn long_torn_frame_is_cut_once() {
     let disk = MemoryDisk::new();
     let options = Options { segment_bytes: SEGMENT_BYTES_MIN, ..options() };
-    let (mut wal, _) = Wal::create(Arc::new(disk.clone()), &options, &founders(), 1, Arc::default()).unwrap();
+    let (mut wal, _) = Wal::create(Arc::new(disk.clone()), &options, &initial_members(), 1, Arc::default()).unwrap();
     let start = wal.active.tail as usize;
     let entries = vec![entry(1, 2, vec![7; 3 << 20])];
     wal.append(&[Append { number: 1, entries, ..Append::default() }]).unwrap();
@@ -487,7 +487,7 @@ fn compaction_removes_segments_and_keeps_state() {
         let (_, recovered) = open(&disk).unwrap();
         assert_eq!(Model::from(&recovered), after.clone().with(&more).above(index), "compacted to {index}");
         assert_eq!(recovered.compacted, (index > 1).then_some((index, 7)));
-        assert_eq!((recovered.founders, recovered.segments), (founders(), segments));
+        assert_eq!((recovered.initial_members, recovered.segments), (initial_members(), segments));
         assert!(index < last || segments <= 2, "{segments} segments after all entries were compacted away");
     }
 }
@@ -561,15 +561,15 @@ fn room_is_full_until_a_spare_fits() {
     let mut wal = create(&disk).unwrap();
     disk.set_capacity(Some(2 * SEGMENT_BYTES - 1));
     assert!(wal.prepare_spare().unwrap_err().is_disk_full());
-    assert_eq!(wal.room(), Room::Full);
+    assert_eq!(wal.room(), FreeSpace::Full);
     assert_eq!(disk.list(&options().dir).unwrap().len(), 1, "the unfinished spare is removed");
-    let room_bytes = wal.room_bytes();
+    let available_bytes = wal.available_bytes();
     // The active segment still accepts appends.
     wal.append(&[append(1, 2..3)]).unwrap();
     disk.set_capacity(None);
     wal.prepare_spare().unwrap();
-    assert_eq!(wal.room(), Room::Ok);
-    assert!(wal.room_bytes() > room_bytes);
+    assert_eq!(wal.room(), FreeSpace::Ok);
+    assert!(wal.available_bytes() > available_bytes);
 }
 
 #[test]
@@ -662,7 +662,7 @@ fn check(run: &Run, disk: &MemoryDisk, case: &str) {
     let durable = run.durable.clone().above(compacted);
     let attempted = run.attempted.as_ref().map(|append| run.durable.with(append).above(compacted));
     assert!(model == durable || Some(&model) == attempted.as_ref(), "{case}: {model:?}, not {durable:?}");
-    assert_eq!(recovered.founders, founders(), "{case}");
+    assert_eq!(recovered.initial_members, initial_members(), "{case}");
     let last = model.entries.keys().last().copied().unwrap_or(compacted);
     let more = append(99, last + 1..last + 3);
     wal.append(std::slice::from_ref(&more)).unwrap();

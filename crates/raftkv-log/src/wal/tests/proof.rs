@@ -26,7 +26,7 @@ const NEWER: (u64, u64) = (10, 2);
 
 /// A kind of damage to a file.
 #[derive(Debug, Clone)]
-enum Damage {
+enum Corruption {
     /// The file ends at this offset.
     Cut(usize),
     /// A bit of this byte is flipped.
@@ -39,15 +39,15 @@ enum Damage {
     Replace(&'static str),
 }
 
-impl Damage {
+impl Corruption {
     /// Returns the damaged range of a file with `len` bytes, or `None` if the whole file is
     /// damaged.
     fn range(&self, len: usize) -> Option<Range<usize>> {
         match self {
-            Damage::Cut(at) => Some(*at..len),
-            Damage::Flip(at, _) => Some(*at..at + 1),
-            Damage::Zero(range) => Some(range.clone()),
-            Damage::Gone | Damage::Replace(..) => None,
+            Corruption::Cut(at) => Some(*at..len),
+            Corruption::Flip(at, _) => Some(*at..at + 1),
+            Corruption::Zero(range) => Some(range.clone()),
+            Corruption::Gone | Corruption::Replace(..) => None,
         }
     }
 }
@@ -95,7 +95,7 @@ fn snapshot_path((index, term): (u64, u64)) -> PathBuf {
 }
 
 fn meta((index, term): (u64, u64)) -> Meta {
-    Meta { index, term, removed: [9].into(), ..Meta::founding(&founders()) }
+    Meta { index, term, removed: [9].into(), ..Meta::bootstrap(&initial_members()) }
 }
 
 fn image((index, term): (u64, u64)) -> Vec<u8> {
@@ -184,15 +184,15 @@ impl Directory {
     }
 
     /// Returns a copy of the disk with this damage.
-    fn damaged(&self, path: &Path, damage: &Damage) -> MemoryDisk {
+    fn corrupt(&self, path: &Path, corruption: &Corruption) -> MemoryDisk {
         let disk = self.disk.fork();
         let mut bytes = disk.content(path).unwrap();
-        match damage {
-            Damage::Cut(at) => bytes.truncate(*at),
-            Damage::Flip(at, bit) => bytes[*at] ^= 1 << bit,
-            Damage::Zero(range) => bytes[range.clone()].fill(0),
-            Damage::Replace(what) => bytes.clone_from(&self.replacement(path, what).bytes),
-            Damage::Gone => {
+        match corruption {
+            Corruption::Cut(at) => bytes.truncate(*at),
+            Corruption::Flip(at, bit) => bytes[*at] ^= 1 << bit,
+            Corruption::Zero(range) => bytes[range.clone()].fill(0),
+            Corruption::Replace(what) => bytes.clone_from(&self.replacement(path, what).bytes),
+            Corruption::Gone => {
                 disk.remove(path).unwrap();
                 return disk;
             }
@@ -212,44 +212,44 @@ impl Directory {
     /// Returns the content that a start may recover if the damage looks like a torn write. This is
     /// possible if no frame follows the damage. The content then ends before the first damaged
     /// frame.
-    fn content_if_torn(&self, path: &Path, damage: &Damage) -> Option<&Model> {
-        let damaged = match damage {
-            Damage::Replace(what) => return self.replacement(path, what).log.as_ref(),
+    fn content_if_torn(&self, path: &Path, corruption: &Corruption) -> Option<&Model> {
+        let corrupt = match corruption {
+            Corruption::Replace(what) => return self.replacement(path, what).log.as_ref(),
             // The header contains the file size, so truncation is always noticed.
-            Damage::Cut(_) | Damage::Gone => return None,
-            Damage::Flip(..) | Damage::Zero(_) => damage.range(self.disk.content(path)?.len())?,
+            Corruption::Cut(_) | Corruption::Gone => return None,
+            Corruption::Flip(..) | Corruption::Zero(_) => corruption.range(self.disk.content(path)?.len())?,
         };
-        let last = self.segment_of(path) == Some(3) && self.frames_of(3).all(|frame| frame.range.start < damaged.end);
-        self.frames_of(3).find(|frame| last && damaged.start < frame.range.end).map(|frame| &frame.before)
+        let last = self.segment_of(path) == Some(3) && self.frames_of(3).all(|frame| frame.range.start < corrupt.end);
+        self.frames_of(3).find(|frame| last && corrupt.start < frame.range.end).map(|frame| &frame.before)
     }
 
     /// Returns the offsets that an error may name, from the start of the damaged frame on. A
     /// snapshot with a damaged length looks truncated, so its error may name the end of the file.
-    fn offsets(&self, path: &Path, damage: &Damage) -> Range<u64> {
+    fn offsets(&self, path: &Path, corruption: &Corruption) -> Range<u64> {
         let len = self.disk.content(path).unwrap().len();
-        let damaged = damage.range(len).expect("the damage has a range");
+        let corrupt = corruption.range(len).expect("the damage has a range");
         let Some(segment) = self.segment_of(path) else { return 0..len as u64 + 1 };
-        let starts = self.frames_of(segment).map(|frame| frame.range.start).filter(|start| *start <= damaged.start);
-        starts.max().unwrap_or(0) as u64..damaged.end.max(damaged.start + 1) as u64
+        let starts = self.frames_of(segment).map(|frame| frame.range.start).filter(|start| *start <= corrupt.start);
+        starts.max().unwrap_or(0) as u64..corrupt.end.max(corrupt.start + 1) as u64
     }
 
     /// Starts from a copy with this damage and checks the result. Returns true if the start was
     /// refused.
-    fn is_refused(&self, path: &Path, damage: &Damage) -> bool {
-        let disk = self.damaged(path, damage);
-        let case = || format!("{} with {damage:?}", path.display());
+    fn is_refused(&self, path: &Path, corruption: &Corruption) -> bool {
+        let disk = self.corrupt(path, corruption);
+        let case = || format!("{} with {corruption:?}", path.display());
         let started = catch_unwind(AssertUnwindSafe(|| start(&disk))).unwrap_or_else(|_| panic!("{}", case()));
         let (mut wal, started) = match started {
             Ok(started) => started,
             Err(error) => {
-                self.check_error(path, damage, &error, &case());
+                self.check_error(path, corruption, &error, &case());
                 return true;
             }
         };
-        let is_torn = self.content_if_torn(path, damage).is_some_and(|content| *content == started.log);
+        let is_torn = self.content_if_torn(path, corruption).is_some_and(|content| *content == started.log);
         assert!(started.log == self.model || is_torn, "{}: {:?}", case(), started.log);
         assert_eq!((started.identity, started.compacted), (self.identity.clone(), Some(OLDER)), "{}", case());
-        assert_eq!(started.founders, founders(), "{}", case());
+        assert_eq!(started.initial_members, initial_members(), "{}", case());
         let newest = if path == snapshot_path(NEWER) { [OLDER, NEWER] } else { [NEWER, NEWER] };
         assert!(newest.contains(&(started.meta.index, started.meta.term)), "{}: {:?}", case(), started.meta);
         let place = (started.meta.index, started.meta.term);
@@ -272,19 +272,19 @@ impl Directory {
     }
 
     /// Checks that the error names the file and the offset of the damage.
-    fn check_error(&self, path: &Path, damage: &Damage, error: &Error, case: &str) {
+    fn check_error(&self, path: &Path, corruption: &Corruption, error: &Error, case: &str) {
         let text = error.to_string();
         assert!(text.contains("backup") && !text.contains('\n'), "{case}: {text}");
-        match (damage, error) {
+        match (corruption, error) {
             // The log does not know the file name of a missing snapshot.
-            (Damage::Gone, Error::SnapshotMissing { dir, .. }) => assert_eq!(Some(dir.as_path()), path.parent()),
-            (Damage::Gone, _) => assert!(text.starts_with(path.to_str().unwrap()), "{case}: {text}"),
-            (Damage::Replace(_), _) => {
+            (Corruption::Gone, Error::SnapshotMissing { dir, .. }) => assert_eq!(Some(dir.as_path()), path.parent()),
+            (Corruption::Gone, _) => assert!(text.starts_with(path.to_str().unwrap()), "{case}: {text}"),
+            (Corruption::Replace(_), _) => {
                 assert!(text.contains(path.parent().unwrap().to_str().unwrap()), "{case}: {text}");
             }
             (_, Error::Corrupt { file, offset, .. }) => {
                 assert_eq!(file, path, "{case}: {text}");
-                let offsets = self.offsets(path, damage);
+                let offsets = self.offsets(path, corruption);
                 assert!(offsets.contains(offset), "{case}: {text}, not within {offsets:?}");
             }
             _ => panic!("{case}: {text}"),
@@ -292,21 +292,21 @@ impl Directory {
     }
 
     /// Returns all kinds of damage to test on a file.
-    fn damages(&self, path: &Path) -> Vec<Damage> {
+    fn corruptions(&self, path: &Path) -> Vec<Corruption> {
         let bytes = self.disk.content(path).unwrap();
-        let mut damages = vec![Damage::Gone];
-        damages.extend((0..bytes.len()).map(Damage::Cut));
+        let mut corruptions = vec![Corruption::Gone];
+        corruptions.extend((0..bytes.len()).map(Corruption::Cut));
         let sectors = (0..bytes.len()).step_by(SECTOR_BYTES);
-        damages.extend(sectors.map(|at| Damage::Zero(at..(at + SECTOR_BYTES).min(bytes.len()))));
+        corruptions.extend(sectors.map(|at| Corruption::Zero(at..(at + SECTOR_BYTES).min(bytes.len()))));
         for at in 0..bytes.len() {
             // Flip every bit of meaningful bytes, and one bit of each padding byte.
             let padding = self.segment_of(path).is_some() && (64..HEADER_BYTES as usize).contains(&at);
             let bits = if padding && at % SECTOR_BYTES > 63 { at as u8 % 8..at as u8 % 8 + 1 } else { 0..8 };
-            damages.extend(bits.map(|bit| Damage::Flip(at, bit)));
+            corruptions.extend(bits.map(|bit| Corruption::Flip(at, bit)));
         }
         let replacements = self.replacements.iter().filter(|replacement| replacement.path == path);
-        damages.extend(replacements.map(|replacement| Damage::Replace(replacement.what)));
-        damages
+        corruptions.extend(replacements.map(|replacement| Corruption::Replace(replacement.what)));
+        corruptions
     }
 }
 
@@ -314,7 +314,7 @@ impl Directory {
 struct Started {
     identity: Identity,
     log: Model,
-    founders: Vec<Member>,
+    initial_members: Vec<Member>,
     compacted: Option<(u64, u64)>,
     cut_bytes: u64,
     meta: Meta,
@@ -340,26 +340,26 @@ fn start(disk: &MemoryDisk) -> Result<(Wal, Started), Error> {
     let (_, mut image) = snapshots.read(meta.index, meta.term)?;
     image.read_to_end(&mut bytes).expect("the snapshot is verified");
     let log = Model::from(&recovered);
-    let Recovered { founders, compacted, cut_bytes, .. } = recovered;
-    Ok((wal, Started { identity, log, founders, compacted, cut_bytes, meta, image: bytes }))
+    let Recovered { initial_members, compacted, cut_bytes, .. } = recovered;
+    Ok((wal, Started { identity, log, initial_members, compacted, cut_bytes, meta, image: bytes }))
 }
 
 /// Tests every damage of every file, on all processors. Returns the number of tests and of refused
 /// starts for each file.
 fn test_all_files(directory: &Directory) -> Vec<(usize, usize)> {
     let test_file = |path: &PathBuf| {
-        let damages = directory.damages(path);
+        let corruptions = directory.corruptions(path);
         let (next, refused) = (AtomicU64::new(0), AtomicU64::new(0));
         std::thread::scope(|scope| {
             for _ in 0..std::thread::available_parallelism().map_or(1, usize::from) {
                 scope.spawn(|| {
-                    while let Some(damage) = damages.get(next.fetch_add(1, Ordering::Relaxed) as usize) {
-                        refused.fetch_add(u64::from(directory.is_refused(path, damage)), Ordering::Relaxed);
+                    while let Some(corruption) = corruptions.get(next.fetch_add(1, Ordering::Relaxed) as usize) {
+                        refused.fetch_add(u64::from(directory.is_refused(path, corruption)), Ordering::Relaxed);
                     }
                 });
             }
         });
-        (damages.len(), refused.into_inner() as usize)
+        (corruptions.len(), refused.into_inner() as usize)
     };
     directory.files().iter().map(test_file).collect()
 }
@@ -378,9 +378,9 @@ fn damage_to_any_file_is_refused_or_harmless() {
     let counts = test_all_files(&directory);
     let [first, second, third, identity, older, newer] = counts[..] else { panic!("six files: {counts:?}") };
     println!("damages and refusals: {counts:?}");
-    for (damages, refused) in [first, second, third] {
-        assert!(damages > 15_000 && refused > 5_000, "{counts:?}");
-        assert!(damages - refused > 4_000, "damage to padding and free space is harmless: {counts:?}");
+    for (corruptions, refused) in [first, second, third] {
+        assert!(corruptions > 15_000 && refused > 5_000, "{counts:?}");
+        assert!(corruptions - refused > 4_000, "damage to padding and free space is harmless: {counts:?}");
     }
     assert!(identity.0 > 900 && identity.1 > identity.0 - 10, "{counts:?}");
     assert_eq!((older.1, newer.1), (0, 0), "one of two snapshots can replace the other: {counts:?}");
@@ -391,9 +391,9 @@ fn damage_to_any_file_is_refused_or_harmless() {
 fn damage_to_the_only_snapshot_is_refused() {
     let directory = directory();
     directory.disk.remove(&snapshot_path(NEWER)).unwrap();
-    let damages = directory.damages(&snapshot_path(OLDER));
-    assert!(damages.len() > 3_000, "{}", damages.len());
-    for damage in &damages {
-        assert!(directory.is_refused(&snapshot_path(OLDER), damage), "{damage:?}");
+    let corruptions = directory.corruptions(&snapshot_path(OLDER));
+    assert!(corruptions.len() > 3_000, "{}", corruptions.len());
+    for corruption in &corruptions {
+        assert!(directory.is_refused(&snapshot_path(OLDER), corruption), "{corruption:?}");
     }
 }

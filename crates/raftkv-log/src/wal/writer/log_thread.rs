@@ -8,7 +8,7 @@ use tokio::sync::mpsc::UnboundedReceiver;
 
 use crate::metrics::Metrics;
 use crate::wal::segment::{FIRST_ID, HEADER_BYTES};
-use crate::wal::{Append, Error, Room, Wal};
+use crate::wal::{Append, Error, FreeSpace, Wal};
 
 /// The maximum size of a batch. A longer queue is written in several batches.
 const BATCH_BYTES_MAX: u64 = 4 << 20;
@@ -27,7 +27,7 @@ pub struct LogThread {
     pub writes: u64,
     pub metrics: Arc<Metrics>,
     /// The last reported value.
-    pub room: Room,
+    pub room: FreeSpace,
     /// Requests a spare segment from the spare thread.
     pub spare_requests: Sender<()>,
     /// The ID of the active segment at the last request for a spare.
@@ -68,7 +68,7 @@ impl LogThread {
         }
         if self.room != self.wal.room() {
             self.room = self.wal.room();
-            (self.events)(Event::Room(self.room));
+            (self.events)(Event::FreeSpace(self.room));
         }
         !matches!(next, Next::Close)
     }
@@ -86,7 +86,7 @@ impl LogThread {
                     self.batch.push(append);
                 }
                 Work::Compact { index, term } => return (bytes, Next::Compact { index, term }),
-                Work::CheckRoom => {}
+                Work::CheckSpace => {}
                 Work::NeedSpare => self.request_spare(),
                 Work::Close => return (bytes, Next::Close),
             }
@@ -124,7 +124,7 @@ impl LogThread {
 
     fn is_quarter_full(&self) -> bool {
         let active = &self.wal.active;
-        active.room_bytes() < (active.header.size_bytes - HEADER_BYTES) / 4 * 3
+        active.available_bytes() < (active.header.size_bytes - HEADER_BYTES) / 4 * 3
     }
 
     /// Requests a spare, at most once for each active segment.
@@ -144,7 +144,7 @@ pub enum Event {
     Persisted {
         number: u64,
     },
-    Room(Room),
+    FreeSpace(FreeSpace),
     Failed(Error),
 }
 
@@ -159,7 +159,7 @@ pub enum Work {
         term: u64,
     },
     /// Report the free space if it has changed.
-    CheckRoom,
+    CheckSpace,
     /// Request a spare segment: the free space is too small for the next appends.
     NeedSpare,
     Close,

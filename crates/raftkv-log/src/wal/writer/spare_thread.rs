@@ -28,7 +28,7 @@ fn run(spare: &Spare, work: &UnboundedSender<Work>, requests: &Receiver<()>) {
             Err(RecvTimeoutError::Disconnected) => return,
         }
         preparer.prepare(spare);
-        if work.send(Work::CheckRoom).is_err() {
+        if work.send(Work::CheckSpace).is_err() {
             return;
         }
     }

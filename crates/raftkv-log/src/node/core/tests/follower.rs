@@ -19,7 +19,7 @@ impl Follower {
     fn new() -> Self {
         let disk = Disk::default();
         let node = TestNode { core: disk.start(1, &[1, 2, 3]), disk, cache: VecDeque::new(), committed: Vec::new() };
-        Follower { node, published: FOUNDING.index, logs: vec![vec![1, 2]], committed: vec![1] }
+        Follower { node, published: BOOTSTRAP.index, logs: vec![vec![1, 2]], committed: vec![1] }
     }
 
     fn act(&mut self, event: u8, choice: usize) {
@@ -82,11 +82,11 @@ impl Follower {
     fn send_snapshot(&mut self) {
         let (index, term) = (self.committed.len() as u64, *self.committed.last().unwrap());
         // The node drops a snapshot while it installs another one.
-        if index == FOUNDING.index || self.node.core.is_restoring() {
+        if index == BOOTSTRAP.index || self.node.core.is_restoring() {
             return;
         }
         let mut message = self.message(MessageType::MsgSnapshot);
-        message.mut_snapshot().set_metadata(SnapshotMetadata { index, term, ..founding(&[1, 2, 3], &[]) });
+        message.mut_snapshot().set_metadata(SnapshotMetadata { index, term, ..bootstrap(&[1, 2, 3], &[]) });
         self.step(message);
     }
 

@@ -1,0 +1,22 @@
+//! The key-value service of raftkv. It gives each operation one meaning, whatever protocol a client
+//! uses.
+//!
+//! ```text
+//!   front end ──▶ Session ──command──▶ raftkv_log ──commit──▶ store
+//! ```
+//!
+//! A front end translates a request into a call on a [`Session`]. A write becomes a [`command`] in
+//! the replicated log, and the [`store`] applies it on every member. A read waits at a read barrier
+//! and then uses the local store.
+//!
+//! All decisions about ordering, consistency and time are made in this crate, where the simulation
+//! tests them. Front ends use only the names at the crate root.
+
+pub mod command;
+mod service;
+pub mod store;
+#[cfg(any(test, feature = "testing"))]
+#[path = "../testing/member.rs"]
+pub mod testing;
+
+pub use self::service::*;

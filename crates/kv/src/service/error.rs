@@ -1,0 +1,51 @@
+//! Why an operation failed.
+
+use super::Parts;
+use crate::command::{DEPTH_MAX, OPS_MAX, RANGE_COMPARES_MAX};
+use crate::store::ApplyError;
+use raftkv_log::channel::{Failure, Rejection};
+
+/// Why a read or a write failed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum Error {
+    #[error("the key is empty")]
+    EmptyKey,
+    #[error("the key is longer than {max} bytes")]
+    KeyTooLong { max: usize },
+    #[error("the value is larger than {max} bytes, which --max-value-bytes allows")]
+    ValueTooLarge { max: usize },
+    #[error(
+        "the transaction is larger than 4 MiB, or has more than {OPS_MAX} conditions or operations, \
+         {RANGE_COMPARES_MAX} conditions on ranges, or {DEPTH_MAX} transactions inside each other"
+    )]
+    TxnTooLarge,
+    /// The store is larger than the quota of this member.
+    #[error("not applied: the store is full; delete keys and compact the history, or raise --quota-bytes")]
+    StoreFull,
+    #[error("{} long lists are running", Parts::LISTS_MAX)]
+    TooManyLists,
+    #[error("another backup of this member is under way; try another member, or try again later")]
+    BackupRuns,
+    #[error(
+        "the position belongs to another store: this cluster was founded anew, or its address leads to another one now; \
+         start again without the position"
+    )]
+    AnotherCluster,
+    /// The store refused the command, which changed nothing.
+    #[error("{0}")]
+    Apply(#[from] ApplyError),
+    /// The write was not applied and never will be.
+    #[error("not applied: {0}")]
+    NotApplied(Rejection),
+    #[error("outcome unknown: the write was proposed but not seen committed in time, and may still be applied")]
+    Unknown,
+}
+
+impl From<Failure> for Error {
+    fn from(failure: Failure) -> Self {
+        match failure {
+            Failure::Rejected(rejection) => Error::NotApplied(rejection),
+            Failure::Unknown => Error::Unknown,
+        }
+    }
+}

@@ -1,0 +1,90 @@
+//! Leases: keys that expire together.
+
+use super::reads::LOCKED_KEYS_MAX;
+use super::writes::unexpected;
+use super::{Consistency, Error, Result, Revisioned, Session};
+use crate::command::Command;
+use crate::store::{ApplyError, Done, State};
+
+/// A lease, as one member sees it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct LeaseStatus {
+    pub id: u64,
+    pub ttl_millis: u64,
+    pub left_millis: u64,
+    pub keys: Vec<Vec<u8>>,
+}
+
+impl Session<'_> {
+    /// Creates a lease, and returns its ID. The store chooses the ID if `lease` is 0.
+    pub async fn grant(&self, lease: u64, ttl_millis: u64, idempotency_key: Option<&[u8]>) -> Result<u64> {
+        let done = self.write(Command::Grant { lease, ttl_millis }, idempotency_key).await?;
+        Ok(done.map(|done| match done {
+            Done::Granted { lease, .. } => lease,
+            other => unexpected(&other),
+        }))
+    }
+
+    /// Restarts the time to live of a lease, and returns it.
+    pub async fn renew(&self, lease: u64, idempotency_key: Option<&[u8]>) -> Result<u64> {
+        let Revisioned { header, value } = self.renew_all(vec![lease], idempotency_key).await?;
+        match value.first().copied().flatten() {
+            Some(ttl_millis) => Ok(Revisioned { header, value: ttl_millis }),
+            None => Err(Revisioned { header, value: Error::Apply(ApplyError::LeaseNotFound(lease)) }),
+        }
+    }
+
+    /// Restarts the times to live of leases. Returns each, or `None` for a lease that does not exist.
+    pub async fn renew_all(&self, leases: Vec<u64>, idempotency_key: Option<&[u8]>) -> Result<Vec<Option<u64>>> {
+        let done = self.write(Command::Renew { leases }, idempotency_key).await?;
+        Ok(done.map(|done| match done {
+            Done::Renewed(renewed) => renewed,
+            other => unexpected(&other),
+        }))
+    }
+
+    /// Ends a lease and deletes its keys.
+    pub async fn revoke(&self, lease: u64, idempotency_key: Option<&[u8]>) -> Result<()> {
+        self.write(Command::Revoke { lease }, idempotency_key).await.map(|done| done.map(drop))
+    }
+
+    /// Returns a lease, or `None` if it does not exist.
+    pub async fn lease(&self, id: u64) -> Result<Option<LeaseStatus>> {
+        let last_timestamp = self.service.last_timestamp.clone();
+        let read = move |state: &State| {
+            let now_millis = last_timestamp.now_millis(state.clock_millis());
+            state.leases().get(id).map(|lease| {
+                let left_millis = lease.left_millis(now_millis);
+                let keys = state.leases().keys(id).map(<[u8]>::to_vec).collect();
+                LeaseStatus { id, ttl_millis: lease.ttl_millis, left_millis, keys }
+            })
+        };
+        self.wait_for(Consistency::Linearizable).await?;
+        {
+            let state = self.service.log.state();
+            if state.leases().keys(id).nth(LOCKED_KEYS_MAX).is_none() {
+                return Ok(self.reply(&state, read(&state)));
+            }
+        }
+        self.read_copy(None, read).await
+    }
+
+    /// Returns how long a lease goes on, in milliseconds, as this member knows. `None` if it has ended.
+    pub fn time_left(&self, lease: u64) -> Option<u64> {
+        let state = self.service.log.state();
+        state
+            .leases()
+            .get(lease)
+            .map(|found| found.left_millis(self.service.last_timestamp.now_millis(state.clock_millis())))
+    }
+
+    /// Returns the IDs of all leases that clients created.
+    pub async fn leases(&self) -> Result<Vec<u64>> {
+        self.wait_for(Consistency::Linearizable).await?;
+        let is_of_client = |state: &State| {
+            let leases = state.leases().iter().filter(|(_, lease)| !lease.is_of_key);
+            leases.map(|(id, _)| id).collect()
+        };
+        self.read_copy(None, is_of_client).await
+    }
+}

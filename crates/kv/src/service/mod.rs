@@ -1,0 +1,227 @@
+//! The key-value service: one meaning for each operation, whatever protocol a client speaks.
+//!
+//! ```text
+//! session.rs  what one caller can do       reply.rs   answers, and where they are true
+//! writes.rs   put, transact, compact       error.rs   why an operation failed
+//! reads.rs    get, list, watch             quota.rs   refuses writes when the memory is full
+//! leases.rs   keys that expire             clock.rs   moves the clock of the store
+//! members.rs  the members of the cluster   watch.rs   tells clients of changes
+//! ```
+//!
+//! A front end reaches the store only through `kv`, which re-exports the types that it needs.
+
+mod backup;
+mod batch;
+mod clock;
+mod error;
+mod leases;
+mod members;
+mod quota;
+mod reads;
+mod revisioned;
+mod session;
+mod watch;
+mod writes;
+
+use std::sync::Arc;
+
+use serde::Serialize;
+use tokio::sync::Semaphore;
+
+use crate::store::State;
+use raftkv_log::replica::Handle;
+use raftkv_log::status::NodeStatus;
+
+pub use self::backup::Backup;
+pub use self::batch::Write;
+use self::clock::LastTimestamp;
+pub use self::error::Error;
+pub use self::leases::LeaseStatus;
+pub use self::members::ListedMember;
+use self::quota::Quota;
+pub use self::reads::{Consistency, List, Parts};
+pub use self::revisioned::{Header, Result, Revisioned};
+pub use self::session::{Caller, Session};
+pub use self::watch::{Event, Events, Watcher};
+pub use crate::command::{
+    Attach, Block, Compare, KEY_BYTES_MAX, KeyRange, OPS_MAX, Op, Operand, Order, OrderBy, Query, Relation,
+};
+pub use crate::store::{ApplyError, Entry, KeyValue, OpResult, Page, Revisions, TxnResult};
+pub use raftkv_log::channel::{Change, ChangeFailure, Conflict, JoinRequest, Leadership, Rejection};
+pub use raftkv_log::cluster::{ClusterId, Member, PeerUrl, Profile, URLS_MAX};
+pub use raftkv_log::wal::snapshot::etcd_padding;
+
+/// Long reads that run at once. Further ones wait, so that they cannot take all processors.
+const LONG_READS_MAX: usize = 2;
+
+/// Backups that are sent at once. Each keeps a copy of the state.
+const BACKUPS_MAX: usize = 1;
+
+/// The state of the node and of the store, for `/status`.
+#[derive(Debug, Serialize)]
+pub struct Status {
+    #[serde(flatten)]
+    pub node: NodeStatus,
+    pub applied: u64,
+    /// Hash of all keys with their values, revisions and leases, 16 hexadecimal digits. Members
+    /// with the same applied index have the same hash.
+    pub state_hash: String,
+    /// Hash of all applied entries, 16 hexadecimal digits.
+    pub log_hash: String,
+    pub revision: u64,
+    /// The oldest revision that can be read.
+    pub compacted: u64,
+    pub keys: usize,
+    pub leases: usize,
+}
+
+/// The key-value service of one member. [`Service::by`] returns the operations of a caller.
+///
+/// Clones share the same member.
+#[derive(Debug, Clone)]
+pub struct Service {
+    id: u64,
+    log: Handle<State>,
+    value_bytes_max: usize,
+    watchers: Arc<watch::Watchers>,
+    quota: Arc<Quota>,
+    history_bytes_max: u64,
+    last_timestamp: Arc<LastTimestamp>,
+    long_reads: Arc<Semaphore>,
+    long_lists: Arc<Semaphore>,
+    backups: Arc<Semaphore>,
+}
+
+impl Service {
+    /// Returns the service of member `id`. The caller must also spawn [`Service::run`]. Otherwise
+    /// watches do not wake and leases do not expire.
+    pub fn new(id: u64, log: Handle<State>, value_bytes_max: usize) -> Self {
+        let quota = Arc::new(Quota::new(u64::MAX));
+        let limits = [LONG_READS_MAX, Parts::LISTS_MAX, BACKUPS_MAX];
+        let [long_reads, long_lists, backups] = limits.map(|max| Arc::new(Semaphore::new(max)));
+        Service {
+            id,
+            log,
+            value_bytes_max,
+            watchers: Arc::default(),
+            quota,
+            history_bytes_max: u64::MAX,
+            last_timestamp: Arc::default(),
+            long_reads,
+            long_lists,
+            backups,
+        }
+    }
+
+    /// Refuses writes that grow the store while it is larger than this.
+    pub fn quota(self, bytes_max: u64) -> Self {
+        Service { quota: Arc::new(Quota::new(bytes_max)), ..self }
+    }
+
+    /// Proposes this limit for the history while this member leads. Above it, the store also drops
+    /// changes of the last 10 minutes.
+    pub fn history(self, bytes_max: u64) -> Self {
+        Service { history_bytes_max: bytes_max, ..self }
+    }
+
+    /// Wakes watchers, checks the quota, and moves the clock of the store while this member leads.
+    pub async fn run(&self) {
+        tokio::select! {
+            () = watch::dispatch(&self.log, &self.watchers) => {}
+            () = clock::keep(self.id, &self.log, &self.last_timestamp, self.history_bytes_max) => {}
+            () = self.quota.keep(&self.log) => {}
+        }
+    }
+
+    /// Returns the ID of this member.
+    pub fn id(&self) -> u64 {
+        self.id
+    }
+
+    /// Returns the identity of the store if this member knows it already.
+    pub fn known_cluster_id(&self) -> Option<ClusterId> {
+        self.log.cluster_id()
+    }
+
+    /// Returns about how much memory the store takes, in bytes.
+    pub fn size_bytes(&self) -> u64 {
+        self.log.state().size_bytes()
+    }
+
+    /// Returns whether writes are refused that would make the store larger.
+    pub fn is_full(&self) -> bool {
+        self.quota.is_full()
+    }
+
+    /// Returns the size at which the store is full.
+    pub fn quota_bytes(&self) -> u64 {
+        self.quota.bytes_max
+    }
+
+    /// Returns the size of the largest accepted value, in bytes.
+    pub fn value_bytes_max(&self) -> usize {
+        self.value_bytes_max
+    }
+
+    /// Returns the identity of the store. A member that has just started may have to wait for it.
+    pub async fn cluster_id(&self) -> std::result::Result<ClusterId, Error> {
+        if self.log.cluster_id().is_none() {
+            self.caught_up().await?;
+        }
+        Ok(self.log.cluster_id().expect("the store has its identity before the first read"))
+    }
+
+    /// Waits until this member has applied all entries that were committed before the call. Fails
+    /// if there is no leader within the request time-out, or if this member does not catch up.
+    pub async fn caught_up(&self) -> std::result::Result<(), Error> {
+        self.log.barrier().await.map_err(Error::NotApplied)
+    }
+
+    /// Returns the term and the leader that this member knows.
+    pub fn leadership(&self) -> Leadership {
+        self.log.leadership()
+    }
+
+    /// Returns the position up to which this member has applied the log.
+    pub fn position(&self) -> Header {
+        let state = self.log.state();
+        Header { index: state.applied(), term: self.leadership().term, revision: state.revision() }
+    }
+
+    pub async fn status(&self) -> std::result::Result<Status, Error> {
+        let node = self.log.status().await.map_err(Error::NotApplied)?;
+        let state = self.log.state();
+        Ok(Status {
+            node,
+            applied: state.applied(),
+            state_hash: format!("{:016x}", state.content_hash()),
+            log_hash: format!("{:016x}", state.log_hash()),
+            revision: state.revision(),
+            compacted: state.compacted(),
+            keys: state.len(),
+            leases: state.leases().len(),
+        })
+    }
+
+    /// Returns the figures of the local store, for metrics.
+    pub fn stats(&self) -> StoreStats {
+        let state = self.log.state();
+        StoreStats {
+            applied: state.applied(),
+            keys: state.len(),
+            revision: state.revision(),
+            has_short_history: state.has_short_history(),
+        }
+    }
+}
+
+/// The figures of a member's store. Unlike [`Status`], they are available while the node is busy.
+#[derive(Debug, Clone, Copy)]
+pub struct StoreStats {
+    /// Index of the last applied entry.
+    pub applied: u64,
+    pub keys: usize,
+    pub revision: u64,
+    /// Whether the history's byte limit has removed changes of the last 10 minutes.
+    pub has_short_history: bool,
+}

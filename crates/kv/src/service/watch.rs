@@ -1,0 +1,574 @@
+//! Tells clients about the changes of keys, in order, without a gap or a repeat.
+//!
+//! A watcher has no queue. It reads the history of the store from its own position, so a slow one
+//! costs nothing. A dispatcher reads each change once and wakes the watchers that it concerns.
+//!
+//! For example, a watcher of `a` has read everything up to revision 6 and sleeps. Revision 7
+//! changes `b` and revision 8 changes `a`. The dispatcher reads both and wakes the watcher for
+//! revision 8, from which on it reads the history.
+
+use std::collections::{BTreeMap, HashMap, HashSet};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use bytes::Bytes;
+use tokio::sync::Notify;
+
+use super::KeyRange;
+use crate::store::{ApplyError, Change, KeyValue, State};
+use raftkv_log::replica::Handle;
+
+/// Changes that are read under one lock of the store.
+const CHANGES_MAX: usize = 1000;
+/// A read ends with the event that reaches this size.
+const EVENTS_BYTES_MAX: usize = 64 << 10;
+
+/// A change of one key.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Event {
+    pub revision: u64,
+    /// The place of the change among those of its revision, from 1.
+    pub number: usize,
+    pub key: Bytes,
+    /// `None` if the key was deleted.
+    pub after: Option<KeyValue>,
+    pub before: Option<KeyValue>,
+}
+
+/// What a watcher has found.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Events {
+    pub events: Vec<Event>,
+    /// The store's newest revision at that time.
+    pub revision: u64,
+    /// The next read may return further events of the last revision. A client of etcd needs all of them
+    /// together.
+    pub continues: bool,
+}
+
+/// All watchers of a member.
+#[derive(Debug, Default)]
+pub struct Watchers {
+    interests: Mutex<Interests>,
+    /// Wakes the dispatcher for the first watcher. Without watchers, writes do not wake it.
+    arrived: Notify,
+}
+
+/// Which watcher waits for which keys.
+#[derive(Debug, Default)]
+struct Interests {
+    /// The next revision to dispatch, and how many of its changes were dispatched already.
+    position: (u64, usize),
+    last_id: u64,
+    watchers: HashMap<u64, (KeyRange<'static>, Arc<Signal>)>,
+    keys: HashMap<Vec<u8>, HashSet<u64>>,
+    /// By the length of the prefix.
+    prefixes: BTreeMap<usize, HashMap<Vec<u8>, HashSet<u64>>>,
+    spans: HashSet<u64>,
+}
+
+/// Wakes one watcher.
+#[derive(Debug, Default)]
+struct Signal {
+    /// The first revision that concerns the watcher and that it may not have read, or 0.
+    revision: AtomicU64,
+    notify: Notify,
+}
+
+impl Signal {
+    fn wake(&self, revision: u64) {
+        // An earlier revision stays: the watcher has not taken it yet.
+        if self.revision.compare_exchange(0, revision, Ordering::AcqRel, Ordering::Relaxed).is_ok() {
+            self.notify.notify_one();
+        }
+    }
+}
+
+impl Watchers {
+    fn are_none(&self) -> bool {
+        self.lock().watchers.is_empty()
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Interests> {
+        self.interests.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Interests {
+    /// Adds a watcher. `revision` is the store's newest one.
+    fn add(&mut self, keys: &KeyRange<'static>, revision: u64) -> (u64, Arc<Signal>) {
+        if self.watchers.is_empty() {
+            self.position = (revision + 1, 0);
+        }
+        self.last_id += 1;
+        let id = self.last_id;
+        match keys {
+            KeyRange::One(key) => self.keys.entry(key.to_vec()).or_default().insert(id),
+            KeyRange::Prefix(prefix) => {
+                self.prefixes.entry(prefix.len()).or_default().entry(prefix.to_vec()).or_default().insert(id)
+            }
+            KeyRange::Span { .. } => self.spans.insert(id),
+        };
+        let signal = Arc::<Signal>::default();
+        self.watchers.insert(id, (keys.clone(), signal.clone()));
+        (id, signal)
+    }
+
+    fn remove(&mut self, id: u64) {
+        fn remove(ids: &mut HashMap<Vec<u8>, HashSet<u64>>, key: &[u8], id: u64) {
+            if let Some(of_key) = ids.get_mut(key) {
+                of_key.remove(&id);
+                if of_key.is_empty() {
+                    ids.remove(key);
+                }
+            }
+        }
+        let Some((keys, _)) = self.watchers.remove(&id) else { return };
+        match keys {
+            KeyRange::One(key) => remove(&mut self.keys, &key, id),
+            KeyRange::Prefix(prefix) => {
+                if let Some(prefixes) = self.prefixes.get_mut(&prefix.len()) {
+                    remove(prefixes, &prefix, id);
+                    if prefixes.is_empty() {
+                        self.prefixes.remove(&prefix.len());
+                    }
+                }
+            }
+            KeyRange::Span { .. } => drop(self.spans.remove(&id)),
+        }
+    }
+
+    /// Wakes the watchers of some changes, each given as its key and its revision.
+    ///
+    /// A watcher is woken for the first change that concerns it. It finds the others by itself.
+    fn wake(&self, changes: &[(Vec<u8>, u64)]) {
+        let mut woken = HashSet::new();
+        for (key, revision) in changes {
+            let by_prefix = self.prefixes.range(..=key.len()).filter_map(|(len, prefixes)| {
+                let prefix = &key[..*len];
+                prefixes.get(prefix).filter(|_| woken.insert(prefix))
+            });
+            for id in self.keys.get(key).into_iter().chain(by_prefix).flatten() {
+                self.watchers[id].1.wake(*revision);
+            }
+        }
+        for id in &self.spans {
+            let (keys, signal) = &self.watchers[id];
+            if let Some((_, revision)) = changes.iter().find(|(key, _)| keys.contains(key)) {
+                signal.wake(*revision);
+            }
+        }
+    }
+}
+
+/// Reads each change of the store once, and wakes the watchers that it concerns.
+pub async fn dispatch(log: &Handle<State>, watchers: &Watchers) {
+    let mut changes = log.watch_state();
+    loop {
+        while watchers.are_none() {
+            watchers.arrived.notified().await;
+        }
+        if changes.changed().await.is_err() {
+            return;
+        }
+        while dispatch_some(log, watchers) {
+            tokio::task::yield_now().await;
+        }
+    }
+}
+
+/// Dispatches some changes. Returns whether more are left.
+fn dispatch_some(log: &Handle<State>, watchers: &Watchers) -> bool {
+    let (revision, skip) = {
+        let interests = watchers.lock();
+        if interests.watchers.is_empty() {
+            return false;
+        }
+        interests.position
+    };
+    let (changes, newest, has_gap) = {
+        let state = log.state();
+        let has_gap = revision < state.compacted();
+        let changes = state.changes(revision, if has_gap { 0 } else { skip }).take(CHANGES_MAX);
+        let changes: Vec<_> = changes.map(|change| (change.key.to_vec(), change.revision)).collect();
+        (changes, state.revision(), has_gap)
+    };
+    let mut interests = watchers.lock();
+    if has_gap {
+        // The history no longer has all changes since then. Each watcher must look for itself.
+        interests.watchers.values().for_each(|(_, signal)| signal.wake(revision));
+    }
+    interests.wake(&changes);
+    let last = changes.last().filter(|_| changes.len() == CHANGES_MAX).map(|(_, revision)| *revision);
+    interests.position = match last {
+        None => (newest + 1, 0),
+        // All of them are changes of the revision that was begun before.
+        Some(last) if last == revision => (last, skip + CHANGES_MAX),
+        Some(last) => (last, changes.iter().filter(|(_, revision)| *revision == last).count()),
+    };
+    last.is_some()
+}
+
+/// Reads the changes of a range, one after the other.
+#[derive(Debug)]
+pub struct Watcher {
+    log: Handle<State>,
+    watchers: Arc<Watchers>,
+    keys: KeyRange<'static>,
+    id: u64,
+    signal: Arc<Signal>,
+    /// The next revision to read, and how many of its changes were read already.
+    next: (u64, usize),
+    /// The last read reached the newest change.
+    is_caught_up: bool,
+}
+
+impl Drop for Watcher {
+    fn drop(&mut self) {
+        self.watchers.lock().remove(self.id);
+    }
+}
+
+impl Watcher {
+    pub(super) fn new(
+        log: Handle<State>,
+        watchers: Arc<Watchers>,
+        keys: KeyRange<'static>,
+        next: (u64, usize),
+    ) -> Self {
+        let revision = log.state().revision();
+        let (id, signal) = watchers.lock().add(&keys, revision);
+        watchers.arrived.notify_one();
+        Watcher { log, watchers, keys, id, signal, next, is_caught_up: false }
+    }
+
+    /// Returns the next events. There may be none, if many changes concern other keys.
+    ///
+    /// An error means that the history no longer has the changes from the watcher's position on.
+    pub fn read(&mut self) -> Result<Events, ApplyError> {
+        self.skip_changes_of_others();
+        let state = self.log.state();
+        self.check_position(&state)?;
+        let (revision, skip) = self.next;
+        let (mut events, mut bytes, mut read) = (Vec::new(), 0, 0);
+        for change in state.changes(revision, skip) {
+            if read >= CHANGES_MAX || bytes >= EVENTS_BYTES_MAX {
+                let continues = change.revision == self.next.0;
+                return Ok(Events { events, revision: state.revision(), continues });
+            }
+            read += 1;
+            let number = if change.revision == self.next.0 { self.next.1 + 1 } else { 1 };
+            self.next = (change.revision, number);
+            if self.keys.contains(change.key) {
+                let event = event(&change, number);
+                bytes += event.size_bytes();
+                events.push(event);
+            }
+        }
+        self.next = self.next.max((state.revision() + 1, 0));
+        self.is_caught_up = true;
+        Ok(Events { events, revision: state.revision(), continues: false })
+    }
+
+    /// Continues where another watcher of the same keys was after it had read from the same position.
+    pub fn follow(&mut self, next: (u64, usize)) -> Result<(), ApplyError> {
+        let state = self.log.state();
+        self.check_position(&state)?;
+        self.next = next;
+        self.is_caught_up = next.0 > state.revision();
+        Ok(())
+    }
+
+    fn check_position(&self, state: &State) -> Result<(), ApplyError> {
+        let (revision, oldest) = (self.next.0, state.compacted());
+        if revision < oldest { Err(ApplyError::Compacted { revision, oldest }) } else { Ok(()) }
+    }
+
+    pub fn keys(&self) -> &KeyRange<'static> {
+        &self.keys
+    }
+
+    /// Waits until there may be new events.
+    ///
+    /// If it is cancelled, nothing is lost.
+    pub async fn changed(&mut self) {
+        self.skip_changes_of_others();
+        while self.is_caught_up {
+            self.signal.notify.notified().await;
+            self.skip_changes_of_others();
+        }
+    }
+
+    /// Moves on, if the watcher has read everything, to the first change that may concern it. The
+    /// history may soon forget those before.
+    fn skip_changes_of_others(&mut self) {
+        if self.is_caught_up {
+            let interests = self.watchers.lock();
+            let signaled = self.signal.revision.swap(0, Ordering::AcqRel);
+            let next = if signaled == 0 { interests.position } else { (signaled, 0) };
+            self.next = self.next.max(next);
+            self.is_caught_up = signaled == 0;
+        }
+    }
+
+    /// Returns the revision up to which the watcher has returned all changes.
+    pub fn seen(&mut self) -> u64 {
+        let next = self.position().0;
+        // A watcher may start in the future.
+        (next - 1).min(self.log.state().revision())
+    }
+
+    /// Returns the next revision to read, and how many of its changes the watcher has returned
+    /// already.
+    pub fn position(&mut self) -> (u64, usize) {
+        self.skip_changes_of_others();
+        self.next
+    }
+}
+
+fn event(change: &Change<'_>, number: usize) -> Event {
+    Event {
+        revision: change.revision,
+        number,
+        key: Bytes::copy_from_slice(change.key),
+        after: change.after.read(),
+        before: change.before.read(),
+    }
+}
+
+impl Event {
+    fn size_bytes(&self) -> usize {
+        let values = self.after.iter().chain(&self.before);
+        self.key.len() + values.map(|found| found.value.len()).sum::<usize>()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::borrow::Cow;
+    use std::time::Duration;
+
+    use tokio::sync::{mpsc, watch};
+    use tokio::task::yield_now;
+    use tokio::time::timeout;
+
+    use super::*;
+    use crate::command::{Attach, Block, Command, Op};
+    use crate::store::CommandResult;
+    use raftkv_log::channel::{Commit, Leadership, RequestId, Writes};
+    use raftkv_log::replica::Applier;
+
+    fn text(text: &'static str) -> Cow<'static, [u8]> {
+        text.as_bytes().into()
+    }
+
+    struct Store {
+        applier: Applier<State>,
+        log: Handle<State>,
+        watchers: Arc<Watchers>,
+    }
+
+    impl Store {
+        /// Returns an empty store with a running dispatcher.
+        async fn start() -> Self {
+            let applier = Applier::new(State::bootstrapped(1));
+            let (proposals, _) = mpsc::channel(1);
+            let (_, leadership) = watch::channel(Leadership::default());
+            let log = Handle::new(proposals, leadership, applier.view(), Vec::new());
+            let watchers = Arc::<Watchers>::default();
+            let (of_dispatcher, watched) = (log.clone(), watchers.clone());
+            tokio::spawn(async move { dispatch(&of_dispatcher, &watched).await });
+            yield_now().await;
+            Store { applier, log, watchers }
+        }
+
+        /// Returns a watcher that has seen all changes.
+        fn watch(&self, keys: KeyRange<'static>) -> Watcher {
+            let next = (self.log.state().revision() + 1, 0);
+            let mut watcher = Watcher::new(self.log.clone(), self.watchers.clone(), keys, next);
+            assert_eq!(watcher.read().unwrap().events, []);
+            watcher
+        }
+
+        fn put(&self, index: u64, key: &[u8]) {
+            self.apply(index, Command::Put { key, value: b"v" });
+        }
+
+        fn apply(&self, index: u64, command: Command<'_>) {
+            let request = RequestId { node: 1, boot: 1, counter: index };
+            let writes = Writes::one(request, command.encode().unwrap());
+            self.applier
+                .apply([Commit::<CommandResult>::Apply { index, term: 1, writes, replies: vec![None] }])
+                .unwrap();
+        }
+    }
+
+    #[tokio::test]
+    async fn change_wakes_watchers_of_its_key_only() {
+        let store = Store::start().await;
+        let between =
+            |start: &'static str, end: &'static str| KeyRange::Span { start: text(start), end: Some(text(end)) };
+        let concerned = [
+            KeyRange::One(text("a/1")),
+            KeyRange::Prefix(text("a/")),
+            KeyRange::Prefix(text("a/1")),
+            KeyRange::ALL,
+            between("a", "b"),
+        ];
+        let others = [KeyRange::One(text("a")), KeyRange::Prefix(text("a/12")), between("a/10", "b")];
+        let (concerned, others) = (concerned.map(|keys| store.watch(keys)), others.map(|keys| store.watch(keys)));
+        yield_now().await;
+        store.put(2, b"a/1");
+        for mut watcher in concerned {
+            timeout(Duration::from_secs(20), watcher.changed()).await.expect("the change wakes the watcher");
+            assert_eq!(watcher.read().unwrap().events.len(), 1);
+        }
+        assert!(others.iter().all(|watcher| watcher.signal.revision.load(Ordering::Relaxed) == 0));
+        drop(others);
+        let interests = store.watchers.lock();
+        assert!(interests.keys.is_empty() && interests.prefixes.is_empty() && interests.spans.is_empty());
+    }
+
+    /// The dispatcher reads the deletion in several steps.
+    #[tokio::test]
+    async fn large_deletion_wakes_watcher_of_its_last_key() {
+        let store = Store::start().await;
+        let last = CHANGES_MAX as u64 + 9;
+        (0..=last).for_each(|number| store.put(2 + number, &number.to_be_bytes()));
+        let mut watcher = store.watch(KeyRange::One(last.to_be_bytes().to_vec().into()));
+        yield_now().await;
+        let delete = Op::Delete { keys: KeyRange::ALL, prev: false };
+        store.apply(last + 3, Command::Txn(vec![Block { then: vec![delete], ..Block::default() }]));
+        let deletion = async {
+            watcher.changed().await;
+            while watcher.read().unwrap().events.is_empty() {
+                watcher.changed().await;
+            }
+        };
+        timeout(Duration::from_secs(20), deletion).await.expect("the change wakes the watcher");
+    }
+
+    /// The dispatcher is at work while the watcher begins to wait on another thread.
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn change_is_not_lost_as_watcher_begins_to_wait() {
+        let store = Store::start().await;
+        for revision in 2..1000 {
+            let mut watcher = store.watch(KeyRange::One(text("a")));
+            let waiting = {
+                let mut interests = store.watchers.lock();
+                let waiting = tokio::spawn(async move {
+                    watcher.changed().await;
+                    watcher.position().0
+                });
+                // Time for the other thread to start.
+                (0..20_000).for_each(|_| std::hint::spin_loop());
+                interests.wake(&[(b"a".to_vec(), revision)]);
+                interests.position = (revision + 1, 0);
+                waiting
+            };
+            assert_eq!(waiting.await.unwrap(), revision);
+        }
+    }
+
+    /// The history may forget changes that do not concern the watcher.
+    #[tokio::test]
+    async fn quiet_watcher_survives_compaction() {
+        let store = Store::start().await;
+        let mut watcher = store.watch(KeyRange::One(text("a")));
+        assert!(timeout(Duration::from_millis(1), watcher.changed()).await.is_err());
+        let value = vec![7; 64 << 10];
+        for index in 2..6 {
+            store.apply(index, Command::Put { key: b"b", value: &value });
+            yield_now().await;
+        }
+        store.apply(6, Command::Compact { revision: 5 });
+        assert_eq!((watcher.read().unwrap().events, watcher.position()), (vec![], (6, 0)));
+    }
+
+    /// It has missed changes that may concern it.
+    #[tokio::test]
+    async fn watcher_behind_the_history_is_woken() {
+        let store = Store::start().await;
+        let mut watcher = store.watch(KeyRange::One(text("a")));
+        let value = vec![7; 64 << 10];
+        for (index, key) in (2..).zip([b"a", b"b", b"b"]) {
+            store.apply(index, Command::Put { key, value: &value });
+        }
+        store.apply(5, Command::Compact { revision: 4 });
+        timeout(Duration::from_secs(20), watcher.changed()).await.expect("the watcher is woken");
+        assert!(watcher.read().is_err());
+    }
+
+    /// The state is locked while a watcher reads.
+    #[tokio::test]
+    async fn watcher_reads_limited_number_of_changes() {
+        let store = Store::start().await;
+        (0..2 * CHANGES_MAX as u64).for_each(|number| store.put(2 + number, b"b"));
+        let keys = KeyRange::One(text("a"));
+        let mut watcher = Watcher::new(store.log.clone(), store.watchers.clone(), keys, (2, 0));
+        watcher.read().unwrap();
+        assert!(watcher.position().0 <= CHANGES_MAX as u64 + 2);
+    }
+
+    /// A slow watcher would otherwise get a thousand large values at once.
+    #[tokio::test]
+    async fn events_come_in_limited_pieces() {
+        let store = Store::start().await;
+        let value = vec![7; EVENTS_BYTES_MAX / 2];
+        (2..12).for_each(|index| store.apply(index, Command::Put { key: &[index as u8], value: &value }));
+        let keys = KeyRange::ALL;
+        let mut watcher = Watcher::new(store.log.clone(), store.watchers.clone(), keys, (2, 0));
+        assert_eq!([(); 5].map(|()| watcher.read().unwrap().events.len()), [2; 5]);
+    }
+
+    #[tokio::test]
+    async fn events_of_one_revision_come_in_order() {
+        let store = Store::start().await;
+        let value: Cow<'_, [u8]> = vec![7; EVENTS_BYTES_MAX / 2].into();
+        let put = |key: &'static str| Op::Put {
+            key: text(key),
+            value: Some(value.clone()),
+            lease: Attach::None,
+            prev: false,
+        };
+        let then = ["c", "a", "d", "b"].map(put).into();
+        store.apply(2, Command::Txn(vec![Block { then, ..Block::default() }]));
+        store.put(3, b"a");
+        let mut watcher = Watcher::new(store.log.clone(), store.watchers.clone(), KeyRange::ALL, (2, 0));
+        let mut read = || {
+            let found = watcher.read().unwrap();
+            (found.events.iter().map(|event| event.key[0]).collect::<Vec<_>>(), found.continues)
+        };
+        assert_eq!([read(), read(), read()], [(b"ca".into(), true), (b"db".into(), false), (b"a".into(), false)]);
+    }
+
+    /// The other watcher had read before the newest change, which was dispatched before this one
+    /// arrived.
+    #[tokio::test]
+    async fn watcher_that_follows_another_misses_nothing() {
+        let store = Store::start().await;
+        let keys = KeyRange::One(text("a"));
+        let watch = || Watcher::new(store.log.clone(), store.watchers.clone(), keys.clone(), (2, 0));
+        let mut first = watch();
+        store.put(2, b"a");
+        first.read().unwrap();
+        store.put(3, b"a");
+        yield_now().await;
+        let mut second = watch();
+        second.follow(first.next).unwrap();
+        timeout(Duration::from_secs(20), second.changed()).await.expect("there is another change");
+        assert_eq!(second.read().unwrap().events.len(), 1);
+    }
+
+    /// The dispatcher has not seen the change yet when the second watcher arrives.
+    #[tokio::test]
+    async fn new_watcher_does_not_hide_changes_from_others() {
+        let store = Store::start().await;
+        let mut first = store.watch(KeyRange::One(text("a")));
+        yield_now().await;
+        store.put(2, b"a");
+        let _second = store.watch(KeyRange::One(text("b")));
+        timeout(Duration::from_secs(20), first.changed()).await.expect("the change wakes the watcher");
+        assert_eq!(first.read().unwrap().events.len(), 1);
+    }
+}

@@ -1,0 +1,122 @@
+//! What the state answers to a command. Answers to writes with an `Idempotency-Key` are stored, so
+//! variants are only appended, as those of commands.
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+use super::value::KeyValue;
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CommandResult {
+    /// The revision of the store after the command.
+    pub revision: u64,
+    /// A refused command changed nothing.
+    pub result: Result<Done, ApplyError>,
+}
+
+/// What a command has done.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Done {
+    Put,
+    Txn(TxnResult),
+    Granted {
+        lease: u64,
+        ttl_millis: u64,
+    },
+    /// The time to live of each lease, or `None` if it does not exist.
+    Renewed(Vec<Option<u64>>),
+    Revoked,
+    Compacted,
+    ClockRead,
+    SettingsChanged,
+    /// One answer for each command.
+    Batch(Vec<CommandResult>),
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TxnResult {
+    /// Whether the compares held.
+    pub succeeded: bool,
+    /// One for each operation that ran.
+    pub results: Vec<OpResult>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum OpResult {
+    Put {
+        prev: Option<KeyValue>,
+    },
+    Deleted {
+        count: u64,
+        prev: Vec<Entry>,
+    },
+    Got(Page),
+    Added {
+        number: i64,
+    },
+    /// The length of the whole value.
+    Appended {
+        length: u64,
+    },
+    /// What another block of the transaction did.
+    Txn(TxnResult),
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Entry {
+    pub key: Bytes,
+    pub found: KeyValue,
+}
+
+impl Entry {
+    /// Returns about how much memory the entry takes.
+    pub(super) fn size_bytes(&self) -> usize {
+        /// Two pointers with their lengths, and the revisions.
+        const OVERHEAD_BYTES: usize = 100;
+        OVERHEAD_BYTES + self.key.len() + self.found.value.len()
+    }
+}
+
+/// The result of a read.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Page {
+    pub entries: Vec<Entry>,
+    /// There are more such keys.
+    pub more: bool,
+    /// The number of keys in the range, if the read asks for it.
+    pub count: Option<u64>,
+}
+
+/// Why the state refused a command. All members refuse it alike.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
+pub enum ApplyError {
+    #[error("there is no lease {0}")]
+    LeaseNotFound(u64),
+    #[error("lease {0} exists already")]
+    LeaseExists(u64),
+    #[error("the key does not exist")]
+    KeyNotFound,
+    #[error("the value is not a whole number from -2^63 to 2^63-1")]
+    NotANumber,
+    #[error("the number would leave the range from -2^63 to 2^63-1")]
+    Overflow,
+    #[error("the value would be larger than 4 MiB")]
+    ValueTooLarge,
+    #[error("the answer would be larger than 32 MiB, or 4 MiB with an Idempotency-Key; read less at once")]
+    ResultTooLarge,
+    #[error("the transaction would write more than 1 GiB, because it extends large values too often")]
+    TooManyBytes,
+    #[error("revision {revision} is compacted; the oldest one is {oldest}")]
+    Compacted { revision: u64, oldest: u64 },
+    #[error("revision {revision} is in the future; the newest one is {newest}")]
+    FutureRevision { revision: u64, newest: u64 },
+    #[error("this Idempotency-Key belongs to another request")]
+    OtherCommand,
+    #[error("too many answers are kept for repeated requests; try again in a minute")]
+    TooManyResults,
+    #[error(
+        "too many large answers are kept for repeated requests; try again in a minute, or read the values in a request \
+         without Idempotency-Key"
+    )]
+    TooManyLargeResults,
+}

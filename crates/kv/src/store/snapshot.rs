@@ -1,0 +1,497 @@
+//! The state as one image, which a snapshot holds. `docs/design/formats.md` has the byte map.
+//!
+//! It is written and read as a stream, so neither side holds more than the state and one key.
+//! The reader limits every length before it uses it. The checksum of the image and the hash of the
+//! content must match.
+
+use std::io::{self, Read, Write};
+
+use bytes::Bytes;
+use xxhash_rust::xxh3::Xxh3;
+
+use super::deadlines::Ends;
+use super::history::{Chunk, History, Start};
+use super::key::Key;
+use super::leases::{Lease, Leases};
+use super::outcomes::{Outcome, Outcomes};
+use super::state::State;
+use super::tree::Tree;
+use super::value::{Revisions, Value, hash, try_unpack};
+use raftkv_log::channel::COMMAND_BYTES_MAX;
+
+/// Formats 1 and 2 were never released.
+const FORMAT: u8 = 3;
+/// One command contains key and value, so no state has a longer pair.
+const PAIR_BYTES_MAX: usize = COMMAND_BYTES_MAX;
+/// Memory to reserve before the bytes arrive, and bytes to read or write in one step.
+const STEP_BYTES: usize = 64 << 10;
+
+/// Why bytes are no image of a state.
+#[derive(Debug, thiserror::Error)]
+pub enum InvalidSnapshot {
+    #[error("the state has format {0}, which another version of raftkv wrote: upgrade this node")]
+    OtherFormat(u8),
+    #[error("the image of the state is damaged: {0}")]
+    Corrupt(&'static str),
+    #[error("read the image of the state: {0}")]
+    Read(#[from] io::Error),
+}
+
+/// Writes the whole state.
+pub fn write_snapshot(state: &State, out: &mut dyn Write) -> io::Result<()> {
+    let mut out = HashedWriter::new(out);
+    out.put(&[FORMAT])?;
+    let State { applied, revision, compacted, next_compaction, clock_millis, history_bytes_max, .. } = *state;
+    let numbers = [applied, revision, compacted, next_compaction, clock_millis, history_bytes_max];
+    for number in numbers.into_iter().chain([state.content_hash, state.log_hash]) {
+        out.number(number)?;
+    }
+    out.number(state.keys.len() as u64)?;
+    for (key, entry) in state.keys.iter() {
+        let (revisions, value) = entry.parts();
+        out.len(key)?;
+        out.len(value)?;
+        let Revisions { create, modify, version, lease } = revisions;
+        for number in [create, modify, version, lease] {
+            out.number(number)?;
+        }
+        out.put(key)?;
+        out.put(value)?;
+    }
+    out.number(state.revision_times.len() as u64)?;
+    for (then, revision) in state.revision_times.iter() {
+        out.number(then)?;
+        out.number(revision)?;
+    }
+    write_history(&state.history, &mut out)?;
+    write_leases(&state.leases, &mut out)?;
+    out.number(state.outcomes.len() as u64)?;
+    for (id, outcome) in state.outcomes.iter() {
+        out.bytes(id)?;
+        out.number(outcome.command)?;
+        out.ends(outcome.ends)?;
+        out.bytes(&outcome.answer)?;
+    }
+    out.end()
+}
+
+fn write_history(history: &History, out: &mut HashedWriter<'_>) -> io::Result<()> {
+    out.number(history.chunks().len() as u64)?;
+    for chunk in history.chunks() {
+        for number in [chunk.first, chunk.starts.len() as u64, chunk.large.len() as u64] {
+            out.number(number)?;
+        }
+        for Start { revision, offset, sorted } in &chunk.starts {
+            out.put(&revision.to_le_bytes())?;
+            out.put(&offset.to_le_bytes())?;
+            out.put(&sorted.to_le_bytes())?;
+        }
+        chunk.large.iter().try_for_each(|value| out.bytes(value.packed()))?;
+        out.bytes(&chunk.bytes)?;
+    }
+    Ok(())
+}
+
+fn write_leases(leases: &Leases, out: &mut HashedWriter<'_>) -> io::Result<()> {
+    out.number(leases.chosen)?;
+    out.number(leases.len() as u64)?;
+    for (id, lease) in leases.iter() {
+        for number in [id, lease.ttl_millis, u64::from(lease.is_of_key)] {
+            out.number(number)?;
+        }
+        out.ends(lease.ends)?;
+    }
+    Ok(())
+}
+
+/// Reads an image of [`write_snapshot`] up to its end.
+pub fn read_snapshot(image: impl Read) -> Result<State, InvalidSnapshot> {
+    match read_corrupt(image) {
+        (state, None) => Ok(state),
+        (_, Some(corruption)) => Err(corruption),
+    }
+}
+
+/// Reads an image up to its end, or up to the first damage. The keys before the damage are complete.
+pub fn read_corrupt(image: impl Read) -> (State, Option<InvalidSnapshot>) {
+    let mut state = State::bootstrapped(0);
+    let corruption = read_into(&mut state, image).err();
+    (state, corruption)
+}
+
+/// Reads the revision at the start of an image, without checking the rest.
+pub fn read_revision(image: impl Read) -> Result<u64, InvalidSnapshot> {
+    read_start(&mut HashedReader::new(image)).map(|(_, revision)| revision)
+}
+
+/// Checks the format. Returns the applied index and the revision.
+fn read_start(input: &mut HashedReader<impl Read>) -> Result<(u64, u64), InvalidSnapshot> {
+    match input.array()? {
+        [FORMAT] => Ok((input.number()?, input.number()?)),
+        [format] => Err(InvalidSnapshot::OtherFormat(format)),
+    }
+}
+
+fn read_into(state: &mut State, image: impl Read) -> Result<(), InvalidSnapshot> {
+    let mut input = HashedReader::new(image);
+    (state.applied, state.revision) = read_start(&mut input)?;
+    state.compacted = input.number()?;
+    state.next_compaction = input.number()?;
+    state.clock_millis = input.number()?;
+    state.history_bytes_max = input.number()?;
+    let (content_hash, log_hash) = (input.number()?, input.number()?);
+    state.log_hash = log_hash;
+    if state.compacted > state.revision {
+        return Err(InvalidSnapshot::Corrupt("its revisions are not in order"));
+    }
+    read_keys(&mut input, state)?;
+    for _ in 0..input.number()? {
+        if !state.revision_times.push(input.number()?, input.number()?) {
+            return Err(InvalidSnapshot::Corrupt("its clock readings are not in order"));
+        }
+    }
+    read_history(&mut input, state)?;
+    read_leases(&mut input, state)?;
+    state.outcomes = read_outcomes(&mut input)?;
+    let hash = input.digest();
+    if input.number()? != hash {
+        return Err(InvalidSnapshot::Corrupt("its checksum does not match"));
+    }
+    if state.content_hash != content_hash {
+        return Err(InvalidSnapshot::Corrupt("the hash of its content does not match"));
+    }
+    // The reader of a file notices only at its end that it is complete.
+    if !input.is_at_end()? {
+        return Err(InvalidSnapshot::Corrupt("bytes follow its end"));
+    }
+    Ok(())
+}
+
+/// Reads the keys, and sums up their hashes and sizes.
+fn read_keys(input: &mut HashedReader<impl Read>, state: &mut State) -> Result<(), InvalidSnapshot> {
+    let mut last: Option<Key> = None;
+    // Here and below, nothing is reserved by a count. It may be wrong.
+    for _ in 0..input.number()? {
+        let [key_len, value_len] = [input.len()?, input.len()?];
+        if key_len.saturating_add(value_len) > PAIR_BYTES_MAX {
+            return Err(InvalidSnapshot::Corrupt("a key and its value are longer than a command can be"));
+        }
+        let [create, modify, version, lease] = [input.number()?, input.number()?, input.number()?, input.number()?];
+        if create > modify || modify > state.revision || version == 0 {
+            return Err(InvalidSnapshot::Corrupt("the revisions of a key are not in order"));
+        }
+        let (key, value) = (Key::from(&input.take(key_len)?[..]), input.take(value_len)?);
+        if last.as_ref().is_some_and(|last| key <= *last) {
+            return Err(InvalidSnapshot::Corrupt("its keys are not in order"));
+        }
+        let revisions = Revisions { create, modify, version, lease };
+        state.content_hash = state.content_hash.wrapping_add(hash(&key, &value, revisions));
+        state.live_bytes += (key.len() + value.len()) as u64;
+        state.keys.insert(key.clone(), Value::new(&value, revisions));
+        last = Some(key);
+    }
+    Ok(())
+}
+
+/// Reads the history. It tells which keys were deleted, and when.
+fn read_history(input: &mut HashedReader<impl Read>, state: &mut State) -> Result<(), InvalidSnapshot> {
+    const CORRUPT: InvalidSnapshot = InvalidSnapshot::Corrupt("a part of its history is invalid");
+    let mut deleted: Tree<u64> = Tree::default();
+    for _ in 0..input.number()? {
+        let mut chunk = Chunk::default();
+        chunk.first = input.number()?;
+        let (changes, large) = (input.number()?, input.number()?);
+        for _ in 0..changes {
+            let (revision, offset) = (u32::from_le_bytes(input.array()?), u32::from_le_bytes(input.array()?));
+            chunk.starts.push(Start { revision, offset, sorted: i32::from_le_bytes(input.array()?) });
+        }
+        for _ in 0..large {
+            let packed = input.bytes()?;
+            let (revisions, value) = try_unpack(&packed).ok_or(CORRUPT)?;
+            chunk.large.push(Value::new(value, revisions));
+        }
+        chunk.bytes = input.bytes()?.into();
+        if !state.history.push(chunk, state.revision) {
+            return Err(CORRUPT);
+        }
+    }
+    for change in state.history.since(0, 0) {
+        deleted.remove(change.key);
+        if !change.after.exists() {
+            deleted.insert(change.key.into(), change.revision);
+        }
+    }
+    state.deleted = deleted;
+    Ok(())
+}
+
+/// Reads the leases. The keys tell which of them they have.
+fn read_leases(input: &mut HashedReader<impl Read>, state: &mut State) -> Result<(), InvalidSnapshot> {
+    let (mut leases, mut last) = (Leases::default(), 0);
+    leases.chosen = input.number()?;
+    for _ in 0..input.number()? {
+        let (id, ttl_millis, is_of_key) = (input.number()?, input.number()?, input.number()? != 0);
+        if id <= last {
+            return Err(InvalidSnapshot::Corrupt("its leases are not in order"));
+        }
+        last = id;
+        leases.add(id, Lease { ttl_millis, is_of_key, ends: input.ends()? });
+    }
+    for (key, entry) in state.keys.iter() {
+        match entry.parts().0.lease {
+            0 => {}
+            lease if leases.get(lease).is_none() => {
+                return Err(InvalidSnapshot::Corrupt("the lease of a key is missing"));
+            }
+            lease => leases.attach(lease, key),
+        }
+    }
+    state.leases = leases;
+    Ok(())
+}
+
+fn read_outcomes(input: &mut HashedReader<impl Read>) -> Result<Outcomes, InvalidSnapshot> {
+    let mut outcomes = Outcomes::default();
+    let mut last: Option<Bytes> = None;
+    for _ in 0..input.number()? {
+        let (id, command, ends, answer) = (input.bytes()?, input.number()?, input.ends()?, input.bytes()?);
+        if last.as_ref().is_some_and(|last| id <= *last) {
+            return Err(InvalidSnapshot::Corrupt("its answers are not in order"));
+        }
+        outcomes.add(&id, Outcome { command, answer, ends });
+        last = Some(id);
+    }
+    Ok(outcomes)
+}
+
+/// Collects small pieces before it hashes and writes them, which is much faster.
+struct HashedWriter<'a> {
+    out: &'a mut dyn Write,
+    hash: Xxh3,
+    /// Bytes that are neither hashed nor written yet.
+    gathered: Vec<u8>,
+}
+
+impl<'a> HashedWriter<'a> {
+    fn new(out: &'a mut dyn Write) -> Self {
+        HashedWriter { out, hash: Xxh3::new(), gathered: Vec::with_capacity(STEP_BYTES) }
+    }
+
+    fn put(&mut self, bytes: &[u8]) -> io::Result<()> {
+        if self.gathered.len() + bytes.len() > STEP_BYTES {
+            self.flush()?;
+            if bytes.len() > STEP_BYTES {
+                self.hash.update(bytes);
+                return self.out.write_all(bytes);
+            }
+        }
+        self.gathered.extend_from_slice(bytes);
+        Ok(())
+    }
+
+    fn number(&mut self, number: u64) -> io::Result<()> {
+        self.put(&number.to_le_bytes())
+    }
+
+    fn len(&mut self, bytes: &[u8]) -> io::Result<()> {
+        self.put(&u32::try_from(bytes.len()).expect("the parts of a state are shorter").to_le_bytes())
+    }
+
+    fn bytes(&mut self, bytes: &[u8]) -> io::Result<()> {
+        self.len(bytes)?;
+        self.put(bytes)
+    }
+
+    fn ends(&mut self, ends: Ends) -> io::Result<()> {
+        let (tag, number) = match ends {
+            Ends::AfterEntry(index) => (0, index),
+            Ends::At(millis) => (1, millis),
+        };
+        self.number(tag)?;
+        self.number(number)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.hash.update(&self.gathered);
+        self.out.write_all(&self.gathered)?;
+        self.gathered.clear();
+        Ok(())
+    }
+
+    /// Ends the image with the hash of all bytes.
+    fn end(mut self) -> io::Result<()> {
+        self.flush()?;
+        self.out.write_all(&self.hash.digest().to_le_bytes())
+    }
+}
+
+/// Reads in large steps. Hashes the taken part of a step before it reads the next one.
+struct HashedReader<R: Read> {
+    input: R,
+    hash: Xxh3,
+    step: Box<[u8]>,
+    /// Ends of the hashed, the taken and the read part of `step`.
+    hashed: usize,
+    taken: usize,
+    read: usize,
+}
+
+impl<R: Read> HashedReader<R> {
+    fn new(input: R) -> Self {
+        let step = vec![0; STEP_BYTES].into_boxed_slice();
+        HashedReader { input, hash: Xxh3::new(), step, hashed: 0, taken: 0, read: 0 }
+    }
+
+    fn fill(&mut self, mut buffer: &mut [u8]) -> Result<(), InvalidSnapshot> {
+        while !buffer.is_empty() {
+            if self.taken == self.read && !self.read_on()? {
+                return Err(InvalidSnapshot::Corrupt("it is cut short"));
+            }
+            let len = buffer.len().min(self.read - self.taken);
+            let (part, rest) = buffer.split_at_mut(len);
+            part.copy_from_slice(&self.step[self.taken..self.taken + len]);
+            self.taken += len;
+            buffer = rest;
+        }
+        Ok(())
+    }
+
+    /// Reads the next step after the last one is taken. Returns false at the end.
+    fn read_on(&mut self) -> Result<bool, InvalidSnapshot> {
+        self.hash.update(&self.step[self.hashed..self.taken]);
+        (self.hashed, self.taken, self.read) = (0, 0, 0);
+        self.read = loop {
+            match self.input.read(&mut self.step) {
+                Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+                outcome => break outcome?,
+            }
+        };
+        Ok(self.read > 0)
+    }
+
+    /// Returns the hash of everything that was taken.
+    fn digest(&mut self) -> u64 {
+        self.hash.update(&self.step[self.hashed..self.taken]);
+        self.hashed = self.taken;
+        self.hash.digest()
+    }
+
+    fn is_at_end(&mut self) -> Result<bool, InvalidSnapshot> {
+        Ok(self.taken == self.read && !self.read_on()?)
+    }
+
+    fn array<const N: usize>(&mut self) -> Result<[u8; N], InvalidSnapshot> {
+        let mut bytes = [0; N];
+        self.fill(&mut bytes)?;
+        Ok(bytes)
+    }
+
+    fn number(&mut self) -> Result<u64, InvalidSnapshot> {
+        self.array().map(u64::from_le_bytes)
+    }
+
+    fn len(&mut self) -> Result<usize, InvalidSnapshot> {
+        Ok(u32::from_le_bytes(self.array()?) as usize)
+    }
+
+    fn bytes(&mut self) -> Result<Bytes, InvalidSnapshot> {
+        let len = self.len()?;
+        self.take(len)
+    }
+
+    fn ends(&mut self) -> Result<Ends, InvalidSnapshot> {
+        match [self.number()?, self.number()?] {
+            [0, index] => Ok(Ends::AfterEntry(index)),
+            [1, millis] => Ok(Ends::At(millis)),
+            _ => Err(InvalidSnapshot::Corrupt("a deadline is invalid")),
+        }
+    }
+
+    /// Takes memory as the bytes arrive, and in the end no more than they need.
+    fn take(&mut self, len: usize) -> Result<Bytes, InvalidSnapshot> {
+        let mut bytes = Vec::new();
+        while bytes.len() < len {
+            let start = bytes.len();
+            let step = (len - start).min(STEP_BYTES);
+            bytes.reserve_exact(step.max(start.min(len - start)));
+            bytes.resize(start + step, 0);
+            self.fill(&mut bytes[start..])?;
+        }
+        Ok(bytes.into_boxed_slice().into())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    //! `tests/store.rs` checks that any state survives. These tests check that nothing else is
+    //! read.
+
+    use super::*;
+    use crate::command::{Attach, Block, Command, KeyRange, Op};
+
+    fn state() -> State {
+        let put = |key: &'static str, lease| {
+            let (key, value) = (key.as_bytes().into(), Some(b"value"[..].into()));
+            Op::Put { key, value, lease, prev: false }
+        };
+        let txn = |then| Command::Txn(vec![Block { then, ..Block::default() }]);
+        let once = txn(vec![Op::Add { key: b"n"[..].into(), by: 1 }]).encode().unwrap();
+        let large = vec![7; 10_000];
+        let commands = [
+            Command::Put { key: b"a", value: b"1" },
+            Command::Put { key: b"large", value: &large },
+            Command::Grant { lease: 1, ttl_millis: 9 },
+            txn(vec![put("c", Attach::Lease(1)), put("b", Attach::TtlMillis(500))]),
+            txn(vec![Op::Delete { keys: KeyRange::One(b"a"[..].into()), prev: false }]),
+            Command::Once { id: b"id", command: &once },
+            Command::Put { key: b"large", value: &large },
+            Command::Clock { term: 1, applied: 6, now_millis: 3 },
+        ];
+        let mut state = State::bootstrapped(1);
+        for command in commands {
+            state.apply_one(&command.encode().unwrap()).unwrap();
+        }
+        state
+    }
+
+    fn image(state: &State) -> Vec<u8> {
+        let mut image = Vec::new();
+        write_snapshot(state, &mut image).unwrap();
+        image
+    }
+
+    /// Snapshots on disks contain these bytes, so the format must not change.
+    #[test]
+    fn image_keeps_its_format() {
+        let image = image(&state());
+        assert_eq!(read_snapshot(&image[..]).unwrap(), state());
+        assert_eq!((image[0], image.len(), xxhash_rust::xxh3::xxh3_64(&image)), (FORMAT, GOLDEN.0, GOLDEN.1));
+    }
+
+    const GOLDEN: (usize, u64) = (40_688, 4_057_379_554_499_780_450);
+
+    #[test]
+    fn cut_or_flipped_image_is_refused() {
+        let whole = image(&state());
+        for at in (0..whole.len()).step_by(7).chain(whole.len() - 600..whole.len()) {
+            assert!(read_snapshot(&whole[..at]).is_err(), "cut at {at}");
+            let mut flipped = whole.clone();
+            flipped[at] ^= 1 << (at % 8);
+            assert!(read_snapshot(&flipped[..]).is_err(), "flipped at {at}");
+        }
+        let longer = [&whole[..], &[0]].concat();
+        assert!(read_snapshot(&longer[..]).unwrap_err().to_string().contains("bytes follow"));
+        let other = [&[FORMAT + 1], &whole[1..]].concat();
+        assert!(read_snapshot(&other[..]).unwrap_err().to_string().contains("upgrade this node"));
+    }
+
+    #[test]
+    fn copy_does_not_change_under_later_writes() {
+        let mut state = state();
+        let (copy, before) = (state.clone(), image(&state));
+        let later = Command::Put { key: b"large", value: b"2" }.encode().unwrap();
+        state.apply_one(&later).unwrap();
+        assert_eq!(image(&copy), before);
+        assert_ne!(image(&state), before);
+    }
+}

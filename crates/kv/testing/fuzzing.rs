@@ -1,0 +1,114 @@
+//! Properties of the store, which must hold for any command and any snapshot of the state. Only
+//! tests and the fuzzer compile this file.
+
+use arbitrary::{Result, Unstructured};
+use xxhash_rust::xxh3::xxh3_64;
+
+use super::state::State;
+use super::{read_snapshot, write_snapshot};
+use crate::command::{Attach, Block, Command, KeyRange, Op};
+
+/// Decodes `bytes` as a command, which must encode to the same bytes. Then applies commands made
+/// from `bytes` to two replicas. Both must have the same state, which must survive a snapshot.
+pub fn command(bytes: &[u8]) {
+    if let Ok(command) = Command::decode(bytes) {
+        assert_eq!(command.encode().as_deref(), Some(bytes));
+    }
+    // An error only means that the input has ended.
+    state(&mut Unstructured::new(bytes)).ok();
+}
+
+/// Applies commands to two replicas, and returns their state.
+fn state(u: &mut Unstructured<'_>) -> Result<State> {
+    let (mut one, mut other) = (State::bootstrapped(1), State::bootstrapped(1));
+    while !u.is_empty() {
+        let (counter, len, kind): (u64, u8, u8) = u.arbitrary()?;
+        let bytes = u.bytes(usize::from(len).min(u.len()))?;
+        let (key, number) = (&bytes[..bytes.len().min(1)], u64::from(len));
+        let command = match kind % 10 {
+            0 | 1 => Command::Put { key, value: bytes },
+            2 => {
+                let (value, lease) = (Some(bytes.into()), Attach::TtlMillis(number));
+                let put = Op::Put { key: key.into(), value, lease, prev: true };
+                let delete = Op::Delete { keys: KeyRange::Prefix(bytes.into()), prev: false };
+                Command::Txn(vec![Block { then: vec![put, delete], ..Block::default() }])
+            }
+            3 => {
+                let add = Op::Add { key: key.into(), by: i64::MAX };
+                Command::Txn(vec![Block { then: vec![add], ..Block::default() }])
+            }
+            4 => Command::Compact { revision: number },
+            5 => Command::Grant { lease: number, ttl_millis: counter },
+            6 => Command::Revoke { lease: number },
+            7 => Command::Clock { term: 1, applied: number, now_millis: counter },
+            8 => Command::Once { id: key, command: bytes },
+            // The bytes may be any command.
+            _ => match Command::decode(bytes) {
+                Ok(command) => command,
+                Err(_) => Command::Renew { leases: vec![number] },
+            },
+        };
+        let command = command.encode().expect("the command is small");
+        let answers = (one.apply_one(&command), other.apply_one(&command));
+        assert_eq!(answers.0, answers.1);
+        if answers.0.is_err() {
+            break;
+        }
+    }
+    assert_eq!(one, other);
+    assert_eq!(read_snapshot(&image(&one)[..]).expect("a new snapshot is valid"), one);
+    Ok(one)
+}
+
+/// Reads `bytes` as a snapshot of the state, once as they are and once with a valid checksum. Then
+/// damages the snapshot of a state made from `bytes`.
+pub fn state_image(bytes: &[u8]) {
+    let mut with_checksum = bytes.to_vec();
+    with_checksum.extend_from_slice(&xxh3_64(bytes).to_le_bytes());
+    for bytes in [bytes, &with_checksum[..]] {
+        if let Ok(state) = read_snapshot(bytes) {
+            assert_eq!(read_snapshot(&image(&state)[..]).expect("a new snapshot is valid"), state);
+        }
+    }
+    // An error only means that the input has ended.
+    corrupt_snapshot_data(&mut Unstructured::new(bytes)).ok();
+}
+
+fn corrupt_snapshot_data(u: &mut Unstructured<'_>) -> Result<()> {
+    let (at, with): (u32, u8) = u.arbitrary()?;
+    let mut bytes = image(&state(u)?);
+    let body = bytes.len() - 8;
+    bytes[at as usize % body] ^= with;
+    assert!(with == 0 || read_snapshot(&bytes[..]).is_err(), "a damaged snapshot is accepted");
+    let checksum = xxh3_64(&bytes[..body]).to_le_bytes();
+    bytes[body..].copy_from_slice(&checksum);
+    if let Ok(read) = read_snapshot(&bytes[..]) {
+        assert_eq!(read_snapshot(&image(&read)[..]).expect("a new snapshot is valid"), read);
+    }
+    Ok(())
+}
+
+fn image(state: &State) -> Vec<u8> {
+    let mut image = Vec::new();
+    write_snapshot(state, &mut image).expect("writing to a Vec succeeds");
+    image
+}
+
+/// Returns the initial inputs of [`command`] and [`state_image`], made by the encoders.
+pub fn seeds() -> [Vec<Vec<u8>>; 2] {
+    let mut state = State::bootstrapped(1);
+    let put = Command::Put { key: b"key", value: b"value" }.encode().expect("the command is small");
+    let (key, value) = (b"k"[..].into(), Some(b"v"[..].into()));
+    let put_with_ttl = Op::Put { key, value, lease: Attach::TtlMillis(9), prev: false };
+    let txn = Command::Txn(vec![Block { then: vec![put_with_ttl], ..Block::default() }])
+        .encode()
+        .expect("the command is small");
+    let mut images = vec![image(&state)];
+    for command in [&put, &txn] {
+        state.apply_one(command).expect("the command is known");
+        images.push(image(&state));
+    }
+    let commands =
+        [&put, &txn].map(|command| [&[1, 0, 0, 0, 0, 0, 0, 0, command.len() as u8, 9], &command[..]].concat());
+    [[vec![put.to_vec(), txn.to_vec()], commands.to_vec()].concat(), images]
+}

@@ -1,0 +1,130 @@
+//! Decides whether and how the leader makes a change of the members.
+
+use raft::eraftpb::{ConfChangeType, ConfChangeV2, ConfState};
+
+use super::logged_change::LoggedChange;
+use super::members::Members;
+use crate::channel::{Change, ChangeFailure, Conflict, JoinRequest};
+use crate::cluster::{Member, PeerUrl, URLS_MAX, separation};
+
+/// How the leader makes a change.
+#[derive(Debug, Clone, PartialEq)]
+pub enum Decision {
+    /// The member with this ID is already as the change wants it.
+    AlreadySo(u64),
+    /// The leader must hand over leadership first, to this member or to any.
+    LeadershipTransfer(Option<u64>),
+    Propose(ConfChangeV2),
+}
+
+impl Members {
+    pub fn judge(&self, logged: &LoggedChange, conf_state: &ConfState) -> Result<Decision, ChangeFailure> {
+        match &logged.change {
+            Change::Add(member) => self.validate_addition(member, logged, conf_state),
+            Change::Join(join_request) => self.validate_join(join_request, logged, conf_state),
+            // An earlier request may have removed it, and its answer was lost.
+            Change::Remove(id) if self.is_removed(*id) => Ok(Decision::AlreadySo(*id)),
+            Change::Remove(id) if self.get(*id).is_none() => Err(Conflict::NoMember(*id).into()),
+            Change::Remove(id) if conf_state.voters == [*id] => Err(Conflict::LastVoter(*id).into()),
+            Change::Remove(id) if *id == self.own_id() => Ok(Decision::LeadershipTransfer(None)),
+            Change::Remove(id) => Ok(Decision::Propose(logged.to_raft(ConfChangeType::RemoveNode, *id))),
+            Change::Promote(id) if conf_state.voters.contains(id) => Ok(Decision::AlreadySo(*id)),
+            Change::Promote(id) if !conf_state.learners.contains(id) => Err(Conflict::NotALearner(*id).into()),
+            Change::Promote(id) => Ok(Decision::Propose(logged.to_raft(ConfChangeType::AddNode, *id))),
+            Change::Lead(id) if *id == self.own_id() => Ok(Decision::AlreadySo(*id)),
+            Change::Lead(id) if self.get(*id).is_none() => Err(Conflict::NoMember(*id).into()),
+            Change::Lead(id) if !conf_state.voters.contains(id) => Err(Conflict::CannotLead(*id).into()),
+            Change::Lead(id) => Ok(Decision::LeadershipTransfer(Some(*id))),
+        }
+    }
+
+    /// Decides about a new member, or about new URLs of a known one.
+    fn validate_addition(
+        &self,
+        member: &Member,
+        logged: &LoggedChange,
+        conf_state: &ConfState,
+    ) -> Result<Decision, ChangeFailure> {
+        let id = member.id;
+        // The HTTP API checks this too. Another version may still forward it. No snapshot could
+        // record the member, or no peer would connect to it.
+        if id == 0 || !(1..=URLS_MAX).contains(&member.urls.len()) {
+            let reason = format!("a member needs an ID of at least 1, and 1 to {URLS_MAX} URLs");
+            return Err(ChangeFailure::Invalid(reason));
+        }
+        if self.is_removed(id) {
+            return Err(Conflict::RemovedId(id).into());
+        }
+        self.check_address(member)?;
+        if self.get(id) == Some(member) && !matches!(logged.change, Change::Join(_)) {
+            return Ok(Decision::AlreadySo(id));
+        }
+        Ok(Decision::Propose(addition(logged, id, conf_state)))
+    }
+
+    /// Checks that the other members could use the URLs of this one.
+    pub fn check_address(&self, member: &Member) -> Result<(), Conflict> {
+        let others = || self.iter().filter(|other| other.id != member.id);
+        for other in others() {
+            if let Some(url) = other.urls.iter().find(|url| member.urls.contains(url)) {
+                return Err(Conflict::AddressInUse { url: url.clone(), id: other.id });
+            }
+        }
+        // A cluster leaves loopback one member at a time.
+        let leaves_loopback = self.get(member.id).is_some() && !member.urls.iter().all(PeerUrl::is_loopback);
+        match others().find_map(|other| separation(other, member)) {
+            Some(reason) if !leaves_loopback => Err(Conflict::Separated(reason)),
+            _ => Ok(()),
+        }
+    }
+
+    /// Chooses the ID of a new member.
+    ///
+    /// A data directory that asks again gets its first ID. An operator may have added the member by
+    /// its URL before it was started. Then the first directory that asks at this URL gets that ID.
+    fn validate_join(
+        &self,
+        join_request: &JoinRequest,
+        logged: &LoggedChange,
+        conf_state: &ConfState,
+    ) -> Result<Decision, ChangeFailure> {
+        if let Some(directory) = join_request.directory {
+            let (newest, used) = (directory.command_format, self.command_format());
+            if newest < used {
+                return Err(Conflict::TooOld { newest, used }.into());
+            }
+            if let Some(id) = self.id_of_directory(directory.directory_id) {
+                let member = Member { id, urls: join_request.urls.clone() };
+                let moved = LoggedChange { change: Change::Add(member.clone()), ..logged.clone() };
+                return self.validate_addition(&member, &moved, conf_state);
+            }
+        }
+        let expected = self.iter().find(|member| {
+            !self.has_started(member.id) && member.urls.iter().any(|url| join_request.urls.contains(url))
+        });
+        let id = match expected {
+            Some(member) if join_request.directory.is_none() => return Ok(Decision::AlreadySo(member.id)),
+            Some(member) => member.id,
+            None => self.unused_id(),
+        };
+        let chosen =
+            LoggedChange { change: Change::Join(JoinRequest { id, ..join_request.clone() }), ..logged.clone() };
+        self.validate_addition(&Member { id, urls: join_request.urls.clone() }, &chosen, conf_state)
+    }
+}
+
+/// Returns raft's form of a change that adds a member as a learner, or gives a known one other URLs.
+pub fn addition(logged: &LoggedChange, id: u64, conf_state: &ConfState) -> ConfChangeV2 {
+    let votes = conf_state.voters.contains(&id);
+    logged.to_raft(if votes { ConfChangeType::AddNode } else { ConfChangeType::AddLearnerNode }, id)
+}
+
+/// Returns the voters after a change, unless the change leaves them as they are.
+pub fn voters_after(change: &Change, conf_state: &ConfState) -> Option<Vec<u64>> {
+    let voters = conf_state.voters.iter().copied();
+    match change {
+        Change::Remove(id) if conf_state.voters.contains(id) => Some(voters.filter(|voter| voter != id).collect()),
+        Change::Promote(id) if !conf_state.voters.contains(id) => Some(voters.chain([*id]).collect()),
+        _ => None,
+    }
+}

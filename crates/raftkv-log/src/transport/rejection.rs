@@ -1,0 +1,166 @@
+//! The errors with which a member answers a peer's request.
+
+use hyper::header::{HeaderMap, HeaderName};
+use hyper::{Method, StatusCode};
+
+use super::frame::FrameError;
+
+/// The header that names the error in one word.
+pub const REFUSAL: HeaderName = HeaderName::from_static("x-raft-refusal");
+
+/// Why a member refuses another member.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum PeerRejection {
+    #[error("the members belong to different clusters")]
+    BootstrapMismatch,
+    #[error(
+        "the members have different stores: one of them belongs to an older cluster at the same addresses, and can be \
+         stopped"
+    )]
+    AnotherCluster,
+    #[error(
+        "the sender's cluster was lost and rescued from another member's data, so the sender's data is no longer in use"
+    )]
+    Replaced,
+    #[error("another member answers at this address")]
+    WrongReceiver,
+    #[error("the members speak different versions of the peer protocol")]
+    Version,
+    #[error("the sender's ID belongs to another data directory")]
+    OtherDirectory,
+    #[error(
+        "another process has since started with the sender's data directory; check for a copy or a leftover process"
+    )]
+    Superseded,
+    #[error("the sender is not a member, as far as the receiver knows")]
+    NotAMember,
+    #[error("the sender was removed from the cluster")]
+    Removed,
+}
+
+impl PeerRejection {
+    const ALL: [PeerRejection; 9] = [
+        PeerRejection::BootstrapMismatch,
+        PeerRejection::AnotherCluster,
+        PeerRejection::Replaced,
+        PeerRejection::WrongReceiver,
+        PeerRejection::Version,
+        PeerRejection::OtherDirectory,
+        PeerRejection::Superseded,
+        PeerRejection::NotAMember,
+        PeerRejection::Removed,
+    ];
+
+    /// Returns the value of `X-Raft-AdmitError`.
+    pub fn token(self) -> &'static str {
+        match self {
+            PeerRejection::BootstrapMismatch => "cluster-mismatch",
+            PeerRejection::AnotherCluster => "another-store",
+            PeerRejection::Replaced => "replaced",
+            PeerRejection::WrongReceiver => "wrong-receiver",
+            PeerRejection::Version => "version",
+            PeerRejection::OtherDirectory => "other-nonce",
+            PeerRejection::Superseded => "superseded",
+            PeerRejection::NotAMember => "not-a-member",
+            PeerRejection::Removed => "removed",
+        }
+    }
+
+    /// Returns the refusal in the headers of a response. Returns `None` for any other error, and
+    /// for a response that is not from a member.
+    pub fn from_headers(headers: &HeaderMap) -> Option<PeerRejection> {
+        let token = headers.get(REFUSAL)?;
+        PeerRejection::ALL.into_iter().find(|rejection| token == rejection.token())
+    }
+}
+
+/// Why a peer's request failed.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum RequestError {
+    #[error("no such endpoint")]
+    NotFound,
+    #[error("only {0} is allowed here")]
+    Method(Method),
+    #[error("{0}")]
+    Rejected(#[from] PeerRejection),
+    #[error("malformed: {0}")]
+    Malformed(&'static str),
+    #[error("{0}")]
+    Frame(#[from] FrameError),
+    #[error("the body is too large")]
+    TooLarge,
+    /// The cluster does not know the joiner, for this reason.
+    #[error("{0}")]
+    UnknownJoiner(String),
+    #[error("the snapshot file is damaged")]
+    SnapshotCorrupt,
+    #[error("the file contains another snapshot than the message names")]
+    SnapshotMismatch,
+    #[error("the snapshot could not be stored")]
+    SnapshotNotStored,
+    #[error("too busy, try again")]
+    Busy,
+    #[error("no answer in time; the request may still take effect")]
+    Unanswered,
+}
+
+impl RequestError {
+    /// Returns the value of `X-Raft-AdmitError`, which is the reason in the metrics too.
+    pub fn token(&self) -> &'static str {
+        match self {
+            RequestError::NotFound => "not-found",
+            RequestError::Method(_) => "method",
+            RequestError::Rejected(rejection) => rejection.token(),
+            RequestError::Malformed(_) => "malformed",
+            RequestError::Frame(error) => error.token(),
+            RequestError::TooLarge => "too-large",
+            RequestError::UnknownJoiner(_) => PeerRejection::NotAMember.token(),
+            RequestError::SnapshotCorrupt => "snapshot-damaged",
+            RequestError::SnapshotMismatch => "snapshot-mismatch",
+            RequestError::SnapshotNotStored => "snapshot-not-stored",
+            RequestError::Busy => "busy",
+            RequestError::Unanswered => "unanswered",
+        }
+    }
+
+    pub fn status(&self) -> StatusCode {
+        match self {
+            RequestError::NotFound => StatusCode::NOT_FOUND,
+            RequestError::Method(_) => StatusCode::METHOD_NOT_ALLOWED,
+            RequestError::Rejected(
+                PeerRejection::BootstrapMismatch
+                | PeerRejection::AnotherCluster
+                | PeerRejection::Replaced
+                | PeerRejection::WrongReceiver
+                | PeerRejection::Version
+                | PeerRejection::OtherDirectory
+                | PeerRejection::Superseded,
+            ) => StatusCode::PRECONDITION_FAILED,
+            RequestError::Rejected(PeerRejection::NotAMember) | RequestError::UnknownJoiner(_) => StatusCode::FORBIDDEN,
+            RequestError::Rejected(PeerRejection::Removed) => StatusCode::GONE,
+            RequestError::Frame(FrameError::TooLong(_)) | RequestError::TooLarge => StatusCode::PAYLOAD_TOO_LARGE,
+            RequestError::Malformed(_)
+            | RequestError::Frame(_)
+            | RequestError::SnapshotCorrupt
+            | RequestError::SnapshotMismatch => StatusCode::BAD_REQUEST,
+            RequestError::SnapshotNotStored => StatusCode::INTERNAL_SERVER_ERROR,
+            RequestError::Busy => StatusCode::SERVICE_UNAVAILABLE,
+            RequestError::Unanswered => StatusCode::GATEWAY_TIMEOUT,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use hyper::header::HeaderValue;
+
+    use super::*;
+
+    #[test]
+    fn refusal_is_read_back_from_its_token() {
+        for rejection in PeerRejection::ALL {
+            let headers = HeaderMap::from_iter([(REFUSAL, HeaderValue::from_static(rejection.token()))]);
+            assert_eq!(PeerRejection::from_headers(&headers), Some(rejection));
+        }
+    }
+}

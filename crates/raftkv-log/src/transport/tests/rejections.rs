@@ -1,0 +1,252 @@
+//! Tests of refused requests, responses and frames.
+
+use super::*;
+
+#[tokio::test]
+async fn refused_request_gets_status_and_token() {
+    let mut one = Node::alone(1).await;
+    {
+        let mut checks = one.peer_checks.lock().unwrap();
+        checks.insert(3, PeerCheck::OtherDirectory);
+        checks.insert(4, PeerCheck::NotAMember);
+        checks.insert(5, PeerCheck::Removed);
+    }
+    let url = dead_url().await;
+    let get = |id: u64, to: u64| identity(id, &url).request(Method::GET, STREAM, to, Bytes::new());
+    let with = |name: &'static str, value: &'static str| {
+        let mut request = get(2, 1);
+        request.headers_mut().insert(HeaderName::from_static(name), HeaderValue::from_static(value));
+        request
+    };
+    let post = |path, bytes| identity(2, &url).request(Method::POST, path, 1, bytes);
+    let get_at = |path| identity(2, &url).request(Method::GET, path, 1, Bytes::new());
+    for (request, status, token) in [
+        (with("x-raft-cluster-id", "00000000000000ff"), 412, "cluster-mismatch"),
+        (get(2, 9), 412, "wrong-receiver"),
+        (with("x-raft-version", "2"), 412, "version"),
+        (get(3, 1), 412, "other-nonce"),
+        (get(4, 1), 403, "not-a-member"),
+        (get(5, 1), 410, "removed"),
+        (with("x-raft-nonce", "xyz"), 400, "malformed"),
+        (post(STREAM, Bytes::new()), 405, "method"),
+        (post(PROBING, Bytes::new()), 405, "method"),
+        (get_at(SNAPSHOT), 405, "method"),
+        (get_at(RECONFIGURE), 405, "method"),
+        (post(INTRODUCE, Bytes::new()), 405, "method"),
+        (post(RECONFIGURE, Bytes::from(vec![0; RECONFIGURE_BYTES_MAX + 1])), 413, "too-large"),
+        (post("/raft/snapshots", Bytes::new()), 404, "not-found"),
+        (post(PIPELINE, Bytes::from(vec![0; FRAME_BYTES_MAX + 100])), 413, "too-large"),
+        (post(PROPOSE, Bytes::from_static(b"\x02")), 400, "malformed"),
+    ] {
+        let before = one.refused_total(token);
+        let response = call(&one.url, request).await;
+        assert_eq!((response.status().as_u16(), rejection(response.headers())), (status, token));
+        assert_eq!(response.headers()["x-raft-from"], "1");
+        assert_eq!(response.headers()["x-raft-cluster-id"], format!("{CLUSTER:016x}"));
+        assert_eq!(response.headers().contains_key("allow"), status == 405);
+        assert_eq!(one.refused_total(token), before + 1, "{token}");
+        if status != 413 {
+            let text = response.into_body().collect().await.unwrap().to_bytes();
+            assert!(text.ends_with(b"\n") && text.len() > 10, "{text:?}");
+        }
+    }
+    let peers = one.transport.status();
+    assert!(peers.iter().all(|peer| peer.id == 2), "a refused sender does not become a peer: {peers:?}");
+    assert!(one.has_no_event(), "the node receives no event");
+}
+
+#[tokio::test]
+async fn refused_member_learns_the_reason() {
+    let mut one = Node::alone(1).await;
+    for (check, expected) in [
+        (PeerCheck::NotAMember, PeerRejection::NotAMember),
+        (PeerCheck::OtherDirectory, PeerRejection::OtherDirectory),
+        (PeerCheck::Removed, PeerRejection::Removed),
+    ] {
+        one.peer_checks.lock().unwrap().insert(2, check);
+        let (listener, url) = listen().await;
+        let mut two = Node::start(2, 1, listener, &url, vec![member(1, &one.url)]);
+        assert_eq!(two.refused().await, (1, expected));
+        two.close().await;
+    }
+    // A member that is not known yet tries again until it is.
+    one.peer_checks.lock().unwrap().insert(2, PeerCheck::NotAMember);
+    let (listener, url) = listen().await;
+    let mut two = Node::start(2, 1, listener, &url, vec![member(1, &one.url)]);
+    assert_eq!(two.refused().await, (1, PeerRejection::NotAMember));
+    one.peer_checks.lock().unwrap().insert(2, PeerCheck::Known);
+    two.connected(1).await;
+    one.connected(2).await;
+}
+
+#[tokio::test]
+async fn other_member_at_peer_address_is_not_used() {
+    let three = Node::alone(3).await;
+    let (listener, url) = listen().await;
+    let mut one = Node::start(1, 1, listener, &url, vec![member(2, &three.url)]);
+    assert_eq!(one.refused().await, (2, PeerRejection::WrongReceiver));
+}
+
+#[tokio::test]
+async fn removal_is_believed_only_from_the_peer() {
+    for (id, expected) in [(3, None), (2, Some((2, PeerRejection::Removed)))] {
+        let (fake_url, serving) = fake_peer(id, "410 Gone\r\nX-Raft-Refusal: removed", Bytes::new()).await;
+        let (listener, url) = listen().await;
+        let mut one = Node::start(1, 1, listener, &url, vec![member(2, &fake_url)]);
+        match expected {
+            Some(refused) => assert_eq!(one.refused().await, refused),
+            None => {
+                one.until_refused("wrong-receiver").await;
+                assert!(one.has_no_event(), "the node does not receive the refusal");
+            }
+        }
+        serving.abort();
+    }
+}
+
+/// A peer with an empty data directory accepts every member. It has forgotten its votes, so its
+/// answers do not count.
+#[tokio::test]
+async fn peer_with_wiped_directory_is_not_used() {
+    let wiped = Node::alone(2).await;
+    let (listener, url) = listen().await;
+    let mut one = Node::start(1, 1, listener, &url, vec![]);
+    one.peer_checks.lock().unwrap().insert(2, PeerCheck::OtherDirectory);
+    one.transport.set_peers(vec![member(2, &wiped.url)]);
+    one.until_refused("other-nonce").await;
+    while let Ok(event) = one.events.try_recv() {
+        assert!(!matches!(event, Event::Accepted { .. }), "{event:?}");
+    }
+}
+
+#[tokio::test]
+async fn invalid_frame_closes_its_connection() {
+    let mut one = Node::alone(1).await;
+    let two = identity(2, &dead_url().await);
+    let good = frame(1, 1, &heartbeat(2, 1, 1));
+    let mut corrupt = good.to_vec();
+    *corrupt.last_mut().unwrap() ^= 1;
+    for (bytes, status, token) in [
+        (Bytes::from_static(b"no frame at all"), 413, "frame-too-long"),
+        (Bytes::new(), 400, "frame-truncated"),
+        (good.slice(..good.len() - 1), 400, "frame-truncated"),
+        (corrupt.into(), 400, "frame-checksum"),
+        (frame(1, 1, &heartbeat(3, 1, 1)), 400, "frame-wrong-sender"),
+        (frame(1, 1, &heartbeat(2, 3, 1)), 400, "frame-wrong-receiver"),
+    ] {
+        let response = call(&one.url, two.request(Method::POST, PIPELINE, 1, bytes)).await;
+        assert_eq!((response.status().as_u16(), rejection(response.headers())), (status, token));
+        assert_eq!(response.headers()["connection"], "close");
+        assert!(one.refused_total(token) > 0, "{token}");
+    }
+    assert_eq!(call(&one.url, two.request(Method::POST, PIPELINE, 1, good)).await.status(), StatusCode::NO_CONTENT);
+    assert_eq!(one.message().await.index, 1);
+}
+
+#[tokio::test]
+async fn invalid_frame_ends_the_stream_after_valid_ones() {
+    for (invalid, token) in [
+        (Bytes::from_static(b"\xff\xff\xff\xff\xff\xff\xff\xff"), "frame-too-long"),
+        (Bytes::from_static(b"\0\0\0\0\0\0\0\x01x"), "frame-too-short"),
+        (frame(1, 2, &heartbeat(3, 1, 1)), "frame-wrong-sender"),
+    ] {
+        let body = [frame(1, 1, &heartbeat(2, 1, 42)), invalid].concat();
+        let (fake_url, serving) = fake_peer(2, "200 OK", body.into()).await;
+        let (listener, url) = listen().await;
+        let mut one = Node::start(1, 1, listener, &url, vec![member(2, &fake_url)]);
+        assert_eq!(one.message().await.index, 42);
+        one.unreachable(2).await;
+        assert!(one.refused_total(token) > 0, "{token}");
+        one.close().await;
+        serving.abort();
+    }
+}
+
+/// Two processes run on copies of one data directory. Peers accept the one with the higher boot.
+#[tokio::test]
+async fn older_boot_of_a_peer_is_refused() {
+    let mut one = Node::alone(1).await;
+    let (listener, url) = listen().await;
+    let mut early = Node::start(2, 5, listener, &url, vec![member(1, &one.url)]);
+    early.connected(1).await;
+    one.connected(2).await;
+    let (listener, other_url) = listen().await;
+    let mut late = Node::start(2, 6, listener, &other_url, vec![member(1, &one.url)]);
+    late.connected(1).await;
+    assert_eq!(
+        early.refused().await,
+        (1, PeerRejection::Superseded),
+        "its stream was replaced, and its next attempt refused"
+    );
+    late.transport.send(vec![heartbeat(2, 1, 7)]);
+    assert_eq!(one.message().await.index, 7);
+    early.close().await;
+
+    // The older process can also be the one that connects later.
+    let (listener, url) = listen().await;
+    let mut early = Node::start(2, 4, listener, &url, vec![member(1, &one.url)]);
+    assert_eq!(early.refused().await, (1, PeerRejection::Superseded));
+    let response =
+        call(&one.url, identity_at(2, 4, &url).request(Method::POST, PIPELINE, 1, frame(4, 1, &heartbeat(2, 1, 1))));
+    let response = response.await;
+    assert_eq!((response.status().as_u16(), rejection(response.headers())), (412, "superseded"));
+}
+
+/// The older process answers at the peer's listed address, after the newer one has connected.
+#[tokio::test]
+async fn response_of_an_older_boot_is_not_used() {
+    let (listener, url) = listen().await;
+    let _early = Node::start(2, 5, listener, &url, vec![]);
+    let mut one = Node::alone(1).await;
+    let late = identity_at(2, 6, &dead_url().await).request(Method::GET, STREAM, 1, Bytes::new());
+    let _stream = call(&one.url, late).await;
+    one.transport.set_peers(vec![member(2, &url)]);
+    one.until_refused("superseded").await;
+    while let Ok(event) = one.events.try_recv() {
+        assert!(!matches!(event, Event::Accepted { .. }), "{event:?}");
+    }
+}
+
+/// 256 connections without a request would otherwise use up the limit and keep members out.
+#[tokio::test]
+async fn connection_without_a_request_is_closed_early() {
+    let one = Node::alone(1).await;
+    let mut silent = TcpStream::connect(one.url.authority()).await.unwrap();
+    let mut slow = TcpStream::connect(one.url.authority()).await.unwrap();
+    slow.write_all(b"GET /raft/probing HTTP/1.1\r\n").await.unwrap();
+    let stream = TcpStream::connect(one.url.authority()).await.unwrap();
+    let (mut kept, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await.unwrap();
+    tokio::spawn(connection);
+    let probe = || Request::get(PROBING).body(Full::<Bytes>::default()).unwrap();
+    kept.send_request(probe()).await.unwrap().into_body().collect().await.unwrap();
+    for stream in [&mut silent, &mut slow] {
+        let ended = timeout(DEADLINE, stream.read_to_end(&mut Vec::new())).await;
+        // An error means that the connection was reset, which ends it too.
+        drop(ended.expect("the connection is closed"));
+    }
+    assert_eq!(
+        kept.send_request(probe()).await.unwrap().status(),
+        StatusCode::OK,
+        "an idle connection stays open after a request"
+    );
+}
+
+/// A member of a new cluster connects to one that is left over from an old cluster at the same
+/// addresses. It notices that as soon as its own store has an identity.
+#[tokio::test]
+async fn members_with_different_stores_refuse_each_other() {
+    let cluster_id = |number| ClusterId::new(number).unwrap();
+    let mut old = Node::alone(1).await;
+    old.transport.set_cluster_id(cluster_id(7));
+    let (listener, url) = listen().await;
+    let mut new = Node::start(2, 1, listener, &url, vec![member(1, &old.url)]);
+    new.connected(1).await;
+    old.connected(2).await;
+    new.transport.set_cluster_id(cluster_id(8));
+    assert_eq!(new.refused().await, (1, PeerRejection::AnotherCluster));
+    old.until("the end of the stream", |old| old.transport.status().iter().all(|peer| !peer.stream_out)).await;
+    let (listener, url) = listen().await;
+    let mut same = Node::start(3, 1, listener, &url, vec![member(1, &old.url)]);
+    same.transport.set_cluster_id(cluster_id(7));
+    same.connected(1).await;
+}

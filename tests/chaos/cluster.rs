@@ -1,0 +1,428 @@
+//! Manages the members: processes, directories, ports and disks. It changes the cluster with the
+//! same requests as an operator. An exit that the test did not cause is an error.
+
+use std::fs::{self, File};
+use std::path::{Path, PathBuf};
+use std::process::{Child, Stdio};
+use std::time::Duration;
+
+use anyhow::{Context as _, bail, ensure};
+use rustix::process::{Pid, Signal, kill_process};
+use serde_json::Value;
+
+use crate::disk::Disk;
+use crate::harness::{Response, free_port, raftkv};
+use crate::network::Network;
+use crate::random::Random;
+use crate::run::{Run, poll, send_request, status};
+use crate::tools::Tools;
+
+/// Far longer than any step takes, even with constant network faults.
+pub const TIMEOUT: Duration = Duration::from_secs(90);
+/// Elections take less than a second, snapshots occur every few seconds, and a response arrives
+/// before the clients time out.
+const FLAGS: &[&str] = &[
+    "--tick=50ms",
+    "--request-timeout=2s",
+    "--wal-segment-bytes=16MiB",
+    "--snapshot-count=500",
+    "--snapshot-log-bytes=1MiB",
+];
+
+pub struct Member {
+    pub id: u64,
+    pub port: u16,
+    pub disk: Option<Disk>,
+    /// The URL for the other members. It is the address of the proxy.
+    url: String,
+    flags: Vec<String>,
+    home: PathBuf,
+    log: PathBuf,
+    process: Option<Child>,
+}
+
+impl Member {
+    pub fn data_dir(&self) -> PathBuf {
+        self.home.join("data")
+    }
+
+    pub fn is_running(&self) -> bool {
+        self.process.is_some()
+    }
+
+    pub fn log(&self) -> String {
+        fs::read_to_string(&self.log).unwrap_or_default()
+    }
+
+    fn last_line(&self) -> String {
+        self.log().lines().last().unwrap_or_default().to_owned()
+    }
+
+    /// Returns the path of the trigger file: while it exists, the next fsync of the log fails.
+    pub fn trigger(&self) -> PathBuf {
+        self.home.with_extension("fail")
+    }
+
+    fn start(&mut self, tools: &Tools) -> anyhow::Result<()> {
+        assert!(self.process.is_none(), "member {} is already running", self.id);
+        let mut command = raftkv(&[]);
+        command.args(&self.flags).arg("--data-dir").arg(self.data_dir());
+        if let Some(library) = &tools.fail_once {
+            command.env("LD_PRELOAD", library).env("TORMENT_FAIL", self.trigger());
+        }
+        let log = File::options().create(true).append(true).open(&self.log)?;
+        self.process = Some(command.stdout(Stdio::null()).stderr(log).spawn().context("start a member")?);
+        Ok(())
+    }
+
+    /// Deletes everything of a removed member except its log.
+    fn discard(mut self, logs: &mut Vec<PathBuf>) -> anyhow::Result<()> {
+        logs.push(self.log.clone());
+        if self.disk.take().is_some() {
+            fs::remove_file(self.home.with_extension("img"))?;
+        }
+        Ok(fs::remove_dir_all(&self.home)?)
+    }
+
+    fn signal(&self, signal: Signal) -> anyhow::Result<()> {
+        let process = self.process.as_ref().expect("the member is running");
+        Ok(kill_process(Pid::from_child(process), signal)?)
+    }
+}
+
+impl Drop for Member {
+    fn drop(&mut self) {
+        if let Some(mut process) = self.process.take() {
+            process.kill().and_then(|()| process.wait()).ok();
+        }
+    }
+}
+
+/// What a new member does at its first start.
+enum FirstStart {
+    Bootstrap,
+    /// It joins under an ID that was added before, as in raftexample.
+    JoinListed,
+    /// It joins through the client port of a member, which gives it an ID.
+    JoinThrough(u16),
+}
+
+pub struct Cluster<'a> {
+    pub members: Vec<Member>,
+    pub run: &'a Run,
+    pub tools: Tools,
+    network: &'a Network,
+    home: &'a Path,
+    has_disks: bool,
+    /// URLs of all current and former members, in the order of their IDs. So new members get an
+    /// outdated list, as in practice.
+    urls: Vec<String>,
+    /// Log files of removed members.
+    removed_logs: Vec<PathBuf>,
+}
+
+impl<'a> Cluster<'a> {
+    /// Starts a cluster of `count` members and waits until they are ready.
+    pub fn new(
+        count: u64,
+        home: &'a Path,
+        run: &'a Run,
+        network: &'a Network,
+        tools: Tools,
+        has_disks: bool,
+    ) -> anyhow::Result<Self> {
+        let members = Vec::new();
+        let mut cluster =
+            Cluster { members, run, tools, network, home, has_disks, urls: Vec::new(), removed_logs: Vec::new() };
+        let ports: Vec<u16> = (0..count).map(|_| free_port()).collect();
+        cluster.urls = ports.iter().map(|port| format!("http://127.0.0.1:{port}")).collect();
+        for (id, port) in (1..).zip(&ports) {
+            let member = cluster.new_member(id, *port, &FirstStart::Bootstrap)?;
+            cluster.members.push(member);
+        }
+        for at in 0..cluster.members.len() {
+            cluster.start(at)?;
+            run.add_member(cluster.members[at].id, cluster.members[at].port);
+        }
+        cluster.wait_ready()?;
+        Ok(cluster)
+    }
+
+    fn new_member(&self, id: u64, port: u16, first_start: &FirstStart) -> anyhow::Result<Member> {
+        let (client_port, listen) = (free_port(), free_port());
+        let listen = self.network.add_proxy(id, port, listen)?;
+        let home = self.home.join(format!("member-{id}"));
+        let disk = if self.has_disks { Some(Disk::new(home.with_extension("img"), &home)?) } else { None };
+        fs::create_dir_all(&home)?;
+        let mut flags: Vec<String> = FLAGS.iter().map(ToString::to_string).collect();
+        flags.push(format!("--listen=127.0.0.1:{client_port}"));
+        flags.push(format!("--listen-peer={listen}"));
+        let url = self.urls[id as usize - 1].clone();
+        flags.extend(match first_start {
+            FirstStart::Bootstrap => vec![format!("--id={id}"), self.cluster_flag()],
+            FirstStart::JoinListed => vec![format!("--id={id}"), self.cluster_flag(), "--join".to_owned()],
+            FirstStart::JoinThrough(port) => {
+                vec![format!("--join=http://127.0.0.1:{port}"), format!("--advertise-peer={url}")]
+            }
+        });
+        let log = home.with_extension("log");
+        Ok(Member { id, port: client_port, disk, url, flags, home, log, process: None })
+    }
+
+    /// Returns the directory of this run.
+    pub fn home(&self) -> &'a Path {
+        self.home
+    }
+
+    pub fn position(&self, id: u64) -> usize {
+        self.members.iter().position(|member| member.id == id).expect("a current member")
+    }
+
+    pub fn start(&mut self, at: usize) -> anyhow::Result<()> {
+        self.members[at].start(&self.tools)
+    }
+
+    /// Kills a member with SIGKILL.
+    pub fn kill(&mut self, at: usize) -> anyhow::Result<()> {
+        self.check()?;
+        self.kill_in_any_state(at)?;
+        self.run.count("kills", 1);
+        Ok(())
+    }
+
+    /// Like `kill`, but the member may already be exiting.
+    pub fn kill_in_any_state(&mut self, at: usize) -> anyhow::Result<()> {
+        let mut process = self.members[at].process.take().expect("the member is running");
+        Ok(process.kill().and_then(|()| process.wait()).map(drop)?)
+    }
+
+    pub fn pause(&mut self, at: usize) -> anyhow::Result<()> {
+        self.members[at].signal(Signal::STOP)
+    }
+
+    pub fn resume(&mut self, at: usize) -> anyhow::Result<()> {
+        self.members[at].signal(Signal::CONT)
+    }
+
+    /// Deletes the data directory. A member that joined later also gets the current list, because
+    /// the members on its old list may be gone. A founder keeps the founding list, which identifies
+    /// the cluster.
+    pub fn wipe(&mut self, at: usize) -> anyhow::Result<()> {
+        let list = self.cluster_flag();
+        let id = self.members[at].id;
+        let through = self.members.iter().find(|other| other.id != id).map_or(0, |other| other.port);
+        let member = &mut self.members[at];
+        if let Some(join) = member.flags.iter_mut().find(|flag| flag.starts_with("--join=")) {
+            *join = format!("--join=http://127.0.0.1:{through}");
+        }
+        if member.flags.iter().any(|flag| flag == "--join") {
+            let old = member.flags.iter_mut().find(|flag| flag.starts_with("--cluster=")).expect("a --cluster flag");
+            *old = list;
+        }
+        Ok(fs::remove_dir_all(member.data_dir())?)
+    }
+
+    fn cluster_flag(&self) -> String {
+        format!("--cluster={}", self.urls.join(","))
+    }
+
+    /// Returns an error if a member has exited by itself.
+    pub fn check(&mut self) -> anyhow::Result<()> {
+        for member in &mut self.members {
+            if let Some(process) = &mut member.process
+                && let Some(status) = process.try_wait()?
+            {
+                member.process = None;
+                bail!("member {} exited by itself with {status}: {}", member.id, member.last_line());
+            }
+        }
+        Ok(())
+    }
+
+    /// Waits until a member exits. Returns its exit code and the last line of its log.
+    pub fn wait_exit(&mut self, at: usize, why: &str) -> anyhow::Result<(Option<i32>, String)> {
+        let member = &mut self.members[at];
+        let process = member.process.as_mut().expect("the member is running");
+        let what = format!("member {} exits because {why}", member.id);
+        let status = poll(&what, TIMEOUT, || process.try_wait().transpose())??;
+        member.process = None;
+        Ok((status.code(), member.last_line()))
+    }
+
+    /// Waits until a wiped member says that it needs a new ID. It may exit, or wait until it is killed.
+    pub fn wait_rejected(&mut self, at: usize) -> anyhow::Result<()> {
+        let member = &mut self.members[at];
+        let what = format!("member {} asks for a new ID", member.id);
+        let asks = |log: String| log.contains("new ID") || log.contains("has lost its data directory");
+        poll(&what, TIMEOUT, || asks(member.log()).then_some(()))?;
+        self.kill_in_any_state(at)
+    }
+
+    /// Starts a member that may refuse to run. Returns `None` if it becomes ready, otherwise its
+    /// exit code and the last line of its log.
+    pub fn start_or_refuse(&mut self, at: usize) -> anyhow::Result<Option<(Option<i32>, String)>> {
+        self.start(at)?;
+        let member = &mut self.members[at];
+        let (port, process) = (member.port, member.process.as_mut().expect("just started"));
+        let what = format!("member {} is ready or exits", member.id);
+        let refused = poll(&what, TIMEOUT, || match process.try_wait() {
+            Ok(None) => is_ready(port).then_some(Ok(None)),
+            Ok(Some(status)) => Some(Ok(Some(status))),
+            Err(error) => Some(Err(error)),
+        })??;
+        Ok(refused.map(|status| {
+            member.process = None;
+            (status.code(), member.last_line())
+        }))
+    }
+
+    /// Waits until every running member is ready.
+    pub fn wait_ready(&mut self) -> anyhow::Result<()> {
+        for at in 0..self.members.len() {
+            let (id, port) = (self.members[at].id, self.members[at].port);
+            if self.members[at].is_running() {
+                poll(&format!("member {id} is ready"), TIMEOUT, || match self.check() {
+                    Ok(()) => is_ready(port).then_some(Ok(())),
+                    Err(error) => Some(Err(error)),
+                })??;
+            }
+        }
+        Ok(())
+    }
+
+    /// Adds a new member, starts it and waits until it votes. Sometimes kills it on the way.
+    pub fn add(&mut self, random: &mut Random) -> anyhow::Result<()> {
+        let (id, port) = (self.urls.len() as u64 + 1, free_port());
+        self.urls.push(format!("http://127.0.0.1:{port}"));
+        // All lower IDs are used, so the cluster gives it the next one in both cases.
+        let through: Vec<u16> = self.members.iter().map(|member| member.port).collect();
+        let first_start =
+            if random.chance(50) { FirstStart::JoinThrough(random.pick(&through)) } else { FirstStart::JoinListed };
+        let member = self.new_member(id, port, &first_start)?;
+        let (url, client_port) = (member.url.clone(), member.port);
+        if let FirstStart::JoinListed = first_start {
+            self.change(random, "POST", id, url.as_bytes(), |response| response.status == 204)?;
+        }
+        self.members.push(member);
+        let at = self.members.len() - 1;
+        self.start(at)?;
+        self.run.add_member(id, client_port);
+        if random.chance(30) {
+            self.run.stop_faults.wait(random.millis(0..500));
+            self.kill(at)?;
+            self.start(at)?;
+        }
+        poll(&format!("member {id} votes"), TIMEOUT, || {
+            if let Err(error) = self.check() {
+                return Some(Err(error));
+            }
+            let members = status(client_port)?["members"].as_array()?.clone();
+            members.iter().any(|member| member["id"] == id && member["votes"] == true).then_some(Ok(()))
+        })??;
+        self.run.count("members added", 1);
+        Ok(())
+    }
+
+    /// Removes a member. If it is running, it must log the removal and exit.
+    pub fn remove(&mut self, id: u64, random: &mut Random) -> anyhow::Result<()> {
+        self.run.remove_member(id);
+        self.change(random, "DELETE", id, b"", |response| response.status == 204)?;
+        let at = self.position(id);
+        if self.members[at].is_running() {
+            let (code, last) = self.wait_exit(at, "it was removed")?;
+            let is_logged = self.members[at].log().contains("was removed from the cluster");
+            ensure!(code == Some(0) && is_logged, "member {id} was removed and exited with {code:?}: {last}");
+        }
+        self.members.remove(at).discard(&mut self.removed_logs)?;
+        self.run.count("members removed", 1);
+        Ok(())
+    }
+
+    /// Sends the request to one member after the other until one has made the change.
+    fn change(
+        &mut self,
+        random: &mut Random,
+        method: &str,
+        id: u64,
+        body: &[u8],
+        is_done: impl Fn(&Response) -> bool,
+    ) -> anyhow::Result<()> {
+        let mut last = String::new();
+        let made = poll(&format!("{method} /{id}"), TIMEOUT, || {
+            if let Err(error) = self.check() {
+                return Some(Err(error));
+            }
+            let up: Vec<u16> =
+                self.members.iter().filter(|member| member.is_running()).map(|member| member.port).collect();
+            match send_request(method, random.pick(&up), &format!("/{id}"), body, Duration::from_secs(5)) {
+                Ok(response) if is_done(&response) => return Some(Ok(())),
+                Ok(response) => last = format!("{} {}", response.status, response.text()),
+                Err(error) => last = error.to_string(),
+            }
+            None
+        });
+        made.with_context(|| format!("the last response was {last}"))?
+    }
+
+    /// Starts all members and waits until they serve requests and hold the same state.
+    pub fn must_agree(&mut self) -> anyhow::Result<()> {
+        for at in 0..self.members.len() {
+            if !self.members[at].is_running() {
+                self.start(at)?;
+            }
+        }
+        self.wait_ready()?;
+        for member in &self.members {
+            for (method, expected) in [("PUT", 204), ("GET", 200)] {
+                let what = format!("{method} at member {}", member.id);
+                poll(&what, TIMEOUT, || {
+                    let response =
+                        send_request(method, member.port, "/after-all", b"x", Duration::from_secs(5)).ok()?;
+                    (response.status == expected).then_some(())
+                })?;
+            }
+        }
+        let mut seen: Vec<Vec<String>> = Vec::new();
+        let agreed = poll("equal state on all members", TIMEOUT, || {
+            let what = |status: Value| ["applied", "state_hash", "log_hash"].map(|field| status[field].to_string());
+            seen = self
+                .members
+                .iter()
+                .map(|member| status(member.port).map(what).into_iter().flatten().collect())
+                .collect();
+            seen.windows(2).all(|pair| pair[0] == pair[1]).then_some(())
+        });
+        agreed.with_context(|| format!("{seen:?}"))?;
+        self.check()
+    }
+
+    /// Stops all members with SIGTERM. Each must exit with 0.
+    pub fn stop(&mut self) -> anyhow::Result<()> {
+        for at in 0..self.members.len() {
+            self.members[at].signal(Signal::TERM)?;
+            let (code, last) = self.wait_exit(at, "it got TERM")?;
+            ensure!(code == Some(0), "member {} stopped with {code:?}: {last}", self.members[at].id);
+        }
+        Ok(())
+    }
+
+    /// Kills all members that still run.
+    pub fn kill_all(&mut self) -> anyhow::Result<()> {
+        for at in 0..self.members.len() {
+            if self.members[at].is_running() {
+                self.kill_in_any_state(at)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the log files of all current and removed members.
+    pub fn logs(&self) -> Vec<PathBuf> {
+        let present = self.members.iter().map(|member| member.log.clone());
+        present.chain(self.removed_logs.iter().cloned()).collect()
+    }
+}
+
+fn is_ready(port: u16) -> bool {
+    send_request("GET", port, "/readyz", b"", Duration::from_secs(2)).is_ok_and(|response| response.status == 200)
+}

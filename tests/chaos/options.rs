@@ -1,0 +1,231 @@
+//! Defines the command line, the names of the faults, and the command that repeats a run. The
+//! parser also accepts the arguments of libtest, because `cargo test` passes them to every test
+//! target.
+
+use std::time::Duration;
+
+use clap::{Parser, ValueEnum};
+
+/// A kind of fault.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
+pub enum Fault {
+    /// Kill a member, the leader, a majority or all members with SIGKILL, and restart them
+    Kill,
+    /// Pause a member, the leader or a majority for up to 4 s with SIGSTOP and SIGCONT
+    Pause,
+    /// Split the members into groups that cannot reach each other
+    Partition,
+    /// Block all messages to a member, or all messages from it
+    OneWay,
+    /// Delay one link, the links of a member, or all links by up to 300 ms
+    Slow,
+    /// Break connections in the middle of a message
+    Loss,
+    /// Pass only 64 bytes at a time on some links
+    Trickle,
+    /// Limit the bandwidth of some links to less than the clients write
+    Narrow,
+    /// Drop 5 to 100 % of the packets on some links. Needs root and nftables; runs in its own
+    /// network namespace
+    Packets,
+    /// Delete the data directory of a member. The member must refuse to run, and is replaced
+    Wipe,
+    /// Flip a bit in the log or in a snapshot. The member must recover, or name the file and be
+    /// replaced
+    Flip,
+    /// Add and remove members, including the leader
+    Churn,
+    /// Fail one fsync of the log. The member must stop by itself. Needs a C compiler
+    Fsync,
+    /// Fill the disks. Members must refuse writes until there is space. Needs root
+    DiskFull,
+    /// Cut the power of a member, a majority or all members, which loses unsynced data. Needs root
+    /// and a C compiler
+    PowerCut,
+}
+
+impl Fault {
+    /// Returns whether the fault affects links and not members.
+    pub fn is_network_fault(self) -> bool {
+        use Fault::{Loss, Narrow, OneWay, Packets, Partition, Slow, Trickle};
+        matches!(self, Partition | OneWay | Slow | Loss | Trickle | Narrow | Packets)
+    }
+
+    pub fn needs_disks(self) -> bool {
+        matches!(self, Fault::DiskFull | Fault::PowerCut)
+    }
+
+    pub fn needs_root(self) -> bool {
+        self.needs_disks() || self == Fault::Packets
+    }
+
+    pub fn needs_c_compiler(self) -> bool {
+        matches!(self, Fault::Fsync | Fault::PowerCut)
+    }
+
+    /// Wipe and flip need three nodes: the others must be a majority to replace the lost member.
+    pub fn nodes_min(self) -> u64 {
+        if matches!(self, Fault::Wipe | Fault::Flip) { 3 } else { 1 }
+    }
+
+    /// Relative frequency among the faults of the same kind.
+    pub fn weight(self) -> usize {
+        match self {
+            Fault::Kill => 12,
+            Fault::Partition | Fault::PowerCut => 6,
+            Fault::Pause | Fault::Packets => 4,
+            Fault::OneWay | Fault::Loss | Fault::Slow | Fault::Narrow => 2,
+            Fault::Fsync | Fault::Churn => 2,
+            Fault::Trickle | Fault::Wipe | Fault::Flip | Fault::DiskFull => 1,
+        }
+    }
+
+    /// Returns the name on the command line.
+    pub fn name(self) -> String {
+        self.to_possible_value().expect("every fault has a name").get_name().to_owned()
+    }
+}
+
+/// Injects faults into a cluster of real processes while clients write and read through every
+/// member. Then repairs the cluster and checks that no acknowledged write is lost and that the
+/// history is linearizable.
+#[derive(Debug, Clone, Parser)]
+#[command(name = "scripts/chaos", bin_name = "scripts/chaos", max_term_width = 100, after_help = EXAMPLES)]
+pub struct Options {
+    /// Number of members at the start
+    #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u64).range(1..=9))]
+    pub nodes: u64,
+    /// Seed for the faults and requests; repeats a run as far as timing allows [default: random]
+    #[arg(long)]
+    pub seed: Option<u64>,
+    /// Duration, or the maximum duration with --kills or --partitions [default: 0.3, or 24 hours
+    /// with those]
+    #[arg(long)]
+    pub minutes: Option<f64>,
+    /// Run until this many processes were killed with SIGKILL
+    #[arg(long)]
+    pub kills: Option<u64>,
+    /// Run until the network was partitioned this many times
+    #[arg(long)]
+    pub partitions: Option<u64>,
+    /// Inject only these faults [default: all that do not need root]
+    #[arg(long, value_delimiter = ',', value_name = "FAULT,…")]
+    pub only: Vec<Fault>,
+    /// Leave out these faults
+    #[arg(long, value_delimiter = ',', value_name = "FAULT,…", hide_possible_values = true)]
+    pub without: Vec<Fault>,
+    /// Inject all faults, including those that need root
+    #[arg(long, conflicts_with = "only")]
+    pub all: bool,
+    /// Number of clients; each has one request in flight
+    #[arg(long, default_value_t = 8, value_parser = clap::value_parser!(u64).range(1..=64))]
+    pub clients: u64,
+    /// Requests per second of all clients together
+    #[arg(long, default_value_t = 600, value_parser = clap::value_parser!(u64).range(1..=20_000))]
+    pub rate: u64,
+    /// Keep logs, data and history of a successful run too
+    #[arg(long)]
+    pub keep: bool,
+    #[command(flatten)]
+    libtest: Libtest,
+}
+
+const EXAMPLES: &str = "\
+Examples:
+  scripts/chaos --seed 7 --minutes 2
+  scripts/chaos --nodes 5 --kills 1000 --partitions 200
+  scripts/chaos --only kill,partition --minutes 5
+  sudo -E scripts/chaos --all --minutes 10
+
+The last line summarizes the run. The exit code is 0 on success and 1 on failure.
+
+After a failure, the last line is the command that repeats the run. The directory
+target/chaos/SEED/ has the logs and data of the members, a journal of the faults,
+the history of the clients, and a drawing of the violation.";
+
+/// Arguments that `cargo test -- …` passes to every test target.
+#[derive(Debug, Clone, clap::Args)]
+struct Libtest {
+    #[arg(hide = true)]
+    filters: Vec<String>,
+    #[arg(long, hide = true)]
+    skip: Vec<String>,
+    #[arg(long, hide = true)]
+    exact: bool,
+    #[arg(long, hide = true)]
+    ignored: bool,
+    #[arg(long, hide = true)]
+    list: bool,
+    #[arg(long, hide = true)]
+    include_ignored: bool,
+    #[arg(long, hide = true)]
+    nocapture: bool,
+    #[arg(long, hide = true)]
+    no_capture: bool,
+    #[arg(long, hide = true)]
+    show_output: bool,
+    #[arg(long, short, hide = true)]
+    stop_clients: bool,
+    #[arg(long, hide = true)]
+    test_threads: Option<usize>,
+    #[arg(long, hide = true)]
+    color: Option<String>,
+    #[arg(long, hide = true)]
+    format: Option<String>,
+    #[arg(short = 'Z', hide = true)]
+    unstable: Vec<String>,
+}
+
+impl Options {
+    /// Returns whether the arguments of libtest select this test. Prints its name if they ask for a
+    /// list.
+    pub fn is_selected(&self) -> bool {
+        const NAME: &str = "torment";
+        let asked = &self.libtest;
+        let matches = |filter: &String| if asked.exact { NAME == filter } else { NAME.contains(filter.as_str()) };
+        let chosen = asked.filters.is_empty() || asked.filters.iter().any(matches);
+        let chosen = chosen && !asked.ignored && !asked.skip.iter().any(matches);
+        if asked.list && chosen {
+            println!("{NAME}: test");
+        }
+        chosen && !asked.list
+    }
+
+    /// Returns the selected faults in the order of their declaration.
+    pub fn faults(&self) -> Vec<Fault> {
+        let every = Fault::value_variants().iter().copied();
+        every
+            .filter(
+                |fault| {
+                    if self.only.is_empty() { self.all || !fault.needs_root() } else { self.only.contains(fault) }
+                },
+            )
+            .filter(|fault| !self.without.contains(fault))
+            .collect()
+    }
+
+    /// Returns the maximum duration. A run with --kills or --partitions usually ends earlier.
+    pub fn time_max(&self) -> Duration {
+        let counted = self.kills.is_some() || self.partitions.is_some();
+        let minutes = self.minutes.unwrap_or(if counted { 24.0 * 60.0 } else { 0.3 });
+        Duration::from_secs_f64(minutes.max(0.0) * 60.0)
+    }
+
+    /// Returns the command that repeats this run.
+    pub fn command(&self, seed: u64) -> String {
+        let mut command = format!("scripts/chaos --seed {seed} --nodes {}", self.nodes);
+        let mut add = |name: &str, value: Option<String>| {
+            if let Some(value) = value {
+                command.push_str(&format!(" --{name} {value}"));
+            }
+        };
+        add("minutes", self.minutes.map(|minutes| minutes.to_string()));
+        add("kills", self.kills.map(|kills| kills.to_string()));
+        add("partitions", self.partitions.map(|partitions| partitions.to_string()));
+        add("clients", (self.clients != 8).then(|| self.clients.to_string()));
+        add("rate", (self.rate != 600).then(|| self.rate.to_string()));
+        let faults: Vec<_> = self.faults().into_iter().map(Fault::name).collect();
+        add("only", Some(faults.join(",")));
+        command
+    }
+}

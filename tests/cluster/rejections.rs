@@ -1,0 +1,273 @@
+//! Tests when a node refuses to start or to continue. Its error is one line that names the cause
+//! and the remedy. The data stays intact.
+
+use std::fs;
+use std::net::TcpListener;
+use std::os::unix::fs::PermissionsExt;
+use std::process::Output;
+use std::time::{Duration, Instant};
+
+use crate::harness::{Cluster, Node, copy_dir, free_port, raftkv, wait_for};
+
+fn run(args: &[&str]) -> Output {
+    raftkv(args).env("RUST_LOG", "off").output().unwrap()
+}
+
+/// Checks the exit code and that stderr has exactly one line, and returns that line.
+fn rejection(output: &Output, code: i32) -> String {
+    let stderr = String::from_utf8(output.stderr.clone()).unwrap();
+    assert_eq!(output.status.code(), Some(code), "{stderr}");
+    assert_eq!(stderr.lines().count(), 1, "{stderr}");
+    assert!(stderr.starts_with("raftkv: "), "{stderr}");
+    stderr
+}
+
+#[test]
+fn port_in_use_is_named_in_error() {
+    let root = tempfile::tempdir().unwrap();
+    let dir = root.path().join("data");
+    let (port, peer) = (free_port(), free_port());
+    let start = |port: u16, peer: u16| {
+        let (port, cluster) = (port.to_string(), format!("http://127.0.0.1:{peer}"));
+        run(&["--port", &port, "--cluster", &cluster, "--data-dir", dir.to_str().unwrap()])
+    };
+    let _taken = TcpListener::bind(("::", port)).unwrap();
+    let error = rejection(&start(port, peer), 1);
+    assert!(error.contains(&format!("--port 127.0.0.1:{port}")), "{error}");
+    let _taken = TcpListener::bind(("127.0.0.1", peer)).unwrap();
+    let error = rejection(&start(free_port(), peer), 1);
+    assert!(error.contains(&format!("127.0.0.1:{peer}")), "{error}");
+    assert!(!dir.join("identity").exists(), "a failed start leaves no identity behind");
+}
+
+#[test]
+fn unusable_directory_is_named_in_error() {
+    let mut cluster = Cluster::start(1);
+    let node = &cluster.nodes[0];
+    let dir = node.dir.to_str().unwrap().to_owned();
+    let (port, url) = (free_port().to_string(), format!("http://127.0.0.1:{}", free_port()));
+    let error = rejection(&run(&["--port", &port, "--cluster", &url, "--data-dir", &dir]), 1);
+    assert!(error.contains(&dir) && error.contains("another process"), "{error}");
+    node.must_put("k", "v");
+
+    cluster.nodes[0].kill();
+    let list = format!("{url},http://127.0.0.1:{}", free_port());
+    let error = rejection(&run(&["--id", "2", "--port", &port, "--cluster", &list, "--data-dir", &dir]), 2);
+    assert!(error.contains("belongs to member 1"), "{error}");
+
+    let file = cluster.root.path().join("file");
+    fs::write(&file, "").unwrap();
+    let error = rejection(&run(&["--port", &port, "--cluster", &url, "--data-dir", file.to_str().unwrap()]), 1);
+    assert!(error.contains(file.to_str().unwrap()), "{error}");
+
+    let locked = cluster.root.path().join("read-only");
+    fs::create_dir(&locked).unwrap();
+    fs::set_permissions(&locked, fs::Permissions::from_mode(0o500)).unwrap();
+    // Root ignores permissions.
+    if fs::write(locked.join("probe"), "").is_err() {
+        let inside = locked.join("data");
+        let error = rejection(&run(&["--port", &port, "--cluster", &url, "--data-dir", inside.to_str().unwrap()]), 1);
+        assert!(error.contains(inside.to_str().unwrap()), "{error}");
+    }
+}
+
+/// The node refuses to start from a log with damage in the middle. It names the file and the
+/// offset. (It cuts off an incomplete last frame, which a crash can leave.)
+#[test]
+fn damaged_log_is_refused_with_file_and_offset() {
+    let mut cluster = Cluster::start(1);
+    let node = &mut cluster.nodes[0];
+    for n in 0..20 {
+        node.must_put(&format!("key-{n}"), "a value to be found");
+    }
+    assert_eq!(node.stop(), Some(0));
+    let segment = node.dir.join("wal/0000000000000001.wal");
+    let intact = fs::read(&segment).unwrap();
+    let offsets: Vec<usize> = intact
+        .windows(19)
+        .enumerate()
+        .filter(|(_, window)| window == b"a value to be found")
+        .map(|(at, _)| at)
+        .collect();
+    assert_eq!(offsets.len(), 20);
+
+    let mut corrupt = intact.clone();
+    corrupt[offsets[10]] ^= 1;
+    fs::write(&segment, &corrupt).unwrap();
+    node.start();
+    assert_eq!(node.wait().code(), Some(1));
+    let log = node.log();
+    let last = log.lines().last().unwrap();
+    assert!(last.contains("0000000000000001.wal") && last.contains("damaged at byte"), "{last}");
+    assert!(!log.contains("panicked"), "{log}");
+
+    fs::write(&segment, &intact).unwrap();
+    node.start();
+    node.wait_ready();
+    assert_eq!(node.must_get("key-10"), b"a value to be found");
+}
+
+/// A founder with a wiped directory has forgotten its votes and could vote twice in a term. The
+/// other members remember its old directory and refuse it. It cannot tell them from members that
+/// are left over from an old cluster. So it waits, and names the way out for both cases.
+#[test]
+fn wiped_founder_waits_without_voting() {
+    let mut cluster = Cluster::start(3);
+    cluster.nodes[0].must_put("k", "v");
+    let wiped = cluster.follower();
+    let other = (wiped + 1) % 3;
+    cluster.nodes[wiped].kill();
+    fs::remove_dir_all(&cluster.nodes[wiped].dir).unwrap();
+    cluster.nodes[wiped].start();
+    wait_for("the wiped member says why it waits", || {
+        let log = cluster.nodes[wiped].log();
+        (log.contains("under a new ID") && log.contains(&cluster.nodes[other].url())).then_some(())
+    });
+    assert_eq!(cluster.nodes[wiped].get("k").unwrap().status, 503);
+    cluster.nodes[other].must_put("k", "w");
+    assert!(cluster.nodes[wiped].is_running());
+    cluster.nodes[wiped].kill();
+    cluster.must_agree();
+}
+
+/// The user ran `cargo run` and then started three nodes with the same directory. The first node
+/// must not serve the data of the single node as data of the new cluster.
+#[test]
+fn directory_of_another_cluster_is_refused() {
+    let mut cluster = Cluster::start(1);
+    cluster.nodes[0].must_put("k", "v");
+    cluster.nodes[0].kill();
+    let list = format!("http://127.0.0.1:{},http://127.0.0.1:{}", free_port(), free_port());
+    let (port, dir) = (free_port().to_string(), cluster.nodes[0].dir.to_str().unwrap().to_owned());
+    let error = rejection(&run(&["--cluster", &list, "--port", &port, "--data-dir", &dir]), 2);
+    assert!(error.contains("another cluster"), "{error}");
+}
+
+/// Only the log directory is missing, for example because a volume is not mounted. The node must
+/// not start with an empty log.
+#[test]
+fn missing_log_is_refused_until_restored() {
+    let mut cluster = Cluster::start(1);
+    let node = &mut cluster.nodes[0];
+    node.must_put("k", "v");
+    node.kill();
+    let (log, moved) = (node.dir.join("wal"), node.dir.with_extension("moved"));
+    fs::rename(&log, &moved).unwrap();
+    node.start();
+    assert_eq!(node.wait().code(), Some(1));
+    assert!(node.log().lines().last().unwrap().contains("is missing; check that its volume"), "{}", node.log());
+    fs::rename(&moved, &log).unwrap();
+    node.start();
+    node.wait_ready();
+    assert_eq!(node.must_get("k"), b"v");
+}
+
+/// The directory of a member was copied, and both copies run. The process that started first stops
+/// and names the cause, whether it has the original or the copy. The other process continues as the
+/// member.
+#[test]
+fn copied_member_stops_older_process() {
+    for copy_first in [false, true] {
+        let mut cluster = Cluster::start(3);
+        cluster.nodes[0].must_put("k", "v");
+        // The log must be at rest before the copy. It gets at least 6 entries: the founding,
+        // the first entry of the leader, the directory of each member and the write. A member
+        // announces its directory at each tick until all members know it, so a busy machine adds
+        // more entries. After one second (ten ticks) without a new entry, no more will come.
+        let mut last_change = (Vec::new(), Instant::now());
+        wait_for("a log without new entries", || {
+            let applied = |node: &Node| node.status().and_then(|status| status["applied"].as_u64());
+            let now = cluster.nodes.iter().map(applied).collect::<Option<Vec<u64>>>()?;
+            if now != last_change.0 {
+                last_change = (now, Instant::now());
+            }
+            (last_change.0[0] >= 6 && last_change.1.elapsed() >= Duration::from_secs(1)).then_some(())
+        });
+        cluster.must_agree();
+        let original = cluster.follower();
+        let other = (original + 1) % 3;
+        assert_eq!(cluster.nodes[original].stop(), Some(0));
+        let copy = cluster.copy(original);
+        let (older, newer) = if copy_first { (copy, original) } else { (original, copy) };
+        // The test writes nothing until one process has stopped. Otherwise one copy could lack what
+        // the other has acknowledged.
+        cluster.nodes[older].start();
+        cluster.nodes[older].wait_alive();
+        cluster.nodes[newer].start();
+        assert_eq!(cluster.nodes[older].wait().code(), Some(1), "{}", cluster.nodes[older].log());
+        let log = cluster.nodes[older].log();
+        assert!(log.lines().last().unwrap().contains("must never run twice"), "{log}");
+        cluster.nodes[newer].wait_ready();
+        cluster.nodes[other].must_put("k", "w");
+        cluster.nodes[newer].must_put("l", "x");
+        assert_eq!(cluster.nodes[newer].must_get("k"), b"w");
+        cluster.must_agree();
+        assert!(cluster.nodes[newer].is_running(), "{}", cluster.nodes[newer].log());
+    }
+}
+
+/// The log is older than what the member has acknowledged, because its disk lost data. The messages
+/// of the leader reveal it.
+#[test]
+fn member_with_rolled_back_log_stops() {
+    let mut cluster = Cluster::start(3);
+    let rolled_back = cluster.follower();
+    let old = cluster.root.path().join("old");
+    assert_eq!(cluster.nodes[rolled_back].stop(), Some(0));
+    copy_dir(&cluster.nodes[rolled_back].dir, &old);
+    cluster.nodes[rolled_back].start();
+    cluster.nodes[rolled_back].wait_ready();
+    for n in 0..10 {
+        cluster.nodes[rolled_back].must_put(&format!("k{n}"), "v");
+    }
+    cluster.must_agree();
+    cluster.nodes[rolled_back].kill();
+    fs::remove_dir_all(&cluster.nodes[rolled_back].dir).unwrap();
+    copy_dir(&old, &cluster.nodes[rolled_back].dir);
+    cluster.nodes[rolled_back].start();
+    assert_eq!(cluster.nodes[rolled_back].wait().code(), Some(1), "{}", cluster.nodes[rolled_back].log());
+    let log = cluster.nodes[rolled_back].log();
+    assert!(log.lines().last().unwrap().contains("its disk lost data"), "{log}");
+    cluster.nodes[(rolled_back + 1) % 3].must_put("k", "w");
+}
+
+/// Two clusters use the same addresses. Their members refuse each other and count the refused
+/// connections.
+#[test]
+fn member_of_another_cluster_is_refused() {
+    let mut ours = Cluster::start(3);
+    let stopped = ours.follower();
+    ours.nodes[stopped].kill();
+    let peer_port = ours.nodes[stopped].peer_port;
+    // The foreign node has our addresses in another order, which makes another cluster. It listens
+    // at the address of the stopped member.
+    let other = (stopped + 1) % 3;
+    let list = |ports: [u16; 3]| ports.map(|port| format!("http://127.0.0.1:{port}")).join(",");
+    let urls = list([peer_port, ours.nodes[other].peer_port, ours.nodes[(stopped + 2) % 3].peer_port]);
+    let original = list([0, 1, 2].map(|at: usize| ours.nodes[at].peer_port));
+    let urls = if urls == original {
+        list([peer_port, ours.nodes[(stopped + 2) % 3].peer_port, ours.nodes[other].peer_port])
+    } else {
+        urls
+    };
+    let dir = ours.root.path().join("foreign");
+    let port = free_port();
+    let mut foreign =
+        raftkv(&["--id", "1", "--cluster", &urls, "--port", &port.to_string(), "--wal-segment-bytes", "16MiB"])
+            .arg("--data-dir")
+            .arg(&dir)
+            .stderr(std::process::Stdio::null())
+            .spawn()
+            .unwrap();
+    wait_for("our members refuse the foreign node", || {
+        let metrics = crate::harness::request("GET", ours.nodes[other].port, "/metrics", b"").ok()?.text();
+        metrics.lines().any(|line| line.starts_with("raftkv_transport_refused_total{reason=\"cluster")).then_some(())
+    });
+    ours.nodes[other].must_put("k", "v");
+    assert_eq!(crate::harness::request("GET", port, "/readyz", b"").unwrap().status, 503);
+    assert!(foreign.try_wait().unwrap().is_none(), "the foreign node waits for its own cluster");
+    foreign.kill().and_then(|()| foreign.wait()).unwrap();
+    ours.nodes[stopped].start();
+    ours.nodes[stopped].wait_ready();
+    ours.must_agree();
+}
