@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# For scripts that run several steps: `step NAME` prints a heading and times the step, `report_steps` prints all times.
+# `step NAME` prints a heading and times the step. `report_steps` prints all times.
 
 step_times=()
 

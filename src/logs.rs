@@ -1,47 +1,77 @@
 //! Writes log lines to stderr, as text or JSON. `RUST_LOG` selects the lines.
 //!
-//! Logging never waits for the reader of stderr. Lines that it does not take in time are dropped and
-//! counted.
-
-mod queue;
+//! Logging never blocks on stderr, which may be a terminal after Ctrl-S or a stalled log collector.
+//! A background thread writes the lines. When its queue is full, new lines are dropped and counted.
 
 use std::backtrace::{Backtrace, BacktraceStatus};
 use std::env::{self, VarError};
-use std::io::{self, IsTerminal};
+use std::io::{self, IsTerminal, Write};
 use std::panic::{self, PanicHookInfo};
+use std::sync::atomic::Ordering;
+use std::sync::{LazyLock, Mutex, PoisonError, mpsc};
 use std::thread;
 use std::time::Duration;
 
+use prometheus_client::metrics::counter::Counter;
+use tracing::warn;
+use tracing_appender::non_blocking::{NonBlocking, NonBlockingBuilder, WorkerGuard};
 use tracing_subscriber::filter::{LevelFilter, ParseError, Targets};
 use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
 
-pub use self::queue::DROPPED;
-use self::queue::Queue;
-use crate::config::LogFormat;
+const QUEUED_LINES_MAX: usize = 4096;
+/// Longer lines are truncated, which bounds the queue at 16 MiB.
+const LINE_BYTES_MAX: usize = 4096;
+/// How long an exiting process waits for stderr.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Time that the process waits at its end until its last lines are read.
-const FINISH_TIME: Duration = Duration::from_secs(1);
+/// The number of lines dropped since the process started.
+pub static DROPPED: LazyLock<Counter> = LazyLock::new(Counter::default);
 
-static QUEUE: Queue = Queue::new();
+/// Dropping the guard flushes the queue and stops the background thread.
+static WORKER: Mutex<Option<WorkerGuard>> = Mutex::new(None);
 
-/// Starts logging. `main` calls this once.
+/// How log lines are written to stderr.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum LogFormat {
+    Text,
+    /// One JSON object per line.
+    Json,
+}
+
+/// Starts logging. Must be called at most once.
 pub fn init(format: LogFormat) -> Result<(), InvalidFilter> {
-    let lines = tracing_subscriber::fmt::layer().with_writer(|| &QUEUE);
     let registry = tracing_subscriber::registry().with(filter()?);
+    let (queue, worker) = Queue::new(Stderr { reported_drops: 0 });
+    *WORKER.lock().unwrap_or_else(PoisonError::into_inner) = Some(worker);
+    let lines = tracing_subscriber::fmt::layer().with_writer(move || queue.clone());
     match format {
         LogFormat::Text => registry.with(lines.with_ansi(use_color())).init(),
         LogFormat::Json => registry.with(lines.json().flatten_event(true)).init(),
     }
-    thread::spawn(|| QUEUE.write_to(io::stderr()));
     panic::set_hook(Box::new(report_panic));
     Ok(())
 }
 
-/// Writes the last line of the process, which may be empty, after all log lines. Waits up to 1 s for
-/// the reader.
+/// Stops logging: flushes the queue, then writes `last`, which may be empty. Blocks for up to 1 s.
 pub fn finish(last: &str) {
-    QUEUE.finish(last, FINISH_TIME);
+    // The guard can block, too: it prints to stdout if the queue is full.
+    write_after(|| *WORKER.lock().unwrap_or_else(PoisonError::into_inner) = None, last);
+}
+
+/// Calls `flush` and writes `text` directly to stderr. Stops waiting after [`FLUSH_TIMEOUT`].
+fn write_after(flush: fn(), text: &str) {
+    let (done, finished) = mpsc::channel();
+    let owned = text.to_owned();
+    let writer = thread::Builder::new().spawn(move || {
+        flush();
+        done.send(io::stderr().write_all(owned.as_bytes()))
+    });
+    // If stderr is stalled or closed, the text is lost. There is nowhere to report that.
+    match writer {
+        Ok(_) => drop(finished.recv_timeout(FLUSH_TIMEOUT)),
+        Err(_) => drop(io::stderr().write_all(text.as_bytes())),
+    }
 }
 
 /// Reports a panic as the standard library does, but does not hang if nothing reads stderr.
@@ -51,7 +81,58 @@ fn report_panic(panic: &PanicHookInfo<'_>) {
         BacktraceStatus::Captured => backtrace.to_string(),
         _ => "run with RUST_BACKTRACE=1 for a backtrace".to_owned(),
     };
-    finish(&format!("thread {:?} {panic}\n{backtrace}\n", thread::current().name().unwrap_or_default()));
+    let report = format!("thread {:?} {panic}\n{backtrace}\n", thread::current().name().unwrap_or_default());
+    // A process that unwinds may survive the panic, so it keeps logging.
+    if cfg!(panic = "abort") { finish(&report) } else { write_after(|| (), &report) }
+}
+
+/// The sending end of the queue. Each write is one line.
+#[derive(Clone)]
+struct Queue(NonBlocking);
+
+impl Queue {
+    fn new(output: impl Write + Send + 'static) -> (Self, WorkerGuard) {
+        let (lines, worker) = NonBlockingBuilder::default().buffered_lines_limit(QUEUED_LINES_MAX).finish(output);
+        (Queue(lines), worker)
+    }
+}
+
+impl Write for Queue {
+    fn write(&mut self, line: &[u8]) -> io::Result<usize> {
+        if line.len() <= LINE_BYTES_MAX {
+            self.0.write_all(line)?;
+        } else {
+            let start = String::from_utf8_lossy(&line[..LINE_BYTES_MAX]);
+            self.0.write_all(format!("{start} [truncated]\n").as_bytes())?;
+        }
+        DROPPED.inner().fetch_max(self.0.error_counter().dropped_lines() as u64, Ordering::Relaxed);
+        Ok(line.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.0.flush()
+    }
+}
+
+/// The background thread's output, which also reports gaps in the log.
+struct Stderr {
+    reported_drops: u64,
+}
+
+impl Write for Stderr {
+    fn write(&mut self, line: &[u8]) -> io::Result<usize> {
+        io::stderr().write(line)
+    }
+
+    /// The thread calls this whenever it has drained the queue, so the warning fits.
+    fn flush(&mut self) -> io::Result<()> {
+        let dropped = DROPPED.get() - self.reported_drops;
+        if dropped > 0 {
+            self.reported_drops += dropped;
+            warn!(dropped, "log lines were dropped: stderr was not read fast enough");
+        }
+        Ok(())
+    }
 }
 
 fn filter() -> Result<Targets, InvalidFilter> {
@@ -62,7 +143,7 @@ fn filter() -> Result<Targets, InvalidFilter> {
             Err(error) => invalid(text, ParseError::to_string(&error)),
         },
         Ok(_) | Err(VarError::NotPresent) => Ok(Targets::new().with_default(LevelFilter::INFO)),
-        Err(VarError::NotUnicode(raw)) => invalid(raw.to_string_lossy().into_owned(), "is not UTF-8".to_owned()),
+        Err(VarError::NotUnicode(raw)) => invalid(raw.to_string_lossy().into_owned(), "not valid UTF-8".to_owned()),
     }
 }
 
@@ -80,4 +161,36 @@ fn use_color() -> bool {
 pub struct InvalidFilter {
     filter: String,
     why: String,
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::{BufRead, BufReader};
+
+    use super::*;
+
+    #[test]
+    fn huge_line_is_truncated_and_logging_continues() {
+        let (reader, writer) = io::pipe().unwrap();
+        let (mut queue, _worker) = Queue::new(writer);
+        queue.write_all("€".repeat(1 << 20).as_bytes()).unwrap();
+        queue.write_all(b"next\n").unwrap();
+        let lines: Vec<String> = BufReader::new(reader).lines().take(2).map(Result::unwrap).collect();
+        assert!(lines[0].len() < LINE_BYTES_MAX + 20 && lines[0].ends_with(" [truncated]"), "{}", lines[0]);
+        assert_eq!(lines[1], "next");
+    }
+
+    #[test]
+    fn stalled_reader_loses_only_counted_lines() {
+        let (reader, writer) = io::pipe().unwrap();
+        let (mut queue, worker) = Queue::new(writer);
+        let (line, sent) = ("x".repeat(1023) + "\n", 2 * QUEUED_LINES_MAX);
+        (0..sent).for_each(|_| queue.write_all(line.as_bytes()).unwrap());
+        let dropped = DROPPED.get() as usize;
+        assert!((1..=QUEUED_LINES_MAX).contains(&dropped), "{dropped}");
+
+        let received = thread::spawn(|| BufReader::new(reader).lines().count());
+        drop((queue, worker));
+        assert_eq!(received.join().unwrap(), sent - dropped);
+    }
 }

@@ -4,8 +4,8 @@ use std::process::ExitCode;
 
 use mimalloc::MiMalloc;
 
-/// Most memory of a write is freed by another thread than the one that allocated it. mimalloc is
-/// fast at that.
+/// A write's memory is mostly allocated on one thread and freed on another, which mimalloc handles
+/// well.
 #[global_allocator]
 static ALLOCATOR: MiMalloc = MiMalloc;
 

@@ -1,5 +1,4 @@
-//! What `/metrics` shows: the figures of the client port and of the store, beside those of the
-//! replicated log.
+//! The metrics behind `/metrics`: client APIs, the store and the replicated log.
 
 use std::sync::Arc;
 
@@ -12,11 +11,16 @@ use raftkv_log::metrics::{self as log, add};
 
 use crate::logs;
 
-/// A request on the client port.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
-pub struct Request {
+pub struct HttpLabels {
     pub method: &'static str,
     pub status: u16,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
+pub struct GrpcLabels {
+    pub method: &'static str,
+    pub code: &'static str,
 }
 
 /// All metrics of one server.
@@ -24,7 +28,8 @@ pub struct Request {
 pub struct Metrics {
     registry: Registry,
     pub log: Arc<log::Metrics>,
-    pub http_requests: Family<Request, Counter>,
+    pub http_requests: Family<HttpLabels, Counter>,
+    pub grpc_requests: Family<GrpcLabels, Counter>,
     pub client_connections: Gauge,
     pub redis_commands: Counter,
     pub redis_connections: Gauge,
@@ -32,7 +37,7 @@ pub struct Metrics {
     pub store_keys: Gauge,
     pub store_revision: Gauge,
     pub history_short: Gauge,
-    /// These two have the names that tools for etcd look for.
+    /// These two use the names that etcd tools expect.
     has_leader: Gauge,
     resident_bytes: Gauge,
 }
@@ -46,14 +51,15 @@ impl Metrics {
         to.register("log_lines_dropped", "Log lines dropped because stderr was not read", logs::DROPPED.clone());
         Metrics {
             log: Arc::new(log::Metrics::new(to)),
-            http_requests: add(to, "http_requests", "Requests answered on the client port"),
-            client_connections: add(to, "client_connections", "Client connections open now"),
-            redis_commands: add(to, "redis_commands", "Commands answered on the Redis port"),
-            redis_connections: add(to, "redis_connections", "Connections on the Redis port open now"),
+            http_requests: add(to, "http_requests", "HTTP requests served"),
+            grpc_requests: add(to, "grpc_requests", "gRPC calls served; a stream counts when it opens"),
+            client_connections: add(to, "client_connections", "Open client connections"),
+            redis_commands: add(to, "redis_commands", "Redis commands served"),
+            redis_connections: add(to, "redis_connections", "Open Redis connections"),
             applied_index: add(to, "raft_applied_index", "Highest index applied by the store"),
             store_keys: add(to, "store_keys", "Keys in the store"),
             store_revision: add(to, "store_revision", "Revision of the store"),
-            history_short: add(to, "history_short", "1 if --history-bytes has no room for the last 10 minutes"),
+            history_short: add(to, "history_short", "1 if --history-bytes is too small for the last 10 minutes"),
             has_leader,
             resident_bytes,
             registry,
@@ -73,12 +79,12 @@ impl Metrics {
         self.has_leader.set((self.log.raft_leader.get() != 0).into());
         self.resident_bytes.set(resident_bytes().unwrap_or(0));
         let mut encoded = String::new();
-        text::encode(&mut encoded, &self.registry).expect("a String takes any text");
+        text::encode(&mut encoded, &self.registry).expect("writing to a String succeeds");
         encoded
     }
 }
 
-/// Returns the memory that this process uses. Only Linux tells it.
+/// Returns the resident memory of this process. Available on Linux only.
 fn resident_bytes() -> Option<i64> {
     let status = std::fs::read_to_string("/proc/self/status").ok()?;
     let size = status.lines().find_map(|line| line.strip_prefix("VmRSS:"))?;
@@ -98,7 +104,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn two_servers_in_one_process_count_apart() {
+    fn servers_in_one_process_have_separate_metrics() {
         let (one, other) = (Metrics::new(), Metrics::new());
         one.log.raft_term.set(7);
         one.log.peer_sent_bytes.get_or_create(&Peer { peer: 2 }).inc_by(10);

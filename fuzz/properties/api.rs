@@ -3,15 +3,15 @@
 
 use hyper::Uri;
 use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
+use raftkv_kv::{KEY_BYTES_MAX, PeerUrl, URLS_MAX};
 
-use super::reply::ApiError;
-use super::target::{Route, consistency, key, no_parameters};
+use super::parameters::Parameters;
+use super::target::{Route, key};
 use super::v1::{addresses, member_id};
-use raftkv_kv::command::KEY_BYTES_MAX;
-use raftkv_log::cluster::{PeerUrl, URLS_MAX};
+use crate::api::error::ApiError;
 
 /// Largest error response, in bytes. It must stay short even if it quotes a long request.
-const REFUSAL_BYTES_MAX: usize = 1024;
+const ERROR_BYTES_MAX: usize = 1024;
 
 /// Parses `bytes` as a request target. Escaping a key must not change it, and an error must be one
 /// line.
@@ -33,7 +33,8 @@ pub fn target(bytes: &[u8]) {
         Err(rejection) => one_line(&rejection),
     }
     let query = uri.query();
-    match (consistency(query), no_parameters(query)) {
+    let parse = || Parameters::parse(query);
+    match (parse().and_then(Parameters::only_consistency), parse().and_then(|parameters| parameters.end())) {
         (Ok(_), Err(rejection)) | (Err(rejection), Ok(())) => one_line(&rejection),
         (Err(rejection), Err(other)) => {
             one_line(&rejection);
@@ -58,7 +59,7 @@ pub fn addresses_body(bytes: &[u8]) {
 fn one_line(rejection: &ApiError) {
     let line = rejection.line();
     let text = line.strip_suffix('\n').expect("an error ends with a newline");
-    assert!(line.len() <= REFUSAL_BYTES_MAX, "the error has {} bytes", line.len());
+    assert!(line.len() <= ERROR_BYTES_MAX, "the error has {} bytes", line.len());
     assert!(!text.is_empty() && !text.contains(char::is_control), "{line:?}");
 }
 

@@ -1,7 +1,7 @@
-//! The fuzz targets. Each function takes any bytes and must not panic. The checks are in the
+//! The fuzz targets. Each function accepts any input and must not panic. The checks are in the
 //! `fuzzing` module of each tested module.
 //!
-//! `fuzz/target.rs` gives them to the fuzzer. A test runs them with all inputs in `fuzz/corpus` and
+//! `fuzz/target.rs` passes them to the fuzzer. A test runs them with all inputs in `fuzz/corpus` and
 //! `fuzz/regressions`, so a fixed bug stays fixed without a fuzzer. Released binaries do not
 //! contain them.
 
@@ -10,7 +10,7 @@ use raftkv_log::{node, transport, wal};
 
 use crate::api;
 
-/// A function, and its name. The name is also that of its directory in `fuzz/corpus`.
+/// A target's name, which is also its directory in `fuzz/corpus`, and its function.
 type Target = (&'static str, fn(&[u8]));
 
 pub const TARGETS: [Target; 9] = [
@@ -25,23 +25,23 @@ pub const TARGETS: [Target; 9] = [
     ("wal_recover", wal_recover),
 ];
 
-/// Reads frames and whole segments of the log.
+/// Reads WAL frames and whole segments.
 fn wal_frame(bytes: &[u8]) {
     wal::fuzzing::frame(bytes);
 }
 
-/// Recovers the log from damaged segments.
+/// Recovers the log from corrupt segments.
 fn wal_recover(bytes: &[u8]) {
     wal::fuzzing::recover(bytes);
 }
 
-/// Reads frames and handshake headers of peers.
+/// Reads peer frames and handshake headers.
 fn transport_frame(bytes: &[u8]) {
     transport::fuzzing::frame(bytes);
     transport::fuzzing::handshake(bytes);
 }
 
-/// Gives a node in a random state any messages of its peers.
+/// Sends arbitrary peer messages to a node in a random state.
 fn admit_step(bytes: &[u8]) {
     node::fuzzing::admit_step(bytes);
 }
@@ -49,16 +49,16 @@ fn admit_step(bytes: &[u8]) {
 /// Reads snapshot files and the states in them.
 fn snapshot_file(bytes: &[u8]) {
     wal::fuzzing::snapshot(bytes);
-    store::fuzzing::state_image(bytes);
+    store::fuzzing::state_snapshot(bytes);
     node::fuzzing::start_from_meta(bytes);
 }
 
-/// Parses the targets of HTTP requests: paths, keys and queries.
+/// Parses HTTP request targets: paths, keys and queries.
 fn http_target(bytes: &[u8]) {
     api::http::fuzzing::target(bytes);
 }
 
-/// Parses the bodies of HTTP requests, and the commands for the store.
+/// Parses HTTP request bodies and store commands.
 fn api_body(bytes: &[u8]) {
     api::http::fuzzing::addresses_body(bytes);
     store::fuzzing::command(bytes);
@@ -71,7 +71,7 @@ fn propose_body(bytes: &[u8]) {
     node::fuzzing::foreign_change(bytes);
 }
 
-/// Reads the commands of Redis clients.
+/// Parses Redis commands.
 fn redis_commands(bytes: &[u8]) {
     api::redis::fuzzing::commands(bytes);
 }
@@ -121,7 +121,7 @@ mod tests {
     fn initial_inputs_pass() {
         let [admit_step, metas, changes] = node::fuzzing::seeds();
         let [wal_frame, wal_recover, files] = wal::fuzzing::seeds();
-        let [commands, images] = store::fuzzing::seeds();
+        let [commands, states] = store::fuzzing::seeds();
         let [frames, proposals, headers] = transport::fuzzing::seeds();
         let [http_target, addresses] = api::http::fuzzing::seeds();
         let seeds = [
@@ -130,7 +130,7 @@ mod tests {
             ("http_target", http_target),
             ("propose_body", [proposals, changes].concat()),
             ("redis_commands", api::redis::fuzzing::seeds()),
-            ("snapshot_file", [files, images, metas].concat()),
+            ("snapshot_file", [files, states, metas].concat()),
             ("transport_frame", [frames, headers].concat()),
             ("wal_frame", wal_frame),
             ("wal_recover", wal_recover),

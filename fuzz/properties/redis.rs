@@ -1,4 +1,4 @@
-//! Properties of the parser for Redis clients, which must hold for any bytes. Only tests and the
+//! Properties of the Redis parser, which must hold for any bytes. Only tests and the
 //! fuzzer compile this file.
 
 use bytes::{Bytes, BytesMut};
@@ -9,17 +9,17 @@ use super::resp::{Frame, Protocol};
 use super::{commands, glob};
 use crate::api::redis::commands::Run;
 
-/// Reads `bytes` as commands. They must be the same if the bytes come one by one, and none may make
-/// a panic.
+/// Reads `bytes` as commands. They must be the same if the bytes come one by one, and none may
+/// cause a panic.
 pub fn commands(bytes: &[u8]) {
     let whole = read(&[bytes]);
-    let pieces: Vec<&[u8]> = bytes.chunks(1).collect();
-    assert_eq!(read(&pieces), whole);
+    let chunks: Vec<&[u8]> = bytes.chunks(1).collect();
+    assert_eq!(read(&chunks), whole);
     for arguments in &whole.0 {
         if let Ok(command) = commands::find(arguments)
-            && let Run::Keys(plan) = command.run
+            && let Run::Keys(parse) = command.run
         {
-            drop(plan(arguments));
+            drop(parse(arguments));
         }
         if let [pattern, key, ..] = &arguments[..] {
             glob::matches(pattern, key);
@@ -27,10 +27,10 @@ pub fn commands(bytes: &[u8]) {
     }
 }
 
-fn read(pieces: &[&[u8]]) -> (Vec<Vec<Bytes>>, Option<BadInput>) {
+fn read(chunks: &[&[u8]]) -> (Vec<Vec<Bytes>>, Option<BadInput>) {
     let (mut buffer, mut commands) = (BytesMut::new(), Vec::new());
-    for piece in pieces {
-        buffer.extend_from_slice(piece);
+    for chunk in chunks {
+        buffer.extend_from_slice(chunk);
         loop {
             match read_command(&mut buffer) {
                 Ok(Input::Command(command)) => {

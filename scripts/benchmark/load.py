@@ -15,12 +15,12 @@ class Generator:
 
     def __init__(self, binary):
         self.binary = binary
-        # Each load has its own seed. Otherwise it would use the keys of the load before it, which
+        # Each load has its own seed. Otherwise it would reuse the previous load's keys, which
         # are in the CPU caches.
         self.seeds = itertools.count(1)
 
     def run(self, cluster, *flags, clients=64):
-        """Puts a load on the leader. Returns the report of `raftkv bench`."""
+        """Runs a load against the leader. Returns the report of `raftkv bench`."""
         seed = ["--seed", str(next(self.seeds))]
         command = [self.binary, "bench", "--output", "json", *seed, *cluster.load_flags(clients), *flags]
         command.append(f"http://127.0.0.1:{cluster.leader().port}")
@@ -30,7 +30,7 @@ class Generator:
         return json.loads(done.stdout)
 
     def measure(self, cluster, seconds, *flags, clients=64):
-        """Runs a load after a separate warm-up, so that the costs are those of its operations only.
+        """Runs a load after a separate warm-up, so that the costs cover only its own operations.
         Returns {metric: value} and the report."""
         self.run(cluster, "--warm-up", "0s", "--duration", "1s", *flags, clients=clients)
         before = cluster.cost()

@@ -1,4 +1,4 @@
-"""The measurements of `scripts/bench`. Each one runs the systems in turns (A B A B …), on new
+"""The measurements of `scripts/bench`. Each one alternates between the systems (A B A B …), on new
 clusters unless its docstring says otherwise. It returns the markdown for its section of
 docs/performance/."""
 
@@ -22,8 +22,7 @@ VALUE_BYTES = 128
 SMALL_VALUE_BYTES = 100
 # The length of the keys of `raftkv bench`.
 KEY_BYTES = 15
-# While a cluster starts or elects a leader, a write without a response is sent again after this
-# time.
+# While a cluster starts or elects a leader, a write without a response is retried after this timeout.
 RETRY_SECONDS = 0.05
 
 # Title, key and unit of each metric.
@@ -44,7 +43,7 @@ READ_COSTS = [metric for metric in COSTS if metric[1] in ("cpu", "generator", "m
 
 
 class Bench:
-    """The programs and settings that all measurements share, and the clusters that run."""
+    """The programs and settings that all measurements share, and the running clusters."""
 
     def __init__(self, programs, pairs, seconds, trials, many_keys):
         self.programs, self.pairs, self.seconds = programs, pairs, seconds
@@ -175,13 +174,13 @@ def reads(bench):
 
 
 def api(bench):
-    """The same clients of etcd on both systems: writes, linearizable reads, ranges and watches."""
+    """The same etcd clients on both systems: writes, linearizable reads, ranges and watches."""
     load = ["--keys", str(KEYS), "--value-bytes", str(VALUE_BYTES)]
     systems = [RaftkvGrpc, *([Etcd] if Etcd in bench.systems else [])]
     results = {}
     for pair in range(bench.pairs):
         for system in systems:
-            print(f"pair {pair + 1}: {system.name}, API of etcd", flush=True)
+            print(f"pair {pair + 1}: {system.name}, etcd API", flush=True)
             cluster = bench.start(system, 3)
             bench.generator.fill(cluster, KEYS, VALUE_BYTES)
             cluster.wait_idle()
@@ -206,7 +205,7 @@ def api(bench):
 
 
 def kubernetes(bench):
-    """An API server of Kubernetes whose objects are created, updated, watched, listed and deleted."""
+    """A Kubernetes API server whose objects are created, updated, watched, listed and deleted."""
     binary = os.environ.get("KUBE_APISERVER_BIN") or build_api_server()
     results = {}
     for pair in range(bench.pairs):
@@ -225,9 +224,9 @@ def kubernetes(bench):
             collect(results, system.name, {"rate": load["rate"], "cpu": 1e4 * cpu / load["requests"]})
     metrics = [
         ("requests to Kubernetes", "rate", "1/s"),
-        ("CPU of all members of the store, 10,000 requests", "cpu", "s"),
+        ("CPU of all store members, 10,000 requests", "cpu", "s"),
     ]
-    return "\nThree members, and one API server of Kubernetes:\n\n" + pages.compare(metrics, results)
+    return "\nThree members, and one Kubernetes API server:\n\n" + pages.compare(metrics, results)
 
 
 def build_api_server():
@@ -238,7 +237,7 @@ def build_api_server():
         download = ["go", "mod", "download", "-json", f"k8s.io/kubernetes@v{version}"]
         module = json.loads(subprocess.run(download, check=True, stdout=subprocess.PIPE).stdout)["Dir"]
         subprocess.run(["cp", "-r", "--no-preserve=mode", module, source], check=True)
-        # Its parts are in folders that the module lacks. They are published as modules, too.
+        # The module lacks its staging directories, which are published as separate modules.
         mod = source / "go.mod"
         mod.write_text(re.sub(r"(k8s\.io/\S+) => \./staging/\S+", rf"\1 => \1 v0.{version[2:]}", mod.read_text()))
         (source / "go.work").unlink(missing_ok=True)
@@ -349,7 +348,7 @@ def large_state_baseline(bench):
 
 def failover(bench):
     """Time from kill -9 of the leader until another node acknowledges a write. The clusters of all
-    systems run at the same time, and only one of them has a load."""
+    systems run at the same time, and only one of them is under load."""
     results = {}
     clusters = [bench.start(system, 3) for system in bench.systems]
     for trial in range(bench.trials):
@@ -363,7 +362,7 @@ def failover(bench):
             leader.start()
             cluster.wait_ready(leader)
     bench.stop()
-    text = f"\nThree nodes, trials: {bench.trials}. A write without a response is sent again after "
+    text = f"\nThree nodes, trials: {bench.trials}. A write without a response is retried after "
     text += f"{RETRY_SECONDS * 1000:.0f} ms (to etcd through its gateway):\n\n"
     return text + pages.compare([("kill -9 of the leader to the next write", "time", "ms")], results)
 
@@ -379,7 +378,7 @@ def start(bench):
             wait_for_write(cluster, cluster.nodes[0], f"start-{trial}")
             collect(results, system.name, {"time": 1000 * (time.monotonic() - begin)})
             bench.stop()
-    text = f"\nTrials: {bench.trials}. A write without a response is sent again after {RETRY_SECONDS * 1000:.0f} ms:"
+    text = f"\nTrials: {bench.trials}. A write without a response is retried after {RETRY_SECONDS * 1000:.0f} ms:"
     metrics = [("start of three new nodes to the first write", "time", "ms")]
     return text + "\n\n" + pages.compare(metrics, results, "echo")
 
@@ -433,7 +432,7 @@ def intervals(bench, cluster):
 
 def growth(bench):
     """Writes to a store with 10,000 keys and to one with 10,000,000. Both clusters run during the
-    whole measurement, and have the load in turns."""
+    whole measurement, and the load alternates between them."""
     results = {}
     for system in bench.systems:
         clusters = {}
@@ -501,7 +500,7 @@ def lists(bench):
                 raise Failed(f"{system.name} lists {listed} instead of {bench.many_keys} keys")
             rate = statistics.median(one["keys_per_second"] for one in listed)
             collect(results, system.name, {"rate": rate, "p99": latency["p99_us"] / 1000})
-    metrics = [("keys per second of a list", "rate", "1/s"), ("p99 of the writes meanwhile", "p99", "ms")]
+    metrics = [("keys listed per second", "rate", "1/s"), ("p99 of concurrent writes", "p99", "ms")]
     text = f"\nThree nodes, {bench.many_keys:,} keys in pages of 10,000, all from one revision. Meanwhile, clients "
     return text + "overwrite 2000 keys per second:\n\n" + pages.compare(metrics, results)
 
@@ -529,5 +528,6 @@ MEASUREMENTS = {
     "watches": watches,
     "lists": lists,
 }
-# Not part of `all`. `growth` takes long, and with etcd tens of gigabytes of disk. The others need Go.
+# Not part of `all`. `growth` is slow, and etcd needs tens of gigabytes of disk for it. The others
+# need Go.
 ON_REQUEST = {"growth", "api", "kubernetes", "watches", "lists"}

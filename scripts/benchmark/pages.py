@@ -1,5 +1,4 @@
-"""Writes results to docs/performance/ as markdown tables and SVG
-plots."""
+"""Writes results to docs/performance/ as markdown tables and SVG plots."""
 
 import math
 import statistics
@@ -24,7 +23,7 @@ def spread(values):
 
 
 def ratios(ours, theirs):
-    """Divides pair by pair. The two values of a pair come from the same minutes, so other load on
+    """Divides pair by pair. The two values of a pair are measured back to back, so other load on
     the machine affects both."""
     return [mine / other for mine, other in zip(ours, theirs) if other]
 

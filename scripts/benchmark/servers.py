@@ -29,7 +29,7 @@ class Failed(Exception):
 
 
 class Cluster:
-    """The nodes of one system. The subclasses have what differs between systems."""
+    """The nodes of one system. Subclasses implement what differs between systems."""
 
     def __init__(self, nodes):
         self.nodes = nodes
@@ -79,7 +79,7 @@ class Cluster:
         """Returns the leader when all running nodes agree on it."""
 
         def agreed():
-            leaders = {self.leader_of(node) for node in self.nodes if node.runs()}
+            leaders = {self.leader_of(node) for node in self.nodes if node.is_running()}
             return leaders.pop() if len(leaders) == 1 and None not in leaders else None
 
         return wait_for("the nodes agree on a leader", agreed)
@@ -87,7 +87,7 @@ class Cluster:
     def cost(self):
         """Returns the costs of all nodes since they started. The cost of a load is the difference
         of two calls."""
-        running = [node for node in self.nodes if node.runs()]
+        running = [node for node in self.nodes if node.is_running()]
         return {
             "cpu": sum(node.cpu_seconds() for node in running),
             "written": written_bytes(),
@@ -95,7 +95,7 @@ class Cluster:
         }
 
     def peak_bytes(self):
-        return max(node.memory_bytes("VmHWM") for node in self.nodes if node.runs())
+        return max(node.memory_bytes("VmHWM") for node in self.nodes if node.is_running())
 
     def write(self, node, key, timeout):
         """Returns whether the node acknowledged a write."""
@@ -147,7 +147,7 @@ class Raftkv(Cluster):
 
 
 class RaftkvGrpc(Raftkv):
-    """raftkv with clients of etcd."""
+    """raftkv with etcd clients."""
 
     def load_flags(self, clients):
         return grpc_flags(clients)
@@ -191,7 +191,7 @@ class Etcd(Cluster):
 
     def leader_of(self, node):
         leader = self.status(node).get("leader")
-        ids = {self.status(other)["header"]["member_id"]: other for other in self.nodes if other.runs()}
+        ids = {self.status(other)["header"]["member_id"]: other for other in self.nodes if other.is_running()}
         return ids.get(leader)
 
     def applied(self, node):
@@ -210,7 +210,7 @@ class Etcd(Cluster):
         return request(node.port, "/v3/kv/put", body.encode(), "POST", timeout)[0] == 200
 
     def compact(self):
-        """Deletes old revisions, which operators of etcd do regularly."""
+        """Deletes old revisions, which etcd operators do regularly."""
         node = self.leader()
         revision = int(self.status(node)["header"]["revision"])
         body = json.dumps({"revision": str(revision), "physical": True})
@@ -274,10 +274,10 @@ class ApiServer:
             "--service-account-issuer=https://localhost",
             "--service-cluster-ip-range=10.96.0.0/16",
             "--authorization-mode=RBAC",
-            # It refuses an address on loopback. Nobody uses this one.
+            # A loopback address is rejected here. This address is never used.
             "--advertise-address=192.0.2.1",
             "--endpoint-reconciler-type=none",
-            # The store is the limit.
+            # Make the store the only bottleneck.
             "--enable-priority-and-fairness=false",
             "--max-requests-inflight=0",
             "--max-mutating-requests-inflight=0",
@@ -290,7 +290,7 @@ class ApiServer:
     def start_ready(self):
         self.node.start()
         request = urllib.request.Request(f"{self.url}/readyz", headers={"Authorization": f"Bearer {self.TOKEN}"})
-        # It has signed its certificate itself.
+        # The certificate is self-signed.
         context = ssl._create_unverified_context()
         wait_for("kube-apiserver is ready", lambda: urllib.request.urlopen(request, context=context, timeout=5).read())
         return self
@@ -318,7 +318,7 @@ class Node:
             self.process.wait()
             self.process = None
 
-    def runs(self):
+    def is_running(self):
         return self.process is not None
 
     def cpu_seconds(self):
@@ -367,8 +367,7 @@ def wait_for(what, condition, seconds=READY_SECONDS, pause=0.01):
 
 
 def free_ports():
-    """Returns the first of 100 consecutive free ports. They are below the kernel's range for
-    outgoing connections."""
+    """Returns the first of 100 consecutive free ports. They are below the ephemeral port range."""
     blocks = range(10_000, 32_000, 100)
     first = os.getpid() % len(blocks)
     for base in [*blocks[first:], *blocks[:first]]:
@@ -387,7 +386,7 @@ def written_bytes():
     """Returns the bytes that all processes have written to the disk of HOME, or None if the kernel
     does not count them.
 
-    `write_bytes` in /proc/PID/io is no alternative: for each changed byte, it counts the whole
+    `write_bytes` in /proc/PID/io is unsuitable: for each changed byte, it counts the whole
     folio of the page cache, which can be megabytes."""
     device = HOME.parent.stat().st_dev
     stat = Path(f"/sys/dev/block/{os.major(device)}:{os.minor(device)}/stat")

@@ -1,12 +1,12 @@
-//! Limits the memory that all requests together take before they are complete.
+//! Limits the total memory of requests in flight.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 /// A request up to this size is small.
 pub const SMALL_BYTES_MAX: usize = 64 << 10;
 
-/// Bytes of requests that may be in memory, over all connections. Larger ones leave a quarter of it
-/// to small ones, so that a few slow uploads do not lock out everybody else.
+/// The request bytes that all connections may hold in memory. A quarter is reserved for small
+/// requests, so that a few slow uploads cannot starve other clients.
 #[derive(Debug)]
 pub struct Budget {
     used: AtomicUsize,
@@ -23,7 +23,7 @@ impl Budget {
     }
 }
 
-/// A part of the budget. It is free again when this is dropped.
+/// A share of the budget, released on drop.
 #[derive(Debug)]
 pub struct Charge<'a> {
     budget: &'a Budget,
@@ -35,14 +35,14 @@ impl Charge<'_> {
         self.bytes
     }
 
-    /// Gives back what is above this size.
+    /// Shrinks the charge to at most `bytes`.
     pub fn lower(&mut self, bytes: usize) {
         let less = self.bytes.saturating_sub(bytes);
         self.budget.used.fetch_sub(less, Ordering::Relaxed);
         self.bytes -= less;
     }
 
-    /// Returns the charge with at least this size, or `None` if the budget does not allow it.
+    /// Grows the charge to at least `bytes`. Returns `None` if that exceeds the budget.
     pub fn raise(mut self, bytes: usize) -> Option<Self> {
         let Budget { used, max } = self.budget;
         let max = if bytes > SMALL_BYTES_MAX { max / 4 * 3 } else { *max };
@@ -64,9 +64,9 @@ impl Drop for Charge<'_> {
 mod tests {
     use super::*;
 
-    /// A client with a slow link uploads many large values at once.
+    /// A client on a slow link uploads many large values concurrently.
     #[test]
-    fn large_bodies_leave_room_for_small_ones() {
+    fn large_requests_leave_space_for_small_ones() {
         let budget = Budget::new(1 << 20);
         let large: Vec<_> = std::iter::from_fn(|| budget.take(128 << 10)).collect();
         assert_eq!(large.len(), 6);

@@ -1,9 +1,111 @@
-//! The front ends: one folder for each protocol. They translate requests to [`raftkv_kv`], and decide
-//! nothing themselves. [`port`] finds out which protocol a client speaks.
+//! The client APIs. Each front end translates one protocol into calls on a [`Session`].
+//!
+//! ```text
+//!   client port ──▶ port ──▶ dispatch ──┬─▶ http ───┐
+//!                                       └─▶ etcd ───┼─▶ Api::session ──▶ raftkv_kv
+//!   Redis port ───────────────────────────▶ redis ──┘
+//! ```
+//!
+//! Front ends never import each other. They share [`Api`] and the other files in this directory.
 
+mod body;
 mod budget;
-pub mod etcd;
+mod client;
+mod dispatch;
+mod error;
+mod etcd;
 pub mod http;
 mod large_responses;
+pub mod origin;
 pub mod port;
 pub mod redis;
+mod response;
+#[cfg(test)]
+mod tests;
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use raftkv_kv::{Caller, Service, Session};
+
+use self::budget::Budget;
+use self::origin::OriginPolicy;
+use crate::metrics::{GrpcLabels, HttpLabels, Metrics};
+
+/// The etcd version that clients see. Kubernetes requests watch progress only from 3.5.13 on, and
+/// Patroni accepts only digits and dots.
+const ETCD_VERSION: &str = "3.5.21";
+
+/// The entry point for requests of every protocol. It identifies callers, opens their sessions,
+/// holds the limits and counts requests.
+#[derive(Debug)]
+pub struct Api {
+    /// Front ends read only the member's status from it. Data access needs [`Api::session`].
+    service: Service,
+    metrics: Arc<Metrics>,
+    origins: OriginPolicy,
+    limits: Limits,
+    requests: Budget,
+}
+
+impl Api {
+    pub fn new(service: Service, metrics: Arc<Metrics>, origins: OriginPolicy, limits: Limits) -> Arc<Self> {
+        Arc::new(Api { requests: Budget::new(limits.requests_bytes_max), service, metrics, origins, limits })
+    }
+
+    /// Identifies the client at `address`.
+    fn caller(&self, protocol: &'static str, address: SocketAddr) -> Caller {
+        Caller { protocol, address }
+    }
+
+    /// Returns the operations available to `caller`.
+    fn session<'a>(&'a self, caller: &'a Caller) -> Session<'a> {
+        self.service.by(caller)
+    }
+
+    fn count(&self, served: Served) {
+        match served {
+            Served::Http(labels) => self.metrics.http_requests.get_or_create(&labels).inc(),
+            Served::Grpc(labels) => self.metrics.grpc_requests.get_or_create(&labels).inc(),
+            Served::Redis { commands } => self.metrics.redis_commands.inc_by(commands as u64),
+        };
+    }
+}
+
+/// A served request or Redis pipeline, for the metrics.
+enum Served {
+    Http(HttpLabels),
+    Grpc(GrpcLabels),
+    Redis { commands: usize },
+}
+
+/// Limits on client connections and requests.
+#[derive(Debug, Clone)]
+pub struct Limits {
+    pub net: raftkv_net::Limits,
+    /// Request bytes in memory, across all protocols. Further requests are rejected.
+    pub requests_bytes_max: usize,
+    /// From the end of one request to the end of the next one's headers. On expiry, the connection
+    /// is closed.
+    pub header_timeout: Duration,
+    /// Between two chunks of a body. On expiry, the request gets 408.
+    pub body_idle_timeout: Duration,
+    /// From the first to the last chunk of a body. On expiry, the request gets 408.
+    pub body_timeout: Duration,
+    /// How long `/readyz` and `/status` wait for the node.
+    pub probe_timeout: Duration,
+}
+
+impl Default for Limits {
+    fn default() -> Self {
+        Limits {
+            net: raftkv_net::Limits::default(),
+            requests_bytes_max: 256 << 20,
+            header_timeout: Duration::from_secs(75),
+            body_idle_timeout: Duration::from_secs(10),
+            body_timeout: Duration::from_secs(60),
+            probe_timeout: Duration::from_secs(1),
+        }
+    }
+}

@@ -6,49 +6,51 @@ use std::ffi::OsString;
 use clap::Args;
 
 use super::client::Connection;
-use super::serve;
 
-/// Returns the program name, the command and its arguments. `typed` lacks the program name.
+/// The command that runs if the arguments name none.
+pub const DEFAULT_COMMAND: &str = "serve";
+
+/// Returns the program name, the command and its arguments, in this order.
 ///
 /// | typed | returned |
 /// |---|---|
 /// | `raftkv --id 1` | `raftkv serve --id 1` |
 /// | `raftkv -id 1` | `raftkv serve --id 1` |
 /// | `raftkv -ojson get my-key` | `raftkv get -ojson my-key` |
-pub fn in_order(typed: &[OsString]) -> Vec<OsString> {
-    let mut args = two_dashes(typed);
+pub fn normalize(typed: impl Iterator<Item = OsString>) -> Vec<OsString> {
+    let mut args = two_dashes(typed.skip(1));
     let flags = client_flags(&args);
-    let is_about_all =
+    let is_top_level_flag =
         args.first().is_some_and(|arg| ["-h", "--help", "-V", "--version"].iter().any(|flag| arg == flag));
     if args.get(flags).is_some_and(|arg| !arg.as_encoded_bytes().starts_with(b"-")) {
         args[..=flags].rotate_right(1);
-    } else if !is_about_all {
-        args.insert(0, serve::NAME.into());
+    } else if !is_top_level_flag {
+        args.insert(0, DEFAULT_COMMAND.into());
     }
     args.insert(0, "raftkv".into());
     args
 }
 
-/// Adds a second dash to flags such as `-id`, because Go programs like etcd accept both. `-ojson` is
-/// the only flag that needs its single dash.
-fn two_dashes(typed: &[OsString]) -> Vec<OsString> {
+/// Adds a second dash to flags such as `-id`, because Go programs like etcd accept both. `-ojson`
+/// is the only flag that needs its single dash.
+fn two_dashes(typed: impl Iterator<Item = OsString>) -> Vec<OsString> {
     let mut flags_end = false;
-    let rewrite = |arg: &OsString| {
+    let rewrite = |arg: OsString| {
         let bytes = arg.as_encoded_bytes();
         flags_end |= bytes == b"--";
         let is_word = bytes.len() > 2 && bytes[0] == b'-' && bytes[1].is_ascii_alphabetic();
         let is_output = bytes.starts_with(b"-o") && !bytes.starts_with(b"-output");
         if flags_end || !is_word || is_output {
-            return arg.clone();
+            return arg;
         }
         let mut long = OsString::from("-");
         long.push(arg);
         long
     };
-    typed.iter().map(rewrite).collect()
+    typed.map(rewrite).collect()
 }
 
-/// Returns how many arguments at the start are flags of the client, with their values.
+/// Returns how many leading arguments are client flags or their values.
 fn client_flags(args: &[OsString]) -> usize {
     let flags = Connection::augment_args(clap::Command::new("raftkv"));
     let mut count = 0;

@@ -1,5 +1,4 @@
-//! What all commands have in common that talk to a cluster: their flags, their errors and their exit
-//! codes.
+//! What all client commands share: the connection flags, the runtime and the printer.
 
 use std::fs;
 use std::io::{self, Read};
@@ -7,28 +6,20 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::Args;
-use raftkv_client::{Client, Error};
+use raftkv_client::Client;
 
-use super::exit::complain;
+use super::error::{CLIENT_EXIT_CODES, Failure, fail, warn};
 use super::printer::{Output, Printer};
-use crate::config::values::{one_of, time};
+use crate::config::values::{duration, one_of};
 
-const EXIT_CODES: &str = "\
-Exit codes:
-  0  done
-  1  the key does not exist, or a condition does not hold
-  2  wrong arguments
-  3  not applied: nothing was changed
-  4  the outcome is unknown or could not be printed: a write may have been applied";
-
-/// Limits of the time to live of keys and leases. The server has the same.
+/// TTL limits for keys and leases, the same as the server's.
 pub const TTL_MIN: Duration = Duration::from_millis(1);
 pub const TTL_MAX: Duration = Duration::from_secs(3660 * 24 * 3600);
 
 const TIMEOUT_MIN: Duration = Duration::from_millis(100);
 const TIMEOUT_MAX: Duration = Duration::from_secs(30);
 
-/// A command that asks a cluster.
+/// A command that sends requests to a cluster.
 pub trait Request: Args {
     async fn send(self, client: &Client, out: &mut Printer) -> Result<(), Failure>;
 }
@@ -36,7 +27,7 @@ pub trait Request: Args {
 // `Remote` and `Connection` have no doc comments, because clap would print them instead of the
 // command's.
 #[derive(Debug, Args)]
-#[command(after_long_help = EXIT_CODES)]
+#[command(after_long_help = CLIENT_EXIT_CODES)]
 pub struct Remote<R: Request> {
     #[command(flatten)]
     request: R,
@@ -46,32 +37,32 @@ pub struct Remote<R: Request> {
 
 #[derive(Debug, Args)]
 pub struct Connection {
-    /// URLs of some members, with commas between them. RAFTKV_ENDPOINTS sets them for all commands
-    /// except bench
+    /// Comma-separated client URLs of members. RAFTKV_ENDPOINTS sets them for all commands except
+    /// bench
     ///
-    /// If one fails, the client uses the next.
+    /// If an endpoint fails, the client tries the next.
     #[arg(long, global = true, env = "RAFTKV_ENDPOINTS", value_name = "URL,URL")]
     #[arg(default_value = "http://127.0.0.1:9121")]
     endpoints: String,
 
-    /// Time for a request with all its repeats, up to 30s
+    /// Request timeout, including retries, up to 30s
     #[arg(long, global = true, value_name = "TIME", default_value = "10s")]
-    #[arg(value_parser = time(TIMEOUT_MIN..=TIMEOUT_MAX))]
+    #[arg(value_parser = duration(TIMEOUT_MIN..=TIMEOUT_MAX))]
     timeout: Duration,
 
-    /// How to print results: plain for scripts, table with revisions, or json with one object per line
+    /// Output format: plain for scripts, table, or json with one object per line
     #[arg(short, long, global = true, value_name = "FORMAT", default_value = "plain", hide_possible_values = true)]
     #[arg(value_parser = one_of(&[("plain", Output::Plain), ("table", Output::Table), ("json", Output::Json)]))]
     output: Output,
 }
 
 impl<R: Request> Remote<R> {
-    /// Sends the request, prints the answer, and returns the exit code.
+    /// Sends the request, prints the response, and returns the exit code.
     pub fn run(self) -> ExitCode {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(Failure::Runtime);
         let outcome = runtime.and_then(|runtime| {
             let outcome = runtime.block_on(self.send());
-            // A host name may still be looked up, which can take long and no longer matters.
+            // Do not wait for a DNS lookup that is still running.
             runtime.shutdown_background();
             outcome
         });
@@ -79,59 +70,22 @@ impl<R: Request> Remote<R> {
             Ok(()) => ExitCode::SUCCESS,
             // The reader closed the pipe, as in `raftkv list | head`.
             Err(Failure::Output(error)) if error.kind() == io::ErrorKind::BrokenPipe => ExitCode::SUCCESS,
-            Err(failure) => complain(&failure, failure.exit_code()),
+            Err(failure) => fail(&failure, failure.exit_code()),
         }
     }
 
     async fn send(self) -> Result<(), Failure> {
         let Connection { endpoints, timeout, output } = self.connection;
-        let client = Client::new(&endpoints)?.timeout(timeout).on_retry(|error| {
-            complain(format_args!("{error}; still trying"), 0);
-        });
-        self.request.send(&client, &mut Printer::new(output)).await
+        let client =
+            Client::new(&endpoints)?.timeout(timeout).on_retry(|error| warn(format_args!("{error}; retrying")));
+        let mut out = Printer::new(output);
+        let sent = self.request.send(&client, &mut out).await;
+        // A failed command may have table rows to print, too.
+        sent.and(out.flush())
     }
 }
 
-/// Why a command failed.
-#[derive(Debug, thiserror::Error)]
-pub enum Failure {
-    #[error(transparent)]
-    Client(#[from] Error),
-    #[error("{0}")]
-    Usage(String),
-    /// A part of the work is done.
-    #[error("{done}, and then this failed: {error}. Run the command again")]
-    Partly { done: String, error: Error },
-    /// A file of the user cannot be written. Nothing was changed in the cluster.
-    #[error("{0}")]
-    File(String),
-    #[error("write to stdout: {0}")]
-    Output(#[from] io::Error),
-    #[error("the runtime does not start: {0}")]
-    Runtime(io::Error),
-}
-
-impl Failure {
-    pub fn no_key(key: &str) -> Self {
-        Error::NotFound(format!("the key {key:?} does not exist")).into()
-    }
-
-    pub fn no_successor() -> Self {
-        Error::NotApplied("not applied: no other voter is up".to_owned()).into()
-    }
-
-    fn exit_code(&self) -> u8 {
-        match self {
-            Failure::Client(Error::NotFound(_) | Error::Condition(_)) => 1,
-            Failure::Usage(_) | Failure::Client(Error::InvalidEndpoint(_)) => 2,
-            Failure::Client(Error::Rejected(_) | Error::NotApplied(_)) | Failure::File(_) | Failure::Runtime(_) => 3,
-            // A write was applied before its result could not be printed.
-            Failure::Client(Error::Unknown(_)) | Failure::Partly { .. } | Failure::Output(_) => 4,
-        }
-    }
-}
-
-/// Returns an argument, the content of `@FILE`, or stdin for `-`.
+/// Returns the argument itself, the contents of `@FILE`, or stdin for `-`.
 pub fn content(argument: &str) -> Result<Vec<u8>, Failure> {
     if argument == "-" {
         let mut content = Vec::new();

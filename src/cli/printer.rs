@@ -4,30 +4,37 @@ use std::collections::BTreeSet;
 use std::io::{self, IsTerminal, Write};
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
+use comfy_table::Table;
+use comfy_table::presets::ASCII_FULL_CONDENSED;
 use raftkv_client::{Entry, Event, Found};
 use serde_json::{Value, json};
 
-use super::client::Failure;
+use super::error::Failure;
+
+/// Longer table cells are truncated, because every row is padded to the widest one.
+const CELL_CHARS_MAX: usize = 200;
 
 /// How to print results.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Output {
-    /// Values as they are, for scripts.
+    /// Raw values, for scripts.
     Plain,
-    /// Columns with revisions.
+    /// Aligned columns with a header.
     Table,
     /// One JSON object per line.
     Json,
 }
 
-/// Prints results in the format that the user has chosen.
+/// Prints results in the selected format.
 pub struct Printer {
     output: Output,
     is_terminal: bool,
     out: io::StdoutLock<'static>,
+    /// The rows since the last flush. Column widths depend on all of them.
+    table: Option<Table>,
 }
 
-/// Returns a text without control characters, which could change what a terminal shows or does.
+/// Escapes control characters other than `kept`, which a terminal would interpret.
 pub fn escape(text: &[u8], kept: &[char]) -> String {
     let mut escaped = String::new();
     for c in String::from_utf8_lossy(text).chars() {
@@ -41,19 +48,20 @@ pub fn escape(text: &[u8], kept: &[char]) -> String {
 
 impl Printer {
     pub fn new(output: Output) -> Self {
-        Printer { output, is_terminal: io::stdout().is_terminal(), out: io::stdout().lock() }
+        Printer { output, is_terminal: io::stdout().is_terminal(), out: io::stdout().lock(), table: None }
     }
 
     pub fn is_terminal(&self) -> bool {
         self.is_terminal
     }
 
-    /// Returns a key or a value as a part of a line.
+    /// Formats a key or a value for use within a line.
     pub fn text(&self, text: &[u8]) -> String {
         if self.is_terminal { escape(text, &[]) } else { String::from_utf8_lossy(text).into_owned() }
     }
 
-    /// Prints JSON as one line. It has no control characters, except those in texts that JSON permits.
+    /// Prints JSON as one line. On a terminal, also escapes the control characters that JSON
+    /// allows.
     pub fn json(&mut self, json: &Value) -> io::Result<()> {
         let line = json.to_string();
         let escaped = |c: char| format!("\\u{:04x}", u32::from(c));
@@ -62,18 +70,19 @@ impl Printer {
         writeln!(self.out, "{line}")
     }
 
-    /// Prints a result: as JSON, as columns, or as the `plain` line if it is not empty.
+    /// Prints a result: as JSON, as a table of all its fields, or as the `plain` line unless it is
+    /// empty.
     pub fn result(&mut self, json: &Value, plain: &str) -> Result<(), Failure> {
+        let columns: Vec<&str> = json.as_object().into_iter().flatten().map(|(name, _)| name.as_str()).collect();
+        self.row(json, &columns, plain)
+    }
+
+    /// Like [`Printer::result`], but a table shows only `columns`: field paths such as `status/id`.
+    pub fn row(&mut self, json: &Value, columns: &[&str], plain: &str) -> Result<(), Failure> {
         match self.output {
             Output::Json => self.json(json)?,
             Output::Table => {
-                let fields = json.as_object().into_iter().flatten();
-                let fields = fields.map(|(name, value)| match value {
-                    Value::String(text) => format!("{name} {}", self.text(text.as_bytes())),
-                    other => format!("{name} {other}"),
-                });
-                let line = fields.collect::<Vec<_>>().join("   ");
-                writeln!(self.out, "{line}")?;
+                self.table.get_or_insert_with(|| table(columns)).add_row(cells(json, columns));
             }
             Output::Plain if plain.is_empty() => {}
             Output::Plain => writeln!(self.out, "{plain}")?,
@@ -81,7 +90,7 @@ impl Printer {
         Ok(())
     }
 
-    /// Prints the value of one key. Scripts get its bytes.
+    /// Prints the value of one key, as raw bytes unless stdout is a terminal.
     pub fn value(&mut self, key: &str, found: &Found) -> Result<(), Failure> {
         if self.output != Output::Plain {
             let mut json = json!({ "key": key, "mod_revision": found.revision });
@@ -100,17 +109,15 @@ impl Printer {
         let [key, value] = [&entry.key, &entry.value].map(|bytes| self.text(bytes));
         match self.output {
             Output::Json => self.json(&describe(entry))?,
-            Output::Table => {
-                let (revision, version) = (entry.mod_revision, entry.version);
-                writeln!(self.out, "{key:<32} {revision:>10} {version:>8}  {value}")?;
-            }
+            Output::Table if keys_only => self.row(&describe(entry), &["key", "mod_revision", "version"], "")?,
+            Output::Table => self.row(&describe(entry), &["key", "mod_revision", "version", "value"], "")?,
             Output::Plain if keys_only => writeln!(self.out, "{key}")?,
             Output::Plain => writeln!(self.out, "{key}\t{value}")?,
         }
         Ok(())
     }
 
-    /// Prints a change at once.
+    /// Prints a watch event immediately. A watch has no last row, so it is never a table.
     pub fn event(&mut self, event: &Event) -> Result<(), Failure> {
         let kind = if event.is_delete { "delete" } else { "put" };
         if self.output == Output::Json {
@@ -130,13 +137,44 @@ impl Printer {
         self.flush()
     }
 
-    /// Returns stdout, for bytes that are no text.
+    /// Returns stdout, for binary output.
     pub fn raw(&mut self) -> &mut dyn Write {
         &mut self.out
     }
 
+    /// Prints the pending table, if any, and flushes stdout.
     pub fn flush(&mut self) -> Result<(), Failure> {
+        if let Some(table) = self.table.take() {
+            writeln!(self.out, "{table}")?;
+        }
         Ok(self.out.flush()?)
+    }
+}
+
+fn table(columns: &[&str]) -> Table {
+    let names = columns.iter().filter_map(|path| path.rsplit('/').next());
+    let mut table = Table::new();
+    table.load_style(ASCII_FULL_CONDENSED).set_header(names.map(|name| name.replace('_', " ").to_uppercase()));
+    table
+}
+
+fn cells(json: &Value, columns: &[&str]) -> Vec<String> {
+    let field = |path: &&str| match json.get(format!("{path}_base64")) {
+        Some(encoded) => format!("base64:{}", cell(encoded)),
+        None => json.pointer(&format!("/{path}")).map(cell).unwrap_or_default(),
+    };
+    columns.iter().map(field).collect()
+}
+
+fn cell(value: &Value) -> String {
+    match value {
+        Value::Null => String::new(),
+        Value::Array(items) => items.iter().map(cell).collect::<Vec<_>>().join("\n"),
+        Value::String(text) => match text.char_indices().nth(CELL_CHARS_MAX) {
+            Some((end, _)) => escape(&text.as_bytes()[..end], &[]) + "…",
+            None => escape(text.as_bytes(), &[]),
+        },
+        other => other.to_string(),
     }
 }
 
@@ -157,5 +195,32 @@ fn set_bytes(json: &mut Value, name: &str, bytes: &[u8]) {
     match std::str::from_utf8(bytes) {
         Ok(text) => json[name] = text.into(),
         Err(_) => json[format!("{name}_base64")] = BASE64_STANDARD.encode(bytes).into(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn table_has_header_and_aligned_columns() {
+        let columns = ["key", "status/mod_revision"];
+        let mut printer = Printer::new(Output::Table);
+        for row in [json!({ "key": "greeting", "status": { "mod_revision": 7 } }), json!({ "key": "a" })] {
+            printer.row(&row, &columns, "").unwrap();
+        }
+        let lines: Vec<_> = printer.table.unwrap().lines().filter(|line| line.starts_with("| ")).collect();
+        assert_eq!(
+            lines,
+            ["| KEY      | MOD REVISION |", "| greeting | 7            |", "| a        |              |"]
+        );
+    }
+
+    #[test]
+    fn cells_are_escaped_and_truncated() {
+        let mut row = json!({ "key": "\x1b[2J\n", "long": "é".repeat(1000), "urls": ["a", "b"] });
+        set_bytes(&mut row, "value", b"\xff");
+        let truncated = "é".repeat(CELL_CHARS_MAX) + "…";
+        assert_eq!(cells(&row, &["key", "long", "urls", "value"]), [r"\u{1b}[2J\n", &truncated, "a\nb", "base64:/w=="]);
     }
 }

@@ -1,22 +1,21 @@
-//! Tests which command a line runs, with which settings, and how wrong lines are explained.
+//! Tests argument parsing: the selected command, its settings, and the errors.
 
 use std::path::PathBuf;
 use std::time::Duration;
 
-use raftkv_log::cluster::PeerUrl;
-use raftkv_log::replica::{Options, Start};
+use raftkv_log::{Options, PeerUrl, Start};
 
 use super::*;
-use crate::config::{Config, LogFormat};
-use crate::server::options;
-use crate::server::plan::Plan;
+use crate::config::Config;
+use crate::logs::LogFormat;
+use crate::server::plan::StartPlan;
 
-/// Parses the words after the program name. An error is the line that the user sees.
-pub fn parse(line: &str) -> Result<Command, String> {
+/// Parses the words after the program name. An error is the text that the user sees.
+fn parse(line: &str) -> Result<Command, String> {
     let words = ["raftkv"].into_iter().chain(line.split(' ').filter(|word| !word.is_empty()));
-    super::parse(words.map(OsString::from)).map_err(|exit| match exit {
-        Exit::Usage(line) => line,
-        Exit::Shown(text) => panic!("{text}"),
+    super::parse(words.map(OsString::from)).map_err(|error| {
+        assert!(error.use_stderr(), "{error}");
+        error.to_string()
     })
 }
 
@@ -43,26 +42,28 @@ fn defaults_start_one_node_on_port_9121() {
 
 /// The log is also a library, with defaults of its own.
 #[tokio::test]
-async fn defaults_are_those_of_the_log() {
+async fn defaults_match_the_log_library() {
     let config = serve("").unwrap();
     let (members, own_urls) = (config.cluster.clone(), Some(config.cluster[0].urls.clone()));
     let library = Options { own_urls, ..Options::new(1, Start::Bootstrap(members), config.data_dir()) };
-    let plan = Plan::first(&config).await.unwrap();
-    assert_eq!(format!("{:?}", options(&config, plan)), format!("{library:?}"));
+    let plan = StartPlan::first(&config).await.unwrap();
+    assert_eq!(format!("{:?}", plan.options(&config)), format!("{library:?}"));
 }
 
 #[tokio::test]
-async fn first_start_founds_or_joins() {
-    let plan = async |line: &str| Plan::first(&serve(line).unwrap()).await.map(|plan| format!("{:?}", plan.start));
-    let found = plan("--advertise-peer http://10.0.0.1:9021").await.unwrap();
-    assert!(found.starts_with("Found") && found.contains("10.0.0.1"), "{found}");
+async fn first_start_bootstraps_or_joins() {
+    let plan = async |line: &str| StartPlan::first(&serve(line).unwrap()).await.map(|plan| format!("{:?}", plan.start));
+    let planned = plan("--advertise-peer http://10.0.0.1:9021").await.unwrap();
+    assert!(planned.starts_with("Bootstrap") && planned.contains("10.0.0.1"), "{planned}");
     let listed = "--id 2 --cluster http://a:1,http://b:1";
-    for (flags, start) in [("", "Found"), ("--join", "Join"), ("--join=true", "Join"), ("--join false", "Found")] {
-        let found = plan(&format!("{flags} {listed}")).await.unwrap();
-        assert!(found.starts_with(start) && found.contains("\"a\""), "{flags}: {found}");
+    for (flags, start) in
+        [("", "Bootstrap"), ("--join", "Join"), ("--join=true", "Join"), ("--join false", "Bootstrap")]
+    {
+        let planned = plan(&format!("{flags} {listed}")).await.unwrap();
+        assert!(planned.starts_with(start) && planned.contains("\"a\""), "{flags}: {planned}");
     }
-    let refused = plan("--id 2 --join http://a:1").await.unwrap_err().to_string();
-    assert!(refused.contains("the cluster chooses the ID"), "{refused}");
+    let error = plan("--id 2 --join http://a:1").await.unwrap_err().to_string();
+    assert!(error.contains("the cluster assigns the ID"), "{error}");
 }
 
 #[test]
@@ -103,9 +104,26 @@ fn one_dash_flags_work_as_in_go() {
     assert_eq!(serve("-data-dir=x").unwrap().data_dir(), PathBuf::from("x"));
 }
 
-/// Users of kubectl type the flags first.
 #[test]
-fn client_flags_may_stand_before_the_command() {
+fn durations_accept_fractions_and_mixed_units() {
+    for (text, millis) in
+        [("0s", 0), ("250ms", 250), ("1.5s", 1500), ("5m", 300_000), ("1h30m", 5_400_000), ("2d", 172_800_000)]
+    {
+        let config = serve(&format!("--snapshot-interval {text}")).unwrap();
+        assert_eq!(config.snapshot_interval, Duration::from_millis(millis), "{text}");
+    }
+}
+
+#[test]
+fn sizes_accept_fractions_and_decimal_units() {
+    for (text, bytes) in [("0", 0), ("65537", 65_537), ("64KiB", 64 << 10), ("1MB", 1_000_000), ("1.5GiB", 3 << 29)] {
+        assert_eq!(serve(&format!("--history-bytes {text}")).unwrap().history_bytes, Some(bytes), "{text}");
+    }
+}
+
+/// kubectl users type the flags first.
+#[test]
+fn client_flags_may_precede_the_command() {
     for line in ["get k -ojson --timeout 2s", "-ojson --timeout=2s get k", "-o json get k --timeout 2s"] {
         let get = parse(line).unwrap();
         assert_eq!(format!("{get:?}"), format!("{:?}", parse("get k --output json --timeout 2s").unwrap()), "{line}");
@@ -114,98 +132,92 @@ fn client_flags_may_stand_before_the_command() {
     assert!(matches!(parse("-id 1 --data-dir get").unwrap(), Command::Serve(_)), "a directory can have any name");
 }
 
-/// The line names the flag, the wrong value and a valid one.
+/// The error names the flag, the invalid value and a valid one.
 #[test]
-fn invalid_argument_is_explained_in_one_line() {
+fn invalid_argument_is_explained() {
     let urls: Vec<String> = (1..18).map(|port| format!("http://a:{port}")).collect();
     let seventeen_urls = format!("--cluster {}", urls.join("+"));
     for (typed, parts) in [
-        ("--id 0", ["--id \"0\"", "from 1"]),
-        ("--id -1", ["--id \"-1\"", "from 1"]),
-        ("--id +1", ["--id \"+1\"", "from 1"]),
-        ("--id 99999999999999999999", ["--id \"99999999999999999999\"", "from 1"]),
-        ("--id", ["--id has no value", "--id <ID>"]),
-        ("--id --port 1", ["--id has no value", "--id <ID>"]),
-        ("--cluster=", ["--cluster \"\"", "entry 1 lacks a URL"]),
-        ("--cluster http://a:1,", ["--cluster \"http://a:1,\"", "entry 2 lacks a URL"]),
-        ("--cluster http://a:1+", ["--cluster \"http://a:1+\"", "entry 1 lacks a URL"]),
+        ("--id 0", ["'0' for '--id", "from 1"]),
+        ("--id -1", ["'-1' for '--id", "from 1"]),
+        ("--id +1", ["'+1' for '--id", "from 1"]),
+        ("--id 99999999999999999999", ["'99999999999999999999' for '--id", "from 1"]),
+        ("--id", ["a value is required", "--id <ID>"]),
+        ("--id --port 1", ["a value is required", "--id <ID>"]),
+        ("--cluster=", ["'' for '--cluster", "entry 1 lacks a URL"]),
+        ("--cluster http://a:1,", ["'http://a:1,' for '--cluster", "entry 2 lacks a URL"]),
+        ("--cluster http://a:1+", ["'http://a:1+' for '--cluster", "entry 1 lacks a URL"]),
         ("--cluster http://a:1,http://A:01", ["--cluster", "http://a:1 is listed twice"]),
         ("--cluster http://a:1+http://a:1", ["--cluster", "http://a:1 is listed twice"]),
         (&seventeen_urls, ["--cluster", "entry 1 has more than 16 URLs"]),
         ("--cluster http://a:1/", ["\"http://a:1/\" has a path", "looks like http://"]),
         ("--cluster a:1", ["\"a:1\" does not start", "looks like http://"]),
-        ("--port 65536", ["--port \"65536\"", "from 0 to 65535"]),
-        ("--port http", ["--port \"http\"", "from 0 to 65535"]),
-        ("--listen 80", ["--listen \"80\": no port", "use HOST:PORT"]),
-        ("--listen :80", ["--listen \":80\": no valid host", "0.0.0.0:9121"]),
-        ("--listen ::1:80", ["--listen \"::1:80\": no valid host", "[::1]:9121"]),
-        ("--listen a:-1", ["--listen \"a:-1\": no valid port", "use HOST:PORT"]),
-        ("--allow-origin kv.example", ["--allow-origin \"kv.example\"", "https://HOST"]),
+        ("--port 65536", ["'65536' for '--port", "from 0 to 65535"]),
+        ("--port http", ["'http' for '--port", "from 0 to 65535"]),
+        ("--listen 80", ["'80' for '--listen <HOST:PORT>': missing port", "use HOST:PORT"]),
+        ("--listen :80", ["':80' for '--listen <HOST:PORT>': invalid host", "0.0.0.0:9121"]),
+        ("--listen ::1:80", ["'::1:80' for '--listen <HOST:PORT>': invalid host", "[::1]:9121"]),
+        ("--listen a:-1", ["'a:-1' for '--listen <HOST:PORT>': invalid port", "use HOST:PORT"]),
+        ("--allow-origin kv.example", ["'kv.example' for '--allow-origin", "https://HOST"]),
         ("--allow-origin https://a,https://b/c", ["\"https://b/c\" is not an origin", "https://HOST"]),
-        ("--listen-peer http://a:1", ["--listen-peer \"http://a:1\": no valid host", "use HOST:PORT"]),
-        ("--name=", ["--name \"\"", "use 1 to 253 bytes"]),
+        ("--listen-peer http://a:1", ["'http://a:1' for '--listen-peer <HOST:PORT>': invalid host", "use HOST:PORT"]),
+        ("--name=", ["'' for '--name", "use 1 to 253 bytes"]),
         ("--advertise-client https://a:1,b", ["\"b\" does not start", "looks like http://"]),
-        ("--data-dir=", ["--data-dir has no value", "<DIR>"]),
-        ("--tick 100", ["--tick \"100\"", "from 1ms to 10s"]),
-        ("--tick 0ms", ["--tick \"0ms\"", "from 1ms to 10s"]),
-        ("--tick 11s", ["--tick \"11s\"", "from 1ms to 10s"]),
-        ("--tick 1.5s", ["--tick \"1.5s\"", "like 100ms, 5s or 1m"]),
-        ("--tick s", ["--tick \"s\"", "like 100ms, 5s or 1m"]),
+        ("--data-dir=", ["a value is required", "--data-dir <DIR>"]),
+        ("--tick 100", ["'100' for '--tick", "from 1ms to 10s"]),
+        ("--tick 0ms", ["'0ms' for '--tick", "from 1ms to 10s"]),
+        ("--tick 11s", ["'11s' for '--tick", "from 1ms to 10s"]),
+        ("--tick 1.5ms", ["'1.5ms' for '--tick", "whole milliseconds"]),
+        ("--tick s", ["'s' for '--tick", "like 100ms, 5s or 1h30m"]),
         ("--tick 18446744073709551615m", ["--tick", "from 1ms to 10s"]),
-        ("--election-ticks 2", ["--election-ticks \"2\"", "from 3 to 1000"]),
-        ("--election-ticks 1001", ["--election-ticks \"1001\"", "from 3 to 1000"]),
-        ("--request-timeout 99ms", ["--request-timeout \"99ms\"", "from 100ms to 10m"]),
-        ("--request-timeout 11m", ["--request-timeout \"11m\"", "from 100ms to 10m"]),
-        ("--max-value-bytes 0", ["--max-value-bytes \"0\"", "from 1 to 4MiB"]),
-        ("--max-value-bytes 4194305", ["--max-value-bytes \"4194305\"", "from 1 to 4MiB"]),
-        ("--max-value-bytes 1MB", ["--max-value-bytes \"1MB\"", "64KiB or 1MiB"]),
-        ("--wal-segment-bytes 15MiB", ["--wal-segment-bytes \"15MiB\"", "from 16MiB to 1GiB"]),
-        ("--log-format xml", ["--log-format \"xml\"", "use text or json"]),
-        ("--log-format TEXT\n", ["--log-format \"TEXT\\n\"", "use text or json"]),
-        ("--tik 1s", ["unknown flag \"--tik\"", "did you mean --tick?"]),
-        ("-prot 1", ["unknown flag \"-prot\"", "did you mean --port?"]),
-        ("--qqqq", ["unknown flag \"--qqqq\"", "--help"]),
-        ("-x", ["unknown flag \"-x\"", "--help"]),
-        ("--join=yes", ["--join \"yes\"", "use the client URL of a member"]),
-        ("--revision 5 get k", ["--revision needs a command in front", "--help"]),
-        ("-o json", ["-o needs a command in front", "--help"]),
-        ("--id 1 get my-key", ["unexpected argument \"get\"", "a command comes first"]),
-        ("-- id", ["unexpected argument \"id\"", "--help"]),
-        ("--help=me", ["--help takes no value", "\"me\""]),
+        ("--election-ticks 2", ["'2' for '--election-ticks", "from 3 to 1000"]),
+        ("--election-ticks 1001", ["'1001' for '--election-ticks", "from 3 to 1000"]),
+        ("--request-timeout 99ms", ["'99ms' for '--request-timeout", "from 100ms to 10m"]),
+        ("--request-timeout 11m", ["'11m' for '--request-timeout", "from 100ms to 10m"]),
+        ("--max-value-bytes 0", ["'0' for '--max-value-bytes", "from 1 B to 4 MiB"]),
+        ("--max-value-bytes 4194305", ["'4194305' for '--max-value-bytes", "from 1 B to 4 MiB"]),
+        ("--max-value-bytes 1XB", ["'1XB' for '--max-value-bytes", "64KiB or 1.5GiB"]),
+        ("--wal-segment-bytes 15MiB", ["'15MiB' for '--wal-segment-bytes", "from 16 MiB to 1 GiB"]),
+        ("--log-format xml", ["'xml' for '--log-format", "text, json"]),
+        ("--tik 1s", ["unexpected argument '--tik'", "'--tick'"]),
+        ("-prot 1", ["unexpected argument '--prot'", "'--port'"]),
+        ("--qqqq", ["unexpected argument '--qqqq'", "--help"]),
+        ("-x", ["unexpected argument '-x'", "--help"]),
+        ("--join=yes", ["'yes' for '--join", "use the client URL of a member"]),
+        ("--revision 5 get k", ["unexpected argument '--revision'", "--help"]),
+        ("-o json", ["unexpected argument '-o'", "--help"]),
+        ("--id 1 get my-key", ["unexpected argument 'get'", "--help"]),
+        ("-- id", ["unexpected argument 'id'", "--help"]),
+        ("--help=me", ["unexpected value 'me'", "--help"]),
     ] {
-        let line = serve(typed).expect_err(typed);
-        assert!(parts.iter().all(|part| line.contains(part)) && !line.contains('\n'), "{typed}: {line}");
+        let error = serve(typed).expect_err(typed);
+        assert!(parts.iter().all(|part| error.contains(part)), "{typed}: {error}");
     }
 }
 
 #[test]
-fn wrong_client_argument_is_explained() {
-    for (line, expected) in [
-        ("get k -o yaml", "--output \"yaml\": use plain, table or json"),
-        ("get k -o", "--output has no value; use plain, table or json"),
-        ("completions sh", "shell \"sh\": use bash, elvish, fish, powershell or zsh"),
-        ("lease revoke abc", "id \"abc\": use a whole number"),
-        ("incr k x", "by \"x\": use a whole number"),
-        ("get k --revision x", "--revision \"x\": use a whole number"),
-        ("get a b", "unexpected argument \"b\"; usage: raftkv get [OPTIONS] <KEY>"),
-        ("put k hello world", "unexpected argument \"world\"; usage: raftkv put [OPTIONS] <KEY> <VALUE>"),
-        ("put", "<KEY> and <VALUE> are missing; usage: raftkv put <KEY> <VALUE>"),
-        ("put k", "<VALUE> is missing; usage: raftkv put <KEY> <VALUE>"),
-        ("delete k", "unknown command \"delete\"; did you mean del?"),
-        ("gte k", "unknown command \"gte\"; did you mean get?"),
-        ("lease gran 5s", "unknown command \"gran\"; did you mean grant?"),
-        ("rm k", "unknown command \"rm\"; --help lists them"),
-        ("lease", "a command is missing after \"lease\"; --help lists them"),
-        ("lease --timeout 5s", "a command is missing after \"lease\"; --help lists them"),
-        ("help serve get", "unknown command \"get\"; --help lists them"),
-        ("put a -abc", "unknown flag \"-abc\"; --help lists them; put -- before a value that starts with a dash"),
-        ("status -abc", "unknown flag \"-abc\"; --help lists them"),
-        ("put k v --ttl 5", "--ttl \"5\": use a time like 100ms, 5s or 1m, from 1ms to 3660d"),
-        ("lease grant 3661d", "ttl \"3661d\": use a time like 100ms, 5s or 1m, from 1ms to 3660d"),
-        ("put k v --ttl 5s --lease 3", "--ttl <TIME> cannot be used with --lease <ID>"),
-        ("get k --endpoint x", "unknown flag \"--endpoint\"; did you mean --endpoints?"),
+fn invalid_client_argument_is_explained() {
+    for (typed, parts) in [
+        ("get k -o yaml", ["'yaml' for '--output", "plain, table, json"]),
+        ("get k -o", ["a value is required for '--output", "plain, table, json"]),
+        ("completions sh", ["'sh' for '<SHELL>'", "bash, elvish, fish, powershell, zsh"]),
+        ("lease revoke abc", ["'abc' for '<ID>'", "invalid digit"]),
+        ("incr k x", ["'x' for '[BY]'", "invalid digit"]),
+        ("get k --revision x", ["'x' for '--revision", "invalid digit"]),
+        ("put k hello world", ["unexpected argument 'world'", "raftkv put [OPTIONS] <KEY> <VALUE>"]),
+        ("put k", ["not provided:\n  <VALUE>", "raftkv put <KEY> <VALUE>"]),
+        ("delete k", ["unrecognized subcommand 'delete'", "'del'"]),
+        ("lease gran 5s", ["unrecognized subcommand 'gran'", "'grant'"]),
+        ("lease", ["Usage: raftkv lease", "grant"]),
+        ("lease --timeout 5s", ["requires a subcommand", "grant"]),
+        ("put a -abc", ["unexpected argument '--abc'", "--help"]),
+        ("put k v --ttl 5", ["'5' for '--ttl", "use a duration like 100ms"]),
+        ("lease grant 3661d", ["'3661d' for '<TTL>'", "from 1ms to 10years"]),
+        ("put k v --ttl 5s --lease 3", ["'--ttl <TIME>' cannot be used with", "'--lease <ID>'"]),
+        ("get k --endpoint x", ["unexpected argument '--endpoint'", "'--endpoints'"]),
     ] {
-        assert_eq!(parse(line).unwrap_err(), expected, "{line}");
+        let error = parse(typed).expect_err(typed);
+        assert!(parts.iter().all(|part| error.contains(part)), "{typed}: {error}");
     }
     parse("put a -- -abc").unwrap();
 }
@@ -226,7 +238,7 @@ fn every_command_and_argument_is_described() {
 /// Only a first start needs an ID in the list. A member that joined later restarts with any
 /// list.
 #[test]
-fn unlisted_id_is_refused_by_the_server_only() {
+fn unlisted_id_is_rejected_by_the_server_only() {
     let config = serve("--id 4 --cluster http://a:1,http://b:1").unwrap();
     let error = config.initial_urls().unwrap_err().to_string();
     assert!(error.contains("--id 4") && error.contains("members 1 to 2"), "{error}");

@@ -1,20 +1,20 @@
-//! Parsers for the values of flags. Each error says which values are valid.
+//! Parsers for flag values. Each error says which values are valid.
 
-use std::fmt::{self, Display};
+use std::fmt::Display;
 use std::ops::RangeInclusive;
 use std::str::FromStr;
 use std::time::Duration;
 
+use bytesize::ByteSize;
 use clap::builder::{OsStringValueParser, PossibleValuesParser, TypedValueParser};
+use raftkv_log::{ClientUrl, HOST_BYTES_MAX, Member, PeerUrl, URLS_MAX};
 
-use super::Join;
-use crate::origin::Origin;
-use raftkv_log::cluster::{ClientUrl, HOST_BYTES_MAX, Member, PeerUrl, URLS_MAX};
+use crate::api::origin::Origin;
 
-/// The longest name of a member, which is a host name by default.
+/// The longest member name. The default name is the host name.
 const NAME_BYTES_MAX: usize = HOST_BYTES_MAX;
 
-/// Makes a clap parser from `parse`.
+/// Turns `parse` into a clap parser whose errors name the flag, even for invalid UTF-8.
 pub fn value<T>(
     parse: impl Fn(&str) -> Result<T, String> + Clone + Send + Sync + 'static,
 ) -> impl TypedValueParser<Value = T>
@@ -23,7 +23,7 @@ where
 {
     OsStringValueParser::new().try_map(move |raw| match raw.to_str() {
         Some(text) => parse(text),
-        None => Err("is not UTF-8".to_owned()),
+        None => Err("not valid UTF-8".to_owned()),
     })
 }
 
@@ -37,7 +37,7 @@ pub fn one_of<T: Clone + Send + Sync + 'static>(
     })
 }
 
-/// Accepts a whole number within a range.
+/// Accepts an integer within a range.
 pub fn number<T>(range: RangeInclusive<T>) -> impl TypedValueParser<Value = T>
 where
     T: Clone + Display + FromStr + PartialOrd + Send + Sync + 'static,
@@ -45,36 +45,26 @@ where
     value(move |text| {
         digits(text)
             .filter(|number| range.contains(number))
-            .ok_or_else(|| format!("use a whole number from {} to {}", range.start(), range.end()))
+            .ok_or_else(|| format!("use an integer from {} to {}", range.start(), range.end()))
     })
 }
 
-/// Accepts any whole number of its type.
-pub fn whole<T: Clone + FromStr + Send + Sync + 'static>() -> impl TypedValueParser<Value = T> {
-    value(|text| text.parse().map_err(|_| "use a whole number".to_owned()))
-}
-
-const TIME_UNITS: &[(&str, u64)] = &[("ms", 1), ("s", 1000), ("m", 60_000), ("h", 3_600_000), ("d", 24 * 3_600_000)];
-
-/// Accepts a time within a range, such as `100ms`.
-pub fn time(range: RangeInclusive<Duration>) -> impl TypedValueParser<Value = Duration> {
-    let shown = |time: &Duration| Quantity { amount: time.as_millis() as u64, units: TIME_UNITS };
-    value(move |text| {
-        quantity(text, TIME_UNITS).map(Duration::from_millis).filter(|time| range.contains(time)).ok_or_else(|| {
-            format!("use a time like 100ms, 5s or 1m, from {} to {}", shown(range.start()), shown(range.end()))
-        })
+/// Accepts a duration within a range, such as `100ms` or `1h30m`.
+pub fn duration(range: RangeInclusive<Duration>) -> impl TypedValueParser<Value = Duration> {
+    let [min, max] = [*range.start(), *range.end()].map(humantime::format_duration);
+    value(move |text| match humantime::parse_duration(text) {
+        Ok(duration) if !duration.subsec_nanos().is_multiple_of(1_000_000) => Err("use whole milliseconds".to_owned()),
+        Ok(duration) if range.contains(&duration) => Ok(duration),
+        _ => Err(format!("use a duration like 100ms, 5s or 1h30m, from {min} to {max}")),
     })
 }
 
-const BYTE_UNITS: &[(&str, u64)] = &[("", 1), ("KiB", 1 << 10), ("MiB", 1 << 20), ("GiB", 1 << 30)];
-
-/// Accepts a number of bytes within a range, such as `64KiB`.
+/// Accepts a size within a range, such as `65536` or `1.5GiB`.
 pub fn bytes(range: RangeInclusive<u64>) -> impl TypedValueParser<Value = u64> {
-    let shown = |amount: &u64| Quantity { amount: *amount, units: BYTE_UNITS };
-    value(move |text| {
-        quantity(text, BYTE_UNITS).filter(|bytes| range.contains(bytes)).ok_or_else(|| {
-            format!("use a size like 65536, 64KiB or 1MiB, from {} to {}", shown(range.start()), shown(range.end()))
-        })
+    let [min, max] = [*range.start(), *range.end()].map(ByteSize);
+    value(move |text| match text.parse() {
+        Ok(ByteSize(bytes)) if range.contains(&bytes) => Ok(bytes),
+        _ => Err(format!("use a size like 65536, 64KiB or 1.5GiB, from {min:.0} to {max:.0}")),
     })
 }
 
@@ -112,11 +102,11 @@ pub fn peer_urls(text: &str) -> Result<Vec<PeerUrl>, String> {
 pub fn own_urls(text: &str) -> Result<Vec<PeerUrl>, String> {
     match &mut members(text)?[..] {
         [member] => Ok(std::mem::take(&mut member.urls)),
-        _ => Err("use the URLs of this member only, with + between them".to_owned()),
+        _ => Err("use the URLs of this member only, separated by +".to_owned()),
     }
 }
 
-/// Parses the URLs at which clients reach a member.
+/// Parses a member's client URLs.
 pub fn client_urls(text: &str) -> Result<Vec<ClientUrl>, String> {
     let urls: Vec<_> =
         text.split(',').map(ClientUrl::parse).collect::<Result<_, _>>().map_err(|error| error.to_string())?;
@@ -143,19 +133,30 @@ pub fn origins(text: &str) -> Result<Vec<Origin>, String> {
 pub fn id(text: &str) -> Result<u64, String> {
     match digits(text) {
         Some(id) if id != 0 => Ok(id),
-        _ => Err("use a whole number from 1, this member's place in --cluster".to_owned()),
+        _ => Err("use an integer from 1, this member's position in --cluster".to_owned()),
     }
 }
 
 pub fn host_port(text: &str) -> Result<String, String> {
-    let wrong = |why| format!("{why}; use HOST:PORT, for example 127.0.0.1:9121, 0.0.0.0:9121 or [::1]:9121");
-    let (host, port) = text.rsplit_once(':').ok_or_else(|| wrong("no port"))?;
+    let invalid = |why| format!("{why}; use HOST:PORT, for example 127.0.0.1:9121, 0.0.0.0:9121 or [::1]:9121");
+    let (host, port) = text.rsplit_once(':').ok_or_else(|| invalid("missing port"))?;
     // Accept the same hosts as in a peer URL, and all interfaces.
     if !["0.0.0.0", "[::]"].contains(&host) {
-        PeerUrl::parse(&format!("http://{host}:1")).map_err(|_| wrong("no valid host"))?;
+        PeerUrl::parse(&format!("http://{host}:1")).map_err(|_| invalid("invalid host"))?;
     }
-    digits::<u16>(port).ok_or_else(|| wrong("no valid port"))?;
+    digits::<u16>(port).ok_or_else(|| invalid("invalid port"))?;
     Ok(text.to_owned())
+}
+
+/// What a first start with `--join` does.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Join {
+    No,
+    /// Joins the cluster in `--cluster`, to which an operator has added this member, as in
+    /// raftexample.
+    Listed,
+    /// Joins through the member with this client URL.
+    Through(PeerUrl),
 }
 
 /// Parses the client URL of a member to join, or `true` or `false`.
@@ -169,31 +170,7 @@ pub fn join(text: &str) -> Result<Join, String> {
     }
 }
 
-/// Parses a whole number that is followed by one of the `units`.
-fn quantity(text: &str, units: &[(&str, u64)]) -> Option<u64> {
-    let end = text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len());
-    let (number, unit) = text.split_at(end);
-    let (_, factor) = units.iter().find(|(name, _)| *name == unit)?;
-    digits::<u64>(number)?.checked_mul(*factor)
-}
-
-/// Prints an amount in the largest unit that divides it, and 0 in the first. The first of the `units`
-/// is 1, and they increase.
-struct Quantity {
-    amount: u64,
-    units: &'static [(&'static str, u64)],
-}
-
-impl Display for Quantity {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let divides = |factor: u64| self.amount.is_multiple_of(factor) && self.amount >= factor;
-        let largest = self.units.iter().rev().find(|(_, factor)| *factor == 1 || divides(*factor));
-        let (unit, factor) = largest.expect("the first unit is 1");
-        write!(f, "{}{unit}", self.amount / factor)
-    }
-}
-
-/// Parses a number of digits only. `str::parse` alone would accept a plus sign.
+/// Parses an unsigned integer. `str::parse` alone would accept a plus sign.
 fn digits<T: FromStr>(text: &str) -> Option<T> {
     text.bytes().all(|byte| byte.is_ascii_digit()).then(|| text.parse().ok()).flatten()
 }

@@ -1,30 +1,25 @@
-//! Says what a data directory or a file holds, and what can be saved of it.
+//! Reports what a data directory or a file contains, and how much of it is recoverable.
 
 use std::fs::File;
 use std::io::Read;
 use std::path::Path;
 
-use raftkv_log::cluster::LogPosition;
-use raftkv_log::replica::StartError;
-use raftkv_log::replica::rescue::{self, Contents, Saved};
-use raftkv_log::wal;
-use raftkv_log::wal::disk::RealDisk;
-use raftkv_log::wal::identity::Identity;
-use raftkv_log::wal::snapshot::Meta;
-
-use super::Error;
 use raftkv_kv::store::{State, read_corrupt};
+use raftkv_log::offline::{self, Contents, SnapshotFile};
+use raftkv_log::{LogPosition, StartError, WalError};
 
-/// What was found.
+use super::{Error, Summary};
+
+/// The result of an inspection.
 pub struct Findings {
-    /// For people, one per line.
+    /// The human-readable report.
     pub lines: Vec<String>,
-    /// The keys that can be saved.
+    /// The recoverable state.
     pub state: Option<State>,
     pub is_corrupt: bool,
 }
 
-/// Looks at a data directory, a snapshot or a backup, without changing it.
+/// Inspects a data directory, a snapshot or a backup, without changing it.
 pub fn inspect(path: &Path) -> Result<Findings, Error> {
     if !path.exists() {
         return Err(Error::Missing(path.to_owned()));
@@ -34,66 +29,60 @@ pub fn inspect(path: &Path) -> Result<Findings, Error> {
 
 fn directory(path: &Path) -> Result<Findings, Error> {
     let mut lines = Vec::new();
-    let identity = match Identity::load(&RealDisk, path) {
-        Ok(Some(identity)) => {
-            let store = identity.cluster_id.map_or_else(String::new, |store| format!(", store {store}"));
-            let removed = if identity.is_removed { ", removed from the cluster" } else { "" };
-            lines.push(format!(
-                "member {} of cluster {:016x}{store}{removed}",
-                identity.member, identity.bootstrap_hash
-            ));
-            Some(identity)
+    let has_identity = match raftkv_log::owner(path) {
+        Ok(Some(owner)) => {
+            let cluster = owner.cluster_id.map_or_else(String::new, |id| format!(" of cluster {id}"));
+            let removed = if owner.is_removed { ", removed from the cluster" } else { "" };
+            lines.push(format!("member {}{cluster}, bootstrap hash {:016x}{removed}", owner.id, owner.bootstrap_hash));
+            true
         }
         Ok(None) => return Err(StartError::NothingToResume { data_dir: path.to_owned() }.into()),
         Err(error) => {
             lines.push(format!("identity: {error}"));
-            None
+            false
         }
     };
-    let Contents { entries, segments, corruption, snapshots } = rescue::contents(path)?;
+    let Contents { entries, segments, corruption, snapshots, .. } = offline::contents(path)?;
     lines.push(match entries {
         Some((first, LogPosition { term, index })) => {
             format!("log: entries {first} to {index}, term {term}, in {segments} files")
         }
         None => format!("log: no entries, in {segments} files"),
     });
-    let mut is_corrupt = identity.is_none() || corruption.is_some();
+    let mut is_corrupt = !has_identity || corruption.is_some();
     lines.extend(corruption.map(|corruption| format!("log: {corruption}")));
-    for (place, file) in &snapshots {
-        let state = match rescue::verify_backup(file) {
-            Ok(_) => "intact".to_owned(),
+    for (position, file) in &snapshots {
+        let state = match offline::verify_snapshot(file) {
+            Ok(()) => "intact".to_owned(),
             Err(error) => {
                 is_corrupt = true;
                 error.to_string()
             }
         };
-        lines.push(format!("snapshot of entry {}, term {}: {state}", place.index, place.term));
+        lines.push(format!("snapshot of entry {}, term {}: {state}", position.index, position.term));
     }
-    let unknown = Identity { member: 1, ..Identity::default() };
-    match rescue::save::<State>(path, identity.as_ref().unwrap_or(&unknown)) {
-        Ok(Saved { meta, state, corruption }) => {
-            // The lines above name all other damage.
+    match offline::salvage::<State>(path) {
+        Ok(salvaged) => {
+            // All other corruption is reported above.
             if let Some(gap) =
-                corruption.iter().find(|corruption| matches!(corruption, wal::Error::SnapshotMissing { .. }))
+                salvaged.corruption.iter().find(|error| matches!(error, WalError::SnapshotMissing { .. }))
             {
                 is_corrupt = true;
                 lines.push(format!("snapshots: {gap}"));
             }
-            let state = state.state().clone();
-            lines.push(format!("can be saved: {}", describe(&meta, &state)));
+            lines.push(format!("recoverable: {}", describe(salvaged.position(), &salvaged.state)));
             if is_corrupt {
-                let advice = "if the other members have a majority, replace this one; if not, ";
-                // A rescue needs to know whose directory it is.
-                let rescue = match &identity {
-                    Some(_) => "see raftkv recover --help",
-                    None => "raftkv inspect --keys prints all keys, for another cluster",
+                // Disaster recovery needs the member's identity.
+                let advice = match has_identity {
+                    true => "see raftkv recover --help",
+                    false => "raftkv inspect --keys prints all keys, to load into another cluster",
                 };
-                lines.push(format!("{advice}{rescue}"));
+                lines.push(format!("if the other members have a quorum, replace this one; if not, {advice}"));
             }
-            Ok(Findings { lines, state: Some(state), is_corrupt })
+            Ok(Findings { lines, state: Some(salvaged.state), is_corrupt })
         }
         Err(error) => {
-            lines.push(format!("nothing can be saved: {error}"));
+            lines.push(format!("nothing is recoverable: {error}"));
             Ok(Findings { lines, state: None, is_corrupt: true })
         }
     }
@@ -103,29 +92,26 @@ fn file(path: &Path) -> Result<Findings, Error> {
     let mut magic = [0; 8];
     let opened = File::open(path).and_then(|mut file| file.read_exact(&mut magic));
     if opened.is_ok() && magic == *b"raftkvW\n" {
-        return Err(Error::PartOfLog(path.to_owned()));
+        return Err(Error::WalSegment(path.to_owned()));
     }
-    let (meta, image) = rescue::open_data(path)?;
-    let (state, corruption) = read_corrupt(image);
+    let SnapshotFile { position, cluster_id, data, .. } = offline::open_snapshot(path)?;
+    let (state, corruption) = read_corrupt(data);
     let is_corrupt = corruption.is_some();
-    let mut lines = vec![format!(
-        "backup or snapshot of store {}",
-        meta.cluster_id.map_or_else(String::new, |store| store.to_string())
-    )];
+    let cluster = cluster_id.map_or_else(String::new, |id| format!(" of cluster {id}"));
+    let mut lines = vec![format!("backup or snapshot{cluster}")];
     lines.push(match &corruption {
-        None => format!("intact: {}", describe(&meta, &state)),
+        None => format!("intact: {}", describe(position, &state)),
         Some(corruption) => format!("{corruption}"),
     });
     if is_corrupt {
         lines.push(format!(
-            "raftkv restore refuses it; raftkv inspect --keys prints the {} keys before the damage",
+            "raftkv restore rejects it; raftkv inspect --keys prints the {} keys before the corruption",
             state.len()
         ));
     }
     Ok(Findings { lines, state: Some(state), is_corrupt })
 }
 
-fn describe(meta: &Meta, state: &State) -> String {
-    let (keys, leases, revision) = (state.len(), state.leases().len(), state.revision());
-    format!("{keys} keys and {leases} leases at revision {revision}, up to entry {}, term {}", meta.index, meta.term)
+fn describe(position: LogPosition, state: &State) -> String {
+    format!("{}, up to entry {}, term {}", Summary::of(state), position.index, position.term)
 }

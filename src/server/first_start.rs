@@ -1,38 +1,33 @@
-//! Explains in the log why a first start waits: other members do not answer, or they belong to another
-//! cluster.
+//! Logs why a first start has no leader: its peers are unreachable, or belong to another cluster.
 
 use std::path::Path;
 use std::time::Duration;
 
-use raftkv_log::channel::Leadership;
-use raftkv_log::cluster::{Introduction, Member, PeerUrl, bootstrap_hash};
-use raftkv_log::state_machine::StateMachine;
-use raftkv_log::transport::{IntroduceError, introduce};
+use raftkv_kv::store::State;
+use raftkv_log::bootstrap::{IntroduceError, Introduction, bootstrap_hash, introduce};
+use raftkv_log::{Leadership, Member, PeerUrl, StateMachine};
 use tokio::sync::watch;
 use tokio::time::timeout;
 use tracing::warn;
 
-use raftkv_kv::store::State;
-
-/// Time until the first line. Members that start together need less.
-const PATIENCE: Duration = Duration::from_secs(2);
-/// Time between further lines.
-const INTERVAL: Duration = Duration::from_secs(10);
+/// Members that start together elect a leader within this time.
+const FIRST_WARNING_DELAY: Duration = Duration::from_secs(2);
+const WARNING_INTERVAL: Duration = Duration::from_secs(10);
 
 /// A member whose data directory has never taken part in a cluster.
 pub struct FirstStart {
     pub id: u64,
     pub own_urls: Vec<PeerUrl>,
-    /// The founding members that the directory knows.
+    /// The initial members, as recorded in the data directory.
     pub initial_members: Vec<Member>,
 }
 
 impl FirstStart {
     /// Logs the reason every 10 s, until the member knows a leader.
     pub async fn explain(self, data_dir: &Path, mut leadership: watch::Receiver<Leadership>) {
-        let mut pause = PATIENCE;
+        let mut pause = FIRST_WARNING_DELAY;
         while timeout(pause, leadership.wait_for(|known| known.leader != 0)).await.is_err() {
-            pause = INTERVAL;
+            pause = WARNING_INTERVAL;
             if let Some(reason) = self.reason().await {
                 let data_dir = data_dir.display();
                 warn!(
@@ -42,10 +37,10 @@ impl FirstStart {
         }
     }
 
-    /// Asks the other founding members whether they know this one.
+    /// Asks the other initial members whether they know this one.
     async fn reason(&self) -> Option<String> {
         let others = self.initial_members.iter().filter(|member| member.id != self.id);
-        let mut silent = Vec::new();
+        let mut errors = Vec::new();
         for url in others.flat_map(|member| &member.urls) {
             match introduce(self.id, &self.own_urls, State::FORMAT, url).await {
                 Ok(body) => match serde_json::from_slice(&body) {
@@ -53,7 +48,7 @@ impl FirstStart {
                         Some(reason) => return Some(reason),
                         None => continue,
                     },
-                    Err(error) => silent.push(format!("{url} gives an answer that cannot be read: {error}")),
+                    Err(error) => errors.push(format!("{url} sent an invalid response: {error}")),
                 },
                 Err(IntroduceError::NotAMember(reason)) => {
                     return Some(format!(
@@ -68,18 +63,18 @@ impl FirstStart {
                         self.id
                     ));
                 }
-                Err(IntroduceError::Unreachable(error)) => silent.push(error),
+                Err(IntroduceError::Unreachable(error)) => errors.push(error),
             }
         }
-        (!silent.is_empty()).then(|| format!("a majority of --cluster must be up ({})", silent.join("; ")))
+        (!errors.is_empty()).then(|| format!("a majority of --cluster must be up ({})", errors.join("; ")))
     }
 
-    /// Returns what is wrong if the member at `url` belongs to another cluster than this one.
+    /// Describes the mismatch if the member at `url` belongs to a different cluster.
     fn compare(&self, url: &PeerUrl, known: &Introduction) -> Option<String> {
         if known.bootstrap_hash == bootstrap_hash(&self.initial_members) {
             return None;
         }
-        if known.initial_members.iter().all(|initial_member| initial_member.id != self.id) {
+        if known.initial_members.iter().all(|member| member.id != self.id) {
             return Some(format!(
                 "member {} was added to the cluster of {url}, but started without --join; start it with --join",
                 self.id

@@ -11,10 +11,10 @@ use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
 use crate::disk::Disk;
-use crate::harness::{Response, free_port, raftkv};
+use crate::harness::{Response, command, free_port, raftkv};
 use crate::network::Network;
 use crate::random::Random;
-use crate::run::{Run, poll, send_request, status};
+use crate::run::{Endpoint, Run, poll, send_request, status};
 use crate::tools::Tools;
 
 /// Far longer than any step takes, even with constant network faults.
@@ -27,13 +27,16 @@ const FLAGS: &[&str] = &[
     "--wal-segment-bytes=16MiB",
     "--snapshot-count=500",
     "--snapshot-log-bytes=1MiB",
+    // The default follows the quota. A small one would compact changes that the watcher needs.
+    "--history-bytes=64MiB",
 ];
 
 pub struct Member {
     pub id: u64,
     pub port: u16,
+    redis_port: u16,
     pub disk: Option<Disk>,
-    /// The URL for the other members. It is the address of the proxy.
+    /// The advertised peer URL, which points to the proxy.
     url: String,
     flags: Vec<String>,
     home: PathBuf,
@@ -42,6 +45,10 @@ pub struct Member {
 }
 
 impl Member {
+    pub fn endpoint(&self) -> Endpoint {
+        Endpoint { id: self.id, port: self.port, redis_port: self.redis_port }
+    }
+
     pub fn data_dir(&self) -> PathBuf {
         self.home.join("data")
     }
@@ -65,17 +72,17 @@ impl Member {
 
     fn start(&mut self, tools: &Tools) -> anyhow::Result<()> {
         assert!(self.process.is_none(), "member {} is already running", self.id);
-        let mut command = raftkv(&[]);
+        let mut command = tools.server.as_deref().map_or_else(|| raftkv(&[]), command);
         command.args(&self.flags).arg("--data-dir").arg(self.data_dir());
         if let Some(library) = &tools.fail_once {
-            command.env("LD_PRELOAD", library).env("TORMENT_FAIL", self.trigger());
+            command.env("LD_PRELOAD", library).env("CHAOS_FAIL", self.trigger());
         }
         let log = File::options().create(true).append(true).open(&self.log)?;
         self.process = Some(command.stdout(Stdio::null()).stderr(log).spawn().context("start a member")?);
         Ok(())
     }
 
-    /// Deletes everything of a removed member except its log.
+    /// Deletes a removed member's files, except its log.
     fn discard(mut self, logs: &mut Vec<PathBuf>) -> anyhow::Result<()> {
         logs.push(self.log.clone());
         if self.disk.take().is_some() {
@@ -111,7 +118,7 @@ pub struct Cluster<'a> {
     pub members: Vec<Member>,
     pub run: &'a Run,
     pub tools: Tools,
-    network: &'a Network,
+    pub network: &'a Network,
     home: &'a Path,
     has_disks: bool,
     /// URLs of all current and former members, in the order of their IDs. So new members get an
@@ -142,20 +149,21 @@ impl<'a> Cluster<'a> {
         }
         for at in 0..cluster.members.len() {
             cluster.start(at)?;
-            run.add_member(cluster.members[at].id, cluster.members[at].port);
+            run.add_member(cluster.members[at].endpoint());
         }
         cluster.wait_ready()?;
         Ok(cluster)
     }
 
     fn new_member(&self, id: u64, port: u16, first_start: &FirstStart) -> anyhow::Result<Member> {
-        let (client_port, listen) = (free_port(), free_port());
+        let (client_port, redis_port, listen) = (free_port(), free_port(), free_port());
         let listen = self.network.add_proxy(id, port, listen)?;
         let home = self.home.join(format!("member-{id}"));
         let disk = if self.has_disks { Some(Disk::new(home.with_extension("img"), &home)?) } else { None };
         fs::create_dir_all(&home)?;
         let mut flags: Vec<String> = FLAGS.iter().map(ToString::to_string).collect();
         flags.push(format!("--listen=127.0.0.1:{client_port}"));
+        flags.push(format!("--listen-redis=127.0.0.1:{redis_port}"));
         flags.push(format!("--listen-peer={listen}"));
         let url = self.urls[id as usize - 1].clone();
         flags.extend(match first_start {
@@ -166,7 +174,7 @@ impl<'a> Cluster<'a> {
             }
         });
         let log = home.with_extension("log");
-        Ok(Member { id, port: client_port, disk, url, flags, home, log, process: None })
+        Ok(Member { id, port: client_port, redis_port, disk, url, flags, home, log, process: None })
     }
 
     /// Returns the directory of this run.
@@ -196,6 +204,15 @@ impl<'a> Cluster<'a> {
         Ok(process.kill().and_then(|()| process.wait()).map(drop)?)
     }
 
+    /// Restarts a member with this quota, or with the default one.
+    pub fn restart_with_quota(&mut self, at: usize, quota_bytes: Option<usize>) -> anyhow::Result<()> {
+        self.kill(at)?;
+        let flags = &mut self.members[at].flags;
+        flags.retain(|flag| !flag.starts_with("--quota-bytes="));
+        flags.extend(quota_bytes.map(|bytes| format!("--quota-bytes={bytes}")));
+        self.start(at)
+    }
+
     pub fn pause(&mut self, at: usize) -> anyhow::Result<()> {
         self.members[at].signal(Signal::STOP)
     }
@@ -205,8 +222,8 @@ impl<'a> Cluster<'a> {
     }
 
     /// Deletes the data directory. A member that joined later also gets the current list, because
-    /// the members on its old list may be gone. A founder keeps the founding list, which identifies
-    /// the cluster.
+    /// the members on its old list may be gone. An initial member keeps the bootstrap list, which
+    /// identifies the cluster.
     pub fn wipe(&mut self, at: usize) -> anyhow::Result<()> {
         let list = self.cluster_flag();
         let id = self.members[at].id;
@@ -226,14 +243,14 @@ impl<'a> Cluster<'a> {
         format!("--cluster={}", self.urls.join(","))
     }
 
-    /// Returns an error if a member has exited by itself.
+    /// Returns an error if a member has exited unexpectedly.
     pub fn check(&mut self) -> anyhow::Result<()> {
         for member in &mut self.members {
             if let Some(process) = &mut member.process
                 && let Some(status) = process.try_wait()?
             {
                 member.process = None;
-                bail!("member {} exited by itself with {status}: {}", member.id, member.last_line());
+                bail!("member {} exited unexpectedly with {status}: {}", member.id, member.last_line());
             }
         }
         Ok(())
@@ -249,7 +266,7 @@ impl<'a> Cluster<'a> {
         Ok((status.code(), member.last_line()))
     }
 
-    /// Waits until a wiped member says that it needs a new ID. It may exit, or wait until it is killed.
+    /// Waits until a wiped member logs that it needs a new ID, then kills it if it has not exited.
     pub fn wait_rejected(&mut self, at: usize) -> anyhow::Result<()> {
         let member = &mut self.members[at];
         let what = format!("member {} asks for a new ID", member.id);
@@ -258,19 +275,19 @@ impl<'a> Cluster<'a> {
         self.kill_in_any_state(at)
     }
 
-    /// Starts a member that may refuse to run. Returns `None` if it becomes ready, otherwise its
+    /// Starts a member whose startup may fail. Returns `None` if it becomes ready, otherwise its
     /// exit code and the last line of its log.
-    pub fn start_or_refuse(&mut self, at: usize) -> anyhow::Result<Option<(Option<i32>, String)>> {
+    pub fn try_start(&mut self, at: usize) -> anyhow::Result<Option<(Option<i32>, String)>> {
         self.start(at)?;
         let member = &mut self.members[at];
         let (port, process) = (member.port, member.process.as_mut().expect("just started"));
         let what = format!("member {} is ready or exits", member.id);
-        let refused = poll(&what, TIMEOUT, || match process.try_wait() {
+        let exited = poll(&what, TIMEOUT, || match process.try_wait() {
             Ok(None) => is_ready(port).then_some(Ok(None)),
             Ok(Some(status)) => Some(Ok(Some(status))),
             Err(error) => Some(Err(error)),
         })??;
-        Ok(refused.map(|status| {
+        Ok(exited.map(|status| {
             member.process = None;
             (status.code(), member.last_line())
         }))
@@ -290,7 +307,7 @@ impl<'a> Cluster<'a> {
         Ok(())
     }
 
-    /// Adds a new member, starts it and waits until it votes. Sometimes kills it on the way.
+    /// Adds and starts a new member, and waits until it is a voter. Sometimes kills it meanwhile.
     pub fn add(&mut self, random: &mut Random) -> anyhow::Result<()> {
         let (id, port) = (self.urls.len() as u64 + 1, free_port());
         self.urls.push(format!("http://127.0.0.1:{port}"));
@@ -306,7 +323,7 @@ impl<'a> Cluster<'a> {
         self.members.push(member);
         let at = self.members.len() - 1;
         self.start(at)?;
-        self.run.add_member(id, client_port);
+        self.run.add_member(self.members[at].endpoint());
         if random.chance(30) {
             self.run.stop_faults.wait(random.millis(0..500));
             self.kill(at)?;
@@ -338,7 +355,7 @@ impl<'a> Cluster<'a> {
         Ok(())
     }
 
-    /// Sends the request to one member after the other until one has made the change.
+    /// Retries a membership change at random members until it succeeds.
     fn change(
         &mut self,
         random: &mut Random,

@@ -17,17 +17,17 @@ const SIZE_BYTES: u64 = 160 << 20;
 
 #[derive(Debug)]
 pub struct Disk {
-    image: PathBuf,
+    data: PathBuf,
     pub mounted_at: PathBuf,
 }
 
 impl Disk {
-    /// Makes and mounts an empty disk.
-    pub fn new(image: PathBuf, mounted_at: &Path) -> anyhow::Result<Self> {
-        File::create(&image)?.set_len(SIZE_BYTES)?;
-        run_command(Command::new("mkfs.ext4").args(["-q", "-m", "0"]).arg(&image))?;
+    /// Creates and mounts an empty disk.
+    pub fn new(data: PathBuf, mounted_at: &Path) -> anyhow::Result<Self> {
+        File::create(&data)?.set_len(SIZE_BYTES)?;
+        run_command(Command::new("mkfs.ext4").args(["-q", "-m", "0"]).arg(&data))?;
         std::fs::create_dir_all(mounted_at)?;
-        let disk = Disk { image, mounted_at: mounted_at.to_owned() };
+        let disk = Disk { data, mounted_at: mounted_at.to_owned() };
         disk.mount()?;
         Ok(disk)
     }
@@ -36,7 +36,7 @@ impl Disk {
     /// chance.
     fn mount(&self) -> anyhow::Result<()> {
         let options = "loop,commit=300,noauto_da_alloc";
-        run_command(Command::new("mount").args(["-o", options]).arg(&self.image).arg(&self.mounted_at))
+        run_command(Command::new("mount").args(["-o", options]).arg(&self.data).arg(&self.mounted_at))
     }
 
     fn unmount(&self) -> anyhow::Result<()> {
@@ -62,10 +62,10 @@ impl Disk {
     /// Fills the disk.
     pub fn fill(&self) -> anyhow::Result<()> {
         let file = File::create(self.filler())?;
-        let room = statvfs(&self.mounted_at)?;
+        let stats = statvfs(&self.mounted_at)?;
         // The file system needs a part of the space for its own metadata.
         for part in [100, 99, 95, 90, 80] {
-            let length = room.f_bavail * room.f_frsize * part / 100;
+            let length = stats.f_bavail * stats.f_frsize * part / 100;
             if length > 0 && fallocate(&file, FallocateFlags::empty(), 0, length).is_ok() {
                 break;
             }

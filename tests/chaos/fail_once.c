@@ -1,5 +1,5 @@
 /* Makes one fsync of a log segment fail. tools.rs builds it and preloads it into the members.
- * The next fsync fails when the file named by TORMENT_FAIL exists. The failure deletes that file,
+ * The next fsync fails when the file named by CHAOS_FAIL exists. The failure deletes that file,
  * so it occurs only once. */
 #define _GNU_SOURCE
 #include <dlfcn.h>
@@ -12,7 +12,7 @@
 static int fails(int fd)
 {
     char link[64], path[4096];
-    const char *trigger = getenv("TORMENT_FAIL");
+    const char *trigger = getenv("CHAOS_FAIL");
     ssize_t length;
 
     if (!trigger)

@@ -1,6 +1,6 @@
 //! Flips a bit in a snapshot or in the log of a member, but not in the last frame of the log.
-//! Damage there looks like a write that a crash cut short (`docs/design/formats.md`), so the member
-//! cannot detect it.
+//! Corruption there looks like a torn write (`docs/design/formats.md`), so the member cannot detect
+//! it.
 
 use std::fmt;
 use std::fs;
@@ -26,32 +26,32 @@ impl fmt::Display for Flip {
     }
 }
 
-/// Flips one bit. Returns `None` if the member has no data that may be damaged.
+/// Flips one bit. Returns `None` if the member has no data that may be corrupted.
 pub fn flip(dir: &Path, random: &mut Random) -> anyhow::Result<Option<Flip>> {
     let mut snapshots = files(&dir.join("snap"), "snap")?;
     let segments = files(&dir.join("wal"), "wal")?;
     let wants_snapshot = random.chance(30) && !snapshots.is_empty();
-    let places = if wants_snapshot {
+    let regions = if wants_snapshot {
         let file = snapshots.swap_remove(random.below(snapshots.len()));
         let length = fs::metadata(&file)?.len() as usize;
         vec![(file, length)]
     } else {
         before_the_last_frame(segments)?
     };
-    let total: usize = places.iter().map(|(_, length)| length).sum();
+    let total: usize = regions.iter().map(|(_, length)| length).sum();
     if total == 0 {
         return Ok(None);
     }
-    let mut at = random.below(total);
-    for (file, length) in places {
-        if at < length {
+    let mut offset = random.below(total);
+    for (file, length) in regions {
+        if offset < length {
             let bit = random.below(8) as u32;
             let mut bytes = fs::read(&file)?;
-            bytes[at] ^= 1 << bit;
+            bytes[offset] ^= 1 << bit;
             fs::write(&file, bytes)?;
-            return Ok(Some(Flip { file, byte: at, bit }));
+            return Ok(Some(Flip { file, byte: offset, bit }));
         }
-        at -= length;
+        offset -= length;
     }
     unreachable!("the offset is less than the total")
 }
@@ -71,16 +71,16 @@ fn files(dir: &Path, extension: &str) -> anyhow::Result<Vec<PathBuf>> {
 
 /// Returns the segments in order, each with the number of bytes before the last frame of the log.
 fn before_the_last_frame(segments: Vec<PathBuf>) -> anyhow::Result<Vec<(PathBuf, usize)>> {
-    let mut places = Vec::new();
+    let mut regions = Vec::new();
     for file in segments {
         let frames = frames(&fs::read(&file)?);
         match frames.last() {
             // The segment has no frame, so the last frame is in the previous one.
             None => break,
-            Some(last) => places.push((file, *last)),
+            Some(last) => regions.push((file, *last)),
         }
     }
-    Ok(places)
+    Ok(regions)
 }
 
 /// Returns the offsets of the frames in a segment.
@@ -88,10 +88,10 @@ fn frames(bytes: &[u8]) -> Vec<usize> {
     let mut found = Vec::new();
     let Some(salt) = bytes.get(24..32) else { return found };
     let salt = u64::from_le_bytes(salt.try_into().expect("eight bytes"));
-    let mut at = FIRST_FRAME;
-    while let Some(frame) = bytes.get(at..).and_then(|rest| read_frame(rest, salt)) {
-        found.push(at);
-        at += frame.size_bytes();
+    let mut offset = FIRST_FRAME;
+    while let Some(frame) = bytes.get(offset..).and_then(|rest| read_frame(rest, salt)) {
+        found.push(offset);
+        offset += frame.size_bytes();
     }
     found
 }

@@ -1,18 +1,18 @@
-//! Kills, pauses, partitions, wipes and damages real processes while clients write and read through
-//! every member.
+//! The chaos test: kills, pauses, partitions, wipes and corrupts real processes while HTTP, etcd
+//! and Redis clients read and write through every member.
 //!
-//! At the end all faults are repaired. Then the members must agree, and the history of the clients
-//! must be linearizable. `cargo test` runs this for some seconds with the faults that do not need
+//! At the end all faults are repaired. Then the members must agree, and the client history must be
+//! linearizable. `cargo test` does a short run with a fixed seed and the faults that do not need
 //! root. `scripts/chaos --help` explains longer runs.
 
-#![allow(clippy::unwrap_used, reason = "clippy does not recognize a test without the harness of libtest")]
+#![allow(clippy::unwrap_used, reason = "clippy does not recognize a test without the libtest harness")]
 
 mod clients;
 mod cluster;
 mod disk;
-mod etcd_clients;
 mod flip;
-#[allow(dead_code, reason = "the torment uses only a part of it")]
+mod full_store;
+#[allow(dead_code, reason = "the chaos test uses only a part of it")]
 #[path = "../cluster/harness.rs"]
 mod harness;
 #[path = "../history/mod.rs"]
@@ -23,22 +23,26 @@ mod network_faults;
 mod options;
 mod random;
 mod records;
+#[allow(dead_code, reason = "the chaos test uses only a part of it")]
+#[path = "../cluster/requirements.rs"]
+mod requirements;
 mod run;
 mod tools;
-mod v1_clients;
 
 use std::fs;
 use std::path::Path;
 use std::process::ExitCode;
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant};
 
 use clap::Parser as _;
 
+use crate::clients::{Client, Command, Protocol};
 use crate::cluster::Cluster;
-use crate::history::{Call, History, Operation};
+use crate::history::Call;
 use crate::network::Network;
 use crate::options::{Fault, Options};
 use crate::random::Random;
+use crate::requirements::require;
 use crate::run::Run;
 use crate::tools::Tools;
 
@@ -50,61 +54,61 @@ fn main() -> ExitCode {
     if !options.is_selected() {
         return ExitCode::SUCCESS;
     }
-    let (mut faults, mut skipped) = (options.faults(), Vec::new());
+    let mut faults = options.faults();
     faults.retain(|fault| {
-        let why = tools::missing(*fault, options.nodes);
-        skipped.extend(why.map(|why| format!("torment: skipped {}: {why}", fault.name())));
-        why.is_none()
+        tools::missing(*fault).is_none_or(|what| require(&format!("{what} for the {} fault", fault.name()), false))
     });
     if faults.iter().any(|fault| fault.needs_root()) {
         match tools::with_own_namespaces() {
             Ok(None) => {}
             Ok(Some(code)) => return code,
             Err(error) => {
-                eprintln!("torment: {error:#}");
+                eprintln!("chaos: {error:#}");
                 return ExitCode::FAILURE;
             }
         }
     }
-    let clock = || SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    let seed = options.seed.unwrap_or_else(|| clock().as_micros() as u64 % 1_000_000_000);
-    let home = records::home(seed);
-    skipped.iter().for_each(|line| println!("{line}"));
+    let home = records::home(options.seed);
     // Print the command at the start too, because a run may be interrupted.
-    println!("torment: {}", options.command(seed));
-    match torment(&options, &faults, seed, &home) {
+    println!("chaos: {}", options.command());
+    match run_test(&options, &faults, &home) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            println!("torment: FAILED: {error:#}");
-            println!("torment: logs, data and history are in {}", home.display());
-            println!("torment: to repeat this run: {}", options.command(seed));
+            println!("chaos: FAILED: {error:#}");
+            println!("chaos: logs, data and history are in {}", home.display());
+            println!("chaos: to reproduce this run: {}", options.command());
             ExitCode::FAILURE
         }
     }
 }
 
-/// Runs the whole test, from an empty directory to the verdict. Keeps the records if it fails.
-fn torment(options: &Options, faults: &[Fault], seed: u64, home: &Path) -> anyhow::Result<()> {
+/// Runs the whole test in an empty directory. Keeps the records if it fails.
+fn run_test(options: &Options, faults: &[Fault], home: &Path) -> anyhow::Result<()> {
     records::begin(home)?;
     let run = Run::new(home)?;
-    let network = Network::new(seed, faults.contains(&Fault::Packets))?;
-    let tools = Tools::build(home, faults)?;
+    let network = Network::new(options.seed, faults.contains(&Fault::Packets))?;
+    let tools = Tools::build(home, faults, options.binary.clone())?;
     let has_disks = faults.iter().any(|fault| fault.needs_disks());
     let mut cluster = Cluster::new(options.nodes, home, &run, &network, tools, has_disks)?;
     let started = Instant::now();
-    let (result, mut history) = under_load(&mut cluster, options, faults, seed, &network);
+    let result = under_load(&mut cluster, options, faults);
     let time = started.elapsed();
-    let result = result.and_then(|()| repair_and_check(&mut cluster, &mut history));
+    let result = result.and_then(|()| repair_and_check(&mut cluster));
     let result = result.and_then(|()| records::no_panic(&cluster.logs()));
-    let verdict = history.check();
+    let history = run.take_history();
+    let checked = history.check();
+    let result = match checked {
+        Ok(_) => result.and_then(|()| history::pipelines::check(&history).map_err(anyhow::Error::msg)),
+        Err(_) => result,
+    };
     records::count_snapshots(&run, &cluster.logs())?;
-    println!("{}", records::summary(options, seed, time, &run, &history, &result, &verdict));
-    if result.is_err() || verdict.is_err() || options.keep {
-        let kept = records::keep(&mut cluster, &history, &verdict);
-        kept.unwrap_or_else(|error| println!("torment: cannot keep all records: {error:#}"));
+    println!("{}", records::summary(options, time, &run, &history, &result, &checked));
+    if result.is_err() || checked.is_err() || options.keep {
+        let kept = records::keep(&mut cluster, &history, &checked);
+        kept.unwrap_or_else(|error| println!("chaos: cannot keep all records: {error:#}"));
     }
     drop(cluster);
-    match (result, verdict) {
+    match (result, checked) {
         (Ok(()), Ok(_)) => {}
         (Err(error), Ok(_)) => return Err(error),
         (Ok(()), Err(violation)) => anyhow::bail!("{violation}"),
@@ -118,45 +122,53 @@ fn torment(options: &Options, faults: &[Fault], seed: u64, home: &Path) -> anyho
 
 /// Runs faults and clients concurrently. Returns when the network is repaired and no request is in
 /// flight.
-fn under_load(
-    cluster: &mut Cluster<'_>,
-    options: &Options,
-    faults: &[Fault],
-    seed: u64,
-    network: &Network,
-) -> (anyhow::Result<()>, History) {
-    let run = cluster.run;
+fn under_load(cluster: &mut Cluster<'_>, options: &Options, faults: &[Fault]) -> anyhow::Result<()> {
+    let (run, seed) = (cluster.run, options.seed);
+    let pace = Duration::from_secs(options.clients).div_f64(options.rate as f64);
     std::thread::scope(|scope| {
-        let pace = Duration::from_secs(options.clients).div_f64(options.rate as f64);
-        let clients: Vec<_> = (0..options.clients)
-            .map(|client| {
-                let random = Random::new(seed, 100 + client);
-                scope.spawn(move || clients::run_client(run, client, pace, random))
-            })
-            .collect();
-        let v1_clients = scope.spawn(|| v1_clients::run_and_check(run, seed));
-        let network_faults = scope.spawn(|| {
-            let network_result = network_faults::inject(run, network, faults, Random::new(seed, 1));
-            if network_result.is_err() {
-                run.stop_faults.send();
-            }
-            network_result
-        });
-        let result = inject_member_faults(cluster, options, faults, Random::new(seed, 2));
-        run.stop_faults.send();
-        let network_result = network_faults.join().expect("the thread of the network faults panicked");
-        run.stop_clients.send();
-        let mut history = History::new();
-        for client in clients {
-            client.join().expect("a client thread panicked").into_iter().for_each(|operation| history.push(operation));
+        let stop_clients = run.stop_clients.send_on_drop();
+        for id in 0..options.clients {
+            scope.spawn(move || Client::new(run, id).generate_load(pace, Random::new(seed, 100 + id)));
         }
-        let v1_result = v1_clients.join().expect("a client thread panicked");
-        (result.and(network_result).and(v1_result), history)
+        let transactions = scope.spawn(|| clients::transactions::run_and_check(run, seed));
+        let result = inject_faults(cluster, options, faults).and_then(|()| wait_for_all_protocols(run));
+        drop(stop_clients);
+        result.and(transactions.join().expect("a client thread panicked"))
     })
 }
 
-/// Injects faults into members until the time is over or the wanted counts are reached. Each kind
-/// of fault occurs once before any occurs again.
+/// Injects network faults and member faults concurrently.
+fn inject_faults(cluster: &mut Cluster<'_>, options: &Options, faults: &[Fault]) -> anyhow::Result<()> {
+    let (run, network, seed) = (cluster.run, cluster.network, options.seed);
+    // This fault comes first, so that even the shortest run covers it.
+    if faults.contains(&Fault::FullStore) {
+        full_store::inject(cluster, &mut Random::new(seed, 3))?;
+    }
+    std::thread::scope(|scope| {
+        let stop_faults = run.stop_faults.send_on_drop();
+        let network_faults = scope.spawn(|| {
+            let result = network_faults::inject(run, network, faults, Random::new(seed, 1));
+            result.inspect_err(|_| run.stop_faults.send())
+        });
+        let result = inject_member_faults(cluster, options, faults, Random::new(seed, 2));
+        drop(stop_faults);
+        result.and(network_faults.join().expect("the network fault thread panicked"))
+    })
+}
+
+/// Waits until every protocol has completed reads and writes. A history of failed requests would be
+/// linearizable, too.
+fn wait_for_all_protocols(run: &Run) -> anyhow::Result<()> {
+    for protocol in Protocol::ALL {
+        for counter in ["reads", "writes"].map(|what| protocol.counter(what)) {
+            run::poll(&format!("{counter} complete"), cluster::TIMEOUT, || (run.counted(&counter) > 0).then_some(()))?;
+        }
+    }
+    Ok(())
+}
+
+/// Injects member faults until the time is up or the requested counts are reached. Each kind of
+/// fault occurs once before any occurs again.
 fn inject_member_faults(
     cluster: &mut Cluster<'_>,
     options: &Options,
@@ -166,6 +178,7 @@ fn inject_member_faults(
     let deadline = Instant::now() + options.time_max();
     let mut first: Vec<Fault> = faults.iter().copied().filter(|fault| !fault.is_network_fault()).collect();
     let any: Vec<Fault> = first.iter().flat_map(|fault| std::iter::repeat_n(*fault, fault.weight())).collect();
+    first.retain(|fault| *fault != Fault::FullStore);
     random.shuffle(&mut first);
     let run = cluster.run;
     let mut reported = run.started.elapsed();
@@ -175,7 +188,7 @@ fn inject_member_faults(
         !is_counted || short("kills", options.kills) || short("partitions", options.partitions)
     };
     while Instant::now() < deadline && has_more() {
-        // The signal came early because the thread of the network faults failed.
+        // An early signal means that the network fault thread failed.
         if !run.stop_faults.wait(random.millis(50..1_000)) {
             break;
         }
@@ -184,12 +197,12 @@ fn inject_member_faults(
             continue;
         }
         let fault = first.pop().unwrap_or_else(|| random.pick(&any));
-        // A new generator for each fault. How often a fault retries is not repeatable, and it must
-        // not change the faults that follow.
+        // Each fault gets its own generator, because its number of retries depends on timing and
+        // must not change the faults that follow.
         member_faults::inject(cluster, fault, &mut Random::new(random.next(), 0))?;
         if run.started.elapsed() > reported + PROGRESS {
             reported = run.started.elapsed();
-            println!("torment: {} s{}", reported.as_secs(), records::counts(run));
+            println!("chaos: {} s{}", reported.as_secs(), run.counts());
         }
     }
     cluster.check()
@@ -197,14 +210,12 @@ fn inject_member_faults(
 
 /// Repairs everything. Every member must serve requests, hold the same state, and return a valid
 /// value for every key.
-fn repair_and_check(cluster: &mut Cluster<'_>, history: &mut History) -> anyhow::Result<()> {
+fn repair_and_check(cluster: &mut Cluster<'_>) -> anyhow::Result<()> {
     cluster.must_agree()?;
-    let agent = run::agent(clients::TIMEOUT);
     for member in &cluster.members {
+        let mut client = Client::new(cluster.run, 1_000 + member.id);
         for key in clients::all_keys(cluster.run) {
-            let read: Operation =
-                clients::record_request(cluster.run, &agent, 1_000 + member.id, member.port, &key, Call::Get);
-            history.push(read);
+            client.send(member.endpoint(), &[Command { key, call: Call::Get }]);
         }
     }
     cluster.must_agree()?;

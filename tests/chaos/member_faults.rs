@@ -1,4 +1,4 @@
-//! Injects faults into members, one after the other. Each function also repairs its fault and
+//! Injects faults into members, one at a time. Each function also repairs its fault and
 //! checks how the members reacted.
 
 use std::fs;
@@ -7,6 +7,7 @@ use anyhow::ensure;
 
 use crate::cluster::{Cluster, TIMEOUT};
 use crate::flip::flip;
+use crate::full_store;
 use crate::options::Fault;
 use crate::random::Random;
 use crate::run::{poll, send_request};
@@ -19,6 +20,7 @@ pub fn inject(cluster: &mut Cluster<'_>, fault: Fault, random: &mut Random) -> a
         Fault::Wipe => wipe(cluster, random),
         Fault::Flip => flip_bit(cluster, random),
         Fault::Churn => churn(cluster, random),
+        Fault::FullStore => full_store::inject(cluster, random),
         Fault::Fsync => fail_fsync(cluster, random),
         Fault::DiskFull => fill_disks(cluster, random),
         Fault::PowerCut => cut_power(cluster, random),
@@ -91,7 +93,7 @@ fn wipe(cluster: &mut Cluster<'_>, random: &mut Random) -> anyhow::Result<()> {
     cluster.kill(at)?;
     cluster.wipe(at)?;
     cluster.start(at)?;
-    // A founder waits, because it cannot tell this from a new cluster. Others exit.
+    // An initial member waits, because this looks like a bootstrap to it. Other members exit.
     cluster.wait_rejected(at)?;
     cluster.run.count("wiped", 1);
     replace(cluster, id, random)
@@ -107,15 +109,15 @@ fn flip_bit(cluster: &mut Cluster<'_>, random: &mut Random) -> anyhow::Result<()
     };
     cluster.run.note(&format!("flip in {id}: {flipped}"));
     cluster.run.count("flips", 1);
-    let Some((code, last)) = cluster.start_or_refuse(at)? else {
+    let Some((code, last)) = cluster.try_start(at)? else {
         return Ok(());
     };
     let file = flipped.file.to_string_lossy().into_owned();
-    // If the last snapshot is damaged and the log starts after it, the error names the directory.
+    // If the last snapshot is corrupt and the log starts after it, the error names the directory.
     let dir = flipped.file.parent().expect("a file in a directory").to_string_lossy().into_owned();
     let is_named = last.contains(&file) || file.ends_with(".snap") && last.contains(&dir);
     ensure!(code == Some(1) && is_named, "after a flip of {flipped}, member {id} ended with {code:?}: {last}");
-    cluster.run.count("flips refused", 1);
+    cluster.run.count("flips detected", 1);
     replace(cluster, id, random)
 }
 
@@ -153,7 +155,7 @@ fn fail_fsync(cluster: &mut Cluster<'_>, random: &mut Random) -> anyhow::Result<
     cluster.start(at)
 }
 
-/// Fills all disks at once, so that no majority can accept writes.
+/// Fills all disks, so that no majority can accept writes.
 fn fill_disks(cluster: &mut Cluster<'_>, random: &mut Random) -> anyhow::Result<()> {
     cluster.wait_ready()?;
     cluster.run.note("the disks fill up");

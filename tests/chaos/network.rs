@@ -21,45 +21,64 @@ use tokio::time::{Instant, sleep_until, timeout};
 use crate::random::Random;
 use crate::tools::run_command;
 
-/// A fault on the way from one member to another.
+/// The direction from one member to another, by member ID.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Link {
+    pub from: u64,
+    pub to: u64,
+}
+
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum LinkFault {
     /// Data waits until the link is repaired, as if TCP retransmitted it. Neither end gets an
     /// error.
     Cut,
-    /// Each piece of data is delayed by this time.
+    /// Each chunk of data is delayed by this time.
     Slow(Duration),
-    /// Data passes in pieces of 64 bytes with this pause between them.
+    /// Data passes in chunks of 64 bytes with this pause between them.
     Trickle(Duration),
     /// This number of bytes passes each second.
     Narrow(u64),
-    /// Each piece of data breaks the connection with a probability of 1 in this number.
+    /// Each chunk of data breaks the connection with a probability of 1 in this number.
     Lossy(u64),
     /// The kernel drops this percentage of the packets.
     Packets(u8),
 }
 
-/// The faulty links, by sender and receiver.
-pub type LinkFaults = BTreeMap<(u64, u64), LinkFault>;
+pub type LinkFaults = BTreeMap<Link, LinkFault>;
+
+/// The current faults. Different threads set the two fields.
+#[derive(Default)]
+struct Faults {
+    links: LinkFaults,
+    isolated: Option<u64>,
+}
+
+impl Faults {
+    fn get(&self, link: Link) -> Option<LinkFault> {
+        let is_cut = self.isolated.is_some_and(|id| id == link.from || id == link.to);
+        if is_cut { Some(LinkFault::Cut) } else { self.links.get(&link).copied() }
+    }
+}
 
 const HEAD_BYTES_MAX: usize = 16 << 10;
-/// A peer sends its headers at once. Other connections are closed after this time.
-const HEAD_TIME_MAX: Duration = Duration::from_secs(10);
+/// A peer sends its headers immediately. Other connections are closed after this time.
+const HEAD_TIMEOUT: Duration = Duration::from_secs(10);
 const TRICKLE_BYTES: usize = 64;
 const NARROW_BYTES: usize = 4 << 10;
 
 pub struct Network {
-    link_faults: watch::Sender<LinkFaults>,
+    link_faults: watch::Sender<Faults>,
     runtime: Runtime,
     seed: u64,
     filters_packets: bool,
 }
 
 impl Network {
-    /// Packet filters need a network namespace of our own.
+    /// Packet filters need a private network namespace.
     pub fn new(seed: u64, filters_packets: bool) -> anyhow::Result<Self> {
         let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
-        Ok(Network { link_faults: watch::Sender::new(LinkFaults::new()), runtime, seed, filters_packets })
+        Ok(Network { link_faults: watch::Sender::new(Faults::default()), runtime, seed, filters_packets })
     }
 
     /// Starts a proxy at `port` for member `id`. Returns the address at which the member must
@@ -88,8 +107,13 @@ impl Network {
         if self.filters_packets {
             filter(&link_faults)?;
         }
-        self.link_faults.send_replace(link_faults);
+        self.link_faults.send_modify(|faults| faults.links = link_faults);
         Ok(())
+    }
+
+    /// Cuts all links of a member, in addition to the other faults. `None` ends the isolation.
+    pub fn isolate(&self, id: Option<u64>) {
+        self.link_faults.send_modify(|faults| faults.isolated = id);
     }
 }
 
@@ -106,9 +130,9 @@ fn callee(id: u64) -> Ipv4Addr {
 
 /// Sets the packet filter for the faulty links. It covers connections in both directions.
 fn filter(link_faults: &LinkFaults) -> anyhow::Result<()> {
-    let mut rules = String::from("table ip torment\ndelete table ip torment\ntable ip torment {\n");
+    let mut rules = String::from("table ip chaos\ndelete table ip chaos\ntable ip chaos {\n");
     rules.push_str("chain input { type filter hook input priority 0;\n");
-    for ((from, to), link) in link_faults {
+    for (Link { from, to }, link) in link_faults {
         if let LinkFault::Packets(percent) = link {
             // nft rejects a number that `numgen` cannot produce, so the comparison is `<=` and not
             // `<`.
@@ -123,7 +147,7 @@ fn filter(link_faults: &LinkFaults) -> anyhow::Result<()> {
     run_command(Command::new("nft").arg(rules))
 }
 
-/// On a slow link, data passes in pieces with a pause after each.
+/// On a slow link, data passes in chunks with a pause after each.
 struct Pace {
     bytes: usize,
     pause: Duration,
@@ -131,7 +155,7 @@ struct Pace {
 
 #[derive(Clone)]
 struct LinkState {
-    link_faults: watch::Receiver<LinkFaults>,
+    link_faults: watch::Receiver<Faults>,
     random: Random,
 }
 
@@ -142,10 +166,10 @@ async fn connect(
     filters_packets: bool,
     link_state: LinkState,
 ) -> io::Result<()> {
-    let (head, from) = timeout(HEAD_TIME_MAX, read_head(&mut outer)).await??;
+    let (head, from) = timeout(HEAD_TIMEOUT, read_head(&mut outer)).await??;
     let mut outward = link_state.clone();
     // The fault also affects the connection attempt.
-    outward.pass((from, to)).await?;
+    outward.pass(Link { from, to }).await?;
     let socket = TcpSocket::new_v4()?;
     if filters_packets {
         socket.bind((caller(from), 0).into())?;
@@ -157,8 +181,8 @@ async fn connect(
     let (outer_reads, outer_writes) = outer.into_split();
     let (inner_reads, inner_writes) = inner.into_split();
     tokio::try_join!(
-        pump(outer_reads, inner_writes, (from, to), outward),
-        pump(inner_reads, outer_writes, (to, from), link_state),
+        pump(outer_reads, inner_writes, Link { from, to }, outward),
+        pump(inner_reads, outer_writes, Link { from: to, to: from }, link_state),
     )?;
     Ok(())
 }
@@ -180,23 +204,23 @@ async fn read_head(outer: &mut TcpStream) -> io::Result<(Vec<u8>, u64)> {
 async fn pump(
     mut from: OwnedReadHalf,
     mut to: OwnedWriteHalf,
-    link: (u64, u64),
+    link: Link,
     mut link_state: LinkState,
 ) -> io::Result<()> {
-    let mut piece = vec![0; 64 << 10];
+    let mut buffer = vec![0; 64 << 10];
     loop {
         // A cut link also holds back the end of a connection, so the other side does not notice it.
-        let read = from.read(&mut piece).await;
+        let read = from.read(&mut buffer).await;
         let pace = link_state.pass(link).await?;
-        let bytes = &piece[..read?];
+        let bytes = &buffer[..read?];
         if bytes.is_empty() {
             return to.shutdown().await;
         }
         match pace {
             None => to.write_all(bytes).await?,
             Some(pace) => {
-                for few in bytes.chunks(pace.bytes) {
-                    to.write_all(few).await?;
+                for chunk in bytes.chunks(pace.bytes) {
+                    to.write_all(chunk).await?;
                     if link_state.pass(link).await?.is_some() {
                         sleep_until(Instant::now() + pace.pause).await;
                     }
@@ -207,11 +231,11 @@ async fn pump(
 }
 
 impl LinkState {
-    /// Waits until data may pass. Returns the pace of a slow link. Returns an error if the connection
+    /// Waits until data may pass. Returns the pace of a slow link, or an error if the connection
     /// breaks.
-    async fn pass(&mut self, link: (u64, u64)) -> io::Result<Option<Pace>> {
+    async fn pass(&mut self, link: Link) -> io::Result<Option<Pace>> {
         loop {
-            let now = self.link_faults.borrow_and_update().get(&link).copied();
+            let now = self.link_faults.borrow_and_update().get(link);
             match now {
                 None | Some(LinkFault::Packets(_)) => return Ok(None),
                 Some(LinkFault::Slow(delay)) => {

@@ -1,7 +1,7 @@
-//! Injects network faults, one after the other, until the run ends. It has its own thread, so that
+//! Injects network faults, one at a time, until the run ends. It has its own thread, so that
 //! network faults and member faults overlap.
 
-use crate::network::{LinkFault, LinkFaults, Network};
+use crate::network::{Link, LinkFault, LinkFaults, Network};
 use crate::options::Fault;
 use crate::random::Random;
 use crate::run::Run;
@@ -15,8 +15,8 @@ pub fn inject(run: &Run, network: &Network, faults: &[Fault], mut random: Random
         .collect();
     while !kinds.is_empty() && run.stop_faults.wait(random.millis(100..1_200)) {
         let kind = random.pick(&kinds);
-        // A new generator for each fault. The number of random choices depends on the number of
-        // members, and it must not change the faults that follow.
+        // Each fault gets its own generator, because its number of random choices depends on the
+        // cluster size and must not change the faults that follow.
         let link_faults = choose_links(run, kind, &mut Random::new(random.next(), 0));
         if link_faults.is_empty() {
             // A single member has no links.
@@ -47,11 +47,11 @@ fn name(kind: Fault) -> &'static str {
 }
 
 fn choose_links(run: &Run, kind: Fault, random: &mut Random) -> LinkFaults {
-    let mut ids: Vec<u64> = run.members().into_iter().map(|(id, _)| id).collect();
+    let mut ids: Vec<u64> = run.members().into_iter().map(|member| member.id).collect();
     let victim = run.victim(random);
     let links = |ids: &[u64]| {
-        let pairs = ids.iter().flat_map(|from| ids.iter().map(|to| (*from, *to)));
-        pairs.filter(|(from, to)| from != to).collect::<Vec<_>>()
+        let pairs = ids.iter().flat_map(|from| ids.iter().map(|to| Link { from: *from, to: *to }));
+        pairs.filter(|Link { from, to }| from != to).collect::<Vec<_>>()
     };
     match kind {
         Fault::Partition => {
@@ -62,13 +62,15 @@ fn choose_links(run: &Run, kind: Fault, random: &mut Random) -> LinkFaults {
             let size = 1 + random.below(ids.len().max(2) - 1);
             let (left, right) = ids.split_at(size.min(ids.len()));
             let right = if right.len() > 1 && random.chance(25) { &right[1..] } else { right };
-            let across = left.iter().flat_map(|a| right.iter().flat_map(move |b| [(*a, *b), (*b, *a)]));
+            let across = left
+                .iter()
+                .flat_map(|a| right.iter().flat_map(move |b| [Link { from: *a, to: *b }, Link { from: *b, to: *a }]));
             across.map(|link| (link, LinkFault::Cut)).collect()
         }
         Fault::OneWay => {
             let is_heard = random.chance(50);
             let mut cut = links(&ids);
-            cut.retain(|(from, to)| victim == if is_heard { *to } else { *from });
+            cut.retain(|Link { from, to }| victim == if is_heard { *to } else { *from });
             cut.into_iter().map(|link| (link, LinkFault::Cut)).collect()
         }
         Fault::Slow => {
@@ -106,13 +108,13 @@ fn choose_links(run: &Run, kind: Fault, random: &mut Random) -> LinkFaults {
 }
 
 /// Returns all links, the links of the victim, or a single link.
-fn choose_some(random: &mut Random, links: &[(u64, u64)], victim: u64) -> Vec<(u64, u64)> {
+fn choose_some(random: &mut Random, links: &[Link], victim: u64) -> Vec<Link> {
     if links.is_empty() {
         return Vec::new();
     }
     match random.below(3) {
         0 => links.to_vec(),
-        1 => links.iter().copied().filter(|(from, to)| [*from, *to].contains(&victim)).collect(),
+        1 => links.iter().copied().filter(|Link { from, to }| [*from, *to].contains(&victim)).collect(),
         _ => vec![random.pick(links)],
     }
 }

@@ -1,6 +1,5 @@
-//! Defines the command line, the names of the faults, and the command that repeats a run. The
-//! parser also accepts the arguments of libtest, because `cargo test` passes them to every test
-//! target.
+//! Defines the command line, the fault names, and the command that reproduces a run. The parser
+//! also accepts libtest's arguments, because `cargo test` passes them to every test target.
 
 use std::time::Duration;
 
@@ -28,16 +27,19 @@ pub enum Fault {
     /// Drop 5 to 100 % of the packets on some links. Needs root and nftables; runs in its own
     /// network namespace
     Packets,
-    /// Delete the data directory of a member. The member must refuse to run, and is replaced
+    /// Delete the data directory of a member. The member must refuse to start, and is replaced
     Wipe,
     /// Flip a bit in the log or in a snapshot. The member must recover, or name the file and be
     /// replaced
     Flip,
     /// Add and remove members, including the leader
     Churn,
-    /// Fail one fsync of the log. The member must stop by itself. Needs a C compiler
+    /// Exceed a member's quota, then isolate it. It must reject puts, accept deletes, and serve no
+    /// stale reads
+    FullStore,
+    /// Fail one fsync of the log. The member must exit. Needs a C compiler
     Fsync,
-    /// Fill the disks. Members must refuse writes until there is space. Needs root
+    /// Fill the disks. Members must reject writes until there is space. Needs root
     DiskFull,
     /// Cut the power of a member, a majority or all members, which loses unsynced data. Needs root
     /// and a C compiler
@@ -63,9 +65,9 @@ impl Fault {
         matches!(self, Fault::Fsync | Fault::PowerCut)
     }
 
-    /// Wipe and flip need three nodes: the others must be a majority to replace the lost member.
-    pub fn nodes_min(self) -> u64 {
-        if matches!(self, Fault::Wipe | Fault::Flip) { 3 } else { 1 }
+    /// Some faults need three nodes, so that a quorum remains without the affected member.
+    fn nodes_min(self) -> u64 {
+        if matches!(self, Fault::Wipe | Fault::Flip | Fault::FullStore) { 3 } else { 1 }
     }
 
     /// Relative frequency among the faults of the same kind.
@@ -76,7 +78,7 @@ impl Fault {
             Fault::Pause | Fault::Packets => 4,
             Fault::OneWay | Fault::Loss | Fault::Slow | Fault::Narrow => 2,
             Fault::Fsync | Fault::Churn => 2,
-            Fault::Trickle | Fault::Wipe | Fault::Flip | Fault::DiskFull => 1,
+            Fault::Trickle | Fault::Wipe | Fault::Flip | Fault::FullStore | Fault::DiskFull => 1,
         }
     }
 
@@ -91,13 +93,16 @@ impl Fault {
 /// history is linearizable.
 #[derive(Debug, Clone, Parser)]
 #[command(name = "scripts/chaos", bin_name = "scripts/chaos", max_term_width = 100, after_help = EXAMPLES)]
+// `scripts/chaos` passes a random seed, which a later `--seed` overrides.
+#[command(args_override_self = true)]
 pub struct Options {
-    /// Number of members at the start
+    /// Number of initial members
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u64).range(1..=9))]
     pub nodes: u64,
-    /// Seed for the faults and requests; repeats a run as far as timing allows [default: random]
-    #[arg(long)]
-    pub seed: Option<u64>,
+    /// Seed for the faults and requests; reproduces a run as far as timing allows [default: random
+    /// with scripts/chaos, 1 with cargo test]
+    #[arg(long, default_value_t = 1, hide_default_value = true)]
+    pub seed: u64,
     /// Duration, or the maximum duration with --kills or --partitions [default: 0.3, or 24 hours
     /// with those]
     #[arg(long)]
@@ -111,18 +116,21 @@ pub struct Options {
     /// Inject only these faults [default: all that do not need root]
     #[arg(long, value_delimiter = ',', value_name = "FAULT,…")]
     pub only: Vec<Fault>,
-    /// Leave out these faults
+    /// Exclude these faults
     #[arg(long, value_delimiter = ',', value_name = "FAULT,…", hide_possible_values = true)]
     pub without: Vec<Fault>,
     /// Inject all faults, including those that need root
     #[arg(long, conflicts_with = "only")]
     pub all: bool,
-    /// Number of clients; each has one request in flight
-    #[arg(long, default_value_t = 8, value_parser = clap::value_parser!(u64).range(1..=64))]
+    /// Number of clients. Client 0 uses HTTP, 1 the JSON gateway, 2 gRPC, 3 Redis, and so on
+    #[arg(long, default_value_t = 8, value_parser = clap::value_parser!(u64).range(4..=64))]
     pub clients: u64,
     /// Requests per second of all clients together
     #[arg(long, default_value_t = 600, value_parser = clap::value_parser!(u64).range(1..=20_000))]
     pub rate: u64,
+    /// Server binary to test [default: the one that cargo built]
+    #[arg(long, value_name = "PATH")]
+    pub binary: Option<String>,
     /// Keep logs, data and history of a successful run too
     #[arg(long)]
     pub keep: bool,
@@ -139,9 +147,9 @@ Examples:
 
 The last line summarizes the run. The exit code is 0 on success and 1 on failure.
 
-After a failure, the last line is the command that repeats the run. The directory
+After a failure, the last line is the command that reproduces the run. The directory
 target/chaos/SEED/ has the logs and data of the members, a journal of the faults,
-the history of the clients, and a drawing of the violation.";
+the client history, and a drawing of the violation.";
 
 /// Arguments that `cargo test -- …` passes to every test target.
 #[derive(Debug, Clone, clap::Args)]
@@ -165,7 +173,7 @@ struct Libtest {
     #[arg(long, hide = true)]
     show_output: bool,
     #[arg(long, short, hide = true)]
-    stop_clients: bool,
+    quiet: bool,
     #[arg(long, hide = true)]
     test_threads: Option<usize>,
     #[arg(long, hide = true)]
@@ -177,10 +185,9 @@ struct Libtest {
 }
 
 impl Options {
-    /// Returns whether the arguments of libtest select this test. Prints its name if they ask for a
-    /// list.
+    /// Returns whether libtest's arguments select this test. Prints its name for `--list`.
     pub fn is_selected(&self) -> bool {
-        const NAME: &str = "torment";
+        const NAME: &str = "chaos";
         let asked = &self.libtest;
         let matches = |filter: &String| if asked.exact { NAME == filter } else { NAME.contains(filter.as_str()) };
         let chosen = asked.filters.is_empty() || asked.filters.iter().any(matches);
@@ -191,7 +198,7 @@ impl Options {
         chosen && !asked.list
     }
 
-    /// Returns the selected faults in the order of their declaration.
+    /// Returns the selected faults that the cluster is large enough for, in declaration order.
     pub fn faults(&self) -> Vec<Fault> {
         let every = Fault::value_variants().iter().copied();
         every
@@ -200,7 +207,7 @@ impl Options {
                     if self.only.is_empty() { self.all || !fault.needs_root() } else { self.only.contains(fault) }
                 },
             )
-            .filter(|fault| !self.without.contains(fault))
+            .filter(|fault| !self.without.contains(fault) && self.nodes >= fault.nodes_min())
             .collect()
     }
 
@@ -211,9 +218,9 @@ impl Options {
         Duration::from_secs_f64(minutes.max(0.0) * 60.0)
     }
 
-    /// Returns the command that repeats this run.
-    pub fn command(&self, seed: u64) -> String {
-        let mut command = format!("scripts/chaos --seed {seed} --nodes {}", self.nodes);
+    /// Returns the command that reproduces this run.
+    pub fn command(&self) -> String {
+        let mut command = format!("scripts/chaos --seed {} --nodes {}", self.seed, self.nodes);
         let mut add = |name: &str, value: Option<String>| {
             if let Some(value) = value {
                 command.push_str(&format!(" --{name} {value}"));
@@ -224,6 +231,7 @@ impl Options {
         add("partitions", self.partitions.map(|partitions| partitions.to_string()));
         add("clients", (self.clients != 8).then(|| self.clients.to_string()));
         add("rate", (self.rate != 600).then(|| self.rate.to_string()));
+        add("binary", self.binary.clone());
         let faults: Vec<_> = self.faults().into_iter().map(Fault::name).collect();
         add("only", Some(faults.join(",")));
         command

@@ -1,5 +1,5 @@
-//! Random choices that a seed repeats. Each thread has its own generator, so that its choices do
-//! not depend on the speed of other threads.
+//! Seeded random choices. Each thread has its own generator, so that its choices do not depend on
+//! the speed of other threads.
 
 use std::ops::Range;
 use std::time::Duration;

@@ -18,10 +18,10 @@ use crate::run::Run;
 /// Returns the directory of a run. It stays if the run fails.
 pub fn home(seed: u64) -> PathBuf {
     let target = Path::new(env!("CARGO_TARGET_TMPDIR")).parent().expect("the target directory");
-    target.join("torment").join(seed.to_string())
+    target.join("chaos").join(seed.to_string())
 }
 
-/// Makes an empty directory. Deletes the records of an earlier run with the same seed.
+/// Creates an empty directory. Deletes the records of an earlier run with the same seed.
 pub fn begin(home: &Path) -> anyhow::Result<()> {
     if home.exists() {
         fs::remove_dir_all(home)?;
@@ -49,60 +49,33 @@ pub fn count_snapshots(run: &Run, logs: &[PathBuf]) -> anyhow::Result<()> {
     Ok(())
 }
 
-const COUNTED: [&str; 21] = [
-    "transactions",
-    "watches",
-    "kills",
-    "pauses",
-    "partitions",
-    "one-way cuts",
-    "slow links",
-    "losses",
-    "trickles",
-    "narrow links",
-    "packet losses",
-    "power cuts",
-    "failed syncs",
-    "full disks",
-    "wiped",
-    "flips",
-    "flips refused",
-    "members added",
-    "members removed",
-    "snapshots",
-    "snapshots installed",
-];
-
-/// Returns the counters as text.
-pub fn counts(run: &Run) -> String {
-    let counted = COUNTED.map(|what| (run.counted(what), what));
-    counted.into_iter().filter(|(count, _)| *count > 0).map(|(count, what)| format!(", {count} {what}")).collect()
-}
-
 /// Returns the summary line.
 pub fn summary(
     options: &Options,
-    seed: u64,
     time: Duration,
     run: &Run,
     history: &History,
     result: &anyhow::Result<()>,
-    verdict: &Result<Report, Violation>,
+    checked: &Result<Report, Violation>,
 ) -> String {
     let operations = history.operations();
     let of = |wanted: fn(&Operation) -> bool| operations.iter().filter(|operation| wanted(operation)).count();
     let mut line = format!(
-        "torment: seed {seed}, {} nodes, {:.0} s, {} operations: {} writes and {} reads done, {} not applied, {} unknown",
+        "chaos: seed {}, {} nodes, {:.0} s, {} operations: {} writes and {} reads done, {} not applied, {} unknown",
+        options.seed,
         options.nodes,
         time.as_secs_f64(),
         operations.len(),
-        of(|operation| matches!((&operation.call, &operation.outcome), (Call::Put(_), Outcome::Done { .. }))),
+        of(|operation| matches!(
+            (&operation.call, &operation.outcome),
+            (Call::Put(_) | Call::Delete, Outcome::Done { .. })
+        )),
         of(|operation| matches!((&operation.call, &operation.outcome), (Call::Get, Outcome::Done { .. }))),
         of(|operation| matches!(operation.outcome, Outcome::NotApplied)),
         of(|operation| matches!(operation.outcome, Outcome::Unknown)),
     );
-    line.push_str(&counts(run));
-    line.push_str(match (result, verdict) {
+    line.push_str(&run.counts());
+    line.push_str(match (result, checked) {
         (Err(_), _) => "; FAILED",
         (Ok(()), Ok(_)) => "; no write lost, linearizable",
         (Ok(()), Err(violation)) if violation.gave_up() => "; LINEARIZABILITY UNKNOWN: the checker gave up",
@@ -111,16 +84,16 @@ pub fn summary(
     line
 }
 
-/// Writes the history and the drawing of the violation, and copies the data from disks that end
-/// with this process.
-pub fn keep(cluster: &mut Cluster<'_>, history: &History, verdict: &Result<Report, Violation>) -> anyhow::Result<()> {
+/// Writes the history and the drawing of the violation. Copies the data from loop devices, which
+/// disappear with this process.
+pub fn keep(cluster: &mut Cluster<'_>, history: &History, checked: &Result<Report, Violation>) -> anyhow::Result<()> {
     let home = cluster.home();
     let mut file = BufWriter::new(File::create(home.join("history.jsonl"))?);
     for operation in history.operations() {
         writeln!(file, "{}", line(operation))?;
     }
     file.flush()?;
-    if let Err(violation) = verdict {
+    if let Err(violation) = checked {
         fs::write(home.join("violation.txt"), violation.to_string())?;
         fs::write(home.join("violation.svg"), violation.svg())?;
     }

@@ -1,5 +1,5 @@
-//! State that the threads of one run share: the members, the counters, the journal, and the signals
-//! that end the run.
+//! State that the threads of one run share: the members, the history, the counters, the journal,
+//! and the stop signals.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -9,18 +9,26 @@ use std::sync::{Condvar, Mutex};
 use std::time::{Duration, Instant};
 
 use crate::harness::{Response, request_with};
+use crate::history::{History, Operation};
 use crate::random::Random;
 
-/// A run of the torment.
+/// A member's ID and client ports.
+#[derive(Debug, Clone, Copy)]
+pub struct Endpoint {
+    pub id: u64,
+    pub port: u16,
+    pub redis_port: u16,
+}
+
+/// One run of the chaos test.
 pub struct Run {
     pub started: Instant,
-    /// IDs and client ports of the members that clients may use.
-    members: Mutex<Vec<(u64, u16)>>,
-    counters: Mutex<BTreeMap<&'static str, u64>>,
+    /// The members that clients may use.
+    members: Mutex<Vec<Endpoint>>,
+    history: Mutex<History>,
+    counters: Mutex<BTreeMap<String, u64>>,
     journal: Mutex<File>,
-    /// Ends the faults.
     pub stop_faults: StopSignal,
-    /// Ends the clients.
     pub stop_clients: StopSignal,
 }
 
@@ -29,6 +37,7 @@ impl Run {
         Ok(Run {
             started: Instant::now(),
             members: Mutex::default(),
+            history: Mutex::default(),
             counters: Mutex::default(),
             journal: Mutex::new(File::create(home.join("journal.txt"))?),
             stop_faults: StopSignal::default(),
@@ -40,47 +49,60 @@ impl Run {
         self.started.elapsed().as_micros() as u64
     }
 
-    pub fn members(&self) -> Vec<(u64, u16)> {
+    pub fn members(&self) -> Vec<Endpoint> {
         self.members.lock().unwrap().clone()
     }
 
-    pub fn add_member(&self, id: u64, port: u16) {
-        self.members.lock().unwrap().push((id, port));
+    pub fn add_member(&self, member: Endpoint) {
+        self.members.lock().unwrap().push(member);
     }
 
     pub fn remove_member(&self, id: u64) {
-        self.members.lock().unwrap().retain(|(other, _)| *other != id);
+        self.members.lock().unwrap().retain(|member| member.id != id);
     }
 
     /// Returns the member that reports itself as the leader. A paused member reports nothing.
     pub fn leader(&self) -> Option<u64> {
         let leads = |port: u16| status(port).is_some_and(|status| status["role"] == "leader");
-        self.members().into_iter().find(|(_, port)| leads(*port)).map(|(id, _)| id)
+        self.members().into_iter().find(|member| leads(member.port)).map(|member| member.id)
     }
 
     /// Chooses a member for a fault: the leader in half of the cases, otherwise any member.
     pub fn victim(&self, random: &mut Random) -> u64 {
-        let ids: Vec<u64> = self.members().into_iter().map(|(id, _)| id).collect();
+        let ids: Vec<u64> = self.members().into_iter().map(|member| member.id).collect();
         let (prefers, any) = (random.chance(50), random.pick(&ids));
         if prefers { self.leader().unwrap_or(any) } else { any }
     }
 
-    pub fn count(&self, what: &'static str, by: u64) {
-        *self.counters.lock().unwrap().entry(what).or_default() += by;
+    pub fn record(&self, operation: Operation) {
+        self.history.lock().unwrap().push(operation);
     }
 
-    pub fn counted(&self, what: &'static str) -> u64 {
+    pub fn take_history(&self) -> History {
+        std::mem::take(&mut self.history.lock().unwrap())
+    }
+
+    pub fn count(&self, what: &str, by: u64) {
+        *self.counters.lock().unwrap().entry(what.to_owned()).or_default() += by;
+    }
+
+    pub fn counted(&self, what: &str) -> u64 {
         self.counters.lock().unwrap().get(what).copied().unwrap_or(0)
     }
 
-    /// Adds a line to the journal, for reading it next to the logs of a failed run.
+    /// Returns the counters as text.
+    pub fn counts(&self) -> String {
+        self.counters.lock().unwrap().iter().map(|(what, count)| format!(", {count} {what}")).collect()
+    }
+
+    /// Adds a line to the journal, which helps to interpret the logs of a failed run.
     pub fn note(&self, text: &str) {
         let line = format!("{} {:>9.3} s  {text}\n", wall_clock(), self.started.elapsed().as_secs_f64());
         self.journal.lock().unwrap().write_all(line.as_bytes()).expect("write the journal");
     }
 }
 
-/// Returns the time of day in UTC, like the logs of the members.
+/// Returns the time in UTC, like the members' logs.
 fn wall_clock() -> String {
     let since = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap_or_default();
     let seconds = since.as_secs() % 86_400;
@@ -100,32 +122,56 @@ impl StopSignal {
         self.wake.notify_all();
     }
 
-    /// Waits for `time` or until the signal is sent. Returns false once it was sent.
-    pub fn wait(&self, time: Duration) -> bool {
+    /// Returns a guard that sends the signal, so that a panic also stops the other threads.
+    pub fn send_on_drop(&self) -> StopGuard<'_> {
+        StopGuard(self)
+    }
+
+    /// Waits for `timeout` or until the signal is sent. Returns false once it was sent.
+    pub fn wait(&self, timeout: Duration) -> bool {
         let sent = self.sent.lock().unwrap();
-        !*self.wake.wait_timeout_while(sent, time, |sent| !*sent).unwrap().0
+        !*self.wake.wait_timeout_while(sent, timeout, |sent| !*sent).unwrap().0
     }
 }
 
-/// Polls until `condition` returns a value. After `time` returns an error with `what`.
-pub fn poll<T>(what: &str, time: Duration, mut condition: impl FnMut() -> Option<T>) -> anyhow::Result<T> {
-    let deadline = Instant::now() + time;
+pub struct StopGuard<'a>(&'a StopSignal);
+
+impl Drop for StopGuard<'_> {
+    fn drop(&mut self) {
+        self.0.send();
+    }
+}
+
+/// Polls until `condition` returns a value. Returns an error with `what` after `timeout`.
+pub fn poll<T>(what: &str, timeout: Duration, mut condition: impl FnMut() -> Option<T>) -> anyhow::Result<T> {
+    let deadline = Instant::now() + timeout;
     loop {
         if let Some(found) = condition() {
             return Ok(found);
         }
-        anyhow::ensure!(Instant::now() < deadline, "timed out after {} s: {what}", time.as_secs());
+        anyhow::ensure!(Instant::now() < deadline, "timed out after {} s: {what}", timeout.as_secs());
         std::thread::sleep(Duration::from_millis(20));
     }
 }
 
 /// Sends one request on a new connection, with a timeout.
-pub fn send_request(method: &str, port: u16, path: &str, body: &[u8], time: Duration) -> Result<Response, ureq::Error> {
-    request_with(&agent(time), method, port, path, body)
+pub fn send_request(
+    method: &str,
+    port: u16,
+    path: &str,
+    body: &[u8],
+    timeout: Duration,
+) -> Result<Response, ureq::Error> {
+    request_with(&agent(timeout), method, port, path, body)
 }
 
-pub fn agent(time: Duration) -> ureq::Agent {
-    ureq::Agent::config_builder().timeout_global(Some(time)).http_status_as_error(false).max_redirects(0).build().into()
+pub fn agent(timeout: Duration) -> ureq::Agent {
+    ureq::Agent::config_builder()
+        .timeout_global(Some(timeout))
+        .http_status_as_error(false)
+        .max_redirects(0)
+        .build()
+        .into()
 }
 
 pub fn status(port: u16) -> Option<serde_json::Value> {

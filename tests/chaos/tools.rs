@@ -1,5 +1,5 @@
-//! Provides what safe Rust cannot: two small C programs, and namespaces of our own, so that mounts
-//! and packet filters end with the process. Reports which faults this machine does not support.
+//! Provides what safe Rust cannot: two small C programs, and private namespaces, so that mounts and
+//! packet filters disappear with the process. Detects which faults the host does not support.
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode, Stdio};
@@ -7,42 +7,35 @@ use std::process::{Command, ExitCode, Stdio};
 use anyhow::{Context as _, ensure};
 
 use crate::options::Fault;
+use crate::requirements::succeeds;
 
 /// Set in the process that runs in its own namespaces.
-const MARK: &str = "TORMENT_OWN_NAMESPACES";
+const MARK: &str = "CHAOS_OWN_NAMESPACES";
 
-/// Returns why a fault is impossible here with this number of nodes, or `None` if it is possible.
-pub fn missing(fault: Fault, nodes: u64) -> Option<&'static str> {
-    if nodes < fault.nodes_min() {
-        return Some("it needs three nodes");
-    }
+/// Returns the tool or privilege that a fault needs and the host lacks, if any.
+pub fn missing(fault: Fault) -> Option<&'static str> {
     // LD_PRELOAD and the shutdown ioctl need glibc and Linux.
     if fault.needs_c_compiler() && !cfg!(all(target_os = "linux", target_env = "gnu")) {
-        return Some("it needs Linux with glibc");
+        return Some("Linux with glibc");
     }
-    if fault.needs_c_compiler() && !succeeds(Command::new("cc").arg("--version")) {
-        return Some("it needs a C compiler named cc");
+    if fault.needs_c_compiler() && !succeeds("cc --version") {
+        return Some("a C compiler named cc");
     }
     if !fault.needs_root() {
         return None;
     }
     if !rustix::process::geteuid().is_root() {
-        return Some("it needs root");
+        return Some("root");
     }
-    if !succeeds(Command::new("unshare").args(["--mount", "--net", "true"])) {
-        return Some("it needs permission for namespaces");
+    if !succeeds("unshare --mount --net true") {
+        return Some("permission for namespaces");
     }
     if fault == Fault::Packets {
-        let has_tools = succeeds(Command::new("nft").arg("--version")) && succeeds(Command::new("ip").arg("-V"));
-        return (!has_tools).then_some("it needs the programs nft and ip");
+        let has_tools = succeeds("nft --version") && succeeds("ip -V");
+        return (!has_tools).then_some("the programs nft and ip");
     }
-    let has_loops = Path::new("/dev/loop-control").exists() && succeeds(Command::new("mkfs.ext4").arg("-V"));
-    (!has_loops || !succeeds(Command::new("ip").arg("-V")))
-        .then_some("it needs loop devices and the programs mkfs.ext4 and ip")
-}
-
-fn succeeds(command: &mut Command) -> bool {
-    command.stdout(Stdio::null()).stderr(Stdio::null()).status().is_ok_and(|status| status.success())
+    let has_loops = Path::new("/dev/loop-control").exists() && succeeds("mkfs.ext4 -V");
+    (!has_loops || !succeeds("ip -V")).then_some("loop devices and the programs mkfs.ext4 and ip")
 }
 
 /// Runs this program again in its own mount and network namespaces and returns its exit code.
@@ -62,16 +55,18 @@ pub fn with_own_namespaces() -> anyhow::Result<Option<ExitCode>> {
     Ok(Some(if status.success() { ExitCode::SUCCESS } else { ExitCode::FAILURE }))
 }
 
-/// Paths of the library that fails an fsync and of the program that cuts the power.
+/// Paths of the programs and libraries that a run uses.
 #[derive(Debug, Clone, Default)]
 pub struct Tools {
+    /// Replaces the server that cargo built.
+    pub server: Option<String>,
     pub fail_once: Option<PathBuf>,
     pub power_cut: Option<PathBuf>,
 }
 
 impl Tools {
-    pub fn build(home: &Path, faults: &[Fault]) -> anyhow::Result<Self> {
-        let mut tools = Tools::default();
+    pub fn build(home: &Path, faults: &[Fault], server: Option<String>) -> anyhow::Result<Self> {
+        let mut tools = Tools { server, ..Tools::default() };
         if faults.contains(&Fault::Fsync) {
             tools.fail_once = Some(compile(home, "fail_once", &["-shared", "-fPIC"])?);
         }

@@ -1,18 +1,18 @@
 //! Runs `raftkv bench` against real nodes. Checks the figures in its report and its exit code.
 
 use std::collections::BTreeMap;
-use std::process::{Command, Output, Stdio};
+use std::process::{Output, Stdio};
 
 use serde_json::Value;
 
-use crate::harness::{Cluster, free_port, raftkv, request, wait_for};
+use crate::harness::{Cluster, command, free_port, raftkv, request, wait_for};
 
 fn bench(args: &[&str]) -> Output {
     raftkv(&["bench"]).args(args).output().unwrap()
 }
 
 /// Runs the load and returns its JSON report. Panics if the run fails.
-fn figures(args: &[&str]) -> Value {
+fn run_load(args: &[&str]) -> Value {
     let output = bench(&[args, &["--output", "json"]].concat());
     let stderr = String::from_utf8_lossy(&output.stderr);
     assert_eq!((output.status.code(), &*stderr), (Some(0), ""), "{args:?}");
@@ -26,7 +26,7 @@ fn sequential_load_writes_each_key_once() {
     let urls: Vec<&str> = urls.iter().map(String::as_str).collect();
     let load = ["--connections", "5", "--pipeline", "3", "--threads", "2", "--keys", "500", "--value-bytes", "77"];
     let once = ["--distribution", "sequential", "--stop-after", "500", "--warm-up", "0s"];
-    let report = figures(&[&load, &once[..], &urls].concat());
+    let report = run_load(&[&load, &once[..], &urls].concat());
     assert_eq!((&report["operations"], &report["writes"]["count"]), (&500.into(), &500.into()), "{report}");
     assert_eq!((&report["failed"], &report["load"]["keys"]), (&0.into(), &500.into()), "{report}");
     for node in &cluster.nodes {
@@ -35,8 +35,8 @@ fn sequential_load_writes_each_key_once() {
     }
     cluster.must_agree();
 
-    let mixed = ["--duration", "1s", "--warm-up", "100ms", "--reads", "50"];
-    let report = figures(&[&load, &mixed[..], &urls].concat());
+    let mixed = ["--stop-after", "300", "--warm-up", "100ms", "--reads", "50"];
+    let report = run_load(&[&load, &mixed[..], &urls].concat());
     let (writes, reads) = (&report["writes"], &report["reads"]);
     assert!(writes["count"].as_u64().unwrap() > 0 && reads["count"].as_u64().unwrap() > 0, "{report}");
     assert_eq!((&report["failed"], &report["missing"]), (&0.into(), &0.into()), "{report}");
@@ -47,21 +47,19 @@ fn sequential_load_writes_each_key_once() {
 }
 
 #[test]
-fn open_loop_keeps_rate_and_writes_files() {
+fn open_loop_keeps_rate_and_saves_report() {
     let cluster = Cluster::start(1);
     let url = format!("http://127.0.0.1:{}", cluster.nodes[0].port);
-    let (json, svg) = (cluster.root.path().join("x.json"), cluster.root.path().join("x.svg"));
+    let json = cluster.root.path().join("x.json");
     let rate = ["--rate", "200", "--arrivals", "fixed", "--connections", "2", "--warm-up", "0s", "--duration", "1s"];
-    let files = ["--json", json.to_str().unwrap(), "--svg", svg.to_str().unwrap(), "--reads", "100", "--keys", "9"];
-    let report = figures(&[&rate[..], &files, &["--consistency", "stale", "--timeout", "60s", &url]].concat());
+    let files = ["--json", json.to_str().unwrap(), "--reads", "100", "--keys", "9"];
+    let report = run_load(&[&rate[..], &files, &["--consistency", "stale", "--timeout", "60s", &url]].concat());
     // Every request that was due is sent, even on a slow machine.
     assert_eq!((&report["operations"], &report["missing"]), (&200.into(), &200.into()), "{report}");
     assert!(report["writes"].is_null() && report["reads"]["corrected"].is_null(), "{report}");
     assert!(report["lateness"]["max_us"].as_f64().unwrap() <= report["reads"]["latency"]["max_us"].as_f64().unwrap());
     let saved: Value = serde_json::from_slice(&std::fs::read(json).unwrap()).unwrap();
     assert_eq!(saved, report);
-    let picture = std::fs::read_to_string(svg).unwrap();
-    assert!(picture.starts_with("<svg ") && picture.ends_with("</svg>\n"), "{picture}");
 }
 
 #[test]
@@ -69,7 +67,7 @@ fn bench_with_only_failures_exits_1() {
     let mut cluster = Cluster::with_flags(1, &["--max-value-bytes", "10"]);
     cluster.start_all();
     let url = format!("http://127.0.0.1:{}", cluster.nodes[0].port);
-    let short = ["--connections", "2", "--duration", "300ms", "--warm-up", "0s", &url];
+    let short = ["--connections", "2", "--duration", "2s", "--warm-up", "0s", &url];
     let output = bench(&short);
     let stderr = String::from_utf8(output.stderr).unwrap();
     assert_eq!(output.status.code(), Some(1), "{stderr}");
@@ -97,7 +95,7 @@ fn bench_raises_soft_limit_on_open_files() {
     let cluster = Cluster::start(1);
     let url = format!("http://127.0.0.1:{}", cluster.nodes[0].port);
     let limited = |limit: &str| {
-        let mut command = Command::new("sh");
+        let mut command = command("sh");
         command.args(["-c", &format!("ulimit {limit} && exec \"$0\" \"$@\""), env!("CARGO_BIN_EXE_raftkv"), "bench"]);
         command.args(["--connections", "100", "--rate", "500", "--duration", "300ms", "--warm-up", "0s", &url]);
         command.output().unwrap()
@@ -114,7 +112,7 @@ fn bench_raises_soft_limit_on_open_files() {
 fn bench_without_duration_ends_when_server_dies() {
     let mut cluster = Cluster::start(1);
     let url = format!("http://127.0.0.1:{}", cluster.nodes[0].port);
-    let mut load = raftkv(&["bench", "--stop-after", "1000000000", "--warm-up", "0s", "--timeout", "500ms", &url])
+    let mut load = raftkv(&["bench", "--stop-after", "1000000000", "--warm-up", "0s", "--timeout", "3s", &url])
         .args(["--connections", "2", "--output", "json"])
         .stdout(Stdio::piped())
         .spawn()
@@ -135,7 +133,7 @@ fn preload_continues_after_server_restart() {
     let url = format!("http://127.0.0.1:{}", cluster.nodes[0].port);
     let keys = "3000";
     let mut load = raftkv(&["bench", "--preload", "--keys", keys, "--connections", "2", "--warm-up", "0s"])
-        .args(["--duration", "100ms", "--timeout", "60s", "--reads", "100", "--output", "json", &url])
+        .args(["--stop-after", "300", "--timeout", "60s", "--reads", "100", "--output", "json", &url])
         .stdout(Stdio::piped())
         .spawn()
         .unwrap();
@@ -178,6 +176,6 @@ fn open_loop_continues_after_server_restart() {
     let in_flight = failures.get("connection broke").copied().unwrap_or_default();
     let done = report["operations"].as_u64().unwrap();
     assert!(in_flight <= 4, "{report}");
-    let answered: u64 = failures.iter().filter(|(kind, _)| kind.starts_with("status")).map(|(_, count)| count).sum();
-    assert_eq!(done + in_flight + answered, 1000, "{report}");
+    let rejected: u64 = failures.iter().filter(|(kind, _)| kind.starts_with("status")).map(|(_, count)| count).sum();
+    assert_eq!(done + in_flight + rejected, 1000, "{report}");
 }

@@ -2,12 +2,22 @@
 //! connection, and none disturbs other clients.
 
 use std::io::{ErrorKind, Read, Write};
-use std::net::TcpStream;
+use std::net::{TcpListener, TcpStream};
 use std::time::Instant;
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-use crate::harness::{Cluster, DEADLINE, Node, free_port, request, request_with, wait_for, wait_ready};
+use crate::harness::{
+    Cluster, DEADLINE, KillOnDrop, Node, command, free_port, request, request_with, wait_for, wait_ready,
+};
+use crate::requirements::require;
+
+/// Raises this process's limit on open files.
+fn require_open_files() -> bool {
+    let limit = getrlimit(Resource::Nofile);
+    let raised = Rlimit { current: limit.current.map(|current| current.max(8192)), ..limit };
+    require("8192 open files", setrlimit(Resource::Nofile, raised).is_ok())
+}
 
 fn connect(node: &Node) -> TcpStream {
     let socket = TcpStream::connect(("127.0.0.1", node.port)).unwrap();
@@ -44,7 +54,7 @@ fn unusual_requests_get_the_right_status() {
         ("garbage", b"\x00\xff\x16\x03\x01 garbage\r\n\r\n".to_vec(), "400"),
         ("101 headers", put("/k", &format!("{many_headers}Content-Length: 1\r\n"), "v"), "431"),
         ("a large header", put("/k", &format!("{large_header}Content-Length: 1\r\n"), "v"), "431"),
-        ("length beside chunked", put("/k", "Content-Length: 1\r\nTransfer-Encoding: chunked\r\n", "0\r\n\r\n"), "204"),
+        ("length with chunked", put("/k", "Content-Length: 1\r\nTransfer-Encoding: chunked\r\n", "0\r\n\r\n"), "204"),
         ("chunked", put("/k", "Transfer-Encoding: chunked\r\n", "1\r\nv\r\n0\r\n\r\n"), "204"),
         ("a NUL in the key", put("/a%00b", "Content-Length: 1\r\n", "v"), "204"),
         ("dots in the key", put("/a/../b", "Content-Length: 1\r\n", "v"), "204"),
@@ -78,16 +88,19 @@ fn unusual_requests_get_the_right_status() {
 #[test]
 fn client_port_is_on_loopback_if_peers_are() {
     let root = tempfile::tempdir().unwrap();
-    let (bootstrap, other) = (format!("127.0.0.1:{}", free_port()), format!("127.0.0.1:{}", free_port()));
+    let (peer, other) = (format!("127.0.0.1:{}", free_port()), format!("127.0.0.1:{}", free_port()));
     for (name, host, listen, expected) in [
         ("local", "127.0.0.1", None, "clients=[127.0.0.1:PORT"),
         ("named", "kv.internal", None, "clients=[[::]:PORT]"),
         ("container", "127.0.0.1", Some("0.0.0.0"), "clients=[0.0.0.0:PORT]"),
         ("sidecar", "kv.internal", Some("127.0.0.1"), "clients=[127.0.0.1:PORT]"),
     ] {
-        let own = bootstrap.replace("127.0.0.1", host);
+        if name == "named" && !require("IPv6", TcpListener::bind("[::1]:0").is_ok()) {
+            continue;
+        }
+        let own = peer.replace("127.0.0.1", host);
         let mut node = Node::at(1, &format!("http://{own}"), &root.path().join(name), &[]);
-        let mut flags = vec!["--listen-peer".to_owned(), bootstrap.clone()];
+        let mut flags = vec!["--listen-peer".to_owned(), peer.clone()];
         flags.extend(listen.map(|address| format!("--listen={address}:{}", node.port)));
         let flags: Vec<&str> = flags.iter().map(String::as_str).collect();
         node.set_flags(&flags);
@@ -113,7 +126,7 @@ fn endless_body_is_cut_off() {
     socket.write_all(b"PUT /k HTTP/1.1\r\nHost: localhost\r\nTransfer-Encoding: chunked\r\n\r\n").unwrap();
     let chunk = format!("10000\r\n{}\r\n", "x".repeat(0x10000));
     let started = Instant::now();
-    // The server reads on for a moment before it closes. Otherwise a TCP reset could discard its
+    // The server keeps reading briefly before it closes. Otherwise a TCP reset could discard its
     // response.
     while socket.write_all(chunk.as_bytes()).is_ok() {
         assert!(started.elapsed() < DEADLINE, "the server still reads the endless body");
@@ -126,7 +139,7 @@ fn endless_body_is_cut_off() {
 }
 
 #[test]
-fn pipelined_requests_are_answered_in_order() {
+fn pipelined_responses_keep_their_order() {
     let cluster = Cluster::start(1);
     let mut socket = connect(&cluster.nodes[0]);
     let mut requests = Vec::new();
@@ -152,8 +165,9 @@ fn pipelined_requests_are_answered_in_order() {
 /// Thousands of silent connections and unfinished requests do not block other clients.
 #[test]
 fn idle_connections_do_not_block_others() {
-    let limit = getrlimit(Resource::Nofile);
-    setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit }).unwrap();
+    if !require_open_files() {
+        return;
+    }
     let cluster = Cluster::start(1);
     let node = &cluster.nodes[0];
     let idle: Vec<TcpStream> = (0..3000)
@@ -178,14 +192,18 @@ fn idle_connections_do_not_block_others() {
 /// one for its next segment, the node would have to stop.
 #[test]
 fn idle_connections_leave_files_for_the_log() {
+    if !require_open_files() {
+        return;
+    }
     let root = tempfile::tempdir().unwrap();
     let (port, url) = (free_port(), format!("http://127.0.0.1:{}", free_port()));
-    let mut server = std::process::Command::new("sh")
+    let _server = command("sh")
         .args(["-c", "ulimit -n 700 && exec \"$@\"", "sh", env!("CARGO_BIN_EXE_raftkv")])
         .args(["--port", &port.to_string(), "--cluster", &url, "--wal-segment-bytes", "16MiB", "--data-dir"])
         .arg(root.path().join("data"))
         .stderr(std::process::Stdio::null())
         .spawn()
+        .map(KillOnDrop)
         .unwrap();
     wait_ready(port);
     let agent: ureq::Agent = ureq::Agent::config_builder().http_status_as_error(false).build().into();
@@ -197,5 +215,4 @@ fn idle_connections_leave_files_for_the_log() {
         assert_eq!(response.status, 204, "{}", response.text());
     }
     drop(idle);
-    server.kill().and_then(|()| server.wait()).unwrap();
 }

@@ -1,7 +1,7 @@
-//! Damages one place of a data directory and starts the node again. The node must either serve
-//! every acknowledged write or exit with an error that names the file.
+//! Corrupts one file of a data directory and restarts the node. The node must either serve every
+//! acknowledged write or exit with an error that names the file.
 //!
-//! The tests of the log check what each byte means. This test checks what an operator sees.
+//! The WAL tests check what each byte means. This test checks what an operator sees.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -16,27 +16,27 @@ const SECOND_SEGMENT: &str = "wal/0000000000000002.wal";
 const LAST_SEGMENT: &str = "wal/0000000000000003.wal";
 const HEADER_BYTES: u64 = 4096;
 const FRAME_HEADER_BYTES: usize = 24;
-/// A fixed seed, so that each run damages the same positions.
+/// A fixed seed, so that each run corrupts the same offsets.
 const SEED: u64 = 0x5eed_0008;
 
 #[derive(Debug, Clone, Copy)]
 enum Corruption {
     Flip(u64),
-    Cut(u64),
-    Gone,
+    Truncate(u64),
+    Delete,
 }
 
 impl Corruption {
     fn apply(self, directory: &mut Directory, file: &str) {
-        if let Corruption::Gone = self {
+        if let Corruption::Delete = self {
             directory.files.remove(file);
             return;
         }
         let mut bytes = directory.files[file].bytes();
         match self {
             Corruption::Flip(at) => bytes[at as usize] ^= 1 << (at % 8),
-            Corruption::Cut(at) => bytes.truncate(at as usize),
-            Corruption::Gone => unreachable!("dealt with above"),
+            Corruption::Truncate(at) => bytes.truncate(at as usize),
+            Corruption::Delete => unreachable!("dealt with above"),
         }
         directory.files.insert(file.to_owned(), Content::of(&bytes));
     }
@@ -102,14 +102,14 @@ fn frames(bytes: &[u8]) -> Vec<u64> {
     starts
 }
 
-/// Returns damages to every file: to its start, its middle, its end and the unused space after it.
+/// Returns corruptions of every file: at its start, middle and end, and in its unused space.
 fn corruptions(sample: &Sample) -> Vec<(String, Corruption)> {
     let mut rng = fastrand::Rng::with_seed(SEED);
     let mut corruptions = Vec::new();
     for (name, content) in &sample.directory.files {
         let (used, size) = (content.used_bytes(), content.size_bytes);
         let mut add = |corruption| corruptions.push((name.clone(), corruption));
-        add(Corruption::Gone);
+        add(Corruption::Delete);
         // The spare segment may still have been in preparation. All of it is zeros.
         if name == "LOCK" || name.starts_with("wal/spare") {
             continue;
@@ -123,31 +123,31 @@ fn corruptions(sample: &Sample) -> Vec<(String, Corruption)> {
             flip(HEADER_BYTES, HEADER_BYTES + 16);
             flip(HEADER_BYTES + 16, HEADER_BYTES + 100);
         }
-        add(Corruption::Cut(rng.u64(0..40)));
-        add(Corruption::Cut(rng.u64(used / 2..used)));
+        add(Corruption::Truncate(rng.u64(0..40)));
+        add(Corruption::Truncate(rng.u64(used / 2..used)));
         if used < size {
-            add(Corruption::Cut(rng.u64(used..size)));
+            add(Corruption::Truncate(rng.u64(used..size)));
         }
     }
     for frame in frames(&sample.directory.files[LAST_SEGMENT].bytes()) {
-        corruptions.push((LAST_SEGMENT.to_owned(), Corruption::Cut(frame)));
+        corruptions.push((LAST_SEGMENT.to_owned(), Corruption::Truncate(frame)));
     }
     corruptions.push((LAST_SEGMENT.to_owned(), Corruption::Flip(sample.last_frame + 4)));
     corruptions
 }
 
 #[derive(Debug, PartialEq, Eq, Clone, Copy)]
-enum Outcome {
+enum Startup {
     Served,
-    /// The node serves everything except the last write: it takes the last frame for one that a
-    /// crash cut short.
+    /// The node serves everything except the last write, because the last frame looks like a torn
+    /// write.
     Torn,
     Rejected,
 }
 
-/// Starts a node from a damaged copy. Panics if the node serves a wrong value, or refuses to start
+/// Starts a node from a corrupt copy. Panics if the node serves a wrong value, or refuses to start
 /// without naming the file.
-fn start_corrupt(sample: &Sample, dir: &Path, file: &str, corruption: Corruption) -> Outcome {
+fn start_corrupt(sample: &Sample, dir: &Path, file: &str, corruption: Corruption) -> Startup {
     let mut directory = sample.directory.clone();
     corruption.apply(&mut directory, file);
     directory.write(dir);
@@ -163,13 +163,13 @@ fn start_corrupt(sample: &Sample, dir: &Path, file: &str, corruption: Corruption
         let error = log.lines().last().unwrap();
         assert_eq!(code, Some(1), "{file} with {corruption:?}: {log}");
         // The log cannot know the file name of a missing snapshot.
-        let named = if file.starts_with("snap/") && matches!(corruption, Corruption::Gone) {
+        let named = if file.starts_with("snap/") && matches!(corruption, Corruption::Delete) {
             "/snap holds no snapshot"
         } else {
             file
         };
         assert!(error.starts_with("raftkv: ") && error.contains(named), "{file} with {corruption:?}: {log}");
-        return Outcome::Rejected;
+        return Startup::Rejected;
     }
     let mut torn = false;
     for (key, value) in &sample.writes {
@@ -179,15 +179,15 @@ fn start_corrupt(sample: &Sample, dir: &Path, file: &str, corruption: Corruption
         torn |= missing;
     }
     node.must_put("more", "x");
-    if torn { Outcome::Torn } else { Outcome::Served }
+    if torn { Startup::Torn } else { Startup::Served }
 }
 
 #[test]
-fn damaged_directory_is_recovered_or_refused() {
+fn corrupt_directory_is_recovered_or_rejected() {
     let root = tempfile::tempdir().unwrap();
     let sample = sample(root.path());
     let corruptions = corruptions(&sample);
-    assert!(corruptions.len() >= 40, "{} damages", corruptions.len());
+    assert!(corruptions.len() >= 40, "{} corruptions", corruptions.len());
     let next = AtomicUsize::new(0);
     let outcomes = std::thread::scope(|scope| {
         let workers = [0, 1].map(|worker| {
@@ -199,9 +199,9 @@ fn damaged_directory_is_recovered_or_refused() {
                     let outcome = start_corrupt(sample, &dir, file, *corruption);
                     let torn =
                         file == LAST_SEGMENT && matches!(corruption, Corruption::Flip(at) if *at >= sample.last_frame);
-                    assert!(torn || outcome != Outcome::Torn, "{file} with {corruption:?}: the last write is missing");
+                    assert!(torn || outcome != Startup::Torn, "{file} with {corruption:?}: the last write is missing");
                     outcomes.push((file.clone(), *corruption, outcome));
-                    // Each damage gets a new log file.
+                    // Each case starts with an empty log file.
                     std::fs::remove_file(dir.with_extension("log")).unwrap();
                 }
                 outcomes
@@ -213,7 +213,7 @@ fn damaged_directory_is_recovered_or_refused() {
         println!("{outcome:?}: {file} with {corruption:?}");
     }
     let count = |wanted| outcomes.iter().filter(|(.., outcome)| *outcome == wanted).count();
-    let counts = [Outcome::Served, Outcome::Torn, Outcome::Rejected].map(count);
-    println!("served, served without the last write, refused: {counts:?}");
+    let counts = [Startup::Served, Startup::Torn, Startup::Rejected].map(count);
+    println!("served, served without the last write, rejected: {counts:?}");
     assert!(counts[0] >= 5 && counts[2] >= 25, "{counts:?}");
 }

@@ -1,5 +1,6 @@
-//! A data directory as a value. It can be read from disk, written back with its holes, and stored
-//! in the repository as text without the zeros. `formats` stores directories, `corruption` copies them.
+//! A data directory as a value. It can be read from disk, written back as sparse files, and stored
+//! in the repository as text without the zeros. `formats` stores directories, and `corruption`
+//! copies them.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -11,14 +12,14 @@ const BLOCK_BYTES: usize = 4096;
 /// Bytes in one line of text.
 const LINE_BYTES: usize = 32;
 
-/// A file: its size, and its lines that are not all zeros, by their offset.
+/// A file's size and its nonzero lines, by offset.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Content {
     pub size_bytes: u64,
     pub lines: BTreeMap<u64, Vec<u8>>,
 }
 
-/// The files of a directory, by their paths in it.
+/// The files of a directory, by relative path.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Directory {
     pub files: BTreeMap<String, Content>,

@@ -1,4 +1,4 @@
-//! What people do with keys, against three processes that fail.
+//! Tests keys, transactions, watches and leases in a cluster whose members fail.
 
 use std::fs;
 use std::io::{BufRead, BufReader};
@@ -10,6 +10,7 @@ use rustix::process::Signal;
 use serde_json::{Value, json};
 
 use crate::harness::{Cluster, DEADLINE, Response, StopOnDrop, raftkv, read_response, wait_for};
+use crate::requirements::require_path;
 
 /// Sends a request with headers. Returns `None` if the node cannot be reached.
 fn send(method: &str, port: u16, target: &str, headers: &[(&str, &str)], body: &str) -> Option<Response> {
@@ -29,7 +30,7 @@ fn must(method: &str, port: u16, target: &str, body: &str) -> Response {
 }
 
 #[test]
-fn operations_work_at_every_member_and_after_failover() {
+fn operations_work_everywhere_and_after_failover() {
     let mut cluster = Cluster::start(3);
     for round in 0..2 {
         for node in cluster.nodes.iter_mut() {
@@ -57,10 +58,10 @@ fn operations_work_at_every_member_and_after_failover() {
     assert_eq!(must("DELETE", port, "kv?prefix=", "").json()["deleted"], 6);
 }
 
-/// Clients repeat increments until they get an answer, while leaders are killed. A watcher moves
-/// between the members. It must see each increment once.
+/// Clients retry each increment until it is acknowledged, while leaders are killed. A watcher that
+/// moves between the members must see each increment once.
 #[test]
-fn repeated_requests_and_watches_survive_killed_leaders() {
+fn retries_and_watches_survive_killed_leaders() {
     let mut cluster = Cluster::start(3);
     let ports: Vec<u16> = cluster.nodes.iter().map(|node| node.port).collect();
     let stop = AtomicBool::new(false);
@@ -76,8 +77,8 @@ fn repeated_requests_and_watches_survive_killed_leaders() {
                         wait_for("an increment", || {
                             (0..3).find_map(|nth| {
                                 let port = ports[(client + nth) % 3];
-                                let answer = send("POST", port, "kv/n?add=1", &[("idempotency-key", &id)], "")?;
-                                (answer.status == 200).then_some(())
+                                let response = send("POST", port, "kv/n?add=1", &[("idempotency-key", &id)], "")?;
+                                (response.status == 200).then_some(())
                             })
                         });
                         count += 1;
@@ -90,7 +91,7 @@ fn repeated_requests_and_watches_survive_killed_leaders() {
             let leader = cluster.leader();
             let next = ports[(leader + 1) % 3];
             let count =
-                || send("GET", next, "kv/n", &[], "").filter(|answer| answer.status == 200)?.text().parse().ok();
+                || send("GET", next, "kv/n", &[], "").filter(|response| response.status == 200)?.text().parse().ok();
             let before: u64 = wait_for("the first increments", count);
             cluster.nodes[leader].kill();
             wait_for("more increments", || count().filter(|now| *now > before + 20));
@@ -113,10 +114,10 @@ fn repeated_requests_and_watches_survive_killed_leaders() {
     });
 }
 
-/// A client keeps what the server gave it, and hands it back later: at another member, after a restart,
-/// and after a compaction.
+/// Cursors, event IDs and ETags stay valid at other members and across restarts, until their
+/// revision is compacted.
 #[test]
-fn positions_and_etags_are_taken_back_everywhere() {
+fn cursors_and_etags_are_valid_at_every_member() {
     let mut cluster = Cluster::start(3);
     let port = cluster.nodes[0].port;
     (0..4).for_each(|n| drop(must("PUT", port, &format!("kv/a/{n}"), &n.to_string())));
@@ -124,7 +125,7 @@ fn positions_and_etags_are_taken_back_everywhere() {
     let cursor = must("GET", port, "kv?prefix=a/&limit=2", "").json()["cursor"].as_str().unwrap().to_owned();
     let seen = must("GET", port, "watch?prefix=a/&revision=1&wait=1s", "").json();
     let event = seen["events"][1]["id"].as_str().unwrap().to_owned();
-    // The last ID of an answer without events says how far the client has seen all changes.
+    // In a response without events, the last event ID reports the watch's progress.
     let quiet = must("GET", port, "watch?prefix=z/&wait=10ms", "").json();
     assert_eq!(quiet["events"], json!([]));
     let progress = quiet["last_event_id"].as_str().unwrap().to_owned();
@@ -138,8 +139,8 @@ fn positions_and_etags_are_taken_back_everywhere() {
             let events = watch(node.port, &event).json();
             assert_eq!(events["events"][0]["key"], "a/2", "{events}");
             assert_eq!(watch(node.port, &progress).json()["events"].as_array().unwrap().len(), 0);
-            let refused = send("PUT", node.port, "kv/a/3", &[("if-none-match", &etag)], "x").unwrap();
-            assert_eq!(refused.status, 412, "the key is as it was in round {round}");
+            let rejected = send("PUT", node.port, "kv/a/3", &[("if-none-match", &etag)], "x").unwrap();
+            assert_eq!(rejected.status, 412, "the key is unchanged in round {round}");
         }
         cluster.nodes.iter_mut().for_each(|node| node.kill());
         cluster.start_all();
@@ -149,8 +150,8 @@ fn positions_and_etags_are_taken_back_everywhere() {
     must("POST", port, &format!("compact?revision={newest}"), "");
     for node in &cluster.nodes {
         node.must_get("b");
-        for answer in [page(node.port), watch(node.port, &event)] {
-            assert_eq!((answer.status, &answer.json()["code"]), (410, &json!("compacted")));
+        for response in [page(node.port), watch(node.port, &event)] {
+            assert_eq!((response.status, &response.json()["code"]), (410, &json!("compacted")));
         }
         let events = watch(node.port, &progress).json();
         assert_eq!(events["events"][0]["key"], "b", "{events}");
@@ -158,10 +159,10 @@ fn positions_and_etags_are_taken_back_everywhere() {
     assert_eq!(send("PUT", port, "kv/a/3", &[("if-match", &etag)], "x").unwrap().status, 204);
 }
 
-/// The new store is at a lower revision than the watcher. Without an identity of the store, the watcher
-/// would wait, and miss its first changes.
+/// The re-created cluster is at a lower revision than the watcher. Without the cluster ID, the
+/// watcher would keep waiting and miss the first changes.
 #[test]
-fn watcher_ends_when_the_store_was_replaced() {
+fn watch_fails_when_cluster_is_recreated() {
     let mut cluster = Cluster::start(1);
     let node = &mut cluster.nodes[0];
     (0..20).for_each(|n| node.must_put("cfg", n.to_string()));
@@ -178,44 +179,43 @@ fn watcher_ends_when_the_store_was_replaced() {
     node.start();
     let output = watch.wait_with_output().unwrap();
     let error = String::from_utf8(output.stderr).unwrap();
-    assert!(error.contains("another store"), "{error}");
+    assert!(error.contains("another cluster"), "{error}");
     assert_eq!(output.status.code(), Some(3), "{error}");
 }
 
 #[test]
-fn lease_survives_killed_leader_and_ends_later() {
+fn lease_survives_killed_leader_then_expires() {
     let mut cluster = Cluster::start(3);
     let leader = cluster.leader();
     let port = cluster.nodes[(leader + 1) % 3].port;
     let began = Instant::now();
     must("PUT", port, "kv/lock?ttl=2s", "me");
     cluster.nodes[leader].kill();
-    let gone = wait_for("the end of the lease", || {
-        let answer = send("GET", port, "kv/lock", &[], "")?;
-        (answer.status == 404).then(|| began.elapsed())
+    let gone = wait_for("the lease expires", || {
+        let response = send("GET", port, "kv/lock", &[], "")?;
+        (response.status == 404).then(|| began.elapsed())
     });
-    assert!(gone >= Duration::from_secs(2), "the lease ended after {gone:?}");
+    assert!(gone >= Duration::from_secs(2), "the lease expired after {gone:?}");
 }
 
 #[test]
-fn full_store_refuses_writes_until_there_is_room() {
+fn full_store_rejects_writes_until_space_is_freed() {
     let mut cluster = Cluster::with_flags(1, &["--quota-bytes=1MiB"]);
     cluster.start_all();
     let port = cluster.nodes[0].port;
     let value = "x".repeat(600_000);
     must("POST", port, "leases?ttl=30s&id=7", "");
-    let repeated = || send("PUT", port, "kv/a", &[("idempotency-key", "once")], &value).unwrap();
-    assert_eq!(repeated().status, 204);
-    let refused = wait_for("a refused write", || {
-        send("PUT", port, "kv/b", &[], &value).filter(|response| response.status == 507)
-    });
-    assert_eq!(refused.json()["outcome"], "not_applied");
-    assert_eq!(repeated().status, 204, "it was applied before");
+    let idempotent_put = || send("PUT", port, "kv/a", &[("idempotency-key", "once")], &value).unwrap();
+    assert_eq!(idempotent_put().status, 204);
+    let rejected = send("PUT", port, "kv/b", &[], &value).unwrap();
+    assert_eq!(rejected.status, 507, "{}", rejected.text());
+    assert_eq!(rejected.json()["outcome"], "not_applied");
+    assert_eq!(idempotent_put().status, 204, "a retry of an applied write succeeds");
     must("POST", port, "leases/7", "");
     // The history keeps the deleted values.
     let deleted = must("DELETE", port, "kv?prefix=", "").json();
     must("POST", port, &format!("compact?revision={}", deleted["revision"]), "");
-    wait_for("an accepted write", || (send("PUT", port, "kv/c", &[], "1")?.status == 204).then_some(()));
+    must("PUT", port, "kv/c", "1");
 }
 
 #[test]
@@ -241,11 +241,13 @@ fn client_finds_a_running_member() {
     assert_eq!(run(&["put", "bytes", &format!("@{}", file.display())]).0, Some(0));
     let json: Value = serde_json::from_str(&run(&["list", "-o", "json"]).1).unwrap();
     assert_eq!((&json["key"], &json["value_base64"]), (&"bytes".into(), &"/wA=".into()), "{json}");
-    // The user cannot see the number, so it may not be called refused.
-    let full_disk = fs::OpenOptions::new().write(true).open("/dev/full").unwrap();
-    let unseen = raftkv(&["incr", "n", "--endpoints", &endpoints]).stdout(full_disk).status().unwrap();
-    assert_eq!((unseen.code(), run(&["get", "n"]).1), (Some(4), "1".to_owned()));
-    // One of the two that run hangs.
+    if require_path("/dev/full") {
+        // The increment was applied, so a failure to print its result is not a rejection.
+        let full_disk = fs::OpenOptions::new().write(true).open("/dev/full").unwrap();
+        let unseen = raftkv(&["incr", "n", "--endpoints", &endpoints]).stdout(full_disk).status().unwrap();
+        assert_eq!((unseen.code(), run(&["get", "n"]).1), (Some(4), "1".to_owned()));
+    }
+    // One member hangs.
     cluster.nodes[0].start();
     cluster.nodes[0].wait_ready();
     cluster.nodes[1].signal(Signal::STOP);

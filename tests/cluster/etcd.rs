@@ -1,4 +1,4 @@
-//! Clients of etcd use a cluster: over the JSON gateway, and with etcdctl.
+//! Tests the etcd API through the JSON gateway, etcdctl and client libraries.
 
 use std::io::{BufRead, BufReader, Write};
 use std::process::{Command, Stdio};
@@ -7,18 +7,19 @@ use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use serde_json::{Value, json};
 
-use super::harness::*;
+use crate::harness::*;
+use crate::requirements::{require, require_node_module, require_program, require_python_module, succeeds};
 
-/// Makes a call of the JSON gateway.
+/// Calls the JSON gateway.
 fn call(node: &Node, path: &str, body: &Value) -> (u16, Value) {
-    let answer = request("POST", node.port, &format!("/v3/{path}"), body.to_string().as_bytes()).unwrap();
-    (answer.status, answer.json())
+    let response = request("POST", node.port, &format!("/v3/{path}"), body.to_string().as_bytes()).unwrap();
+    (response.status, response.json())
 }
 
 fn must_call(node: &Node, path: &str, body: &Value) -> Value {
-    let (status, answer) = call(node, path, body);
-    assert_eq!(status, 200, "{path} {body}: {answer}");
-    answer
+    let (status, response) = call(node, path, body);
+    assert_eq!(status, 200, "{path} {body}: {response}");
+    response
 }
 
 /// Kubernetes and Patroni keep the revision of a write as the version of the key.
@@ -42,19 +43,19 @@ fn writes_and_reads_have_their_revisions() {
     assert_eq!(future, (400, json!({ "error": text, "message": text, "code": 11 })));
 }
 
-/// etcdctl sends `member remove` to any of its endpoints, perhaps to the member that is to go.
+/// etcdctl sends `member remove` to any endpoint, possibly to the member that is being removed.
 #[test]
 fn member_that_removes_itself_reports_success() {
     let mut cluster = Cluster::start(3);
     let follower = cluster.follower();
     let node = &cluster.nodes[follower];
-    let answer = must_call(node, "cluster/member/remove", &json!({ "ID": node.id }));
-    assert_eq!(answer["members"].as_array().unwrap().len(), 2, "{answer}");
+    let response = must_call(node, "cluster/member/remove", &json!({ "ID": node.id }));
+    assert_eq!(response["members"].as_array().unwrap().len(), 2, "{response}");
 }
 
-/// A script that believed it had added a member could undo that, and remove a running one.
+/// A script that believed it had added a member could roll back and remove a running one.
 #[test]
-fn change_that_is_made_already_is_refused() {
+fn duplicate_membership_change_is_rejected() {
     let cluster = Cluster::start(1);
     let node = &cluster.nodes[0];
     let rejection = |name, body| call(node, &format!("cluster/member/{name}"), &body).1["error"].clone();
@@ -69,35 +70,37 @@ fn change_that_is_made_already_is_refused() {
 }
 
 #[test]
-fn tools_for_etcd_find_metrics_and_downgrade() {
+fn etcd_metrics_and_downgrade_are_served() {
     let cluster = Cluster::start(1);
     let node = &cluster.nodes[0];
     let metrics = node.get("metrics").unwrap().text();
     assert!(metrics.contains("\netcd_server_has_leader 1\n"), "{metrics}");
-    assert!(metrics.contains("\nprocess_resident_memory_bytes "), "{metrics}");
+    if require("Linux", cfg!(target_os = "linux")) {
+        assert!(metrics.contains("\nprocess_resident_memory_bytes "), "{metrics}");
+    }
     let validate = |version| call(node, "maintenance/downgrade", &json!({ "version": version })).0;
     assert_eq!(["3.4", "3.3", "x"].map(validate), [200, 400, 400]);
 }
 
-/// Compares see the state before the transaction, in nested ones too. Patroni takes its leader key
-/// in this way.
+/// Compares see the state before the transaction, even in nested transactions. Patroni acquires its
+/// leader key this way.
 #[test]
-fn nested_transaction_decides_by_the_state_before() {
+fn nested_compare_sees_state_before_transaction() {
     let cluster = Cluster::start(1);
     let node = &cluster.nodes[0];
     let put = |key: &str| json!({ "request_put": { "key": key, "value": "eA==" } });
     let exists = |key: &str| json!({ "key": key, "target": "CREATE", "result": "GREATER", "create_revision": "0" });
     let inner = json!({ "compare": [exists("YQ==")], "success": [put("Yg==")], "failure": [put("Yw==")] });
     let outer = json!({ "success": [put("YQ=="), { "request_txn": inner }] });
-    let answer = must_call(node, "kv/txn", &outer);
-    assert_eq!(answer["succeeded"], true);
-    assert!(answer["responses"][1]["response_txn"].get("succeeded").is_none(), "{answer}");
+    let response = must_call(node, "kv/txn", &outer);
+    assert_eq!(response["succeeded"], true);
+    assert!(response["responses"][1]["response_txn"].get("succeeded").is_none(), "{response}");
     assert_eq!((node.get("b").unwrap().status, node.get("c").unwrap().status), (404, 200));
 }
 
-/// etcd refuses some transactions that write a key twice, and clients rely on those that it accepts.
+/// etcd rejects only some transactions that write a key twice, and clients rely on the others.
 #[test]
-fn transaction_writes_a_key_once_as_far_as_etcd_notices() {
+fn duplicate_key_check_matches_etcd() {
     let cluster = Cluster::start(1);
     let put = |key: &str| json!({ "request_put": { "key": BASE64_STANDARD.encode(key) } });
     let delete = |key: &str, end: &str| json!({ "request_delete_range": { "key": BASE64_STANDARD.encode(key), "range_end": BASE64_STANDARD.encode(end) } });
@@ -112,43 +115,46 @@ fn transaction_writes_a_key_once_as_far_as_etcd_notices() {
         ([delete("\0", "\0"), put("a")], true),
         ([put("a"), delete("b", "c")], true),
     ] {
-        let (status, answer) = call(&cluster.nodes[0], "kv/txn", &json!({ "success": ops }));
+        let (status, response) = call(&cluster.nodes[0], "kv/txn", &json!({ "success": ops }));
         let rejection = json!("etcdserver: duplicate key given in txn request");
-        assert!(if is_accepted { status == 200 } else { answer["message"] == rejection }, "{ops:?}: {answer}");
+        assert!(if is_accepted { status == 200 } else { response["message"] == rejection }, "{ops:?}: {response}");
     }
     assert_eq!(cluster.nodes[0].get("a").unwrap().status, 200, "the key was written after the deletion");
 }
 
 #[test]
-fn compare_knows_negative_numbers() {
+fn compare_supports_negative_numbers() {
     let cluster = Cluster::start(1);
     cluster.nodes[0].must_put("a", "1");
     for (result, number, holds) in [("GREATER", -1, true), ("LESS", -1, false), ("EQUAL", -1, false), ("LESS", 2, true)]
     {
         let compare = json!({ "key": "YQ==", "target": "VERSION", "result": result, "version": number });
-        let answer = must_call(&cluster.nodes[0], "kv/txn", &json!({ "compare": [compare] }));
-        assert_eq!(answer["succeeded"] == true, holds, "version 1 {result} {number}");
+        let response = must_call(&cluster.nodes[0], "kv/txn", &json!({ "compare": [compare] }));
+        assert_eq!(response["succeeded"] == true, holds, "version 1 {result} {number}");
     }
-    // The number is that of another target.
+    // The operand belongs to another compare target.
     let compare = json!({ "key": "YQ==", "target": "VERSION", "create_revision": 1 });
     assert!(must_call(&cluster.nodes[0], "kv/txn", &json!({ "compare": [compare] })).get("succeeded").is_none());
 }
 
-/// Makes a call of gRPC that fails. `head` has headers for curl. Returns the code and the text.
-fn failed_grpc_call(node: &Node, method: &str, head: &str, message: &[u8]) -> (String, String) {
+/// Makes a gRPC call with an extra header, and returns its error code and message.
+fn failed_grpc_call(node: &Node, method: &str, header: &str, message: &[u8]) -> (String, String) {
     let mut curl = Command::new("curl");
     curl.args(["-sS", "-i", "--http2-prior-knowledge", "-H", "content-type: application/grpc", "-H", "te: trailers"]);
-    curl.args(["-H", head, "--data-binary", "@-", &format!("http://127.0.0.1:{}/etcdserverpb.{method}", node.port)]);
+    curl.args(["-H", header, "--data-binary", "@-", &format!("http://127.0.0.1:{}/etcdserverpb.{method}", node.port)]);
     let mut curl = curl.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
     curl.stdin.take().unwrap().write_all(message).unwrap();
-    let answer = String::from_utf8(curl.wait_with_output().unwrap().stdout).unwrap();
-    let field = |name| answer.lines().find_map(|line| line.strip_prefix(name)).unwrap_or_default().trim().to_owned();
+    let response = String::from_utf8(curl.wait_with_output().unwrap().stdout).unwrap();
+    let field = |name| response.lines().find_map(|line| line.strip_prefix(name)).unwrap_or_default().trim().to_owned();
     (field("grpc-status: "), field("grpc-message: ").replace("%20", " "))
 }
 
-/// Clients choose what to do by the code.
+/// Clients handle errors by their status code.
 #[test]
-fn failures_have_the_codes_of_etcd() {
+fn grpc_status_codes_match_etcd() {
+    if !require("curl with HTTP/2", succeeds("curl --version | grep HTTP2")) {
+        return;
+    }
     let mut cluster = Cluster::start(2);
     let large = failed_grpc_call(&cluster.nodes[0], "KV/Put", "x: y", &vec![0; 9 << 20]);
     assert_eq!(large, ("8".to_owned(), "etcdserver: request is too large".to_owned()));
@@ -158,7 +164,7 @@ fn failures_have_the_codes_of_etcd() {
     assert_eq!(leaderless, ("14".to_owned(), "etcdserver: no leader".to_owned()));
 }
 
-/// `"TTL":"0"` would make Patroni believe in a dead lease.
+/// With `"TTL":"0"`, Patroni would consider an expired lease alive.
 #[test]
 fn lost_lease_has_no_ttl() {
     let cluster = Cluster::start(1);
@@ -172,7 +178,7 @@ fn lost_lease_has_no_ttl() {
 }
 
 #[test]
-fn watch_begins_at_a_revision_and_tells_each_change() {
+fn watch_from_revision_reports_each_change() {
     let cluster = Cluster::start(1);
     let node = &cluster.nodes[0];
     node.must_put("k", "1");
@@ -180,8 +186,8 @@ fn watch_begins_at_a_revision_and_tells_each_change() {
     let agent: ureq::Agent = ureq::Agent::config_builder().timeout_global(Some(DEADLINE)).build().into();
     let create = json!({ "create_request": { "key": "aw==", "start_revision": "2", "prev_kv": true } });
     let url = format!("http://127.0.0.1:{}/v3/watch", node.port);
-    let answer = agent.post(url).send(create.to_string()).unwrap();
-    let mut lines = BufReader::new(answer.into_body().into_reader()).lines();
+    let response = agent.post(url).send(create.to_string()).unwrap();
+    let mut lines = BufReader::new(response.into_body().into_reader()).lines();
     let mut next = || serde_json::from_str::<Value>(&lines.next().unwrap().unwrap()).unwrap()["result"].take();
     assert_eq!(next()["created"], true);
     let first = next();
@@ -196,7 +202,7 @@ fn watch_begins_at_a_revision_and_tells_each_change() {
     assert_eq!(deletion["events"][0]["kv"], json!({ "key": "aw==", "mod_revision": "4" }));
 }
 
-/// A client that has a lock may ask for it again, and the next one still has to wait.
+/// The holder of a lock may acquire it again, and the next client still has to wait.
 #[test]
 fn lock_passes_on_when_its_owner_unlocks() {
     let cluster = Cluster::start(1);
@@ -208,9 +214,9 @@ fn lock_passes_on_when_its_owner_unlocks() {
     assert_eq!(lock(&one), key);
     let second = std::thread::scope(|scope| {
         let waiting = scope.spawn(|| lock(&other));
-        wait_for("the second place", || {
-            let places = must_call(node, "kv/range", &json!({ "key": "bC8=", "range_end": "bDA=" }));
-            (places["count"] == "2").then_some(())
+        wait_for("the second client is queued", || {
+            let queue = must_call(node, "kv/range", &json!({ "key": "bC8=", "range_end": "bDA=" }));
+            (queue["count"] == "2").then_some(())
         });
         assert!(!waiting.is_finished());
         must_call(node, "lock/unlock", &json!({ "key": key }));
@@ -219,24 +225,17 @@ fn lock_passes_on_when_its_owner_unlocks() {
     assert_ne!(second, key);
 }
 
-/// Runs commands of etcdctl one after the other, with the members' URLs in `ETCDCTL_ENDPOINTS`.
-/// Returns what they print, or `None` if etcdctl is not installed.
-fn etcdctl(cluster: &Cluster, script: &str) -> Option<String> {
+/// Runs a script with the members' URLs in `ETCDCTL_ENDPOINTS`, and returns its output.
+fn etcdctl(cluster: &Cluster, script: &str) -> String {
     let endpoints: Vec<String> = cluster.nodes.iter().map(|node| format!("http://127.0.0.1:{}", node.port)).collect();
-    if Command::new("etcdctl").arg("version").output().is_err() {
-        eprintln!("skipped: etcdctl is not installed");
-        return None;
-    }
-    let mut shell = Command::new("sh");
-    shell.args(["-ec", script]).env("ETCDCTL_API", "3").env("ETCDCTL_ENDPOINTS", endpoints.join(","));
-    let output = shell.stdin(Stdio::null()).output().unwrap();
-    let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-    assert!(output.status.success(), "{}{}", text(&output.stdout), text(&output.stderr));
-    Some(text(&output.stdout))
+    stdout_of(command("sh").args(["-ec", script]).env("ETCDCTL_API", "3").env("ETCDCTL_ENDPOINTS", endpoints.join(",")))
 }
 
 #[test]
 fn etcdctl_works_as_with_etcd() {
+    if !require_program("etcdctl") {
+        return;
+    }
     let cluster = Cluster::start(3);
     let script = r#"
         etcdctl put a 1
@@ -258,14 +257,14 @@ fn etcdctl_works_as_with_etcd() {
         etcdctl endpoint health 2>&1 | grep -c "is healthy"
         kill $watch
     "#;
-    let Some(printed) = etcdctl(&cluster, script) else { return };
+    let printed = etcdctl(&cluster, script);
     let expected = "OK\nOK\n1\n2\n\"Count\" : 2\nSUCCESS\n\nOK\n\nb\n2\n1\nb\n2\nOK\nattached keys([c])\nlocked\ncompacted revision 3\n";
     assert!(printed.starts_with(expected), "{printed}");
     assert!(printed.lines().filter(|line| *line == "3").count() >= 2, "three members, all healthy: {printed}");
 }
 
 #[test]
-fn import_copies_another_store_without_what_ends_with_a_lease() {
+fn import_copies_all_keys_without_a_lease() {
     let (from, to) = (Cluster::start(1), Cluster::start(1));
     let (from, to) = (&from.nodes[0], &to.nodes[0]);
     // More than one page, with a value that fills a batch alone.
@@ -283,7 +282,7 @@ fn import_copies_another_store_without_what_ends_with_a_lease() {
     assert_eq!((to.must_get("n/large").len(), to.get("other").unwrap().status), (1_500_000, 404));
 }
 
-/// `etcdctl snapshot save` writes all blobs into a file, and refuses other lengths than these.
+/// `etcdctl snapshot save` writes all blobs to a file, whose length must be 32 modulo 512.
 #[test]
 fn snapshot_for_etcdctl_is_a_backup() {
     let cluster = Cluster::start(1);
@@ -299,23 +298,23 @@ fn snapshot_for_etcdctl_is_a_backup() {
     assert!(printed.starts_with("1 keys and 0 leases"), "{printed}");
 }
 
-/// Without a leader, `serializable` keeps Kubernetes from killing a member that is well.
+/// Without a leader, `serializable` keeps Kubernetes from killing a healthy member.
 #[test]
-fn health_is_as_etcd_tells_it() {
+fn health_endpoint_matches_etcd() {
     let mut cluster = Cluster::start(2);
     let health = |node: &Node, query: &str| {
-        let answer = request("GET", node.port, &format!("/health{query}"), b"").unwrap();
-        (answer.status, answer.json())
+        let response = request("GET", node.port, &format!("/health{query}"), b"").unwrap();
+        (response.status, response.json())
     };
-    let well = (200, json!({ "health": "true", "reason": "" }));
-    assert_eq!(health(&cluster.nodes[0], ""), well);
+    let healthy = (200, json!({ "health": "true", "reason": "" }));
+    assert_eq!(health(&cluster.nodes[0], ""), healthy);
     cluster.nodes[1].kill();
-    let sick = (503, json!({ "health": "false", "reason": "RAFT NO LEADER" }));
-    wait_for("the member to notice", || (health(&cluster.nodes[0], "") == sick).then_some(()));
-    assert_eq!(health(&cluster.nodes[0], "?serializable=true"), well);
+    let unhealthy = (503, json!({ "health": "false", "reason": "RAFT NO LEADER" }));
+    wait_for("the member to notice", || (health(&cluster.nodes[0], "") == unhealthy).then_some(()));
+    assert_eq!(health(&cluster.nodes[0], "?serializable=true"), healthy);
 }
 
-/// Returns the program in a language that a documentation page shows.
+/// Returns the example program for a language in `docs/etcd.md`.
 fn documented_program(language: &str) -> String {
     let page = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/docs/etcd.md")).unwrap();
     let (_, rest) = page.split_once(&format!("```{language}\n")).expect("the page has a program");
@@ -325,24 +324,18 @@ fn documented_program(language: &str) -> String {
 #[test]
 fn documented_clients_work() {
     let cluster = Cluster::start(3);
-    for (language, check, command) in [
-        ("python", "python3 -c 'import etcd3gw'", "python3 -c \"$PROGRAM\""),
-        ("js", "node -e 'require(\"etcd3\")'", "node -e \"$PROGRAM\""),
+    for (language, interpreter, flag, is_installed) in [
+        ("python", "python3", "-c", require_python_module("etcd3gw")),
+        ("js", "node", "-e", require_node_module("etcd3")),
     ] {
+        if !is_installed {
+            continue;
+        }
         let mut program = documented_program(language);
         for (port, node) in ["12380", "22380", "32380"].into_iter().zip(&cluster.nodes) {
             program = program.replace(port, &node.port.to_string());
         }
-        let shell = |script: &str| {
-            let script = format!("export NODE_PATH=$(npm root --global); {script}");
-            Command::new("sh").args(["-c", &script]).env("PROGRAM", &program).stdin(Stdio::null()).output().unwrap()
-        };
-        if !shell(check).status.success() {
-            eprintln!("skipped: the client for {language} is not installed");
-            continue;
-        }
-        let output = shell(command);
-        let printed = String::from_utf8_lossy(&output.stdout).replace("[b'hello']", "hello");
-        assert_eq!(printed, "hello\nnobody else has the lock\n", "{language}: {output:?}");
+        let printed = stdout_of(command(interpreter).args([flag, &program])).replace("[b'hello']", "hello");
+        assert_eq!(printed, "hello\nlock acquired\n", "{language}");
     }
 }

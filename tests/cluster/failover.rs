@@ -22,8 +22,8 @@ fn write_at_one_member_is_read_at_all() {
     cluster.must_agree();
 }
 
-/// Clients write at every member while members are killed: leaders and followers in turn, then all
-/// at once.
+/// Clients write to every member while members are killed: leaders and followers in turn, then all
+/// together.
 #[test]
 fn acknowledged_writes_survive_killed_members() {
     let mut cluster = Cluster::start(3);
@@ -62,8 +62,8 @@ fn acknowledged_writes_survive_killed_members() {
     cluster.must_agree();
 }
 
-/// When the process of the leader is gone, its host refuses connections. The followers then start
-/// an election without waiting for the election timeout, here 30 s.
+/// When the leader's process is gone, its host refuses connections. The followers then start an
+/// election without waiting for the election timeout, here 30 s.
 #[test]
 fn killed_leader_is_replaced_before_timeout() {
     let mut cluster = Cluster::with_flags(3, &["--tick", "1s", "--election-ticks", "30"]);
@@ -71,8 +71,7 @@ fn killed_leader_is_replaced_before_timeout() {
     let leader = cluster.leader();
     let start = Instant::now();
     cluster.nodes[leader].kill();
-    let survivor = &cluster.nodes[(leader + 1) % 3];
-    wait_for("a write", || survivor.put("key", "value").ok().filter(|response| response.status == 204));
+    cluster.nodes[(leader + 1) % 3].put_with_retries("key", "value");
     assert!(start.elapsed() < Duration::from_secs(30), "the election took {:?}", start.elapsed());
 }
 
@@ -123,8 +122,8 @@ fn stopped_member_catches_up_after_restart() {
     assert_eq!(cluster.nodes[stopped].must_get("my-key"), b"bar");
 }
 
-/// A leader that stops transfers leadership. The next write finds a new leader without waiting for
-/// the election timeout.
+/// A leader transfers leadership on graceful shutdown, so the next write does not wait for the
+/// election timeout.
 #[test]
 fn stopping_leader_transfers_leadership() {
     let mut cluster = Cluster::with_flags(3, &["--election-ticks", "600"]);
@@ -181,9 +180,9 @@ fn paused_follower_does_not_block_writes() {
     cluster.must_agree();
 }
 
-/// The write cannot be committed, because the other members are down. Its client must hear that.
+/// The write cannot commit, because the other members are down. Its client still gets a response.
 #[test]
-fn stopping_member_answers_requests_in_flight() {
+fn stopping_member_responds_to_requests_in_flight() {
     let mut cluster = Cluster::start(3);
     let leader = cluster.leader();
     cluster.nodes[(leader + 1) % 3].kill();
@@ -194,6 +193,6 @@ fn stopping_member_answers_requests_in_flight() {
         (cluster.nodes[leader].status()?["queues"]["proposals"].as_u64()? > 0).then_some(())
     });
     assert_eq!(cluster.nodes[leader].stop(), Some(0), "{}", cluster.nodes[leader].log());
-    let answer = writing.join().unwrap().expect("the write is answered");
-    assert_eq!(answer.status, 504, "{}", answer.text());
+    let response = writing.join().unwrap().expect("the write gets a response");
+    assert_eq!(response.status, 504, "{}", response.text());
 }

@@ -1,13 +1,13 @@
-//! Tests first starts that cannot succeed. The log, or the error, says what is wrong and what to do.
+//! Tests first starts that cannot succeed. The log or the error names the cause and the remedy.
 
 use std::fs::{self, File};
 use std::net::TcpStream;
-use std::process::{Command, Stdio};
 
-use crate::harness::{Cluster, Node, free_port, raftkv, wait_ready};
+use crate::harness::{Cluster, KillOnDrop, Node, free_port, raftkv, wait_for, wait_ready};
+use crate::requirements::require_mount_namespace;
 
-/// The new member founds a cluster of its own, which the others refuse. A second start with `--join`
-/// finds the directory of the first one.
+/// The new member bootstraps its own cluster, which the others reject. A restart with `--join`
+/// still finds that cluster's data directory.
 #[test]
 fn forgotten_join_is_explained_in_log() {
     let mut cluster = Cluster::start(1);
@@ -28,7 +28,7 @@ fn forgotten_join_is_explained_in_log() {
     cluster.wait_voter(2);
 }
 
-/// Each member lists itself first, so each list makes another cluster.
+/// The order of the list is part of the bootstrap hash, so each list defines a different cluster.
 #[test]
 fn lists_in_different_order_are_explained_in_log() {
     let mut cluster = Cluster::new(3);
@@ -48,13 +48,13 @@ fn missing_majority_is_named_in_log() {
     cluster.nodes[0].wait_logged(&cluster.nodes[2].url(), 1);
 }
 
-/// A URL on loopback leads each machine to itself.
+/// A loopback URL points each machine to itself.
 #[test]
-fn members_out_of_reach_are_refused() {
+fn unreachable_members_are_rejected() {
     let cluster = Cluster::start(1);
-    let refused = cluster.nodes[0].add(2, "http://192.0.2.1:9021");
-    assert_eq!(refused.status, 409, "{}", refused.text());
-    assert!(refused.text().contains("only its own machine reaches member 1"), "{}", refused.text());
+    let rejected = cluster.nodes[0].add(2, "http://192.0.2.1:9021");
+    assert_eq!(rejected.status, 409, "{}", rejected.text());
+    assert!(rejected.text().contains("only its own machine reaches member 1"), "{}", rejected.text());
 
     let dir = cluster.root.path().join("new");
     let list = format!("http://127.0.0.1:{},http://192.0.2.1:9021", free_port());
@@ -68,33 +68,25 @@ fn members_out_of_reach_are_refused() {
 /// member.
 #[test]
 fn own_name_on_loopback_serves_all_interfaces() {
+    let Some(mut unshare) = require_mount_namespace() else { return };
     let root = tempfile::tempdir().unwrap();
     let hosts = root.path().join("hosts");
     fs::write(&hosts, "127.0.0.1 localhost\n127.0.1.1 node1\n").unwrap();
-    let with_hosts = |flags: &[&str]| {
-        let mut command = Command::new("unshare");
-        command.args(flags).args(["--mount", "sh", "-c", "mount --bind \"$0\" /etc/hosts && exec \"$@\""]).arg(&hosts);
-        command
-    };
-    let is_permitted = |flags: &&[&str]| {
-        with_hosts(flags).arg("true").stderr(Stdio::null()).status().is_ok_and(|status| status.success())
-    };
-    let Some(flags) = [&["--user", "--map-root-user"][..], &[]].into_iter().find(is_permitted) else {
-        eprintln!("skipped: this machine does not permit mount namespaces");
-        return;
-    };
     let (port, peer_port, log) = (free_port(), free_port(), root.path().join("log"));
-    let mut node = with_hosts(flags)
+    let _node = unshare
+        .args(["sh", "-c", "mount --bind \"$0\" /etc/hosts && exec \"$@\""])
+        .arg(&hosts)
         .arg(env!("CARGO_BIN_EXE_raftkv"))
         .args(["--port", &port.to_string(), "--cluster", &format!("http://node1:{peer_port}")])
         .args(["--wal-segment-bytes", "16MiB", "--data-dir"])
         .arg(root.path().join("data"))
         .stderr(File::create(&log).unwrap())
         .spawn()
+        .map(KillOnDrop)
         .unwrap();
     wait_ready(port);
-    let reached = TcpStream::connect(("127.0.0.1", peer_port));
-    node.kill().and_then(|()| node.wait()).unwrap();
-    let log = fs::read_to_string(log).unwrap();
-    assert!(reached.is_ok() && log.contains("node1") && log.contains("--listen-peer"), "{reached:?}\n{log}");
+    TcpStream::connect(("127.0.0.1", peer_port)).expect("the peer port is open on all interfaces");
+    wait_for("the log explains the address", || {
+        fs::read_to_string(&log).ok().filter(|log| log.contains("node1") && log.contains("set a listen address"))
+    });
 }

@@ -3,7 +3,7 @@
 //! `tests/formats/<version>/<scenario>/` holds directories that earlier versions wrote: a manifest
 //! of their content, and the files of each member as text. A test fails if this version writes a
 //! format that no recorded directory has. Then, and before each release, record the directories of
-//! the present version:
+//! the current version:
 //!
 //! ```text
 //! RECORD_FORMATS=v0.2 cargo test --test cluster formats::
@@ -12,17 +12,18 @@
 //! Never record a released version again.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::{self, File};
+use std::fs;
 use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::data_directory::{Content, Directory};
-use crate::harness::{Node, free_port, request, wait_for};
+use crate::harness::{Node, free_port, lock_port, request, wait_for};
+use crate::requirements::require_loopback_addresses;
 
-/// The log contains the addresses of the members, so the members of a recorded cluster must listen
-/// at the same ones. No other test uses them.
+/// The log contains the members' addresses, so a recorded cluster must always listen on this port.
+const PEER_PORT: u16 = 7021;
 const INITIAL_MEMBERS: &str = "http://127.0.1.1:7021,http://127.0.1.2:7021,http://127.0.1.3:7021,http://127.0.1.4:7021";
 const SINGLE: &str = "http://127.0.1.1:7021";
 /// The member that was removed from the recorded cluster.
@@ -105,8 +106,8 @@ impl Recorded {
         assert_eq!(status["state_hash"], **state_hash, "{context}");
         assert_eq!((&status["revision"], &status["keys"]), (&(*revision).into(), &values.len().into()), "{context}");
         assert_eq!(&ids(&status), members, "{context}");
-        // Each new leader starts with one entry, and each new process writes one about itself. A single
-        // node had one new leader, a cluster may have had several.
+        // Each new leader appends one entry, and so does each new process. A single node had one
+        // new leader; a cluster may have had several.
         let (now, terms) = (&status["applied"], status["term"].as_u64().unwrap() - term);
         let expected = if members.len() == 1 { 1..3 } else { 1..15 };
         assert!(expected.contains(&(now.as_u64().unwrap() - applied)) && terms >= 1, "{applied}, now {now}: {context}");
@@ -134,14 +135,6 @@ fn recorded() -> Vec<Recorded> {
     below(&formats()).iter().flat_map(|version| below(version)).map(Recorded::read).collect()
 }
 
-/// Locks the fixed addresses while the members of a recorded cluster run, because all
-/// processes on this machine share them.
-fn lock_addresses() -> File {
-    let lock = File::create(std::env::temp_dir().join("raftkv-test-addresses.lock")).unwrap();
-    lock.lock().unwrap();
-    lock
-}
-
 #[test]
 fn directories_of_all_versions_are_readable() {
     if let Ok(version) = std::env::var("RECORD_FORMATS") {
@@ -154,7 +147,11 @@ fn directories_of_all_versions_are_readable() {
     for recorded in recorded {
         println!("{}", recorded.dir.display());
         let root = tempfile::tempdir().unwrap();
-        let _lock = lock_addresses();
+        let is_cluster = recorded.manifest.members.len() > 1;
+        if is_cluster && !require_loopback_addresses() {
+            continue;
+        }
+        let _lock = is_cluster.then(|| lock_port(PEER_PORT));
         let mut nodes: Vec<Node> =
             recorded.manifest.members.iter().map(|id| recorded.member(*id, root.path())).collect();
         nodes.iter_mut().for_each(Node::start);
@@ -185,7 +182,7 @@ fn directories_of_all_versions_are_readable() {
     }
 }
 
-/// Records the directories of the present version.
+/// Records the directories of the current version.
 fn record(version: &Path) {
     assert!(!version.exists(), "{} exists; a version is recorded only once", version.display());
     let root = tempfile::tempdir().unwrap();
@@ -216,7 +213,7 @@ fn record_single_node(dir: &Path, to: &Path, flags: &[&str], large: usize) {
 
 /// Records four members. One of them is removed, and its directory is recorded too.
 fn record_cluster(root: &Path, to: &Path) {
-    let _lock = lock_addresses();
+    let _lock = lock_port(PEER_PORT);
     let mut nodes: Vec<Node> =
         (1..=4).map(|id| Node::at(id, INITIAL_MEMBERS, &root.join(format!("member-{id}")), SMALL)).collect();
     nodes.iter_mut().for_each(Node::start);
@@ -313,7 +310,7 @@ fn versions(directory: &Directory) -> BTreeSet<(&'static str, u32)> {
             }
         } else if name.ends_with(".snap") {
             versions.insert(("snapshot", u32_at(&bytes, 8)));
-            versions.insert(("image of the store", bytes[image_at(&bytes)].into()));
+            versions.insert(("snapshot data", bytes[state_at(&bytes)].into()));
         }
     }
     versions
@@ -350,11 +347,11 @@ fn block_at(bytes: &[u8]) -> usize {
     28 + u32_at(bytes, 20) as usize
 }
 
-/// Returns the offset of the store's image in the first block of a snapshot. The requests that were
-/// applied are before it.
-fn image_at(bytes: &[u8]) -> usize {
-    let image = block_at(bytes) + 8;
-    image + 8 + u32_at(bytes, image) as usize * (3 + 1024) * 8
+/// Returns the offset of the store's state in the first block of a snapshot. It follows the table
+/// of applied requests.
+fn state_at(bytes: &[u8]) -> usize {
+    let data = block_at(bytes) + 8;
+    data + 8 + u32_at(bytes, data) as usize * (3 + 1024) * 8
 }
 
 fn u32_at(bytes: &[u8], at: usize) -> u32 {
@@ -374,7 +371,7 @@ fn every_written_format_has_been_recorded() {
     node.kill();
     let written = versions(&Directory::read(&node.dir));
     let kinds: Vec<&str> = written.iter().map(|(kind, _)| *kind).collect();
-    assert_eq!(kinds, ["command", "entry", "entry", "identity", "image of the store", "segment", "snapshot"]);
+    assert_eq!(kinds, ["command", "entry", "entry", "identity", "segment", "snapshot", "snapshot data"]);
     let members = |recorded: &Recorded| recorded.manifest.members.clone();
     let recorded: BTreeSet<_> = recorded()
         .iter()
@@ -388,8 +385,7 @@ fn every_written_format_has_been_recorded() {
     );
 }
 
-/// Checks that the recorded directories cover what they are for: several segments, a snapshot and a
-/// compacted log.
+/// The recorded directories must cover several segments, a snapshot and a compacted log.
 #[test]
 fn recorded_directories_cover_all_log_states() {
     for Recorded { dir, manifest } in recorded() {
@@ -405,7 +401,7 @@ fn recorded_directories_cover_all_log_states() {
     }
 }
 
-/// Changes one file of a recorded directory and starts the node. Returns the error of the node.
+/// Changes one file of a recorded directory, starts the node and returns its error.
 fn rejection(file: &str, change: impl FnOnce(&mut Vec<u8>)) -> String {
     let root = tempfile::tempdir().unwrap();
     let recorded = recorded().into_iter().find(|recorded| recorded.dir.ends_with("snapshot")).unwrap();
@@ -430,7 +426,7 @@ fn put_crc(bytes: &mut [u8], at: usize, crc: u32) {
 }
 
 #[test]
-fn other_format_is_refused_for_each_file_kind() {
+fn other_format_is_rejected_for_each_file_kind() {
     let error = rejection("identity", |bytes| {
         let lines = "raftkv identity, format 9\nsomething else\n";
         *bytes = format!("{lines}crc32c {:08x}\n", crc32c::crc32c(lines.as_bytes())).into_bytes();
@@ -453,8 +449,8 @@ fn other_format_is_refused_for_each_file_kind() {
     assert!(error.contains("the file has format 9"), "{error}");
 
     let error = rejection(".snap", |bytes| {
-        let image = image_at(bytes);
-        bytes[image] = 9;
+        let state = state_at(bytes);
+        bytes[state] = 9;
         let first = block_at(bytes);
         fix_block_checksums(bytes, first);
     });
@@ -490,12 +486,12 @@ fn fix_block_checksums(bytes: &mut [u8], mut at: usize) {
     }
 }
 
-/// Recomputes the checksum of the frame that contains `place`.
-fn fix_frame_checksum(bytes: &mut [u8], place: usize) {
+/// Recomputes the checksum of the frame that contains `offset`.
+fn fix_frame_checksum(bytes: &mut [u8], offset: usize) {
     let salt = u64::from_le_bytes(bytes[24..32].try_into().unwrap());
     let end = |bytes: &[u8], at: usize| at + 24 + u32_at(bytes, at) as usize;
     let mut at = 4096;
-    while end(bytes, at) <= place {
+    while end(bytes, at) <= offset {
         at = end(bytes, at).next_multiple_of(8);
     }
     let crc = crc32c::crc32c(&bytes[at + 24..end(bytes, at)]);

@@ -1,67 +1,48 @@
-//! Tests a node whose disk fills up. It refuses writes, serves reads, and accepts writes again once
+//! Tests a node whose disk fills up. It rejects writes, serves reads, and accepts writes again once
 //! there is space.
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
 
-use crate::harness::{free_port, request, wait_for, wait_ready};
+use crate::harness::{KillOnDrop, free_port, request, wait_for, wait_ready};
+use crate::requirements::require_mount_namespace;
 
 /// A node on a small tmpfs. The tmpfs lives in a mount namespace that ends with the process.
 struct SmallDisk {
-    child: Child,
+    node: KillOnDrop,
     dir: PathBuf,
 }
 
 impl SmallDisk {
-    /// Returns `None` if this machine does not permit mount namespaces.
+    /// Returns `None` if the test is skipped.
     fn start(dir: &Path, size: &str, port: u16) -> Option<Self> {
-        let unshare = [&["--mount", "--user", "--map-root-user"][..], &["--mount"]].into_iter().find(|flags| {
-            Command::new("unshare")
-                .args(*flags)
-                .args(["mount", "-t", "tmpfs", "tmpfs", "/mnt"])
-                .stderr(Stdio::null())
-                .status()
-                .is_ok_and(|status| status.success())
-        })?;
         let script = "mount -t tmpfs -o size=\"$1\" tmpfs \"$2\" && shift 2 && exec \"$@\"";
-        let child = Command::new("unshare")
-            .args(unshare)
+        let child = require_mount_namespace()?
             .args(["sh", "-c", script, "sh", size])
             .arg(dir)
             .arg(env!("CARGO_BIN_EXE_raftkv"))
             .args(["--port", &port.to_string(), "--cluster", &format!("http://127.0.0.1:{}", free_port())])
             .args(["--wal-segment-bytes", "16MiB", "--data-dir"])
             .arg(dir.join("data"))
-            .stdin(Stdio::null())
             .stderr(File::create(dir.with_extension("log")).unwrap())
             .spawn()
             .unwrap();
-        Some(SmallDisk { child, dir: dir.to_owned() })
+        Some(SmallDisk { node: KillOnDrop(child), dir: dir.to_owned() })
     }
 
     /// Returns the directory as the node sees it.
     fn inside(&self) -> PathBuf {
-        PathBuf::from(format!("/proc/{}/root{}", self.child.id(), self.dir.display()))
-    }
-}
-
-impl Drop for SmallDisk {
-    fn drop(&mut self) {
-        self.child.kill().and_then(|()| self.child.wait()).ok();
+        PathBuf::from(format!("/proc/{}/root{}", self.node.0.id(), self.dir.display()))
     }
 }
 
 #[test]
-fn full_disk_refuses_writes_and_serves_reads() {
+fn full_disk_rejects_writes_and_serves_reads() {
     let root = tempfile::tempdir().unwrap();
     let dir = root.path().join("disk");
     fs::create_dir(&dir).unwrap();
     let port = free_port();
-    let Some(disk) = SmallDisk::start(&dir, "56m", port) else {
-        eprintln!("skipped: this machine does not permit mount namespaces");
-        return;
-    };
+    let Some(disk) = SmallDisk::start(&dir, "56m", port) else { return };
     wait_ready(port);
     let status = || request("GET", port, "/status", b"").unwrap().json();
     // The log segment and the spare segment take 32 of 56 MiB. The filler leaves no space for a
@@ -72,7 +53,7 @@ fn full_disk_refuses_writes_and_serves_reads() {
     let filler = disk.inside().join("filler");
     fs::write(&filler, vec![7; 16 << 20]).unwrap();
     let mut acknowledged = 0;
-    let refused = loop {
+    let rejected = loop {
         let response = request("PUT", port, &format!("/key-{acknowledged}"), &vec![7; 1 << 20]).unwrap();
         match response.status {
             204 => acknowledged += 1,
@@ -80,8 +61,8 @@ fn full_disk_refuses_writes_and_serves_reads() {
         }
         assert!(acknowledged < 64, "more writes than the disk can hold");
     };
-    assert_eq!(refused.status, 507, "{}", refused.text());
-    assert!(refused.text().contains("not applied") && refused.text().contains("/v1/compact"), "{}", refused.text());
+    assert_eq!(rejected.status, 507, "{}", rejected.text());
+    assert!(rejected.text().contains("not applied") && rejected.text().contains("/v1/compact"), "{}", rejected.text());
     assert!(acknowledged >= 10, "the two segments have space for more than {acknowledged} writes");
     for n in 0..acknowledged {
         assert_eq!(request("GET", port, &format!("/key-{n}"), b"").unwrap().status, 200);
@@ -95,18 +76,15 @@ fn full_disk_refuses_writes_and_serves_reads() {
     assert_eq!(status()["wal"]["full"], false);
 }
 
-/// The disk fills up while many large writes are in flight. They must not take the space that
-/// the node itself needs, and that deletions need.
+/// The disk fills up while many large writes are in flight. They must not use the space reserved
+/// for the node itself and for deletions.
 #[test]
 fn disk_filled_under_load_can_be_freed() {
     let root = tempfile::tempdir().unwrap();
     let dir = root.path().join("disk");
     fs::create_dir(&dir).unwrap();
     let port = free_port();
-    let Some(mut disk) = SmallDisk::start(&dir, "40m", port) else {
-        eprintln!("skipped: this machine does not permit mount namespaces");
-        return;
-    };
+    let Some(mut disk) = SmallDisk::start(&dir, "40m", port) else { return };
     wait_ready(port);
     let log = &dir.with_extension("log");
     std::thread::scope(|scope| {
@@ -127,14 +105,14 @@ fn disk_filled_under_load_can_be_freed() {
             });
         }
     });
-    assert!(disk.child.try_wait().unwrap().is_none(), "the node still runs");
+    assert!(disk.node.0.try_wait().unwrap().is_none(), "the node is still running");
     let status = || request("GET", port, "/status", b"").unwrap().json();
     assert_eq!((&status()["wal"]["full"], status()["keys"].as_u64() > Some(0)), (&true.into(), true), "{}", status());
-    // The writes have left room in the log for what the operator has to do.
+    // The log still has space for the operator's deletion and compaction.
     let deleted = request("DELETE", port, "/v1/kv?start=", b"").unwrap();
     assert_eq!(deleted.status, 200, "{}", deleted.text());
     let compact = format!("/v1/compact?revision={}", status()["revision"]);
     assert_eq!(request("POST", port, &compact, b"").unwrap().status, 204);
-    wait_for("the log has room for a new file", || (status()["wal"]["full"] == false).then_some(()));
+    wait_for("space for a new segment", || (status()["wal"]["full"] == false).then_some(()));
     assert_eq!(request("PUT", port, "/again", &vec![7; 1 << 20]).unwrap().status, 204);
 }

@@ -3,11 +3,12 @@
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
-use std::net::TcpListener;
+use std::net::{TcpStream, UdpSocket};
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
-use std::sync::OnceLock;
-use std::sync::atomic::{AtomicBool, AtomicU16, Ordering};
+use std::sync::Mutex;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Signal, kill_process};
@@ -33,25 +34,44 @@ pub fn wait_for_or<T>(what: impl Fn() -> String, mut condition: impl FnMut() -> 
     }
 }
 
-/// Ports of the `Procfile`. A developer or `tests/readme.rs` may use them at the same time.
-const PROCFILE_PORTS: [u16; 6] = [12379, 12380, 22379, 22380, 32379, 32380];
+/// Below the ephemeral ports, which start at 32768 on Linux and at 49152 on macOS.
+const PORTS: Range<u16> = 10_000..32_000;
+const PORTS_PER_BLOCK: u16 = 100;
+/// The blocks that contain ports of the `Procfile`.
+const PROCFILE_BLOCKS: [u16; 2] = [12_300, 22_300];
 
-/// Returns a port that no other test uses. It lies below the range that the kernel assigns to
-/// outgoing connections.
+/// Returns a port that stays reserved until this process exits, even while its node is down.
+///
+/// Concurrent test processes lock separate blocks of ports, and no port is returned twice.
 pub fn free_port() -> u16 {
-    static NEXT: OnceLock<AtomicU16> = OnceLock::new();
-    let next = NEXT.get_or_init(|| AtomicU16::new(10_000 + (std::process::id() % 20_000) as u16));
+    static UNUSED: Mutex<Range<u16>> = Mutex::new(0..0);
+    // A listener is no safe probe: a child process that is being spawned could keep it open.
+    let is_free = |port: &u16| ["127.0.0.1", "::1"].iter().all(|host| TcpStream::connect((*host, *port)).is_err());
+    let mut unused = UNUSED.lock().unwrap();
     loop {
-        let port = next.fetch_add(1, Ordering::Relaxed);
-        if port > 32_000 {
-            next.store(10_000, Ordering::Relaxed);
-        } else if !PROCFILE_PORTS.contains(&port)
-            && TcpListener::bind(("127.0.0.1", port)).is_ok()
-            && TcpListener::bind(("::", port)).is_ok()
-        {
-            return port;
+        match unused.find(is_free) {
+            Some(port) => return port,
+            None => *unused = reserve_port_block(),
         }
     }
+}
+
+fn reserve_port_block() -> Range<u16> {
+    let mut blocks = PORTS.step_by(PORTS_PER_BLOCK.into()).filter(|first| !PROCFILE_BLOCKS.contains(first));
+    let first = blocks.find(|first| try_lock_port(*first).map(std::mem::forget).is_some());
+    let first = first.expect("an unreserved block of ports");
+    first..first + PORTS_PER_BLOCK
+}
+
+/// Locks a fixed TCP port against other tests until the returned value is dropped.
+pub fn lock_port(port: u16) -> UdpSocket {
+    wait_for(&format!("the lock on port {port}"), || try_lock_port(port))
+}
+
+/// The lock is the UDP port with the same number. It works across processes and users, and the
+/// kernel releases it on exit.
+fn try_lock_port(port: u16) -> Option<UdpSocket> {
+    UdpSocket::bind(("127.0.0.1", port)).ok()
 }
 
 /// An HTTP response of any status.
@@ -119,7 +139,7 @@ fn is_ok(port: u16, path: &str) -> bool {
     request("GET", port, path, b"").is_ok_and(|response| response.status == 200)
 }
 
-/// Ends the clients of a test when it is dropped, which includes a panic.
+/// Stops a test's clients when dropped, including on a panic.
 pub struct StopOnDrop<'a>(pub &'a AtomicBool);
 
 impl Drop for StopOnDrop<'_> {
@@ -149,7 +169,7 @@ pub fn write_until(stop: &AtomicBool, name: &str, port: impl Fn(usize) -> u16) -
     acknowledged
 }
 
-/// Runs a command. Returns its exit code, and what it prints to stdout and to stderr.
+/// Runs `raftkv` and returns its exit code, stdout and stderr.
 pub fn run(args: &[&str]) -> (Option<i32>, String, String) {
     let output = raftkv(args).output().unwrap();
     let text = |bytes| String::from_utf8(bytes).unwrap();
@@ -162,16 +182,40 @@ pub fn must_run(args: &[&str]) -> String {
     out
 }
 
-/// Returns a command that runs the program with these arguments and without `RAFTKV_` variables.
+/// Returns a command that runs `raftkv` with these arguments.
 pub fn raftkv(args: &[&str]) -> Command {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_raftkv"));
-    command.args(args).stdin(Stdio::null());
+    let mut command = command(env!("CARGO_BIN_EXE_raftkv"));
+    command.args(args);
+    command
+}
+
+/// Returns a command without stdin and without the environment variables that configure `raftkv`.
+pub fn command(program: &str) -> Command {
+    let mut command = Command::new(program);
+    command.stdin(Stdio::null());
     for (name, _) in std::env::vars_os() {
-        if name.to_string_lossy().starts_with("RAFTKV_") {
+        if name.to_string_lossy().starts_with("RAFTKV_") || name == "RUST_LOG" {
             command.env_remove(name);
         }
     }
     command
+}
+
+/// Runs a command and returns its stdout. Panics if it fails.
+pub fn stdout_of(command: &mut Command) -> String {
+    let output = command.output().unwrap();
+    let (stdout, stderr) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
+    assert!(output.status.success(), "{command:?}: {}\n{stdout}\n{stderr}", output.status);
+    stdout.into_owned()
+}
+
+/// A child process that does not outlive a failed test.
+pub struct KillOnDrop(pub Child);
+
+impl Drop for KillOnDrop {
+    fn drop(&mut self) {
+        self.0.kill().and_then(|()| self.0.wait()).ok();
+    }
 }
 
 /// A member: its ports, its data directory and, while it runs, its process.
@@ -207,8 +251,8 @@ impl Node {
         assert!(self.process.is_none(), "node {} is already running", self.id);
         let log = File::options().create(true).append(true).open(&self.log).unwrap();
         let id = self.id.to_string();
-        let place = if self.cluster.is_empty() { vec![] } else { vec!["--id", &id, "--cluster", &self.cluster] };
-        let child = raftkv(&place)
+        let membership = if self.cluster.is_empty() { vec![] } else { vec!["--id", &id, "--cluster", &self.cluster] };
+        let child = raftkv(&membership)
             .args(["--port", &self.port.to_string(), "--wal-segment-bytes", "16MiB", "--data-dir"])
             .arg(&self.dir)
             .args(&self.extra)
@@ -245,14 +289,11 @@ impl Node {
         wait_for_or(|| format!("node {} exits\n{}", self.id, self.log()), || child.try_wait().unwrap())
     }
 
-    /// Returns the resident memory in bytes: the current size and the peak.
-    pub fn memory(&self) -> (u64, u64) {
+    /// Returns the peak resident memory. Works on Linux only.
+    pub fn peak_memory_bytes(&self) -> u64 {
         let status = fs::read_to_string(format!("/proc/{}/status", self.pid().as_raw_nonzero())).unwrap();
-        let field = |name: &str| {
-            let line = status.lines().find_map(|line| line.strip_prefix(name)).unwrap();
-            line.trim().trim_end_matches(" kB").parse::<u64>().unwrap() * 1024
-        };
-        (field("VmRSS:"), field("VmHWM:"))
+        let peak = status.lines().find_map(|line| line.strip_prefix("VmHWM:")).unwrap();
+        peak.trim().trim_end_matches(" kB").parse::<u64>().unwrap() * 1024
     }
 
     pub fn is_running(&mut self) -> bool {
@@ -263,8 +304,7 @@ impl Node {
         fs::read_to_string(&self.log).unwrap_or_default()
     }
 
-    /// Waits until the log contains `text` for the `count`-th time. A line is written soon after
-    /// what it tells about.
+    /// Waits until the log contains `text` at least `count` times. Logging is asynchronous.
     pub fn wait_logged(&self, text: &str, count: usize) {
         let is_logged = || (self.log().matches(text).count() >= count).then_some(());
         wait_for_or(|| format!("{text:?} in the log of node {}\n{}", self.id, self.log()), is_logged);
@@ -282,6 +322,14 @@ impl Node {
     pub fn must_put(&self, key: &str, value: impl AsRef<[u8]>) {
         let response = self.put(key, value).unwrap();
         assert_eq!(response.status, 204, "PUT {key} at {}: {}\n{}", self.id, response.text(), self.log());
+    }
+
+    /// Retries a write until it is acknowledged.
+    pub fn put_with_retries(&self, key: &str, value: &str) {
+        wait_for_or(
+            || format!("PUT {key} at {}\n{}", self.id, self.log()),
+            || self.put(key, value).ok().filter(|response| response.status == 204),
+        );
     }
 
     /// Reads a key. Panics unless it exists.
@@ -325,7 +373,7 @@ impl Node {
         self.extra.push(format!("--listen-peer=127.0.0.1:{}", free_port()));
     }
 
-    /// Sets the port for peers, and no other flag, for the next start.
+    /// Sets the peer port, and no other flag, for the next start.
     pub fn listen_for_peers_at(&mut self, port: u16) {
         self.set_flags(&["--listen-peer", &format!("127.0.0.1:{port}")]);
         self.peer_port = port;
@@ -420,8 +468,7 @@ impl Cluster {
         copy.peer_port = free_port();
         copy.extra.clone_from(&member.extra);
         copy.extra.push(format!("--listen-peer=127.0.0.1:{}", copy.peer_port));
-        // A new address of clients would get an entry in the log, which the other process does not
-        // have.
+        // A new client URL would add a log entry that the other process lacks.
         copy.extra.push(format!("--advertise-client=http://127.0.0.1:{}", member.port));
         self.nodes.push(copy);
         self.nodes.len() - 1
@@ -439,7 +486,7 @@ impl Cluster {
         self.nodes.len() - 1
     }
 
-    /// Notes the IDs that the cluster has given to the machines, and waits until they vote.
+    /// Records the IDs that the cluster assigned to the machines, and waits until they are voters.
     pub fn wait_joined(&mut self, machines: &[usize]) {
         for at in machines {
             self.nodes[*at].wait_ready();

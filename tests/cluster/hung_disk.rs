@@ -1,4 +1,4 @@
-//! Tests a leader whose disk gives neither an error nor an answer, like a stalled network volume.
+//! Tests a leader whose disk hangs without an error, like a stalled network volume.
 
 use std::fs::File;
 use std::net::TcpStream;
@@ -8,27 +8,27 @@ use std::process::{Command, Stdio};
 use rustix::process::Signal;
 
 use crate::harness::{Cluster, Node, request, wait_for, wait_for_or};
+use crate::requirements::require;
 
-/// A file system in a file, which can be frozen. That needs root and a loop device.
+/// A file system on a loop device, which can be frozen.
 struct LoopDisk {
     mounted: PathBuf,
 }
 
 impl LoopDisk {
-    /// Returns `None` if this machine does not permit it.
+    /// Returns `None` if the test is skipped.
     fn mount(dir: &Path) -> Option<Self> {
-        let (image, mounted) = (dir.with_extension("image"), dir.to_owned());
+        let (file, mounted) = (dir.with_extension("ext4"), dir.to_owned());
         std::fs::create_dir(dir).unwrap();
-        File::create(&image).unwrap().set_len(200 << 20).unwrap();
-        let is_mounted = run("mkfs.ext4", &["-q".as_ref(), &image])
-            && run("mount", &["-o".as_ref(), "loop".as_ref(), &image, &mounted]);
-        let disk = is_mounted.then_some(LoopDisk { mounted })?;
-        // Some containers may mount and not freeze.
-        let can_freeze = disk.freeze().is_some();
-        can_freeze.then_some(disk)
+        File::create(&file).unwrap().set_len(200 << 20).unwrap();
+        let is_mounted = run("mkfs.ext4", &["-q".as_ref(), &file])
+            && run("mount", &["-o".as_ref(), "loop".as_ref(), &file, &mounted]);
+        // Some containers permit mounting but not freezing.
+        let disk = is_mounted.then_some(LoopDisk { mounted }).filter(|disk| disk.freeze().is_some());
+        require("root, a loop device, mkfs.ext4 and fsfreeze", disk.is_some()).then_some(disk)?
     }
 
-    /// Lets all writes wait until the returned value is dropped.
+    /// Blocks all writes until the returned value is dropped.
     fn freeze(&self) -> Option<Frozen> {
         run("fsfreeze", &["--freeze".as_ref(), &self.mounted]).then(|| Frozen(self.mounted.clone()))
     }
@@ -53,22 +53,19 @@ fn run(program: &str, args: &[&Path]) -> bool {
     status.is_ok_and(|status| status.success())
 }
 
-fn ask(node: &Node, path: &str) -> (u16, String) {
-    let answer = request("GET", node.port, path, b"").unwrap();
-    (answer.status, answer.text())
+fn get(node: &Node, path: &str) -> (u16, String) {
+    let response = request("GET", node.port, path, b"").unwrap();
+    (response.status, response.text())
 }
 
 #[test]
-fn leader_with_hung_disk_hands_over_and_stops() {
-    // A disk can be unmounted only after the processes have ended. So it is dropped after them.
+fn leader_with_hung_disk_transfers_leadership() {
+    // A disk can be unmounted only after its process has exited, so the disks are dropped last.
     let (root, mut disks) = (tempfile::tempdir().unwrap(), Vec::new());
     let mut cluster = Cluster::new(3);
     for node in &mut cluster.nodes {
         let dir = root.path().join(format!("disk-{}", node.id));
-        let Some(disk) = LoopDisk::mount(&dir) else {
-            eprintln!("skipped: this machine does not permit to mount and freeze a file system");
-            return;
-        };
+        let Some(disk) = LoopDisk::mount(&dir) else { return };
         node.dir = dir.join("data");
         disks.push(disk);
     }
@@ -80,42 +77,40 @@ fn leader_with_hung_disk_hands_over_and_stops() {
     let frozen = disks[leader].freeze().expect("it was frozen before");
     let (hung, healthy) = (&cluster.nodes[leader], &cluster.nodes[other]);
     wait_for_or(
-        || format!("another leader than {hung_id}\n{}", hung.log()),
+        || format!("a leader other than {hung_id}\n{}", hung.log()),
         || {
             healthy.must_put("meanwhile", "x");
             let leader = healthy.status()?["leader"].as_u64()?;
             (leader != 0 && leader != hung_id).then_some(())
         },
     );
-    let refused = hung.put("refused", "x").unwrap();
-    let reason = "not applied: the disk does not answer; try another member\n";
-    assert_eq!((refused.status, &refused.text()[..]), (503, reason));
-    let (ready, why) = ask(hung, "/readyz");
-    assert!(ready == 503 && why.contains("the disk does not answer"), "{ready} {why}");
-    assert_eq!(ask(hung, "/livez").0, 200);
+    let rejected = hung.put("rejected", "x").unwrap();
+    let reason = "not applied: the disk does not respond; try another member\n";
+    assert_eq!((rejected.status, &rejected.text()[..]), (503, reason));
+    let (ready, why) = get(hung, "/readyz");
+    assert!(ready == 503 && why.contains("the disk does not respond"), "{ready} {why}");
+    assert_eq!(get(hung, "/livez").0, 200);
     assert_eq!(hung.status().unwrap()["wal"]["hung"], true);
-    assert!(ask(hung, "/metrics").1.contains("\nraftkv_wal_disk_hung 1\n"));
-    assert_eq!(hung.log().matches("the disk does not answer: a write").count(), 1, "{}", hung.log());
+    assert!(get(hung, "/metrics").1.contains("\nraftkv_wal_disk_hung 1\n"));
+    assert_eq!(hung.log().matches("the disk is not responding: a write").count(), 1, "{}", hung.log());
 
-    // The node ends without the disk. The kernel may hold the process until the disk answers.
+    // The node shuts down without the disk. The kernel may hold the process until the disk
+    // responds.
     hung.signal(Signal::TERM);
-    wait_for_or(|| format!("the node has ended\n{}", hung.log()), || hung.log().contains(" stopped").then_some(()));
+    hung.wait_logged(" stopped", 1);
     drop(frozen);
     assert_eq!(cluster.nodes[leader].wait().code(), Some(0));
     cluster.nodes[leader].start();
     cluster.nodes[leader].wait_ready();
     cluster.must_agree();
-    assert_eq!(cluster.nodes[leader].get("refused").unwrap().status, 404);
+    assert_eq!(cluster.nodes[leader].get("rejected").unwrap().status, 404);
 }
 
 /// The first start waits for the disk, too.
 #[test]
 fn start_on_hung_disk_can_be_stopped() {
     let root = tempfile::tempdir().unwrap();
-    let Some(disk) = LoopDisk::mount(&root.path().join("disk")) else {
-        eprintln!("skipped: this machine does not permit to mount and freeze a file system");
-        return;
-    };
+    let Some(disk) = LoopDisk::mount(&root.path().join("disk")) else { return };
     let mut node = Node::at(1, "http://127.0.0.1:9021", &root.path().join("node"), &[]);
     node.use_free_peer_port();
     node.dir = root.path().join("disk/data");
@@ -124,7 +119,7 @@ fn start_on_hung_disk_can_be_stopped() {
     // It opens its port before it writes anything.
     wait_for("the client port is open", || TcpStream::connect(("127.0.0.1", node.port)).ok());
     node.signal(Signal::TERM);
-    wait_for_or(|| format!("the start ends\n{}", node.log()), || node.log().contains("stopped before").then_some(()));
+    node.wait_logged("stopped during startup", 1);
     drop(frozen);
     assert_eq!(node.wait().code(), Some(0));
 }

@@ -1,13 +1,15 @@
-//! Machines join with one command, and an operator manages them with another.
+//! Tests joining with `--join URL`, and the `member` and `leader` commands.
 
 use std::collections::BTreeSet;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::net::TcpStream;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use serde_json::Value;
 
-use super::harness::*;
+use crate::harness::*;
+use crate::requirements::require;
 
-/// Runs a command of the client at a member. Returns its exit code and what it prints.
+/// Runs a client command against a member. Returns its exit code and output.
 fn run(node: &Node, command: &str) -> (Option<i32>, String) {
     let endpoint = format!("--endpoints=http://127.0.0.1:{}", node.port);
     let output = raftkv(&command.split(' ').chain([&*endpoint]).collect::<Vec<_>>()).output().unwrap();
@@ -29,7 +31,7 @@ fn ids(node: &Node) -> Vec<u64> {
     members(node).iter().map(|member| member["id"].as_u64().unwrap()).collect()
 }
 
-/// A machine is started with the URL of any member. It needs neither an ID nor a list of members, and a
+/// A machine joins with the URL of any member. It needs neither an ID nor a member list, and a
 /// restart needs no flags.
 #[test]
 fn machines_join_one_server_and_outlive_it() {
@@ -53,7 +55,7 @@ fn machines_join_one_server_and_outlive_it() {
     cluster.must_agree();
 }
 
-/// It would go on alone, while its operator believes that it has joined.
+/// Otherwise it would run alone while its operator believes that it has joined.
 #[test]
 fn machine_with_its_own_data_does_not_join() {
     let mut cluster = Cluster::start(1);
@@ -69,9 +71,9 @@ fn machine_with_its_own_data_does_not_join() {
     cluster.nodes[0].kill();
 }
 
-/// Its operator starts it as on the first day. It founds a new cluster then, and must say so.
+/// Restarted with its original flags, the member bootstraps a new cluster and must warn about it.
 #[test]
-fn founder_that_lost_its_disk_hears_of_the_others() {
+fn wiped_initial_member_warns_about_old_cluster() {
     let mut cluster = Cluster::start(1);
     let machine = cluster.new_machine(0);
     cluster.nodes[machine].start();
@@ -79,13 +81,25 @@ fn founder_that_lost_its_disk_hears_of_the_others() {
     cluster.nodes[0].kill();
     std::fs::remove_dir_all(&cluster.nodes[0].dir).unwrap();
     cluster.nodes[0].start();
-    cluster.nodes[0].wait_logged("members of another cluster look for one of theirs", 1);
+    cluster.nodes[0].wait_logged("members of another cluster expect a peer", 1);
 }
 
-/// A machine is killed again and again before it has joined. It must not leave members behind that
-/// nobody runs.
 #[test]
 fn joining_machine_killed_early_keeps_its_id() {
+    check_kills_while_joining(true);
+}
+
+/// Without `--advertise-peer`, a machine always uses the default peer port.
+#[test]
+fn joining_machine_killed_early_finds_its_address() {
+    let _lock = lock_port(9021);
+    if require("port 9021", TcpStream::connect(("127.0.0.1", 9021)).is_err()) {
+        check_kills_while_joining(false);
+    }
+}
+
+/// Kills a machine at each step of joining. It must not leave orphaned members behind.
+fn check_kills_while_joining(keeps_advertise_peer: bool) {
     let mut cluster = Cluster::start(1);
     let machine = cluster.new_machine(0);
     let steps = ["joining the cluster", "listening for peers", "first start", "data directory open", "started in"];
@@ -97,9 +111,10 @@ fn joining_machine_killed_early_keeps_its_id() {
         // The process may have been faster than the last kill.
         wait_for(step, || (count(node, step) > before || count(node, "started in") > 0).then_some(()));
         cluster.nodes[machine].kill();
-        // From now on, the machine has to find out its own address.
-        let flag = format!("--join=http://127.0.0.1:{}", cluster.nodes[0].port);
-        cluster.nodes[machine].set_flags(&[&flag]);
+        if !keeps_advertise_peer {
+            let flag = format!("--join=http://127.0.0.1:{}", cluster.nodes[0].port);
+            cluster.nodes[machine].set_flags(&[&flag]);
+        }
     }
     cluster.nodes[machine].start();
     cluster.wait_joined(&[machine]);
@@ -133,7 +148,7 @@ fn machine_joins_while_leaders_die() {
     cluster.must_hold(&acknowledged.into_iter().collect());
 }
 
-/// Nobody waits until a machine votes before the next one is started.
+/// Each machine starts without waiting for the previous one to become a voter.
 #[test]
 fn ten_machines_join_one_after_another() {
     let mut cluster = Cluster::start(1);
@@ -152,35 +167,32 @@ fn ten_machines_join_one_after_another() {
 #[test]
 fn rolling_restart_serves_clients_throughout() {
     let mut cluster = Cluster::start(3);
-    let stop = AtomicBool::new(false);
+    let (stop, written) = (AtomicBool::new(false), AtomicUsize::new(0));
     let ports: Vec<u16> = cluster.nodes.iter().map(|node| node.port).collect();
     let endpoints = ports.iter().map(|port| format!("http://127.0.0.1:{port}")).collect::<Vec<_>>().join(",");
-    let written = std::thread::scope(|scope| {
-        let load = StopOnDrop(&stop);
-        let client = scope.spawn(|| {
-            let mut written = 0;
+    std::thread::scope(|scope| {
+        let _load = StopOnDrop(&stop);
+        scope.spawn(|| {
             while !stop.load(Ordering::Relaxed) {
-                let done = raftkv(&["incr", "written", "--endpoints", &endpoints]).output().unwrap();
-                assert!(done.status.success(), "{}", String::from_utf8_lossy(&done.stderr));
-                written += 1;
+                stdout_of(&mut raftkv(&["incr", "written", "--endpoints", &endpoints]));
+                written.fetch_add(1, Ordering::Relaxed);
             }
-            written
         });
         for node in &mut cluster.nodes {
             assert_eq!(node.stop(), Some(0), "{}", node.log());
+            let before = written.load(Ordering::Relaxed);
+            wait_for("writes while a member is down", || (written.load(Ordering::Relaxed) > before + 1).then_some(()));
             node.start();
             node.wait_ready();
         }
-        drop(load);
-        client.join().unwrap()
     });
-    assert!(written > 3);
-    assert_eq!(cluster.nodes[0].must_get("written"), written.to_string().as_bytes(), "each one counts once");
+    let written = written.into_inner().to_string();
+    assert_eq!(cluster.nodes[0].must_get("written"), written.as_bytes(), "each increment counts once");
 }
 
-/// Each founder is replaced by another machine. Then the new ones go on alone.
+/// A new machine replaces each initial member, and the cluster continues without them.
 #[test]
-fn all_founders_are_replaced_one_by_one() {
+fn all_initial_members_are_replaced_one_by_one() {
     let mut cluster = Cluster::start(3);
     cluster.nodes[0].must_put("k", "v");
     for initial_member in 0..3 {
@@ -211,14 +223,14 @@ fn operator_lists_promotes_and_chooses_the_leader() {
     let next = must_run(node, "leader transfer -o json");
     assert!(leads(serde_json::from_str::<Value>(&next).unwrap()["leader"].as_u64().unwrap()), "{next}");
 
-    // A machine that only follows the log. It gets the ID that the operator has reserved.
+    // A learner gets the ID that the operator has reserved for it.
     let machine = cluster.new_machine(1);
     let url = cluster.nodes[machine].url();
     for _ in 0..2 {
         assert!(must_run(&cluster.nodes[0], &format!("member add --learner {url}")).starts_with("member 4 added"));
     }
-    let refused = run(&cluster.nodes[0], "leader transfer 4");
-    assert!(refused.0 == Some(3) && refused.1.contains("only a voter can lead"), "{refused:?}");
+    let rejected = run(&cluster.nodes[0], "leader transfer 4");
+    assert!(rejected.0 == Some(3) && rejected.1.contains("only a voter can lead"), "{rejected:?}");
     cluster.nodes[machine].start();
     cluster.nodes[machine].wait_ready();
     wait_for("it can be promoted", || (run(&cluster.nodes[0], "member promote 4").0 == Some(0)).then_some(()));
@@ -226,7 +238,7 @@ fn operator_lists_promotes_and_chooses_the_leader() {
     assert_eq!(cluster.nodes[machine].id, 4);
 }
 
-/// A single server that other machines do not reach gets another address. Its data stays.
+/// A single server that other machines cannot reach moves to a new address and keeps its data.
 #[test]
 fn server_with_data_moves_by_flag() {
     let mut cluster = Cluster::start(1);
@@ -243,17 +255,17 @@ fn server_with_data_moves_by_flag() {
     assert_eq!(cluster.nodes[machine].must_get("k"), b"v");
 }
 
-/// The first server is not reached, because it listens on loopback, or is not started yet.
+/// The first server is unreachable, because it listens on loopback or has not started yet.
 #[test]
-fn newcomer_says_what_the_first_server_needs() {
+fn joining_member_explains_unreachable_server() {
     let mut cluster = Cluster::new(1);
     let machine = cluster.new_machine(0);
     cluster.nodes[machine].start();
-    cluster.nodes[machine].wait_logged("start it again with --advertise-peer http://127.0.0.1:9021", 1);
+    cluster.nodes[machine].wait_logged("restart it with --advertise-peer http://127.0.0.1:9021", 1);
     cluster.nodes[0].start();
     cluster.wait_joined(&[machine]);
 
     let chosen = raftkv(&["--join=http://127.0.0.1:1", "--id=2", "--data-dir=no-such-directory"]).output().unwrap();
     assert_eq!(chosen.status.code(), Some(2));
-    assert!(String::from_utf8_lossy(&chosen.stderr).contains("the cluster chooses the ID"));
+    assert!(String::from_utf8_lossy(&chosen.stderr).contains("the cluster assigns the ID"));
 }

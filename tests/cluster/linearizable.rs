@@ -14,16 +14,16 @@ const CLIENTS: usize = 9;
 fn history_with_killed_leader_is_linearizable() {
     let mut cluster = Cluster::start(3);
     let ports: Vec<_> = cluster.nodes.iter().map(|node| node.port).collect();
-    let (clock, stop, answered) = (Instant::now(), AtomicBool::new(false), AtomicUsize::new(0));
+    let (clock, stop, completed) = (Instant::now(), AtomicBool::new(false), AtomicUsize::new(0));
     let mut history = History::new();
     std::thread::scope(|scope| {
-        let (ports, stop, answered) = (&ports, &stop, &answered);
+        let (ports, stop, completed) = (&ports, &stop, &completed);
         let load = StopOnDrop(stop);
         let clients: Vec<_> =
-            (0..CLIENTS).map(|client| scope.spawn(move || operate(client, ports, clock, stop, answered))).collect();
+            (0..CLIENTS).map(|client| scope.spawn(move || operate(client, ports, clock, stop, completed))).collect();
         let wait_for_operations = |what| {
-            let before = answered.load(Ordering::Relaxed);
-            wait_for(what, || (answered.load(Ordering::Relaxed) >= before + 200).then_some(()));
+            let before = completed.load(Ordering::Relaxed);
+            wait_for(what, || (completed.load(Ordering::Relaxed) >= before + 200).then_some(()));
         };
         wait_for_operations("200 operations before the kill");
         let leader = cluster.leader();
@@ -42,7 +42,7 @@ fn history_with_killed_leader_is_linearizable() {
 
 /// Writes and reads each key in turn, at one member after the other. Each write has a unique value.
 /// Counts the operations with a known outcome.
-fn operate(client: usize, ports: &[u16], clock: Instant, stop: &AtomicBool, answered: &AtomicUsize) -> History {
+fn operate(client: usize, ports: &[u16], clock: Instant, stop: &AtomicBool, completed: &AtomicUsize) -> History {
     let now = || clock.elapsed().as_micros() as u64;
     let mut history = History::new();
     for turn in 0.. {
@@ -63,7 +63,7 @@ fn operate(client: usize, ports: &[u16], clock: Instant, stop: &AtomicBool, answ
         let outcome =
             http::outcome(&call, response.as_ref().map(|response| (response.status, response.body.as_slice())), now());
         if outcome != Outcome::Unknown {
-            answered.fetch_add(1, Ordering::Relaxed);
+            completed.fetch_add(1, Ordering::Relaxed);
         }
         history.push(Operation { client: client as u64, key: key.into_bytes(), call, invoked, outcome });
     }

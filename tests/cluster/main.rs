@@ -1,17 +1,22 @@
 //! Tests `raftkv` as a user runs it: real processes that talk over real sockets.
 //!
-//! The tests start nodes on free ports. They kill, stop, pause, wipe and restart them, and check
-//! that every member still has every acknowledged write.
+//! The tests start nodes on reserved ports. They kill, stop, pause, wipe and restart them, and
+//! check that every member still has every acknowledged write. See [`requirements`] for tests that
+//! need other tools or privileges.
 
 #![allow(clippy::unwrap_used, reason = "a failed unwrap fails the test")]
 
 mod bench;
+mod cli;
 mod client;
 mod connections;
 mod corruption;
 mod data_directory;
 mod data_model;
+mod disaster_recovery;
+mod documentation;
 mod etcd;
+mod examples;
 mod failover;
 mod first_start;
 mod formats;
@@ -28,6 +33,7 @@ mod proxy;
 mod redis;
 mod rejections;
 mod requests;
-mod rescue;
+mod requirements;
 mod single_node;
 mod snapshots;
+mod tidy;

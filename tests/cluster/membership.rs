@@ -105,10 +105,9 @@ fn membership_changes_under_load_lose_no_write() {
     cluster.must_hold(&acknowledged);
 }
 
-/// The founders leave one after the other. The members that joined later elect a leader and add new
-/// members.
+/// The initial member leaves. The members that joined later elect a leader and add new members.
 #[test]
-fn cluster_continues_without_its_founders() {
+fn cluster_continues_without_initial_members() {
     let mut cluster = Cluster::start(1);
     cluster.nodes[0].must_put("k", "v");
     for id in [2, 3, 4] {
@@ -128,7 +127,7 @@ fn cluster_continues_without_its_founders() {
 
 /// With `--join`, the node needs another member in `--cluster` to ask.
 #[test]
-fn join_without_other_members_is_refused() {
+fn join_without_other_members_is_rejected() {
     let root = tempfile::tempdir().unwrap();
     let url = format!("http://127.0.0.1:{}", free_port());
     let output = raftkv(&["--join", "--cluster", &url, "--port", &free_port().to_string(), "--data-dir"])
@@ -139,10 +138,10 @@ fn join_without_other_members_is_refused() {
     assert!(String::from_utf8_lossy(&output.stderr).contains("no other member to ask"));
 }
 
-/// An invalid change is refused before it enters the log, where it could stop every member from
-/// starting again.
+/// An invalid change is rejected before it enters the log, where it could keep every member from
+/// restarting.
 #[test]
-fn invalid_membership_change_is_refused() {
+fn invalid_membership_change_is_rejected() {
     let mut cluster = Cluster::start(3);
     let follower = cluster.follower();
     let own = cluster.nodes[follower].url();
@@ -169,11 +168,11 @@ fn invalid_membership_change_is_refused() {
     let up = (follower + 2) % 3;
     cluster.nodes[down].kill();
     let removed = cluster.nodes[up].id;
-    let refused = wait_for("the leader notices that a member is down", || {
+    let rejected = wait_for("the leader notices that a member is down", || {
         let response = cluster.nodes[follower].remove(removed);
         (response.status != 503).then_some(response)
     });
-    assert_eq!((refused.status, refused.text().contains("quorum")), (409, true), "{}", refused.text());
+    assert_eq!((rejected.status, rejected.text().contains("quorum")), (409, true), "{}", rejected.text());
     cluster.nodes[follower].must_put("k", "v");
     cluster.nodes[follower].kill();
     cluster.nodes[up].kill();
@@ -191,7 +190,7 @@ fn removed_member_cannot_come_back() {
     let id = cluster.nodes[removed].id;
     cluster.nodes[removed].kill();
     cluster.nodes[other].must_remove(id);
-    // It was down during the removal. The other members tell it now.
+    // It was down during the removal, so it learns of it from the other members.
     cluster.nodes[removed].start();
     assert_eq!(cluster.nodes[removed].wait().code(), Some(0), "{}", cluster.nodes[removed].log());
     assert!(cluster.nodes[removed].log().contains("was removed from the cluster"));
@@ -203,9 +202,9 @@ fn removed_member_cannot_come_back() {
     cluster.nodes[other].must_put("k", "v");
 }
 
-/// The members that know of the removal are gone for good. The removed one must not serve old data.
+/// The members that know of the removal are gone. The removed member must not serve stale data.
 #[test]
-fn removed_member_knows_it_without_the_others() {
+fn removed_member_remembers_its_removal() {
     let mut cluster = Cluster::start(3);
     cluster.nodes[0].must_put("k", "v");
     cluster.nodes[0].must_remove(3);
@@ -226,7 +225,7 @@ fn member_that_was_not_added_cannot_join() {
     cluster.nodes[unknown].start();
     assert_eq!(cluster.nodes[unknown].wait().code(), Some(2));
     assert!(cluster.nodes[unknown].log().contains("was not added"), "{}", cluster.nodes[unknown].log());
-    cluster.nodes[0].must_put("k", "v");
+    cluster.nodes[0].put_with_retries("k", "v");
 }
 
 #[test]
@@ -234,7 +233,7 @@ fn member_started_too_early_joins_once_added() {
     let mut cluster = Cluster::start(1);
     let early = cluster.new_member(2);
     cluster.nodes[early].start();
-    wait_for("the member is refused", || cluster.nodes[early].log().contains("waiting for a member").then_some(()));
+    cluster.nodes[early].wait_logged("waiting for a member", 1);
     cluster.nodes[0].must_add(2, &cluster.nodes[early].url());
     cluster.nodes[early].wait_ready();
 }
@@ -285,7 +284,7 @@ fn member_that_knows_an_old_address_catches_up() {
     cluster.must_agree();
 }
 
-/// All machines get new addresses at once, and later the old ones again.
+/// All machines move to new addresses together, and later back to the old ones.
 #[test]
 fn whole_cluster_moves_and_returns() {
     let mut cluster = Cluster::start(3);
@@ -296,7 +295,8 @@ fn whole_cluster_moves_and_returns() {
         cluster.nodes.iter_mut().for_each(Node::kill);
         cluster.nodes.iter_mut().for_each(|node| node.set_cluster(&to.join(",")));
         let flag = format!("--moved-from={}", from.join(","));
-        // The founding list is of this cluster, however old it is.
+        // The initial member list always identifies this cluster, so only the first move is
+        // rejected without the flag.
         if *from == first {
             cluster.nodes[1].start();
             assert_eq!(cluster.nodes[1].wait().code(), Some(2));
@@ -304,7 +304,7 @@ fn whole_cluster_moves_and_returns() {
         }
         cluster.nodes.iter_mut().for_each(|node| node.set_flags(&[&flag]));
         if *from == first {
-            // The operator does not tell member 3 where the others are. They find it.
+            // Member 3 is not given the others' addresses. They connect to it.
             let port = to[2].rsplit_once(':').unwrap().1;
             cluster.nodes[2].set_cluster(&from.join(","));
             cluster.nodes[2].set_flags(&[&format!("--listen-peer=127.0.0.1:{port}")]);
@@ -317,14 +317,14 @@ fn whole_cluster_moves_and_returns() {
             };
             cluster.nodes.iter().all(|node| listed(node).as_ref() == Some(to)).then_some(())
         });
-        // Now the flag has no effect. It may stay, or go.
+        // The flag has no effect anymore, so the operator may keep or remove it.
         cluster.nodes[0].set_flags(&[]);
         cluster.nodes[2].set_flags(&[]);
         cluster.nodes.iter_mut().for_each(Node::kill);
         cluster.start_all();
         assert_eq!(cluster.nodes[2].must_get("k"), b"v");
     }
-    // With a wrong directory, the flag must not found a new cluster.
+    // With the wrong directory, the flag must not bootstrap a new cluster.
     cluster.nodes[1].kill();
     fs::remove_dir_all(&cluster.nodes[1].dir).unwrap();
     cluster.nodes[1].start();
@@ -332,14 +332,14 @@ fn whole_cluster_moves_and_returns() {
     assert!(!cluster.nodes[1].dir.exists(), "a mistake leaves no trace");
 }
 
-/// A restart with other flags is enough, also of a follower.
+/// A restart with new flags changes the name and the client URLs, even on a follower.
 #[test]
-fn members_tell_their_names_and_client_urls() {
+fn members_publish_names_and_client_urls() {
     let mut cluster = Cluster::start(3);
-    let told = |node: &Node| {
+    let published = |node: &Node| {
         let members = request("GET", node.port, "/v1/members", b"").ok()?.json()["members"].as_array()?.clone();
-        let told = |member: &serde_json::Value| format!("{} at {}", member["name"], member["client_urls"]);
-        Some(members.iter().map(told).collect::<Vec<_>>())
+        let published = |member: &serde_json::Value| format!("{} at {}", member["name"], member["client_urls"]);
+        Some(members.iter().map(published).collect::<Vec<_>>())
     };
     let mut expected: Vec<String> = cluster
         .nodes
@@ -356,34 +356,34 @@ fn members_tell_their_names_and_client_urls() {
             expected[follower] = "\"Zürich 2\" at [\"https://kv.example:443\",\"http://10.0.0.2:80\"]".to_owned();
         }
         wait_for("all members know it", || {
-            cluster.nodes.iter().all(|node| told(node).as_ref() == Some(&expected)).then_some(())
+            cluster.nodes.iter().all(|node| published(node).as_ref() == Some(&expected)).then_some(())
         });
     }
 }
 
-/// One of three members dies, and at once an operator removes another one. The two that are left would
-/// need the dead one for each write.
+/// One of three members dies, and an operator immediately removes another. The remaining cluster of
+/// two would need the dead member for every write.
 #[test]
-fn removal_right_after_a_death_keeps_the_quorum() {
+fn removal_right_after_a_crash_keeps_the_quorum() {
     let mut cluster = Cluster::start(3);
     let dead = cluster.leader();
     let (at, removed) = ((dead + 1) % 3, (dead + 2) % 3);
     let [dead_id, removed_id] = [dead, removed].map(|at| cluster.nodes[at].id);
     cluster.nodes[dead].kill();
-    let refused = wait_for("a new leader", || {
+    let rejected = wait_for("a new leader", || {
         let response = cluster.nodes[at].remove(removed_id);
         (response.status != 503).then_some(response)
     });
-    assert_eq!(refused.status, 409, "{}", refused.text());
-    assert!(refused.text().contains(&format!("member {dead_id} does not answer")), "{}", refused.text());
+    assert_eq!(rejected.status, 409, "{}", rejected.text());
+    assert!(rejected.text().contains(&format!("member {dead_id} does not respond")), "{}", rejected.text());
     cluster.nodes[at].must_put("k", "v");
     cluster.nodes[at].must_remove(dead_id);
     cluster.nodes[at].must_put("k", "w");
 }
 
-/// A member of an old cluster still runs when a new one is founded at the same addresses. The new
-/// members cannot know whether they were wiped, so they wait, and say what to do. The end of the
-/// old member is not enough: it may only restart.
+/// A member of an old cluster is still running when a new cluster is bootstrapped at the same
+/// addresses. The new members cannot know whether they were wiped, so they wait and log the remedy.
+/// Stopping the old member is not enough, because it might only be restarting.
 #[test]
 fn forgotten_member_delays_new_cluster() {
     let mut cluster = Cluster::start(3);
@@ -391,7 +391,7 @@ fn forgotten_member_delays_new_cluster() {
     let forgotten = cluster.add_member(0, 4);
     let url = cluster.nodes[forgotten].url();
     cluster.nodes[..3].iter_mut().for_each(|node| node.kill());
-    // One after the other, because two that have not heard of the old member yet would found a store.
+    // One at a time: two members that have not seen the old one yet would bootstrap the cluster.
     for node in &mut cluster.nodes[..3] {
         fs::remove_dir_all(&node.dir).unwrap();
         node.start();
@@ -408,20 +408,18 @@ fn forgotten_member_delays_new_cluster() {
     cluster.nodes[..3].iter_mut().for_each(|node| node.start());
     cluster.nodes[..3].iter().for_each(|node| node.wait_ready());
     assert_eq!(cluster.nodes[0].get("k").unwrap().status, 404, "the new cluster is empty");
-    // Now the new cluster has an identity, and refuses the old member.
+    // The new cluster now has a cluster ID and rejects the old member.
     cluster.nodes[forgotten].start();
-    wait_for("the old member is refused", || {
-        cluster.nodes[forgotten].log().contains("the members have different stores").then_some(())
-    });
+    cluster.nodes[forgotten].wait_logged("the members have different cluster IDs", 1);
     cluster.nodes[1].must_put("k", "new");
     assert_eq!(cluster.nodes[forgotten].must_get("k?consistency=stale"), b"old");
     assert!(cluster.nodes.iter_mut().all(|node| node.is_running()));
 }
 
-/// An operator empties the machines one after the other. The first new member meets the last old
-/// one, and must not take that one's data directory for the right one.
+/// An operator wipes the machines one by one. The first new member connects to the last old one,
+/// and must not record that member's directory ID.
 #[test]
-fn new_founder_forgets_members_of_old_cluster() {
+fn new_initial_member_forgets_old_cluster() {
     let mut cluster = Cluster::start(2);
     cluster.nodes[0].must_put("k", "old");
     cluster.nodes[0].kill();

@@ -1,25 +1,23 @@
-//! Watches and lists through nginx with its default settings, which collect the answers of a server
-//! and speak HTTP/1.0 with it.
+//! Tests a watch through nginx, which by default buffers responses and uses HTTP/1.0 upstream.
 
 use std::fs;
 use std::io::{BufRead, BufReader};
-use std::process::{Child, Command, Stdio};
+use std::process::Command;
 
 use tempfile::TempDir;
 
-use crate::harness::{Cluster, DEADLINE, free_port, request, wait_for};
+use crate::harness::{Cluster, DEADLINE, KillOnDrop, free_port, request, wait_for};
+use crate::requirements::require_program;
 
 /// An nginx in front of a node.
 struct Proxy {
     port: u16,
-    process: Child,
+    _process: KillOnDrop,
     _directory: TempDir,
 }
 
 impl Proxy {
-    /// Returns `None` if nginx is not installed.
-    fn start(to: u16) -> Option<Self> {
-        Command::new("nginx").arg("-v").stderr(Stdio::null()).status().ok()?;
+    fn start(to: u16) -> Self {
         let (port, directory) = (free_port(), TempDir::new().unwrap());
         let root = directory.path().display();
         let paths = ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"];
@@ -31,26 +29,19 @@ impl Proxy {
         fs::write(directory.path().join("conf"), config).unwrap();
         let mut nginx = Command::new("nginx");
         nginx.arg("-p").arg(directory.path()).arg("-c").arg(directory.path().join("conf"));
-        let process = nginx.spawn().unwrap();
-        let proxy = Proxy { port, process, _directory: directory };
-        wait_for("nginx", || request("GET", port, "/livez", b"").ok().filter(|answer| answer.status == 200));
-        Some(proxy)
-    }
-}
-
-impl Drop for Proxy {
-    fn drop(&mut self) {
-        self.process.kill().unwrap();
-        self.process.wait().unwrap();
+        let proxy = Proxy { port, _process: KillOnDrop(nginx.spawn().unwrap()), _directory: directory };
+        wait_for("nginx", || request("GET", port, "/livez", b"").ok().filter(|response| response.status == 200));
+        proxy
     }
 }
 
 #[test]
 fn watch_behind_nginx_delivers_each_change() {
+    if !require_program("nginx") {
+        return;
+    }
     let cluster = Cluster::start(1);
-    let Some(proxy) = Proxy::start(cluster.nodes[0].port) else {
-        return eprintln!("skipped: nginx is not installed");
-    };
+    let proxy = Proxy::start(cluster.nodes[0].port);
     let agent: ureq::Agent = ureq::Agent::config_builder().timeout_global(Some(DEADLINE)).build().into();
     let url = format!("http://127.0.0.1:{}/v1/watch?prefix=job/&revision=1", proxy.port);
     let mut stream = BufReader::new(agent.get(url).call().unwrap().into_body().into_reader());

@@ -1,38 +1,52 @@
-//! Redis clients use a cluster.
+//! Tests the Redis protocol with raw sockets, the Redis tools and client libraries.
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpStream;
-use std::process::{Child, Command, Stdio};
-use std::time::Duration;
+use std::process::Stdio;
 
 use redis::{Value, from_redis_value};
 
-use super::harness::*;
+use crate::harness::*;
+use crate::requirements::{require_node_module, require_program, require_python_module};
 
 /// Starts members that serve Redis clients, and returns the ports.
 fn start(count: usize) -> (Cluster, Vec<u16>) {
+    start_with_flags(count, &[])
+}
+
+fn start_with_flags(count: usize, flags: &[&str]) -> (Cluster, Vec<u16>) {
     let mut cluster = Cluster::new(count);
     let ports: Vec<u16> = (0..count).map(|_| free_port()).collect();
     for (node, port) in cluster.nodes.iter_mut().zip(&ports) {
-        node.set_flags(&["--listen-redis", &format!("127.0.0.1:{port}")]);
+        node.set_flags(&[flags, &["--listen-redis", &format!("127.0.0.1:{port}")]].concat());
     }
     cluster.start_all();
     (cluster, ports)
 }
 
 fn connect(port: u16) -> redis::Connection {
-    redis::Client::open(format!("redis://127.0.0.1:{port}/")).unwrap().get_connection().unwrap()
+    let connection = redis::Client::open(format!("redis://127.0.0.1:{port}/")).unwrap().get_connection().unwrap();
+    connection.set_read_timeout(Some(DEADLINE)).unwrap();
+    connection
 }
 
-/// Returns an answer as a person would write it.
-fn show(answer: redis::RedisResult<Value>) -> String {
-    match answer {
+/// Sends inline commands in one write, and returns one line of reply per command.
+fn pipeline(port: u16, commands: &[&str]) -> Vec<String> {
+    let mut socket = TcpStream::connect(("127.0.0.1", port)).unwrap();
+    socket.set_read_timeout(Some(DEADLINE)).unwrap();
+    socket.write_all((commands.join("\r\n") + "\r\n").as_bytes()).unwrap();
+    BufReader::new(socket).lines().take(commands.len()).map(Result::unwrap).collect()
+}
+
+/// Formats a reply as in [`REPLIES`].
+fn show(reply: redis::RedisResult<Value>) -> String {
+    match reply {
         Ok(Value::Nil) => "nil".to_owned(),
         Ok(Value::Okay) => "OK".to_owned(),
         Ok(Value::Int(number)) => number.to_string(),
-        Ok(Value::Array(answers)) => {
-            let answers: Vec<String> = answers.into_iter().map(|answer| show(Ok(answer))).collect();
-            format!("[{}]", answers.join(" "))
+        Ok(Value::Array(replies)) => {
+            let replies: Vec<String> = replies.into_iter().map(|reply| show(Ok(reply))).collect();
+            format!("[{}]", replies.join(" "))
         }
         Ok(other) => match from_redis_value::<String>(other).unwrap() {
             text if text.is_empty() => "''".to_owned(),
@@ -42,8 +56,8 @@ fn show(answer: redis::RedisResult<Value>) -> String {
     }
 }
 
-/// Sends a command, and returns the answer.
-fn ask(connection: &mut redis::Connection, line: &str) -> String {
+/// Sends a command and returns the formatted reply.
+fn query(connection: &mut redis::Connection, line: &str) -> String {
     let mut command = redis::Cmd::new();
     for word in line.split(' ') {
         command.arg(word);
@@ -51,8 +65,8 @@ fn ask(connection: &mut redis::Connection, line: &str) -> String {
     show(command.query(connection))
 }
 
-/// What each command answers, one after the other, here and in Redis.
-const ANSWERS: &str = "
+/// A sequence of commands and their replies. `~100` is a TTL that may have run down by 10 s.
+const REPLIES: &str = "
     SET a 1                     OK
     GET a                       1
     GET none                    nil
@@ -71,11 +85,11 @@ const ANSWERS: &str = "
     GETDEL b                    8
     GETDEL b                    nil
     SETEX t 100 v               OK
-    TTL t                       100
+    TTL t                       ~100
     SET t w KEEPTTL             OK
-    TTL t                       100
+    TTL t                       ~100
     APPEND t xyz                4
-    TTL t                       100
+    TTL t                       ~100
     GETEX t PERSIST             wxyz
     TTL t                       -1
     PERSIST t                   0
@@ -169,7 +183,7 @@ const ANSWERS: &str = "
     TTL w                       QUEUED
     SET w 7                     QUEUED
     TTL w                       QUEUED
-    EXEC                        [100 OK -1]
+    EXEC                        [~100 OK -1]
     WATCH w                     OK
     EXEC                        error
     SET w 7                     OK
@@ -184,74 +198,92 @@ const ANSWERS: &str = "
     GET w                       7
 ";
 
-fn must_answer(port: u16) {
+fn check_replies(port: u16) {
     let mut connection = connect(port);
-    for line in ANSWERS.trim().lines() {
+    for line in REPLIES.trim().lines() {
         let (command, expected) = line.trim().split_once("  ").or_else(|| line.trim().rsplit_once(' ')).unwrap();
-        assert_eq!(ask(&mut connection, command), expected.trim(), "{line}");
+        let reply = query(&mut connection, command);
+        assert!((90..=100).any(|ttl| reply == expected.trim().replace("~100", &ttl.to_string())), "{line}: {reply}");
     }
 }
 
-/// A Redis that is installed here must agree with the table.
 #[test]
-fn commands_answer_as_in_redis() {
+fn commands_reply_as_in_redis() {
     let (_cluster, ports) = start(1);
-    must_answer(ports[0]);
-
-    let port = free_port();
-    let mut redis = Command::new("redis-server");
-    let redis = redis.args(["--save", "", "--port", &port.to_string()]).stdout(Stdio::null()).spawn();
-    let Ok(_redis) = redis.map(Redis) else { return eprintln!("not compared: redis-server is not installed") };
-    wait_for("redis-server", || TcpStream::connect(("127.0.0.1", port)).ok());
-    must_answer(port);
+    check_replies(ports[0]);
 }
 
-/// A Redis, which must not outlive a test that fails.
-struct Redis(Child);
-
-impl Drop for Redis {
-    fn drop(&mut self) {
-        self.0.kill().and_then(|()| self.0.wait()).ok();
+#[test]
+fn redis_server_agrees_with_expected_replies() {
+    if !require_program("redis-server") {
+        return;
     }
+    let port = free_port();
+    let mut redis = command("redis-server");
+    redis.args(["--save", "", "--bind", "127.0.0.1", "--port", &port.to_string()]).stdout(Stdio::null());
+    let _redis = KillOnDrop(redis.spawn().unwrap());
+    wait_for("redis-server", || TcpStream::connect(("127.0.0.1", port)).ok());
+    check_replies(port);
 }
 
-/// In Redis, the other commands are applied.
+/// Redis itself would apply the other commands.
 #[test]
 fn transaction_is_applied_whole_or_not_at_all() {
     let (cluster, ports) = start(1);
     let mut connection = connect(ports[0]);
     let lines =
         ["SET text x", "MULTI", "SET a 1", "INCR text", "SET b 2", "EXEC", "EXISTS a b", "MULTI", "SET a 1", "SET b 2"];
-    let answers = lines.map(|line| ask(&mut connection, line));
-    assert_eq!(answers[5..7], ["error", "0"]);
+    let replies = lines.map(|line| query(&mut connection, line));
+    assert_eq!(replies[5..7], ["error", "0"]);
     let before = cluster.nodes[0].status().unwrap()["revision"].as_u64();
-    assert_eq!(ask(&mut connection, "EXEC"), "[OK OK]");
+    assert_eq!(query(&mut connection, "EXEC"), "[OK OK]");
     assert_eq!(cluster.nodes[0].status().unwrap()["revision"].as_u64(), before.map(|before| before + 1));
 }
 
-/// A client sends its transaction without reading the answer to `WATCH`.
+/// Each `EXPIRE` replaces the key's lease, so `TTL` must not look the lease up after the
+/// transaction.
+#[test]
+fn ttl_in_transaction_ignores_concurrent_expires() {
+    let (_cluster, ports) = start(1);
+    let mut transaction = redis::pipe();
+    transaction.atomic().incr("hits", 1).ignore().expire("hits", 3600).ignore().ttl("hits").pttl("hits");
+    std::thread::scope(|scope| {
+        for _ in 0..8 {
+            scope.spawn(|| {
+                let mut connection = connect(ports[0]);
+                for _ in 0..50 {
+                    let (seconds, millis): (i64, i64) = transaction.query(&mut connection).unwrap();
+                    assert!((3540..=3600).contains(&seconds), "TTL {seconds}");
+                    assert!((3_540_000..=3_600_000).contains(&millis), "PTTL {millis}");
+                }
+            });
+        }
+    });
+}
+
+/// A client sends its transaction without reading the reply to `WATCH`.
 #[test]
 fn transaction_after_failed_watch_applies_nothing() {
     let (_cluster, ports) = start(1);
     let mut connection = connect(ports[0]);
     let watch = format!("WATCH {} a", "too-long".repeat(1000));
     let lines = [&watch, "MULTI", "SET a 1", "EXEC", "MULTI", "INCR a", "EXEC"];
-    assert_eq!(lines.map(|line| ask(&mut connection, line)), ["error", "OK", "QUEUED", "nil", "OK", "QUEUED", "[1]"]);
+    assert_eq!(lines.map(|line| query(&mut connection, line)), ["error", "OK", "QUEUED", "nil", "OK", "QUEUED", "[1]"]);
 }
 
 /// redis-py sends its pipelines as transactions.
 #[test]
-fn transaction_takes_10000_commands_with_options() {
+fn transaction_accepts_10000_commands_with_options() {
     let (_cluster, ports) = start(1);
     let (mut connection, mut pipe) = (connect(ports[0]), redis::pipe());
     for key in 0..10_000 {
         pipe.cmd("SET").arg(key).arg("v".repeat(200)).arg("EX").arg(1000);
     }
     pipe.atomic().exec(&mut connection).unwrap();
-    assert_eq!(ask(&mut connection, "DBSIZE"), "10000");
+    assert_eq!(query(&mut connection, "DBSIZE"), "10000");
 }
 
-/// A scan goes on over another connection. Every key comes once.
+/// Each step of the scan uses a new connection.
 #[test]
 fn scan_returns_every_key_once() {
     let (_cluster, ports) = start(1);
@@ -275,9 +307,8 @@ fn scan_returns_every_key_once() {
     assert!(unknown.contains("start the scan again"), "{unknown}");
 }
 
-/// Clients append numbers through a follower, many at once, while leaders die. Each number is there
-/// once, in the order in which it was sent, if it was acknowledged. Those with an unknown outcome
-/// may be there.
+/// A client pipelines appends through a follower while leaders die. Each acknowledged number
+/// appears once, in the order sent. Numbers with an unknown outcome may appear.
 #[test]
 fn commands_keep_their_order_through_elections() {
     let (mut cluster, ports) = start(3);
@@ -289,7 +320,7 @@ fn commands_keep_their_order_through_elections() {
         let mut killed = false;
         while acknowledged.len() < until {
             let Ok(connection) = TcpStream::connect(("127.0.0.1", port)) else { continue };
-            let mut answers = BufReader::new(connection.try_clone().unwrap());
+            let mut replies = BufReader::new(connection.try_clone().unwrap());
             let mut connection = connection;
             while acknowledged.len() < until {
                 let numbers: Vec<u32> = (next..next + 100).collect();
@@ -304,9 +335,9 @@ fn commands_keep_their_order_through_elections() {
                 }
                 let mut is_open = true;
                 for number in numbers {
-                    let mut answer = String::new();
-                    is_open &= answers.read_line(&mut answer).is_ok_and(|length| length > 0);
-                    if answer.starts_with(':') {
+                    let mut reply = String::new();
+                    is_open &= replies.read_line(&mut reply).is_ok_and(|length| length > 0);
+                    if reply.starts_with(':') {
                         acknowledged.push(number);
                     }
                 }
@@ -324,9 +355,9 @@ fn commands_keep_their_order_through_elections() {
     assert!(acknowledged.iter().all(|number| found.binary_search(number).is_ok()), "{log}\n{acknowledged:?}");
 }
 
-/// It sends all commands before it reads an answer, as redis-py does.
+/// The client sends all commands before it reads a reply, as redis-py does.
 #[test]
-fn client_may_take_its_answers_late() {
+fn client_may_read_its_replies_late() {
     let (_cluster, ports) = start(1);
     let mut connection = TcpStream::connect(("127.0.0.1", ports[0])).unwrap();
     let value = "v".repeat(10_000);
@@ -334,112 +365,114 @@ fn client_may_take_its_answers_late() {
         connection.write_all(format!("GETSET k {value}\r\n").as_bytes()).unwrap();
     }
     connection.write_all(b"QUIT\r\n").unwrap();
-    let mut answers = Vec::new();
-    connection.read_to_end(&mut answers).unwrap();
-    assert_eq!(answers.len(), "$-1\r\n".len() + 1499 * (10_000 + "$10000\r\n\r\n".len()) + "+OK\r\n".len());
+    let mut replies = Vec::new();
+    connection.read_to_end(&mut replies).unwrap();
+    assert_eq!(replies.len(), "$-1\r\n".len() + 1499 * (10_000 + "$10000\r\n\r\n".len()) + "+OK\r\n".len());
 }
 
-/// A full store still takes deletions, also beside a write that it refuses.
-#[test]
-fn full_store_takes_deletions_in_a_pipeline() {
-    let (mut cluster, ports) = start(1);
-    let listen = format!("127.0.0.1:{}", ports[0]);
-    cluster.nodes[0].kill();
-    cluster.nodes[0].set_flags(&["--listen-redis", &listen, "--quota-bytes", "1MiB"]);
-    cluster.start_all();
-    let (mut connection, value) = (connect(ports[0]), vec![b'v'; 100_000]);
-    let mut key = 0;
-    wait_for("a full store", || {
-        key += 1;
-        // `SET` is refused earlier, when a small value still fits.
-        let outcome = redis::cmd("APPEND").arg(key).arg(&value[..]).query::<Value>(&mut connection);
-        outcome.err().filter(|error| error.to_string().contains("store is full"))
-    });
-    let mut raw = TcpStream::connect(("127.0.0.1", ports[0])).unwrap();
-    raw.write_all(b"DEL 1\r\nSET z 1\r\nDEL 2\r\nQUIT\r\n").unwrap();
-    let mut answers = String::new();
-    raw.read_to_string(&mut answers).unwrap();
-    assert!(answers.starts_with(":1\r\n-OOM ") && answers.ends_with("\r\n:1\r\n+OK\r\n"), "{answers}");
+/// Exceeds a quota of 1 MiB. Unlike `SET`, `APPEND` is accepted until the store is full.
+fn exceed_quota(port: u16) {
+    assert_eq!(query(&mut connect(port), &format!("APPEND filler {}", "x".repeat(1_200_000))), "1200000");
 }
 
-/// Without a majority, each command says that it was not applied, and a long pipeline waits once.
+/// A full store accepts deletions, even next to a write that it rejects.
 #[test]
-fn write_without_majority_is_refused() {
+fn full_store_accepts_deletions_in_a_pipeline() {
+    let (_cluster, ports) = start_with_flags(1, &["--quota-bytes=1MiB"]);
+    assert_eq!(pipeline(ports[0], &["MSET a 1 b 2"]), ["+OK"]);
+    exceed_quota(ports[0]);
+    let replies = pipeline(ports[0], &["DEL a", "SET z 1", "DEL b"]);
+    assert!(replies[0] == ":1" && replies[1].starts_with("-OOM ") && replies[2] == ":1", "{replies:?}");
+}
+
+/// A rejected write never enters the log, so the read after it still needs a read barrier.
+#[test]
+fn get_after_rejected_set_is_not_stale() {
+    let (mut cluster, ports) = start_with_flags(3, &["--quota-bytes=1MiB"]);
+    cluster.nodes[2].must_put("lock", "old");
+    exceed_quota(ports[2]);
+    // The commit index is persisted with the next entry.
+    assert_eq!(pipeline(ports[2], &["DEL none"]), [":0"]);
+    assert_eq!(cluster.nodes[2].stop(), Some(0));
+    assert_eq!(pipeline(ports[0], &["DEL lock"]), [":1"]);
+    cluster.nodes[..2].iter_mut().for_each(Node::kill);
+
+    let lagging = &mut cluster.nodes[2];
+    lagging.start();
+    wait_for("the log is replayed", || (lagging.status()?["keys"] == 2).then_some(()));
+    assert_eq!(lagging.must_get("lock?consistency=stale"), b"old");
+    let replies = pipeline(ports[2], &["SET x y", "GET lock"]);
+    assert!(replies[0].starts_with("-OOM ") && replies[1].starts_with("-TRYAGAIN "), "{replies:?}");
+
+    cluster.nodes[0].start();
+    cluster.nodes[2].wait_ready();
+    assert_eq!(pipeline(ports[2], &["SET x y", "GET lock"])[1], "$-1");
+}
+
+/// Without a quorum, each command fails as not applied, and a long pipeline times out only once.
+#[test]
+fn write_without_majority_is_rejected() {
     let (mut cluster, ports) = start(3);
     let leader = cluster.leader();
     let alone = (leader + 1) % 3;
     (0..3).filter(|node| *node != alone).for_each(|node| cluster.nodes[node].kill());
     wait_for("no leader", || (cluster.nodes[alone].status()?["leader"] == 0).then_some(()));
-    let mut connection = TcpStream::connect(("127.0.0.1", ports[alone])).unwrap();
-    connection.set_read_timeout(Some(DEADLINE)).unwrap();
-    connection.write_all("GET a\r\nSET a 1\r\n".repeat(50).as_bytes()).unwrap();
-    connection.write_all(b"PING\r\n").unwrap();
-    let answers: Vec<String> = BufReader::new(connection).lines().take(101).map(Result::unwrap).collect();
-    assert!(answers[..100].iter().all(|answer| answer.starts_with("-TRYAGAIN not applied: ")), "{answers:?}");
-    assert_eq!(answers[100], "+PONG");
+    let replies = pipeline(ports[alone], &[["GET a", "SET a 1"].repeat(50), vec!["PING"]].concat());
+    assert!(replies[..100].iter().all(|reply| reply.starts_with("-TRYAGAIN not applied: ")), "{replies:?}");
+    assert_eq!(replies[100], "+PONG");
 }
 
 /// A web page can make a browser send a POST to this port, with commands in its body.
 #[test]
-fn port_takes_no_request_of_a_web_page() {
+fn http_request_to_redis_port_is_rejected() {
     let (cluster, ports) = start(1);
     let mut connection = TcpStream::connect(("127.0.0.1", ports[0])).unwrap();
     connection.write_all(b"POST / HTTP/1.1\r\nHost: localhost\r\n\r\nSET a 1\r\n").unwrap();
-    let mut answer = String::new();
-    connection.read_to_string(&mut answer).unwrap();
-    assert_eq!(answer, "-ERR this port speaks the Redis protocol, not HTTP\r\n");
+    let mut reply = String::new();
+    connection.read_to_string(&mut reply).unwrap();
+    assert_eq!(reply, "-ERR this port speaks the Redis protocol, not HTTP\r\n");
     assert_eq!(cluster.nodes[0].get("a").unwrap().status, 404);
 }
 
-/// Runs a client's program with the port in `PORT`. Returns what it prints, or `None` if the client
-/// is not installed.
-fn run(name: &str, check: &str, command: &str, port: u16) -> Option<String> {
-    let shell = |script: &str| {
-        let mut shell = Command::new("sh");
-        shell.args(["-c", script]).env("PORT", port.to_string()).stdin(Stdio::null()).output().unwrap()
-    };
-    if !shell(check).status.success() {
-        eprintln!("skipped: {name} is not installed");
-        return None;
-    }
-    let output = shell(command);
-    let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-    assert!(output.status.success(), "{name}: {}{}", text(&output.stdout), text(&output.stderr));
-    Some(text(&output.stdout))
+/// Runs a shell script with the port in `PORT`, and returns its output.
+fn run(script: &str, port: u16) -> String {
+    stdout_of(command("sh").args(["-c", script]).env("PORT", port.to_string()))
 }
 
 /// A key is written with redis-cli, watched with `raftkv watch`, and read over HTTP.
 #[test]
 fn redis_cli_writes_what_others_watch_and_read() {
+    if !require_program("redis-cli") {
+        return;
+    }
     let (cluster, ports) = start(1);
     let endpoint = format!("http://127.0.0.1:{}", cluster.nodes[0].port);
-    let mut watch =
-        raftkv(&["watch", "--revision", "1", "--endpoints", &endpoint]).stdout(Stdio::piped()).spawn().unwrap();
+    let mut watch = raftkv(&["watch", "--revision", "1", "--endpoints", &endpoint]);
+    let mut watch = KillOnDrop(watch.stdout(Stdio::piped()).spawn().unwrap());
     let script = "redis-cli -p $PORT SET color red && redis-cli -p $PORT GET color && redis-cli -p $PORT INFO keyspace";
-    let printed = run("redis-cli", "redis-cli --version", script, ports[0]);
-    if let Some(printed) = printed {
-        assert!(printed.replace('\r', "").starts_with("OK\nred\n# Keyspace\ndb0:keys=1,"), "{printed}");
-        let mut change = String::new();
-        BufReader::new(watch.stdout.take().unwrap()).read_line(&mut change).unwrap();
-        assert_eq!(change, "2\tput\tcolor\tred\n");
-        assert_eq!(cluster.nodes[0].must_get("color"), b"red");
-    }
-    watch.kill().unwrap();
-    watch.wait().unwrap();
+    let printed = run(script, ports[0]);
+    assert!(printed.replace('\r', "").starts_with("OK\nred\n# Keyspace\ndb0:keys=1,"), "{printed}");
+    let mut change = String::new();
+    BufReader::new(watch.0.stdout.take().unwrap()).read_line(&mut change).unwrap();
+    assert_eq!(change, "2\tput\tcolor\tred\n");
+    assert_eq!(cluster.nodes[0].must_get("color"), b"red");
 }
 
 #[test]
 fn redis_benchmark_runs() {
+    if !require_program("redis-benchmark") {
+        return;
+    }
     let (_cluster, ports) = start(3);
     let script = "redis-benchmark -p $PORT -P 16 -n 2000 -t set,get,incr --csv";
-    let Some(printed) = run("redis-benchmark", "redis-benchmark --version", script, ports[1]) else { return };
+    let printed = run(script, ports[1]);
     assert!(["\"SET\"", "\"GET\"", "\"INCR\""].iter().all(|test| printed.contains(test)), "{printed}");
 }
 
 const PYTHON: &str = r#"
 import os, redis
 r = redis.Redis(port=int(os.environ["PORT"]), decode_responses=True)
-print(r.set("k", "v", ex=100), r.get("k"), r.ttl("k"))
+print(r.set("k", "v", ex=100), r.get("k"), 90 <= r.ttl("k") <= 100)
 with r.pipeline() as pipe:
     print(pipe.set("n", 1).incr("n").get("n").execute())
 print(len(r.pipeline(transaction=False).mset({str(n): n for n in range(100)}).mget(range(100)).execute()[1]))
@@ -458,11 +491,13 @@ except redis.ResponseError as error:
 "#;
 
 #[test]
-fn redis_py_does_what_its_users_do_first() {
+fn redis_py_runs_common_operations() {
+    if !require_python_module("redis") {
+        return;
+    }
     let (_cluster, ports) = start(3);
-    let script = format!("python3 - <<'END'{PYTHON}END");
-    let Some(printed) = run("redis-py", "python3 -c 'import redis'", &script, ports[1]) else { return };
-    let expected = "True v 100\n[True, 2, '2']\n100\n[True] 4\nTrue None\n12\nb'4'\nlpush needs lists\n";
+    let printed = run(&format!("python3 - <<'END'{PYTHON}END"), ports[1]);
+    let expected = "True v True\n[True, 2, '2']\n100\n[True] 4\nTrue None\n12\nb'4'\nlpush needs lists\n";
     assert_eq!(printed.to_lowercase(), expected.to_lowercase());
 }
 
@@ -470,7 +505,7 @@ const NODE: &str = r#"
 const Redis = require("ioredis");
 const r = new Redis(Number(process.env.PORT), "127.0.0.1");
 (async () => {
-  console.log(await r.set("k", "v", "EX", 100), await r.get("k"), await r.ttl("k"));
+  console.log(await r.set("k", "v", "EX", 100), await r.get("k"), Math.ceil(await r.ttl("k") / 10) * 10);
   console.log(JSON.stringify(await r.pipeline().set("n", 1).incr("n").exec()));
   console.log(JSON.stringify(await r.multi().incr("n").get("n").exec()));
   await r.watch("n");
@@ -485,24 +520,23 @@ const r = new Redis(Number(process.env.PORT), "127.0.0.1");
 "#;
 
 #[test]
-fn ioredis_does_what_its_users_do_first() {
+fn ioredis_runs_common_operations() {
+    if !require_node_module("ioredis") {
+        return;
+    }
     let (_cluster, ports) = start(3);
-    let path = "NODE_PATH=$(npm root --global)";
-    let script = format!("{path} node - <<'END'{NODE}END");
-    let check = format!("{path} node -e 'require(\"ioredis\")'");
-    let Some(printed) = run("ioredis", &check, &script, ports[1]) else { return };
+    let printed = run(&format!("node - <<'END'{NODE}END"), ports[1]);
     let expected = "OK v 100\n[[null,\"OK\"],[null,2]]\n[[null,3],[null,\"3\"]]\nnull\nOK null\n3\n";
     assert_eq!(printed, expected);
 }
 
-/// The crate `redis` has a transaction that tries again if a watched key changes.
+/// The `redis` crate retries a transaction if a watched key changes.
 #[test]
-fn rust_client_does_what_its_users_do_first() {
+fn rust_client_runs_common_operations() {
     let (_cluster, ports) = start(3);
     let mut connection = connect(ports[1]);
-    connection.set_read_timeout(Some(Duration::from_secs(30))).unwrap();
-    let answer: String = redis::cmd("SET").arg("k").arg("v").arg("EX").arg(100).query(&mut connection).unwrap();
-    assert_eq!(answer, "OK");
+    let reply: String = redis::cmd("SET").arg("k").arg("v").arg("EX").arg(100).query(&mut connection).unwrap();
+    assert_eq!(reply, "OK");
     for expected in 1..=3 {
         let sum: (i64,) = redis::transaction(&mut connection, &["n"], |connection, pipe| {
             let before: Option<i64> = redis::cmd("GET").arg("n").query(connection)?;

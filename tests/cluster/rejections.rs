@@ -7,7 +7,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::process::Output;
 use std::time::{Duration, Instant};
 
-use crate::harness::{Cluster, Node, copy_dir, free_port, raftkv, wait_for};
+use crate::harness::{Cluster, KillOnDrop, Node, copy_dir, free_port, raftkv, request, wait_for};
 
 fn run(args: &[&str]) -> Output {
     raftkv(args).env("RUST_LOG", "off").output().unwrap()
@@ -31,7 +31,7 @@ fn port_in_use_is_named_in_error() {
         let (port, cluster) = (port.to_string(), format!("http://127.0.0.1:{peer}"));
         run(&["--port", &port, "--cluster", &cluster, "--data-dir", dir.to_str().unwrap()])
     };
-    let _taken = TcpListener::bind(("::", port)).unwrap();
+    let _taken = TcpListener::bind(("127.0.0.1", port)).unwrap();
     let error = rejection(&start(port, peer), 1);
     assert!(error.contains(&format!("--port 127.0.0.1:{port}")), "{error}");
     let _taken = TcpListener::bind(("127.0.0.1", peer)).unwrap();
@@ -71,10 +71,10 @@ fn unusable_directory_is_named_in_error() {
     }
 }
 
-/// The node refuses to start from a log with damage in the middle. It names the file and the
-/// offset. (It cuts off an incomplete last frame, which a crash can leave.)
+/// The node refuses to start from a log that is corrupt in the middle, and names the file and the
+/// offset. Only a torn last frame, which a crash can leave, is truncated.
 #[test]
-fn damaged_log_is_refused_with_file_and_offset() {
+fn corrupt_log_is_rejected_with_file_and_offset() {
     let mut cluster = Cluster::start(1);
     let node = &mut cluster.nodes[0];
     for n in 0..20 {
@@ -83,7 +83,7 @@ fn damaged_log_is_refused_with_file_and_offset() {
     assert_eq!(node.stop(), Some(0));
     let segment = node.dir.join("wal/0000000000000001.wal");
     let intact = fs::read(&segment).unwrap();
-    let offsets: Vec<usize> = intact
+    let offsets: Vec<usize> = intact[..1 << 20]
         .windows(19)
         .enumerate()
         .filter(|(_, window)| window == b"a value to be found")
@@ -98,7 +98,7 @@ fn damaged_log_is_refused_with_file_and_offset() {
     assert_eq!(node.wait().code(), Some(1));
     let log = node.log();
     let last = log.lines().last().unwrap();
-    assert!(last.contains("0000000000000001.wal") && last.contains("damaged at byte"), "{last}");
+    assert!(last.contains("0000000000000001.wal") && last.contains("corrupt at byte"), "{last}");
     assert!(!log.contains("panicked"), "{log}");
 
     fs::write(&segment, &intact).unwrap();
@@ -107,11 +107,11 @@ fn damaged_log_is_refused_with_file_and_offset() {
     assert_eq!(node.must_get("key-10"), b"a value to be found");
 }
 
-/// A founder with a wiped directory has forgotten its votes and could vote twice in a term. The
-/// other members remember its old directory and refuse it. It cannot tell them from members that
-/// are left over from an old cluster. So it waits, and names the way out for both cases.
+/// An initial member with a wiped directory has forgotten its votes and could vote twice in a term.
+/// The other members remember its old directory ID and reject it. It cannot distinguish them from
+/// leftover members of an old cluster, so it waits and logs the remedy for both cases.
 #[test]
-fn wiped_founder_waits_without_voting() {
+fn wiped_initial_member_waits_without_voting() {
     let mut cluster = Cluster::start(3);
     cluster.nodes[0].must_put("k", "v");
     let wiped = cluster.follower();
@@ -133,7 +133,7 @@ fn wiped_founder_waits_without_voting() {
 /// The user ran `cargo run` and then started three nodes with the same directory. The first node
 /// must not serve the data of the single node as data of the new cluster.
 #[test]
-fn directory_of_another_cluster_is_refused() {
+fn directory_of_another_cluster_is_rejected() {
     let mut cluster = Cluster::start(1);
     cluster.nodes[0].must_put("k", "v");
     cluster.nodes[0].kill();
@@ -146,7 +146,7 @@ fn directory_of_another_cluster_is_refused() {
 /// Only the log directory is missing, for example because a volume is not mounted. The node must
 /// not start with an empty log.
 #[test]
-fn missing_log_is_refused_until_restored() {
+fn missing_log_is_rejected_until_restored() {
     let mut cluster = Cluster::start(1);
     let node = &mut cluster.nodes[0];
     node.must_put("k", "v");
@@ -170,10 +170,10 @@ fn copied_member_stops_older_process() {
     for copy_first in [false, true] {
         let mut cluster = Cluster::start(3);
         cluster.nodes[0].must_put("k", "v");
-        // The log must be at rest before the copy. It gets at least 6 entries: the founding,
-        // the first entry of the leader, the directory of each member and the write. A member
-        // announces its directory at each tick until all members know it, so a busy machine adds
-        // more entries. After one second (ten ticks) without a new entry, no more will come.
+        // The log must be idle before the copy. It gets at least 6 entries: the bootstrap entry,
+        // the leader's first entry, each member's directory ID and the write. A member proposes its
+        // directory ID on each tick until all members know it, so a busy machine adds more entries.
+        // After one second (ten ticks) without a new entry, no more will come.
         let mut last_change = (Vec::new(), Instant::now());
         wait_for("a log without new entries", || {
             let applied = |node: &Node| node.status().and_then(|status| status["applied"].as_u64());
@@ -206,8 +206,7 @@ fn copied_member_stops_older_process() {
     }
 }
 
-/// The log is older than what the member has acknowledged, because its disk lost data. The messages
-/// of the leader reveal it.
+/// The member's disk lost entries that it had acknowledged. The leader's messages reveal this.
 #[test]
 fn member_with_rolled_back_log_stops() {
     let mut cluster = Cluster::start(3);
@@ -231,10 +230,10 @@ fn member_with_rolled_back_log_stops() {
     cluster.nodes[(rolled_back + 1) % 3].must_put("k", "w");
 }
 
-/// Two clusters use the same addresses. Their members refuse each other and count the refused
+/// Two clusters use the same addresses. Their members reject each other and count the rejected
 /// connections.
 #[test]
-fn member_of_another_cluster_is_refused() {
+fn member_of_another_cluster_is_rejected() {
     let mut ours = Cluster::start(3);
     let stopped = ours.follower();
     ours.nodes[stopped].kill();
@@ -258,15 +257,16 @@ fn member_of_another_cluster_is_refused() {
             .arg(&dir)
             .stderr(std::process::Stdio::null())
             .spawn()
+            .map(KillOnDrop)
             .unwrap();
-    wait_for("our members refuse the foreign node", || {
-        let metrics = crate::harness::request("GET", ours.nodes[other].port, "/metrics", b"").ok()?.text();
-        metrics.lines().any(|line| line.starts_with("raftkv_transport_refused_total{reason=\"cluster")).then_some(())
+    wait_for("our members reject the foreign node", || {
+        let metrics = request("GET", ours.nodes[other].port, "/metrics", b"").ok()?.text();
+        metrics.lines().any(|line| line.starts_with("raftkv_transport_rejected_total{reason=\"cluster")).then_some(())
     });
     ours.nodes[other].must_put("k", "v");
-    assert_eq!(crate::harness::request("GET", port, "/readyz", b"").unwrap().status, 503);
-    assert!(foreign.try_wait().unwrap().is_none(), "the foreign node waits for its own cluster");
-    foreign.kill().and_then(|()| foreign.wait()).unwrap();
+    assert_eq!(request("GET", port, "/readyz", b"").unwrap().status, 503);
+    assert!(foreign.0.try_wait().unwrap().is_none(), "the foreign node waits for its own cluster");
+    drop(foreign);
     ours.nodes[stopped].start();
     ours.nodes[stopped].wait_ready();
     ours.must_agree();

@@ -11,7 +11,7 @@ use crate::harness::{Cluster, request, wait_for};
 fn put_without_quorum_returns_503_or_504() {
     let mut cluster = Cluster::with_flags(3, &["--request-timeout", "1s"]);
     cluster.start_all();
-    cluster.nodes[0].must_put("before", "x");
+    cluster.nodes[0].put_with_retries("before", "x");
     let leader = cluster.leader();
     let (a, b) = ((leader + 1) % 3, (leader + 2) % 3);
     cluster.nodes[a].kill();
@@ -35,15 +35,18 @@ fn put_without_quorum_returns_503_or_504() {
     cluster.nodes[b].start();
     cluster.nodes.iter().for_each(|node| node.wait_ready());
     for node in &cluster.nodes {
-        assert_eq!(node.must_get("before"), b"x");
+        // Stale reads cannot hit the short request timeout, and this write brings them up to date.
+        node.put_with_retries("after", "x");
+        assert_eq!(node.must_get("before?consistency=stale"), b"x");
         for key in &rejected {
-            assert_eq!(node.get(key).unwrap().status, 404, "{key} exists, but its write returned 503");
+            let status = node.get(&format!("{key}?consistency=stale")).unwrap().status;
+            assert_eq!(status, 404, "{key} exists, but its write returned 503");
         }
     }
     cluster.must_agree();
 }
 
-/// A member without a leader opens its port at once. It serves stale reads and returns 503 for
+/// A member without a leader opens its port immediately. It serves stale reads and returns 503 for
 /// everything that needs a leader.
 #[test]
 fn first_member_returns_503_until_second_starts() {
@@ -62,7 +65,7 @@ fn first_member_returns_503_until_second_starts() {
     assert_eq!((status["leader"].as_u64(), status["id"].as_u64()), (Some(0), Some(1)));
     cluster.nodes[1].start();
     cluster.nodes[0].wait_ready();
-    cluster.nodes[0].must_put("k", "v");
+    cluster.nodes[0].put_with_retries("k", "v");
 }
 
 /// Keys and values are bytes, not text. They survive a snapshot and a restart unchanged.
@@ -165,9 +168,9 @@ fn concurrent_writes_to_one_key_all_succeed() {
     assert_eq!(cluster.nodes[0].status().unwrap()["revision"], 301);
 }
 
-/// The node limits the size of keys and values. A refused write leaves the old value in place.
+/// The node limits the size of keys and values. A rejected write leaves the old value in place.
 #[test]
-fn oversized_put_is_refused_and_changes_nothing() {
+fn oversized_put_is_rejected_and_changes_nothing() {
     let mut cluster = Cluster::with_flags(1, &["--max-value-bytes", "1000"]);
     cluster.start_all();
     let node = &cluster.nodes[0];

@@ -44,7 +44,7 @@ fn sigterm_and_sigint_exit_0_and_lose_nothing() {
 }
 
 /// After the first signal the node finishes requests in flight. A slow client cannot delay the exit
-/// forever, because a second signal ends the node at once.
+/// forever, because a second signal stops the node immediately.
 #[test]
 fn shutdown_waits_for_request_until_second_signal() {
     let mut cluster = Cluster::start(1);

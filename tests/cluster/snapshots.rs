@@ -5,6 +5,7 @@ use std::fs;
 use std::path::Path;
 
 use crate::harness::{Cluster, Node, wait_for};
+use crate::requirements::require_path;
 
 const SMALL: &[&str] = &["--snapshot-count", "50", "--snapshot-log-bytes", "16KiB", "--snapshot-keep", "1"];
 
@@ -31,7 +32,7 @@ fn fill_until_compacted(cluster: &mut Cluster, at: usize, name: &str, acknowledg
 }
 
 /// Flips one bit in the middle of a file.
-fn corruption(bytes: &mut [u8]) {
+fn flip_bit(bytes: &mut [u8]) {
     let middle = bytes.len() / 2;
     bytes[middle] ^= 1;
 }
@@ -139,8 +140,7 @@ fn lagging_follower_catches_up_by_snapshot() {
     check_catch_up_by_snapshot(SMALL);
 }
 
-/// The follower takes snapshots of its own all the time, also while it installs the one from the
-/// leader.
+/// The follower keeps taking its own snapshots, even while it installs the leader's.
 #[test]
 fn follower_installs_snapshot_while_taking_its_own() {
     check_catch_up_by_snapshot(&[SMALL, &["--snapshot-interval", "100ms"]].concat());
@@ -174,10 +174,10 @@ fn check_catch_up_by_snapshot(flags: &[&str]) {
     cluster.must_hold(&acknowledged);
 }
 
-/// The snapshots of the leader are damaged when a follower needs one. The leader takes a new
-/// snapshot and sends it.
+/// The leader's snapshots are corrupt when a follower needs one. The leader takes a new snapshot
+/// and sends it.
 #[test]
-fn leader_replaces_damaged_snapshot() {
+fn leader_replaces_corrupt_snapshot() {
     let mut cluster = Cluster::with_flags(2, SMALL);
     cluster.nodes[0].start();
     cluster.nodes[1].start();
@@ -194,7 +194,7 @@ fn leader_replaces_damaged_snapshot() {
     });
     for file in fs::read_dir(cluster.nodes[leader].dir.join("snap")).unwrap().map(|entry| entry.unwrap().path()) {
         let mut bytes = fs::read(&file).unwrap();
-        corruption(&mut bytes);
+        flip_bit(&mut bytes);
         fs::write(&file, bytes).unwrap();
     }
     cluster.nodes[lagging].start();
@@ -223,7 +223,7 @@ fn new_member_joins_after_compaction() {
 /// A node can start from the previous snapshot if the log still reaches back to it. Here the log
 /// does not: the node refuses to start, names the file and serves nothing.
 #[test]
-fn node_with_damaged_snapshot_refuses_to_start() {
+fn node_with_corrupt_snapshot_refuses_to_start() {
     let mut cluster = Cluster::with_flags(1, SMALL);
     cluster.start_all();
     let mut acknowledged = BTreeMap::new();
@@ -238,7 +238,7 @@ fn node_with_damaged_snapshot_refuses_to_start() {
         fs::read_dir(cluster.nodes[0].dir.join("snap")).unwrap().map(|entry| entry.unwrap().path()).max().unwrap();
     let intact = fs::read(&newest).unwrap();
     let mut corrupt = intact.clone();
-    corruption(&mut corrupt);
+    flip_bit(&mut corrupt);
     fs::write(&newest, corrupt).unwrap();
     cluster.nodes[0].start();
     assert_eq!(cluster.nodes[0].wait().code(), Some(1));
@@ -278,6 +278,9 @@ fn overwrites_keep_disk_use_bounded() {
 #[test]
 fn large_snapshot_transfer_needs_little_memory() {
     const VALUES: u64 = 256;
+    if !require_path("/proc/self/status") {
+        return;
+    }
     let flags = ["--snapshot-log-bytes", "32MiB", "--snapshot-keep", "1", "--history-bytes", "32MiB"];
     let mut cluster = Cluster::with_flags(1, &flags);
     cluster.start_all();
@@ -289,11 +292,11 @@ fn large_snapshot_transfer_needs_little_memory() {
         cluster.nodes[0].must_put("k0", &value);
         (cluster.nodes[0].status()?["snapshot"]["log_from"].as_u64() > Some(200)).then_some(())
     });
-    let (_, before) = cluster.nodes[0].memory();
+    let before = cluster.nodes[0].peak_memory_bytes();
     let second = cluster.add_member(0, 2);
     cluster.must_agree();
-    let (_, sender) = cluster.nodes[0].memory();
-    let (_, receiver) = cluster.nodes[second].memory();
+    let sender = cluster.nodes[0].peak_memory_bytes();
+    let receiver = cluster.nodes[second].peak_memory_bytes();
     cluster.nodes[second].wait_logged("snapshot installed", 1);
     assert!(sender < before + (64 << 20), "the sender grew from {before} to {sender} bytes");
     assert!(receiver < (VALUES << 20) + (128 << 20), "the receiver took {receiver} bytes");
@@ -304,6 +307,9 @@ fn large_snapshot_transfer_needs_little_memory() {
 /// memory.
 #[test]
 fn start_with_long_log_needs_little_memory() {
+    if !require_path("/proc/self/status") {
+        return;
+    }
     let flags = ["--snapshot-count", "100000", "--snapshot-log-bytes", "168MiB", "--history-bytes", "32MiB"];
     let mut cluster = Cluster::with_flags(1, &flags);
     cluster.start_all();
@@ -316,8 +322,8 @@ fn start_with_long_log_needs_little_memory() {
     cluster.nodes[0].wait_ready();
     let status = cluster.nodes[0].status().unwrap();
     assert_eq!((status["revision"].as_u64(), status["snapshot"]["index"].as_u64()), (Some(161), Some(0)));
-    let (_, most) = cluster.nodes[0].memory();
-    // The history of the store takes 32 MiB of this.
-    assert!(most < 96 << 20, "the start took {most} bytes");
+    let peak = cluster.nodes[0].peak_memory_bytes();
+    // The store's history uses 32 MiB of this.
+    assert!(peak < 96 << 20, "startup used {peak} bytes");
     assert_eq!(cluster.nodes[0].must_get("k2"), value);
 }

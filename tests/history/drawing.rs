@@ -17,7 +17,7 @@ pub struct Row {
     /// None if the operation has no end.
     pub until: Option<u64>,
     /// The server guaranteed that it was not applied.
-    pub is_refused: bool,
+    pub is_rejected: bool,
 }
 
 /// Returns the drawing as text. `*` marks an operation of the contradiction, `>` one without a
@@ -28,9 +28,9 @@ pub fn text(rows: &[Row]) -> String {
     let width = rows.iter().map(|row| row.label.chars().count()).max().unwrap_or(0);
     let mut drawing = String::new();
     for row in rows {
-        let from = place(&times, row.from) * step;
-        let until = row.until.map_or(times.len(), |until| place(&times, until)) * step;
-        let (line, end) = match (row.until, row.is_refused) {
+        let from = position(&times, row.from) * step;
+        let until = row.until.map_or(times.len(), |until| position(&times, until)) * step;
+        let (line, end) = match (row.until, row.is_rejected) {
             (Some(_), _) => ('=', '|'),
             (None, true) => ('.', 'x'),
             (None, false) => ('.', '>'),
@@ -56,8 +56,8 @@ pub fn svg(title: &str, rows: &[Row]) -> String {
     );
     for (at, row) in rows.iter().enumerate() {
         let top = (at + 1) * height;
-        let from = left + place(&times, row.from) * step;
-        let until = left + row.until.map_or(times.len(), |until| place(&times, until)) * step;
+        let from = left + position(&times, row.from) * step;
+        let until = left + row.until.map_or(times.len(), |until| position(&times, until)) * step;
         let color = if row.is_marked { "#d33" } else { "#89b" };
         // Operations without a known end are pale.
         let opacity = if row.until.is_some() { 1.0 } else { 0.4 };
@@ -85,7 +85,7 @@ fn times(rows: &[Row]) -> Vec<u64> {
     times
 }
 
-fn place(times: &[u64], time: u64) -> usize {
+fn position(times: &[u64], time: u64) -> usize {
     times.partition_point(|earlier| *earlier < time)
 }
 

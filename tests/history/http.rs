@@ -1,5 +1,4 @@
-//! Maps an HTTP response to the outcome of an operation, as the table of statuses in the README
-//! defines it.
+//! Maps an HTTP response to the outcome of an operation, as `docs/http-api.md` defines it.
 
 use super::{Call, Outcome};
 
@@ -11,7 +10,7 @@ pub fn outcome(call: &Call, response: Option<(u16, &[u8])>, at: u64) -> Outcome 
     };
     match (call, status) {
         (Call::Get, 200) => Outcome::Done { at, read: Some(body.to_vec()) },
-        (Call::Get, 404) => Outcome::Done { at, read: None },
+        (Call::Get | Call::Delete, 404) => Outcome::Done { at, read: None },
         (Call::Get, _) => Outcome::Unknown,
         (Call::Put(_) | Call::Delete, 204) => Outcome::Done { at, read: None },
         (Call::Put(_) | Call::Delete, 400 | 405 | 409 | 413 | 414 | 429 | 431 | 501 | 503 | 507) => {

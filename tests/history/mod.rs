@@ -3,22 +3,23 @@
 //!
 //! Each key is a register that starts empty. Registers are independent, so the checker handles each
 //! key alone (locality, Herlihy and Wing). `search` looks for a valid order, `violation` explains
-//! why there is none, and `drawing` draws it.
+//! why there is none, and `drawing` draws it. `pipelines` also checks each client's own order.
 //!
-//! The simulation and the tests with real processes include this module with `#[path]`.
-//! `tests/linearizability` tests it.
+//! The simulation and the process tests include this module with `#[path]`. Only the simulation
+//! includes its tests, which are in `tests/`.
 
 #![allow(dead_code, reason = "no test binary uses all of it")]
 
 mod drawing;
 pub mod http;
+pub mod pipelines;
 pub mod revisions;
 mod search;
 mod violation;
 
 use std::collections::{BTreeMap, HashMap};
 
-use search::{Effect, Entry, Verdict};
+use search::{Access, Effect, SearchResult};
 pub use violation::{GaveUp, NotLinearizable, Violation};
 
 /// Steps of the search on one key before it gives up. This takes a few seconds.
@@ -33,6 +34,16 @@ pub struct Operation {
     pub call: Call,
     pub invoked: u64,
     pub outcome: Outcome,
+}
+
+impl Operation {
+    /// Returns the time of the response if the operation completed.
+    pub fn returned(&self) -> Option<u64> {
+        match self.outcome {
+            Outcome::Done { at, .. } => Some(at),
+            Outcome::NotApplied | Outcome::Unknown => None,
+        }
+    }
 }
 
 /// The request. `search` relies on the fact that a call either writes without reading or reads
@@ -56,7 +67,7 @@ pub enum Outcome {
     Unknown,
 }
 
-/// The operations of any number of clients, in any order.
+/// The operations of any number of clients. Their order matters only to `pipelines`.
 #[derive(Debug, Clone, Default)]
 pub struct History {
     operations: Vec<Operation>,
@@ -67,7 +78,7 @@ pub struct History {
 pub struct Report {
     pub keys: usize,
     pub operations: usize,
-    /// Writes that were not applied. They have no place in the order.
+    /// Writes that were not applied. They are not part of the order.
     pub not_applied: usize,
     /// Operations with an unknown outcome.
     pub unknown: usize,
@@ -127,12 +138,12 @@ impl History {
         let mut gave_up = None;
         for operations in keys.into_values() {
             let register = Register::new(operations);
-            match search::search(&register.entries, steps_max) {
-                Verdict::Linearizable { steps } => report.steps += steps,
-                Verdict::Stuck { order, .. } => {
+            match search::search(&register.accesses, steps_max) {
+                SearchResult::Linearizable { steps } => report.steps += steps,
+                SearchResult::Stuck { order, .. } => {
                     return Err(Violation::NotLinearizable(Box::new(NotLinearizable::new(&register, order.len()))));
                 }
-                Verdict::GaveUp { steps } => {
+                SearchResult::GaveUp { steps } => {
                     gave_up.get_or_insert(Violation::GaveUp(GaveUp::new(&register, steps)));
                 }
             }
@@ -154,11 +165,11 @@ impl History {
     }
 }
 
-/// The operations on one key, and the entries for those that can have a place in the order.
+/// The operations on one key, and the accesses for those that can be part of the order.
 struct Register<'a> {
     operations: Vec<&'a Operation>,
-    entries: Vec<Entry>,
-    /// The index of the operation of each entry.
+    accesses: Vec<Access>,
+    /// The index of the operation of each access.
     sources: Vec<usize>,
 }
 
@@ -172,7 +183,7 @@ impl<'a> Register<'a> {
             let next = numbers.len() as u32;
             *numbers.entry(value).or_insert(next)
         };
-        let mut register = Register { operations, entries: Vec::new(), sources: Vec::new() };
+        let mut register = Register { operations, accesses: Vec::new(), sources: Vec::new() };
         for (at, operation) in register.operations.iter().enumerate() {
             let (returned, read) = match &operation.outcome {
                 Outcome::Done { at, read } => (Some(*at), read.as_deref()),
@@ -187,7 +198,7 @@ impl<'a> Register<'a> {
                 // The result is unknown, so the read fits anywhere.
                 (Call::Get, None) => continue,
             };
-            register.entries.push(Entry { invoked: operation.invoked, returned, effect });
+            register.accesses.push(Access { invoked: operation.invoked, returned, effect });
             register.sources.push(at);
         }
         register

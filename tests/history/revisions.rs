@@ -1,9 +1,9 @@
-//! Checks requests whose answers name a revision of the store.
+//! Checks requests whose responses include a store revision.
 //!
-//! The revisions say in which order the server did everything, and a watch says what each revision
-//! changed. So this check does not search for an order. It goes through the changes, and each answer
-//! must fit the state at its revision. The order must also agree with the times of the requests.
-//! This covers conditions, and transactions over several keys.
+//! The revisions give the server's execution order, and a watch reports what each revision changed.
+//! So this check does not search for an order. It replays the changes, and each response must match
+//! the state at its revision. The order must also agree with real time. This covers conditions and
+//! multi-key transactions.
 
 use std::collections::BTreeMap;
 
@@ -13,7 +13,7 @@ pub type Changes = BTreeMap<u64, BTreeMap<String, Option<String>>>;
 /// A key's value and the revision of its last write.
 type State = BTreeMap<String, (u64, String)>;
 
-/// Operations on different keys, done at once if all conditions hold.
+/// Operations on different keys, applied atomically if all conditions hold.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Request {
     /// Keys whose last write must have this revision. 0 stands for a missing key.
@@ -29,20 +29,20 @@ pub enum Operation {
     Add(String, i64),
 }
 
-/// A request with its answer. Clients repeat a request until they get one.
+/// A request and its response. Clients retry a request until they get one.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Answered {
+pub struct Exchange {
     pub client: u64,
     pub request: Request,
     pub invoked: u64,
     pub at: u64,
     /// The revision of the write, or of the state that was read.
     pub revision: u64,
-    pub answer: Answer,
+    pub outcome: TxnOutcome,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Answer {
+pub enum TxnOutcome {
     /// A condition did not hold.
     Rejected,
     /// One result for each operation: the value that `Get` found, the new number of `Add`, and how
@@ -50,10 +50,10 @@ pub enum Answer {
     Done(Vec<Option<String>>),
 }
 
-impl Answered {
+impl Exchange {
     /// Whether the request made the change of its revision.
     fn writes(&self) -> bool {
-        let Answer::Done(results) = &self.answer else { return false };
+        let TxnOutcome::Done(results) = &self.outcome else { return false };
         self.request.operations.iter().zip(results).any(|(operation, result)| match operation {
             Operation::Get(_) => false,
             Operation::Put(..) | Operation::Add(..) => true,
@@ -62,23 +62,23 @@ impl Answered {
     }
 }
 
-/// Checks that one order of all requests explains every answer and every change. The error names
+/// Checks that one order of all requests explains every response and every change. The error names
 /// the requests or changes that do not fit.
-pub fn check(answered: &[Answered], changes: &Changes) -> Result<(), String> {
-    check_times(answered)?;
+pub fn check(exchanges: &[Exchange], changes: &Changes) -> Result<(), String> {
+    check_times(exchanges)?;
     let mut state = State::new();
     let mut changes = changes.iter().peekable();
-    let mut order: Vec<_> = answered.iter().collect();
-    // Those that changed nothing saw the state after the change.
+    let mut order: Vec<_> = exchanges.iter().collect();
+    // A read-only request saw the state after the change at its revision.
     order.sort_by_key(|one| (one.revision, !one.writes()));
     for one in order {
         let seen = if one.writes() { one.revision - 1 } else { one.revision };
         if let Some(change) = changes.next_if(|(revision, _)| **revision <= seen) {
-            return Err(format!("no request made this change, or two made it: {change:?}\nThe next answer: {one:?}"));
+            return Err(format!("no request made this change, or two made it: {change:?}\nThe next request: {one:?}"));
         }
         let (expected, expected_change) = run(&one.request, &state);
-        if one.answer != expected {
-            return Err(format!("this answer should be {expected:?}: {one:?}\nThe state before it: {state:?}"));
+        if one.outcome != expected {
+            return Err(format!("this outcome should be {expected:?}: {one:?}\nThe state before it: {state:?}"));
         }
         if one.writes() {
             let change = changes.next_if(|(revision, _)| **revision == one.revision).map(|(_, change)| change);
@@ -96,13 +96,13 @@ pub fn check(answered: &[Answered], changes: &Changes) -> Result<(), String> {
     changes.next().map_or(Ok(()), |change| Err(format!("no request made this change: {change:?}")))
 }
 
-/// A request must see everything that was answered before it began.
-fn check_times(answered: &[Answered]) -> Result<(), String> {
-    let (mut by_call, mut by_answer): (Vec<_>, Vec<_>) = (answered.iter().collect(), answered.iter().collect());
+/// A request must see every request that completed before it began.
+fn check_times(exchanges: &[Exchange]) -> Result<(), String> {
+    let (mut by_call, mut by_response): (Vec<_>, Vec<_>) = (exchanges.iter().collect(), exchanges.iter().collect());
     by_call.sort_by_key(|one| one.invoked);
-    by_answer.sort_by_key(|one| one.at);
-    let mut earlier = by_answer.into_iter().peekable();
-    let mut newest: Option<&Answered> = None;
+    by_response.sort_by_key(|one| one.at);
+    let mut earlier = by_response.into_iter().peekable();
+    let mut newest: Option<&Exchange> = None;
     for one in by_call {
         while let Some(next) = earlier.next_if(|earlier| earlier.at < one.invoked) {
             newest = newest.filter(|newest| newest.revision >= next.revision).or(Some(next));
@@ -110,18 +110,18 @@ fn check_times(answered: &[Answered]) -> Result<(), String> {
         if let Some(newest) = newest
             && newest.revision + u64::from(one.writes()) > one.revision
         {
-            return Err(format!("{newest:?}\nwas answered before this request began, which misses it:\n{one:?}"));
+            return Err(format!("{newest:?}\ncompleted before this request began, which misses it:\n{one:?}"));
         }
     }
     Ok(())
 }
 
-/// Returns the right answer to a request, and what it changes.
-fn run(request: &Request, state: &State) -> (Answer, BTreeMap<String, Option<String>>) {
+/// Returns the expected outcome and changes of a request.
+fn run(request: &Request, state: &State) -> (TxnOutcome, BTreeMap<String, Option<String>>) {
     let mut changes = BTreeMap::new();
     let revision = |key| state.get(key).map_or(0, |(revision, _)| *revision);
     if request.conditions.iter().any(|(key, expected)| revision(key) != *expected) {
-        return (Answer::Rejected, changes);
+        return (TxnOutcome::Rejected, changes);
     }
     let value = |key| state.get(key).map(|(_, value)| value.clone());
     let results = request.operations.iter().map(|operation| match operation {
@@ -144,6 +144,6 @@ fn run(request: &Request, state: &State) -> (Answer, BTreeMap<String, Option<Str
             sum
         }
     });
-    let answer = Answer::Done(results.collect());
-    (answer, changes)
+    let outcome = TxnOutcome::Done(results.collect());
+    (outcome, changes)
 }

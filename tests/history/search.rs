@@ -3,7 +3,7 @@
 //! `History::check` calls it once for each key. `violation` calls it repeatedly with fewer
 //! constraints to find a small contradiction.
 //!
-//! The search goes through calls and responses in the order of time. It keeps every possible
+//! The search goes through calls and responses in time order. It keeps every possible
 //! *configuration*: the value of the register and the open operations that have taken effect. An
 //! operation takes effect as late as possible: at its response, or when an operation that is about
 //! to finish needs it first. This is just-in-time linearization (Lowe, "Testing for
@@ -14,8 +14,8 @@
 //!
 //! - A read takes effect as soon as the register has its value, because nothing depends on when it
 //!   does.
-//! - Open writes before the last one are *buried*: the next write overwrites them at once. Their
-//!   order does not matter.
+//! - Open writes before the last one are *buried*: the next write overwrites them immediately.
+//!   Their order does not matter.
 //! - Once all reads of a value have been called, its open writes are buried at the next
 //!   opportunity, together with those reads. They could serve no later read. While reads of the
 //!   value are still to come, its only write is not buried.
@@ -43,7 +43,7 @@ const NOTHING: usize = usize::MAX;
 
 /// The part of an operation that matters for the order.
 #[derive(Debug, Clone, Copy)]
-pub struct Entry {
+pub struct Access {
     pub invoked: u64,
     /// None if the outcome is unknown: the write takes effect at any time after its call, or never.
     /// The search gets no reads with an unknown outcome.
@@ -66,9 +66,9 @@ impl Effect {
     }
 }
 
-/// The result of a search. Numbers are positions in the slice of entries.
+/// The result of a search. Numbers are positions in the slice of accesses.
 #[derive(Debug)]
-pub enum Verdict {
+pub enum SearchResult {
     Linearizable {
         steps: u64,
     },
@@ -84,23 +84,23 @@ pub enum Verdict {
     },
 }
 
-pub fn search(entries: &[Entry], steps_max: u64) -> Verdict {
-    let mut search = Search::new(entries, steps_max);
+pub fn search(accesses: &[Access], steps_max: u64) -> SearchResult {
+    let mut search = Search::new(accesses, steps_max);
     let mut frontier = Frontier::default();
-    frontier.insert(Configuration { value: FIRST, answered: Vec::new(), unknown: Vec::new(), order: NOTHING });
+    frontier.insert(Configuration { value: FIRST, applied: Vec::new(), unknown: Vec::new(), order: NOTHING });
     for (_, event, at) in search.events() {
         frontier = match event {
             Event::Call => search.call(frontier, at),
-            Event::Answer => {
+            Event::Response => {
                 let mut next = Frontier::default();
                 for configuration in frontier.configurations() {
-                    search.answer(configuration, at, &mut next);
+                    search.respond(configuration, at, &mut next);
                 }
                 if search.steps > steps_max {
-                    return Verdict::GaveUp { steps: search.steps };
+                    return SearchResult::GaveUp { steps: search.steps };
                 }
                 if next.0.is_empty() {
-                    return Verdict::Stuck { stuck: at, order: search.longest(&frontier), steps: search.steps };
+                    return SearchResult::Stuck { stuck: at, order: search.longest(&frontier), steps: search.steps };
                 }
                 search.open.retain(|open| *open != at);
                 next
@@ -108,14 +108,14 @@ pub fn search(entries: &[Entry], steps_max: u64) -> Verdict {
             Event::Forget => search.forget(frontier, at),
         };
     }
-    Verdict::Linearizable { steps: search.steps }
+    SearchResult::Linearizable { steps: search.steps }
 }
 
 /// At equal times, calls come before responses: the clock may be too coarse to prove the opposite.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Event {
     Call,
-    Answer,
+    Response,
     /// The last read that a write with an unknown outcome could serve has finished.
     Forget,
 }
@@ -125,7 +125,7 @@ enum Event {
 struct Configuration {
     value: u32,
     /// Operations that have taken effect but have no response yet; sorted.
-    answered: Vec<usize>,
+    applied: Vec<usize>,
     /// Writes with an unknown outcome that have taken effect; sorted.
     unknown: Vec<usize>,
     /// Index in `Search::orders`.
@@ -148,7 +148,7 @@ struct Used {
 impl Frontier {
     fn insert(&mut self, new: Configuration) {
         let within = |a: &[usize], b: &[usize]| a.iter().all(|one| b.binary_search(one).is_ok());
-        let used = self.0.entry((new.value, new.answered)).or_default();
+        let used = self.0.entry((new.value, new.applied)).or_default();
         if !used.iter().any(|old| within(&old.unknown, &new.unknown)) {
             used.retain(|old| !within(&new.unknown, &old.unknown));
             used.push(Used { unknown: new.unknown, order: new.order });
@@ -156,10 +156,10 @@ impl Frontier {
     }
 
     fn configurations(&self) -> impl Iterator<Item = Configuration> {
-        self.0.iter().flat_map(|((value, answered), used)| {
+        self.0.iter().flat_map(|((value, applied), used)| {
             used.iter().map(|Used { unknown, order }| Configuration {
                 value: *value,
-                answered: answered.clone(),
+                applied: applied.clone(),
                 unknown: unknown.clone(),
                 order: *order,
             })
@@ -172,18 +172,18 @@ impl Frontier {
 struct Waiting {
     /// Writes with a response, in the order of their responses. Writes without one follow.
     writes: Vec<usize>,
-    answered: usize,
+    acknowledged: usize,
     is_read: bool,
 }
 
 struct Search<'a> {
-    entries: &'a [Entry],
+    accesses: &'a [Access],
     /// Operations that were called and are neither finished nor forgotten.
     open: Vec<usize>,
     /// For each value, the number of reads and of writes that are not called yet.
     reads_to_come: Vec<usize>,
     writes_to_come: Vec<usize>,
-    /// Each order as a linked list: its last entry, the index of the order before it, and its
+    /// Each order as a linked list: its last access, the index of the order before it, and its
     /// length.
     orders: Vec<(usize, usize, usize)>,
     steps: u64,
@@ -192,35 +192,35 @@ struct Search<'a> {
 }
 
 impl<'a> Search<'a> {
-    fn new(entries: &'a [Entry], steps_max: u64) -> Self {
-        let values = entries.iter().map(|entry| entry.effect.value()).max().map_or(0, |value| value as usize + 1);
+    fn new(accesses: &'a [Access], steps_max: u64) -> Self {
+        let values = accesses.iter().map(|access| access.effect.value()).max().map_or(0, |value| value as usize + 1);
         let (reads_to_come, writes_to_come) = (vec![0; values], vec![0; values]);
-        Search { entries, open: Vec::new(), reads_to_come, writes_to_come, orders: Vec::new(), steps: 0, steps_max }
+        Search { accesses, open: Vec::new(), reads_to_come, writes_to_come, orders: Vec::new(), steps: 0, steps_max }
     }
 
-    /// Returns all events in the order of time, and counts the calls to come for each value.
+    /// Returns all events in time order, and counts the calls to come for each value.
     fn events(&mut self) -> Vec<(u64, Event, usize)> {
         let mut last_read = vec![None; self.reads_to_come.len()];
-        for entry in self.entries {
-            if let Effect::Read(value) = entry.effect {
-                last_read[value as usize] = last_read[value as usize].max(entry.returned);
+        for access in self.accesses {
+            if let Effect::Read(value) = access.effect {
+                last_read[value as usize] = last_read[value as usize].max(access.returned);
             }
         }
-        let mut events = Vec::with_capacity(self.entries.len() * 2);
-        for (at, entry) in self.entries.iter().enumerate() {
-            let value = entry.effect.value() as usize;
-            match (entry.returned, last_read[value]) {
-                (Some(returned), _) => events.push((returned, Event::Answer, at)),
+        let mut events = Vec::with_capacity(self.accesses.len() * 2);
+        for (at, access) in self.accesses.iter().enumerate() {
+            let value = access.effect.value() as usize;
+            match (access.returned, last_read[value]) {
+                (Some(returned), _) => events.push((returned, Event::Response, at)),
                 // It can serve reads until the last of them has finished.
-                (None, Some(until)) if entry.invoked <= until => events.push((until, Event::Forget, at)),
+                (None, Some(until)) if access.invoked <= until => events.push((until, Event::Forget, at)),
                 // No read can have seen it. A write does not read, so no other operation needs it,
                 // and any order is also valid without it. This holds for Delete too: it stays only
                 // if a later read found nothing. (With compare-and-set, a write that another one
                 // may have seen would have to stay.)
                 (None, _) => continue,
             }
-            events.push((entry.invoked, Event::Call, at));
-            match entry.effect {
+            events.push((access.invoked, Event::Call, at));
+            match access.effect {
                 Effect::Read(_) => self.reads_to_come[value] += 1,
                 Effect::Write(_) => self.writes_to_come[value] += 1,
             }
@@ -231,7 +231,7 @@ impl<'a> Search<'a> {
 
     fn call(&mut self, frontier: Frontier, at: usize) -> Frontier {
         self.open.push(at);
-        let value = match self.entries[at].effect {
+        let value = match self.accesses[at].effect {
             Effect::Write(value) => {
                 self.writes_to_come[value as usize] -= 1;
                 return frontier;
@@ -243,7 +243,7 @@ impl<'a> Search<'a> {
         for mut configuration in frontier.configurations() {
             self.steps += 1;
             if configuration.value == value {
-                self.happen(&mut configuration, at);
+                self.take_effect(&mut configuration, at);
                 self.set(&mut configuration, value);
             }
             next.insert(configuration);
@@ -254,12 +254,12 @@ impl<'a> Search<'a> {
     /// Adds to `next` every configuration that is possible once `at` has finished. If `at` has not
     /// taken effect yet, open writes are buried first, then the last write and the reads of each
     /// value follow.
-    fn answer(&mut self, configuration: Configuration, at: usize, next: &mut Frontier) {
+    fn respond(&mut self, configuration: Configuration, at: usize, next: &mut Frontier) {
         self.steps += 1;
         let mut reached = vec![configuration];
-        if reached[0].answered.binary_search(&at).is_err() {
+        if reached[0].applied.binary_search(&at).is_err() {
             let mut waiting = self.waiting(&reached[0]);
-            let value = self.entries[at].effect.value();
+            let value = self.accesses[at].effect.value();
             let Some(last) = waiting.get_mut(&value).and_then(Waiting::take_first) else {
                 return;
             };
@@ -285,7 +285,7 @@ impl<'a> Search<'a> {
             }
         }
         for mut configuration in reached {
-            configuration.answered.retain(|answered| *answered != at);
+            configuration.applied.retain(|applied| *applied != at);
             next.insert(configuration);
         }
     }
@@ -295,7 +295,7 @@ impl<'a> Search<'a> {
     fn counts(&self, value: u32, waiting: &Waiting, is_last: bool) -> RangeInclusive<usize> {
         // A write without a response takes effect only if a read needs it.
         let for_a_read = usize::from(waiting.is_read && !is_last && !waiting.writes.is_empty());
-        let most = waiting.answered.max(for_a_read);
+        let most = waiting.acknowledged.max(for_a_read);
         if self.reads_to_come[value as usize] == 0 {
             return most..=most;
         }
@@ -306,35 +306,35 @@ impl<'a> Search<'a> {
     fn waiting(&self, configuration: &Configuration) -> BTreeMap<u32, Waiting> {
         let mut waiting: BTreeMap<u32, Waiting> = BTreeMap::new();
         for at in &self.open {
-            let entry = self.entries[*at];
-            let happened = if entry.returned.is_some() { &configuration.answered } else { &configuration.unknown };
+            let access = self.accesses[*at];
+            let happened = if access.returned.is_some() { &configuration.applied } else { &configuration.unknown };
             if happened.binary_search(at).is_ok() {
                 continue;
             }
-            let waiting = waiting.entry(entry.effect.value()).or_default();
-            match entry.effect {
+            let waiting = waiting.entry(access.effect.value()).or_default();
+            match access.effect {
                 Effect::Read(_) => waiting.is_read = true,
                 Effect::Write(_) => {
                     waiting.writes.push(*at);
-                    waiting.answered += usize::from(entry.returned.is_some());
+                    waiting.acknowledged += usize::from(access.returned.is_some());
                 }
             }
         }
         for waiting in waiting.values_mut() {
-            waiting.writes.sort_by_key(|at| (self.entries[*at].returned.unwrap_or(u64::MAX), *at));
+            waiting.writes.sort_by_key(|at| (self.accesses[*at].returned.unwrap_or(u64::MAX), *at));
         }
         waiting
     }
 
     /// Applies a write and the open reads of its value.
     fn write(&mut self, configuration: &mut Configuration, at: usize) {
-        self.happen(configuration, at);
-        let value = self.entries[at].effect.value();
+        self.take_effect(configuration, at);
+        let value = self.accesses[at].effect.value();
         for next in 0..self.open.len() {
             let open = self.open[next];
-            let reads = self.entries[open].effect == Effect::Read(value);
-            if reads && configuration.answered.binary_search(&open).is_err() {
-                self.happen(configuration, open);
+            let reads = self.accesses[open].effect == Effect::Read(value);
+            if reads && configuration.applied.binary_search(&open).is_err() {
+                self.take_effect(configuration, open);
             }
         }
         self.set(configuration, value);
@@ -344,12 +344,12 @@ impl<'a> Search<'a> {
         configuration.value = if self.reads_to_come[value as usize] == 0 { UNREAD } else { value };
     }
 
-    fn happen(&mut self, configuration: &mut Configuration, at: usize) {
+    fn take_effect(&mut self, configuration: &mut Configuration, at: usize) {
         self.steps += 1;
-        let answered = self.entries[at].returned.is_some();
-        let set = if answered { &mut configuration.answered } else { &mut configuration.unknown };
-        let place = set.binary_search(&at).expect_err("an operation takes effect once");
-        set.insert(place, at);
+        let has_response = self.accesses[at].returned.is_some();
+        let set = if has_response { &mut configuration.applied } else { &mut configuration.unknown };
+        let index = set.binary_search(&at).expect_err("an operation takes effect once");
+        set.insert(index, at);
         let count = self.orders.get(configuration.order).map_or(0, |order| order.2) + 1;
         self.orders.push((at, configuration.order, count));
         configuration.order = self.orders.len() - 1;
@@ -384,7 +384,7 @@ impl Waiting {
         if self.writes.is_empty() {
             return None;
         }
-        self.answered = self.answered.saturating_sub(1);
+        self.acknowledged = self.acknowledged.saturating_sub(1);
         Some(self.writes.remove(0))
     }
 }

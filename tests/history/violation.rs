@@ -4,7 +4,7 @@
 use std::fmt;
 
 use super::drawing::{self, Row};
-use super::search::{self, Effect, Entry, Verdict};
+use super::search::{self, Access, Effect, SearchResult};
 use super::{Call, Operation, Outcome, Register};
 
 /// Steps for all searches that reduce the contradiction. This takes a few seconds. If it is not
@@ -75,22 +75,22 @@ impl NotLinearizable {
     /// Explains a register without a valid order. `ordered` is the number of operations that the
     /// search could order.
     pub(super) fn new(register: &Register<'_>, ordered: usize) -> Self {
-        let core = contradiction(&register.entries);
-        let constrained = constrain_only(&register.entries, &core);
-        let entries: Vec<Entry> = constrained.iter().map(|(_, entry)| *entry).collect();
+        let core = contradiction(&register.accesses);
+        let constrained = constrain_only(&register.accesses, &core);
+        let accesses: Vec<Access> = constrained.iter().map(|(_, access)| *access).collect();
         let operation = |at: usize| register.operations[register.sources[constrained[at].0]].clone();
-        let (stuck, order) = match search::search(&entries, u64::MAX) {
-            Verdict::Stuck { stuck, order, .. } => (operation(stuck), order.into_iter().map(operation).collect()),
+        let (stuck, order) = match search::search(&accesses, u64::MAX) {
+            SearchResult::Stuck { stuck, order, .. } => (operation(stuck), order.into_iter().map(operation).collect()),
             other => panic!("a contradiction must have no valid order: {other:?}"),
         };
-        let places: Vec<usize> = core.iter().map(|at| register.sources[*at]).collect();
+        let indexes: Vec<usize> = core.iter().map(|at| register.sources[*at]).collect();
         NotLinearizable {
             key: register.operations[0].key.clone(),
             operations: register.operations.len(),
             ordered,
-            notes: notes(register, &places),
-            rows: rows(register, &places),
-            contradict: places.iter().map(|at| register.operations[*at].clone()).collect(),
+            notes: notes(register, &indexes),
+            rows: rows(register, &indexes),
+            contradict: indexes.iter().map(|at| register.operations[*at].clone()).collect(),
             order,
             stuck,
         }
@@ -103,29 +103,30 @@ impl GaveUp {
     }
 }
 
-/// Returns a minimal set of entries that have no valid order, whatever the other operations did.
+/// Returns a minimal set of accesses that have no valid order, whatever the other operations did.
 ///
-/// The other entries have no constraints: their reads are left out, and their writes may take
+/// The other accesses have no constraints: their reads are left out, and their writes may take
 /// effect at any time after the call, or never. Removing a constraint never removes a valid order,
-/// so dropping entries one after the other finds such a set.
-fn contradiction(entries: &[Entry]) -> Vec<usize> {
+/// so dropping accesses one at a time finds such a set.
+fn contradiction(accesses: &[Access]) -> Vec<usize> {
     let mut steps_left = STEPS_MAX;
     let mut has_none = |core: &[usize]| {
         if steps_left == 0 {
             return false;
         }
-        let constrained: Vec<Entry> = constrain_only(entries, core).into_iter().map(|(_, entry)| entry).collect();
-        let verdict = search::search(&constrained, steps_left);
-        let (Verdict::Stuck { steps, .. } | Verdict::Linearizable { steps } | Verdict::GaveUp { steps }) = verdict;
-        // Entries without constraints are cheap, but not free.
-        steps_left = steps_left.saturating_sub(steps + entries.len() as u64);
-        matches!(verdict, Verdict::Stuck { .. })
+        let constrained: Vec<Access> = constrain_only(accesses, core).into_iter().map(|(_, access)| access).collect();
+        let result = search::search(&constrained, steps_left);
+        let (SearchResult::Stuck { steps, .. } | SearchResult::Linearizable { steps } | SearchResult::GaveUp { steps }) =
+            result;
+        // Accesses without constraints are cheap, but not free.
+        steps_left = steps_left.saturating_sub(steps + accesses.len() as u64);
+        matches!(result, SearchResult::Stuck { .. })
     };
-    let mut core: Vec<usize> = (0..entries.len()).filter(|at| entries[*at].returned.is_some()).collect();
+    let mut core: Vec<usize> = (0..accesses.len()).filter(|at| accesses[*at].returned.is_some()).collect();
     // The contradiction usually lies within a short time. First find its end, then its start.
-    core.sort_by_key(|at| entries[*at].returned);
+    core.sort_by_key(|at| accesses[*at].returned);
     core.truncate(least(core.len(), |count| has_none(&core[..count])));
-    core.sort_by_key(|at| entries[*at].invoked);
+    core.sort_by_key(|at| accesses[*at].invoked);
     let count = least(core.len(), |count| has_none(&core[core.len() - count..]));
     core.drain(..core.len() - count);
     let mut size = core.len().div_ceil(2);
@@ -159,31 +160,31 @@ fn least(all: usize, mut is_enough: impl FnMut(usize) -> bool) -> usize {
     high
 }
 
-/// Returns the entries of `core` unchanged and the others without constraints, each with its index.
-fn constrain_only(entries: &[Entry], core: &[usize]) -> Vec<(usize, Entry)> {
-    let mut is_constrained = vec![false; entries.len()];
+/// Returns the accesses of `core` unchanged and the others unconstrained, each with its index.
+fn constrain_only(accesses: &[Access], core: &[usize]) -> Vec<(usize, Access)> {
+    let mut is_constrained = vec![false; accesses.len()];
     core.iter().for_each(|at| is_constrained[*at] = true);
-    let all = entries.iter().enumerate();
-    all.filter_map(|(at, entry)| match entry.effect {
-        _ if is_constrained[at] => Some((at, *entry)),
+    let all = accesses.iter().enumerate();
+    all.filter_map(|(at, access)| match access.effect {
+        _ if is_constrained[at] => Some((at, *access)),
         Effect::Read(_) => None,
-        Effect::Write(_) => Some((at, Entry { returned: None, ..*entry })),
+        Effect::Write(_) => Some((at, Access { returned: None, ..*access })),
     })
     .collect()
 }
 
-/// Explains each read in `places` whose value the register cannot have held.
-fn notes(register: &Register<'_>, places: &[usize]) -> Vec<String> {
+/// Explains each read in `indexes` whose value the register cannot have held.
+fn notes(register: &Register<'_>, indexes: &[usize]) -> Vec<String> {
     let mut notes = Vec::new();
-    for read in places.iter().map(|at| register.operations[*at]) {
+    for read in indexes.iter().map(|at| register.operations[*at]) {
         let Outcome::Done { at, read: Some(value) } = &read.outcome else {
             continue;
         };
         let writes = register.operations.iter().filter(|write| matches!(&write.call, Call::Put(put) if put == value));
-        let (refused, writes): (Vec<&Operation>, Vec<_>) =
+        let (rejected, writes): (Vec<&Operation>, Vec<_>) =
             writes.copied().partition(|write| write.outcome == Outcome::NotApplied);
         let (client, value) = (read.client, text(value));
-        match (writes.iter().map(|write| write.invoked).min(), refused.first()) {
+        match (writes.iter().map(|write| write.invoked).min(), rejected.first()) {
             (None, None) => notes.push(format!("client {client} read {value}, which no client wrote")),
             (None, Some(write)) => notes.push(format!(
                 "client {client} read {value}, but the only write of it was not applied: client {}, called \
@@ -199,42 +200,35 @@ fn notes(register: &Register<'_>, places: &[usize]) -> Vec<String> {
     notes
 }
 
-/// Returns rows for `places`, for the writes of the values that they read, and for some concurrent
+/// Returns rows for `indexes`, for the writes of the values that they read, and for some concurrent
 /// operations.
-fn rows(register: &Register<'_>, places: &[usize]) -> Vec<Row> {
+fn rows(register: &Register<'_>, indexes: &[usize]) -> Vec<Row> {
     let operations = &register.operations;
     let read = |operation: &Operation| match &operation.outcome {
         Outcome::Done { read: Some(value), .. } => Some(value.clone()),
         Outcome::Done { .. } | Outcome::NotApplied | Outcome::Unknown => None,
     };
-    let seen: Vec<_> = places.iter().filter_map(|at| read(operations[*at])).collect();
+    let seen: Vec<_> = indexes.iter().filter_map(|at| read(operations[*at])).collect();
     let wrote = |operation: &Operation| matches!(&operation.call, Call::Put(value) if seen.contains(value));
-    let from = places.iter().map(|at| operations[*at].invoked).min().unwrap_or(0);
-    let until = places.iter().filter_map(|at| answered(operations[*at])).max().unwrap_or(u64::MAX);
+    let from = indexes.iter().map(|at| operations[*at].invoked).min().unwrap_or(0);
+    let until = indexes.iter().filter_map(|at| operations[*at].returned()).max().unwrap_or(u64::MAX);
     let meanwhile = |operation: &Operation| {
-        operation.invoked <= until && answered(operation).is_none_or(|answered| from <= answered)
+        operation.invoked <= until && operation.returned().is_none_or(|returned| from <= returned)
     };
-    let others = (0..operations.len()).filter(|at| !places.contains(at));
+    let others = (0..operations.len()).filter(|at| !indexes.contains(at));
     let (writers, others): (Vec<_>, Vec<_>) = others.partition(|at| wrote(operations[*at]));
     // The latest ones are closest to the contradiction.
     let around = others.into_iter().rev().filter(|at| meanwhile(operations[*at]));
-    let mut drawn: Vec<_> = writers.into_iter().chain(around).take(AROUND_MAX).chain(places.iter().copied()).collect();
+    let mut drawn: Vec<_> = writers.into_iter().chain(around).take(AROUND_MAX).chain(indexes.iter().copied()).collect();
     drawn.sort_unstable();
     let row = |at: usize| Row {
-        is_marked: places.contains(&at),
+        is_marked: indexes.contains(&at),
         label: label(operations[at]),
         from: operations[at].invoked,
-        until: answered(operations[at]),
-        is_refused: operations[at].outcome == Outcome::NotApplied,
+        until: operations[at].returned(),
+        is_rejected: operations[at].outcome == Outcome::NotApplied,
     };
     drawn.into_iter().map(row).collect()
-}
-
-fn answered(operation: &Operation) -> Option<u64> {
-    match operation.outcome {
-        Outcome::Done { at, .. } => Some(at),
-        Outcome::NotApplied | Outcome::Unknown => None,
-    }
 }
 
 impl fmt::Display for Violation {
@@ -254,7 +248,7 @@ impl fmt::Display for NotLinearizable {
         writeln!(to, "key {}: not linearizable ({ordered} of {operations} operations were ordered)", text(&self.key))?;
         writeln!(to, "These operations contradict each other:")?;
         for operation in &self.contradict {
-            writeln!(to, "  {}", line(operation))?;
+            writeln!(to, "  {operation}")?;
         }
         for note in &self.notes {
             writeln!(to, "Note: {note}")?;
@@ -264,9 +258,9 @@ impl fmt::Display for NotLinearizable {
             writeln!(to, "  ({} earlier operations)", self.order.len() - ORDER_MAX)?;
         }
         for operation in &self.order[self.order.len().saturating_sub(ORDER_MAX)..] {
-            writeln!(to, "  {}", line(operation))?;
+            writeln!(to, "  {operation}")?;
         }
-        writeln!(to, "This operation does not fit anywhere in it:\n  {}", line(&self.stuck))?;
+        writeln!(to, "This operation does not fit anywhere in it:\n  {}", self.stuck)?;
         to.write_str(&drawing::text(&self.rows))
     }
 }
@@ -282,13 +276,15 @@ impl fmt::Display for GaveUp {
     }
 }
 
-fn line(operation: &Operation) -> String {
-    let end = match &operation.outcome {
-        Outcome::Done { at, .. } => at.to_string(),
-        Outcome::NotApplied => "not applied".to_owned(),
-        Outcome::Unknown => "unknown".to_owned(),
-    };
-    format!("{}  {}..{end}", label(operation), operation.invoked)
+impl fmt::Display for Operation {
+    fn fmt(&self, to: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(to, "{}  {}..", label(self), self.invoked)?;
+        match self.outcome {
+            Outcome::Done { at, .. } => write!(to, "{at}"),
+            Outcome::NotApplied => to.write_str("not applied"),
+            Outcome::Unknown => to.write_str("unknown"),
+        }
+    }
 }
 
 fn label(operation: &Operation) -> String {

@@ -1,27 +1,27 @@
-//! Executes the commands of the scripts in a simulated cluster.
+//! Executes script commands in a simulated cluster.
 //!
 //! ```text
-//! cluster N [old]               start a cluster of N members, perhaps of an older version, and wait for a leader
+//! cluster N [old]               start N members, optionally of an old version, and wait for a leader
 //! run TIME                      let time pass: 500ms, 3s
 //! wait-for-leader               wait for a leader with a higher term than the last one
 //! status                        print the state of each node
-//! put ID KEY VALUE [BYTES] [&]  write at a member, padded to BYTES; & does not wait for the response
+//! put ID KEY VALUE [BYTES] [&]  write at a member, padded to BYTES; & runs in the background
 //! get ID KEY [stale] [&]        read at a member
 //! put-many ID COUNT BYTES       write COUNT values, one after the other
-//! lease ID TIME                 create a lease of this time at a member
+//! lease ID TIME                 create a lease with this TTL at a member
 //! leases ID                     print the leases that exist
 //! add ID at ID                  ask the second member to add the first; does not start its host
 //! remove ID at ID               ask the second member to remove the first
 //! start|stop|kill|freeze|thaw ID
 //! upgrade ID                    install the new version on a host that is down
 //! power-cut ID                  cut the power; all unsynced data is lost
-//! tear ID                       cut the power during the next disk operation; one sector of it is left
+//! tear ID                       cut the power during the next disk write; one sector survives
 //! wipe ID                       kill the process and delete its data directory
 //! flip ID                       flip a bit on the disk of a stopped host
-//! slow-disk ID TIME             let each sync take this time
-//! hung-disk ID on|off           let the disk give no answer
+//! slow-disk ID TIME             set the sync latency
+//! hung-disk ID on|off           make disk writes hang
 //! full-disk ID BYTES|off        leave only BYTES of free space
-//! slow-link ID BYTES|off        let the host receive only BYTES per second
+//! slow-link ID BYTES|off        limit inbound bandwidth to BYTES per second
 //! partition A B | C             block all messages between the groups
 //! cut A -> B                    block all messages from A to B
 //! lose MESSAGE|nothing          lose all messages of a kind, for example MsgHeartbeat
@@ -47,6 +47,7 @@ use tokio::time::Instant;
 
 use crate::event_log::EventLog;
 use crate::host::{State, member};
+use crate::network::Link;
 use crate::settings::Settings;
 use crate::slow_link::SlowLink;
 use crate::world::{CALLER, Millis, Shared, World, lock, run_until};
@@ -57,7 +58,7 @@ const SEED: u64 = 1;
 /// Every request gets a response within this time.
 const RESPONSE_MILLIS_MAX: Millis = 30_000;
 
-type Outcome = Result<(), String>;
+type StepResult = Result<(), String>;
 
 /// The simulated cluster of a script.
 pub struct Cluster {
@@ -89,7 +90,7 @@ impl Cluster {
     }
 
     /// Executes a command. Its output is in the event log.
-    pub async fn execute(&mut self, command: &str) -> Outcome {
+    pub async fn execute(&mut self, command: &str) -> StepResult {
         let words: Vec<&str> = command.split_whitespace().collect();
         match words[..] {
             ["cluster", count] => return self.start_cluster(number(count)?, false).await,
@@ -104,14 +105,14 @@ impl Cluster {
                 let (task, event_log) = (self.request(request)?, self.event_log.clone());
                 let what = request.join(" ");
                 self.background.push(tokio::spawn(async move {
-                    let answer = task.await.unwrap_or_else(|error| error.to_string());
-                    event_log.record_event(&format!("{what}: {answer}"));
+                    let result = task.await.unwrap_or_else(|error| error.to_string());
+                    event_log.record_event(&format!("{what}: {result}"));
                 }));
             }
             ["put" | "get" | "lease" | "leases" | "add" | "remove", ..] => {
                 let task = self.request(&words)?;
-                let answer = self.wait(task).await?;
-                self.event_log.record_result(answer);
+                let result = self.wait(task).await?;
+                self.event_log.record_result(result);
             }
             ["put-many", id, count, bytes] => return self.put_many(id, number(count)?, bytes).await,
             ["agree"] => return self.agree().await,
@@ -121,11 +122,11 @@ impl Cluster {
                 let separated =
                     |one: &u64, other: &u64| !sides.iter().any(|side| side.contains(one) == side.contains(other));
                 let ids: Vec<u64> = sides.iter().flatten().copied().collect();
-                let pairs = ids.iter().flat_map(|one| ids.iter().map(move |other| (*one, *other)));
-                lock(&self.world).net.cut.extend(pairs.filter(|(one, other)| separated(one, other)));
+                let links = ids.iter().flat_map(|one| ids.iter().map(move |other| Link { from: *one, to: *other }));
+                lock(&self.world).net.cut.extend(links.filter(|link| separated(&link.from, &link.to)));
             }
             ["cut", from, "->", to] => {
-                lock(&self.world).net.cut.insert((number(from)?, number(to)?));
+                lock(&self.world).net.cut.insert(Link { from: number(from)?, to: number(to)? });
             }
             ["lose", "nothing"] => lock(&self.world).net.lost_kinds.clear(),
             ["lose", kind] => {
@@ -150,7 +151,7 @@ impl Cluster {
         Ok(())
     }
 
-    pub fn check_oracle(&self) -> Outcome {
+    pub fn check_oracle(&self) -> StepResult {
         lock(&self.world).oracle.failure().map_or(Ok(()), |failure| Err(failure.to_owned()))
     }
 
@@ -168,7 +169,7 @@ impl Cluster {
         task.await.map_err(|error| error.to_string())
     }
 
-    async fn start_cluster(&mut self, count: u64, is_old: bool) -> Outcome {
+    async fn start_cluster(&mut self, count: u64, is_old: bool) -> StepResult {
         {
             let mut world = lock(&self.world);
             world.has_old_versions = is_old;
@@ -177,8 +178,7 @@ impl Cluster {
             (1..=count).for_each(|id| world.start(id));
         }
         self.wait_for_leader().await?;
-        // The leader writes into the log what the founders say about themselves. Leave this out of the
-        // output.
+        // The leader replicates the profiles of the initial members. Omit this from the output.
         let end = lock(&self.world).now() + 1000;
         run_until(&self.world, end).await;
         self.event_log.take();
@@ -187,7 +187,7 @@ impl Cluster {
         Ok(())
     }
 
-    async fn wait_for_leader(&mut self) -> Outcome {
+    async fn wait_for_leader(&mut self) -> StepResult {
         let began = lock(&self.world).now();
         loop {
             let now = lock(&self.world).now();
@@ -208,9 +208,9 @@ impl Cluster {
     fn request(&mut self, words: &[&str]) -> Result<JoinHandle<String>, String> {
         self.requests += 1;
         let (world, client, began) = (self.world.clone(), self.requests, Instant::now());
-        let after = move |answer: String| match began.elapsed().as_secs_f64() {
-            short if short < 0.1 => answer,
-            long => format!("{answer} (after {long:.1} s)"),
+        let after = move |result: String| match began.elapsed().as_secs_f64() {
+            short if short < 0.1 => result,
+            long => format!("{result} (after {long:.1} s)"),
         };
         let id = match *words {
             ["put" | "get" | "lease" | "leases", id, ..] | ["add" | "remove", _, "at", id] => number(id)?,
@@ -228,23 +228,23 @@ impl Cluster {
                 }
                 let (key, value) = (key.as_bytes().to_vec(), Bytes::from(value));
                 tokio::spawn(async move {
-                    let answer = clients::write(&world, client, id, key, value).await;
-                    after(answer.map_or_else(|error| error.to_string(), |()| "done".to_owned()))
+                    let result = clients::write(&world, client, id, key, value).await;
+                    after(result.map_or_else(|error| error.to_string(), |()| "done".to_owned()))
                 })
             }
             ["get", _, key] => {
                 let key = key.as_bytes().to_vec();
                 tokio::spawn(async move {
-                    let answer = clients::read(&world, client, id, key, Consistency::Linearizable).await;
-                    after(answer.map_or_else(|error| error.to_string(), |value| without_padding(value.as_deref())))
+                    let result = clients::read(&world, client, id, key, Consistency::Linearizable).await;
+                    after(result.map_or_else(|error| error.to_string(), |value| without_padding(value.as_deref())))
                 })
             }
             ["get", _, key, "stale"] => {
                 let key = key.as_bytes().to_vec();
                 tokio::spawn(async move {
-                    let answer = service.by(&CALLER).get(&key, None, Consistency::Stale).await;
-                    after(answer.map_or_else(
-                        |refused| refused.value.to_string(),
+                    let result = service.by(&CALLER).get(&key, None, Consistency::Stale).await;
+                    after(result.map_or_else(
+                        |error| error.value.to_string(),
                         |read| without_padding(read.value.as_ref().map(|found| &found.value[..])),
                     ))
                 })
@@ -254,20 +254,16 @@ impl Cluster {
                 tokio::spawn(async move {
                     let granted = service.by(&CALLER).grant(0, ttl_millis, None).await;
                     after(
-                        granted
-                            .map_or_else(|refused| refused.value.to_string(), |lease| format!("lease {}", lease.value)),
+                        granted.map_or_else(|error| error.value.to_string(), |lease| format!("lease {}", lease.value)),
                     )
                 })
             }
-            ["leases", _] => {
-                tokio::spawn(async move {
-                    let leases = service.by(&CALLER).leases().await;
-                    after(leases.map_or_else(
-                        |refused| refused.value.to_string(),
-                        |leases| format!("leases {:?}", leases.value),
-                    ))
-                })
-            }
+            ["leases", _] => tokio::spawn(async move {
+                let leases = service.by(&CALLER).leases().await;
+                after(
+                    leases.map_or_else(|error| error.value.to_string(), |leases| format!("leases {:?}", leases.value)),
+                )
+            }),
             ["add", joiner, ..] => {
                 let joiner = number(joiner)?;
                 if !lock(&world).hosts.contains_key(&joiner) {
@@ -295,24 +291,24 @@ impl Cluster {
         })
     }
 
-    async fn put_many(&mut self, id: &str, count: u64, bytes: &str) -> Outcome {
-        let mut answers: Vec<(String, u64)> = Vec::new();
+    async fn put_many(&mut self, id: &str, count: u64, bytes: &str) -> StepResult {
+        let mut results: Vec<(String, u64)> = Vec::new();
         for nth in 1..=count {
             let (key, value) = (format!("many{}", nth % 10), format!("{nth}.of.{}", self.requests));
             let task = self.request(&["put", id, &key, &value, bytes])?;
-            let answer = self.wait(task).await?;
-            match answers.last_mut().filter(|(last, _)| *last == answer) {
+            let result = self.wait(task).await?;
+            match results.last_mut().filter(|(last, _)| *last == result) {
                 Some((_, times)) => *times += 1,
-                None => answers.push((answer, 1)),
+                None => results.push((result, 1)),
             }
         }
-        answers
+        results
             .into_iter()
-            .for_each(|(answer, times)| self.event_log.record_result(format!("{times} times: {answer}")));
+            .for_each(|(result, times)| self.event_log.record_result(format!("{times} times: {result}")));
         Ok(())
     }
 
-    async fn status(&self) -> Outcome {
+    async fn status(&self) -> StepResult {
         let ids: Vec<u64> = lock(&self.world).hosts.keys().copied().collect();
         for id in ids {
             let line = match self.service(id).filter(|_| lock(&self.world).running().contains(&id)) {
@@ -355,7 +351,7 @@ impl Cluster {
     }
 
     /// Executes a command that concerns one host.
-    fn host_command(&self, what: &str, id: u64, bytes: Option<&str>) -> Outcome {
+    fn host_command(&self, what: &str, id: u64, bytes: Option<&str>) -> StepResult {
         let mut world = lock(&self.world);
         let generation = world.hosts.get(&id).ok_or("unknown host")?.generation;
         match (what, bytes) {
@@ -388,10 +384,10 @@ impl Cluster {
             ("flip", None) => return flip(&mut world, id),
             ("full-disk", Some("off")) => world.host(id).disk.set_capacity(None),
             ("full-disk", Some(bytes)) => {
-                let room = number(bytes)?;
+                let free_bytes = number(bytes)?;
                 let host = world.host(id);
                 host.disk_limited = true;
-                host.disk.set_capacity(Some(host.disk.used_bytes() + room));
+                host.disk.set_capacity(Some(host.disk.used_bytes() + free_bytes));
             }
             _ => return Err("unknown command".to_owned()),
         }
@@ -400,7 +396,7 @@ impl Cluster {
 
     /// Repairs all faults. Then checks that every member serves requests, that all have the same
     /// values, and that the history is linearizable.
-    async fn agree(&mut self) -> Outcome {
+    async fn agree(&mut self) -> StepResult {
         {
             let mut world = lock(&self.world);
             world.net.cut.clear();
@@ -421,7 +417,7 @@ impl Cluster {
         }
         run::check_recovery(&self.world, 1).await;
         self.check_oracle()?;
-        // Leave the events of the recovery out. A script can show them with `heal` and `run`.
+        // Omit the recovery events. A script can show them with `heal` and `run`.
         self.event_log.take();
         let mut content = String::new();
         let members = faults::expected(&lock(&self.world));
@@ -459,7 +455,7 @@ impl World {
 }
 
 /// Flips a bit on the disk of a stopped host, so that its next start fails.
-fn flip(world: &mut World, id: u64) -> Outcome {
+fn flip(world: &mut World, id: u64) -> StepResult {
     let segment_bytes = world.hosts[&id].settings.segment_bytes;
     let options = Options { dir: "/data/wal".into(), segment_bytes };
     let mut rng = world.rng.fork();

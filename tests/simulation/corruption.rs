@@ -1,8 +1,7 @@
-//! Flips bits on the disk of a stopped host and checks that its log notices the damage.
+//! Flips bits on the disk of a stopped host and checks that its log detects the corruption.
 //!
-//! Recovery must return exactly the old log, refuse the file, or lose only the last frame. Damage
-//! to the last frame looks like a write that a crash cut short, so no member could detect it. The
-//! host is spared that last kind of damage.
+//! Recovery must restore the exact log, reject the file, or lose only the last frame. A corrupt
+//! last frame is indistinguishable from a torn write, so that case is never injected into a host.
 
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -29,7 +28,7 @@ impl fmt::Display for Flip {
     }
 }
 
-/// Flips one bit and returns it, or returns `None` if the member could not detect the damage.
+/// Flips one bit and returns it, or returns `None` if the member could not detect the corruption.
 /// Returns an error if the log recovers a wrong state.
 pub fn flip(disk: &MemoryDisk, segment_bytes: u64, rng: &mut Rng) -> Result<Option<Flip>, String> {
     let Some((path, bit)) = choose(disk, rng) else { return Ok(None) };

@@ -1,5 +1,5 @@
-//! Bounds what a cluster uses: time, messages, syncs and log under a steady load, the snapshots of
-//! each process, and the files on each disk.
+//! Checks resource usage: latency, messages, syncs and log bytes under steady load, snapshots per
+//! process, and files per disk.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -13,7 +13,7 @@ use crate::faults::{self, Parameters};
 use crate::process::Process;
 use crate::world::{Millis, Shared, World, lock, run_until};
 
-/// Clients that write one value after the other.
+/// Clients that write sequentially.
 #[derive(Debug, Clone, Copy)]
 struct Load {
     clients: u64,
@@ -28,13 +28,13 @@ const VALUE_BYTES: usize = 100;
 
 const TICK_MILLIS: Millis = 100;
 
-/// The load may be disturbed by the rest of a membership change, but not each time.
+/// An unfinished membership change may disturb one attempt, but not all of them.
 const ATTEMPTS: u32 = 3;
 const ATTEMPT_MILLIS_MAX: Millis = 30_000;
 /// A new member starts within this time.
 const PAUSE_MILLIS: Millis = 3000;
 
-/// What the members have used up since they started.
+/// The members' resource usage since startup.
 #[derive(Debug, Clone, Copy)]
 struct Costs {
     millis: Millis,
@@ -64,14 +64,14 @@ impl Costs {
         }
     }
 
-    /// Compares the costs with twice what a cluster needs that has never seen a fault.
+    /// Allows twice the costs of a cluster that has never seen a fault.
     fn check(&self, parameters: &Parameters, members: u64, load: Load) -> Result<(), String> {
         let Parameters { latency, jitter, sync_millis, .. } = parameters;
         let writes = load.clients * WRITES;
         let group_commit = if load.clients > 1 { 10 } else { 0 };
         let requests = if load.reads { 2 } else { 1 };
-        // In each tick, each follower answers a heartbeat. If it seems to lag, it gets the last
-        // entries again and answers them.
+        // Each follower responds to one heartbeat per tick. If it appears to lag, it also receives
+        // and acknowledges the last entries again.
         let heartbeats = 4 * members * self.millis / TICK_MILLIS;
         let limits = Costs {
             // A request goes to the leader, to the followers and back.
@@ -96,16 +96,16 @@ async fn write_steadily(world: Shared, client: u64, members: BTreeSet<u64>, read
         value.resize(VALUE_BYTES, b'.');
         let key = format!("steady{client}").into_bytes();
         let written = write(&world, 3_000_000 + client, id, key.clone(), value.into()).await;
-        written.map_err(|error| format!("host {id} refuses a write: {error}"))?;
+        written.map_err(|error| format!("host {id} rejects a write: {error}"))?;
         if reads {
             let found = read(&world, 3_000_000 + client, id, key, Consistency::Linearizable).await;
-            found.map_err(|error| format!("host {id} refuses a read: {error}"))?;
+            found.map_err(|error| format!("host {id} rejects a read: {error}"))?;
         }
     }
     Ok(())
 }
 
-/// Uses all members steadily after the faults have ended, and checks what that costs.
+/// Puts steady load on all members after the faults have ended, and checks the costs.
 pub async fn check_steady_load(world: &Shared, parameters: &Parameters) {
     for load in LOADS {
         check_load(world, parameters, load).await;
@@ -114,7 +114,7 @@ pub async fn check_steady_load(world: &Shared, parameters: &Parameters) {
 
 async fn check_load(world: &Shared, parameters: &Parameters, load: Load) {
     let mut last = String::new();
-    // A membership change or a snapshot may still be under way.
+    // A membership change or a snapshot may still be in progress.
     for _ in 0..ATTEMPTS {
         let now = lock(world).now();
         let members = faults::expected(&lock(world));
@@ -147,8 +147,7 @@ async fn check_load(world: &Shared, parameters: &Parameters, load: Load) {
     lock(world).oracle.fail(format!("under {load:?}, {last}"));
 }
 
-/// Checks that no member keeps unfinished files, or the snapshots and the log that it had to delete
-/// with its last snapshot.
+/// Checks that no member keeps temporary files, or files that its last snapshot made obsolete.
 pub fn check_disks(world: &World) -> Result<(), String> {
     for id in faults::expected(world) {
         let host = &world.hosts[&id];
@@ -174,9 +173,8 @@ pub fn check_disks(world: &World) -> Result<(), String> {
     Ok(())
 }
 
-/// Snapshots that a process takes without any of the usual reasons. It found a long log when it
-/// started, or another member needs one. The network repeats old messages, and raft may then ask
-/// for a snapshot that no member needs.
+/// Allowance for snapshots outside the policy, due to a long log at startup or a lagging member.
+/// Duplicates of old messages can also make raft request a snapshot that no member needs.
 const SNAPSHOTS_EXTRA: u64 = 8;
 
 /// Counts a snapshot of a process, and checks that its settings explain it.
@@ -190,7 +188,7 @@ pub fn count_snapshot(world: &mut World, id: u64, generation: u64) {
     let Process { snapshots_taken, snapshots_sent, writes, started, .. } = *process;
     let by_time = (now - started).checked_div(settings.snapshot_interval.as_millis() as u64).unwrap_or(0);
     let due = writes / settings.snapshot_count + log_bytes / settings.snapshot_log_bytes + by_time;
-    // The node counts some more bytes for each entry than the log. On a full disk, snapshots make room.
+    // The node slightly overestimates entry sizes. A full disk triggers extra snapshots.
     if !host.disk_limited && snapshots_taken > 2 * due + snapshots_sent + SNAPSHOTS_EXTRA {
         world.oracle.fail(format!(
             "host {id} takes snapshot {snapshots_taken} since its start, after {writes} writes, {log_bytes} bytes of log and \

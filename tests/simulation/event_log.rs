@@ -75,13 +75,13 @@ impl<S: Subscriber + for<'a> LookupSpan<'a>> Layer<S> for EventLog {
         let target = event.metadata().target();
         // Errors that the simulated disk injects at a power cut are left out: a process without
         // power logs nothing.
-        let is_included = target.starts_with("raftkv") && !line.fields.contains("(made up)");
+        let is_included = target.starts_with("raftkv") && !line.fields.contains("(injected)");
         if is_included {
             let host = context.lookup_current().and_then(|span| span.extensions().get::<Host>().map(|host| host.0));
             let host = host.map_or("a node".to_owned(), |host| format!("node {host}"));
             self.record_event(&format!("{host}: {}{}", line.message, line.fields));
         } else if target.ends_with("::world") {
-            // The note starts with the time of the world.
+            // A note starts with the simulated time.
             let (_, note) = line.message.split_once(' ').expect("a time and a note");
             self.record_event(note);
         }

@@ -13,6 +13,7 @@ use raftkv_log::wal::disk_memory::MemoryDisk;
 use crate::clients::{self, ClientLoad};
 use crate::corruption;
 use crate::host::{Host, State, member, url};
+use crate::network::Link;
 use crate::progress;
 use crate::settings::Settings;
 use crate::slow_link::SlowLink;
@@ -20,7 +21,7 @@ use crate::world::{Millis, Shared, World, lock, run_until};
 
 /// Maximum number of members during the faults.
 const MEMBERS_MAX: usize = 7;
-/// Attempts to add another one after the faults.
+/// Attempts to add one more member after the faults.
 const ADDITIONS: usize = 10;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
@@ -36,10 +37,10 @@ pub enum Fault {
     Partition,
     OneWay,
     BadNetwork,
-    /// A host receives only some bytes a second.
+    /// Limits the inbound bandwidth of a host.
     SlowLink,
     SlowDisk,
-    /// The disk gives no answer and no error.
+    /// Disk writes neither complete nor fail.
     HungDisk,
     FullDisk,
     FailedOperation,
@@ -79,16 +80,16 @@ const ALL: [Fault; 21] = [
     Fault::Move,
 ];
 
-/// After a snapshot could not be written, the next attempt comes after this time.
+/// Delay before a failed snapshot is retried.
 const SNAPSHOT_RETRY_MILLIS: Millis = 10_000;
 
-/// The parameters of a run. They follow from the seed.
+/// The parameters of a run, derived from the seed.
 #[derive(Debug, Clone)]
 pub struct Parameters {
     pub initial_members: u64,
     pub settings: Settings,
     pub settings_vary: bool,
-    /// Number of requests of a member that the state machine remembers.
+    /// Size of the state machine's deduplication window, per member.
     pub window: usize,
     pub store_lag_millis: Millis,
     pub client_load: ClientLoad,
@@ -103,9 +104,9 @@ pub struct Parameters {
     pub loss: u32,
     pub duplicates: u32,
     pub sync_millis: Millis,
-    /// Maximum deviation of the ticks of a host, in per cent.
+    /// Maximum tick skew of a host, in percent.
     pub skew: u64,
-    /// An older version founds the cluster.
+    /// An older version bootstraps the cluster.
     pub is_upgraded: bool,
 }
 
@@ -116,7 +117,7 @@ impl Parameters {
         let mut faults: Vec<Fault> = ALL.into_iter().filter(|_| rng.u32(0..100) < chance).collect();
         let is_upgraded = rng.u32(0..4) == 0;
         if is_upgraded {
-            // Until an operator removes a lost member, nobody knows its version.
+            // A lost member's version stays unknown until an operator removes it.
             faults.retain(|fault| !matches!(fault, Fault::Wipe | Fault::FlippedBit));
         }
         Parameters {
@@ -131,10 +132,10 @@ impl Parameters {
                 pause_millis: pick(rng, &[200, 500, 1500]),
                 reads: pick(rng, &[20, 50, 80]),
                 value_bytes: pick(rng, &[0, 20, 300]),
-                lanes: pick(rng, &[1, 1, 1, 4]),
-                volley: pick(rng, &[0, 0, 20, 100]),
-                repeats: pick(rng, &[0, 0, 10]),
-                given_up: pick(rng, &[0, 0, 10]),
+                concurrency: pick(rng, &[1, 1, 1, 4]),
+                burst: pick(rng, &[0, 0, 20, 100]),
+                duplicates: pick(rng, &[0, 0, 10]),
+                abandoned: pick(rng, &[0, 0, 10]),
             },
             operations: pick(rng, &[0, 1, 3]),
             faults,
@@ -167,7 +168,7 @@ pub fn reset_faults(world: &mut World, parameters: &Parameters) {
     for id in ids {
         world.host(id).sync_millis = parameters.sync_millis;
         world.host(id).hung.send_replace(false);
-        give_room(world, id);
+        restore_capacity(world, id);
         world.thaw(id);
     }
 }
@@ -188,10 +189,10 @@ pub fn inject_until(world: &mut World, parameters: Parameters, until: Millis) {
     });
 }
 
-fn give_room(world: &mut World, id: u64) {
+fn restore_capacity(world: &mut World, id: u64) {
     let retry = world.now() + SNAPSHOT_RETRY_MILLIS;
     let host = world.host(id);
-    if host.disk.is_short() {
+    if host.disk.has_capacity_limit() {
         host.disk.set_capacity(None);
         host.snapshot_waits_until = retry;
     }
@@ -228,15 +229,16 @@ fn inject(world: &mut World, parameters: &Parameters, fault: Fault) {
         }
         Fault::Partition => {
             let (one, other): (Vec<u64>, Vec<u64>) = hosts.into_iter().partition(|_| world.rng.bool());
-            let pairs: Vec<_> = one.iter().flat_map(|a| other.iter().map(move |b| (*a, *b))).collect();
-            let pairs = pairs.into_iter().flat_map(|(a, b)| [(a, b), (b, a)]).collect();
-            cut(world, pairs, duration);
+            let links: Vec<_> = one.iter().flat_map(|a| other.iter().map(move |b| (*a, *b))).collect();
+            let links =
+                links.into_iter().flat_map(|(a, b)| [Link { from: a, to: b }, Link { from: b, to: a }]).collect();
+            cut(world, links, duration);
         }
         Fault::OneWay => {
             let from_it = world.rng.bool();
             let others = hosts.into_iter().filter(|other| *other != id);
-            let pairs = others.map(|other| if from_it { (id, other) } else { (other, id) }).collect();
-            cut(world, pairs, duration);
+            let link = |other| if from_it { Link { from: id, to: other } } else { Link { from: other, to: id } };
+            cut(world, others.map(link).collect(), duration);
         }
         Fault::BadNetwork => {
             world.net.loss = pick(&mut world.rng, &[20, 100, 400]);
@@ -271,12 +273,12 @@ fn inject(world: &mut World, parameters: &Parameters, fault: Fault) {
             });
         }
         Fault::FullDisk => {
-            let room = world.rng.u64(0..2 * world.hosts[&id].settings.segment_bytes);
+            let free_bytes = world.rng.u64(0..2 * world.hosts[&id].settings.segment_bytes);
             let host = world.host(id);
             let used = host.disk.used_bytes();
             host.disk_limited = true;
-            host.disk.set_capacity(Some(used + room));
-            world.after(duration, move |world| give_room(world, id));
+            host.disk.set_capacity(Some(used + free_bytes));
+            world.after(duration, move |world| restore_capacity(world, id));
         }
         Fault::FailedOperation => {
             let ahead = world.rng.u64(0..20);
@@ -319,18 +321,18 @@ fn cut_power_soon(world: &mut World, id: u64) {
     }
 }
 
-fn cut(world: &mut World, pairs: Vec<(u64, u64)>, duration: Millis) {
-    world.net.cut.extend(pairs.iter().copied());
-    world.after(duration, move |world| world.net.cut.retain(|pair| !pairs.contains(pair)));
+fn cut(world: &mut World, links: Vec<Link>, duration: Millis) {
+    world.net.cut.extend(links.iter().copied());
+    world.after(duration, move |world| world.net.cut.retain(|link| !links.contains(link)));
 }
 
-/// Returns whether the cluster survives the loss of the data of one more member. No raft cluster
-/// survives the loss of a majority.
+/// Whether the cluster survives data loss on one more member. No raft cluster survives the loss of
+/// a majority.
 fn can_lose_one(world: &World) -> bool {
     let voters = world.oracle.voters();
-    // A member elects by the membership that it knows to be committed, so a majority must know the
-    // newest one.
-    let well = |id: &&u64| {
+    // Elections use the membership that each member knows to be committed, so a majority must know
+    // the newest one.
+    let is_healthy = |id: &&u64| {
         let host = &world.hosts[*id];
         host.process.is_some()
             && world.oracle.knows_voters(**id)
@@ -340,7 +342,7 @@ fn can_lose_one(world: &World) -> bool {
     };
     // A learner can become a voter at any time by an entry that is already in flight.
     let members = world.oracle.members();
-    [voters, members].iter().all(|ids| ids.iter().filter(well).count() > ids.len() / 2 + 1)
+    [voters, members].iter().all(|ids| ids.iter().filter(is_healthy).count() > ids.len() / 2 + 1)
 }
 
 /// Flips a bit on the disk of a host, if the host can detect it, and restarts the host.
@@ -367,11 +369,15 @@ fn flip(world: &mut World, id: u64) {
 }
 
 fn wipe(world: &mut World, id: u64) {
-    // A single founder with an empty directory would found its cluster again, because it has no
-    // other member to ask.
+    // A sole initial member with an empty directory has no peer to ask, and would bootstrap a new
+    // cluster.
     let only_initial_member = world.hosts.values().filter(|host| !host.joiner).all(|host| host.id == id);
     // If only some members know the old directory, the others would accept the new one.
-    let is_known = world.oracle.voters().iter().all(|voter| *voter == id || world.witnesses.contains(&(*voter, id)));
+    let is_known = world
+        .oracle
+        .voters()
+        .iter()
+        .all(|voter| *voter == id || world.witnesses.contains(&Link { from: id, to: *voter }));
     if only_initial_member || !is_known || !can_lose_one(world) || world.hosts[&id].generation == 0 {
         return;
     }
@@ -396,11 +402,11 @@ fn replace_if_lost(world: &mut World, id: u64) {
             replace_if_lost(world, id);
         }
         State::Healthy if world.hosts[&id].wiped => {
-            // A founder with an empty directory waits, and names the member that refuses it.
-            if world.hosts[&id].refused && !world.hosts[&id].joiner {
+            // An initial member with an empty directory waits, and logs which member rejects it.
+            if world.hosts[&id].rejected && !world.hosts[&id].joiner {
                 let generation = world.hosts[&id].generation;
                 world.kill(id, generation);
-                world.host(id).state = State::Lost("its directory is refused".to_owned());
+                world.host(id).state = State::Lost("its directory was rejected".to_owned());
             }
             replace_if_lost(world, id);
         }
@@ -416,7 +422,7 @@ fn add(world: &mut World) {
     let removed: Vec<u64> =
         world.hosts.values().filter(|host| host.state == State::Removed).map(|host| host.id).collect();
     if !removed.is_empty() && world.rng.u32(0..3) == 0 {
-        // The operator adds a removed ID by mistake. The cluster must refuse it.
+        // The operator adds a removed ID by mistake. The cluster must reject it.
         let id = pick(&mut world.rng, &removed);
         return reconfigure(world, Change::Add(member(id)), id);
     }
@@ -491,7 +497,7 @@ pub async fn check_addition(world: &Shared) {
         (id, expected(&world))
     };
     let mut last = String::new();
-    // Another change may still be under way.
+    // Another change may still be in progress.
     for at in members.iter().cycle().take(ADDITIONS) {
         if lock(world).oracle.has_failed() {
             return;
@@ -597,8 +603,9 @@ pub fn repair(world: &mut World, parameters: &Parameters) {
 /// members whose addition was acknowledged.
 pub fn expected(world: &World) -> BTreeSet<u64> {
     let takes_part = |host: &&Host| host.generation > 0 || world.added.contains(&host.id);
-    let well = |host: &&Host| host.state == State::Healthy && !host.wiped && !world.removals.contains_key(&host.id);
-    world.hosts.values().filter(well).filter(takes_part).map(|host| host.id).collect()
+    let is_healthy =
+        |host: &&Host| host.state == State::Healthy && !host.wiped && !world.removals.contains_key(&host.id);
+    world.hosts.values().filter(is_healthy).filter(takes_part).map(|host| host.id).collect()
 }
 
 /// Checks that the membership matches the responses to clients, and that the simulation left a
@@ -612,8 +619,8 @@ pub fn check_members(world: &World) -> Result<(), String> {
     if let Some(id) = added.find(|id| !voters.contains(id) && world.hosts[id].state == State::Healthy) {
         return Err(format!("member {id} was added, but does not vote"));
     }
-    let well = |id: &&u64| world.hosts[*id].process.is_some() && !world.hosts[*id].wiped;
-    if voters.iter().filter(well).count() <= voters.len() / 2 {
+    let is_healthy = |id: &&u64| world.hosts[*id].process.is_some() && !world.hosts[*id].wiped;
+    if voters.iter().filter(is_healthy).count() <= voters.len() / 2 {
         return Err(format!("no majority of the voters {voters:?} is running"));
     }
     Ok(())

@@ -17,12 +17,12 @@ use crate::process::Process;
 use crate::settings::Settings;
 use crate::world::{Millis, World, lock};
 
-/// Pause before a joining host asks a member again.
+/// Delay before a joining host retries.
 const JOIN_RETRY_MILLIS: Millis = 200;
-/// Pause before a start looks again whether the disk answers.
+/// Delay before a start is retried on a hung disk.
 const HUNG_START_MILLIS: Millis = 100;
 
-/// At most this part of a pause of all hosts counts for leases.
+/// At most this much of a cluster-wide pause counts against leases.
 const PAUSE_COUNTED_MILLIS_MAX: Millis = 1000;
 
 /// Whether a host may run.
@@ -30,7 +30,7 @@ const PAUSE_COUNTED_MILLIS_MAX: Millis = 1000;
 pub enum State {
     /// The host is running, or may be started.
     Healthy,
-    /// The process refused to start because the data is damaged or wiped. Holds the error.
+    /// The process refused to start because the data is corrupt or wiped. Holds the error.
     Lost(String),
     /// The member was removed from the cluster.
     Removed,
@@ -46,7 +46,7 @@ pub struct Host {
     pub moves: u64,
     /// The last move was acknowledged, and the old address is still open.
     pub has_moved: bool,
-    /// An operator waits for the answer to such a request.
+    /// A move request is in flight.
     pub is_moving: bool,
     pub disk: MemoryDisk,
     pub state: State,
@@ -57,35 +57,33 @@ pub struct Host {
     pub process: Option<Process>,
     /// A request to join is in progress.
     joining: bool,
-    /// On its first start, the host joins a cluster instead of founding one.
+    /// On its first start, the host joins a cluster instead of bootstrapping one.
     pub joiner: bool,
     pub tick: Duration,
     /// Maximum duration of a sync.
     pub sync_millis: Millis,
     /// The end of the last sync.
     pub syncs_until: Millis,
-    /// The disk hangs: the log's writes wait until it answers again.
+    /// While true, the disk is hung and log writes block.
     pub hung: watch::Sender<bool>,
-    /// Difference between the wall clocks of the host and of the world.
+    /// Offset of the host's wall clock from simulated time.
     pub clock_micros: i64,
     /// A disk operation was made to fail in this generation, so the process may stop.
     pub disk_fault: bool,
     /// The disk space was limited in this generation. The process may stop only if it has used up
     /// its reserve.
     pub disk_limited: bool,
-    /// Until then, a member may wait before it tries to write a snapshot again, because there was
-    /// no room for the last one.
+    /// The end of the backoff after a snapshot failed on a full disk.
     pub snapshot_waits_until: Millis,
-    /// A bit was flipped since the last run. The next start may be refused with the name of a file
-    /// in `flipped`.
+    /// A bit was flipped since the last run. The next start may fail and name a file in `flipped`.
     pub corrupt: bool,
-    /// All files with a flipped bit. Recovery may have skipped a damaged frame earlier and notice
+    /// All files with a flipped bit. Recovery may have skipped a corrupt frame earlier and notice
     /// only now that data is missing.
     pub flipped: BTreeSet<PathBuf>,
-    /// The data directory was deleted, so the other members must refuse this host.
+    /// The data directory was deleted, so the other members must reject this host.
     pub wiped: bool,
-    /// Another member has refused this directory.
-    pub refused: bool,
+    /// Another member has rejected this directory.
+    pub rejected: bool,
     /// Metrics of the next process.
     pub metrics: Arc<Metrics>,
     /// At the next power cut of a script, only the first sector of the unsynced data survives.
@@ -103,8 +101,8 @@ pub fn member(id: u64) -> Member {
 }
 
 impl World {
-    /// Adds a host without starting it. On its first start, a founder founds the cluster and any
-    /// other host joins it.
+    /// Adds a host without starting it. On its first start, an initial member bootstraps the
+    /// cluster, and any other host joins it.
     pub fn add_host(&mut self, id: u64, initial_member: bool) {
         let disk = MemoryDisk::seeded(self.rng.u64(..));
         let is_old = self.has_old_versions && (initial_member || self.scripted || self.rng.bool());
@@ -133,7 +131,7 @@ impl World {
             corrupt: false,
             flipped: BTreeSet::new(),
             wiped: false,
-            refused: false,
+            rejected: false,
             metrics: Arc::default(),
             tears: false,
         };
@@ -180,7 +178,7 @@ impl World {
             return self.after(HUNG_START_MILLIS, move |world| world.start(id));
         }
         // An operator upgrades one member after the other.
-        let may_be_upgraded = host.is_old && !self.scripted && self.store.is_some();
+        let may_be_upgraded = host.is_old && !self.scripted && self.cluster_id.is_some();
         if may_be_upgraded && (!self.has_old_versions || self.rng.u32(0..4) == 0) {
             self.host(id).is_old = false;
         }
@@ -189,8 +187,8 @@ impl World {
             self.host(id).settings = settings;
         }
         let host = self.host(id);
-        host.disk_fault = host.disk.is_to_fail();
-        host.disk_limited = host.disk.is_short();
+        host.disk_fault = host.disk.has_pending_fault();
+        host.disk_limited = host.disk.has_capacity_limit();
         let _host = tracing::info_span!("host", id).entered();
         let (data_dir, clock) = (self.data_dir(id), self.wall_clock_micros(id));
         let joiner = self.hosts[&id].joiner;
@@ -222,7 +220,7 @@ impl World {
         }
         let disk_failed = host.disk_fault || host.disk_limited;
         let is_named = |file: &PathBuf| why.contains(&*file.to_string_lossy());
-        // Recovery treats a damaged last frame as torn. If that frame released an older segment,
+        // Recovery treats a corrupt last frame as torn. If that frame released an older segment,
         // recovery then reports the older segment as missing.
         let is_of_log = |file: &PathBuf| file.starts_with("/data/wal");
         let is_missing = why.contains("/data/wal") && why.contains("is missing") && host.flipped.iter().any(is_of_log);
@@ -245,13 +243,13 @@ impl World {
             Some(_) => Some(others[self.rng.usize(0..others.len())]),
             None => None,
         };
-        let (reply, answer) = oneshot::channel();
+        let (reply, response) = oneshot::channel();
         let sent =
             asked.filter(|other| self.net.reaches(id, *other) && self.net.reaches(*other, id)).is_some_and(|other| {
                 let process = self.hosts[&other].process.as_ref().expect("the process is running");
-                let join_request = Member { id, urls: self.hosts[&id].urls.clone() };
+                let member = Member { id, urls: self.hosts[&id].urls.clone() };
                 let command_format = self.hosts[&id].command_format();
-                process.peer_events.try_send(Event::Introduce { join_request, command_format, reply }).is_ok()
+                process.peer_events.try_send(Event::Introduce { member, command_format, reply }).is_ok()
             });
         if !sent {
             return self.after(JOIN_RETRY_MILLIS, move |world| world.start(id));
@@ -259,10 +257,10 @@ impl World {
         self.host(id).joining = true;
         let world = self.shared();
         tokio::spawn(async move {
-            let answer = answer.await;
+            let response = response.await;
             let mut world = lock(&world);
             world.host(id).joining = false;
-            let introduction = match answer {
+            let introduction = match response {
                 Ok(transport::Introduction::Member { body }) => {
                     Some(serde_json::from_slice::<Introduction>(&body).expect("the introduction is valid"))
                 }
@@ -284,8 +282,8 @@ impl World {
 
     fn create_joiner(&mut self, id: u64, introduction: Introduction) {
         let (data_dir, clock) = (self.data_dir(id), self.wall_clock_micros(id));
-        let Introduction { bootstrap_hash: cluster, cluster_id: store, initial_members, members } = introduction;
-        match data_dir.create(cluster, id, store, &initial_members, clock) {
+        let Introduction { bootstrap_hash, cluster_id, initial_members, members } = introduction;
+        match data_dir.create(bootstrap_hash, id, cluster_id, &initial_members, clock) {
             Ok(opened) if !self.hosts[&id].disk.has_stopped() => self.run(id, &data_dir, opened, members),
             Ok(_) => self.cut_power(id),
             Err(error) => self.start_failed(id, &error.to_string()),
@@ -327,7 +325,7 @@ impl World {
         }
     }
 
-    /// Tells a process to stop, as the signal TERM does.
+    /// Starts a graceful shutdown, as SIGTERM does.
     pub fn stop(&mut self, id: u64) {
         if let Some(process) = self.host(id).process.as_mut() {
             process.stopping = true;
@@ -352,7 +350,7 @@ impl World {
         }
     }
 
-    /// Freezes all hosts, like a laptop that is closed.
+    /// Freezes all hosts, as when a laptop is suspended.
     pub fn freeze_all(&mut self) {
         let ids: Vec<u64> = self.hosts.keys().copied().collect();
         ids.into_iter().for_each(|id| self.freeze(id));
@@ -364,7 +362,7 @@ impl World {
         ids.into_iter().for_each(|id| self.thaw(id));
     }
 
-    /// A host runs again.
+    /// Ends a cluster-wide pause, because a host is running again.
     pub fn end_common_pause(&mut self) {
         if let Some(since) = self.paused_since.take() {
             self.paused_millis += (self.now() - since).saturating_sub(PAUSE_COUNTED_MILLIS_MAX);

@@ -2,7 +2,8 @@
 //! random faults, in one thread. The same seed always gives the same run.
 //!
 //! `cargo test` runs the seeds in `seeds.txt` and the scripts in `scripts/`. `scripts/simulate`
-//! runs new seeds.
+//! runs new seeds. This binary also tests the store against its model, and the linearizability
+//! checker.
 
 mod clients;
 mod commands;
@@ -12,8 +13,9 @@ mod event_log;
 mod faults;
 #[path = "../history/mod.rs"]
 mod history;
+#[path = "../history/tests/mod.rs"]
+mod history_tests;
 mod host;
-#[path = "../model/mod.rs"]
 mod model;
 mod network;
 mod operations;
@@ -25,6 +27,7 @@ mod run;
 mod script;
 mod settings;
 mod slow_link;
+mod store;
 mod world;
 
 use std::time::{Duration, Instant};
@@ -35,7 +38,7 @@ use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
 
 #[test]
-fn same_seed_repeats_all_events() {
+fn same_seed_reproduces_all_events() {
     for seed in 0..4 {
         let [first, second] = [(); 2].map(|()| run(seed, 20_000, true));
         assert_eq!(first.events, second.events, "seed {seed}");
@@ -67,8 +70,8 @@ fn listed_seeds_pass() {
     });
 }
 
-/// After a change of behavior or of log lines, `RAFTKV_RECORD_SCRIPTS=1` updates the scripts. Read
-/// the difference before you commit it.
+/// After a behavior or log change, `RAFTKV_RECORD_SCRIPTS=1` updates the scripts. Review the diff
+/// before you commit it.
 #[test]
 fn scripts_print_recorded_output() {
     script::check_all();

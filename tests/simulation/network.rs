@@ -1,9 +1,8 @@
-//! The simulated network between the hosts. It delays, loses, repeats and reorders messages, and it
-//! carries handshakes, forwarded requests and snapshots.
+//! The simulated network. It delays, drops, duplicates and reorders messages, and carries
+//! handshakes, forwarded requests and snapshots.
 //!
-//! It replaces the `transport` module of the log up to the point where that drops repeated
-//! messages. It also shows every message to the oracle, because the other nodes rely on each
-//! message that leaves a node.
+//! It replaces the log's `transport` module, up to and including deduplication. It also shows every
+//! outgoing message to the oracle, because other nodes may rely on it.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::future::Future;
@@ -14,7 +13,7 @@ use raft::eraftpb::{Message, MessageType};
 use raftkv_log::channel::{Rejection, RequestId};
 use raftkv_log::cluster::{ClusterId, Member, PeerUrl};
 use raftkv_log::status::PeerStatus;
-use raftkv_log::transport::{Event, ForwardFuture, PeerCheck, PeerRejection, Peers, ProposeError};
+use raftkv_log::transport::{Event, ForwardError, ForwardFuture, PeerCheck, PeerRejection, Peers};
 use raftkv_log::window::{Seen, Window};
 use tokio::sync::mpsc::error::TrySendError;
 use tokio::sync::oneshot;
@@ -22,16 +21,44 @@ use tokio::sync::oneshot;
 use crate::slow_link::SlowLink;
 use crate::world::{Millis, Shared, World, lock};
 
-/// Number of frames that may arrive out of order and still be recognized as repeats.
+/// Size of the deduplication window for reordered frames.
 const WINDOW_FRAMES: usize = 8192;
 /// Pause between two attempts to open a stream.
 const DIAL_MILLIS: Millis = 150;
 /// A forwarded request fails after this time without a response, as in the transport.
-pub const ANSWER_MILLIS: Millis = 5000;
-/// Pause before the next attempt to add to a full queue.
-const ROOM_MILLIS: Millis = 1;
+pub const FORWARD_TIMEOUT_MILLIS: Millis = 5000;
+/// Delay before retrying a full queue.
+const QUEUE_RETRY_MILLIS: Millis = 1;
 /// A connection without progress is closed after this time.
 const STALLED_MILLIS: Millis = 5000;
+
+/// One direction of the path between two hosts.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Link {
+    pub from: u64,
+    pub to: u64,
+}
+
+/// The generations of the processes at both ends of a stream.
+#[derive(Debug, Clone, Copy)]
+struct Generations {
+    sender: u64,
+    receiver: u64,
+}
+
+/// Identifies a process by its host.
+#[derive(Clone, Copy)]
+struct ProcessId {
+    host: u64,
+    generation: u64,
+}
+
+/// Identifies a process as its peers see it.
+#[derive(PartialEq)]
+struct Handshake {
+    directory_id: u64,
+    boot: u64,
+}
 
 /// The state of the network. Probabilities are per mille.
 #[derive(Debug, Clone)]
@@ -40,16 +67,15 @@ pub struct Network {
     pub jitter: Millis,
     pub loss: u32,
     pub duplicates: u32,
-    /// Blocked links, as pairs of sender and receiver.
-    pub cut: BTreeSet<(u64, u64)>,
-    /// Hosts that receive only some bytes a second.
+    /// Blocked links.
+    pub cut: BTreeSet<Link>,
+    /// Hosts with limited inbound bandwidth.
     pub slow: BTreeMap<u64, SlowLink>,
-    /// Open streams by receiver and sender, with the generation of both processes when the stream
-    /// was opened.
-    streams: BTreeMap<(u64, u64), (u64, u64)>,
-    /// When each link, as sender and receiver, lost its last message or its last snapshot failed.
-    /// Members wait for some seconds before they try again.
-    lost_at: BTreeMap<(u64, u64), Millis>,
+    /// Open streams.
+    streams: BTreeMap<Link, Generations>,
+    /// When each link last lost a message or failed a snapshot transfer. Members back off for a few
+    /// seconds before they retry.
+    lost_at: BTreeMap<Link, Millis>,
     /// A script can drop messages of these kinds.
     pub lost_kinds: BTreeSet<i32>,
     pub snapshots_lost: bool,
@@ -74,24 +100,26 @@ impl Default for Network {
 
 impl Network {
     pub fn reaches(&self, from: u64, to: u64) -> bool {
-        !self.cut.contains(&(from, to))
+        !self.cut.contains(&Link { from, to })
     }
 
     /// Whether a message between these hosts was lost at this time or later.
     pub fn has_lost(&self, hosts: &BTreeMap<u64, u64>, since: Millis) -> bool {
-        self.lost_at.iter().any(|((from, to), at)| *at >= since && hosts.contains_key(from) && hosts.contains_key(to))
+        self.lost_at
+            .iter()
+            .any(|(Link { from, to }, at)| *at >= since && hosts.contains_key(from) && hosts.contains_key(to))
     }
 }
 
-/// What a process knows about its peers. The hub of the transport has the same data.
+/// What a process knows about its peers. Mirrors the transport's hub.
 #[derive(Default)]
 pub struct PeerTable {
     /// Peers to connect to, with their addresses.
     pub peers: BTreeMap<u64, Vec<PeerUrl>>,
     /// Peers that connected without being on the list.
     unlisted: BTreeSet<u64>,
-    /// The accepted process of each peer: its nonce and its boot.
-    accepted: BTreeMap<u64, (u64, u64)>,
+    /// The accepted process of each peer.
+    accepted: BTreeMap<u64, Handshake>,
     /// How often a peer was dropped.
     dropped: u64,
     /// The newest boot of each peer, and the frames received from it.
@@ -107,7 +135,7 @@ pub struct PeerTable {
 }
 
 impl PeerTable {
-    /// Records the boot of a peer. Refuses a boot that is older than a known one.
+    /// Records the boot of a peer. Rejects a boot that is older than a known one.
     fn check_boot(&mut self, peer: u64, boot: u64) -> Option<PeerRejection> {
         let received = self.received.entry(peer).or_insert_with(|| (boot, Window::new(WINDOW_FRAMES)));
         if boot > received.0 {
@@ -144,28 +172,28 @@ impl Peers for SimulatedPeers {
     }
 
     fn propose(&self, leader: u64, proposals: Vec<(RequestId, Bytes)>) -> ForwardFuture<Vec<Result<(), Rejection>>> {
-        let (id, (reply, answer)) = (self.id, oneshot::channel());
+        let (id, (reply, response)) = (self.id, oneshot::channel());
         let request = move |reply| Event::Propose { from: id, proposals, reply };
         self.with(|world| world.forward(id, self.generation, leader, request, reply));
-        Box::pin(async move { answer.await.unwrap_or(Err(no_response())) })
+        Box::pin(async move { response.await.unwrap_or(Err(no_response())) })
     }
 
     fn reconfigure(&self, leader: u64, body: Bytes) -> ForwardFuture<Bytes> {
-        let (id, (reply, answer)) = (self.id, oneshot::channel());
-        let request = move |reply| Event::Reconfigure { from: id, body, reply };
+        let (id, (reply, response)) = (self.id, oneshot::channel());
+        let request = move |reply| Event::Reconfigure { body, reply };
         self.with(|world| world.forward(id, self.generation, leader, request, reply));
-        Box::pin(async move { answer.await.unwrap_or(Err(no_response())) })
+        Box::pin(async move { response.await.unwrap_or(Err(no_response())) })
     }
 
     fn set_leader(&self, leader: u64) {
         self.with(|world| world.peer_table(self.id).leader = leader);
     }
 
-    fn set_cluster_id(&self, store: ClusterId) {
+    fn set_cluster_id(&self, cluster_id: ClusterId) {
         self.with(|world| {
-            let first = *world.store.get_or_insert(store);
-            if first != store {
-                world.oracle.fail(format!("host {} has the store {store}, and others have {first}", self.id));
+            let first = *world.cluster_id.get_or_insert(cluster_id);
+            if first != cluster_id {
+                world.oracle.fail(format!("host {} has cluster ID {cluster_id}, and others have {first}", self.id));
             }
         });
     }
@@ -183,8 +211,8 @@ impl Peers for SimulatedPeers {
             for (peer, urls) in &listed {
                 match before.get(peer) {
                     None => world.dial(self.id, self.generation, *peer),
-                    // The connections to the old address end. The dialer of this peer goes on.
-                    Some(known) if known != urls => drop(world.net.streams.remove(&(self.id, *peer))),
+                    // Close the connections to the old address. This peer's dialer keeps running.
+                    Some(known) if known != urls => drop(world.net.streams.remove(&Link { from: *peer, to: self.id })),
                     Some(_) => {}
                 }
             }
@@ -223,8 +251,8 @@ impl Peers for SimulatedPeers {
     }
 }
 
-fn no_response() -> ProposeError {
-    ProposeError::Unknown("no response".to_owned())
+fn no_response() -> ForwardError {
+    ForwardError::Unknown("no response".to_owned())
 }
 
 impl World {
@@ -236,8 +264,8 @@ impl World {
         let known = self.peer_table(id);
         known.accepted.remove(&peer);
         known.dropped += 1;
-        self.net.streams.remove(&(id, peer));
-        self.net.streams.remove(&(peer, id));
+        self.net.streams.remove(&Link { from: peer, to: id });
+        self.net.streams.remove(&Link { from: id, to: peer });
     }
 
     fn delay(&mut self) -> Millis {
@@ -248,7 +276,7 @@ impl World {
         let loss = self.net.loss;
         let is_lost = !self.net.reaches(from, to) || self.chance(loss);
         if is_lost {
-            self.net.lost_at.insert((from, to), self.now());
+            self.net.lost_at.insert(Link { from, to }, self.now());
         }
         is_lost
     }
@@ -268,7 +296,7 @@ impl World {
             queued_events.push_back((now, event));
         } else if let Err(TrySendError::Full(event)) = process.peer_events.try_send(event) {
             queued_events.push_back((now, event));
-            self.after(ROOM_MILLIS, move |world| world.send_queued_events(id, generation));
+            self.after(QUEUE_RETRY_MILLIS, move |world| world.send_queued_events(id, generation));
         }
         true
     }
@@ -291,38 +319,38 @@ impl World {
             }
         }
         if !process.peer_table.queued_events.is_empty() {
-            self.after(ROOM_MILLIS, move |world| world.send_queued_events(id, generation));
+            self.after(QUEUE_RETRY_MILLIS, move |world| world.send_queued_events(id, generation));
         }
         if stalled {
             // The lost events may include the one that opened the stream.
-            self.net.streams.retain(|(receiver, sender), _| *receiver != id && *sender != id);
+            self.net.streams.retain(|link, _| link.to != id && link.from != id);
         }
     }
 
     /// Returns the generations of both processes if the stream between them is open.
-    fn stream(&self, from: u64, to: u64) -> Option<(u64, u64)> {
-        let generations = *self.net.streams.get(&(to, from))?;
-        (self.process(to, generations.0).is_some() && self.process(from, generations.1).is_some())
+    fn stream(&self, from: u64, to: u64) -> Option<Generations> {
+        let generations = *self.net.streams.get(&Link { from, to })?;
+        (self.process(to, generations.receiver).is_some() && self.process(from, generations.sender).is_some())
             .then_some(generations)
     }
 
-    /// Returns the generations of receiver and sender if the sender can connect to the receiver.
+    /// Returns the generations of both processes if the sender can connect to the receiver.
     ///
     /// The receiver may know only an old address of the sender, and then has no stream open.
-    fn posts(&self, from: u64, to: u64) -> Option<(u64, u64)> {
-        self.stream(to, from).map(|(sender, receiver)| (receiver, sender))
+    fn posts(&self, from: u64, to: u64) -> Option<Generations> {
+        self.stream(to, from).map(|reverse| Generations { sender: reverse.receiver, receiver: reverse.sender })
     }
 
     fn transmit(&mut self, from: u64, generation: u64, message: Message) {
         self.oracle.sent(from, &message);
         self.messages += 1;
         let to = message.to;
-        let open = self.stream(from, to).or_else(|| self.posts(from, to)).filter(|(_, sender)| *sender == generation);
+        let open = self.stream(from, to).or_else(|| self.posts(from, to)).filter(|ends| ends.sender == generation);
         let kind = message.get_msg_type();
         let lost = self.is_lost(from, to) || self.net.lost_kinds.contains(&(kind as i32));
         let now = self.now();
         let sends = self.net.slow.get_mut(&to).map_or(Some(0), |link| link.queue(&message, now));
-        let Some(((to_generation, _), sends)) = open.filter(|_| !lost).zip(sends) else {
+        let Some((ends, sends)) = open.filter(|_| !lost).zip(sends) else {
             // The transport notices some of the losses, and reports several losses as one.
             if self.scripted || self.chance(100) {
                 self.send_event(from, generation, Event::Unreachable { peer: to });
@@ -337,15 +365,16 @@ impl World {
         let twice = self.chance(duplicates);
         for copy in if twice { vec![message.clone(), message] } else { vec![message] } {
             let delay = sends + self.delay();
-            self.after(delay, move |world| world.deliver((from, boot), (to, to_generation), sequence, copy));
+            self.after(delay, move |world| world.deliver(from, boot, ends.receiver, sequence, copy));
         }
     }
 
-    fn deliver(&mut self, (from, boot): (u64, u64), (to, to_generation): (u64, u64), sequence: u64, message: Message) {
+    fn deliver(&mut self, from: u64, boot: u64, to_generation: u64, sequence: u64, message: Message) {
+        let to = message.to;
         if !self.net.reaches(from, to) || self.process(to, to_generation).is_none() {
             return;
         }
-        // Drop repeated messages and messages from an earlier boot.
+        // Drop duplicates and messages from an earlier boot.
         let Some((newest, window)) = self.peer_table(to).received.get_mut(&from) else { return };
         if *newest != boot || window.mark(sequence) != Seen::New {
             return;
@@ -365,14 +394,13 @@ impl World {
         self.send_event(to, to_generation, Event::Message(message));
     }
 
-    /// Opens the stream of messages from a peer to a process. Tries again as long as the peer is
-    /// listed.
+    /// Opens the message stream from a peer to a process. Retries as long as the peer is listed.
     pub fn dial(&mut self, id: u64, generation: u64, peer: u64) {
         let Some(process) = self.process(id, generation) else { return };
         if !process.peer_table.peers.contains_key(&peer) && !process.peer_table.unlisted.contains(&peer) {
             return;
         }
-        // A peer that is not listed has told its address itself.
+        // An unlisted peer has announced its own address.
         let listens = |urls: &Vec<PeerUrl>| urls.iter().any(|url| self.hosts[&peer].urls.contains(url));
         let is_there = process.peer_table.peers.get(&peer).is_none_or(listens);
         if self.stream(peer, id).is_none() {
@@ -380,7 +408,8 @@ impl World {
             let lost = self.is_lost(id, peer) || !is_there;
             match self.hosts.get(&peer).and_then(|host| host.process.as_ref()).map(|process| process.generation) {
                 Some(peer_generation) if !lost => {
-                    self.after(delay, move |world| world.connect((id, generation), (peer, peer_generation)));
+                    let peer = ProcessId { host: peer, generation: peer_generation };
+                    self.after(delay, move |world| world.connect(ProcessId { host: id, generation }, peer));
                 }
                 // A host without power does not respond. A host without the process refuses the
                 // connection.
@@ -401,22 +430,25 @@ impl World {
     }
 
     /// The connection request arrives at the peer.
-    fn connect(&mut self, caller: (u64, u64), peer: (u64, u64)) {
+    fn connect(&mut self, caller: ProcessId, peer: ProcessId) {
         self.check_peer(peer, caller, move |world, rejection| {
             let delay = world.delay();
-            if !world.net.reaches(peer.0, caller.0) {
+            if !world.net.reaches(peer.host, caller.host) {
                 return;
             }
             if let Some(rejection) = rejection {
-                world.host(caller.0).refused |= rejection == PeerRejection::OtherDirectory;
+                world.host(caller.host).rejected |= rejection == PeerRejection::OtherDirectory;
                 world.after(delay, move |world| {
-                    world.send_event(caller.0, caller.1, Event::Rejected { peer: peer.0, rejection });
+                    world.send_event(caller.host, caller.generation, Event::Rejected { peer: peer.host, rejection });
                 });
                 return;
             }
-            if world.process(peer.0, peer.1).is_some_and(|process| !process.peer_table.peers.contains_key(&caller.0)) {
-                world.peer_table(peer.0).unlisted.insert(caller.0);
-                world.dial(peer.0, peer.1, caller.0);
+            if world
+                .process(peer.host, peer.generation)
+                .is_some_and(|process| !process.peer_table.peers.contains_key(&caller.host))
+            {
+                world.peer_table(peer.host).unlisted.insert(caller.host);
+                world.dial(peer.host, peer.generation, caller.host);
             }
             world.after(delay, move |world| {
                 world.check_peer(caller, peer, move |world, rejection| {
@@ -428,21 +460,22 @@ impl World {
         });
     }
 
-    fn open_stream(&mut self, receiver: (u64, u64), sender: (u64, u64)) {
+    fn open_stream(&mut self, receiver: ProcessId, sender: ProcessId) {
         // A peer that was dropped in the meantime has to connect again.
-        let knows = |(id, generation), (other, _)| {
-            let known = self.process(id, generation).map(|process| &process.peer_table);
+        let knows = |own: ProcessId, other: u64| {
+            let known = self.process(own.host, own.generation).map(|process| &process.peer_table);
             known.is_some_and(|known| known.peers.contains_key(&other) || known.unlisted.contains(&other))
         };
-        if !knows(receiver, sender) || !knows(sender, receiver) {
+        if !knows(receiver, sender.host) || !knows(sender, receiver.host) {
             return;
         }
-        let leader = self.peer_table(sender.0).leader;
-        if self.send_event(receiver.0, receiver.1, Event::Accepted { peer: sender.0, leader })
-            && self.send_event(sender.0, sender.1, Event::StreamOpened { peer: receiver.0 })
+        let leader = self.peer_table(sender.host).leader;
+        if self.send_event(receiver.host, receiver.generation, Event::Accepted { peer: sender.host, leader })
+            && self.send_event(sender.host, sender.generation, Event::StreamOpened { peer: receiver.host })
         {
-            self.digest_numbers(&[1, receiver.0, sender.0]);
-            self.net.streams.insert((receiver.0, sender.0), (receiver.1, sender.1));
+            self.digest_numbers(&[1, receiver.host, sender.host]);
+            let generations = Generations { sender: sender.generation, receiver: receiver.generation };
+            self.net.streams.insert(Link { from: sender.host, to: receiver.host }, generations);
         }
     }
 
@@ -450,8 +483,8 @@ impl World {
     /// the process never decides.
     fn check_peer(
         &mut self,
-        (id, generation): (u64, u64),
-        (peer, peer_generation): (u64, u64),
+        ProcessId { host: id, generation }: ProcessId,
+        ProcessId { host: peer, generation: peer_generation }: ProcessId,
         then: impl FnOnce(&mut World, Option<PeerRejection>) + Send + 'static,
     ) {
         let Some(other) = self.process(peer, peer_generation) else { return };
@@ -460,27 +493,27 @@ impl World {
         if self.process(id, generation).is_none() {
             return;
         }
-        if self.peer_table(id).accepted.get(&peer) == Some(&(directory_id, boot)) {
+        if self.peer_table(id).accepted.get(&peer) == Some(&Handshake { directory_id, boot }) {
             let rejection = self.peer_table(id).check_boot(peer, boot);
             return then(self, rejection);
         }
         let dropped = self.peer_table(id).dropped;
-        let (reply, answer) = oneshot::channel();
+        let (reply, response) = oneshot::channel();
         if !self.send_event(id, generation, Event::CheckPeer { peer, process, reply }) {
             return;
         }
         let world = self.shared();
         tokio::spawn(async move {
-            let Ok(check) = answer.await else { return };
+            let Ok(check) = response.await else { return };
             let mut world = lock(&world);
-            // If a peer was dropped meanwhile, the answer may be outdated.
+            // If a peer was dropped meanwhile, the response may be outdated.
             if world.process(id, generation).is_none() || world.peer_table(id).dropped != dropped {
                 return;
             }
             let rejection = match check {
                 PeerCheck::Known => {
-                    world.peer_table(id).accepted.insert(peer, (directory_id, boot));
-                    world.witnesses.insert((id, peer));
+                    world.peer_table(id).accepted.insert(peer, Handshake { directory_id, boot });
+                    world.witnesses.insert(Link { from: peer, to: id });
                     world.peer_table(id).check_boot(peer, boot)
                 }
                 PeerCheck::OtherDirectory => Some(PeerRejection::OtherDirectory),
@@ -498,37 +531,37 @@ impl World {
         generation: u64,
         leader: u64,
         request: impl FnOnce(oneshot::Sender<T>) -> Event + Send + 'static,
-        reply: oneshot::Sender<Result<T, ProposeError>>,
+        reply: oneshot::Sender<Result<T, ForwardError>>,
     ) {
-        let Some(leader_generation) = self.stream(leader, id).map(|(_, sender)| sender) else {
+        let Some(leader_generation) = self.stream(leader, id).map(|ends| ends.sender) else {
             // The requester may be gone.
-            reply.send(Err(ProposeError::NotSent("not connected".to_owned()))).ok();
+            reply.send(Err(ForwardError::NotSent("not connected".to_owned()))).ok();
             return;
         };
         if self.is_lost(id, leader) {
-            return self.after(ANSWER_MILLIS, move |_| drop(reply));
+            return self.after(FORWARD_TIMEOUT_MILLIS, move |_| drop(reply));
         }
         let delay = self.delay();
         self.after(delay, move |world| {
-            let (request_reply, answer) = oneshot::channel();
+            let (request_reply, response) = oneshot::channel();
             let now = world.now();
             world.digest_numbers(&[2, id, leader, now]);
             if world.process(id, generation).is_none()
                 || !world.send_event(leader, leader_generation, request(request_reply))
             {
-                return world.after(ANSWER_MILLIS, move |_| drop(reply));
+                return world.after(FORWARD_TIMEOUT_MILLIS, move |_| drop(reply));
             }
             let shared = world.shared();
             tokio::spawn(async move {
-                let answer = answer.await;
+                let response = response.await;
                 let mut world = lock(&shared);
                 let (delay, lost) = (world.delay(), world.is_lost(leader, id));
-                match answer {
-                    Ok(answer) if !lost => {
+                match response {
+                    Ok(response) if !lost => {
                         // The requester may be gone.
-                        world.after(delay, move |_| drop(reply.send(Ok(answer))));
+                        world.after(delay, move |_| drop(reply.send(Ok(response))));
                     }
-                    _ => world.after(ANSWER_MILLIS, move |_| drop(reply)),
+                    _ => world.after(FORWARD_TIMEOUT_MILLIS, move |_| drop(reply)),
                 }
             });
         });
@@ -547,7 +580,7 @@ impl World {
             let delivered = world.copy_snapshot(from, generation, message);
             if !delivered {
                 let now = world.now();
-                world.net.lost_at.insert((from, to), now);
+                world.net.lost_at.insert(Link { from, to }, now);
             }
             if world.process(from, generation).is_some() {
                 world.peer_table(from).snapshots_in_flight.remove(&to);
@@ -565,7 +598,9 @@ impl World {
         if self.net.snapshots_lost {
             self.note(format_args!("a snapshot from {from} to {to} is lost"));
         }
-        let Some((to_generation, _)) = self.posts(from, to).filter(|_| !lost) else { return false };
+        let Some(Generations { receiver: to_generation, .. }) = self.posts(from, to).filter(|_| !lost) else {
+            return false;
+        };
         let (Some(sender), Some(receiver)) = (self.process(from, generation), self.process(to, to_generation)) else {
             return false;
         };
@@ -598,7 +633,7 @@ impl World {
             return false;
         }
         if corrupt && outcome.is_ok() {
-            self.oracle.fail(format!("host {to} took a damaged snapshot of entry {index}"));
+            self.oracle.fail(format!("host {to} accepted a corrupt snapshot of entry {index}"));
         }
         let now = self.now();
         self.digest_numbers(&[3, from, to, index, now]);

@@ -1,5 +1,5 @@
-//! Clients that use the whole data model: transactions, deletions, counters, leases, lists, reads of
-//! the past, repeated requests and watches. The oracle compares each answer with its model.
+//! Clients that use the whole data model: transactions, deletions, counters, leases, lists,
+//! historical reads, retries and watches. The oracle compares each result with its model.
 
 use std::time::Duration;
 
@@ -7,26 +7,27 @@ use fastrand::Rng;
 use raftkv_kv::store::{CommandResult, Done};
 use raftkv_kv::{
     ApplyError, Attach, Block, Compare, Consistency, Error, KeyRange, Op, Operand, Order, OrderBy, Query, Relation,
-    Revisioned, Service,
+    Revisioned, Service, WatchPosition,
 };
 use tokio::time::{sleep, timeout};
 
 use crate::faults::pick;
+use crate::model::clear_expiries;
 use crate::world::{CALLER, Millis, Shared, lock, run_until};
 
-/// Few keys, so that clients often meet. Other clients do not use them.
+/// Few keys, to cause contention. Other clients do not use them.
 const KEYS: [&[u8]; 5] = [b"m/a", b"m/b", b"m/c", b"m/n", b"m/o"];
 const VALUES: [&[u8]; 4] = [b"", b"one", b"7", b"\xff"];
 const PAUSE_MILLIS: Millis = 300;
-const PATIENCE: Duration = Duration::from_secs(8);
-const WAKE_TIME: Duration = Duration::from_millis(200);
-/// The longest lease has 20 s, and the clock of the store stands still for 5 s after an election.
+const CLIENT_TIMEOUT: Duration = Duration::from_secs(8);
+const WAKE_TIMEOUT: Duration = Duration::from_millis(200);
+/// The longest TTL is 20 s, and the store's clock pauses for 5 s after an election.
 const LEASE_MILLIS_MAX: Millis = 40_000;
-/// The clock of the store stands still for this time after an election.
+/// How long the store's clock pauses after an election.
 const PAUSE_AFTER_ELECTION_MILLIS: Millis = 5000;
 /// No other client uses this lease.
-const CALM_LEASE: u64 = 5000;
-/// The clock is read every 100 ms, and the reading must be committed.
+const PROBE_LEASE: u64 = 5000;
+/// The clock is sampled every 100 ms, and the timestamp must be committed.
 const LATE_MILLIS_MAX: Millis = 1000;
 
 /// Starts some clients and a watcher. They stop at the time `until`.
@@ -68,7 +69,7 @@ async fn process(world: &Shared, until: Millis, rng: &mut Rng) -> Option<(u64, u
 }
 
 async fn operate(world: &Shared, until: Millis, mut rng: Rng) {
-    let mut repeated: Option<(Vec<u8>, u8)> = None;
+    let mut retry: Option<(Vec<u8>, u8)> = None;
     loop {
         sleep(Duration::from_millis(rng.u64(1..2 * PAUSE_MILLIS))).await;
         let Some(service) = service(world, until, &mut rng).await else { return };
@@ -76,28 +77,29 @@ async fn operate(world: &Shared, until: Millis, mut rng: Rng) {
         let kind = rng.u32(0..10);
         let outcome = match kind {
             0..5 => {
-                // A client that got no answer sends the same request again.
-                let (id, seed) = repeated.take().unwrap_or_else(|| (rng.u64(..).to_le_bytes().to_vec(), rng.u8(..)));
+                // A client that got no response retries the same request.
+                let (id, seed) = retry.take().unwrap_or_else(|| (rng.u64(..).to_le_bytes().to_vec(), rng.u8(..)));
                 let once = (seed % 2 == 0).then_some(&id[..]);
-                let outcome = timeout(PATIENCE, transact(world, &service, seed, once)).await;
+                let outcome = timeout(CLIENT_TIMEOUT, transact(world, &service, seed, once)).await;
                 if once.is_some() && !matches!(outcome, Ok(Ok(_))) {
-                    repeated = Some((id, seed));
+                    retry = Some((id, seed));
                 }
                 outcome
             }
-            5 | 6 => timeout(PATIENCE, read(world, &service, &mut rng)).await,
+            5 | 6 => timeout(CLIENT_TIMEOUT, read(world, &service, &mut rng)).await,
             7 => {
                 let lease = rng.u64(1..4);
-                let granted = timeout(PATIENCE, service.by(&CALLER).grant(lease, rng.u64(500..20_000), None)).await;
-                granted.map(|granted| granted.map(|_| 0).map_err(|refused| refused.value))
+                let granted =
+                    timeout(CLIENT_TIMEOUT, service.by(&CALLER).grant(lease, rng.u64(500..20_000), None)).await;
+                granted.map(|granted| granted.map(|_| 0).map_err(|error| error.value))
             }
-            8 => timeout(PATIENCE, service.by(&CALLER).renew(rng.u64(1..4), None))
+            8 => timeout(CLIENT_TIMEOUT, service.by(&CALLER).renew(rng.u64(1..4), None))
                 .await
-                .map(|renewed| renewed.map(|_| 0).map_err(|refused| refused.value)),
+                .map(|renewed| renewed.map(|_| 0).map_err(|error| error.value)),
             _ => {
                 let oldest = lock(world).oracle.model().revision.saturating_sub(rng.u64(0..200));
-                let compacted = timeout(PATIENCE, service.by(&CALLER).compact(oldest, None)).await;
-                compacted.map(|done| done.map(|done| done.header.index).map_err(|refused| refused.value))
+                let compacted = timeout(CLIENT_TIMEOUT, service.by(&CALLER).compact(oldest, None)).await;
+                compacted.map(|done| done.map(|done| done.header.index).map_err(|error| error.value))
             }
         };
         // An operation includes everything that was acknowledged before.
@@ -158,7 +160,7 @@ fn random_op(rng: &mut Rng) -> Op<'static> {
     match rng.u32(0..7) {
         0 => Op::Delete { keys: random_keys(rng), prev: rng.bool() },
         1 => {
-            // A revision that is compacted or in the future refuses the whole transaction.
+            // A compacted or future revision fails the whole transaction.
             let revision = (rng.u32(0..9) == 0).then(|| rng.u64(0..300));
             Op::Get(Query { revision, ..random_query(rng) })
         }
@@ -166,7 +168,7 @@ fn random_op(rng: &mut Rng) -> Op<'static> {
         4 => Op::Append { key: pick(rng, &[b"m/a", b"m/b"])[..].into(), value: pick(rng, &VALUES).into() },
         _ => Op::Put {
             key: random_key(rng).into(),
-            // Without a value, it keeps the one that the key has.
+            // A put without a value keeps the current one.
             value: rng.u32(0..5).checked_sub(1).map(|_| pick(rng, &VALUES).into()),
             lease: pick(rng, &leases),
             prev: rng.bool(),
@@ -174,7 +176,7 @@ fn random_op(rng: &mut Rng) -> Op<'static> {
     }
 }
 
-/// Returns a transaction with up to two others inside it. Each of its parts may be missing.
+/// Returns a transaction with up to two nested ones. Any of its parts may be empty.
 fn random_txn(rng: &mut Rng) -> Vec<Block<'static>> {
     let mut blocks: Vec<Block<'static>> = Vec::new();
     for nth in 0..pick(rng, &[1, 1, 1, 2, 3]) {
@@ -195,19 +197,20 @@ fn random_txn(rng: &mut Rng) -> Vec<Block<'static>> {
 async fn transact(world: &Shared, service: &Service, seed: u8, once: Option<&[u8]>) -> Result<u64, Error> {
     let txn = random_txn(&mut Rng::with_seed(seed.into()));
     let outcome = service.by(&CALLER).transact(txn.clone(), once).await;
-    let Revisioned { header: at, value } = outcome.map_err(|refused| refused.value)?;
-    let answer = CommandResult { revision: at.revision, result: Ok(Done::Txn(value)) };
+    let Revisioned { header: at, value } = outcome.map_err(|error| error.value)?;
+    let mut result = CommandResult { revision: at.revision, result: Ok(Done::Txn(value)) };
+    clear_expiries(&mut result);
     if once.is_none() && txn.iter().flat_map(Block::ops).all(|op| matches!(op, Op::Get(_) | Op::Txn(_) | Op::Step(_))) {
-        lock(world).oracle.read_in_txn(&txn, &answer);
+        lock(world).oracle.read_in_txn(&txn, &result);
         return Ok(at.index);
     }
-    lock(world).oracle.answered(at.index, &answer, once.is_some());
-    // A repeated request gets the first answer, which may be older than others.
+    lock(world).oracle.check_result(at.index, &result, once.is_some());
+    // A retry gets the original result, which may be older than others.
     Ok(if once.is_some() { 0 } else { at.index })
 }
 
-/// Reads keys of the present or of the past, with any combination of the options. Returns the index of
-/// the state if the read must include all earlier writes.
+/// Reads current or historical keys with random options. Returns the applied index if the read must
+/// include all earlier writes.
 async fn read(world: &Shared, service: &Service, rng: &mut Rng) -> Result<u64, Error> {
     let newest = lock(world).oracle.model().revision;
     let revision = rng.bool().then(|| newest.saturating_sub(rng.u64(0..50)).max(1));
@@ -218,16 +221,16 @@ async fn read(world: &Shared, service: &Service, rng: &mut Rng) -> Result<u64, E
         lock(world).oracle.listed(&query, list.revision, &list.page);
         at.index
     });
-    let outcome = outcome.map_err(|refused| refused.value);
+    let outcome = outcome.map_err(|error| error.value);
     match outcome {
         Ok(_) if consistency == Consistency::Stale => Ok(0),
-        // The history has moved on, or this member is behind.
+        // The revision was compacted, or this member is behind.
         Err(Error::Apply(ApplyError::Compacted { .. } | ApplyError::FutureRevision { .. })) => Ok(0),
         outcome => outcome,
     }
 }
 
-/// Holds one lease after the other, and renews each some times. No lease may end early, whatever
+/// Holds a series of leases and renews each a few times. No lease may expire early, whatever
 /// happens to the leaders.
 async fn hold_leases(world: &Shared, until: Millis, mut rng: Rng) {
     for id in 1000.. {
@@ -241,14 +244,14 @@ async fn hold_leases(world: &Shared, until: Millis, mut rng: Rng) {
             world.now() - world.paused_millis
         };
         let mut renewed_at = now(world);
-        if !matches!(timeout(PATIENCE, granting.by(&CALLER).grant(id, ttl_millis, None)).await, Ok(Ok(_))) {
+        if !matches!(timeout(CLIENT_TIMEOUT, granting.by(&CALLER).grant(id, ttl_millis, None)).await, Ok(Ok(_))) {
             continue;
         }
         loop {
             sleep(Duration::from_millis(rng.u64(1..ttl_millis + 1000))).await;
             let Some(renewing) = service(world, until, &mut rng).await else { return };
             let sent_at = now(world);
-            match timeout(PATIENCE, renewing.by(&CALLER).renew(id, None)).await {
+            match timeout(CLIENT_TIMEOUT, renewing.by(&CALLER).renew(id, None)).await {
                 Ok(Ok(_)) => renewed_at = sent_at,
                 Ok(Err(Revisioned { value: Error::Apply(ApplyError::LeaseNotFound(_)), .. })) => {
                     let held_millis = now(world) - renewed_at;
@@ -264,7 +267,7 @@ async fn hold_leases(world: &Shared, until: Millis, mut rng: Rng) {
     }
 }
 
-/// Checks that all leases end after the clients have left, and that a new one ends in time.
+/// Checks that all leases expire after the clients have left, and that a new one expires on time.
 pub async fn check_leases_end(world: &Shared) {
     let began = lock(world).now();
     while !lock(world).oracle.model().leases.is_empty() && !lock(world).oracle.has_failed() {
@@ -274,11 +277,11 @@ pub async fn check_leases_end(world: &Shared) {
         }
         run_until(world, now + 500).await;
     }
-    check_calm_lease(world).await;
+    check_timely_expiry(world).await;
 }
 
-/// In a healthy cluster, a lease ends soon after its time.
-async fn check_calm_lease(world: &Shared) {
+/// In a healthy cluster, a lease expires soon after its TTL.
+async fn check_timely_expiry(world: &Shared) {
     let now = lock(world).now();
     run_until(world, now + PAUSE_AFTER_ELECTION_MILLIS).await;
     let (service, ttl_millis) = {
@@ -288,8 +291,8 @@ async fn check_calm_lease(world: &Shared) {
         (process.service.clone(), ttl_millis)
     };
     let (before, granting) = (service.leadership(), service.clone());
-    let granted = tokio::spawn(async move { granting.by(&CALLER).grant(CALM_LEASE, ttl_millis, None).await });
-    let has_lease = || lock(world).oracle.model().leases.contains_key(&CALM_LEASE);
+    let granted = tokio::spawn(async move { granting.by(&CALLER).grant(PROBE_LEASE, ttl_millis, None).await });
+    let has_lease = || lock(world).oracle.model().leases.contains_key(&PROBE_LEASE);
     let (mut granted_at, mut now) = (None, lock(world).now());
     while !lock(world).oracle.has_failed() && (!granted.is_finished() || has_lease()) {
         if has_lease() {
@@ -306,16 +309,16 @@ async fn check_calm_lease(world: &Shared) {
     if granted.is_finished()
         && let Ok(Err(error)) = granted.await
     {
-        lock(world).oracle.fail(format!("a healthy cluster refuses a lease: {}", error.value));
+        lock(world).oracle.fail(format!("a healthy cluster rejects a lease: {}", error.value));
     }
 }
 
-/// Follows all changes, and moves from member to member without missing one.
+/// Watches all changes, and switches members without missing an event.
 async fn watch(world: &Shared, until: Millis, mut rng: Rng) {
     let range = KeyRange::Prefix(b"m/"[..].into());
-    let (mut next, mut seen) = ((2, 0), Vec::new());
+    let (mut next, mut seen) = (WatchPosition::start_of(2), Vec::new());
     while let Some((host, generation, service)) = process(world, until, &mut rng).await {
-        let mut watcher = service.by(&CALLER).resume(range.clone(), next);
+        let mut watcher = service.by(&CALLER).resume(range.clone(), next).expect("the client may watch").value;
         let leaves_at = lock(world).now() + rng.u64(100..5000);
         let mut missed = 0;
         while lock(world).now() < leaves_at {
@@ -325,23 +328,23 @@ async fn watch(world: &Shared, until: Millis, mut rng: Rng) {
                         let why = format!("host {host} does not wake a watcher for revision {missed}");
                         return lock(world).oracle.fail(why);
                     }
-                    next = found.events.last().map_or(next, |last| (last.revision, last.number));
+                    next = found.events.last().map_or(next, |last| last.position());
                     seen.extend(
                         found.events.into_iter().map(|event| (event.revision, event.key, event.before, event.after)),
                     );
                 }
                 Err(ApplyError::Compacted { oldest, .. }) => {
                     lock(world).oracle.watched(&seen);
-                    (next, seen) = ((oldest, 0), Vec::new());
+                    (next, seen) = (WatchPosition::start_of(oldest), Vec::new());
                     break;
                 }
-                Err(refused) => return lock(world).oracle.fail(format!("a watcher is refused: {refused}")),
+                Err(error) => return lock(world).oracle.fail(format!("a watch fails: {error}")),
             }
-            // A change must wake the watcher within this time, unless the process ends or is paused.
+            // A change must wake the watcher in time, unless the process exits or is frozen.
             missed = 0;
-            if timeout(WAKE_TIME, watcher.changed()).await.is_err() {
+            if timeout(WAKE_TIMEOUT, watcher.changed()).await.is_err() {
                 let revision = service.position().revision;
-                let is_asleep = timeout(WAKE_TIME, watcher.changed()).await.is_err();
+                let is_asleep = timeout(WAKE_TIMEOUT, watcher.changed()).await.is_err();
                 let world = lock(world);
                 let is_undisturbed =
                     world.process(host, generation).is_some_and(|process| !process.was_frozen && !process.stopping);

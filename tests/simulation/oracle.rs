@@ -15,11 +15,12 @@ use raftkv_kv::command::Command;
 use raftkv_kv::store::{CommandResult, KeyValue, Page, State};
 use raftkv_kv::{Block, Header, KeyRange, Query};
 use raftkv_log::channel::{Commit, RequestId};
+use raftkv_log::cluster::LogPosition;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::model::{self, Model};
 
-/// Index of the snapshot that every founder starts from.
+/// Index of the snapshot that every initial member starts from.
 const BOOTSTRAP_INDEX: u64 = 1;
 
 #[derive(Default)]
@@ -28,25 +29,25 @@ pub struct Oracle {
     /// Tells the processes to stop after a failure.
     pub failed: Arc<AtomicBool>,
     /// The vote of each member in each term. A vote must survive every crash.
-    votes: HashMap<(u64, u64), u64>,
+    votes: HashMap<Ballot, u64>,
     leaders: HashMap<u64, u64>,
     /// Every entry that a leader ever sent, by index and term.
-    entries: HashMap<(u64, u64), Sent>,
-    /// The committed entries, starting with the first one after the founding snapshot.
+    entries: BTreeMap<LogPosition, Sent>,
+    /// The committed entries after the bootstrap snapshot.
     committed: Vec<Committed>,
     /// The next index that each host has to publish.
     next: BTreeMap<u64, u64>,
-    /// Content hash and log hash of the state at each index.
-    hashes: HashMap<u64, (u64, u64)>,
+    /// The state hashes at each index.
+    hashes: HashMap<u64, StateHashes>,
     reference: Reference,
     /// The highest index of a write that was acknowledged.
     acknowledged_index: u64,
     /// The writes of each value.
     writes: HashMap<Bytes, Writes>,
-    /// Number of requests of a member that the state machine remembers.
+    /// Size of the state machine's deduplication window, per member.
     window: u64,
     /// Membership changes that a leader sent, by index and term.
-    changes: HashMap<(u64, u64), ConfChangeV2>,
+    changes: BTreeMap<LogPosition, ConfChangeV2>,
     voters: BTreeSet<u64>,
     /// Index of the entry that set the current voters.
     voters_since: u64,
@@ -54,8 +55,8 @@ pub struct Oracle {
     members: BTreeSet<u64>,
     /// Indices of the membership changes that took effect.
     changed: BTreeSet<u64>,
-    /// IDs whose addition, or removal, was definitely refused.
-    refused: BTreeSet<u64>,
+    /// IDs whose addition, or removal, was definitely rejected.
+    rejected: BTreeSet<u64>,
     stays: BTreeSet<u64>,
 }
 
@@ -64,6 +65,25 @@ struct Sent {
     hash: u64,
     /// Term of the entry before it.
     before: u64,
+}
+
+#[derive(PartialEq, Eq, Hash)]
+struct Ballot {
+    voter: u64,
+    term: u64,
+}
+
+#[derive(Clone, Copy, PartialEq)]
+struct StateHashes {
+    content: u64,
+    log: u64,
+}
+
+#[derive(Default)]
+struct NewestBoot {
+    boot: u64,
+    /// The highest request counter of that boot.
+    highest: u64,
 }
 
 struct Committed {
@@ -89,17 +109,17 @@ struct Writes {
 struct Reference {
     model: Model,
     seen: HashSet<RequestId>,
-    /// The newest boot of each member, and the highest counter of that boot.
-    newest: HashMap<u64, (u64, u64)>,
-    /// The answers to the commands of each entry.
-    answers: HashMap<u64, Vec<CommandResult>>,
+    /// The newest boot of each member.
+    newest: HashMap<u64, NewestBoot>,
+    /// The command results of each entry.
+    results: HashMap<u64, Vec<CommandResult>>,
 }
 
 impl Reference {
-    /// Applies a command unless it is a repeat. `window` is the number of counters of a member for
-    /// which the state machine can tell. Returns the value of a plain write.
-    fn apply(&mut self, (index, term): (u64, u64), request: RequestId, command: &Bytes, window: u64) -> Option<Bytes> {
-        let (boot, highest) = self.newest.entry(request.node).or_default();
+    /// Applies a command unless it is a duplicate. `window` is the size of the deduplication
+    /// window. Returns the value of a plain write.
+    fn apply(&mut self, index: u64, term: u64, request: RequestId, command: &Bytes, window: u64) -> Option<Bytes> {
+        let NewestBoot { boot, highest } = self.newest.entry(request.node).or_default();
         // The process of an older boot is gone. The state machine skips its remaining writes.
         if request.boot < *boot {
             return None;
@@ -107,21 +127,21 @@ impl Reference {
         if request.boot > *boot {
             (*boot, *highest) = (request.boot, 0);
         }
-        // The state machine skips a write if it cannot tell whether it is a repeat.
+        // The state machine also skips writes that are older than its window.
         if request.counter + window <= *highest || !self.seen.insert(request) {
             return None;
         }
         *highest = request.counter.max(*highest);
         let decoded = Command::decode(command).expect("the leader has checked the command");
-        let answer = self.model.apply(index, term, &decoded);
-        self.answers.entry(index).or_default().push(answer);
+        let result = self.model.apply(index, term, &decoded);
+        self.results.entry(index).or_default().push(result);
         let Command::Put { value, .. } = decoded else { return None };
         Some(command.slice_ref(value))
     }
 }
 
 impl Oracle {
-    /// `window` is the number of requests of a member that the state machine remembers.
+    /// `window` is the size of the state machine's deduplication window, per member.
     pub fn new(window: u64) -> Self {
         Oracle { window, ..Oracle::default() }
     }
@@ -139,7 +159,7 @@ impl Oracle {
         self.failure.as_deref()
     }
 
-    /// Sets the founding members.
+    /// Sets the initial members.
     pub fn bootstrapped(&mut self, voters: impl Iterator<Item = u64>) {
         self.voters = voters.collect();
         self.members = self.voters.clone();
@@ -198,7 +218,7 @@ impl Oracle {
 
     /// A member votes only once in a term, even across crashes.
     fn check_vote(&mut self, voter: u64, term: u64, candidate: u64) {
-        let first = *self.votes.entry((voter, term)).or_insert(candidate);
+        let first = *self.votes.entry(Ballot { voter, term }).or_insert(candidate);
         self.expect(first == candidate, || format!("{voter} votes for {first} and for {candidate} in term {term}"));
     }
 
@@ -218,11 +238,11 @@ impl Oracle {
             self.expect(read.is_ok(), || {
                 format!("node {from} sends a membership change that cannot be decoded: {read:?}")
             });
-            self.changes.insert((entry.index, entry.term), change);
+            self.changes.insert(position(entry), change);
             // A single voter commits the entry before any message about the commit.
             self.change(entry.index, entry.term);
         }
-        let first = *self.entries.entry((entry.index, entry.term)).or_insert(sent);
+        let first = *self.entries.entry(position(entry)).or_insert(sent);
         if first != sent {
             self.fail(format!("node {from} sends a second, different entry {} of term {}", entry.index, entry.term));
         }
@@ -233,7 +253,7 @@ impl Oracle {
     pub fn recovered(&mut self, host: u64, mut before: u64, entries: &[Entry]) {
         for entry in entries {
             let found = Sent { hash: hash(&entry.context, &entry.data), before };
-            let differs = self.entries.get(&(entry.index, entry.term)).is_some_and(|sent| *sent != found);
+            let differs = self.entries.get(&position(entry)).is_some_and(|sent| *sent != found);
             self.expect(!differs, || {
                 format!(
                     "host {host} recovers a different entry {} of term {}, after term {before}",
@@ -296,7 +316,7 @@ impl Oracle {
         if index > self.last() {
             self.expect(index == self.last() + 1, || format!("entry {index} is committed before {}", index - 1));
             for (request, command) in what.iter().flat_map(|writes| writes.iter()) {
-                self.apply((index, entry_term), request, &Bytes::copy_from_slice(command));
+                self.apply(index, entry_term, request, &Bytes::copy_from_slice(command));
             }
             let revision = self.reference.model.revision;
             self.committed.push(Committed { term: entry_term, known_in: term.max(entry_term), hash, revision });
@@ -315,7 +335,7 @@ impl Oracle {
     /// Applies a membership change once it was sent by a leader and is committed.
     fn change(&mut self, index: u64, term: u64) {
         let committed = self.at(index).is_some_and(|committed| committed.term == term);
-        let Some(change) = self.changes.get(&(index, term)).cloned() else { return };
+        let Some(change) = self.changes.get(&LogPosition { term, index }).cloned() else { return };
         if !committed || !self.changed.insert(index) {
             return;
         }
@@ -334,9 +354,9 @@ impl Oracle {
             }
             // The votes of a removed member are forgotten with its data, while old messages still
             // name it.
-            let (removed, refused) = (self.removed.contains(&id), self.refused.contains(&id));
+            let (removed, rejected) = (self.removed.contains(&id), self.rejected.contains(&id));
             self.expect(!removed, || format!("entry {index} adds member {id}, which was removed"));
-            self.expect(!refused, || {
+            self.expect(!rejected, || {
                 format!("entry {index} adds member {id}, but the client was told that the member is not added")
             });
             self.members.insert(id);
@@ -358,7 +378,7 @@ impl Oracle {
     pub fn not_added(&mut self, id: u64) {
         let was_added = self.members.contains(&id) || self.removed.contains(&id);
         self.expect(!was_added, || format!("member {id} was added, but the client was told that it is not"));
-        self.refused.insert(id);
+        self.rejected.insert(id);
     }
 
     /// A client was told that member `id` definitely stays. No other client has asked for its
@@ -379,8 +399,8 @@ impl Oracle {
         BOOTSTRAP_INDEX + self.committed.len() as u64
     }
 
-    fn apply(&mut self, (index, term): (u64, u64), request: RequestId, command: &Bytes) {
-        let Some(value) = self.reference.apply((index, term), request, command, self.window) else { return };
+    fn apply(&mut self, index: u64, term: u64, request: RequestId, command: &Bytes) {
+        let Some(value) = self.reference.apply(index, term, request, command, self.window) else { return };
         let written = Header { index, term, revision: self.reference.model.revision };
         self.writes.entry(value.clone()).or_default().applied.push(written);
         self.check_count(&value);
@@ -421,7 +441,7 @@ impl Oracle {
     /// index and include every write exactly once.
     pub fn applied(&mut self, host: u64, state: &State) {
         let index = state.applied();
-        let found = (state.content_hash(), state.log_hash());
+        let found = StateHashes { content: state.content_hash(), log: state.log_hash() };
         let first = *self.hashes.entry(index).or_insert(found);
         self.expect(first == found, || format!("host {host} has a different state at entry {index}"));
         if index > BOOTSTRAP_INDEX {
@@ -443,7 +463,7 @@ impl Oracle {
                 && state
                     .range_at(&KeyRange::ALL, revision)
                     .all(|(key, found)| found.read().as_ref() == model.newest.get(key));
-            self.expect(same, || format!("host {host} has another state than the model at entry {index}"));
+            self.expect(same, || format!("host {host} diverges from the model at entry {index}"));
         }
     }
 
@@ -456,38 +476,38 @@ impl Oracle {
         self.acknowledged_index
     }
 
-    /// A client got this answer to a command of the entry at `index`. A request with an
-    /// `Idempotency-Key` may be a repeated one.
-    pub fn answered(&mut self, index: u64, answer: &CommandResult, is_repeated: bool) {
+    /// Checks the result that a client got for a command at `index`. A request with an
+    /// `Idempotency-Key` may be a retry.
+    pub fn check_result(&mut self, index: u64, result: &CommandResult, may_be_retry: bool) {
         self.acknowledged_index = self.acknowledged_index.max(index);
-        let answers = self.reference.answers.get(&index);
-        // A member without room in its log returns the first answer from its state, with the index of
-        // that state.
-        let is_first = || is_repeated && self.reference.answers.values().any(|answers| answers.contains(answer));
-        if !answers.is_some_and(|answers| answers.contains(answer)) && !is_first() {
-            let why = format!("entry {index} is answered with {answer:?}, but the model has {answers:?}");
+        let results = self.reference.results.get(&index);
+        // A member with a full log serves the original result from its state, with its applied
+        // index.
+        let is_first = || may_be_retry && self.reference.results.values().any(|results| results.contains(result));
+        if !results.is_some_and(|results| results.contains(result)) && !is_first() {
+            let why = format!("entry {index} returned {result:?}, but the model has {results:?}");
             self.fail(why);
         }
     }
 
-    /// A client got this answer to a transaction that only reads.
-    pub fn read_in_txn(&mut self, txn: &[Block<'_>], answer: &CommandResult) {
-        let expected = self.reference.model.read_txn_at(answer.revision, txn);
-        self.expect(answer.result == expected, || format!("{txn:?} finds {answer:?}, not {expected:?}"));
+    /// Checks the result of a read-only transaction.
+    pub fn read_in_txn(&mut self, txn: &[Block<'_>], result: &CommandResult) {
+        let expected = self.reference.model.read_txn_at(result.revision, txn);
+        self.expect(result.result == expected, || format!("{txn:?} finds {result:?}, not {expected:?}"));
     }
 
-    /// A client got this answer to a query, as it was at a revision.
+    /// Checks the result of a query at a revision.
     pub fn listed(&mut self, query: &Query<'_>, revision: u64, page: &Page) {
-        let expected = model::read(self.reference.model.all_at(revision), query);
+        let expected = Page { expiry: page.expiry, ..model::read(self.reference.model.all_at(revision), query) };
         self.expect(*page == expected, || format!("{query:?} at revision {revision} finds {page:?}, not {expected:?}"));
     }
 
-    /// A watcher of the keys below `m/` saw these changes, one after the other.
+    /// Checks the sequence of changes that a watcher of the `m/` prefix saw.
     pub fn watched(&mut self, seen: &[(u64, Bytes, Option<KeyValue>, Option<KeyValue>)]) {
         let (Some(first), Some(last)) = (seen.first(), seen.last()) else { return };
         let mut expected = self.reference.model.changes(first.0);
         expected.retain(|(revision, key, ..)| *revision <= last.0 && key.starts_with(b"m/"));
-        // A compaction to a revision forgets the versions before it.
+        // Compaction discards the versions before its revision.
         let compactions = &self.reference.model.compactions;
         let same = expected.len() == seen.len()
             && expected.iter().zip(seen).all(|(expected, (revision, key, before, after))| {
@@ -495,7 +515,7 @@ impl Oracle {
                     && (expected.2 == *before || before.is_none() && compactions.contains(revision))
             });
         self.expect(same, || {
-            format!("a watcher misses or repeats changes between revisions {} and {}", first.0, last.0)
+            format!("a watcher misses or duplicates changes between revisions {} and {}", first.0, last.0)
         });
     }
 
@@ -518,6 +538,10 @@ impl Oracle {
         self.writes.get_mut(value).expect("the write was sent").rejected += 1;
         self.check_count(value);
     }
+}
+
+fn position(entry: &Entry) -> LogPosition {
+    LogPosition { term: entry.term, index: entry.index }
 }
 
 fn hash(context: &[u8], data: &[u8]) -> u64 {

@@ -1,4 +1,4 @@
-//! Keeps the messages of panics in simulated tasks, so that the oracle can report them.
+//! Captures panic messages of simulated tasks, so that the oracle can report them.
 
 use std::cell::RefCell;
 use std::sync::Once;

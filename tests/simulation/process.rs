@@ -36,15 +36,14 @@ use crate::host::{Host, State};
 use crate::network::{PeerTable, SimulatedPeers};
 use crate::world::{Millis, Shared, World, lock};
 
-/// Pause before the log tries again to prepare a spare segment.
+/// Delay before the log retries preparing a spare segment.
 const SPARE_RETRY: Duration = Duration::from_secs(1);
 const VALUE_BYTES_MAX: usize = 4096;
 /// Small, like the simulated segments.
 const LOG_RESERVE_BYTES: u64 = 1 << 10;
 const MESSAGE_BYTES_MAX: u64 = 1 << 10;
 
-/// The newest format of commands that the old of two simulated versions can apply. It knows plain
-/// writes only.
+/// The newest command format of the older simulated version, which only supports plain writes.
 pub const OLD_FORMAT: u32 = Store::FORMAT;
 const NEW_FORMAT: u32 = OLD_FORMAT + 1;
 
@@ -97,7 +96,7 @@ impl Drop for Process {
     }
 }
 
-/// A process that works this often without any time passing has lost itself in a loop.
+/// A process that is polled this often without any time passing is in a busy loop.
 const TURNS_MAX: u64 = 200_000;
 
 /// Pauses the tasks of a process while it is frozen, and stops them when the disk loses power or
@@ -159,7 +158,7 @@ impl<F: Future> Future for GatedTask<F> {
         }
         this.thawed = None;
         if this.gate.is_looping() {
-            lock(&this.world).oracle.fail(format!("host {} works without end at one instant", this.id));
+            lock(&this.world).oracle.fail(format!("host {} is in a busy loop", this.id));
         }
         // Time only passes while no task runs, and only then does the run notice the failure.
         if this.gate.failed.load(Ordering::Relaxed) {
@@ -283,7 +282,7 @@ impl World {
     fn replay(&mut self, id: u64, data_dir: &DataDir, opened: &Opened<Store>) -> Result<(), wal::Error> {
         let Opened { recovered, meta, .. } = opened;
         let entries = recovered.entries.read().collect::<Result<Vec<_>, _>>()?;
-        self.oracle.recovered(id, recovered.compacted.map_or(cluster::BOOTSTRAP.term, |(_, term)| term), &entries);
+        self.oracle.recovered(id, recovered.compacted.unwrap_or(cluster::BOOTSTRAP).term, &entries);
         self.oracle.starts(id, meta.index);
         let mut replay = Replay::new(id, recovered, meta, 0, data_dir.policy.clone());
         for entry in entries {
@@ -321,7 +320,7 @@ impl World {
         });
     }
 
-    /// Handles the end of a node. It is legal only if a request or a fault explains it.
+    /// Handles a node's exit. It is legal only if a request or a fault explains it.
     fn ended(&mut self, id: u64, generation: u64, outcome: Result<(), node::Stopped>) {
         // Ignore the errors that a power cut causes.
         if self.process(id, generation).is_none() || self.hosts[&id].disk.has_stopped() {
@@ -352,7 +351,7 @@ impl World {
             Err(_) => false,
         };
         if !expected {
-            self.oracle.fail(format!("node {id} ended although nothing was wrong: {text}"));
+            self.oracle.fail(format!("node {id} stopped unexpectedly: {text}"));
         }
         if let Err(node::Stopped::Wal(_) | node::Stopped::ServiceGone(_)) = outcome {
             let pause = self.rng.u64(500..5000);
@@ -402,7 +401,7 @@ async fn check_commits(
         }
         let lag = {
             let mut world = lock(&world);
-            // Most batches are applied at once.
+            // Most batches are applied immediately.
             let max = if world.store_lag_millis > 0 && world.rng.u32(0..20) == 0 { world.store_lag_millis } else { 0 };
             world.rng.u64(0..=max)
         };
@@ -444,7 +443,7 @@ async fn write_log(
             }
             continue;
         }
-        // The disk needs this time before and after it does the work.
+        // Disk latency, split into the time before and after the write takes effect.
         let (before, after) = {
             let mut world = lock(&world);
             let sync_millis = world.hosts[&id].sync_millis;
@@ -457,13 +456,13 @@ async fn write_log(
             (before, total - before)
         };
         pause(before).await;
-        answers(&mut hung).await;
+        wait_for_disk(&mut hung).await;
         let is_open = log_thread.turn();
         if is_open {
             log_thread.prepare_spare(retry);
             pause(after).await;
         }
-        answers(&mut hung).await;
+        wait_for_disk(&mut hung).await;
         while let Ok(event) = completed.try_recv() {
             // The node may have ended.
             wal_events.send(event).ok();
@@ -475,7 +474,7 @@ async fn write_log(
 }
 
 /// Waits while the disk hangs.
-async fn answers(hung: &mut watch::Receiver<bool>) {
+async fn wait_for_disk(hung: &mut watch::Receiver<bool>) {
     hung.wait_for(|hung| !hung).await.expect("the host outlives its processes");
 }
 

@@ -1,6 +1,5 @@
-//! Demands progress during the faults: a majority of healthy, connected members must accept
-//! writes, whatever happens to the others. After the faults, writes must go on while all disks are
-//! slow.
+//! Checks liveness. During the faults, a healthy, connected majority must accept writes, whatever
+//! happens to the others. After the faults, writes must succeed while all disks are slow.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -12,7 +11,7 @@ use tokio::time::sleep;
 use crate::clients::write;
 use crate::faults;
 use crate::host::State;
-use crate::network::ANSWER_MILLIS;
+use crate::network::FORWARD_TIMEOUT_MILLIS;
 use crate::world::{Millis, Shared, World, lock, run_until};
 
 /// A majority must accept writes after it has been healthy for this time. It has to notice the loss
@@ -20,11 +19,11 @@ use crate::world::{Millis, Shared, World, lock, run_until};
 const SETTLE_MILLIS: Millis = 10_000;
 /// A majority must accept writes after it has followed one leader for this time.
 const LED_MILLIS: Millis = 1000;
-/// The longest time for a write while the leader stays.
+/// Maximum write latency under a stable leader.
 const WRITE_MILLIS_MAX: Millis = 1000;
-/// The longest time for a write, with retries, if the leader changes.
+/// Maximum write latency, including retries, if the leader changes.
 const ELECTION_MILLIS_MAX: Millis = 8000;
-/// Pause of a client before it tries again.
+/// Delay before a client retries.
 const RETRY: Duration = Duration::from_millis(50);
 /// Pause between two checks.
 const CHECK_MILLIS: Millis = 500;
@@ -32,10 +31,10 @@ const CHECK_MILLIS: Millis = 500;
 /// requests.
 const SYNC_MILLIS_MAX: Millis = 10;
 const JITTER_MILLIS_MAX: Millis = 20;
-/// A little longer than most election time-outs. Otherwise a member whose write began later than
+/// A little longer than most election timeouts. Otherwise a member whose write began later than
 /// those of the others would seem to be slower.
 const SLOW_SYNC_MILLIS: Millis = 1100;
-/// Writes while all disks are slow, and the time for all of them.
+/// The number of writes while all disks are slow, and their total timeout.
 const SLOW_WRITES: usize = 4;
 const SLOW_WRITES_MILLIS_MAX: Millis = 30_000;
 
@@ -66,7 +65,7 @@ fn schedule_check(world: &mut World, until: Millis, led: Option<(Leadership, Mil
             _ => (leadership, now),
         });
         // Until a lost request times out, others may wait for it.
-        let waits = world.net.has_lost(&majority.processes, now.saturating_sub(ANSWER_MILLIS));
+        let waits = world.net.has_lost(&majority.processes, now.saturating_sub(FORWARD_TIMEOUT_MILLIS));
         let is_led = led.is_some_and(|(_, since)| now >= since + LED_MILLIS);
         if is_led && !waits || now >= majority.since + SETTLE_MILLIS {
             demand_write(world, majority);
@@ -76,7 +75,7 @@ fn schedule_check(world: &mut World, until: Millis, led: Option<(Leadership, Mil
     });
 }
 
-/// Returns the leadership that all members of the majority name, if the leader is one of them.
+/// Returns the leadership that the whole majority reports, if the leader is part of it.
 fn agreed_leadership(world: &World, majority: &Majority) -> Option<Leadership> {
     let mut named = majority.processes.keys().map(|id| leadership(world, *id));
     let first = named.next()??;
@@ -84,7 +83,7 @@ fn agreed_leadership(world: &World, majority: &Majority) -> Option<Leadership> {
     agree.then_some(first)
 }
 
-/// Returns the leadership that a host names, if its process is running.
+/// Returns the leadership that a host reports, if its process is running.
 fn leadership(world: &World, id: u64) -> Option<Leadership> {
     Some(world.hosts[&id].process.as_ref()?.service.leadership())
 }
@@ -108,7 +107,7 @@ fn demand_write(world: &mut World, majority: Majority) {
     let store_lag = 2 * world.store_lag_millis;
     let has_leader = before.is_some_and(|before| majority.processes.contains_key(&before.leader));
     // Returns whether the client can stop.
-    let judge = move |world: &mut World, outcome: Result<(), Error>| {
+    let check = move |world: &mut World, outcome: Result<(), Error>| {
         update_majority(world);
         let took = world.now() - began;
         let limit = match has_leader && before == leadership(world, id) {
@@ -128,7 +127,7 @@ fn demand_write(world: &mut World, majority: Majority) {
         loop {
             let value = format!("progress.{}", lock(&shared).now()).into();
             let outcome = write(&shared, 2_000_000 + began, id, b"progress".to_vec(), value).await;
-            if judge(&mut lock(&shared), outcome) {
+            if check(&mut lock(&shared), outcome) {
                 return;
             }
             sleep(RETRY).await;
@@ -136,7 +135,7 @@ fn demand_write(world: &mut World, majority: Majority) {
     });
 }
 
-/// Makes all disks equally slow. No other leader would be faster, so the present one must stay, and
+/// Makes all disks equally slow. No other leader would be faster, so the current one must stay, and
 /// writes must succeed.
 pub async fn check_slow_disks(world: &Shared, sync_millis: Millis) {
     let set_disks = |millis| lock(world).hosts.values_mut().for_each(|host| host.sync_millis = millis);
@@ -173,7 +172,7 @@ pub async fn check_slow_disks(world: &Shared, sync_millis: Millis) {
 
 /// Returns the largest healthy majority.
 fn find_majority(world: &World) -> Option<BTreeMap<u64, u64>> {
-    let healthy: Vec<(u64, u64)> = world
+    let healthy: Vec<_> = world
         .oracle
         .voters()
         .iter()
@@ -201,7 +200,7 @@ fn is_majority(world: &World, processes: &BTreeMap<u64, u64>) -> bool {
 fn is_healthy(world: &World, id: u64, generation: u64) -> bool {
     let host = &world.hosts[&id];
     let runs = world.process(id, generation).is_some_and(|process| !process.gate.is_frozen() && !process.stopping);
-    let has_space = !host.disk.is_short() && host.snapshot_waits_until <= world.now();
+    let has_space = !host.disk.has_capacity_limit() && host.snapshot_waits_until <= world.now();
     let disk_works = !host.disk_fault && has_space && !host.disk.has_stopped() && !*host.hung.borrow();
     let is_fast = host.sync_millis <= SYNC_MILLIS_MAX && host.syncs_until <= world.now() + SYNC_MILLIS_MAX;
     let is_fast = is_fast && !world.net.slow.contains_key(&id);

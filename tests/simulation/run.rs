@@ -1,4 +1,4 @@
-//! Runs one seed, from its parameters to its [`Outcome`], or many seeds.
+//! Runs one seed, from its parameters to its [`RunResult`], or many seeds.
 
 use std::fmt::Write as _;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -21,7 +21,7 @@ const RECOVERY_MILLIS_MAX: Millis = 60_000;
 
 /// The result of a run.
 #[derive(Debug)]
-pub struct Outcome {
+pub struct RunResult {
     pub failure: Option<String>,
     pub events: Vec<String>,
     pub digest: u64,
@@ -31,8 +31,8 @@ pub struct Outcome {
     pub terms: usize,
 }
 
-impl Outcome {
-    /// Returns the last events, the failure and the command that repeats the run.
+impl RunResult {
+    /// Returns the last events, the failure and the command that reproduces the run.
     pub fn report(&self, seed: u64, fault_millis: Millis) -> String {
         let mut text = String::new();
         for line in self.events.iter().rev().take(60).rev() {
@@ -40,7 +40,7 @@ impl Outcome {
         }
         let failure = self.failure.as_deref().unwrap_or("no failure");
         let seconds = fault_millis / 1000;
-        write!(text, "seed {seed}: {failure}\nRepeat it: scripts/simulate --seconds {seconds} {seed}")
+        write!(text, "seed {seed}: {failure}\nReproduce it: scripts/simulate --seconds {seconds} {seed}")
             .expect("writing to a String succeeds");
         text
     }
@@ -59,7 +59,7 @@ impl Outcome {
 
 /// Runs one seed on this thread. Faults are injected for `fault_millis`, then the cluster must
 /// recover. `keep_events` keeps the text of all events for the report.
-pub fn run(seed: u64, fault_millis: Millis, keep_events: bool) -> Outcome {
+pub fn run(seed: u64, fault_millis: Millis, keep_events: bool) -> RunResult {
     raftkv_log::blocking::in_place();
     panics::keep();
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build();
@@ -152,8 +152,8 @@ pub async fn check_recovery(world: &Shared, keys: u64) {
     }
 }
 
-/// Writes and reads at every member. Then checks that all have applied the same entries, that their
-/// queues are empty, and that they have deleted what they need no more.
+/// Writes and reads at every member. Then checks that all have applied the same entries, emptied
+/// their queues, and deleted obsolete files.
 async fn try_all_members(world: Shared, keys: u64) -> Result<(), String> {
     let expected: Vec<u64> = faults::expected(&lock(&world)).into_iter().collect();
     let old = lock(&world).hosts.values().find(|host| host.is_old && host.process.is_some()).map(|host| host.id);
@@ -173,7 +173,7 @@ async fn try_all_members(world: Shared, keys: u64) -> Result<(), String> {
         let value = format!("last.{id}.{}", lock(&world).now());
         write(&world, 1_000_000 + id, *id, b"key0".to_vec(), value.into())
             .await
-            .map_err(|error| format!("host {id} refuses a write: {error}"))?;
+            .map_err(|error| format!("host {id} rejects a write: {error}"))?;
     }
     faults::check_members(&lock(&world))?;
     for id in &expected {
@@ -181,7 +181,7 @@ async fn try_all_members(world: Shared, keys: u64) -> Result<(), String> {
             let key = format!("key{key}").into_bytes();
             read(&world, 1_000_000 + id, *id, key, Consistency::Linearizable)
                 .await
-                .map_err(|error| format!("host {id} refuses a read: {error}"))?;
+                .map_err(|error| format!("host {id} rejects a read: {error}"))?;
         }
     }
     let mut members: Option<Vec<(Member, bool, Profile)>> = None;
@@ -194,7 +194,7 @@ async fn try_all_members(world: Shared, keys: u64) -> Result<(), String> {
             return Err(format!("host {id} has requests in its queues: {:?}", status.node.queues));
         }
         if status.node.wal.full || status.node.wal.queued_bytes > 0 {
-            return Err(format!("the log of host {id} does not take appends: {:?}", status.node.wal));
+            return Err(format!("the log of host {id} does not accept appends: {:?}", status.node.wal));
         }
         let listed = status.node.members.into_iter();
         let listed: Vec<_> =
@@ -228,8 +228,8 @@ async fn try_all_members(world: Shared, keys: u64) -> Result<(), String> {
     costs::check_disks(&lock(&world))
 }
 
-/// Checks the history of the clients and returns the result of the run.
-fn outcome(world: &Shared) -> Outcome {
+/// Checks the client history and returns the result of the run.
+fn outcome(world: &Shared) -> RunResult {
     let mut world = lock(world);
     let open = std::mem::take(&mut world.open);
     open.into_values().for_each(|operation| world.history.push(operation));
@@ -240,7 +240,7 @@ fn outcome(world: &Shared) -> Outcome {
         world.oracle.fail(text);
     }
     let hosts = std::mem::take(&mut world.hosts);
-    let outcome = Outcome {
+    let outcome = RunResult {
         failure: world.oracle.failure().map(str::to_owned),
         events: world.events.take().unwrap_or_default(),
         digest: world.digest(),
@@ -268,8 +268,8 @@ pub struct Batch {
     pub print_digests: bool,
 }
 
-/// Runs the seeds of a batch and prints the progress. At the end it repeats the first failed seed
-/// and panics with its report.
+/// Runs a batch of seeds and prints the progress. Finally reruns the first failed seed and panics
+/// with its report.
 pub fn run_batch(batch: &Batch) {
     let Batch { first_seed, threads, fault_millis, .. } = *batch;
     let (next, done, simulated, operations) =

@@ -25,9 +25,9 @@ const RECORD: &str = "RAFTKV_RECORD_SCRIPTS";
 
 /// Runs all scripts. Panics with the differences, or records the new output if [`RECORD`] is set.
 pub fn check_all() {
-    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/simulation/scripts");
-    let entries = fs::read_dir(&dir).expect("read the directory of scripts");
-    let mut files: Vec<_> = entries.map(|entry| entry.expect("read the directory of scripts").path()).collect();
+    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("scripts");
+    let entries = fs::read_dir(&dir).expect("read the scripts directory");
+    let mut files: Vec<_> = entries.map(|entry| entry.expect("read the scripts directory").path()).collect();
     files.sort();
     assert!(!files.is_empty(), "no scripts in {}", dir.display());
     let mut failures = Vec::new();
@@ -129,7 +129,7 @@ fn wrong_output_and_commands_are_reported() {
     let changed = difference("> a\none\n> b\nfour\n", "> a\ntwo\nthree\n> b\nfour\n");
     assert_eq!(changed, "  > a\n- one\n+ two\n+ three\n  > b\n  four");
 
-    let refused = |script: &str| run_script(script).1.expect_err(script);
-    assert!(refused("> cluster 1\n> put 1 a one\n").contains("the last command must be: agree"));
-    assert!(refused("> cluster 1\n> teleport 1\n> agree\n").contains("unknown command"));
+    let error = |script: &str| run_script(script).1.expect_err(script);
+    assert!(error("> cluster 1\n> put 1 a one\n").contains("the last command must be: agree"));
+    assert!(error("> cluster 1\n> teleport 1\n> agree\n").contains("unknown command"));
 }

@@ -1,4 +1,4 @@
-//! The settings of a simulated process. An operator may change them between two starts.
+//! The settings of a simulated process. An operator may change them across restarts.
 
 use std::time::Duration;
 

@@ -1,18 +1,18 @@
-//! A host that receives only some bytes a second.
+//! A link with limited bandwidth.
 
 use protobuf::Message as _;
 use raft::eraftpb::{Message, MessageType};
 
 use crate::world::Millis;
 
-/// Bytes that wait for the link, as in the outbox of the transport. Further entries are dropped.
-/// Messages hold up to 1 KiB of entries here, and 1 MiB outside of the simulation.
+/// Queue limit, as in the transport's outbox. Further entries are dropped. Messages hold up to 1
+/// KiB of entries here, and 1 MiB in production.
 const QUEUED_BYTES_MAX: u64 = 32 << 10;
 
 #[derive(Debug, Clone)]
 pub struct SlowLink {
     bytes_per_second: u64,
-    /// The time at which everything that waits has been sent.
+    /// The time at which the queue will be drained.
     is_free_at: Millis,
 }
 
@@ -21,7 +21,7 @@ impl SlowLink {
         SlowLink { bytes_per_second, is_free_at: 0 }
     }
 
-    /// Queues a message. Returns the time until it has been sent, or `None` if there is no room.
+    /// Queues a message. Returns its transmission delay, or `None` if the queue is full.
     ///
     /// Small messages overtake entries, as in the transport.
     pub fn queue(&mut self, message: &Message, now: Millis) -> Option<Millis> {

@@ -19,7 +19,7 @@ use xxhash_rust::xxh3::Xxh3;
 
 use crate::history::{History, Operation};
 use crate::host::Host;
-use crate::network::Network;
+use crate::network::{Link, Network};
 use crate::oracle::Oracle;
 use crate::progress::Majority;
 use crate::settings::Settings;
@@ -27,7 +27,7 @@ use crate::settings::Settings;
 /// Milliseconds, or the time since the start of the world in milliseconds.
 pub type Millis = u64;
 
-/// All simulated clients.
+/// The caller identity of all simulated clients.
 pub const CALLER: Caller =
     Caller { protocol: "simulation", address: SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 1) };
 
@@ -50,9 +50,9 @@ pub struct World {
     pub scripted: bool,
     /// The settings of the next process of every host.
     pub settings: Settings,
-    /// Each process gets other settings than the one before it.
+    /// Each restart uses new random settings.
     pub settings_vary: bool,
-    /// The cluster was founded by an older version of raftkv, and some members still run it.
+    /// An older version of raftkv bootstrapped the cluster, and some members still run it.
     pub has_old_versions: bool,
     /// A store applies a batch of entries up to this much later than its node publishes them.
     pub store_lag_millis: Millis,
@@ -60,20 +60,20 @@ pub struct World {
     /// Members that a client asked to remove. The value is true if several requests, or one with an
     /// unknown outcome, may remove the member.
     pub removals: BTreeMap<u64, bool>,
-    /// Pairs of members where the first has recorded the data directory of the second.
-    pub witnesses: BTreeSet<(u64, u64)>,
+    /// Links whose receiver has recorded the sender's directory ID.
+    pub witnesses: BTreeSet<Link>,
     /// Members whose addition was acknowledged.
     pub added: BTreeSet<u64>,
     /// Members whose removal was acknowledged.
     pub removed: BTreeSet<u64>,
     pub net: Network,
-    /// The identity of the store, as the first member has learned it.
-    pub store: Option<ClusterId>,
+    /// The cluster ID, from the first member that learned it.
+    pub cluster_id: Option<ClusterId>,
     pub oracle: Oracle,
     pub history: History,
-    /// All hosts are paused since this time.
+    /// The start of the current cluster-wide pause.
     pub paused_since: Option<Millis>,
-    /// The time that all hosts were paused together, as far as it must not count for leases.
+    /// Total time in cluster-wide pauses that must not count against leases.
     pub paused_millis: Millis,
     /// All faults were repaired, and no new ones may occur.
     pub are_faults_over: bool,
@@ -110,7 +110,7 @@ impl World {
                 added: BTreeSet::new(),
                 removed: BTreeSet::new(),
                 net: Network::default(),
-                store: None,
+                cluster_id: None,
                 oracle: Oracle::new(window_size() as u64),
                 history: History::new(),
                 paused_since: None,
@@ -129,7 +129,7 @@ impl World {
         self.started.elapsed().as_millis() as Millis
     }
 
-    /// Returns a unique number that increases with time, for the history of the clients.
+    /// Returns a unique, increasing timestamp for the client history.
     pub fn instant(&mut self) -> u64 {
         self.sequence += 1;
         (self.now() << 32) + self.sequence
@@ -150,7 +150,7 @@ impl World {
         }
     }
 
-    /// Schedules a part of a fault. It is dropped if all faults are repaired before.
+    /// Schedules one step of a fault. It is skipped if the faults are repaired first.
     pub fn during_faults(&mut self, delay: Millis, action: impl FnOnce(&mut World) + Send + 'static) {
         self.after(delay, move |world| {
             if !world.are_faults_over {

@@ -1,5 +1,5 @@
 //! What every connection needs, whatever its protocol: the address, the requests, the counters, and
-//! the rules for when to connect again.
+//! the rules for when to reconnect.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -67,7 +67,7 @@ impl ConnectionContext {
         self.stats.borrow().last_success.unwrap_or(source.timeline().measured_from) + self.timeout
     }
 
-    /// Returns whether to connect again after `failure`. If not, counts the operations that were
+    /// Returns whether to reconnect after `failure`. If not, counts the operations that were
     /// due and never sent.
     ///
     /// A failed attempt to connect counts as a failure. A connection that breaks does not: its
@@ -92,7 +92,7 @@ impl ConnectionContext {
     }
 }
 
-/// The delay before each attempt to connect again. It grows, so that many connections do not keep a
+/// The delay before each attempt to reconnect. It grows, so that many connections do not keep a
 /// server from starting.
 #[derive(Debug)]
 pub struct Backoff(Duration);

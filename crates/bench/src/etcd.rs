@@ -23,7 +23,7 @@ use super::stats::{Failure, Success};
 /// HTTP/2's flow-control window.
 const WINDOW_BYTES: u32 = 16 << 20;
 
-/// Runs a client for each source. Connects again when the connection breaks.
+/// Runs a client for each source. Reconnects when the connection breaks.
 pub async fn run(context: ConnectionContext, mut sources: Vec<Source>, stream: TcpStream) {
     let (mut stream, mut backoff) = (Some(stream), Backoff::new());
     loop {
@@ -87,7 +87,7 @@ async fn run_client(
             Next::WaitUntil(instant) => {
                 tokio::select! {
                     () = context.timer.sleep_until(instant) => continue,
-                    // The clients connect again together, so the others wait for this client to
+                    // The clients reconnect together, so the others wait for this client to
                     // return.
                     () = connection.closed.cancelled() => return Err(Failure::Broken),
                 }
@@ -98,8 +98,8 @@ async fn run_client(
         let message = Bytes::copy_from_slice(&body);
         let call = call(&mut connection.requests, heads.get(operation.kind), message, &operation);
         let outcome = tokio::time::timeout(context.timeout, call).await.unwrap_or(Err(Failure::TimedOut));
-        let answered = Instant::now();
-        context.record(source, operation, now, answered, outcome);
+        let completed = Instant::now();
+        context.record(source, operation, now, completed, outcome);
         match outcome {
             Err(Failure::Broken) => return Err(Failure::Broken),
             // No client had a response since this call began, so the server is probably gone.
@@ -109,7 +109,7 @@ async fn run_client(
             }
             // The server still responds to other clients, so the connection stays open.
             Err(Failure::TimedOut) => {}
-            Ok(_) | Err(_) => connection.last_response.set(answered),
+            Ok(_) | Err(_) => connection.last_response.set(completed),
         }
     }
 }
@@ -343,7 +343,7 @@ mod tests {
     }
 
     #[test]
-    fn grpc_status_that_is_no_number_is_malformed() {
+    fn non_numeric_grpc_status_is_malformed() {
         let headers = |value| HeaderMap::from_iter([("grpc-status".parse().unwrap(), value)]);
         assert_eq!(grpc_status(&HeaderMap::new()), Ok(None));
         assert_eq!(grpc_status(&headers("14".parse().unwrap())), Ok(Some(14)));

@@ -23,7 +23,7 @@ const READ_BYTES_MIN: usize = 16 << 10;
 /// No further request is added to the output while the server has this much left to read.
 const UNWRITTEN_BYTES_MAX: usize = 1 << 20;
 
-/// Sends the operations of `source`. Connects again when the connection breaks.
+/// Sends the operations of `source`. Reconnects when the connection breaks.
 pub async fn run(context: ConnectionContext, mut source: Source, stream: TcpStream) {
     let (mut stream, mut backoff) = (Some(stream), Backoff::new());
     loop {

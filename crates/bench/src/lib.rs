@@ -3,14 +3,13 @@
 //! same load on etcd or on a plain HTTP server.
 //!
 //! Each `worker` thread runs many connections. `source` says which operation comes next, and when.
-//! `http1` and `etcd` send it. `stats` counts the outcomes, and `report` and `plot` present them.
+//! `http1` and `etcd` send it. `stats` counts the outcomes, and `report` presents them.
 
 mod context;
 mod etcd;
 mod http1;
 mod keys;
 mod output;
-mod plot;
 mod report;
 mod response;
 mod schedule;
@@ -35,7 +34,7 @@ use tracing::debug;
 
 pub use self::keys::Distribution;
 use self::keys::KeyChooser;
-pub use self::output::{Format, Output, main};
+pub use self::output::{Format, Output};
 pub use self::report::Report;
 pub use self::schedule::Arrivals;
 use self::schedule::Timeline;
@@ -48,11 +47,13 @@ use self::worker::Worker;
 /// Longer than any run. Used when only the number of operations ends the run.
 const UNLIMITED: Duration = Duration::from_secs(30 * 24 * 3600);
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
+/// macOS reports no hard limit on open files, but may reject a soft limit above this.
+const MACOS_OPEN_MAX: u64 = 10_240;
 
 /// The settings of a run.
 #[derive(Debug, Clone)]
-pub struct Plan {
-    /// `HOST:PORT` of each server. Connections are assigned to them in turn.
+pub struct Settings {
+    /// `HOST:PORT` of each server. Connections are assigned to them round-robin.
     pub endpoints: Vec<String>,
     pub protocol: Protocol,
     pub connections: usize,
@@ -88,7 +89,7 @@ pub enum Protocol {
     Etcd,
     /// etcd's gateway, which translates HTTP and JSON to gRPC.
     EtcdJson,
-    /// Any HTTP server that answers raftkv's requests with 2xx.
+    /// Any HTTP server that responds to raftkv's requests with 2xx.
     Plain,
 }
 
@@ -109,40 +110,41 @@ pub enum Error {
     Start(#[from] io::Error),
 }
 
-/// Runs `plan`, starting with its preload. Shows the progress if stderr is a terminal.
-pub fn run(plan: &Plan) -> Result<Report, Error> {
+/// Runs a benchmark, starting with its preload. Shows the progress if stderr is a terminal.
+pub fn run(settings: &Settings) -> Result<Report, Error> {
     raise_open_files_limit();
-    for endpoint in &plan.endpoints {
+    for endpoint in &settings.endpoints {
         check_reachable(endpoint)
             .map_err(|error| Error::Unreachable { endpoint: endpoint.clone(), why: error.to_string() })?;
     }
-    if plan.preload {
-        let preload = Plan {
+    if settings.preload {
+        let preload = Settings {
             rate: None,
             reads_percent: 0,
             distribution: Distribution::Sequential,
             duration: None,
             warm_up: Duration::ZERO,
-            stop_after: Some(plan.keys),
+            stop_after: Some(settings.keys),
             preload: false,
-            ..plan.clone()
+            ..settings.clone()
         };
         let stats = run_load(&preload, "preload", true)?.stats;
-        let (written, keys) = (stats.writes.len(), plan.keys);
+        let (written, keys) = (stats.writes.len(), settings.keys);
         if written < keys {
             return Err(Error::Preload { written, keys, failures: report::failures_line(&stats.failures) });
         }
     }
-    Ok(Report::new(plan, &run_load(plan, "load", false)?))
+    Ok(Report::new(settings, &run_load(settings, "load", false)?))
 }
 
 /// Raises the soft limit to the hard limit. Each connection is an open file, and a shell's soft
 /// limit is often 1024.
 fn raise_open_files_limit() {
     let limit = getrlimit(Resource::Nofile);
-    if let Err(error) = setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit }) {
+    let raised = limit.maximum.or(limit.current.map(|current| current.max(MACOS_OPEN_MAX)));
+    if let Err(error) = setrlimit(Resource::Nofile, Rlimit { current: raised, ..limit }) {
         // A run that needs more files fails with `Failure::Exhausted`.
-        debug!(%error, "cannot raise the limit of open files");
+        debug!(%error, "cannot raise the open file limit");
     }
 }
 
@@ -168,32 +170,33 @@ struct FinishedLoad {
 }
 
 /// Starts the workers, lets them begin at the same time, and waits until they end.
-fn run_load(plan: &Plan, name: &str, retry_failures: bool) -> Result<FinishedLoad, Error> {
+fn run_load(settings: &Settings, name: &str, retry_failures: bool) -> Result<FinishedLoad, Error> {
     let load = Load {
-        keys: KeyChooser::new(plan.distribution, plan.keys),
-        reads_percent: plan.reads_percent,
-        rate: plan.rate,
-        arrivals: plan.arrivals,
-        budget: Arc::new(Budget::new(plan.stop_after)),
+        keys: KeyChooser::new(settings.distribution, settings.keys),
+        reads_percent: settings.reads_percent,
+        rate: settings.rate,
+        arrivals: settings.arrivals,
+        budget: Arc::new(Budget::new(settings.stop_after)),
         retry_failures,
-        seed: plan.seed,
+        seed: settings.seed,
     };
     // Values can be large, so all connections to a server share one copy.
-    let value = random_value(plan.value_bytes, plan.seed);
-    let templates = |host: &String| Arc::new(Templates::new(plan.protocol, plan.consistency, host, &value));
-    let templates: Vec<_> = plan.endpoints.iter().map(templates).collect();
-    let threads = plan.threads.min(plan.connections);
+    let value = random_value(settings.value_bytes, settings.seed);
+    let templates = |host: &String| Arc::new(Templates::new(settings.protocol, settings.consistency, host, &value));
+    let templates: Vec<_> = settings.endpoints.iter().map(templates).collect();
+    let threads = settings.threads.min(settings.connections);
     let progress = Arc::new(Progress::default());
     let (ready_sender, ready) = mpsc::channel();
     let (mut starts, mut handles) = (Vec::new(), Vec::new());
     for thread in 0..threads {
         let (start_sender, start) = mpsc::channel();
-        let (plan, load, progress, ready) = (plan.clone(), load.clone(), progress.clone(), ready_sender.clone());
+        let (settings, load, progress, ready) =
+            (settings.clone(), load.clone(), progress.clone(), ready_sender.clone());
         let templates = templates.clone();
         starts.push(start_sender);
         let name = format!("bench-{thread}");
         handles.push(thread::Builder::new().name(name).spawn(move || {
-            let worker = Worker { plan: &plan, load: &load, templates: &templates, thread, threads };
+            let worker = Worker { settings: &settings, load: &load, templates: &templates, thread, threads };
             worker.run(&progress, &ready, &start)
         })?);
     }
@@ -202,8 +205,8 @@ fn run_load(plan: &Plan, name: &str, retry_failures: bool) -> Result<FinishedLoa
         ready.recv().expect("each worker reports before it ends")?;
     }
     let start = Instant::now();
-    let measured_from = start + plan.warm_up;
-    let timeline = Timeline { start, measured_from, end: measured_from + plan.duration.unwrap_or(UNLIMITED) };
+    let measured_from = start + settings.warm_up;
+    let timeline = Timeline { start, measured_from, end: measured_from + settings.duration.unwrap_or(UNLIMITED) };
     let cpu_before = cpu_seconds();
     for start in starts {
         start.send(timeline).expect("each worker waits for its start");

@@ -1,4 +1,4 @@
-//! The results of a run, as the table and the JSON show them. `plot` draws them.
+//! The results of a run, as the table and the JSON show them.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -6,7 +6,7 @@ use std::fmt;
 use hdrhistogram::Histogram;
 use serde::Serialize;
 
-use super::{Arrivals, Consistency, Distribution, FinishedLoad, Plan, Protocol};
+use super::{Arrivals, Consistency, Distribution, FinishedLoad, Protocol, Settings};
 
 /// If the load generator uses a larger share of its threads' time, it may limit the result.
 const BUSY_SHARE: f64 = 0.9;
@@ -98,18 +98,18 @@ pub struct Latency {
 }
 
 impl Report {
-    pub(super) fn new(plan: &Plan, finished: &FinishedLoad) -> Self {
+    pub(super) fn new(settings: &Settings, finished: &FinishedLoad) -> Self {
         let FinishedLoad { stats, timeline, cpu_seconds, .. } = finished;
-        let seconds = measured_seconds(plan, finished);
+        let seconds = measured_seconds(settings, finished);
         let per_second = |count: u64| if seconds > 0.0 { count as f64 / seconds } else { 0.0 };
-        let clients = (plan.connections * plan.pipeline) as f64;
+        let clients = (settings.connections * settings.pipeline) as f64;
         let operation_report = |latencies: &Histogram<u64>| {
             let count = latencies.len();
             (count > 0).then(|| OperationReport {
                 count,
                 per_second: per_second(count),
                 latency: Latency::new(latencies),
-                corrected: plan
+                corrected: settings
                     .rate
                     .is_none()
                     .then(|| CorrectedLatency::new(latencies, seconds * clients / count as f64)),
@@ -117,17 +117,17 @@ impl Report {
             })
         };
         let operations = stats.writes.len() + stats.reads.len();
-        let threads = plan.threads.min(plan.connections);
-        let running = plan.warm_up.as_secs_f64() + seconds;
+        let threads = settings.threads.min(settings.connections);
+        let running = settings.warm_up.as_secs_f64() + seconds;
         Report {
-            load: LoadReport::new(plan),
+            load: LoadReport::new(settings),
             seconds,
             operations,
             operations_per_second: per_second(operations),
             writes: operation_report(&stats.writes),
             reads: operation_report(&stats.reads),
             missing: stats.not_found,
-            lateness: (plan.rate.is_some() && operations > 0).then(|| Latency::new(&stats.send_delays)),
+            lateness: (settings.rate.is_some() && operations > 0).then(|| Latency::new(&stats.send_delays)),
             failed: stats.failures.values().sum(),
             failures: stats.failures.iter().map(|(failure, count)| (failure.to_string(), *count)).collect(),
             throughput: throughput(
@@ -145,40 +145,40 @@ impl Report {
 }
 
 /// Returns the time from the end of the warm-up to the last success or failure. It is at least
-/// `plan.duration`, unless `stop_after` ended the run.
-fn measured_seconds(plan: &Plan, finished: &FinishedLoad) -> f64 {
+/// `settings.duration`, unless `stop_after` ended the run.
+fn measured_seconds(settings: &Settings, finished: &FinishedLoad) -> f64 {
     let FinishedLoad { stats, timeline, reached_stop_after, .. } = finished;
     let until_last_outcome = stats.last_outcome.map_or(0.0, |last| (last - timeline.measured_from).as_secs_f64());
-    let planned = plan.duration.filter(|_| !reached_stop_after).unwrap_or_default();
+    let planned = settings.duration.filter(|_| !reached_stop_after).unwrap_or_default();
     until_last_outcome.max(planned.as_secs_f64())
 }
 
 impl LoadReport {
-    fn new(plan: &Plan) -> Self {
+    fn new(settings: &Settings) -> Self {
         LoadReport {
-            endpoints: plan.endpoints.clone(),
-            protocol: plan.protocol,
-            connections: plan.connections,
-            pipeline: plan.pipeline,
-            rate: plan.rate,
-            arrivals: plan.rate.map(|_| match plan.arrivals {
+            endpoints: settings.endpoints.clone(),
+            protocol: settings.protocol,
+            connections: settings.connections,
+            pipeline: settings.pipeline,
+            rate: settings.rate,
+            arrivals: settings.rate.map(|_| match settings.arrivals {
                 Arrivals::Poisson => "poisson",
                 Arrivals::Fixed => "fixed",
             }),
-            reads_percent: plan.reads_percent,
-            consistency: match plan.consistency {
+            reads_percent: settings.reads_percent,
+            consistency: match settings.consistency {
                 Consistency::Linearizable => "linearizable",
                 Consistency::Stale => "stale",
             },
-            value_bytes: plan.value_bytes,
-            keys: plan.keys,
-            distribution: match plan.distribution {
+            value_bytes: settings.value_bytes,
+            keys: settings.keys,
+            distribution: match settings.distribution {
                 Distribution::Uniform => "uniform",
                 Distribution::Zipf => "zipf",
                 Distribution::Sequential => "sequential",
             },
-            warm_up_seconds: plan.warm_up.as_secs_f64(),
-            seed: plan.seed,
+            warm_up_seconds: settings.warm_up.as_secs_f64(),
+            seed: settings.seed,
         }
     }
 }
@@ -339,16 +339,16 @@ mod tests {
             let write = Operation { kind: OperationKind::Write, key: 0, due: start };
             stats.record(&write, start, after(1000), Ok(Success::Written));
             stats.record(&write, start, after(2000), Err(Failure::TimedOut));
-            let plan = Plan { duration, stop_after: Some(2), ..plan() };
-            measured_seconds(&plan, &FinishedLoad { stats, timeline, cpu_seconds: 0.0, reached_stop_after })
+            let settings = Settings { duration, stop_after: Some(2), ..settings() };
+            measured_seconds(&settings, &FinishedLoad { stats, timeline, cpu_seconds: 0.0, reached_stop_after })
         };
         assert_eq!(seconds(Some(Duration::from_secs(9)), false), 9.0);
         assert_eq!(seconds(Some(Duration::from_secs(9)), true), 2.0, "the last outcome is a failure");
         assert_eq!(seconds(None, false), 2.0);
     }
 
-    fn plan() -> Plan {
-        Plan {
+    fn settings() -> Settings {
+        Settings {
             endpoints: vec!["a:1".to_owned()],
             protocol: Protocol::Http,
             connections: 1,

@@ -1,5 +1,5 @@
-//! A parser for HTTP/1.1 responses, which can arrive pipelined or in pieces. It does not trust the
-//! server: input that is no valid response is an error, never a panic.
+//! A parser for HTTP/1.1 responses, which can arrive pipelined or fragmented. It does not trust the
+//! server: invalid input is an error, never a panic.
 
 use super::Protocol;
 use super::source::OperationKind;
@@ -58,7 +58,7 @@ impl Response {
         }))
     }
 
-    /// Returns the outcome of the operation that this response answers. `input` is the buffer that
+    /// Returns the outcome of the operation that this response is for. `input` is the buffer that
     /// was parsed.
     pub fn outcome(&self, protocol: Protocol, kind: OperationKind, input: &[u8]) -> Result<Success, Failure> {
         use OperationKind::{Read, Write};

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use super::keys::KeyChooser;
 use super::schedule::{Arrivals, Schedule, Timeline};
 
-/// The delay before a retry, so that a server that refuses requests at once is not flooded.
+/// The delay before a retry, so that a server that rejects requests immediately is not flooded.
 const RETRY_DELAY: Duration = Duration::from_millis(10);
 
 /// The operations of one client, or of one HTTP/1.1 connection.
@@ -203,7 +203,7 @@ mod tests {
     fn fixed_arrivals_after_stall_keep_their_due_times() {
         let (load, timeline) = (load(Some(100.0), Arrivals::Fixed, None), timeline());
         let mut sources: Vec<_> = (0..4).map(|index| Source::new(&load, timeline, index, 4)).collect();
-        // The first call comes after two seconds: everything due until then is sent at once.
+        // The first call comes after two seconds: everything due until then is sent immediately.
         let now = timeline.start + 2 * SECOND;
         let mut sent: Vec<_> = sources.iter_mut().flat_map(|source| drain(source, now)).collect();
         sent.sort_by_key(|operation| operation.due);
@@ -230,7 +230,7 @@ mod tests {
     }
 
     #[test]
-    fn poisson_arrivals_have_the_rate_and_its_deviation() {
+    fn poisson_arrivals_match_rate_and_deviation() {
         let (load, timeline) = (load(Some(1000.0), Arrivals::Poisson, None), timeline());
         let mut source = Source::new(&load, timeline, 0, 1);
         let sent = drain(&mut source, timeline.end);

@@ -107,7 +107,8 @@ fn etcd_json(path: &str, host: &str, tail: &str) -> Template {
     Template::new(head.as_bytes(), tail.as_bytes(), true)
 }
 
-/// Returns a gRPC body: the prefix (not compressed, length), and a message that begins with the key.
+/// Returns a gRPC body: the prefix (not compressed, length), and a message that begins with the
+/// key.
 fn grpc(message: &impl Message) -> Template {
     let length = u32::try_from(message.encoded_len()).expect("a value has at most 4 MiB");
     let bytes = [&[0], &length.to_be_bytes()[..], &message.encode_to_vec()].concat();

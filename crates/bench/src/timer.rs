@@ -59,7 +59,7 @@ struct WakerQueue {
     first_changed: Notify,
 }
 
-/// A task's place in the queue. Dropping it removes the waker.
+/// A task's entry in the queue. Dropping it removes the waker.
 struct QueueEntry<'a> {
     queue: &'a WakerQueue,
     key: (Instant, u64),

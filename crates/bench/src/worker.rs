@@ -14,10 +14,10 @@ use super::source::{Load, Source};
 use super::stats::{Failure, Progress, Stats};
 use super::template::Templates;
 use super::timer::Timer;
-use super::{Error, Plan, Protocol, etcd, http1};
+use super::{Error, Protocol, Settings, etcd, http1};
 
 pub struct Worker<'a> {
-    pub plan: &'a Plan,
+    pub settings: &'a Settings,
     pub load: &'a Load,
     /// The requests for each endpoint.
     pub templates: &'a [Arc<Templates>],
@@ -68,11 +68,11 @@ impl Worker<'_> {
 
     /// Returns the numbers of this worker's connections.
     fn connections(&self) -> impl Iterator<Item = usize> {
-        (self.thread..self.plan.connections).step_by(self.threads)
+        (self.thread..self.settings.connections).step_by(self.threads)
     }
 
     fn endpoint(&self, connection: usize) -> &str {
-        &self.plan.endpoints[connection % self.plan.endpoints.len()]
+        &self.settings.endpoints[connection % self.settings.endpoints.len()]
     }
 
     async fn connect(&self) -> Result<(Timer, Vec<TcpStream>), Error> {
@@ -81,7 +81,7 @@ impl Worker<'_> {
         for connection in self.connections() {
             let endpoint = self.endpoint(connection);
             let unreachable = |why: String| Error::Unreachable { endpoint: endpoint.to_owned(), why };
-            let connected = tokio::time::timeout(self.plan.timeout, TcpStream::connect(endpoint)).await;
+            let connected = tokio::time::timeout(self.settings.timeout, TcpStream::connect(endpoint)).await;
             let stream = connected.map_err(|_| unreachable(Failure::TimedOut.to_string()))?.map_err(|error| {
                 match Failure::from_connect(&error) {
                     Failure::Exhausted => unreachable(format!("{}: {error}", Failure::Exhausted)),
@@ -101,26 +101,26 @@ impl Worker<'_> {
         stats: &Rc<RefCell<Stats>>,
         timer: &Timer,
     ) {
-        let plan = self.plan;
+        let settings = self.settings;
         let mut connections = JoinSet::new();
         for (connection, stream) in self.connections().zip(streams) {
             let context = ConnectionContext {
-                protocol: plan.protocol,
+                protocol: settings.protocol,
                 address: self.endpoint(connection).to_owned(),
-                templates: self.templates[connection % plan.endpoints.len()].clone(),
-                pipeline: plan.pipeline,
-                timeout: plan.timeout,
-                has_duration: plan.duration.is_some(),
+                templates: self.templates[connection % settings.endpoints.len()].clone(),
+                pipeline: settings.pipeline,
+                timeout: settings.timeout,
+                has_duration: settings.duration.is_some(),
                 stats: stats.clone(),
                 timer: timer.clone(),
             };
-            if plan.protocol == Protocol::Etcd {
-                let clients = connection * plan.pipeline..(connection + 1) * plan.pipeline;
-                let total = plan.connections * plan.pipeline;
+            if settings.protocol == Protocol::Etcd {
+                let clients = connection * settings.pipeline..(connection + 1) * settings.pipeline;
+                let total = settings.connections * settings.pipeline;
                 let sources = clients.map(|client| Source::new(self.load, timeline, client, total)).collect();
                 connections.spawn_local(etcd::run(context, sources, stream));
             } else {
-                let source = Source::new(self.load, timeline, connection, plan.connections);
+                let source = Source::new(self.load, timeline, connection, settings.connections);
                 connections.spawn_local(http1::run(context, source, stream));
             }
         }

@@ -1,4 +1,4 @@
-//! Receives a backup of the whole store.
+//! Downloads a backup of the store.
 
 use std::time::Duration;
 
@@ -8,39 +8,35 @@ use hyper::Method;
 use hyper::body::Incoming;
 use tokio::time::{Instant, timeout};
 
-use crate::http::{Client, Error, Request, check};
+use crate::http::{Client, Error, Request};
 
-/// A member that sends nothing for this long is given up.
-const SILENCE_MAX: Duration = Duration::from_secs(30);
+/// The download fails if the member sends nothing for this long.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// A backup that arrives. It is complete once [`Backup::next`] returns `None`.
+/// A backup download. It is complete once [`Backup::next`] returns `None`.
 #[derive(Debug)]
 pub struct Backup {
     /// The backup has all writes up to this revision, and perhaps later ones.
     pub revision: u64,
-    /// About how many bytes will come.
+    /// The estimated size in bytes.
     pub about_bytes: Option<u64>,
     body: Incoming,
 }
 
 impl Client {
-    /// Asks one member after the other for a backup, until one sends it.
+    /// Requests a backup from each member in turn, until one sends it.
     pub async fn backup(&self) -> Result<Backup, Error> {
         let request = Request::new(Method::GET, "/v1/backup");
         let (first, mut last) = (self.current(), None);
         for nth in 0..self.endpoints().len() {
             let connect_by = Instant::now() + self.connect_timeout(nth);
             let opening = self.open((first + nth) % self.endpoints().len(), &request, connect_by);
-            let silent = || Err(request.not_sent("no answer in time"));
-            match timeout(SILENCE_MAX, opening).await.unwrap_or_else(|_| silent()) {
-                Ok((status, headers, body)) if status.is_success() => {
+            let silent = || Err(request.not_sent("request timed out"));
+            match timeout(IDLE_TIMEOUT, opening).await.unwrap_or_else(|_| silent()) {
+                Ok((headers, body)) => {
                     let number = |name: &str| headers.get(name)?.to_str().ok()?.parse().ok();
                     let revision = number("x-raft-revision").unwrap_or(0);
                     return Ok(Backup { revision, about_bytes: number("x-about-length"), body });
-                }
-                Ok((status, _, body)) => {
-                    let body = body.collect().await.map(|body| body.to_bytes()).unwrap_or_default();
-                    last = check(status, &body).err();
                 }
                 Err(error) => last = Some(error),
             }
@@ -52,9 +48,9 @@ impl Client {
 impl Backup {
     /// Returns the next part of the file, or `None` at its end.
     pub async fn next(&mut self) -> Result<Option<Bytes>, Error> {
-        let broken = |why: String| Error::NotApplied(format!("the backup broke off: {why}"));
+        let broken = |why: String| Error::NotApplied(format!("the backup was interrupted: {why}"));
         loop {
-            match timeout(SILENCE_MAX, self.body.frame()).await {
+            match timeout(IDLE_TIMEOUT, self.body.frame()).await {
                 Ok(None) => return Ok(None),
                 Ok(Some(Ok(frame))) => {
                     if let Ok(part) = frame.into_data() {
@@ -62,7 +58,7 @@ impl Backup {
                     }
                 }
                 Ok(Some(Err(error))) => return Err(broken(error.to_string())),
-                Err(_) => return Err(broken(format!("no data for {} s", SILENCE_MAX.as_secs()))),
+                Err(_) => return Err(broken(format!("no data for {} s", IDLE_TIMEOUT.as_secs()))),
             }
         }
     }

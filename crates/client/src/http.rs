@@ -1,4 +1,4 @@
-//! Sends requests to one member after the other until one succeeds.
+//! Sends requests, with retries and failover between members.
 
 use std::fmt::Write;
 use std::pin::pin;
@@ -17,32 +17,30 @@ use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
 use serde::de::DeserializeOwned;
 use tokio::time::{Instant, sleep, timeout_at};
 
-use crate::is_temporary;
 use crate::types::Range;
 
-/// The server keeps the answer to a write for 60 s. So a write must not be repeated for longer than
-/// half of that.
+/// The server keeps a write's result for 60 s, so retries must stop after half of that.
 const TIMEOUT_MAX: Duration = Duration::from_secs(30);
 /// Pause after each member was tried once.
 const PAUSE: Duration = Duration::from_millis(100);
-/// Time in which a connection must open before the next member is tried.
+/// How long to wait for a connection before trying the next member.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(300);
-/// Time to connect to all addresses of one host name. A lost packet costs 1 s.
-const CONNECT_TIME_MAX: Duration = Duration::from_secs(3);
+/// Timeout for all addresses of one host name together. A lost packet costs 1 s.
+const HOST_CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
 static IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
 
 /// Why a request failed.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    #[error("{0:?} is no endpoint; use a URL like http://127.0.0.1:9121")]
+    #[error("{0:?} is not a valid endpoint; use a URL like http://127.0.0.1:9121")]
     InvalidEndpoint(String),
     #[error("{0}")]
     NotFound(String),
-    /// The key was not as the condition says. Nothing was changed.
+    /// The condition did not hold. Nothing was changed.
     #[error("{0}")]
     Condition(String),
-    /// The server does not accept the request. Nothing was changed.
+    /// The server rejected the request. Nothing was changed.
     #[error("{0}")]
     Rejected(String),
     /// No member could serve the request. Nothing was changed.
@@ -55,16 +53,16 @@ pub enum Error {
 
 impl Error {
     pub(crate) fn unexpected(what: &str) -> Self {
-        Error::Unknown(format!("the server sent an answer that this client does not understand: {what}"))
+        Error::Unknown(format!("unexpected response from the server: {what}"))
     }
 }
 
-/// A client of one cluster. Clones share their connections.
+/// A client for one cluster. Clones share their connections.
 #[derive(Debug, Clone)]
 pub struct Client {
     http: legacy::Client<HttpConnector, Full<Bytes>>,
     endpoints: std::sync::Arc<[String]>,
-    /// The member that answered last.
+    /// The member that responded last.
     current: std::sync::Arc<AtomicUsize>,
     timeout: Duration,
     on_retry: fn(&Error),
@@ -80,14 +78,14 @@ pub(crate) struct Request {
     writes: bool,
 }
 
-/// An answer with a status below 300.
+/// A successful response.
 #[derive(Debug)]
-pub(crate) struct Answer {
+pub(crate) struct Response {
     headers: HeaderMap,
     pub body: Bytes,
 }
 
-impl Answer {
+impl Response {
     /// Returns the revision of the key.
     pub fn revision(&self) -> u64 {
         let etag = self.headers.get(ETAG).and_then(|etag| etag.to_str().ok()).unwrap_or_default();
@@ -133,7 +131,7 @@ impl Request {
         Request { body, ..self }
     }
 
-    /// Says that the request changes nothing, although its method is not GET.
+    /// Marks the request as read-only, although its method is not GET.
     pub fn reads(self) -> Self {
         Request { writes: false, ..self }
     }
@@ -143,15 +141,14 @@ impl Request {
         Error::NotApplied(format!("{}: {why}", if self.writes { "not applied" } else { "not read" }))
     }
 
-    /// The member may have got the request, and its answer did not arrive.
+    /// The member may have received the request, but no response arrived.
     fn lost(&self, why: String) -> Error {
         if self.writes { Error::Unknown(why) } else { self.not_sent(&why) }
     }
 }
 
 impl Client {
-    /// Returns a client for a cluster. `endpoints` are the URLs of some members, with commas between
-    /// them.
+    /// Returns a client for a cluster. `endpoints` is a comma-separated list of member URLs.
     pub fn new(endpoints: &str) -> Result<Self, Error> {
         let endpoints = endpoints.split(',').map(|endpoint| {
             let url = endpoint.trim();
@@ -163,7 +160,7 @@ impl Client {
             if is_valid { Ok(url) } else { Err(Error::InvalidEndpoint(endpoint.to_owned())) }
         });
         let mut connector = HttpConnector::new();
-        connector.set_connect_timeout(Some(CONNECT_TIME_MAX));
+        connector.set_connect_timeout(Some(HOST_CONNECT_TIMEOUT));
         Ok(Client {
             http: legacy::Client::builder(TokioExecutor::new()).build(connector),
             endpoints: endpoints.collect::<Result<_, _>>()?,
@@ -173,18 +170,19 @@ impl Client {
         })
     }
 
-    /// Sets the time for each request with all its repeats, at most 30 s.
+    /// Sets the request timeout, including retries. The maximum is 30 s.
     pub fn timeout(self, timeout: Duration) -> Self {
         Client { timeout: timeout.min(TIMEOUT_MAX), ..self }
     }
 
-    /// Calls `tell` when all members have failed and the client goes on trying, once for each request
-    /// or outage.
-    pub fn on_retry(self, tell: fn(&Error)) -> Self {
-        Client { on_retry: tell, ..self }
+    /// Calls `callback` when all members have failed and the client keeps retrying, once per
+    /// request or outage.
+    pub fn on_retry(self, callback: fn(&Error)) -> Self {
+        Client { on_retry: callback, ..self }
     }
 
-    /// Reports the error after one failed attempt at each endpoint. `attempts` have failed in a row.
+    /// Reports the error after one failed attempt at each endpoint. `attempts` have failed in a
+    /// row.
     pub(crate) fn report(&self, attempts: usize, error: &Error) {
         if attempts == self.endpoints.len() {
             (self.on_retry)(error);
@@ -195,20 +193,20 @@ impl Client {
         &self.endpoints
     }
 
-    /// Sends a request until a member answers it.
-    pub(crate) async fn send(&self, mut request: Request) -> Result<Answer, Error> {
+    /// Retries a request until a member serves it or the timeout expires.
+    pub(crate) async fn send(&self, mut request: Request) -> Result<Response, Error> {
         let deadline = Instant::now() + self.timeout;
         if request.writes {
             request.headers.insert(&IDEMPOTENCY_KEY, random_key()?);
         }
         let first = self.current();
-        // A member that hangs must not use up the time of the others.
+        // A hung member must not use up the whole timeout.
         let share = self.timeout / self.endpoints.len() as u32;
-        let (mut last, mut unknown) = (request.not_sent("no answer in time"), None);
+        let (mut last, mut unknown) = (request.not_sent("request timed out"), None);
         for nth in 0.. {
             let at = (first + nth) % self.endpoints.len();
-            let deadline_of_member = deadline.min(Instant::now() + share);
-            let outcome = self.attempt(at, &request, self.connect_timeout(nth), deadline_of_member).await;
+            let attempt_deadline = deadline.min(Instant::now() + share);
+            let outcome = self.attempt(at, &request, self.connect_timeout(nth), attempt_deadline).await;
             match &outcome {
                 Err(error @ (Error::NotApplied(_) | Error::Unknown(_))) if Instant::now() < deadline => {
                     self.report(nth + 1, error);
@@ -217,10 +215,10 @@ impl Client {
                 _ => self.current.store(at, Ordering::Relaxed),
             }
             match outcome {
-                Ok(answer) => return Ok(answer),
+                Ok(response) => return Ok(response),
                 Err(error @ Error::NotApplied(_)) => last = error,
                 Err(Error::Unknown(why)) => unknown = Some(why),
-                // This member may have other limits than the one that has applied the first attempt.
+                // The first attempt may have been applied by a member with different limits.
                 Err(Error::Rejected(_)) if unknown.is_some() => break,
                 Err(error) => return Err(error),
             }
@@ -236,17 +234,17 @@ impl Client {
     }
 
     /// Sends a request once, to one member.
-    pub(crate) async fn send_to(&self, endpoint: usize, request: Request) -> Result<Answer, Error> {
+    pub(crate) async fn send_to(&self, endpoint: usize, request: Request) -> Result<Response, Error> {
         self.attempt(endpoint, &request, self.timeout, Instant::now() + self.timeout).await
     }
 
-    /// Returns the member that answered last.
+    /// Returns the member that responded last.
     pub(crate) fn current(&self) -> usize {
         self.current.load(Ordering::Relaxed)
     }
 
-    /// Returns the time in which a connection must open after this number of failed attempts. It
-    /// doubles with each round, so that a slow member is reached as well.
+    /// Returns the connect timeout after `failures` attempts. It doubles with each round, so that
+    /// slow members are reached too.
     pub(crate) fn connect_timeout(&self, failures: usize) -> Duration {
         match self.endpoints.len() {
             1 => self.timeout,
@@ -260,71 +258,83 @@ impl Client {
         request: &Request,
         connect_timeout: Duration,
         deadline: Instant,
-    ) -> Result<Answer, Error> {
+    ) -> Result<Response, Error> {
         let connect_by = deadline.min(Instant::now() + connect_timeout);
-        let answer = async {
-            let (status, headers, body) = self.open(endpoint, request, connect_by).await?;
+        let response = async {
+            let (headers, body) = self.open(endpoint, request, connect_by).await?;
             let body = body.collect().await.map_err(|error| request.lost(error.to_string()))?.to_bytes();
-            check(status, &body)?;
-            Ok(Answer { headers, body })
+            Ok(Response { headers, body })
         };
-        let late = || request.lost(format!("{}: no answer in time", self.endpoints[endpoint]));
-        timeout_at(deadline, answer).await.unwrap_or_else(|_| Err(late()))
+        let late = || request.lost(format!("{}: request timed out", self.endpoints[endpoint]));
+        timeout_at(deadline, response).await.unwrap_or_else(|_| Err(late()))
     }
 
-    /// Sends a request and returns the answer before its body has arrived. Does not send it if no
-    /// connection opens until `connect_by`.
+    /// Sends a request and returns a successful response before its body arrives. Sends nothing
+    /// unless a connection opens before `connect_by`.
     pub(crate) async fn open(
         &self,
         endpoint: usize,
         request: &Request,
         connect_by: Instant,
-    ) -> Result<(StatusCode, HeaderMap, Incoming), Error> {
+    ) -> Result<(HeaderMap, Incoming), Error> {
         let url = format!("{}{}", self.endpoints[endpoint], request.target);
         let mut sent = hyper::Request::new(Full::new(request.body.clone()));
         *sent.method_mut() = request.method.clone();
-        *sent.uri_mut() = url.parse().map_err(|_| Error::Rejected(format!("{url:?} is no URL")))?;
+        *sent.uri_mut() = url.parse().map_err(|_| Error::Rejected(format!("{url:?} is not a valid URL")))?;
         *sent.headers_mut() = request.headers.clone();
         let connection = capture_connection(&mut sent);
-        let mut answer = pin!(self.http.request(sent));
-        let answer = match timeout_at(connect_by, &mut answer).await {
-            Ok(answer) => answer,
-            Err(_) if connection.connection_metadata().is_some() => answer.await,
+        let mut response = pin!(self.http.request(sent));
+        let response = match timeout_at(connect_by, &mut response).await {
+            Ok(response) => response,
+            Err(_) if connection.connection_metadata().is_some() => response.await,
             Err(_) => {
-                return Err(request.not_sent(&format!("{}: no connection in time", self.endpoints[endpoint])));
+                return Err(request.not_sent(&format!("{}: connection timed out", self.endpoints[endpoint])));
             }
         };
-        let answer = answer.map_err(|error| {
+        let response = response.map_err(|error| {
             let why = format!("{}: {}", self.endpoints[endpoint], reason(&error));
             if error.is_connect() { request.not_sent(&why) } else { request.lost(why) }
         })?;
-        let (parts, body) = answer.into_parts();
-        Ok((parts.status, parts.headers, body))
+        let (parts, body) = response.into_parts();
+        if parts.status.is_success() {
+            return Ok((parts.headers, body));
+        }
+        let body = body.collect().await.map_err(|error| request.lost(error.to_string()))?.to_bytes();
+        Err(to_error(parts.status, &body))
     }
 }
 
-/// Returns the error that an answer describes, if any.
-pub(crate) fn check(status: StatusCode, body: &[u8]) -> Result<(), Error> {
-    if status.is_success() {
-        return Ok(());
-    }
+/// Converts an error response into an [`Error`].
+fn to_error(status: StatusCode, body: &[u8]) -> Error {
     let problem: serde_json::Value = serde_json::from_slice(body).unwrap_or_default();
-    // etcd calls it a message.
+    // etcd names the field `message`.
     let why = problem["detail"]
         .as_str()
         .or(problem["message"].as_str())
         .map_or_else(|| String::from_utf8_lossy(body).trim().to_owned(), str::to_owned);
-    Err(match status {
+    match status {
         StatusCode::NOT_FOUND => Error::NotFound(why),
         StatusCode::PRECONDITION_FAILED => Error::Condition(why),
-        // The error says that itself.
+        // `Error::Unknown` adds this prefix itself.
         StatusCode::GATEWAY_TIMEOUT => Error::Unknown(why.trim_start_matches("outcome unknown: ").to_owned()),
         status if is_temporary(status) => Error::NotApplied(why),
         _ => Error::Rejected(why),
-    })
+    }
 }
 
-/// Returns the innermost cause, which says most.
+/// Returns whether a retry may succeed.
+fn is_temporary(status: StatusCode) -> bool {
+    matches!(
+        status,
+        StatusCode::SERVICE_UNAVAILABLE
+            | StatusCode::GATEWAY_TIMEOUT
+            | StatusCode::BAD_GATEWAY
+            | StatusCode::REQUEST_TIMEOUT
+            | StatusCode::INSUFFICIENT_STORAGE
+    )
+}
+
+/// Returns the root cause, which is the most specific.
 fn reason(error: &dyn std::error::Error) -> String {
     let mut cause = error;
     while let Some(source) = cause.source() {

@@ -12,9 +12,9 @@
 //! # }
 //! ```
 //!
-//! The client knows several members and uses the next one if a request fails. Each write has an
-//! `Idempotency-Key`, so a repeated write takes effect once. If the outcome is still unknown at the
-//! end, the error says so.
+//! The client fails over to the next member when a request fails. Each write has an
+//! `Idempotency-Key`, so a retried write takes effect once. If the outcome is still unknown at the
+//! timeout, the error says so.
 
 mod backup;
 mod http;
@@ -28,8 +28,8 @@ use std::pin::Pin;
 use std::time::Duration;
 
 use bytes::Bytes;
+use hyper::Method;
 use hyper::header::{IF_MATCH, IF_NONE_MATCH};
-use hyper::{Method, StatusCode};
 use serde_json::Value;
 
 pub use self::backup::Backup;
@@ -69,7 +69,7 @@ impl Put<'_> {
         self
     }
 
-    /// Deletes the key with this lease.
+    /// Attaches the key to a lease.
     pub fn lease(mut self, lease: u64) -> Self {
         self.request = self.request.parameter("lease", &lease.to_string());
         self
@@ -116,7 +116,7 @@ impl Client {
         self.read(key.as_ref(), &[("revision", &revision.to_string())]).await
     }
 
-    /// Returns the value that one member knows, which may be old.
+    /// Returns one member's local value, which may be stale.
     pub async fn get_stale(&self, key: impl AsRef<[u8]>) -> Result<Option<Found>, Error> {
         self.read(key.as_ref(), &[("consistency", "stale")]).await
     }
@@ -125,7 +125,7 @@ impl Client {
         let request = Request::key(Method::GET, key);
         let request = parameters.iter().fold(request, |request, (name, value)| request.parameter(name, value));
         match self.send(request).await {
-            Ok(answer) => Ok(Some(Found { revision: answer.revision(), value: answer.body })),
+            Ok(response) => Ok(Some(Found { revision: response.revision(), value: response.body })),
             Err(Error::NotFound(_)) => Ok(None),
             Err(error) => Err(error),
         }
@@ -142,16 +142,16 @@ impl Client {
         }
     }
 
-    /// Deletes all keys of a range at once. Returns how many there were.
+    /// Deletes a range atomically. Returns the number of deleted keys.
     pub async fn delete_range(&self, range: &Range) -> Result<u64, Error> {
-        let answer = self.send(Request::new(Method::DELETE, "/v1/kv").range(range)).await?;
-        answer.json::<Value>()?["deleted"].as_u64().ok_or_else(|| Error::unexpected("no number of deleted keys"))
+        let response = self.send(Request::new(Method::DELETE, "/v1/kv").range(range)).await?;
+        response.json::<Value>()?["deleted"].as_u64().ok_or_else(|| Error::unexpected("no number of deleted keys"))
     }
 
     /// Adds to a number, and returns the new one. A missing key counts as 0.
     pub async fn add(&self, key: impl AsRef<[u8]>, by: i64) -> Result<i64, Error> {
-        let answer = self.send(Request::key(Method::POST, key.as_ref()).parameter("add", &by.to_string())).await?;
-        let text = std::str::from_utf8(&answer.body).ok();
+        let response = self.send(Request::key(Method::POST, key.as_ref()).parameter("add", &by.to_string())).await?;
+        let text = std::str::from_utf8(&response.body).ok();
         text.and_then(|text| text.parse().ok()).ok_or_else(|| Error::unexpected("no number"))
     }
 
@@ -165,8 +165,8 @@ impl Client {
     /// Returns the number of keys in a range.
     pub async fn count(&self, range: &Range) -> Result<u64, Error> {
         let request = Request::new(Method::GET, "/v1/kv").range(range).parameter("count_only", "true");
-        let answer: Value = self.send(request).await?.json()?;
-        answer["count"].as_u64().ok_or_else(|| Error::unexpected("no count"))
+        let response: Value = self.send(request).await?.json()?;
+        response["count"].as_u64().ok_or_else(|| Error::unexpected("no count"))
     }
 
     /// Runs a transaction, in the JSON format of `POST /v1/txn`.
@@ -174,29 +174,29 @@ impl Client {
         self.send(Request::new(Method::POST, "/v1/txn").body(txn.to_string().into())).await?.json()
     }
 
-    /// Creates a lease that ends this time after its last renewal. Returns its ID.
+    /// Grants a lease that expires `ttl` after its last renewal. Returns the lease ID.
     pub async fn grant(&self, ttl: Duration) -> Result<u64, Error> {
-        let answer: Value = self.send(Request::new(Method::POST, "/v1/leases").ttl(ttl)).await?.json()?;
-        answer["lease"].as_u64().ok_or_else(|| Error::unexpected("no lease"))
+        let response: Value = self.send(Request::new(Method::POST, "/v1/leases").ttl(ttl)).await?.json()?;
+        response["lease"].as_u64().ok_or_else(|| Error::unexpected("no lease"))
     }
 
-    /// Starts the time of a lease again.
+    /// Renews a lease for its full TTL.
     pub async fn renew(&self, lease: u64) -> Result<(), Error> {
         self.send(Request::new(Method::POST, &format!("/v1/leases/{lease}"))).await.map(drop)
     }
 
-    /// Ends a lease and deletes its keys.
+    /// Revokes a lease and deletes its keys.
     pub async fn revoke(&self, lease: u64) -> Result<(), Error> {
         self.send(Request::new(Method::DELETE, &format!("/v1/leases/{lease}"))).await.map(drop)
     }
 
     /// Returns the IDs of all leases.
     pub async fn leases(&self) -> Result<Vec<u64>, Error> {
-        let answer: Value = self.send(Request::new(Method::GET, "/v1/leases")).await?.json()?;
-        serde_json::from_value(answer["leases"].clone()).map_err(|_| Error::unexpected("no list of leases"))
+        let response: Value = self.send(Request::new(Method::GET, "/v1/leases")).await?.json()?;
+        serde_json::from_value(response["leases"].clone()).map_err(|_| Error::unexpected("no list of leases"))
     }
 
-    /// Returns a lease with the time that is left and its keys.
+    /// Returns a lease with its remaining TTL and its keys.
     pub async fn lease(&self, lease: u64) -> Result<Lease, Error> {
         self.send(Request::new(Method::GET, &format!("/v1/leases/{lease}"))).await?.json()
     }
@@ -213,47 +213,49 @@ impl Client {
 
     async fn read_members(&self, consistency: &str) -> Result<Vec<Member>, Error> {
         let request = Request::new(Method::GET, "/v1/members").parameter("consistency", consistency);
-        let answer: Value = self.send(request).await?.json()?;
-        serde_json::from_value(answer["members"].clone()).map_err(|_| Error::unexpected("no list of members"))
+        let response: Value = self.send(request).await?.json()?;
+        serde_json::from_value(response["members"].clone()).map_err(|_| Error::unexpected("no list of members"))
     }
 
-    /// Adds a member at these peer URLs, with `+` between them. Returns its ID, which the cluster
-    /// chooses.
+    /// Adds a member with these `+`-separated peer URLs. Returns the ID that the cluster assigns.
     ///
     /// The member becomes a voter when it has caught up, unless it `stays_learner`.
     pub async fn add_member(&self, urls: &str, stays_learner: bool) -> Result<u64, Error> {
         let request = Request::new(Method::POST, "/v1/members").parameter("learner", &stays_learner.to_string());
-        let answer: Value = self.send(request.body(urls.to_owned().into())).await?.json()?;
-        answer["id"].as_u64().ok_or_else(|| Error::unexpected("no ID"))
+        let response: Value = self.send(request.body(urls.to_owned().into())).await?.json()?;
+        response["id"].as_u64().ok_or_else(|| Error::unexpected("no ID"))
     }
 
-    /// Changes the peer URLs of a member.
+    /// Changes a member's peer URLs. Fails with [`Error::NotFound`] if there is no such member.
     pub async fn update_member(&self, id: u64, urls: &str) -> Result<(), Error> {
         let request = Request::new(Method::PUT, &format!("/v1/members/{id}")).body(urls.to_owned().into());
-        self.send(request).await.map(drop)
+        match self.send(request.when(Condition::Exists)).await {
+            Err(Error::Condition(why)) => Err(Error::NotFound(why)),
+            result => result.map(drop),
+        }
     }
 
-    /// Removes a member, for good.
+    /// Removes a member permanently.
     pub async fn remove_member(&self, id: u64) -> Result<(), Error> {
         self.send(Request::new(Method::DELETE, &format!("/v1/members/{id}"))).await.map(drop)
     }
 
-    /// Makes a learner a voter.
+    /// Promotes a learner to a voter.
     pub async fn promote_member(&self, id: u64) -> Result<(), Error> {
         self.send(Request::new(Method::POST, &format!("/v1/members/{id}/promote"))).await.map(drop)
     }
 
-    /// Makes a voter the leader.
+    /// Transfers leadership to a voter.
     pub async fn transfer_leadership(&self, id: u64) -> Result<(), Error> {
         self.send(Request::new(Method::POST, &format!("/v1/members/{id}/lead"))).await.map(drop)
     }
 
-    /// Reads keys through the JSON gateway that etcd and raftkv have. The request is a `RangeRequest`.
+    /// Sends a `RangeRequest` to the JSON gateway of etcd or raftkv.
     pub async fn etcd_range(&self, range: &Value) -> Result<Value, Error> {
         self.send(Request::new(Method::POST, "/v3/kv/range").body(range.to_string().into()).reads()).await?.json()
     }
 
-    /// Runs a transaction through the same gateway. It may be repeated, and take effect twice.
+    /// Runs a transaction through the JSON gateway. A retry may apply it twice.
     pub async fn etcd_txn(&self, txn: &Value) -> Result<(), Error> {
         self.send(Request::new(Method::POST, "/v3/kv/txn").body(txn.to_string().into())).await.map(drop)
     }
@@ -262,16 +264,4 @@ impl Client {
     pub async fn status(&self, endpoint: usize) -> Result<Value, Error> {
         self.send_to(endpoint, Request::new(Method::GET, "/status")).await?.json()
     }
-}
-
-/// Whether another member, or a later attempt, may do better.
-fn is_temporary(status: StatusCode) -> bool {
-    matches!(
-        status,
-        StatusCode::SERVICE_UNAVAILABLE
-            | StatusCode::GATEWAY_TIMEOUT
-            | StatusCode::BAD_GATEWAY
-            | StatusCode::REQUEST_TIMEOUT
-            | StatusCode::INSUFFICIENT_STORAGE
-    )
 }

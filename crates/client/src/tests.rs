@@ -1,4 +1,4 @@
-//! What the client sends again after a connection is lost, and to which member.
+//! Retries and failover after a lost connection.
 
 use std::time::Duration;
 
@@ -11,21 +11,21 @@ use crate::{Client, Error, Range};
 
 const OK: &str = "HTTP/1.1 200 OK\r\n";
 
-/// Starts a member that takes one request on each connection and closes it after this answer. It
-/// returns the requests.
-async fn member(answers: [String; 2]) -> (Client, JoinHandle<Vec<String>>) {
+/// Starts a member that serves one request per connection with these responses. Its task returns
+/// the requests.
+async fn member(responses: [String; 2]) -> (Client, JoinHandle<Vec<String>>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let client = Client::new(&listener.local_addr().unwrap().to_string()).unwrap();
     let requests = tokio::spawn(async move {
         let mut requests = Vec::new();
-        for answer in answers {
+        for response in responses {
             let (mut connection, _) = listener.accept().await.unwrap();
             let mut request = Vec::new();
             while !request.ends_with(b"\r\n\r\n") {
                 request.push(connection.read_u8().await.unwrap());
             }
             requests.push(String::from_utf8(request).unwrap());
-            connection.write_all(answer.as_bytes()).await.unwrap();
+            connection.write_all(response.as_bytes()).await.unwrap();
         }
         requests
     });
@@ -34,7 +34,7 @@ async fn member(answers: [String; 2]) -> (Client, JoinHandle<Vec<String>>) {
 
 /// The member may have applied the first request. It recognizes the second one by its key.
 #[tokio::test]
-async fn repeated_write_has_same_idempotency_key() {
+async fn retried_write_has_same_idempotency_key() {
     let (client, requests) = member([String::new(), format!("{OK}content-length: 1\r\n\r\n5")]).await;
     assert_eq!(client.add("n", 5).await.unwrap(), 5);
     let requests = requests.await.unwrap();
@@ -67,13 +67,13 @@ async fn incomplete_event_is_dropped() {
 
 /// The member may have applied the write before it died.
 #[tokio::test]
-async fn write_without_answer_has_unknown_outcome() {
+async fn write_without_response_has_unknown_outcome() {
     let (client, _) = member([String::new(), String::new()]).await;
     let outcome = client.timeout(Duration::from_millis(300)).add("n", 5).await;
     assert!(matches!(outcome, Err(Error::Unknown(_))), "{outcome:?}");
 }
 
-/// A machine that is gone answers no packet. Here, a full queue of connections has that effect.
+/// A dead machine drops all packets. A full accept backlog has the same effect.
 #[cfg(target_os = "linux")]
 #[tokio::test]
 async fn silent_member_costs_a_third_of_a_second() {
@@ -86,30 +86,30 @@ async fn silent_member_costs_a_third_of_a_second() {
         queued.push(connected.unwrap());
     }
 
-    let answer = || format!("{OK}content-length: 1\r\nconnection: close\r\n\r\n5");
-    let (alive, requests) = member([answer(), answer()]).await;
+    let response = || format!("{OK}content-length: 1\r\nconnection: close\r\n\r\n5");
+    let (alive, requests) = member([response(), response()]).await;
     let client = Client::new(&format!("{address},{}", alive.endpoints()[0])).unwrap();
     let start = Instant::now();
     assert_eq!(client.add("n", 5).await.unwrap(), 5);
     assert!(start.elapsed() < Duration::from_secs(2), "{:?}", start.elapsed());
-    assert_eq!(client.current(), 1, "the next request starts with the member that answered");
+    assert_eq!(client.current(), 1, "the next request starts with the member that responded");
     assert_eq!(client.add("n", 5).await.unwrap(), 5);
     assert_eq!(requests.await.unwrap().len(), 2);
 
     // Without a connection, nothing was sent.
-    let hopeless = Client::new(&format!("{address},{address}")).unwrap().timeout(Duration::from_millis(900));
-    let outcome = hopeless.add("n", 5).await;
+    let unreachable = Client::new(&format!("{address},{address}")).unwrap().timeout(Duration::from_millis(900));
+    let outcome = unreachable.add("n", 5).await;
     assert!(matches!(outcome, Err(Error::NotApplied(_))), "{outcome:?}");
 
-    // With one member, there is no other to turn to: the client waits until a connection opens.
-    let patient = Client::new(&address.to_string()).unwrap();
-    let reading = tokio::spawn(async move { patient.get("k").await });
+    // With a single endpoint, the client waits until a connection opens.
+    let single = Client::new(&address.to_string()).unwrap();
+    let reading = tokio::spawn(async move { single.get("k").await });
     drop(queued);
     let found = loop {
         let (mut connection, _) = silent.accept().await.unwrap();
-        // The first connections are those of the queue, which are closed.
+        // The closed connections from the backlog come first.
         if connection.read_u8().await.is_ok() {
-            connection.write_all(answer().as_bytes()).await.unwrap();
+            connection.write_all(response().as_bytes()).await.unwrap();
             break reading.await.unwrap().unwrap();
         }
     };

@@ -1,9 +1,9 @@
-//! What requests and answers contain.
+//! Request and response types. The server serializes the generic ones with borrowed entries.
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
-use serde::{Deserialize, Deserializer};
+use serde::{Deserialize, Deserializer, Serialize};
 
 /// The value of a key, and the revision of its last write.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -12,11 +12,11 @@ pub struct Found {
     pub revision: u64,
 }
 
-/// Some of the keys.
+/// A range of keys.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Range {
     Prefix(Vec<u8>),
-    /// All keys from `start` on that are before `end`.
+    /// From `start` (inclusive) to `end` (exclusive).
     Between {
         start: Vec<u8>,
         end: Vec<u8>,
@@ -82,26 +82,27 @@ impl<'de> Deserialize<'de> for Entry {
 }
 
 /// A part of a list. All parts are from one revision.
-#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
-pub struct Page {
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Page<E = Entry> {
     pub revision: u64,
     /// The number of keys in the whole list.
     pub count: u64,
-    pub kvs: Vec<Entry>,
+    pub kvs: Vec<E>,
     /// Where the next page starts, or `None` if this is the last one.
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub cursor: Option<String>,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
-pub struct Lease {
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Lease<K = Entry> {
     pub lease: u64,
-    pub ttl_ms: u64,
     pub left_ms: u64,
-    pub keys: Vec<Entry>,
+    pub ttl_ms: u64,
+    pub keys: Vec<K>,
 }
 
 /// A member of the cluster.
-#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Member {
     pub id: u64,
     pub name: String,
@@ -111,8 +112,8 @@ pub struct Member {
     /// False for a learner.
     pub votes: bool,
     pub leads: bool,
-    /// Whether the leader has heard it lately. `None` if no leader answers.
+    /// Whether the leader has heard from it recently. `None` if no leader responds.
     pub up: Option<bool>,
-    /// Entries of the leader's log that it lacks. `None` if no leader answers.
+    /// Its lag behind the leader, in log entries. `None` if no leader responds.
     pub behind: Option<u64>,
 }

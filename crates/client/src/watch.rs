@@ -1,4 +1,4 @@
-//! Follows the changes of keys, across members and broken connections.
+//! Watches keys, and resumes on another member if the connection fails.
 
 use std::time::Duration;
 
@@ -8,11 +8,11 @@ use hyper::body::Incoming;
 use serde::Deserialize;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::http::{Client, Error, Request, check};
+use crate::http::{Client, Error, Request};
 use crate::types::{Entry, Fields, Range};
 
 /// The server sends something at least every 10 s.
-const SILENCE_MAX: Duration = Duration::from_secs(25);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(25);
 const PAUSE: Duration = Duration::from_millis(200);
 
 /// A change of one key.
@@ -26,14 +26,14 @@ pub struct Event {
 }
 
 #[derive(Deserialize)]
-struct Data {
+struct EventFields {
     revision: u64,
     #[serde(flatten)]
     fields: Fields,
     prev: Option<Entry>,
 }
 
-/// The changes of a range, in order, without a gap or a repeat.
+/// The changes to a range, in order, without gaps or duplicates.
 #[derive(Debug)]
 pub struct Watch {
     client: Client,
@@ -41,14 +41,14 @@ pub struct Watch {
     revision: Option<u64>,
     last_event_id: Option<String>,
     endpoint: usize,
-    /// Attempts to open a stream since the last one was open.
+    /// Consecutive failed attempts to open a stream.
     failures: usize,
     stream: Option<Incoming>,
     received: Vec<u8>,
 }
 
 impl Client {
-    /// Follows the changes of a range from a revision on, or from now on.
+    /// Watches a range, starting at `revision` or at the next change.
     pub fn watch(&self, range: Range, revision: Option<u64>) -> Watch {
         Watch {
             client: self.clone(),
@@ -64,7 +64,7 @@ impl Client {
 }
 
 impl Watch {
-    /// Waits for the next change. Tries other members for as long as none can be reached.
+    /// Waits for the next change. Retries indefinitely while no member is reachable.
     ///
     /// An error means that the changes since the last event are no longer known.
     pub async fn next(&mut self) -> Result<Event, Error> {
@@ -94,18 +94,10 @@ impl Watch {
             };
             let connect_by = Instant::now() + self.client.connect_timeout(self.failures);
             let opening = self.client.open(self.endpoint, &request, connect_by);
-            let opened = timeout(SILENCE_MAX, opening).await;
-            let opened = opened.unwrap_or_else(|_| Err(Error::NotApplied("no answer in time".to_owned())));
-            let outcome = match opened {
-                Ok((status, _, body)) if status.is_success() => Ok(body),
-                Ok((status, _, body)) => {
-                    let body = body.collect().await.map(|body| body.to_bytes()).unwrap_or_default();
-                    check(status, &body).map(|()| unreachable!("the status is an error"))
-                }
-                Err(error) => Err(error),
-            };
-            let body = match outcome {
-                Ok(body) => body,
+            let opened = timeout(IDLE_TIMEOUT, opening).await;
+            let opened = opened.unwrap_or_else(|_| Err(Error::NotApplied("request timed out".to_owned())));
+            let body = match opened {
+                Ok((_, body)) => body,
                 Err(error @ (Error::NotApplied(_) | Error::Unknown(_))) => {
                     self.failures += 1;
                     self.client.report(self.failures, &error);
@@ -117,7 +109,7 @@ impl Watch {
             self.stream = Some(body);
         }
         let stream = self.stream.as_mut().expect("it was just opened");
-        match timeout(SILENCE_MAX, stream.frame()).await {
+        match timeout(IDLE_TIMEOUT, stream.frame()).await {
             Ok(Some(Ok(frame))) => {
                 self.received.extend_from_slice(frame.data_ref().map_or(&[][..], |data| data));
                 Ok(true)
@@ -133,7 +125,7 @@ impl Watch {
         Some(String::from_utf8_lossy(&message).into_owned())
     }
 
-    /// Returns the change that a message tells about, if any.
+    /// Returns the event in a message, if any.
     fn read(&mut self, message: &str) -> Result<Option<Event>, Error> {
         let field = |name: &str| message.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(": "));
         if let Some(id) = field("id") {
@@ -142,7 +134,7 @@ impl Watch {
         let (kind, data) = (field("event").unwrap_or_default(), field("data").unwrap_or_default());
         match kind {
             "put" | "delete" => {
-                let Data { revision, fields, prev } =
+                let EventFields { revision, fields, prev } =
                     serde_json::from_str(data).map_err(|error| Error::unexpected(&error.to_string()))?;
                 let entry = fields.entry().ok_or_else(|| Error::unexpected("invalid base64"))?;
                 Ok(Some(Event { revision, is_delete: kind == "delete", entry, prev }))

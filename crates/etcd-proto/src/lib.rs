@@ -1,8 +1,8 @@
-//! The messages and services of the etcd v3 API, as etcd 3.7 has them.
+//! The messages and services of the etcd v3 API, as of etcd 3.7. Each message also converts to and
+//! from the JSON format of etcd's gRPC gateway.
 //!
-//! `proto` has their definitions. `cargo run -p raftkv-etcd-proto-generate` makes the code in `src/generated`
-//! from them, which is committed, so that no build needs other tools. Each message can also be read and written as the
-//! JSON of etcd's gateway.
+//! The code in `src/generated` is committed, so building this crate needs no protobuf compiler.
+//! After a change in `proto`, regenerate it with `RAFTKV_RECORD_PROTO=1 cargo test --test generate`.
 
 #![allow(clippy::all, clippy::unwrap_used, unused_qualifications, reason = "the code is generated")]
 

@@ -1,7 +1,7 @@
 //! The commands that change the store, and their format in the log: one format byte, then bincode.
 //!
-//! Every front end builds these types, and the store runs them. They own their bytes, or borrow them
-//! from the request or from the log entry.
+//! Every front end builds these types, and the store runs them. They own their bytes, or borrow
+//! them from the request or from the log entry.
 //!
 //! A member stops at a command that it does not know, because a newer version wrote it. If it
 //! skipped the command, its state would differ from that of the other members. Therefore variants
@@ -18,7 +18,7 @@ use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use raftkv_log::channel::{COMMAND_BYTES_MAX, Space};
+use raftkv_log::{COMMAND_BYTES_MAX, Space};
 
 pub use self::range::{KeyRange, Order, OrderBy, Query};
 
@@ -38,7 +38,7 @@ pub const COMPARES_MAX: usize = 3 * OPS_MAX;
 /// Largest number of conditions on ranges in a transaction. Each may look at all keys.
 pub const RANGE_COMPARES_MAX: usize = 16;
 
-/// Largest number of transactions inside each other.
+/// Maximum nesting depth of transactions.
 pub const DEPTH_MAX: usize = 128;
 
 /// The first byte of each encoded command. A member applies only commands of this format.
@@ -47,17 +47,17 @@ pub const FORMAT: u8 = 3;
 /// A change of the store.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Command<'a> {
-    /// Sets a key. Most writes are this one, so its encoding is small.
+    /// Sets a key. This is the most common write, so its encoding is compact.
     Put {
         #[serde(with = "serde_bytes")]
         key: &'a [u8],
         #[serde(with = "serde_bytes")]
         value: &'a [u8],
     },
-    /// Runs the first of these blocks, and the others where an operation names them.
+    /// Runs the first block. The others run where an operation refers to them.
     #[serde(borrow)]
     Txn(Vec<Block<'a>>),
-    /// Forgets the changes before a revision.
+    /// Discards the history before a revision.
     Compact { revision: u64 },
     /// Creates a lease. The state chooses the ID if it is 0.
     Grant { lease: u64, ttl_millis: u64 },
@@ -65,11 +65,11 @@ pub enum Command<'a> {
     Revoke { lease: u64 },
     /// Restarts the time to live of these leases.
     Renew { leases: Vec<u64> },
-    /// Moves the clock of the state. The leader of `term` proposes it, and had applied the entries up
-    /// to `applied` when it read its own clock.
+    /// Advances the replicated clock. The leader of `term` proposes it, and had applied the entries
+    /// up to `applied` when it read its own clock.
     Clock { term: u64, applied: u64, now_millis: u64 },
-    /// Runs a command once. For 60 seconds, a repeat with the same ID gets the first answer. The
-    /// same ID with another command is refused.
+    /// Runs a command once. For 60 seconds, a retry with the same ID gets the original result, and
+    /// another command with that ID is rejected.
     Once {
         #[serde(with = "serde_bytes")]
         id: &'a [u8],
@@ -81,13 +81,13 @@ pub enum Command<'a> {
     /// Runs these encoded commands one after the other. Each succeeds or fails alone, at a revision
     /// of its own.
     ///
-    /// So a client can send many commands at once, and no retry changes their order.
+    /// This lets a client pipeline commands without a retry reordering them.
     Batch(Vec<&'a serde_bytes::Bytes>),
 }
 
 /// Runs `then` if all compares hold, and `or_else` otherwise.
 ///
-/// A transaction inside another one is a later block, which [`Op::Txn`] names. So a decoder needs no
+/// A nested transaction is a later block that [`Op::Txn`] refers to. So a decoder needs no
 /// recursion, which a hostile command could use to overflow the stack of all members.
 ///
 /// ```text
@@ -98,7 +98,7 @@ pub enum Command<'a> {
 /// ```
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Block<'a> {
-    /// They see the state before the whole transaction, also those of later blocks, unless
+    /// The compares see the state before the whole transaction, even in a nested block, unless
     /// [`Op::Step`] runs the block.
     #[serde(borrow)]
     pub when: Vec<Compare<'a>>,
@@ -108,8 +108,8 @@ pub struct Block<'a> {
 
 /// A condition, which must hold for each key of the range.
 ///
-/// A missing key differs from every value, and its revisions, version and lease are 0. A range without
-/// keys counts as one missing key.
+/// A missing key differs from every value, and its revisions, version and lease are 0. A range
+/// without keys counts as one missing key.
 ///
 /// In etcd, no compare of values holds for a missing key, not even `!=`. To get the same result,
 /// add the compare `Version > 0`.
@@ -148,7 +148,7 @@ pub enum Op<'a> {
         #[serde(borrow, with = "serde_bytes")]
         value: Option<Cow<'a, [u8]>>,
         lease: Attach,
-        /// Return the version before.
+        /// Return the previous version.
         prev: bool,
     },
     Delete {
@@ -171,7 +171,7 @@ pub enum Op<'a> {
         #[serde(borrow, with = "serde_bytes")]
         value: Cow<'a, [u8]>,
     },
-    /// Runs a later block of the transaction. No other operation names the same block.
+    /// Runs a later block of the transaction. No other operation refers to the same block.
     Txn(u32),
     /// Like `Txn`, but the conditions of that block see the effects of the operations before it.
     Step(u32),
@@ -192,7 +192,7 @@ impl Op<'_> {
 pub enum Attach {
     /// Detaches the key from its lease.
     None,
-    /// Keeps the lease that the key has. With `must_exist`, a missing key is refused.
+    /// Keeps the lease that the key has. With `must_exist`, a missing key is rejected.
     Keep {
         must_exist: bool,
     },
@@ -202,14 +202,19 @@ pub enum Attach {
 }
 
 impl<'a> Block<'a> {
-    /// Returns the operations of both sides.
+    /// Returns the operations to run, depending on whether the compares hold.
+    pub fn branch(&self, succeeded: bool) -> &[Op<'a>] {
+        if succeeded { &self.then } else { &self.or_else }
+    }
+
+    /// Returns the operations of both branches.
     pub fn ops(&self) -> impl Iterator<Item = &Op<'a>> {
         self.then.iter().chain(&self.or_else)
     }
 }
 
-/// Returns whether these blocks are a valid transaction: within the limits, and each block but the
-/// first is named once, by an earlier one. So each runs once at most, and none is nested deeply.
+/// Returns whether these blocks are a valid transaction: it is within the limits, and each block
+/// except the first is referenced exactly once, by an earlier one. So each runs at most once.
 pub fn is_valid_txn(blocks: &[Block<'_>]) -> bool {
     let compares: usize = blocks.iter().map(|block| block.when.len()).sum();
     let ops = blocks.iter().flat_map(Block::ops).filter(|op| op.block().is_none());
@@ -222,7 +227,7 @@ pub fn is_valid_txn(blocks: &[Block<'_>]) -> bool {
     if !(1..=OPS_MAX + 1).contains(&blocks.len()) || compares > COMPARES_MAX || ops.count() > OPS_MAX {
         return false;
     }
-    // How deep each block is nested. 0 if no operation names it.
+    // How deep each block is nested. 0 if no operation refers to it.
     let mut depths = vec![0; blocks.len()];
     depths[0] = 1;
     for (nth, block) in blocks.iter().enumerate() {
@@ -271,7 +276,7 @@ impl<'a> Command<'a> {
         }
     }
 
-    /// Checks a command inside another one, which has no other inside it.
+    /// Validates a nested command, which must not contain further commands.
     fn check_inner(bytes: &[u8]) -> Result<(), DecodeError> {
         match Command::decode_outer(bytes)? {
             Command::Once { .. } | Command::Batch(_) => Err(DecodeError::Unknown),
@@ -306,7 +311,7 @@ impl<'a> Command<'a> {
             }
             Command::Compact { .. } | Command::Revoke { .. } => Space::Frees,
             // `Clock` can free space, because it ends leases. But it must not pass where `Renew` is
-            // refused: clients could not keep their leases.
+            // rejected: clients could not keep their leases.
             Command::Clock { .. } | Command::Renew { .. } | Command::Settings { .. } => Space::Keeps,
             Command::Once { command, .. } => Command::decode_outer(command).map_or(Space::Takes, |inner| inner.space()),
             Command::Batch(commands) => {
@@ -323,7 +328,7 @@ impl<'a> Command<'a> {
 
     /// Returns the format of an encoded command, or `None` if this version cannot read it.
     ///
-    /// The leader calls this for each write. Of a plain one, it reads only the lengths of its parts.
+    /// The leader calls this for each write. For a plain put, it only checks the lengths.
     pub fn format(bytes: &[u8]) -> Option<u32> {
         let can_read = match bytes.strip_prefix(&[FORMAT, 0, 0, 0, 0]) {
             Some(parts) => {
@@ -334,12 +339,12 @@ impl<'a> Command<'a> {
         can_read.then_some(FORMAT.into())
     }
 
-    /// Returns whether an encoded command is a plain write, which most are. It reads two bytes.
+    /// Returns whether an encoded command is a plain put. It reads two bytes.
     pub fn is_put(bytes: &[u8]) -> bool {
         matches!(bytes, [FORMAT, 0, ..])
     }
 
-    /// Returns the keys of plain writes: of this one, or of those in a batch.
+    /// Returns the key of a plain put, or the keys of the plain puts in a batch.
     pub fn put_keys(&self) -> impl Iterator<Item = &'a [u8]> {
         let (own, batch) = match self {
             Command::Put { key, .. } => (Some(*key), &[][..]),
@@ -471,7 +476,7 @@ mod tests {
         assert_eq!(Command::decode(&trailing), Err(DecodeError::Unknown));
     }
 
-    /// Otherwise a small command could run for ever, or overflow the stack.
+    /// Otherwise a small command could run forever, or overflow the stack.
     #[test]
     fn txn_runs_each_block_once_at_most() {
         let block = |named: &[u32]| Block { then: named.iter().map(|n| Op::Txn(*n)).collect(), ..Block::default() };
@@ -482,7 +487,7 @@ mod tests {
         assert!(is_accepted(vec![block(&[1, 3]), block(&[2]), block(&[]), block(&[])]));
         let chain = |len: u32| (1..=len).map(|n| block(if n < len { std::slice::from_ref(&n) } else { &[] })).collect();
         assert!(is_accepted(chain(DEPTH_MAX as u32 + 1)));
-        for refused in [
+        for rejected in [
             vec![],
             vec![block(&[0])],
             vec![block(&[1])],
@@ -492,7 +497,7 @@ mod tests {
             chain(DEPTH_MAX as u32 + 2),
             vec![Block { then: vec![Op::Add { key: text("n"), by: 1 }; OPS_MAX + 1], ..Block::default() }],
         ] {
-            assert!(!is_accepted(refused));
+            assert!(!is_accepted(rejected));
         }
     }
 

@@ -49,25 +49,25 @@ fn state(u: &mut Unstructured<'_>) -> Result<State> {
             },
         };
         let command = command.encode().expect("the command is small");
-        let answers = (one.apply_one(&command), other.apply_one(&command));
-        assert_eq!(answers.0, answers.1);
-        if answers.0.is_err() {
+        let results = [&mut one, &mut other].map(|state| state.apply_one(&command).map_err(|error| error.to_string()));
+        assert_eq!(results[0], results[1]);
+        if results[0].is_err() {
             break;
         }
     }
     assert_eq!(one, other);
-    assert_eq!(read_snapshot(&image(&one)[..]).expect("a new snapshot is valid"), one);
+    assert_eq!(read_snapshot(&encode(&one)[..]).expect("a new snapshot is valid"), one);
     Ok(one)
 }
 
 /// Reads `bytes` as a snapshot of the state, once as they are and once with a valid checksum. Then
-/// damages the snapshot of a state made from `bytes`.
-pub fn state_image(bytes: &[u8]) {
+/// corrupts the snapshot of a state made from `bytes`.
+pub fn state_snapshot(bytes: &[u8]) {
     let mut with_checksum = bytes.to_vec();
     with_checksum.extend_from_slice(&xxh3_64(bytes).to_le_bytes());
     for bytes in [bytes, &with_checksum[..]] {
         if let Ok(state) = read_snapshot(bytes) {
-            assert_eq!(read_snapshot(&image(&state)[..]).expect("a new snapshot is valid"), state);
+            assert_eq!(read_snapshot(&encode(&state)[..]).expect("a new snapshot is valid"), state);
         }
     }
     // An error only means that the input has ended.
@@ -76,25 +76,25 @@ pub fn state_image(bytes: &[u8]) {
 
 fn corrupt_snapshot_data(u: &mut Unstructured<'_>) -> Result<()> {
     let (at, with): (u32, u8) = u.arbitrary()?;
-    let mut bytes = image(&state(u)?);
+    let mut bytes = encode(&state(u)?);
     let body = bytes.len() - 8;
     bytes[at as usize % body] ^= with;
-    assert!(with == 0 || read_snapshot(&bytes[..]).is_err(), "a damaged snapshot is accepted");
+    assert!(with == 0 || read_snapshot(&bytes[..]).is_err(), "a corrupt snapshot is accepted");
     let checksum = xxh3_64(&bytes[..body]).to_le_bytes();
     bytes[body..].copy_from_slice(&checksum);
     if let Ok(read) = read_snapshot(&bytes[..]) {
-        assert_eq!(read_snapshot(&image(&read)[..]).expect("a new snapshot is valid"), read);
+        assert_eq!(read_snapshot(&encode(&read)[..]).expect("a new snapshot is valid"), read);
     }
     Ok(())
 }
 
-fn image(state: &State) -> Vec<u8> {
-    let mut image = Vec::new();
-    write_snapshot(state, &mut image).expect("writing to a Vec succeeds");
-    image
+fn encode(state: &State) -> Vec<u8> {
+    let mut data = Vec::new();
+    write_snapshot(state, &mut data).expect("writing to a Vec succeeds");
+    data
 }
 
-/// Returns the initial inputs of [`command`] and [`state_image`], made by the encoders.
+/// Returns the initial inputs of [`command`] and [`state_snapshot`], made by the encoders.
 pub fn seeds() -> [Vec<Vec<u8>>; 2] {
     let mut state = State::bootstrapped(1);
     let put = Command::Put { key: b"key", value: b"value" }.encode().expect("the command is small");
@@ -103,12 +103,12 @@ pub fn seeds() -> [Vec<Vec<u8>>; 2] {
     let txn = Command::Txn(vec![Block { then: vec![put_with_ttl], ..Block::default() }])
         .encode()
         .expect("the command is small");
-    let mut images = vec![image(&state)];
+    let mut snapshots = vec![encode(&state)];
     for command in [&put, &txn] {
         state.apply_one(command).expect("the command is known");
-        images.push(image(&state));
+        snapshots.push(encode(&state));
     }
     let commands =
         [&put, &txn].map(|command| [&[1, 0, 0, 0, 0, 0, 0, 0, command.len() as u8, 9], &command[..]].concat());
-    [[vec![put.to_vec(), txn.to_vec()], commands.to_vec()].concat(), images]
+    [[vec![put.to_vec(), txn.to_vec()], commands.to_vec()].concat(), snapshots]
 }

@@ -1,44 +1,79 @@
-//! Test doubles for the service.
+//! A member without a log, for tests of the service and the front ends.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
-use raftkv_log::channel::{Commit, RequestId, Writes};
-use raftkv_log::replica::{Applier, Handle};
+use bytes::Bytes;
+use raftkv_log::Handle;
+use raftkv_log::channel::{Commit, Proposal, RequestId, Responder, Writes};
+use raftkv_log::replica::Applier;
 use tokio::sync::{mpsc, watch};
 
 use crate::command::Command;
-use crate::store::State;
+use crate::store::{CommandResult, State};
 use crate::{Caller, Leadership, Service, Session};
 
 pub const CALLER: Caller =
     Caller { protocol: "no protocol", address: SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 1) };
 
-/// A member without a log. The test applies the entries.
+/// A member whose log is the test. It accepts values of one byte.
 pub struct Member {
     pub applier: Applier<State>,
     pub service: Service,
+    proposals: mpsc::Receiver<Proposal<CommandResult>>,
 }
 
 impl Member {
     pub fn start() -> Self {
         let applier = Applier::new(State::bootstrapped(1));
-        let (proposals, _) = mpsc::channel(1);
-        let (_, leads) = watch::channel(Leadership::default());
-        let service = Service::new(1, Handle::new(proposals, leads, applier.view(), Vec::new()), 1);
-        Member { applier, service }
+        let (sender, proposals) = mpsc::channel(16);
+        let (_, leadership) = watch::channel(Leadership::default());
+        let service = Service::new(1, Handle::new(sender, leadership, applier.view(), Vec::new()), 1);
+        Member { applier, service, proposals }
     }
 
     pub fn session(&self) -> Session<'_> {
         self.service.by(&CALLER)
     }
 
+    /// Applies a command that another member proposed.
     pub fn apply(&self, index: u64, command: Command<'_>) {
-        let writes = Writes::one(
-            RequestId { node: 1, boot: 1, counter: index },
-            command.encode().expect("the command is small"),
-        );
-        self.applier
-            .apply([Commit::Apply { index, term: 1, writes, replies: vec![None] }])
-            .expect("the command is valid");
+        self.apply_encoded(index, command.encode().expect("the command is small"), None);
+    }
+
+    /// Runs the service until `client` returns, and passes each proposal to `log`.
+    pub async fn serve<T>(
+        &mut self,
+        client: impl Future<Output = T>,
+        mut log: impl FnMut(&Member, Proposal<CommandResult>),
+    ) -> T {
+        let service = self.service.clone();
+        let node = async {
+            while let Some(proposal) = self.proposals.recv().await {
+                log(self, proposal);
+            }
+        };
+        tokio::select! {
+            biased;
+            output = client => output,
+            () = service.run() => unreachable!("the service runs while the applier exists"),
+            () = node => unreachable!("the service keeps the channel open"),
+        }
+    }
+
+    /// Handles a write or a read barrier as a healthy cluster does.
+    pub fn commit(&self, proposal: Proposal<CommandResult>) {
+        match proposal {
+            Proposal::Write { command, reply } => {
+                self.apply_encoded(self.service.position().index + 1, command, Some(reply));
+            }
+            Proposal::Read { reply } => reply.send(Ok(())).expect("the client waits"),
+            other => panic!("unexpected proposal: {other:?}"),
+        }
+    }
+
+    fn apply_encoded(&self, index: u64, command: Bytes, reply: Option<Responder<CommandResult>>) {
+        let writes = Writes::one(RequestId { node: 1, boot: 1, counter: index }, command);
+        let commit = Commit::Apply { index, term: 1, writes, replies: vec![reply] };
+        self.applier.apply([commit]).expect("the command is valid");
     }
 }

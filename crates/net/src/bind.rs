@@ -9,14 +9,14 @@ use tokio::net::{TcpListener, TcpSocket, lookup_host};
 /// Connections that the kernel holds until they are accepted.
 const BACKLOG: u32 = 1024;
 
-/// How long a start retries to get what a process that was just killed may still hold, and the
-/// pause between attempts.
-pub const RETRY_TIME: Duration = Duration::from_secs(1);
+/// How long startup waits for a port or lock that a recently killed process may still hold.
+pub const RETRY_TIMEOUT: Duration = Duration::from_secs(1);
+/// The delay between attempts.
 pub const RETRY_INTERVAL: Duration = Duration::from_millis(10);
 
-/// Binds `HOST:PORT`. If the port is in use, it retries for [`RETRY_TIME`].
+/// Binds `HOST:PORT`. If the port is in use, it retries for [`RETRY_TIMEOUT`].
 pub async fn bind(address: &str) -> io::Result<TcpListener> {
-    let deadline = Instant::now() + RETRY_TIME;
+    let deadline = Instant::now() + RETRY_TIMEOUT;
     loop {
         let mut last = io::Error::new(io::ErrorKind::NotFound, "the name has no address");
         for resolved in lookup_host(address).await? {
@@ -34,7 +34,7 @@ pub async fn bind(address: &str) -> io::Result<TcpListener> {
 
 /// Binds a port on all interfaces.
 pub async fn bind_all(port: u16) -> io::Result<TcpListener> {
-    // Where there is IPv6, its socket takes IPv4 connections too.
+    // An IPv6 socket also accepts IPv4 connections.
     match bind(&format!("[::]:{port}")).await {
         Err(error) if error.kind() != io::ErrorKind::AddrInUse => bind(&format!("0.0.0.0:{port}")).await,
         bound => bound,

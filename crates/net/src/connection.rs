@@ -1,5 +1,4 @@
-//! A TCP connection of a client or a server. Its writes fail if the other side takes nothing for
-//! too long.
+//! A TCP connection with a write timeout, for clients and servers.
 
 use std::io::{self, IoSlice};
 use std::net::SocketAddr;
@@ -16,14 +15,13 @@ use tracing::debug;
 
 use super::Limits;
 
-/// Writes up to this size are copied and sent in one piece. That costs less than a system call with
-/// a list of pieces.
-const CHUNK_BYTES_MAX: usize = 1 << 10;
+/// Vectored writes up to this size are copied into one buffer, which is cheaper than `writev`.
+const COALESCED_BYTES_MAX: usize = 1 << 10;
 
-/// Bytes that [`Connection::read_ahead`] reads at once. Most first requests are smaller.
+/// Bytes that [`Connection::read_ahead`] reads per call. Most first requests are smaller.
 const AHEAD_BYTES: usize = 1 << 10;
 
-/// A connection. It fails if the other side takes nothing for too long.
+/// A connection whose writes time out if the peer stops reading.
 #[derive(Debug)]
 pub struct Connection<S = TcpStream> {
     stream: S,
@@ -31,7 +29,7 @@ pub struct Connection<S = TcpStream> {
     ahead: Bytes,
     write_timeout: Duration,
     linger_timeout: Duration,
-    /// Runs while the other side takes nothing.
+    /// Runs while a write is blocked.
     stalled: Option<Pin<Box<Sleep>>>,
 }
 
@@ -44,22 +42,22 @@ impl Connection {
     pub(crate) fn new(stream: TcpStream, limits: &Limits) -> Self {
         // Small messages would otherwise wait for up to a round trip.
         if let Err(error) = stream.set_nodelay(true).and_then(|()| keep_alive(&stream)) {
-            debug!(%error, "cannot set an option of a connection");
+            debug!(%error, "cannot set a socket option");
         }
         Connection::over(stream, limits)
     }
 
-    /// Returns the address of the other side.
+    /// Returns the remote address.
     pub fn peer_addr(&self) -> io::Result<SocketAddr> {
         self.stream.peer_addr().map(canonical)
     }
 
-    /// Returns the address of this side.
+    /// Returns the local address.
     pub fn local_addr(&self) -> io::Result<SocketAddr> {
         self.stream.local_addr().map(canonical)
     }
 
-    /// Breaks the connection, so that the other side gets an error instead of an orderly end.
+    /// Resets the connection, so that the peer sees an error instead of EOF.
     pub fn reset(self) {
         if let Err(error) = self.stream.set_zero_linger() {
             debug!(%error, "cannot reset a connection");
@@ -75,7 +73,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
 
     /// Waits for more bytes, and returns all that have arrived. Later reads return them again.
     ///
-    /// At the end of the stream, it returns no more than before.
+    /// At EOF, it returns the same bytes as before.
     pub async fn read_ahead(&mut self) -> io::Result<&[u8]> {
         let mut ahead = BytesMut::with_capacity(self.ahead.len() + AHEAD_BYTES);
         ahead.extend_from_slice(&self.ahead);
@@ -84,15 +82,15 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         Ok(&self.ahead)
     }
 
-    /// Sends a last answer and closes the connection.
-    pub async fn finish(mut self, answer: &[u8]) {
-        match self.write_all(answer).await {
+    /// Sends a final response and closes the connection.
+    pub async fn finish(mut self, response: &[u8]) {
+        match self.write_all(response).await {
             Ok(()) => self.linger().await,
-            Err(error) => debug!(%error, "cannot send a last answer"),
+            Err(error) => debug!(%error, "cannot send a final response"),
         }
     }
 
-    /// Closes this side. Then reads and drops what the other side still sends.
+    /// Shuts down the write half, then discards input until EOF or the linger timeout.
     pub async fn linger(&mut self) {
         if let Err(error) = self.shutdown().await {
             return debug!(%error, "cannot close a connection");
@@ -101,11 +99,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         let linger_timeout = self.linger_timeout;
         let until_end = async { while matches!(self.read(&mut dropped).await, Ok(1..)) {} };
         if timeout(linger_timeout, until_end).await.is_err() {
-            debug!("the other side of a closed connection still sends; disconnecting");
+            debug!("the peer is still sending after the linger timeout; disconnecting");
         }
     }
 
-    /// Passes on what a write returned, or an error if the other side has taken nothing for too long.
+    /// Returns the result of a write, or an error if it has been blocked for the write timeout.
     fn or_stalled<T>(&mut self, written: Poll<io::Result<T>>, cx: &mut Context<'_>) -> Poll<io::Result<T>> {
         if written.is_ready() {
             self.stalled = None;
@@ -141,11 +139,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for Connection<S> {
     ) -> Poll<io::Result<usize>> {
         let stream = Pin::new(&mut self.stream);
         let len: usize = slices.iter().map(|slice| slice.len()).sum();
-        let written = if len <= CHUNK_BYTES_MAX {
-            let mut piece = [0; CHUNK_BYTES_MAX];
-            let mut room = &mut piece[..];
-            slices.iter().for_each(|slice| room.put_slice(slice));
-            stream.poll_write(cx, &piece[..len])
+        let written = if len <= COALESCED_BYTES_MAX {
+            let mut buffer = [0; COALESCED_BYTES_MAX];
+            let mut unfilled = &mut buffer[..];
+            slices.iter().for_each(|slice| unfilled.put_slice(slice));
+            stream.poll_write(cx, &buffer[..len])
         } else {
             stream.poll_write_vectored(cx, slices)
         };
@@ -167,7 +165,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for Connection<S> {
     }
 }
 
-/// Ends the connection if the other machine has vanished without a word, after about 2 minutes.
+/// Enables TCP keepalive, which detects a dead peer after about 2 minutes.
 fn keep_alive(stream: &TcpStream) -> io::Result<()> {
     sockopt::set_tcp_keepidle(stream, Duration::from_secs(60))?;
     sockopt::set_tcp_keepintvl(stream, Duration::from_secs(15))?;
@@ -175,8 +173,7 @@ fn keep_alive(stream: &TcpStream) -> io::Result<()> {
     Ok(sockopt::set_socket_keepalive(stream, true)?)
 }
 
-/// An IPv4 client of an IPv6 socket has an address like `::ffff:127.0.0.1`. Returns the IPv4
-/// address then.
+/// Converts an IPv4-mapped address, such as `::ffff:127.0.0.1`, to IPv4.
 fn canonical(address: SocketAddr) -> SocketAddr {
     SocketAddr::new(address.ip().to_canonical(), address.port())
 }
@@ -187,7 +184,7 @@ mod tests {
 
     use super::*;
 
-    /// Only a pause that is too long ends the connection, not the sum of all pauses.
+    /// The write timeout applies to each stall, not to their sum.
     #[tokio::test(start_paused = true)]
     async fn client_that_reads_slowly_gets_everything() {
         let (stream, mut client) = duplex(100);

@@ -1,12 +1,14 @@
-//! The listening ports of raftkv, for clients and for other members, and the connections on them.
+//! TCP listeners and connections for raftkv's client and peer ports.
 //!
-//! [`bind()`] opens a port. [`serve()`] accepts its connections, within [`Limits`], and hands each to a
-//! [`Protocol`]. A protocol sees a [`Connection`] and not what carries it.
+//! [`bind()`] opens a port. [`serve()`] accepts connections within [`Limits`] and passes each to a
+//! [`Protocol`]. A protocol sees only a [`Connection`], not the underlying transport.
 
 mod bind;
 mod connection;
+mod limits;
 mod serve;
 
-pub use self::bind::{RETRY_INTERVAL, RETRY_TIME, bind, bind_all};
+pub use self::bind::{RETRY_INTERVAL, RETRY_TIMEOUT, bind, bind_all};
 pub use self::connection::Connection;
-pub use self::serve::{Limits, Protocol, serve};
+pub use self::limits::Limits;
+pub use self::serve::{Protocol, serve};

@@ -1,4 +1,4 @@
-//! Accepts connections for any protocol: limits, graceful close.
+//! The accept loop for all protocols, with a connection limit and graceful shutdown.
 
 use std::future::poll_fn;
 use std::io;
@@ -12,41 +12,18 @@ use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 use tracing::{error, info, warn};
 
-use super::Connection;
+use super::{Connection, Limits};
 
-/// Connections over the limit that are refused with an answer at the same time. Further ones are
-/// closed at once.
-const REFUSED_MAX: usize = 128;
+/// How many connections over the limit can be sent a rejection concurrently. Any more are closed
+/// immediately.
+const REJECTIONS_MAX: usize = 128;
 
-/// How long to wait for a file descriptor when none is left to accept with.
+/// The delay after a failed accept, usually because file descriptors have run out.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
-
-/// What the clients of a port may take.
-#[derive(Debug, Clone)]
-pub struct Limits {
-    /// Connections open at once. A client beyond that is refused: in the listen queue, it would
-    /// wait without a reason.
-    pub connections_max: usize,
-    /// A client that takes no byte of its answer for this long is disconnected.
-    pub write_timeout: Duration,
-    /// How long a client may go on sending after the server has closed. Closing earlier would reset
-    /// the connection, and the reset can overtake the answer.
-    pub linger_timeout: Duration,
-}
-
-impl Default for Limits {
-    fn default() -> Self {
-        Limits {
-            connections_max: 10_000,
-            write_timeout: Duration::from_secs(30),
-            linger_timeout: Duration::from_secs(1),
-        }
-    }
-}
 
 /// What a protocol does with a connection.
 pub trait Protocol: Clone + Send + 'static {
-    /// Serves a client until it leaves, or until `stopping` and the end of the request in flight.
+    /// Serves a client until it disconnects. After `stopping`, only finishes the request in flight.
     fn serve(self, connection: Connection, stopping: CancellationToken) -> impl Future<Output = ()> + Send;
 
     /// Tells a client that there are too many connections.
@@ -55,7 +32,7 @@ pub trait Protocol: Clone + Send + 'static {
 
 /// Accepts connections until `shutdown`. Then it closes the listeners, lets requests in flight
 /// finish, and returns when the last connection has ended. Dropping the future ends all connections
-/// at once.
+/// immediately.
 pub async fn serve(
     mut listeners: Vec<TcpListener>,
     protocol: impl Protocol,
@@ -76,7 +53,7 @@ pub async fn serve(
             }
             accepted = accept(&listeners, &limits) => accepted,
         };
-        // The next listener gets the first turn.
+        // Rotate, so that a busy listener cannot starve the others.
         listeners.rotate_left(1);
         match accepted {
             Ok(connection) => {
@@ -86,11 +63,11 @@ pub async fn serve(
                 }
                 if connections.len() < limits.connections_max {
                     connections.spawn(protocol.clone().serve(connection, shutdown.child_token()));
-                } else if connections.len() < limits.connections_max + REFUSED_MAX {
+                } else if connections.len() < limits.connections_max + REJECTIONS_MAX {
                     connections.spawn(protocol.clone().reject(connection));
                 }
             }
-            // The client left before it was accepted.
+            // The client disconnected before it was accepted.
             Err(error) if is_client_error(&error) => {}
             Err(error) => {
                 if accepting {

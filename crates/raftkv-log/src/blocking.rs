@@ -9,9 +9,13 @@ thread_local! {
     static IN_PLACE: Cell<bool> = const { Cell::new(false) };
 }
 
-/// Runs `work` on a thread that may block. A panic of `work` continues here.
+/// Runs `work` on a thread that may block.
 ///
 /// If the runtime shuts down first, this waits until the shutdown drops the caller, too.
+///
+/// # Panics
+///
+/// Panics if `work` does, or outside of a Tokio runtime.
 pub async fn run<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
     if IN_PLACE.get() {
         return work();
@@ -20,16 +24,15 @@ pub async fn run<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -
 }
 
 /// Waits for a task that is never aborted, like [`run`].
-pub async fn finished<T>(task: impl Future<Output = Result<T, JoinError>>) -> T {
+pub(crate) async fn finished<T>(task: impl Future<Output = Result<T, JoinError>>) -> T {
     match outcome(task.await) {
         Some(outcome) => outcome,
         None => pending().await,
     }
 }
 
-/// Returns what a task has returned, or `None` if the runtime is shutting down. A panic of the task
-/// continues here.
-pub fn outcome<T>(ended: Result<T, JoinError>) -> Option<T> {
+/// Returns a task's result, or `None` if the runtime is shutting down. Propagates a panic.
+pub(crate) fn outcome<T>(ended: Result<T, JoinError>) -> Option<T> {
     match ended.map_err(JoinError::try_into_panic) {
         Ok(outcome) => Some(outcome),
         Err(Ok(panic)) => std::panic::resume_unwind(panic),

@@ -1,7 +1,7 @@
 //! The two channels between a service and the node that replicates it.
 //!
 //! The service's clients send [`Proposal`]s to the node. The node sends [`Commit`]s to the service,
-//! which applies them in log order. A command is bytes, and the service's answer `A` is opaque, so
+//! which applies them in log order. Commands are bytes and the service's output `A` is opaque, so
 //! the node can replicate any service.
 
 mod change;
@@ -16,7 +16,9 @@ use bytes::Bytes;
 use tokio::sync::{mpsc, oneshot};
 
 pub use self::change::{Change, ChangeFailure, ChangeReply, Conflict, Directory, JoinRequest};
-pub use self::writes::{SHARED_COMMAND_BYTES_MAX, Writes};
+#[cfg(any(test, feature = "testing"))]
+pub use self::writes::SHARED_COMMAND_BYTES_MAX;
+pub use self::writes::Writes;
 use crate::cluster::{ClusterId, Member};
 use crate::status::{Lags, NodeStatus};
 
@@ -28,13 +30,13 @@ pub const COMMAND_BYTES_MAX: usize = (4 << 20) + (8 << 10);
 
 /// Identifies a write: the node that accepted it, the boot of that node, and a counter.
 ///
-/// It is in the log entry. Each member skips repeats, so a node may propose a write again.
+/// It is stored in the log entry. Each member skips duplicates, so a node may retry a proposal.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, serde::Serialize, serde::Deserialize)]
 pub struct RequestId {
     pub node: u64,
-    /// Rises with each start of the node.
+    /// Increases with each start of the node.
     pub boot: u64,
-    /// Rises with each write since that start. The first is 1.
+    /// Increases with each write since that start. The first is 1.
     pub counter: u64,
 }
 
@@ -65,36 +67,37 @@ impl RequestId {
     }
 }
 
-/// What a command does to the space that the state takes.
+/// How a command affects the size of the state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Space {
-    /// It may take more.
+    /// The state may grow.
     Takes,
-    /// It takes no more, and must not wait for an operator. It leaves the last room in the log to
-    /// commands that free space.
+    /// The state does not grow, and the command must work on a full disk. The last of the log space
+    /// is still reserved for commands that free space.
     Keeps,
+    /// The state may shrink, and does not grow.
     Frees,
 }
 
 /// A client's request to the node.
 #[derive(Debug)]
 pub enum Proposal<A> {
-    /// Replicates `command`. The answer comes when this node has applied it, or when it failed.
+    /// Replicates `command`. Completes when this node has applied it, or when it fails.
     Write { command: Bytes, reply: Responder<A> },
-    /// Makes a read of the local state linearizable. The answer comes when this node has applied
+    /// Makes a read of the local state linearizable. Completes when this node has applied
     /// every entry that was committed at the time of the request.
     Read { reply: ReadReply },
-    /// Changes the membership or the leader. The answer comes when this node knows that it is done.
+    /// Changes the membership or the leader. Completes when this node knows the outcome.
     Reconfigure { change: Change, reply: ChangeReply },
     /// Asks for the node's status.
     Status { reply: oneshot::Sender<NodeStatus> },
-    /// Asks for a copy of the state at one place in the log.
+    /// Asks for a copy of the state at one log position.
     Copy { reply: oneshot::Sender<Result<StateCopy, Rejection>> },
-    /// Asks which members lag behind. `None` if no leader answers.
+    /// Asks which members lag behind. `None` if no leader responds.
     Lags { reply: oneshot::Sender<Option<Lags>> },
 }
 
-/// The service's state at one place in the log, and what a new cluster must know about it.
+/// The service's state at one log position, and the metadata that a new cluster needs.
 pub struct StateCopy {
     /// Index and term of the last entry in the copy.
     pub index: u64,
@@ -103,7 +106,7 @@ pub struct StateCopy {
     /// The newest format of the commands in the log.
     pub command_format: u32,
     pub members: Vec<Member>,
-    pub image: oneshot::Receiver<WriteSnapshot>,
+    pub data: oneshot::Receiver<WriteSnapshot>,
 }
 
 impl fmt::Debug for StateCopy {
@@ -115,24 +118,28 @@ impl fmt::Debug for StateCopy {
 /// Term and leader as this node knows them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Leadership {
+    /// The current raft term.
     pub term: u64,
-    /// 0 if no leader is known.
+    /// The leader's ID, or 0 if no leader is known.
     pub leader: u64,
 }
 
 pub type Responder<A> = oneshot::Sender<Result<Applied<A>, Failure>>;
 pub type ReadReply = oneshot::Sender<Result<(), Rejection>>;
 
-/// Sends an answer. A client that no longer waits does not get it.
-pub fn answer<T>(reply: oneshot::Sender<T>, value: T) {
+/// Sends a response, or drops it if the client has stopped waiting.
+pub fn respond<T>(reply: oneshot::Sender<T>, value: T) {
     reply.send(value).ok();
 }
 
-/// A committed write that this node has applied, with the service's answer.
+/// A committed write that this node has applied, with its result.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Applied<A> {
+    /// The index of the log entry, which several writes may share.
     pub index: u64,
+    /// The term of the log entry.
     pub term: u64,
+    /// The result of [`StateMachine::apply`](crate::StateMachine::apply).
     pub output: A,
 }
 
@@ -149,18 +156,20 @@ pub enum Failure {
 
 /// Why a node rejected a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error, serde::Serialize, serde::Deserialize)]
+#[allow(missing_docs, reason = "the messages describe the variants")]
 pub enum Rejection {
-    #[error("no leader within the request time-out")]
+    #[error("no leader within the request timeout")]
     NoLeader,
     #[error("too many requests in flight")]
     Busy,
     #[error("the disk is full")]
     DiskFull,
-    #[error("the disk does not answer")]
+    #[error("the disk does not respond")]
     DiskHung,
     #[error("this member is behind the leader and did not catch up in time")]
     Behind,
-    /// Its version is too old, or not known because the member was never started.
+    /// The command is invalid, or the member's version is too old for it. The version of a member
+    /// that has never started is unknown.
     #[error("member {member} cannot apply this command; upgrade it, or start it if it is new")]
     NotUnderstood { member: u64 },
     #[error("the node is stopping")]
@@ -178,18 +187,18 @@ pub enum Commit<A> {
     Apply { index: u64, term: u64, writes: Writes, replies: Vec<Option<Responder<A>>> },
     /// Advance the applied index. The entry contains nothing for the service.
     Skip { index: u64, term: u64 },
-    /// Advance the applied index. The entry names the store. This comes once, before the first write.
+    /// Advance the applied index and set the cluster ID. This comes once, before the first write.
     Identify { index: u64, term: u64, cluster_id: ClusterId },
-    /// Answer these reads, because everything before them is applied.
+    /// Release these reads, because everything before them is applied.
     Barrier { replies: Vec<ReadReply> },
-    /// Return the state at exactly this place in the log.
+    /// Return the state at exactly this log position.
     ///
     /// This must be fast: another thread writes the state to a file while the service continues.
     Snapshot { reply: oneshot::Sender<WriteSnapshot> },
-    /// Replace the whole state by that of another member at `index`.
+    /// Replace the whole state with another member's snapshot at `index`.
     ///
-    /// The image is verified. Read it to its end.
-    Restore { index: u64, cluster_id: Option<ClusterId>, image: Box<dyn io::Read + Send> },
+    /// The data is verified. Read it to its end.
+    Restore { index: u64, cluster_id: Option<ClusterId>, data: Box<dyn io::Read + Send> },
 }
 
 impl<A> fmt::Debug for Commit<A> {

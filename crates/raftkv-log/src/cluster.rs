@@ -7,7 +7,7 @@ use std::num::NonZeroU64;
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
 
-/// URLs that one member may have. They travel in an HTTP header, which peers limit.
+/// The maximum number of URLs per member. They are sent in an HTTP header, whose size peers limit.
 pub const URLS_MAX: usize = 16;
 
 /// The longest host name, as in DNS.
@@ -16,22 +16,24 @@ pub const HOST_BYTES_MAX: usize = 253;
 /// Characters of an invalid URL that an error message shows.
 const SHOWN_CHARS_MAX: usize = 64;
 
-/// A place in the log. If two logs have an entry of the same term at the same index, they are equal
-/// up to there.
+/// A position in the log. If two logs have an entry of the same term at the same index, they are
+/// equal up to there.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct LogPosition {
+    /// The term of the leader that appended the entry.
     pub term: u64,
+    /// The log index of the entry.
     pub index: u64,
 }
 
-/// The place of the synthetic snapshot from which every founding member starts. The first entry follows
-/// it.
+/// The position of the synthetic snapshot that every initial member starts from. The first entry
+/// follows it.
 pub const BOOTSTRAP: LogPosition = LogPosition { term: 1, index: 1 };
 
 /// A member of the cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Member {
-    /// At least 1.
+    /// A unique ID, at least 1. It is never reused.
     pub id: u64,
     /// The URLs of its peer port. Other members try them in turn.
     pub urls: Vec<PeerUrl>,
@@ -47,6 +49,10 @@ pub struct PeerUrl {
 
 impl PeerUrl {
     /// Parses and normalizes a URL.
+    ///
+    /// # Errors
+    ///
+    /// Fails unless the text is `http://HOST:PORT`. Port 0 and wildcard addresses are invalid.
     pub fn parse(text: &str) -> Result<Self, InvalidPeerUrl> {
         let reject = |why| Err(InvalidPeerUrl { url: text.chars().take(SHOWN_CHARS_MAX).collect(), why });
         let Some(authority) = text.strip_prefix("http://") else {
@@ -83,7 +89,7 @@ impl PeerUrl {
         let url = PeerUrl { host, port };
         match url.address() {
             Some(address) if address.to_canonical().is_unspecified() => {
-                reject("means all interfaces, and leads other machines nowhere")
+                reject("means all interfaces, so other machines cannot connect to it")
             }
             _ => Ok(url),
         }
@@ -110,6 +116,7 @@ impl PeerUrl {
         &self.host
     }
 
+    /// Returns the TCP port, which is never 0.
     pub fn port(&self) -> u16 {
         self.port
     }
@@ -140,9 +147,9 @@ impl From<PeerUrl> for String {
     }
 }
 
-/// Why a text is not a valid URL of a member.
+/// Why a string is not a valid member URL.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{url:?} {why}; a URL of a member looks like http://10.0.0.1:12379")]
+#[error("{url:?} {why}; a member URL looks like http://10.0.0.1:12379")]
 pub struct InvalidPeerUrl {
     url: String,
     why: &'static str,
@@ -155,6 +162,10 @@ pub struct ClientUrl(String);
 
 impl ClientUrl {
     /// Parses and normalizes a URL.
+    ///
+    /// # Errors
+    ///
+    /// Fails like [`PeerUrl::parse`], except that `https://` is valid.
     pub fn parse(text: &str) -> Result<Self, InvalidPeerUrl> {
         let Some(authority) = text.strip_prefix("https://") else {
             return PeerUrl::parse(text).map(|url| ClientUrl(url.to_string()));
@@ -184,9 +195,9 @@ impl From<ClientUrl> for String {
     }
 }
 
-/// What a member says about itself when it connects to another one.
+/// The attributes that a member advertises when it connects to a peer.
 ///
-/// The leader writes it into the log. So all members know it, and it counts while the member is down.
+/// The leader appends them to the log, so all members know them even while the member is down.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Profile {
@@ -194,26 +205,26 @@ pub struct Profile {
     pub name: String,
     /// Where clients reach the member.
     pub client_urls: Vec<ClientUrl>,
-    /// The newest format of commands that the member can apply. 0 if it is not known.
+    /// The newest command format that the member can apply, or 0 if unknown.
     pub command_format: u32,
 }
 
-/// One start of a member's process, and what it says about itself.
+/// One run of a member's process, and its profile.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Process {
     /// Identifies the data directory.
     #[serde(rename = "nonce")]
     pub directory_id: u64,
-    /// Rises with each start on that directory.
+    /// Increases with each start on that directory.
     pub boot: u64,
     #[serde(flatten)]
     pub profile: Profile,
 }
 
-/// Identifies one replicated state, from its founding on. It is written as 16 hexadecimal digits.
+/// Identifies a cluster for its whole lifetime. It is displayed as 16 hexadecimal digits.
 ///
-/// The first leader writes this random number into the log, before any client's write. A cluster that
-/// is founded again at the same addresses gets another one.
+/// The first leader appends this random number to the log before any client write. A cluster that
+/// is re-created at the same addresses gets a new ID.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct ClusterId(NonZeroU64);
@@ -231,6 +242,7 @@ impl ClusterId {
         is_hex.then(|| u64::from_str_radix(text, 16).ok().and_then(ClusterId::new))?
     }
 
+    /// Returns the ID as a number, which is never 0.
     pub fn get(self) -> u64 {
         self.0.get()
     }
@@ -242,10 +254,10 @@ impl fmt::Display for ClusterId {
     }
 }
 
-/// Returns stores as hexadecimal numbers with commas between them, or as 0 if there are none.
-pub fn format_cluster_ids(stores: &[ClusterId]) -> String {
-    let stores: Vec<String> = stores.iter().map(ClusterId::to_string).collect();
-    if stores.is_empty() { format!("{:016x}", 0) } else { stores.join(",") }
+/// Formats cluster IDs as comma-separated hexadecimal numbers, or as 0 if there are none.
+pub fn format_cluster_ids(ids: &[ClusterId]) -> String {
+    let ids: Vec<String> = ids.iter().map(ClusterId::to_string).collect();
+    if ids.is_empty() { format!("{:016x}", 0) } else { ids.join(",") }
 }
 
 pub fn parse_cluster_ids(text: &str) -> Option<Vec<ClusterId>> {
@@ -254,7 +266,7 @@ pub fn parse_cluster_ids(text: &str) -> Option<Vec<ClusterId>> {
     numbers.map(|numbers| numbers.into_iter().filter_map(ClusterId::new).collect())
 }
 
-/// Says why two members cannot reach each other, if one is on loopback and the other is not.
+/// Explains why two members cannot reach each other, if only one of them is on loopback.
 pub fn separation(one: &Member, other: &Member) -> Option<String> {
     let is_local = |member: &Member| member.urls.iter().all(PeerUrl::is_loopback);
     let is_remote = |member: &Member| !member.urls.iter().any(PeerUrl::is_loopback);
@@ -272,19 +284,22 @@ pub fn separation(one: &Member, other: &Member) -> Option<String> {
 /// What a joining member learns from a member of the cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Introduction {
+    /// The [`bootstrap_hash`] of the initial members.
     #[serde(rename = "cluster")]
     pub bootstrap_hash: u64,
-    /// `None` before the first leader has founded the store.
+    /// `None` until the first leader has committed the ID.
     #[serde(rename = "store")]
     pub cluster_id: Option<ClusterId>,
+    /// The members that bootstrapped the cluster.
     #[serde(rename = "founders")]
     pub initial_members: Vec<Member>,
+    /// The current members.
     pub members: Vec<Member>,
 }
 
-/// Returns the identity of a cluster: a hash of its founding members, which must be sorted by ID.
+/// Returns the hash of a cluster's initial members, which must be sorted by ID.
 ///
-/// Clusters with different founding members never mix, even if addresses are reused later.
+/// Clusters with different initial members never mix, even if addresses are reused later.
 pub fn bootstrap_hash(initial_members: &[Member]) -> u64 {
     let mut text = String::new();
     for member in initial_members {
@@ -321,7 +336,7 @@ mod tests {
     }
 
     #[test]
-    fn invalid_url_is_refused_with_reason() {
+    fn invalid_url_is_rejected_with_reason() {
         for (text, why) in [
             ("http://127.0.0.1:45279/", "trailing slash"),
             ("https://a:1", "http://"),
@@ -345,7 +360,7 @@ mod tests {
         }
     }
 
-    /// The other members would refuse a longer one with the header that contains it.
+    /// Peers would reject the header that contains a longer one.
     #[test]
     fn host_has_at_most_253_bytes() {
         for scheme in ["http", "https"] {
@@ -373,7 +388,7 @@ mod tests {
     }
 
     #[test]
-    fn cluster_id_depends_on_founding_members() {
+    fn bootstrap_hash_depends_on_initial_members() {
         let list = |urls: &[&str]| -> Vec<Member> {
             (1..).zip(urls).map(|(id, url)| Member { id, urls: vec![PeerUrl::parse(url).unwrap()] }).collect()
         };

@@ -1,49 +1,48 @@
 //! A replicated log: raft, a write-ahead log and an HTTP transport.
 //!
-//! A service supplies a state, and commands that change it. Every member of the cluster applies the
-//! same commands in the same order, so every member holds the same state. The log sees only bytes;
-//! it does not know what it replicates.
+//! Your service supplies a state and the commands that change it. Every member of the cluster
+//! applies the same commands in the same order, so every member holds the same state. Commands are
+//! opaque bytes to the log.
 //!
 //! # Replicate your own service
 //!
-//! Implement [`StateMachine`] and start a [`Replica`] on each machine. Here, the state is a number, and
-//! a command adds eight bytes to it. The cluster has one member:
+//! Implement [`StateMachine`] and start a [`Replica`] on each machine. Here, the state is a number,
+//! each command adds to it, and the cluster has one member:
 //!
 //! ```
 //! use std::io::Read;
 //! use std::sync::Arc;
 //!
-//! use raftkv_log::{Entry, Error, Member, Options, PeerUrl, Replica, Start, StateMachine, WriteImage};
+//! use raftkv_log::{Error, LogPosition, StateMachine, WriteSnapshot};
+//! use raftkv_log::{Member, Options, PeerUrl, Replica, Start};
 //!
 //! struct Total(u64);
 //!
 //! impl StateMachine for Total {
-//!     type Answer = u64;
+//!     type Command<'a> = u64;
+//!     type Output = u64;
 //!
 //!     fn initial(_index: u64) -> Self {
 //!         Total(0)
 //!     }
 //!
-//!     fn format(command: &[u8]) -> Option<u32> {
-//!         (command.len() == 8).then_some(Self::FORMAT)
+//!     fn decode(bytes: &[u8]) -> Result<u64, Error> {
+//!         Ok(u64::from_le_bytes(bytes.try_into()?))
 //!     }
 //!
-//!     fn apply(&mut self, entry: &Entry<'_>, mut answer: impl FnMut(u64)) -> Result<(), Error> {
-//!         for command in entry.commands() {
-//!             self.0 += u64::from_le_bytes(command.try_into()?);
-//!             answer(self.0);
-//!         }
-//!         Ok(())
+//!     fn apply(&mut self, _position: LogPosition, amount: u64) -> u64 {
+//!         self.0 = self.0.wrapping_add(amount);
+//!         self.0
 //!     }
 //!
-//!     fn snapshot(&self) -> WriteImage {
+//!     fn snapshot(&self) -> WriteSnapshot {
 //!         let total = self.0;
 //!         Box::new(move |file| file.write_all(&total.to_le_bytes()))
 //!     }
 //!
-//!     fn restore(_index: u64, image: &mut dyn Read) -> Result<Self, Error> {
+//!     fn restore(_index: u64, data: &mut dyn Read) -> Result<Self, Error> {
 //!         let mut total = [0; 8];
-//!         image.read_exact(&mut total)?;
+//!         data.read_exact(&mut total)?;
 //!         Ok(Total(u64::from_le_bytes(total)))
 //!     }
 //! }
@@ -54,7 +53,7 @@
 //! # let port = std::net::TcpListener::bind("127.0.0.1:0")?.local_addr()?.port();
 //! # let url = format!("http://127.0.0.1:{port}");
 //! let member = Member { id: 1, urls: vec![PeerUrl::parse(&url)?] };
-//! let options = Options::new(1, Start::Found(vec![member]), dir.path().join("data"));
+//! let options = Options::new(1, Start::Bootstrap(vec![member]), dir.path().join("data"));
 //! let mut replica = Replica::<Total>::start(options, Arc::default()).await?;
 //! let log = replica.handle();
 //! log.write(5u64.to_le_bytes().to_vec().into()).await?;
@@ -65,32 +64,21 @@
 //! # }
 //! ```
 //!
-//! `examples/counters.rs` runs three members. You supply these functions:
+//! `examples/counters.rs` runs three members.
 //!
-//! | function | duty |
-//! |---|---|
-//! | `initial` | Return the same state on every member. |
-//! | `format` | Refuse what is no command. It runs at the leader, before the log. Its result tells which versions can apply the command. |
-//! | `apply` | Be deterministic: no clock, no randomness, no local settings. Answer each command. |
-//! | `snapshot` | Return quickly. The image is written while the state changes. |
-//! | `restore` | Read an image that any member has written, or fail. |
-//!
-//! Two more are optional. `space` tells which commands free space: only these are accepted while
-//! the disk is full. `copy_for` lets clients read while a long write is applied.
-//!
-//! A [`Handle`] writes, reads, changes the membership and tells who leads. A write has one of three
-//! outcomes: it is applied, it was surely not applied ([`Failure::Rejected`]), or its outcome is
-//! unknown ([`Failure::Unknown`]). The log never applies a write twice, but a client that repeats
-//! it sends another one. So only the second outcome may be repeated without a thought.
+//! A [`Handle`] writes, reads, changes the membership and reports the leader. A write has one of
+//! three outcomes: applied, not applied ([`Failure::Rejected`]), or unknown ([`Failure::Unknown`]).
+//! The log never applies a write twice, but a client's retry is a new write. So only a rejected
+//! write is always safe to retry.
 //!
 //! # Members and snapshots
 //!
-//! Members are added and removed through the log as well, one change at a time. A new member joins as a
-//! learner. The leader promotes it to a voter once it has caught up.
+//! Members are added and removed through the log as well, one change at a time. A new member joins
+//! as a learner. The leader promotes it to a voter once it has caught up.
 //!
 //! After a number of writes, or when the log has grown, the node writes the service's state to a
 //! snapshot file and deletes the log entries that it covers. A member that lacks deleted entries
-//! receives such a file.
+//! receives such a file. [`Handle::backup`] and [`offline`] cover disaster recovery.
 //!
 //! # How it works
 //!
@@ -100,42 +88,74 @@
 //!        └─────commits────────┘ └──▶ wal
 //! ```
 //!
-//! 1. A [`channel::Proposal`] carries the bytes of a command and a channel for the answer. The [`node`]
-//!    assigns it a [`channel::RequestId`]. The leader collects writes for a few milliseconds at most
-//!    and appends them as one batch ([`channel::Writes`]). A follower forwards its batch to the leader.
-//! 2. The entry goes to the [`wal`] and, at the same time, through the [`transport`] to the other
-//!    members. The node never waits for a disk or a peer: both report back as events.
-//! 3. Once a majority has synced the entry, it is committed. Every member publishes it as a
-//!    [`channel::Commit`], in the order of the log. [`replica`] passes it to the state machine, and the
-//!    member that received the write answers the client.
+//! 1. A proposal carries a command and a channel for its result. The node assigns it a request ID.
+//!    The leader collects writes for a few milliseconds at most and appends them as one batch. A
+//!    follower forwards its batch to the leader.
+//! 2. The entry goes to the WAL and, concurrently, through the transport to the other members. The
+//!    node never waits for a disk or a peer: both report back as events.
+//! 3. The entry is committed once a majority has synced it. Every member passes it to the state
+//!    machine in log order, and the member that received the write returns the result.
+//!
+//! The feature `testing` exposes these internals to the simulation and the fuzzer. They are not
+//! part of the supported interface.
 
-#[doc(hidden)]
+#![cfg_attr(not(any(test, feature = "testing")), warn(missing_docs, unnameable_types, clippy::missing_errors_doc))]
+
 pub mod blocking;
-#[doc(hidden)]
-pub mod channel;
-#[doc(hidden)]
-pub mod cluster;
-#[doc(hidden)]
 pub mod metrics;
-#[doc(hidden)]
-pub mod node;
-#[doc(hidden)]
-pub mod replica;
-#[doc(hidden)]
-pub mod state_machine;
-#[doc(hidden)]
 pub mod status;
-#[doc(hidden)]
+
+#[cfg(not(any(test, feature = "testing")))]
+mod channel;
+#[cfg(any(test, feature = "testing"))]
+pub mod channel;
+#[cfg(not(any(test, feature = "testing")))]
+mod cluster;
+#[cfg(any(test, feature = "testing"))]
+pub mod cluster;
+#[cfg(not(any(test, feature = "testing")))]
+mod node;
+#[cfg(any(test, feature = "testing"))]
+pub mod node;
+#[cfg(not(any(test, feature = "testing")))]
+mod replica;
+#[cfg(any(test, feature = "testing"))]
+pub mod replica;
+#[cfg(not(any(test, feature = "testing")))]
+mod state_machine;
+#[cfg(any(test, feature = "testing"))]
+pub mod state_machine;
+#[cfg(not(any(test, feature = "testing")))]
+mod transport;
+#[cfg(any(test, feature = "testing"))]
 pub mod transport;
-#[doc(hidden)]
+#[cfg(not(any(test, feature = "testing")))]
+mod wal;
+#[cfg(any(test, feature = "testing"))]
 pub mod wal;
-#[doc(hidden)]
+#[cfg(not(any(test, feature = "testing")))]
+mod window;
+#[cfg(any(test, feature = "testing"))]
 pub mod window;
 
-pub use channel::{Applied, Change, ChangeFailure, Failure, Leadership, Rejection, Space, WriteSnapshot};
-pub use cluster::{ClusterId, Member, PeerUrl};
-pub use metrics::Metrics;
-pub use node::Policy as SnapshotPolicy;
-pub use replica::{Handle, Options, Replica, Start, StartError, Stopped};
-pub use state_machine::{Entry, Error, StateMachine};
-pub use status::NodeStatus;
+/// Checks which cluster another member belongs to, for diagnostics during a first start.
+pub mod bootstrap {
+    pub use crate::cluster::{Introduction, bootstrap_hash};
+    pub use crate::transport::{IntroduceError, introduce};
+}
+
+pub use channel::{
+    Applied, COMMAND_BYTES_MAX, Change, ChangeFailure, Conflict, Directory, Failure, JoinRequest, Leadership,
+    Rejection, ServiceGone, Space, WriteSnapshot,
+};
+pub use cluster::{
+    ClientUrl, ClusterId, HOST_BYTES_MAX, InvalidPeerUrl, LogPosition, Member, PeerUrl, Profile, URLS_MAX,
+};
+pub use node::{Policy as SnapshotPolicy, Stopped as NodeStopped};
+pub use replica::{
+    ApplyStopped, Backup, Handle, Options, Owner, Prepared, Replica, Start, StartError, Stopped, offline, owner,
+};
+pub use state_machine::{Entry, Error, StateMachine, snapshot_round_trip};
+pub use wal::disk::DiskError;
+pub use wal::snapshot::etcd_padding;
+pub use wal::{Error as WalError, SEGMENT_BYTES_MIN};

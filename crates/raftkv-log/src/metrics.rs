@@ -11,20 +11,24 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use prometheus_client::registry::{Metric, Registry, Unit};
 
-/// The other member that a figure is about.
+/// The label of a per-peer metric.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub struct Peer {
+    /// The peer's ID.
     pub peer: u64,
 }
 
-/// Why something was refused. The words come from a fixed set, never from a client or a peer.
+/// The label that explains a rejection.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub struct Reason {
+    /// A value from a fixed set, never from a client or a peer.
     pub reason: &'static str,
 }
 
-/// What the node, the WAL and the transport count.
+/// The metrics of the node, the WAL and the transport.
 #[derive(Debug)]
+#[non_exhaustive]
+#[allow(missing_docs, reason = "`new` registers each metric with its help text")]
 pub struct Metrics {
     pub raft_term: Gauge,
     pub raft_leader: Gauge,
@@ -54,26 +58,26 @@ pub struct Metrics {
 }
 
 impl Metrics {
-    /// Makes the metrics and registers them.
+    /// Creates and registers the metrics.
     pub fn new(to: &mut Registry) -> Self {
         let bytes = Unit::Bytes;
         let wal_fsync_seconds = Histogram::new(exponential_buckets(0.000_05, 2.0, 16));
-        to.register_with_unit("wal_fsync", "Time of one log sync", Unit::Seconds, wal_fsync_seconds.clone());
+        to.register_with_unit("wal_fsync", "Duration of a log fsync", Unit::Seconds, wal_fsync_seconds.clone());
         Metrics {
             raft_term: add(to, "raft_term", "Current term"),
             raft_leader: add(to, "raft_leader", "ID of the leader, 0 while there is none"),
-            raft_leader_changes: add(to, "raft_leader_changes", "Times another leader was seen"),
+            raft_leader_changes: add(to, "raft_leader_changes", "Leader changes seen"),
             raft_commit_index: add(to, "raft_commit_index", "Highest index known committed"),
             proposals_pending: add(to, "proposals_pending", "Writes that wait for their outcome"),
-            proposals_unresolved: add(to, "proposals_unresolved", "Requests rejected or given up"),
-            messages_rejected: add(to, "messages_refused", "Peer messages kept away from raft"),
+            proposals_unresolved: add(to, "proposals_unresolved", "Requests rejected or timed out"),
+            messages_rejected: add(to, "messages_rejected", "Peer messages rejected before reaching raft"),
             snapshot_failures: add(to, "snapshot_failures", "Snapshots that this member could not take"),
             wal_fsync_seconds,
             wal_written_bytes: add_with_unit(to, "wal_written", "Bytes written to the log", bytes.clone()),
             wal_queued_bytes: add_with_unit(to, "wal_queued", "Bytes waiting for the log", bytes.clone()),
             wal_segments: add(to, "wal_segments", "Log segments on disk"),
-            wal_disk_full: add(to, "wal_disk_full", "1 while there is no room for a spare segment"),
-            wal_disk_hung: add(to, "wal_disk_hung", "1 while the disk hangs and writes are refused"),
+            wal_disk_full: add(to, "wal_disk_full", "1 while there is no space for a spare segment"),
+            wal_disk_hung: add(to, "wal_disk_hung", "1 while the disk hangs and writes are rejected"),
             peer_sent_bytes: add_with_unit(to, "peer_sent", "Bytes sent to a peer", bytes.clone()),
             peer_received_bytes: add_with_unit(to, "peer_received", "Bytes received from a peer", bytes.clone()),
             peer_snapshot_sent_bytes: add_with_unit(
@@ -105,14 +109,14 @@ impl Metrics {
                 "The peer's clock minus this member's",
                 Unit::Seconds,
             ),
-            transport_rejected: add(to, "transport_refused", "Connections and frames refused"),
-            transport_duplicates: add(to, "transport_repeats", "Frames that came twice"),
+            transport_rejected: add(to, "transport_rejected", "Connections and frames rejected"),
+            transport_duplicates: add(to, "transport_duplicates", "Duplicate frames received"),
         }
     }
 }
 
 impl Default for Metrics {
-    /// Metrics that are counted and never shown.
+    /// Returns metrics that are not exported.
     fn default() -> Self {
         Metrics::new(&mut Registry::default())
     }

@@ -2,99 +2,164 @@
 
 use std::io::Read;
 
-use crate::channel::{Space, WriteSnapshot, Writes};
+use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-/// Why a state machine cannot continue. Its member stops.
+use crate::channel::{Space, WriteSnapshot, Writes};
+use crate::cluster::LogPosition;
+
+/// Why a state machine cannot decode a command or restore a snapshot.
 pub type Error = Box<dyn std::error::Error + Send + Sync>;
 
 /// A replicated state. Every member applies the same commands in the same order.
 ///
-/// `apply` must be deterministic: the result may depend on the state and the command only, never on
-/// a clock, on chance or on local settings. Otherwise the members drift apart.
+/// All changes must be deterministic: they may depend on the state and the log, but never on a
+/// clock, randomness or local settings. Otherwise the members diverge.
 pub trait StateMachine: Sized + Send + Sync + 'static {
-    /// What the client that sent a command gets back.
+    /// A decoded command. It may borrow from the log entry.
+    type Command<'a>;
+
+    /// The result of a command, which [`Handle::write`](crate::Handle::write) returns.
     type Output: Send + 'static;
+
+    /// The newest command format that this version can apply, starting at 1.
+    ///
+    /// Raise it whenever you add commands that older versions cannot apply, and implement
+    /// [`format`](Self::format). During a rolling upgrade, the leader rejects the new commands
+    /// until every member supports them, including members that are down.
+    const FORMAT: u32 = 1;
 
     /// Returns the state of a new cluster, the same on every member. Its first entry follows
     /// `index`.
     fn initial(index: u64) -> Self;
 
-    /// The newest format of commands that this version can apply, from 1 on.
+    /// Decodes a command.
     ///
-    /// Raise it with each version that adds commands which older ones cannot apply. During an
-    /// upgrade, members of both versions run. The leader then refuses the new commands until every
-    /// member can apply them, also one that is down.
-    const FORMAT: u32 = 1;
+    /// # Errors
+    ///
+    /// Return an error if this version cannot apply the command. The leader then rejects it. If it
+    /// is already in the log, the member stops without applying any part of its entry, and stops
+    /// there again on each restart until it is upgraded.
+    fn decode(bytes: &[u8]) -> Result<Self::Command<'_>, Error>;
 
-    /// Returns the format of a command, or `None` if this version cannot apply it.
+    /// Applies a committed command and returns its result.
     ///
-    /// The leader checks each command with it, before the command enters the log. A command in the log
-    /// that a member cannot apply stops this member.
-    fn format(command: &[u8]) -> Option<u32>;
+    /// Commands that share a log entry have the same `position`. If a command can fail, make the
+    /// output a `Result`. Do not panic: that would stop every member at the same entry.
+    fn apply(&mut self, position: LogPosition, command: Self::Command<'_>) -> Self::Output;
 
-    /// Tells what a command does to the space that the state takes.
+    /// Returns a function that writes the current state.
     ///
-    /// While the disk is full, commands that may take more are refused. The others use the rest of
-    /// the log. Without this method, nothing can make room except a larger disk.
+    /// This call blocks reads and writes, so it should be cheap. The returned function runs on
+    /// another thread while the state continues to change.
+    fn snapshot(&self) -> WriteSnapshot;
+
+    /// Restores the state from a snapshot that any member took at `index`.
+    ///
+    /// Read `data` to its end, because only the end proves that it is complete.
+    ///
+    /// # Errors
+    ///
+    /// Return an error if the data is unreadable or invalid. The member then stops.
+    fn restore(index: u64, data: &mut dyn Read) -> Result<Self, Error>;
+
+    /// Returns the format that a command requires, or `None` if it cannot be decoded.
+    ///
+    /// The leader calls this for each command before appending it to the log.
+    fn format(command: &[u8]) -> Option<u32> {
+        Self::decode(command).is_ok().then_some(Self::FORMAT)
+    }
+
+    /// Returns how a command affects the size of the state.
+    ///
+    /// While the disk is full, commands that may grow the state are rejected, and the others use
+    /// the remaining log space. By default, all commands are rejected then.
     fn space(_command: &[u8]) -> Space {
         Space::Takes
     }
 
-    /// Returns a copy of the state if it takes longer than a few milliseconds to apply this entry.
+    /// Returns a copy of the state if applying this entry takes more than a few milliseconds.
     ///
-    /// The copy is then changed on another thread, while clients read the present state. Without this
-    /// method, all requests wait for a long write.
+    /// The entry is then applied to the copy on another thread, while clients read the current
+    /// state. By default, all requests wait for a slow write.
     fn copy_for(&self, _entry: &Entry<'_>) -> Option<Self> {
         None
     }
 
-    /// Applies the commands of an entry in order, and passes the answer to each to `answer`. An entry
-    /// may have no commands.
-    ///
-    /// The member stops if an answer is missing, because the next one would reach the wrong client.
-    ///
-    /// Return an error if the entry cannot be applied, for example because a newer version wrote it.
-    /// Nothing of it may be applied then. The member stops before the entry, and again at each start
-    /// until it can apply it. If the command itself is the reason, this happens to all members. So a
-    /// command that a client got wrong is no error: refuse it in `format`, or say so in the answer.
-    fn apply(&mut self, entry: &Entry<'_>, answer: impl FnMut(Self::Output)) -> Result<(), Error>;
+    /// Runs before the commands of each entry, for example to prefetch their keys. It also runs for
+    /// entries without commands.
+    fn before_entry(&mut self, _entry: &Entry<'_>, _commands: &[Self::Command<'_>]) {}
 
-    /// Returns a function that writes the present state. It runs on another thread while the state
-    /// changes, so this call should be cheap.
-    fn snapshot(&self) -> WriteSnapshot;
-
-    /// Reads what a snapshot at `index` has written, here or on another member.
-    ///
-    /// Read the image to its end. Only the end shows that it is complete.
-    fn restore(index: u64, image: &mut dyn Read) -> Result<Self, Error>;
+    /// Runs after the commands of each entry, before readers see their effects.
+    fn after_entry(&mut self) {}
 }
 
-/// A committed entry, as a state machine applies it.
+/// A committed log entry: a batch of zero or more commands.
 #[derive(Debug, Clone, Copy)]
 pub struct Entry<'a> {
+    /// The log index. Entries are applied in index order, without gaps.
     pub index: u64,
+    /// The term of the leader that appended the entry.
     pub term: u64,
-    /// All writes as they are in the log, also those that are there for the second time.
-    pub writes: &'a Writes,
-    /// The places of writes that were applied before. There are hardly ever any.
-    repeats: &'a [usize],
+    pub(crate) writes: &'a Writes,
+    /// The offsets of writes that were already applied. It is almost always empty.
+    pub(crate) duplicates: &'a [usize],
 }
 
 impl<'a> Entry<'a> {
-    /// Returns an entry without repeated writes.
+    /// Returns an entry without duplicates.
+    #[cfg(any(test, feature = "testing"))]
     pub fn new(index: u64, term: u64, writes: &'a Writes) -> Self {
-        Entry { index, term, writes, repeats: &[] }
+        Entry { index, term, writes, duplicates: &[] }
     }
 
-    /// Leaves out the writes at these places.
-    pub(crate) fn without(self, repeats: &'a [usize]) -> Self {
-        Entry { repeats, ..self }
-    }
-
-    /// Returns the commands to apply, in order.
+    /// Returns the encoded commands, in order.
     pub fn commands(&self) -> impl Iterator<Item = &'a [u8]> + use<'a> {
-        let Entry { writes, repeats, .. } = *self;
-        let writes = writes.iter().enumerate().filter(|(place, _)| !repeats.contains(place));
+        let Entry { writes, duplicates, .. } = *self;
+        let writes = writes.iter().enumerate().filter(|(offset, _)| !duplicates.contains(offset));
         writes.map(|(_, (_, command))| command)
     }
+
+    /// Extends the hash of all `previous` entries with this one. Members can compare the result to
+    /// verify that they applied the same log.
+    pub fn chain_hash(&self, previous: u64) -> u64 {
+        let seed = xxh3_64_with_seed(self.writes.request_ids(), previous.rotate_left(1) ^ self.term);
+        xxh3_64_with_seed(self.writes.commands(), seed)
+    }
+}
+
+/// Applies an entry and passes each result to `on_output`. If any command cannot be decoded, the
+/// state stays unchanged.
+pub fn apply_entry<S: StateMachine>(
+    state: &mut S,
+    entry: &Entry<'_>,
+    mut on_output: impl FnMut(S::Output),
+) -> Result<(), Error> {
+    let commands = entry.commands().map(S::decode).collect::<Result<Vec<_>, _>>()?;
+    state.before_entry(entry, &commands);
+    for command in commands {
+        on_output(state.apply(LogPosition { term: entry.term, index: entry.index }, command));
+    }
+    state.after_entry();
+    Ok(())
+}
+
+/// Restores a state and checks that it consumed all snapshot data.
+pub(crate) fn restore_state<S: StateMachine>(index: u64, data: &mut dyn Read) -> Result<S, Error> {
+    let state = S::restore(index, data)?;
+    if data.read(&mut [0])? > 0 {
+        return Err("the state machine did not read the snapshot to its end".into());
+    }
+    Ok(state)
+}
+
+/// Takes a snapshot in memory and restores it at `index`, so that your tests can compare the result
+/// with `state`.
+///
+/// # Errors
+///
+/// Fails if writing or restoring fails, or if [`StateMachine::restore`] leaves data unread.
+pub fn snapshot_round_trip<S: StateMachine>(state: &S, index: u64) -> Result<S, Error> {
+    let mut data = Vec::new();
+    state.snapshot()(&mut data)?;
+    restore_state(index, &mut &data[..])
 }

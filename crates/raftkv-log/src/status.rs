@@ -1,4 +1,4 @@
-//! What a member tells operators about itself: the content of `/status`.
+//! The status that a member reports to operators.
 
 use std::collections::BTreeMap;
 
@@ -9,21 +9,27 @@ use crate::cluster::{PeerUrl, Profile};
 /// The status of a node, and what it knows about the other members.
 #[derive(Debug, Clone, Serialize)]
 pub struct NodeStatus {
+    /// This member's ID.
     pub id: u64,
-    /// The cluster's identity as 16 hexadecimal digits.
+    /// The hash of the initial members as 16 hexadecimal digits.
     pub bootstrap_hash: String,
-    /// The store's identity as 16 hexadecimal digits, once this member knows it.
+    /// The cluster ID as 16 hexadecimal digits, once this member knows it.
     pub cluster_id: Option<String>,
+    /// This member's role.
     pub role: Role,
+    /// The current raft term.
     pub term: u64,
-    /// 0 if no leader is known.
+    /// The leader's ID, or 0 if no leader is known.
     pub leader: u64,
     /// Index of the last committed entry.
     pub commit: u64,
+    /// All members, including this one.
     pub members: Vec<MemberStatus>,
+    /// The newest snapshot.
     pub snapshot: SnapshotStatus,
     /// The status of the write-ahead log.
     pub wal: WalStatus,
+    /// The requests in progress.
     pub queues: Queues,
 }
 
@@ -34,7 +40,7 @@ pub struct SnapshotStatus {
     pub index: u64,
     /// Index of the first entry in the log on disk.
     pub log_from: u64,
-    /// Why the last attempt to take a snapshot failed. It is left out after a success.
+    /// Why the last snapshot failed, or `None` if it succeeded.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub error: Option<String>,
 }
@@ -43,26 +49,32 @@ pub struct SnapshotStatus {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Role {
+    /// Appends and replicates entries.
     Leader,
+    /// Receives entries and votes.
     Follower,
+    /// Campaigns for leadership.
     Candidate,
+    /// Receives entries, but does not vote.
     Learner,
 }
 
 /// A member as this node sees it.
 #[derive(Debug, Clone, Serialize)]
 pub struct MemberStatus {
+    /// The member's ID.
     pub id: u64,
     /// The URLs of its peer port.
     pub urls: Vec<PeerUrl>,
+    /// The attributes that it advertises.
     #[serde(flatten)]
     pub profile: Profile,
     /// False for a learner.
     pub votes: bool,
-    /// What the leader knows of this member's log. Other members leave it out.
+    /// The replication progress, which only the leader knows.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub progress: Option<Progress>,
-    /// The state of the connections to this member. A node leaves it out for itself.
+    /// The state of the connections to this member, or `None` for the node itself.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub connection: Option<PeerStatus>,
 }
@@ -74,8 +86,9 @@ pub struct Progress {
     pub matched: u64,
     /// Index of the next entry to send.
     pub next: u64,
+    /// How the leader sends entries.
     pub state: ProgressState,
-    /// Whether the leader has heard the member within the last election time-out.
+    /// Whether the leader has heard from the member within the last election timeout.
     pub active: bool,
 }
 
@@ -87,7 +100,7 @@ pub type Lags = BTreeMap<u64, Lag>;
 pub struct Lag {
     /// Entries of the leader's log that the member is not known to have.
     pub entries: u64,
-    /// Whether the leader has heard the member within the last election time-out.
+    /// Whether the leader has heard from the member within the last election timeout.
     pub is_up: bool,
 }
 
@@ -97,7 +110,7 @@ pub struct Lag {
 pub enum ProgressState {
     /// One message at a time, until the leader knows where the member's log ends.
     Probe,
-    /// Without waiting for each answer.
+    /// Pipelined, without waiting for each response.
     Replicate,
     /// The member is being sent a snapshot.
     Snapshot,
@@ -106,11 +119,11 @@ pub enum ProgressState {
 /// The lengths of the node's queues.
 #[derive(Debug, Clone, Serialize)]
 pub struct Queues {
-    /// Writes without an answer.
+    /// The number of pending writes.
     pub proposals: usize,
     /// Bytes of their commands.
     pub proposed_bytes: usize,
-    /// Reads without an answer.
+    /// The number of pending reads.
     pub reads: usize,
     /// Bytes of committed commands that the service has not applied.
     pub unapplied_bytes: usize,
@@ -119,6 +132,7 @@ pub struct Queues {
 /// The write-ahead log on disk.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct WalStatus {
+    /// The number of segment files.
     pub segments: u64,
     /// Disk space of the segments and the spare.
     pub disk_bytes: u64,
@@ -126,12 +140,15 @@ pub struct WalStatus {
     pub active_bytes: u64,
     /// Free space in the active segment and the spare.
     pub available_bytes: u64,
+    /// Bytes waiting to be written.
     pub queued_bytes: u64,
+    /// Whether the disk lacks space for a spare segment.
     pub full: bool,
-    /// The disk hangs, and the member refuses writes.
+    /// Whether the disk hangs, so that the member rejects writes.
     pub hung: bool,
     /// Number of frames that were synced since the start.
     pub syncs: u64,
+    /// Bytes written since the start.
     pub written_bytes: u64,
     /// Bytes of the torn tail that the last start removed.
     pub cut_bytes: u64,
@@ -140,25 +157,32 @@ pub struct WalStatus {
 /// The connection state of one peer, for operators.
 #[derive(Debug, Clone, Serialize)]
 pub struct PeerStatus {
+    /// The peer's ID.
     pub id: u64,
+    /// Its peer URLs.
     pub urls: Vec<PeerUrl>,
     /// Whether the stream of the peer's messages is open.
     pub stream_in: bool,
     /// Whether the stream of this member's messages is open.
     pub stream_out: bool,
+    /// The round-trip time of the last probe.
     pub round_trip_seconds: Option<f64>,
     /// The peer's clock minus this member's.
     pub clock_drift_seconds: Option<f64>,
+    /// The number of messages waiting to be sent.
     pub queued_messages: usize,
+    /// The size of those messages.
     pub queued_bytes: usize,
     /// Progress of a snapshot that is sent to or received from the peer.
     pub snapshot: Option<SnapshotProgress>,
+    /// The most recent connection error.
     pub last_error: Option<String>,
 }
 
 /// How much of a snapshot has been transferred, for operators.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(untagged)]
+#[allow(missing_docs, reason = "the field names describe the variants")]
 pub enum SnapshotProgress {
     Sending { sent_bytes: u64, total_bytes: u64 },
     Receiving { received_bytes: u64, total_bytes: u64 },

@@ -1,9 +1,8 @@
-//! Detects repeated numbers in bounded memory.
+//! Detects duplicate numbers in bounded memory.
 //!
-//! [`replica`](crate::replica) uses it for the counters of writes, the transport for the sequence
-//! numbers of frames. For example, a window for 64 counters has seen 1, 2 and 100, so it now covers
-//! 37 to
-//! 100. Counter 50 is new, 100 is a repeat, and 2 is too old to tell.
+//! The replica uses it for write counters, and the transport for frame sequence numbers. For
+//! example, a window of 64 counters that has seen 1, 2 and 100 covers 37 to 100. Counter 50 is new,
+//! 100 is a duplicate, and 2 is too old to tell.
 
 /// Remembers which of the last [`Window::size`] counters were seen.
 ///

@@ -1,4 +1,4 @@
-//! A member as the builder of a service sees it.
+//! Tests of the public interface.
 
 #![allow(clippy::unwrap_used, reason = "a failed unwrap fails the test")]
 
@@ -9,61 +9,127 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use raftkv_log::{Entry, Error, Failure, Member, Options, PeerUrl, Replica, Start, StateMachine, WriteSnapshot};
+use raftkv_log::{
+    Error, Failure, LogPosition, Member, Options, PeerUrl, Replica, Start, StateMachine, WriteSnapshot, offline,
+    snapshot_round_trip,
+};
 use tempfile::TempDir;
 use tokio::runtime::Runtime;
+use tokio::sync::mpsc;
 use tokio::time::timeout;
 
-/// A state machine with a mistake: it does not answer the command `forgotten`.
-struct Forgetful;
+/// Concatenates its commands.
+struct Text(String);
 
-impl StateMachine for Forgetful {
-    type Output = ();
+impl StateMachine for Text {
+    type Command<'a> = &'a str;
+    type Output = usize;
 
     fn initial(_: u64) -> Self {
-        Forgetful
+        Text(String::new())
     }
 
+    /// A deliberate bug: this accepts commands that `decode` rejects.
     fn format(_: &[u8]) -> Option<u32> {
         Some(1)
     }
 
-    fn apply(&mut self, entry: &Entry<'_>, answer: impl FnMut(())) -> Result<(), Error> {
-        entry.commands().filter(|command| *command != b"forgotten").map(drop).for_each(answer);
-        Ok(())
+    fn decode(bytes: &[u8]) -> Result<&str, Error> {
+        Ok(str::from_utf8(bytes)?)
+    }
+
+    fn apply(&mut self, _: LogPosition, command: &str) -> usize {
+        self.0.push_str(command);
+        self.0.len()
     }
 
     fn snapshot(&self) -> WriteSnapshot {
-        Box::new(|_| Ok(()))
+        let text = self.0.clone();
+        Box::new(move |out| out.write_all(text.as_bytes()))
     }
 
-    fn restore(_: u64, _: &mut dyn Read) -> Result<Self, Error> {
-        Ok(Forgetful)
+    fn restore(_: u64, data: &mut dyn Read) -> Result<Self, Error> {
+        Ok(Text(std::io::read_to_string(data)?))
     }
 }
 
-/// Starts the only member of a cluster, and waits until it leads.
-async fn start(dir: &TempDir) -> Replica<Forgetful> {
-    let port = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
-    let member = Member { id: 1, urls: vec![PeerUrl::parse(&format!("http://127.0.0.1:{port}")).unwrap()] };
-    let options = Options::new(1, Start::Bootstrap(vec![member]), dir.path().join("data"));
-    let options = Options { segment_bytes: 4 << 20, ..options };
+/// Returns the only member of a cluster. No peer ever connects to its URL.
+fn member() -> Member {
+    Member { id: 1, urls: vec![PeerUrl::parse("http://127.0.0.1:1").unwrap()] }
+}
+
+fn options(dir: &TempDir) -> Options {
+    let options = Options::new(1, Start::Bootstrap(vec![member()]), dir.path().join("data"));
+    Options { segment_bytes: raftkv_log::SEGMENT_BYTES_MIN, listen: Some("127.0.0.1:0".to_owned()), ..options }
+}
+
+/// Starts a member and waits until it is the leader.
+async fn start(options: Options) -> Replica<Text> {
     let replica = Replica::start(options, Arc::default()).await.unwrap();
     replica.handle().watch_leadership().wait_for(|now| now.leader == 1).await.unwrap();
     replica
 }
 
 #[tokio::test]
-async fn missing_answer_stops_member() {
+async fn undecodable_entry_stops_member() {
     let dir = tempfile::tempdir().unwrap();
-    let mut replica = start(&dir).await;
+    let mut replica = start(options(&dir)).await;
     let log = replica.handle();
-    log.write(Bytes::from_static(b"known")).await.unwrap();
-    assert_eq!(log.write(Bytes::from_static(b"forgotten")).await, Err(Failure::Unknown));
-    // A caller may ask as often as it likes, and give up in between.
+    assert_eq!(log.write("known".into()).await.unwrap().output, 5);
+    assert_eq!(log.write(Bytes::from_static(b"\xff")).await, Err(Failure::Unknown));
+    // `ended` can be cancelled and called again.
     timeout(Duration::ZERO, replica.ended()).await.ok();
     let stopped = [replica.ended().await, replica.ended().await].map(|ended| ended.unwrap_err().to_string());
-    assert!(stopped[0].contains("0 answers to 1 commands") && stopped[0] == stopped[1], "{stopped:?}");
+    assert!(stopped[0].contains("invalid utf-8") && stopped[0] == stopped[1], "{stopped:?}");
+}
+
+#[tokio::test]
+async fn backup_restores_into_new_cluster() {
+    let dir = tempfile::tempdir().unwrap();
+    let (file, data_dir) = (dir.path().join("backup"), dir.path().join("restored"));
+    let old = start(options(&dir)).await;
+    old.handle().write("saved".into()).await.unwrap();
+    old.handle().backup().await.unwrap().write(&mut std::fs::File::create(&file).unwrap()).unwrap();
+    let restore = || offline::restore(&file, &data_dir, member(), |text: &mut Text| text.0.push('!'));
+    restore().unwrap();
+    assert!(matches!(restore(), Err(raftkv_log::StartError::NotEmpty { .. })));
+    let new = start(Options { start: Start::Resume, data_dir, ..options(&dir) }).await;
+    assert_eq!(new.handle().read(|text| text.0.clone()).await.unwrap(), "saved!");
+    assert_ne!(new.handle().cluster_id(), old.handle().cluster_id());
+}
+
+#[tokio::test]
+async fn invalid_options_create_no_directory() {
+    let dir = tempfile::tempdir().unwrap();
+    for (options, reason) in [
+        (Options { segment_bytes: 1, ..options(&dir) }, "segment_bytes is 1"),
+        (Options { tick: Duration::ZERO, ..options(&dir) }, "tick is 0"),
+        (Options { election_ticks: 1, ..options(&dir) }, "election_ticks is 1"),
+        (Options { start: Start::Bootstrap(vec![member(); 2]), ..options(&dir) }, "member 1 needs a unique"),
+    ] {
+        let error = Replica::<Text>::start(options, Arc::default()).await.err().unwrap().to_string();
+        assert!(error.contains(reason), "{error}");
+    }
+    assert!(!options(&dir).data_dir.exists());
+}
+
+#[tokio::test]
+async fn leader_task_runs_once_per_term() {
+    let dir = tempfile::tempdir().unwrap();
+    let replica = start(options(&dir)).await;
+    let (started, mut terms) = mpsc::unbounded_channel();
+    tokio::spawn(replica.while_leading(move |term| {
+        started.send(term).unwrap();
+        async {}
+    }));
+    assert_eq!(terms.recv().await, Some(replica.handle().leadership().term));
+    replica.stop();
+    assert_eq!(timeout(Duration::from_secs(30), terms.recv()).await, Ok(None));
+}
+
+#[test]
+fn snapshot_round_trip_returns_equal_state() {
+    assert_eq!(snapshot_round_trip(&Text("abc".to_owned()), 5).unwrap().0, "abc");
 }
 
 /// A program may return from `main` with a running member.
@@ -78,7 +144,7 @@ fn runtime_may_end_while_member_stops() {
     for _ in 0..40 {
         let dir = tempfile::tempdir().unwrap();
         let runtime = Runtime::new().unwrap();
-        drop(runtime.block_on(start(&dir)));
+        drop(runtime.block_on(start(options(&dir))));
         drop(runtime);
     }
     assert_eq!(PANICS.load(Ordering::Relaxed), 0, "panics in background tasks");

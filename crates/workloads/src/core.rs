@@ -1,6 +1,6 @@
 //! The work of a leader's raft core: it proposes writes, hands out entries and messages, and
 //! commits the entries when they are durable and acknowledged. The followers are simulated: they
-//! accept every message at once.
+//! accept every message immediately.
 
 use bytes::Bytes;
 use raft::eraftpb::{HardState, Message, MessageType, SnapshotMetadata};

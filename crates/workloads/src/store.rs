@@ -8,7 +8,7 @@ use bytes::Bytes;
 use raftkv_kv::store::{self, State};
 use raftkv_log::channel::Writes;
 use raftkv_log::cluster::BOOTSTRAP;
-use raftkv_log::state_machine::Entry;
+use raftkv_log::state_machine::{Entry, apply_entry};
 use raftkv_log::wal::snapshot::{Meta, Snapshots};
 
 use super::disk::PlainDisk;
@@ -28,10 +28,8 @@ fn apply_all(state: &mut State, commands: &[Bytes]) {
     for commands in commands.chunks(WRITES_PER_ENTRY) {
         let writes = (state.revision()..).map(request).zip(commands.iter().cloned());
         for writes in Writes::pack(&writes.collect::<Vec<_>>()) {
-            let answer = |answer| {
-                black_box(answer);
-            };
-            state.apply(&Entry::new(state.applied() + 1, TERM, &writes), answer).expect("the commands are valid");
+            let entry = Entry::new(state.applied() + 1, TERM, &writes);
+            apply_entry(state, &entry, |result| drop(black_box(result))).expect("the commands are valid");
         }
     }
 }
@@ -86,8 +84,8 @@ pub fn read_snapshot() -> Run {
     let fixture = SnapshotFixture::new();
     fixture.write();
     Box::new(move || {
-        let (_, image) =
+        let (_, data) =
             fixture.snapshots.read(fixture.meta.index, fixture.meta.term).expect("the snapshot was written");
-        black_box(store::read_snapshot(image).expect("the snapshot is complete"));
+        black_box(store::read_snapshot(data).expect("the snapshot is complete"));
     })
 }

@@ -1,4 +1,4 @@
-// Measures watches, lists and ranges over the API of etcd, which raftkv has as well. `scripts/bench` runs it.
+// Measures watches, lists and ranges over the etcd API. `scripts/bench` runs it.
 //
 //	clients watch ENDPOINT   1000 watchers of a prefix each, and 2000 writes per second
 //	clients list ENDPOINT    lists all keys in pages of 10,000
@@ -28,7 +28,7 @@ const (
 	page        = 10_000
 	rangeKeys   = 1000
 	allKeys     = 100_000
-	connections = 4 // as in the benchmark of etcd
+	connections = 4 // as in etcd's benchmark
 )
 
 func main() {
@@ -135,7 +135,7 @@ func ranges(s store) map[string]float64 {
 				found, err := s.any().Get(context.Background(), key(first), clientv3.WithRange(key(first+rangeKeys)))
 				check(err)
 				if len(found.Kvs) != rangeKeys {
-					log.Fatalf("%d keys from %s on", len(found.Kvs), key(first))
+					log.Fatalf("%d keys starting at %s", len(found.Kvs), key(first))
 				}
 				counts[i]++
 			}
@@ -161,7 +161,7 @@ func (s store) put(key, value string) error {
 	return err
 }
 
-// watch calls seen for each value below prefix. It returns when the watch has begun.
+// watch calls seen for each value below prefix. It returns once the watch is established.
 func (s store) watch(prefix string, seen func(string)) error {
 	client := s.any()
 	events := client.Watch(context.Background(), prefix, clientv3.WithPrefix(), clientv3.WithCreatedNotify())
@@ -176,7 +176,7 @@ func (s store) watch(prefix string, seen func(string)) error {
 	return nil
 }
 
-// list returns the number of keys after the last key of the page before, and that of this page.
+// list returns the size and the last key of the page that follows the given key.
 func (s store) list(after string, revision int64) (int, string, int64, error) {
 	options := []clientv3.OpOption{clientv3.WithFromKey(), clientv3.WithLimit(page), clientv3.WithRev(revision)}
 	response, err := s[0].Get(context.Background(), after+"\x00", options...)

@@ -1,9 +1,9 @@
-// Loads a Kubernetes API server, and checks what it answers. `scripts/bench` runs it.
+// Loads a Kubernetes API server and checks its responses. `scripts/bench` runs it.
 //
 //	kubernetes URL TOKEN
 //
-// Workers create ConfigMaps, update each of them, count together in one, list all in pages, and delete them. Watchers must
-// see each change once and in order.
+// Workers create ConfigMaps, update each of them, increment a shared counter, list them in pages,
+// and delete them. Watchers must see each change once and in order.
 package main
 
 import (
@@ -30,7 +30,7 @@ const (
 	objects    = 2000
 	versions   = 4 // of each object
 	workers    = 24
-	increments = 10 // of the common counter, by each worker
+	increments = 10 // of the shared counter, by each worker
 	watchers   = 3
 	page       = 300
 	namespace  = "default"
@@ -42,11 +42,11 @@ var (
 	requests atomic.Int64
 )
 
-// request returns the answer to a request that must succeed.
-func request[T any](answer T, err error) T {
+// request returns the response to a request that must succeed.
+func request[T any](response T, err error) T {
 	requests.Add(1)
 	check(err)
-	return answer
+	return response
 }
 
 func check(err error) {
@@ -111,7 +111,7 @@ func write(maps typed.ConfigMapInterface, i int) {
 	}
 }
 
-// increment adds 1 to the common counter. It tries again if another worker was faster.
+// increment adds 1 to the shared counter. It retries on a conflict.
 func increment(maps typed.ConfigMapInterface) {
 	for {
 		requests.Add(2)
@@ -151,7 +151,7 @@ func list(maps typed.ConfigMapInterface) {
 	}
 }
 
-// follow returns when all objects were deleted. Each must show its versions in order before.
+// follow returns once all objects are deleted. It checks that their versions arrive in order.
 func follow(changes watch.Interface) {
 	seen, deleted := map[string]int{}, 0
 	for change := range changes.ResultChan() {

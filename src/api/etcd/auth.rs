@@ -1,4 +1,4 @@
-//! Users and roles, which raftkv does not have yet. So it answers as an etcd without any.
+//! Users and roles. raftkv has none yet, so it responds like etcd with authentication disabled.
 
 use raftkv_etcd_proto::etcdserverpb::auth_server::Auth;
 use raftkv_etcd_proto::etcdserverpb::*;
@@ -25,7 +25,7 @@ fn not_yet<T>() -> Result<Response<T>, Status> {
 #[tonic::async_trait]
 impl Auth for Etcd {
     async fn auth_status(&self, _: Request<AuthStatusRequest>) -> Result<Response<AuthStatusResponse>, Status> {
-        let header = self.header(self.service.position());
+        let header = self.header(self.api.service.position());
         Ok(Response::new(AuthStatusResponse { header, enabled: false, auth_revision: 1 }))
     }
 
@@ -38,11 +38,11 @@ impl Auth for Etcd {
     }
 
     async fn auth_disable(&self, _: Request<AuthDisableRequest>) -> Result<Response<AuthDisableResponse>, Status> {
-        Ok(Response::new(AuthDisableResponse { header: self.header(self.service.position()) }))
+        Ok(Response::new(AuthDisableResponse { header: self.header(self.api.service.position()) }))
     }
 
     async fn user_list(&self, _: Request<AuthUserListRequest>) -> Result<Response<AuthUserListResponse>, Status> {
-        Ok(Response::new(AuthUserListResponse { header: self.header(self.service.position()), users: Vec::new() }))
+        Ok(Response::new(AuthUserListResponse { header: self.header(self.api.service.position()), users: Vec::new() }))
     }
 
     async fn user_add(&self, _: Request<AuthUserAddRequest>) -> Result<Response<AuthUserAddResponse>, Status> {
@@ -79,7 +79,7 @@ impl Auth for Etcd {
     }
 
     async fn role_list(&self, _: Request<AuthRoleListRequest>) -> Result<Response<AuthRoleListResponse>, Status> {
-        Ok(Response::new(AuthRoleListResponse { header: self.header(self.service.position()), roles: Vec::new() }))
+        Ok(Response::new(AuthRoleListResponse { header: self.header(self.api.service.position()), roles: Vec::new() }))
     }
 
     async fn role_add(&self, _: Request<AuthRoleAddRequest>) -> Result<Response<AuthRoleAddResponse>, Status> {

@@ -1,10 +1,11 @@
-//! Errors with the codes and the texts of etcd. Clients compare both.
-
-use tonic::{Code, Status};
+//! etcd's error codes and messages. Clients compare both.
 
 use raftkv_kv::{ApplyError, ChangeFailure, Conflict, Error, Rejection, Revisioned};
+use tonic::{Code, Status};
 
-/// Returns an error whose text begins as all of etcd's do.
+use crate::api::error::SEPARATED_HINT;
+
+/// Returns an error with etcd's message prefix.
 pub fn etcd(code: Code, text: &str) -> Status {
     Status::new(code, format!("etcdserver: {text}"))
 }
@@ -26,10 +27,6 @@ pub fn no_leader() -> Status {
     etcd(Code::Unavailable, "no leader")
 }
 
-pub fn urls_in_use() -> Status {
-    etcd(Code::FailedPrecondition, "Peer URLs already exists")
-}
-
 /// Ends a stream when the server stops.
 pub fn stopped() -> Status {
     etcd(Code::Unavailable, "server stopped")
@@ -46,15 +43,15 @@ pub fn status(error: Error) -> Status {
         Error::StoreFull => etcd(Code::ResourceExhausted, "mvcc: database space exceeded"),
         Error::TooManyLists | Error::BackupRuns => busy(),
         Error::AnotherCluster => etcd(Code::FailedPrecondition, "cluster ID mismatch"),
-        Error::Apply(refused) => apply_error(refused),
+        Error::Apply(rejection) => apply_error(rejection),
         Error::NotApplied(rejection) => self::rejection(rejection),
-        // clientv3 repeats a read then, but no write.
+        // On this error, clientv3 retries reads but not writes.
         Error::Unknown => etcd(Code::Unavailable, "request timed out"),
     }
 }
 
-fn apply_error(refused: ApplyError) -> Status {
-    match refused {
+fn apply_error(rejection: ApplyError) -> Status {
+    match rejection {
         ApplyError::LeaseNotFound(_) => etcd(Code::NotFound, "requested lease not found"),
         ApplyError::LeaseExists(_) => etcd(Code::FailedPrecondition, "lease already exists"),
         ApplyError::KeyNotFound => invalid("key not found"),
@@ -63,12 +60,12 @@ fn apply_error(refused: ApplyError) -> Status {
         ApplyError::ValueTooLarge | ApplyError::ResultTooLarge | ApplyError::TooManyBytes => {
             invalid("request is too large")
         }
-        // No call of this API has these.
+        // No etcd call can cause these.
         ApplyError::NotANumber
         | ApplyError::Overflow
         | ApplyError::OtherCommand
         | ApplyError::TooManyResults
-        | ApplyError::TooManyLargeResults => Status::internal(refused.to_string()),
+        | ApplyError::TooManyLargeResults => Status::internal(rejection.to_string()),
     }
 }
 
@@ -93,14 +90,15 @@ pub fn change(failure: ChangeFailure) -> Status {
         ChangeFailure::Unknown => etcd(Code::Unavailable, "request timed out"),
         ChangeFailure::Conflict(conflict) => match conflict {
             Conflict::NoMember(_) | Conflict::RemovedId(_) => etcd(Code::NotFound, "member not found"),
-            Conflict::AddressInUse { .. } => urls_in_use(),
+            Conflict::AddressInUse { .. } => precondition("Peer URLs already exists"),
             Conflict::NotALearner(_) => precondition("can only promote a learner member"),
             Conflict::Behind(_) => precondition("can only promote a learner member which is in sync with leader"),
             Conflict::CannotLead(_) | Conflict::DoesNotTakeOver(_) => precondition("bad leader transferee"),
             Conflict::LastVoter(_) | Conflict::NoQuorum { .. } => {
                 precondition("re-configuration failed due to not enough started members")
             }
-            Conflict::Separated(_) | Conflict::TooOld { .. } => precondition(&conflict.to_string()),
+            Conflict::Separated(_) => etcd(Code::FailedPrecondition, &format!("{conflict}{SEPARATED_HINT}")),
+            Conflict::TooOld { .. } => precondition(&conflict.to_string()),
         },
     }
 }

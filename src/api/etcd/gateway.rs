@@ -1,4 +1,4 @@
-//! etcd's JSON gateway: the calls of gRPC as JSON over HTTP, for example `POST /v3/kv/range`.
+//! etcd's JSON gateway: gRPC calls as JSON over HTTP, for example `POST /v3/kv/range`.
 
 use std::future::Future;
 use std::time::Duration;
@@ -23,12 +23,12 @@ use tonic::{Code, Request, Response, Status};
 use super::Etcd;
 use crate::api::large_responses::{self, ResponsePermit};
 
-/// After this time without events, a watcher says how far it is. Some clients take such an answer for
-/// an error, so it is rare.
+/// An idle watcher sends a progress notification at this interval. It is long, because some clients
+/// treat the notification as an error.
 const GATEWAY_PROGRESS_INTERVAL: Duration = Duration::from_secs(60);
 
-/// What the gateway answers.
-pub enum Answer {
+/// The result of a gateway call.
+pub enum GatewayResponse {
     Json(StatusCode, Bytes),
     /// One JSON object per line.
     Lines(Box<dyn Stream<Item = String> + Send + Unpin>),
@@ -36,45 +36,35 @@ pub enum Answer {
     Unknown,
 }
 
-/// Answers a request for a path below `/v3/`.
-pub async fn answer(etcd: &Etcd, path: &str, body: &[u8]) -> Answer {
-    try_answer(etcd, path, body).await.unwrap_or_else(|error| {
+/// Responds to a request for a path under `/v3/`.
+pub async fn respond(etcd: &Etcd, path: &str, body: &[u8]) -> GatewayResponse {
+    try_respond(etcd, path, body).await.unwrap_or_else(|error| {
         let text = error.message();
         let json = json!({ "error": text, "code": error.code() as i32, "message": text });
-        Answer::Json(http_status(error.code()), json.to_string().into())
+        GatewayResponse::Json(http_status(error.code()), json.to_string().into())
     })
 }
 
-async fn try_answer(etcd: &Etcd, path: &str, body: &[u8]) -> Result<Answer, Status> {
+async fn try_respond(etcd: &Etcd, path: &str, body: &[u8]) -> Result<GatewayResponse, Status> {
     let body = match body {
         [] => json!({}),
         body => normalized(serde_json::from_slice(body).map_err(invalid)?),
     };
-    Ok(match path {
+    match path {
         "watch" => {
             let requests = tokio_stream::iter([Ok(parse(body)?)]);
-            // The server notices that a client has left only when it sends something.
-            let answers = etcd.watch_all(requests, false, Some(GATEWAY_PROGRESS_INTERVAL));
-            Answer::Lines(Box::new(answers.map(line)))
+            // The server detects a disconnected client only by writing to it.
+            let responses = etcd.watch_all(requests, false, Some(GATEWAY_PROGRESS_INTERVAL));
+            Ok(GatewayResponse::Lines(Box::new(responses.map(line))))
         }
-        "maintenance/snapshot" => stream(Maintenance::snapshot(etcd, Request::new(parse(body)?)).await),
-        "election/observe" => stream(Election::observe(etcd, Request::new(parse(body)?)).await),
+        "maintenance/snapshot" => Ok(stream(Maintenance::snapshot(etcd, Request::new(parse(body)?)).await)),
+        "election/observe" => Ok(stream(Election::observe(etcd, Request::new(parse(body)?)).await)),
         "lease/keepalive" => {
             let request: LeaseKeepAliveRequest = parse(body)?;
-            let answer = etcd.keep_alive(&[request.id]).await.map(|mut answers| answers.remove(0));
-            let status = answer.as_ref().map_or_else(|error| http_status(error.code()), |_| StatusCode::OK);
-            Answer::Json(status, line(answer).into())
+            let response = etcd.keep_alive(&[request.id]).await.map(|mut responses| responses.remove(0));
+            let status = response.as_ref().map_or_else(|error| http_status(error.code()), |_| StatusCode::OK);
+            Ok(GatewayResponse::Json(status, line(response).into()))
         }
-        path => match call(etcd, path, body).await {
-            None => Answer::Unknown,
-            Some(json) => Answer::Json(StatusCode::OK, json?),
-        },
-    })
-}
-
-/// Makes a call that has one answer. Returns `None` if there is no such call.
-async fn call(etcd: &Etcd, path: &str, body: Value) -> Option<Result<Bytes, Status>> {
-    Some(match path {
         "kv/range" => unary(body, |request| Kv::range(etcd, request)).await,
         "kv/put" => unary(body, |request| Kv::put(etcd, request)).await,
         "kv/deleterange" => unary(body, |request| Kv::delete_range(etcd, request)).await,
@@ -121,24 +111,24 @@ async fn call(etcd: &Etcd, path: &str, body: Value) -> Option<Result<Bytes, Stat
         "election/proclaim" => unary(body, |request| Election::proclaim(etcd, request)).await,
         "election/leader" => unary(body, |request| Election::leader(etcd, request)).await,
         "election/resign" => unary(body, |request| Election::resign(etcd, request)).await,
-        _ => return None,
-    })
+        _ => Ok(GatewayResponse::Unknown),
+    }
 }
 
-fn stream<A: Serialize + 'static>(answers: Result<Response<BoxStream<A>>, Status>) -> Answer {
-    match answers {
-        Ok(answers) => Answer::Lines(Box::new(answers.into_inner().map(line))),
-        Err(error) => Answer::Json(http_status(error.code()), line::<A>(Err(error)).into()),
+fn stream<A: Serialize + 'static>(responses: Result<Response<BoxStream<A>>, Status>) -> GatewayResponse {
+    match responses {
+        Ok(responses) => GatewayResponse::Lines(Box::new(responses.into_inner().map(line))),
+        Err(error) => GatewayResponse::Json(http_status(error.code()), line::<A>(Err(error)).into()),
     }
 }
 
 async fn unary<Q: DeserializeOwned, A: Serialize, F: Future<Output = Result<Response<A>, Status>>>(
     body: Value,
     call: impl FnOnce(Request<Q>) -> F,
-) -> Result<Bytes, Status> {
-    let mut answer = call(Request::new(parse(body)?)).await?;
-    let permit = answer.extensions_mut().remove::<ResponsePermit>();
-    Ok(large_responses::body(permit, to_json(answer.get_ref()).into()))
+) -> Result<GatewayResponse, Status> {
+    let mut response = call(Request::new(parse(body)?)).await?;
+    let permit = response.extensions_mut().remove::<ResponsePermit>();
+    Ok(GatewayResponse::Json(StatusCode::OK, large_responses::body(permit, to_json(response.get_ref()).into())))
 }
 
 fn parse<T: DeserializeOwned>(body: Value) -> Result<T, Status> {
@@ -149,8 +139,8 @@ fn invalid(error: serde_json::Error) -> Status {
     Status::invalid_argument(error.to_string())
 }
 
-fn to_json(answer: &impl Serialize) -> String {
-    serde_json::to_string(answer).expect("a message can be written as JSON")
+fn to_json(response: &impl Serialize) -> String {
+    serde_json::to_string(response).expect("a message can be written as JSON")
 }
 
 /// Removes the fields that are null, which count as absent, and writes `1.0` as `1`.
@@ -172,9 +162,9 @@ fn normalized(value: Value) -> Value {
 }
 
 /// Returns one line of a stream: `{"result": …}` or `{"error": …}`.
-fn line<A: Serialize>(answer: Result<A, Status>) -> String {
-    match answer {
-        Ok(answer) => format!("{{\"result\":{}}}", to_json(&answer)),
+fn line<A: Serialize>(response: Result<A, Status>) -> String {
+    match response {
+        Ok(response) => format!("{{\"result\":{}}}", to_json(&response)),
         Err(error) => {
             let (status, code) = (http_status(error.code()), error.code() as i32);
             json!({ "error": {

@@ -1,68 +1,40 @@
-//! Leases. Their times are in seconds here.
+//! Leases. etcd's TTLs are in seconds.
 
+use async_stream::try_stream;
 use raftkv_etcd_proto::etcdserverpb::lease_server::Lease;
 use raftkv_etcd_proto::etcdserverpb::{
     LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveRequest, LeaseKeepAliveResponse, LeaseLeasesRequest,
     LeaseLeasesResponse, LeaseRevokeRequest, LeaseRevokeResponse, LeaseStatus, LeaseTimeToLiveRequest,
     LeaseTimeToLiveResponse,
 };
+use raftkv_kv::Revisioned;
 use tokio::sync::mpsc;
 use tonic::codegen::BoxStream;
-use tonic::codegen::tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Request, Response, Status, Streaming};
 
 use super::{Etcd, error};
-use raftkv_kv::Revisioned;
 
-/// The shortest time that etcd grants by default, and the longest.
+/// etcd's default minimum TTL, and its maximum.
 const TTL_MIN: i64 = 2;
 const TTL_MAX: i64 = 9_000_000_000;
 
-/// Leases that are renewed together.
+/// Maximum number of leases renewed in one batch.
 const KEEP_ALIVES_MAX: usize = 1000;
 
-/// Requests for this that wait, for example during an election.
+/// Keep-alives queued per stream, for example during an election. When the queue is full, the
+/// stream is no longer read.
 const WAITING_KEEP_ALIVES_MAX: usize = 1 << 16;
 
 impl Etcd {
-    /// Renews leases with one entry of the log.
+    /// Renews leases with one log entry.
     pub async fn keep_alive(&self, ids: &[i64]) -> Result<Vec<LeaseKeepAliveResponse>, Status> {
         let leases = ids.iter().map(|id| id.cast_unsigned()).collect();
         let Revisioned { header, value } = self.kv().renew_all(leases, None).await.map_err(error::of)?;
-        let answer = |(id, ttl_millis): (&i64, Option<u64>)| {
-            // A client takes 0 for a lease that is lost.
+        let response = |(id, ttl_millis): (&i64, Option<u64>)| {
+            // A TTL of 0 tells the client that the lease has expired.
             LeaseKeepAliveResponse { header: self.header(header), id: *id, ttl: seconds(ttl_millis.unwrap_or(0)) }
         };
-        Ok(ids.iter().zip(value).map(answer).collect())
-    }
-
-    /// Renews the leases that a client names, those together that have come together.
-    async fn keep_all_alive(
-        &self,
-        mut ids: mpsc::Receiver<i64>,
-        answers: mpsc::Sender<Result<LeaseKeepAliveResponse, Status>>,
-    ) {
-        let mut batch = Vec::new();
-        loop {
-            let renewed = tokio::select! {
-                count = ids.recv_many(&mut batch, KEEP_ALIVES_MAX) => match count {
-                    0 => return,
-                    _ => self.keep_alive(&batch).await,
-                },
-                () = self.stopping.cancelled() => Err(error::stopped()),
-            };
-            batch.clear();
-            let is_last = renewed.is_err();
-            let renewed = renewed.map_or_else(|error| vec![Err(error)], |done| done.into_iter().map(Ok).collect());
-            for answer in renewed {
-                if answers.send(answer).await.is_err() {
-                    return;
-                }
-            }
-            if is_last {
-                return;
-            }
-        }
+        Ok(ids.iter().zip(value).map(response).collect())
     }
 }
 
@@ -89,27 +61,36 @@ impl Lease for Etcd {
         request: Request<LeaseRevokeRequest>,
     ) -> Result<Response<LeaseRevokeResponse>, Status> {
         let id = request.into_inner().id.cast_unsigned();
-        let reply = self.kv().revoke(id, None).await.map_err(error::of)?;
-        Ok(Response::new(LeaseRevokeResponse { header: self.header(reply.header) }))
+        let builder = self.kv().revoke(id, None).await.map_err(error::of)?;
+        Ok(Response::new(LeaseRevokeResponse { header: self.header(builder.header) }))
     }
 
     async fn lease_keep_alive(
         &self,
         request: Request<Streaming<LeaseKeepAliveRequest>>,
     ) -> Result<Response<BoxStream<LeaseKeepAliveResponse>>, Status> {
-        let (sender, answers) = mpsc::channel(1);
-        let (asking, ids) = mpsc::channel(WAITING_KEEP_ALIVES_MAX);
+        let (queue, mut ids) = mpsc::channel(WAITING_KEEP_ALIVES_MAX);
         let (etcd, mut requests) = (self.clone(), request.into_inner());
-        // Requests are read while others are served, because h2 keeps only some of them.
+        // A task reads requests during renewals, because h2 buffers only a limited number.
         tokio::spawn(async move {
             while let Ok(Some(request)) = requests.message().await {
-                if asking.send(request.id).await.is_err() {
+                if queue.send(request.id).await.is_err() {
                     return;
                 }
             }
         });
-        tokio::spawn(async move { etcd.keep_all_alive(ids, sender).await });
-        Ok(Response::new(Box::pin(ReceiverStream::new(answers))))
+        Ok(Response::new(Box::pin(try_stream! {
+            loop {
+                let mut batch = Vec::new();
+                let received = etcd.stopping.run_until_cancelled(ids.recv_many(&mut batch, KEEP_ALIVES_MAX)).await;
+                if received.ok_or_else(error::stopped)? == 0 {
+                    break;
+                }
+                for response in etcd.keep_alive(&batch).await? {
+                    yield response;
+                }
+            }
+        })))
     }
 
     async fn lease_time_to_live(

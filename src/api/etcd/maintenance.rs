@@ -1,5 +1,6 @@
-//! What operators and health checks ask for.
+//! The maintenance and health services.
 
+use async_stream::try_stream;
 use raftkv_etcd_proto::etcdserverpb::alarm_request::AlarmAction;
 use raftkv_etcd_proto::etcdserverpb::downgrade_request::DowngradeAction;
 use raftkv_etcd_proto::etcdserverpb::maintenance_server::Maintenance;
@@ -11,41 +12,40 @@ use raftkv_etcd_proto::etcdserverpb::{
 use raftkv_etcd_proto::health::health_check_response::ServingStatus;
 use raftkv_etcd_proto::health::health_server::Health;
 use raftkv_etcd_proto::health::{HealthCheckRequest, HealthCheckResponse};
+use raftkv_kv::{Change, ChangeFailure, Revisioned, etcd_padding};
 use sha2::{Digest, Sha256};
-use tokio::sync::mpsc;
 use tonic::codegen::BoxStream;
-use tonic::codegen::tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Request, Response, Status};
 
-use super::{Etcd, VERSION, error};
-use raftkv_kv::{Backup, Change, ChangeFailure, Revisioned, etcd_padding};
+use super::{Etcd, error};
+use crate::api::ETCD_VERSION;
 
 #[tonic::async_trait]
 impl Maintenance for Etcd {
     async fn alarm(&self, request: Request<AlarmRequest>) -> Result<Response<AlarmResponse>, Status> {
-        // The alarm goes by itself once there is room. So disarming it has nothing to do.
+        // The alarm clears automatically once there is space, so disarming it is a no-op.
         let is_asked = request.into_inner().action != AlarmAction::Deactivate as i32;
-        let full = AlarmMember { member_id: self.service.id(), alarm: AlarmType::Nospace as i32 };
-        let alarms = if is_asked && self.service.is_full() { vec![full] } else { Vec::new() };
-        Ok(Response::new(AlarmResponse { header: self.header(self.service.position()), alarms }))
+        let full = AlarmMember { member_id: self.api.service.id(), alarm: AlarmType::Nospace as i32 };
+        let alarms = if is_asked && self.api.service.is_full() { vec![full] } else { Vec::new() };
+        Ok(Response::new(AlarmResponse { header: self.header(self.api.service.position()), alarms }))
     }
 
     async fn status(&self, _: Request<StatusRequest>) -> Result<Response<StatusResponse>, Status> {
-        let status = self.service.status().await.map_err(error::status)?;
+        let status = self.api.service.status().await.map_err(error::status)?;
         // etcdctl divides by the size.
-        let (node, size) = (status.node, self.service.size_bytes().max(1).cast_signed());
-        let errors = [(node.leader == 0, "etcdserver: no leader"), (self.service.is_full(), "NOSPACE")];
+        let (node, size) = (status.node, self.api.service.size_bytes().max(1).cast_signed());
+        let errors = [(node.leader == 0, "etcdserver: no leader"), (self.api.service.is_full(), "NOSPACE")];
         Ok(Response::new(StatusResponse {
-            header: self.header(self.service.position()),
-            version: VERSION.to_owned(),
+            header: self.header(self.api.service.position()),
+            version: ETCD_VERSION.to_owned(),
             db_size: size,
             db_size_in_use: size,
-            db_size_quota: self.service.quota_bytes().cast_signed(),
+            db_size_quota: self.api.service.quota_bytes().cast_signed(),
             leader: node.leader,
             raft_index: node.commit,
             raft_term: node.term,
             raft_applied_index: status.applied,
-            errors: errors.into_iter().filter(|(is_so, _)| *is_so).map(|(_, text)| text.to_owned()).collect(),
+            errors: errors.into_iter().filter(|(holds, _)| *holds).map(|(_, text)| text.to_owned()).collect(),
             is_learner: node.members.iter().any(|member| member.id == node.id && !member.votes),
             ..StatusResponse::default()
         }))
@@ -63,7 +63,7 @@ impl Maintenance for Etcd {
 
     async fn hash_kv(&self, request: Request<HashKvRequest>) -> Result<Response<HashKvResponse>, Status> {
         let revision = request.into_inner().revision.max(0).cast_unsigned();
-        let status = self.service.status().await.map_err(error::status)?;
+        let status = self.api.service.status().await.map_err(error::status)?;
         let revision = if revision == 0 { status.revision } else { revision };
         let Revisioned { header, value } = self.kv().hash(Some(revision)).await.map_err(error::of)?;
         Ok(Response::new(HashKvResponse {
@@ -75,23 +75,31 @@ impl Maintenance for Etcd {
         }))
     }
 
+    /// Streams a backup as etcdctl expects it: zero-padded to a multiple of 512 bytes, and followed
+    /// by its SHA-256.
     async fn snapshot(&self, _: Request<SnapshotRequest>) -> Result<Response<BoxStream<SnapshotResponse>>, Status> {
         let backup = self.kv().backup().await.map_err(error::of)?.value;
-        let (sender, answers) = mpsc::channel(1);
-        let stopping = self.stopping.clone();
-        tokio::spawn(async move {
-            tokio::select! {
-                () = send_backup(backup, &sender) => {}
-                // The client may not take it.
-                () = stopping.cancelled() => drop(sender.send(Err(error::stopped())).await),
+        let (about_bytes, mut parts, stopping) = (backup.about_bytes, backup.parts(), self.stopping.clone());
+        Ok(Response::new(Box::pin(try_stream! {
+            let (mut hash, mut sent_bytes, mut is_padded) = (Sha256::new(), 0, false);
+            while !is_padded {
+                let part = stopping.run_until_cancelled(parts.recv()).await.ok_or_else(error::stopped)?;
+                let part = part.transpose().map_err(|error| Status::internal(error.to_string()))?;
+                is_padded = part.is_none();
+                let blob = part.unwrap_or_else(|| vec![0; etcd_padding(sent_bytes)].into());
+                hash.update(&blob);
+                sent_bytes += blob.len() as u64;
+                // The size is an estimate, and only the last message may report 0.
+                let remaining_bytes = about_bytes.saturating_sub(sent_bytes).max(1);
+                yield SnapshotResponse { remaining_bytes, blob, ..Default::default() };
             }
-        });
-        Ok(Response::new(Box::pin(ReceiverStream::new(answers))))
+            yield SnapshotResponse { blob: hash.finalize().to_vec().into(), ..Default::default() };
+        })))
     }
 
     async fn move_leader(&self, request: Request<MoveLeaderRequest>) -> Result<Response<MoveLeaderResponse>, Status> {
         let target = request.into_inner().target_id;
-        if self.service.leadership().leader != self.service.id() {
+        if self.api.service.leadership().leader != self.api.service.id() {
             return Err(error::etcd(Code::FailedPrecondition, "not leader"));
         }
         let changed = self.kv().reconfigure(Change::Lead(target)).await;
@@ -103,10 +111,10 @@ impl Maintenance for Etcd {
         Ok(Response::new(MoveLeaderResponse::default()))
     }
 
-    /// Checks the request as etcd does. raftkv has no format of etcd to convert, so nothing changes.
+    /// Validates the request as etcd does. There is no etcd storage format to convert.
     async fn downgrade(&self, request: Request<DowngradeRequest>) -> Result<Response<DowngradeResponse>, Status> {
         let DowngradeRequest { action, version } = request.into_inner();
-        let (major, minor) = major_and_minor(VERSION).expect("the version is valid");
+        let (major, minor) = major_and_minor(ETCD_VERSION).expect("the version is valid");
         if action != DowngradeAction::Cancel as i32 {
             let target =
                 major_and_minor(&version).ok_or_else(|| error::invalid("wrong downgrade target version format"))?;
@@ -114,7 +122,7 @@ impl Maintenance for Etcd {
                 return Err(error::invalid("invalid downgrade target version"));
             }
         }
-        let header = self.header(self.service.position());
+        let header = self.header(self.api.service.position());
         Ok(Response::new(DowngradeResponse { header, version: format!("{major}.{minor}") }))
     }
 }
@@ -122,35 +130,6 @@ impl Maintenance for Etcd {
 fn major_and_minor(version: &str) -> Option<(u32, u32)> {
     let mut numbers = version.split('.').map(|number| number.parse().ok());
     Some((numbers.next()??, numbers.next()??))
-}
-
-/// Sends a backup as etcdctl wants a snapshot: with zeros up to a multiple of 512 bytes, and a
-/// SHA-256 of all this.
-async fn send_backup(backup: Backup, to: &mpsc::Sender<Result<SnapshotResponse, Status>>) {
-    let (about_bytes, mut parts) = (backup.about_bytes, backup.parts());
-    let (mut hash, mut sent_bytes) = (Sha256::new(), 0);
-    loop {
-        let (blob, is_last) = match parts.recv().await {
-            Some(Ok(part)) => (part, false),
-            Some(Err(error)) => {
-                // The client may have left.
-                return drop(to.send(Err(Status::internal(error.to_string()))).await);
-            }
-            None => (vec![0; etcd_padding(sent_bytes)].into(), true),
-        };
-        hash.update(&blob);
-        sent_bytes += blob.len() as u64;
-        // The length is known at the end. Until then, something remains.
-        let remaining_bytes = about_bytes.saturating_sub(sent_bytes).max(1);
-        if to.send(Ok(SnapshotResponse { remaining_bytes, blob, ..Default::default() })).await.is_err() {
-            return;
-        }
-        if is_last {
-            break;
-        }
-    }
-    let blob = hash.finalize().to_vec().into();
-    to.send(Ok(SnapshotResponse { blob, ..Default::default() })).await.ok();
 }
 
 #[tonic::async_trait]
@@ -168,16 +147,10 @@ impl Health for Etcd {
     ) -> Result<Response<BoxStream<HealthCheckResponse>>, Status> {
         let known = request.into_inner().service.is_empty();
         let status = if known { ServingStatus::Serving } else { ServingStatus::ServiceUnknown } as i32;
-        let (sender, answers) = mpsc::channel(1);
         let stopping = self.stopping.clone();
-        tokio::spawn(async move {
-            if sender.send(Ok(HealthCheckResponse { status })).await.is_ok() {
-                tokio::select! {
-                    () = stopping.cancelled() => {}
-                    () = sender.closed() => {}
-                }
-            }
-        });
-        Ok(Response::new(Box::pin(ReceiverStream::new(answers))))
+        Ok(Response::new(Box::pin(try_stream! {
+            yield HealthCheckResponse { status };
+            stopping.cancelled().await;
+        })))
     }
 }

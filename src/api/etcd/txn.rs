@@ -1,5 +1,5 @@
-//! Translates transactions to blocks. A nested transaction is a block of its own, which [`Op::Txn`]
-//! names by its place.
+//! Translates transactions into blocks. A nested transaction is a separate block, which [`Op::Txn`]
+//! refers to by index.
 
 use std::collections::HashSet;
 
@@ -7,19 +7,19 @@ use raftkv_etcd_proto::etcdserverpb::compare::{CompareResult, CompareTarget, Tar
 use raftkv_etcd_proto::etcdserverpb::request_op::Request;
 use raftkv_etcd_proto::etcdserverpb::response_op::Response;
 use raftkv_etcd_proto::etcdserverpb::{
-    Compare as AskedCompare, DeleteRangeResponse, PutResponse, RequestOp, ResponseHeader, ResponseOp, TxnRequest,
+    Compare as EtcdCompare, DeleteRangeResponse, PutResponse, RequestOp, ResponseHeader, ResponseOp, TxnRequest,
     TxnResponse,
 };
+use raftkv_kv::{Block, Compare, Entry, Header, KeyRange, Op, OpResult, Operand, Relation, TxnResult};
 use tonic::Status;
 
-use super::{error, kv};
-use raftkv_kv::{Block, Compare, Entry, Header, KeyRange, Op, OpResult, Operand, Relation, TxnResult};
+use super::{convert, error};
 
-/// The largest size of a transaction, as in etcd (`--max-txn-ops`). The size is the length of the
-/// longest list (compares, success or failure), and that of the largest transaction inside it.
+/// Maximum transaction size, as in etcd (`--max-txn-ops`): the length of the longest list (compare,
+/// success or failure) plus the size of the largest nested transaction.
 const OPS_MAX: usize = 128;
 
-/// Operations of all levels and branches together.
+/// Maximum number of operations across all levels and branches.
 const ALL_OPS_MAX: usize = 4096;
 
 /// Returns the blocks of a transaction.
@@ -35,31 +35,31 @@ pub fn blocks(txn: &TxnRequest) -> Result<Vec<Block<'_>>, Status> {
     Ok(blocks)
 }
 
-/// Adds the block of a transaction and those inside it. Returns the place of the first.
+/// Adds a transaction's block, followed by its nested blocks. Returns the index of the first.
 fn add_block<'a>(txn: &'a TxnRequest, blocks: &mut Vec<Block<'a>>) -> Result<u32, Status> {
-    let place = blocks.len();
+    let index = blocks.len();
     blocks.push(Block::default());
     let mut when = Vec::new();
-    for asked in &txn.compare {
-        when.extend(compare(asked)?);
+    for compare in &txn.compare {
+        when.extend(convert_compare(compare)?);
     }
     let mut ops = |list: &'a [RequestOp]| list.iter().map(|op| self::op(op, blocks)).collect::<Result<Vec<_>, _>>();
     let (then, or_else) = (ops(&txn.success)?, ops(&txn.failure)?);
-    blocks[place] = Block { when, then, or_else };
-    Ok(place as u32)
+    blocks[index] = Block { when, then, or_else };
+    Ok(index as u32)
 }
 
 fn op<'a>(op: &'a RequestOp, blocks: &mut Vec<Block<'a>>) -> Result<Op<'a>, Status> {
     match &op.request {
-        Some(Request::RequestRange(range)) => kv::query(range).map(Op::Get),
-        Some(Request::RequestPut(put)) => kv::put(put),
-        Some(Request::RequestDeleteRange(delete)) => kv::delete(delete),
+        Some(Request::RequestRange(range)) => convert::query(range).map(Op::Get),
+        Some(Request::RequestPut(put)) => convert::put(put),
+        Some(Request::RequestDeleteRange(delete)) => convert::delete(delete),
         Some(Request::RequestTxn(txn)) => add_block(txn, blocks).map(Op::Txn),
         None => Err(error::invalid("key not found")),
     }
 }
 
-/// Returns whether the answer to a transaction may have any number of keys.
+/// Returns whether the response may contain an unbounded number of keys.
 pub fn reads_ranges(txn: &TxnRequest) -> bool {
     txn.success.iter().chain(&txn.failure).any(|op| match &op.request {
         Some(Request::RequestRange(range)) => !range.range_end.is_empty(),
@@ -71,19 +71,19 @@ pub fn reads_ranges(txn: &TxnRequest) -> bool {
 
 /// Returns whether a transaction only reads, and each read accepts stale data.
 pub fn is_serializable(txn: &TxnRequest) -> bool {
-    let is_so = |op: &RequestOp| match &op.request {
+    let holds = |op: &RequestOp| match &op.request {
         Some(Request::RequestRange(range)) => range.serializable,
         Some(Request::RequestTxn(inner)) => is_serializable(inner),
         _ => false,
     };
-    count(txn) > 0 && txn.success.iter().chain(&txn.failure).all(is_so)
+    count(txn) > 0 && txn.success.iter().chain(&txn.failure).all(holds)
 }
 
-fn compare(asked: &AskedCompare) -> Result<Vec<Compare<'_>>, Status> {
-    if asked.key.is_empty() {
+fn convert_compare(compare: &EtcdCompare) -> Result<Vec<Compare<'_>>, Status> {
+    if compare.key.is_empty() {
         return Err(error::invalid("key is not provided"));
     }
-    let (Ok(result), Ok(target)) = (CompareResult::try_from(asked.result), CompareTarget::try_from(asked.target))
+    let (Ok(result), Ok(target)) = (CompareResult::try_from(compare.result), CompareTarget::try_from(compare.target))
     else {
         return Err(error::invalid("invalid compare"));
     };
@@ -93,8 +93,8 @@ fn compare(asked: &AskedCompare) -> Result<Vec<Compare<'_>>, Status> {
         CompareResult::Less => Relation::Less,
         CompareResult::NotEqual => Relation::NotEqual,
     };
-    // The target says which field counts. An absent one is 0.
-    let number = match (target, &asked.target_union) {
+    // The target selects the field. A missing field is 0.
+    let number = match (target, &compare.target_union) {
         (CompareTarget::Version, Some(TargetUnion::Version(number)))
         | (CompareTarget::Create, Some(TargetUnion::CreateRevision(number)))
         | (CompareTarget::Mod, Some(TargetUnion::ModRevision(number)))
@@ -114,23 +114,23 @@ fn compare(asked: &AskedCompare) -> Result<Vec<Compare<'_>>, Status> {
         CompareTarget::Create => Operand::CreateRevision(number),
         CompareTarget::Mod => Operand::ModRevision(number),
         CompareTarget::Lease => Operand::Lease(number),
-        CompareTarget::Value => Operand::Value(match &asked.target_union {
+        CompareTarget::Value => Operand::Value(match &compare.target_union {
             Some(TargetUnion::Value(value)) => (&value[..]).into(),
             _ => (&[][..]).into(),
         }),
     };
-    let keys = kv::keys(&asked.key, &asked.range_end);
+    let keys = convert::keys(&compare.key, &compare.range_end);
     let exists = Compare { keys: keys.clone(), relation: Relation::Greater, operand: Operand::Version(0) };
-    // No value compares with a missing key.
+    // A value comparison always fails for a missing key.
     let exists = (target == CompareTarget::Value).then_some(exists);
     Ok(exists.into_iter().chain([Compare { keys, relation, operand }]).collect())
 }
 
-fn check_size(txn: &TxnRequest, room: usize) -> Result<(), Status> {
+fn check_size(txn: &TxnRequest, capacity: usize) -> Result<(), Status> {
     let longest = txn.compare.len().max(txn.success.len()).max(txn.failure.len());
-    let room = room.checked_sub(longest).ok_or_else(|| error::invalid("too many operations in txn request"))?;
+    let capacity = capacity.checked_sub(longest).ok_or_else(|| error::invalid("too many operations in txn request"))?;
     txn.success.iter().chain(&txn.failure).try_for_each(|op| match &op.request {
-        Some(Request::RequestTxn(inner)) => check_size(inner, room),
+        Some(Request::RequestTxn(inner)) => check_size(inner, capacity),
         _ => Ok(()),
     })
 }
@@ -161,15 +161,16 @@ impl<'a> WrittenKeys<'a> {
     }
 }
 
-/// Returns the keys that either branch writes. Only one branch runs, so both may write the same key.
+/// Returns the keys that either branch writes. Only one branch runs, so both may write the same
+/// key.
 fn written_by_txn(txn: &TxnRequest) -> Result<WrittenKeys<'_>, Status> {
     let mut written = written_by_ops(&txn.success)?;
     written.add(written_by_ops(&txn.failure)?);
     Ok(written)
 }
 
-/// Returns the keys that operations write. Refuses a put of a key that another one writes, as far
-/// as etcd notices it: it looks at deletions first, then at inner transactions, then at puts.
+/// Returns the keys that operations write. Rejects the same duplicate keys as etcd, which checks
+/// deletes first, then nested transactions, then puts.
 fn written_by_ops(ops: &[RequestOp]) -> Result<WrittenKeys<'_>, Status> {
     let mut all = WrittenKeys::default();
     let mut ops: Vec<_> = ops.iter().collect();
@@ -181,10 +182,10 @@ fn written_by_ops(ops: &[RequestOp]) -> Result<WrittenKeys<'_>, Status> {
     for op in ops {
         let written = match &op.request {
             Some(Request::RequestPut(put)) => WrittenKeys { puts: [&put.key[..]].into(), deletes: Vec::new() },
-            // etcd does not compare a range without an end. So clients can replace everything.
+            // etcd skips open-ended ranges here, which lets clients replace all keys.
             Some(Request::RequestDeleteRange(delete)) if delete.range_end[..] == [0] => continue,
             Some(Request::RequestDeleteRange(delete)) => {
-                WrittenKeys { puts: HashSet::new(), deletes: vec![kv::keys(&delete.key, &delete.range_end)] }
+                WrittenKeys { puts: HashSet::new(), deletes: vec![convert::keys(&delete.key, &delete.range_end)] }
             }
             Some(Request::RequestTxn(inner)) => written_by_txn(inner)?,
             Some(Request::RequestRange(_)) | None => continue,
@@ -197,28 +198,28 @@ fn written_by_ops(ops: &[RequestOp]) -> Result<WrittenKeys<'_>, Status> {
     Ok(all)
 }
 
-/// Returns what a transaction has done, without its header.
-pub fn response(txn: &TxnRequest, answer: TxnResult, at: Header) -> TxnResponse {
-    let ops = if answer.succeeded { &txn.success } else { &txn.failure };
-    let done = ops.iter().zip(answer.results);
+/// Converts a transaction's result. The caller fills in the header.
+pub fn response(txn: &TxnRequest, result: TxnResult, at: Header) -> TxnResponse {
+    let ops = if result.succeeded { &txn.success } else { &txn.failure };
+    let done = ops.iter().zip(result.results);
     let responses = done.map(|(op, result)| ResponseOp { response: response_op(op, result, at) });
-    TxnResponse { header: Some(ResponseHeader::default()), succeeded: answer.succeeded, responses: responses.collect() }
+    TxnResponse { header: Some(ResponseHeader::default()), succeeded: result.succeeded, responses: responses.collect() }
 }
 
 fn response_op(op: &RequestOp, result: OpResult, at: Header) -> Option<Response> {
     let header = Some(ResponseHeader { revision: at.revision.cast_signed(), ..ResponseHeader::default() });
     Some(match (op.request.as_ref()?, result) {
-        (_, OpResult::Got(page)) => Response::ResponseRange(kv::range_response(header, page)),
+        (_, OpResult::Got(page)) => Response::ResponseRange(convert::range_response(header, page)),
         (Request::RequestPut(put), OpResult::Put { prev }) => {
-            let prev_kv = prev.map(|found| kv::key_value(Entry { key: put.key.clone(), found }));
+            let prev_kv = prev.map(|found| convert::key_value(Entry { key: put.key.clone(), found }));
             Response::ResponsePut(PutResponse { header, prev_kv })
         }
         (_, OpResult::Deleted { count, prev }) => Response::ResponseDeleteRange(DeleteRangeResponse {
             header,
             deleted: count.cast_signed(),
-            prev_kvs: prev.into_iter().map(kv::key_value).collect(),
+            prev_kvs: prev.into_iter().map(convert::key_value).collect(),
         }),
         (Request::RequestTxn(txn), OpResult::Txn(inner)) => Response::ResponseTxn(response(txn, inner, at)),
-        (_, other) => unreachable!("the store answers another operation: {other:?}"),
+        (_, other) => unreachable!("the result does not match its operation: {other:?}"),
     })
 }

@@ -1,11 +1,9 @@
-//! Watches. One stream of a client carries many of them.
+//! Watches. One gRPC stream multiplexes many of them.
 //!
-//! Each watcher has a task, which sends its events. The task of the stream creates and cancels
-//! watchers, and knows when all of them have sent everything. A client takes the answers to its
-//! requests in their order.
+//! Each watcher has a task that sends its events. The stream's task creates and cancels watchers,
+//! and tracks their progress. Clients match responses to requests by order.
 
 use std::collections::{HashMap, HashSet};
-use std::future::pending;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -15,6 +13,7 @@ use raftkv_etcd_proto::etcdserverpb::watch_server::Watch;
 use raftkv_etcd_proto::etcdserverpb::{ResponseHeader, WatchCreateRequest, WatchRequest, WatchResponse};
 use raftkv_etcd_proto::mvccpb::event::EventType;
 use raftkv_etcd_proto::mvccpb::{Event, KeyValue};
+use raftkv_kv::{self as kv, ApplyError, Entry, Header, WatchPosition, Watcher};
 use tokio::sync::{Mutex, mpsc, oneshot};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep_until, timeout};
@@ -23,36 +22,36 @@ use tonic::codegen::tokio_stream::wrappers::ReceiverStream;
 use tonic::codegen::tokio_stream::{Stream, StreamExt};
 use tonic::{Request, Response, Status, Streaming};
 
-use super::kv::{key_value, keys};
+use super::convert::{key_value, keys};
 use super::{Etcd, error, needs_leader};
-use raftkv_kv::{self as kv, ApplyError, Entry, Header, Watcher};
 
-/// Answers that wait for the client. Further events stay in the history of the store.
-const ANSWERS_MAX: usize = 16;
+/// Responses queued for the client. Further events stay in the store's history.
+const RESPONSES_MAX: usize = 16;
 
-/// Time without events after which a watcher with `progress_notify` says how far it is.
+/// Idle time after which a watcher with `progress_notify` sends a progress notification.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
 
-/// How long a watcher may take to say how far it is. A slower one still has events to send.
-const PROGRESS_REPLY_TIME: Duration = Duration::from_millis(100);
+/// How long a watcher may take to report its progress. A slower one still has events to send.
+const PROGRESS_TIMEOUT: Duration = Duration::from_millis(100);
 
-/// How often the watchers are asked for one progress request, while new events outdate their replies.
+/// Attempts per progress request, while new events keep outdating the watchers' reports.
 const PROGRESS_ROUNDS_MAX: usize = 5;
 
-/// A client that wants a leader hears after this time that there is none, and goes to another member.
-const LEADERLESS_MAX: Duration = Duration::from_secs(3);
+/// A stream that requires a leader fails after this long without one, so that the client fails
+/// over.
+const LEADERLESS_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The size of one answer, if the client can join parts.
+/// Maximum response size if the client accepts fragments.
 const FRAGMENT_BYTES_MAX: usize = 1 << 20;
 
-pub type Answers = ReceiverStream<Result<WatchResponse, Status>>;
-type AnswerSender = mpsc::Sender<Result<WatchResponse, Status>>;
+pub type Responses = ReceiverStream<Result<WatchResponse, Status>>;
+type ResponseSender = mpsc::Sender<Result<WatchResponse, Status>>;
 
-/// One watcher at a time reads events and sends them. So the pieces of an answer stay together, as
-/// clientv3 expects it, and a client that reads nothing costs little memory.
+/// Only one watcher at a time reads and sends events. This keeps a response's fragments together,
+/// as clientv3 expects, and bounds the memory for a client that does not read.
 ///
 /// The lock holds the newest revision that a watcher has sent.
-type Turn = Arc<Mutex<u64>>;
+type SendLock = Arc<Mutex<u64>>;
 
 #[tonic::async_trait]
 impl Watch for Etcd {
@@ -66,19 +65,19 @@ impl Watch for Etcd {
 }
 
 impl Etcd {
-    /// Serves the watches that a client asks for. Without events, each says how far it is after
-    /// `progress_interval`, also if the client does not ask for it.
+    /// Serves a stream of watch requests. With `progress_interval`, idle watchers send progress
+    /// notifications even if the client did not ask for them.
     pub fn watch_all(
         &self,
         requests: impl Stream<Item = Result<WatchRequest, Status>> + Send + Unpin + 'static,
         needs_leader: bool,
         progress_interval: Option<Duration>,
-    ) -> Answers {
-        let (answers, receiver) = mpsc::channel(ANSWERS_MAX);
+    ) -> Responses {
+        let (responses, receiver) = mpsc::channel(RESPONSES_MAX);
         let stream = WatchStream {
             etcd: self.clone(),
-            answers,
-            turn: Turn::default(),
+            responses,
+            send_lock: SendLock::default(),
             progress_interval,
             running: HashMap::new(),
             ended: HashSet::new(),
@@ -93,11 +92,11 @@ impl Etcd {
 /// The watchers of one stream.
 struct WatchStream {
     etcd: Etcd,
-    answers: AnswerSender,
-    turn: Turn,
+    responses: ResponseSender,
+    send_lock: SendLock,
     progress_interval: Option<Duration>,
     running: HashMap<i64, RunningWatcher>,
-    /// Watchers that lacked a part of the history. A client may still cancel them.
+    /// Watchers that ended because of a compaction. A client may still cancel them.
     ended: HashSet<i64>,
     /// They end with the stream.
     tasks: JoinSet<()>,
@@ -105,7 +104,7 @@ struct WatchStream {
 }
 
 struct RunningWatcher {
-    /// Asks the watcher to send everything, and how far it is then.
+    /// Asks the watcher to flush its events and report the revision that it has reached.
     progress: mpsc::Sender<oneshot::Sender<u64>>,
     task: tokio::task::AbortHandle,
     first_revision: u64,
@@ -117,25 +116,25 @@ impl WatchStream {
         mut requests: impl Stream<Item = Result<WatchRequest, Status>> + Unpin,
         needs_leader: bool,
     ) {
-        let (stopping, answers) = (self.etcd.stopping.clone(), self.answers.clone());
-        let mut ticks = interval(LEADERLESS_MAX / 6);
+        let (stopping, responses) = (self.etcd.stopping.clone(), self.responses.clone());
+        let mut ticks = interval(LEADERLESS_TIMEOUT / 6);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut had_leader = Instant::now();
-        let mut may_ask = true;
+        let mut is_receiving = true;
         // Without requests and watchers, nothing more can come.
-        while may_ask || !self.tasks.is_empty() {
+        while is_receiving || !self.tasks.is_empty() {
             let request = tokio::select! {
-                request = requests.next(), if may_ask => request,
-                () = answers.closed() => return,
+                request = requests.next(), if is_receiving => request,
+                () = responses.closed() => return,
                 () = stopping.cancelled() => return self.end(error::stopped()).await,
                 Some(_) = self.tasks.join_next() => {
                     self.note_ended();
                     continue;
                 }
                 _ = ticks.tick(), if needs_leader => {
-                    if self.etcd.service.leadership().leader != 0 {
+                    if self.etcd.api.service.leadership().leader != 0 {
                         had_leader = Instant::now();
-                    } else if had_leader.elapsed() >= LEADERLESS_MAX {
+                    } else if had_leader.elapsed() >= LEADERLESS_TIMEOUT {
                         return self.end(error::no_leader()).await;
                     }
                     continue;
@@ -146,14 +145,14 @@ impl WatchStream {
                 // The stream is broken.
                 Some(Err(_)) => return,
                 None => {
-                    may_ask = false;
+                    is_receiving = false;
                     continue;
                 }
             };
             let is_open = match request.request_union {
                 Some(RequestUnion::CreateRequest(request)) => self.create(request).await,
                 Some(RequestUnion::CancelRequest(request)) => self.cancel(request.watch_id).await,
-                Some(RequestUnion::ProgressRequest(_)) => self.tell_progress().await,
+                Some(RequestUnion::ProgressRequest(_)) => self.report_progress().await,
                 None => true,
             };
             if !is_open {
@@ -162,7 +161,7 @@ impl WatchStream {
         }
     }
 
-    /// Notes which watchers have ended by themselves.
+    /// Moves finished watchers from `running` to `ended`.
     fn note_ended(&mut self) {
         let ended = self.running.extract_if(|_, running| running.task.is_finished());
         self.ended.extend(ended.map(|(id, _)| id));
@@ -170,18 +169,18 @@ impl WatchStream {
 
     async fn end(&self, why: Status) {
         // The client may be gone.
-        self.answers.send(Err(why)).await.ok();
+        self.responses.send(Err(why)).await.ok();
     }
 
     /// Returns false if the client is gone.
-    async fn send(&self, answer: WatchResponse) -> bool {
-        let _turn = self.turn.lock().await;
-        self.answers.send(Ok(answer)).await.is_ok()
+    async fn send(&self, response: WatchResponse) -> bool {
+        let _guard = self.send_lock.lock().await;
+        self.responses.send(Ok(response)).await.is_ok()
     }
 
     async fn create(&mut self, request: WatchCreateRequest) -> bool {
         self.note_ended();
-        let at = self.etcd.service.position();
+        let at = self.etcd.api.service.position();
         let header = self.etcd.header(at);
         let ends_early = !matches!(request.range_end[..], [] | [0]) && request.range_end <= request.key;
         let rejection = match request.start_revision {
@@ -194,8 +193,8 @@ impl WatchStream {
         };
         if let Some(reason) = rejection {
             let cancel_reason = reason.to_owned();
-            let answer = WatchResponse { header, watch_id: -1, created: true, canceled: true, ..Default::default() };
-            return self.send(WatchResponse { cancel_reason, ..answer }).await;
+            let response = WatchResponse { header, watch_id: -1, created: true, canceled: true, ..Default::default() };
+            return self.send(WatchResponse { cancel_reason, ..response }).await;
         }
         let watch_id = if request.watch_id == 0 { self.unused_id() } else { request.watch_id };
         if !self.send(WatchResponse { header, watch_id, created: true, ..Default::default() }).await {
@@ -205,15 +204,22 @@ impl WatchStream {
             0 => at.revision + 1,
             revision => revision.cast_unsigned(),
         };
-        // An empty key is the first of all.
+        // An empty key means the smallest key.
         let key = if request.key.is_empty() { &[0][..] } else { &request.key };
-        let watcher = self.etcd.kv().resume(keys(key, &request.range_end), (first_revision, 0));
+        let watcher =
+            match self.etcd.kv().resume(keys(key, &request.range_end), WatchPosition::start_of(first_revision)) {
+                Ok(resumed) => resumed.value,
+                Err(rejection) => {
+                    self.end(error::of(rejection)).await;
+                    return false;
+                }
+            };
         let (progress, asked) = mpsc::channel(1);
         let progress_interval = if request.progress_notify { Some(PROGRESS_INTERVAL) } else { self.progress_interval };
         let task = WatcherTask {
             etcd: self.etcd.clone(),
-            answers: self.answers.clone(),
-            turn: self.turn.clone(),
+            responses: self.responses.clone(),
+            send_lock: self.send_lock.clone(),
             watch_id,
             request,
             progress_interval,
@@ -236,26 +242,26 @@ impl WatchStream {
 
     async fn cancel(&mut self, watch_id: i64) -> bool {
         if let Some(running) = self.running.remove(&watch_id) {
-            // It may be in the middle of an answer.
-            let _turn = self.turn.lock().await;
+            // The watcher may be between two fragments.
+            let _guard = self.send_lock.lock().await;
             running.task.abort();
             while !running.task.is_finished() {
                 self.tasks.join_next().await;
             }
         } else if !self.ended.remove(&watch_id) {
-            // etcd does not answer either.
+            // etcd does not respond either.
             return true;
         }
-        let header = self.etcd.header(self.etcd.service.position());
+        let header = self.etcd.header(self.etcd.api.service.position());
         self.send(WatchResponse { header, watch_id, canceled: true, ..Default::default() }).await
     }
 
-    /// Tells the client that it has all events up to now, if that is so.
+    /// Sends a progress notification if all watchers have caught up.
     ///
-    /// The revision must not be older than an event that was sent. A client that reconnects goes on
-    /// after this revision, and would get that event twice.
-    async fn tell_progress(&mut self) -> bool {
-        let at = self.etcd.service.position();
+    /// Its revision must not be older than any event already sent. A reconnecting client resumes
+    /// after that revision, and would receive the event twice.
+    async fn report_progress(&mut self) -> bool {
+        let at = self.etcd.api.service.position();
         self.note_ended();
         // A watcher that starts later has no progress to report.
         if self.running.values().any(|running| running.first_revision > at.revision + 1) {
@@ -263,11 +269,11 @@ impl WatchStream {
         }
         for _ in 0..PROGRESS_ROUNDS_MAX {
             let Some(revision) = self.all_sent_up_to().await else { break };
-            let newest_sent = self.turn.lock().await;
+            let newest_sent = self.send_lock.lock().await;
             if revision >= at.revision.max(*newest_sent) {
                 let header = self.etcd.header(Header { revision, ..at });
-                let answer = WatchResponse { header, watch_id: -1, ..Default::default() };
-                return self.answers.send(Ok(answer)).await.is_ok();
+                let response = WatchResponse { header, watch_id: -1, ..Default::default() };
+                return self.responses.send(Ok(response)).await.is_ok();
             }
         }
         true
@@ -276,7 +282,7 @@ impl WatchStream {
     /// Returns the revision up to which all watchers have sent their events. Returns `None` if a
     /// watcher is busy, or if there is none.
     async fn all_sent_up_to(&self) -> Option<u64> {
-        // All are asked at once, so that few events come between their replies.
+        // All watchers are asked concurrently, so that few events arrive between their reports.
         let mut replies = Vec::new();
         for running in self.running.values() {
             let (reply, seen) = oneshot::channel();
@@ -285,7 +291,7 @@ impl WatchStream {
         }
         let mut revisions = Vec::new();
         for seen in replies {
-            revisions.push(timeout(PROGRESS_REPLY_TIME, seen).await.ok()?.ok()?);
+            revisions.push(timeout(PROGRESS_TIMEOUT, seen).await.ok()?.ok()?);
         }
         revisions.into_iter().min()
     }
@@ -294,26 +300,26 @@ impl WatchStream {
 /// One watcher of a stream.
 struct WatcherTask {
     etcd: Etcd,
-    answers: AnswerSender,
-    turn: Turn,
+    responses: ResponseSender,
+    send_lock: SendLock,
     watch_id: i64,
     request: WatchCreateRequest,
     progress_interval: Option<Duration>,
 }
 
 impl WatcherTask {
-    /// Sends events until the client is gone, or until the history lacks the next ones.
+    /// Sends events until the client disconnects or the next revision is compacted.
     async fn run(self, mut watcher: Watcher, mut asked: mpsc::Receiver<oneshot::Sender<u64>>) {
         let mut last_sent = Instant::now();
         loop {
-            let mut newest_sent = self.turn.lock().await;
+            let mut newest_sent = self.send_lock.lock().await;
             let mut events = Vec::new();
             let mut revision = 0;
             // All events of a revision come together.
             loop {
                 let found = match watcher.read() {
                     Ok(found) => found,
-                    Err(refused) => return self.send_canceled(refused).await,
+                    Err(rejection) => return self.send_canceled(rejection).await,
                 };
                 revision = found.events.last().map_or(revision, |event| event.revision);
                 events.extend(found.events.into_iter().filter_map(|event| self.event(event)));
@@ -324,35 +330,30 @@ impl WatcherTask {
             if !events.is_empty() {
                 last_sent = Instant::now();
                 *newest_sent = revision.max(*newest_sent);
-                // A client may go on after the revision in the header, so it is that of the last event.
+                // Clients resume after the header's revision, so it must be the last event's.
                 if !self.send(events, revision).await {
                     return;
                 }
             }
             drop(newest_sent);
-            let progress = async {
-                match self.progress_interval {
-                    Some(interval) => sleep_until(last_sent + interval).await,
-                    None => pending().await,
-                }
-            };
+            let progress_due = last_sent + self.progress_interval.unwrap_or_default();
             let reply = tokio::select! {
                 biased;
                 () = watcher.changed() => continue,
                 Some(reply) = asked.recv() => Some(reply),
-                () = progress => None,
+                () = sleep_until(progress_due), if self.progress_interval.is_some() => None,
             };
             let seen = watcher.seen();
             match reply {
                 // The stream may have ended.
                 Some(reply) => drop(reply.send(seen)),
-                // A client that reconnects would go on from there, before the revision that it asked for.
+                // A reconnecting client would resume from there, before its start revision.
                 None if self.request.progress_notify && seen.cast_signed() + 1 < self.request.start_revision => {
                     last_sent = Instant::now();
                 }
                 None => {
                     last_sent = Instant::now();
-                    let mut newest_sent = self.turn.lock().await;
+                    let mut newest_sent = self.send_lock.lock().await;
                     *newest_sent = seen.max(*newest_sent);
                     if !self.send(Vec::new(), seen).await {
                         return;
@@ -381,7 +382,7 @@ impl WatcherTask {
         Some(Event { r#type: kind as i32, kv: Some(kv), prev_kv })
     }
 
-    /// Sends events in one answer, or in parts if the client can join them.
+    /// Sends events in one response, or in fragments if the client accepts them.
     async fn send(&self, mut events: Vec<Event>, revision: u64) -> bool {
         loop {
             let mut bytes = 0;
@@ -398,9 +399,9 @@ impl WatcherTask {
             let rest = events.split_off(count.min(events.len()));
             let header = ResponseHeader { revision: revision.cast_signed(), ..self.etcd.header_without_revision() };
             let fragment = !rest.is_empty();
-            let answer =
+            let response =
                 WatchResponse { header: Some(header), watch_id: self.watch_id, fragment, events, ..Default::default() };
-            if self.answers.send(Ok(answer)).await.is_err() {
+            if self.responses.send(Ok(response)).await.is_err() {
                 return false;
             }
             if rest.is_empty() {
@@ -410,14 +411,14 @@ impl WatcherTask {
         }
     }
 
-    /// Tells the client that the history lacks the next events.
-    async fn send_canceled(&self, refused: ApplyError) {
+    /// Tells the client that the next revision is compacted.
+    async fn send_canceled(&self, rejection: ApplyError) {
         let compact_revision =
-            if let ApplyError::Compacted { oldest, .. } = refused { oldest.cast_signed() } else { 0 };
+            if let ApplyError::Compacted { oldest, .. } = rejection { oldest.cast_signed() } else { 0 };
         let header = Some(self.etcd.header_without_revision());
-        let answer =
+        let response =
             WatchResponse { header, watch_id: self.watch_id, canceled: true, compact_revision, ..Default::default() };
         // The client may be gone.
-        self.answers.send(Ok(answer)).await.ok();
+        self.responses.send(Ok(response)).await.ok();
     }
 }

@@ -1,13 +1,13 @@
 //! The headers that change what a request means.
 //!
-//! A handler takes the conditions that it obeys. Then [`Headers::end`] refuses the others, so that
-//! none is ever ignored.
+//! A handler consumes the conditions that it supports. [`Headers::end`] then rejects the others, so
+//! that none is silently ignored.
 
 use hyper::header::{ACCEPT, HeaderMap, HeaderName, HeaderValue, IF_MATCH, IF_NONE_MATCH};
 use hyper::{Method, StatusCode};
-
-use super::reply::ApiError;
 use raftkv_kv::{Compare, KeyRange, Operand, Relation};
+
+use crate::api::error::ApiError;
 
 /// Longest `Idempotency-Key`, in bytes.
 const IDEMPOTENCY_KEY_BYTES_MAX: usize = 255;
@@ -15,27 +15,27 @@ const IDEMPOTENCY_KEY_BYTES_MAX: usize = 255;
 static IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
 static LAST_EVENT_ID: HeaderName = HeaderName::from_static("last-event-id");
 
-/// The headers that have a meaning here. The rest of the map is used for the answer.
+/// The headers that handlers use. The header map itself is reused for the response.
 #[derive(Debug, Default)]
 pub struct Headers {
     pub accept: Option<HeaderValue>,
     pub last_event_id: Option<HeaderValue>,
-    /// The ETags that the client of a read has already: `If-None-Match`.
+    /// A read's `If-None-Match`: the ETags that the client has cached.
     known: Option<HeaderValue>,
     conditions: Vec<(HeaderName, HeaderValue)>,
     is_read: bool,
 }
 
-/// What a write of a key depends on.
+/// The preconditions for writing a key.
 #[derive(Debug, Default)]
-pub struct When<'k> {
+pub struct Preconditions<'k> {
     pub compares: Vec<Compare<'k>>,
-    /// The client's ID of a write that may come twice.
+    /// The idempotency key.
     pub once: Option<Vec<u8>>,
 }
 
-impl When<'_> {
-    pub fn is_always(&self) -> bool {
+impl Preconditions<'_> {
+    pub fn is_unconditional(&self) -> bool {
         self.compares.is_empty() && self.once.is_none()
     }
 }
@@ -53,19 +53,19 @@ impl Headers {
         }
     }
 
-    /// Returns whether the client of a read has the value with this ETag.
-    pub fn know(&self, revision: u64) -> bool {
+    /// Returns whether the client has cached the value with this ETag.
+    pub fn has_etag(&self, revision: u64) -> bool {
         let known = self.known.as_ref().and_then(|known| known.to_str().ok()).unwrap_or_default();
         known.trim() == "*" || known.split(',').any(|tag| parse_tag(tag) == Some(revision))
     }
 
     /// Returns whether the request has an `Idempotency-Key`.
-    pub fn may_repeat(&self) -> bool {
+    pub fn is_idempotent(&self) -> bool {
         self.conditions.iter().any(|(name, _)| *name == IDEMPOTENCY_KEY)
     }
 
-    /// Takes all conditions that a write of `key` can have.
-    pub fn when<'k>(&mut self, key: &'k [u8]) -> Result<When<'k>, ApiError> {
+    /// Consumes the preconditions for writing `key`.
+    pub fn when<'k>(&mut self, key: &'k [u8]) -> Result<Preconditions<'k>, ApiError> {
         let mut compares = Vec::new();
         for (name, same, other) in
             [(IF_MATCH, Relation::Equal, Relation::NotEqual), (IF_NONE_MATCH, Relation::NotEqual, Relation::Equal)]
@@ -78,16 +78,16 @@ impl Headers {
                 None if text == "*" => (other, Operand::Version(0)),
                 None => {
                     let reason =
-                        "not applied: If-Match and If-None-Match take * or one ETag of this key, such as \"7\"";
+                        "not applied: If-Match and If-None-Match accept * or one ETag of this key, such as \"7\"";
                     return Err(ApiError::bad_request(reason));
                 }
             };
             compares.push(Compare { keys: KeyRange::One(key.into()), relation, operand });
         }
-        Ok(When { compares, once: self.once()? })
+        Ok(Preconditions { compares, once: self.once()? })
     }
 
-    /// Takes the client's ID of a write that may come twice.
+    /// Consumes the `Idempotency-Key`.
     pub fn once(&mut self) -> Result<Option<Vec<u8>>, ApiError> {
         match self.condition(&IDEMPOTENCY_KEY) {
             None => Ok(None),
@@ -103,17 +103,22 @@ impl Headers {
         }
     }
 
-    fn condition(&mut self, name: &HeaderName) -> Option<HeaderValue> {
-        let header = self.conditions.iter().position(|(other, _)| other == name)?;
-        Some(self.conditions.swap_remove(header).1)
+    /// Consumes `If-Match: *`, for a resource without ETags. Returns whether it was present.
+    pub fn must_exist(&mut self) -> bool {
+        self.conditions.extract_if(.., |(name, value)| *name == IF_MATCH && *value == "*").count() > 0
     }
 
-    /// Refuses the conditions that were not taken.
+    fn condition(&mut self, name: &HeaderName) -> Option<HeaderValue> {
+        let index = self.conditions.iter().position(|(other, _)| other == name)?;
+        Some(self.conditions.swap_remove(index).1)
+    }
+
+    /// Rejects the conditions that no handler consumed.
     pub fn end(&self) -> Result<(), ApiError> {
         let Some((name, _)) = self.conditions.first() else { return Ok(()) };
         let outcome = if self.is_read { "not read" } else { "not applied" };
         let status = if *name == "expect" { StatusCode::EXPECTATION_FAILED } else { StatusCode::BAD_REQUEST };
-        let reason = format!("{outcome}: this request cannot obey the header {name}, or has it twice; leave it out");
+        let reason = format!("{outcome}: the header {name} is duplicated or unsupported for this request; omit it");
         Err(ApiError::new(status, reason))
     }
 }
@@ -122,10 +127,10 @@ pub fn is_read(method: &Method) -> bool {
     matches!(*method, Method::GET | Method::HEAD)
 }
 
-/// Returns whether a client relies on the server to obey this header.
+/// Returns whether a client relies on the server to honor this header.
 fn is_condition(name: &HeaderName, value: &HeaderValue, is_read: bool) -> bool {
     match name.as_str() {
-        // A read may answer with the whole value instead, and its status says so.
+        // A read may ignore these and return the whole value, as its status then shows.
         "if-none-match" | "if-modified-since" | "if-range" | "range" => !is_read,
         "idempotency-key" | "content-range" | "if" => !is_read,
         "expect" => !is_read && !value.as_bytes().eq_ignore_ascii_case(b"100-continue"),
@@ -133,7 +138,7 @@ fn is_condition(name: &HeaderName, value: &HeaderValue, is_read: bool) -> bool {
     }
 }
 
-/// Reads an ETag, which is never 0. Proxies mark it as weak when they compress an answer.
+/// Parses an ETag, which is never 0. Proxies mark it as weak when they compress a response.
 fn parse_tag(tag: &str) -> Option<u64> {
     let tag = tag.trim();
     let tag = tag.strip_prefix("W/").unwrap_or(tag);

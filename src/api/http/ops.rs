@@ -1,28 +1,28 @@
-//! The services for operators and their tools: `/version`, `/status`, `/health`, `/livez`,
-//! `/readyz` and `/metrics`. Also refuses requests for reserved names.
+//! Operational endpoints: `/version`, `/status`, `/health`, `/livez`, `/readyz` and `/metrics`.
+//! Also rejects requests for reserved names.
 
 use hyper::http::HeaderValue;
 use hyper::{Method, StatusCode};
+use raftkv_kv::{self as kv, Rejection};
 use tokio::time::timeout;
 
-use super::Api;
 use super::headers::Headers;
-use super::reply::{ApiError, HttpResponse, JSON, ResponseBuilder, TEXT};
 use super::target::{RESERVED, Service};
-use crate::api::etcd;
-use raftkv_kv::{self as kv, Rejection};
+use crate::api::error::ApiError;
+use crate::api::response::{HttpResponse, JSON, ResponseBuilder, TEXT};
+use crate::api::{Api, ETCD_VERSION};
 
 const ALLOW: &str = "GET, HEAD";
 const OPENMETRICS: HeaderValue = HeaderValue::from_static("application/openmetrics-text; version=1.0.0; charset=utf-8");
 
-/// Answers a request for a reserved path. `service` is `None` if nothing lives there yet.
-pub async fn answer(
+/// Responds to a request for a reserved path. `service` is `None` if the path is unused.
+pub async fn respond(
     api: &Api,
     method: &Method,
     service: Option<Service>,
     query: Option<&str>,
     headers: &Headers,
-    reply: ResponseBuilder,
+    builder: ResponseBuilder,
 ) -> HttpResponse {
     let result = match (method, service) {
         (&Method::PUT, _) => Err(ApiError::new(
@@ -34,13 +34,13 @@ pub async fn answer(
             Err(rejection) => Err(rejection),
         },
         (&Method::GET | &Method::HEAD, None) => {
-            Err(ApiError::new(StatusCode::NOT_FOUND, "reserved for services, and nothing lives here yet"))
+            Err(ApiError::new(StatusCode::NOT_FOUND, "this path is reserved for future services"))
         }
         _ => Err(ApiError::method(ALLOW)),
     };
     match result {
-        Ok((status, kind, content)) => reply.content(status, kind, content),
-        Err(rejection) => reply.rejection(&rejection),
+        Ok((status, kind, content)) => builder.content(status, kind, content),
+        Err(rejection) => builder.rejection(&rejection),
     }
 }
 
@@ -55,12 +55,12 @@ async fn content(
             (OPENMETRICS, api.metrics.encode())
         }
         Service::Health => {
-            let reason = sickness(api, query.unwrap_or_default()).await;
+            let reason = unhealthy_reason(api, query.unwrap_or_default()).await;
             let status = if reason.is_empty() { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
             let health = serde_json::json!({ "health": reason.is_empty().to_string(), "reason": reason });
             return Ok((status, JSON, format!("{health}\n")));
         }
-        // The answer itself is the proof.
+        // Any response proves liveness.
         Service::Livez => (TEXT, "ok\n".into()),
         Service::Readyz => {
             ready(api).await?;
@@ -69,7 +69,7 @@ async fn content(
         Service::Version => {
             let version = serde_json::json!({
                 "version": env!("CARGO_PKG_VERSION"), "api": ["raftexample", "v1", "etcd v3"],
-                "etcdserver": etcd::VERSION, "etcdcluster": etcd::VERSION,
+                "etcdserver": ETCD_VERSION, "etcdcluster": ETCD_VERSION,
             });
             (JSON, format!("{version}\n"))
         }
@@ -78,8 +78,8 @@ async fn content(
     Ok((StatusCode::OK, kind, content))
 }
 
-/// Returns why etcd would call this member sick, or an empty text.
-async fn sickness(api: &Api, query: &str) -> &'static str {
+/// Returns etcd's reason for an unhealthy member, or an empty string.
+async fn unhealthy_reason(api: &Api, query: &str) -> &'static str {
     let asks = |parameter| query.split('&').any(|asked| asked == parameter);
     if api.service.is_full() && !asks("exclude=NOSPACE") {
         "ALARM NOSPACE"
@@ -100,7 +100,7 @@ async fn ready(api: &Api) -> Result<(), ApiError> {
     };
     match timeout(api.limits.probe_timeout, checks).await {
         Ok(Ok(())) => Ok(()),
-        Ok(Err(error)) => Err(unavailable(format!("not ready: {}", ApiError::unread(error).line().trim_end()))),
+        Ok(Err(error)) => Err(unavailable(format!("not ready: {}", ApiError::read_failed(error).reason))),
         Err(_) => Err(unavailable(format!(
             "not ready: no leader, or this member has not caught up, within {:?}",
             api.limits.probe_timeout
@@ -111,10 +111,10 @@ async fn ready(api: &Api) -> Result<(), ApiError> {
 async fn status(api: &Api) -> Result<String, ApiError> {
     match timeout(api.limits.probe_timeout, api.service.status()).await {
         Ok(Ok(status)) => serde_json::to_string(&status).map(|json| json + "\n").map_err(|error| {
-            ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, format!("cannot write the status down: {error}"))
+            ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, format!("cannot serialize the status: {error}"))
         }),
-        Ok(Err(error)) => Err(ApiError::unread(error)),
-        Err(_) => Err(unavailable(format!("the node did not answer within {:?}", api.limits.probe_timeout))),
+        Ok(Err(error)) => Err(ApiError::read_failed(error)),
+        Err(_) => Err(unavailable(format!("the node did not respond within {:?}", api.limits.probe_timeout))),
     }
 }
 

@@ -1,93 +1,99 @@
-//! The API of etcd's raftexample: `PUT` and `GET /{key}`, and `POST` and `DELETE /{id}` to change the
-//! members.
+//! The API of etcd's raftexample: `PUT` and `GET /{key}`, and `POST` and `DELETE /{id}` to change
+//! the members.
 //!
-//! It has the same statuses, and promises more. 204 means that the write is committed, durable on a
-//! majority and applied. Reads are linearizable. Keys and values are any bytes.
+//! It has the same statuses with stronger guarantees. 204 means that the write is committed,
+//! durable on a majority and applied. Reads are linearizable. Keys and values are arbitrary bytes.
 //!
-//! `/3` names member 3 for some methods, and key `3` for others. So a request that changes a member
-//! is refused if such a key is known. `/v1/members/3` and `/v1/kv/3` leave no doubt.
+//! `/3` means member 3 or key `3`, depending on the method. A membership change is therefore
+//! rejected if such a key is known. `/v1/members/3` and `/v1/kv/3` are unambiguous.
 //!
-//! Each answer has the index and the term of the write, or those of the state that was read. `ETag`
-//! is the revision of the key's last write.
+//! Each response carries the index and term of the write, or of the state that was read. `ETag` is
+//! the revision of the key's last write.
 
 use hyper::body::Incoming;
-use hyper::http::HeaderValue;
-use hyper::{Method, StatusCode, header};
+use hyper::{Method, StatusCode};
+use raftkv_kv::{self as kv, Attach, Change, Header, KeyValue, Member};
 
 use super::headers::Headers;
-use super::reply::{ApiError, BYTES, HttpResponse, ResponseBuilder};
+use super::parameters::Parameters;
 use super::v1::{self, member_id, read_urls};
-use super::{Api, Context, body, target};
-use raftkv_kv::{self as kv, Attach, Change, Header, KeyValue, Member};
+use crate::api::client::Client;
+use crate::api::error::ApiError;
+use crate::api::response::{BYTES, HttpResponse, ResponseBuilder};
+use crate::api::{Api, body};
 
 const ALLOW: &str = "PUT, GET, HEAD, POST, DELETE";
 
-pub async fn answer(
-    context: Context<'_>,
+pub async fn respond(
+    client: &Client,
     method: &Method,
     key: &[u8],
     query: Option<&str>,
     headers: Headers,
     body: &mut Incoming,
-    reply: ResponseBuilder,
+    builder: ResponseBuilder,
 ) -> HttpResponse {
-    let api = context.api;
+    let api = &client.api;
     let rejection = match *method {
-        Method::PUT => match put(context, key, query, headers, body).await {
-            Ok(header) => return done(api, reply.revision(header.revision), header),
+        Method::PUT => match put(client, key, query, headers, body).await {
+            Ok(header) => return done(api, builder.revision(header.revision), header),
             Err(rejection) => rejection,
         },
-        Method::GET | Method::HEAD => match get(context, key, query, &headers).await {
-            Ok(read) => return value(api, method, read, &headers, reply),
+        Method::GET | Method::HEAD => match get(client, key, query, &headers).await {
+            Ok(read) => return value(api, method, read, &headers, builder),
             Err(rejection) => rejection,
         },
-        Method::POST => match add(context, key, query, &headers, body).await {
-            Ok(header) => return done(api, reply, header),
+        Method::POST => match add(client, key, query, &headers, body).await {
+            Ok(header) => return done(api, builder, header),
             Err(rejection) => rejection,
         },
-        Method::DELETE => match remove(context, key, query, &headers).await {
-            Ok(header) => return done(api, reply, header),
+        Method::DELETE => match remove(client, key, query, &headers).await {
+            Ok(header) => return done(api, builder, header),
             Err(rejection) => rejection,
         },
         _ => ApiError::method(ALLOW),
     };
-    reject(api, method, reply, rejection)
+    reject(api, method, builder, rejection)
 }
 
-/// Answers a request for a key with an error. An unknown method comes first.
-pub fn reject(api: &Api, method: &Method, reply: ResponseBuilder, rejection: ApiError) -> HttpResponse {
-    let header = rejection.position().unwrap_or_else(|| api.service.position());
-    let reply = reply.raft(header, api.service.leadership().leader);
+/// Returns the error response for a key request.
+pub fn reject(api: &Api, method: &Method, builder: ResponseBuilder, rejection: ApiError) -> HttpResponse {
+    let header = rejection.header.unwrap_or_else(|| api.service.position());
+    let builder = builder.raft(header, api.service.leadership().leader);
     match *method {
-        Method::PUT | Method::GET | Method::HEAD | Method::POST | Method::DELETE => reply.rejection(&rejection),
-        // Whatever is wrong with the path, this comes first: `OPTIONS *` has none.
-        _ => reply.rejection(&ApiError::method(ALLOW)),
+        Method::PUT | Method::GET | Method::HEAD | Method::POST | Method::DELETE => builder.rejection(&rejection),
+        // An unsupported method takes precedence over a bad path: `OPTIONS *` has no path.
+        _ => builder.rejection(&ApiError::method(ALLOW)),
     }
 }
 
 async fn put(
-    context: Context<'_>,
+    client: &Client,
     key: &[u8],
     query: Option<&str>,
     mut headers: Headers,
     body: &mut Incoming,
 ) -> Result<Header, ApiError> {
-    target::no_parameters(query)?;
+    Parameters::parse(query)?.end()?;
     let when = headers.when(key)?;
     headers.end()?;
-    let value = body::value(context.api, body).await?;
-    v1::write(context.kv, key, &value.bytes, Attach::None, when).await
+    let value = body::value(&client.api, body).await?;
+    if when.is_unconditional() {
+        // The hot path: it avoids allocating a transaction.
+        return client.kv().put(key, &value.bytes).await.map(|done| done.header).map_err(ApiError::write);
+    }
+    v1::write(client.kv(), key, &value.bytes, Attach::None, when).await
 }
 
 async fn get(
-    context: Context<'_>,
+    client: &Client,
     key: &[u8],
     query: Option<&str>,
     headers: &Headers,
 ) -> Result<kv::Revisioned<Option<KeyValue>>, ApiError> {
-    let consistency = target::consistency(query)?;
+    let consistency = Parameters::parse(query)?.only_consistency()?;
     headers.end()?;
-    context.kv.get(key, None, consistency).await.map_err(ApiError::read)
+    client.kv().get(key, None, consistency).await.map_err(ApiError::read)
 }
 
 fn value(
@@ -95,62 +101,61 @@ fn value(
     method: &Method,
     read: kv::Revisioned<Option<KeyValue>>,
     headers: &Headers,
-    reply: ResponseBuilder,
+    builder: ResponseBuilder,
 ) -> HttpResponse {
-    let reply = reply.raft(read.header, api.service.leadership().leader);
+    let builder = builder.raft(read.header, api.service.leadership().leader);
     let Some(entry) = read.value else {
-        return reply.rejection(&ApiError::new(StatusCode::NOT_FOUND, "Failed to GET"));
+        return builder.rejection(&ApiError::new(StatusCode::NOT_FOUND, "Failed to GET"));
     };
-    let reply = reply.revision(entry.revisions.modify);
-    if headers.know(entry.revisions.modify) {
-        reply.empty(StatusCode::NOT_MODIFIED)
+    let builder = builder.revision(entry.revisions.modify);
+    if headers.has_etag(entry.revisions.modify) {
+        builder.empty(StatusCode::NOT_MODIFIED)
     } else if method == Method::HEAD {
-        let length = HeaderValue::from(entry.value.len());
-        reply.with(header::CONTENT_LENGTH, length).with(header::CONTENT_TYPE, BYTES).empty(StatusCode::OK)
+        builder.value_length(entry.value.len())
     } else {
-        reply.content(StatusCode::OK, BYTES, entry.value)
+        builder.content(StatusCode::OK, BYTES, entry.value)
     }
 }
 
-fn done(api: &Api, reply: ResponseBuilder, header: Header) -> HttpResponse {
-    reply.raft(header, api.service.leadership().leader).empty(StatusCode::NO_CONTENT)
+fn done(api: &Api, builder: ResponseBuilder, header: Header) -> HttpResponse {
+    builder.raft(header, api.service.leadership().leader).empty(StatusCode::NO_CONTENT)
 }
 
 /// Adds a member, or changes the URLs of one.
 async fn add(
-    context: Context<'_>,
+    client: &Client,
     id: &[u8],
     query: Option<&str>,
     headers: &Headers,
     body: &mut Incoming,
 ) -> Result<Header, ApiError> {
-    target::no_parameters(query)?;
+    Parameters::parse(query)?.end()?;
     headers.end()?;
     let member = member_id(
         id,
         "not applied: POST /{id} adds the member with that numeric ID; POST /v1/kv/{key}?add=1 adds to a number",
     )?;
-    let urls = read_urls(context.api, body).await?;
-    refuse_key(context, id).await?;
-    let added = context.kv.reconfigure(Change::Add(Member { id: member, urls })).await;
+    let urls = read_urls(&client.api, body).await?;
+    reject_if_key(client, id).await?;
+    let added = client.kv().reconfigure(Change::Add(Member { id: member, urls })).await;
     added.map(|done| done.header).map_err(ApiError::change)
 }
 
-async fn remove(context: Context<'_>, id: &[u8], query: Option<&str>, headers: &Headers) -> Result<Header, ApiError> {
-    target::no_parameters(query)?;
+async fn remove(client: &Client, id: &[u8], query: Option<&str>, headers: &Headers) -> Result<Header, ApiError> {
+    Parameters::parse(query)?.end()?;
     headers.end()?;
     let member = member_id(
         id,
         "not applied: DELETE /{id} removes the member with that numeric ID; DELETE /v1/kv/{key} deletes a key",
     )?;
-    refuse_key(context, id).await?;
-    let removed = context.kv.reconfigure(Change::Remove(member)).await;
+    reject_if_key(client, id).await?;
+    let removed = client.kv().reconfigure(Change::Remove(member)).await;
     removed.map(|done| done.header).map_err(ApiError::change)
 }
 
-/// Refuses to change a member if there is or was a key of this name, which the client may mean.
-async fn refuse_key(context: Context<'_>, id: &[u8]) -> Result<(), ApiError> {
-    if !context.kv.knows(id).await.map_err(ApiError::write)?.value {
+/// Rejects a membership change if the client may have meant a current or deleted key of that name.
+async fn reject_if_key(client: &Client, id: &[u8]) -> Result<(), ApiError> {
+    if !client.kv().knows(id).await.map_err(ApiError::write)?.value {
         return Ok(());
     }
     let id = String::from_utf8_lossy(id);

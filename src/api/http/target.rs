@@ -1,15 +1,15 @@
-//! Parses a request target: the key or the service that it names, and its query.
+//! Parses a request path into a key or a service.
 //!
-//! The key is the path without its first slash, percent-decoded once. It can contain any bytes, also
-//! `..` and empty segments. Some prefixes and names are reserved for services. A name is reserved
-//! only as a whole: `metrics/x` is a key.
+//! The key is the path without its first slash, percent-decoded once. It can contain any bytes,
+//! also `..` and empty segments. Some prefixes and names are reserved for services. A name is
+//! reserved only as a whole: `metrics/x` is a key.
 
 use std::borrow::Cow;
 
 use hyper::Uri;
+use raftkv_kv::{self as kv, KEY_BYTES_MAX};
 
-use super::reply::ApiError;
-use raftkv_kv::{self as kv, Consistency, KEY_BYTES_MAX};
+use crate::api::error::ApiError;
 
 const PREFIXES: [&[u8]; 7] = [b"api/", b"v1/", b"v2/", b"v3/", b"v3beta/", b"raft/", b"ui/"];
 
@@ -29,7 +29,7 @@ pub enum Route {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Service {
     Metrics,
-    /// As etcd has it.
+    /// Compatible with etcd's `/health`.
     Health,
     Livez,
     Readyz,
@@ -66,53 +66,10 @@ pub fn decode_key(path: &str) -> Result<Cow<'_, [u8]>, ApiError> {
         ApiError::bad_request("malformed percent escape in the key; a percent sign itself is written %25")
     })?;
     match key.len() {
-        0 => Err(ApiError::unread(kv::Error::EmptyKey)),
+        0 => Err(ApiError::read_failed(kv::Error::EmptyKey)),
         1..=KEY_BYTES_MAX => Ok(key),
-        _ => Err(ApiError::unread(kv::Error::KeyTooLong { max: KEY_BYTES_MAX })),
+        _ => Err(ApiError::read_failed(kv::Error::KeyTooLong { max: KEY_BYTES_MAX })),
     }
-}
-
-/// Reads the parameter `consistency`. Refuses unknown parameters, so that no mistake is ignored.
-pub fn consistency(query: Option<&str>) -> Result<Consistency, ApiError> {
-    let mut asked = None;
-    for (name, value) in parameters(query) {
-        let this = match (name, value) {
-            ("consistency", "linearizable") => Consistency::Linearizable,
-            ("consistency", "stale") => Consistency::Stale,
-            ("consistency", _) => {
-                let reason = format!("consistency is linearizable or stale, not {}", quoted(value));
-                return Err(ApiError::bad_request(reason));
-            }
-            _ => return Err(unknown(name)),
-        };
-        if asked.replace(this).is_some_and(|earlier| earlier != this) {
-            return Err(ApiError::bad_request("consistency is given twice, and not the same"));
-        }
-    }
-    Ok(asked.unwrap_or(Consistency::Linearizable))
-}
-
-/// Refuses any parameter.
-pub fn no_parameters(query: Option<&str>) -> Result<(), ApiError> {
-    match parameters(query).next() {
-        Some((name, _)) => Err(unknown(name)),
-        None => Ok(()),
-    }
-}
-
-fn parameters(query: Option<&str>) -> impl Iterator<Item = (&str, &str)> {
-    let pairs = query.unwrap_or("").split('&').filter(|pair| !pair.is_empty());
-    pairs.map(|pair| pair.split_once('=').unwrap_or((pair, "")))
-}
-
-fn unknown(name: &str) -> ApiError {
-    let name = quoted(name);
-    ApiError::bad_request(format!("unknown query parameter {name} for this method; a question mark in a key is %3F"))
-}
-
-/// Returns a client's text in quotes, shortened and escaped for an error message.
-pub fn quoted(text: &str) -> String {
-    format!("'{}'", text.chars().take(64).flat_map(char::escape_debug).collect::<String>())
 }
 
 /// Decodes `%` and two hexadecimal digits to one byte. Returns `None` if an escape is malformed.
@@ -168,7 +125,7 @@ mod tests {
     }
 
     #[test]
-    fn reserved_key_is_refused_in_any_spelling() {
+    fn reserved_key_is_rejected_in_any_spelling() {
         let named = |path: &str| Route::of(&key(&path.parse().unwrap()).unwrap());
         assert_eq!(named("/metrics"), Route::Service(Service::Metrics));
         assert_eq!(named("/%6detrics"), Route::Service(Service::Metrics));
@@ -177,25 +134,6 @@ mod tests {
         for key in ["/metricsx", "/metrics/", "/api", "//api/", "/v4/", "/API/", "/x/api/"] {
             assert_eq!(named(key), Route::Key, "{key}");
         }
-    }
-
-    #[test]
-    fn unknown_query_is_refused() {
-        for query in [None, Some(""), Some("consistency=linearizable"), Some("&consistency=linearizable&")] {
-            assert_eq!(consistency(query).unwrap(), Consistency::Linearizable, "{query:?}");
-        }
-        assert_eq!(consistency(Some("consistency=stale")).unwrap(), Consistency::Stale);
-        for (query, named) in [
-            ("consistency=Stale", "'Stale'"),
-            ("consistency", "not ''"),
-            ("consistancy=stale", "'consistancy'"),
-            ("x", "'x'"),
-            ("consistency=stale&consistency=linearizable", "twice"),
-        ] {
-            let rejection = consistency(Some(query)).unwrap_err();
-            assert!(rejection.line().contains(named), "{query}: {}", rejection.line());
-        }
-        assert!(no_parameters(Some("consistency=stale")).is_err());
     }
 
     proptest! {

@@ -1,39 +1,55 @@
-//! What a connection knows about its client, and the commands that are only about that.
+//! The state of one connection: its settings, watched keys and queued transaction.
+
+use std::mem;
 
 use bytes::Bytes;
+use raftkv_kv::{Caller, OPS_MAX};
 
-use super::plan::{integer, is, syntax_error};
 use super::resp::{Frame, Protocol};
-use super::transaction::{Queue, Watched};
 
-/// Bytes of the name that a client gives itself.
+/// Length of a client name.
 const NAME_BYTES_MAX: usize = 256;
 
-#[derive(Debug, Default)]
+/// Size of the queued commands, and of the watched keys. The log accepts no larger transaction.
+pub const TRANSACTION_BYTES_MAX: usize = 4 << 20;
+
+/// Arguments of all commands of a transaction. `SET key value NX GET EX 10` has the most for one key.
+const ARGUMENTS_MAX: usize = 7 * OPS_MAX;
+
+/// Memory overhead of each argument.
+const ARGUMENT_BYTES: usize = 64;
+
+#[derive(Debug)]
 pub struct Client {
     pub id: u64,
+    pub caller: Caller,
     pub protocol: Protocol,
     pub name: Bytes,
     /// The commands since `MULTI`.
     pub queue: Option<Queue>,
     pub watched: Watched,
-    /// The client has sent `QUIT`.
-    pub is_leaving: bool,
+    pub has_quit: bool,
 }
 
 impl Client {
-    pub fn new(id: u64) -> Self {
-        Client { id, ..Client::default() }
+    pub fn new(id: u64, caller: Caller) -> Self {
+        let (protocol, name, watched) = Default::default();
+        Client { id, caller, protocol, name, queue: None, watched, has_quit: false }
     }
 
-    /// Returns the memory that the watched keys and the commands since `MULTI` take.
+    /// Returns the memory used by watched keys and queued commands.
     pub fn memory_bytes(&self) -> usize {
         self.watched.memory_bytes() + self.queue.as_ref().map_or(0, Queue::memory_bytes)
     }
 
-    fn set_name(&mut self, name: &Bytes) -> Frame {
+    /// Ends `MULTI` and `WATCH`. Returns the commands to run, or `None` without `MULTI`.
+    pub fn take_transaction(&mut self) -> Option<Transaction> {
+        self.queue.take().map(|queue| Transaction { queue, watched: mem::take(&mut self.watched) })
+    }
+
+    pub fn set_name(&mut self, name: &Bytes) -> Frame {
         if name.len() > NAME_BYTES_MAX || !name.iter().all(u8::is_ascii_graphic) {
-            return Frame::error("a client's name has up to 256 printable characters and no spaces");
+            return Frame::error("a client name must have at most 256 printable characters and no spaces");
         }
         // A slice would keep the whole command in memory.
         self.name = Bytes::copy_from_slice(name);
@@ -41,95 +57,65 @@ impl Client {
     }
 }
 
-pub fn auth(_: &mut Client, _: &[Bytes]) -> Frame {
-    // ioredis goes on if it finds the words "without any password configured for the default user".
-    Frame::error("raftkv runs without any password configured for the default user; connect without one")
+/// The commands after `MULTI`.
+#[derive(Debug, Default)]
+pub struct Queue {
+    pub commands: Vec<Vec<Bytes>>,
+    /// The number of all arguments, and their bytes.
+    arguments: usize,
+    bytes: usize,
+    /// A command was rejected, so `EXEC` will apply nothing.
+    pub is_aborted: bool,
 }
 
-/// `HELLO [version [AUTH user password] [SETNAME name]]`
-pub fn hello(client: &mut Client, arguments: &[Bytes]) -> Frame {
-    let mut protocol = client.protocol;
-    if let Some(version) = arguments.get(1) {
-        protocol = match &version[..] {
-            b"2" => Protocol::Resp2,
-            b"3" => Protocol::Resp3,
-            _ => return Frame::Error("NOPROTO unsupported protocol version".to_owned()),
-        };
+/// What `EXEC` runs.
+#[derive(Debug)]
+pub struct Transaction {
+    pub queue: Queue,
+    pub watched: Watched,
+}
+
+/// The keys that must not change before `EXEC`.
+#[derive(Debug, Default)]
+pub struct Watched {
+    /// Each key with its revision at `WATCH`, or 0 if it did not exist.
+    pub keys: Vec<(Bytes, u64)>,
+    pub bytes: usize,
+    /// A `WATCH` has failed, so `EXEC` will apply nothing. The client may not have read the error yet.
+    pub has_failed: bool,
+}
+
+impl Watched {
+    pub fn memory_bytes(&self) -> usize {
+        self.bytes + self.keys.len() * ARGUMENT_BYTES
     }
-    let mut options = arguments.iter().skip(2);
-    while let Some(option) = options.next() {
-        let answer = match options.next() {
-            Some(name) if is(option, "SETNAME") => client.set_name(name),
-            Some(_) if is(option, "AUTH") => auth(client, arguments),
-            _ => syntax_error(),
-        };
-        if answer != Frame::OK {
-            return answer;
+}
+
+impl Queue {
+    pub fn memory_bytes(&self) -> usize {
+        self.bytes + self.arguments * ARGUMENT_BYTES
+    }
+
+    /// Queues a valid command, and returns its reply.
+    pub fn add(&mut self, arguments: &[Bytes]) -> Result<Frame, Frame> {
+        if self.is_aborted {
+            return Ok(Frame::Simple("QUEUED"));
         }
-    }
-    client.protocol = protocol;
-    let version = if protocol == Protocol::Resp3 { 3 } else { 2 };
-    let facts = [
-        ("server", Frame::text("redis")),
-        ("version", Frame::text(super::about::REDIS_VERSION)),
-        ("proto", Frame::Integer(version)),
-        ("id", Frame::Integer(client.id.cast_signed())),
-        ("mode", Frame::text("standalone")),
-        // Any member takes any command.
-        ("role", Frame::text("master")),
-        ("modules", Frame::Array(Vec::new())),
-    ];
-    Frame::Map(facts.into_iter().map(|(name, value)| (Frame::text(name), value)).collect())
-}
-
-pub fn select(_: &mut Client, arguments: &[Bytes]) -> Frame {
-    match integer(&arguments[1]) {
-        Ok(0) => Frame::OK,
-        Ok(_) => Frame::error("there is only database 0; use a prefix in the names of keys instead"),
-        Err(rejection) => rejection,
+        self.arguments += arguments.len();
+        self.bytes += arguments.iter().map(Bytes::len).sum::<usize>();
+        if self.bytes > TRANSACTION_BYTES_MAX || self.arguments > ARGUMENTS_MAX || self.commands.len() >= OPS_MAX {
+            *self = Queue { is_aborted: true, ..Queue::default() };
+            return Err(too_large_error());
+        }
+        // A slice would keep the whole read buffer in memory.
+        let arguments = arguments.iter().map(|argument| Bytes::copy_from_slice(argument)).collect();
+        self.commands.push(arguments);
+        Ok(Frame::Simple("QUEUED"))
     }
 }
 
-pub fn quit(client: &mut Client, _: &[Bytes]) -> Frame {
-    client.is_leaving = true;
-    Frame::OK
-}
-
-pub fn reset(client: &mut Client, _: &[Bytes]) -> Frame {
-    *client = Client::new(client.id);
-    Frame::Simple("RESET")
-}
-
-/// `CLIENT`, as far as libraries send it when they connect.
-pub fn client(client: &mut Client, arguments: &[Bytes]) -> Frame {
-    match &arguments[1..] {
-        [kind, name] if is(kind, "SETNAME") => client.set_name(name),
-        [kind] if is(kind, "GETNAME") && client.name.is_empty() => Frame::Nil,
-        [kind] if is(kind, "GETNAME") => Frame::Bulk(client.name.clone()),
-        [kind] if is(kind, "ID") => Frame::Integer(client.id.cast_signed()),
-        // The name and version of the library, and hints for a cache that evicts keys.
-        [kind, _, _] if is(kind, "SETINFO") => Frame::OK,
-        [kind, _] if is(kind, "NO-EVICT") || is(kind, "NO-TOUCH") => Frame::OK,
-        _ => Frame::error("CLIENT has only SETNAME, GETNAME, SETINFO, ID, NO-EVICT and NO-TOUCH here"),
-    }
-}
-
-pub fn multi(client: &mut Client, _: &[Bytes]) -> Frame {
-    if client.queue.is_some() {
-        return Frame::error("MULTI calls can not be nested");
-    }
-    client.queue = Some(Queue::default());
-    Frame::OK
-}
-
-pub fn discard(client: &mut Client, _: &[Bytes]) -> Frame {
-    match client.take_transaction() {
-        Some(_) => Frame::OK,
-        None => Frame::error("DISCARD without MULTI"),
-    }
-}
-
-pub fn unwatch(client: &mut Client, _: &[Bytes]) -> Frame {
-    client.watched = Watched::default();
-    Frame::OK
+pub fn too_large_error() -> Frame {
+    let reason =
+        format!("a transaction has at most {OPS_MAX} keys to read or write, and {} MiB", TRANSACTION_BYTES_MAX >> 20);
+    Frame::Error(format!("EXECABORT not applied: {reason}"))
 }

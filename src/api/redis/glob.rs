@@ -1,4 +1,4 @@
-//! Patterns of keys, as `KEYS` and `SCAN` take them: `*`, `?`, `[a-z]`, `[^a]` and `\` before any
+//! Glob patterns for `KEYS` and `SCAN`: `*`, `?`, `[a-z]`, `[^a]` and `\` before any
 //! of these.
 
 use bytes::Bytes;
@@ -31,26 +31,26 @@ pub fn filter(pattern: &[u8], keys: impl Iterator<Item = Bytes>) -> Result<Frame
 /// Returns whether a key matches, or `None` if that takes too many steps.
 pub fn matches(pattern: &[u8], key: &[u8]) -> Option<bool> {
     let mut steps_left = STEPS_PER_BYTE_MAX * key.len().max(KEY_BYTES_MIN);
-    let (mut at, mut place) = (0, 0);
-    // The last star, and the place in the key up to which it reaches.
+    let (mut at, mut offset) = (0, 0);
+    // The last star, and the offset in the key up to which it reaches.
     let mut star: Option<(usize, usize)> = None;
-    while place < key.len() {
-        let (is_match, len) = one(&pattern[at..], key[place]);
+    while offset < key.len() {
+        let (is_match, len) = one(&pattern[at..], key[offset]);
         steps_left = steps_left.checked_sub(len)?;
         match is_match {
             _ if pattern.get(at) == Some(&b'*') => {
                 at += 1;
-                star = Some((at, place));
+                star = Some((at, offset));
             }
             true => {
                 at += len;
-                place += 1;
+                offset += 1;
             }
-            // The last star takes one byte more.
+            // The last star matches one more byte.
             false => match &mut star {
                 Some((after, reached)) => {
                     *reached += 1;
-                    (at, place) = (*after, *reached);
+                    (at, offset) = (*after, *reached);
                 }
                 None => return Some(false),
             },
@@ -123,7 +123,7 @@ mod tests {
     }
 
     #[test]
-    fn pattern_with_too_many_steps_is_refused() {
+    fn pattern_with_too_many_steps_is_rejected() {
         let long = "a".repeat(1000);
         for pattern in [format!("*[^{long}]"), format!("*{long}b"), "*".repeat(1 << 20)] {
             assert_eq!(matches(pattern.as_bytes(), &[b'a'; 4096]), None);

@@ -1,15 +1,13 @@
-//! The Redis protocol. It translates between commands and [`kv::Service`](raftkv_kv::Service).
+//! The Redis front end. It translates commands into calls on a [`Session`](raftkv_kv::Session).
 //!
 //! ```text
-//! connection.rs  reads what a client sends       strings.rs  GET, SET, INCR, …
-//! pipeline.rs    runs commands in their order    keys.rs     DEL, EXPIRE, KEYS, …
-//! client.rs      HELLO, SELECT, CLIENT, …        scan.rs     SCAN
-//! transaction.rs MULTI, EXEC, WATCH              about.rs    INFO, CONFIG, COMMAND
-//! commands.rs    the table of all commands       glob.rs     patterns of keys
-//! plan.rs        a command as a transaction      resp.rs     the format of commands and answers
+//! connection.rs   reads commands               commands/       the command table, GET, SET, …
+//! pipeline.rs     runs them in order           step.rs         a command as a transaction block
+//! outbox.rs       buffers their replies        transaction.rs  WATCH and EXEC
+//! client.rs       the state of a connection    scan.rs         SCAN
+//! resp.rs         the wire format              glob.rs         key patterns
 //! ```
 
-mod about;
 mod client;
 mod commands;
 mod connection;
@@ -17,67 +15,49 @@ mod connection;
 #[path = "../../../fuzz/properties/redis.rs"]
 pub mod fuzzing;
 mod glob;
-mod keys;
+mod outbox;
 mod pipeline;
-mod plan;
 mod resp;
 mod scan;
-mod strings;
+mod step;
 mod transaction;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use raftkv_net::{Connection, Limits, Protocol};
+use raftkv_net::{Connection, Protocol};
 use tokio::net::TcpListener;
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 
+use self::client::Client;
 use self::scan::Cursors;
-use crate::api::budget::Budget;
-use crate::metrics::Metrics;
-use raftkv_kv::Service;
+use crate::api::Api;
 
-/// Bytes of large commands and of transactions in memory, over all connections.
-const REQUESTS_BYTES_MAX: usize = 256 << 20;
-
-/// Bytes of large answers that clients have not taken yet, over all connections.
-const ANSWERS_BYTES_MAX: usize = 512 << 20;
-
-/// The front end for clients of Redis.
-#[derive(Debug)]
-pub struct Api {
-    service: Service,
-    metrics: Arc<Metrics>,
-    requests: Budget,
-    /// One permit for each byte of a large answer.
-    answers: Arc<Semaphore>,
-    cursors: Cursors,
-    /// How many clients have connected.
-    clients: AtomicU64,
+/// Serves clients until `stop` is canceled. Returns when the commands in flight have finished.
+pub async fn serve(api: Arc<Api>, listener: TcpListener, stop: CancellationToken) {
+    let (limits, open) = (api.limits.net.clone(), api.metrics.redis_connections.clone());
+    let reply_capacity = Arc::new(Semaphore::new(outbox::SHARED_BYTES_MAX));
+    let port = RedisPort { api, reply_capacity, cursors: Arc::default(), last_client_id: Arc::default() };
+    raftkv_net::serve(vec![listener], port, limits, open, stop).await;
 }
 
-impl Api {
-    pub fn new(service: Service, metrics: Arc<Metrics>) -> Self {
-        let requests = Budget::new(REQUESTS_BYTES_MAX);
-        let answers = Arc::new(Semaphore::new(ANSWERS_BYTES_MAX));
-        Api { service, metrics, requests, answers, cursors: Cursors::default(), clients: AtomicU64::new(0) }
-    }
-}
-
-/// Serves clients until `stop` is cancelled. Returns when the commands in flight have finished.
-pub async fn serve(api: Api, listener: TcpListener, limits: Limits, stop: CancellationToken) {
-    let open = api.metrics.redis_connections.clone();
-    raftkv_net::serve(vec![listener], Port(Arc::new(api)), limits, open, stop).await;
-}
-
+/// The state that all Redis connections share.
 #[derive(Clone)]
-struct Port(Arc<Api>);
+struct RedisPort {
+    api: Arc<Api>,
+    reply_capacity: Arc<Semaphore>,
+    cursors: Arc<Cursors>,
+    last_client_id: Arc<AtomicU64>,
+}
 
-impl Protocol for Port {
+impl Protocol for RedisPort {
     async fn serve(self, connection: Connection, stopping: CancellationToken) {
-        let id = self.0.clients.fetch_add(1, Ordering::Relaxed) + 1;
-        connection::serve(&self.0, id, connection, stopping).await;
+        // This fails if the client has already disconnected.
+        let Ok(address) = connection.peer_addr() else { return };
+        let id = self.last_client_id.fetch_add(1, Ordering::Relaxed) + 1;
+        let client = Client::new(id, self.api.caller("the Redis protocol", address));
+        connection::serve(&self, client, connection, stopping).await;
     }
 
     async fn reject(self, connection: Connection) {

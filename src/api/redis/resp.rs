@@ -1,6 +1,6 @@
-//! The Redis serialization protocol, RESP2 and RESP3: reads commands and writes answers.
+//! The Redis serialization protocol, RESP2 and RESP3: reads commands and writes replies.
 //!
-//! A command is an array of bulk strings, or a line of words as a person types it into `nc`. The
+//! A command is an array of bulk strings, or an inline command: a line of words, as typed into `nc`. The
 //! reader limits every length before it uses it.
 
 use bytes::{Buf, Bytes, BytesMut};
@@ -26,7 +26,7 @@ pub enum Input {
     Partial(usize),
 }
 
-/// Why the input cannot be a command. The connection has to end.
+/// Why the input cannot be a command. The connection must be closed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum BadInput {
     #[error("Protocol error: {0}")]
@@ -54,7 +54,7 @@ pub fn read_command(buffer: &mut BytesMut) -> Result<Input, BadInput> {
         if count > ARGUMENTS_MAX {
             return Err(BadInput::Malformed("too many arguments"));
         }
-        let mut places = Vec::with_capacity(count.min(64));
+        let mut ranges = Vec::with_capacity(count.min(64));
         for _ in 0..count {
             let Some((len, start)) = header(buffer, at, b'$')? else { return Ok(Input::Partial(buffer.len() + 1)) };
             let end = start + len;
@@ -67,17 +67,17 @@ pub fn read_command(buffer: &mut BytesMut) -> Result<Input, BadInput> {
             if buffer[end..end + 2] != *b"\r\n" {
                 return Err(BadInput::Malformed("a string is longer than its length says"));
             }
-            places.push(start..end);
+            ranges.push(start..end);
             at = end + 2;
         }
         let taken = buffer.split_to(at).freeze();
-        if !places.is_empty() {
-            return Ok(Input::Command(places.into_iter().map(|place| taken.slice(place)).collect()));
+        if !ranges.is_empty() {
+            return Ok(Input::Command(ranges.into_iter().map(|range| taken.slice(range)).collect()));
         }
     }
 }
 
-/// Reads a number after this mark, up to the end of its line. Returns it with the place after the
+/// Reads a number after this mark, up to the end of its line. Returns it with the offset after the
 /// line, or `None` if more bytes are needed.
 fn header(buffer: &[u8], at: usize, mark: u8) -> Result<Option<(usize, usize)>, BadInput> {
     const DIGITS_MAX: usize = 10;
@@ -112,7 +112,7 @@ fn read_words(buffer: &mut BytesMut) -> Result<Option<Vec<Bytes>>, BadInput> {
     Ok(Some(words.map(|word| line.slice_ref(word)).collect()))
 }
 
-/// The version of the protocol that a client has chosen.
+/// The protocol version that a client has chosen.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum Protocol {
     #[default]
@@ -120,17 +120,17 @@ pub enum Protocol {
     Resp3,
 }
 
-/// An answer.
+/// A reply.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Frame {
     /// A short text without a line break, such as `OK`.
     Simple(&'static str),
-    /// Its first word is for programs: `ERR`, `UNKNOWN`.
+    /// Starts with an error prefix: `ERR`, `UNKNOWN`.
     Error(String),
     Integer(i64),
     Bulk(Bytes),
     Nil,
-    /// The answer of a transaction that was not run.
+    /// The reply of a transaction that was not run.
     NilArray,
     Array(Vec<Frame>),
     /// An array of keys and values, one after the other, in RESP2.
@@ -151,7 +151,7 @@ impl Frame {
     pub fn write(&self, protocol: Protocol, out: &mut Vec<u8>) {
         match self {
             Frame::Simple(text) => line(out, b'+', text),
-            // A line break would end the answer too early.
+            // A line break would end the reply too early.
             Frame::Error(text) => line(out, b'-', &text.replace(['\r', '\n'], " ")),
             Frame::Integer(number) => line(out, b':', itoa::Buffer::new().format(*number)),
             Frame::Bulk(bytes) => {
@@ -214,7 +214,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn commands_are_read_in_any_pieces(
+        fn commands_are_read_in_any_chunks(
             commands in prop::collection::vec(prop::collection::vec(prop::collection::vec(any::<u8>(), 0..9), 1..4), 1..5),
             cut in any::<prop::sample::Index>(),
         ) {
@@ -229,17 +229,17 @@ mod tests {
     }
 
     #[test]
-    fn person_types_words() {
+    fn inline_commands_are_parsed() {
         let read = read_all(&[b"\r\n  set  a\tb \r\nPING\n"]).unwrap();
         assert_eq!(read, [vec![&b"set"[..], b"a", b"b"], vec![b"PING"]]);
     }
 
     #[test]
-    fn impossible_input_is_refused() {
-        let refused = |bytes: &[u8]| read_all(&[bytes]).unwrap_err();
-        assert_eq!(refused(b"GET / HTTP/1.1\r\n"), BadInput::Http);
-        assert_eq!(refused(b"POST / HTTP/1.1\r\nHost: a\r\n\r\nSET a b\r\n"), BadInput::Http);
-        assert_eq!(refused(b"*1\r\n$6000000\r\n"), BadInput::TooLarge);
+    fn impossible_input_is_rejected() {
+        let rejected = |bytes: &[u8]| read_all(&[bytes]).unwrap_err();
+        assert_eq!(rejected(b"GET / HTTP/1.1\r\n"), BadInput::Http);
+        assert_eq!(rejected(b"POST / HTTP/1.1\r\nHost: a\r\n\r\nSET a b\r\n"), BadInput::Http);
+        assert_eq!(rejected(b"*1\r\n$6000000\r\n"), BadInput::TooLarge);
         for malformed in [
             &b"*x\r\n"[..],
             b"*99999999999\r\n",
@@ -249,12 +249,12 @@ mod tests {
             b"*1\r\n$1\r\nabc",
             &[b'x'; LINE_BYTES_MAX],
         ] {
-            assert!(matches!(refused(malformed), BadInput::Malformed(_)), "{malformed:?}");
+            assert!(matches!(rejected(malformed), BadInput::Malformed(_)), "{malformed:?}");
         }
     }
 
     #[test]
-    fn answers_follow_the_version() {
+    fn replies_follow_the_version() {
         let write = |frame: &Frame, protocol| {
             let mut out = Vec::new();
             frame.write(protocol, &mut out);

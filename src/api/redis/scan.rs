@@ -1,4 +1,4 @@
-//! `SCAN`: lists all keys in small parts.
+//! `SCAN`: iterates over the keys with a cursor.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::{Mutex, PoisonError};
@@ -6,46 +6,43 @@ use std::sync::{Mutex, PoisonError};
 use bytes::Bytes;
 
 use super::glob;
-use super::plan::{integer, is, names, syntax_error};
 use super::resp::Frame;
+use super::step::{integer, is, names, syntax_error};
 use raftkv_kv::{Consistency, Error, KeyRange, Query, Session};
 
-/// Scans that can go on. Each takes the memory of a key.
+/// Open cursors, each of which stores a key. The oldest one is evicted at this limit.
 const CURSORS_MAX: usize = 10_000;
 
 /// Keys that one `SCAN` looks at.
 const COUNT_DEFAULT: u64 = 10;
 const COUNT_MAX: u64 = 1000;
 
-/// The last key that each part of a scan has looked at, by the number that the client has got.
-///
-/// Other members do not know these numbers.
+/// Maps each cursor to the last key that its scan visited. Cursors are local to this member.
 #[derive(Debug, Default)]
-pub struct Cursors(Mutex<Places>);
+pub struct Cursors(Mutex<Positions>);
 
 #[derive(Debug, Default)]
-struct Places {
-    keys: HashMap<u64, Place>,
+struct Positions {
+    keys: HashMap<u64, Position>,
     /// The oldest first. Some may be gone.
     order: VecDeque<u64>,
 }
 
 #[derive(Debug)]
-struct Place {
+struct Position {
     last: Bytes,
-    /// The previous cursor. It stays valid for one more part, so that a client can try again.
+    /// The previous cursor. It stays valid for one more call, so that a client can retry.
     previous: u64,
 }
 
 impl Cursors {
-    /// Returns a number for this place. It is random, so that one from before a restart is not
-    /// taken for another.
+    /// Creates a cursor. It is random, so that it differs from the cursors before a restart.
     fn keep(&self, last: Bytes, previous: u64) -> u64 {
-        // Clients in JavaScript know whole numbers up to 53 bits.
+        // JavaScript clients have 53-bit integers.
         let number = (getrandom::u64().expect("the system has random numbers") >> 11).max(1);
-        let mut places = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let Places { keys, order } = &mut *places;
-        if let Some(Place { previous, .. }) = keys.get(&previous) {
+        let mut positions = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let Positions { keys, order } = &mut *positions;
+        if let Some(Position { previous, .. }) = keys.get(&previous) {
             let done = *previous;
             keys.remove(&done);
         }
@@ -56,33 +53,33 @@ impl Cursors {
             order.retain(|number| keys.contains_key(number));
         }
         order.push_back(number);
-        keys.insert(number, Place { last, previous });
+        keys.insert(number, Position { last, previous });
         number
     }
 
     fn find(&self, number: u64) -> Option<Bytes> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).keys.get(&number).map(|place| place.last.clone())
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).keys.get(&number).map(|position| position.last.clone())
     }
 }
 
 /// `SCAN cursor [MATCH pattern] [COUNT count] [TYPE type]`
 pub async fn scan(kv: &Session<'_>, cursors: &Cursors, arguments: &[Bytes]) -> Result<Frame, Error> {
-    let (query, pattern, previous) = match plan(cursors, arguments) {
-        Ok(planned) => planned,
-        Err(rejection) => return Ok(rejection),
+    let (query, pattern, previous) = match parse(cursors, arguments) {
+        Ok(parsed) => parsed,
+        Err(error) => return Ok(error),
     };
-    let page = kv.list(query, Consistency::Linearizable).await.map_err(|rejection| rejection.value)?.value.page;
+    let page = kv.list(query, Consistency::Linearizable).await?.value.page;
     let next = match page.entries.last() {
         Some(last) if page.more => cursors.keep(last.key.clone(), previous),
         _ => 0,
     };
     Ok(match glob::filter(&pattern, page.entries.into_iter().map(|entry| entry.key)) {
         Ok(keys) => Frame::Array(vec![Frame::text(next.to_string()), keys]),
-        Err(rejection) => rejection,
+        Err(error) => error,
     })
 }
 
-fn plan(cursors: &Cursors, arguments: &[Bytes]) -> Result<(Query<'static>, Bytes, u64), Frame> {
+fn parse(cursors: &Cursors, arguments: &[Bytes]) -> Result<(Query<'static>, Bytes, u64), Frame> {
     let (mut pattern, mut count, mut has_type) = (Bytes::from_static(b"*"), COUNT_DEFAULT, true);
     let (options, []) = arguments[2..].as_chunks::<2>() else { return Err(syntax_error()) };
     for [option, value] in options {

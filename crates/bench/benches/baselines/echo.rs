@@ -1,5 +1,5 @@
-//! The baseline of a request: an HTTP server that is hyper alone. It answers each PUT with 204 and
-//! each GET with 128 bytes, and stores nothing. It accepts connections as `src/api` does.
+//! The baseline of a request: a bare hyper server. It responds to each PUT with 204 and to each GET
+//! with 128 bytes, and stores nothing. It accepts connections as `raftkv-net` does.
 
 use std::convert::Infallible;
 

@@ -1,4 +1,4 @@
-//! Which keys an operation is about, and what a read returns of them.
+//! Key ranges and read options.
 
 use std::borrow::Cow;
 use std::ops::RangeInclusive;
@@ -88,12 +88,12 @@ pub struct Query<'a> {
     pub modified: RangeInclusive<u64>,
     /// Return no values.
     pub keys_only: bool,
-    /// Count all keys of the range, whatever else is asked. That takes time for each of them.
+    /// Count all keys in the range, regardless of limit and filters. This takes linear time.
     pub count: bool,
 }
 
 impl<'a> Query<'a> {
-    /// Returns the read of all these keys as they are now.
+    /// Returns a query for all these keys at the current revision.
     pub fn new(keys: KeyRange<'a>) -> Self {
         Query {
             keys,
@@ -107,7 +107,7 @@ impl<'a> Query<'a> {
         }
     }
 
-    /// Returns whether the read is only about keys that were written at certain revisions.
+    /// Returns whether the query filters by revision.
     pub fn has_filter(&self) -> bool {
         (&self.created, &self.modified) != (&(0..=u64::MAX), &(0..=u64::MAX))
     }
@@ -118,7 +118,7 @@ impl<'a> Query<'a> {
     }
 }
 
-/// The order of the entries that a read returns. Equal ones are in the order of their keys.
+/// The sort order of a read. Ties are ordered by key.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Order {
     pub by: OrderBy,

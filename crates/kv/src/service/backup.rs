@@ -10,62 +10,62 @@ use tokio::time::timeout;
 use tracing::info;
 
 use super::{Consistency, Error, Result, Revisioned, Session};
-use raftkv_log::replica;
+use crate::store::State;
 
-/// Parts that are made before the client has taken the earlier ones.
-const PARTS_MAX: usize = 4;
+/// Chunks that are buffered for the client. The writer waits when the buffer is full.
+const CHUNKS_MAX: usize = 4;
 
-/// A backup that is ready to be sent. It takes memory while others write.
+/// A backup that is ready to be sent. It uses more memory with each concurrent write.
 pub struct Backup {
-    copy: replica::Backup,
-    /// About how long the file is.
+    copy: raftkv_log::Backup,
+    /// Approximate size of the file.
     pub about_bytes: u64,
-    turn: OwnedSemaphorePermit,
+    permit: OwnedSemaphorePermit,
 }
 
-/// The last client may have the whole file a moment before its turn ends.
-const TURN_TIME: Duration = Duration::from_secs(1);
+/// The previous client may have received its whole file just before its permit is released.
+const PERMIT_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Session<'_> {
     /// Returns a copy of the store with every write that was acknowledged before. Fails with
-    /// [`Error::BackupRuns`] if another one is still sent a second later.
+    /// [`Error::BackupRuns`] if another one is still running after 1 s.
     ///
-    /// The copy has all writes up to the position of the reply, and perhaps later ones.
+    /// The copy has all writes up to the revision in the header, and possibly later ones.
     pub async fn backup(&self) -> Result<Backup> {
-        let turn = timeout(TURN_TIME, self.service.backups.clone().acquire_owned()).await;
-        let turn = turn.map_err(|_| self.reject(Error::BackupRuns))?.expect("the semaphore is never closed");
+        let permit = timeout(PERMIT_TIMEOUT, self.service.backups.clone().acquire_owned()).await;
+        let permit = permit.map_err(|_| self.reject(Error::BackupRuns))?.expect("the semaphore is never closed");
         self.wait_for(Consistency::Linearizable).await?;
         let header = self.service.position();
         let copy = self.service.log.backup().await.map_err(|rejection| self.reject(Error::NotApplied(rejection)))?;
         info!(caller = %self.caller, "backup");
-        let about_bytes = self.service.log.state().snapshot_bytes();
-        Ok(Revisioned { header, value: Backup { copy, about_bytes, turn } })
+        let about_bytes = self.service.log.read_stale(State::snapshot_bytes);
+        Ok(Revisioned { header, value: Backup { copy, about_bytes, permit } })
     }
 }
 
 impl Backup {
-    /// Returns the parts of the file. An error is the last one.
+    /// Returns the file in chunks. An error ends the stream.
     pub fn parts(self) -> mpsc::Receiver<io::Result<Bytes>> {
-        let (parts, receiver) = mpsc::channel(PARTS_MAX);
-        let Backup { copy, turn, .. } = self;
+        let (chunks, receiver) = mpsc::channel(CHUNKS_MAX);
+        let Backup { copy, permit, .. } = self;
         spawn_blocking(move || {
-            let outcome = copy.write(&mut Parts(&parts));
+            let outcome = copy.write(&mut ChunkWriter(&chunks));
             if let Err(error) = outcome {
-                // The client may have left.
-                parts.blocking_send(Err(io::Error::other(error))).ok();
+                // The client may have disconnected.
+                chunks.blocking_send(Err(io::Error::other(error))).ok();
             }
-            drop(turn);
+            drop(permit);
         });
         receiver
     }
 }
 
-struct Parts<'a>(&'a mpsc::Sender<io::Result<Bytes>>);
+struct ChunkWriter<'a>(&'a mpsc::Sender<io::Result<Bytes>>);
 
-impl Write for Parts<'_> {
+impl Write for ChunkWriter<'_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let part = Bytes::copy_from_slice(bytes);
-        self.0.blocking_send(Ok(part)).map_err(|_| io::Error::from(io::ErrorKind::BrokenPipe))?;
+        let chunk = Bytes::copy_from_slice(bytes);
+        self.0.blocking_send(Ok(chunk)).map_err(|_| io::Error::from(io::ErrorKind::BrokenPipe))?;
         Ok(bytes.len())
     }
 

@@ -1,9 +1,9 @@
-//! Moves the clock of the store, which leases, stored answers and the history depend on.
+//! Advances the store's clock, on which leases, stored results and the history depend.
 //!
-//! Only the leader proposes readings. It starts from the store's time, and waits a moment after its
-//! election, so that clients can renew their leases. So the clock stands still while there is no
-//! leader, and no lease ends early. It also stands still while the leader is paused: perhaps all
-//! members are, as after `docker pause`, and no client can renew its lease.
+//! Only the leader proposes timestamps. It continues from the store's time after a grace period, in
+//! which clients can renew their leases. The clock therefore stops while there is no leader, and no
+//! lease expires early. It also stops while the leader is paused, because all members may be
+//! paused, as after `docker pause`, and then no client can renew its lease.
 
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
@@ -12,18 +12,18 @@ use tokio::time::{Instant, MissedTickBehavior, interval};
 
 use crate::command::Command;
 use crate::store::State;
-use raftkv_log::replica::Handle;
+use raftkv_log::Handle;
 
 const TIMESTAMP_INTERVAL: Duration = Duration::from_millis(100);
 /// Clients find the new leader within this time.
 const PAUSE_AFTER_ELECTION: Duration = Duration::from_secs(5);
-/// While leases exist or clients write, readings are at most this far apart. An election then loses
+/// While leases exist or clients write, timestamps are at most this far apart. An election then loses
 /// little time.
 const TIMESTAMP_INTERVAL_MAX: Duration = Duration::from_secs(10);
 /// More time than this between two ticks does not count: the leader was paused.
 const TICK_MAX: Duration = Duration::from_secs(1);
 
-/// When this member applied the last reading. So it knows the time between two readings.
+/// The last timestamp and when this member saw it, to estimate the time until the next one.
 #[derive(Debug)]
 pub struct LastTimestamp(Mutex<(u64, Instant)>);
 
@@ -34,13 +34,13 @@ impl Default for LastTimestamp {
 }
 
 impl LastTimestamp {
-    /// Returns the present time of the store's clock, if `millis` is its last reading.
+    /// Returns the current time of the store's clock, if `millis` is its last timestamp.
     pub fn now_millis(&self, millis: u64) -> u64 {
         let mut last = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         if last.0 != millis {
             *last = (millis, Instant::now());
         }
-        // Without a leader, the clock stands still.
+        // Without a leader, the clock stops.
         millis + last.1.elapsed().min(TIMESTAMP_INTERVAL_MAX).as_millis() as u64
     }
 }
@@ -53,7 +53,7 @@ struct Clock {
     passed: Duration,
     /// The store's time at the end of [`PAUSE_AFTER_ELECTION`].
     base_millis: u64,
-    /// The value of `passed` at the last reading.
+    /// The value of `passed` at the last timestamp.
     last_timestamp: Duration,
 }
 
@@ -70,14 +70,14 @@ impl Clock {
     }
 }
 
-/// Proposes readings while member `id` leads, and its limit for the history if the store needs one.
-pub async fn keep(id: u64, log: &Handle<State>, last_timestamp: &LastTimestamp, history_bytes_max: u64) {
+/// Proposes timestamps while member `id` leads, and its limit for the history if the store needs one.
+pub async fn run(id: u64, log: &Handle<State>, last_timestamp: &LastTimestamp, history_bytes_max: u64) {
     let mut clock: Option<Clock> = None;
     let mut ticks = interval(TIMESTAMP_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         ticks.tick().await;
-        last_timestamp.now_millis(log.state().clock_millis());
+        last_timestamp.now_millis(log.read_stale(State::clock_millis));
         let leadership = log.leadership();
         if leadership.leader != id {
             clock = None;
@@ -87,30 +87,27 @@ pub async fn keep(id: u64, log: &Handle<State>, last_timestamp: &LastTimestamp, 
             Some(clock) if clock.term == leadership.term => clock,
             other => other.insert(Clock::new(leadership.term)),
         };
-        if log.state().lacks_history_limit(history_bytes_max) {
+        if log.read_stale(|state| state.lacks_history_limit(history_bytes_max)) {
             let settings = Command::Settings { history_bytes_max }.encode().expect("the settings are small");
             // If it fails, the next tick proposes them again.
             log.write(settings).await.ok();
         }
         // Read the index first: the time of an entry must not start before it was applied.
-        let applied = log.state().applied();
+        let applied = log.read_stale(State::applied);
         clock.tick();
         let Some(running) = clock.passed.checked_sub(PAUSE_AFTER_ELECTION) else {
-            clock.base_millis = log.state().clock_millis();
+            clock.base_millis = log.read_stale(State::clock_millis);
             continue;
         };
-        // Each reading is a new one for `LastTimestamp`.
+        // `LastTimestamp` notices a timestamp only if it differs from the previous one.
         let now_millis = clock.base_millis + running.as_millis().max(1) as u64;
         let is_old = clock.passed - clock.last_timestamp >= TIMESTAMP_INTERVAL_MAX;
-        let is_due = {
-            let state = log.state();
-            state.needs_clock(now_millis) || state.uses_clock() && is_old
-        };
+        let is_due = log.read_stale(|state| state.needs_clock(now_millis) || state.uses_clock() && is_old);
         if is_due {
             clock.last_timestamp = clock.passed;
-            let reading = Command::Clock { term: leadership.term, applied, now_millis };
-            // If it fails, the next tick proposes a newer reading.
-            log.write(reading.encode().expect("a reading is small")).await.ok();
+            let timestamp = Command::Clock { term: leadership.term, applied, now_millis };
+            // If it fails, the next tick proposes a newer timestamp.
+            log.write(timestamp.encode().expect("a timestamp is small")).await.ok();
         }
     }
 }
@@ -147,7 +144,7 @@ mod tests {
             let mut log = Log { applier, handle, leadership, index: 1 };
             log.apply(first.encode().unwrap(), None);
             let leading = log.handle.clone();
-            tokio::spawn(async move { keep(1, &leading, &LastTimestamp::default(), HISTORY_BYTES_MAX).await });
+            tokio::spawn(async move { run(1, &leading, &LastTimestamp::default(), HISTORY_BYTES_MAX).await });
             (log, proposed)
         }
 
@@ -165,10 +162,10 @@ mod tests {
         let (mut log, mut proposed) = Log::start(grant.clone());
         (1..5000).for_each(|_| log.apply(grant.encode().unwrap(), None));
         let mut first_end = None;
-        while !log.handle.state().leases().is_empty() {
-            let Some(Proposal::Write { command, reply }) = proposed.recv().await else { panic!("a reading") };
+        while !log.handle.read_stale(State::clone).leases().is_empty() {
+            let Some(Proposal::Write { command, reply }) = proposed.recv().await else { panic!("a timestamp") };
             log.apply(command, Some(reply));
-            if log.handle.state().leases().len() < 5000 {
+            if log.handle.read_stale(State::clone).leases().len() < 5000 {
                 let since = first_end.get_or_insert(Instant::now()).elapsed();
                 assert!(since < TIMESTAMP_INTERVAL, "some leases wait for the next tick");
             }
@@ -182,7 +179,7 @@ mod tests {
         assert!(timeout(Duration::from_secs(1000), proposed.recv()).await.is_err(), "the history is short");
         let value = vec![7; VALUE_BYTES_MAX];
         (0..3).for_each(|_| log.apply(Command::Put { key: b"a", value: &value }.encode().unwrap(), None));
-        let Some(Proposal::Write { command, reply }) = proposed.recv().await else { panic!("a reading") };
+        let Some(Proposal::Write { command, reply }) = proposed.recv().await else { panic!("a timestamp") };
         log.apply(command, Some(reply));
         assert!(timeout(Duration::from_secs(1000), proposed.recv()).await.is_err());
     }
@@ -196,12 +193,12 @@ mod tests {
         let settings = Command::Settings { history_bytes_max: HISTORY_BYTES_MAX };
         assert_eq!(Command::decode(&command), Ok(settings));
         log.apply(command, Some(reply));
-        assert!(!log.handle.state().lacks_history_limit(HISTORY_BYTES_MAX));
+        assert!(!log.handle.read_stale(State::clone).lacks_history_limit(HISTORY_BYTES_MAX));
     }
 
     /// A lease must not seem to live for 10 s longer than it does.
     #[tokio::test(start_paused = true)]
-    async fn time_passes_between_two_readings() {
+    async fn time_passes_between_two_timestamps() {
         let last_timestamp = LastTimestamp::default();
         let mut seen = vec![last_timestamp.now_millis(1000)];
         for seconds in [3, 100] {
@@ -212,44 +209,44 @@ mod tests {
         assert_eq!(seen, [1000, 4000, 11_000, 2000]);
     }
 
-    /// A new leader continues from the last reading. So the clock must be read long before the
+    /// A new leader continues from the last timestamp. So the clock must be read long before the
     /// lease ends.
     #[tokio::test(start_paused = true)]
     async fn clock_is_read_every_10_s_while_a_lease_exists() {
         let (mut log, mut proposed) = Log::start(LEASE);
-        let mut revision_times = Vec::new();
+        let mut timestamps = Vec::new();
         let minute = timeout(PAUSE_AFTER_ELECTION + Duration::from_secs(60), async {
             while let Some(Proposal::Write { command, reply }) = proposed.recv().await {
                 log.apply(command, Some(reply));
-                revision_times.push(log.handle.state().clock_millis() / 1000);
+                timestamps.push(log.handle.read_stale(State::clone).clock_millis() / 1000);
             }
         });
         assert!(minute.await.is_err(), "the clock stopped");
-        assert_eq!(revision_times, [0, 10, 20, 30, 40, 50]);
+        assert_eq!(timestamps, [0, 10, 20, 30, 40, 50]);
     }
 
     /// `docker pause` of all members, or a laptop that was closed. No client could renew its lease.
     #[tokio::test(start_paused = true)]
     async fn pause_of_all_members_ends_no_lease() {
         let (mut log, mut proposed) = Log::start(Command::Grant { lease: 1, ttl_millis: 10_000 });
-        let Some(Proposal::Write { command, reply }) = proposed.recv().await else { panic!("a reading") };
+        let Some(Proposal::Write { command, reply }) = proposed.recv().await else { panic!("a timestamp") };
         log.apply(command, Some(reply));
         tokio::time::advance(Duration::from_secs(40)).await;
         let resumed = Instant::now();
-        while log.handle.state().leases().get(1).is_some() {
-            let Some(Proposal::Write { command, reply }) = proposed.recv().await else { panic!("a reading") };
+        while log.handle.read_stale(State::clone).leases().get(1).is_some() {
+            let Some(Proposal::Write { command, reply }) = proposed.recv().await else { panic!("a timestamp") };
             log.apply(command, Some(reply));
         }
         let left = resumed.elapsed();
         assert!((Duration::from_secs(9)..Duration::from_secs(11)).contains(&left), "{left:?} left");
     }
 
-    /// Answers are kept for some minutes. Without the time, they would fill their room.
+    /// Stored results expire after a few minutes. Without timestamps, they would accumulate.
     #[tokio::test(start_paused = true)]
-    async fn clock_is_read_while_an_answer_is_kept() {
+    async fn clock_is_read_while_a_result_is_stored() {
         let put = Command::Put { key: b"a", value: b"1" }.encode().unwrap();
         let (log, mut proposed) = Log::start(Command::Once { id: b"once", command: &put });
-        assert!(log.handle.state().stored_result(b"once", &put).is_some());
+        assert!(log.handle.read_stale(State::clone).stored_result(b"once", &put).is_some());
         assert!(matches!(timeout(Duration::from_secs(60), proposed.recv()).await, Ok(Some(Proposal::Write { .. }))));
     }
 
@@ -257,12 +254,12 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn time_without_a_majority_does_not_count() {
         let (mut log, mut proposed) = Log::start(LEASE);
-        let Some(Proposal::Write { reply, .. }) = proposed.recv().await else { panic!("a reading") };
+        let Some(Proposal::Write { reply, .. }) = proposed.recv().await else { panic!("a timestamp") };
         assert!(timeout(Duration::from_secs(1000), proposed.recv()).await.is_err());
         log.leadership.send_replace(Leadership { term: 2, leader: 1 });
-        channel::answer(reply, Err(Failure::Unknown));
-        let Some(Proposal::Write { command, reply }) = proposed.recv().await else { panic!("a reading") };
+        channel::respond(reply, Err(Failure::Unknown));
+        let Some(Proposal::Write { command, reply }) = proposed.recv().await else { panic!("a timestamp") };
         log.apply(command, Some(reply));
-        assert_eq!(log.handle.state().clock_millis(), 1);
+        assert_eq!(log.handle.read_stale(State::clone).clock_millis(), 1);
     }
 }

@@ -1,9 +1,9 @@
 //! Why an operation failed.
 
-use super::Parts;
+use super::LONG_LISTS_MAX;
 use crate::command::{DEPTH_MAX, OPS_MAX, RANGE_COMPARES_MAX};
 use crate::store::ApplyError;
-use raftkv_log::channel::{Failure, Rejection};
+use raftkv_log::{Failure, Rejection};
 
 /// Why a read or a write failed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -12,26 +12,26 @@ pub enum Error {
     EmptyKey,
     #[error("the key is longer than {max} bytes")]
     KeyTooLong { max: usize },
-    #[error("the value is larger than {max} bytes, which --max-value-bytes allows")]
+    #[error("the value is larger than {max} bytes, the limit set by --max-value-bytes")]
     ValueTooLarge { max: usize },
     #[error(
         "the transaction is larger than 4 MiB, or has more than {OPS_MAX} conditions or operations, \
-         {RANGE_COMPARES_MAX} conditions on ranges, or {DEPTH_MAX} transactions inside each other"
+         {RANGE_COMPARES_MAX} conditions on ranges, or {DEPTH_MAX} levels of nesting"
     )]
     TxnTooLarge,
     /// The store is larger than the quota of this member.
     #[error("not applied: the store is full; delete keys and compact the history, or raise --quota-bytes")]
     StoreFull,
-    #[error("{} long lists are running", Parts::LISTS_MAX)]
+    #[error("{LONG_LISTS_MAX} long lists are running")]
     TooManyLists,
-    #[error("another backup of this member is under way; try another member, or try again later")]
+    #[error("another backup of this member is in progress; use another member, or retry later")]
     BackupRuns,
     #[error(
-        "the position belongs to another store: this cluster was founded anew, or its address leads to another one now; \
-         start again without the position"
+        "the position belongs to another cluster: the cluster was re-created, or this address now belongs to a \
+         different one; retry without the position"
     )]
     AnotherCluster,
-    /// The store refused the command, which changed nothing.
+    /// The store rejected the command, which changed nothing.
     #[error("{0}")]
     Apply(#[from] ApplyError),
     /// The write was not applied and never will be.

@@ -4,7 +4,7 @@ use super::reads::LOCKED_KEYS_MAX;
 use super::writes::unexpected;
 use super::{Consistency, Error, Result, Revisioned, Session};
 use crate::command::Command;
-use crate::store::{ApplyError, Done, State};
+use crate::store::{ApplyError, Done, Expiry, State};
 
 /// A lease, as one member sees it.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -25,7 +25,7 @@ impl Session<'_> {
         }))
     }
 
-    /// Restarts the time to live of a lease, and returns it.
+    /// Restarts the TTL of a lease, and returns it.
     pub async fn renew(&self, lease: u64, idempotency_key: Option<&[u8]>) -> Result<u64> {
         let Revisioned { header, value } = self.renew_all(vec![lease], idempotency_key).await?;
         match value.first().copied().flatten() {
@@ -34,7 +34,7 @@ impl Session<'_> {
         }
     }
 
-    /// Restarts the times to live of leases. Returns each, or `None` for a lease that does not exist.
+    /// Restarts the TTLs of several leases. Returns each TTL, or `None` for a lease that does not exist.
     pub async fn renew_all(&self, leases: Vec<u64>, idempotency_key: Option<&[u8]>) -> Result<Vec<Option<u64>>> {
         let done = self.write(Command::Renew { leases }, idempotency_key).await?;
         Ok(done.map(|done| match done {
@@ -43,7 +43,7 @@ impl Session<'_> {
         }))
     }
 
-    /// Ends a lease and deletes its keys.
+    /// Revokes a lease and deletes its keys.
     pub async fn revoke(&self, lease: u64, idempotency_key: Option<&[u8]>) -> Result<()> {
         self.write(Command::Revoke { lease }, idempotency_key).await.map(|done| done.map(drop))
     }
@@ -60,31 +60,26 @@ impl Session<'_> {
             })
         };
         self.wait_for(Consistency::Linearizable).await?;
-        {
-            let state = self.service.log.state();
-            if state.leases().keys(id).nth(LOCKED_KEYS_MAX).is_none() {
-                return Ok(self.reply(&state, read(&state)));
-            }
+        let is_short = |state: &State| state.leases().keys(id).nth(LOCKED_KEYS_MAX).is_none();
+        match self.read_local(|state| Ok(is_short(state).then(|| read(state))))? {
+            Revisioned { header, value: Some(value) } => Ok(Revisioned { header, value }),
+            _ => self.read_copy(move |state| Ok(read(state))).await,
         }
-        self.read_copy(None, read).await
     }
 
-    /// Returns how long a lease goes on, in milliseconds, as this member knows. `None` if it has ended.
-    pub fn time_left(&self, lease: u64) -> Option<u64> {
-        let state = self.service.log.state();
-        state
-            .leases()
-            .get(lease)
-            .map(|found| found.left_millis(self.service.last_timestamp.now_millis(state.clock_millis())))
+    /// Converts the expiry that a read has returned to the remaining TTL, in milliseconds.
+    pub fn millis_until(&self, expiry: Expiry) -> u64 {
+        let clock_millis = self.service.log.read_stale(State::clock_millis);
+        expiry.left_millis(self.service.last_timestamp.now_millis(clock_millis))
     }
 
     /// Returns the IDs of all leases that clients created.
     pub async fn leases(&self) -> Result<Vec<u64>> {
         self.wait_for(Consistency::Linearizable).await?;
-        let is_of_client = |state: &State| {
-            let leases = state.leases().iter().filter(|(_, lease)| !lease.is_of_key);
-            leases.map(|(id, _)| id).collect()
-        };
-        self.read_copy(None, is_of_client).await
+        self.read_copy(|state| {
+            let granted = state.leases().iter().filter(|(_, lease)| !lease.is_of_key);
+            Ok(granted.map(|(id, _)| id).collect())
+        })
+        .await
     }
 }

@@ -1,17 +1,17 @@
-//! The members of the cluster.
+//! Cluster membership.
 
 use tracing::info;
 
 use super::{Consistency, Error, Result, Revisioned, Session};
-use raftkv_log::channel::{Change, ChangeFailure};
 use raftkv_log::status::{Lag, MemberStatus};
+use raftkv_log::{Change, ChangeFailure, Conflict, JoinRequest, Member, PeerUrl};
 
 /// A member in a list.
 #[derive(Debug)]
 pub struct ListedMember {
     pub status: MemberStatus,
     pub leads: bool,
-    /// `None` if no leader answers, and in a stale list.
+    /// `None` if no leader responds, and in a stale list.
     pub lag: Option<Lag>,
 }
 
@@ -27,16 +27,61 @@ impl Session<'_> {
             lag: lags.as_ref().and_then(|lags| lags.get(&member.id).copied()),
             status: member,
         });
-        Ok(Revisioned { header: self.service.position(), value: members.collect() })
+        Ok(self.now(members.collect()))
     }
 
-    /// Changes the members, or the leader. Returns the ID of the member that the change is about.
+    /// Changes the membership or the leader. Returns the ID of the affected member.
     ///
-    /// A repeated change finds itself made.
+    /// It is idempotent: a change that is already in effect succeeds. The methods below reject such
+    /// a change instead, as etcd does.
     pub async fn reconfigure(&self, change: Change) -> Result<u64, ChangeFailure> {
         info!(caller = %self.caller, "{change}");
-        let outcome = self.service.log.reconfigure(change).await;
-        let header = self.service.position();
-        outcome.map(|value| Revisioned { header, value }).map_err(|value| Revisioned { header, value })
+        self.now(self.service.log.reconfigure(change).await).split()
+    }
+
+    /// Adds a member at URLs that are not in use. It starts as a learner, and the leader promotes
+    /// it automatically unless `stays_learner` is set.
+    pub async fn add_member(&self, urls: Vec<PeerUrl>, stays_learner: bool) -> Result<u64, ChangeFailure> {
+        for member in self.current_members().await?.value {
+            if let Some(url) = member.urls.into_iter().find(|url| urls.contains(url)) {
+                return Err(self.conflict(Conflict::AddressInUse { url, id: member.id }));
+            }
+        }
+        self.reconfigure(Change::Join(JoinRequest { id: 0, urls, stays_learner, directory: None })).await
+    }
+
+    /// Changes the URLs of an existing member.
+    pub async fn update_member(&self, member: Member) -> Result<u64, ChangeFailure> {
+        self.existing_member(member.id).await?;
+        self.reconfigure(Change::Add(member)).await
+    }
+
+    /// Removes an existing member.
+    pub async fn remove_member(&self, id: u64) -> Result<u64, ChangeFailure> {
+        self.existing_member(id).await?;
+        self.reconfigure(Change::Remove(id)).await
+    }
+
+    /// Promotes an existing learner to a voter.
+    pub async fn promote_member(&self, id: u64) -> Result<u64, ChangeFailure> {
+        if self.existing_member(id).await?.value.votes {
+            return Err(self.conflict(Conflict::NotALearner(id)));
+        }
+        self.reconfigure(Change::Promote(id)).await
+    }
+
+    async fn existing_member(&self, id: u64) -> Result<MemberStatus, ChangeFailure> {
+        let found = self.current_members().await?.value.into_iter().find(|member| member.id == id);
+        found.map(|member| self.now(member)).ok_or_else(|| self.conflict(Conflict::NoMember(id)))
+    }
+
+    async fn current_members(&self) -> Result<Vec<MemberStatus>, ChangeFailure> {
+        let reject = |rejection| self.now(ChangeFailure::Rejected(rejection));
+        self.service.log.barrier().await.map_err(reject)?;
+        Ok(self.now(self.service.log.status().await.map_err(reject)?.members))
+    }
+
+    fn conflict(&self, conflict: Conflict) -> Revisioned<ChangeFailure> {
+        self.now(ChangeFailure::Conflict(conflict))
     }
 }

@@ -1,21 +1,23 @@
-//! The key-value service: one meaning for each operation, whatever protocol a client speaks.
+//! The service of one member, and the operations that it offers.
 //!
 //! ```text
-//! session.rs  what one caller can do       reply.rs   answers, and where they are true
-//! writes.rs   put, transact, compact       error.rs   why an operation failed
-//! reads.rs    get, list, watch             quota.rs   refuses writes when the memory is full
-//! leases.rs   keys that expire             clock.rs   moves the clock of the store
-//! members.rs  the members of the cluster   watch.rs   tells clients of changes
+//! session.rs   the operations of one caller   revisioned.rs  a result and its revision
+//! writes.rs    put, transact, compact         error.rs       why an operation failed
+//! reads.rs     get, list, watch               quota.rs       rejects writes to a full store
+//! lists.rs     long lists, in parts           clock.rs       advances the store's clock
+//! pipeline.rs  many operations, in order      watch.rs       delivers changes to watchers
+//! leases.rs    keys that expire               members.rs     cluster membership
+//! lock.rs      locks and elections            backup.rs      a copy of the store
 //! ```
-//!
-//! A front end reaches the store only through `kv`, which re-exports the types that it needs.
 
 mod backup;
-mod batch;
 mod clock;
 mod error;
 mod leases;
+mod lists;
+mod lock;
 mod members;
+mod pipeline;
 mod quota;
 mod reads;
 mod revisioned;
@@ -29,32 +31,38 @@ use serde::Serialize;
 use tokio::sync::Semaphore;
 
 use crate::store::State;
-use raftkv_log::replica::Handle;
+use raftkv_log::Handle;
 use raftkv_log::status::NodeStatus;
 
 pub use self::backup::Backup;
-pub use self::batch::Write;
 use self::clock::LastTimestamp;
 pub use self::error::Error;
 pub use self::leases::LeaseStatus;
+pub use self::lists::{Pages, Parts};
+pub use self::lock::LockKey;
 pub use self::members::ListedMember;
+pub use self::pipeline::{Pipeline, PipelineError};
 use self::quota::Quota;
-pub use self::reads::{Consistency, List, Parts};
+pub use self::reads::List;
 pub use self::revisioned::{Header, Result, Revisioned};
-pub use self::session::{Caller, Session};
-pub use self::watch::{Event, Events, Watcher};
+pub use self::session::{Caller, Consistency, Session};
+pub use self::watch::{Event, Events, WatchPosition, Watcher};
 pub use crate::command::{
     Attach, Block, Compare, KEY_BYTES_MAX, KeyRange, OPS_MAX, Op, Operand, Order, OrderBy, Query, Relation,
 };
-pub use crate::store::{ApplyError, Entry, KeyValue, OpResult, Page, Revisions, TxnResult};
-pub use raftkv_log::channel::{Change, ChangeFailure, Conflict, JoinRequest, Leadership, Rejection};
-pub use raftkv_log::cluster::{ClusterId, Member, PeerUrl, Profile, URLS_MAX};
-pub use raftkv_log::wal::snapshot::etcd_padding;
+pub use crate::store::{ApplyError, Entry, Expiry, KeyValue, OpResult, Page, Revisions, TxnResult};
+pub use raftkv_log::{
+    Change, ChangeFailure, ClusterId, Conflict, JoinRequest, Leadership, Member, PeerUrl, Profile, Rejection, URLS_MAX,
+    etcd_padding,
+};
 
-/// Long reads that run at once. Further ones wait, so that they cannot take all processors.
+/// Concurrent long reads. Further ones wait, so that they cannot occupy every CPU.
 const LONG_READS_MAX: usize = 2;
 
-/// Backups that are sent at once. Each keeps a copy of the state.
+/// Concurrent lists in [`Parts`]. Each holds a copy of the state, so further ones are rejected.
+pub const LONG_LISTS_MAX: usize = 4;
+
+/// Concurrent backups. Each holds a copy of the state.
 const BACKUPS_MAX: usize = 1;
 
 /// The state of the node and of the store, for `/status`.
@@ -97,7 +105,7 @@ impl Service {
     /// watches do not wake and leases do not expire.
     pub fn new(id: u64, log: Handle<State>, value_bytes_max: usize) -> Self {
         let quota = Arc::new(Quota::new(u64::MAX));
-        let limits = [LONG_READS_MAX, Parts::LISTS_MAX, BACKUPS_MAX];
+        let limits = [LONG_READS_MAX, LONG_LISTS_MAX, BACKUPS_MAX];
         let [long_reads, long_lists, backups] = limits.map(|max| Arc::new(Semaphore::new(max)));
         Service {
             id,
@@ -113,7 +121,7 @@ impl Service {
         }
     }
 
-    /// Refuses writes that grow the store while it is larger than this.
+    /// Rejects writes that grow the store while it is larger than this.
     pub fn quota(self, bytes_max: u64) -> Self {
         Service { quota: Arc::new(Quota::new(bytes_max)), ..self }
     }
@@ -124,12 +132,12 @@ impl Service {
         Service { history_bytes_max: bytes_max, ..self }
     }
 
-    /// Wakes watchers, checks the quota, and moves the clock of the store while this member leads.
+    /// Wakes watchers, monitors the quota, and advances the store's clock while this member leads.
     pub async fn run(&self) {
         tokio::select! {
             () = watch::dispatch(&self.log, &self.watchers) => {}
-            () = clock::keep(self.id, &self.log, &self.last_timestamp, self.history_bytes_max) => {}
-            () = self.quota.keep(&self.log) => {}
+            () = clock::run(self.id, &self.log, &self.last_timestamp, self.history_bytes_max) => {}
+            () = self.quota.monitor(&self.log) => {}
         }
     }
 
@@ -138,19 +146,19 @@ impl Service {
         self.id
     }
 
-    /// Returns the identity of the store if this member knows it already.
+    /// Returns the cluster ID if this member already knows it.
     pub fn known_cluster_id(&self) -> Option<ClusterId> {
         self.log.cluster_id()
     }
 
-    /// Returns about how much memory the store takes, in bytes.
+    /// Returns the store's approximate size in memory, in bytes.
     pub fn size_bytes(&self) -> u64 {
-        self.log.state().size_bytes()
+        self.log.read_stale(State::size_bytes)
     }
 
-    /// Returns whether writes are refused that would make the store larger.
+    /// Returns whether the store exceeds its quota.
     pub fn is_full(&self) -> bool {
-        self.quota.is_full()
+        self.size_bytes() > self.quota.bytes_max
     }
 
     /// Returns the size at which the store is full.
@@ -163,16 +171,16 @@ impl Service {
         self.value_bytes_max
     }
 
-    /// Returns the identity of the store. A member that has just started may have to wait for it.
+    /// Returns the cluster ID. A member that has just started may have to wait for it.
     pub async fn cluster_id(&self) -> std::result::Result<ClusterId, Error> {
         if self.log.cluster_id().is_none() {
             self.caught_up().await?;
         }
-        Ok(self.log.cluster_id().expect("the store has its identity before the first read"))
+        Ok(self.log.cluster_id().expect("the cluster ID is committed before the first read"))
     }
 
     /// Waits until this member has applied all entries that were committed before the call. Fails
-    /// if there is no leader within the request time-out, or if this member does not catch up.
+    /// if there is no leader within the request timeout, or if this member does not catch up.
     pub async fn caught_up(&self) -> std::result::Result<(), Error> {
         self.log.barrier().await.map_err(Error::NotApplied)
     }
@@ -184,14 +192,17 @@ impl Service {
 
     /// Returns the position up to which this member has applied the log.
     pub fn position(&self) -> Header {
-        let state = self.log.state();
+        self.log.read_stale(|state| self.header(state))
+    }
+
+    fn header(&self, state: &State) -> Header {
         Header { index: state.applied(), term: self.leadership().term, revision: state.revision() }
     }
 
+    /// Returns the status of this member. It needs no quorum.
     pub async fn status(&self) -> std::result::Result<Status, Error> {
         let node = self.log.status().await.map_err(Error::NotApplied)?;
-        let state = self.log.state();
-        Ok(Status {
+        Ok(self.log.read_stale(|state| Status {
             node,
             applied: state.applied(),
             state_hash: format!("{:016x}", state.content_hash()),
@@ -200,22 +211,21 @@ impl Service {
             compacted: state.compacted(),
             keys: state.len(),
             leases: state.leases().len(),
-        })
+        }))
     }
 
-    /// Returns the figures of the local store, for metrics.
+    /// Returns statistics of the local store, for metrics.
     pub fn stats(&self) -> StoreStats {
-        let state = self.log.state();
-        StoreStats {
+        self.log.read_stale(|state| StoreStats {
             applied: state.applied(),
             keys: state.len(),
             revision: state.revision(),
             has_short_history: state.has_short_history(),
-        }
+        })
     }
 }
 
-/// The figures of a member's store. Unlike [`Status`], they are available while the node is busy.
+/// Statistics of a member's store. Unlike [`Status`], they are available while the node is busy.
 #[derive(Debug, Clone, Copy)]
 pub struct StoreStats {
     /// Index of the last applied entry.

@@ -1,75 +1,68 @@
-//! Refuses writes that would make the store outgrow the memory.
+//! Rejects writes that would make the store outgrow the available memory.
 //!
-//! Only the member that takes a request decides this. The store itself never does, because members
-//! have different memory and must apply the same writes.
+//! The member that receives a request checks its own quota. The store never does, because members
+//! have different amounts of memory and must apply the same writes.
 
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use raftkv_log::{Handle, Space};
 use tokio::time::{MissedTickBehavior, interval};
 use tracing::{info, warn};
 
+use super::Error;
 use crate::command::Command;
 use crate::store::State;
-use raftkv_log::channel::Space;
-use raftkv_log::replica::Handle;
 
-const CHECK_INTERVAL: Duration = Duration::from_millis(100);
+const MONITOR_INTERVAL: Duration = Duration::from_millis(100);
+
+/// With less free space than this, each write reads the store's exact size. With more, writes skip
+/// the check, so that they do not wait for the lock while entries are applied.
+const MARGIN_BYTES: u64 = 128 << 20;
 
 #[derive(Debug)]
 pub struct Quota {
     pub bytes_max: u64,
-    /// The size of the store at the last look.
-    used_bytes: AtomicU64,
+    /// Whether the store is within [`MARGIN_BYTES`] of the quota.
+    is_near: AtomicBool,
 }
 
 impl Quota {
     pub fn new(bytes_max: u64) -> Self {
-        Quota { bytes_max, used_bytes: AtomicU64::new(0) }
+        Quota { bytes_max, is_near: AtomicBool::new(true) }
     }
 
-    /// Returns whether the store has no room for this command.
-    pub fn rejects(&self, command: &Command<'_>) -> bool {
-        // One large value could exceed the quota by far. Other commands are judged when they have
-        // been applied.
+    /// Fails with [`Error::StoreFull`] if the store has no space for this command.
+    pub fn check(&self, log: &Handle<State>, command: &Command<'_>) -> Result<(), Error> {
+        // One large value could exceed the quota by far. Other commands count once they are applied.
         let bytes = if let Command::Put { value, .. } = command { value.len() as u64 } else { 0 };
-        command.space() == Space::Takes && self.used_bytes.load(Ordering::Relaxed) + bytes > self.bytes_max
+        let is_full = self.is_near.load(Ordering::Relaxed)
+            && command.space() == Space::Takes
+            && log.read_stale(State::size_bytes) + bytes > self.bytes_max;
+        if is_full { Err(Error::StoreFull) } else { Ok(()) }
     }
 
-    pub fn is_full(&self) -> bool {
-        self.used_bytes.load(Ordering::Relaxed) > self.bytes_max
-    }
-
-    /// Watches the size of the store.
-    pub async fn keep(&self, log: &Handle<State>) {
-        let mut ticks = interval(CHECK_INTERVAL);
+    /// Tracks the size of the store, and logs when the store or its history reaches its limit.
+    pub async fn monitor(&self, log: &Handle<State>) {
+        let mut ticks = interval(MONITOR_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let mut had_short_history = false;
+        let (quota, mut was_full, mut had_short_history) = (self.bytes_max, false, false);
         loop {
             ticks.tick().await;
-            let (bytes, has_short_history) = {
-                let state = log.state();
-                (state.size_bytes(), state.has_short_history())
-            };
+            let (bytes, has_short_history) = log.read_stale(|state| (state.size_bytes(), state.has_short_history()));
+            self.is_near.store(bytes + MARGIN_BYTES > quota, Ordering::Relaxed);
             if has_short_history && !had_short_history {
                 warn!(
-                    "the history has no room for the changes of 10 minutes: raise --history-bytes, or clients must start anew"
+                    "the history holds less than 10 minutes, so slow watchers may be canceled: raise --history-bytes"
                 );
             }
-            had_short_history = has_short_history;
-            let was_full = self.is_full();
-            self.used_bytes.store(bytes, Ordering::Relaxed);
-            let is_full = self.is_full();
-            if is_full != was_full {
-                let quota = self.bytes_max;
-                match is_full {
-                    true => warn!(
-                        bytes,
-                        quota, "the store is full: delete keys and compact the history, or raise --quota-bytes"
-                    ),
-                    false => info!(bytes, quota, "the store has room again"),
-                }
+            let is_full = bytes > quota;
+            if is_full && !was_full {
+                warn!(bytes, quota, "the store is full: delete keys and compact the history, or raise --quota-bytes");
+            } else if was_full && !is_full {
+                info!(bytes, quota, "the store is below its quota again");
             }
+            (was_full, had_short_history) = (is_full, has_short_history);
         }
     }
 }

@@ -1,11 +1,11 @@
-//! Answers, and where in the history of the store they are true.
+//! Results with the revision that they reflect.
 
 use super::Error;
 
 /// A position in the history of the store. etcd calls it the response header.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Header {
-    /// Index of the last log entry that the answer includes.
+    /// Index of the last log entry that the result includes.
     pub index: u64,
     /// Term of that entry for a write, and the newest term that this member knows for a read.
     pub term: u64,
@@ -13,10 +13,10 @@ pub struct Header {
     pub revision: u64,
 }
 
-/// An answer, and where it is true.
+/// A result and the revision that it reflects.
 ///
 /// A write returns its own revision, even if others followed. A client that reads and then watches
-/// from `header.revision + 1` on misses no change.
+/// from `header.revision + 1` misses no change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Revisioned<T> {
     pub header: Header,
@@ -29,5 +29,19 @@ impl<T> Revisioned<T> {
     }
 }
 
-/// The outcome of an operation. A refusal says where it is true, too.
+impl<T, E> Revisioned<std::result::Result<T, E>> {
+    /// Attaches the header to the value or to the error.
+    pub(super) fn split<F: From<E>>(self) -> Result<T, F> {
+        let Revisioned { header, value } = self;
+        value.map(|value| Revisioned { header, value }).map_err(|error| Revisioned { header, value: error.into() })
+    }
+}
+
+impl From<Revisioned<Error>> for Error {
+    fn from(error: Revisioned<Error>) -> Self {
+        error.value
+    }
+}
+
+/// The outcome of an operation. An error carries a revision, too.
 pub type Result<T, E = Error> = std::result::Result<Revisioned<T>, Revisioned<E>>;

@@ -1,15 +1,17 @@
-//! What one caller can do with the service.
+//! The operations of one caller.
 
 use std::fmt;
 use std::net::SocketAddr;
 
-use super::{Consistency, Error, Header, Revisioned, Service};
-use crate::store::State;
+use raftkv_log::blocking;
 
-/// Who asks.
+use super::{Error, Revisioned, Service};
+use crate::store::{ApplyError, State};
+
+/// The client that sent a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Caller {
-    /// The protocol that the client speaks, for people.
+    /// The client's protocol, for log messages.
     pub protocol: &'static str,
     pub address: SocketAddr,
 }
@@ -20,7 +22,16 @@ impl fmt::Display for Caller {
     }
 }
 
-/// The operations of a caller. There is no other way to the data, so each operation knows who asks.
+/// Which writes a read must include.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Consistency {
+    /// All writes that any member acknowledged before the read began.
+    Linearizable,
+    /// The writes that this member has applied. The read does not wait.
+    Stale,
+}
+
+/// The operations of a caller. All access to the data goes through a session.
 #[derive(Debug, Clone, Copy)]
 pub struct Session<'a> {
     pub(super) service: &'a Service,
@@ -35,18 +46,39 @@ impl Service {
 }
 
 impl Session<'_> {
-    /// Refuses an operation at the present position.
+    /// Returns `value` with the current position of this member.
+    pub(super) fn now<T>(&self, value: T) -> Revisioned<T> {
+        Revisioned { header: self.service.position(), value }
+    }
+
     pub(super) fn reject(&self, error: impl Into<Error>) -> Revisioned<Error> {
-        Revisioned { header: self.service.position(), value: error.into() }
+        self.now(error.into())
     }
 
-    /// Says that `value` is true for this state.
-    pub(super) fn reply<T>(&self, state: &State, value: T) -> Revisioned<T> {
-        let header =
-            Header { index: state.applied(), term: self.service.leadership().term, revision: state.revision() };
-        Revisioned { header, value }
+    /// Runs a short read on the local store. Writes wait until it returns.
+    pub(super) fn read_local<T>(&self, read: impl FnOnce(&State) -> Result<T, ApplyError>) -> super::Result<T> {
+        self.service
+            .log
+            .read_stale(|state| Revisioned { header: self.service.header(state), value: read(state) })
+            .split()
     }
 
+    /// Runs a long read on a copy of the state, on another thread, so that writes continue.
+    pub(super) async fn read_copy<T: Send + 'static>(
+        &self,
+        read: impl FnOnce(&State) -> Result<T, ApplyError> + Send + 'static,
+    ) -> super::Result<T> {
+        let permit = self.service.long_reads.clone().acquire_owned().await.expect("the semaphore is never closed");
+        let copy = self.read_local(|state| Ok(state.clone()))?;
+        let read = move || {
+            let _permit = permit;
+            // This thread also drops the copy, which may be the last owner of a million deleted keys.
+            copy.map(|state| read(&state))
+        };
+        blocking::run(read).await.split()
+    }
+
+    /// Waits at a read barrier if the read must be linearizable.
     pub(super) async fn wait_for(&self, consistency: Consistency) -> Result<(), Revisioned<Error>> {
         match consistency {
             Consistency::Linearizable => self.service.caught_up().await.map_err(|error| self.reject(error)),

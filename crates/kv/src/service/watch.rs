@@ -1,11 +1,11 @@
-//! Tells clients about the changes of keys, in order, without a gap or a repeat.
+//! Delivers key changes to watchers in order, without gaps or duplicates.
 //!
 //! A watcher has no queue. It reads the history of the store from its own position, so a slow one
 //! costs nothing. A dispatcher reads each change once and wakes the watchers that it concerns.
 //!
 //! For example, a watcher of `a` has read everything up to revision 6 and sleeps. Revision 7
 //! changes `b` and revision 8 changes `a`. The dispatcher reads both and wakes the watcher for
-//! revision 8, from which on it reads the history.
+//! revision 8, where it continues in the history.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -16,18 +16,34 @@ use tokio::sync::Notify;
 
 use super::KeyRange;
 use crate::store::{ApplyError, Change, KeyValue, State};
-use raftkv_log::replica::Handle;
+use raftkv_log::Handle;
 
 /// Changes that are read under one lock of the store.
 const CHANGES_MAX: usize = 1000;
 /// A read ends with the event that reaches this size.
 const EVENTS_BYTES_MAX: usize = 64 << 10;
 
+/// A position in the sequence of all changes.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct WatchPosition {
+    /// The next revision to read.
+    pub revision: u64,
+    /// The number of its changes that have already been read.
+    pub offset: usize,
+}
+
+impl WatchPosition {
+    /// Returns the position before the first change of a revision.
+    pub fn start_of(revision: u64) -> Self {
+        WatchPosition { revision, offset: 0 }
+    }
+}
+
 /// A change of one key.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Event {
     pub revision: u64,
-    /// The place of the change among those of its revision, from 1.
+    /// The position of the change within its revision, from 1.
     pub number: usize,
     pub key: Bytes,
     /// `None` if the key was deleted.
@@ -35,14 +51,14 @@ pub struct Event {
     pub before: Option<KeyValue>,
 }
 
-/// What a watcher has found.
+/// The result of one read by a watcher.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Events {
     pub events: Vec<Event>,
     /// The store's newest revision at that time.
     pub revision: u64,
-    /// The next read may return further events of the last revision. A client of etcd needs all of them
-    /// together.
+    /// The next read may return further events of the last revision. etcd clients need them in one
+    /// response.
     pub continues: bool,
 }
 
@@ -57,8 +73,8 @@ pub struct Watchers {
 /// Which watcher waits for which keys.
 #[derive(Debug, Default)]
 struct Interests {
-    /// The next revision to dispatch, and how many of its changes were dispatched already.
-    position: (u64, usize),
+    /// The next change to dispatch.
+    position: WatchPosition,
     last_id: u64,
     watchers: HashMap<u64, (KeyRange<'static>, Arc<Signal>)>,
     keys: HashMap<Vec<u8>, HashSet<u64>>,
@@ -77,7 +93,7 @@ struct Signal {
 
 impl Signal {
     fn wake(&self, revision: u64) {
-        // An earlier revision stays: the watcher has not taken it yet.
+        // Keep an earlier revision that the watcher has not read yet.
         if self.revision.compare_exchange(0, revision, Ordering::AcqRel, Ordering::Relaxed).is_ok() {
             self.notify.notify_one();
         }
@@ -98,7 +114,7 @@ impl Interests {
     /// Adds a watcher. `revision` is the store's newest one.
     fn add(&mut self, keys: &KeyRange<'static>, revision: u64) -> (u64, Arc<Signal>) {
         if self.watchers.is_empty() {
-            self.position = (revision + 1, 0);
+            self.position = WatchPosition::start_of(revision + 1);
         }
         self.last_id += 1;
         let id = self.last_id;
@@ -179,37 +195,38 @@ pub async fn dispatch(log: &Handle<State>, watchers: &Watchers) {
 
 /// Dispatches some changes. Returns whether more are left.
 fn dispatch_some(log: &Handle<State>, watchers: &Watchers) -> bool {
-    let (revision, skip) = {
+    let WatchPosition { revision, offset } = {
         let interests = watchers.lock();
         if interests.watchers.is_empty() {
             return false;
         }
         interests.position
     };
-    let (changes, newest, has_gap) = {
-        let state = log.state();
+    let (changes, newest, has_gap) = log.read_stale(|state| {
         let has_gap = revision < state.compacted();
-        let changes = state.changes(revision, if has_gap { 0 } else { skip }).take(CHANGES_MAX);
+        let changes = state.changes(revision, if has_gap { 0 } else { offset }).take(CHANGES_MAX);
         let changes: Vec<_> = changes.map(|change| (change.key.to_vec(), change.revision)).collect();
         (changes, state.revision(), has_gap)
-    };
+    });
     let mut interests = watchers.lock();
     if has_gap {
-        // The history no longer has all changes since then. Each watcher must look for itself.
+        // The history no longer has all changes since then. Each watcher checks its own position.
         interests.watchers.values().for_each(|(_, signal)| signal.wake(revision));
     }
     interests.wake(&changes);
     let last = changes.last().filter(|_| changes.len() == CHANGES_MAX).map(|(_, revision)| *revision);
     interests.position = match last {
-        None => (newest + 1, 0),
-        // All of them are changes of the revision that was begun before.
-        Some(last) if last == revision => (last, skip + CHANGES_MAX),
-        Some(last) => (last, changes.iter().filter(|(_, revision)| *revision == last).count()),
+        None => WatchPosition::start_of(newest + 1),
+        // All changes belong to the partly dispatched revision.
+        Some(last) if last == revision => WatchPosition { revision, offset: offset + CHANGES_MAX },
+        Some(last) => {
+            WatchPosition { revision: last, offset: changes.iter().filter(|(_, revision)| *revision == last).count() }
+        }
     };
     last.is_some()
 }
 
-/// Reads the changes of a range, one after the other.
+/// Reads the changes of a range in order.
 #[derive(Debug)]
 pub struct Watcher {
     log: Handle<State>,
@@ -217,8 +234,7 @@ pub struct Watcher {
     keys: KeyRange<'static>,
     id: u64,
     signal: Arc<Signal>,
-    /// The next revision to read, and how many of its changes were read already.
-    next: (u64, usize),
+    next: WatchPosition,
     /// The last read reached the newest change.
     is_caught_up: bool,
 }
@@ -234,9 +250,9 @@ impl Watcher {
         log: Handle<State>,
         watchers: Arc<Watchers>,
         keys: KeyRange<'static>,
-        next: (u64, usize),
+        next: WatchPosition,
     ) -> Self {
-        let revision = log.state().revision();
+        let revision = log.read_stale(State::revision);
         let (id, signal) = watchers.lock().add(&keys, revision);
         watchers.arrived.notify_one();
         Watcher { log, watchers, keys, id, signal, next, is_caught_up: false }
@@ -246,42 +262,36 @@ impl Watcher {
     ///
     /// An error means that the history no longer has the changes from the watcher's position on.
     pub fn read(&mut self) -> Result<Events, ApplyError> {
-        self.skip_changes_of_others();
-        let state = self.log.state();
-        self.check_position(&state)?;
-        let (revision, skip) = self.next;
-        let (mut events, mut bytes, mut read) = (Vec::new(), 0, 0);
-        for change in state.changes(revision, skip) {
-            if read >= CHANGES_MAX || bytes >= EVENTS_BYTES_MAX {
-                let continues = change.revision == self.next.0;
-                return Ok(Events { events, revision: state.revision(), continues });
+        self.skip_unrelated_changes();
+        self.log.read_stale(|state| {
+            check_position(self.next, state)?;
+            let (mut events, mut bytes, mut read) = (Vec::new(), 0, 0);
+            for change in state.changes(self.next.revision, self.next.offset) {
+                if read >= CHANGES_MAX || bytes >= EVENTS_BYTES_MAX {
+                    let continues = change.revision == self.next.revision;
+                    return Ok(Events { events, revision: state.revision(), continues });
+                }
+                read += 1;
+                let number = if change.revision == self.next.revision { self.next.offset + 1 } else { 1 };
+                self.next = WatchPosition { revision: change.revision, offset: number };
+                if self.keys.contains(change.key) {
+                    let event = event(&change, number);
+                    bytes += event.size_bytes();
+                    events.push(event);
+                }
             }
-            read += 1;
-            let number = if change.revision == self.next.0 { self.next.1 + 1 } else { 1 };
-            self.next = (change.revision, number);
-            if self.keys.contains(change.key) {
-                let event = event(&change, number);
-                bytes += event.size_bytes();
-                events.push(event);
-            }
-        }
-        self.next = self.next.max((state.revision() + 1, 0));
-        self.is_caught_up = true;
-        Ok(Events { events, revision: state.revision(), continues: false })
+            self.next = self.next.max(WatchPosition::start_of(state.revision() + 1));
+            self.is_caught_up = true;
+            Ok(Events { events, revision: state.revision(), continues: false })
+        })
     }
 
-    /// Continues where another watcher of the same keys was after it had read from the same position.
-    pub fn follow(&mut self, next: (u64, usize)) -> Result<(), ApplyError> {
-        let state = self.log.state();
-        self.check_position(&state)?;
+    /// Skips to `next`, which another watcher of the same keys has reached from this position.
+    pub fn follow(&mut self, next: WatchPosition) -> Result<(), ApplyError> {
+        let newest = self.log.read_stale(|state| check_position(self.next, state).map(|()| state.revision()))?;
         self.next = next;
-        self.is_caught_up = next.0 > state.revision();
+        self.is_caught_up = next.revision > newest;
         Ok(())
-    }
-
-    fn check_position(&self, state: &State) -> Result<(), ApplyError> {
-        let (revision, oldest) = (self.next.0, state.compacted());
-        if revision < oldest { Err(ApplyError::Compacted { revision, oldest }) } else { Ok(()) }
     }
 
     pub fn keys(&self) -> &KeyRange<'static> {
@@ -290,22 +300,22 @@ impl Watcher {
 
     /// Waits until there may be new events.
     ///
-    /// If it is cancelled, nothing is lost.
+    /// This method is cancel safe.
     pub async fn changed(&mut self) {
-        self.skip_changes_of_others();
+        self.skip_unrelated_changes();
         while self.is_caught_up {
             self.signal.notify.notified().await;
-            self.skip_changes_of_others();
+            self.skip_unrelated_changes();
         }
     }
 
-    /// Moves on, if the watcher has read everything, to the first change that may concern it. The
-    /// history may soon forget those before.
-    fn skip_changes_of_others(&mut self) {
+    /// Advances a caught-up watcher to the first change that may concern it, because a compaction
+    /// may remove the earlier ones.
+    fn skip_unrelated_changes(&mut self) {
         if self.is_caught_up {
             let interests = self.watchers.lock();
             let signaled = self.signal.revision.swap(0, Ordering::AcqRel);
-            let next = if signaled == 0 { interests.position } else { (signaled, 0) };
+            let next = if signaled == 0 { interests.position } else { WatchPosition::start_of(signaled) };
             self.next = self.next.max(next);
             self.is_caught_up = signaled == 0;
         }
@@ -313,17 +323,21 @@ impl Watcher {
 
     /// Returns the revision up to which the watcher has returned all changes.
     pub fn seen(&mut self) -> u64 {
-        let next = self.position().0;
+        let next = self.position().revision;
         // A watcher may start in the future.
-        (next - 1).min(self.log.state().revision())
+        (next - 1).min(self.log.read_stale(State::revision))
     }
 
-    /// Returns the next revision to read, and how many of its changes the watcher has returned
-    /// already.
-    pub fn position(&mut self) -> (u64, usize) {
-        self.skip_changes_of_others();
+    /// Returns the position of the next change to read.
+    pub fn position(&mut self) -> WatchPosition {
+        self.skip_unrelated_changes();
         self.next
     }
+}
+
+fn check_position(position: WatchPosition, state: &State) -> Result<(), ApplyError> {
+    let (revision, oldest) = (position.revision, state.compacted());
+    if revision < oldest { Err(ApplyError::Compacted { revision, oldest }) } else { Ok(()) }
 }
 
 fn event(change: &Change<'_>, number: usize) -> Event {
@@ -337,6 +351,11 @@ fn event(change: &Change<'_>, number: usize) -> Event {
 }
 
 impl Event {
+    /// Returns the position at which a watch resumes after this event.
+    pub fn position(&self) -> WatchPosition {
+        WatchPosition { revision: self.revision, offset: self.number }
+    }
+
     fn size_bytes(&self) -> usize {
         let values = self.after.iter().chain(&self.before);
         self.key.len() + values.map(|found| found.value.len()).sum::<usize>()
@@ -384,7 +403,7 @@ mod tests {
 
         /// Returns a watcher that has seen all changes.
         fn watch(&self, keys: KeyRange<'static>) -> Watcher {
-            let next = (self.log.state().revision() + 1, 0);
+            let next = WatchPosition::start_of(self.log.read_stale(State::revision) + 1);
             let mut watcher = Watcher::new(self.log.clone(), self.watchers.clone(), keys, next);
             assert_eq!(watcher.read().unwrap().events, []);
             watcher
@@ -458,12 +477,12 @@ mod tests {
                 let mut interests = store.watchers.lock();
                 let waiting = tokio::spawn(async move {
                     watcher.changed().await;
-                    watcher.position().0
+                    watcher.position().revision
                 });
                 // Time for the other thread to start.
                 (0..20_000).for_each(|_| std::hint::spin_loop());
                 interests.wake(&[(b"a".to_vec(), revision)]);
-                interests.position = (revision + 1, 0);
+                interests.position = WatchPosition::start_of(revision + 1);
                 waiting
             };
             assert_eq!(waiting.await.unwrap(), revision);
@@ -482,7 +501,7 @@ mod tests {
             yield_now().await;
         }
         store.apply(6, Command::Compact { revision: 5 });
-        assert_eq!((watcher.read().unwrap().events, watcher.position()), (vec![], (6, 0)));
+        assert_eq!((watcher.read().unwrap().events, watcher.position()), (vec![], WatchPosition::start_of(6)));
     }
 
     /// It has missed changes that may concern it.
@@ -505,19 +524,19 @@ mod tests {
         let store = Store::start().await;
         (0..2 * CHANGES_MAX as u64).for_each(|number| store.put(2 + number, b"b"));
         let keys = KeyRange::One(text("a"));
-        let mut watcher = Watcher::new(store.log.clone(), store.watchers.clone(), keys, (2, 0));
+        let mut watcher = Watcher::new(store.log.clone(), store.watchers.clone(), keys, WatchPosition::start_of(2));
         watcher.read().unwrap();
-        assert!(watcher.position().0 <= CHANGES_MAX as u64 + 2);
+        assert!(watcher.position().revision <= CHANGES_MAX as u64 + 2);
     }
 
     /// A slow watcher would otherwise get a thousand large values at once.
     #[tokio::test]
-    async fn events_come_in_limited_pieces() {
+    async fn events_come_in_limited_chunks() {
         let store = Store::start().await;
         let value = vec![7; EVENTS_BYTES_MAX / 2];
         (2..12).for_each(|index| store.apply(index, Command::Put { key: &[index as u8], value: &value }));
         let keys = KeyRange::ALL;
-        let mut watcher = Watcher::new(store.log.clone(), store.watchers.clone(), keys, (2, 0));
+        let mut watcher = Watcher::new(store.log.clone(), store.watchers.clone(), keys, WatchPosition::start_of(2));
         assert_eq!([(); 5].map(|()| watcher.read().unwrap().events.len()), [2; 5]);
     }
 
@@ -534,7 +553,8 @@ mod tests {
         let then = ["c", "a", "d", "b"].map(put).into();
         store.apply(2, Command::Txn(vec![Block { then, ..Block::default() }]));
         store.put(3, b"a");
-        let mut watcher = Watcher::new(store.log.clone(), store.watchers.clone(), KeyRange::ALL, (2, 0));
+        let mut watcher =
+            Watcher::new(store.log.clone(), store.watchers.clone(), KeyRange::ALL, WatchPosition::start_of(2));
         let mut read = || {
             let found = watcher.read().unwrap();
             (found.events.iter().map(|event| event.key[0]).collect::<Vec<_>>(), found.continues)
@@ -548,7 +568,8 @@ mod tests {
     async fn watcher_that_follows_another_misses_nothing() {
         let store = Store::start().await;
         let keys = KeyRange::One(text("a"));
-        let watch = || Watcher::new(store.log.clone(), store.watchers.clone(), keys.clone(), (2, 0));
+        let watch =
+            || Watcher::new(store.log.clone(), store.watchers.clone(), keys.clone(), WatchPosition::start_of(2));
         let mut first = watch();
         store.put(2, b"a");
         first.read().unwrap();

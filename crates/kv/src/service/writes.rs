@@ -1,17 +1,23 @@
-//! Writes: each becomes one entry of the log.
+//! Writes: each becomes one command in the log.
 
+use std::borrow::Cow;
+
+use bytes::Bytes;
 use tracing::info;
 
 use super::{Consistency, Error, Header, Result, Revisioned, Service, Session};
-use crate::command::{Block, Command, KEY_BYTES_MAX, KeyRange, Op, is_valid_txn};
-use crate::store::{CommandResult, Done, OpResult, TxnResult};
-use raftkv_log::channel::{Applied, COMMAND_BYTES_MAX, Rejection};
+use crate::command::{Attach, Block, Command, KEY_BYTES_MAX, KeyRange, Op, Query, is_valid_txn};
+use crate::store::{ApplyError, CommandResult, Done, OpResult, TxnResult};
+use raftkv_log::{Applied, COMMAND_BYTES_MAX, Rejection};
 
-/// Bytes of an encoded command, without the room for its `Idempotency-Key`.
+/// Size limit of an encoded command. It leaves space for an `Idempotency-Key`.
 const ENCODED_BYTES_MAX: usize = COMMAND_BYTES_MAX - 512;
 
-/// An operator may want to know who has deleted this many keys at once.
+/// A request that deletes this many keys is logged with its caller.
 const LOGGED_DELETIONS_MIN: u64 = 100;
+
+/// A read-only transaction runs under the store's lock if it reads at most this many single keys.
+const SHORT_TXN_KEYS_MAX: usize = 128;
 
 impl Session<'_> {
     /// Sets `key` to `value`. Returns after the write is committed and applied here.
@@ -29,38 +35,38 @@ impl Session<'_> {
         {
             return self.read_txn(txn, Consistency::Linearizable).await;
         }
-        let done = self.write(Command::Txn(txn), idempotency_key).await?;
-        let reply = done.map(|done| match done {
-            Done::Txn(answer) => answer,
-            other => unexpected(&other),
-        });
-        self.note_deletions(reply.header, &reply.value.results);
-        Ok(reply)
+        // A stored result is matched by the encoded command, so a retry must keep the same form.
+        let command = if idempotency_key.is_some() { Command::Txn(txn) } else { txn_command(txn) };
+        let result = self.write(command, idempotency_key).await?.map(txn_result);
+        self.log_deletions(result.header, &result.value.results);
+        Ok(result)
     }
 
-    /// Logs who has deleted many keys at once.
-    pub(super) fn note_deletions<'r>(&self, header: Header, results: impl IntoIterator<Item = &'r OpResult>) {
+    pub(super) fn log_deletions<'r>(&self, header: Header, results: impl IntoIterator<Item = &'r OpResult>) {
         let deleted = deleted(results);
         if deleted >= LOGGED_DELETIONS_MIN {
             info!(caller = %self.caller, revision = header.revision, "{deleted} keys were deleted");
         }
     }
 
-    /// Runs a transaction that only reads, on what this member knows.
+    /// Runs a read-only transaction on the local store, without a read barrier.
     pub async fn read_stale(&self, txn: Vec<Block<'_>>) -> Result<TxnResult> {
         self.service.check_txn(&txn).map_err(|error| self.reject(error))?;
         self.read_txn(txn, Consistency::Stale).await
     }
 
     async fn read_txn(&self, txn: Vec<Block<'_>>, consistency: Consistency) -> Result<TxnResult> {
+        if is_short_read(&txn) {
+            self.wait_for(consistency).await?;
+            return self.read_local(|state| state.read_blocks(&txn));
+        }
         // The read runs on another thread, which cannot borrow the keys of the request.
         let encoded = Command::Txn(txn).encode().ok_or_else(|| self.reject(Error::TxnTooLarge))?;
         self.wait_for(consistency).await?;
-        let Revisioned { header, value } = self.read_copy(None, move |state| state.read_txn(&encoded)).await?;
-        value.map(|value| Revisioned { header, value }).map_err(|refused| Revisioned { header, value: refused.into() })
+        self.read_copy(move |state| state.read_txn(&encoded)).await
     }
 
-    /// Forgets the changes before `revision`.
+    /// Discards the history before `revision`.
     pub async fn compact(&self, revision: u64, idempotency_key: Option<&[u8]>) -> Result<()> {
         info!(caller = %self.caller, revision, "compact the history");
         self.write(Command::Compact { revision }, idempotency_key).await.map(|done| done.map(drop))
@@ -74,34 +80,38 @@ impl Session<'_> {
             Some(id) => Command::Once { id, command: &encoded }.encode().ok_or_else(too_large)?,
             None => encoded.clone(),
         };
-        let outcome = match self.service.quota.rejects(&command) {
-            true => Err(Error::StoreFull),
-            false => self.service.log.write(entry).await.map_err(Error::from),
+        let outcome = match self.service.quota.check(&self.service.log, &command) {
+            Ok(()) => self.service.propose(entry).await,
+            Err(full) => Err(full),
         };
         let applied = match (outcome, idempotency_key) {
+            // A full store or disk rejects new writes, but a retry must still get its first result.
             (Err(full @ (Error::StoreFull | Error::NotApplied(Rejection::DiskFull))), Some(id)) => {
                 self.service.stored_result(id, &encoded).await.ok_or(full)
             }
             (outcome, _) => outcome,
         };
-        let Applied { index, term, output: CommandResult { revision, result } } =
-            applied.map_err(|error| self.reject(error))?;
-        let header = Header { index, term, revision };
-        match result {
-            Ok(value) => Ok(Revisioned { header, value }),
-            Err(refused) => Err(Revisioned { header, value: refused.into() }),
-        }
+        applied.map_err(|error| self.reject(error))?.split()
     }
 }
 
+/// The result of a command that went through the log.
+type Committed = Revisioned<std::result::Result<Done, ApplyError>>;
+
 impl Service {
-    /// Returns the answer to an earlier request with this `Idempotency-Key`.
-    ///
-    /// A full store or disk refuses new writes, but a repeated request must still get its first answer.
-    async fn stored_result(&self, id: &[u8], command: &[u8]) -> Option<Applied<CommandResult>> {
-        self.caught_up().await.ok()?;
-        let (state, term) = (self.log.state(), self.leadership().term);
-        state.stored_result(id, command).map(|answer| Applied { index: state.applied(), term, output: answer })
+    /// Replicates an encoded command, and waits until this member has applied it.
+    pub(super) async fn propose(&self, command: Bytes) -> std::result::Result<Committed, Error> {
+        let Applied { index, term, output: CommandResult { revision, result } } = self.log.write(command).await?;
+        Ok(Revisioned { header: Header { index, term, revision }, value: result })
+    }
+
+    /// Returns the result of an earlier request with this `Idempotency-Key`.
+    async fn stored_result(&self, id: &[u8], command: &[u8]) -> Option<Committed> {
+        let stored = self.log.read(|state| {
+            let CommandResult { revision, result } = state.stored_result(id, command)?;
+            Some(Revisioned { header: Header { revision, ..self.header(state) }, value: result })
+        });
+        stored.await.ok()?
     }
 
     pub(super) fn check_txn(&self, txn: &[Block<'_>]) -> std::result::Result<(), Error> {
@@ -122,7 +132,7 @@ impl Service {
         })
     }
 
-    pub(super) fn check_value(&self, value: &[u8]) -> std::result::Result<(), Error> {
+    fn check_value(&self, value: &[u8]) -> std::result::Result<(), Error> {
         let max = self.value_bytes_max;
         if value.len() > max { Err(Error::ValueTooLarge { max }) } else { Ok(()) }
     }
@@ -136,9 +146,36 @@ pub(super) fn check_key(key: &[u8]) -> std::result::Result<(), Error> {
     }
 }
 
+/// Returns the command for a transaction. A plain put, the most common write, has a shorter one.
+pub(super) fn txn_command(txn: Vec<Block<'_>>) -> Command<'_> {
+    if let [Block { when, then, .. }] = &txn[..]
+        && let ([], [Op::Put { key, value: Some(value), lease: Attach::None, prev: false }]) = (&when[..], &then[..])
+        && let (&Cow::Borrowed(key), &Cow::Borrowed(value)) = (key, value)
+    {
+        return Command::Put { key, value };
+    }
+    Command::Txn(txn)
+}
+
+/// Converts the result of a [`txn_command`].
+pub(super) fn txn_result(done: Done) -> TxnResult {
+    match done {
+        Done::Put => TxnResult { succeeded: true, results: vec![OpResult::Put { prev: None }] },
+        Done::Txn(result) => result,
+        other => unexpected(&other),
+    }
+}
+
+/// Returns whether a read-only transaction only looks up a few keys at the current revision.
+fn is_short_read(txn: &[Block<'_>]) -> bool {
+    let is_lookup = |op: &Op<'_>| matches!(op, Op::Get(Query { keys: KeyRange::One(_), revision: None, .. }));
+    let [Block { when, then, .. }] = txn else { return false };
+    when.is_empty() && then.len() <= SHORT_TXN_KEYS_MAX && then.iter().all(is_lookup)
+}
+
 /// Panics, because the store has returned the result of another kind of command.
 pub(super) fn unexpected(done: &Done) -> ! {
-    unreachable!("the store answers another command: {done:?}")
+    unreachable!("the result belongs to another command: {done:?}")
 }
 
 /// Returns how many keys a transaction has deleted.

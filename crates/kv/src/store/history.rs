@@ -1,17 +1,16 @@
-//! The most recent changes, in the order of their revisions. Watchers and reads in the past use
-//! them.
+//! The most recent changes in revision order, for watches and historical reads.
 //!
-//! Each change holds the key, its version before and its version after. The changes lie one after the
-//! other in chunks, so recording one allocates nothing. Large values are shared. For example, `put a 1`
-//! at revision 2 and `put a 2` at revision 3 make this chunk:
+//! Each change holds the key and its old and new versions. Changes are packed into chunks, so
+//! recording one allocates nothing. Large values are shared. For example, `put a 1` at revision 2
+//! and `put a 2` at revision 3 make this chunk:
 //!
 //! ```text
 //! revision 2: key a, before: absent, after: 1
 //! revision 3: key a, before: 1,      after: 2
 //! ```
 //!
-//! To read `a` at revision 2, a reader starts from its newest version, which is of revision 3, and
-//! finds the version before in the change of that revision.
+//! To read `a` at revision 2, a reader starts from its newest version, written at revision 3, and
+//! finds the previous version in that revision's change.
 //!
 //! All members must drop the same chunks. So their boundaries depend on the changes alone, and a
 //! snapshot contains them.
@@ -132,7 +131,7 @@ impl History {
             .back()
             .is_none_or(|chunk| chunk.bytes.len() + chunk.large_bytes >= CHUNK_BYTES && chunk.last() < revision);
         if is_full {
-            // A chunk that follows a full one gets full, too.
+            // A chunk that follows a full one will probably fill up, too.
             let capacity = if self.chunks.is_empty() { 0 } else { CHUNK_BYTES + 1024 };
             let chunk = Chunk { first: revision, bytes: Vec::with_capacity(capacity), ..Chunk::default() };
             self.chunks.push_back(Arc::new(chunk));
@@ -159,13 +158,13 @@ impl History {
         self.bytes += self.last_chunk().size_bytes() - size_before;
     }
 
-    /// Tells the order of the keys of the last changes, which are all of one revision. `order` has the
-    /// place of each change among its keys.
+    /// Records the key order of the last changes, which share a revision. `order` holds each
+    /// change's rank in key order.
     pub fn sort(&mut self, order: &[usize]) {
         let starts = &mut self.last_chunk().starts;
         let first = starts.len() - order.len();
-        for (place, nth) in order.iter().enumerate() {
-            starts[first + nth].sorted = place as i32 - *nth as i32;
+        for (position, nth) in order.iter().enumerate() {
+            starts[first + nth].sorted = position as i32 - *nth as i32;
         }
     }
 
@@ -183,8 +182,8 @@ impl History {
 
     /// Returns the change of `key` at this revision.
     pub fn find(&self, revision: u64, key: &[u8]) -> Option<Change<'_>> {
-        let place = self.chunks.partition_point(|chunk| chunk.last() < revision);
-        self.chunks.get(place)?.find(revision, key)
+        let position = self.chunks.partition_point(|chunk| chunk.last() < revision);
+        self.chunks.get(position)?.find(revision, key)
     }
 
     /// Removes the oldest chunk if `may_drop` allows it. The newest one stays.
@@ -197,14 +196,15 @@ impl History {
         Some(chunk)
     }
 
-    /// Forgets the changes before this revision, and the versions that were replaced at the revision
-    /// itself. These may be much larger than all later changes. Returns the chunk that held them.
+    /// Forgets the changes before this revision, and the versions that were replaced at the
+    /// revision itself. These may be much larger than all later changes. Returns the chunk that
+    /// held them.
     ///
     /// Earlier chunks must have been dropped.
     pub fn trim(&mut self, revision: u64) -> Option<Arc<Chunk>> {
         let oldest = self.chunks.front_mut().filter(|chunk| chunk.first <= revision)?;
         let mut trimmed = Chunk { first: revision, ..Chunk::default() };
-        for (change, start) in oldest.since(revision, 0).zip(&oldest.starts[oldest.place(revision)..]) {
+        for (change, start) in oldest.since(revision, 0).zip(&oldest.starts[oldest.position(revision)..]) {
             trimmed.put_start(change.revision, change.key);
             trimmed.starts.last_mut().expect("a change has begun").sorted = start.sorted;
             let is_oldest = change.revision == revision;
@@ -217,7 +217,7 @@ impl History {
         Some(whole)
     }
 
-    /// Returns the first revision that has its changes here.
+    /// Returns the oldest revision in the history.
     pub fn first(&self) -> Option<u64> {
         self.chunks.front().map(|chunk| chunk.first)
     }
@@ -305,22 +305,22 @@ impl Chunk {
 
     /// Returns the changes from this revision on, without the first `skip` of them.
     pub fn since(&self, revision: u64, skip: usize) -> impl Iterator<Item = Change<'_>> {
-        (self.place(revision).saturating_add(skip)..self.starts.len())
+        (self.position(revision).saturating_add(skip)..self.starts.len())
             .map(|nth| self.change(nth).expect("the chunk is valid").0)
     }
 
-    /// Returns the place of the first change from this revision on.
-    fn place(&self, revision: u64) -> usize {
+    /// Returns the position of the first change from this revision on.
+    fn position(&self, revision: u64) -> usize {
         self.starts.partition_point(|start| self.first + u64::from(start.revision) < revision)
     }
 
     /// Returns the change of `key` at this revision.
     fn find(&self, revision: u64, key: &[u8]) -> Option<Change<'_>> {
-        let (mut from, mut to) = (self.place(revision), self.place(revision + 1));
+        let (mut from, mut to) = (self.position(revision), self.position(revision + 1));
         while from < to {
             let middle = from.midpoint(to);
-            let place = middle.wrapping_add_signed(self.starts[middle].sorted as isize);
-            let change = self.change(place).expect("the chunk is valid").0;
+            let position = middle.wrapping_add_signed(self.starts[middle].sorted as isize);
+            let change = self.change(position).expect("the chunk is valid").0;
             match change.key.cmp(key) {
                 Ordering::Less => from = middle + 1,
                 Ordering::Greater => to = middle,

@@ -1,5 +1,4 @@
-//! A key in the map of the state. A short key lies in the node of the map, so that a search follows
-//! no pointers to compare it.
+//! A key in the state's map. Short keys are stored inline, so comparing them follows no pointers.
 
 use std::borrow::Borrow;
 use std::cmp::Ordering;

@@ -2,7 +2,7 @@
 
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::deadlines::{Deadlines, Ends};
+use super::deadlines::{Deadlines, Ends, prefixed};
 use super::key::Key;
 use super::tree::Tree;
 
@@ -15,11 +15,34 @@ pub struct Lease {
 }
 
 impl Lease {
-    /// Returns how long the lease goes on, at this time of the store's clock.
-    pub fn left_millis(&self, now_millis: u64) -> u64 {
+    pub fn expiry(&self) -> Expiry {
         match self.ends {
-            Ends::AfterEntry(_) => self.ttl_millis,
-            Ends::At(deadline) => deadline.saturating_sub(now_millis),
+            Ends::AfterEntry(_) => Expiry::Pending { ttl_millis: self.ttl_millis },
+            Ends::At(deadline_millis) => Expiry::At { deadline_millis },
+        }
+    }
+
+    /// Returns the remaining time to live at this time of the replicated clock.
+    pub fn left_millis(&self, now_millis: u64) -> u64 {
+        self.expiry().left_millis(now_millis)
+    }
+}
+
+/// When a lease and its keys expire.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Expiry {
+    /// The countdown starts with the next timestamp.
+    Pending { ttl_millis: u64 },
+    /// At this time of the replicated clock.
+    At { deadline_millis: u64 },
+}
+
+impl Expiry {
+    /// Returns the remaining time to live at this time of the replicated clock.
+    pub fn left_millis(self, now_millis: u64) -> u64 {
+        match self {
+            Expiry::Pending { ttl_millis } => ttl_millis,
+            Expiry::At { deadline_millis } => deadline_millis.saturating_sub(now_millis),
         }
     }
 }
@@ -28,10 +51,10 @@ impl Lease {
 pub struct Leases {
     /// By ID, in big-endian order.
     leases: Tree<Lease>,
-    /// The keys of all leases, each after the ID of its lease.
+    /// The keys of all leases, each prefixed with its lease ID.
     keys: Tree<()>,
     deadlines: Deadlines,
-    /// Rises with each ID that the state chooses.
+    /// Increases with each generated ID.
     pub chosen: u64,
 }
 
@@ -55,14 +78,15 @@ impl Leases {
 
     /// Returns the keys of a lease.
     pub fn keys(&self, id: u64) -> impl Iterator<Item = &[u8]> {
-        let keys = self.keys.range(&id.to_be_bytes()).map(|(place, ())| place.split_at(8));
+        let keys = self.keys.range(&id.to_be_bytes()).map(|(key, ())| key.split_at(8));
         keys.take_while(move |(owner, _)| id_of(owner) == id).map(|(_, key)| key)
     }
 
-    /// Returns an ID that no lease has.
+    /// Returns an unused lease ID.
     ///
-    /// It is a hash, because clients choose small numbers, and would meet the leases of single keys,
-    /// which no list shows. It has 53 bits, because many JSON readers know no larger whole numbers.
+    /// It is a hash, because clients choose small IDs, which would collide with the unlisted
+    /// single-key leases. It has 53 bits, because many JSON parsers cannot represent larger
+    /// integers.
     pub fn choose_id(&mut self) -> u64 {
         loop {
             self.chosen += 1;
@@ -79,7 +103,7 @@ impl Leases {
         self.deadlines.add(&id.to_be_bytes(), lease.ends, lease.ttl_millis);
     }
 
-    /// Starts the time of a lease again, from the entry at `index`. Returns its time to live.
+    /// Restarts a lease's countdown from the entry at `index`. Returns its time to live.
     pub fn renew(&mut self, id: u64, index: u64) -> Option<u64> {
         let lease = self.get(id)?;
         self.set_end(id, lease, Ends::AfterEntry(index));
@@ -100,31 +124,31 @@ impl Leases {
     }
 
     pub fn attach(&mut self, id: u64, key: &[u8]) {
-        self.keys.insert(place(id, key), ());
+        self.keys.insert(prefixed(id, key), ());
     }
 
-    /// Separates a key from its lease. A lease of that key alone ends.
+    /// Detaches a key from its lease, and removes a single-key lease.
     pub fn detach(&mut self, id: u64, key: &[u8]) {
-        let removed = self.keys.remove(&place(id, key));
+        let removed = self.keys.remove(&prefixed(id, key));
         assert!(removed.is_some(), "the key has the lease {id}");
         if self.get(id).is_some_and(|lease| lease.is_of_key) {
             self.remove(id);
         }
     }
 
-    /// Handles a clock reading: starts the time of the leases of all entries up to `applied`.
+    /// Handles a timestamp: starts the countdown for the leases of all entries up to `applied`.
     pub fn on_clock(&mut self, applied: u64, now: u64) {
         for (id, deadline) in self.deadlines.start(applied, now) {
             self.leases.get_mut(&id).expect("a lease has its deadline while it exists").ends = Ends::At(deadline);
         }
     }
 
-    /// Returns the first lease whose time has passed.
+    /// Returns the first expired lease.
     pub fn due(&self, now: u64) -> Option<u64> {
         self.deadlines.due(now).map(|id| id_of(&id))
     }
 
-    /// Returns the leases that a clock reading starts or ends, each followed by its keys.
+    /// Returns the leases that a timestamp starts or expires, each followed by its keys.
     pub fn affected(&self, applied: u64, now: u64) -> impl Iterator<Item = &[u8]> {
         let leases = self.deadlines.affected(applied, now);
         leases.flat_map(|id| std::iter::once(id).chain(self.keys(id_of(id))))
@@ -133,10 +157,6 @@ impl Leases {
     pub fn deadlines(&self) -> &Deadlines {
         &self.deadlines
     }
-}
-
-fn place(id: u64, key: &[u8]) -> Key {
-    Key::from(&[&id.to_be_bytes(), key].concat()[..])
 }
 
 fn id_of(bytes: &[u8]) -> u64 {

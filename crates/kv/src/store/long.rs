@@ -1,19 +1,19 @@
-//! Finds the writes that take long. They are applied to a copy of the state, so that clients can read
-//! the present one meanwhile.
+//! Detects long-running writes. They are applied to a copy of the state, so that clients can still
+//! read the current one.
+
+use raftkv_log::Entry;
 
 use super::state::State;
 use crate::command::{Block, Command, KeyRange, Op, Query};
-use raftkv_log::state_machine::Entry;
 
-/// An entry that changes or reads more keys takes long. This number takes about a millisecond.
+/// An entry that touches more keys is long-running. This many take about a millisecond.
 const KEYS_MAX: usize = 500;
 
-/// To copy this many bytes of a value takes as long as to change a key.
+/// Copying this many bytes of a value costs as much as changing a key.
 const COPIED_BYTES: usize = 8 << 10;
 
 impl State {
-    /// Returns whether the writes of an entry take long. It looks at a few hundred keys of each at
-    /// most.
+    /// Returns whether an entry is long-running. It checks at most a few hundred keys per write.
     pub(super) fn takes_long(&self, entry: &Entry<'_>) -> bool {
         let others = entry.commands().filter(|command| !Command::is_put(command));
         // Decoding fails again when the entry is applied.
@@ -21,7 +21,8 @@ impl State {
         keys.sum::<usize>() > KEYS_MAX || self.must_drop_changes(self.clock_millis)
     }
 
-    /// Counts the keys and leases that a command may read or change, up to one more than `KEYS_MAX`.
+    /// Counts the keys and leases that a command may read or change, up to one more than
+    /// `KEYS_MAX`.
     fn affected(&self, command: &Command<'_>) -> usize {
         const ENOUGH: usize = KEYS_MAX + 1;
         match command {
@@ -36,8 +37,8 @@ impl State {
             Command::Renew { leases } => leases.len(),
             Command::Clock { now_millis, .. } if self.must_drop_changes(*now_millis) => ENOUGH,
             Command::Clock { applied, now_millis, .. } => {
-                let outcomes = self.outcomes.deadlines().affected(*applied, *now_millis);
-                self.leases.affected(*applied, *now_millis).chain(outcomes).take(ENOUGH).count()
+                let stored_results = self.stored_results.deadlines().affected(*applied, *now_millis);
+                self.leases.affected(*applied, *now_millis).chain(stored_results).take(ENOUGH).count()
             }
             Command::Once { command, .. } => self.affected_inside(command),
             Command::Batch(commands) => commands.iter().map(|command| self.affected_inside(command)).sum(),
@@ -90,8 +91,7 @@ mod tests {
     }
 
     fn apply(state: &mut State, command: &Command<'_>) {
-        let writes = writes(state, command);
-        state.apply(&Entry::new(state.applied() + 1, 1, &writes), |_| {}).unwrap();
+        state.apply_one(&command.encode().unwrap()).unwrap();
     }
 
     fn txn(op: Op<'_>) -> Command<'_> {
@@ -143,9 +143,9 @@ mod tests {
         }
     }
 
-    /// The history must forget a large deletion. That takes long, too.
+    /// Dropping a large deletion from the history is slow, too.
     #[test]
-    fn small_write_leaves_old_large_change_to_next_write() {
+    fn large_history_drop_waits_for_next_write() {
         let (mut state, value) = (State::bootstrapped(1), [7; 4000]);
         apply(&mut state, &Command::Settings { history_bytes_max: 0 });
         for number in 0..=DROPPED_CHANGES_MAX as u64 {
@@ -161,8 +161,8 @@ mod tests {
         };
         assert_eq!([next_write(), next_write()], [(true, true), (false, false)]);
         assert!(!state.knows(&0_u64.to_be_bytes()));
-        let mut image = Vec::new();
-        write_snapshot(&state, &mut image).unwrap();
-        assert!(read_snapshot(&image[..]).unwrap() == state, "all members keep the same");
+        let mut data = Vec::new();
+        write_snapshot(&state, &mut data).unwrap();
+        assert!(read_snapshot(&data[..]).unwrap() == state, "all members keep the same history");
     }
 }

@@ -1,13 +1,14 @@
 //! The store: the replicated state, and the commands that change it.
 //!
 //! ```text
-//! state.rs      applies an entry       tree.rs       the map of all keys     deadlines.rs  what ends when
-//! txn.rs        transactions           key.rs        its keys                leases.rs     keys that expire
-//! range.rs      ranges, the past       value.rs      its values              outcomes.rs   repeated requests
-//! snapshot.rs   writes and reads it    history.rs    recent changes          answer.rs     what clients get
-//! long.rs       finds long writes      readings.rs   how old changes are
+//! apply.rs      applies commands      state.rs     the data          leases.rs          leases
+//! txn.rs        transactions          tree.rs      the key map       deadlines.rs       expiry order
+//! range.rs      range reads           key.rs       its keys          stored_results.rs  idempotency
+//! long.rs       detects slow writes   value.rs     its values        revision_times.rs  revision ages
+//! snapshot.rs   the snapshot format   history.rs   recent changes    result.rs          results
 //! ```
 
+mod apply;
 mod deadlines;
 #[cfg(any(test, feature = "testing"))]
 #[path = "../../testing/fuzzing.rs"]
@@ -16,73 +17,24 @@ mod history;
 mod key;
 mod leases;
 mod long;
-mod outcomes;
 mod range;
 mod result;
 mod revision_times;
 mod snapshot;
 mod state;
+mod stored_results;
 mod tree;
 mod txn;
 mod value;
 
-use std::io::Read;
-
-use raftkv_log::channel::{Space, WriteSnapshot};
-use raftkv_log::state_machine::{self, Entry as LogEntry, StateMachine};
-
-use crate::command::{Command, FORMAT};
-
 pub use self::deadlines::Ends;
 pub use self::history::{Change, Version};
-pub use self::leases::Lease;
-pub use self::outcomes::KEPT_MILLIS;
+pub use self::leases::{Expiry, Lease};
 pub use self::result::{ApplyError, CommandResult, Done, Entry, OpResult, Page, TxnResult};
 pub use self::snapshot::{InvalidSnapshot, read_corrupt, read_revision, read_snapshot, write_snapshot};
 pub use self::state::State;
+pub use self::stored_results::KEPT_MILLIS;
 pub use self::value::{KeyValue, Revisions};
-
-impl StateMachine for State {
-    type Output = CommandResult;
-
-    fn initial(index: u64) -> Self {
-        State::bootstrapped(index)
-    }
-
-    const FORMAT: u32 = FORMAT as u32;
-
-    fn format(command: &[u8]) -> Option<u32> {
-        Command::format(command)
-    }
-
-    fn space(command: &[u8]) -> Space {
-        Command::decode(command).map_or(Space::Takes, |command| command.space())
-    }
-
-    fn copy_for(&self, entry: &LogEntry<'_>) -> Option<Self> {
-        self.takes_long(entry).then(|| self.clone())
-    }
-
-    fn apply(&mut self, entry: &LogEntry<'_>, answer: impl FnMut(CommandResult)) -> Result<(), state_machine::Error> {
-        Ok(State::apply(self, entry, answer)?)
-    }
-
-    fn snapshot(&self) -> WriteSnapshot {
-        let mut state = self.clone();
-        Box::new(move |out| {
-            state.shorten_history(usize::MAX);
-            write_snapshot(&state, out)
-        })
-    }
-
-    fn restore(index: u64, image: &mut dyn Read) -> Result<Self, state_machine::Error> {
-        let state = read_snapshot(image)?;
-        if state.applied() != index {
-            return Err(format!("the image holds the state at {}", state.applied()).into());
-        }
-        Ok(state)
-    }
-}
 
 #[cfg(test)]
 mod tests {
@@ -91,6 +43,8 @@ mod tests {
     use tokio::sync::oneshot;
 
     use super::*;
+    use crate::command::Command;
+    use raftkv_log::StateMachine;
     use raftkv_log::channel::{Applied, Commit, RequestId, Writes, commits};
     use raftkv_log::replica::Applier;
 
@@ -101,7 +55,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn write_is_answered_after_state_shows_it() {
+    async fn write_is_visible_before_its_response() {
         let store = Applier::new(State::bootstrapped(1));
         let view = store.view();
         let (sender, receiver) = commits();
@@ -137,39 +91,39 @@ mod tests {
         assert_eq!((view.state().applied(), view.state().len()), (4999, 4998));
     }
 
-    /// One of the clients does not wait for its answer.
+    /// One of the clients does not wait for its result.
     #[tokio::test]
-    async fn each_write_of_entry_gets_its_own_answer() {
+    async fn each_write_of_entry_gets_its_own_result() {
         let store = Applier::new(State::bootstrapped(1));
-        let (mut replies, mut answers) = (Vec::new(), Vec::new());
+        let (mut replies, mut results) = (Vec::new(), Vec::new());
         let mut writes = Vec::new();
         for counter in 1..=5 {
             let request = RequestId { node: 1, boot: 1, counter };
             writes.push((request, Command::Put { key: b"k", value: b"v" }.encode().unwrap()));
-            let (reply, answer) = oneshot::channel();
+            let (reply, result) = oneshot::channel();
             replies.push((counter != 3).then_some(reply));
-            answers.push(answer);
+            results.push(result);
         }
         let writes = Writes::pack(&writes).remove(0);
         store.apply([Commit::Apply { index: 2, term: 1, writes, replies }]).unwrap();
-        for (nth, answer) in (0..).zip(answers) {
+        for (nth, result) in (0..).zip(results) {
             let revision = 2 + nth;
             let expected = Applied { index: 2, term: 1, output: CommandResult { revision, result: Ok(Done::Put) } };
-            assert_eq!(answer.await.ok(), (nth != 2).then_some(Ok(expected)));
+            assert_eq!(result.await.ok(), (nth != 2).then_some(Ok(expected)));
         }
     }
 
     /// Older members could not apply it, and would stop.
     #[test]
-    fn leader_refuses_unknown_command() {
+    fn leader_rejects_unknown_command() {
         let put = Command::Put { key: b"k", value: b"v" }.encode().unwrap();
         assert_eq!(State::format(&put), Some(State::FORMAT));
         assert_eq!(State::format(&[2, 99, 0, 0, 0]), None);
     }
 
-    /// Later writes do not change the image, and another store continues from it.
+    /// Later writes do not change the snapshot, and another store continues from it.
     #[tokio::test]
-    async fn snapshot_has_state_at_its_place_in_log() {
+    async fn snapshot_has_state_at_its_log_position() {
         let (reply, snapshot) = oneshot::channel();
         let original = Applier::new(State::bootstrapped(1));
         let view = original.view();
@@ -177,16 +131,16 @@ mod tests {
         sender.publish(vec![put(2, b"a", b"1"), Commit::Snapshot { reply }, put(3, b"a", b"2")]).unwrap();
         drop(sender);
         original.run(receiver).await.unwrap();
-        let mut image = Vec::new();
-        snapshot.await.unwrap()(&mut image).unwrap();
+        let mut data = Vec::new();
+        snapshot.await.unwrap()(&mut data).unwrap();
         let copy = Applier::new(State::bootstrapped(1));
-        copy.restore(2, &mut &image[..]).unwrap();
+        copy.restore(2, &mut &data[..]).unwrap();
         assert_eq!(copy.view().state().get(b"a").unwrap().value, "1");
 
         let copy = Applier::new(State::bootstrapped(1));
         let (copy_view, (sender, receiver)) = (copy.view(), commits());
         let (read_reply, read) = oneshot::channel();
-        let restore = Commit::Restore { index: 2, cluster_id: None, image: Box::new(std::io::Cursor::new(image)) };
+        let restore = Commit::Restore { index: 2, cluster_id: None, data: Box::new(std::io::Cursor::new(data)) };
         sender.publish(vec![Commit::Skip { index: 2, term: 9 }, restore, put(3, b"a", b"2")]).unwrap();
         sender.publish(vec![Commit::Barrier { replies: vec![read_reply] }]).unwrap();
         drop(sender);
@@ -216,12 +170,12 @@ mod tests {
             let copy = Applier::new(State::bootstrapped(1));
             let (copy_view, (sender, receiver)) = (copy.view(), commits());
             let mut changes = copy_view.changes();
-            let (_, image) = snapshots.read(2, 1).unwrap();
-            sender.publish(vec![Commit::Restore { index: 2, cluster_id: None, image: Box::new(image) }]).unwrap();
+            let (_, data) = snapshots.read(2, 1).unwrap();
+            sender.publish(vec![Commit::Restore { index: 2, cluster_id: None, data: Box::new(data) }]).unwrap();
             drop(sender);
             let outcome = copy.run(receiver).await.map_err(|error| error.to_string());
             if whole {
-                assert!(changes.changed().await.is_ok(), "watchers hear of the new state");
+                assert!(changes.changed().await.is_ok(), "watchers are notified of the new state");
                 assert_eq!((outcome, &*copy_view.state()), (Ok(()), &*view.state()));
                 let path = std::path::Path::new("/data/snap/0000000000000001-0000000000000002.snap");
                 let mut bytes = disk.content(path).unwrap();
@@ -229,24 +183,23 @@ mod tests {
                 bytes.truncate(bytes.len() - 20);
                 disk.set_content(path, bytes);
             } else {
-                assert!(outcome.unwrap_err().contains("is damaged at byte"));
+                assert!(outcome.unwrap_err().contains("is corrupt at byte"));
                 assert_eq!(copy_view.state().applied(), 1);
             }
         }
     }
 
     #[tokio::test]
-    async fn unusable_image_stops_store() {
+    async fn invalid_snapshot_stops_store() {
         // The log writes its own part before that of the store: no requests.
-        let mut image = vec![0; 8];
-        write_snapshot(&State::bootstrapped(5), &mut image).unwrap();
-        for (index, cut, why) in
-            [(5, 1, "restore the state at entry 5: the image of the state is damaged"), (6, 0, "at 5")]
+        let mut data = vec![0; 8];
+        write_snapshot(&State::bootstrapped(5), &mut data).unwrap();
+        for (index, cut, why) in [(5, 1, "restore the state at entry 5: the snapshot data is corrupt"), (6, 0, "at 5")]
         {
             let store = Applier::new(State::bootstrapped(1));
             let (view, (sender, receiver)) = (store.view(), commits());
-            let image = Box::new(std::io::Cursor::new(image[..image.len() - cut].to_vec()));
-            sender.publish(vec![Commit::Restore { index, cluster_id: None, image }]).unwrap();
+            let data = Box::new(std::io::Cursor::new(data[..data.len() - cut].to_vec()));
+            sender.publish(vec![Commit::Restore { index, cluster_id: None, data }]).unwrap();
             let error = store.run(receiver).await.unwrap_err().to_string();
             assert!(error.contains(why), "{error}");
             assert_eq!(view.state().applied(), 1, "the old state stays");

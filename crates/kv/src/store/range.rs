@@ -1,4 +1,4 @@
-//! Reads of ranges and of the past.
+//! Range reads and historical reads.
 
 use std::cmp::Ordering;
 
@@ -10,11 +10,11 @@ use super::state::State;
 use super::value::KeyValue;
 use crate::command::{KeyRange, Order, OrderBy, Query};
 
-/// A revision after all others: that of the newest versions, also during a transaction.
+/// Selects the newest versions, including those of a transaction in progress.
 const NEWEST: u64 = u64::MAX;
 
 impl State {
-    /// Checks that the state can answer a read at this revision.
+    /// Checks that this revision is readable.
     pub fn check_revision(&self, revision: u64) -> Result<(), ApplyError> {
         if revision > self.revision {
             return Err(ApplyError::FutureRevision { revision, newest: self.revision });
@@ -36,7 +36,7 @@ impl State {
 
     /// Goes back from the newest version of a key to the one at a revision.
     fn version_at<'s>(&'s self, key: &[u8], newest: Version<'s>, revision: u64) -> Version<'s> {
-        // The newest versions need no look at their revisions, which are in other memory.
+        // Returning early avoids a cache miss for the value's revisions.
         if revision >= self.revision {
             return newest;
         }
@@ -76,8 +76,8 @@ impl State {
             .filter(|(_, found)| found.exists())
     }
 
-    /// Returns the keys that a query asks for, up to `bytes_max` bytes of keys and values. The first
-    /// entry may be larger.
+    /// Returns the keys that a query asks for, up to `bytes_max` bytes of keys and values. The
+    /// first entry may be larger.
     pub fn read(&self, query: &Query<'_>, bytes_max: usize) -> Result<Page, ApplyError> {
         let revision = query.revision.unwrap_or(NEWEST);
         if query.revision.is_some() {
@@ -91,6 +91,9 @@ impl State {
             // Most reads are of one key, and need no search for its neighbours.
             let mut page = Page::default();
             let found = self.get_at(key, revision);
+            if let Some(found) = found.as_ref().filter(|_| query.keys_only && query.revision.is_none()) {
+                page.expiry = self.leases.get(found.revisions.lease).map(|lease| lease.expiry());
+            }
             page.entries.extend(found.map(|found| Entry::new(key, found, query.keys_only)));
             page.count = query.count.then_some(page.entries.len() as u64);
             return Ok(page);

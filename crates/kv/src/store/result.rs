@@ -1,20 +1,21 @@
-//! What the state answers to a command. Answers to writes with an `Idempotency-Key` are stored, so
-//! variants are only appended, as those of commands.
+//! Command results. The results of writes with an `Idempotency-Key` are stored, so new variants
+//! must be appended, as for commands.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
+use super::leases::Expiry;
 use super::value::KeyValue;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CommandResult {
     /// The revision of the store after the command.
     pub revision: u64,
-    /// A refused command changed nothing.
+    /// A rejected command changed nothing.
     pub result: Result<Done, ApplyError>,
 }
 
-/// What a command has done.
+/// The result of a successful command.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Done {
     Put,
@@ -29,7 +30,7 @@ pub enum Done {
     Compacted,
     ClockRead,
     SettingsChanged,
-    /// One answer for each command.
+    /// One result for each command.
     Batch(Vec<CommandResult>),
 }
 
@@ -58,7 +59,7 @@ pub enum OpResult {
     Appended {
         length: u64,
     },
-    /// What another block of the transaction did.
+    /// The result of a nested block.
     Txn(TxnResult),
 }
 
@@ -69,7 +70,7 @@ pub struct Entry {
 }
 
 impl Entry {
-    /// Returns about how much memory the entry takes.
+    /// Returns the approximate memory usage.
     pub(super) fn size_bytes(&self) -> usize {
         /// Two pointers with their lengths, and the revisions.
         const OVERHEAD_BYTES: usize = 100;
@@ -81,18 +82,22 @@ impl Entry {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Page {
     pub entries: Vec<Entry>,
-    /// There are more such keys.
+    /// Whether more keys match.
     pub more: bool,
     /// The number of keys in the range, if the read asks for it.
     pub count: Option<u64>,
+    /// When the key expires, as of this read. It is set only by a `keys_only` read of a single key
+    /// at the current revision, and is not part of a stored result.
+    #[serde(skip)]
+    pub expiry: Option<Expiry>,
 }
 
-/// Why the state refused a command. All members refuse it alike.
+/// Why the state machine rejected a command. Every member reaches the same decision.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
 pub enum ApplyError {
     #[error("there is no lease {0}")]
     LeaseNotFound(u64),
-    #[error("lease {0} exists already")]
+    #[error("lease {0} already exists")]
     LeaseExists(u64),
     #[error("the key does not exist")]
     KeyNotFound,
@@ -102,7 +107,7 @@ pub enum ApplyError {
     Overflow,
     #[error("the value would be larger than 4 MiB")]
     ValueTooLarge,
-    #[error("the answer would be larger than 32 MiB, or 4 MiB with an Idempotency-Key; read less at once")]
+    #[error("the result would be larger than 32 MiB, or 4 MiB with an Idempotency-Key; read less per request")]
     ResultTooLarge,
     #[error("the transaction would write more than 1 GiB, because it extends large values too often")]
     TooManyBytes,
@@ -112,10 +117,10 @@ pub enum ApplyError {
     FutureRevision { revision: u64, newest: u64 },
     #[error("this Idempotency-Key belongs to another request")]
     OtherCommand,
-    #[error("too many answers are kept for repeated requests; try again in a minute")]
+    #[error("too many results are stored for retries; try again in a minute")]
     TooManyResults,
     #[error(
-        "too many large answers are kept for repeated requests; try again in a minute, or read the values in a request \
+        "too many large results are stored for retries; try again in a minute, or read the values in a request \
          without Idempotency-Key"
     )]
     TooManyLargeResults,

@@ -1,24 +1,23 @@
-//! Which revision the store had at past times of its clock. So the history knows how old its changes
-//! are.
+//! Maps past timestamps to revisions, so that the history knows the age of its changes.
 
 use std::collections::VecDeque;
 
-/// The history keeps changes for this time.
+/// How long the history keeps changes.
 pub const HISTORY_MILLIS: u64 = 10 * 60_000;
-/// Readings that follow each other more closely are not noted.
+/// The minimum interval between recorded timestamps.
 const STEP_MILLIS: u64 = 10_000;
 
-/// Times with the newest revision at each, for the last 10 minutes.
+/// Pairs of timestamp and revision for the last 10 minutes.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct RevisionTimes(VecDeque<(u64, u64)>);
 
 impl RevisionTimes {
-    /// Notes the newest revision at a reading of the clock.
+    /// Records the current revision at a timestamp.
     pub fn note(&mut self, now: u64, revision: u64) {
         if self.0.back().is_none_or(|(last, _)| now >= last + STEP_MILLIS) {
             self.0.push_back((now, revision));
         }
-        // The first reading stays until the next one is old enough, too.
+        // The first timestamp stays until the next one is old enough, too.
         while self.0.get(1).is_some_and(|(second, _)| second + HISTORY_MILLIS <= now) {
             self.0.pop_front();
         }
@@ -30,7 +29,7 @@ impl RevisionTimes {
         old.last().map_or(0, |(_, revision)| *revision)
     }
 
-    /// Returns the last revision that was noted.
+    /// Returns the last recorded revision.
     pub fn newest(&self) -> u64 {
         self.0.back().map_or(0, |(_, revision)| *revision)
     }
@@ -43,7 +42,7 @@ impl RevisionTimes {
         self.0.iter().copied()
     }
 
-    /// Adds a reading from a snapshot. Returns false unless it is later than the others.
+    /// Adds a timestamp from a snapshot. Returns false unless it is later than the others.
     pub fn push(&mut self, then: u64, revision: u64) -> bool {
         let is_later = self.0.back().is_none_or(|last| then > last.0 && revision >= last.1);
         self.0.push_back((then, revision));
@@ -69,6 +68,6 @@ mod tests {
         assert_eq!(revision_times.expired(2 * HISTORY_MILLIS), 8);
         let now = HISTORY_MILLIS + 11_000;
         revision_times.note(now, 9);
-        assert_eq!((revision_times.expired(now), revision_times.len()), (7, 3), "the first reading is gone");
+        assert_eq!((revision_times.expired(now), revision_times.len()), (7, 3), "the first timestamp is gone");
     }
 }

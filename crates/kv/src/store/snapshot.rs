@@ -1,23 +1,22 @@
-//! The state as one image, which a snapshot holds. `docs/design/formats.md` has the byte map.
+//! The snapshot format of the state. `docs/design/formats.md` has the byte map.
 //!
 //! It is written and read as a stream, so neither side holds more than the state and one key.
-//! The reader limits every length before it uses it. The checksum of the image and the hash of the
-//! content must match.
+//! The reader bounds every length before using it, and verifies the checksum and the content hash.
 
 use std::io::{self, Read, Write};
 
 use bytes::Bytes;
+use raftkv_log::COMMAND_BYTES_MAX;
 use xxhash_rust::xxh3::Xxh3;
 
 use super::deadlines::Ends;
 use super::history::{Chunk, History, Start};
 use super::key::Key;
 use super::leases::{Lease, Leases};
-use super::outcomes::{Outcome, Outcomes};
 use super::state::State;
+use super::stored_results::{StoredResult, StoredResults};
 use super::tree::Tree;
 use super::value::{Revisions, Value, hash, try_unpack};
-use raftkv_log::channel::COMMAND_BYTES_MAX;
 
 /// Formats 1 and 2 were never released.
 const FORMAT: u8 = 3;
@@ -26,14 +25,14 @@ const PAIR_BYTES_MAX: usize = COMMAND_BYTES_MAX;
 /// Memory to reserve before the bytes arrive, and bytes to read or write in one step.
 const STEP_BYTES: usize = 64 << 10;
 
-/// Why bytes are no image of a state.
+/// Why snapshot data cannot be read.
 #[derive(Debug, thiserror::Error)]
 pub enum InvalidSnapshot {
     #[error("the state has format {0}, which another version of raftkv wrote: upgrade this node")]
     OtherFormat(u8),
-    #[error("the image of the state is damaged: {0}")]
+    #[error("the snapshot data is corrupt: {0}")]
     Corrupt(&'static str),
-    #[error("read the image of the state: {0}")]
+    #[error("read the snapshot data: {0}")]
     Read(#[from] io::Error),
 }
 
@@ -65,12 +64,12 @@ pub fn write_snapshot(state: &State, out: &mut dyn Write) -> io::Result<()> {
     }
     write_history(&state.history, &mut out)?;
     write_leases(&state.leases, &mut out)?;
-    out.number(state.outcomes.len() as u64)?;
-    for (id, outcome) in state.outcomes.iter() {
+    out.number(state.stored_results.len() as u64)?;
+    for (id, stored) in state.stored_results.iter() {
         out.bytes(id)?;
-        out.number(outcome.command)?;
-        out.ends(outcome.ends)?;
-        out.bytes(&outcome.answer)?;
+        out.number(stored.command)?;
+        out.ends(stored.ends)?;
+        out.bytes(&stored.result)?;
     }
     out.end()
 }
@@ -104,24 +103,24 @@ fn write_leases(leases: &Leases, out: &mut HashedWriter<'_>) -> io::Result<()> {
     Ok(())
 }
 
-/// Reads an image of [`write_snapshot`] up to its end.
-pub fn read_snapshot(image: impl Read) -> Result<State, InvalidSnapshot> {
-    match read_corrupt(image) {
+/// Reads the output of [`write_snapshot`] to its end.
+pub fn read_snapshot(data: impl Read) -> Result<State, InvalidSnapshot> {
+    match read_corrupt(data) {
         (state, None) => Ok(state),
         (_, Some(corruption)) => Err(corruption),
     }
 }
 
-/// Reads an image up to its end, or up to the first damage. The keys before the damage are complete.
-pub fn read_corrupt(image: impl Read) -> (State, Option<InvalidSnapshot>) {
+/// Reads a snapshot to its end or to the first corruption. The keys before that are complete.
+pub fn read_corrupt(data: impl Read) -> (State, Option<InvalidSnapshot>) {
     let mut state = State::bootstrapped(0);
-    let corruption = read_into(&mut state, image).err();
+    let corruption = read_into(&mut state, data).err();
     (state, corruption)
 }
 
-/// Reads the revision at the start of an image, without checking the rest.
-pub fn read_revision(image: impl Read) -> Result<u64, InvalidSnapshot> {
-    read_start(&mut HashedReader::new(image)).map(|(_, revision)| revision)
+/// Reads the revision at the start of a snapshot, without checking the rest.
+pub fn read_revision(data: impl Read) -> Result<u64, InvalidSnapshot> {
+    read_start(&mut HashedReader::new(data)).map(|(_, revision)| revision)
 }
 
 /// Checks the format. Returns the applied index and the revision.
@@ -132,8 +131,8 @@ fn read_start(input: &mut HashedReader<impl Read>) -> Result<(u64, u64), Invalid
     }
 }
 
-fn read_into(state: &mut State, image: impl Read) -> Result<(), InvalidSnapshot> {
-    let mut input = HashedReader::new(image);
+fn read_into(state: &mut State, data: impl Read) -> Result<(), InvalidSnapshot> {
+    let mut input = HashedReader::new(data);
     (state.applied, state.revision) = read_start(&mut input)?;
     state.compacted = input.number()?;
     state.next_compaction = input.number()?;
@@ -147,20 +146,20 @@ fn read_into(state: &mut State, image: impl Read) -> Result<(), InvalidSnapshot>
     read_keys(&mut input, state)?;
     for _ in 0..input.number()? {
         if !state.revision_times.push(input.number()?, input.number()?) {
-            return Err(InvalidSnapshot::Corrupt("its clock readings are not in order"));
+            return Err(InvalidSnapshot::Corrupt("its timestamps are not in order"));
         }
     }
     read_history(&mut input, state)?;
     read_leases(&mut input, state)?;
-    state.outcomes = read_outcomes(&mut input)?;
+    state.stored_results = read_stored_results(&mut input)?;
     let hash = input.digest();
     if input.number()? != hash {
         return Err(InvalidSnapshot::Corrupt("its checksum does not match"));
     }
     if state.content_hash != content_hash {
-        return Err(InvalidSnapshot::Corrupt("the hash of its content does not match"));
+        return Err(InvalidSnapshot::Corrupt("its content hash does not match"));
     }
-    // The reader of a file notices only at its end that it is complete.
+    // A file reader detects truncation only at its end.
     if !input.is_at_end()? {
         return Err(InvalidSnapshot::Corrupt("bytes follow its end"));
     }
@@ -170,7 +169,7 @@ fn read_into(state: &mut State, image: impl Read) -> Result<(), InvalidSnapshot>
 /// Reads the keys, and sums up their hashes and sizes.
 fn read_keys(input: &mut HashedReader<impl Read>, state: &mut State) -> Result<(), InvalidSnapshot> {
     let mut last: Option<Key> = None;
-    // Here and below, nothing is reserved by a count. It may be wrong.
+    // Counts may be corrupt, so they are never used to preallocate.
     for _ in 0..input.number()? {
         let [key_len, value_len] = [input.len()?, input.len()?];
         if key_len.saturating_add(value_len) > PAIR_BYTES_MAX {
@@ -193,7 +192,7 @@ fn read_keys(input: &mut HashedReader<impl Read>, state: &mut State) -> Result<(
     Ok(())
 }
 
-/// Reads the history. It tells which keys were deleted, and when.
+/// Reads the history, and rebuilds the index of deleted keys from it.
 fn read_history(input: &mut HashedReader<impl Read>, state: &mut State) -> Result<(), InvalidSnapshot> {
     const CORRUPT: InvalidSnapshot = InvalidSnapshot::Corrupt("a part of its history is invalid");
     let mut deleted: Tree<u64> = Tree::default();
@@ -225,7 +224,7 @@ fn read_history(input: &mut HashedReader<impl Read>, state: &mut State) -> Resul
     Ok(())
 }
 
-/// Reads the leases. The keys tell which of them they have.
+/// Reads the leases, and attaches their keys.
 fn read_leases(input: &mut HashedReader<impl Read>, state: &mut State) -> Result<(), InvalidSnapshot> {
     let (mut leases, mut last) = (Leases::default(), 0);
     leases.chosen = input.number()?;
@@ -250,42 +249,42 @@ fn read_leases(input: &mut HashedReader<impl Read>, state: &mut State) -> Result
     Ok(())
 }
 
-fn read_outcomes(input: &mut HashedReader<impl Read>) -> Result<Outcomes, InvalidSnapshot> {
-    let mut outcomes = Outcomes::default();
+fn read_stored_results(input: &mut HashedReader<impl Read>) -> Result<StoredResults, InvalidSnapshot> {
+    let mut stored_results = StoredResults::default();
     let mut last: Option<Bytes> = None;
     for _ in 0..input.number()? {
-        let (id, command, ends, answer) = (input.bytes()?, input.number()?, input.ends()?, input.bytes()?);
+        let (id, command, ends, result) = (input.bytes()?, input.number()?, input.ends()?, input.bytes()?);
         if last.as_ref().is_some_and(|last| id <= *last) {
-            return Err(InvalidSnapshot::Corrupt("its answers are not in order"));
+            return Err(InvalidSnapshot::Corrupt("its stored results are not in order"));
         }
-        outcomes.add(&id, Outcome { command, answer, ends });
+        stored_results.add(&id, StoredResult { command, result, ends });
         last = Some(id);
     }
-    Ok(outcomes)
+    Ok(stored_results)
 }
 
-/// Collects small pieces before it hashes and writes them, which is much faster.
+/// Buffers small writes before hashing and writing them, which is much faster.
 struct HashedWriter<'a> {
     out: &'a mut dyn Write,
     hash: Xxh3,
     /// Bytes that are neither hashed nor written yet.
-    gathered: Vec<u8>,
+    buffer: Vec<u8>,
 }
 
 impl<'a> HashedWriter<'a> {
     fn new(out: &'a mut dyn Write) -> Self {
-        HashedWriter { out, hash: Xxh3::new(), gathered: Vec::with_capacity(STEP_BYTES) }
+        HashedWriter { out, hash: Xxh3::new(), buffer: Vec::with_capacity(STEP_BYTES) }
     }
 
     fn put(&mut self, bytes: &[u8]) -> io::Result<()> {
-        if self.gathered.len() + bytes.len() > STEP_BYTES {
+        if self.buffer.len() + bytes.len() > STEP_BYTES {
             self.flush()?;
             if bytes.len() > STEP_BYTES {
                 self.hash.update(bytes);
                 return self.out.write_all(bytes);
             }
         }
-        self.gathered.extend_from_slice(bytes);
+        self.buffer.extend_from_slice(bytes);
         Ok(())
     }
 
@@ -312,72 +311,72 @@ impl<'a> HashedWriter<'a> {
     }
 
     fn flush(&mut self) -> io::Result<()> {
-        self.hash.update(&self.gathered);
-        self.out.write_all(&self.gathered)?;
-        self.gathered.clear();
+        self.hash.update(&self.buffer);
+        self.out.write_all(&self.buffer)?;
+        self.buffer.clear();
         Ok(())
     }
 
-    /// Ends the image with the hash of all bytes.
+    /// Appends the checksum of all bytes.
     fn end(mut self) -> io::Result<()> {
         self.flush()?;
         self.out.write_all(&self.hash.digest().to_le_bytes())
     }
 }
 
-/// Reads in large steps. Hashes the taken part of a step before it reads the next one.
+/// A buffered reader that hashes the consumed bytes before each refill.
 struct HashedReader<R: Read> {
     input: R,
     hash: Xxh3,
     step: Box<[u8]>,
-    /// Ends of the hashed, the taken and the read part of `step`.
+    /// Ends of the hashed, the consumed and the read part of `step`.
     hashed: usize,
-    taken: usize,
+    consumed: usize,
     read: usize,
 }
 
 impl<R: Read> HashedReader<R> {
     fn new(input: R) -> Self {
         let step = vec![0; STEP_BYTES].into_boxed_slice();
-        HashedReader { input, hash: Xxh3::new(), step, hashed: 0, taken: 0, read: 0 }
+        HashedReader { input, hash: Xxh3::new(), step, hashed: 0, consumed: 0, read: 0 }
     }
 
     fn fill(&mut self, mut buffer: &mut [u8]) -> Result<(), InvalidSnapshot> {
         while !buffer.is_empty() {
-            if self.taken == self.read && !self.read_on()? {
+            if self.consumed == self.read && !self.refill()? {
                 return Err(InvalidSnapshot::Corrupt("it is cut short"));
             }
-            let len = buffer.len().min(self.read - self.taken);
+            let len = buffer.len().min(self.read - self.consumed);
             let (part, rest) = buffer.split_at_mut(len);
-            part.copy_from_slice(&self.step[self.taken..self.taken + len]);
-            self.taken += len;
+            part.copy_from_slice(&self.step[self.consumed..self.consumed + len]);
+            self.consumed += len;
             buffer = rest;
         }
         Ok(())
     }
 
-    /// Reads the next step after the last one is taken. Returns false at the end.
-    fn read_on(&mut self) -> Result<bool, InvalidSnapshot> {
-        self.hash.update(&self.step[self.hashed..self.taken]);
-        (self.hashed, self.taken, self.read) = (0, 0, 0);
+    /// Refills the buffer once it is consumed. Returns false at the end of the input.
+    fn refill(&mut self) -> Result<bool, InvalidSnapshot> {
+        self.hash.update(&self.step[self.hashed..self.consumed]);
+        (self.hashed, self.consumed, self.read) = (0, 0, 0);
         self.read = loop {
             match self.input.read(&mut self.step) {
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-                outcome => break outcome?,
+                result => break result?,
             }
         };
         Ok(self.read > 0)
     }
 
-    /// Returns the hash of everything that was taken.
+    /// Returns the hash of everything that was consumed.
     fn digest(&mut self) -> u64 {
-        self.hash.update(&self.step[self.hashed..self.taken]);
-        self.hashed = self.taken;
+        self.hash.update(&self.step[self.hashed..self.consumed]);
+        self.hashed = self.consumed;
         self.hash.digest()
     }
 
     fn is_at_end(&mut self) -> Result<bool, InvalidSnapshot> {
-        Ok(self.taken == self.read && !self.read_on()?)
+        Ok(self.consumed == self.read && !self.refill()?)
     }
 
     fn array<const N: usize>(&mut self) -> Result<[u8; N], InvalidSnapshot> {
@@ -407,7 +406,7 @@ impl<R: Read> HashedReader<R> {
         }
     }
 
-    /// Takes memory as the bytes arrive, and in the end no more than they need.
+    /// Reads `len` bytes. It allocates as they arrive, and never more than they need.
     fn take(&mut self, len: usize) -> Result<Bytes, InvalidSnapshot> {
         let mut bytes = Vec::new();
         while bytes.len() < len {
@@ -423,8 +422,7 @@ impl<R: Read> HashedReader<R> {
 
 #[cfg(test)]
 mod tests {
-    //! `tests/store.rs` checks that any state survives. These tests check that nothing else is
-    //! read.
+    //! `tests/simulation/store.rs` checks round trips. These tests check invalid input.
 
     use super::*;
     use crate::command::{Attach, Block, Command, KeyRange, Op};
@@ -454,25 +452,25 @@ mod tests {
         state
     }
 
-    fn image(state: &State) -> Vec<u8> {
-        let mut image = Vec::new();
-        write_snapshot(state, &mut image).unwrap();
-        image
+    fn encode(state: &State) -> Vec<u8> {
+        let mut data = Vec::new();
+        write_snapshot(state, &mut data).unwrap();
+        data
     }
 
     /// Snapshots on disks contain these bytes, so the format must not change.
     #[test]
-    fn image_keeps_its_format() {
-        let image = image(&state());
-        assert_eq!(read_snapshot(&image[..]).unwrap(), state());
-        assert_eq!((image[0], image.len(), xxhash_rust::xxh3::xxh3_64(&image)), (FORMAT, GOLDEN.0, GOLDEN.1));
+    fn snapshot_keeps_its_format() {
+        let data = encode(&state());
+        assert_eq!(read_snapshot(&data[..]).unwrap(), state());
+        assert_eq!((data[0], data.len(), xxhash_rust::xxh3::xxh3_64(&data)), (FORMAT, GOLDEN.0, GOLDEN.1));
     }
 
     const GOLDEN: (usize, u64) = (40_688, 4_057_379_554_499_780_450);
 
     #[test]
-    fn cut_or_flipped_image_is_refused() {
-        let whole = image(&state());
+    fn cut_or_flipped_snapshot_is_rejected() {
+        let whole = encode(&state());
         for at in (0..whole.len()).step_by(7).chain(whole.len() - 600..whole.len()) {
             assert!(read_snapshot(&whole[..at]).is_err(), "cut at {at}");
             let mut flipped = whole.clone();
@@ -488,10 +486,10 @@ mod tests {
     #[test]
     fn copy_does_not_change_under_later_writes() {
         let mut state = state();
-        let (copy, before) = (state.clone(), image(&state));
+        let (copy, before) = (state.clone(), encode(&state));
         let later = Command::Put { key: b"large", value: b"2" }.encode().unwrap();
         state.apply_one(&later).unwrap();
-        assert_eq!(image(&copy), before);
-        assert_ne!(image(&state), before);
+        assert_eq!(encode(&copy), before);
+        assert_ne!(encode(&state), before);
     }
 }

@@ -1,4 +1,4 @@
-//! The replicated state, and how a command changes it.
+//! The replicated state, and its primitive changes.
 //!
 //! It reads no system clock, randomness, I/O or local setting. Time comes from the log, in
 //! [`Command::Clock`]. So all members that apply the same log have the same state.
@@ -6,26 +6,23 @@
 use std::mem;
 use std::sync::Arc;
 
-use xxhash_rust::xxh3::xxh3_64_with_seed;
-
 use super::deadlines::Ends;
 use super::history::{Before, Change, Chunk, History};
 use super::leases::{Lease, Leases};
-use super::outcomes::{Lookup, Outcomes};
 use super::result::{ApplyError, CommandResult, Done};
 use super::revision_times::RevisionTimes;
+use super::stored_results::{Lookup, StoredResults};
 use super::tree::Tree;
-use super::txn::Draft;
 use super::value::{KeyValue, Revisions, Value, hash};
-use crate::command::{self, Command, DecodeError, KeyRange};
-use raftkv_log::state_machine::Entry;
+use crate::command;
 
 /// The history keeps at least this much, however old it is.
 pub const HISTORY_BYTES_MIN: u64 = 32 << 20;
 /// It also keeps at least the size of the live data, divided by this.
 const HISTORY_DIVISOR: u64 = 8;
 
-/// A larger chunk of the history takes long to drop. The next write drops it, on a copy of the state.
+/// A larger chunk of the history takes long to drop. The next write drops it, on a copy of the
+/// state.
 pub(super) const DROPPED_CHANGES_MAX: usize = 10_000;
 
 /// Memory for each key besides its name and its value.
@@ -33,11 +30,7 @@ const KEY_OVERHEAD_BYTES: u64 = 64;
 /// Memory for each lease.
 const LEASE_BYTES: u64 = 128;
 
-/// A clock reading stops expiring leases once it has deleted this many keys, or ended this many
-/// leases without keys. The next reading ends the others. Meanwhile, other writes wait.
-const EXPIRED_KEYS_MAX: u64 = 5000;
-
-/// Bytes of a key in an image, besides its name and its value.
+/// Bytes per key in a snapshot, besides its name and its value.
 const KEY_SNAPSHOT_BYTES: u64 = 40;
 
 /// All replicated data. A clone is cheap, however many keys there are.
@@ -49,10 +42,10 @@ pub struct State {
     pub(super) deleted: Tree<u64>,
     pub(super) history: History,
     pub(super) leases: Leases,
-    pub(super) outcomes: Outcomes,
+    pub(super) stored_results: StoredResults,
     pub(super) revision: u64,
-    /// The oldest revision that can be read. It rises when a client compacts the history, and when the
-    /// state drops old changes.
+    /// The oldest revision that can be read. It rises when a client compacts the history, and when
+    /// the state drops old changes.
     pub(super) compacted: u64,
     /// The lowest revision that a client may still compact to.
     pub(super) next_compaction: u64,
@@ -76,7 +69,7 @@ impl State {
             deleted: Tree::default(),
             history: History::default(),
             leases: Leases::default(),
-            outcomes: Outcomes::default(),
+            stored_results: StoredResults::default(),
             revision: 1,
             compacted: 1,
             next_compaction: 0,
@@ -90,78 +83,8 @@ impl State {
         }
     }
 
-    /// Applies the commands of the next entry, and passes the answer to each to `tell`.
-    ///
-    /// An error means that this version does not know a command. Then nothing of the entry is
-    /// applied, and the member must stop.
-    pub fn apply(&mut self, entry: &Entry<'_>, mut tell: impl FnMut(CommandResult)) -> Result<(), DecodeError> {
-        let commands = entry.commands().map(Command::decode).collect::<Result<Vec<_>, _>>()?;
-        // Loads the keys of all writes into the CPU cache at the same time.
-        if commands.len() > 1 || matches!(commands[..], [Command::Batch(_)]) {
-            self.keys.prefetch(commands.iter().flat_map(Command::put_keys), Value::touch);
-        }
-        self.advance(entry);
-        if !commands.is_empty() {
-            self.shorten_history(usize::MAX);
-        }
-        for command in commands {
-            tell(self.run(entry, command));
-        }
-        self.shorten_history(DROPPED_CHANGES_MAX);
-        Ok(())
-    }
-
-    fn advance(&mut self, entry: &Entry<'_>) {
-        let Entry { index, term, writes, .. } = *entry;
-        assert_eq!(index, self.applied + 1, "entries are applied in order and without a gap");
-        self.applied = index;
-        let seed = xxh3_64_with_seed(writes.request_ids(), self.log_hash.rotate_left(1) ^ term);
-        self.log_hash = xxh3_64_with_seed(writes.commands(), seed);
-    }
-
-    fn run(&mut self, entry: &Entry<'_>, command: Command<'_>) -> CommandResult {
-        let Entry { index, term, .. } = *entry;
-        let result = match command {
-            Command::Put { key, value } => {
-                self.put(key, value);
-                Ok(Done::Put)
-            }
-            Command::Txn(blocks) => self.transact(index, &blocks, None),
-            Command::Compact { revision } => self.compact(revision),
-            Command::Grant { lease, ttl_millis } => self.grant(index, lease, ttl_millis),
-            Command::Revoke { lease } => match self.leases.get(lease) {
-                Some(_) => {
-                    self.end_lease(lease);
-                    Ok(Done::Revoked)
-                }
-                None => Err(ApplyError::LeaseNotFound(lease)),
-            },
-            Command::Renew { leases } => {
-                Ok(Done::Renewed(leases.into_iter().map(|lease| self.leases.renew(lease, index)).collect()))
-            }
-            Command::Clock { term: proposed_in, applied, now_millis } => {
-                // A deposed leader's reading says nothing: its successor has its own clock.
-                if proposed_in == term {
-                    self.set_clock(applied, now_millis);
-                }
-                Ok(Done::ClockRead)
-            }
-            // A repeated command gets the revision of its first answer, too.
-            Command::Once { id, command } => return self.run_once(entry, id, command),
-            Command::Batch(commands) => {
-                let decode = |command| Command::decode(command).expect("decoding the outer command has checked it");
-                Ok(Done::Batch(commands.into_iter().map(|command| self.run(entry, decode(command))).collect()))
-            }
-            Command::Settings { history_bytes_max } => {
-                self.history_bytes_max = history_bytes_max;
-                Ok(Done::SettingsChanged)
-            }
-        };
-        CommandResult { revision: self.revision, result }
-    }
-
-    /// Sets a key. This is what a transaction with one `Put` does, without its detours.
-    fn put(&mut self, key: &[u8], value: &[u8]) {
+    /// Sets a key. This is the fast path for a transaction with a single `Put`.
+    pub(super) fn put(&mut self, key: &[u8], value: &[u8]) {
         self.revision += 1;
         let revision = self.revision;
         let lease = match self.keys.get_mut(key) {
@@ -193,7 +116,7 @@ impl State {
         }
     }
 
-    /// Records a change that was made in `keys` at the present revision.
+    /// Records a change that was made in `keys` at the current revision.
     pub(super) fn record(&mut self, key: &[u8], before: Option<&Value>, after: Option<&Value>) {
         let size_bytes = |value: &[u8]| (key.len() + value.len()) as u64;
         let (mut old_lease, mut new_lease) = (0, 0);
@@ -226,7 +149,7 @@ impl State {
         }
     }
 
-    fn compact(&mut self, revision: u64) -> Result<Done, ApplyError> {
+    pub(super) fn compact(&mut self, revision: u64) -> Result<Done, ApplyError> {
         if revision > self.revision {
             return Err(ApplyError::FutureRevision { revision, newest: self.revision });
         }
@@ -234,7 +157,7 @@ impl State {
             return Err(ApplyError::Compacted { revision, oldest: self.compacted });
         }
         self.next_compaction = revision + 1;
-        // The state may have dropped more by itself.
+        // Automatic compaction may already be further ahead.
         if revision >= self.compacted {
             self.compacted = revision;
             let mut dropped = Vec::new();
@@ -253,7 +176,7 @@ impl State {
         is_long && self.history.chunks().len() > 1
     }
 
-    /// Returns whether the history must drop changes at this time of the clock: they are old, or
+    /// Returns whether the history must drop changes at this time: they have expired, or
     /// the history exceeds its limit.
     pub(super) fn must_drop_changes(&self, now_millis: u64) -> bool {
         let expired = |chunk: &Chunk| chunk.last() < self.revision_times.expired(now_millis);
@@ -294,7 +217,7 @@ impl State {
         }
     }
 
-    fn grant(&mut self, index: u64, lease: u64, ttl_millis: u64) -> Result<Done, ApplyError> {
+    pub(super) fn grant(&mut self, index: u64, lease: u64, ttl_millis: u64) -> Result<Done, ApplyError> {
         let lease = match lease {
             0 => self.leases.choose_id(),
             id if self.leases.get(id).is_some() => return Err(ApplyError::LeaseExists(id)),
@@ -304,61 +227,13 @@ impl State {
         Ok(Done::Granted { lease, ttl_millis })
     }
 
-    /// Removes a lease and its keys, in one revision. Returns the number of keys.
-    fn end_lease(&mut self, lease: u64) -> u64 {
-        let keys: Vec<Vec<u8>> = self.leases.keys(lease).map(<[u8]>::to_vec).collect();
-        let mut draft = Draft::new(self, 0);
-        for key in &keys {
-            draft.delete(&KeyRange::One(key.into()));
-        }
-        draft.commit();
-        // The lease of a single key ends with the key.
-        if self.leases.get(lease).is_some() {
-            self.leases.remove(lease);
-        }
-        keys.len() as u64
-    }
-
-    fn set_clock(&mut self, applied: u64, now_millis: u64) {
-        self.clock_millis = self.clock_millis.max(now_millis);
-        self.revision_times.note(self.clock_millis, self.revision);
-        self.outcomes.on_clock(applied, self.clock_millis);
-        self.leases.on_clock(applied, self.clock_millis);
-        let mut keys = 0;
-        while let Some(lease) = self.leases.due(self.clock_millis).filter(|_| keys < EXPIRED_KEYS_MAX) {
-            // A lease without keys takes time, too.
-            keys += self.end_lease(lease).max(1);
-        }
-    }
-
-    fn run_once(&mut self, entry: &Entry<'_>, id: &[u8], command: &[u8]) -> CommandResult {
-        if let Some(answer) = self.stored_result(id, command) {
-            return answer;
-        }
-        if self.outcomes.is_full() {
-            return CommandResult { revision: self.revision, result: Err(ApplyError::TooManyResults) };
-        }
-        let answer = match Command::decode(command).expect("decoding the outer command has checked it") {
-            Command::Txn(blocks) => {
-                let result = self.transact(entry.index, &blocks, Some(id));
-                CommandResult { revision: self.revision, result }
-            }
-            // The answers to all others are small.
-            other => self.run(entry, other),
-        };
-        if !matches!(answer.result, Err(ApplyError::TooManyLargeResults)) {
-            self.outcomes.keep(id, command, command::to_bytes(&answer), entry.index);
-        }
-        answer
-    }
-
-    /// Continues as the state of a new store.
+    /// Prepares the state for a new cluster.
     ///
-    /// Clients of the old store may have seen later revisions. So the present one rises by more
-    /// than the old store can have had, and all earlier ones count as compacted. Then no client
-    /// takes an old answer for a new one, and watchers hear that they have missed something.
+    /// Clients of the old cluster may have seen later revisions. So the revision jumps past any
+    /// that the old cluster can have reached, and all earlier ones count as compacted. Clients then
+    /// cannot mistake an old result for a new one, and watchers learn that they missed events.
     ///
-    /// Clients may also hold later leases. `random` gives the new leases other IDs than those.
+    /// Clients may also hold later leases. `random` keeps new lease IDs from colliding with those.
     pub fn begin_new_cluster(&mut self, skipped_revisions: u64, random: u64) {
         // The upper half of the numbers is left for counting.
         self.leases.chosen = random >> 1;
@@ -373,7 +248,7 @@ impl State {
         self.keys.iter().map(|(key, value)| (&key[..], value.read()))
     }
 
-    /// Returns about how long an image of the state is.
+    /// Returns the approximate size of a snapshot.
     pub fn snapshot_bytes(&self) -> u64 {
         self.live_bytes + self.keys.len() as u64 * KEY_SNAPSHOT_BYTES + self.history.bytes()
     }
@@ -387,17 +262,17 @@ impl State {
         self.keys.get(key).is_some() || self.deleted.get(key).is_some()
     }
 
-    /// Returns the key at this place in the order. That takes time for each key before it.
-    pub fn key_at(&self, place: usize) -> Option<&[u8]> {
-        self.keys.iter().nth(place).map(|(key, _)| &key[..])
+    /// Returns the key at this position in key order, in linear time.
+    pub fn key_at(&self, position: usize) -> Option<&[u8]> {
+        self.keys.iter().nth(position).map(|(key, _)| &key[..])
     }
 
     pub fn len(&self) -> usize {
         self.keys.len()
     }
 
-    /// Returns about how much memory all keys, values and leases take, with the part of the history
-    /// that compaction can free.
+    /// Returns the approximate memory usage of all keys, values and leases, plus the history that
+    /// compaction can free.
     pub fn size_bytes(&self) -> u64 {
         let live_bytes = self.live_bytes + self.keys.len() as u64 * KEY_OVERHEAD_BYTES;
         let history_bytes = self.history.bytes().saturating_sub(self.history_bytes_min());
@@ -409,13 +284,14 @@ impl State {
         HISTORY_BYTES_MIN.max(self.live_bytes / HISTORY_DIVISOR)
     }
 
-    /// Returns whether the limit of the history has dropped changes of the last 10 minutes.
+    /// Returns whether the history limit has dropped changes of the last 10 minutes.
     pub fn has_short_history(&self) -> bool {
         let is_compacted = self.compacted < self.next_compaction;
         !is_compacted && self.compacted > self.revision_times.expired(self.clock_millis).max(1)
     }
 
-    /// Returns whether the history needs this limit, and has another one.
+    /// Returns whether the history is long enough to need a limit, and its limit differs from this
+    /// one.
     pub fn lacks_history_limit(&self, bytes_max: u64) -> bool {
         self.history_bytes_max != bytes_max && self.has_long_history()
     }
@@ -446,31 +322,32 @@ impl State {
         self.clock_millis
     }
 
-    /// Returns the answer to the first write with this `Idempotency-Key`, or `None` if there was
-    /// none. If that write had another command, the answer is [`ApplyError::OtherCommand`].
+    /// Returns the result of the first write with this `Idempotency-Key`, if any. If that write had
+    /// another command, the result is [`ApplyError::OtherCommand`].
     pub fn stored_result(&self, id: &[u8], command: &[u8]) -> Option<CommandResult> {
-        match self.outcomes.look_up(id, command) {
+        match self.stored_results.look_up(id, command) {
             Lookup::New => None,
-            Lookup::Duplicate(answer) => Some(command::from_bytes(&answer).expect("the answer was encoded here")),
+            Lookup::Duplicate(result) => Some(command::from_bytes(&result).expect("the result was encoded here")),
             Lookup::OtherCommand => {
                 Some(CommandResult { revision: self.revision, result: Err(ApplyError::OtherCommand) })
             }
         }
     }
 
-    /// Returns whether something waits for a clock reading at this time.
+    /// Returns whether a timestamp would start or expire anything at this time.
     pub fn needs_clock(&self, now_millis: u64) -> bool {
-        [self.leases.deadlines(), self.outcomes.deadlines()]
+        [self.leases.deadlines(), self.stored_results.deadlines()]
             .iter()
             .any(|deadlines| deadlines.are_waiting() || deadlines.first().is_some_and(|first| first <= now_millis))
     }
 
-    /// Returns whether anything depends on the clock: a lease, an answer, or the age of a change.
+    /// Returns whether anything depends on the clock: a lease, a stored result, or the age of a
+    /// change.
     pub fn uses_clock(&self) -> bool {
         // A short history drops nothing soon. So a small store that is idle writes nothing.
         let has_new_changes =
             self.revision_times.newest() < self.revision && self.history.bytes() > HISTORY_BYTES_MIN / 2;
-        !self.leases.is_empty() || !self.outcomes.is_empty() || has_new_changes || self.has_long_history()
+        !self.leases.is_empty() || !self.stored_results.is_empty() || has_new_changes || self.has_long_history()
     }
 
     /// Returns the index of the last entry applied.
@@ -486,16 +363,6 @@ impl State {
     /// Returns a hash of all entries applied, in order.
     pub fn log_hash(&self) -> u64 {
         self.log_hash
-    }
-
-    /// Applies an entry with one write.
-    #[cfg(any(test, feature = "testing"))]
-    pub(super) fn apply_one(&mut self, command: &bytes::Bytes) -> Result<CommandResult, DecodeError> {
-        let request = raftkv_log::channel::RequestId { node: 1, boot: 1, counter: self.applied };
-        let writes = raftkv_log::channel::Writes::one(request, command.clone());
-        let mut told = None;
-        self.apply(&Entry::new(self.applied + 1, 1, &writes), |answer| told = Some(answer))?;
-        Ok(told.expect("each command has an answer"))
     }
 }
 

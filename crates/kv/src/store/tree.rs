@@ -1,9 +1,9 @@
-//! A sorted map: a B+ tree whose copies share their nodes until one of them is changed. So a copy is
-//! cheap, and a later write copies only the nodes on its path.
+//! A sorted map: a copy-on-write B+ tree. A clone is cheap, and a later write copies only the nodes
+//! on its path.
 //!
-//! In a large map, a search mostly waits for memory: for one node, then for the next. Reads that do
-//! not depend on each other wait at the same time. So [`Tree::get`] reads all lines of a node before
-//! it searches it, and [`Tree::prefetch`] descends for all writes of an entry together.
+//! In a large map, a search mostly waits for cache misses, one node after another. Independent
+//! loads can overlap. So [`Tree::get`] touches all cache lines of a node before searching it, and
+//! [`Tree::prefetch`] descends for all writes of an entry together.
 
 use std::hint::black_box;
 
@@ -28,8 +28,8 @@ pub struct Tree<V> {
 #[derive(Debug)]
 enum Node<V> {
     Leaf(Arc<Slots<V, LEAF_SLOTS>>),
-    /// Each child with its separator. Keys in the child are not less, and keys in earlier children
-    /// are. The first separator is empty.
+    /// Each child with its separator: a lower bound for its keys that is above all keys in earlier
+    /// children. The first separator is empty.
     Inner(Arc<Slots<Node<V>, INNER_SLOTS>>),
 }
 
@@ -108,19 +108,19 @@ impl<V> Tree<V> {
     /// Loads everything that [`Tree::get_mut`] will read for these keys into the caches. `touch`
     /// reads the memory of a value.
     pub fn prefetch<'k>(&self, keys: impl Iterator<Item = &'k [u8]>, touch: impl Fn(&V)) {
-        let mut places: Vec<_> = keys.map(|key| (key, &self.root)).collect();
-        while let Some((_, Node::Inner(_))) = places.first() {
-            for (key, node) in &mut places {
+        let mut cursors: Vec<_> = keys.map(|key| (key, &self.root)).collect();
+        while let Some((_, Node::Inner(_))) = cursors.first() {
+            for (key, node) in &mut cursors {
                 if let Node::Inner(inner) = node {
                     *node = &inner[child(inner, key)].1;
                 }
             }
-            // Read one line of each node first. With few instructions between these reads, the
-            // processor waits for all of them at once.
-            black_box(places.iter().fold(0, |sum, (_, node)| sum ^ node.len()));
-            places.iter().for_each(|(_, node)| node.touch());
+            // Touch one cache line of each node first. With few instructions between the loads,
+            // their misses overlap.
+            black_box(cursors.iter().fold(0, |sum, (_, node)| sum ^ node.len()));
+            cursors.iter().for_each(|(_, node)| node.touch());
         }
-        let values: Vec<_> = places.into_iter().filter_map(|(key, node)| node.value(key)).collect();
+        let values: Vec<_> = cursors.into_iter().filter_map(|(key, node)| node.value(key)).collect();
         values.into_iter().for_each(touch);
     }
 }
@@ -143,7 +143,7 @@ impl<V: Clone> Tree<V> {
         }
     }
 
-    /// Adds a key that is not there.
+    /// Inserts a key, which must not be present.
     pub fn insert(&mut self, key: Key, value: V) {
         if let Some(upper) = self.root.insert(key, value, true) {
             let lower = std::mem::replace(&mut self.root, Node::Leaf(Arc::new(ArrayVec::new())));
@@ -162,8 +162,8 @@ impl<V: Clone> Tree<V> {
         Some(value)
     }
 
-    /// Removes the keys from `start` on that `reach` accepts, and returns them in order. After a key
-    /// that `reach` refuses, it must refuse all.
+    /// Removes the keys from `start` on that `reach` accepts, and returns them in order. After a
+    /// key that `reach` rejects, it must reject all.
     pub fn remove_range(&mut self, start: &[u8], reach: impl Fn(&[u8]) -> bool) -> Vec<(Key, V)> {
         let mut removed = Vec::new();
         if self.range(start).next().is_some_and(|(key, _)| reach(key)) {
@@ -216,8 +216,8 @@ impl<V> Node<V> {
 }
 
 impl<V: Clone> Node<V> {
-    /// Inserts a key. If the node was full, returns its upper part for the parent. `is_last` says that
-    /// no key of the tree comes after this node.
+    /// Inserts a key. If the node was full, returns its upper part for the parent. `is_last` says
+    /// that no key of the tree comes after this node.
     fn insert(&mut self, key: Key, value: V, is_last: bool) -> Option<(Key, Self)> {
         match self {
             Node::Leaf(leaf) => {
@@ -294,7 +294,7 @@ impl<V: Clone> Node<V> {
     }
 }
 
-/// Returns the place of the key, or an error with the place where it belongs.
+/// Returns the index of the key, or an error with its insertion point.
 fn find<V>(leaf: &[(Key, V)], key: &[u8]) -> Result<usize, usize> {
     leaf.binary_search_by(|(other, _)| other[..].cmp(key))
 }
@@ -304,7 +304,7 @@ fn child<T>(inner: &[(Key, T)], key: &[u8]) -> usize {
     inner.partition_point(|(separator, _)| separator[..] <= *key) - 1
 }
 
-/// Reads each line of memory, so that a search finds the slots in the cache.
+/// Touches each cache line, so that a search finds the slots in the cache.
 fn touch<T>(slots: &[(Key, T)]) {
     let slots_a_line = (CACHE_LINE_BYTES / size_of::<(Key, T)>()).max(1);
     black_box(slots.iter().step_by(slots_a_line).fold(0, |sum, (key, _)| sum ^ key.len()));
@@ -313,7 +313,7 @@ fn touch<T>(slots: &[(Key, T)]) {
 /// Adds a slot. A full node is split, and its upper part is returned.
 ///
 /// The upper part is half of the node. If keys are written in order, the node stays full instead,
-/// because no further key will belong into it.
+/// because it will receive no further keys.
 fn insert_or_split<T, const N: usize>(
     slots: &mut Slots<T, N>,
     i: usize,

@@ -1,9 +1,9 @@
 //! The value of a key in the map of the state: one pointer to an allocation with its revisions and
 //! its bytes.
 //!
-//! While a snapshot is written, writes copy the nodes of the map. So a node holds only pointers. A new
-//! value of about the same size overwrites the old one in place, unless a copy shares it. That is
-//! faster than to free and allocate memory, which is rarely in a cache.
+//! While a snapshot is written, writes copy the nodes of the map. So a node holds only pointers. A
+//! new value of about the same size overwrites the old one in place, unless a copy shares it. That
+//! is faster than freeing and allocating memory, which is rarely cached.
 
 use std::hint::black_box;
 
@@ -16,11 +16,11 @@ use xxhash_rust::xxh3::{Xxh3, xxh3_64};
 /// Readers get a copy of a value up to this size, and share larger ones.
 pub(super) const SMALL_BYTES_MAX: usize = 4 << 10;
 
-/// Allocators give memory in steps of this size, and a small value uses the whole last step. So it
+/// Allocators round sizes up to a multiple of this, and a small value keeps the padding. So it
 /// can grow a little in place.
 const ALLOCATION_STEP_BYTES: usize = 16;
 
-/// Bytes that a processor fetches from memory at once.
+/// The size of a CPU cache line.
 pub(super) const CACHE_LINE_BYTES: usize = 64;
 
 /// Parts up to this size together are joined on the stack.
@@ -29,8 +29,8 @@ const VARINT_BYTES_MAX: usize = 10;
 /// Steps of an allocation that may hold revisions.
 const HEAD_STEPS: usize = (1 + 4 * VARINT_BYTES_MAX).div_ceil(ALLOCATION_STEP_BYTES);
 
-/// When a key was written, and its lease. The store's revision starts at 1, as in etcd, and rises
-/// with each change.
+/// When a key was written, and its lease. The store's revision starts at 1, as in etcd, and
+/// increases with each change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Revisions {
     pub create: u64,
@@ -73,11 +73,11 @@ impl Value {
         let numbers = Numbers::new(revisions);
         let (start, padding) = (1 + numbers.len, padding(numbers.len + value.len()));
         let mut head = [[0; ALLOCATION_STEP_BYTES]; HEAD_STEPS];
-        let (own, room) = head.as_flattened_mut().split_at_mut(start);
+        let (own, space) = head.as_flattened_mut().split_at_mut(start);
         own[0] = padding as u8;
         own[1..].copy_from_slice(numbers.bytes());
-        let first = value.len().min(room.len());
-        room[..first].copy_from_slice(&value[..first]);
+        let first = value.len().min(space.len());
+        space[..first].copy_from_slice(&value[..first]);
         // The value is copied once, without a buffer in between.
         let step = |nth: usize| {
             if nth < HEAD_STEPS {
@@ -101,7 +101,8 @@ impl Value {
         }
     }
 
-    /// Writes a value over this one. Returns false if it needs other room, or if a copy shares it.
+    /// Overwrites this value in place. Returns false if the allocation has the wrong size or is
+    /// shared.
     fn overwrite(&mut self, value: &[u8], revisions: Revisions) -> bool {
         let numbers = Numbers::new(revisions);
         let padding = padding(numbers.len + value.len());
@@ -129,7 +130,7 @@ impl Value {
         unpack(self.packed())
     }
 
-    /// Reads a little of each line of memory that it lies in.
+    /// Touches each of the value's cache lines.
     pub(super) fn touch(&self) {
         let packed = self.0.slice.as_flattened();
         let lines = packed[..packed.len().min(SMALL_BYTES_MAX)].iter().step_by(CACHE_LINE_BYTES);
@@ -138,7 +139,7 @@ impl Value {
 
     /// Returns the value for a reader.
     ///
-    /// A small one is copied: counting its readers would write to memory that is only read.
+    /// A small value is copied, because reference counting would dirty its cache line.
     pub fn read(&self) -> KeyValue {
         let (revisions, value) = self.parts();
         let value = if value.len() <= SMALL_BYTES_MAX {
@@ -214,8 +215,8 @@ pub(super) fn take_number(bytes: &mut &[u8]) -> Option<u64> {
     Some(number)
 }
 
-/// Returns the part of a key in the content hash. The parts are added up, so their order does not
-/// matter, and a write costs the hash of one key.
+/// Returns a key's contribution to the content hash. Contributions are summed, so their order does
+/// not matter, and a write hashes only one key.
 pub(super) fn hash(key: &[u8], value: &[u8], revisions: Revisions) -> u64 {
     let len = (key.len() as u64).to_le_bytes();
     let Revisions { create, modify, version, lease } = revisions;
@@ -227,12 +228,12 @@ pub(super) fn hash(key: &[u8], value: &[u8], revisions: Revisions) -> u64 {
         parts.iter().for_each(|part| hasher.update(part));
         return hasher.digest();
     }
-    // For short parts, a hasher that is fed piece by piece costs more than all the rest.
+    // For short inputs, a streaming hasher would dominate the cost.
     let mut whole = [0; STACK_BYTES_MAX];
     let mut rest = &mut whole[..];
     for part in parts {
-        let (room, left) = rest.split_at_mut(part.len());
-        room.copy_from_slice(part);
+        let (space, left) = rest.split_at_mut(part.len());
+        space.copy_from_slice(part);
         rest = left;
     }
     xxh3_64(&whole[..size_bytes])
@@ -246,7 +247,7 @@ mod tests {
 
     /// Snapshots contain the hash, so it must never change.
     #[test]
-    fn hash_does_not_depend_on_pieces() {
+    fn hash_does_not_depend_on_chunking() {
         for len in (0..20).chain(STACK_BYTES_MAX - 50..STACK_BYTES_MAX + 5) {
             let value = vec![7; len];
             let mut hasher = Xxh3::new();
@@ -284,20 +285,20 @@ mod tests {
         };
         let lens = [0, 1, 100, SMALL_BYTES_MAX];
         for (before, after) in lens.into_iter().flat_map(|before| lens.map(|after| (before, after))) {
-            // The first number takes as much room as the one before, the second a byte more.
+            // The first number takes as much space as the one before, the second a byte more.
             for modify in [3, 300] {
-                let ((mut entry, ..), (anew, value, revisions)) = (made(before, 2), made(after, modify));
+                let ((mut entry, ..), (fresh, value, revisions)) = (made(before, 2), made(after, modify));
                 let copy = entry.clone();
                 entry.replace(&value, revisions);
-                assert_eq!((&entry, copy), (&anew, made(before, 2).0), "{before} to {after} bytes, copied");
+                assert_eq!((&entry, copy), (&fresh, made(before, 2).0), "{before} to {after} bytes, copied");
                 let mut entry = made(before, 2).0;
                 entry.replace(&value, revisions);
-                assert_eq!(entry, anew, "{before} to {after} bytes");
+                assert_eq!(entry, fresh, "{before} to {after} bytes");
             }
         }
-        let ((mut entry, ..), (anew, value, revisions)) = (made(100, 2), made(102, 300));
-        let place = entry.0.slice.as_ptr();
+        let ((mut entry, ..), (fresh, value, revisions)) = (made(100, 2), made(102, 300));
+        let address = entry.0.slice.as_ptr();
         entry.replace(&value, revisions);
-        assert_eq!((entry.0.slice.as_ptr(), entry), (place, anew), "a value without copies stays in place");
+        assert_eq!((entry.0.slice.as_ptr(), entry), (address, fresh), "a value without copies stays in place");
     }
 }

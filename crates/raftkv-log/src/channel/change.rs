@@ -1,4 +1,4 @@
-//! Changes of the membership and of the leader, and why one is not made.
+//! Membership changes and leadership transfers, and why they fail.
 
 use std::fmt;
 
@@ -8,7 +8,7 @@ use tokio::sync::oneshot;
 use super::Rejection;
 use crate::cluster::{Member, PeerUrl};
 
-/// A change of the membership, or of the leader.
+/// A membership change or a leadership transfer.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Change {
@@ -22,37 +22,38 @@ pub enum Change {
     Remove(u64),
     /// Makes a learner that has caught up a voter.
     Promote(u64),
-    /// Makes a voter the leader. The log has no record of it.
+    /// Transfers leadership to a voter. The log has no record of it.
     Lead(u64),
 }
 
-/// A member without an ID of its own choice.
+/// A request to add a member under an ID that the leader assigns.
 ///
-/// The leader gives it the lowest ID that no member has ever had. A data directory that asks again
-/// gets its first ID again.
+/// The leader picks the lowest ID that was never used. A retry from the same data directory gets
+/// the same ID.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JoinRequest {
     /// 0 until the leader has chosen it.
     pub id: u64,
+    /// The new member's peer URLs.
     pub urls: Vec<PeerUrl>,
-    /// It stays a learner until an operator promotes it.
+    /// Whether the member stays a learner until an operator promotes it.
     pub stays_learner: bool,
     /// The data directory. `None` if an operator adds the member before its first start.
     pub directory: Option<Directory>,
 }
 
-/// What a joining member says about itself, before it has an ID.
+/// Identifies a joining member before it has an ID.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Directory {
     /// Identifies the data directory.
     #[serde(rename = "nonce")]
     pub directory_id: u64,
-    /// The newest format of commands that the member can apply.
+    /// The newest command format that the member can apply.
     pub command_format: u32,
 }
 
 impl Change {
-    /// Returns the ID of the member that changes, or 0 for a newcomer without one.
+    /// Returns the ID of the affected member, or 0 if none is assigned yet.
     pub fn member(&self) -> u64 {
         match self {
             Change::Add(Member { id, .. })
@@ -76,7 +77,7 @@ impl fmt::Display for Change {
     }
 }
 
-/// Returns URLs for people.
+/// Formats URLs for a message.
 fn list(urls: &[PeerUrl]) -> String {
     urls.iter().map(ToString::to_string).collect::<Vec<_>>().join(" and ")
 }
@@ -93,27 +94,27 @@ pub enum ChangeFailure {
     /// The change does not fit the current membership.
     #[error("not applied: {0}")]
     Conflict(Conflict),
+    /// The cluster cannot accept the change now. It is safe to retry.
     #[error("not applied: {0}")]
     Rejected(Rejection),
+    /// The change may have been applied, or may be applied later.
     #[error("outcome unknown: the change was proposed but not seen committed in time, and may still be made")]
     Unknown,
 }
 
-/// Why a change does not fit the present members.
+/// Why a change conflicts with the current membership.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
+#[allow(missing_docs, reason = "the messages describe the variants")]
 pub enum Conflict {
     #[error("there is no member {0}")]
     NoMember(u64),
-    #[error("ID {0} was removed, and an ID is never used again: take a new one")]
+    #[error("ID {0} was removed, and an ID is never used again: choose a new one")]
     RemovedId(u64),
     #[error(
         "{url} is the address of member {id}; if that machine has lost its data directory, first remove the member"
     )]
     AddressInUse { url: PeerUrl, id: u64 },
-    #[error(
-        "{0}; first give each member a URL that all machines reach: restart it with --advertise-peer, for example \
-         http://10.0.0.1:9021"
-    )]
+    #[error("{0}; first give each member a URL that all machines reach")]
     Separated(String),
     #[error("member {0} is the last voter, and a cluster needs at least one")]
     LastVoter(u64),
@@ -123,9 +124,9 @@ pub enum Conflict {
     CannotLead(u64),
     #[error("member {0} lacks a part of the log; try again when it has caught up")]
     Behind(u64),
-    #[error("member {0} does not take over; check that it runs and has room on its disk")]
+    #[error("member {0} did not take over leadership; check that it is running and has free disk space")]
     DoesNotTakeOver(u64),
-    #[error("to {change} would leave no quorum, because {}", silence(silent))]
+    #[error("to {change} would leave no quorum, because {}", describe_unresponsive(silent))]
     NoQuorum { change: Box<Change>, silent: Vec<u64> },
     #[error(
         "the new member runs a version that is too old for the cluster: its newest command format is {newest}, and the \
@@ -134,12 +135,12 @@ pub enum Conflict {
     TooOld { newest: u32, used: u32 },
 }
 
-fn silence(silent: &[u64]) -> String {
+fn describe_unresponsive(silent: &[u64]) -> String {
     match silent {
-        [one] => format!("member {one} does not answer; start it first, or remove it instead"),
+        [one] => format!("member {one} does not respond; start it first, or remove it instead"),
         many => {
             let many: Vec<String> = many.iter().map(u64::to_string).collect();
-            format!("members {} do not answer; start them first, or remove them instead", many.join(" and "))
+            format!("members {} do not respond; start them first, or remove them instead", many.join(" and "))
         }
     }
 }

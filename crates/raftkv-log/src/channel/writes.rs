@@ -170,12 +170,12 @@ mod tests {
     #[test]
     fn entry_format_is_stable() {
         let [entry] = &Writes::pack(&[(request(3), Bytes::from_static(b"one"))])[..] else { panic!("one entry") };
-        let name = |counter: u8| [&[1, 0, 0, 0, 0, 0, 0, 0, 2, 0, 0, 0, 0, 0, 0, 0, counter][..], &[0; 7]].concat();
-        assert_eq!(entry.clone().into_entry(), (name(3).into(), Bytes::from_static(b"one")));
+        let id = |counter: u8| [&[1, 0, 0, 0, 0, 0, 0, 0, 2, 0, 0, 0, 0, 0, 0, 0, counter][..], &[0; 7]].concat();
+        assert_eq!(entry.clone().into_entry(), (id(3).into(), Bytes::from_static(b"one")));
         let two = [(request(3), Bytes::from_static(b"one")), (request(4), Bytes::from_static(b"more"))];
         let [entry] = &Writes::pack(&two)[..] else { panic!("one entry") };
-        let names = [name(3), vec![3, 0, 0, 0], name(4), vec![4, 0, 0, 0]].concat();
-        assert_eq!(entry.clone().into_entry(), (names.into(), Bytes::from_static(b"onemore")));
+        let ids = [id(3), vec![3, 0, 0, 0], id(4), vec![4, 0, 0, 0]].concat();
+        assert_eq!(entry.clone().into_entry(), (ids.into(), Bytes::from_static(b"onemore")));
     }
 
     #[test]

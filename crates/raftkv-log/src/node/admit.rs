@@ -1,4 +1,4 @@
-//! Checks each message of a peer before raft gets it.
+//! Validates each peer message before raft sees it.
 //!
 //! Raft trusts its input. An invalid message can make it panic, or corrupt its state silently.
 //! [`admit`] itself never panics.
@@ -13,14 +13,14 @@ use crate::cluster::BOOTSTRAP;
 
 /// How far a message's term may be ahead of this node's.
 ///
-/// This stops a damaged number from using up all terms. A member that missed more elections than
-/// this must be replaced.
-const TERM_LEAP_MAX: u64 = 1 << 20;
+/// This keeps a corrupt term from exhausting the term space. A member that missed more elections
+/// than this must be replaced.
+const TERM_JUMP_MAX: u64 = 1 << 20;
 
-/// Bytes of context in a heartbeat or a vote.
+/// Maximum context size of a heartbeat or vote.
 const CONTEXT_BYTES_MAX: usize = 64;
 
-/// Why raft does not get a message.
+/// Why a message is rejected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum AdmitError {
     /// The message is malformed or impossible. The text is a label for logs and metrics.
@@ -38,13 +38,13 @@ pub fn admit(message: &Message, core: &Core) -> Result<(), AdmitError> {
     if message.to != status.id {
         return reject("receiver");
     }
-    // Responses must come from members. Requests may come from others: a member that was away
-    // learns from them who has joined.
+    // Responses must come from members. Requests may come from unknown nodes, because that is how a
+    // lagging member learns about new ones.
     if message.from == status.id || message.from == 0 || (is_response(kind) && !core.is_member(message.from)) {
         return reject("sender");
     }
     // Only a read-index request carries no term.
-    if (message.term == 0) != (kind == MessageType::MsgReadIndex) || message.term > status.term + TERM_LEAP_MAX {
+    if (message.term == 0) != (kind == MessageType::MsgReadIndex) || message.term > status.term + TERM_JUMP_MAX {
         return reject("term");
     }
     if message.context.len() > CONTEXT_BYTES_MAX {
@@ -89,8 +89,9 @@ pub fn admit(message: &Message, core: &Core) -> Result<(), AdmitError> {
             if message.from != status.leader {
                 return reject("not the leader");
             }
-            // The only voter would win at once, and raft asserts that a new leader's log is
-            // durable. A leader hands over only to a member that has acknowledged its whole log.
+            // A sole voter would win immediately, and raft asserts that a new leader's log is
+            // durable. A leader only transfers leadership to a member that has acknowledged its
+            // whole log.
             if !core.log_is_durable() {
                 return reject("log not durable");
             }
@@ -127,7 +128,7 @@ fn is_response(kind: MessageType) -> bool {
     )
 }
 
-/// Checks that a snapshot includes this node and fits the committed entries.
+/// Checks that a snapshot includes this node and is consistent with the committed entries.
 fn check_snapshot(message: &Message, core: &Core) -> Result<(), AdmitError> {
     let status = core.status();
     let metadata = message.get_snapshot().get_metadata();
@@ -150,7 +151,7 @@ fn check_snapshot(message: &Message, core: &Core) -> Result<(), AdmitError> {
     let distinct = |ids: &[u64]| ids.iter().collect::<BTreeSet<_>>().len() == ids.len() && !ids.contains(&0);
     let (voters, learners) = (&members.voters, &members.learners);
     let is_valid = !voters.is_empty()
-        // This version makes no joint configurations.
+        // This version never uses joint consensus.
         && members.voters_outgoing.is_empty()
         && members.learners_next.is_empty()
         && !members.auto_leave
@@ -159,14 +160,14 @@ fn check_snapshot(message: &Message, core: &Core) -> Result<(), AdmitError> {
     if is_valid { Ok(()) } else { Err(AdmitError::Invalid("snapshot members")) }
 }
 
-/// Checks that entries have no gaps, that terms do not fall, and that committed entries stay.
+/// Checks that entries are contiguous, terms never decrease, and no committed entry is overwritten.
 fn check_append(message: &Message, core: &Core) -> Result<(), AdmitError> {
     let reject = |reason| Err(AdmitError::Invalid(reason));
     let status = core.status();
     if message.term == status.term && core.is_leader() {
         return reject("two leaders");
     }
-    // Every log starts after the founding snapshot. Raft uses term 0 for entries beyond the end of
+    // Every log starts after the bootstrap snapshot. Raft uses term 0 for entries beyond the end of
     // the log, so a previous entry with term 0 would match there.
     if message.index == 0 || message.log_term == 0 {
         return reject("previous entry");
@@ -180,8 +181,8 @@ fn check_append(message: &Message, core: &Core) -> Result<(), AdmitError> {
         if entry.term < term || entry.term > message.term {
             return reject("entry term");
         }
-        // Only the first entry of a term may be empty. Many empty entries would make a message that
-        // no frame can hold.
+        // Only the first entry of a term may be empty. Many empty entries could add up to a message
+        // that exceeds the frame size.
         if entry.term == term && entry.data.is_empty() && entry.context.is_empty() {
             return reject("empty entry");
         }
@@ -239,38 +240,41 @@ mod tests {
         message
     }
 
-    fn refused(message: Message) -> &'static str {
+    fn rejection(message: Message) -> &'static str {
         match admit(&message, &core()) {
             Err(AdmitError::Invalid(reason)) => reason,
             other => panic!("{other:?}"),
         }
     }
 
-    /// Without the check, each of these messages made raft panic, or stopped the node for good.
+    /// Without the check, each of these messages panics raft or stops the node permanently.
     #[test]
-    fn harmful_message_is_refused_with_reason() {
+    fn harmful_message_is_rejected_with_reason() {
         use MessageType::*;
-        assert_eq!(refused(message(MsgPropose)), "type");
-        assert_eq!(refused(Message { term: 0, ..message(MsgReadIndex) }), "read context");
-        assert_eq!(refused(Message { to: 2, ..message(MsgAppend) }), "receiver");
-        assert_eq!(refused(Message { from: 9, ..message(MsgAppendResponse) }), "sender");
-        assert_eq!(refused(Message { from: 1, ..message(MsgAppend) }), "sender");
-        assert_eq!(refused(Message { term: u64::MAX, ..message(MsgRequestVote) }), "term");
-        assert_eq!(refused(Message { index: u64::MAX, ..message(MsgAppendResponse) }), "number");
-        assert_eq!(refused(Message { reject_hint: u64::MAX, ..message(MsgAppendResponse) }), "number");
+        assert_eq!(rejection(message(MsgPropose)), "type");
+        assert_eq!(rejection(Message { term: 0, ..message(MsgReadIndex) }), "read context");
+        assert_eq!(rejection(Message { to: 2, ..message(MsgAppend) }), "receiver");
+        assert_eq!(rejection(Message { from: 9, ..message(MsgAppendResponse) }), "sender");
+        assert_eq!(rejection(Message { from: 1, ..message(MsgAppend) }), "sender");
+        assert_eq!(rejection(Message { term: u64::MAX, ..message(MsgRequestVote) }), "term");
+        assert_eq!(rejection(Message { index: u64::MAX, ..message(MsgAppendResponse) }), "number");
+        assert_eq!(rejection(Message { reject_hint: u64::MAX, ..message(MsgAppendResponse) }), "number");
         let gap = Entry { index: 9, term: 3, ..Entry::default() };
-        assert_eq!(refused(Message { index: 5, log_term: 2, entries: vec![gap].into(), ..message(MsgAppend) }), "gap");
+        assert_eq!(
+            rejection(Message { index: 5, log_term: 2, entries: vec![gap].into(), ..message(MsgAppend) }),
+            "gap"
+        );
         let conflict = Entry { index: 4, term: 3, ..Entry::default() };
         let append = Message { index: 3, log_term: 1, entries: vec![conflict].into(), ..message(MsgAppend) };
-        assert_eq!(refused(append), "committed entry");
+        assert_eq!(rejection(append), "committed entry");
         let mut snapshot = message(MsgSnapshot);
         let metadata = snapshot.mut_snapshot().mut_metadata();
         (metadata.index, metadata.term) = (4, 3);
         metadata.mut_conf_state().voters = vec![1, 2];
-        assert_eq!(refused(snapshot), "committed entry");
+        assert_eq!(rejection(snapshot), "committed entry");
     }
 
-    /// It may name 16 addresses with long host names.
+    /// A change may list 16 addresses with long host names.
     #[test]
     fn large_membership_change_is_accepted() {
         let data = vec![7; 8 << 10].into();
@@ -282,7 +286,7 @@ mod tests {
     /// Raft asserts that a new leader's log is durable. A node asks for votes only then, so an
     /// earlier vote is invalid.
     #[test]
-    fn vote_before_log_is_durable_is_refused() {
+    fn vote_before_log_is_durable_is_rejected() {
         let mut core = core();
         let entry = Entry { index: 6, term: 3, data: vec![1].into(), ..Entry::default() };
         let append = Message { index: 5, log_term: 2, entries: vec![entry].into(), ..message(MessageType::MsgAppend) };

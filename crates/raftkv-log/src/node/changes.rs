@@ -1,11 +1,10 @@
-//! Changes of the members on their way into the log.
+//! Tracks membership changes from request to commit.
 //!
-//! A client asks any member for a change. That member passes it to the leader, which judges it and
-//! proposes it, one change at a time. The client gets its answer when the change is committed and
-//! known here. The leader also proposes changes of its own: a learner that has caught up becomes a
-//! voter.
+//! A client may send a change to any member, which forwards it to the leader. The leader validates
+//! and proposes one change at a time. The client gets its response once its member learns of the
+//! commit. The leader also promotes learners automatically when they have caught up.
 //!
-//! A client that asks for another leader goes the same way, but the log has no record of it.
+//! A leadership transfer takes the same path, but leaves no log entry.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -18,52 +17,52 @@ use tracing::{debug, info};
 use super::core::Core;
 use super::decision::{Decision, addition, voters_after};
 use super::election::Election;
-use super::liveness_check::{LivenessCheck, Presence};
+use super::liveness_check::{Liveness, LivenessCheck};
 use super::logged_change::LoggedChange;
 use super::members::Members;
 use super::notice::Notice;
 use crate::blocking;
 use crate::channel::{self, Change, ChangeFailure, ChangeReply, Conflict, Rejection, RequestId};
 use crate::status::{Progress, ProgressState};
-use crate::transport::{Peers, ProposeError};
+use crate::transport::{ForwardError, Peers};
 
-/// Changes that may wait at one member.
+/// Maximum number of pending changes per member.
 const CHANGES_MAX: usize = 64;
 
-/// Changes that are remembered once made, so that a repeated request finds itself done.
-const MADE_MAX: usize = 256;
+/// Number of applied changes that are remembered to make retries idempotent.
+const APPLIED_MAX: usize = 256;
 
-/// Ticks until the leader is asked again for a change that it took and that was not committed.
+/// Ticks before a follower retries a change that the leader accepted but has not committed.
 const RETRY_TICKS: u64 = 10;
 
-/// Ticks in which a majority must answer before a change of the voters. The member that forwards the
-/// change must hear of a refusal before it asks again, or it could not tell what became of its request.
-const ANSWER_TICKS: u64 = RETRY_TICKS / 2;
+/// Liveness check timeout. The forwarding member must receive a rejection before it retries, or the
+/// outcome of its request would be unknown.
+const LIVENESS_TICKS: u64 = RETRY_TICKS / 2;
 
-/// Ticks with a leader after which a member tells it that it has moved, if it was not told itself.
+/// Ticks that a follower waits before it submits the leader's new URLs on the leader's behalf.
 const MOVE_TICKS: u64 = 50;
 
-/// Who waits for a change.
+/// The origin of a change request.
 enum Requester {
     /// A client of this member.
     Client(ChangeReply),
-    /// Another member. It waits for the commit itself and only asks whether the leader takes the
-    /// change.
+    /// Another member. It only needs to know whether the leader accepts the change, because it sees
+    /// the commit in its own log.
     Member(oneshot::Sender<Bytes>),
 }
 
-/// A change that waits to be made.
+/// A pending change.
 struct Waiting {
     logged: LoggedChange,
     requester: Requester,
-    /// The tick at which the requester gets an answer at the latest.
+    /// The tick at which the request times out.
     deadline: u64,
     /// Whether the change may be in some member's log.
     proposed: bool,
-    /// Requests to leaders that have no answer yet. Each may still bring the change into a log.
+    /// Forwarded requests in flight. Each may still add the change to a log.
     open_requests: u32,
-    /// The leader is not asked before this tick.
-    ask_from: u64,
+    /// The earliest tick for the next forwarding attempt.
+    retry_at: u64,
 }
 
 impl Waiting {
@@ -73,62 +72,64 @@ impl Waiting {
     }
 }
 
-/// The leader's answer to a member that forwards a change.
+/// The leader's response to a forwarded change.
 #[derive(Debug, Serialize, Deserialize)]
 enum LeaderResponse {
     /// The change is in the log.
-    Taken,
-    /// The membership is as the change wants it. Holds the ID of the member.
-    Made(u64),
+    #[serde(rename = "Taken")]
+    Accepted,
+    /// The change is already in effect. Holds the member ID.
+    #[serde(rename = "Made")]
+    Applied(u64),
     #[serde(rename = "Refused")]
     Rejected(ChangeFailure),
-    /// Another member may lead now.
+    /// The receiver is no longer the leader.
     NotLeader,
 }
 
-/// A forwarded change, and what came back.
-type Forwarded = (RequestId, Result<Bytes, ProposeError>);
+/// A forwarded change and the leader's response.
+type Forwarded = (RequestId, Result<Bytes, ForwardError>);
 
-/// A round in which a learner receives what was committed at its start.
+/// A catch-up round, in which a learner receives everything committed before the round began.
 ///
-/// Each round is shorter than the last, because fewer entries were written meanwhile. Once a round
-/// takes less than an election time-out, the learner is as good as level (Raft dissertation, 4.2.1).
+/// Each round is shorter than the last, because fewer entries were written in the meantime. Once a
+/// round takes less than an election timeout, the learner has caught up (Raft dissertation, 4.2.1).
 struct Round {
     target: u64,
     /// The tick at which it began.
     since: u64,
-    /// The learner is as good as level since the last round.
-    is_level: bool,
+    /// Whether the last round was short enough.
+    has_caught_up: bool,
 }
 
-/// All membership changes that wait at this member.
+/// The pending membership changes of this member.
 pub struct Changes {
     id: u64,
     boot: u64,
     last_counter: u64,
     waiting: VecDeque<Waiting>,
-    /// The requested change that this leader proposed and that is not applied yet.
+    /// The requested change that this leader has proposed but not applied yet.
     in_flight: Option<RequestId>,
-    /// The last changes that were made, with the member of each.
-    made: VecDeque<(RequestId, u64)>,
-    /// The round in which each learner catches up.
+    /// Recently applied changes, each with the affected member ID.
+    applied: VecDeque<(RequestId, u64)>,
+    /// The current catch-up round of each learner.
     rounds: BTreeMap<u64, Round>,
     pub liveness_check: LivenessCheck,
-    /// Ticks since this member knows a leader.
+    /// Consecutive ticks with a known leader.
     ticks_with_leader: u64,
     forwards: JoinSet<Forwarded>,
 }
 
 impl Changes {
-    /// `made` are the changes that the log told of at the start.
-    pub fn new(id: u64, boot: u64, made: VecDeque<(RequestId, u64)>) -> Self {
+    /// `applied` holds the changes that were replayed at startup.
+    pub fn new(id: u64, boot: u64, applied: VecDeque<(RequestId, u64)>) -> Self {
         Changes {
             id,
             boot,
             last_counter: 0,
             waiting: VecDeque::new(),
             in_flight: None,
-            made,
+            applied,
             rounds: BTreeMap::new(),
             liveness_check: LivenessCheck::default(),
             ticks_with_leader: 0,
@@ -136,7 +137,7 @@ impl Changes {
         }
     }
 
-    /// Accepts a change that a client of this member asks for.
+    /// Accepts a change from a local client.
     pub fn accept(&mut self, change: Change, reply: ChangeReply, deadline: u64) {
         let logged = LoggedChange { request: self.next_request(), change };
         self.wait(logged, Requester::Client(reply), deadline);
@@ -146,7 +147,7 @@ impl Changes {
     /// not stopping.
     pub fn accept_forwarded(&mut self, body: &[u8], reply: oneshot::Sender<Bytes>, leads: bool, deadline: u64) {
         let Ok(logged) = serde_json::from_slice(body) else {
-            let failure = ChangeFailure::Invalid("a change that cannot be read".to_owned());
+            let failure = ChangeFailure::Invalid("malformed membership change".to_owned());
             return respond(reply, &LeaderResponse::Rejected(failure));
         };
         if !leads {
@@ -164,7 +165,7 @@ impl Changes {
         if self.waiting.len() >= CHANGES_MAX {
             return requester.reject(ChangeFailure::Rejected(Rejection::Busy));
         }
-        self.waiting.push_back(Waiting { logged, requester, deadline, proposed: false, open_requests: 0, ask_from: 0 });
+        self.waiting.push_back(Waiting { logged, requester, deadline, proposed: false, open_requests: 0, retry_at: 0 });
     }
 
     /// Proposes waiting changes if this member leads, or forwards them to the leader.
@@ -182,27 +183,29 @@ impl Changes {
     }
 
     fn forward(&mut self, leader: u64, peers: &dyn Peers, now: u64) {
-        // Members asked this one because it led. They ask the next leader themselves.
-        while let Some(at) = self.waiting.iter().position(|waiting| matches!(waiting.requester, Requester::Member(_))) {
-            if let Some(Waiting { requester: Requester::Member(reply), .. }) = self.waiting.remove(at) {
+        // This member is no longer the leader. Forwarding members retry with the next one.
+        while let Some(index) =
+            self.waiting.iter().position(|waiting| matches!(waiting.requester, Requester::Member(_)))
+        {
+            if let Some(Waiting { requester: Requester::Member(reply), .. }) = self.waiting.remove(index) {
                 respond(reply, &LeaderResponse::NotLeader);
             }
         }
         for waiting in &mut self.waiting {
-            if leader == 0 || waiting.ask_from > now {
+            if leader == 0 || waiting.retry_at > now {
                 continue;
             }
-            waiting.ask_from = now + RETRY_TICKS;
+            waiting.retry_at = now + RETRY_TICKS;
             waiting.open_requests += 1;
             let request = waiting.logged.request;
-            let body = serde_json::to_vec(&waiting.logged).expect("a change is plain data");
-            let answer = peers.reconfigure(leader, body.into());
-            self.forwards.spawn(async move { (request, answer.await) });
+            let body = serde_json::to_vec(&waiting.logged).expect("a change is serializable");
+            let response = peers.reconfigure(leader, body.into());
+            self.forwards.spawn(async move { (request, response.await) });
         }
     }
 
-    /// Proposes a change if it may be made now. Returns it if it has to wait, here or for its
-    /// commit.
+    /// Proposes a change if possible. Returns it if it is still waiting to be proposed or
+    /// committed.
     fn propose_one(
         &mut self,
         mut waiting: Waiting,
@@ -212,33 +215,33 @@ impl Changes {
         now: u64,
     ) -> Option<Waiting> {
         let request = waiting.logged.request;
-        if let Some((_, member)) = self.made.iter().find(|(made, _)| *made == request) {
+        if let Some((_, member)) = self.applied.iter().find(|(applied, _)| *applied == request) {
             waiting.requester.confirm(*member);
             return None;
         }
         if self.in_flight == Some(request) {
-            return waiting.requester.taken().map(|requester| Waiting { requester, ..waiting });
+            return waiting.requester.acknowledge().map(|requester| Waiting { requester, ..waiting });
         }
-        let decision = members.judge(&waiting.logged, core.conf_state());
-        // An earlier attempt may be in a log. Then only the log or the deadline can tell.
+        let decision = members.validate(&waiting.logged, core.conf_state());
+        // An earlier attempt may be in a log, so only a commit or the deadline can resolve it.
         if waiting.is_in_doubt() && (self.in_flight.is_some() || decision.is_err()) {
             return Some(waiting);
         }
-        // Another change, or a change of leader, is under way.
+        // Another change or a leadership transfer is in progress.
         if self.in_flight.is_some() || !core.may_change() {
             return Some(waiting);
         }
         let decision = match (decision, &waiting.logged.change) {
             (Ok(Decision::Propose(_)), Change::Promote(id))
-                if !self.rounds.get(id).is_some_and(|round| round.is_level) =>
+                if !self.rounds.get(id).is_some_and(|round| round.has_caught_up) =>
             {
                 Err(Conflict::Behind(*id).into())
             }
             (decision @ Ok(Decision::LeadershipTransfer(_) | Decision::Propose(_)), _) => {
-                match presence(&mut self.liveness_check, &waiting.logged.change, core, now) {
-                    Presence::Majority => decision,
-                    Presence::Unknown => return Some(waiting),
-                    Presence::Silent(silent) => {
+                match check_liveness(&mut self.liveness_check, &waiting.logged.change, core, now) {
+                    Liveness::Majority => decision,
+                    Liveness::Unknown => return Some(waiting),
+                    Liveness::Silent(silent) => {
                         Err(Conflict::NoQuorum { change: Box::new(waiting.logged.change.clone()), silent }.into())
                     }
                 }
@@ -250,12 +253,12 @@ impl Changes {
                 waiting.requester.reject(failure);
                 None
             }
-            Ok(Decision::AlreadySo(member)) => {
+            Ok(Decision::AlreadyApplied(member)) => {
                 waiting.requester.confirm(member);
                 None
             }
             Ok(Decision::LeadershipTransfer(to)) => {
-                let begins = core.hand_over(|id| election.is_up(id, now) && to.is_none_or(|to| to == id));
+                let begins = core.transfer_leadership(|id| election.is_up(id, now) && to.is_none_or(|to| to == id));
                 if let Some(to) = to.filter(|_| !begins) {
                     waiting.requester.reject(Conflict::DoesNotTakeOver(to).into());
                     return None;
@@ -269,60 +272,60 @@ impl Changes {
                 info!(change = %waiting.logged.change, "membership change proposed");
                 self.in_flight = Some(request);
                 waiting.proposed = true;
-                waiting.requester.taken().map(|requester| Waiting { requester, ..waiting })
+                waiting.requester.acknowledge().map(|requester| Waiting { requester, ..waiting })
             }
         }
     }
 
-    /// Waits for the leader's answer to a forwarded change.
+    /// Waits for the leader's response to a forwarded change.
     pub async fn forwarded(&mut self) -> Option<Result<Forwarded, JoinError>> {
         self.forwards.join_next().await
     }
 
     pub fn on_forwarded(&mut self, done: Result<Forwarded, JoinError>, now: u64) {
-        let Some((request, answer)) = blocking::outcome(done) else { return };
+        let Some((request, response)) = blocking::outcome(done) else { return };
         let Some(mut waiting) = self.remove(request) else {
             return;
         };
         waiting.open_requests -= 1;
-        match answer.map(|body| serde_json::from_slice(&body)) {
-            Ok(Ok(LeaderResponse::Taken)) => waiting.proposed = true,
-            Ok(Ok(LeaderResponse::Made(member))) => return waiting.requester.confirm(member),
+        match response.map(|body| serde_json::from_slice(&body)) {
+            Ok(Ok(LeaderResponse::Accepted)) => waiting.proposed = true,
+            Ok(Ok(LeaderResponse::Applied(member))) => return waiting.requester.confirm(member),
             Ok(Ok(LeaderResponse::Rejected(failure))) if !waiting.is_in_doubt() => {
                 return waiting.requester.reject(failure);
             }
-            // It may collide with its own earlier attempt. Wait for the commit.
-            Ok(Ok(LeaderResponse::Rejected(failure))) => debug!(%failure, "a repeated change was refused"),
-            Ok(Ok(LeaderResponse::NotLeader)) => waiting.ask_from = now + 1,
-            Err(ProposeError::NotSent(why)) => {
+            // The retry may conflict with its own earlier attempt. Wait for the commit.
+            Ok(Ok(LeaderResponse::Rejected(failure))) => debug!(%failure, "retried membership change rejected"),
+            Ok(Ok(LeaderResponse::NotLeader)) => waiting.retry_at = now + 1,
+            Err(ForwardError::NotSent(why)) => {
                 debug!(why, "change not forwarded");
-                waiting.ask_from = now + 1;
+                waiting.retry_at = now + 1;
             }
-            Ok(Err(_)) | Err(ProposeError::Unknown(_)) => {
+            Ok(Err(_)) | Err(ForwardError::Unknown(_)) => {
                 waiting.proposed = true;
-                waiting.ask_from = now + 1;
+                waiting.retry_at = now + 1;
             }
         }
         self.waiting.push_back(waiting);
     }
 
-    /// A change is committed and applied: its requester gets the answer.
-    pub fn on_made(&mut self, made: &LoggedChange) {
-        remember(&mut self.made, made);
-        if self.in_flight == Some(made.request) {
+    /// Records an applied change and responds to its requester.
+    pub fn on_applied(&mut self, applied: &LoggedChange) {
+        remember(&mut self.applied, applied);
+        if self.in_flight == Some(applied.request) {
             self.in_flight = None;
         }
-        if let Some(waiting) = self.remove(made.request) {
-            waiting.requester.confirm(made.change.member());
+        if let Some(waiting) = self.remove(applied.request) {
+            waiting.requester.confirm(applied.change.member());
         }
     }
 
-    /// A committed change had no effect. So none is under way.
+    /// Records that a committed change had no effect, so the next one can be proposed.
     pub fn on_change_ignored(&mut self) {
         self.in_flight = None;
     }
 
-    /// This member was removed. Clients that asked for that get their answer.
+    /// Responds to the clients that requested this member's removal.
     pub fn on_own_removal(&mut self) {
         for Waiting { logged, requester, .. } in self.waiting.drain(..) {
             if logged.change == Change::Remove(self.id) {
@@ -331,18 +334,18 @@ impl Changes {
         }
     }
 
-    /// The last leader's changes may come back committed, or not at all.
+    /// Resets the per-leader state. The previous leader's changes may or may not commit.
     pub fn leader_changed(&mut self) {
         self.in_flight = None;
         self.liveness_check.leader_changed();
         self.rounds.clear();
-        self.waiting.iter_mut().for_each(|waiting| waiting.ask_from = 0);
+        self.waiting.iter_mut().for_each(|waiting| waiting.retry_at = 0);
     }
 
-    /// Gives up changes whose deadline has passed. The leader also proposes its own changes.
+    /// Fails changes that have timed out. The leader also proposes its own changes.
     pub fn tick(&mut self, core: &mut Core, members: &Members, election: &Election, now: u64) {
-        while let Some(at) = self.waiting.iter().position(|waiting| waiting.deadline <= now) {
-            let waiting = self.waiting.remove(at).expect("it was found there");
+        while let Some(index) = self.waiting.iter().position(|waiting| waiting.deadline <= now) {
+            let waiting = self.waiting.remove(index).expect("the index is valid");
             let failure = match waiting.logged.change {
                 Change::Lead(id) if core.status().leader != 0 => Conflict::DoesNotTakeOver(id).into(),
                 _ if waiting.is_in_doubt() => ChangeFailure::Unknown,
@@ -353,38 +356,38 @@ impl Changes {
         self.log_moves(members, core, now);
         if core.may_change() && self.in_flight.is_none() {
             self.promote_learner(core, members, election, now);
-            // All members learn from the log what each one says about itself. So they recognize a
-            // member that was wiped, even if they never met it.
-            if let Some((id, process)) = members.news()
+            // Replicate each member's directory ID and profile, so that all members can detect a
+            // wiped member even if they never connected to it.
+            if let Some((id, process)) = members.pending_update()
                 && let Err(error) = core.propose_notice(&Notice::Member { id, process: process.clone() })
             {
-                debug!(%error, "what a member says about itself was not proposed; the next tick tries again");
+                debug!(%error, "cannot propose a member profile; retrying on the next tick");
             }
         }
     }
 
-    /// Brings the new URLs of members into the log that an operator has moved together.
+    /// Replicates the new URLs of members that an operator has moved together.
     fn log_moves(&mut self, members: &Members, core: &mut Core, now: u64) {
         let leader = core.status().leader;
         self.ticks_with_leader = if leader == 0 { 0 } else { self.ticks_with_leader + 1 };
         if !core.is_leader() {
-            // The operator may not have told the leader. Or it has moved again since: then the log
-            // says so soon.
+            // The leader may not be configured with its new URLs. Wait before submitting them: if
+            // it has moved again since, the log will soon say so.
             let may_ask = |id| id == self.id || (id == leader && self.ticks_with_leader >= MOVE_TICKS);
             if let Some(member) = members.moved().find(|member| may_ask(member.id))
                 && self.waiting.is_empty()
             {
-                // Without an answer, the next tick asks again.
+                // The result is ignored, because a later tick retries on failure.
                 self.accept(Change::Add(member.clone()), oneshot::channel().0, now + RETRY_TICKS);
             }
         } else if let Some(member) = members.moved().next()
             && core.may_change()
             && self.in_flight.is_none()
         {
-            // The old URLs of the others do not matter, so `Members::judge` does not check this.
+            // Skip `Members::validate`: conflicts with the old URLs of other members do not matter.
             let logged = LoggedChange { request: self.next_request(), change: Change::Add(member.clone()) };
             if core.propose_change(addition(&logged, member.id, core.conf_state())).is_ok() {
-                info!(id = member.id, "the member has moved: its new URLs go into the log");
+                info!(id = member.id, "the member has moved: proposing its new URLs");
             }
         }
     }
@@ -394,83 +397,83 @@ impl Changes {
         let learners = core.conf_state().learners.clone();
         self.rounds.retain(|id, _| learners.contains(id));
         for id in learners {
-            let round = self.rounds.entry(id).or_insert(Round { target: commit, since: now, is_level: false });
+            let round = self.rounds.entry(id).or_insert(Round { target: commit, since: now, has_caught_up: false });
             let is_short = now - round.since < election.timeout_ticks();
             // If no writes arrive, raft may keep probing a learner that has everything.
             let caught_up =
                 |progress: &Progress| progress.matched >= round.target && progress.state != ProgressState::Snapshot;
             if !election.may_lead(id, now) || !core.progress(id).as_ref().is_some_and(caught_up) {
-                round.is_level &= is_short;
+                round.has_caught_up &= is_short;
                 continue;
             }
-            round.is_level |= is_short;
+            round.has_caught_up |= is_short;
             if !is_short {
-                *round = Round { target: commit, since: now, is_level: round.is_level };
+                *round = Round { target: commit, since: now, has_caught_up: round.has_caught_up };
                 continue;
             }
             if members.is_held(id) {
                 continue;
             }
             let logged = LoggedChange { request: self.next_request(), change: Change::Promote(id) };
-            if let Ok(Decision::Propose(change)) = members.judge(&logged, core.conf_state())
-                && presence(&mut self.liveness_check, &logged.change, core, now) == Presence::Majority
+            if let Ok(Decision::Propose(change)) = members.validate(&logged, core.conf_state())
+                && check_liveness(&mut self.liveness_check, &logged.change, core, now) == Liveness::Majority
                 && core.propose_change(change).is_ok()
             {
-                info!(id, "the learner has caught up: it becomes a voter");
+                info!(id, "the learner has caught up: promoting it to voter");
                 return;
             }
         }
     }
 
     fn remove(&mut self, request: RequestId) -> Option<Waiting> {
-        let at = self.waiting.iter().position(|waiting| waiting.logged.request == request)?;
-        self.waiting.remove(at)
+        let index = self.waiting.iter().position(|waiting| waiting.logged.request == request)?;
+        self.waiting.remove(index)
     }
 }
 
-/// Adds a change to those that were made, and forgets the oldest if there are too many.
-pub(super) fn remember(made: &mut VecDeque<(RequestId, u64)>, change: &LoggedChange) {
-    made.push_back((change.request, change.change.member()));
-    if made.len() > MADE_MAX {
-        made.pop_front();
+/// Records an applied change, and evicts the oldest one beyond [`APPLIED_MAX`].
+pub(super) fn remember(applied: &mut VecDeque<(RequestId, u64)>, change: &LoggedChange) {
+    applied.push_back((change.request, change.change.member()));
+    if applied.len() > APPLIED_MAX {
+        applied.pop_front();
     }
 }
 
-/// Returns whether a majority of the voters after a change is there.
-fn presence(liveness_check: &mut LivenessCheck, change: &Change, core: &mut Core, now: u64) -> Presence {
+/// Checks that a quorum of voters would be alive after a change.
+fn check_liveness(liveness_check: &mut LivenessCheck, change: &Change, core: &mut Core, now: u64) -> Liveness {
     match voters_after(change, core.conf_state()) {
-        Some(voters) => liveness_check.ask(change, &voters, core, now, ANSWER_TICKS),
-        None => Presence::Majority,
+        Some(voters) => liveness_check.poll(change, &voters, core, now, LIVENESS_TICKS),
+        None => Liveness::Majority,
     }
 }
 
 impl Requester {
     fn reject(self, failure: ChangeFailure) {
         match self {
-            Requester::Client(reply) => channel::answer(reply, Err(failure)),
+            Requester::Client(reply) => channel::respond(reply, Err(failure)),
             Requester::Member(reply) => respond(reply, &LeaderResponse::Rejected(failure)),
         }
     }
 
     fn confirm(self, member: u64) {
         match self {
-            Requester::Client(reply) => channel::answer(reply, Ok(member)),
-            Requester::Member(reply) => respond(reply, &LeaderResponse::Made(member)),
+            Requester::Client(reply) => channel::respond(reply, Ok(member)),
+            Requester::Member(reply) => respond(reply, &LeaderResponse::Applied(member)),
         }
     }
 
-    /// The change is in the log. A member is told so, a client waits for the commit.
-    fn taken(self) -> Option<Requester> {
+    /// Tells a member that its change is in the log. Returns a client, which waits for the commit.
+    fn acknowledge(self) -> Option<Requester> {
         match self {
             Requester::Client(_) => Some(self),
             Requester::Member(reply) => {
-                respond(reply, &LeaderResponse::Taken);
+                respond(reply, &LeaderResponse::Accepted);
                 None
             }
         }
     }
 }
 
-fn respond(reply: oneshot::Sender<Bytes>, answer: &LeaderResponse) {
-    channel::answer(reply, serde_json::to_vec(answer).expect("an answer is plain data").into());
+fn respond(reply: oneshot::Sender<Bytes>, response: &LeaderResponse) {
+    channel::respond(reply, serde_json::to_vec(response).expect("a response is serializable").into());
 }

@@ -1,13 +1,13 @@
 //! Decides when a leader sends its commit index to the followers.
 //!
-//! The next entries carry it, and so does a heartbeat. A separate message for each commit, with an
-//! answer from each follower, would cost as much again as the entries. So the leader waits up to 5
-//! ms for the next entries. It does not wait if a client of a follower waits for the commit.
+//! The commit index is piggybacked on the next append or heartbeat. A separate round trip for each
+//! commit would double the replication cost, so the leader waits up to 5 ms for the next entries.
+//! It skips the wait if a follower's client is waiting for the commit.
 //!
-//! For example, a client writes at follower 2, which forwards the write to the leader. The leader
-//! appends it at index 7, and follower 2 can answer only once it knows that 7 is committed. So the
-//! leader tells it at once. If the client had written at the leader, follower 2 would learn it with
-//! entry 8.
+//! For example, a client sends a write to follower 2, which forwards it to the leader. The leader
+//! appends it at index 7. Follower 2 cannot respond until it knows that 7 is committed, so the
+//! leader notifies it immediately. Had the client written to the leader, follower 2 would learn of
+//! the commit with entry 8.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -17,30 +17,30 @@ use tokio::time::Instant;
 
 use super::timer::Timer;
 
-/// The longest time from a commit to its notification.
+/// Maximum delay between a commit and its notification.
 ///
-/// A follower to which raft is sending nothing, because it lacks too much, learns the commit later:
-/// with the missing entries or with a heartbeat.
+/// A lagging follower whose replication is paused learns of the commit later, with the missing
+/// entries or a heartbeat.
 const WAIT_MAX: Duration = Duration::from_millis(5);
 
 #[derive(Default)]
 pub struct CommitNotifier {
-    /// Entries for whose commit a client of a follower waits.
+    /// Indexes that a follower's client is waiting for.
     awaited: BTreeSet<u64>,
-    /// The first committed entry that the followers did not know at the last call, and since when.
+    /// The oldest unsent commit as of the last call, and when it was first seen.
     oldest_unsent: Option<(u64, Instant)>,
     timer: Timer,
 }
 
 impl CommitNotifier {
-    /// Records that a client of a follower waits for the commit of the entry at `index`.
+    /// Records that a follower's client is waiting for `index` to commit.
     pub fn await_commit(&mut self, index: u64) {
         self.awaited.insert(index);
     }
 
     /// Whether to notify the followers now.
     ///
-    /// `unsent` are the entries whose commit they do not know.
+    /// `unsent` is the range of commits that they have not been sent.
     ///
     /// If it returns false, call it again when [`CommitNotifier::due`] returns.
     pub fn is_due(&mut self, unsent: Range<u64>) -> bool {
@@ -92,7 +92,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn follower_with_waiting_client_is_notified_at_once() {
+    async fn waiting_follower_is_notified_immediately() {
         let mut notifier = CommitNotifier::default();
         notifier.await_commit(9);
         notifier.await_commit(7);
@@ -101,6 +101,6 @@ mod tests {
         assert!(!notifier.is_due(8..9));
         assert!(notifier.is_due(8..10));
         assert!(!notifier.is_due(10..10) && !notifier.is_due(10..12));
-        assert!(notifier.awaited.is_empty(), "nobody waits any more");
+        assert!(notifier.awaited.is_empty(), "no client is waiting");
     }
 }

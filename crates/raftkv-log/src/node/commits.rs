@@ -1,5 +1,4 @@
-//! The commit channel: what a committed entry means to the service, and when followers hear of a
-//! commit.
+//! Publishes committed entries to the service, and the commit index to followers.
 
 use raft::eraftpb::{Entry, EntryType};
 
@@ -11,15 +10,15 @@ use super::notice::Notice;
 use crate::channel::{Commit, CommitSender, ReadReply, RequestId, Responder, Writes};
 use crate::cluster::ClusterId;
 
-/// Bytes of commands that may wait for the service before proposals are refused.
+/// Apply backlog above which proposals are rejected.
 const BACKLOG_BYTES_MAX: usize = 64 << 20;
 
-/// What this member has published to its service, and what it has told its followers.
+/// The sending side of the commit channel.
 pub struct Commits<A> {
     channel: CommitSender<A>,
     /// The commits of this turn. They are published together.
     batch: Vec<Commit<A>>,
-    /// Index of the last entry that the service was given.
+    /// Index of the last entry published to the service.
     published: u64,
     pub notifier: CommitNotifier,
 }
@@ -34,7 +33,7 @@ impl<A> Commits<A> {
         self.published
     }
 
-    /// Tells the followers what is committed if that should not wait for the next batch.
+    /// Sends the commit index to the followers if it cannot wait for the next batch.
     pub fn notify_followers(&mut self, core: &mut Core) {
         if self.notifier.is_due(core.unsent_commits()) {
             core.send_commit();
@@ -54,19 +53,19 @@ impl<A> Commits<A> {
     }
 
     /// Adds a received snapshot, which replaces the service's state.
-    pub fn restore(&mut self, index: u64, cluster_id: Option<ClusterId>, image: Box<dyn std::io::Read + Send>) {
+    pub fn restore(&mut self, index: u64, cluster_id: Option<ClusterId>, data: Box<dyn std::io::Read + Send>) {
         self.published = index;
-        self.batch.push(Commit::Restore { index, cluster_id, image });
+        self.batch.push(Commit::Restore { index, cluster_id, data });
     }
 
-    /// Adds reads that may be answered once everything before them is applied.
+    /// Adds reads that may be served once everything before them is applied.
     pub fn release_reads(&mut self, replies: Vec<ReadReply>) {
         if !replies.is_empty() {
             self.batch.push(Commit::Barrier { replies });
         }
     }
 
-    /// Asks the service for its state at this place in the log.
+    /// Requests a snapshot of the service's state at this log position.
     pub fn request_snapshot(&mut self, reply: tokio::sync::oneshot::Sender<crate::channel::WriteSnapshot>) {
         self.batch.push(Commit::Snapshot { reply });
     }
@@ -90,7 +89,7 @@ impl<A> Commits<A> {
     }
 }
 
-/// Returns what a committed entry means to the service. `members` learns what a notice says.
+/// Converts a committed entry for the service, and applies notices to `members`.
 pub fn commit<A>(
     entry: Entry,
     members: &mut Members,
@@ -102,14 +101,14 @@ pub fn commit<A>(
         EntryType::EntryConfChangeV2 => return Ok(Commit::Skip { index, term }),
         EntryType::EntryConfChange => return Err(Stopped::NewerEntry { index }),
     }
-    // Another version may apply what this one would skip. Then the replicas would differ.
+    // Never skip an unknown entry: a newer version may apply it, and the replicas would diverge.
     if entry.context.is_empty() {
         match Notice::read(&entry).map_err(|_| Stopped::NewerEntry { index })? {
-            Some(Notice::Store { id, command_format }) if members.learn_cluster_id(id, command_format) => {
+            Some(Notice::Bootstrap { id, command_format }) if members.learn_cluster_id(id, command_format) => {
                 return Ok(Commit::Identify { index, term, cluster_id: id });
             }
             Some(Notice::Member { id, process }) => members.learn(id, process),
-            Some(Notice::Store { .. } | Notice::Probe) | None => {}
+            Some(Notice::Bootstrap { .. } | Notice::Probe) | None => {}
         }
         return Ok(Commit::Skip { index, term });
     }
@@ -146,17 +145,17 @@ mod tests {
     fn writes_of_an_entry_keep_their_own_clients() {
         let mut clients = BTreeMap::new();
         let reply_to = |request: RequestId| {
-            let (reply, answer) = oneshot::channel();
-            clients.insert(request.counter, answer);
+            let (reply, response) = oneshot::channel();
+            clients.insert(request.counter, response);
             (request.counter != 2).then_some(reply)
         };
         let commit: Commit<u64> = commit(writes(3, 1), &mut members(), reply_to).unwrap();
         let Commit::Apply { index: 2, term: 3, writes, replies } = commit else { panic!("{commit:?}") };
         for ((request, _), reply) in writes.iter().zip(replies) {
-            let answer = Applied { index: 2, term: 3, output: request.counter };
-            reply.into_iter().for_each(|reply| channel::answer(reply, Ok(answer.clone())));
+            let applied = Applied { index: 2, term: 3, output: request.counter };
+            reply.into_iter().for_each(|reply| channel::respond(reply, Ok(applied.clone())));
             let received = clients.get_mut(&request.counter).unwrap().try_recv().ok();
-            assert_eq!(received, (request.counter != 2).then_some(Ok(answer)));
+            assert_eq!(received, (request.counter != 2).then_some(Ok(applied)));
         }
     }
 
@@ -183,7 +182,7 @@ mod tests {
         assert_eq!(members.check_process(2, Process { directory_id: 77, ..Process::default() }), DirectoryCheck::Known);
     }
 
-    /// The service gets everything in the order of the log, and the backlog counts its commands.
+    /// The service receives commits in log order, and the backlog counts their commands.
     #[tokio::test]
     async fn backlog_is_empty_after_everything_is_applied() {
         let (sender, mut receiver) = channel::commits::<()>();

@@ -1,11 +1,11 @@
 //! The raft state machine of one node.
 //!
-//! No message leaves before the state that it relies on is durable.
+//! No message is sent before the state that it depends on is durable.
 //!
 //! The core is pure: it has no clock, no I/O and no channels. Both the node's task and the
 //! simulation drive it.
 //!
-//! The caller repeats two steps:
+//! The caller alternates between two steps:
 //!
 //! 1. Feed in events with [`Core::tick`], [`Core::step`], [`Core::propose`] and the like.
 //! 2. Call [`Core::turn`] and do what it asks for. Make the writes durable in their order, and
@@ -32,59 +32,64 @@ use crate::cluster::BOOTSTRAP;
 use crate::cluster::LogPosition;
 use crate::status::{Progress, ProgressState, Role};
 
-/// Bytes of commands that the leader's log may hold uncommitted.
+/// Maximum size of the uncommitted commands in the leader's log.
 const UNCOMMITTED_BYTES_MAX: u64 = 64 << 20;
 
 /// The raft state machine of one node.
 pub struct Core {
     raw: RawNode<MemoryLog>,
     election_ticks: usize,
-    /// Determines this node's election time-outs.
+    /// Seeds this node's election timeouts.
     seed: u64,
     /// Messages that wait until the write with the given number is durable.
     waiting_messages: VecDeque<(u64, Vec<Message>)>,
-    /// Number of the last write that was handed out.
+    /// Number of the last write issued.
     last_write: u64,
     /// Number of the last write that was reported durable.
     durable_write: u64,
-    /// Index of the last entry that was handed out to be written.
+    /// Index of the last entry issued for writing.
     last_written_index: u64,
     /// Number of the last write that replaced written entries, by other entries or by a snapshot.
     replacing_write: u64,
     /// Term and vote in the last write.
-    written_vote: (u64, u64),
+    written_vote: Vote,
     /// Number of the write that last changed term or vote.
     vote_write: u64,
-    /// The commit index that the followers know from the last entries or from
-    /// [`Core::send_commit`]. Other messages of raft may have told them a newer one.
+    /// The commit index sent with the last entries or by [`Core::send_commit`]. Other raft messages
+    /// may have carried a newer one.
     sent_commit: u64,
-    /// For each follower, the place of the last append with entries that it has not answered, while
-    /// raft looks for the end of its log.
-    unanswered: BTreeMap<u64, u64>,
+    /// For each follower being probed, the index of the last unacknowledged append with entries.
+    unacked_probes: BTreeMap<u64, u64>,
     /// Whether the hard state changed since the last write. If only the commit index changed, it
     /// goes into the next write: a crash may lose it.
     has_unwritten_hard_state: bool,
-    /// The member to which this one last tried to hand leadership over, or 0.
+    /// The target of the last leadership transfer, or 0.
     last_successor: u64,
     /// A received snapshot that is being made durable, and the number of its write.
     restoring: Option<(u64, SnapshotMetadata)>,
+}
+
+#[derive(PartialEq)]
+struct Vote {
+    term: u64,
+    candidate: u64,
 }
 
 /// The state from which a core starts.
 #[derive(Debug)]
 pub struct Start {
     pub id: u64,
-    /// The place of the entry before the first in `entries`.
+    /// The position just before `entries`.
     pub base: LogPosition,
     /// Index, term and membership of the last applied entry.
     pub applied: SnapshotMetadata,
     pub hard_state: HardState,
-    /// The log without gaps. It reaches at least to the last applied entry.
+    /// Contiguous entries that extend at least to the last applied one.
     pub entries: Vec<Entry>,
     pub election_ticks: usize,
-    /// Determines the random part of election time-outs.
+    /// Seeds the randomized election timeouts.
     pub seed: u64,
-    /// Bytes of entries in one message, unless a single entry is larger.
+    /// Maximum size of the entries in one message, unless a single entry is larger.
     pub message_bytes_max: u64,
 }
 
@@ -104,7 +109,7 @@ pub struct CoreStatus {
 /// Why a membership change cannot be proposed now.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum NotProposed {
-    /// This node does not lead, or is handing leadership over.
+    /// This node is not the leader, or is transferring leadership.
     NotLeader,
     /// Another change is not applied yet.
     ChangePending,
@@ -130,7 +135,7 @@ impl Core {
             skip_bcast_commit: true,
             ..Config::default()
         };
-        let written_vote = (hard_state.term, hard_state.vote);
+        let written_vote = Vote { term: hard_state.term, candidate: hard_state.vote };
         let last_written_index = base.index + entries.len() as u64;
         let log = MemoryLog::new(base, applied.get_conf_state().clone(), hard_state, entries);
         Core {
@@ -145,7 +150,7 @@ impl Core {
             written_vote,
             vote_write: 0,
             sent_commit: 0,
-            unanswered: BTreeMap::new(),
+            unacked_probes: BTreeMap::new(),
             has_unwritten_hard_state: false,
             last_successor: 0,
             restoring: None,
@@ -209,15 +214,14 @@ impl Core {
         self.raw.raft.raft_log.persisted
     }
 
-    /// Whether every entry is durable, including entries that no turn has handed out yet.
+    /// Whether every entry is durable, including those not yet issued for writing.
     pub fn log_is_durable(&self) -> bool {
         self.durable_index() == self.last_index()
     }
 
     /// Advances the clock for elections and heartbeats.
     pub fn tick(&mut self) {
-        // The only voter wins its election at once, and raft asserts that a new leader's log is
-        // durable.
+        // A sole voter wins immediately, and raft asserts that a new leader's log is durable.
         let would_win_too_early = self.is_only_voter() && !self.log_is_durable();
         // Before an election, raft reads the entries that it has not applied. A snapshot that is
         // being restored has replaced them.
@@ -227,10 +231,10 @@ impl Core {
         }
     }
 
-    /// Replaces the random election time-out of raft by one that follows from seed, node and term.
+    /// Replaces raft's random election timeout with one derived from the seed, node ID and term.
     ///
-    /// Raft draws it from the thread's random numbers, so a simulation could not repeat a run. The
-    /// new one is also between one and two times the minimum (Raft paper, §5.2).
+    /// Raft uses the thread-local RNG, so simulation runs would not be reproducible. The new
+    /// timeout is also between one and two times the minimum (Raft paper, §5.2).
     fn replace_election_timeout(&mut self) {
         let raft = &mut self.raw.raft;
         let random = xxh3_64_with_seed(&raft.term.to_le_bytes(), self.seed) % self.election_ticks as u64;
@@ -239,8 +243,8 @@ impl Core {
 
     /// Ends the lease of a leader whose process is gone.
     ///
-    /// This follower then answers other candidates at once. Only the random part of its own
-    /// election time-out remains.
+    /// This follower then responds to candidates immediately, and only the random part of its own
+    /// election timeout remains.
     pub fn end_lease(&mut self) {
         let raft = &mut self.raw.raft;
         if raft.state == StateRole::Follower {
@@ -248,7 +252,7 @@ impl Core {
         }
     }
 
-    /// Calls an election now, if everything written so far is durable.
+    /// Starts an election, provided that all writes so far are durable.
     pub fn campaign(&mut self) {
         if self.durable_write == self.last_write
             && self.log_is_durable()
@@ -258,22 +262,22 @@ impl Core {
         }
     }
 
-    /// Passes on a message that `admit` has accepted.
+    /// Steps raft with a message that `admit` has accepted.
     pub fn step(&mut self, message: Message) {
         let (from, kind) = (message.from, message.get_msg_type());
         if let Err(error) = self.raw.step(message) {
             tracing::debug!(%error, "raft ignored a message");
         }
         match kind {
-            MessageType::MsgAppendResponse => drop(self.unanswered.remove(&from)),
-            MessageType::MsgHeartbeatResponse if self.is_leader() => self.ask_for_losses(from),
+            MessageType::MsgAppendResponse => drop(self.unacked_probes.remove(&from)),
+            MessageType::MsgHeartbeatResponse if self.is_leader() => self.probe_for_losses(from),
             _ => {}
         }
     }
 
-    /// Appends an entry for each element, or none.
+    /// Appends one entry per element, all or nothing.
     ///
-    /// `NoLeader` means that this node does not lead. Another node may.
+    /// Fails with `NoLeader` if this node is not the leader, even if another node is.
     pub fn propose(&mut self, writes: Vec<Writes>) -> Result<(), Rejection> {
         let raft = &self.raw.raft;
         if !self.is_leader() || raft.lead_transferee.is_some() {
@@ -296,7 +300,7 @@ impl Core {
 
     /// Returns the entries whose commit this leader has not sent to its followers.
     ///
-    /// They learn it with the next entries, with a heartbeat, or at once by [`Core::send_commit`].
+    /// They learn of it with the next entries, a heartbeat, or [`Core::send_commit`].
     pub fn unsent_commits(&self) -> Range<u64> {
         let raft = &self.raw.raft;
         let leads_others = self.is_leader() && raft.prs().iter().len() > 1;
@@ -312,7 +316,7 @@ impl Core {
 
     /// Proposes a membership change.
     ///
-    /// This node must lead, and no other change may be pending.
+    /// This node must be the leader, and no other change may be pending.
     pub fn propose_change(&mut self, change: ConfChangeV2) -> Result<(), NotProposed> {
         let raft = &self.raw.raft;
         if !self.is_leader() || raft.lead_transferee.is_some() {
@@ -330,24 +334,24 @@ impl Core {
         self.is_leader() && self.raw.raft.lead_transferee.is_none() && !self.raw.raft.has_pending_conf()
     }
 
-    /// Proposes a notice. Raft refuses it unless this node leads, and while it hands leadership over.
+    /// Proposes a notice. Fails unless this node is the leader and is not transferring leadership.
     pub fn propose_notice(&mut self, notice: &Notice) -> raft::Result<()> {
         self.raw.propose(Vec::new(), notice.to_bytes())
     }
 
-    /// Whether this node has applied an entry of its present term. A leader then knows everything that
-    /// was committed under earlier ones.
+    /// Whether this node has applied an entry of its current term. A leader then knows everything
+    /// committed in earlier terms.
     pub fn has_applied_own_term(&self) -> bool {
         let raft = &self.raw.raft;
         self.term_at(raft.raft_log.applied) == Some(raft.term)
     }
 
-    /// Sends a heartbeat to each other member. The answers have `number` as their context.
-    pub fn call_roll(&mut self, number: u64) {
+    /// Sends a heartbeat to every peer. The responses echo `number` as their context.
+    pub fn send_liveness_probes(&mut self, number: u64) {
         let raft = &mut self.raw.raft;
         let (from, term, committed) = (raft.id, raft.term, raft.raft_log.committed);
         let heartbeat = |(to, progress): (&u64, &raft::Progress)| {
-            // A follower must not hear of a commit that its log may lack.
+            // Never send a commit index beyond what the follower is known to have.
             let commit = committed.min(progress.matched);
             let context = number.to_le_bytes().to_vec().into();
             let mut message = Message { from, to: *to, term, commit, context, ..Message::default() };
@@ -359,11 +363,11 @@ impl Core {
         raft.msgs.extend(heartbeats);
     }
 
-    /// Asks the leader for its commit index. Returns false if the request cannot be answered now.
+    /// Asks the leader for its commit index. Returns false if the request cannot be served now.
     pub fn read_index(&mut self, context: RequestId) -> bool {
         let raft = &self.raw.raft;
-        // Raft would drop the request without an answer: no leader is known, or this leader has
-        // committed nothing in its term yet.
+        // Raft silently drops the request if there is no leader, or if this leader has not
+        // committed an entry in its term yet.
         if raft.leader_id == raft::INVALID_ID || (self.is_leader() && !raft.commit_to_current_term()) {
             return false;
         }
@@ -371,11 +375,11 @@ impl Core {
         true
     }
 
-    /// Starts to hand leadership over to the voter with the longest log among those that are up. Voters
-    /// with equal logs get their turn from the highest ID to the lowest, because some may refuse.
+    /// Starts a leadership transfer to the live voter with the longest log. Ties rotate from the
+    /// highest ID to the lowest, because a voter may reject the transfer.
     ///
-    /// Returns false if there is none.
-    pub fn hand_over(&mut self, is_up: impl Fn(u64) -> bool) -> bool {
+    /// Returns false if there is no such voter.
+    pub fn transfer_leadership(&mut self, is_up: impl Fn(u64) -> bool) -> bool {
         let raft = &self.raw.raft;
         if !self.is_leader() {
             return false;
@@ -393,7 +397,7 @@ impl Core {
         next.is_some()
     }
 
-    /// Returns what this leader knows of a member's log.
+    /// Returns a member's replication progress, if this node is the leader.
     pub fn progress(&self, id: u64) -> Option<Progress> {
         let progress = self.raw.raft.prs().get(id).filter(|_| self.is_leader())?;
         Some(Progress {
@@ -416,12 +420,12 @@ impl Core {
         Some(progress.matched.max(progress.pending_snapshot))
     }
 
-    /// Whether a snapshot is on its way to this member.
+    /// Whether a snapshot is being sent to this member.
     pub fn is_sending_snapshot(&self, id: u64) -> bool {
         self.raw.raft.prs().get(id).is_some_and(|progress| progress.pending_snapshot > 0)
     }
 
-    /// Reports how the transfer of a snapshot ended.
+    /// Reports the result of a snapshot transfer.
     ///
     /// Until then, raft sends no entries to that member.
     pub fn report_snapshot(&mut self, id: u64, delivered: bool) {
@@ -432,7 +436,7 @@ impl Core {
     }
 
     pub fn report_unreachable(&mut self, id: u64) {
-        self.unanswered.remove(&id);
+        self.unacked_probes.remove(&id);
         if self.is_member(id) {
             self.raw.report_unreachable(id);
         }
@@ -444,7 +448,7 @@ impl Core {
         self.raw.mut_store().shrink(keep_from, 0);
     }
 
-    /// Returns the place of the newest snapshot, unless its transfers fail.
+    /// Returns the position of the newest snapshot, unless its transfers keep failing.
     pub fn offered_snapshot(&self) -> Option<LogPosition> {
         self.raw.store().offered_snapshot()
     }
@@ -466,29 +470,29 @@ impl Core {
         self.restoring.is_some() || self.raw.raft.raft_log.unstable.snapshot.is_some()
     }
 
-    /// Returns the place of the last entry that was dropped from memory.
+    /// Returns the position of the last entry dropped from memory.
     pub fn compacted_to(&self) -> LogPosition {
         self.raw.store().start()
     }
 
-    /// Bytes that the log takes in memory.
+    /// Returns the size of the in-memory log.
     pub fn log_memory_bytes(&self) -> u64 {
         self.raw.store().memory_bytes()
     }
 
-    /// Drops the oldest entries from memory, none above `index`, while the log takes more than
-    /// `bytes_max`. The entries must be applied.
+    /// Drops the oldest entries, up to `index`, until the in-memory log fits in `bytes_max`. The
+    /// entries must be applied.
     pub fn shrink(&mut self, index: u64, bytes_max: u64) {
         self.raw.mut_store().shrink(index, bytes_max);
     }
 
-    /// Bytes of entries that were appended to the log since the start.
+    /// Returns the total size of the entries appended since startup.
     pub fn appended_bytes(&self) -> u64 {
         self.raw.store().appended_bytes()
     }
 }
 
-/// Returns the synthetic snapshot from which every founding member starts.
+/// Returns the synthetic snapshot that every initial member starts from.
 #[cfg(test)]
 pub fn bootstrap(voters: &[u64], learners: &[u64]) -> SnapshotMetadata {
     let mut snapshot = SnapshotMetadata { index: BOOTSTRAP.index, term: BOOTSTRAP.term, ..SnapshotMetadata::default() };

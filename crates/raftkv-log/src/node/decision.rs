@@ -1,4 +1,4 @@
-//! Decides whether and how the leader makes a change of the members.
+//! Validates membership changes on the leader.
 
 use raft::eraftpb::{ConfChangeType, ConfChangeV2, ConfState};
 
@@ -7,38 +7,38 @@ use super::members::Members;
 use crate::channel::{Change, ChangeFailure, Conflict, JoinRequest};
 use crate::cluster::{Member, PeerUrl, URLS_MAX, separation};
 
-/// How the leader makes a change.
+/// What the leader does with a valid change.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Decision {
-    /// The member with this ID is already as the change wants it.
-    AlreadySo(u64),
-    /// The leader must hand over leadership first, to this member or to any.
+    /// The change is already in effect. Holds the member ID.
+    AlreadyApplied(u64),
+    /// The leader must first transfer leadership, to the given member or to any.
     LeadershipTransfer(Option<u64>),
     Propose(ConfChangeV2),
 }
 
 impl Members {
-    pub fn judge(&self, logged: &LoggedChange, conf_state: &ConfState) -> Result<Decision, ChangeFailure> {
+    pub fn validate(&self, logged: &LoggedChange, conf_state: &ConfState) -> Result<Decision, ChangeFailure> {
         match &logged.change {
             Change::Add(member) => self.validate_addition(member, logged, conf_state),
             Change::Join(join_request) => self.validate_join(join_request, logged, conf_state),
-            // An earlier request may have removed it, and its answer was lost.
-            Change::Remove(id) if self.is_removed(*id) => Ok(Decision::AlreadySo(*id)),
+            // Removal is idempotent, because the response to an earlier request may have been lost.
+            Change::Remove(id) if self.is_removed(*id) => Ok(Decision::AlreadyApplied(*id)),
             Change::Remove(id) if self.get(*id).is_none() => Err(Conflict::NoMember(*id).into()),
             Change::Remove(id) if conf_state.voters == [*id] => Err(Conflict::LastVoter(*id).into()),
             Change::Remove(id) if *id == self.own_id() => Ok(Decision::LeadershipTransfer(None)),
             Change::Remove(id) => Ok(Decision::Propose(logged.to_raft(ConfChangeType::RemoveNode, *id))),
-            Change::Promote(id) if conf_state.voters.contains(id) => Ok(Decision::AlreadySo(*id)),
+            Change::Promote(id) if conf_state.voters.contains(id) => Ok(Decision::AlreadyApplied(*id)),
             Change::Promote(id) if !conf_state.learners.contains(id) => Err(Conflict::NotALearner(*id).into()),
             Change::Promote(id) => Ok(Decision::Propose(logged.to_raft(ConfChangeType::AddNode, *id))),
-            Change::Lead(id) if *id == self.own_id() => Ok(Decision::AlreadySo(*id)),
+            Change::Lead(id) if *id == self.own_id() => Ok(Decision::AlreadyApplied(*id)),
             Change::Lead(id) if self.get(*id).is_none() => Err(Conflict::NoMember(*id).into()),
             Change::Lead(id) if !conf_state.voters.contains(id) => Err(Conflict::CannotLead(*id).into()),
             Change::Lead(id) => Ok(Decision::LeadershipTransfer(Some(*id))),
         }
     }
 
-    /// Decides about a new member, or about new URLs of a known one.
+    /// Validates a new member, or new URLs for an existing one.
     fn validate_addition(
         &self,
         member: &Member,
@@ -46,8 +46,8 @@ impl Members {
         conf_state: &ConfState,
     ) -> Result<Decision, ChangeFailure> {
         let id = member.id;
-        // The HTTP API checks this too. Another version may still forward it. No snapshot could
-        // record the member, or no peer would connect to it.
+        // The API checks this too, but another version may not. Such a member could not be stored
+        // in a snapshot, or no peer would connect to it.
         if id == 0 || !(1..=URLS_MAX).contains(&member.urls.len()) {
             let reason = format!("a member needs an ID of at least 1, and 1 to {URLS_MAX} URLs");
             return Err(ChangeFailure::Invalid(reason));
@@ -57,12 +57,12 @@ impl Members {
         }
         self.check_address(member)?;
         if self.get(id) == Some(member) && !matches!(logged.change, Change::Join(_)) {
-            return Ok(Decision::AlreadySo(id));
+            return Ok(Decision::AlreadyApplied(id));
         }
         Ok(Decision::Propose(addition(logged, id, conf_state)))
     }
 
-    /// Checks that the other members could use the URLs of this one.
+    /// Checks that the other members can use this member's URLs.
     pub fn check_address(&self, member: &Member) -> Result<(), Conflict> {
         let others = || self.iter().filter(|other| other.id != member.id);
         for other in others() {
@@ -80,8 +80,8 @@ impl Members {
 
     /// Chooses the ID of a new member.
     ///
-    /// A data directory that asks again gets its first ID. An operator may have added the member by
-    /// its URL before it was started. Then the first directory that asks at this URL gets that ID.
+    /// A retry from the same data directory gets the same ID. If an operator added the member by
+    /// URL before starting it, the first directory that joins with this URL gets that ID.
     fn validate_join(
         &self,
         join_request: &JoinRequest,
@@ -103,7 +103,7 @@ impl Members {
             !self.has_started(member.id) && member.urls.iter().any(|url| join_request.urls.contains(url))
         });
         let id = match expected {
-            Some(member) if join_request.directory.is_none() => return Ok(Decision::AlreadySo(member.id)),
+            Some(member) if join_request.directory.is_none() => return Ok(Decision::AlreadyApplied(member.id)),
             Some(member) => member.id,
             None => self.unused_id(),
         };
@@ -113,13 +113,13 @@ impl Members {
     }
 }
 
-/// Returns raft's form of a change that adds a member as a learner, or gives a known one other URLs.
+/// Builds the raft change that adds a learner, or updates the URLs of an existing member.
 pub fn addition(logged: &LoggedChange, id: u64, conf_state: &ConfState) -> ConfChangeV2 {
     let votes = conf_state.voters.contains(&id);
     logged.to_raft(if votes { ConfChangeType::AddNode } else { ConfChangeType::AddLearnerNode }, id)
 }
 
-/// Returns the voters after a change, unless the change leaves them as they are.
+/// Returns the voters after a change, or `None` if it does not affect them.
 pub fn voters_after(change: &Change, conf_state: &ConfState) -> Option<Vec<u64>> {
     let voters = conf_state.voters.iter().copied();
     match change {

@@ -1,5 +1,4 @@
-//! The node's side of the write-ahead log: what is on its way to the disk, what waits for it, and
-//! how much room is left.
+//! The node's side of the write-ahead log: in-flight appends, their waiters, and free space.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::path::Path;
@@ -17,38 +16,37 @@ use crate::transport::PeerCheck;
 use crate::wal::writer::{Event, Writer};
 use crate::wal::{Append, FreeSpace};
 
-/// Bytes that may wait for the disk before proposals and appends are refused.
+/// Write queue size above which proposals and appends are rejected.
 const QUEUED_BYTES_MAX: u64 = 64 << 20;
 
-/// Bytes that a command takes in the log beside itself, rounded up.
+/// Log overhead per command, rounded up.
 const COMMAND_OVERHEAD_BYTES: usize = 128;
 
 /// What happens once an append is durable.
 pub enum OnDurable {
-    /// Raft hears that its write of this number is durable.
+    /// Tell raft that the write with this number is durable.
     Persisted(u64),
-    /// A peer's handshake continues: its data directory is on record.
+    /// Resume a peer's handshake, now that its directory ID is persisted.
     AcceptPeer(oneshot::Sender<PeerCheck>),
     Nothing,
 }
 
-/// The log as the node writes it. The node never waits for the disk: it hears of durable appends by
-/// events.
+/// The node's handle to the log. It never blocks on the disk: events report durable appends.
 pub struct DurableLog {
     writer: Writer,
     events: mpsc::UnboundedReceiver<Event>,
     /// Appends that are not durable yet, by number.
     in_flight: VecDeque<(u64, OnDurable)>,
     last_number: u64,
-    room: FreeSpace,
+    free_space: FreeSpace,
     /// The followers of this leader whose disks are full.
     full_followers: BTreeSet<u64>,
-    /// No majority is left without them.
+    /// Whether every quorum includes one of them.
     needs_full_followers: bool,
-    /// Room that is kept for terms and votes, in bytes.
+    /// Space reserved for terms and votes.
     reserve_bytes: u64,
-    /// Bytes of entries that raft was given in this turn and that were not appended yet.
-    entering_bytes: u64,
+    /// Size of the entries passed to raft in this turn but not appended yet.
+    staged_bytes: u64,
 }
 
 impl DurableLog {
@@ -58,11 +56,11 @@ impl DurableLog {
             events,
             in_flight: VecDeque::new(),
             last_number: 0,
-            room: FreeSpace::Ok,
+            free_space: FreeSpace::Ok,
             full_followers: BTreeSet::new(),
             needs_full_followers: false,
             reserve_bytes,
-            entering_bytes: 0,
+            staged_bytes: 0,
         }
     }
 
@@ -80,37 +78,37 @@ impl DurableLog {
                 while let Some((_, then)) = self.in_flight.pop_front_if(|(append, _)| *append <= number) {
                     match then {
                         OnDurable::Persisted(write) => core.persisted(write),
-                        OnDurable::AcceptPeer(reply) => channel::answer(reply, PeerCheck::Known),
+                        OnDurable::AcceptPeer(reply) => channel::respond(reply, PeerCheck::Known),
                         OnDurable::Nothing => {}
                     }
                 }
             }
-            Event::FreeSpace(room) => self.on_free_space(room),
+            Event::FreeSpace(free_space) => self.on_free_space(free_space),
             Event::Failed(error) => return Err(error.into()),
         }
         Ok(())
     }
 
-    fn on_free_space(&mut self, room: FreeSpace) {
-        if room == self.room {
+    fn on_free_space(&mut self, free_space: FreeSpace) {
+        if free_space == self.free_space {
             return;
         }
-        match room {
+        match free_space {
             FreeSpace::Full => {
-                error!("the disk is full: until there is room, only writes that free space are accepted")
+                error!("the disk is full: only writes that free space are accepted")
             }
-            FreeSpace::Ok => info!("there is room on the disk again: writes are accepted"),
+            FreeSpace::Ok => info!("disk space is available again: accepting writes"),
         }
-        self.room = room;
+        self.free_space = free_space;
     }
 
-    /// Notes whether the disk of a follower is full.
+    /// Records whether a follower's disk is full.
     ///
-    /// If a majority is full, this leader must take no writes that the followers cannot store. A
-    /// deletion would wait for them.
+    /// If the quorum depends on full disks, the leader must reject writes that the followers cannot
+    /// store. They would block a later deletion.
     pub fn note_follower(&mut self, id: u64, is_full: bool, voters: &[u64]) {
-        let is_news = if is_full { self.full_followers.insert(id) } else { self.full_followers.remove(&id) };
-        if !is_news {
+        let has_changed = if is_full { self.full_followers.insert(id) } else { self.full_followers.remove(&id) };
+        if !has_changed {
             return;
         }
         let full = voters.iter().filter(|id| self.full_followers.contains(id)).count();
@@ -122,18 +120,18 @@ impl DurableLog {
         self.needs_full_followers = needs_full_followers;
     }
 
-    /// Forgets what is known of the followers, because the leader has changed.
+    /// Resets the follower state after a leader change.
     pub fn leader_changed(&mut self) {
         (self.full_followers, self.needs_full_followers) = (BTreeSet::new(), false);
     }
 
-    /// Queues what raft wants durable, in order.
+    /// Queues raft's writes in order.
     pub fn write(&mut self, writes: Vec<Append>) {
         for write in writes {
             let number = write.number;
             self.append(write, OnDurable::Persisted(number));
         }
-        self.entering_bytes = 0;
+        self.staged_bytes = 0;
     }
 
     pub fn append(&mut self, append: Append, then: OnDurable) {
@@ -147,43 +145,42 @@ impl DurableLog {
         self.in_flight.is_empty()
     }
 
-    /// Whether commands of these sizes fit into the log. If so, the room is theirs.
+    /// Reserves log space for commands of these sizes. Returns false if they do not fit.
     ///
-    /// Until the disk is full, they leave some room to the commands that free space then.
+    /// Until the disk is full, it holds back extra space for the commands that will free it up.
     pub fn reserve_commands(&mut self, sizes: impl Iterator<Item = usize>) -> bool {
         let kept_bytes = if self.is_full() { self.reserve_bytes } else { 2 * self.reserve_bytes };
         self.reserve_beside(kept_bytes, sizes.map(|size| size + COMMAND_OVERHEAD_BYTES).sum())
     }
 
-    /// Whether this number of bytes fits into the log. If so, the room is theirs.
+    /// Reserves `bytes` of log space. Returns false if they do not fit.
     ///
-    /// Some room is always left for terms and votes: on a full disk, a node that cannot write these
+    /// Some space is always held back for terms and votes, because a node that cannot persist them
     /// has to stop.
     pub fn reserve(&mut self, bytes: usize) -> bool {
         self.reserve_beside(self.reserve_bytes, bytes)
     }
 
     fn reserve_beside(&mut self, kept_bytes: u64, bytes: usize) -> bool {
-        let entering_bytes = self.entering_bytes + bytes as u64;
-        let fits = !self.is_congested() && self.writer.has_space_for(entering_bytes + kept_bytes);
+        let staged_bytes = self.staged_bytes + bytes as u64;
+        let fits = !self.is_congested() && self.writer.has_space_for(staged_bytes + kept_bytes);
         if fits {
-            self.entering_bytes = entering_bytes;
+            self.staged_bytes = staged_bytes;
         }
         fits
     }
 
-    /// Whether too much waits for the disk.
+    /// Whether the write queue is over its limit.
     pub fn is_congested(&self) -> bool {
         self.writer.queued_bytes() > QUEUED_BYTES_MAX
     }
 
-    /// Returns the number of the write on which the disk works now, or 0. Time in the queue does not
-    /// count.
-    pub fn write_under_way(&self) -> u64 {
-        self.writer.write_under_way()
+    /// Returns the number of the write in progress, or 0. Queued writes do not count.
+    pub fn current_write(&self) -> u64 {
+        self.writer.current_write()
     }
 
-    /// Returns the directory of the log.
+    /// Returns the log directory.
     pub fn directory(&self) -> &Path {
         self.writer.directory()
     }
@@ -194,15 +191,15 @@ impl DurableLog {
     }
 
     pub fn is_full(&self) -> bool {
-        self.room == FreeSpace::Full
+        self.free_space == FreeSpace::Full
     }
 
-    /// Whether a full disk keeps a command out of the log. `space` is called only then.
+    /// Whether a command must be rejected for lack of space. Calls `space` only if a disk is full.
     pub fn is_full_for(&self, space: impl FnOnce() -> Space) -> bool {
         (self.is_full() || self.needs_full_followers)
             && match space() {
                 Space::Takes => true,
-                Space::Keeps => !self.writer.has_space_for(self.entering_bytes + 2 * self.reserve_bytes),
+                Space::Keeps => !self.writer.has_space_for(self.staged_bytes + 2 * self.reserve_bytes),
                 Space::Frees => false,
             }
     }
@@ -216,11 +213,9 @@ impl DurableLog {
         self.writer.status()
     }
 
-    /// Appends the last hard state of a node that ends.
+    /// Appends the final hard state at shutdown.
     pub fn append_last(&mut self, hard_state: HardState) {
-        self.last_number += 1;
-        let (number, hard_state) = (self.last_number, Some(hard_state));
-        self.writer.append(Append { number, hard_state, ..Append::default() });
+        self.append(Append { hard_state: Some(hard_state), ..Append::default() }, OnDurable::Nothing);
     }
 
     /// Waits until everything is durable.
@@ -251,16 +246,16 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn append_is_answered_only_when_durable() {
+    async fn append_completes_only_when_durable() {
         let ((mut log, mut disk), mut core) = (new_log(SEGMENT_BYTES, RESERVE_BYTES), new_core(&[1, 2, 3], &[]));
         let append = |log: &mut DurableLog, index| {
-            let (reply, answer) = oneshot::channel();
+            let (reply, response) = oneshot::channel();
             let (entries, hard_state) = (vec![entry(index, 50)], Some(HardState::default()));
             log.append(
-                Append { entries, hard_state, directory_ids: vec![(2, 7)], ..Append::default() },
+                Append { entries, hard_state, directory_ids: [(2, 7)].into(), ..Append::default() },
                 OnDurable::AcceptPeer(reply),
             );
-            answer
+            response
         };
         let mut first = append(&mut log, 2);
         disk.work().await;
@@ -278,7 +273,7 @@ mod tests {
         assert_eq!((log.is_durable(), log.status().queued_bytes), (true, 0));
     }
 
-    /// The leader itself has room.
+    /// The leader's own disk is not full.
     #[tokio::test]
     async fn full_majority_keeps_writes_out() {
         let (mut log, _disk) = new_log(SEGMENT_BYTES, RESERVE_BYTES);
@@ -293,29 +288,28 @@ mod tests {
 
     /// A node that cannot write its vote has to stop, so entries never take the last bytes.
     #[test]
-    fn reserved_room_is_free_again_after_write() {
+    fn reserved_space_is_free_again_after_write() {
         let (mut log, _disk) = new_log(SEGMENT_BYTES, RESERVE_BYTES);
-        let room = (log.status().available_bytes - RESERVE_BYTES) as usize;
-        assert!(!log.reserve(room + 1), "the room for votes is left");
-        assert!(log.reserve(room - 10) && log.reserve(10) && !log.reserve(1));
+        let available = (log.status().available_bytes - RESERVE_BYTES) as usize;
+        assert!(!log.reserve(available + 1), "space is reserved for votes");
+        assert!(log.reserve(available - 10) && log.reserve(10) && !log.reserve(1));
         log.write(Vec::new());
-        assert!(log.reserve(room) && !log.reserve(1));
+        assert!(log.reserve(available) && !log.reserve(1));
     }
 
-    /// Otherwise the writes that fill the log could leave no room for the deletion that an operator
-    /// needs.
+    /// Otherwise a full log could have no space left for the operator's deletion.
     #[tokio::test]
-    async fn commands_leave_room_for_those_that_free_space() {
+    async fn commands_leave_space_for_deletions() {
         let ((mut log, _disk), mut core) = (new_log(SEGMENT_BYTES, RESERVE_BYTES), new_core(&[1], &[]));
-        let room = (log.status().available_bytes - RESERVE_BYTES) as usize - COMMAND_OVERHEAD_BYTES;
-        assert!(!log.reserve_commands([room].into_iter()) && !log.is_full_for(|| Space::Takes));
-        assert!(log.reserve_commands([room - RESERVE_BYTES as usize].into_iter()));
+        let available = (log.status().available_bytes - RESERVE_BYTES) as usize - COMMAND_OVERHEAD_BYTES;
+        assert!(!log.reserve_commands([available].into_iter()) && !log.is_full_for(|| Space::Takes));
+        assert!(log.reserve_commands([available - RESERVE_BYTES as usize].into_iter()));
         log.on_event(Event::FreeSpace(FreeSpace::Full), &mut core).unwrap();
         let is_full_for = [Space::Takes, Space::Keeps, Space::Frees].map(|space| log.is_full_for(|| space));
         assert_eq!(is_full_for, [true, false, false]);
         assert!(log.reserve(RESERVE_BYTES as usize) && log.is_full_for(|| Space::Keeps));
         log.write(Vec::new());
-        assert!(log.reserve_commands([room].into_iter()));
+        assert!(log.reserve_commands([available].into_iter()));
     }
 
     #[test]
@@ -330,12 +324,12 @@ mod tests {
     }
 
     #[test]
-    fn disk_is_full_until_there_is_room() {
+    fn disk_is_full_until_there_is_space() {
         let ((mut log, _disk), mut core) = (new_log(SEGMENT_BYTES, RESERVE_BYTES), new_core(&[1, 2, 3], &[]));
-        for (room, full) in
+        for (free_space, full) in
             [(FreeSpace::Ok, false), (FreeSpace::Full, true), (FreeSpace::Full, true), (FreeSpace::Ok, false)]
         {
-            log.on_event(Event::FreeSpace(room), &mut core).unwrap();
+            log.on_event(Event::FreeSpace(free_space), &mut core).unwrap();
             assert_eq!(log.is_full(), full);
         }
     }

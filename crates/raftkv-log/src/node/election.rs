@@ -1,4 +1,4 @@
-//! Who leads, which members are up, and elections that start before the usual time-out.
+//! Tracks the leader and member liveness, and starts elections early when it can.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -15,19 +15,19 @@ use crate::status::Role;
 /// Leadership as this member sees it.
 pub struct Election {
     id: u64,
-    /// Ticks without a heartbeat after which a follower calls an election.
+    /// Ticks without a heartbeat before a follower starts an election.
     timeout_ticks: usize,
     leadership: Leadership,
     published: watch::Sender<Leadership>,
-    /// The tick at which each member was last heard.
+    /// The tick of the last message from each member.
     last_heard: BTreeMap<u64, u64>,
-    /// Members at which many committed entries wait for the service.
+    /// Members with a large apply backlog.
     congested: BTreeSet<u64>,
-    /// Fast ticks that are left. While there are any, the election clock runs faster.
+    /// Remaining fast ticks. The election clock runs faster until they are used up.
     fast_ticks: usize,
     /// The leadership whose process was last reported gone.
     reported_gone: Leadership,
-    /// Whether this member called an election at its start. It does so once.
+    /// Whether this member has run its one startup campaign.
     campaigned_at_start: bool,
     metrics: Arc<Metrics>,
 }
@@ -54,17 +54,17 @@ impl Election {
 
     /// Advances the election clock by one tick.
     pub fn tick(&mut self, core: &mut Core, members: &Members) {
-        // A new member must not stand for election before it may vote.
+        // A new member must not campaign before it may vote.
         if members.may_vote() || core.is_leader() {
             core.tick();
         }
         self.campaign_at_start(core, members, true);
     }
 
-    /// Calls an election at once if a quorum is connected after a start and no leader is known.
+    /// Campaigns at startup, as soon as a quorum is connected and has no leader.
     ///
-    /// The connected voter with the lowest ID does so. If a lower ID may still connect, it waits
-    /// for the next tick. Random time-outs still apply if this fails.
+    /// Only the connected voter with the lowest ID does so. If a lower ID may still connect, it
+    /// waits for the next tick. Randomized timeouts remain the fallback.
     pub fn campaign_at_start(&mut self, core: &mut Core, members: &Members, at_tick: bool) {
         if self.campaigned_at_start || self.leadership.leader != 0 || !members.may_vote() {
             return;
@@ -75,16 +75,15 @@ impl Election {
         }
     }
 
-    /// Speeds up the next election: the leader's machine reports that no process listens at the
-    /// leader's address.
+    /// Speeds up the next election after a connection to the leader was refused.
     ///
-    /// A leader that is slow or cut off still has its port, so this report is stronger than
-    /// silence. The election clock runs faster for as long as two elections may take; its random
-    /// part still keeps candidates apart.
+    /// A slow or partitioned leader still holds its port, so this is stronger evidence than
+    /// silence. The election clock runs faster for up to two elections. Timeouts stay randomized to
+    /// avoid split votes.
     ///
-    /// The report can be wrong, for example if a firewall rejects connections. Then other members
-    /// still hear the leader and refuse their votes. Each leadership is reported once, so a wrong
-    /// report does not disturb the cluster again.
+    /// The evidence can be wrong, for example if a firewall rejects connections. The other members
+    /// then still hear from the leader and deny their votes. This happens once per term, so a false
+    /// alarm cannot keep disrupting the cluster.
     pub fn on_leader_gone(&mut self, core: &mut Core, members: &Members) {
         let may_campaign = members.may_vote() && core.role() == Role::Follower;
         if !may_campaign || self.reported_gone == self.leadership {
@@ -107,13 +106,12 @@ impl Election {
         }
     }
 
-    /// Notes that the connection to `member` broke, or that messages to it were lost. It counts as down
-    /// until it is heard again.
+    /// Marks `member` as down after a broken connection or message loss, until its next message.
     pub fn lost(&mut self, member: u64) {
         self.last_heard.remove(&member);
     }
 
-    /// Notes that a message from `member` arrived.
+    /// Records a message from `member`.
     pub fn heard(&mut self, member: u64, now: u64) {
         self.last_heard.insert(member, now);
         if member == self.leadership.leader {
@@ -121,7 +119,7 @@ impl Election {
         }
     }
 
-    /// Notes whether many committed entries wait for the service of a follower.
+    /// Records whether a follower has a large apply backlog.
     pub fn note_congestion(&mut self, member: u64, is_congested: bool) {
         if is_congested {
             self.congested.insert(member);
@@ -130,22 +128,22 @@ impl Election {
         }
     }
 
-    /// Whether a member is up and could serve as leader at once.
+    /// Whether a member is up and could serve as leader immediately.
     pub fn may_lead(&self, member: u64, now: u64) -> bool {
         self.is_up(member, now) && !self.congested.contains(&member)
     }
 
-    /// Returns the shortest election time-out in ticks.
+    /// Returns the minimum election timeout in ticks.
     pub fn timeout_ticks(&self) -> u64 {
         self.timeout_ticks as u64
     }
 
-    /// Whether a member was heard within an election time-out.
+    /// Whether a member sent a message within the last election timeout.
     pub fn is_up(&self, member: u64, now: u64) -> bool {
         self.was_up_within(1, member, now)
     }
 
-    /// Whether a member was heard within this number of election time-outs.
+    /// Whether a member sent a message within this many election timeouts.
     pub fn was_up_within(&self, timeouts: u64, member: u64, now: u64) -> bool {
         let recent = |tick: &u64| now - tick <= timeouts * self.timeout_ticks as u64;
         member == self.id || self.last_heard.get(&member).is_some_and(recent)
@@ -196,7 +194,7 @@ mod tests {
         Members::new(1, &Meta::bootstrap(&[1, 2, 3].map(member)), BTreeMap::new(), is_fresh)
     }
 
-    /// Has the node follow member 2 in this term.
+    /// Makes the node follow member 2 in this term.
     fn follow(core: &mut Core, election: &mut Election, term: u64) {
         let mut heartbeat = Message { from: 2, to: 1, term, ..Message::default() };
         heartbeat.set_msg_type(MessageType::MsgHeartbeat);
@@ -211,14 +209,14 @@ mod tests {
         election.heard(2, 5);
         assert_eq!([15, 16].map(|now| election.is_up(2, now)), [true, false]);
         election.note_congestion(2, true);
-        assert!(election.is_up(2, 15) && !election.may_lead(2, 15), "its service would answer late");
+        assert!(election.is_up(2, 15) && !election.may_lead(2, 15), "its service would respond late");
         election.note_congestion(2, false);
         assert!(election.may_lead(2, 15));
         assert_eq!([35, 36].map(|now| election.was_up_within(3, 2, now)), [true, false]);
     }
 
-    /// The report may be wrong. Then the leader's next message ends the hurry, and another report
-    /// changes nothing.
+    /// After a false alarm, the leader's next message ends the fast ticks, and further reports are
+    /// ignored.
     #[test]
     fn leader_is_reported_gone_once_in_its_term() {
         let (mut election, members, mut core) = (election(), members(false), new_core(&[1, 2, 3], &[]));
@@ -247,7 +245,7 @@ mod tests {
             election.fast_tick(&mut core);
             core.role() == Role::Follower
         });
-        assert!(ticks.count() < 10, "only the random part of the time-out is left");
+        assert!(ticks.count() < 10, "only the random part of the timeout is left");
         let ticks = (0..99).take_while(|_| {
             let has_fast_ticks = election.has_fast_ticks();
             if has_fast_ticks {

@@ -1,20 +1,19 @@
 //! Group commit: writes wait a short time so that one log append serves many of them.
 //!
-//! Each append costs a turn of the node, a message to each follower and an fsync on every member,
-//! however many writes it holds. So writes wait until they are half of all writes in flight. With
-//! many clients, two large batches alternate: the cluster commits one while the other collects
-//! writes from the clients that were just answered. If only one client writes, its writes do not wait.
+//! Each append costs a node turn, a message to each follower and an fsync on every member,
+//! regardless of its size. So a batch waits until it holds half of all in-flight writes. With many
+//! clients, two large batches alternate: the cluster commits one while the other collects writes
+//! from the clients that just got a response. A single client never waits.
 //!
-//! For example, 100 clients write one key after the other. While 50 writes are being committed, the
-//! others collect, and go when they are 50. Without the wait, the first new write would go alone,
-//! the next few together, and each of these small batches would cost an fsync.
+//! For example, take 100 clients that write sequentially. While 50 writes are being committed, the
+//! other 50 accumulate and are flushed together. Without the wait, the first new write would be
+//! flushed alone, then the next few, and each small batch would cost an fsync.
 //!
 //! This assumes that clients send their next write soon. Three rules limit the wait if they do not:
 //!
-//! - The batch goes when no write has arrived for as long as the last commit took.
-//! - The batch goes after 5 ms. If all writes in flight are in it, this time counts from the last
-//!   commit.
-//! - After a wait that ended by time, only the writes in flight at its end count.
+//! - A batch is flushed when no write has arrived for as long as the last commit took.
+//! - A batch is flushed after 5 ms, measured from the last commit if it holds all in-flight writes.
+//! - After a wait times out, the target size is reset from the writes then in flight.
 //!
 //! The timer can be up to 2 ms late.
 
@@ -29,7 +28,7 @@ const WAIT_MAX: Duration = Duration::from_millis(5);
 
 #[derive(Default)]
 pub struct GroupCommit {
-    /// The most writes in flight at once, including waiting ones, since a wait last ended by time.
+    /// Peak number of in-flight writes, including waiting ones, since a wait last timed out.
     most_in_flight: usize,
     batch: Option<Batch>,
     timer: Timer,
@@ -39,7 +38,7 @@ pub struct GroupCommit {
     last_commit: Option<(Instant, Duration)>,
 }
 
-/// Writes that wait.
+/// The writes waiting to be flushed.
 struct Batch {
     /// The time from which [`WAIT_MAX`] counts.
     since: Instant,
@@ -48,7 +47,7 @@ struct Batch {
 }
 
 impl GroupCommit {
-    /// Whether the `waiting` writes go now.
+    /// Whether to flush the `waiting` writes now.
     ///
     /// `in_flight` counts them and the writes that are being committed.
     ///
@@ -59,7 +58,7 @@ impl GroupCommit {
             let now = Instant::now();
             let (committed, took) = self.last_commit.unwrap_or((now, Duration::ZERO));
             let batch = self.batch.get_or_insert_with(|| {
-                // If all writes in flight wait, no other client is about to get an answer and to
+                // If all in-flight writes are waiting, no client is about to get a response and
                 // send its next write.
                 let since = if waiting == in_flight { committed } else { now };
                 Batch { since, writes: waiting, last_arrival: now }
@@ -120,7 +119,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn batch_goes_with_half_of_writes_in_flight() {
+    async fn batch_flushes_at_half_of_in_flight_writes() {
         let mut group_commit = after_commit().await;
         for (waiting, in_flight, due) in [(1, 3, true), (1, 4, false), (2, 4, true), (1, 1, false), (2, 2, true)] {
             assert_eq!(group_commit.is_due(waiting, in_flight), due, "{waiting} of {in_flight}");
@@ -128,7 +127,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn batch_goes_when_no_more_writes_arrive() {
+    async fn batch_flushes_when_no_more_writes_arrive() {
         let mut group_commit = after_commit().await;
         let start = Instant::now();
         assert!(!group_commit.is_due(1, 9));
@@ -157,7 +156,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn single_write_after_many_goes_soon() {
+    async fn single_write_after_burst_flushes_soon() {
         let mut group_commit = after_commit().await;
         assert!(group_commit.is_due(64, 64));
         group_commit.sent(71);
@@ -186,7 +185,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn next_batch_waits_anew() {
+    async fn next_batch_restarts_the_wait() {
         let mut group_commit = after_commit().await;
         assert!(!group_commit.is_due(1, 9));
         advance(COMMIT / 2).await;

@@ -1,11 +1,11 @@
-//! A disk that hangs: a write gets neither an error nor an answer, as on a stalled network volume.
+//! Detects a hung disk, whose writes neither complete nor fail, as on a stalled network volume.
 //!
-//! A write is *late* when it lasts longer than an election time-out. A slow disk does that too, and
-//! the other members' disks may be as slow. So the disk counts as hung in two cases only:
+//! A write is *late* once it exceeds an election timeout. That also happens on a slow disk, and the
+//! other members' disks may be just as slow. So a disk counts as hung in only two cases:
 //!
-//! - Other members commit an entry without this one, and faster by more than an election time-out.
-//!   This member is *left behind*. If it leads, it hands over.
-//! - The write lasts longer than a request may take.
+//! - The other members commit an entry without this one, and are faster by more than an election
+//!   timeout. This member is *left behind*. If it is the leader, it transfers leadership.
+//! - The write exceeds the request timeout.
 //!
 //! Time in the queue does not count.
 
@@ -18,22 +18,24 @@ use super::durable_log::DurableLog;
 use super::notice::Notice;
 use crate::metrics::Metrics;
 
-/// Election time-outs between two attempts to hand leadership over. They double each time, because
-/// the next leader writes its vote first, and its disk may be slow.
-const PAUSE_MIN: u64 = 2;
-const PAUSE_MAX: u64 = 32;
+/// Backoff between leadership transfer attempts, in election timeouts. It doubles each time,
+/// because the next leader must first persist its vote, and its disk may be slow.
+const BACKOFF_MIN: u64 = 2;
+const BACKOFF_MAX: u64 = 32;
 
-/// Notices that the disk hangs. Time is counted in ticks.
+/// The hung disk detector. Times are in ticks.
 pub struct HungDisk {
     timeout: u64,
     request_timeout: u64,
     metrics: Arc<Metrics>,
-    /// An entry whose commit is timed, and a tick before it was appended.
-    timed: (u64, u64),
+    /// The entry whose commit is being timed.
+    timed_index: u64,
+    /// A tick before that entry was appended.
+    timed_since: u64,
     write: Write,
 }
 
-/// The write that is under way.
+/// The write in progress.
 #[derive(Default)]
 struct Write {
     /// 0 if there is none.
@@ -44,17 +46,17 @@ struct Write {
     is_late: bool,
     is_left_behind: bool,
     hangs: bool,
-    next_hand_over: u64,
-    /// The last pause between two attempts, in election time-outs.
-    pause: u64,
+    next_transfer: u64,
+    /// The current transfer backoff, in election timeouts.
+    backoff: u64,
 }
 
 impl HungDisk {
     pub fn new(timeout: u64, request_timeout: u64, metrics: Arc<Metrics>) -> Self {
-        HungDisk { timeout, request_timeout, metrics, timed: (0, 0), write: Write::default() }
+        HungDisk { timeout, request_timeout, metrics, timed_index: 0, timed_since: 0, write: Write::default() }
     }
 
-    /// Whether a write lasts longer than an election time-out. Then this member cannot vote in time.
+    /// Whether a write has exceeded an election timeout, so this member cannot vote in time.
     pub fn is_late(&self) -> bool {
         self.write.is_late
     }
@@ -64,18 +66,17 @@ impl HungDisk {
         self.write.is_left_behind
     }
 
-    /// Whether the disk hangs, so that this member must refuse writes.
+    /// Whether the disk is hung, so this member must reject writes.
     pub fn hangs(&self) -> bool {
         self.write.hangs
     }
 
-    /// Looks at the write that is under way. A leader that is left behind starts to hand over, to a
-    /// voter that is up.
+    /// Checks the write in progress. A leader that is left behind starts a leadership transfer.
     pub fn tick(&mut self, log: &DurableLog, core: &mut Core, is_up: impl Fn(u64) -> bool, now: u64) {
-        let number = log.write_under_way();
+        let number = log.current_write();
         if number != self.write.number {
             if self.write.is_late {
-                info!("the disk answers again");
+                info!("the disk is responding again");
             }
             self.write = Write { number, began: now, ..Write::default() };
         }
@@ -86,8 +87,8 @@ impl HungDisk {
             if !write.is_late {
                 warn!(
                     directory = %log.directory().display(),
-                    "the disk does not answer: a write takes longer than an election time-out. If other members are \
-                     faster, this one refuses writes and leadership until the disk answers"
+                    "the disk is not responding: a write has exceeded the election timeout. If other members are \
+                     faster, this one rejects writes and leadership until the disk recovers"
                 );
             }
             write.is_late = true;
@@ -95,27 +96,27 @@ impl HungDisk {
             write.hangs = write.is_left_behind || ticks >= self.request_timeout;
         }
         self.metrics.wal_disk_hung.set(write.hangs.into());
-        // As writes are refused, only a new entry shows whether the others' disks work.
+        // Writes are being rejected, so only a probe can show whether the other disks work.
         if write.hangs && core.is_leader() && core.log_is_durable() {
-            // If it fails, the next tick tries again.
+            // The next tick retries on failure.
             core.propose_notice(&Notice::Probe).ok();
         }
-        if write.is_left_behind && now >= write.next_hand_over && core.hand_over(is_up) {
-            write.pause = (2 * write.pause).clamp(PAUSE_MIN, PAUSE_MAX);
-            write.next_hand_over = now + write.pause * self.timeout;
+        if write.is_left_behind && now >= write.next_transfer && core.transfer_leadership(is_up) {
+            write.backoff = (2 * write.backoff).clamp(BACKOFF_MIN, BACKOFF_MAX);
+            write.next_transfer = now + write.backoff * self.timeout;
         }
     }
 
     /// Measures how long the others take to commit an entry that is not durable here.
     fn time_others(&mut self, core: &Core, now: u64) {
         let CoreStatus { commit, last, .. } = core.status();
-        let (index, before) = self.timed;
+        let index = self.timed_index;
         if index <= commit && core.durable_index() < index {
-            let took = now - before;
+            let took = now - self.timed_since;
             self.write.others_took = Some(self.write.others_took.map_or(took, |least| least.min(took)));
         }
         if index <= commit || last < index {
-            self.timed = (last + 1, now);
+            (self.timed_index, self.timed_since) = (last + 1, now);
         }
     }
 }
@@ -128,8 +129,8 @@ mod tests {
     use super::*;
     use crate::channel::{Rejection, RequestId, Writes};
 
-    /// The leader writes an entry, and its disk does not answer for `ticks`. The others commit the
-    /// entry just before the tick `committed`.
+    /// The leader writes an entry, and its disk stalls for `ticks`. The others commit the entry
+    /// just before tick `committed`.
     async fn write(committed: Option<u64>, ticks: u64) -> (HungDisk, Core) {
         let ((mut log, mut disk), mut core) = (new_log(64 << 10, 0), new_core(&[1, 2, 3], &[]));
         core.campaign();
@@ -143,7 +144,7 @@ mod tests {
         disk.work().await;
         for now in 1..=ticks {
             if committed == Some(now) {
-                turn.messages.iter().filter_map(agree).for_each(|answer| core.step(answer));
+                turn.messages.iter().filter_map(agree).for_each(|response| core.step(response));
             }
             hung_disk.tick(&log, &mut core, |_| true, now);
         }
@@ -164,12 +165,12 @@ mod tests {
             let (disk, mut core) = write(committed, ticks).await;
             let found = (disk.is_late(), disk.is_left_behind(), disk.hangs());
             assert_eq!(found, (late, left_behind, hangs), "{committed:?}, {ticks} ticks");
-            let hands_over = core.propose(Vec::new()) == Err(Rejection::NoLeader);
-            assert_eq!(hands_over, left_behind, "{committed:?}, {ticks} ticks");
+            let is_transferring = core.propose(Vec::new()) == Err(Rejection::NoLeader);
+            assert_eq!(is_transferring, left_behind, "{committed:?}, {ticks} ticks");
         }
     }
 
-    /// The queue may be long. What counts is each single write.
+    /// Each write is timed on its own, however long the queue is.
     #[tokio::test]
     async fn time_of_finished_write_does_not_count() {
         let ((log, mut disk), mut core) = (new_log(64 << 10, 0), new_core(&[1], &[]));

@@ -1,9 +1,9 @@
-//! Asks members for a sign of life before a change of the voters relies on them.
+//! Checks that a quorum is alive before a membership change depends on it.
 //!
-//! The leader heard each member up to an election time-out ago, and a member may have died since. For
-//! example, member 3 of three has just died, and an operator removes member 2. Then the leader would be
-//! alone with member 3, and no write could succeed. So the leader sends heartbeats to all members that
-//! would vote after the change, and makes it only if a majority of them answers.
+//! The leader's view can be an election timeout old, and a member may have died since. For example,
+//! member 3 of three has just died, and an operator removes member 2. The quorum would then need
+//! member 3, so no write could succeed. The leader therefore sends heartbeats first, and proceeds
+//! only if a majority of the new voters respond.
 
 use std::collections::BTreeSet;
 
@@ -12,82 +12,82 @@ use raft::eraftpb::Message;
 use super::core::Core;
 use crate::channel::Change;
 
-/// The questions of a leader. One change at a time is asked for.
+/// Runs the leader's liveness checks, one change at a time.
 #[derive(Debug, Default)]
 pub struct LivenessCheck {
     last_number: u64,
-    current: Option<Question>,
+    current: Option<Check>,
 }
 
 #[derive(Debug)]
-struct Question {
+struct Check {
     change: Change,
-    /// Identifies the heartbeats, so that answers to earlier ones do not count.
+    /// Tags the heartbeats, so that responses to earlier ones are ignored.
     number: u64,
-    /// The ticks of the last heartbeats, and of the end.
-    asked_at: u64,
-    ends_at: u64,
-    answered: BTreeSet<u64>,
+    /// The tick of the last heartbeats.
+    sent_at: u64,
+    deadline: u64,
+    responded: BTreeSet<u64>,
 }
 
-/// What a leader knows of the members that would vote.
+/// The result of a liveness check.
 #[derive(Debug, PartialEq, Eq)]
-pub enum Presence {
-    /// A majority has answered.
+pub enum Liveness {
+    /// A majority has responded.
     Majority,
-    /// Ask again after the next event.
+    /// Poll again after the next event.
     Unknown,
-    /// These members did not answer within the time. Without them, there is no majority.
+    /// These members did not respond in time, and there is no quorum without them.
     Silent(Vec<u64>),
 }
 
 impl LivenessCheck {
-    /// Returns whether a majority of `voters` is there, and asks them if that is not known yet.
+    /// Returns whether a majority of `voters` is alive, and sends heartbeats until that is known.
     ///
-    /// They have `patience` ticks to answer. The question belongs to this change. While another change
-    /// is asked for, the answer is `Unknown`.
-    pub fn ask(&mut self, change: &Change, voters: &[u64], core: &mut Core, now: u64, patience: u64) -> Presence {
-        let question = self.current.get_or_insert_with(|| {
+    /// They have `timeout` ticks to respond. Returns `Unknown` while another change is being
+    /// checked.
+    pub fn poll(&mut self, change: &Change, voters: &[u64], core: &mut Core, now: u64, timeout: u64) -> Liveness {
+        let check = self.current.get_or_insert_with(|| {
             self.last_number += 1;
             let (change, number) = (change.clone(), self.last_number);
-            Question { change, number, asked_at: 0, ends_at: now + patience, answered: BTreeSet::new() }
+            Check { change, number, sent_at: 0, deadline: now + timeout, responded: BTreeSet::new() }
         });
-        if question.change != *change {
-            // The question is left over if its client has gone.
-            if question.ends_at < now {
+        if check.change != *change {
+            // Drop a check that its client has abandoned.
+            if check.deadline < now {
                 self.current = None;
             }
-            return Presence::Unknown;
+            return Liveness::Unknown;
         }
         let own = core.status().id;
-        let is_silent = |id: &&u64| **id != own && !question.answered.contains(id);
+        let is_silent = |id: &&u64| **id != own && !check.responded.contains(id);
         let silent: Vec<u64> = voters.iter().filter(is_silent).copied().collect();
         if silent.len() < voters.len().div_ceil(2) {
             self.current = None;
-            return Presence::Majority;
+            return Liveness::Majority;
         }
-        if question.ends_at <= now {
+        if check.deadline <= now {
             self.current = None;
-            return Presence::Silent(silent);
+            return Liveness::Silent(silent);
         }
         // The network may lose a heartbeat, so each tick sends another one.
-        if question.asked_at < now {
-            question.asked_at = now;
-            core.call_roll(question.number);
+        if check.sent_at < now {
+            check.sent_at = now;
+            core.send_liveness_probes(check.number);
         }
-        Presence::Unknown
+        Liveness::Unknown
     }
 
-    /// Notes the answer to a heartbeat of this leader's term.
-    pub fn heard(&mut self, answer: &Message) {
-        if let Some(question) = &mut self.current
-            && answer.context == question.number.to_le_bytes()[..]
+    /// Records a heartbeat response from the current term.
+    pub fn heard(&mut self, response: &Message) {
+        if let Some(check) = &mut self.current
+            && response.context == check.number.to_le_bytes()[..]
         {
-            question.answered.insert(answer.from);
+            check.responded.insert(response.from);
         }
     }
 
-    /// Forgets the question, because another member leads.
+    /// Cancels the check after a leader change.
     pub fn leader_changed(&mut self) {
         self.current = None;
     }
@@ -100,9 +100,9 @@ mod tests {
     use super::*;
     use crate::node::tests::{agree, new_core, settle};
 
-    const PATIENCE: u64 = 10;
+    const TIMEOUT: u64 = 10;
 
-    /// Returns the leader of three members, two of which have just answered.
+    /// Returns the leader of three members. Both followers have just responded.
     fn leader() -> Core {
         let mut core = new_core(&[1, 2, 3], &[]);
         core.campaign();
@@ -111,51 +111,51 @@ mod tests {
         core
     }
 
-    /// Asks until the answer is known, one tick after the other. `up` are the members that answer.
-    fn ask(
+    /// Polls once per tick until the check completes. Only the members in `up` respond.
+    fn poll(
         liveness_check: &mut LivenessCheck,
         core: &mut Core,
         change: &Change,
         voters: &[u64],
         up: &[u64],
-    ) -> Presence {
+    ) -> Liveness {
         for now in 1.. {
-            let presence = liveness_check.ask(change, voters, core, now, PATIENCE);
-            if presence != Presence::Unknown {
-                return presence;
+            let liveness = liveness_check.poll(change, voters, core, now, TIMEOUT);
+            if liveness != Liveness::Unknown {
+                return liveness;
             }
             let heartbeats = core.turn().messages.into_iter().filter(|message| up.contains(&message.to));
-            heartbeats.filter_map(|heartbeat| agree(&heartbeat)).for_each(|answer| liveness_check.heard(&answer));
+            heartbeats.filter_map(|heartbeat| agree(&heartbeat)).for_each(|response| liveness_check.heard(&response));
         }
-        unreachable!("the question ends after {PATIENCE} ticks")
+        unreachable!("the check ends after {TIMEOUT} ticks")
     }
 
     #[test]
-    fn only_members_that_answer_now_count() {
+    fn only_responding_members_count() {
         let (mut core, mut liveness_check) = (leader(), LivenessCheck::default());
         let without_two = Change::Remove(2);
-        assert_eq!(ask(&mut liveness_check, &mut core, &without_two, &[1, 3], &[2]), Presence::Silent(vec![3]));
-        assert_eq!(ask(&mut liveness_check, &mut core, &without_two, &[1, 3], &[3]), Presence::Majority);
+        assert_eq!(poll(&mut liveness_check, &mut core, &without_two, &[1, 3], &[2]), Liveness::Silent(vec![3]));
+        assert_eq!(poll(&mut liveness_check, &mut core, &without_two, &[1, 3], &[3]), Liveness::Majority);
         let four = Change::Promote(4);
-        assert_eq!(ask(&mut liveness_check, &mut core, &four, &[1, 2, 3, 4], &[2]), Presence::Silent(vec![3, 4]));
+        assert_eq!(poll(&mut liveness_check, &mut core, &four, &[1, 2, 3, 4], &[2]), Liveness::Silent(vec![3, 4]));
         assert_eq!(
-            ask(&mut liveness_check, &mut core, &Change::Remove(2), &[1], &[]),
-            Presence::Majority,
+            poll(&mut liveness_check, &mut core, &Change::Remove(2), &[1], &[]),
+            Liveness::Majority,
             "it is alone"
         );
     }
 
-    /// Member 3 answered the heartbeats for an earlier change, and died.
+    /// Member 3 responded to the heartbeats for an earlier change, and then died.
     #[test]
-    fn late_answer_to_an_earlier_question_does_not_count() {
+    fn response_to_earlier_check_is_ignored() {
         let (mut core, mut liveness_check) = (leader(), LivenessCheck::default());
         let change = Change::Remove(2);
-        assert_eq!(liveness_check.ask(&change, &[1, 3], &mut core, 1, PATIENCE), Presence::Unknown);
+        assert_eq!(liveness_check.poll(&change, &[1, 3], &mut core, 1, TIMEOUT), Liveness::Unknown);
         let heartbeat = core.turn().messages.into_iter().find(|message| message.to == 3).unwrap();
         assert_eq!(heartbeat.get_msg_type(), MessageType::MsgHeartbeat);
         liveness_check.leader_changed();
-        assert_eq!(liveness_check.ask(&change, &[1, 3], &mut core, 2, PATIENCE), Presence::Unknown);
+        assert_eq!(liveness_check.poll(&change, &[1, 3], &mut core, 2, TIMEOUT), Liveness::Unknown);
         liveness_check.heard(&agree(&heartbeat).unwrap());
-        assert_eq!(liveness_check.ask(&change, &[1, 3], &mut core, 3, PATIENCE), Presence::Unknown);
+        assert_eq!(liveness_check.poll(&change, &[1, 3], &mut core, 3, TIMEOUT), Liveness::Unknown);
     }
 }

@@ -1,4 +1,4 @@
-//! Membership changes as the log records them.
+//! The log format of membership changes.
 
 use std::collections::BTreeMap;
 
@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use crate::channel::{Change, JoinRequest, RequestId};
 use crate::cluster::Member;
 
-/// A membership change as the log records it, in the context of raft's own record.
+/// A membership change as stored in the context field of raft's `ConfChangeV2`.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct LoggedChange {
     pub request: RequestId,
@@ -27,7 +27,7 @@ impl LoggedChange {
     pub fn to_raft(&self, kind: ConfChangeType, id: u64) -> ConfChangeV2 {
         let mut single = ConfChangeSingle { node_id: id, ..ConfChangeSingle::default() };
         single.set_change_type(kind);
-        let context = serde_json::to_vec(self).expect("a change is plain data");
+        let context = serde_json::to_vec(self).expect("a change is serializable");
         ConfChangeV2 { changes: vec![single].into(), context: context.into(), ..ConfChangeV2::default() }
     }
 }

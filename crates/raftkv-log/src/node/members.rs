@@ -1,12 +1,12 @@
-//! The members of the cluster, their data directories, and whether this node may vote.
+//! Tracks the cluster members, their data directories, and whether this node may vote.
 //!
 //! A member whose data directory was wiped has forgotten its votes, so it must not vote again under
-//! its old ID. Each data directory has a random number, its nonce. The first nonce seen with an ID
-//! is the only one that is ever accepted. The ID of a removed member is never used again.
+//! its old ID. Each data directory has a random directory ID, and only the first one seen for a
+//! member is ever accepted. The ID of a removed member is never reused.
 //!
-//! For example, member 3 voted for member 1, and then lost its disk. If it started again with an empty
-//! directory, it could vote for member 2 in the same term, and there would be two leaders. But its new
-//! directory has another nonce, and members 1 and 2 remember the old one. They refuse it.
+//! For example, member 3 votes for member 1 and then loses its disk. After a restart with an empty
+//! directory, it could vote for member 2 in the same term and elect a second leader. But members 1
+//! and 2 remember its old directory ID, and reject the new one.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
@@ -22,7 +22,7 @@ use crate::wal::snapshot::Meta;
 #[derive(Debug)]
 pub struct Members {
     id: u64,
-    /// The first one in the log counts.
+    /// The first cluster ID in the log wins.
     cluster_id: Option<ClusterId>,
     initial_members: Vec<Member>,
     members: BTreeMap<u64, Member>,
@@ -34,25 +34,24 @@ pub struct Members {
     /// Learners that wait until an operator promotes them.
     held: BTreeSet<u64>,
     removed: BTreeSet<u64>,
-    /// What this node knows of each member's process: from a handshake, or else from a log. The first
-    /// nonce counts.
+    /// Each member's process, from a handshake or else from the log. The first directory ID wins.
     processes: BTreeMap<u64, Process>,
-    /// What the replicated log says of them.
+    /// Each member's process according to the replicated log.
     logged: BTreeMap<u64, Process>,
-    /// The nonces from handshakes that this node has not written to its disk yet.
+    /// Directory IDs from handshakes that are not persisted yet.
     unwritten_directory_ids: BTreeMap<u64, u64>,
-    /// The newest format of the commands in the log.
+    /// The newest command format in the log.
     command_format: u32,
-    /// The nonce with which each member was last refused.
-    refused: BTreeMap<u64, u64>,
-    /// Whether this data directory has never taken part. The directory may be new, or a wiped one:
-    /// only the other members can tell.
+    /// The last rejected directory ID of each member.
+    rejected: BTreeMap<u64, u64>,
+    /// Whether this data directory has never participated in the cluster. Only the other members
+    /// know whether it is new or was wiped.
     fresh: bool,
-    /// Peers that this node listens to, although its log does not list them yet.
-    strangers: BTreeSet<u64>,
+    /// Peers that this node accepts although its log does not list them yet.
+    unlisted_peers: BTreeSet<u64>,
     /// Peers that accepted a handshake of this process.
     accepted_by: BTreeSet<u64>,
-    /// Peers that know this member by another data directory.
+    /// Peers that know this member under a different directory ID.
     rejected_by: BTreeSet<u64>,
     /// Peers that knew no leader when they accepted the last handshake.
     leaderless: BTreeSet<u64>,
@@ -62,23 +61,23 @@ pub struct Members {
     held_votes: BTreeMap<u64, Message>,
 }
 
-/// The result of comparing a peer's nonce with the known one.
+/// The result of checking a peer's directory ID.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum DirectoryCheck {
-    /// It is the known nonce of this member.
+    /// It matches the recorded one.
     Known,
-    /// No nonce was known for this member. This one must be durable before its messages count.
+    /// None was recorded. This one must be persisted before the peer's messages are accepted.
     New,
-    /// The member is known with another data directory.
+    /// It differs from the recorded one.
     Other,
     /// The member was removed.
     Removed,
-    /// The ID belongs to no member that this node knows.
+    /// The member ID is unknown to this node.
     NotAMember,
 }
 
 impl Members {
-    /// Returns the membership of a snapshot. `directory_ids` are those that this node has on record.
+    /// Builds the membership from a snapshot and the locally persisted `directory_ids`.
     pub fn new(id: u64, meta: &Meta, directory_ids: BTreeMap<u64, u64>, fresh: bool) -> Self {
         let process = |directory_id| Process { directory_id, ..Process::default() };
         let mut members = Members {
@@ -95,9 +94,9 @@ impl Members {
             logged: BTreeMap::new(),
             unwritten_directory_ids: BTreeMap::new(),
             command_format: 0,
-            refused: BTreeMap::new(),
+            rejected: BTreeMap::new(),
             fresh,
-            strangers: BTreeSet::new(),
+            unlisted_peers: BTreeSet::new(),
             accepted_by: BTreeSet::new(),
             rejected_by: BTreeSet::new(),
             leaderless: BTreeSet::new(),
@@ -108,7 +107,7 @@ impl Members {
         members
     }
 
-    /// Replaces the membership by that of a snapshot.
+    /// Replaces the membership with that of a snapshot.
     pub fn restore(&mut self, meta: &Meta) {
         self.cluster_id = self.cluster_id.or(meta.cluster_id);
         let before =
@@ -124,12 +123,12 @@ impl Members {
         }
     }
 
-    /// Sets what this node says about itself.
+    /// Sets this node's own process.
     pub fn set_own(&mut self, process: Process) {
         self.processes.insert(self.id, process);
     }
 
-    /// Returns the description of a snapshot at this index and term.
+    /// Returns the metadata for a snapshot at this index and term.
     pub fn meta(&self, index: u64, term: u64, conf_state: &ConfState) -> Meta {
         Meta {
             index,
@@ -153,10 +152,10 @@ impl Members {
         self.cluster_id
     }
 
-    /// Records an identity of the store from the log, and the format with which its commands begin.
-    /// Returns whether it is the first one, which counts.
+    /// Records a cluster ID and the initial command format from the log. Only the first ID takes
+    /// effect. Returns whether this was the first.
     pub fn learn_cluster_id(&mut self, cluster_id: ClusterId, command_format: u32) -> bool {
-        // A joining member knows the store before it has the log.
+        // A joining member knows the cluster ID before it receives the log.
         if self.command_format == 0 {
             self.command_format = command_format;
         }
@@ -179,7 +178,7 @@ impl Members {
         (1..).find(|id| !is_used(id)).expect("there are few members")
     }
 
-    /// Returns the member that the log knows with this data directory.
+    /// Returns the member that has this directory ID in the log.
     pub fn id_of_directory(&self, directory_id: u64) -> Option<u64> {
         self.logged.iter().find(|(_, process)| process.directory_id == directory_id).map(|(id, _)| *id)
     }
@@ -203,11 +202,11 @@ impl Members {
         self.members.values().map(|member| self.moved.get(&member.id).unwrap_or(member)).cloned().collect()
     }
 
-    /// Notes that the members at the `old` URLs have moved to those in `new`. This holds until the log
-    /// changes their URLs. The error is a member that `new` lacks.
+    /// Records that the members at the `old` URLs have moved to those in `new`, until the log
+    /// updates their URLs. Fails with the ID of a member that is missing from `new`.
     ///
-    /// It has no effect once the log lists this member at its new URL. Others may use the old ones
-    /// since.
+    /// Has no effect once the log lists this member at its new URL, because other members may have
+    /// reused the old ones since.
     pub fn relocate(&mut self, old: &[PeerUrl], new: &[Member]) -> Result<(), u64> {
         let is_old = |member: &&Member| member.urls.iter().any(|url| old.contains(url));
         if !self.members.get(&self.id).is_some_and(|own| is_old(&own)) {
@@ -222,11 +221,11 @@ impl Members {
         Ok(())
     }
 
-    /// Notes the URLs at which this member says it is reached, until the log changes them. Fails if
-    /// the others could not use them.
+    /// Records this member's advertised URLs, until the log updates them. Fails if the other
+    /// members could not use them.
     pub fn relocate_self(&mut self, urls: &[PeerUrl]) -> Result<(), Conflict> {
         if !self.members.contains_key(&self.id) {
-            // Its log has only the founders yet. One of them may have been replaced by this member.
+            // The log lists only the initial members so far, and this member may have replaced one.
             self.unlisted_urls = Some(urls.to_vec());
             return Ok(());
         }
@@ -238,13 +237,13 @@ impl Members {
         Ok(())
     }
 
-    /// Compares the URLs that the log gives this member with its own ones, when it finds itself there.
+    /// Applies this member's advertised URLs once it appears in the log.
     fn find_self(&mut self) {
         if self.members.contains_key(&self.id)
             && let Some(urls) = self.unlisted_urls.take()
             && let Err(conflict) = self.relocate_self(&urls)
         {
-            warn!("this member keeps the URLs that the log has: {conflict}");
+            warn!("this member keeps its URLs from the log: {conflict}");
         }
     }
 
@@ -268,26 +267,20 @@ impl Members {
 
     /// Returns what a joining member must know about the cluster.
     ///
-    /// The member must have been added with one of its URLs, and its version must be able to apply the
-    /// commands in the log.
+    /// The member must have been added with one of its URLs, and support the command format in use.
     ///
-    /// The error is the reason for a refusal, or `None` if the member was removed.
-    pub fn introduce(
-        &self,
-        bootstrap_hash: u64,
-        join_request: &Member,
-        format: u32,
-    ) -> Result<Introduction, Option<String>> {
-        if self.removed.contains(&join_request.id) {
+    /// Fails with the reason for the rejection, or with `None` if the member was removed.
+    pub fn introduce(&self, bootstrap_hash: u64, member: &Member, format: u32) -> Result<Introduction, Option<String>> {
+        if self.removed.contains(&member.id) {
             return Err(None);
         }
-        match self.members.get(&join_request.id) {
+        match self.members.get(&member.id) {
             Some(_) if format < self.command_format => Err(Some(format!(
                 "member {} runs a version that is too old for the cluster: its newest command format is {format}, and the \
                  log has {}; upgrade it",
-                join_request.id, self.command_format
+                member.id, self.command_format
             ))),
-            Some(known) if known.urls.iter().any(|url| join_request.urls.contains(url)) => Ok(Introduction {
+            Some(known) if known.urls.iter().any(|url| member.urls.contains(url)) => Ok(Introduction {
                 bootstrap_hash,
                 cluster_id: self.cluster_id,
                 initial_members: self.initial_members.clone(),
@@ -295,16 +288,15 @@ impl Members {
             }),
             Some(known) => {
                 let urls: Vec<String> = known.urls.iter().map(ToString::to_string).collect();
-                Err(Some(format!("member {} was added with {}", join_request.id, urls.join(" and "))))
+                Err(Some(format!("member {} was added with {}", member.id, urls.join(" and "))))
             }
-            None => Err(Some(format!("member {} was not added here", join_request.id))),
+            None => Err(Some(format!("member {} was not added here", member.id))),
         }
     }
 
-    /// Compares the nonce in a peer's handshake with the known one, and notes what the peer says about
-    /// itself.
+    /// Checks the directory ID in a peer's handshake, and records the peer's process.
     ///
-    /// If no nonce is known, this one is from now on.
+    /// The first directory ID is trusted.
     pub fn check_process(&mut self, peer: u64, process: Process) -> DirectoryCheck {
         if self.removed.contains(&peer) {
             return DirectoryCheck::Removed;
@@ -314,7 +306,7 @@ impl Members {
         }
         match self.processes.get_mut(&peer) {
             Some(known) if known.directory_id == process.directory_id => {
-                // An earlier process may speak late.
+                // Ignore a delayed handshake from an earlier process.
                 if known.boot < process.boot {
                     *known = process;
                 }
@@ -329,19 +321,19 @@ impl Members {
         }
     }
 
-    /// Returns the new nonces that this node must write to its disk now, with their members.
+    /// Returns the directory IDs that must be persisted now, by member ID.
     ///
-    /// The nonce of a peer that may belong to an older cluster waits in memory. On disk, it would
-    /// lock out the new member with the same ID for ever.
-    pub fn take_directory_ids_to_write(&mut self) -> Vec<(u64, u64)> {
+    /// The directory ID of a peer that may belong to an older cluster stays in memory. On disk, it
+    /// would permanently lock out the new member with the same member ID.
+    pub fn take_directory_ids_to_write(&mut self) -> BTreeMap<u64, u64> {
         let mut unwritten = mem::take(&mut self.unwritten_directory_ids);
         let due = unwritten.extract_if(.., |peer, _| !self.may_be_of_older_cluster(*peer)).collect();
         self.unwritten_directory_ids = unwritten;
         due
     }
 
-    /// Forgets the data directories of the peers that have refused this founder. Call it once the
-    /// founder has a store, which shows that those peers were left over.
+    /// Forgets the directory IDs of the peers that rejected this initial member. Call it once the
+    /// cluster is bootstrapped, which proves that those peers were leftovers.
     pub fn forget_older_cluster(&mut self) {
         for (peer, _) in self.unwritten_directory_ids.extract_if(.., |peer, _| self.rejected_by.contains(peer)) {
             match self.logged.get(&peer) {
@@ -351,24 +343,23 @@ impl Members {
         }
     }
 
-    /// Notes that a peer connects that the log does not list yet.
-    pub fn note_stranger(&mut self, peer: u64) {
-        self.strangers.insert(peer);
+    /// Records a connection from a peer that the log does not list yet.
+    pub fn note_unlisted(&mut self, peer: u64) {
+        self.unlisted_peers.insert(peer);
     }
 
-    /// Returns the strangers that the log lists by now. They have to introduce themselves again,
-    /// because their data directories and names are not on record.
-    pub fn take_known_strangers(&mut self) -> Vec<u64> {
-        self.strangers.extract_if(.., |id| self.members.contains_key(id)).collect()
+    /// Returns the unlisted peers that have since appeared in the log. They must redo their
+    /// handshake, because their directory IDs and names were not recorded.
+    pub fn take_newly_listed(&mut self) -> Vec<u64> {
+        self.unlisted_peers.extract_if(.., |id| self.members.contains_key(id)).collect()
     }
 
-    /// Records a refused nonce. Returns whether the last refusal of this peer was for another one.
-    pub fn is_new_refusal(&mut self, peer: u64, directory_id: u64) -> bool {
-        self.refused.insert(peer, directory_id) != Some(directory_id)
+    /// Records a rejected directory ID. Returns whether it differs from the peer's previous one.
+    pub fn is_new_rejection(&mut self, peer: u64, directory_id: u64) -> bool {
+        self.rejected.insert(peer, directory_id) != Some(directory_id)
     }
 
-    /// Records what the log says about a member. What it said at an earlier start does not count, nor
-    /// another data directory.
+    /// Records a member's process from the log. Ignores earlier boots and other data directories.
     pub fn learn(&mut self, id: u64, process: Process) {
         let replaces = |logged: &Process| logged.directory_id == process.directory_id && logged.boot <= process.boot;
         if self.members.contains_key(&id) && self.logged.get(&id).is_none_or(replaces) {
@@ -378,13 +369,13 @@ impl Members {
         }
     }
 
-    /// Returns a member that says something else about itself than the log does.
+    /// Returns a member whose process is missing from the log or outdated there.
     ///
-    /// For example, member 2 was started again with another name. It tells all members, and the
-    /// leader writes the name into the log. A later leader may still remember the old name from an
-    /// earlier start of member 2. It leaves the log as it is, because the log knows of a later one.
-    pub fn news(&self) -> Option<(u64, &Process)> {
-        let is_news = |(id, process): &(&u64, &Process)| {
+    /// For example, member 2 restarts with a new name. It announces the name to all members, and
+    /// the leader replicates it. A later leader may still remember the old name, but does not
+    /// restore it, because the log has a later boot.
+    pub fn pending_update(&self) -> Option<(u64, &Process)> {
+        let is_outdated = |(id, process): &(&u64, &Process)| {
             let differs = |logged: &Process| {
                 logged.boot < process.boot
                     && logged.profile != process.profile
@@ -392,27 +383,27 @@ impl Members {
             };
             self.members.contains_key(id) && self.logged.get(id).is_none_or(differs)
         };
-        self.processes.iter().find(is_news).map(|(id, process)| (*id, process))
+        self.processes.iter().find(is_outdated).map(|(id, process)| (*id, process))
     }
 
-    /// Returns what the log says about a member.
+    /// Returns a member's profile from the log.
     pub fn profile(&self, id: u64) -> Profile {
         self.logged.get(&id).map(|process| process.profile.clone()).unwrap_or_default()
     }
 
-    /// Returns the newest format that commands may have. Every member can apply them.
+    /// Returns the newest command format that every member supports.
     pub fn command_format(&self) -> u32 {
         self.command_format
     }
 
-    /// Returns the first member that is not known to apply commands of a format.
+    /// Returns the first member that is not known to support a command format.
     pub fn too_old_for(&self, format: u32) -> Option<u64> {
         let is_too_old = |id: &&u64| self.logged.get(id).is_none_or(|known| known.profile.command_format < format);
         self.members.keys().find(is_too_old).copied()
     }
 
-    /// Takes the newest format of commands into use that every member can apply. From then on, the
-    /// log may contain such commands, so there is no way back.
+    /// Enables the newest command format that every member supports. This is irreversible, because
+    /// the log may contain such commands from then on.
     fn raise_command_format(&mut self) {
         let format = |id| self.logged.get(id).map_or(0, |process| process.profile.command_format);
         let common = self.members.keys().map(format).min().unwrap_or(0);
@@ -435,7 +426,7 @@ impl Members {
                 }
                 self.find_self();
                 if let Some(Directory { directory_id, command_format }) = join_request.directory {
-                    // Its first start says more, and counts from then on.
+                    // The member's first boot replaces this partial profile.
                     let profile = Profile { command_format, ..Profile::default() };
                     self.learn(id, Process { directory_id, boot: 0, profile });
                 }
@@ -457,7 +448,7 @@ impl Members {
         self.voters = conf_state.voters.iter().copied().collect();
     }
 
-    /// Notes that `peer` accepted a handshake of this node, and which leader it knew (0 for none).
+    /// Records that `peer` accepted this node's handshake, and the leader it reported (0 for none).
     pub fn accepted(&mut self, peer: u64, leader: u64) {
         self.accepted_by.insert(peer);
         self.rejected_by.remove(&peer);
@@ -468,55 +459,56 @@ impl Members {
         }
     }
 
-    /// Notes that `peer` receives messages from this node.
+    /// Records that `peer` receives messages from this node.
     pub fn attached(&mut self, peer: u64) {
         self.attached.insert(peer);
     }
 
-    /// Notes that the connection to `peer` broke.
+    /// Records that the connection to `peer` broke.
     pub fn unreachable(&mut self, peer: u64) {
         self.attached.remove(&peer);
         self.leaderless.remove(&peer);
     }
 
-    /// Whether this data directory has never taken part, as far as this node knows.
+    /// Whether this data directory has never participated, as far as this node knows.
     pub fn is_fresh(&self) -> bool {
         self.fresh
     }
 
-    /// Notes that `peer` knows this member by another data directory. Returns whether it is news.
-    pub fn refused(&mut self, peer: u64) -> bool {
+    /// Records that `peer` rejected this member's directory ID. Returns false if it already had.
+    pub fn rejected(&mut self, peer: u64) -> bool {
         self.held_votes.remove(&peer);
         self.rejected_by.insert(peer)
     }
 
-    /// Whether this node may vote, and stand for election.
+    /// Whether this node may vote and campaign.
     ///
-    /// A fresh node may vote after a quorum has accepted its handshake. This is not certain: all
+    /// A fresh node may vote once a quorum has accepted its handshake. This is best effort: all
     /// members that know an older directory may be down.
     ///
-    /// If a peer knows an older directory, either this one was wiped, or that peer is left over from an
-    /// older cluster. Then the node waits until it is started again, or until the others have founded a
-    /// store. The end of that peer proves nothing, because its machine may restart.
+    /// If a peer knows an older directory, either this one was wiped or the peer is left over from
+    /// an older cluster. The node then waits until it is restarted or the others have bootstrapped
+    /// the cluster. The peer going down proves nothing, because it may come back.
     pub fn may_vote(&self) -> bool {
         let has_accepted = |id: &&u64| **id == self.id || self.accepted_by.contains(id);
         let is_accepted = || self.voters.iter().filter(has_accepted).count() > self.voters.len() / 2;
         !self.fresh || (self.rejected_by.is_empty() || self.cluster_id.is_some()) && is_accepted()
     }
 
-    /// Whether `peer` may be left over from an older cluster, so that this node must not listen to it.
+    /// Whether `peer` may be left over from an older cluster, so its messages must be ignored.
     ///
-    /// A founder without a log would believe any leader. So it waits until the peer has accepted it.
+    /// An initial member with an empty log would follow any leader, so it waits until the peer has
+    /// accepted it.
     pub fn may_be_of_older_cluster(&self, peer: u64) -> bool {
         self.fresh && self.cluster_id.is_none() && !self.accepted_by.contains(&peer)
     }
 
-    /// Keeps a vote request until this node may vote.
+    /// Holds a vote request until this node may vote.
     pub fn hold_vote(&mut self, request: Message) {
         self.held_votes.insert(request.from, request);
     }
 
-    /// Returns the vote requests that were kept, if this node may vote now.
+    /// Returns the held vote requests if this node may vote now.
     pub fn release_votes(&mut self) -> Vec<Message> {
         if !self.may_vote() {
             return Vec::new();
@@ -524,10 +516,9 @@ impl Members {
         mem::take(&mut self.held_votes).into_values().collect()
     }
 
-    /// Returns the voter that should call an election at once: the connected one with the lowest
-    /// ID.
+    /// Returns the voter that should campaign immediately: the connected one with the lowest ID.
     ///
-    /// Returns `None` if fewer than a quorum are connected and without a leader.
+    /// Returns `None` unless a quorum is connected and leaderless.
     pub fn first_candidate(&self) -> Option<u64> {
         let is_connected = |id: &u64| *id == self.id || (self.attached.contains(id) && self.leaderless.contains(id));
         let connected: Vec<u64> = self.voters.iter().copied().filter(is_connected).collect();

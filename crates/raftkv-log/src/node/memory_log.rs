@@ -1,4 +1,4 @@
-//! The end of the log in memory, as raft reads it.
+//! The in-memory log tail, which serves as raft's storage.
 //!
 //! The node writes entries here before it tells raft that it has done so. The write-ahead log has
 //! them too, or will have them soon.
@@ -13,20 +13,20 @@ use crate::channel::Writes;
 use crate::cluster::LogPosition;
 use crate::wal::record::entry_bytes;
 
-/// Dropped entries that [`MemoryLog::free_dropped`] frees at once, unless many were appended since.
-/// Freeing all entries that a snapshot covers would hold up every write after it.
+/// Entries that one call of [`MemoryLog::free_dropped`] frees, unless many were appended since.
+/// Freeing everything that a snapshot covers in one go would stall writes.
 const FREED_MAX: usize = 2048;
 
-/// Entries for which [`Storage::entries`] reserves room. Most turns have fewer.
+/// Maximum capacity that [`Storage::entries`] preallocates. Most turns need less.
 const RESERVED_MAX: usize = 512;
 
-/// Memory of an entry beside its context and data: the entry itself, and the queue's spare room.
+/// Memory overhead per entry: the struct itself and the queue's spare capacity.
 const ENTRY_BYTES: u64 = (size_of::<Entry>() + size_of::<Entry>() / 2) as u64;
 
 /// Entries that follow a known index and term.
 #[derive(Debug)]
 pub struct MemoryLog {
-    /// The place of the entry before the first one held.
+    /// The position just before the first retained entry.
     start: LogPosition,
     /// Dropped entries whose memory is not freed yet, then the entries after `start`.
     entries: VecDeque<Held>,
@@ -35,7 +35,7 @@ pub struct MemoryLog {
     appended: usize,
     /// [`Held::end_bytes`] of the entry before the first one held.
     start_bytes: u64,
-    /// Bytes in the log of all entries appended since the start.
+    /// Total on-disk size of the entries appended since startup.
     appended_bytes: u64,
     hard_state: HardState,
     conf_state: ConfState,
@@ -45,9 +45,9 @@ pub struct MemoryLog {
     snapshot_wanted: Cell<bool>,
 }
 
-/// An entry, and the memory of all entries from the start of the process up to this one.
+/// An entry and the cumulative memory size of all entries up to it since startup.
 ///
-/// The difference between two entries is the memory of those between them.
+/// Subtracting two of these sums gives the size of the range between them.
 #[derive(Debug)]
 struct Held {
     entry: Entry,
@@ -55,8 +55,8 @@ struct Held {
 }
 
 impl MemoryLog {
-    /// Makes a log that starts after `start` and holds `entries`, which follow without a
-    /// gap. `conf_state` is that of the last entry applied.
+    /// Creates a log of contiguous `entries` after `start`. `conf_state` is the membership as of
+    /// the last applied entry.
     pub fn new(start: LogPosition, conf_state: ConfState, hard_state: HardState, entries: Vec<Entry>) -> Self {
         let mut log = MemoryLog {
             start,
@@ -95,8 +95,7 @@ impl MemoryLog {
         }));
     }
 
-    /// Drops the oldest entries, none above `index`, while the log takes more than `bytes_max` of
-    /// memory.
+    /// Drops the oldest entries, up to `index`, until the log fits in `bytes_max`.
     pub fn shrink(&mut self, index: u64, bytes_max: u64) {
         while self.start.index < index
             && self.memory_bytes() > bytes_max
@@ -115,7 +114,7 @@ impl MemoryLog {
         self.dropped -= freed;
     }
 
-    /// Starts anew after a received snapshot.
+    /// Resets the log to a received snapshot.
     pub fn restore(&mut self, snapshot: &SnapshotMetadata) {
         self.start = LogPosition { term: snapshot.term, index: snapshot.index };
         (self.dropped, self.start_bytes) = (self.entries.len(), self.end_bytes());
@@ -126,11 +125,11 @@ impl MemoryLog {
     /// Offers a snapshot to followers. Its file is durable.
     pub fn set_snapshot(&mut self, snapshot: SnapshotMetadata) {
         self.snapshot = Some(snapshot);
-        // Followers have asked for it while it was written.
+        // It satisfies the requests that arrived while it was being written.
         self.snapshot_wanted.set(false);
     }
 
-    /// Returns the place of the snapshot that followers are offered.
+    /// Returns the position of the snapshot offered to followers.
     pub fn offered_snapshot(&self) -> Option<LogPosition> {
         self.snapshot.as_ref().map(|snapshot| LogPosition { term: snapshot.term, index: snapshot.index })
     }
@@ -148,23 +147,22 @@ impl MemoryLog {
         &self.conf_state
     }
 
-    /// Whether a follower needs a newer snapshot than there is. Asking clears the request.
+    /// Whether a follower needs a newer snapshot. Clears the request.
     pub fn take_snapshot_wanted(&self) -> bool {
         self.snapshot_wanted.take()
     }
 
-    /// Returns the place of the newest entry that was dropped.
+    /// Returns the position of the last dropped entry.
     pub fn start(&self) -> LogPosition {
         self.start
     }
 
-    /// Returns an estimate of the memory that the entries take.
+    /// Estimates the memory usage of the entries.
     pub fn memory_bytes(&self) -> u64 {
         self.end_bytes() - self.start_bytes
     }
 
-    /// Returns an estimate of the memory of the entries after index `after`, up to `last`. Dropped
-    /// entries do not count.
+    /// Estimates the memory usage of the retained entries in `after + 1..=last`.
     pub fn memory_bytes_between(&self, after: u64, last: u64) -> u64 {
         let up_to = |index| match index <= self.start.index {
             true => self.start_bytes,
@@ -177,7 +175,7 @@ impl MemoryLog {
         self.entries.back().map_or(self.start_bytes, |last| last.end_bytes)
     }
 
-    /// Returns the bytes in the log of all entries appended since the start.
+    /// Returns the total on-disk size of the entries appended since startup.
     pub fn appended_bytes(&self) -> u64 {
         self.appended_bytes
     }
@@ -195,7 +193,7 @@ impl MemoryLog {
         self.start.index + (self.entries.len() - self.dropped) as u64
     }
 
-    /// Returns where in `entries` the entry at an index is, or would be.
+    /// Converts a log index to an offset in `entries`.
     fn position(&self, index: u64) -> usize {
         self.dropped + (index - self.start.index - 1) as usize
     }
@@ -251,9 +249,9 @@ impl Storage for MemoryLog {
         Ok(self.last())
     }
 
-    /// Returns the newest snapshot if it helps this follower: the log continues where it ends, and
-    /// the follower is a member in it. A follower ignores a snapshot that does not list it.
-    /// Otherwise a newer one is requested.
+    /// Returns the newest snapshot if the follower can use it, and otherwise requests a new one.
+    /// The log must continue where the snapshot ends, and the snapshot must list the follower,
+    /// which would ignore it otherwise.
     fn snapshot(&self, request: u64, to: u64) -> Result<Snapshot> {
         let helps = |snapshot: &&SnapshotMetadata| {
             let members = snapshot.get_conf_state();
@@ -274,12 +272,12 @@ impl Storage for MemoryLog {
     }
 }
 
-/// Returns an estimate of the memory that an entry takes.
+/// Estimates the memory usage of an entry.
 pub fn entry_memory_bytes(entry: &Entry) -> u64 {
     ENTRY_BYTES + (entry.context.len() + entry.data.len()) as u64
 }
 
-/// Returns how many writes an entry holds. An entry of another kind counts for one.
+/// Returns the number of writes in an entry. Other kinds of entry count as one.
 pub fn entry_writes(entry: &Entry) -> u64 {
     Writes::count_in(&entry.context) as u64
 }
@@ -374,7 +372,7 @@ mod tests {
         }
     }
 
-    /// To free 256 MiB of log at once would take long.
+    /// Freeing 256 MiB of log in one go would stall the node.
     #[test]
     fn dropped_entries_are_freed_in_steps() {
         let mut log = memory_log((2..10_002).map(|index| entry(index, 1)).collect());
@@ -383,8 +381,7 @@ mod tests {
         assert!(log.dropped > 0 && log.entries.len() < 10_000);
     }
 
-    /// A follower ignores a snapshot that lacks it, and the leader would wait for an answer without
-    /// end.
+    /// A follower ignores a snapshot that does not list it, and the leader would wait forever.
     #[test]
     fn snapshot_is_offered_only_to_its_members() {
         let mut log = memory_log(vec![entry(2, 1), entry(3, 1)]);

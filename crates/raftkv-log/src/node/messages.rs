@@ -1,4 +1,4 @@
-//! What peers send: raft messages, forwarded writes, handshakes, and reports of the transport.
+//! Handles peer events: raft messages, forwarded writes, handshakes and transport reports.
 
 use bytes::Bytes;
 use raft::eraftpb::{Message, MessageType};
@@ -8,7 +8,7 @@ use tracing::{debug, warn};
 use super::admit::{AdmitError, admit};
 use super::durable_log::OnDurable;
 use super::members::DirectoryCheck;
-use super::report::LAGS_QUESTION;
+use super::report::LAGS_REQUEST;
 use super::snapshotter::Received;
 use super::{Node, Stopped};
 use crate::channel::{self, COMMAND_BYTES_MAX, Change, Proposal, Rejection, RequestId, Space, Writes};
@@ -18,21 +18,21 @@ use crate::transport::{Event, Introduction, PeerCheck, PeerRejection};
 use crate::wal::Append;
 use crate::wal::record::entry_bytes;
 
-/// Raft uses the priority of votes only. In the answers of a follower, each of its bits names a
-/// hindrance: the disk is full, or many committed entries wait for the service.
+/// Backpressure flags: a full disk and a large apply backlog. Followers send them in the `priority`
+/// field of their responses, which raft only uses for votes.
 const FULL: i64 = 1;
 const CONGESTED: i64 = 2;
 
-/// Tells the leader, in the answers to it, what hinders this member.
-pub fn tell_hindrances(messages: &mut [Message], is_full: bool, is_congested: bool) {
-    let hindrances = if is_full { FULL } else { 0 } | if is_congested { CONGESTED } else { 0 };
-    if hindrances != 0 {
-        let answers = messages.iter_mut().filter(|message| is_answer_to_leader(message));
-        answers.for_each(|answer| answer.priority = hindrances);
+/// Sets this member's backpressure flags in its responses to the leader.
+pub fn set_backpressure(messages: &mut [Message], is_full: bool, is_congested: bool) {
+    let flags = if is_full { FULL } else { 0 } | if is_congested { CONGESTED } else { 0 };
+    if flags != 0 {
+        let responses = messages.iter_mut().filter(|message| is_response_to_leader(message));
+        responses.for_each(|response| response.priority = flags);
     }
 }
 
-fn is_answer_to_leader(message: &Message) -> bool {
+fn is_response_to_leader(message: &Message) -> bool {
     matches!(message.get_msg_type(), MessageType::MsgAppendResponse | MessageType::MsgHeartbeatResponse)
 }
 
@@ -44,21 +44,21 @@ impl<A: Send + 'static> Node<A> {
             Event::SnapshotSent { peer, delivered } => {
                 self.snapshotter.on_sent(peer, delivered, &mut self.core, self.now);
             }
-            Event::Reconfigure { body, reply, .. } if body == LAGS_QUESTION => self.tell_lags(reply),
+            Event::Reconfigure { body, reply } if body == LAGS_REQUEST => self.serve_lags(reply),
             Event::Join { join_request, reply } => {
                 self.on_request(Proposal::Reconfigure { change: Change::Join(join_request), reply });
             }
-            Event::Reconfigure { body, reply, .. } => {
+            Event::Reconfigure { body, reply } => {
                 let leads = self.core.is_leader() && self.stop_by.is_none();
                 let deadline = self.now + self.request_ticks + 1;
                 self.changes.accept_forwarded(&body, reply, leads, deadline);
             }
-            Event::Introduce { join_request, command_format, reply } => {
-                channel::answer(reply, self.introduce(&join_request, command_format));
+            Event::Introduce { member, command_format, reply } => {
+                channel::respond(reply, self.introduce(&member, command_format));
             }
             Event::Propose { from, proposals, reply } => {
                 let outcomes = self.append_forwarded(from, &proposals);
-                channel::answer(reply, outcomes);
+                channel::respond(reply, outcomes);
             }
             Event::CheckPeer { peer, process, reply } => self.check_peer(peer, process, reply),
             Event::Accepted { peer, leader } => {
@@ -90,23 +90,23 @@ impl<A: Send + 'static> Node<A> {
             Event::Rejected { peer, rejection: PeerRejection::Superseded } => return Err(Stopped::Superseded { peer }),
             Event::Rejected { rejection: PeerRejection::Removed, .. } => return Err(Stopped::Removed),
             Event::Rejected { peer, rejection: PeerRejection::Replaced } => return Err(Stopped::Replaced { peer }),
-            Event::Rejected { peer, rejection } => debug!(peer, ?rejection, "refused by a peer"),
+            Event::Rejected { peer, rejection } => debug!(peer, ?rejection, "rejected by a peer"),
         }
         Ok(())
     }
 
-    /// A peer knows this member by another data directory.
+    /// Handles a peer that knows this member under a different directory ID.
     fn on_unknown_directory(&mut self, peer: u64) -> Result<(), Stopped> {
-        // Both have the same store, so this directory was wiped.
+        // Both belong to the same cluster, so this directory was wiped.
         if !self.members.is_fresh() || self.members.cluster_id().is_some() {
             return Err(Stopped::OtherDirectory { peer });
         }
-        if self.members.refused(peer) {
+        if self.members.rejected(peer) {
             let connections = self.peers.status();
             let urls = connections.iter().filter(|other| other.id == peer).flat_map(|other| &other.urls);
             let urls: Vec<String> = urls.map(ToString::to_string).collect();
             warn!(
-                "member {peer} at {} belongs to an older cluster, which knows this machine with another data directory. \
+                "member {peer} at {} belongs to an older cluster, which knows this machine by another data directory. \
                  This member waits and does not vote. If the old cluster is no longer needed, stop member {peer}, and start \
                  this one again. If it is in use, add this machine to it under a new ID",
                 urls.join(" and ")
@@ -124,10 +124,10 @@ impl<A: Send + 'static> Node<A> {
             return Ok(());
         }
         if let Err(rejection) = admit(&message, &self.core) {
-            return self.on_refused(&message, rejection);
+            return self.on_rejected(&message, rejection);
         }
         self.election.heard(message.from, self.now);
-        if is_answer_to_leader(&message) {
+        if is_response_to_leader(&message) {
             self.election.note_congestion(message.from, message.priority & CONGESTED != 0);
             let is_full = message.priority & FULL != 0;
             self.log.note_follower(message.from, is_full, &self.core.conf_state().voters);
@@ -137,16 +137,16 @@ impl<A: Send + 'static> Node<A> {
                 self.members.hold_vote(message);
             }
             MessageType::MsgTimeoutNow if !self.members.may_vote() => self.count_rejected("no vote yet"),
-            // It would have to refuse all writes. The present leader tries another member.
-            MessageType::MsgTimeoutNow if self.log.is_full() => self.count_rejected("no room in the log"),
-            MessageType::MsgTimeoutNow if self.hung_disk.is_late() => self.count_rejected("the disk is late"),
-            // The leader must not count on this member, and the answers would wait for the disk.
-            MessageType::MsgHeartbeat if self.hung_disk.is_left_behind() => self.count_rejected("the disk hangs"),
-            // The leader sends it again, as if it had been lost on its way.
-            MessageType::MsgAppend if !self.has_space_for(&message) => self.count_rejected("no room in the log"),
+            // As leader, this member would reject all writes. The current leader tries another one.
+            MessageType::MsgTimeoutNow if self.log.is_full() => self.count_rejected("log full"),
+            MessageType::MsgTimeoutNow if self.hung_disk.is_late() => self.count_rejected("disk slow"),
+            // The leader must not count on this member, and the responses would block on the disk.
+            MessageType::MsgHeartbeat if self.hung_disk.is_left_behind() => self.count_rejected("disk hung"),
+            // The leader retransmits it like a lost message.
+            MessageType::MsgAppend if !self.has_space_for(&message) => self.count_rejected("log full"),
             MessageType::MsgReadIndex => {
-                // A client of that follower waits. If the follower lacks committed entries, it
-                // should hear of them at once.
+                // The follower's client is waiting. If the follower is missing committed entries,
+                // notify it immediately.
                 let commit = self.core.status().commit;
                 if self.core.reached(message.from).is_some_and(|reached| reached < commit) {
                     self.commits.notifier.await_commit(commit);
@@ -154,7 +154,7 @@ impl<A: Send + 'static> Node<A> {
                 self.core.step(message);
             }
             MessageType::MsgAppendResponse => {
-                self.snapshotter.note_answer(message.from, self.now);
+                self.snapshotter.note_response(message.from, self.now);
                 self.core.step(message);
             }
             MessageType::MsgHeartbeatResponse => {
@@ -168,10 +168,10 @@ impl<A: Send + 'static> Node<A> {
         Ok(())
     }
 
-    fn on_refused(&self, message: &Message, rejection: AdmitError) -> Result<(), Stopped> {
+    fn on_rejected(&self, message: &Message, rejection: AdmitError) -> Result<(), Stopped> {
         match rejection {
             AdmitError::Invalid(reason) => {
-                debug!(from = message.from, kind = ?message.get_msg_type(), reason, "message refused");
+                debug!(from = message.from, kind = ?message.get_msg_type(), reason, "message rejected");
                 self.count_rejected(reason);
                 Ok(())
             }
@@ -191,7 +191,7 @@ impl<A: Send + 'static> Node<A> {
         append.entries.is_empty() || self.log.reserve(append.entries.iter().map(entry_bytes).sum())
     }
 
-    /// Steps the message of a received snapshot whose file is open.
+    /// Steps raft with a received snapshot once its file is open.
     pub(super) fn on_received(&mut self, message: Message, received: Received) -> Result<(), Stopped> {
         if self.snapshotter.is_installing() {
             return Ok(());
@@ -206,15 +206,15 @@ impl<A: Send + 'static> Node<A> {
                 self.core.step(message);
                 Ok(())
             }
-            Err(rejection) => self.on_refused(&message, rejection),
+            Err(rejection) => self.on_rejected(&message, rejection),
         }
     }
 
     /// Tells a joining member which cluster it belongs to.
-    fn introduce(&self, join_request: &Member, command_format: u32) -> Introduction {
-        match self.members.introduce(self.settings.bootstrap_hash, join_request, command_format) {
+    fn introduce(&self, member: &Member, command_format: u32) -> Introduction {
+        match self.members.introduce(self.settings.bootstrap_hash, member, command_format) {
             Ok(introduction) => {
-                let body = serde_json::to_vec(&introduction).expect("an introduction is plain data").into();
+                let body = serde_json::to_vec(&introduction).expect("an introduction is serializable").into();
                 Introduction::Member { body }
             }
             Err(Some(reason)) => Introduction::NotAMember(reason),
@@ -222,14 +222,14 @@ impl<A: Send + 'static> Node<A> {
         }
     }
 
-    /// Appends another member's writes if this one leads, and returns which of them it accepts.
-    /// They come back to that member as committed entries.
+    /// Appends forwarded writes if this member is the leader, and returns a result for each. The
+    /// sender sees the accepted ones when they commit.
     fn append_forwarded(&mut self, from: u64, proposals: &[(RequestId, Bytes)]) -> Vec<Result<(), Rejection>> {
-        // A command in the log must be one that every member can store and apply.
+        // Every member must be able to store and apply each command in the log.
         let is_valid =
             |(request, command): &(RequestId, Bytes)| request.node == from && command.len() <= COMMAND_BYTES_MAX;
         if !proposals.iter().all(is_valid) {
-            warn!(from, "forwarded commands refused: too large, or in another member's name");
+            warn!(from, "forwarded commands rejected: too large, or with another member's request ID");
             self.count_rejected("forwarded command");
             return vec![Err(Rejection::NotUnderstood { member: self.settings.id }); proposals.len()];
         }
@@ -244,7 +244,7 @@ impl<A: Send + 'static> Node<A> {
     }
 
     fn append_commands(&mut self, commands: &[(RequestId, Bytes)]) -> Result<(), Rejection> {
-        // If this member leads since the last message, it first names a new store.
+        // If this member has just become the first leader, it must propose the cluster ID first.
         self.note_leadership();
         // Each command was checked for a full disk.
         if let Some(rejection) = self.write_rejection(|| Space::Frees) {
@@ -258,8 +258,8 @@ impl<A: Send + 'static> Node<A> {
         Ok(())
     }
 
-    /// Writes the nonces of peers that have turned out to belong to this cluster. The log keeps its
-    /// order, so they are durable before any vote or entry that follows.
+    /// Persists the directory IDs of peers now known to belong to this cluster. Log writes are
+    /// ordered, so the IDs are durable before any later vote or entry.
     pub(super) fn write_directory_ids(&mut self) {
         let directory_ids = self.members.take_directory_ids_to_write();
         if !directory_ids.is_empty() {
@@ -267,35 +267,33 @@ impl<A: Send + 'static> Node<A> {
         }
     }
 
-    /// Answers a handshake: is this the data directory that the member always had? A new one is put
-    /// on record first.
+    /// Checks the directory ID in a handshake. A new one is persisted before the response is sent.
     fn check_peer(&mut self, peer: u64, process: Process, reply: oneshot::Sender<PeerCheck>) {
         let directory_id = process.directory_id;
         match self.members.check_process(peer, process) {
             DirectoryCheck::Known | DirectoryCheck::New => {
                 let directory_ids = self.members.take_directory_ids_to_write();
-                // An earlier handshake may have brought the nonce a moment ago. Then it is durable
-                // when everything appended is.
+                // A recent handshake may have queued this directory ID. It is only known to be
+                // durable once all appends are.
                 if directory_ids.is_empty() && self.log.is_durable() {
-                    channel::answer(reply, PeerCheck::Known);
+                    channel::respond(reply, PeerCheck::Known);
                 } else {
                     self.log.append(Append { directory_ids, ..Append::default() }, OnDurable::AcceptPeer(reply));
                 }
             }
             DirectoryCheck::Other => {
-                if self.members.is_new_refusal(peer, directory_id) {
-                    warn!(peer, "refused: this member used another data directory before");
+                if self.members.is_new_rejection(peer, directory_id) {
+                    warn!(peer, "peer rejected: it used another data directory before");
                 }
-                channel::answer(reply, PeerCheck::OtherDirectory);
+                channel::respond(reply, PeerCheck::OtherDirectory);
             }
-            DirectoryCheck::Removed => channel::answer(reply, PeerCheck::Removed),
-            // The leader knows all members. Another member may have been away when this one joined.
-            // It must listen to the newcomer to learn of it; raft accepts no answers from
-            // non-members.
-            DirectoryCheck::NotAMember if self.core.is_leader() => channel::answer(reply, PeerCheck::NotAMember),
+            DirectoryCheck::Removed => channel::respond(reply, PeerCheck::Removed),
+            // The leader knows all members, but a follower may have missed a join. It must accept
+            // the new member's messages to catch up. Raft ignores responses from non-members.
+            DirectoryCheck::NotAMember if self.core.is_leader() => channel::respond(reply, PeerCheck::NotAMember),
             DirectoryCheck::NotAMember => {
-                self.members.note_stranger(peer);
-                channel::answer(reply, PeerCheck::Known);
+                self.members.note_unlisted(peer);
+                channel::respond(reply, PeerCheck::Known);
             }
         }
     }

@@ -1,32 +1,30 @@
-//! The node: one task that owns raft and keeps the order of its effects.
+//! The node: a single task that owns raft and orders its side effects.
 //!
-//! It takes proposals from clients and messages from peers, has entries made durable, sends
-//! messages, and publishes what is committed. It waits for events only, never for a disk, a peer or
-//! the service.
+//! It receives client proposals and peer messages, persists entries, sends messages, and publishes
+//! commits. It only waits for events, and never blocks on the disk, a peer or the service.
 //!
 //! Each concern has an owner, and `Node::turn` calls them in order:
 //!
 //! | file | owns |
 //! |---|---|
 //! | `core` | raft, and which message must wait for which write |
-//! | `election` | who leads, when each member was last heard, early elections |
-//! | `durable_log` | appends on their way to the disk, room on the disk |
-//! | `hung_disk` | whether the disk hangs, and what a leader does then |
+//! | `election` | the current leader, member liveness, early elections |
+//! | `durable_log` | in-flight appends, free disk space |
+//! | `hung_disk` | hung disk detection, and the leader's reaction |
 //! | `proposals` | pending writes, group commit, forwarding to the leader |
-//! | `commits` | the commit channel, the notification of followers |
-//! | `reads` | reads that wait until this member is current |
-//! | `members` | the membership, and what members say about themselves |
-//! | `changes`, `decision`, `liveness_check` | changes of the members on their way, and whether they may be made |
+//! | `commits` | the commit channel, commit notifications |
+//! | `reads` | linearizable reads |
+//! | `members` | the membership, directory IDs and profiles |
+//! | `changes`, `decision`, `liveness_check` | pending membership changes and their validation |
 //! | `snapshotter`, `retention` | snapshots, and how much of the log is kept |
 //!
-//! Every message of a peer passes `admit` first. `replay` reads the log at a start. `rules` asks
-//! the service about its commands.
+//! Every peer message passes `admit` first. `replay` reads the log at startup. `rules` asks the
+//! service about its commands.
 
 mod admit;
 mod changes;
 mod commit_notifier;
 mod commits;
-#[doc(hidden)]
 pub mod core;
 mod decision;
 mod durable_log;
@@ -83,7 +81,6 @@ use self::replay::Replayed;
 pub use self::retention::Policy;
 pub use self::rules::Rules;
 use self::snapshotter::{Done, Snapshotter};
-pub use self::snapshotter::{conf_state, metadata};
 use crate::blocking;
 use crate::channel::{
     self, Change, ChangeFailure, CommitSender, Failure, Leadership, Proposal, Rejection, ServiceGone, Space, StateCopy,
@@ -95,44 +92,43 @@ use crate::wal;
 use crate::wal::snapshot::Snapshots;
 use crate::wal::writer::{self, Writer};
 
-/// Messages of peers, and requests of clients, that one turn takes at most. So neither starves the
-/// other.
+/// Limit per turn on peer messages, and on client requests, so that neither starves the other.
 const EVENTS_PER_TURN: usize = 1024;
 
 /// Fast ticks per tick. They drive the election clock after the leader's process has died. A vote
 /// needs a round trip and a sync, so a higher rate would start the next election too early.
 const FAST_TICKS_PER_TICK: u32 = 10;
 
-/// Election time-outs between two attempts of a leader to hand over because its disk is full.
+/// Election timeouts between leadership transfer attempts while the leader's disk is full.
 const FULL_TIMEOUTS: u64 = 2;
 
-/// Who this member is, and its timing and limits.
+/// This member's identity, timing and limits.
 #[derive(Debug)]
 pub struct Settings {
     pub id: u64,
     pub bootstrap_hash: u64,
-    /// This process, and what it says about itself.
+    /// The process description that this member announces to its peers.
     pub process: Process,
     pub tick: Duration,
-    /// Ticks without a heartbeat after which a follower calls an election.
+    /// Ticks without a heartbeat before a follower starts an election.
     pub election_ticks: usize,
-    /// Determines the random part of election time-outs. A simulation repeats a run with it.
+    /// Seeds the randomized election timeouts, which makes simulation runs reproducible.
     pub seed: u64,
     pub request_timeout: Duration,
-    /// Room that appends leave in the log for terms and votes when the disk is full.
+    /// Log space reserved for terms and votes on a full disk.
     pub reserve_bytes: u64,
-    /// Bytes of entries in one message to a follower, unless a single entry is larger.
+    /// Maximum size of the entries in one message, unless a single entry is larger.
     pub message_bytes_max: u64,
 }
 
 impl Settings {
-    /// Returns a time in ticks, rounded up.
+    /// Converts a duration to ticks, rounding up.
     fn ticks(&self, time: Duration) -> u64 {
         time.as_micros().div_ceil(self.tick.as_micros().max(1)) as u64
     }
 }
 
-/// What connects the node to the service, the disk and the peers.
+/// The node's connections to the service, the disk and its peers.
 pub struct NodeIo<A> {
     pub proposals: mpsc::Receiver<Proposal<A>>,
     pub commits: CommitSender<A>,
@@ -146,8 +142,10 @@ pub struct NodeIo<A> {
     pub metrics: Arc<Metrics>,
 }
 
-/// Why a node stopped without being told to.
+/// Why a node stopped without a shutdown request.
 #[derive(Debug, thiserror::Error)]
+#[allow(missing_docs, reason = "the messages describe the variants")]
+#[non_exhaustive]
 pub enum Stopped {
     #[error(transparent)]
     Wal(#[from] wal::Error),
@@ -171,12 +169,12 @@ pub enum Stopped {
     )]
     DataLost { leader: u64, commit: u64, last: u64 },
     #[error(
-        "this member's cluster had lost its majority, and an operator has rescued it from the data of member {peer}. This \
+        "this member's cluster lost its quorum, and an operator has recovered it from the data of member {peer}. This \
          member's data is no longer in use: keep a copy if it may have newer writes, delete its directory, and join the \
-         rescued cluster"
+         recovered cluster"
     )]
     Replaced { peer: u64 },
-    /// The expected end of a removed member, not a failure.
+    /// This member was removed. This is a normal shutdown, not a failure.
     #[error("this member was removed from the cluster")]
     Removed,
     #[error(
@@ -194,17 +192,16 @@ pub enum Stopped {
 /// The node's task.
 pub struct Node<A> {
     settings: Settings,
-    /// Ticks since the start.
+    /// Ticks since startup.
     now: u64,
-    /// The request time-out in ticks.
+    /// The request timeout in ticks.
     request_ticks: u64,
-    /// The tick at which a stopping node ends, even if no other member took over.
+    /// The tick at which shutdown completes, even if the leadership transfer has not.
     stop_by: Option<u64>,
-    /// The tick from which a leader without room on its disk may try again to hand over.
-    next_hand_over: u64,
-    /// Index of the last entry that the start found, until it is applied or replaced. Then the
-    /// transport connects to the applied members, because entries that were replaced may have named
-    /// others.
+    /// The earliest tick at which a leader with a full disk retries a leadership transfer.
+    next_transfer: u64,
+    /// The last log index at startup, until that entry is applied or overwritten. The transport is
+    /// then reset to the applied membership, because overwritten entries may have listed others.
     last_index_at_start: Option<u64>,
 
     requests: mpsc::Receiver<Proposal<A>>,
@@ -226,28 +223,28 @@ pub struct Node<A> {
 }
 
 impl<A: Send + 'static> Node<A> {
-    /// Makes a node that continues where `replay` has read its log to.
+    /// Creates a node that continues where `replay` left off.
     pub fn new(settings: Settings, replay: Replay, io: NodeIo<A>) -> Self {
         let metrics = io.metrics;
-        let Replayed { core, mut members, made, applied, origin } = replay.finish(&settings);
+        let Replayed { core, mut members, applied_changes, applied, origin } = replay.finish(&settings);
         members.set_own(settings.process.clone());
         let Settings { id, process: Process { boot, .. }, election_ticks, reserve_bytes, request_timeout, .. } =
             settings;
         metrics.raft_commit_index.set(core.status().commit.cast_signed());
         let request_ticks = settings.ticks(request_timeout);
-        // Without such an entry, the transport knows the members already. A joining member has them
-        // from another one, and its own log has only the founders at their first addresses.
+        // Without unapplied entries, the transport already has the right members. A joining member
+        // got them from a peer, while its own log only has the initial members' original URLs.
         let last_index_at_start = Some(core.last_index()).filter(|end| *end > applied);
         Node {
             last_index_at_start,
             now: 0,
             request_ticks,
             stop_by: None,
-            next_hand_over: 0,
+            next_transfer: 0,
             core,
             election: Election::new(id, election_ticks, io.leadership, metrics.clone()),
             members,
-            changes: Changes::new(id, boot, made),
+            changes: Changes::new(id, boot, applied_changes),
             log: DurableLog::new(io.wal, io.wal_events, reserve_bytes),
             hung_disk: HungDisk::new(election_ticks as u64, request_ticks, metrics.clone()),
             proposals: Proposals::new(id, boot, settings.message_bytes_max as usize, metrics.clone()),
@@ -263,8 +260,7 @@ impl<A: Send + 'static> Node<A> {
         }
     }
 
-    /// Runs until `stop` is cancelled and leadership is handed over, or until the node cannot
-    /// continue.
+    /// Runs until `stop` is cancelled and leadership is transferred, or until a fatal error.
     pub async fn run(mut self, stop: CancellationToken) -> Result<(), Stopped> {
         let outcome =
             if self.members.is_removed(self.settings.id) { Err(Stopped::Removed) } else { self.serve(stop).await };
@@ -273,8 +269,8 @@ impl<A: Send + 'static> Node<A> {
 
     async fn serve(&mut self, stop: CancellationToken) -> Result<(), Stopped> {
         let mut ticks = tokio::time::interval(self.settings.tick);
-        // After a pause, the node must not catch up on missed ticks. It would call an election
-        // before it reads the heartbeats that wait.
+        // Skip missed ticks after a pause. Otherwise the node would start an election before it
+        // reads the queued heartbeats.
         ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
         ticks.tick().await;
         let mut fast_ticks = tokio::time::interval(self.settings.tick / FAST_TICKS_PER_TICK);
@@ -309,7 +305,7 @@ impl<A: Send + 'static> Node<A> {
         }
     }
 
-    /// Takes the events that wait besides the one that woke the task, so that one turn serves all.
+    /// Handles the other queued events, so that one turn serves them all.
     fn drain(&mut self) -> Result<(), Stopped> {
         while let Some(event) = self.log.try_next_event() {
             self.log.on_event(event, &mut self.core)?;
@@ -326,8 +322,7 @@ impl<A: Send + 'static> Node<A> {
         Ok(())
     }
 
-    /// Brings waiting requests into raft, and carries out what raft wants done. The order of the
-    /// steps matters.
+    /// Feeds pending requests to raft and carries out its effects. The order of the steps matters.
     fn turn(&mut self) -> Result<(), Stopped> {
         let now = self.now;
         // A single voter has no peers whose events could start its election.
@@ -336,16 +331,16 @@ impl<A: Send + 'static> Node<A> {
         self.note_leadership();
         self.proposals.propose(&mut self.core, &self.members, &mut self.log, &*self.peers, self.rules, now);
         self.changes.propose(&mut self.core, &self.members, &self.election, &*self.peers, now);
-        // A reader may ask for the identity of the store.
-        let had_store = self.members.cluster_id().is_some();
-        if had_store {
+        // Reads wait for the cluster ID, because a reader may need it.
+        let had_cluster_id = self.members.cluster_id().is_some();
+        if had_cluster_id {
             self.reads.request_index(&mut self.core, now);
         }
         self.commits.notify_followers(&mut self.core);
 
         let Turn { messages, writes, restored, committed, changes, reads } = self.core.turn();
-        // Disk and followers work at the same time. The core holds back each message that relies on
-        // a write.
+        // The disk and the followers work in parallel. The core holds back any message that depends
+        // on a write.
         self.log.write(writes);
         self.send(messages);
         // A received snapshot replaces the state before any later entry is applied.
@@ -354,13 +349,12 @@ impl<A: Send + 'static> Node<A> {
             self.connect_members();
         }
         self.snapshotter.drop_unused(&self.core);
-        // The membership follows the log entry by entry, for a snapshot records it at one place in
-        // the log.
+        // Update the membership entry by entry, because a snapshot records it at an exact index.
         let mut changes = changes.into_iter().peekable();
         let mut removed = Ok(());
         for entry in committed {
             if let Some((_, change)) = changes.next_if(|(index, _)| *index == entry.index) {
-                removed = removed.and(self.on_change_made(&change));
+                removed = removed.and(self.on_change_applied(&change));
             } else if entry.get_entry_type() == EntryType::EntryConfChangeV2 {
                 self.changes.on_change_ignored();
             }
@@ -375,8 +369,8 @@ impl<A: Send + 'static> Node<A> {
             return Err(Stopped::TooOld { format: self.members.command_format() });
         }
         self.proposals.note_committed();
-        if !had_store && let Some(cluster_id) = self.members.cluster_id() {
-            info!(%cluster_id, "the store has its identity");
+        if !had_cluster_id && let Some(cluster_id) = self.members.cluster_id() {
+            info!(%cluster_id, "cluster ID established");
             self.peers.set_cluster_id(cluster_id);
             self.members.forget_older_cluster();
             self.write_directory_ids();
@@ -393,8 +387,7 @@ impl<A: Send + 'static> Node<A> {
         if self.commits.publish()? {
             self.metrics.raft_commit_index.set(self.core.status().commit.cast_signed());
         }
-        // A member that was removed ends here. Its service has been given everything up to its
-        // removal.
+        // A removed member stops here, after publishing everything up to its removal.
         removed
     }
 
@@ -402,16 +395,16 @@ impl<A: Send + 'static> Node<A> {
         self.now += 1;
         let now = self.now;
         self.hung_disk.tick(&self.log, &mut self.core, |id| self.election.is_up(id, now), now);
-        // A candidate has to write its vote.
+        // A candidate must be able to persist its vote.
         if self.core.is_leader() || !self.hung_disk.is_late() {
             self.election.tick(&mut self.core, &self.members);
         }
         self.changes.tick(&mut self.core, &self.members, &self.election, now);
         self.snapshotter.tick(&mut self.core, now);
-        self.snapshotter.rescue_stuck_members(&mut self.core, &self.election, self.commits.published(), now);
-        // Another member may have room. A member without room refuses.
-        if self.log.is_full() && now >= self.next_hand_over && self.hand_over() {
-            self.next_hand_over = now + FULL_TIMEOUTS * self.settings.election_ticks as u64;
+        self.snapshotter.snapshot_stuck_members(&mut self.core, &self.election, self.commits.published(), now);
+        // Another member may have free space. If not, it rejects the transfer.
+        if self.log.is_full() && now >= self.next_transfer && self.transfer_leadership() {
+            self.next_transfer = now + FULL_TIMEOUTS * self.settings.election_ticks as u64;
         }
         let why = if self.election.leader() == 0 { Rejection::NoLeader } else { Rejection::Busy };
         self.proposals.expire(now, why);
@@ -421,9 +414,9 @@ impl<A: Send + 'static> Node<A> {
         }
     }
 
-    fn hand_over(&mut self) -> bool {
-        self.core.hand_over(|id| self.election.may_lead(id, self.now))
-            || self.core.hand_over(|id| self.election.is_up(id, self.now))
+    fn transfer_leadership(&mut self) -> bool {
+        self.core.transfer_leadership(|id| self.election.may_lead(id, self.now))
+            || self.core.transfer_leadership(|id| self.election.is_up(id, self.now))
     }
 
     fn note_leadership(&mut self) {
@@ -432,11 +425,11 @@ impl<A: Send + 'static> Node<A> {
         };
         if self.core.is_leader() && self.members.cluster_id().is_none() {
             let process = &self.settings.process;
-            // Each such leader has another number. The first one that is committed counts.
+            // Each leader proposes a different ID. The first one to commit wins.
             let random = xxh3_64_with_seed(&process.directory_id.to_le_bytes(), self.settings.seed ^ term);
             let id = ClusterId::new(random.max(1)).expect("the number is not 0");
             let command_format = process.profile.command_format;
-            self.core.propose_notice(&Notice::Store { id, command_format }).expect("a new leader accepts an entry");
+            self.core.propose_notice(&Notice::Bootstrap { id, command_format }).expect("a new leader accepts an entry");
         }
         self.peers.set_leader(leader);
         self.changes.leader_changed();
@@ -452,19 +445,19 @@ impl<A: Send + 'static> Node<A> {
         let deadline = self.now + self.request_ticks + 1;
         match request {
             Proposal::Write { command, reply } => match self.write_rejection(|| (self.rules.space)(&command)) {
-                Some(rejection) => channel::answer(reply, Err(Failure::Rejected(rejection))),
+                Some(rejection) => channel::respond(reply, Err(Failure::Rejected(rejection))),
                 None => self.proposals.accept(command, reply, deadline),
             },
-            Proposal::Read { reply } if self.stop_by.is_some() => channel::answer(reply, Err(Rejection::Stopping)),
+            Proposal::Read { reply } if self.stop_by.is_some() => channel::respond(reply, Err(Rejection::Stopping)),
             Proposal::Read { reply } => self.reads.accept(reply, deadline),
-            // It may bring members that have room.
+            // Allowed on a full disk, because it may add members with free space.
             Proposal::Reconfigure { change, reply } => match self.write_rejection(|| Space::Frees) {
-                Some(rejection) => channel::answer(reply, Err(ChangeFailure::Rejected(rejection))),
+                Some(rejection) => channel::respond(reply, Err(ChangeFailure::Rejected(rejection))),
                 None => self.changes.accept(change, reply, deadline),
             },
-            Proposal::Status { reply } => channel::answer(reply, self.status()),
+            Proposal::Status { reply } => channel::respond(reply, self.status()),
             Proposal::Lags { reply } => self.find_lags(reply),
-            Proposal::Copy { reply } => channel::answer(reply, self.copy_state()),
+            Proposal::Copy { reply } => channel::respond(reply, self.copy_state()),
         }
     }
 
@@ -473,13 +466,13 @@ impl<A: Send + 'static> Node<A> {
         let index = self.commits.published();
         // A snapshot from the leader may be about to replace the state.
         let term = self.core.term_at(index).filter(|_| !self.core.is_restoring()).ok_or(Rejection::Busy)?;
-        let (reply, image) = oneshot::channel();
+        let (reply, data) = oneshot::channel();
         self.commits.request_snapshot(reply);
         let (cluster_id, command_format) = (self.members.cluster_id(), self.members.command_format());
-        Ok(StateCopy { index, term, cluster_id, command_format, members: self.members.list(), image })
+        Ok(StateCopy { index, term, cluster_id, command_format, members: self.members.list(), data })
     }
 
-    /// Returns why a write is not accepted now, from a client or from another member.
+    /// Returns why local and forwarded writes are currently rejected, if they are.
     fn write_rejection(&self, space: impl FnOnce() -> Space) -> Option<Rejection> {
         if self.stop_by.is_some() {
             Some(Rejection::Stopping)
@@ -506,11 +499,11 @@ impl<A: Send + 'static> Node<A> {
             Done::Removed(removed) => {
                 self.snapshotter.on_removed();
                 if let Err(error) = removed {
-                    warn!(%error, "received snapshots without use stay until the next one is taken");
+                    warn!(%error, "cannot remove unused snapshots; retrying after the next snapshot");
                 }
             }
             Done::Purged(Ok(())) => {}
-            Done::Purged(Err(error)) => warn!(%error, "old snapshots stay until the next one is taken"),
+            Done::Purged(Err(error)) => warn!(%error, "cannot purge old snapshots; retrying after the next snapshot"),
             Done::Opened(message, Ok(received)) => return self.on_received(*message, received),
             Done::Opened(message, Err(error)) => {
                 warn!(from = message.from, %error, "cannot open the snapshot from the leader; waiting for another one")
@@ -519,22 +512,22 @@ impl<A: Send + 'static> Node<A> {
         Ok(())
     }
 
-    /// A membership change is committed, and raft has applied it.
-    fn on_change_made(&mut self, change: &ConfChangeV2) -> Result<(), Stopped> {
-        let Some(made) = LoggedChange::of(change) else {
+    /// Handles a committed membership change that raft has applied.
+    fn on_change_applied(&mut self, change: &ConfChangeV2) -> Result<(), Stopped> {
+        let Some(logged) = LoggedChange::of(change) else {
             return Ok(());
         };
-        let change = &made.change;
+        let change = &logged.change;
         self.members.apply(change, self.core.conf_state());
         info!(id = change.member(), "members changed: {change}");
         self.connect_members();
-        self.changes.on_made(&made);
+        self.changes.on_applied(&logged);
         if *change == Change::Remove(self.settings.id) { Err(Stopped::Removed) } else { Ok(()) }
     }
 
-    /// Has the transport connect to all members, and to none that was removed.
+    /// Connects the transport to all members and disconnects removed ones.
     fn connect_members(&mut self) {
-        self.members.take_known_strangers().into_iter().for_each(|id| self.peers.drop_peer(id));
+        self.members.take_newly_listed().into_iter().for_each(|id| self.peers.drop_peer(id));
         self.peers.set_peers(self.members.addresses());
         self.members.removed().for_each(|id| self.peers.drop_peer(id));
     }
@@ -543,18 +536,18 @@ impl<A: Send + 'static> Node<A> {
         if messages.is_empty() {
             return;
         }
-        // A snapshot's message travels with its file, on a connection of its own.
+        // A snapshot message is sent with its file, on a dedicated connection.
         let is_snapshot = |message: &mut Message| message.get_msg_type() == MessageType::MsgSnapshot;
         for message in messages.extract_if(.., is_snapshot) {
             self.peers.send_snapshot(message);
         }
-        messages::tell_hindrances(&mut messages, self.log.is_full(), self.commits.is_congested());
+        messages::set_backpressure(&mut messages, self.log.is_full(), self.commits.is_congested());
         self.peers.send(messages);
     }
 
-    /// Starts to hand leadership over, if this member leads.
+    /// Begins a graceful shutdown. A leader first transfers leadership.
     fn begin_stop(&mut self) {
-        let wait_ticks = if self.hand_over() { self.settings.election_ticks as u64 } else { 0 };
+        let wait_ticks = if self.transfer_leadership() { self.settings.election_ticks as u64 } else { 0 };
         self.stop_by = Some(self.now + wait_ticks);
     }
 
@@ -562,9 +555,9 @@ impl<A: Send + 'static> Node<A> {
         self.stop_by.is_some_and(|tick| tick <= self.now || !self.core.is_leader())
     }
 
-    /// Ends in order: disconnects from the peers, then waits until everything appended is durable.
+    /// Disconnects from the peers, then waits until all appends are durable.
     ///
-    /// It does not wait for a disk that hangs. Nothing was acknowledged that is not durable.
+    /// Gives up on a hung disk. That is safe, because only durable writes were acknowledged.
     async fn close(mut self, outcome: Result<(), Stopped>) -> Result<(), Stopped> {
         if let Err(Stopped::Removed) = &outcome {
             self.changes.on_own_removal();
@@ -580,7 +573,7 @@ impl<A: Send + 'static> Node<A> {
         match timeout(self.settings.tick * self.settings.election_ticks as u32, closed).await {
             Ok(closed) => outcome.and(closed),
             Err(_) => {
-                warn!("the disk does not answer: ending without the last writes, none of which was acknowledged");
+                warn!("the disk is not responding: exiting without the last writes, none of which was acknowledged");
                 outcome
             }
         }

@@ -1,14 +1,13 @@
-//! The writes that clients of this node wait for.
+//! Tracks the pending writes of this node's clients.
 //!
-//! Each write gets exactly one answer:
+//! Each write has exactly one outcome:
 //!
-//! - *applied*, when its entry comes back committed
-//! - *rejected*, when it certainly reached no log
+//! - *applied*, when its entry is committed
+//! - *rejected*, when it definitely reached no log
 //! - *unknown*, when its deadline passes and it may be in a log
 //!
-//! Until then, the node proposes the write again after each failed attempt, under the same request
-//! ID. Each member skips repeats, so a write may be in the log more than once. Time is counted in
-//! ticks.
+//! Until then, the node retries each failed attempt under the same request ID. A write may appear
+//! in the log more than once, and every member skips the duplicates. Times are in ticks.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -16,20 +15,20 @@ use bytes::Bytes;
 
 use crate::channel::{self, Failure, Rejection, RequestId, Responder};
 
-/// Writes that may be pending at one node. Further ones are rejected as busy.
+/// Maximum number of pending writes. Further writes are rejected as busy.
 const WRITES_MAX: usize = 16_384;
 
-/// Bytes of commands that may be pending at one node. Further ones are rejected as busy.
+/// Maximum total size of pending commands. Further writes are rejected as busy.
 const BYTES_MAX: usize = 64 << 20;
 
-/// The writes that this process accepted and has not answered.
+/// The writes that this process has accepted but not completed.
 pub struct Pending<A> {
     node: u64,
     boot: u64,
-    /// By counter. Deadlines have the same order.
+    /// Keyed by counter, which is also deadline order.
     writes: BTreeMap<u64, PendingWrite<A>>,
     last_counter: u64,
-    /// Counters of the writes to propose, oldest first. Some may have been answered since.
+    /// Counters of the writes to propose, oldest first. Some may have completed since.
     waiting: VecDeque<u64>,
     /// Bytes of all pending commands.
     bytes: usize,
@@ -39,12 +38,19 @@ pub struct Pending<A> {
 struct PendingWrite<A> {
     command: Bytes,
     reply: Responder<A>,
-    /// The tick at which the client gets an answer at the latest.
+    /// The tick at which the write times out.
     deadline: u64,
     /// Attempts whose outcome is unknown. If any remain at the deadline, the client gets `Unknown`.
     open_attempts: u32,
     /// Whether the write is in `waiting`.
     is_waiting: bool,
+}
+
+/// The number of writes that timed out, by outcome.
+#[derive(Debug, PartialEq, Eq)]
+pub struct Expired {
+    pub rejected: u64,
+    pub unknown: u64,
 }
 
 /// One attempt to get a write into the log: its request ID and its command.
@@ -69,17 +75,17 @@ impl<A> Pending<A> {
         self.writes.first_key_value().map_or(self.last_counter + 1, |(counter, _)| *counter)
     }
 
-    /// Returns how many writes wait to be proposed. Some may have been answered since.
+    /// Returns the number of writes queued for proposal. Some may have completed since.
     pub fn waiting(&self) -> usize {
         self.waiting.len()
     }
 
     /// Accepts a write, or rejects it if too many are pending.
     ///
-    /// No deadline may be earlier than the one before.
+    /// Deadlines must not decrease.
     pub fn accept(&mut self, command: Bytes, reply: Responder<A>, deadline: u64) {
         if self.writes.len() >= WRITES_MAX || self.bytes + command.len() > BYTES_MAX {
-            channel::answer(reply, Err(Failure::Rejected(Rejection::Busy)));
+            channel::respond(reply, Err(Failure::Rejected(Rejection::Busy)));
             return;
         }
         self.last_counter += 1;
@@ -94,7 +100,7 @@ impl<A> Pending<A> {
     /// There are at most `count`. Their commands have at most `bytes` bytes, unless the first is
     /// larger.
     ///
-    /// This opens an attempt for each. [`Pending::not_proposed`] or [`Pending::refused`] closes it.
+    /// Opens an attempt for each, which [`Pending::not_proposed`] or [`Pending::rejected`] closes.
     pub fn take(&mut self, count: usize, bytes: usize) -> Vec<Proposed> {
         let mut taken = Vec::with_capacity(count.min(self.waiting.len()));
         let mut size = 0;
@@ -116,7 +122,7 @@ impl<A> Pending<A> {
         taken
     }
 
-    /// Closes attempts that certainly reached no log. The writes wait again, before all newer ones.
+    /// Closes attempts that definitely reached no log, and requeues their writes at the front.
     pub fn not_proposed(&mut self, proposed: &[Proposed]) {
         for (request, _) in proposed.iter().rev() {
             if let Some(write) = self.writes.get_mut(&request.counter) {
@@ -126,11 +132,10 @@ impl<A> Pending<A> {
         }
     }
 
-    /// Closes an attempt that was refused, and that certainly reached no log.
+    /// Closes a rejected attempt, which definitely reached no log.
     ///
-    /// This rejects the write, unless an earlier attempt may have reached a log. Then the write
-    /// waits again.
-    pub fn refused(&mut self, (request, _): &Proposed, rejection: Rejection) {
+    /// Rejects the write, or requeues it if an earlier attempt may have reached a log.
+    pub fn rejected(&mut self, (request, _): &Proposed, rejection: Rejection) {
         let counter = request.counter;
         let Some(write) = self.writes.get_mut(&counter) else {
             return;
@@ -154,14 +159,14 @@ impl<A> Pending<A> {
         }
     }
 
-    /// Proposes writes again whose last attempt has an unknown outcome. These attempts stay open.
+    /// Requeues writes whose last attempt has an unknown outcome. These attempts stay open.
     pub fn lost(&mut self, proposed: &[Proposed]) {
         for (request, _) in proposed.iter().rev() {
             self.wait_again(request.counter);
         }
     }
 
-    /// Proposes all writes again, oldest first. The new leader may lack what the last one accepted.
+    /// Requeues all writes, oldest first. The new leader may lack what the previous one accepted.
     pub fn leader_changed(&mut self) {
         self.waiting = self.writes.keys().copied().collect();
         self.writes.values_mut().for_each(|write| write.is_waiting = true);
@@ -176,7 +181,7 @@ impl<A> Pending<A> {
 
     /// Removes a committed write, and returns the reply channel of its client.
     ///
-    /// Returns `None` if another process accepted the write, or if its client has an answer.
+    /// Returns `None` if another process accepted the write, or if it has already completed.
     pub fn committed(&mut self, request: RequestId) -> Option<Responder<A>> {
         if (request.node, request.boot) != (self.node, self.boot) {
             return None;
@@ -184,12 +189,10 @@ impl<A> Pending<A> {
         self.remove(request.counter).map(|write| write.reply)
     }
 
-    /// Answers the writes whose deadline has passed.
-    ///
-    /// Returns how many were rejected, and how many have an unknown outcome.
+    /// Fails the writes whose deadline has passed.
     ///
     /// `rejection` is the reason for those that reached no log.
-    pub fn expire(&mut self, now: u64, rejection: Rejection) -> (u64, u64) {
+    pub fn expire(&mut self, now: u64, rejection: Rejection) -> Expired {
         let (mut rejected, mut unknown) = (0, 0);
         while let Some(entry) = self.writes.first_entry().filter(|entry| entry.get().deadline <= now) {
             let write = entry.remove();
@@ -201,16 +204,16 @@ impl<A> Pending<A> {
                 rejected += 1;
                 Failure::Rejected(rejection)
             };
-            channel::answer(write.reply, Err(failure));
+            channel::respond(write.reply, Err(failure));
         }
-        // Without a leader, nothing else takes them out.
+        // Without a leader, nothing else removes them from the queue.
         while self.waiting.pop_front_if(|counter| !self.writes.contains_key(counter)).is_some() {}
-        (rejected, unknown)
+        Expired { rejected, unknown }
     }
 
     fn reject(&mut self, counter: u64, rejection: Rejection) {
         if let Some(write) = self.remove(counter) {
-            channel::answer(write.reply, Err(Failure::Rejected(rejection)));
+            channel::respond(write.reply, Err(Failure::Rejected(rejection)));
         }
     }
 
@@ -230,16 +233,16 @@ mod tests {
     use super::*;
     use crate::channel::Applied;
 
-    type Answer = oneshot::Receiver<Result<Applied<()>, Failure>>;
+    type WriteReceiver = oneshot::Receiver<Result<Applied<()>, Failure>>;
 
     fn pending() -> Pending<()> {
         Pending::new(1, 7)
     }
 
-    fn write(pending: &mut Pending<()>, command: &'static str, deadline: u64) -> Answer {
-        let (reply, answer) = oneshot::channel();
+    fn write(pending: &mut Pending<()>, command: &'static str, deadline: u64) -> WriteReceiver {
+        let (reply, response) = oneshot::channel();
         pending.accept(Bytes::from_static(command.as_bytes()), reply, deadline);
-        answer
+        response
     }
 
     fn commands(proposed: &[Proposed]) -> Vec<&[u8]> {
@@ -253,8 +256,8 @@ mod tests {
         let mut waiting = write(&mut pending, "b", 5);
         let mut later = write(&mut pending, "c", 6);
         assert_eq!(commands(&pending.take(1, 99)), [b"a"]);
-        assert_eq!(pending.expire(4, Rejection::NoLeader), (0, 0));
-        assert_eq!(pending.expire(5, Rejection::NoLeader), (1, 1));
+        assert_eq!(pending.expire(4, Rejection::NoLeader), Expired { rejected: 0, unknown: 0 });
+        assert_eq!(pending.expire(5, Rejection::NoLeader), Expired { rejected: 1, unknown: 1 });
         assert_eq!(proposed.try_recv().unwrap(), Err(Failure::Unknown));
         assert_eq!(waiting.try_recv().unwrap(), Err(Failure::Rejected(Rejection::NoLeader)));
         assert!(later.try_recv().is_err());
@@ -264,69 +267,67 @@ mod tests {
     #[test]
     fn write_that_reached_no_log_expires_as_rejected() {
         let mut pending = pending();
-        let mut answer = write(&mut pending, "a", 5);
+        let mut response = write(&mut pending, "a", 5);
         let first = pending.take(9, 99);
         pending.not_proposed(&first);
-        assert_eq!(pending.expire(5, Rejection::NoLeader), (1, 0));
-        assert_eq!(answer.try_recv().unwrap(), Err(Failure::Rejected(Rejection::NoLeader)));
+        assert_eq!(pending.expire(5, Rejection::NoLeader), Expired { rejected: 1, unknown: 0 });
+        assert_eq!(response.try_recv().unwrap(), Err(Failure::Rejected(Rejection::NoLeader)));
     }
 
-    /// The first attempt may be in the log of the last leader. The refusal of the second says
-    /// nothing about it.
+    /// The first attempt may be in the previous leader's log, even though the second is rejected.
     #[test]
-    fn refusal_leaves_earlier_attempt_open() {
+    fn rejection_leaves_earlier_attempt_open() {
         let mut pending = pending();
-        let mut answer = write(&mut pending, "a", 5);
+        let mut response = write(&mut pending, "a", 5);
         assert_eq!(pending.take(9, 99).len(), 1);
         pending.leader_changed();
         let again = pending.take(9, 99);
-        pending.refused(&again[0], Rejection::Busy);
-        assert!(answer.try_recv().is_err(), "the first attempt is open");
+        pending.rejected(&again[0], Rejection::Busy);
+        assert!(response.try_recv().is_err(), "the first attempt is open");
         assert!(pending.waiting() > 0);
-        assert_eq!(pending.expire(5, Rejection::NoLeader), (0, 1));
-        assert_eq!(answer.try_recv().unwrap(), Err(Failure::Unknown));
+        assert_eq!(pending.expire(5, Rejection::NoLeader), Expired { rejected: 0, unknown: 1 });
+        assert_eq!(response.try_recv().unwrap(), Err(Failure::Unknown));
     }
 
-    /// The answer to the first attempt may arrive after the second one was made. It closes only the
-    /// first.
+    /// The response to the first attempt may arrive after the retry. It closes only the first.
     #[test]
-    fn late_answer_leaves_later_attempt_open() {
-        type Answered = fn(&mut Pending<()>, &[Proposed]);
-        let refused: Answered = |pending, attempts| pending.refused(&attempts[0], Rejection::DiskFull);
-        let not_proposed: Answered = |pending, attempts| pending.not_proposed(attempts);
-        let lost: Answered = |pending, attempts| pending.lost(attempts);
-        for answered in [refused, not_proposed, lost] {
+    fn late_response_leaves_later_attempt_open() {
+        type Respond = fn(&mut Pending<()>, &[Proposed]);
+        let rejected: Respond = |pending, attempts| pending.rejected(&attempts[0], Rejection::DiskFull);
+        let not_proposed: Respond = |pending, attempts| pending.not_proposed(attempts);
+        let lost: Respond = |pending, attempts| pending.lost(attempts);
+        for respond in [rejected, not_proposed, lost] {
             let mut pending = pending();
-            let mut answer = write(&mut pending, "a", 5);
+            let mut response = write(&mut pending, "a", 5);
             let first = pending.take(9, 99);
             pending.leader_changed();
             assert_eq!(pending.take(9, 99).len(), 1);
-            answered(&mut pending, &first);
-            assert!(answer.try_recv().is_err());
+            respond(&mut pending, &first);
+            assert!(response.try_recv().is_err());
             let third = pending.take(9, 99);
             assert_eq!((third.len(), pending.waiting()), (1, 0), "the write is in the queue once");
-            pending.refused(&third[0], Rejection::Busy);
+            pending.rejected(&third[0], Rejection::Busy);
             pending.expire(5, Rejection::NoLeader);
-            assert_eq!(answer.try_recv().unwrap(), Err(Failure::Unknown), "the second attempt may be in a log");
+            assert_eq!(response.try_recv().unwrap(), Err(Failure::Unknown), "the second attempt may be in a log");
         }
     }
 
     #[test]
     fn full_disk_rejects_writes_that_are_in_no_log() {
         let mut pending = pending();
-        let mut answers = ["tried", "new"].map(|command| write(&mut pending, command, 5));
+        let mut responses = ["tried", "new"].map(|command| write(&mut pending, command, 5));
         pending.take(1, 99);
         pending.leader_changed();
         pending.reject_waiting(Rejection::DiskFull);
-        assert!(answers[0].try_recv().is_err(), "the first write may be in a log");
-        assert_eq!(answers[1].try_recv().unwrap(), Err(Failure::Rejected(Rejection::DiskFull)));
+        assert!(responses[0].try_recv().is_err(), "the first write may be in a log");
+        assert_eq!(responses[1].try_recv().unwrap(), Err(Failure::Rejected(Rejection::DiskFull)));
         assert_eq!(commands(&pending.take(9, 99)), [b"tried"]);
     }
 
     #[test]
     fn writes_proposed_again_keep_order_and_limits() {
         let mut pending = pending();
-        let _answers = ["a", "b", "c", "d"].map(|command| write(&mut pending, command, 5));
+        let _responses = ["a", "b", "c", "d"].map(|command| write(&mut pending, command, 5));
         let first = pending.take(3, 2);
         assert_eq!(commands(&first), [b"a", b"b"], "the limit is two bytes");
         pending.not_proposed(&first);
@@ -336,9 +337,9 @@ mod tests {
     }
 
     #[test]
-    fn committed_write_is_answered_once_by_its_process() {
+    fn committed_write_completes_once_in_its_process() {
         let mut pending = pending();
-        let _answer = write(&mut pending, "a", 5);
+        let _response = write(&mut pending, "a", 5);
         let request = pending.take(1, 99)[0].0;
         assert!(pending.committed(RequestId { boot: 6, ..request }).is_none());
         assert!(pending.committed(RequestId { node: 2, ..request }).is_none());
@@ -350,8 +351,8 @@ mod tests {
     #[test]
     fn writes_beyond_limit_are_rejected() {
         let mut pending = pending();
-        let answers: Vec<_> = (0..=WRITES_MAX).map(|_| write(&mut pending, "a", 5)).collect();
-        let mut last = answers.into_iter().next_back().unwrap();
+        let responses: Vec<_> = (0..=WRITES_MAX).map(|_| write(&mut pending, "a", 5)).collect();
+        let mut last = responses.into_iter().next_back().unwrap();
         assert_eq!(last.try_recv().unwrap(), Err(Failure::Rejected(Rejection::Busy)));
         assert_eq!(pending.len(), WRITES_MAX);
     }
@@ -359,30 +360,30 @@ mod tests {
     #[test]
     fn bytes_beyond_limit_are_rejected() {
         let (mut pending, half) = (pending(), Bytes::from(vec![7; BYTES_MAX / 2]));
-        // When the first writes have expired, there is room for as many bytes again.
+        // Expired writes release their bytes.
         for deadline in 1..3 {
             let mut accept = |command: &Bytes| {
-                let (reply, mut answer) = oneshot::channel();
+                let (reply, mut response) = oneshot::channel();
                 pending.accept(command.clone(), reply, deadline);
-                answer.try_recv().is_err()
+                response.try_recv().is_err()
             };
             assert!(accept(&half) && accept(&half) && !accept(&Bytes::from_static(b"x")));
-            assert_eq!(pending.expire(deadline, Rejection::NoLeader), (2, 0));
+            assert_eq!(pending.expire(deadline, Rejection::NoLeader), Expired { rejected: 2, unknown: 0 });
         }
     }
 
     proptest! {
-        /// Whatever happens to a write, its client gets one answer. "Rejected" means that no
-        /// attempt is open: no log has the write. When all have an answer, nothing is left.
+        /// Each write gets exactly one response, and is only rejected if no log can have it.
+        /// Nothing is left once all writes have completed.
         #[test]
-        fn each_write_gets_one_true_answer(steps in prop::collection::vec((0..12u8, any::<usize>()), 1..100)) {
+        fn each_write_gets_one_correct_response(steps in prop::collection::vec((0..12u8, any::<usize>()), 1..100)) {
             let (mut pending, mut now) = (pending(), 0);
-            // For each write without an answer: its client, its length and the open attempts.
-            let mut clients: BTreeMap<u64, (Answer, usize, u32)> = BTreeMap::new();
-            let mut under_way: Vec<Vec<Proposed>> = Vec::new();
+            // For each pending write: its client, its length and its open attempts.
+            let mut clients: BTreeMap<u64, (WriteReceiver, usize, u32)> = BTreeMap::new();
+            let mut in_flight: Vec<Vec<Proposed>> = Vec::new();
             let mut counter = 0;
             for (step, choice) in steps.into_iter().chain([(9, 100)]) {
-                let batch = if under_way.is_empty() { 0 } else { choice % under_way.len() };
+                let batch = if in_flight.is_empty() { 0 } else { choice % in_flight.len() };
                 match step {
                     0..=2 => {
                         counter += 1;
@@ -392,21 +393,21 @@ mod tests {
                     3 | 4 => {
                         let taken = pending.take(1 + choice % 4, choice / 4 % 9);
                         for attempt in &taken {
-                            clients.get_mut(&attempt.0.counter).expect("it has no answer").2 += 1;
+                            clients.get_mut(&attempt.0.counter).expect("it has no response").2 += 1;
                         }
-                        under_way.push(taken);
+                        in_flight.push(taken);
                     }
-                    5 | 6 if !under_way.is_empty() => {
-                        let batch = under_way.swap_remove(batch);
+                    5 | 6 if !in_flight.is_empty() => {
+                        let batch = in_flight.swap_remove(batch);
                         for attempt in &batch {
                             clients.entry(attempt.0.counter).and_modify(|client| client.2 -= 1);
                         }
                         match step {
                             5 => pending.not_proposed(&batch),
-                            _ => batch.iter().for_each(|attempt| pending.refused(attempt, Rejection::Busy)),
+                            _ => batch.iter().for_each(|attempt| pending.rejected(attempt, Rejection::Busy)),
                         }
                     }
-                    7 if !under_way.is_empty() => pending.lost(&under_way.swap_remove(batch)),
+                    7 if !in_flight.is_empty() => pending.lost(&in_flight.swap_remove(batch)),
                     8 => {
                         let in_log = clients.iter().filter(|(_, client)| client.2 > 0).map(|(counter, _)| *counter).next();
                         if let Some(counter) = in_log {
@@ -425,7 +426,7 @@ mod tests {
                 for (counter, mut client) in std::mem::take(&mut clients) {
                     match client.0.try_recv() {
                         Err(TryRecvError::Empty) => drop(clients.insert(counter, client)),
-                        Err(TryRecvError::Closed) => return Err(TestCaseError::fail(format!("write {counter} got no answer"))),
+                        Err(TryRecvError::Closed) => return Err(TestCaseError::fail(format!("write {counter} got no response"))),
                         Ok(Err(Failure::Rejected(_))) => prop_assert_eq!(client.2, 0, "write {} may be in a log", counter),
                         Ok(Err(Failure::Unknown) | Ok(_)) => prop_assert!(client.2 > 0, "write {counter} is in no log"),
                     }
@@ -440,21 +441,21 @@ mod tests {
         /// No write is forgotten, and none is in the queue twice.
         #[test]
         fn write_without_attempt_waits_once(steps in prop::collection::vec((0..6u8, 1..5usize), 1..60)) {
-            let (mut pending, mut answers, mut under_way) = (pending(), Vec::new(), Vec::new());
+            let (mut pending, mut responses, mut in_flight) = (pending(), Vec::new(), Vec::new());
             for (step, count) in steps {
                 match step {
-                    0 => answers.push(write(&mut pending, "a", 5)),
-                    1 => under_way.push(pending.take(count, 99)),
+                    0 => responses.push(write(&mut pending, "a", 5)),
+                    1 => in_flight.push(pending.take(count, 99)),
                     2 => pending.leader_changed(),
-                    3 => pending.not_proposed(&under_way.pop().unwrap_or_default()),
-                    4 => pending.lost(&under_way.pop().unwrap_or_default()),
-                    _ => under_way.reverse(),
+                    3 => pending.not_proposed(&in_flight.pop().unwrap_or_default()),
+                    4 => pending.lost(&in_flight.pop().unwrap_or_default()),
+                    _ => in_flight.reverse(),
                 }
             }
-            under_way.iter().for_each(|batch| pending.not_proposed(batch));
+            in_flight.iter().for_each(|batch| pending.not_proposed(batch));
             let mut waiting: Vec<u64> = pending.take(99, 99).iter().map(|attempt| attempt.0.counter).collect();
             waiting.sort_unstable();
-            prop_assert_eq!(waiting, (1..=answers.len() as u64).collect::<Vec<_>>());
+            prop_assert_eq!(waiting, (1..=responses.len() as u64).collect::<Vec<_>>());
         }
     }
 }

@@ -1,5 +1,4 @@
-//! Client writes on their way into the log: the leader appends them, a follower forwards them to
-//! the leader.
+//! Proposes client writes: the leader appends them, and a follower forwards them to the leader.
 
 use std::sync::Arc;
 
@@ -12,35 +11,34 @@ use super::core::Core;
 use super::durable_log::DurableLog;
 use super::group_commit::GroupCommit;
 use super::members::Members;
-use super::pending::{Pending, Proposed};
+use super::pending::{Expired, Pending, Proposed};
 use crate::blocking;
 use crate::channel::{Rejection, RequestId, Responder, Writes};
 use crate::metrics::{Metrics, Reason};
-use crate::transport::{Peers, ProposeError};
+use crate::transport::{ForwardError, Peers};
 
-/// Writes that one batch may hold.
+/// Maximum number of writes per batch.
 const BATCH_WRITES_MAX: usize = 1024;
 
-/// Batches that a follower may have under way to the leader. Later writes wait and share the next
-/// batch.
+/// Maximum number of forwarded batches in flight. Later writes wait and share the next batch.
 const FORWARDS_MAX: usize = 4;
 
-/// A batch that was forwarded, and what the leader answered.
-type Forwarded = (Vec<Proposed>, Result<Vec<Result<(), Rejection>>, ProposeError>);
+/// A forwarded batch and the leader's response.
+type Forwarded = (Vec<Proposed>, Result<Vec<Result<(), Rejection>>, ForwardError>);
 
 /// The writes that this member accepted and that have no outcome yet.
 pub struct Proposals<A> {
     id: u64,
     pending: Pending<A>,
-    /// Lets waiting writes go in batches.
+    /// Decides when to flush a batch.
     pub group_commit: GroupCommit,
-    /// Batches under way to the leader.
+    /// Batches in flight to the leader.
     pub forwards: JoinSet<Forwarded>,
-    /// Bytes of commands that one batch may hold, unless its first command is larger.
+    /// Maximum batch size, unless the first command is larger.
     batch_bytes_max: usize,
     /// The leader's disk hangs. Writes wait for another leader.
     leader_hangs: bool,
-    /// Nothing is proposed before this tick: the last attempt failed.
+    /// Backoff after a failed attempt: nothing is proposed before this tick.
     not_before: u64,
     metrics: Arc<Metrics>,
 }
@@ -72,7 +70,7 @@ impl<A> Proposals<A> {
         self.pending.accept(command, reply, deadline);
     }
 
-    /// Sends waiting writes on their way if a leader is known and group commit lets them go.
+    /// Proposes the waiting writes if there is a leader and a group commit is due.
     pub fn propose(
         &mut self,
         core: &mut Core,
@@ -112,8 +110,8 @@ impl<A> Proposals<A> {
     }
 
     fn forward(&mut self, batch: Vec<Proposed>, leader: u64, peers: &dyn Peers) {
-        let answer = peers.propose(leader, batch.clone());
-        self.forwards.spawn(async move { (batch, answer.await) });
+        let response = peers.propose(leader, batch.clone());
+        self.forwards.spawn(async move { (batch, response.await) });
     }
 
     /// Appends a batch to the leader's own log. Returns false if that must wait.
@@ -126,24 +124,24 @@ impl<A> Proposals<A> {
         rules: Rules,
         now: u64,
     ) -> bool {
-        let mut refused = Vec::new();
+        let mut rejected = Vec::new();
         batch.retain(|proposed| match rules.check(&proposed.1, core, members, log) {
             Ok(()) => true,
             Err(rejection) => {
-                refused.push((proposed.clone(), rejection));
+                rejected.push((proposed.clone(), rejection));
                 false
             }
         });
-        for (proposed, rejection) in refused.iter().rev() {
+        for (proposed, rejection) in rejected.iter().rev() {
             match rejection {
                 Rejection::NoLeader => self.pending.not_proposed(std::slice::from_ref(proposed)),
-                _ => self.pending.refused(proposed, *rejection),
+                _ => self.pending.rejected(proposed, *rejection),
             }
-            // The write may wait again. It must not be taken again in this turn.
+            // The write may have been requeued. Do not retry it in this turn.
             self.not_before = now + 1;
         }
         if !log.reserve_commands(batch.iter().map(|(_, command)| command.len())) {
-            // The next turn tries again.
+            // The next turn retries.
             self.pending.not_proposed(&batch);
             if log.is_full() {
                 self.pending.reject_waiting(Rejection::DiskFull);
@@ -153,13 +151,13 @@ impl<A> Proposals<A> {
         match core.propose(Writes::pack(&batch)) {
             Ok(()) => return true,
             Err(Rejection::NoLeader) => self.pending.not_proposed(&batch),
-            Err(rejection) => batch.iter().rev().for_each(|proposed| self.pending.refused(proposed, rejection)),
+            Err(rejection) => batch.iter().rev().for_each(|proposed| self.pending.rejected(proposed, rejection)),
         }
         self.not_before = now + 1;
         false
     }
 
-    /// Takes the answers to forwarded batches that are there.
+    /// Handles the responses to forwarded batches that have already arrived.
     pub fn drain_forwards(&mut self, now: u64) {
         while let Some(done) = self.forwards.try_join_next() {
             self.on_forwarded(done, now);
@@ -167,10 +165,10 @@ impl<A> Proposals<A> {
     }
 
     pub fn on_forwarded(&mut self, done: Result<Forwarded, JoinError>, now: u64) {
-        let Some((batch, answer)) = blocking::outcome(done) else { return };
-        match answer {
+        let Some((batch, response)) = blocking::outcome(done) else { return };
+        match response {
             Ok(outcomes) if outcomes.len() == batch.len() => {
-                // In reverse, because each write that waits again goes to the front.
+                // In reverse, because writes are requeued at the front.
                 for (proposed, outcome) in batch.iter().zip(outcomes).rev() {
                     match outcome {
                         Ok(()) => continue,
@@ -187,7 +185,7 @@ impl<A> Proposals<A> {
                         Err(
                             rejection @ (Rejection::DiskFull | Rejection::Behind | Rejection::NotUnderstood { .. }),
                         ) => {
-                            self.pending.refused(proposed, rejection);
+                            self.pending.rejected(proposed, rejection);
                         }
                     }
                     self.not_before = now + 1;
@@ -195,14 +193,14 @@ impl<A> Proposals<A> {
                 return;
             }
             Ok(_) => {
-                debug!("the leader answered another number of proposals");
+                debug!("the leader returned the wrong number of results");
                 self.pending.lost(&batch);
             }
-            Err(ProposeError::NotSent(why)) => {
+            Err(ForwardError::NotSent(why)) => {
                 debug!(why, "proposals not forwarded");
                 self.pending.not_proposed(&batch);
             }
-            Err(ProposeError::Unknown(why)) => {
+            Err(ForwardError::Unknown(why)) => {
                 debug!(why, "proposals forwarded with unknown outcome");
                 self.pending.lost(&batch);
             }
@@ -220,12 +218,11 @@ impl<A> Proposals<A> {
         self.group_commit.committed(self.pending.oldest());
     }
 
-    /// Proposes all pending writes again if there is a new leader: it may lack what the last one
-    /// accepted.
+    /// Retries all pending writes with a new leader, which may lack what the previous one accepted.
     pub fn leader_changed(&mut self, leader: u64) {
-        // Batches forwarded to the last leader may never be answered. Their outcome is unknown.
+        // The previous leader may never respond, so the outcome of its batches is unknown.
         self.forwards = JoinSet::new();
-        // How fast the last leader committed says nothing about the next.
+        // The previous leader's commit latency does not apply to the next.
         self.group_commit = GroupCommit::default();
         self.leader_hangs = false;
         if leader != 0 {
@@ -234,11 +231,10 @@ impl<A> Proposals<A> {
         }
     }
 
-    /// Gives up the writes whose deadline has passed. `why` is the reason for those that were never
-    /// proposed.
+    /// Fails the writes that have timed out. `why` is the reason for those never proposed.
     pub fn expire(&mut self, now: u64, why: Rejection) {
         let why = if self.leader_hangs { Rejection::DiskHung } else { why };
-        let (rejected, unknown) = self.pending.expire(now, why);
+        let Expired { rejected, unknown } = self.pending.expire(now, why);
         for (reason, count) in [("rejected", rejected), ("unknown", unknown)] {
             if count > 0 {
                 self.metrics.proposals_unresolved.get_or_create(&Reason { reason }).inc_by(count);
@@ -254,26 +250,26 @@ mod tests {
 
     use tokio::sync::oneshot;
 
-    use super::super::tests::{Others, new_core, new_log, settle};
+    use super::super::tests::{FakePeers, new_core, new_log, settle};
     use super::*;
     use crate::channel::{Applied, Failure, Space};
     use crate::wal::FreeSpace;
     use crate::wal::snapshot::Meta;
     use crate::wal::writer::Event;
 
-    type Answer = oneshot::Receiver<Result<Applied<()>, Failure>>;
+    type WriteReceiver = oneshot::Receiver<Result<Applied<()>, Failure>>;
 
-    fn write(proposals: &mut Proposals<()>, bytes: usize) -> Answer {
-        let (reply, answer) = oneshot::channel();
+    fn write(proposals: &mut Proposals<()>, bytes: usize) -> WriteReceiver {
+        let (reply, response) = oneshot::channel();
         proposals.accept(vec![7; bytes].into(), reply, 5);
-        answer
+        response
     }
 
-    /// Has the leader, whose log has room for 4 KiB, propose the waiting writes.
+    /// Makes the leader propose the waiting writes. Its log has 4 KiB of space.
     fn propose(proposals: &mut Proposals<()>, core: &mut Core, log: &mut DurableLog, now: u64) {
         let rules = Rules { format: |_| Some(0), space: |_| Space::Takes };
         let members = Members::new(1, &Meta::default(), BTreeMap::new(), false);
-        proposals.propose(core, &members, log, &Others::new().0, rules, now);
+        proposals.propose(core, &members, log, &FakePeers::new().0, rules, now);
     }
 
     fn leader(voters: &[u64]) -> (Proposals<()>, Core) {
@@ -284,15 +280,15 @@ mod tests {
         (Proposals::new(1, 7, 1 << 20, Arc::default()), core)
     }
 
-    /// The log prepares its next segment, or finds no room on the disk.
+    /// The log is still preparing its next segment, or the disk is full.
     #[test]
-    fn write_without_room_waits_until_disk_is_full() {
+    fn write_without_space_waits_until_disk_is_full() {
         let ((mut proposals, mut core), (mut log, _disk)) = (leader(&[1]), new_log(8 << 10, 0));
         let last = core.status().last;
         for is_full in [false, true] {
-            let mut answer = write(&mut proposals, 5000);
+            let mut response = write(&mut proposals, 5000);
             propose(&mut proposals, &mut core, &mut log, 0);
-            assert!(answer.try_recv().is_err(), "it waits for room");
+            assert!(response.try_recv().is_err(), "it waits for space");
             if is_full {
                 log.on_event(Event::FreeSpace(FreeSpace::Full), &mut core).unwrap();
                 propose(&mut proposals, &mut core, &mut log, 0);
@@ -300,20 +296,20 @@ mod tests {
                 proposals.expire(5, Rejection::Busy);
             }
             let reason = if is_full { Rejection::DiskFull } else { Rejection::Busy };
-            assert_eq!(answer.try_recv().unwrap(), Err(Failure::Rejected(reason)), "it is in no log");
+            assert_eq!(response.try_recv().unwrap(), Err(Failure::Rejected(reason)), "it is in no log");
         }
         assert_eq!((core.status().last, proposals.len()), (last, 0));
     }
 
     #[test]
-    fn write_during_handover_waits_for_next_leader() {
+    fn write_during_transfer_waits_for_next_leader() {
         let ((mut proposals, mut core), (mut log, _disk)) = (leader(&[1, 2]), new_log(8 << 10, 0));
-        assert!(core.hand_over(|_| true));
-        let mut answer = write(&mut proposals, 5);
+        assert!(core.transfer_leadership(|_| true));
+        let mut response = write(&mut proposals, 5);
         propose(&mut proposals, &mut core, &mut log, 0);
-        assert!(answer.try_recv().is_err());
+        assert!(response.try_recv().is_err());
         proposals.expire(5, Rejection::Busy);
-        assert_eq!(answer.try_recv().unwrap(), Err(Failure::Rejected(Rejection::Busy)), "it is in no log");
+        assert_eq!(response.try_recv().unwrap(), Err(Failure::Rejected(Rejection::Busy)), "it is in no log");
     }
 
     #[test]
@@ -322,10 +318,10 @@ mod tests {
         let request = RequestId { node: 2, boot: 1, counter: 1 };
         let large = Writes::one(request, vec![7; 4 << 20].into());
         while core.propose(vec![large.clone()]).is_ok() {}
-        let answers = [write(&mut proposals, 5), write(&mut proposals, 5)];
+        let responses = [write(&mut proposals, 5), write(&mut proposals, 5)];
         propose(&mut proposals, &mut core, &mut log, 0);
-        for mut answer in answers {
-            assert_eq!(answer.try_recv().unwrap(), Err(Failure::Rejected(Rejection::Busy)));
+        for mut response in responses {
+            assert_eq!(response.try_recv().unwrap(), Err(Failure::Rejected(Rejection::Busy)));
         }
     }
 }

@@ -1,8 +1,8 @@
 //! Linearizable reads that wait until this node has applied everything committed before them.
 //!
 //! The node asks the leader for its commit index. One read-index request serves all reads that
-//! arrived before it. Each request has a context of its own: if a context were repeated, a late
-//! answer could release newer reads too early. Time is counted in ticks.
+//! arrived before it. Each request has a unique context, or a delayed response could release newer
+//! reads too early. Times are in ticks.
 
 use std::collections::VecDeque;
 
@@ -11,23 +11,28 @@ use raft::ReadState;
 use super::core::Core;
 use crate::channel::{self, ReadReply, Rejection, RequestId};
 
-/// Reads that may wait for the leader's answer at one node. Further ones are rejected as busy.
+/// Maximum number of reads waiting for the leader. Further reads are rejected as busy.
 const READS_MAX: usize = 65_536;
 
-/// Read-index requests without an answer that the node remembers.
+/// Number of outstanding read-index requests that the node remembers.
 const REQUESTS_MAX: usize = 16;
 
-/// The reads that this node has not answered, in the order of their arrival.
+/// The pending reads, in arrival order.
 pub struct Reads {
     node: u64,
     boot: u64,
-    /// Reads without an index.
+    /// Reads that have no read index yet.
     waiting: VecDeque<Waiting>,
-    /// Counter and tick of each read-index request without an answer, oldest first.
-    requests: VecDeque<(u64, u64)>,
+    /// Outstanding read-index requests, oldest first.
+    requests: VecDeque<IndexRequest>,
     last_request: u64,
-    /// Reads with the index up to which the node must apply the log first.
+    /// Reads waiting for the node to reach their read index.
     confirmed: VecDeque<(u64, Vec<Waiting>)>,
+}
+
+struct IndexRequest {
+    counter: u64,
+    sent_at: u64,
 }
 
 struct Waiting {
@@ -55,10 +60,10 @@ impl Reads {
 
     /// Accepts a read, or rejects it if too many wait.
     ///
-    /// No deadline may be earlier than the one before.
+    /// Deadlines must not decrease.
     pub fn accept(&mut self, reply: ReadReply, deadline: u64) {
         if self.waiting.len() >= READS_MAX {
-            channel::answer(reply, Err(Rejection::Busy));
+            channel::respond(reply, Err(Rejection::Busy));
             return;
         }
         self.waiting.push_back(Waiting { reply, deadline, request: self.last_request + 1 });
@@ -73,22 +78,22 @@ impl Reads {
         }
     }
 
-    /// Takes the leader's answers, and returns the reads that may be served now.
+    /// Handles the leader's responses, and returns the reads that may be served now.
     ///
-    /// `published` is the index of the last entry that the service was given.
-    pub fn release(&mut self, answers: Vec<ReadState>, published: u64) -> Vec<ReadReply> {
-        for answer in answers {
-            self.answered(&answer.request_ctx, answer.index);
+    /// `published` is the index of the last entry published to the service.
+    pub fn release(&mut self, responses: Vec<ReadState>, published: u64) -> Vec<ReadReply> {
+        for response in responses {
+            self.on_response(&response.request_ctx, response.index);
         }
         self.ready(published)
     }
 
     /// Returns the context of the read-index request to send now, if one is needed.
     ///
-    /// Reads that arrive while a request is open share the next one. If a request has no answer
-    /// after a tick, the node sends another.
+    /// Reads that arrive while a request is outstanding share the next one. The node retries after
+    /// one tick without a response.
     fn next_request(&self, now: u64) -> Option<RequestId> {
-        let is_open = self.requests.back().is_some_and(|(_, tick)| *tick == now);
+        let is_open = self.requests.back().is_some_and(|request| request.sent_at == now);
         let is_needed = !self.waiting.is_empty() && !is_open;
         is_needed.then_some(RequestId { node: self.node, boot: self.boot, counter: self.last_request + 1 })
     }
@@ -96,30 +101,30 @@ impl Reads {
     /// Records that the next request was sent.
     fn requested(&mut self, now: u64) {
         self.last_request += 1;
-        self.requests.push_back((self.last_request, now));
+        self.requests.push_back(IndexRequest { counter: self.last_request, sent_at: now });
         if self.requests.len() > REQUESTS_MAX {
             self.requests.pop_front();
         }
     }
 
-    /// Takes the leader's answer to a request.
+    /// Handles a read-index response.
     ///
     /// All reads that arrived before the request may be served at `index`.
-    fn answered(&mut self, context: &[u8], index: u64) {
+    fn on_response(&mut self, context: &[u8], index: u64) {
         let Some(RequestId { counter, .. }) = RequestId::from_bytes(context)
             .filter(|context| (context.node, context.boot) == (self.node, self.boot))
-            .filter(|context| self.requests.iter().any(|(request, _)| *request == context.counter))
+            .filter(|context| self.requests.iter().any(|request| request.counter == context.counter))
         else {
             return;
         };
-        self.requests.retain(|(request, _)| *request > counter);
+        self.requests.retain(|request| request.counter > counter);
         let served = self.waiting.partition_point(|waiting| waiting.request <= counter);
         if served > 0 {
             self.confirmed.push_back((index, self.waiting.drain(..served).collect()));
         }
     }
 
-    /// Forgets the requests to the last leader. The new one does not know them.
+    /// Forgets the requests sent to the previous leader.
     pub fn leader_changed(&mut self) {
         self.requests.clear();
     }
@@ -135,12 +140,12 @@ impl Reads {
 
     /// Rejects the reads whose deadline has passed, and returns how many.
     ///
-    /// Either no leader has answered, or this node has not caught up with the leader's index.
+    /// Either no leader has responded, or this node has not caught up with the read index.
     pub fn expire(&mut self, now: u64) -> u64 {
         let mut expired = 0;
         let mut reject = |waiting: Waiting, rejection| {
             expired += 1;
-            channel::answer(waiting.reply, Err(rejection));
+            channel::respond(waiting.reply, Err(rejection));
         };
         while let Some(waiting) = self.waiting.pop_front_if(|waiting| waiting.deadline <= now) {
             reject(waiting, Rejection::NoLeader);
@@ -162,12 +167,12 @@ mod tests {
 
     use super::*;
 
-    type Answer = oneshot::Receiver<Result<(), Rejection>>;
+    type ReadReceiver = oneshot::Receiver<Result<(), Rejection>>;
 
-    fn read(reads: &mut Reads, deadline: u64) -> Answer {
-        let (reply, answer) = oneshot::channel();
+    fn read(reads: &mut Reads, deadline: u64) -> ReadReceiver {
+        let (reply, response) = oneshot::channel();
         reads.accept(reply, deadline);
-        answer
+        response
     }
 
     fn request(reads: &mut Reads, now: u64) -> [u8; RequestId::BYTES] {
@@ -176,45 +181,46 @@ mod tests {
         context.to_bytes()
     }
 
-    /// A read that arrived after the request may have to see entries after the index in the answer.
+    /// A read that arrived after the request may have to see entries after the index in the
+    /// response.
     #[test]
-    fn answer_serves_only_reads_before_its_request() {
+    fn response_serves_only_reads_before_its_request() {
         let mut reads = Reads::new(1, 7);
         let _before = (read(&mut reads, 9), read(&mut reads, 9));
         let first = request(&mut reads, 0);
         let _after = read(&mut reads, 9);
         assert_eq!(reads.next_request(0), None, "one request is open");
-        reads.answered(&first, 5);
+        reads.on_response(&first, 5);
         assert_eq!(reads.ready(4).len(), 0, "entry 5 is not published yet");
         assert_eq!(reads.ready(5).len(), 2);
         let second = request(&mut reads, 0);
-        reads.answered(&second, 5);
+        reads.on_response(&second, 5);
         assert_eq!(reads.ready(5).len(), 1);
         assert_eq!(reads.next_request(1), None);
     }
 
     #[test]
-    fn late_answer_counts_after_repeated_request() {
+    fn late_response_counts_after_retry() {
         let mut reads = Reads::new(1, 7);
         let _read = read(&mut reads, 9);
         let first = request(&mut reads, 0);
         let second = request(&mut reads, 1);
         assert_ne!(first, second, "each request has a context of its own");
-        reads.answered(&first, 5);
+        reads.on_response(&first, 5);
         assert_eq!(reads.ready(5).len(), 1);
-        reads.answered(&second, 6);
-        reads.answered(&second, 6);
+        reads.on_response(&second, 6);
+        reads.on_response(&second, 6);
         assert_eq!(reads.ready(9).len(), 0);
     }
 
     #[test]
-    fn answer_to_unknown_request_is_ignored() {
+    fn response_to_unknown_request_is_ignored() {
         let mut reads = Reads::new(1, 7);
         let _read = read(&mut reads, 9);
         let sent = RequestId::from_bytes(&request(&mut reads, 0)).unwrap();
-        reads.answered(&RequestId { boot: 6, ..sent }.to_bytes(), 5);
-        reads.answered(&RequestId { counter: 2, ..sent }.to_bytes(), 5);
-        reads.answered(b"", 5);
+        reads.on_response(&RequestId { boot: 6, ..sent }.to_bytes(), 5);
+        reads.on_response(&RequestId { counter: 2, ..sent }.to_bytes(), 5);
+        reads.on_response(b"", 5);
         assert_eq!((reads.ready(9).len(), reads.len()), (0, 1));
     }
 
@@ -223,7 +229,7 @@ mod tests {
         let mut reads = Reads::new(1, 7);
         let mut confirmed = read(&mut reads, 3);
         let context = request(&mut reads, 0);
-        reads.answered(&context, 5);
+        reads.on_response(&context, 5);
         let mut waiting = read(&mut reads, 4);
         assert_eq!(reads.expire(3), 1);
         assert_eq!(confirmed.try_recv().unwrap(), Err(Rejection::Behind));
@@ -234,16 +240,16 @@ mod tests {
     }
 
     #[test]
-    fn new_leader_is_asked_at_once() {
+    fn new_leader_is_asked_immediately() {
         let mut reads = Reads::new(1, 7);
         let _read = read(&mut reads, 9);
         let old = request(&mut reads, 0);
         assert_eq!(reads.next_request(0), None);
         reads.leader_changed();
         let new = request(&mut reads, 0);
-        reads.answered(&old, 5);
-        assert_eq!(reads.ready(9).len(), 0, "the old leader's answer comes too late");
-        reads.answered(&new, 5);
+        reads.on_response(&old, 5);
+        assert_eq!(reads.ready(9).len(), 0, "the old leader's response comes too late");
+        reads.on_response(&new, 5);
         assert_eq!(reads.ready(9).len(), 1);
     }
 
@@ -254,9 +260,9 @@ mod tests {
         let first = request(&mut reads, 0);
         let _second = read(&mut reads, 9);
         let second = request(&mut reads, 1);
-        reads.answered(&first, 5);
+        reads.on_response(&first, 5);
         assert_eq!(reads.ready(5).len(), 1);
-        reads.answered(&second, 5);
+        reads.on_response(&second, 5);
         assert_eq!(reads.ready(5).len(), 1);
     }
 
@@ -265,40 +271,40 @@ mod tests {
         let mut reads = Reads::new(1, 7);
         let _read = read(&mut reads, 99);
         let requests: Vec<_> = (0..=REQUESTS_MAX as u64).map(|now| request(&mut reads, now)).collect();
-        reads.answered(&requests[0], 5);
+        reads.on_response(&requests[0], 5);
         assert_eq!(reads.ready(9).len(), 0, "only the last {REQUESTS_MAX} requests are remembered");
-        reads.answered(&requests[REQUESTS_MAX], 5);
+        reads.on_response(&requests[REQUESTS_MAX], 5);
         assert_eq!((reads.ready(9).len(), reads.requests.len()), (1, 0));
     }
 
     #[test]
     fn reads_beyond_limit_are_rejected() {
         let mut reads = Reads::new(1, 7);
-        let mut answers: Vec<_> = (0..=READS_MAX).map(|_| read(&mut reads, 3)).collect();
-        assert_eq!(answers.pop().unwrap().try_recv().unwrap(), Err(Rejection::Busy));
+        let mut responses: Vec<_> = (0..=READS_MAX).map(|_| read(&mut reads, 3)).collect();
+        assert_eq!(responses.pop().unwrap().try_recv().unwrap(), Err(Rejection::Busy));
         assert_eq!((reads.len(), reads.expire(3), reads.len()), (READS_MAX, READS_MAX as u64, 0));
     }
 
     proptest! {
         /// A read is served only when this node has published all that was committed before the
-        /// read arrived. Each read gets one answer.
+        /// read arrived. Each read gets one response.
         #[test]
         fn read_sees_every_commit_before_it(steps in prop::collection::vec((0..9u8, any::<usize>()), 1..100)) {
             let mut reads = Reads::new(1, 7);
             let (mut committed, mut published, mut now) = (1, 1, 0);
             // The clients that wait, with the commit index at their arrival.
-            let mut clients: Vec<(Answer, u64)> = Vec::new();
-            // Requests to the leader, which may arrive late or twice, and its answers.
-            let (mut requests, mut answers) = (Vec::new(), Vec::new());
+            let mut clients: Vec<(ReadReceiver, u64)> = Vec::new();
+            // Requests to the leader, which may arrive late or twice, and its responses.
+            let (mut requests, mut responses) = (Vec::new(), Vec::new());
             for (step, choice) in steps {
                 match step {
                     0 | 1 => clients.push((read(&mut reads, now + 4), committed)),
                     2 if reads.next_request(now).is_some() => requests.push(request(&mut reads, now)),
                     3 => committed += 1,
-                    4 if !requests.is_empty() => answers.push((requests[choice % requests.len()], committed)),
-                    5 if !answers.is_empty() => {
-                        let (context, index) = answers.swap_remove(choice % answers.len());
-                        reads.answered(&context, index);
+                    4 if !requests.is_empty() => responses.push((requests[choice % requests.len()], committed)),
+                    5 if !responses.is_empty() => {
+                        let (context, index) = responses.swap_remove(choice % responses.len());
+                        reads.on_response(&context, index);
                     }
                     6 => published = committed.min(published + choice as u64 % 3),
                     7 => reads.leader_changed(),
@@ -312,7 +318,7 @@ mod tests {
                 for (mut client, arrived) in std::mem::take(&mut clients) {
                     match client.try_recv() {
                         Err(TryRecvError::Empty) => clients.push((client, arrived)),
-                        Err(TryRecvError::Closed) => return Err(TestCaseError::fail("a read got no answer")),
+                        Err(TryRecvError::Closed) => return Err(TestCaseError::fail("a read got no response")),
                         Ok(Ok(())) => prop_assert!(arrived <= published, "read misses entry {arrived}"),
                         Ok(Err(_)) => {}
                     }

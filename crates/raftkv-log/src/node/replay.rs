@@ -1,8 +1,7 @@
-//! Reads a member's own log at a start.
+//! Replays the local log at startup.
 //!
-//! Entries that are known to be committed go to the service before the node runs. Only the end of
-//! the log stays in memory, as in a node that never stopped. So a start takes no more memory than
-//! the running member, however long the log is.
+//! Entries known to be committed are applied before the node runs. Only the log tail stays in
+//! memory, so startup needs no more memory than normal operation, however long the log is.
 //!
 //! For example, a member was killed with a snapshot at entry 100, entries up to 250 in its log, and
 //! the commit index 240. The service restores the snapshot and applies entries 101 to 240. The node
@@ -19,52 +18,50 @@ use super::logged_change::{LoggedChange, members_with};
 use super::members::Members;
 use super::memory_log::{entry_memory_bytes, entry_writes};
 use super::retention::{Growth, Retention};
-use super::snapshotter::Origin;
-use super::{Policy, Settings, Stopped, metadata};
+use super::snapshotter::{Origin, metadata};
+use super::{Policy, Settings, Stopped};
 use crate::channel::{Commit, Conflict, RequestId};
 use crate::cluster::{BOOTSTRAP, ClusterId, LogPosition, Member, PeerUrl};
 use crate::wal::Recovered;
 use crate::wal::record::entry_bytes;
 use crate::wal::snapshot::Meta;
 
-/// How far a start has read its log.
+/// The state of a log replay.
 pub struct Replay {
     id: u64,
     members: Members,
-    /// Membership changes after the snapshot, the newest last.
-    made: VecDeque<(RequestId, u64)>,
-    /// Raft at the place of the snapshot, without a log. It knows what a change makes of the
-    /// membership.
+    /// Membership changes applied after the snapshot, oldest first.
+    applied_changes: VecDeque<(RequestId, u64)>,
+    /// A raft instance without a log, used only to apply membership changes to the snapshot.
     raft: Core,
     hard_state: HardState,
     snapshot: Meta,
     snapshot_bytes: u64,
-    /// Index of the last entry that the log on disk no longer holds.
+    /// Index of the last entry compacted on disk.
     log_base: u64,
-    /// The end of the log, and the place of the entry before it.
+    /// The log tail, which follows `base`.
     kept: VecDeque<Entry>,
     kept_bytes: u64,
     base: LogPosition,
-    /// The place of the last entry that the service has.
+    /// The position of the last applied entry.
     applied: LogPosition,
-    /// The log after the snapshot: bytes, and writes that are applied.
+    /// Log growth since the snapshot. Only applied writes count.
     log: Growth,
     policy: Policy,
 }
 
 impl Replay {
-    /// Starts after the snapshot `meta` that the service has restored. Its file has
-    /// `snapshot_bytes`, 0 if there is none.
+    /// Starts after the restored snapshot `meta`. `snapshot_bytes` is its file size, or 0 if it has
+    /// no file.
     pub fn new(id: u64, recovered: &Recovered, meta: &Meta, snapshot_bytes: u64, policy: Policy) -> Self {
         let Recovered { hard_state, entries, directory_ids, compacted, .. } = recovered;
-        let base = compacted.map_or(BOOTSTRAP, |(index, term)| LogPosition { term, index });
+        let base = compacted.unwrap_or(BOOTSTRAP);
         let fresh = hard_state.term == 0 && entries.is_empty() && base == BOOTSTRAP;
         let mut hard_state = hard_state.clone();
         hard_state.commit = hard_state.commit.max(meta.index);
-        let place = LogPosition { term: meta.term, index: meta.index };
         let raft = Core::new(Start {
             id,
-            base: place,
+            base: meta.position(),
             applied: metadata(meta),
             hard_state: HardState::default(),
             entries: Vec::new(),
@@ -75,7 +72,7 @@ impl Replay {
         Replay {
             id,
             members: Members::new(id, meta, directory_ids.clone(), fresh),
-            made: VecDeque::new(),
+            applied_changes: VecDeque::new(),
             raft,
             hard_state,
             snapshot: meta.clone(),
@@ -84,19 +81,19 @@ impl Replay {
             kept: VecDeque::new(),
             kept_bytes: 0,
             base,
-            applied: place,
+            applied: meta.position(),
             log: Growth::default(),
             policy,
         }
     }
 
-    /// Whether the data directory has never taken part in a cluster.
+    /// Whether the data directory has never participated in a cluster.
     pub fn is_fresh(&self) -> bool {
         self.members.is_fresh()
     }
 
-    /// Takes the next entry of the log. Returns what the service must do, or `None` if the snapshot
-    /// covers the entry or if it may not be committed.
+    /// Replays the next entry. Returns the commit to apply, or `None` if the entry is covered by
+    /// the snapshot or not known to be committed.
     pub fn take<A>(&mut self, entry: Entry) -> Result<Option<Commit<A>>, Stopped> {
         self.keep(entry.clone());
         if entry.index <= self.snapshot.index {
@@ -112,12 +109,12 @@ impl Replay {
             && let Some(logged) = self.raft.apply_change(&entry.data).as_ref().and_then(LoggedChange::of)
         {
             self.members.apply(&logged.change, self.raft.conf_state());
-            remember(&mut self.made, &logged);
+            remember(&mut self.applied_changes, &logged);
         }
         commit(entry, &mut self.members, |_| None).map(Some)
     }
 
-    /// Keeps an entry in memory. Drops the oldest committed ones if there are too many bytes.
+    /// Keeps an entry in memory, and drops the oldest committed ones beyond the memory limit.
     fn keep(&mut self, entry: Entry) {
         self.kept_bytes += entry_memory_bytes(&entry);
         self.kept.push_back(entry);
@@ -131,40 +128,40 @@ impl Replay {
         }
     }
 
-    /// Index of the last entry that the service has.
+    /// Returns the index of the last applied entry.
     pub fn applied(&self) -> u64 {
         self.applied.index
     }
 
-    /// Returns the description of a snapshot of the service as it is now.
+    /// Returns the metadata for a snapshot of the current state.
     pub fn meta(&self) -> Meta {
         self.members.meta(self.applied.index, self.applied.term, self.raft.conf_state())
     }
 
-    /// Returns the identity of the store, if this member knows it already.
+    /// Returns the cluster ID, if this member knows it yet.
     pub fn cluster_id(&self) -> Option<ClusterId> {
         self.members.cluster_id()
     }
 
-    /// Uses the URLs in `new` for the members that the log lists at `old` ones. The error is a member
-    /// that `new` lacks.
+    /// Uses the URLs in `new` for the members that the log lists at `old` ones. Fails with the ID
+    /// of a member that is missing from `new`.
     pub fn relocate(&mut self, old: &[PeerUrl], new: &[Member]) -> Result<(), u64> {
         self.members.relocate(old, new)
     }
 
-    /// Uses these URLs for this member. The error is another member that has one of them.
+    /// Sets this member's URLs. Fails if they conflict with another member's.
     pub fn relocate_self(&mut self, urls: &[PeerUrl]) -> Result<(), Conflict> {
         self.members.relocate_self(urls)
     }
 
-    /// Returns the members to connect to at a start. Entries that may not be committed yet can add
-    /// members or move them, so these count, too.
+    /// Returns the members to connect to at startup, including those added or moved by entries that
+    /// may not be committed yet.
     pub fn members_in_log(&self) -> Vec<Member> {
         let open = self.kept.iter().filter(|entry| entry.index > self.applied.index);
         members_with(self.members.addresses(), open)
     }
 
-    /// Returns what the node starts with, after all entries were taken.
+    /// Returns the node's initial state. Call it after the last entry.
     pub(super) fn finish(self, settings: &Settings) -> Replayed {
         let mut applied = metadata(&self.snapshot);
         (applied.index, applied.term) = (self.applied.index, self.applied.term);
@@ -184,18 +181,18 @@ impl Replay {
         }
         let retention = Retention::new(self.policy, settings.tick, self.snapshot.index, self.snapshot_bytes);
         let origin = Origin { retention, log: self.log, log_base: self.log_base };
-        let Replay { members, made, .. } = self;
-        Replayed { core, members, made, applied: self.applied.index, origin }
+        let Replay { members, applied_changes, .. } = self;
+        Replayed { core, members, applied_changes, applied: self.applied.index, origin }
     }
 }
 
-/// What a node goes on with.
+/// The state that a node resumes from.
 pub(super) struct Replayed {
     pub core: Core,
     pub members: Members,
-    /// Changes of the membership that were made after the snapshot, the newest last.
-    pub made: VecDeque<(RequestId, u64)>,
-    /// Index of the last entry that the service has.
+    /// Membership changes applied after the snapshot, oldest first.
+    pub applied_changes: VecDeque<(RequestId, u64)>,
+    /// Index of the last applied entry.
     pub applied: u64,
     pub origin: Origin,
 }
@@ -238,7 +235,7 @@ mod tests {
         entry
     }
 
-    /// An entry of some kind; of the changes some are impossible, or no changes at all.
+    /// Returns an entry of the given kind. Some membership changes are invalid or malformed.
     fn entry(kind: u8, number: u64, index: u64) -> Entry {
         let request = RequestId { node: 2, boot: 2, counter: index };
         let id = 1 + number % 5;
@@ -272,7 +269,7 @@ mod tests {
         entry
     }
 
-    /// A log with these entries, as a start finds it. Those up to `base` were compacted away.
+    /// Returns a recovered log with these entries, compacted up to `base`.
     fn recovered(entries: &[Entry], commit: u64, base: u64) -> Recovered {
         let disk = Arc::new(MemoryDisk::new());
         let options = Options { dir: Path::new("/data/wal").into(), segment_bytes: 8 << 10 };
@@ -288,8 +285,7 @@ mod tests {
         Wal::open(disk, &options, 2, Arc::default()).unwrap().1
     }
 
-    /// As a node does it that is given the whole log: raft hands out what is committed, in its
-    /// time.
+    /// The reference replay: gives raft the whole log and applies what it reports as committed.
     fn by_raft(recovered: &Recovered, entries: Vec<Entry>, meta: &Meta) -> (Vec<String>, Meta) {
         let mut core = Core::new(Start {
             id: ID,
@@ -304,24 +300,23 @@ mod tests {
         let mut members = Members::new(ID, meta, recovered.directory_ids.clone(), false);
         let Turn { committed, changes, .. } = core.turn();
         let (mut commits, mut changes) = (Vec::new(), changes.into_iter().peekable());
-        let mut place = (meta.index, meta.term);
+        let mut position = meta.position();
         for entry in committed {
-            // The node's members see each change beside what all of them come to, and keep of that
-            // who votes.
+            // As in the node, each change is applied with the final voters of the whole turn.
             if let Some((_, change)) = changes.next_if(|(index, _)| *index == entry.index)
                 && let Some(logged) = LoggedChange::of(&change)
             {
                 members.apply(&logged.change, core.conf_state());
             }
-            place = (entry.index, entry.term);
+            position = LogPosition { term: entry.term, index: entry.index };
             commits.push(format!("{:?}", commit::<()>(entry, &mut members, |_| None).unwrap()));
         }
-        (commits, members.meta(place.0, place.1, core.conf_state()))
+        (commits, members.meta(position.index, position.term, core.conf_state()))
     }
 
-    /// To pass over an entry that another version would apply would split the replicas.
+    /// Skipping an entry that another version applies would make the replicas diverge.
     #[test]
-    fn an_entry_of_a_newer_kind_stops_a_start() {
+    fn unknown_entry_kind_fails_startup() {
         for context in [1, 23, 28, 57, 28 * 513] {
             let newer = Entry { index: 2, term: 1, context: vec![0; context].into(), ..Entry::default() };
             let bootstrap = Meta::bootstrap(&[member(1)]);
@@ -334,12 +329,12 @@ mod tests {
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(256))]
 
-        /// The service hears the same, and the members come out the same, as if raft had handed it
-        /// all out; and raft goes on with the end of the log as it would with all of it.
+        /// Replay yields the same commits and membership as raft would, and raft resumes from the
+        /// log tail as it would from the whole log.
         #[test]
-        fn a_log_that_is_read_means_what_it_means_to_raft(
+        fn replay_matches_raft(
             kinds in prop::collection::vec((0..12u8, any::<u64>()), 0..40),
-            (snapshot, commit, base) in any::<(u64, u64, u64)>(),
+            [snapshot, commit, base] in any::<[u64; 3]>(),
             memory in 0..3000u64,
         ) {
             let entries: Vec<Entry> =
@@ -389,8 +384,8 @@ mod tests {
             let Replayed { mut core, applied, origin, .. } = replay.finish(&settings);
             prop_assert_eq!((applied, core.compacted_to()), (commit, start));
             prop_assert_eq!((origin.log_base, origin.retention.index()), (base, meta.index));
-            let at = core.status();
-            prop_assert_eq!((at.commit, at.last, core.conf_state()), (commit, last, &conf_state));
+            let status = core.status();
+            prop_assert_eq!((status.commit, status.last, core.conf_state()), (commit, last, &conf_state));
             prop_assert!(core.turn().committed.is_empty(), "all of it went to the service before");
             prop_assert_eq!(core.term_at(last), entries.last().map(|entry| entry.term).or(Some(1)));
         }

@@ -1,5 +1,4 @@
-//! What a node tells operators: its status, and which members lag behind. Only the leader knows the
-//! latter, so the others ask it.
+//! Reports the node status and replication lag. Only the leader knows the lag, so followers ask it.
 
 use bytes::Bytes;
 use tokio::sync::oneshot;
@@ -9,8 +8,8 @@ use crate::channel;
 use crate::cluster::ClusterId;
 use crate::status::{Lag, Lags, MemberStatus, NodeStatus, Queues, WalStatus};
 
-/// A follower sends this to the leader in the place of a change of the members.
-pub const LAGS_QUESTION: &[u8] = b"\"lags\"";
+/// The body that a follower sends instead of a membership change to query the lag.
+pub const LAGS_REQUEST: &[u8] = b"\"lags\"";
 
 impl<A: Send + 'static> Node<A> {
     pub(super) fn status(&self) -> NodeStatus {
@@ -44,27 +43,27 @@ impl<A: Send + 'static> Node<A> {
         }
     }
 
-    /// Answers a client of this member.
+    /// Serves a lag request from a local client.
     pub(super) fn find_lags(&self, reply: oneshot::Sender<Option<Lags>>) {
         let leader = self.election.leader();
         if leader == 0 || self.core.is_leader() {
-            return channel::answer(reply, self.lags());
+            return channel::respond(reply, self.lags());
         }
-        let asked = self.peers.reconfigure(leader, Bytes::from_static(LAGS_QUESTION));
-        // It ends when the leader answers, or when the connection closes.
+        let asked = self.peers.reconfigure(leader, Bytes::from_static(LAGS_REQUEST));
+        // The task ends when the leader responds or the connection closes.
         tokio::spawn(async move {
-            let lags = asked.await.ok().and_then(|answer| serde_json::from_slice(&answer).ok());
-            channel::answer(reply, lags.flatten());
+            let lags = asked.await.ok().and_then(|response| serde_json::from_slice(&response).ok());
+            channel::respond(reply, lags.flatten());
         });
     }
 
-    /// Answers another member.
-    pub(super) fn tell_lags(&self, reply: oneshot::Sender<Bytes>) {
-        let lags = serde_json::to_vec(&self.lags()).expect("numbers are JSON");
-        channel::answer(reply, lags.into());
+    /// Serves a lag request from another member.
+    pub(super) fn serve_lags(&self, reply: oneshot::Sender<Bytes>) {
+        let lags = serde_json::to_vec(&self.lags()).expect("lags are serializable");
+        channel::respond(reply, lags.into());
     }
 
-    /// Returns `None` unless this member leads.
+    /// Returns `None` unless this member is the leader.
     fn lags(&self) -> Option<Lags> {
         let last = self.core.last_index();
         let lag = |id: u64| {

@@ -1,13 +1,11 @@
-//! When this member takes a snapshot, and how much of the log it keeps. Pure.
+//! Decides when to take a snapshot and how much log to retain, without any I/O.
 //!
 //! Three rules decide everything:
 //!
-//! 1. A snapshot is due after a number of writes, of bytes of log, or of seconds ([`Policy`]). A
-//!    large state waits until the log has grown by four times its size, because the disk writes a
-//!    byte of a snapshot as slowly as a byte of log. It waits less if a start would read that log
-//!    for too long.
-//! 2. Memory holds the end of the log: [`Policy::memory_bytes`], or more while a member that is up
-//!    needs it.
+//! 1. A snapshot is due after a number of writes, log bytes or seconds ([`Policy`]). A large state
+//!    waits until the log has grown by four times its size, to limit write amplification. It waits
+//!    less if replaying that log at startup would take too long.
+//! 2. Memory holds the log tail: [`Policy::memory_bytes`], or more while a live member needs it.
 //! 3. The disk holds what a restart needs, which is everything after the newest snapshot, and what
 //!    memory holds.
 
@@ -16,47 +14,49 @@ use std::time::Duration;
 /// A state up to this size is cheap to write.
 const SMALL_STATE_BYTES: u64 = 1 << 20;
 
-/// Log that a larger state waits for at least, unless [`Policy::log_bytes`] is less.
+/// Minimum log growth between snapshots of a larger state, unless [`Policy::log_bytes`] is lower.
 const GROWTH_BYTES_MIN: u64 = 32 << 20;
 
 /// For a larger state, a snapshot is due when the log has grown by this many times its size.
 ///
-/// For example, a state of 1 GiB gets a snapshot after 4 GiB of log. If many small writes make this
-/// log slow to read, so that a start would take longer than [`REPLAY_MILLIS_MAX`], it gets one
-/// after 1 GiB.
-const GROWTH_PART: u64 = 4;
+/// For example, a 1 GiB state gets a snapshot after 4 GiB of log. If many small writes would make
+/// the replay exceed [`REPLAY_MILLIS_MAX`], it gets one after 1 GiB.
+const GROWTH_FACTOR: u64 = 4;
 const REPLAY_MILLIS_MAX: u64 = 5000;
 
-/// What a start reads from the log in a millisecond. It is half of what was measured with a release
-/// build, because the machine may be busy, and the log may not be in memory.
+/// Replay throughput per millisecond. This is half the rate measured with a release build, because
+/// the machine may be busy and the log may not be cached.
 const REPLAY_BYTES: u64 = 256 << 10;
 const REPLAY_WRITES: u64 = 500;
 
-/// With less free space, besides room for two snapshots, the size of the state is enough as well.
+/// Disk space is scarce below this plus two snapshots. The log then only needs to grow by the state
+/// size.
 const FREE_BYTES_MIN: u64 = 256 << 20;
 
-/// In the order of IDs, each member waits for this part of that growth more than the one before it.
-/// So members take turns with large snapshots, and the others are a majority that is not slowed
-/// down.
-const TURN_PART: u64 = 8;
+/// Staggers large snapshots: in ID order, each member waits for an eighth more growth than the
+/// previous one. This leaves a quorum running at full speed.
+const STAGGER_STEPS: u64 = 8;
 
-/// Log that memory holds at most while no member needs more.
+/// Maximum size of the in-memory log while no member is lagging.
 const MEMORY_BYTES_MAX: u64 = 64 << 20;
 
-/// Log that is kept in memory for members that lack much of it. A member that needs more gets a
-/// snapshot.
+/// Maximum size of the in-memory log for lagging members. One that needs more gets a snapshot.
 const SLOW_BYTES_MAX: u64 = 256 << 20;
 
-/// What an operator sets.
+/// When a member takes snapshots, and how many it keeps.
+///
+/// A snapshot is due as soon as any threshold is reached. To limit write amplification, a state
+/// above 1 MiB also waits until the log has grown by at least the size of the last snapshot, and
+/// usually by four times as much.
 #[derive(Debug, Clone)]
 pub struct Policy {
-    /// Writes since the last snapshot that make one due.
+    /// Number of writes after which a snapshot is due. The default is 10,000.
     pub writes: u64,
-    /// Bytes of log since the last snapshot that make one due.
+    /// Log growth in bytes after which a snapshot is due. The default is 64 MiB.
     pub log_bytes: u64,
-    /// Time since the last snapshot that makes one due if anything was written. Zero turns it off.
+    /// Time after which a snapshot is due if anything was written. Zero, the default, disables it.
     pub interval: Duration,
-    /// Snapshot files that are kept.
+    /// Number of snapshot files to keep. The default is 2.
     pub files: usize,
 }
 
@@ -67,18 +67,18 @@ impl Default for Policy {
 }
 
 impl Policy {
-    /// Bytes of log in memory, for members that are briefly away.
-    pub fn memory_bytes(&self) -> u64 {
+    /// Returns the bytes of log kept in memory for members that are briefly offline.
+    pub(crate) fn memory_bytes(&self) -> u64 {
         (self.log_bytes / 8).min(MEMORY_BYTES_MAX)
     }
 
-    /// Bytes of log that memory never exceeds, however slow a member is.
-    pub fn memory_bytes_max(&self) -> u64 {
+    /// Returns the bytes of log kept in memory for a slow member before it needs a snapshot.
+    pub(crate) fn memory_bytes_max(&self) -> u64 {
         self.memory_bytes().max(SLOW_BYTES_MAX)
     }
 }
 
-/// How far the log has grown since the start of the process.
+/// Log growth since startup.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Growth {
     pub writes: u64,
@@ -86,20 +86,20 @@ pub struct Growth {
 }
 
 impl Growth {
-    /// Returns how long a start takes to read and apply this part of the log.
+    /// Estimates the time to replay this much log at startup.
     fn replay_millis(self) -> u64 {
         self.bytes / REPLAY_BYTES + self.writes / REPLAY_WRITES
     }
 }
 
-/// The last snapshot, and what came after it.
+/// Tracks log growth since the last snapshot.
 #[derive(Debug)]
 pub struct Retention {
     policy: Policy,
-    /// Index of the last snapshot, and the size of its file, 0 if there is none.
+    /// Index and file size of the last snapshot. The size is 0 if there is no file.
     index: u64,
     file_bytes: u64,
-    /// The log at its place, and the tick when it was done.
+    /// The log growth that it covers, and the tick at which it completed.
     log: Growth,
     tick: u64,
     /// The policy's interval in ticks, 0 if it is off.
@@ -134,16 +134,16 @@ impl Retention {
 
     /// Whether the log has grown enough for a snapshot of a large state.
     fn is_worth_it(&self, new: Growth, members_before: u64) -> bool {
-        let counted = |amount: u64| amount * TURN_PART / (TURN_PART + members_before.min(TURN_PART));
+        let counted = |amount: u64| amount * STAGGER_STEPS / (STAGGER_STEPS + members_before.min(STAGGER_STEPS));
         let new = Growth { writes: counted(new.writes), bytes: counted(new.bytes) };
         let least = GROWTH_BYTES_MIN.min(self.policy.log_bytes).max(self.file_bytes);
-        let is_long = new.bytes >= GROWTH_PART * self.file_bytes || new.replay_millis() >= REPLAY_MILLIS_MAX;
-        // Later, the log might leave no room for a snapshot.
+        let is_long = new.bytes >= GROWTH_FACTOR * self.file_bytes || new.replay_millis() >= REPLAY_MILLIS_MAX;
+        // If the log kept growing, a snapshot might no longer fit.
         let is_scarce = self.free_bytes < 2 * self.file_bytes + FREE_BYTES_MIN;
         new.bytes >= least && (is_long || is_scarce)
     }
 
-    /// A snapshot is done. `log` is the log at its place.
+    /// Records a completed snapshot. `log` is the growth that it covers.
     pub fn on_snapshot(&mut self, index: u64, file_bytes: u64, log: Growth, now: u64) {
         (self.index, self.file_bytes, self.log, self.tick) = (index, file_bytes, log, now);
     }
@@ -176,15 +176,15 @@ mod tests {
     }
 
     #[test]
-    fn large_state_waits_until_the_log_has_four_times_its_size() {
+    fn large_state_waits_for_fourfold_log_growth() {
         let (medium, large) = (retention(2 * MIB), retention(200 * MIB));
         assert!(!is_due(&medium, 100, 31, 60, 0) && is_due(&medium, 100, 32, 0, 0));
         assert!(!is_due(&large, 100, 799, 60, 0) && is_due(&large, 100, 800, 0, 0));
     }
 
-    /// Small writes take a start longer than the same number of bytes in large ones.
+    /// Small writes take longer to replay than the same number of bytes in large ones.
     #[test]
-    fn snapshot_is_due_earlier_if_a_start_would_take_long() {
+    fn slow_replay_makes_snapshot_due_earlier() {
         let (writes_max, mebibytes_max) = (REPLAY_MILLIS_MAX * REPLAY_WRITES, REPLAY_MILLIS_MAX * REPLAY_BYTES / MIB);
         let large = retention(600 * MIB);
         assert!(!is_due(&large, 100, mebibytes_max - 1, 0, 0) && is_due(&large, 100, mebibytes_max, 0, 0));
@@ -192,7 +192,7 @@ mod tests {
         assert!(!is_due(&large, writes_max, 599, 0, 0), "the state itself takes a start as long");
     }
 
-    /// The log needs the space, and a full disk refuses writes.
+    /// The log needs the space, and a full disk rejects writes.
     #[test]
     fn snapshot_is_due_earlier_if_disk_space_is_scarce() {
         let mut large = retention(200 * MIB);
@@ -203,14 +203,14 @@ mod tests {
     }
 
     #[test]
-    fn members_take_turns_with_large_snapshots() {
+    fn large_snapshots_are_staggered() {
         let large = retention(200 * MIB);
         for (turn, mebibytes) in [(0, 800), (1, 900), (2, 1000), (8, 1600), (9, 1600)] {
             assert!(!is_due(&large, 100, mebibytes - 1, 0, turn) && is_due(&large, 100, mebibytes, 0, turn), "{turn}");
         }
     }
 
-    /// The log that a start has read counts from the snapshot on, the time from the start on.
+    /// After a restart, log growth counts from the snapshot, and the interval from startup.
     #[test]
     fn restart_continues_the_growth_of_the_log() {
         let policy = |writes| Policy { writes, interval: Duration::from_secs(60), ..Policy::default() };

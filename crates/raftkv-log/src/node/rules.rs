@@ -1,4 +1,4 @@
-//! Which commands a leader lets into its log.
+//! Decides which commands a leader accepts into its log.
 
 use raft::eraftpb::Entry;
 
@@ -7,7 +7,7 @@ use super::durable_log::DurableLog;
 use super::members::Members;
 use crate::channel::{Rejection, Space, Writes};
 
-/// What the service tells about its commands.
+/// The service's callbacks for classifying commands.
 #[derive(Debug, Clone, Copy)]
 pub struct Rules {
     /// Returns the format of a command, or `None` if this version cannot apply it.
@@ -16,12 +16,12 @@ pub struct Rules {
 }
 
 impl Rules {
-    /// Checks that every member can apply a command, and that the disk has room for it.
+    /// Checks that every member can apply a command, and that the disk has space for it.
     pub fn check(&self, command: &[u8], core: &Core, members: &Members, log: &DurableLog) -> Result<(), Rejection> {
         let format = (self.format)(command).ok_or(Rejection::NotUnderstood { member: core.status().id })?;
         if format > members.command_format() {
-            // A new leader may not have applied yet how the store began, or that all members have
-            // been upgraded. The write waits.
+            // A new leader may not have applied the bootstrap notice or the last upgrade notice
+            // yet. The write waits until it has.
             let is_current = core.has_applied_own_term() && members.cluster_id().is_some();
             let too_old = members.too_old_for(format).filter(|_| is_current);
             return Err(too_old.map_or(Rejection::NoLeader, |member| Rejection::NotUnderstood { member }));

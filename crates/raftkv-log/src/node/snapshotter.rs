@@ -1,8 +1,7 @@
-//! Snapshots: when this member takes one, how it sends and receives them, and which part of the log
-//! they replace.
+//! Takes, sends and installs snapshots, and compacts the log behind them.
 //!
-//! The service returns a function that writes its state. A thread runs it, so writes go on. The node
-//! names the place in the log, and adds the membership of that place.
+//! The service returns a function that serializes its state. It runs on another thread, so writes
+//! continue. The node adds the log position and the membership at that position.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -26,104 +25,111 @@ use crate::status::SnapshotStatus;
 use crate::wal;
 use crate::wal::snapshot::{Meta, Snapshots};
 
-/// Election time-outs for which a silent member counts as slow, and not as gone.
+/// Election timeouts for which a silent member counts as slow rather than down.
 const SLOW_TIMEOUTS: u64 = 10;
 
-/// Election time-outs after which a member that is up, but takes no entries, gets a snapshot instead.
+/// Election timeouts after which a live member that accepts no entries gets a snapshot instead.
 const STUCK_TIMEOUTS: u64 = 30;
 
-/// Ticks to wait after a failed transfer. Each further failure adds as many, up to the maximum.
+/// Backoff after a failed transfer. It grows linearly up to the maximum.
 const FAILURE_TICKS: u64 = 5;
 const FAILURE_TICKS_MAX: u64 = 50;
 
-/// Failed transfers to one member after which a new snapshot is taken: the file may be damaged.
+/// Failed transfers to one member before a new snapshot is taken, in case the file is corrupt.
 const FAILURES_MAX: u64 = 3;
 
-/// Ticks until the next attempt after a snapshot could not be written. If the disk is full, an attempt
-/// follows each write that frees space, too.
+/// Ticks before a failed snapshot is retried. On a full disk, a write that frees space also
+/// triggers a retry.
 const RETRY_TICKS: u64 = 100;
 
-/// While the disk is full, ticks between two snapshots, and how many times as long as the first
-/// one took. Otherwise each deletion could cause one.
+/// On a full disk, snapshots are `FULL_TICKS` plus `FULL_FACTOR` times their duration apart.
+/// Otherwise every deletion could trigger one.
 const FULL_TICKS: u64 = 10;
-const FULL_PART: u64 = 10;
+const FULL_FACTOR: u64 = 10;
 
-/// A snapshot's image, verified, as it is read from its file.
+/// A reader for the verified data in a snapshot file.
 pub type SnapshotData = Box<dyn io::Read + Send>;
 
-/// Work on a snapshot that is done.
+/// The result of a background snapshot task.
 pub enum Done {
     /// This member's own snapshot, and the size of its file.
     Taken(Result<(Meta, u64), wal::Error>),
     Purged(Result<(), wal::Error>),
-    /// Received snapshots without use.
+    /// Unused received snapshots were deleted.
     Removed(Result<(), wal::Error>),
     /// A received snapshot, ready to be installed.
     Opened(Box<Message>, Result<Received, wal::Error>),
 }
 
-/// A snapshot from the leader, in a file of its own.
+/// A snapshot file received from the leader.
 pub struct Received {
     meta: Box<Meta>,
     size_bytes: u64,
-    image: SnapshotData,
+    data: SnapshotData,
 }
 
 impl Received {
     /// Whether the file is the one that the leader's message describes.
     pub fn matches(&self, message: &Message) -> bool {
-        let (told, meta) = (message.get_snapshot().get_metadata(), &self.meta);
-        (told.index, told.term, told.get_conf_state()) == (meta.index, meta.term, &conf_state(meta))
+        let (announced, meta) = (message.get_snapshot().get_metadata(), &self.meta);
+        (announced.index, announced.term, announced.get_conf_state()) == (meta.index, meta.term, &conf_state(meta))
     }
 }
 
-/// Snapshots on their way, and the log that is kept.
+/// Tracks snapshots in progress and log retention.
 pub struct Snapshotter {
     id: u64,
     files: Arc<Snapshots>,
     retention: Retention,
-    /// Writes published since the start.
+    /// Writes published since startup.
     writes: u64,
-    /// Bytes of log after the last snapshot that the start found.
-    found_bytes: u64,
-    /// Index of the last entry that the log on disk no longer holds.
+    /// Size of the log after the last snapshot, as of startup.
+    recovered_bytes: u64,
+    /// Index of the last entry compacted on disk.
     log_base: u64,
-    /// The log at the place of the snapshot that is being taken, and the tick of its start.
+    /// For the snapshot in progress, the log growth that it covers and its start tick.
     taking: Option<(Growth, u64)>,
     not_before: u64,
-    /// The tick at which a failed attempt is repeated.
+    /// The tick at which a failed snapshot is retried.
     retry_at: Option<u64>,
-    /// A snapshot may take less space than the last one, because space was freed in the state.
-    may_make_room: bool,
+    /// Whether the state may have shrunk since the last snapshot.
+    may_free_space: bool,
     /// Why the last attempt to take a snapshot failed.
     error: Option<String>,
-    /// From the leader: stepped into raft, and not yet durable in the log.
+    /// A received snapshot that was passed to raft but is not durable in the log yet.
     received: Option<Received>,
-    /// Index and term of the snapshots from the leader whose files raft may have no use for.
-    opened: Vec<(u64, u64)>,
+    /// Received snapshots that raft may not use.
+    opened: Vec<LogPosition>,
     /// Files of such snapshots are being removed.
     is_removing: bool,
-    /// The members that lack entries.
+    /// The members that are missing entries.
     lagging: BTreeMap<u64, Lag>,
-    /// Members to which transfers failed: how many in a row, and the tick at which raft is told.
-    failed: BTreeMap<u64, (u64, u64)>,
+    /// The members whose last transfer failed.
+    failed: BTreeMap<u64, FailedTransfers>,
     work: JoinSet<Done>,
 }
 
-/// What the leader knows of a member that lacks entries.
-struct Lag {
-    /// The end of the member's log, and the tick at which it got there.
-    reached: u64,
-    since: u64,
-    /// The tick at which the member last answered an append.
-    answered: u64,
+/// Consecutive failed snapshot transfers to a member.
+#[derive(Debug, Default, PartialEq)]
+struct FailedTransfers {
+    failures: u64,
+    /// The tick at which raft learns of the last failure.
+    report_at: u64,
 }
 
-/// Where a node starts.
+/// The leader's view of a lagging member.
+struct Lag {
+    /// The member's last index, and the tick at which it got there.
+    reached: u64,
+    since: u64,
+    /// The tick of the member's last append response.
+    responded_at: u64,
+}
+
+/// The snapshot and log state at startup.
 pub struct Origin {
     pub retention: Retention,
-    /// The log after the snapshot that the service starts from: bytes, and writes that are
-    /// applied.
+    /// Log growth since the restored snapshot. Only applied writes count.
     pub log: Growth,
     /// The index of the last entry before the log.
     pub log_base: u64,
@@ -131,18 +137,18 @@ pub struct Origin {
 
 impl Snapshotter {
     pub fn new(id: u64, files: Arc<Snapshots>, origin: Origin) -> Self {
-        let Origin { retention, log: Growth { writes, bytes: found_bytes }, log_base } = origin;
+        let Origin { retention, log: Growth { writes, bytes: recovered_bytes }, log_base } = origin;
         Snapshotter {
             id,
             files,
             retention,
             writes,
-            found_bytes,
+            recovered_bytes,
             log_base,
             taking: None,
             not_before: 0,
             retry_at: None,
-            may_make_room: true,
+            may_free_space: true,
             error: None,
             received: None,
             opened: Vec::new(),
@@ -153,7 +159,7 @@ impl Snapshotter {
         }
     }
 
-    /// Waits for the next piece of work that is done.
+    /// Waits for the next background task to finish.
     pub async fn done(&mut self) -> Option<Result<Done, JoinError>> {
         self.work.join_next().await
     }
@@ -167,19 +173,19 @@ impl Snapshotter {
         self.writes += writes;
     }
 
-    /// A write that was published on a full disk may have freed space in the state.
+    /// Records that a write on a full disk may have shrunk the state.
     pub fn note_free_space(&mut self) {
-        self.may_make_room = true;
+        self.may_free_space = true;
     }
 
     fn log(&self, core: &Core) -> Growth {
-        Growth { writes: self.writes, bytes: self.found_bytes + core.appended_bytes() }
+        Growth { writes: self.writes, bytes: self.recovered_bytes + core.appended_bytes() }
     }
 
-    /// Asks the service for its state at this place in the log if a snapshot is due.
+    /// Starts a snapshot at the published index if one is due.
     ///
-    /// If the disk is full, a snapshot is due once, and again after each write that may have freed
-    /// space. Then all older files make way for it. A failed attempt is repeated.
+    /// On a full disk, a snapshot is due once, and again after each write that may have freed
+    /// space. It then replaces all older files. A failed attempt is retried.
     pub fn take_if_due<A>(
         &mut self,
         core: &Core,
@@ -188,13 +194,13 @@ impl Snapshotter {
         disk: &DurableLog,
         now: u64,
     ) {
-        // What was deleted earlier makes room as well.
-        self.may_make_room |= !disk.is_full();
+        // Deletions from before the disk filled up count too.
+        self.may_free_space |= !disk.is_full();
         // While a received snapshot is being made durable, raft is ahead of what is published.
         if core.is_restoring() || self.taking.is_some() || self.not_before > now {
             return;
         }
-        // Without the log before the last snapshot, there may be room already.
+        // Compacting the log up to the last snapshot may free enough space.
         if disk.is_full() && self.compact(core, disk) {
             self.not_before = now + FULL_TICKS;
             return;
@@ -209,31 +215,31 @@ impl Snapshotter {
         let log = self.log(core);
         self.retention.free_bytes = disk.free_bytes();
         let members_before = || members.iter().filter(|member| member.id < self.id).count() as u64;
-        let is_due = if disk.is_full() { self.may_make_room } else { self.retention.is_due(log, members_before, now) };
+        let is_due = if disk.is_full() { self.may_free_space } else { self.retention.is_due(log, members_before, now) };
         if !wanted && !is_due && self.retry_at.is_none_or(|at| at > now) {
             return;
         }
-        (self.may_make_room, self.retry_at) = (false, None);
+        (self.may_free_space, self.retry_at) = (false, None);
         let term = core.term_at(index).expect("the last entry applied is held");
         let meta = members.meta(index, term, core.conf_state());
-        let (reply, image) = oneshot::channel();
+        let (reply, data) = oneshot::channel();
         commits.request_snapshot(reply);
         self.taking = Some((log, now));
         let (files, last) = (self.files.clone(), self.retention.index());
         let keep = if disk.is_full() { 1 } else { self.retention.policy().files };
         self.work.spawn(async move {
-            // The service ends without an answer only when the process ends.
-            let Ok(image) = image.await else { return std::future::pending().await };
-            let taken = blocking::run(move || take(&files, last, meta, image, keep)).await;
+            // The service only drops the request when the process exits.
+            let Ok(data) = data.await else { return std::future::pending().await };
+            let taken = blocking::run(move || take(&files, last, meta, data, keep)).await;
             Done::Taken(taken)
         });
     }
 
-    /// This member's own snapshot is done, or failed.
+    /// Handles the result of a local snapshot.
     pub fn on_taken(&mut self, taken: Result<(Meta, u64), wal::Error>, core: &mut Core, log: &DurableLog, now: u64) {
-        let (place, start) = self.taking.take().expect("a snapshot was being taken");
+        let (growth, start) = self.taking.take().expect("a snapshot was being taken");
         let is_full = log.is_full() || taken.as_ref().is_err_and(wal::Error::is_disk_full);
-        let pause = FULL_PART * (now - start);
+        let pause = FULL_FACTOR * (now - start);
         if is_full {
             self.not_before = now + FULL_TICKS + pause;
         }
@@ -244,14 +250,14 @@ impl Snapshotter {
                 info!(index = meta.index, bytes, "snapshot taken");
                 // A snapshot that was received meanwhile is newer.
                 if !core.is_restoring() && meta.index >= self.retention.index() {
-                    self.retention.on_snapshot(meta.index, bytes, place, now);
+                    self.retention.on_snapshot(meta.index, bytes, growth, now);
                     core.compact(metadata(&meta), 0);
                     self.compact(core, log);
                 }
             }
             Err(error) => {
                 if !has_failed_before {
-                    warn!(%error, "no snapshot was taken, or old ones stay: the log grows until the next attempt");
+                    warn!(%error, "cannot take a snapshot or purge old ones: the log grows until the next attempt");
                 }
                 self.retry_at = Some(now + RETRY_TICKS + pause);
                 if !is_full {
@@ -261,15 +267,15 @@ impl Snapshotter {
         }
     }
 
-    /// Reports how a transfer ended. Raft sends again as soon as it hears of a failure, so it hears
-    /// of each one later.
+    /// Handles the result of a transfer. Raft retries as soon as it learns of a failure, so
+    /// failures are reported after a backoff.
     pub fn on_sent(&mut self, peer: u64, delivered: bool, core: &mut Core, now: u64) {
         if delivered {
             self.failed.remove(&peer);
             core.report_snapshot(peer, true);
             return;
         }
-        let (failures, report_at) = self.failed.entry(peer).or_default();
+        let FailedTransfers { failures, report_at } = self.failed.entry(peer).or_default();
         *failures += 1;
         *report_at = now + (*failures * FAILURE_TICKS).min(FAILURE_TICKS_MAX);
         if *failures % FAILURES_MAX == 0 {
@@ -278,36 +284,36 @@ impl Snapshotter {
     }
 
     pub fn tick(&self, core: &mut Core, now: u64) {
-        for (peer, _) in self.failed.iter().filter(|(_, (_, report_at))| *report_at == now) {
+        for (peer, _) in self.failed.iter().filter(|(_, failed)| failed.report_at == now) {
             core.report_snapshot(*peer, false);
         }
     }
 
-    /// Notes that a member has answered an append.
-    pub fn note_answer(&mut self, id: u64, now: u64) {
+    /// Records an append response from a member.
+    pub fn note_response(&mut self, id: u64, now: u64) {
         if let Some(lag) = self.lagging.get_mut(&id) {
-            lag.answered = now;
+            lag.responded_at = now;
         }
     }
 
-    /// Has raft send a snapshot to members that are up and take no entries.
+    /// Makes raft send a snapshot to live members that accept no entries.
     ///
-    /// Such a member answers appends without entries. If it answers none, they wait for entries on a
-    /// slow link.
+    /// A stuck member still responds to empty appends. If it does not, they are merely queued
+    /// behind entries on a slow link.
     ///
-    /// The disk of such a member may be full. Since then, deletions may have made the state small, so
-    /// that a snapshot fits.
-    pub fn rescue_stuck_members(&mut self, core: &mut Core, election: &Election, published: u64, now: u64) {
+    /// Its disk may be full, and deletions may since have shrunk the state enough for a snapshot to
+    /// fit.
+    pub fn snapshot_stuck_members(&mut self, core: &mut Core, election: &Election, published: u64, now: u64) {
         let ids = core.conf_state().voters.iter().chain(&core.conf_state().learners);
         let lacking = ids.filter(|id| election.is_up(**id, now) && !core.is_sending_snapshot(**id));
         let lacking = lacking.filter_map(|id| Some((*id, core.reached(*id).filter(|reached| *reached < published)?)));
         let lacking: BTreeMap<u64, u64> = lacking.collect();
         self.lagging.retain(|id, lag| lacking.get(id) == Some(&lag.reached));
         for (id, reached) in lacking {
-            let lag = self.lagging.entry(id).or_insert(Lag { reached, since: now, answered: 0 });
+            let lag = self.lagging.entry(id).or_insert(Lag { reached, since: now, responded_at: 0 });
             let is_stuck = now - lag.since >= STUCK_TIMEOUTS * election.timeout_ticks();
-            if is_stuck && now - lag.answered <= election.timeout_ticks() {
-                info!(member = id, "the member takes no entries: it gets a snapshot");
+            if is_stuck && now - lag.responded_at <= election.timeout_ticks() {
+                info!(member = id, "the member is not accepting entries: sending a snapshot");
                 // Without the next entry, raft has nothing else to send.
                 core.shrink(reached + 1, 0);
                 self.lagging.remove(&id);
@@ -315,29 +321,28 @@ impl Snapshotter {
         }
     }
 
-    /// Opens a snapshot from the leader, whose file is verified and durable. It counts once the log
-    /// says so.
+    /// Opens a received snapshot, whose file is verified and durable. It takes effect once the log
+    /// records it.
     pub fn open(&mut self, message: Message) {
         let metadata = message.get_snapshot().get_metadata();
         let (index, term) = (metadata.index, metadata.term);
-        self.opened.push((index, term));
+        self.opened.push(LogPosition { term, index });
         if self.is_removing {
-            // It may be this file. The leader sends it again.
+            // This file may be among those being removed. The leader will resend it.
             return;
         }
         let files = self.files.clone();
         self.work.spawn(async move {
             let opened = blocking::run(move || files.read(index, term)).await;
-            let received = opened.map(|(meta, image)| {
-                let size_bytes = image.size_bytes();
-                Received { meta: Box::new(meta), size_bytes, image: Box::new(image) }
+            let received = opened.map(|(meta, data)| {
+                let size_bytes = data.size_bytes();
+                Received { meta: Box::new(meta), size_bytes, data: Box::new(data) }
             });
             Done::Opened(Box::new(message), received)
         });
     }
 
-    /// Whether a received snapshot is being installed. Another one is dropped meanwhile, and the
-    /// leader sends it again.
+    /// Whether a snapshot is being installed. Others are dropped meanwhile, and the leader retries.
     pub fn is_installing(&self) -> bool {
         self.received.is_some()
     }
@@ -347,10 +352,10 @@ impl Snapshotter {
         self.received = Some(received);
     }
 
-    /// Removes received snapshots that raft had no use for.
+    /// Removes received snapshots that raft ignored.
     ///
-    /// This waits until no work on snapshots is under way. So the files are neither about to be
-    /// installed, nor replaced by this member's own snapshot of the same place.
+    /// Waits until no snapshot task is running, so that none of the files is about to be installed
+    /// or replaced by a local snapshot at the same position.
     pub fn drop_unused(&mut self, core: &Core) {
         if core.is_restoring() {
             return;
@@ -360,7 +365,7 @@ impl Snapshotter {
             return;
         }
         let mut unused = std::mem::take(&mut self.opened);
-        unused.retain(|(index, _)| *index != self.retention.index());
+        unused.retain(|snapshot| snapshot.index != self.retention.index());
         if unused.is_empty() {
             return;
         }
@@ -369,13 +374,12 @@ impl Snapshotter {
         self.work.spawn(async move { Done::Removed(blocking::run(move || files.remove(&unused)).await) });
     }
 
-    /// The files of unused snapshots are removed.
+    /// Records that the unused snapshots have been removed.
     pub fn on_removed(&mut self) {
         self.is_removing = false;
     }
 
-    /// Replaces the membership and the service's state by those of the received snapshot, which is
-    /// durable now.
+    /// Restores the membership and the service's state from the received snapshot, now durable.
     pub fn restore<A>(
         &mut self,
         metadata: &SnapshotMetadata,
@@ -384,7 +388,7 @@ impl Snapshotter {
         commits: &mut Commits<A>,
         now: u64,
     ) {
-        let Received { meta, size_bytes, image } = self.received.take().expect("raft restores what was stepped");
+        let Received { meta, size_bytes, data } = self.received.take().expect("raft restores what was stepped");
         assert_eq!((meta.index, meta.term), (metadata.index, metadata.term), "the snapshot that raft restored");
         info!(index = meta.index, "snapshot installed");
         members.restore(&meta);
@@ -392,14 +396,12 @@ impl Snapshotter {
         self.log_base = meta.index;
         let (files, keep, index) = (self.files.clone(), self.retention.policy().files, meta.index);
         self.work.spawn(async move { Done::Purged(blocking::run(move || files.purge(keep, index)).await) });
-        commits.restore(meta.index, meta.cluster_id, image);
+        commits.restore(meta.index, meta.cluster_id, data);
     }
 
-    /// Returns the lowest index that the log of a member has reached. Only members count that are up or
-    /// receive a snapshot.
+    /// Returns the lowest index reached by a member that is up or receiving a snapshot.
     ///
-    /// Such a member must find the entries after its snapshot, or it would need one snapshot after
-    /// the other.
+    /// The entries after that snapshot must be retained, or the member would need another one.
     fn slowest_follower(&self, core: &Core, members: &Members, election: &Election, now: u64) -> Option<u64> {
         let ids = members.iter().map(|member| member.id);
         let followers =
@@ -407,8 +409,8 @@ impl Snapshotter {
         followers.filter_map(|id| core.reached(id)).min()
     }
 
-    /// Drops the oldest entries from memory if there are too many. Entries that a slow follower needs
-    /// stay, up to `memory_bytes_max`. Beyond that, only those after the newest snapshot stay.
+    /// Trims the in-memory log. Entries that a slow follower needs stay, up to `memory_bytes_max`.
+    /// Beyond that, only those after the newest snapshot stay.
     pub fn shrink_memory(&self, core: &mut Core, members: &Members, election: &Election, published: u64, now: u64) {
         let policy = self.retention.policy();
         if core.log_memory_bytes() <= policy.memory_bytes() || core.is_restoring() {
@@ -420,11 +422,11 @@ impl Snapshotter {
         core.shrink(self.retention.index(), policy.memory_bytes_max());
     }
 
-    /// Drops from disk the log that the newest snapshot covers and that memory no longer holds.
-    /// Returns whether there was any.
+    /// Compacts the on-disk entries that the newest snapshot covers and memory no longer holds.
+    /// Returns whether there were any.
     ///
-    /// If the disk is full, it drops what memory holds as well. Slow followers get that until the
-    /// next start.
+    /// On a full disk, it also compacts those still in memory. Slow followers can get them from
+    /// there until the next restart.
     fn compact(&mut self, core: &Core, log: &DurableLog) -> bool {
         let Some(covered) = core.offered_snapshot() else { return false };
         let LogPosition { term, index } = if log.is_full() { covered } else { covered.min(core.compacted_to()) };
@@ -437,30 +439,23 @@ impl Snapshotter {
     }
 }
 
-/// Writes a snapshot, and removes older ones until `keep` are left. `last` is the index of the last
-/// one.
-fn take(
-    files: &Snapshots,
-    last: u64,
-    meta: Meta,
-    image: WriteSnapshot,
-    keep: usize,
-) -> Result<(Meta, u64), wal::Error> {
-    // The last one stays until the new one is durable.
+/// Writes a snapshot and purges all but `keep` files. `last` is the previous snapshot's index.
+fn take(files: &Snapshots, last: u64, meta: Meta, data: WriteSnapshot, keep: usize) -> Result<(Meta, u64), wal::Error> {
+    // Keep the previous snapshot until the new one is durable.
     files.purge(keep, last)?;
-    let bytes = files.write(&meta, image)?;
+    let bytes = files.write(&meta, data)?;
     files.purge(keep, meta.index)?;
     Ok((meta, bytes))
 }
 
-/// Returns a snapshot's metadata as raft records it.
+/// Converts snapshot metadata to raft's type.
 pub fn metadata(meta: &Meta) -> SnapshotMetadata {
     let mut metadata = SnapshotMetadata { index: meta.index, term: meta.term, ..SnapshotMetadata::default() };
     metadata.set_conf_state(conf_state(meta));
     metadata
 }
 
-/// Returns the voters and learners as raft records them.
+/// Converts a snapshot's voters and learners to raft's type.
 pub fn conf_state(meta: &Meta) -> ConfState {
     ConfState {
         voters: meta.voters.clone(),
@@ -506,8 +501,8 @@ mod tests {
         core
     }
 
-    /// The leader waits for a slow member only so long. What the newest snapshot lacks stays, or
-    /// that member could not catch up at all.
+    /// Retention for a slow member is bounded. Entries after the newest snapshot always stay, or
+    /// the member could never catch up.
     #[test]
     fn slow_member_holds_256_mib_of_log_at_most() {
         let url = PeerUrl::parse("http://a:1").unwrap();
@@ -529,7 +524,7 @@ mod tests {
     }
 
     #[test]
-    fn pauses_begin_anew_after_delivered_snapshot() {
+    fn delivered_snapshot_resets_backoff() {
         let files = Snapshots::open(Arc::new(MemoryDisk::new()), "/data".as_ref()).unwrap();
         let retention = Retention::new(Policy::default(), std::time::Duration::from_millis(100), 5, 0);
         let mut snapshotter =
@@ -538,7 +533,10 @@ mod tests {
         for start in [100, 200] {
             snapshotter.on_sent(3, false, &mut core, start);
             snapshotter.on_sent(3, false, &mut core, start + 9);
-            assert_eq!(snapshotter.failed, BTreeMap::from([(3, (2, start + 19))]));
+            assert_eq!(
+                snapshotter.failed,
+                BTreeMap::from([(3, FailedTransfers { failures: 2, report_at: start + 19 })])
+            );
             snapshotter.on_sent(3, true, &mut core, start + 20);
             assert!(snapshotter.failed.is_empty());
         }

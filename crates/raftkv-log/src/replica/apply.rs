@@ -1,4 +1,4 @@
-//! Applies commits to the state machine, and shows its state to readers.
+//! Applies commits to the state machine, and shares its state with readers.
 
 use std::io::{Read, Write};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
@@ -9,7 +9,7 @@ use super::seen::SeenRequests;
 use crate::blocking;
 use crate::channel::{self, Applied, Commit, CommitReceiver, ReadReply, Responder, WriteSnapshot, Writes};
 use crate::cluster::ClusterId;
-use crate::state_machine::{Entry, Error, StateMachine};
+use crate::state_machine::{Entry, Error, StateMachine, apply_entry, restore_state};
 
 /// Writes that are applied under one lock, not counting the last entry's.
 const SLICE_WRITES: usize = 512;
@@ -36,7 +36,7 @@ impl<S> View<S> {
         self.state.read().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Returns the identity of the store, which comes before its first write.
+    /// Returns the cluster ID, which is committed before the first write.
     pub fn cluster_id(&self) -> Option<ClusterId> {
         self.cluster_id.get().copied()
     }
@@ -53,19 +53,16 @@ impl<S> View<S> {
 
 /// Why commits cannot be applied any more.
 #[derive(Debug, thiserror::Error)]
-pub enum Stopped {
+#[non_exhaustive]
+#[allow(missing_docs, reason = "the messages describe the variants")]
+pub enum ApplyStopped {
     #[error("apply entry {index}: {source}")]
     Apply { index: u64, source: Error },
     #[error("restore the state at entry {index}: {source}")]
     Restore { index: u64, source: Error },
-    #[error(
-        "apply entry {index}: the state machine has given {answers} answers to {commands} commands. It must give one to \
-         each command, in their order, or clients would get each other's answers"
-    )]
-    Answers { index: u64, answers: usize, commands: usize },
 }
 
-/// The only owner of the right to change the state.
+/// The only writer of the state.
 #[derive(Debug)]
 pub struct Applier<S> {
     view: View<S>,
@@ -85,21 +82,27 @@ impl<S: StateMachine> Applier<S> {
         self.view.clone()
     }
 
-    /// Names the store. Only the first name counts.
+    /// Returns the state. No [`View`] of it may exist.
+    pub(super) fn into_state(self) -> S {
+        let state = Arc::into_inner(self.view.state).expect("the state has no readers");
+        state.into_inner().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Sets the cluster ID. Later calls have no effect.
     pub fn identify(&self, cluster_id: ClusterId) {
         self.view.cluster_id.get_or_init(|| cluster_id);
     }
 
     /// Applies commits until the node ends.
-    pub async fn run(self, mut commits: CommitReceiver<S::Output>) -> Result<(), Stopped> {
+    pub async fn run(self, mut commits: CommitReceiver<S::Output>) -> Result<(), ApplyStopped> {
         let applier = Arc::new(self);
         let mut batch = Vec::new();
         while commits.receive(&mut batch).await {
             let mut commits = batch.drain(..).peekable();
             while let Some(next) = commits.next() {
-                if let Commit::Restore { index, cluster_id, mut image } = next {
+                if let Commit::Restore { index, cluster_id, mut data } = next {
                     let restoring = applier.clone();
-                    blocking::run(move || restoring.restore(index, &mut image)).await?;
+                    blocking::run(move || restoring.restore(index, &mut data)).await?;
                     cluster_id.into_iter().for_each(|cluster_id| applier.identify(cluster_id));
                 } else {
                     let mut writes = count(&next);
@@ -124,11 +127,11 @@ impl<S: StateMachine> Applier<S> {
         Ok(())
     }
 
-    /// Replaces the state by that of a snapshot, once its whole image is read. Readers see the old
-    /// state until then. This waits for the disk.
-    pub fn restore(&self, index: u64, image: &mut dyn Read) -> Result<(), Stopped> {
-        let restored = read_snapshot(index, image);
-        let (seen, state) = restored.map_err(|source| Stopped::Restore { index, source })?;
+    /// Replaces the state with a snapshot. Readers see the old state until the whole snapshot is
+    /// read. This blocks on the disk.
+    pub fn restore(&self, index: u64, data: &mut dyn Read) -> Result<(), ApplyStopped> {
+        let restored = read_snapshot(index, data);
+        let (seen, state) = restored.map_err(|source| ApplyStopped::Restore { index, source })?;
         *self.seen() = seen;
         // The old state is freed after the lock is released. That takes long for a million keys.
         let old = std::mem::replace(&mut *self.view.state_mut(), state);
@@ -141,8 +144,8 @@ impl<S: StateMachine> Applier<S> {
         self.seen.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Applies commits, none of which is a restoration.
-    pub fn apply(&self, commits: impl IntoIterator<Item = Commit<S::Output>>) -> Result<(), Stopped> {
+    /// Applies commits, none of which may be a [`Commit::Restore`].
+    pub fn apply(&self, commits: impl IntoIterator<Item = Commit<S::Output>>) -> Result<(), ApplyStopped> {
         let mut commits = commits.into_iter();
         while let Some(long) = self.apply_short(&mut commits)? {
             self.apply_long(long)?;
@@ -150,31 +153,31 @@ impl<S: StateMachine> Applier<S> {
         Ok(())
     }
 
-    /// Applies commits under one lock, up to the first that takes long. Returns that one.
-    fn apply_short(&self, slice: impl IntoIterator<Item = Commit<S::Output>>) -> Result<Option<Long<S>>, Stopped> {
-        let (mut answers, mut long) = (Vec::new(), None);
+    /// Applies commits under one lock, and returns the first long-running one unapplied.
+    fn apply_short(&self, slice: impl IntoIterator<Item = Commit<S::Output>>) -> Result<Option<Long<S>>, ApplyStopped> {
+        let (mut responses, mut long) = (Vec::new(), None);
         let (mut state, mut seen) = (self.view.state_mut(), self.seen());
         for commit in slice {
             if let Commit::Apply { index, term, writes, .. } = &commit
-                && let Some(copy) = state.copy_for(&Entry::new(*index, *term, writes))
+                && let Some(copy) = state.copy_for(&Entry { index: *index, term: *term, writes, duplicates: &[] })
             {
                 long = Some(Long { copy, commit });
                 break;
             }
-            self.apply_one(&mut state, &mut seen, commit, &mut answers)?;
+            self.apply_one(&mut state, &mut seen, commit, &mut responses)?;
         }
         drop((state, seen));
-        self.show(answers);
+        self.notify(responses);
         Ok(long)
     }
 
     /// Applies a commit to a copy of the state, which then replaces the state. Readers see the old
     /// state until then.
-    fn apply_long(&self, Long { mut copy, commit }: Long<S>) -> Result<(), Stopped> {
-        let mut answers = Vec::new();
-        self.apply_one(&mut copy, &mut self.seen(), commit, &mut answers)?;
+    fn apply_long(&self, Long { mut copy, commit }: Long<S>) -> Result<(), ApplyStopped> {
+        let mut responses = Vec::new();
+        self.apply_one(&mut copy, &mut self.seen(), commit, &mut responses)?;
         let old = std::mem::replace(&mut *self.view.state_mut(), copy);
-        self.show(answers);
+        self.notify(responses);
         // Neither readers nor clients wait while it is freed.
         drop(old);
         Ok(())
@@ -185,73 +188,64 @@ impl<S: StateMachine> Applier<S> {
         state: &mut S,
         seen: &mut SeenRequests,
         commit: Commit<S::Output>,
-        answers: &mut Vec<Answer<S::Output>>,
-    ) -> Result<(), Stopped> {
-        let failed = |index| move |source| Stopped::Apply { index, source };
+        responses: &mut Vec<Response<S::Output>>,
+    ) -> Result<(), ApplyStopped> {
+        let failed = |index| move |source| ApplyStopped::Apply { index, source };
+        let mut skip = |index, term| {
+            let entry = Entry { index, term, writes: &Writes::none(), duplicates: &[] };
+            apply_entry(state, &entry, drop).map_err(failed(index))
+        };
         match commit {
-            Commit::Skip { index, term } => {
-                state.apply(&Entry::new(index, term, &Writes::none()), |_| {}).map_err(failed(index))?;
-            }
+            Commit::Skip { index, term } => skip(index, term)?,
             Commit::Identify { index, term, cluster_id } => {
-                state.apply(&Entry::new(index, term, &Writes::none()), |_| {}).map_err(failed(index))?;
+                skip(index, term)?;
                 self.identify(cluster_id);
             }
-            Commit::Barrier { replies } => answers.push(Answer::Reads(replies)),
+            Commit::Barrier { replies } => responses.push(Response::Reads(replies)),
             Commit::Apply { index, term, writes, replies } => {
-                let places = writes.iter().enumerate().filter(|(_, (request, _))| !seen.mark(*request));
-                let repeats: Vec<usize> = places.map(|(place, _)| place).collect();
-                // A client whose reply is dropped hears that the outcome is unknown. That is right for
-                // a repeat: the first copy may have come with a snapshot, which has no answers.
-                let replies = replies.into_iter().enumerate().filter(|(place, _)| !repeats.contains(place));
-                let (mut replies, mut count) = (replies.map(|(_, reply)| reply), 0);
-                let answer = |answer| {
-                    count += 1;
-                    if let Some(reply) = replies.next().flatten() {
-                        answers.push(Answer::Write(reply, Applied { index, term, output: answer }));
+                let duplicates = writes.iter().enumerate().filter(|(_, (request, _))| !seen.mark(*request));
+                let duplicates: Vec<usize> = duplicates.map(|(offset, _)| offset).collect();
+                // Dropping a responder reports an unknown outcome. That is correct for a duplicate:
+                // the first copy may have arrived in a snapshot, which holds no results.
+                let mut replies = replies.into_iter().enumerate().filter(|(offset, _)| !duplicates.contains(offset));
+                let on_output = |output| {
+                    if let Some((_, Some(reply))) = replies.next() {
+                        responses.push(Response::Write(reply, Applied { index, term, output }));
                     }
                 };
-                state.apply(&Entry::new(index, term, &writes).without(&repeats), answer).map_err(failed(index))?;
-                let commands = writes.count() - repeats.len();
-                // Returning drops the answers, too.
-                if count != commands {
-                    return Err(Stopped::Answers { index, answers: count, commands });
-                }
+                let entry = Entry { index, term, writes: &writes, duplicates: &duplicates };
+                apply_entry(state, &entry, on_output).map_err(failed(index))?;
             }
             Commit::Snapshot { reply } => {
                 let (seen, write_state) = (seen.clone(), state.snapshot());
-                let image = move |out: &mut dyn Write| seen.write(out).and_then(|()| write_state(out));
-                answers.push(Answer::Snapshot(reply, Box::new(image)));
+                let write = move |out: &mut dyn Write| seen.write(out).and_then(|()| write_state(out));
+                responses.push(Response::Snapshot(reply, Box::new(write)));
             }
-            Commit::Restore { index, .. } => unreachable!("the restoration at {index} is no part of a slice"),
+            Commit::Restore { index, .. } => unreachable!("the restore at {index} cannot be part of a slice"),
         }
         Ok(())
     }
 
-    /// Answers clients after the lock is released, when readers can see what the answers promise.
-    fn show(&self, answers: Vec<Answer<S::Output>>) {
+    /// Notifies watchers and clients. Call it after releasing the lock, when the writes are
+    /// visible.
+    fn notify(&self, responses: Vec<Response<S::Output>>) {
         self.changed.send_replace(());
-        answers.into_iter().for_each(Answer::send);
+        responses.into_iter().for_each(Response::send);
     }
 }
 
-/// Reads the image of a snapshot: the writes that the state contains, and the state.
-fn read_snapshot<S: StateMachine>(index: u64, image: &mut dyn Read) -> Result<(SeenRequests, S), Error> {
-    let seen = SeenRequests::read(image)?;
-    let state = S::restore(index, image)?;
-    // Only the end of the image shows that it is complete.
-    if image.read(&mut [0])? > 0 {
-        return Err("the state machine has not read the image to its end".into());
-    }
-    Ok((seen, state))
+/// Reads snapshot data: the IDs of the applied writes, then the state.
+fn read_snapshot<S: StateMachine>(index: u64, data: &mut dyn Read) -> Result<(SeenRequests, S), Error> {
+    Ok((SeenRequests::read(data)?, restore_state(index, data)?))
 }
 
-/// A commit that takes long, and the copy of the state that it will change.
+/// A long-running commit, and the copy of the state that it will change.
 struct Long<S: StateMachine> {
     copy: S,
     commit: Commit<S::Output>,
 }
 
-/// Counts the writes of a commit. Any other kind counts for one.
+/// Counts the writes of a commit. Any other kind counts as one.
 fn count<A>(commit: &Commit<A>) -> usize {
     match commit {
         Commit::Apply { writes, .. } => writes.count(),
@@ -263,47 +257,42 @@ fn count<A>(commit: &Commit<A>) -> usize {
     }
 }
 
-/// An answer that is sent once the lock is released.
-enum Answer<A> {
+/// A response that is sent once the lock is released.
+enum Response<A> {
     Write(Responder<A>, Applied<A>),
     Reads(Vec<ReadReply>),
     Snapshot(oneshot::Sender<WriteSnapshot>, WriteSnapshot),
 }
 
-impl<A> Answer<A> {
+impl<A> Response<A> {
     fn send(self) {
         match self {
-            Answer::Write(reply, applied) => channel::answer(reply, Ok(applied)),
-            Answer::Reads(replies) => replies.into_iter().for_each(|reply| channel::answer(reply, Ok(()))),
-            Answer::Snapshot(reply, image) => channel::answer(reply, image),
+            Response::Write(reply, applied) => channel::respond(reply, Ok(applied)),
+            Response::Reads(replies) => replies.into_iter().for_each(|reply| channel::respond(reply, Ok(()))),
+            Response::Snapshot(reply, write) => channel::respond(reply, write),
         }
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use std::iter;
     use std::sync::OnceLock;
 
     use bytes::Bytes;
 
     use super::*;
     use crate::channel::RequestId;
+    use crate::cluster::LogPosition;
 
     /// A state that checks, while it is changed or freed, that readers need not wait.
     #[derive(Default, Clone)]
     struct Large {
         view: OnceLock<View<Large>>,
-        /// The number of answers that it gives for each entry.
-        answers: usize,
+        commands: usize,
         applied: u64,
     }
 
     impl Large {
-        fn answering(answers: usize) -> Self {
-            Large { view: OnceLock::new(), answers, applied: 0 }
-        }
-
         fn check_readers(&self) {
             assert!(self.view.get().is_none_or(|view| view.state.try_read().is_ok()), "readers wait");
         }
@@ -316,27 +305,27 @@ mod tests {
     }
 
     impl StateMachine for Large {
+        type Command<'a> = &'a str;
         type Output = ();
 
         fn initial(_: u64) -> Self {
             Large::default()
         }
 
-        fn format(_: &[u8]) -> Option<u32> {
-            Some(1)
+        fn decode(bytes: &[u8]) -> Result<&str, Error> {
+            Ok(str::from_utf8(bytes)?)
         }
 
         fn copy_for(&self, entry: &Entry<'_>) -> Option<Self> {
             entry.commands().eq([b"long"]).then(|| self.clone())
         }
 
-        fn apply(&mut self, entry: &Entry<'_>, answer: impl FnMut(())) -> Result<(), Error> {
-            if entry.commands().eq([b"long"]) {
+        fn apply(&mut self, position: LogPosition, command: &str) {
+            if command == "long" {
                 self.check_readers();
             }
-            self.applied = entry.index;
-            iter::repeat_n((), self.answers).for_each(answer);
-            Ok(())
+            self.applied = position.index;
+            self.commands += 1;
         }
 
         fn snapshot(&self) -> WriteSnapshot {
@@ -348,59 +337,59 @@ mod tests {
         }
     }
 
-    /// The state machine is silent about the first of three writes.
     #[tokio::test]
-    async fn missing_answer_gives_no_client_another_one() {
-        let applier = Applier::new(Large::answering(2));
-        let write = |counter| (RequestId { node: 1, boot: 1, counter }, Bytes::from_static(b"x"));
-        let writes = Writes::pack(&[write(1), write(2), write(3)]).remove(0);
-        let (replies, answers): (Vec<_>, Vec<_>) = (0..3).map(|_| oneshot::channel()).unzip();
+    async fn undecodable_entry_is_not_partly_applied() {
+        let applier = Applier::new(Large::default());
+        let write = |counter, command| (RequestId { node: 1, boot: 1, counter }, Bytes::from_static(command));
+        let writes = Writes::pack(&[write(1, b"x"), write(2, b"\xff"), write(3, b"x")]).remove(0);
+        let (replies, responses): (Vec<_>, Vec<_>) = (0..3).map(|_| oneshot::channel()).unzip();
         let replies = replies.into_iter().map(Some).collect();
         let stopped = applier.apply([Commit::Apply { index: 2, term: 1, writes, replies }]).unwrap_err();
-        assert!(stopped.to_string().contains("2 answers to 3 commands"), "{stopped}");
-        for answer in answers {
-            assert!(answer.await.is_err(), "the client hears that the outcome is unknown");
+        assert!(stopped.to_string().starts_with("apply entry 2: invalid utf-8"), "{stopped}");
+        assert_eq!(applier.view.state().commands, 0);
+        for response in responses {
+            assert!(response.await.is_err(), "the outcome is unknown");
         }
     }
 
-    /// A client that gets its answer finds its write, and those before it.
+    /// A client that has its response can read its write and all earlier ones.
     #[tokio::test]
     async fn readers_do_not_wait_for_long_write() {
-        let applier = Applier::new(Large::answering(1));
+        let applier = Applier::new(Large::default());
         let view = applier.view();
         assert!(view.state().view.set(applier.view()).is_ok());
         let (sender, receiver) = channel::commits();
-        let (mut answers, mut commits) = (Vec::new(), Vec::new());
+        let (mut responses, mut commits) = (Vec::new(), Vec::new());
         for (index, command) in (2..).zip(["short", "long", "long", "short"]) {
-            let (reply, answer) = oneshot::channel();
+            let (reply, response) = oneshot::channel();
             let writes = Writes::one(RequestId { node: 1, boot: 1, counter: index }, command.into());
             commits.push(Commit::Apply { index, term: 1, writes, replies: vec![Some(reply)] });
-            answers.push((index, answer));
+            responses.push((index, response));
         }
         sender.publish(commits).unwrap();
         let running = tokio::spawn(applier.run(receiver));
-        for (index, answer) in answers {
-            assert_eq!(answer.await.unwrap(), Ok(Applied { index, term: 1, output: () }));
+        for (index, response) in responses {
+            assert_eq!(response.await.unwrap(), Ok(Applied { index, term: 1, output: () }));
             assert!(view.state().applied >= index);
         }
         drop(sender);
         running.await.unwrap().unwrap();
     }
 
-    /// The image of a state machine without bytes, for a log without writes.
+    /// The snapshot data of an empty state and a log without writes.
     const NONE_SEEN: &[u8] = &[0; 8];
 
     #[test]
-    fn image_that_is_not_read_to_its_end_is_refused() {
-        let refused = Applier::new(Large::default()).restore(5, &mut &[NONE_SEEN, b"more"].concat()[..]).unwrap_err();
-        assert!(refused.to_string().contains("to its end"), "{refused}");
+    fn partly_read_snapshot_is_rejected() {
+        let error = Applier::new(Large::default()).restore(5, &mut &[NONE_SEEN, b"more"].concat()[..]).unwrap_err();
+        assert!(error.to_string().contains("to its end"), "{error}");
     }
 
-    /// A follower did not hear that the leader has its write, and sent it again. The state comes from
-    /// the log or from a snapshot.
+    /// A follower missed the leader's acknowledgement and retried a write. The state comes from the
+    /// log or from a snapshot.
     #[tokio::test]
-    async fn repeated_write_is_applied_once() {
-        let first = Applier::new(Large::answering(1));
+    async fn duplicate_write_is_applied_once() {
+        let first = Applier::new(Large::default());
         let write = |counter| (RequestId { node: 1, boot: 1, counter }, Bytes::from_static(b"x"));
         let entry = |index, writes: &[_], replies| Commit::Apply {
             index,
@@ -410,18 +399,19 @@ mod tests {
         };
         let (reply, snapshot) = oneshot::channel();
         first.apply([entry(2, &[write(1)], vec![None]), Commit::Snapshot { reply }]).unwrap();
-        let mut image = Vec::new();
-        snapshot.await.unwrap()(&mut image).unwrap();
+        let mut data = Vec::new();
+        snapshot.await.unwrap()(&mut data).unwrap();
         let second = Applier::new(Large::default());
-        second.restore(2, &mut &image[..]).unwrap();
-        second.view.state_mut().answers = 1;
+        second.restore(2, &mut &data[..]).unwrap();
         for applier in [first, second] {
-            let (replies, answers): (Vec<_>, Vec<_>) = (0..2).map(|_| oneshot::channel()).unzip();
+            let (replies, responses): (Vec<_>, Vec<_>) = (0..2).map(|_| oneshot::channel()).unzip();
             let replies = replies.into_iter().map(Some).collect();
+            let before = applier.view.state().commands;
             applier.apply([entry(3, &[write(1), write(2)], replies)]).unwrap();
-            let answers: [_; 2] = answers.try_into().unwrap();
-            let [repeat, new] = answers;
-            assert!(repeat.await.is_err(), "the client hears that the outcome is unknown");
+            assert_eq!(applier.view.state().commands, before + 1);
+            let responses: [_; 2] = responses.try_into().unwrap();
+            let [duplicate, new] = responses;
+            assert!(duplicate.await.is_err(), "the outcome is unknown");
             assert_eq!(new.await.unwrap(), Ok(Applied { index: 3, term: 1, output: () }));
         }
     }

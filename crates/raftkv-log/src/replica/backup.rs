@@ -8,14 +8,14 @@ use crate::channel::{StateCopy, WriteSnapshot};
 use crate::wal;
 use crate::wal::snapshot::{self, Meta};
 
-/// The state at one place in the log. It takes memory while clients write.
+/// The state at one log position. It holds on to memory until it is written or dropped.
 pub struct Backup {
     meta: Meta,
-    image: WriteSnapshot,
+    write_data: WriteSnapshot,
 }
 
 impl Backup {
-    pub(super) fn new(copy: StateCopy, image: WriteSnapshot) -> Self {
+    pub(super) fn new(copy: StateCopy, write_data: WriteSnapshot) -> Self {
         let StateCopy { index, term, cluster_id, command_format, members, .. } = copy;
         let voters = members.iter().map(|member| member.id).collect();
         let meta = Meta {
@@ -28,11 +28,15 @@ impl Backup {
             members,
             ..Meta::default()
         };
-        Backup { meta, image }
+        Backup { meta, write_data }
     }
 
-    /// Writes the file. This blocks.
+    /// Writes a file for [`offline::restore`](crate::offline::restore). This blocks.
+    ///
+    /// # Errors
+    ///
+    /// Fails if `out`, the state machine or the system's random number generator does.
     pub fn write(self, out: &mut dyn Write) -> Result<(), wal::Error> {
-        snapshot::send(&self.meta, getrandom::u64().map_err(wal::Error::Random)?, out, self.image)
+        snapshot::send(&self.meta, getrandom::u64().map_err(wal::Error::Random)?, out, self.write_data)
     }
 }

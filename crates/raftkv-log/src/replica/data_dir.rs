@@ -1,5 +1,4 @@
-//! A member's data directory: whose it is, its log and its snapshots, and the state that they lead
-//! to.
+//! Opens a member's data directory, and rebuilds the state from its snapshots and its log.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -7,8 +6,8 @@ use std::time::{Duration, Instant};
 
 use tracing::info;
 
-use super::StartError;
 use super::apply::Applier;
+use super::start::StartError;
 use crate::cluster::{BOOTSTRAP, ClusterId, Member, Process, Profile};
 use crate::metrics::Metrics;
 use crate::node::{Policy, Replay};
@@ -18,7 +17,7 @@ use crate::wal::identity::{Identity, LOG_DIR};
 use crate::wal::snapshot::{Meta, Snapshots};
 use crate::wal::{self, Options, Recovered, Wal};
 
-/// Time between two log lines about the progress of a start.
+/// The interval between progress messages during startup.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 
 /// A snapshot of this size takes seconds to read.
@@ -39,7 +38,8 @@ pub struct Opened<S> {
     pub wal: Wal,
     pub recovered: Recovered,
     pub snapshots: Arc<Snapshots>,
-    /// The newest snapshot. At first, the one that every founder starts from.
+    /// The newest snapshot, or the synthetic one that every initial member starts from.
+    #[cfg_attr(not(any(test, feature = "testing")), expect(dead_code, reason = "the simulation reads it"))]
     pub meta: Meta,
     /// Where the node continues.
     pub replay: Replay,
@@ -47,7 +47,7 @@ pub struct Opened<S> {
 }
 
 impl<S> Opened<S> {
-    /// Returns the process that this start begins, with what it says about itself.
+    /// Returns the description of this process for its peers.
     pub fn process(&self, profile: Profile) -> Process {
         Process { directory_id: self.identity.directory_id, boot: self.recovered.boot, profile }
     }
@@ -76,16 +76,16 @@ impl DataDir {
             Some(Identity { is_removed: true, .. }) => {
                 Err(StartError::AlreadyRemoved { id, data_dir: self.path.clone() })
             }
-            // A crash may have come after the log was made and before that was noted.
+            // The member may have crashed after creating the log and before recording that.
             Some(identity) if Wal::exists(disk, &log.dir)? => {
-                Ok(Some(if identity.has_log { identity } else { identity.note_log(disk, &self.path)? }))
+                Ok(Some(if identity.has_log { identity } else { identity.record_log(disk, &self.path)? }))
             }
             Some(Identity { has_log: true, .. }) => Err(wal::Error::LogMissing { log: log.dir }.into()),
             Some(_) | None => Ok(None),
         }
     }
 
-    /// Returns the nonce of a directory without a log. It stays the same if the process is killed.
+    /// Returns the ID of a directory without a log. The ID survives a crash.
     pub fn directory_id(&self) -> Result<u64, StartError> {
         Ok(Identity::create(self.disk.as_ref(), &self.path, 0, 0, None)?.directory_id)
     }
@@ -94,14 +94,14 @@ impl DataDir {
     pub fn recover<S: StateMachine>(&self, identity: Identity, now_micros: u64) -> Result<Opened<S>, StartError> {
         let (wal, recovered) = Wal::open(self.disk.clone(), &self.log(), now_micros, self.metrics.clone())?;
         let snapshots = Arc::new(Snapshots::open(self.disk.clone(), &self.path)?);
-        let base = recovered.compacted.unwrap_or((BOOTSTRAP.index, BOOTSTRAP.term));
-        let last = recovered.entries.last().unwrap_or(base.0);
+        let base = recovered.compacted.unwrap_or(BOOTSTRAP);
+        let last = recovered.entries.last().unwrap_or(base.index);
         let newest = snapshots.newest(base, last, |index| recovered.entries.term(index))?;
         let (meta, replay, applier) = self.restore(&identity, &recovered, &snapshots, newest)?;
         Ok(Opened { identity, wal, recovered, snapshots, meta, replay, applier })
     }
 
-    /// Restores a snapshot, or the founding state, and applies the entries after it that are known
+    /// Restores a snapshot, or the initial state, and applies the entries after it that are known
     /// to be committed.
     pub(super) fn restore<S: StateMachine>(
         &self,
@@ -113,23 +113,23 @@ impl DataDir {
         let applier = Applier::new(S::initial(BOOTSTRAP.index));
         let (meta, snapshot_bytes) = match newest {
             Some(meta) => {
-                let (_, mut image) = snapshots.read(meta.index, meta.term)?;
-                let bytes = image.size_bytes();
+                let (_, mut data) = snapshots.read(meta.index, meta.term)?;
+                let bytes = data.size_bytes();
                 if bytes >= LARGE_BYTES {
                     info!(index = meta.index, bytes, "reading the snapshot");
                 }
-                applier.restore(meta.index, &mut image)?;
+                applier.restore(meta.index, &mut data)?;
                 (meta, bytes)
             }
             None => (Meta { cluster_id: identity.cluster_id, ..Meta::bootstrap(&recovered.initial_members) }, 0),
         };
         meta.cluster_id.into_iter().for_each(|cluster_id| applier.identify(cluster_id));
         let mut replay = self.replay(identity, recovered, &meta, snapshot_bytes);
-        let (mut told, last) = (Instant::now(), recovered.entries.last());
+        let (mut logged, last) = (Instant::now(), recovered.entries.last());
         for entry in recovered.entries.read() {
             applier.apply(replay.take(entry?)?)?;
-            if told.elapsed() >= PROGRESS_INTERVAL {
-                told = Instant::now();
+            if logged.elapsed() >= PROGRESS_INTERVAL {
+                logged = Instant::now();
                 info!(applied = replay.applied(), last, "reading the log");
             }
         }
@@ -150,7 +150,7 @@ impl DataDir {
         let identity = Identity::create(disk.as_ref(), &self.path, bootstrap_hash, id, cluster_id)?;
         let (wal, recovered) =
             Wal::create(disk.clone(), &self.log(), initial_members, now_micros, self.metrics.clone())?;
-        let identity = identity.note_log(disk.as_ref(), &self.path)?;
+        let identity = identity.record_log(disk.as_ref(), &self.path)?;
         let snapshots = Arc::new(Snapshots::open(disk, &self.path)?);
         let meta = Meta { cluster_id, ..Meta::bootstrap(initial_members) };
         let applier = Applier::new(S::initial(meta.index));

@@ -1,25 +1,25 @@
 //! A handle for the clients of a member: writes, reads, membership changes.
 
 use std::sync::Arc;
-use std::sync::RwLockReadGuard;
 
 use bytes::Bytes;
 use tokio::sync::{mpsc, oneshot, watch};
 
 use super::apply::View;
 use super::backup::Backup;
-use crate::channel::{Applied, Change, ChangeFailure, Failure, Leadership, Proposal, Rejection};
+use crate::channel::{Applied, COMMAND_BYTES_MAX, Change, ChangeFailure, Failure, Leadership, Proposal, Rejection};
 use crate::cluster::{ClusterId, PeerUrl};
 use crate::state_machine::StateMachine;
 use crate::status::{Lags, NodeStatus};
 
-/// Talks to a running member. Clones are cheap.
+/// A client of a running member, from [`Replica::handle`](crate::Replica::handle). Clones are
+/// cheap.
 #[derive(Debug)]
 pub struct Handle<S: StateMachine> {
-    proposals: mpsc::Sender<Proposal<S::Output>>,
-    leadership: watch::Receiver<Leadership>,
-    view: View<S>,
-    own_urls: Arc<[PeerUrl]>,
+    pub(super) proposals: mpsc::Sender<Proposal<S::Output>>,
+    pub(super) leadership: watch::Receiver<Leadership>,
+    pub(super) view: View<S>,
+    pub(super) own_urls: Arc<[PeerUrl]>,
 }
 
 impl<S: StateMachine> Clone for Handle<S> {
@@ -34,8 +34,8 @@ impl<S: StateMachine> Clone for Handle<S> {
 }
 
 impl<S: StateMachine> Handle<S> {
-    /// Makes a handle from the ends of a member's channels. [`super::Replica::handle`] returns one
-    /// for a running member.
+    /// Creates a handle from the ends of a member's channels.
+    #[cfg(any(test, feature = "testing"))]
     pub fn new(
         proposals: mpsc::Sender<Proposal<S::Output>>,
         leadership: watch::Receiver<Leadership>,
@@ -45,44 +45,59 @@ impl<S: StateMachine> Handle<S> {
         Handle { proposals, leadership, view, own_urls: own_urls.into() }
     }
 
-    /// Replicates a command. The answer comes once it is committed and applied here.
+    /// Replicates a command, and returns its result once this member has applied it.
     ///
-    /// If the caller drops the future, the command may still be applied. After
-    /// [`Failure::Unknown`], too: repeat it only if applying it twice does no harm.
+    /// If the caller drops the future, the command may still be applied.
+    ///
+    /// # Errors
+    ///
+    /// After [`Failure::Rejected`], the command is safe to retry. After [`Failure::Unknown`], it
+    /// may still be applied, so retry it only if it is idempotent.
+    ///
+    /// # Panics
+    ///
+    /// Panics if the command is larger than [`COMMAND_BYTES_MAX`].
     pub async fn write(&self, command: Bytes) -> Result<Applied<S::Output>, Failure> {
-        let (reply, answer) = oneshot::channel();
+        assert!(command.len() <= COMMAND_BYTES_MAX, "a command of {} bytes is too large", command.len());
+        let (reply, response) = oneshot::channel();
         self.send(Proposal::Write { command, reply }).map_err(Failure::Rejected)?;
-        // If the member ends first, the write may be in a log.
-        answer.await.unwrap_or(Err(Failure::Unknown))
+        // If the member stops first, the write may already be in a log.
+        response.await.unwrap_or(Err(Failure::Unknown))
     }
 
-    /// Reads the state with every write that any member has acknowledged before this call.
+    /// Performs a linearizable read: `read` sees every write that any member acknowledged before
+    /// this call. Writes wait while `read` runs.
+    ///
+    /// # Errors
+    ///
+    /// Fails if [`Handle::barrier`] does.
     pub async fn read<T>(&self, read: impl FnOnce(&S) -> T) -> Result<T, Rejection> {
         self.barrier().await?;
         Ok(self.read_stale(read))
     }
 
-    /// Reads this member's own state, which may lack the newest writes. Writes wait while `read` runs.
+    /// Reads this member's local state, which may lack the newest writes.
+    ///
+    /// `read` runs under a lock: writes wait for it, and a nested read can deadlock.
     pub fn read_stale<T>(&self, read: impl FnOnce(&S) -> T) -> T {
-        read(&self.state())
+        read(&self.view.state())
     }
 
-    /// Waits until every write that was acknowledged before, by any member, is applied here.
+    /// Waits until this member has applied every write that any member acknowledged before this
+    /// call.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the member is overloaded or stopping, or cannot catch up with a leader within the
+    /// request timeout.
     pub async fn barrier(&self) -> Result<(), Rejection> {
-        let (reply, answer) = oneshot::channel();
+        let (reply, response) = oneshot::channel();
         self.send(Proposal::Read { reply })?;
-        answer.await.unwrap_or(Err(Rejection::Stopping))
+        response.await.unwrap_or(Err(Rejection::Stopping))
     }
 
-    /// Returns this member's own state, which may be stale. Writes wait while the caller holds it, so
-    /// never hold it across an await.
-    #[doc(hidden)]
-    pub fn state(&self) -> RwLockReadGuard<'_, S> {
-        self.view.state()
-    }
-
-    /// Returns the identity of the replicated state. `None` only before the first write, and in a
-    /// member that has not received it yet. After [`Handle::barrier`] it is known.
+    /// Returns the cluster ID, or `None` until this member has received it. It is always known
+    /// after [`Handle::barrier`].
     pub fn cluster_id(&self) -> Option<ClusterId> {
         self.view.cluster_id()
     }
@@ -92,34 +107,48 @@ impl<S: StateMachine> Handle<S> {
         self.view.changes()
     }
 
-    /// Changes the members, or the leader. Returns the ID of the member that the change is about.
+    /// Changes the membership or the leader. Returns the ID of the affected member.
+    ///
+    /// # Errors
+    ///
+    /// After [`ChangeFailure::Unknown`], the change may still take effect. Any other failure means
+    /// that it was not applied.
     pub async fn reconfigure(&self, change: Change) -> Result<u64, ChangeFailure> {
-        let (reply, answer) = oneshot::channel();
+        let (reply, response) = oneshot::channel();
         self.send(Proposal::Reconfigure { change, reply }).map_err(ChangeFailure::Rejected)?;
-        answer.await.unwrap_or(Err(ChangeFailure::Unknown))
+        response.await.unwrap_or(Err(ChangeFailure::Unknown))
     }
 
+    /// Returns this member's status.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the member is overloaded or stopping.
     pub async fn status(&self) -> Result<NodeStatus, Rejection> {
-        let (reply, answer) = oneshot::channel();
+        let (reply, response) = oneshot::channel();
         self.send(Proposal::Status { reply })?;
-        answer.await.map_err(|_| Rejection::Stopping)
+        response.await.map_err(|_| Rejection::Stopping)
     }
 
-    /// Returns a copy of the state with every write that any member has acknowledged before this call.
+    /// Returns a copy of the state with every write that any member acknowledged before this call.
+    ///
+    /// # Errors
+    ///
+    /// Fails for the same reasons as [`Handle::barrier`].
     pub async fn backup(&self) -> Result<Backup, Rejection> {
         self.barrier().await?;
-        let (reply, answer) = oneshot::channel();
+        let (reply, response) = oneshot::channel();
         self.send(Proposal::Copy { reply })?;
-        let mut copy = answer.await.unwrap_or(Err(Rejection::Stopping))?;
-        let image = (&mut copy.image).await.map_err(|_| Rejection::Stopping)?;
-        Ok(Backup::new(copy, image))
+        let mut copy = response.await.unwrap_or(Err(Rejection::Stopping))?;
+        let write_data = (&mut copy.data).await.map_err(|_| Rejection::Stopping)?;
+        Ok(Backup::new(copy, write_data))
     }
 
-    /// Returns how far each member is behind the leader, or `None` if no leader answers.
+    /// Returns how far each member is behind the leader, or `None` if no leader responds.
     pub async fn lags(&self) -> Option<Lags> {
-        let (reply, answer) = oneshot::channel();
+        let (reply, response) = oneshot::channel();
         self.send(Proposal::Lags { reply }).ok()?;
-        answer.await.ok()?
+        response.await.ok()?
     }
 
     /// Returns term and leader as this member knows them.
@@ -127,7 +156,7 @@ impl<S: StateMachine> Handle<S> {
         *self.leadership.borrow()
     }
 
-    /// Returns a stream of changes of term and leader.
+    /// Returns a receiver that sees changes of the term and the leader.
     pub fn watch_leadership(&self) -> watch::Receiver<Leadership> {
         self.leadership.clone()
     }

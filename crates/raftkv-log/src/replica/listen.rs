@@ -8,13 +8,14 @@ use tokio::net::{TcpListener, lookup_host};
 use tokio::time::timeout;
 use tracing::{info, warn};
 
-use super::{Options, StartError};
+use super::start::{Options, StartError};
 use crate::cluster::{Member, PeerUrl};
 
-/// Time to look up this member's own name.
+/// Timeout for resolving a host name.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Listens at the address in the options, or else at this member's own URLs. `members` are all members.
+/// Listens at the address in the options, or else at this member's own URLs. `members` are all
+/// members.
 pub async fn listen(
     options: &Options,
     own_urls: &[PeerUrl],
@@ -29,13 +30,13 @@ pub async fn listen(
         for url in own_urls {
             match own_addresses(url).await {
                 Ok(own) => addresses.extend(own),
-                Err(Unclear::Elsewhere(ip)) if let Some(id) = other_member_here(options.id, members).await => {
+                Err(NotLocal::Elsewhere(ip)) if let Some(id) = other_member_here(options.id, members).await => {
                     return Err(StartError::OtherMachine { id: options.id, url: url.clone(), ip, here: id });
                 }
                 Err(why) => {
                     warn!(
                         %url,
-                        "the host name {why}: listening for peers on all interfaces; --listen-peer chooses an address"
+                        "the host name {why}: listening for peers on all interfaces; set a listen address to choose one"
                     );
                     everywhere.insert(url.port());
                 }
@@ -58,23 +59,22 @@ pub async fn listen(
     Ok(listeners)
 }
 
-/// Why this machine cannot tell at which address it serves a URL.
+/// Why a URL does not resolve to a local address.
 #[derive(Debug, thiserror::Error)]
-enum Unclear {
+enum NotLocal {
     #[error("cannot be resolved yet: {0}")]
     Unknown(String),
-    #[error("leads to loopback on this machine")]
+    #[error("resolves to loopback on this machine")]
     Loopback,
-    #[error("leads to {0}, which is no address of this machine")]
+    #[error("resolves to {0}, which is not an address of this machine")]
     Elsewhere(IpAddr),
 }
 
-/// Returns the addresses of this machine to which a URL leads the other members.
+/// Returns the local addresses at which other members reach a URL.
 ///
 /// Debian and Ubuntu map a machine's own name to 127.0.1.1. The name of a Kubernetes pod is unknown
-/// until the pod has started. The name of a cloud machine may lead to a public address, which the
-/// network translates.
-async fn own_addresses(url: &PeerUrl) -> Result<Vec<String>, Unclear> {
+/// until the pod has started. The name of a cloud machine may resolve to a public NAT address.
+async fn own_addresses(url: &PeerUrl) -> Result<Vec<String>, NotLocal> {
     if !url.has_name() {
         return Ok(vec![url.authority()]);
     }
@@ -83,25 +83,25 @@ async fn own_addresses(url: &PeerUrl) -> Result<Vec<String>, Unclear> {
     let own: Vec<String> = own.map(SocketAddr::to_string).collect();
     match found.iter().find(|found| !found.ip().is_loopback()) {
         Some(_) if !own.is_empty() => Ok(own),
-        Some(other) => Err(Unclear::Elsewhere(other.ip())),
-        None => Err(Unclear::Loopback),
+        Some(other) => Err(NotLocal::Elsewhere(other.ip())),
+        None => Err(NotLocal::Loopback),
     }
 }
 
-async fn look_up(url: &PeerUrl) -> Result<Vec<SocketAddr>, Unclear> {
+async fn look_up(url: &PeerUrl) -> Result<Vec<SocketAddr>, NotLocal> {
     match timeout(LOOKUP_TIMEOUT, lookup_host(url.authority())).await {
         Ok(Ok(found)) => Ok(found.collect()),
-        Ok(Err(error)) => Err(Unclear::Unknown(error.to_string())),
-        Err(_) => Err(Unclear::Unknown("no answer in time".to_owned())),
+        Ok(Err(error)) => Err(NotLocal::Unknown(error.to_string())),
+        Err(_) => Err(NotLocal::Unknown("the lookup timed out".to_owned())),
     }
 }
 
-/// Whether this machine has an address. Only then it can be bound.
+/// Whether an address is local. Only local addresses can be bound.
 fn is_own(ip: IpAddr) -> bool {
     UdpSocket::bind((ip, 0)).is_ok()
 }
 
-/// Returns another member whose URL leads to this machine. Then `--id` is that of another machine.
+/// Returns another member whose URL resolves to this machine, which means that `id` is wrong.
 async fn other_member_here(id: u64, members: &[Member]) -> Option<u64> {
     for member in members.iter().filter(|member| member.id != id) {
         for url in &member.urls {
@@ -115,11 +115,11 @@ async fn other_member_here(id: u64, members: &[Member]) -> Option<u64> {
 
 /// Whether one of the listeners is at this address, perhaps under another name.
 async fn is_served(address: &str, listeners: &[TcpListener]) -> bool {
-    // If the name is unknown, the attempt to listen there says so.
+    // If the name cannot be resolved, binding reports the error.
     let mut found = lookup_host(address).await.into_iter().flatten();
-    found.any(|place| {
+    found.any(|resolved| {
         let serves =
-            |local: SocketAddr| local == place || (local.ip().is_unspecified() && local.port() == place.port());
+            |local: SocketAddr| local == resolved || (local.ip().is_unspecified() && local.port() == resolved.port());
         listeners.iter().any(|listener| listener.local_addr().is_ok_and(serves))
     })
 }
@@ -153,7 +153,7 @@ mod tests {
         assert!(served == ["::"] || served == ["0.0.0.0"], "{served:?}");
     }
 
-    /// The name of member 1 leads to another machine.
+    /// The name of member 1 resolves to another machine.
     #[tokio::test]
     async fn id_of_another_machine_is_noticed() {
         let member = |id, host| Member { id, urls: vec![PeerUrl::parse(&format!("http://{host}:1")).unwrap()] };

@@ -3,15 +3,15 @@
 
 mod apply;
 mod backup;
-#[doc(hidden)]
 pub mod data_dir;
 mod handle;
 mod join;
 mod listen;
-pub mod rescue;
+pub mod offline;
 mod seen;
 mod start;
 
+use std::future::pending;
 use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -24,7 +24,9 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
-pub use self::apply::{Applier, Stopped as ApplyStopped, View};
+pub use self::apply::ApplyStopped;
+#[cfg(any(test, feature = "testing"))]
+pub use self::apply::{Applier, View};
 pub use self::backup::Backup;
 use self::data_dir::{DataDir, Opened};
 pub use self::handle::Handle;
@@ -33,7 +35,7 @@ use self::listen::listen;
 pub use self::seen::{set_window_size, window_size};
 pub use self::start::{Options, Owner, Start, StartError, owner};
 use crate::channel::{self, Directory, Leadership};
-use crate::cluster::{ClientUrl, Introduction, Member, PeerUrl, Profile, bootstrap_hash, separation};
+use crate::cluster::{ClientUrl, Introduction, LogPosition, Member, PeerUrl, Profile, bootstrap_hash, separation};
 use crate::metrics::Metrics;
 use crate::node::{self, Node, NodeIo, Rules};
 use crate::state_machine::StateMachine;
@@ -50,27 +52,30 @@ const PROPOSALS_MAX: usize = 8192;
 /// Events on their way from the peers to the node. Further ones wait in TCP's buffers.
 const PEER_EVENTS_MAX: usize = 4096;
 
-/// Room in the log that appends leave when the disk is full. It is enough for any number of
-/// elections.
+/// Log space that is held back when the disk is full. It is enough for any number of elections.
 const LOG_RESERVE_BYTES: u64 = 1 << 20;
 
-/// Time to record that this member was removed.
-const REMOVAL_NOTE_TIME: Duration = Duration::from_secs(5);
+/// Timeout for recording that this member was removed.
+const RECORD_REMOVAL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Bytes of entries in one message to a follower.
 const MESSAGE_BYTES_MAX: u64 = 1 << 20;
 
-/// Why a running member ended by itself.
+/// Why a running member stopped on its own.
 #[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
 pub enum Stopped {
+    /// The member was removed, or its log cannot continue.
     #[error(transparent)]
     Node(#[from] node::Stopped),
+    /// The state machine cannot decode an entry or restore a snapshot.
     #[error(transparent)]
     Apply(#[from] ApplyStopped),
 }
 
 /// A running member. Dropping it stops it.
 pub struct Replica<S: StateMachine> {
+    id: u64,
     handle: Handle<S>,
     running: JoinHandle<Result<(), Stopped>>,
     /// What `running` has returned.
@@ -85,8 +90,16 @@ impl<S: StateMachine> Drop for Replica<S> {
 }
 
 impl<S: StateMachine> Replica<S> {
-    /// Starts a member. A first start founds a cluster or joins one, later starts continue from the
-    /// data directory.
+    /// Starts a member. The first start bootstraps or joins a cluster, and later starts resume from
+    /// the data directory.
+    ///
+    /// # Errors
+    ///
+    /// Fails if [`Prepared::new`] or [`Prepared::start`] does.
+    ///
+    /// # Panics
+    ///
+    /// Panics outside of a Tokio runtime with I/O and timers enabled.
     pub async fn start(options: Options, metrics: Arc<Metrics>) -> Result<Self, StartError> {
         Prepared::new(options, metrics).await?.start()
     }
@@ -96,15 +109,45 @@ impl<S: StateMachine> Replica<S> {
         self.handle.clone()
     }
 
-    /// Tells the member to stop. A leader hands leadership over first. [`Replica::ended`] waits for
-    /// the end.
+    /// Returns a future that runs `task` once for each term in which this member is the leader.
+    ///
+    /// The task receives the term, and is cancelled when the member learns that it has lost
+    /// leadership. It may therefore overlap with the next leader's task. To fence it, put the term
+    /// into its commands and compare it in [`StateMachine::apply`]. The future completes when the
+    /// member stops.
+    pub fn while_leading<T, F>(&self, mut task: T) -> impl Future<Output = ()> + use<S, T, F>
+    where
+        T: FnMut(u64) -> F,
+        F: Future<Output = ()>,
+    {
+        let (id, mut leadership) = (self.id, self.handle.watch_leadership());
+        async move {
+            while let Ok(elected) = leadership.wait_for(|now| now.leader == id).await.map(|now| *now) {
+                let run = task(elected.term);
+                tokio::select! {
+                    changed = leadership.wait_for(|now| *now != elected) => if changed.is_err() { return },
+                    () = async { run.await; pending().await } => {}
+                }
+            }
+        }
+    }
+
+    /// Begins a graceful shutdown, in which a leader first transfers leadership. [`Replica::ended`]
+    /// waits for it to finish.
     pub fn stop(&self) {
         self.stop.cancel();
     }
 
-    /// Waits until the member has ended: it was stopped, it was removed, or it could not continue.
+    /// Waits until the member has stopped. This is cancel-safe, and later calls return the same
+    /// result immediately.
     ///
-    /// If this is cancelled, nothing is lost. Later calls return the same outcome at once.
+    /// # Errors
+    ///
+    /// Fails if the member was removed or could not continue.
+    ///
+    /// # Panics
+    ///
+    /// Propagates a panic of the state machine.
     pub async fn ended(&mut self) -> Result<(), Arc<Stopped>> {
         if self.outcome.is_none() {
             self.outcome = Some(blocking::finished(&mut self.running).await.map_err(Arc::new));
@@ -120,7 +163,7 @@ async fn run(
 ) -> Result<(), Stopped> {
     tokio::select! {
         outcome = blocking::finished(&mut node) => match outcome {
-            // Without a state machine the node has to end. The state machine knows why.
+            // The node stops when the applier does, and the applier has the cause.
             Err(node::Stopped::ServiceGone(_)) | Ok(()) => Ok(blocking::finished(applier).await?),
             Err(stopped) => Err(stopped.into()),
         },
@@ -147,12 +190,24 @@ pub struct Prepared<S> {
 }
 
 impl<S: StateMachine> Prepared<S> {
-    /// Opens the data directory, or creates it. The member takes no part in the cluster yet.
+    /// Opens or creates the data directory and binds the peer port, without starting raft.
+    ///
+    /// A joining member waits here until a member of the cluster responds.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the options are invalid, the port is in use, or the cluster rejects this member.
+    /// Also fails if the data directory is locked, corrupt or owned by another member.
+    ///
+    /// # Panics
+    ///
+    /// Panics outside of a Tokio runtime with I/O and timers enabled.
     pub async fn new(options: Options, metrics: Arc<Metrics>) -> Result<Self, StartError> {
+        options.validate()?;
         // Checked before anything is created, so that a mistake leaves no trace.
         if owner(&options.data_dir)?.is_none() {
             match &options.start {
-                // A wrong directory must not found another cluster.
+                // A mistyped directory must not bootstrap another cluster.
                 Start::Resume | Start::Move { .. } => {
                     return Err(StartError::NothingToResume { data_dir: options.data_dir });
                 }
@@ -187,13 +242,13 @@ impl<S: StateMachine> Prepared<S> {
         &self.own_urls
     }
 
-    /// Sets what the other members, and their clients, learn about this one: its name, and where
-    /// clients reach it. By default, its name is `member-ID`.
+    /// Sets the name and the client URLs that this member advertises. The default name is
+    /// `member-ID`.
     pub fn describe(&mut self, name: String, client_urls: Vec<ClientUrl>) {
         self.profile = Profile { name, client_urls, ..self.profile };
     }
 
-    /// Returns the founding members if the data directory has never taken part in a cluster.
+    /// Returns the initial members if the data directory has never taken part in a cluster.
     pub fn first_start(&self) -> Option<&[Member]> {
         self.opened.replay.is_fresh().then_some(&*self.opened.recovered.initial_members)
     }
@@ -285,6 +340,14 @@ impl<S: StateMachine> Prepared<S> {
     }
 
     /// Starts the tasks. From now on the member takes part in the cluster.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the operating system cannot provide a thread or a random number.
+    ///
+    /// # Panics
+    ///
+    /// Panics outside of a Tokio runtime.
     pub fn start(self) -> Result<Replica<S>, StartError> {
         let Prepared { options, metrics, lock, opened, members, own_urls, listeners, profile } = self;
         let process = opened.process(profile);
@@ -301,8 +364,8 @@ impl<S: StateMachine> Prepared<S> {
         let (wal_events_in, wal_events) = mpsc::unbounded_channel();
         let (commits, commits_out) = channel::commits();
         let (leadership_in, leadership) = watch::channel(Leadership::default());
-        // The node may be gone before its log, if the disk hangs. Then the events go nowhere, and the
-        // directory stays locked.
+        // The node may be gone before its log, if the disk hangs. Then the events go nowhere, and
+        // the directory stays locked.
         let log_lock = lock.clone();
         let wal = Writer::spawn(wal, move |event| {
             let _held = &log_lock;
@@ -348,23 +411,23 @@ impl<S: StateMachine> Prepared<S> {
             metrics,
         };
         let stop = CancellationToken::new();
-        let handle = Handle::new(proposals_in, leadership, applier.view(), own_urls);
+        let handle = Handle { proposals: proposals_in, leadership, view: applier.view(), own_urls: own_urls.into() };
         let (node, view) = (Node::new(settings, replay, io).run(stop.clone()), applier.view());
         let node = async move {
             let outcome = node.await;
-            // A member without a store may have heard it from a member of an older cluster.
+            // Without a cluster ID, the removal notice may have come from an older cluster.
             if matches!(outcome, Err(node::Stopped::Removed)) && view.cluster_id().is_some() {
-                note_removal(identity, options.data_dir).await;
+                record_removal(identity, options.data_dir).await;
             }
             outcome
         };
         let node = tokio::spawn(holding(lock.clone(), node));
         let applier = tokio::spawn(holding(lock, applier.run(commits_out)));
-        Ok(Replica { handle, running: tokio::spawn(run(node, applier)), outcome: None, stop })
+        Ok(Replica { id: options.id, handle, running: tokio::spawn(run(node, applier)), outcome: None, stop })
     }
 }
 
-/// Returns what a member says about itself unless it is told more.
+/// Returns a member's default profile.
 fn profile(id: u64, command_format: u32) -> Profile {
     Profile { name: format!("member-{id}"), client_urls: Vec::new(), command_format }
 }
@@ -376,21 +439,21 @@ async fn holding<T>(lock: Arc<Lock>, task: impl Future<Output = T>) -> T {
     outcome
 }
 
-/// Records in the data directory that this member was removed. So a later start knows it, even if the
-/// members that could tell it are gone.
-async fn note_removal(identity: Identity, data_dir: PathBuf) {
-    let noted = blocking::run(move || identity.note_removal(&RealDisk, &data_dir));
-    let why = match timeout(REMOVAL_NOTE_TIME, noted).await {
+/// Records this member's removal in the data directory, so that a restart detects it even if the
+/// other members are gone.
+async fn record_removal(identity: Identity, data_dir: PathBuf) {
+    let noted = blocking::run(move || identity.record_removal(&RealDisk, &data_dir));
+    let why = match timeout(RECORD_REMOVAL_TIMEOUT, noted).await {
         Ok(Ok(())) => return,
         Ok(Err(error)) => error.to_string(),
-        Err(_) => "the disk does not answer".to_owned(),
+        Err(_) => "the disk does not respond".to_owned(),
     };
     warn!("the removal is not recorded, so a later start has to ask the other members: {why}");
 }
 
 /// Locks the data directory. A process that was just killed may hold it a moment longer.
 async fn lock(options: &Options) -> Result<Lock, StartError> {
-    let deadline = Instant::now() + raftkv_net::RETRY_TIME;
+    let deadline = Instant::now() + raftkv_net::RETRY_TIMEOUT;
     loop {
         match Lock::take(&options.data_dir) {
             Err(wal::Error::Locked(_)) if Instant::now() < deadline => {
@@ -401,12 +464,12 @@ async fn lock(options: &Options) -> Result<Lock, StartError> {
     }
 }
 
-/// Checks that a data directory belongs to the cluster in the options. Their list may be out of date,
-/// because the log knows the members. But if they share no address, another cluster is meant, and
-/// serving this one instead would be wrong.
+/// Checks that a data directory belongs to the cluster in the options. Their list may be out of
+/// date, because the log knows the members. But if they share no address, another cluster is meant,
+/// and serving this one instead would be wrong.
 fn check_cluster(options: &Options, members: &[Member], initial_members: &[Member]) -> Result<(), StartError> {
-    // A new member that was killed before it received the log knows only the founders. All of them
-    // may be gone.
+    // A new member that was killed before it received the log knows only the initial members, which
+    // may all be gone.
     let is_listed = |known: &[Member]| known.iter().any(|member| member.id == options.id);
     let expected = options.start.members();
     if expected.is_empty() || (!is_listed(members) && !is_listed(initial_members)) {
@@ -442,7 +505,7 @@ impl SnapshotFiles for Files {
     }
 }
 
-/// A snapshot that arrives.
+/// An incoming snapshot.
 struct Sink(Incoming);
 
 impl SnapshotSink for Sink {
@@ -450,12 +513,12 @@ impl SnapshotSink for Sink {
         self.0.write(bytes).map_err(io::Error::other)
     }
 
-    fn finish(self: Box<Self>) -> io::Result<(u64, u64)> {
+    fn finish(self: Box<Self>) -> io::Result<LogPosition> {
         let meta = self.0.finish().map_err(|error| match error {
-            wal::Error::BadIncoming { .. } => io::Error::new(io::ErrorKind::InvalidData, error),
+            wal::Error::IncomingCorrupt { .. } => io::Error::new(io::ErrorKind::InvalidData, error),
             error => io::Error::other(error),
         })?;
-        Ok((meta.index, meta.term))
+        Ok(meta.position())
     }
 }
 
@@ -473,7 +536,7 @@ mod tests {
     }
 
     #[test]
-    fn list_without_a_known_member_is_refused() {
+    fn list_without_a_known_member_is_rejected() {
         let initial_members = [member(1, "http://a:1")];
         let members = [member(2, "http://b:1")];
         let is_accepted = |urls| check_cluster(&options(2, urls), &members, &initial_members).is_ok();
@@ -483,7 +546,7 @@ mod tests {
         assert!(!is_accepted(&["http://x:1", "http://y:1"]));
     }
 
-    /// The list has today's members. The directory knows only founders that are gone.
+    /// The list has the current members. The directory knows only initial members that are gone.
     #[test]
     fn new_member_killed_early_may_start_again() {
         let initial_members = [member(1, "http://a:1")];

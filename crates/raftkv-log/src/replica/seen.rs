@@ -1,8 +1,8 @@
-//! Finds writes that are in the log twice.
+//! Detects duplicate writes in the log.
 //!
-//! A follower sends its clients' writes to the leader. If the connection breaks before the answer
-//! arrives, it sends them again, and the log may then contain both copies. Each write has a
-//! [`RequestId`] for this reason: member 2 sends its write number 7, and every member applies
+//! A follower forwards its clients' writes to the leader. If the connection breaks before the
+//! response arrives, it sends them again, and the log may then contain both copies. Each write has
+//! a [`RequestId`] for this reason: member 2 sends its write number 7, and every member applies
 //! "number 7 of member 2" only once.
 
 use std::cell::Cell;
@@ -32,8 +32,7 @@ pub fn set_window_size(size: usize) {
     WINDOW_SIZE_OF_THREAD.set(size);
 }
 
-/// The writes that were applied, for each member that sent any. All members have the same at the
-/// same place in the log, so a snapshot contains them.
+/// The applied writes of each member. This is replicated state, so snapshots include it.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct SeenRequests {
     /// By member: its newest boot, and the writes of that boot.
@@ -44,7 +43,8 @@ impl SeenRequests {
     /// Marks a write as seen. Returns false if it must be skipped: it was applied before, or it is
     /// too old to tell.
     ///
-    /// Writes of an older boot count as too old. That process is gone, and no client waits for them.
+    /// Writes of an older boot count as too old. That process is gone, and no client waits for
+    /// them.
     pub fn mark(&mut self, request: RequestId) -> bool {
         let fresh = || (request.boot, Window::new(window_size()));
         let (boot, window) = self.members.entry(request.node).or_insert_with(fresh);
@@ -54,7 +54,7 @@ impl SeenRequests {
         request.boot == *boot && window.mark(request.counter) == Seen::New
     }
 
-    /// Writes them at the front of a snapshot's image.
+    /// Writes the request IDs at the start of the snapshot data.
     pub fn write(&self, out: &mut dyn Write) -> io::Result<()> {
         out.write_all(&(self.members.len() as u64).to_le_bytes())?;
         for (member, (boot, window)) in &self.members {
@@ -67,18 +67,18 @@ impl SeenRequests {
     }
 
     /// Reads what [`SeenRequests::write`] has written.
-    pub fn read(image: &mut dyn Read) -> io::Result<Self> {
+    pub fn read(data: &mut dyn Read) -> io::Result<Self> {
         let mut number = || {
             let mut bytes = [0; 8];
-            image.read_exact(&mut bytes).map(|()| u64::from_le_bytes(bytes))
+            data.read_exact(&mut bytes).map(|()| u64::from_le_bytes(bytes))
         };
         let mut members = BTreeMap::new();
-        // Nothing is reserved by the count. It may be wrong.
+        // The count may be corrupt, so it is not used to preallocate.
         for _ in 0..number()? {
             let [member, boot, highest] = [number()?, number()?, number()?];
             let bits = (0..window_size() / 64).map(|_| number()).collect::<io::Result<Vec<u64>>>()?;
             let window = Window::from_parts(highest, bits);
-            let window = window.ok_or_else(|| io::Error::other("the list of applied requests is damaged"))?;
+            let window = window.ok_or_else(|| io::Error::other("the list of applied requests is corrupt"))?;
             members.insert(member, (boot, window));
         }
         Ok(SeenRequests { members })
@@ -93,13 +93,13 @@ mod tests {
         RequestId { node: 3, boot, counter }
     }
 
-    /// Returns what a snapshot brings to another member.
+    /// Returns the result of a snapshot round trip.
     fn restored(seen: &SeenRequests) -> SeenRequests {
-        let mut image = Vec::new();
-        seen.write(&mut image).unwrap();
-        let read = SeenRequests::read(&mut &image[..]).unwrap();
+        let mut data = Vec::new();
+        seen.write(&mut data).unwrap();
+        let read = SeenRequests::read(&mut &data[..]).unwrap();
         assert_eq!(&read, seen);
-        SeenRequests::read(&mut &image[..image.len() - 1]).unwrap_err();
+        SeenRequests::read(&mut &data[..data.len() - 1]).unwrap_err();
         read
     }
 

@@ -16,13 +16,13 @@ use tokio::time::timeout;
 use super::peer::Peer;
 use crate::cluster::PeerUrl;
 
-/// Time to look up a host, and time to connect to one of its addresses.
+/// The timeout for a DNS lookup, and for each connection attempt.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// An HTTP/1 connection: the end that sends requests, and the future that drives the socket.
 pub type Connected<B> = (SendRequest<B>, http1::Connection<TokioIo<Connection>, B>);
 
-/// Connects to the first of the peer's URLs that answers.
+/// Connects to the peer's first reachable URL.
 ///
 /// The error has the kind `ConnectionRefused` only if all URLs refuse the connection: the hosts are
 /// up, and no process listens.
@@ -59,11 +59,11 @@ where
     }
 }
 
-/// Connects to the first address of the URL's host that answers.
+/// Connects to the first reachable address of the URL's host.
 async fn open(url: &PeerUrl) -> io::Result<Connection> {
     let mut failure = None;
-    for address in in_time(lookup_host(url.authority())).await? {
-        match in_time(Connection::connect(address)).await {
+    for address in with_timeout(lookup_host(url.authority())).await? {
+        match with_timeout(Connection::connect(address)).await {
             Ok(connection) => return Ok(connection),
             Err(error) => failure = Some(merge_errors(failure, error)),
         }
@@ -71,18 +71,18 @@ async fn open(url: &PeerUrl) -> io::Result<Connection> {
     Err(failure.unwrap_or_else(|| io::Error::other("the host name has no address")))
 }
 
-async fn in_time<T>(work: impl Future<Output = io::Result<T>>) -> io::Result<T> {
+async fn with_timeout<T>(work: impl Future<Output = io::Result<T>>) -> io::Result<T> {
     timeout(CONNECT_TIMEOUT, work).await.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
 }
 
-/// Returns whether a host refused the connection because no process listens at the port.
+/// Returns whether a host refused the connection because no process listens on the port.
 pub fn is_connection_refused(error: &io::Error) -> bool {
     error.kind() == io::ErrorKind::ConnectionRefused
 }
 
 /// Merges the errors of several attempts.
 ///
-/// The result is a refused connection only if all attempts were refused.
+/// The result is `ConnectionRefused` only if every attempt was.
 fn merge_errors(earlier: Option<io::Error>, error: io::Error) -> io::Error {
     earlier.filter(|earlier| !is_connection_refused(earlier)).unwrap_or(error)
 }
@@ -95,6 +95,6 @@ pub async fn drive<T>(connection: impl Future, exchange: impl Future<Output = T>
         result = &mut exchange => return result,
         _ = &mut connection => {}
     }
-    // The peer closed the connection, perhaps after its answer. The exchange has its result.
+    // The peer closed the connection, possibly after responding, so the exchange completes now.
     exchange.await
 }

@@ -17,67 +17,68 @@ use crate::cluster::{Member, Process};
 /// An event for the node.
 ///
 /// The channel is bounded. While it is full, the transport stops reading from its peers, and TCP
-/// makes them wait.
+/// applies backpressure.
 #[derive(Debug)]
 #[allow(
     clippy::large_enum_variant,
     reason = "nearly every event is a message, and a box would cost an allocation each"
 )]
 pub enum Event {
-    /// A raft message from a verified sender to this member. It is no repeat. The transport has not
-    /// checked its content.
+    /// A deduplicated raft message from a verified sender. The transport has not checked its
+    /// content.
     Message(Message),
     /// Member `from` forwards writes to the leader.
     ///
     /// Dropping `reply` tells the member that their outcome is unknown.
     Propose { from: u64, proposals: Vec<(RequestId, Bytes)>, reply: oneshot::Sender<Vec<Result<(), Rejection>>> },
-    /// Member `from` forwards a membership change to the leader.
+    /// A member forwards a membership change to the leader.
     ///
-    /// The transport does not parse the change or the answer; each has at most
-    /// [`RECONFIGURE_BYTES_MAX`](super::RECONFIGURE_BYTES_MAX) bytes. Dropping `reply` tells the
-    /// member that the outcome is unknown.
-    Reconfigure { from: u64, body: Bytes, reply: oneshot::Sender<Bytes> },
+    /// The transport does not parse the change or the response; each has at most
+    /// `RECONFIGURE_BYTES_MAX` bytes. Dropping `reply` tells the member that the outcome is
+    /// unknown.
+    Reconfigure { body: Bytes, reply: oneshot::Sender<Bytes> },
     /// A snapshot from a verified sender. Its file is verified and durable.
     Snapshot { message: Message },
-    /// A [`Peers::send_snapshot`](super::Peers::send_snapshot) has ended. Sent once for each call.
+    /// A [`Peers::send_snapshot`](super::Peers::send_snapshot) has finished. Sent once for each
+    /// call.
     SnapshotSent { peer: u64, delivered: bool },
-    /// A joiner asks for the cluster and its members.
+    /// A joining member asks for the cluster and its members.
     ///
-    /// It claims this ID and these URLs; the transport cannot verify them. `command_format` is the
-    /// newest that its version can apply. Dropping `reply` makes the joiner ask again.
-    Introduce { join_request: Member, command_format: u32, reply: oneshot::Sender<Introduction> },
-    /// A joiner asks for an ID. The answer comes when the change is committed.
+    /// The transport cannot verify the claimed ID and URLs. `command_format` is the newest format
+    /// that the member can apply. Dropping `reply` makes it retry.
+    Introduce { member: Member, command_format: u32, reply: oneshot::Sender<Introduction> },
+    /// A joining member asks for an ID. The node responds once the change is committed.
     Join { join_request: JoinRequest, reply: ChangeReply },
-    /// A process of a peer shows its data directory, and tells about itself, for the first time.
+    /// A peer process presents its directory ID and profile for the first time.
     ///
-    /// The transport accepts the peer once the node has recorded the nonce and answers
-    /// [`PeerCheck::Known`]. After any other answer, it asks again when the peer connects again.
+    /// The transport accepts the peer once the node has recorded the directory ID and returned
+    /// [`PeerCheck::Known`]. Otherwise, it asks again when the peer reconnects.
     CheckPeer { peer: u64, process: Process, reply: oneshot::Sender<PeerCheck> },
-    /// The peer accepted this member, and the stream of the peer's messages is open. `leader` is
-    /// the leader that the peer knows, 0 for none.
+    /// The peer accepted this member, and the inbound stream is open. `leader` is the peer's
+    /// current leader, or 0 for none.
     Accepted { peer: u64, leader: u64 },
     /// The peer opened a stream of this member's messages.
     StreamOpened { peer: u64 },
     /// Messages to the peer were lost, or a stream broke.
     ///
-    /// The transport merges the reports that the node has not taken yet.
+    /// The transport coalesces reports that the node has not received yet.
     Unreachable { peer: u64 },
     /// All addresses of the peer refuse connections: its process is gone, and the hosts are up.
     ///
-    /// Repeated with each attempt to connect.
+    /// Sent after each connection attempt.
     ConnectionRefused { peer: u64 },
-    /// The peer refused this member. Repeated with each attempt to connect.
+    /// The peer rejected this member. Sent after each connection attempt.
     ///
     /// `OtherDirectory`, `Superseded`, `NotAMember` and `Removed` come from the verified peer. The
-    /// other refusals can come from any process at the peer's address.
+    /// other rejections can come from any process at the peer's address.
     Rejected { peer: u64, rejection: PeerRejection },
 }
 
-/// The node's answer to [`Event::CheckPeer`].
+/// The node's response to [`Event::CheckPeer`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum PeerCheck {
-    /// The peer may connect. Its nonce is on record, or this follower may not have heard yet that it is
-    /// a member.
+    /// The peer may connect. Either its directory ID is on record, or this follower may not have
+    /// learned of the new member yet.
     Known,
     /// The ID belongs to another data directory.
     OtherDirectory,
@@ -85,16 +86,16 @@ pub enum PeerCheck {
     Removed,
 }
 
-/// The node's answer to [`Event::Introduce`].
+/// The node's response to [`Event::Introduce`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Introduction {
-    /// The joiner is a member. The body is JSON with the cluster and its members, in the nodes'
-    /// format.
+    /// The log lists the joining member. The body describes the cluster and its members, in a JSON
+    /// format that the node defines.
     Member {
         body: Bytes,
     },
-    /// The log does not list the joiner's ID, or lists other URLs. The text is one line with the
-    /// reason.
+    /// The log does not list the joining member's ID, or lists other URLs. The text is one line
+    /// with the reason.
     NotAMember(String),
     Removed,
 }
@@ -102,7 +103,7 @@ pub enum Introduction {
 /// Sends events to the node.
 pub struct EventSender {
     events: mpsc::Sender<Event>,
-    /// Peers whose [`Event::Unreachable`] waits for room in the channel.
+    /// Peers whose [`Event::Unreachable`] waits for capacity in the channel.
     unreachable: Mutex<BTreeSet<u64>>,
     unreachable_added: Notify,
 }
@@ -115,19 +116,19 @@ impl EventSender {
     /// Sends an event. Waits while the channel is full.
     pub async fn send(&self, event: Event) {
         if self.events.send(event).await.is_err() {
-            // The node has ended and is about to close this transport, which cancels the caller.
+            // The node has stopped and is about to close this transport, which cancels the caller.
             future::pending().await
         }
     }
 
-    /// Sends a question and waits for the answer.
+    /// Sends a request to the node and waits for the response.
     ///
-    /// Returns `None` if the node does not answer in time. It may have received the question.
-    pub async fn ask<T>(&self, question: impl FnOnce(oneshot::Sender<T>) -> Event) -> Option<T> {
-        let (reply, answer) = oneshot::channel();
+    /// Returns `None` if the node does not respond in time. It may still have received the request.
+    pub async fn ask<T>(&self, request: impl FnOnce(oneshot::Sender<T>) -> Event) -> Option<T> {
+        let (reply, response) = oneshot::channel();
         let asked = async {
-            self.send(question(reply)).await;
-            answer.await.ok()
+            self.send(request(reply)).await;
+            response.await.ok()
         };
         timeout(IO_TIMEOUT, asked).await.ok().flatten()
     }

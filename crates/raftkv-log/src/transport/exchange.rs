@@ -1,6 +1,6 @@
 //! Sends single requests to a peer and checks that the response comes from that peer.
 //!
-//! A failed exchange says whether the peer can have received the request. A forwarded write that
+//! A failed exchange says whether the peer may have received the request. A forwarded write that
 //! was not sent is rejected; the outcome of any other is unknown.
 
 use std::io;
@@ -20,11 +20,11 @@ use super::rejection::{PeerRejection, RequestError};
 use super::shared::Shared;
 use super::{IO_TIMEOUT, locked};
 
-/// Idle connections that are kept for each peer.
+/// The maximum number of idle connections per peer.
 const IDLE_MAX: usize = 4;
-/// The largest response. The outcomes of the most proposals that fit a request take less.
+/// The response size limit. It leaves space for the results of the largest batch of proposals.
 const RESPONSE_BYTES_MAX: usize = 8 << 20;
-/// The part of a response's text that goes into an error message.
+/// The maximum length of response text quoted in an error message.
 const ERROR_TEXT_BYTES_MAX: usize = 200;
 
 type Sender = SendRequest<Full<Bytes>>;
@@ -74,10 +74,10 @@ pub async fn exchange(
             // The peer closed the connection while it was idle. Try the next one.
             Ok(Err(SendError::NotSent(unsent))) if !is_new => request = *unsent,
             Ok(Err(SendError::NotSent(_))) => {
-                return Err(ExchangeError::NotSent("the peer closed the connection at once".to_owned()));
+                return Err(ExchangeError::NotSent("the peer closed the connection immediately".to_owned()));
             }
             Ok(Err(SendError::Unknown(error))) => return Err(ExchangeError::Unknown(error)),
-            Err(_) => return Err(ExchangeError::Unknown("no answer in time".to_owned())),
+            Err(_) => return Err(ExchangeError::Unknown("timed out".to_owned())),
         }
     }
 }
@@ -132,10 +132,10 @@ pub async fn read_response(response: Response<Incoming>, bytes_max: usize) -> Re
     Ok(Response::from_parts(parts, body.to_bytes()))
 }
 
-/// Describes a response without success, for the log and for errors.
+/// Describes an unsuccessful response, for logs and errors.
 pub fn describe_failure(response: &Response<Bytes>) -> String {
     let text = &response.body()[..response.body().len().min(ERROR_TEXT_BYTES_MAX)];
-    format!("it answered {}: {}", response.status(), String::from_utf8_lossy(text).trim_end())
+    format!("the peer returned {}: {}", response.status(), String::from_utf8_lossy(text).trim_end())
 }
 
 /// Checks that a response comes from this peer: cluster, ID, data directory and boot number.
@@ -147,7 +147,7 @@ pub async fn verify_response<T>(
     let verified = match shared.identity.check_response(response.headers(), peer.id) {
         Ok(responder) => match shared.known_peers.check(&shared.events, peer.id, &responder.sender).await {
             Ok(()) => {
-                peer.note_cluster_id(responder.cluster_id);
+                peer.record_cluster_id(responder.cluster_id);
                 peer.check_incarnation(responder.sender.incarnation).map(|()| responder).map_err(RequestError::from)
             }
             Err(error) => Err(error),
@@ -156,7 +156,8 @@ pub async fn verify_response<T>(
     };
     if let Err(error) = &verified {
         shared.count_rejected(error.token());
-        // Both have learned their stores since they connected. The next handshake fails.
+        // Both members learned their cluster IDs after they connected. The next handshake will
+        // fail.
         if *error == RequestError::Rejected(PeerRejection::AnotherCluster) {
             peer.disconnect();
         }
@@ -164,11 +165,11 @@ pub async fn verify_response<T>(
     verified
 }
 
-/// Returns the refusal in a response, if this member may believe it.
+/// Returns the rejection in a response, if it can be trusted.
 ///
-/// Some refusals make this process stop. Only the verified peer can send those: another process may
-/// have taken over the peer's address.
-pub async fn trusted_refusal<T>(shared: &Shared, peer: &Peer, response: &Response<T>) -> Option<PeerRejection> {
+/// Some rejections make this process stop. Only the verified peer can send those: another process
+/// may have taken over the peer's address.
+pub async fn trusted_rejection<T>(shared: &Shared, peer: &Peer, response: &Response<T>) -> Option<PeerRejection> {
     let rejection = PeerRejection::from_headers(response.headers())?;
     match rejection {
         PeerRejection::BootstrapMismatch

@@ -1,6 +1,6 @@
 //! The encoding of raft messages between members. Each message is one frame.
 //!
-//! The functions do no I/O. Decoding never panics, whatever the bytes are.
+//! The functions do no I/O. Decoding never panics on any input.
 //!
 //! ```text
 //! 0        length    u64   bytes that follow; 0 is a keep-alive, which ends here
@@ -10,21 +10,21 @@
 //! 28       message   eraftpb.Message in protobuf
 //! ```
 //!
-//! All numbers are big-endian. `X-Raft-Version` is the version of this format. A repeated message
+//! All numbers are big-endian. `X-Raft-Version` is the version of this format. A duplicate message
 //! has the sequence number of the original.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use protobuf::{CodedOutputStream, Message as _};
 use raft::eraftpb::Message;
 
-/// The largest `length` of a frame. It is no option, because all members must agree on it.
+/// The largest `length` of a frame. It is not configurable, because all members must agree on it.
 pub const FRAME_BYTES_MAX: usize = 8 << 20;
-/// Entries in one frame. The decoder counts them before it parses the message: an empty entry takes
-/// 2 bytes in the frame and about 110 bytes in memory.
+/// The maximum number of entries per frame. The decoder counts them before it parses the message:
+/// an empty entry takes 2 bytes in the frame and about 110 bytes in memory.
 pub const FRAME_ENTRIES_MAX: usize = 1 << 16;
 /// Bytes of a frame ahead of its message.
 pub const FRAME_OVERHEAD_BYTES: usize = LENGTH_BYTES + HEADER_BYTES;
-/// Sent on a stream without messages, so that the reader knows that the sender is alive.
+/// Sent on an idle stream, so that the reader knows that the sender is alive.
 pub const KEEP_ALIVE: [u8; LENGTH_BYTES] = [0; LENGTH_BYTES];
 
 const LENGTH_BYTES: usize = 8;
@@ -40,16 +40,16 @@ pub struct Frame {
     pub message: Message,
 }
 
-/// Why a frame is refused.
+/// Why a frame is rejected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum FrameError {
-    #[error("the frame has {0} bytes, of at most {FRAME_BYTES_MAX}")]
+    #[error("the frame has {0} bytes, but the limit is {FRAME_BYTES_MAX}")]
     TooLong(u64),
     #[error("the frame has {0} bytes, less than its header")]
     TooShort(u64),
     #[error("the frame has more than {FRAME_ENTRIES_MAX} entries")]
     TooManyEntries,
-    #[error("the checksum of the frame is wrong")]
+    #[error("the frame checksum does not match")]
     Checksum,
     #[error("the frame contains no raft message")]
     Undecodable,
@@ -59,12 +59,12 @@ pub enum FrameError {
     WrongSender(u64),
     #[error("the message is for member {0}, which is not the receiver")]
     WrongReceiver(u64),
-    #[error("the frame is from boot {0}, and a newer one of the sender is known")]
+    #[error("the frame is from boot {0}, but the sender has since restarted")]
     OldBoot(u64),
 }
 
 impl FrameError {
-    /// Returns the value of `X-Raft-AdmitError`, which is the reason in the metrics too.
+    /// Returns the `X-Raft-Refusal` value, which is also the `reason` label in the metrics.
     pub fn token(self) -> &'static str {
         match self {
             FrameError::TooLong(_) => "frame-too-long",
@@ -97,7 +97,7 @@ pub fn encode(buffer: &mut BytesMut, boot: u64, sequence: u64, message: &Message
     let body = buffer.len();
     buffer.resize(body + size, 0);
     let mut output = CodedOutputStream::bytes(&mut buffer[body..]);
-    message.write_to_with_cached_sizes(&mut output).expect("a slice of the computed size takes the message");
+    message.write_to_with_cached_sizes(&mut output).expect("the message fits its computed size");
     output.check_eof();
     let checksum = checksum(&buffer[start + LENGTH_BYTES..]);
     buffer[body - 4..body].copy_from_slice(&checksum.to_be_bytes());
@@ -196,7 +196,7 @@ impl Decoder {
 
 /// Reads and checks the length at the start of `bytes`. Returns `None` if it is incomplete.
 ///
-/// A wrong length is refused before the bytes after it are read or stored.
+/// An invalid length is rejected before the bytes after it are read or stored.
 fn read_length(bytes: &[u8]) -> Result<Option<usize>, FrameError> {
     let Some(mut field) = bytes.get(..LENGTH_BYTES) else { return Ok(None) };
     match field.get_u64() {
@@ -227,7 +227,7 @@ fn decode_body(frame: &[u8]) -> Result<Frame, FrameError> {
 
 /// Counts the entries of an encoded message without parsing them.
 ///
-/// Returns `None` if the message is no valid protobuf.
+/// Returns `None` if the message is not valid protobuf.
 fn count_entries(mut message: &[u8]) -> Option<usize> {
     const ENTRIES_TAG: u64 = 7 << 3 | 2;
     let mut count = 0;
@@ -292,7 +292,7 @@ mod tests {
         Ok(frames)
     }
 
-    /// Compares the bytes with the table above. Other bytes need a new protocol version.
+    /// Compares the bytes with the table above. Any change needs a new protocol version.
     #[test]
     fn frame_has_the_documented_bytes() {
         let message = Message { msg_type: MessageType::MsgHeartbeat, from: 1, to: 2, ..Message::default() };
@@ -306,7 +306,7 @@ mod tests {
     }
 
     #[test]
-    fn wrong_length_is_refused_before_the_body_arrives() {
+    fn wrong_length_is_rejected_before_the_body_arrives() {
         let mut decoder = Decoder::default();
         decoder.push(Bytes::from((FRAME_BYTES_MAX as u64 + 1).to_be_bytes().to_vec()));
         assert_eq!(decoder.next(), Err(FrameError::TooLong(FRAME_BYTES_MAX as u64 + 1)));
@@ -315,9 +315,9 @@ mod tests {
         assert_eq!(decode_one(&KEEP_ALIVE), Err(FrameError::TooShort(0)));
     }
 
-    /// The checksum is right, so that only the number of entries can be refused.
+    /// The checksum is valid, so only the entry count can cause the rejection.
     #[test]
-    fn frame_with_too_many_empty_entries_is_refused() {
+    fn frame_with_too_many_empty_entries_is_rejected() {
         let frame = |message: &[u8]| {
             let mut bytes = vec![0; FRAME_OVERHEAD_BYTES];
             bytes.extend_from_slice(message);
@@ -335,7 +335,7 @@ mod tests {
     }
 
     #[test]
-    fn truncated_or_extended_frame_is_refused() {
+    fn truncated_or_extended_frame_is_rejected() {
         let bytes = frame(&append(2, b"data"));
         for cut in 0..bytes.len() {
             assert_eq!(decode_one(&bytes[..cut]), Err(FrameError::Truncated), "cut at {cut}");
@@ -344,7 +344,7 @@ mod tests {
     }
 
     #[test]
-    fn frame_with_any_flipped_bit_is_refused() {
+    fn frame_with_any_flipped_bit_is_rejected() {
         let bytes = frame(&append(2, b"data"));
         for bit in 0..bytes.len() * 8 {
             let mut bytes = bytes.to_vec();
@@ -365,7 +365,7 @@ mod tests {
             }
         }
 
-        /// The checksum is right, so that the bytes reach the parser.
+        /// The checksum is valid, so that the bytes reach the parser.
         #[test]
         fn parser_never_panics_on_any_message(message in prop::collection::vec(any::<u8>(), 0..200)) {
             let mut frame = vec![0; HEADER_BYTES];

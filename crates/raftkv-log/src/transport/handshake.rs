@@ -1,8 +1,8 @@
-//! The headers with which members identify themselves to each other, in requests and responses.
+//! The request and response headers that identify a member to its peers.
 //!
-//! A receiver checks the version first, then the form of the headers, the cluster, the receiver's ID
-//! and the store. It believes nothing else from a member of another cluster, not even that this member
-//! was removed. A member that does not know its store yet accepts any.
+//! A receiver checks the version first, then the header syntax, the bootstrap hash, the receiver ID
+//! and the cluster ID. It trusts nothing else from a member of another cluster, not even a claim
+//! that this member was removed. A member that does not know its cluster ID yet accepts any.
 
 use std::ops::RangeInclusive;
 use std::sync::OnceLock;
@@ -32,16 +32,18 @@ pub const INTRODUCE: &str = "/raft/cluster";
 pub const JOIN: &str = "/raft/join";
 pub const PROBING: &str = "/raft/probing";
 
-/// The `Host` that all members send, whatever the receiver's URL is.
+/// The `Host` that all members send, regardless of the receiver's URL.
 const PEER_HOST: HeaderValue = HeaderValue::from_static("raft");
 
+// These names are part of the wire format: `cluster-id` carries the bootstrap hash, `store-id` the
+// cluster ID, and `nonce` the directory ID.
 const FROM: HeaderName = HeaderName::from_static("x-raft-from");
 const TO: HeaderName = HeaderName::from_static("x-raft-to");
-const CLUSTER: HeaderName = HeaderName::from_static("x-raft-cluster-id");
+const BOOTSTRAP_HASH: HeaderName = HeaderName::from_static("x-raft-cluster-id");
 const PROTOCOL: HeaderName = HeaderName::from_static("x-raft-version");
 const NEWEST: HeaderName = HeaderName::from_static("x-raft-newest-version");
 const PROFILE: HeaderName = HeaderName::from_static("x-raft-profile");
-const STORE: HeaderName = HeaderName::from_static("x-raft-store-id");
+const CLUSTER_ID: HeaderName = HeaderName::from_static("x-raft-store-id");
 const REPLACES: HeaderName = HeaderName::from_static("x-raft-replaces-store-id");
 const DIRECTORY_ID: HeaderName = HeaderName::from_static("x-raft-nonce");
 const BOOT: HeaderName = HeaderName::from_static("x-raft-boot");
@@ -49,18 +51,18 @@ const URLS: HeaderName = HeaderName::from_static("x-raft-peer-urls");
 const LEADER: HeaderName = HeaderName::from_static("x-raft-leader");
 
 /// This member, as it identifies itself to peers.
-pub struct Identity {
+pub struct LocalIdentity {
     pub id: u64,
     pub bootstrap_hash: u64,
     /// Set once this member knows it.
     cluster_id: OnceLock<ClusterId>,
-    /// The stores of the lost clusters that this member has rescued.
+    /// The lost clusters that this member replaced in a disaster recovery.
     replaces: Vec<ClusterId>,
     sender: Sender,
     urls: HeaderValue,
 }
 
-/// The process that sends a request or a response, and what it says about itself.
+/// The process that sends a request or a response, and its profile.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Sender {
     pub incarnation: Incarnation,
@@ -79,7 +81,7 @@ impl Sender {
         Sender { incarnation, profile }
     }
 
-    /// Parses what the sender says about itself.
+    /// Parses the sender's profile and returns its process.
     pub fn process(&self) -> Result<Process, RequestError> {
         let Incarnation { directory_id, boot } = self.incarnation;
         Ok(Process { directory_id, boot, profile: parse_profile(&self.profile)? })
@@ -89,15 +91,15 @@ impl Sender {
 /// One run of a member's process on a data directory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Incarnation {
-    /// Identifies the data directory. A copy of the directory has the same nonce.
+    /// Identifies the data directory. A copy of the directory has the same ID.
     pub directory_id: u64,
-    /// Rises with each start of a process on the directory.
+    /// Increases with each start of a process on the directory.
     pub boot: u64,
 }
 
 /// The sender of a request.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Caller {
+pub struct Requester {
     pub id: u64,
     pub cluster_id: Option<ClusterId>,
     pub sender: Sender,
@@ -109,34 +111,34 @@ pub struct Caller {
 pub struct Responder {
     pub cluster_id: Option<ClusterId>,
     pub sender: Sender,
-    /// The leader that the sender knows, 0 for none.
+    /// The sender's current leader, or 0 for none.
     pub leader: u64,
 }
 
-impl Identity {
+impl LocalIdentity {
     pub fn new(id: u64, bootstrap_hash: u64, process: &Process, urls: &[PeerUrl]) -> Self {
         let (cluster_id, sender, urls) = (OnceLock::new(), Sender::new(process), format_urls(urls));
-        Identity { id, bootstrap_hash, cluster_id, replaces: Vec::new(), sender, urls }
+        LocalIdentity { id, bootstrap_hash, cluster_id, replaces: Vec::new(), sender, urls }
     }
 
-    /// Tells the members of these stores to stop.
+    /// Sets the replaced clusters, whose members are told to stop.
     pub fn replacing(self, replaces: Vec<ClusterId>) -> Self {
-        Identity { replaces, ..self }
+        LocalIdentity { replaces, ..self }
     }
 
-    /// Whether the sender of a response has rescued the cluster of this member. Only such a member
-    /// knows this one's store.
+    /// Returns whether the responder replaced this member's cluster in a disaster recovery. It
+    /// proves that by knowing this member's cluster ID.
     pub fn is_replaced_by(&self, headers: &HeaderMap) -> bool {
-        let replaced = headers.get(&REPLACES).and_then(|stores| parse_cluster_ids(stores.to_str().ok()?));
+        let replaced = headers.get(&REPLACES).and_then(|ids| parse_cluster_ids(ids.to_str().ok()?));
         self.cluster_id.get().is_some_and(|own| replaced.is_some_and(|replaced| replaced.contains(own)))
     }
 
-    /// Sets the store, which never changes.
+    /// Sets the cluster ID, which never changes.
     pub fn set_cluster_id(&self, cluster_id: ClusterId) {
         self.cluster_id.get_or_init(|| cluster_id);
     }
 
-    /// Whether a member with this store belongs to another cluster than this one.
+    /// Returns whether both cluster IDs are known and differ.
     pub fn is_another_cluster(&self, cluster_id: Option<ClusterId>) -> bool {
         cluster_id.is_some_and(|cluster_id| self.cluster_id.get().is_some_and(|own| *own != cluster_id))
     }
@@ -151,7 +153,7 @@ impl Identity {
         self.request_with(method, path, to, Full::new(body))
     }
 
-    /// Like [`Identity::request`], with any type of body.
+    /// Like [`LocalIdentity::request`], with any type of body.
     pub fn request_with<B>(&self, method: Method, path: &'static str, to: u64, body: B) -> Request<B> {
         let mut request = Request::new(body);
         *request.method_mut() = method;
@@ -164,22 +166,21 @@ impl Identity {
         request
     }
 
-    /// Inserts the headers of a response: this member, and the leader that it knows.
+    /// Inserts the response headers, which identify this member and its current leader.
     pub fn insert_response_headers(&self, headers: &mut HeaderMap, leader: u64) {
         self.insert_sender(headers);
         headers.insert(LEADER, leader.into());
         if !self.replaces.is_empty() {
-            let stores =
-                HeaderValue::try_from(format_cluster_ids(&self.replaces)).expect("numbers and commas are valid");
-            headers.insert(REPLACES, stores);
+            let ids = HeaderValue::try_from(format_cluster_ids(&self.replaces)).expect("numbers and commas are valid");
+            headers.insert(REPLACES, ids);
         }
     }
 
     fn insert_sender(&self, headers: &mut HeaderMap) {
         headers.insert(FROM, self.id.into());
-        headers.insert(CLUSTER, format_hex(self.bootstrap_hash));
+        headers.insert(BOOTSTRAP_HASH, format_hex(self.bootstrap_hash));
         if let Some(cluster_id) = self.cluster_id.get() {
-            headers.insert(STORE, format_hex(cluster_id.get()));
+            headers.insert(CLUSTER_ID, format_hex(cluster_id.get()));
         }
         headers.insert(DIRECTORY_ID, format_hex(self.sender.incarnation.directory_id));
         headers.insert(BOOT, self.sender.incarnation.boot.into());
@@ -189,12 +190,12 @@ impl Identity {
 
     /// Checks the headers of a request.
     ///
-    /// The caller still has to check the sender's nonce, which the node does, and its boot number.
-    pub fn check_request(&self, headers: &HeaderMap) -> Result<Caller, RequestError> {
+    /// The caller must still check the sender's directory ID with the node, and its boot number.
+    pub fn check_request(&self, headers: &HeaderMap) -> Result<Requester, RequestError> {
         check_host_and_version(headers)?;
         let id = decimal(headers, &FROM).filter(|id| *id != 0).ok_or(RequestError::Malformed("X-Raft-From"))?;
         let to = decimal(headers, &TO).ok_or(RequestError::Malformed("X-Raft-To"))?;
-        let bootstrap_hash = hex(headers, &CLUSTER).ok_or(RequestError::Malformed("X-Raft-Cluster-ID"))?;
+        let bootstrap_hash = hex(headers, &BOOTSTRAP_HASH).ok_or(RequestError::Malformed("X-Raft-Cluster-ID"))?;
         let directory_id = hex(headers, &DIRECTORY_ID).ok_or(RequestError::Malformed("X-Raft-Nonce"))?;
         let boot = decimal(headers, &BOOT).ok_or(RequestError::Malformed("X-Raft-Boot"))?;
         let urls = urls(headers).ok_or(RequestError::Malformed("X-Raft-Peer-URLs"))?;
@@ -214,14 +215,14 @@ impl Identity {
         if self.is_another_cluster(cluster_id) {
             return Err(PeerRejection::AnotherCluster.into());
         }
-        Ok(Caller { id, cluster_id, sender: Sender::of(headers, Incarnation { directory_id, boot }), urls })
+        Ok(Requester { id, cluster_id, sender: Sender::of(headers, Incarnation { directory_id, boot }), urls })
     }
 
     /// Checks that a response comes from member `peer` of this cluster.
     ///
-    /// The caller still has to check the sender's nonce and boot number.
+    /// The caller still has to check the sender's directory ID and boot number.
     pub fn check_response(&self, headers: &HeaderMap, peer: u64) -> Result<Responder, PeerRejection> {
-        if hex(headers, &CLUSTER) != Some(self.bootstrap_hash) {
+        if hex(headers, &BOOTSTRAP_HASH) != Some(self.bootstrap_hash) {
             return Err(PeerRejection::BootstrapMismatch);
         }
         let cluster_id = cluster_id(headers);
@@ -239,9 +240,9 @@ impl Identity {
     }
 }
 
-/// Creates the request of a joiner, which asks for the cluster and its members.
+/// Creates a joining member's request for the cluster and its members.
 ///
-/// It names no cluster, because the joiner does not know it yet.
+/// It does not identify a cluster, because the sender does not know it yet.
 pub fn introduction_request(id: u64, own_urls: &[PeerUrl], command_format: u32) -> Request<Full<Bytes>> {
     let mut request = Request::new(Full::default());
     *request.uri_mut() = format!("{INTRODUCE}?id={id}").parse().expect("a path and a number make a URI");
@@ -253,9 +254,9 @@ pub fn introduction_request(id: u64, own_urls: &[PeerUrl], command_format: u32) 
     request
 }
 
-/// Creates the request of a joiner that has no ID yet. It names no cluster either.
-pub fn join_request(join_request: Bytes) -> Request<Full<Bytes>> {
-    let mut request = Request::new(Full::new(join_request));
+/// Creates a joining member's request for an ID. It does not identify a cluster either.
+pub fn join_request(body: Bytes) -> Request<Full<Bytes>> {
+    let mut request = Request::new(Full::new(body));
     (*request.method_mut(), *request.uri_mut()) = (Method::POST, hyper::Uri::from_static(JOIN));
     let headers = request.headers_mut();
     headers.insert(HOST, PEER_HOST);
@@ -268,8 +269,8 @@ fn insert_versions(headers: &mut HeaderMap) {
     headers.insert(NEWEST, (*VERSIONS.end()).into());
 }
 
-/// Checks an [`introduction_request`]. Returns the joiner, and the newest format of commands that
-/// it can apply.
+/// Checks an [`introduction_request`]. Returns the joining member and the newest command format
+/// that it can apply.
 pub fn check_introduction<B>(request: &Request<B>) -> Result<(Member, u32), RequestError> {
     let headers = request.headers();
     check_host_and_version(headers)?;
@@ -282,7 +283,7 @@ pub fn check_introduction<B>(request: &Request<B>) -> Result<(Member, u32), Requ
 
 /// Checks the two headers that every request has.
 ///
-/// The `Host` keeps out web pages: a page can make a browser send any header but this one.
+/// The `Host` check blocks requests from web pages, which cannot set this header.
 pub fn check_host_and_version(headers: &HeaderMap) -> Result<(), RequestError> {
     if headers.get(HOST) != Some(&PEER_HOST) {
         return Err(RequestError::Malformed("Host"));
@@ -306,7 +307,7 @@ fn hex(headers: &HeaderMap, name: &HeaderName) -> Option<u64> {
 }
 
 fn cluster_id(headers: &HeaderMap) -> Option<ClusterId> {
-    hex(headers, &STORE).and_then(ClusterId::new)
+    hex(headers, &CLUSTER_ID).and_then(ClusterId::new)
 }
 
 fn decimal(headers: &HeaderMap, name: &HeaderName) -> Option<u64> {
@@ -319,7 +320,7 @@ fn parse_decimal(text: &str) -> Option<u64> {
 
 fn format_profile(profile: &Profile) -> HeaderValue {
     let mut json = serde_json::to_vec(profile).expect("a profile is plain data");
-    // JSON escapes all other characters that a header cannot have.
+    // JSON escapes all other characters that are invalid in a header.
     json.retain(|byte| *byte != 0x7f);
     HeaderValue::try_from(json).expect("the control characters are escaped")
 }
@@ -350,8 +351,8 @@ mod tests {
         Process { directory_id: 0xabc, boot: 7, profile }
     }
 
-    fn identity(id: u64, bootstrap_hash: u64) -> Identity {
-        Identity::new(
+    fn identity(id: u64, bootstrap_hash: u64) -> LocalIdentity {
+        LocalIdentity::new(
             id,
             bootstrap_hash,
             &process(),
@@ -359,21 +360,21 @@ mod tests {
         )
     }
 
-    fn request(from: &Identity, to: u64) -> HeaderMap {
+    fn request(from: &LocalIdentity, to: u64) -> HeaderMap {
         from.request(Method::GET, STREAM, to, Bytes::new()).headers().clone()
     }
 
     #[test]
     fn request_names_its_sender() {
-        let caller = identity(2, 9).check_request(&request(&identity(1, 9), 2)).unwrap();
-        assert_eq!((caller.id, caller.sender.process(), caller.urls.len()), (1, Ok(process()), 2));
+        let requester = identity(2, 9).check_request(&request(&identity(1, 9), 2)).unwrap();
+        assert_eq!((requester.id, requester.sender.process(), requester.urls.len()), (1, Ok(process()), 2));
     }
 
     #[test]
     fn member_may_have_16_addresses() {
         let is_accepted = |count: usize| {
-            let caller = Identity::new(1, 9, &process(), &vec![PeerUrl::parse("http://a:1").unwrap(); count]);
-            identity(2, 9).check_request(&request(&caller, 2)).is_ok()
+            let requester = LocalIdentity::new(1, 9, &process(), &vec![PeerUrl::parse("http://a:1").unwrap(); count]);
+            identity(2, 9).check_request(&request(&requester, 2)).is_ok()
         };
         assert_eq!((URLS_MAX, is_accepted(URLS_MAX), is_accepted(URLS_MAX + 1)), (16, true, false));
     }
@@ -395,7 +396,7 @@ mod tests {
             (HOST, "evil.example:9021"),
             (FROM, "0"),
             (TO, "+2"),
-            (CLUSTER, "9"),
+            (BOOTSTRAP_HASH, "9"),
             (PROTOCOL, "one"),
             (DIRECTORY_ID, "+00000000000000a"),
             (BOOT, "-1"),
@@ -414,7 +415,7 @@ mod tests {
 
     /// Another process at a peer's old address must not be able to stop this one.
     #[test]
-    fn response_from_another_sender_is_refused() {
+    fn response_from_another_sender_is_rejected() {
         let mut headers = HeaderMap::new();
         identity(2, 9).insert_response_headers(&mut headers, 3);
         let receiver = identity(1, 9);

@@ -1,4 +1,4 @@
-//! The processes of peers that the node has accepted.
+//! The peer processes that the node has accepted.
 
 use std::collections::HashMap;
 use std::sync::Mutex;
@@ -8,11 +8,11 @@ use super::handshake::{Incarnation, Sender};
 use super::locked;
 use super::rejection::{PeerRejection, RequestError};
 
-/// Remembers each [`PeerCheck::Known`], so that not every connection has to ask the node.
+/// Caches each [`PeerCheck::Known`], so that not every connection has to ask the node.
 #[derive(Default)]
 pub struct KnownPeers {
     known: Mutex<Known>,
-    /// Held while the node is asked: connections that open at the same time share one question.
+    /// Held while querying the node, so that concurrent connections share one query.
     asking: tokio::sync::Mutex<()>,
 }
 
@@ -20,7 +20,7 @@ pub struct KnownPeers {
 struct Known {
     /// The process of each peer.
     processes: HashMap<u64, Incarnation>,
-    /// Number of calls of [`KnownPeers::forget`].
+    /// Counts the calls to [`KnownPeers::forget`].
     forgotten: u64,
 }
 
@@ -44,7 +44,7 @@ impl KnownPeers {
             PeerCheck::Known => {
                 let mut known = locked(&self.known);
                 if known.forgotten != forgotten {
-                    // A peer was removed meanwhile. If it was this one, the answer is outdated.
+                    // A peer was removed meanwhile. If it was this one, the result is stale.
                     return Err(RequestError::Busy);
                 }
                 known.processes.insert(peer, incarnation);

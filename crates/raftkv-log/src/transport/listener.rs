@@ -1,4 +1,4 @@
-//! Serves the peer port: accepts connections and answers the requests of other members.
+//! Serves the peer port: accepts connections and handles requests from other members.
 
 use std::convert::Infallible;
 use std::pin::{Pin, pin};
@@ -30,21 +30,21 @@ use super::handshake::{
 use super::introduce;
 use super::peer::Peer;
 use super::probe::Probe;
-use super::propose::{PROPOSE_BYTES_MAX, decode_proposals, encode_outcomes};
-use super::rejection::{PeerRejection, REFUSAL, RequestError};
+use super::propose::{PROPOSE_BYTES_MAX, decode_proposals, encode_results};
+use super::receive_snapshot::receive_snapshot;
+use super::rejection::{PeerRejection, REJECTION, RequestError};
 use super::shared::Shared;
-use super::snapshot::receive::receive_snapshot;
 use super::stream::send::MessageStream;
 use super::supervisor::Supervisor;
 
-/// Time for the head of a connection's first request. Silent connections would otherwise use up the
-/// limit on connections and keep members out.
-const FIRST_HEAD_TIMEOUT: Duration = Duration::from_secs(5);
-/// Time for the head of each further request. An idle connection is closed after it.
-const HEAD_TIMEOUT: Duration = Duration::from_secs(60);
+/// The header timeout of a connection's first request. Silent connections would otherwise exhaust
+/// the connection limit and lock out members.
+const FIRST_HEADER_TIMEOUT: Duration = Duration::from_secs(5);
+/// The header timeout of later requests, which also closes idle connections.
+const HEADER_TIMEOUT: Duration = Duration::from_secs(60);
 /// Read and write buffer of a connection. A small one keeps few entries ahead of a heartbeat.
 const BUFFER_BYTES_MAX: usize = 64 << 10;
-/// Connections that peers may hold open.
+/// The maximum number of inbound peer connections.
 const CONNECTIONS_MAX: usize = 256;
 
 /// Serves peers until the transport closes.
@@ -59,7 +59,7 @@ pub async fn serve(supervisor: Arc<Supervisor>, listeners: Vec<TcpListener>) {
 struct Port(Arc<Supervisor>);
 
 impl Protocol for Port {
-    /// Ends at once if the transport closes, or if the peer is no longer a member.
+    /// Returns immediately if the transport closes, or if the peer is no longer a member.
     async fn serve(self, connection: Connection, stop: CancellationToken) {
         stop.run_until_cancelled(serve_connection(&self.0, connection, stop.clone())).await;
     }
@@ -78,15 +78,15 @@ async fn serve_connection(supervisor: &Arc<Supervisor>, connection: Connection, 
     });
     let served = hyper::server::conn::http1::Builder::new()
         .timer(TokioTimer::new())
-        .header_read_timeout(HEAD_TIMEOUT)
+        .header_read_timeout(HEADER_TIMEOUT)
         .max_buf_size(BUFFER_BYTES_MAX)
         .serve_connection(TokioIo::new(connection), service);
     let mut served = pin!(served);
     let result = tokio::select! {
         result = &mut served => result,
-        () = sleep(FIRST_HEAD_TIMEOUT) => {
+        () = sleep(FIRST_HEADER_TIMEOUT) => {
             if !has_request.load(Ordering::Relaxed) {
-                tracing::debug!("closed a peer's connection without a request");
+                tracing::debug!("closed a peer connection that sent no request");
                 return;
             }
             served.await
@@ -107,7 +107,7 @@ async fn respond(
         Ok(response) => response,
         Err(error) => {
             shared.count_rejected(error.token());
-            tracing::debug!(%error, "refused a peer's request");
+            tracing::debug!(%error, "rejected a peer's request");
             error_response(&error)
         }
     };
@@ -134,7 +134,7 @@ async fn route(
         // Needs no headers, so that an operator can call it with curl. Error responses name the
         // same IDs.
         PROBING => return Ok(probe(shared)),
-        // A joiner does not know the cluster yet and cannot send its ID.
+        // A joining member does not know the cluster yet, so it cannot send the handshake headers.
         INTRODUCE => {
             return introduce::respond(shared, &request).await.map(|response| response.map(ResponseBody::Full));
         }
@@ -144,23 +144,24 @@ async fn route(
         }
         _ => {}
     }
-    let caller = shared.identity.check_request(request.headers()).inspect_err(|error| {
-        // A cluster that the same machine founds again has the same ID, but another store.
-        let is_stranger =
+    let requester = shared.identity.check_request(request.headers()).inspect_err(|error| {
+        // A cluster bootstrapped again on the same machine has the same bootstrap hash, but a new
+        // cluster ID.
+        let is_other_cluster =
             matches!(error, RequestError::Rejected(PeerRejection::BootstrapMismatch | PeerRejection::AnotherCluster));
-        if is_stranger && !shared.has_met_strangers.swap(true, Ordering::Relaxed) {
+        if is_other_cluster && !shared.has_seen_other_cluster.swap(true, Ordering::Relaxed) {
             warn!(
-                "members of another cluster look for one of theirs at this address: if this machine has lost its data, stop \
-                 it, delete its new data directory, and let it join the other members with --join. If it was restored \
-                 from a backup, stop those members instead"
+                "members of another cluster expect a peer at this address; if this member has lost its data, stop it, \
+                 delete its new data directory, and rejoin that cluster. If it was restored from a backup, stop those \
+                 members instead"
             );
         }
     })?;
-    let peer = supervisor.admit(caller).await?;
+    let peer = supervisor.admit(requester).await?;
     match path {
         STREAM => Ok(open_stream(shared, peer, connection).await),
         PROPOSE => propose(shared, &peer, request.into_body()).await,
-        RECONFIGURE => reconfigure(shared, &peer, request.into_body()).await,
+        RECONFIGURE => reconfigure(shared, request.into_body()).await,
         SNAPSHOT => receive_snapshot(shared, &peer, request.into_body()).await.map(|()| no_content()),
         _ => receive_message(shared, &peer, request.into_body()).await,
     }
@@ -185,23 +186,23 @@ async fn propose(shared: &Shared, peer: &Peer, body: Incoming) -> Result<Respons
     let body = read_body(shared, body, PROPOSE_BYTES_MAX).await?;
     let proposals = decode_proposals(&body).ok_or(RequestError::Malformed("the proposals"))?;
     drop(body);
-    let outcomes = shared.events.ask(|reply| Event::Propose { from: peer.id, proposals, reply }).await;
-    let outcomes = outcomes.ok_or(RequestError::Unanswered)?;
-    Ok(Response::new(ResponseBody::Full(Full::new(encode_outcomes(&outcomes)))))
+    let results = shared.events.ask(|reply| Event::Propose { from: peer.id, proposals, reply }).await;
+    let results = results.ok_or(RequestError::Timeout)?;
+    Ok(Response::new(ResponseBody::Full(Full::new(encode_results(&results)))))
 }
 
-/// Adds a newcomer. Without an answer in time, it asks again, and gets the same ID.
+/// Adds a joining member. A retry after a timeout gets the same ID.
 async fn join(shared: &Shared, body: Incoming) -> Result<Response<ResponseBody>, RequestError> {
     let body = read_body(shared, body, RECONFIGURE_BYTES_MAX).await?;
-    let join_request = serde_json::from_slice(&body).map_err(|_| RequestError::Malformed("the newcomer"))?;
-    let answer = shared.events.ask(|reply| Event::Join { join_request, reply }).await;
-    Ok(json(serde_json::to_vec(&answer.ok_or(RequestError::Unanswered)?).expect("an answer is plain data").into()))
+    let join_request = serde_json::from_slice(&body).map_err(|_| RequestError::Malformed("the join request"))?;
+    let response = shared.events.ask(|reply| Event::Join { join_request, reply }).await;
+    Ok(json(serde_json::to_vec(&response.ok_or(RequestError::Timeout)?).expect("a response is plain data").into()))
 }
 
-async fn reconfigure(shared: &Shared, peer: &Peer, body: Incoming) -> Result<Response<ResponseBody>, RequestError> {
+async fn reconfigure(shared: &Shared, body: Incoming) -> Result<Response<ResponseBody>, RequestError> {
     let body = read_body(shared, body, RECONFIGURE_BYTES_MAX).await?;
-    let answer = shared.events.ask(|reply| Event::Reconfigure { from: peer.id, body, reply }).await;
-    Ok(json(answer.ok_or(RequestError::Unanswered)?))
+    let response = shared.events.ask(|reply| Event::Reconfigure { body, reply }).await;
+    Ok(json(response.ok_or(RequestError::Timeout)?))
 }
 
 fn probe(shared: &Shared) -> Response<ResponseBody> {
@@ -210,7 +211,7 @@ fn probe(shared: &Shared) -> Response<ResponseBody> {
 
 /// Reads a body of at most `bytes_max`. All bodies in memory share one limit.
 async fn read_body(shared: &Shared, body: Incoming, bytes_max: usize) -> Result<Bytes, RequestError> {
-    // A body of unknown length counts as the largest.
+    // A body of unknown length counts as `bytes_max`.
     let length = body.size_hint().upper().unwrap_or(bytes_max as u64);
     if length > bytes_max as u64 {
         return Err(RequestError::TooLarge);
@@ -221,7 +222,7 @@ async fn read_body(shared: &Shared, body: Incoming, bytes_max: usize) -> Result<
         Ok(Ok(body)) => Ok(body.to_bytes()),
         Ok(Err(error)) if error.is::<LengthLimitError>() => Err(RequestError::TooLarge),
         Ok(Err(_)) => Err(RequestError::Malformed("the body is incomplete")),
-        Err(_) => Err(RequestError::Malformed("the body did not arrive in time")),
+        Err(_) => Err(RequestError::Malformed("timed out reading the body")),
     }
 }
 
@@ -241,7 +242,7 @@ fn error_response(error: &RequestError) -> Response<ResponseBody> {
     let mut response = Response::new(ResponseBody::Full(Full::new(format!("{error}\n").into())));
     *response.status_mut() = error.status();
     let headers = response.headers_mut();
-    headers.insert(REFUSAL, HeaderValue::from_static(error.token()));
+    headers.insert(REJECTION, HeaderValue::from_static(error.token()));
     headers.insert(CONTENT_TYPE, HeaderValue::from_static("text/plain; charset=utf-8"));
     match error {
         RequestError::Method(allowed) => {
@@ -259,14 +260,14 @@ fn error_response(error: &RequestError) -> Response<ResponseBody> {
         }
         RequestError::NotFound
         | RequestError::Rejected(_)
-        | RequestError::UnknownJoiner(_)
+        | RequestError::UnlistedMember(_)
         | RequestError::Busy
-        | RequestError::Unanswered => {}
+        | RequestError::Timeout => {}
     }
     response
 }
 
-/// The body of a response: complete, or a stream without end.
+/// A response body: either complete or an endless stream.
 enum ResponseBody {
     Full(Full<Bytes>),
     Stream(MessageStream),

@@ -1,4 +1,4 @@
-//! Limits a kind of log line to one a second.
+//! Rate limiting for log messages.
 
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
@@ -7,7 +7,7 @@ use super::locked;
 
 const INTERVAL: Duration = Duration::from_secs(1);
 
-/// Limits a kind of log line to one a second. Further lines are left out.
+/// Limits a log message to one line per second and suppresses the rest.
 #[derive(Default)]
 pub struct LogThrottle {
     last: Mutex<Option<Instant>>,
@@ -34,7 +34,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn line_asked_for_every_ms_is_due_once_a_second() {
+    fn frequent_line_is_due_once_per_second() {
         let (throttle, start) = (LogThrottle::default(), Instant::now());
         let due = (0..10_000).filter(|millis| throttle.is_due_at(start + Duration::from_millis(*millis))).count();
         assert_eq!(due, 10);

@@ -7,7 +7,7 @@
 //! ```text
 //! node ──Peers::send──▶ outbox ──▶ stream, or pipeline without a stream ──▶ peer
 //! node ◀─Event::Message─────────── stream, or listener                  ◀── peer
-//! snapshot file ──▶ snapshot/send ──▶ snapshot/receive ──▶ snapshot file
+//! snapshot file ──▶ send_snapshot ──▶ receive_snapshot ──▶ snapshot file
 //! ```
 //!
 //! # Guarantees
@@ -15,10 +15,10 @@
 //! - The node receives messages only from members that it has accepted, and each message at most
 //!   once.
 //! - Messages can be lost and reordered. The transport reports a peer that loses messages as
-//!   [`Event::Unreachable`]. Raft sends again.
+//!   [`Event::Unreachable`]. Raft retransmits them.
 //! - Heartbeats, votes and acknowledgements overtake log entries.
 //! - A snapshot arrives whole or not at all.
-//! - A forwarded request is sent at most once. An error says whether the leader can have received
+//! - A forwarded request is sent at most once. An error says whether the leader may have received
 //!   it.
 //! - Every queue is bounded, and the node never waits for a peer.
 //!
@@ -31,8 +31,8 @@
 //!    `tasks`, `shared`.
 //! 3. Connections to a peer: `dial`, `exchange`, `stream`, `pipeline`, `probe`.
 //! 4. The peers as a whole: `supervisor`, which starts those tasks for each peer.
-//! 5. Requests: `forward`, `introduce`, `snapshot/send`, `snapshot/receive`, and `listener`, which
-//!    answers them.
+//! 5. Requests: `forward`, `introduce`, `send_snapshot`, `receive_snapshot`, and `listener`, which
+//!    serves them.
 //!
 //! Each file imports only files that come before it.
 
@@ -40,7 +40,6 @@ mod dial;
 mod events;
 mod exchange;
 mod forward;
-#[doc(hidden)]
 pub mod frame;
 #[cfg(any(test, feature = "testing"))]
 #[path = "../../testing/transport/fuzzing.rs"]
@@ -55,7 +54,9 @@ mod peer;
 mod pipeline;
 mod probe;
 mod propose;
+mod receive_snapshot;
 mod rejection;
+mod send_snapshot;
 mod shared;
 mod snapshot;
 mod stream;
@@ -76,10 +77,8 @@ use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
 pub use self::events::{Event, Introduction, PeerCheck};
-pub use self::forward::{ProposeError, RECONFIGURE_BYTES_MAX};
-pub use self::frame::{FRAME_BYTES_MAX, FRAME_ENTRIES_MAX, FRAME_OVERHEAD_BYTES};
+pub use self::forward::ForwardError;
 pub use self::introduce::{IntroduceError, introduce, join};
-pub use self::propose::PROPOSE_BYTES_MAX;
 pub use self::rejection::PeerRejection;
 use self::shared::Shared;
 pub use self::snapshot::{SnapshotFiles, SnapshotSink};
@@ -89,7 +88,7 @@ use crate::cluster::{ClusterId, Member, PeerUrl, Process};
 use crate::metrics::Metrics;
 use crate::status::PeerStatus;
 
-/// Time for an answer, and for the next byte of a stream. A writer sends keep-alives more often.
+/// The timeout for a response, and for the next byte of a stream. Keep-alives are sent more often.
 const IO_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The connections to and from all peers.
@@ -101,15 +100,16 @@ pub struct Transport {
 pub struct Settings {
     pub id: u64,
     pub bootstrap_hash: u64,
-    /// What this member says about itself.
+    /// The process that this member announces to its peers.
     ///
-    /// Peers refuse a member that comes back with another nonce. The boot number must be durable
-    /// before the transport starts: peers drop what an earlier process left in the network. Of two
-    /// processes on copies of one directory, they refuse the one with the lower number.
+    /// Peers reject a member that returns with a different directory ID. The boot number must be
+    /// durable before the transport starts: peers use it to drop delayed messages from an earlier
+    /// process. If two processes run on copies of one directory, peers reject the lower boot
+    /// number.
     pub process: Process,
-    /// The store, if this member knows it already.
+    /// The cluster ID, if already known.
     pub cluster_id: Option<ClusterId>,
-    /// The stores of the lost clusters that this member has rescued. Their members are told to stop.
+    /// The lost clusters that this member replaced in a disaster recovery. Their members must stop.
     pub replaces: Vec<ClusterId>,
     pub urls: Vec<PeerUrl>,
     pub metrics: Arc<Metrics>,
@@ -140,7 +140,7 @@ impl Transport {
 
 /// The node's interface to its peers. No method blocks.
 ///
-/// [`Transport`] implements it, and so does the network of the simulation.
+/// [`Transport`] implements it, and so does the simulated network.
 pub trait Peers: Send {
     /// Queues each message for the peer in its `to`.
     ///
@@ -151,47 +151,48 @@ pub trait Peers: Send {
 
     /// Sends a snapshot: the MsgSnapshot, and the file that its metadata names.
     ///
-    /// The node receives one [`Event::SnapshotSent`], unless the transport closes first. A peer
-    /// gets one snapshot at a time, and four peers at once; further calls fail at once. Panics if
-    /// the message is no MsgSnapshot or has data.
+    /// The node receives one [`Event::SnapshotSent`], unless the transport closes first. At most
+    /// four transfers run concurrently, one per peer; further calls fail immediately. Panics if the
+    /// message is not a MsgSnapshot or carries data.
     fn send_snapshot(&self, message: Message);
 
-    /// Forwards writes to the leader. Returns the outcome of each, in order.
+    /// Forwards writes to the leader. Returns the result of each, in order.
     ///
-    /// Panics if they exceed [`PROPOSE_BYTES_MAX`].
+    /// Panics if they exceed `PROPOSE_BYTES_MAX`.
     fn propose(&self, leader: u64, proposals: Vec<(RequestId, Bytes)>) -> ForwardFuture<Vec<Result<(), Rejection>>>;
 
-    /// Forwards a membership change to the leader. Returns the leader's answer.
+    /// Forwards a membership change to the leader. Returns the leader's response.
     ///
-    /// Both have at most [`RECONFIGURE_BYTES_MAX`] bytes.
+    /// Both have at most `RECONFIGURE_BYTES_MAX` bytes.
     fn reconfigure(&self, leader: u64, body: Bytes) -> ForwardFuture<Bytes>;
 
-    /// Sets the leader that this member names to its peers, 0 for none.
+    /// Sets the leader that this member reports to its peers, 0 for none.
     fn set_leader(&self, leader: u64);
 
-    /// Sets the store, once the node knows it. Members with another one are refused from now on.
+    /// Sets the cluster ID once the node knows it. Members of other clusters are then rejected.
     fn set_cluster_id(&self, cluster_id: ClusterId);
 
     /// Sets the members that the log lists.
     ///
-    /// Connects to new ones, and at once to those whose URLs have changed. Removes peers that are
-    /// no longer listed. Peers that were never listed stay.
+    /// Connects to new members, and reconnects immediately if a member's URLs have changed. Removes
+    /// peers that are no longer listed. Peers that were never listed stay.
     fn set_peers(&self, peers: Vec<Member>);
 
     /// Closes all connections with a member. The node must accept it again at its next attempt.
     ///
-    /// For removed members that [`Peers::set_peers`] never listed, as after a snapshot.
+    /// Use it for removed members that [`Peers::set_peers`] never listed, for example after a
+    /// snapshot.
     fn drop_peer(&self, id: u64);
 
     /// Returns the status of all peers, by ID.
     fn status(&self) -> Vec<PeerStatus>;
 
-    /// Ends all tasks and connections. Queued messages are lost.
+    /// Stops all tasks and closes all connections. Queued messages are lost.
     fn close(&self) -> Pin<Box<dyn Future<Output = ()> + Send + '_>>;
 }
 
-/// The leader's answer to a forwarded request.
-pub type ForwardFuture<T> = Pin<Box<dyn Future<Output = Result<T, ProposeError>> + Send>>;
+/// The leader's response to a forwarded request.
+pub type ForwardFuture<T> = Pin<Box<dyn Future<Output = Result<T, ForwardError>> + Send>>;
 
 impl Peers for Transport {
     fn send(&self, mut messages: Vec<Message>) {
@@ -216,7 +217,7 @@ impl Peers for Transport {
 
     fn send_snapshot(&self, message: Message) {
         let peer = self.supervisor.peer(message.to);
-        snapshot::send::send_snapshot(&self.supervisor.shared, peer, message);
+        send_snapshot::send_snapshot(&self.supervisor.shared, peer, message);
     }
 
     fn propose(&self, leader: u64, proposals: Vec<(RequestId, Bytes)>) -> ForwardFuture<Vec<Result<(), Rejection>>> {
@@ -254,7 +255,7 @@ impl Peers for Transport {
     }
 }
 
-/// Locks a mutex. No code of the transport panics while it holds one.
+/// Locks a mutex. The transport never panics while it holds one.
 fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().expect("no holder of a transport lock panics")
 }

@@ -1,7 +1,7 @@
-//! The messages that wait to be sent to one peer.
+//! The queue of outgoing messages for one peer.
 //!
-//! The node puts messages in and never waits. The peer's stream takes them out, or the pipeline
-//! while the peer has no stream open. A full outbox drops new messages. Raft repeats those that
+//! The node enqueues messages without waiting. The peer's stream dequeues them, or the pipeline
+//! does while no stream is open. A full outbox drops new messages, and raft retransmits those that
 //! still matter.
 //!
 //! Heartbeats, votes and acknowledgements overtake log entries. Otherwise a leader that sends many
@@ -18,22 +18,22 @@ use tokio_util::sync::CancellationToken;
 
 use super::{IO_TIMEOUT, locked};
 
-/// Messages that can wait while the peer has a stream open.
+/// The queue length limit while the peer has a stream open.
 pub const QUEUED_MESSAGES_MAX: usize = 4096;
-/// Bytes of all waiting messages. The connection holds up to one batch in addition.
+/// The size limit of all queued messages. The connection holds up to one more batch.
 pub const QUEUED_BYTES_MAX: usize = 32 << 20;
-/// Messages that can wait while the peer has no stream open.
+/// The queue length limit while the peer has no stream open.
 pub const PIPELINE_MESSAGES_MAX: usize = 64;
-/// Requests that the pipeline sends at once.
+/// The number of concurrent pipeline requests.
 pub const PIPELINE_WORKERS: usize = 4;
-/// A stream takes messages until they have this size.
+/// A stream dequeues messages until its batch reaches this size.
 const BATCH_BYTES: usize = 256 << 10;
 
-/// The messages that wait to be sent to one peer.
+/// The queue of outgoing messages for one peer.
 #[derive(Default)]
 pub struct Outbox {
     queues: Mutex<Queues>,
-    /// Wakes the workers of the pipeline.
+    /// Wakes the pipeline workers.
     pub pipeline: Notify,
 }
 
@@ -64,7 +64,7 @@ struct Stream {
 pub enum Taken {
     /// The first message has this sequence number. The others follow without gaps.
     Messages { sequence: u64, messages: Vec<Message> },
-    /// No message waits. The next one wakes the stream.
+    /// The queue is empty. The next message wakes the stream.
     Nothing,
     /// A newer stream has replaced this one, or the peer was removed.
     Detached,
@@ -125,7 +125,7 @@ impl Outbox {
 
     /// Removes a stream that has ended. Returns `None` if a newer one has replaced it.
     ///
-    /// Drops the waiting messages and returns their number. They could be outdated when the peer
+    /// Drops the queued messages and returns their count. They could be stale by the time the peer
     /// opens the next stream.
     pub fn detach(&self, generation: u64) -> Option<usize> {
         let mut queues = self.lock();
@@ -135,8 +135,7 @@ impl Outbox {
         Some(queues.clear())
     }
 
-    /// Takes a batch of messages for the stream of `generation`. Keeps the waker if no message
-    /// waits.
+    /// Dequeues a batch for the stream of `generation`. Registers the waker if the queue is empty.
     pub fn take(&self, generation: u64, waker: &Waker) -> Taken {
         let mut queues = self.lock();
         if queues.generation != generation {
@@ -160,8 +159,8 @@ impl Outbox {
         Taken::Messages { sequence, messages }
     }
 
-    /// Notes that the stream of `generation` goes on with the messages that it took last.
-    pub fn go_on(&self, generation: u64) -> Taken {
+    /// Records that the stream of `generation` is making progress on its last batch.
+    pub fn record_progress(&self, generation: u64) -> Taken {
         let mut queues = self.lock();
         if queues.generation != generation {
             return Taken::Detached;
@@ -183,7 +182,7 @@ impl Outbox {
         Some((queues.sequence, message))
     }
 
-    /// Returns the sequence number for a snapshot's message, which does not pass the outbox.
+    /// Returns the sequence number for a snapshot's message, which bypasses the outbox.
     pub fn next_sequence(&self) -> u64 {
         let mut queues = self.lock();
         queues.sequence += 1;
@@ -207,7 +206,7 @@ impl Outbox {
         self.lock().stream.is_some()
     }
 
-    /// Returns the number of waiting messages and their bytes.
+    /// Returns the number of queued messages and their size in bytes.
     pub fn queued(&self) -> (usize, usize) {
         let queues = self.lock();
         (queues.len(), queues.bytes)
@@ -236,7 +235,7 @@ impl Queues {
         Some((message, size))
     }
 
-    /// Drops all messages. Returns their number.
+    /// Drops all messages. Returns their count.
     fn clear(&mut self) -> usize {
         let dropped = self.len();
         (self.urgent, self.bulk, self.bytes) = (VecDeque::new(), VecDeque::new(), 0);
@@ -246,7 +245,7 @@ impl Queues {
 
 /// Returns the approximate size of a message in memory.
 ///
-/// It runs on the node's task. The exact size would take a walk over every field.
+/// It runs on the node's task. The exact size would require visiting every field.
 fn memory_size(message: &Message) -> usize {
     const MESSAGE_BYTES: usize = 320;
     const ENTRY_BYTES: usize = 112;
@@ -292,7 +291,7 @@ mod tests {
         );
     }
 
-    /// It tells the commit of the entries before it.
+    /// An empty append announces the commit of the entries before it.
     #[test]
     fn empty_append_waits_for_earlier_ones() {
         let outbox = Outbox::default();
@@ -320,7 +319,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn stream_closes_without_progress_only() {
+    async fn stream_closes_only_when_stalled() {
         let (outbox, connection) = (Outbox::default(), CancellationToken::new());
         let generation = outbox.attach(connection.clone());
         outbox.push((0..9).map(|_| append(BATCH_BYTES)));
@@ -329,7 +328,7 @@ mod tests {
             assert_eq!(types(outbox.take(generation, Waker::noop())).len(), 1);
             outbox.push(std::iter::once(append(1)));
         }
-        assert!(!connection.is_cancelled(), "the peer takes messages, although some always wait");
+        assert!(!connection.is_cancelled(), "the peer makes progress despite a backlog");
         tokio::time::advance(IO_TIMEOUT * 2).await;
         outbox.push(std::iter::once(append(1)));
         assert!(connection.is_cancelled(), "the peer has stalled");

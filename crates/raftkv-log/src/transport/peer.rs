@@ -1,4 +1,4 @@
-//! One peer: its addresses, the messages that wait for it, and its connection state.
+//! One peer: its addresses, its outbox and its connection state.
 
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
@@ -22,33 +22,32 @@ use crate::metrics::{self, Metrics};
 use crate::status::PeerStatus;
 use crate::window::{Seen, Window};
 
-/// Sequence numbers that are remembered. Frames of the pipeline and the stream can overtake each
-/// other by this many.
+/// The size of the deduplication window. Pipeline and stream frames may be reordered by this many.
 const WINDOW_FRAMES: usize = 8192;
-/// Forwarded requests that one peer works on at once. Further ones wait.
+/// The maximum number of concurrent forwarded requests per peer. Further ones wait.
 const FORWARDED_MAX: usize = 8;
-/// After a failed attempt to connect, requests fail at once for this long. The stream has its own
-/// schedule. Together they connect to a dead peer at most 10 times a second.
-const CONNECT_PAUSE: Duration = Duration::from_millis(200);
+/// After a failed connection attempt, requests fail fast for this long. The stream has its own
+/// backoff. Together they dial a dead peer at most 10 times per second.
+const RECONNECT_DELAY: Duration = Duration::from_millis(200);
 
-/// One peer. The supervisor starts the tasks that work on it.
+/// One peer. The supervisor starts its tasks.
 pub struct Peer {
     pub id: u64,
     pub outbox: Outbox,
-    /// Wakes the task that opens the stream, which then connects at once.
+    /// Wakes the task that opens the stream, which then connects immediately.
     pub connect_now: Notify,
-    /// Open connections that wait for the next request.
+    /// The pool of idle connections.
     pub idle: Mutex<Vec<SendRequest<Full<Bytes>>>>,
     /// One permit for each request that is forwarded to this peer.
     pub forwarding: Semaphore,
     pub snapshots: Transfers,
     pub counters: Counters,
     pub log_throttles: LogThrottles,
-    /// Cancelled when the peer is removed. Ends its tasks.
+    /// Cancelled when the peer is removed. Stops its tasks.
     pub stop: CancellationToken,
     address: Mutex<Address>,
     received: Mutex<ReceivedFrames>,
-    /// The store that the peer last named.
+    /// The cluster ID that the peer last reported.
     cluster_id: Mutex<Option<ClusterId>>,
     health: Mutex<Health>,
 }
@@ -58,10 +57,10 @@ struct Address {
     urls: Arc<[PeerUrl]>,
     /// Index of the URL that worked last.
     preferred: usize,
-    /// Whether the log lists the peer as a member. If not, the peer itself has named the URLs.
+    /// Whether the log lists the peer as a member. If not, the URLs are those that it advertised.
     is_listed: bool,
     no_connect_before: Option<Instant>,
-    /// Cancelled when the URLs change. Ends the connections to the old ones.
+    /// Cancelled when the URLs change. Closes the connections to the old ones.
     connections: CancellationToken,
 }
 
@@ -76,7 +75,7 @@ pub struct Counters {
 #[derive(Default)]
 pub struct LogThrottles {
     superseded: LogThrottle,
-    pub snapshot_refused: LogThrottle,
+    pub snapshot_rejected: LogThrottle,
     pub snapshot_not_delivered: LogThrottle,
 }
 
@@ -95,7 +94,7 @@ impl ReceivedFrames {
 #[derive(Default)]
 struct Health {
     stream: Option<StreamState>,
-    /// The state that the log names last.
+    /// The last state that was logged.
     logged: Option<StreamState>,
     log_throttle: LogThrottle,
     round_trip: Option<Duration>,
@@ -148,9 +147,9 @@ impl Peer {
         self.set_urls(&mut address, urls);
     }
 
-    /// Sets the URLs that the peer itself has named. Ignored if the log lists the peer.
+    /// Sets the URLs that the peer advertises. Ignored if the log lists the peer.
     ///
-    /// The log takes precedence, because the peer's flags may be outdated.
+    /// The log takes precedence, because the peer's configuration may be outdated.
     pub fn set_claimed_urls(&self, urls: Vec<PeerUrl>) {
         let mut address = locked(&self.address);
         if !address.is_listed {
@@ -163,11 +162,11 @@ impl Peer {
             return;
         }
         (address.urls, address.preferred, address.no_connect_before) = (urls.into(), 0, None);
-        // Any process may answer at the old URLs from now on.
+        // Any process may listen at the old URLs from now on.
         self.reconnect(address);
     }
 
-    /// Ends all connections to the peer. New ones begin with a handshake.
+    /// Closes all connections to the peer. New ones begin with a handshake.
     pub fn disconnect(&self) {
         self.reconnect(&mut locked(&self.address));
     }
@@ -178,12 +177,12 @@ impl Peer {
         self.connect_now.notify_one();
     }
 
-    /// Notes the store that the peer names in a handshake, if it knows it.
-    pub fn note_cluster_id(&self, cluster_id: Option<ClusterId>) {
+    /// Records the cluster ID from the peer's handshake, if it sent one.
+    pub fn record_cluster_id(&self, cluster_id: Option<ClusterId>) {
         *locked(&self.cluster_id) = cluster_id;
     }
 
-    /// Returns the store that the peer last named.
+    /// Returns the cluster ID that the peer last reported.
     pub fn cluster_id(&self) -> Option<ClusterId> {
         *locked(&self.cluster_id)
     }
@@ -215,7 +214,7 @@ impl Peer {
         locked(&self.address).is_listed
     }
 
-    /// Ends the delay before the next attempt to connect. Called when the peer has connected.
+    /// Skips the reconnect backoff. Called when the peer has connected to this member.
     pub fn wake(&self) {
         locked(&self.address).no_connect_before = None;
         self.connect_now.notify_one();
@@ -231,30 +230,30 @@ impl Peer {
 
     /// Returns whether a request may open a connection now.
     ///
-    /// After a failed attempt, one request in each [`CONNECT_PAUSE`] may try again.
+    /// After a failed attempt, one request per [`RECONNECT_DELAY`] may retry.
     pub fn may_connect(&self) -> bool {
         let (mut address, now) = (locked(&self.address), Instant::now());
         match address.no_connect_before {
             None => true,
             Some(instant) if now < instant => false,
             Some(_) => {
-                address.no_connect_before = Some(now + CONNECT_PAUSE);
+                address.no_connect_before = Some(now + RECONNECT_DELAY);
                 true
             }
         }
     }
 
-    /// Records an attempt to connect: the index of the URL that worked, or `None` if all failed.
+    /// Records a connection attempt: the index of the URL that worked, or `None` if all failed.
     pub fn record_connect(&self, url: Option<usize>) {
         let mut address = locked(&self.address);
-        address.no_connect_before = if url.is_none() { Some(Instant::now() + CONNECT_PAUSE) } else { None };
+        address.no_connect_before = if url.is_none() { Some(Instant::now() + RECONNECT_DELAY) } else { None };
         // The list of URLs may have changed since the attempt began.
         address.preferred = url.filter(|index| *index < address.urls.len()).unwrap_or(0);
     }
 
-    /// Refuses an incarnation that is older than the newest known one on the same data directory.
+    /// Rejects an incarnation that is older than the newest known one on the same data directory.
     ///
-    /// The older process has ended and its packets arrive late, or it runs on a copy of the
+    /// The older process has exited and its packets arrive late, or it runs on a copy of the
     /// directory and must stop. A new incarnation is recorded. Boot numbers of different
     /// directories are not compared: the node decides which directory is the member's.
     pub fn check_incarnation(&self, incarnation: Incarnation) -> Result<(), PeerRejection> {
@@ -267,7 +266,7 @@ impl Peer {
                     peer,
                     boot,
                     newest,
-                    "refused an older process of this peer; check whether it runs twice"
+                    "rejected an older process of this peer; check whether it is running twice"
                 );
             }
             return Err(PeerRejection::Superseded);
@@ -278,7 +277,7 @@ impl Peer {
         Ok(())
     }
 
-    /// Marks a frame as received. Returns `true` if it is new, `false` if it is a repeat.
+    /// Marks a frame as received. Returns `true` if it is new, `false` if it is a duplicate.
     pub fn check_sequence(&self, boot: u64, sequence: u64) -> Result<bool, FrameError> {
         let mut received = locked(&self.received);
         if boot < received.incarnation.boot {
@@ -289,16 +288,16 @@ impl Peer {
         }
         match received.window.mark(sequence) {
             Seen::New => Ok(true),
-            // A frame below the window counts as a repeat: raft tolerates every lost message, but
-            // not every repeated one.
+            // A frame below the window counts as a duplicate: raft tolerates every lost message,
+            // but not every duplicate.
             Seen::Duplicate | Seen::TooOld => Ok(false),
         }
     }
 
     /// Records the state of the stream, and logs it if it has changed.
     ///
-    /// A stream can open and break many times a second. The log then gets at most one loss a
-    /// second. A loss that was left out is logged at the next failed attempt.
+    /// A flapping stream logs at most one disconnect per second. A suppressed disconnect is logged
+    /// at the next failed attempt.
     pub fn set_stream_state(&self, stream: StreamState, error: Option<String>) {
         let mut health = locked(&self.health);
         health.stream = Some(stream);
@@ -315,7 +314,7 @@ impl Peer {
         match stream {
             StreamState::Open => tracing::info!(peer, "connected to peer"),
             StreamState::Unreachable => tracing::warn!(peer, error, "peer is unreachable"),
-            StreamState::Rejected(rejection) => tracing::warn!(peer, error, "peer refused this member: {rejection}"),
+            StreamState::Rejected(rejection) => tracing::warn!(peer, error, "peer rejected this member: {rejection}"),
         }
     }
 
@@ -358,7 +357,7 @@ mod tests {
     }
 
     #[test]
-    fn frame_repeated_or_of_older_boot_is_not_new() {
+    fn duplicate_or_old_boot_frame_is_not_new() {
         let peer = unlisted_peer();
         assert_eq!(peer.check_sequence(5, 1), Ok(true));
         assert_eq!(peer.check_sequence(5, 1), Ok(false));
@@ -367,7 +366,7 @@ mod tests {
     }
 
     #[test]
-    fn older_boot_on_same_directory_is_refused() {
+    fn older_boot_on_same_directory_is_rejected() {
         let (peer, incarnation) = (unlisted_peer(), |directory_id, boot| Incarnation { directory_id, boot });
         assert_eq!(peer.check_incarnation(incarnation(1, 5)), Ok(()));
         assert_eq!(peer.check_sequence(5, 1), Ok(true));
@@ -379,9 +378,9 @@ mod tests {
         assert_eq!(peer.check_incarnation(incarnation(2, 1)), Ok(()), "the node decides between directories");
     }
 
-    /// The stream breaks as soon as it is open, many times. In the end it stays open or lost.
+    /// The stream keeps breaking right after it opens. Its final state must be logged.
     #[test]
-    fn flapping_stream_logs_at_most_one_loss_a_second() {
+    fn flapping_stream_logs_one_disconnect_per_second() {
         let peer = unlisted_peer();
         let logged = || locked(&peer.health).logged;
         for _ in 0..10 {
@@ -391,10 +390,10 @@ mod tests {
             assert_eq!(logged(), Some(StreamState::Open));
         }
         peer.set_stream_state(StreamState::Unreachable, None);
-        assert_eq!(logged(), Some(StreamState::Open), "the loss is left out");
+        assert_eq!(logged(), Some(StreamState::Open), "the disconnect is suppressed");
         locked(&peer.health).log_throttle = LogThrottle::default();
         peer.set_stream_state(StreamState::Unreachable, None);
-        assert_eq!(logged(), Some(StreamState::Unreachable), "the loss is logged a second later");
+        assert_eq!(logged(), Some(StreamState::Unreachable), "the disconnect is logged a second later");
     }
 
     #[test]
@@ -415,7 +414,7 @@ mod tests {
     }
 
     #[test]
-    fn unreachable_peer_is_left_alone_until_woken() {
+    fn unreachable_peer_is_not_dialed_until_woken() {
         let peer = unlisted_peer();
         peer.record_connect(None);
         assert!(!peer.may_connect());

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use bytes::BytesMut;
 use hyper::{Method, StatusCode};
 
-use super::exchange::{describe_failure, exchange};
+use super::exchange::{PeerResponse, describe_failure, exchange};
 use super::frame::encode;
 use super::handshake::PIPELINE;
 use super::peer::Peer;
@@ -26,11 +26,11 @@ pub async fn run_worker(shared: Arc<Shared>, peer: Arc<Peer>) {
         let size_bytes = body.len() as u64;
         let request = shared.identity.request(Method::POST, PIPELINE, peer.id, body);
         let error = match exchange(&shared, &peer, request).await {
-            Ok(answer) if answer.response.status() == StatusCode::NO_CONTENT => {
+            Ok(PeerResponse { response, .. }) if response.status() == StatusCode::NO_CONTENT => {
                 peer.counters.sent_bytes.inc_by(size_bytes);
                 continue;
             }
-            Ok(answer) => describe_failure(&answer.response),
+            Ok(PeerResponse { response, .. }) => describe_failure(&response),
             Err(error) => error.to_string(),
         };
         peer.record_error(format!("post a message: {error}"));

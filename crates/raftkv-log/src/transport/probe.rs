@@ -1,4 +1,4 @@
-//! Measures the round trip to each peer and the difference between the clocks.
+//! Measures the round-trip time and the clock drift to each peer.
 //!
 //! Operators see the results. The transport itself does not use them.
 
@@ -10,18 +10,18 @@ use hyper::{Method, StatusCode};
 use serde::{Deserialize, Serialize};
 use tokio::time::{MissedTickBehavior, interval};
 
-use super::exchange::{describe_failure, exchange};
-use super::handshake::{Identity, PROBING};
+use super::exchange::{PeerResponse, describe_failure, exchange};
+use super::handshake::{LocalIdentity, PROBING};
 use super::peer::Peer;
 use super::shared::Shared;
 use crate::metrics;
 
 const PROBE_INTERVAL: Duration = Duration::from_secs(4);
-/// The log warns of a larger difference between clocks. It makes logs hard to compare; the store
+/// A larger clock drift is logged as a warning, because it makes logs hard to compare. Replication
 /// does not use the peer's clock.
 const DRIFT_SECONDS_MAX: f64 = 1.0;
 
-/// The answer to `GET /raft/probing`.
+/// The response to `GET /raft/probing`.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Probe {
     pub id: u64,
@@ -32,13 +32,10 @@ pub struct Probe {
 }
 
 impl Probe {
-    /// Returns this member's answer.
-    pub fn new(identity: &Identity) -> Self {
-        Probe {
-            id: identity.id,
-            bootstrap_hash: format!("{:016x}", identity.bootstrap_hash),
-            unix_micros: unix_micros(),
-        }
+    /// Returns this member's response.
+    pub fn new(identity: &LocalIdentity) -> Self {
+        let bootstrap_hash = format!("{:016x}", identity.bootstrap_hash);
+        Probe { id: identity.id, bootstrap_hash, unix_micros: unix_micros() }
     }
 }
 
@@ -51,20 +48,20 @@ pub async fn run(shared: Arc<Shared>, peer: Arc<Peer>) {
     loop {
         ticks.tick().await;
         let request = shared.identity.request(Method::GET, PROBING, peer.id, Bytes::new());
-        let Ok(answer) = exchange(&shared, &peer, request).await else { continue };
+        let Ok(PeerResponse { response, round_trip }) = exchange(&shared, &peer, request).await else { continue };
         let local_micros = unix_micros();
-        let remote_micros = match serde_json::from_slice::<Probe>(answer.response.body()) {
-            Ok(probe) if answer.response.status() == StatusCode::OK => probe.unix_micros,
+        let remote_micros = match serde_json::from_slice::<Probe>(response.body()) {
+            Ok(probe) if response.status() == StatusCode::OK => probe.unix_micros,
             _ => {
-                peer.record_error(format!("probe: {}", describe_failure(&answer.response)));
+                peer.record_error(format!("probe: {}", describe_failure(&response)));
                 continue;
             }
         };
-        let drift = drift_seconds(local_micros, remote_micros, answer.round_trip);
-        peer.record_probe(answer.round_trip, drift);
+        let drift = drift_seconds(local_micros, remote_micros, round_trip);
+        peer.record_probe(round_trip, drift);
         // The supervisor deletes the metrics of a removed peer. Do not create them again.
         if !peer.stop.is_cancelled() {
-            shared.metrics.peer_round_trip_seconds.get_or_create(&label).set(answer.round_trip.as_secs_f64());
+            shared.metrics.peer_round_trip_seconds.get_or_create(&label).set(round_trip.as_secs_f64());
             shared.metrics.peer_clock_drift_seconds.get_or_create(&label).set(drift);
         }
         let is_drifting = drift.abs() > DRIFT_SECONDS_MAX;
@@ -84,7 +81,7 @@ fn drift_seconds(local_micros: u64, remote_micros: u64, round_trip: Duration) ->
     (remote_micros as f64 - local_micros as f64) / 1e6 + round_trip.as_secs_f64() / 2.0
 }
 
-/// Returns the time of day. A clock before 1970 counts as 1970.
+/// Returns the wall-clock time. A clock before 1970 counts as 1970.
 fn unix_micros() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_micros() as u64)
 }

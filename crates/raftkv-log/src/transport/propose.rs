@@ -11,7 +11,7 @@
 //!             4 u8                         rejected: stopping
 //!             5 u8                         rejected: this member is behind
 //!             6 u8, member u64             rejected: this member cannot apply the command
-//!             7 u8                         rejected: the disk does not answer
+//!             7 u8                         rejected: the disk is hung
 //! ```
 //!
 //! All numbers are big-endian, except for the RequestId. It has the same bytes here as in the log.
@@ -20,14 +20,14 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 
 use crate::channel::{Rejection, RequestId};
 
-/// The largest body of a request.
+/// The size limit of a request body.
 pub const PROPOSE_BYTES_MAX: usize = 8 << 20;
 /// Bytes of a proposal ahead of its command.
 const PROPOSAL_OVERHEAD_BYTES: usize = RequestId::BYTES + 4;
 const VERSION: u8 = 1;
 
-/// The leader's answer to one proposal.
-pub type Outcome = Result<(), Rejection>;
+/// Whether the leader appended or rejected a proposal.
+pub type ProposalResult = Result<(), Rejection>;
 
 /// Encodes the body of a request. Panics if it exceeds [`PROPOSE_BYTES_MAX`].
 pub fn encode_proposals(proposals: &[(RequestId, Bytes)]) -> Bytes {
@@ -50,7 +50,7 @@ pub fn encode_proposals(proposals: &[(RequestId, Bytes)]) -> Bytes {
 /// alive.
 pub fn decode_proposals(mut body: &[u8]) -> Option<Vec<(RequestId, Bytes)>> {
     let count = decode_count(&mut body)?;
-    // The count may be wrong. Allocate no more than the body can contain.
+    // The count is untrusted. Allocate no more than the body can contain.
     let mut proposals = Vec::with_capacity(count.min(body.len() / PROPOSAL_OVERHEAD_BYTES));
     for _ in 0..count {
         let id = RequestId::from_bytes(body.split_off(..RequestId::BYTES)?)?;
@@ -61,12 +61,12 @@ pub fn decode_proposals(mut body: &[u8]) -> Option<Vec<(RequestId, Bytes)>> {
 }
 
 /// Encodes the body of a response.
-pub fn encode_outcomes(outcomes: &[Outcome]) -> Bytes {
-    let mut body = BytesMut::with_capacity(5 + outcomes.len());
+pub fn encode_results(results: &[ProposalResult]) -> Bytes {
+    let mut body = BytesMut::with_capacity(5 + results.len());
     body.put_u8(VERSION);
-    body.put_u32(outcomes.len() as u32);
-    for outcome in outcomes {
-        match outcome {
+    body.put_u32(results.len() as u32);
+    for result in results {
+        match result {
             Ok(()) => body.put_u8(0),
             Err(Rejection::NoLeader) => body.put_u8(1),
             Err(Rejection::Busy) => body.put_u8(2),
@@ -84,11 +84,11 @@ pub fn encode_outcomes(outcomes: &[Outcome]) -> Bytes {
 }
 
 /// Decodes the body of a response. Returns `None` if it is malformed.
-pub fn decode_outcomes(mut body: &[u8]) -> Option<Vec<Outcome>> {
+pub fn decode_results(mut body: &[u8]) -> Option<Vec<ProposalResult>> {
     let count = decode_count(&mut body)?;
-    let mut outcomes = Vec::with_capacity(count.min(body.len()));
+    let mut results = Vec::with_capacity(count.min(body.len()));
     for _ in 0..count {
-        outcomes.push(match body.try_get_u8().ok()? {
+        results.push(match body.try_get_u8().ok()? {
             0 => Ok(()),
             1 => Err(Rejection::NoLeader),
             2 => Err(Rejection::Busy),
@@ -100,10 +100,10 @@ pub fn decode_outcomes(mut body: &[u8]) -> Option<Vec<Outcome>> {
             _ => return None,
         });
     }
-    body.is_empty().then_some(outcomes)
+    body.is_empty().then_some(results)
 }
 
-/// Decodes version and count, with which both bodies start.
+/// Decodes the version and count at the start of both bodies.
 fn decode_count(body: &mut &[u8]) -> Option<usize> {
     let version = body.try_get_u8().ok()?;
     (version == VERSION).then(|| body.try_get_u32().ok().map(|count| count as usize))?
@@ -115,21 +115,21 @@ mod tests {
 
     use super::*;
 
-    /// Compares the bytes with the tables above. Other bytes need a new version.
+    /// Compares the bytes with the tables above. Any change needs a new version.
     #[test]
     fn request_and_response_have_the_documented_bytes() {
         let id = RequestId { node: 1, boot: 2, counter: 3 };
         let body = encode_proposals(&[(id, Bytes::from_static(b"cmd"))]);
         let expected = [&[1, 0, 0, 0, 1][..], &id.to_bytes(), &[0, 0, 0, 3], b"cmd"].concat();
         assert_eq!(body[..], expected);
-        let body = encode_outcomes(&[Ok(()), Err(Rejection::Busy)]);
+        let body = encode_results(&[Ok(()), Err(Rejection::Busy)]);
         assert_eq!(body[..], [1, 0, 0, 0, 2, 0, 2]);
     }
 
     #[test]
-    fn wrong_count_is_refused() {
+    fn wrong_count_is_rejected() {
         assert_eq!(decode_proposals(&[1, 0xff, 0xff, 0xff, 0xff]), None);
-        assert_eq!(decode_outcomes(&[1, 0xff, 0xff, 0xff, 0xff]), None);
+        assert_eq!(decode_results(&[1, 0xff, 0xff, 0xff, 0xff]), None);
         assert_eq!(decode_proposals(&[2, 0, 0, 0, 0]), None, "another version");
         assert_eq!(decode_proposals(&[1, 0, 0, 0, 0]), Some(vec![]));
         assert_eq!(decode_proposals(&[1, 0, 0, 0, 0, 0]), None, "a byte after the last proposal");
@@ -151,12 +151,12 @@ mod tests {
         #[test]
         fn decoding_never_panics_on_any_bytes(body in prop::collection::vec(any::<u8>(), 0..100)) {
             decode_proposals(&body);
-            decode_outcomes(&body);
+            decode_results(&body);
         }
 
         #[test]
-        fn outcomes_are_decoded(tags in prop::collection::vec(0u8..7, 0..10)) {
-            let outcomes: Vec<Outcome> = tags.iter().map(|tag| match tag {
+        fn results_are_decoded(tags in prop::collection::vec(0u8..7, 0..10)) {
+            let results: Vec<ProposalResult> = tags.iter().map(|tag| match tag {
                 0 => Ok(()),
                 1 => Err(Rejection::NoLeader),
                 2 => Err(Rejection::Busy),
@@ -165,7 +165,7 @@ mod tests {
                 5 => Err(Rejection::NotUnderstood { member: 7 }),
                 _ => Err(Rejection::Stopping),
             }).collect();
-            prop_assert_eq!(decode_outcomes(&encode_outcomes(&outcomes)), Some(outcomes));
+            prop_assert_eq!(decode_results(&encode_results(&results)), Some(results));
         }
     }
 }

@@ -1,39 +1,46 @@
-//! The errors with which a member answers a peer's request.
+//! The errors that a member returns to its peers.
 
 use hyper::header::{HeaderMap, HeaderName};
 use hyper::{Method, StatusCode};
 
 use super::frame::FrameError;
 
-/// The header that names the error in one word.
-pub const REFUSAL: HeaderName = HeaderName::from_static("x-raft-refusal");
+/// The header that carries the error token.
+pub const REJECTION: HeaderName = HeaderName::from_static("x-raft-refusal");
 
-/// Why a member refuses another member.
+/// Why a member rejects another member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum PeerRejection {
+    /// The members were bootstrapped with different initial members.
     #[error("the members belong to different clusters")]
     BootstrapMismatch,
+    /// The bootstrap hashes match, but the cluster IDs differ.
     #[error(
-        "the members have different stores: one of them belongs to an older cluster at the same addresses, and can be \
-         stopped"
+        "the members have different cluster IDs: one of them belongs to an older cluster at the same addresses, and \
+         can be stopped"
     )]
     AnotherCluster,
-    #[error(
-        "the sender's cluster was lost and rescued from another member's data, so the sender's data is no longer in use"
-    )]
+    /// Disaster recovery has replaced the sender's cluster.
+    #[error("the sender's cluster was lost and recovered from another member's data, so the sender's data is obsolete")]
     Replaced,
-    #[error("another member answers at this address")]
+    /// The request is addressed to a different member ID.
+    #[error("another member is listening at this address")]
     WrongReceiver,
+    /// The receiver does not support the sender's protocol version.
     #[error("the members speak different versions of the peer protocol")]
     Version,
+    /// The receiver has a different directory ID on record for the sender.
     #[error("the sender's ID belongs to another data directory")]
     OtherDirectory,
+    /// The receiver has seen a higher boot number from the same data directory.
     #[error(
         "another process has since started with the sender's data directory; check for a copy or a leftover process"
     )]
     Superseded,
+    /// The receiver's log does not list the sender.
     #[error("the sender is not a member, as far as the receiver knows")]
     NotAMember,
+    /// The sender's ID belongs to a removed member.
     #[error("the sender was removed from the cluster")]
     Removed,
 }
@@ -51,7 +58,7 @@ impl PeerRejection {
         PeerRejection::Removed,
     ];
 
-    /// Returns the value of `X-Raft-AdmitError`.
+    /// Returns the `X-Raft-Refusal` value.
     pub fn token(self) -> &'static str {
         match self {
             PeerRejection::BootstrapMismatch => "cluster-mismatch",
@@ -66,10 +73,10 @@ impl PeerRejection {
         }
     }
 
-    /// Returns the refusal in the headers of a response. Returns `None` for any other error, and
+    /// Returns the rejection in the headers of a response. Returns `None` for any other error, and
     /// for a response that is not from a member.
     pub fn from_headers(headers: &HeaderMap) -> Option<PeerRejection> {
-        let token = headers.get(REFUSAL)?;
+        let token = headers.get(REJECTION)?;
         PeerRejection::ALL.into_iter().find(|rejection| token == rejection.token())
     }
 }
@@ -89,23 +96,23 @@ pub enum RequestError {
     Frame(#[from] FrameError),
     #[error("the body is too large")]
     TooLarge,
-    /// The cluster does not know the joiner, for this reason.
+    /// The cluster does not know the joining member, for this reason.
     #[error("{0}")]
-    UnknownJoiner(String),
-    #[error("the snapshot file is damaged")]
+    UnlistedMember(String),
+    #[error("the snapshot file is corrupt")]
     SnapshotCorrupt,
-    #[error("the file contains another snapshot than the message names")]
+    #[error("the snapshot file does not match the message")]
     SnapshotMismatch,
     #[error("the snapshot could not be stored")]
     SnapshotNotStored,
     #[error("too busy, try again")]
     Busy,
-    #[error("no answer in time; the request may still take effect")]
-    Unanswered,
+    #[error("timed out; the request may still take effect")]
+    Timeout,
 }
 
 impl RequestError {
-    /// Returns the value of `X-Raft-AdmitError`, which is the reason in the metrics too.
+    /// Returns the `X-Raft-Refusal` value, which is also the `reason` label in the metrics.
     pub fn token(&self) -> &'static str {
         match self {
             RequestError::NotFound => "not-found",
@@ -114,12 +121,12 @@ impl RequestError {
             RequestError::Malformed(_) => "malformed",
             RequestError::Frame(error) => error.token(),
             RequestError::TooLarge => "too-large",
-            RequestError::UnknownJoiner(_) => PeerRejection::NotAMember.token(),
+            RequestError::UnlistedMember(_) => PeerRejection::NotAMember.token(),
             RequestError::SnapshotCorrupt => "snapshot-damaged",
             RequestError::SnapshotMismatch => "snapshot-mismatch",
             RequestError::SnapshotNotStored => "snapshot-not-stored",
             RequestError::Busy => "busy",
-            RequestError::Unanswered => "unanswered",
+            RequestError::Timeout => "unanswered",
         }
     }
 
@@ -136,7 +143,9 @@ impl RequestError {
                 | PeerRejection::OtherDirectory
                 | PeerRejection::Superseded,
             ) => StatusCode::PRECONDITION_FAILED,
-            RequestError::Rejected(PeerRejection::NotAMember) | RequestError::UnknownJoiner(_) => StatusCode::FORBIDDEN,
+            RequestError::Rejected(PeerRejection::NotAMember) | RequestError::UnlistedMember(_) => {
+                StatusCode::FORBIDDEN
+            }
             RequestError::Rejected(PeerRejection::Removed) => StatusCode::GONE,
             RequestError::Frame(FrameError::TooLong(_)) | RequestError::TooLarge => StatusCode::PAYLOAD_TOO_LARGE,
             RequestError::Malformed(_)
@@ -145,7 +154,7 @@ impl RequestError {
             | RequestError::SnapshotMismatch => StatusCode::BAD_REQUEST,
             RequestError::SnapshotNotStored => StatusCode::INTERNAL_SERVER_ERROR,
             RequestError::Busy => StatusCode::SERVICE_UNAVAILABLE,
-            RequestError::Unanswered => StatusCode::GATEWAY_TIMEOUT,
+            RequestError::Timeout => StatusCode::GATEWAY_TIMEOUT,
         }
     }
 }
@@ -157,9 +166,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn refusal_is_read_back_from_its_token() {
+    fn rejection_is_read_back_from_its_token() {
         for rejection in PeerRejection::ALL {
-            let headers = HeaderMap::from_iter([(REFUSAL, HeaderValue::from_static(rejection.token()))]);
+            let headers = HeaderMap::from_iter([(REJECTION, HeaderValue::from_static(rejection.token()))]);
             assert_eq!(PeerRejection::from_headers(&headers), Some(rejection));
         }
     }

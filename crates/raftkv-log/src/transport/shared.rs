@@ -11,41 +11,41 @@ use tokio_util::sync::CancellationToken;
 use super::Settings;
 use super::events::{Event, EventSender};
 use super::frame::{Frame, FrameError};
-use super::handshake::Identity;
+use super::handshake::LocalIdentity;
 use super::known_peers::KnownPeers;
 use super::peer::Peer;
 use super::snapshot::{RECEIVING_MAX, SENDING_MAX, SnapshotFiles};
 use super::tasks::Tasks;
 use crate::metrics::{Metrics, Reason};
 
-/// Bytes of request bodies in memory at once. The listener answers further requests with 503.
+/// The memory limit of all request bodies. The listener rejects further requests with 503.
 pub const BODY_BYTES_MAX: usize = 64 << 20;
 
 /// The state that all connections share.
 pub struct Shared {
-    pub identity: Identity,
+    pub identity: LocalIdentity,
     pub metrics: Arc<Metrics>,
     pub events: EventSender,
     pub known_peers: KnownPeers,
     pub tasks: Tasks,
     pub snapshot_files: Arc<dyn SnapshotFiles>,
-    /// Connections that peers have open.
+    /// The number of inbound peer connections.
     pub connections: Gauge,
-    /// One permit for each byte of a request's body.
+    /// One permit for each byte of a request body.
     pub body_bytes: Semaphore,
     /// One permit for each snapshot that this member sends.
     pub snapshots_sending: Arc<Semaphore>,
     /// One permit for each snapshot that this member receives.
     pub snapshots_receiving: Arc<Semaphore>,
     leader: AtomicU64,
-    /// Whether a member of another cluster has called.
-    pub has_met_strangers: AtomicBool,
+    /// Whether a member of another cluster has connected.
+    pub has_seen_other_cluster: AtomicBool,
 }
 
 impl Shared {
     pub fn new(settings: Settings, events: mpsc::Sender<Event>, stop: CancellationToken) -> Arc<Shared> {
         let Settings { id, bootstrap_hash, process, cluster_id, replaces, urls, metrics, snapshots } = settings;
-        let identity = Identity::new(id, bootstrap_hash, &process, &urls).replacing(replaces);
+        let identity = LocalIdentity::new(id, bootstrap_hash, &process, &urls).replacing(replaces);
         cluster_id.into_iter().for_each(|cluster_id| identity.set_cluster_id(cluster_id));
         Arc::new(Shared {
             identity,
@@ -59,11 +59,11 @@ impl Shared {
             snapshots_sending: Arc::new(Semaphore::new(SENDING_MAX)),
             snapshots_receiving: Arc::new(Semaphore::new(RECEIVING_MAX)),
             leader: AtomicU64::new(0),
-            has_met_strangers: AtomicBool::new(false),
+            has_seen_other_cluster: AtomicBool::new(false),
         })
     }
 
-    /// Returns the leader that this member names to its peers, 0 for none.
+    /// Returns the leader that this member reports to its peers, 0 for none.
     pub fn leader(&self) -> u64 {
         self.leader.load(Ordering::Relaxed)
     }
@@ -72,7 +72,7 @@ impl Shared {
         self.leader.store(leader, Ordering::Relaxed);
     }
 
-    /// Sends the message in a peer's frame to the node, unless it is a repeat.
+    /// Sends the message in a peer's frame to the node, unless it is a duplicate.
     ///
     /// Waits while the node's channel is full.
     pub async fn deliver(&self, peer: &Peer, frame: Frame) -> Result<(), FrameError> {
@@ -84,7 +84,7 @@ impl Shared {
 
     /// Checks sender, receiver and sequence number of a peer's frame.
     ///
-    /// Returns its message, or `None` for a repeat.
+    /// Returns its message, or `None` for a duplicate.
     pub fn check_frame(&self, peer: &Peer, frame: Frame) -> Result<Option<Message>, FrameError> {
         let Frame { boot, sequence, message } = frame;
         if message.from != peer.id {
@@ -108,7 +108,7 @@ impl Shared {
         }
     }
 
-    /// Counts a refused request, response or frame.
+    /// Counts a rejected request, response or frame.
     pub fn count_rejected(&self, reason: &'static str) {
         self.metrics.transport_rejected.get_or_create(&Reason { reason }).inc();
     }

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
 
-use super::handshake::Caller;
+use super::handshake::Requester;
 use super::outbox::PIPELINE_WORKERS;
 use super::peer::Peer;
 use super::rejection::RequestError;
@@ -13,7 +13,7 @@ use crate::cluster::{ClusterId, Member, PeerUrl};
 use crate::metrics::{self, Metrics};
 use crate::status::PeerStatus;
 
-/// Peers that have connected and that the log does not list yet.
+/// The maximum number of connected peers that the log does not list yet.
 const UNLISTED_PEERS_MAX: usize = 64;
 
 /// Owns the peers. Adding a peer starts its tasks, and removing it stops them.
@@ -65,10 +65,10 @@ impl Supervisor {
 
     /// Returns the peer that sent a request, if the node accepts it.
     ///
-    /// Adds the peer if the log does not list it, with the URLs that it names. This member may have
-    /// been away while the peer joined, and may need the peer's entries to learn that.
-    pub async fn admit(self: &Arc<Self>, caller: Caller) -> Result<Arc<Peer>, RequestError> {
-        let Caller { id, cluster_id, sender, urls } = caller;
+    /// Adds an unlisted peer with the URLs that it advertises. This member may have been offline
+    /// while the peer joined, and may need the peer's entries to learn of the change.
+    pub async fn admit(self: &Arc<Self>, requester: Requester) -> Result<Arc<Peer>, RequestError> {
+        let Requester { id, cluster_id, sender, urls } = requester;
         let incarnation = sender.incarnation;
         let known_peers = &self.shared.known_peers;
         known_peers.check(&self.shared.events, id, &sender).await?;
@@ -80,7 +80,7 @@ impl Supervisor {
         if let Some(peer) = peers.get(&id) {
             peer.check_incarnation(incarnation)?;
             peer.set_claimed_urls(urls);
-            peer.note_cluster_id(cluster_id);
+            peer.record_cluster_id(cluster_id);
             return Ok(peer.clone());
         }
         if peers.values().filter(|peer| !peer.is_listed()).count() >= UNLISTED_PEERS_MAX {
@@ -89,23 +89,23 @@ impl Supervisor {
         tracing::info!(peer = id, "a member connected that this member's log does not list yet");
         let peer = self.start(id, urls, false);
         peer.check_incarnation(incarnation)?;
-        peer.note_cluster_id(cluster_id);
+        peer.record_cluster_id(cluster_id);
         peers.insert(id, peer.clone());
         Ok(peer)
     }
 
-    /// Sets the store of this member, and starts anew with the peers that have named another one.
+    /// Sets the cluster ID, and resets the peers that reported a different one.
     pub fn set_cluster_id(self: &Arc<Self>, cluster_id: ClusterId) {
         let identity = &self.shared.identity;
         identity.set_cluster_id(cluster_id);
         let mut peers = locked(&self.peers);
-        let strangers: Vec<_> =
+        let foreign: Vec<_> =
             peers.values().filter(|peer| identity.is_another_cluster(peer.cluster_id())).cloned().collect();
-        for stranger in strangers {
-            self.remove_from(&mut peers, stranger.id);
-            if stranger.is_listed() {
-                let urls = stranger.urls().into_iter().map(|(_, url)| url).collect();
-                peers.insert(stranger.id, self.start(stranger.id, urls, true));
+        for peer in foreign {
+            self.remove_from(&mut peers, peer.id);
+            if peer.is_listed() {
+                let urls = peer.urls().into_iter().map(|(_, url)| url).collect();
+                peers.insert(peer.id, self.start(peer.id, urls, true));
             }
         }
     }
@@ -121,7 +121,7 @@ impl Supervisor {
         peer
     }
 
-    /// Keeps the stream of the peer's messages open. Removes an unlisted peer that is out of reach.
+    /// Keeps the stream of the peer's messages open. Removes an unlisted peer that is unreachable.
     async fn keep_stream_open(self: Arc<Self>, peer: Arc<Peer>) {
         loop {
             stream::receive::keep_open(&self.shared, &peer).await;
@@ -147,7 +147,7 @@ impl Supervisor {
 
     /// Removes a peer, and forgets that the node has accepted it.
     ///
-    /// `id` may be a member that is no peer here.
+    /// `id` need not be a current peer.
     pub fn remove(&self, id: u64) {
         self.remove_from(&mut locked(&self.peers), id);
     }
@@ -185,9 +185,9 @@ mod tests {
     use super::*;
     use crate::cluster::Process;
 
-    /// The log lists the peer at the moment at which it would be given up.
+    /// The log lists the peer just as it times out.
     #[tokio::test]
-    async fn peer_listed_while_given_up_stays() {
+    async fn peer_listed_at_its_timeout_stays() {
         let settings = Settings {
             id: 1,
             bootstrap_hash: 1,

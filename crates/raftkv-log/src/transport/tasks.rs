@@ -6,7 +6,7 @@ use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-/// Runs tasks, and ends all of them when the transport closes.
+/// Runs tasks, and cancels them when the transport closes.
 pub struct Tasks {
     /// Cancelled when the transport closes.
     pub stop: CancellationToken,
@@ -23,7 +23,7 @@ impl Tasks {
         self.spawn_until(&self.stop, task);
     }
 
-    /// Runs a task that ends by itself when the transport closes.
+    /// Runs a task that exits on its own when the transport closes.
     pub fn spawn_stopping(&self, task: impl Future<Output = ()> + Send + 'static) {
         self.tracker.spawn(task);
     }

@@ -1,4 +1,4 @@
-//! The file system, as the log and the snapshots use it.
+//! The file system interface of the log and the snapshots.
 //!
 //! All file operations go through [`Disk`], so that tests can cut the power, fill the disk or fail
 //! any single operation. [`RealDisk`] is the operating system. The other implementation is
@@ -9,10 +9,12 @@ use std::io::{self, Read};
 use std::os::unix::fs::{DirBuilderExt, FileExt};
 use std::path::{Path, PathBuf};
 
+use rustix::io::Errno;
+
 /// Directories and file names. A file name is durable only after [`Disk::sync_dir`] of its
 /// directory.
 pub trait Disk: Send + Sync {
-    /// Creates a directory and its parents, for this user only. An existing directory stays as it is.
+    /// Creates a private directory and its parents. An existing directory is left unchanged.
     fn create_dir(&self, dir: &Path) -> Result<(), DiskError>;
     /// Returns the file names in a directory, in any order. A missing directory has none.
     fn list(&self, dir: &Path) -> Result<Vec<String>, DiskError>;
@@ -20,17 +22,16 @@ pub trait Disk: Send + Sync {
     fn open(&self, path: &Path) -> Result<Box<dyn DiskFile>, DiskError>;
     /// Creates a file for reading and writing. An existing file is an error.
     fn create(&self, path: &Path) -> Result<Box<dyn DiskFile>, DiskError>;
-    /// Renames a file atomically and replaces an existing file of the new name.
+    /// Renames a file atomically, replacing any file at `to`.
     fn rename(&self, from: &Path, to: &Path) -> Result<(), DiskError>;
     fn remove(&self, path: &Path) -> Result<(), DiskError>;
     /// Makes the file names in a directory durable.
     fn sync_dir(&self, dir: &Path) -> Result<(), DiskError>;
     /// Returns the size in bytes, or `None` if the file does not exist.
     fn size(&self, path: &Path) -> Result<Option<u64>, DiskError>;
-    /// Returns the free space of the file system that has this directory.
+    /// Returns the free space of the file system that contains `dir`.
     fn free_bytes(&self, dir: &Path) -> Result<u64, DiskError>;
-    /// Returns a random number. As the salt of a file, it tells new content from old bytes on the
-    /// disk.
+    /// Returns a random number. As a file's salt, it distinguishes new content from stale bytes.
     fn random(&self) -> Result<u64, getrandom::Error>;
 }
 
@@ -40,10 +41,10 @@ pub trait DiskFile: Send {
     /// Fills the whole buffer from `offset`. Reaching the end of the file first is an error.
     fn read_at(&self, offset: u64, buffer: &mut [u8]) -> Result<(), DiskError>;
     fn write_at(&mut self, offset: u64, bytes: &[u8]) -> Result<(), DiskError>;
-    /// Makes a new file `len` bytes long and reserves the disk space, so that a full disk shows here.
+    /// Preallocates `len` bytes for a new file, so that a full disk is detected early.
     fn allocate(&mut self, len: u64) -> Result<(), DiskError>;
     fn sync_data(&mut self) -> Result<(), DiskError>;
-    /// Tells the file its new name, for error messages.
+    /// Updates the path in error messages after a rename.
     fn renamed(&mut self, path: &Path);
 }
 
@@ -58,12 +59,16 @@ pub fn read_all(file: &dyn DiskFile) -> Result<Vec<u8>, DiskError> {
 #[derive(Debug, thiserror::Error)]
 #[error("{operation} {}: {source}", path.display())]
 pub struct DiskError {
+    /// The operation, for example `write` or `sync directory`.
     pub operation: &'static str,
+    /// The file or directory.
     pub path: PathBuf,
+    /// The operating system's error.
     pub source: io::Error,
 }
 
 impl DiskError {
+    /// Returns true if the disk is full or a disk quota is exceeded.
     pub fn is_disk_full(&self) -> bool {
         matches!(self.source.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
     }
@@ -73,8 +78,7 @@ fn failed(operation: &'static str, path: &Path) -> impl FnOnce(io::Error) -> Dis
     move |source| DiskError { operation, path: path.to_owned(), source }
 }
 
-/// Creates a directory that other users of the machine cannot read. An existing one stays as the
-/// operator has made it.
+/// Creates a directory that other users cannot read. An existing directory keeps its permissions.
 pub fn create_private_dir(dir: &Path) -> io::Result<()> {
     if let Some(parent) = dir.parent() {
         fs::create_dir_all(parent)?;
@@ -146,8 +150,8 @@ impl Disk for RealDisk {
     }
 
     fn free_bytes(&self, dir: &Path) -> Result<u64, DiskError> {
-        let found = rustix::fs::statvfs(dir).map_err(io::Error::from).map_err(failed("find free space", dir))?;
-        Ok(found.f_bavail * found.f_frsize)
+        let stats = rustix::fs::statvfs(dir).map_err(io::Error::from).map_err(failed("find free space", dir))?;
+        Ok(stats.f_bavail * stats.f_frsize)
     }
 
     fn random(&self) -> Result<u64, getrandom::Error> {
@@ -170,11 +174,12 @@ impl DiskFile for RealFile {
 
     fn allocate(&mut self, len: u64) -> Result<(), DiskError> {
         match rustix::fs::fallocate(&self.file, rustix::fs::FallocateFlags::empty(), 0, len) {
-            // This file system reserves space only for what is written.
-            Err(rustix::io::Errno::OPNOTSUPP | rustix::io::Errno::NOSYS) => {
+            // The file system cannot preallocate, so write zeros. The first two codes differ on
+            // macOS.
+            Err(errno) if [Errno::OPNOTSUPP, Errno::NOTSUP, Errno::NOSYS].contains(&errno) => {
                 io::copy(&mut io::repeat(0).take(len), &mut self.file).map(|_| ())
             }
-            outcome => outcome.map_err(io::Error::from),
+            result => result.map_err(io::Error::from),
         }
         .map_err(failed("allocate", &self.path))
     }
@@ -200,14 +205,16 @@ mod tests {
         let mode = |dir: &Path| fs::metadata(dir).unwrap().permissions().mode() & 0o777;
         let (parent, dir) = (root.path().join("parent"), root.path().join("parent/data"));
         create_private_dir(&dir).unwrap();
-        assert_eq!((mode(&dir), mode(&parent) & 0o055), (0o700, 0o055), "the parent may belong to others, too");
+        let shared = root.path().join("shared");
+        fs::create_dir(&shared).unwrap();
+        assert_eq!((mode(&dir), mode(&parent)), (0o700, mode(&shared)), "the parent gets the default mode");
         fs::set_permissions(&dir, fs::Permissions::from_mode(0o750)).unwrap();
         create_private_dir(&dir).unwrap();
-        assert_eq!(mode(&dir), 0o750, "the operator has made it so");
+        assert_eq!(mode(&dir), 0o750, "the operator's mode is kept");
     }
 
     #[test]
-    fn used_up_quota_is_a_full_disk() {
+    fn exceeded_quota_is_a_full_disk() {
         let error = |kind: io::ErrorKind| failed("write", Path::new("/data"))(kind.into());
         assert!(error(io::ErrorKind::StorageFull).is_disk_full() && error(io::ErrorKind::QuotaExceeded).is_disk_full());
         assert!(!error(io::ErrorKind::PermissionDenied).is_disk_full());

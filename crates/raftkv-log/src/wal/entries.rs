@@ -1,6 +1,6 @@
-//! Reads the entries of a recovered log from its files, one after the other.
+//! Streams the entries of a recovered log from its segments.
 //!
-//! A start needs each entry only once, and all of them together may not fit into memory.
+//! Startup reads each entry only once, and the whole log may not fit in memory.
 
 use std::collections::VecDeque;
 use std::ops::RangeInclusive;
@@ -40,7 +40,7 @@ impl Entries {
         }
     }
 
-    /// Forgets all entries.
+    /// Discards all entries.
     pub fn clear(&mut self) {
         self.terms = Terms::default();
     }

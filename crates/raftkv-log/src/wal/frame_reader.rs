@@ -15,7 +15,7 @@ pub struct FrameReader {
     salt: u64,
     /// Offset after the last valid frame.
     tail: u64,
-    /// The bytes of the file from `buffer_offset` on.
+    /// The file content starting at `buffer_offset`.
     buffer: Vec<u8>,
     buffer_offset: u64,
 }
@@ -41,8 +41,8 @@ impl FrameReader {
         Ok(frame)
     }
 
-    /// Returns the length of the frame at the tail if its header is intact, or 0. After the last valid
-    /// frame, this is a torn write.
+    /// Returns the length of the frame at the tail if its header is intact, or 0. After the last
+    /// valid frame, this is a torn write.
     pub fn torn_bytes(&self) -> u64 {
         read_frame_header(self.buffered(), self.salt).map_or(0, |header| header.frame_bytes() as u64)
     }
@@ -57,7 +57,7 @@ impl FrameReader {
         self.file
     }
 
-    /// Returns the bytes from the tail on: at least `len` bytes, unless the file ends before.
+    /// Returns at least `len` bytes starting at the tail, or fewer if the file ends first.
     fn fill(&mut self, len: usize) -> Result<&[u8], DiskError> {
         let left = self.size_bytes - self.tail;
         if (self.buffered().len() as u64) < left.min(len as u64) {
@@ -71,7 +71,7 @@ impl FrameReader {
         Ok(self.buffered())
     }
 
-    /// Returns the bytes from the tail on that are in the buffer.
+    /// Returns the buffered bytes starting at the tail.
     fn buffered(&self) -> &[u8] {
         // The padding of the last frame may not be in the buffer.
         self.buffer.get((self.tail - self.buffer_offset) as usize..).unwrap_or_default()

@@ -1,8 +1,8 @@
 //! The owner of a data directory.
 //!
 //! The file `LOCK` keeps a second process out. The file `identity` names the cluster and the member
-//! that the directory belongs to. It also holds a nonce that differs for each data directory of the
-//! same member. The server reads both before it opens the log.
+//! that own the directory. It also holds a directory ID, which distinguishes data directories of
+//! the same member. The replica checks both files before it opens the log.
 
 use std::fs::{File, TryLockError};
 use std::path::{Path, PathBuf};
@@ -13,17 +13,17 @@ use super::segment;
 use crate::cluster::{ClusterId, format_cluster_ids, parse_cluster_ids};
 
 const LOCK: &str = "LOCK";
+/// The name of the identity file within a data directory.
 pub const IDENTITY: &str = "identity";
-/// A new cluster that takes the place of the one in this directory. It exists only while an
-/// operator rescues it.
+/// The staging directory of the replacement cluster. It exists only during disaster recovery.
 pub const UNFINISHED_RECOVERY: &str = "new-cluster";
 const VERSION: u32 = 2;
 const TITLE: &str = "raftkv identity, format ";
 
-/// The name of the log's directory in a data directory.
+/// The name of the log directory within a data directory.
 pub const LOG_DIR: &str = "wal";
 
-/// The name of the snapshots' directory.
+/// The name of the snapshot directory.
 pub const SNAPSHOT_DIR: &str = "snap";
 
 /// The lock on a data directory. It is released when this value is dropped.
@@ -55,18 +55,19 @@ impl Lock {
 /// The content of the file `identity`.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Identity {
+    /// The hash of the cluster's initial members.
     pub bootstrap_hash: u64,
-    /// 0 while the member asks a cluster for an ID.
+    /// The member ID, or 0 until the cluster assigns one.
     pub member: u64,
     /// Random and never 0. It is chosen when the directory is first used.
     pub directory_id: u64,
-    /// The store that a joining member was told to expect. A founder learns it from its log.
+    /// The cluster ID that a joining member expects. An initial member learns it from its log.
     pub cluster_id: Option<ClusterId>,
-    /// The stores of the lost clusters that this member has rescued. Their members have to stop.
+    /// The lost clusters that this member replaced in a disaster recovery. Their members must stop.
     pub replaces: Vec<ClusterId>,
     /// The log was created. If it is missing now, it was lost.
     pub has_log: bool,
-    /// The member was removed from the cluster, for good.
+    /// The member was permanently removed from the cluster.
     pub is_removed: bool,
 }
 
@@ -94,7 +95,8 @@ impl Identity {
 
     /// Creates the identity of a directory without a log. It is durable when this returns.
     ///
-    /// The nonce is new, unless an interrupted start has left one, which the cluster may know.
+    /// Reuses the directory ID of an interrupted first start, because the cluster may already know
+    /// it.
     pub fn create(
         disk: &dyn Disk,
         data_dir: &Path,
@@ -102,32 +104,24 @@ impl Identity {
         member: u64,
         cluster_id: Option<ClusterId>,
     ) -> Result<Identity, Error> {
-        let mut directory_id = Identity::load(disk, data_dir)?.map_or(0, |begun| begun.directory_id);
+        let mut directory_id = Identity::load(disk, data_dir)?.map_or(0, |earlier| earlier.directory_id);
         while directory_id == 0 {
             directory_id = disk.random().map_err(Error::Random)?;
         }
-        let identity = Identity {
-            bootstrap_hash,
-            member,
-            directory_id,
-            cluster_id,
-            replaces: Vec::new(),
-            has_log: false,
-            is_removed: false,
-        };
+        let identity = Identity { bootstrap_hash, member, directory_id, cluster_id, ..Identity::default() };
         identity.save(disk, data_dir)?;
         Ok(identity)
     }
 
     /// Records that the log was created. This is durable when it returns.
-    pub fn note_log(self, disk: &dyn Disk, data_dir: &Path) -> Result<Identity, Error> {
+    pub fn record_log(self, disk: &dyn Disk, data_dir: &Path) -> Result<Identity, Error> {
         let identity = Identity { has_log: true, ..self };
         identity.save(disk, data_dir)?;
         Ok(identity)
     }
 
     /// Records that the member was removed. This is durable when it returns.
-    pub fn note_removal(self, disk: &dyn Disk, data_dir: &Path) -> Result<(), Error> {
+    pub fn record_removal(self, disk: &dyn Disk, data_dir: &Path) -> Result<(), Error> {
         Identity { is_removed: true, ..self }.save(disk, data_dir)
     }
 
@@ -156,8 +150,8 @@ impl Identity {
         let replaces = format_cluster_ids(replaces);
         let [log, removed] = [has_log, is_removed].map(|flag| u64::from(*flag));
         let lines = format!(
-            "{TITLE}{VERSION}\ncluster {bootstrap_hash:016x}\nmember {member}\nnonce {directory_id:016x}\nstore {cluster_id:016x}\n\
-             replaces {replaces}\nlog {log}\nremoved {removed}\n"
+            "{TITLE}{VERSION}\ncluster {bootstrap_hash:016x}\nmember {member}\nnonce {directory_id:016x}\n\
+             store {cluster_id:016x}\nreplaces {replaces}\nlog {log}\nremoved {removed}\n"
         );
         let crc = crc32c::crc32c(lines.as_bytes());
         format!("{lines}crc32c {crc:08x}\n")
@@ -234,16 +228,16 @@ mod tests {
         assert_eq!(identity().to_text(), TEXT);
         assert_eq!(Identity::parse(TEXT.as_bytes(), PathBuf::new()).unwrap(), identity());
         let replaces = [1, 2].into_iter().filter_map(ClusterId::new).collect();
-        let rescued = Identity { replaces, ..identity() };
-        assert!(rescued.to_text().contains("\nreplaces 0000000000000001,0000000000000002\n"));
-        assert_eq!(Identity::parse(rescued.to_text().as_bytes(), PathBuf::new()).unwrap(), rescued);
+        let recovered = Identity { replaces, ..identity() };
+        assert!(recovered.to_text().contains("\nreplaces 0000000000000001,0000000000000002\n"));
+        assert_eq!(Identity::parse(recovered.to_text().as_bytes(), PathBuf::new()).unwrap(), recovered);
         let removed = Identity { is_removed: true, ..identity() };
         assert!(removed.to_text().contains("\nlog 1\nremoved 1\ncrc32c "), "{}", removed.to_text());
         assert_eq!(Identity::parse(removed.to_text().as_bytes(), PathBuf::new()).unwrap(), removed);
     }
 
     #[test]
-    fn directory_keeps_its_nonce_until_it_is_deleted() {
+    fn directory_keeps_its_id_until_it_is_deleted() {
         let dir = tempfile::tempdir().unwrap();
         let data_dir = dir.path().join("new");
         let lock = Lock::take(&data_dir).unwrap();
@@ -278,7 +272,7 @@ mod tests {
     }
 
     #[test]
-    fn identity_with_any_flipped_bit_is_refused() {
+    fn identity_with_any_flipped_bit_is_rejected() {
         for bit in 0..TEXT.len() * 8 {
             let mut bytes = TEXT.as_bytes().to_vec();
             bytes[bit / 8] ^= 1 << (bit % 8);
@@ -293,7 +287,7 @@ mod tests {
     }
 
     #[test]
-    fn identity_of_another_format_is_refused() {
+    fn identity_of_another_format_is_rejected() {
         for other in [VERSION - 1, VERSION + 1] {
             let lines = format!("{TITLE}{other}\nsomething else\n");
             let text = format!("{lines}crc32c {:08x}\n", crc32c::crc32c(lines.as_bytes()));
@@ -304,7 +298,7 @@ mod tests {
     }
 
     #[test]
-    fn log_without_identity_is_refused() {
+    fn log_without_identity_is_rejected() {
         let disk = MemoryDisk::new();
         disk.set_content(Path::new("/data/wal/0000000000000001.wal"), Vec::new());
         let error = Identity::load(&disk, Path::new("/data")).unwrap_err().to_string();

@@ -18,7 +18,7 @@ use super::segment::{self, ClosedSegment, FIRST_ID, HEADER_BYTES, Segment};
 use super::spare::Spare;
 use super::terms::Terms;
 use super::{Append, FreeSpace, Options, Recovered};
-use crate::cluster::Member;
+use crate::cluster::{BOOTSTRAP, LogPosition, Member};
 use crate::metrics::Metrics;
 
 /// An open log. It blocks on the disk, so [`Writer`](super::writer::Writer) runs it on its own
@@ -42,16 +42,15 @@ pub struct Wal {
     pub(super) stats: Arc<Stats>,
 }
 
-/// The state that a compaction writes again, so that the segments with the earlier records can be
-/// removed.
+/// The state that each compaction rewrites, so that older segments can be removed.
 #[derive(Debug)]
 struct Checkpoint {
     initial_members: Vec<Member>,
     boot: u64,
     hard_state: Option<HardState>,
     directory_ids: BTreeMap<u64, u64>,
-    /// Index and term of the entry before the first one.
-    base: (u64, u64),
+    /// The entry before the first one in the log.
+    base: LogPosition,
     last_index: u64,
 }
 
@@ -105,8 +104,8 @@ impl Wal {
             boot: now_micros,
             hard_state: None,
             directory_ids: BTreeMap::new(),
-            base: record::BOOTSTRAP,
-            last_index: record::BOOTSTRAP.0,
+            base: BOOTSTRAP,
+            last_index: BOOTSTRAP.index,
         };
         let recovered = Recovered {
             initial_members: initial_members.to_vec(),
@@ -123,8 +122,8 @@ impl Wal {
         Ok((wal, recovered))
     }
 
-    /// Opens an existing log. This recovers its content, cuts a torn tail, and makes the number of
-    /// this start durable.
+    /// Opens an existing log. Recovers its content, discards a torn write and persists a new boot
+    /// number.
     pub fn open(
         disk: Arc<dyn Disk>,
         options: &Options,
@@ -135,13 +134,13 @@ impl Wal {
         // If the earlier process was killed or stopped after a failed sync, file names and the last
         // frame may exist only in the page cache. They must be durable before the next frame is
         // written. Otherwise a power failure could leave a torn frame followed by a valid one,
-        // which looks like damage.
+        // which looks like corruption.
         //
         // The last frame is written again because Linux marks pages as clean after a failed sync. A
         // new sync alone would skip them.
         disk.sync_dir(&options.dir)?;
         if found.cut_bytes > 0 {
-            tracing::warn!(bytes = found.cut_bytes, "cut a torn write from the end of the log");
+            tracing::warn!(bytes = found.cut_bytes, "discarded a torn write at the end of the log");
         }
         if let Some((offset, frame)) = &found.last_frame {
             found.active.rewrite(*offset, frame)?;
@@ -152,7 +151,7 @@ impl Wal {
         let replay = found.replay;
         let last_index = replay.last_index();
         let hard_state = replay.hard_state();
-        let initial_members = replay.initial_members.expect("recovery checks that the founding record exists");
+        let initial_members = replay.initial_members.expect("recovery checks that the bootstrap record exists");
         let base = replay.base.expect("recovery checks that the log has a beginning");
         let checkpoint = Checkpoint {
             initial_members: initial_members.clone(),
@@ -165,7 +164,6 @@ impl Wal {
         let first = found.closed.front().map_or(found.active.header.id, |oldest| oldest.id);
         let entries = Entries::new(disk.clone(), &options.dir, first..=found.active.header.id, replay.entries);
         let mut wal = Wal::new(disk, options, metrics, found.closed, found.active, spare, checkpoint);
-        wal.stats.cut_bytes.store(found.cut_bytes, Ordering::Relaxed);
         wal.begin_frame();
         record::put_boot(&mut wal.frame, wal.checkpoint.boot);
         wal.flush()?;
@@ -175,10 +173,11 @@ impl Wal {
             hard_state,
             entries,
             directory_ids: replay.directory_ids,
-            compacted: Some(base).filter(|base| *base != record::BOOTSTRAP),
+            compacted: Some(base).filter(|base| *base != BOOTSTRAP),
             cut_bytes: found.cut_bytes,
             segments: wal.closed.len() + 1,
         };
+        wal.stats.cut_bytes.store(recovered.cut_bytes, Ordering::Relaxed);
         Ok((wal, recovered))
     }
 
@@ -223,7 +222,7 @@ impl Wal {
         self.run_or_stop(|wal| {
             wal.append_batch(batch)?;
             match batch.iter().filter_map(|append| append.snapshot).next_back() {
-                Some((index, _)) => wal.free_segments(index),
+                Some(snapshot) => wal.free_segments(snapshot.index),
                 None => Ok(()),
             }
         })
@@ -232,7 +231,7 @@ impl Wal {
     /// Removes the entries up to `index`, which has the term `term`. The compaction is durable
     /// before any segment is removed.
     pub fn compact(&mut self, index: u64, term: u64) -> Result<(), Error> {
-        if index <= self.checkpoint.base.0 {
+        if index <= self.checkpoint.base.index {
             return Ok(());
         }
         self.run_or_stop(|wal| {
@@ -243,18 +242,14 @@ impl Wal {
 
     /// Prepares a spare segment now. [`Writer`](super::writer::Writer) does it on another thread;
     /// benchmarks and tests call this method.
+    #[cfg(any(test, feature = "testing"))]
     pub fn prepare_spare(&mut self) -> Result<(), Error> {
         self.spare.prepare()
     }
 
     /// Returns `Full` if the disk had no space for the last spare segment.
-    pub fn room(&self) -> FreeSpace {
-        self.spare.room()
-    }
-
-    /// Returns the space left in the active segment and the spare.
-    pub fn available_bytes(&self) -> u64 {
-        self.active.available_bytes() + self.spare.available_bytes()
+    pub fn free_space(&self) -> FreeSpace {
+        self.spare.free_space()
     }
 
     /// Runs an operation. After an error or a panic, all later operations fail.
@@ -271,10 +266,10 @@ impl Wal {
     fn append_batch(&mut self, batch: &[Append]) -> Result<(), Error> {
         self.begin_frame();
         for append in batch {
-            if let Some((index, term)) = append.snapshot {
+            if let Some(LogPosition { index, term }) = append.snapshot {
                 self.reset_to_snapshot(index, term)?;
             }
-            // Entries come before the hard state, as in etcd. So a commit index is never durable
+            // Entries precede the hard state, as in etcd, so that a commit index is never durable
             // before its entry.
             for entry in &append.entries {
                 self.reserve(record::entry_bytes(entry))?;
@@ -296,7 +291,7 @@ impl Wal {
     }
 
     fn track_entry(&mut self, index: u64) {
-        let (base, last) = (self.checkpoint.base.0, self.checkpoint.last_index);
+        let (base, last) = (self.checkpoint.base.index, self.checkpoint.last_index);
         assert!(
             base < index && index <= last + 1,
             "entry {index} does not follow a log that begins after {base} and ends at {last}"
@@ -305,16 +300,16 @@ impl Wal {
         self.frame_last_index = self.frame_last_index.max(index);
     }
 
-    /// Replaces the whole log by a snapshot. Entries after the snapshot's index are removed too,
+    /// Replaces the whole log with a snapshot. Entries after the snapshot's index are removed too,
     /// because they conflict with its history.
     fn reset_to_snapshot(&mut self, index: u64, term: u64) -> Result<(), Error> {
         let (base, commit) =
-            (self.checkpoint.base.0, self.checkpoint.hard_state.as_ref().map_or(0, |state| state.commit));
+            (self.checkpoint.base.index, self.checkpoint.hard_state.as_ref().map_or(0, |state| state.commit));
         assert!(
             base.max(commit) <= index,
             "a snapshot at {index} is older than the log, which begins after {base} and has committed {commit}"
         );
-        self.checkpoint.base = (index, term);
+        self.checkpoint.base = LogPosition { index, term };
         self.checkpoint.last_index = index;
         self.put_checkpoint()?;
         self.frame_last_index = 0;
@@ -323,22 +318,22 @@ impl Wal {
     }
 
     fn write_compaction(&mut self, index: u64, term: u64) -> Result<(), Error> {
-        self.checkpoint.base = (index, term);
+        self.checkpoint.base = LogPosition { index, term };
         self.checkpoint.last_index = self.checkpoint.last_index.max(index);
         self.begin_frame();
         self.put_checkpoint()?;
         self.flush()
     }
 
-    /// Adds all state except entries to the frame, so that the earlier segments are not needed for
-    /// it.
+    /// Adds all state except entries to the frame, so that it survives the removal of older
+    /// segments.
     fn put_checkpoint(&mut self) -> Result<(), Error> {
         let (mut records, checkpoint) = (Vec::new(), &self.checkpoint);
         record::put_bootstrap(&mut records, &checkpoint.initial_members);
         record::put_boot(&mut records, checkpoint.boot);
         // This record comes before the hard state, whose commit index refers to entries that are in
         // the log or compacted.
-        record::put_compacted(&mut records, checkpoint.base.0, checkpoint.base.1, checkpoint.last_index);
+        record::put_compacted(&mut records, checkpoint.base.index, checkpoint.base.term, checkpoint.last_index);
         if let Some(state) = &checkpoint.hard_state {
             record::put_hard_state(&mut records, state);
         }
@@ -369,8 +364,8 @@ impl Wal {
         self.frame_resets_log = false;
     }
 
-    /// Makes sure that the frame has space for a record. If it has not, the frame is written and a
-    /// new one begins.
+    /// Ensures that the frame has space for a record. A full frame is flushed, and a new one
+    /// begins.
     fn reserve(&mut self, record_bytes: usize) -> Result<(), Error> {
         let max = FRAME_BYTES_MAX.min(self.options.segment_bytes - HEADER_BYTES) - record::FRAME_ALIGN as u64;
         if (self.frame.len() + record_bytes) as u64 > max {

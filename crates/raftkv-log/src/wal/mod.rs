@@ -1,15 +1,15 @@
-//! The write-ahead log. It stores what raft must remember: entries, votes and the members of the
-//! cluster.
+//! The write-ahead log (WAL). It stores raft's persistent state: entries, votes and the initial
+//! members.
 //!
 //! - An append is durable before the node acknowledges it. One append is one frame, one write and
 //!   one sync.
-//! - A start recovers what was written, or refuses with an error that names the file and the offset.
-//!   The next append replaces a torn write at the end of the log, which was never acknowledged. Damage
-//!   to the last frame looks the same, so a start cannot detect it.
+//! - Recovery returns what was written, or fails with an error that names the file and the offset.
+//!   A torn write at the end of the log was never acknowledged, so the next append overwrites it.
+//!   Corruption of the last frame looks the same and cannot be detected.
 //! - After any error the log accepts no more appends. A failed sync leaves unknown data on the
 //!   disk.
 //!
-//! The server opens the log. The node writes to it through the thread in [`writer`]. All file
+//! The replica opens the log. The node writes to it through the thread in [`writer`]. All file
 //! operations go through [`disk`]. `docs/design/formats.md` has the byte maps of all files.
 //!
 //! Read the files in this order:
@@ -55,7 +55,7 @@ pub use self::entries::Entries;
 pub use self::error::Error;
 pub use self::log::Wal;
 pub use self::segment::SEGMENT_BYTES_MIN;
-use crate::cluster::Member;
+use crate::cluster::{BOOTSTRAP, LogPosition, Member};
 
 /// The settings of a log.
 #[derive(Debug, Clone)]
@@ -69,18 +69,17 @@ pub struct Options {
 /// Changes that the node wants to make durable together.
 #[derive(Debug, Clone, Default)]
 pub struct Append {
-    /// The number of this append. Each append has a higher one, and [`writer::Event::Persisted`]
-    /// reports it.
+    /// Increases with each append. [`writer::Event::Persisted`] reports it.
     pub number: u64,
-    /// Index and term of an installed snapshot, which is durable already. It replaces the whole
-    /// log. The entries of this append follow it.
-    pub snapshot: Option<(u64, u64)>,
+    /// An installed snapshot, which is already durable. It replaces the whole log, and the entries
+    /// of this append follow it.
+    pub snapshot: Option<LogPosition>,
     /// Contiguous entries. The first one replaces the entry at its index and all later ones. Its
     /// index is at most one above the last entry of the log.
     pub entries: Vec<Entry>,
     pub hard_state: Option<HardState>,
-    /// Member IDs and the nonces of their data directories.
-    pub directory_ids: Vec<(u64, u64)>,
+    /// Directory IDs, by member ID.
+    pub directory_ids: BTreeMap<u64, u64>,
 }
 
 impl Append {
@@ -97,26 +96,24 @@ impl Append {
 #[derive(Debug, Clone)]
 pub struct Recovered {
     pub initial_members: Vec<Member>,
-    /// The number of this start. It is durable and higher than that of every earlier start.
+    /// The boot number of this process. It is durable and higher than all earlier ones.
     pub boot: u64,
     /// The last hard state. Its commit index covers all compacted entries, even if that commit
     /// index was not durable.
     pub hard_state: HardState,
     /// Contiguous entries. They begin after `compacted`, or at index 2.
     pub entries: Entries,
-    /// Member IDs and the nonces of their data directories.
+    /// Directory IDs, by member ID.
     pub directory_ids: BTreeMap<u64, u64>,
-    /// Index and term of the last entry that was compacted away or replaced by an installed
-    /// snapshot.
-    pub compacted: Option<(u64, u64)>,
-    /// The length of the torn write that was cut from the end of the log. It was never
-    /// acknowledged.
+    /// The last entry that was compacted away or replaced by an installed snapshot.
+    pub compacted: Option<LogPosition>,
+    /// The length of the torn write discarded from the end of the log. It was never acknowledged.
     pub cut_bytes: u64,
     pub segments: usize,
 }
 
 impl Recovered {
-    /// Reads a log without changing it, as far as it is intact. Also returns the damage.
+    /// Reads the intact prefix of a log without modifying it. Also returns the corruption, if any.
     pub fn read(disk: Arc<dyn Disk>, dir: &Path) -> Result<(Self, Option<Error>), Error> {
         let ids = segment::ids(disk.as_ref(), dir)?;
         let (replay, corruption) = match recovery::recover(disk.as_ref(), dir) {
@@ -128,7 +125,7 @@ impl Recovered {
             initial_members: replay.initial_members.clone().unwrap_or_default(),
             boot: replay.boot,
             hard_state: replay.hard_state(),
-            compacted: replay.base.filter(|base| *base != record::BOOTSTRAP),
+            compacted: replay.base.filter(|base| *base != BOOTSTRAP),
             entries: Entries::new(disk, dir, first..=last, replay.entries),
             directory_ids: replay.directory_ids,
             cut_bytes: 0,
@@ -138,10 +135,10 @@ impl Recovered {
     }
 }
 
-/// Tells the node if the disk has space for the next segment.
+/// Whether the disk has space for the next segment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum FreeSpace {
     Ok,
-    /// The disk is full. The node refuses proposals until the state is `Ok` again.
+    /// The disk is full. The node rejects proposals until the state is `Ok` again.
     Full,
 }

@@ -1,8 +1,8 @@
 //! Encodes and decodes records and frames. `docs/design/formats.md` has the byte maps.
 //!
-//! A record is one fact that the log stores, for example an entry. A frame is what one append
-//! writes and syncs: a header with a checksum, and a payload of records. All numbers are little
-//! endian. The code does no I/O, and decoding never panics, whatever the bytes are.
+//! A record is one item in the log, for example an entry. A frame is what one append writes and
+//! syncs: a header with a checksum, and a payload of records. All numbers are little-endian. This
+//! module does no I/O, and decoding never panics on any input.
 
 use bytes::Bytes;
 use raft::eraftpb::{Entry, EntryType, HardState};
@@ -10,17 +10,13 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::cluster::Member;
 
-/// The maximum length of a frame with its header. It is the same on all nodes and above every limit
-/// that a flag can set.
+/// The maximum length of a frame, including its header. It is the same on all nodes and exceeds
+/// every configurable limit.
 pub const FRAME_BYTES_MAX: u64 = 8 << 20;
-/// Length u32, CRC32C of the payload u32, sequence u64, XXH3 of all that u64.
+/// Length u32, CRC32C of the payload u32, sequence u64, XXH3 of these fields u64.
 pub const FRAME_HEADER_BYTES: usize = 24;
 /// Frames begin at multiples of 8 bytes.
 pub const FRAME_ALIGN: usize = 8;
-
-/// Index and term of the synthetic snapshot that every founding member starts from. The first entry
-/// of a log follows it.
-pub const BOOTSTRAP: (u64, u64) = (1, 1);
 
 /// Type u8, length u32.
 const RECORD_HEADER_BYTES: usize = 5;
@@ -37,13 +33,13 @@ const KIND_COMPACTED: u8 = 6;
 /// A record of the log.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Record {
-    /// The founding members of the cluster.
+    /// The initial members of the cluster.
     Bootstrap(Vec<Member>),
     Entry(Entry),
     HardState(HardState),
-    /// The boot number: each start of the node has a higher one.
+    /// The boot number, which increases with each restart.
     Boot(u64),
-    /// The nonce of another member's data directory, as this member first saw it.
+    /// A peer's directory ID, as this member first saw it.
     DirectoryId {
         member: u64,
         directory_id: u64,
@@ -73,8 +69,8 @@ pub fn begin_frame(frame: &mut Vec<u8>) {
 
 /// Writes the header into the space reserved by [`begin_frame`], and pads the end.
 ///
-/// `salt` is that of the segment. It differs for each use of a file, so that old frames in a
-/// recycled file never count.
+/// `salt` is the segment's salt. It changes each time a file is reused, which invalidates stale
+/// frames in a recycled segment.
 pub fn seal_frame(frame: &mut Vec<u8>, salt: u64, sequence: u64) {
     let (header, payload) = frame.split_at_mut(FRAME_HEADER_BYTES);
     header[0..4].copy_from_slice(&(payload.len() as u32).to_le_bytes());
@@ -118,8 +114,8 @@ impl FrameHeader {
 pub fn read_frame_header(bytes: &[u8], salt: u64) -> Option<FrameHeader> {
     let header = bytes.first_chunk::<FRAME_HEADER_BYTES>()?;
     let payload_bytes = u32::from_le_bytes(array(&header[..4])) as usize;
-    // Recovery looks for headers in whole segments. Most places fail this test, which is faster than
-    // the checksum.
+    // Recovery scans whole segments for headers. This check rules out most offsets and is faster
+    // than the checksum.
     if payload_bytes == 0 || payload_bytes >= FRAME_BYTES_MAX as usize {
         return None;
     }
@@ -131,7 +127,7 @@ pub fn read_frame_header(bytes: &[u8], salt: u64) -> Option<FrameHeader> {
     })
 }
 
-/// Reads the frame at the start of `bytes`. Returns `None` if it is incomplete or damaged.
+/// Reads the frame at the start of `bytes`. Returns `None` if it is incomplete or corrupt.
 pub fn read_frame(bytes: &[u8], salt: u64) -> Option<Frame<'_>> {
     let header = read_frame_header(bytes, salt)?;
     let payload = bytes.get(FRAME_HEADER_BYTES..header.frame_bytes())?;
@@ -190,7 +186,7 @@ pub fn put_compacted(out: &mut Vec<u8>, index: u64, term: u64, last: u64) {
     put_u64(out, last);
 }
 
-/// The members are JSON, as in the description of a snapshot.
+/// Appends the initial members as JSON, as in the snapshot metadata.
 pub fn put_bootstrap(out: &mut Vec<u8>, initial_members: &[Member]) {
     let initial_members = serde_json::to_vec(initial_members).expect("members are valid JSON");
     put_header(out, KIND_BOOTSTRAP, initial_members.len());
@@ -267,10 +263,10 @@ impl<'a> Decoder<'a> {
     }
 
     fn initial_members(&mut self) -> Result<Vec<Member>, Malformed> {
-        let initial_members: Option<Vec<Member>> = serde_json::from_slice(std::mem::take(&mut self.0)).ok();
-        let initial_members =
-            initial_members.filter(|initial_members| initial_members.iter().all(|member| member.id != 0));
-        initial_members.ok_or(Malformed("the founding members are invalid"))
+        serde_json::from_slice::<Vec<Member>>(std::mem::take(&mut self.0))
+            .ok()
+            .filter(|members| members.iter().all(|member| member.id != 0))
+            .ok_or(Malformed("the initial members are invalid"))
     }
 
     fn take(&mut self, len: usize) -> Result<&'a [u8], Malformed> {

@@ -1,15 +1,15 @@
-//! Reads a log back from its segments. Recovery returns what was written, or refuses with an error.
-//! It cannot detect damage to the last frame, which looks like a torn write.
+//! Reads a log back from its segments. Recovery returns exactly what was written, or fails. It
+//! cannot detect corruption of the last frame, which looks like a torn write.
 //!
 //! An invalid frame can mean two things:
 //!
 //! - No valid frame header follows it: the node crashed during the last write. That write was never
 //!   acknowledged, so the next frame overwrites this torn tail.
-//! - A valid frame header follows it: the log is damaged, and recovery refuses it.
+//! - A valid frame header follows it: the log is corrupt, and recovery fails.
 //!
 //! The distinction is safe because frame n + 1 is written only after the sync of frame n has
 //! returned. For example, the log ends with the frames 7, 8 and 9. If frame 8 is invalid and the
-//! header of frame 9 is there, frame 8 was durable once, so it is damaged. If frame 9 is invalid and
+//! header of frame 9 is there, frame 8 had been synced, so it is corrupt. If frame 9 is invalid and
 //! nothing follows, the power may have failed while it was written.
 
 use std::collections::VecDeque;
@@ -18,7 +18,7 @@ use std::path::{Path, PathBuf};
 use super::disk::{Disk, DiskError, DiskFile};
 use super::error::Error;
 use super::frame_reader::{FrameReader, READ_BYTES};
-use super::record::{self, FRAME_ALIGN, FRAME_HEADER_BYTES, Record};
+use super::record::{self, FRAME_ALIGN, FRAME_HEADER_BYTES, FrameHeader, Record};
 use super::replay::Replay;
 use super::segment::{self, BadHeader, ClosedSegment, FIRST_ID, HEADER_BYTES, Segment, SegmentHeader};
 
@@ -31,8 +31,8 @@ pub struct RecoveredLog {
     /// Offset and bytes of the last frame in the active segment. `Wal::open` writes it again,
     /// because it may exist only in the page cache.
     pub last_frame: Option<(u64, Vec<u8>)>,
-    /// The length of the torn write at the end of the log, or 0 if its header is invalid, too. The next
-    /// frame replaces it.
+    /// The length of the torn write at the end of the log, or 0 if its header is invalid, too. The
+    /// next frame replaces it.
     pub cut_bytes: u64,
 }
 
@@ -66,7 +66,7 @@ pub fn recover(disk: &dyn Disk, dir: &Path) -> Result<RecoveredLog, Error> {
     }
 
     let (cut_bytes, file) = (frames.torn_bytes(), frames.into_file());
-    if let Some((offset, sequence)) = find_later_frame(file.as_ref(), &header, scan.tail)? {
+    if let Some((offset, FrameHeader { sequence, .. })) = find_later_frame(file.as_ref(), &header, scan.tail)? {
         let why = format!("frame {} is invalid, but frame {sequence} follows at byte {offset}", scan.next_sequence);
         return Err(corrupt(&path, scan.tail, why));
     }
@@ -89,7 +89,8 @@ pub fn recover(disk: &dyn Disk, dir: &Path) -> Result<RecoveredLog, Error> {
     })
 }
 
-/// Reads the segments up to the first damage, and returns it. The log may lack its beginning, too.
+/// Replays the segments up to the first corruption, which it also returns. The oldest segments may
+/// be missing.
 pub fn read_until_corruption(disk: &dyn Disk, dir: &Path, ids: &[u64]) -> (Replay, Option<Error>) {
     let replay = Replay::new(ids.first() == Some(&FIRST_ID));
     let mut scanner = Scanner { replay, closed: VecDeque::new(), previous: None };
@@ -108,21 +109,25 @@ pub fn read_until_corruption(disk: &dyn Disk, dir: &Path, ids: &[u64]) -> (Repla
     (scanner.replay, None)
 }
 
-/// Finds the header of a frame after an invalid one. Returns its offset and sequence number.
+/// Finds a frame header after an invalid frame. Returns it with its offset.
 ///
-/// The payload of that frame does not matter. The header alone proves that the frame before it was
-/// durable once, because the log writes a frame only after the sync of the one before.
-fn find_later_frame(file: &dyn DiskFile, header: &SegmentHeader, tail: u64) -> Result<Option<(u64, u64)>, DiskError> {
+/// The payload does not matter. The header alone proves that the previous frame had been synced,
+/// because the log writes a frame only after that sync.
+fn find_later_frame(
+    file: &dyn DiskFile,
+    header: &SegmentHeader,
+    tail: u64,
+) -> Result<Option<(u64, FrameHeader)>, DiskError> {
     let mut bytes = Vec::new();
     for start in (tail + FRAME_ALIGN as u64..header.size_bytes).step_by(READ_BYTES) {
-        // Each part overlaps the next one by the length of a header.
+        // Each chunk overlaps the next one by the length of a header.
         let end = header.size_bytes.min(start + (READ_BYTES + FRAME_HEADER_BYTES) as u64);
         bytes.resize((end - start) as usize, 0);
         file.read_at(start, &mut bytes)?;
-        let mut places = (0..bytes.len()).step_by(FRAME_ALIGN);
-        let found = places.find_map(|at| Some((at, record::read_frame_header(&bytes[at..], header.salt)?)));
+        let mut offsets = (0..bytes.len()).step_by(FRAME_ALIGN);
+        let found = offsets.find_map(|at| Some((at, record::read_frame_header(&bytes[at..], header.salt)?)));
         if let Some((at, later)) = found {
-            return Ok(Some((start + at as u64, later.sequence)));
+            return Ok(Some((start + at as u64, later)));
         }
     }
     Ok(None)

@@ -1,32 +1,30 @@
-//! Applies the records of a log in order and builds the recovered state. The code does no I/O.
+//! Applies the records of a log in order and builds the recovered state. It does no I/O.
 
 use std::collections::BTreeMap;
 
 use raft::eraftpb::HardState;
 
-use super::record::{BOOTSTRAP, Record};
+use super::record::Record;
 use super::terms::Terms;
-use crate::cluster::Member;
+use crate::cluster::{BOOTSTRAP, LogPosition, Member};
 
-/// The state that the records so far describe.
+/// The state built from the records applied so far.
 #[derive(Debug, Default)]
 pub struct Replay {
-    /// `None` until the founding record was applied.
+    /// `None` until the bootstrap record was applied.
     pub initial_members: Option<Vec<Member>>,
     pub boot: u64,
     pub hard_state: HardState,
     pub directory_ids: BTreeMap<u64, u64>,
     pub entries: Terms,
-    /// Index and term of the entry before the first one.
+    /// The entry before the first one in the log.
     ///
-    /// `None` if the oldest segments were removed by a compaction and the record of that compaction
-    /// was not applied yet.
-    pub base: Option<(u64, u64)>,
+    /// `None` if a compaction removed the oldest segments and its record has not been applied yet.
+    pub base: Option<LogPosition>,
 }
 
 impl Replay {
-    /// Creates an empty state. `from_start` says that the records begin with the first one ever
-    /// written.
+    /// Creates an empty state. `from_start` is true if the log still has its first segment.
     pub fn new(from_start: bool) -> Self {
         Replay { base: from_start.then_some(BOOTSTRAP), ..Replay::default() }
     }
@@ -49,7 +47,7 @@ impl Replay {
     /// Adds an entry. It replaces an existing entry at its index and all entries after that.
     fn apply_entry(&mut self, index: u64, term: u64) -> Result<(), String> {
         let first = match (self.base, self.entries.first()) {
-            (Some((base, _)), _) => base.saturating_add(1),
+            (Some(base), _) => base.index.saturating_add(1),
             (None, Some(first)) if first <= index => first,
             // The entry replaces all entries so far.
             (None, _) => index,
@@ -64,8 +62,8 @@ impl Replay {
     }
 
     fn apply_compaction(&mut self, index: u64, term: u64, last: u64) -> Result<(), String> {
-        if last < index || self.base.is_some_and(|(base, _)| index < base) {
-            let (base, base_term) = self.base.unwrap_or_default();
+        if last < index || self.base.is_some_and(|base| index < base.index) {
+            let (base, base_term) = self.base.map_or((0, 0), |base| (base.index, base.term));
             return Err(format!(
                 "the compaction record for entries {index} to {last} does not fit a log that begins after entry {base} \
                  of term {base_term}"
@@ -77,7 +75,7 @@ impl Replay {
         }
         let ends_at = self.entries.last();
         if self.entries.len() == last - index {
-            self.base = Some((index, term));
+            self.base = Some(LogPosition { index, term });
             Ok(())
         } else if self.base.is_none() && ends_at.is_none_or(|end| end == last) {
             // A later compaction removed the segments with the entries before these. Its record
@@ -98,18 +96,18 @@ impl Replay {
     /// can be durable before the commit index that allowed it.
     pub fn hard_state(&self) -> HardState {
         let mut state = self.hard_state.clone();
-        state.commit = state.commit.max(self.base.filter(|base| *base != BOOTSTRAP).map_or(0, |(index, _)| index));
+        state.commit = state.commit.max(self.base.filter(|base| *base != BOOTSTRAP).map_or(0, |base| base.index));
         state
     }
 
     pub fn last_index(&self) -> u64 {
-        self.entries.last().or(self.base.map(|(index, _)| index)).unwrap_or(0)
+        self.entries.last().or(self.base.map(|base| base.index)).unwrap_or(0)
     }
 
     /// Checks that the records form a complete log.
     pub fn check(&self) -> Result<(), String> {
         if self.initial_members.is_none() {
-            return Err("the record of the founding members is missing".to_owned());
+            return Err("the bootstrap record is missing".to_owned());
         }
         if self.base.is_none() {
             return Err("earlier segments are missing".to_owned());
@@ -137,19 +135,19 @@ mod tests {
         Record::Entry(entry)
     }
 
-    fn replay(from_start: bool, records: Vec<Record>) -> Result<Vec<(u64, u64)>, String> {
+    fn replay(from_start: bool, records: Vec<Record>) -> Result<Vec<Record>, String> {
         let mut replay = Replay::new(from_start);
         replay.initial_members = Some(Vec::new());
         records.into_iter().try_for_each(|record| replay.apply(record))?;
         replay.check()?;
         let (first, end) = (replay.entries.first().unwrap_or(1), replay.entries.last().map_or(1, |last| last + 1));
-        Ok((first..end).map(|index| (replay.entries.at(index).expect("it is contiguous"), index)).collect())
+        Ok((first..end).map(|index| entry(replay.entries.at(index).expect("it is contiguous"), index)).collect())
     }
 
     #[test]
     fn later_entry_replaces_its_index_and_the_rest() {
         let log = vec![entry(1, 2), entry(1, 3), entry(1, 4), entry(2, 3)];
-        assert_eq!(replay(true, log).unwrap(), [(1, 2), (2, 3)]);
+        assert_eq!(replay(true, log).unwrap(), [entry(1, 2), entry(2, 3)]);
     }
 
     #[test]
@@ -174,7 +172,7 @@ mod tests {
     #[test]
     fn compaction_keeps_entries_up_to_last() {
         let log = |last| vec![entry(1, 2), entry(1, 3), entry(1, 4), Record::Compacted { index: 3, term: 1, last }];
-        assert_eq!(replay(true, log(4)).unwrap(), [(1, 4)]);
+        assert_eq!(replay(true, log(4)).unwrap(), [entry(1, 4)]);
         // A snapshot replaced the log, because its entries conflicted with the snapshot.
         assert_eq!(replay(true, log(3)).unwrap(), []);
         assert!(replay(true, log(5)).unwrap_err().contains("missing"));
@@ -184,10 +182,19 @@ mod tests {
     #[test]
     fn log_without_first_segments_needs_a_compaction() {
         let compacted = Record::Compacted { index: 7, term: 1, last: 8 };
-        assert_eq!(replay(false, vec![entry(1, 6), entry(1, 7), entry(1, 8), compacted.clone()]).unwrap(), [(1, 8)]);
-        assert_eq!(replay(false, vec![entry(1, 8), compacted.clone(), entry(1, 9)]).unwrap(), [(1, 8), (1, 9)]);
+        assert_eq!(
+            replay(false, vec![entry(1, 6), entry(1, 7), entry(1, 8), compacted.clone()]).unwrap(),
+            [entry(1, 8)]
+        );
+        assert_eq!(
+            replay(false, vec![entry(1, 8), compacted.clone(), entry(1, 9)]).unwrap(),
+            [entry(1, 8), entry(1, 9)]
+        );
         // Later entries replace the old ones, starting before the first remaining record.
-        assert_eq!(replay(false, vec![entry(1, 9), entry(2, 7), entry(2, 8), compacted.clone()]).unwrap(), [(2, 8)]);
+        assert_eq!(
+            replay(false, vec![entry(1, 9), entry(2, 7), entry(2, 8), compacted.clone()]).unwrap(),
+            [entry(2, 8)]
+        );
         assert!(replay(false, vec![entry(1, 9), compacted]).is_err());
         assert!(replay(false, vec![entry(1, 8)]).unwrap_err().contains("are missing"));
     }
@@ -198,9 +205,9 @@ mod tests {
     fn old_compaction_record_needs_the_later_one() {
         let compacted = |index, last| Record::Compacted { index, term: 1, last };
         let log = vec![entry(1, 7), compacted(3, 7), entry(1, 8), compacted(7, 8), entry(1, 9)];
-        assert_eq!(replay(false, log).unwrap(), [(1, 8), (1, 9)]);
+        assert_eq!(replay(false, log).unwrap(), [entry(1, 8), entry(1, 9)]);
         let log = vec![compacted(3, 7), entry(1, 8), entry(1, 9), compacted(8, 9)];
-        assert_eq!(replay(false, log).unwrap(), [(1, 9)]);
+        assert_eq!(replay(false, log).unwrap(), [entry(1, 9)]);
         assert!(
             replay(false, vec![entry(1, 7), compacted(3, 7), entry(1, 8)]).is_err(),
             "there is no later compaction"

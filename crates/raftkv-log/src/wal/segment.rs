@@ -1,8 +1,8 @@
 //! A segment: one file of the log. It holds a header and then frames. `docs/design/formats.md` has
 //! the byte map.
 //!
-//! A new segment reserves all of its disk space, so that a full disk shows early. It has a
-//! temporary name until its header and first frame are durable. Then it is renamed to `<id>.wal`.
+//! A new segment is preallocated, so that a full disk is detected early. It has a temporary name
+//! until its header and first frame are durable. Then it is renamed to `<id>.wal`.
 
 use std::path::{Path, PathBuf};
 
@@ -10,19 +10,18 @@ use super::disk::{Disk, DiskFile};
 use super::error::Error;
 use super::record::seal_frame;
 
-/// The smallest segment size that an operator can configure. A segment holds at least two frames of
-/// the maximum length.
+/// The minimum WAL segment size: 16 MiB, twice the maximum frame length.
 pub const SEGMENT_BYTES_MIN: u64 = 16 << 20;
 /// The header has its own block, so that no frame shares a disk sector with it.
 pub const HEADER_BYTES: u64 = 4096;
 /// The ID of the first segment of a log.
 pub const FIRST_ID: u64 = 1;
-/// A shorter frame is small. Its sync takes longer if the file system must also record that blocks are
-/// now written. So zeros are written ahead of the tail, for many small frames at once. Large frames
-/// would write each byte twice.
+/// Frames below this size zero-fill the space ahead of the tail. A sync is slower if the file
+/// system must also mark blocks as written, and zero-filling pays that cost once for many frames.
+/// With large frames, it would write each byte twice.
 const SMALL_FRAME_BYTES: u64 = 128 << 10;
-/// The first zeros after a large frame. Each further step is twice as long, up to the maximum: other
-/// large frames may follow.
+/// The zero-fill length after a large frame. It starts small because more large frames may follow,
+/// and doubles up to the maximum.
 const ZERO_AHEAD_BYTES_MIN: u64 = 16 << 10;
 const ZERO_AHEAD_BYTES_MAX: u64 = 1 << 20;
 
@@ -33,8 +32,8 @@ const CRC_AT: usize = 12;
 const CRC_END: usize = CRC_AT + 4;
 /// Magic, version, checksum, ID, salt, first sequence number and size.
 const FIELDS_BYTES: usize = 48;
-/// Offset of the end marker, which says that another segment follows: the salt again. It has its own
-/// sector, because it is written when the header is already durable.
+/// Offset of the end marker, a copy of the salt that indicates that another segment follows. It has
+/// its own sector, because it is written when the header is already durable.
 const END_MARKER_AT: usize = 512;
 const SUFFIX: &str = ".wal";
 /// Name of a segment whose first frame is not durable yet.
@@ -52,7 +51,7 @@ pub struct Segment {
     /// Up to this offset, the file contains written zeros or old frames. Beyond it, disk space is
     /// only reserved.
     written: u64,
-    /// The length of the last zeros ahead of the tail.
+    /// The length of the last zero-fill.
     zero_ahead_bytes: u64,
     /// The highest entry index in the segment that is still needed, or 0 if there is none.
     pub last_index: u64,
@@ -99,9 +98,8 @@ impl Segment {
         Ok(())
     }
 
-    /// Writes the end marker of a full segment, after the next segment has its final name. The
-    /// marker is durable when this returns. If the next segment is missing later, recovery notices
-    /// it.
+    /// Writes and syncs the end marker of a full segment, once the next segment has its final name.
+    /// The marker lets recovery detect the loss of that segment.
     pub fn close(mut self) -> Result<(), Error> {
         self.file.write_at(END_MARKER_AT as u64, &self.header.salt.to_le_bytes())?;
         Ok(self.file.sync_data()?)
@@ -115,8 +113,8 @@ impl Segment {
         next_sequence: u64,
         last_index: u64,
     ) -> Segment {
-        // It is unknown which blocks after the tail were written before, so the next write adds zeros
-        // again.
+        // It is unknown which blocks after the tail were written before, so the next write adds
+        // zeros again.
         Segment { file, header, tail, next_sequence, written: tail, zero_ahead_bytes: 0, last_index }
     }
 
@@ -143,7 +141,7 @@ impl Segment {
         Ok(())
     }
 
-    /// Writes existing bytes again, see `Wal::open`.
+    /// Rewrites existing bytes. `Wal::open` explains why.
     pub fn rewrite(&mut self, offset: u64, bytes: &[u8]) -> Result<(), Error> {
         Ok(self.file.write_at(offset, bytes)?)
     }
@@ -154,7 +152,7 @@ impl Segment {
     }
 }
 
-/// A full segment, which takes no more frames.
+/// A full segment, which accepts no more frames.
 #[derive(Debug)]
 pub struct ClosedSegment {
     pub id: u64,
@@ -167,7 +165,7 @@ pub struct ClosedSegment {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SegmentHeader {
     pub id: u64,
-    /// Random. The checksum of every frame header starts from it.
+    /// A random seed for the checksums of frame headers.
     pub salt: u64,
     /// The sequence number of the first frame.
     pub first_sequence: u64,
@@ -213,8 +211,8 @@ impl SegmentHeader {
         }
     }
 
-    /// Returns whether the end marker in the header's block says that another segment follows. Any
-    /// other bytes in its place are damage.
+    /// Returns whether the header block has an end marker, which means that another segment
+    /// follows. Anything other than the marker or zeros is corruption.
     pub fn is_full(&self, block: &[u8]) -> Result<bool, BadHeader> {
         match block.get(END_MARKER_AT..END_MARKER_AT + 8) {
             Some([0, 0, 0, 0, 0, 0, 0, 0]) => Ok(false),
@@ -290,7 +288,7 @@ mod tests {
     ];
 
     #[test]
-    fn header_with_any_flipped_bit_is_damaged() {
+    fn header_with_any_flipped_bit_is_corrupt() {
         let block = HEADER.encode();
         for bit in 0..FIELDS_BYTES * 8 {
             let mut block = block.clone();
@@ -301,7 +299,7 @@ mod tests {
     }
 
     #[test]
-    fn end_marker_with_any_flipped_bit_is_damaged() {
+    fn end_marker_with_any_flipped_bit_is_corrupt() {
         let mut block = HEADER.encode();
         assert_eq!(HEADER.is_full(&block), Ok(false));
         block[END_MARKER_AT..END_MARKER_AT + 8].copy_from_slice(&HEADER.salt.to_le_bytes());
@@ -314,7 +312,7 @@ mod tests {
     }
 
     #[test]
-    fn header_of_another_format_is_not_damage() {
+    fn header_of_another_format_is_not_corrupt() {
         let mut block = HEADER.encode();
         block[8] = 9;
         let crc = crc(&block);

@@ -1,14 +1,14 @@
-//! The snapshots of the service's state.
+//! Stores snapshots of the state machine.
 //!
 //! A snapshot is the file `<data-dir>/snap/<term>-<index>.snap`, with both numbers as 16
 //! hexadecimal digits. A file gets its name only after it is durable, so a crash leaves no partial
 //! snapshot. The next start removes unfinished files. The log decides which snapshot is valid, see
 //! [`Snapshots::newest`].
 //!
-//! All functions block on the disk. The server calls them at its start. The node and the transport
-//! call them from threads that may block.
+//! All functions block on the disk. After startup, the node and the transport call them on blocking
+//! threads.
 
-mod image;
+mod format;
 mod meta;
 mod synced_appender;
 #[cfg(test)]
@@ -19,20 +19,20 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use self::image::SnapshotWriter;
-pub use self::image::{SnapshotReader, etcd_padding};
+use self::format::SnapshotWriter;
+pub use self::format::{SnapshotReader, etcd_padding};
 pub use self::meta::Meta;
-use self::synced_appender::{Append, Outgoing, SyncedAppender};
+use self::synced_appender::{Destination, Outgoing, SyncedAppender};
 use super::disk::{Disk, DiskFile};
 use super::error::Error;
 use super::identity::SNAPSHOT_DIR;
-use super::record::BOOTSTRAP;
+use crate::cluster::{BOOTSTRAP, LogPosition};
 
 const SUFFIX: &str = ".snap";
 /// The suffix of a file that is being written or received.
 const UNFINISHED: &str = ".new";
 
-/// The directory of snapshots. Clones share it.
+/// The snapshot directory. Clones share it.
 #[derive(Clone)]
 pub struct Snapshots {
     disk: Arc<dyn Disk>,
@@ -59,21 +59,25 @@ impl Snapshots {
 
     /// Writes a snapshot and returns its size in bytes. It is durable when this returns.
     ///
-    /// After an error there is no such snapshot. The exception is an error of the last directory
-    /// sync, which may leave a complete one.
-    pub fn write(&self, meta: &Meta, image: impl FnOnce(&mut dyn io::Write) -> io::Result<()>) -> Result<u64, Error> {
-        meta.check().map_err(|why| Error::SnapshotReader(io::Error::other(why)))?;
+    /// An error leaves no snapshot behind, except that a failed directory sync may leave a complete
+    /// one.
+    pub fn write(
+        &self,
+        meta: &Meta,
+        write_data: impl FnOnce(&mut dyn io::Write) -> io::Result<()>,
+    ) -> Result<u64, Error> {
+        meta.check().map_err(|why| Error::SnapshotData(io::Error::other(why)))?;
         let mut unfinished = Unfinished::create(self)?;
         let mut writer = SnapshotWriter::begin(&mut unfinished.file, meta, self.disk.random().map_err(Error::Random)?)?;
-        let outcome = image(&mut writer);
-        writer.end(outcome)?;
+        let result = write_data(&mut writer);
+        writer.end(result)?;
         let size_bytes = unfinished.file.size_bytes();
         unfinished.publish(meta)?;
         Ok(size_bytes)
     }
 
-    /// Returns the directory as it is. A member may be using it, so this changes nothing.
-    pub fn look(disk: Arc<dyn Disk>, data_dir: &Path) -> Self {
+    /// Opens the directory without modifying it, because a running member may be using it.
+    pub fn open_read_only(disk: Arc<dyn Disk>, data_dir: &Path) -> Self {
         Snapshots { disk, dir: data_dir.join(SNAPSHOT_DIR), next_number: Arc::default() }
     }
 
@@ -85,52 +89,52 @@ impl Snapshots {
     /// Opens the file of a snapshot for sending. It stays readable if it is purged meanwhile.
     pub fn open_file(&self, index: u64, term: u64) -> Result<SnapshotFile, Error> {
         let file = self.disk.open(&self.path(index, term))?;
-        Ok(SnapshotFile { size_bytes: file.size()?, file, at: 0 })
+        Ok(SnapshotFile { size_bytes: file.size()?, file, offset: 0 })
     }
 
-    /// Opens a snapshot for restoring. Only the end of the image shows that it is complete.
+    /// Opens a snapshot for restoring. Truncation is detected only when the reader reaches the end.
     pub fn read(&self, index: u64, term: u64) -> Result<(Meta, SnapshotReader), Error> {
         let path = self.path(index, term);
-        let (meta, image) = SnapshotReader::open(self.disk.open(&path)?, &path)?;
+        let (meta, reader) = SnapshotReader::open(self.disk.open(&path)?, &path)?;
         if (meta.index, meta.term) != (index, term) {
             let why =
                 format!("the file was renamed: it contains the snapshot of entry {}, term {}", meta.index, meta.term);
             return Err(Error::Corrupt { file: path, offset: 0, why });
         }
-        Ok((meta, image))
+        Ok((meta, reader))
     }
 
     /// Returns the newest valid snapshot that belongs to the log, after verifying all of it.
     ///
-    /// The log begins after `base` (index and term) and ends at `last`. `term_at` returns the terms
-    /// of its entries. A snapshot belongs to the log if its index and term match `base` or an
-    /// entry. Others are skipped.
+    /// The log begins after `base` and ends at `last`. `term_at` returns the terms of its entries.
+    /// A snapshot belongs to the log if its index and term match `base` or an entry. Others are
+    /// skipped.
     ///
-    /// A damaged snapshot is skipped with a warning if an older snapshot or the founding state can
+    /// A corrupt snapshot is skipped with a warning if an older snapshot or the initial state can
     /// replace it. Otherwise this returns an error, because the log alone does not contain the
     /// whole state.
     pub fn newest(
         &self,
-        base: (u64, u64),
+        base: LogPosition,
         last: u64,
         term_at: impl Fn(u64) -> Option<u64>,
     ) -> Result<Option<Meta>, Error> {
         let mut corrupt = None;
-        for (index, term) in self.list()?.into_iter().rev() {
+        for LogPosition { index, term } in self.list()?.into_iter().rev() {
             let is_in_log = match index {
-                _ if !(base.0..=last).contains(&index) => false,
-                _ if index == base.0 => term == base.1,
+                _ if !(base.index..=last).contains(&index) => false,
+                _ if index == base.index => term == base.term,
                 _ => term_at(index) == Some(term),
             };
             if !is_in_log {
                 tracing::info!(index, term, "skipped a snapshot that does not belong to the log");
                 continue;
             }
-            let verified = self.read(index, term).and_then(|(meta, image)| image.verify().map(|()| meta));
+            let verified = self.read(index, term).and_then(|(meta, reader)| reader.verify().map(|()| meta));
             match verified {
                 Ok(meta) => return Ok(Some(meta)),
                 Err(error @ Error::Corrupt { .. }) => {
-                    tracing::warn!(%error, "a snapshot is damaged; looking for an older one");
+                    tracing::warn!(%error, "a snapshot is corrupt; looking for an older one");
                     corrupt = corrupt.or(Some(error));
                 }
                 Err(error) => return Err(error),
@@ -139,20 +143,20 @@ impl Snapshots {
         match corrupt {
             _ if base == BOOTSTRAP => Ok(None),
             Some(error) => Err(error),
-            None => Err(Error::SnapshotMissing { dir: self.dir.clone(), index: base.0 }),
+            None => Err(Error::SnapshotMissing { dir: self.dir.clone(), index: base.index }),
         }
     }
 
-    /// Returns index and term of every snapshot, lowest index first.
-    pub fn list(&self) -> Result<Vec<(u64, u64)>, Error> {
+    /// Returns the position of every snapshot, lowest index first.
+    pub fn list(&self) -> Result<Vec<LogPosition>, Error> {
         let names = self.disk.list(&self.dir)?;
         let hex = |digits: &str| u64::from_str_radix(digits, 16).ok().filter(|_| digits.len() == 16);
         let parse = |name: &String| {
             let (term, index) = name.strip_suffix(SUFFIX)?.split_once('-')?;
-            Some((hex(index)?, hex(term)?))
+            Some(LogPosition { index: hex(index)?, term: hex(term)? })
         };
-        let mut found: Vec<(u64, u64)> = names.iter().filter_map(parse).collect();
-        found.sort_unstable();
+        let mut found: Vec<LogPosition> = names.iter().filter_map(parse).collect();
+        found.sort_unstable_by_key(|snapshot| (snapshot.index, snapshot.term));
         Ok(found)
     }
 
@@ -164,20 +168,20 @@ impl Snapshots {
     /// does not know must not replace one that it needs.
     pub fn purge(&self, keep: usize, needed_from: u64) -> Result<(), Error> {
         let mut found = self.list()?;
-        found.retain(|(index, _)| *index <= needed_from);
+        found.retain(|snapshot| snapshot.index <= needed_from);
         let surplus = found.len().saturating_sub(keep.max(1));
         if surplus == 0 {
             return Ok(());
         }
-        for (index, term) in &found[..surplus] {
+        for LogPosition { index, term } in &found[..surplus] {
             self.disk.remove(&self.path(*index, *term))?;
         }
         Ok(self.disk.sync_dir(&self.dir)?)
     }
 
-    /// Removes snapshots that the log does not need. It is no error if one does not exist.
-    pub fn remove(&self, snapshots: &[(u64, u64)]) -> Result<(), Error> {
-        for (index, term) in snapshots {
+    /// Removes snapshots that the log does not need. Missing files are ignored.
+    pub fn remove(&self, snapshots: &[LogPosition]) -> Result<(), Error> {
+        for LogPosition { index, term } in snapshots {
             let path = self.path(*index, *term);
             if self.disk.size(&path)?.is_some() {
                 self.disk.remove(&path)?;
@@ -186,23 +190,23 @@ impl Snapshots {
         Ok(self.disk.sync_dir(&self.dir)?)
     }
 
-    /// Returns the file of a snapshot.
+    /// Returns the path of a snapshot.
     pub fn path(&self, index: u64, term: u64) -> PathBuf {
         self.dir.join(format!("{term:016x}-{index:016x}{SUFFIX}"))
     }
 }
 
-/// Writes a snapshot into a stream, in the format of the files.
+/// Writes a snapshot to a stream, in the snapshot file format.
 pub fn send(
     meta: &Meta,
     salt: u64,
     stream: &mut dyn io::Write,
-    image: impl FnOnce(&mut dyn io::Write) -> io::Result<()>,
+    write_data: impl FnOnce(&mut dyn io::Write) -> io::Result<()>,
 ) -> Result<(), Error> {
     let mut out = Outgoing { stream, len: 0 };
     let mut writer = SnapshotWriter::begin(&mut out, meta, salt)?;
-    let outcome = image(&mut writer);
-    writer.end(outcome)
+    let result = write_data(&mut writer);
+    writer.end(result)
 }
 
 /// A snapshot file with a temporary name. It is removed if it is dropped before
@@ -243,7 +247,7 @@ impl Drop for Unfinished {
     }
 }
 
-/// A snapshot that is being received from another member. If it is dropped, nothing remains.
+/// A snapshot that is being received from another member. Dropping it removes the file.
 pub struct Incoming {
     unfinished: Unfinished,
     failed: bool,
@@ -252,9 +256,9 @@ pub struct Incoming {
 impl Incoming {
     /// Writes the next bytes of the file. After an error, [`Incoming::finish`] fails too.
     pub fn write(&mut self, bytes: &[u8]) -> Result<(), Error> {
-        let outcome = self.unfinished.file.append(bytes);
-        self.failed |= outcome.is_err();
-        Ok(outcome?)
+        let result = self.unfinished.file.append(bytes);
+        self.failed |= result.is_err();
+        Ok(result?)
     }
 
     /// Returns the number of bytes received so far.
@@ -265,18 +269,18 @@ impl Incoming {
     /// Verifies the file, and only then turns it into a snapshot. It is durable when this returns.
     pub fn finish(self) -> Result<Meta, Error> {
         if self.failed {
-            return Err(Error::BadIncoming {
+            return Err(Error::IncomingCorrupt {
                 offset: self.size_bytes(),
                 why: "it could not be written to the disk".to_owned(),
             });
         }
         let Unfinished { snapshots, path, .. } = &self.unfinished;
-        let verified = SnapshotReader::open(snapshots.disk.open(path)?, path).and_then(|(meta, image)| {
-            image.verify()?;
+        let verified = SnapshotReader::open(snapshots.disk.open(path)?, path).and_then(|(meta, reader)| {
+            reader.verify()?;
             Ok(meta)
         });
         let meta = verified.map_err(|error| match error {
-            Error::Corrupt { offset, why, .. } => Error::BadIncoming { offset, why },
+            Error::Corrupt { offset, why, .. } => Error::IncomingCorrupt { offset, why },
             other => other,
         })?;
         self.unfinished.publish(&meta)?;
@@ -284,29 +288,24 @@ impl Incoming {
     }
 }
 
-/// The file of a snapshot, for sending. The receiver verifies it.
+/// A snapshot file opened for sending. The receiver verifies it.
 pub struct SnapshotFile {
     file: Box<dyn DiskFile>,
     size_bytes: u64,
-    at: u64,
+    offset: u64,
 }
 
 impl SnapshotFile {
     pub fn size_bytes(&self) -> u64 {
         self.size_bytes
     }
-
-    /// Fills the whole buffer from `offset`.
-    pub fn read_at(&self, offset: u64, buffer: &mut [u8]) -> Result<(), Error> {
-        Ok(self.file.read_at(offset, buffer)?)
-    }
 }
 
 impl Read for SnapshotFile {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        let len = buffer.len().min(usize::try_from(self.size_bytes - self.at).unwrap_or(usize::MAX));
-        self.file.read_at(self.at, &mut buffer[..len]).map_err(io::Error::other)?;
-        self.at += len as u64;
+        let len = buffer.len().min(usize::try_from(self.size_bytes - self.offset).unwrap_or(usize::MAX));
+        self.file.read_at(self.offset, &mut buffer[..len]).map_err(io::Error::other)?;
+        self.offset += len as u64;
         Ok(len)
     }
 }

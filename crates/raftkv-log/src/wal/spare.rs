@@ -5,7 +5,7 @@
 //! and makes it segment 8, without waiting for disk space. When a snapshot covers segment 3, that
 //! file becomes the next spare.
 //!
-//! The log's thread takes the spare and recycles old segments. A second thread prepares new spares.
+//! The log thread takes the spare and recycles old segments. A second thread prepares new spares.
 //! Both hold the lock while they rename the file. A file named `spare` is always complete.
 
 use std::path::{Path, PathBuf};
@@ -32,7 +32,7 @@ pub struct Spare {
     ready: AtomicBool,
     /// The last attempt to prepare a spare found the disk full.
     full: AtomicBool,
-    /// The free space on the disk when there was last a new spare.
+    /// The free disk space, measured when the last spare became ready.
     free_bytes: AtomicU64,
     metrics: Arc<Metrics>,
 }
@@ -93,7 +93,7 @@ impl Spare {
         Ok(())
     }
 
-    /// Prepares a spare if there is none: reserves the disk space.
+    /// Preallocates a spare if there is none.
     pub fn prepare(&self) -> Result<(), Error> {
         {
             let mut state = self.lock();
@@ -104,12 +104,12 @@ impl Spare {
         }
         let reserved = self.reserve();
         let mut state = self.lock();
-        let outcome = reserved.and_then(|()| {
+        let result = reserved.and_then(|()| {
             self.disk.rename(&self.dir.join(PREPARED), &self.dir.join(NAME))?;
             Ok(self.disk.sync_dir(&self.dir)?)
         });
-        self.set_state(&mut state, if outcome.is_ok() { State::Ready } else { State::Absent });
-        match &outcome {
+        self.set_state(&mut state, if result.is_ok() { State::Ready } else { State::Absent });
+        match &result {
             Ok(()) => self.set_full(false),
             Err(error) => {
                 if error.is_disk_full() {
@@ -118,7 +118,7 @@ impl Spare {
                 self.remove_unfinished();
             }
         }
-        outcome
+        result
     }
 
     /// Creates the new file.
@@ -134,12 +134,12 @@ impl Spare {
         Ok(())
     }
 
-    /// Returns the free space on the disk when there was last a new spare.
+    /// Returns the free disk space, measured when the last spare became ready.
     pub fn free_bytes(&self) -> u64 {
         self.free_bytes.load(Ordering::Relaxed)
     }
 
-    /// Removes an unfinished spare at once, because the log may need the disk space.
+    /// Removes an unfinished spare immediately, because the log may need the disk space.
     fn remove_unfinished(&self) {
         let path = self.dir.join(PREPARED);
         let removed = match self.disk.size(&path) {
@@ -158,7 +158,7 @@ impl Spare {
     }
 
     /// Returns `Full` if the disk had no space for the last spare.
-    pub fn room(&self) -> FreeSpace {
+    pub fn free_space(&self) -> FreeSpace {
         if self.full.load(Ordering::Relaxed) { FreeSpace::Full } else { FreeSpace::Ok }
     }
 
@@ -226,15 +226,15 @@ mod tests {
     }
 
     #[test]
-    fn recycled_segment_makes_room_on_full_disk() {
+    fn recycled_segment_frees_space_on_full_disk() {
         let (disk, old) = (MemoryDisk::new(), Path::new("/data/wal/old"));
         let spare = open(&disk, SEGMENT_BYTES);
         disk.set_content(old, vec![7; SEGMENT_BYTES as usize]);
         disk.set_capacity(Some(2 * SEGMENT_BYTES - 1));
         assert!(spare.prepare().unwrap_err().is_disk_full());
-        assert_eq!((spare.room(), spare.available_bytes()), (FreeSpace::Full, 0));
+        assert_eq!((spare.free_space(), spare.available_bytes()), (FreeSpace::Full, 0));
         spare.recycle(old).unwrap();
-        assert_eq!((spare.room(), spare.available_bytes()), (FreeSpace::Ok, SEGMENT_BYTES - HEADER_BYTES));
+        assert_eq!((spare.free_space(), spare.available_bytes()), (FreeSpace::Ok, SEGMENT_BYTES - HEADER_BYTES));
         spare.prepare().unwrap();
         assert_eq!(disk.used_bytes(), SEGMENT_BYTES, "there is a spare already");
     }
@@ -245,7 +245,7 @@ mod tests {
         let spare = open(&disk, SEGMENT_BYTES);
         disk.fail_at(disk.operations() + 1);
         assert!(!spare.prepare().unwrap_err().is_disk_full());
-        assert_eq!((spare.room(), spare.available_bytes(), disk.used_bytes()), (FreeSpace::Ok, 0, 0));
+        assert_eq!((spare.free_space(), spare.available_bytes(), disk.used_bytes()), (FreeSpace::Ok, 0, 0));
         spare.prepare().unwrap();
         assert!(spare.take().unwrap().is_some());
     }

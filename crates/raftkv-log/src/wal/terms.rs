@@ -2,14 +2,16 @@
 //!
 //! Recovery uses it to check the log before it keeps any entry in memory.
 
+use crate::cluster::LogPosition;
+
 /// Contiguous indexes and the term of each entry.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Terms {
     first: u64,
     len: u64,
-    /// The first index and the term of each run of entries with the same term. The first run begins
-    /// at or before `first`.
-    runs: Vec<(u64, u64)>,
+    /// The start of each run of entries with the same term. The first run begins at or before
+    /// `first`.
+    runs: Vec<LogPosition>,
 }
 
 impl Terms {
@@ -33,8 +35,8 @@ impl Terms {
     /// Returns the term of the entry at `index`.
     pub fn at(&self, index: u64) -> Option<u64> {
         let held = self.first().zip(self.last()).is_some_and(|(first, last)| (first..=last).contains(&index));
-        let run = self.runs.partition_point(|(start, _)| *start <= index);
-        held.then(|| self.runs[run - 1].1)
+        let run = self.runs.partition_point(|start| start.index <= index);
+        held.then(|| self.runs[run - 1].term)
     }
 
     /// Appends an entry. Its index follows the last one, if there is one.
@@ -49,8 +51,8 @@ impl Terms {
             self.len,
             self.first
         );
-        if self.runs.last().is_none_or(|(_, last)| *last != term) {
-            self.runs.push((index, term));
+        if self.runs.last().is_none_or(|last| last.term != term) {
+            self.runs.push(LogPosition { index, term });
         }
         self.len += 1;
     }
@@ -61,7 +63,7 @@ impl Terms {
             *self = Terms::default();
         } else {
             self.len = self.len.min(index - self.first);
-            self.runs.truncate(self.runs.partition_point(|(start, _)| *start < index));
+            self.runs.truncate(self.runs.partition_point(|start| start.index < index));
         }
     }
 
@@ -72,7 +74,7 @@ impl Terms {
         } else if self.first <= index {
             self.len -= index + 1 - self.first;
             self.first = index + 1;
-            self.runs.drain(..self.runs.partition_point(|(start, _)| *start <= self.first) - 1);
+            self.runs.drain(..self.runs.partition_point(|start| start.index <= self.first) - 1);
         }
     }
 }
@@ -86,7 +88,7 @@ mod tests {
     use super::*;
 
     proptest! {
-        /// The result equals that of a map, also for the largest possible index.
+        /// Includes the largest possible index.
         #[test]
         fn terms_behave_like_a_map(
             first in prop_oneof![Just(0), 1..9u64, Just(u64::MAX - 40)],

@@ -39,12 +39,12 @@ use crate::status::WalStatus;
 
 /// The handle to the log thread.
 ///
-/// If it is dropped without [`Writer::close`], the thread writes the queued appends and then ends.
+/// If it is dropped without [`Writer::close`], the thread writes the queued appends and then exits.
 pub struct Writer {
     work: UnboundedSender<Work>,
     thread: Option<JoinHandle<()>>,
     queued_bytes: Arc<AtomicU64>,
-    under_way: Arc<AtomicU64>,
+    current_write: Arc<AtomicU64>,
     directory: PathBuf,
     stats: Arc<Stats>,
     spare: Arc<Spare>,
@@ -68,7 +68,7 @@ impl Writer {
     fn new(wal: Wal, spare_requests: Sender<()>, events: Events) -> (Writer, LogThread) {
         let (work, queue) = unbounded_channel();
         let (stats, spare, metrics) = (wal.stats.clone(), wal.spare.clone(), wal.metrics.clone());
-        let (queued_bytes, under_way) = (Arc::<AtomicU64>::default(), Arc::<AtomicU64>::default());
+        let (queued_bytes, current_write) = (Arc::<AtomicU64>::default(), Arc::<AtomicU64>::default());
         let directory = wal.directory().to_owned();
         let log_thread = LogThread {
             wal,
@@ -76,14 +76,14 @@ impl Writer {
             events,
             batch: Vec::new(),
             queued_bytes: queued_bytes.clone(),
-            under_way: under_way.clone(),
+            current_write: current_write.clone(),
             writes: 0,
             metrics: metrics.clone(),
-            room: FreeSpace::Ok,
+            free_space: FreeSpace::Ok,
             spare_requests,
             spare_requested_at: 0,
         };
-        (Writer { work, thread: None, queued_bytes, under_way, directory, stats, spare, metrics }, log_thread)
+        (Writer { work, thread: None, queued_bytes, current_write, directory, stats, spare, metrics }, log_thread)
     }
 
     /// Queues an append. This never blocks. After the log has failed, the append is discarded.
@@ -106,9 +106,9 @@ impl Writer {
         self.queued_bytes.load(Ordering::Relaxed)
     }
 
-    /// Returns the number of the write that the log thread is doing, or 0 if it waits for work.
-    pub fn write_under_way(&self) -> u64 {
-        self.under_way.load(Ordering::Relaxed)
+    /// Returns the number of the write in progress, or 0 if the log thread is idle.
+    pub fn current_write(&self) -> u64 {
+        self.current_write.load(Ordering::Relaxed)
     }
 
     pub fn directory(&self) -> &Path {
@@ -131,7 +131,7 @@ impl Writer {
         fits
     }
 
-    /// Returns the free space on the disk, as of the last new log file.
+    /// Returns the free disk space, measured when the last spare became ready.
     pub fn free_bytes(&self) -> u64 {
         self.spare.free_bytes()
     }
@@ -144,8 +144,8 @@ impl Writer {
             active_bytes: get(&self.stats.active_bytes),
             available_bytes: get(&self.stats.active_available_bytes) + self.spare.available_bytes(),
             queued_bytes: self.queued_bytes(),
-            full: self.spare.room() == FreeSpace::Full,
-            // The node knows how long a write may take.
+            full: self.spare.free_space() == FreeSpace::Full,
+            // The node detects a hung disk, because it owns the timeout.
             hung: false,
             syncs: get(&self.stats.syncs),
             written_bytes: get(&self.stats.written_bytes),
@@ -153,7 +153,7 @@ impl Writer {
         }
     }
 
-    /// Makes all queued appends durable, then ends both threads.
+    /// Makes all queued appends durable, then stops both threads.
     pub fn close(mut self) {
         self.send(Work::Close);
         if let Some(thread) = self.thread.take() {
@@ -163,12 +163,12 @@ impl Writer {
 
     fn send(&self, work: Work) {
         if self.work.send(work).is_err() {
-            tracing::trace!("the log thread has ended and has logged the reason");
+            tracing::trace!("the log thread has exited and logged the reason");
         }
     }
 }
 
-/// Waits for the end of a thread. Its panic becomes this thread's.
+/// Joins a thread and propagates its panic.
 fn join(thread: JoinHandle<()>) {
     if let Err(panic) = thread.join() {
         std::panic::resume_unwind(panic);
@@ -200,6 +200,7 @@ mod tests {
     use crate::wal::disk::Disk;
     use crate::wal::disk_memory::MemoryDisk;
     use crate::wal::segment::HEADER_BYTES;
+    use crate::wal::tests::position;
 
     const SEGMENT_BYTES: u64 = HEADER_BYTES + 4096;
 
@@ -221,11 +222,11 @@ mod tests {
         events.recv_timeout(Duration::from_secs(20)).expect("an event within 20 s")
     }
 
-    /// Waits for what no event reports.
+    /// Waits for a condition that no event reports.
     fn until(what: &str, condition: impl Fn() -> bool) {
         let deadline = Instant::now() + Duration::from_secs(20);
         while !condition() {
-            assert!(Instant::now() < deadline, "{what} is missing after 20 s");
+            assert!(Instant::now() < deadline, "timed out waiting for {what}");
             thread::yield_now();
         }
     }
@@ -269,7 +270,7 @@ mod tests {
         disk.crash(&mut || false);
         let options = Options { dir: "/data/wal".into(), segment_bytes: SEGMENT_BYTES };
         let (_, recovered) = Wal::open(Arc::new(disk), &options, 1, Arc::default()).unwrap();
-        assert_eq!((recovered.compacted, recovered.entries.len()), (Some((80, 1)), 10));
+        assert_eq!((recovered.compacted, recovered.entries.len()), (Some(position(80, 1)), 10));
     }
 
     #[test]
@@ -327,13 +328,13 @@ mod tests {
         let options = Options { dir: "/data/wal".into(), segment_bytes: SEGMENT_BYTES };
         let (wal, _) = Wal::open(Arc::new(disk.clone()), &options, 1, Arc::default()).unwrap();
         let writer = Writer::spawn(wal, |_| {}).unwrap();
-        until("room", || writer.has_space_for(1000));
+        until("space", || writer.has_space_for(1000));
         writer.close();
     }
 
     /// A segment that is less than a quarter full may still be too full for the next appends.
     #[test]
-    fn insufficient_room_requests_a_spare() {
+    fn insufficient_space_requests_a_spare() {
         let disk = MemoryDisk::new();
         let (writer, events) = spawn(&disk);
         writer.append(append(2));
@@ -345,7 +346,7 @@ mod tests {
         }
         assert_eq!((writer.spare.available_bytes(), writer.status().segments), (0, 2));
         assert!(writer.stats.active_available_bytes.load(Ordering::Relaxed) > (SEGMENT_BYTES - HEADER_BYTES) / 4 * 3);
-        until("room", || writer.has_space_for(SEGMENT_BYTES - HEADER_BYTES - 100));
+        until("space", || writer.has_space_for(SEGMENT_BYTES - HEADER_BYTES - 100));
         writer.close();
     }
 
@@ -365,12 +366,12 @@ mod tests {
     fn spare_is_prepared_again_after_disk_error() {
         let disk = MemoryDisk::new();
         let (writer, events) = spawn(&disk);
-        // The append is written and synced. Then the spare is created, and gets no space.
+        // The append is written and synced. Then the spare is created, and its allocation fails.
         disk.fail_at(disk.operations() + 3);
         writer.append(append(2));
         assert!(matches!(wait(&events), Event::Persisted { number: 2 }));
         until("a spare", || writer.spare.available_bytes() > 0);
-        assert!(!disk.is_to_fail());
+        assert!(!disk.has_pending_fault());
         writer.close();
     }
 
@@ -391,23 +392,23 @@ mod tests {
 
     /// A frame does not span segments, so the end of the first segment may stay unused.
     #[tokio::test]
-    async fn room_is_exact_with_and_without_a_spare() {
+    async fn capacity_is_exact_with_and_without_a_spare() {
         let options = Options { dir: "/data/wal".into(), segment_bytes: HEADER_BYTES + 2 * FRAME_BYTES_MAX };
         let (wal, _) = Wal::create(Arc::new(MemoryDisk::new()), &options, &[], 1, Arc::default()).unwrap();
         let (writer, mut disk) = ManualWriter::new(wal, |_| {});
         let whole = 2 * FRAME_BYTES_MAX;
-        let is_room = |active_bytes, bytes| {
+        let assert_capacity = |active_bytes, bytes| {
             writer.stats.active_available_bytes.store(active_bytes, Ordering::Relaxed);
             assert!(writer.has_space_for(bytes), "{active_bytes} bytes in the active segment");
             assert!(!writer.has_space_for(bytes + 1), "{active_bytes} bytes in the active segment");
         };
-        is_room(1000, 1000);
+        assert_capacity(1000, 1000);
         disk.work().await;
         assert!(disk.turn());
         disk.prepare_spare(false);
-        is_room(1000, whole);
-        is_room(FRAME_BYTES_MAX + 1000, whole + 1000);
+        assert_capacity(1000, whole);
+        assert_capacity(FRAME_BYTES_MAX + 1000, whole + 1000);
         writer.append(append(2));
-        is_room(1000, whole - writer.queued_bytes());
+        assert_capacity(1000, whole - writer.queued_bytes());
     }
 }

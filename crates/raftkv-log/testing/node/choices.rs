@@ -1,4 +1,4 @@
-//! Messages, entries and membership changes that a fuzzer's bytes determine.
+//! Generates messages, entries and membership changes from fuzzer input.
 
 use arbitrary::{Arbitrary, Result, Unstructured};
 use bytes::Bytes;
@@ -97,7 +97,7 @@ fn any_entry(u: &mut Unstructured<'_>, index: &mut u64, term: &mut u64, term_max
         0 => {}
         1 => {
             entry.set_entry_type(EntryType::EntryConfChangeV2);
-            entry.data = any_change(u)?.write_to_bytes().expect("a change is plain data").into();
+            entry.data = any_change(u)?.write_to_bytes().expect("a change is serializable").into();
         }
         2 => {
             entry.set_entry_type(EntryType::EntryConfChangeV2);
@@ -121,7 +121,7 @@ fn any_entry(u: &mut Unstructured<'_>, index: &mut u64, term: &mut u64, term_max
     Ok(entry)
 }
 
-/// Returns a membership change that any version may write, also of several members at once.
+/// Returns a membership change that any version might write, possibly for several members.
 pub(super) fn any_change(u: &mut Unstructured<'_>) -> Result<ConfChangeV2> {
     let (count, transition, context): (u8, u8, u8) = u.arbitrary()?;
     let mut change = ConfChangeV2::default();
@@ -150,7 +150,7 @@ pub(super) fn any_change(u: &mut Unstructured<'_>) -> Result<ConfChangeV2> {
     let request = RequestId { node: 2, boot: 1, counter: u64::from(context) };
     if context < 200 {
         let logged = LoggedChange { request, change: logged };
-        change.context = serde_json::to_vec(&logged).expect("a change is plain data").into();
+        change.context = serde_json::to_vec(&logged).expect("a change is serializable").into();
     }
     Ok(change)
 }

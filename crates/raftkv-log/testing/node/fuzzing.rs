@@ -27,9 +27,9 @@ use crate::wal::snapshot::Meta;
 
 const ID: u64 = 1;
 
-/// Runs a core with events and messages that `bytes` determine.
+/// Drives a core with events and messages generated from `bytes`.
 pub fn admit_step(bytes: &[u8]) {
-    // An error means that all bytes are used.
+    // An error means that the input is exhausted.
     run(&mut Unstructured::new(bytes)).ok();
 }
 
@@ -53,7 +53,7 @@ struct Disk {
 
 /// A change that is not durable yet.
 enum DiskWrite {
-    /// A write, with the description of the snapshot that it restores.
+    /// A write, with the metadata of the snapshot that it restores.
     Log(Append, Option<Box<Meta>>),
     Compaction(u64),
 }
@@ -81,26 +81,28 @@ struct TestNode {
 
 /// Every entry that any log has ever had.
 ///
-/// The key is index and term. The value has the term of the entry before it.
+/// Each entry is stored with the term of its predecessor.
 ///
-/// Peers here may send anything that does not break two properties of raft, without which it cannot
-/// work. If two logs have an entry with the same index and term, they are equal up to that entry.
-/// And each leader has all committed entries.
+/// Peers may send anything that respects two properties that raft depends on. Log matching: two
+/// logs that share an index and term are equal up to that entry. Leader completeness: each leader
+/// has all committed entries.
 #[derive(Default)]
-struct Logs(BTreeMap<(u64, u64), (u64, Entry)>);
+struct Logs(BTreeMap<LogPosition, (u64, Entry)>);
 
 impl Logs {
     fn matches(&self, mut before: u64, entries: &[Entry]) -> bool {
         entries.iter().all(|entry| {
             let before = std::mem::replace(&mut before, entry.term);
-            self.0.get(&(entry.index, entry.term)).is_none_or(|known| (known.0, &known.1) == (before, entry))
+            self.0
+                .get(&LogPosition { term: entry.term, index: entry.index })
+                .is_none_or(|known| (known.0, &known.1) == (before, entry))
         })
     }
 
     fn learn(&mut self, mut before: u64, entries: &[Entry]) {
         for entry in entries {
             let before = std::mem::replace(&mut before, entry.term);
-            self.0.insert((entry.index, entry.term), (before, entry.clone()));
+            self.0.insert(LogPosition { term: entry.term, index: entry.index }, (before, entry.clone()));
         }
     }
 }
@@ -132,7 +134,7 @@ impl TestNode {
         }
     }
 
-    /// Lets one event happen.
+    /// Runs one event.
     fn act(&mut self, u: &mut Unstructured<'_>) -> Result<()> {
         let (event, choice): (u8, u8) = u.arbitrary()?;
         let peer = u64::from(choice % 8);
@@ -157,11 +159,11 @@ impl TestNode {
                     (0..choice % 4).map(|_| (self.request(), Bytes::from_static(b"command"))).collect();
                 let single = proposals.iter().map(|(request, command)| Writes::one(*request, command.clone()));
                 let entries = if choice < 204 { single.collect() } else { Writes::pack(&proposals) };
-                // The core may refuse it.
+                // The core may reject it.
                 self.core.propose(entries).ok();
             }
             208..=215 => {
-                // The core may refuse it.
+                // The core may reject it.
                 self.core.propose_change(any_change(u)?).ok();
             }
             216..=219 => {
@@ -169,12 +171,12 @@ impl TestNode {
                 self.core.read_index(context);
             }
             220..=223 => {
-                self.core.hand_over(|_| true);
+                self.core.transfer_leadership(|_| true);
             }
             224..=227 => self.core.report_unreachable(peer),
             228..=231 => self.core.report_snapshot(peer, choice & 0x80 != 0),
             232..=235 => {
-                // The core may refuse it.
+                // The core may reject it.
                 self.core.propose_notice(&Notice::Probe).ok();
             }
             236..=243 => self.take_snapshot(),
@@ -393,8 +395,8 @@ impl Disk {
     }
 
     fn write(&mut self, write: Append, restored: Option<Meta>) {
-        if let Some(((index, term), meta)) = write.snapshot.zip(restored) {
-            self.base = LogPosition { term, index };
+        if let Some((base, meta)) = write.snapshot.zip(restored) {
+            self.base = base;
             self.snapshot = meta;
             self.entries.clear();
         }
@@ -413,18 +415,14 @@ impl Disk {
     }
 }
 
-/// Starts a node from any valid description of a snapshot.
+/// Starts a node from any valid snapshot metadata.
 pub fn start_from_meta(bytes: &[u8]) {
     let Ok(meta) = serde_json::from_slice::<Meta>(bytes) else { return };
     if meta.check().is_err() {
         return;
     }
-    let disk = Disk {
-        base: LogPosition { term: meta.term, index: meta.index },
-        snapshot: meta.clone(),
-        hard_state: HardState::default(),
-        entries: Vec::new(),
-    };
+    let disk =
+        Disk { base: meta.position(), snapshot: meta.clone(), hard_state: HardState::default(), entries: Vec::new() };
     let (mut core, members) = disk.start();
     assert_eq!(core.conf_state(), &conf_state(&meta));
     let written = members.meta(meta.index, meta.term, core.conf_state());
@@ -437,12 +435,12 @@ pub fn start_from_meta(bytes: &[u8]) {
 /// leader proposes the change, it must be valid.
 pub fn foreign_change(bytes: &[u8]) {
     if let Ok(introduction) = serde_json::from_slice::<Introduction>(bytes) {
-        let encoded = serde_json::to_vec(&introduction).expect("an introduction is plain data");
+        let encoded = serde_json::to_vec(&introduction).expect("an introduction is serializable");
         assert_eq!(serde_json::from_slice::<Introduction>(&encoded).ok(), Some(introduction));
     }
     let Ok(logged) = serde_json::from_slice::<LoggedChange>(bytes) else { return };
     let node = TestNode::new(3, 1);
-    let Ok(Decision::Propose(change)) = node.members.judge(&logged, node.core.conf_state()) else {
+    let Ok(Decision::Propose(change)) = node.members.validate(&logged, node.core.conf_state()) else {
         return;
     };
     let proposed = LoggedChange::of(&change).expect("the log can read what the leader writes");
@@ -460,12 +458,12 @@ pub fn foreign_change(bytes: &[u8]) {
     }
 }
 
-/// Returns valid inputs from which a fuzzer can start.
+/// Returns valid inputs for the seed corpus.
 ///
 /// They are for [`admit_step`], [`start_from_meta`] and [`foreign_change`].
 pub fn seeds() -> [Vec<Vec<u8>>; 3] {
     let node = TestNode::new(3, 1);
-    // Three voters, and an election that this node calls.
+    // Three voters, and this node campaigns.
     let mut events = vec![2, 192, 0];
     for (kind, term) in [
         (MessageType::MsgRequestPreVoteResponse, 2),

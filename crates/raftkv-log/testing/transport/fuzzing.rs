@@ -8,9 +8,9 @@ use hyper::{Method, Request};
 use raft::eraftpb::Message;
 
 use super::frame::{self, Decoder, FRAME_OVERHEAD_BYTES, Frame, FrameError, KEEP_ALIVE, decode_one};
-use super::handshake::{Caller, Identity, PROPOSE, check_introduction, introduction_request};
-use super::propose::{decode_outcomes, decode_proposals, encode_outcomes, encode_proposals};
-use super::rejection::{PeerRejection, REFUSAL};
+use super::handshake::{LocalIdentity, PROPOSE, Requester, check_introduction, introduction_request};
+use super::propose::{decode_proposals, decode_results, encode_proposals, encode_results};
+use super::rejection::{PeerRejection, REJECTION};
 use crate::cluster::Process;
 
 fn process() -> Process {
@@ -41,7 +41,7 @@ fn check_round_trip(bytes: &[u8]) {
     assert_eq!(debug(&decode_one(&again)), debug(&Ok(found)), "a decoded frame is encoded again");
 }
 
-/// Decodes a stream in chunks. Their lengths repeat.
+/// Decodes a stream in chunks, cycling through `chunk_lengths`.
 fn decode_stream(mut bytes: &[u8], chunk_lengths: &[u8]) -> (Vec<Frame>, Option<FrameError>) {
     let (mut decoder, mut frames) = (Decoder::default(), Vec::new());
     let chunk_lengths = if chunk_lengths.is_empty() { &[0] } else { chunk_lengths };
@@ -63,7 +63,7 @@ fn decode_stream(mut bytes: &[u8], chunk_lengths: &[u8]) -> (Vec<Frame>, Option<
     (frames, None)
 }
 
-/// Returns a frame with a right checksum and any bytes as its message.
+/// Returns a frame with a valid checksum and any bytes as its message.
 fn frame_with(message: &[u8]) -> Vec<u8> {
     let mut bytes = BytesMut::new();
     frame::encode(&mut bytes, 7, 9, &Message::default());
@@ -75,13 +75,13 @@ fn frame_with(message: &[u8]) -> Vec<u8> {
     bytes
 }
 
-/// Decodes any bytes as forwarded proposals, and as their outcomes.
+/// Decodes any bytes as forwarded proposals, and as their results.
 pub fn proposals(bytes: &[u8]) {
     if let Some(proposals) = decode_proposals(bytes) {
         assert_eq!(encode_proposals(&proposals), bytes);
     }
-    if let Some(outcomes) = decode_outcomes(bytes) {
-        assert_eq!(encode_outcomes(&outcomes), bytes);
+    if let Some(results) = decode_results(bytes) {
+        assert_eq!(encode_results(&results), bytes);
     }
 }
 
@@ -91,7 +91,7 @@ pub fn proposals(bytes: &[u8]) {
 pub fn handshake(bytes: &[u8]) {
     let mut lines = bytes.split(|byte| *byte == b'\n');
     let query = lines.next().unwrap_or_default();
-    let identity = Identity::new(1, 0xc1, &process(), &[]);
+    let identity = LocalIdentity::new(1, 0xc1, &process(), &[]);
     let mut headers = HeaderMap::new();
     for line in lines.take(100) {
         let mut parts = line.splitn(2, |byte| *byte == b':');
@@ -100,10 +100,10 @@ pub fn handshake(bytes: &[u8]) {
             headers.insert(name, value);
         }
     }
-    if let Ok(caller) = identity.check_request(&headers) {
-        let Caller { id, cluster_id, sender, urls } = &caller;
+    if let Ok(requester) = identity.check_request(&headers) {
+        let Requester { id, cluster_id, sender, urls } = &requester;
         if let Ok(process) = sender.process() {
-            let again = Identity::new(*id, 0xc1, &process, urls);
+            let again = LocalIdentity::new(*id, 0xc1, &process, urls);
             cluster_id.iter().for_each(|cluster_id| again.set_cluster_id(*cluster_id));
             let again = again.request(Method::POST, PROPOSE, 1, Bytes::new());
             let again = identity.check_request(again.headers()).expect("the headers of a member are valid");
@@ -115,7 +115,7 @@ pub fn handshake(bytes: &[u8]) {
         && let Ok(process) = responder.sender.process()
     {
         let mut response = HeaderMap::new();
-        let peer = Identity::new(2, 0xc1, &process, &[]);
+        let peer = LocalIdentity::new(2, 0xc1, &process, &[]);
         responder.cluster_id.iter().for_each(|cluster_id| peer.set_cluster_id(*cluster_id));
         peer.insert_response_headers(&mut response, responder.leader);
         let again = identity.check_response(&response, 2).expect("the headers of a member are valid");
@@ -125,21 +125,21 @@ pub fn handshake(bytes: &[u8]) {
         );
     }
     if let Some(rejection) = PeerRejection::from_headers(&headers) {
-        assert_eq!(rejection.token().as_bytes(), headers[REFUSAL].as_bytes());
+        assert_eq!(rejection.token().as_bytes(), headers[REJECTION].as_bytes());
     }
     let mut request = Request::new(());
     *request.headers_mut() = headers;
     let target = [b"/raft/cluster?", query].concat();
     if let Ok(uri) = target.as_slice().try_into() {
         *request.uri_mut() = uri;
-        if let Ok((join_request, format)) = check_introduction(&request) {
-            let again = introduction_request(join_request.id, &join_request.urls, format);
-            assert_eq!(check_introduction(&again).ok(), Some((join_request, format)));
+        if let Ok((member, format)) = check_introduction(&request) {
+            let again = introduction_request(member.id, &member.urls, format);
+            assert_eq!(check_introduction(&again).ok(), Some((member, format)));
         }
     }
 }
 
-/// Returns valid inputs for [`frame`], [`proposals`] and [`handshake`], to start the fuzzer with.
+/// Returns seed inputs for [`frame`], [`proposals`] and [`handshake`].
 pub fn seeds() -> [Vec<Vec<u8>>; 3] {
     use protobuf::Message as _;
     use raft::eraftpb::{Entry, MessageType};
@@ -158,15 +158,15 @@ pub fn seeds() -> [Vec<Vec<u8>>; 3] {
     let frames = vec![[&[1, 2, 3, 4], &append[..]].concat(), frame_with(&append), snapshot];
 
     let proposals = [1, 2].map(|counter| (RequestId { node: 2, boot: 1, counter }, Bytes::from_static(b"command")));
-    let outcomes = [Ok(()), Err(Rejection::NoLeader), Err(Rejection::NotUnderstood { member: 3 })];
-    let bodies = vec![encode_proposals(&proposals).to_vec(), encode_outcomes(&outcomes).to_vec()];
+    let results = [Ok(()), Err(Rejection::NoLeader), Err(Rejection::NotUnderstood { member: 3 })];
+    let bodies = vec![encode_proposals(&proposals).to_vec(), encode_results(&results).to_vec()];
 
     let urls =
         [PeerUrl::parse("http://a:1").expect("plain data"), PeerUrl::parse("http://[::1]:2").expect("plain data")];
-    let request = Identity::new(2, 0xc1, &process(), &urls).request(Method::POST, PROPOSE, 1, Bytes::new());
+    let request = LocalIdentity::new(2, 0xc1, &process(), &urls).request(Method::POST, PROPOSE, 1, Bytes::new());
     let mut response = HeaderMap::new();
-    Identity::new(2, 0xc1, &process(), &[]).insert_response_headers(&mut response, 1);
-    response.insert(REFUSAL, HeaderValue::from_static("removed"));
+    LocalIdentity::new(2, 0xc1, &process(), &[]).insert_response_headers(&mut response, 1);
+    response.insert(REJECTION, HeaderValue::from_static("removed"));
     let text = |query: &str, headers: &HeaderMap| {
         let lines = headers.iter().map(|(name, value)| format!("\n{name}: {}", value.to_str().expect("plain data")));
         (query.to_owned() + &lines.collect::<String>()).into_bytes()

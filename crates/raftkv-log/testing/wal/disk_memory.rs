@@ -2,7 +2,7 @@
 //!
 //! It tracks what was synced. [`MemoryDisk::crash`] cuts the power, and the caller decides for each
 //! unsynced sector and file name if it survives. The disk can also fail any single operation, run
-//! out of space and flip bits. Directories themselves are durable at once.
+//! out of space and flip bits. Directories themselves are durable immediately.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -110,13 +110,13 @@ impl MemoryDisk {
     }
 
     /// Returns true if an operation is scheduled to fail and has not failed yet.
-    pub fn is_to_fail(&self) -> bool {
+    pub fn has_pending_fault(&self) -> bool {
         let shared = self.shared();
         shared.fail_at.is_some_and(|fail| shared.operations <= fail)
     }
 
     /// Returns true if the total size of all files is limited.
-    pub fn is_short(&self) -> bool {
+    pub fn has_capacity_limit(&self) -> bool {
         self.shared().capacity_bytes.is_some()
     }
 
@@ -178,7 +178,7 @@ impl MemoryDisk {
 
     /// Flips one bit of a file: bit `bit % 8` of byte `bit / 8`.
     pub fn flip(&self, path: &Path, bit: u64) {
-        let mut bytes = self.content(path).expect("the file to damage exists");
+        let mut bytes = self.content(path).expect("the file to corrupt exists");
         bytes[(bit / 8) as usize] ^= 1 << (bit % 8);
         self.set_content(path, bytes);
     }
@@ -278,7 +278,7 @@ fn error(operation: &'static str, path: &Path, source: io::Error) -> DiskError {
 }
 
 fn eio(operation: &'static str, path: &Path) -> DiskError {
-    error(operation, path, io::Error::other("input/output error (made up)"))
+    error(operation, path, io::Error::other("input/output error (injected)"))
 }
 
 /// Runs `act`, the effect of an operation, unless a scheduled fault prevents it.
@@ -385,8 +385,8 @@ impl Disk for MemoryDisk {
         Ok(self.shared().capacity_bytes.map_or(u64::MAX, |capacity| capacity.saturating_sub(used)))
     }
 
-    /// Returns a number that depends only on the seed and the number of calls, so that tests
-    /// repeat.
+    /// Returns a number that depends only on the seed and the call count, so that tests are
+    /// reproducible.
     fn random(&self) -> Result<u64, getrandom::Error> {
         let mut shared = self.shared();
         shared.random_calls += 1;
@@ -447,11 +447,11 @@ impl DiskFile for MemoryFile {
         if shared.crashes != self.crashes {
             return Err(eio("sync", &self.path));
         }
-        let outcome = shared.count_operation("sync", &self.path);
+        let result = shared.count_operation("sync", &self.path);
         // If the power is cut during the sync, the crash decides which sectors are durable.
         let has_power = shared.stop_at.is_none_or(|stop| shared.operations <= stop);
         let content = shared.files.get_mut(&self.id).expect("an open file has content");
-        if let Err((_, error)) = outcome {
+        if let Err((_, error)) = result {
             if has_power {
                 content.drop_dirty_sectors();
             }
@@ -524,7 +524,7 @@ mod tests {
     }
 
     #[test]
-    fn full_disk_refuses_to_allocate_more() {
+    fn full_disk_fails_allocation() {
         let (disk, mut file) = disk();
         disk.set_capacity(Some(1000));
         assert!(file.allocate(1001).unwrap_err().is_disk_full());

@@ -1,5 +1,5 @@
 //! Properties of the log files and snapshot files that hold for all inputs. Any file is recovered
-//! exactly or refused, and no input causes a panic.
+//! exactly or rejected, and no input causes a panic.
 //!
 //! The fuzz targets and the tests of the fuzz corpus call these functions. No release binary
 //! contains them.
@@ -18,7 +18,7 @@ use super::record::{self, FRAME_ALIGN, FRAME_HEADER_BYTES, Frame, Malformed, Rec
 use super::segment::{self, HEADER_BYTES, SegmentHeader};
 use super::snapshot::{Meta, SnapshotReader, Snapshots};
 use super::{Append, Error, Options, Recovered, Wal, recovery};
-use crate::cluster::{Member, PeerUrl};
+use crate::cluster::{BOOTSTRAP, LogPosition, Member, PeerUrl};
 
 /// Small segments with space for a few frames.
 const SEGMENT_BYTES: u64 = HEADER_BYTES + 1024;
@@ -40,7 +40,7 @@ pub fn frame(bytes: &[u8]) {
     build_segment(&mut Unstructured::new(bytes)).ok();
 }
 
-/// Checks that bytes that decode as records are encoded to the same bytes.
+/// Checks that decoded records re-encode to the same bytes.
 fn payload(bytes: &[u8]) {
     if !bytes.is_empty() {
         let frame = seal(bytes, 3, 9);
@@ -53,7 +53,7 @@ fn payload(bytes: &[u8]) {
     let mut again = Vec::new();
     records.iter().for_each(|record| put(&mut again, record));
     assert_eq!(read(&again).as_ref(), Ok(&records));
-    // The founding members are JSON, which can be written in several ways.
+    // The initial members are JSON, which can be written in several ways.
     if !records.iter().any(|record| matches!(record, Record::Bootstrap(_))) {
         assert_eq!(again, bytes);
     }
@@ -91,15 +91,15 @@ fn build_segment(u: &mut Unstructured<'_>) -> Result<()> {
     }
     while !u.is_empty() {
         let (kind, len): (u8, u8) = u.arbitrary()?;
-        let piece = u.bytes(usize::from(len).min(u.len()))?;
+        let chunk = u.bytes(usize::from(len).min(u.len()))?;
         match kind % 8 {
             0..4 => {
-                bytes.extend(seal(piece, SALT, sequence));
+                bytes.extend(seal(chunk, SALT, sequence));
                 sequence += 1;
             }
-            4 => bytes.extend(seal(piece, SALT, sequence + 1)),
-            5 => bytes.extend(seal(piece, SALT ^ 1, sequence)),
-            6 => bytes.extend_from_slice(piece),
+            4 => bytes.extend(seal(chunk, SALT, sequence + 1)),
+            5 => bytes.extend(seal(chunk, SALT ^ 1, sequence)),
+            6 => bytes.extend_from_slice(chunk),
             _ => bytes.resize(bytes.len().next_multiple_of(FRAME_ALIGN) + usize::from(len), 0),
         }
     }
@@ -117,8 +117,8 @@ fn build_segment(u: &mut Unstructured<'_>) -> Result<()> {
     Ok(())
 }
 
-/// Damages a directory of valid segments and opens it. The log equals an earlier state of the log,
-/// or it is refused. A recovered log accepts more appends.
+/// Corrupts a directory of valid segments and opens it. The log equals an earlier state of the log,
+/// or it is rejected. A recovered log accepts more appends.
 pub fn recover(bytes: &[u8]) {
     // An error means that the input has no more bytes.
     recover_with(&mut Unstructured::new(bytes)).ok();
@@ -131,7 +131,7 @@ fn recover_with(u: &mut Unstructured<'_>) -> Result<()> {
     let history = write_history(u, &disk, wal)?;
     let mut forged = false;
     for _ in 0..u.int_in_range(0..=3)? {
-        forged |= corruption(u, &disk)?;
+        forged |= corrupt_segment(u, &disk)?;
     }
     if let Ok((wal, recovered)) = open(&disk) {
         let content = content(&recovered);
@@ -149,14 +149,14 @@ fn initial_members() -> Vec<Member> {
     vec![Member { id: 1, urls: vec![PeerUrl::parse("http://a:1").expect("the URL is valid")] }]
 }
 
-/// The content of a log, without what each start changes.
+/// The content of a log, excluding fields that change on each restart.
 #[derive(Debug, Clone, PartialEq)]
 struct Content {
     initial_members: Vec<Member>,
     hard_state: HardState,
     entries: Vec<Entry>,
     directory_ids: BTreeMap<u64, u64>,
-    compacted: Option<(u64, u64)>,
+    compacted: Option<LogPosition>,
 }
 
 fn content(recovered: &Recovered) -> Content {
@@ -194,7 +194,7 @@ fn write_history(u: &mut Unstructured<'_>, disk: &MemoryDisk, mut wal: Wal) -> R
             _ => {
                 base = last.max(commit) + u64::from(count % 4);
                 (last, commit) = (base, base);
-                append.snapshot = Some((base, term));
+                append.snapshot = Some(LogPosition { index: base, term });
                 base + 1
             }
         };
@@ -205,7 +205,7 @@ fn write_history(u: &mut Unstructured<'_>, disk: &MemoryDisk, mut wal: Wal) -> R
             last = index;
         }
         if append.entries.is_empty() && append.snapshot.is_none() {
-            append.directory_ids.push((u64::from(what), u64::from(count)));
+            append.directory_ids.insert(u64::from(what), u64::from(count));
         }
         commit = if what & 0x80 == 0 { commit } else { last };
         append.hard_state = Some(HardState { term, vote: 1, commit, ..HardState::default() });
@@ -215,9 +215,9 @@ fn write_history(u: &mut Unstructured<'_>, disk: &MemoryDisk, mut wal: Wal) -> R
     Ok(history)
 }
 
-/// Returns what a start would recover now.
+/// Returns what a restart would recover now.
 fn reopened(disk: &MemoryDisk) -> Content {
-    let (_, recovered) = open(&disk.fork()).expect("an undamaged log opens");
+    let (_, recovered) = open(&disk.fork()).expect("an intact log opens");
     content(&recovered)
 }
 
@@ -225,9 +225,9 @@ fn term_at(log: &Content, index: u64) -> u64 {
     log.entries.iter().find(|entry| entry.index == index).expect("the log contains its committed entries").term
 }
 
-/// Damages the files. Returns true if a frame was changed and its checksum corrected. Then recovery
-/// may return any log.
-fn corruption(u: &mut Unstructured<'_>, disk: &MemoryDisk) -> Result<bool> {
+/// Corrupts a segment. Returns true if a frame was changed and its checksum corrected. Then
+/// recovery may return any log.
+fn corrupt_segment(u: &mut Unstructured<'_>, disk: &MemoryDisk) -> Result<bool> {
     let dir = options().dir;
     let ids = segment::ids(disk, &dir).expect("the memory disk does not fail");
     let Some(last) = ids.last() else { return Ok(false) };
@@ -286,9 +286,9 @@ fn change_sealed_frame(u: &mut Unstructured<'_>, bytes: &mut [u8], nth: usize) -
     let Some(frame) = read_frame(&bytes[at.min(bytes.len())..], salt) else { return Ok(false) };
     let (mut payload, sequence) = (frame.payload.to_vec(), frame.sequence);
     for _ in 0..u.int_in_range(1..=4)? {
-        let (place, byte): (u8, u8) = u.arbitrary()?;
-        let place = usize::from(place) % payload.len();
-        payload[place] = byte;
+        let (offset, byte): (u8, u8) = u.arbitrary()?;
+        let offset = usize::from(offset) % payload.len();
+        payload[offset] = byte;
     }
     let frame = seal(&payload, salt, sequence);
     let len = FRAME_HEADER_BYTES + payload.len();
@@ -299,27 +299,28 @@ fn change_sealed_frame(u: &mut Unstructured<'_>, bytes: &mut [u8], nth: usize) -
 /// Appends an entry to a recovered log, and checks that the next start recovers all of it.
 fn check_next_append(disk: &MemoryDisk, mut wal: Wal, recovered: &Recovered) {
     let mut expected = content(recovered);
-    let (base, _) = recovered.compacted.unwrap_or((1, 1));
+    let base = recovered.compacted.unwrap_or(BOOTSTRAP).index;
     let Some(index) = recovered.entries.last().unwrap_or(base).checked_add(1) else { return };
     let entry = Entry { term: recovered.hard_state.term, index, data: "on".into(), ..Entry::default() };
     expected.entries.push(entry.clone());
     wal.append(&[Append { entries: vec![entry], ..Append::default() }]).expect("a recovered log accepts appends");
     drop(wal);
-    let (_, again) = open(disk).unwrap_or_else(|error| panic!("a recovered log is refused at the next start: {error}"));
+    let (_, again) =
+        open(disk).unwrap_or_else(|error| panic!("a recovered log is rejected at the next start: {error}"));
     assert_eq!(content(&again), expected);
     assert!(again.boot > recovered.boot || recovered.boot == u64::MAX, "boot {} after {}", again.boot, recovered.boot);
 }
 
-/// Reads any bytes as a snapshot file. Then damages a valid snapshot and checks that only the
+/// Reads any bytes as a snapshot file. Then corrupts a valid snapshot and checks that only the
 /// original bytes are accepted.
 pub fn snapshot(bytes: &[u8]) {
     let disk = MemoryDisk::new();
     let snapshots =
         Snapshots::open(Arc::new(disk.clone()), Path::new(DATA_DIR)).expect("the memory disk does not fail");
     disk.set_content(&snapshot_path(2, 1), bytes.to_vec());
-    if let Ok((meta, image)) = snapshots.read(2, 1) {
+    if let Ok((meta, data)) = snapshots.read(2, 1) {
         assert_eq!(meta.check(), Ok(()));
-        drop(read_all(image));
+        drop(read_all(data));
     }
     // An error means that the input has no more bytes.
     corrupt_snapshot(&mut Unstructured::new(bytes), &disk, &snapshots).ok();
@@ -330,13 +331,13 @@ fn corrupt_snapshot(u: &mut Unstructured<'_>, disk: &MemoryDisk, snapshots: &Sna
     let Ok(meta) = serde_json::from_slice::<Meta>(u.bytes(usize::from(len).min(u.len()))?) else { return Ok(()) };
     let len: u16 = u.arbitrary()?;
     let written = u.bytes(usize::from(len).min(u.len()))?.repeat(1 + usize::from(u.arbitrary::<u8>()?));
-    let outcome = snapshots.write(&meta, |out| out.write_all(&written));
-    assert_eq!(outcome.is_ok(), meta.check().is_ok(), "{outcome:?}");
-    if outcome.is_err() {
+    let result = snapshots.write(&meta, |out| out.write_all(&written));
+    assert_eq!(result.is_ok(), meta.check().is_ok(), "{result:?}");
+    if result.is_err() {
         return Ok(());
     }
-    let (read, image) = snapshots.read(meta.index, meta.term).expect("a written snapshot is readable");
-    assert_eq!((&read, read_all(image).as_deref()), (&meta, Some(&written[..])));
+    let (read, data) = snapshots.read(meta.index, meta.term).expect("a written snapshot is readable");
+    assert_eq!((&read, read_all(data).as_deref()), (&meta, Some(&written[..])));
 
     let path = snapshot_path(meta.index, meta.term);
     let mut bytes = disk.content(&path).expect("the file exists");
@@ -350,11 +351,11 @@ fn corrupt_snapshot(u: &mut Unstructured<'_>, disk: &MemoryDisk, snapshots: &Sna
         _ => bytes.copy_within(at.., at / 2),
     }
     let mut incoming = snapshots.receive().expect("the memory disk does not fail");
-    bytes.chunks(1 + usize::from(with)).for_each(|piece| incoming.write(piece).expect("the memory disk does not fail"));
+    bytes.chunks(1 + usize::from(with)).for_each(|chunk| incoming.write(chunk).expect("the memory disk does not fail"));
     let same = bytes == whole;
-    assert_eq!(incoming.finish().is_ok(), same, "a snapshot is accepted if and only if it is undamaged");
+    assert_eq!(incoming.finish().is_ok(), same, "a snapshot is accepted if and only if it is intact");
     disk.set_content(&path, bytes);
-    let delivered = snapshots.read(meta.index, meta.term).ok().and_then(|(meta, image)| Some((meta, read_all(image)?)));
+    let delivered = snapshots.read(meta.index, meta.term).ok().and_then(|(meta, data)| Some((meta, read_all(data)?)));
     assert_eq!(delivered, same.then_some((meta, written)));
     Ok(())
 }
@@ -363,11 +364,11 @@ fn snapshot_path(index: u64, term: u64) -> PathBuf {
     Path::new(DATA_DIR).join(format!("snap/{term:016x}-{index:016x}.snap"))
 }
 
-/// Returns the content of an image, or `None` if it is damaged.
-fn read_all(mut image: SnapshotReader) -> Option<Vec<u8>> {
+/// Returns the snapshot data, or `None` if it is corrupt.
+fn read_all(mut data: SnapshotReader) -> Option<Vec<u8>> {
     let mut bytes = Vec::new();
-    let outcome: io::Result<usize> = image.read_to_end(&mut bytes);
-    outcome.ok().map(|_| bytes)
+    let result: io::Result<usize> = data.read_to_end(&mut bytes);
+    result.ok().map(|_| bytes)
 }
 
 /// Returns seed inputs for [`frame`], [`recover`] and [`snapshot`].
@@ -393,11 +394,11 @@ pub fn seeds() -> [Vec<Vec<u8>>; 3] {
         segment.extend(payload);
     }
     let frames = [payloads.to_vec(), vec![payloads.concat(), segment, seal(&payloads[2], 0, 1)]].concat();
-    // A few steps, and then one damage of each kind.
+    // A few steps, and then one corruption of each kind.
     let steps = [6, 0, 3, 0x81, 3, 4, 2, 0x82, 3, 5, 1, 7, 2];
     let histories = (0..9).map(|what| [&steps[..], &[1, what, 0, 33, 0, 9, 1, 2, 3]].concat()).collect();
     let meta = serde_json::to_vec(&Meta { index: 2, ..Meta::bootstrap(&initial_members()) })
-        .expect("the description is valid JSON");
+        .expect("the metadata is valid JSON");
     let mut file = (meta.len() as u16).to_le_bytes().to_vec();
     file.extend(meta);
     file.extend([5, 0]);

@@ -34,7 +34,7 @@ impl ManualWriter {
 
     /// Waits until there is work for [`ManualWriter::turn`].
     ///
-    /// The write takes until the next call.
+    /// The write counts as in progress until the next call.
     pub async fn work(&mut self) {
         self.log_thread.end_write();
         if self.next.is_none() {
@@ -48,10 +48,10 @@ impl ManualWriter {
         self.next.take().is_none_or(|work| self.log_thread.turn(work))
     }
 
-    /// Prepares a spare segment if the log requested it. With `again`, it also retries a failed
+    /// Prepares a spare segment if the log requested it. With `retry`, it also retries a failed
     /// attempt.
-    pub fn prepare_spare(&mut self, again: bool) {
-        if self.spare_requests.try_recv().is_err() && !(again && self.preparer.is_failing) {
+    pub fn prepare_spare(&mut self, retry: bool) {
+        if self.spare_requests.try_recv().is_err() && !(retry && self.preparer.is_failing) {
             return;
         }
         self.preparer.prepare(&self.spare);

@@ -1,32 +1,33 @@
-//! Events of watchers as text. Watchers of the same keys share it.
+//! Encodes watch events. Watchers of the same keys share the encoded text.
 //!
-//! A change may concern thousands of watchers. It is read and encoded once for all that watch the same
-//! keys. The watchers take turns, so that other requests wait for one of them at most, not for all.
+//! A change may affect thousands of watchers, so it is read and encoded once per key range.
+//! Watchers take turns, so that other requests wait for at most one of them.
 
 use std::collections::VecDeque;
 use std::io::Write;
 
 use bytes::Bytes;
+use raftkv_kv::{ApplyError, ClusterId, Event, Events, KeyRange, WatchPosition, Watcher};
+use serde::Serialize;
 use tokio::sync::Mutex;
 use tokio::task::yield_now;
 
-use super::json::{write_array, write_bytes, write_entry};
-use raftkv_kv::{ApplyError, ClusterId, Event, Events, KeyRange, Watcher};
+use super::json::{self, Field, JsonEntry};
 
-/// Text that is kept for other watchers. The newest part stays even if it is larger.
+/// Cache size limit. The newest part stays even if it is larger.
 const BYTES_MAX: usize = 8 << 20;
 const PARTS_MAX: usize = 64;
 
-/// How a client gets its events. `prev` adds the versions before.
+/// The encoding of events. `prev` adds the previous versions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Format {
     /// Server-sent events.
     Stream { prev: bool },
     /// One JSON object.
-    HttpResponse { prev: bool },
+    LongPoll { prev: bool },
 }
 
-/// Events as a client gets them.
+/// Events in their wire format.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Encoded {
     pub text: Bytes,
@@ -34,7 +35,7 @@ pub struct Encoded {
     pub revision: u64,
 }
 
-/// The text that watchers have read last.
+/// A cache of recently encoded events.
 #[derive(Debug, Default)]
 pub struct SharedEvents(Mutex<Recent>);
 
@@ -49,8 +50,8 @@ struct Part {
     keys: KeyRange<'static>,
     format: Format,
     /// The positions of a watcher before and after these events.
-    from: (u64, usize),
-    next: (u64, usize),
+    from: WatchPosition,
+    next: WatchPosition,
     events: Encoded,
 }
 
@@ -65,7 +66,7 @@ impl SharedEvents {
         // This lock is fair, and waiting for it keeps no thread busy.
         let mut recent = self.0.lock().await;
         let from = watcher.position();
-        // An answer also tells the newest revision, which may have changed.
+        // A long-poll response includes the newest revision, which may have changed.
         let may_share = matches!(format, Format::Stream { .. });
         let is_next =
             |part: &&Part| may_share && part.from == from && part.format == format && part.keys == *watcher.keys();
@@ -82,7 +83,7 @@ impl SharedEvents {
         }
         let text = match format {
             Format::Stream { prev } => encode_stream(&events, cluster_id, prev),
-            Format::HttpResponse { prev } => encode_answer(&events, revision, watcher.position(), cluster_id, prev),
+            Format::LongPoll { prev } => encode_poll(&events, revision, watcher.position(), cluster_id, prev),
         };
         let events = Encoded { text: text.into(), revision };
         let (keys, next) = (watcher.keys().clone(), watcher.position());
@@ -104,57 +105,64 @@ impl Recent {
     }
 }
 
+#[derive(Serialize)]
+struct JsonEvent<'a> {
+    /// Server-sent events carry these fields outside the JSON.
+    #[serde(flatten)]
+    label: Option<Label>,
+    revision: u64,
+    #[serde(flatten)]
+    put: Option<JsonEntry<'a>>,
+    #[serde(flatten)]
+    deleted: Option<Field<'a>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    prev: Option<JsonEntry<'a>>,
+}
+
+#[derive(Serialize)]
+struct Label {
+    r#type: &'static str,
+    id: String,
+}
+
+#[derive(Serialize)]
+struct LongPollResponse<'a> {
+    revision: u64,
+    events: Vec<JsonEvent<'a>>,
+    last_event_id: String,
+}
+
+fn to_json(event: &Event, label: Option<Label>, prev: bool) -> JsonEvent<'_> {
+    let entry = |found| json::entry(&event.key, found, true);
+    let (put, prev) = (event.after.as_ref().map(entry), event.before.as_ref().filter(|_| prev).map(entry));
+    JsonEvent { label, revision: event.revision, deleted: put.is_none().then(|| json::key(&event.key)), put, prev }
+}
+
+fn label(event: &Event, cluster_id: ClusterId) -> Label {
+    Label { r#type: if event.after.is_some() { "put" } else { "delete" }, id: id(event.position(), cluster_id) }
+}
+
 fn encode_stream(events: &[Event], cluster_id: ClusterId, prev: bool) -> Vec<u8> {
     let mut text = Vec::new();
     for event in events {
-        let id = id((event.revision, event.number), cluster_id);
-        write!(text, "event: {}\nid: {id}\ndata: {{", kind(event)).expect("writing to a Vec succeeds");
-        write_event(&mut text, event, prev);
-        text.extend_from_slice(b"}\n\n");
+        let Label { r#type: kind, id } = label(event, cluster_id);
+        write!(text, "event: {kind}\nid: {id}\ndata: ").expect("writing to a Vec succeeds");
+        json::write_line(&mut text, &to_json(event, None, prev));
+        text.push(b'\n');
     }
     text
 }
 
-/// Encodes the answer to a watch that waits. `next` is where the client continues if there are no
-/// events.
-pub fn encode_answer(
-    events: &[Event],
-    revision: u64,
-    next: (u64, usize),
-    cluster_id: ClusterId,
-    prev: bool,
-) -> Vec<u8> {
-    let next = events.last().map_or(next, |last| (last.revision, last.number));
-    let mut json = format!("{{\"revision\":{revision},\"events\":").into_bytes();
-    write_array(&mut json, events, |json, event| {
-        let id = id((event.revision, event.number), cluster_id);
-        write!(json, "\"type\":\"{}\",\"id\":\"{id}\",", kind(event)).expect("writing to a Vec succeeds");
-        write_event(json, event, prev);
-    });
-    json.extend_from_slice(format!(",\"last_event_id\":\"{}\"}}\n", id(next, cluster_id)).as_bytes());
-    json
+/// Encodes a long-poll response. Without events, the client resumes at `next`.
+pub fn encode_poll(events: &[Event], revision: u64, next: WatchPosition, cluster_id: ClusterId, prev: bool) -> Vec<u8> {
+    let last_event_id = id(events.last().map_or(next, Event::position), cluster_id);
+    let events = events.iter().map(|event| to_json(event, Some(label(event, cluster_id)), prev)).collect();
+    json::line(&LongPollResponse { revision, events, last_event_id })
 }
 
-fn kind(event: &Event) -> &'static str {
-    if event.after.is_some() { "put" } else { "delete" }
-}
-
-fn write_event(json: &mut Vec<u8>, event: &Event, prev: bool) {
-    write!(json, "\"revision\":{},", event.revision).expect("writing to a Vec succeeds");
-    match &event.after {
-        Some(after) => write_entry(json, &event.key, after, true),
-        None => write_bytes(json, "key", &event.key),
-    }
-    if let Some(before) = event.before.as_ref().filter(|_| prev) {
-        json.extend_from_slice(b",\"prev\":{");
-        write_entry(json, &event.key, before, true);
-        json.push(b'}');
-    }
-}
-
-/// Returns the ID of a place in the changes: a revision, and the number of a change in it.
-pub fn id((revision, number): (u64, usize), cluster_id: ClusterId) -> String {
-    format!("{revision}.{number}.{cluster_id}")
+/// Returns the event ID for a watch position.
+pub fn id(WatchPosition { revision, offset }: WatchPosition, cluster_id: ClusterId) -> String {
+    format!("{revision}.{offset}.{cluster_id}")
 }
 
 #[cfg(test)]
@@ -171,7 +179,13 @@ mod tests {
         put(2, b"a/1");
         put(3, b"b/1");
         let (events, cluster_id) = (SharedEvents::default(), ClusterId::new(7).unwrap());
-        let watch = |prefix: &str| member.session().resume(KeyRange::Prefix(prefix.as_bytes().to_vec().into()), (2, 0));
+        let watch = |prefix: &str| {
+            member
+                .session()
+                .resume(KeyRange::Prefix(prefix.as_bytes().to_vec().into()), WatchPosition::start_of(2))
+                .unwrap()
+                .value
+        };
         let stream = Format::Stream { prev: false };
         let mut watchers = [watch("a"), watch("a")];
         let mut texts = Vec::new();
@@ -179,7 +193,7 @@ mod tests {
             texts.push(events.next(watcher, stream, cluster_id).await.unwrap().unwrap().text);
         }
         assert_eq!(texts[0].as_ptr(), texts[1].as_ptr());
-        for (mut watcher, format) in [(watch("b"), stream), (watch("a"), Format::HttpResponse { prev: false })] {
+        for (mut watcher, format) in [(watch("b"), stream), (watch("a"), Format::LongPoll { prev: false })] {
             let other = events.next(&mut watcher, format, cluster_id).await.unwrap().unwrap();
             assert_ne!(other.text, texts[0]);
         }
@@ -201,7 +215,7 @@ mod tests {
         let part = |bytes: usize| {
             let events = Encoded { text: vec![b'x'; bytes].into(), revision: 1 };
             let (keys, format) = (KeyRange::ALL, Format::Stream { prev: false });
-            Part { keys, format, from: (1, 0), next: (2, 0), events }
+            Part { keys, format, from: WatchPosition::start_of(1), next: WatchPosition::start_of(2), events }
         };
         for (bytes, kept) in [(BYTES_MAX / 2, 1), (BYTES_MAX / 2, 2), (1, 2), (2 * BYTES_MAX, 1)] {
             recent.keep(part(bytes));

@@ -1,57 +1,57 @@
-//! Keys and values as JSON. Text is text, and other bytes are base64 in a field of another name.
+//! Keys and values as JSON. UTF-8 is sent as a string, and other bytes in a `_base64` field.
 
-use std::io::Write;
+use base64::prelude::{BASE64_STANDARD, Engine};
+use raftkv_kv::{Entry, KeyValue, Revisions};
+use serde::Serialize;
 
-use base64::Engine;
-use base64::prelude::{BASE64_STANDARD, BASE64_URL_SAFE_NO_PAD};
-
-use raftkv_kv::{KeyValue, Revisions};
-
-/// Writes a field, such as `"key":"a"` or `"key_base64":"/w=="`.
-pub fn write_bytes(out: &mut Vec<u8>, name: &str, bytes: &[u8]) {
-    match std::str::from_utf8(bytes) {
-        Ok(text) => {
-            write!(out, "\"{name}\":").expect("writing to a Vec succeeds");
-            serde_json::to_writer(out, text).expect("writing to a Vec succeeds");
-        }
-        Err(_) => {
-            write!(out, "\"{name}_base64\":\"{}\"", BASE64_STANDARD.encode(bytes)).expect("writing to a Vec succeeds")
-        }
-    }
+/// A key or a value. The variant determines the field name.
+#[derive(Serialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Field<'a> {
+    Key(&'a str),
+    KeyBase64(String),
+    Value(&'a str),
+    ValueBase64(String),
 }
 
-/// Writes the fields of a key, without braces.
-pub fn write_entry(out: &mut Vec<u8>, key: &[u8], found: &KeyValue, with_value: bool) {
-    write_bytes(out, "key", key);
-    if with_value {
-        out.push(b',');
-        write_bytes(out, "value", &found.value);
-    }
+pub fn key(bytes: &[u8]) -> Field<'_> {
+    str::from_utf8(bytes).map_or_else(|_| Field::KeyBase64(BASE64_STANDARD.encode(bytes)), Field::Key)
+}
+
+pub fn value(bytes: &[u8]) -> Field<'_> {
+    str::from_utf8(bytes).map_or_else(|_| Field::ValueBase64(BASE64_STANDARD.encode(bytes)), Field::Value)
+}
+
+#[derive(Serialize)]
+pub struct JsonEntry<'a> {
+    #[serde(flatten)]
+    key: Field<'a>,
+    #[serde(flatten)]
+    value: Option<Field<'a>>,
+    create_revision: u64,
+    mod_revision: u64,
+    version: u64,
+    lease: u64,
+}
+
+pub fn entry<'a>(key: &'a [u8], found: &'a KeyValue, with_value: bool) -> JsonEntry<'a> {
     let Revisions { create, modify, version, lease } = found.revisions;
-    write!(out, ",\"create_revision\":{create},\"mod_revision\":{modify},\"version\":{version},\"lease\":{lease}")
-        .expect("writing to a Vec succeeds");
+    let value = with_value.then(|| value(&found.value));
+    JsonEntry { key: self::key(key), value, create_revision: create, mod_revision: modify, version, lease }
 }
 
-/// Writes objects as an array.
-pub fn write_array<T>(out: &mut Vec<u8>, items: impl IntoIterator<Item = T>, write: impl Fn(&mut Vec<u8>, T)) {
-    out.push(b'[');
-    for (nth, item) in items.into_iter().enumerate() {
-        out.extend_from_slice(if nth == 0 { b"{" } else { b",{" });
-        write(out, item);
-        out.push(b'}');
-    }
-    out.push(b']');
+pub fn entries(entries: &[Entry], with_values: bool) -> Vec<JsonEntry<'_>> {
+    entries.iter().map(|listed| entry(&listed.key, &listed.found, with_values)).collect()
 }
 
-/// Encodes bytes for a URL.
-pub fn url_safe(bytes: &[u8]) -> String {
-    BASE64_URL_SAFE_NO_PAD.encode(bytes)
+/// Appends `value` and a newline.
+pub fn write_line(out: &mut Vec<u8>, value: &impl Serialize) {
+    serde_json::to_writer(&mut *out, value).expect("responses serialize to JSON");
+    out.push(b'\n');
 }
 
-pub fn from_url_safe(text: &[u8]) -> Option<Vec<u8>> {
-    BASE64_URL_SAFE_NO_PAD.decode(text).ok()
-}
-
-pub fn from_base64(text: &str) -> Option<Vec<u8>> {
-    BASE64_STANDARD.decode(text).ok()
+pub fn line(value: &impl Serialize) -> Vec<u8> {
+    let mut line = Vec::new();
+    write_line(&mut line, value);
+    line
 }

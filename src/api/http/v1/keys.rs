@@ -1,16 +1,17 @@
 //! `/v1/kv/{key}`: one key, as raw bytes.
 
 use hyper::{Method, StatusCode};
-
-use super::{Content, Outcome, Request, Success};
-use crate::api::http::headers::When;
-use crate::api::http::reply::ApiError;
-use crate::api::http::{body, target};
 use raftkv_kv::{Attach, Block, Consistency, Header, KeyRange, Op, OpResult, Revisioned, Session};
+
+use super::{Content, HandlerResult, Request, Success};
+use crate::api::body;
+use crate::api::error::ApiError;
+use crate::api::http::headers::Preconditions;
+use crate::api::http::target;
 
 const ALLOW: &str = "GET, HEAD, PUT, POST, DELETE";
 
-pub async fn answer(request: Request<'_>, path: &str) -> Outcome {
+pub async fn respond(request: Request<'_>, path: &str) -> HandlerResult {
     let key = target::decode_key(path)?;
     match *request.method {
         Method::GET | Method::HEAD => get(request, &key).await,
@@ -21,33 +22,38 @@ pub async fn answer(request: Request<'_>, path: &str) -> Outcome {
     }
 }
 
-async fn get(mut request: Request<'_>, key: &[u8]) -> Outcome {
+async fn get(mut request: Request<'_>, key: &[u8]) -> HandlerResult {
     let (revision, consistency) = (request.parameters.number("revision")?, request.parameters.consistency()?);
     request.end()?;
     let Revisioned { header, value } = request.kv.get(key, revision, consistency).await.map_err(ApiError::read)?;
     let found = value.ok_or_else(|| missing(header))?;
     let etag = found.revisions.modify;
     let (status, content) = match *request.method {
-        _ if request.headers.know(etag) => (StatusCode::NOT_MODIFIED, Content::None),
+        _ if request.headers.has_etag(etag) => (StatusCode::NOT_MODIFIED, Content::None),
         Method::HEAD => (StatusCode::OK, Content::Length(found.value.len())),
         _ => (StatusCode::OK, Content::Value(found.value)),
     };
     Ok(Success { etag: Some(etag), ..Success::new(status, header, content) })
 }
 
-async fn put(mut request: Request<'_>, key: &[u8]) -> Outcome {
+async fn put(mut request: Request<'_>, key: &[u8]) -> HandlerResult {
     let (ttl_millis, lease) = (request.parameters.millis("ttl")?, request.parameters.number("lease")?);
     let when = request.headers.when(key)?;
     request.end()?;
-    let attach = match (ttl_millis, lease) {
-        (None, None | Some(0)) => Attach::None,
-        (Some(ttl_millis), None) => Attach::TtlMillis(ttl_millis),
-        (None, Some(lease)) => Attach::Lease(lease),
-        (Some(_), Some(_)) => return Err(ApiError::bad_request("use either ttl= or lease=")),
-    };
+    let attach = attach(ttl_millis, lease)?;
     let value = body::value(request.api, request.body).await?;
     let header = write(request.kv, key, &value.bytes, attach, when).await?;
     Ok(Success { etag: Some(header.revision), ..Success::done(header) })
+}
+
+/// Combines the mutually exclusive `ttl` and `lease` options of a put.
+pub fn attach(ttl_millis: Option<u64>, lease: Option<u64>) -> Result<Attach, ApiError> {
+    match (ttl_millis, lease) {
+        (None, None | Some(0)) => Ok(Attach::None),
+        (Some(ttl_millis), None) => Ok(Attach::TtlMillis(ttl_millis)),
+        (None, Some(lease)) => Ok(Attach::Lease(lease)),
+        (Some(_), Some(_)) => Err(ApiError::bad_request("use either ttl or lease")),
+    }
 }
 
 /// Writes a key if the conditions hold.
@@ -56,16 +62,13 @@ pub async fn write(
     key: &[u8],
     value: &[u8],
     lease: Attach,
-    when: When<'_>,
+    when: Preconditions<'_>,
 ) -> Result<Header, ApiError> {
-    if when.is_always() && lease == Attach::None {
-        return kv.put(key, value).await.map(|done| done.header).map_err(ApiError::write);
-    }
     let put = Op::Put { key: key.into(), value: Some(value.into()), lease, prev: false };
     transact(kv, key, when, put).await.map(|done| done.header)
 }
 
-async fn delete(mut request: Request<'_>, key: &[u8]) -> Outcome {
+async fn delete(mut request: Request<'_>, key: &[u8]) -> HandlerResult {
     let when = request.headers.when(key)?;
     request.end()?;
     let delete = Op::Delete { keys: KeyRange::One(key.into()), prev: false };
@@ -80,7 +83,7 @@ fn missing(header: Header) -> ApiError {
     ApiError::new(StatusCode::NOT_FOUND, "the key does not exist").header(header)
 }
 
-async fn add(mut request: Request<'_>, key: &[u8]) -> Outcome {
+async fn add(mut request: Request<'_>, key: &[u8]) -> HandlerResult {
     let (by, when) = (request.parameters.signed("add")?, request.headers.when(key)?);
     request.end()?;
     let by = by.ok_or_else(|| ApiError::bad_request("POST adds to a number: use ?add=1"))?;
@@ -91,12 +94,12 @@ async fn add(mut request: Request<'_>, key: &[u8]) -> Outcome {
 }
 
 /// `DELETE /v1/kv?prefix=`
-pub async fn delete_range(mut request: Request<'_>) -> Outcome {
+pub async fn delete_range(mut request: Request<'_>) -> HandlerResult {
     let range = request.parameters.range()?;
-    let when = When { once: request.headers.once()?, ..When::default() };
+    let when = Preconditions { once: request.headers.once()?, ..Preconditions::default() };
     request.end()?;
     let range = range.ok_or_else(|| {
-        ApiError::bad_request("say which keys to delete: prefix=, or start= and end=; an empty prefix= deletes all")
+        ApiError::bad_request("specify the keys to delete: prefix=, or start= and end=; an empty prefix= deletes all")
     })?;
     let delete = Op::Delete { keys: range, prev: false };
     let Revisioned { header, value } = transact(request.kv, b"", when, delete).await?;
@@ -104,19 +107,24 @@ pub async fn delete_range(mut request: Request<'_>) -> Outcome {
     Ok(Success::json(header, &serde_json::json!({ "revision": header.revision, "deleted": count })))
 }
 
-/// Runs one operation if the conditions hold. Otherwise the refusal names the present revision of
-/// the key.
-async fn transact(kv: Session<'_>, key: &[u8], when: When<'_>, op: Op<'_>) -> Result<Revisioned<OpResult>, ApiError> {
+/// Runs one operation if the preconditions hold. Otherwise the error has the key's current
+/// revision.
+async fn transact(
+    kv: Session<'_>,
+    key: &[u8],
+    when: Preconditions<'_>,
+    op: Op<'_>,
+) -> Result<Revisioned<OpResult>, ApiError> {
     let txn = vec![Block { when: when.compares, then: vec![op], or_else: Vec::new() }];
-    let Revisioned { header, value: mut answer } =
+    let Revisioned { header, value: mut result } =
         kv.transact(txn, when.once.as_deref()).await.map_err(ApiError::write)?;
-    match answer.results.pop() {
+    match result.results.pop() {
         Some(value) => Ok(Revisioned { header, value }),
         None => {
             // This member has applied the transaction, so its own state is new enough.
             let read = match kv.get(key, Some(header.revision), Consistency::Stale).await {
                 Ok(read) => read,
-                // The history may have moved on.
+                // That revision may have been compacted.
                 Err(_) => kv.get(key, None, Consistency::Stale).await.map_err(ApiError::read)?,
             };
             let revision = read.value.map(|found| found.revisions.modify);

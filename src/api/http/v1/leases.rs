@@ -1,33 +1,34 @@
 //! `/v1/leases`: keys that expire together.
 
 use hyper::{Method, StatusCode};
-use serde_json::{Value, json};
-
-use super::{Content, Outcome, Request, Success, json as text};
-use crate::api::http::reply::ApiError;
-use crate::api::large_responses;
+use raftkv_client::Lease;
 use raftkv_kv::{LeaseStatus, Revisioned};
+use serde_json::json;
 
-pub async fn list(request: Request<'_>) -> Outcome {
+use super::json::key;
+use super::{HandlerResult, Request, Success};
+use crate::api::error::ApiError;
+
+pub async fn list(request: Request<'_>) -> HandlerResult {
     request.parameters.end()?;
     let leases = request.kv.leases().await.map_err(ApiError::read)?;
     Ok(Success::json(leases.header, &json!({ "leases": leases.value })))
 }
 
-pub async fn grant(mut request: Request<'_>) -> Outcome {
+pub async fn grant(mut request: Request<'_>) -> HandlerResult {
     let (ttl_millis, id) = (request.parameters.millis("ttl")?, request.parameters.number("id")?);
     let once = request.headers.once()?;
     request.end()?;
-    let ttl_millis = ttl_millis.ok_or_else(|| ApiError::bad_request("say how long the lease lives: ?ttl=30s"))?;
+    let ttl_millis = ttl_millis.ok_or_else(|| ApiError::bad_request("specify the lease TTL: ?ttl=30s"))?;
     let lease = request.kv.grant(id.unwrap_or(0), ttl_millis, once.as_deref()).await.map_err(ApiError::write)?;
     let json = json!({ "lease": lease.value, "ttl_ms": ttl_millis });
     Ok(Success { status: StatusCode::CREATED, ..Success::json(lease.header, &json) })
 }
 
-pub async fn answer(mut request: Request<'_>, id: &str) -> Outcome {
+pub async fn respond(mut request: Request<'_>, id: &str) -> HandlerResult {
     let digits = Some(id).filter(|id| id.bytes().all(|byte| byte.is_ascii_digit()));
     let id = digits.and_then(|id| id.parse().ok()).filter(|id| *id != 0);
-    let id = id.ok_or_else(|| ApiError::bad_request("the ID of a lease is a whole number from 1"))?;
+    let id = id.ok_or_else(|| ApiError::bad_request("a lease ID must be a positive integer"))?;
     let once = request.headers.once()?;
     request.end()?;
     match *request.method {
@@ -35,9 +36,10 @@ pub async fn answer(mut request: Request<'_>, id: &str) -> Outcome {
             let permit = request.client.permits.acquire().await;
             let Revisioned { header, value: lease } = request.kv.lease(id).await.map_err(ApiError::read)?;
             let missing = || ApiError::new(StatusCode::NOT_FOUND, format!("there is no lease {id}")).header(header);
-            let mut body = Vec::new();
-            write_lease(&mut body, &lease.ok_or_else(missing)?);
-            Ok(Success::new(StatusCode::OK, header, Content::Json(large_responses::body(Some(permit), body))))
+            let LeaseStatus { ttl_millis, left_millis, keys, .. } = lease.ok_or_else(missing)?;
+            let keys = keys.iter().map(|bytes| key(bytes)).collect();
+            let lease = Lease { lease: id, left_ms: left_millis, ttl_ms: ttl_millis, keys };
+            Ok(Success::large_json(header, &lease, Some(permit)))
         }
         Method::POST => {
             let renewed = request.kv.renew(id, once.as_deref()).await.map_err(ApiError::write)?;
@@ -49,14 +51,4 @@ pub async fn answer(mut request: Request<'_>, id: &str) -> Outcome {
         }
         _ => Err(ApiError::method("GET, HEAD, POST, DELETE")),
     }
-}
-
-fn write_lease(out: &mut Vec<u8>, lease: &LeaseStatus) {
-    let LeaseStatus { id, ttl_millis, left_millis, keys } = lease;
-    let fields: Value = json!({ "lease": id, "ttl_ms": ttl_millis, "left_ms": left_millis });
-    let fields = fields.to_string();
-    out.extend_from_slice(fields.trim_end_matches('}').as_bytes());
-    out.extend_from_slice(b",\"keys\":");
-    text::write_array(out, keys, |out, key| text::write_bytes(out, "key", key));
-    out.extend_from_slice(b"}\n");
 }

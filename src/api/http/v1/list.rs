@@ -1,26 +1,26 @@
 //! `GET /v1/kv`: the keys of a range, in pages or line by line. All of them are from one revision.
 
+use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine};
 use bytes::Bytes;
-use hyper::StatusCode;
 use hyper::header::HeaderValue;
+use raftkv_client::Page;
+use raftkv_kv::{ClusterId, KeyRange, List, Parts, Query, Revisioned};
 use tokio::time::timeout_at;
 
-use super::json::{self, write_array, write_entry};
-use super::{Content, Outcome, Request, Success};
-use crate::api::http::reply::{ApiError, Cut, Stream, StreamSender};
-use crate::api::large_responses;
-use raftkv_kv::{ClusterId, KeyRange, List, Parts, Query, Revisioned};
+use super::{HandlerResult, Request, Success, json};
+use crate::api::error::ApiError;
+use crate::api::response::{Stream, StreamAborted, StreamSender};
 
 const LIMIT_DEFAULT: u64 = 1000;
 
 const LINES: HeaderValue = HeaderValue::from_static("application/x-ndjson");
 
-pub async fn get(mut request: Request<'_>) -> Outcome {
+pub async fn get(mut request: Request<'_>) -> HandlerResult {
     let parameters = &mut request.parameters;
     let keys = parameters.range()?.unwrap_or(KeyRange::ALL);
     let limit = parameters.number("limit")?;
     if limit == Some(0) {
-        return Err(ApiError::bad_request("limit= takes a whole number from 1"));
+        return Err(ApiError::bad_request("limit= must be a positive integer"));
     }
     let cursor = parameters.bytes("cursor");
     let (keys_only, count_only) = (parameters.flag("keys_only")?, parameters.flag("count_only")?);
@@ -36,21 +36,18 @@ pub async fn get(mut request: Request<'_>) -> Outcome {
     }
     if accept.contains("ndjson") {
         if cursor.is_some() {
-            return Err(ApiError::bad_request("a list line by line has no cursor"));
+            return Err(ApiError::bad_request("an NDJSON list does not accept a cursor"));
         }
-        let parts = request.kv.parts(query(limit.unwrap_or(u64::MAX)), consistency).await.map_err(ApiError::read)?;
+        let query = Query { count: false, ..query(limit.unwrap_or(u64::MAX)) };
+        let parts = request.kv.parts(query, consistency).await.map_err(ApiError::read)?;
         let (sender, body) = Stream::new(2);
         tokio::spawn(send_lines(parts.value, keys_only, sender));
-        return Ok(Success::new(
-            StatusCode::OK,
-            parts.header,
-            Content::Stream { kind: LINES, body, about_bytes: None },
-        ));
+        return Ok(Success::stream(parts.header, LINES, body, None));
     }
     let (mut query, mut count_before) = (query(limit.unwrap_or(LIMIT_DEFAULT)), None);
     if let Some(cursor) = cursor {
         let cursor = Cursor::decode(&cursor)
-            .ok_or_else(|| ApiError::bad_request("this is no cursor; use the one of the last answer as it is"))?;
+            .ok_or_else(|| ApiError::bad_request("invalid cursor; pass the cursor from the last response unchanged"))?;
         if revision.is_some_and(|revision| revision != cursor.revision) {
             return Err(ApiError::bad_request("the cursor belongs to another revision"));
         }
@@ -62,15 +59,12 @@ pub async fn get(mut request: Request<'_>) -> Outcome {
     let Revisioned { header, value: list } = request.kv.list(query, consistency).await.map_err(ApiError::read)?;
     let List { revision, page } = list;
     let count = count_before.or(page.count).expect("the first page has the count");
-    let mut json = format!("{{\"revision\":{revision},\"count\":{count},\"kvs\":").into_bytes();
-    write_array(&mut json, &page.entries, |json, entry| write_entry(json, &entry.key, &entry.found, !keys_only));
+    let mut response = Page { revision, count, kvs: json::entries(&page.entries, !keys_only), cursor: None };
     if let Some(last) = page.entries.last().filter(|_| page.more) {
-        let cluster_id = request.api.service.cluster_id().await.map_err(ApiError::unread)?;
-        let cursor = Cursor { cluster_id, revision, count, last: last.key.to_vec() }.encode();
-        json.extend_from_slice(format!(",\"cursor\":\"{cursor}\"").as_bytes());
+        let cluster_id = request.api.service.cluster_id().await.map_err(ApiError::read_failed)?;
+        response.cursor = Some(Cursor { cluster_id, revision, count, last: last.key.to_vec() }.encode());
     }
-    json.extend_from_slice(b"}\n");
-    Ok(Success::new(StatusCode::OK, header, Content::Json(large_responses::body(Some(permit), json))))
+    Ok(Success::large_json(header, &response, Some(permit)))
 }
 
 /// Where the next page starts.
@@ -87,11 +81,11 @@ struct Cursor {
 impl Cursor {
     fn encode(&self) -> String {
         let numbers = [self.cluster_id.get(), self.revision, self.count].map(u64::to_be_bytes);
-        json::url_safe(&[numbers.as_flattened(), &self.last[..]].concat())
+        BASE64_URL_SAFE_NO_PAD.encode([numbers.as_flattened(), &self.last[..]].concat())
     }
 
     fn decode(text: &[u8]) -> Option<Self> {
-        let bytes = json::from_url_safe(text)?;
+        let bytes = BASE64_URL_SAFE_NO_PAD.decode(text).ok()?;
         let (numbers, last) = bytes.split_first_chunk::<24>()?;
         let mut numbers = numbers.as_chunks().0.iter().map(|number| u64::from_be_bytes(*number));
         let mut number = || numbers.next().expect("the chunk has three numbers");
@@ -99,20 +93,18 @@ impl Cursor {
     }
 }
 
-/// Sends one key per line, until the client leaves or the time is over.
+/// Sends one key per line, until the client disconnects or the deadline passes.
 async fn send_lines(mut parts: Parts, keys_only: bool, mut sender: StreamSender) {
     while let Some(entries) = parts.next().await {
         let mut lines = Vec::new();
         for entry in &entries {
-            lines.push(b'{');
-            write_entry(&mut lines, &entry.key, &entry.found, !keys_only);
-            lines.extend_from_slice(b"}\n");
+            json::write_line(&mut lines, &json::entry(&entry.key, &entry.found, !keys_only));
         }
         match timeout_at(parts.deadline, sender.send_data(Bytes::from(lines))).await {
             Ok(Ok(())) => {}
-            // The client has left.
+            // The client has disconnected.
             Ok(Err(_)) => return,
-            Err(_) => return sender.abort(Cut("the list took longer than 60 s")),
+            Err(_) => return sender.abort(StreamAborted("the list took longer than 60 s")),
         }
     }
 }
@@ -127,7 +119,7 @@ mod tests {
 
     /// The client must notice that keys are missing.
     #[tokio::test(start_paused = true)]
-    async fn list_that_takes_too_long_breaks_off() {
+    async fn slow_list_is_aborted() {
         let member = Member::start();
         let value = vec![b'v'; 256 << 10];
         for index in 2..9 {

@@ -2,24 +2,26 @@
 
 use hyper::body::Incoming;
 use hyper::{Method, StatusCode};
+use raftkv_kv::{
+    Change, ChangeFailure, Conflict, JoinRequest, ListedMember, Member, PeerUrl, Profile, Revisioned, URLS_MAX,
+};
 use serde_json::{Value, json};
 
-use super::{Outcome, Request, Success};
-use crate::api::http::reply::ApiError;
-use crate::api::http::{Api, body};
-use raftkv_kv::{Change, JoinRequest, ListedMember, Member, PeerUrl, Profile, Revisioned, URLS_MAX};
+use super::{HandlerResult, Request, Success};
+use crate::api::error::ApiError;
+use crate::api::{Api, body};
 
-/// Bytes of the URLs of one member. A host name has up to 253.
+/// Maximum size of one member's URLs. A host name has up to 253 bytes.
 const URLS_BYTES_MAX: usize = URLS_MAX * 512;
 
-pub async fn list(mut request: Request<'_>) -> Outcome {
+pub async fn list(mut request: Request<'_>) -> HandlerResult {
     let Revisioned { header, value: members } = members(&mut request).await?;
     let members: Vec<Value> = members.iter().map(describe).collect();
     Ok(Success::json(header, &json!({ "members": members })))
 }
 
 /// Adds a member whose ID the cluster chooses.
-pub async fn add(mut request: Request<'_>) -> Outcome {
+pub async fn add(mut request: Request<'_>) -> HandlerResult {
     let stays_learner = request.parameters.flag("learner")?;
     request.headers.once()?;
     request.end()?;
@@ -30,21 +32,15 @@ pub async fn add(mut request: Request<'_>) -> Outcome {
     Ok(Success { status: StatusCode::CREATED, ..Success::json(header, &json!({ "id": id })) })
 }
 
-/// Answers a request for `ID`, `ID/promote` or `ID/lead`.
-pub async fn answer(mut request: Request<'_>, path: &str) -> Outcome {
+/// Responds to a request for `ID`, `ID/promote` or `ID/lead`.
+pub async fn respond(mut request: Request<'_>, path: &str) -> HandlerResult {
     let (id, action) = path.split_once('/').map_or((path, None), |(id, action)| (id, Some(action)));
-    let id = member_id(id.as_bytes(), "the ID of a member is a whole number from 1")?;
-    // A change may be repeated without its help, because it finds itself made.
+    let id = member_id(id.as_bytes(), "a member ID must be a positive integer")?;
+    // Membership changes are idempotent, so the idempotency key is not needed.
     request.headers.once()?;
     let change = match *request.method {
-        Method::POST if action == Some("promote") => {
-            request.end()?;
-            Change::Promote(id)
-        }
-        Method::POST if action == Some("lead") => {
-            request.end()?;
-            Change::Lead(id)
-        }
+        Method::POST if action == Some("promote") => Change::Promote(id),
+        Method::POST if action == Some("lead") => Change::Lead(id),
         _ if matches!(action, Some("promote" | "lead")) => return Err(ApiError::method("POST")),
         _ if action.is_some() => return Err(ApiError::no_path()),
         Method::GET | Method::HEAD => {
@@ -53,18 +49,27 @@ pub async fn answer(mut request: Request<'_>, path: &str) -> Outcome {
             let member = members.iter().find(|member| member.status.id == id).ok_or_else(missing)?;
             return Ok(Success::json(header, &describe(member)));
         }
-        Method::PUT => {
-            request.end()?;
-            Change::Add(Member { id, urls: read_urls(request.api, request.body).await? })
-        }
-        Method::DELETE => {
-            request.end()?;
-            Change::Remove(id)
-        }
+        Method::PUT => return put(request, id).await,
+        Method::DELETE => Change::Remove(id),
         _ => return Err(ApiError::method("GET, HEAD, PUT, DELETE")),
     };
+    request.end()?;
     let changed = request.kv.reconfigure(change).await.map_err(ApiError::change)?;
     Ok(Success::done(changed.header))
+}
+
+/// Adds a member or changes its URLs. With `If-Match: *`, the member must exist.
+async fn put(mut request: Request<'_>, id: u64) -> HandlerResult {
+    let must_exist = request.headers.must_exist();
+    request.end()?;
+    let (kv, member) = (request.kv, Member { id, urls: read_urls(request.api, request.body).await? });
+    let changed = if must_exist { kv.update_member(member).await } else { kv.reconfigure(Change::Add(member)).await };
+    changed.map(|done| Success::done(done.header)).map_err(|failure| match failure.value {
+        ChangeFailure::Conflict(Conflict::NoMember(_)) if must_exist => {
+            ApiError::new(StatusCode::PRECONDITION_FAILED, format!("there is no member {id}")).header(failure.header)
+        }
+        _ => ApiError::change(failure),
+    })
 }
 
 async fn members(request: &mut Request<'_>) -> Result<Revisioned<Vec<ListedMember>>, ApiError> {
@@ -75,23 +80,23 @@ async fn members(request: &mut Request<'_>) -> Result<Revisioned<Vec<ListedMembe
 
 fn describe(ListedMember { status, leads, lag }: &ListedMember) -> Value {
     let Profile { name, client_urls, .. } = &status.profile;
-    json!({
-        "id": status.id,
-        "name": name,
-        "urls": status.urls,
-        "client_urls": client_urls,
-        "votes": status.votes,
-        "leads": leads,
-        "up": lag.map(|lag| lag.is_up),
-        "behind": lag.map(|lag| lag.entries),
+    json!(raftkv_client::Member {
+        id: status.id,
+        name: name.clone(),
+        urls: status.urls.iter().map(ToString::to_string).collect(),
+        client_urls: client_urls.iter().map(ToString::to_string).collect(),
+        votes: status.votes,
+        leads: *leads,
+        up: lag.map(|lag| lag.is_up),
+        behind: lag.map(|lag| lag.entries),
     })
 }
 
-/// Reads the ID of a member, as this server writes it. `/03` may be the name of a key.
+/// Parses a member ID in canonical form. `/03` may be a key.
 pub fn member_id(id: &[u8], usage: &'static str) -> Result<u64, ApiError> {
     let number = std::str::from_utf8(id).ok().and_then(|id| id.parse::<u64>().ok());
     match number.filter(|number| number.to_string().as_bytes() == id) {
-        Some(0) => Err(ApiError::bad_request("not applied: ID 0 means nobody; IDs start at 1")),
+        Some(0) => Err(ApiError::bad_request("not applied: ID 0 is reserved; IDs start at 1")),
         Some(id) => Ok(id),
         None => Err(ApiError::bad_request(usage)),
     }
@@ -108,11 +113,11 @@ pub async fn read_urls(api: &Api, body: &mut Incoming) -> Result<Vec<PeerUrl>, A
 
 /// Parses URLs with `+` between them.
 ///
-/// An invalid URL is refused before it is replicated. In raftexample, one with a trailing slash
-/// prevented every later start.
+/// An invalid URL is rejected before it is replicated. In raftexample, a trailing slash prevented
+/// every later start.
 pub fn addresses(body: &[u8]) -> Result<Vec<PeerUrl>, ApiError> {
-    let text =
-        std::str::from_utf8(body).map_err(|_| ApiError::bad_request("not applied: the body is no URL: not UTF-8"))?;
+    let text = std::str::from_utf8(body)
+        .map_err(|_| ApiError::bad_request("not applied: invalid URL: the body is not UTF-8"))?;
     let mut urls: Vec<PeerUrl> = Vec::new();
     for url in text.split('+') {
         let url = PeerUrl::parse(url).map_err(|error| ApiError::bad_request(format!("not applied: {error}")))?;

@@ -1,8 +1,6 @@
-//! The API under `/v1`: everything that people do with keys. `docs/http-api.md` describes it for
-//! users, and `openapi.json` for programs.
+//! The native API under `/v1`, described by `docs/http-api.md` and `openapi.json`.
 //!
-//! These files only translate between HTTP and [`Service`](raftkv_kv::Service). Errors are JSON as
-//! of RFC 9457.
+//! Handlers only translate between HTTP and [`Session`]. Errors are RFC 9457 problem details.
 
 mod backup;
 mod events;
@@ -11,26 +9,32 @@ mod keys;
 mod leases;
 mod list;
 mod members;
-mod parameters;
 mod txn;
 mod watch;
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 use hyper::body::Incoming;
-use hyper::header::{self, HeaderValue};
-use hyper::{Method, StatusCode};
-use tokio_util::sync::CancellationToken;
+use hyper::header::HeaderValue;
+use hyper::{Method, StatusCode, Uri};
+use raftkv_kv::{Header, Session};
+use serde::Serialize;
 
 pub use self::events::SharedEvents;
 pub use self::keys::write;
 #[cfg(any(test, fuzzing))]
 pub use self::members::addresses;
 pub use self::members::{member_id, read_urls};
-use self::parameters::Parameters;
 use super::headers::{Headers, is_read};
-use super::reply::{ApiError, HttpResponse, JSON, ResponseBuilder};
-use super::{Api, Client, Context};
-use raftkv_kv::{Header, Session};
+use super::parameters::Parameters;
+use crate::api::Api;
+use crate::api::client::Client;
+use crate::api::error::ApiError;
+use crate::api::large_responses::{self, ResponsePermit};
+use crate::api::response::{BYTES, HttpResponse, JSON, ResponseBuilder, Stream};
+
+pub const PREFIX: &str = "/v1/";
 
 /// Describes this API. A test compares it with the handlers.
 const OPENAPI: &str = include_str!("openapi.json");
@@ -40,14 +44,14 @@ struct Request<'a> {
     api: &'a Api,
     client: &'a Client,
     kv: Session<'a>,
-    stopping: &'a CancellationToken,
+    events: &'a Arc<SharedEvents>,
     method: &'a Method,
     headers: Headers,
-    parameters: Parameters,
+    parameters: Parameters<'a>,
     body: &'a mut Incoming,
 }
 
-/// What a request achieved.
+/// A successful result, before it becomes an HTTP response.
 struct Success {
     status: StatusCode,
     header: Header,
@@ -61,12 +65,12 @@ enum Content {
     Json(Bytes),
     /// The value of a key.
     Value(Bytes),
-    /// The length of a value that the client did not ask for.
+    /// The length of a value, for HEAD.
     Length(usize),
     Stream {
         kind: HeaderValue,
-        body: super::reply::Stream,
-        /// About how long it is, if that is known.
+        body: Stream,
+        /// The estimated size, if known.
         about_bytes: Option<u64>,
     },
 }
@@ -80,110 +84,94 @@ impl Success {
         Success::new(StatusCode::NO_CONTENT, header, Content::None)
     }
 
-    fn json(header: Header, json: &serde_json::Value) -> Self {
-        Success::new(StatusCode::OK, header, Content::Json(format!("{json}\n").into()))
+    fn json(header: Header, value: &impl Serialize) -> Self {
+        Success::large_json(header, value, None)
+    }
+
+    /// Holds `permit` until the client has read the response, if that is large.
+    fn large_json(header: Header, value: &impl Serialize, permit: Option<ResponsePermit>) -> Self {
+        Success::new(StatusCode::OK, header, Content::Json(large_responses::body(permit, json::line(value))))
+    }
+
+    fn stream(header: Header, kind: HeaderValue, body: Stream, about_bytes: Option<u64>) -> Self {
+        Success::new(StatusCode::OK, header, Content::Stream { kind, body, about_bytes })
     }
 }
 
-type Outcome = Result<Success, ApiError>;
+type HandlerResult = Result<Success, ApiError>;
 
-/// Answers a request. `path` is the target after `/v1/`, not decoded.
-pub async fn answer(
-    Context { api, client, kv, stopping }: Context<'_>,
+/// Responds to a request whose path starts with [`PREFIX`].
+pub async fn respond(
+    client: &Client,
+    events: &Arc<SharedEvents>,
     method: &Method,
-    path: &str,
-    query: Option<&str>,
+    uri: &Uri,
     headers: Headers,
     body: &mut Incoming,
-    reply: ResponseBuilder,
+    builder: ResponseBuilder,
 ) -> HttpResponse {
-    let may_repeat = headers.may_repeat();
-    let outcome = match Parameters::parse(query) {
-        Ok(parameters) => route(Request { api, client, kv, stopping, method, headers, parameters, body }, path).await,
+    let (api, kv, path) = (&*client.api, client.kv(), &uri.path()[PREFIX.len()..]);
+    let is_idempotent = headers.is_idempotent();
+    let result = match Parameters::parse(uri.query()) {
+        Ok(parameters) => route(Request { api, client, kv, events, method, headers, parameters, body }, path).await,
         Err(rejection) => Err(rejection),
     };
-    let leader = api.service.leadership().leader;
-    let (reply, content) = match outcome {
-        Ok(Success { status, header, etag, content }) => {
-            let reply = reply.raft(header, leader).store_revision(header.revision);
-            let reply = if let Some(etag) = etag { reply.revision(etag) } else { reply };
-            (reply, (status, content))
-        }
+    let at = |header: Header| builder.raft(header, api.service.leadership().leader).store_revision(header.revision);
+    let Success { status, header, etag, content } = match result {
+        Ok(success) => success,
         Err(rejection) => {
-            let header = rejection.position().unwrap_or_else(|| api.service.position());
-            let reply = reply.raft(header, leader).store_revision(header.revision);
-            return reply.problem(&rejection, !is_read(method), may_repeat);
+            let header = rejection.header.unwrap_or_else(|| api.service.position());
+            return at(header).problem(&rejection, !is_read(method), is_idempotent);
         }
     };
+    let builder = etag.into_iter().fold(at(header), ResponseBuilder::revision);
     match content {
-        (status, Content::None) => reply.empty(status),
-        (status, Content::Json(json)) => reply.content(status, JSON, json),
-        (status, Content::Value(value)) => reply.content(status, super::reply::BYTES, value),
-        (status, Content::Length(length)) => reply
-            .with(header::CONTENT_LENGTH, HeaderValue::from(length))
-            .with(header::CONTENT_TYPE, super::reply::BYTES)
-            .empty(status),
-        (status, Content::Stream { kind, body, about_bytes }) => {
-            about_bytes.into_iter().fold(reply, ResponseBuilder::about_length).stream(status, kind, body)
+        Content::None => builder.empty(status),
+        Content::Json(json) => builder.content(status, JSON, json),
+        Content::Value(value) => builder.content(status, BYTES, value),
+        Content::Length(length) => builder.value_length(length),
+        Content::Stream { kind, body, about_bytes } => {
+            about_bytes.into_iter().fold(builder, ResponseBuilder::estimated_length).stream(status, kind, body)
         }
     }
 }
 
-async fn route(request: Request<'_>, path: &str) -> Outcome {
+async fn route(request: Request<'_>, path: &str) -> HandlerResult {
     let method = request.method;
     if is_read(method) {
-        // Handlers take only the conditions of writes.
+        // Only write handlers consume conditions.
         request.headers.end()?;
     }
-    match path {
-        "kv" => match *method {
-            Method::GET | Method::HEAD => list::get(request).await,
-            Method::DELETE => keys::delete_range(request).await,
-            _ => Err(ApiError::method("GET, HEAD, DELETE")),
-        },
-        "txn" => match *method {
-            Method::POST => txn::post(request).await,
-            _ => Err(ApiError::method("POST")),
-        },
-        "watch" => match *method {
-            Method::GET => watch::get(request).await,
-            _ => Err(ApiError::method("GET")),
-        },
-        "leases" => match *method {
-            Method::GET | Method::HEAD => leases::list(request).await,
-            Method::POST => leases::grant(request).await,
-            _ => Err(ApiError::method("GET, HEAD, POST")),
-        },
-        "members" => match *method {
-            Method::GET | Method::HEAD => members::list(request).await,
-            Method::POST => members::add(request).await,
-            _ => Err(ApiError::method("GET, HEAD, POST")),
-        },
-        "backup" => match *method {
-            Method::GET => backup::get(request).await,
-            _ => Err(ApiError::method("GET")),
-        },
-        "compact" => match *method {
-            Method::POST => compact(request).await,
-            _ => Err(ApiError::method("POST")),
-        },
-        "openapi.json" => match *method {
-            Method::GET | Method::HEAD => {
-                let header = request.api.service.position();
-                Ok(Success::new(StatusCode::OK, header, Content::Json(Bytes::from_static(OPENAPI.as_bytes()))))
-            }
-            _ => Err(ApiError::method("GET, HEAD")),
-        },
+    match (path, method) {
+        ("kv", &Method::GET | &Method::HEAD) => list::get(request).await,
+        ("kv", &Method::DELETE) => keys::delete_range(request).await,
+        ("txn", &Method::POST) => txn::post(request).await,
+        ("watch", &Method::GET) => watch::get(request).await,
+        ("leases", &Method::GET | &Method::HEAD) => leases::list(request).await,
+        ("leases", &Method::POST) => leases::grant(request).await,
+        ("members", &Method::GET | &Method::HEAD) => members::list(request).await,
+        ("members", &Method::POST) => members::add(request).await,
+        ("backup", &Method::GET) => backup::get(request).await,
+        ("compact", &Method::POST) => compact(request).await,
+        ("openapi.json", &Method::GET | &Method::HEAD) => {
+            Ok(Success::new(StatusCode::OK, request.api.service.position(), Content::Json(OPENAPI.into())))
+        }
+        ("kv", _) => Err(ApiError::method("GET, HEAD, DELETE")),
+        ("txn" | "compact", _) => Err(ApiError::method("POST")),
+        ("watch" | "backup", _) => Err(ApiError::method("GET")),
+        ("leases" | "members", _) => Err(ApiError::method("GET, HEAD, POST")),
+        ("openapi.json", _) => Err(ApiError::method("GET, HEAD")),
         _ => match path.split_once('/') {
-            Some(("kv", key)) => keys::answer(request, key).await,
-            Some(("leases", id)) => leases::answer(request, id).await,
-            Some(("members", path)) => members::answer(request, path).await,
+            Some(("kv", key)) => keys::respond(request, key).await,
+            Some(("leases", id)) => leases::respond(request, id).await,
+            // Boxed, so that this rare branch does not enlarge every request's future.
+            Some(("members", path)) => Box::pin(members::respond(request, path)).await,
             _ => Err(ApiError::no_path()),
         },
     }
 }
 
-async fn compact(mut request: Request<'_>) -> Outcome {
+async fn compact(mut request: Request<'_>) -> HandlerResult {
     let (revision, once) = (request.parameters.number("revision")?, request.headers.once()?);
     request.end()?;
     let revision = revision.ok_or_else(|| ApiError::bad_request("revision= is missing"))?;
@@ -192,7 +180,7 @@ async fn compact(mut request: Request<'_>) -> Outcome {
 }
 
 impl Request<'_> {
-    /// Refuses the parameters and the conditions that were not taken.
+    /// Rejects the parameters and conditions that the handler did not consume.
     fn end(&self) -> Result<(), ApiError> {
         self.parameters.end()?;
         self.headers.end()

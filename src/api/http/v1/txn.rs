@@ -1,4 +1,4 @@
-//! `POST /v1/txn`: several operations at once, if some conditions hold.
+//! `POST /v1/txn`: runs several operations atomically, depending on conditions.
 //!
 //! ```json
 //! {
@@ -8,24 +8,23 @@
 //! }
 //! ```
 
+use base64::prelude::{BASE64_STANDARD, Engine};
 use hyper::StatusCode;
-use serde::Deserialize;
+use raftkv_kv::{self as kv, Block, KeyRange, OpResult, Operand, Query, Relation, Revisioned, TxnResult};
+use serde::{Deserialize, Serialize};
 
-use super::json::{from_base64, write_array, write_bytes, write_entry};
-use super::parameters::parse_millis;
-use super::{Content, Outcome, Request, Success};
-use crate::api::http::body;
-use crate::api::http::reply::ApiError;
-use crate::api::large_responses;
-use raftkv_kv::{
-    self as kv, Attach, Block, Entry, KeyRange, OpResult, Operand, Query, Relation, Revisioned, TxnResult,
-};
+use super::json::{self, Field, JsonEntry};
+use super::keys::attach;
+use super::{HandlerResult, Request, Success};
+use crate::api::body;
+use crate::api::error::ApiError;
+use crate::api::http::parameters::parse_millis;
 
-/// Bytes of a transaction as JSON. Its keys and values can have half of that, so base64 always fits.
+/// Maximum JSON size. Keys and values are limited to half of this, so base64 always fits.
 const TEXT_BYTES_MAX: usize = 8 << 20;
 
-/// Conditions of a transaction, with those of the transactions inside it. The same number of operations
-/// can stand in all its `then`, and in all its `else`.
+/// Maximum number of conditions, including nested transactions. The same limit applies to all
+/// `then` operations, and to all `else` operations.
 const ITEMS_MAX: usize = 128;
 
 #[derive(Debug, Deserialize)]
@@ -125,83 +124,46 @@ struct Append {
     value_base64: Option<String>,
 }
 
-pub async fn post(mut request: Request<'_>) -> Outcome {
+pub async fn post(mut request: Request<'_>) -> HandlerResult {
     let once = request.headers.once()?;
     request.end()?;
     let too_large = || {
-        let reason = "not applied: the JSON text of a transaction has up to 8 MiB; base64 takes less room than escapes";
+        let reason = "not applied: a transaction is limited to 8 MiB of JSON; base64 is more compact than escapes";
         ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, reason)
     };
     let text = body::read(request.api, request.body, TEXT_BYTES_MAX, too_large).await?;
     let txn: Txn = serde_json::from_slice(&text.bytes)
-        .map_err(|error| ApiError::bad_request(format!("not applied: this is no transaction: {error}")))?;
+        .map_err(|error| ApiError::bad_request(format!("not applied: invalid transaction: {error}")))?;
     let mut blocks = Vec::new();
     add_block(&mut blocks, txn)?;
     let lists: [fn(&Block<'_>) -> usize; 3] =
         [|block| block.when.len(), |block| block.then.len(), |block| block.or_else.len()];
     if lists.iter().any(|len| blocks.iter().map(len).sum::<usize>() > ITEMS_MAX) {
-        let reason = format!("not applied: a transaction has up to {ITEMS_MAX} conditions and {ITEMS_MAX} operations");
+        let reason =
+            format!("not applied: a transaction is limited to {ITEMS_MAX} conditions and {ITEMS_MAX} operations");
         return Err(ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, reason));
     }
-    // Other answers are small.
+    // Without reads, the response is small.
     let reads = |op: &kv::Op<'_>| {
         matches!(op, kv::Op::Get(_) | kv::Op::Put { prev: true, .. } | kv::Op::Delete { prev: true, .. })
     };
     let has_reads = blocks.iter().any(|block| block.then.iter().chain(&block.or_else).any(reads));
     let permit = if has_reads { Some(request.client.permits.acquire().await) } else { None };
-    let Revisioned { header, value: answer } =
+    let Revisioned { header, value: result } =
         request.kv.transact(blocks, once.as_deref()).await.map_err(ApiError::write)?;
-    let mut json = format!("{{\"revision\":{},", header.revision).into_bytes();
-    write_answer(&mut json, &answer);
-    json.extend_from_slice(b"}\n");
-    Ok(Success::new(StatusCode::OK, header, Content::Json(large_responses::body(permit, json))))
+    let response = TxnResponse { revision: Some(header.revision), ..TxnResponse::new(&result) };
+    Ok(Success::large_json(header, &response, permit))
 }
 
-/// Adds a transaction, followed by those inside it. Returns its place.
+/// Adds a transaction's block, followed by its nested blocks. Returns its index.
 fn add_block(blocks: &mut Vec<Block<'static>>, txn: Txn) -> Result<u32, ApiError> {
-    let place = blocks.len();
+    let index = blocks.len();
     blocks.push(Block::default());
     let when = txn.when.into_iter().map(Compare::read).collect::<Result<_, _>>()?;
     let then = txn.then.into_iter().map(|op| op.read(blocks)).collect::<Result<_, _>>()?;
     let or_else = txn.or_else.into_iter().map(|op| op.read(blocks)).collect::<Result<_, _>>()?;
-    blocks[place] = Block { when, then, or_else };
-    Ok(place as u32)
-}
-
-fn write_answer(json: &mut Vec<u8>, answer: &TxnResult) {
-    json.extend_from_slice(format!("\"succeeded\":{},\"results\":", answer.succeeded).as_bytes());
-    write_array(json, &answer.results, write_result);
-}
-
-fn write_result(json: &mut Vec<u8>, result: &OpResult) {
-    let write = |json: &mut Vec<u8>, entry: &Entry| write_entry(json, &entry.key, &entry.found, true);
-    match result {
-        OpResult::Put { prev: None } => json.extend_from_slice(b"\"put\":{}"),
-        OpResult::Put { prev: Some(prev) } => {
-            json.extend_from_slice(b"\"put\":{\"prev\":{");
-            write_bytes(json, "value", &prev.value);
-            json.extend_from_slice(format!(",\"mod_revision\":{}}}}}", prev.revisions.modify).as_bytes());
-        }
-        OpResult::Deleted { count, prev } => {
-            json.extend_from_slice(format!("\"delete\":{{\"deleted\":{count},\"prev\":").as_bytes());
-            write_array(json, prev, write);
-            json.push(b'}');
-        }
-        OpResult::Got(page) => {
-            json.extend_from_slice(b"\"get\":{\"kvs\":");
-            write_array(json, &page.entries, write);
-            json.extend_from_slice(format!(",\"more\":{}}}", page.more).as_bytes());
-        }
-        OpResult::Added { number } => json.extend_from_slice(format!("\"add\":{{\"value\":{number}}}").as_bytes()),
-        OpResult::Appended { length } => {
-            json.extend_from_slice(format!("\"append\":{{\"length\":{length}}}").as_bytes());
-        }
-        OpResult::Txn(answer) => {
-            json.extend_from_slice(b"\"txn\":{");
-            write_answer(json, answer);
-            json.push(b'}');
-        }
-    }
+    blocks[index] = Block { when, then, or_else };
+    Ok(index as u32)
 }
 
 /// Returns the bytes of a field that is given as text or as base64.
@@ -209,9 +171,9 @@ fn bytes(name: &str, text: Option<String>, base64: Option<String>) -> Result<Opt
     match (text, base64) {
         (None, None) => Ok(None),
         (Some(text), None) => Ok(Some(text.into_bytes())),
-        (None, Some(base64)) => match from_base64(&base64) {
-            Some(bytes) => Ok(Some(bytes)),
-            None => Err(ApiError::bad_request(format!("{name}_base64 is no base64"))),
+        (None, Some(base64)) => match BASE64_STANDARD.decode(base64) {
+            Ok(bytes) => Ok(Some(bytes)),
+            Err(_) => Err(ApiError::bad_request(format!("{name}_base64 is not valid base64"))),
         },
         (Some(_), Some(_)) => Err(ApiError::bad_request(format!("use either {name} or {name}_base64"))),
     }
@@ -261,7 +223,7 @@ impl Compare {
         ];
         if let Some(exists) = self.exists {
             if !matches!(self.is, Is::Equal) {
-                return Err(ApiError::bad_request("exists takes no other relation than ="));
+                return Err(ApiError::bad_request("exists supports only the relation ="));
             }
             relation = if exists { Relation::NotEqual } else { Relation::Equal };
             operands.push(Some(Operand::Version(0)));
@@ -278,13 +240,13 @@ impl Compare {
 }
 
 impl Op {
-    /// Returns the operation. A transaction inside becomes a further block.
+    /// Converts the operation. A nested transaction becomes another block.
     fn read(self, blocks: &mut Vec<Block<'static>>) -> Result<kv::Op<'static>, ApiError> {
         match self {
             Op::Put(put) => put.read(),
-            Op::Delete(Range { limit: Some(_), .. }) => Err(ApiError::bad_request("delete takes no limit")),
+            Op::Delete(Range { limit: Some(_), .. }) => Err(ApiError::bad_request("delete does not accept limit")),
             Op::Delete(range) => Ok(kv::Op::Delete { prev: range.prev, keys: range.read()? }),
-            Op::Get(Range { prev: true, .. }) => Err(ApiError::bad_request("get takes no prev")),
+            Op::Get(Range { prev: true, .. }) => Err(ApiError::bad_request("get does not accept prev")),
             Op::Get(range) => {
                 let limit = range.limit.unwrap_or(u64::MAX);
                 Ok(kv::Op::Get(Query { limit, ..Query::new(range.read()?) }))
@@ -302,14 +264,10 @@ impl Op {
 impl Put {
     fn read(self) -> Result<kv::Op<'static>, ApiError> {
         let ttl = self.ttl.map(|ttl| {
-            parse_millis(&ttl).ok_or_else(|| ApiError::bad_request("ttl takes a time like 30s, 5m or 2h, up to 3660d"))
+            parse_millis(&ttl)
+                .ok_or_else(|| ApiError::bad_request("ttl must be a duration like 30s, 5m or 2h, up to 3660d"))
         });
-        let lease = match (ttl.transpose()?, self.lease) {
-            (None, None | Some(0)) => Attach::None,
-            (Some(ttl_millis), None) => Attach::TtlMillis(ttl_millis),
-            (None, Some(lease)) => Attach::Lease(lease),
-            (Some(_), Some(_)) => return Err(ApiError::bad_request("use either ttl or lease")),
-        };
+        let lease = attach(ttl.transpose()?, self.lease)?;
         let value = value(self.value, self.value_base64)?.into();
         Ok(kv::Op::Put { key: key(self.key, self.key_base64)?.into(), value: Some(value), lease, prev: self.prev })
     }
@@ -318,5 +276,56 @@ impl Put {
 impl Range {
     fn read(self) -> Result<KeyRange<'static>, ApiError> {
         range(bytes("key", self.key, self.key_base64)?, self.prefix, self.start, self.end)
+    }
+}
+
+#[derive(Serialize)]
+struct TxnResponse<'a> {
+    /// Absent in a nested transaction.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    revision: Option<u64>,
+    succeeded: bool,
+    results: Vec<OpResponse<'a>>,
+}
+
+#[derive(Serialize)]
+#[serde(rename_all = "lowercase")]
+enum OpResponse<'a> {
+    Put(PutResponse<'a>),
+    Delete { deleted: u64, prev: Vec<JsonEntry<'a>> },
+    Get { kvs: Vec<JsonEntry<'a>>, more: bool },
+    Add { value: i64 },
+    Append { length: u64 },
+    Txn(TxnResponse<'a>),
+}
+
+#[derive(Serialize)]
+struct PutResponse<'a> {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    prev: Option<PrevValue<'a>>,
+}
+
+#[derive(Serialize)]
+struct PrevValue<'a> {
+    #[serde(flatten)]
+    value: Field<'a>,
+    mod_revision: u64,
+}
+
+impl<'a> TxnResponse<'a> {
+    fn new(txn: &'a TxnResult) -> Self {
+        let value =
+            |prev: &'a kv::KeyValue| PrevValue { value: json::value(&prev.value), mod_revision: prev.revisions.modify };
+        let results = txn.results.iter().map(|result| match result {
+            OpResult::Put { prev } => OpResponse::Put(PutResponse { prev: prev.as_ref().map(value) }),
+            OpResult::Deleted { count, prev } => {
+                OpResponse::Delete { deleted: *count, prev: json::entries(prev, true) }
+            }
+            OpResult::Got(page) => OpResponse::Get { kvs: json::entries(&page.entries, true), more: page.more },
+            OpResult::Added { number } => OpResponse::Add { value: *number },
+            OpResult::Appended { length } => OpResponse::Append { length: *length },
+            OpResult::Txn(nested) => OpResponse::Txn(TxnResponse::new(nested)),
+        });
+        TxnResponse { revision: None, succeeded: txn.succeeded, results: results.collect() }
     }
 }

@@ -1,8 +1,8 @@
-//! `GET /v1/watch`: changes as server-sent events, which a browser's `EventSource` and `curl -N`
-//! understand. With `wait=`, one answer for scripts.
+//! `GET /v1/watch`: changes as server-sent events, for a browser's `EventSource` or `curl -N`. With
+//! `wait=`, a long poll for scripts.
 //!
-//! The ID of an event is `REVISION.N.STORE`, for the Nth change of a revision. A client that names its
-//! last ID continues after it, at any member. If the store was replaced, the client learns that.
+//! An event ID is `REVISION.N.CLUSTER`, for the Nth change in a revision. A client can resume after
+//! its last ID on any member. It gets an error if the cluster was re-created.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,49 +10,50 @@ use std::time::Duration;
 use bytes::Bytes;
 use hyper::StatusCode;
 use hyper::header::HeaderValue;
+use raftkv_kv::{ApplyError, ClusterId, Header, KeyRange, Revisioned, WatchPosition, Watcher};
 use tokio::time::{Instant, interval, timeout_at};
 use tokio_util::sync::CancellationToken;
 
-use super::events::{Encoded, Format, SharedEvents, encode_answer, id};
-use super::{Content, Outcome, Request, Success};
-use crate::api::http::reply::{ApiError, Stream, StreamSender};
-use raftkv_kv::{ApplyError, ClusterId, Header, KeyRange, Revisioned, Watcher};
+use super::events::{Encoded, Format, SharedEvents, encode_poll, id};
+use super::{Content, HandlerResult, Request, Success};
+use crate::api::error::ApiError;
+use crate::api::response::{Stream, StreamSender};
 
-/// Time between two progress events. They also show whether the client is still there.
+/// Interval between progress events. They also detect disconnected clients.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
 
 const EVENTS: HeaderValue = HeaderValue::from_static("text/event-stream");
 
-pub async fn get(mut request: Request<'_>) -> Outcome {
+pub async fn get(mut request: Request<'_>) -> HandlerResult {
     let parameters = &mut request.parameters;
     let range = parameters.range()?.unwrap_or(KeyRange::ALL);
     let revision = parameters.number("revision")?;
     let (prev, wait_millis) = (parameters.flag("prev")?, parameters.millis("wait")?);
     let last = parameters.bytes("last_event_id");
     parameters.end()?;
-    let header = request.headers.last_event_id.as_ref().map(|id| id.as_bytes().to_vec());
-    // The header is newer: a browser repeats the URL, and sends the ID of the last event.
-    let watch = match header.or(last) {
+    let header = request.headers.last_event_id.as_ref().map(|id| id.as_bytes());
+    // The header wins: a reconnecting browser reuses the URL, and sends the last event ID.
+    let watch = match header.or(last.as_deref()) {
         Some(id) => {
-            let (position, cluster_id) = parse_id(&id)
-                .ok_or_else(|| ApiError::bad_request("this is no event ID; use the one of the last event as it is"))?;
-            request.kv.check_cluster_id(cluster_id).await.map(|same| same.map(|()| request.kv.resume(range, position)))
+            let (position, cluster_id) = parse_id(id)
+                .ok_or_else(|| ApiError::bad_request("invalid event ID; pass the last event's ID unchanged"))?;
+            request.kv.check_cluster_id(cluster_id).await.and_then(|_| request.kv.resume(range, position))
         }
         None => request.kv.watch(range, revision).await,
     };
     let Revisioned { header, value: watcher } = watch.map_err(ApiError::read)?;
-    let cluster_id = request.api.service.cluster_id().await.map_err(ApiError::unread)?;
-    let stop = request.stopping.clone();
-    let format = if wait_millis.is_some() { Format::HttpResponse { prev } } else { Format::Stream { prev } };
-    let mut reader = Reader { watcher, events: request.api.events.clone(), format, cluster_id };
+    let cluster_id = request.api.service.cluster_id().await.map_err(ApiError::read_failed)?;
+    let stop = request.client.stopping.clone();
+    let format = if wait_millis.is_some() { Format::LongPoll { prev } } else { Format::Stream { prev } };
+    let mut reader = Reader { watcher, events: request.events.clone(), format, cluster_id };
     if let Some(millis) = wait_millis {
         return wait(reader, Duration::from_millis(millis), header, &stop).await;
     }
-    // A watcher whose position is gone hears it at once, with a status that ends a browser's tries.
-    let first = reader.next().await.map_err(|refused| ApiError::unread(refused.into()))?;
+    // A compacted position fails immediately, with a status that stops a browser's retries.
+    let first = reader.next().await.map_err(|rejection| ApiError::read_failed(rejection.into()))?;
     let (sender, body) = Stream::new(1);
     tokio::spawn(send(reader, first, sender, stop));
-    Ok(Success::new(StatusCode::OK, header, Content::Stream { kind: EVENTS, body, about_bytes: None }))
+    Ok(Success::stream(header, EVENTS, body, None))
 }
 
 /// A watcher whose events are encoded.
@@ -69,38 +70,33 @@ impl Reader {
     }
 }
 
-/// Answers with the first events, or with none after `time` or when the server stops.
-async fn wait(mut reader: Reader, time: Duration, header: Header, stop: &CancellationToken) -> Outcome {
+/// Responds with the first events, or with none after `time` or on shutdown.
+async fn wait(mut reader: Reader, time: Duration, header: Header, stop: &CancellationToken) -> HandlerResult {
     let deadline = Instant::now() + time;
     let Encoded { text, revision } = loop {
-        if let Some(found) = reader.next().await.map_err(|refused| ApiError::unread(refused.into()))? {
+        if let Some(found) = reader.next().await.map_err(|rejection| ApiError::read_failed(rejection.into()))? {
             break found;
         }
         let watcher = &mut reader.watcher;
         let changed = timeout_at(deadline, stop.run_until_cancelled(watcher.changed())).await;
         if !matches!(changed, Ok(Some(()))) {
             let (next, revision) = (watcher.position(), watcher.seen());
-            break Encoded { text: encode_answer(&[], revision, next, reader.cluster_id, false).into(), revision };
+            break Encoded { text: encode_poll(&[], revision, next, reader.cluster_id, false).into(), revision };
         }
     };
     Ok(Success::new(StatusCode::OK, Header { revision, ..header }, Content::Json(text)))
 }
 
-/// Sends events until the client leaves, the server stops, or the history has lost the watcher's
-/// position.
+/// Sends events until the client disconnects, the server stops, or the position is compacted.
 async fn send(mut reader: Reader, first: Option<Encoded>, mut sender: StreamSender, stop: CancellationToken) {
     let mut progress = interval(PROGRESS_INTERVAL);
     let mut found = Ok(first);
     loop {
-        let (text, is_last) = match found {
-            Ok(events) => (events.map(|events| events.text), false),
-            Err(refused) => (Some(encode_error(refused)), true),
-        };
-        let is_taken = match text {
-            Some(text) => sender.send_data(text).await.is_ok(),
-            None => true,
-        };
-        if !is_taken || is_last {
+        let is_last = found.is_err();
+        let text = found.map_or_else(|error| Some(encode_error(error)), |events| events.map(|events| events.text));
+        if let Some(text) = text
+            && (sender.send_data(text).await.is_err() || is_last)
+        {
             return;
         }
         tokio::select! {
@@ -120,16 +116,16 @@ async fn send(mut reader: Reader, first: Option<Encoded>, mut sender: StreamSend
     }
 }
 
-fn encode_error(refused: ApplyError) -> Bytes {
-    let data = serde_json::json!({ "code": "compacted", "detail": refused.to_string() });
+fn encode_error(rejection: ApplyError) -> Bytes {
+    let data = serde_json::json!({ "code": "compacted", "detail": rejection.to_string() });
     format!("event: error\ndata: {data}\n\n").into()
 }
 
-/// Returns the position in the changes, and the store.
-fn parse_id(id: &[u8]) -> Option<((u64, usize), ClusterId)> {
+/// Parses an event ID.
+fn parse_id(id: &[u8]) -> Option<(WatchPosition, ClusterId)> {
     let mut parts = std::str::from_utf8(id).ok()?.splitn(3, '.');
-    let (revision, number) = (parts.next()?.parse().ok()?, parts.next()?.parse::<u32>().ok()?);
-    Some(((revision, number as usize), ClusterId::parse(parts.next()?)?))
+    let (revision, offset) = (parts.next()?.parse().ok()?, parts.next()?.parse::<u32>().ok()?);
+    Some((WatchPosition { revision, offset: offset as usize }, ClusterId::parse(parts.next()?)?))
 }
 
 #[cfg(test)]
@@ -140,10 +136,10 @@ mod tests {
     use super::*;
     use raftkv_kv::testing::Member;
 
-    /// Otherwise the connections of clients that are gone would use up all places.
+    /// Otherwise dead connections would exhaust the connection limit.
     #[tokio::test(start_paused = true)]
     async fn lost_client_is_noticed_although_nothing_changes() {
-        let watcher = Member::start().session().resume(KeyRange::ALL, (2, 0));
+        let watcher = Member::start().session().resume(KeyRange::ALL, WatchPosition::start_of(2)).unwrap().value;
         let format = Format::Stream { prev: false };
         let reader = Reader { watcher, events: Arc::default(), format, cluster_id: ClusterId::new(7).unwrap() };
         let (sender, mut body) = Stream::new(1);

@@ -1,8 +1,9 @@
-//! What happens at the limits of the store. `tests/store.rs` checks everything below them.
+//! What happens at the limits of the store. `tests/simulation/store.rs` covers the rest.
 
 use super::*;
-use crate::command::{Attach, Block, KEY_BYTES_MAX, Op, Query, VALUE_BYTES_MAX};
-use crate::store::{Done, KEPT_MILLIS, OpResult, outcomes, read_snapshot, write_snapshot};
+use crate::command::{Attach, Block, Command, KEY_BYTES_MAX, KeyRange, Op, Query, VALUE_BYTES_MAX};
+use crate::store::apply::EXPIRED_KEYS_MAX;
+use crate::store::{Done, KEPT_MILLIS, OpResult, read_snapshot, stored_results, write_snapshot};
 
 const MEBIBYTE: &[u8] = &[7; 1 << 20];
 
@@ -28,19 +29,20 @@ fn read_clock(state: &mut State, now_millis: u64) {
 }
 
 fn restored(state: &State) -> State {
-    let mut image = Vec::new();
-    write_snapshot(state, &mut image).unwrap();
-    read_snapshot(&image[..]).unwrap()
+    let mut data = Vec::new();
+    write_snapshot(state, &mut data).unwrap();
+    read_snapshot(&data[..]).unwrap()
 }
 
-/// A client that repeats a write must not hear that it was refused.
+/// A retry of an applied write must not be rejected.
 #[test]
-fn repeated_write_gets_its_first_answer() {
+fn retried_write_gets_its_first_result() {
     let mut state = State::bootstrapped(1);
     let put = Command::Put { key: b"a", value: b"1" }.encode().unwrap();
     let first = apply(&mut state, Command::Once { id: b"first", command: &put });
-    let others = outcomes::Outcome { command: 0, answer: vec![0; 64 << 20].into(), ends: Ends::AfterEntry(1) };
-    state.outcomes.add(b"others", others);
+    let others =
+        stored_results::StoredResult { command: 0, result: vec![0; 64 << 20].into(), ends: Ends::AfterEntry(1) };
+    state.stored_results.add(b"others", others);
     let full = Err(ApplyError::TooManyResults);
     assert_eq!(apply(&mut state, Command::Once { id: b"new", command: &put }).result, full);
     apply(&mut state, Command::Put { key: b"b", value: b"1" });
@@ -49,19 +51,19 @@ fn repeated_write_gets_its_first_answer() {
 
 /// One client reads large values in its transactions, and others write.
 #[test]
-fn large_answers_leave_room_for_plain_writes() {
+fn large_results_leave_space_for_plain_writes() {
     let mut state = State::bootstrapped(1);
     apply(&mut state, Command::Put { key: b"a", value: MEBIBYTE });
     let replace = txn(put(b"a", MEBIBYTE, Attach::None)).encode().unwrap();
     let once = |state: &mut State, id: &[u8], command: &[u8]| apply(state, Command::Once { id, command }).result;
     let full = Err(ApplyError::TooManyLargeResults);
-    let first = (0..=u8::MAX).find(|id| once(&mut state, &[*id], &replace) == full).expect("one is refused");
+    let first = (0..=u8::MAX).find(|id| once(&mut state, &[*id], &replace) == full).expect("one is rejected");
     assert!((31..=32).contains(&first), "{first} MiB are kept");
-    // Restored members must decide alike.
+    // A restored member must reach the same decisions.
     for mut state in [restored(&state), state] {
         let (revision, content) = (state.revision(), state.content_hash());
-        assert!(once(&mut state, b"refused", &replace) == full);
-        assert_eq!((state.revision(), state.content_hash()), (revision, content), "a refused write changes nothing");
+        assert!(once(&mut state, b"rejected", &replace) == full);
+        assert_eq!((state.revision(), state.content_hash()), (revision, content), "a rejected write changes nothing");
         let medium = txn(put(b"b", &[7; 1000], Attach::None)).encode().unwrap();
         for id in [b"medium 1", b"medium 2"] {
             assert!(matches!(once(&mut state, id, &medium), Ok(Done::Txn(_))));
@@ -71,7 +73,7 @@ fn large_answers_leave_room_for_plain_writes() {
         for now_millis in [1, KEPT_MILLIS + 2] {
             read_clock(&mut state, now_millis);
         }
-        assert!(once(&mut state, b"refused", &replace) != full, "there is room again");
+        assert!(once(&mut state, b"rejected", &replace) != full, "there is space again");
     }
 }
 
@@ -93,7 +95,7 @@ fn history_keeps_changes_of_10_minutes() {
     read_clock(&mut state, 11 * MINUTE);
     apply(&mut state, Command::Put { key: b"b", value: b"1" });
     assert_eq!(state.compacted(), first);
-    assert!(restored(&state) == state, "all members keep the same");
+    assert!(restored(&state) == state, "all members keep the same history");
     // An idle store keeps the minimum.
     assert!(state.uses_clock());
     read_clock(&mut state, 30 * MINUTE);
@@ -117,10 +119,10 @@ fn limited_history_forgets_its_oldest_changes() {
     assert!((39 << 20..=40 << 20).contains(&state.history.bytes()), "{}", state.history.bytes());
     assert!(state.has_short_history());
     assert_eq!(state.changes(oldest, 0).next().map(|change| change.revision), Some(oldest));
-    assert!(restored(&state) == state, "all members keep the same");
+    assert!(restored(&state) == state, "all members keep the same history");
 }
 
-/// Each server of Kubernetes compacts to where it was 5 minutes ago. The store may have done more.
+/// Each Kubernetes API server compacts to its revision of 5 minutes ago. The store may be ahead.
 #[test]
 fn overtaken_compaction_succeeds_once() {
     let mut state = State::bootstrapped(1);
@@ -136,9 +138,9 @@ fn overtaken_compaction_succeeds_once() {
     assert_eq!(state.compacted(), revision);
 }
 
-/// It would meet the lease of a single key, which no list shows.
+/// A client's ID could otherwise collide with an unlisted single-key lease.
 #[test]
-fn chosen_lease_ids_are_no_small_numbers() {
+fn chosen_lease_ids_are_large() {
     let mut state = State::bootstrapped(1);
     let ids: Vec<u64> = (0..1000)
         .map(|_| match apply(&mut state, Command::Grant { lease: 0, ttl_millis: 5 }).result {
@@ -162,25 +164,25 @@ fn compaction_to_newest_revision_frees_deleted_values() {
     apply(&mut state, Command::Compact { revision });
     assert!(state.history.bytes() < 100, "{} bytes are left", state.history.bytes());
     assert_eq!(state.changes(revision, 0).filter(|change| !change.before.exists()).count(), 9);
-    assert!(restored(&state) == state, "all members keep the same");
+    assert!(restored(&state) == state, "all members keep the same history");
 }
 
-/// A client must learn all that it has deleted or read. Only answers that are kept have a limit.
+/// A client must receive everything that it deleted or read. Stored results have a lower limit.
 #[test]
-fn large_answer_is_complete_unless_it_is_kept() {
+fn large_result_is_complete_unless_it_is_kept() {
     let mut state = State::bootstrapped(1);
     (0..5).for_each(|name| drop(apply(&mut state, Command::Put { key: &[name], value: MEBIBYTE })));
     let then = vec![Op::Get(Query::new(KeyRange::ALL)), Op::Delete { keys: KeyRange::ALL, prev: true }];
     let command = all(then).encode().unwrap();
-    let refused = apply(&mut state, Command::Once { id: b"id", command: &command }).result;
-    assert_eq!((refused, state.len()), (Err(ApplyError::ResultTooLarge), 5));
-    let answer = apply(&mut state, Command::decode(&command).unwrap()).result;
-    let Ok(Done::Txn(answer)) = answer else { panic!("a refusal") };
-    let [OpResult::Got(page), OpResult::Deleted { count: 5, prev }] = &answer.results[..] else { panic!("{answer:?}") };
+    let rejected = apply(&mut state, Command::Once { id: b"id", command: &command }).result;
+    assert_eq!((rejected, state.len()), (Err(ApplyError::ResultTooLarge), 5));
+    let result = apply(&mut state, Command::decode(&command).unwrap()).result;
+    let Ok(Done::Txn(result)) = result else { panic!("the transaction was rejected") };
+    let [OpResult::Got(page), OpResult::Deleted { count: 5, prev }] = &result.results[..] else { panic!("{result:?}") };
     assert_eq!((page.entries.len(), page.more, prev.len(), state.len()), (5, false, 5, 0));
 }
 
-/// One request could take all memory of all members otherwise, and again at each restart.
+/// Otherwise one request could exhaust every member's memory, and do so again at each restart.
 #[test]
 fn transaction_reads_and_copies_limited_bytes() {
     let mut state = State::bootstrapped(1);
@@ -188,27 +190,27 @@ fn transaction_reads_and_copies_limited_bytes() {
     let (get, delete) = (Op::Get(Query::new(KeyRange::ALL)), Op::Delete { keys: KeyRange::ALL, prev: true });
     let append = Op::Append { key: [0][..].into(), value: b""[..].into() };
     let put = Op::Put { key: [0][..].into(), value: None, lease: Attach::None, prev: true };
-    for (op, count, refused) in [
+    for (op, count, rejected) in [
         (get, 8, ApplyError::ResultTooLarge),
         (put, 32, ApplyError::ResultTooLarge),
         (append, 1025, ApplyError::TooManyBytes),
     ] {
         let mut ops = vec![op; count];
         ops.push(delete.clone());
-        assert_eq!(apply(&mut state, all(ops)).result, Err(refused));
+        assert_eq!(apply(&mut state, all(ops)).result, Err(rejected));
     }
     assert_eq!(state.len(), 4);
 }
 
-/// A snapshot has no room for a longer one.
+/// A snapshot cannot hold a longer value.
 #[test]
-fn append_beyond_largest_value_is_refused() {
+fn append_beyond_largest_value_is_rejected() {
     let mut state = State::bootstrapped(1);
     let append = |value| txn(Op::Append { key: b"a"[..].into(), value });
     apply(&mut state, append(vec![7; VALUE_BYTES_MAX - 1].into()));
-    for (length, refused) in [(2, true), (1, false), (1, true)] {
-        let answer = apply(&mut state, append(vec![7; length].into()));
-        assert_eq!(answer.result == Err(ApplyError::ValueTooLarge), refused);
+    for (length, rejected) in [(2, true), (1, false), (1, true)] {
+        let result = apply(&mut state, append(vec![7; length].into()));
+        assert_eq!(result.result == Err(ApplyError::ValueTooLarge), rejected);
     }
     assert!(restored(&state) == state);
 }
@@ -220,12 +222,12 @@ fn failed_transaction_restores_first_value() {
     let before = state.get(b"a");
     let put = |value| put(b"a", value, Attach::None);
     let missing = Op::Put { key: b"b"[..].into(), value: None, lease: Attach::None, prev: false };
-    let answer = apply(&mut state, all(vec![put(b"2"), put(b"3"), missing]));
-    assert_eq!((answer.result, state.get(b"a")), (Err(ApplyError::KeyNotFound), before));
+    let result = apply(&mut state, all(vec![put(b"2"), put(b"3"), missing]));
+    assert_eq!((result.result, state.get(b"a")), (Err(ApplyError::KeyNotFound), before));
 }
 
 #[test]
-fn kept_answers_expire_together() {
+fn kept_results_expire_together() {
     let mut state = State::bootstrapped(1);
     let put = Command::Put { key: b"a", value: b"1" }.encode().unwrap();
     (0..150).for_each(|id| drop(apply(&mut state, Command::Once { id: &[id], command: &put })));

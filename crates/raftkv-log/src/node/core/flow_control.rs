@@ -1,7 +1,7 @@
-//! Flow control: how much of the log is under way to each follower.
+//! Flow control: limits the bytes in flight to each follower.
 //!
-//! Raft limits the number of appends under way, and not their bytes. On a slow link, they would fill
-//! the transport's queue. The transport would drop the rest, and raft would send it again and again.
+//! Raft limits the number of in-flight appends, but not their size. On a slow link they would
+//! overflow the transport's queue, and raft would keep retransmitting what was dropped.
 //!
 //! So raft itself sends entries only to followers that have been sent all earlier ones. The others
 //! get theirs from [`Core::send_entries`], as far as the window allows.
@@ -11,15 +11,15 @@ use raft::{Progress, ProgressState};
 
 use super::Core;
 
-/// Bytes of entries that may be under way to a follower, in messages of the full size. The last
-/// message may exceed them. The transport's queue takes twice as much.
+/// Window size per follower, in full-size messages. The last message may exceed it. The transport's
+/// queue holds twice as much.
 const WINDOW_MESSAGES: u64 = 16;
 
-/// Appends that may be under way to a follower, however small they are.
+/// Maximum number of in-flight appends per follower, regardless of their size.
 pub const APPENDS_MAX: usize = 256;
 
 impl Core {
-    /// Sends entries to the followers that lack some, as far as the window allows.
+    /// Sends entries to lagging followers, as far as the window allows.
     pub(super) fn send_entries(&mut self) {
         if !self.is_leader() {
             return;
@@ -45,29 +45,29 @@ impl Core {
             }
             self.raw.raft.send_append(id);
             if self.raw.raft.prs().get(id).is_some_and(|progress| progress.next_idx == next) {
-                // Too many appends are under way, or the follower needs a snapshot.
+                // Too many appends are in flight, or the follower needs a snapshot.
                 return self.raw.raft.adjust_max_inflight_msgs(id, 0);
             }
         }
     }
 
-    /// Whether a follower may be sent more entries before it answers.
+    /// Whether a follower may be sent more entries before it responds.
     ///
-    /// While raft looks for the end of the follower's log, it sends one append at a time by itself.
+    /// While raft probes a follower, it sends one append at a time on its own.
     fn has_window(&self, progress: &Progress) -> bool {
         if progress.state != ProgressState::Replicate {
             return false;
         }
         let (log, next) = (&self.raw.raft.raft_log, progress.next_idx);
         let window_bytes = WINDOW_MESSAGES * self.raw.raft.max_msg_size;
-        // Usually, the whole log in memory is smaller.
+        // Fast path: the whole in-memory log fits in the window.
         if self.raw.store().memory_bytes() + (log.unstable.entries_size as u64) < window_bytes {
             return true;
         }
-        // The entries of this turn are not in the log in memory yet.
+        // This turn's entries are not in the in-memory log yet.
         let new_bytes = if next > log.unstable.offset { log.unstable.entries_size as u64 } else { 0 };
-        let under_way_bytes = self.raw.store().memory_bytes_between(progress.matched, next - 1) + new_bytes;
-        under_way_bytes < window_bytes
+        let in_flight_bytes = self.raw.store().memory_bytes_between(progress.matched, next - 1) + new_bytes;
+        in_flight_bytes < window_bytes
     }
 
     fn lacks_entries(&self, progress: &Progress) -> bool {
@@ -76,9 +76,9 @@ impl Core {
 
     /// Sends an append without entries to a follower whose window is full.
     ///
-    /// It arrives after all that is under way. If some of that was lost, the follower refuses the
-    /// append, and raft sends the entries again.
-    pub(super) fn ask_for_losses(&mut self, id: u64) {
+    /// It arrives after everything in flight. If anything was lost, the follower rejects the
+    /// append, and raft retransmits the entries.
+    pub(super) fn probe_for_losses(&mut self, id: u64) {
         let raft = &self.raw.raft;
         let is_full = |progress: &&Progress| progress.state == ProgressState::Replicate && progress.ins.full();
         let Some(index) = raft.prs().get(id).filter(is_full).map(|progress| progress.next_idx - 1) else { return };
@@ -89,17 +89,17 @@ impl Core {
         self.raw.raft.msgs.push(message);
     }
 
-    /// Removes the entries from an append that repeats one without an answer.
+    /// Strips the entries from a retry of an unacknowledged probe.
     ///
-    /// While raft looks for the end of a follower's log, it repeats its append after each heartbeat.
-    /// The first one may still be on its way. If it was lost, the follower answers the repeat, and the
-    /// next one has the entries again.
-    pub(super) fn shorten_repeats(&mut self, messages: &mut [Message]) {
+    /// While raft probes a follower, it resends its append after each heartbeat, although the first
+    /// one may still be in flight. If that one was lost, the follower responds to the empty retry,
+    /// and the next append carries the entries again.
+    pub(super) fn strip_duplicate_probes(&mut self, messages: &mut [Message]) {
         for message in messages {
             if message.get_msg_type() == MessageType::MsgAppend
                 && !message.entries.is_empty()
                 && self.raw.raft.prs().get(message.to).is_some_and(|progress| progress.state == ProgressState::Probe)
-                && self.unanswered.insert(message.to, message.index) == Some(message.index)
+                && self.unacked_probes.insert(message.to, message.index) == Some(message.index)
             {
                 message.entries.clear();
             }

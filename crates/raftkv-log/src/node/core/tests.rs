@@ -25,13 +25,15 @@ struct TestNode {
     /// Writes that are not durable yet.
     cache: VecDeque<Append>,
     committed: Vec<Entry>,
+    /// The candidate that this node voted for in each term.
+    votes: BTreeMap<u64, u64>,
 }
 
 #[derive(Clone, Default)]
 struct Disk {
     hard_state: HardState,
     /// Index and term of a received snapshot. The entries follow it.
-    snapshot: Option<(u64, u64)>,
+    snapshot: Option<LogPosition>,
     entries: Vec<Entry>,
 }
 
@@ -50,9 +52,9 @@ impl Disk {
         }
     }
 
-    /// Returns the place of the entry before the first one.
+    /// Returns the position just before the first entry.
     fn base(&self) -> LogPosition {
-        self.snapshot.map_or(BOOTSTRAP, |(index, term)| LogPosition { term, index })
+        self.snapshot.unwrap_or(BOOTSTRAP)
     }
 
     fn last(&self) -> u64 {
@@ -91,8 +93,6 @@ struct Cluster {
     committed: BTreeMap<u64, (u64, Bytes)>,
     /// The leader of each term.
     leaders: BTreeMap<u64, u64>,
-    /// The candidate that got a node's vote, by node and term.
-    votes: BTreeMap<(u64, u64), u64>,
 }
 
 impl Cluster {
@@ -103,6 +103,7 @@ impl Cluster {
             disk: Disk::default(),
             cache: VecDeque::new(),
             committed: Vec::new(),
+            votes: BTreeMap::new(),
         };
         Cluster {
             nodes: voters.iter().map(|id| (*id, node(*id))).collect(),
@@ -111,7 +112,6 @@ impl Cluster {
             proposed: 0,
             committed: BTreeMap::new(),
             leaders: BTreeMap::new(),
-            votes: BTreeMap::new(),
         }
     }
 
@@ -197,7 +197,7 @@ impl Cluster {
         for message in &turn.messages {
             check_durable(message, &node.disk);
             if message.get_msg_type() == MessageType::MsgRequestVoteResponse && !message.reject {
-                let vote = *self.votes.entry((id, message.term)).or_insert(message.to);
+                let vote = *node.votes.entry(message.term).or_insert(message.to);
                 assert_eq!(vote, message.to, "node {id} voted twice in term {}", message.term);
             }
         }
@@ -253,7 +253,8 @@ fn check_durable(message: &Message, disk: &Disk) {
     match kind {
         MsgRequestVoteResponse if !message.reject => assert_eq!(disk.hard_state.vote, message.to),
         MsgRequestVote => assert_eq!(disk.hard_state.vote, message.from),
-        // Since an answer to an earlier leader, the next one may have replaced the entries.
+        // If the response is for an earlier leader, the next one may have replaced the entries
+        // since.
         MsgAppendResponse if !message.reject && message.term >= disk.hard_state.term => {
             let last = disk.last();
             assert!(
@@ -269,8 +270,8 @@ fn check_durable(message: &Message, disk: &Disk) {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 64, ..ProptestConfig::default() })]
 
-    /// Messages are lost, repeated and reordered, disks are slow, and crashes lose all writes that
-    /// are not durable.
+    /// Messages are lost, duplicated and reordered, disks are slow, and crashes lose unsynced
+    /// writes.
     ///
     /// No term has two leaders, no node votes twice in a term, no message leaves too early, and no
     /// two nodes commit different entries. When the faults end, the cluster continues with every
@@ -338,7 +339,7 @@ fn restored_entries_are_durable_with_last_write() {
 /// A follower ignores candidates while it hears from its leader, unless the leader's process is
 /// known to be gone.
 #[test]
-fn follower_answers_candidates_after_lease_end() {
+fn follower_responds_to_candidates_after_lease_end() {
     let mut core = Disk::default().start(1, &[1, 2, 3]);
     let mut step = |kind: MessageType, from, end_lease: bool| {
         // A pre-vote request carries the next term.
@@ -357,7 +358,7 @@ fn follower_answers_candidates_after_lease_end() {
             let Some(last) = turn.writes.last() else { break };
             core.persisted(last.number);
         }
-        messages.into_iter().find(|answer| answer.to == 3).map(|answer| answer.get_msg_type())
+        messages.into_iter().find(|response| response.to == 3).map(|response| response.get_msg_type())
     };
     assert_eq!(step(MessageType::MsgHeartbeat, 2, false), None);
     assert_eq!(step(MessageType::MsgRequestPreVote, 3, false), None, "the follower has just heard from the leader");
@@ -388,7 +389,7 @@ fn only_voter_campaigns_after_log_is_durable() {
     assert!(core.is_leader());
 }
 
-/// Making a received snapshot durable can take longer than an election time-out.
+/// Making a received snapshot durable can take longer than an election timeout.
 #[test]
 fn follower_restoring_snapshot_does_not_campaign() {
     let mut core = Disk::default().start(1, &[1, 2, 3]);
@@ -409,7 +410,7 @@ fn follower_restoring_snapshot_does_not_campaign() {
     assert_eq!(core.role(), Role::Candidate);
 }
 
-/// The leader's disk and the followers work at the same time.
+/// The leader's disk and the followers work in parallel.
 #[test]
 fn leader_sends_entries_before_own_fsync() {
     let mut cluster = Cluster::new(3);
@@ -423,9 +424,9 @@ fn leader_sends_entries_before_own_fsync() {
     assert!(turn.messages.iter().any(|message| message.get_msg_type() == MessageType::MsgAppend));
 }
 
-/// The clients hear that nothing of a refused batch was logged.
+/// Clients are told that no part of a rejected batch was logged.
 #[test]
-fn refused_batch_leaves_no_entry() {
+fn rejected_batch_leaves_no_entry() {
     let mut core = new_core(&[1, 2, 3], &[]);
     core.campaign();
     settle(&mut core, &[2, 3]);
@@ -436,7 +437,7 @@ fn refused_batch_leaves_no_entry() {
     assert_eq!((core.propose(batch(10)), core.status().last), (Err(Rejection::Busy), last));
 }
 
-/// A new member hears of the leader, however busy the leader's disk is.
+/// A new member hears from the leader, however busy the leader's disk is.
 #[test]
 fn only_voter_sends_heartbeats_while_it_writes() {
     let mut core = new_core(&[1], &[2]);
@@ -450,9 +451,9 @@ fn only_voter_sends_heartbeats_while_it_writes() {
 
 /// Otherwise the leader would step down while all disks are slow.
 #[test]
-fn follower_answers_heartbeats_while_it_writes() {
+fn follower_acks_heartbeats_while_it_writes() {
     let mut core = Disk::default().start(1, &[1, 2, 3]);
-    let mut answers = |kind, entries: Vec<Entry>| {
+    let mut responses = |kind, entries: Vec<Entry>| {
         let mut message = Message { from: 2, to: 1, term: 2, index: 1, log_term: 1, ..Message::default() };
         message.set_msg_type(kind);
         message.entries = entries.into();
@@ -465,9 +466,9 @@ fn follower_answers_heartbeats_while_it_writes() {
         }
         messages.iter().map(Message::get_msg_type).collect::<Vec<_>>()
     };
-    assert_eq!(answers(MessageType::MsgHeartbeat, Vec::new()), [MessageType::MsgHeartbeatResponse]);
-    assert_eq!(answers(MessageType::MsgAppend, vec![Entry { index: 2, term: 2, ..Entry::default() }]), []);
-    assert_eq!(answers(MessageType::MsgHeartbeat, Vec::new()), [MessageType::MsgHeartbeatResponse]);
+    assert_eq!(responses(MessageType::MsgHeartbeat, Vec::new()), [MessageType::MsgHeartbeatResponse]);
+    assert_eq!(responses(MessageType::MsgAppend, vec![Entry { index: 2, term: 2, ..Entry::default() }]), []);
+    assert_eq!(responses(MessageType::MsgHeartbeat, Vec::new()), [MessageType::MsgHeartbeatResponse]);
 }
 
 /// A commit causes no message of its own. It goes out with the next entries, or when the caller
@@ -497,7 +498,7 @@ fn followers_learn_commit_with_next_entries() {
 /// members forget the commit of a removal, they ask the removed member for its vote, and it may be
 /// gone.
 #[test]
-fn commit_of_membership_change_is_written_at_once() {
+fn membership_commit_is_persisted_immediately() {
     let mut core = Disk::default().start(1, &[1]);
     core.campaign();
     let persist = |core: &mut Core| {
@@ -520,7 +521,7 @@ fn commit_of_membership_change_is_written_at_once() {
     assert_eq!(persist(&mut core).writes.len(), 0, "the commit index is written once");
 }
 
-fn answer(core: &mut Core, from: u64, kind: MessageType, index: u64) {
+fn respond(core: &mut Core, from: u64, kind: MessageType, index: u64) {
     let mut message = Message { from, to: 1, term: core.status().term, index, ..Message::default() };
     message.set_msg_type(kind);
     core.step(message);
@@ -540,13 +541,13 @@ fn voter_that_is_up_with_longest_log_takes_over() {
         core.propose(write(1)).unwrap();
         settle(&mut core, others);
     }
-    assert!(core.hand_over(|id| id != 4));
+    assert!(core.transfer_leadership(|id| id != 4));
     assert_eq!(core.raw.raft.lead_transferee, Some(3));
     assert_eq!(core.propose(write(2)), Err(Rejection::NoLeader), "the next leader would lack it");
     assert_eq!((core.may_change(), core.propose_change(ConfChangeV2::default())), (false, Err(NotProposed::NotLeader)));
 }
 
-/// Before that, the leader may not know the newest commit of the last leader.
+/// Until then, it may not know the previous leader's last commit.
 #[test]
 fn new_leader_reads_after_commit_in_its_term() {
     let mut core = new_core(&[1, 2, 3], &[]);
@@ -554,8 +555,8 @@ fn new_leader_reads_after_commit_in_its_term() {
     core.campaign();
     while !core.is_leader() {
         core.turn().writes.iter().for_each(|write| core.persisted(write.number));
-        answer(&mut core, 2, MessageType::MsgRequestPreVoteResponse, 0);
-        answer(&mut core, 2, MessageType::MsgRequestVoteResponse, 0);
+        respond(&mut core, 2, MessageType::MsgRequestPreVoteResponse, 0);
+        respond(&mut core, 2, MessageType::MsgRequestVoteResponse, 0);
     }
     assert!(!core.read_index(request(1)), "nothing is committed in this term");
     settle(&mut core, &[2]);
@@ -570,7 +571,7 @@ fn follower_reaches_snapshot_while_it_is_sent() {
     core.compact(SnapshotMetadata { index: 2, term: 2, ..bootstrap(&[1, 2], &[3]) }, 2);
     for delivered in [false, true] {
         assert_eq!((core.reached(3), core.is_sending_snapshot(3)), (Some(0), false));
-        answer(&mut core, 3, MessageType::MsgHeartbeatResponse, 0);
+        respond(&mut core, 3, MessageType::MsgHeartbeatResponse, 0);
         assert_eq!((core.reached(3), core.is_sending_snapshot(3)), (Some(2), true));
         core.report_snapshot(3, delivered);
         assert_eq!(core.progress(3).unwrap().next, if delivered { 3 } else { 1 });

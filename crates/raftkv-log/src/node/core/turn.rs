@@ -6,7 +6,8 @@ use raft::eraftpb::{
     ConfChangeSingle, ConfChangeType, ConfChangeV2, Entry, EntryType, HardState, Message, MessageType, SnapshotMetadata,
 };
 
-use super::Core;
+use super::{Core, Vote};
+use crate::cluster::LogPosition;
 use crate::wal::Append;
 
 /// What the caller must do after a turn.
@@ -27,7 +28,7 @@ pub struct Turn {
 }
 
 impl Core {
-    /// Returns what follows from the events since the last turn.
+    /// Returns the effects of the events since the last turn.
     pub fn turn(&mut self) -> Turn {
         let mut turn = Turn::default();
         self.raw.mut_store().free_dropped();
@@ -44,7 +45,7 @@ impl Core {
                 let metadata = ready.snapshot().get_metadata().clone();
                 self.raw.mut_store().restore(&metadata);
                 (self.last_written_index, self.replacing_write) = (metadata.index, number);
-                snapshot = Some((metadata.index, metadata.term));
+                snapshot = Some(LogPosition { term: metadata.term, index: metadata.index });
                 self.restoring = Some((number, metadata));
             }
             let entries = ready.take_entries();
@@ -61,28 +62,28 @@ impl Core {
             }
             if ready.must_sync() {
                 let hard_state = self.raw.store().hard_state();
-                let vote = (hard_state.term, hard_state.vote);
+                let vote = Vote { term: hard_state.term, candidate: hard_state.vote };
                 if self.written_vote != vote {
                     (self.written_vote, self.vote_write) = (vote, number);
                 }
                 self.last_write = number;
                 let hard_state = self.unwritten_hard_state();
-                turn.writes.push(Append { number, snapshot, entries, hard_state, directory_ids: Vec::new() });
+                turn.writes.push(Append { number, snapshot, entries, hard_state, ..Append::default() });
             }
             let committed = ready.take_committed_entries();
             turn.reads.append(&mut ready.take_read_states());
             // A leader's messages rely on its term and vote only. Most others rely on everything
             // written before.
             let mut messages = ready.take_messages();
-            self.shorten_repeats(&mut messages);
+            self.strip_duplicate_probes(&mut messages);
             self.send_after(self.vote_write, messages, &mut turn);
             self.send_after(self.last_write, ready.take_persisted_messages(), &mut turn);
             self.raw.advance_append_async(ready);
             let changes = turn.changes.len();
             self.take_committed(committed, &mut turn);
-            // Elections use the membership changes that are known to be committed. Suppose that all
-            // members forget the commit of a removal in a power cut. Then they ask the removed
-            // member for its vote, and it may be gone.
+            // Elections use the membership that is known to be committed. If a power cut made all
+            // members forget that a removal was committed, they would request a vote from the
+            // removed member, which may be gone.
             if turn.changes.len() > changes
                 && let Some(hard_state) = self.unwritten_hard_state()
             {
@@ -110,20 +111,20 @@ impl Core {
         }
     }
 
-    /// Returns the hard state if no write has it yet, and counts it as written.
+    /// Returns the hard state if it has unwritten changes, and marks it as written.
     pub fn unwritten_hard_state(&mut self) -> Option<HardState> {
         std::mem::take(&mut self.has_unwritten_hard_state).then(|| self.raw.store().hard_state().clone())
     }
 
     /// Sends messages as soon as the write with this number is durable.
     ///
-    /// Answers to heartbeats rely on term and vote only. If they waited for entries, a leader would
-    /// step down while all disks are slow.
+    /// Heartbeat responses depend only on the term and vote. If they waited for entries, the leader
+    /// would step down whenever all disks are slow.
     fn send_after(&mut self, write: u64, mut messages: Vec<Message>, turn: &mut Turn) {
         if write > self.vote_write {
-            let is_answer = |message: &mut Message| message.get_msg_type() == MessageType::MsgHeartbeatResponse;
-            let answers = messages.extract_if(.., is_answer).collect();
-            self.send_after(self.vote_write, answers, turn);
+            let is_response = |message: &mut Message| message.get_msg_type() == MessageType::MsgHeartbeatResponse;
+            let responses = messages.extract_if(.., is_response).collect();
+            self.send_after(self.vote_write, responses, turn);
         }
         if messages.is_empty() {
             return;
@@ -169,15 +170,15 @@ impl Core {
     pub(in crate::node) fn apply_change(&mut self, data: &[u8]) -> Option<ConfChangeV2> {
         let mut change = ConfChangeV2::default();
         if let Err(error) = change.merge_from_bytes(data) {
-            tracing::error!(%error, "skipped a membership change that cannot be read");
+            tracing::error!(%error, "skipped a malformed membership change");
             return None;
         }
         let id = self.raw.raft.id;
         let removes_self =
             |single: &ConfChangeSingle| single.get_change_type() == ConfChangeType::RemoveNode && single.node_id == id;
         if self.is_leader() && change.changes.iter().any(removes_self) {
-            // Leadership should have moved before. A leader that applies its own removal would
-            // continue to lead.
+            // Leadership should have been transferred by now. Raft does not make a leader step down
+            // when it applies its own removal.
             let term = self.raw.raft.term;
             self.raw.raft.become_follower(term, raft::INVALID_ID);
         }
@@ -187,7 +188,7 @@ impl Core {
                 Some(change)
             }
             Err(error) => {
-                tracing::error!(%error, "skipped an impossible membership change");
+                tracing::error!(%error, "skipped an invalid membership change");
                 None
             }
         }

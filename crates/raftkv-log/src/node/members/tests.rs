@@ -1,4 +1,4 @@
-//! Which members accept, refuse and know each other, and which changes are judged harmful.
+//! Tests of peer checks and membership change validation.
 
 use raft::eraftpb::ConfChangeType;
 
@@ -15,7 +15,7 @@ fn member(id: u64, port: u64) -> Member {
 fn members(id: u64, count: u64, fresh: bool) -> Members {
     let initial_members: Vec<Member> = (1..=count).map(|id| member(id, 9000 + id)).collect();
     let meta = Meta::bootstrap(&initial_members);
-    // The log may still have the nonce of a removed member.
+    // The log may still have the directory ID of a removed member.
     let mut members = Members::new(id, &meta, BTreeMap::from([(9, 99)]), fresh);
     members.set_own(process(10 + id));
     members
@@ -26,32 +26,32 @@ fn process(directory_id: u64) -> Process {
 }
 
 #[test]
-fn founder_writes_only_nonces_of_its_own_cluster() {
+fn foreign_directory_ids_are_not_persisted() {
     let mut members = members(1, 3, true);
     members.check_process(2, process(22));
     members.check_process(3, process(33));
-    assert_eq!(members.take_directory_ids_to_write(), []);
-    assert_eq!(members.check_process(3, process(34)), DirectoryCheck::Other, "the nonce counts in memory");
+    assert_eq!(members.take_directory_ids_to_write(), BTreeMap::new());
+    assert_eq!(members.check_process(3, process(34)), DirectoryCheck::Other, "the ID is enforced from memory");
     members.accepted(2, 0);
-    assert_eq!(members.take_directory_ids_to_write(), [(2, 22)]);
+    assert_eq!(members.take_directory_ids_to_write(), BTreeMap::from([(2, 22)]));
     members.learn_cluster_id(ClusterId::new(7).unwrap(), 1);
-    assert_eq!(members.take_directory_ids_to_write(), [(3, 33)]);
+    assert_eq!(members.take_directory_ids_to_write(), BTreeMap::from([(3, 33)]));
 }
 
-/// The other founders have made a store while this one waited because of an old member 5.
+/// The other initial members bootstrapped the cluster while a leftover member 5 blocked this one.
 #[test]
-fn founder_accepts_the_successor_of_an_old_member() {
+fn successor_of_leftover_member_is_accepted() {
     let mut members = members(1, 5, true);
     members.check_process(5, process(55));
-    members.refused(5);
+    members.rejected(5);
     members.learn_cluster_id(ClusterId::new(7).unwrap(), 1);
     members.forget_older_cluster();
-    assert_eq!(members.take_directory_ids_to_write(), []);
+    assert_eq!(members.take_directory_ids_to_write(), BTreeMap::new());
     assert_eq!(members.check_process(5, process(56)), DirectoryCheck::New);
 }
 
 #[test]
-fn member_with_other_nonce_is_refused() {
+fn member_with_other_directory_id_is_rejected() {
     let mut members = members(1, 3, false);
     assert_eq!(members.check_process(2, process(77)), DirectoryCheck::New);
     assert_eq!(members.check_process(2, process(77)), DirectoryCheck::Known);
@@ -68,9 +68,9 @@ fn member_with_other_nonce_is_refused() {
         (members.check_process(2, process(77)), members.check_process(3, process(81))),
         (DirectoryCheck::Known, DirectoryCheck::Other)
     );
-    assert_eq!(members.news(), Some((1, &process(11))));
+    assert_eq!(members.pending_update(), Some((1, &process(11))));
     members.learn(1, process(11));
-    assert_eq!(members.news(), None);
+    assert_eq!(members.pending_update(), None);
 }
 
 #[test]
@@ -85,10 +85,10 @@ fn fresh_member_votes_after_quorum_accepted_it() {
     assert_eq!(five.release_votes().iter().map(|vote| vote.term).collect::<Vec<_>>(), [3]);
     assert!(five.release_votes().is_empty());
     assert!(members(1, 1, true).may_vote(), "it is the only member");
-    // A member of an older cluster knows another directory of this one.
-    assert!(five.refused(9) && !five.refused(9) && !five.may_vote());
+    // A member of an older cluster knows this one under a different directory ID.
+    assert!(five.rejected(9) && !five.rejected(9) && !five.may_vote());
     five.cluster_id = ClusterId::new(7);
-    assert!(five.may_vote(), "the others have founded a store");
+    assert!(five.may_vote(), "the others have bootstrapped the cluster");
     assert!(members(1, 5, false).may_vote());
 }
 
@@ -114,66 +114,66 @@ fn conf_state(members: &Members) -> ConfState {
     (voters, learners).into()
 }
 
-fn judge(members: &Members, change: Change) -> Result<Decision, ChangeFailure> {
+fn validate(members: &Members, change: Change) -> Result<Decision, ChangeFailure> {
     let logged = LoggedChange { request: RequestId { node: 1, boot: 1, counter: 1 }, change };
-    members.judge(&logged, &conf_state(members))
+    members.validate(&logged, &conf_state(members))
 }
 
 fn rejection(members: &Members, change: Change) -> String {
-    match judge(members, change) {
+    match validate(members, change) {
         Err(ChangeFailure::Conflict(reason)) => reason.to_string(),
         other => panic!("{other:?}"),
     }
 }
 
 #[test]
-fn harmful_change_is_refused_with_reason() {
+fn harmful_change_is_rejected_with_reason() {
     let mut three = members(1, 3, false);
     assert!(rejection(&three, Change::Add(member(4, 9002))).contains("address of member 2"));
     assert!(rejection(&three, Change::Remove(4)).contains("no member 4"));
-    assert!(matches!(judge(&three, Change::Remove(3)), Ok(Decision::Propose(_))));
-    assert_eq!(judge(&three, Change::Remove(1)), Ok(Decision::LeadershipTransfer(None)));
+    assert!(matches!(validate(&three, Change::Remove(3)), Ok(Decision::Propose(_))));
+    assert_eq!(validate(&three, Change::Remove(1)), Ok(Decision::LeadershipTransfer(None)));
     assert!(rejection(&members(1, 1, false), Change::Remove(1)).contains("last voter"));
     three.apply(&Change::Remove(3), &(vec![1, 2], vec![]).into());
     assert!(rejection(&three, Change::Add(member(3, 9003))).contains("never used again"));
-    assert!(matches!(judge(&three, Change::Add(member(4, 9003))), Ok(Decision::Propose(_))), "its successor");
+    assert!(matches!(validate(&three, Change::Add(member(4, 9003))), Ok(Decision::Propose(_))), "its successor");
     assert_eq!(three.check_process(3, process(1)), DirectoryCheck::Removed);
 }
 
-/// A URL on loopback leads each machine to itself.
+/// A loopback URL is unreachable from other machines.
 #[test]
-fn member_out_of_reach_is_refused() {
+fn member_out_of_reach_is_rejected() {
     let mut members = members(1, 1, false);
     let at = |id, url| Change::Add(Member { id, urls: vec![PeerUrl::parse(url).unwrap()] });
     assert!(rejection(&members, at(2, "http://10.0.0.2:1")).contains("only its own machine reaches member 1"));
     let moved = at(1, "http://10.0.0.1:1");
-    assert!(judge(&members, moved.clone()).is_ok());
+    assert!(validate(&members, moved.clone()).is_ok());
     members.apply(&moved, &(vec![1], vec![]).into());
     assert!(rejection(&members, at(2, "http://localhost:1")).contains("only its own machine reaches member 2"));
     let added = at(2, "http://10.0.0.2:1");
-    assert!(judge(&members, added.clone()).is_ok());
+    assert!(validate(&members, added.clone()).is_ok());
     members.apply(&added, &(vec![1], vec![2]).into());
     assert!(rejection(&members, at(2, "http://localhost:1")).contains("only its own machine"), "no way back");
 }
 
-/// Another version may forward it. No snapshot could record the member, or no peer would
-/// connect to it.
+/// Another version may forward such a change. The member could not be stored in a snapshot, or no
+/// peer would connect to it.
 #[test]
-fn member_without_id_or_valid_urls_is_refused() {
+fn member_without_id_or_valid_urls_is_rejected() {
     let three = members(1, 3, false);
     let urls = |count: usize| vec![member(4, 9004).urls[0].clone(); count];
     for (id, count) in [(0, 1), (4, 0), (4, URLS_MAX + 1)] {
-        let refused = judge(&three, Change::Add(Member { id, urls: urls(count) }));
-        assert!(matches!(refused, Err(ChangeFailure::Invalid(_))), "{id}, {count} URLs: {refused:?}");
+        let rejected = validate(&three, Change::Add(Member { id, urls: urls(count) }));
+        assert!(matches!(rejected, Err(ChangeFailure::Invalid(_))), "{id}, {count} URLs: {rejected:?}");
     }
-    assert!(judge(&three, Change::Add(Member { id: 4, urls: urls(URLS_MAX) })).is_ok());
+    assert!(validate(&three, Change::Add(Member { id: 4, urls: urls(URLS_MAX) })).is_ok());
 }
 
 #[test]
 fn new_member_is_learner_and_moved_one_keeps_its_vote() {
     let mut three = members(1, 3, false);
-    assert_eq!(judge(&three, Change::Add(member(2, 9002))), Ok(Decision::AlreadySo(2)));
-    let kind = |members: &Members, change| match judge(members, change) {
+    assert_eq!(validate(&three, Change::Add(member(2, 9002))), Ok(Decision::AlreadyApplied(2)));
+    let kind = |members: &Members, change| match validate(members, change) {
         Ok(Decision::Propose(change)) => change.changes[0].get_change_type(),
         other => panic!("{other:?}"),
     };
@@ -187,7 +187,7 @@ fn new_member_is_learner_and_moved_one_keeps_its_vote() {
 
 /// All machines have moved. Later, one of them moves again.
 #[test]
-fn moved_member_is_called_there_until_log_changes() {
+fn new_urls_are_used_until_log_changes() {
     let mut three = members(1, 3, false);
     let old: Vec<PeerUrl> = [9001, 9002].map(|port| member(1, port).urls[0].clone()).into();
     assert_eq!(three.relocate(&old, &[member(1, 8001)]), Err(2), "a URL is missing");
@@ -217,7 +217,7 @@ fn only_change_of_voters_needs_a_quorum() {
     assert_eq!(after(Change::Promote(4)), Some(vec![1, 2, 3, 4]));
     assert_eq!(after(Change::Remove(2)), Some(vec![1, 3]));
     assert_eq!((after(Change::Remove(4)), after(Change::Add(member(5, 9005)))), (None, None));
-    assert_eq!(judge(&three, Change::Promote(2)), Ok(Decision::AlreadySo(2)));
+    assert_eq!(validate(&three, Change::Promote(2)), Ok(Decision::AlreadyApplied(2)));
     assert!(rejection(&three, Change::Promote(5)).contains("not a learner"));
 }
 
@@ -265,7 +265,7 @@ fn membership_survives_snapshot() {
     assert_eq!(meta.processes, BTreeMap::from([(2, process(77))]), "only members that are in the log");
 }
 
-/// Returns a member that says this at its nth start.
+/// Returns a member's process at the given boot.
 fn started(id: u64, boot: u64, name: &str, command_format: u32) -> Process {
     Process {
         directory_id: 10 + id,
@@ -274,28 +274,32 @@ fn started(id: u64, boot: u64, name: &str, command_format: u32) -> Process {
     }
 }
 
-/// The log changes if a member was started with another name. An earlier start, of which a new
-/// leader may have heard last, changes nothing.
+/// The log is updated when a member restarts with a new name. A leader that only knows an earlier
+/// boot changes nothing.
 #[test]
-fn log_follows_what_members_say_about_themselves() {
+fn log_tracks_member_profiles() {
     let mut two = members(1, 2, false);
     two.set_own(started(1, 1, "a", 1));
     assert_eq!(two.check_process(2, started(2, 5, "b", 1)), DirectoryCheck::New);
     for id in [1, 2] {
-        let news = two.news().map(|(id, process)| (id, process.clone())).unwrap();
-        assert_eq!(news.0, id);
-        two.learn(news.0, news.1);
+        let pending_update = two.pending_update().map(|(id, process)| (id, process.clone())).unwrap();
+        assert_eq!(pending_update.0, id);
+        two.learn(pending_update.0, pending_update.1);
     }
-    assert_eq!(two.news(), None);
+    assert_eq!(two.pending_update(), None);
     assert_eq!(two.check_process(2, started(2, 6, "b", 1)), DirectoryCheck::Known);
-    assert_eq!(two.news(), None, "it says the same as before");
+    assert_eq!(two.pending_update(), None, "the profile is unchanged");
     let renamed = started(2, 7, "c", 1);
     two.check_process(2, renamed.clone());
-    assert_eq!(two.news(), Some((2, &renamed)));
+    assert_eq!(two.pending_update(), Some((2, &renamed)));
     two.check_process(2, started(2, 6, "b", 1));
-    assert_eq!(two.news(), Some((2, &renamed)), "its earlier process spoke late");
+    assert_eq!(two.pending_update(), Some((2, &renamed)), "a delayed handshake of an earlier boot");
     two.learn(2, started(2, 8, "d", 1));
-    assert_eq!((two.news(), two.profile(2).name), (None, "d".to_owned()), "another leader knows of a later start");
+    assert_eq!(
+        (two.pending_update(), two.profile(2).name),
+        (None, "d".to_owned()),
+        "another leader knows of a later start"
+    );
     two.learn(2, Process { directory_id: 5, ..started(2, 9, "e", 1) });
     assert_eq!(two.profile(2).name, "d", "another data directory");
 }
@@ -306,7 +310,7 @@ fn new_format_is_used_once_all_members_know_it() {
     let mut three = members(1, 3, false);
     three.learn_cluster_id(ClusterId::new(9).unwrap(), 4);
     three.learn_cluster_id(ClusterId::new(8).unwrap(), 5);
-    assert_eq!(three.command_format(), 4, "the first store counts");
+    assert_eq!(three.command_format(), 4, "the first cluster ID wins");
     for id in [1, 2] {
         three.learn(id, started(id, 1, "", 5));
     }

@@ -1,4 +1,4 @@
-//! Changes of the membership, as operators and other members ask for them.
+//! Tests of membership changes requested by operators and forwarded by other members.
 
 use super::leader::Leader;
 use super::*;
@@ -18,15 +18,15 @@ impl TestNode {
         self.handle.reconfigure(change).await.map(drop)
     }
 
-    /// Returns the answer to a change that member 2 forwards.
+    /// Returns the response to a change that member 2 forwards.
     async fn forwarded_change(&self, counter: u64, change: Change) -> String {
         let logged = LoggedChange { request: RequestId { node: 2, boot: 5, counter }, change };
-        let (reply, answer) = oneshot::channel();
-        self.others.say(Event::Reconfigure { from: 2, body: serde_json::to_vec(&logged).unwrap().into(), reply });
-        let answer = String::from_utf8(answer.await.unwrap().into()).unwrap();
+        let (reply, response) = oneshot::channel();
+        self.others.emit(Event::Reconfigure { body: serde_json::to_vec(&logged).unwrap().into(), reply });
+        let response = String::from_utf8(response.await.unwrap().into()).unwrap();
         // Time to commit the change.
         sleep(TICK / 2).await;
-        answer
+        response
     }
 
     /// Returns the members, and which of them vote.
@@ -46,12 +46,12 @@ fn is_conflict(outcome: &Result<(), ChangeFailure>, why: &str) -> bool {
 }
 
 #[tokio::test(start_paused = true)]
-async fn learner_votes_once_it_is_up_and_has_all() {
+async fn learner_is_promoted_once_caught_up() {
     let node = TestNode::leader().await;
     node.others.state().up.remove(&4);
     assert_eq!(node.change(Change::Add(member(4))).await, Ok(()));
     sleep(20 * TICK).await;
-    assert_eq!(node.members().await, (vec![1, 2, 3, 4], vec![1, 2, 3]), "member 4 does not answer");
+    assert_eq!(node.members().await, (vec![1, 2, 3, 4], vec![1, 2, 3]), "member 4 does not respond");
     assert_eq!(node.change(Change::Add(member(5))).await, Ok(()));
     sleep(5 * TICK).await;
     assert_eq!(node.members().await.1, [1, 2, 3, 5], "member 5 need not wait for it");
@@ -60,9 +60,9 @@ async fn learner_votes_once_it_is_up_and_has_all() {
     assert_eq!(node.members().await.1, [1, 2, 3, 4, 5]);
 }
 
-/// It needs the writes from before it was added. Later ones never end.
+/// The learner only needs the writes from before it was added, because new ones keep arriving.
 #[tokio::test(start_paused = true)]
-async fn learner_votes_although_writes_go_on() {
+async fn learner_is_promoted_under_write_load() {
     let node = TestNode::leader().await;
     node.others.state().behind.insert(4);
     assert_eq!(node.change(Change::Add(member(4))).await, Ok(()));
@@ -73,8 +73,8 @@ async fn learner_votes_although_writes_go_on() {
     assert_eq!(node.members().await, (vec![1, 2, 3, 4], vec![1, 2, 3, 4]));
 }
 
-/// While it received the log from before it was added, the others wrote more. If it voted now, and
-/// one of the others stopped, all writes would wait until it has that, too.
+/// More was written while the learner caught up. If it were promoted now and another voter stopped,
+/// all writes would stall until it caught up again.
 #[tokio::test(start_paused = true)]
 async fn learner_far_behind_does_not_vote() {
     let node = TestNode::leader().await;
@@ -93,9 +93,9 @@ async fn learner_far_behind_does_not_vote() {
     assert_eq!(node.members().await.1, [1, 2, 3, 4]);
 }
 
-/// Another leader has replaced the log that contained it.
+/// Another leader has overwritten the entry with the change.
 #[tokio::test(start_paused = true)]
-async fn lost_change_does_not_hinder_the_next() {
+async fn lost_change_does_not_block_the_next() {
     let node = TestNode::leader().await;
     let mut leader = Leader::of(&node);
     let handle = node.handle.clone();
@@ -122,8 +122,8 @@ async fn moved_member_keeps_its_vote() {
     assert_eq!(node.status().await.commit, commit, "there was nothing to change");
 }
 
-/// The transport has the members from the cluster. The log of the new node has only the founders,
-/// at their first addresses.
+/// The transport got the members from the cluster. The new node's log only has the initial members
+/// and their original URLs.
 #[tokio::test(start_paused = true)]
 async fn new_node_keeps_its_connections() {
     let node = TestNode::start(&MemoryDisk::new(), 3, Policy::default());
@@ -132,7 +132,7 @@ async fn new_node_keeps_its_connections() {
     assert_eq!(node.others.state().listed, []);
 }
 
-/// A member that was away learns the membership from a snapshot.
+/// A member that was offline learns the membership from a snapshot.
 #[tokio::test(start_paused = true)]
 async fn installed_snapshot_replaces_membership() {
     let node = TestNode::start(&MemoryDisk::new(), 3, Policy::default());
@@ -144,16 +144,16 @@ async fn installed_snapshot_replaces_membership() {
     assert_eq!(node.others.state().listed, leader.members, "the transport connects to them");
 }
 
-/// A newcomer connects to a member whose log does not list it yet. If that member leads later, it
-/// must know the newcomer's data directory and its name.
+/// A joining member connects to a member whose log does not list it yet. If that member becomes
+/// leader later, it must know the joining member's directory ID and name.
 #[tokio::test(start_paused = true)]
-async fn early_newcomer_introduces_itself_again() {
+async fn unlisted_peer_reconnects_once_listed() {
     let node = TestNode::start(&MemoryDisk::new(), 3, Policy::default());
     let mut leader = Leader::of(&node);
     leader.members = vec![member(1), member(2), member(4)];
-    let (reply, answer) = oneshot::channel();
-    node.others.say(Event::CheckPeer { peer: 4, process: Process { directory_id: 4, ..Process::default() }, reply });
-    assert_eq!(answer.await, Ok(PeerCheck::Known), "it may have the entry that adds it");
+    let (reply, response) = oneshot::channel();
+    node.others.emit(Event::CheckPeer { peer: 4, process: Process { directory_id: 4, ..Process::default() }, reply });
+    assert_eq!(response.await, Ok(PeerCheck::Known), "it may have the entry that adds it");
     assert!(!node.others.state().dropped.contains(&4));
     leader.send_snapshot(&node.disk, &Counter::default());
     sleep(TICK).await;
@@ -166,19 +166,19 @@ async fn removed_member_does_not_come_back() {
     assert_eq!(node.change(Change::Remove(3)).await, Ok(()));
     assert_eq!(node.members().await, (vec![1, 2], vec![1, 2]));
     assert_eq!(node.others.state().dropped, BTreeSet::from([3]));
-    assert_eq!(node.change(Change::Remove(3)).await, Ok(()), "an operator who got no answer asks again");
+    assert_eq!(node.change(Change::Remove(3)).await, Ok(()), "an operator who got no response asks again");
     assert!(is_conflict(&node.change(Change::Remove(9)).await, "there is no member 9"));
     let node = node.restart(Policy::default()).await;
     assert!(is_conflict(&node.change(Change::Add(member(3))).await, "never used again"));
 }
 
-/// The answer to the first request may be lost. The member asks again, and finds its change made.
+/// The first response may be lost, so a retry must be idempotent.
 #[tokio::test(start_paused = true)]
-async fn repeated_change_is_made_once() {
+async fn retried_change_is_applied_once() {
     let mut node = TestNode::leader().await;
     let (first, second) =
         tokio::join!(node.forwarded_change(1, Change::Remove(3)), node.forwarded_change(1, Change::Remove(3)));
-    assert_eq!([first, second], ["\"Taken\""; 2], "the change is under way");
+    assert_eq!([first, second], ["\"Taken\""; 2], "the change is in progress");
     for _ in 0..2 {
         let commit = node.status().await.commit;
         assert_eq!(node.forwarded_change(1, Change::Remove(3)).await, r#"{"Made":3}"#);
@@ -200,7 +200,7 @@ async fn second_change_waits_for_the_first() {
     assert_eq!(node.others.state().listed[1], member(2), "the second change came last");
 }
 
-/// Each machine asks again until it has an answer, also after a crash.
+/// A joining member retries until it gets a response, even after a crash.
 #[tokio::test(start_paused = true)]
 async fn joining_directory_gets_one_id() {
     let node = TestNode::leader().await;
@@ -219,7 +219,7 @@ async fn joining_directory_gets_one_id() {
     assert!(is_conflict(&taken, "http://c:4 is the address of member 6"), "{taken:?}");
 }
 
-/// It follows the log and has no vote, however long it runs.
+/// A held learner replicates the log but is never promoted automatically.
 #[tokio::test(start_paused = true)]
 async fn held_learner_votes_once_promoted() {
     let node = TestNode::leader().await;
@@ -229,8 +229,8 @@ async fn held_learner_votes_once_promoted() {
     for _ in 0..2 {
         assert_eq!(node.handle.reconfigure(Change::Join(join_request.clone())).await, Ok(4), "the same request");
     }
-    let refused = node.change(Change::Promote(4)).await;
-    assert!(is_conflict(&refused, "lacks a part of the log"), "{refused:?}");
+    let rejected = node.change(Change::Promote(4)).await;
+    assert!(is_conflict(&rejected, "lacks a part of the log"), "{rejected:?}");
     node.others.state().behind.remove(&4);
     sleep(50 * TICK).await;
     let node = node.restart(Policy::default()).await;
@@ -258,7 +258,7 @@ async fn operator_chooses_the_next_leader() {
 async fn change_without_quorum_has_unknown_outcome() {
     let node = TestNode::leader().await;
     node.others.state().up.clear();
-    // The time-out begins between two ticks.
+    // The timeout begins between two ticks.
     sleep(TICK / 2).await;
     let start = Instant::now();
     assert_eq!(node.change(Change::Add(member(4))).await, Err(ChangeFailure::Unknown));
@@ -268,8 +268,7 @@ async fn change_without_quorum_has_unknown_outcome() {
     assert_eq!(node.change(Change::Add(member(4))).await, rejected);
 }
 
-/// The next leader has replaced the change. When this node leads again, it makes the change, and
-/// then others.
+/// The next leader overwrites the change. Once reelected, this node applies it and later ones.
 #[tokio::test(start_paused = true)]
 async fn change_lost_with_its_leader_is_made_later() {
     let node = TestNode::leader().await;
@@ -281,7 +280,7 @@ async fn change_lost_with_its_leader_is_made_later() {
     let mut replace = Message { from: 2, to: 1, term: term + 1, index: commit, log_term: term, ..Message::default() };
     replace.set_msg_type(MessageType::MsgAppend);
     replace.entries.push(raft::eraftpb::Entry { index: commit + 1, term: term + 1, ..Default::default() });
-    node.others.say(Event::Message(replace));
+    node.others.emit(Event::Message(replace));
     node.leadership(|leader| leader == 2).await;
     node.others.state().up.extend([2, 3]);
     node.lead().await;
@@ -290,9 +289,9 @@ async fn change_lost_with_its_leader_is_made_later() {
     assert_eq!(node.members().await.0, [1, 2, 3, 4, 5]);
 }
 
-/// A new leader has not heard from all members yet. It must not take them for dead.
+/// A new leader has not heard from all members yet, and must not assume that they are dead.
 #[tokio::test(start_paused = true)]
-async fn new_leader_waits_before_it_refuses() {
+async fn new_leader_waits_before_it_rejects() {
     let node = TestNode::start(&MemoryDisk::new(), 3, Policy::default());
     node.others.state().up.clear();
     sleep(30 * TICK).await;
@@ -309,20 +308,20 @@ async fn new_leader_waits_before_it_refuses() {
 async fn changes_beyond_limit_are_rejected() {
     let node = TestNode::start(&MemoryDisk::new(), 3, Policy::default());
     node.others.state().up.clear();
-    let mut answers: Vec<_> = (0..65)
+    let mut responses: Vec<_> = (0..65)
         .map(|_| {
-            let (reply, answer) = oneshot::channel();
+            let (reply, response) = oneshot::channel();
             node.requests.try_send(Proposal::Reconfigure { change: Change::Remove(3), reply }).unwrap();
-            answer
+            response
         })
         .collect();
     sleep(TICK).await;
     let busy = Err(ChangeFailure::Rejected(Rejection::Busy));
-    assert_eq!(answers.pop().unwrap().try_recv(), Ok(busy));
-    assert!(answers.pop().unwrap().try_recv().is_err(), "it waits for a leader");
+    assert_eq!(responses.pop().unwrap().try_recv(), Ok(busy));
+    assert!(responses.pop().unwrap().try_recv().is_err(), "it waits for a leader");
 }
 
-/// A newer version ran here before, and an operator went back to the older one.
+/// An operator has downgraded this member.
 #[tokio::test(start_paused = true)]
 async fn member_that_is_too_old_stops() {
     let node = TestNode::start(&MemoryDisk::new(), 3, Policy::default());
@@ -336,7 +335,7 @@ async fn member_that_is_too_old_stops() {
     assert!(matches!(node.node.await.unwrap(), Err(Stopped::TooOld { format: 2 })));
 }
 
-/// A learner that lacks the log would hold up every write as a voter.
+/// As a voter, a member without the log would stall every write.
 #[tokio::test(start_paused = true)]
 async fn learner_without_log_does_not_vote() {
     let node = TestNode::leader().await;
@@ -346,10 +345,9 @@ async fn learner_without_log_does_not_vote() {
     assert_eq!(node.members().await.1, [1, 2, 3]);
 }
 
-/// A leader that removed itself would continue to lead. So another member takes over first, and
-/// makes the change.
+/// A leader does not step down on its own removal, so another member takes over and removes it.
 #[tokio::test(start_paused = true)]
-async fn leader_to_be_removed_hands_over() {
+async fn leader_transfers_leadership_before_removal() {
     let mut node = TestNode::leader().await;
     let (requests, change) = (node.handle.clone(), Change::Remove(1));
     let asked = tokio::spawn(async move { requests.reconfigure(change).await });
@@ -360,44 +358,44 @@ async fn leader_to_be_removed_hands_over() {
     assert_eq!(asked.await.unwrap(), Ok(1));
 }
 
-/// What a follower tells its client, for each answer of the leader.
+/// Checks the result that a follower returns for each leader response.
 #[tokio::test(start_paused = true)]
-async fn forwarded_change_gets_true_answer() {
-    let refused = br#"{"Refused":{"Conflict":{"NoMember":9}}}"#;
+async fn forwarded_change_gets_correct_response() {
+    let rejected = br#"{"Refused":{"Conflict":{"NoMember":9}}}"#;
     let conflict = Err(Conflict::NoMember(9).into());
-    let unknown = || Err(ProposeError::Unknown(String::new()));
-    let not_sent = || Err(ProposeError::NotSent(String::new()));
-    let said = |body: &'static [u8]| -> Result<Bytes, ProposeError> { Ok(Bytes::from_static(body)) };
-    for (answers, expected) in [
+    let unknown = || Err(ForwardError::Unknown(String::new()));
+    let not_sent = || Err(ForwardError::NotSent(String::new()));
+    let said = |body: &'static [u8]| -> Result<Bytes, ForwardError> { Ok(Bytes::from_static(body)) };
+    for (responses, expected) in [
         (vec![said(br#"{"Made":4}"#)], Ok(())),
-        (vec![said(refused)], conflict.clone()),
-        (vec![said(b"\"NotLeader\""), not_sent(), said(refused)], conflict),
-        // The first request may have reached a log. Then the second collides with it.
-        (vec![unknown(), said(refused)], Err(ChangeFailure::Unknown)),
-        (vec![said(b"\"Taken\""), said(refused)], Err(ChangeFailure::Unknown)),
+        (vec![said(rejected)], conflict.clone()),
+        (vec![said(b"\"NotLeader\""), not_sent(), said(rejected)], conflict),
+        // The first request may have reached a log, and the retry then conflicts with it.
+        (vec![unknown(), said(rejected)], Err(ChangeFailure::Unknown)),
+        (vec![said(b"\"Taken\""), said(rejected)], Err(ChangeFailure::Unknown)),
         (vec![not_sent()], Err(ChangeFailure::Rejected(Rejection::NoLeader))),
     ] {
         let mut node = TestNode::start(&MemoryDisk::new(), 3, Policy::default());
         let leader = Leader::of(&node);
         let handle = node.handle.clone();
         let mut asked = tokio::spawn(async move { handle.reconfigure(Change::Add(member(4))).await.map(drop) });
-        let mut answers = answers.into_iter();
+        let mut responses = responses.into_iter();
         let outcome = loop {
             tokio::select! {
                 outcome = &mut asked => break outcome.unwrap(),
                 Some(Forwarded::Change(_, reply)) = node.forwarded.recv() => {
-                    reply.send(answers.next().unwrap_or(not_sent())).unwrap();
+                    reply.send(responses.next().unwrap_or(not_sent())).unwrap();
                 }
                 () = sleep(TICK / 2) => leader.send_heartbeat(),
             }
         };
-        assert_eq!((outcome, answers.next()), (expected, None));
+        assert_eq!((outcome, responses.next()), (expected, None));
     }
 }
 
-/// The last leader has taken the change, and may have lost it.
+/// The previous leader accepted the change, but may have lost it.
 #[tokio::test(start_paused = true)]
-async fn next_leader_is_asked_for_change_at_once() {
+async fn change_is_retried_on_new_leader_immediately() {
     let mut node = TestNode::start(&MemoryDisk::new(), 3, Policy::default());
     let mut leader = Leader::of(&node);
     let handle = node.handle.clone();

@@ -1,12 +1,12 @@
-//! What the first start of a member leaves when it is interrupted.
+//! Tests recovery from an interrupted first start.
 
 use std::path::Path;
 
 use super::*;
 use crate::wal::disk::Disk;
 
-/// A log may be missing later, for example because its volume is not mounted. Then the member must
-/// not begin with an empty store.
+/// The log may go missing later, for example if its volume is not mounted. The member must not
+/// start with an empty state then.
 #[test]
 fn missing_log_is_noticed_after_interrupted_start() {
     for stop_at in 0.. {

@@ -1,8 +1,9 @@
-//! Another member that leads the node, as the test plays it.
+//! A fake leader that the test controls.
 
 use raft::eraftpb::Entry;
 
 use super::*;
+use crate::node::snapshotter::metadata;
 
 /// A leader with its log. Its ID and its term change with each election.
 pub struct Leader {
@@ -14,7 +15,7 @@ pub struct Leader {
     pub members: Vec<Member>,
     /// Every command that was in the log of any leader.
     pub logged: BTreeSet<Bytes>,
-    others: Others,
+    others: FakePeers,
 }
 
 impl Leader {
@@ -35,8 +36,8 @@ impl Leader {
         let is_first = self.log.is_empty();
         self.append(Bytes::new(), Bytes::new());
         if is_first {
-            let cluster_id = Notice::Store { id: ClusterId::new(7).unwrap(), command_format: 1 };
-            self.append(Bytes::new(), cluster_id.to_bytes().into());
+            let notice = Notice::Bootstrap { id: ClusterId::new(7).unwrap(), command_format: 1 };
+            self.append(Bytes::new(), notice.to_bytes().into());
         }
         self.send_heartbeat();
     }
@@ -58,21 +59,21 @@ impl Leader {
     }
 
     pub fn send_heartbeat(&self) {
-        self.others.say(Event::Message(self.message(MessageType::MsgHeartbeat)));
+        self.others.emit(Event::Message(self.message(MessageType::MsgHeartbeat)));
     }
 
     /// Commits everything, and tells the node.
     pub fn commit(&mut self) {
         let mut message = self.message(MessageType::MsgAppend);
-        (message.index, message.log_term) = self.committed();
+        LogPosition { term: message.log_term, index: message.index } = self.committed();
         message.entries = self.log[self.committed..].to_vec().into();
         message.commit = self.last();
         self.committed = self.log.len();
-        self.others.say(Event::Message(message));
+        self.others.emit(Event::Message(message));
     }
 
     /// Sends the last entry again.
-    pub fn repeat_last(&mut self) {
+    pub fn resend_last(&mut self) {
         self.committed -= 1;
         self.commit();
     }
@@ -81,15 +82,15 @@ impl Leader {
     pub fn send_snapshot(&mut self, disk: &MemoryDisk, state: &Counter) {
         self.committed = self.log.len();
         let initial_members: Vec<Member> = (1..=3).map(member).collect();
-        let (index, term) = self.committed();
+        let LogPosition { term, index } = self.committed();
         let meta = Meta { index, term, initial_members, command_format: 1, ..Meta::bootstrap(&self.members) };
         let snapshots = Snapshots::open(Arc::new(disk.clone()), "/data".as_ref()).unwrap();
         // The state includes no requests.
-        let image = [&[0; 8], &serde_json::to_vec(state).unwrap()[..]].concat();
-        snapshots.write(&meta, |out| out.write_all(&image)).unwrap();
+        let data = [&[0; 8], &serde_json::to_vec(state).unwrap()[..]].concat();
+        snapshots.write(&meta, |out| out.write_all(&data)).unwrap();
         let mut message = self.message(MessageType::MsgSnapshot);
         message.mut_snapshot().set_metadata(metadata(&meta));
-        self.others.say(Event::Snapshot { message });
+        self.others.emit(Event::Snapshot { message });
     }
 
     /// Elects another leader, whose snapshot at `index` replaces the log of the node.
@@ -104,9 +105,9 @@ impl Leader {
     }
 
     /// Returns index and term of the last committed entry.
-    fn committed(&self) -> (u64, u64) {
+    fn committed(&self) -> LogPosition {
         let last = self.committed.checked_sub(1).map(|last| &self.log[last]);
-        last.map_or((BOOTSTRAP.index, BOOTSTRAP.term), |last| (last.index, last.term))
+        last.map_or(BOOTSTRAP, |last| LogPosition { term: last.term, index: last.index })
     }
 
     fn message(&self, kind: MessageType) -> Message {

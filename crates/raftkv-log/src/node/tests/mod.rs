@@ -1,5 +1,5 @@
-//! Tests of a running node. Its disk is in memory, its clock is simulated, and the test plays the
-//! other members. The tests of the node's parts use some of this, too.
+//! Tests of a running node with an in-memory disk, a simulated clock and fake peers. The unit tests
+//! of the node's components share some of these fixtures.
 
 mod changes;
 mod first_start;
@@ -24,12 +24,12 @@ use super::core::{Start, bootstrap};
 use super::*;
 use crate::blocking;
 use crate::channel::{RequestId, WriteSnapshot, Writes};
-use crate::cluster::{BOOTSTRAP, Member, PeerUrl, Profile};
+use crate::cluster::{BOOTSTRAP, LogPosition, Member, PeerUrl, Profile};
 use crate::replica::Handle;
 use crate::replica::data_dir::DataDir;
-use crate::state_machine::{Entry, Error, StateMachine};
+use crate::state_machine::{Error, StateMachine};
 use crate::status::{NodeStatus, PeerStatus};
-use crate::transport::{Event, ForwardFuture, ProposeError};
+use crate::transport::{Event, ForwardError, ForwardFuture};
 use crate::wal::disk_memory::MemoryDisk;
 use crate::wal::snapshot::Meta;
 use crate::wal::writer::ManualWriter;
@@ -37,8 +37,7 @@ use crate::wal::writer::ManualWriter;
 const TICK: Duration = Duration::from_millis(100);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The service. It counts the writes that it applies, and keeps those that begin with `keep` until
-/// one is `free`.
+/// The test service. It counts writes, and retains those that begin with `keep` until a `free`.
 #[derive(Debug, Default, Serialize, Deserialize)]
 struct Counter {
     count: u64,
@@ -46,6 +45,7 @@ struct Counter {
 }
 
 impl StateMachine for Counter {
+    type Command<'a> = &'a [u8];
     type Output = u64;
 
     fn initial(_: u64) -> Self {
@@ -53,24 +53,25 @@ impl StateMachine for Counter {
     }
 
     fn format(command: &[u8]) -> Option<u32> {
-        (command != b"refused").then_some(Self::FORMAT)
+        (command != b"invalid").then_some(Self::FORMAT)
     }
 
     fn space(command: &[u8]) -> Space {
         if command == b"free" { Space::Frees } else { Space::Takes }
     }
 
-    fn apply(&mut self, entry: &Entry<'_>, mut answer: impl FnMut(u64)) -> Result<(), Error> {
-        for command in entry.commands() {
-            match command {
-                b"free" => self.kept.clear(),
-                [b'k', b'e', b'e', b'p', ..] => self.kept.push(Bytes::copy_from_slice(command)),
-                _ => {}
-            }
-            self.count += 1;
-            answer(self.count);
+    fn decode(bytes: &[u8]) -> Result<&[u8], Error> {
+        Ok(bytes)
+    }
+
+    fn apply(&mut self, _: LogPosition, command: &[u8]) -> u64 {
+        match command {
+            b"free" => self.kept.clear(),
+            [b'k', b'e', b'e', b'p', ..] => self.kept.push(Bytes::copy_from_slice(command)),
+            _ => {}
         }
-        Ok(())
+        self.count += 1;
+        self.count
     }
 
     fn snapshot(&self) -> WriteSnapshot {
@@ -78,111 +79,116 @@ impl StateMachine for Counter {
         Box::new(move |out| out.write_all(&state))
     }
 
-    fn restore(_: u64, image: &mut dyn Read) -> Result<Self, Error> {
-        Ok(serde_json::from_reader(image)?)
+    fn restore(_: u64, data: &mut dyn Read) -> Result<Self, Error> {
+        Ok(serde_json::from_reader(data)?)
     }
 }
 
 /// The connections to the other members.
 #[derive(Clone)]
-pub struct Others {
-    state: Arc<Mutex<OthersState>>,
+pub struct FakePeers {
+    state: Arc<Mutex<FakePeersState>>,
     events: mpsc::Sender<Event>,
     forwarded: mpsc::UnboundedSender<Forwarded>,
 }
 
 #[derive(Default)]
-pub struct OthersState {
-    /// Members that agree to everything that the node says.
+pub struct FakePeersState {
+    /// Members that acknowledge every message.
     up: BTreeSet<u64>,
     /// Members without a log, which need a snapshot, and how many transfers to them fail.
     without_log: BTreeMap<u64, u32>,
     /// Members that always lack the newest entries.
     behind: BTreeSet<u64>,
-    /// Members behind slow links, and the index up to which they have received the log, or 0 if the
-    /// next message is still on its way.
+    /// Members behind slow links, with the last index received, or 0 if the next message is still
+    /// in flight.
     slow: BTreeMap<u64, u64>,
-    /// Members that have no room for entries, and where their logs end.
+    /// Members that have no space for entries, and where their logs end.
     full: BTreeMap<u64, u64>,
     /// The time that a failed transfer takes.
     transfer_time: Duration,
     /// The time and the index of each snapshot that the node has sent.
     snapshots: Vec<(Instant, u64)>,
-    /// What the node last said about the members.
+    /// The peer list that the node last set.
     listed: Vec<Member>,
     dropped: BTreeSet<u64>,
 }
 
-/// A request that the node forwards to the leader, and the way back for the answer.
+/// A request that the node forwards to the leader, and its response channel.
 pub enum Forwarded {
-    Writes(Vec<(RequestId, Bytes)>, oneshot::Sender<Result<Vec<Result<(), Rejection>>, ProposeError>>),
-    Change(Bytes, oneshot::Sender<Result<Bytes, ProposeError>>),
+    Writes(Vec<(RequestId, Bytes)>, oneshot::Sender<Result<Vec<Result<(), Rejection>>, ForwardError>>),
+    Change(Bytes, oneshot::Sender<Result<Bytes, ForwardError>>),
 }
 
-impl Others {
+impl FakePeers {
     /// Returns connections to members that are all up.
     pub fn new() -> (Self, mpsc::Receiver<Event>, mpsc::UnboundedReceiver<Forwarded>) {
         let (events_in, events) = mpsc::channel(10_000);
         let (forwarded_in, forwarded) = mpsc::unbounded_channel();
-        let state = OthersState { up: (2..=9).collect(), ..OthersState::default() };
-        (Others { state: Arc::new(Mutex::new(state)), events: events_in, forwarded: forwarded_in }, events, forwarded)
+        let state = FakePeersState { up: (2..=9).collect(), ..FakePeersState::default() };
+        (
+            FakePeers { state: Arc::new(Mutex::new(state)), events: events_in, forwarded: forwarded_in },
+            events,
+            forwarded,
+        )
     }
 
-    fn state(&self) -> MutexGuard<'_, OthersState> {
+    fn state(&self) -> MutexGuard<'_, FakePeersState> {
         self.state.lock().unwrap()
     }
 
-    /// Sends an event to the node, unless it has ended.
-    fn say(&self, event: Event) {
+    /// Sends an event to the node, unless it has stopped.
+    fn emit(&self, event: Event) {
         self.events.try_send(event).ok();
     }
 
     fn forward<T: Send + 'static>(
         &self,
-        request: impl FnOnce(oneshot::Sender<Result<T, ProposeError>>) -> Forwarded,
+        request: impl FnOnce(oneshot::Sender<Result<T, ForwardError>>) -> Forwarded,
     ) -> ForwardFuture<T> {
-        let (reply, answer) = oneshot::channel();
+        let (reply, response) = oneshot::channel();
         // The test may have ended.
         self.forwarded.send(request(reply)).ok();
-        Box::pin(async { answer.await.unwrap_or(Err(ProposeError::Unknown("no answer".to_owned()))) })
+        Box::pin(async { response.await.unwrap_or(Err(ForwardError::Unknown("no response".to_owned()))) })
     }
 }
 
-impl Peers for Others {
+impl Peers for FakePeers {
     fn send(&self, messages: Vec<Message>) {
         for message in messages.into_iter().filter(|message| self.state().up.contains(&message.to)) {
-            let mut answer = agree(&message);
-            if let Some(answer) = &mut answer
-                && answer.get_msg_type() == MessageType::MsgAppendResponse
+            let mut response = agree(&message);
+            if let Some(response) = &mut response
+                && response.get_msg_type() == MessageType::MsgAppendResponse
                 && self.state().without_log.contains_key(&message.to)
             {
-                (answer.reject, answer.index, answer.reject_hint, answer.log_term) = (true, message.index, 1, 1);
+                (response.reject, response.index, response.reject_hint, response.log_term) =
+                    (true, message.index, 1, 1);
             }
-            if let Some(answer) = &mut answer
-                && answer.get_msg_type() == MessageType::MsgAppendResponse
+            if let Some(response) = &mut response
+                && response.get_msg_type() == MessageType::MsgAppendResponse
                 && self.state().behind.contains(&message.to)
             {
-                answer.index = message.index - 1;
+                response.index = message.index - 1;
             }
-            if let Some(answer) = &mut answer
-                && answer.get_msg_type() == MessageType::MsgAppendResponse
+            if let Some(response) = &mut response
+                && response.get_msg_type() == MessageType::MsgAppendResponse
                 && let Some(end) = self.state().slow.get(&message.to)
             {
                 if *end == 0 {
                     continue;
                 }
-                answer.index = answer.index.min(*end);
+                response.index = response.index.min(*end);
             }
-            if let Some(answer) = &mut answer
-                && answer.get_msg_type() == MessageType::MsgAppendResponse
+            if let Some(response) = &mut response
+                && response.get_msg_type() == MessageType::MsgAppendResponse
                 && let Some(end) = self.state().full.get(&message.to)
             {
                 if !message.entries.is_empty() {
                     continue;
                 }
-                (answer.reject, answer.reject_hint) = (message.index > *end, *end);
+                (response.reject, response.reject_hint) = (message.index > *end, *end);
             }
-            answer.into_iter().for_each(|answer| self.say(Event::Message(answer)));
+            response.into_iter().for_each(|response| self.emit(Event::Message(response)));
         }
     }
 
@@ -198,15 +204,15 @@ impl Peers for Others {
             _ => true,
         };
         if delivered {
-            self.say(Event::SnapshotSent { peer, delivered });
+            self.emit(Event::SnapshotSent { peer, delivered });
             state.without_log.remove(&peer);
             state.full.remove(&peer);
-            self.say(Event::Message(answer(&message, MessageType::MsgAppendResponse, index)));
+            self.emit(Event::Message(response_to(&message, MessageType::MsgAppendResponse, index)));
         } else {
             let (others, transfer_time) = (self.clone(), state.transfer_time);
             tokio::spawn(async move {
                 sleep(transfer_time).await;
-                others.say(Event::SnapshotSent { peer, delivered });
+                others.emit(Event::SnapshotSent { peer, delivered });
             });
         }
     }
@@ -240,7 +246,7 @@ impl Peers for Others {
     }
 }
 
-/// Returns the answer of a member that agrees to everything.
+/// Returns the response of a member that accepts everything.
 pub fn agree(message: &Message) -> Option<Message> {
     use MessageType::*;
     let kind = match message.get_msg_type() {
@@ -248,20 +254,20 @@ pub fn agree(message: &Message) -> Option<Message> {
         MsgRequestVote => MsgRequestVoteResponse,
         MsgAppend => MsgAppendResponse,
         MsgHeartbeat => MsgHeartbeatResponse,
-        // It is told to take over, and wins its election at once.
+        // It is told to take over, and wins its election immediately.
         MsgTimeoutNow => MsgHeartbeat,
         _ => return None,
     };
-    let mut answer = answer(message, kind, message.index + message.entries.len() as u64);
-    answer.term += u64::from(kind == MsgHeartbeat);
-    Some(answer)
+    let mut response = response_to(message, kind, message.index + message.entries.len() as u64);
+    response.term += u64::from(kind == MsgHeartbeat);
+    Some(response)
 }
 
-fn answer(message: &Message, kind: MessageType, index: u64) -> Message {
+fn response_to(message: &Message, kind: MessageType, index: u64) -> Message {
     let (term, context) = (message.term, message.context.clone());
-    let mut answer = Message { from: message.to, to: message.from, term, index, context, ..Message::default() };
-    answer.set_msg_type(kind);
-    answer
+    let mut response = Message { from: message.to, to: message.from, term, index, context, ..Message::default() };
+    response.set_msg_type(kind);
+    response
 }
 
 /// Returns member 1 of a new cluster.
@@ -287,11 +293,11 @@ pub fn settle(core: &mut Core, others: &[u64]) {
         }
         writes.iter().for_each(|write| core.persisted(write.number));
         let heard = messages.iter().filter(|message| others.contains(&message.to));
-        heard.filter_map(agree).for_each(|answer| core.step(answer));
+        heard.filter_map(agree).for_each(|response| core.step(response));
     }
 }
 
-/// Returns a new log, and what writes it to a disk in memory.
+/// Returns a new log on an in-memory disk, and its writer.
 pub fn new_log(segment_bytes: u64, reserve_bytes: u64) -> (DurableLog, ManualWriter) {
     let options = wal::Options { dir: "/data/wal".into(), segment_bytes };
     let (wal, _) = wal::Wal::create(Arc::new(MemoryDisk::new()), &options, &[], 1, Arc::default()).unwrap();
@@ -310,12 +316,12 @@ fn data_dir(disk: &MemoryDisk, policy: Policy, metrics: &Arc<Metrics>) -> DataDi
     DataDir { disk: Arc::new(disk.clone()), path: "/data".into(), segment_bytes: 64 << 10, policy, metrics }
 }
 
-/// Member 1, which runs.
+/// A running member 1.
 struct TestNode {
     disk: MemoryDisk,
     requests: mpsc::Sender<Proposal<u64>>,
     handle: Handle<Counter>,
-    others: Others,
+    others: FakePeers,
     forwarded: mpsc::UnboundedReceiver<Forwarded>,
     stop: CancellationToken,
     node: JoinHandle<Result<(), Stopped>>,
@@ -323,8 +329,7 @@ struct TestNode {
 }
 
 impl TestNode {
-    /// Starts a node in a new cluster of `initial_members` members, or continues from its disk. All others
-    /// are up.
+    /// Bootstraps a cluster of `initial_members`, or restarts from the disk. All peers are up.
     fn start(disk: &MemoryDisk, initial_members: u64, policy: Policy) -> TestNode {
         blocking::in_place();
         let metrics = Arc::<Metrics>::default();
@@ -338,7 +343,7 @@ impl TestNode {
         let (wal_events_in, wal_events) = mpsc::unbounded_channel();
         let (commits, commits_out) = channel::commits();
         let (leadership_in, leadership) = watch::channel(Leadership::default());
-        let (others, peer_events, forwarded) = Others::new();
+        let (others, peer_events, forwarded) = FakePeers::new();
         let process = opened.process(Profile { command_format: 1, ..Profile::default() });
         let (wal, mut log) = ManualWriter::new(opened.wal, move |event| drop(wal_events_in.send(event)));
         let settings = Settings {
@@ -365,8 +370,8 @@ impl TestNode {
             metrics,
         };
         for peer in 2..=initial_members {
-            others.say(Event::Accepted { peer, leader: 0 });
-            others.say(Event::StreamOpened { peer });
+            others.emit(Event::Accepted { peer, leader: 0 });
+            others.emit(Event::StreamOpened { peer });
         }
         let stop = CancellationToken::new();
         let handle = Handle::new(requests_in.clone(), leadership, opened.applier.view(), Vec::new());
@@ -382,7 +387,7 @@ impl TestNode {
             log: tokio::spawn(async move {
                 let mut is_idle = false;
                 while log.turn() {
-                    // After a second without work, it tries again to prepare a spare.
+                    // After an idle second, retry preparing a spare segment.
                     log.prepare_spare(is_idle);
                     is_idle = timeout(Duration::from_secs(1), log.work()).await.is_err();
                 }
@@ -390,13 +395,13 @@ impl TestNode {
         }
     }
 
-    /// Waits until the node leads and has replicated all data directories.
+    /// Waits until the node is the leader and has replicated all directory IDs.
     async fn lead(&self) {
         self.leadership(|leader| leader == 1).await;
         sleep(5 * TICK).await;
     }
 
-    /// Waits until the leader is as described.
+    /// Waits until the leader ID satisfies `is_expected`.
     async fn leadership(&self, is_expected: impl Fn(u64) -> bool) {
         let mut leadership = self.handle.watch_leadership();
         let changed = leadership.wait_for(|leadership| is_expected(leadership.leader));
@@ -416,7 +421,7 @@ impl TestNode {
         sleep(TICK).await;
     }
 
-    /// Stops the node, and starts it again with another policy.
+    /// Restarts the node with a new policy.
     async fn restart(self, policy: Policy) -> TestNode {
         self.stop.cancel();
         self.node.await.unwrap().unwrap();

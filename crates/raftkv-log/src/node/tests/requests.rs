@@ -1,60 +1,60 @@
-//! Writes and reads of clients, whatever becomes of the leader.
+//! Tests of client reads and writes across leader failures.
 
 use proptest::prelude::*;
 
 use super::*;
 use crate::status::ProgressState;
 
-type Outcomes = Result<Vec<Result<(), Rejection>>, ProposeError>;
+type Outcomes = Result<Vec<Result<(), Rejection>>, ForwardError>;
 
 fn lost() -> Outcomes {
-    Err(ProposeError::Unknown("no answer".to_owned()))
+    Err(ForwardError::Unknown("no response".to_owned()))
 }
 
 fn not_sent() -> Outcomes {
-    Err(ProposeError::NotSent("no connection".to_owned()))
+    Err(ForwardError::NotSent("no connection".to_owned()))
 }
 
-/// What a follower tells its client, for each answer of the leader.
+/// Checks the result that a follower returns for each leader response.
 #[tokio::test(start_paused = true)]
-async fn forwarded_write_gets_true_answer() {
-    let refused = |rejection| -> Outcomes { Ok(vec![Err(rejection)]) };
+async fn forwarded_write_gets_correct_response() {
+    let rejected = |rejection| -> Outcomes { Ok(vec![Err(rejection)]) };
     let taken = || -> Outcomes { Ok(vec![Ok(())]) };
-    let rejected = |rejection| Err(Failure::Rejected(rejection));
-    for (answers, expected) in [
-        (vec![refused(Rejection::DiskFull)], rejected(Rejection::DiskFull)),
-        (vec![refused(Rejection::NoLeader), not_sent(), refused(Rejection::Behind)], rejected(Rejection::Behind)),
+    let failed = |rejection| Err(Failure::Rejected(rejection));
+    for (responses, expected) in [
+        (vec![rejected(Rejection::DiskFull)], failed(Rejection::DiskFull)),
+        (vec![rejected(Rejection::NoLeader), not_sent(), rejected(Rejection::Behind)], failed(Rejection::Behind)),
         // The leader prepares its next log file.
-        (vec![refused(Rejection::Busy), refused(Rejection::Busy), taken()], Err(Failure::Unknown)),
-        // The leader is up, but the time is over.
-        (vec![refused(Rejection::Stopping)], rejected(Rejection::Busy)),
+        (vec![rejected(Rejection::Busy), rejected(Rejection::Busy), taken()], Err(Failure::Unknown)),
+        // The leader is up, but the request times out.
+        (vec![rejected(Rejection::Stopping)], failed(Rejection::Busy)),
         // The first attempt may have reached a log.
-        (vec![lost(), refused(Rejection::DiskFull)], Err(Failure::Unknown)),
-        (vec![Ok(Vec::new()), refused(Rejection::DiskFull)], Err(Failure::Unknown)),
+        (vec![lost(), rejected(Rejection::DiskFull)], Err(Failure::Unknown)),
+        (vec![Ok(Vec::new()), rejected(Rejection::DiskFull)], Err(Failure::Unknown)),
         (vec![taken()], Err(Failure::Unknown)),
     ] {
         let mut node = TestNode::start(&MemoryDisk::new(), 3, Policy::default());
         let leader = Leader::of(&node);
         let handle = node.handle.clone();
         let mut asked = tokio::spawn(async move { handle.write(Bytes::from_static(b"x")).await });
-        let mut answers = answers.into_iter();
+        let mut responses = responses.into_iter();
         let outcome = loop {
             tokio::select! {
                 outcome = &mut asked => break outcome.unwrap(),
                 Some(Forwarded::Writes(_, reply)) = node.forwarded.recv() => {
-                    reply.send(answers.next().unwrap_or(not_sent())).unwrap();
+                    reply.send(responses.next().unwrap_or(not_sent())).unwrap();
                 }
                 () = sleep(TICK / 2) => leader.send_heartbeat(),
             }
         };
-        assert_eq!((outcome, answers.next()), (expected, None));
+        assert_eq!((outcome, responses.next()), (expected, None));
     }
 }
 
-/// The last leader may be gone. The next one gets all writes at once, also if it is the same.
+/// All pending writes are retried immediately with the next leader, even if it is the same member.
 #[tokio::test(start_paused = true)]
-async fn next_leader_gets_unanswered_writes() {
-    for (has_refused, is_same) in [(false, false), (true, false), (false, true)] {
+async fn next_leader_gets_pending_writes() {
+    for (has_rejected, is_same) in [(false, false), (true, false), (false, true)] {
         let mut node = TestNode::start(&MemoryDisk::new(), 3, Policy::default());
         let mut leader = Leader::of(&node);
         let mut batches = Vec::new();
@@ -64,8 +64,8 @@ async fn next_leader_gets_unanswered_writes() {
             sleep(TICK / 10).await;
             batches.extend(node.forwarded.try_recv());
         }
-        assert_eq!(batches.len(), 4, "the fifth write waits for an answer to the first four");
-        if has_refused && let Some(Forwarded::Writes(_, reply)) = batches.pop() {
+        assert_eq!(batches.len(), 4, "the fifth write waits for a response to the first four");
+        if has_rejected && let Some(Forwarded::Writes(_, reply)) = batches.pop() {
             reply.send(Ok(vec![Err(Rejection::NoLeader)])).unwrap();
             sleep(TICK / 100).await;
             assert!(node.forwarded.try_recv().is_err(), "the same leader is asked again at the next tick");
@@ -83,8 +83,8 @@ async fn next_leader_gets_unanswered_writes() {
 }
 
 impl Leader {
-    /// Answers writes that the node has forwarded.
-    fn answer(&mut self, choice: u8, writes: &[(RequestId, Bytes)]) -> Outcomes {
+    /// Responds to writes that the node has forwarded.
+    fn respond(&mut self, choice: u8, writes: &[(RequestId, Bytes)]) -> Outcomes {
         use Rejection::*;
         match choice {
             0..=4 => Ok(vec![
@@ -109,25 +109,25 @@ async fn run(steps: Vec<(u8, u8)>) {
     let mut node = TestNode::start(&MemoryDisk::new(), 3, Policy::default());
     let mut leader = Leader::of(&node);
     let (mut writes, mut reads) = (BTreeMap::new(), Vec::new());
-    // Writes with an attempt that did not certainly fail.
+    // Writes with an attempt that may have succeeded.
     let mut doubtful = BTreeSet::new();
     for (step, choice) in steps {
         leader.send_heartbeat();
         match step {
             0..=2 => {
-                let ((reply, answer), command) = (oneshot::channel(), Bytes::from(writes.len().to_string()));
-                writes.insert(command.clone(), answer);
+                let ((reply, response), command) = (oneshot::channel(), Bytes::from(writes.len().to_string()));
+                writes.insert(command.clone(), response);
                 node.requests.try_send(Proposal::Write { command, reply }).unwrap();
             }
             3 => {
-                let (reply, answer) = oneshot::channel();
-                reads.push(answer);
+                let (reply, response) = oneshot::channel();
+                reads.push(response);
                 node.requests.try_send(Proposal::Read { reply }).unwrap();
             }
             4..=6 => {
                 if let Ok(Forwarded::Writes(writes, reply)) = node.forwarded.try_recv() {
-                    // After a change of leader, the node no longer waits for the answer.
-                    let is_heard = reply.send(leader.answer(choice, &writes)).is_ok();
+                    // After a leader change, the node no longer waits for the response.
+                    let is_heard = reply.send(leader.respond(choice, &writes)).is_ok();
                     if !is_heard || choice > 5 {
                         doubtful.extend(writes.into_iter().map(|(_, command)| command));
                     }
@@ -143,51 +143,51 @@ async fn run(steps: Vec<(u8, u8)>) {
     while let Ok(Forwarded::Writes(writes, _)) = node.forwarded.try_recv() {
         doubtful.extend(writes.into_iter().map(|(_, command)| command));
     }
-    for (command, mut answer) in writes {
+    for (command, mut response) in writes {
         let is_logged = leader.logged.contains(&command);
-        match answer.try_recv().expect("each write has an answer") {
+        match response.try_recv().expect("each write has a response") {
             Ok(_) => assert!(is_logged, "{command:?} was applied, but is in no log"),
             Err(Failure::Rejected(_)) => assert!(!is_logged, "{command:?} was rejected, but is in a log"),
             Err(Failure::Unknown) => assert!(doubtful.contains(&command), "{command:?} is certainly in no log"),
         }
     }
-    assert!(reads.iter_mut().all(|answer| answer.try_recv().is_ok()), "each read has an answer");
+    assert!(reads.iter_mut().all(|response| response.try_recv().is_ok()), "each read has a response");
     let queues = node.status().await.queues;
     let counts = (queues.proposals, queues.proposed_bytes, queues.reads, queues.unapplied_bytes);
     assert_eq!(counts, (0, 0, 0, 0), "nothing waits any more");
 }
 
 proptest! {
-    /// Leaders refuse writes, lose answers and lose their logs. Each request gets one true answer,
-    /// and afterwards nothing is left in a queue.
+    /// Leaders reject writes, lose responses and lose their logs. Each request gets one correct
+    /// response, and all queues end up empty.
     #[test]
-    fn each_request_gets_one_true_answer(steps in prop::collection::vec((0..9u8, 0..10u8), 1..60)) {
+    fn each_request_gets_one_correct_response(steps in prop::collection::vec((0..9u8, 0..10u8), 1..60)) {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build().unwrap();
         runtime.block_on(run(steps));
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn command_refused_by_leader_is_rejected() {
+async fn invalid_command_is_rejected() {
     let node = TestNode::start(&MemoryDisk::new(), 1, Policy::default());
     node.lead().await;
-    let (refused, accepted) =
-        tokio::join!(node.handle.write(Bytes::from_static(b"refused")), node.handle.write(Bytes::from_static(b"x")));
-    assert_eq!((refused, accepted.is_ok()), (Err(Failure::Rejected(Rejection::NotUnderstood { member: 1 })), true));
+    let (rejected, accepted) =
+        tokio::join!(node.handle.write(Bytes::from_static(b"invalid")), node.handle.write(Bytes::from_static(b"x")));
+    assert_eq!((rejected, accepted.is_ok()), (Err(Failure::Rejected(Rejection::NotUnderstood { member: 1 })), true));
 }
 
 impl TestNode {
-    /// Returns the answers to writes that member 2 forwards.
+    /// Returns the responses to writes that member 2 forwards.
     async fn forwarded_writes(&self, proposals: Vec<(RequestId, Bytes)>) -> Vec<Result<(), Rejection>> {
-        let (reply, answer) = oneshot::channel();
-        self.others.say(Event::Propose { from: 2, proposals, reply });
-        answer.await.unwrap()
+        let (reply, response) = oneshot::channel();
+        self.others.emit(Event::Propose { from: 2, proposals, reply });
+        response.await.unwrap()
     }
 }
 
-/// The answers come in the order of the writes, whichever of them the leader refuses.
+/// Results are in request order, whichever writes the leader rejects.
 #[tokio::test(start_paused = true)]
-async fn leader_answers_each_forwarded_write() {
+async fn leader_responds_to_each_forwarded_write() {
     let node = TestNode::start(&MemoryDisk::new(), 3, Policy::default());
     node.lead().await;
     let commit = node.status().await.commit;
@@ -195,7 +195,7 @@ async fn leader_answers_each_forwarded_write() {
     let command = Bytes::from_static(b"x");
     let outcomes = node.forwarded_writes(vec![
         (request(2, 1), command.clone()),
-        (request(2, 2), Bytes::from_static(b"refused")),
+        (request(2, 2), Bytes::from_static(b"invalid")),
         (request(2, 3), vec![7; 5000].into()),
         (request(2, 4), command.clone()),
     ]);
@@ -204,14 +204,14 @@ async fn leader_answers_each_forwarded_write() {
     let in_other_name = node.forwarded_writes(vec![(request(2, 5), command.clone()), (request(3, 1), command)]);
     assert_eq!(in_other_name.await, [not_understood; 2]);
     sleep(TICK).await;
-    assert_eq!((node.status().await.commit, node.handle.state().count), (commit + 3, 3));
+    assert_eq!((node.status().await.commit, node.handle.read_stale(|state| state.count)), (commit + 3, 3));
     let too_large = node.forwarded_writes(vec![(request(2, 5), vec![7; 64 << 10].into())]);
-    assert_eq!(too_large.await, [Err(Rejection::Busy)], "the log has no room for it now");
+    assert_eq!(too_large.await, [Err(Rejection::Busy)], "the log has no space for it now");
 }
 
-/// Another member may have room. The clients hear why their writes fail.
+/// Another member may have free space. Clients are told why their writes fail.
 #[tokio::test(start_paused = true)]
-async fn full_disk_hands_leadership_over() {
+async fn full_disk_transfers_leadership() {
     let node = TestNode::start(&MemoryDisk::new(), 3, Policy::default());
     node.lead().await;
     node.disk.set_capacity(Some(node.disk.used_bytes()));
@@ -224,17 +224,17 @@ async fn full_disk_hands_leadership_over() {
     node.disk.set_capacity(None);
     sleep(Duration::from_secs(3)).await;
     node.lead().await;
-    assert!(write().await.is_ok(), "there is room again");
+    assert!(write().await.is_ok(), "there is space again");
 }
 
-/// No other member can take over. Writes that were accepted before the disk was full wait for room,
-/// and hear that there is none.
+/// No other member can take over. Writes accepted before the disk filled up wait for space, and are
+/// then rejected.
 #[tokio::test(start_paused = true)]
 async fn waiting_writes_are_rejected_on_full_disk() {
     let node = TestNode::start(&MemoryDisk::new(), 1, Policy::default());
     node.lead().await;
     node.disk.set_capacity(Some(node.disk.used_bytes()));
-    // The log has room for one of them, and for another one in the spare segment.
+    // The log has space for one of them, and for another one in the spare segment.
     let write = || node.handle.write(Bytes::from(vec![7; 40 << 10]));
     let start = Instant::now();
     assert!(write().await.is_ok() && write().await.is_ok());
@@ -245,7 +245,7 @@ async fn waiting_writes_are_rejected_on_full_disk() {
     assert_eq!(forwarded.await, [Err(Rejection::DiskFull)]);
 }
 
-/// The end of another follower's process says nothing about the leader.
+/// Another follower's exit says nothing about the leader.
 #[tokio::test(start_paused = true)]
 async fn leader_stays_while_other_follower_restarts() {
     let node = TestNode::start(&MemoryDisk::new(), 3, Policy::default());
@@ -253,7 +253,7 @@ async fn leader_stays_while_other_follower_restarts() {
     node.leadership(|leader| leader != 0).await;
     let (leads, other) = (node.status().await.leader, 2 + leader.term % 2);
     assert_eq!(leads, other);
-    node.others.say(Event::ConnectionRefused { peer: 5 - leads });
+    node.others.emit(Event::ConnectionRefused { peer: 5 - leads });
     for _ in 0..5 {
         sleep(TICK).await;
         assert_eq!(node.status().await.leader, leads);
@@ -268,21 +268,21 @@ async fn unreachable_follower_is_probed() {
     for expected in [ProgressState::Replicate, ProgressState::Probe] {
         let members = node.status().await.members;
         assert_eq!(members[2].progress.as_ref().unwrap().state, expected);
-        node.others.say(Event::Unreachable { peer: 3 });
+        node.others.emit(Event::Unreachable { peer: 3 });
         sleep(TICK / 10).await;
     }
 }
 
-/// The member led under load, was deposed, and leads again. Nothing of its first time may remain.
+/// A leader is deposed under load and reelected. No state from its first term may remain.
 #[tokio::test(start_paused = true)]
 async fn leader_that_returns_behaves_like_a_new_one() {
     fn start_write(node: &TestNode) -> JoinHandle<Result<(), Failure>> {
         let handle = node.handle.clone();
         tokio::spawn(async move { handle.write(Bytes::from_static(b"x")).await.map(drop) })
     }
-    /// Waits for writes under way. Returns how long later ones take.
-    async fn measure(node: &TestNode, under_way: Vec<JoinHandle<Result<(), Failure>>>) -> Vec<Duration> {
-        for write in under_way {
+    /// Waits for the in-flight writes, then measures the latency of new ones.
+    async fn measure(node: &TestNode, in_flight: Vec<JoinHandle<Result<(), Failure>>>) -> Vec<Duration> {
+        for write in in_flight {
             write.await.unwrap().unwrap();
         }
         let mut times = Vec::new();
@@ -297,16 +297,16 @@ async fn leader_that_returns_behaves_like_a_new_one() {
         times
     }
     let node = TestNode::leader().await;
-    // Many writes are under way when it loses its leadership.
+    // Many writes are in flight when it loses its leadership.
     node.others.state().up.clear();
-    let under_way = (0..300).map(|_| start_write(&node)).collect();
+    let in_flight = (0..300).map(|_| start_write(&node)).collect();
     sleep(TICK).await;
     Leader::of(&node).replace_log_of(&node, 500).await;
     assert_ne!(node.handle.leadership().leader, 1);
     node.others.state().up.extend(2..=9);
-    let returned = measure(&node, under_way).await;
+    let returned = measure(&node, in_flight).await;
     let node = node.restart(Policy::default()).await;
     node.lead().await;
-    let under_way = (0..300).map(|_| start_write(&node)).collect();
-    assert_eq!(returned, measure(&node, under_way).await);
+    let in_flight = (0..300).map(|_| start_write(&node)).collect();
+    assert_eq!(returned, measure(&node, in_flight).await);
 }

@@ -1,4 +1,4 @@
-//! When a node takes snapshots, and what its log keeps, across restarts.
+//! Tests of snapshot timing and log retention, across restarts.
 
 use super::*;
 
@@ -6,8 +6,7 @@ fn policy(writes: u64) -> Policy {
     Policy { writes, ..Policy::default() }
 }
 
-/// The writes since the last snapshot count, whichever process has made them. Entry 1 is the
-/// founding one.
+/// All writes since the last snapshot count, across restarts. Entry 1 is the bootstrap entry.
 #[tokio::test(start_paused = true)]
 async fn restart_neither_takes_nor_delays_snapshot() {
     let disk = MemoryDisk::new();
@@ -24,9 +23,9 @@ async fn restart_neither_takes_nor_delays_snapshot() {
         assert_eq!(node.status().await.snapshot.index, due);
     }
     assert_eq!(
-        node.handle.state().count,
+        node.handle.read_stale(|state| state.count),
         21 - 6,
-        "three elections, the store, one data directory, and the founding entry"
+        "three elections, the cluster ID, one directory ID, and the bootstrap entry"
     );
 }
 
@@ -44,7 +43,7 @@ async fn changed_policy_counts_earlier_writes() {
     }
 }
 
-/// Takes a snapshot after ten writes. Memory has room for six entries and a half.
+/// Takes a snapshot after ten writes. Memory holds six and a half entries.
 fn policy_for_six_entries_in_memory() -> Policy {
     let entry = raft::eraftpb::Entry { context: vec![0; 24].into(), data: vec![0].into(), ..Default::default() };
     let memory_bytes = memory_log::entry_memory_bytes(&entry) * 13 / 2;
@@ -78,7 +77,7 @@ async fn log_in_memory_is_freed() {
     assert!(write.is_unique(), "the node still holds a write that it has dropped");
 }
 
-/// A member that lags needs no newer one.
+/// A lagging member does not need a newer snapshot.
 #[tokio::test(start_paused = true)]
 async fn restarted_leader_sends_the_snapshot_that_it_has() {
     let policy = policy_for_six_entries_in_memory();
@@ -148,12 +147,12 @@ async fn installed_snapshot_replaces_log_and_counts() {
         sleep(TICK).await;
         let NodeStatus { commit, snapshot, .. } = node.status().await;
         assert_eq!((commit, snapshot.index), (last, newest));
-        assert_eq!((snapshot.log_from, node.handle.state().count), (21, 1000 + last - 20));
+        assert_eq!((snapshot.log_from, node.handle.read_stale(|state| state.count)), (21, 1000 + last - 20));
     }
 }
 
-/// The file may be damaged, so after three failures there is a new one. Each failure makes the next
-/// attempt wait longer.
+/// The file may be corrupt, so three failures trigger a new snapshot. Each failure increases the
+/// backoff.
 #[tokio::test(start_paused = true)]
 async fn failed_snapshot_is_sent_again_later() {
     let node = TestNode::start(&MemoryDisk::new(), 3, Policy { writes: 10, log_bytes: 800, ..Policy::default() });
@@ -180,14 +179,14 @@ async fn failed_snapshot_is_taken_again_after_10_s() {
     // The log writes and syncs the last entry. Then the snapshot cannot create its file.
     node.disk.fail_at(node.disk.operations() + 2);
     node.write_up_to(11).await;
-    assert!(!node.disk.is_to_fail());
+    assert!(!node.disk.has_pending_fault());
     sleep(95 * TICK).await;
     assert_eq!(node.status().await.snapshot.index, 0);
     sleep(10 * TICK).await;
     assert_eq!(node.status().await.snapshot.index, 11);
 }
 
-/// The log that a start finds counts, too.
+/// The log recovered at startup counts too.
 #[tokio::test(start_paused = true)]
 async fn restart_does_not_delay_snapshot_by_bytes() {
     let policy = Policy { log_bytes: 4000, ..Policy::default() };
@@ -224,14 +223,14 @@ async fn old_snapshot_files_are_removed() {
 
 /// The leader sends the entries again.
 #[tokio::test(start_paused = true)]
-async fn follower_without_room_refuses_entries() {
+async fn follower_without_space_rejects_entries() {
     let node = TestNode::start(&MemoryDisk::new(), 3, Policy::default());
     let mut leader = Leader::of(&node);
     leader.commit();
     sleep(TICK).await;
     node.disk.set_capacity(Some(node.disk.used_bytes()));
     while node.status().await.commit == leader.last() {
-        assert!(leader.last() < 1000, "the log has no room for a megabyte");
+        assert!(leader.last() < 1000, "the log has no space for a megabyte");
         let request = RequestId { node: 2, boot: 1, counter: leader.last() };
         leader.write(&[(request, vec![0; 1000].into())]);
         leader.commit();
@@ -242,14 +241,14 @@ async fn follower_without_room_refuses_entries() {
         leader.send_heartbeat();
         sleep(TICK).await;
     }
-    leader.repeat_last();
+    leader.resend_last();
     sleep(TICK).await;
     assert_eq!(node.status().await.commit, leader.last());
 }
 
 /// Its disk may be full, and a snapshot may be smaller than the entries.
 #[tokio::test(start_paused = true)]
-async fn member_that_takes_no_entries_gets_snapshot() {
+async fn stuck_member_gets_snapshot() {
     let node = TestNode::start(&MemoryDisk::new(), 3, Policy::default());
     node.lead().await;
     let end = node.status().await.commit;
@@ -270,29 +269,29 @@ async fn member_behind_slow_link_gets_no_snapshot() {
     node.others.state().slow.insert(3, 0);
     node.write_up_to(20).await;
     // The connection broke, and the leader sends the entries again.
-    node.others.say(Event::Unreachable { peer: 3 });
+    node.others.emit(Event::Unreachable { peer: 3 });
     sleep(400 * TICK).await;
     assert!(node.others.state().snapshots.is_empty(), "the entries still wait for the link");
 }
 
-/// A command that stays in the state, of 20 kB.
+/// Returns a 20 kB command that stays in the state.
 fn keep() -> Bytes {
     [&b"keep"[..], &[7; 20_000]].concat().into()
 }
 
 /// The state has filled the disk. A restart does not help, but a deletion does.
 #[tokio::test(start_paused = true)]
-async fn deletion_makes_room_on_full_disk() {
+async fn deletion_frees_space_on_full_disk() {
     let node = TestNode::start(&MemoryDisk::new(), 1, Policy::default());
     node.lead().await;
     node.disk.set_capacity(Some(node.disk.used_bytes() + (20 << 10)));
     while node.handle.write(keep()).await.is_ok() {}
     sleep(TICK).await;
     let status = node.status().await;
-    assert!(status.wal.full && status.snapshot.error.unwrap().contains("are missing on the disk"));
+    assert!(status.wal.full && status.snapshot.error.unwrap().contains("bytes short"));
     let node = node.restart(Policy::default()).await;
     node.lead().await;
-    let kept = node.handle.state().kept.len();
+    let kept = node.handle.read_stale(|state| state.kept.len());
     assert!(kept > 2, "{kept} writes fit on the disk");
     assert_eq!(node.handle.write(keep()).await, Err(Failure::Rejected(Rejection::DiskFull)));
     node.handle.write(Bytes::from_static(b"free")).await.unwrap();
@@ -302,7 +301,7 @@ async fn deletion_makes_room_on_full_disk() {
     node.handle.write(keep()).await.unwrap();
 }
 
-/// The disk is too small for a second log file, so snapshots make no room.
+/// The disk is too small for a second segment, so snapshots free no space.
 #[tokio::test(start_paused = true)]
 async fn deletions_on_full_disk_cause_few_snapshots() {
     let disk = MemoryDisk::new();
@@ -320,7 +319,7 @@ async fn deletions_on_full_disk_cause_few_snapshots() {
 
 /// Raft ignores the first snapshot. The file of the second cannot be read.
 #[tokio::test(start_paused = true)]
-async fn received_snapshot_without_use_is_removed() {
+async fn unused_received_snapshot_is_removed() {
     let node = TestNode::start(&MemoryDisk::new(), 3, policy(1000));
     let files = || Snapshots::open(Arc::new(node.disk.clone()), "/data".as_ref()).unwrap().list().unwrap();
     let mut leader = Leader::of(&node);
@@ -332,7 +331,7 @@ async fn received_snapshot_without_use_is_removed() {
     assert_eq!(files(), []);
     leader.replace(true);
     leader.send_snapshot(&node.disk, &Counter::default());
-    let (index, term) = files()[0];
+    let LogPosition { term, index } = files()[0];
     node.disk.set_content(format!("/data/snap/{term:016x}-{index:016x}.snap").as_ref(), vec![0; 100]);
     sleep(TICK).await;
     assert_eq!((files(), node.status().await.snapshot.index), (vec![], 0));
@@ -340,5 +339,9 @@ async fn received_snapshot_without_use_is_removed() {
     sleep(TICK).await;
     leader.send_snapshot(&node.disk, &Counter::default());
     sleep(TICK).await;
-    assert_eq!((files(), node.status().await.snapshot.index), (vec![(index, term)], index), "it is in use");
+    assert_eq!(
+        (files(), node.status().await.snapshot.index),
+        (vec![LogPosition { term, index }], index),
+        "it is in use"
+    );
 }

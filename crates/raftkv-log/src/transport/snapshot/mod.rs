@@ -1,34 +1,34 @@
 //! Snapshot transfers between members, with `POST /raft/snapshot`.
 //!
-//! The request's body is a frame with the raft message, followed by the snapshot file. Each end
-//! holds a few blocks of the file in memory, whatever its size. A transfer that breaks is not
-//! resumed: the sender's node receives an event, and raft starts a new one.
+//! The request body is a frame with the raft message, followed by the snapshot file. Each side
+//! keeps only a few blocks in memory, regardless of the file size. An interrupted transfer is not
+//! resumed: the sending node receives an event, and raft starts a new one.
 //!
 //! The transport does not know the file's format. The owner of the files implements
 //! [`SnapshotFiles`] and verifies each received file before the node uses it.
 
 pub mod progress;
-pub mod receive;
-pub mod send;
 
 use std::io;
 use std::time::Duration;
 
+use crate::cluster::LogPosition;
+
 /// The largest snapshot file that a member sends or accepts.
-const FILE_BYTES_MAX: u64 = 64 << 30;
+pub const FILE_BYTES_MAX: u64 = 64 << 30;
 /// The file is read, sent and written in blocks of this size.
-const BLOCK_BYTES: usize = 256 << 10;
-/// Blocks that wait between the connection and the thread that reads or writes the file.
-const BLOCKS_QUEUED_MAX: usize = 4;
+pub const BLOCK_BYTES: usize = 256 << 10;
+/// The maximum number of blocks queued between the connection and the file I/O thread.
+pub const BLOCKS_QUEUED_MAX: usize = 4;
 /// The largest frame ahead of the file. Its message has no entries and no data.
-const MESSAGE_FRAME_BYTES_MAX: usize = 64 << 10;
-/// A transfer fails after this time without a byte.
-const STALL_TIMEOUT: Duration = Duration::from_secs(10);
+pub const MESSAGE_FRAME_BYTES_MAX: usize = 64 << 10;
+/// A transfer fails after this time without progress.
+pub const STALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time for the receiver to verify and sync the file after its last byte.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(60);
-/// Snapshots that a member sends at once, to different peers.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
+/// The maximum number of concurrent outgoing snapshots, each to a different peer.
 pub const SENDING_MAX: usize = 4;
-/// Snapshots that a member receives at once.
+/// The maximum number of concurrent incoming snapshots.
 pub const RECEIVING_MAX: usize = 2;
 
 /// The snapshot files of a member. The transport calls it on threads that may block.
@@ -48,12 +48,12 @@ pub trait SnapshotFiles: Send + Sync + 'static {
 pub trait SnapshotSink: Send {
     fn write(&mut self, bytes: &[u8]) -> io::Result<()>;
 
-    /// Verifies the whole file and makes it durable under its final name. Returns the index and
-    /// term that the file contains.
+    /// Verifies the whole file and makes it durable under its final name. Returns the log position
+    /// from its metadata.
     ///
     /// [`io::ErrorKind::InvalidData`] and [`io::ErrorKind::UnexpectedEof`] mean that the file is
-    /// damaged; it is removed. Any other error is a disk error.
-    fn finish(self: Box<Self>) -> io::Result<(u64, u64)>;
+    /// corrupt; it is removed. Any other error is a disk error.
+    fn finish(self: Box<Self>) -> io::Result<LogPosition>;
 }
 
 /// The files of a member that can neither send nor receive snapshots.

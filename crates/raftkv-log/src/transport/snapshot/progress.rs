@@ -8,7 +8,7 @@ use prometheus_client::metrics::counter::Counter;
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep_until};
 
-use super::{ANSWER_TIMEOUT, STALL_TIMEOUT};
+use super::{RESPONSE_TIMEOUT, STALL_TIMEOUT};
 use crate::metrics::{self, Metrics};
 use crate::transport::locked;
 
@@ -85,7 +85,7 @@ impl Meter {
         Arc::new(Meter { peer, action, total_bytes, counter, state })
     }
 
-    /// Counts further bytes of the transfer.
+    /// Records more transferred bytes.
     pub fn add(&self, bytes: u64) {
         self.counter.inc_by(bytes);
         let (mut state, now) = (locked(&self.state), Instant::now());
@@ -104,13 +104,13 @@ impl Meter {
 
     /// Returns when the transfer has made no progress for [`STALL_TIMEOUT`].
     ///
-    /// After the last byte, the timeout is [`ANSWER_TIMEOUT`].
+    /// After the last byte, the timeout is [`RESPONSE_TIMEOUT`].
     pub async fn stalled(&self) {
         loop {
             let (last_progress, timeout) = {
                 let state = locked(&self.state);
                 let is_complete = state.done_bytes >= self.total_bytes;
-                (state.last_progress, if is_complete { ANSWER_TIMEOUT } else { STALL_TIMEOUT })
+                (state.last_progress, if is_complete { RESPONSE_TIMEOUT } else { STALL_TIMEOUT })
             };
             if last_progress.elapsed() >= timeout {
                 return;
@@ -125,7 +125,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn transfer_stalls_later_after_its_last_byte() {
+    async fn timeout_is_longer_after_the_last_byte() {
         let meter = Meter::start(2, "sending a snapshot", 100, Counter::default());
         let start = Instant::now();
         meter.stalled().await;
@@ -135,7 +135,7 @@ mod tests {
         assert_eq!(start.elapsed().as_secs(), 2 * STALL_TIMEOUT.as_secs());
         meter.add(50);
         meter.stalled().await;
-        assert_eq!(start.elapsed().as_secs(), 2 * STALL_TIMEOUT.as_secs() + ANSWER_TIMEOUT.as_secs());
+        assert_eq!(start.elapsed().as_secs(), 2 * STALL_TIMEOUT.as_secs() + RESPONSE_TIMEOUT.as_secs());
         assert_eq!(meter.counter.get(), 100);
     }
 

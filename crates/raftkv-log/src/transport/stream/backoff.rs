@@ -7,13 +7,13 @@ use tokio::time::{Instant, sleep};
 /// The first delay. It doubles with each attempt.
 const DELAY_MIN: Duration = Duration::from_millis(20);
 const DELAY_MAX: Duration = Duration::from_secs(1);
-/// The most attempts a second. It applies after [`Backoff::reset`] too.
+/// The rate limit. It also applies after [`Backoff::reset`].
 const ATTEMPTS_PER_SECOND_MAX: f64 = 5.0;
 
 /// Exponential backoff with a rate limit.
 pub struct Backoff {
     delay: Duration,
-    /// Attempts that the rate limit allows at once.
+    /// The token bucket of the rate limit.
     tokens: f64,
     refilled: Instant,
 }
@@ -39,17 +39,17 @@ impl Backoff {
         (self.tokens, self.refilled) = ((self.tokens + added).min(ATTEMPTS_PER_SECOND_MAX), now);
     }
 
-    /// Waits between half of the current delay and all of it, at random. Doubles the next delay.
+    /// Sleeps for a random 50 to 100 % of the current delay, and doubles the next delay.
     pub async fn wait(&mut self) {
         let delay = self.delay;
         self.delay = (delay * 2).min(DELAY_MAX);
-        // Members that lost each other at the same time would otherwise connect at the same time.
-        // If the system has no randomness, the full delay is as good.
+        // Jitter keeps members that disconnected together from reconnecting in lockstep. Without a
+        // random number, the full delay works too.
         let random = getrandom::u32().unwrap_or(u32::MAX);
         sleep(delay.mul_f64(0.5 + 0.5 * f64::from(random) / f64::from(u32::MAX))).await;
     }
 
-    /// Starts again with the shortest delay.
+    /// Resets the delay to its minimum.
     pub fn reset(&mut self) {
         self.delay = DELAY_MIN;
     }

@@ -1,8 +1,8 @@
 //! Streams carry the messages of one member to another, one stream for each direction.
 //!
-//! A member opens a stream with `GET /raft/stream/message`. The response is a body without end,
-//! which contains the messages of the member that answers. Each member therefore connects to all
-//! others and reads from them.
+//! A member opens a stream with `GET /raft/stream/message`. The response body never ends and
+//! carries the responder's messages. Each member therefore connects to all others and reads from
+//! them.
 
 mod backoff;
 pub mod receive;

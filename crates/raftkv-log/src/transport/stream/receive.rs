@@ -15,16 +15,16 @@ use super::backoff::Backoff;
 use crate::transport::IO_TIMEOUT;
 use crate::transport::dial::{connect, is_connection_refused};
 use crate::transport::events::Event;
-use crate::transport::exchange::{trusted_refusal, verify_response};
+use crate::transport::exchange::{trusted_rejection, verify_response};
 use crate::transport::frame::Decoder;
 use crate::transport::handshake::STREAM;
 use crate::transport::peer::{Peer, StreamState};
 use crate::transport::rejection::PeerRejection;
 use crate::transport::shared::Shared;
 
-/// The backoff starts again after a stream that was open for at least this time.
+/// The backoff resets after a stream has been open for this long.
 const STABLE_AFTER: Duration = Duration::from_secs(1);
-/// An unlisted peer is given up after this time without a stream.
+/// An unlisted peer is dropped after this time without a stream.
 const UNLISTED_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Keeps the stream of a peer's messages open.
@@ -38,7 +38,7 @@ pub async fn keep_open(shared: &Shared, peer: &Peer) {
         let start = Instant::now();
         let ended = peer.connections().run_until_cancelled_owned(open_and_read(shared, peer)).await;
         if ended.is_none() && peer.is_stopping() {
-            // This task is cancelled, too, and the peer has no fault to report.
+            // This task is being cancelled too, and there is no peer failure to report.
             return future::pending().await;
         }
         let (state, error) = match ended.unwrap_or_else(|| Ended::Broken(peer.why_cancelled().to_owned())) {
@@ -99,24 +99,24 @@ async fn open_and_read(shared: &Shared, peer: &Peer) -> Ended {
             response = &mut response => return response,
             _ = &mut connection => is_connected = false,
         }
-        // The peer closed the connection, perhaps right after its answer. The request has its
-        // result by now.
+        // The peer closed the connection, possibly right after responding, so the request completes
+        // now.
         response.await
     };
     let response = match timeout(IO_TIMEOUT, opening).await {
         Ok(Ok(response)) => response,
         Ok(Err(error)) => return Ended::NotOpened(format!("open the stream: {error}")),
-        Err(_) => return Ended::NotOpened("open the stream: no answer in time".to_owned()),
+        Err(_) => return Ended::NotOpened("open the stream: timed out".to_owned()),
     };
     if response.status() != StatusCode::OK {
-        return match trusted_refusal(shared, peer, &response).await {
+        return match trusted_rejection(shared, peer, &response).await {
             Some(rejection) => Ended::Rejected(rejection),
-            None => Ended::NotOpened(format!("open the stream: it answered {}", response.status())),
+            None => Ended::NotOpened(format!("open the stream: the peer returned {}", response.status())),
         };
     }
     let leader = match verify_response(shared, peer, &response).await {
         Ok(responder) => responder.leader,
-        Err(error) => return Ended::NotOpened(format!("open the stream: the answer is not from the peer: {error}")),
+        Err(error) => return Ended::NotOpened(format!("open the stream: the response is not from the peer: {error}")),
     };
     peer.set_stream_state(StreamState::Open, None);
     shared.events.send(Event::Accepted { peer: peer.id, leader }).await;
@@ -178,7 +178,7 @@ where
                 return format!("closed the stream: {error}");
             }
         }
-        // Set after delivery, because the time that a slow node takes is not the peer's silence.
+        // Set after delivery, so that a slow node does not make the peer time out.
         last_read = Instant::now();
     }
 }

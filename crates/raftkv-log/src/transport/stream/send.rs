@@ -17,11 +17,11 @@ use crate::transport::outbox::Taken;
 use crate::transport::peer::Peer;
 use crate::transport::shared::Shared;
 
-/// A stream writes a keep-alive after this time without a message. The reader gives up after 5 s of
-/// silence, so it tolerates two late ones.
-const KEEP_ALIVE_AFTER: Duration = Duration::from_millis(1500);
-/// Frames are encoded into blocks of this size. A longer message is sent in pieces of it, so that the
-/// outbox can tell a slow connection from one that has stalled.
+/// An idle stream sends a keep-alive at this interval. The reader times out after 5 s, so it
+/// tolerates two late ones.
+const KEEP_ALIVE_INTERVAL: Duration = Duration::from_millis(1500);
+/// Frames are sent in chunks of at most this size, so that the outbox can distinguish a slow
+/// connection from a stalled one.
 const BLOCK_BYTES: usize = 64 << 10;
 
 /// The body of the response. It encodes messages on the connection's task, when they are sent.
@@ -36,7 +36,7 @@ pub struct MessageStream {
 }
 
 impl MessageStream {
-    /// Creates the stream for a peer's messages, and ends the peer's earlier stream.
+    /// Creates the stream for a peer's messages, and closes the peer's earlier stream.
     ///
     /// Cancelling `connection` closes the connection that carries the stream.
     pub fn attach(shared: Arc<Shared>, peer: Arc<Peer>, connection: CancellationToken) -> Self {
@@ -47,7 +47,7 @@ impl MessageStream {
             generation,
             buffer: BytesMut::with_capacity(BLOCK_BYTES),
             last_write: Instant::now(),
-            keep_alive: Box::pin(sleep(KEEP_ALIVE_AFTER)),
+            keep_alive: Box::pin(sleep(KEEP_ALIVE_INTERVAL)),
         }
     }
 }
@@ -60,7 +60,7 @@ impl Body for MessageStream {
         let this = self.get_mut();
         let taken = match this.buffer.is_empty() {
             true => this.peer.outbox.take(this.generation, context.waker()),
-            false => this.peer.outbox.go_on(this.generation),
+            false => this.peer.outbox.record_progress(this.generation),
         };
         let bytes = match taken {
             Taken::Detached => return Poll::Ready(None),
@@ -74,7 +74,7 @@ impl Body for MessageStream {
                 // The timer is reset only when it fires. A reset with each message would cost more.
                 loop {
                     ready!(this.keep_alive.as_mut().poll(context));
-                    let due = this.last_write + KEEP_ALIVE_AFTER;
+                    let due = this.last_write + KEEP_ALIVE_INTERVAL;
                     if due <= Instant::now() {
                         break;
                     }

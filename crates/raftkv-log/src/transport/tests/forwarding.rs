@@ -3,7 +3,7 @@
 use super::*;
 
 #[tokio::test]
-async fn proposals_return_their_position_or_rejection() {
+async fn proposals_return_the_leaders_results() {
     let (one, mut two) = pair().await;
     let id = |counter| RequestId { node: 1, boot: 1, counter };
     let sent = vec![(id(1), Bytes::from_static(b"a")), (id(2), Bytes::from(vec![1; 100_000]))];
@@ -14,77 +14,77 @@ async fn proposals_return_their_position_or_rejection() {
     };
     let (proposals, reply) = two.event("proposals", wanted).await;
     assert_eq!(proposals, sent);
-    let outcomes = vec![Ok(()), Err(Rejection::DiskFull)];
-    reply.send(outcomes.clone()).unwrap();
-    assert_eq!(asked.await.unwrap(), Ok(outcomes));
+    let results = vec![Ok(()), Err(Rejection::DiskFull)];
+    reply.send(results.clone()).unwrap();
+    assert_eq!(asked.await.unwrap(), Ok(results));
     // The leader accepts the proposals and drops the reply.
     let asked = tokio::spawn(one.transport.propose(2, sent));
     drop(two.event("proposals", wanted).await);
-    assert!(matches!(asked.await.unwrap(), Err(ProposeError::Unknown(_))));
+    assert!(matches!(asked.await.unwrap(), Err(ForwardError::Unknown(_))));
 }
 
 #[tokio::test]
 async fn proposal_to_unreachable_leader_is_not_sent() {
-    let (listener, url) = listen().await;
-    let one = Node::start(1, 1, listener, &url, vec![member(2, &dead_url().await)]);
+    let (listener, url) = listen();
+    let one = Node::start(1, 1, listener, &url, vec![member(2, &dead_url())]);
     let proposals = || vec![(RequestId { node: 1, boot: 1, counter: 1 }, Bytes::new())];
     for leader in [2, 3] {
         let outcome = one.transport.propose(leader, proposals()).await;
-        assert!(matches!(outcome, Err(ProposeError::NotSent(_))), "leader {leader}: {outcome:?}");
+        assert!(matches!(outcome, Err(ForwardError::NotSent(_))), "leader {leader}: {outcome:?}");
     }
-    // A leader that refuses this member has not accepted the proposal either.
-    let two = Node::alone(2).await;
+    // A leader that rejects this member has not accepted the proposal either.
+    let two = Node::alone(2);
     two.peer_checks.lock().unwrap().insert(1, PeerCheck::NotAMember);
     one.transport.set_peers(vec![member(2, &two.url)]);
     let outcome = one.transport.propose(2, proposals()).await;
-    assert!(matches!(outcome, Err(ProposeError::NotSent(_))), "{outcome:?}");
+    assert!(matches!(outcome, Err(ForwardError::NotSent(_))), "{outcome:?}");
 }
 
 /// The leader stops after it has received the proposal. It may have appended it.
 #[tokio::test]
-async fn proposal_without_an_answer_is_unknown() {
+async fn proposal_without_a_response_is_unknown() {
     let (one, mut two) = pair().await;
     let proposals = vec![(RequestId { node: 1, boot: 1, counter: 1 }, Bytes::new())];
     let asked = tokio::spawn(one.transport.propose(2, proposals));
     let wanted = |event| if let Event::Propose { reply, .. } = event { Some(reply) } else { None };
     let _reply = two.event("proposals", wanted).await;
     two.transport.close().await;
-    assert!(matches!(asked.await.unwrap(), Err(ProposeError::Unknown(_))));
+    assert!(matches!(asked.await.unwrap(), Err(ForwardError::Unknown(_))));
 }
 
 #[tokio::test]
-async fn membership_change_returns_the_leaders_answer() {
+async fn membership_change_returns_the_leaders_response() {
     let (one, mut two) = pair().await;
     let change = Bytes::from_static(b"{\"remove\":3}");
     let asked = tokio::spawn(one.transport.reconfigure(2, change.clone()));
     let wanted = |event| match event {
-        Event::Reconfigure { from: 1, body, reply } => Some((body, reply)),
+        Event::Reconfigure { body, reply } => Some((body, reply)),
         _ => None,
     };
     let (body, reply) = two.event("a membership change", wanted).await;
     assert_eq!(body, change);
-    let answer = Bytes::from_static(b"{\"refused\":\"unknown member\"}");
-    reply.send(answer.clone()).unwrap();
-    assert_eq!(asked.await.unwrap(), Ok(answer));
-    // The leader accepts the change and drops the reply, or gives an answer that is too large.
-    for answer in [None, Some(vec![0; RECONFIGURE_BYTES_MAX + 1])] {
+    let response = Bytes::from_static(b"{\"rejected\":\"unknown member\"}");
+    reply.send(response.clone()).unwrap();
+    assert_eq!(asked.await.unwrap(), Ok(response));
+    // The leader accepts the change and drops the reply, or sends a response that is too large.
+    for response in [None, Some(vec![0; RECONFIGURE_BYTES_MAX + 1])] {
         let asked = tokio::spawn(one.transport.reconfigure(2, change.clone()));
         let (_, reply) = two.event("a membership change", wanted).await;
-        if let Some(answer) = answer {
-            reply.send(answer.into()).unwrap();
+        if let Some(response) = response {
+            reply.send(response.into()).unwrap();
         } else {
             drop(reply);
         }
-        assert!(matches!(asked.await.unwrap(), Err(ProposeError::Unknown(_))));
+        assert!(matches!(asked.await.unwrap(), Err(ForwardError::Unknown(_))));
     }
 }
 
 #[tokio::test]
 async fn membership_change_too_large_or_undeliverable_fails() {
     let (one, two) = pair().await;
-    one.transport.set_peers(vec![member(2, &two.url), member(3, &dead_url().await)]);
+    one.transport.set_peers(vec![member(2, &two.url), member(3, &dead_url())]);
     for (leader, bytes) in [(2, RECONFIGURE_BYTES_MAX + 1), (3, 1), (4, 1)] {
         let outcome = one.transport.reconfigure(leader, vec![0; bytes].into()).await;
-        assert!(matches!(outcome, Err(ProposeError::NotSent(_))), "leader {leader}: {outcome:?}");
+        assert!(matches!(outcome, Err(ForwardError::NotSent(_))), "leader {leader}: {outcome:?}");
     }
 }

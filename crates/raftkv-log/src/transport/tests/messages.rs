@@ -14,11 +14,7 @@ async fn members_exchange_messages_in_both_directions() {
     let status = one.transport.status();
     assert!(status.len() == 1 && status[0].id == 2 && status[0].stream_in && status[0].stream_out, "{status:?}");
     assert!(serde_json::to_string(&status).unwrap().contains("\"urls\":[\"http://127.0.0.1:"));
-    assert_eq!(
-        *one.checked_peers.lock().unwrap(),
-        [(2, directory_id(2))],
-        "the node is asked once for all connections"
-    );
+    assert_eq!(*one.checked_peers.lock().unwrap(), [(2, process(2, 1))], "the node is asked once for all connections");
     one.close().await;
     two.close().await;
 }
@@ -40,8 +36,8 @@ async fn appends_arrive_in_order_and_once() {
 /// The reader of the stream stalls, so that appends wait in the outbox when the heartbeat is sent.
 #[tokio::test]
 async fn heartbeat_overtakes_appends_on_the_stream() {
-    let mut one = Node::alone(1).await;
-    let two = identity(2, &dead_url().await);
+    let mut one = Node::alone(1);
+    let two = identity(2, &dead_url());
     let mut body = call(&one.url, two.request(Method::GET, STREAM, 1, Bytes::new())).await.into_body();
     one.event("the stream", |event| matches!(event, Event::StreamOpened { peer: 2 }).then_some(())).await;
     one.transport.send((0..25).map(|index| append(1, 2, index, 1 << 20)).collect());
@@ -60,10 +56,10 @@ async fn heartbeat_overtakes_appends_on_the_stream() {
 
 #[tokio::test]
 async fn messages_without_a_stream_use_the_pipeline() {
-    let mut two = Node::alone(2).await;
-    let (listener, _) = listen().await;
-    // Member 1 names a URL that refuses connections, so member 2 cannot open a stream.
-    let one = Node::start(1, 1, listener, &dead_url().await, vec![member(2, &two.url)]);
+    let mut two = Node::alone(2);
+    let (listener, _) = listen();
+    // Member 1 advertises a URL that refuses connections, so member 2 cannot open a stream.
+    let one = Node::start(1, 1, listener, &dead_url(), vec![member(2, &two.url)]);
     one.transport.send((0..20).map(|index| heartbeat(1, 2, index)).collect());
     let mut received = Vec::new();
     while received.len() < 20 {
@@ -75,9 +71,9 @@ async fn messages_without_a_stream_use_the_pipeline() {
 }
 
 #[tokio::test]
-async fn repeated_frame_reaches_the_node_once() {
-    let mut one = Node::alone(1).await;
-    let url = dead_url().await;
+async fn duplicate_frame_reaches_the_node_once() {
+    let mut one = Node::alone(1);
+    let url = dead_url();
     let [boot_7, boot_8] = [7, 8].map(|boot| identity_at(2, boot, &url));
     let post = |boot, sequence, index| {
         let two = if boot == 7 { &boot_7 } else { &boot_8 };
@@ -97,22 +93,22 @@ async fn repeated_frame_reaches_the_node_once() {
 /// The reader of the stream stalls until the outbox is full.
 #[tokio::test]
 async fn full_outbox_reports_the_peer_as_unreachable() {
-    let mut one = Node::alone(1).await;
-    let two = identity(2, &dead_url().await);
+    let mut one = Node::alone(1);
+    let two = identity(2, &dead_url());
     let _stalled = call(&one.url, two.request(Method::GET, STREAM, 1, Bytes::new())).await;
     one.event("the stream", |event| matches!(event, Event::StreamOpened { peer: 2 }).then_some(())).await;
     one.transport.send((0..80).map(|index| append(1, 2, index, 1 << 20)).collect());
     one.unreachable(2).await;
     let dropped = one.metrics.peer_dropped_messages.get_or_create(&crate::metrics::Peer { peer: 2 }).get();
-    assert!((40..=49).contains(&dropped), "{dropped} of 80 appends of 1 MiB were dropped, with room for 32 MiB");
+    assert!((40..=49).contains(&dropped), "{dropped} of 80 appends of 1 MiB were dropped, with a limit of 32 MiB");
     let status = one.transport.status();
     assert!(status[0].queued_bytes <= 32 << 20, "{status:?}");
 }
 
 #[tokio::test]
 async fn second_stream_ends_the_first() {
-    let mut one = Node::alone(1).await;
-    let two = identity(2, &dead_url().await);
+    let mut one = Node::alone(1);
+    let two = identity(2, &dead_url());
     let get = || two.request(Method::GET, STREAM, 1, Bytes::new());
     let mut first = call(&one.url, get()).await.into_body();
     let mut second = call(&one.url, get()).await.into_body();
@@ -128,7 +124,7 @@ async fn second_stream_ends_the_first() {
     one.until("the end of the first connection", |one| open(one) == 1).await;
 }
 
-/// The follower would refuse entries that come too early.
+/// The follower would reject entries that arrive out of order.
 #[tokio::test]
 async fn messages_of_each_member_keep_their_order() {
     let (one, mut two) = pair().await;
@@ -138,14 +134,14 @@ async fn messages_of_each_member_keep_their_order() {
     }
 }
 
-/// The channel of events holds two. TCP makes the sender wait.
+/// The event channel has a capacity of two. TCP applies backpressure to the sender.
 #[tokio::test]
 async fn slow_node_receives_all_messages() {
-    let (listener, url) = listen().await;
+    let (listener, url) = listen();
     let metrics = Arc::new(Metrics::default());
     let settings = Settings { metrics: metrics.clone(), ..settings(1, 1, &url, Arc::new(NoSnapshots)) };
     let (sender, mut events) = mpsc::channel(2);
-    let two = Node::alone(2).await;
+    let two = Node::alone(2);
     let one = Transport::start(settings, vec![listener], vec![member(2, &two.url)], sender, CancellationToken::new());
     let mut next = 0;
     let all = timeout(DEADLINE, async {
@@ -199,8 +195,8 @@ async fn silent_stream_sends_keep_alives() {
     );
 }
 
-/// The link needs half a minute for the message, and the outbox cuts off a peer that takes nothing for
-/// 5 s.
+/// The message takes 30 s on this link, and the outbox disconnects a peer that reads nothing for 5
+/// s.
 #[tokio::test(start_paused = true)]
 async fn slow_link_gets_time_for_a_long_message() {
     let (peer, connection) = (quiet_peer(2), CancellationToken::new());
@@ -215,7 +211,7 @@ async fn slow_link_gets_time_for_a_long_message() {
     assert!(start.elapsed() > Duration::from_secs(30) && !connection.is_cancelled());
 }
 
-/// Two followers have nothing to say to each other.
+/// Two followers exchange no messages.
 #[tokio::test(start_paused = true)]
 async fn stream_without_messages_stays_open() {
     let (one, two) = (quiet_peer(1), quiet_peer(2));

@@ -1,5 +1,5 @@
-//! Tests of transports over real sockets. This file has the fixtures: a transport with a test
-//! double of its node, and requests and responses of members without a transport.
+//! Transport tests over real sockets. This file has the fixtures: a transport with a fake node, and
+//! hand-built peer requests and responses.
 
 mod forwarding;
 mod joining;
@@ -8,7 +8,7 @@ mod peers;
 mod rejections;
 mod snapshots;
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 
 use http_body_util::{BodyExt, Full};
 use hyper::body::Incoming;
@@ -17,17 +17,18 @@ use hyper::{Method, Request, Response, StatusCode};
 use hyper_util::rt::TokioIo;
 use raft::eraftpb::{Entry, MessageType};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpStream;
+use tokio::net::{TcpSocket, TcpStream};
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
-use super::frame::{Decoder, encode};
-use super::handshake::{INTRODUCE, Identity, PIPELINE, PROBING, PROPOSE, RECONFIGURE, SNAPSHOT, STREAM};
+use super::forward::RECONFIGURE_BYTES_MAX;
+use super::frame::{Decoder, FRAME_BYTES_MAX, encode};
+use super::handshake::{INTRODUCE, LocalIdentity, PIPELINE, PROBING, PROPOSE, RECONFIGURE, SNAPSHOT, STREAM};
 use super::snapshot::NoSnapshots;
 use super::*;
 use crate::metrics::Reason;
 
-const CLUSTER: u64 = 0xc0ffee;
+const BOOTSTRAP_HASH: u64 = 0xc0ffee;
 const DEADLINE: Duration = Duration::from_secs(20);
 
 /// A transport with a test double of its node, which accepts all peers by default.
@@ -37,11 +38,11 @@ struct Node {
     transport: Transport,
     metrics: Arc<Metrics>,
     events: mpsc::UnboundedReceiver<Event>,
-    /// The answer to [`Event::CheckPeer`] for each peer, [`PeerCheck::Known`] by default.
+    /// The response to [`Event::CheckPeer`] for each peer, [`PeerCheck::Known`] by default.
     peer_checks: Arc<Mutex<HashMap<u64, PeerCheck>>>,
-    /// The ID and nonce of each [`Event::CheckPeer`].
-    checked_peers: Arc<Mutex<Vec<(u64, u64)>>>,
-    /// Answers [`Event::CheckPeer`] and passes the other events on.
+    /// The peer ID and process of each [`Event::CheckPeer`].
+    checked_peers: Arc<Mutex<Vec<(u64, Process)>>>,
+    /// Handles [`Event::CheckPeer`] and passes the other events on.
     event_loop: JoinHandle<()>,
 }
 
@@ -53,15 +54,29 @@ fn process(id: u64, boot: u64) -> Process {
     Process { directory_id: directory_id(id), boot, ..Process::default() }
 }
 
-async fn listen() -> (TcpListener, PeerUrl) {
-    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let url = PeerUrl::parse(&format!("http://{}", listener.local_addr().unwrap())).unwrap();
-    (listener, url)
+/// Binds a port without listening on it.
+///
+/// No port is returned twice, because another test may still be dialing a node that it has closed.
+fn reserve_port() -> (TcpSocket, PeerUrl) {
+    static USED: Mutex<BTreeSet<u16>> = Mutex::new(BTreeSet::new());
+    loop {
+        let socket = TcpSocket::new_v4().unwrap();
+        socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();
+        let address = socket.local_addr().unwrap();
+        if USED.lock().unwrap().insert(address.port()) {
+            return (socket, PeerUrl::parse(&format!("http://{address}")).unwrap());
+        }
+    }
 }
 
-/// Returns a URL that refuses connections.
-async fn dead_url() -> PeerUrl {
-    listen().await.1
+fn listen() -> (TcpListener, PeerUrl) {
+    let (socket, url) = reserve_port();
+    (socket.listen(1024).unwrap(), url)
+}
+
+/// Returns a URL that refuses connections. Port 1 is below the ephemeral range, so no test gets it.
+fn dead_url() -> PeerUrl {
+    PeerUrl::parse("http://127.0.0.1:1").unwrap()
 }
 
 fn member(id: u64, url: &PeerUrl) -> Member {
@@ -87,13 +102,12 @@ impl Node {
         let (passed, events) = mpsc::unbounded_channel();
         let peer_checks = Arc::new(Mutex::new(HashMap::new()));
         let checked_peers = Arc::new(Mutex::new(Vec::new()));
-        let (answers, questions) = (peer_checks.clone(), checked_peers.clone());
+        let (checks, checked) = (peer_checks.clone(), checked_peers.clone());
         let event_loop = tokio::spawn(async move {
             while let Some(event) = receiver.recv().await {
                 if let Event::CheckPeer { peer, process, reply } = event {
-                    questions.lock().unwrap().push((peer, process.directory_id));
-                    let answer = answers.lock().unwrap().get(&peer).copied().unwrap_or(PeerCheck::Known);
-                    reply.send(answer).ok();
+                    checked.lock().unwrap().push((peer, process));
+                    reply.send(checks.lock().unwrap().get(&peer).copied().unwrap_or(PeerCheck::Known)).ok();
                 } else if passed.send(event).is_err() {
                     return;
                 }
@@ -103,8 +117,8 @@ impl Node {
         Node { id, url: url.clone(), transport, metrics, events, peer_checks, checked_peers, event_loop }
     }
 
-    async fn alone(id: u64) -> Node {
-        let (listener, url) = listen().await;
+    fn alone(id: u64) -> Node {
+        let (listener, url) = listen();
         Node::start(id, 1, listener, &url, Vec::new())
     }
 
@@ -151,10 +165,10 @@ impl Node {
         self.event("an unreachable peer", wanted).await
     }
 
-    async fn refused(&mut self) -> (u64, PeerRejection) {
+    async fn rejected(&mut self) -> (u64, PeerRejection) {
         let wanted =
             |event| if let Event::Rejected { peer, rejection } = event { Some((peer, rejection)) } else { None };
-        self.event("a refusal", wanted).await
+        self.event("a rejection", wanted).await
     }
 
     /// Returns whether the node has received no event but [`Event::ConnectionRefused`].
@@ -162,14 +176,14 @@ impl Node {
         std::iter::from_fn(|| self.events.try_recv().ok()).all(|event| matches!(event, Event::ConnectionRefused { .. }))
     }
 
-    /// Returns how many requests, responses and frames the transport has refused for this reason.
-    fn refused_total(&self, reason: &'static str) -> u64 {
+    /// Returns how many requests, responses and frames the transport has rejected for this reason.
+    fn rejected_total(&self, reason: &'static str) -> u64 {
         self.metrics.transport_rejected.get_or_create(&Reason { reason }).get()
     }
 
-    /// Waits until the transport has refused a request or response for this reason.
-    async fn until_refused(&self, reason: &'static str) {
-        self.until(reason, |node| node.refused_total(reason) > 0).await;
+    /// Waits until the transport has rejected a request or response for this reason.
+    async fn until_rejected(&self, reason: &'static str) {
+        self.until(reason, |node| node.rejected_total(reason) > 0).await;
     }
 
     async fn close(self) {
@@ -182,7 +196,7 @@ impl Node {
 
 /// Starts members 1 and 2 and connects them.
 async fn pair() -> (Node, Node) {
-    let ((one, one_url), (two, two_url)) = (listen().await, listen().await);
+    let ((one, one_url), (two, two_url)) = (listen(), listen());
     let members = vec![member(1, &one_url), member(2, &two_url)];
     let mut one = Node::start(1, 1, one, &one_url, members.clone());
     let mut two = Node::start(2, 1, two, &two_url, members);
@@ -212,19 +226,20 @@ fn frame(boot: u64, sequence: u64, message: &Message) -> Bytes {
 }
 
 /// Returns the identity of member `id` at its first boot, for requests without a transport.
-fn identity(id: u64, url: &PeerUrl) -> Identity {
+fn identity(id: u64, url: &PeerUrl) -> LocalIdentity {
     identity_at(id, 1, url)
 }
 
 /// Returns the identity of member `id` at this boot.
-fn identity_at(id: u64, boot: u64, url: &PeerUrl) -> Identity {
-    Identity::new(id, CLUSTER, &process(id, boot), std::slice::from_ref(url))
+fn identity_at(id: u64, boot: u64, url: &PeerUrl) -> LocalIdentity {
+    LocalIdentity::new(id, BOOTSTRAP_HASH, &process(id, boot), std::slice::from_ref(url))
 }
 
 /// Returns the headers of a member's response, without the status line.
 fn response_headers(id: u64) -> String {
     format!(
-        "X-Raft-From: {id}\r\nX-Raft-Cluster-ID: {CLUSTER:016x}\r\nX-Raft-Nonce: {:016x}\r\nX-Raft-Boot: 1\r\n\r\n",
+        "X-Raft-From: {id}\r\nX-Raft-Cluster-ID: {BOOTSTRAP_HASH:016x}\r\n\
+         X-Raft-Nonce: {:016x}\r\nX-Raft-Boot: 1\r\n\r\n",
         directory_id(id)
     )
 }
@@ -240,19 +255,24 @@ fn rejection(headers: &HeaderMap) -> &str {
     headers.get("x-raft-refusal").map_or("", |token| token.to_str().unwrap())
 }
 
-/// Starts a server that answers requests for a stream as member `id`, with this status and body.
-async fn fake_peer(id: u64, status: &'static str, body: Bytes) -> (PeerUrl, JoinHandle<()>) {
-    let (listener, url) = listen().await;
+/// Reads the request line and the headers.
+async fn read_head(stream: &mut TcpStream) -> Vec<u8> {
+    let mut head = Vec::new();
+    while !head.ends_with(b"\r\n\r\n")
+        && let Ok(byte) = stream.read_u8().await
+    {
+        head.push(byte);
+    }
+    head
+}
+
+/// Starts a server that responds to stream requests as member `id`, with this status and body.
+fn fake_peer(id: u64, status: &'static str, body: Bytes) -> (PeerUrl, JoinHandle<()>) {
+    let (listener, url) = listen();
     let serving = tokio::spawn(async move {
         loop {
             let (mut stream, _) = listener.accept().await.unwrap();
-            let mut head = Vec::new();
-            while !head.ends_with(b"\r\n\r\n")
-                && let Ok(byte) = stream.read_u8().await
-            {
-                head.push(byte);
-            }
-            if !head.starts_with(b"GET /raft/stream") {
+            if !read_head(&mut stream).await.starts_with(b"GET /raft/stream") {
                 continue;
             }
             let head = format!("HTTP/1.1 {status}\r\n{}", response_headers(id));
@@ -267,7 +287,7 @@ async fn fake_peer(id: u64, status: &'static str, body: Bytes) -> (PeerUrl, Join
 fn settings(id: u64, boot: u64, url: &PeerUrl, snapshots: Arc<dyn SnapshotFiles>) -> Settings {
     Settings {
         id,
-        bootstrap_hash: CLUSTER,
+        bootstrap_hash: BOOTSTRAP_HASH,
         process: process(id, boot),
         cluster_id: None,
         replaces: Vec::new(),

@@ -4,23 +4,17 @@ use super::super::dial::{connect, is_connection_refused};
 use super::super::peer::Peer;
 use super::*;
 
-/// The other members have waited for it. Its own connections make them connect at once.
+/// The other members are already dialing it. Its connections make them retry immediately.
 #[tokio::test]
-async fn last_member_to_start_is_connected_at_once() {
-    let mut listeners = Vec::new();
-    for _ in 0..3 {
-        listeners.push(listen().await);
-    }
-    let members: Vec<_> = (1..).zip(&listeners).map(|(id, (_, url))| member(id, url)).collect();
-    let (late, late_url) = listeners.pop().unwrap();
-    let late_address = late.local_addr().unwrap();
-    drop(late);
+async fn last_member_to_start_connects_to_all_peers() {
+    let (listeners, (late, late_url)) = ([listen(), listen()], reserve_port());
+    let members = vec![member(1, &listeners[0].1), member(2, &listeners[1].1), member(3, &late_url)];
     let mut early: Vec<_> =
         (1..).zip(listeners).map(|(id, (listener, url))| Node::start(id, 1, listener, &url, members.clone())).collect();
     early[0].connected(2).await;
     early[1].connected(1).await;
     let start = std::time::Instant::now();
-    let listener = TcpListener::bind(late_address).await.unwrap();
+    let listener = late.listen(1024).unwrap();
     let mut late = Node::start(3, 1, listener, &late_url, members);
     let (mut accepted, mut attached) = (0, 0);
     late.event("the streams from and to both others", |event| {
@@ -32,54 +26,69 @@ async fn last_member_to_start_is_connected_at_once() {
     println!("connected after {:?}", start.elapsed());
 }
 
-/// The backoff has grown while the peer was away. Its own connection ends the wait.
+/// The backoff has grown while the peer was down.
 #[tokio::test]
-async fn peer_that_connects_is_connected_to_at_once() {
-    let (absent, absent_url) = listen().await;
-    let (listener, url) = listen().await;
+async fn inbound_connection_skips_the_backoff() {
+    let (absent, absent_url) = listen();
+    let (listener, url) = listen();
     let one = Node::start(1, 1, listener, &url, vec![member(2, &absent_url)]);
     // One probe, and attempts with delays of 20, 40, … 640 ms. The next delay is at least 500 ms.
     for _ in 0..8 {
         drop(timeout(DEADLINE, absent.accept()).await.unwrap().unwrap());
     }
     let _stream = call(&one.url, identity(2, &absent_url).request(Method::GET, STREAM, 1, Bytes::new())).await;
-    timeout(Duration::from_millis(400), absent.accept()).await.expect("the peer is connected to at once").unwrap();
+    timeout(Duration::from_millis(400), absent.accept()).await.expect("the peer is dialed immediately").unwrap();
 }
 
 #[tokio::test]
 async fn peer_with_dead_first_url_is_reached_at_second() {
-    let two = Node::alone(2).await;
-    let (listener, url) = listen().await;
-    let urls = vec![dead_url().await, two.url.clone()];
+    let two = Node::alone(2);
+    let (listener, url) = listen();
+    let urls = vec![dead_url(), two.url.clone()];
     let mut one = Node::start(1, 1, listener, &url, vec![Member { id: 2, urls }]);
     one.connected(2).await;
 }
 
-/// Each attempt to reach a dead one may take a second.
+/// Each attempt to reach a dead URL may take a second.
 #[tokio::test]
 async fn dead_urls_are_tried_last() {
-    let (dead, (_listener, alive)) = (dead_url().await, listen().await);
-    let urls = vec![dead.clone(), dead_url().await, alive.clone()];
+    let (dead, (_listener, alive)) = (dead_url(), listen());
+    let urls = vec![dead.clone(), dead_url(), alive.clone()];
     let peer = Peer::new(2, urls, true, &Metrics::default(), CancellationToken::new());
     for _ in 0..3 {
         assert!(connect::<Full<Bytes>>(&peer).await.is_ok());
         assert_eq!(peer.urls()[0], (2, alive.clone()));
     }
     peer.set_listed_urls(vec![dead.clone()]);
-    assert_eq!(peer.urls(), [(0, dead)], "it has fewer now");
+    assert_eq!(peer.urls(), [(0, dead)], "the preferred URL is gone");
 }
 
 #[tokio::test]
-async fn restarted_peer_is_connected_again() {
-    let (mut one, two) = pair().await;
-    let url = two.url.clone();
+async fn restarted_peer_reconnects() {
+    let ((first, one_url), (second, url)) = (listen(), listen());
+    // The test keeps the socket open, so that no other process gets the port during the restart.
+    let socket = second.into_std().unwrap();
+    let reopen = || TcpListener::from_std(socket.try_clone().unwrap()).unwrap();
+    let mut one = Node::start(1, 1, first, &one_url, vec![member(2, &url)]);
+    let mut two = Node::start(2, 1, reopen(), &url, vec![member(1, &one_url)]);
+    one.connected(2).await;
+    two.connected(1).await;
     two.close().await;
+    let down = reopen();
+    let hanging_up = tokio::spawn(async move {
+        loop {
+            drop(down.accept().await);
+        }
+    });
     one.unreachable(2).await;
+    one.until("the end of the stream", |one| !one.transport.status()[0].stream_out).await;
     // The message is lost, which is reported again.
     one.transport.send(vec![heartbeat(1, 2, 1)]);
     one.unreachable(2).await;
-    let listener = TcpListener::bind(url.authority()).await.unwrap();
-    let mut two = Node::start(2, 2, listener, &url, vec![member(1, &one.url)]);
+    let peer = one.transport.supervisor.peer(2).unwrap();
+    one.until("the dropped message", |_| peer.counters.dropped_messages.get() == 1).await;
+    hanging_up.abort();
+    let mut two = Node::start(2, 2, reopen(), &url, vec![member(1, &one_url)]);
     two.connected(1).await;
     one.connected(2).await;
     one.transport.send(vec![heartbeat(1, 2, 2)]);
@@ -90,19 +99,19 @@ async fn restarted_peer_is_connected_again() {
 
 #[tokio::test]
 async fn accepted_peer_learns_the_leader() {
-    let two = Node::alone(2).await;
+    let two = Node::alone(2);
     two.transport.set_leader(7);
-    let (listener, url) = listen().await;
+    let (listener, url) = listen();
     let mut one = Node::start(1, 1, listener, &url, vec![member(2, &two.url)]);
     let wanted = |event| if let Event::Accepted { peer: 2, leader } = event { Some(leader) } else { None };
     assert_eq!(one.event("acceptance", wanted).await, 7);
 }
 
-/// A member that was away while another one joined learns the newcomer's URLs from its requests.
+/// A member that was offline during a join learns the new member's URLs from its requests.
 #[tokio::test]
 async fn unlisted_member_that_connects_becomes_a_peer() {
-    let mut one = Node::alone(1).await;
-    let (listener, url) = listen().await;
+    let mut one = Node::alone(1);
+    let (listener, url) = listen();
     let mut two = Node::start(2, 1, listener, &url, vec![member(1, &one.url)]);
     one.connected(2).await;
     two.connected(1).await;
@@ -114,7 +123,7 @@ async fn unlisted_member_that_connects_becomes_a_peer() {
     one.peer_checks.lock().unwrap().insert(2, PeerCheck::Removed);
     one.transport.set_peers(vec![member(1, &one.url)]);
     assert!(one.transport.status().is_empty());
-    assert_eq!(two.refused().await, (1, PeerRejection::Removed), "the removed member learns it at its next attempt");
+    assert_eq!(two.rejected().await, (1, PeerRejection::Removed), "the removed member learns it at its next attempt");
     one.close().await;
     two.close().await;
 }
@@ -124,7 +133,7 @@ async fn peer_that_moved_is_reached_at_its_new_url() {
     let (mut one, two) = pair().await;
     two.close().await;
     one.unreachable(2).await;
-    let (listener, moved) = listen().await;
+    let (listener, moved) = listen();
     // Member 2 has no peers and does not connect. Member 1 knows its new URL only from `set_peers`.
     let mut two = Node::start(2, 2, listener, &moved, vec![]);
     one.transport.set_peers(vec![member(1, &one.url), member(2, &moved)]);
@@ -150,19 +159,19 @@ async fn probe_measures_round_trip_and_clock_drift() {
     let request = Request::get("/raft/probing").body(Full::default()).unwrap();
     let body = call(&one.url, request).await.into_body().collect().await.unwrap().to_bytes();
     let probe: serde_json::Value = serde_json::from_slice(&body).unwrap();
-    assert_eq!((&probe["id"], &probe["cluster"]), (&1.into(), &format!("{CLUSTER:016x}").into()));
+    assert_eq!((&probe["id"], &probe["cluster"]), (&1.into(), &format!("{BOOTSTRAP_HASH:016x}").into()));
 }
 
 #[tokio::test]
-async fn removed_peer_is_disconnected_and_refused() {
+async fn removed_peer_is_disconnected_and_rejected() {
     let (mut one, mut two) = pair().await;
     one.peer_checks.lock().unwrap().insert(2, PeerCheck::Removed);
     one.transport.set_peers(vec![member(1, &one.url)]);
     two.unreachable(1).await;
     two.until("the end of the stream to member 1", |two| !two.transport.status()[0].stream_out).await;
-    assert_eq!(two.refused().await, (1, PeerRejection::Removed));
+    assert_eq!(two.rejected().await, (1, PeerRejection::Removed));
     let change = two.transport.reconfigure(1, Bytes::new()).await;
-    assert!(matches!(&change, Err(ProposeError::NotSent(text)) if text.contains("410")), "{change:?}");
+    assert!(matches!(&change, Err(ForwardError::NotSent(text)) if text.contains("410")), "{change:?}");
     assert!(one.transport.status().is_empty());
     while let Ok(event) = one.events.try_recv() {
         assert!(!matches!(event, Event::Reconfigure { .. }), "{event:?}");
@@ -171,27 +180,27 @@ async fn removed_peer_is_disconnected_and_refused() {
 
 /// The member was removed before `set_peers` ever listed it.
 #[tokio::test]
-async fn removed_unlisted_peer_is_disconnected_and_refused() {
-    let mut one = Node::alone(1).await;
-    let (listener, url) = listen().await;
+async fn removed_unlisted_peer_is_disconnected_and_rejected() {
+    let mut one = Node::alone(1);
+    let (listener, url) = listen();
     let mut two = Node::start(2, 1, listener, &url, vec![member(1, &one.url)]);
     one.connected(2).await;
     two.connected(1).await;
     one.peer_checks.lock().unwrap().insert(2, PeerCheck::Removed);
     one.transport.drop_peer(2);
-    assert_eq!(two.refused().await, (1, PeerRejection::Removed));
+    assert_eq!(two.rejected().await, (1, PeerRejection::Removed));
     two.until("the end of the stream to member 1", |two| !two.transport.status()[0].stream_out).await;
     assert!(one.transport.status().is_empty());
 }
 
-/// The peer is removed while the node's answer is on its way.
+/// The peer is removed while the node's response is in flight.
 #[tokio::test]
 async fn peer_check_from_before_a_removal_is_ignored() {
-    let (listener, url) = listen().await;
+    let (listener, url) = listen();
     let (sender, mut events) = mpsc::channel(2);
     let settings = settings(1, 1, &url, Arc::new(NoSnapshots));
     let one = Transport::start(settings, vec![listener], vec![], sender, CancellationToken::new());
-    let request = identity(2, &dead_url().await).request(Method::GET, STREAM, 1, Bytes::new());
+    let request = identity(2, &dead_url()).request(Method::GET, STREAM, 1, Bytes::new());
     let called = tokio::spawn(async move { call(&url, request).await.status() });
     let Some(Event::CheckPeer { reply, .. }) = events.recv().await else {
         panic!("the transport does not ask for the peer")
@@ -202,22 +211,23 @@ async fn peer_check_from_before_a_removal_is_ignored() {
     assert!(one.status().is_empty());
 }
 
-/// A process still answers at the old URL, so its connections would not end by themselves.
+/// A process still listens at the old URL, so its connections would stay open.
 #[tokio::test]
 async fn connections_to_a_peers_old_url_are_closed() {
-    let (old, old_url) = listen().await;
-    let (listener, url) = listen().await;
+    let (old, old_url) = listen();
+    let (listener, url) = listen();
     let mut one = Node::start(1, 1, listener, &url, vec![member(2, &old_url)]);
     let head = format!("HTTP/1.1 200 OK\r\n{}", response_headers(2));
     let mut connections = Vec::new();
     // The stream, and the first probe, which waits for the rest of its response.
     for _ in 0..2 {
         let (mut stream, _) = timeout(DEADLINE, old.accept()).await.unwrap().unwrap();
+        read_head(&mut stream).await;
         stream.write_all(head.as_bytes()).await.unwrap();
         connections.push(stream);
     }
     one.event("the old stream", |event| matches!(event, Event::Accepted { peer: 2, .. }).then_some(())).await;
-    let two = Node::alone(2).await;
+    let two = Node::alone(2);
     one.transport.set_peers(vec![member(2, &two.url)]);
     for mut stream in connections {
         // Before the timeout for a silent connection.
@@ -230,37 +240,38 @@ async fn connections_to_a_peers_old_url_are_closed() {
     assert_eq!(one.message().await.index, 1);
 }
 
-/// The backoff has grown at the old URL. A new URL ends the wait.
+/// The backoff has grown at the old URL.
 #[tokio::test]
-async fn peer_that_moved_is_connected_to_at_once() {
-    let ((old, old_url), (new, new_url)) = (listen().await, listen().await);
-    let (listener, url) = listen().await;
+async fn new_url_skips_the_backoff() {
+    let ((old, old_url), (new, new_url)) = (listen(), listen());
+    let (listener, url) = listen();
     let one = Node::start(1, 1, listener, &url, vec![member(2, &old_url)]);
     // One probe, and attempts with delays of 20, 40, … 640 ms. The next delay is at least 500 ms.
     for _ in 0..8 {
         drop(timeout(DEADLINE, old.accept()).await.unwrap().unwrap());
     }
     one.transport.set_peers(vec![member(2, &new_url)]);
-    timeout(Duration::from_millis(400), new.accept()).await.expect("the peer is connected to at once").unwrap();
+    timeout(Duration::from_millis(400), new.accept()).await.expect("the peer is dialed immediately").unwrap();
 }
 
 /// The peer's process is gone only if all of its addresses refuse connections.
 #[tokio::test]
-async fn nobody_listens_if_all_addresses_refuse() {
-    let (listener, url) = listen().await;
-    let mut one = Node::start(1, 1, listener, &url, vec![member(2, &dead_url().await)]);
+async fn peer_is_down_only_if_no_address_listens() {
+    let (listener, url) = listen();
+    let mut one = Node::start(1, 1, listener, &url, vec![member(2, &dead_url())]);
     let wanted = |event| matches!(event, Event::ConnectionRefused { peer: 2 }).then_some(());
-    one.event("the report that nobody listens", wanted).await;
+    one.event("a refused connection", wanted).await;
 
-    let (dead, unknown) = (dead_url().await, PeerUrl::parse("http://nowhere.invalid:1").unwrap());
-    for (urls, all_refuse) in [
+    // TCP cannot connect to a multicast address. The attempt fails locally, with a different error.
+    let (dead, unroutable) = (dead_url(), PeerUrl::parse("http://224.0.0.1:1").unwrap());
+    for (urls, is_down) in [
         (vec![dead.clone()], true),
-        (vec![dead.clone(), dead_url().await], true),
-        (vec![dead.clone(), unknown.clone()], false),
-        (vec![unknown, dead], false),
+        (vec![dead.clone(), dead_url()], true),
+        (vec![dead.clone(), unroutable.clone()], false),
+        (vec![unroutable, dead], false),
     ] {
         let peer = Peer::new(2, urls, true, &Metrics::default(), CancellationToken::new());
         let Err(error) = connect::<Full<Bytes>>(&peer).await else { panic!("a process listens") };
-        assert_eq!(is_connection_refused(&error), all_refuse, "{error}");
+        assert_eq!(is_connection_refused(&error), is_down, "{error}");
     }
 }

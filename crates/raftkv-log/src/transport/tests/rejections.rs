@@ -1,17 +1,17 @@
-//! Tests of refused requests, responses and frames.
+//! Tests of rejected requests, responses and frames.
 
 use super::*;
 
 #[tokio::test]
-async fn refused_request_gets_status_and_token() {
-    let mut one = Node::alone(1).await;
+async fn rejected_request_gets_status_and_token() {
+    let mut one = Node::alone(1);
     {
         let mut checks = one.peer_checks.lock().unwrap();
         checks.insert(3, PeerCheck::OtherDirectory);
         checks.insert(4, PeerCheck::NotAMember);
         checks.insert(5, PeerCheck::Removed);
     }
-    let url = dead_url().await;
+    let url = dead_url();
     let get = |id: u64, to: u64| identity(id, &url).request(Method::GET, STREAM, to, Bytes::new());
     let with = |name: &'static str, value: &'static str| {
         let mut request = get(2, 1);
@@ -38,42 +38,42 @@ async fn refused_request_gets_status_and_token() {
         (post(PIPELINE, Bytes::from(vec![0; FRAME_BYTES_MAX + 100])), 413, "too-large"),
         (post(PROPOSE, Bytes::from_static(b"\x02")), 400, "malformed"),
     ] {
-        let before = one.refused_total(token);
+        let before = one.rejected_total(token);
         let response = call(&one.url, request).await;
         assert_eq!((response.status().as_u16(), rejection(response.headers())), (status, token));
         assert_eq!(response.headers()["x-raft-from"], "1");
-        assert_eq!(response.headers()["x-raft-cluster-id"], format!("{CLUSTER:016x}"));
+        assert_eq!(response.headers()["x-raft-cluster-id"], format!("{BOOTSTRAP_HASH:016x}"));
         assert_eq!(response.headers().contains_key("allow"), status == 405);
-        assert_eq!(one.refused_total(token), before + 1, "{token}");
+        assert_eq!(one.rejected_total(token), before + 1, "{token}");
         if status != 413 {
             let text = response.into_body().collect().await.unwrap().to_bytes();
             assert!(text.ends_with(b"\n") && text.len() > 10, "{text:?}");
         }
     }
     let peers = one.transport.status();
-    assert!(peers.iter().all(|peer| peer.id == 2), "a refused sender does not become a peer: {peers:?}");
+    assert!(peers.iter().all(|peer| peer.id == 2), "a rejected sender does not become a peer: {peers:?}");
     assert!(one.has_no_event(), "the node receives no event");
 }
 
 #[tokio::test]
-async fn refused_member_learns_the_reason() {
-    let mut one = Node::alone(1).await;
+async fn rejected_member_learns_the_reason() {
+    let mut one = Node::alone(1);
     for (check, expected) in [
         (PeerCheck::NotAMember, PeerRejection::NotAMember),
         (PeerCheck::OtherDirectory, PeerRejection::OtherDirectory),
         (PeerCheck::Removed, PeerRejection::Removed),
     ] {
         one.peer_checks.lock().unwrap().insert(2, check);
-        let (listener, url) = listen().await;
+        let (listener, url) = listen();
         let mut two = Node::start(2, 1, listener, &url, vec![member(1, &one.url)]);
-        assert_eq!(two.refused().await, (1, expected));
+        assert_eq!(two.rejected().await, (1, expected));
         two.close().await;
     }
-    // A member that is not known yet tries again until it is.
+    // A member that is not known yet retries until it is.
     one.peer_checks.lock().unwrap().insert(2, PeerCheck::NotAMember);
-    let (listener, url) = listen().await;
+    let (listener, url) = listen();
     let mut two = Node::start(2, 1, listener, &url, vec![member(1, &one.url)]);
-    assert_eq!(two.refused().await, (1, PeerRejection::NotAMember));
+    assert_eq!(two.rejected().await, (1, PeerRejection::NotAMember));
     one.peer_checks.lock().unwrap().insert(2, PeerCheck::Known);
     two.connected(1).await;
     one.connected(2).await;
@@ -81,23 +81,23 @@ async fn refused_member_learns_the_reason() {
 
 #[tokio::test]
 async fn other_member_at_peer_address_is_not_used() {
-    let three = Node::alone(3).await;
-    let (listener, url) = listen().await;
+    let three = Node::alone(3);
+    let (listener, url) = listen();
     let mut one = Node::start(1, 1, listener, &url, vec![member(2, &three.url)]);
-    assert_eq!(one.refused().await, (2, PeerRejection::WrongReceiver));
+    assert_eq!(one.rejected().await, (2, PeerRejection::WrongReceiver));
 }
 
 #[tokio::test]
-async fn removal_is_believed_only_from_the_peer() {
+async fn removal_is_trusted_only_from_the_peer() {
     for (id, expected) in [(3, None), (2, Some((2, PeerRejection::Removed)))] {
-        let (fake_url, serving) = fake_peer(id, "410 Gone\r\nX-Raft-Refusal: removed", Bytes::new()).await;
-        let (listener, url) = listen().await;
+        let (fake_url, serving) = fake_peer(id, "410 Gone\r\nX-Raft-Refusal: removed", Bytes::new());
+        let (listener, url) = listen();
         let mut one = Node::start(1, 1, listener, &url, vec![member(2, &fake_url)]);
         match expected {
-            Some(refused) => assert_eq!(one.refused().await, refused),
+            Some(rejected) => assert_eq!(one.rejected().await, rejected),
             None => {
-                one.until_refused("wrong-receiver").await;
-                assert!(one.has_no_event(), "the node does not receive the refusal");
+                one.until_rejected("wrong-receiver").await;
+                assert!(one.has_no_event(), "the node does not receive the rejection");
             }
         }
         serving.abort();
@@ -105,15 +105,15 @@ async fn removal_is_believed_only_from_the_peer() {
 }
 
 /// A peer with an empty data directory accepts every member. It has forgotten its votes, so its
-/// answers do not count.
+/// responses do not count.
 #[tokio::test]
 async fn peer_with_wiped_directory_is_not_used() {
-    let wiped = Node::alone(2).await;
-    let (listener, url) = listen().await;
+    let wiped = Node::alone(2);
+    let (listener, url) = listen();
     let mut one = Node::start(1, 1, listener, &url, vec![]);
     one.peer_checks.lock().unwrap().insert(2, PeerCheck::OtherDirectory);
     one.transport.set_peers(vec![member(2, &wiped.url)]);
-    one.until_refused("other-nonce").await;
+    one.until_rejected("other-nonce").await;
     while let Ok(event) = one.events.try_recv() {
         assert!(!matches!(event, Event::Accepted { .. }), "{event:?}");
     }
@@ -121,8 +121,8 @@ async fn peer_with_wiped_directory_is_not_used() {
 
 #[tokio::test]
 async fn invalid_frame_closes_its_connection() {
-    let mut one = Node::alone(1).await;
-    let two = identity(2, &dead_url().await);
+    let mut one = Node::alone(1);
+    let two = identity(2, &dead_url());
     let good = frame(1, 1, &heartbeat(2, 1, 1));
     let mut corrupt = good.to_vec();
     *corrupt.last_mut().unwrap() ^= 1;
@@ -137,7 +137,7 @@ async fn invalid_frame_closes_its_connection() {
         let response = call(&one.url, two.request(Method::POST, PIPELINE, 1, bytes)).await;
         assert_eq!((response.status().as_u16(), rejection(response.headers())), (status, token));
         assert_eq!(response.headers()["connection"], "close");
-        assert!(one.refused_total(token) > 0, "{token}");
+        assert!(one.rejected_total(token) > 0, "{token}");
     }
     assert_eq!(call(&one.url, two.request(Method::POST, PIPELINE, 1, good)).await.status(), StatusCode::NO_CONTENT);
     assert_eq!(one.message().await.index, 1);
@@ -151,12 +151,12 @@ async fn invalid_frame_ends_the_stream_after_valid_ones() {
         (frame(1, 2, &heartbeat(3, 1, 1)), "frame-wrong-sender"),
     ] {
         let body = [frame(1, 1, &heartbeat(2, 1, 42)), invalid].concat();
-        let (fake_url, serving) = fake_peer(2, "200 OK", body.into()).await;
-        let (listener, url) = listen().await;
+        let (fake_url, serving) = fake_peer(2, "200 OK", body.into());
+        let (listener, url) = listen();
         let mut one = Node::start(1, 1, listener, &url, vec![member(2, &fake_url)]);
         assert_eq!(one.message().await.index, 42);
         one.unreachable(2).await;
-        assert!(one.refused_total(token) > 0, "{token}");
+        assert!(one.rejected_total(token) > 0, "{token}");
         one.close().await;
         serving.abort();
     }
@@ -164,53 +164,53 @@ async fn invalid_frame_ends_the_stream_after_valid_ones() {
 
 /// Two processes run on copies of one data directory. Peers accept the one with the higher boot.
 #[tokio::test]
-async fn older_boot_of_a_peer_is_refused() {
-    let mut one = Node::alone(1).await;
-    let (listener, url) = listen().await;
+async fn older_boot_of_a_peer_is_rejected() {
+    let mut one = Node::alone(1);
+    let (listener, url) = listen();
     let mut early = Node::start(2, 5, listener, &url, vec![member(1, &one.url)]);
     early.connected(1).await;
     one.connected(2).await;
-    let (listener, other_url) = listen().await;
+    let (listener, other_url) = listen();
     let mut late = Node::start(2, 6, listener, &other_url, vec![member(1, &one.url)]);
     late.connected(1).await;
     assert_eq!(
-        early.refused().await,
+        early.rejected().await,
         (1, PeerRejection::Superseded),
-        "its stream was replaced, and its next attempt refused"
+        "its stream was replaced, and its next attempt rejected"
     );
     late.transport.send(vec![heartbeat(2, 1, 7)]);
     assert_eq!(one.message().await.index, 7);
     early.close().await;
 
     // The older process can also be the one that connects later.
-    let (listener, url) = listen().await;
+    let (listener, url) = listen();
     let mut early = Node::start(2, 4, listener, &url, vec![member(1, &one.url)]);
-    assert_eq!(early.refused().await, (1, PeerRejection::Superseded));
+    assert_eq!(early.rejected().await, (1, PeerRejection::Superseded));
     let response =
         call(&one.url, identity_at(2, 4, &url).request(Method::POST, PIPELINE, 1, frame(4, 1, &heartbeat(2, 1, 1))));
     let response = response.await;
     assert_eq!((response.status().as_u16(), rejection(response.headers())), (412, "superseded"));
 }
 
-/// The older process answers at the peer's listed address, after the newer one has connected.
+/// The older process responds at the peer's listed address, after the newer one has connected.
 #[tokio::test]
 async fn response_of_an_older_boot_is_not_used() {
-    let (listener, url) = listen().await;
+    let (listener, url) = listen();
     let _early = Node::start(2, 5, listener, &url, vec![]);
-    let mut one = Node::alone(1).await;
-    let late = identity_at(2, 6, &dead_url().await).request(Method::GET, STREAM, 1, Bytes::new());
+    let mut one = Node::alone(1);
+    let late = identity_at(2, 6, &dead_url()).request(Method::GET, STREAM, 1, Bytes::new());
     let _stream = call(&one.url, late).await;
     one.transport.set_peers(vec![member(2, &url)]);
-    one.until_refused("superseded").await;
+    one.until_rejected("superseded").await;
     while let Ok(event) = one.events.try_recv() {
         assert!(!matches!(event, Event::Accepted { .. }), "{event:?}");
     }
 }
 
-/// 256 connections without a request would otherwise use up the limit and keep members out.
+/// 256 connections without a request would otherwise exhaust the limit and lock out members.
 #[tokio::test]
 async fn connection_without_a_request_is_closed_early() {
-    let one = Node::alone(1).await;
+    let one = Node::alone(1);
     let mut silent = TcpStream::connect(one.url.authority()).await.unwrap();
     let mut slow = TcpStream::connect(one.url.authority()).await.unwrap();
     slow.write_all(b"GET /raft/probing HTTP/1.1\r\n").await.unwrap();
@@ -232,20 +232,20 @@ async fn connection_without_a_request_is_closed_early() {
 }
 
 /// A member of a new cluster connects to one that is left over from an old cluster at the same
-/// addresses. It notices that as soon as its own store has an identity.
+/// addresses. It detects that as soon as it learns its own cluster ID.
 #[tokio::test]
-async fn members_with_different_stores_refuse_each_other() {
+async fn members_of_different_clusters_reject_each_other() {
     let cluster_id = |number| ClusterId::new(number).unwrap();
-    let mut old = Node::alone(1).await;
+    let mut old = Node::alone(1);
     old.transport.set_cluster_id(cluster_id(7));
-    let (listener, url) = listen().await;
+    let (listener, url) = listen();
     let mut new = Node::start(2, 1, listener, &url, vec![member(1, &old.url)]);
     new.connected(1).await;
     old.connected(2).await;
     new.transport.set_cluster_id(cluster_id(8));
-    assert_eq!(new.refused().await, (1, PeerRejection::AnotherCluster));
+    assert_eq!(new.rejected().await, (1, PeerRejection::AnotherCluster));
     old.until("the end of the stream", |old| old.transport.status().iter().all(|peer| !peer.stream_out)).await;
-    let (listener, url) = listen().await;
+    let (listener, url) = listen();
     let mut same = Node::start(3, 1, listener, &url, vec![member(1, &old.url)]);
     same.transport.set_cluster_id(cluster_id(7));
     same.connected(1).await;

@@ -1,34 +1,34 @@
-//! Tests of snapshot transfers. A proxy between the members can break or damage them.
+//! Tests of snapshot transfers. A proxy between the members can interrupt or corrupt them.
 
 use std::io::{self, Read};
 use std::sync::Condvar;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
 use raft::eraftpb::Snapshot;
-use tokio::net::TcpSocket;
 
 use super::*;
+use crate::cluster::LogPosition;
 
 /// The size of a large snapshot.
 const SIZE_BYTES: u64 = 64 << 20;
 /// Bytes that may be read and not yet written: blocks at both ends, and the sockets' buffers.
 const IN_FLIGHT_MAX: u64 = 24 << 20;
 
-/// The snapshot files of both members. They take no memory: each byte follows from its offset.
+/// The snapshot files of both members. They use no memory: each byte is derived from its offset.
 struct Files {
     size_bytes: u64,
     /// The bytes that the source really has.
     readable_bytes: AtomicU64,
     read: AtomicU64,
     written: AtomicU64,
-    /// The most bytes that were read and not yet written.
+    /// The peak number of bytes that were read and not yet written.
     in_flight: AtomicU64,
     /// Sinks wait here before each block.
     writing: Gate,
-    /// Finished sinks wait here before they say so.
+    /// Finished sinks wait here before they return.
     finishing: Gate,
     /// The index and term that a finished file contains.
-    contained: Mutex<(u64, u64)>,
+    contained: Mutex<LogPosition>,
     open_sinks: AtomicUsize,
     finished_sinks: AtomicUsize,
 }
@@ -43,7 +43,7 @@ impl Files {
             in_flight: AtomicU64::new(0),
             writing: Gate::default(),
             finishing: Gate::default(),
-            contained: Mutex::new((7, 3)),
+            contained: Mutex::new(LogPosition { index: 7, term: 3 }),
             open_sinks: AtomicUsize::new(0),
             finished_sinks: AtomicUsize::new(0),
         })
@@ -136,7 +136,7 @@ impl SnapshotSink for Sink {
         Ok(())
     }
 
-    fn finish(self: Box<Self>) -> io::Result<(u64, u64)> {
+    fn finish(self: Box<Self>) -> io::Result<LogPosition> {
         if self.corrupt || self.offset != self.files.size_bytes {
             return Err(io::ErrorKind::InvalidData.into());
         }
@@ -154,8 +154,8 @@ impl Drop for Sink {
 
 /// Starts member 1, which has the snapshot, and member 2, which member 1 reaches through a proxy.
 async fn pair(files: &Arc<Files>) -> (Node, Node, Arc<Mutex<Fault>>) {
-    let ((one, one_url), (two, two_url)) = (listen().await, listen_with_small_buffers());
-    let (proxy_url, fault) = start_proxy(&two_url).await;
+    let ((one, one_url), (two, two_url)) = (listen(), listen_with_small_buffers());
+    let (proxy_url, fault) = start_proxy(&two_url);
     let peers = vec![member(1, &one_url), member(2, &proxy_url)];
     let mut one = Node::start_with(1, 1, one, &one_url, peers.clone(), Arc::new(SharedFiles(files.clone())));
     let mut two = Node::start_with(2, 1, two, &two_url, peers, Arc::new(SharedFiles(files.clone())));
@@ -166,12 +166,9 @@ async fn pair(files: &Arc<Files>) -> (Node, Node, Arc<Mutex<Fault>>) {
 
 /// Listens with small receive buffers. The default ones could hold half of a large file.
 fn listen_with_small_buffers() -> (TcpListener, PeerUrl) {
-    let socket = TcpSocket::new_v4().unwrap();
+    let (socket, url) = reserve_port();
     socket.set_recv_buffer_size(256 << 10).unwrap();
-    socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();
-    let listener = socket.listen(1024).unwrap();
-    let url = PeerUrl::parse(&format!("http://{}", listener.local_addr().unwrap())).unwrap();
-    (listener, url)
+    (socket.listen(1024).unwrap(), url)
 }
 
 /// What the proxy does to a connection after its first MiB.
@@ -183,7 +180,7 @@ enum Fault {
 }
 
 /// Starts a proxy that forwards connections to `to`, with a fault that the test can change.
-async fn start_proxy(to: &PeerUrl) -> (PeerUrl, Arc<Mutex<Fault>>) {
+fn start_proxy(to: &PeerUrl) -> (PeerUrl, Arc<Mutex<Fault>>) {
     let (listener, url) = listen_with_small_buffers();
     let (to, fault) = (to.authority(), Arc::new(Mutex::new(Fault::None)));
     let current = fault.clone();
@@ -257,7 +254,7 @@ async fn received(node: &mut Node) -> Message {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn large_snapshot_takes_bounded_memory() {
+async fn large_snapshot_uses_bounded_memory() {
     let files = Files::new(SIZE_BYTES);
     let (mut one, mut two, _) = pair(&files).await;
     files.writing.close();
@@ -296,7 +293,7 @@ async fn large_snapshot_takes_bounded_memory() {
 }
 
 #[tokio::test]
-async fn broken_transfer_leaves_no_file_and_can_be_repeated() {
+async fn broken_transfer_leaves_no_file_and_can_be_retried() {
     let files = Files::new(8 << 20);
     let (mut one, mut two, fault) = pair(&files).await;
     *fault.lock().unwrap() = Fault::Close;
@@ -318,38 +315,38 @@ async fn broken_transfer_leaves_no_file_and_can_be_repeated() {
 }
 
 #[tokio::test]
-async fn snapshot_damaged_in_transit_is_refused() {
+async fn snapshot_corrupt_in_transit_is_rejected() {
     let files = Files::new(4 << 20);
     let (mut one, mut two, fault) = pair(&files).await;
     *fault.lock().unwrap() = Fault::FlipBit;
     one.transport.send_snapshot(snapshot(1, 2));
     assert_eq!(sent(&mut one).await, (2, false));
-    assert_eq!(two.refused_total("snapshot-damaged"), 1);
+    assert_eq!(two.rejected_total("snapshot-damaged"), 1);
     assert!(files.has_no_received_file());
     while let Ok(event) = two.events.try_recv() {
         assert!(!matches!(event, Event::Snapshot { .. }), "{event:?}");
     }
     let error = one.transport.status().remove(0).last_error.unwrap();
-    assert!(error.contains("400") && error.contains("damaged"), "{error}");
+    assert!(error.contains("400") && error.contains("corrupt"), "{error}");
 }
 
 #[tokio::test]
-async fn file_with_another_snapshot_is_refused() {
+async fn file_with_another_snapshot_is_rejected() {
     let files = Files::new(100);
     let (mut one, mut two, _) = pair(&files).await;
-    for contained in [(8, 3), (7, 4)] {
-        *files.contained.lock().unwrap() = contained;
+    for (index, term) in [(8, 3), (7, 4)] {
+        *files.contained.lock().unwrap() = LogPosition { index, term };
         one.transport.send_snapshot(snapshot(1, 2));
         assert_eq!(sent(&mut one).await, (2, false));
     }
-    assert_eq!(two.refused_total("snapshot-mismatch"), 2);
+    assert_eq!(two.rejected_total("snapshot-mismatch"), 2);
     while let Ok(event) = two.events.try_recv() {
         assert!(!matches!(event, Event::Snapshot { .. }), "{event:?}");
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn second_snapshot_to_a_peer_fails_at_once() {
+async fn second_snapshot_to_a_peer_fails_immediately() {
     let files = Files::new(1000);
     let (mut one, mut two, _) = pair(&files).await;
     files.writing.close();
@@ -364,12 +361,12 @@ async fn second_snapshot_to_a_peer_fails_at_once() {
 }
 
 #[tokio::test]
-async fn fifth_snapshot_at_once_fails() {
-    let (listener, url) = listen().await;
-    // Peers that accept connections and never answer.
+async fn fifth_concurrent_snapshot_fails() {
+    let (listener, url) = listen();
+    // Peers that accept connections and never respond.
     let (mut silent, mut peers) = (Vec::new(), Vec::new());
     for id in 2..=6 {
-        let (listener, url) = listen().await;
+        let (listener, url) = listen();
         silent.push(listener);
         peers.push(member(id, &url));
     }
@@ -391,8 +388,8 @@ async fn fifth_snapshot_at_once_fails() {
 
 #[tokio::test]
 async fn snapshot_that_cannot_be_sent_is_reported() {
-    let (listener, url) = listen().await;
-    let peers = vec![member(2, &dead_url().await)];
+    let (listener, url) = listen();
+    let peers = vec![member(2, &dead_url())];
     let mut one = Node::start_with(1, 1, listener, &url, peers, Arc::new(SharedFiles(Files::new(100))));
     for to in [2, 3] {
         one.transport.send_snapshot(snapshot(1, to));
@@ -402,12 +399,12 @@ async fn snapshot_that_cannot_be_sent_is_reported() {
     let (mut three, _four) = super::pair().await;
     three.transport.send_snapshot(snapshot(1, 2));
     assert_eq!(sent(&mut three).await, (2, false));
-    let two = Node::alone(2).await;
+    let two = Node::alone(2);
     one.transport.set_peers(vec![member(2, &two.url)]);
     one.connected(2).await;
     one.transport.send_snapshot(snapshot(1, 2));
     assert_eq!(sent(&mut one).await, (2, false));
-    assert_eq!(two.refused_total("snapshot-not-stored"), 1);
+    assert_eq!(two.rejected_total("snapshot-not-stored"), 1);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -423,9 +420,9 @@ async fn removal_of_the_receiver_ends_the_transfer() {
     two.until("the removal of the file", |_| files.has_no_received_file()).await;
 }
 
-/// The transfer of a large file takes long.
+/// A large transfer can outlast the deduplication window.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn snapshot_counts_although_messages_overtake_it() {
+async fn snapshot_overtaken_by_messages_is_delivered() {
     let files = Files::new(1000);
     let (mut one, mut two, _) = pair(&files).await;
     files.writing.close();
@@ -440,9 +437,9 @@ async fn snapshot_counts_although_messages_overtake_it() {
     assert_eq!(sent(&mut one).await, (2, true));
 }
 
-/// To verify a large file takes longer than the sender waits for an answer.
+/// Verifying a large file can outlast the sender's response timeout.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn complete_snapshot_counts_although_sender_is_gone() {
+async fn snapshot_is_delivered_after_sender_disconnects() {
     let files = Files::new(1000);
     let (mut one, mut two, _) = pair(&files).await;
     files.finishing.close();
@@ -456,13 +453,13 @@ async fn complete_snapshot_counts_although_sender_is_gone() {
 }
 
 #[tokio::test]
-async fn invalid_snapshot_request_is_refused() {
+async fn invalid_snapshot_request_is_rejected() {
     let files = Files::new(100);
-    let (listener, url) = listen().await;
+    let (listener, url) = listen();
     let mut one = Node::start_with(1, 1, listener, &url, vec![], Arc::new(SharedFiles(files.clone())));
     one.peer_checks.lock().unwrap().insert(3, PeerCheck::Removed);
-    let dead = dead_url().await;
-    let other_cluster = Identity::new(2, CLUSTER + 1, &process(2, 1), std::slice::from_ref(&dead));
+    let dead = dead_url();
+    let other_cluster = LocalIdentity::new(2, BOOTSTRAP_HASH + 1, &process(2, 1), std::slice::from_ref(&dead));
     let file: Vec<u8> = (0..100).map(byte_at).collect();
     let body = |message: &Message| -> Bytes { [&frame(1, 1, message)[..], &file].concat().into() };
     let mut with_data = snapshot(2, 1);
@@ -475,7 +472,7 @@ async fn invalid_snapshot_request_is_refused() {
         (&identity(3, &dead), 1, body(&snapshot(3, 1)), 410, "removed"),
         (&identity(2, &dead), 1, body(&snapshot(4, 1)), 400, "frame-wrong-sender"),
         (&identity(2, &dead), 1, body(&heartbeat(2, 1, 1)), 400, "malformed"),
-        // The sequence number of the request before.
+        // A duplicate of the previous sequence number.
         (&identity(2, &dead), 1, body(&snapshot(2, 1)), 400, "malformed"),
         (&identity(4, &dead), 1, frame(1, 1, &snapshot(4, 1)).slice(..30), 400, "malformed"),
         (&identity(4, &dead), 1, body(&Message { from: 4, ..with_data }), 400, "malformed"),
@@ -491,10 +488,10 @@ async fn invalid_snapshot_request_is_refused() {
 }
 
 #[tokio::test]
-async fn snapshot_without_length_or_slot_is_refused() {
-    let one = Node::alone(1).await;
+async fn snapshot_without_length_or_slot_is_rejected() {
+    let one = Node::alone(1);
     let begin = async |length: &str| {
-        let request = identity(2, &dead_url().await).request(Method::POST, SNAPSHOT, 1, Bytes::new());
+        let request = identity(2, &dead_url()).request(Method::POST, SNAPSHOT, 1, Bytes::new());
         let headers = request.headers().iter();
         let headers: String = headers.map(|(name, value)| format!("{name}: {}\r\n", value.to_str().unwrap())).collect();
         let mut stream = TcpStream::connect(one.url.authority()).await.unwrap();

@@ -1,38 +1,40 @@
-//! The description at the front of a snapshot file: its place in the log and the members of the
-//! cluster there.
+//! The metadata at the start of a snapshot file.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use crate::cluster::{ClusterId, Member, Process};
-use crate::wal::record::BOOTSTRAP;
+use crate::cluster::{BOOTSTRAP, ClusterId, LogPosition, Member, Process};
 
-/// The description of a snapshot: its place in the log, and the members of the cluster at that
-/// place.
+/// A snapshot's log position, and the cluster membership at that position.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Meta {
-    /// Index and term of the last entry in the snapshot.
+    /// The index of the last entry in the snapshot.
     pub index: u64,
+    /// The term of that entry.
     pub term: u64,
     /// `None` only before the first leader's first entry.
     #[serde(rename = "store")]
     pub cluster_id: Option<ClusterId>,
+    /// The voter IDs.
     pub voters: Vec<u64>,
     /// The old voters during a joint configuration, otherwise empty.
     pub voters_outgoing: Vec<u64>,
+    /// The learner IDs.
     pub learners: Vec<u64>,
     /// Voters that become learners at the end of the joint configuration.
     pub learners_next: Vec<u64>,
+    /// Whether raft leaves the joint configuration automatically.
     pub auto_leave: bool,
     /// The members and their URLs.
     pub members: Vec<Member>,
+    /// The members that bootstrapped the cluster.
     #[serde(rename = "founders")]
     pub initial_members: Vec<Member>,
-    /// What the members say about themselves, by ID.
+    /// The process that each member has announced, by member ID.
     pub processes: BTreeMap<u64, Process>,
-    /// The newest format of the commands in the log.
+    /// The newest command format in the log.
     pub command_format: u32,
     /// Learners that wait until an operator promotes them.
     pub held: BTreeSet<u64>,
@@ -44,8 +46,8 @@ impl Meta {
     /// Returns the synthetic snapshot that every member starts from. It has no file.
     pub fn bootstrap(initial_members: &[Member]) -> Self {
         Meta {
-            index: BOOTSTRAP.0,
-            term: BOOTSTRAP.1,
+            index: BOOTSTRAP.index,
+            term: BOOTSTRAP.term,
             voters: initial_members.iter().map(|member| member.id).collect(),
             members: initial_members.to_vec(),
             initial_members: initial_members.to_vec(),
@@ -53,7 +55,12 @@ impl Meta {
         }
     }
 
-    /// Returns an error if the description is impossible. Raft would panic on some of these values.
+    /// Returns the position of the last entry in the snapshot.
+    pub fn position(&self) -> LogPosition {
+        LogPosition { index: self.index, term: self.term }
+    }
+
+    /// Returns an error if the metadata is invalid. Raft would panic on some of these values.
     pub fn check(&self) -> Result<(), &'static str> {
         let ids = || self.voters.iter().chain(&self.voters_outgoing).chain(&self.learners).chain(&self.learners_next);
         if self.index == 0 || self.term == 0 {

@@ -1,5 +1,4 @@
-//! Writes a file from start to end, with a sync after every few megabytes. This keeps each sync
-//! short.
+//! Writes a file sequentially and syncs it every 8 MiB, which keeps each sync short.
 
 use std::io::Write;
 
@@ -8,20 +7,20 @@ use crate::wal::disk::{DiskError, DiskFile};
 /// The number of bytes written between two syncs. The log's own sync may have to wait for them.
 const SYNC_EVERY_BYTES: u64 = 8 << 20;
 
-/// Takes the bytes of a snapshot, from start to end.
-pub trait Append {
+/// A file or stream to which a snapshot is written sequentially.
+pub trait Destination {
     fn append(&mut self, bytes: &[u8]) -> Result<(), DiskError>;
 
     fn size_bytes(&self) -> u64;
 }
 
-/// A stream out of this process: a backup for a client.
+/// A backup that is streamed to a client.
 pub struct Outgoing<'a> {
     pub stream: &'a mut dyn Write,
     pub len: u64,
 }
 
-impl Append for Outgoing<'_> {
+impl Destination for Outgoing<'_> {
     fn append(&mut self, bytes: &[u8]) -> Result<(), DiskError> {
         self.len += bytes.len() as u64;
         let failed = |source| DiskError { operation: "send", path: "the backup".into(), source };
@@ -33,7 +32,7 @@ impl Append for Outgoing<'_> {
     }
 }
 
-/// A file that is written from start to end.
+/// A file that is written sequentially.
 pub struct SyncedAppender {
     file: Box<dyn DiskFile>,
     len: u64,
@@ -52,7 +51,7 @@ impl SyncedAppender {
     }
 }
 
-impl Append for SyncedAppender {
+impl Destination for SyncedAppender {
     fn append(&mut self, bytes: &[u8]) -> Result<(), DiskError> {
         self.file.write_at(self.len, bytes)?;
         self.len += bytes.len() as u64;

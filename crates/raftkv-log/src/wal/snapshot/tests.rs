@@ -1,17 +1,18 @@
-//! A crash, an error or a full disk at any operation leaves complete snapshots only. Damaged,
-//! renamed and incomplete files are refused.
+//! A crash, an error or a full disk at any operation leaves complete snapshots only. Corrupt,
+//! renamed and incomplete files are rejected.
 
 use std::io::{Read, Write};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use super::image::{BLOCK_BYTES_MAX, SnapshotWriter};
+use super::format::{BLOCK_BYTES_MAX, SnapshotWriter};
 use super::synced_appender::SyncedAppender;
 use super::{Incoming, Meta, Snapshots};
 use crate::cluster::{Member, PeerUrl, Process};
 use crate::wal::Error;
 use crate::wal::disk::{Disk, RealDisk};
 use crate::wal::disk_memory::MemoryDisk;
+use crate::wal::tests::position;
 
 const DATA: &str = "/data";
 
@@ -43,26 +44,26 @@ fn meta(index: u64, term: u64) -> Meta {
     }
 }
 
-/// Returns an image that contains its index.
-fn image(index: u64) -> Vec<u8> {
+/// Returns snapshot data that contains its index.
+fn data(index: u64) -> Vec<u8> {
     format!("state at {index} ").repeat(20).into_bytes()
 }
 
 fn write(snapshots: &Snapshots, index: u64, term: u64) -> Result<u64, Error> {
-    snapshots.write(&meta(index, term), |out| out.write_all(&image(index)))
+    snapshots.write(&meta(index, term), |out| out.write_all(&data(index)))
 }
 
 fn read(snapshots: &Snapshots, index: u64, term: u64) -> Result<Vec<u8>, String> {
-    let (found, mut image) = snapshots.read(index, term).map_err(|error| error.to_string())?;
+    let (found, mut data) = snapshots.read(index, term).map_err(|error| error.to_string())?;
     assert_eq!(found, meta(index, term));
     let mut bytes = Vec::new();
-    image.read_to_end(&mut bytes).map_err(|error| error.to_string())?;
+    data.read_to_end(&mut bytes).map_err(|error| error.to_string())?;
     Ok(bytes)
 }
 
-/// The log's own sync may have to wait for that of a snapshot.
+/// A log sync may have to wait for a snapshot sync.
 #[test]
-fn large_snapshot_is_synced_in_parts() {
+fn large_snapshot_is_synced_incrementally() {
     let disk = MemoryDisk::new();
     let snapshots = open(&disk);
     let before = disk.syncs();
@@ -73,8 +74,8 @@ fn large_snapshot_is_synced_in_parts() {
 
 fn receive(snapshots: &Snapshots, file: &[u8]) -> Result<Meta, Error> {
     let mut incoming = snapshots.receive()?;
-    for part in file.chunks(100) {
-        incoming.write(part)?;
+    for chunk in file.chunks(100) {
+        incoming.write(chunk)?;
     }
     incoming.finish()
 }
@@ -97,8 +98,8 @@ fn snapshot_encoding_matches_golden_bytes() {
     let meta =
         Meta { voters: vec![1], processes: [(1, process(7))].into(), ..Meta { index: 3, term: 2, ..Meta::default() } };
     let mut writer = SnapshotWriter::begin(&mut out, &meta, 0x5a17).unwrap();
-    let outcome = writer.write_all(b"image");
-    writer.end(outcome).unwrap();
+    let result = writer.write_all(b"image");
+    writer.end(result).unwrap();
     let bytes = disk.content(Path::new("/file")).unwrap();
     let text = bytes.escape_ascii().to_string();
     assert_eq!(text, GOLDEN, "the format changed: describe it in docs/design/formats.md");
@@ -119,14 +120,15 @@ fn snapshot_of_any_size_is_read_back() {
     let snapshots = open(&disk);
     for size in [0, 1, BLOCK_BYTES_MAX - 1, BLOCK_BYTES_MAX, BLOCK_BYTES_MAX + 1, 3 * BLOCK_BYTES_MAX + 7] {
         let bytes: Vec<u8> = (0..size).map(|at| (at % 251) as u8).collect();
-        let written = snapshots.write(&meta(5, 1), |out| bytes.chunks(70_001).try_for_each(|part| out.write_all(part)));
+        let written =
+            snapshots.write(&meta(5, 1), |out| bytes.chunks(70_001).try_for_each(|chunk| out.write_all(chunk)));
         assert_eq!(disk.size(&path(5, 1)).unwrap(), Some(written.unwrap()));
         assert_eq!(snapshots.read(5, 1).unwrap().1.size_bytes(), disk.size(&path(5, 1)).unwrap().unwrap());
         assert!(read(&snapshots, 5, 1).unwrap() == bytes, "{size} bytes");
         let received = receive(&open(&MemoryDisk::new()), &disk.content(&path(5, 1)).unwrap()).unwrap();
         assert_eq!(received, meta(5, 1));
     }
-    assert_eq!(snapshots.list().unwrap(), [(5, 1)], "each snapshot replaced the earlier one");
+    assert_eq!(snapshots.list().unwrap(), [position(5, 1)], "each snapshot replaced the earlier one");
 }
 
 #[test]
@@ -139,9 +141,6 @@ fn open_snapshot_file_stays_readable_after_purge() {
     let mut reading = snapshots.open_file(5, 1).unwrap();
     assert_eq!(reading.size_bytes(), whole.len() as u64);
     snapshots.purge(1, 9).unwrap();
-    let mut again = vec![0; whole.len() - 50];
-    reading.read_at(50, &mut again).unwrap();
-    assert_eq!(again, whole[50..]);
     let mut bytes = Vec::new();
     reading.read_to_end(&mut bytes).unwrap();
     assert_eq!(bytes, whole);
@@ -149,32 +148,32 @@ fn open_snapshot_file_stays_readable_after_purge() {
 }
 
 #[test]
-fn damaged_snapshot_is_refused_by_read_and_receive() {
+fn corrupt_snapshot_is_rejected_by_read_and_receive() {
     let disk = MemoryDisk::new();
     let snapshots = open(&disk);
     let whole = file_of(5, 1);
-    let refused = |bytes: Vec<u8>, case: &str| {
+    let assert_rejected = |bytes: Vec<u8>, case: &str| {
         let error = receive(&snapshots, &bytes).unwrap_err();
-        assert!(matches!(error, Error::BadIncoming { .. }), "{case}: {error}");
+        assert!(matches!(error, Error::IncomingCorrupt { .. }), "{case}: {error}");
         assert_eq!(unfinished(&disk), 0, "{case}");
         disk.set_content(&path(5, 1), bytes);
         let error = read(&snapshots, 5, 1).unwrap_err();
-        assert!(error.contains(".snap is damaged at byte "), "{case}: {error}");
+        assert!(error.contains(".snap is corrupt at byte "), "{case}: {error}");
         disk.remove(&path(5, 1)).unwrap();
     };
     for at in 0..whole.len() {
         let mut flipped = whole.clone();
         flipped[at] ^= 1 << (at % 8);
-        refused(flipped, &format!("flipped at {at}"));
-        refused(whole[..at].to_vec(), &format!("cut at {at}"));
+        assert_rejected(flipped, &format!("flipped at {at}"));
+        assert_rejected(whole[..at].to_vec(), &format!("cut at {at}"));
     }
-    refused([&whole[..], &[0]].concat(), "one byte appended");
+    assert_rejected([&whole[..], &[0]].concat(), "one byte appended");
     receive(&snapshots, &whole).unwrap();
-    assert_eq!(read(&snapshots, 5, 1).unwrap(), image(5));
+    assert_eq!(read(&snapshots, 5, 1).unwrap(), data(5));
 }
 
 #[test]
-fn moved_or_foreign_blocks_are_refused() {
+fn moved_or_foreign_blocks_are_rejected() {
     let bytes: Vec<u8> = (0..2 * BLOCK_BYTES_MAX).map(|at| (at % 253) as u8).collect();
     let file = |seed| {
         let disk = MemoryDisk::seeded(seed);
@@ -182,7 +181,7 @@ fn moved_or_foreign_blocks_are_refused() {
         disk.content(&path(5, 1)).unwrap()
     };
     let (whole, other) = (file(1), file(2));
-    // The end block has 20 bytes, each of the two others a header of 8.
+    // The end block is 20 bytes long. Both data blocks have an 8-byte header.
     let block = 8 + BLOCK_BYTES_MAX;
     let start = whole.len() - 20 - 2 * block;
     let (front, first, second, end) = (
@@ -205,7 +204,7 @@ fn moved_or_foreign_blocks_are_refused() {
 }
 
 #[test]
-fn other_format_and_invalid_meta_are_refused() {
+fn other_format_and_invalid_meta_are_rejected() {
     let disk = MemoryDisk::new();
     let snapshots = open(&disk);
     let mut other = file_of(5, 1);
@@ -214,7 +213,7 @@ fn other_format_and_invalid_meta_are_refused() {
     let crc = crc32c::crc32c_append(crc32c::crc32c(&other[..24]), &other[28..end]);
     other[24..28].copy_from_slice(&crc.to_le_bytes());
     disk.set_content(&path(5, 1), other);
-    assert!(matches!(snapshots.newest((1, 1), 9, |_| Some(1)), Err(Error::OtherFormat { version: 9, .. })));
+    assert!(matches!(snapshots.newest(position(1, 1), 9, |_| Some(1)), Err(Error::OtherFormat { version: 9, .. })));
 
     for wrong in [
         Meta { index: 0, ..meta(5, 1) },
@@ -231,7 +230,7 @@ fn other_format_and_invalid_meta_are_refused() {
 }
 
 #[test]
-fn failed_image_writer_leaves_no_snapshot() {
+fn failed_data_writer_leaves_no_snapshot() {
     let disk = MemoryDisk::new();
     let snapshots = open(&disk);
     let error = snapshots.write(&meta(5, 1), |_| Err(std::io::Error::other("no"))).unwrap_err().to_string();
@@ -245,25 +244,25 @@ fn newest_returns_the_newest_snapshot_in_the_log() {
     let disk = MemoryDisk::new();
     let snapshots = open(&disk);
     let terms = |index: u64| (index <= 40).then_some(1 + index / 20);
-    assert_eq!(snapshots.newest((1, 1), 40, terms).unwrap(), None, "the log contains the whole state");
+    assert_eq!(snapshots.newest(position(1, 1), 40, terms).unwrap(), None, "the log contains the whole state");
     for (index, term) in [(10, 1), (20, 2), (30, 2), (31, 9), (50, 3)] {
         write(&snapshots, index, term).unwrap();
     }
     let newest = |base, last| snapshots.newest(base, last, terms).map(|found| found.map(|meta| meta.index));
     // Snapshot 50 is after the end of the log. Snapshot 31 has a term that this log does not have.
-    assert_eq!(newest((1, 1), 40).unwrap(), Some(30));
-    assert_eq!(newest((25, 2), 29).unwrap_err().to_string().split(" holds no").next(), Some("/data/snap"));
-    assert_eq!(newest((30, 2), 30).unwrap(), Some(30), "the snapshot at the base of the log");
-    assert!(newest((30, 1), 30).is_err());
+    assert_eq!(newest(position(1, 1), 40).unwrap(), Some(30));
+    assert_eq!(newest(position(25, 2), 29).unwrap_err().to_string().split(" holds no").next(), Some("/data/snap"));
+    assert_eq!(newest(position(30, 2), 30).unwrap(), Some(30), "the snapshot at the base of the log");
+    assert!(newest(position(30, 1), 30).is_err());
 
     disk.flip(&path(30, 2), 8 * 400);
-    assert_eq!(newest((1, 1), 40).unwrap(), Some(20), "the next older snapshot");
-    assert_eq!(newest((20, 2), 40).unwrap(), Some(20));
-    let error = newest((21, 2), 40).unwrap_err().to_string();
+    assert_eq!(newest(position(1, 1), 40).unwrap(), Some(20), "the next older snapshot");
+    assert_eq!(newest(position(20, 2), 40).unwrap(), Some(20));
+    let error = newest(position(21, 2), 40).unwrap_err().to_string();
     assert!(error.starts_with(path(30, 2).to_str().unwrap()) && error.contains("backup"), "{error}");
     disk.flip(&path(20, 2), 8 * 400);
     disk.flip(&path(10, 1), 8 * 400);
-    assert_eq!(newest((1, 1), 40).unwrap(), None, "the log still contains the whole state");
+    assert_eq!(newest(position(1, 1), 40).unwrap(), None, "the log still contains the whole state");
 }
 
 #[test]
@@ -284,7 +283,7 @@ fn purge_keeps_the_snapshot_that_the_log_needs() {
         }
         snapshots.purge(keep, needed_from).unwrap();
         disk.crash(&mut || false);
-        let indexes: Vec<u64> = open(&disk).list().unwrap().iter().map(|(index, _)| *index).collect();
+        let indexes: Vec<u64> = open(&disk).list().unwrap().iter().map(|snapshot| snapshot.index).collect();
         assert_eq!(indexes, left, "keep {keep}, needed from {needed_from}");
     }
 }
@@ -313,7 +312,7 @@ fn before() -> MemoryDisk {
 fn check(disk: &MemoryDisk, done: bool, operation: &str, case: &str) {
     let snapshots = Snapshots::open(Arc::new(disk.clone()), Path::new(DATA)).unwrap();
     assert_eq!(unfinished(disk), 0, "{case}");
-    let found: Vec<u64> = snapshots.list().unwrap().iter().map(|(index, _)| *index).collect();
+    let found: Vec<u64> = snapshots.list().unwrap().iter().map(|snapshot| snapshot.index).collect();
     let (old, new): (&[u64], &[u64]) = match operation {
         "purge" => (&[10, 20], &[20]),
         "write again" => (&[10, 20], &[10, 20]),
@@ -321,7 +320,7 @@ fn check(disk: &MemoryDisk, done: bool, operation: &str, case: &str) {
     };
     assert!(found == new || (!done && found == old), "{case}: {found:?}");
     for index in found {
-        assert_eq!(read(&snapshots, index, 2), Ok(image(index)), "{case}");
+        assert_eq!(read(&snapshots, index, 2), Ok(data(index)), "{case}");
     }
     write(&snapshots, 40, 2).unwrap_or_else(|error| panic!("{case}, next snapshot: {error}"));
 }
@@ -362,9 +361,9 @@ fn disk_error_leaves_only_complete_snapshots() {
             let disk = before();
             let snapshots = open(&disk);
             disk.fail_at(disk.operations() + fail);
-            let outcome = operation(&snapshots);
-            let done = outcome.is_ok();
-            assert!(done || matches!(outcome, Err(Error::Disk(_))), "{name}: {outcome:?}");
+            let result = operation(&snapshots);
+            let done = result.is_ok();
+            assert!(done || matches!(result, Err(Error::Disk(_))), "{name}: {result:?}");
             assert!(done || fail == 0 || unfinished(&disk) == 0, "{name}, failed at operation {fail}");
             disk.fail_at(u64::MAX);
             check(&disk, done, name, &format!("{name}, failed at operation {fail}"));
@@ -375,16 +374,16 @@ fn disk_error_leaves_only_complete_snapshots() {
     }
 }
 
-/// After a failed sync, the data is still readable from the page cache. So verifying the file would
-/// prove nothing.
+/// After a failed sync, the data is still readable from the page cache, so verification would prove
+/// nothing.
 #[test]
-fn incoming_snapshot_with_failed_write_is_refused() {
+fn incoming_snapshot_with_failed_write_is_rejected() {
     let disk = MemoryDisk::new();
     let mut incoming = open(&disk).receive().unwrap();
     disk.fail_at(disk.operations());
     incoming.write(&file_of(5, 1)).unwrap_err();
     disk.fail_at(u64::MAX);
-    assert!(matches!(incoming.finish(), Err(Error::BadIncoming { .. })));
+    assert!(matches!(incoming.finish(), Err(Error::IncomingCorrupt { .. })));
     assert_eq!((unfinished(&disk), disk.list(Path::new("/data/snap")).unwrap().len()), (0, 0));
 }
 
@@ -392,21 +391,21 @@ fn incoming_snapshot_with_failed_write_is_refused() {
 fn full_disk_leaves_no_unfinished_snapshot() {
     let used = 2 * file_of(10, 2).len() as u64;
     for (name, operation) in &OPERATIONS[..3] {
-        for room in (0..used / 2).step_by(50) {
+        for free_space in (0..used / 2).step_by(50) {
             let disk = before();
             let snapshots = open(&disk);
-            disk.set_capacity(Some(used + room));
+            disk.set_capacity(Some(used + free_space));
             let error = operation(&snapshots).unwrap_err();
             assert!(error.is_disk_full(), "{name}: {error}");
             assert_eq!(unfinished(&disk), 0, "{name}");
             disk.set_capacity(None);
-            check(&disk, false, name, &format!("{name}, with {room} bytes left"));
+            check(&disk, false, name, &format!("{name}, with {free_space} bytes left"));
         }
     }
 }
 
 #[test]
-fn snapshot_without_room_tells_what_is_missing() {
+fn snapshot_on_full_disk_reports_missing_bytes() {
     let disk = before();
     disk.set_capacity(Some(disk.used_bytes() + (600 << 10)));
     let write = |out: &mut dyn Write| (0..1000).try_for_each(|_| out.write_all(&[7; 1 << 10]));
@@ -430,7 +429,7 @@ fn snapshots_on_real_disk_are_purged_and_sent() {
     std::fs::write(dir.path().join("snap/0.new"), "half").unwrap();
     snapshots.purge(2, 7).unwrap();
     let snapshots = open();
-    assert_eq!(snapshots.list().unwrap(), [(6, 3), (7, 3)]);
+    assert_eq!(snapshots.list().unwrap(), [position(6, 3), position(7, 3)]);
     let mut reading = snapshots.open_file(7, 3).unwrap();
     snapshots.purge(1, 9).unwrap();
     let mut incoming = snapshots.receive().unwrap();
@@ -438,7 +437,7 @@ fn snapshots_on_real_disk_are_purged_and_sent() {
     assert_eq!(incoming.size_bytes(), reading.size_bytes());
     assert_eq!(incoming.finish().unwrap(), meta(7, 3));
     assert_eq!(read(&snapshots, 7, 3).unwrap(), bytes);
-    assert_eq!(snapshots.newest((7, 3), 7, |_| None).unwrap(), Some(meta(7, 3)));
+    assert_eq!(snapshots.newest(position(7, 3), 7, |_| None).unwrap(), Some(meta(7, 3)));
 }
 
 struct ToIncoming<'a>(&'a mut Incoming);

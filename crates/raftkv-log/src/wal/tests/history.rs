@@ -1,5 +1,5 @@
 //! Long random histories of appends, compactions and restarts. They use many small segments, and
-//! most of these are removed. Each start must recover the same content as a simple model.
+//! most of these are removed. Each restart must recover the same content as a simple model.
 
 use proptest::prelude::*;
 
@@ -9,7 +9,7 @@ use super::*;
 enum Step {
     /// Appends `count` entries, starting `back` entries before the end. Committed entries are not
     /// replaced. With `older`, the new entries have the term of the entry before them: a new leader
-    /// can replace entries by such older ones.
+    /// can replace entries with such older ones.
     Append {
         count: u64,
         back: u64,
@@ -20,7 +20,7 @@ enum Step {
         below: u64,
     },
     PrepareSpare,
-    /// Starts again, perhaps with another size of new segments.
+    /// Restarts, possibly with a different segment size.
     Reopen {
         segment_bytes: u64,
     },
@@ -51,7 +51,7 @@ proptest! {
                     term += u64::from(start <= last);
                     let term_before = model.entries.get(&(start - 1)).map_or(term, |entry| entry.term);
                     let mut append = append(if older { term_before } else { term }, start..start + count);
-                    append.hard_state.as_mut().expect("it has one").term = term;
+                    append.hard_state.as_mut().expect("the append has a hard state").term = term;
                     wal.append(std::slice::from_ref(&append)).unwrap();
                     model = model.with(&append);
                     (committed, last) = (start - 1, start + count - 1);
@@ -70,7 +70,7 @@ proptest! {
                     starts += 1;
                     prop_assert_eq!(recovered.boot, 100 + starts, "the clock is behind");
                     prop_assert_eq!(&Model::from(&recovered), &model);
-                    prop_assert_eq!(recovered.compacted.map_or(1, |(index, _)| index), base);
+                    prop_assert_eq!(recovered.compacted.map_or(1, |base| base.index), base);
                     wal = opened;
                 }
             }

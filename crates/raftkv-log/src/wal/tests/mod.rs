@@ -1,10 +1,10 @@
-//! Recovery returns the log exactly, or refuses it with an error.
+//! Recovery returns exactly the log that was written, or fails with an error.
 //!
-//! The tests cut the power at every operation, cut the last frame at every byte, flip bits, fill
-//! the disk and let operations fail.
+//! The tests cut the power at every operation, tear the last frame at every byte, flip bits, fill
+//! the disk and inject I/O errors.
 
+mod corruption;
 mod history;
-mod proof;
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -18,7 +18,7 @@ use super::disk_memory::MemoryDisk;
 use super::record::FRAME_BYTES_MAX;
 use super::segment::{HEADER_BYTES, SegmentHeader};
 use super::{Append, Error, FreeSpace, Options, Recovered, SEGMENT_BYTES_MIN, Wal, record, segment};
-use crate::cluster::Member;
+use crate::cluster::{LogPosition, Member};
 use crate::metrics::Metrics;
 
 /// Small segments with space for a few frames.
@@ -30,6 +30,10 @@ fn options() -> Options {
 
 fn segment_path(id: u64) -> PathBuf {
     segment::path(&options().dir, id)
+}
+
+pub(super) const fn position(index: u64, term: u64) -> LogPosition {
+    LogPosition { index, term }
 }
 
 fn initial_members() -> Vec<Member> {
@@ -47,7 +51,7 @@ fn open(disk: &MemoryDisk) -> Result<(Wal, Recovered), Error> {
 
 /// Opens a log whose new segments have this size.
 fn open_with(disk: &MemoryDisk, segment_bytes: u64) -> Result<(Wal, Recovered), Error> {
-    // All tests share the metrics, because some of them open a log many thousand times.
+    // All tests share the metrics, because some of them open a log thousands of times.
     static METRICS: OnceLock<Arc<Metrics>> = OnceLock::new();
     let options = Options { segment_bytes, ..options() };
     Wal::open(Arc::new(disk.clone()), &options, 50, METRICS.get_or_init(Arc::default).clone())
@@ -57,8 +61,8 @@ fn read(recovered: &Recovered) -> Vec<Entry> {
     recovered.entries.read().collect::<Result<_, _>>().unwrap()
 }
 
-/// Returns an append with entries, a hard state and a nonce. The data of each entry contains its
-/// term and index.
+/// Returns an append with entries, a hard state and a directory ID. The data of each entry contains
+/// its term and index.
 fn append(term: u64, indexes: Range<u64>) -> Append {
     let entries = indexes.clone().map(|index| entry(term, index, format!("{term}/{index}").repeat(8).into_bytes()));
     let mut state = HardState::new();
@@ -68,7 +72,7 @@ fn append(term: u64, indexes: Range<u64>) -> Append {
         snapshot: None,
         entries: entries.collect(),
         hard_state: Some(state),
-        directory_ids: vec![(2, indexes.end)],
+        directory_ids: [(2, indexes.end)].into(),
     }
 }
 
@@ -89,7 +93,7 @@ struct Model {
 impl Model {
     fn with(&self, append: &Append) -> Model {
         let mut next = self.clone();
-        if let Some((index, _)) = append.snapshot {
+        if let Some(LogPosition { index, .. }) = append.snapshot {
             next.entries.clear();
             next = next.above(index);
         }
@@ -98,7 +102,7 @@ impl Model {
             next.entries.insert(entry.index, entry.clone());
         }
         next.hard_state = append.hard_state.clone().unwrap_or(next.hard_state);
-        next.directory_ids.extend(append.directory_ids.iter().copied());
+        next.directory_ids.extend(&append.directory_ids);
         next
     }
 
@@ -196,9 +200,9 @@ fn log_on_real_disk_is_recovered_after_compaction() {
     drop(wal);
     assert!(Wal::exists(disk.as_ref(), &options.dir).unwrap());
     let (_, recovered) = Wal::open(disk, &options, 1, Arc::default()).unwrap();
-    assert_eq!(recovered.compacted, Some((8, 1)));
+    assert_eq!(recovered.compacted, Some(position(8, 1)));
     assert_eq!(read(&recovered).iter().map(|entry| entry.index).collect::<Vec<_>>(), [9, 10, 11]);
-    // The founders and the nonces were in the first segment, which was removed.
+    // The initial members and the directory IDs were in the first segment, which was removed.
     assert_eq!((recovered.segments, recovered.initial_members), (2, initial_members()));
     assert_eq!(recovered.directory_ids, BTreeMap::from([(2, 5)]));
     assert_eq!((recovered.hard_state.term, recovered.hard_state.commit), (1, 8), "compacted entries are committed");
@@ -216,8 +220,8 @@ fn batch_of_appends_needs_one_sync() {
     assert_eq!(disk.syncs() - syncs, 1, "an empty append needs no sync");
 }
 
-/// Zeros ahead of the tail shorten the syncs of many small frames. With large frames, the disk would
-/// write every byte twice.
+/// Zero-filling speeds up the syncs of small frames. With large frames, it would write every byte
+/// twice.
 #[test]
 fn only_small_frames_need_zeros_ahead() {
     let disk = MemoryDisk::new();
@@ -255,7 +259,7 @@ fn batch_larger_than_a_frame_is_split() {
 }
 
 #[test]
-fn last_frame_torn_at_any_byte_is_cut() {
+fn last_frame_torn_at_any_byte_is_discarded() {
     let Sample { disk, before, after, last_frame } = sample();
     let whole = disk.content(&segment_path(3)).unwrap();
     let start = last_frame.start as usize;
@@ -267,7 +271,7 @@ fn last_frame_torn_at_any_byte_is_cut() {
         zeros[cut as usize..].fill(0);
         let mut garbage = whole.clone();
         garbage[cut as usize..last_frame.end as usize].fill(0xa5);
-        // If the cut replaces zeros by zeros, the frame is still complete.
+        // If the cut replaces zeros with zeros, the frame is still complete.
         let unchanged = last_frame.end - cut <= zeros_at_end;
         let in_padding = cut >= (start + frame_bytes) as u64;
         for (torn, complete) in [(zeros, unchanged), (garbage, in_padding)] {
@@ -290,7 +294,7 @@ fn last_frame_torn_at_any_byte_is_cut() {
 }
 
 #[test]
-fn long_torn_frame_is_cut_once() {
+fn long_torn_frame_is_discarded_once() {
     let disk = MemoryDisk::new();
     let options = Options { segment_bytes: SEGMENT_BYTES_MIN, ..options() };
     let (mut wal, _) = Wal::create(Arc::new(disk.clone()), &options, &initial_members(), 1, Arc::default()).unwrap();
@@ -343,7 +347,7 @@ fn entry_lost_after_open_is_an_error() {
 
 /// The remaining segments are a valid log. Only the end marker shows that one is missing.
 #[test]
-fn log_without_its_last_segment_is_refused() {
+fn log_without_its_last_segment_is_rejected() {
     let Sample { disk, .. } = sample();
     disk.remove(&segment_path(3)).unwrap();
     let error = open(&disk).err().unwrap().to_string();
@@ -353,13 +357,13 @@ fn log_without_its_last_segment_is_refused() {
 /// The remaining frames are a valid log. Only the size in the header shows that the file was
 /// truncated.
 #[test]
-fn truncated_segment_is_refused() {
+fn truncated_segment_is_rejected() {
     let Sample { disk, last_frame, .. } = sample();
     let whole = disk.content(&segment_path(3)).unwrap();
     for cut in [last_frame.start, last_frame.end, SEGMENT_BYTES - 1] {
         disk.set_content(&segment_path(3), whole[..cut as usize].to_vec());
         let error = open(&disk).err().unwrap().to_string();
-        assert!(error.contains(&format!("damaged at byte {cut}: the file ends here")), "{error}");
+        assert!(error.contains(&format!("corrupt at byte {cut}: the file ends here")), "{error}");
     }
 }
 
@@ -374,10 +378,10 @@ fn full_segment_without_end_marker_is_accepted() {
     assert_eq!(Model::from(&open(&disk).unwrap().1), after);
 }
 
-/// A segment gets its name after its header and first frame are durable. So a segment without them
-/// is damaged.
+/// A segment gets its name only after its header and first frame are durable, so one without them
+/// is corrupt.
 #[test]
-fn segment_without_header_is_refused() {
+fn segment_without_header_is_rejected() {
     let Sample { disk, .. } = sample();
     for lost in [Vec::new(), vec![0; SEGMENT_BYTES as usize], vec![1; 100]] {
         let disk = disk.fork();
@@ -388,7 +392,7 @@ fn segment_without_header_is_refused() {
 }
 
 #[test]
-fn log_of_another_format_is_refused() {
+fn log_of_another_format_is_rejected() {
     let disk = MemoryDisk::new();
     create(&disk).unwrap();
     let mut bytes = disk.content(&segment_path(1)).unwrap();
@@ -400,9 +404,9 @@ fn log_of_another_format_is_refused() {
 }
 
 /// The last frame is torn. Its header shows that the frame before it was durable, so that one is
-/// damaged, and not part of the torn write.
+/// corrupt, and not part of the torn write.
 #[test]
-fn damage_before_a_torn_frame_is_refused() {
+fn corruption_before_a_torn_frame_is_rejected() {
     let disk = MemoryDisk::new();
     let mut wal = create(&disk).unwrap();
     wal.append(&[append(1, 2..3)]).unwrap();
@@ -445,7 +449,7 @@ fn old_frames_in_a_recycled_file_are_ignored() {
     for _ in 0..3 {
         let (_, recovered) = open(&disk).unwrap();
         assert_eq!((Model::from(&recovered), recovered.cut_bytes), (model.clone(), 0));
-        assert_eq!(recovered.compacted, Some((last, 9)));
+        assert_eq!(recovered.compacted, Some(position(last, 9)));
     }
 }
 
@@ -486,7 +490,7 @@ fn compaction_removes_segments_and_keeps_state() {
         drop(wal);
         let (_, recovered) = open(&disk).unwrap();
         assert_eq!(Model::from(&recovered), after.clone().with(&more).above(index), "compacted to {index}");
-        assert_eq!(recovered.compacted, (index > 1).then_some((index, 7)));
+        assert_eq!(recovered.compacted, (index > 1).then_some(position(index, 7)));
         assert_eq!((recovered.initial_members, recovered.segments), (initial_members(), segments));
         assert!(index < last || segments <= 2, "{segments} segments after all entries were compacted away");
     }
@@ -503,7 +507,7 @@ fn installed_snapshot_replaces_the_log() {
     {
         let case = format!("a snapshot at {index} of {last} and {entries} entries");
         let mut append = append(9, index + 1..index + 1 + entries);
-        append.snapshot = Some((index, 8));
+        append.snapshot = Some(position(index, 8));
         // The power fails at each operation, until the append finishes.
         for stop in 0.. {
             let case = format!("{case}, stopped at operation {stop}");
@@ -519,7 +523,7 @@ fn installed_snapshot_replaces_the_log() {
                 assert!(!finished && Model::from(&recovered) == after, "{case}");
                 continue;
             }
-            assert_eq!(recovered.compacted, Some((index, 8)), "{case}");
+            assert_eq!(recovered.compacted, Some(position(index, 8)), "{case}");
             assert_eq!(Model::from(&recovered), after.with(&append), "{case}");
             assert!(wal.closed.iter().all(|closed| closed.last_index == 0), "{case}: an old segment is still needed");
             crashed_before_removal += usize::from(wal.closed.len() > 1);
@@ -543,7 +547,7 @@ fn snapshot_in_a_batch_replaces_earlier_appends() {
     let disk = MemoryDisk::new();
     let mut wal = create(&disk).unwrap();
     let mut installed = append(3, 6..8);
-    installed.snapshot = Some((5, 2));
+    installed.snapshot = Some(position(5, 2));
     let batch = [append(1, 2..12), installed, append(3, 7..11)];
     let first = wal.active.header.id;
     wal.append(&batch).unwrap();
@@ -551,29 +555,29 @@ fn snapshot_in_a_batch_replaces_earlier_appends() {
     let last_indexes = wal.closed.iter().map(|closed| closed.last_index).chain([wal.active.last_index]);
     assert_eq!(last_indexes.max(), Some(10), "the replaced entry 11 keeps no segment");
     let (_, recovered) = open(&disk).unwrap();
-    assert_eq!(recovered.compacted, Some((5, 2)));
+    assert_eq!(recovered.compacted, Some(position(5, 2)));
     assert_eq!(Model::from(&recovered), batch.iter().fold(Model::default(), |model, append| model.with(append)));
 }
 
 #[test]
-fn room_is_full_until_a_spare_fits() {
+fn disk_is_full_until_a_spare_fits() {
     let disk = MemoryDisk::new();
     let mut wal = create(&disk).unwrap();
     disk.set_capacity(Some(2 * SEGMENT_BYTES - 1));
     assert!(wal.prepare_spare().unwrap_err().is_disk_full());
-    assert_eq!(wal.room(), FreeSpace::Full);
+    assert_eq!(wal.free_space(), FreeSpace::Full);
     assert_eq!(disk.list(&options().dir).unwrap().len(), 1, "the unfinished spare is removed");
-    let available_bytes = wal.available_bytes();
+    let available_bytes = wal.active.available_bytes() + wal.spare.available_bytes();
     // The active segment still accepts appends.
     wal.append(&[append(1, 2..3)]).unwrap();
     disk.set_capacity(None);
     wal.prepare_spare().unwrap();
-    assert_eq!(wal.room(), FreeSpace::Ok);
-    assert!(wal.available_bytes() > available_bytes);
+    assert_eq!(wal.free_space(), FreeSpace::Ok);
+    assert!(wal.active.available_bytes() + wal.spare.available_bytes() > available_bytes);
 }
 
 #[test]
-fn full_disk_at_segment_change_stops_the_log() {
+fn full_disk_at_rotation_stops_the_log() {
     let Sample { disk, mut after, .. } = sample();
     let (mut wal, _) = open(&disk).unwrap();
     disk.set_capacity(Some(4 * SEGMENT_BYTES - 1));
@@ -597,7 +601,7 @@ struct Run {
     created: bool,
     /// The content that must be recovered.
     durable: Model,
-    /// The append that failed. It may be recovered or not.
+    /// The append that failed. It may or may not be recovered.
     attempted: Option<Append>,
     /// The highest index up to which entries may be compacted.
     compacted: u64,
@@ -625,7 +629,7 @@ fn run(disk: &MemoryDisk) -> Run {
         };
         let next = snapshot.map_or(next, |index| index + 1);
         let mut append = append(1 + turn, next..next + 2);
-        append.snapshot = snapshot.map(|index| (index, turn));
+        append.snapshot = snapshot.map(|index| position(index, turn));
         run.compacted = snapshot.unwrap_or(run.compacted);
         if wal.append(std::slice::from_ref(&append)).is_err() {
             assert!(matches!(wal.append(&[]), Err(Error::Stopped)));
@@ -648,7 +652,7 @@ fn run(disk: &MemoryDisk) -> Run {
     run
 }
 
-/// Checks that a start after the run recovers the log, and that the log accepts more appends.
+/// Checks that a restart after the run recovers the log, and that the log accepts more appends.
 fn check(run: &Run, disk: &MemoryDisk, case: &str) {
     if !Wal::exists(disk, &options().dir).unwrap() {
         assert!(!run.created, "{case}: the log is missing");
@@ -656,7 +660,7 @@ fn check(run: &Run, disk: &MemoryDisk, case: &str) {
         return;
     }
     let (mut wal, recovered) = open(disk).unwrap_or_else(|error| panic!("{case}: {error}"));
-    let compacted = recovered.compacted.map_or(1, |(index, _)| index);
+    let compacted = recovered.compacted.map_or(1, |base| base.index);
     assert!((run.installed..=run.compacted).contains(&compacted), "{case}: compacted to {compacted}");
     let model = Model::from(&recovered);
     let durable = run.durable.clone().above(compacted);
@@ -671,7 +675,7 @@ fn check(run: &Run, disk: &MemoryDisk, case: &str) {
 }
 
 #[test]
-fn power_failure_at_any_operation_keeps_synced_data() {
+fn power_loss_at_any_operation_keeps_synced_data() {
     for stop in 0.. {
         let mut finished = false;
         for seed in 0..6 {

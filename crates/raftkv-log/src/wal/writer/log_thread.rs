@@ -1,4 +1,4 @@
-//! The work of the log thread: writes queued appends in batches and reports the results.
+//! The log thread. It writes queued appends in batches and reports the results.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -21,13 +21,13 @@ pub struct LogThread {
     /// The appends of the current batch. The buffer is reused.
     pub batch: Vec<Append>,
     pub queued_bytes: Arc<AtomicU64>,
-    /// The number of the present write, 0 between two of them.
-    pub under_way: Arc<AtomicU64>,
-    /// Writes that have begun.
+    /// The number of the write in progress, or 0 while idle.
+    pub current_write: Arc<AtomicU64>,
+    /// The number of writes started so far.
     pub writes: u64,
     pub metrics: Arc<Metrics>,
     /// The last reported value.
-    pub room: FreeSpace,
+    pub free_space: FreeSpace,
     /// Requests a spare segment from the spare thread.
     pub spare_requests: Sender<()>,
     /// The ID of the active segment at the last request for a spare.
@@ -47,17 +47,17 @@ impl LogThread {
         }
     }
 
-    /// Lets the node see how long the disk takes.
+    /// Marks a write as in progress, so that the node can detect a hung disk.
     pub fn begin_write(&mut self) {
         self.writes += 1;
-        self.under_way.store(self.writes, Ordering::Relaxed);
+        self.current_write.store(self.writes, Ordering::Relaxed);
     }
 
     pub fn end_write(&self) {
-        self.under_way.store(0, Ordering::Relaxed);
+        self.current_write.store(0, Ordering::Relaxed);
     }
 
-    /// Does this work, together with queued appends that fit into the batch. Returns false after
+    /// Processes `work`, together with queued appends that fit into the batch. Returns false after
     /// the log was closed or has failed.
     pub fn turn(&mut self, work: Work) -> bool {
         let (batch_bytes, next) = self.collect_batch(work);
@@ -66,9 +66,9 @@ impl LogThread {
             (self.events)(Event::Failed(error));
             return false;
         }
-        if self.room != self.wal.room() {
-            self.room = self.wal.room();
-            (self.events)(Event::FreeSpace(self.room));
+        if self.free_space != self.wal.free_space() {
+            self.free_space = self.wal.free_space();
+            (self.events)(Event::FreeSpace(self.free_space));
         }
         !matches!(next, Next::Close)
     }

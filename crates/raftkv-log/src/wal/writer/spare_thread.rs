@@ -11,10 +11,10 @@ use super::log_thread::Work;
 use crate::wal::Error;
 use crate::wal::spare::Spare;
 
-/// The pause before another attempt to prepare a spare.
-const RETRY_AFTER: Duration = Duration::from_secs(1);
+/// The delay before retrying to prepare a spare.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// Starts the thread. It prepares a spare for each request, and ends when `requests` is closed.
+/// Starts the thread. It prepares a spare for each request, and exits when `requests` is closed.
 pub fn spawn(spare: Arc<Spare>, work: UnboundedSender<Work>, requests: Receiver<()>) -> Result<JoinHandle<()>, Error> {
     let run = move || run(&spare, &work, &requests);
     thread::Builder::new().name("wal-spare".to_owned()).spawn(run).map_err(Error::Thread)
@@ -23,7 +23,7 @@ pub fn spawn(spare: Arc<Spare>, work: UnboundedSender<Work>, requests: Receiver<
 fn run(spare: &Spare, work: &UnboundedSender<Work>, requests: &Receiver<()>) {
     let mut preparer = SparePreparer::default();
     loop {
-        match requests.recv_timeout(if preparer.is_failing { RETRY_AFTER } else { Duration::MAX }) {
+        match requests.recv_timeout(if preparer.is_failing { RETRY_DELAY } else { Duration::MAX }) {
             Ok(()) | Err(RecvTimeoutError::Timeout) => {}
             Err(RecvTimeoutError::Disconnected) => return,
         }
@@ -44,14 +44,14 @@ impl SparePreparer {
     /// Tries to prepare a spare, and logs the first of several failures.
     ///
     /// A failure does not stop the node, because a spare holds no acknowledged data. If the disk is
-    /// defective, the next append shows it.
+    /// faulty, the next append fails.
     pub fn prepare(&mut self, spare: &Spare) {
-        let outcome = spare.prepare();
-        if let Err(error) = &outcome
+        let result = spare.prepare();
+        if let Err(error) = &result
             && !self.is_failing
         {
             tracing::warn!(%error, "cannot prepare a spare log segment; retrying every second");
         }
-        self.is_failing = outcome.is_err();
+        self.is_failing = result.is_err();
     }
 }

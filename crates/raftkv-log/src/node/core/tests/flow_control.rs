@@ -57,8 +57,7 @@ impl SlowFollower {
         self.link.iter().flat_map(|message| &message.entries).map(|entry| entry.data.len()).sum()
     }
 
-    /// Delivers everything that waits for the link, with a heartbeat after each message. Returns the
-    /// indexes of the entries, in order.
+    /// Drains the link, with a heartbeat after each message. Returns the delivered entry indexes.
     fn catch_up(&mut self) -> Vec<u64> {
         let mut received = Vec::new();
         while let Some(message) = self.link.pop_front() {
@@ -72,7 +71,7 @@ impl SlowFollower {
     }
 }
 
-/// The transport drops what its queue of 32 MiB does not take, and raft would send it again.
+/// The transport drops whatever overflows its 32 MiB queue, and raft would retransmit it.
 #[test]
 fn slow_follower_receives_each_entry_once() {
     let mut slow = SlowFollower::new();
@@ -93,10 +92,9 @@ fn entries_lost_on_slow_link_are_sent_again() {
     slow.catch_up();
 }
 
-/// After a connection has broken, raft looks for the end of the follower's log. It repeats its question
-/// with each heartbeat.
+/// After a broken connection, raft probes the follower again with each heartbeat.
 #[test]
-fn waiting_entries_are_not_repeated() {
+fn queued_entries_are_not_resent() {
     let mut slow = SlowFollower::new();
     slow.burst();
     for _ in 0..2 {

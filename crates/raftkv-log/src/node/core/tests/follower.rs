@@ -1,9 +1,9 @@
-//! What a follower counts as durable while its writes overlap: leaders replace entries, and
-//! snapshots replace the log, while older writes are on their way to the disk.
+//! Tests a follower's durability tracking when writes overlap: leaders overwrite entries and
+//! snapshots replace the log while older writes are still in flight.
 
 use super::*;
 
-/// A follower with a slow disk, and the leaders that it hears.
+/// A follower with a slow disk, and its successive leaders.
 struct Follower {
     node: TestNode,
     /// Index of the last entry that was committed or restored.
@@ -18,7 +18,13 @@ struct Follower {
 impl Follower {
     fn new() -> Self {
         let disk = Disk::default();
-        let node = TestNode { core: disk.start(1, &[1, 2, 3]), disk, cache: VecDeque::new(), committed: Vec::new() };
+        let node = TestNode {
+            core: disk.start(1, &[1, 2, 3]),
+            disk,
+            cache: VecDeque::new(),
+            committed: Vec::new(),
+            votes: BTreeMap::new(),
+        };
         Follower { node, published: BOOTSTRAP.index, logs: vec![vec![1, 2]], committed: vec![1] }
     }
 
@@ -36,7 +42,8 @@ impl Follower {
         }
     }
 
-    /// Elects a leader that has all committed entries, and others of any earlier leader.
+    /// Elects a leader that has all committed entries, plus uncommitted ones from an earlier
+    /// leader.
     fn elect(&mut self, choice: usize) {
         let earlier = &self.logs[choice % self.logs.len()];
         let has_committed = earlier.starts_with(&self.committed);
@@ -110,7 +117,8 @@ impl Follower {
         assert!(is_replaced || durable == last, "write {last} is durable, but only {durable} counts");
     }
 
-    /// Returns what a power cut can leave: it loses all writes under way, some of them, or none.
+    /// Returns the possible disk states after a power cut, which loses any suffix of the in-flight
+    /// writes.
     fn possible_disks(&self) -> Vec<Disk> {
         let mut disks = vec![self.node.disk.clone()];
         for write in &self.node.cache {
@@ -131,7 +139,11 @@ impl Follower {
         let turn = self.node.core.turn();
         self.node.cache.extend(turn.writes);
         if let Some(SnapshotMetadata { index, term, .. }) = turn.restored {
-            assert_eq!(self.node.disk.snapshot, Some((index, term)), "restored a snapshot that is not durable");
+            assert_eq!(
+                self.node.disk.snapshot,
+                Some(LogPosition { term, index }),
+                "restored a snapshot that is not durable"
+            );
             self.published = index;
         }
         let disks = self.possible_disks();
@@ -167,7 +179,8 @@ impl Follower {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(1500))]
 
-    /// Nothing counts as durable before a power cut would leave it, and in the end everything does.
+    /// Nothing counts as durable until it would survive a power cut, and eventually everything
+    /// does.
     #[test]
     fn overlapping_writes_count_once_durable(
         events in prop::collection::vec((any::<u8>(), any::<usize>()), 1..120),

@@ -1,0 +1,212 @@
+//! Locks and elections, with the key layout of etcd's `concurrency` package.
+//!
+//! Each client joins a queue by creating the key `name/<lease ID>`. The oldest key holds the lock,
+//! and every other client waits until the key before its own is deleted. An election is a lock
+//! whose keys have values.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use raftkv_log::Rejection;
+use tokio::time::sleep;
+
+use super::{Caller, Consistency, Error, Event, Result, Revisioned, Service, Session, WatchPosition};
+use crate::command::{Attach, Block, Compare, KeyRange, Op, Operand, Order, OrderBy, Query, Relation};
+use crate::store::{ApplyError, Entry, OpResult};
+
+/// TTL of the lease that a client gets if it supplies none.
+const DEFAULT_TTL_MILLIS: u64 = 60_000;
+
+/// Delay between attempts to delete the key of an abandoned call.
+const CLEANUP_RETRY_DELAY: Duration = Duration::from_secs(1);
+
+/// A client's key in the queue of a lock.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct LockKey {
+    pub key: Bytes,
+    /// Distinguishes the key from an earlier or later one with the same name.
+    pub create_revision: u64,
+    pub lease: u64,
+}
+
+impl Session<'_> {
+    /// Waits until the caller holds the lock `name`. With `lease` 0, it grants a lease of 60 s.
+    ///
+    /// Dropping the future leaves the queue. Fails with [`ApplyError::LeaseNotFound`] if the
+    /// caller's key was deleted while it waited.
+    pub async fn lock(&self, name: &[u8], lease: u64, value: Bytes) -> Result<LockKey> {
+        // The task completes the write even if this future is dropped, and then drops the waiter.
+        let enqueued = tokio::spawn(Waiter::enqueue(self.service.clone(), *self.caller, name.to_vec(), lease, value));
+        let mut waiter = enqueued.await.map_err(|_| self.reject(Error::Unknown))??;
+        let own = waiter.key.clone();
+        let order = Order { by: OrderBy::CreateRevision, descending: true };
+        let previous = Query { created: 0..=own.create_revision - 1, order, ..holder_query(name) };
+        while let Revisioned { header, value: Some(previous) } = self.first(previous.clone()).await? {
+            let key = KeyRange::One(previous.key.to_vec().into());
+            self.wait_for_event(key, header.revision, |event| event.after.is_none()).await?;
+        }
+        waiter.holds_lock = true;
+        // Another call with the same lease may have left the queue and joined it again at the end.
+        let found = self.get(&own.key, None, Consistency::Stale).await?;
+        match found.value.as_ref().is_some_and(|found| found.revisions.create == own.create_revision) {
+            true => Ok(found.map(|_| own)),
+            false => Err(found.map(|_| ApplyError::LeaseNotFound(own.lease).into())),
+        }
+    }
+
+    /// Releases a lock. With `create_revision`, a later key with the same name is kept.
+    pub async fn unlock(&self, key: &[u8], create_revision: Option<u64>) -> Result<()> {
+        self.delete_if(key, create_revision.map(Operand::CreateRevision)).await
+    }
+
+    /// Changes the value of a lock's key. Returns false if the key no longer exists.
+    pub async fn proclaim(&self, key: &[u8], create_revision: u64, value: &[u8]) -> Result<bool> {
+        let lease = Attach::Keep { must_exist: true };
+        let then = vec![Op::Put { key: key.into(), value: Some(value.into()), lease, prev: false }];
+        let when = vec![equals(key, Operand::CreateRevision(create_revision))];
+        let result = self.transact(vec![Block { when, then, or_else: Vec::new() }], None).await?;
+        Ok(result.map(|result| result.succeeded))
+    }
+
+    /// Returns the key that holds the lock `name`, or `None` if the lock is free.
+    pub async fn holder(&self, name: &[u8]) -> Result<Option<Entry>> {
+        self.first(holder_query(name)).await
+    }
+
+    /// Waits until the lock has a holder other than `known`, or the holder has written its key.
+    pub async fn next_holder(&self, name: &[u8], known: Option<&Entry>) -> Result<Entry> {
+        loop {
+            let Revisioned { header, value } = self.holder(name).await?;
+            if let Some(value) = value.filter(|holder| Some(holder) != known) {
+                return Ok(Revisioned { header, value });
+            }
+            self.wait_for_event(holder_query(name).keys, header.revision, |_| true).await?;
+        }
+    }
+
+    async fn first(&self, query: Query<'static>) -> Result<Option<Entry>> {
+        Ok(self.range(query, Consistency::Linearizable).await?.map(|list| list.page.entries.into_iter().next()))
+    }
+
+    /// Waits for a matching event after `revision`, or until a compaction may have hidden one.
+    async fn wait_for_event(&self, keys: KeyRange<'static>, revision: u64, matches: fn(&Event) -> bool) -> Result<()> {
+        let mut watcher = self.resume(keys, WatchPosition::start_of(revision + 1))?.value;
+        while watcher.read().is_ok_and(|found| !found.events.iter().any(matches)) {
+            watcher.changed().await;
+        }
+        Ok(self.now(()))
+    }
+
+    async fn delete_if(&self, key: &[u8], condition: Option<Operand<'_>>) -> Result<()> {
+        let when = condition.into_iter().map(|operand| equals(key, operand)).collect();
+        let then = vec![Op::Delete { keys: KeyRange::One(key.into()), prev: false }];
+        Ok(self.transact(vec![Block { when, then, or_else: Vec::new() }], None).await?.map(drop))
+    }
+}
+
+/// A call in the queue of a lock. If it is dropped before it holds the lock, it deletes its key,
+/// which would otherwise block the clients behind it.
+struct Waiter {
+    service: Service,
+    caller: Caller,
+    key: LockKey,
+    /// The revision at which this call wrote the key. A retry writes it again, possibly through
+    /// another member, and the cleanup of this call then leaves it alone.
+    mod_revision: u64,
+    holds_lock: bool,
+}
+
+impl Waiter {
+    /// Joins the queue. A client that is already in it keeps its position.
+    async fn enqueue(
+        service: Service,
+        caller: Caller,
+        name: Vec<u8>,
+        lease: u64,
+        value: Bytes,
+    ) -> std::result::Result<Self, Revisioned<Error>> {
+        let session = service.by(&caller);
+        let lease = if lease == 0 { session.grant(0, DEFAULT_TTL_MILLIS, None).await?.value } else { lease };
+        let key = queue_key(&name, lease);
+        let attach = Attach::Lease(lease);
+        let put = |prev| Op::Put { key: key[..].into(), value: Some(value[..].into()), lease: attach, prev };
+        let block = Block {
+            when: vec![equals(&key, Operand::CreateRevision(0))],
+            then: vec![put(false)],
+            or_else: vec![put(true), Op::Get(holder_query(&name))],
+        };
+        let Revisioned { header, value: result } = session.transact(vec![block], None).await?;
+        let (create_revision, holds_lock) = match &result.results[..] {
+            [OpResult::Put { prev: Some(previous) }, OpResult::Got(holder)] => {
+                (previous.revisions.create, holder.entries.iter().any(|holder| holder.key == key))
+            }
+            _ => (header.revision, false),
+        };
+        let key = LockKey { key, create_revision, lease };
+        Ok(Waiter { service, caller, key, mod_revision: header.revision, holds_lock })
+    }
+}
+
+impl Drop for Waiter {
+    fn drop(&mut self) {
+        if self.holds_lock {
+            return;
+        }
+        let (service, caller, key) = (self.service.clone(), self.caller, self.key.key.clone());
+        let is_unchanged = Some(Operand::ModRevision(self.mod_revision));
+        tokio::spawn(async move {
+            // The cluster may have no leader at the moment.
+            while let Err(error) = service.by(&caller).delete_if(&key, is_unchanged.clone()).await
+                && error.value != Error::NotApplied(Rejection::Stopping)
+            {
+                sleep(CLEANUP_RETRY_DELAY).await;
+            }
+        });
+    }
+}
+
+/// Returns a client's key. etcd formats the lease ID as a signed hexadecimal number.
+fn queue_key(name: &[u8], lease: u64) -> Bytes {
+    let lease = lease.cast_signed();
+    let suffix = format!("/{}{:x}", if lease < 0 { "-" } else { "" }, lease.unsigned_abs());
+    [name, suffix.as_bytes()].concat().into()
+}
+
+fn holder_query(name: &[u8]) -> Query<'static> {
+    let order = Order { by: OrderBy::CreateRevision, descending: false };
+    Query { limit: 1, order, ..Query::new(KeyRange::Prefix([name, b"/"].concat().into())) }
+}
+
+fn equals<'a>(key: &'a [u8], operand: Operand<'a>) -> Compare<'a> {
+    Compare { keys: KeyRange::One(key.into()), relation: Relation::Equal, operand }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::pin::pin;
+
+    use tokio::time::timeout;
+
+    use super::*;
+    use crate::testing::{CALLER, Member};
+
+    #[tokio::test(start_paused = true)]
+    async fn lock_skips_waiter_that_gave_up() {
+        const WAIT: Duration = Duration::from_secs(5);
+        let mut member = Member::start();
+        let service = member.service.clone();
+        let session = service.by(&CALLER);
+        let lock = || session.lock(b"job", 0, Bytes::new());
+        let clients = async {
+            let first = lock().await.unwrap().value;
+            assert!(timeout(WAIT, lock()).await.is_err(), "the second client waits and gives up");
+            let mut third = pin!(lock());
+            assert!(timeout(WAIT, &mut third).await.is_err(), "the first client still holds the lock");
+            session.unlock(&first.key, None).await.unwrap();
+            let third = timeout(WAIT, third).await.expect("the lock is free").unwrap().value;
+            assert_eq!(session.holder(b"job").await.unwrap().value.unwrap().key, third.key);
+            assert!(!session.proclaim(&first.key, first.create_revision, b"x").await.unwrap().value);
+        };
+        member.serve(clients, Member::commit).await;
+    }
+}

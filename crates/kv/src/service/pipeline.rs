@@ -1,0 +1,257 @@
+//! Pipelines: operations that a client sends without waiting for their results.
+//!
+//! Each operation is linearizable, and they take effect in the order in which they were sent.
+//! Consecutive writes share one log command. Only one command is in flight, so a retry after a
+//! leader change cannot reorder them. All reads share one read barrier.
+
+use std::collections::VecDeque;
+
+use super::writes::{txn_command, txn_result, unexpected};
+use super::{Consistency, Error, Revisioned, Session};
+use crate::command::{Block, Command, Op, size_bytes};
+use crate::store::{ApplyError, Done, TxnResult};
+
+/// Size of a batch. A larger write is a batch of its own.
+const BATCH_BYTES_MAX: u64 = 1 << 20;
+
+/// Why an operation in a pipeline failed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum PipelineError {
+    #[error(transparent)]
+    Failed(#[from] Error),
+    /// An earlier write may still be applied, and this operation must not overtake it.
+    #[error("not applied: the outcome of an earlier command is unknown")]
+    Skipped,
+}
+
+/// Runs operations in order: [`push`](Self::push) queues one, and [`next`](Self::next) returns the
+/// result of the oldest.
+#[derive(Debug)]
+pub struct Pipeline<'a> {
+    session: Session<'a>,
+    /// Operations that have not started.
+    queue: VecDeque<Block<'a>>,
+    /// The remaining results of the last batch.
+    results: VecDeque<Result<TxnResult, Error>>,
+    /// Whether this member has applied every write that was acknowledged before the pipeline began.
+    /// Only a read barrier or a command that went through the log proves that.
+    is_caught_up: bool,
+    /// Set when the cluster is unavailable. Later operations fail immediately with this error,
+    /// instead of waiting for a timeout each.
+    failure: Option<PipelineError>,
+}
+
+impl<'a> Session<'a> {
+    /// Starts a pipeline for operations that have already been received. Operations that arrive
+    /// later need a new pipeline, because their reads need a new barrier.
+    pub fn pipeline(self) -> Pipeline<'a> {
+        Pipeline { session: self, queue: VecDeque::new(), results: VecDeque::new(), is_caught_up: false, failure: None }
+    }
+}
+
+impl<'a> Pipeline<'a> {
+    /// Number of queued operations at which the caller must collect the results.
+    pub const OPERATIONS_MAX: usize = 1000;
+
+    /// Queues an operation: a transaction of one block.
+    pub fn push(&mut self, operation: Block<'a>) {
+        self.queue.push_back(operation);
+    }
+
+    /// Returns the result of the oldest operation, or `None` if none is left.
+    pub async fn next(&mut self) -> Option<Result<TxnResult, PipelineError>> {
+        if self.results.is_empty() {
+            let first = self.queue.pop_front()?;
+            if let Some(failure) = self.failure {
+                return Some(Err(failure));
+            }
+            if is_read(&first) {
+                let result = self.read(first).await;
+                return Some(self.record(result));
+            }
+            self.write_batch(first).await;
+        }
+        self.results.pop_front().map(|result| self.record(result))
+    }
+
+    /// Returns whether [`next`](Self::next) will wait for a write to commit.
+    pub fn will_write(&self) -> bool {
+        self.results.is_empty() && self.queue.front().is_some_and(|operation| !is_read(operation))
+    }
+
+    /// Runs any other operation of the session, unless the pipeline has failed.
+    ///
+    /// # Panics
+    ///
+    /// Panics if operations are queued, because it would overtake them.
+    pub async fn run<T>(&mut self, operation: impl Future<Output = Result<T, Error>>) -> Result<T, PipelineError> {
+        assert!(self.queue.is_empty(), "{} operations are still queued", self.queue.len());
+        match self.failure {
+            Some(failure) => Err(failure),
+            None => self.record(operation.await),
+        }
+    }
+
+    /// Returns whether a write may still be applied. The front end must then close the connection,
+    /// so that the client's next pipeline cannot overtake the write.
+    pub fn has_unknown_outcome(&self) -> bool {
+        self.failure == Some(PipelineError::Skipped)
+    }
+
+    fn record<T>(&mut self, result: Result<T, Error>) -> Result<T, PipelineError> {
+        match result {
+            Err(Error::Unknown) => self.failure = Some(PipelineError::Skipped),
+            Err(error @ Error::NotApplied(_)) => self.failure = Some(error.into()),
+            _ => {}
+        }
+        Ok(result?)
+    }
+
+    async fn read(&mut self, operation: Block<'a>) -> Result<TxnResult, Error> {
+        if !self.is_caught_up {
+            self.session.wait_for(Consistency::Linearizable).await?;
+            self.is_caught_up = true;
+        }
+        Ok(self.session.read_stale(vec![operation]).await?.value)
+    }
+
+    /// Runs `first` together with the writes that follow it, and stores their results.
+    async fn write_batch(&mut self, first: Block<'a>) {
+        let mut batch_bytes = size_bytes(&first);
+        let mut fits = |operation: &mut Block<'_>| {
+            batch_bytes += size_bytes(operation);
+            can_batch(operation) && batch_bytes <= BATCH_BYTES_MAX
+        };
+        let is_batch = can_batch(&first);
+        let (mut next, mut commands, mut admissions) = (Some(first), Vec::new(), Vec::new());
+        while let Some(operation) = next {
+            admissions.push(self.admit(operation).map(|command| commands.push(command)));
+            next = self.queue.pop_front_if(|operation| is_batch && fits(operation));
+        }
+        let mut applied = self.propose(commands).await.map(Vec::into_iter);
+        self.results.extend(admissions.into_iter().map(|admission| {
+            admission?;
+            let results = applied.as_mut().map_err(|error| *error)?;
+            Ok(results.next().expect("each command has a result")?)
+        }));
+    }
+
+    /// Checks each write separately, so that a full store still accepts the deletions in a batch.
+    fn admit(&self, operation: Block<'a>) -> Result<Command<'a>, Error> {
+        let (service, txn) = (self.session.service, vec![operation]);
+        service.check_txn(&txn)?;
+        let command = txn_command(txn);
+        service.quota.check(&service.log, &command)?;
+        Ok(command)
+    }
+
+    /// Proposes commands as one. Each succeeds or fails separately, at its own revision.
+    async fn propose(&mut self, commands: Vec<Command<'a>>) -> Result<Vec<Result<TxnResult, ApplyError>>, Error> {
+        let encoded: Option<Vec<_>> = commands.iter().map(Command::encode).collect();
+        let command = match &encoded.ok_or(Error::TxnTooLarge)?[..] {
+            [] => return Ok(Vec::new()),
+            [command] => command.clone(),
+            batch => {
+                let batch = batch.iter().map(|command| serde_bytes::Bytes::new(command)).collect();
+                Command::Batch(batch).encode().ok_or(Error::TxnTooLarge)?
+            }
+        };
+        let Revisioned { header, value } = self.session.service.propose(command).await?;
+        self.is_caught_up = true;
+        let results: Vec<_> = match (value, commands.len()) {
+            (result, 1) => vec![result.map(txn_result)],
+            (Ok(Done::Batch(batch)), _) => batch.into_iter().map(|done| done.result.map(txn_result)).collect(),
+            (other, _) => unexpected(&other?),
+        };
+        self.session.log_deletions(header, results.iter().flatten().flat_map(|result| &result.results));
+        Ok(results)
+    }
+}
+
+fn is_read(operation: &Block<'_>) -> bool {
+    operation.ops().all(|op| matches!(op, Op::Get(_)))
+}
+
+/// Returns whether an operation can share a batch. One that returns values cannot, because all
+/// results of a batch are in memory together.
+fn can_batch(operation: &Block<'_>) -> bool {
+    !operation.ops().any(|op| matches!(op, Op::Get(_) | Op::Put { prev: true, .. } | Op::Delete { prev: true, .. }))
+}
+
+#[cfg(test)]
+mod tests {
+    use raftkv_log::channel::Proposal;
+    use raftkv_log::{Failure, Rejection};
+
+    use super::*;
+    use crate::testing::{CALLER, Member};
+    use crate::{Attach, KeyRange, OpResult, Query};
+
+    fn put(value: &[u8]) -> Op<'_> {
+        Op::Put { key: b"k".into(), value: Some(value.into()), lease: Attach::None, prev: false }
+    }
+
+    fn get() -> Op<'static> {
+        Op::Get(Query::new(KeyRange::One(b"k".into())))
+    }
+
+    /// Runs a pipeline while `log` handles the proposals. Returns the value that each operation read.
+    async fn run(
+        member: &mut Member,
+        ops: Vec<Op<'_>>,
+        log: impl FnMut(&Member, Proposal<crate::store::CommandResult>),
+    ) -> Vec<Result<Option<u8>, PipelineError>> {
+        let service = member.service.clone();
+        let mut pipeline = service.by(&CALLER).pipeline();
+        ops.into_iter().for_each(|op| pipeline.push(Block { then: vec![op], ..Block::default() }));
+        let client = async {
+            let mut values = Vec::new();
+            while let Some(result) = pipeline.next().await {
+                values.push(result.map(|result| match &result.results[0] {
+                    OpResult::Got(page) => page.entries.first().map(|entry| entry.found.value[0]),
+                    _ => None,
+                }));
+            }
+            values
+        };
+        member.serve(client, log).await
+    }
+
+    #[tokio::test]
+    async fn writes_share_a_command_and_keep_their_order() {
+        let (mut member, mut proposals) = (Member::start(), 0);
+        let ops = vec![get(), get(), put(b"a"), put(b"too large"), put(b"b"), get(), put(b"c"), get()];
+        let values = run(&mut member, ops, |member, proposal| {
+            proposals += 1;
+            member.commit(proposal);
+        });
+        let too_large = Err(Error::ValueTooLarge { max: 1 }.into());
+        let expected = [Ok(None), Ok(None), Ok(None), too_large, Ok(None), Ok(Some(b'b')), Ok(None), Ok(Some(b'c'))];
+        assert_eq!(values.await, expected);
+        assert_eq!(proposals, 3, "one barrier and two batches");
+    }
+
+    /// The rejected write never reaches the log, so it does not show that the member is up to date.
+    #[tokio::test]
+    async fn read_after_rejected_write_waits_for_barrier() {
+        let mut member = Member::start();
+        member.apply(2, Command::Put { key: b"k", value: b"old" });
+        member.service = member.service.quota(0);
+        let values = run(&mut member, vec![put(b"a"), get()], |_, proposal| match proposal {
+            Proposal::Read { reply } => reply.send(Err(Rejection::NoLeader)).unwrap(),
+            other => panic!("{other:?}"),
+        });
+        assert_eq!(values.await, [Err(Error::StoreFull.into()), Err(Error::NotApplied(Rejection::NoLeader).into())]);
+    }
+
+    #[tokio::test]
+    async fn nothing_overtakes_write_with_unknown_outcome() {
+        let mut member = Member::start();
+        let values = run(&mut member, vec![put(b"a"), put(b"b"), get(), put(b"c")], |_, proposal| match proposal {
+            Proposal::Write { reply, .. } => reply.send(Err(Failure::Unknown)).unwrap(),
+            other => panic!("{other:?}"),
+        });
+        let (unknown, skipped) = (Err(Error::Unknown.into()), Err(PipelineError::Skipped));
+        assert_eq!(values.await, [unknown, unknown, skipped, skipped]);
+    }
+}

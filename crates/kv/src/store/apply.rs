@@ -1,0 +1,177 @@
+//! Applies log entries: the store's implementation of [`StateMachine`].
+
+use std::io::Read;
+
+use raftkv_log::{Entry, Error, LogPosition, Space, StateMachine, WriteSnapshot};
+
+use super::result::{ApplyError, CommandResult, Done};
+use super::snapshot::{read_snapshot, write_snapshot};
+use super::state::{DROPPED_CHANGES_MAX, State};
+use super::txn::Draft;
+use super::value::Value;
+use crate::command::{self, Command, FORMAT, KeyRange};
+
+/// A timestamp stops expiring leases after this many keys or empty leases, because other writes
+/// wait meanwhile. The next timestamp expires the rest.
+pub(super) const EXPIRED_KEYS_MAX: u64 = 5000;
+
+impl StateMachine for State {
+    type Command<'a> = Command<'a>;
+    type Output = CommandResult;
+
+    const FORMAT: u32 = FORMAT as u32;
+
+    fn initial(index: u64) -> Self {
+        State::bootstrapped(index)
+    }
+
+    fn decode(bytes: &[u8]) -> Result<Command<'_>, Error> {
+        Ok(Command::decode(bytes)?)
+    }
+
+    fn format(command: &[u8]) -> Option<u32> {
+        Command::format(command)
+    }
+
+    fn space(command: &[u8]) -> Space {
+        Command::decode(command).map_or(Space::Takes, |command| command.space())
+    }
+
+    fn copy_for(&self, entry: &Entry<'_>) -> Option<Self> {
+        self.takes_long(entry).then(|| self.clone())
+    }
+
+    fn before_entry(&mut self, entry: &Entry<'_>, commands: &[Command<'_>]) {
+        assert_eq!(entry.index, self.applied + 1, "entries are applied in order and without a gap");
+        // Loads the keys of all writes into the CPU cache at the same time.
+        if commands.len() > 1 || matches!(commands, [Command::Batch(_)]) {
+            self.keys.prefetch(commands.iter().flat_map(Command::put_keys), Value::touch);
+        }
+        self.applied = entry.index;
+        self.log_hash = entry.chain_hash(self.log_hash);
+        if !commands.is_empty() {
+            self.shorten_history(usize::MAX);
+        }
+    }
+
+    fn apply(&mut self, position: LogPosition, command: Command<'_>) -> CommandResult {
+        let LogPosition { index, term } = position;
+        let result = match command {
+            Command::Put { key, value } => {
+                self.put(key, value);
+                Ok(Done::Put)
+            }
+            Command::Txn(blocks) => self.transact(index, &blocks, None),
+            Command::Compact { revision } => self.compact(revision),
+            Command::Grant { lease, ttl_millis } => self.grant(index, lease, ttl_millis),
+            Command::Revoke { lease } => match self.leases.get(lease) {
+                Some(_) => {
+                    self.end_lease(lease);
+                    Ok(Done::Revoked)
+                }
+                None => Err(ApplyError::LeaseNotFound(lease)),
+            },
+            Command::Renew { leases } => {
+                Ok(Done::Renewed(leases.into_iter().map(|lease| self.leases.renew(lease, index)).collect()))
+            }
+            Command::Clock { term: proposed_in, applied, now_millis } => {
+                // A deposed leader's timestamp is ignored: its successor has its own clock.
+                if proposed_in == term {
+                    self.set_clock(applied, now_millis);
+                }
+                Ok(Done::ClockRead)
+            }
+            // A retry also gets the revision of the original result.
+            Command::Once { id, command } => return self.run_once(position, id, command),
+            Command::Batch(commands) => {
+                let decode = |command| Command::decode(command).expect("decoding the outer command has checked it");
+                Ok(Done::Batch(commands.into_iter().map(|command| self.apply(position, decode(command))).collect()))
+            }
+            Command::Settings { history_bytes_max } => {
+                self.history_bytes_max = history_bytes_max;
+                Ok(Done::SettingsChanged)
+            }
+        };
+        CommandResult { revision: self.revision, result }
+    }
+
+    fn after_entry(&mut self) {
+        self.shorten_history(DROPPED_CHANGES_MAX);
+    }
+
+    fn snapshot(&self) -> WriteSnapshot {
+        let mut state = self.clone();
+        Box::new(move |out| {
+            state.shorten_history(usize::MAX);
+            write_snapshot(&state, out)
+        })
+    }
+
+    fn restore(index: u64, data: &mut dyn Read) -> Result<Self, Error> {
+        let state = read_snapshot(data)?;
+        if state.applied() != index {
+            return Err(format!("the snapshot holds the state at {}", state.applied()).into());
+        }
+        Ok(state)
+    }
+}
+
+impl State {
+    /// Removes a lease and its keys, in one revision. Returns the number of keys.
+    fn end_lease(&mut self, lease: u64) -> u64 {
+        let keys: Vec<Vec<u8>> = self.leases.keys(lease).map(<[u8]>::to_vec).collect();
+        let mut draft = Draft::new(self, 0);
+        for key in &keys {
+            draft.delete(&KeyRange::One(key.into()));
+        }
+        draft.commit();
+        // The lease of a single key ends with the key.
+        if self.leases.get(lease).is_some() {
+            self.leases.remove(lease);
+        }
+        keys.len() as u64
+    }
+
+    fn set_clock(&mut self, applied: u64, now_millis: u64) {
+        self.clock_millis = self.clock_millis.max(now_millis);
+        self.revision_times.note(self.clock_millis, self.revision);
+        self.stored_results.on_clock(applied, self.clock_millis);
+        self.leases.on_clock(applied, self.clock_millis);
+        let mut keys = 0;
+        while let Some(lease) = self.leases.due(self.clock_millis).filter(|_| keys < EXPIRED_KEYS_MAX) {
+            // A lease without keys takes time, too.
+            keys += self.end_lease(lease).max(1);
+        }
+    }
+
+    fn run_once(&mut self, position: LogPosition, id: &[u8], command: &[u8]) -> CommandResult {
+        if let Some(output) = self.stored_result(id, command) {
+            return output;
+        }
+        if self.stored_results.is_full() {
+            return CommandResult { revision: self.revision, result: Err(ApplyError::TooManyResults) };
+        }
+        let output = match Command::decode(command).expect("decoding the outer command has checked it") {
+            Command::Txn(blocks) => {
+                let result = self.transact(position.index, &blocks, Some(id));
+                CommandResult { revision: self.revision, result }
+            }
+            // All other results are small.
+            other => self.apply(position, other),
+        };
+        if !matches!(output.result, Err(ApplyError::TooManyLargeResults)) {
+            self.stored_results.keep(id, command, command::to_bytes(&output), position.index);
+        }
+        output
+    }
+
+    /// Applies an entry with one write.
+    #[cfg(any(test, feature = "testing"))]
+    pub(super) fn apply_one(&mut self, command: &bytes::Bytes) -> Result<CommandResult, Error> {
+        let request = raftkv_log::channel::RequestId { node: 1, boot: 1, counter: self.applied };
+        let writes = raftkv_log::channel::Writes::one(request, command.clone());
+        let (entry, mut result) = (Entry::new(self.applied + 1, 1, &writes), None);
+        raftkv_log::state_machine::apply_entry(self, &entry, |output| result = Some(output))?;
+        Ok(result.expect("each command has a result"))
+    }
+}

@@ -1,0 +1,109 @@
+//! The results of writes with an `Idempotency-Key`. A retry gets the original result.
+
+use bytes::Bytes;
+use xxhash_rust::xxh3::xxh3_64;
+
+use super::deadlines::{Deadlines, Ends};
+use super::key::Key;
+use super::tree::Tree;
+
+/// How long a result is stored. Clients must stop retrying before then.
+pub const KEPT_MILLIS: u64 = 60_000;
+
+/// The total size of all results and their IDs. Above it, new writes with an ID are rejected,
+/// because a result is never evicted early.
+const BYTES_MAX: u64 = 64 << 20;
+
+/// Lower limits for large results: one above the first size is stored only while the total stays
+/// within the second. So a client that reads large values in its transactions cannot lock out the
+/// others. A plain write takes about 60 bytes.
+const LIMITS: [(u64, u64); 2] = [(4 << 10, 32 << 20), (128, 48 << 20)];
+
+#[derive(Debug, Clone, PartialEq)]
+pub struct StoredResult {
+    /// Hash of the command.
+    pub command: u64,
+    /// The result, in the format of `command::to_bytes`.
+    pub result: Bytes,
+    pub ends: Ends,
+}
+
+#[derive(Debug, Clone, Default, PartialEq)]
+pub struct StoredResults {
+    by_id: Tree<StoredResult>,
+    deadlines: Deadlines,
+    bytes: u64,
+}
+
+/// What is known about a write with an ID.
+pub enum Lookup {
+    New,
+    /// The same command was applied before. Holds its result.
+    Duplicate(Bytes),
+    /// The ID belongs to another command.
+    OtherCommand,
+}
+
+impl StoredResults {
+    pub fn look_up(&self, id: &[u8], command: &[u8]) -> Lookup {
+        match self.by_id.get(id) {
+            None => Lookup::New,
+            Some(stored) if stored.command == xxh3_64(command) => Lookup::Duplicate(stored.result.clone()),
+            Some(_) => Lookup::OtherCommand,
+        }
+    }
+
+    pub fn is_full(&self) -> bool {
+        self.bytes >= BYTES_MAX
+    }
+
+    /// Returns whether a result of this size fits, assuming that a small one does.
+    pub fn may_keep(&self, id: &[u8], result_bytes: u64) -> bool {
+        let bytes = id.len() as u64 + result_bytes;
+        let limit = LIMITS.iter().find(|(size, _)| bytes > *size);
+        limit.is_none_or(|(_, bytes_max)| self.bytes + bytes <= *bytes_max)
+    }
+
+    /// Stores the result of a new write in the entry at `index`.
+    pub fn keep(&mut self, id: &[u8], command: &[u8], result: Bytes, index: u64) {
+        self.add(id, StoredResult { command: xxh3_64(command), result, ends: Ends::AfterEntry(index) });
+    }
+
+    pub fn add(&mut self, id: &[u8], stored: StoredResult) {
+        self.bytes += size_bytes(id, &stored);
+        self.deadlines.add(id, stored.ends, KEPT_MILLIS);
+        self.by_id.insert(Key::from(id), stored);
+    }
+
+    /// Handles a timestamp: drops the expired results.
+    pub fn on_clock(&mut self, applied: u64, now: u64) {
+        for (id, deadline) in self.deadlines.start(applied, now) {
+            self.by_id.get_mut(&id).expect("a result has its deadline while it exists").ends = Ends::At(deadline);
+        }
+        while let Some(id) = self.deadlines.due(now) {
+            let stored = self.by_id.remove(&id).expect("a result exists until its deadline");
+            self.deadlines.remove(&id, stored.ends);
+            self.bytes -= size_bytes(&id, &stored);
+        }
+    }
+
+    pub fn len(&self) -> usize {
+        self.by_id.len()
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.by_id.is_empty()
+    }
+
+    pub fn iter(&self) -> impl Iterator<Item = (&Key, &StoredResult)> {
+        self.by_id.iter().map(|(id, stored)| (id, stored))
+    }
+
+    pub fn deadlines(&self) -> &Deadlines {
+        &self.deadlines
+    }
+}
+
+fn size_bytes(id: &[u8], stored: &StoredResult) -> u64 {
+    (id.len() + stored.result.len()) as u64
+}

@@ -1,0 +1,318 @@
+//! Reads and writes snapshot files. `docs/design/formats.md` has the byte map.
+//!
+//! A file has a header, the metadata, the snapshot data in blocks, and an end block with the total
+//! length. It is read and written as a stream, with one block in memory.
+//!
+//! Each block's checksum covers the file's random salt and the block number, so a block from
+//! another file or position is rejected.
+
+use std::io::{self, Read, Write};
+use std::path::{Path, PathBuf};
+
+use super::meta::Meta;
+use super::synced_appender::Destination;
+use crate::wal::disk::{DiskError, DiskFile};
+use crate::wal::error::Error;
+
+/// The maximum length of the data in a block.
+pub const BLOCK_BYTES_MAX: usize = 256 << 10;
+/// The maximum length of the metadata. It allows about 100,000 removed members.
+const META_BYTES_MAX: usize = 4 << 20;
+
+const MAGIC: [u8; 8] = *b"raftkvS\n";
+const VERSION: u32 = 2;
+/// Magic, version, salt and length of the metadata.
+const CHECKED_BYTES: usize = 24;
+/// The same, and a CRC that also covers the metadata.
+const HEADER_BYTES: usize = CHECKED_BYTES + 4;
+/// Length u32, CRC u32.
+const BLOCK_HEADER_BYTES: usize = 8;
+/// The content of the end block: data length u64, data CRC u32.
+const END_BYTES: usize = 12;
+
+/// `etcdctl snapshot save` leaves a hash at the end of the file. The block checksums make it
+/// redundant.
+const SHA256_BYTES: u64 = 32;
+
+/// Returns the number of zero bytes that pad a snapshot of this length to a multiple of 512 bytes,
+/// as etcdctl expects.
+pub fn etcd_padding(bytes: u64) -> usize {
+    (bytes.wrapping_neg() % 512) as usize
+}
+
+/// Writes a snapshot file. The state machine supplies the data through [`Write`].
+pub struct SnapshotWriter<'a> {
+    out: &'a mut dyn Destination,
+    salt: u64,
+    /// The current block. It begins with space for its header.
+    block: Vec<u8>,
+    number: u64,
+    data_bytes: u64,
+    data_crc: u32,
+    /// The first disk error. The state machine sees only a copy of it, and none if the disk is
+    /// full.
+    failed: Option<DiskError>,
+    /// Bytes that did not fit on the disk. Counting continues to the end of the snapshot data.
+    missing_bytes: u64,
+}
+
+impl<'a> SnapshotWriter<'a> {
+    pub fn begin(out: &'a mut dyn Destination, meta: &Meta, salt: u64) -> Result<Self, Error> {
+        let meta = serde_json::to_vec(meta).map_err(|error| Error::SnapshotData(error.into()))?;
+        if meta.len() > META_BYTES_MAX {
+            let why = format!("its metadata has {} bytes, but at most {META_BYTES_MAX} are allowed", meta.len());
+            return Err(Error::SnapshotData(io::Error::other(why)));
+        }
+        let mut header = Vec::with_capacity(HEADER_BYTES + meta.len());
+        header.extend_from_slice(&MAGIC);
+        header.extend_from_slice(&VERSION.to_le_bytes());
+        header.extend_from_slice(&salt.to_le_bytes());
+        header.extend_from_slice(&(meta.len() as u32).to_le_bytes());
+        let crc = crc32c::crc32c_append(crc32c::crc32c(&header), &meta);
+        header.extend_from_slice(&crc.to_le_bytes());
+        header.extend_from_slice(&meta);
+        let failed = out.append(&header).err();
+        let missing_bytes = if failed.is_some() { header.len() as u64 } else { 0 };
+        let block = vec![0; BLOCK_HEADER_BYTES];
+        Ok(SnapshotWriter { out, salt, block, number: 0, data_bytes: 0, data_crc: 0, failed, missing_bytes })
+    }
+
+    /// Writes the end block, without a sync. `result` is the state machine's result of writing the
+    /// data.
+    pub fn end(mut self, result: io::Result<()>) -> Result<(), Error> {
+        if self.failed.is_none() {
+            result.map_err(Error::SnapshotData)?;
+            self.failed = self.write_end().err();
+        }
+        match self.failed {
+            None => Ok(()),
+            Some(source) if source.is_disk_full() => {
+                let missing_bytes = self.missing_bytes;
+                let needed_bytes = self.out.size_bytes() + missing_bytes;
+                Err(Error::SnapshotTooLarge { needed_bytes, missing_bytes, source })
+            }
+            Some(error) => Err(error.into()),
+        }
+    }
+
+    fn write_end(&mut self) -> Result<(), DiskError> {
+        if self.block.len() > BLOCK_HEADER_BYTES {
+            self.write_block()?;
+        }
+        self.block.extend_from_slice(&self.data_bytes.to_le_bytes());
+        self.block.extend_from_slice(&self.data_crc.to_le_bytes());
+        seal(&mut self.block, self.salt, self.number, 0);
+        self.append_block()
+    }
+
+    fn append_block(&mut self) -> Result<(), DiskError> {
+        self.out.append(&self.block).inspect_err(|_| self.missing_bytes = self.block.len() as u64)
+    }
+
+    fn write_block(&mut self) -> Result<(), DiskError> {
+        let bytes = &self.block[BLOCK_HEADER_BYTES..];
+        self.data_bytes += bytes.len() as u64;
+        self.data_crc = crc32c::crc32c_append(self.data_crc, bytes);
+        let len = bytes.len() as u32;
+        seal(&mut self.block, self.salt, self.number, len);
+        self.append_block()?;
+        self.block.truncate(BLOCK_HEADER_BYTES);
+        self.number += 1;
+        Ok(())
+    }
+}
+
+impl Write for SnapshotWriter<'_> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        match &self.failed {
+            Some(error) if error.is_disk_full() => {
+                self.missing_bytes += bytes.len() as u64;
+                return Ok(bytes.len());
+            }
+            Some(_) => return Err(io::Error::other("an earlier write to the snapshot failed")),
+            None => {}
+        }
+        let capacity = BLOCK_HEADER_BYTES + BLOCK_BYTES_MAX - self.block.len();
+        let accepted = bytes.len().min(capacity);
+        self.block.extend_from_slice(&bytes[..accepted]);
+        if accepted == capacity
+            && let Err(error) = self.write_block()
+        {
+            let copy = io::Error::new(error.source.kind(), error.to_string());
+            if !self.failed.insert(error).is_disk_full() {
+                return Err(copy);
+            }
+        }
+        Ok(accepted)
+    }
+
+    /// Does nothing, because every block except the last one must be full.
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+/// Writes the header of a block into the reserved space.
+fn seal(block: &mut [u8], salt: u64, number: u64, len: u32) {
+    let crc = block_crc(salt, number, len, &block[BLOCK_HEADER_BYTES..]);
+    block[0..4].copy_from_slice(&len.to_le_bytes());
+    block[4..8].copy_from_slice(&crc.to_le_bytes());
+}
+
+fn block_crc(salt: u64, number: u64, len: u32, bytes: &[u8]) -> u32 {
+    let mut head = [0; 20];
+    head[..8].copy_from_slice(&salt.to_le_bytes());
+    head[8..16].copy_from_slice(&number.to_le_bytes());
+    head[16..].copy_from_slice(&len.to_le_bytes());
+    crc32c::crc32c_append(crc32c::crc32c(&head), bytes)
+}
+
+/// Reads the data of a snapshot file.
+///
+/// Each block is verified before its data is returned. Reading reaches the end only if the file is
+/// complete. Otherwise it returns an error.
+pub struct SnapshotReader {
+    file: Box<dyn DiskFile>,
+    path: PathBuf,
+    file_bytes: u64,
+    /// Offset of the next block.
+    offset: u64,
+    salt: u64,
+    number: u64,
+    block: Vec<u8>,
+    /// How many bytes of `block` were returned.
+    consumed: usize,
+    data_bytes: u64,
+    data_crc: u32,
+    finished: bool,
+}
+
+impl SnapshotReader {
+    /// Returns the size of the whole file.
+    pub fn size_bytes(&self) -> u64 {
+        self.file_bytes
+    }
+
+    /// Opens a file and reads its metadata.
+    pub fn open(file: Box<dyn DiskFile>, path: &Path) -> Result<(Meta, SnapshotReader), Error> {
+        let file_bytes = file.size()?;
+        let mut reader = SnapshotReader {
+            file,
+            path: path.to_owned(),
+            file_bytes,
+            offset: 0,
+            salt: 0,
+            number: 0,
+            block: Vec::new(),
+            consumed: 0,
+            data_bytes: 0,
+            data_crc: 0,
+            finished: false,
+        };
+        let header = reader.read_next(HEADER_BYTES)?;
+        let (checked, crc) = header.split_at(CHECKED_BYTES);
+        if checked[..8] != MAGIC {
+            return Err(reader.corrupt(0, "the file is not a snapshot"));
+        }
+        let (version, salt, len) = (u32_at(checked, 8), u64_at(checked, 12), u32_at(checked, 20) as usize);
+        if len > META_BYTES_MAX {
+            return Err(reader.corrupt(20, "the metadata is too long"));
+        }
+        let meta = reader.read_next(len)?;
+        if crc32c::crc32c_append(crc32c::crc32c(checked), &meta) != u32_at(crc, 0) {
+            return Err(reader.corrupt(0, "the header checksum does not match"));
+        }
+        if version != VERSION {
+            return Err(Error::OtherFormat { file: reader.path, version });
+        }
+        let meta: Meta = serde_json::from_slice(&meta)
+            .map_err(|error| reader.corrupt(HEADER_BYTES as u64, format!("the metadata is invalid: {error}")))?;
+        meta.check().map_err(|why| reader.corrupt(HEADER_BYTES as u64, why))?;
+        reader.salt = salt;
+        Ok((meta, reader))
+    }
+
+    /// Verifies the rest of the file.
+    pub fn verify(mut self) -> Result<(), Error> {
+        while !self.finished {
+            self.next_block()?;
+        }
+        Ok(())
+    }
+
+    /// Reads and verifies the next block or the end block.
+    fn next_block(&mut self) -> Result<(), Error> {
+        let start = self.offset;
+        let result = self.read_block(start);
+        if result.is_err() {
+            // A second call returns the same error.
+            self.offset = start;
+        }
+        result
+    }
+
+    fn read_block(&mut self, start: u64) -> Result<(), Error> {
+        let header = self.read_next(BLOCK_HEADER_BYTES)?;
+        let (len, crc) = (u32_at(&header, 0), u32_at(&header, 4));
+        if len as usize > BLOCK_BYTES_MAX {
+            return Err(self.corrupt(start, "a block is too long"));
+        }
+        let bytes = self.read_next(if len == 0 { END_BYTES } else { len as usize })?;
+        if block_crc(self.salt, self.number, len, &bytes) != crc {
+            return Err(self.corrupt(start, "a block checksum does not match"));
+        }
+        if len == 0 {
+            if (u64_at(&bytes, 0), u32_at(&bytes, 8)) != (self.data_bytes, self.data_crc) {
+                return Err(self.corrupt(start, "the end block does not match the data before it"));
+            }
+            let left = self.file_bytes - self.offset;
+            if left != 0 && left != etcd_padding(self.offset) as u64 + SHA256_BYTES {
+                return Err(self.corrupt(self.offset, "the file does not end after its end block"));
+            }
+            self.finished = true;
+            return Ok(());
+        }
+        self.data_bytes += u64::from(len);
+        self.data_crc = crc32c::crc32c_append(self.data_crc, &bytes);
+        self.number += 1;
+        (self.block, self.consumed) = (bytes, 0);
+        Ok(())
+    }
+
+    /// Reads the next `len` bytes, or fails if the file ends first. The caller bounds `len`.
+    fn read_next(&mut self, len: usize) -> Result<Vec<u8>, Error> {
+        if len as u64 > self.file_bytes - self.offset {
+            return Err(self.corrupt(self.file_bytes, "the file is truncated"));
+        }
+        let mut bytes = vec![0; len];
+        self.file.read_at(self.offset, &mut bytes)?;
+        self.offset += len as u64;
+        Ok(bytes)
+    }
+
+    fn corrupt(&self, offset: u64, why: impl Into<String>) -> Error {
+        Error::Corrupt { file: self.path.clone(), offset, why: why.into() }
+    }
+}
+
+impl Read for SnapshotReader {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        while self.consumed == self.block.len() && !self.finished {
+            self.next_block().map_err(io::Error::other)?;
+        }
+        let left = &self.block[self.consumed..];
+        let len = left.len().min(buffer.len());
+        buffer[..len].copy_from_slice(&left[..len]);
+        self.consumed += len;
+        Ok(len)
+    }
+}
+
+/// Reads a little-endian number. The caller has checked the length.
+fn u32_at(bytes: &[u8], at: usize) -> u32 {
+    u32::from_le_bytes(bytes[at..at + 4].try_into().expect("four bytes"))
+}
+
+fn u64_at(bytes: &[u8], at: usize) -> u64 {
+    u64::from_le_bytes(bytes[at..at + 8].try_into().expect("eight bytes"))
+}

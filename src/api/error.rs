@@ -1,0 +1,252 @@
+//! HTTP errors. Each one says whether the request was applied, and what to do next.
+
+use std::borrow::Cow;
+
+use hyper::StatusCode;
+use raftkv_kv::{self as kv, ApplyError, ChangeFailure, Conflict, Header, Rejection};
+
+/// Completes the message of [`Conflict::Separated`], which cannot name this server's flags.
+pub const SEPARATED_HINT: &str = ": restart it with --advertise-peer, for example http://10.0.0.1:9021";
+
+/// Why a request was not served.
+#[derive(Debug)]
+pub struct ApiError {
+    pub status: StatusCode,
+    /// One line, without the newline.
+    pub reason: Cow<'static, str>,
+    /// Overrides the error code that the status implies.
+    code: Option<&'static str>,
+    /// The value of the `Allow` header.
+    pub allow: Option<&'static str>,
+    /// Whether the client should try again in a second.
+    pub retries: bool,
+    /// The key's current revision.
+    pub revision: Option<u64>,
+    /// The position at which the service rejected the request, if it did.
+    pub header: Option<Header>,
+    pub closes: bool,
+}
+
+impl ApiError {
+    pub fn new(status: StatusCode, reason: impl Into<Cow<'static, str>>) -> Self {
+        ApiError {
+            status,
+            reason: reason.into(),
+            code: None,
+            allow: None,
+            retries: false,
+            revision: None,
+            header: None,
+            closes: false,
+        }
+    }
+
+    /// A precondition failed. `revision` is the key's current revision, if it exists.
+    pub fn condition(revision: Option<u64>) -> Self {
+        let reason = match revision {
+            Some(revision) => {
+                format!("not applied: the condition does not hold; the ETag of the key is \"{revision}\"")
+            }
+            None => "not applied: the key does not exist".to_owned(),
+        };
+        ApiError { revision, ..ApiError::new(StatusCode::PRECONDITION_FAILED, reason) }
+    }
+
+    pub fn header(self, header: Header) -> Self {
+        ApiError { header: Some(header), ..self }
+    }
+
+    /// Returns the machine-readable error code.
+    pub fn code(&self) -> &'static str {
+        if let Some(code) = self.code {
+            return code;
+        }
+        match self.status {
+            StatusCode::BAD_REQUEST => "invalid_request",
+            StatusCode::FORBIDDEN => "forbidden",
+            StatusCode::NOT_FOUND => "not_found",
+            StatusCode::METHOD_NOT_ALLOWED => "method_not_allowed",
+            StatusCode::REQUEST_TIMEOUT => "request_timeout",
+            StatusCode::CONFLICT => "conflict",
+            StatusCode::GONE => "compacted",
+            StatusCode::PRECONDITION_FAILED => "condition_failed",
+            StatusCode::PAYLOAD_TOO_LARGE => "too_large",
+            StatusCode::URI_TOO_LONG => "key_too_long",
+            StatusCode::UNPROCESSABLE_ENTITY => "idempotency_key_reused",
+            StatusCode::SERVICE_UNAVAILABLE => "unavailable",
+            StatusCode::GATEWAY_TIMEOUT => "outcome_unknown",
+            StatusCode::INSUFFICIENT_STORAGE => "storage_full",
+            _ => "rejected",
+        }
+    }
+
+    pub fn bad_request(reason: impl Into<Cow<'static, str>>) -> Self {
+        ApiError::new(StatusCode::BAD_REQUEST, reason)
+    }
+
+    /// The path does not exist under `/v1`.
+    pub fn no_path() -> Self {
+        ApiError::new(StatusCode::NOT_FOUND, "there is no such path; /v1/openapi.json lists all")
+    }
+
+    pub fn method(allow: &'static str) -> Self {
+        let mut rejection = ApiError::new(StatusCode::METHOD_NOT_ALLOWED, format!("this path supports only {allow}"));
+        rejection.allow = Some(allow);
+        rejection
+    }
+
+    pub fn too_many_connections() -> Self {
+        let reason = "not applied: too many connections; try again";
+        ApiError::new(StatusCode::SERVICE_UNAVAILABLE, reason).retry()
+    }
+
+    /// Tells the client to try again in a second.
+    pub fn retry(mut self) -> Self {
+        self.retries = true;
+        self
+    }
+
+    /// The service rejected a write.
+    pub fn write(rejection: kv::Revisioned<kv::Error>) -> Self {
+        ApiError::write_failed(rejection.value).header(rejection.header)
+    }
+
+    /// The service rejected a read.
+    pub fn read(rejection: kv::Revisioned<kv::Error>) -> Self {
+        ApiError::read_failed(rejection.value).header(rejection.header)
+    }
+
+    /// Explains why a write failed.
+    pub fn write_failed(error: kv::Error) -> Self {
+        let hint = match error {
+            kv::Error::NotApplied(Rejection::NoLeader | Rejection::Busy) => "; try again",
+            kv::Error::NotApplied(Rejection::Stopping | Rejection::Behind | Rejection::DiskHung) => {
+                "; try another member"
+            }
+            kv::Error::NotApplied(Rejection::DiskFull) => {
+                "; reads and deletes still work. Delete keys, then send POST /v1/compact?revision=N with the revision \
+                 of the last delete: the history keeps deleted values until then"
+            }
+            kv::Error::Unknown => "; read the key before writing it again",
+            kv::Error::NotApplied(Rejection::NotUnderstood { .. })
+            | kv::Error::EmptyKey
+            | kv::Error::KeyTooLong { .. }
+            | kv::Error::ValueTooLarge { .. }
+            | kv::Error::TxnTooLarge
+            | kv::Error::StoreFull
+            | kv::Error::TooManyLists
+            | kv::Error::BackupRuns
+            | kv::Error::AnotherCluster
+            | kv::Error::Apply(_) => "",
+        };
+        // Errors shared with reads do not state the outcome themselves.
+        let outcome = match error {
+            kv::Error::StoreFull | kv::Error::NotApplied(_) | kv::Error::Unknown => "",
+            _ => "not applied: ",
+        };
+        ApiError::of(error, format!("{outcome}{error}{hint}"))
+    }
+
+    /// Explains why a read failed.
+    pub fn read_failed(error: kv::Error) -> Self {
+        let reason = match error {
+            kv::Error::NotApplied(rejection @ Rejection::NoLeader) => {
+                format!(
+                    "not read: {rejection}; try again, or read keys from this member's own state with \
+                     ?consistency=stale"
+                )
+            }
+            kv::Error::NotApplied(rejection) => format!("not read: {rejection}; try again"),
+            kv::Error::TooManyLists => format!("not read: {error}; try again"),
+            other => other.to_string(),
+        };
+        ApiError::of(error, reason)
+    }
+
+    /// A membership change failed.
+    pub fn change(failure: kv::Revisioned<ChangeFailure>) -> Self {
+        let reason = failure.value.to_string();
+        let rejection = match failure.value {
+            ChangeFailure::Invalid(_) => ApiError::bad_request(reason),
+            ChangeFailure::Conflict(Conflict::Separated(_)) => {
+                ApiError::new(StatusCode::CONFLICT, reason + SEPARATED_HINT)
+            }
+            ChangeFailure::Conflict(_) => ApiError::new(StatusCode::CONFLICT, reason),
+            ChangeFailure::Rejected(rejection) => ApiError::of(kv::Error::NotApplied(rejection), reason),
+            ChangeFailure::Unknown => ApiError::of(kv::Error::Unknown, reason),
+        };
+        rejection.header(failure.header)
+    }
+
+    fn of(error: kv::Error, reason: String) -> Self {
+        let mut rejection = ApiError::new(status(error), reason);
+        if error == kv::Error::AnotherCluster {
+            rejection.code = Some("another_cluster");
+        }
+        if rejection.status == StatusCode::SERVICE_UNAVAILABLE { rejection.retry() } else { rejection }
+    }
+
+    /// Closes the connection, because the rest of the request cannot be read.
+    pub fn close(mut self) -> Self {
+        self.closes = true;
+        self
+    }
+
+    /// Returns the body.
+    pub fn line(&self) -> String {
+        format!("{}\n", self.reason)
+    }
+
+    /// Returns a complete HTTP/1 response, for a connection whose request is never parsed.
+    pub fn raw(&self) -> String {
+        let line = self.line();
+        let mut raw = format!(
+            "HTTP/1.1 {}\r\ncontent-type: text/plain; charset=utf-8\r\nx-content-type-options: nosniff\r\n\
+             cache-control: no-store\r\nconnection: close\r\ncontent-length: {}\r\n",
+            self.status,
+            line.len()
+        );
+        if self.retries {
+            raw += "retry-after: 1\r\n";
+        }
+        raw + "\r\n" + &line
+    }
+}
+
+fn status(error: kv::Error) -> StatusCode {
+    match error {
+        kv::Error::EmptyKey => StatusCode::BAD_REQUEST,
+        kv::Error::KeyTooLong { .. } => StatusCode::URI_TOO_LONG,
+        kv::Error::ValueTooLarge { .. } | kv::Error::TxnTooLarge => StatusCode::PAYLOAD_TOO_LARGE,
+        kv::Error::AnotherCluster => StatusCode::GONE,
+        kv::Error::Apply(rejection) => match rejection {
+            ApplyError::LeaseNotFound(_) | ApplyError::KeyNotFound => StatusCode::NOT_FOUND,
+            ApplyError::LeaseExists(_) | ApplyError::NotANumber | ApplyError::Overflow => StatusCode::CONFLICT,
+            ApplyError::ValueTooLarge | ApplyError::ResultTooLarge | ApplyError::TooManyBytes => {
+                StatusCode::PAYLOAD_TOO_LARGE
+            }
+            ApplyError::Compacted { .. } => StatusCode::GONE,
+            ApplyError::FutureRevision { .. } => StatusCode::BAD_REQUEST,
+            ApplyError::OtherCommand => StatusCode::UNPROCESSABLE_ENTITY,
+            ApplyError::TooManyResults | ApplyError::TooManyLargeResults => StatusCode::SERVICE_UNAVAILABLE,
+        },
+        kv::Error::NotApplied(
+            Rejection::NoLeader
+            | Rejection::Busy
+            | Rejection::Stopping
+            | Rejection::Behind
+            | Rejection::DiskHung
+            | Rejection::NotUnderstood { .. },
+        )
+        | kv::Error::TooManyLists
+        | kv::Error::BackupRuns => StatusCode::SERVICE_UNAVAILABLE,
+        kv::Error::NotApplied(Rejection::DiskFull) | kv::Error::StoreFull => StatusCode::INSUFFICIENT_STORAGE,
+        kv::Error::Unknown => StatusCode::GATEWAY_TIMEOUT,
+    }
+}
+
+/// Quotes, truncates and escapes client input for an error message.
+pub fn quoted(text: &[u8]) -> String {
+    let text = String::from_utf8_lossy(text);
+    format!("'{}'", text.chars().take(64).flat_map(char::escape_debug).collect::<String>())
+}

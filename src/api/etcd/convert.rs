@@ -1,0 +1,107 @@
+//! Conversions between etcd's key-value messages and the types of [`raftkv_kv`].
+
+use raftkv_etcd_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
+use raftkv_etcd_proto::etcdserverpb::{DeleteRangeRequest, PutRequest, RangeRequest, RangeResponse, ResponseHeader};
+use raftkv_etcd_proto::mvccpb::KeyValue;
+use raftkv_kv::{self as kv, Attach, Consistency, Entry, KeyRange, Op, Order, OrderBy, Page, Query};
+use tonic::Status;
+
+use super::error;
+
+/// Converts etcd's `key` and `range_end` into a range.
+pub fn keys(key: &[u8], range_end: &[u8]) -> KeyRange<'static> {
+    match (key, range_end) {
+        (key, []) => KeyRange::One(key.to_vec().into()),
+        ([] | [0], [0]) => KeyRange::ALL,
+        (key, [0]) => KeyRange::between(key.to_vec(), None),
+        (key, end) => KeyRange::between(key.to_vec(), Some(end.to_vec())),
+    }
+}
+
+/// Returns the read that a request describes.
+pub fn query(request: &RangeRequest) -> Result<Query<'static>, Status> {
+    if request.key.is_empty() {
+        return Err(error::invalid("key is not provided"));
+    }
+    let invalid = |_| error::invalid("invalid sort option");
+    let (order, target) = (SortOrder::try_from(request.sort_order), SortTarget::try_from(request.sort_target));
+    let (order, target) = (order.map_err(invalid)?, target.map_err(invalid)?);
+    let by = match target {
+        SortTarget::Key => OrderBy::Key,
+        SortTarget::Version => OrderBy::Version,
+        SortTarget::Create => OrderBy::CreateRevision,
+        SortTarget::Mod => OrderBy::ModRevision,
+        SortTarget::Value => OrderBy::Value,
+    };
+    let keys = keys(&request.key, &request.range_end);
+    let limit = match (&keys, request.limit) {
+        _ if request.count_only => 0,
+        (KeyRange::One(_), _) => 1,
+        (_, limit @ 1..) => limit.cast_unsigned(),
+        (_, _) => u64::MAX,
+    };
+    let at_most = |revision: i64| if revision > 0 { revision.cast_unsigned() } else { u64::MAX };
+    let at_least = |revision: i64| revision.max(0).cast_unsigned();
+    Ok(Query {
+        keys,
+        revision: (request.revision > 0).then(|| request.revision.cast_unsigned()),
+        limit,
+        order: Order { by, descending: order == SortOrder::Descend },
+        created: at_least(request.min_create_revision)..=at_most(request.max_create_revision),
+        modified: at_least(request.min_mod_revision)..=at_most(request.max_mod_revision),
+        keys_only: request.keys_only,
+        count: true,
+    })
+}
+
+pub fn consistency(request: &RangeRequest) -> Consistency {
+    if request.serializable { Consistency::Stale } else { Consistency::Linearizable }
+}
+
+pub fn key_value(Entry { key, found }: Entry) -> KeyValue {
+    let kv::KeyValue { value, revisions } = found;
+    KeyValue {
+        key,
+        create_revision: revisions.create.cast_signed(),
+        mod_revision: revisions.modify.cast_signed(),
+        version: revisions.version.cast_signed(),
+        value,
+        lease: revisions.lease.cast_signed(),
+    }
+}
+
+pub fn range_response(header: Option<ResponseHeader>, page: Page) -> RangeResponse {
+    RangeResponse {
+        header,
+        // A request with `count_only` gets no keys, and `more` is false.
+        more: page.more && !page.entries.is_empty(),
+        count: page.count.unwrap_or(0).cast_signed(),
+        kvs: page.entries.into_iter().map(key_value).collect(),
+    }
+}
+
+/// Returns the operation of a put.
+pub fn put(request: &PutRequest) -> Result<Op<'_>, Status> {
+    match request {
+        PutRequest { key, .. } if key.is_empty() => Err(error::invalid("key is not provided")),
+        PutRequest { ignore_value: true, value, .. } if !value.is_empty() => Err(error::invalid("value is provided")),
+        PutRequest { ignore_lease: true, lease, .. } if *lease != 0 => Err(error::invalid("lease is provided")),
+        request => Ok(Op::Put {
+            key: (&request.key[..]).into(),
+            value: (!request.ignore_value).then(|| (&request.value[..]).into()),
+            lease: match request.lease {
+                _ if request.ignore_lease => Attach::Keep { must_exist: true },
+                0 => Attach::None,
+                lease => Attach::Lease(lease.cast_unsigned()),
+            },
+            prev: request.prev_kv,
+        }),
+    }
+}
+
+pub fn delete(request: &DeleteRangeRequest) -> Result<Op<'_>, Status> {
+    if request.key.is_empty() {
+        return Err(error::invalid("key is not provided"));
+    }
+    Ok(Op::Delete { keys: keys(&request.key, &request.range_end), prev: request.prev_kv })
+}

@@ -1,0 +1,267 @@
+//! Decides which web pages may use the client port.
+//!
+//! A browser sends requests on behalf of any page that it shows, also to a server on the user's own
+//! machine. Without these checks, a page on the internet could read and change the data of a
+//! developer's node. Two attacks exist:
+//!
+//! - **Cross-site requests.** The page sends a request to `localhost`. The browser names the page
+//!   in `Origin`, or says `Sec-Fetch-Site: cross-site`.
+//! - **DNS rebinding.** The page's own host name changes its address to 127.0.0.1. The browser then
+//!   believes that page and server belong together, but it still sends that name in `Host`.
+//!
+//! Command-line tools and client libraries send none of these headers, and their `Host` names the
+//! server.
+
+use std::fmt;
+use std::net::{Ipv4Addr, Ipv6Addr};
+
+use hyper::header::{HOST, HeaderName, ORIGIN};
+use hyper::http::uri::Authority;
+use hyper::{HeaderMap, StatusCode, Uri};
+
+use super::error::{ApiError, quoted};
+
+const SEC_FETCH_SITE: HeaderName = HeaderName::from_static("sec-fetch-site");
+
+/// Where a web page comes from, as browsers write it in `Origin`: `https://kv.example`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Origin {
+    scheme: &'static str,
+    host: String,
+    port: u16,
+}
+
+impl Origin {
+    /// Parses `http://HOST`, `https://HOST`, and the same with a port.
+    pub fn parse(text: &str) -> Option<Self> {
+        let uri: Uri = text.parse().ok()?;
+        let (scheme, default_port) = match uri.scheme_str()? {
+            "http" => ("http", 80),
+            "https" => ("https", 443),
+            _ => return None,
+        };
+        let authority = uri.authority()?;
+        if uri.path() != "/" || uri.query().is_some() || authority.as_str().contains('@') {
+            return None;
+        }
+        let port = match authority.port_u16() {
+            Some(port) => port,
+            None if authority.as_str() == authority.host() => default_port,
+            None => return None,
+        };
+        Some(Origin { scheme, host: authority.host().to_ascii_lowercase(), port })
+    }
+
+    /// Returns whether this origin and a `Host` header name the same server.
+    fn matches(&self, host: &str) -> bool {
+        let (name, port) = split_port(host);
+        let port = port.map_or(Some(default_port(self.scheme)), |port| port.parse().ok());
+        name.eq_ignore_ascii_case(&self.host) && port == Some(self.port)
+    }
+}
+
+impl fmt::Display for Origin {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}://{}", self.scheme, self.host)?;
+        if self.port == default_port(self.scheme) { Ok(()) } else { write!(f, ":{}", self.port) }
+    }
+}
+
+fn default_port(scheme: &str) -> u16 {
+    if scheme == "https" { 443 } else { 80 }
+}
+
+/// Why a request is rejected.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum OriginError {
+    #[error("web pages from {0} may not use this server; --allow-origin {0} permits them")]
+    ForeignPage(Origin),
+    /// A page with an opaque origin, or a cross-site link.
+    #[error("a web page from another site sent this request; open the address directly instead")]
+    UnnamedPage,
+    #[error("{0} is not a name of this server; use localhost or an IP address, or permit the name with --allow-origin")]
+    UnknownHost(String),
+}
+
+impl From<OriginError> for ApiError {
+    fn from(error: OriginError) -> Self {
+        let status = match error {
+            OriginError::ForeignPage(_) | OriginError::UnnamedPage => StatusCode::FORBIDDEN,
+            OriginError::UnknownHost(_) => StatusCode::MISDIRECTED_REQUEST,
+        };
+        ApiError::new(status, format!("not applied: {error}"))
+    }
+}
+
+/// The rules for requests that may come from web pages.
+#[derive(Debug, Default)]
+pub struct OriginPolicy {
+    allowed: Vec<Origin>,
+    host_name: String,
+}
+
+impl OriginPolicy {
+    /// Permits the pages of `allowed`. `host_name` is the name of this machine.
+    pub fn new(allowed: Vec<Origin>, host_name: String) -> Self {
+        OriginPolicy { allowed, host_name }
+    }
+
+    /// Checks the head of a request. Returns whether it comes from a page that `--allow-origin`
+    /// permits.
+    ///
+    /// With `check_host`, `Host` must name this machine. That suits loopback connections only,
+    /// because a server cannot know all of its network names. Otherwise only the origin's host is
+    /// checked.
+    pub fn check(&self, headers: &HeaderMap, uri: &Uri, check_host: bool) -> Result<bool, OriginError> {
+        let header = |name: &HeaderName| headers.get(name).map(|value| value.to_str().unwrap_or("?"));
+        let host = uri.authority().map(Authority::as_str).or_else(|| header(&HOST));
+        let page = header(&ORIGIN);
+        // Sandboxed pages and local files have the origin `null`, which cannot be allowed.
+        let origin = page.and_then(Origin::parse);
+        let allowed = origin.as_ref().is_some_and(|origin| self.allowed.contains(origin));
+        if !allowed {
+            let same = page.is_none() || origin.as_ref().zip(host).is_some_and(|(origin, host)| origin.matches(host));
+            if !same || header(&SEC_FETCH_SITE) == Some("cross-site") {
+                return Err(origin.map_or(OriginError::UnnamedPage, OriginError::ForeignPage));
+            }
+        }
+        let name =
+            if check_host { host.map(|host| split_port(host).0) } else { origin.as_ref().map(|page| &*page.host) };
+        match name {
+            Some(name) if !self.is_own_name(name) => Err(OriginError::UnknownHost(quoted(name.as_bytes()))),
+            Some(_) | None => Ok(allowed),
+        }
+    }
+
+    /// Returns whether `host` is a name for this machine that an attacker cannot control.
+    fn is_own_name(&self, host: &str) -> bool {
+        let host = host.strip_suffix('.').unwrap_or(host);
+        let below_localhost = || {
+            let split = host.len().checked_sub(".localhost".len());
+            split.and_then(|at| host.get(at..)).is_some_and(|end| end.eq_ignore_ascii_case(".localhost"))
+        };
+        is_address(host)
+            || host.eq_ignore_ascii_case("localhost")
+            || below_localhost()
+            || host.eq_ignore_ascii_case(&self.host_name)
+            || self.host_name.split_once('.').is_some_and(|(first, _)| host.eq_ignore_ascii_case(first))
+            || self.allowed.iter().any(|origin| host.eq_ignore_ascii_case(&origin.host))
+    }
+}
+
+fn is_address(host: &str) -> bool {
+    match host.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')) {
+        Some(address) => address.parse::<Ipv6Addr>().is_ok(),
+        None => host.parse::<Ipv4Addr>().is_ok(),
+    }
+}
+
+/// Splits `HOST[:PORT]`. Colons inside a bracketed IPv6 address do not count.
+fn split_port(authority: &str) -> (&str, Option<&str>) {
+    match authority.rsplit_once(':') {
+        Some((host, port)) if !port.ends_with(']') => (host, Some(port)),
+        _ => (authority, None),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn origin_is_parsed_as_browsers_write_it() {
+        for (text, normal) in [
+            ("https://kv.example", "https://kv.example"),
+            ("https://KV.example:443/", "https://kv.example"),
+            ("http://kv.example:8080", "http://kv.example:8080"),
+            ("http://[::1]:9121", "http://[::1]:9121"),
+        ] {
+            assert_eq!(Origin::parse(text).map(|origin| origin.to_string()).as_deref(), Some(normal));
+        }
+        for text in [
+            "",
+            "null",
+            "kv.example",
+            "//kv.example",
+            "ftp://kv.example",
+            "https://kv.example/page",
+            "https://kv.example?x",
+            "https://user@kv.example",
+            "https://user@kv.example:1",
+            "https://kv.example:99999",
+            "https://kv.example:",
+        ] {
+            assert_eq!(Origin::parse(text), None, "{text}");
+        }
+    }
+
+    /// Each line: `Host`, `Origin`, `Sec-Fetch-Site` (`-` if missing), and the decisions for a
+    /// loopback and a remote connection.
+    #[test]
+    fn policy_checks_each_header_combination() {
+        let policy =
+            OriginPolicy::new(vec![Origin::parse("https://kv.example").unwrap()], "my-machine.example".to_owned());
+        for line in [
+            // curl and client libraries.
+            "localhost:9121          -                       -           ok    ok",
+            "LOCALHOST.              -                       -           ok    ok",
+            "app.localhost:9121      -                       -           ok    ok",
+            "127.0.0.1:9121          -                       -           ok    ok",
+            "10.0.0.1                -                       -           ok    ok",
+            "[::1]:9121              -                       -           ok    ok",
+            "[::1]                   -                       -           ok    ok",
+            "My-Machine:9121         -                       -           ok    ok",
+            "my-machine.example      -                       -           ok    ok",
+            "-                       -                       -           ok    ok",
+            "kv1.internal:9121       -                       -           host  ok",
+            // Pages that this server, or a proxy in front of it, has served.
+            "localhost:9121          http://localhost:9121   same-origin ok    ok",
+            "localhost               http://localhost        same-origin ok    ok",
+            "localhost               https://localhost       -           ok    ok",
+            "kv.example              https://kv.example      same-origin ok    ok",
+            "localhost:9121          https://kv.example      cross-site  ok    ok",
+            "kv.example              -                       same-origin ok    ok",
+            // Pages of other sites.
+            "localhost:9121          http://evil.example     cross-site  page  page",
+            "localhost:9121          http://evil.example     -           page  page",
+            "localhost:9121          http://localhost:3000   same-site   page  page",
+            "localhost:9121          https://localhost:9122  -           page  page",
+            "localhost:9121          http://kv.example       -           page  page",
+            "localhost:9121          null                    -           page  page",
+            "localhost:9121          -                       cross-site  page  page",
+            "localhost:99999         http://localhost        -           page  page",
+            "-                       http://evil.example     -           page  page",
+            // DNS rebinding: the request looks same-origin.
+            "evil.example:9121       -                       -           host  ok",
+            "evil.example:9121       http://evil.example:9121 same-origin host host",
+            "evil-localhost:9121     http://evil-localhost:9121 -        host  host",
+            "localhost.evil.example  -                       -           host  ok",
+            "127.0.0.1.evil.example  -                       -           host  ok",
+        ] {
+            let fields: Vec<&str> = line.split_whitespace().collect();
+            let [host, origin, site, local, remote] = fields[..] else { panic!("{line}") };
+            let mut headers = HeaderMap::new();
+            for (name, value) in [(HOST, host), (ORIGIN, origin), (SEC_FETCH_SITE, site)] {
+                if value != "-" {
+                    headers.insert(name, value.parse().unwrap());
+                }
+            }
+            for (loopback, expected) in [(true, local), (false, remote)] {
+                let found = match policy.check(&headers, &Uri::from_static("/key"), loopback) {
+                    Ok(_) => "ok",
+                    Err(OriginError::ForeignPage(_) | OriginError::UnnamedPage) => "page",
+                    Err(OriginError::UnknownHost(_)) => "host",
+                };
+                assert_eq!(found, expected, "{line}, loopback: {loopback}");
+            }
+        }
+    }
+
+    #[test]
+    fn absolute_target_counts_instead_of_host() {
+        let headers = HeaderMap::from_iter([(HOST, "localhost".parse().unwrap())]);
+        let check = |uri| OriginPolicy::default().check(&headers, &Uri::from_static(uri), true);
+        assert_eq!(check("http://localhost:9121/key"), Ok(false));
+        assert_eq!(check("http://evil.example/key"), Err(OriginError::UnknownHost("'evil.example'".to_owned())));
+    }
+}

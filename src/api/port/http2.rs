@@ -1,0 +1,251 @@
+//! Serves HTTP/2 on one client connection.
+//!
+//! A connection multiplexes many requests. hyper has no timeouts for idle connections or unread
+//! responses, so [`serve`] enforces both.
+
+use std::convert::Infallible;
+use std::pin::{Pin, pin};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use bytes::Bytes;
+use http_body_util::Either;
+use hyper::Request;
+use hyper::body::{Body, Frame, Incoming, SizeHint};
+use hyper::header::CONNECTION;
+use hyper::http::request::Parts;
+use hyper::server::conn::http2::Builder;
+use hyper::service::service_fn;
+use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use raftkv_net::Connection;
+use tokio::time::{Instant, interval_at, timeout};
+use tracing::debug;
+
+use crate::api::client::Client;
+use crate::api::dispatch::{self, HEAD_BYTES_MAX, HEADERS_MAX};
+use crate::api::error::ApiError;
+use crate::api::etcd::grpc;
+use crate::api::http::SharedEvents;
+use crate::api::large_responses::ResponsePermit;
+use crate::api::response::ResponseBuilder;
+use crate::api::{Api, body};
+
+/// Concurrent requests per connection. etcd clients send all calls and watches over one connection.
+const STREAMS_MAX: u32 = 10_000;
+
+/// Flow-control window for one request body.
+const STREAM_WINDOW_BYTES: u32 = 256 << 10;
+
+/// Flow-control window for the connection. h2 counts a small frame as 256 bytes, and closes the
+/// connection if such frames fill half of the window.
+///
+/// This size fits a full stream window of the smallest requests (7 bytes). A client that cancels
+/// thousands of watches in a burst then waits instead of being disconnected.
+const CONNECTION_WINDOW_BYTES: u32 = STREAM_WINDOW_BYTES / 7 * 256 * 2;
+
+/// Requests that a client may reset before the server accepts them. After a stall, all pending
+/// requests may time out together. Above this limit, the connection is closed.
+const PENDING_RESETS_MAX: usize = 1000;
+
+/// Maximum size of a response chunk passed to hyper.
+const CHUNK_BYTES_MAX: usize = 64 << 10;
+
+/// HTTP/2 counts this much for each header, in addition to its name and its value.
+const HEADER_OVERHEAD_BYTES: usize = 32;
+
+/// A dead client is detected after about twice this time, even if it only watches.
+const PING_INTERVAL: Duration = Duration::from_secs(20);
+
+fn builder() -> Builder<TokioExecutor> {
+    let mut http = Builder::new(TokioExecutor::new());
+    http.timer(TokioTimer::new())
+        .max_concurrent_streams(STREAMS_MAX)
+        .max_header_list_size((HEAD_BYTES_MAX + HEADERS_MAX * HEADER_OVERHEAD_BYTES) as u32)
+        .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
+        .initial_stream_window_size(STREAM_WINDOW_BYTES)
+        .max_pending_accept_reset_streams(PENDING_RESETS_MAX)
+        .keep_alive_interval(PING_INTERVAL)
+        .keep_alive_timeout(PING_INTERVAL);
+    http
+}
+
+pub async fn serve(client: Arc<Client>, events: Arc<SharedEvents>, connection: Connection) {
+    let limits = &client.api.limits;
+    let activity = Arc::<Activity>::default();
+    let service = service_fn(|request: Request<Incoming>| {
+        let (client, events, stream) = (client.clone(), events.clone(), Stream::begin(&activity));
+        async move {
+            let (may_wait, mut response) = if grpc::is_grpc(request.headers()) {
+                (grpc::may_wait(request.uri().path()), dispatch::grpc(&client, request).await.map(Either::Left))
+            } else {
+                // Boxed, or the task of every gRPC call would be as large as this future.
+                let (mut response, _) = Box::pin(dispatch::http(&client, &events, request)).await;
+                // HTTP/2 forbids this header.
+                response.headers_mut().remove(CONNECTION);
+                (false, response.map(Either::Right))
+            };
+            let _permit = response.extensions_mut().remove::<ResponsePermit>();
+            Ok::<_, Infallible>(response.map(|body| Chunks { body, rest: Bytes::new(), stream, may_wait, _permit }))
+        }
+    });
+    let mut served = pin!(builder().serve_connection(TokioIo::new(connection), service));
+    let every = |time| interval_at(Instant::now() + time, time);
+    let (mut idle, mut stuck) = (every(limits.header_timeout), every(limits.net.write_timeout));
+    let mut is_closing = false;
+    loop {
+        let should_close = tokio::select! {
+            biased;
+            outcome = &mut served => {
+                if let Err(error) = outcome {
+                    debug!(%error, "client connection failed");
+                }
+                return;
+            }
+            () = client.stopping.cancelled(), if !is_closing => true,
+            _ = idle.tick() => activity.was_idle(),
+            _ = stuck.tick() => {
+                if activity.is_stuck() {
+                    return debug!("client is not reading its response; disconnecting");
+                }
+                false
+            }
+        };
+        if !should_close {
+            continue;
+        }
+        if is_closing {
+            return debug!("idle client did not close its connection; disconnecting");
+        }
+        served.as_mut().graceful_shutdown();
+        is_closing = true;
+        // hyper waits for a ping acknowledgement, which some clients never send.
+        idle = every(limits.net.linger_timeout);
+        // Forgets the requests that ended before.
+        activity.was_idle();
+    }
+}
+
+/// Rejects all requests on a connection above the connection limit, then closes it.
+pub async fn reject(api: Arc<Api>, connection: Connection) {
+    let service = service_fn(|request: Request<Incoming>| {
+        let api = api.clone();
+        async move {
+            let (Parts { method, headers, .. }, mut body) = request.into_parts();
+            body::read_rest(&api, &method, &mut body).await;
+            Ok::<_, Infallible>(ResponseBuilder::new(headers).rejection(&ApiError::too_many_connections()))
+        }
+    });
+    let served = builder().serve_connection(TokioIo::new(connection), service);
+    if let Ok(Err(error)) = timeout(api.limits.net.linger_timeout, served).await {
+        debug!(%error, "rejected client connection failed");
+    }
+}
+
+/// Counts a connection's requests and unread responses, to detect idle and stuck clients.
+#[derive(Debug, Default)]
+struct Activity {
+    /// Requests in progress.
+    streams: AtomicUsize,
+    /// Whether a request has ended since the last call of [`Activity::was_idle`].
+    has_ended: AtomicBool,
+    /// The number of calls of [`Activity::is_stuck`].
+    checks: AtomicUsize,
+    /// Unread response chunks, indexed by the parity of `checks` when they began to wait.
+    unread: [AtomicUsize; 2],
+}
+
+impl Activity {
+    /// Returns whether there was no request since the last call.
+    fn was_idle(&self) -> bool {
+        !self.has_ended.swap(false, Ordering::Relaxed) && self.streams.load(Ordering::Relaxed) == 0
+    }
+
+    /// Returns whether a chunk has waited since before the last call.
+    ///
+    /// For example, a chunk that begins to wait after check 4 is counted in `unread[0]`. Check 5
+    /// looks at `unread[1]`, and check 6 finds the chunk if it is still unread.
+    fn is_stuck(&self) -> bool {
+        let checks = self.checks.fetch_add(1, Ordering::Relaxed) + 1;
+        self.unread[checks % 2].load(Ordering::Relaxed) > 0
+    }
+}
+
+/// A request in progress.
+struct Stream {
+    activity: Arc<Activity>,
+    /// The index in [`Activity::unread`] that counts this response's pending chunk.
+    unread: Option<usize>,
+}
+
+impl Stream {
+    fn begin(activity: &Arc<Activity>) -> Self {
+        activity.streams.fetch_add(1, Ordering::Relaxed);
+        Stream { activity: activity.clone(), unread: None }
+    }
+
+    /// Records that a chunk is waiting for the client.
+    fn offer(&mut self) {
+        let index = self.activity.checks.load(Ordering::Relaxed) % 2;
+        self.activity.unread[index].fetch_add(1, Ordering::Relaxed);
+        self.unread = Some(index);
+    }
+
+    /// Records that the client has read the pending chunk, if any.
+    fn taken(&mut self) {
+        if let Some(index) = self.unread.take() {
+            self.activity.unread[index].fetch_sub(1, Ordering::Relaxed);
+        }
+    }
+}
+
+impl Drop for Stream {
+    fn drop(&mut self) {
+        self.taken();
+        self.activity.has_ended.store(true, Ordering::Relaxed);
+        self.activity.streams.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
+/// A response body in chunks. hyper polls for the next one when flow control admits the last.
+struct Chunks<B> {
+    body: B,
+    rest: Bytes,
+    stream: Stream,
+    /// Whether the client may leave the response unread without being disconnected.
+    may_wait: bool,
+    _permit: Option<ResponsePermit>,
+}
+
+impl<B: Body<Data = Bytes> + Unpin> Body for Chunks<B> {
+    type Data = Bytes;
+    type Error = B::Error;
+
+    fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Self::Error>>> {
+        let this = self.get_mut();
+        this.stream.taken();
+        if this.rest.is_empty() {
+            match ready!(Pin::new(&mut this.body).poll_frame(cx)).map(|frame| frame.map(Frame::into_data)) {
+                Some(Ok(Ok(data))) => this.rest = data,
+                // Trailers carry the gRPC status.
+                Some(Ok(Err(trailers))) => return Poll::Ready(Some(Ok(trailers))),
+                Some(Err(error)) => return Poll::Ready(Some(Err(error))),
+                None => return Poll::Ready(None),
+            }
+        }
+        if !this.may_wait {
+            this.stream.offer();
+        }
+        let chunk = this.rest.split_to(this.rest.len().min(CHUNK_BYTES_MAX));
+        Poll::Ready(Some(Ok(Frame::data(chunk))))
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.rest.is_empty() && self.body.is_end_stream()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.body.size_hint()
+    }
+}

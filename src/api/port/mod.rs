@@ -1,0 +1,125 @@
+//! The client port. It detects each connection's protocol from its first bytes.
+
+mod http1;
+mod http2;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use raftkv_net::{Connection, Protocol};
+use tokio::net::TcpListener;
+use tokio::time::timeout;
+use tokio_util::sync::CancellationToken;
+use tracing::debug;
+
+use super::Api;
+use super::client::Client;
+use super::error::ApiError;
+use super::http::SharedEvents;
+
+/// The protocol that a client speaks.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum WireProtocol {
+    Http1,
+    /// HTTP/2 with prior knowledge, as gRPC uses it.
+    Http2,
+    /// A client that expects encryption.
+    Tls,
+}
+
+impl WireProtocol {
+    /// Returns the protocol, or `None` if more bytes are needed. Unknown bytes count as HTTP/1.
+    fn of(first: &[u8]) -> Option<Self> {
+        /// Start of the HTTP/2 preface. No HTTP/1 method has this name.
+        const HTTP2: &[u8] = b"PRI ";
+        match first {
+            [0x16, ..] => Some(WireProtocol::Tls),
+            _ if first.starts_with(HTTP2) => Some(WireProtocol::Http2),
+            _ if HTTP2.starts_with(first) => None,
+            _ => Some(WireProtocol::Http1),
+        }
+    }
+}
+
+/// Serves clients until `stop` is cancelled. Returns when the requests in flight have finished.
+pub async fn serve(api: Arc<Api>, listeners: Vec<TcpListener>, stop: CancellationToken) {
+    let (limits, open) = (api.limits.net.clone(), api.metrics.client_connections.clone());
+    raftkv_net::serve(listeners, Port { api, events: Arc::default() }, limits, open, stop).await;
+}
+
+#[derive(Clone)]
+struct Port {
+    api: Arc<Api>,
+    events: Arc<SharedEvents>,
+}
+
+impl Protocol for Port {
+    async fn serve(self, mut connection: Connection, stopping: CancellationToken) {
+        let protocol = tokio::select! {
+            biased;
+            protocol = detect_protocol(&mut connection, self.api.limits.header_timeout) => protocol,
+            () = stopping.cancelled() => return,
+        };
+        let name = if protocol == Some(WireProtocol::Http2) { "HTTP/2" } else { "HTTP/1" };
+        let Ok(client) = Client::new(self.api, &connection, name, stopping) else { return };
+        match protocol {
+            Some(WireProtocol::Http1) => http1::serve(&client, &self.events, connection).await,
+            Some(WireProtocol::Http2) => http2::serve(Arc::new(client), self.events, connection).await,
+            Some(WireProtocol::Tls) => {
+                debug!("client started a TLS handshake on a plaintext port");
+                // Go clients recognize a plaintext response. Others at least report a TLS error.
+                let error = ApiError::bad_request("this port speaks HTTP without TLS; use http:// instead of https://");
+                connection.finish(error.raw().as_bytes()).await;
+            }
+            None => {}
+        }
+    }
+
+    async fn reject(self, mut connection: Connection) {
+        match detect_protocol(&mut connection, self.api.limits.net.linger_timeout).await {
+            Some(WireProtocol::Http2) => http2::reject(self.api, connection).await,
+            Some(_) => connection.finish(ApiError::too_many_connections().raw().as_bytes()).await,
+            None => {}
+        }
+    }
+}
+
+/// Waits for the first bytes. Returns `None` if the client sends nothing in time, or closes the
+/// connection.
+async fn detect_protocol(connection: &mut Connection, time: Duration) -> Option<WireProtocol> {
+    let first = async {
+        let mut known = 0;
+        loop {
+            let first = connection.read_ahead().await.ok()?;
+            match WireProtocol::of(first) {
+                None if first.is_empty() => return None,
+                // The client half-closed in the middle of the prefix.
+                None if first.len() == known => return Some(WireProtocol::Http1),
+                None => known = first.len(),
+                protocol => return protocol,
+            }
+        }
+    };
+    timeout(time, first).await.ok().flatten()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn protocol_is_known_from_few_bytes() {
+        for (first, protocol) in [
+            ("", None),
+            ("P", None),
+            ("PRI", None),
+            ("PRI * HTTP/2.0", Some(WireProtocol::Http2)),
+            ("PU", Some(WireProtocol::Http1)),
+            ("G", Some(WireProtocol::Http1)),
+            ("\u{16}\u{3}", Some(WireProtocol::Tls)),
+            ("\r\n", Some(WireProtocol::Http1)),
+        ] {
+            assert_eq!(WireProtocol::of(first.as_bytes()), protocol, "{first:?}");
+        }
+    }
+}

@@ -1,0 +1,99 @@
+//! Commands that describe the server: `PING`, `INFO`, `CONFIG GET` and `WAIT`.
+
+use bytes::Bytes;
+
+use crate::api::Api;
+use crate::api::redis::glob;
+use crate::api::redis::resp::Frame;
+use crate::api::redis::step::{is, wrong_number};
+use raftkv_kv::Error;
+
+/// The Redis version that clients see. They use it to choose their commands.
+pub const REDIS_VERSION: &str = "7.2.0";
+
+/// Settings that clients ask for, as they are in effect here.
+const CONFIG: [(&str, &str); 6] = [
+    ("appendfsync", "always"),
+    ("appendonly", "yes"),
+    ("databases", "1"),
+    ("maxmemory-policy", "noeviction"),
+    ("save", ""),
+    ("timeout", "0"),
+];
+
+pub fn ping(arguments: &[Bytes]) -> Frame {
+    match arguments {
+        [_] => Frame::Simple("PONG"),
+        [_, text] => Frame::Bulk(text.clone()),
+        _ => wrong_number("PING"),
+    }
+}
+
+pub fn echo(arguments: &[Bytes]) -> Frame {
+    Frame::Bulk(arguments[1].clone())
+}
+
+/// `INFO [section …]`
+pub async fn info(api: &Api, wanted: &[Bytes]) -> Result<Frame, Error> {
+    let status = api.service.status().await?;
+    let node = &status.node;
+    let number = |number: u64| number.to_string();
+    let sections = [
+        (
+            "Server",
+            vec![
+                ("redis_version", REDIS_VERSION.to_owned()),
+                ("raftkv_version", env!("CARGO_PKG_VERSION").to_owned()),
+                ("redis_mode", "standalone".to_owned()),
+                ("process_id", number(std::process::id().into())),
+            ],
+        ),
+        ("Clients", vec![("connected_clients", api.metrics.redis_connections.get().to_string())]),
+        ("Persistence", vec![("loading", number(0)), ("aof_enabled", number(1))]),
+        // Any member accepts writes.
+        (
+            "Replication",
+            vec![("role", "master".to_owned()), ("connected_slaves", number(node.members.len() as u64 - 1))],
+        ),
+        (
+            "Raft",
+            vec![
+                ("raft_id", number(node.id)),
+                ("raft_leader", number(node.leader)),
+                ("raft_term", number(node.term)),
+                ("raft_revision", number(status.revision)),
+            ],
+        ),
+        ("Keyspace", vec![("db0", format!("keys={},expires={},avg_ttl=0", status.keys, status.leases))]),
+    ];
+    let is_wanted = |name: &str| {
+        let names = |word: &Bytes| [name, "all", "default", "everything"].iter().any(|known| is(word, known));
+        wanted.is_empty() || wanted.iter().any(names)
+    };
+    let mut text = String::new();
+    for (name, facts) in sections.iter().filter(|(name, _)| is_wanted(name)) {
+        let facts = facts.iter().map(|(name, value)| format!("{name}:{value}\r\n"));
+        text += &format!("# {name}\r\n{}\r\n", facts.collect::<String>());
+    }
+    Ok(Frame::text(text))
+}
+
+/// `WAIT replicas timeout`. It never waits, because a majority has every acknowledged write.
+pub async fn wait(api: &Api) -> Result<Frame, Error> {
+    let members = api.service.status().await?.node.members;
+    let others = members.iter().filter(|member| member.votes).count() / 2;
+    Ok(Frame::Integer(others as i64))
+}
+
+/// `CONFIG GET pattern …`
+pub fn config(arguments: &[Bytes]) -> Frame {
+    if !is(&arguments[1], "GET") || arguments.len() < 3 {
+        return Frame::error("only CONFIG GET is supported; `raftkv help` lists the settings");
+    }
+    let is_wanted = |name: &str| {
+        let matches = |pattern: &Bytes| glob::matches(&pattern.to_ascii_lowercase(), name.as_bytes()) == Some(true);
+        arguments[2..].iter().any(matches)
+    };
+    let found = CONFIG.into_iter().filter(|(name, _)| is_wanted(name));
+    Frame::Map(found.map(|(name, value)| (Frame::text(name), Frame::text(value))).collect())
+}

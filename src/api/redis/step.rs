@@ -1,0 +1,155 @@
+//! Translates a command into a [`Step`]: one block of a transaction, and its reply.
+
+use std::time::{SystemTime, UNIX_EPOCH};
+
+use bytes::Bytes;
+
+use super::resp::Frame;
+use raftkv_kv::{
+    Attach, Block, Compare, KeyRange, KeyValue, Op, OpResult, Operand, Query, Relation, Session, TxnResult,
+};
+
+/// Longest time to live: 3660 days.
+const TTL_MILLIS_MAX: i64 = 3660 * 24 * 3_600_000;
+
+/// The operations of a command, and the function that builds its reply.
+pub struct Step<'a> {
+    pub block: Block<'a>,
+    pub reply: ToReply<'a>,
+}
+
+/// Converts a block's result to a reply. `TTL` needs the session for the current time.
+pub type ToReply<'a> = Box<dyn FnOnce(&Session<'_>, TxnResult) -> Frame + Send + 'a>;
+
+/// A step, or the error reply for invalid arguments.
+pub type Parsed<'a> = Result<Step<'a>, Frame>;
+
+impl<'a> Step<'a> {
+    pub fn new(ops: Vec<Op<'a>>, reply: impl FnOnce(TxnResult) -> Frame + Send + 'a) -> Self {
+        Step { block: Block { then: ops, ..Block::default() }, reply: Box::new(|_, result| reply(result)) }
+    }
+
+    /// Does nothing unless the key exists.
+    pub fn if_exists(self, key: &'a [u8]) -> Self {
+        self.when(key, Relation::Greater, Operand::Version(0))
+    }
+
+    /// Does nothing if the key exists.
+    pub fn if_missing(self, key: &'a [u8]) -> Self {
+        self.when(key, Relation::Equal, Operand::Version(0))
+    }
+
+    /// Does nothing unless this holds for the key.
+    pub fn when(mut self, key: &'a [u8], relation: Relation, operand: Operand<'a>) -> Self {
+        self.block.when.push(Compare { keys: KeyRange::One(key.into()), relation, operand });
+        self
+    }
+}
+
+pub fn get(key: &[u8]) -> Op<'_> {
+    Op::Get(Query::new(KeyRange::One(key.into())))
+}
+
+/// Returns a read of keys without their values.
+pub fn names(keys: KeyRange<'_>) -> Query<'_> {
+    Query { keys_only: true, ..Query::new(keys) }
+}
+
+pub fn put<'a>(key: &'a [u8], value: Option<&'a [u8]>, lease: Attach, prev: bool) -> Op<'a> {
+    Op::Put { key: key.into(), value: value.map(Into::into), lease, prev }
+}
+
+pub fn delete(key: &[u8], prev: bool) -> Op<'_> {
+    Op::Delete { keys: KeyRange::One(key.into()), prev }
+}
+
+/// Writes a key, or deletes it if its expiry is in the past.
+pub fn put_until<'a>(key: &'a [u8], value: Option<&'a [u8]>, lease: Option<Attach>, prev: bool) -> Op<'a> {
+    match lease {
+        Some(lease) => put(key, value, lease, prev),
+        None => delete(key, prev),
+    }
+}
+
+/// Returns the value that each operation of a block has read or replaced.
+pub fn found(result: TxnResult) -> impl Iterator<Item = Option<KeyValue>> {
+    result.results.into_iter().map(|result| match result {
+        OpResult::Got(page) => page.entries.into_iter().next().map(|entry| entry.found),
+        OpResult::Put { prev } => prev,
+        OpResult::Deleted { prev, .. } => prev.into_iter().next().map(|entry| entry.found),
+        _ => None,
+    })
+}
+
+pub fn value(found: Option<KeyValue>) -> Frame {
+    found.map_or(Frame::Nil, |found| Frame::Bulk(found.value))
+}
+
+/// Returns 1 if the block ran an operation, and 0 otherwise.
+pub fn one_if_done(result: TxnResult) -> Frame {
+    Frame::Integer(i64::from(!result.results.is_empty()))
+}
+
+pub fn integer(text: &[u8]) -> Result<i64, Frame> {
+    let number =
+        std::str::from_utf8(text).ok().filter(|text| !text.starts_with('+')).and_then(|text| text.parse().ok());
+    number.ok_or_else(|| Frame::error("value is not an integer or out of range"))
+}
+
+/// Returns whether an argument is this word, in any case.
+pub fn is(argument: &Bytes, word: &str) -> bool {
+    argument.eq_ignore_ascii_case(word.as_bytes())
+}
+
+pub fn wrong_number(name: &str) -> Frame {
+    Frame::error(format!("wrong number of arguments for '{}' command", name.to_lowercase()))
+}
+
+pub fn syntax_error() -> Frame {
+    Frame::error("syntax error")
+}
+
+/// The unit of a time argument in milliseconds, and whether it is a Unix time.
+#[derive(Clone, Copy)]
+pub struct TimeUnit {
+    millis: i64,
+    is_timestamp: bool,
+}
+
+impl TimeUnit {
+    pub const SECONDS: TimeUnit = TimeUnit { millis: 1000, is_timestamp: false };
+    pub const MILLIS: TimeUnit = TimeUnit { millis: 1, is_timestamp: false };
+    pub const UNIX_SECONDS: TimeUnit = TimeUnit { millis: 1000, is_timestamp: true };
+    pub const UNIX_MILLIS: TimeUnit = TimeUnit { millis: 1, is_timestamp: true };
+
+    /// Returns the unit of an option of `SET` or `GETEX`.
+    pub fn of_option(argument: &Bytes) -> Option<Self> {
+        let units =
+            [("EX", Self::SECONDS), ("PX", Self::MILLIS), ("EXAT", Self::UNIX_SECONDS), ("PXAT", Self::UNIX_MILLIS)];
+        units.into_iter().find(|(word, _)| is(argument, word)).map(|(_, unit)| unit)
+    }
+
+    /// Returns the time that is left, in milliseconds. It is not positive if the time has passed.
+    ///
+    /// A Unix time is compared with the clock of this member.
+    pub fn millis_left(self, text: &[u8]) -> Result<i64, Frame> {
+        let invalid = || Frame::error("invalid expire time");
+        let millis = integer(text)?.checked_mul(self.millis).ok_or_else(invalid)?;
+        let start = match self.is_timestamp {
+            true => SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis() as i64),
+            false => 0,
+        };
+        let left = millis.checked_sub(start).ok_or_else(invalid)?;
+        if left > TTL_MILLIS_MAX { Err(Frame::error("invalid expire time: at most 3660 days")) } else { Ok(left) }
+    }
+
+    /// Returns the lease of a key that is written now, or `None` for a Unix time that has passed.
+    /// The number must be positive.
+    pub fn lease(self, text: &[u8]) -> Result<Option<Attach>, Frame> {
+        match self.millis_left(text)? {
+            left @ 1.. => Ok(Some(Attach::TtlMillis(left as u64))),
+            _ if self.is_timestamp && integer(text)? > 0 => Ok(None),
+            _ => Err(Frame::error("invalid expire time")),
+        }
+    }
+}

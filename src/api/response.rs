@@ -1,0 +1,181 @@
+//! Builds HTTP responses.
+
+use bytes::Bytes;
+use http_body_util::channel::{Channel, Sender};
+use http_body_util::{Either, Full};
+use hyper::header::{self, HeaderName};
+use hyper::http::HeaderValue;
+use hyper::{HeaderMap, Response, StatusCode};
+use raftkv_kv::Header;
+
+use super::error::ApiError;
+
+/// Most responses are buffered. Lists and watches are streamed, since they may not fit in memory.
+pub type HttpResponse = Response<ResponseBody>;
+pub type ResponseBody = Either<Full<Bytes>, Stream>;
+
+/// A body that is written while it is sent.
+pub type Stream = Channel<Bytes, StreamAborted>;
+pub type StreamSender = Sender<Bytes, StreamAborted>;
+
+/// Why the server ended a stream early. The client sees a broken connection.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub struct StreamAborted(pub &'static str);
+
+pub const TEXT: HeaderValue = HeaderValue::from_static("text/plain; charset=utf-8");
+pub const CLOSE: HeaderValue = HeaderValue::from_static("close");
+pub const BYTES: HeaderValue = HeaderValue::from_static("application/octet-stream");
+pub const JSON: HeaderValue = HeaderValue::from_static("application/json");
+const PROBLEM: HeaderValue = HeaderValue::from_static("application/problem+json");
+
+const ANY: HeaderValue = HeaderValue::from_static("*");
+
+static X_ACCEL_BUFFERING: HeaderName = HeaderName::from_static("x-accel-buffering");
+static X_RAFT_INDEX: HeaderName = HeaderName::from_static("x-raft-index");
+static X_RAFT_TERM: HeaderName = HeaderName::from_static("x-raft-term");
+static X_RAFT_REVISION: HeaderName = HeaderName::from_static("x-raft-revision");
+static X_ABOUT_LENGTH: HeaderName = HeaderName::from_static("x-about-length");
+static X_RAFT_LEADER: HeaderName = HeaderName::from_static("x-raft-leader");
+
+/// Builds a response in the request's header map. hyper reuses the map, which saves an allocation.
+pub struct ResponseBuilder {
+    headers: HeaderMap,
+}
+
+impl ResponseBuilder {
+    pub fn new(mut headers: HeaderMap) -> Self {
+        headers.clear();
+        // Browsers must not show values as pages, and caches must not keep linearizable reads.
+        headers.insert(header::X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
+        headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
+        ResponseBuilder { headers }
+    }
+
+    /// Adds the index and term of the result, and the leader's ID unless it is 0 (unknown).
+    pub fn raft(mut self, header: Header, leader: u64) -> Self {
+        self.headers.insert(&X_RAFT_INDEX, number(header.index));
+        self.headers.insert(&X_RAFT_TERM, number(header.term));
+        if leader != 0 {
+            self.headers.insert(&X_RAFT_LEADER, number(leader));
+        }
+        self
+    }
+
+    /// Adds the revision of the store.
+    pub fn store_revision(mut self, revision: u64) -> Self {
+        self.headers.insert(&X_RAFT_REVISION, number(revision));
+        self
+    }
+
+    /// Adds the revision of a key's last write.
+    pub fn revision(self, revision: u64) -> Self {
+        self.with(header::ETAG, quoted_number(revision))
+    }
+
+    fn with(mut self, name: HeaderName, value: HeaderValue) -> Self {
+        self.headers.insert(name, value);
+        self
+    }
+
+    /// Lets a cross-origin page read the response.
+    pub fn readable_by(self, origin: HeaderValue) -> Self {
+        self.with(header::ACCESS_CONTROL_ALLOW_ORIGIN, origin).with(header::ACCESS_CONTROL_EXPOSE_HEADERS, ANY)
+    }
+
+    /// Responds to a CORS preflight request.
+    pub fn preflight(self, origin: HeaderValue) -> HttpResponse {
+        self.readable_by(origin)
+            .with(header::ACCESS_CONTROL_ALLOW_METHODS, ANY)
+            .with(header::ACCESS_CONTROL_ALLOW_HEADERS, ANY)
+            .empty(StatusCode::NO_CONTENT)
+    }
+
+    pub fn empty(self, status: StatusCode) -> HttpResponse {
+        self.send(status, Bytes::new())
+    }
+
+    /// Responds to a HEAD request for a value.
+    pub fn value_length(self, length: usize) -> HttpResponse {
+        self.with(header::CONTENT_LENGTH, length.into()).with(header::CONTENT_TYPE, BYTES).empty(StatusCode::OK)
+    }
+
+    pub fn content(self, status: StatusCode, kind: HeaderValue, content: impl Into<Bytes>) -> HttpResponse {
+        self.with(header::CONTENT_TYPE, kind).send(status, content.into())
+    }
+
+    pub fn rejection(self, rejection: &ApiError) -> HttpResponse {
+        self.reject(rejection, TEXT, rejection.line())
+    }
+
+    fn reject(self, rejection: &ApiError, kind: HeaderValue, content: String) -> HttpResponse {
+        let mut builder = self;
+        if let Some(allow) = rejection.allow {
+            builder = builder.with(header::ALLOW, HeaderValue::from_static(allow));
+        }
+        if rejection.retries {
+            builder = builder.with(header::RETRY_AFTER, HeaderValue::from_static("1"));
+        }
+        if rejection.closes {
+            builder = builder.with(header::CONNECTION, CLOSE);
+        }
+        if let Some(revision) = rejection.revision {
+            builder = builder.revision(revision);
+        }
+        builder.content(rejection.status, kind, content)
+    }
+
+    /// Returns an RFC 9457 problem. `writes` says whether the request could change anything, and
+    /// `is_idempotent` whether it has an `Idempotency-Key`.
+    pub fn problem(self, rejection: &ApiError, writes: bool, is_idempotent: bool) -> HttpResponse {
+        let status = rejection.status;
+        let is_unknown = status == StatusCode::GATEWAY_TIMEOUT;
+        let mut problem = serde_json::json!({
+            "type": "about:blank",
+            "title": status.canonical_reason(),
+            "status": status.as_u16(),
+            "code": rejection.code(),
+            "detail": rejection.reason,
+            "retryable": status == StatusCode::SERVICE_UNAVAILABLE || is_unknown && (is_idempotent || !writes),
+        });
+        if writes {
+            problem["outcome"] = if is_unknown { "unknown" } else { "not_applied" }.into();
+        }
+        self.reject(rejection, PROBLEM, format!("{problem}\n"))
+    }
+
+    /// Adds a stream's estimated size, for progress bars.
+    pub fn estimated_length(self, bytes: u64) -> Self {
+        self.with(X_ABOUT_LENGTH.clone(), number(bytes))
+    }
+
+    /// Streams a body. The headers stop proxies from buffering it, which nginx does by default and
+    /// others do for compression.
+    pub fn stream(self, status: StatusCode, kind: HeaderValue, stream: Stream) -> HttpResponse {
+        self.with(header::CONTENT_TYPE, kind)
+            .with(header::CACHE_CONTROL, HeaderValue::from_static("no-store, no-transform"))
+            .with(X_ACCEL_BUFFERING.clone(), HeaderValue::from_static("no"))
+            .respond(status, Either::Right(stream))
+    }
+
+    fn send(self, status: StatusCode, content: Bytes) -> HttpResponse {
+        self.respond(status, Either::Left(Full::new(content)))
+    }
+
+    fn respond(self, status: StatusCode, body: ResponseBody) -> HttpResponse {
+        let mut response = Response::new(body);
+        *response.status_mut() = status;
+        *response.headers_mut() = self.headers;
+        response
+    }
+}
+
+/// Formats a number with one allocation. `HeaderValue::from` needs two.
+fn number(number: u64) -> HeaderValue {
+    HeaderValue::from_str(itoa::Buffer::new().format(number)).expect("digits are a header value")
+}
+
+fn quoted_number(number: u64) -> HeaderValue {
+    let quoted = ["\"", itoa::Buffer::new().format(number), "\""].concat();
+    HeaderValue::try_from(quoted).expect("digits in quotes are a header value")
+}

@@ -1,0 +1,339 @@
+//! gRPC calls, as etcd clients make them.
+
+use bytes::{Buf, BufMut, Bytes, BytesMut};
+use http_body_util::BodyExt;
+use http_body_util::channel::{Channel, Sender};
+use hyper::Request;
+use hyper::body::Incoming;
+use hyper::client::conn::http2::{Builder, SendRequest};
+use hyper_util::rt::{TokioExecutor, TokioIo};
+use prost::Message;
+use raftkv_etcd_proto::etcdserverpb::watch_request::RequestUnion;
+use raftkv_etcd_proto::etcdserverpb::{
+    LeaseKeepAliveRequest, LeaseKeepAliveResponse, PutRequest, RangeRequest, RangeResponse, RangeStreamResponse,
+    WatchCreateRequest, WatchRequest, WatchResponse,
+};
+use raftkv_etcd_proto::v3lockpb::{LockRequest, LockResponse, UnlockRequest, UnlockResponse};
+use raftkv_kv::{Block, Consistency, KeyRange, Op};
+
+use super::*;
+
+/// A connection. Its clones share it.
+#[derive(Clone)]
+struct Grpc(SendRequest<Channel<Bytes>>);
+
+struct Responses {
+    body: Incoming,
+    read: BytesMut,
+}
+
+impl Grpc {
+    async fn connect(server: &Server) -> Self {
+        let stream = TokioIo::new(TcpStream::connect(server.address).await.unwrap());
+        // With a smaller window, h2 closes a connection with thousands of small unread responses.
+        let mut builder = Builder::new(TokioExecutor::new());
+        let (sender, connection) = builder.initial_connection_window_size(16 << 20).handshake(stream).await.unwrap();
+        tokio::spawn(connection);
+        Grpc(sender)
+    }
+
+    /// Sends messages. More can follow until the sender is dropped.
+    async fn send(
+        &self,
+        method: &str,
+        messages: Vec<impl Message>,
+    ) -> (Sender<Bytes>, impl Future<Output = Responses>) {
+        let (mut sender, body) = Channel::new(messages.len());
+        for message in messages {
+            sender.send_data(frame(&message)).await.unwrap();
+        }
+        let request = Request::post(format!("http://localhost/{method}")).header("content-type", "application/grpc");
+        let response = self.0.clone().send_request(request.body(body).unwrap());
+        (sender, async { Responses { body: response.await.unwrap().into_body(), read: BytesMut::new() } })
+    }
+
+    /// Puts a key with one extra header. Returns the status code.
+    async fn put_with(&self, authority: &str, header: &str, value: &str) -> String {
+        let (mut sender, body) = Channel::new(1);
+        sender.send_data(frame(&PutRequest { key: "k".into(), ..Default::default() })).await.unwrap();
+        drop(sender);
+        let request = Request::post(format!("http://{authority}/etcdserverpb.KV/Put"));
+        let request = request.header("content-type", "application/grpc").header(header, value);
+        let (head, body) = self.0.clone().send_request(request.body(body).unwrap()).await.unwrap().into_parts();
+        let body = body.collect().await.unwrap();
+        body.trailers().unwrap_or(&head.headers)["grpc-status"].to_str().unwrap().to_owned()
+    }
+
+    /// Opens a bidirectional stream.
+    async fn begin(&self, method: &str, messages: Vec<impl Message>) -> (Sender<Bytes>, Responses) {
+        let (sender, responses) = self.send(method, messages).await;
+        (sender, responses.await)
+    }
+
+    /// Makes a unary call. Returns `None` if it fails.
+    async fn call<A: Message + Default>(self, method: &'static str, message: impl Message) -> Option<A> {
+        let (sender, responses) = self.send(method, vec![message]).await;
+        drop(sender);
+        responses.await.next().await
+    }
+}
+
+fn frame(message: &impl Message) -> Bytes {
+    let mut frame = BytesMut::new();
+    let is_compressed = 0;
+    frame.put_u8(is_compressed);
+    frame.put_u32(message.encoded_len() as u32);
+    message.encode(&mut frame).unwrap();
+    frame.freeze()
+}
+
+impl Responses {
+    async fn next<A: Message + Default>(&mut self) -> Option<A> {
+        loop {
+            if let Some((mut head, rest)) = self.read.split_at_checked(5) {
+                head.advance(1);
+                let length = head.get_u32() as usize;
+                if rest.len() >= length {
+                    self.read.advance(5);
+                    return Some(A::decode(self.read.split_to(length)).unwrap());
+                }
+            }
+            let frame = timeout(TIMEOUT, self.body.frame()).await.expect("a response arrives in time")?;
+            self.read.extend_from_slice(&frame.unwrap().into_data().ok()?);
+        }
+    }
+}
+
+fn watch(key: &[u8], request: WatchCreateRequest) -> WatchRequest {
+    let request = WatchCreateRequest { key: key.to_vec().into(), ..request };
+    WatchRequest { request_union: Some(RequestUnion::CreateRequest(request)) }
+}
+
+/// A program with thousands of leases renews them all at the same time.
+#[tokio::test]
+async fn burst_of_keep_alives_renews_all_leases() {
+    let server = Server::start().await;
+    let id = server.other_client().grant(0, 60_000, None).await.unwrap().value.cast_signed();
+    let requests = vec![LeaseKeepAliveRequest { id }; 2000];
+    let client = Grpc::connect(&server).await;
+    let (_sender, mut responses) = client.begin("etcdserverpb.Lease/LeaseKeepAlive", requests.clone()).await;
+    for _ in requests {
+        let response: LeaseKeepAliveResponse = responses.next().await.unwrap();
+        assert_eq!((response.id, response.ttl), (id, 60));
+    }
+}
+
+/// A program reconnects, and re-creates thousands of watches in a burst.
+#[tokio::test]
+async fn burst_of_watch_requests_keeps_the_connection() {
+    let server = Server::start().await;
+    let requests = vec![watch(b"k", WatchCreateRequest::default()); 5000];
+    let client = Grpc::connect(&server).await;
+    let (_sender, mut responses) = client.begin("etcdserverpb.Watch/Watch", requests.clone()).await;
+    for _ in requests {
+        assert!(responses.next::<WatchResponse>().await.unwrap().created);
+    }
+}
+
+/// clientv3 discards a response's fragments if another watcher's response arrives between them.
+#[tokio::test]
+async fn watch_fragments_are_not_interleaved() {
+    let server = Server::start().await;
+    let kv = server.other_client();
+    for key in 0..60_u8 {
+        kv.put(&[b'a', key], &[b'v'; VALUE_BYTES_MAX]).await.unwrap();
+    }
+    let client = Grpc::connect(&server).await;
+    let asked = WatchCreateRequest { range_end: "b".into(), prev_kv: true, fragment: true, ..Default::default() };
+    let requests = [watch(b"a", asked.clone()), watch(b"a", asked)];
+    let (_sender, mut responses) = client.begin("etcdserverpb.Watch/Watch", requests.to_vec()).await;
+    for _ in &requests {
+        assert!(responses.next::<WatchResponse>().await.unwrap().created);
+    }
+    let delete = Op::Delete { keys: KeyRange::ALL, prev: false };
+    kv.transact(vec![Block { then: vec![delete], ..Block::default() }], None).await.unwrap();
+    let (mut events, mut unfinished) = ([0, 0], None);
+    while events != [60, 60] {
+        let response: WatchResponse = responses.next().await.unwrap();
+        assert!(unfinished.is_none_or(|id| id == response.watch_id), "watcher {unfinished:?} has not sent everything");
+        unfinished = response.fragment.then_some(response.watch_id);
+        events[response.watch_id as usize] += response.events.len();
+    }
+}
+
+/// After reconnecting, the JavaScript client resumes after the last header's revision.
+#[tokio::test]
+async fn watch_header_has_the_revision_of_the_last_event() {
+    let server = Server::start().await;
+    for _ in 0..20 {
+        server.other_client().put(b"k", &[b'v'; VALUE_BYTES_MAX]).await.unwrap();
+    }
+    let client = Grpc::connect(&server).await;
+    let request = watch(b"k", WatchCreateRequest { start_revision: 2, ..Default::default() });
+    let (_sender, mut responses) = client.begin("etcdserverpb.Watch/Watch", vec![request]).await;
+    assert!(responses.next::<WatchResponse>().await.unwrap().created);
+    let mut seen = 1;
+    while seen < 21 {
+        let response: WatchResponse = responses.next().await.unwrap();
+        seen = response.events.last().unwrap().kv.as_ref().unwrap().mod_revision;
+        assert_eq!(response.header.unwrap().revision, seen);
+    }
+}
+
+/// After reconnecting, clientv3 resumes after the last progress notification.
+#[tokio::test(flavor = "multi_thread")]
+async fn progress_is_in_order_with_the_events() {
+    let server = Server::start().await;
+    let progress = WatchRequest { request_union: Some(RequestUnion::ProgressRequest(Default::default())) };
+    let create = |key| watch(key, WatchCreateRequest { start_revision: 2, ..Default::default() });
+    // Writes arrive while the stream asks all these watchers. The last request marks the end.
+    let requests = [vec![create(b"k")], vec![create(b"quiet"); 50], vec![progress; 300], vec![create(b"end")]];
+    let client = Grpc::connect(&server).await;
+    let (_sender, mut responses) = client.begin("etcdserverpb.Watch/Watch", requests.concat()).await;
+    let writes = async {
+        for _ in 0..200 {
+            server.other_client().put(b"k", b"v").await.unwrap();
+        }
+    };
+    let reads = async {
+        let mut last_event = 1;
+        loop {
+            let response: WatchResponse = responses.next().await.unwrap();
+            last_event = response.events.last().map_or(last_event, |event| event.kv.as_ref().unwrap().mod_revision);
+            match response.watch_id {
+                -1 => assert_eq!(response.header.unwrap().revision, last_event),
+                51 => break,
+                _ => {}
+            }
+        }
+    };
+    tokio::join!(writes, reads);
+}
+
+/// Kubernetes learns in this way that its cache is current, although only other keys have changed.
+#[tokio::test]
+async fn progress_includes_changes_of_other_keys() {
+    let server = Server::start().await;
+    server.other_client().put(b"other", b"v").await.unwrap();
+    let create = watch(b"k", WatchCreateRequest { start_revision: 1, ..Default::default() });
+    let progress = WatchRequest { request_union: Some(RequestUnion::ProgressRequest(Default::default())) };
+    let client = Grpc::connect(&server).await;
+    let (_sender, mut responses) = client.begin("etcdserverpb.Watch/Watch", vec![create, progress]).await;
+    assert!(responses.next::<WatchResponse>().await.unwrap().created);
+    let response: WatchResponse = responses.next().await.unwrap();
+    assert_eq!((response.watch_id, response.header.unwrap().revision), (-1, 2));
+}
+
+/// A client times out, retries, and then disconnects.
+#[tokio::test]
+async fn cancelled_lock_call_leaves_the_queue() {
+    let server = Server::start().await;
+    let kv = server.other_client();
+    let client = Grpc::connect(&server).await;
+    let lock = async |lease: i64| {
+        let request = LockRequest { name: "jobs".into(), lease };
+        loop {
+            // The test node queues only one proposal.
+            if let Some(response) = client.clone().call::<LockResponse>("v3lockpb.Lock/Lock", request.clone()).await {
+                return response;
+            }
+        }
+    };
+    let owner = lock(kv.grant(1, 60_000, None).await.unwrap().value.cast_signed()).await;
+    kv.grant(2, 60_000, None).await.unwrap();
+    let mut last_write = 0;
+    for _ in 0..2 {
+        let waits = async {
+            loop {
+                let found = kv.get(b"jobs/2", None, Consistency::Stale).await.unwrap().value;
+                if let Some(found) = found.filter(|found| found.revisions.modify > last_write) {
+                    return found.revisions.modify;
+                }
+                tokio::task::yield_now().await;
+            }
+        };
+        last_write = tokio::select! {
+            _ = lock(2) => panic!("the lock is taken"),
+            written = waits => written,
+        };
+    }
+    kv.grant(3, 60_000, None).await.unwrap();
+    let unlock = client.clone().call::<UnlockResponse>("v3lockpb.Lock/Unlock", UnlockRequest { key: owner.key });
+    let (next, _) = tokio::join!(lock(3), unlock);
+    assert_eq!(next.key, "jobs/3");
+}
+
+#[tokio::test]
+async fn lock_waiters_do_not_exhaust_request_budget() {
+    let server = Server::with(Limits { requests_bytes_max: 256 << 10, ..Limits::default() }).await;
+    let client = Grpc::connect(&server).await;
+    let queue = RangeRequest { key: "jobs/".into(), range_end: "jobs0".into(), count_only: true, ..Default::default() };
+    for waiting in 1..=20 {
+        let request = LockRequest { name: "jobs".into(), lease: 0 };
+        tokio::spawn(client.clone().call::<LockResponse>("v3lockpb.Lock/Lock", request));
+        let is_in_queue = async {
+            while client.clone().call::<RangeResponse>("etcdserverpb.KV/Range", queue.clone()).await.unwrap().count
+                < waiting
+            {}
+        };
+        timeout(TIMEOUT, is_in_queue).await.unwrap();
+    }
+}
+
+#[tokio::test]
+async fn grpc_calls_are_counted_in_metrics() {
+    let server = Server::start().await;
+    let client = Grpc::connect(&server).await;
+    let range = "etcdserverpb.KV/Range";
+    for (method, key) in [(range, "a"), (range, "b"), (range, ""), ("etcdserverpb.KV/Invented", "a")] {
+        client.clone().call::<RangeResponse>(method, RangeRequest { key: key.into(), ..Default::default() }).await;
+    }
+    let metrics = server.ask(get("metrics")).await;
+    for (method, code, count) in [("Range", "OK", 2), ("Range", "InvalidArgument", 1), ("other", "Unimplemented", 1)] {
+        let line = format!("raftkv_grpc_requests_total{{method=\"{method}\",code=\"{code}\"}} {count}\n");
+        assert!(metrics.text().contains(&line), "{line}{}", metrics.text());
+    }
+}
+
+#[tokio::test]
+async fn grpc_from_foreign_origin_is_rejected() {
+    let server = Server::start().await;
+    let client = Grpc::connect(&server).await;
+    let permission_denied = "7";
+    // A cross-site request, then DNS rebinding.
+    for authority in ["localhost", "evil.example"] {
+        assert_eq!(client.put_with(authority, "origin", "http://evil.example").await, permission_denied);
+    }
+    assert_eq!(server.ask(get("k")).await.status, 404);
+    assert_eq!(client.put_with("any-name.example", "user-agent", "grpc-go").await, "0");
+}
+
+#[tokio::test]
+async fn grpc_with_oversized_headers_is_rejected() {
+    let server = Server::start().await;
+    let resource_exhausted = "8";
+    assert_eq!(Grpc::connect(&server).await.put_with("localhost", "x", &"y".repeat(17_000)).await, resource_exhausted);
+}
+
+#[tokio::test]
+async fn range_stream_has_totals_in_last_part() {
+    let server = Server::start().await;
+    for key in 0..40_u8 {
+        server.other_client().put(&[b'a', key], &[b'v'; VALUE_BYTES_MAX]).await.unwrap();
+    }
+    let client = Grpc::connect(&server).await;
+    for (start, limit, keys, count) in [("a", 0, 40, 40), ("a", 30, 30, 40), ("b", 0, 0, 0)] {
+        let request = RangeRequest { key: start.into(), range_end: "c".into(), limit, ..Default::default() };
+        let (sender, responses) = client.send("etcdserverpb.KV/RangeStream", vec![request]).await;
+        drop(sender);
+        let (mut responses, mut parts) = (responses.await, Vec::new());
+        while let Some(RangeStreamResponse { range_response }) = responses.next().await {
+            parts.push(range_response.unwrap());
+        }
+        assert_eq!(parts.iter().map(|part| part.kvs.len()).sum::<usize>(), keys);
+        let last = parts.pop().unwrap();
+        assert_eq!((last.header.unwrap().revision, last.count, last.more), (41, count, limit > 0));
+        assert_eq!(parts.is_empty(), keys == 0);
+        assert!(parts.iter().all(|part| (part.header, part.count, part.more) == (None, 0, false)));
+    }
+}

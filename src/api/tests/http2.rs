@@ -1,0 +1,254 @@
+//! HTTP/2 without TLS, as gRPC and `curl --http2-prior-knowledge` speak it.
+
+use bytes::Bytes;
+use http_body_util::channel::Channel;
+use http_body_util::{BodyExt, Full};
+use hyper::body::Incoming;
+use hyper::client::conn::http2::{Builder, SendRequest};
+use hyper::{Request, Response};
+use hyper_util::rt::{TokioExecutor, TokioIo};
+
+use super::*;
+use crate::api::large_responses::LARGE_RESPONSES_MAX;
+
+/// What an HTTP/2 client sends first: the preface and empty `SETTINGS`.
+const HELLO: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
+
+struct Http2(SendRequest<Full<Bytes>>);
+
+impl Http2 {
+    async fn connect(server: &Server) -> Self {
+        let stream = TokioIo::new(TcpStream::connect(server.address).await.unwrap());
+        let handshake = Builder::new(TokioExecutor::new()).handshake(stream).await;
+        let (sender, connection) = handshake.unwrap();
+        tokio::spawn(connection);
+        Http2(sender)
+    }
+
+    async fn ask(&self, method: &str, target: &str, body: &str) -> Response<Incoming> {
+        let uri = format!("http://localhost{target}");
+        let request = Request::builder().method(method).uri(uri).header("accept", "application/x-ndjson");
+        let response = self.0.clone().send_request(request.body(body.to_owned().into()).unwrap());
+        timeout(TIMEOUT, response).await.unwrap().unwrap()
+    }
+}
+
+async fn text(response: Response<Incoming>) -> String {
+    let body = timeout(TIMEOUT, response.into_body().collect()).await.unwrap().unwrap();
+    String::from_utf8(body.to_bytes().to_vec()).unwrap()
+}
+
+/// Waits until the server has closed all connections.
+async fn all_closed(server: &Server) {
+    let closed = async {
+        while server.metrics.client_connections.get() > 0 {
+            tokio::task::yield_now().await;
+        }
+    };
+    timeout(TIMEOUT, closed).await.expect("the server closes the connection");
+}
+
+#[tokio::test]
+async fn http2_client_uses_one_connection_for_all() {
+    let server = Server::start().await;
+    let client = Http2::connect(&server).await;
+    let mut watch = client.ask("GET", "/v1/watch?key=k", "").await.into_body();
+    // The response needs more than one chunk.
+    let large = "v".repeat(VALUE_BYTES_MAX);
+    for key in ["k", "l"] {
+        let written = client.ask("PUT", &format!("/{key}"), &large).await;
+        assert_eq!((written.status().as_u16(), written.headers()["x-raft-term"].to_str().unwrap()), (204, "3"));
+    }
+    assert_eq!(text(client.ask("GET", "/k", "").await).await, large);
+    assert_eq!(text(client.ask("GET", "/v1/kv", "").await).await.lines().count(), 2);
+    let mut seen = String::new();
+    while !seen.contains("event: put") {
+        let event = timeout(TIMEOUT, watch.frame()).await.unwrap().unwrap().unwrap();
+        seen += std::str::from_utf8(event.data_ref().unwrap()).unwrap();
+    }
+    assert_eq!(server.metrics.client_connections.get(), 1);
+}
+
+#[tokio::test]
+async fn rejected_http2_upload_leaves_connection_open() {
+    let server = Server::start().await;
+    let client = Http2::connect(&server).await;
+    let rejection = client.ask("PUT", "/k", &"v".repeat(8 * VALUE_BYTES_MAX)).await;
+    assert_eq!((rejection.status().as_u16(), rejection.headers().get("connection")), (413, None));
+    assert_eq!(client.ask("PUT", "/k", "v").await.status(), 204);
+    let headers =
+        (0..200).fold(Request::get("http://localhost/k"), |request, nth| request.header(format!("x-{nth}"), "y"));
+    let response = client.0.clone().send_request(headers.body(Full::default()).unwrap());
+    assert_eq!(timeout(TIMEOUT, response).await.unwrap().unwrap().status(), 431);
+}
+
+/// curl 7 reports an error instead of the response if it cannot send everything.
+#[tokio::test]
+async fn rejected_http2_client_may_send_the_rest() {
+    let server = Server::start().await;
+    let stream = TokioIo::new(TcpStream::connect(server.address).await.unwrap());
+    let (mut sender, connection) = Builder::new(TokioExecutor::new()).handshake(stream).await.unwrap();
+    tokio::spawn(connection);
+    let (mut chunks, body) = Channel::<Bytes>::new(1);
+    let request = Request::put("http://localhost/metrics").body(body).unwrap();
+    let response = tokio::spawn(sender.send_request(request));
+    for _ in 0..16 {
+        let sent = chunks.send_data(vec![b'v'; VALUE_BYTES_MAX].into());
+        timeout(TIMEOUT, sent).await.unwrap().expect("the server still reads");
+    }
+    drop(chunks);
+    assert_eq!(timeout(TIMEOUT, response).await.unwrap().unwrap().unwrap().status(), 409);
+}
+
+#[tokio::test]
+async fn stopping_server_finishes_http2_requests() {
+    let mut server = Server::start().await;
+    let client = Http2::connect(&server).await;
+    server.mode.send_replace(Mode::Hold);
+    let busy = tokio::spawn(async move { client.ask("PUT", "/k", "v").await.status() });
+    server.holds(1).await;
+    server.shutdown.cancel();
+    server.mode.send_replace(Mode::Apply);
+    assert_eq!(busy.await.unwrap(), 204);
+    timeout(TIMEOUT, server.served).await.unwrap().unwrap();
+}
+
+/// The second client ignores the server's GOAWAY.
+#[tokio::test]
+async fn idle_http2_connection_is_closed() {
+    let server = Server::with(Limits { header_timeout: Duration::from_millis(300), ..Limits::default() }).await;
+    let client = Http2::connect(&server).await;
+    assert_eq!(client.ask("PUT", "/k", "v").await.status(), 204);
+    let mut silent = server.client().await;
+    silent.send(HELLO).await;
+    all_closed(&server).await;
+}
+
+/// The client has a 2 MiB window, and reads nothing.
+#[tokio::test]
+async fn http2_client_that_reads_nothing_is_disconnected() {
+    let net = raftkv_net::Limits { write_timeout: Duration::from_millis(50), ..Default::default() };
+    let server = Server::with(Limits { net, ..Limits::default() }).await;
+    for key in 0..200_u8 {
+        server.other_client().put(&[key], &[b'v'; VALUE_BYTES_MAX]).await.unwrap();
+    }
+    let client = Http2::connect(&server).await;
+    let unread = client.ask("GET", "/v1/kv", "").await;
+    all_closed(&server).await;
+    assert!(unread.into_body().collect().await.is_err(), "the list does not look complete");
+}
+
+/// Watch events keep arriving.
+#[tokio::test]
+async fn watch_does_not_hide_unread_response() {
+    let net = raftkv_net::Limits { write_timeout: Duration::from_millis(50), ..Default::default() };
+    let server = Server::with(Limits { net, ..Limits::default() }).await;
+    for key in 0..200_u8 {
+        server.other_client().put(&[key], &[b'v'; VALUE_BYTES_MAX]).await.unwrap();
+    }
+    let client = Http2::connect(&server).await;
+    let mut watch = client.ask("GET", "/v1/watch?key=k", "").await.into_body();
+    let _unread = client.ask("GET", "/v1/kv", "").await;
+    let events = async {
+        while let Some(Ok(_)) = watch.frame().await {
+            server.other_client().put(b"k", b"v").await.unwrap();
+        }
+    };
+    timeout(TIMEOUT, events).await.expect("the server hangs up");
+}
+
+/// Otherwise a few connections could fill the memory with lists.
+#[tokio::test]
+async fn list_waits_until_client_reads_others() {
+    let server = Server::start().await;
+    for key in 0..20_u8 {
+        server.other_client().put(&[key], &[b'v'; VALUE_BYTES_MAX]).await.unwrap();
+    }
+    let stream = TokioIo::new(TcpStream::connect(server.address).await.unwrap());
+    let handshake = Builder::new(TokioExecutor::new()).initial_stream_window_size(1000).handshake(stream).await;
+    let (sender, connection) = handshake.unwrap();
+    tokio::spawn(connection);
+    let ask = |method, path, body| {
+        let uri = format!("http://localhost{path}");
+        let request = Request::builder().method(method).uri(uri).body(Full::<Bytes>::from(body)).unwrap();
+        let response = sender.clone().send_request(request);
+        async { timeout(TIMEOUT, response).await.unwrap().unwrap() }
+    };
+    let mut unread = Vec::new();
+    for _ in 0..LARGE_RESPONSES_MAX / 2 {
+        unread.push(ask("GET", "/v1/kv", "").await);
+        unread.push(ask("POST", "/v3/kv/range", r#"{"key":"AA==","range_end":"AA=="}"#).await);
+    }
+    let next = tokio::spawn(ask("GET", "/v1/kv", ""));
+    for _ in 0..100 {
+        assert_eq!(ask("GET", "/k?consistency=stale", "").await.status(), 404);
+    }
+    assert!(!next.is_finished(), "reads of one key overtake the list");
+    unread.pop();
+    assert_eq!(next.await.unwrap().status(), 200);
+}
+
+/// Some clients end the request stream only after they have the response.
+#[tokio::test]
+async fn http2_read_does_not_wait_for_end_of_stream() {
+    let net = raftkv_net::Limits { linger_timeout: TIMEOUT * 2, ..Default::default() };
+    let server = Server::with(Limits { net, ..Limits::default() }).await;
+    let stream = TokioIo::new(TcpStream::connect(server.address).await.unwrap());
+    let (mut sender, connection) = Builder::new(TokioExecutor::new()).handshake(stream).await.unwrap();
+    tokio::spawn(connection);
+    let (_unfinished, body) = Channel::<Bytes>::new(1);
+    let response = sender.send_request(Request::get("http://localhost/k").body(body).unwrap());
+    assert_eq!(timeout(TIMEOUT, response).await.unwrap().unwrap().status(), 404);
+}
+
+/// The first client sends only the preface, and the second never acknowledges a ping.
+#[tokio::test]
+async fn silent_http2_clients_do_not_delay_stop() {
+    let net = raftkv_net::Limits { linger_timeout: Duration::from_millis(50), ..Default::default() };
+    let server = Server::with(Limits { net, ..Limits::default() }).await;
+    let mut clients = [server.client().await, server.client().await];
+    clients[0].send(&HELLO[..24]).await;
+    clients[1].send(HELLO).await;
+    clients[1].stream.read_exact(&mut [0; 9]).await.unwrap();
+    server.shutdown.cancel();
+    timeout(TIMEOUT, server.served).await.expect("the server stops").unwrap();
+}
+
+/// Each request costs the client a few bytes, and it does not wait for responses.
+#[tokio::test]
+async fn flood_of_cancelled_requests_is_cut_off() {
+    let server = Server::start().await;
+    let mut client = server.client().await;
+    client.send(HELLO).await;
+    let head = b"\x82\x86\x44\x02/k\x41\x09localhost";
+    let flood = async {
+        for stream in (1_u32..).step_by(2) {
+            let id = stream.to_be_bytes();
+            let get = [&[0, 0, head.len() as u8, 1, 5][..], &id, head].concat();
+            let cancel = [&[0, 0, 4, 3, 0][..], &id, &[0, 0, 0, 8]].concat();
+            if client.stream.write_all(&[get, cancel].concat()).await.is_err() {
+                return;
+            }
+        }
+    };
+    timeout(TIMEOUT, flood).await.expect("the server hangs up");
+    assert_eq!(server.ask(get("livez")).await.status, 200);
+}
+
+#[tokio::test]
+async fn http2_client_beyond_limit_gets_503() {
+    let limits = raftkv_net::Limits { connections_max: 0, ..Default::default() };
+    let server = Server::with(Limits { net: limits, ..Limits::default() }).await;
+    let rejection = Http2::connect(&server).await.ask("PUT", "/k", "v").await;
+    assert_eq!((rejection.status().as_u16(), &rejection.headers()["retry-after"]), (503, &"1".parse().unwrap()));
+    assert!(text(rejection).await.contains("too many connections"));
+    all_closed(&server).await;
+}
+
+/// `curl https://…` on the plain port.
+#[tokio::test]
+async fn tls_client_is_told_to_use_http() {
+    let server = Server::start().await;
+    let mut client = server.client().await;
+    client.ask(b"\x16\x03\x01\x02\x00\x01").await.rejects(400, "use http:// instead of https://");
+}

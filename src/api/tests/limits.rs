@@ -1,0 +1,261 @@
+//! Memory limits, timeouts and connection limits.
+
+use super::*;
+
+fn limits(net: raftkv_net::Limits) -> Limits {
+    Limits { net, ..Limits::default() }
+}
+
+#[tokio::test]
+async fn declared_length_is_rejected_before_body() {
+    let server = Server::start().await;
+    for expect in ["", "expect: 100-continue\r\n"] {
+        for length in [VALUE_BYTES_MAX as u64 + 1, u64::MAX - 2] {
+            let mut client = server.client().await;
+            let head = format!("PUT /k HTTP/1.1\r\nhost: localhost\r\n{expect}content-length: {length}\r\n\r\n");
+            let response = client.ask(head).await;
+            response.rejects(413, "larger than 65536 bytes");
+            assert!(response.closes());
+            client.stream.shutdown().await.unwrap();
+            client.closed().await;
+        }
+    }
+}
+
+/// The client can read the response although it keeps sending, because no reset overtakes it.
+#[tokio::test]
+async fn rejected_client_still_sending_gets_reason() {
+    let server = Server::start().await;
+    let client = server.client().await;
+    let (read, mut write) = client.stream.into_split();
+    let sending = tokio::spawn(async move {
+        let head = format!("PUT /k HTTP/1.1\r\nhost: localhost\r\ncontent-length: {}\r\n\r\n", 8 << 20);
+        write.write_all(head.as_bytes()).await.unwrap();
+        write.write_all(&vec![b'v'; 8 << 20]).await.unwrap();
+        write
+    });
+    let write = timeout(TIMEOUT, sending).await.unwrap().unwrap();
+    let mut client = Client { stream: read.reunite(write).unwrap(), read: Vec::new() };
+    client.receive().await.rejects(413, "larger");
+}
+
+#[tokio::test]
+async fn endless_chunked_body_is_cut_off() {
+    let server =
+        Server::with(limits(raftkv_net::Limits { linger_timeout: Duration::from_millis(50), ..Default::default() }))
+            .await;
+    let client = server.client().await;
+    let (read, mut write) = client.stream.into_split();
+    let sending = tokio::spawn(async move {
+        let head = b"PUT /k HTTP/1.1\r\nhost: localhost\r\ntransfer-encoding: chunked\r\n\r\n";
+        write.write_all(head).await.unwrap();
+        let chunk = [&b"1000\r\n"[..], &[b'v'; 4096], b"\r\n"].concat();
+        // It ends when the server hangs up.
+        while write.write_all(&chunk).await.is_ok() {}
+        write
+    });
+    let mut response = vec![0; 64];
+    timeout(TIMEOUT, read.readable()).await.unwrap().unwrap();
+    let length = read.try_read(&mut response).unwrap();
+    assert!(response[..length].starts_with(b"HTTP/1.1 413 "), "{:?}", String::from_utf8_lossy(&response));
+    timeout(TIMEOUT, sending).await.expect("hung up").unwrap();
+    server.ask(get("k")).await.rejects(404, "Failed to GET");
+}
+
+#[tokio::test]
+async fn bodies_share_a_budget() {
+    let mut server = Server::with(Limits { requests_bytes_max: 100, ..Limits::default() }).await;
+    server.mode.send_replace(Mode::Hold);
+    let mut first = server.client().await;
+    first.send(put("k", &"v".repeat(60))).await;
+    server.holds(1).await;
+    let rejection = server.ask(put("k", &"v".repeat(60))).await;
+    rejection.rejects(503, "not applied: too many bytes");
+    assert_eq!(rejection.header("retry-after"), Some("1"));
+    let mut second = server.client().await;
+    second.send(put("k", &"v".repeat(40))).await;
+    server.holds(2).await;
+    server.mode.send_replace(Mode::Apply);
+    assert_eq!((first.receive().await.status, second.receive().await.status), (204, 204));
+    assert_eq!(server.ask(put("k", &"v".repeat(100))).await.status, 204, "the whole budget is free again");
+}
+
+/// gRPC clients never declare a body length.
+#[tokio::test]
+async fn body_of_unknown_length_counts_as_it_comes() {
+    let server = Server::with(Limits { requests_bytes_max: 1 << 20, ..Limits::default() }).await;
+    let txn = |padding| {
+        let txn = format!(r#"{{"then":[{{"put":{{"key":"k","value":"v"}}}}]{}}}"#, " ".repeat(padding));
+        let head = "POST /v1/txn HTTP/1.1\r\nhost: localhost\r\ntransfer-encoding: chunked\r\n\r\n";
+        format!("{head}{:x}\r\n{txn}\r\n0\r\n\r\n", txn.len())
+    };
+    assert_eq!(server.ask(txn(0)).await.status, 200);
+    assert_eq!(server.ask(txn(300 << 10)).await.status, 200);
+    let rejection = server.ask(txn(1 << 20)).await;
+    assert_eq!(rejection.status, 503, "{}", rejection.text());
+}
+
+#[tokio::test]
+async fn connection_beyond_limit_gets_503() {
+    let server = Server::with(limits(raftkv_net::Limits { connections_max: 2, ..Default::default() })).await;
+    let mut open = [server.client().await, server.client().await];
+    for client in &mut open {
+        assert_eq!(client.ask(put("k", "v")).await.status, 204);
+    }
+    let mut third = server.client().await;
+    let response = third.ask(get("k")).await;
+    response.rejects(503, "too many connections");
+    assert!(response.closes());
+    assert_eq!(response.header("retry-after"), Some("1"));
+    let [mut first, second] = open;
+    assert_eq!(first.ask(get("k")).await.text(), "v");
+    drop(second);
+    drop(third);
+    // The slot is free as soon as the server notices.
+    let served = async {
+        while server.ask(get("k")).await.status != 200 {
+            tokio::task::yield_now().await;
+        }
+    };
+    timeout(TIMEOUT, served).await.unwrap();
+}
+
+#[tokio::test]
+async fn idle_connections_do_not_block_others() {
+    let server = Server::start().await;
+    // Both ends are in this process, which may usually open 1,024 files.
+    let mut idle = Vec::new();
+    for _ in 0..300 {
+        idle.push(server.client().await);
+    }
+    assert_eq!(server.ask(put("k", "v")).await.status, 204);
+    assert_eq!(idle[299].ask(get("k")).await.text(), "v");
+    assert_eq!(idle[0].ask(get("k")).await.text(), "v");
+}
+
+#[tokio::test]
+async fn idle_and_slow_connections_are_closed() {
+    let server = Server::with(Limits { header_timeout: Duration::from_millis(50), ..Limits::default() }).await;
+    for slow in ["", "G", "PUT /k HTTP/1.1\r\nhost: localhost\r\ncontent-length: 1\r\n"] {
+        let mut client = server.client().await;
+        client.send(slow).await;
+        client.closed().await;
+    }
+    // The timeout restarts for the second request.
+    let mut client = server.client().await;
+    assert_eq!(client.ask(put("k", "v")).await.status, 204);
+    client.send("GET /k").await;
+    client.closed().await;
+}
+
+/// Further bytes do not extend the timeout.
+#[tokio::test]
+async fn trickling_headers_are_cut_off() {
+    let server = Server::with(Limits { header_timeout: Duration::from_millis(50), ..Limits::default() }).await;
+    let mut client = server.client().await;
+    let trickle = async {
+        client.send("GET /k HTTP/1.1\r\nx: ").await;
+        let mut drip = tokio::time::interval(Duration::from_millis(2));
+        while client.stream.write_all(b"y").await.is_ok() {
+            drip.tick().await;
+        }
+    };
+    timeout(TIMEOUT, trickle).await.expect("the server closes the connection");
+}
+
+#[tokio::test]
+async fn request_in_flight_is_not_idle() {
+    let tight = Duration::from_millis(150);
+    let net = raftkv_net::Limits { write_timeout: tight, ..Default::default() };
+    let mut server = Server::with(Limits { header_timeout: tight, ..limits(net) }).await;
+    server.mode.send_replace(Mode::Hold);
+    let mut held = server.client().await;
+    held.send(put("k", "v")).await;
+    server.holds(1).await;
+    // Idle connections serve as the clock.
+    for _ in 0..3 {
+        server.client().await.closed().await;
+    }
+    server.mode.send_replace(Mode::Apply);
+    assert_eq!(held.receive().await.status, 204);
+}
+
+/// The idle timeout applies only between two chunks.
+#[tokio::test]
+async fn steady_upload_may_take_its_time() {
+    let body_idle_timeout = Duration::from_secs(1);
+    let server = Server::with(Limits { body_idle_timeout, ..Limits::default() }).await;
+    let mut client = server.client().await;
+    client.send("PUT /k HTTP/1.1\r\nhost: localhost\r\ncontent-length: 65\r\n\r\n").await;
+    let mut chunks = tokio::time::interval(Duration::from_millis(20));
+    for _ in 0..65 {
+        chunks.tick().await;
+        client.send("x").await;
+    }
+    assert_eq!(client.receive().await.status, 204);
+}
+
+#[tokio::test]
+async fn slow_body_gets_408() {
+    let gap = Limits { body_idle_timeout: Duration::from_millis(30), ..Limits::default() };
+    let whole = Limits { body_timeout: Duration::from_millis(30), ..Limits::default() };
+    for limits in [gap, whole] {
+        let server = Server::with(limits).await;
+        for slow in [
+            "PUT /k HTTP/1.1\r\nhost: localhost\r\ncontent-length: 9\r\n\r\n",
+            "PUT /k HTTP/1.1\r\nhost: localhost\r\ncontent-length: 9\r\n\r\nslow",
+            "PUT /k HTTP/1.1\r\nhost: localhost\r\ntransfer-encoding: chunked\r\n\r\n4\r\nslow\r\n",
+        ] {
+            let mut client = server.client().await;
+            let response = client.ask(slow).await;
+            response.rejects(408, "not applied: timed out reading the request body");
+            assert!(response.closes());
+            client.stream.shutdown().await.unwrap();
+            client.closed().await;
+        }
+        server.ask(get("k")).await.rejects(404, "Failed to GET");
+    }
+}
+
+/// The server does not buffer responses for a client that reads nothing.
+#[tokio::test]
+async fn client_that_does_not_read_is_disconnected() {
+    let server =
+        Server::with(limits(raftkv_net::Limits { write_timeout: Duration::from_millis(50), ..Default::default() }))
+            .await;
+    assert_eq!(server.ask(put("k", &"v".repeat(VALUE_BYTES_MAX))).await.status, 204);
+    let mut client = server.client().await;
+    // 64 MiB of responses exceed any socket buffer.
+    client.send(get("k").repeat(1000)).await;
+    let closed = async {
+        while server.metrics.client_connections.get() > 0 {
+            tokio::task::yield_now().await;
+        }
+    };
+    timeout(TIMEOUT, closed).await.unwrap();
+}
+
+/// nginx uses HTTP/1.0 by default, where a list ends with the connection. A graceful close would
+/// make the list look complete.
+#[tokio::test]
+async fn aborted_list_does_not_look_complete() {
+    let server =
+        Server::with(limits(raftkv_net::Limits { write_timeout: Duration::from_millis(50), ..Default::default() }))
+            .await;
+    // More than the buffers of the sockets hold.
+    for key in 0..400_u32 {
+        server.other_client().put(&key.to_be_bytes(), &[b'v'; VALUE_BYTES_MAX]).await.unwrap();
+    }
+    let mut client = server.client().await;
+    client.send("GET /v1/kv HTTP/1.0\r\naccept: application/x-ndjson\r\n\r\n").await;
+    let begun = client.head().await;
+    assert_eq!((begun.status, begun.header("transfer-encoding")), (200, None));
+    let closed = async {
+        while server.metrics.client_connections.get() > 0 {
+            tokio::task::yield_now().await;
+        }
+    };
+    timeout(TIMEOUT, closed).await.unwrap();
+    let end = timeout(TIMEOUT, client.stream.read_to_end(&mut Vec::new())).await.unwrap();
+    assert_eq!(end.unwrap_err().kind(), std::io::ErrorKind::ConnectionReset);
+}

@@ -1,0 +1,77 @@
+//! `raftkv backup`.
+
+use std::fs::{self, File};
+use std::io::{self, Write};
+use std::path::{self, Path, PathBuf};
+
+use clap::Args;
+use indicatif::{ProgressBar, ProgressStyle};
+use raftkv_client::{Backup as Incoming, Client};
+use serde_json::json;
+use tempfile::NamedTempFile;
+
+use crate::cli::client::Request;
+use crate::cli::error::Failure;
+use crate::cli::printer::Printer;
+use crate::offline::verify_backup;
+
+const EXAMPLES: &str = "\
+The backup contains all leases and every write that was acknowledged before it began. It does not block writes. An
+existing file is replaced only after the new one is complete and verified.
+
+Examples:
+  raftkv backup monday.raftkv
+  raftkv backup - | ssh archive 'cat > monday.raftkv'
+  raftkv restore monday.raftkv --data-dir /var/lib/raftkv";
+
+/// Save a backup of the store to a file
+#[derive(Debug, Args)]
+#[command(after_help = EXAMPLES)]
+pub struct Backup {
+    /// The file to write, or - for stdout
+    file: PathBuf,
+}
+
+impl Request for Backup {
+    async fn send(self, client: &Client, out: &mut Printer) -> Result<(), Failure> {
+        let mut backup = client.backup().await?;
+        let progress = ProgressBar::new(backup.about_bytes.unwrap_or(0)).with_style(style());
+        if self.file == Path::new("-") {
+            receive(&mut backup, &progress, out.raw()).await?;
+            return out.flush();
+        }
+        let failed = |error: io::Error| Failure::File(format!("write {}: {error}", self.file.display()));
+        // Replace the target of a symlink, not the symlink itself.
+        let target = fs::canonicalize(&self.file).or_else(|_| path::absolute(&self.file)).map_err(failed)?;
+        if target.exists() && !target.is_file() {
+            return Err(Failure::File(format!("{} is not a file; use - for stdout", self.file.display())));
+        }
+        let directory = target.parent().expect("a file is in a directory");
+        // Only the owner can read the temporary file, and it is deleted on failure.
+        let mut partial = NamedTempFile::with_prefix_in("raftkv-partial-backup-", directory).map_err(failed)?;
+        receive(&mut backup, &progress, &mut partial).await?;
+        partial.as_file().sync_all().map_err(failed)?;
+        let revision = verify_backup(partial.path()).map_err(|error| Failure::File(error.to_string()))?;
+        let file = partial.persist(&target).map_err(|error| failed(error.into()))?;
+        // Without a directory fsync, a power failure could undo the rename.
+        File::open(directory).and_then(|directory| directory.sync_all()).map_err(failed)?;
+        let bytes = file.metadata().map_err(failed)?.len();
+        let path = self.file.display().to_string();
+        let plain = format!("{path}: {bytes} bytes, revision {revision}");
+        out.result(&json!({ "file": path, "bytes": bytes, "revision": revision }), &plain)
+    }
+}
+
+async fn receive(backup: &mut Incoming, progress: &ProgressBar, out: &mut dyn Write) -> Result<(), Failure> {
+    while let Some(chunk) = backup.next().await? {
+        out.write_all(&chunk).map_err(|error| Failure::File(format!("write the backup: {error}")))?;
+        progress.inc(chunk.len() as u64);
+    }
+    progress.finish_and_clear();
+    Ok(())
+}
+
+fn style() -> ProgressStyle {
+    let template = "{bar:40} {bytes} of about {total_bytes}, {bytes_per_sec}";
+    ProgressStyle::with_template(template).expect("the template is valid")
+}

@@ -1,0 +1,298 @@
+//! `raftkv bench`. It reads no environment variables, not even `RAFTKV_ENDPOINTS`. Otherwise a
+//! forgotten variable could put the load on a production cluster.
+
+use std::path::PathBuf;
+use std::process::ExitCode;
+use std::time::Duration;
+
+use clap::Args;
+use raftkv_bench::{Arrivals, Consistency, Distribution, Format, KEYS_MAX, Output, Protocol, Settings};
+use raftkv_log::PeerUrl;
+
+use crate::cli::error::{FAILED, USAGE, fail};
+use crate::config::VALUE_BYTES_MAX;
+use crate::config::values::{bytes, duration, number, one_of, value};
+
+const DURATION_DEFAULT: Duration = Duration::from_secs(10);
+const DURATION_MIN: Duration = Duration::from_millis(100);
+const DURATION_MAX: Duration = Duration::from_secs(7 * 24 * 3600);
+const WARM_UP_MAX: Duration = Duration::from_secs(3600);
+const TIMEOUT_MIN: Duration = Duration::from_millis(10);
+const TIMEOUT_MAX: Duration = Duration::from_secs(600);
+
+const EXAMPLES: &str = "\
+Examples:
+  Measure the highest write throughput of the node at http://127.0.0.1:9121, with 64 connections for 10 seconds:
+    raftkv bench
+  Measure the latency of three nodes at 5000 requests per second, 90 % of them reads. Write every key first:
+    raftkv bench --preload --rate 5000 --reads 90 --duration 30s \\
+        http://127.0.0.1:12380 http://127.0.0.1:22380 http://127.0.0.1:32380
+  Send one write at a time, and print the results as JSON:
+    raftkv bench --connections 1 --output json
+  Write a million keys once:
+    raftkv bench --keys 1000000 --distribution sequential --stop-after 1000000 --warm-up 0s
+  Put the same load on etcd over gRPC, where 64 clients share four HTTP/2 connections:
+    raftkv bench --protocol etcd --connections 4 --pipeline 16 http://127.0.0.1:2379
+
+Exit codes: 0 at least one operation succeeded; 1 no operation succeeded, or a server could not be reached at the \
+start; 2 a flag is invalid.";
+
+/// Send writes and reads to servers, and report throughput and latency
+///
+/// Without --rate, each connection sends its next request when it has the response to the last one
+/// (a closed loop). This measures the highest throughput.
+///
+/// With --rate, requests are sent at a given rate, however slow the responses are (an open loop).
+/// This measures how long users wait. Latency counts from when a request was due. Each request is
+/// assigned to a connection in advance. It waits for that connection even if others are free, so
+/// use enough connections or --pipeline.
+#[derive(Debug, Args)]
+#[command(allow_negative_numbers = true, after_long_help = EXAMPLES)]
+pub struct Bench {
+    /// Server URLs; connections are assigned to them round-robin
+    #[arg(value_name = "ENDPOINT", default_value = "http://127.0.0.1:9121", value_parser = value(endpoint))]
+    endpoints: Vec<String>,
+
+    /// Server protocol: http (raftkv), etcd (gRPC), etcd-json (etcd's HTTP gateway) or plain
+    ///
+    /// With plain, the requests are those for raftkv, and any 2xx is a success.
+    #[arg(long, value_name = "PROTOCOL", default_value = "http", hide_possible_values = true)]
+    #[arg(value_parser = one_of(PROTOCOLS))]
+    protocol: Protocol,
+
+    /// Number of connections, over all servers
+    #[arg(long, value_name = "N", default_value = "64", value_parser = number(1..=50_000_usize))]
+    #[arg(help_heading = "Load")]
+    connections: usize,
+
+    /// Maximum number of requests in flight on each connection
+    ///
+    /// With etcd, it is the number of clients that share a connection.
+    #[arg(long, value_name = "N", default_value = "1", value_parser = number(1..=10_000_usize))]
+    #[arg(help_heading = "Load")]
+    pipeline: usize,
+
+    /// Requests per second over all connections; selects an open loop
+    #[arg(long, value_name = "N", value_parser = number(1..=100_000_000_u64), help_heading = "Load")]
+    rate: Option<u64>,
+
+    /// Spacing of the requests in an open loop: poisson (random, as from independent users) or
+    /// fixed
+    #[arg(long, value_name = "SPACING", default_value = "poisson", hide_possible_values = true)]
+    #[arg(value_parser = one_of(&[("poisson", Arrivals::Poisson), ("fixed", Arrivals::Fixed)]), help_heading = "Load")]
+    arrivals: Arrivals,
+
+    /// Number of load generator threads
+    #[arg(long, value_name = "N", default_value = "1", value_parser = number(1..=1024_usize), help_heading = "Load")]
+    threads: usize,
+
+    /// Duration of the measurement [default: 10s, or unlimited with --stop-after]
+    #[arg(long, value_name = "TIME", value_parser = duration(DURATION_MIN..=DURATION_MAX), help_heading = "Load")]
+    duration: Option<Duration>,
+
+    /// Time for which the load runs before the measurement starts
+    #[arg(long, value_name = "TIME", default_value = "1s", value_parser = duration(Duration::ZERO..=WARM_UP_MAX))]
+    #[arg(help_heading = "Load")]
+    warm_up: Duration,
+
+    /// End the run after N operations, not counting the warm-up
+    ///
+    /// Without --duration, the run also ends when no operation has succeeded for --timeout.
+    #[arg(long, value_name = "N", value_parser = number(1..=u64::MAX), help_heading = "Load")]
+    stop_after: Option<u64>,
+
+    /// Maximum time to wait for a response
+    #[arg(long, value_name = "TIME", default_value = "10s", value_parser = duration(TIMEOUT_MIN..=TIMEOUT_MAX))]
+    #[arg(help_heading = "Load")]
+    timeout: Duration,
+
+    /// Percentage of reads; the other operations are writes
+    #[arg(long, value_name = "PERCENT", default_value = "0", value_parser = number(0..=100_u8))]
+    #[arg(help_heading = "Operations")]
+    reads: u8,
+
+    /// Read consistency
+    #[arg(long, value_name = "CONSISTENCY", default_value = "linearizable", help_heading = "Operations")]
+    #[arg(value_parser = one_of(&[("linearizable", Consistency::Linearizable), ("stale", Consistency::Stale)]))]
+    consistency: Consistency,
+
+    /// Size of each value
+    #[arg(long, value_name = "BYTES", default_value = "128", value_parser = bytes(0..=VALUE_BYTES_MAX))]
+    #[arg(help_heading = "Operations")]
+    value_bytes: u64,
+
+    /// Number of keys
+    #[arg(long, value_name = "N", default_value = "100000", value_parser = number(1..=KEYS_MAX))]
+    #[arg(help_heading = "Operations")]
+    keys: u64,
+
+    /// How keys are chosen: uniform, zipf (a few keys get most of the load) or sequential
+    #[arg(long, value_name = "DISTRIBUTION", default_value = "uniform", hide_possible_values = true)]
+    #[arg(value_parser = one_of(DISTRIBUTIONS), help_heading = "Operations")]
+    distribution: Distribution,
+
+    /// Write every key before the load starts
+    ///
+    /// Failed writes are retried until none has succeeded for --timeout.
+    #[arg(long, help_heading = "Operations")]
+    preload: bool,
+
+    /// Random seed; the same seed gives the same operations
+    #[arg(long, value_name = "N", default_value = "1", value_parser = number(0..=u64::MAX))]
+    #[arg(help_heading = "Operations")]
+    seed: u64,
+
+    /// Format of the results on stdout
+    #[arg(long, value_name = "FORMAT", default_value = "table", help_heading = "Output")]
+    #[arg(value_parser = one_of(&[("table", Format::Table), ("json", Format::Json)]))]
+    output: Format,
+
+    /// Write the results to FILE as JSON
+    #[arg(long, value_name = "FILE", help_heading = "Output")]
+    json: Option<PathBuf>,
+}
+
+const PROTOCOLS: &[(&str, Protocol)] = &[
+    ("http", Protocol::Http),
+    ("etcd", Protocol::Etcd),
+    ("etcd-json", Protocol::EtcdJson),
+    ("plain", Protocol::Plain),
+];
+
+const DISTRIBUTIONS: &[(&str, Distribution)] =
+    &[("uniform", Distribution::Uniform), ("zipf", Distribution::Zipf), ("sequential", Distribution::Sequential)];
+
+impl Bench {
+    pub fn run(self) -> ExitCode {
+        let (settings, output) = match self.settings() {
+            Ok(valid) => valid,
+            Err(message) => return fail(message, USAGE),
+        };
+        match raftkv_bench::run(&settings).map_err(anyhow::Error::from).and_then(|report| output.write(&report)) {
+            Ok(()) => ExitCode::SUCCESS,
+            Err(error) => fail(format_args!("{error:#}"), FAILED),
+        }
+    }
+
+    fn settings(self) -> Result<(Settings, Output), String> {
+        let (connections, servers) = (self.connections, self.endpoints.len());
+        if connections < servers {
+            return Err(format!(
+                "--connections \"{connections}\": use at least one for each of the {servers} endpoints"
+            ));
+        }
+        let settings = Settings {
+            endpoints: self.endpoints,
+            protocol: self.protocol,
+            connections,
+            pipeline: self.pipeline,
+            threads: self.threads,
+            rate: self.rate.map(|rate| rate as f64),
+            arrivals: self.arrivals,
+            reads_percent: self.reads,
+            consistency: self.consistency,
+            value_bytes: self.value_bytes as usize,
+            keys: self.keys,
+            distribution: self.distribution,
+            duration: self.duration.or(self.stop_after.is_none().then_some(DURATION_DEFAULT)),
+            warm_up: self.warm_up,
+            stop_after: self.stop_after,
+            preload: self.preload,
+            timeout: self.timeout,
+            seed: self.seed,
+        };
+        Ok((settings, Output { format: self.output, json: self.json }))
+    }
+}
+
+fn endpoint(text: &str) -> Result<String, String> {
+    // A client URL has the form of a peer URL. A pasted URL often ends with a slash.
+    let url = PeerUrl::parse(text.strip_suffix('/').unwrap_or(text));
+    url.map(|url| url.authority()).map_err(|_| "use http://HOST:PORT, for example http://127.0.0.1:9121".to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[derive(clap::Parser)]
+    struct Cli {
+        #[command(flatten)]
+        bench: Bench,
+    }
+
+    fn try_parse(line: &str) -> Result<(Settings, Output), String> {
+        let args = crate::cli::arguments::normalize(format!("raftkv bench {line}").split_whitespace().map(Into::into));
+        let cli: Cli = clap::Parser::try_parse_from(&args[1..]).map_err(|error| error.to_string())?;
+        cli.bench.settings()
+    }
+
+    #[test]
+    fn no_flags_load_the_default_node() {
+        let (settings, output) = try_parse("").unwrap();
+        assert_eq!((&settings.endpoints[..], settings.protocol), (&["127.0.0.1:9121".to_owned()][..], Protocol::Http));
+        assert_eq!((settings.connections, settings.pipeline, settings.rate, settings.reads_percent), (64, 1, None, 0));
+        assert_eq!((settings.value_bytes, settings.keys, settings.duration), (128, 100_000, Some(DURATION_DEFAULT)));
+        assert_eq!((output.format, output.json), (Format::Table, None));
+        assert_eq!(try_parse("--stop-after 5").unwrap().0.duration, None);
+    }
+
+    #[test]
+    fn every_flag_is_parsed() {
+        let line = "--protocol etcd --connections 4 --pipeline 16 --rate 1000 --arrivals fixed --threads 2 --duration 3s \
+                    --warm-up 0s --stop-after 7 --timeout 5s --reads 90 --consistency stale --value-bytes 1KiB --keys 9 \
+                    --distribution zipf --preload --seed 0 --output json --json a http://a:1/ http://[::1]:2";
+        for line in [line.to_owned(), line.replace("--", "-")] {
+            let (settings, output) = try_parse(&line).unwrap();
+            assert_eq!(settings.endpoints, ["a:1", "[::1]:2"]);
+            assert_eq!(
+                (settings.protocol, settings.connections, settings.pipeline, settings.threads),
+                (Protocol::Etcd, 4, 16, 2)
+            );
+            assert_eq!(
+                (settings.rate, settings.arrivals, settings.stop_after),
+                (Some(1000.0), Arrivals::Fixed, Some(7))
+            );
+            assert_eq!((settings.duration, settings.warm_up), (Some(Duration::from_secs(3)), Duration::ZERO));
+            assert_eq!((settings.timeout, settings.reads_percent), (Duration::from_secs(5), 90));
+            assert_eq!((settings.consistency, settings.value_bytes, settings.keys), (Consistency::Stale, 1024, 9));
+            assert_eq!((settings.distribution, settings.preload, settings.seed), (Distribution::Zipf, true, 0));
+            assert_eq!((output.format, output.json), (Format::Json, Some("a".into())));
+        }
+    }
+
+    /// The error names the flag and its value, and says what is valid.
+    #[test]
+    fn invalid_flag_is_explained() {
+        for (typed, parts) in [
+            ("--connections 0", ["'0' for '--connections", "from 1 to 50000"]),
+            ("--connections 1 http://a:1 http://b:1", ["--connections \"1\"", "each of the 2 endpoints"]),
+            ("--pipeline -1", ["'-1' for '--pipeline", "from 1 to 10000"]),
+            ("--rate fast", ["'fast' for '--rate", "an integer"]),
+            ("--arrivals often", ["'often' for '--arrivals", "poisson, fixed"]),
+            ("--threads 0", ["'0' for '--threads", "from 1"]),
+            ("--duration 10", ["'10' for '--duration", "from 100ms"]),
+            ("--warm-up 2h", ["'2h' for '--warm-up", "from 0s to 1h"]),
+            ("--stop-after 0", ["'0' for '--stop-after", "from 1"]),
+            ("--timeout 0s", ["'0s' for '--timeout", "from 10ms to 10m"]),
+            ("--reads 101", ["'101' for '--reads", "from 0 to 100"]),
+            ("--consistency strong", ["'strong' for '--consistency", "linearizable, stale"]),
+            ("--value-bytes 5MiB", ["'5MiB' for '--value-bytes", "to 4 MiB"]),
+            ("--keys 0", ["'0' for '--keys", "from 1 to 100000000000"]),
+            ("--distribution normal", ["'normal' for '--distribution", "uniform, zipf, sequential"]),
+            ("--seed x", ["'x' for '--seed", "an integer"]),
+            ("--protocol redis", ["'redis' for '--protocol", "http, etcd, etcd-json, plain"]),
+            ("--output xml", ["'xml' for '--output", "table, json"]),
+            ("--json", ["a value is required", "--json <FILE>"]),
+            ("--preload=yes", ["unexpected value 'yes'", "--preload"]),
+            ("127.0.0.1:9121", ["'127.0.0.1:9121' for '[ENDPOINT]", "use http://HOST:PORT"]),
+            ("https://a:1", ["'https://a:1' for '[ENDPOINT]", "use http://HOST:PORT"]),
+            ("http://a:1 http://a/x", ["'http://a/x' for '[ENDPOINT]", "use http://HOST:PORT"]),
+            ("--conections 1", ["unexpected argument '--conections'", "'--connections'"]),
+            ("--qqqq", ["unexpected argument '--qqqq'", "--help"]),
+        ] {
+            let error = try_parse(typed).expect_err(typed);
+            assert!(parts.iter().all(|part| error.contains(part)), "{typed}: {error}");
+        }
+    }
+}

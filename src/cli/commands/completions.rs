@@ -1,0 +1,29 @@
+//! `raftkv completions`.
+
+use std::io::{self, Write};
+use std::process::ExitCode;
+
+use clap::Args;
+use clap_complete::Shell;
+
+use crate::cli::error::printed;
+
+const EXAMPLES: &str = "\
+Examples:
+  source <(raftkv completions bash)     complete commands in this shell";
+
+/// Print a shell completion script
+#[derive(Debug, Args)]
+#[command(after_help = EXAMPLES)]
+pub struct Completions {
+    /// Your shell
+    shell: Shell,
+}
+
+impl Completions {
+    pub fn run(self, mut definition: clap::Command) -> ExitCode {
+        let mut script = Vec::new();
+        clap_complete::generate(self.shell, &mut definition, "raftkv", &mut script);
+        printed(io::stdout().write_all(&script))
+    }
+}

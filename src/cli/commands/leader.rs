@@ -1,0 +1,43 @@
+//! `raftkv leader`.
+
+use clap::{Args, Subcommand};
+use raftkv_client::{Client, Error};
+use serde_json::json;
+
+use crate::cli::client::Request;
+use crate::cli::error::Failure;
+use crate::cli::printer::Printer;
+
+/// Make another member the leader
+#[derive(Debug, Args)]
+pub struct Leader {
+    #[command(subcommand)]
+    command: Command,
+}
+
+#[derive(Debug, Subcommand)]
+enum Command {
+    /// Transfer leadership, for example before maintenance, and print the new leader
+    Transfer {
+        /// The next leader [default: the most up-to-date follower]
+        id: Option<u64>,
+    },
+}
+
+impl Request for Leader {
+    async fn send(self, client: &Client, out: &mut Printer) -> Result<(), Failure> {
+        let Command::Transfer { id } = self.command;
+        let id = match id {
+            Some(id) => id,
+            None => {
+                let members = client.members().await?;
+                let candidates =
+                    members.iter().filter(|member| member.votes && !member.leads && member.up == Some(true));
+                let next = candidates.min_by_key(|member| member.behind);
+                next.ok_or_else(|| Error::NotApplied("not applied: no other voter is up".to_owned()))?.id
+            }
+        };
+        client.transfer_leadership(id).await?;
+        out.result(&json!({ "leader": id }), &format!("member {id} is the leader"))
+    }
+}

@@ -1,0 +1,74 @@
+//! `raftkv lease`.
+
+use std::time::Duration;
+
+use clap::{Args, Subcommand};
+use raftkv_client::Client;
+use serde_json::json;
+
+use crate::cli::client::{Request, TTL_MAX, TTL_MIN};
+use crate::cli::error::Failure;
+use crate::cli::printer::Printer;
+use crate::config::values::duration;
+
+/// Manage leases, which delete their keys when they expire
+#[derive(Debug, Args)]
+pub struct Lease {
+    #[command(subcommand)]
+    command: Command,
+}
+
+#[derive(Debug, Subcommand)]
+enum Command {
+    /// Create a lease that expires unless it is renewed within its TTL
+    Grant {
+        /// Time to live, such as 30s, up to 3660d
+        #[arg(value_parser = duration(TTL_MIN..=TTL_MAX))]
+        ttl: Duration,
+    },
+    /// Reset the TTL of a lease
+    Renew(Id),
+    /// Revoke a lease and delete its keys
+    Revoke(Id),
+    /// Print a lease with its keys
+    Get(Id),
+    /// Print the IDs of all leases
+    List,
+}
+
+#[derive(Debug, Args)]
+struct Id {
+    /// The lease ID, as printed by `lease grant`
+    id: u64,
+}
+
+impl Request for Lease {
+    async fn send(self, client: &Client, out: &mut Printer) -> Result<(), Failure> {
+        match self.command {
+            Command::Grant { ttl } => {
+                let id = client.grant(ttl).await?;
+                out.result(&json!({ "lease": id }), &id.to_string())
+            }
+            Command::Renew(Id { id }) => {
+                client.renew(id).await?;
+                out.result(&json!({ "lease": id }), "")
+            }
+            Command::Revoke(Id { id }) => {
+                client.revoke(id).await?;
+                out.result(&json!({ "lease": id }), "")
+            }
+            Command::Get(Id { id }) => {
+                let lease = client.lease(id).await?;
+                let (left_ms, ttl_ms) = (lease.left_ms, lease.ttl_ms);
+                let keys: Vec<_> = lease.keys.iter().map(|entry| String::from_utf8_lossy(&entry.key)).collect();
+                let plain = format!("{left_ms} ms left of {ttl_ms} ms\t{}", out.text(keys.join(" ").as_bytes()));
+                out.result(&json!({ "lease": id, "left_ms": left_ms, "ttl_ms": ttl_ms, "keys": keys }), &plain)
+            }
+            Command::List => {
+                let ids = client.leases().await?;
+                let plain: Vec<String> = ids.iter().map(u64::to_string).collect();
+                out.result(&json!({ "leases": ids }), &plain.join("\n"))
+            }
+        }
+    }
+}

@@ -1,0 +1,110 @@
+//! `raftkv member`.
+
+use clap::{Args, Subcommand};
+use raftkv_client::{Client, Error, Member as Listed};
+use raftkv_log::PeerUrl;
+use serde_json::json;
+
+use crate::cli::client::Request;
+use crate::cli::error::{Failure, warn};
+use crate::cli::printer::Printer;
+
+const COLUMNS: &[&str] = &["id", "name", "role", "up", "behind", "urls", "client_urls"];
+
+/// List, add, update and remove cluster members
+#[derive(Debug, Args)]
+pub struct Member {
+    #[command(subcommand)]
+    command: Command,
+}
+
+#[derive(Debug, Subcommand)]
+enum Command {
+    /// Print all members with their roles and replication lag
+    List,
+    /// Add a member before its first start, and print its ID
+    ///
+    /// Only learners need this. `raftkv --join URL` adds a voter automatically.
+    Add {
+        /// The member's peer URL, like http://10.0.0.4:9021
+        url: String,
+        /// Add a learner, which replicates the log but does not vote until it is promoted
+        #[arg(long)]
+        learner: bool,
+    },
+    /// Remove a member permanently
+    Remove(Id),
+    /// Change the peer URL of a member
+    Update {
+        #[command(flatten)]
+        member: Id,
+        /// The new peer URL, like http://10.0.0.4:9021
+        url: String,
+    },
+    /// Promote a learner to a voter
+    Promote(Id),
+}
+
+#[derive(Debug, Args)]
+pub struct Id {
+    /// The member ID, as printed by `raftkv member list`
+    pub id: u64,
+}
+
+impl Request for Member {
+    async fn send(self, client: &Client, out: &mut Printer) -> Result<(), Failure> {
+        let id = match self.command {
+            Command::List => return list(client, out).await,
+            Command::Add { url, learner } => {
+                let id = client.add_member(&url, learner).await?;
+                let known = join_url(&url, client).await;
+                let plain = format!(
+                    "member {id} added; start it on its machine with: raftkv --join {known} --advertise-peer {url}"
+                );
+                return out.result(&json!({ "id": id }), &plain);
+            }
+            Command::Remove(Id { id }) => client.remove_member(id).await.map(|()| id)?,
+            Command::Update { member: Id { id }, url } => client.update_member(id, &url).await.map(|()| id)?,
+            Command::Promote(Id { id }) => client.promote_member(id).await.map(|()| id)?,
+        };
+        out.result(&json!({ "id": id }), "")
+    }
+}
+
+/// Returns a client URL that a new member at `peer_url` can reach.
+async fn join_url(peer_url: &str, client: &Client) -> String {
+    let is_loopback = |url: &str| PeerUrl::parse(url).is_ok_and(|url| url.is_loopback());
+    let members = if is_loopback(peer_url) { Vec::new() } else { client.members_stale().await.unwrap_or_default() };
+    let mut urls = members.into_iter().flat_map(|member| member.client_urls);
+    urls.find(|url| !is_loopback(url)).unwrap_or_else(|| client.endpoints()[0].to_string())
+}
+
+async fn list(client: &Client, out: &mut Printer) -> Result<(), Failure> {
+    let members = match client.members().await {
+        // An operator needs the list most when quorum is lost.
+        Err(Error::NotApplied(why)) => {
+            warn(format_args!("the cluster is unavailable, so this list may be stale: {why}"));
+            client.members_stale().await?
+        }
+        members => members?,
+    };
+    for member in members {
+        let Listed { id, name, urls, client_urls, votes, leads, up, behind } = &member;
+        let role = match (leads, votes) {
+            (true, _) => "leader",
+            (false, true) => "follower",
+            (false, false) => "learner",
+        };
+        let lag = match (up, behind) {
+            (Some(false), _) => "down".to_owned(),
+            (_, Some(entries)) => format!("{entries} behind"),
+            (_, None) => "no leader".to_owned(),
+        };
+        let plain = format!("{id}\t{name}\t{role}\t{lag}\t{}\t{}", urls.join(" "), client_urls.join(" "));
+        let json = json!({
+            "id": id, "name": name, "role": role, "up": up, "behind": behind, "urls": urls, "client_urls": client_urls,
+        });
+        out.row(&json, COLUMNS, &plain)?;
+    }
+    Ok(())
+}

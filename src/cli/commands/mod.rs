@@ -1,0 +1,77 @@
+//! The commands. Each has a file with its arguments and its implementation.
+
+mod backup;
+mod bench;
+mod completions;
+mod del;
+mod get;
+mod import;
+mod incr;
+mod inspect;
+mod leader;
+mod lease;
+mod list;
+mod member;
+mod put;
+mod recover;
+mod restore;
+mod serve;
+mod status;
+mod txn;
+mod watch;
+
+use std::process::ExitCode;
+
+use clap::Subcommand;
+
+use super::client::Remote;
+
+#[derive(Debug, Subcommand)]
+pub enum Command {
+    Serve(Box<serve::Serve>),
+    Put(Remote<put::Put>),
+    Get(Remote<get::Get>),
+    Del(Remote<del::Del>),
+    List(Remote<list::List>),
+    Watch(Remote<watch::Watch>),
+    Txn(Remote<txn::Txn>),
+    Incr(Remote<incr::Incr>),
+    Lease(Remote<lease::Lease>),
+    Member(Remote<member::Member>),
+    Leader(Remote<leader::Leader>),
+    Status(Remote<status::Status>),
+    Backup(Remote<backup::Backup>),
+    Restore(restore::Restore),
+    Import(Remote<import::Import>),
+    Inspect(inspect::Inspect),
+    Recover(recover::Recover),
+    Bench(bench::Bench),
+    Completions(completions::Completions),
+}
+
+impl Command {
+    /// Runs the command. `definition` describes the whole command line, for shell completions.
+    pub fn run(self, definition: fn() -> clap::Command) -> ExitCode {
+        match self {
+            Command::Serve(serve) => serve.run(),
+            Command::Put(put) => put.run(),
+            Command::Get(get) => get.run(),
+            Command::Del(del) => del.run(),
+            Command::List(list) => list.run(),
+            Command::Watch(watch) => watch.run(),
+            Command::Txn(txn) => txn.run(),
+            Command::Incr(incr) => incr.run(),
+            Command::Lease(lease) => lease.run(),
+            Command::Member(member) => member.run(),
+            Command::Leader(leader) => leader.run(),
+            Command::Status(status) => status.run(),
+            Command::Backup(backup) => backup.run(),
+            Command::Restore(restore) => restore.run(),
+            Command::Import(import) => import.run(),
+            Command::Inspect(inspect) => inspect.run(),
+            Command::Recover(recover) => recover.run(),
+            Command::Bench(bench) => bench.run(),
+            Command::Completions(completions) => completions.run(definition()),
+        }
+    }
+}

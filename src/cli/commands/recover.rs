@@ -1,0 +1,119 @@
+//! `raftkv recover`.
+
+use std::io::{self, IsTerminal, Write};
+use std::path::PathBuf;
+use std::process::ExitCode;
+
+use clap::Args;
+
+use super::restore::NewCluster;
+use crate::cli::error::{FAILED, USAGE, fail, succeed};
+use crate::offline::Survivor;
+
+const EXAMPLES: &str = "\
+Use this only if a majority of the members is permanently lost. If their disks still exist, move them to other machines
+instead, which loses no data.
+
+If several members survive, choose the directory with the highest term, then the highest entry index:
+  raftkv inspect /var/lib/raftkv
+
+Recover it, start it, and join the other machines to it with empty data directories:
+  raftkv recover --data-dir /var/lib/raftkv
+  raftkv --data-dir /var/lib/raftkv
+  raftkv --join http://10.0.0.1:9121";
+
+/// Start a new cluster from one surviving data directory after quorum is permanently lost
+#[derive(Debug, Args)]
+#[command(after_help = EXAMPLES)]
+pub struct Recover {
+    /// The data directory of a stopped member
+    #[arg(long, value_name = "DIR")]
+    data_dir: PathBuf,
+
+    /// Do not ask for confirmation
+    #[arg(long)]
+    yes: bool,
+
+    #[command(flatten)]
+    new_cluster: NewCluster,
+}
+
+impl Recover {
+    pub fn run(self) -> ExitCode {
+        match raftkv_log::offline::finish_recovery(&self.data_dir) {
+            Ok(None) => {}
+            Ok(Some(old)) => {
+                let old = old.display();
+                return succeed(format_args!("the interrupted recovery is now complete; the old files are in {old}"));
+            }
+            Err(error) => return fail(error, FAILED),
+        }
+        let survivor = match Survivor::open(&self.data_dir) {
+            Ok(survivor) => survivor,
+            Err(error) => return fail(error, FAILED),
+        };
+        if let Err(error) = explain(&survivor) {
+            return fail(format_args!("print what may be lost: {error}"), FAILED);
+        }
+        if !self.yes {
+            if !io::stdin().is_terminal() {
+                return fail("recovery requires confirmation: run it in a terminal, or add --yes", USAGE);
+            }
+            match confirm() {
+                Ok(true) => {}
+                Ok(false) => return fail("nothing was changed", FAILED),
+                Err(error) => return fail(format_args!("ask for confirmation: {error}"), FAILED),
+            }
+        }
+        match survivor.recover(self.new_cluster.bump_revision) {
+            Ok((summary, old)) => {
+                let (dir, old) = (self.data_dir.display(), old.display());
+                succeed(format_args!(
+                    "{summary} recovered; start it with: raftkv --data-dir {dir}\nThe old files are in {old}. Delete them \
+                     when you no longer need them."
+                ))
+            }
+            Err(error) => fail(error, FAILED),
+        }
+    }
+}
+
+/// Explains what may be lost.
+fn explain(survivor: &Survivor) -> io::Result<()> {
+    let (member, position) = (survivor.member(), survivor.salvaged.position());
+    let others: Vec<String> =
+        survivor.salvaged.members().iter().filter(|other| other.id != member).map(describe).collect();
+    let mut err = io::stderr().lock();
+    for corruption in &survivor.salvaged.corruption {
+        writeln!(err, "Corruption: {corruption}")?;
+    }
+    if !survivor.salvaged.corruption.is_empty() {
+        writeln!(err, "Writes after the corruption may be missing. Another directory or a backup may have more.")?;
+    }
+    writeln!(
+        err,
+        "This bootstraps a new cluster with the data of member {member}, up to entry {} of term {}.\n\
+         - Acknowledged writes that only the lost members had are lost.\n\
+         - The other members must stay stopped: {}.\n\
+           Each one shuts down when it contacts the new cluster. Those that cannot reach it may still form a quorum and\n\
+           accept writes that this cluster will never have.\n\
+         - They must rejoin with empty data directories.",
+        position.index,
+        position.term,
+        if others.is_empty() { "there are none".to_owned() } else { others.join(", ") }
+    )
+}
+
+fn confirm() -> io::Result<bool> {
+    let mut err = io::stderr().lock();
+    write!(err, "Type yes to continue: ")?;
+    err.flush()?;
+    let mut input = String::new();
+    io::stdin().read_line(&mut input)?;
+    Ok(input.trim() == "yes")
+}
+
+fn describe(member: &raftkv_log::Member) -> String {
+    let urls: Vec<String> = member.urls.iter().map(ToString::to_string).collect();
+    format!("member {} at {}", member.id, urls.join(" and "))
+}

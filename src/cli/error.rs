@@ -1,0 +1,84 @@
+//! Command failures, and the exit codes that report them.
+
+use std::fmt::Display;
+use std::io::{self, Write};
+use std::process::ExitCode;
+
+use raftkv_client::Error;
+
+pub const FAILED: u8 = 1;
+pub const USAGE: u8 = 2;
+const NOT_APPLIED: u8 = 3;
+const UNKNOWN: u8 = 4;
+
+pub const CLIENT_EXIT_CODES: &str = "\
+Exit codes:
+  0  success
+  1  the key does not exist, or a condition failed
+  2  invalid arguments
+  3  not applied: nothing was changed
+  4  the outcome is unknown or could not be printed: a write may have been applied";
+
+/// Why a client command failed.
+#[derive(Debug, thiserror::Error)]
+pub enum Failure {
+    #[error(transparent)]
+    Client(#[from] Error),
+    #[error("{0}")]
+    Usage(String),
+    /// The command failed after some of its writes were applied.
+    #[error("{done} before this error: {error}. Run the command again")]
+    Partial { done: String, error: Error },
+    /// A local file cannot be written. Nothing was changed in the cluster.
+    #[error("{0}")]
+    File(String),
+    #[error("write to stdout: {0}")]
+    Output(#[from] io::Error),
+    #[error("cannot start the runtime: {0}")]
+    Runtime(io::Error),
+}
+
+impl Failure {
+    pub fn no_key(key: &str) -> Self {
+        Error::NotFound(format!("the key {key:?} does not exist")).into()
+    }
+
+    pub fn exit_code(&self) -> u8 {
+        match self {
+            Failure::Client(Error::NotFound(_) | Error::Condition(_)) => FAILED,
+            Failure::Usage(_) | Failure::Client(Error::InvalidEndpoint(_)) => USAGE,
+            Failure::Client(Error::Rejected(_) | Error::NotApplied(_)) | Failure::File(_) | Failure::Runtime(_) => {
+                NOT_APPLIED
+            }
+            // Printing can fail after a write was applied.
+            Failure::Client(Error::Unknown(_)) | Failure::Partial { .. } | Failure::Output(_) => UNKNOWN,
+        }
+    }
+}
+
+/// Flushes stdout after a write, and returns the exit code.
+pub fn printed(written: io::Result<()>) -> ExitCode {
+    match written.and_then(|()| io::stdout().flush()) {
+        Ok(()) => ExitCode::SUCCESS,
+        // The reader closed the pipe, as in `raftkv --help | head -1`.
+        Err(error) if error.kind() == io::ErrorKind::BrokenPipe => ExitCode::SUCCESS,
+        Err(error) => fail(Failure::Output(error), FAILED),
+    }
+}
+
+/// Prints a result to stdout, and returns the exit code.
+pub fn succeed(result: impl Display) -> ExitCode {
+    printed(writeln!(io::stdout(), "{result}"))
+}
+
+/// Prints an error to stderr, and returns `code`.
+pub fn fail(error: impl Display, code: u8) -> ExitCode {
+    warn(error);
+    ExitCode::from(code)
+}
+
+/// Prints a message to stderr, after the program name.
+pub fn warn(message: impl Display) {
+    // If stderr is closed, there is nowhere to report that. `eprintln!` would panic.
+    writeln!(io::stderr(), "raftkv: {message}").ok();
+}

@@ -1,0 +1,232 @@
+//! The server settings. [`Config`] defines each one's flag, default, limits and help.
+//!
+//! A field's name determines its flag, `--data-dir`, and its environment variable,
+//! `RAFTKV_DATA_DIR`.
+
+pub mod values;
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use clap::{ArgAction, Args};
+use raftkv_log::{ClientUrl, Member, PeerUrl};
+
+pub use self::values::Join;
+use self::values::{
+    bytes, client_urls, duration, host_port, id, join, members, name, number, one_of, origins, own_urls, peer_urls,
+    value,
+};
+use crate::api::origin::Origin;
+use crate::logs::LogFormat;
+
+/// The upper limit of `--max-value-bytes`. Such a value fits in a WAL frame and in a peer frame on
+/// every node.
+pub const VALUE_BYTES_MAX: u64 = 4 << 20;
+
+/// Enough for 10 minutes of an idle Kubernetes cluster with a thousand nodes.
+pub const HISTORY_BYTES_DEFAULT: u64 = 64 << 20;
+
+/// The WAL also keeps a spare segment of the same size.
+const WAL_SEGMENT_BYTES_MAX: u64 = 1 << 30;
+
+/// The peer port of a member that joins without `--advertise-peer`.
+pub const PEER_PORT_DEFAULT: u16 = 9021;
+
+/// The default of `--cluster`: a single node.
+pub const CLUSTER_DEFAULT: &str = "http://127.0.0.1:9021";
+
+const TICK_MIN: Duration = Duration::from_millis(1);
+const TICK_MAX: Duration = Duration::from_secs(10);
+/// With fewer than three ticks, one delayed heartbeat would start an election.
+const ELECTION_TICKS_MIN: usize = 3;
+const SNAPSHOT_INTERVAL_MAX: Duration = Duration::from_secs(7 * 24 * 3600);
+const REQUEST_TIMEOUT_MIN: Duration = Duration::from_millis(100);
+const REQUEST_TIMEOUT_MAX: Duration = Duration::from_secs(600);
+
+// clap treats a `Vec` field as a flag with multiple occurrences. These aliases prevent that.
+type Members = Vec<Member>;
+type PeerUrls = Vec<PeerUrl>;
+type ClientUrls = Vec<ClientUrl>;
+type Origins = Vec<Origin>;
+
+/// Everything that a server needs to start.
+#[derive(Debug, Clone, Args)]
+pub struct Config {
+    /// This member's position in --cluster, from 1 [default: the ID in the data directory, or 1]
+    #[arg(long, value_name = "ID", value_parser = value(id), help_heading = "Membership")]
+    pub id: Option<u64>,
+
+    /// Peer URLs of the initial members. Use the same list on all of them
+    ///
+    /// Separate multiple URLs of one member with +. The list only bootstraps the cluster. After
+    /// that, the membership comes from the data directory.
+    #[arg(long, value_name = "URL,URL", default_value = CLUSTER_DEFAULT, value_parser = value(members))]
+    #[arg(help_heading = "Membership")]
+    pub cluster: Members,
+
+    /// Join an existing cluster through a member's client URL, instead of bootstrapping one
+    ///
+    /// The cluster assigns the member ID. Without a URL, the member joins the cluster in --cluster,
+    /// to which its --id must already have been added. Only the first start uses this flag.
+    #[arg(long, value_name = "URL", default_value = "false", value_parser = value(join), hide_default_value = true)]
+    #[arg(action = ArgAction::Set, num_args = 0..=1, default_missing_value = "true", help_heading = "Membership")]
+    pub join: Join,
+
+    /// Previous peer URLs, when the members have all moved to new addresses
+    ///
+    /// --cluster lists the new URLs. The flag has no effect once they are committed.
+    #[arg(long, value_name = "URL,URL", value_parser = value(peer_urls), help_heading = "Membership")]
+    pub moved_from: Option<PeerUrls>,
+
+    /// Human-readable member name [default: the host name]
+    ///
+    /// If all of this member's peer URLs are on loopback, the default is member-ID, because several
+    /// members may share the machine.
+    #[arg(long, value_name = "NAME", value_parser = value(name), help_heading = "Membership")]
+    pub name: Option<String>,
+
+    /// Client port; 0 selects a free port
+    ///
+    /// The server listens on all interfaces, or only on loopback if all its peer URLs are on
+    /// loopback.
+    #[arg(long, value_name = "PORT", default_value = "9121", value_parser = number(0..=u16::MAX))]
+    #[arg(help_heading = "Addresses")]
+    pub port: u16,
+
+    /// Address to listen on for clients, instead of --port, for example 0.0.0.0:9121
+    #[arg(long, value_name = "HOST:PORT", value_parser = value(host_port), help_heading = "Addresses")]
+    pub listen: Option<String>,
+
+    /// Address to listen on for Redis clients, for example 127.0.0.1:6379 [default: none]
+    #[arg(long, value_name = "HOST:PORT", value_parser = value(host_port), help_heading = "Addresses")]
+    pub listen_redis: Option<String>,
+
+    /// Peer URLs to advertise to the other members, separated by + [default: those in --cluster, or
+    /// loopback]
+    ///
+    /// With --join URL, the default is the local address of the connection to the cluster, with
+    /// port 9021. To move a member, restart it with new URLs. It notifies the others.
+    #[arg(long, value_name = "URL+URL", value_parser = value(own_urls), help_heading = "Addresses")]
+    pub advertise_peer: Option<PeerUrls>,
+
+    /// Address to listen on for peers [default: this member's peer URLs]
+    #[arg(long, value_name = "HOST:PORT", value_parser = value(host_port), help_heading = "Addresses")]
+    pub listen_peer: Option<String>,
+
+    /// Client URLs to advertise in the member list [default: the listen address]
+    ///
+    /// If the server listens on all interfaces, the default prefers a host that other machines can
+    /// reach.
+    #[arg(long, value_name = "URL,URL", value_parser = value(client_urls), help_heading = "Addresses")]
+    pub advertise_client: Option<ClientUrls>,
+
+    /// Web origins that may use the client port, including those of a reverse proxy
+    #[arg(long, value_name = "URL,URL", value_parser = value(origins), help_heading = "Addresses")]
+    pub allow_origin: Option<Origins>,
+
+    /// Directory for the log, the snapshots and this member's identity [default: raftkv-ID]
+    ///
+    /// Never share or copy it.
+    #[arg(long, value_name = "DIR", help_heading = "Storage")]
+    data_dir: Option<PathBuf>,
+
+    /// Size of a WAL segment file, 16MiB to 1GiB
+    #[arg(long, value_name = "BYTES", default_value = "64MiB", help_heading = "Storage")]
+    #[arg(value_parser = bytes(raftkv_log::SEGMENT_BYTES_MIN..=WAL_SEGMENT_BYTES_MAX))]
+    pub wal_segment_bytes: u64,
+
+    /// Reject writes while keys and values use more memory than this [default: half of the memory]
+    #[arg(long, value_name = "BYTES", value_parser = bytes(1 << 20..=1 << 50), help_heading = "Storage")]
+    pub quota_bytes: Option<u64>,
+
+    /// Size limit for the history, which covers up to 10 minutes of changes [default: 64MiB]
+    ///
+    /// The default is a quarter of --quota-bytes if that is less. The leader's value applies to all
+    /// members.
+    #[arg(long, value_name = "BYTES", value_parser = bytes(0..=1 << 50), help_heading = "Storage")]
+    pub history_bytes: Option<u64>,
+
+    /// Take a snapshot after this many writes
+    #[arg(long, value_name = "WRITES", default_value = "10000", value_parser = number(1..=u64::MAX))]
+    #[arg(help_heading = "Snapshots")]
+    pub snapshot_count: u64,
+
+    /// Take a snapshot after this many bytes of log
+    ///
+    /// An eighth of this size is retained, so that lagging followers can catch up.
+    #[arg(long, value_name = "BYTES", default_value = "64MiB", value_parser = bytes(8 << 10..=1 << 40))]
+    #[arg(help_heading = "Snapshots")]
+    pub snapshot_log_bytes: u64,
+
+    /// Take a snapshot at this interval, if anything was written; 0s disables it
+    #[arg(long, value_name = "TIME", default_value = "0s", help_heading = "Snapshots")]
+    #[arg(value_parser = duration(Duration::ZERO..=SNAPSHOT_INTERVAL_MAX))]
+    pub snapshot_interval: Duration,
+
+    /// Number of snapshot files to keep
+    #[arg(long, value_name = "FILES", default_value = "2", value_parser = number(1..=1000_usize))]
+    #[arg(help_heading = "Snapshots")]
+    pub snapshot_keep: usize,
+
+    /// Heartbeat interval. Use the same value on all members
+    #[arg(long, value_name = "TIME", default_value = "100ms", value_parser = duration(TICK_MIN..=TICK_MAX))]
+    #[arg(help_heading = "Timing")]
+    pub tick: Duration,
+
+    /// Election timeout, in ticks without a heartbeat. Use the same value on all members
+    ///
+    /// Each follower adds random jitter of up to the same length.
+    #[arg(long, value_name = "TICKS", default_value = "10", value_parser = number(ELECTION_TICKS_MIN..=1000))]
+    #[arg(help_heading = "Timing")]
+    pub election_ticks: usize,
+
+    /// How long a request may wait for a leader and for its commit
+    #[arg(long, value_name = "TIME", default_value = "5s", help_heading = "Timing")]
+    #[arg(value_parser = duration(REQUEST_TIMEOUT_MIN..=REQUEST_TIMEOUT_MAX))]
+    pub request_timeout: Duration,
+
+    /// Largest value that this member accepts from clients, up to 4MiB
+    ///
+    /// The keys and values in a transaction may total 4MiB.
+    #[arg(long, value_name = "BYTES", default_value = "1536KiB", value_parser = bytes(1..=VALUE_BYTES_MAX))]
+    #[arg(help_heading = "Limits and logs")]
+    pub max_value_bytes: u64,
+
+    /// Format of the log lines on stderr
+    #[arg(long, value_name = "FORMAT", default_value = "text", help_heading = "Limits and logs")]
+    #[arg(value_parser = one_of(&[("text", LogFormat::Text), ("json", LogFormat::Json)]))]
+    pub log_format: LogFormat,
+}
+
+impl Config {
+    /// Returns whether `--cluster` has its default.
+    pub fn is_default_cluster(&self) -> bool {
+        matches!(&self.cluster[..], [Member { urls, .. }] if matches!(&urls[..], [url] if url.to_string() == CLUSTER_DEFAULT))
+    }
+
+    /// Returns the ID of this member in a new cluster.
+    pub fn initial_member_id(&self) -> u64 {
+        self.id.unwrap_or(1)
+    }
+
+    /// Returns this member's URLs in `--cluster`. Only a first start needs them. After that, the
+    /// membership comes from the data directory, and the list may be out of date.
+    pub fn initial_urls(&self) -> Result<&[PeerUrl], NotAnInitialMember> {
+        let id = self.initial_member_id();
+        let own = self.cluster.iter().find(|member| member.id == id);
+        own.map(|member| &*member.urls).ok_or(NotAnInitialMember { id, initial_members: self.cluster.len() })
+    }
+
+    /// Returns `--data-dir` or its default.
+    pub fn data_dir(&self) -> PathBuf {
+        self.data_dir.clone().unwrap_or_else(|| format!("raftkv-{}", self.initial_member_id()).into())
+    }
+}
+
+/// `--id` has no entry in `--cluster`.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("--id {id} has no entry in --cluster, which lists members 1 to {initial_members}; a first start needs one")]
+pub struct NotAnInitialMember {
+    id: u64,
+    initial_members: usize,
+}

@@ -1,0 +1,74 @@
+//! The name and client URL that a member advertises by default.
+
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
+
+use raftkv_log::{ClientUrl, PeerUrl};
+use rustix::system::uname;
+
+/// Returns the default member name. Members on loopback may share a host name, so they use their
+/// ID.
+pub fn name(id: u64, own_urls: &[PeerUrl]) -> String {
+    if own_urls.iter().all(PeerUrl::is_loopback) { format!("member-{id}") } else { host_name() }
+}
+
+pub fn host_name() -> String {
+    uname().nodename().to_string_lossy().into_owned()
+}
+
+/// Returns the URL of the client port, which listens on `local`.
+///
+/// Clients cannot connect to a wildcard address, so it is replaced with the host of a peer URL. If
+/// all peer URLs are on loopback, the machine's own address is used.
+pub fn client_url(local: SocketAddr, own_urls: &[PeerUrl]) -> ClientUrl {
+    let peer = own_urls.iter().find(|url| !url.is_loopback());
+    let host = match (local.ip().to_canonical(), peer) {
+        (ip, Some(url)) if ip.is_unspecified() => url.host().to_owned(),
+        (ip, None) if ip.is_unspecified() => host(own_address()),
+        (ip, _) => host(ip),
+    };
+    ClientUrl::parse(&format!("http://{host}:{}", local.port())).expect("a host and a port make a URL")
+}
+
+/// Returns an address as the host of a URL.
+pub fn host(ip: IpAddr) -> String {
+    if ip.is_ipv6() { format!("[{ip}]") } else { ip.to_string() }
+}
+
+/// Returns the source address of the default route, or loopback if there is none.
+fn own_address() -> IpAddr {
+    // Nothing is sent. These addresses are reserved for documentation.
+    let routes = [("0.0.0.0:0", "192.0.2.1:9"), ("[::]:0", "[2001:db8::1]:9")];
+    let source = |(any, other)| {
+        let socket = UdpSocket::bind(any).ok()?;
+        socket.connect(other).ok()?;
+        Some(socket.local_addr().ok()?.ip())
+    };
+    routes.into_iter().find_map(source).unwrap_or(Ipv4Addr::LOCALHOST.into())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn urls(urls: &[&str]) -> Vec<PeerUrl> {
+        urls.iter().map(|url| PeerUrl::parse(url).unwrap()).collect()
+    }
+
+    #[test]
+    fn client_url_is_reachable_from_other_machines() {
+        let url = |local: &str, peers| client_url(local.parse().unwrap(), &urls(peers)).to_string();
+        assert_eq!(url("127.0.0.1:80", &["http://10.0.0.1:1"]), "http://127.0.0.1:80", "it serves this machine only");
+        assert_eq!(url("[::1]:80", &[]), "http://[::1]:80");
+        assert_eq!(url("10.0.0.7:80", &["http://10.0.0.1:1"]), "http://10.0.0.7:80");
+        for all in ["0.0.0.0:80", "[::]:80"] {
+            assert_eq!(url(all, &["http://127.0.0.1:1", "http://kv-1:1"]), "http://kv-1:80");
+            assert_ne!(url(all, &["http://127.0.0.1:1"]), format!("http://{all}"), "a wildcard is unreachable");
+        }
+    }
+
+    #[test]
+    fn member_on_loopback_is_named_by_its_id() {
+        assert_eq!(name(3, &urls(&["http://127.0.0.1:1"])), "member-3");
+        assert_ne!(name(3, &urls(&["http://10.0.0.1:1"])), "member-3");
+    }
+}

@@ -1,0 +1,113 @@
+//! Binds, serves and closes the client ports.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+use std::{io, iter};
+
+use raftkv_log::PeerUrl;
+use tokio::net::TcpListener;
+use tokio::task::JoinHandle;
+use tokio_util::sync::CancellationToken;
+use tracing::warn;
+
+use super::error::Error;
+use crate::api::{Api, port, redis};
+use crate::config::Config;
+
+/// Client ports that are bound but not yet served.
+pub struct Ports {
+    http: Vec<TcpListener>,
+    redis: Option<TcpListener>,
+}
+
+impl Ports {
+    pub async fn bind(config: &Config, own_urls: &[PeerUrl]) -> Result<Self, Error> {
+        let redis = match &config.listen_redis {
+            Some(address) => Some(bind("--listen-redis", address).await?),
+            None => None,
+        };
+        Ok(Ports { http: http(config, own_urls).await?, redis })
+    }
+
+    pub fn count(&self) -> usize {
+        1 + usize::from(self.redis.is_some())
+    }
+
+    pub fn http_addresses(&self) -> io::Result<Vec<SocketAddr>> {
+        self.http.iter().map(TcpListener::local_addr).collect()
+    }
+
+    pub fn serve(self, api: Arc<Api>) -> Clients {
+        let stop = CancellationToken::new();
+        let redis = self.redis.map(|listener| redis::serve(api.clone(), listener, stop.clone()));
+        let http = port::serve(api, self.http, stop.clone());
+        let task = tokio::spawn(async {
+            match redis {
+                Some(redis) => drop(tokio::join!(http, redis)),
+                None => http.await,
+            }
+        });
+        Clients { task, stop }
+    }
+}
+
+/// The task that serves clients.
+pub struct Clients {
+    task: JoinHandle<()>,
+    stop: CancellationToken,
+}
+
+impl Clients {
+    /// Stops accepting requests, and waits up to `grace` for those in flight.
+    pub async fn close(&mut self, grace: Duration) {
+        self.stop.cancel();
+        // A member that is removed during shutdown calls this twice.
+        if self.task.is_finished() {
+            return;
+        }
+        if tokio::time::timeout(grace, &mut self.task).await.is_err() {
+            warn!("aborting requests that are still in flight after {grace:?}");
+            self.task.abort();
+        }
+    }
+}
+
+/// Binds the HTTP port, on loopback only if all of this member's peer URLs are on loopback.
+async fn http(config: &Config, own_urls: &[PeerUrl]) -> Result<Vec<TcpListener>, Error> {
+    if let Some(address) = &config.listen {
+        return Ok(vec![bind("--listen", address).await?]);
+    }
+    if !own_urls.is_empty() && own_urls.iter().all(PeerUrl::is_loopback) {
+        return loopback(config.port).await;
+    }
+    let bound = raftkv_net::bind_all(config.port).await;
+    let all = bound.map_err(|source| Error::Bind { flag: "--port", address: config.port.to_string(), source })?;
+    Ok(vec![all])
+}
+
+/// Binds a port at 127.0.0.1 and, on a machine with IPv6, at ::1.
+async fn loopback(port: u16) -> Result<Vec<TcpListener>, Error> {
+    loop {
+        let ipv4 = bind("--port", &format!("127.0.0.1:{port}")).await?;
+        let bound = ipv4.local_addr().map_err(Error::Runtime)?.port();
+        match if_supported(bind("--port", &format!("[::1]:{bound}")).await) {
+            Ok(ipv6) => return Ok(iter::once(ipv4).chain(ipv6).collect()),
+            // The port that the kernel chose for IPv4 is in use for IPv6: try another.
+            Err(_) if port == 0 => {}
+            Err(error) => return Err(error),
+        }
+    }
+}
+
+/// Turns a bind error into `None` if the machine has no IPv6.
+fn if_supported(bound: Result<TcpListener, Error>) -> Result<Option<TcpListener>, Error> {
+    match bound {
+        Err(Error::Bind { source, .. }) if source.kind() != io::ErrorKind::AddrInUse => Ok(None),
+        bound => bound.map(Some),
+    }
+}
+
+async fn bind(flag: &'static str, address: &str) -> Result<TcpListener, Error> {
+    raftkv_net::bind(address).await.map_err(|source| Error::Bind { flag, address: address.to_owned(), source })
+}

@@ -1,0 +1,168 @@
+//! Runs the server: wires up the log, the service and the client ports.
+//!
+//! On graceful shutdown, the server stops accepting requests, finishes those in flight, transfers
+//! leadership and syncs the log.
+
+mod advertise;
+mod error;
+mod first_start;
+mod join;
+mod listen;
+pub(crate) mod plan;
+mod resources;
+mod signals;
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use raftkv_kv::Service;
+use raftkv_kv::store::State;
+use raftkv_log::{NodeStopped, Options, Prepared, Replica, StartError, Stopped};
+use tracing::{info, warn};
+
+pub use self::error::Error;
+use self::first_start::FirstStart;
+use self::listen::{Clients, Ports};
+use self::plan::StartPlan;
+use self::signals::Signals;
+use crate::api::origin::OriginPolicy;
+use crate::api::{Api, Limits};
+use crate::config::{Config, HISTORY_BYTES_DEFAULT, Join};
+use crate::logs;
+use crate::metrics::Metrics;
+
+/// Time for the last responses to reach their clients at shutdown, on top of the request timeout.
+const GRACE: Duration = Duration::from_secs(1);
+
+/// Runs a server until it receives SIGTERM or SIGINT, or fails. A second signal exits the process
+/// immediately.
+pub fn run(config: Config) -> Result<(), Error> {
+    let started = Instant::now();
+    let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().map_err(Error::Runtime)?;
+    let outcome = runtime.block_on(serve(config, started));
+    // Do not wait for a thread that is still reading a long log or writing a snapshot.
+    runtime.shutdown_background();
+    outcome
+}
+
+async fn serve(config: Config, started: Instant) -> Result<(), Error> {
+    let mut signals = Signals::listen().map_err(Error::Runtime)?;
+    let metrics = Arc::new(Metrics::new());
+    let (mut prepared, ports) = tokio::select! {
+        prepared = prepare(&config, &metrics) => prepared?,
+        // A joining member may wait indefinitely for its cluster.
+        _ = signals.next() => {
+            info!("stopped during startup");
+            return Ok(());
+        }
+    };
+    let (id, own_urls) = (prepared.id(), prepared.own_urls().to_vec());
+    let addresses = ports.http_addresses().map_err(Error::Runtime)?;
+    prepared.describe(
+        config.name.clone().unwrap_or_else(|| advertise::name(id, &own_urls)),
+        config.advertise_client.clone().unwrap_or_else(|| vec![advertise::client_url(addresses[0], &own_urls)]),
+    );
+    let first_start =
+        prepared.first_start().map(|members| FirstStart { id, own_urls, initial_members: members.to_vec() });
+    let replica = prepared.start()?;
+    let log = replica.handle();
+    if let Some(first_start) = first_start {
+        let (data_dir, leadership) = (config.data_dir(), log.watch_leadership());
+        tokio::spawn(async move { first_start.explain(&data_dir, leadership).await });
+    }
+    info!(id, clients = ?addresses, "started in {:.1?}", started.elapsed());
+    if config.listen.is_none() && addresses.iter().all(|address| address.ip().is_loopback()) {
+        let port = addresses[0].port();
+        info!("serving clients on this machine only; use --listen 0.0.0.0:{port} for remote clients or in a container");
+    }
+
+    let quota_bytes = config.quota_bytes.unwrap_or_else(resources::default_quota_bytes);
+    let history_bytes = config.history_bytes.unwrap_or(HISTORY_BYTES_DEFAULT.min(quota_bytes / 4));
+    let service = Service::new(id, log, config.max_value_bytes as usize).quota(quota_bytes).history(history_bytes);
+    let background = service.clone();
+    // The task runs until the runtime shuts down.
+    tokio::spawn(async move { background.run().await });
+
+    let origins = OriginPolicy::new(config.allow_origin.unwrap_or_default(), advertise::host_name());
+    let connections_max = resources::connections_max() / ports.count();
+    let net = raftkv_net::Limits { connections_max, ..raftkv_net::Limits::default() };
+    let clients = ports.serve(Api::new(service, metrics, origins, Limits { net, ..Limits::default() }));
+    run_until_stopped(replica, clients, signals, config.request_timeout + GRACE).await
+}
+
+/// Opens the data directory and binds the client ports.
+///
+/// A first start binds before it writes anything, so that a port conflict leaves no files behind. A
+/// restart has to read this member's URLs from the data directory first.
+async fn prepare(config: &Config, metrics: &Metrics) -> Result<(Prepared<State>, Ports), Error> {
+    let (plan, ports) = match raftkv_log::owner(&config.data_dir())? {
+        Some(owner) => (StartPlan::restart(config, owner)?, None),
+        None => {
+            let plan = StartPlan::first(config).await?;
+            let ports = Ports::bind(config, plan.own_urls.as_deref().unwrap_or_default()).await?;
+            (plan, Some(ports))
+        }
+    };
+    let options = plan.options(config);
+    let prepared = match (open(options.clone(), metrics).await, &config.join) {
+        // A member that was killed before it received the log does not know its address yet.
+        (Err(StartError::NoAddress { .. }), Join::Through(url)) => {
+            let own_urls = Some(join::discover(url, None).await.own_urls);
+            open(Options { own_urls, ..options }, metrics).await?
+        }
+        (prepared, _) => prepared?,
+    };
+    let ports = match ports {
+        Some(ports) => ports,
+        None => Ports::bind(config, prepared.own_urls()).await?,
+    };
+    Ok((prepared, ports))
+}
+
+/// Opens the data directory on another thread, so that a hung disk does not block signals.
+async fn open(options: Options, metrics: &Metrics) -> Result<Prepared<State>, StartError> {
+    tokio::spawn(Prepared::new(options, metrics.log.clone())).await.expect("startup does not panic")
+}
+
+async fn run_until_stopped(
+    mut replica: Replica<State>,
+    mut clients: Clients,
+    mut signals: Signals,
+    grace: Duration,
+) -> Result<(), Error> {
+    let outcome = tokio::select! {
+        outcome = replica.ended() => outcome,
+        _ = signals.next() => {
+            info!("stopping");
+            let graceful = async {
+                tokio::select! {
+                    () = clients.close(grace) => {}
+                    // Without the replica, requests in flight cannot complete.
+                    outcome = replica.ended() => return outcome,
+                }
+                replica.stop();
+                replica.ended().await
+            };
+            tokio::select! {
+                outcome = graceful => outcome,
+                signal = signals.next() => {
+                    warn!("received a second signal: exiting immediately");
+                    logs::finish("");
+                    std::process::exit(128 + signal);
+                }
+            }
+        }
+    };
+    match outcome {
+        Ok(()) => info!("stopped"),
+        Err(stopped) if matches!(*stopped, Stopped::Node(NodeStopped::Removed)) => {
+            info!("this member was removed from the cluster: stopped permanently");
+            // The client that requested the removal through this member still gets its response.
+            clients.close(GRACE).await;
+        }
+        Err(error) => return Err(error.into()),
+    }
+    // Hold the data directory lock until the process exits: a thread may still be writing.
+    std::mem::forget(replica);
+    Ok(())
+}

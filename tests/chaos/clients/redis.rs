@@ -1,0 +1,59 @@
+//! Sends commands as a Redis pipeline.
+
+use std::collections::HashMap;
+
+use redis::{Connection, RedisResult, Value};
+
+use super::{Command, Completion, Failure, TIMEOUT, padded};
+use crate::history::Call;
+
+/// Open connections, by port.
+#[derive(Default)]
+pub struct Pool(HashMap<u16, Connection>);
+
+impl Pool {
+    /// Sends all commands in one write, then reads the replies.
+    pub fn send(&mut self, port: u16, commands: &[Command]) -> Vec<Completion> {
+        let Ok(mut connection) = self.0.remove(&port).map_or_else(|| connect(port), Ok) else {
+            return vec![Err(Failure::NotApplied); commands.len()];
+        };
+        let mut pipeline = redis::pipe();
+        for Command { key, call } in commands {
+            match call {
+                Call::Put(value) => pipeline.set(key, padded(value)),
+                Call::Delete => pipeline.del(key),
+                Call::Get => pipeline.get(key),
+            };
+        }
+        let mut completions = Vec::new();
+        if connection.send_packed_command(&pipeline.get_packed_pipeline()).is_ok() {
+            let receive = |command| Some(completion(command, connection.recv_response().ok()?));
+            completions.extend(commands.iter().map_while(receive));
+        }
+        // If the connection broke, the commands without a reply may still have run.
+        completions.resize(commands.len(), Err(Failure::Unknown));
+        if !completions.contains(&Err(Failure::Unknown)) {
+            self.0.insert(port, connection);
+        }
+        completions
+    }
+}
+
+fn connect(port: u16) -> RedisResult<Connection> {
+    let connection = redis::Client::open(("127.0.0.1", port))?.get_connection_with_timeout(TIMEOUT)?;
+    connection.set_read_timeout(Some(TIMEOUT))?;
+    connection.set_write_timeout(Some(TIMEOUT))?;
+    Ok(connection)
+}
+
+/// Interprets a reply as `docs/redis.md` defines it. Panics on a reply that no fault explains.
+fn completion(command: &Command, reply: Value) -> Completion {
+    match (&command.call, reply) {
+        (Call::Get, Value::BulkString(value)) => Ok(Some(value)),
+        (Call::Get, Value::Nil) | (Call::Put(_), Value::Okay) | (Call::Delete, Value::Int(0 | 1)) => Ok(None),
+        (Call::Put(_), Value::ServerError(error)) if error.code() == "OOM" => Err(Failure::NoSpace),
+        (_, Value::ServerError(error)) if error.code() == "TRYAGAIN" => Err(Failure::NotApplied),
+        (_, Value::ServerError(error)) if error.code() == "UNKNOWN" => Err(Failure::Unknown),
+        (_, reply) => panic!("unexpected Redis reply to {command:?}: {reply:?}"),
+    }
+}

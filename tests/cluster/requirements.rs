@@ -1,0 +1,62 @@
+//! Checks for the tools and privileges that some tests need.
+//!
+//! If the environment variable `CI` is set, a missing requirement fails the test. Otherwise the
+//! test is skipped and says so. Tools are found through `PATH`, `PYTHONPATH` and `NODE_PATH`.
+
+use std::io::{self, Write};
+use std::net::TcpListener;
+use std::path::Path;
+use std::process::Command;
+use std::{env, thread};
+
+use crate::harness::command;
+
+/// Returns `is_met`. If it is false, panics in CI, and elsewhere reports the test as skipped.
+#[must_use = "the test must not continue without its requirement"]
+pub fn require(what: &str, is_met: bool) -> bool {
+    if !is_met {
+        let message = format!("{} needs {what}", thread::current().name().unwrap_or("a test"));
+        assert!(env::var_os("CI").is_none_or(|value| value.is_empty()), "{message}, and CI must not skip tests");
+        // libtest captures `eprintln!`, but not direct writes.
+        io::stderr().write_all(format!("skipped: {message}\n").as_bytes()).unwrap();
+    }
+    is_met
+}
+
+/// Returns whether a shell script exits with 0.
+pub fn succeeds(script: &str) -> bool {
+    command("sh").args(["-c", script]).output().unwrap().status.success()
+}
+
+pub fn require_program(name: &str) -> bool {
+    require(name, succeeds(&format!("command -v {name}")))
+}
+
+pub fn require_python_module(name: &str) -> bool {
+    require(&format!("the Python module {name}"), succeeds(&format!("python3 -c 'import {name}'")))
+}
+
+pub fn require_node_module(name: &str) -> bool {
+    require(&format!("the Node.js module {name}"), succeeds(&format!("node -e 'require(\"{name}\")'")))
+}
+
+pub fn require_path(path: &str) -> bool {
+    require(path, Path::new(path).exists())
+}
+
+/// Requires loopback addresses besides 127.0.0.1, which macOS lacks by default.
+pub fn require_loopback_addresses() -> bool {
+    require("all of 127.0.0.0/8 on loopback", TcpListener::bind("127.0.1.2:0").is_ok())
+}
+
+/// Returns a command that runs its arguments in a new mount namespace.
+pub fn require_mount_namespace() -> Option<Command> {
+    let is_permitted = |flags: &&str| succeeds(&format!("unshare {flags} mount -t tmpfs tmpfs /tmp"));
+    let flags = ["--mount --user --map-root-user", "--mount"].into_iter().find(is_permitted);
+    if !require("a mount namespace", flags.is_some()) {
+        return None;
+    }
+    let mut unshare = command("unshare");
+    unshare.args(flags?.split(' '));
+    Some(unshare)
+}

@@ -1,0 +1,461 @@
+//! A reference model of the store that keeps every version of every key. It favors clarity over
+//! speed. The oracle and the property test in `store` compare the store with it.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+use raftkv_kv::command::{Attach, Block, Command, Compare, KeyRange, Op, Operand, OrderBy, Query, Relation};
+use raftkv_kv::store::{
+    ApplyError, CommandResult, Done, Ends, Entry, KEPT_MILLIS, KeyValue, OpResult, Page, Revisions, TxnResult,
+};
+use xxhash_rust::xxh3::xxh3_64;
+
+/// Mirrors the store's limit.
+const EXPIRED_KEYS_MAX: usize = 5000;
+
+type Keyspace = BTreeMap<Vec<u8>, KeyValue>;
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Lease {
+    pub ttl_millis: u64,
+    pub is_of_key: bool,
+    pub ends: Ends,
+}
+
+#[derive(Debug, Clone)]
+pub struct Model {
+    pub revision: u64,
+    pub compacted: u64,
+    /// The revisions up to which clients have compacted the history.
+    pub compactions: BTreeSet<u64>,
+    pub history_bytes_max: u64,
+    pub clock_millis: u64,
+    /// All versions of each key, by revision. `None` is a deletion.
+    versions: BTreeMap<Vec<u8>, BTreeMap<u64, Option<KeyValue>>>,
+    /// The keys that each revision changed, in the order of the operations.
+    changed: BTreeMap<u64, Vec<Vec<u8>>>,
+    pub newest: Keyspace,
+    pub leases: BTreeMap<u64, Lease>,
+    /// How many lease IDs the store has chosen.
+    chosen_leases: u64,
+    pub outcomes: BTreeMap<Vec<u8>, (Vec<u8>, CommandResult, Ends)>,
+}
+
+/// One key that a revision changed, with its value before and after.
+pub type Change = (u64, Vec<u8>, Option<KeyValue>, Option<KeyValue>);
+
+impl Default for Model {
+    fn default() -> Self {
+        Model {
+            revision: 1,
+            compacted: 1,
+            compactions: BTreeSet::new(),
+            history_bytes_max: u64::MAX,
+            clock_millis: 0,
+            versions: BTreeMap::new(),
+            changed: BTreeMap::new(),
+            newest: Keyspace::new(),
+            leases: BTreeMap::new(),
+            chosen_leases: 0,
+            outcomes: BTreeMap::new(),
+        }
+    }
+}
+
+impl Model {
+    /// Applies a command of the entry at this index and term.
+    pub fn apply(&mut self, index: u64, term: u64, command: &Command<'_>) -> CommandResult {
+        let result = match command {
+            Command::Once { id, command } => match self.outcomes.get(*id) {
+                Some((known, result, _)) if known == command => return result.clone(),
+                Some(_) => Err(ApplyError::OtherCommand),
+                None => {
+                    let inner = Command::decode(command).expect("the outer command was decoded");
+                    let result = self.apply(index, term, &inner);
+                    self.outcomes.insert(id.to_vec(), (command.to_vec(), result.clone(), Ends::AfterEntry(index)));
+                    return result;
+                }
+            },
+            other => self.run_command(index, term, other),
+        };
+        CommandResult { revision: self.revision, result }
+    }
+
+    fn run_command(&mut self, index: u64, term: u64, command: &Command<'_>) -> Result<Done, ApplyError> {
+        match command {
+            Command::Put { key, value } => {
+                let (key, value) = ((*key).into(), Some((*value).into()));
+                let put = Op::Put { key, value, lease: Attach::None, prev: false };
+                self.transact(index, &[Block { then: vec![put], ..Block::default() }]).map(|_| Done::Put)
+            }
+            Command::Txn(blocks) => self.transact(index, blocks),
+            Command::Compact { revision } => {
+                if *revision > self.revision {
+                    return Err(ApplyError::FutureRevision { revision: *revision, newest: self.revision });
+                }
+                if self.compactions.last().is_some_and(|last| revision <= last) {
+                    return Err(ApplyError::Compacted { revision: *revision, oldest: self.compacted });
+                }
+                self.compacted = self.compacted.max(*revision);
+                self.compactions.insert(*revision);
+                Ok(Done::Compacted)
+            }
+            Command::Grant { lease, ttl_millis } => {
+                if self.leases.contains_key(lease) {
+                    return Err(ApplyError::LeaseExists(*lease));
+                }
+                let id = if *lease == 0 { self.choose_lease() } else { *lease };
+                let lease = Lease { ttl_millis: *ttl_millis, is_of_key: false, ends: Ends::AfterEntry(index) };
+                self.leases.insert(id, lease);
+                Ok(Done::Granted { lease: id, ttl_millis: *ttl_millis })
+            }
+            Command::Revoke { lease } if self.leases.contains_key(lease) => {
+                self.end_lease(*lease);
+                Ok(Done::Revoked)
+            }
+            Command::Revoke { lease } => Err(ApplyError::LeaseNotFound(*lease)),
+            Command::Renew { leases } => Ok(Done::Renewed(
+                leases
+                    .iter()
+                    .map(|id| {
+                        let lease = self.leases.get_mut(id)?;
+                        lease.ends = Ends::AfterEntry(index);
+                        Some(lease.ttl_millis)
+                    })
+                    .collect(),
+            )),
+            Command::Clock { term: proposed_in, applied, now_millis } => {
+                if *proposed_in == term {
+                    self.set_clock(*applied, *now_millis);
+                }
+                Ok(Done::ClockRead)
+            }
+            Command::Settings { history_bytes_max } => {
+                self.history_bytes_max = *history_bytes_max;
+                Ok(Done::SettingsChanged)
+            }
+            Command::Batch(commands) => {
+                let decode = |command| Command::decode(command).expect("the outer command was decoded");
+                Ok(Done::Batch(commands.iter().map(|command| self.apply(index, term, &decode(command))).collect()))
+            }
+            Command::Once { .. } => unreachable!("it wraps another command, but not itself"),
+        }
+    }
+
+    /// Returns the result of a read-only transaction at a revision.
+    pub fn read_txn_at(&self, revision: u64, blocks: &[Block<'_>]) -> Result<Done, ApplyError> {
+        let newest = self.all_at(revision).into_iter().collect();
+        let mut past = Model { newest, revision, compacted: 0, ..self.clone() };
+        past.transact(0, blocks)
+    }
+
+    fn transact(&mut self, index: u64, blocks: &[Block<'_>]) -> Result<Done, ApplyError> {
+        let before = self.clone();
+        let mut draft = Draft { keys: self.newest.clone(), changed: Vec::new() };
+        let succeeded = holds_all(&before.newest, &blocks[0]);
+        match self.run_block(index, (blocks, 0), succeeded, &before, &mut draft) {
+            Ok(result) => {
+                self.commit(draft);
+                Ok(Done::Txn(result))
+            }
+            Err(error) => {
+                *self = before;
+                Err(error)
+            }
+        }
+    }
+
+    /// Runs one branch of a block. `before` is the state before the whole transaction. Operations
+    /// see the draft.
+    fn run_block(
+        &mut self,
+        index: u64,
+        (blocks, nth): (&[Block<'_>], usize),
+        succeeded: bool,
+        before: &Model,
+        draft: &mut Draft,
+    ) -> Result<TxnResult, ApplyError> {
+        let mut results = Vec::new();
+        for op in if succeeded { &blocks[nth].then } else { &blocks[nth].or_else } {
+            results.push(match op {
+                Op::Txn(later) | Op::Step(later) => {
+                    let seen = if let Op::Step(_) = op { &draft.keys } else { &before.newest };
+                    let succeeded = holds_all(seen, &blocks[*later as usize]);
+                    OpResult::Txn(self.run_block(index, (blocks, *later as usize), succeeded, before, draft)?)
+                }
+                Op::Get(query @ Query { revision: Some(revision), .. }) => {
+                    before.check_revision(*revision)?;
+                    OpResult::Got(read(before.all_at(*revision), query))
+                }
+                Op::Get(query) => {
+                    OpResult::Got(read(draft.keys.iter().map(|(key, found)| (key.clone(), found.clone())), query))
+                }
+                change => self.change(index, change, draft)?,
+            });
+        }
+        Ok(TxnResult { succeeded, results })
+    }
+
+    fn change(&mut self, index: u64, op: &Op<'_>, draft: &mut Draft) -> Result<OpResult, ApplyError> {
+        match op {
+            Op::Put { key, value, lease, prev } => {
+                let found = draft.keys.get(&**key).cloned();
+                let value = match (value, &found) {
+                    (Some(value), _) => value.to_vec(),
+                    (None, Some(found)) => found.value.to_vec(),
+                    (None, None) => return Err(ApplyError::KeyNotFound),
+                };
+                let lease = match *lease {
+                    Attach::None => 0,
+                    Attach::Keep { must_exist: true } if found.is_none() => return Err(ApplyError::KeyNotFound),
+                    Attach::Keep { .. } => found.as_ref().map_or(0, |found| found.revisions.lease),
+                    Attach::Lease(id) if self.leases.get(&id).is_some_and(|lease| !lease.is_of_key) => id,
+                    Attach::Lease(id) => return Err(ApplyError::LeaseNotFound(id)),
+                    Attach::TtlMillis(ttl_millis) => {
+                        let id = self.choose_lease();
+                        let lease = Lease { ttl_millis, is_of_key: true, ends: Ends::AfterEntry(index) };
+                        self.leases.insert(id, lease);
+                        id
+                    }
+                };
+                self.write(draft, key, &value, lease);
+                Ok(OpResult::Put { prev: found.filter(|_| *prev) })
+            }
+            Op::Delete { keys, prev } => {
+                let gone = entries(draft.keys.clone(), keys);
+                gone.iter().for_each(|entry| draft.delete(&entry.key));
+                Ok(OpResult::Deleted { count: gone.len() as u64, prev: if *prev { gone } else { Vec::new() } })
+            }
+            Op::Add { key, by } => {
+                let found = draft.keys.get(&**key);
+                let number = found.map_or(Ok(0), |found| {
+                    let text = std::str::from_utf8(&found.value).ok().filter(|text| !text.starts_with('+'));
+                    text.and_then(|text| text.parse::<i64>().ok()).ok_or(ApplyError::NotANumber)
+                })?;
+                let lease = found.map_or(0, |found| found.revisions.lease);
+                let number = number.checked_add(*by).ok_or(ApplyError::Overflow)?;
+                self.write(draft, key, number.to_string().as_bytes(), lease);
+                Ok(OpResult::Added { number })
+            }
+            Op::Append { key, value } => {
+                let found = draft.keys.get(&**key);
+                let lease = found.map_or(0, |found| found.revisions.lease);
+                let whole = [found.map_or(&[][..], |found| &found.value), value].concat();
+                self.write(draft, key, &whole, lease);
+                Ok(OpResult::Appended { length: whole.len() as u64 })
+            }
+            Op::Get(_) | Op::Txn(_) | Op::Step(_) => unreachable!("these change nothing by themselves"),
+        }
+    }
+
+    /// Writes a key at the next revision.
+    fn write(&self, draft: &mut Draft, key: &[u8], value: &[u8], lease: u64) {
+        let revision = self.revision + 1;
+        let revisions = match draft.keys.get(key).map(|found| found.revisions) {
+            Some(before) if before.modify == revision => Revisions { lease, ..before },
+            Some(before) => Revisions { modify: revision, version: before.version + 1, lease, ..before },
+            None => Revisions { create: revision, modify: revision, version: 1, lease },
+        };
+        draft.keys.insert(key.to_vec(), KeyValue { value: Bytes::copy_from_slice(value), revisions });
+        draft.changed.push(key.to_vec());
+    }
+
+    /// Commits the draft. The revision increases if a key has changed.
+    fn commit(&mut self, Draft { keys, changed }: Draft) {
+        // A key that changed several times is ordered by its last change.
+        let mut in_order: Vec<Vec<u8>> = Vec::new();
+        for key in changed.into_iter().rev() {
+            if !in_order.contains(&key) && self.newest.get(&key) != keys.get(&key) {
+                in_order.push(key);
+            }
+        }
+        in_order.reverse();
+        if !in_order.is_empty() {
+            self.revision += 1;
+            for key in &in_order {
+                self.versions.entry(key.clone()).or_default().insert(self.revision, keys.get(key).cloned());
+            }
+            self.changed.insert(self.revision, in_order);
+        }
+        self.newest = keys;
+        // A per-key lease is dropped once its key no longer uses it.
+        let newest = &self.newest;
+        self.leases.retain(|id, lease| !lease.is_of_key || newest.values().any(|found| found.revisions.lease == *id));
+    }
+
+    /// Returns the ID of a new lease: 53 bits of the hash of a counter.
+    fn choose_lease(&mut self) -> u64 {
+        loop {
+            self.chosen_leases += 1;
+            let id = xxh3_64(&self.chosen_leases.to_le_bytes()) >> 11;
+            if id > 0 && !self.leases.contains_key(&id) {
+                return id;
+            }
+        }
+    }
+
+    fn end_lease(&mut self, id: u64) -> usize {
+        let mut draft = Draft { keys: self.newest.clone(), changed: Vec::new() };
+        let of_lease = self.newest.iter().filter(|(_, found)| found.revisions.lease == id);
+        of_lease.for_each(|(key, _)| draft.delete(key));
+        let count = draft.changed.len();
+        self.commit(draft);
+        self.leases.remove(&id);
+        count
+    }
+
+    fn set_clock(&mut self, applied: u64, now_millis: u64) {
+        self.clock_millis = self.clock_millis.max(now_millis);
+        let now = self.clock_millis;
+        let start = |ends: &mut Ends, ttl_millis: u64| {
+            if matches!(ends, Ends::AfterEntry(index) if *index <= applied) {
+                *ends = Ends::At(now + ttl_millis);
+            }
+        };
+        self.outcomes.values_mut().for_each(|(_, _, ends)| start(ends, KEPT_MILLIS));
+        self.leases.values_mut().for_each(|lease| start(&mut lease.ends, lease.ttl_millis));
+        self.outcomes.retain(|_, (_, _, ends)| !is_due(ends, now));
+        let mut due: Vec<_> = self
+            .leases
+            .iter()
+            .filter_map(|(id, lease)| match lease.ends {
+                Ends::At(deadline) if deadline <= now => Some((deadline, *id)),
+                _ => None,
+            })
+            .collect();
+        due.sort_unstable();
+        let mut keys = 0;
+        for (_, id) in due {
+            if keys >= EXPIRED_KEYS_MAX {
+                break;
+            }
+            keys += self.end_lease(id).max(1);
+        }
+    }
+
+    pub fn check_revision(&self, revision: u64) -> Result<(), ApplyError> {
+        if revision > self.revision {
+            Err(ApplyError::FutureRevision { revision, newest: self.revision })
+        } else if revision < self.compacted {
+            Err(ApplyError::Compacted { revision, oldest: self.compacted })
+        } else {
+            Ok(())
+        }
+    }
+
+    /// Returns the value of a key at a revision.
+    pub fn get_at(&self, key: &[u8], revision: u64) -> Option<KeyValue> {
+        self.versions.get(key)?.range(..=revision).next_back()?.1.clone()
+    }
+
+    /// Returns all keys at a revision.
+    pub fn all_at(&self, revision: u64) -> Vec<(Vec<u8>, KeyValue)> {
+        self.versions.keys().filter_map(|key| Some((key.clone(), self.get_at(key, revision)?))).collect()
+    }
+
+    /// Returns the changes since a revision, in order, including compacted versions.
+    pub fn changes(&self, from: u64) -> Vec<Change> {
+        let changes = self.changed.range(from..).flat_map(|(revision, keys)| keys.iter().map(|key| (*revision, key)));
+        let change = |(revision, key): (u64, &Vec<u8>)| {
+            (revision, key.clone(), self.get_at(key, revision - 1), self.get_at(key, revision))
+        };
+        changes.map(change).collect()
+    }
+}
+
+/// The keys as the next operation of a transaction sees them.
+struct Draft {
+    keys: Keyspace,
+    /// In the order of the operations.
+    changed: Vec<Vec<u8>>,
+}
+
+impl Draft {
+    fn delete(&mut self, key: &[u8]) {
+        self.keys.remove(key);
+        self.changed.push(key.to_vec());
+    }
+}
+
+fn is_due(ends: &Ends, now: u64) -> bool {
+    matches!(ends, Ends::At(deadline) if *deadline <= now)
+}
+
+fn entries(keys: impl IntoIterator<Item = (Vec<u8>, KeyValue)>, range: &KeyRange<'_>) -> Vec<Entry> {
+    let found = keys.into_iter().filter(|(key, _)| range.contains(key));
+    found.map(|(key, found)| Entry { key: key.into(), found }).collect()
+}
+
+/// Runs a query on these keys: filters, sorts, then applies the limit.
+pub fn read(keys: impl IntoIterator<Item = (Vec<u8>, KeyValue)>, query: &Query<'_>) -> Page {
+    let mut entries = entries(keys, &query.keys);
+    let count = query.count.then_some(entries.len() as u64);
+    entries.retain(|Entry { found, .. }| {
+        query.created.contains(&found.revisions.create) && query.modified.contains(&found.revisions.modify)
+    });
+    entries.sort_by(|one, other| {
+        let (first, second) = (one.found.revisions, other.found.revisions);
+        let ordering = match query.order.by {
+            OrderBy::Key => one.key.cmp(&other.key),
+            OrderBy::Value => one.found.value.cmp(&other.found.value),
+            OrderBy::CreateRevision => first.create.cmp(&second.create),
+            OrderBy::ModRevision => first.modify.cmp(&second.modify),
+            OrderBy::Version => first.version.cmp(&second.version),
+        };
+        if query.order.descending { ordering.reverse() } else { ordering }
+    });
+    let more = entries.len() as u64 > query.limit;
+    entries.truncate(usize::try_from(query.limit).unwrap_or(usize::MAX));
+    if query.keys_only {
+        entries.iter_mut().for_each(|entry| entry.found.value.clear());
+    }
+    Page { entries, more, count, expiry: None }
+}
+
+/// Clears the lease expiries that reads return. The model keeps no lease history to predict them.
+pub fn clear_expiries(result: &mut CommandResult) {
+    fn clear(txn: &mut TxnResult) {
+        for result in &mut txn.results {
+            match result {
+                OpResult::Got(page) => page.expiry = None,
+                OpResult::Txn(nested) => clear(nested),
+                _ => {}
+            }
+        }
+    }
+    match &mut result.result {
+        Ok(Done::Txn(txn)) => clear(txn),
+        Ok(Done::Batch(results)) => results.iter_mut().for_each(clear_expiries),
+        _ => {}
+    }
+}
+
+fn holds_all(keys: &Keyspace, block: &Block<'_>) -> bool {
+    block.when.iter().all(|compare| holds(keys, compare))
+}
+
+/// A compare must hold for every key in its range. An empty range compares as a missing key.
+fn holds(keys: &Keyspace, compare: &Compare<'_>) -> bool {
+    let mut found = keys.iter().filter(|(key, _)| compare.keys.contains(key)).map(|(_, found)| found).peekable();
+    if found.peek().is_none() { holds_for(None, compare) } else { found.all(|found| holds_for(Some(found), compare)) }
+}
+
+fn holds_for(found: Option<&KeyValue>, compare: &Compare<'_>) -> bool {
+    let revisions = found.map(|found| found.revisions);
+    let ordering = match &compare.operand {
+        Operand::Value(value) => match found {
+            Some(found) => found.value[..].cmp(value),
+            None => return compare.relation == Relation::NotEqual,
+        },
+        Operand::CreateRevision(number) => revisions.map_or(0, |revisions| revisions.create).cmp(number),
+        Operand::ModRevision(number) => revisions.map_or(0, |revisions| revisions.modify).cmp(number),
+        Operand::Version(number) => revisions.map_or(0, |revisions| revisions.version).cmp(number),
+        Operand::Lease(number) => revisions.map_or(0, |revisions| revisions.lease).cmp(number),
+    };
+    match compare.relation {
+        Relation::Equal => ordering.is_eq(),
+        Relation::NotEqual => ordering.is_ne(),
+        Relation::Less => ordering.is_lt(),
+        Relation::Greater => ordering.is_gt(),
+    }
+}

@@ -1,0 +1,261 @@
+//! Compares the store with the reference model on random commands.
+
+use bytes::Bytes;
+use proptest::prelude::*;
+use raftkv_kv::command::{Attach, Block, Command, Compare, KeyRange, Op, Operand, Order, OrderBy, Query, Relation};
+use raftkv_kv::store::{State, read_snapshot, write_snapshot};
+use raftkv_log::channel::{RequestId, Writes};
+use raftkv_log::state_machine::{Entry, apply_entry};
+
+use crate::model::{self, Model};
+
+const KEYS: [&[u8]; 6] = [b"a", b"a/1", b"a/2", b"b", b"n", b"\xff"];
+
+#[derive(Debug, Clone)]
+enum Step {
+    Put {
+        key: &'static [u8],
+        value: Vec<u8>,
+    },
+    Txn(Vec<Block<'static>>),
+    Batch(Vec<Vec<Block<'static>>>),
+    Compact {
+        back: u64,
+    },
+    Grant {
+        id: u64,
+        ttl: u64,
+    },
+    Revoke {
+        id: u64,
+    },
+    Renew {
+        id: u64,
+    },
+    Clock {
+        wrong_term: bool,
+        behind: u64,
+        passed: u64,
+    },
+    Once {
+        id: u8,
+        key: &'static [u8],
+        value: Vec<u8>,
+    },
+    Settings {
+        history_bytes_max: u64,
+    },
+    /// Take a snapshot and continue from the restored state.
+    Restore,
+}
+
+fn key() -> impl Strategy<Value = &'static [u8]> {
+    prop::sample::select(&KEYS[..])
+}
+
+/// Mostly numbers. A few values are so large that they fill a chunk of the history.
+fn value() -> impl Strategy<Value = Vec<u8>> {
+    any::<u8>().prop_map(|value| {
+        let mut text = value.to_string().into_bytes();
+        if value.is_multiple_of(16) {
+            text.resize(30_000, b'.');
+        }
+        text
+    })
+}
+
+fn keys() -> impl Strategy<Value = KeyRange<'static>> {
+    prop_oneof![
+        3 => key().prop_map(|key| KeyRange::One(key.into())),
+        1 => key().prop_map(|key| KeyRange::Prefix(key.into())),
+        1 => (key(), prop::option::of(key()))
+            .prop_map(|(start, end)| KeyRange::Span { start: start.into(), end: end.map(Into::into) }),
+        1 => Just(KeyRange::ALL),
+    ]
+}
+
+fn compare() -> impl Strategy<Value = Compare<'static>> {
+    let relation = prop::sample::select(&[Relation::Equal, Relation::NotEqual, Relation::Less, Relation::Greater][..]);
+    let operand = (0..5u8, 0..9u64).prop_map(|(kind, number)| match kind {
+        0 => Operand::Value(b"7"[..].into()),
+        1 => Operand::CreateRevision(number),
+        2 => Operand::ModRevision(number),
+        3 => Operand::Version(number % 3),
+        _ => Operand::Lease(number % 3),
+    });
+    (keys(), relation, operand).prop_map(|(keys, relation, operand)| Compare { keys, relation, operand })
+}
+
+fn query() -> impl Strategy<Value = Query<'static>> {
+    let by = &[OrderBy::Key, OrderBy::Value, OrderBy::CreateRevision, OrderBy::ModRevision, OrderBy::Version];
+    let order = (prop::sample::select(&by[..]), any::<bool>()).prop_map(|(by, descending)| Order { by, descending });
+    let revisions = || prop_oneof![3 => Just(0..=u64::MAX), 1 => (0..20u64, 0..40u64).prop_map(|(min, max)| min..=max)];
+    let revision = prop::option::weighted(0.2, 0..30u64);
+    let limit = prop_oneof![Just(u64::MAX), 0..4u64];
+    (keys(), revision, limit, order, revisions(), revisions(), any::<bool>(), any::<bool>()).prop_map(
+        |(keys, revision, limit, order, created, modified, keys_only, count)| Query {
+            keys,
+            revision,
+            limit,
+            order,
+            created,
+            modified,
+            keys_only,
+            count,
+        },
+    )
+}
+
+fn op() -> impl Strategy<Value = Op<'static>> {
+    let lease = prop_oneof![
+        2 => Just(Attach::None),
+        1 => any::<bool>().prop_map(|must_exist| Attach::Keep { must_exist }),
+        1 => Just(Attach::TtlMillis(500)),
+        1 => (1..3u64).prop_map(Attach::Lease),
+    ];
+    let by = prop_oneof![Just(i64::MAX), -3..3i64];
+    prop_oneof![
+        3 => (key(), prop::option::weighted(0.8, value()), lease, any::<bool>())
+            .prop_map(|(key, value, lease, prev)| Op::Put { key: key.into(), value: value.map(Into::into), lease, prev }),
+        2 => (keys(), any::<bool>()).prop_map(|(keys, prev)| Op::Delete { keys, prev }),
+        2 => query().prop_map(Op::Get),
+        1 => (key(), by).prop_map(|(key, by)| Op::Add { key: key.into(), by }),
+        1 => (key(), value()).prop_map(|(key, value)| Op::Append { key: key.into(), value: value.into() }),
+    ]
+}
+
+/// Returns a transaction in which each block but the first is nested in an earlier one.
+fn txn() -> impl Strategy<Value = Vec<Block<'static>>> {
+    let ops = || prop::collection::vec(op(), 0..4);
+    let block = (prop::collection::vec(compare(), 0..3), ops(), ops());
+    let block = block.prop_map(|(when, then, or_else)| Block { when, then, or_else });
+    let parent = (any::<prop::sample::Index>(), any::<bool>(), any::<bool>());
+    (prop::collection::vec(block, 1..4), prop::collection::vec(parent, 3)).prop_map(|(mut blocks, parents)| {
+        for (later, (parent, is_then, is_step)) in (1..blocks.len()).zip(parents) {
+            let parent = &mut blocks[parent.index(later)];
+            let ops = if is_then { &mut parent.then } else { &mut parent.or_else };
+            ops.insert(ops.len() / 2, if is_step { Op::Step(later as u32) } else { Op::Txn(later as u32) });
+        }
+        blocks
+    })
+}
+
+fn step() -> impl Strategy<Value = Step> {
+    prop_oneof![
+        6 => (key(), value()).prop_map(|(key, value)| Step::Put { key, value }),
+        8 => txn().prop_map(Step::Txn),
+        2 => prop::collection::vec(txn(), 0..4).prop_map(Step::Batch),
+        1 => (0..9u64).prop_map(|back| Step::Compact { back }),
+        2 => (0..4u64, 1..2000u64).prop_map(|(id, ttl)| Step::Grant { id, ttl }),
+        1 => (0..5u64).prop_map(|id| Step::Revoke { id }),
+        2 => (0..5u64).prop_map(|id| Step::Renew { id }),
+        4 => (prop::bool::weighted(0.1), 0..4u64, 0..70_000u64)
+            .prop_map(|(wrong_term, behind, passed)| Step::Clock { wrong_term, behind, passed: passed % 900 + passed / 69_000 * 60_000 }),
+        2 => (0..3u8, key(), value()).prop_map(|(id, key, value)| Step::Once { id, key, value }),
+        1 => any::<u64>().prop_map(|history_bytes_max| Step::Settings { history_bytes_max }),
+        1 => Just(Step::Restore),
+    ]
+}
+
+fn encode(step: &Step, state: &State) -> Option<Bytes> {
+    let command = match step {
+        Step::Put { key, value } => Command::Put { key, value },
+        Step::Once { id, key, value } => {
+            let put = Command::Put { key, value }.encode()?;
+            return Command::Once { id: &[*id], command: &put }.encode();
+        }
+        Step::Txn(blocks) => Command::Txn(blocks.clone()),
+        Step::Batch(txns) => {
+            let commands: Vec<_> = txns.iter().map(|txn| Command::Txn(txn.clone()).encode()).collect::<Option<_>>()?;
+            return Command::Batch(commands.iter().map(|command| serde_bytes::Bytes::new(command)).collect()).encode();
+        }
+        Step::Compact { back } => Command::Compact { revision: (state.revision() + 1).saturating_sub(*back) },
+        Step::Grant { id, ttl } => Command::Grant { lease: *id, ttl_millis: *ttl },
+        Step::Revoke { id } => Command::Revoke { lease: *id },
+        Step::Renew { id } => Command::Renew { leases: vec![*id, 77] },
+        Step::Clock { wrong_term, behind, passed } => Command::Clock {
+            // Entries have term 1. Any other term belongs to a deposed leader.
+            term: u64::from(!*wrong_term),
+            applied: state.applied().saturating_sub(*behind),
+            now_millis: state.clock_millis() + passed,
+        },
+        Step::Settings { history_bytes_max } => Command::Settings { history_bytes_max: *history_bytes_max },
+        Step::Restore => return None,
+    };
+    command.encode()
+}
+
+fn check(state: &State, model: &Model) {
+    assert_eq!(
+        (state.revision(), state.compacted(), state.clock_millis()),
+        (model.revision, model.compacted, model.clock_millis)
+    );
+    for revision in model.compacted..=model.revision {
+        let found = state.range_at(&KeyRange::ALL, revision);
+        let found: Vec<_> = found
+            .map(|(key, version)| (key.to_vec(), version.read().expect("the range has only keys that exist")))
+            .collect();
+        assert_eq!(found, model.all_at(revision), "at revision {revision}");
+        for key in KEYS {
+            assert_eq!(state.get_at(key, revision), model.get_at(key, revision), "{key:?} at revision {revision}");
+        }
+    }
+    // The pages cover the whole range, even if an entry is larger than a page.
+    let (mut keys, mut found) = (KeyRange::ALL, Vec::new());
+    loop {
+        let page =
+            state.read(&Query { limit: 2, ..Query::new(keys.clone()) }, 10).expect("the newest revision is known");
+        assert!(!page.more || !page.entries.is_empty(), "a page is empty, but not the last");
+        found.extend(page.entries.into_iter().map(|entry| (entry.key.to_vec(), entry.found)));
+        if !page.more {
+            break;
+        }
+        keys = keys.after(&found.last().expect("the page has an entry").0);
+    }
+    assert_eq!(found, model.all_at(model.revision));
+    let changes = state.changes(model.compacted, 0);
+    let changes =
+        changes.map(|change| (change.revision, change.key.to_vec(), change.before.read(), change.after.read()));
+    let mut expected = model.changes(model.compacted);
+    for (_, _, before, _) in expected.iter_mut().filter(|(revision, ..)| *revision == model.compacted) {
+        *before = None;
+    }
+    assert_eq!(changes.collect::<Vec<_>>(), expected);
+    let leases = state.leases().iter().map(|(id, lease)| {
+        (id, model::Lease { ttl_millis: lease.ttl_millis, is_of_key: lease.is_of_key, ends: lease.ends })
+    });
+    assert!(leases.eq(model.leases.clone()), "{:?}", model.leases);
+    for (key, found) in &model.newest {
+        let query = Query { keys_only: true, ..Query::new(KeyRange::One(key[..].into())) };
+        let expected = state.leases().get(found.revisions.lease).map(|lease| lease.expiry());
+        assert_eq!(state.read(&query, 10).map(|page| page.expiry), Ok(expected), "{key:?}");
+    }
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(300))]
+
+    #[test]
+    fn store_agrees_with_model(steps in prop::collection::vec(step(), 1..60)) {
+        let (mut state, mut model) = (State::bootstrapped(1), Model::default());
+        for (counter, step) in (1..).zip(&steps) {
+            let Some(command) = encode(step, &state) else {
+                let mut snapshot = Vec::new();
+                write_snapshot(&state, &mut snapshot).unwrap();
+                let restored = read_snapshot(&snapshot[..]).unwrap();
+                assert_eq!(restored, state);
+                state = restored;
+                continue;
+            };
+            let index = state.applied() + 1;
+            let request = RequestId { node: 1, boot: 1, counter };
+            let mut result = None;
+            let writes = Writes::one(request, command.clone());
+            apply_entry(&mut state, &Entry::new(index, 1, &writes), |given| result = Some(given)).unwrap();
+            let expected = model.apply(index, 1, &Command::decode(&command).unwrap());
+            result.iter_mut().for_each(model::clear_expiries);
+            prop_assert_eq!(result, Some(expected));
+            check(&state, &model);
+        }
+    }
+}
