@@ -1,0 +1,6 @@
+#!/usr/bin/env bash
+# Source this file to use the tools that .ci/install-tools has installed.
+
+export RAFTKV_TOOLS=${RAFTKV_TOOLS:-$HOME/.cache/raftkv-tools}
+export PATH=$RAFTKV_TOOLS/linters/bin:$RAFTKV_TOOLS/python/bin:$PATH:/usr/sbin
+export NODE_PATH=$RAFTKV_TOOLS/node/lib/node_modules

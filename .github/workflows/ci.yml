@@ -1,0 +1,47 @@
+name: CI
+
+on: [push, pull_request]
+
+permissions:
+  contents: read
+
+concurrency:
+  group: ci-${{ github.ref }}
+  cancel-in-progress: true
+
+env:
+  # Pinned, so that a new lint cannot fail an unrelated change. The daily job lints with stable.
+  RUST_VERSION: "1.95"
+
+jobs:
+  check:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 45
+    steps:
+      - uses: actions/checkout@v5
+      - uses: mamba-org/setup-micromamba@v2
+      - run: rustup default "$RUST_VERSION"
+      # The disk tests mount and freeze file systems.
+      - run: sudo --preserve-env env "PATH=$PATH" "HOME=$HOME" .ci/run
+
+  minimum-rust:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 20
+    steps:
+      - uses: actions/checkout@v5
+      - run: rustup default 1.93
+      - run: cargo check --locked --workspace --all-targets
+
+  macos:
+    runs-on: macos-15
+    timeout-minutes: 30
+    steps:
+      - uses: actions/checkout@v5
+      # raft-proto bundles no protoc for Apple silicon, and it only accepts version 3.x.
+      - uses: mamba-org/setup-micromamba@v2
+        with:
+          environment-name: protoc
+          create-args: libprotobuf=3.21.12
+      - run: rustup default "$RUST_VERSION"
+      - run: PROTOC="$MAMBA_ROOT_PREFIX/envs/protoc/bin/protoc" cargo build --locked
+      - run: target/debug/raftkv --version

@@ -1,0 +1,97 @@
+# Checks that are too slow for every push, or that can start to fail without a change.
+name: Daily
+
+on:
+  schedule:
+    - cron: "17 3 * * *"
+  workflow_dispatch:
+
+permissions:
+  contents: read
+
+env:
+  # New for each run, but the same when a failed job is rerun.
+  SEED: ${{ github.run_id }}
+
+jobs:
+  simulation:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 60
+    steps:
+      - uses: actions/checkout@v5
+      - run: scripts/simulate --minutes 30 --first "${SEED}000000"
+
+  property-tests:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 45
+    steps:
+      - uses: actions/checkout@v5
+      - run: PROPTEST_RNG_SEED="$SEED" cargo test --locked --lib --test simulation
+
+  chaos:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 60
+    steps:
+      - uses: actions/checkout@v5
+      - run: sudo apt-get update && sudo apt-get install --yes nftables
+      - run: sudo --preserve-env env "PATH=$PATH" "HOME=$HOME" scripts/chaos --minutes 10 --seed "$SEED"
+      - if: failure()
+        run: sudo chown -R "$USER" target/chaos
+      - if: failure()
+        uses: actions/upload-artifact@v6
+        with:
+          name: chaos
+          path: target/chaos
+
+  fuzz:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 90
+    steps:
+      - uses: actions/checkout@v5
+      - run: scripts/fuzz --seconds 180
+      - if: failure()
+        uses: actions/upload-artifact@v6
+        with:
+          name: fuzz
+          path: target/fuzz-logs
+
+  mutants:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 240
+    steps:
+      - uses: actions/checkout@v5
+      - run: scripts/mutants
+
+  instructions:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 30
+    steps:
+      - uses: actions/checkout@v5
+      - run: sudo apt-get update && sudo apt-get install --yes valgrind
+      # The compiler that crates/workloads/instructions.txt was recorded with.
+      - run: rustup default 1.95
+      - run: scripts/instructions
+
+  advisories:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 15
+    steps:
+      - uses: actions/checkout@v5
+      - uses: EmbarkStudios/cargo-deny-action@v2
+        with:
+          command: check advisories
+
+  package:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 30
+    steps:
+      - uses: actions/checkout@v5
+      - run: cargo package --locked --package raftkv-net --package raftkv-log
+
+  latest-clippy:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 30
+    steps:
+      - uses: actions/checkout@v5
+      - run: rustup update stable
+      - run: cargo clippy --locked --workspace --all-targets -- -D warnings
