@@ -12,7 +12,7 @@
 //! 1. [`api`] turns the path and the body of a `PUT` into a key and a value.
 //! 2. [`raftkv_kv`] checks their sizes, encodes a command and sends it into the propose channel.
 //! 3. [`raftkv_log`] appends the command to the log and replicates it. Once a majority of the
-//!    members has it on disk, it is committed and comes back on the commit channel.
+//!    voters has it on disk, it is committed and comes back on the commit channel.
 //! 4. The [store](raftkv_kv::store) applies it on every member. The member that received the
 //!    request responds to the client.
 //!
@@ -34,6 +34,7 @@
 pub mod api;
 pub mod cli;
 pub mod config;
+mod duration;
 #[cfg(any(test, fuzzing))]
 #[path = "../fuzz/properties/mod.rs"]
 pub mod fuzzing;

@@ -20,7 +20,7 @@ use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
 
 const QUEUED_LINES_MAX: usize = 4096;
-/// Longer lines are truncated, which bounds the queue at 16 MiB.
+/// Longer lines are truncated, which bounds the queue at about 16 MiB.
 const LINE_BYTES_MAX: usize = 4096;
 /// How long an exiting process waits for stderr.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
@@ -32,7 +32,7 @@ pub static DROPPED: LazyLock<Counter> = LazyLock::new(Counter::default);
 static WORKER: Mutex<Option<WorkerGuard>> = Mutex::new(None);
 
 /// How log lines are written to stderr.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 pub enum LogFormat {
     Text,
     /// One JSON object per line.
@@ -102,8 +102,10 @@ impl Write for Queue {
         if line.len() <= LINE_BYTES_MAX {
             self.0.write_all(line)?;
         } else {
-            let start = String::from_utf8_lossy(&line[..LINE_BYTES_MAX]);
-            self.0.write_all(format!("{start} [truncated]\n").as_bytes())?;
+            let start = format!("{} [truncated]", String::from_utf8_lossy(&line[..LINE_BYTES_MAX]));
+            // A JSON line must remain valid JSON.
+            let start = if line[0] == b'{' { serde_json::json!({ "message": start }).to_string() } else { start };
+            self.0.write_all((start + "\n").as_bytes())?;
         }
         DROPPED.inner().fetch_max(self.0.error_counter().dropped_lines() as u64, Ordering::Relaxed);
         Ok(line.len())
@@ -168,6 +170,15 @@ mod tests {
     use std::io::{BufRead, BufReader};
 
     use super::*;
+
+    #[test]
+    fn truncated_json_line_is_valid_json() {
+        let (reader, writer) = io::pipe().unwrap();
+        let (mut queue, _worker) = Queue::new(writer);
+        queue.write_all(format!("{{\"message\":\"{}\"}}\n", "x".repeat(LINE_BYTES_MAX)).as_bytes()).unwrap();
+        let line = BufReader::new(reader).lines().next().unwrap().unwrap();
+        assert!(serde_json::from_str::<serde_json::Value>(&line).unwrap()["message"].is_string());
+    }
 
     #[test]
     fn huge_line_is_truncated_and_logging_continues() {

@@ -34,7 +34,7 @@ jobs:
     steps:
       - uses: actions/checkout@v5
       - run: sudo apt-get update && sudo apt-get install --yes nftables
-      - run: sudo --preserve-env env "PATH=$PATH" "HOME=$HOME" scripts/chaos --minutes 10 --seed "$SEED"
+      - run: sudo --preserve-env env "PATH=$PATH" "HOME=$HOME" scripts/chaos --all --minutes 10 --seed "$SEED"
       - if: failure()
         run: sudo chown -R "$USER" target/chaos
       - if: failure()

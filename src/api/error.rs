@@ -9,7 +9,7 @@ use raftkv_kv::{self as kv, ApplyError, ChangeFailure, Conflict, Header, Rejecti
 pub const SEPARATED_HINT: &str = ": restart it with --advertise-peer, for example http://10.0.0.1:9021";
 
 /// Why a request was not served.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct ApiError {
     pub status: StatusCode,
     /// One line, without the newline.
@@ -29,16 +29,7 @@ pub struct ApiError {
 
 impl ApiError {
     pub fn new(status: StatusCode, reason: impl Into<Cow<'static, str>>) -> Self {
-        ApiError {
-            status,
-            reason: reason.into(),
-            code: None,
-            allow: None,
-            retries: false,
-            revision: None,
-            header: None,
-            closes: false,
-        }
+        ApiError { status, reason: reason.into(), ..ApiError::default() }
     }
 
     /// A precondition failed. `revision` is the key's current revision, if it exists.
@@ -90,9 +81,8 @@ impl ApiError {
     }
 
     pub fn method(allow: &'static str) -> Self {
-        let mut rejection = ApiError::new(StatusCode::METHOD_NOT_ALLOWED, format!("this path supports only {allow}"));
-        rejection.allow = Some(allow);
-        rejection
+        let reason = format!("this path supports only {allow}");
+        ApiError { allow: Some(allow), ..ApiError::new(StatusCode::METHOD_NOT_ALLOWED, reason) }
     }
 
     pub fn too_many_connections() -> Self {
@@ -128,16 +118,7 @@ impl ApiError {
                  of the last delete: the history keeps deleted values until then"
             }
             kv::Error::Unknown => "; read the key before writing it again",
-            kv::Error::NotApplied(Rejection::NotUnderstood { .. })
-            | kv::Error::EmptyKey
-            | kv::Error::KeyTooLong { .. }
-            | kv::Error::ValueTooLarge { .. }
-            | kv::Error::TxnTooLarge
-            | kv::Error::StoreFull
-            | kv::Error::TooManyLists
-            | kv::Error::BackupRuns
-            | kv::Error::AnotherCluster
-            | kv::Error::Apply(_) => "",
+            _ => "",
         };
         // Errors shared with reads do not state the outcome themselves.
         let outcome = match error {
@@ -230,17 +211,8 @@ fn status(error: kv::Error) -> StatusCode {
             ApplyError::OtherCommand => StatusCode::UNPROCESSABLE_ENTITY,
             ApplyError::TooManyResults | ApplyError::TooManyLargeResults => StatusCode::SERVICE_UNAVAILABLE,
         },
-        kv::Error::NotApplied(
-            Rejection::NoLeader
-            | Rejection::Busy
-            | Rejection::Stopping
-            | Rejection::Behind
-            | Rejection::DiskHung
-            | Rejection::NotUnderstood { .. },
-        )
-        | kv::Error::TooManyLists
-        | kv::Error::BackupRuns => StatusCode::SERVICE_UNAVAILABLE,
         kv::Error::NotApplied(Rejection::DiskFull) | kv::Error::StoreFull => StatusCode::INSUFFICIENT_STORAGE,
+        kv::Error::NotApplied(_) | kv::Error::TooManyLists | kv::Error::BackupRuns => StatusCode::SERVICE_UNAVAILABLE,
         kv::Error::Unknown => StatusCode::GATEWAY_TIMEOUT,
     }
 }

@@ -92,7 +92,7 @@ impl ResponseBuilder {
     }
 
     pub fn empty(self, status: StatusCode) -> HttpResponse {
-        self.send(status, Bytes::new())
+        self.respond(status, Either::Left(Full::default()))
     }
 
     /// Responds to a HEAD request for a value.
@@ -101,7 +101,7 @@ impl ResponseBuilder {
     }
 
     pub fn content(self, status: StatusCode, kind: HeaderValue, content: impl Into<Bytes>) -> HttpResponse {
-        self.with(header::CONTENT_TYPE, kind).send(status, content.into())
+        self.with(header::CONTENT_TYPE, kind).respond(status, Either::Left(Full::new(content.into())))
     }
 
     pub fn rejection(self, rejection: &ApiError) -> HttpResponse {
@@ -156,10 +156,6 @@ impl ResponseBuilder {
             .with(header::CACHE_CONTROL, HeaderValue::from_static("no-store, no-transform"))
             .with(X_ACCEL_BUFFERING.clone(), HeaderValue::from_static("no"))
             .respond(status, Either::Right(stream))
-    }
-
-    fn send(self, status: StatusCode, content: Bytes) -> HttpResponse {
-        self.respond(status, Either::Left(Full::new(content)))
     }
 
     fn respond(self, status: StatusCode, body: ResponseBody) -> HttpResponse {

@@ -10,7 +10,7 @@ use raftkv_client::Client;
 
 use super::error::{CLIENT_EXIT_CODES, Failure, fail, warn};
 use super::printer::{Output, Printer};
-use crate::config::values::{duration, one_of};
+use crate::config::values::duration;
 
 /// TTL limits for keys and leases, the same as the server's.
 pub const TTL_MIN: Duration = Duration::from_millis(1);
@@ -52,7 +52,6 @@ pub struct Connection {
 
     /// Output format: plain for scripts, table, or json with one object per line
     #[arg(short, long, global = true, value_name = "FORMAT", default_value = "plain", hide_possible_values = true)]
-    #[arg(value_parser = one_of(&[("plain", Output::Plain), ("table", Output::Table), ("json", Output::Json)]))]
     output: Output,
 }
 

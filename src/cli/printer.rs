@@ -15,7 +15,7 @@ use super::error::Failure;
 const CELL_CHARS_MAX: usize = 200;
 
 /// How to print results.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 pub enum Output {
     /// Raw values, for scripts.
     Plain,

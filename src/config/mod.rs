@@ -13,8 +13,7 @@ use raftkv_log::{ClientUrl, Member, PeerUrl};
 
 pub use self::values::Join;
 use self::values::{
-    bytes, client_urls, duration, host_port, id, join, members, name, number, one_of, origins, own_urls, peer_urls,
-    value,
+    bytes, client_urls, duration, host_port, id, join, members, name, number, origins, own_urls, peer_urls, value,
 };
 use crate::api::origin::Origin;
 use crate::logs::LogFormat;
@@ -194,7 +193,6 @@ pub struct Config {
 
     /// Format of the log lines on stderr
     #[arg(long, value_name = "FORMAT", default_value = "text", help_heading = "Limits and logs")]
-    #[arg(value_parser = one_of(&[("text", LogFormat::Text), ("json", LogFormat::Json)]))]
     pub log_format: LogFormat,
 }
 

@@ -6,7 +6,7 @@ use std::str::FromStr;
 use std::time::Duration;
 
 use bytesize::ByteSize;
-use clap::builder::{OsStringValueParser, PossibleValuesParser, TypedValueParser};
+use clap::builder::{OsStringValueParser, TypedValueParser};
 use raftkv_log::{ClientUrl, HOST_BYTES_MAX, Member, PeerUrl, URLS_MAX};
 
 use crate::api::origin::Origin;
@@ -27,16 +27,6 @@ where
     })
 }
 
-/// Accepts one of a few names.
-pub fn one_of<T: Clone + Send + Sync + 'static>(
-    choices: &'static [(&'static str, T)],
-) -> impl TypedValueParser<Value = T> {
-    PossibleValuesParser::new(choices.iter().map(|(name, _)| *name)).map(|chosen| {
-        let choice = choices.iter().find(|(name, _)| *name == chosen);
-        choice.expect("clap has checked the name").1.clone()
-    })
-}
-
 /// Accepts an integer within a range.
 pub fn number<T>(range: RangeInclusive<T>) -> impl TypedValueParser<Value = T>
 where
@@ -52,9 +42,11 @@ where
 /// Accepts a duration within a range, such as `100ms` or `1h30m`.
 pub fn duration(range: RangeInclusive<Duration>) -> impl TypedValueParser<Value = Duration> {
     let [min, max] = [*range.start(), *range.end()].map(humantime::format_duration);
-    value(move |text| match humantime::parse_duration(text) {
-        Ok(duration) if !duration.subsec_nanos().is_multiple_of(1_000_000) => Err("use whole milliseconds".to_owned()),
-        Ok(duration) if range.contains(&duration) => Ok(duration),
+    value(move |text| match crate::duration::parse(text) {
+        Some(duration) if !duration.subsec_nanos().is_multiple_of(1_000_000) => {
+            Err("use whole milliseconds".to_owned())
+        }
+        Some(duration) if range.contains(&duration) => Ok(duration),
         _ => Err(format!("use a duration like 100ms, 5s or 1h30m, from {min} to {max}")),
     })
 }

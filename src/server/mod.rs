@@ -24,6 +24,7 @@ pub use self::error::Error;
 use self::first_start::FirstStart;
 use self::listen::{Clients, Ports};
 use self::plan::StartPlan;
+pub use self::resources::raise_open_files_limit;
 use self::signals::Signals;
 use crate::api::origin::OriginPolicy;
 use crate::api::{Api, Limits};

@@ -16,11 +16,7 @@ const FALLBACK_QUOTA_BYTES: u64 = 2 << 30;
 /// Raises the open file limit as far as possible. Returns how many clients may connect, so that the
 /// WAL can always open its next segment.
 pub fn connections_max() -> usize {
-    let limit = getrlimit(Resource::Nofile);
-    let raised = limit.maximum.or(limit.current.map(|current| current.max(MACOS_OPEN_MAX)));
-    if let Err(error) = setrlimit(Resource::Nofile, Rlimit { current: raised, ..limit }) {
-        warn!(%error, "cannot raise the open file limit");
-    }
+    raise_open_files_limit();
     let files = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
     let clients = files.saturating_sub(RESERVED_FILES).max(files / 4);
     let wanted = raftkv_net::Limits::default().connections_max;
@@ -29,6 +25,15 @@ pub fn connections_max() -> usize {
         warn!(files, "the open file limit is low: accepting at most {allowed} client connections");
     }
     allowed
+}
+
+/// Raises the soft limit on open files to the hard limit.
+pub fn raise_open_files_limit() {
+    let limit = getrlimit(Resource::Nofile);
+    let raised = limit.maximum.or(limit.current.map(|current| current.max(MACOS_OPEN_MAX)));
+    if let Err(error) = setrlimit(Resource::Nofile, Rlimit { current: raised, ..limit }) {
+        warn!(%error, "cannot raise the open file limit");
+    }
 }
 
 /// Returns half of the machine's memory, or half of the container's limit if that is less.

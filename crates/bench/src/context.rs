@@ -30,11 +30,8 @@ pub struct ConnectionContext {
 
 impl ConnectionContext {
     pub async fn connect(&self) -> Result<TcpStream, Failure> {
-        let stream = match tokio::time::timeout(self.timeout, TcpStream::connect(&self.address)).await {
-            Ok(Ok(stream)) => stream,
-            Ok(Err(error)) => return Err(Failure::from_connect(&error)),
-            Err(_) => return Err(Failure::Unreachable),
-        };
+        let connected = tokio::time::timeout(self.timeout, TcpStream::connect(&self.address)).await;
+        let stream = connected.map_err(|_| Failure::Unreachable)?.map_err(|error| Failure::from_connect(&error))?;
         // Connections write whole requests, so Nagle's algorithm would only delay them.
         stream.set_nodelay(true)?;
         Ok(stream)
@@ -59,12 +56,12 @@ impl ConnectionContext {
     /// Returns when a connection stops waiting for responses. A load that retries failures
     /// continues while operations succeed.
     pub fn deadline(&self, source: &Source) -> Instant {
-        if source.retries_failures() { self.outage_deadline(source) } else { source.timeline().end + self.timeout }
+        if source.retries_failures() { self.outage_deadline(source) } else { source.timeline.end + self.timeout }
     }
 
     /// Returns when the server counts as gone: `timeout` after the last success.
     fn outage_deadline(&self, source: &Source) -> Instant {
-        self.stats.borrow().last_success.unwrap_or(source.timeline().measured_from) + self.timeout
+        self.stats.borrow().last_success.unwrap_or(source.timeline.measured_from) + self.timeout
     }
 
     /// Returns whether to reconnect after `failure`. If not, counts the operations that were
@@ -81,7 +78,7 @@ impl ConnectionContext {
             // Without this, the run would never end when the server does not come back.
             self.outage_deadline(source)
         } else if source.is_closed_loop() {
-            source.timeline().end
+            source.timeline.end
         } else {
             self.deadline(source)
         };

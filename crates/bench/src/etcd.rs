@@ -25,12 +25,8 @@ const WINDOW_BYTES: u32 = 16 << 20;
 
 /// Runs a client for each source. Reconnects when the connection breaks.
 pub async fn run(context: ConnectionContext, mut sources: Vec<Source>, stream: TcpStream) {
-    let (mut stream, mut backoff) = (Some(stream), Backoff::new());
+    let (mut connected, mut backoff) = (Ok(stream), Backoff::new());
     loop {
-        let connected = match stream.take() {
-            Some(stream) => Ok(stream),
-            None => context.connect().await,
-        };
         let connection = match connected {
             Ok(stream) => Connection::start(stream).await,
             Err(failure) => Err(failure),
@@ -48,6 +44,7 @@ pub async fn run(context: ConnectionContext, mut sources: Vec<Source>, stream: T
             return;
         }
         tokio::time::sleep(backoff.next()).await;
+        connected = context.connect().await;
     }
 }
 
@@ -74,7 +71,7 @@ async fn run_client(
     source: &mut Source,
     mut connection: Connection,
 ) -> Result<(), Failure> {
-    let heads = RequestHeads::new(&context.address);
+    let [put, range] = ["Put", "Range"].map(|method| request_head(&context.address, method));
     let mut body = Vec::new();
     loop {
         let now = Instant::now();
@@ -96,7 +93,8 @@ async fn run_client(
         body.clear();
         context.templates.append(&operation, &mut body);
         let message = Bytes::copy_from_slice(&body);
-        let call = call(&mut connection.requests, heads.get(operation.kind), message, &operation);
+        let head = if operation.kind == OperationKind::Write { &put } else { &range };
+        let call = call(&mut connection.requests, head.clone(), message, &operation);
         let outcome = tokio::time::timeout(context.timeout, call).await.unwrap_or(Err(Failure::TimedOut));
         let completed = Instant::now();
         context.record(source, operation, now, completed, outcome);
@@ -130,16 +128,13 @@ impl Connection {
         builder.initial_window_size(WINDOW_BYTES).initial_connection_window_size(WINDOW_BYTES).enable_push(false);
         let (requests, driver) = builder.handshake(stream).await.map_err(|_| Failure::Unreachable)?;
         let closed = CancellationToken::new();
-        let (close_requested, cancel_on_drop) = (closed.clone(), closed.clone().drop_guard());
+        let closing = closed.clone();
         spawn_local(async move {
-            tokio::select! {
-                // Each call in flight fails too, and its client counts it.
-                end = driver => if let Err(error) = end {
-                    debug!(%error, "connection broke");
-                },
-                () = close_requested.cancelled() => {}
+            // Each call in flight fails too, and its client counts it.
+            if let Some(Err(error)) = closing.run_until_cancelled(driver).await {
+                debug!(%error, "connection broke");
             }
-            drop(cancel_on_drop);
+            closing.cancel();
         });
         Ok(Connection { requests, last_response: Rc::new(Cell::new(Instant::now())), closed })
     }
@@ -185,28 +180,11 @@ fn failure(error: h2::Error) -> Failure {
     if error.is_io() || error.is_go_away() { Failure::Broken } else { Failure::Reset }
 }
 
-/// The HTTP heads of the two gRPC methods.
-struct RequestHeads {
-    put: Request<()>,
-    range: Request<()>,
-}
-
-impl RequestHeads {
-    fn new(address: &str) -> Self {
-        let post = |method: &str| {
-            let request = Request::post(format!("http://{address}/etcdserverpb.KV/{method}"));
-            let request = request.header("content-type", "application/grpc").header("te", "trailers");
-            request.body(()).expect("the address was valid when connecting")
-        };
-        RequestHeads { put: post("Put"), range: post("Range") }
-    }
-
-    fn get(&self, kind: OperationKind) -> Request<()> {
-        match kind {
-            OperationKind::Write => self.put.clone(),
-            OperationKind::Read => self.range.clone(),
-        }
-    }
+/// Returns the HTTP head for a method of the KV service.
+fn request_head(address: &str, method: &str) -> Request<()> {
+    let request = Request::post(format!("http://{address}/etcdserverpb.KV/{method}"));
+    let request = request.header("content-type", "application/grpc").header("te", "trailers");
+    request.body(()).expect("the address was valid when connecting")
 }
 
 fn grpc_status(headers: &HeaderMap) -> Result<Option<u32>, Failure> {

@@ -25,12 +25,8 @@ const UNWRITTEN_BYTES_MAX: usize = 1 << 20;
 
 /// Sends the operations of `source`. Reconnects when the connection breaks.
 pub async fn run(context: ConnectionContext, mut source: Source, stream: TcpStream) {
-    let (mut stream, mut backoff) = (Some(stream), Backoff::new());
+    let (mut connected, mut backoff) = (Ok(stream), Backoff::new());
     loop {
-        let connected = match stream.take() {
-            Some(stream) => Ok(stream),
-            None => context.connect().await,
-        };
         let outcome = match connected {
             Ok(stream) => {
                 backoff = Backoff::new();
@@ -43,6 +39,7 @@ pub async fn run(context: ConnectionContext, mut source: Source, stream: TcpStre
             return;
         }
         tokio::time::sleep(backoff.next()).await;
+        connected = context.connect().await;
     }
 }
 

@@ -10,7 +10,7 @@ const THETA: f64 = 0.99;
 const ZETA_EXACT_MAX: u64 = 1_000_000;
 
 /// How keys are chosen.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 pub enum Distribution {
     Uniform,
     /// A few keys get most of the load. Key 0 gets the most.

@@ -27,10 +27,8 @@ use std::sync::mpsc::{self, RecvTimeoutError};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use rustix::time::{ClockId, clock_gettime};
 use serde::Serialize;
-use tracing::debug;
 
 pub use self::keys::Distribution;
 use self::keys::KeyChooser;
@@ -47,8 +45,6 @@ use self::worker::Worker;
 /// Longer than any run. Used when only the number of operations ends the run.
 const UNLIMITED: Duration = Duration::from_secs(30 * 24 * 3600);
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
-/// macOS reports no hard limit on open files, but may reject a soft limit above this.
-const MACOS_OPEN_MAX: u64 = 10_240;
 
 /// The settings of a run.
 #[derive(Debug, Clone)]
@@ -80,7 +76,7 @@ pub struct Settings {
 }
 
 /// The protocol of the servers.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, clap::ValueEnum)]
 #[serde(rename_all = "kebab-case")]
 pub enum Protocol {
     /// raftkv's HTTP API.
@@ -94,7 +90,7 @@ pub enum Protocol {
 }
 
 /// The consistency of reads.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 pub enum Consistency {
     Linearizable,
     Stale,
@@ -112,7 +108,6 @@ pub enum Error {
 
 /// Runs a benchmark, starting with its preload. Shows the progress if stderr is a terminal.
 pub fn run(settings: &Settings) -> Result<Report, Error> {
-    raise_open_files_limit();
     for endpoint in &settings.endpoints {
         check_reachable(endpoint)
             .map_err(|error| Error::Unreachable { endpoint: endpoint.clone(), why: error.to_string() })?;
@@ -135,17 +130,6 @@ pub fn run(settings: &Settings) -> Result<Report, Error> {
         }
     }
     Ok(Report::new(settings, &run_load(settings, "load", false)?))
-}
-
-/// Raises the soft limit to the hard limit. Each connection is an open file, and a shell's soft
-/// limit is often 1024.
-fn raise_open_files_limit() {
-    let limit = getrlimit(Resource::Nofile);
-    let raised = limit.maximum.or(limit.current.map(|current| current.max(MACOS_OPEN_MAX)));
-    if let Err(error) = setrlimit(Resource::Nofile, Rlimit { current: raised, ..limit }) {
-        // A run that needs more files fails with `Failure::Exhausted`.
-        debug!(%error, "cannot raise the open file limit");
-    }
 }
 
 fn check_reachable(endpoint: &str) -> io::Result<()> {
@@ -185,20 +169,15 @@ fn run_load(settings: &Settings, name: &str, retry_failures: bool) -> Result<Fin
     let templates = |host: &String| Arc::new(Templates::new(settings.protocol, settings.consistency, host, &value));
     let templates: Vec<_> = settings.endpoints.iter().map(templates).collect();
     let threads = settings.threads.min(settings.connections);
-    let progress = Arc::new(Progress::default());
+    let first = Worker { settings: settings.clone(), load, templates, progress: Arc::default(), thread: 0, threads };
     let (ready_sender, ready) = mpsc::channel();
     let (mut starts, mut handles) = (Vec::new(), Vec::new());
     for thread in 0..threads {
         let (start_sender, start) = mpsc::channel();
-        let (settings, load, progress, ready) =
-            (settings.clone(), load.clone(), progress.clone(), ready_sender.clone());
-        let templates = templates.clone();
+        let (worker, ready) = (Worker { thread, ..first.clone() }, ready_sender.clone());
         starts.push(start_sender);
         let name = format!("bench-{thread}");
-        handles.push(thread::Builder::new().name(name).spawn(move || {
-            let worker = Worker { settings: &settings, load: &load, templates: &templates, thread, threads };
-            worker.run(&progress, &ready, &start)
-        })?);
+        handles.push(thread::Builder::new().name(name).spawn(move || worker.run(&ready, &start))?);
     }
     drop(ready_sender);
     for _ in 0..threads {
@@ -211,23 +190,19 @@ fn run_load(settings: &Settings, name: &str, retry_failures: bool) -> Result<Fin
     for start in starts {
         start.send(timeline).expect("each worker waits for its start");
     }
-    show_progress(&ready, &progress, name, timeline);
-    let mut stats = Stats::new(timeline, progress);
+    show_progress(&ready, &first.progress, name, timeline);
+    let mut stats = Stats::new(timeline, first.progress);
     for handle in handles {
-        stats.merge(&handle.join().expect("a panic ends the process"));
+        stats.merge(&handle.join().expect("a panic ends the process").expect("each worker has started"));
     }
     let cpu_seconds = cpu_seconds() - cpu_before;
-    Ok(FinishedLoad { stats, timeline, cpu_seconds, reached_stop_after: load.budget.is_spent() })
+    Ok(FinishedLoad { stats, timeline, cpu_seconds, reached_stop_after: first.load.budget.is_spent() })
 }
 
 /// Prints a line each second until every worker has dropped its sender of `ready`.
 fn show_progress(ready: &mpsc::Receiver<Result<(), Error>>, progress: &Progress, name: &str, timeline: Timeline) {
     let (mut done_before, mut last) = (0, Instant::now());
-    loop {
-        match ready.recv_timeout(PROGRESS_INTERVAL) {
-            Err(RecvTimeoutError::Timeout) => {}
-            Ok(_) | Err(RecvTimeoutError::Disconnected) => return,
-        }
+    while let Err(RecvTimeoutError::Timeout) = ready.recv_timeout(PROGRESS_INTERVAL) {
         if !io::stderr().is_terminal() {
             continue;
         }

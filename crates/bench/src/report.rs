@@ -6,7 +6,7 @@ use std::fmt;
 use hdrhistogram::Histogram;
 use serde::Serialize;
 
-use super::{Arrivals, Consistency, Distribution, FinishedLoad, Protocol, Settings};
+use super::{FinishedLoad, Protocol, Settings};
 
 /// If the load generator uses a larger share of its threads' time, it may limit the result.
 const BUSY_SHARE: f64 = 0.9;
@@ -42,12 +42,12 @@ pub struct LoadReport {
     pub pipeline: usize,
     /// `None` in a closed loop.
     pub rate: Option<f64>,
-    pub arrivals: Option<&'static str>,
+    pub arrivals: Option<String>,
     pub reads_percent: u8,
-    pub consistency: &'static str,
+    pub consistency: String,
     pub value_bytes: usize,
     pub keys: u64,
-    pub distribution: &'static str,
+    pub distribution: String,
     pub warm_up_seconds: f64,
     pub seed: u64,
 }
@@ -161,26 +161,21 @@ impl LoadReport {
             connections: settings.connections,
             pipeline: settings.pipeline,
             rate: settings.rate,
-            arrivals: settings.rate.map(|_| match settings.arrivals {
-                Arrivals::Poisson => "poisson",
-                Arrivals::Fixed => "fixed",
-            }),
+            arrivals: settings.rate.map(|_| name(settings.arrivals)),
             reads_percent: settings.reads_percent,
-            consistency: match settings.consistency {
-                Consistency::Linearizable => "linearizable",
-                Consistency::Stale => "stale",
-            },
+            consistency: name(settings.consistency),
             value_bytes: settings.value_bytes,
             keys: settings.keys,
-            distribution: match settings.distribution {
-                Distribution::Uniform => "uniform",
-                Distribution::Zipf => "zipf",
-                Distribution::Sequential => "sequential",
-            },
+            distribution: name(settings.distribution),
             warm_up_seconds: settings.warm_up.as_secs_f64(),
             seed: settings.seed,
         }
     }
+}
+
+/// Returns the name of a choice on the command line.
+fn name(choice: impl clap::ValueEnum) -> String {
+    choice.to_possible_value().expect("no choice is hidden").get_name().to_owned()
 }
 
 impl Latency {
@@ -248,7 +243,7 @@ impl fmt::Display for Report {
         let plural = |count: usize| if count == 1 { "" } else { "s" };
         write!(f, "{} connection{}", load.connections, plural(load.connections))?;
         write!(f, " to {} with {} in flight on each, ", load.endpoints.join(", "), load.pipeline)?;
-        match (load.rate, load.arrivals) {
+        match (load.rate, &load.arrivals) {
             (Some(rate), Some(arrivals)) => write!(f, "open loop of {rate}/s ({arrivals})")?,
             (_, _) => write!(f, "closed loop")?,
         }
@@ -314,6 +309,7 @@ mod tests {
     use super::super::source::{Operation, OperationKind};
     use super::super::stats::{Failure, Stats, Success};
     use super::*;
+    use crate::{Arrivals, Consistency, Distribution};
 
     #[test]
     fn corrected_latency_includes_a_stall() {

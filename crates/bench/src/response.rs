@@ -69,9 +69,7 @@ impl Response {
             (Protocol::EtcdJson, Write, 200) => Ok(Success::Written),
             (Protocol::EtcdJson, Read, 200) if has_kvs(&input[self.body_start..self.length]) => Ok(Success::Found),
             (Protocol::EtcdJson, Read, 200) => Ok(Success::NotFound),
-            (Protocol::Http | Protocol::Plain | Protocol::EtcdJson | Protocol::Etcd, _, status) => {
-                Err(Failure::Status(status))
-            }
+            (_, _, status) => Err(Failure::Status(status)),
         }
     }
 }

@@ -13,7 +13,7 @@ pub struct Timeline {
 }
 
 /// How the requests of an open loop are spaced.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 pub enum Arrivals {
     /// Random, as from many independent users.
     Poisson,

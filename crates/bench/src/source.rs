@@ -17,7 +17,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(10);
 #[derive(Debug)]
 pub struct Source {
     load: Load,
-    timeline: Timeline,
+    pub timeline: Timeline,
     /// `None` in a closed loop.
     schedule: Option<Schedule>,
     random: fastrand::Rng,
@@ -93,7 +93,7 @@ impl Source {
         if due > now {
             return Next::WaitUntil(due);
         }
-        if due >= self.timeline.measured_from && !self.load.budget.take() {
+        if due >= self.timeline.measured_from && self.load.budget.take_up_to(1) == 0 {
             self.done = true;
             return Next::Done;
         }
@@ -135,10 +135,6 @@ impl Source {
     pub fn is_closed_loop(&self) -> bool {
         self.schedule.is_none()
     }
-
-    pub fn timeline(&self) -> &Timeline {
-        &self.timeline
-    }
 }
 
 /// The number of operations that a run may still send after its warm-up.
@@ -152,10 +148,6 @@ pub struct Budget {
 impl Budget {
     pub fn new(limit: Option<u64>) -> Self {
         Budget { limit, taken: AtomicU64::new(0) }
-    }
-
-    fn take(&self) -> bool {
-        self.take_up_to(1) == 1
     }
 
     /// Returns how many of `wanted` operations may be sent.

@@ -2,7 +2,6 @@
 //! turns them into figures.
 
 use std::collections::BTreeMap;
-use std::fmt;
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -45,24 +44,26 @@ pub enum Success {
 }
 
 /// Why an operation or an attempt to connect failed.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, thiserror::Error)]
 pub enum Failure {
-    /// An HTTP status.
+    #[error("status {0}")]
     Status(u16),
-    /// A gRPC status.
+    #[error("grpc-status {0}")]
     Grpc(u32),
-    /// The server did not accept a connection.
+    #[error("no connection")]
     Unreachable,
-    /// The load generator's machine has no file descriptor, port or memory left for a connection.
+    #[error("the load generator is out of open files, ports or memory")]
     Exhausted,
-    /// The connection broke while the operation was in flight.
+    #[error("connection broke")]
     Broken,
-    /// The server reset the HTTP/2 stream of this operation.
+    #[error("stream reset")]
     Reset,
+    #[error("timed out")]
     TimedOut,
-    /// The response does not follow the protocol.
+    #[error("malformed response")]
     Malformed,
     /// The operation was due in an open loop, and was not sent by the end of the run.
+    #[error("never sent")]
     Unsent,
 }
 
@@ -91,20 +92,12 @@ impl Stats {
 
     /// Counts the outcome of an operation, unless the operation was due in the warm-up.
     pub fn record(&mut self, operation: &Operation, sent: Instant, now: Instant, outcome: Result<Success, Failure>) {
-        let is_measured = operation.due >= self.timeline.measured_from;
+        let counter = if outcome.is_ok() { &self.progress.done } else { &self.progress.failed };
+        counter.fetch_add(1, Ordering::Relaxed);
         match outcome {
-            Ok(success) => {
-                self.progress.done.fetch_add(1, Ordering::Relaxed);
-                if is_measured {
-                    self.count_success(operation, sent, now, success);
-                }
-            }
-            Err(failure) => {
-                self.progress.failed.fetch_add(1, Ordering::Relaxed);
-                if is_measured {
-                    self.count_failures(failure, 1, now);
-                }
-            }
+            _ if operation.due < self.timeline.measured_from => {}
+            Ok(success) => self.count_success(operation, sent, now, success),
+            Err(failure) => self.count_failures(failure, 1, now),
         }
     }
 
@@ -195,29 +188,7 @@ impl Failure {
             Failure::Status(status) => (400..500).contains(&status),
             // INVALID_ARGUMENT, UNIMPLEMENTED, UNAUTHENTICATED.
             Failure::Grpc(code) => matches!(code, 3 | 12 | 16),
-            Failure::Unreachable
-            | Failure::Exhausted
-            | Failure::Broken
-            | Failure::Reset
-            | Failure::TimedOut
-            | Failure::Malformed
-            | Failure::Unsent => false,
-        }
-    }
-}
-
-impl fmt::Display for Failure {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Failure::Status(status) => write!(f, "status {status}"),
-            Failure::Grpc(code) => write!(f, "grpc-status {code}"),
-            Failure::Unreachable => f.write_str("no connection"),
-            Failure::Exhausted => f.write_str("the load generator is out of open files, ports or memory"),
-            Failure::Broken => f.write_str("connection broke"),
-            Failure::Reset => f.write_str("stream reset"),
-            Failure::TimedOut => f.write_str("timed out"),
-            Failure::Malformed => f.write_str("malformed response"),
-            Failure::Unsent => f.write_str("never sent"),
+            _ => false,
         }
     }
 }

@@ -2,12 +2,10 @@
 //! milliseconds, which is longer than a read takes. On Linux this timer uses a timerfd. Each
 //! timerfd is an open file, so all clients of a thread share one.
 
-use std::cell::{Cell, RefCell};
+use std::cell::RefCell;
 use std::collections::BTreeMap;
-use std::future::poll_fn;
 use std::io;
 use std::rc::Rc;
-use std::task::{Poll, Waker};
 use std::time::Instant;
 
 use tokio::sync::Notify;
@@ -22,7 +20,7 @@ use self::portable::SystemTimer;
 /// A handle to the timer of a thread.
 #[derive(Debug, Clone)]
 pub struct Timer {
-    queue: Rc<WakerQueue>,
+    queue: Rc<AlarmQueue>,
     /// Ends when the last handle is dropped.
     _task: Rc<AbortOnDropHandle<()>>,
 }
@@ -30,84 +28,50 @@ pub struct Timer {
 impl Timer {
     /// Starts the timer's task. Must be called on a `LocalSet`.
     pub fn start() -> io::Result<Self> {
-        let (system, queue) = (SystemTimer::new()?, Rc::new(WakerQueue::default()));
+        let (system, queue) = (SystemTimer::new()?, Rc::new(AlarmQueue::default()));
         let task = spawn_local(wake_when_due(system, queue.clone()));
         Ok(Timer { queue, _task: Rc::new(AbortOnDropHandle::new(task)) })
     }
 
     /// Returns at `instant` or shortly after it. The future can be dropped at any time.
     pub async fn sleep_until(&self, instant: Instant) {
-        let mut entry = None;
-        poll_fn(|cx| {
-            if Instant::now() >= instant {
-                return Poll::Ready(());
-            }
-            let entry = entry.get_or_insert_with(|| QueueEntry::new(&self.queue, instant));
-            entry.set_waker(cx.waker());
-            Poll::Pending
-        })
-        .await;
+        if Instant::now() < instant {
+            self.queue.alarm_at(instant).notified().await;
+        }
     }
 }
 
 #[derive(Debug, Default)]
-struct WakerQueue {
-    /// Sorted by due time. The number makes keys with the same due time distinct.
-    wakers: RefCell<BTreeMap<(Instant, u64), Waker>>,
-    last_number: Cell<u64>,
-    /// Notified when a new entry is due before all others.
+struct AlarmQueue {
+    /// An alarm stays until it is due, so a client that resumes an interrupted wait reuses it.
+    alarms: RefCell<BTreeMap<Instant, Rc<Notify>>>,
+    /// Notified when a new alarm is due before all others.
     first_changed: Notify,
 }
 
-/// A task's entry in the queue. Dropping it removes the waker.
-struct QueueEntry<'a> {
-    queue: &'a WakerQueue,
-    key: (Instant, u64),
-}
-
-impl<'a> QueueEntry<'a> {
-    fn new(queue: &'a WakerQueue, due: Instant) -> Self {
-        let number = queue.last_number.get() + 1;
-        queue.last_number.set(number);
-        QueueEntry { queue, key: (due, number) }
-    }
-
-    fn set_waker(&self, waker: &Waker) {
-        let mut wakers = self.queue.wakers.borrow_mut();
-        if wakers.first_key_value().is_none_or(|(first, _)| self.key < *first) {
-            self.queue.first_changed.notify_one();
+impl AlarmQueue {
+    fn alarm_at(&self, instant: Instant) -> Rc<Notify> {
+        let mut alarms = self.alarms.borrow_mut();
+        if alarms.first_key_value().is_none_or(|(first, _)| instant < *first) {
+            self.first_changed.notify_one();
         }
-        wakers.insert(self.key, waker.clone());
-    }
-}
-
-impl Drop for QueueEntry<'_> {
-    fn drop(&mut self) {
-        self.queue.wakers.borrow_mut().remove(&self.key);
+        alarms.entry(instant).or_default().clone()
     }
 }
 
 /// Wakes each task in the queue when it is due. Never returns.
-async fn wake_when_due(mut timer: SystemTimer, queue: Rc<WakerQueue>) {
+async fn wake_when_due(mut timer: SystemTimer, queue: Rc<AlarmQueue>) {
     loop {
-        let now = Instant::now();
-        let next = loop {
-            let mut wakers = queue.wakers.borrow_mut();
-            let Some(first) = wakers.first_entry() else { break None };
-            if first.key().0 > now {
-                break Some(first.key().0);
+        let first = queue.alarms.borrow().first_key_value().map(|(instant, _)| *instant);
+        match first {
+            None => queue.first_changed.notified().await,
+            Some(due) if due <= Instant::now() => {
+                queue.alarms.borrow_mut().remove(&due).expect("the alarm exists").notify_waiters()
             }
-            first.remove().wake();
-        };
-        let due = async {
-            match next {
-                Some(instant) => timer.sleep_until(instant).await,
-                None => std::future::pending().await,
-            }
-        };
-        tokio::select! {
-            () = queue.first_changed.notified() => {}
-            () = due => {}
+            Some(due) => tokio::select! {
+                () = queue.first_changed.notified() => {}
+                () = timer.sleep_until(due) => {}
+            },
         }
     }
 }
@@ -194,20 +158,20 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn dropped_wait_leaves_no_waker() {
+    async fn interrupted_waits_share_one_alarm() {
         let body = async {
-            let timer = Timer::start().unwrap();
+            let (timer, later) = (Timer::start().unwrap(), Instant::now() + Duration::from_secs(3600));
             for micros in [0, 300, 2000] {
                 let due = Instant::now() + Duration::from_micros(micros);
                 tokio::select! {
                     biased;
-                    () = timer.sleep_until(due + Duration::from_secs(3600)) => panic!("an hour too early"),
+                    () = timer.sleep_until(later) => panic!("an hour too early"),
                     () = std::future::ready(()) => {}
                 }
                 timer.sleep_until(due).await;
                 assert!(Instant::now() >= due);
             }
-            assert!(timer.queue.wakers.borrow().is_empty());
+            assert_eq!(timer.queue.alarms.borrow().len(), 1);
         };
         LocalSet::new().run_until(body).await;
     }

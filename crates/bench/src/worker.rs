@@ -3,7 +3,6 @@
 use std::cell::RefCell;
 use std::rc::Rc;
 use std::sync::{Arc, mpsc};
-use std::time::Instant;
 
 use tokio::net::TcpStream;
 use tokio::task::{JoinSet, LocalSet};
@@ -16,53 +15,31 @@ use super::template::Templates;
 use super::timer::Timer;
 use super::{Error, Protocol, Settings, etcd, http1};
 
-pub struct Worker<'a> {
-    pub settings: &'a Settings,
-    pub load: &'a Load,
+#[derive(Clone)]
+pub struct Worker {
+    pub settings: Settings,
+    pub load: Load,
     /// The requests for each endpoint.
-    pub templates: &'a [Arc<Templates>],
+    pub templates: Vec<Arc<Templates>>,
+    pub progress: Arc<Progress>,
     pub thread: usize,
     pub threads: usize,
 }
 
-impl Worker<'_> {
+impl Worker {
     /// Connects, reports that on `ready`, waits for `start`, and runs the load. Returns what it
-    /// counted.
-    pub fn run(
-        &self,
-        progress: &Arc<Progress>,
-        ready: &mpsc::Sender<Result<(), Error>>,
-        start: &mpsc::Receiver<Timeline>,
-    ) -> Stats {
-        let no_stats = || {
-            let now = Instant::now();
-            Stats::new(Timeline { start: now, measured_from: now, end: now }, progress.clone())
-        };
+    /// counted, or `None` if any worker could not connect.
+    pub fn run(&self, ready: &mpsc::Sender<Result<(), Error>>, start: &mpsc::Receiver<Timeline>) -> Option<Stats> {
         // Fails if another worker could not connect: the receiver is gone then.
-        let report = |outcome| ready.send(outcome).is_ok();
-        let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
-            Ok(runtime) => runtime,
-            Err(error) => {
-                report(Err(error.into()));
-                return no_stats();
-            }
-        };
+        let report = |outcome: Result<(), Error>| ready.send(outcome).ok();
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+        let runtime = runtime.map_err(|error| report(Err(error.into()))).ok()?;
         LocalSet::new().block_on(&runtime, async {
-            let (timer, streams) = match self.connect().await {
-                Ok(connected) => connected,
-                Err(error) => {
-                    report(Err(error));
-                    return no_stats();
-                }
-            };
-            if !report(Ok(())) {
-                return no_stats();
-            }
+            let (timer, streams) = self.connect().await.map_err(|error| report(Err(error))).ok()?;
+            report(Ok(()))?;
             // This blocks the thread, which has nothing else to do yet.
-            let Ok(timeline) = start.recv() else { return no_stats() };
-            let stats = Rc::new(RefCell::new(Stats::new(timeline, progress.clone())));
-            self.run_connections(streams, timeline, &stats, &timer).await;
-            stats.replace(no_stats())
+            let timeline = start.recv().ok()?;
+            Some(self.run_connections(streams, timeline, &timer).await)
         })
     }
 
@@ -94,14 +71,9 @@ impl Worker<'_> {
         Ok((timer, streams))
     }
 
-    async fn run_connections(
-        &self,
-        streams: Vec<TcpStream>,
-        timeline: Timeline,
-        stats: &Rc<RefCell<Stats>>,
-        timer: &Timer,
-    ) {
-        let settings = self.settings;
+    async fn run_connections(&self, streams: Vec<TcpStream>, timeline: Timeline, timer: &Timer) -> Stats {
+        let settings = &self.settings;
+        let stats = Rc::new(RefCell::new(Stats::new(timeline, self.progress.clone())));
         let mut connections = JoinSet::new();
         for (connection, stream) in self.connections().zip(streams) {
             let context = ConnectionContext {
@@ -117,13 +89,14 @@ impl Worker<'_> {
             if settings.protocol == Protocol::Etcd {
                 let clients = connection * settings.pipeline..(connection + 1) * settings.pipeline;
                 let total = settings.connections * settings.pipeline;
-                let sources = clients.map(|client| Source::new(self.load, timeline, client, total)).collect();
+                let sources = clients.map(|client| Source::new(&self.load, timeline, client, total)).collect();
                 connections.spawn_local(etcd::run(context, sources, stream));
             } else {
-                let source = Source::new(self.load, timeline, connection, settings.connections);
+                let source = Source::new(&self.load, timeline, connection, settings.connections);
                 connections.spawn_local(http1::run(context, source, stream));
             }
         }
         connections.join_all().await;
+        stats.replace(Stats::new(timeline, self.progress.clone()))
     }
 }

@@ -107,19 +107,18 @@ impl Request {
         Request::new(method, &format!("/v1/kv/{}", percent_encode(key, NON_ALPHANUMERIC)))
     }
 
-    pub fn parameter(self, name: &str, value: &str) -> Self {
-        self.bytes_parameter(name, value.as_bytes())
-    }
-
-    fn bytes_parameter(mut self, name: &str, value: &[u8]) -> Self {
+    pub fn parameter(mut self, name: &str, value: &(impl AsRef<[u8]> + ?Sized)) -> Self {
         let separator = if self.target.contains('?') { '&' } else { '?' };
-        write!(self.target, "{separator}{name}={}", percent_encode(value, NON_ALPHANUMERIC))
+        write!(self.target, "{separator}{name}={}", percent_encode(value.as_ref(), NON_ALPHANUMERIC))
             .expect("writing to a String succeeds");
         self
     }
 
     pub fn range(self, range: &Range) -> Self {
-        range.parameters().into_iter().fold(self, |request, (name, value)| request.bytes_parameter(name, value))
+        match range {
+            Range::Prefix(prefix) => self.parameter("prefix", prefix),
+            Range::Between { start, end } => self.parameter("start", start).parameter("end", end),
+        }
     }
 
     pub fn header(mut self, name: HeaderName, value: &str) -> Self {
@@ -317,21 +316,13 @@ fn to_error(status: StatusCode, body: &[u8]) -> Error {
         StatusCode::PRECONDITION_FAILED => Error::Condition(why),
         // `Error::Unknown` adds this prefix itself.
         StatusCode::GATEWAY_TIMEOUT => Error::Unknown(why.trim_start_matches("outcome unknown: ").to_owned()),
-        status if is_temporary(status) => Error::NotApplied(why),
+        // A retry may succeed.
+        StatusCode::SERVICE_UNAVAILABLE
+        | StatusCode::BAD_GATEWAY
+        | StatusCode::REQUEST_TIMEOUT
+        | StatusCode::INSUFFICIENT_STORAGE => Error::NotApplied(why),
         _ => Error::Rejected(why),
     }
-}
-
-/// Returns whether a retry may succeed.
-fn is_temporary(status: StatusCode) -> bool {
-    matches!(
-        status,
-        StatusCode::SERVICE_UNAVAILABLE
-            | StatusCode::GATEWAY_TIMEOUT
-            | StatusCode::BAD_GATEWAY
-            | StatusCode::REQUEST_TIMEOUT
-            | StatusCode::INSUFFICIENT_STORAGE
-    )
 }
 
 /// Returns the root cause, which is the most specific.

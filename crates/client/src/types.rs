@@ -23,15 +23,6 @@ pub enum Range {
     },
 }
 
-impl Range {
-    pub(crate) fn parameters(&self) -> Vec<(&'static str, &[u8])> {
-        match self {
-            Range::Prefix(prefix) => vec![("prefix", prefix)],
-            Range::Between { start, end } => vec![("start", start), ("end", end)],
-        }
-    }
-}
-
 /// A key in a list.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Entry {

@@ -23,8 +23,8 @@ pub async fn run<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -
     finished(spawn_blocking(work)).await
 }
 
-/// Waits for a task that is never aborted, like [`run`].
-pub(crate) async fn finished<T>(task: impl Future<Output = Result<T, JoinError>>) -> T {
+/// Waits for a task, and handles a panic or a runtime shutdown as [`run`] does.
+pub async fn finished<T>(task: impl Future<Output = Result<T, JoinError>>) -> T {
     match outcome(task.await) {
         Some(outcome) => outcome,
         None => pending().await,

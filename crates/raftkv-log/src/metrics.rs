@@ -60,7 +60,6 @@ pub struct Metrics {
 impl Metrics {
     /// Creates and registers the metrics.
     pub fn new(to: &mut Registry) -> Self {
-        let bytes = Unit::Bytes;
         let wal_fsync_seconds = Histogram::new(exponential_buckets(0.000_05, 2.0, 16));
         to.register_with_unit("wal_fsync", "Duration of a log fsync", Unit::Seconds, wal_fsync_seconds.clone());
         Metrics {
@@ -73,42 +72,22 @@ impl Metrics {
             messages_rejected: add(to, "messages_rejected", "Peer messages rejected before reaching raft"),
             snapshot_failures: add(to, "snapshot_failures", "Snapshots that this member could not take"),
             wal_fsync_seconds,
-            wal_written_bytes: add_with_unit(to, "wal_written", "Bytes written to the log", bytes.clone()),
-            wal_queued_bytes: add_with_unit(to, "wal_queued", "Bytes waiting for the log", bytes.clone()),
+            wal_written_bytes: add(to, "wal_written_bytes", "Bytes written to the log"),
+            wal_queued_bytes: add(to, "wal_queued_bytes", "Bytes waiting for the log"),
             wal_segments: add(to, "wal_segments", "Log segments on disk"),
             wal_disk_full: add(to, "wal_disk_full", "1 while there is no space for a spare segment"),
             wal_disk_hung: add(to, "wal_disk_hung", "1 while the disk hangs and writes are rejected"),
-            peer_sent_bytes: add_with_unit(to, "peer_sent", "Bytes sent to a peer", bytes.clone()),
-            peer_received_bytes: add_with_unit(to, "peer_received", "Bytes received from a peer", bytes.clone()),
-            peer_snapshot_sent_bytes: add_with_unit(
+            peer_sent_bytes: add(to, "peer_sent_bytes", "Bytes sent to a peer"),
+            peer_received_bytes: add(to, "peer_received_bytes", "Bytes received from a peer"),
+            peer_snapshot_sent_bytes: add(to, "peer_snapshot_sent_bytes", "Snapshot bytes sent to a peer"),
+            peer_snapshot_received_bytes: add(
                 to,
-                "peer_snapshot_sent",
-                "Bytes of snapshots sent to a peer",
-                bytes.clone(),
+                "peer_snapshot_received_bytes",
+                "Snapshot bytes received from a peer",
             ),
-            peer_snapshot_received_bytes: add_with_unit(
-                to,
-                "peer_snapshot_received",
-                "Bytes of snapshots received from a peer",
-                bytes,
-            ),
-            peer_dropped_messages: add(
-                to,
-                "peer_dropped_messages",
-                "Messages to a peer dropped: queue full or unreachable",
-            ),
-            peer_round_trip_seconds: add_with_unit(
-                to,
-                "peer_round_trip",
-                "Round trip of the last probe",
-                Unit::Seconds,
-            ),
-            peer_clock_drift_seconds: add_with_unit(
-                to,
-                "peer_clock_drift",
-                "The peer's clock minus this member's",
-                Unit::Seconds,
-            ),
+            peer_dropped_messages: add(to, "peer_dropped_messages", "Messages dropped for a slow or unreachable peer"),
+            peer_round_trip_seconds: add(to, "peer_round_trip_seconds", "Round trip of the last probe"),
+            peer_clock_drift_seconds: add(to, "peer_clock_drift_seconds", "The peer's clock minus this member's"),
             transport_rejected: add(to, "transport_rejected", "Connections and frames rejected"),
             transport_duplicates: add(to, "transport_duplicates", "Duplicate frames received"),
         }
@@ -122,15 +101,13 @@ impl Default for Metrics {
     }
 }
 
-/// Registers a new metric and returns it.
+/// Registers a new metric and returns it. The suffix `_bytes` or `_seconds` sets its unit.
 pub fn add<M: Metric + Clone + Default + Debug>(to: &mut Registry, name: &str, help: &str) -> M {
     let metric = M::default();
-    to.register(name, help, metric.clone());
-    metric
-}
-
-fn add_with_unit<M: Metric + Clone + Default + Debug>(to: &mut Registry, name: &str, help: &str, unit: Unit) -> M {
-    let metric = M::default();
-    to.register_with_unit(name, help, unit, metric.clone());
+    match name.rsplit_once('_') {
+        Some((name, "bytes")) => to.register_with_unit(name, help, Unit::Bytes, metric.clone()),
+        Some((name, "seconds")) => to.register_with_unit(name, help, Unit::Seconds, metric.clone()),
+        _ => to.register(name, help, metric.clone()),
+    }
     metric
 }

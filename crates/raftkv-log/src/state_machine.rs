@@ -28,17 +28,17 @@ pub trait StateMachine: Sized + Send + Sync + 'static {
     /// until every member supports them, including members that are down.
     const FORMAT: u32 = 1;
 
-    /// Returns the state of a new cluster, the same on every member. Its first entry follows
-    /// `index`.
+    /// Returns the state of a new cluster, the same on every member. The first entry to be applied
+    /// is at `index + 1`.
     fn initial(index: u64) -> Self;
 
     /// Decodes a command.
     ///
     /// # Errors
     ///
-    /// Return an error if this version cannot apply the command. The leader then rejects it. If it
-    /// is already in the log, the member stops without applying any part of its entry, and stops
-    /// there again on each restart until it is upgraded.
+    /// Return an error if this version cannot apply the command. The leader rejects such commands.
+    /// If the command is already committed, the member stops without applying any part of that
+    /// entry. Each restart stops at the same entry until you upgrade the member.
     fn decode(bytes: &[u8]) -> Result<Self::Command<'_>, Error>;
 
     /// Applies a committed command and returns its result.
@@ -119,8 +119,8 @@ impl<'a> Entry<'a> {
         writes.map(|(_, (_, command))| command)
     }
 
-    /// Extends the hash of all `previous` entries with this one. Members can compare the result to
-    /// verify that they applied the same log.
+    /// Returns the hash of the log through this entry, given the `previous` hash. Members compare
+    /// it to verify that they applied the same log.
     pub fn chain_hash(&self, previous: u64) -> u64 {
         let seed = xxh3_64_with_seed(self.writes.request_ids(), previous.rotate_left(1) ^ self.term);
         xxh3_64_with_seed(self.writes.commands(), seed)

@@ -1,14 +1,10 @@
 //! The Cluster service: lists and changes the members.
 
 use raftkv_etcd_proto::etcdserverpb::cluster_server::Cluster;
-use raftkv_etcd_proto::etcdserverpb::{
-    Member, MemberAddRequest, MemberAddResponse, MemberListRequest, MemberListResponse, MemberPromoteRequest,
-    MemberPromoteResponse, MemberRemoveRequest, MemberRemoveResponse, MemberUpdateRequest, MemberUpdateResponse,
-    ResponseHeader,
-};
+use raftkv_etcd_proto::etcdserverpb::*;
 use tonic::{Request, Response, Status};
 
-use super::{Etcd, error};
+use super::{Etcd, RpcResult, error};
 use raftkv_kv::{self as kv, ChangeFailure, Consistency, PeerUrl, Revisioned};
 
 fn peer_urls(urls: &[String]) -> Result<Vec<PeerUrl>, Status> {
@@ -42,7 +38,7 @@ impl Etcd {
 
 #[tonic::async_trait]
 impl Cluster for Etcd {
-    async fn member_add(&self, request: Request<MemberAddRequest>) -> Result<Response<MemberAddResponse>, Status> {
+    async fn member_add(&self, request: Request<MemberAddRequest>) -> RpcResult<MemberAddResponse> {
         let MemberAddRequest { peer_ur_ls, is_learner } = request.into_inner();
         let urls = peer_urls(&peer_ur_ls)?;
         let id = self.kv().add_member(urls, is_learner).await.map_err(failed)?.value;
@@ -51,10 +47,7 @@ impl Cluster for Etcd {
         Ok(Response::new(MemberAddResponse { header, member, members }))
     }
 
-    async fn member_remove(
-        &self,
-        request: Request<MemberRemoveRequest>,
-    ) -> Result<Response<MemberRemoveResponse>, Status> {
+    async fn member_remove(&self, request: Request<MemberRemoveRequest>) -> RpcResult<MemberRemoveResponse> {
         let id = request.into_inner().id;
         let (header, before) = self.members(Consistency::Linearizable).await?;
         self.kv().remove_member(id).await.map_err(failed)?;
@@ -65,10 +58,7 @@ impl Cluster for Etcd {
         Ok(Response::new(MemberRemoveResponse { header, members }))
     }
 
-    async fn member_update(
-        &self,
-        request: Request<MemberUpdateRequest>,
-    ) -> Result<Response<MemberUpdateResponse>, Status> {
+    async fn member_update(&self, request: Request<MemberUpdateRequest>) -> RpcResult<MemberUpdateResponse> {
         let MemberUpdateRequest { id, peer_ur_ls } = request.into_inner();
         let urls = peer_urls(&peer_ur_ls)?;
         self.kv().update_member(kv::Member { id, urls }).await.map_err(failed)?;
@@ -76,17 +66,14 @@ impl Cluster for Etcd {
         Ok(Response::new(MemberUpdateResponse { header, members }))
     }
 
-    async fn member_list(&self, request: Request<MemberListRequest>) -> Result<Response<MemberListResponse>, Status> {
+    async fn member_list(&self, request: Request<MemberListRequest>) -> RpcResult<MemberListResponse> {
         let consistency =
             if request.into_inner().linearizable { Consistency::Linearizable } else { Consistency::Stale };
         let (header, members) = self.members(consistency).await?;
         Ok(Response::new(MemberListResponse { header, members }))
     }
 
-    async fn member_promote(
-        &self,
-        request: Request<MemberPromoteRequest>,
-    ) -> Result<Response<MemberPromoteResponse>, Status> {
+    async fn member_promote(&self, request: Request<MemberPromoteRequest>) -> RpcResult<MemberPromoteResponse> {
         let id = request.into_inner().id;
         self.kv().promote_member(id).await.map_err(failed)?;
         let (header, members) = self.changed_members().await?;

@@ -3,16 +3,14 @@
 use async_stream::try_stream;
 use raftkv_etcd_proto::etcdserverpb::kv_server::Kv;
 use raftkv_etcd_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
-use raftkv_etcd_proto::etcdserverpb::{
-    CompactionRequest, CompactionResponse, DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse,
-    RangeRequest, RangeResponse, RangeStreamResponse, TxnRequest, TxnResponse,
-};
+use raftkv_etcd_proto::etcdserverpb::*;
 use raftkv_kv::{Block, Entry, Op, OpResult, Order, Revisioned};
 use tonic::codegen::BoxStream;
+use tonic::codegen::tokio_stream::{self, StreamExt};
 use tonic::{Code, Request, Response, Status};
 
 use super::convert::{consistency, delete, key_value, put, query, range_response};
-use super::{Etcd, error, txn};
+use super::{Etcd, RpcResult, error, txn};
 
 impl Etcd {
     /// Runs one operation.
@@ -26,7 +24,7 @@ impl Etcd {
 
 #[tonic::async_trait]
 impl Kv for Etcd {
-    async fn range(&self, request: Request<RangeRequest>) -> Result<Response<RangeResponse>, Status> {
+    async fn range(&self, request: Request<RangeRequest>) -> RpcResult<RangeResponse> {
         let request = request.into_inner();
         let query = query(&request)?;
         let permit = if request.range_end.is_empty() { None } else { Some(self.permits.acquire().await) };
@@ -34,10 +32,7 @@ impl Kv for Etcd {
         Ok(self.permitted(permit, range_response(self.header(header), value.page)).await)
     }
 
-    async fn range_stream(
-        &self,
-        request: Request<RangeRequest>,
-    ) -> Result<Response<BoxStream<RangeStreamResponse>>, Status> {
+    async fn range_stream(&self, request: Request<RangeRequest>) -> RpcResult<BoxStream<RangeStreamResponse>> {
         let mut request = request.into_inner();
         // Without a sort order, a stream ignores the sort target.
         if request.sort_order == SortOrder::None as i32 {
@@ -49,7 +44,7 @@ impl Kv for Etcd {
         }
         let permit = self.permits.acquire_stream().await;
         let etcd = self.clone();
-        Ok(Response::new(Box::pin(try_stream! {
+        let mut parts: BoxStream<_> = Box::pin(try_stream! {
             let (_permit, session) = (permit, etcd.kv());
             let mut pages = session.pages(query, consistency(&request));
             while let Some(page) = pages.next().await {
@@ -61,10 +56,13 @@ impl Kv for Etcd {
                 }
                 yield RangeStreamResponse { range_response: Some(part) };
             }
-        })))
+        });
+        // If the first read fails, the call fails, and the metrics record its code.
+        let first = parts.next().await.transpose()?;
+        Ok(Response::new(Box::pin(tokio_stream::iter(first.map(Ok)).chain(parts))))
     }
 
-    async fn put(&self, request: Request<PutRequest>) -> Result<Response<PutResponse>, Status> {
+    async fn put(&self, request: Request<PutRequest>) -> RpcResult<PutResponse> {
         let request = request.into_inner();
         let Revisioned { header, value } = self.run(put(&request)?).await?;
         let OpResult::Put { prev } = value else { unreachable!("a put returned {value:?}") };
@@ -72,10 +70,7 @@ impl Kv for Etcd {
         Ok(self.permitted(None, PutResponse { header: self.header(header), prev_kv }).await)
     }
 
-    async fn delete_range(
-        &self,
-        request: Request<DeleteRangeRequest>,
-    ) -> Result<Response<DeleteRangeResponse>, Status> {
+    async fn delete_range(&self, request: Request<DeleteRangeRequest>) -> RpcResult<DeleteRangeResponse> {
         let request = request.into_inner();
         let permit =
             if request.prev_kv && !request.range_end.is_empty() { Some(self.permits.acquire().await) } else { None };
@@ -86,7 +81,7 @@ impl Kv for Etcd {
         Ok(self.permitted(permit, response).await)
     }
 
-    async fn txn(&self, request: Request<TxnRequest>) -> Result<Response<TxnResponse>, Status> {
+    async fn txn(&self, request: Request<TxnRequest>) -> RpcResult<TxnResponse> {
         let request = request.into_inner();
         let blocks = txn::blocks(&request)?;
         let permit = if txn::reads_ranges(&request) { Some(self.permits.acquire().await) } else { None };
@@ -99,11 +94,11 @@ impl Kv for Etcd {
         Ok(self.permitted(permit, response).await)
     }
 
-    async fn compact(&self, request: Request<CompactionRequest>) -> Result<Response<CompactionResponse>, Status> {
+    async fn compact(&self, request: Request<CompactionRequest>) -> RpcResult<CompactionResponse> {
         let Ok(revision) = u64::try_from(request.into_inner().revision) else {
             return Err(error::etcd(Code::OutOfRange, "mvcc: required revision has been compacted"));
         };
-        let builder = self.kv().compact(revision, None).await.map_err(error::of)?;
-        Ok(Response::new(CompactionResponse { header: self.header(builder.header) }))
+        let header = self.kv().compact(revision, None).await.map_err(error::of)?.header;
+        Ok(Response::new(CompactionResponse { header: self.header(header) }))
     }
 }

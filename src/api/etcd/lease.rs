@@ -2,17 +2,13 @@
 
 use async_stream::try_stream;
 use raftkv_etcd_proto::etcdserverpb::lease_server::Lease;
-use raftkv_etcd_proto::etcdserverpb::{
-    LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveRequest, LeaseKeepAliveResponse, LeaseLeasesRequest,
-    LeaseLeasesResponse, LeaseRevokeRequest, LeaseRevokeResponse, LeaseStatus, LeaseTimeToLiveRequest,
-    LeaseTimeToLiveResponse,
-};
+use raftkv_etcd_proto::etcdserverpb::*;
 use raftkv_kv::Revisioned;
 use tokio::sync::mpsc;
 use tonic::codegen::BoxStream;
 use tonic::{Code, Request, Response, Status, Streaming};
 
-use super::{Etcd, error};
+use super::{Etcd, RpcResult, error};
 
 /// etcd's default minimum TTL, and its maximum.
 const TTL_MIN: i64 = 2;
@@ -44,7 +40,7 @@ fn seconds(millis: u64) -> i64 {
 
 #[tonic::async_trait]
 impl Lease for Etcd {
-    async fn lease_grant(&self, request: Request<LeaseGrantRequest>) -> Result<Response<LeaseGrantResponse>, Status> {
+    async fn lease_grant(&self, request: Request<LeaseGrantRequest>) -> RpcResult<LeaseGrantResponse> {
         let LeaseGrantRequest { ttl, id } = request.into_inner();
         if ttl > TTL_MAX {
             return Err(error::etcd(Code::OutOfRange, "too large lease TTL"));
@@ -56,19 +52,16 @@ impl Lease for Etcd {
         Ok(Response::new(LeaseGrantResponse { header, id: value.cast_signed(), ttl, error: String::new() }))
     }
 
-    async fn lease_revoke(
-        &self,
-        request: Request<LeaseRevokeRequest>,
-    ) -> Result<Response<LeaseRevokeResponse>, Status> {
+    async fn lease_revoke(&self, request: Request<LeaseRevokeRequest>) -> RpcResult<LeaseRevokeResponse> {
         let id = request.into_inner().id.cast_unsigned();
-        let builder = self.kv().revoke(id, None).await.map_err(error::of)?;
-        Ok(Response::new(LeaseRevokeResponse { header: self.header(builder.header) }))
+        let header = self.kv().revoke(id, None).await.map_err(error::of)?.header;
+        Ok(Response::new(LeaseRevokeResponse { header: self.header(header) }))
     }
 
     async fn lease_keep_alive(
         &self,
         request: Request<Streaming<LeaseKeepAliveRequest>>,
-    ) -> Result<Response<BoxStream<LeaseKeepAliveResponse>>, Status> {
+    ) -> RpcResult<BoxStream<LeaseKeepAliveResponse>> {
         let (queue, mut ids) = mpsc::channel(WAITING_KEEP_ALIVES_MAX);
         let (etcd, mut requests) = (self.clone(), request.into_inner());
         // A task reads requests during renewals, because h2 buffers only a limited number.
@@ -93,10 +86,7 @@ impl Lease for Etcd {
         })))
     }
 
-    async fn lease_time_to_live(
-        &self,
-        request: Request<LeaseTimeToLiveRequest>,
-    ) -> Result<Response<LeaseTimeToLiveResponse>, Status> {
+    async fn lease_time_to_live(&self, request: Request<LeaseTimeToLiveRequest>) -> RpcResult<LeaseTimeToLiveResponse> {
         let LeaseTimeToLiveRequest { id, keys } = request.into_inner();
         let Revisioned { header, value } = self.kv().lease(id.cast_unsigned()).await.map_err(error::of)?;
         let lost =
@@ -112,7 +102,7 @@ impl Lease for Etcd {
         }))
     }
 
-    async fn lease_leases(&self, _: Request<LeaseLeasesRequest>) -> Result<Response<LeaseLeasesResponse>, Status> {
+    async fn lease_leases(&self, _: Request<LeaseLeasesRequest>) -> RpcResult<LeaseLeasesResponse> {
         let Revisioned { header, value } = self.kv().leases().await.map_err(error::of)?;
         let leases = value.into_iter().map(|id| LeaseStatus { id: id.cast_signed() }).collect();
         Ok(Response::new(LeaseLeasesResponse { header: self.header(header), leases }))

@@ -3,10 +3,7 @@
 use async_stream::try_stream;
 use bytes::Bytes;
 use raftkv_etcd_proto::v3electionpb::election_server::Election;
-use raftkv_etcd_proto::v3electionpb::{
-    CampaignRequest, CampaignResponse, LeaderKey, LeaderRequest, LeaderResponse, ProclaimRequest, ProclaimResponse,
-    ResignRequest, ResignResponse,
-};
+use raftkv_etcd_proto::v3electionpb::*;
 use raftkv_etcd_proto::v3lockpb::lock_server::Lock;
 use raftkv_etcd_proto::v3lockpb::{LockRequest, LockResponse, UnlockRequest, UnlockResponse};
 use raftkv_kv::Revisioned;
@@ -14,7 +11,7 @@ use tonic::codegen::BoxStream;
 use tonic::{Code, Request, Response, Status};
 
 use super::convert::key_value;
-use super::{Etcd, error};
+use super::{Etcd, RpcResult, error};
 
 impl Etcd {
     /// Runs an operation that may wait indefinitely, until the server stops.
@@ -38,14 +35,14 @@ fn leader_key(leader: Option<LeaderKey>) -> Result<LeaderKey, Status> {
 
 #[tonic::async_trait]
 impl Lock for Etcd {
-    async fn lock(&self, request: Request<LockRequest>) -> Result<Response<LockResponse>, Status> {
+    async fn lock(&self, request: Request<LockRequest>) -> RpcResult<LockResponse> {
         let LockRequest { name, lease } = request.into_inner();
         let Revisioned { header, value } =
             self.wait(self.kv().lock(&name, lease.cast_unsigned(), Bytes::new())).await?;
         Ok(Response::new(LockResponse { header: self.header(header), key: value.key }))
     }
 
-    async fn unlock(&self, request: Request<UnlockRequest>) -> Result<Response<UnlockResponse>, Status> {
+    async fn unlock(&self, request: Request<UnlockRequest>) -> RpcResult<UnlockResponse> {
         let key = request.into_inner().key;
         if key.is_empty() {
             return Err(error::etcd(Code::Unknown, "key is not provided"));
@@ -57,7 +54,7 @@ impl Lock for Etcd {
 
 #[tonic::async_trait]
 impl Election for Etcd {
-    async fn campaign(&self, request: Request<CampaignRequest>) -> Result<Response<CampaignResponse>, Status> {
+    async fn campaign(&self, request: Request<CampaignRequest>) -> RpcResult<CampaignResponse> {
         let CampaignRequest { name, lease, value } = request.into_inner();
         let Revisioned { header, value } = self.wait(self.kv().lock(&name, lease.cast_unsigned(), value)).await?;
         let leader = LeaderKey {
@@ -69,7 +66,7 @@ impl Election for Etcd {
         Ok(Response::new(CampaignResponse { header: self.header(header), leader: Some(leader) }))
     }
 
-    async fn proclaim(&self, request: Request<ProclaimRequest>) -> Result<Response<ProclaimResponse>, Status> {
+    async fn proclaim(&self, request: Request<ProclaimRequest>) -> RpcResult<ProclaimResponse> {
         let ProclaimRequest { leader, value } = request.into_inner();
         let leader = leader_key(leader)?;
         let result = self.kv().proclaim(&leader.key, leader.rev.cast_unsigned(), &value).await;
@@ -80,14 +77,14 @@ impl Election for Etcd {
         Ok(Response::new(ProclaimResponse { header: self.header(header) }))
     }
 
-    async fn leader(&self, request: Request<LeaderRequest>) -> Result<Response<LeaderResponse>, Status> {
+    async fn leader(&self, request: Request<LeaderRequest>) -> RpcResult<LeaderResponse> {
         let name = request.into_inner().name;
         let Revisioned { header, value } = self.kv().holder(&name).await.map_err(error::of)?;
         let leader = value.ok_or_else(|| Status::unknown("election: no leader"))?;
         Ok(Response::new(LeaderResponse { header: self.header(header), kv: Some(key_value(leader)) }))
     }
 
-    async fn observe(&self, request: Request<LeaderRequest>) -> Result<Response<BoxStream<LeaderResponse>>, Status> {
+    async fn observe(&self, request: Request<LeaderRequest>) -> RpcResult<BoxStream<LeaderResponse>> {
         let (etcd, name) = (self.clone(), request.into_inner().name);
         Ok(Response::new(Box::pin(try_stream! {
             let mut known = None;
@@ -99,7 +96,7 @@ impl Election for Etcd {
         })))
     }
 
-    async fn resign(&self, request: Request<ResignRequest>) -> Result<Response<ResignResponse>, Status> {
+    async fn resign(&self, request: Request<ResignRequest>) -> RpcResult<ResignResponse> {
         let leader = leader_key(request.into_inner().leader)?;
         let header = self.kv().unlock(&leader.key, Some(leader.rev.cast_unsigned())).await.map_err(error::of)?.header;
         Ok(Response::new(ResignResponse { header: self.header(header) }))

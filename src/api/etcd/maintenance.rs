@@ -4,11 +4,7 @@ use async_stream::try_stream;
 use raftkv_etcd_proto::etcdserverpb::alarm_request::AlarmAction;
 use raftkv_etcd_proto::etcdserverpb::downgrade_request::DowngradeAction;
 use raftkv_etcd_proto::etcdserverpb::maintenance_server::Maintenance;
-use raftkv_etcd_proto::etcdserverpb::{
-    AlarmMember, AlarmRequest, AlarmResponse, AlarmType, DefragmentRequest, DefragmentResponse, DowngradeRequest,
-    DowngradeResponse, HashKvRequest, HashKvResponse, HashRequest, HashResponse, MoveLeaderRequest, MoveLeaderResponse,
-    SnapshotRequest, SnapshotResponse, StatusRequest, StatusResponse,
-};
+use raftkv_etcd_proto::etcdserverpb::*;
 use raftkv_etcd_proto::health::health_check_response::ServingStatus;
 use raftkv_etcd_proto::health::health_server::Health;
 use raftkv_etcd_proto::health::{HealthCheckRequest, HealthCheckResponse};
@@ -17,12 +13,12 @@ use sha2::{Digest, Sha256};
 use tonic::codegen::BoxStream;
 use tonic::{Code, Request, Response, Status};
 
-use super::{Etcd, error};
+use super::{Etcd, RpcResult, error};
 use crate::api::ETCD_VERSION;
 
 #[tonic::async_trait]
 impl Maintenance for Etcd {
-    async fn alarm(&self, request: Request<AlarmRequest>) -> Result<Response<AlarmResponse>, Status> {
+    async fn alarm(&self, request: Request<AlarmRequest>) -> RpcResult<AlarmResponse> {
         // The alarm clears automatically once there is space, so disarming it is a no-op.
         let is_asked = request.into_inner().action != AlarmAction::Deactivate as i32;
         let full = AlarmMember { member_id: self.api.service.id(), alarm: AlarmType::Nospace as i32 };
@@ -30,7 +26,7 @@ impl Maintenance for Etcd {
         Ok(Response::new(AlarmResponse { header: self.header(self.api.service.position()), alarms }))
     }
 
-    async fn status(&self, _: Request<StatusRequest>) -> Result<Response<StatusResponse>, Status> {
+    async fn status(&self, _: Request<StatusRequest>) -> RpcResult<StatusResponse> {
         let status = self.api.service.status().await.map_err(error::status)?;
         // etcdctl divides by the size.
         let (node, size) = (status.node, self.api.service.size_bytes().max(1).cast_signed());
@@ -51,17 +47,17 @@ impl Maintenance for Etcd {
         }))
     }
 
-    async fn defragment(&self, _: Request<DefragmentRequest>) -> Result<Response<DefragmentResponse>, Status> {
+    async fn defragment(&self, _: Request<DefragmentRequest>) -> RpcResult<DefragmentResponse> {
         // The memory is never fragmented in etcd's sense.
         Ok(Response::new(DefragmentResponse::default()))
     }
 
-    async fn hash(&self, _: Request<HashRequest>) -> Result<Response<HashResponse>, Status> {
+    async fn hash(&self, _: Request<HashRequest>) -> RpcResult<HashResponse> {
         let Revisioned { header, value } = self.kv().hash(None).await.map_err(error::of)?;
         Ok(Response::new(HashResponse { header: self.header(header), hash: value as u32 }))
     }
 
-    async fn hash_kv(&self, request: Request<HashKvRequest>) -> Result<Response<HashKvResponse>, Status> {
+    async fn hash_kv(&self, request: Request<HashKvRequest>) -> RpcResult<HashKvResponse> {
         let revision = request.into_inner().revision.max(0).cast_unsigned();
         let status = self.api.service.status().await.map_err(error::status)?;
         let revision = if revision == 0 { status.revision } else { revision };
@@ -77,7 +73,7 @@ impl Maintenance for Etcd {
 
     /// Streams a backup as etcdctl expects it: zero-padded to a multiple of 512 bytes, and followed
     /// by its SHA-256.
-    async fn snapshot(&self, _: Request<SnapshotRequest>) -> Result<Response<BoxStream<SnapshotResponse>>, Status> {
+    async fn snapshot(&self, _: Request<SnapshotRequest>) -> RpcResult<BoxStream<SnapshotResponse>> {
         let backup = self.kv().backup().await.map_err(error::of)?.value;
         let (about_bytes, mut parts, stopping) = (backup.about_bytes, backup.parts(), self.stopping.clone());
         Ok(Response::new(Box::pin(try_stream! {
@@ -97,7 +93,7 @@ impl Maintenance for Etcd {
         })))
     }
 
-    async fn move_leader(&self, request: Request<MoveLeaderRequest>) -> Result<Response<MoveLeaderResponse>, Status> {
+    async fn move_leader(&self, request: Request<MoveLeaderRequest>) -> RpcResult<MoveLeaderResponse> {
         let target = request.into_inner().target_id;
         if self.api.service.leadership().leader != self.api.service.id() {
             return Err(error::etcd(Code::FailedPrecondition, "not leader"));
@@ -112,7 +108,7 @@ impl Maintenance for Etcd {
     }
 
     /// Validates the request as etcd does. There is no etcd storage format to convert.
-    async fn downgrade(&self, request: Request<DowngradeRequest>) -> Result<Response<DowngradeResponse>, Status> {
+    async fn downgrade(&self, request: Request<DowngradeRequest>) -> RpcResult<DowngradeResponse> {
         let DowngradeRequest { action, version } = request.into_inner();
         let (major, minor) = major_and_minor(ETCD_VERSION).expect("the version is valid");
         if action != DowngradeAction::Cancel as i32 {
@@ -134,17 +130,14 @@ fn major_and_minor(version: &str) -> Option<(u32, u32)> {
 
 #[tonic::async_trait]
 impl Health for Etcd {
-    async fn check(&self, request: Request<HealthCheckRequest>) -> Result<Response<HealthCheckResponse>, Status> {
+    async fn check(&self, request: Request<HealthCheckRequest>) -> RpcResult<HealthCheckResponse> {
         match &request.into_inner().service[..] {
             "" => Ok(Response::new(HealthCheckResponse { status: ServingStatus::Serving as i32 })),
             _ => Err(Status::not_found("unknown service")),
         }
     }
 
-    async fn watch(
-        &self,
-        request: Request<HealthCheckRequest>,
-    ) -> Result<Response<BoxStream<HealthCheckResponse>>, Status> {
+    async fn watch(&self, request: Request<HealthCheckRequest>) -> RpcResult<BoxStream<HealthCheckResponse>> {
         let known = request.into_inner().service.is_empty();
         let status = if known { ServingStatus::Serving } else { ServingStatus::ServiceUnknown } as i32;
         let stopping = self.stopping.clone();

@@ -35,6 +35,9 @@ use crate::api::Api;
 use crate::api::client::Client;
 use crate::api::large_responses::{ResponsePermit, ResponsePermits, SMALL_RESPONSE_BYTES_MAX};
 
+/// The result of a gRPC method.
+type RpcResult<T> = Result<tonic::Response<T>, tonic::Status>;
+
 /// The etcd services for one client.
 #[derive(Debug, Clone)]
 pub struct Etcd {

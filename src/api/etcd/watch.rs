@@ -23,7 +23,7 @@ use tonic::codegen::tokio_stream::{Stream, StreamExt};
 use tonic::{Request, Response, Status, Streaming};
 
 use super::convert::{key_value, keys};
-use super::{Etcd, error, needs_leader};
+use super::{Etcd, RpcResult, error, needs_leader};
 
 /// Responses queued for the client. Further events stay in the store's history.
 const RESPONSES_MAX: usize = 16;
@@ -55,10 +55,7 @@ type SendLock = Arc<Mutex<u64>>;
 
 #[tonic::async_trait]
 impl Watch for Etcd {
-    async fn watch(
-        &self,
-        request: Request<Streaming<WatchRequest>>,
-    ) -> Result<Response<BoxStream<WatchResponse>>, Status> {
+    async fn watch(&self, request: Request<Streaming<WatchRequest>>) -> RpcResult<BoxStream<WatchResponse>> {
         let needs_leader = needs_leader(request.metadata().as_ref());
         Ok(Response::new(Box::pin(self.watch_all(request.into_inner(), needs_leader, None))))
     }

@@ -27,6 +27,15 @@ pub(super) use self::v1::SharedEvents;
 use super::client::Client;
 use super::response::{HttpResponse, ResponseBuilder};
 
+/// A request before it is routed.
+pub struct HttpRequest<'a> {
+    client: &'a Client,
+    method: &'a Method,
+    uri: &'a Uri,
+    headers: Headers,
+    body: &'a mut Incoming,
+}
+
 /// Calls the handler for the request's path.
 pub(super) async fn respond(
     client: &Client,
@@ -39,14 +48,14 @@ pub(super) async fn respond(
 ) -> HttpResponse {
     // Matched before decoding, so that escapes in a key cannot change the route.
     if uri.path().starts_with(v1::PREFIX) {
-        return v1::respond(client, events, method, uri, headers, body, builder).await;
+        return v1::respond(HttpRequest { client, method, uri, headers, body }, events, builder).await;
     }
     let key = match target::key(uri) {
         Ok(key) => key,
         Err(rejection) => return raftexample::reject(&client.api, method, builder, rejection),
     };
     match Route::of(&key) {
-        Route::Key => raftexample::respond(client, method, &key, uri.query(), headers, body, builder).await,
+        Route::Key => raftexample::respond(HttpRequest { client, method, uri, headers, body }, &key, builder).await,
         Route::Service(service) => {
             ops::respond(&client.api, method, Some(service), uri.query(), &headers, builder).await
         }

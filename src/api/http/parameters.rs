@@ -112,7 +112,7 @@ fn decode(text: &str) -> Decoded<'_> {
 const MILLIS_MAX: u64 = 10 * 366 * 24 * 3_600_000;
 
 pub fn parse_millis(text: &str) -> Option<u64> {
-    let millis = humantime::parse_duration(text).ok()?.as_millis();
+    let millis = crate::duration::parse(text)?.as_millis();
     u64::try_from(millis).ok().filter(|millis| (1..=MILLIS_MAX).contains(millis))
 }
 

@@ -10,11 +10,10 @@
 //! Each response carries the index and term of the write, or of the state that was read. `ETag` is
 //! the revision of the key's last write.
 
-use hyper::body::Incoming;
 use hyper::{Method, StatusCode};
 use raftkv_kv::{self as kv, Attach, Change, Header, KeyValue, Member};
 
-use super::headers::Headers;
+use super::HttpRequest;
 use super::parameters::Parameters;
 use super::v1::{self, member_id, read_urls};
 use crate::api::client::Client;
@@ -24,30 +23,18 @@ use crate::api::{Api, body};
 
 const ALLOW: &str = "PUT, GET, HEAD, POST, DELETE";
 
-pub async fn respond(
-    client: &Client,
-    method: &Method,
-    key: &[u8],
-    query: Option<&str>,
-    headers: Headers,
-    body: &mut Incoming,
-    builder: ResponseBuilder,
-) -> HttpResponse {
-    let api = &client.api;
+pub async fn respond(mut request: HttpRequest<'_>, key: &[u8], builder: ResponseBuilder) -> HttpResponse {
+    let (api, method) = (&request.client.api, request.method);
     let rejection = match *method {
-        Method::PUT => match put(client, key, query, headers, body).await {
+        Method::PUT => match put(&mut request, key).await {
             Ok(header) => return done(api, builder.revision(header.revision), header),
             Err(rejection) => rejection,
         },
-        Method::GET | Method::HEAD => match get(client, key, query, &headers).await {
-            Ok(read) => return value(api, method, read, &headers, builder),
+        Method::GET | Method::HEAD => match get(&request, key).await {
+            Ok(read) => return value(&request, read, builder),
             Err(rejection) => rejection,
         },
-        Method::POST => match add(client, key, query, &headers, body).await {
-            Ok(header) => return done(api, builder, header),
-            Err(rejection) => rejection,
-        },
-        Method::DELETE => match remove(client, key, query, &headers).await {
+        Method::POST | Method::DELETE => match change_member(&mut request, key).await {
             Ok(header) => return done(api, builder, header),
             Err(rejection) => rejection,
         },
@@ -67,14 +54,9 @@ pub fn reject(api: &Api, method: &Method, builder: ResponseBuilder, rejection: A
     }
 }
 
-async fn put(
-    client: &Client,
-    key: &[u8],
-    query: Option<&str>,
-    mut headers: Headers,
-    body: &mut Incoming,
-) -> Result<Header, ApiError> {
-    Parameters::parse(query)?.end()?;
+async fn put(request: &mut HttpRequest<'_>, key: &[u8]) -> Result<Header, ApiError> {
+    let HttpRequest { client, uri, headers, body, .. } = request;
+    Parameters::parse(uri.query())?.end()?;
     let when = headers.when(key)?;
     headers.end()?;
     let value = body::value(&client.api, body).await?;
@@ -85,32 +67,21 @@ async fn put(
     v1::write(client.kv(), key, &value.bytes, Attach::None, when).await
 }
 
-async fn get(
-    client: &Client,
-    key: &[u8],
-    query: Option<&str>,
-    headers: &Headers,
-) -> Result<kv::Revisioned<Option<KeyValue>>, ApiError> {
-    let consistency = Parameters::parse(query)?.only_consistency()?;
-    headers.end()?;
-    client.kv().get(key, None, consistency).await.map_err(ApiError::read)
+async fn get(request: &HttpRequest<'_>, key: &[u8]) -> Result<kv::Revisioned<Option<KeyValue>>, ApiError> {
+    let consistency = Parameters::parse(request.uri.query())?.only_consistency()?;
+    request.headers.end()?;
+    request.client.kv().get(key, None, consistency).await.map_err(ApiError::read)
 }
 
-fn value(
-    api: &Api,
-    method: &Method,
-    read: kv::Revisioned<Option<KeyValue>>,
-    headers: &Headers,
-    builder: ResponseBuilder,
-) -> HttpResponse {
-    let builder = builder.raft(read.header, api.service.leadership().leader);
+fn value(request: &HttpRequest<'_>, read: kv::Revisioned<Option<KeyValue>>, builder: ResponseBuilder) -> HttpResponse {
+    let builder = builder.raft(read.header, request.client.api.service.leadership().leader);
     let Some(entry) = read.value else {
         return builder.rejection(&ApiError::new(StatusCode::NOT_FOUND, "Failed to GET"));
     };
     let builder = builder.revision(entry.revisions.modify);
-    if headers.has_etag(entry.revisions.modify) {
+    if request.headers.has_etag(entry.revisions.modify) {
         builder.empty(StatusCode::NOT_MODIFIED)
-    } else if method == Method::HEAD {
+    } else if request.method == Method::HEAD {
         builder.value_length(entry.value.len())
     } else {
         builder.content(StatusCode::OK, BYTES, entry.value)
@@ -121,36 +92,21 @@ fn done(api: &Api, builder: ResponseBuilder, header: Header) -> HttpResponse {
     builder.raft(header, api.service.leadership().leader).empty(StatusCode::NO_CONTENT)
 }
 
-/// Adds a member, or changes the URLs of one.
-async fn add(
-    client: &Client,
-    id: &[u8],
-    query: Option<&str>,
-    headers: &Headers,
-    body: &mut Incoming,
-) -> Result<Header, ApiError> {
-    Parameters::parse(query)?.end()?;
-    headers.end()?;
-    let member = member_id(
-        id,
-        "not applied: POST /{id} adds the member with that numeric ID; POST /v1/kv/{key}?add=1 adds to a number",
-    )?;
-    let urls = read_urls(&client.api, body).await?;
-    reject_if_key(client, id).await?;
-    let added = client.kv().reconfigure(Change::Add(Member { id: member, urls })).await;
-    added.map(|done| done.header).map_err(ApiError::change)
-}
-
-async fn remove(client: &Client, id: &[u8], query: Option<&str>, headers: &Headers) -> Result<Header, ApiError> {
-    Parameters::parse(query)?.end()?;
-    headers.end()?;
-    let member = member_id(
-        id,
-        "not applied: DELETE /{id} removes the member with that numeric ID; DELETE /v1/kv/{key} deletes a key",
-    )?;
-    reject_if_key(client, id).await?;
-    let removed = client.kv().reconfigure(Change::Remove(member)).await;
-    removed.map(|done| done.header).map_err(ApiError::change)
+/// `POST` adds a member or changes its URLs. `DELETE` removes it.
+async fn change_member(request: &mut HttpRequest<'_>, id: &[u8]) -> Result<Header, ApiError> {
+    Parameters::parse(request.uri.query())?.end()?;
+    request.headers.end()?;
+    let change = if request.method == Method::POST {
+        let usage =
+            "not applied: POST /{id} adds the member with that numeric ID; POST /v1/kv/{key}?add=1 adds to a number";
+        Change::Add(Member { id: member_id(id, usage)?, urls: read_urls(&request.client.api, request.body).await? })
+    } else {
+        let usage =
+            "not applied: DELETE /{id} removes the member with that numeric ID; DELETE /v1/kv/{key} deletes a key";
+        Change::Remove(member_id(id, usage)?)
+    };
+    reject_if_key(request.client, id).await?;
+    request.client.kv().reconfigure(change).await.map(|done| done.header).map_err(ApiError::change)
 }
 
 /// Rejects a membership change if the client may have meant a current or deleted key of that name.

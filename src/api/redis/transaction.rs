@@ -1,7 +1,7 @@
 //! `WATCH` and `EXEC`: commands that are applied atomically.
 
 use bytes::Bytes;
-use raftkv_kv::{Block, Compare, Error, KeyRange, OPS_MAX, Op, OpResult, Operand, Relation, Session};
+use raftkv_kv::{Block, Compare, Error, KeyRange, OPS_MAX, Op, OpResult, Operand, Relation, Session, check_key};
 
 use super::client::{Client, TRANSACTION_BYTES_MAX, Transaction, too_large_error};
 use super::commands;
@@ -21,6 +21,7 @@ pub async fn watch(kv: &Session<'_>, client: &mut Client, keys: &[Bytes]) -> Res
             TRANSACTION_BYTES_MAX >> 20
         )));
     }
+    keys.iter().try_for_each(|key| check_key(key))?;
     let then = keys.iter().map(|key| Op::Get(names(KeyRange::One(key[..].into())))).collect();
     let result = kv.transact(vec![Block { then, ..Block::default() }], None).await?.value;
     let revisions = found(result).map(|found| found.map_or(0, |found| found.revisions.modify));

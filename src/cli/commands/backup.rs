@@ -10,9 +10,7 @@ use raftkv_client::{Backup as Incoming, Client};
 use serde_json::json;
 use tempfile::NamedTempFile;
 
-use crate::cli::client::Request;
-use crate::cli::error::Failure;
-use crate::cli::printer::Printer;
+use super::{Failure, Printer, Request};
 use crate::offline::verify_backup;
 
 const EXAMPLES: &str = "\

@@ -11,7 +11,7 @@ use raftkv_log::PeerUrl;
 
 use crate::cli::error::{FAILED, USAGE, fail};
 use crate::config::VALUE_BYTES_MAX;
-use crate::config::values::{bytes, duration, number, one_of, value};
+use crate::config::values::{bytes, duration, number, value};
 
 const DURATION_DEFAULT: Duration = Duration::from_secs(10);
 const DURATION_MIN: Duration = Duration::from_millis(100);
@@ -53,11 +53,8 @@ pub struct Bench {
     #[arg(value_name = "ENDPOINT", default_value = "http://127.0.0.1:9121", value_parser = value(endpoint))]
     endpoints: Vec<String>,
 
-    /// Server protocol: http (raftkv), etcd (gRPC), etcd-json (etcd's HTTP gateway) or plain
-    ///
-    /// With plain, the requests are those for raftkv, and any 2xx is a success.
-    #[arg(long, value_name = "PROTOCOL", default_value = "http", hide_possible_values = true)]
-    #[arg(value_parser = one_of(PROTOCOLS))]
+    /// Server protocol
+    #[arg(long, value_name = "PROTOCOL", default_value = "http")]
     protocol: Protocol,
 
     /// Number of connections, over all servers
@@ -76,10 +73,8 @@ pub struct Bench {
     #[arg(long, value_name = "N", value_parser = number(1..=100_000_000_u64), help_heading = "Load")]
     rate: Option<u64>,
 
-    /// Spacing of the requests in an open loop: poisson (random, as from independent users) or
-    /// fixed
-    #[arg(long, value_name = "SPACING", default_value = "poisson", hide_possible_values = true)]
-    #[arg(value_parser = one_of(&[("poisson", Arrivals::Poisson), ("fixed", Arrivals::Fixed)]), help_heading = "Load")]
+    /// Spacing of the requests in an open loop
+    #[arg(long, value_name = "SPACING", default_value = "poisson", help_heading = "Load")]
     arrivals: Arrivals,
 
     /// Number of load generator threads
@@ -113,7 +108,6 @@ pub struct Bench {
 
     /// Read consistency
     #[arg(long, value_name = "CONSISTENCY", default_value = "linearizable", help_heading = "Operations")]
-    #[arg(value_parser = one_of(&[("linearizable", Consistency::Linearizable), ("stale", Consistency::Stale)]))]
     consistency: Consistency,
 
     /// Size of each value
@@ -126,9 +120,8 @@ pub struct Bench {
     #[arg(help_heading = "Operations")]
     keys: u64,
 
-    /// How keys are chosen: uniform, zipf (a few keys get most of the load) or sequential
-    #[arg(long, value_name = "DISTRIBUTION", default_value = "uniform", hide_possible_values = true)]
-    #[arg(value_parser = one_of(DISTRIBUTIONS), help_heading = "Operations")]
+    /// How keys are chosen
+    #[arg(long, value_name = "DISTRIBUTION", default_value = "uniform", help_heading = "Operations")]
     distribution: Distribution,
 
     /// Write every key before the load starts
@@ -144,7 +137,6 @@ pub struct Bench {
 
     /// Format of the results on stdout
     #[arg(long, value_name = "FORMAT", default_value = "table", help_heading = "Output")]
-    #[arg(value_parser = one_of(&[("table", Format::Table), ("json", Format::Json)]))]
     output: Format,
 
     /// Write the results to FILE as JSON
@@ -152,22 +144,13 @@ pub struct Bench {
     json: Option<PathBuf>,
 }
 
-const PROTOCOLS: &[(&str, Protocol)] = &[
-    ("http", Protocol::Http),
-    ("etcd", Protocol::Etcd),
-    ("etcd-json", Protocol::EtcdJson),
-    ("plain", Protocol::Plain),
-];
-
-const DISTRIBUTIONS: &[(&str, Distribution)] =
-    &[("uniform", Distribution::Uniform), ("zipf", Distribution::Zipf), ("sequential", Distribution::Sequential)];
-
 impl Bench {
     pub fn run(self) -> ExitCode {
         let (settings, output) = match self.settings() {
             Ok(valid) => valid,
             Err(message) => return fail(message, USAGE),
         };
+        crate::server::raise_open_files_limit();
         match raftkv_bench::run(&settings).map_err(anyhow::Error::from).and_then(|report| output.write(&report)) {
             Ok(()) => ExitCode::SUCCESS,
             Err(error) => fail(format_args!("{error:#}"), FAILED),

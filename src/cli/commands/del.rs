@@ -5,9 +5,7 @@ use raftkv_client::{Client, Range};
 use serde_json::json;
 
 use super::put::When;
-use crate::cli::client::Request;
-use crate::cli::error::Failure;
-use crate::cli::printer::Printer;
+use super::{Failure, Printer, Request};
 
 /// Delete a key, or all keys with a prefix
 #[derive(Debug, Args)]

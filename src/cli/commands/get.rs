@@ -3,9 +3,7 @@
 use clap::Args;
 use raftkv_client::Client;
 
-use crate::cli::client::Request;
-use crate::cli::error::Failure;
-use crate::cli::printer::Printer;
+use super::{Failure, Printer, Request};
 
 /// Print the value of a key
 #[derive(Debug, Args)]

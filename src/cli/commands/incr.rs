@@ -4,9 +4,7 @@ use clap::Args;
 use raftkv_client::Client;
 use serde_json::json;
 
-use crate::cli::client::Request;
-use crate::cli::error::Failure;
-use crate::cli::printer::Printer;
+use super::{Failure, Printer, Request};
 
 /// Increment an integer and print its new value
 #[derive(Debug, Args)]

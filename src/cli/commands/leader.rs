@@ -4,9 +4,7 @@ use clap::{Args, Subcommand};
 use raftkv_client::{Client, Error};
 use serde_json::json;
 
-use crate::cli::client::Request;
-use crate::cli::error::Failure;
-use crate::cli::printer::Printer;
+use super::{Failure, Printer, Request};
 
 /// Make another member the leader
 #[derive(Debug, Args)]

@@ -6,9 +6,8 @@ use clap::{Args, Subcommand};
 use raftkv_client::Client;
 use serde_json::json;
 
-use crate::cli::client::{Request, TTL_MAX, TTL_MIN};
-use crate::cli::error::Failure;
-use crate::cli::printer::Printer;
+use super::{Failure, Printer, Request};
+use crate::cli::client::{TTL_MAX, TTL_MIN};
 use crate::config::values::duration;
 
 /// Manage leases, which delete their keys when they expire

@@ -5,9 +5,7 @@ use indicatif::ProgressBar;
 use raftkv_client::{Client, Range};
 use serde_json::json;
 
-use crate::cli::client::Request;
-use crate::cli::error::Failure;
-use crate::cli::printer::Printer;
+use super::{Failure, Printer, Request};
 
 /// Print all keys with a prefix
 #[derive(Debug, Args)]

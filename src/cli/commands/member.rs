@@ -5,9 +5,8 @@ use raftkv_client::{Client, Error, Member as Listed};
 use raftkv_log::PeerUrl;
 use serde_json::json;
 
-use crate::cli::client::Request;
-use crate::cli::error::{Failure, warn};
-use crate::cli::printer::Printer;
+use super::{Failure, Printer, Request};
+use crate::cli::error::warn;
 
 const COLUMNS: &[&str] = &["id", "name", "role", "up", "behind", "urls", "client_urls"];
 

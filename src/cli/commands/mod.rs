@@ -24,7 +24,9 @@ use std::process::ExitCode;
 
 use clap::Subcommand;
 
-use super::client::Remote;
+use super::client::{Remote, Request};
+use super::error::Failure;
+use super::printer::Printer;
 
 #[derive(Debug, Subcommand)]
 pub enum Command {

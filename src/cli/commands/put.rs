@@ -6,9 +6,8 @@ use clap::Args;
 use raftkv_client::{Client, Condition};
 use serde_json::json;
 
-use crate::cli::client::{Request, TTL_MAX, TTL_MIN, content};
-use crate::cli::error::Failure;
-use crate::cli::printer::Printer;
+use super::{Failure, Printer, Request};
+use crate::cli::client::{TTL_MAX, TTL_MIN, content};
 use crate::config::values::duration;
 
 /// Write a key

@@ -4,9 +4,7 @@ use clap::Args;
 use raftkv_client::Client;
 use serde_json::json;
 
-use crate::cli::client::Request;
-use crate::cli::error::Failure;
-use crate::cli::printer::Printer;
+use super::{Failure, Printer, Request};
 
 const COLUMNS: &[&str] =
     &["endpoint", "status/id", "status/role", "status/term", "status/revision", "status/keys", "error"];

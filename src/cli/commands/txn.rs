@@ -4,9 +4,8 @@ use clap::Args;
 use raftkv_client::{Client, Error};
 use serde_json::Value;
 
-use crate::cli::client::{Request, content};
-use crate::cli::error::Failure;
-use crate::cli::printer::Printer;
+use super::{Failure, Printer, Request};
+use crate::cli::client::content;
 
 /// Run a transaction, in the JSON format of `POST /v1/txn`
 #[derive(Debug, Args)]

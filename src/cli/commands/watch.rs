@@ -3,9 +3,7 @@
 use clap::Args;
 use raftkv_client::{Client, Range};
 
-use crate::cli::client::Request;
-use crate::cli::error::Failure;
-use crate::cli::printer::Printer;
+use super::{Failure, Printer, Request};
 
 /// Watch all keys with a prefix and print their changes
 #[derive(Debug, Args)]

@@ -1,8 +1,8 @@
 //! Locks and elections, with the key layout of etcd's `concurrency` package.
 //!
 //! Each client joins a queue by creating the key `name/<lease ID>`. The oldest key holds the lock,
-//! and every other client waits until the key before its own is deleted. An election is a lock
-//! whose keys have values.
+//! and every other client waits until all older keys are deleted. An election is a lock whose
+//! keys have values.
 
 use std::time::Duration;
 
@@ -30,10 +30,10 @@ pub struct LockKey {
 }
 
 impl Session<'_> {
-    /// Waits until the caller holds the lock `name`. With `lease` 0, it grants a lease of 60 s.
+    /// Waits until the caller holds the lock `name`. Grants a 60 s lease if `lease` is 0.
     ///
-    /// Dropping the future leaves the queue. Fails with [`ApplyError::LeaseNotFound`] if the
-    /// caller's key was deleted while it waited.
+    /// Dropping the future removes the caller from the queue. Fails with
+    /// [`ApplyError::LeaseNotFound`] if the caller's key was deleted during the wait.
     pub async fn lock(&self, name: &[u8], lease: u64, value: Bytes) -> Result<LockKey> {
         // The task completes the write even if this future is dropped, and then drops the waiter.
         let enqueued = tokio::spawn(Waiter::enqueue(self.service.clone(), *self.caller, name.to_vec(), lease, value));
@@ -46,7 +46,7 @@ impl Session<'_> {
             self.wait_for_event(key, header.revision, |event| event.after.is_none()).await?;
         }
         waiter.holds_lock = true;
-        // Another call with the same lease may have left the queue and joined it again at the end.
+        // The lease may have expired, or another call may have re-created the key at the back.
         let found = self.get(&own.key, None, Consistency::Stale).await?;
         match found.value.as_ref().is_some_and(|found| found.revisions.create == own.create_revision) {
             true => Ok(found.map(|_| own)),

@@ -47,6 +47,7 @@ pub use self::reads::List;
 pub use self::revisioned::{Header, Result, Revisioned};
 pub use self::session::{Caller, Consistency, Session};
 pub use self::watch::{Event, Events, WatchPosition, Watcher};
+pub use self::writes::check_key;
 pub use crate::command::{
     Attach, Block, Compare, KEY_BYTES_MAX, KeyRange, OPS_MAX, Op, Operand, Order, OrderBy, Query, Relation,
 };

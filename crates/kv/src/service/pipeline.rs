@@ -74,16 +74,16 @@ impl<'a> Pipeline<'a> {
         self.results.pop_front().map(|result| self.record(result))
     }
 
-    /// Returns whether [`next`](Self::next) will wait for a write to commit.
+    /// Returns whether [`next`](Self::next) may wait for a write to commit.
     pub fn will_write(&self) -> bool {
         self.results.is_empty() && self.queue.front().is_some_and(|operation| !is_read(operation))
     }
 
-    /// Runs any other operation of the session, unless the pipeline has failed.
+    /// Runs an operation that cannot be queued, such as a scan, unless the pipeline has failed.
     ///
     /// # Panics
     ///
-    /// Panics if operations are queued, because it would overtake them.
+    /// Panics if the queue is not empty, because `operation` would overtake the queued ones.
     pub async fn run<T>(&mut self, operation: impl Future<Output = Result<T, Error>>) -> Result<T, PipelineError> {
         assert!(self.queue.is_empty(), "{} operations are still queued", self.queue.len());
         match self.failure {

@@ -4,6 +4,7 @@ use std::fmt;
 use std::net::SocketAddr;
 
 use raftkv_log::blocking;
+use tokio_util::task::AbortOnDropHandle;
 
 use super::{Error, Revisioned, Service};
 use crate::store::{ApplyError, State};
@@ -68,14 +69,21 @@ impl Session<'_> {
         &self,
         read: impl FnOnce(&State) -> Result<T, ApplyError> + Send + 'static,
     ) -> super::Result<T> {
-        let permit = self.service.long_reads.clone().acquire_owned().await.expect("the semaphore is never closed");
-        let copy = self.read_local(|state| Ok(state.clone()))?;
-        let read = move || {
-            let _permit = permit;
-            // This thread also drops the copy, which may be the last owner of a million deleted keys.
-            copy.map(|state| read(&state))
-        };
-        blocking::run(read).await.split()
+        let service = self.service.clone();
+        // A response stream is not polled while its client does not read. Without a task, it could
+        // be granted a permit and never use or release it.
+        let task = tokio::spawn(async move {
+            let permit = service.long_reads.clone().acquire_owned().await.expect("the semaphore is never closed");
+            let state = service.log.read_stale(State::clone);
+            let copy = Revisioned { header: service.header(&state), value: state };
+            let read = move || {
+                let _permit = permit;
+                // This thread also drops the copy, which may be the last owner of a million keys.
+                copy.map(|state| read(&state))
+            };
+            blocking::run(read).await
+        });
+        blocking::finished(AbortOnDropHandle::new(task)).await.split()
     }
 
     /// Waits at a read barrier if the read must be linearizable.
@@ -84,5 +92,30 @@ impl Session<'_> {
             Consistency::Linearizable => self.service.caught_up().await.map_err(|error| self.reject(error)),
             Consistency::Stale => Ok(()),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use tokio::time::timeout;
+
+    use crate::service::LONG_READS_MAX;
+    use crate::testing::Member;
+
+    /// Their clients have stopped reading, so nothing polls these reads again.
+    #[tokio::test(start_paused = true)]
+    async fn stalled_long_reads_do_not_block_others() {
+        const WAIT: Duration = Duration::from_secs(1);
+        let member = Member::start();
+        let session = member.session();
+        let busy = member.service.long_reads.acquire_many(LONG_READS_MAX as u32).await;
+        let mut stalled = [(); LONG_READS_MAX].map(|()| Box::pin(session.hash(None)));
+        for read in &mut stalled {
+            assert!(timeout(WAIT, read).await.is_err(), "the read waits for a permit");
+        }
+        drop(busy);
+        timeout(WAIT, session.hash(None)).await.expect("the permits are released").unwrap();
     }
 }

@@ -1,7 +1,7 @@
 //! Delivers key changes to watchers in order, without gaps or duplicates.
 //!
 //! A watcher has no queue. It reads the history of the store from its own position, so a slow one
-//! costs nothing. A dispatcher reads each change once and wakes the watchers that it concerns.
+//! costs nothing. A dispatcher reads each change once and wakes the matching watchers.
 //!
 //! For example, a watcher of `a` has read everything up to revision 6 and sleeps. Revision 7
 //! changes `b` and revision 8 changes `a`. The dispatcher reads both and wakes the watcher for
@@ -18,9 +18,9 @@ use super::KeyRange;
 use crate::store::{ApplyError, Change, KeyValue, State};
 use raftkv_log::Handle;
 
-/// Changes that are read under one lock of the store.
+/// Maximum number of changes to read while holding the store lock.
 const CHANGES_MAX: usize = 1000;
-/// A read ends with the event that reaches this size.
+/// A read stops once the total size of its events reaches this limit.
 const EVENTS_BYTES_MAX: usize = 64 << 10;
 
 /// A position in the sequence of all changes.
@@ -57,8 +57,7 @@ pub struct Events {
     pub events: Vec<Event>,
     /// The store's newest revision at that time.
     pub revision: u64,
-    /// The next read may return further events of the last revision. etcd clients need them in one
-    /// response.
+    /// Whether the read stopped within a revision. etcd clients expect its events in one response.
     pub continues: bool,
 }
 
@@ -154,9 +153,7 @@ impl Interests {
         }
     }
 
-    /// Wakes the watchers of some changes, each given as its key and its revision.
-    ///
-    /// A watcher is woken for the first change that concerns it. It finds the others by itself.
+    /// Wakes each watcher for its first match in `changes`. It reads the rest from the history.
     fn wake(&self, changes: &[(Vec<u8>, u64)]) {
         let mut woken = HashSet::new();
         for (key, revision) in changes {
@@ -177,7 +174,7 @@ impl Interests {
     }
 }
 
-/// Reads each change of the store once, and wakes the watchers that it concerns.
+/// Reads each change of the store once, and wakes the matching watchers.
 pub async fn dispatch(log: &Handle<State>, watchers: &Watchers) {
     let mut changes = log.watch_state();
     loop {
@@ -258,9 +255,9 @@ impl Watcher {
         Watcher { log, watchers, keys, id, signal, next, is_caught_up: false }
     }
 
-    /// Returns the next events. There may be none, if many changes concern other keys.
+    /// Returns the next events. There are none if no scanned change matches the watched keys.
     ///
-    /// An error means that the history no longer has the changes from the watcher's position on.
+    /// Fails with [`ApplyError::Compacted`] if the watcher's next revision has been compacted.
     pub fn read(&mut self) -> Result<Events, ApplyError> {
         self.skip_unrelated_changes();
         self.log.read_stale(|state| {
@@ -309,8 +306,8 @@ impl Watcher {
         }
     }
 
-    /// Advances a caught-up watcher to the first change that may concern it, because a compaction
-    /// may remove the earlier ones.
+    /// Advances a caught-up watcher past changes to other keys. Otherwise an idle watcher would
+    /// fail after a compaction, although it has missed no event.
     fn skip_unrelated_changes(&mut self) {
         if self.is_caught_up {
             let interests = self.watchers.lock();

@@ -138,7 +138,8 @@ impl Service {
     }
 }
 
-pub(super) fn check_key(key: &[u8]) -> std::result::Result<(), Error> {
+/// Checks that a key has 1 to [`KEY_BYTES_MAX`] bytes.
+pub fn check_key(key: &[u8]) -> std::result::Result<(), Error> {
     match key.len() {
         0 => Err(Error::EmptyKey),
         1..=KEY_BYTES_MAX => Ok(()),

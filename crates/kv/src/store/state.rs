@@ -1,7 +1,7 @@
 //! The replicated state, and its primitive changes.
 //!
 //! It reads no system clock, randomness, I/O or local setting. Time comes from the log, in
-//! [`Command::Clock`]. So all members that apply the same log have the same state.
+//! `Command::Clock`. So all members that apply the same log have the same state.
 
 use std::mem;
 use std::sync::Arc;

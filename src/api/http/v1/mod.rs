@@ -17,7 +17,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use hyper::body::Incoming;
 use hyper::header::HeaderValue;
-use hyper::{Method, StatusCode, Uri};
+use hyper::{Method, StatusCode};
 use raftkv_kv::{Header, Session};
 use serde::Serialize;
 
@@ -26,6 +26,7 @@ pub use self::keys::write;
 #[cfg(any(test, fuzzing))]
 pub use self::members::addresses;
 pub use self::members::{member_id, read_urls};
+use super::HttpRequest;
 use super::headers::{Headers, is_read};
 use super::parameters::Parameters;
 use crate::api::Api;
@@ -101,15 +102,8 @@ impl Success {
 type HandlerResult = Result<Success, ApiError>;
 
 /// Responds to a request whose path starts with [`PREFIX`].
-pub async fn respond(
-    client: &Client,
-    events: &Arc<SharedEvents>,
-    method: &Method,
-    uri: &Uri,
-    headers: Headers,
-    body: &mut Incoming,
-    builder: ResponseBuilder,
-) -> HttpResponse {
+pub async fn respond(request: HttpRequest<'_>, events: &Arc<SharedEvents>, builder: ResponseBuilder) -> HttpResponse {
+    let HttpRequest { client, method, uri, headers, body } = request;
     let (api, kv, path) = (&*client.api, client.kv(), &uri.path()[PREFIX.len()..]);
     let is_idempotent = headers.is_idempotent();
     let result = match Parameters::parse(uri.query()) {

@@ -187,24 +187,6 @@ fn value(text: Option<String>, base64: Option<String>) -> Result<Vec<u8>, ApiErr
     bytes("value", text, base64)?.ok_or_else(|| ApiError::bad_request("value is missing"))
 }
 
-/// Returns the keys that an object names.
-fn range(
-    key: Option<Vec<u8>>,
-    prefix: Option<String>,
-    start: Option<String>,
-    end: Option<String>,
-) -> Result<KeyRange<'static>, ApiError> {
-    match (key, prefix, start, end) {
-        (Some(key), None, None, None) => Ok(KeyRange::One(key.into())),
-        (None, Some(prefix), None, None) => Ok(KeyRange::Prefix(prefix.into_bytes().into())),
-        (None, None, start, end) if start.is_some() || end.is_some() => {
-            let end = end.map(|end| end.into_bytes().into());
-            Ok(KeyRange::Span { start: start.unwrap_or_default().into_bytes().into(), end })
-        }
-        _ => Err(ApiError::bad_request("use either key, or prefix, or start and end")),
-    }
-}
-
 impl Compare {
     fn read(self) -> Result<kv::Compare<'static>, ApiError> {
         let mut relation = match self.is {
@@ -234,7 +216,8 @@ impl Compare {
                 "a compare has exactly one of value, exists, create_revision, mod_revision, version and lease",
             ));
         };
-        let keys = range(bytes("key", self.key, self.key_base64)?, self.prefix, self.start, self.end)?;
+        let Compare { key, key_base64, prefix, start, end, .. } = self;
+        let keys = Range { key, key_base64, prefix, start, end, limit: None, prev: false }.read()?;
         Ok(kv::Compare { keys, relation, operand })
     }
 }
@@ -274,8 +257,17 @@ impl Put {
 }
 
 impl Range {
+    /// Returns the keys that the object names.
     fn read(self) -> Result<KeyRange<'static>, ApiError> {
-        range(bytes("key", self.key, self.key_base64)?, self.prefix, self.start, self.end)
+        match (bytes("key", self.key, self.key_base64)?, self.prefix, self.start, self.end) {
+            (Some(key), None, None, None) => Ok(KeyRange::One(key.into())),
+            (None, Some(prefix), None, None) => Ok(KeyRange::Prefix(prefix.into_bytes().into())),
+            (None, None, start, end) if start.is_some() || end.is_some() => {
+                let end = end.map(|end| end.into_bytes().into());
+                Ok(KeyRange::Span { start: start.unwrap_or_default().into_bytes().into(), end })
+            }
+            _ => Err(ApiError::bad_request("use either key, or prefix, or start and end")),
+        }
     }
 }
 

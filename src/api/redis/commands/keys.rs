@@ -31,7 +31,7 @@ pub fn kind(arguments: &[Bytes]) -> Parsed<'_> {
 }
 
 /// `EXPIRE key time [NX | XX]`
-fn expire_with(arguments: &[Bytes], unit: TimeUnit) -> Parsed<'_> {
+pub fn expire(arguments: &[Bytes], unit: TimeUnit) -> Parsed<'_> {
     let (key, left) = (&arguments[1], unit.millis_left(&arguments[2])?);
     // A time that has passed deletes the key.
     let change = if left > 0 { put(key, None, Attach::TtlMillis(left as u64), false) } else { delete(key, false) };
@@ -47,29 +47,13 @@ fn expire_with(arguments: &[Bytes], unit: TimeUnit) -> Parsed<'_> {
     })
 }
 
-pub fn expire(arguments: &[Bytes]) -> Parsed<'_> {
-    expire_with(arguments, TimeUnit::SECONDS)
-}
-
-pub fn pexpire(arguments: &[Bytes]) -> Parsed<'_> {
-    expire_with(arguments, TimeUnit::MILLIS)
-}
-
-pub fn expireat(arguments: &[Bytes]) -> Parsed<'_> {
-    expire_with(arguments, TimeUnit::UNIX_SECONDS)
-}
-
-pub fn pexpireat(arguments: &[Bytes]) -> Parsed<'_> {
-    expire_with(arguments, TimeUnit::UNIX_MILLIS)
-}
-
 pub fn persist(arguments: &[Bytes]) -> Parsed<'_> {
     let key = &arguments[1];
     let step = Step::new(vec![put(key, None, Attach::None, false)], one_if_done);
     Ok(step.when(key, Relation::Greater, Operand::Lease(0)))
 }
 
-fn time_left(arguments: &[Bytes], unit_millis: u64) -> Parsed<'_> {
+pub fn ttl(arguments: &[Bytes], unit_millis: u64) -> Parsed<'_> {
     let mut step = Step::new(vec![Op::Get(names(one(&arguments[1])))], |_| Frame::Nil);
     step.reply = Box::new(move |kv, result| {
         let page = page(result);
@@ -80,14 +64,6 @@ fn time_left(arguments: &[Bytes], unit_millis: u64) -> Parsed<'_> {
         })
     });
     Ok(step)
-}
-
-pub fn ttl(arguments: &[Bytes]) -> Parsed<'_> {
-    time_left(arguments, 1000)
-}
-
-pub fn pttl(arguments: &[Bytes]) -> Parsed<'_> {
-    time_left(arguments, 1)
 }
 
 pub fn keys(arguments: &[Bytes]) -> Parsed<'_> {

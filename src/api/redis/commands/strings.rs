@@ -8,8 +8,12 @@ use crate::api::redis::step::{
 };
 use raftkv_kv::{Attach, Op, OpResult, TxnResult};
 
+fn first_value(result: TxnResult) -> Frame {
+    value(found(result).next().flatten())
+}
+
 pub fn get(arguments: &[Bytes]) -> Parsed<'_> {
-    Ok(Step::new(vec![read(&arguments[1])], |result| value(found(result).next().flatten())))
+    Ok(Step::new(vec![read(&arguments[1])], first_value))
 }
 
 /// `SET key value [NX | XX] [GET] [EX seconds | PX milliseconds | EXAT … | PXAT … | KEEPTTL]`
@@ -29,7 +33,7 @@ pub fn set(arguments: &[Bytes]) -> Parsed<'_> {
     }
     let write = put_until(key, Some(new), lease.unwrap_or(Some(Attach::None)), returns);
     let mut step = match returns {
-        true => Step::new(vec![write], |result| value(found(result).next().flatten())),
+        true => Step::new(vec![write], first_value),
         false => Step::new(vec![write], |result| if result.succeeded { Frame::OK } else { Frame::Nil }),
     };
     if returns && must_exist.is_some() {
@@ -47,26 +51,18 @@ pub fn setnx(arguments: &[Bytes]) -> Parsed<'_> {
     Ok(Step::new(vec![write], one_if_done).if_missing(&arguments[1]))
 }
 
-fn set_with_ttl(arguments: &[Bytes], unit: TimeUnit) -> Parsed<'_> {
+pub fn setex(arguments: &[Bytes], unit: TimeUnit) -> Parsed<'_> {
     let write = put_until(&arguments[1], Some(&arguments[3]), unit.lease(&arguments[2])?, false);
     Ok(Step::new(vec![write], |_| Frame::OK))
 }
 
-pub fn setex(arguments: &[Bytes]) -> Parsed<'_> {
-    set_with_ttl(arguments, TimeUnit::SECONDS)
-}
-
-pub fn psetex(arguments: &[Bytes]) -> Parsed<'_> {
-    set_with_ttl(arguments, TimeUnit::MILLIS)
-}
-
 pub fn getset(arguments: &[Bytes]) -> Parsed<'_> {
     let write = put(&arguments[1], Some(&arguments[2]), Attach::None, true);
-    Ok(Step::new(vec![write], |result| value(found(result).next().flatten())))
+    Ok(Step::new(vec![write], first_value))
 }
 
 pub fn getdel(arguments: &[Bytes]) -> Parsed<'_> {
-    Ok(Step::new(vec![delete(&arguments[1], true)], |result| value(found(result).next().flatten())))
+    Ok(Step::new(vec![delete(&arguments[1], true)], first_value))
 }
 
 /// `GETEX key [EX seconds | PX milliseconds | EXAT … | PXAT … | PERSIST]`
@@ -79,7 +75,7 @@ pub fn getex(arguments: &[Bytes]) -> Parsed<'_> {
         _ => return Err(syntax_error()),
     };
     let write = put_until(key, None, lease, true);
-    Ok(Step::new(vec![write], |result| value(found(result).next().flatten())).if_exists(key))
+    Ok(Step::new(vec![write], first_value).if_exists(key))
 }
 
 pub fn mget(arguments: &[Bytes]) -> Parsed<'_> {
@@ -134,19 +130,11 @@ pub fn getrange(arguments: &[Bytes]) -> Parsed<'_> {
     }))
 }
 
-fn add(key: &Bytes, by: i64) -> Parsed<'_> {
+pub fn add(key: &Bytes, by: i64) -> Parsed<'_> {
     Ok(Step::new(vec![Op::Add { key: (&key[..]).into(), by }], |result| match result.results[..] {
         [OpResult::Added { number }] => Frame::Integer(number),
         _ => unreachable!("the operation adds"),
     }))
-}
-
-pub fn incr(arguments: &[Bytes]) -> Parsed<'_> {
-    add(&arguments[1], 1)
-}
-
-pub fn decr(arguments: &[Bytes]) -> Parsed<'_> {
-    add(&arguments[1], -1)
 }
 
 pub fn incrby(arguments: &[Bytes]) -> Parsed<'_> {
