@@ -65,7 +65,7 @@ fn api_body(bytes: &[u8]) {
 }
 
 /// Reads what members send each other outside of raft: proposals, membership changes and
-/// introductions.
+/// discovery reports.
 fn propose_body(bytes: &[u8]) {
     transport::fuzzing::proposals(bytes);
     node::fuzzing::foreign_change(bytes);

@@ -21,6 +21,11 @@ const TIMEOUT_MAX: Duration = Duration::from_secs(30);
 
 /// A command that sends requests to a cluster.
 pub trait Request: Args {
+    /// Returns the format to use without `--output`.
+    fn default_output(&self) -> Output {
+        Output::Plain
+    }
+
     async fn send(self, client: &Client, out: &mut Printer) -> Result<(), Failure>;
 }
 
@@ -51,8 +56,10 @@ pub struct Connection {
     timeout: Duration,
 
     /// Output format: plain for scripts, table, or json with one object per line
-    #[arg(short, long, global = true, value_name = "FORMAT", default_value = "plain", hide_possible_values = true)]
-    output: Output,
+    ///
+    /// The default is table for `status` and `member list`, and plain otherwise.
+    #[arg(short, long, global = true, value_name = "FORMAT", hide_possible_values = true)]
+    output: Option<Output>,
 }
 
 impl<R: Request> Remote<R> {
@@ -77,7 +84,7 @@ impl<R: Request> Remote<R> {
         let Connection { endpoints, timeout, output } = self.connection;
         let client =
             Client::new(&endpoints)?.timeout(timeout).on_retry(|error| warn(format_args!("{error}; retrying")));
-        let mut out = Printer::new(output);
+        let mut out = Printer::new(output.unwrap_or_else(|| self.request.default_output()));
         let sent = self.request.send(&client, &mut out).await;
         // A failed command may have table rows to print, too.
         sent.and(out.flush())

@@ -14,7 +14,7 @@ const UNKNOWN: u8 = 4;
 pub const CLIENT_EXIT_CODES: &str = "\
 Exit codes:
   0  success
-  1  the key does not exist, or a condition failed
+  1  the key does not exist, a condition failed, or `status` found a problem
   2  invalid arguments
   3  not applied: nothing was changed
   4  the outcome is unknown or could not be printed: a write may have been applied";
@@ -29,6 +29,8 @@ pub enum Failure {
     /// The command failed after some of its writes were applied.
     #[error("{done} before this error: {error}. Run the command again")]
     Partial { done: String, error: Error },
+    #[error("the cluster is unhealthy: {}", .0.join("; "))]
+    Unhealthy(Vec<String>),
     /// A local file cannot be written. Nothing was changed in the cluster.
     #[error("{0}")]
     File(String),
@@ -45,7 +47,7 @@ impl Failure {
 
     pub fn exit_code(&self) -> u8 {
         match self {
-            Failure::Client(Error::NotFound(_) | Error::Condition(_)) => FAILED,
+            Failure::Client(Error::NotFound(_) | Error::Condition(_)) | Failure::Unhealthy(_) => FAILED,
             Failure::Usage(_) | Failure::Client(Error::InvalidEndpoint(_)) => USAGE,
             Failure::Client(Error::Rejected(_) | Error::NotApplied(_)) | Failure::File(_) | Failure::Runtime(_) => {
                 NOT_APPLIED

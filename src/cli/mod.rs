@@ -7,7 +7,7 @@ mod error;
 mod printer;
 
 use std::env;
-use std::ffi::OsString;
+use std::ffi::{OsStr, OsString};
 use std::process::ExitCode;
 
 use clap::error::{ContextKind, ContextValue};
@@ -67,11 +67,20 @@ fn definition() -> clap::Command {
             };
             // The help explains the variable names once, not at each flag.
             match env::var_os(&variable) {
-                Some(value) if !value.is_empty() => arg.env(variable).hide_env(true),
+                Some(value) if !value.is_empty() && !is_service_link(&variable, &value) => {
+                    arg.env(variable).hide_env(true)
+                }
                 _ => arg.env(None),
             }
         })
     })
+}
+
+/// Whether Kubernetes injected this variable for a Service, like `RAFTKV_PORT=tcp://10.0.0.5:9121`.
+/// Its other variables, such as `RAFTKV_SERVICE_HOST`, match no flag.
+fn is_service_link(variable: &OsStr, value: &OsStr) -> bool {
+    variable.as_encoded_bytes().ends_with(b"_PORT")
+        && ["tcp://", "udp://", "sctp://"].iter().any(|scheme| value.as_encoded_bytes().starts_with(scheme.as_bytes()))
 }
 
 /// Returns the environment variable for a flag: `RAFTKV_DATA_DIR` for `data-dir`.

@@ -3,12 +3,11 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use raftkv_log::{Options, PeerUrl, Start};
+use raftkv_log::{Options, PeerUrl, Startup};
 
 use super::*;
 use crate::config::Config;
 use crate::logs::LogFormat;
-use crate::server::plan::StartPlan;
 
 /// Parses the words after the program name. An error is the text that the user sees.
 fn parse(line: &str) -> Result<Command, String> {
@@ -29,7 +28,7 @@ fn serve(line: &str) -> Result<Config, String> {
 #[test]
 fn defaults_start_one_node_on_port_9121() {
     let config = serve("").unwrap();
-    assert_eq!((config.initial_member_id(), config.port, config.log_format), (1, 9121, LogFormat::Text));
+    assert_eq!((config.id, config.port, config.log_format), (None, 9121, LogFormat::Text));
     assert_eq!(config.cluster.len(), 1);
     assert_eq!(config.cluster[0].id, 1);
     assert_eq!(config.cluster[0].urls, [PeerUrl::parse("http://127.0.0.1:9021").unwrap()]);
@@ -41,29 +40,24 @@ fn defaults_start_one_node_on_port_9121() {
 }
 
 /// The log is also a library, with defaults of its own.
-#[tokio::test]
-async fn defaults_match_the_log_library() {
+#[test]
+fn defaults_match_the_log_library() {
     let config = serve("").unwrap();
-    let (members, own_urls) = (config.cluster.clone(), Some(config.cluster[0].urls.clone()));
-    let library = Options { own_urls, ..Options::new(1, Start::Bootstrap(members), config.data_dir()) };
-    let plan = StartPlan::first(&config).await.unwrap();
-    assert_eq!(format!("{:?}", plan.options(&config)), format!("{library:?}"));
+    let library = Options::new(Startup::default(), config.data_dir());
+    assert_eq!(format!("{:?}", config.log_options()), format!("{library:?}"));
 }
 
-#[tokio::test]
-async fn first_start_bootstraps_or_joins() {
-    let plan = async |line: &str| StartPlan::first(&serve(line).unwrap()).await.map(|plan| format!("{:?}", plan.start));
-    let planned = plan("--advertise-peer http://10.0.0.1:9021").await.unwrap();
-    assert!(planned.starts_with("Bootstrap") && planned.contains("10.0.0.1"), "{planned}");
-    let listed = "--id 2 --cluster http://a:1,http://b:1";
-    for (flags, start) in
-        [("", "Bootstrap"), ("--join", "Join"), ("--join=true", "Join"), ("--join false", "Bootstrap")]
-    {
-        let planned = plan(&format!("{flags} {listed}")).await.unwrap();
-        assert!(planned.starts_with(start) && planned.contains("\"a\""), "{flags}: {planned}");
+#[test]
+fn join_takes_a_boolean_or_a_list() {
+    for (flags, urls) in [
+        ("", None),
+        ("--join false", None),
+        ("--join", Some(0)),
+        ("--join=true", Some(0)),
+        ("--join http://a:1,http://b:1", Some(2)),
+    ] {
+        assert_eq!(serve(flags).unwrap().log_options().startup.join.map(|urls| urls.len()), urls, "{flags}");
     }
-    let error = plan("--id 2 --join http://a:1").await.unwrap_err().to_string();
-    assert!(error.contains("the cluster assigns the ID"), "{error}");
 }
 
 #[test]
@@ -74,7 +68,7 @@ fn every_flag_sets_its_value() {
                 --wal-segment-bytes 1GiB --log-format json";
     for line in [line.to_owned(), line.replace("--", "-"), line.replace("10s", "10000ms").replace("4MiB", "4194304")] {
         let config = serve(&line).unwrap();
-        assert_eq!((config.initial_member_id(), config.port, config.log_format), (2, 0, LogFormat::Json));
+        assert_eq!((config.id, config.port, config.log_format), (Some(2), 0, LogFormat::Json));
         let urls: Vec<_> = config.cluster.iter().map(|member| (member.id, member.urls.len())).collect();
         assert_eq!(urls, [(1, 1), (2, 2)]);
         let old: Vec<String> = config.moved_from.iter().flatten().map(ToString::to_string).collect();
@@ -93,7 +87,6 @@ fn every_flag_sets_its_value() {
         assert_eq!(config.request_timeout, Duration::from_secs(600));
         assert_eq!((config.max_value_bytes, config.wal_segment_bytes), (4 << 20, 1 << 30));
         assert_eq!(config.quota_bytes, Some(2 << 30));
-        config.initial_urls().unwrap();
     }
 }
 
@@ -235,15 +228,6 @@ fn every_command_and_argument_is_described() {
     check(&definition());
 }
 
-/// Only a first start needs an ID in the list. A member that joined later restarts with any
-/// list.
-#[test]
-fn unlisted_id_is_rejected_by_the_server_only() {
-    let config = serve("--id 4 --cluster http://a:1,http://b:1").unwrap();
-    let error = config.initial_urls().unwrap_err().to_string();
-    assert!(error.contains("--id 4") && error.contains("members 1 to 2"), "{error}");
-}
-
 /// `scripts/cluster` starts the same members at the same addresses as the `Procfile`.
 #[test]
 fn procfile_and_script_start_same_members() {
@@ -254,10 +238,9 @@ fn procfile_and_script_start_same_members() {
     for line in procfile.lines() {
         let (_, flags) = line.split_once(" -- ").expect("flags after --");
         let config = serve(flags).unwrap();
-        config.initial_urls().expect("the ID is in the list");
         let urls: Vec<_> = config.cluster.iter().flat_map(|member| &member.urls).map(ToString::to_string).collect();
         assert!(script.contains(&format!("readonly members={}\n", urls.join(","))), "{line}");
-        ids.push(config.initial_member_id());
+        ids.extend(config.id);
         ports.push(config.port);
     }
     assert_eq!((ids, ports), (vec![1, 2, 3], vec![12380, 22380, 32380]));

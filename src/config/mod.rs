@@ -9,7 +9,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{ArgAction, Args};
-use raftkv_log::{ClientUrl, Member, PeerUrl};
+use raftkv_log::{ClientUrl, Member, Options, PeerUrl, SnapshotPolicy, Startup};
 
 pub use self::values::Join;
 use self::values::{
@@ -27,9 +27,6 @@ pub const HISTORY_BYTES_DEFAULT: u64 = 64 << 20;
 
 /// The WAL also keeps a spare segment of the same size.
 const WAL_SEGMENT_BYTES_MAX: u64 = 1 << 30;
-
-/// The peer port of a member that joins without `--advertise-peer`.
-pub const PEER_PORT_DEFAULT: u16 = 9021;
 
 /// The default of `--cluster`: a single node.
 pub const CLUSTER_DEFAULT: &str = "http://127.0.0.1:9021";
@@ -51,29 +48,34 @@ type Origins = Vec<Origin>;
 /// Everything that a server needs to start.
 #[derive(Debug, Clone, Args)]
 pub struct Config {
-    /// This member's position in --cluster, from 1 [default: the ID in the data directory, or 1]
+    /// This member's position in --cluster, from 1 [default: found by host name or address]
+    ///
+    /// With --id, a majority of the list can bootstrap a new cluster. Without it, that takes all
+    /// members, which is safer under a service manager.
     #[arg(long, value_name = "ID", value_parser = value(id), help_heading = "Membership")]
     pub id: Option<u64>,
 
-    /// Peer URLs of the initial members. Use the same list on all of them
+    /// Peer URLs of the members. Use the same list on all of them
     ///
-    /// Separate multiple URLs of one member with +. The list only bootstraps the cluster. After
-    /// that, the membership comes from the data directory.
+    /// Separate multiple URLs of one member with +. A member with an empty data directory joins
+    /// the cluster of the others, or bootstraps a new one if they are empty, too. A member with data
+    /// takes the membership from its directory.
     #[arg(long, value_name = "URL,URL", default_value = CLUSTER_DEFAULT, value_parser = value(members))]
     #[arg(help_heading = "Membership")]
     pub cluster: Members,
 
-    /// Join an existing cluster through a member's client URL, instead of bootstrapping one
+    /// Join an existing cluster through any of these members, and never bootstrap one
     ///
-    /// The cluster assigns the member ID. Without a URL, the member joins the cluster in --cluster,
-    /// to which its --id must already have been added. Only the first start uses this flag.
-    #[arg(long, value_name = "URL", default_value = "false", value_parser = value(join), hide_default_value = true)]
+    /// Use client or peer URLs. Without a URL, the member joins the cluster in --cluster. A member
+    /// with data uses the URLs only to find peers that have moved.
+    #[arg(long, value_name = "URL,URL", default_value = "false", value_parser = value(join), hide_default_value = true)]
     #[arg(action = ArgAction::Set, num_args = 0..=1, default_missing_value = "true", help_heading = "Membership")]
     pub join: Join,
 
-    /// Previous peer URLs, when the members have all moved to new addresses
+    /// Previous peer URLs, when all URLs in --cluster have changed
     ///
-    /// --cluster lists the new URLs. The flag has no effect once they are committed.
+    /// This confirms that the data directory belongs to the new list. The flag has no effect once
+    /// the new URLs are committed.
     #[arg(long, value_name = "URL,URL", value_parser = value(peer_urls), help_heading = "Membership")]
     pub moved_from: Option<PeerUrls>,
 
@@ -197,34 +199,39 @@ pub struct Config {
 }
 
 impl Config {
-    /// Returns whether `--cluster` has its default.
-    pub fn is_default_cluster(&self) -> bool {
-        matches!(&self.cluster[..], [Member { urls, .. }] if matches!(&urls[..], [url] if url.to_string() == CLUSTER_DEFAULT))
-    }
-
-    /// Returns the ID of this member in a new cluster.
-    pub fn initial_member_id(&self) -> u64 {
-        self.id.unwrap_or(1)
-    }
-
-    /// Returns this member's URLs in `--cluster`. Only a first start needs them. After that, the
-    /// membership comes from the data directory, and the list may be out of date.
-    pub fn initial_urls(&self) -> Result<&[PeerUrl], NotAnInitialMember> {
-        let id = self.initial_member_id();
-        let own = self.cluster.iter().find(|member| member.id == id);
-        own.map(|member| &*member.urls).ok_or(NotAnInitialMember { id, initial_members: self.cluster.len() })
+    /// Returns the options for the replicated log.
+    pub fn log_options(&self) -> Options {
+        // The default list stands for a single node at any address.
+        let is_default = self.cluster == [Member { id: 1, urls: vec![PeerUrl::default()] }];
+        Options {
+            startup: Startup {
+                members: if is_default { Vec::new() } else { self.cluster.clone() },
+                id: self.id,
+                join: match &self.join {
+                    Join::No => None,
+                    Join::Listed => Some(Vec::new()),
+                    Join::Through(urls) => Some(urls.clone()),
+                },
+                advertise: self.advertise_peer.clone(),
+                moved_from: self.moved_from.clone().unwrap_or_default(),
+                listen: self.listen_peer.clone(),
+            },
+            data_dir: self.data_dir(),
+            segment_bytes: self.wal_segment_bytes,
+            tick: self.tick,
+            election_ticks: self.election_ticks,
+            request_timeout: self.request_timeout,
+            snapshots: SnapshotPolicy {
+                writes: self.snapshot_count,
+                log_bytes: self.snapshot_log_bytes,
+                interval: self.snapshot_interval,
+                files: self.snapshot_keep,
+            },
+        }
     }
 
     /// Returns `--data-dir` or its default.
     pub fn data_dir(&self) -> PathBuf {
-        self.data_dir.clone().unwrap_or_else(|| format!("raftkv-{}", self.initial_member_id()).into())
+        self.data_dir.clone().unwrap_or_else(|| format!("raftkv-{}", self.id.unwrap_or(1)).into())
     }
-}
-
-/// `--id` has no entry in `--cluster`.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("--id {id} has no entry in --cluster, which lists members 1 to {initial_members}; a first start needs one")]
-pub struct NotAnInitialMember {
-    id: u64,
-    initial_members: usize,
 }

@@ -147,18 +147,19 @@ pub enum Join {
     /// Joins the cluster in `--cluster`, to which an operator has added this member, as in
     /// raftexample.
     Listed,
-    /// Joins through the member with this client URL.
-    Through(PeerUrl),
+    /// Joins through any of the members with these client or peer URLs.
+    Through(Vec<PeerUrl>),
 }
 
-/// Parses the client URL of a member to join, or `true` or `false`.
+/// Parses the URLs of members to join through, or `true` or `false`.
 pub fn join(text: &str) -> Result<Join, String> {
     match text {
         "true" | "1" => Ok(Join::Listed),
         "false" | "0" => Ok(Join::No),
-        _ => PeerUrl::parse(text)
-            .map(Join::Through)
-            .map_err(|_| "use the client URL of a member, like http://10.0.0.1:9121, or true or false".to_owned()),
+        _ => peer_urls(text).map(Join::Through).map_err(|_| {
+            "use the client URL of a member, like http://10.0.0.1:9121, a list of such URLs, or true or false"
+                .to_owned()
+        }),
     }
 }
 

@@ -77,7 +77,10 @@ fn directory(path: &Path) -> Result<Findings, Error> {
                     true => "see raftkv recover --help",
                     false => "raftkv inspect --keys prints all keys, to load into another cluster",
                 };
-                lines.push(format!("if the other members have a quorum, replace this one; if not, {advice}"));
+                lines.push(format!(
+                    "if the other members have a quorum, move this directory aside and restart the member to rejoin; \
+                     if not, keep it: {advice}"
+                ));
             }
             Ok(Findings { lines, state: Some(salvaged.state), is_corrupt })
         }
@@ -94,7 +97,7 @@ fn file(path: &Path) -> Result<Findings, Error> {
     if opened.is_ok() && magic == *b"raftkvW\n" {
         return Err(Error::WalSegment(path.to_owned()));
     }
-    let SnapshotFile { position, cluster_id, data, .. } = offline::open_snapshot(path)?;
+    let SnapshotFile { position, cluster_id, data, .. } = offline::open_snapshot(path).map_err(Error::in_backup)?;
     let (state, corruption) = read_corrupt(data);
     let is_corrupt = corruption.is_some();
     let cluster = cluster_id.map_or_else(String::new, |id| format!(" of cluster {id}"));

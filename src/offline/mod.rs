@@ -5,12 +5,19 @@ mod inspect;
 use std::fmt;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
+use std::time::{Duration, UNIX_EPOCH};
 
+use raftkv_kv::BUMPED_REVISION_MAX;
 use raftkv_kv::store::{InvalidSnapshot, State, read_revision};
+use raftkv_log::discovery::Report;
 use raftkv_log::offline::{self, LockedDir, Salvaged};
-use raftkv_log::{Member, StartError, WalError};
+use raftkv_log::{ClusterId, Member, StartError, WalError};
+use tokio::task::JoinSet;
 
 pub use self::inspect::{Findings, inspect};
+
+/// The start of 2025. An earlier clock has not been set.
+const CLOCK_MIN: Duration = Duration::from_secs(1_735_689_600);
 
 /// Why an offline operation failed.
 #[derive(Debug, thiserror::Error)]
@@ -26,12 +33,35 @@ pub enum Error {
         data_dir.display()
     )]
     OtherUser { data_dir: PathBuf, uid: u32 },
+    #[error("{} is corrupt at byte {offset}: {why}", file.display())]
+    CorruptBackup { file: PathBuf, offset: u64, why: String },
+    #[error("cannot derive a revision above {0} from the system clock; correct the clock, or set --bump-revision")]
+    ClockBehind(u64),
+    #[error("revision {0} would exceed the limit of {BUMPED_REVISION_MAX}; check the system clock and --bump-revision")]
+    RevisionTooHigh(u64),
+    #[error(
+        "the cluster still has a quorum, according to member {0}, and recovery would lose its newer writes. Start this \
+         member with its usual flags instead. If its files are corrupt, move the data directory aside first"
+    )]
+    HasQuorum(u64),
+    #[error("cannot start the runtime: {0}")]
+    Runtime(std::io::Error),
     #[error(transparent)]
     Snapshot(#[from] InvalidSnapshot),
     #[error(transparent)]
     Start(#[from] StartError),
     #[error(transparent)]
     Wal(#[from] WalError),
+}
+
+impl Error {
+    /// Drops the advice that only applies to the files of a data directory.
+    fn in_backup(error: WalError) -> Self {
+        match error {
+            WalError::Corrupt { file, offset, why } => Error::CorruptBackup { file, offset, why },
+            other => other.into(),
+        }
+    }
 }
 
 /// What a new cluster starts with.
@@ -56,20 +86,53 @@ impl Summary {
     }
 }
 
-/// Checks that a backup is intact, and returns its revision.
-pub fn verify_backup(backup: &Path) -> Result<u64, Error> {
-    offline::verify_snapshot(backup)?;
-    Ok(read_revision(offline::open_snapshot(backup)?.data)?)
+/// Where and when a backup was taken.
+pub struct BackupHeader {
+    pub cluster_id: Option<ClusterId>,
+    pub revision: u64,
+}
+
+impl BackupHeader {
+    /// Reads the start of a backup.
+    pub fn read(backup: &Path) -> Result<Self, Error> {
+        let file = offline::open_snapshot(backup).map_err(Error::in_backup)?;
+        Ok(BackupHeader { cluster_id: file.cluster_id, revision: read_revision(file.data)? })
+    }
+}
+
+/// Checks that a backup is intact, and returns its header.
+pub fn verify_backup(backup: &Path) -> Result<BackupHeader, Error> {
+    offline::verify_snapshot(backup).map_err(Error::in_backup)?;
+    BackupHeader::read(backup)
 }
 
 /// Creates the data directory of a new cluster from a backup. `own` is its only member.
-pub fn restore(backup: &Path, data_dir: &Path, own: Member, skipped_revisions: u64) -> Result<Summary, Error> {
-    if backup.exists() && !backup.is_file() {
-        return Err(Error::NotAFile(backup.to_owned()));
+pub fn restore(backup: &Path, data_dir: &Path, own: Member, bump: Option<u64>) -> Result<Summary, Error> {
+    match offline::restore(backup, data_dir, own, |state| begin_new_cluster(state, bump)) {
+        Ok(state) => Ok(Summary::of(&state)),
+        Err(_) if backup.exists() && !backup.is_file() => Err(Error::NotAFile(backup.to_owned())),
+        // If the backup is at fault, report that without advice about data directories.
+        Err(error) => verify_backup(backup).and(Err(error)),
     }
-    let random = getrandom::u64().map_err(WalError::Random)?;
-    let prepare = |state: &mut State| state.begin_new_cluster(skipped_revisions, random);
-    Ok(Summary::of(&offline::restore(backup, data_dir, own, prepare)?))
+}
+
+fn begin_new_cluster(state: &mut State, bump: Option<u64>) -> Result<(), Error> {
+    let revision = first_revision(state.revision(), bump, UNIX_EPOCH.elapsed().unwrap_or_default())?;
+    state.begin_new_cluster(revision, getrandom::u64().map_err(WalError::Random)?);
+    Ok(())
+}
+
+/// Returns the first revision of a new cluster: by default, the Unix time in microseconds.
+///
+/// A cluster that averages less than a million revisions per second never overtakes the clock. So
+/// the result exceeds all revisions of earlier clusters, even those restored from the same backup.
+fn first_revision(last: u64, bump: Option<u64>, now: Duration) -> Result<u64, Error> {
+    let revision = match bump {
+        Some(bump) => last.saturating_add(bump),
+        None if now < CLOCK_MIN || now.as_micros() <= last.into() => return Err(Error::ClockBehind(last)),
+        None => now.as_micros().try_into().unwrap_or(u64::MAX),
+    };
+    if revision > BUMPED_REVISION_MAX { Err(Error::RevisionTooHigh(revision)) } else { Ok(revision) }
 }
 
 /// A surviving member of a cluster that has lost quorum.
@@ -98,10 +161,47 @@ impl Survivor {
         self.directory.member()
     }
 
+    /// Fails if the other members have a leader, or if enough of them respond to elect one.
+    pub fn check_quorum_is_lost(&self) -> Result<(), Error> {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(Error::Runtime)?;
+        let urls = self.salvaged.members().iter().flat_map(|member| member.urls.clone());
+        let requests = urls.map(|url| async move { raftkv_log::discover(&url).await });
+        let reports = runtime.block_on(async { JoinSet::from_iter(requests).join_all().await });
+        // Do not wait for a DNS lookup that is still running.
+        runtime.shutdown_background();
+        let views = Vec::from_iter(reports.into_iter().filter_map(|report| match report {
+            Ok(Report::Member(view)) if view.cluster_id == self.salvaged.cluster_id() => Some(view),
+            _ => None,
+        }));
+        for view in &views {
+            let responding = view.voters.iter().filter(|id| views.iter().any(|other| other.id == **id)).count();
+            if ![0, self.member()].contains(&view.leader) || responding > view.voters.len() / 2 {
+                return Err(Error::HasQuorum(view.id));
+            }
+        }
+        Ok(())
+    }
+
     /// Bootstraps a new cluster in the directory. Also returns where the old files were moved.
-    pub fn recover(mut self, skipped_revisions: u64) -> Result<(Summary, PathBuf), Error> {
-        self.salvaged.state.begin_new_cluster(skipped_revisions, getrandom::u64().map_err(WalError::Random)?);
+    pub fn recover(mut self, bump: Option<u64>) -> Result<(Summary, PathBuf), Error> {
+        begin_new_cluster(&mut self.salvaged.state, bump)?;
         let old = self.directory.recover(&self.salvaged)?;
         Ok((Summary::of(&self.salvaged.state), old))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn wrong_clock_needs_explicit_bump() {
+        let revision = first_revision(7, None, CLOCK_MIN).unwrap();
+        assert_eq!(revision, 1_735_689_600_000_000);
+        for (last, now) in [(7, Duration::from_secs(60)), (revision, CLOCK_MIN), (7, 3 * CLOCK_MIN)] {
+            assert!(first_revision(last, None, now).is_err(), "{last} at {now:?}");
+            assert_eq!(first_revision(last, Some(5), now).unwrap(), last + 5);
+        }
+        assert!(first_revision(7, Some(u64::MAX), CLOCK_MIN).is_err());
     }
 }

@@ -5,10 +5,9 @@ use std::sync::Arc;
 use std::time::Duration;
 use std::{io, iter};
 
-use raftkv_log::PeerUrl;
 use tokio::net::TcpListener;
 use tokio::task::JoinHandle;
-use tokio_util::sync::CancellationToken;
+use tokio_util::sync::{CancellationToken, DropGuard};
 use tracing::warn;
 
 use super::error::Error;
@@ -22,12 +21,24 @@ pub struct Ports {
 }
 
 impl Ports {
-    pub async fn bind(config: &Config, own_urls: &[PeerUrl]) -> Result<Self, Error> {
+    pub async fn bind(config: &Config, is_local: bool) -> Result<Self, Error> {
         let redis = match &config.listen_redis {
             Some(address) => Some(bind("--listen-redis", address).await?),
             None => None,
         };
-        Ok(Ports { http: http(config, own_urls).await?, redis })
+        Ok(Ports { http: http(config, is_local).await?, redis })
+    }
+
+    /// Rejects HTTP requests after `delay`, until the guard is dropped. Before that, connections
+    /// wait in the backlog, so that clients do not notice a quick start.
+    pub fn reject_after(&self, delay: Duration) -> io::Result<DropGuard> {
+        let (listeners, stop) = (raftkv_net::duplicate(&self.http)?, CancellationToken::new());
+        let started = stop.clone();
+        tokio::spawn(async move {
+            started.run_until_cancelled(tokio::time::sleep(delay)).await;
+            port::serve_while_starting(listeners, started).await;
+        });
+        Ok(stop.drop_guard())
     }
 
     pub fn count(&self) -> usize {
@@ -74,11 +85,11 @@ impl Clients {
 }
 
 /// Binds the HTTP port, on loopback only if all of this member's peer URLs are on loopback.
-async fn http(config: &Config, own_urls: &[PeerUrl]) -> Result<Vec<TcpListener>, Error> {
+async fn http(config: &Config, is_local: bool) -> Result<Vec<TcpListener>, Error> {
     if let Some(address) = &config.listen {
         return Ok(vec![bind("--listen", address).await?]);
     }
-    if !own_urls.is_empty() && own_urls.iter().all(PeerUrl::is_loopback) {
+    if is_local {
         return loopback(config.port).await;
     }
     let bound = raftkv_net::bind_all(config.port).await;

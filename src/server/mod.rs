@@ -5,10 +5,7 @@
 
 mod advertise;
 mod error;
-mod first_start;
-mod join;
 mod listen;
-pub(crate) mod plan;
 mod resources;
 mod signals;
 
@@ -17,18 +14,16 @@ use std::time::{Duration, Instant};
 
 use raftkv_kv::Service;
 use raftkv_kv::store::State;
-use raftkv_log::{NodeStopped, Options, Prepared, Replica, StartError, Stopped};
+use raftkv_log::{NodeStopped, PeerUrl, Prepared, Replica, Stopped};
 use tracing::{info, warn};
 
 pub use self::error::Error;
-use self::first_start::FirstStart;
 use self::listen::{Clients, Ports};
-use self::plan::StartPlan;
 pub use self::resources::raise_open_files_limit;
 use self::signals::Signals;
 use crate::api::origin::OriginPolicy;
 use crate::api::{Api, Limits};
-use crate::config::{Config, HISTORY_BYTES_DEFAULT, Join};
+use crate::config::{Config, HISTORY_BYTES_DEFAULT};
 use crate::logs;
 use crate::metrics::Metrics;
 
@@ -51,7 +46,7 @@ async fn serve(config: Config, started: Instant) -> Result<(), Error> {
     let metrics = Arc::new(Metrics::new());
     let (mut prepared, ports) = tokio::select! {
         prepared = prepare(&config, &metrics) => prepared?,
-        // A joining member may wait indefinitely for its cluster.
+        // A member may wait indefinitely for its cluster.
         _ = signals.next() => {
             info!("stopped during startup");
             return Ok(());
@@ -63,14 +58,8 @@ async fn serve(config: Config, started: Instant) -> Result<(), Error> {
         config.name.clone().unwrap_or_else(|| advertise::name(id, &own_urls)),
         config.advertise_client.clone().unwrap_or_else(|| vec![advertise::client_url(addresses[0], &own_urls)]),
     );
-    let first_start =
-        prepared.first_start().map(|members| FirstStart { id, own_urls, initial_members: members.to_vec() });
     let replica = prepared.start()?;
     let log = replica.handle();
-    if let Some(first_start) = first_start {
-        let (data_dir, leadership) = (config.data_dir(), log.watch_leadership());
-        tokio::spawn(async move { first_start.explain(&data_dir, leadership).await });
-    }
     info!(id, clients = ?addresses, "started in {:.1?}", started.elapsed());
     if config.listen.is_none() && addresses.iter().all(|address| address.ip().is_loopback()) {
         let port = addresses[0].port();
@@ -93,36 +82,30 @@ async fn serve(config: Config, started: Instant) -> Result<(), Error> {
 
 /// Opens the data directory and binds the client ports.
 ///
-/// A first start binds before it writes anything, so that a port conflict leaves no files behind. A
-/// restart has to read this member's URLs from the data directory first.
+/// A first start binds before it writes anything, so that a port conflict leaves no files behind.
+/// It does not know its peer URLs yet, and binds again if they call for other interfaces.
 async fn prepare(config: &Config, metrics: &Metrics) -> Result<(Prepared<State>, Ports), Error> {
-    let (plan, ports) = match raftkv_log::owner(&config.data_dir())? {
-        Some(owner) => (StartPlan::restart(config, owner)?, None),
+    let options = config.log_options();
+    let is_local = |urls: &[PeerUrl]| urls.iter().all(PeerUrl::is_loopback);
+    let expects_local = is_local(&config.advertise_peer.clone().unwrap_or_else(|| options.startup.seeds()));
+    let early = match raftkv_log::owner(&options.data_dir)? {
+        Some(_) => None,
         None => {
-            let plan = StartPlan::first(config).await?;
-            let ports = Ports::bind(config, plan.own_urls.as_deref().unwrap_or_default()).await?;
-            (plan, Some(ports))
+            options.startup.check_id()?;
+            Some(Ports::bind(config, expects_local).await?)
         }
     };
-    let options = plan.options(config);
-    let prepared = match (open(options.clone(), metrics).await, &config.join) {
-        // A member that was killed before it received the log does not know its address yet.
-        (Err(StartError::NoAddress { .. }), Join::Through(url)) => {
-            let own_urls = Some(join::discover(url, None).await.own_urls);
-            open(Options { own_urls, ..options }, metrics).await?
-        }
-        (prepared, _) => prepared?,
-    };
-    let ports = match ports {
+    let rejecting =
+        early.as_ref().map(|ports| ports.reject_after(config.request_timeout)).transpose().map_err(Error::Runtime)?;
+    // Another thread opens the directory, so that a hung disk does not block signals.
+    let prepared = tokio::spawn(Prepared::new(options, metrics.log.clone())).await.expect("startup does not panic")?;
+    drop(rejecting);
+    let is_local = is_local(prepared.own_urls());
+    let ports = match early.filter(|_| is_local == expects_local) {
         Some(ports) => ports,
-        None => Ports::bind(config, prepared.own_urls()).await?,
+        None => Ports::bind(config, is_local).await?,
     };
     Ok((prepared, ports))
-}
-
-/// Opens the data directory on another thread, so that a hung disk does not block signals.
-async fn open(options: Options, metrics: &Metrics) -> Result<Prepared<State>, StartError> {
-    tokio::spawn(Prepared::new(options, metrics.log.clone())).await.expect("startup does not panic")
 }
 
 async fn run_until_stopped(

@@ -170,7 +170,7 @@ impl<'a> Cluster<'a> {
             FirstStart::Bootstrap => vec![format!("--id={id}"), self.cluster_flag()],
             FirstStart::JoinListed => vec![format!("--id={id}"), self.cluster_flag(), "--join".to_owned()],
             FirstStart::JoinThrough(port) => {
-                vec![format!("--join=http://127.0.0.1:{port}"), format!("--advertise-peer={url}")]
+                vec![join_flag(*port), format!("--advertise-peer={url}")]
             }
         });
         let log = home.with_extension("log");
@@ -221,22 +221,31 @@ impl<'a> Cluster<'a> {
         self.members[at].signal(Signal::CONT)
     }
 
-    /// Deletes the data directory. A member that joined later also gets the current list, because
-    /// the members on its old list may be gone. An initial member keeps the bootstrap list, which
-    /// identifies the cluster.
-    pub fn wipe(&mut self, at: usize) -> anyhow::Result<()> {
-        let list = self.cluster_flag();
-        let id = self.members[at].id;
-        let through = self.members.iter().find(|other| other.id != id).map_or(0, |other| other.port);
-        let member = &mut self.members[at];
-        if let Some(join) = member.flags.iter_mut().find(|flag| flag.starts_with("--join=")) {
-            *join = format!("--join=http://127.0.0.1:{through}");
+    /// Restarts a stopped member with an empty directory, and waits until it has replaced itself.
+    /// Its flags stay the same, unless all the members that they name have left.
+    pub fn wipe_and_rejoin(&mut self, at: usize, random: &mut Random) -> anyhow::Result<()> {
+        let mut member = self.members.remove(at);
+        fs::remove_dir_all(member.data_dir())?;
+        let flags = member.flags.join(" ");
+        if !self.members.iter().any(|other| flags.contains(&other.url) || flags.contains(&join_flag(other.port))) {
+            member.flags.retain(|flag| !flag.starts_with("--join"));
+            member.flags.push(join_flag(self.members[0].port));
         }
-        if member.flags.iter().any(|flag| flag == "--join") {
-            let old = member.flags.iter_mut().find(|flag| flag.starts_with("--cluster=")).expect("a --cluster flag");
-            *old = list;
-        }
-        Ok(fs::remove_dir_all(member.data_dir())?)
+        // The list already has the member's URL, so an unused one fills the position of its new ID.
+        let (old, (new, _)) = (member.id, self.reserve_id());
+        self.run.remove_member(old);
+        self.network.renumber(old, new);
+        member.id = new;
+        let members = self.join(member, random)?;
+        ensure!(members.iter().all(|member| member["id"] != old), "member {new} has not replaced {old}: {members:?}");
+        Ok(())
+    }
+
+    /// Appends a URL to the list. Returns its position, which is the next member ID, and its port.
+    fn reserve_id(&mut self) -> (u64, u16) {
+        let port = free_port();
+        self.urls.push(format!("http://127.0.0.1:{port}"));
+        (self.urls.len() as u64, port)
     }
 
     fn cluster_flag(&self) -> String {
@@ -264,15 +273,6 @@ impl<'a> Cluster<'a> {
         let status = poll(&what, TIMEOUT, || process.try_wait().transpose())??;
         member.process = None;
         Ok((status.code(), member.last_line()))
-    }
-
-    /// Waits until a wiped member logs that it needs a new ID, then kills it if it has not exited.
-    pub fn wait_rejected(&mut self, at: usize) -> anyhow::Result<()> {
-        let member = &mut self.members[at];
-        let what = format!("member {} asks for a new ID", member.id);
-        let asks = |log: String| log.contains("new ID") || log.contains("has lost its data directory");
-        poll(&what, TIMEOUT, || asks(member.log()).then_some(()))?;
-        self.kill_in_any_state(at)
     }
 
     /// Starts a member whose startup may fail. Returns `None` if it becomes ready, otherwise its
@@ -307,19 +307,26 @@ impl<'a> Cluster<'a> {
         Ok(())
     }
 
-    /// Adds and starts a new member, and waits until it is a voter. Sometimes kills it meanwhile.
+    /// Adds and starts a new member, and waits until it is a voter.
     pub fn add(&mut self, random: &mut Random) -> anyhow::Result<()> {
-        let (id, port) = (self.urls.len() as u64 + 1, free_port());
-        self.urls.push(format!("http://127.0.0.1:{port}"));
+        let (id, port) = self.reserve_id();
         // All lower IDs are used, so the cluster gives it the next one in both cases.
         let through: Vec<u16> = self.members.iter().map(|member| member.port).collect();
         let first_start =
             if random.chance(50) { FirstStart::JoinThrough(random.pick(&through)) } else { FirstStart::JoinListed };
         let member = self.new_member(id, port, &first_start)?;
-        let (url, client_port) = (member.url.clone(), member.port);
         if let FirstStart::JoinListed = first_start {
-            self.change(random, "POST", id, url.as_bytes(), |response| response.status == 204)?;
+            self.change(random, "POST", id, member.url.as_bytes(), |response| response.status == 204)?;
         }
+        self.join(member, random)?;
+        self.run.count("members added", 1);
+        Ok(())
+    }
+
+    /// Starts an empty member, and sometimes kills it while it joins. Returns its member list once
+    /// it is a voter.
+    fn join(&mut self, member: Member, random: &mut Random) -> anyhow::Result<Vec<Value>> {
+        let (id, client_port) = (member.id, member.port);
         self.members.push(member);
         let at = self.members.len() - 1;
         self.start(at)?;
@@ -334,10 +341,8 @@ impl<'a> Cluster<'a> {
                 return Some(Err(error));
             }
             let members = status(client_port)?["members"].as_array()?.clone();
-            members.iter().any(|member| member["id"] == id && member["votes"] == true).then_some(Ok(()))
-        })??;
-        self.run.count("members added", 1);
-        Ok(())
+            members.iter().any(|member| member["id"] == id && member["votes"] == true).then_some(Ok(members))
+        })?
     }
 
     /// Removes a member. If it is running, it must log the removal and exit.
@@ -438,6 +443,10 @@ impl<'a> Cluster<'a> {
         let present = self.members.iter().map(|member| member.log.clone());
         present.chain(self.removed_logs.iter().cloned()).collect()
     }
+}
+
+fn join_flag(client_port: u16) -> String {
+    format!("--join=http://127.0.0.1:{client_port}")
 }
 
 fn is_ready(port: u16) -> bool {

@@ -91,12 +91,9 @@ fn wipe(cluster: &mut Cluster<'_>, random: &mut Random) -> anyhow::Result<()> {
     let at = cluster.position(id);
     cluster.run.note(&format!("wipe {id}"));
     cluster.kill(at)?;
-    cluster.wipe(at)?;
-    cluster.start(at)?;
-    // An initial member waits, because this looks like a bootstrap to it. Other members exit.
-    cluster.wait_rejected(at)?;
+    cluster.wipe_and_rejoin(at, random)?;
     cluster.run.count("wiped", 1);
-    replace(cluster, id, random)
+    Ok(())
 }
 
 fn flip_bit(cluster: &mut Cluster<'_>, random: &mut Random) -> anyhow::Result<()> {

@@ -2,7 +2,8 @@
 //! breaks connections according to the fault on the link at that moment.
 //!
 //! The proxy learns the sender of a connection from the headers that every peer connection starts
-//! with. `network_faults` sets the faults.
+//! with. Discovery and join requests name no sender, so only the isolation of their receiver
+//! affects them. `network_faults` sets the faults.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -47,14 +48,20 @@ pub enum LinkFault {
 
 pub type LinkFaults = BTreeMap<Link, LinkFault>;
 
-/// The current faults. Different threads set the two fields.
+/// The current faults. Different threads set the fields.
 #[derive(Default)]
 struct Faults {
     links: LinkFaults,
     isolated: Option<u64>,
+    /// The original ID of each member that has replaced itself. Its proxy and links keep that ID.
+    original_ids: BTreeMap<u64, u64>,
 }
 
 impl Faults {
+    fn original_id(&self, id: u64) -> u64 {
+        self.original_ids.get(&id).copied().unwrap_or(id)
+    }
+
     fn get(&self, link: Link) -> Option<LinkFault> {
         let is_cut = self.isolated.is_some_and(|id| id == link.from || id == link.to);
         if is_cut { Some(LinkFault::Cut) } else { self.links.get(&link).copied() }
@@ -104,6 +111,11 @@ impl Network {
     }
 
     pub fn set(&self, link_faults: LinkFaults) -> anyhow::Result<()> {
+        let original = |id| self.link_faults.borrow().original_id(id);
+        let link_faults = link_faults
+            .into_iter()
+            .map(|(Link { from, to }, fault)| (Link { from: original(from), to: original(to) }, fault))
+            .collect();
         if self.filters_packets {
             filter(&link_faults)?;
         }
@@ -113,7 +125,14 @@ impl Network {
 
     /// Cuts all links of a member, in addition to the other faults. `None` ends the isolation.
     pub fn isolate(&self, id: Option<u64>) {
-        self.link_faults.send_modify(|faults| faults.isolated = id);
+        self.link_faults.send_modify(|faults| faults.isolated = id.map(|id| faults.original_id(id)));
+    }
+
+    /// Records that member `new` takes over the proxy of member `old`.
+    pub fn renumber(&self, old: u64, new: u64) {
+        self.link_faults.send_modify(|faults| {
+            faults.original_ids.insert(new, faults.original_id(old));
+        });
     }
 }
 
@@ -167,6 +186,7 @@ async fn connect(
     link_state: LinkState,
 ) -> io::Result<()> {
     let (head, from) = timeout(HEAD_TIMEOUT, read_head(&mut outer)).await??;
+    let from = link_state.link_faults.borrow().original_id(from);
     let mut outward = link_state.clone();
     // The fault also affects the connection attempt.
     outward.pass(Link { from, to }).await?;

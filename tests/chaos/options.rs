@@ -27,7 +27,7 @@ pub enum Fault {
     /// Drop 5 to 100 % of the packets on some links. Needs root and nftables; runs in its own
     /// network namespace
     Packets,
-    /// Delete the data directory of a member. The member must refuse to start, and is replaced
+    /// Delete the data directory of a member. The member must replace itself under a new ID
     Wipe,
     /// Flip a bit in the log or in a snapshot. The member must recover, or name the file and be
     /// replaced

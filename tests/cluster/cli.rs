@@ -48,6 +48,7 @@ fn help_and_version_print_to_stdout() {
         (&["help"], &["raftkv put greeting hello"]),
         (&["help", "serve"], &["--election-ticks", "RAFTKV_ELECTION_TICKS", "[default: 100ms]", "-XPUT -d hello"]),
         (&["--id", "1", "--help"], &["--election-ticks", "Exit codes:"]),
+        (&["serve", "--help"], &["raftkv --cluster http://kv1:9021,http://kv2:9021,http://kv3:9021"]),
         (&["serve", "-h"], &["--election-ticks"]),
         (
             &["get", "--help"],
@@ -103,7 +104,7 @@ fn invalid_argument_exits_2_and_is_named() {
 #[test]
 fn first_start_with_unlisted_id_is_rejected() {
     let error = rejection(&["-id=4", "-cluster=http://127.0.0.1:1,http://127.0.0.1:2"], &[]);
-    assert!(error.contains("--id 4") && error.contains("members 1 to 2"), "{error}");
+    assert!(error.contains("--id 4") && error.contains("a position in --cluster"), "{error}");
 }
 
 #[test]
@@ -148,6 +149,18 @@ fn invalid_variable_is_named_in_error() {
     }
     let error = rejection(&[], &[("RUST_LOG", "raftkv=loud=er")]);
     assert!(error.starts_with("raftkv: RUST_LOG \"raftkv=loud=er\": "), "{error}");
+}
+
+/// Kubernetes sets these in every pod if a Service is named `raftkv`.
+#[test]
+fn kubernetes_service_variables_are_ignored() {
+    let variables = [
+        ("RAFTKV_PORT", "tcp://10.96.0.5:9121"),
+        ("RAFTKV_PORT_9121_TCP", "tcp://10.96.0.5:9121"),
+        ("RAFTKV_SERVICE_HOST", "10.96.0.5"),
+        ("RAFTKV_SERVICE_PORT", "9121"),
+    ];
+    assert_eq!(rejection(&["--id", "9"], &variables), rejection(&["--id", "9"], &[]));
 }
 
 #[test]

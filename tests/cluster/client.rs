@@ -5,7 +5,7 @@ use std::process::Stdio;
 
 use rustix::process::{Pid, Signal, kill_process};
 
-use crate::harness::{Cluster, command, raftkv, stdout_of};
+use crate::harness::{Cluster, Node, command, must_run, raftkv, run, stdout_of, wait_for};
 use crate::requirements::{require, succeeds};
 
 /// Otherwise it would look like a watch without events.
@@ -64,4 +64,46 @@ fn terminal_gets_no_control_characters() {
     kill_process(Pid::from_child(&watch), Signal::TERM).unwrap();
     watch.wait().unwrap();
     assert!(line.ends_with(&format!("\ta{escape}[2J\t{value}\\n\\tx")), "{line:?}");
+}
+
+fn endpoints(nodes: &[&Node]) -> String {
+    format!("--endpoints={}", Vec::from_iter(nodes.iter().map(|node| format!("127.0.0.1:{}", node.port))).join(","))
+}
+
+/// Returns the cells under a table header.
+fn column<'a>(table: &'a str, header: &str) -> Vec<&'a str> {
+    let mut rows = table.lines().filter(|line| line.starts_with("| ")).map(|line| line.split('|').map(str::trim));
+    let position = rows.next().and_then(|mut cells| cells.position(|cell| cell == header)).expect(table);
+    rows.map(|mut cells| cells.nth(position).unwrap()).collect()
+}
+
+#[test]
+fn status_and_member_list_name_dead_members() {
+    let mut cluster = Cluster::start(3);
+    let first = endpoints(&[&cluster.nodes[0]]);
+    let wait_for_status = |code, problems: &[&str]| {
+        let (_, table, _) = wait_for(&format!("status exits with {code} and reports {problems:?}"), || {
+            Some(run(&["status", &first, "--timeout=2s"]))
+                .filter(|(found, _, why)| *found == Some(code) && problems.iter().all(|problem| why.contains(problem)))
+        });
+        assert_eq!(column(&table, "ID"), ["1"]);
+    };
+    wait_for_status(0, &[]);
+    cluster.nodes[2].kill();
+    wait_for_status(1, &["member 3 ("]);
+    cluster.nodes[1].kill();
+    wait_for_status(1, &["has no leader", "member 2 (", "member 3 (", ") is unreachable"]);
+    let table = must_run(&["member", "list", &first, "--timeout=2s"]);
+    assert_eq!(column(&table, "STATE"), ["up", "unreachable", "unreachable"]);
+}
+
+#[test]
+fn status_fails_unless_endpoints_form_one_cluster() {
+    let (one, other, mut waiting) = (Cluster::start(1), Cluster::start(1), Cluster::new(3));
+    let (code, _, why) = run(&["status", &endpoints(&[&one.nodes[0], &other.nodes[0]])]);
+    assert!(code == Some(1) && why.contains("different clusters"), "{why}");
+    waiting.nodes[0].start();
+    waiting.nodes[0].wait_logged("waiting to start", 1);
+    let (code, table, _) = run(&["status", &endpoints(&[&one.nodes[0], &waiting.nodes[0]])]);
+    assert!(code == Some(1) && column(&table, "ERROR")[1].contains("waiting to bootstrap or join"), "{table}");
 }

@@ -62,7 +62,7 @@ fn backup_under_load_is_restored_key_by_key() {
     let mut expected = keys(&cluster.nodes[follower]);
     expected.retain(|_, key| key["mod_revision"].as_u64().unwrap() <= newest);
     assert_eq!(keys(&restored), expected, "values, revisions and leases are the same");
-    assert_eq!(revision(&restored), newest + 1_000_000_000);
+    assert!((revision(&cluster.nodes[follower]) + 1..1 << 53).contains(&revision(&restored)));
     let lease = request("GET", restored.port, "/v1/leases/7", b"").unwrap().json();
     assert_eq!(lease["keys"], json!([{ "key": "leased" }]));
     // A watcher of the lost cluster may have seen more than the backup has.
@@ -78,12 +78,15 @@ fn restored_stores_reuse_no_lease_and_no_revision() {
     let cluster = Cluster::start(1);
     let file = cluster.root.path().join("backup");
     let saved = back_up(&cluster.nodes[0], &file);
-    let (first, second) = (restore(&file, "first", &[]), restore(&file, "second", &["--bump-revision=2000000000"]));
+    let first = restore(&file, "first", &[]);
+    first.must_put("k", "v");
+    let second = restore(&file, "second", &[]);
+    assert!(revision(&second) > revision(&first));
     let grant =
         |node: &Node| request("POST", node.port, "/v1/leases?ttl=1h", b"").unwrap().json()["lease"].as_u64().unwrap();
     let ids = BTreeSet::from([&cluster.nodes[0], &first, &second].map(grant));
     assert_eq!(ids.len(), 3, "{ids:?}");
-    assert_eq!(revision(&second), saved + 2_000_000_000);
+    assert_eq!(revision(&restore(&file, "third", &["--bump-revision=2000000000"])), saved + 2_000_000_000);
 }
 
 /// There is a gap between the remaining snapshot and the log. The operator must be warned.
@@ -120,7 +123,7 @@ fn corrupt_backup_is_rejected_but_partly_readable() {
         for bytes in [&flipped[..], &whole[..at]] {
             fs::write(&corrupt, bytes).unwrap();
             let (code, _, why) = run(&["restore", text(&corrupt), "--data-dir", text(&dir)]);
-            assert!(code == Some(1) && !dir.exists(), "{at}: {why}");
+            assert!(code == Some(1) && why.contains("is corrupt") && !why.contains("aside"), "{at}: {why}");
             assert_eq!(run(&["inspect", text(&corrupt)]).0, Some(1), "{at}");
         }
     }
@@ -132,20 +135,95 @@ fn corrupt_backup_is_rejected_but_partly_readable() {
     assert_eq!(run(&["restore", text(&file), "--data-dir", text(&cluster.nodes[0].dir)]).0, Some(1), "it is in use");
 }
 
-/// A full disk or a crash interrupts a restore. The partial directory must not start as an empty
-/// store.
+/// A supervisor restarts the member after each failure. It must not bootstrap an empty store.
 #[test]
-fn interrupted_restore_starts_no_server() {
+fn failed_restore_starts_nothing_until_repeated() {
     let cluster = Cluster::start(1);
-    let file = cluster.root.path().join("backup");
+    cluster.nodes[0].must_put("k", "v");
+    let [file, dir] = ["backup", "restored"].map(|name| cluster.root.path().join(name));
+    let mut node = Node::at(1, "", &dir, &[]);
+    node.use_free_peer_port();
+    let mut failures = 0;
+    let mut must_fail = |setup: &str| {
+        let script = format!("{setup}; exec \"$@\"");
+        let args =
+            ["-c", &script, "sh", env!("CARGO_BIN_EXE_raftkv"), "restore", text(&file), "--data-dir", text(&dir)];
+        assert_eq!(command("sh").args(args).output().unwrap().status.code(), Some(1), "{setup}");
+        node.start();
+        assert_eq!(node.wait().code(), Some(1));
+        failures += 1;
+        node.wait_logged("restore the backup again", failures);
+    };
+    // The backup is missing.
+    must_fail("true");
     back_up(&cluster.nodes[0], &file);
-    let dir = cluster.root.path().join("restored");
-    must_run(&["restore", text(&file), "--data-dir", text(&dir)]);
-    fs::remove_file(dir.join("identity")).unwrap();
-    fs::remove_dir_all(dir.join("wal")).unwrap();
-    let peer = format!("--listen-peer=127.0.0.1:{}", free_port());
-    let (code, _, why) = run(&["--data-dir", text(&dir), "--port", &free_port().to_string(), &peer]);
-    assert!(code == Some(1) && why.contains("identity is missing, but "), "{why}");
+    // The first write fails.
+    fs::remove_dir_all(&dir).unwrap();
+    must_fail("trap '' XFSZ; ulimit -f 0");
+    // The last write fails.
+    fs::create_dir(dir.join("identity.new")).unwrap();
+    must_fail("true");
+    fs::remove_dir(dir.join("identity.new")).unwrap();
+    assert_eq!(restore(&file, "restored", &[]).must_get("k"), b"v");
+}
+
+#[test]
+fn restore_replaces_only_a_provisional_identity() {
+    let (source, mut cluster) = (Cluster::start(1), Cluster::new(3));
+    source.nodes[0].must_put("k", "v");
+    let (file, node) = (source.root.path().join("backup"), &mut cluster.nodes[1]);
+    back_up(&source.nodes[0], &file);
+    node.start();
+    node.wait_logged("waiting to start", 1);
+    node.kill();
+    assert!(node.dir.join("identity").exists());
+    let args = ["restore", text(&file), "--data-dir", text(&node.dir)];
+    assert!(must_run(&args).contains("with its usual flags"));
+    let (code, _, why) = run(&args);
+    assert!(code == Some(1) && why.contains("already holds"), "{why}");
+    node.start();
+    node.wait_ready();
+    assert_eq!(node.must_get("k"), b"v");
+}
+
+/// The nightly backup reaches a node whose volume was lost or rolled back.
+#[test]
+fn backup_needs_force_to_overwrite_other_data() {
+    let (mut cluster, other) = (Cluster::start(1), Cluster::start(1));
+    let [file, earlier] = ["backup", "earlier"].map(|name| cluster.root.path().join(name));
+    let node = &mut cluster.nodes[0];
+    node.kill();
+    copy_dir(&node.dir, &earlier);
+    node.start();
+    node.wait_ready();
+    node.must_put("k", "v");
+    back_up(node, &file);
+    node.kill();
+    node.dir = earlier;
+    node.start();
+    node.wait_ready();
+    for (node, reason) in [(&*node, "a newer backup"), (&other.nodes[0], "another cluster")] {
+        let (before, endpoint) = (fs::read(&file).unwrap(), format!("--endpoints=127.0.0.1:{}", node.port));
+        let (code, _, why) = run(&["backup", text(&file), &endpoint]);
+        assert!(code == Some(3) && why.contains(reason), "{why}");
+        assert_eq!(fs::read(&file).unwrap(), before);
+        must_run(&["backup", text(&file), &endpoint, "--force"]);
+        assert_ne!(fs::read(&file).unwrap(), before);
+    }
+}
+
+#[test]
+fn recover_refuses_while_quorum_is_reachable() {
+    let mut cluster = Cluster::start(3);
+    cluster.must_agree();
+    cluster.nodes[2].kill();
+    let dir = cluster.nodes[2].dir.clone();
+    let args = ["recover", "--yes", "--data-dir", text(&dir)];
+    let (code, _, why) = run(&args);
+    assert!(code == Some(1) && why.contains("still has a quorum"), "{why}");
+    cluster.nodes[1].kill();
+    wait_for("the quorum is lost", || (cluster.nodes[0].status()?["leader"] == 0).then_some(()));
+    must_run(&args);
 }
 
 /// A backup to a device or a directory must not replace it.
@@ -176,12 +254,11 @@ fn recovered_cluster_stops_old_members() {
     cluster.nodes.iter_mut().for_each(Node::kill);
     assert_eq!(run(&["recover", "--data-dir", &directory]).0, Some(2), "recovery needs confirmation");
     let printed = must_run(&["recover", "--yes", "--data-dir", &directory]);
-    assert!(printed.contains("raftkv --data-dir") && printed.contains("old-cluster-"), "{printed}");
+    assert!(printed.contains("with its usual flags") && printed.contains("old-cluster-"), "{printed}");
     // A second recovery is harmless: the original cluster's members still learn that they must
     // stop.
     must_run(&["recover", "--yes", "--data-dir", &directory]);
 
-    cluster.nodes[2].set_cluster("");
     cluster.nodes[2].start();
     cluster.nodes[2].wait_ready();
     assert!(revision(&cluster.nodes[2]) >= seen + 2_000_000_000);

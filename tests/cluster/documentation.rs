@@ -6,9 +6,9 @@
 //! starts a server, which runs until the end of the page. Indented blocks are examples and are not
 //! run.
 //!
-//! A block that begins with `# on 10.0.0.2` runs on that machine, which is simulated by the address
-//! 127.0.0.2 and its own directory. There, `raftkv --…` starts a service, and `systemctl` starts
-//! and stops it.
+//! A block that begins with `# on kv1, kv2` runs on each of those machines. The machine `kv2` is
+//! simulated by the address 127.0.0.2 and its own directory. There, `raftkv --…` starts a service,
+//! and `systemctl` starts and stops it. A running service must be ready by the end of the block.
 //!
 //! The documented ports are replaced with reserved ones, so another raftkv may be running.
 
@@ -57,7 +57,7 @@ fn run_page(page: &str, blocks: &[Block]) {
             checkout.must_run(&format!("{CURL_UNTIL_READY} http://127.0.0.1:{port}/readyz"));
             continue;
         }
-        let printed = if has_machines { checkout.run_on_machine(commands) } else { checkout.must_run(commands) };
+        let printed = if has_machines { checkout.run_on_machines(commands) } else { checkout.must_run(commands) };
         if let Some(output) = output {
             let output = checkout.map_ports(&localize(output, ""));
             assert!(prints(&printed, &output), "{page}:\n{commands}should print\n{output}but prints\n{printed}");
@@ -217,14 +217,20 @@ impl Checkout {
         stdout_of(&mut self.bash(commands))
     }
 
-    /// Runs commands on the machine that their first line names, or on the last one. Returns what
+    /// Runs commands on the machines that their first line names, or else on `kv1`. Returns what
     /// they print.
-    fn run_on_machine(&self, commands: &str) -> String {
-        let (machine, commands) = match commands.strip_prefix("# on 10.0.0.").and_then(|rest| rest.split_once('\n')) {
-            Some((machine, commands)) => (machine.to_owned(), commands),
-            None => (fs::read_to_string(self.path("machine")).unwrap(), commands),
-        };
-        fs::write(self.path("machine"), &machine).unwrap();
+    fn run_on_machines(&self, commands: &str) -> String {
+        let named = commands.strip_prefix("# on kv").and_then(|rest| rest.split_once('\n'));
+        let (machines, commands) = named.unwrap_or(("1", commands));
+        let printed = machines.split(", kv").map(|machine| self.run_on(machine, commands)).collect();
+        let is_ready = format!("{CURL_UNTIL_READY} $RAFTKV_ENDPOINTS/readyz");
+        for machine in machines.split(", kv") {
+            self.run_on(machine, &format!("[[ ! -e pid ]] || {is_ready} || {{ cat log >&2; exit 1; }}"));
+        }
+        printed
+    }
+
+    fn run_on(&self, machine: &str, commands: &str) -> String {
         let home = self.path(&format!("machine-{machine}"));
         if !home.exists() {
             fs::create_dir_all(home.join("var")).unwrap();
@@ -236,6 +242,7 @@ impl Checkout {
         let mut bash = self.bash(&localize(commands, &home.to_string_lossy()));
         bash.current_dir(&home)
             .env("RAFTKV_LISTEN", &client)
+            // All loopback addresses are local, so a member needs this to find its entry.
             .env("RAFTKV_ADVERTISE_PEER", format!("http://{peer}"))
             .env("RAFTKV_ENDPOINTS", format!("http://{client}"));
         stdout_of(&mut bash).replace(&*home.to_string_lossy(), "")
@@ -300,9 +307,9 @@ while (($# > 0)) && [[ $1 != -- ]]; do shift; done
 RAFTKV_PORT=9121 RAFTKV_CLUSTER=http://127.0.0.1:9021 exec "$RAFTKV_BIN" "${@:2}"
 "#;
 
-/// Maps the documented addresses to loopback, and a machine's paths to `home`.
+/// Maps the documented host names to loopback, and a machine's paths to `home`.
 fn localize(text: &str, home: &str) -> String {
-    text.replace("10.0.0.", "127.0.0.").replace("/var/", &format!("{home}/var/"))
+    text.replace("http://kv", "http://127.0.0.").replace("/var/", &format!("{home}/var/"))
 }
 
 /// Runs `raftkv`. A server starts as a service, as with a unit file.
@@ -319,7 +326,7 @@ recover) exec "$RAFTKV_BIN" "$@" --yes ;;
 esac
 "#;
 
-/// Starts and stops the service of a machine, and waits until it is ready or gone.
+/// Starts and stops the service of a machine. Like systemd, it does not wait for readiness.
 const SYSTEMCTL: &str = r#"#!/usr/bin/env bash
 set -euo pipefail
 if [[ $1 == stop || $1 == restart ]]; then
@@ -330,8 +337,6 @@ fi
 if [[ $1 == start || $1 == restart ]]; then
     eval "exec \"$RAFTKV_BIN\" $(<flags)" >>log 2>&1 </dev/null &
     echo $! >pid
-    curl --silent --fail --retry 60 --retry-all-errors --retry-delay 1 --retry-max-time 60 \
-        "http://$RAFTKV_LISTEN/readyz" >/dev/null || { cat log >&2; exit 1; }
 fi
 "#;
 

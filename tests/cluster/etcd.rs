@@ -282,6 +282,27 @@ fn import_copies_all_keys_without_a_lease() {
     assert_eq!((to.must_get("n/large").len(), to.get("other").unwrap().status), (1_500_000, 404));
 }
 
+/// A controller resumes its watch after the migration. It must learn that it has to list again.
+#[test]
+fn import_compacts_the_revisions_of_its_source() {
+    let (from, mut to) = (Cluster::start(1), Cluster::start(1));
+    let (from, to) = (&from.nodes[0], &mut to.nodes[0]);
+    (0..10).for_each(|n| from.must_put("k", n.to_string()));
+    let seen = from.status().unwrap()["revision"].as_u64().unwrap();
+    for _ in 0..2 {
+        must_run(&["import", &format!("127.0.0.1:{}", from.port), &format!("--endpoints=127.0.0.1:{}", to.port)]);
+        to.kill();
+        to.start();
+        to.wait_ready();
+        let list = request("GET", to.port, "/v1/kv", b"").unwrap().json();
+        assert!(list["kvs"][0]["mod_revision"].as_u64().unwrap() > seen, "{list}");
+        let watch = request("GET", to.port, &format!("/v1/watch?revision={}&wait=1s", seen + 1), b"").unwrap();
+        assert_eq!((watch.status, watch.json()["code"].as_str()), (410, Some("compacted")));
+    }
+    let too_high = format!("/v1/compact?bump=true&revision={}", 1_u64 << 53);
+    assert_eq!(request("POST", to.port, &too_high, b"").unwrap().status, 400);
+}
+
 /// `etcdctl snapshot save` writes all blobs to a file, whose length must be 32 modulo 512.
 #[test]
 fn snapshot_for_etcdctl_is_a_backup() {

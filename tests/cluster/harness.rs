@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
-use std::net::{TcpStream, UdpSocket};
+use std::net::{Ipv4Addr, SocketAddr, TcpStream, UdpSocket};
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
@@ -92,28 +92,45 @@ impl Response {
     }
 }
 
+/// The destination of a request. A port alone is on loopback.
+pub trait Destination {
+    fn socket_address(self) -> SocketAddr;
+}
+
+impl Destination for u16 {
+    fn socket_address(self) -> SocketAddr {
+        (Ipv4Addr::LOCALHOST, self).into()
+    }
+}
+
+impl Destination for SocketAddr {
+    fn socket_address(self) -> SocketAddr {
+        self
+    }
+}
+
 /// Sends one request on a new connection. Returns an error if the connection is refused or breaks.
-pub fn request(method: &str, port: u16, path: &str, body: &[u8]) -> Result<Response, ureq::Error> {
+pub fn request(method: &str, to: impl Destination, path: &str, body: &[u8]) -> Result<Response, ureq::Error> {
     let agent: ureq::Agent = ureq::Agent::config_builder()
         .timeout_global(Some(DEADLINE))
         .http_status_as_error(false)
         .max_redirects(0)
         .build()
         .into();
-    request_with(&agent, method, port, path, body)
+    request_with(&agent, method, to, path, body)
 }
 
 /// Sends one request through `agent`, which keeps its connection open.
 pub fn request_with(
     agent: &ureq::Agent,
     method: &str,
-    port: u16,
+    to: impl Destination,
     path: &str,
     body: &[u8],
 ) -> Result<Response, ureq::Error> {
     let request = ureq::http::Request::builder()
         .method(method)
-        .uri(format!("http://127.0.0.1:{port}{path}"))
+        .uri(format!("http://{}{path}", to.socket_address()))
         .body(body.to_vec())
         .expect("a valid request");
     read_response(agent.run(request)?)
@@ -135,8 +152,8 @@ pub fn wait_ready(port: u16) {
     wait_for(&format!("the node at port {port} is ready"), || is_ok(port, "/readyz").then_some(()));
 }
 
-fn is_ok(port: u16, path: &str) -> bool {
-    request("GET", port, path, b"").is_ok_and(|response| response.status == 200)
+fn is_ok(to: impl Destination, path: &str) -> bool {
+    request("GET", to, path, b"").is_ok_and(|response| response.status == 200)
 }
 
 /// Stops a test's clients when dropped, including on a panic.
@@ -148,9 +165,9 @@ impl Drop for StopOnDrop<'_> {
     }
 }
 
-/// Writes one key after the other until `stop` is set, and returns the acknowledged writes. `port`
+/// Writes one key after the other until `stop` is set, and returns the acknowledged writes. `to`
 /// chooses the member for the n-th write. Panics on a status other than 204, 503 and 504.
-pub fn write_until(stop: &AtomicBool, name: &str, port: impl Fn(usize) -> u16) -> Vec<(String, String)> {
+pub fn write_until<D: Destination>(stop: &AtomicBool, name: &str, to: impl Fn(usize) -> D) -> Vec<(String, String)> {
     let mut acknowledged = Vec::new();
     for n in 0.. {
         if stop.load(Ordering::Relaxed) {
@@ -158,7 +175,7 @@ pub fn write_until(stop: &AtomicBool, name: &str, port: impl Fn(usize) -> u16) -
         }
         let (key, value) = (format!("{name}-{n}"), format!("value of {name}-{n}"));
         // The connection may be refused or break because the member is down or is being removed.
-        if let Ok(response) = request("PUT", port(n), &format!("/{key}"), value.as_bytes()) {
+        if let Ok(response) = request("PUT", to(n), &format!("/{key}"), value.as_bytes()) {
             match response.status {
                 204 => acknowledged.push((key, value)),
                 503 | 504 => {}
@@ -221,10 +238,13 @@ impl Drop for KillOnDrop {
 /// A member: its ports, its data directory and, while it runs, its process.
 pub struct Node {
     pub id: u64,
+    pub host: Ipv4Addr,
     pub port: u16,
     pub peer_port: u16,
     pub dir: PathBuf,
-    /// `--cluster`. It is empty for a machine that joins by URL, which has no `--id` either.
+    /// A command that executes the server, such as `nsenter` with its arguments.
+    pub launcher: Vec<String>,
+    /// `--cluster`. If it is empty, the member gets neither this flag nor `--id`.
     cluster: String,
     extra: Vec<String>,
     log: PathBuf,
@@ -237,9 +257,11 @@ impl Node {
     pub fn at(id: u64, cluster: &str, dir: &Path, flags: &[&str]) -> Self {
         Node {
             id,
+            host: Ipv4Addr::LOCALHOST,
             port: free_port(),
             peer_port: 0,
             dir: dir.to_owned(),
+            launcher: Vec::new(),
             cluster: cluster.to_owned(),
             extra: flags.iter().map(ToString::to_string).collect(),
             log: dir.with_extension("log"),
@@ -252,7 +274,9 @@ impl Node {
         let log = File::options().create(true).append(true).open(&self.log).unwrap();
         let id = self.id.to_string();
         let membership = if self.cluster.is_empty() { vec![] } else { vec!["--id", &id, "--cluster", &self.cluster] };
-        let child = raftkv(&membership)
+        let mut words = self.launcher.iter().map(String::as_str).chain([env!("CARGO_BIN_EXE_raftkv")]);
+        let child = command(words.next().expect("a program"))
+            .args(words.chain(membership))
             .args(["--port", &self.port.to_string(), "--wal-segment-bytes", "16MiB", "--data-dir"])
             .arg(&self.dir)
             .args(&self.extra)
@@ -261,6 +285,11 @@ impl Node {
             .spawn()
             .unwrap();
         self.process = Some(child);
+    }
+
+    /// Returns the address of the client port.
+    pub fn address(&self) -> SocketAddr {
+        (self.host, self.port).into()
     }
 
     fn pid(&self) -> Pid {
@@ -275,6 +304,12 @@ impl Node {
     pub fn kill(&mut self) {
         self.signal(Signal::KILL);
         self.process.take().expect("the node is running").wait().unwrap();
+    }
+
+    /// Kills the process and deletes its data directory.
+    pub fn wipe(&mut self) {
+        self.kill();
+        fs::remove_dir_all(&self.dir).unwrap();
     }
 
     /// Sends SIGTERM and returns the exit code.
@@ -311,11 +346,11 @@ impl Node {
     }
 
     pub fn put(&self, key: &str, value: impl AsRef<[u8]>) -> Result<Response, ureq::Error> {
-        request("PUT", self.port, &format!("/{key}"), value.as_ref())
+        request("PUT", self.address(), &format!("/{key}"), value.as_ref())
     }
 
     pub fn get(&self, key: &str) -> Result<Response, ureq::Error> {
-        request("GET", self.port, &format!("/{key}"), b"")
+        request("GET", self.address(), &format!("/{key}"), b"")
     }
 
     /// Writes a key. Panics unless the write is acknowledged.
@@ -345,7 +380,7 @@ impl Node {
 
     /// Asks this member to add member `id`, or to change its URL.
     pub fn add(&self, id: u64, url: &str) -> Response {
-        request("POST", self.port, &format!("/{id}"), url.as_bytes()).unwrap()
+        request("POST", self.address(), &format!("/{id}"), url.as_bytes()).unwrap()
     }
 
     pub fn must_add(&self, id: u64, url: &str) {
@@ -354,7 +389,7 @@ impl Node {
     }
 
     pub fn remove(&self, id: u64) -> Response {
-        request("DELETE", self.port, &format!("/{id}"), b"").unwrap()
+        request("DELETE", self.address(), &format!("/{id}"), b"").unwrap()
     }
 
     pub fn must_remove(&self, id: u64) {
@@ -385,7 +420,7 @@ impl Node {
     }
 
     pub fn status(&self) -> Option<serde_json::Value> {
-        request("GET", self.port, "/status", b"")
+        request("GET", self.address(), "/status", b"")
             .ok()
             .filter(|response| response.status == 200)
             .map(|response| response.json())
@@ -394,15 +429,15 @@ impl Node {
     pub fn wait_ready(&self) {
         wait_for_or(
             || format!("node {} is ready\n{}", self.id, self.log()),
-            || is_ok(self.port, "/readyz").then_some(()),
+            || is_ok(self.address(), "/readyz").then_some(()),
         );
     }
 
-    /// Waits until the member accepts requests. It may not have a leader yet.
+    /// Waits until the member responds. It may not have a leader or even a cluster yet.
     pub fn wait_alive(&self) {
         wait_for_or(
             || format!("node {} is alive\n{}", self.id, self.log()),
-            || is_ok(self.port, "/livez").then_some(()),
+            || is_ok(self.address(), "/livez").then_some(()),
         );
     }
 }
@@ -569,7 +604,7 @@ impl Cluster {
             let agent: ureq::Agent = ureq::Agent::config_builder().http_status_as_error(false).build().into();
             for (key, value) in acknowledged {
                 let path = format!("/{key}?consistency=stale");
-                let response = request_with(&agent, "GET", node.port, &path, b"").unwrap();
+                let response = request_with(&agent, "GET", node.address(), &path, b"").unwrap();
                 assert_eq!((response.status, response.text()), (200, value.clone()), "{key} at node {}", node.id);
             }
         }

@@ -55,33 +55,21 @@ fn machines_join_one_server_and_outlive_it() {
     cluster.must_agree();
 }
 
-/// Otherwise it would run alone while its operator believes that it has joined.
+/// It keeps its data, and warns because its operator may believe that it has joined.
 #[test]
 fn machine_with_its_own_data_does_not_join() {
     let mut cluster = Cluster::start(1);
     let mut other = Cluster::start(1);
+    other.nodes[0].must_put("k", "v");
     other.nodes[0].kill();
     other.nodes[0].set_cluster("");
     other.nodes[0].set_flags(&[&format!("--join=http://127.0.0.1:{}", cluster.nodes[0].port)]);
     other.nodes[0].start();
-    assert_eq!(other.nodes[0].wait().code(), Some(2));
-    other.nodes[0].wait_logged("so --join http://127.0.0.1:", 1);
+    other.nodes[0].wait_logged("belongs to another cluster", 1);
+    assert_eq!(other.nodes[0].must_get("k"), b"v");
     assert_eq!(run(&cluster.nodes[0], "member update 7 http://127.0.0.1:7").0, Some(1), "there is no member 7");
     assert_eq!(ids(&cluster.nodes[0]), [1]);
     cluster.nodes[0].kill();
-}
-
-/// Restarted with its original flags, the member bootstraps a new cluster and must warn about it.
-#[test]
-fn wiped_initial_member_warns_about_old_cluster() {
-    let mut cluster = Cluster::start(1);
-    let machine = cluster.new_machine(0);
-    cluster.nodes[machine].start();
-    cluster.wait_joined(&[machine]);
-    cluster.nodes[0].kill();
-    std::fs::remove_dir_all(&cluster.nodes[0].dir).unwrap();
-    cluster.nodes[0].start();
-    cluster.nodes[0].wait_logged("members of another cluster expect a peer", 1);
 }
 
 #[test]
@@ -89,7 +77,7 @@ fn joining_machine_killed_early_keeps_its_id() {
     check_kills_while_joining(true);
 }
 
-/// Without `--advertise-peer`, a machine always uses the default peer port.
+/// Without `--advertise-peer`, a machine uses the default peer port if it is free.
 #[test]
 fn joining_machine_killed_early_finds_its_address() {
     let _lock = lock_port(9021);
@@ -134,7 +122,7 @@ fn machine_joins_while_leaders_die() {
             let leader = cluster.leader();
             let machine = cluster.new_machine((leader + 1) % 3);
             cluster.nodes[machine].start();
-            cluster.nodes[machine].wait_logged("joining the cluster", 1);
+            cluster.nodes[machine].wait_logged("listening for peers", 1);
             cluster.nodes[leader].kill();
             cluster.wait_joined(&[machine]);
             cluster.nodes[leader].start();
@@ -261,11 +249,17 @@ fn joining_member_explains_unreachable_server() {
     let mut cluster = Cluster::new(1);
     let machine = cluster.new_machine(0);
     cluster.nodes[machine].start();
-    cluster.nodes[machine].wait_logged("restart it with --advertise-peer http://127.0.0.1:9021", 1);
+    cluster.nodes[machine].wait_logged("must advertise a peer URL other than loopback", 1);
     cluster.nodes[0].start();
     cluster.wait_joined(&[machine]);
+}
 
-    let chosen = raftkv(&["--join=http://127.0.0.1:1", "--id=2", "--data-dir=no-such-directory"]).output().unwrap();
-    assert_eq!(chosen.status.code(), Some(2));
-    assert!(String::from_utf8_lossy(&chosen.stderr).contains("the cluster assigns the ID"));
+#[test]
+fn joining_machine_gets_the_id_it_asks_for() {
+    let mut cluster = Cluster::start(1);
+    let (machine, join) = (cluster.new_member(7), format!("--join={}", cluster.nodes[0].url()));
+    cluster.nodes[machine].set_flags(&[&join]);
+    cluster.nodes[machine].start();
+    cluster.wait_joined(&[machine]);
+    assert_eq!(ids(&cluster.nodes[0]), [1, 7]);
 }

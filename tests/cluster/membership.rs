@@ -180,10 +180,10 @@ fn invalid_membership_change_is_rejected() {
     cluster.must_agree();
 }
 
-/// A removed member learns of its removal when it starts again. Its ID stays unusable, even for a
-/// machine with an empty directory.
+/// A removed member learns of its removal when it starts again. Its ID stays unusable, so its
+/// machine rejoins under a new one after a wipe.
 #[test]
-fn removed_member_cannot_come_back() {
+fn removed_id_is_never_used_again() {
     let mut cluster = Cluster::start(3);
     let removed = cluster.follower();
     let other = (removed + 1) % 3;
@@ -198,7 +198,8 @@ fn removed_member_cannot_come_back() {
     assert_eq!((again.status, again.text().contains("never used again")), (409, true), "{}", again.text());
     fs::remove_dir_all(&cluster.nodes[removed].dir).unwrap();
     cluster.nodes[removed].start();
-    assert!(cluster.nodes[removed].wait().code() == Some(0));
+    cluster.wait_joined(&[removed]);
+    assert_eq!(cluster.nodes[removed].id, 4);
     cluster.nodes[other].must_put("k", "v");
 }
 
@@ -216,26 +217,15 @@ fn removed_member_remembers_its_removal() {
     cluster.nodes[2].wait_logged("raftkv: member 3 was removed from the cluster", 1);
 }
 
-/// A machine that was not added exits, and its error says so.
+/// The member joins by itself, and the operator's late request changes nothing.
 #[test]
-fn member_that_was_not_added_cannot_join() {
-    let mut cluster = Cluster::with_flags(1, &["--request-timeout", "500ms"]);
-    cluster.start_all();
-    let unknown = cluster.new_member(2);
-    cluster.nodes[unknown].start();
-    assert_eq!(cluster.nodes[unknown].wait().code(), Some(2));
-    assert!(cluster.nodes[unknown].log().contains("was not added"), "{}", cluster.nodes[unknown].log());
-    cluster.nodes[0].put_with_retries("k", "v");
-}
-
-#[test]
-fn member_started_too_early_joins_once_added() {
+fn member_started_before_it_is_added_joins() {
     let mut cluster = Cluster::start(1);
     let early = cluster.new_member(2);
     cluster.nodes[early].start();
-    cluster.nodes[early].wait_logged("waiting for a member", 1);
-    cluster.nodes[0].must_add(2, &cluster.nodes[early].url());
     cluster.nodes[early].wait_ready();
+    cluster.nodes[0].must_add(2, &cluster.nodes[early].url());
+    cluster.wait_voter(2);
 }
 
 /// The log holds the addresses of the members. Members restart with outdated `--cluster` lists, and
@@ -303,12 +293,6 @@ fn whole_cluster_moves_and_returns() {
             cluster.nodes[1].wait_logged(&format!("add --moved-from {}", from.join(",")), 1);
         }
         cluster.nodes.iter_mut().for_each(|node| node.set_flags(&[&flag]));
-        if *from == first {
-            // Member 3 is not given the others' addresses. They connect to it.
-            let port = to[2].rsplit_once(':').unwrap().1;
-            cluster.nodes[2].set_cluster(&from.join(","));
-            cluster.nodes[2].set_flags(&[&format!("--listen-peer=127.0.0.1:{port}")]);
-        }
         cluster.start_all();
         wait_for("all members list the new addresses", || {
             let listed = |node: &Node| {
@@ -324,12 +308,11 @@ fn whole_cluster_moves_and_returns() {
         cluster.start_all();
         assert_eq!(cluster.nodes[2].must_get("k"), b"v");
     }
-    // With the wrong directory, the flag must not bootstrap a new cluster.
-    cluster.nodes[1].kill();
-    fs::remove_dir_all(&cluster.nodes[1].dir).unwrap();
+    // With an empty directory, the flag must not bootstrap a new cluster.
+    cluster.nodes[1].wipe();
     cluster.nodes[1].start();
-    assert_eq!(cluster.nodes[1].wait().code(), Some(2));
-    assert!(!cluster.nodes[1].dir.exists(), "a mistake leaves no trace");
+    cluster.nodes[1].wait_ready();
+    assert_eq!(cluster.nodes[1].must_get("k"), b"v");
 }
 
 /// A restart with new flags changes the name and the client URLs, even on a follower.
@@ -395,7 +378,7 @@ fn forgotten_member_delays_new_cluster() {
     for node in &mut cluster.nodes[..3] {
         fs::remove_dir_all(&node.dir).unwrap();
         node.start();
-        node.wait_logged(&format!("member 4 at {url} belongs to an older cluster"), 1);
+        node.wait_logged(&format!("{url} belongs to an existing cluster"), 1);
     }
     for node in &cluster.nodes[..3] {
         assert_eq!(node.get("k").unwrap().status, 503, "{}", node.log());
@@ -422,10 +405,9 @@ fn forgotten_member_delays_new_cluster() {
 fn new_initial_member_forgets_old_cluster() {
     let mut cluster = Cluster::start(2);
     cluster.nodes[0].must_put("k", "old");
-    cluster.nodes[0].kill();
-    fs::remove_dir_all(&cluster.nodes[0].dir).unwrap();
+    cluster.nodes[0].wipe();
     cluster.nodes[0].start();
-    cluster.nodes[0].wait_logged("belongs to an older cluster", 1);
+    cluster.nodes[0].wait_logged("has data, but its cluster has no leader", 1);
     cluster.nodes.iter_mut().for_each(|node| node.kill());
     fs::remove_dir_all(&cluster.nodes[1].dir).unwrap();
     cluster.start_all();

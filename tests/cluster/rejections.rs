@@ -7,7 +7,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::process::Output;
 use std::time::{Duration, Instant};
 
-use crate::harness::{Cluster, KillOnDrop, Node, copy_dir, free_port, raftkv, request, wait_for};
+use crate::harness::{Cluster, Node, copy_dir, free_port, raftkv, request, wait_for};
 
 fn run(args: &[&str]) -> Output {
     raftkv(args).env("RUST_LOG", "off").output().unwrap()
@@ -105,29 +105,6 @@ fn corrupt_log_is_rejected_with_file_and_offset() {
     node.start();
     node.wait_ready();
     assert_eq!(node.must_get("key-10"), b"a value to be found");
-}
-
-/// An initial member with a wiped directory has forgotten its votes and could vote twice in a term.
-/// The other members remember its old directory ID and reject it. It cannot distinguish them from
-/// leftover members of an old cluster, so it waits and logs the remedy for both cases.
-#[test]
-fn wiped_initial_member_waits_without_voting() {
-    let mut cluster = Cluster::start(3);
-    cluster.nodes[0].must_put("k", "v");
-    let wiped = cluster.follower();
-    let other = (wiped + 1) % 3;
-    cluster.nodes[wiped].kill();
-    fs::remove_dir_all(&cluster.nodes[wiped].dir).unwrap();
-    cluster.nodes[wiped].start();
-    wait_for("the wiped member says why it waits", || {
-        let log = cluster.nodes[wiped].log();
-        (log.contains("under a new ID") && log.contains(&cluster.nodes[other].url())).then_some(())
-    });
-    assert_eq!(cluster.nodes[wiped].get("k").unwrap().status, 503);
-    cluster.nodes[other].must_put("k", "w");
-    assert!(cluster.nodes[wiped].is_running());
-    cluster.nodes[wiped].kill();
-    cluster.must_agree();
 }
 
 /// The user ran `cargo run` and then started three nodes with the same directory. The first node
@@ -234,38 +211,26 @@ fn member_with_rolled_back_log_stops() {
 /// connections.
 #[test]
 fn member_of_another_cluster_is_rejected() {
-    let mut ours = Cluster::start(3);
+    let (mut ours, mut theirs) = (Cluster::new(3), Cluster::new(3));
+    let reversed: Vec<String> = ours.nodes.iter().rev().map(Node::url).collect();
+    theirs.nodes.iter_mut().for_each(|node| node.set_cluster(&reversed.join(",")));
+    theirs.start_all();
+    theirs.nodes.iter_mut().for_each(Node::kill);
+    ours.start_all();
     let stopped = ours.follower();
-    ours.nodes[stopped].kill();
-    let peer_port = ours.nodes[stopped].peer_port;
-    // The foreign node has our addresses in another order, which makes another cluster. It listens
-    // at the address of the stopped member.
     let other = (stopped + 1) % 3;
-    let list = |ports: [u16; 3]| ports.map(|port| format!("http://127.0.0.1:{port}")).join(",");
-    let urls = list([peer_port, ours.nodes[other].peer_port, ours.nodes[(stopped + 2) % 3].peer_port]);
-    let original = list([0, 1, 2].map(|at: usize| ours.nodes[at].peer_port));
-    let urls = if urls == original {
-        list([peer_port, ours.nodes[(stopped + 2) % 3].peer_port, ours.nodes[other].peer_port])
-    } else {
-        urls
-    };
-    let dir = ours.root.path().join("foreign");
-    let port = free_port();
-    let mut foreign =
-        raftkv(&["--id", "1", "--cluster", &urls, "--port", &port.to_string(), "--wal-segment-bytes", "16MiB"])
-            .arg("--data-dir")
-            .arg(&dir)
-            .stderr(std::process::Stdio::null())
-            .spawn()
-            .map(KillOnDrop)
-            .unwrap();
+    ours.nodes[stopped].kill();
+    // The foreign node listens at the address of the stopped member.
+    let mut foreign = theirs.nodes.remove(2 - stopped);
+    foreign.start();
+    foreign.wait_alive();
     wait_for("our members reject the foreign node", || {
         let metrics = request("GET", ours.nodes[other].port, "/metrics", b"").ok()?.text();
         metrics.lines().any(|line| line.starts_with("raftkv_transport_rejected_total{reason=\"cluster")).then_some(())
     });
     ours.nodes[other].must_put("k", "v");
-    assert_eq!(request("GET", port, "/readyz", b"").unwrap().status, 503);
-    assert!(foreign.0.try_wait().unwrap().is_none(), "the foreign node waits for its own cluster");
+    assert_eq!(request("GET", foreign.port, "/readyz", b"").unwrap().status, 503);
+    assert!(foreign.is_running(), "the foreign node waits for its own cluster");
     drop(foreign);
     ours.nodes[stopped].start();
     ours.nodes[stopped].wait_ready();

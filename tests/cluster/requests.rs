@@ -46,11 +46,13 @@ fn put_without_quorum_returns_503_or_504() {
     cluster.must_agree();
 }
 
-/// A member without a leader opens its port immediately. It serves stale reads and returns 503 for
+/// A restarted member opens its port immediately. It serves stale reads and returns 503 for
 /// everything that needs a leader.
 #[test]
 fn first_member_returns_503_until_second_starts() {
     let mut cluster = Cluster::with_flags(3, &["--request-timeout", "500ms"]);
+    cluster.start_all();
+    cluster.nodes.iter_mut().for_each(|node| node.kill());
     cluster.nodes[0].start();
     cluster.nodes[0].wait_alive();
     for _ in 0..2 {

@@ -51,9 +51,19 @@ pub fn require_loopback_addresses() -> bool {
 
 /// Returns a command that runs its arguments in a new mount namespace.
 pub fn require_mount_namespace() -> Option<Command> {
-    let is_permitted = |flags: &&str| succeeds(&format!("unshare {flags} mount -t tmpfs tmpfs /tmp"));
-    let flags = ["--mount --user --map-root-user", "--mount"].into_iter().find(is_permitted);
-    if !require("a mount namespace", flags.is_some()) {
+    require_namespaces("a mount namespace", "--mount", "mount -t tmpfs tmpfs /tmp")
+}
+
+/// Returns a command that runs its arguments with their own network, mounts and process tree.
+pub fn require_network_namespace() -> Option<Command> {
+    let probe = "sh -c 'mount -t tmpfs tmpfs /run && ip link add type bridge && ip link add type veth'";
+    require_namespaces("iproute2 and a network namespace", "--mount-proc --net --pid --kill-child", probe)
+}
+
+fn require_namespaces(what: &str, kinds: &str, probe: &str) -> Option<Command> {
+    let is_permitted = |flags: &String| succeeds(&format!("unshare {flags} {probe}"));
+    let flags = [format!("{kinds} --user --map-root-user"), kinds.to_owned()].into_iter().find(is_permitted);
+    if !require(what, flags.is_some()) {
         return None;
     }
     let mut unshare = command("unshare");

@@ -6,10 +6,11 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use raftkv_log::cluster::{Introduction, Member, PeerUrl, bootstrap_hash};
+use raftkv_log::cluster::{Member, PeerUrl, bootstrap_hash};
+use raftkv_log::discovery::ClusterView;
 use raftkv_log::metrics::Metrics;
 use raftkv_log::replica::data_dir::DataDir;
-use raftkv_log::transport::{self, Event};
+use raftkv_log::transport::Event;
 use raftkv_log::wal::disk_memory::MemoryDisk;
 use tokio::sync::{oneshot, watch};
 
@@ -155,6 +156,7 @@ impl World {
 
     fn data_dir(&self, id: u64) -> DataDir {
         DataDir {
+            _lock: None,
             disk: Arc::new(self.hosts[&id].disk.clone()),
             path: "/data".into(),
             segment_bytes: self.hosts[&id].settings.segment_bytes,
@@ -192,7 +194,7 @@ impl World {
         let _host = tracing::info_span!("host", id).entered();
         let (data_dir, clock) = (self.data_dir(id), self.wall_clock_micros(id));
         let joiner = self.hosts[&id].joiner;
-        let started = match data_dir.identity(id) {
+        let started = match data_dir.identity() {
             Ok(Some(identity)) => data_dir.recover(identity, clock),
             Ok(None) if joiner => return self.join(id),
             Ok(None) => {
@@ -247,9 +249,7 @@ impl World {
         let sent =
             asked.filter(|other| self.net.reaches(id, *other) && self.net.reaches(*other, id)).is_some_and(|other| {
                 let process = self.hosts[&other].process.as_ref().expect("the process is running");
-                let member = Member { id, urls: self.hosts[&id].urls.clone() };
-                let command_format = self.hosts[&id].command_format();
-                process.peer_events.try_send(Event::Introduce { member, command_format, reply }).is_ok()
+                process.peer_events.try_send(Event::Describe { reply }).is_ok()
             });
         if !sent {
             return self.after(JOIN_RETRY_MILLIS, move |world| world.start(id));
@@ -260,30 +260,23 @@ impl World {
             let response = response.await;
             let mut world = lock(&world);
             world.host(id).joining = false;
-            let introduction = match response {
-                Ok(transport::Introduction::Member { body }) => {
-                    Some(serde_json::from_slice::<Introduction>(&body).expect("the introduction is valid"))
-                }
-                Ok(transport::Introduction::Removed) => {
-                    world.host(id).state = State::Removed;
-                    if !world.removals.contains_key(&id) {
-                        world.oracle.fail(format!("host {id} was removed, but no client asked for that"));
-                    }
-                    return;
-                }
-                Ok(transport::Introduction::NotAMember(_)) | Err(_) => None,
+            let host = &world.hosts[&id];
+            let admits = |view: &ClusterView| {
+                let is_listed = view.member_at(&host.urls).is_some_and(|member| member.id == id);
+                is_listed && view.cluster_id.is_some() && view.command_format <= host.command_format()
             };
-            match introduction.filter(|known| known.cluster_id.is_some()) {
-                Some(introduction) => world.create_joiner(id, introduction),
+            match response.ok().filter(admits) {
+                Some(view) => world.create_joiner(id, view),
+                None if world.removed.contains(&id) => world.host(id).state = State::Removed,
                 None => world.after(JOIN_RETRY_MILLIS, move |world| world.start(id)),
             }
         });
     }
 
-    fn create_joiner(&mut self, id: u64, introduction: Introduction) {
+    fn create_joiner(&mut self, id: u64, view: ClusterView) {
         let (data_dir, clock) = (self.data_dir(id), self.wall_clock_micros(id));
-        let Introduction { bootstrap_hash, cluster_id, initial_members, members } = introduction;
-        match data_dir.create(bootstrap_hash, id, cluster_id, &initial_members, clock) {
+        let ClusterView { cluster_id, initial_members, members, .. } = view;
+        match data_dir.create(bootstrap_hash(&initial_members), id, cluster_id, &initial_members, clock) {
             Ok(opened) if !self.hosts[&id].disk.has_stopped() => self.run(id, &data_dir, opened, members),
             Ok(_) => self.cut_power(id),
             Err(error) => self.start_failed(id, &error.to_string()),

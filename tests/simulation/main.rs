@@ -2,8 +2,8 @@
 //! random faults, in one thread. The same seed always gives the same run.
 //!
 //! `cargo test` runs the seeds in `seeds.txt` and the scripts in `scripts/`. `scripts/simulate`
-//! runs new seeds. This binary also tests the store against its model, and the linearizability
-//! checker.
+//! runs new seeds. [`supervisor`] simulates startup. This binary also tests the store against its
+//! model, and the linearizability checker.
 
 mod clients;
 mod commands;
@@ -28,6 +28,7 @@ mod script;
 mod settings;
 mod slow_link;
 mod store;
+mod supervisor;
 mod world;
 
 use std::time::{Duration, Instant};
@@ -89,6 +90,10 @@ fn simulate() {
     let number =
         |name: &str| std::env::var(name).ok().map(|text| text.parse::<u64>().expect("the variable is a number"));
     let fault_millis = number("SIMULATE_SECONDS").unwrap_or(300) * 1000;
+    let run = match std::env::var_os("SIMULATE_SUPERVISOR") {
+        Some(_) => |seed, fault_millis, _| supervisor::run(seed, fault_millis),
+        None => run,
+    };
     if let Some(seed) = number("SIMULATE_SEED") {
         let outcome = run(seed, fault_millis, true);
         outcome.events.iter().for_each(|line| println!("{line}"));
@@ -98,6 +103,7 @@ fn simulate() {
     }
     let minutes = number("SIMULATE_MINUTES").map(|minutes| Duration::from_secs(60 * minutes));
     run_batch(&Batch {
+        run,
         first_seed: number("SIMULATE_FIRST").unwrap_or(0),
         seeds_max: number("SIMULATE_SEEDS").unwrap_or(u64::MAX),
         deadline: minutes.map(|minutes| Instant::now() + minutes),

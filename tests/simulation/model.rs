@@ -100,6 +100,12 @@ impl Model {
                 self.compactions.insert(*revision);
                 Ok(Done::Compacted)
             }
+            Command::Bump { revision } => {
+                self.revision = self.revision.max(*revision);
+                self.compacted = self.compacted.max(*revision);
+                self.compactions.insert(*revision);
+                Ok(Done::Compacted)
+            }
             Command::Grant { lease, ttl_millis } => {
                 if self.leases.contains_key(lease) {
                     return Err(ApplyError::LeaseExists(*lease));

@@ -38,10 +38,10 @@ use crate::world::{Millis, Shared, World, lock};
 
 /// Delay before the log retries preparing a spare segment.
 const SPARE_RETRY: Duration = Duration::from_secs(1);
-const VALUE_BYTES_MAX: usize = 4096;
+pub const VALUE_BYTES_MAX: usize = 4096;
 /// Small, like the simulated segments.
-const LOG_RESERVE_BYTES: u64 = 1 << 10;
-const MESSAGE_BYTES_MAX: u64 = 1 << 10;
+pub const LOG_RESERVE_BYTES: u64 = 1 << 10;
+pub const MESSAGE_BYTES_MAX: u64 = 1 << 10;
 
 /// The newest command format of the older simulated version, which only supports plain writes.
 pub const OLD_FORMAT: u32 = Store::FORMAT;

@@ -17,12 +17,14 @@ use crate::world::{Millis, Shared, World, lock, run_until};
 use crate::{costs, operations, panics, progress};
 
 /// After the faults end, the cluster must work again within this time.
-const RECOVERY_MILLIS_MAX: Millis = 60_000;
+pub const RECOVERY_MILLIS_MAX: Millis = 60_000;
 
 /// The result of a run.
 #[derive(Debug)]
 pub struct RunResult {
     pub failure: Option<String>,
+    /// The command that reproduces the run, without its duration and seed.
+    pub command: &'static str,
     pub events: Vec<String>,
     pub digest: u64,
     pub simulated_millis: Millis,
@@ -40,7 +42,7 @@ impl RunResult {
         }
         let failure = self.failure.as_deref().unwrap_or("no failure");
         let seconds = fault_millis / 1000;
-        write!(text, "seed {seed}: {failure}\nReproduce it: scripts/simulate --seconds {seconds} {seed}")
+        write!(text, "seed {seed}: {failure}\nReproduce it: {} --seconds {seconds} {seed}", self.command)
             .expect("writing to a String succeeds");
         text
     }
@@ -242,6 +244,7 @@ fn outcome(world: &Shared) -> RunResult {
     let hosts = std::mem::take(&mut world.hosts);
     let outcome = RunResult {
         failure: world.oracle.failure().map(str::to_owned),
+        command: "scripts/simulate",
         events: world.events.take().unwrap_or_default(),
         digest: world.digest(),
         simulated_millis: world.now(),
@@ -255,6 +258,8 @@ fn outcome(world: &Shared) -> RunResult {
 
 /// Which seeds to run, and when to stop.
 pub struct Batch {
+    /// The simulation, with the parameters of [`run`].
+    pub run: fn(u64, Millis, bool) -> RunResult,
     pub first_seed: u64,
     pub seeds_max: u64,
     /// After the deadline, no new seeds start once `seeds_min` have started.
@@ -271,7 +276,7 @@ pub struct Batch {
 /// Runs a batch of seeds and prints the progress. Finally reruns the first failed seed and panics
 /// with its report.
 pub fn run_batch(batch: &Batch) {
-    let Batch { first_seed, threads, fault_millis, .. } = *batch;
+    let Batch { run, first_seed, threads, fault_millis, .. } = *batch;
     let (next, done, simulated, operations) =
         (AtomicU64::new(first_seed), AtomicU64::new(0), AtomicU64::new(0), AtomicU64::new(0));
     let began = Instant::now();

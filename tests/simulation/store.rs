@@ -19,6 +19,9 @@ enum Step {
     },
     Txn(Vec<Block<'static>>),
     Batch(Vec<Vec<Block<'static>>>),
+    Bump {
+        back: u64,
+    },
     Compact {
         back: u64,
     },
@@ -145,6 +148,7 @@ fn step() -> impl Strategy<Value = Step> {
         6 => (key(), value()).prop_map(|(key, value)| Step::Put { key, value }),
         8 => txn().prop_map(Step::Txn),
         2 => prop::collection::vec(txn(), 0..4).prop_map(Step::Batch),
+        1 => (0..9u64).prop_map(|back| Step::Bump { back }),
         1 => (0..9u64).prop_map(|back| Step::Compact { back }),
         2 => (0..4u64, 1..2000u64).prop_map(|(id, ttl)| Step::Grant { id, ttl }),
         1 => (0..5u64).prop_map(|id| Step::Revoke { id }),
@@ -169,6 +173,7 @@ fn encode(step: &Step, state: &State) -> Option<Bytes> {
             let commands: Vec<_> = txns.iter().map(|txn| Command::Txn(txn.clone()).encode()).collect::<Option<_>>()?;
             return Command::Batch(commands.iter().map(|command| serde_bytes::Bytes::new(command)).collect()).encode();
         }
+        Step::Bump { back } => Command::Bump { revision: (state.revision() + 3).saturating_sub(*back) },
         Step::Compact { back } => Command::Compact { revision: (state.revision() + 1).saturating_sub(*back) },
         Step::Grant { id, ttl } => Command::Grant { lease: *id, ttl_millis: *ttl },
         Step::Revoke { id } => Command::Revoke { lease: *id },

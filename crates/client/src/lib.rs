@@ -174,6 +174,12 @@ impl Client {
         self.send(Request::new(Method::POST, "/v1/txn").body(txn.to_string().into())).await?.json()
     }
 
+    /// Raises the store's revision to at least `revision`, and compacts the history before it.
+    pub async fn bump_revision(&self, revision: u64) -> Result<(), Error> {
+        let request = Request::new(Method::POST, "/v1/compact").parameter("revision", &revision.to_string());
+        self.send(request.parameter("bump", "true")).await.map(drop)
+    }
+
     /// Grants a lease that expires `ttl` after its last renewal. Returns the lease ID.
     pub async fn grant(&self, ttl: Duration) -> Result<u64, Error> {
         let response: Value = self.send(Request::new(Method::POST, "/v1/leases").ttl(ttl)).await?.json()?;

@@ -103,7 +103,8 @@ pub struct Member {
     /// False for a learner.
     pub votes: bool,
     pub leads: bool,
-    /// Whether the leader has heard from it recently. `None` if no leader responds.
+    /// Whether the leader has heard from it recently. Without a leader and in a stale list: whether
+    /// it is connected to the responding member, which reports `None` for itself.
     pub up: Option<bool>,
     /// Its lag behind the leader, in log entries. `None` if no leader responds.
     pub behind: Option<u64>,

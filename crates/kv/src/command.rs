@@ -41,8 +41,15 @@ pub const RANGE_COMPARES_MAX: usize = 16;
 /// Maximum nesting depth of transactions.
 pub const DEPTH_MAX: usize = 128;
 
-/// The first byte of each encoded command. A member applies only commands of this format.
+/// The highest revision that a bump may reach. It leaves room for writes below 2^53, above which
+/// many JSON parsers lose precision.
+pub const BUMPED_REVISION_MAX: u64 = 1 << 52;
+
+/// The first byte of each encoded command, and the command format of the original variants.
 pub const FORMAT: u8 = 3;
+
+/// The command format that added [`Command::Bump`].
+pub const BUMP_FORMAT: u32 = 4;
 
 /// A change of the store.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -83,6 +90,8 @@ pub enum Command<'a> {
     ///
     /// This lets a client pipeline commands without a retry reordering them.
     Batch(Vec<&'a serde_bytes::Bytes>),
+    /// Raises the store's revision to at least this one, and discards the history before it.
+    Bump { revision: u64 },
 }
 
 /// Runs `then` if all compares hold, and `or_else` otherwise.
@@ -288,6 +297,7 @@ impl<'a> Command<'a> {
         match bytes.split_first() {
             Some((&FORMAT, body)) => match codec().deserialize(body) {
                 Ok(Command::Txn(blocks)) if !is_valid_txn(&blocks) => Err(DecodeError::Unknown),
+                Ok(Command::Bump { revision }) if revision > BUMPED_REVISION_MAX => Err(DecodeError::Unknown),
                 decoded => decoded.map_err(|_| DecodeError::Unknown),
             },
             Some((&format, _)) => Err(DecodeError::OtherFormat(format)),
@@ -309,7 +319,7 @@ impl<'a> Command<'a> {
                     Space::Keeps
                 }
             }
-            Command::Compact { .. } | Command::Revoke { .. } => Space::Frees,
+            Command::Compact { .. } | Command::Bump { .. } | Command::Revoke { .. } => Space::Frees,
             // `Clock` can free space, because it ends leases. But it must not pass where `Renew` is
             // rejected: clients could not keep their leases.
             Command::Clock { .. } | Command::Renew { .. } | Command::Settings { .. } => Space::Keeps,
@@ -330,13 +340,22 @@ impl<'a> Command<'a> {
     ///
     /// The leader calls this for each write. For a plain put, it only checks the lengths.
     pub fn format(bytes: &[u8]) -> Option<u32> {
-        let can_read = match bytes.strip_prefix(&[FORMAT, 0, 0, 0, 0]) {
-            Some(parts) => {
-                first_part(parts).and_then(|(_, rest)| first_part(rest)).is_some_and(|(_, rest)| rest.is_empty())
-            }
-            None => Command::decode(bytes).is_ok(),
+        let Some(parts) = bytes.strip_prefix(&[FORMAT, 0, 0, 0, 0]) else {
+            return Command::decode(bytes)
+                .ok()
+                .map(|command| if command.bumps() { BUMP_FORMAT } else { FORMAT.into() });
         };
-        can_read.then_some(FORMAT.into())
+        let (_, rest) = first_part(first_part(parts)?.1)?;
+        rest.is_empty().then_some(FORMAT.into())
+    }
+
+    fn bumps(&self) -> bool {
+        let is_bump = |bytes: &[u8]| matches!(bytes, [FORMAT, 10, ..]);
+        match self {
+            Command::Once { command, .. } => is_bump(command),
+            Command::Batch(commands) => commands.iter().any(|command| is_bump(command)),
+            other => matches!(other, Command::Bump { .. }),
+        }
     }
 
     /// Returns whether an encoded command is a plain put. It reads two bytes.
@@ -457,12 +476,22 @@ mod tests {
             Command::Once { id: b"i", command: &put },
             Command::Settings { history_bytes_max: 1 },
             Command::Batch(vec![serde_bytes::Bytes::new(&put)]),
+            Command::Bump { revision: 1 },
         ];
         for (number, command) in (0..).zip(commands) {
             let bytes = command.encode().unwrap();
             assert_eq!((&bytes[..2], Command::is_put(&bytes)), (&[FORMAT, number][..], number == 0));
             assert_eq!(Command::decode(&bytes), Ok(command));
         }
+    }
+
+    /// The leader rejects a bump until all members can apply it.
+    #[test]
+    fn bump_needs_newer_format() {
+        let bump = Command::Bump { revision: 7 }.encode().unwrap();
+        let once = Command::Once { id: b"i", command: &bump }.encode().unwrap();
+        let batch = Command::Batch(vec![serde_bytes::Bytes::new(&bump)]).encode().unwrap();
+        assert_eq!([bump, once, batch].map(|bytes| Command::format(&bytes)), [Some(BUMP_FORMAT); 3]);
     }
 
     #[test]
@@ -515,7 +544,7 @@ mod tests {
         fn random_bytes_decode_without_panic(mut bytes in prop::collection::vec(any::<u8>(), 0..64), plausible: bool) {
             if plausible && bytes.len() > 5 {
                 bytes[0] = FORMAT;
-                bytes[1] %= 10;
+                bytes[1] %= 11;
                 bytes[2..5].fill(0);
             }
             assert_eq!(Command::format(&bytes).is_some(), Command::decode(&bytes).is_ok());

@@ -2,6 +2,7 @@
 
 use std::io;
 use std::net::SocketAddr;
+use std::os::fd::AsFd;
 use std::time::{Duration, Instant};
 
 use tokio::net::{TcpListener, TcpSocket, lookup_host};
@@ -39,6 +40,11 @@ pub async fn bind_all(port: u16) -> io::Result<TcpListener> {
         Err(error) if error.kind() != io::ErrorKind::AddrInUse => bind(&format!("0.0.0.0:{port}")).await,
         bound => bound,
     }
+}
+
+/// Returns more handles for the same sockets. A port stays bound until all its handles are dropped.
+pub fn duplicate(listeners: &[TcpListener]) -> io::Result<Vec<TcpListener>> {
+    listeners.iter().map(|listener| TcpListener::from_std(listener.as_fd().try_clone_to_owned()?.into())).collect()
 }
 
 fn listen(address: SocketAddr) -> io::Result<TcpListener> {

@@ -7,7 +7,7 @@ use std::io::Read;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use raftkv_log::{Error, LogPosition, Member, Options, PeerUrl, Replica, Start, StateMachine, WriteSnapshot};
+use raftkv_log::{Error, LogPosition, Member, Options, PeerUrl, Replica, Startup, StateMachine, WriteSnapshot};
 use serde::{Deserialize, Serialize};
 
 /// The state that every member holds.
@@ -60,11 +60,12 @@ async fn main() -> Result<(), Error> {
         };
         members.push(Member { id, urls: vec![PeerUrl::parse(&format!("http://127.0.0.1:{port}"))?] });
     }
-    let mut replicas = Vec::new();
-    for id in 1..=3 {
-        let options = Options::new(id, Start::Bootstrap(members.clone()), root.path().join(id.to_string()));
-        replicas.push(Replica::<Counters>::start(options, Arc::default()).await?);
-    }
+    // The members start concurrently, because an empty one waits until it has found the others.
+    let start = |id| {
+        let options = Options::new(Startup::cluster(id, members.clone()), root.path().join(id.to_string()));
+        Replica::<Counters>::start(options, Arc::default())
+    };
+    let mut replicas: [_; 3] = tokio::try_join!(start(1), start(2), start(3))?.into();
 
     // Wait for the first election.
     let mut leadership = replicas[0].handle().watch_leadership();

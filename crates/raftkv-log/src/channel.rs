@@ -20,6 +20,7 @@ pub use self::change::{Change, ChangeFailure, ChangeReply, Conflict, Directory, 
 pub use self::writes::SHARED_COMMAND_BYTES_MAX;
 pub use self::writes::Writes;
 use crate::cluster::{ClusterId, Member};
+use crate::discovery::ClusterView;
 use crate::status::{Lags, NodeStatus};
 
 /// The largest command in bytes.
@@ -91,6 +92,8 @@ pub enum Proposal<A> {
     Reconfigure { change: Change, reply: ChangeReply },
     /// Asks for the node's status.
     Status { reply: oneshot::Sender<NodeStatus> },
+    /// Asks for the node's view of the cluster.
+    Describe { reply: oneshot::Sender<ClusterView> },
     /// Asks for a copy of the state at one log position.
     Copy { reply: oneshot::Sender<Result<StateCopy, Rejection>> },
     /// Asks which members lag behind. `None` if no leader responds.

@@ -39,6 +39,23 @@ pub struct Member {
     pub urls: Vec<PeerUrl>,
 }
 
+impl Member {
+    /// Whether the member has one of these URLs.
+    pub fn is_at(&self, urls: &[PeerUrl]) -> bool {
+        self.urls.iter().any(|url| urls.contains(url))
+    }
+}
+
+/// Formats the URLs of one member, separated by `+`.
+pub fn format_urls(urls: &[PeerUrl]) -> String {
+    urls.iter().map(PeerUrl::to_string).collect::<Vec<_>>().join("+")
+}
+
+/// Formats the URLs of members, separated by commas.
+pub fn format_members(members: &[Member]) -> String {
+    members.iter().map(|member| format_urls(&member.urls)).collect::<Vec<_>>().join(",")
+}
+
 /// The URL of a peer port: `http://HOST:PORT` in lower case, without a path.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
@@ -121,9 +138,20 @@ impl PeerUrl {
         self.port
     }
 
+    pub(crate) fn with_port(&self, port: u16) -> Self {
+        PeerUrl { host: self.host.clone(), port }
+    }
+
     /// Returns `HOST:PORT`, for connecting and binding.
     pub fn authority(&self) -> String {
         format!("{}:{}", self.host, self.port)
+    }
+}
+
+impl Default for PeerUrl {
+    /// Returns `http://127.0.0.1:9021`, the URL of a single node.
+    fn default() -> Self {
+        PeerUrl { host: "127.0.0.1".to_owned(), port: 9021 }
     }
 }
 
@@ -279,22 +307,6 @@ pub fn separation(one: &Member, other: &Member) -> Option<String> {
         "only its own machine reaches member {} at {local_url}, but member {} is at {remote_url}",
         local.id, remote.id
     ))
-}
-
-/// What a joining member learns from a member of the cluster.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Introduction {
-    /// The [`bootstrap_hash`] of the initial members.
-    #[serde(rename = "cluster")]
-    pub bootstrap_hash: u64,
-    /// `None` until the first leader has committed the ID.
-    #[serde(rename = "store")]
-    pub cluster_id: Option<ClusterId>,
-    /// The members that bootstrapped the cluster.
-    #[serde(rename = "founders")]
-    pub initial_members: Vec<Member>,
-    /// The current members.
-    pub members: Vec<Member>,
 }
 
 /// Returns the hash of a cluster's initial members, which must be sorted by ID.

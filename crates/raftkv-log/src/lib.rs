@@ -14,7 +14,7 @@
 //! use std::sync::Arc;
 //!
 //! use raftkv_log::{Error, LogPosition, StateMachine, WriteSnapshot};
-//! use raftkv_log::{Member, Options, PeerUrl, Replica, Start};
+//! use raftkv_log::{Member, Options, PeerUrl, Replica, Startup};
 //!
 //! struct Total(u64);
 //!
@@ -53,7 +53,7 @@
 //! # let port = std::net::TcpListener::bind("127.0.0.1:0")?.local_addr()?.port();
 //! # let url = format!("http://127.0.0.1:{port}");
 //! let member = Member { id: 1, urls: vec![PeerUrl::parse(&url)?] };
-//! let options = Options::new(1, Start::Bootstrap(vec![member]), dir.path().join("data"));
+//! let options = Options::new(Startup::cluster(1, vec![member]), dir.path().join("data"));
 //! let mut replica = Replica::<Total>::start(options, Arc::default()).await?;
 //! let log = replica.handle();
 //! log.write(5u64.to_le_bytes().to_vec().into()).await?;
@@ -102,6 +102,7 @@
 #![cfg_attr(not(any(test, feature = "testing")), warn(missing_docs, unnameable_types, clippy::missing_errors_doc))]
 
 pub mod blocking;
+pub mod discovery;
 pub mod metrics;
 pub mod status;
 
@@ -138,12 +139,6 @@ mod window;
 #[cfg(any(test, feature = "testing"))]
 pub mod window;
 
-/// Checks which cluster another member belongs to, for diagnostics during a first start.
-pub mod bootstrap {
-    pub use crate::cluster::{Introduction, bootstrap_hash};
-    pub use crate::transport::{IntroduceError, introduce};
-}
-
 pub use channel::{
     Applied, COMMAND_BYTES_MAX, Change, ChangeFailure, Conflict, Directory, Failure, JoinRequest, Leadership,
     Rejection, ServiceGone, Space, WriteSnapshot,
@@ -153,9 +148,10 @@ pub use cluster::{
 };
 pub use node::{Policy as SnapshotPolicy, Stopped as NodeStopped};
 pub use replica::{
-    ApplyStopped, Backup, Handle, Options, Owner, Prepared, Replica, Start, StartError, Stopped, offline, owner,
+    ApplyStopped, Backup, Handle, Options, Owner, Prepared, Replica, StartError, Startup, Stopped, offline, owner,
 };
 pub use state_machine::{Entry, Error, StateMachine, snapshot_round_trip};
+pub use transport::discover;
 pub use wal::disk::DiskError;
 pub use wal::snapshot::etcd_padding;
 pub use wal::{Error as WalError, SEGMENT_BYTES_MIN};

@@ -71,6 +71,9 @@ pub struct MemberStatus {
     pub profile: Profile,
     /// False for a learner.
     pub votes: bool,
+    /// Whether it stays a learner until an operator promotes it.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub stays_learner: bool,
     /// The replication progress, which only the leader knows.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub progress: Option<Progress>,

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use raftkv_log::{
-    Error, Failure, LogPosition, Member, Options, PeerUrl, Replica, Start, StateMachine, WriteSnapshot, offline,
+    Error, Failure, LogPosition, Member, Options, PeerUrl, Replica, Startup, StateMachine, WriteSnapshot, offline,
     snapshot_round_trip,
 };
 use tempfile::TempDir;
@@ -59,8 +59,8 @@ fn member() -> Member {
 }
 
 fn options(dir: &TempDir) -> Options {
-    let options = Options::new(1, Start::Bootstrap(vec![member()]), dir.path().join("data"));
-    Options { segment_bytes: raftkv_log::SEGMENT_BYTES_MIN, listen: Some("127.0.0.1:0".to_owned()), ..options }
+    let startup = Startup { listen: Some("127.0.0.1:0".to_owned()), ..Startup::cluster(1, vec![member()]) };
+    Options { segment_bytes: raftkv_log::SEGMENT_BYTES_MIN, ..Options::new(startup, dir.path().join("data")) }
 }
 
 /// Starts a member and waits until it is the leader.
@@ -90,10 +90,14 @@ async fn backup_restores_into_new_cluster() {
     let old = start(options(&dir)).await;
     old.handle().write("saved".into()).await.unwrap();
     old.handle().backup().await.unwrap().write(&mut std::fs::File::create(&file).unwrap()).unwrap();
-    let restore = || offline::restore(&file, &data_dir, member(), |text: &mut Text| text.0.push('!'));
+    let append = |text: &mut Text| {
+        text.0.push('!');
+        Ok::<_, raftkv_log::StartError>(())
+    };
+    let restore = || offline::restore(&file, &data_dir, member(), append);
     restore().unwrap();
     assert!(matches!(restore(), Err(raftkv_log::StartError::NotEmpty { .. })));
-    let new = start(Options { start: Start::Resume, data_dir, ..options(&dir) }).await;
+    let new = start(Options { data_dir, ..options(&dir) }).await;
     assert_eq!(new.handle().read(|text| text.0.clone()).await.unwrap(), "saved!");
     assert_ne!(new.handle().cluster_id(), old.handle().cluster_id());
 }
@@ -105,7 +109,7 @@ async fn invalid_options_create_no_directory() {
         (Options { segment_bytes: 1, ..options(&dir) }, "segment_bytes is 1"),
         (Options { tick: Duration::ZERO, ..options(&dir) }, "tick is 0"),
         (Options { election_ticks: 1, ..options(&dir) }, "election_ticks is 1"),
-        (Options { start: Start::Bootstrap(vec![member(); 2]), ..options(&dir) }, "member 1 needs a unique"),
+        (Options { startup: Startup::cluster(1, vec![member(); 2]), ..options(&dir) }, "member 1 needs a unique"),
     ] {
         let error = Replica::<Text>::start(options, Arc::default()).await.err().unwrap().to_string();
         assert!(error.contains(reason), "{error}");

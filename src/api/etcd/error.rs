@@ -98,7 +98,7 @@ pub fn change(failure: ChangeFailure) -> Status {
                 precondition("re-configuration failed due to not enough started members")
             }
             Conflict::Separated(_) => etcd(Code::FailedPrecondition, &format!("{conflict}{SEPARATED_HINT}")),
-            Conflict::TooOld { .. } => precondition(&conflict.to_string()),
+            Conflict::TooOld { .. } | Conflict::JoinerUnreachable(_) => precondition(&conflict.to_string()),
         },
     }
 }

@@ -96,10 +96,16 @@ async fn ready(api: &Api) -> Result<(), ApiError> {
         if api.service.status().await?.node.wal.hung {
             return Err(kv::Error::NotApplied(Rejection::DiskHung));
         }
-        api.service.caught_up().await
+        api.service.caught_up().await?;
+        // A rolling replacement must not continue while the new member is still a learner.
+        let node = api.service.status().await?.node;
+        Ok(node.members.iter().any(|member| member.id == node.id && (member.votes || member.stays_learner)))
     };
     match timeout(api.limits.probe_timeout, checks).await {
-        Ok(Ok(())) => Ok(()),
+        Ok(Ok(true)) => Ok(()),
+        Ok(Ok(false)) => {
+            Err(unavailable("not ready: this member is a learner, and waits for its promotion".to_owned()))
+        }
         Ok(Err(error)) => Err(unavailable(format!("not ready: {}", ApiError::read_failed(error).reason))),
         Err(_) => Err(unavailable(format!(
             "not ready: no leader, or this member has not caught up, within {:?}",

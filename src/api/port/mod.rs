@@ -2,6 +2,7 @@
 
 mod http1;
 mod http2;
+mod starting;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,6 +13,7 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tracing::debug;
 
+pub use self::starting::serve_while_starting;
 use super::Api;
 use super::client::Client;
 use super::error::ApiError;

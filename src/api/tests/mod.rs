@@ -191,6 +191,7 @@ impl Node {
                 let id = change.member();
                 channel::respond(reply, if id % 2 == 1 { Ok(id) } else { Err(Conflict::LastVoter(id).into()) });
             }
+            (Proposal::Describe { reply }, _) => drop(reply.send(Default::default())),
             (Proposal::Lags { reply }, _) => {
                 channel::respond(reply, Some([(7, Lag { entries: 3, is_up: true })].into()));
             }
@@ -216,6 +217,7 @@ fn status(commit: u64) -> NodeStatus {
         leader: 7,
         commit,
         members: vec![MemberStatus {
+            stays_learner: false,
             id: 7,
             urls: vec![PeerUrl::parse("http://a:1").unwrap()],
             profile: Profile {

@@ -31,7 +31,7 @@ const WRITES: [Write; 20] = [
     ("DELETE", "/5", "", false),
 ];
 
-const READS: [&str; 12] = [
+const READS: [&str; 13] = [
     "/k",
     "/status",
     "/metrics",
@@ -42,6 +42,7 @@ const READS: [&str; 12] = [
     "/v1/leases/7",
     "/v1/members",
     "/v1/members/7",
+    "/v1/discovery",
     "/v1/backup",
     "/v1/openapi.json",
 ];

@@ -11,7 +11,7 @@ use serde_json::json;
 use tempfile::NamedTempFile;
 
 use super::{Failure, Printer, Request};
-use crate::offline::verify_backup;
+use crate::offline::{self, BackupHeader, verify_backup};
 
 const EXAMPLES: &str = "\
 The backup contains all leases and every write that was acknowledged before it began. It does not block writes. An
@@ -28,6 +28,10 @@ Examples:
 pub struct Backup {
     /// The file to write, or - for stdout
     file: PathBuf,
+
+    /// Overwrite the file even if it holds a backup of another cluster, or a newer backup
+    #[arg(long)]
+    force: bool,
 }
 
 impl Request for Backup {
@@ -49,14 +53,36 @@ impl Request for Backup {
         let mut partial = NamedTempFile::with_prefix_in("raftkv-partial-backup-", directory).map_err(failed)?;
         receive(&mut backup, &progress, &mut partial).await?;
         partial.as_file().sync_all().map_err(failed)?;
-        let revision = verify_backup(partial.path()).map_err(|error| Failure::File(error.to_string()))?;
+        let header = verify_backup(partial.path()).map_err(|error| Failure::File(error.to_string()))?;
+        if !self.force
+            && target.exists()
+            && let Some(reason) = reason_to_keep(&target, &header)
+        {
+            let file = self.file.display();
+            return Err(Failure::File(format!(
+                "{file} {reason}; check that the cluster has your data, then choose another file or add --force"
+            )));
+        }
         let file = partial.persist(&target).map_err(|error| failed(error.into()))?;
         // Without a directory fsync, a power failure could undo the rename.
         File::open(directory).and_then(|directory| directory.sync_all()).map_err(failed)?;
         let bytes = file.metadata().map_err(failed)?.len();
-        let path = self.file.display().to_string();
+        let (path, revision) = (self.file.display().to_string(), header.revision);
         let plain = format!("{path}: {bytes} bytes, revision {revision}");
         out.result(&json!({ "file": path, "bytes": bytes, "revision": revision }), &plain)
+    }
+}
+
+/// Returns why an existing file may hold data that the `new` backup lacks.
+fn reason_to_keep(file: &Path, new: &BackupHeader) -> Option<String> {
+    match BackupHeader::read(file) {
+        Ok(old) if old.cluster_id != new.cluster_id => Some("is a backup of another cluster".to_owned()),
+        Ok(old) if old.revision > new.revision => {
+            Some(format!("is a newer backup (revision {}, but the cluster is at {})", old.revision, new.revision))
+        }
+        // Nothing can be restored from a file without a valid header.
+        Ok(_) | Err(offline::Error::CorruptBackup { .. }) => None,
+        Err(error) => Some(format!("cannot be checked ({error})")),
     }
 }
 

@@ -15,6 +15,9 @@ const EXAMPLES: &str = "\
 The cluster at --endpoints receives the keys as they were when the import began. Keys with a lease are skipped, because
 their owners re-create them. If the import fails, run it again.
 
+Stop all writes to etcd first, because later ones are not copied. The cluster's revision jumps above etcd's, and all
+earlier revisions count as compacted, so that watchers list the keys again.
+
 If etcd requires TLS or authentication, use `etcdctl make-mirror`: see docs/etcd.md.
 
 Examples:
@@ -29,6 +32,10 @@ const BATCH_CHARS: usize = 1 << 20;
 
 /// The longest key that the server accepts.
 const KEY_BYTES_MAX: usize = 4096;
+
+/// How far the revision jumps beyond etcd's, which may still grow: 5 hours at 50,000 writes per
+/// second.
+const REVISION_GAP: u64 = 1_000_000_000;
 
 /// Copy the keys from a running etcd cluster
 #[derive(Debug, Args)]
@@ -53,10 +60,9 @@ impl Request for Import {
         let mut pages = Pages::new(Client::new(&self.from)?, self.prefix.as_bytes());
         let (mut copied, mut left_out) = (0, 0);
         let progress = ProgressBar::no_length().with_style(style());
-        let partial = |copied, error| match copied {
-            0 => Failure::Client(error),
-            _ => Failure::Partial { done: format!("{copied} keys were copied"), error },
-        };
+        // Otherwise a revision that a client read from etcd could match another version of the key.
+        bump_above(&pages.etcd, client).await?;
+        let partial = |copied, error| Failure::Partial { done: format!("{copied} keys were copied"), error };
         while let Some(page) = pages.next().await.map_err(|error| partial(copied, error))? {
             progress.set_length(pages.count);
             progress.inc(page.len() as u64);
@@ -67,11 +73,20 @@ impl Request for Import {
                 copied += batch.len();
             }
         }
+        bump_above(&pages.etcd, client).await.map_err(|error| partial(copied, error))?;
         progress.finish_and_clear();
         let leased = if left_out == 0 { String::new() } else { format!(", and {left_out} with a lease left out") };
         let plain = format!("{copied} keys copied{leased}");
         out.result(&json!({ "copied": copied, "left_out": left_out, "revision": pages.revision }), &plain)
     }
+}
+
+/// Raises the cluster's revision above the current one of etcd.
+async fn bump_above(etcd: &Client, cluster: &Client) -> Result<(), Error> {
+    let response = etcd.etcd_range(&json!({ "key": BASE64_STANDARD.encode([0]), "count_only": true })).await?;
+    let revision = response["header"]["revision"].as_str().and_then(|revision| revision.parse::<u64>().ok());
+    let revision = revision.ok_or_else(|| Error::Rejected(format!("etcd sent no revision: {response}")))?;
+    cluster.bump_revision(revision.saturating_add(REVISION_GAP)).await
 }
 
 /// Reads etcd's keys page by page, all at the same revision.

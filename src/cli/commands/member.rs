@@ -5,10 +5,10 @@ use raftkv_client::{Client, Error, Member as Listed};
 use raftkv_log::PeerUrl;
 use serde_json::json;
 
-use super::{Failure, Printer, Request};
+use super::{Failure, Output, Printer, Request};
 use crate::cli::error::warn;
 
-const COLUMNS: &[&str] = &["id", "name", "role", "up", "behind", "urls", "client_urls"];
+const COLUMNS: &[&str] = &["id", "name", "role", "state", "behind", "urls", "client_urls"];
 
 /// List, add, update and remove cluster members
 #[derive(Debug, Args)]
@@ -23,7 +23,7 @@ enum Command {
     List,
     /// Add a member before its first start, and print its ID
     ///
-    /// Only learners need this. `raftkv --join URL` adds a voter automatically.
+    /// Only learners need this. A voter adds itself when it starts with --cluster or --join.
     Add {
         /// The member's peer URL, like http://10.0.0.4:9021
         url: String,
@@ -32,6 +32,8 @@ enum Command {
         learner: bool,
     },
     /// Remove a member permanently
+    ///
+    /// A member that has lost its disk does not need this: it replaces itself when it restarts.
     Remove(Id),
     /// Change the peer URL of a member
     Update {
@@ -51,6 +53,10 @@ pub struct Id {
 }
 
 impl Request for Member {
+    fn default_output(&self) -> Output {
+        if matches!(self.command, Command::List) { Output::Table } else { Output::Plain }
+    }
+
     async fn send(self, client: &Client, out: &mut Printer) -> Result<(), Failure> {
         let id = match self.command {
             Command::List => return list(client, out).await,
@@ -99,9 +105,11 @@ async fn list(client: &Client, out: &mut Printer) -> Result<(), Failure> {
             (_, Some(entries)) => format!("{entries} behind"),
             (_, None) => "no leader".to_owned(),
         };
+        let state = if *up == Some(false) { "unreachable" } else { "up" };
         let plain = format!("{id}\t{name}\t{role}\t{lag}\t{}\t{}", urls.join(" "), client_urls.join(" "));
         let json = json!({
-            "id": id, "name": name, "role": role, "up": up, "behind": behind, "urls": urls, "client_urls": client_urls,
+            "id": id, "name": name, "role": role, "state": state, "up": up, "behind": behind,
+            "urls": urls, "client_urls": client_urls,
         });
         out.row(&json, COLUMNS, &plain)?;
     }

@@ -26,7 +26,7 @@ use clap::Subcommand;
 
 use super::client::{Remote, Request};
 use super::error::Failure;
-use super::printer::Printer;
+use super::printer::{Output, Printer};
 
 #[derive(Debug, Subcommand)]
 pub enum Command {

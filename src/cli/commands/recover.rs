@@ -6,21 +6,21 @@ use std::process::ExitCode;
 
 use clap::Args;
 
-use super::restore::NewCluster;
+use super::restore::{NEXT_STEPS, NewCluster};
 use crate::cli::error::{FAILED, USAGE, fail, succeed};
 use crate::offline::Survivor;
 
 const EXAMPLES: &str = "\
 Use this only if a majority of the members is permanently lost. If their disks still exist, move them to other machines
-instead, which loses no data.
+instead, which loses no data. The command refuses to run while it can reach a quorum.
 
 If several members survive, choose the directory with the highest term, then the highest entry index:
   raftkv inspect /var/lib/raftkv
 
-Recover it, start it, and join the other machines to it with empty data directories:
-  raftkv recover --data-dir /var/lib/raftkv
-  raftkv --data-dir /var/lib/raftkv
-  raftkv --join http://10.0.0.1:9121";
+No flags need to change:
+  1. Stop all members, and move the other data directories aside.
+  2. raftkv recover --data-dir /var/lib/raftkv
+  3. Start that member with its usual flags. Once it is ready, start the others.";
 
 /// Start a new cluster from one surviving data directory after quorum is permanently lost
 #[derive(Debug, Args)]
@@ -52,6 +52,9 @@ impl Recover {
             Ok(survivor) => survivor,
             Err(error) => return fail(error, FAILED),
         };
+        if let Err(error) = survivor.check_quorum_is_lost() {
+            return fail(error, FAILED);
+        }
         if let Err(error) = explain(&survivor) {
             return fail(format_args!("print what may be lost: {error}"), FAILED);
         }
@@ -67,11 +70,7 @@ impl Recover {
         }
         match survivor.recover(self.new_cluster.bump_revision) {
             Ok((summary, old)) => {
-                let (dir, old) = (self.data_dir.display(), old.display());
-                succeed(format_args!(
-                    "{summary} recovered; start it with: raftkv --data-dir {dir}\nThe old files are in {old}. Delete them \
-                     when you no longer need them."
-                ))
+                succeed(format_args!("{summary} recovered; {NEXT_STEPS}\nThe old files are in {}.", old.display()))
             }
             Err(error) => fail(error, FAILED),
         }
@@ -97,7 +96,7 @@ fn explain(survivor: &Survivor) -> io::Result<()> {
          - The other members must stay stopped: {}.\n\
            Each one shuts down when it contacts the new cluster. Those that cannot reach it may still form a quorum and\n\
            accept writes that this cluster will never have.\n\
-         - They must rejoin with empty data directories.",
+         - To rejoin, move their data directories aside and start them once this member is ready.",
         position.index,
         position.term,
         if others.is_empty() { "there are none".to_owned() } else { others.join(", ") }

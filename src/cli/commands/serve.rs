@@ -19,7 +19,10 @@ Examples:
   Start one node:
     raftkv
 
-  Start three members, each in its own terminal. The first line is the same in all three:
+  Start a cluster. Use the same line on all three machines, also after a disk is lost or a backup is restored:
+    raftkv --cluster http://kv1:9021,http://kv2:9021,http://kv3:9021
+
+  Start three members on one machine, each in its own terminal. The first line is the same in all three:
     members=http://127.0.0.1:12379,http://127.0.0.1:22379,http://127.0.0.1:32379
     raftkv --id 1 --cluster $members --port 12380
     raftkv --id 2 --cluster $members --port 22380

@@ -1,23 +1,43 @@
 //! `raftkv status`.
 
 use clap::Args;
-use raftkv_client::Client;
-use serde_json::json;
+use raftkv_client::{Client, Error};
+use serde_json::{Value, json};
 
-use super::{Failure, Printer, Request};
+use super::{Failure, Output, Printer, Request};
 
-const COLUMNS: &[&str] =
-    &["endpoint", "status/id", "status/role", "status/term", "status/revision", "status/keys", "error"];
+const COLUMNS: &[&str] = &[
+    "endpoint",
+    "status/id",
+    "status/role",
+    "status/cluster_id",
+    "status/leader",
+    "status/term",
+    "status/revision",
+    "status/keys",
+    "error",
+];
 
-/// Print the status of each endpoint
+/// Print the status of each endpoint, and check the cluster's health
+///
+/// Exits with 1 unless all endpoints respond and belong to one cluster that has a leader and no
+/// unreachable member.
 #[derive(Debug, Args)]
 pub struct Status {}
 
 impl Request for Status {
+    fn default_output(&self) -> Output {
+        Output::Table
+    }
+
     async fn send(self, client: &Client, out: &mut Printer) -> Result<(), Failure> {
-        let mut failure = None;
-        for (index, endpoint) in client.endpoints().iter().enumerate() {
-            match client.status(index).await {
+        let requests = Vec::from_iter((0..client.endpoints().len()).map(|index| {
+            let client = client.clone();
+            tokio::spawn(async move { client.status(index).await })
+        }));
+        let (mut statuses, mut problems) = (Vec::new(), Vec::new());
+        for (endpoint, request) in client.endpoints().iter().zip(requests) {
+            match request.await.expect("a request does not panic") {
                 Ok(status) => {
                     let field =
                         |name: &str| status[name].as_str().map_or_else(|| status[name].to_string(), str::to_owned);
@@ -25,14 +45,40 @@ impl Request for Status {
                     let plain =
                         format!("{endpoint}\tmember {id}\t{role}\tterm {term}\trevision {revision}\t{keys} keys");
                     out.row(&json!({ "endpoint": endpoint, "status": status }), COLUMNS, &plain)?;
+                    if status["leader"] == 0 {
+                        problems.push(format!("{endpoint} has no leader"));
+                    }
+                    statuses.push(status);
                 }
                 Err(error) => {
                     let plain = format!("{endpoint}\t{error}");
                     out.row(&json!({ "endpoint": endpoint, "error": error.to_string() }), COLUMNS, &plain)?;
-                    failure = Some(error);
+                    problems.push(format!("{endpoint} is unavailable"));
                 }
             }
         }
-        failure.map_or(Ok(()), |error| Err(error.into()))
+        let mut cluster_ids = Vec::from_iter(statuses.iter().filter_map(|status| status["cluster_id"].as_str()));
+        cluster_ids.dedup();
+        if cluster_ids.len() > 1 {
+            problems.push("the endpoints belong to different clusters".to_owned());
+        } else if !statuses.is_empty() {
+            problems
+                .extend(unreachable_members(client, &statuses).await.unwrap_or_else(|error| vec![error.to_string()]));
+        }
+        if problems.is_empty() { Ok(()) } else { Err(Failure::Unhealthy(problems)) }
     }
+}
+
+/// Names the unreachable members. If there is a leader, this also confirms that it has a quorum.
+async fn unreachable_members(client: &Client, statuses: &[Value]) -> Result<Vec<String>, Error> {
+    let has_leader = statuses.iter().any(|status| status["leader"] != 0);
+    let members = if has_leader { client.members().await? } else { client.members_stale().await? };
+    let unreachable = members.into_iter().filter(|member| member.up == Some(false));
+    Ok(unreachable
+        .map(|member| {
+            // A member that has never started has no name.
+            let name = if member.name.is_empty() { member.urls.join(" ") } else { member.name };
+            format!("member {} ({name}) is unreachable", member.id)
+        })
+        .collect())
 }

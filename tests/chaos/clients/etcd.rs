@@ -59,6 +59,10 @@ impl Transport<'_> {
                 if response.status == 200 {
                     return Ok(serde_json::from_slice(&response.body).expect("a valid response"));
                 }
+                // A member that waits to join responds in plain text on every path.
+                if response.status == 503 && response.text().starts_with("not applied: this member is waiting") {
+                    return Err(Failure::NotApplied);
+                }
                 let error = response.json();
                 let code = Code::from_i32(error["code"].as_i64().expect("an error code") as i32);
                 Err(failure(code, error["message"].as_str().expect("an error message")))

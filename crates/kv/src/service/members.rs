@@ -3,6 +3,7 @@
 use tracing::info;
 
 use super::{Consistency, Error, Result, Revisioned, Session};
+use raftkv_log::discovery::Report;
 use raftkv_log::status::{Lag, MemberStatus};
 use raftkv_log::{Change, ChangeFailure, Conflict, JoinRequest, Member, PeerUrl};
 
@@ -28,6 +29,11 @@ impl Session<'_> {
             status: member,
         });
         Ok(self.now(members.collect()))
+    }
+
+    /// Returns what a new member needs to find the cluster. It needs no quorum.
+    pub async fn discovery_report(&self) -> Result<Report> {
+        self.now(self.service.log.report().await.map_err(Error::NotApplied)).split()
     }
 
     /// Changes the membership or the leader. Returns the ID of the affected member.

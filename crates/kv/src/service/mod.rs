@@ -49,7 +49,8 @@ pub use self::session::{Caller, Consistency, Session};
 pub use self::watch::{Event, Events, WatchPosition, Watcher};
 pub use self::writes::check_key;
 pub use crate::command::{
-    Attach, Block, Compare, KEY_BYTES_MAX, KeyRange, OPS_MAX, Op, Operand, Order, OrderBy, Query, Relation,
+    Attach, BUMPED_REVISION_MAX, Block, Compare, KEY_BYTES_MAX, KeyRange, OPS_MAX, Op, Operand, Order, OrderBy, Query,
+    Relation,
 };
 pub use crate::store::{ApplyError, Entry, Expiry, KeyValue, OpResult, Page, Revisions, TxnResult};
 pub use raftkv_log::{

@@ -72,6 +72,12 @@ impl Session<'_> {
         self.write(Command::Compact { revision }, idempotency_key).await.map(|done| done.map(drop))
     }
 
+    /// Raises the store's revision to at least `revision`, and discards the history before it.
+    pub async fn bump(&self, revision: u64, idempotency_key: Option<&[u8]>) -> Result<()> {
+        info!(caller = %self.caller, revision, "bump the revision");
+        self.write(Command::Bump { revision }, idempotency_key).await.map(|done| done.map(drop))
+    }
+
     pub(super) async fn write(&self, command: Command<'_>, idempotency_key: Option<&[u8]>) -> Result<Done> {
         let too_large = || self.reject(Error::TxnTooLarge);
         // The limit must not depend on whether the client sends an `Idempotency-Key`.

@@ -9,7 +9,7 @@ use super::snapshot::{read_snapshot, write_snapshot};
 use super::state::{DROPPED_CHANGES_MAX, State};
 use super::txn::Draft;
 use super::value::Value;
-use crate::command::{self, Command, FORMAT, KeyRange};
+use crate::command::{self, BUMP_FORMAT, Command, KeyRange};
 
 /// A timestamp stops expiring leases after this many keys or empty leases, because other writes
 /// wait meanwhile. The next timestamp expires the rest.
@@ -19,7 +19,7 @@ impl StateMachine for State {
     type Command<'a> = Command<'a>;
     type Output = CommandResult;
 
-    const FORMAT: u32 = FORMAT as u32;
+    const FORMAT: u32 = BUMP_FORMAT;
 
     fn initial(index: u64) -> Self {
         State::bootstrapped(index)
@@ -63,6 +63,7 @@ impl StateMachine for State {
             }
             Command::Txn(blocks) => self.transact(index, &blocks, None),
             Command::Compact { revision } => self.compact(revision),
+            Command::Bump { revision } => self.bump(revision),
             Command::Grant { lease, ttl_millis } => self.grant(index, lease, ttl_millis),
             Command::Revoke { lease } => match self.leases.get(lease) {
                 Some(_) => {

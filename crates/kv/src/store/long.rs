@@ -32,7 +32,7 @@ impl State {
                 compared.chain(blocks.iter().flat_map(Block::ops).map(|op| self.affected_by(op))).sum()
             }
             // The history may have a million changes.
-            Command::Compact { .. } => ENOUGH,
+            Command::Compact { .. } | Command::Bump { .. } => ENOUGH,
             Command::Revoke { lease } => self.leases.keys(*lease).take(ENOUGH).count(),
             Command::Renew { leases } => leases.len(),
             Command::Clock { now_millis, .. } if self.must_drop_changes(*now_millis) => ENOUGH,

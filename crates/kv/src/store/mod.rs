@@ -117,7 +117,7 @@ mod tests {
     #[test]
     fn leader_rejects_unknown_command() {
         let put = Command::Put { key: b"k", value: b"v" }.encode().unwrap();
-        assert_eq!(State::format(&put), Some(State::FORMAT));
+        assert_eq!(State::format(&put), Some(crate::command::FORMAT.into()));
         assert_eq!(State::format(&[2, 99, 0, 0, 0]), None);
     }
 

@@ -227,17 +227,29 @@ impl State {
         Ok(Done::Granted { lease, ttl_millis })
     }
 
-    /// Prepares the state for a new cluster.
+    /// Prepares the state for a new cluster that starts at a higher `revision`.
     ///
     /// Clients of the old cluster may have seen later revisions. So the revision jumps past any
     /// that the old cluster can have reached, and all earlier ones count as compacted. Clients then
     /// cannot mistake an old result for a new one, and watchers learn that they missed events.
     ///
     /// Clients may also hold later leases. `random` keeps new lease IDs from colliding with those.
-    pub fn begin_new_cluster(&mut self, skipped_revisions: u64, random: u64) {
+    pub fn begin_new_cluster(&mut self, revision: u64, random: u64) {
         // The upper half of the numbers is left for counting.
         self.leases.chosen = random >> 1;
-        self.revision += skipped_revisions;
+        self.skip_to(revision);
+    }
+
+    pub(super) fn bump(&mut self, revision: u64) -> Result<Done, ApplyError> {
+        if revision > self.revision {
+            self.skip_to(revision);
+        }
+        if revision < self.next_compaction { Ok(Done::Compacted) } else { self.compact(revision) }
+    }
+
+    fn skip_to(&mut self, revision: u64) {
+        assert!(revision > self.revision, "revision {revision} does not follow {}", self.revision);
+        self.revision = revision;
         self.compacted = self.revision;
         self.next_compaction = self.revision + 1;
         (self.history, self.deleted, self.revision_times) = Default::default();

@@ -16,6 +16,9 @@ pub enum Change {
     ///
     /// For a known ID, this changes the member's URLs.
     Add(Member),
+    /// Records the URLs at which an existing member already listens. The log may still list another
+    /// member there, because machines can swap their addresses.
+    Move(Member),
     /// Adds a learner whose ID the leader chooses.
     Join(JoinRequest),
     /// Removes a member. Its ID is never used again.
@@ -28,11 +31,11 @@ pub enum Change {
 
 /// A request to add a member under an ID that the leader assigns.
 ///
-/// The leader picks the lowest ID that was never used. A retry from the same data directory gets
-/// the same ID.
+/// A retry from the same data directory gets the same ID. A new directory at the address of a
+/// silent member replaces that member.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JoinRequest {
-    /// 0 until the leader has chosen it.
+    /// The preferred ID, or 0. The leader chooses another one if it has been used.
     pub id: u64,
     /// The new member's peer URLs.
     pub urls: Vec<PeerUrl>,
@@ -57,6 +60,7 @@ impl Change {
     pub fn member(&self) -> u64 {
         match self {
             Change::Add(Member { id, .. })
+            | Change::Move(Member { id, .. })
             | Change::Join(JoinRequest { id, .. })
             | Change::Remove(id)
             | Change::Promote(id)
@@ -69,6 +73,7 @@ impl fmt::Display for Change {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Change::Add(Member { id, urls }) => write!(f, "add member {id} at {}", list(urls)),
+            Change::Move(Member { id, urls }) => write!(f, "move member {id} to {}", list(urls)),
             Change::Join(JoinRequest { urls, .. }) => write!(f, "add a member at {}", list(urls)),
             Change::Remove(id) => write!(f, "remove member {id}"),
             Change::Promote(id) => write!(f, "promote member {id} to voter"),
@@ -111,9 +116,11 @@ pub enum Conflict {
     #[error("ID {0} was removed, and an ID is never used again: choose a new one")]
     RemovedId(u64),
     #[error(
-        "{url} is the address of member {id}; if that machine has lost its data directory, first remove the member"
+        "{url} is the address of member {id}; if that machine has lost its data, just start it, and it will rejoin"
     )]
     AddressInUse { url: PeerUrl, id: u64 },
+    #[error("the cluster cannot reach the new member at its peer URL: {0}")]
+    JoinerUnreachable(String),
     #[error("{0}; first give each member a URL that all machines reach")]
     Separated(String),
     #[error("member {0} is the last voter, and a cluster needs at least one")]

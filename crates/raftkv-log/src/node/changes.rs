@@ -9,13 +9,14 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
+use raft::eraftpb::ConfChangeType;
 use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
 use tokio::task::{JoinError, JoinSet};
 use tracing::{debug, info};
 
 use super::core::Core;
-use super::decision::{Decision, addition, voters_after};
+use super::decision::{Decision, voters_after};
 use super::election::Election;
 use super::liveness_check::{Liveness, LivenessCheck};
 use super::logged_change::LoggedChange;
@@ -23,6 +24,7 @@ use super::members::Members;
 use super::notice::Notice;
 use crate::blocking;
 use crate::channel::{self, Change, ChangeFailure, ChangeReply, Conflict, Rejection, RequestId};
+use crate::cluster::Member;
 use crate::status::{Progress, ProgressState};
 use crate::transport::{ForwardError, Peers};
 
@@ -38,9 +40,6 @@ const RETRY_TICKS: u64 = 10;
 /// Liveness check timeout. The forwarding member must receive a rejection before it retries, or the
 /// outcome of its request would be unknown.
 const LIVENESS_TICKS: u64 = RETRY_TICKS / 2;
-
-/// Ticks that a follower waits before it submits the leader's new URLs on the leader's behalf.
-const MOVE_TICKS: u64 = 50;
 
 /// The origin of a change request.
 enum Requester {
@@ -115,8 +114,8 @@ pub struct Changes {
     /// The current catch-up round of each learner.
     rounds: BTreeMap<u64, Round>,
     pub liveness_check: LivenessCheck,
-    /// Consecutive ticks with a known leader.
-    ticks_with_leader: u64,
+    /// The last tick at which this leader considered each member up, or else its first tick.
+    last_up: BTreeMap<u64, u64>,
     forwards: JoinSet<Forwarded>,
 }
 
@@ -132,7 +131,7 @@ impl Changes {
             applied,
             rounds: BTreeMap::new(),
             liveness_check: LivenessCheck::default(),
-            ticks_with_leader: 0,
+            last_up: BTreeMap::new(),
             forwards: JoinSet::new(),
         }
     }
@@ -265,6 +264,16 @@ impl Changes {
                 }
                 Some(waiting)
             }
+            Ok(Decision::Replace(old)) => {
+                if let Err(conflict) = self.remove_replaced(&old, core, election, now) {
+                    waiting.requester.reject(conflict.into());
+                    return None;
+                }
+                if let Change::Join(request) = &mut waiting.logged.change {
+                    request.stays_learner |= members.is_held(old.id);
+                }
+                Some(waiting)
+            }
             Ok(Decision::Propose(change)) => {
                 if core.propose_change(change).is_err() {
                     return Some(waiting);
@@ -339,6 +348,7 @@ impl Changes {
         self.in_flight = None;
         self.liveness_check.leader_changed();
         self.rounds.clear();
+        self.last_up.clear();
         self.waiting.iter_mut().for_each(|waiting| waiting.retry_at = 0);
     }
 
@@ -353,7 +363,14 @@ impl Changes {
             };
             waiting.requester.reject(failure);
         }
-        self.log_moves(members, core, now);
+        if core.is_leader() {
+            let last_up = |id| self.last_up.get(&id).copied().filter(|_| !election.is_up(id, now)).unwrap_or(now);
+            self.last_up = members.iter().map(|member| (member.id, last_up(member.id))).collect();
+        }
+        if let Some(own) = members.pending_move().filter(|_| self.waiting.is_empty()) {
+            // The result is ignored, because a later tick retries on failure.
+            self.accept(Change::Move(own), oneshot::channel().0, now + RETRY_TICKS);
+        }
         if core.may_change() && self.in_flight.is_none() {
             self.promote_learner(core, members, election, now);
             // Replicate each member's directory ID and profile, so that all members can detect a
@@ -366,30 +383,32 @@ impl Changes {
         }
     }
 
-    /// Replicates the new URLs of members that an operator has moved together.
-    fn log_moves(&mut self, members: &Members, core: &mut Core, now: u64) {
-        let leader = core.status().leader;
-        self.ticks_with_leader = if leader == 0 { 0 } else { self.ticks_with_leader + 1 };
-        if !core.is_leader() {
-            // The leader may not be configured with its new URLs. Wait before submitting them: if
-            // it has moved again since, the log will soon say so.
-            let may_ask = |id| id == self.id || (id == leader && self.ticks_with_leader >= MOVE_TICKS);
-            if let Some(member) = members.moved().find(|member| may_ask(member.id))
-                && self.waiting.is_empty()
-            {
-                // The result is ignored, because a later tick retries on failure.
-                self.accept(Change::Add(member.clone()), oneshot::channel().0, now + RETRY_TICKS);
-            }
-        } else if let Some(member) = members.moved().next()
-            && core.may_change()
-            && self.in_flight.is_none()
-        {
-            // Skip `Members::validate`: conflicts with the old URLs of other members do not matter.
-            let logged = LoggedChange { request: self.next_request(), change: Change::Add(member.clone()) };
-            if core.propose_change(addition(&logged, member.id, core.conf_state())).is_ok() {
-                info!(id = member.id, "the member has moved: proposing its new URLs");
+    /// Removes a member whose address a joining directory has taken, if the member has been silent
+    /// for an election timeout and the other voters have a quorum.
+    fn remove_replaced(
+        &mut self,
+        old: &Member,
+        core: &mut Core,
+        election: &Election,
+        now: u64,
+    ) -> Result<(), Conflict> {
+        let id = old.id;
+        if election.is_up(id, now) || self.last_up.get(&id).is_none_or(|tick| now - tick < election.timeout_ticks()) {
+            return Err(Conflict::AddressInUse { url: old.urls[0].clone(), id });
+        }
+        let change = Change::Remove(id);
+        match check_liveness(&mut self.liveness_check, &change, core, now) {
+            Liveness::Unknown => {}
+            Liveness::Silent(silent) => return Err(Conflict::NoQuorum { change: Box::new(change), silent }),
+            Liveness::Majority => {
+                let logged = LoggedChange { request: self.next_request(), change };
+                if core.propose_change(logged.to_raft(ConfChangeType::RemoveNode, id)).is_ok() {
+                    info!(id, "the member has lost its data directory: removing it, so that its machine can rejoin");
+                    self.in_flight = Some(logged.request);
+                }
             }
         }
+        Ok(())
     }
 
     fn promote_learner(&mut self, core: &mut Core, members: &Members, election: &Election, now: u64) {

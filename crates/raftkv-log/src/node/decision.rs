@@ -14,13 +14,16 @@ pub enum Decision {
     AlreadyApplied(u64),
     /// The leader must first transfer leadership, to the given member or to any.
     LeadershipTransfer(Option<u64>),
+    /// A new data directory has taken the address of this member, which must first be removed.
+    Replace(Member),
     Propose(ConfChangeV2),
 }
 
 impl Members {
     pub fn validate(&self, logged: &LoggedChange, conf_state: &ConfState) -> Result<Decision, ChangeFailure> {
         match &logged.change {
-            Change::Add(member) => self.validate_addition(member, logged, conf_state),
+            Change::Move(member) if self.get(member.id).is_none() => Err(Conflict::NoMember(member.id).into()),
+            Change::Add(member) | Change::Move(member) => self.validate_addition(member, logged, conf_state),
             Change::Join(join_request) => self.validate_join(join_request, logged, conf_state),
             // Removal is idempotent, because the response to an earlier request may have been lost.
             Change::Remove(id) if self.is_removed(*id) => Ok(Decision::AlreadyApplied(*id)),
@@ -55,24 +58,23 @@ impl Members {
         if self.is_removed(id) {
             return Err(Conflict::RemovedId(id).into());
         }
-        self.check_address(member)?;
+        for other in self.iter().filter(|other| other.id != id && !matches!(logged.change, Change::Move(_))) {
+            if let Some(url) = other.urls.iter().find(|url| member.urls.contains(url)) {
+                return Err(Conflict::AddressInUse { url: url.clone(), id: other.id }.into());
+            }
+        }
+        self.check_reachable(member)?;
         if self.get(id) == Some(member) && !matches!(logged.change, Change::Join(_)) {
             return Ok(Decision::AlreadyApplied(id));
         }
         Ok(Decision::Propose(addition(logged, id, conf_state)))
     }
 
-    /// Checks that the other members can use this member's URLs.
-    pub fn check_address(&self, member: &Member) -> Result<(), Conflict> {
-        let others = || self.iter().filter(|other| other.id != member.id);
-        for other in others() {
-            if let Some(url) = other.urls.iter().find(|url| member.urls.contains(url)) {
-                return Err(Conflict::AddressInUse { url: url.clone(), id: other.id });
-            }
-        }
+    /// Checks that the other members can reach this member's URLs.
+    pub fn check_reachable(&self, member: &Member) -> Result<(), Conflict> {
         // A cluster leaves loopback one member at a time.
         let leaves_loopback = self.get(member.id).is_some() && !member.urls.iter().all(PeerUrl::is_loopback);
-        match others().find_map(|other| separation(other, member)) {
+        match self.iter().filter(|other| other.id != member.id).find_map(|other| separation(other, member)) {
             Some(reason) if !leaves_loopback => Err(Conflict::Separated(reason)),
             _ => Ok(()),
         }
@@ -99,13 +101,21 @@ impl Members {
                 return self.validate_addition(&member, &moved, conf_state);
             }
         }
-        let expected = self.iter().find(|member| {
-            !self.has_started(member.id) && member.urls.iter().any(|url| join_request.urls.contains(url))
-        });
-        let id = match expected {
-            Some(member) if join_request.directory.is_none() => return Ok(Decision::AlreadyApplied(member.id)),
-            Some(member) => member.id,
-            None => self.unused_id(),
+        let at_address: Vec<_> = self.iter().filter(|member| member.is_at(&join_request.urls)).collect();
+        let id = match (&at_address[..], join_request.directory) {
+            ([member], None) if !self.has_started(member.id) => return Ok(Decision::AlreadyApplied(member.id)),
+            // A joiner asks for another ID if any peer has met this voter's earlier directory.
+            ([member], Some(_))
+                if !self.has_started(member.id)
+                    && (member.id == join_request.id || !conf_state.voters.contains(&member.id)) =>
+            {
+                member.id
+            }
+            // Several members have the same URLs if one has moved to the address of a dead one.
+            ([member, rest @ ..], Some(_)) if rest.iter().all(|other| other.urls == member.urls) => {
+                return Ok(Decision::Replace((*member).clone()));
+            }
+            _ => self.unused_id(join_request.id),
         };
         let chosen =
             LoggedChange { change: Change::Join(JoinRequest { id, ..join_request.clone() }), ..logged.clone() };
@@ -114,7 +124,7 @@ impl Members {
 }
 
 /// Builds the raft change that adds a learner, or updates the URLs of an existing member.
-pub fn addition(logged: &LoggedChange, id: u64, conf_state: &ConfState) -> ConfChangeV2 {
+fn addition(logged: &LoggedChange, id: u64, conf_state: &ConfState) -> ConfChangeV2 {
     let votes = conf_state.voters.contains(&id);
     logged.to_raft(if votes { ConfChangeType::AddNode } else { ConfChangeType::AddLearnerNode }, id)
 }

@@ -43,7 +43,7 @@ pub fn members_with<'a>(members: Vec<Member>, entries: impl Iterator<Item = &'a 
             continue;
         }
         match LoggedChange::of(&change).map(|logged| logged.change) {
-            Some(Change::Add(member)) => members.insert(member.id, member),
+            Some(Change::Add(member) | Change::Move(member)) => members.insert(member.id, member),
             Some(Change::Join(JoinRequest { id, urls, .. })) => members.insert(id, Member { id, urls }),
             _ => None,
         };

@@ -12,10 +12,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
 
 use raft::eraftpb::{ConfState, Message};
-use tracing::warn;
 
 use crate::channel::{Change, Conflict, Directory};
-use crate::cluster::{ClusterId, Introduction, Member, PeerUrl, Process, Profile};
+use crate::cluster::{ClusterId, Member, PeerUrl, Process, Profile};
+use crate::discovery::ClusterView;
 use crate::wal::snapshot::Meta;
 
 /// The membership as this node knows it.
@@ -26,10 +26,12 @@ pub struct Members {
     cluster_id: Option<ClusterId>,
     initial_members: Vec<Member>,
     members: BTreeMap<u64, Member>,
-    /// The URLs of this member, until the log lists it.
-    unlisted_urls: Option<Vec<PeerUrl>>,
-    /// Members that an operator has moved, at their new URLs. The log still lists the old ones.
-    moved: BTreeMap<u64, Member>,
+    /// The URLs at which this process listens.
+    advertised: Vec<PeerUrl>,
+    /// Whether the log has not listed those URLs yet. After that, an operator may change them.
+    is_moving: bool,
+    /// The peers that discovery found at a URL that the log does not list for them.
+    located: BTreeMap<u64, PeerUrl>,
     voters: BTreeSet<u64>,
     /// Learners that wait until an operator promotes them.
     held: BTreeSet<u64>,
@@ -85,8 +87,9 @@ impl Members {
             cluster_id: None,
             initial_members: meta.initial_members.clone(),
             members: BTreeMap::new(),
-            unlisted_urls: None,
-            moved: BTreeMap::new(),
+            advertised: Vec::new(),
+            is_moving: false,
+            located: BTreeMap::new(),
             voters: BTreeSet::new(),
             held: BTreeSet::new(),
             removed: BTreeSet::new(),
@@ -110,10 +113,8 @@ impl Members {
     /// Replaces the membership with that of a snapshot.
     pub fn restore(&mut self, meta: &Meta) {
         self.cluster_id = self.cluster_id.or(meta.cluster_id);
-        let before =
-            mem::replace(&mut self.members, meta.members.iter().map(|member| (member.id, member.clone())).collect());
-        self.moved.retain(|id, _| before.get(id) == self.members.get(id));
-        self.find_self();
+        self.members = meta.members.iter().map(|member| (member.id, member.clone())).collect();
+        self.settle_addresses();
         self.voters = meta.voters.iter().copied().collect();
         (self.held, self.removed) = (meta.held.clone(), meta.removed.clone());
         self.command_format = meta.command_format;
@@ -172,10 +173,10 @@ impl Members {
         self.members.get(&id)
     }
 
-    /// Returns the lowest ID that no member has ever had.
-    pub fn unused_id(&self) -> u64 {
-        let is_used = |id: &u64| self.members.contains_key(id) || self.removed.contains(id);
-        (1..).find(|id| !is_used(id)).expect("there are few members")
+    /// Returns `preferred` if no member has ever had it, or else the lowest such ID.
+    pub fn unused_id(&self, preferred: u64) -> u64 {
+        let is_used = |id: &u64| *id == 0 || self.members.contains_key(id) || self.removed.contains(id);
+        [preferred].into_iter().chain(1..).find(|id| !is_used(id)).expect("there are few members")
     }
 
     /// Returns the member that has this directory ID in the log.
@@ -199,57 +200,34 @@ impl Members {
 
     /// Returns the members at the URLs where they can be reached.
     pub fn addresses(&self) -> Vec<Member> {
-        self.members.values().map(|member| self.moved.get(&member.id).unwrap_or(member)).cloned().collect()
+        let located = |id| self.located.get(&id).map(|url| Member { id, urls: vec![url.clone()] });
+        self.iter().map(|member| located(member.id).unwrap_or_else(|| member.clone())).collect()
     }
 
-    /// Records that the members at the `old` URLs have moved to those in `new`, until the log
-    /// updates their URLs. Fails with the ID of a member that is missing from `new`.
-    ///
-    /// Has no effect once the log lists this member at its new URL, because other members may have
-    /// reused the old ones since.
-    pub fn relocate(&mut self, old: &[PeerUrl], new: &[Member]) -> Result<(), u64> {
-        let is_old = |member: &&Member| member.urls.iter().any(|url| old.contains(url));
-        if !self.members.get(&self.id).is_some_and(|own| is_old(&own)) {
-            return Ok(());
-        }
-        for member in self.members.values().filter(is_old) {
-            let moved = new.iter().find(|moved| moved.id == member.id).ok_or(member.id)?;
-            if moved != member {
-                self.moved.insert(member.id, moved.clone());
-            }
-        }
-        Ok(())
+    /// Records where discovery found a peer. Returns whether its address has changed.
+    pub fn locate(&mut self, peer: u64, url: PeerUrl) -> bool {
+        let before = self.located.insert(peer, url);
+        self.settle_addresses();
+        self.located.get(&peer) != before.as_ref()
     }
 
-    /// Records this member's advertised URLs, until the log updates them. Fails if the other
-    /// members could not use them.
-    pub fn relocate_self(&mut self, urls: &[PeerUrl]) -> Result<(), Conflict> {
-        if !self.members.contains_key(&self.id) {
-            // The log lists only the initial members so far, and this member may have replaced one.
-            self.unlisted_urls = Some(urls.to_vec());
-            return Ok(());
-        }
-        let own = Member { id: self.id, urls: urls.to_vec() };
-        self.check_address(&own)?;
-        if self.members.get(&self.id) != Some(&own) {
-            self.moved.insert(self.id, own);
-        }
-        Ok(())
+    /// Sets the URLs at which this process listens. Fails if its peers could not reach them.
+    pub fn advertise(&mut self, urls: &[PeerUrl]) -> Result<(), Conflict> {
+        (self.advertised, self.is_moving) = (urls.to_vec(), true);
+        self.settle_addresses();
+        self.pending_move().map_or(Ok(()), |own| self.check_reachable(&own))
     }
 
-    /// Applies this member's advertised URLs once it appears in the log.
-    fn find_self(&mut self) {
-        if self.members.contains_key(&self.id)
-            && let Some(urls) = self.unlisted_urls.take()
-            && let Err(conflict) = self.relocate_self(&urls)
-        {
-            warn!("this member keeps its URLs from the log: {conflict}");
-        }
+    /// Returns this member at its advertised URLs, if the log still lists it at older ones.
+    pub fn pending_move(&self) -> Option<Member> {
+        (self.is_moving && self.members.contains_key(&self.id))
+            .then(|| Member { id: self.id, urls: self.advertised.clone() })
     }
 
-    /// Returns the members that have moved and that the log still lists at their old URLs.
-    pub fn moved(&self) -> impl Iterator<Item = &Member> {
-        self.moved.values()
+    /// Forgets the addresses that the log has caught up with.
+    fn settle_addresses(&mut self) {
+        self.is_moving &= self.get(self.id).is_none_or(|own| own.urls != self.advertised);
+        self.located.retain(|id, url| self.members.get(id).is_some_and(|member| !member.urls.contains(url)));
     }
 
     /// Whether this learner waits until an operator promotes it.
@@ -265,32 +243,19 @@ impl Members {
         self.removed.iter().copied()
     }
 
-    /// Returns what a joining member must know about the cluster.
-    ///
-    /// The member must have been added with one of its URLs, and support the command format in use.
-    ///
-    /// Fails with the reason for the rejection, or with `None` if the member was removed.
-    pub fn introduce(&self, bootstrap_hash: u64, member: &Member, format: u32) -> Result<Introduction, Option<String>> {
-        if self.removed.contains(&member.id) {
-            return Err(None);
-        }
-        match self.members.get(&member.id) {
-            Some(_) if format < self.command_format => Err(Some(format!(
-                "member {} runs a version that is too old for the cluster: its newest command format is {format}, and the \
-                 log has {}; upgrade it",
-                member.id, self.command_format
-            ))),
-            Some(known) if known.urls.iter().any(|url| member.urls.contains(url)) => Ok(Introduction {
-                bootstrap_hash,
-                cluster_id: self.cluster_id,
-                initial_members: self.initial_members.clone(),
-                members: self.addresses(),
-            }),
-            Some(known) => {
-                let urls: Vec<String> = known.urls.iter().map(ToString::to_string).collect();
-                Err(Some(format!("member {} was added with {}", member.id, urls.join(" and "))))
-            }
-            None => Err(Some(format!("member {} was not added here", member.id))),
+    /// Returns this member's view of the cluster, for discovery.
+    pub fn view(&self, leader: u64, commit: u64) -> ClusterView {
+        ClusterView {
+            id: self.id,
+            urls: self.advertised.clone(),
+            cluster_id: self.cluster_id,
+            leader,
+            commit,
+            command_format: self.command_format,
+            initial_members: self.initial_members.clone(),
+            members: self.list(),
+            voters: self.voters.iter().copied().collect(),
+            directories: self.processes.iter().map(|(id, process)| (*id, process.directory_id)).collect(),
         }
     }
 
@@ -413,10 +378,8 @@ impl Members {
     /// Applies a committed change that raft has applied too.
     pub fn apply(&mut self, change: &Change, conf_state: &ConfState) {
         match change {
-            Change::Add(member) => {
+            Change::Add(member) | Change::Move(member) => {
                 self.members.insert(member.id, member.clone());
-                self.moved.remove(&member.id);
-                self.find_self();
             }
             Change::Join(join_request) => {
                 let id = join_request.id;
@@ -424,7 +387,6 @@ impl Members {
                 if join_request.stays_learner {
                     self.held.insert(id);
                 }
-                self.find_self();
                 if let Some(Directory { directory_id, command_format }) = join_request.directory {
                     // The member's first boot replaces this partial profile.
                     let profile = Profile { command_format, ..Profile::default() };
@@ -434,7 +396,6 @@ impl Members {
             Change::Remove(id) => {
                 self.held.remove(id);
                 self.members.remove(id);
-                self.moved.remove(id);
                 self.removed.insert(*id);
                 self.processes.remove(id);
                 self.logged.remove(id);
@@ -445,6 +406,7 @@ impl Members {
             }
             Change::Lead(_) => {}
         }
+        self.settle_addresses();
         self.voters = conf_state.voters.iter().copied().collect();
     }
 

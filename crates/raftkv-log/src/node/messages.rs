@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use raft::eraftpb::{Message, MessageType};
 use tokio::sync::oneshot;
-use tracing::{debug, warn};
+use tracing::{debug, info, warn};
 
 use super::admit::{AdmitError, admit};
 use super::durable_log::OnDurable;
@@ -12,9 +12,9 @@ use super::report::LAGS_REQUEST;
 use super::snapshotter::Received;
 use super::{Node, Stopped};
 use crate::channel::{self, COMMAND_BYTES_MAX, Change, Proposal, Rejection, RequestId, Space, Writes};
-use crate::cluster::{Member, Process};
+use crate::cluster::Process;
 use crate::metrics::Reason;
-use crate::transport::{Event, Introduction, PeerCheck, PeerRejection};
+use crate::transport::{Event, PeerCheck, PeerRejection};
 use crate::wal::Append;
 use crate::wal::record::entry_bytes;
 
@@ -53,9 +53,19 @@ impl<A: Send + 'static> Node<A> {
                 let deadline = self.now + self.request_ticks + 1;
                 self.changes.accept_forwarded(&body, reply, leads, deadline);
             }
-            Event::Introduce { member, command_format, reply } => {
-                channel::respond(reply, self.introduce(&member, command_format));
+            Event::Describe { reply } => self.on_request(Proposal::Describe { reply }),
+            Event::Located { peer, url } => {
+                if self.members.locate(peer, url.clone()) {
+                    info!(peer, %url, "found a member at a new address");
+                    self.connect_members();
+                }
             }
+            // Only a log that is still unused makes the next start decide again.
+            Event::Preempted { by } if self.members.is_fresh() && self.members.cluster_id().is_none() => {
+                return Err(Stopped::Preempted { by });
+            }
+            Event::Preempted { .. } => {}
+            Event::Displaced { by } => return Err(Stopped::Displaced { by }),
             Event::Propose { from, proposals, reply } => {
                 let outcomes = self.append_forwarded(from, &proposals);
                 channel::respond(reply, outcomes);
@@ -107,8 +117,8 @@ impl<A: Send + 'static> Node<A> {
             let urls: Vec<String> = urls.map(ToString::to_string).collect();
             warn!(
                 "member {peer} at {} belongs to an older cluster, which knows this machine by another data directory. \
-                 This member waits and does not vote. If the old cluster is no longer needed, stop member {peer}, and start \
-                 this one again. If it is in use, add this machine to it under a new ID",
+                 This member waits and does not vote. Restart it to join that cluster. If the cluster is obsolete, stop member \
+                 {peer} first",
                 urls.join(" and ")
             );
         }
@@ -207,18 +217,6 @@ impl<A: Send + 'static> Node<A> {
                 Ok(())
             }
             Err(rejection) => self.on_rejected(&message, rejection),
-        }
-    }
-
-    /// Tells a joining member which cluster it belongs to.
-    fn introduce(&self, member: &Member, command_format: u32) -> Introduction {
-        match self.members.introduce(self.settings.bootstrap_hash, member, command_format) {
-            Ok(introduction) => {
-                let body = serde_json::to_vec(&introduction).expect("an introduction is serializable").into();
-                Introduction::Member { body }
-            }
-            Err(Some(reason)) => Introduction::NotAMember(reason),
-            Err(None) => Introduction::Removed,
         }
     }
 

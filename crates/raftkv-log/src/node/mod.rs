@@ -85,7 +85,7 @@ use crate::blocking;
 use crate::channel::{
     self, Change, ChangeFailure, CommitSender, Failure, Leadership, Proposal, Rejection, ServiceGone, Space, StateCopy,
 };
-use crate::cluster::{ClusterId, Process};
+use crate::cluster::{ClusterId, PeerUrl, Process};
 use crate::metrics::{Metrics, Reason};
 use crate::transport::{self, Peers};
 use crate::wal;
@@ -153,27 +153,35 @@ pub enum Stopped {
     ServiceGone(#[from] ServiceGone),
     #[error(
         "member {peer} knows this member by another data directory: this one was wiped, or is not its own. A member \
-         that forgot its votes must not vote again. Put the old directory back; if it is lost, remove this member \
-         from the cluster and add the machine under a new ID"
+         that forgot its votes must not vote again. Put the old directory back; if it is lost, move this one aside \
+         and start again, to rejoin under a new ID"
     )]
     OtherDirectory { peer: u64 },
     #[error(
         "member {peer} reports that another process has since started with this member's data directory, or with a copy \
-         of it. A member must never run twice. Stop the other process; if this directory is the older copy, remove this \
-         member and add the machine under a new ID"
+         of it. A member must never run twice. Stop the other process; if this directory is the older copy, move it aside \
+         and start again, to rejoin under a new ID"
     )]
     Superseded { peer: u64 },
     #[error(
         "this member acknowledged entries up to {commit} to leader {leader}, but its log ends at {last}: its disk lost \
-         data. Remove this member from the cluster and add the machine under a new ID, with an empty directory"
+         data. Move the data directory aside and start again, to rejoin under a new ID"
     )]
     DataLost { leader: u64, commit: u64, last: u64 },
     #[error(
         "this member's cluster lost its quorum, and an operator has recovered it from the data of member {peer}. This \
-         member's data is no longer in use: keep a copy if it may have newer writes, delete its directory, and join the \
-         recovered cluster"
+         member's data is no longer in use: move its directory aside, because it may have newer writes, and start again \
+         with the member list or a join URL of the recovered cluster"
     )]
     Replaced { peer: u64 },
+    #[error(
+        "this node bootstrapped its own cluster, but the cluster of {by} has a leader and lists this address. The node \
+         has stopped and keeps its files. To join that cluster, move the data directory aside and start again with \
+         its member list or a join URL"
+    )]
+    Displaced { by: PeerUrl },
+    #[error("this member began to bootstrap a cluster, but {by} already has one; start it again to join that cluster")]
+    Preempted { by: PeerUrl },
     /// This member was removed. This is a normal shutdown, not a failure.
     #[error("this member was removed from the cluster")]
     Removed,
@@ -456,6 +464,9 @@ impl<A: Send + 'static> Node<A> {
                 None => self.changes.accept(change, reply, deadline),
             },
             Proposal::Status { reply } => channel::respond(reply, self.status()),
+            Proposal::Describe { reply } => {
+                channel::respond(reply, self.members.view(self.election.leader(), self.core.status().commit))
+            }
             Proposal::Lags { reply } => self.find_lags(reply),
             Proposal::Copy { reply } => channel::respond(reply, self.copy_state()),
         }

@@ -143,15 +143,9 @@ impl Replay {
         self.members.cluster_id()
     }
 
-    /// Uses the URLs in `new` for the members that the log lists at `old` ones. Fails with the ID
-    /// of a member that is missing from `new`.
-    pub fn relocate(&mut self, old: &[PeerUrl], new: &[Member]) -> Result<(), u64> {
-        self.members.relocate(old, new)
-    }
-
-    /// Sets this member's URLs. Fails if they conflict with another member's.
-    pub fn relocate_self(&mut self, urls: &[PeerUrl]) -> Result<(), Conflict> {
-        self.members.relocate_self(urls)
+    /// Sets the URLs at which this process listens. Fails if its peers could not reach them.
+    pub fn advertise(&mut self, urls: &[PeerUrl]) -> Result<(), Conflict> {
+        self.members.advertise(urls)
     }
 
     /// Returns the members to connect to at startup, including those added or moved by entries that

@@ -20,6 +20,7 @@ impl<A: Send + 'static> Node<A> {
             urls: member.urls.clone(),
             profile: self.members.profile(member.id),
             votes: self.core.conf_state().voters.contains(&member.id),
+            stays_learner: self.members.is_held(member.id),
             progress: self.core.progress(member.id),
             connection: connections.iter().find(|peer| peer.id == member.id).cloned(),
         });

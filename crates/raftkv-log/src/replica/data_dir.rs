@@ -7,13 +7,13 @@ use std::time::{Duration, Instant};
 use tracing::info;
 
 use super::apply::Applier;
-use super::start::StartError;
+use super::options::StartError;
 use crate::cluster::{BOOTSTRAP, ClusterId, Member, Process, Profile};
 use crate::metrics::Metrics;
 use crate::node::{Policy, Replay};
 use crate::state_machine::StateMachine;
 use crate::wal::disk::Disk;
-use crate::wal::identity::{Identity, LOG_DIR};
+use crate::wal::identity::{Identity, LOG_DIR, Lock};
 use crate::wal::snapshot::{Meta, Snapshots};
 use crate::wal::{self, Options, Recovered, Wal};
 
@@ -23,13 +23,19 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 /// A snapshot of this size takes seconds to read.
 const LARGE_BYTES: u64 = 64 << 20;
 
+/// A member refuses to start while this file exists. See [`StartError::Displaced`].
+const DISPLACED: &str = "displaced";
+
 /// Where a data directory is, and how its log is written.
+#[derive(Clone)]
 pub struct DataDir {
     pub disk: Arc<dyn Disk>,
     pub path: PathBuf,
     pub segment_bytes: u64,
     pub policy: Policy,
     pub metrics: Arc<Metrics>,
+    /// Keeps the directory locked while a thread still reads it after a canceled start.
+    pub _lock: Option<Arc<Lock>>,
 }
 
 /// An open data directory, with the state as of the last entry that is known to be committed.
@@ -47,6 +53,13 @@ pub struct Opened<S> {
 }
 
 impl<S> Opened<S> {
+    /// Whether a restore or a disaster recovery created the directory. No other member has the
+    /// cluster ID in its identity and is also the only initial member.
+    pub fn is_restored(&self) -> bool {
+        let Identity { member: id, cluster_id, .. } = self.identity;
+        cluster_id.is_some() && self.recovered.initial_members.iter().all(|member| member.id == id)
+    }
+
     /// Returns the description of this process for its peers.
     pub fn process(&self, profile: Profile) -> Process {
         Process { directory_id: self.identity.directory_id, boot: self.recovered.boot, profile }
@@ -58,22 +71,16 @@ impl DataDir {
         Options { dir: self.path.join(LOG_DIR), segment_bytes: self.segment_bytes }
     }
 
-    /// Returns the identity that an earlier start of member `id` left here. `None` if no start got
+    /// Returns the identity that an earlier start left here. `None` if no start got
     /// as far as talking to other members. A removed member never starts again.
-    pub fn identity(&self, id: u64) -> Result<Option<Identity>, StartError> {
+    pub fn identity(&self) -> Result<Option<Identity>, StartError> {
         let (disk, log) = (self.disk.as_ref(), self.log());
-        let identity = Identity::load(disk, &self.path)?;
-        match identity {
-            // The cluster chooses the ID, and knows the one that it has chosen before.
-            Some(Identity { has_log: false, .. }) if id == 0 => {}
-            Some(Identity { member: 0, .. }) => return Err(StartError::Entering { data_dir: self.path.clone() }),
-            Some(Identity { member: owner, .. }) if owner != id => {
-                return Err(StartError::NotTheOwner { id, owner, data_dir: self.path.clone() });
-            }
-            Some(_) | None => {}
+        let marker = self.path.join(DISPLACED);
+        if disk.size(&marker).map_err(wal::Error::from)?.is_some() {
+            return Err(StartError::Displaced { marker });
         }
-        match identity {
-            Some(Identity { is_removed: true, .. }) => {
+        match Identity::load(disk, &self.path)? {
+            Some(Identity { is_removed: true, member: id, .. }) => {
                 Err(StartError::AlreadyRemoved { id, data_dir: self.path.clone() })
             }
             // The member may have crashed after creating the log and before recording that.
@@ -85,9 +92,30 @@ impl DataDir {
         }
     }
 
-    /// Returns the ID of a directory without a log. The ID survives a crash.
-    pub fn directory_id(&self) -> Result<u64, StartError> {
-        Ok(Identity::create(self.disk.as_ref(), &self.path, 0, 0, None)?.directory_id)
+    /// Returns the durable identity of a directory without a log. It keeps the first cluster that
+    /// the member has `seen`, so that a restart does not forget that one exists.
+    pub fn provisional_identity(&self, seen: Option<ClusterId>) -> Result<Identity, wal::Error> {
+        match Identity::load(self.disk.as_ref(), &self.path)? {
+            Some(identity) if identity.cluster_id.is_some() || seen.is_none() => Ok(identity),
+            _ => Identity::create(self.disk.as_ref(), &self.path, 0, 0, seen),
+        }
+    }
+
+    /// Deletes a log that has no vote and no entry. The directory keeps its ID.
+    pub fn discard_unused_log<S>(&self, opened: Opened<S>) -> Result<(), wal::Error> {
+        let (identity, log) = (Identity { has_log: false, ..opened.identity.clone() }, self.log().dir);
+        drop(opened);
+        identity.save(self.disk.as_ref(), &self.path)?;
+        for name in self.disk.list(&log)? {
+            self.disk.remove(&log.join(name))?;
+        }
+        Ok(self.disk.sync_dir(&log)?)
+    }
+
+    /// Records that another cluster lists this member's address.
+    pub fn record_displacement(&self) -> Result<(), wal::Error> {
+        self.disk.create(&self.path.join(DISPLACED))?;
+        Ok(self.disk.sync_dir(&self.path)?)
     }
 
     /// Recovers what an earlier start left.

@@ -9,6 +9,7 @@ use super::apply::View;
 use super::backup::Backup;
 use crate::channel::{Applied, COMMAND_BYTES_MAX, Change, ChangeFailure, Failure, Leadership, Proposal, Rejection};
 use crate::cluster::{ClusterId, PeerUrl};
+use crate::discovery::Report;
 use crate::state_machine::StateMachine;
 use crate::status::{Lags, NodeStatus};
 
@@ -164,6 +165,18 @@ impl<S: StateMachine> Handle<S> {
     /// Returns the URLs at which other members reach this one.
     pub fn own_urls(&self) -> &[PeerUrl] {
         &self.own_urls
+    }
+
+    /// Returns this member's discovery report. A service that serves it as JSON at
+    /// `GET /v1/discovery` lets new members join through its client URL.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the member is overloaded or stopping.
+    pub async fn report(&self) -> Result<Report, Rejection> {
+        let (reply, response) = oneshot::channel();
+        self.send(Proposal::Describe { reply })?;
+        response.await.map(Report::Member).map_err(|_| Rejection::Stopping)
     }
 
     fn send(&self, proposal: Proposal<S::Output>) -> Result<(), Rejection> {

@@ -5,11 +5,10 @@ mod apply;
 mod backup;
 pub mod data_dir;
 mod handle;
-mod join;
-mod listen;
 pub mod offline;
+mod options;
 mod seen;
-mod start;
+pub mod startup;
 
 use std::future::pending;
 use std::io;
@@ -17,7 +16,6 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use tokio::net::TcpListener;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
@@ -30,12 +28,13 @@ pub use self::apply::{Applier, View};
 pub use self::backup::Backup;
 use self::data_dir::{DataDir, Opened};
 pub use self::handle::Handle;
-use self::listen::listen;
+pub use self::options::{Options, Owner, StartError, Startup, owner};
 #[cfg(any(test, feature = "testing"))]
 pub use self::seen::{set_window_size, window_size};
-pub use self::start::{Options, Owner, Start, StartError, owner};
-use crate::channel::{self, Directory, Leadership};
-use crate::cluster::{ClientUrl, Introduction, LogPosition, Member, PeerUrl, Profile, bootstrap_hash, separation};
+use self::startup::Started;
+use self::startup::environment::RealEnvironment;
+use crate::channel::{self, Leadership};
+use crate::cluster::{ClientUrl, LogPosition, PeerUrl, Profile};
 use crate::metrics::Metrics;
 use crate::node::{self, Node, NodeIo, Rules};
 use crate::state_machine::StateMachine;
@@ -181,18 +180,16 @@ pub struct Prepared<S> {
     metrics: Arc<Metrics>,
     /// Nothing else may use the directory until the last task of this member has ended.
     lock: Arc<Lock>,
-    opened: Opened<S>,
-    /// The members to connect to.
-    members: Vec<Member>,
-    own_urls: Vec<PeerUrl>,
-    listeners: Vec<TcpListener>,
+    started: Started<S>,
+    environment: RealEnvironment,
     profile: Profile,
 }
 
 impl<S: StateMachine> Prepared<S> {
     /// Opens or creates the data directory and binds the peer port, without starting raft.
     ///
-    /// A joining member waits here until a member of the cluster responds.
+    /// An empty member waits here until it can join a cluster, or until enough of the listed members
+    /// are empty, too. So start the members of a new cluster concurrently.
     ///
     /// # Errors
     ///
@@ -204,20 +201,6 @@ impl<S: StateMachine> Prepared<S> {
     /// Panics outside of a Tokio runtime with I/O and timers enabled.
     pub async fn new(options: Options, metrics: Arc<Metrics>) -> Result<Self, StartError> {
         options.validate()?;
-        // Checked before anything is created, so that a mistake leaves no trace.
-        if owner(&options.data_dir)?.is_none() {
-            match &options.start {
-                // A mistyped directory must not bootstrap another cluster.
-                Start::Resume | Start::Move { .. } => {
-                    return Err(StartError::NothingToResume { data_dir: options.data_dir });
-                }
-                Start::Enter(_) if options.own_urls.is_none() => return Err(StartError::NoAddress { id: options.id }),
-                Start::Bootstrap(members) | Start::Join(members) if urls_of(members, options.id).is_none() => {
-                    return Err(StartError::NotListed { id: options.id });
-                }
-                Start::Enter(_) | Start::Bootstrap(_) | Start::Join(_) => {}
-            }
-        }
         let lock = Arc::new(lock(&options).await?);
         let data_dir = DataDir {
             disk: Arc::new(RealDisk),
@@ -225,118 +208,29 @@ impl<S: StateMachine> Prepared<S> {
             segment_bytes: options.segment_bytes,
             policy: options.snapshots.clone(),
             metrics: metrics.clone(),
+            _lock: Some(lock.clone()),
         };
-        match data_dir.identity(options.id)? {
-            Some(identity) => Prepared::again(options, metrics, lock, data_dir, identity).await,
-            None => Prepared::first(options, metrics, lock, &data_dir).await,
-        }
+        let environment = RealEnvironment::new(options.startup.listen.clone());
+        let started: Started<S> = startup::open(&options.startup, &data_dir, &environment).await?;
+        let name = format!("member-{}", started.opened.identity.member);
+        let profile = Profile { name, client_urls: Vec::new(), command_format: S::FORMAT };
+        Ok(Prepared { options, metrics, lock, started, environment, profile })
     }
 
     /// Returns the ID of this member, which the cluster may have chosen.
     pub fn id(&self) -> u64 {
-        self.options.id
+        self.started.opened.identity.member
     }
 
     /// Returns the URLs at which other members reach this one.
     pub fn own_urls(&self) -> &[PeerUrl] {
-        &self.own_urls
+        &self.started.own_urls
     }
 
     /// Sets the name and the client URLs that this member advertises. The default name is
     /// `member-ID`.
     pub fn describe(&mut self, name: String, client_urls: Vec<ClientUrl>) {
         self.profile = Profile { name, client_urls, ..self.profile };
-    }
-
-    /// Returns the initial members if the data directory has never taken part in a cluster.
-    pub fn first_start(&self) -> Option<&[Member]> {
-        self.opened.replay.is_fresh().then_some(&*self.opened.recovered.initial_members)
-    }
-
-    async fn again(
-        options: Options,
-        metrics: Arc<Metrics>,
-        lock: Arc<Lock>,
-        data_dir: DataDir,
-        identity: Identity,
-    ) -> Result<Self, StartError> {
-        // A long log takes seconds. The process can still be stopped meanwhile.
-        let held = lock.clone();
-        let recover = move || {
-            let recovered = data_dir.recover(identity, now_micros());
-            drop(held);
-            recovered
-        };
-        let mut opened: Opened<S> = blocking::run(recover).await?;
-        if let Start::Move { from, to } = &options.start {
-            opened.replay.relocate(from, to).map_err(|id| StartError::NoNewAddress { id })?;
-        }
-        if let Some(urls) = &options.own_urls {
-            opened.replay.relocate_self(urls).map_err(StartError::OwnUrls)?;
-        }
-        let members = opened.replay.members_in_log();
-        check_cluster(&options, &members, &opened.recovered.initial_members)?;
-        let own_urls = urls_of(&members, options.id).or_else(|| urls_of(options.start.members(), options.id));
-        // A new member that was killed before it received the log does not find itself there.
-        let own_urls = own_urls.or_else(|| options.own_urls.clone()).unwrap_or_default();
-        if own_urls.is_empty() && options.listen.is_none() {
-            return Err(StartError::NoAddress { id: options.id });
-        }
-        let listeners = listen(&options, &own_urls, &members).await?;
-        let profile = profile(options.id, S::FORMAT);
-        Ok(Prepared { options, metrics, lock, opened, members, own_urls, listeners, profile })
-    }
-
-    async fn first(
-        mut options: Options,
-        metrics: Arc<Metrics>,
-        lock: Arc<Lock>,
-        data_dir: &DataDir,
-    ) -> Result<Self, StartError> {
-        let listed = options.start.members();
-        let own_urls = options.own_urls.clone().or_else(|| urls_of(listed, options.id));
-        let own_urls = own_urls.ok_or(StartError::NotListed { id: options.id })?;
-        if matches!(options.start, Start::Bootstrap(_)) {
-            let separated = |one| listed.iter().find_map(|other| separation(one, other));
-            if let Some(reason) = listed.iter().find_map(separated) {
-                return Err(StartError::Separated(reason));
-            }
-        }
-        // Nothing is written before the port is bound, so that a port in use leaves no trace.
-        let listeners = listen(&options, &own_urls, listed).await?;
-        let others = match &options.start {
-            Start::Enter(others) => {
-                let directory = Directory { directory_id: data_dir.directory_id()?, command_format: S::FORMAT };
-                options.id = join::ask_for_id(others, own_urls.clone(), directory).await?;
-                Some(others.clone())
-            }
-            Start::Join(listed) => {
-                let others = listed.iter().filter(|member| member.id != options.id);
-                Some(others.flat_map(|member| member.urls.clone()).collect())
-            }
-            Start::Bootstrap(_) | Start::Resume | Start::Move { .. } => None,
-        };
-        let Introduction { bootstrap_hash, cluster_id, initial_members, members } = match others {
-            Some(others) => {
-                let own = Member { id: options.id, urls: own_urls.clone() };
-                join::find_cluster(&own, &others, S::FORMAT, options.request_timeout).await?
-            }
-            None => {
-                let initial_members = options.start.members().to_vec();
-                Introduction {
-                    bootstrap_hash: bootstrap_hash(&initial_members),
-                    cluster_id: None,
-                    members: initial_members.clone(),
-                    initial_members,
-                }
-            }
-        };
-        let mut opened: Opened<S> =
-            data_dir.create(bootstrap_hash, options.id, cluster_id, &initial_members, now_micros())?;
-        opened.replay.relocate_self(&own_urls).map_err(StartError::OwnUrls)?;
-        info!(data_dir = %options.data_dir.display(), "first start: the data directory is new");
-        let profile = profile(options.id, S::FORMAT);
-        Ok(Prepared { options, metrics, lock, opened, members, own_urls, listeners, profile })
     }
 
     /// Starts the tasks. From now on the member takes part in the cluster.
@@ -349,11 +243,13 @@ impl<S: StateMachine> Prepared<S> {
     ///
     /// Panics outside of a Tokio runtime.
     pub fn start(self) -> Result<Replica<S>, StartError> {
-        let Prepared { options, metrics, lock, opened, members, own_urls, listeners, profile } = self;
+        let Prepared { options, metrics, lock, started, environment, profile } = self;
+        let Started { opened, members, own_urls, monitor } = started;
+        let id = opened.identity.member;
         let process = opened.process(profile);
         let Opened { identity, wal, snapshots, replay, applier, .. } = opened;
         info!(
-            id = options.id,
+            id,
             bootstrap_hash = %format_args!("{:016x}", identity.bootstrap_hash),
             members = members.len(),
             applied = replay.applied(),
@@ -373,22 +269,23 @@ impl<S: StateMachine> Prepared<S> {
         })?;
         let transport = Transport::start(
             transport::Settings {
-                id: options.id,
+                id,
                 bootstrap_hash: identity.bootstrap_hash,
                 process: process.clone(),
                 cluster_id: replay.cluster_id(),
                 replaces: identity.replaces.clone(),
                 urls: own_urls.clone(),
+                callers: environment.callers.clone(),
                 snapshots: Arc::new(Files(snapshots.clone())),
                 metrics: metrics.clone(),
             },
-            listeners,
+            environment.take_listeners(),
             members,
-            peer_events_in,
+            peer_events_in.clone(),
             CancellationToken::new(),
         );
         let settings = node::Settings {
-            id: options.id,
+            id,
             bootstrap_hash: identity.bootstrap_hash,
             process,
             tick: options.tick,
@@ -421,15 +318,11 @@ impl<S: StateMachine> Prepared<S> {
             }
             outcome
         };
+        tokio::spawn(monitor.run(environment, peer_events_in));
         let node = tokio::spawn(holding(lock.clone(), node));
         let applier = tokio::spawn(holding(lock, applier.run(commits_out)));
-        Ok(Replica { id: options.id, handle, running: tokio::spawn(run(node, applier)), outcome: None, stop })
+        Ok(Replica { id, handle, running: tokio::spawn(run(node, applier)), outcome: None, stop })
     }
-}
-
-/// Returns a member's default profile.
-fn profile(id: u64, command_format: u32) -> Profile {
-    Profile { name: format!("member-{id}"), client_urls: Vec::new(), command_format }
 }
 
 /// Runs a task and keeps the data directory locked until it has ended.
@@ -464,29 +357,6 @@ async fn lock(options: &Options) -> Result<Lock, StartError> {
     }
 }
 
-/// Checks that a data directory belongs to the cluster in the options. Their list may be out of
-/// date, because the log knows the members. But if they share no address, another cluster is meant,
-/// and serving this one instead would be wrong.
-fn check_cluster(options: &Options, members: &[Member], initial_members: &[Member]) -> Result<(), StartError> {
-    // A new member that was killed before it received the log knows only the initial members, which
-    // may all be gone.
-    let is_listed = |known: &[Member]| known.iter().any(|member| member.id == options.id);
-    let expected = options.start.members();
-    if expected.is_empty() || (!is_listed(members) && !is_listed(initial_members)) {
-        return Ok(());
-    }
-    let is_known = |url: &PeerUrl| members.iter().chain(initial_members).any(|member| member.urls.contains(url));
-    if expected.iter().flat_map(|member| &member.urls).any(is_known) {
-        return Ok(());
-    }
-    let urls: Vec<String> = members.iter().flat_map(|member| &member.urls).map(ToString::to_string).collect();
-    Err(StartError::AnotherCluster { data_dir: options.data_dir.clone(), members: urls.join(",") })
-}
-
-fn urls_of(members: &[Member], id: u64) -> Option<Vec<PeerUrl>> {
-    members.iter().find(|member| member.id == id).map(|member| member.urls.clone())
-}
-
 fn now_micros() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_micros() as u64)
 }
@@ -519,40 +389,5 @@ impl SnapshotSink for Sink {
             error => io::Error::other(error),
         })?;
         Ok(meta.position())
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn member(id: u64, url: &str) -> Member {
-        Member { id, urls: vec![PeerUrl::parse(url).expect("a URL")] }
-    }
-
-    fn options(id: u64, urls: &[&str]) -> Options {
-        let members = (1..).zip(urls).map(|(id, url)| member(id, url));
-        Options::new(id, Start::Bootstrap(members.collect()), PathBuf::new())
-    }
-
-    #[test]
-    fn list_without_a_known_member_is_rejected() {
-        let initial_members = [member(1, "http://a:1")];
-        let members = [member(2, "http://b:1")];
-        let is_accepted = |urls| check_cluster(&options(2, urls), &members, &initial_members).is_ok();
-        assert!(is_accepted(&["http://a:1", "http://x:1"]), "out of date, but of this cluster");
-        assert!(is_accepted(&["http://x:1", "http://b:1"]));
-        assert!(is_accepted(&["http://b:1", "http://x:1"]), "member 2 has moved up, as member 1 was removed");
-        assert!(!is_accepted(&["http://x:1", "http://y:1"]));
-    }
-
-    /// The list has the current members. The directory knows only initial members that are gone.
-    #[test]
-    fn new_member_killed_early_may_start_again() {
-        let initial_members = [member(1, "http://a:1")];
-        assert!(
-            check_cluster(&options(3, &["http://x:1", "http://b:1", "http://c:1"]), &initial_members, &initial_members)
-                .is_ok()
-        );
     }
 }

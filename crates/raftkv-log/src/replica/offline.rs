@@ -7,26 +7,30 @@
 //!
 //! All functions here block on the disk.
 
+#[cfg(not(any(test, feature = "testing")))]
+mod new_cluster;
+#[cfg(any(test, feature = "testing"))]
+pub mod new_cluster;
+
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::{fs, io};
 
-use raft::eraftpb::HardState;
-
+use self::new_cluster::NewCluster;
 use super::apply::Applier;
 use super::data_dir::DataDir;
 use super::now_micros;
+use super::options::StartError;
 use super::seen::SeenRequests;
-use super::start::StartError;
-use crate::cluster::{BOOTSTRAP, ClusterId, LogPosition, Member, bootstrap_hash};
+use crate::cluster::{BOOTSTRAP, ClusterId, LogPosition, Member};
 use crate::node::Policy;
 use crate::state_machine::StateMachine;
 use crate::wal::disk::{Disk, DiskError, RealDisk};
 pub use crate::wal::identity::IDENTITY;
 use crate::wal::identity::{Identity, LOG_DIR, Lock, SNAPSHOT_DIR, UNFINISHED_RECOVERY};
 use crate::wal::snapshot::{Meta, SnapshotReader, Snapshots};
-use crate::wal::{self, Append, Recovered, Wal};
+use crate::wal::{self, Recovered};
 
 /// The size of the first log segment of a new cluster.
 const SEGMENT_BYTES: u64 = 64 << 20;
@@ -44,6 +48,11 @@ impl<S> Salvaged<S> {
     /// Returns the position of the last entry in the state.
     pub fn position(&self) -> LogPosition {
         self.meta.position()
+    }
+
+    /// Returns the ID of the cluster that the state belongs to.
+    pub fn cluster_id(&self) -> Option<ClusterId> {
+        self.meta.cluster_id
     }
 
     /// Returns the members as of that entry.
@@ -113,7 +122,8 @@ impl LockedDir {
             fs::remove_dir_all(&new).map_err(disk_error("remove", &new))?;
         }
         let replaces = self.identity.replaces.iter().copied().chain(meta.cluster_id).collect();
-        bootstrap(&new, own, &meta, &salvaged.state, replaces)?;
+        RealDisk.create_dir(&new).map_err(wal::Error::from)?;
+        new_cluster_in(&new).bootstrap(own, &meta, &salvaged.state, replaces)?;
         Ok(swap(&self.path)?)
     }
 }
@@ -175,28 +185,29 @@ fn check_can_move(part: &Path) -> Result<(), wal::Error> {
 
 /// Creates the data directory of a new cluster from a backup, and returns the restored state.
 ///
-/// `own` is the only member. Start it with [`Start::Resume`](crate::Start::Resume). `prepare` may
-/// adjust the state before it is written.
+/// `own` is the only member. It moves to the address that it is started with. `prepare` may adjust
+/// the state before it is written.
 ///
 /// # Errors
 ///
 /// Fails on a disk error, if the backup is corrupt, or if `data_dir` already holds a member's
-/// files.
-pub fn restore<S: StateMachine>(
+/// files. In the first two cases, and if `prepare` fails, no member starts from the directory until
+/// another restore succeeds.
+pub fn restore<S: StateMachine, E: From<StartError>>(
     backup: &Path,
     data_dir: &Path,
     own: Member,
-    prepare: impl FnOnce(&mut S),
-) -> Result<S, StartError> {
-    if [IDENTITY, LOG_DIR, SNAPSHOT_DIR].iter().any(|name| data_dir.join(name).exists()) {
-        return Err(StartError::NotEmpty { data_dir: data_dir.to_owned() });
-    }
-    let (meta, mut data) = open(backup)?;
+    prepare: impl FnOnce(&mut S) -> Result<(), E>,
+) -> Result<S, E> {
+    let _lock = Lock::take(data_dir).map_err(StartError::from)?;
+    let new_cluster = new_cluster_in(data_dir);
+    new_cluster.begin_restore()?;
+    let (meta, mut data) = open(backup).map_err(StartError::from)?;
     let applier = Applier::new(S::initial(BOOTSTRAP.index));
-    applier.restore(meta.index, &mut data)?;
+    applier.restore(meta.index, &mut data).map_err(StartError::from)?;
     let mut state = applier.into_state();
-    prepare(&mut state);
-    bootstrap(data_dir, own, &meta, &state, Vec::new())?;
+    prepare(&mut state)?;
+    new_cluster.bootstrap(own, &meta, &state, Vec::new()).map_err(StartError::from)?;
     Ok(state)
 }
 
@@ -235,50 +246,8 @@ fn open(file: &Path) -> Result<(Meta, SnapshotReader), wal::Error> {
     SnapshotReader::open(RealDisk.open(file)?, file)
 }
 
-/// Creates the data directory of a new cluster whose only member starts from `state`.
-///
-/// The log position and the removed IDs carry over from `from`. Members of the clusters in
-/// `replaces` are told to stop.
-fn bootstrap<S: StateMachine>(
-    data_dir: &Path,
-    own: Member,
-    from: &Meta,
-    state: &S,
-    replaces: Vec<ClusterId>,
-) -> Result<(), StartError> {
-    let disk: Arc<dyn Disk> = Arc::new(RealDisk);
-    let _lock = Lock::take(data_dir)?;
-    let (id, initial_members) = (own.id, vec![own]);
-    let random = || disk.random().map(|number| number.max(1)).map_err(wal::Error::Random);
-    let meta = Meta {
-        index: from.index,
-        term: from.term,
-        cluster_id: ClusterId::new(random()?),
-        command_format: from.command_format,
-        removed: from.removed.clone(),
-        ..Meta::bootstrap(&initial_members)
-    };
-    // The log comes first, so that a member cannot mistake an unfinished directory for a new one.
-    let options = wal::Options { dir: data_dir.join(LOG_DIR), segment_bytes: SEGMENT_BYTES };
-    let (mut wal, _) = Wal::create(disk.clone(), &options, &initial_members, now_micros(), Arc::default())?;
-    let write_state = state.snapshot();
-    // The new log has none of the old writes, so it cannot contain duplicates of them.
-    let seen = SeenRequests::default();
-    Snapshots::open(disk.clone(), data_dir)?.write(&meta, |out| seen.write(out).and_then(|()| write_state(out)))?;
-    let hard_state = HardState { term: meta.term, commit: meta.index, ..HardState::default() };
-    let snapshot = Some(meta.position());
-    wal.append(&[Append { number: 1, snapshot, hard_state: Some(hard_state), ..Append::default() }])?;
-    let identity = Identity {
-        bootstrap_hash: bootstrap_hash(&initial_members),
-        member: id,
-        directory_id: random()?,
-        cluster_id: None,
-        replaces,
-        has_log: true,
-        is_removed: false,
-    };
-    // A member refuses to start from the directory until the identity exists.
-    Ok(identity.save(disk.as_ref(), data_dir)?)
+fn new_cluster_in(data_dir: &Path) -> NewCluster<'_> {
+    NewCluster { disk: Arc::new(RealDisk), data_dir, segment_bytes: SEGMENT_BYTES, now_micros: now_micros() }
 }
 
 /// The log and the snapshots in a data directory.
@@ -352,6 +321,7 @@ pub fn salvage<S: StateMachine>(data_dir: &Path) -> Result<Salvaged<S>, StartErr
     }
     recovered.hard_state.commit = recovered.entries.last().unwrap_or(base.index);
     let directory = DataDir {
+        _lock: None,
         disk,
         path: data_dir.to_owned(),
         segment_bytes: SEGMENT_BYTES,

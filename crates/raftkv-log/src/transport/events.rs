@@ -12,7 +12,8 @@ use tokio::time::timeout;
 use super::rejection::PeerRejection;
 use super::{IO_TIMEOUT, locked};
 use crate::channel::{ChangeReply, JoinRequest, Rejection, RequestId};
-use crate::cluster::{Member, Process};
+use crate::cluster::{PeerUrl, Process};
+use crate::discovery::ClusterView;
 
 /// An event for the node.
 ///
@@ -42,12 +43,15 @@ pub enum Event {
     /// A [`Peers::send_snapshot`](super::Peers::send_snapshot) has finished. Sent once for each
     /// call.
     SnapshotSent { peer: u64, delivered: bool },
-    /// A joining member asks for the cluster and its members.
-    ///
-    /// The transport cannot verify the claimed ID and URLs. `command_format` is the newest format
-    /// that the member can apply. Dropping `reply` makes it retry.
-    Introduce { member: Member, command_format: u32, reply: oneshot::Sender<Introduction> },
-    /// A joining member asks for an ID. The node responds once the change is committed.
+    /// Another process, or the discovery monitor, asks for this member's view of the cluster.
+    Describe { reply: oneshot::Sender<ClusterView> },
+    /// Discovery found a peer at this URL.
+    Located { peer: u64, url: PeerUrl },
+    /// Discovery found that this node's address belongs to the cluster of the member at `by`.
+    Displaced { by: PeerUrl },
+    /// Discovery found that the member at `by` already has a cluster, while this one bootstraps.
+    Preempted { by: PeerUrl },
+    /// A joining member asks for an ID. The transport has verified that it listens at its URL.
     Join { join_request: JoinRequest, reply: ChangeReply },
     /// A peer process presents its directory ID and profile for the first time.
     ///
@@ -83,20 +87,6 @@ pub enum PeerCheck {
     /// The ID belongs to another data directory.
     OtherDirectory,
     NotAMember,
-    Removed,
-}
-
-/// The node's response to [`Event::Introduce`].
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Introduction {
-    /// The log lists the joining member. The body describes the cluster and its members, in a JSON
-    /// format that the node defines.
-    Member {
-        body: Bytes,
-    },
-    /// The log does not list the joining member's ID, or lists other URLs. The text is one line
-    /// with the reason.
-    NotAMember(String),
     Removed,
 }
 

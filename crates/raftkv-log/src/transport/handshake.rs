@@ -13,7 +13,7 @@ use hyper::header::{HOST, HeaderMap, HeaderName, HeaderValue};
 use hyper::{Method, Request};
 
 use super::rejection::{PeerRejection, RequestError};
-use crate::cluster::{ClusterId, Member, PeerUrl, Process, Profile, URLS_MAX, format_cluster_ids, parse_cluster_ids};
+use crate::cluster::{self, ClusterId, PeerUrl, Process, Profile, URLS_MAX, format_cluster_ids, parse_cluster_ids};
 
 /// The versions of the peer protocol that this member speaks: headers, endpoints, frames and the
 /// encoding of proposals.
@@ -28,7 +28,7 @@ pub const STREAM: &str = "/raft/stream/message";
 pub const PROPOSE: &str = "/raft/propose";
 pub const SNAPSHOT: &str = "/raft/snapshot";
 pub const RECONFIGURE: &str = "/raft/reconfigure";
-pub const INTRODUCE: &str = "/raft/cluster";
+pub const DISCOVERY: &str = "/v1/discovery";
 pub const JOIN: &str = "/raft/join";
 pub const PROBING: &str = "/raft/probing";
 
@@ -240,21 +240,23 @@ impl LocalIdentity {
     }
 }
 
-/// Creates a joining member's request for the cluster and its members.
-///
-/// It does not identify a cluster, because the sender does not know it yet.
-pub fn introduction_request(id: u64, own_urls: &[PeerUrl], command_format: u32) -> Request<Full<Bytes>> {
-    let mut request = Request::new(Full::default());
-    *request.uri_mut() = format!("{INTRODUCE}?id={id}").parse().expect("a path and a number make a URI");
+/// Creates a request for a report. It has no peer headers, because client ports serve it, too.
+pub fn discovery_request(url: &PeerUrl) -> Request<Full<Bytes>> {
+    Request::get(DISCOVERY).header(HOST, url.authority()).body(Full::default()).expect("a peer URL is ASCII")
+}
+
+/// Creates a discovery request that also names the sender's cluster and URLs.
+pub fn invitation(url: &PeerUrl, cluster_id: ClusterId, own_urls: &[PeerUrl]) -> Request<Full<Bytes>> {
+    let mut request = discovery_request(url);
     let headers = request.headers_mut();
     headers.insert(HOST, PEER_HOST);
-    insert_versions(headers);
-    headers.insert(PROFILE, format_profile(&Profile { command_format, ..Profile::default() }));
+    headers.insert(CLUSTER_ID, format_hex(cluster_id.get()));
     headers.insert(URLS, format_urls(own_urls));
+    insert_versions(headers);
     request
 }
 
-/// Creates a joining member's request for an ID. It does not identify a cluster either.
+/// Creates a joining member's request for an ID. It does not identify a cluster.
 pub fn join_request(body: Bytes) -> Request<Full<Bytes>> {
     let mut request = Request::new(Full::new(body));
     (*request.method_mut(), *request.uri_mut()) = (Method::POST, hyper::Uri::from_static(JOIN));
@@ -267,18 +269,6 @@ pub fn join_request(body: Bytes) -> Request<Full<Bytes>> {
 fn insert_versions(headers: &mut HeaderMap) {
     headers.insert(PROTOCOL, (*VERSIONS.start()).into());
     headers.insert(NEWEST, (*VERSIONS.end()).into());
-}
-
-/// Checks an [`introduction_request`]. Returns the joining member and the newest command format
-/// that it can apply.
-pub fn check_introduction<B>(request: &Request<B>) -> Result<(Member, u32), RequestError> {
-    let headers = request.headers();
-    check_host_and_version(headers)?;
-    let id = request.uri().query().and_then(|query| query.strip_prefix("id=")).and_then(parse_decimal);
-    let id = id.filter(|id| *id != 0).ok_or(RequestError::Malformed("the query is not id=N"))?;
-    let urls = urls(headers).ok_or(RequestError::Malformed("X-Raft-Peer-URLs"))?;
-    let profile = headers.get(PROFILE).ok_or(RequestError::Malformed("X-Raft-Profile"))?;
-    Ok((Member { id, urls }, parse_profile(profile)?.command_format))
 }
 
 /// Checks the two headers that every request has.
@@ -306,7 +296,7 @@ fn hex(headers: &HeaderMap, name: &HeaderName) -> Option<u64> {
     is_hex.then(|| u64::from_str_radix(text, 16).ok())?
 }
 
-fn cluster_id(headers: &HeaderMap) -> Option<ClusterId> {
+pub fn cluster_id(headers: &HeaderMap) -> Option<ClusterId> {
     hex(headers, &CLUSTER_ID).and_then(ClusterId::new)
 }
 
@@ -330,11 +320,10 @@ fn parse_profile(header: &HeaderValue) -> Result<Profile, RequestError> {
 }
 
 fn format_urls(urls: &[PeerUrl]) -> HeaderValue {
-    let urls = urls.iter().map(PeerUrl::to_string).collect::<Vec<_>>().join("+");
-    HeaderValue::try_from(urls).expect("a peer URL is ASCII")
+    HeaderValue::try_from(cluster::format_urls(urls)).expect("a peer URL is ASCII")
 }
 
-fn urls(headers: &HeaderMap) -> Option<Vec<PeerUrl>> {
+pub fn urls(headers: &HeaderMap) -> Option<Vec<PeerUrl>> {
     let text = headers.get(URLS)?.to_str().ok()?;
     let urls: Vec<_> = text.split('+').map(PeerUrl::parse).take(URLS_MAX + 1).collect::<Result<_, _>>().ok()?;
     (urls.len() <= URLS_MAX).then_some(urls)

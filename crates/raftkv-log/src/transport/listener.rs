@@ -18,24 +18,24 @@ use raftkv_net::{Connection, Protocol};
 use tokio::net::TcpListener;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
-use tracing::warn;
 
 use super::IO_TIMEOUT;
+use super::discover::{discover, verify_joiner};
 use super::events::Event;
 use super::forward::RECONFIGURE_BYTES_MAX;
 use super::frame::{FRAME_BYTES_MAX, FRAME_OVERHEAD_BYTES, decode_one};
 use super::handshake::{
-    INTRODUCE, JOIN, PIPELINE, PROBING, PROPOSE, RECONFIGURE, SNAPSHOT, STREAM, check_host_and_version,
+    DISCOVERY, JOIN, PIPELINE, PROBING, PROPOSE, RECONFIGURE, SNAPSHOT, STREAM, check_host_and_version,
 };
-use super::introduce;
 use super::peer::Peer;
 use super::probe::Probe;
 use super::propose::{PROPOSE_BYTES_MAX, decode_proposals, encode_results};
 use super::receive_snapshot::receive_snapshot;
-use super::rejection::{PeerRejection, REJECTION, RequestError};
+use super::rejection::{REJECTION, RequestError};
 use super::shared::Shared;
 use super::stream::send::MessageStream;
 use super::supervisor::Supervisor;
+use crate::discovery::{ClusterView, Report};
 
 /// The header timeout of a connection's first request. Silent connections would otherwise exhaust
 /// the connection limit and lock out members.
@@ -124,7 +124,7 @@ async fn route(
     let path = request.uri().path();
     let allowed = match path {
         PIPELINE | PROPOSE | SNAPSHOT | RECONFIGURE | JOIN => Method::POST,
-        STREAM | PROBING | INTRODUCE => Method::GET,
+        STREAM | PROBING | DISCOVERY => Method::GET,
         _ => return Err(RequestError::NotFound),
     };
     if *request.method() != allowed {
@@ -135,28 +135,18 @@ async fn route(
         // same IDs.
         PROBING => return Ok(probe(shared)),
         // A joining member does not know the cluster yet, so it cannot send the handshake headers.
-        INTRODUCE => {
-            return introduce::respond(shared, &request).await.map(|response| response.map(ResponseBody::Full));
+        DISCOVERY => {
+            let report = Report::Member(view(shared).await?);
+            return Ok(json(serde_json::to_vec(&report).expect("a report is plain data").into()));
         }
         JOIN => {
             check_host_and_version(request.headers())?;
             return join(shared, request.into_body()).await;
         }
+        STREAM => shared.callers.record(request.headers()),
         _ => {}
     }
-    let requester = shared.identity.check_request(request.headers()).inspect_err(|error| {
-        // A cluster bootstrapped again on the same machine has the same bootstrap hash, but a new
-        // cluster ID.
-        let is_other_cluster =
-            matches!(error, RequestError::Rejected(PeerRejection::BootstrapMismatch | PeerRejection::AnotherCluster));
-        if is_other_cluster && !shared.has_seen_other_cluster.swap(true, Ordering::Relaxed) {
-            warn!(
-                "members of another cluster expect a peer at this address; if this member has lost its data, stop it, \
-                 delete its new data directory, and rejoin that cluster. If it was restored from a backup, stop those \
-                 members instead"
-            );
-        }
-    })?;
+    let requester = shared.identity.check_request(request.headers())?;
     let peer = supervisor.admit(requester).await?;
     match path {
         STREAM => Ok(open_stream(shared, peer, connection).await),
@@ -195,8 +185,16 @@ async fn propose(shared: &Shared, peer: &Peer, body: Incoming) -> Result<Respons
 async fn join(shared: &Shared, body: Incoming) -> Result<Response<ResponseBody>, RequestError> {
     let body = read_body(shared, body, RECONFIGURE_BYTES_MAX).await?;
     let join_request = serde_json::from_slice(&body).map_err(|_| RequestError::Malformed("the join request"))?;
-    let response = shared.events.ask(|reply| Event::Join { join_request, reply }).await;
-    Ok(json(serde_json::to_vec(&response.ok_or(RequestError::Timeout)?).expect("a response is plain data").into()))
+    let view = view(shared).await?;
+    let response = match verify_joiner(&join_request, &view, |url| async move { discover(&url).await }).await {
+        Ok(()) => shared.events.ask(|reply| Event::Join { join_request, reply }).await.ok_or(RequestError::Timeout)?,
+        Err(conflict) => Err(conflict.into()),
+    };
+    Ok(json(serde_json::to_vec(&response).expect("a response is plain data").into()))
+}
+
+async fn view(shared: &Shared) -> Result<ClusterView, RequestError> {
+    shared.events.ask(|reply| Event::Describe { reply }).await.ok_or(RequestError::Busy)
 }
 
 async fn reconfigure(shared: &Shared, body: Incoming) -> Result<Response<ResponseBody>, RequestError> {
@@ -258,11 +256,7 @@ fn error_response(error: &RequestError) -> Response<ResponseBody> {
         | RequestError::SnapshotNotStored => {
             headers.insert(CONNECTION, HeaderValue::from_static("close"));
         }
-        RequestError::NotFound
-        | RequestError::Rejected(_)
-        | RequestError::UnlistedMember(_)
-        | RequestError::Busy
-        | RequestError::Timeout => {}
+        RequestError::NotFound | RequestError::Rejected(_) | RequestError::Busy | RequestError::Timeout => {}
     }
     response
 }

@@ -28,15 +28,17 @@
 //!
 //! 1. Formats, without I/O: `frame`, `propose`, `rejection`, `handshake`.
 //! 2. State: `log_throttle`, `events`, `outbox`, `snapshot/progress`, `peer`, `known_peers`,
-//!    `tasks`, `shared`.
+//!    `callers`, `tasks`, `shared`.
 //! 3. Connections to a peer: `dial`, `exchange`, `stream`, `pipeline`, `probe`.
 //! 4. The peers as a whole: `supervisor`, which starts those tasks for each peer.
-//! 5. Requests: `forward`, `introduce`, `send_snapshot`, `receive_snapshot`, and `listener`, which
-//!    serves them.
+//! 5. Requests: `forward`, `discover`, `send_snapshot`, `receive_snapshot`, and `listener`, which
+//!    serves them. `startup_port` takes its place until raft starts.
 //!
 //! Each file imports only files that come before it.
 
+mod callers;
 mod dial;
+mod discover;
 mod events;
 mod exchange;
 mod forward;
@@ -45,7 +47,6 @@ pub mod frame;
 #[path = "../../testing/transport/fuzzing.rs"]
 pub mod fuzzing;
 mod handshake;
-mod introduce;
 mod known_peers;
 mod listener;
 mod log_throttle;
@@ -59,6 +60,7 @@ mod rejection;
 mod send_snapshot;
 mod shared;
 mod snapshot;
+mod startup_port;
 mod stream;
 mod supervisor;
 mod tasks;
@@ -76,12 +78,16 @@ use tokio::net::TcpListener;
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
-pub use self::events::{Event, Introduction, PeerCheck};
+pub use self::callers::Callers;
+#[cfg(feature = "testing")]
+pub use self::discover::verify_joiner;
+pub use self::discover::{discover, invite, join};
+pub use self::events::{Event, PeerCheck};
 pub use self::forward::ForwardError;
-pub use self::introduce::{IntroduceError, introduce, join};
 pub use self::rejection::PeerRejection;
 use self::shared::Shared;
 pub use self::snapshot::{SnapshotFiles, SnapshotSink};
+pub use self::startup_port::StartupPort;
 use self::supervisor::Supervisor;
 use crate::channel::{Rejection, RequestId};
 use crate::cluster::{ClusterId, Member, PeerUrl, Process};
@@ -112,6 +118,8 @@ pub struct Settings {
     /// The lost clusters that this member replaced in a disaster recovery. Their members must stop.
     pub replaces: Vec<ClusterId>,
     pub urls: Vec<PeerUrl>,
+    /// Receives the URLs of the members that try to open a stream.
+    pub callers: Callers,
     pub metrics: Arc<Metrics>,
     pub snapshots: Arc<dyn SnapshotFiles>,
 }

@@ -15,10 +15,7 @@ pub enum PeerRejection {
     #[error("the members belong to different clusters")]
     BootstrapMismatch,
     /// The bootstrap hashes match, but the cluster IDs differ.
-    #[error(
-        "the members have different cluster IDs: one of them belongs to an older cluster at the same addresses, and \
-         can be stopped"
-    )]
+    #[error("the members have different cluster IDs: one of them belongs to an older cluster at the same addresses")]
     AnotherCluster,
     /// Disaster recovery has replaced the sender's cluster.
     #[error("the sender's cluster was lost and recovered from another member's data, so the sender's data is obsolete")]
@@ -96,9 +93,6 @@ pub enum RequestError {
     Frame(#[from] FrameError),
     #[error("the body is too large")]
     TooLarge,
-    /// The cluster does not know the joining member, for this reason.
-    #[error("{0}")]
-    UnlistedMember(String),
     #[error("the snapshot file is corrupt")]
     SnapshotCorrupt,
     #[error("the snapshot file does not match the message")]
@@ -121,7 +115,6 @@ impl RequestError {
             RequestError::Malformed(_) => "malformed",
             RequestError::Frame(error) => error.token(),
             RequestError::TooLarge => "too-large",
-            RequestError::UnlistedMember(_) => PeerRejection::NotAMember.token(),
             RequestError::SnapshotCorrupt => "snapshot-damaged",
             RequestError::SnapshotMismatch => "snapshot-mismatch",
             RequestError::SnapshotNotStored => "snapshot-not-stored",
@@ -143,9 +136,7 @@ impl RequestError {
                 | PeerRejection::OtherDirectory
                 | PeerRejection::Superseded,
             ) => StatusCode::PRECONDITION_FAILED,
-            RequestError::Rejected(PeerRejection::NotAMember) | RequestError::UnlistedMember(_) => {
-                StatusCode::FORBIDDEN
-            }
+            RequestError::Rejected(PeerRejection::NotAMember) => StatusCode::FORBIDDEN,
             RequestError::Rejected(PeerRejection::Removed) => StatusCode::GONE,
             RequestError::Frame(FrameError::TooLong(_)) | RequestError::TooLarge => StatusCode::PAYLOAD_TOO_LARGE,
             RequestError::Malformed(_)

@@ -1,7 +1,7 @@
 //! The state that all connections share.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use prometheus_client::metrics::gauge::Gauge;
 use raft::eraftpb::Message;
@@ -9,6 +9,7 @@ use tokio::sync::{Semaphore, mpsc};
 use tokio_util::sync::CancellationToken;
 
 use super::Settings;
+use super::callers::Callers;
 use super::events::{Event, EventSender};
 use super::frame::{Frame, FrameError};
 use super::handshake::LocalIdentity;
@@ -38,13 +39,13 @@ pub struct Shared {
     /// One permit for each snapshot that this member receives.
     pub snapshots_receiving: Arc<Semaphore>,
     leader: AtomicU64,
-    /// Whether a member of another cluster has connected.
-    pub has_seen_other_cluster: AtomicBool,
+    pub callers: Callers,
 }
 
 impl Shared {
     pub fn new(settings: Settings, events: mpsc::Sender<Event>, stop: CancellationToken) -> Arc<Shared> {
-        let Settings { id, bootstrap_hash, process, cluster_id, replaces, urls, metrics, snapshots } = settings;
+        let Settings { id, bootstrap_hash, process, cluster_id, replaces, urls, callers, metrics, snapshots } =
+            settings;
         let identity = LocalIdentity::new(id, bootstrap_hash, &process, &urls).replacing(replaces);
         cluster_id.into_iter().for_each(|cluster_id| identity.set_cluster_id(cluster_id));
         Arc::new(Shared {
@@ -59,7 +60,7 @@ impl Shared {
             snapshots_sending: Arc::new(Semaphore::new(SENDING_MAX)),
             snapshots_receiving: Arc::new(Semaphore::new(RECEIVING_MAX)),
             leader: AtomicU64::new(0),
-            has_seen_other_cluster: AtomicBool::new(false),
+            callers,
         })
     }
 

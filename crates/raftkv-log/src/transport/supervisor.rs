@@ -194,6 +194,7 @@ mod tests {
             process: Process::default(),
             cluster_id: None,
             replaces: Vec::new(),
+            callers: Default::default(),
             urls: vec![],
             metrics: Arc::default(),
             snapshots: Arc::new(NoSnapshots),

@@ -7,8 +7,8 @@ use std::path::PathBuf;
 use super::disk::DiskError;
 
 /// What an operator can do about lost or corrupt files.
-const REPLACE_OR_RESTORE: &str = "if the other members of the cluster have a quorum, remove this member and add the \
-                                  machine under a new ID; otherwise restore a backup";
+const REPLACE_OR_RESTORE: &str = "if the other members of the cluster have a quorum, move the data directory \
+                                  aside and start again to rejoin; otherwise keep it, and recover or restore a backup";
 
 /// An error in a member's data directory: its log, its snapshots or its identity file.
 #[derive(Debug, thiserror::Error)]
@@ -31,9 +31,11 @@ pub enum Error {
     IdentityMissing { identity: PathBuf, data: PathBuf },
     #[error("disaster recovery of {} was interrupted", .0.display())]
     RecoveryInterrupted(PathBuf),
+    #[error("the restore into {} did not finish; restore the backup again", .0.display())]
+    RestoreUnfinished(PathBuf),
     #[error(
         "the log in {} is missing; check that its volume is mounted. If the log is lost and the other members of the \
-         cluster have a quorum, remove this member and add the machine under a new ID",
+         cluster have a quorum, move the data directory aside and start again to rejoin",
         log.display()
     )]
     LogMissing { log: PathBuf },

@@ -17,6 +17,8 @@ const LOCK: &str = "LOCK";
 pub const IDENTITY: &str = "identity";
 /// The staging directory of the replacement cluster. It exists only during disaster recovery.
 pub const UNFINISHED_RECOVERY: &str = "new-cluster";
+/// Marks a directory whose restore has not finished. A member refuses to start while it exists.
+pub const UNFINISHED_RESTORE: &str = "unfinished-restore";
 const VERSION: u32 = 2;
 const TITLE: &str = "raftkv identity, format ";
 
@@ -75,13 +77,15 @@ impl Identity {
     /// Reads the identity of a data directory. Returns `None` if the directory was never used. A
     /// log without an identity is an error.
     pub fn load(disk: &dyn Disk, data_dir: &Path) -> Result<Option<Identity>, Error> {
+        if disk.size(&data_dir.join(UNFINISHED_RESTORE))?.is_some() {
+            return Err(Error::RestoreUnfinished(data_dir.to_owned()));
+        }
         let path = data_dir.join(IDENTITY);
         if disk.size(&path)?.is_none() {
             if disk.size(&data_dir.join(UNFINISHED_RECOVERY))?.is_some() {
                 return Err(Error::RecoveryInterrupted(data_dir.to_owned()));
             }
             let (log, snapshots) = (data_dir.join(LOG_DIR), data_dir.join(SNAPSHOT_DIR));
-            // An interrupted restore leaves a snapshot without a log.
             let data = match (segment::ids(disk, &log)?.is_empty(), disk.list(&snapshots)?.is_empty()) {
                 (true, true) => return Ok(None),
                 (true, false) => snapshots,

@@ -21,7 +21,8 @@ use super::members::Members;
 use super::notice::Notice;
 use super::snapshotter::{conf_state, metadata};
 use crate::channel::{Change, Directory, JoinRequest, RequestId, Writes};
-use crate::cluster::{BOOTSTRAP, ClusterId, Introduction, LogPosition, Member, PeerUrl, URLS_MAX};
+use crate::cluster::{BOOTSTRAP, ClusterId, LogPosition, Member, PeerUrl, URLS_MAX};
+use crate::discovery::{ClusterView, EmptyDirectory, Report};
 use crate::wal::Append;
 use crate::wal::snapshot::Meta;
 
@@ -431,12 +432,12 @@ pub fn start_from_meta(bytes: &[u8]) {
     core.turn();
 }
 
-/// Reads a membership change from another member, and an introduction for a joining member. If the
-/// leader proposes the change, it must be valid.
+/// Reads a membership change or a discovery report from another member. If the leader proposes the
+/// change, it must be valid.
 pub fn foreign_change(bytes: &[u8]) {
-    if let Ok(introduction) = serde_json::from_slice::<Introduction>(bytes) {
-        let encoded = serde_json::to_vec(&introduction).expect("an introduction is serializable");
-        assert_eq!(serde_json::from_slice::<Introduction>(&encoded).ok(), Some(introduction));
+    if let Ok(report) = serde_json::from_slice::<Report>(bytes) {
+        let encoded = serde_json::to_vec(&report).expect("a report is serializable");
+        assert_eq!(serde_json::from_slice::<Report>(&encoded).ok(), Some(report));
     }
     let Ok(logged) = serde_json::from_slice::<LoggedChange>(bytes) else { return };
     let node = TestNode::new(3, 1);
@@ -453,7 +454,10 @@ pub fn foreign_change(bytes: &[u8]) {
         }
         (asked, proposed) => assert_eq!(asked, proposed, "the log contains another change"),
     }
-    if let Change::Add(Member { urls, .. }) | Change::Join(JoinRequest { urls, .. }) = &proposed.change {
+    if let Change::Add(Member { urls, .. })
+    | Change::Move(Member { urls, .. })
+    | Change::Join(JoinRequest { urls, .. }) = &proposed.change
+    {
         assert!((1..=URLS_MAX).contains(&urls.len()), "a member without a URL, or with too many: {urls:?}");
     }
 }
@@ -487,13 +491,19 @@ pub fn seeds() -> [Vec<Vec<u8>>; 3] {
     let request = RequestId { node: 2, boot: 1, counter: 1 };
     let directory = Some(Directory { directory_id: 7, command_format: 1 });
     let join_request = JoinRequest { id: 0, urls: member(5).urls, stays_learner: false, directory };
-    let changes =
-        [Change::Add(member(5)), Change::Join(join_request), Change::Remove(2), Change::Promote(4), Change::Lead(2)];
+    let changes = [
+        Change::Add(member(5)),
+        Change::Move(member(2)),
+        Change::Join(join_request),
+        Change::Remove(2),
+        Change::Promote(4),
+        Change::Lead(2),
+    ];
     let mut changes: Vec<Vec<u8>> =
         changes.map(|change| serde_json::to_vec(&LoggedChange { request, change }).expect("plain data")).into();
-    let cluster_id = ClusterId::new(9).expect("the number is not 0");
-    let (initial_members, members) = (vec![member(1)], vec![member(1), member(2)]);
-    let introduction = Introduction { bootstrap_hash: 7, cluster_id: Some(cluster_id), initial_members, members };
-    changes.push(serde_json::to_vec(&introduction).expect("plain data"));
+    let view = ClusterView { cluster_id: ClusterId::new(9), ..node.members.view(1, 7) };
+    let empty = EmptyDirectory { listed: vec![member(1)], former_peers: member(2).urls, ..EmptyDirectory::default() };
+    let reports = [Report::Loading, Report::Empty(empty), Report::Member(view)];
+    changes.extend(reports.map(|report| serde_json::to_vec(&report).expect("plain data")));
     [vec![events], vec![serde_json::to_vec(&meta).expect("plain data")], changes]
 }

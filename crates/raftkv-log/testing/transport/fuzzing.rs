@@ -3,12 +3,12 @@
 //! The fuzz targets in `fuzz/` call them. The module is absent from release builds.
 
 use bytes::{Bytes, BytesMut};
+use hyper::Method;
 use hyper::header::{HeaderMap, HeaderName, HeaderValue};
-use hyper::{Method, Request};
 use raft::eraftpb::Message;
 
 use super::frame::{self, Decoder, FRAME_OVERHEAD_BYTES, Frame, FrameError, KEEP_ALIVE, decode_one};
-use super::handshake::{LocalIdentity, PROPOSE, Requester, check_introduction, introduction_request};
+use super::handshake::{LocalIdentity, PROPOSE, Requester};
 use super::propose::{decode_proposals, decode_results, encode_proposals, encode_results};
 use super::rejection::{PeerRejection, REJECTION};
 use crate::cluster::Process;
@@ -87,10 +87,9 @@ pub fn proposals(bytes: &[u8]) {
 
 /// Decodes any bytes as the headers of requests and responses.
 ///
-/// The first line is the query of the request. Each further line is `name: value`.
+/// Each line is `name: value`.
 pub fn handshake(bytes: &[u8]) {
-    let mut lines = bytes.split(|byte| *byte == b'\n');
-    let query = lines.next().unwrap_or_default();
+    let lines = bytes.split(|byte| *byte == b'\n');
     let identity = LocalIdentity::new(1, 0xc1, &process(), &[]);
     let mut headers = HeaderMap::new();
     for line in lines.take(100) {
@@ -127,16 +126,6 @@ pub fn handshake(bytes: &[u8]) {
     if let Some(rejection) = PeerRejection::from_headers(&headers) {
         assert_eq!(rejection.token().as_bytes(), headers[REJECTION].as_bytes());
     }
-    let mut request = Request::new(());
-    *request.headers_mut() = headers;
-    let target = [b"/raft/cluster?", query].concat();
-    if let Ok(uri) = target.as_slice().try_into() {
-        *request.uri_mut() = uri;
-        if let Ok((member, format)) = check_introduction(&request) {
-            let again = introduction_request(member.id, &member.urls, format);
-            assert_eq!(check_introduction(&again).ok(), Some((member, format)));
-        }
-    }
 }
 
 /// Returns seed inputs for [`frame`], [`proposals`] and [`handshake`].
@@ -167,14 +156,10 @@ pub fn seeds() -> [Vec<Vec<u8>>; 3] {
     let mut response = HeaderMap::new();
     LocalIdentity::new(2, 0xc1, &process(), &[]).insert_response_headers(&mut response, 1);
     response.insert(REJECTION, HeaderValue::from_static("removed"));
-    let text = |query: &str, headers: &HeaderMap| {
+    let text = |headers: &HeaderMap| {
         let lines = headers.iter().map(|(name, value)| format!("\n{name}: {}", value.to_str().expect("plain data")));
-        (query.to_owned() + &lines.collect::<String>()).into_bytes()
+        lines.collect::<String>().into_bytes()
     };
-    let headers = vec![
-        text("", request.headers()),
-        text("", &response),
-        text("id=2", introduction_request(2, &urls, 1).headers()),
-    ];
+    let headers = vec![text(request.headers()), text(&response)];
     [frames, bodies, headers]
 }

@@ -20,6 +20,13 @@ pub async fn list(mut request: Request<'_>) -> HandlerResult {
     Ok(Success::json(header, &json!({ "members": members })))
 }
 
+/// Describes the cluster to a member that was started with `--join` and this client URL.
+pub async fn discover(request: Request<'_>) -> HandlerResult {
+    request.end()?;
+    let Revisioned { header, value } = request.kv.discovery_report().await.map_err(ApiError::read)?;
+    Ok(Success::json(header, &value))
+}
+
 /// Adds a member whose ID the cluster chooses.
 pub async fn add(mut request: Request<'_>) -> HandlerResult {
     let stays_learner = request.parameters.flag("learner")?;
@@ -87,7 +94,7 @@ fn describe(ListedMember { status, leads, lag }: &ListedMember) -> Value {
         client_urls: client_urls.iter().map(ToString::to_string).collect(),
         votes: status.votes,
         leads: *leads,
-        up: lag.map(|lag| lag.is_up),
+        up: lag.map(|lag| lag.is_up).or(status.connection.as_ref().map(|peer| peer.stream_in)),
         behind: lag.map(|lag| lag.entries),
     })
 }

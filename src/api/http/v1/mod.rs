@@ -18,7 +18,7 @@ use bytes::Bytes;
 use hyper::body::Incoming;
 use hyper::header::HeaderValue;
 use hyper::{Method, StatusCode};
-use raftkv_kv::{Header, Session};
+use raftkv_kv::{BUMPED_REVISION_MAX, Header, Session};
 use serde::Serialize;
 
 pub use self::events::SharedEvents;
@@ -145,6 +145,7 @@ async fn route(request: Request<'_>, path: &str) -> HandlerResult {
         ("leases", &Method::POST) => leases::grant(request).await,
         ("members", &Method::GET | &Method::HEAD) => members::list(request).await,
         ("members", &Method::POST) => members::add(request).await,
+        ("discovery", &Method::GET) => members::discover(request).await,
         ("backup", &Method::GET) => backup::get(request).await,
         ("compact", &Method::POST) => compact(request).await,
         ("openapi.json", &Method::GET | &Method::HEAD) => {
@@ -152,7 +153,7 @@ async fn route(request: Request<'_>, path: &str) -> HandlerResult {
         }
         ("kv", _) => Err(ApiError::method("GET, HEAD, DELETE")),
         ("txn" | "compact", _) => Err(ApiError::method("POST")),
-        ("watch" | "backup", _) => Err(ApiError::method("GET")),
+        ("watch" | "backup" | "discovery", _) => Err(ApiError::method("GET")),
         ("leases" | "members", _) => Err(ApiError::method("GET, HEAD, POST")),
         ("openapi.json", _) => Err(ApiError::method("GET, HEAD")),
         _ => match path.split_once('/') {
@@ -166,11 +167,16 @@ async fn route(request: Request<'_>, path: &str) -> HandlerResult {
 }
 
 async fn compact(mut request: Request<'_>) -> HandlerResult {
+    let bump = request.parameters.flag("bump")?;
     let (revision, once) = (request.parameters.number("revision")?, request.headers.once()?);
     request.end()?;
     let revision = revision.ok_or_else(|| ApiError::bad_request("revision= is missing"))?;
-    let compacted = request.kv.compact(revision, once.as_deref()).await.map_err(ApiError::write)?;
-    Ok(Success::done(compacted.header))
+    if bump && revision > BUMPED_REVISION_MAX {
+        return Err(ApiError::bad_request(format!("not applied: a bump is limited to revision {BUMPED_REVISION_MAX}")));
+    }
+    let (kv, once) = (request.kv, once.as_deref());
+    let compacted = if bump { kv.bump(revision, once).await } else { kv.compact(revision, once).await };
+    Ok(Success::done(compacted.map_err(ApiError::write)?.header))
 }
 
 impl Request<'_> {

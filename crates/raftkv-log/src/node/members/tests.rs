@@ -5,7 +5,7 @@ use raft::eraftpb::ConfChangeType;
 use super::super::decision::{Decision, voters_after};
 use super::super::logged_change::LoggedChange;
 use super::*;
-use crate::channel::{ChangeFailure, RequestId};
+use crate::channel::{ChangeFailure, JoinRequest, RequestId};
 use crate::cluster::URLS_MAX;
 
 fn member(id: u64, port: u64) -> Member {
@@ -185,28 +185,35 @@ fn new_member_is_learner_and_moved_one_keeps_its_vote() {
     assert_eq!(kind(&three, Change::Add(member(4, 9009))), ConfChangeType::AddLearnerNode);
 }
 
-/// All machines have moved. Later, one of them moves again.
 #[test]
-fn new_urls_are_used_until_log_changes() {
+fn discovered_url_is_used_until_log_has_it() {
     let mut three = members(1, 3, false);
-    let old: Vec<PeerUrl> = [9001, 9002].map(|port| member(1, port).urls[0].clone()).into();
-    assert_eq!(three.relocate(&old, &[member(1, 8001)]), Err(2), "a URL is missing");
-    let new = [member(1, 8001), member(2, 8002), member(3, 8003)];
-    three.relocate(&old, &new).unwrap();
-    assert_eq!(three.addresses(), [member(1, 8001), member(2, 8002), member(3, 9003)], "member 3 has not moved");
-    let conf_state = conf_state(&three);
-    three.apply(&Change::Add(member(2, 7002)), &conf_state);
-    assert_eq!(three.addresses(), [member(1, 8001), member(2, 7002), member(3, 9003)], "the log is newer");
-    assert_eq!(three.moved().collect::<Vec<_>>(), [&member(1, 8001)]);
-    let mut other = members(2, 3, false);
-    other.relocate(&old, &new).unwrap();
-    three.apply(&Change::Add(member(1, 8001)), &conf_state);
-    other.restore(&three.meta(9, 2, &conf_state));
-    assert_eq!((other.addresses(), other.moved().count()), (three.addresses(), 0), "a snapshot is newer, too");
-    // The flag may stay in a unit file.
-    three.apply(&Change::Add(member(4, 9002)), &conf_state);
-    three.relocate(&old, &new).unwrap();
-    assert_eq!(three.moved().count(), 0, "a new member has an old URL");
+    let url = |port| member(2, port).urls.remove(0);
+    assert!(!three.locate(2, url(9002)) && !three.locate(4, url(9004)));
+    assert!(three.locate(2, url(8002)) && !three.locate(2, url(8002)));
+    assert_eq!(three.addresses(), [member(1, 9001), member(2, 8002), member(3, 9003)]);
+    assert!(three.locate(2, url(9002)), "the member has moved back");
+    assert_eq!(three.addresses(), three.list());
+    three.locate(2, url(8002));
+    for port in [8002, 7002] {
+        three.apply(&Change::Move(member(2, port)), &conf_state(&three));
+        assert_eq!(three.addresses()[1], member(2, port));
+    }
+}
+
+#[test]
+fn own_move_is_pending_until_log_has_it() {
+    let (mut from_log, mut from_snapshot, moved) = (members(1, 3, false), members(1, 3, false), member(1, 8001));
+    for members in [&mut from_log, &mut from_snapshot] {
+        members.advertise(&moved.urls).unwrap();
+        assert_eq!(members.pending_move().as_ref(), Some(&moved));
+    }
+    let conf_state = conf_state(&from_log);
+    from_log.apply(&Change::Move(moved), &conf_state);
+    from_snapshot.restore(&from_log.meta(9, 2, &conf_state));
+    assert_eq!((from_log.pending_move(), from_snapshot.pending_move()), (None, None));
+    from_log.apply(&Change::Add(member(1, 7001)), &conf_state);
+    assert_eq!(from_log.pending_move(), None, "the member does not undo an operator's change");
 }
 
 #[test]
@@ -236,15 +243,11 @@ fn removed_voter_no_longer_counts() {
 }
 
 #[test]
-fn added_member_is_introduced_by_url() {
+fn view_includes_directories_from_handshakes() {
     let mut three = members(1, 3, false);
-    assert_eq!(three.introduce(7, &member(2, 9002), 1).unwrap().cluster_id, None, "there was no leader yet");
-    three.learn_cluster_id(ClusterId::new(9).unwrap(), 1);
-    assert_eq!(three.introduce(7, &member(2, 9002), 1).unwrap().members.len(), 3);
-    let urls = vec![member(2, 9009).urls[0].clone(), member(2, 9002).urls[0].clone()];
-    assert!(three.introduce(7, &Member { id: 2, urls }, 1).is_ok(), "one address is enough");
-    assert!(three.introduce(7, &member(2, 9009), 1).unwrap_err().unwrap().contains("http://127.0.0.1:9002"));
-    assert!(three.introduce(7, &member(4, 9004), 1).unwrap_err().unwrap().contains("not added"));
+    three.check_process(2, process(22));
+    let directories = three.view(0, 1).directories;
+    assert_eq!([1, 2, 3].map(|id| directories.get(&id)), [Some(&11), Some(&22), None]);
 }
 
 #[test]
@@ -324,8 +327,12 @@ fn new_format_is_used_once_all_members_know_it() {
     let (added, removed) = (Change::Add(member(4, 9004)), Change::Remove(1));
     three.apply(&added, &(vec![1, 2, 3], vec![4]).into());
     assert_eq!(three.command_format(), 5, "a new member changes nothing");
-    assert!(three.introduce(7, &member(4, 9004), 4).unwrap_err().unwrap().contains("too old"));
-    assert!(three.introduce(7, &member(4, 9004), 5).is_ok());
+    let join = |command_format| {
+        let directory = Some(Directory { directory_id: 14, command_format });
+        Change::Join(JoinRequest { id: 4, urls: member(4, 9004).urls, stays_learner: false, directory })
+    };
+    assert!(rejection(&three, join(4)).contains("too old"));
+    assert!(validate(&three, join(5)).is_ok());
     for (id, format) in [(2, 6), (3, 6), (4, 7)] {
         three.learn(id, started(id, 9, "", format));
     }

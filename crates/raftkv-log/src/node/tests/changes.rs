@@ -14,7 +14,7 @@ impl TestNode {
         node
     }
 
-    async fn change(&self, change: Change) -> Result<(), ChangeFailure> {
+    pub async fn change(&self, change: Change) -> Result<(), ChangeFailure> {
         self.handle.reconfigure(change).await.map(drop)
     }
 
@@ -30,7 +30,7 @@ impl TestNode {
     }
 
     /// Returns the members, and which of them vote.
-    async fn members(&self) -> (Vec<u64>, Vec<u64>) {
+    pub async fn members(&self) -> (Vec<u64>, Vec<u64>) {
         let members = self.status().await.members;
         let voters = members.iter().filter(|member| member.votes).map(|member| member.id).collect();
         (members.iter().map(|member| member.id).collect(), voters)

@@ -16,12 +16,12 @@ fn missing_log_is_noticed_after_interrupted_start() {
         disk.stop_at(stop_at);
         let is_complete = create().is_ok() && !disk.has_stopped();
         disk.crash(&mut || true);
-        if data_dir.identity(1).unwrap().is_none() {
+        if data_dir.identity().unwrap().is_none() {
             create().unwrap();
         }
         let log = Path::new("/data/wal");
         disk.list(log).unwrap().iter().for_each(|file| disk.remove(&log.join(file)).unwrap());
-        assert!(data_dir.identity(1).is_err(), "the power was cut at operation {stop_at}");
+        assert!(data_dir.identity().is_err(), "the power was cut at operation {stop_at}");
         if is_complete {
             return;
         }

@@ -4,6 +4,7 @@
 mod changes;
 mod first_start;
 mod leader;
+mod replacement;
 mod requests;
 mod snapshots;
 
@@ -313,7 +314,14 @@ fn member(id: u64) -> Member {
 /// Returns the data directory of member 1.
 fn data_dir(disk: &MemoryDisk, policy: Policy, metrics: &Arc<Metrics>) -> DataDir {
     let metrics = metrics.clone();
-    DataDir { disk: Arc::new(disk.clone()), path: "/data".into(), segment_bytes: 64 << 10, policy, metrics }
+    DataDir {
+        _lock: None,
+        disk: Arc::new(disk.clone()),
+        path: "/data".into(),
+        segment_bytes: 64 << 10,
+        policy,
+        metrics,
+    }
 }
 
 /// A running member 1.
@@ -334,7 +342,7 @@ impl TestNode {
         blocking::in_place();
         let metrics = Arc::<Metrics>::default();
         let data_dir = data_dir(disk, policy, &metrics);
-        let opened = match data_dir.identity(1).unwrap() {
+        let opened = match data_dir.identity().unwrap() {
             Some(identity) => data_dir.recover::<Counter>(identity, 1),
             None => data_dir.create(7, 1, None, &(1..=initial_members).map(member).collect::<Vec<_>>(), 1),
         };

@@ -1,90 +1,131 @@
-//! Tests of joining members, which ask a member for the cluster and its members.
+//! Tests of discovery, of the startup port and of join requests.
 
 use super::*;
+use crate::channel::{ChangeFailure, Conflict, Directory, JoinRequest};
+use crate::discovery::{ClusterView, DiscoveryError, EmptyDirectory, Report};
 
-/// Requests an introduction for member 4. The node sends this response, if any.
-async fn ask(node: &mut Node, response: Option<Introduction>) -> Result<Bytes, IntroduceError> {
-    let (url, own_url) = (node.url.clone(), dead_url());
-    let urls = vec![own_url.clone()];
-    let asked = tokio::spawn(async move { introduce(4, &urls, 1, &url).await });
-    let wanted = |event| match event {
-        Event::Introduce { member, command_format: 1, reply } => Some((member, reply)),
-        _ => None,
-    };
-    let (join_request, reply) = node.event("a joining member", wanted).await;
-    assert_eq!(join_request, member(4, &own_url));
-    match response {
-        Some(response) => reply.send(response).unwrap(),
-        None => drop(reply),
+impl Node {
+    /// Responds to the next request for the node's view. `None` drops the request.
+    async fn describe(&mut self, view: Option<ClusterView>) {
+        let wanted = |event| if let Event::Describe { reply } = event { Some(reply) } else { None };
+        let reply = self.event("a request for its view", wanted).await;
+        if let Some(view) = view {
+            reply.send(view).unwrap();
+        }
     }
-    asked.await.unwrap()
+}
+
+fn empty(directory_id: u64) -> Report {
+    Report::Empty(EmptyDirectory { directory_id, ..EmptyDirectory::default() })
+}
+
+fn startup_port(report: Report, callers: Callers) -> (StartupPort, PeerUrl) {
+    let (listener, url) = listen();
+    (StartupPort::serve(vec![listener], report, callers).unwrap(), url)
+}
+
+fn join_request(directory_id: u64, urls: Vec<PeerUrl>) -> JoinRequest {
+    JoinRequest { id: 0, urls, stays_learner: false, directory: Some(Directory { directory_id, command_format: 1 }) }
 }
 
 #[tokio::test]
-async fn introduction_returns_the_cluster_or_the_reason() {
-    let mut one = Node::alone(1);
-    let body = Bytes::from_static(b"{\"cluster\":\"00c0ffee\"}");
-    assert_eq!(ask(&mut one, Some(Introduction::Member { body: body.clone() })).await, Ok(body));
-    let reason = "member 4 is not in the log: add it first";
-    assert_eq!(
-        ask(&mut one, Some(Introduction::NotAMember(reason.to_owned()))).await,
-        Err(IntroduceError::NotAMember(reason.to_owned()))
-    );
-    assert_eq!(one.rejected_total("not-a-member"), 1);
-    assert_eq!(ask(&mut one, Some(Introduction::Removed)).await, Err(IntroduceError::Removed));
-    assert!(one.transport.status().is_empty(), "a joining member does not become a peer");
+async fn port_reports_each_stage_of_startup() {
+    let (port, url) = startup_port(Report::Loading, Callers::default());
+    assert_eq!(discover(&url).await, Ok(Report::Loading));
+    port.set_report(empty(7));
+    assert_eq!(discover(&url).await, Ok(empty(7)));
+    let mut one = Node::start(1, 1, port.into_listeners().remove(0), &url, Vec::new());
+    let view = ClusterView { id: 1, directories: [(1, u64::MAX)].into(), ..ClusterView::default() };
+    let (report, ()) = tokio::join!(discover(&url), one.describe(Some(view.clone())));
+    assert_eq!(report, Ok(Report::Member(view)));
+    assert!(one.transport.status().is_empty(), "the sender does not become a peer");
     assert!(one.checked_peers.lock().unwrap().is_empty());
 }
 
+/// A process that accepts the connection may have data, and must block a bootstrap.
 #[tokio::test]
-async fn unusable_introduction_counts_as_unreachable() {
+async fn only_failed_connection_counts_as_unreachable() {
+    assert!(matches!(discover(&dead_url()).await, Err(DiscoveryError::Unreachable(_))));
     let mut one = Node::alone(1);
-    let huge = Introduction::Member { body: vec![b' '; (1 << 20) + 1].into() };
-    for response in [None, Some(huge)] {
-        let error = ask(&mut one, response).await.unwrap_err();
-        assert!(matches!(&error, IntroduceError::Unreachable(text) if text.contains(&one.url.to_string())), "{error}");
+    let url = one.url.clone();
+    let oversized = ClusterView { voters: vec![u64::MAX; 1 << 16], ..ClusterView::default() };
+    for view in [None, Some(oversized)] {
+        let error = tokio::join!(discover(&url), one.describe(view)).0.unwrap_err();
+        assert!(matches!(&error, DiscoveryError::Unusable(text) if text.contains(&url.to_string())), "{error:?}");
     }
-    // A 403 from a server that is not a member does not count as the cluster's response.
-    let (listener, other_server) = listen();
-    let serving = tokio::spawn(async move {
-        let (mut stream, _) = listener.accept().await.unwrap();
-        read_head(&mut stream).await;
-        stream.write_all(b"HTTP/1.1 403 Forbidden\r\nContent-Length: 0\r\n\r\n").await.unwrap();
-        stream.read_to_end(&mut Vec::new()).await.ok();
-    });
-    let asked = introduce(4, &[], 1, &other_server).await;
-    assert!(matches!(asked, Err(IntroduceError::Unreachable(_))), "{asked:?}");
-    serving.await.unwrap();
-    let dead = dead_url();
-    let error = introduce(4, &[], 1, &dead).await.unwrap_err();
-    assert!(matches!(&error, IntroduceError::Unreachable(text) if text.contains(&dead.to_string())), "{error}");
+    let (listener, url) = listen();
+    for response in ["", "HTTP/1.1 200 OK\r\n\r\n<html>", "HTTP/1.1 403 Forbidden\r\n\r\n\"loading\""] {
+        let (report, ()) = tokio::join!(discover(&url), async {
+            let (mut stream, _) = listener.accept().await.unwrap();
+            read_head(&mut stream).await;
+            stream.write_all(response.as_bytes()).await.unwrap();
+        });
+        assert!(matches!(report, Err(DiscoveryError::Unusable(_))), "{response}: {report:?}");
+    }
 }
 
 #[tokio::test]
-async fn introduction_with_invalid_version_id_or_urls_fails() {
+async fn startup_port_records_callers_with_a_cluster() {
+    let callers = Callers::default();
+    let (_port, url) = startup_port(empty(7), callers.clone());
+    let peer = identity(2, &dead_url());
+    let connect = || call(&url, peer.request(Method::GET, STREAM, 1, Bytes::new()));
+    assert_eq!(connect().await.status(), StatusCode::SERVICE_UNAVAILABLE);
+    assert!(callers.take().is_empty(), "the peer is still bootstrapping");
+    peer.set_cluster_id(ClusterId::new(9).unwrap());
+    assert_eq!(connect().await.status(), StatusCode::SERVICE_UNAVAILABLE);
+    assert_eq!(callers.take(), BTreeSet::from([dead_url()]));
+    discover(&url).await.unwrap();
+    assert!(callers.take().is_empty(), "discovery is anonymous");
+    invite(&url, &ClusterView { cluster_id: ClusterId::new(9), urls: vec![dead_url()], ..Default::default() }).await;
+    assert_eq!(callers.take(), BTreeSet::from([dead_url()]));
+}
+
+#[tokio::test]
+async fn joiner_that_responds_gets_an_id() {
     let mut one = Node::alone(1);
-    for (query, version, urls, status, token) in [
-        ("?id=4", "0", "http://a:1", 412, "version"),
-        ("?id=4", "2", "http://a:1", 412, "version"),
-        ("?id=4", "", "http://a:1", 400, "malformed"),
-        ("?id=4", "1", "http://a:1/", 400, "malformed"),
-        ("?id=0", "1", "http://a:1", 400, "malformed"),
-        ("?id=+4", "1", "http://a:1", 400, "malformed"),
-        ("?member=4", "1", "http://a:1", 400, "malformed"),
-        ("", "1", "http://a:1", 400, "malformed"),
+    let (_port, own) = startup_port(empty(7), Callers::default());
+    let (url, request) = (one.url.clone(), join_request(7, vec![dead_url(), own]));
+    let (response, ()) = tokio::join!(join(&url, &request), async {
+        one.describe(Some(ClusterView::default())).await;
+        let wanted = |event| match event {
+            Event::Join { join_request, reply } if join_request == request => Some(reply),
+            _ => None,
+        };
+        one.event("the join request", wanted).await.send(Ok(4)).unwrap();
+    });
+    assert_eq!(response, Ok(Ok(4)));
+}
+
+/// Otherwise a mistyped URL could remove a member that is only down.
+#[tokio::test]
+async fn joiner_must_respond_at_the_claimed_address() {
+    let mut one = Node::alone(1);
+    let (_port, own) = startup_port(empty(7), Callers::default());
+    let (_other_port, loading) = startup_port(Report::Loading, Callers::default());
+    let (url, view) = (one.url.clone(), ClusterView { members: vec![member(2, &dead_url())], ..Default::default() });
+    for (request, reason) in [
+        (join_request(7, vec![]), "no URL"),
+        (join_request(7, vec![own.clone(), dead_url()]), "connect to"),
+        (join_request(7, vec![loading]), "another process"),
+        (join_request(8, vec![own.clone()]), "another process"),
+        (JoinRequest { directory: None, ..join_request(7, vec![own]) }, "another process"),
     ] {
-        let request = Request::get(format!("{INTRODUCE}{query}"))
-            .header("host", "raft")
-            .header("x-raft-version", version)
-            .header("x-raft-peer-urls", urls)
-            .body(Full::default())
-            .unwrap();
-        let response = call(&one.url, request).await;
-        assert_eq!(
-            (response.status().as_u16(), rejection(response.headers())),
-            (status, token),
-            "{query} {version} {urls}"
-        );
+        match tokio::join!(join(&url, &request), one.describe(Some(view.clone()))).0 {
+            Ok(Err(ChangeFailure::Conflict(Conflict::JoinerUnreachable(why)))) if why.contains(reason) => {}
+            other => panic!("{request:?}: {other:?}"),
+        }
+    }
+    assert!(one.has_no_event(), "the node receives no join request");
+}
+
+#[tokio::test]
+async fn join_with_invalid_version_or_body_fails() {
+    let mut one = Node::alone(1);
+    for (version, status, token) in [("0", 412, "version"), ("2", 412, "version"), ("1", 400, "malformed")] {
+        let request = Request::post(JOIN).header("host", "raft").header("x-raft-version", version);
+        let response = call(&one.url, request.body(Full::default()).unwrap()).await;
+        assert_eq!((response.status().as_u16(), rejection(response.headers())), (status, token), "{version}");
     }
     assert!(one.has_no_event(), "the node receives no event");
 }

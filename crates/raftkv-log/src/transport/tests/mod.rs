@@ -23,7 +23,7 @@ use tokio::time::timeout;
 
 use super::forward::RECONFIGURE_BYTES_MAX;
 use super::frame::{Decoder, FRAME_BYTES_MAX, encode};
-use super::handshake::{INTRODUCE, LocalIdentity, PIPELINE, PROBING, PROPOSE, RECONFIGURE, SNAPSHOT, STREAM};
+use super::handshake::{DISCOVERY, JOIN, LocalIdentity, PIPELINE, PROBING, PROPOSE, RECONFIGURE, SNAPSHOT, STREAM};
 use super::snapshot::NoSnapshots;
 use super::*;
 use crate::metrics::Reason;
@@ -291,6 +291,7 @@ fn settings(id: u64, boot: u64, url: &PeerUrl, snapshots: Arc<dyn SnapshotFiles>
         process: process(id, boot),
         cluster_id: None,
         replaces: Vec::new(),
+        callers: Default::default(),
         urls: vec![url.clone()],
         metrics: Arc::default(),
         snapshots,

@@ -32,7 +32,7 @@ async fn rejected_request_gets_status_and_token() {
         (post(PROBING, Bytes::new()), 405, "method"),
         (get_at(SNAPSHOT), 405, "method"),
         (get_at(RECONFIGURE), 405, "method"),
-        (post(INTRODUCE, Bytes::new()), 405, "method"),
+        (post(DISCOVERY, Bytes::new()), 405, "method"),
         (post(RECONFIGURE, Bytes::from(vec![0; RECONFIGURE_BYTES_MAX + 1])), 413, "too-large"),
         (post("/raft/snapshots", Bytes::new()), 404, "not-found"),
         (post(PIPELINE, Bytes::from(vec![0; FRAME_BYTES_MAX + 100])), 413, "too-large"),

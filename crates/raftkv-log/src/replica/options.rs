@@ -1,7 +1,6 @@
 //! Startup options and errors.
 
 use std::io;
-use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -16,14 +15,8 @@ use crate::wal::{self, SEGMENT_BYTES_MIN, Wal};
 /// How to start a member. [`Options::new`] provides defaults.
 #[derive(Debug, Clone)]
 pub struct Options {
-    /// This member's ID, or 0 to have the cluster assign one with [`Start::Enter`].
-    pub id: u64,
-    /// Whether to bootstrap a cluster, join one, or resume.
-    pub start: Start,
-    /// The peer URLs to advertise, if they differ from those in the member list or in the log.
-    pub own_urls: Option<Vec<PeerUrl>>,
-    /// `HOST:PORT` for peers. `None` listens at this member's own URLs.
-    pub listen: Option<String>,
+    /// How the member finds its address and its cluster.
+    pub startup: Startup,
     /// The directory for the log and the snapshots. The first start creates it.
     pub data_dir: PathBuf,
     /// The size of a log segment, at least [`SEGMENT_BYTES_MIN`].
@@ -38,39 +31,38 @@ pub struct Options {
     pub snapshots: Policy,
 }
 
-/// What a start expects of the data directory, and what it does if the directory is new.
+/// How a member finds its address and its cluster. The default is a single node on loopback.
 ///
-/// After the first start, the data directory knows the members. A list of members then only
-/// protects against a wrong directory: the member refuses to start if the directory knows none of
-/// them.
-#[derive(Debug, Clone)]
-pub enum Start {
-    /// The first start bootstraps a cluster with these members, which must all use the same list.
-    Bootstrap(Vec<Member>),
-    /// A first start joins the cluster of these members. This member was added to the cluster
-    /// before, and is in the list too.
-    Join(Vec<Member>),
-    /// A first start joins the cluster of the members at these URLs. They need not know this
-    /// member, and give it an ID. If it is killed meanwhile, it gets the same ID again.
-    Enter(Vec<PeerUrl>),
-    /// The directory must already belong to a member.
-    Resume,
-    /// Like `Resume`, but members have moved: those that the log lists at the URLs `from` are now
-    /// at their URLs in `to`. This has no effect once the log lists them elsewhere.
-    Move {
-        /// The old URLs.
-        from: Vec<PeerUrl>,
-        /// The members with their new URLs.
-        to: Vec<Member>,
-    },
+/// Use the same value for every start. A member with data resumes from it. An empty member asks the
+/// others first: it joins their cluster if they have one, and replaces the member that previously
+/// had its address. Otherwise it bootstraps a new cluster.
+#[derive(Debug, Clone, Default)]
+pub struct Startup {
+    /// The member list, the same on all machines. An empty list stands for this member alone.
+    pub members: Vec<Member>,
+    /// The ID of this member's entry. `None` finds the entry by host name or local address.
+    ///
+    /// With an ID, a majority of the list can bootstrap a cluster. Without one, that takes all.
+    pub id: Option<u64>,
+    /// If set, the member never bootstraps a cluster. It also looks for one at these URLs.
+    pub join: Option<Vec<PeerUrl>>,
+    /// The peer URLs to advertise, instead of those in the list or in the log.
+    pub advertise: Option<Vec<PeerUrl>>,
+    /// If the log has this member at one of these URLs, it moves to its entry in the list.
+    pub moved_from: Vec<PeerUrl>,
+    /// `HOST:PORT` for peers. `None` listens at this member's own URLs.
+    pub listen: Option<String>,
 }
 
-impl Start {
-    pub(super) fn members(&self) -> &[Member] {
-        match self {
-            Start::Bootstrap(members) | Start::Join(members) | Start::Move { to: members, .. } => members,
-            Start::Enter(_) | Start::Resume => &[],
-        }
+impl Startup {
+    /// Returns the startup of the member with entry `id` in `members`.
+    pub fn cluster(id: u64, members: Vec<Member>) -> Self {
+        Startup { id: Some(id), members, ..Startup::default() }
+    }
+
+    /// Returns the URLs at which the member looks for its cluster.
+    pub fn seeds(&self) -> Vec<PeerUrl> {
+        self.members.iter().flat_map(|member| &member.urls).chain(self.join.iter().flatten()).cloned().collect()
     }
 }
 
@@ -78,12 +70,9 @@ impl Options {
     /// Returns options with these defaults: segments of 64 MiB, a heartbeat every 100 ms, elections
     /// after 1 to 2 s without one, a request timeout of 5 s, and peers served at this member's own
     /// URLs.
-    pub fn new(id: u64, start: Start, data_dir: PathBuf) -> Self {
+    pub fn new(startup: Startup, data_dir: PathBuf) -> Self {
         Options {
-            id,
-            start,
-            own_urls: None,
-            listen: None,
+            startup,
             data_dir,
             segment_bytes: 64 << 20,
             tick: Duration::from_millis(100),
@@ -94,7 +83,7 @@ impl Options {
     }
 
     pub(super) fn validate(&self) -> Result<(), StartError> {
-        let members = self.start.members();
+        let Startup { members, id, join, advertise, .. } = &self.startup;
         let is_unique = |id| members.iter().filter(|member| member.id == id).count() == 1;
         let is_invalid = |member: &&Member| member.id == 0 || !is_unique(member.id) || member.urls.is_empty();
         let reason = if self.segment_bytes < SEGMENT_BYTES_MIN {
@@ -109,6 +98,10 @@ impl Options {
             format!("only the interval may be 0 in snapshots: {:?}", self.snapshots)
         } else if let Some(member) = members.iter().find(is_invalid) {
             format!("member {} needs a unique, nonzero ID and at least one URL", member.id)
+        } else if *id == Some(0) || advertise.as_ref().is_some_and(Vec::is_empty) {
+            "this member needs a nonzero ID and at least one URL".to_owned()
+        } else if join.as_ref().is_some_and(Vec::is_empty) && members.len() < 2 {
+            "a joining member has no other member to ask".to_owned()
         } else {
             return Ok(());
         };
@@ -123,46 +116,38 @@ impl Options {
 pub enum StartError {
     #[error("invalid options: {0}")]
     InvalidOptions(String),
-    #[error(
-    "{} already holds a member's files; choose another directory, or delete it if it is left from an \
-     interrupted restore", data_dir.display()
-)]
+    #[error("{} already holds a member's files; move it aside first", data_dir.display())]
     NotEmpty { data_dir: PathBuf },
-    #[error("the data directory {} belongs to member {owner}, not to {id}", data_dir.display())]
-    NotTheOwner { id: u64, owner: u64, data_dir: PathBuf },
-    #[error("the data directory {} belongs to another cluster: it knows the members {members}", data_dir.display())]
-    AnotherCluster { data_dir: PathBuf, members: String },
-    #[error("member {id} has moved as well, and the list of members lacks its new URL")]
-    NoNewAddress { id: u64 },
+    #[error("the data directory belongs to member {owner}, not to {id}")]
+    NotTheOwner { id: u64, owner: u64 },
+    #[error("the data directory belongs to another cluster: it knows the members {members}")]
+    AnotherCluster { members: String },
+    #[error(
+        "this node bootstrapped its own cluster, but another cluster lists its address. To join that cluster, move the \
+         data directory aside and start again with its member list or a join URL. If this node has the current data, \
+         stop the other cluster and delete {}",
+        marker.display()
+    )]
+    Displaced { marker: PathBuf },
     #[error("the data directory {} is new, so there is nothing to resume from", data_dir.display())]
     NothingToResume { data_dir: PathBuf },
     #[error("member {id} is not in the list of members, and a first start needs its URL")]
     NotListed { id: u64 },
-    #[error("the data directory {} belongs to a member that began to join a cluster", data_dir.display())]
-    Entering { data_dir: PathBuf },
+    #[error("several entries in the member list belong to this machine")]
+    AmbiguousEntry,
     #[error("this member cannot have these URLs: {0}")]
     OwnUrls(Conflict),
     #[error("{0}; give each member a URL that all machines reach")]
     Separated(String),
-    #[error("no address of member {id} is known")]
-    NoAddress { id: u64 },
     #[error(
-        "member {id} was removed from the cluster, and its ID is never used again; add this machine under a new ID"
-    )]
-    WasRemoved { id: u64 },
-    #[error(
-        "member {id} was removed from the cluster, as its data directory {} records. Its ID is never used again; add \
-         this machine under a new ID, with an empty directory", data_dir.display()
+        "member {id} was removed from the cluster, as its data directory {} records. To rejoin under a new ID, move \
+         the directory aside and start again with the member list or a join URL", data_dir.display()
     )]
     AlreadyRemoved { id: u64, data_dir: PathBuf },
-    #[error("the cluster rejected member {id} ({rejections})")]
-    NotAdded { id: u64, rejections: String },
     #[error("the cluster rejected this member; {url} says: {failure}")]
     JoinRejected { url: PeerUrl, failure: ChangeFailure },
-    #[error(
-        "{url}, the URL of member {id}, resolves to {ip}, which is another machine, but member {here} is at this one"
-    )]
-    OtherMachine { id: u64, url: PeerUrl, ip: IpAddr, here: u64 },
+    #[error("this machine has the address of member {here}, not of member {id}")]
+    OtherMachine { id: u64, here: u64 },
     #[error("cannot listen for peers at {address}: {source}")]
     Bind { address: String, source: io::Error },
     #[error(transparent)]
@@ -178,11 +163,9 @@ pub enum StartError {
 pub struct Owner {
     /// The member's ID.
     pub id: u64,
-    /// Whether it bootstrapped its cluster, rather than joining or recovering it.
-    pub is_initial_member: bool,
     /// The hash of the cluster's initial members.
     pub bootstrap_hash: u64,
-    /// The ID of the cluster that it joined, if it joined one.
+    /// The ID of the cluster that it joined, or that a restore created.
     pub cluster_id: Option<ClusterId>,
     /// Whether it was removed from the cluster.
     pub is_removed: bool,
@@ -196,7 +179,6 @@ pub struct Owner {
 pub fn owner(data_dir: &Path) -> Result<Option<Owner>, StartError> {
     let Some(identity) = Identity::load(&RealDisk, data_dir)? else { return Ok(None) };
     let has_log = identity.has_log || Wal::exists(&RealDisk, &data_dir.join(LOG_DIR))?;
-    let is_initial_member = identity.cluster_id.is_none() && identity.replaces.is_empty();
     let Identity { member: id, bootstrap_hash, cluster_id, is_removed, .. } = identity;
-    Ok(has_log.then_some(Owner { id, is_initial_member, bootstrap_hash, cluster_id, is_removed }))
+    Ok(has_log.then_some(Owner { id, bootstrap_hash, cluster_id, is_removed }))
 }

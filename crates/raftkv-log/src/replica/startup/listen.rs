@@ -1,38 +1,31 @@
-//! Chooses the addresses at which a member serves its peers.
+//! Finds this machine's addresses, and binds the peer port.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::time::Duration;
 
 use tokio::net::{TcpListener, lookup_host};
+use tokio::task::JoinSet;
 use tokio::time::timeout;
 use tracing::{info, warn};
 
-use super::start::{Options, StartError};
-use crate::cluster::{Member, PeerUrl};
+use crate::cluster::PeerUrl;
+use crate::replica::options::StartError;
 
 /// Timeout for resolving a host name.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Listens at the address in the options, or else at this member's own URLs. `members` are all
-/// members.
-pub async fn listen(
-    options: &Options,
-    own_urls: &[PeerUrl],
-    members: &[Member],
-) -> Result<Vec<TcpListener>, StartError> {
+/// Listens at `address`, or else at this member's own URLs.
+pub async fn listen(address: Option<&str>, own_urls: &[PeerUrl]) -> Result<Vec<TcpListener>, StartError> {
     let mut addresses = Vec::new();
     let mut listeners = Vec::new();
-    if let Some(address) = &options.listen {
-        addresses.push(address.clone());
+    if let Some(address) = address {
+        addresses.push(address.to_owned());
     } else {
         let mut everywhere = BTreeSet::new();
         for url in own_urls {
             match own_addresses(url).await {
                 Ok(own) => addresses.extend(own),
-                Err(NotLocal::Elsewhere(ip)) if let Some(id) = other_member_here(options.id, members).await => {
-                    return Err(StartError::OtherMachine { id: options.id, url: url.clone(), ip, here: id });
-                }
                 Err(why) => {
                     warn!(
                         %url,
@@ -101,16 +94,35 @@ fn is_own(ip: IpAddr) -> bool {
     UdpSocket::bind((ip, 0)).is_ok()
 }
 
-/// Returns another member whose URL resolves to this machine, which means that `id` is wrong.
-async fn other_member_here(id: u64, members: &[Member]) -> Option<u64> {
-    for member in members.iter().filter(|member| member.id != id) {
-        for url in &member.urls {
-            if look_up(url).await.is_ok_and(|found| found.iter().any(|found| is_own(found.ip()))) {
-                return Some(member.id);
-            }
-        }
+/// Returns the source address of the route to `ip`. Nothing is sent.
+fn source_address(ip: IpAddr) -> Option<IpAddr> {
+    let socket = UdpSocket::bind(if ip.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" }).ok()?;
+    socket.connect((ip, 9)).ok()?;
+    Some(socket.local_addr().ok()?.ip())
+}
+
+/// Returns the URLs that resolve to this machine.
+pub async fn local_urls(urls: Vec<PeerUrl>) -> BTreeSet<PeerUrl> {
+    let if_local = async |url| look_up(&url).await.ok()?.iter().any(|found| is_own(found.ip())).then_some(url);
+    JoinSet::from_iter(urls.into_iter().map(if_local)).join_all().await.into_iter().flatten().collect()
+}
+
+/// Returns a peer URL at which the members at `join` can reach this machine.
+pub async fn routed_url(join: &[PeerUrl]) -> Option<PeerUrl> {
+    let mut sources = Vec::new();
+    for url in join {
+        let found = look_up(url).await.unwrap_or_default();
+        // This prefers IPv4 if the name has both kinds of address.
+        sources.push(found.iter().filter_map(|found| source_address(found.ip())).min());
     }
-    None
+    // This machine's own name may resolve to loopback, so prefer another source. An unresolved name
+    // may be remote, so use loopback only if every URL has a route (`None` sorts first).
+    let remote = sources.iter().flatten().copied().find(|ip| !ip.is_loopback());
+    let ip = remote.or(sources.into_iter().min().flatten())?;
+    // Members that share a machine need a port each.
+    let is_free = |port: &u16| !ip.is_loopback() || std::net::TcpListener::bind((ip, *port)).is_ok();
+    let port = (PeerUrl::default().port()..).take(100).find(is_free)?;
+    PeerUrl::parse(&format!("http://{}", SocketAddr::new(ip, port))).ok()
 }
 
 /// Whether one of the listeners is at this address, perhaps under another name.
@@ -126,16 +138,12 @@ async fn is_served(address: &str, listeners: &[TcpListener]) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use std::path::PathBuf;
-
     use super::*;
-    use crate::replica::Start;
 
     async fn served(hosts: &[&str]) -> Vec<String> {
         let free = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap().port();
         let urls = hosts.iter().map(|host| PeerUrl::parse(&format!("http://{host}:{free}")).unwrap());
-        let options = Options::new(1, Start::Resume, PathBuf::new());
-        let listeners = listen(&options, &urls.collect::<Vec<_>>(), &[]).await.unwrap();
+        let listeners = listen(None, &urls.collect::<Vec<_>>()).await.unwrap();
         listeners.iter().map(|listener| listener.local_addr().unwrap().ip().to_string()).collect()
     }
 
@@ -151,14 +159,5 @@ mod tests {
     async fn unresolved_own_name_serves_all_interfaces() {
         let served = served(&["127.0.0.1", "node1.invalid"]).await;
         assert!(served == ["::"] || served == ["0.0.0.0"], "{served:?}");
-    }
-
-    /// The name of member 1 resolves to another machine.
-    #[tokio::test]
-    async fn id_of_another_machine_is_noticed() {
-        let member = |id, host| Member { id, urls: vec![PeerUrl::parse(&format!("http://{host}:1")).unwrap()] };
-        let members = [member(1, "localhost"), member(2, "node2.invalid"), member(3, "localhost")];
-        assert_eq!(other_member_here(1, &members).await, Some(3));
-        assert_eq!(other_member_here(1, &members[..2]).await, None);
     }
 }

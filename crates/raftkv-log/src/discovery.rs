@@ -1,0 +1,78 @@
+//! What a member reports about its data directory and its cluster, at `GET /v1/discovery`.
+//!
+//! A member with an empty directory collects these reports before it bootstraps or joins a cluster.
+//! A running member uses them to find peers that have moved.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use crate::cluster::{ClusterId, Member, PeerUrl};
+
+/// The state of the process at a URL.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Report {
+    /// The process is reading its data directory.
+    Loading,
+    /// The process waits to bootstrap or join a cluster.
+    Empty(EmptyDirectory),
+    /// The process runs raft.
+    Member(ClusterView),
+}
+
+/// A data directory that has never taken part in a cluster.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct EmptyDirectory {
+    /// Identifies the directory.
+    pub directory_id: u64,
+    /// The member list that the process was started with.
+    pub listed: Vec<Member>,
+    /// Whether this directory has ever found an existing cluster.
+    pub has_seen_cluster: bool,
+    /// The members of an existing cluster that have connected to this process.
+    pub former_peers: Vec<PeerUrl>,
+}
+
+/// A cluster as one of its members knows it. A follower's view may be out of date.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ClusterView {
+    /// The ID of the reporting member.
+    pub id: u64,
+    /// The peer URLs that it advertises. They differ from those in `members` while it moves.
+    pub urls: Vec<PeerUrl>,
+    /// `None` until the first leader has committed the ID, which precedes all writes.
+    pub cluster_id: Option<ClusterId>,
+    /// The leader's ID, or 0 if no leader is known.
+    pub leader: u64,
+    /// Index of the last committed entry.
+    pub commit: u64,
+    /// The newest command format in use.
+    pub command_format: u32,
+    /// The members that bootstrapped the cluster.
+    pub initial_members: Vec<Member>,
+    /// The current members, as the log lists them.
+    pub members: Vec<Member>,
+    /// The IDs of the members that vote.
+    pub voters: Vec<u64>,
+    /// The directory ID of each member that is known to have started.
+    pub directories: BTreeMap<u64, u64>,
+}
+
+impl ClusterView {
+    /// Returns the member that has one of these URLs.
+    pub fn member_at(&self, urls: &[PeerUrl]) -> Option<&Member> {
+        self.members.iter().find(|member| member.is_at(urls))
+    }
+}
+
+/// Why a URL returned no report.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum DiscoveryError {
+    /// Nothing accepts connections there.
+    #[error("{0}")]
+    Unreachable(String),
+    /// A process accepted the connection, but sent no valid report. It may have data.
+    #[error("{0}")]
+    Unusable(String),
+}

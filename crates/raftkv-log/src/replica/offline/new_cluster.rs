@@ -1,0 +1,111 @@
+//! Writes the data directory of a restored or recovered cluster. The caller holds its lock.
+
+use std::path::Path;
+use std::sync::Arc;
+
+use raft::eraftpb::HardState;
+
+use crate::cluster::{ClusterId, Member, bootstrap_hash};
+use crate::replica::options::StartError;
+use crate::replica::seen::SeenRequests;
+use crate::state_machine::StateMachine;
+use crate::wal::disk::Disk;
+use crate::wal::identity::{Identity, LOG_DIR, SNAPSHOT_DIR, UNFINISHED_RESTORE};
+use crate::wal::snapshot::{Meta, Snapshots};
+use crate::wal::{self, Append, Wal};
+
+/// Where and when a new cluster is created.
+pub struct NewCluster<'a> {
+    pub disk: Arc<dyn Disk>,
+    pub data_dir: &'a Path,
+    pub segment_bytes: u64,
+    pub now_micros: u64,
+}
+
+impl NewCluster<'_> {
+    /// Keeps members from starting in the directory until [`Self::bootstrap`] succeeds, and deletes
+    /// the remains of a failed restore.
+    pub fn begin_restore(&self) -> Result<(), StartError> {
+        if self.has_member()? {
+            return Err(StartError::NotEmpty { data_dir: self.data_dir.to_owned() });
+        }
+        Ok(self.mark_and_clear()?)
+    }
+
+    fn is_marked(&self) -> Result<bool, wal::Error> {
+        Ok(self.disk.size(&self.data_dir.join(UNFINISHED_RESTORE))?.is_some())
+    }
+
+    /// Whether the directory holds more than a failed restore or a provisional identity.
+    fn has_member(&self) -> Result<bool, wal::Error> {
+        if self.is_marked()? {
+            return Ok(false);
+        }
+        let has_files = |name| self.disk.list(&self.data_dir.join(name)).map(|files| !files.is_empty());
+        Ok(has_files(LOG_DIR)?
+            || has_files(SNAPSHOT_DIR)?
+            || Identity::load(self.disk.as_ref(), self.data_dir)?.is_some_and(|identity| identity.has_log))
+    }
+
+    fn mark_and_clear(&self) -> Result<(), wal::Error> {
+        let NewCluster { disk, data_dir, .. } = self;
+        if !self.is_marked()? {
+            // The marker is empty, so that it fits on a full disk.
+            disk.create(&data_dir.join(UNFINISHED_RESTORE))?;
+        }
+        disk.sync_dir(data_dir)?;
+        for dir in [LOG_DIR, SNAPSHOT_DIR].map(|name| data_dir.join(name)) {
+            disk.list(&dir)?.iter().try_for_each(|name| disk.remove(&dir.join(name)))?;
+        }
+        Ok(())
+    }
+
+    /// Creates the data directory of a new cluster whose only member starts from `state`.
+    ///
+    /// The log position and the removed IDs carry over from `from`. Members of the clusters in
+    /// `replaces` are told to stop.
+    pub fn bootstrap<S: StateMachine>(
+        &self,
+        own: Member,
+        from: &Meta,
+        state: &S,
+        replaces: Vec<ClusterId>,
+    ) -> Result<(), wal::Error> {
+        let NewCluster { ref disk, data_dir, segment_bytes, now_micros } = *self;
+        let (id, initial_members) = (own.id, vec![own]);
+        let random = || disk.random().map(|number| number.max(1)).map_err(wal::Error::Random);
+        let meta = Meta {
+            index: from.index,
+            term: from.term,
+            cluster_id: ClusterId::new(random()?),
+            command_format: from.command_format,
+            removed: from.removed.clone(),
+            ..Meta::bootstrap(&initial_members)
+        };
+        let options = wal::Options { dir: data_dir.join(LOG_DIR), segment_bytes };
+        let (mut wal, _) = Wal::create(disk.clone(), &options, &initial_members, now_micros, Arc::default())?;
+        let write_state = state.snapshot();
+        // The new log has none of the old writes, so it cannot contain duplicates of them.
+        let seen = SeenRequests::default();
+        Snapshots::open(disk.clone(), data_dir)?.write(&meta, |out| seen.write(out).and_then(|()| write_state(out)))?;
+        let hard_state = HardState { term: meta.term, commit: meta.index, ..HardState::default() };
+        let snapshot = Some(meta.position());
+        wal.append(&[Append { number: 1, snapshot, hard_state: Some(hard_state), ..Append::default() }])?;
+        let identity = Identity {
+            bootstrap_hash: bootstrap_hash(&initial_members),
+            member: id,
+            directory_id: random()?,
+            // Startup recognizes a restored directory by this ID.
+            cluster_id: meta.cluster_id,
+            replaces,
+            has_log: true,
+            is_removed: false,
+        };
+        identity.save(disk.as_ref(), data_dir)?;
+        if self.is_marked()? {
+            disk.remove(&data_dir.join(UNFINISHED_RESTORE))?;
+            disk.sync_dir(data_dir)?;
+        }
+        Ok(())
+    }
+}

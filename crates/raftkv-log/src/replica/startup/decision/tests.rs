@@ -1,0 +1,375 @@
+//! The startup decision, case by case. A host stands for its peer URL at the default port.
+
+use std::fmt::Debug;
+
+use self::Expected::{Fails, Is, Waits};
+use super::*;
+
+const NAMES: &str = "kv1 kv2 kv3";
+const IPS: &str = "10.0.0.1 10.0.0.2 10.0.0.3";
+const OWN_DIRECTORY: u64 = 77;
+
+#[derive(Debug)]
+enum Expected<T> {
+    Is(T),
+    /// A part of the reason.
+    Waits(&'static str),
+    /// A part of the error message.
+    Fails(&'static str),
+}
+
+#[track_caller]
+fn check<T: Debug + PartialEq>(outcome: Result<T, Blocked>, expected: Expected<T>) {
+    let is_expected = match (&outcome, &expected) {
+        (Ok(value), Is(expected)) => value == expected,
+        (Err(Blocked::Wait(reason)), Waits(part)) => reason.contains(part),
+        (Err(Blocked::Fail(error)), Fails(part)) => error.to_string().contains(part),
+        _ => false,
+    };
+    assert!(is_expected, "expected {expected:?}, got {outcome:?}");
+}
+
+fn url(host: &str) -> PeerUrl {
+    PeerUrl::parse(&format!("http://{host}:9021")).unwrap()
+}
+
+fn urls(hosts: &str) -> Vec<PeerUrl> {
+    hosts.split_whitespace().map(url).collect()
+}
+
+fn member(id: u64, host: &str) -> Member {
+    Member { id, urls: urls(host) }
+}
+
+fn members(hosts: &str) -> Vec<Member> {
+    (1..).zip(hosts.split_whitespace()).map(|(id, host)| member(id, host)).collect()
+}
+
+fn list(hosts: &str) -> Startup {
+    Startup { members: members(hosts), ..Startup::default() }
+}
+
+fn join(hosts: &str) -> Startup {
+    Startup { join: Some(urls(hosts)), ..Startup::default() }
+}
+
+impl Startup {
+    fn id(self, id: u64) -> Self {
+        Startup { id: Some(id), ..self }
+    }
+
+    fn advertise(self, host: &str) -> Self {
+        Startup { advertise: Some(urls(host)), ..self }
+    }
+
+    fn behind_nat(self) -> Self {
+        Startup { listen: Some("0.0.0.0:9021".to_owned()), ..self }
+    }
+}
+
+fn named(host_name: &str) -> Machine {
+    Machine { host_name: host_name.to_owned(), ..Machine::default() }
+}
+
+/// Returns the machine to which these hosts resolve.
+fn at(hosts: &str) -> Machine {
+    Machine { local_urls: urls(hosts).into_iter().collect(), ..named("unlisted") }
+}
+
+fn routed(host: &str) -> Machine {
+    Machine { routed_url: Some(url(host)), ..at("") }
+}
+
+#[test]
+fn member_finds_its_entry() {
+    check(list(NAMES).identify(&named("kv2")), Is(member(2, "kv2")));
+    check(list(NAMES).identify(&named("KV2.example.com")), Is(member(2, "kv2")));
+    check(list("kv-10.kv.svc kv-1.kv.svc").identify(&named("kv-1")), Is(member(2, "kv-1.kv.svc")));
+    check(list(NAMES).identify(&at("kv3")), Is(member(3, "kv3")));
+    check(list(IPS).identify(&at("10.0.0.2")), Is(member(2, "10.0.0.2")));
+    check(list(NAMES).advertise("kv3").identify(&named("kv2")), Is(member(3, "kv3")));
+    // The name takes precedence, because a stale DNS record may point to this machine.
+    let machine = |name: &str, host| Machine { host_name: name.to_owned(), ..at(host) };
+    check(list(NAMES).identify(&machine("kv2", "kv1")), Is(member(2, "kv2")));
+    check(list("kv.east kv.west").identify(&machine("kv", "kv.west")), Is(member(2, "kv.west")));
+    check(list(NAMES).identify(&named("kv")), Waits("matches the host name kv "));
+    check(list("10.0.0.1").identify(&named("10")), Waits("no entry"));
+    check(list(NAMES).identify(&at("kv1 kv2")), Fails("several entries"));
+}
+
+#[test]
+fn explicit_id_selects_the_entry() {
+    check(list(NAMES).id(2).identify(&at(NAMES)), Is(member(2, "kv2")));
+    check(list(NAMES).id(2).identify(&at("")), Is(member(2, "kv2")));
+    check(list(NAMES).id(2).identify(&named("kv1")), Fails("address of member 1, not of member 2"));
+    check(list(NAMES).id(2).behind_nat().identify(&named("kv1")), Is(member(2, "kv2")));
+    check(list(IPS).id(2).identify(&at("")), Waits("does not have the address"));
+    check(list(IPS).id(2).behind_nat().identify(&at("")), Is(member(2, "10.0.0.2")));
+    check(list(NAMES).id(4).identify(&at("")), Fails("member 4 is not in the list"));
+    check(list(NAMES).id(4).advertise("kv4").identify(&at("")), Is(member(4, "kv4")));
+}
+
+#[test]
+fn member_without_list_finds_its_url() {
+    check(list("").identify(&at("")), Is(member(1, "127.0.0.1")));
+    check(list("").advertise("kv1").identify(&at("")), Is(member(1, "kv1")));
+    check(list("").id(2).identify(&at("")), Fails("member 2 is not in the list"));
+    check(join("kv1").identify(&routed("10.0.0.2")), Is(member(0, "10.0.0.2")));
+    check(join("kv1").id(5).identify(&routed("10.0.0.2")), Is(member(5, "10.0.0.2")));
+    check(join("kv1").identify(&at("")), Waits("no route"));
+}
+
+/// Returns the data of member 1.
+fn data(hosts: &str) -> StoredMember {
+    StoredMember { id: 1, is_restored: false, initial_members: members(hosts), members: members(hosts) }
+}
+
+#[test]
+fn member_with_data_keeps_its_address() {
+    for flags in [list(""), list(NAMES), list(NAMES).id(1), list("kv2 kv3"), join("kv9")] {
+        check(flags.resume(&data(NAMES), &named("kv1")), Is(urls("kv1")));
+    }
+    for flags in [list(""), list(IPS), list(IPS).id(1), join("kv9")] {
+        check(flags.resume(&data(IPS), &at("10.0.0.1")), Is(urls("10.0.0.1")));
+        check(flags.resume(&data(IPS), &at("")), Waits("does not have the address of http://10.0.0.1"));
+        check(flags.behind_nat().resume(&data(IPS), &at("")), Is(urls("10.0.0.1")));
+    }
+}
+
+#[test]
+fn member_with_data_follows_its_machine() {
+    check(list("").advertise("kv9").resume(&data(NAMES), &at("")), Is(urls("kv9")));
+    check(list(IPS).resume(&data(IPS), &at("10.0.0.2")), Is(urls("10.0.0.2")));
+    check(join("kv2").resume(&data(IPS), &routed("10.0.0.9")), Is(urls("10.0.0.9")));
+    check(list(NAMES).resume(&data(NAMES), &named("kv2")), Is(urls("kv2")));
+    check(list(NAMES).behind_nat().resume(&data(NAMES), &named("kv2")), Is(urls("kv2")));
+    let renamed = Startup { moved_from: urls(NAMES), ..list("db1 db2 db3") };
+    check(renamed.resume(&data(NAMES), &named("db1")), Is(urls("db1")));
+}
+
+#[test]
+fn flags_must_refer_to_the_directory() {
+    check(list(NAMES).id(2).resume(&data(NAMES), &at("")), Fails("belongs to member 1, not to 2"));
+    check(list("kv3 kv1").id(2).resume(&data(NAMES), &at("")), Is(urls("kv1")));
+    check(list("db1 db2").resume(&data(NAMES), &named("db1")), Fails("another cluster"));
+    // All initial members have been replaced, and the list is out of date.
+    let successor = StoredMember { id: 4, members: vec![member(4, "db1")], ..data(NAMES) };
+    check(list(NAMES).id(1).resume(&successor, &at("")), Is(urls("db1")));
+    // A new member crashed before it received the entry that adds it.
+    check(list("db1 db2").resume(&StoredMember { id: 5, ..data(NAMES) }, &named("db2")), Is(urls("db2")));
+}
+
+#[test]
+fn restored_member_takes_address_from_flags() {
+    let restored = |hosts| StoredMember { is_restored: true, ..data(hosts) };
+    check(list(NAMES).id(2).resume(&restored("db1"), &named("kv2")), Is(urls("kv2")));
+    check(join("kv1").resume(&restored("127.0.0.1"), &routed("10.0.0.2")), Is(urls("10.0.0.2")));
+    check(join("kv1").resume(&restored("kv2"), &routed("10.0.0.2")), Is(urls("kv2")));
+    check(list("").resume(&restored("kv2"), &at("")), Is(urls("kv2")));
+    check(list(NAMES).resume(&restored("db1 db2"), &named("kv1")), Fails("another cluster"));
+}
+
+/// What the empty directory on kv1 has found.
+struct Facts {
+    flags: Startup,
+    directory: EmptyDirectory,
+    survey: Survey,
+}
+
+impl Facts {
+    /// Starts with all other members unreachable.
+    fn new(flags: Startup) -> Self {
+        let others = flags.seeds().into_iter().filter(|seed| *seed != url("kv1"));
+        let responses = others.map(|url| (url, Err(DiscoveryError::Unreachable("refused".to_owned())))).collect();
+        let directory = EmptyDirectory { directory_id: OWN_DIRECTORY, ..EmptyDirectory::default() };
+        Facts { flags, directory, survey: Survey { responses, has_listened: true } }
+    }
+
+    fn response(mut self, host: &str, response: Result<Report, DiscoveryError>) -> Self {
+        self.survey.responses.insert(url(host), response);
+        self
+    }
+
+    fn empty(self, host: &str) -> Self {
+        self.response(host, Ok(Report::Empty(empty())))
+    }
+
+    fn running(self, view: ClusterView) -> Self {
+        self.response(&format!("kv{}", view.id), Ok(Report::Member(view)))
+    }
+
+    fn called_by(mut self, host: &str) -> Self {
+        self.directory.former_peers.push(url(host));
+        self
+    }
+
+    fn has_seen_cluster(mut self) -> Self {
+        self.directory.has_seen_cluster = true;
+        self
+    }
+
+    fn just_started(mut self) -> Self {
+        self.survey.has_listened = false;
+        self
+    }
+
+    fn decide(self) -> Result<Step, Blocked> {
+        self.flags.decide(&self.flags.identify(&named("kv1"))?, &self.directory, 1, &self.survey)
+    }
+}
+
+fn without_id() -> Facts {
+    Facts::new(list(NAMES))
+}
+
+fn with_id() -> Facts {
+    Facts::new(list(NAMES).id(1))
+}
+
+fn single() -> Facts {
+    Facts::new(list("").advertise("kv1"))
+}
+
+fn empty() -> EmptyDirectory {
+    EmptyDirectory { listed: members(NAMES), ..EmptyDirectory::default() }
+}
+
+/// Returns the view of a member that knows member 1 by an earlier data directory.
+fn view(id: u64, leader: u64) -> ClusterView {
+    ClusterView {
+        id,
+        urls: urls(&format!("kv{id}")),
+        cluster_id: ClusterId::new(7),
+        leader,
+        commit: 10,
+        command_format: 1,
+        initial_members: members(NAMES),
+        members: members(NAMES),
+        voters: vec![1, 2, 3],
+        directories: [(1, 11), (2, 22), (3, 33)].into(),
+    }
+}
+
+/// Returns the view of a member that has never connected to member 1.
+fn unaware(id: u64, leader: u64) -> ClusterView {
+    ClusterView { directories: [(2, 22), (3, 33)].into(), ..view(id, leader) }
+}
+
+fn bootstraps(hosts: &str) -> Expected<Step> {
+    Is(Step::Create { id: 1, cluster_id: None, initial_members: members(hosts), members: members(hosts) })
+}
+
+fn starts_as(id: u64, view: ClusterView) -> Expected<Step> {
+    Is(Step::Create { id, cluster_id: view.cluster_id, initial_members: view.initial_members, members: view.members })
+}
+
+fn joins(host: &str, preferred_id: u64) -> Expected<Step> {
+    Is(Step::Join { url: url(host), preferred_id })
+}
+
+#[test]
+fn bootstrap_needs_all_or_a_majority_with_id() {
+    check(without_id().empty("kv2").empty("kv3").decide(), bootstraps(NAMES));
+    check(without_id().empty("kv2").decide(), Waits("needs 3 of its 3"));
+    check(with_id().empty("kv2").decide(), bootstraps(NAMES));
+    check(with_id().decide(), Waits("needs 2 of its 3"));
+}
+
+#[test]
+fn sign_of_data_blocks_bootstrap() {
+    let majority = || with_id().empty("kv2");
+    let unusable = Err(DiscoveryError::Unusable("412".to_owned()));
+    check(majority().response("kv3", unusable).decide(), Waits("may have data: 412"));
+    check(majority().response("kv3", Ok(Report::Loading)).decide(), Waits("is loading"));
+    check(majority().just_started().decide(), Waits("listening"));
+    check(majority().called_by("kv3").decide(), Waits("kv3:9021 has data and is unreachable"));
+    check(majority().called_by("kv4").running(view(4, 4)).decide(), Waits("kv4:9021 belongs to an existing"));
+    check(majority().has_seen_cluster().decide(), Waits("needs 3 of its 3"));
+    // What a peer has seen counts, too.
+    let peer = |directory| with_id().response("kv2", Ok(Report::Empty(directory))).decide();
+    check(peer(EmptyDirectory { former_peers: urls("kv3"), ..empty() }), Waits("has data and is unreachable"));
+    check(peer(EmptyDirectory { has_seen_cluster: true, ..empty() }), Waits("needs 3 of its 3"));
+    // The last member with data has been wiped as well.
+    check(majority().called_by("kv3").has_seen_cluster().empty("kv3").decide(), bootstraps(NAMES));
+}
+
+#[test]
+fn bootstrap_needs_consistent_flags() {
+    check(Facts::new(list("kv1 kv3 kv2")).empty("kv2").empty("kv3").decide(), Waits("the same list"));
+    check(Facts::new(list("kv1 127.0.0.1")).decide(), Fails("only its own machine"));
+    for flags in [join("kv2"), list(NAMES).id(4)] {
+        check(Facts::new(flags.advertise("kv4")).empty("kv2").empty("kv3").decide(), Waits("no cluster to join"));
+    }
+}
+
+#[test]
+fn interrupted_bootstrap_completes() {
+    let peer = |view| without_id().running(ClusterView { cluster_id: None, ..view }).empty("kv3").decide();
+    check(peer(unaware(2, 0)), bootstraps(NAMES));
+    check(peer(ClusterView { directories: [(1, OWN_DIRECTORY)].into(), ..view(2, 0) }), bootstraps(NAMES));
+    check(peer(view(2, 0)), Waits("by another data directory"));
+    check(peer(ClusterView { initial_members: members("kv1 kv2"), ..unaware(2, 0) }), Waits("the same list"));
+}
+
+#[test]
+fn single_node_listens_for_former_peers() {
+    check(Facts::new(list("")).just_started().decide(), bootstraps("127.0.0.1"));
+    check(single().just_started().decide(), Waits("listening"));
+    check(single().decide(), bootstraps("kv1"));
+    check(single().called_by("kv2").running(view(2, 2)).decide(), joins("kv2", 0));
+    check(single().called_by("kv2").decide(), Waits("has data and is unreachable"));
+    check(single().has_seen_cluster().decide(), Waits("this address belongs to an existing cluster"));
+}
+
+#[test]
+fn member_keeps_its_id_only_if_it_never_started() {
+    for facts in [without_id, with_id] {
+        check(facts().running(unaware(2, 2)).decide(), starts_as(1, view(2, 2)));
+        check(facts().running(unaware(2, 0)).running(unaware(3, 0)).decide(), starts_as(1, view(2, 0)));
+        check(facts().running(unaware(2, 3)).decide(), joins("kv2", 1));
+        check(facts().running(unaware(2, 2)).running(view(3, 2)).decide(), joins("kv2", 0));
+        check(facts().running(view(2, 0)).running(unaware(3, 0)).decide(), Waits("no leader"));
+        // Members 1 and 3 may have committed writes that member 2 lacks.
+        check(facts().running(unaware(2, 0)).decide(), Waits("no leader"));
+    }
+}
+
+#[test]
+fn wiped_member_joins_under_a_new_id() {
+    check(with_id().running(view(2, 2)).running(view(3, 2)).decide(), joins("kv2", 0));
+    // Member 2 does not know yet that it has lost leadership.
+    let newer = ClusterView { commit: 11, ..view(3, 3) };
+    check(with_id().running(view(2, 2)).running(newer.clone()).decide(), joins("kv3", 0));
+    let mut added = ClusterView { directories: [(4, OWN_DIRECTORY)].into(), ..newer };
+    added.members[0].id = 4;
+    check(with_id().running(view(2, 3)).running(added.clone()).decide(), starts_as(4, added));
+}
+
+#[test]
+fn added_machine_asks_for_the_id_of_its_entry() {
+    check(Facts::new(list("kv1 kv2 kv3 kv4").advertise("kv4")).running(view(2, 2)).decide(), joins("kv2", 4));
+}
+
+#[test]
+fn reused_address_does_not_replace_a_healthy_member() {
+    let moved = Report::Member(ClusterView { urls: urls("kv3"), ..view(1, 2) });
+    check(with_id().running(view(2, 2)).response("kv3", Ok(moved)).decide(), Waits("member 1 has moved"));
+    // The port is free because member 1 is stopped.
+    let on_loopback = |flags| {
+        let facts = Facts::new(flags).running(ClusterView { members: members("127.0.0.1 kv2"), ..view(2, 2) });
+        facts.flags.decide(&member(0, "127.0.0.1"), &facts.directory, 1, &facts.survey)
+    };
+    check(on_loopback(join("kv2")), Waits("belongs to member 1"));
+    check(on_loopback(join("kv2").advertise("127.0.0.1")), joins("kv2", 0));
+}
+
+#[test]
+fn join_needs_one_usable_cluster() {
+    check(with_id().empty("kv2").running(view(3, 0)).decide(), Waits("kv3:9021 has data, but its cluster has no"));
+    let other = ClusterView { cluster_id: ClusterId::new(8), ..view(3, 3) };
+    check(with_id().running(view(2, 2)).running(other).decide(), Waits("different clusters"));
+    check(with_id().running(ClusterView { command_format: 2, ..view(2, 2) }).decide(), Fails("too old"));
+    let through_proxy = || Facts::new(join("proxy").advertise("kv4")).response("proxy", Ok(Report::Member(view(2, 2))));
+    check(through_proxy().running(view(2, 2)).decide(), joins("kv2", 0));
+    check(through_proxy().decide(), Waits("advertises http://kv2:9021, which this machine cannot reach"));
+}

@@ -1,0 +1,113 @@
+//! The network and the clock, as startup uses them.
+
+use std::collections::BTreeSet;
+use std::sync::{Arc, Mutex, MutexGuard};
+
+use tokio::net::TcpListener;
+
+use super::decision::Machine;
+use super::listen::{listen, local_urls, routed_url};
+use crate::channel::{ChangeFailure, JoinRequest};
+use crate::cluster::PeerUrl;
+use crate::discovery::{ClusterView, DiscoveryError, Report};
+use crate::replica::now_micros;
+use crate::replica::options::StartError;
+use crate::transport::{self, Callers, StartupPort};
+
+/// What startup needs besides the disk. The simulation has its own implementation.
+pub trait Environment: Clone + Send + Sync + 'static {
+    /// Checks which of `urls` lead to this machine, and finds its route to the `join` URLs.
+    fn machine(&self, urls: Vec<PeerUrl>, join: &[PeerUrl]) -> impl Future<Output = Machine> + Send;
+
+    /// Serves `report` at `own_urls`, until the next call or until raft starts.
+    fn listen(&self, own_urls: &[PeerUrl], report: Report) -> impl Future<Output = Result<(), StartError>> + Send;
+
+    /// Returns the URLs of the members of any established cluster that have tried to connect to
+    /// this one since the last call.
+    fn take_callers(&self) -> BTreeSet<PeerUrl>;
+
+    /// Requests the report of the process at `url`.
+    fn discover(self, url: PeerUrl) -> impl Future<Output = Result<Report, DiscoveryError>> + Send + 'static;
+
+    /// Calls the process at `url`, so that it finds this member among its callers.
+    fn invite(self, url: PeerUrl, own: ClusterView) -> impl Future<Output = ()> + Send + 'static;
+
+    /// Asks the member at `url` for a member ID.
+    fn join(
+        &self,
+        url: &PeerUrl,
+        request: &JoinRequest,
+    ) -> impl Future<Output = Result<Result<u64, ChangeFailure>, DiscoveryError>> + Send;
+
+    /// Returns the wall-clock time in microseconds since 1970.
+    fn now_micros(&self) -> u64;
+}
+
+/// The peer port, and the URLs for which it was bound.
+type Bound = Option<(Vec<PeerUrl>, StartupPort)>;
+
+/// The environment of a real process.
+#[derive(Clone)]
+pub struct RealEnvironment {
+    listen: Option<String>,
+    pub callers: Callers,
+    bound: Arc<Mutex<Bound>>,
+}
+
+impl RealEnvironment {
+    /// `listen` overrides the address of the peer port.
+    pub fn new(listen: Option<String>) -> Self {
+        RealEnvironment { listen, callers: Callers::default(), bound: Arc::default() }
+    }
+
+    /// Passes the peer port on to the transport.
+    pub fn take_listeners(&self) -> Vec<TcpListener> {
+        self.bound().take().expect("startup has bound the peer port").1.into_listeners()
+    }
+
+    fn bound(&self) -> MutexGuard<'_, Bound> {
+        self.bound.lock().expect("no holder of the lock panics")
+    }
+}
+
+impl Environment for RealEnvironment {
+    async fn machine(&self, urls: Vec<PeerUrl>, join: &[PeerUrl]) -> Machine {
+        let host_name = rustix::system::uname().nodename().to_string_lossy().into_owned();
+        Machine { host_name, local_urls: local_urls(urls).await, routed_url: routed_url(join).await }
+    }
+
+    async fn listen(&self, own_urls: &[PeerUrl], report: Report) -> Result<(), StartError> {
+        let bound = self.bound().take().filter(|(urls, _)| urls == own_urls || self.listen.is_some());
+        let port = match bound {
+            Some((_, port)) => port,
+            None => {
+                let listeners = listen(self.listen.as_deref(), own_urls).await?;
+                let port = StartupPort::serve(listeners, report.clone(), self.callers.clone());
+                port.map_err(|source| StartError::Bind { address: own_urls[0].authority(), source })?
+            }
+        };
+        port.set_report(report);
+        *self.bound() = Some((own_urls.to_vec(), port));
+        Ok(())
+    }
+
+    fn take_callers(&self) -> BTreeSet<PeerUrl> {
+        self.callers.take()
+    }
+
+    async fn discover(self, url: PeerUrl) -> Result<Report, DiscoveryError> {
+        transport::discover(&url).await
+    }
+
+    async fn invite(self, url: PeerUrl, own: ClusterView) {
+        transport::invite(&url, &own).await;
+    }
+
+    async fn join(&self, url: &PeerUrl, request: &JoinRequest) -> Result<Result<u64, ChangeFailure>, DiscoveryError> {
+        transport::join(url, request).await
+    }
+
+    fn now_micros(&self) -> u64 {
+        now_micros()
+    }
+}

@@ -1,0 +1,68 @@
+//! Collects the reports of other members.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use tokio::task::JoinSet;
+
+use crate::blocking;
+use crate::cluster::PeerUrl;
+use crate::discovery::{ClusterView, DiscoveryError, Report};
+
+/// URLs in one round. Further URLs are left out and count as unreachable.
+const URLS_MAX: usize = 256;
+
+/// The result of one round of discovery.
+#[derive(Debug, Default)]
+pub struct Survey {
+    pub responses: BTreeMap<PeerUrl, Result<Report, DiscoveryError>>,
+    /// Whether former peers had enough time to connect before this round.
+    pub has_listened: bool,
+}
+
+impl Survey {
+    /// Asks `urls`, and then the peers that they name. Skips `own_urls`.
+    pub async fn take<F>(urls: BTreeSet<PeerUrl>, own_urls: &[PeerUrl], discover: impl Fn(PeerUrl) -> F) -> Survey
+    where
+        F: Future<Output = Result<Report, DiscoveryError>> + Send + 'static,
+    {
+        let (mut survey, mut requests) = (Survey::default(), JoinSet::new());
+        let (mut asked, mut next) = (BTreeSet::from_iter(own_urls.iter().cloned()), Vec::from_iter(urls));
+        loop {
+            for url in next.into_iter().filter(|url| asked.len() < URLS_MAX && asked.insert(url.clone())) {
+                let response = discover(url.clone());
+                requests.spawn(async move { (url, response.await) });
+            }
+            let Some(done) = requests.join_next().await else { return survey };
+            let (url, response) = blocking::finished(async { done }).await;
+            next = match &response {
+                Ok(Report::Member(view)) => {
+                    view.members.iter().flat_map(|member| &member.urls).chain(&view.urls).cloned().collect()
+                }
+                Ok(Report::Empty(empty)) => empty.former_peers.clone(),
+                Ok(Report::Loading) | Err(_) => Vec::new(),
+            };
+            survey.responses.insert(url, response);
+        }
+    }
+
+    /// Returns the reports of running members, each with the URL at which it responded.
+    pub fn views(&self) -> impl Iterator<Item = (&PeerUrl, &ClusterView)> {
+        self.responses.iter().filter_map(|(url, response)| match response {
+            Ok(Report::Member(view)) => Some((url, view)),
+            _ => None,
+        })
+    }
+
+    /// Describes the responses from `urls` for a log message. Assumes that none has a cluster ID.
+    pub fn describe(&self, urls: &[PeerUrl]) -> String {
+        let describe = |url| {
+            Some(match self.responses.get(url)? {
+                Ok(Report::Loading) => format!("{url} is loading its data"),
+                Ok(Report::Empty(_)) => format!("{url} is empty"),
+                Ok(Report::Member(_)) => format!("{url} is bootstrapping"),
+                Err(error) => error.to_string(),
+            })
+        };
+        urls.iter().filter_map(describe).collect::<Vec<_>>().join("; ")
+    }
+}

@@ -1,0 +1,33 @@
+//! Remembers which members have connected to this address, whether or not they were accepted.
+
+use std::collections::BTreeSet;
+use std::mem;
+use std::sync::{Arc, Mutex};
+
+use hyper::HeaderMap;
+
+use super::{handshake, locked};
+use crate::cluster::PeerUrl;
+
+/// Further URLs are ignored until the next [`Callers::take`]. Their members will connect again.
+const URLS_MAX: usize = 64;
+
+/// The URLs that callers have advertised. Clones share the set.
+#[derive(Debug, Clone, Default)]
+pub struct Callers(Arc<Mutex<BTreeSet<PeerUrl>>>);
+
+impl Callers {
+    /// Records the sender of a request if it belongs to an established cluster.
+    pub(super) fn record(&self, headers: &HeaderMap) {
+        if handshake::check_host_and_version(headers).is_ok() && handshake::cluster_id(headers).is_some() {
+            let mut urls = locked(&self.0);
+            let capacity = URLS_MAX - urls.len();
+            urls.extend(handshake::urls(headers).into_iter().flatten().take(capacity));
+        }
+    }
+
+    /// Returns the URLs that were recorded since the last call.
+    pub fn take(&self) -> BTreeSet<PeerUrl> {
+        mem::take(&mut locked(&self.0))
+    }
+}

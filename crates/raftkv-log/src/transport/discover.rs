@@ -1,0 +1,89 @@
+//! The requests that need no membership: `GET /v1/discovery` for a [`Report`], and `POST /raft/join`
+//! for a member ID.
+//!
+//! The sender cannot verify the responses, because it does not know the cluster yet.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use http_body_util::Full;
+use hyper::{Request, StatusCode};
+use serde::de::DeserializeOwned;
+use tokio::time::timeout;
+
+use super::IO_TIMEOUT;
+use super::dial::{Connected, connect_to, drive};
+use super::exchange::{describe_failure, read_response};
+use super::handshake::{discovery_request, invitation, join_request};
+use crate::channel::{ChangeFailure, Conflict, JoinRequest};
+use crate::cluster::PeerUrl;
+use crate::discovery::{ClusterView, DiscoveryError, Report};
+
+const REPORT_BYTES_MAX: usize = 1 << 20;
+const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Requests the report of the process at `url`.
+///
+/// # Errors
+///
+/// Fails if the connection fails, or if no valid report arrives within 2 s.
+pub async fn discover(url: &PeerUrl) -> Result<Report, DiscoveryError> {
+    exchange(discovery_request(url), url, REPORT_TIMEOUT).await
+}
+
+/// Tells a process that is starting at `url` where this member's cluster is.
+pub async fn invite(url: &PeerUrl, own: &ClusterView) {
+    let Some(cluster_id) = own.cluster_id else { return };
+    if let Err(error) = exchange::<Report>(invitation(url, cluster_id, &own.urls), url, REPORT_TIMEOUT).await {
+        tracing::debug!(%error, "an invited machine is not up yet");
+    }
+}
+
+/// Asks the member at `url` to add this one to its cluster. Returns the assigned ID.
+///
+/// After the outer error, the change may still have been made.
+pub async fn join(url: &PeerUrl, request: &JoinRequest) -> Result<Result<u64, ChangeFailure>, DiscoveryError> {
+    let body = serde_json::to_vec(request).expect("a join request is plain data");
+    // The responder times out after `IO_TIMEOUT`. Wait long enough to receive its error.
+    exchange(join_request(body.into()), url, 2 * IO_TIMEOUT).await
+}
+
+/// Checks that a joining directory responds at its address. If it claims the address of a member,
+/// it must respond at that one, because the leader will remove the member.
+pub async fn verify_joiner<F: Future<Output = Result<Report, DiscoveryError>>>(
+    request: &JoinRequest,
+    view: &ClusterView,
+    discover: impl Fn(PeerUrl) -> F,
+) -> Result<(), Conflict> {
+    let (replaced, directory) = (view.member_at(&request.urls), request.directory);
+    let mut why = "it has no URL".to_owned();
+    for url in request.urls.iter().filter(|url| replaced.is_none_or(|member| member.urls.contains(url))) {
+        why = match discover(url.clone()).await {
+            Ok(Report::Empty(empty)) if directory.is_some_and(|own| own.directory_id == empty.directory_id) => {
+                return Ok(());
+            }
+            Ok(_) => format!("another process listens at {url}"),
+            Err(error) => error.to_string(),
+        };
+    }
+    Err(Conflict::JoinerUnreachable(why))
+}
+
+async fn exchange<T: DeserializeOwned>(
+    request: Request<Full<Bytes>>,
+    url: &PeerUrl,
+    limit: Duration,
+) -> Result<T, DiscoveryError> {
+    let connected = connect_to(url).await.map_err(|error| DiscoveryError::Unreachable(error.to_string()));
+    let (mut sender, connection): Connected<_> = connected?;
+    let exchanged = drive(connection, async {
+        let response = sender.send_request(request).await.map_err(|error| error.to_string())?;
+        let response = read_response(response, REPORT_BYTES_MAX).await?;
+        match serde_json::from_slice(response.body()) {
+            Ok(body) if response.status() == StatusCode::OK => Ok(body),
+            _ => Err(describe_failure(&response)),
+        }
+    });
+    let result = timeout(limit, exchanged).await.unwrap_or_else(|_| Err("timed out".to_owned()));
+    result.map_err(|error| DiscoveryError::Unusable(format!("request to {url}: {error}")))
+}

@@ -1,0 +1,80 @@
+//! Serves the peer port until raft starts. It only reports its state and records its callers.
+
+use std::convert::Infallible;
+use std::io;
+
+use bytes::Bytes;
+use http_body_util::Full;
+use hyper::body::Incoming;
+use hyper::server::conn::http1;
+use hyper::service::service_fn;
+use hyper::{Request, Response, StatusCode};
+use hyper_util::rt::TokioIo;
+use raftkv_net::{Connection, Limits, Protocol};
+use tokio::net::TcpListener;
+use tokio::sync::watch;
+use tokio::time::timeout;
+use tokio_util::sync::{CancellationToken, DropGuard};
+
+use super::IO_TIMEOUT;
+use super::callers::Callers;
+use super::handshake::DISCOVERY;
+use crate::discovery::Report;
+
+/// The bound peer port of a member that is starting.
+pub struct StartupPort {
+    listeners: Vec<TcpListener>,
+    report: watch::Sender<Report>,
+    _stop: DropGuard,
+}
+
+impl StartupPort {
+    /// Serves `report` on the listeners.
+    pub fn serve(listeners: Vec<TcpListener>, report: Report, callers: Callers) -> io::Result<Self> {
+        // The task uses duplicates, so that the port stays bound when the transport takes over.
+        let duplicates = raftkv_net::duplicate(&listeners)?;
+        let (report, stop) = (watch::Sender::new(report), CancellationToken::new());
+        let reporter = Reporter { report: report.subscribe(), callers };
+        tokio::spawn(raftkv_net::serve(duplicates, reporter, Limits::default(), Default::default(), stop.clone()));
+        Ok(StartupPort { listeners, report, _stop: stop.drop_guard() })
+    }
+
+    pub fn set_report(&self, report: Report) {
+        self.report.send_replace(report);
+    }
+
+    /// Stops serving, and returns the listeners for the transport.
+    pub fn into_listeners(self) -> Vec<TcpListener> {
+        self.listeners
+    }
+}
+
+#[derive(Clone)]
+struct Reporter {
+    report: watch::Receiver<Report>,
+    callers: Callers,
+}
+
+impl Reporter {
+    fn respond(&self, request: &Request<Incoming>) -> Response<Full<Bytes>> {
+        self.callers.record(request.headers());
+        if request.uri().path() == DISCOVERY {
+            return Response::new(serde_json::to_vec(&*self.report.borrow()).expect("a report is plain data").into());
+        }
+        let mut response = Response::new("this member is starting\n".into());
+        *response.status_mut() = StatusCode::SERVICE_UNAVAILABLE;
+        response
+    }
+}
+
+impl Protocol for Reporter {
+    async fn serve(self, connection: Connection, _: CancellationToken) {
+        let service = service_fn(|request| std::future::ready(Ok::<_, Infallible>(self.respond(&request))));
+        let served = http1::Builder::new().keep_alive(false).serve_connection(TokioIo::new(connection), service);
+        if let Ok(Err(error)) = timeout(IO_TIMEOUT, served).await {
+            tracing::debug!(%error, "a connection from a peer ended");
+        }
+    }
+
+    async fn reject(self, _: Connection) {}
+}

@@ -1,0 +1,125 @@
+//! Runs the shipped startup under a supervisor that restarts wiped, restored and moved hosts with
+//! unchanged flags, while partitions and power cuts interrupt every step.
+//!
+//! This world is separate from the main simulation, in which a host is always the same member.
+//! Here a host changes its member ID and its address, and a second cluster may appear.
+
+mod faults;
+mod oracle;
+mod process;
+mod transport;
+mod world;
+
+use std::time::Duration;
+
+use raftkv_log::Member;
+use tokio::time::sleep;
+use xxhash_rust::xxh3::xxh3_64;
+
+use self::process::Port;
+use self::world::{Shared, Style, World};
+use crate::panics;
+use crate::run::{RECOVERY_MILLIS_MAX, RunResult};
+use crate::world::Millis;
+
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// Runs one seed on this thread. After `fault_millis`, the cluster must repair itself.
+pub fn run(seed: u64, fault_millis: Millis) -> RunResult {
+    raftkv_log::blocking::in_place();
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build();
+    runtime.expect("build a runtime").block_on(async {
+        panics::keep();
+        let world = Shared::new(seed);
+        let (scenario, mut failure) = (tokio::spawn(scenario(world.clone(), fault_millis)), None);
+        while failure.is_none() && !scenario.is_finished() {
+            world.supervise();
+            sleep(POLL_INTERVAL).await;
+            failure = Some(panics::last()).filter(|message| !message.is_empty());
+        }
+        panics::print();
+        let mut world = world.lock();
+        // The ports refer back to the world, and would keep it in memory.
+        let hosts = std::mem::take(&mut world.hosts);
+        let commit = hosts.values().filter_map(|host| Some(host.directory.view.as_ref()?.commit)).max();
+        RunResult {
+            failure,
+            command: "scripts/simulate --supervisor",
+            digest: xxh3_64((world.events.concat() + &world.oracle.acknowledged.concat()).as_bytes()),
+            events: std::mem::take(&mut world.events),
+            simulated_millis: world.now(),
+            operations: world.oracle.acknowledged.len(),
+            commits: commit.unwrap_or(0) as usize,
+            terms: world.oracle.terms.len(),
+        }
+    })
+}
+
+async fn scenario(world: Shared, fault_millis: Millis) {
+    faults::inject_until(&world, fault_millis).await;
+    world.lock().repair();
+    wait_until(&world, check_membership).await;
+    // Each host's client reads all acknowledged keys between two writes.
+    let before = world.lock().oracle.acknowledged.len();
+    wait_until(&world, |world| {
+        let keys = &world.oracle.acknowledged[before..];
+        let writes = |host: u64| keys.iter().filter(|key| key.starts_with(&format!("{host}."))).count();
+        match world.hosts.keys().find(|host| writes(**host) < 2) {
+            Some(host) => Err(format!("host {host} serves no requests")),
+            None => check_membership(world),
+        }
+    })
+    .await;
+}
+
+async fn wait_until(world: &Shared, check: impl Fn(&World) -> Result<(), String>) {
+    let deadline = world.lock().now() + RECOVERY_MILLIS_MAX;
+    loop {
+        let Err(reason) = check(&world.lock()) else { return };
+        assert!(world.lock().now() < deadline, "the cluster does not recover: {reason}");
+        sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Checks that every log lists exactly the hosts, as voters at their current addresses.
+fn check_membership(world: &World) -> Result<(), String> {
+    let mut members = Vec::new();
+    for (number, host) in &world.hosts {
+        let Some(Port::Running(member)) = &host.port else { return Err(format!("host {number} has not started")) };
+        members.push(Member { id: member.id, urls: vec![world.url(*number)] });
+    }
+    members.sort_by_key(|member| member.id);
+    world.hosts.iter().try_for_each(|(number, host)| match &host.directory.view {
+        Some(view) if view.leader != 0 && view.members == members && view.voters.len() == members.len() => Ok(()),
+        view => Err(format!("host {number} has the view {view:?}")),
+    })
+}
+
+#[test]
+fn same_seed_reproduces_all_events() {
+    for seed in 0..3 {
+        let [first, second] = [(); 2].map(|()| run(seed, 30_000));
+        assert_eq!((first.events, first.digest), (second.events, second.digest), "seed {seed}");
+    }
+}
+
+/// Runs seeds until each flag style has recovered from each kind of accident.
+#[test]
+fn unchanged_flags_survive_all_accidents() {
+    const FAULT_MILLIS: Millis = 100_000;
+    const RUNS_MIN: usize = 5;
+    const RUNS_MAX: usize = 50;
+    for style in Style::ALL {
+        let mut missing = vec!["as a voter", "as a joiner", "move to", "swap to", "restored", "added", "before raft"];
+        missing.extend((style == Style::Join).then_some("stays stopped"));
+        for (runs, seed) in (1..=RUNS_MAX).zip((0..).filter(|seed| Style::of(*seed) == style)) {
+            let outcome = run(seed, FAULT_MILLIS);
+            assert!(outcome.failure.is_none(), "{}", outcome.report(seed, FAULT_MILLIS));
+            missing.retain(|text| !outcome.events.iter().any(|event| event.contains(text)));
+            if runs >= RUNS_MIN && missing.is_empty() {
+                break;
+            }
+        }
+        assert!(missing.is_empty(), "no run with {style:?} had the events {missing:?}");
+    }
+}
