@@ -305,7 +305,7 @@ impl Oracle {
                 self.next.insert(host, index + 1);
                 return;
             }
-            Commit::Barrier { .. } | Commit::Snapshot { .. } => return,
+            Commit::Joined | Commit::Barrier { .. } | Commit::Snapshot { .. } => return,
         };
         let next = self.next.insert(host, index + 1).expect("the host has started");
         self.expect(index == next, || format!("host {host} publishes entry {index} instead of {next}"));

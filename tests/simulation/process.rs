@@ -395,7 +395,7 @@ async fn check_commits(
                     }
                     Commit::Skip { .. } | Commit::Identify { .. } => process.writes += 1,
                     Commit::Snapshot { .. } => costs::count_snapshot(&mut world, id, generation),
-                    Commit::Barrier { .. } | Commit::Restore { .. } => {}
+                    Commit::Joined | Commit::Barrier { .. } | Commit::Restore { .. } => {}
                 }
             }
         }

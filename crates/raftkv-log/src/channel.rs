@@ -192,6 +192,8 @@ pub enum Commit<A> {
     Skip { index: u64, term: u64 },
     /// Advance the applied index and set the cluster ID. This comes once, before the first write.
     Identify { index: u64, term: u64, cluster_id: ClusterId },
+    /// Note that the state now has every write from before this member joined the cluster.
+    Joined,
     /// Release these reads, because everything before them is applied.
     Barrier { replies: Vec<ReadReply> },
     /// Return the state at exactly this log position.
@@ -213,6 +215,7 @@ impl<A> fmt::Debug for Commit<A> {
             }
             Commit::Skip { index, term } => write!(f, "Skip({index}, term {term})"),
             Commit::Identify { index, term, cluster_id } => write!(f, "Identify({index}, term {term}, {cluster_id})"),
+            Commit::Joined => write!(f, "Joined"),
             Commit::Barrier { replies } => write!(f, "Barrier({} reads)", replies.len()),
             Commit::Snapshot { .. } => write!(f, "Snapshot"),
             Commit::Restore { index, .. } => write!(f, "Restore({index})"),
@@ -227,6 +230,7 @@ impl<A> Commit<A> {
             Commit::Apply { writes, .. } => writes.commands().len(),
             Commit::Skip { .. }
             | Commit::Identify { .. }
+            | Commit::Joined
             | Commit::Barrier { .. }
             | Commit::Snapshot { .. }
             | Commit::Restore { .. } => 0,

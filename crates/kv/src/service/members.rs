@@ -19,7 +19,10 @@ pub struct ListedMember {
 impl Session<'_> {
     /// Returns all members, by ID.
     pub async fn members(&self, consistency: Consistency) -> Result<Vec<ListedMember>> {
-        self.wait_for(consistency).await?;
+        // A stale list also works on a member that is still joining.
+        if consistency == Consistency::Linearizable {
+            self.wait_for(consistency).await?;
+        }
         let log = &self.service.log;
         let lags = if consistency == Consistency::Linearizable { log.lags().await } else { None };
         let status = log.status().await.map_err(|rejection| self.reject(Error::NotApplied(rejection)))?;

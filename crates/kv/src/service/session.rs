@@ -90,6 +90,10 @@ impl Session<'_> {
     pub(super) async fn wait_for(&self, consistency: Consistency) -> Result<(), Revisioned<Error>> {
         match consistency {
             Consistency::Linearizable => self.service.caught_up().await.map_err(|error| self.reject(error)),
+            // A member that replaces a lost disk would report that existing keys are missing.
+            Consistency::Stale if self.service.log.is_joining() => {
+                Err(self.reject(Error::NotApplied(raftkv_log::Rejection::Behind)))
+            }
             Consistency::Stale => Ok(()),
         }
     }

@@ -58,6 +58,11 @@ impl<A> Commits<A> {
         self.batch.push(Commit::Restore { index, cluster_id, data });
     }
 
+    /// Tells the service that the entries so far list this member.
+    pub fn note_joined(&mut self) {
+        self.batch.push(Commit::Joined);
+    }
+
     /// Adds reads that may be served once everything before them is applied.
     pub fn release_reads(&mut self, replies: Vec<ReadReply>) {
         if !replies.is_empty() {

@@ -173,6 +173,11 @@ impl Members {
         self.members.get(&id)
     }
 
+    /// Whether the entry that adds this member is still to come.
+    pub fn is_joining(&self) -> bool {
+        !self.members.contains_key(&self.id) && !self.is_removed(self.id)
+    }
+
     /// Returns `preferred` if no member has ever had it, or else the lowest such ID.
     pub fn unused_id(&self, preferred: u64) -> u64 {
         let is_used = |id: &u64| *id == 0 || self.members.contains_key(id) || self.removed.contains(id);

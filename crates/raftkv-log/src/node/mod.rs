@@ -353,7 +353,11 @@ impl<A: Send + 'static> Node<A> {
         self.send(messages);
         // A received snapshot replaces the state before any later entry is applied.
         if let Some(metadata) = restored {
+            let was_joining = self.members.is_joining();
             self.snapshotter.restore(&metadata, &self.core, &mut self.members, &mut self.commits, now);
+            if was_joining && !self.members.is_joining() {
+                self.commits.note_joined();
+            }
             self.connect_members();
         }
         self.snapshotter.drop_unused(&self.core);
@@ -529,7 +533,11 @@ impl<A: Send + 'static> Node<A> {
             return Ok(());
         };
         let change = &logged.change;
+        let was_joining = self.members.is_joining();
         self.members.apply(change, self.core.conf_state());
+        if was_joining && !self.members.is_joining() {
+            self.commits.note_joined();
+        }
         info!(id = change.member(), "members changed: {change}");
         self.connect_members();
         self.changes.on_applied(&logged);

@@ -92,6 +92,11 @@ impl Replay {
         self.members.is_fresh()
     }
 
+    /// Whether the applied entries do not list this member yet.
+    pub fn is_joining(&self) -> bool {
+        self.members.is_joining()
+    }
+
     /// Replays the next entry. Returns the commit to apply, or `None` if the entry is covered by
     /// the snapshot or not known to be committed.
     pub fn take<A>(&mut self, entry: Entry) -> Result<Option<Commit<A>>, Stopped> {

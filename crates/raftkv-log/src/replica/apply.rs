@@ -1,6 +1,7 @@
 //! Applies commits to the state machine, and shares its state with readers.
 
 use std::io::{Read, Write};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 use tokio::sync::{oneshot, watch};
@@ -19,12 +20,18 @@ const SLICE_WRITES: usize = 512;
 pub struct View<S> {
     state: Arc<RwLock<S>>,
     cluster_id: Arc<OnceLock<ClusterId>>,
+    is_joining: Arc<AtomicBool>,
     changes: watch::Receiver<()>,
 }
 
 impl<S> Clone for View<S> {
     fn clone(&self) -> Self {
-        View { state: self.state.clone(), cluster_id: self.cluster_id.clone(), changes: self.changes.clone() }
+        View {
+            state: self.state.clone(),
+            cluster_id: self.cluster_id.clone(),
+            is_joining: self.is_joining.clone(),
+            changes: self.changes.clone(),
+        }
     }
 }
 
@@ -39,6 +46,11 @@ impl<S> View<S> {
     /// Returns the cluster ID, which is committed before the first write.
     pub fn cluster_id(&self) -> Option<ClusterId> {
         self.cluster_id.get().copied()
+    }
+
+    /// Whether the state is still older than the entry that added this member.
+    pub fn is_joining(&self) -> bool {
+        self.is_joining.load(Ordering::Acquire)
     }
 
     /// Returns a receiver that sees a change after each batch that was applied.
@@ -74,7 +86,12 @@ pub struct Applier<S> {
 impl<S: StateMachine> Applier<S> {
     pub fn new(state: S) -> Self {
         let (changed, changes) = watch::channel(());
-        let view = View { state: Arc::new(RwLock::new(state)), cluster_id: Arc::default(), changes };
+        let view = View {
+            state: Arc::new(RwLock::new(state)),
+            cluster_id: Arc::default(),
+            is_joining: Arc::default(),
+            changes,
+        };
         Applier { view, seen: Mutex::default(), changed }
     }
 
@@ -91,6 +108,11 @@ impl<S: StateMachine> Applier<S> {
     /// Sets the cluster ID. Later calls have no effect.
     pub fn identify(&self, cluster_id: ClusterId) {
         self.view.cluster_id.get_or_init(|| cluster_id);
+    }
+
+    /// Sets whether the state is older than the entry that added this member.
+    pub(super) fn set_joining(&self, is_joining: bool) {
+        self.view.is_joining.store(is_joining, Ordering::Release);
     }
 
     /// Applies commits until the node ends.
@@ -201,6 +223,7 @@ impl<S: StateMachine> Applier<S> {
                 skip(index, term)?;
                 self.identify(cluster_id);
             }
+            Commit::Joined => self.set_joining(false),
             Commit::Barrier { replies } => responses.push(Response::Reads(replies)),
             Commit::Apply { index, term, writes, replies } => {
                 let duplicates = writes.iter().enumerate().filter(|(_, (request, _))| !seen.mark(*request));
@@ -251,6 +274,7 @@ fn count<A>(commit: &Commit<A>) -> usize {
         Commit::Apply { writes, .. } => writes.count(),
         Commit::Skip { .. }
         | Commit::Identify { .. }
+        | Commit::Joined
         | Commit::Barrier { .. }
         | Commit::Snapshot { .. }
         | Commit::Restore { .. } => 1,

@@ -161,6 +161,7 @@ impl DataDir {
                 info!(applied = replay.applied(), last, "reading the log");
             }
         }
+        applier.set_joining(replay.is_joining());
         Ok((meta, replay, applier))
     }
 
@@ -184,6 +185,7 @@ impl DataDir {
         let applier = Applier::new(S::initial(meta.index));
         cluster_id.into_iter().for_each(|cluster_id| applier.identify(cluster_id));
         let replay = self.replay(&identity, &recovered, &meta, 0);
+        applier.set_joining(replay.is_joining());
         Ok(Opened { identity, wal, recovered, snapshots, meta, replay, applier })
     }
 

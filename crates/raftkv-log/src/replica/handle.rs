@@ -84,6 +84,12 @@ impl<S: StateMachine> Handle<S> {
         read(&self.view.state())
     }
 
+    /// Whether this member has joined a cluster, and has not yet applied the entry or snapshot that
+    /// lists it. Until then, [`Handle::read_stale`] may see an empty state.
+    pub fn is_joining(&self) -> bool {
+        self.view.is_joining()
+    }
+
     /// Waits until this member has applied every write that any member acknowledged before this
     /// call.
     ///
