@@ -100,9 +100,9 @@ async fn http(config: &Config, is_local: bool) -> Result<Vec<TcpListener>, Error
 /// Binds a port at 127.0.0.1 and, on a machine with IPv6, at ::1.
 async fn loopback(port: u16) -> Result<Vec<TcpListener>, Error> {
     loop {
-        let ipv4 = bind("--port", &format!("127.0.0.1:{port}")).await?;
+        let ipv4 = bind_loopback(&format!("127.0.0.1:{port}")).await?;
         let bound = ipv4.local_addr().map_err(Error::Runtime)?.port();
-        match if_supported(bind("--port", &format!("[::1]:{bound}")).await) {
+        match if_supported(bind_loopback(&format!("[::1]:{bound}")).await) {
             Ok(ipv6) => return Ok(iter::once(ipv4).chain(ipv6).collect()),
             // The port that the kernel chose for IPv4 is in use for IPv6: try another.
             Err(_) if port == 0 => {}
@@ -119,6 +119,16 @@ fn if_supported(bound: Result<TcpListener, Error>) -> Result<Option<TcpListener>
     }
 }
 
+async fn bind_loopback(address: &str) -> Result<TcpListener, Error> {
+    raftkv_net::bind(address).await.map_err(|source| Error::Bind {
+        flag: "--port",
+        address: address.to_owned(),
+        source,
+    })
+}
+
+/// Binds the address in a flag, and waits for it if necessary.
 async fn bind(flag: &'static str, address: &str) -> Result<TcpListener, Error> {
-    raftkv_net::bind(address).await.map_err(|source| Error::Bind { flag, address: address.to_owned(), source })
+    let bound = raftkv_net::bind_when_available(address).await;
+    bound.map_err(|source| Error::Bind { flag, address: address.to_owned(), source })
 }

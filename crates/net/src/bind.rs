@@ -6,6 +6,7 @@ use std::os::fd::AsFd;
 use std::time::{Duration, Instant};
 
 use tokio::net::{TcpListener, TcpSocket, lookup_host};
+use tracing::warn;
 
 /// Connections that the kernel holds until they are accepted.
 const BACKLOG: u32 = 1024;
@@ -15,19 +16,51 @@ pub const RETRY_TIMEOUT: Duration = Duration::from_secs(1);
 /// The delay between attempts.
 pub const RETRY_INTERVAL: Duration = Duration::from_millis(10);
 
+/// The delay between attempts to bind an address that the machine does not have yet.
+const ADDRESS_RETRY_INTERVAL: Duration = Duration::from_millis(250);
+const LOG_INTERVAL: Duration = Duration::from_secs(10);
+
 /// Binds `HOST:PORT`. If the port is in use, it retries for [`RETRY_TIMEOUT`].
 pub async fn bind(address: &str) -> io::Result<TcpListener> {
+    bind_any(lookup_host(address).await?.collect()).await
+}
+
+/// Binds `HOST:PORT` like [`bind`], but waits until the name resolves and the machine has the
+/// address. At boot, DHCP and DNS may be slower than the service manager.
+pub async fn bind_when_available(address: &str) -> io::Result<TcpListener> {
+    let mut log_at = Instant::now();
+    loop {
+        let error = match lookup_host(address).await {
+            Ok(found) => match bind_any(found.collect()).await {
+                Err(error) if error.kind() == io::ErrorKind::AddrNotAvailable => error,
+                bound => return bound,
+            },
+            Err(error) if error.kind() == io::ErrorKind::InvalidInput => return Err(error),
+            Err(error) => error,
+        };
+        if Instant::now() >= log_at {
+            warn!("waiting to listen at {address}: {error}; check the address if this persists");
+            log_at = Instant::now() + LOG_INTERVAL;
+        }
+        tokio::time::sleep(ADDRESS_RETRY_INTERVAL).await;
+    }
+}
+
+/// Binds the first address that works.
+async fn bind_any(addresses: Vec<SocketAddr>) -> io::Result<TcpListener> {
     let deadline = Instant::now() + RETRY_TIMEOUT;
     loop {
-        let mut last = io::Error::new(io::ErrorKind::NotFound, "the name has no address");
-        for resolved in lookup_host(address).await? {
-            match listen(resolved) {
+        let mut failure = io::Error::new(io::ErrorKind::AddrNotAvailable, "the name has no address");
+        for address in &addresses {
+            match listen(*address) {
                 Ok(listener) => return Ok(listener),
-                Err(error) => last = error,
+                // A port conflict matters more than another address that the machine lacks.
+                Err(_) if failure.kind() == io::ErrorKind::AddrInUse => {}
+                Err(error) => failure = error,
             }
         }
-        if last.kind() != io::ErrorKind::AddrInUse || Instant::now() >= deadline {
-            return Err(last);
+        if failure.kind() != io::ErrorKind::AddrInUse || Instant::now() >= deadline {
+            return Err(failure);
         }
         tokio::time::sleep(RETRY_INTERVAL).await;
     }

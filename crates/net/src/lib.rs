@@ -8,7 +8,7 @@ mod connection;
 mod limits;
 mod serve;
 
-pub use self::bind::{RETRY_INTERVAL, RETRY_TIMEOUT, bind, bind_all, duplicate};
+pub use self::bind::{RETRY_INTERVAL, RETRY_TIMEOUT, bind, bind_all, bind_when_available, duplicate};
 pub use self::connection::Connection;
 pub use self::limits::Limits;
 pub use self::serve::{Protocol, serve};

@@ -7,7 +7,7 @@ use std::time::Duration;
 use tokio::net::{TcpListener, lookup_host};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
-use tracing::{info, warn};
+use tracing::info;
 
 use crate::cluster::PeerUrl;
 use crate::replica::options::StartError;
@@ -16,82 +16,52 @@ use crate::replica::options::StartError;
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Listens at `address`, or else at this member's own URLs.
+///
+/// A host name stands for all interfaces, because its address may change while the member runs. It
+/// may also be unknown until a pod has started, or resolve to a NAT gateway or to 127.0.1.1.
 pub async fn listen(address: Option<&str>, own_urls: &[PeerUrl]) -> Result<Vec<TcpListener>, StartError> {
-    let mut addresses = Vec::new();
     let mut listeners = Vec::new();
     if let Some(address) = address {
-        addresses.push(address.to_owned());
+        let bound = raftkv_net::bind_when_available(address).await;
+        listeners.push(bound.map_err(|source| StartError::Bind { address: address.to_owned(), source })?);
     } else {
-        let mut everywhere = BTreeSet::new();
-        for url in own_urls {
-            match own_addresses(url).await {
-                Ok(own) => addresses.extend(own),
-                Err(why) => {
-                    warn!(
-                        %url,
-                        "the host name {why}: listening for peers on all interfaces; set a listen address to choose one"
-                    );
-                    everywhere.insert(url.port());
-                }
+        let mut ports = BTreeSet::new();
+        for url in own_urls.iter().filter(|url| url.has_name() && ports.insert(url.port())) {
+            info!(%url, "a host name listens on all interfaces; set a listen address to choose one");
+            let bound = raftkv_net::bind_all(url.port()).await;
+            listeners
+                .push(bound.map_err(|source| StartError::Bind { address: format!("port {}", url.port()), source })?);
+        }
+        for address in own_urls.iter().filter(|url| !url.has_name()).map(PeerUrl::authority) {
+            if !is_served(&address, &listeners).await {
+                let bound = raftkv_net::bind(&address).await;
+                listeners.push(bound.map_err(|source| StartError::Bind { address, source })?);
             }
         }
-        for port in everywhere {
-            let bound = raftkv_net::bind_all(port).await;
-            listeners.push(bound.map_err(|source| StartError::Bind { address: format!("port {port}"), source })?);
-        }
-    }
-    for address in addresses {
-        if is_served(&address, &listeners).await {
-            continue;
-        }
-        let bound = raftkv_net::bind(&address).await;
-        listeners.push(bound.map_err(|source| StartError::Bind { address, source })?);
     }
     let addresses: Vec<_> = listeners.iter().filter_map(|listener| listener.local_addr().ok()).collect();
     info!(?addresses, "listening for peers");
     Ok(listeners)
 }
 
-/// Why a URL does not resolve to a local address.
-#[derive(Debug, thiserror::Error)]
-enum NotLocal {
-    #[error("cannot be resolved yet: {0}")]
-    Unknown(String),
-    #[error("resolves to loopback on this machine")]
-    Loopback,
-    #[error("resolves to {0}, which is not an address of this machine")]
-    Elsewhere(IpAddr),
-}
-
-/// Returns the local addresses at which other members reach a URL.
-///
-/// Debian and Ubuntu map a machine's own name to 127.0.1.1. The name of a Kubernetes pod is unknown
-/// until the pod has started. The name of a cloud machine may resolve to a public NAT address.
-async fn own_addresses(url: &PeerUrl) -> Result<Vec<String>, NotLocal> {
-    if !url.has_name() {
-        return Ok(vec![url.authority()]);
-    }
-    let found = look_up(url).await?;
-    let own = found.iter().filter(|found| !found.ip().is_loopback() && is_own(found.ip()));
-    let own: Vec<String> = own.map(SocketAddr::to_string).collect();
-    match found.iter().find(|found| !found.ip().is_loopback()) {
-        Some(_) if !own.is_empty() => Ok(own),
-        Some(other) => Err(NotLocal::Elsewhere(other.ip())),
-        None => Err(NotLocal::Loopback),
-    }
-}
-
-async fn look_up(url: &PeerUrl) -> Result<Vec<SocketAddr>, NotLocal> {
+/// Returns the addresses of a URL, or none if the lookup fails.
+async fn look_up(url: &PeerUrl) -> Vec<SocketAddr> {
     match timeout(LOOKUP_TIMEOUT, lookup_host(url.authority())).await {
-        Ok(Ok(found)) => Ok(found.collect()),
-        Ok(Err(error)) => Err(NotLocal::Unknown(error.to_string())),
-        Err(_) => Err(NotLocal::Unknown("the lookup timed out".to_owned())),
+        Ok(Ok(found)) => found.collect(),
+        Ok(Err(_)) | Err(_) => Vec::new(),
     }
 }
 
-/// Whether an address is local. Only local addresses can be bound.
+/// Whether an address is local.
+///
+/// With `ip_nonlocal_bind`, any address can be bound, so the route must confirm it. IPv4 has no
+/// route from a foreign address. IPv6 chooses a local address as the source of the route to itself,
+/// which IPv4 does not do for a secondary address.
 fn is_own(ip: IpAddr) -> bool {
-    UdpSocket::bind((ip, 0)).is_ok()
+    UdpSocket::bind((ip, 0)).is_ok_and(|socket| match ip.to_canonical() {
+        IpAddr::V4(_) => socket.connect((ip, 9)).is_ok(),
+        IpAddr::V6(_) => source_address(ip) == Some(ip),
+    })
 }
 
 /// Returns the source address of the route to `ip`. Nothing is sent.
@@ -103,7 +73,7 @@ fn source_address(ip: IpAddr) -> Option<IpAddr> {
 
 /// Returns the URLs that resolve to this machine.
 pub async fn local_urls(urls: Vec<PeerUrl>) -> BTreeSet<PeerUrl> {
-    let if_local = async |url| look_up(&url).await.ok()?.iter().any(|found| is_own(found.ip())).then_some(url);
+    let if_local = async |url| look_up(&url).await.iter().any(|found| is_own(found.ip())).then_some(url);
     JoinSet::from_iter(urls.into_iter().map(if_local)).join_all().await.into_iter().flatten().collect()
 }
 
@@ -111,7 +81,7 @@ pub async fn local_urls(urls: Vec<PeerUrl>) -> BTreeSet<PeerUrl> {
 pub async fn routed_url(join: &[PeerUrl]) -> Option<PeerUrl> {
     let mut sources = Vec::new();
     for url in join {
-        let found = look_up(url).await.unwrap_or_default();
+        let found = look_up(url).await;
         // This prefers IPv4 if the name has both kinds of address.
         sources.push(found.iter().filter_map(|found| source_address(found.ip())).min());
     }
