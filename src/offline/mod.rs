@@ -2,6 +2,7 @@
 
 mod inspect;
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -9,9 +10,9 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use raftkv_kv::BUMPED_REVISION_MAX;
 use raftkv_kv::store::{InvalidSnapshot, State, read_revision};
-use raftkv_log::discovery::Report;
+use raftkv_log::discovery::{ClusterView, Report};
 use raftkv_log::offline::{self, LockedDir, Salvaged};
-use raftkv_log::{ClusterId, Member, StartError, WalError};
+use raftkv_log::{ClusterId, Member, PeerUrl, StartError, WalError};
 use tokio::task::JoinSet;
 
 pub use self::inspect::{Findings, inspect};
@@ -44,6 +45,17 @@ pub enum Error {
          member with its usual flags instead. If its files are corrupt, move the data directory aside first"
     )]
     HasQuorum(u64),
+    #[error(
+        "the former peer {0} belongs to another cluster with a leader, perhaps one that was already recovered or \
+         restored. To join it, move this data directory aside and start this member with its usual flags. If that \
+         cluster is obsolete, stop its members first"
+    )]
+    OtherCluster(PeerUrl),
+    #[error(
+        "cannot listen at peer port {port} for members that the corrupt log does not list: {source}; stop the process \
+         that uses the port"
+    )]
+    Listen { port: u16, source: std::io::Error },
     #[error("cannot start the runtime: {0}")]
     Runtime(std::io::Error),
     #[error(transparent)]
@@ -164,22 +176,40 @@ impl Survivor {
     /// Fails if the other members have a leader, or if enough of them respond to elect one.
     pub fn check_quorum_is_lost(&self) -> Result<(), Error> {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(Error::Runtime)?;
-        let urls = self.salvaged.members().iter().flat_map(|member| member.urls.clone());
-        let requests = urls.map(|url| async move { raftkv_log::discover(&url).await });
-        let reports = runtime.block_on(async { JoinSet::from_iter(requests).join_all().await });
+        let views = runtime.block_on(self.survey());
         // Do not wait for a DNS lookup that is still running.
         runtime.shutdown_background();
-        let views = Vec::from_iter(reports.into_iter().filter_map(|report| match report {
-            Ok(Report::Member(view)) if view.cluster_id == self.salvaged.cluster_id() => Some(view),
-            _ => None,
-        }));
+        let (views, foreign): (Vec<_>, Vec<_>) =
+            views?.into_iter().partition(|view| view.cluster_id == self.salvaged.cluster_id());
         for view in &views {
             let responding = view.voters.iter().filter(|id| views.iter().any(|other| other.id == **id)).count();
             if ![0, self.member()].contains(&view.leader) || responding > view.voters.len() / 2 {
                 return Err(Error::HasQuorum(view.id));
             }
         }
-        Ok(())
+        match foreign.iter().find(|view| view.leader != 0).and_then(|view| view.urls.first()) {
+            Some(url) => Err(Error::OtherCluster(url.clone())),
+            None => Ok(()),
+        }
+    }
+
+    /// Returns the views of the former peers that are running.
+    async fn survey(&self) -> Result<Vec<ClusterView>, Error> {
+        let members = self.salvaged.members();
+        let own = members.iter().find(|member| member.id == self.member()).map_or(&[][..], |own| &own.urls);
+        let mut urls = BTreeSet::from_iter(members.iter().flat_map(|member| member.urls.clone()));
+        // Any unrelated node may use this member's port on loopback.
+        urls.retain(|url| !(url.is_loopback() && own.contains(url)));
+        // The log lacks the members that joined after a corruption, but they keep calling this one.
+        if let Some(port) = own.first().map(PeerUrl::port).filter(|_| !self.salvaged.corruption.is_empty()) {
+            urls.extend(raftkv_log::listen_for_callers(port).await.map_err(|source| Error::Listen { port, source })?);
+        }
+        let requests = urls.into_iter().map(|url| async move { raftkv_log::discover(&url).await });
+        let reports = JoinSet::from_iter(requests).join_all().await;
+        Ok(Vec::from_iter(reports.into_iter().filter_map(|report| match report {
+            Ok(Report::Member(view)) => Some(view),
+            _ => None,
+        })))
     }
 
     /// Bootstraps a new cluster in the directory. Also returns where the old files were moved.

@@ -140,7 +140,10 @@ async fn run_until_stopped(
     match outcome {
         Ok(()) => info!("stopped"),
         Err(stopped) if matches!(*stopped, Stopped::Node(NodeStopped::Removed)) => {
-            info!("this member was removed from the cluster: stopped permanently");
+            info!(
+                "this member was removed from the cluster and has stopped. To rejoin under a new ID, move its data \
+                 directory aside and start it again"
+            );
             // The client that requested the removal through this member still gets its response.
             clients.close(GRACE).await;
         }

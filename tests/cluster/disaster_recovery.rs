@@ -103,6 +103,8 @@ fn missing_snapshot_is_reported_as_corruption() {
     copy_dir(&older.join("snap"), &newer.join("snap"));
     let (code, report, _) = run(&["inspect", text(&newer)]);
     assert!(code == Some(1) && report.contains("holds no snapshot of entry"), "{report}");
+    // The recovery listens at the peer port in the log, which is the default one.
+    let _port = lock_port(9021);
     let (code, _, warning) = run(&["recover", "--yes", "--data-dir", text(&newer)]);
     assert!(code == Some(0) && warning.contains("holds no snapshot of entry"), "{warning}");
 }
@@ -224,6 +226,33 @@ fn recover_refuses_while_quorum_is_reachable() {
     cluster.nodes[1].kill();
     wait_for("the quorum is lost", || (cluster.nodes[0].status()?["leader"] == 0).then_some(()));
     must_run(&args);
+
+    // A second recovery from another old directory would start a second cluster.
+    cluster.nodes[0].kill();
+    cluster.nodes[2].start();
+    cluster.nodes[2].wait_ready();
+    let (code, _, why) = run(&["recover", "--yes", "--data-dir", text(&cluster.nodes[1].dir)]);
+    assert!(code == Some(1) && why.contains("another cluster with a leader"), "{why}");
+}
+
+/// The readable part of the log ends before the other members joined.
+#[test]
+fn recover_finds_quorum_that_corrupt_log_lacks() {
+    const MARK: &[u8] = b"before the joins";
+    let mut cluster = Cluster::start(1);
+    cluster.nodes[0].must_put("k", MARK);
+    let machines = [cluster.new_machine(0), cluster.new_machine(0)];
+    machines.iter().for_each(|at| cluster.nodes[*at].start());
+    cluster.wait_joined(&machines);
+    cluster.must_agree();
+    cluster.nodes[0].kill();
+    let segment = cluster.nodes[0].dir.join("wal/0000000000000001.wal");
+    let mut bytes = fs::read(&segment).unwrap();
+    let at = bytes.windows(MARK.len()).position(|found| found == MARK).unwrap();
+    bytes[at] ^= 1;
+    fs::write(&segment, bytes).unwrap();
+    let (code, _, why) = run(&["recover", "--yes", "--data-dir", text(&cluster.nodes[0].dir)]);
+    assert!(code == Some(1) && why.contains("still has a quorum"), "{why}");
 }
 
 /// A backup to a device or a directory must not replace it.
@@ -234,10 +263,14 @@ fn backup_replaces_only_files() {
     let (link, file) = (cluster.root.path().join("link"), cluster.root.path().join("file"));
     let rejected = run(&["backup", text(cluster.root.path()), &endpoint]);
     assert!(rejected.0 == Some(3) && rejected.2.contains("is not a file"), "{rejected:?}");
-    fs::write(&file, "old").unwrap();
+    fs::write(&file, "notes").unwrap();
+    let rejected = run(&["backup", text(&file), &endpoint]);
+    assert!(rejected.0 == Some(3) && rejected.2.contains("is not a backup"), "{rejected:?}");
+    // A truncated backup needs no `--force`.
+    fs::write(&file, "raftkvS\nold").unwrap();
     std::os::unix::fs::symlink(&file, &link).unwrap();
     back_up(&cluster.nodes[0], &link);
-    assert!(link.is_symlink() && fs::read(&file).unwrap() != b"old");
+    assert!(link.is_symlink() && !fs::read(&file).unwrap().ends_with(b"old"));
 }
 
 /// Two of three machines are lost. The third one continues alone, and others join it.

@@ -77,6 +77,7 @@ fn shell(script: &str) {
     stdout_of(command("sh").args(["-ec", script]));
 }
 
-fn shell_on(node: &Node, script: &str) {
+/// Runs a script on a machine.
+pub fn shell_on(node: &Node, script: &str) {
     shell(&format!("{} sh -ec '{script}'", node.launcher.join(" ")));
 }

@@ -387,6 +387,8 @@ fn forgotten_member_delays_new_cluster() {
     for node in &mut cluster.nodes[..3] {
         assert_eq!(node.get("k").unwrap().status, 503, "{}", node.log());
         assert_eq!(node.stop(), Some(0));
+        // This directory has seen the old cluster, and never bootstraps.
+        fs::remove_dir_all(&node.dir).unwrap();
     }
     cluster.nodes[..3].iter_mut().for_each(|node| node.start());
     cluster.nodes[..3].iter().for_each(|node| node.wait_ready());
@@ -400,9 +402,9 @@ fn forgotten_member_delays_new_cluster() {
 }
 
 /// An operator wipes the machines one by one. The first new member connects to the last old one,
-/// and must not record that member's directory ID.
+/// and bootstraps only after the operator has wiped it again.
 #[test]
-fn new_initial_member_forgets_old_cluster() {
+fn starting_over_needs_new_directories() {
     let mut cluster = Cluster::start(2);
     cluster.nodes[0].must_put("k", "old");
     cluster.nodes[0].wipe();
@@ -410,6 +412,9 @@ fn new_initial_member_forgets_old_cluster() {
     cluster.nodes[0].wait_logged("has data, but its cluster has no leader", 1);
     cluster.nodes.iter_mut().for_each(|node| node.kill());
     fs::remove_dir_all(&cluster.nodes[1].dir).unwrap();
+    cluster.nodes.iter_mut().for_each(|node| node.start());
+    cluster.nodes.iter().for_each(|node| node.wait_logged("To start over with an empty store", 1));
+    cluster.nodes.iter_mut().for_each(|node| node.wipe());
     cluster.start_all();
     assert_eq!(cluster.nodes[1].get("k").unwrap().status, 404, "the new cluster is empty");
 }

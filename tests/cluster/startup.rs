@@ -2,13 +2,14 @@
 //! under a supervisor. A member that cannot start safely waits, and logs why.
 
 use std::fs::{self, File};
-use std::net::TcpStream;
+use std::io::{BufRead, BufReader, Write};
+use std::net::{TcpListener, TcpStream};
 use std::sync::atomic::AtomicBool;
 
 use serde_json::Value;
 
 use crate::harness::*;
-use crate::machines::{publish_names, remove_address, set_address, three_machines};
+use crate::machines::{publish_names, remove_address, set_address, shell_on, three_machines};
 use crate::requirements::require_mount_namespace;
 
 const NAMES: &str = "--cluster=http://kv-0:9021,http://kv-1:9021,http://kv-2:9021";
@@ -105,6 +106,35 @@ fn machine_waits_for_its_address() {
         assert_eq!(ids(&cluster), [1, 2, 3]);
         cluster.nodes[2].kill();
     }
+}
+
+#[test]
+fn listen_flags_wait_for_their_address() {
+    let Some(mut cluster) = three_machines(&[]) else { return };
+    for (at, flag) in ["--listen-peer=10.0.0.1:9021", "--listen-redis=kv-1:6379"].into_iter().enumerate() {
+        let node = &mut cluster.nodes[at];
+        remove_address(node);
+        node.set_flags(&[flag]);
+        node.start();
+        node.wait_logged("waiting to listen at", 1);
+        assert_eq!(node.stop(), Some(0), "{}", node.log());
+        node.start();
+        node.wait_logged("waiting to listen at", 2);
+        set_address(node, at as u8 + 1);
+        publish_names(&cluster, "");
+        cluster.nodes[at].wait_logged("started in", 1);
+        fs::write("/run/hosts", "").unwrap();
+    }
+}
+
+/// keepalived and HAProxy setups allow binding any address. The listed one is a secondary address.
+#[test]
+fn member_finds_its_entry_with_nonlocal_bind() {
+    let Some(mut cluster) = three_machines(&[&ADDRESSES.replace("0.0.0.2:", "0.0.0.12:")]) else { return };
+    shell_on(&cluster.nodes[1], "ip address add 10.0.0.12/24 dev eth0");
+    cluster.nodes.iter().for_each(|node| shell_on(node, "echo 1 > /proc/sys/net/ipv4/ip_nonlocal_bind"));
+    cluster.start_all();
+    assert_eq!(ids(&cluster), [1, 2, 3]);
 }
 
 #[test]
@@ -235,6 +265,13 @@ fn wiped_majority_waits_for_recovery() {
     wiped.iter().for_each(|node| must_wait(node, "recover the cluster from that member"));
     survivor.kill();
     wiped.iter().for_each(|node| must_wait(node, "has data and is unreachable"));
+    // The survivor's machine boots without its volume.
+    let unmounted = survivor.dir.with_extension("unmounted");
+    let volume = std::mem::replace(&mut survivor.dir, unmounted);
+    survivor.start();
+    wiped.iter().chain([&*survivor]).for_each(|node| must_wait(node, "check that their volumes are mounted"));
+    survivor.kill();
+    survivor.dir = volume;
     must_run(&["recover", "--yes", "--data-dir", survivor.dir.to_str().unwrap()]);
     survivor.start();
     must_have_data(&cluster);
@@ -302,6 +339,59 @@ fn members_follow_their_addresses() {
             wait_for_or(|| format!("member {id} is listed at {url}\n{}", node.log()), is_listed);
         }
     }
+}
+
+#[test]
+fn running_member_follows_its_name() {
+    let Some(mut cluster) = three_machines(&[NAMES]) else { return };
+    publish_names(&cluster, "");
+    start_with_data(&mut cluster);
+    set_address(&mut cluster.nodes[1], 12);
+    publish_names(&cluster, "");
+    TcpStream::connect("10.0.0.12:9021").expect("the peer port is open at the new address");
+}
+
+/// The log has the address with which the machine joined, and the flags now have its name.
+#[test]
+fn wiped_member_replaces_its_ip_url() {
+    let Some(mut cluster) = grow_from_single_node() else { return };
+    cluster.nodes[1].wipe();
+    cluster.nodes[1].set_flags(&[NAMES]);
+    cluster.nodes[1].start();
+    must_have_data(&cluster);
+    assert_eq!(members(&cluster.nodes[1]).len(), 3);
+    let is_named = |member: &Value| member["urls"][0] == "http://kv-1:9021";
+    wait_for("the log has the name", || members(&cluster.nodes[0]).iter().any(is_named).then_some(()));
+}
+
+/// The leader dies after the new member has read its report, and before it has sent the log.
+#[test]
+fn joining_member_rejects_stale_key_reads() {
+    let mut cluster = Cluster::new(1);
+    start_with_data(&mut cluster);
+    cluster.new_member(2);
+    let [leader, node] = &mut cluster.nodes[..] else { unreachable!() };
+    leader.must_add(2, &node.url());
+    let report = leader.get("v1/discovery").unwrap().text();
+    leader.kill();
+    let peer_port = TcpListener::bind(("127.0.0.1", leader.peer_port)).unwrap();
+    node.start();
+    let (mut connection, _) = peer_port.accept().unwrap();
+    BufReader::new(&connection).lines().find(|line| line.as_ref().unwrap().is_empty());
+    write!(connection, "HTTP/1.1 200 OK\r\ncontent-length: {}\r\n\r\n{report}", report.len()).unwrap();
+    drop((connection, peer_port));
+    node.wait_logged("started in", 1);
+    assert_eq!(node.get("k?consistency=stale").unwrap().status, 503, "{}", node.log());
+    assert_eq!(node.get("v1/members?consistency=stale").unwrap().status, 200);
+    leader.start();
+    node.wait_ready();
+    assert_eq!(node.must_get("k?consistency=stale"), b"v");
+    // A restart finds the member's own entry in its log.
+    leader.kill();
+    node.kill();
+    node.start();
+    node.wait_logged("started in", 2);
+    assert_eq!(node.must_get("k?consistency=stale"), b"v");
 }
 
 #[test]

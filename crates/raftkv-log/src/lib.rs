@@ -147,11 +147,12 @@ pub use cluster::{
     ClientUrl, ClusterId, HOST_BYTES_MAX, InvalidPeerUrl, LogPosition, Member, PeerUrl, Profile, URLS_MAX,
 };
 pub use node::{Policy as SnapshotPolicy, Stopped as NodeStopped};
+pub use replica::startup::listen_for_callers;
 pub use replica::{
     ApplyStopped, Backup, Handle, Options, Owner, Prepared, Replica, StartError, Startup, Stopped, offline, owner,
 };
 pub use state_machine::{Entry, Error, StateMachine, snapshot_round_trip};
 pub use transport::discover;
 pub use wal::disk::DiskError;
-pub use wal::snapshot::etcd_padding;
+pub use wal::snapshot::{MAGIC as SNAPSHOT_MAGIC, etcd_padding};
 pub use wal::{Error as WalError, SEGMENT_BYTES_MIN};

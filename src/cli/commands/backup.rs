@@ -1,12 +1,13 @@
 //! `raftkv backup`.
 
 use std::fs::{self, File};
-use std::io::{self, Write};
+use std::io::{self, Read, Write};
 use std::path::{self, Path, PathBuf};
 
 use clap::Args;
 use indicatif::{ProgressBar, ProgressStyle};
 use raftkv_client::{Backup as Incoming, Client};
+use raftkv_log::SNAPSHOT_MAGIC;
 use serde_json::json;
 use tempfile::NamedTempFile;
 
@@ -29,7 +30,7 @@ pub struct Backup {
     /// The file to write, or - for stdout
     file: PathBuf,
 
-    /// Overwrite the file even if it holds a backup of another cluster, or a newer backup
+    /// Overwrite the file even if it is a backup of another cluster, a newer backup, or not a backup
     #[arg(long)]
     force: bool,
 }
@@ -80,10 +81,18 @@ fn reason_to_keep(file: &Path, new: &BackupHeader) -> Option<String> {
         Ok(old) if old.revision > new.revision => {
             Some(format!("is a newer backup (revision {}, but the cluster is at {})", old.revision, new.revision))
         }
-        // Nothing can be restored from a file without a valid header.
+        Err(offline::Error::CorruptBackup { .. }) if !starts_like_backup(file) => Some("is not a backup".to_owned()),
+        // Nothing can be restored from a backup without a valid header.
         Ok(_) | Err(offline::Error::CorruptBackup { .. }) => None,
         Err(error) => Some(format!("cannot be checked ({error})")),
     }
+}
+
+/// Whether a file is a backup, or what remains of one after truncation.
+fn starts_like_backup(file: &Path) -> bool {
+    let mut start = Vec::new();
+    let read = File::open(file).and_then(|file| file.take(SNAPSHOT_MAGIC.len() as u64).read_to_end(&mut start));
+    read.is_ok() && SNAPSHOT_MAGIC.starts_with(&start)
 }
 
 async fn receive(backup: &mut Incoming, progress: &ProgressBar, out: &mut dyn Write) -> Result<(), Failure> {

@@ -80,7 +80,7 @@ impl Recover {
 /// Explains what may be lost.
 fn explain(survivor: &Survivor) -> io::Result<()> {
     let (member, position) = (survivor.member(), survivor.salvaged.position());
-    let others: Vec<String> =
+    let mut others: Vec<String> =
         survivor.salvaged.members().iter().filter(|other| other.id != member).map(describe).collect();
     let mut err = io::stderr().lock();
     for corruption in &survivor.salvaged.corruption {
@@ -88,6 +88,7 @@ fn explain(survivor: &Survivor) -> io::Result<()> {
     }
     if !survivor.salvaged.corruption.is_empty() {
         writeln!(err, "Writes after the corruption may be missing. Another directory or a backup may have more.")?;
+        others.push("any that joined after the corruption".to_owned());
     }
     writeln!(
         err,

@@ -52,8 +52,8 @@ fn wait<T>(reason: impl Into<String>) -> Result<T, Blocked> {
 pub enum Step {
     /// Start as member `id`. Without a cluster ID, this bootstraps a new cluster.
     Create { id: u64, cluster_id: Option<ClusterId>, initial_members: Vec<Member>, members: Vec<Member> },
-    /// Ask the member at this peer URL for a member ID. A `preferred_id` of 0 asks for a new one.
-    Join { url: PeerUrl, preferred_id: u64 },
+    /// Ask the member at this peer URL to add `member`. An ID of 0 asks for a new one.
+    Join { url: PeerUrl, member: Member },
 }
 
 impl Startup {
@@ -189,7 +189,25 @@ impl Startup {
             ));
         }
         let views: Vec<_> = survey.views().filter(|(_, view)| view.cluster_id == Some(cluster_id)).collect();
-        self.enter(own, directory.directory_id, format, &views)
+        self.enter(own, directory.directory_id, format, &views, survey)
+    }
+
+    /// Returns the member that the log lists at this machine, perhaps under another URL than the
+    /// flags: by IP address instead of by name.
+    fn predecessor<'a>(
+        &self,
+        own: &Member,
+        directory_id: u64,
+        view: &'a ClusterView,
+        survey: &Survey,
+    ) -> Option<&'a Member> {
+        // A seed stands for another machine, even if a stale DNS record leads here.
+        let is_alias = |url: &PeerUrl| {
+            matches!(survey.responses.get(url), Some(Ok(Report::Empty(empty))) if empty.directory_id == directory_id)
+                && !url.is_loopback()
+                && !self.seeds().contains(url)
+        };
+        view.member_at(&own.urls).or_else(|| view.members.iter().find(|member| member.urls.iter().any(is_alias)))
     }
 
     /// Enters the existing cluster that `views` describe.
@@ -199,6 +217,7 @@ impl Startup {
         directory_id: u64,
         format: u32,
         views: &[(&PeerUrl, &ClusterView)],
+        survey: &Survey,
     ) -> Result<Step, Blocked> {
         let rank = |(_, view): &&(_, &ClusterView)| (view.commit, view.id == view.leader);
         let (url, view) = *views.iter().max_by_key(rank).expect("a member has responded");
@@ -209,7 +228,8 @@ impl Startup {
         // A listed member that never started keeps its ID. Only the leader or all other voters
         // together can confirm that, because a lagging member may never have met it.
         let has_responded = |id: u64| views.iter().any(|(_, view)| view.id == id);
-        let id_at_url = view.member_at(&own.urls).map(|member| member.id);
+        let predecessor = self.predecessor(own, directory_id, view, survey);
+        let id_at_url = predecessor.map(|member| member.id);
         let never_started_id = id_at_url.filter(|id| views.iter().all(|(_, view)| !view.directories.contains_key(id)));
         let is_confirmed = |id: &u64| {
             view.id == view.leader
@@ -234,9 +254,12 @@ impl Startup {
             }
         }
         let preferred_id = if id_at_url.is_some() { never_started_id.unwrap_or(0) } else { own.id };
+        // The leader replaces only a member at the requested URLs. Once it runs, the new member
+        // moves to its own.
+        let urls = predecessor.filter(|old| !old.is_at(&own.urls)).unwrap_or(own).urls.clone();
         // A join URL may be a client URL, but the request goes to a peer port.
         match views.iter().filter(|(url, view)| view.leader != 0 && view.urls.contains(url)).max_by_key(rank) {
-            Some((url, _)) => Ok(Step::Join { url: (*url).clone(), preferred_id }),
+            Some((url, _)) => Ok(Step::Join { url: (*url).clone(), member: Member { id: preferred_id, urls } }),
             None if view.leader == 0 => wait(format!(
                 "{url} has data, but its cluster has no leader; start its other members. If a majority of the disks is \
                  lost, recover the cluster from that member"
@@ -269,7 +292,7 @@ impl Startup {
                 Ok(Report::Member(view)) if view.cluster_id.is_some() => {
                     return wait(format!(
                         "{url} belongs to an existing cluster; add it to the member list to join that cluster, or stop it \
-                         and restart this member if the cluster is obsolete"
+                         and use a new data directory if the cluster is obsolete"
                     ));
                 }
                 Ok(Report::Member(view))
@@ -300,14 +323,17 @@ impl Startup {
                 "{url} has data and is unreachable; start it, or restart this member if it is obsolete"
             ));
         }
-        let has_seen_cluster = empty.iter().any(|empty| empty.has_seen_cluster);
-        if has_seen_cluster && listed.len() == 1 {
-            return wait(
+        if empty.iter().any(|empty| empty.has_seen_cluster) {
+            return wait(if listed.len() == 1 {
                 "this address belongs to an existing cluster; join through one of its members. If that cluster is \
-                 obsolete, use a new data directory",
-            );
+                 obsolete, use a new data directory"
+            } else {
+                "these members had a cluster, but no reachable member has its data; check that their volumes are \
+                 mounted and start them, or restore a backup. To start over with an empty store, stop all members and \
+                 move their data directories aside"
+            });
         }
-        let needed = if self.id.is_some() && !has_seen_cluster { listed.len() / 2 + 1 } else { listed.len() };
+        let needed = if self.id.is_some() { listed.len() / 2 + 1 } else { listed.len() };
         if listed.iter().filter(|entry| entry.id == own.id || entry.urls.iter().any(is_up)).count() < needed {
             let (count, found) = (listed.len(), survey.describe(&self.seeds()));
             return wait(format!(

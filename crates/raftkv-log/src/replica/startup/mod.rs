@@ -10,6 +10,7 @@ pub mod monitor;
 pub mod survey;
 
 use std::collections::BTreeSet;
+use std::io;
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
@@ -26,6 +27,7 @@ use crate::channel::{ChangeFailure, Conflict, Directory, JoinRequest};
 use crate::cluster::{Member, PeerUrl, bootstrap_hash};
 use crate::discovery::{EmptyDirectory, Report};
 use crate::state_machine::StateMachine;
+use crate::transport::{Callers, StartupPort};
 
 /// How long an empty member listens for former peers. They reconnect at least every 2 s.
 const LISTEN_PERIOD: Duration = Duration::from_secs(3);
@@ -64,6 +66,19 @@ pub async fn open<S: StateMachine>(
     let invitations = join.map(|url| url.with_port(own_urls[0].port())).collect();
     let monitor = Monitor { seeds: flags.seeds(), data_dir: data_dir.clone(), bootstrapped_alone, invitations };
     Ok(Started { opened, members, own_urls, monitor })
+}
+
+/// Listens at a stopped member's peer port for 3 s, and returns the URLs of the members of any
+/// established cluster that have tried to connect.
+///
+/// # Errors
+///
+/// Fails if the port cannot be bound.
+pub async fn listen_for_callers(port: u16) -> io::Result<BTreeSet<PeerUrl>> {
+    let callers = Callers::default();
+    let _port = StartupPort::serve(vec![raftkv_net::bind_all(port).await?], Report::Loading, callers.clone())?;
+    sleep(LISTEN_PERIOD).await;
+    Ok(callers.take())
 }
 
 /// An open directory, the members to connect to, and this member's URLs.
@@ -152,10 +167,9 @@ impl<E: Environment> Opener<'_, E> {
                     info!(id, data_dir = %data_dir.path.display(), "first start: {action}");
                     return Ok((opened, members, own.urls));
                 }
-                Ok(Step::Join { url, preferred_id }) => {
-                    let own = Member { id: preferred_id, urls: own.urls.clone() };
-                    self.join(url, &own, Directory { directory_id: identity.directory_id, command_format: S::FORMAT })
-                        .await
+                Ok(Step::Join { url, member }) => {
+                    let directory = Directory { directory_id: identity.directory_id, command_format: S::FORMAT };
+                    self.join(url, &member, directory).await
                 }
                 Err(blocked) => blocked,
             };

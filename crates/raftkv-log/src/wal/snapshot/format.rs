@@ -19,7 +19,8 @@ pub const BLOCK_BYTES_MAX: usize = 256 << 10;
 /// The maximum length of the metadata. It allows about 100,000 removed members.
 const META_BYTES_MAX: usize = 4 << 20;
 
-const MAGIC: [u8; 8] = *b"raftkvS\n";
+/// The first bytes of every snapshot and backup.
+pub const MAGIC: [u8; 8] = *b"raftkvS\n";
 const VERSION: u32 = 2;
 /// Magic, version, salt and length of the metadata.
 const CHECKED_BYTES: usize = 24;

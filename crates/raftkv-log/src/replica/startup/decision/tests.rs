@@ -264,7 +264,11 @@ fn starts_as(id: u64, view: ClusterView) -> Expected<Step> {
 }
 
 fn joins(host: &str, preferred_id: u64) -> Expected<Step> {
-    Is(Step::Join { url: url(host), preferred_id })
+    joins_as(host, member(preferred_id, "kv1"))
+}
+
+fn joins_as(host: &str, member: Member) -> Expected<Step> {
+    Is(Step::Join { url: url(host), member })
 }
 
 #[test]
@@ -284,13 +288,13 @@ fn sign_of_data_blocks_bootstrap() {
     check(majority().just_started().decide(), Waits("listening"));
     check(majority().called_by("kv3").decide(), Waits("kv3:9021 has data and is unreachable"));
     check(majority().called_by("kv4").running(view(4, 4)).decide(), Waits("kv4:9021 belongs to an existing"));
-    check(majority().has_seen_cluster().decide(), Waits("needs 3 of its 3"));
+    check(majority().has_seen_cluster().decide(), Waits("had a cluster"));
     // What a peer has seen counts, too.
     let peer = |directory| with_id().response("kv2", Ok(Report::Empty(directory))).decide();
     check(peer(EmptyDirectory { former_peers: urls("kv3"), ..empty() }), Waits("has data and is unreachable"));
-    check(peer(EmptyDirectory { has_seen_cluster: true, ..empty() }), Waits("needs 3 of its 3"));
-    // The last member with data has been wiped as well.
-    check(majority().called_by("kv3").has_seen_cluster().empty("kv3").decide(), bootstraps(NAMES));
+    check(peer(EmptyDirectory { has_seen_cluster: true, ..empty() }), Waits("had a cluster"));
+    // The last member with data has started without its volume.
+    check(majority().called_by("kv3").has_seen_cluster().empty("kv3").decide(), Waits("volumes are mounted"));
 }
 
 #[test]
@@ -346,8 +350,24 @@ fn wiped_member_joins_under_a_new_id() {
 }
 
 #[test]
+fn wiped_member_replaces_itself_under_another_url() {
+    let found_at = |host: &str, directory_id| {
+        let logged = ClusterView { members: members(&format!("{host} kv2")), ..view(2, 2) };
+        let report = Report::Empty(EmptyDirectory { directory_id, ..empty() });
+        without_id().running(logged).response(host, Ok(report)).decide()
+    };
+    check(found_at("10.0.0.1", OWN_DIRECTORY), joins_as("kv2", member(0, "10.0.0.1")));
+    check(found_at("10.0.0.1", OWN_DIRECTORY + 1), joins("kv2", 1));
+    // A stale DNS record leads another member's name to this machine.
+    check(found_at("kv3", OWN_DIRECTORY), joins("kv2", 1));
+}
+
+#[test]
 fn added_machine_asks_for_the_id_of_its_entry() {
-    check(Facts::new(list("kv1 kv2 kv3 kv4").advertise("kv4")).running(view(2, 2)).decide(), joins("kv2", 4));
+    check(
+        Facts::new(list("kv1 kv2 kv3 kv4").advertise("kv4")).running(view(2, 2)).decide(),
+        joins_as("kv2", member(4, "kv4")),
+    );
 }
 
 #[test]
@@ -360,7 +380,7 @@ fn reused_address_does_not_replace_a_healthy_member() {
         facts.flags.decide(&member(0, "127.0.0.1"), &facts.directory, 1, &facts.survey)
     };
     check(on_loopback(join("kv2")), Waits("belongs to member 1"));
-    check(on_loopback(join("kv2").advertise("127.0.0.1")), joins("kv2", 0));
+    check(on_loopback(join("kv2").advertise("127.0.0.1")), joins_as("kv2", member(0, "127.0.0.1")));
 }
 
 #[test]
@@ -370,6 +390,6 @@ fn join_needs_one_usable_cluster() {
     check(with_id().running(view(2, 2)).running(other).decide(), Waits("different clusters"));
     check(with_id().running(ClusterView { command_format: 2, ..view(2, 2) }).decide(), Fails("too old"));
     let through_proxy = || Facts::new(join("proxy").advertise("kv4")).response("proxy", Ok(Report::Member(view(2, 2))));
-    check(through_proxy().running(view(2, 2)).decide(), joins("kv2", 0));
+    check(through_proxy().running(view(2, 2)).decide(), joins_as("kv2", member(0, "kv4")));
     check(through_proxy().decide(), Waits("advertises http://kv2:9021, which this machine cannot reach"));
 }
