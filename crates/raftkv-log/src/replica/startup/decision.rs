@@ -230,7 +230,10 @@ impl Startup {
         let has_responded = |id: u64| views.iter().any(|(_, view)| view.id == id);
         let predecessor = self.predecessor(own, directory_id, view, survey);
         let id_at_url = predecessor.map(|member| member.id);
-        let never_started_id = id_at_url.filter(|id| views.iter().all(|(_, view)| !view.directories.contains_key(id)));
+        // A peer may have met this very directory before a crash interrupted its bootstrap.
+        let knows_other =
+            |view: &ClusterView, id| view.directories.get(&id).is_some_and(|known| *known != directory_id);
+        let never_started_id = id_at_url.filter(|id| !views.iter().any(|(_, view)| knows_other(view, *id)));
         let is_confirmed = |id: &u64| {
             view.id == view.leader
                 || view.leader == 0 && view.voters.iter().all(|voter| voter == id || has_responded(*voter))

@@ -332,6 +332,8 @@ fn member_keeps_its_id_only_if_it_never_started() {
         check(facts().running(unaware(2, 0)).running(unaware(3, 0)).decide(), starts_as(1, view(2, 0)));
         check(facts().running(unaware(2, 3)).decide(), joins("kv2", 1));
         check(facts().running(unaware(2, 2)).running(view(3, 2)).decide(), joins("kv2", 0));
+        let has_met = ClusterView { directories: [(1, OWN_DIRECTORY)].into(), ..view(3, 2) };
+        check(facts().running(unaware(2, 2)).running(has_met).decide(), starts_as(1, view(2, 2)));
         check(facts().running(view(2, 0)).running(unaware(3, 0)).decide(), Waits("no leader"));
         // Members 1 and 3 may have committed writes that member 2 lacks.
         check(facts().running(unaware(2, 0)).decide(), Waits("no leader"));
