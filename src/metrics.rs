@@ -1,6 +1,7 @@
 //! The metrics behind `/metrics`: client APIs, the store and the replicated log.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use prometheus_client::encoding::{EncodeLabelSet, text};
 use prometheus_client::metrics::counter::Counter;
@@ -31,6 +32,9 @@ pub struct Metrics {
     pub http_requests: Family<HttpLabels, Counter>,
     pub grpc_requests: Family<GrpcLabels, Counter>,
     pub client_connections: Gauge,
+    client_memory_bytes: Gauge,
+    client_memory_limit_bytes: Gauge,
+    client_evictions: Counter,
     pub redis_commands: Counter,
     pub redis_connections: Gauge,
     pub applied_index: Gauge,
@@ -54,6 +58,13 @@ impl Metrics {
             http_requests: add(to, "http_requests", "HTTP requests served"),
             grpc_requests: add(to, "grpc_requests", "gRPC calls served; a stream counts when it opens"),
             client_connections: add(to, "client_connections", "Open client connections"),
+            client_memory_bytes: add(
+                to,
+                "client_memory_bytes",
+                "Memory for connections, requests, responses and watchers",
+            ),
+            client_memory_limit_bytes: add(to, "client_memory_limit_bytes", "The value of --client-memory-bytes"),
+            client_evictions: add(to, "client_evictions", "Connections closed because clients used too much memory"),
             redis_commands: add(to, "redis_commands", "Redis commands served"),
             redis_connections: add(to, "redis_connections", "Open Redis connections"),
             applied_index: add(to, "raft_applied_index", "Highest index applied by the store"),
@@ -72,6 +83,13 @@ impl Metrics {
         self.store_keys.set(stats.keys as i64);
         self.store_revision.set(stats.revision.cast_signed());
         self.history_short.set(stats.has_short_history.into());
+    }
+
+    /// Updates the metrics of the clients' memory.
+    pub fn record_budget(&self, budget: &raftkv_kv::Budget) {
+        self.client_memory_bytes.set(budget.used_bytes() as i64);
+        self.client_memory_limit_bytes.set(budget.bytes_max() as i64);
+        self.client_evictions.inner().store(budget.evictions(), Ordering::Relaxed);
     }
 
     /// Returns the metrics in the OpenMetrics text format.

@@ -13,9 +13,10 @@ use crate::api;
 /// A target's name, which is also its directory in `fuzz/corpus`, and its function.
 type Target = (&'static str, fn(&[u8]));
 
-pub const TARGETS: [Target; 9] = [
+pub const TARGETS: [Target; 10] = [
     ("admit_step", admit_step),
     ("api_body", api_body),
+    ("etcd_request", etcd_request),
     ("http_target", http_target),
     ("propose_body", propose_body),
     ("redis_commands", redis_commands),
@@ -69,6 +70,11 @@ fn api_body(bytes: &[u8]) {
 fn propose_body(bytes: &[u8]) {
     transport::fuzzing::proposals(bytes);
     node::fuzzing::foreign_change(bytes);
+}
+
+/// Decodes etcd requests as protobuf or JSON, and runs them on a store.
+fn etcd_request(bytes: &[u8]) {
+    api::etcd::fuzzing::call(bytes);
 }
 
 /// Parses Redis commands.
@@ -127,6 +133,7 @@ mod tests {
         let seeds = [
             ("admit_step", admit_step),
             ("api_body", [addresses, commands].concat()),
+            ("etcd_request", api::etcd::fuzzing::seeds()),
             ("http_target", http_target),
             ("propose_body", [proposals, changes].concat()),
             ("redis_commands", api::redis::fuzzing::seeds()),

@@ -5,7 +5,7 @@ use bytes::{Bytes, BytesMut};
 
 use super::resp::{BadInput, Input, read_command};
 #[cfg(test)]
-use super::resp::{Frame, Protocol};
+use super::resp::{Frame, Protocol, Replies};
 use super::{commands, glob};
 use crate::api::redis::commands::Run;
 
@@ -53,9 +53,9 @@ fn read(chunks: &[&[u8]]) -> (Vec<Vec<Bytes>>, Option<BadInput>) {
 pub fn seeds() -> Vec<Vec<u8>> {
     let command = |text: &str| {
         let words = text.split(' ').map(Frame::text).collect();
-        let mut bytes = Vec::new();
+        let mut bytes = Replies::default();
         Frame::Array(words).write(Protocol::Resp2, &mut bytes);
-        bytes
+        bytes.to_vec()
     };
     let texts = ["SET k v EX 10 NX GET", "MSET a 1 b 2", "GETRANGE k 0 -1", "h[^a-c]*o h?llo", "EXPIREAT k 9999999999"];
     let mut seeds: Vec<_> = texts.into_iter().map(command).collect();

@@ -1,77 +1,105 @@
-//! Reads request bodies, subject to a size limit, timeouts and the shared request budget.
+//! Reads request bodies, subject to a size limit, timeouts and the memory budget.
 
 use std::error::Error;
 use std::future::poll_fn;
 use std::pin::Pin;
 use std::task::Poll;
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use http_body_util::BodyExt;
 use hyper::body::{Body, Frame, Incoming};
 use hyper::{Method, StatusCode};
-use raftkv_kv as kv;
+use raftkv_kv::{self as kv, Charge, Rejection};
 use tokio::time::{Instant, Sleep, sleep_until, timeout};
 
-use super::budget::{Charge, SMALL_BYTES_MAX};
+use super::client::Client;
 use super::error::ApiError;
 use super::{Api, Limits};
 
+/// A body is in memory this many times: as it arrived, and in the command for the log.
+const BODY_COPIES: usize = 2;
+
+/// HTTP/2 buffers this much of a request body that nothing reads.
+pub const STREAM_WINDOW_BYTES: usize = 256 << 10;
+
 /// A complete body. It counts against the budget until it is dropped.
 #[derive(Debug)]
-pub struct BufferedBody<'a> {
+pub struct BufferedBody {
     pub bytes: Bytes,
-    _charge: Charge<'a>,
+    _charge: Charge,
 }
 
 /// Reads a body that will become a value.
-pub async fn value<'a>(api: &'a Api, body: &mut Incoming) -> Result<BufferedBody<'a>, ApiError> {
-    let max = api.service.value_bytes_max();
-    read(api, body, max, || ApiError::write_failed(kv::Error::ValueTooLarge { max })).await
+pub async fn value(client: &Client, body: &mut Incoming) -> Result<BufferedBody, ApiError> {
+    let max = client.api.service.value_bytes_max();
+    read(client, body, max, || ApiError::write_failed(kv::Error::ValueTooLarge { max })).await
 }
 
 /// Reads a body of up to `max` bytes.
 ///
 /// If the declared length is too large, the body is rejected before the client sends it.
-pub async fn read<'a>(
-    api: &'a Api,
+pub async fn read(
+    client: &Client,
     body: &mut Incoming,
     max: usize,
     too_large: impl Fn() -> ApiError,
-) -> Result<BufferedBody<'a>, ApiError> {
-    // Chunked and gRPC bodies declare no length, so they are charged as they arrive.
-    let expected = match body.size_hint().exact() {
-        Some(length) => usize::try_from(length).ok().filter(|&length| length <= max).ok_or_else(&too_large)?,
-        None => max.min(SMALL_BYTES_MAX),
-    };
-    let mut charge = api.requests.take(expected).ok_or_else(busy)?;
-    let mut timeout = BodyTimeout::new(&api.limits);
-    let mut whole = Bytes::new();
-    let mut chunks = BytesMut::new();
+) -> Result<BufferedBody, ApiError> {
+    read_framed(client, body, max, too_large, |_| None).await
+}
+
+/// Like [`read`], for a body whose first chunk may declare its length, as in gRPC.
+pub async fn read_framed(
+    client: &Client,
+    body: &mut Incoming,
+    max: usize,
+    too_large: impl Fn() -> ApiError,
+    declared_length: fn(&[u8]) -> Option<usize>,
+) -> Result<BufferedBody, ApiError> {
+    let mut charge = client.account().charge(0);
+    let mut capacity = usize::try_from(body.size_hint().exact().unwrap_or(0)).unwrap_or(usize::MAX);
+    if capacity > max {
+        return Err(too_large());
+    }
+    reserve(client, &mut charge, capacity).await?;
+    let mut timeout = BodyTimeout::new(&client.api.limits);
+    let (mut whole, mut chunks) = (Bytes::new(), Vec::new());
     while let Some(frame) = timeout.next(body).await? {
         // Trailers have no meaning here.
         let Ok(chunk) = frame.into_data() else { continue };
-        let length = whole.len().max(chunks.len()) + chunk.len();
-        if length > max {
-            return Err(too_large());
-        }
-        if length > charge.bytes() {
-            // The buffer doubles, too.
-            charge = charge.raise(max.min(2 * length)).ok_or_else(busy)?;
+        let length = whole.len() + chunks.len() + chunk.len();
+        let is_first = length == chunk.len();
+        if length > capacity {
+            let declared = if is_first { declared_length(&chunk).unwrap_or(0) } else { max.min(2 * length) };
+            capacity = declared.max(length);
+            if capacity > max {
+                return Err(too_large());
+            }
+            reserve(client, &mut charge, capacity).await?;
         }
         // A body that arrives in one chunk is not copied.
-        if whole.is_empty() && chunks.is_empty() {
+        if is_first {
             whole = chunk;
         } else {
-            if chunks.is_empty() {
-                chunks.reserve(body.size_hint().exact().map_or(2 * whole.len(), |_| expected));
-                chunks.extend_from_slice(&std::mem::take(&mut whole));
-            }
+            chunks.reserve_exact(capacity - chunks.len());
+            chunks.extend_from_slice(&std::mem::take(&mut whole));
             chunks.extend_from_slice(&chunk);
         }
     }
-    charge.lower(whole.len().max(chunks.capacity()));
-    let bytes = if chunks.is_empty() { whole } else { chunks.freeze() };
-    Ok(BufferedBody { bytes, _charge: charge })
+    Ok(BufferedBody { bytes: if chunks.is_empty() { whole } else { chunks.into() }, _charge: charge })
+}
+
+/// Waits for the memory for a body of this length.
+async fn reserve(client: &Client, charge: &mut Charge, length: usize) -> Result<(), ApiError> {
+    if charge.try_grow(BODY_COPIES * length) {
+        return Ok(());
+    }
+    // An HTTP/2 client keeps sending meanwhile, on any number of streams.
+    let account = client.account();
+    if client.is_http2 && account.bytes() > account.budget().bytes_max() / 2 {
+        return Err(ApiError::write_failed(kv::Error::NotApplied(Rejection::Busy)));
+    }
+    let _buffered = client.is_http2.then(|| account.charge(STREAM_WINDOW_BYTES));
+    charge.grow(BODY_COPIES * length).await.map_err(ApiError::write_failed)
 }
 
 /// Lets an HTTP/2 client finish its request, because curl 7 loses a response that ends the stream
@@ -142,11 +170,6 @@ impl<'a> BodyTimeout<'a> {
             self.timer.get_or_insert_with(|| (now + self.limits.body_timeout, Box::pin(sleep_until(gap_end))));
         sleep.as_mut().reset(gap_end.min(*end));
     }
-}
-
-fn busy() -> ApiError {
-    let reason = "not applied: too many bytes of request bodies in flight; try again";
-    ApiError::new(StatusCode::SERVICE_UNAVAILABLE, reason).retry()
 }
 
 fn stalled() -> ApiError {

@@ -5,12 +5,12 @@ use std::sync::Arc;
 use hyper::body::{Body, Incoming};
 use hyper::header::{ACCESS_CONTROL_REQUEST_METHOD, CONNECTION, EXPECT, HeaderValue, ORIGIN};
 use hyper::http::request::Parts;
-use hyper::{HeaderMap, Method, Request, Response, StatusCode, Uri, Version};
+use hyper::{HeaderMap, Method, Request, StatusCode, Uri};
 use raftkv_kv::KEY_BYTES_MAX;
 
 use super::client::Client;
 use super::error::ApiError;
-use super::etcd::{grpc, v3};
+use super::etcd::{self, gateway, grpc};
 use super::http::{self, Headers, SharedEvents};
 use super::response::{HttpResponse, ResponseBuilder};
 use super::{Api, Served, body};
@@ -27,52 +27,80 @@ const REQUEST_LINE_BYTES_MAX: usize = 3 * KEY_BYTES_MAX + 1024;
 
 pub const HEAD_BYTES_MAX: usize = HEADER_BYTES_MAX + REQUEST_LINE_BYTES_MAX;
 
+/// HTTP/1 buffers only a few responses, so the connection's own charge covers those up to this size.
+const FREE_RESPONSE_BYTES_MAX: usize = 1 << 10;
+
 /// Serves an HTTP request. Also returns whether the client may still be sending the request body.
-pub async fn http(client: &Client, events: &Arc<SharedEvents>, request: Request<Incoming>) -> (HttpResponse, bool) {
-    let (Parts { method, uri, mut headers, version, .. }, mut body) = request.into_parts();
+pub async fn http(
+    client: &Arc<Client>,
+    events: &Arc<SharedEvents>,
+    request: Request<Incoming>,
+) -> (HttpResponse, bool) {
+    let (Parts { method, uri, mut headers, .. }, body) = request.into_parts();
     let waits_for_continue = !body.is_end_stream() && headers.contains_key(EXPECT);
     let is_preflight = method == Method::OPTIONS && headers.contains_key(ACCESS_CONTROL_REQUEST_METHOD);
     let admitted = admit(&client.api, &headers, &uri, client.is_local);
+    let gateway_call = gateway::recognize(&method, uri.path(), &headers);
     let conditions = Headers::take(&method, &mut headers);
+    // The gateway has no preconditions, and must not ignore one.
+    let admitted =
+        admitted.and_then(|origin| gateway_call.as_ref().map_or(Ok(()), |_| conditions.end()).map(|()| origin));
     let builder = ResponseBuilder::new(headers);
+    // A streaming call takes the body.
+    let mut body = Some(body);
     let response = match admitted {
         Err(rejection) => builder.rejection(&rejection),
         Ok(Some(origin)) if is_preflight => builder.preflight(origin),
         Ok(origin) => {
             let builder = if let Some(origin) = origin { builder.readable_by(origin) } else { builder };
-            match v3::call(&method, uri.path()) {
+            match gateway_call {
+                None => {
+                    let body = body.as_mut().expect("it was just set");
+                    http::respond(client, events, &method, &uri, conditions, body, builder).await
+                }
                 // Boxed, because hyper moves each request's future, and this branch is large.
-                Some(call) => Box::pin(v3::respond(client, call, &mut body, builder)).await,
-                None => http::respond(client, events, &method, &uri, conditions, &mut body, builder).await,
+                Some(call) => Box::pin(gateway::respond(client, call, &mut body, builder)).await,
             }
         }
     };
     client.api.count(Served::Http(HttpLabels { method: label(&method), status: response.status().as_u16() }));
-    if version == Version::HTTP_2 {
-        body::read_rest(&client.api, &method, &mut body).await;
+    let free_bytes = if client.is_http2 { 0 } else { FREE_RESPONSE_BYTES_MAX };
+    let response = response.map(|body| body.charged(client.account(), free_bytes));
+    let Some(body) = &mut body else { return (response, false) };
+    if client.is_http2 {
+        body::read_rest(&client.api, &method, body).await;
     }
     let is_unread = response.headers().contains_key(CONNECTION)
-        || !body.is_end_stream() && (waits_for_continue || !body::drain(&mut body).await);
+        || !body.is_end_stream() && (waits_for_continue || !body::drain(body).await);
     (response, is_unread)
 }
 
 /// Serves a gRPC call. A stream is counted when it opens.
-pub async fn grpc(client: &Client, request: Request<Incoming>) -> Response<tonic::body::Body> {
-    let method = grpc::method_label(request.uri().path());
+pub async fn grpc(
+    client: &Arc<Client>,
+    method: Option<&'static etcd::Method>,
+    request: Request<Incoming>,
+) -> HttpResponse {
     // gRPC clients put arbitrary names in `:authority`, so it is not checked. DNS rebinding still
     // fails, because a browser sends `Origin` with every request that has a body.
     let response = match admit(&client.api, request.headers(), request.uri(), false) {
-        Ok(_) => grpc::respond(client, request).await,
-        Err(rejection) => grpc::reject(client, request.into_body(), rejection).await,
+        Ok(_) => grpc::respond(client, method, request).await,
+        Err(rejection) => grpc::reject(client, request.into_body(), grpc::status(rejection)).await,
     };
+    // Labels come from a fixed set, so that clients cannot create time series.
+    let method = method.map_or("other", etcd::Method::name);
     client.api.count(Served::Grpc(GrpcLabels { method, code: grpc::code_label(response.headers()) }));
-    response
+    response.map(|body| body.charged(client.account(), 0))
+}
+
+/// Returns the size of these headers on the wire.
+pub fn header_bytes(headers: &HeaderMap) -> usize {
+    headers.iter().map(|(name, value)| name.as_str().len() + value.len() + 4).sum()
 }
 
 /// Checks the header limits and the origin. Returns the origin if the response needs CORS headers.
 fn admit(api: &Api, headers: &HeaderMap, uri: &Uri, check_host: bool) -> Result<Option<HeaderValue>, ApiError> {
-    let size_bytes: usize = headers.iter().map(|(name, value)| name.as_str().len() + value.len() + 4).sum();
-    if headers.len() > HEADERS_MAX || size_bytes > HEADER_BYTES_MAX {
+    if headers.len() > HEADERS_MAX || header_bytes(headers) > HEADER_BYTES_MAX {
         let reason = format!("more than {HEADERS_MAX} headers, or more than {HEADER_BYTES_MAX} bytes of headers");
         return Err(ApiError::new(StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE, reason));
     }

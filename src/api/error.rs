@@ -90,6 +90,11 @@ impl ApiError {
         ApiError::new(StatusCode::SERVICE_UNAVAILABLE, reason).retry()
     }
 
+    /// The request was served, but its connection was evicted. The client never sees this.
+    pub fn evicted() -> Self {
+        ApiError::new(StatusCode::GATEWAY_TIMEOUT, "outcome unknown: the response exceeds the memory budget")
+    }
+
     /// Tells the client to try again in a second.
     pub fn retry(mut self) -> Self {
         self.retries = true;
@@ -138,7 +143,6 @@ impl ApiError {
                 )
             }
             kv::Error::NotApplied(rejection) => format!("not read: {rejection}; try again"),
-            kv::Error::TooManyLists => format!("not read: {error}; try again"),
             other => other.to_string(),
         };
         ApiError::of(error, reason)
@@ -198,21 +202,26 @@ fn status(error: kv::Error) -> StatusCode {
     match error {
         kv::Error::EmptyKey => StatusCode::BAD_REQUEST,
         kv::Error::KeyTooLong { .. } => StatusCode::URI_TOO_LONG,
-        kv::Error::ValueTooLarge { .. } | kv::Error::TxnTooLarge => StatusCode::PAYLOAD_TOO_LARGE,
+        kv::Error::ValueTooLarge { .. } | kv::Error::TxnTooLarge | kv::Error::OverBudget { .. } => {
+            StatusCode::PAYLOAD_TOO_LARGE
+        }
         kv::Error::AnotherCluster => StatusCode::GONE,
         kv::Error::Apply(rejection) => match rejection {
             ApplyError::LeaseNotFound(_) | ApplyError::KeyNotFound => StatusCode::NOT_FOUND,
             ApplyError::LeaseExists(_) | ApplyError::NotANumber | ApplyError::Overflow => StatusCode::CONFLICT,
-            ApplyError::ValueTooLarge | ApplyError::ResultTooLarge | ApplyError::TooManyBytes => {
-                StatusCode::PAYLOAD_TOO_LARGE
-            }
+            ApplyError::ValueTooLarge
+            | ApplyError::ResultTooLarge
+            | ApplyError::TooManyBytes { .. }
+            | ApplyError::TooManyKeys { .. } => StatusCode::PAYLOAD_TOO_LARGE,
             ApplyError::Compacted { .. } => StatusCode::GONE,
             ApplyError::FutureRevision { .. } => StatusCode::BAD_REQUEST,
             ApplyError::OtherCommand => StatusCode::UNPROCESSABLE_ENTITY,
-            ApplyError::TooManyResults | ApplyError::TooManyLargeResults => StatusCode::SERVICE_UNAVAILABLE,
+            ApplyError::TooManyResults | ApplyError::TooManyLargeResults | ApplyError::Deferred => {
+                StatusCode::SERVICE_UNAVAILABLE
+            }
         },
         kv::Error::NotApplied(Rejection::DiskFull) | kv::Error::StoreFull => StatusCode::INSUFFICIENT_STORAGE,
-        kv::Error::NotApplied(_) | kv::Error::TooManyLists | kv::Error::BackupRuns => StatusCode::SERVICE_UNAVAILABLE,
+        kv::Error::NotApplied(_) | kv::Error::BackupRuns => StatusCode::SERVICE_UNAVAILABLE,
         kv::Error::Unknown => StatusCode::GATEWAY_TIMEOUT,
     }
 }

@@ -9,13 +9,12 @@
 //! Front ends never import each other. They share [`Api`] and the other files in this directory.
 
 mod body;
-mod budget;
 mod client;
 mod dispatch;
 mod error;
-mod etcd;
+pub mod etcd;
 pub mod http;
-mod large_responses;
+mod large;
 pub mod origin;
 pub mod port;
 pub mod redis;
@@ -27,9 +26,8 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use raftkv_kv::{Caller, Service, Session};
+use raftkv_kv::{Budget, Caller, Service, Session};
 
-use self::budget::Budget;
 use self::origin::OriginPolicy;
 use crate::metrics::{GrpcLabels, HttpLabels, Metrics};
 
@@ -46,17 +44,17 @@ pub struct Api {
     metrics: Arc<Metrics>,
     origins: OriginPolicy,
     limits: Limits,
-    requests: Budget,
+    budget: Arc<Budget>,
 }
 
 impl Api {
     pub fn new(service: Service, metrics: Arc<Metrics>, origins: OriginPolicy, limits: Limits) -> Arc<Self> {
-        Arc::new(Api { requests: Budget::new(limits.requests_bytes_max), service, metrics, origins, limits })
+        Arc::new(Api { budget: Budget::new(limits.memory_bytes_max), service, metrics, origins, limits })
     }
 
-    /// Identifies the client at `address`.
+    /// Identifies the client at `address`, and opens the memory account of its connection.
     fn caller(&self, protocol: &'static str, address: SocketAddr) -> Caller {
-        Caller { protocol, address }
+        Caller { protocol, address, account: self.budget.open() }
     }
 
     /// Returns the operations available to `caller`.
@@ -84,8 +82,8 @@ enum Served {
 #[derive(Debug, Clone)]
 pub struct Limits {
     pub net: raftkv_net::Limits,
-    /// Request bytes in memory, across all protocols. Further requests are rejected.
-    pub requests_bytes_max: usize,
+    /// The size of the [`Budget`] that all clients share.
+    pub memory_bytes_max: usize,
     /// From the end of one request to the end of the next one's headers. On expiry, the connection
     /// is closed.
     pub header_timeout: Duration,
@@ -101,7 +99,7 @@ impl Default for Limits {
     fn default() -> Self {
         Limits {
             net: raftkv_net::Limits::default(),
-            requests_bytes_max: 256 << 20,
+            memory_bytes_max: 256 << 20,
             header_timeout: Duration::from_secs(75),
             body_idle_timeout: Duration::from_secs(10),
             body_timeout: Duration::from_secs(60),

@@ -1,27 +1,73 @@
 //! Builds HTTP responses.
 
+use std::pin::Pin;
+use std::task::{Context, Poll};
+
 use bytes::Bytes;
-use http_body_util::channel::{Channel, Sender};
-use http_body_util::{Either, Full};
+use futures_util::stream::{BoxStream, Stream, StreamExt, TryStreamExt};
+use hyper::body::{Body, Frame, SizeHint};
 use hyper::header::{self, HeaderName};
 use hyper::http::HeaderValue;
 use hyper::{HeaderMap, Response, StatusCode};
-use raftkv_kv::Header;
+use raftkv_kv::{Account, Header};
 
 use super::error::ApiError;
 
-/// Most responses are buffered. Lists and watches are streamed, since they may not fit in memory.
-pub type HttpResponse = Response<ResponseBody>;
-pub type ResponseBody = Either<Full<Bytes>, Stream>;
+/// Memory for a chunk that waits for the client, besides its bytes.
+const CHUNK_OVERHEAD_BYTES: usize = 512;
 
-/// A body that is written while it is sent.
-pub type Stream = Channel<Bytes, StreamAborted>;
-pub type StreamSender = Sender<Bytes, StreamAborted>;
+pub type HttpResponse = Response<ResponseBody>;
+
+/// A body: bytes that exist already, followed by frames that are produced as the client reads.
+#[derive(Default)]
+pub struct ResponseBody {
+    pub first: Bytes,
+    pub rest: Option<BoxStream<'static, Result<Frame<Bytes>, StreamAborted>>>,
+}
 
 /// Why the server ended a stream early. The client sees a broken connection.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
-pub struct StreamAborted(pub &'static str);
+pub struct StreamAborted(pub String);
+
+impl ResponseBody {
+    pub fn stream(chunks: impl Stream<Item = Result<Bytes, StreamAborted>> + Send + 'static) -> Self {
+        ResponseBody { first: Bytes::new(), rest: Some(chunks.map_ok(Frame::data).boxed()) }
+    }
+
+    /// Charges each chunk above `free_bytes` to the account, until the client has read it.
+    pub fn charged(self, account: &Account, free_bytes: usize) -> Self {
+        let charge = move |account: &Account, chunk: Bytes| match chunk.len() > free_bytes {
+            true => account.charge(chunk.len() + CHUNK_OVERHEAD_BYTES).attach(chunk),
+            false => chunk,
+        };
+        let rest = self.rest.map(|rest| {
+            let account = account.clone();
+            rest.map_ok(move |frame| frame.map_data(|chunk| charge(&account, chunk))).boxed()
+        });
+        ResponseBody { first: charge(account, self.first), rest }
+    }
+}
+
+impl Body for ResponseBody {
+    type Data = Bytes;
+    type Error = StreamAborted;
+
+    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Self::Error>>> {
+        if !self.first.is_empty() {
+            return Poll::Ready(Some(Ok(Frame::data(std::mem::take(&mut self.first)))));
+        }
+        self.rest.as_mut().map_or(Poll::Ready(None), |rest| rest.poll_next_unpin(cx))
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.first.is_empty() && self.rest.is_none()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        if self.rest.is_none() { SizeHint::with_exact(self.first.len() as u64) } else { SizeHint::default() }
+    }
+}
 
 pub const TEXT: HeaderValue = HeaderValue::from_static("text/plain; charset=utf-8");
 pub const CLOSE: HeaderValue = HeaderValue::from_static("close");
@@ -92,7 +138,7 @@ impl ResponseBuilder {
     }
 
     pub fn empty(self, status: StatusCode) -> HttpResponse {
-        self.respond(status, Either::Left(Full::default()))
+        self.respond(status, ResponseBody::default())
     }
 
     /// Responds to a HEAD request for a value.
@@ -101,7 +147,7 @@ impl ResponseBuilder {
     }
 
     pub fn content(self, status: StatusCode, kind: HeaderValue, content: impl Into<Bytes>) -> HttpResponse {
-        self.with(header::CONTENT_TYPE, kind).respond(status, Either::Left(Full::new(content.into())))
+        self.with(header::CONTENT_TYPE, kind).respond(status, ResponseBody { first: content.into(), rest: None })
     }
 
     pub fn rejection(self, rejection: &ApiError) -> HttpResponse {
@@ -151,11 +197,11 @@ impl ResponseBuilder {
 
     /// Streams a body. The headers stop proxies from buffering it, which nginx does by default and
     /// others do for compression.
-    pub fn stream(self, status: StatusCode, kind: HeaderValue, stream: Stream) -> HttpResponse {
+    pub fn stream(self, status: StatusCode, kind: HeaderValue, stream: ResponseBody) -> HttpResponse {
         self.with(header::CONTENT_TYPE, kind)
             .with(header::CACHE_CONTROL, HeaderValue::from_static("no-store, no-transform"))
             .with(X_ACCEL_BUFFERING.clone(), HeaderValue::from_static("no"))
-            .respond(status, Either::Right(stream))
+            .respond(status, stream)
     }
 
     fn respond(self, status: StatusCode, body: ResponseBody) -> HttpResponse {

@@ -108,6 +108,7 @@ impl Printer {
     pub fn entry(&mut self, entry: &Entry, keys_only: bool) -> Result<(), Failure> {
         let [key, value] = [&entry.key, &entry.value].map(|bytes| self.text(bytes));
         match self.output {
+            Output::Json if keys_only => self.json(&describe_key(entry))?,
             Output::Json => self.json(&describe(entry))?,
             Output::Table if keys_only => self.row(&describe(entry), &["key", "mod_revision", "version"], "")?,
             Output::Table => self.row(&describe(entry), &["key", "mod_revision", "version", "value"], "")?,
@@ -179,6 +180,12 @@ fn cell(value: &Value) -> String {
 }
 
 fn describe(entry: &Entry) -> Value {
+    let mut json = describe_key(entry);
+    set_bytes(&mut json, "value", &entry.value);
+    json
+}
+
+fn describe_key(entry: &Entry) -> Value {
     let mut json = json!({
         "create_revision": entry.create_revision,
         "mod_revision": entry.mod_revision,
@@ -186,12 +193,11 @@ fn describe(entry: &Entry) -> Value {
         "lease": entry.lease,
     });
     set_bytes(&mut json, "key", &entry.key);
-    set_bytes(&mut json, "value", &entry.value);
     json
 }
 
 /// Adds a field as the server does: as text, or as base64 under another name.
-fn set_bytes(json: &mut Value, name: &str, bytes: &[u8]) {
+pub fn set_bytes(json: &mut Value, name: &str, bytes: &[u8]) {
     match std::str::from_utf8(bytes) {
         Ok(text) => json[name] = text.into(),
         Err(_) => json[format!("{name}_base64")] = BASE64_STANDARD.encode(bytes).into(),

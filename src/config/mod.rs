@@ -25,6 +25,9 @@ pub const VALUE_BYTES_MAX: u64 = 4 << 20;
 /// Enough for 10 minutes of an idle Kubernetes cluster with a thousand nodes.
 pub const HISTORY_BYTES_DEFAULT: u64 = 64 << 20;
 
+/// With less memory, the fixed buffers leave no space for a store.
+pub const MEMORY_BYTES_MIN: u64 = 128 << 20;
+
 /// The WAL also keeps a spare segment of the same size.
 const WAL_SEGMENT_BYTES_MAX: u64 = 1 << 30;
 
@@ -136,7 +139,14 @@ pub struct Config {
     #[arg(value_parser = bytes(raftkv_log::SEGMENT_BYTES_MIN..=WAL_SEGMENT_BYTES_MAX))]
     pub wal_segment_bytes: u64,
 
-    /// Reject writes while keys and values use more memory than this [default: half of the memory]
+    /// Memory that this member may use [default: the limit of its machine, container or service]
+    ///
+    /// The defaults of --quota-bytes and --client-memory-bytes follow from it.
+    #[arg(long, value_name = "BYTES", value_parser = bytes(MEMORY_BYTES_MIN..=1 << 50), help_heading = "Storage")]
+    pub memory_bytes: Option<u64>,
+
+    /// Reject writes while keys and values use more memory than this [default: a third of the memory
+    /// above 64MiB]
     #[arg(long, value_name = "BYTES", value_parser = bytes(1 << 20..=1 << 50), help_heading = "Storage")]
     pub quota_bytes: Option<u64>,
 
@@ -193,14 +203,21 @@ pub struct Config {
     #[arg(help_heading = "Limits and logs")]
     pub max_value_bytes: u64,
 
+    /// Memory for all connections, requests, responses and watchers [default: an eighth of the memory,
+    /// from 32MiB to 256MiB]
+    ///
+    /// When it is short, large requests wait, and the connections that hold the most are closed.
+    #[arg(long, value_name = "BYTES", value_parser = bytes(16 << 20..=1 << 40), help_heading = "Limits and logs")]
+    pub client_memory_bytes: Option<u64>,
+
     /// Format of the log lines on stderr
     #[arg(long, value_name = "FORMAT", default_value = "text", help_heading = "Limits and logs")]
     pub log_format: LogFormat,
 }
 
 impl Config {
-    /// Returns the options for the replicated log.
-    pub fn log_options(&self) -> Options {
+    /// Returns the options for the replicated log, which may keep `memory_bytes_max` in memory.
+    pub fn log_options(&self, memory_bytes_max: u64) -> Options {
         // The default list stands for a single node at any address.
         let is_default = self.cluster == [Member { id: 1, urls: vec![PeerUrl::default()] }];
         Options {
@@ -226,6 +243,7 @@ impl Config {
                 log_bytes: self.snapshot_log_bytes,
                 interval: self.snapshot_interval,
                 files: self.snapshot_keep,
+                memory_bytes_max,
             },
         }
     }

@@ -6,6 +6,7 @@
 mod advertise;
 mod error;
 mod listen;
+mod memory;
 mod resources;
 mod signals;
 
@@ -19,11 +20,12 @@ use tracing::{info, warn};
 
 pub use self::error::Error;
 use self::listen::{Clients, Ports};
+use self::memory::Shares;
 pub use self::resources::raise_open_files_limit;
 use self::signals::Signals;
 use crate::api::origin::OriginPolicy;
 use crate::api::{Api, Limits};
-use crate::config::{Config, HISTORY_BYTES_DEFAULT};
+use crate::config::Config;
 use crate::logs;
 use crate::metrics::Metrics;
 
@@ -34,18 +36,20 @@ const GRACE: Duration = Duration::from_secs(1);
 /// immediately.
 pub fn run(config: Config) -> Result<(), Error> {
     let started = Instant::now();
+    let shares = Shares::new(&config);
+    shares.tune_allocator();
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().map_err(Error::Runtime)?;
-    let outcome = runtime.block_on(serve(config, started));
+    let outcome = runtime.block_on(serve(config, shares, started));
     // Do not wait for a thread that is still reading a long log or writing a snapshot.
     runtime.shutdown_background();
     outcome
 }
 
-async fn serve(config: Config, started: Instant) -> Result<(), Error> {
+async fn serve(config: Config, shares: Shares, started: Instant) -> Result<(), Error> {
     let mut signals = Signals::listen().map_err(Error::Runtime)?;
     let metrics = Arc::new(Metrics::new());
     let (mut prepared, ports) = tokio::select! {
-        prepared = prepare(&config, &metrics) => prepared?,
+        prepared = prepare(&config, &shares, &metrics) => prepared?,
         // A member may wait indefinitely for its cluster.
         _ = signals.next() => {
             info!("stopped during startup");
@@ -61,14 +65,14 @@ async fn serve(config: Config, started: Instant) -> Result<(), Error> {
     let replica = prepared.start()?;
     let log = replica.handle();
     info!(id, clients = ?addresses, "started in {:.1?}", started.elapsed());
+    shares.log();
     if config.listen.is_none() && addresses.iter().all(|address| address.ip().is_loopback()) {
         let port = addresses[0].port();
         info!("serving clients on this machine only; use --listen 0.0.0.0:{port} for remote clients or in a container");
     }
 
-    let quota_bytes = config.quota_bytes.unwrap_or_else(resources::default_quota_bytes);
-    let history_bytes = config.history_bytes.unwrap_or(HISTORY_BYTES_DEFAULT.min(quota_bytes / 4));
-    let service = Service::new(id, log, config.max_value_bytes as usize).quota(quota_bytes).history(history_bytes);
+    let service =
+        Service::new(id, log, config.max_value_bytes as usize).quota(shares.quota_bytes).history(shares.history_bytes);
     let background = service.clone();
     // The task runs until the runtime shuts down.
     tokio::spawn(async move { background.run().await });
@@ -76,7 +80,8 @@ async fn serve(config: Config, started: Instant) -> Result<(), Error> {
     let origins = OriginPolicy::new(config.allow_origin.unwrap_or_default(), advertise::host_name());
     let connections_max = resources::connections_max() / ports.count();
     let net = raftkv_net::Limits { connections_max, ..raftkv_net::Limits::default() };
-    let clients = ports.serve(Api::new(service, metrics, origins, Limits { net, ..Limits::default() }));
+    let limits = Limits { net, memory_bytes_max: shares.client_bytes as usize, ..Limits::default() };
+    let clients = ports.serve(Api::new(service, metrics, origins, limits));
     run_until_stopped(replica, clients, signals, config.request_timeout + GRACE).await
 }
 
@@ -84,8 +89,8 @@ async fn serve(config: Config, started: Instant) -> Result<(), Error> {
 ///
 /// A first start binds before it writes anything, so that a port conflict leaves no files behind.
 /// It does not know its peer URLs yet, and binds again if they call for other interfaces.
-async fn prepare(config: &Config, metrics: &Metrics) -> Result<(Prepared<State>, Ports), Error> {
-    let options = config.log_options();
+async fn prepare(config: &Config, shares: &Shares, metrics: &Metrics) -> Result<(Prepared<State>, Ports), Error> {
+    let options = config.log_options(shares.log_bytes);
     let is_local = |urls: &[PeerUrl]| urls.iter().all(PeerUrl::is_loopback);
     let expects_local = is_local(&config.advertise_peer.clone().unwrap_or_else(|| options.startup.seeds()));
     let early = match raftkv_log::owner(&options.data_dir)? {

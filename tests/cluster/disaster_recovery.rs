@@ -133,7 +133,7 @@ fn corrupt_backup_is_rejected_but_partly_readable() {
     let (code, readable, why) = run(&["inspect", "--keys", text(&corrupt)]);
     let readable: Vec<&str> = readable.lines().collect();
     assert!(code == Some(1) && (25..99).contains(&readable.len()), "{} keys, {why}", readable.len());
-    assert!(readable.iter().all(|line| line.ends_with(&value)));
+    assert!(readable.iter().all(|line| serde_json::from_str::<Value>(line).unwrap()["value"] == value));
     assert_eq!(run(&["restore", text(&file), "--data-dir", text(&cluster.nodes[0].dir)]).0, Some(1), "it is in use");
 }
 

@@ -143,7 +143,7 @@ pub fn read_response(mut response: ureq::http::Response<ureq::Body>) -> Result<R
         .iter()
         .map(|(name, value)| (name.to_string(), String::from_utf8_lossy(value.as_bytes()).into_owned()))
         .collect();
-    let body = response.body_mut().with_config().limit(64 << 20).read_to_vec()?;
+    let body = response.body_mut().with_config().limit(256 << 20).read_to_vec()?;
     Ok(Response { status: response.status().as_u16(), headers, body })
 }
 

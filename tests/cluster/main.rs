@@ -29,6 +29,7 @@ mod linearizable;
 mod logging;
 mod machines;
 mod membership;
+mod memory;
 mod proxy;
 mod redis;
 mod rejections;

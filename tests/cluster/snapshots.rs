@@ -310,7 +310,8 @@ fn start_with_long_log_needs_little_memory() {
     if !require_path("/proc/self/status") {
         return;
     }
-    let flags = ["--snapshot-count", "100000", "--snapshot-log-bytes", "168MiB", "--history-bytes", "32MiB"];
+    let flags =
+        ["--snapshot-count=100000", "--snapshot-log-bytes=168MiB", "--history-bytes=32MiB", "--memory-bytes=2GiB"];
     let mut cluster = Cluster::with_flags(1, &flags);
     cluster.start_all();
     let value = vec![7; 1 << 20];

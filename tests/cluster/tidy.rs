@@ -20,7 +20,7 @@ const LAYERS: &[(&str, &str)] = &[
     ("raftkv::cli", "config logs offline server raftkv_bench raftkv_client raftkv_log"),
     ("raftkv::server", "api api::port api::redis config logs metrics raftkv_kv raftkv_kv::store raftkv_log raftkv_net"),
     ("raftkv::offline", "raftkv_kv raftkv_kv::store raftkv_log"),
-    ("raftkv::api::port", "api api::dispatch api::etcd api::http raftkv_net"),
+    ("raftkv::api::port", "api api::dispatch api::etcd api::http raftkv_kv raftkv_net"),
     ("raftkv::api::dispatch", "api api::etcd api::http metrics raftkv_kv"),
     ("raftkv::api::http", "api duration raftkv_client raftkv_kv"),
     ("raftkv::api::etcd", "api raftkv_etcd_proto raftkv_kv"),

@@ -37,6 +37,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use protobuf::ProtobufEnum as _;
 use raft::eraftpb::MessageType;
+use raftkv_kv::testing::caller;
 use raftkv_kv::{Consistency, Service};
 use raftkv_log::channel::{Change, ChangeFailure};
 use raftkv_log::status::Role;
@@ -50,7 +51,7 @@ use crate::host::{State, member};
 use crate::network::Link;
 use crate::settings::Settings;
 use crate::slow_link::SlowLink;
-use crate::world::{CALLER, Millis, Shared, World, lock, run_until};
+use crate::world::{Millis, Shared, World, lock, run_until};
 use crate::{clients, corruption, faults, run};
 
 /// Seed of the simulated disks.
@@ -242,7 +243,7 @@ impl Cluster {
             ["get", _, key, "stale"] => {
                 let key = key.as_bytes().to_vec();
                 tokio::spawn(async move {
-                    let result = service.by(&CALLER).get(&key, None, Consistency::Stale).await;
+                    let result = service.by(&caller()).get(&key, None, Consistency::Stale).await;
                     after(result.map_or_else(
                         |error| error.value.to_string(),
                         |read| without_padding(read.value.as_ref().map(|found| &found.value[..])),
@@ -252,14 +253,14 @@ impl Cluster {
             ["lease", _, time] => {
                 let ttl_millis = millis(time)?;
                 tokio::spawn(async move {
-                    let granted = service.by(&CALLER).grant(0, ttl_millis, None).await;
+                    let granted = service.by(&caller()).grant(0, ttl_millis, None).await;
                     after(
                         granted.map_or_else(|error| error.value.to_string(), |lease| format!("lease {}", lease.value)),
                     )
                 })
             }
             ["leases", _] => tokio::spawn(async move {
-                let leases = service.by(&CALLER).leases().await;
+                let leases = service.by(&caller()).leases().await;
                 after(
                     leases.map_or_else(|error| error.value.to_string(), |leases| format!("leases {:?}", leases.value)),
                 )

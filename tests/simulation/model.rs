@@ -50,7 +50,7 @@ impl Default for Model {
             revision: 1,
             compacted: 1,
             compactions: BTreeSet::new(),
-            history_bytes_max: u64::MAX,
+            history_bytes_max: 32 << 20,
             clock_millis: 0,
             versions: BTreeMap::new(),
             changed: BTreeMap::new(),
@@ -66,6 +66,9 @@ impl Model {
     /// Applies a command of the entry at this index and term.
     pub fn apply(&mut self, index: u64, term: u64, command: &Command<'_>) -> CommandResult {
         let result = match command {
+            Command::Long(command) => {
+                return self.apply(index, term, &Command::decode(command).expect("it was decoded"));
+            }
             Command::Once { id, command } => match self.outcomes.get(*id) {
                 Some((known, result, _)) if known == command => return result.clone(),
                 Some(_) => Err(ApplyError::OtherCommand),
@@ -144,7 +147,7 @@ impl Model {
                 let decode = |command| Command::decode(command).expect("the outer command was decoded");
                 Ok(Done::Batch(commands.iter().map(|command| self.apply(index, term, &decode(command))).collect()))
             }
-            Command::Once { .. } => unreachable!("it wraps another command, but not itself"),
+            Command::Once { .. } | Command::Long(_) => unreachable!("it wraps another command, but not itself"),
         }
     }
 

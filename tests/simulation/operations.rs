@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use fastrand::Rng;
 use raftkv_kv::store::{CommandResult, Done};
+use raftkv_kv::testing::caller;
 use raftkv_kv::{
     ApplyError, Attach, Block, Compare, Consistency, Error, KeyRange, Op, Operand, Order, OrderBy, Query, Relation,
     Revisioned, Service, WatchPosition,
@@ -13,7 +14,7 @@ use tokio::time::{sleep, timeout};
 
 use crate::faults::pick;
 use crate::model::clear_expiries;
-use crate::world::{CALLER, Millis, Shared, lock, run_until};
+use crate::world::{Millis, Shared, lock, run_until};
 
 /// Few keys, to cause contention. Other clients do not use them.
 const KEYS: [&[u8]; 5] = [b"m/a", b"m/b", b"m/c", b"m/n", b"m/o"];
@@ -90,15 +91,15 @@ async fn operate(world: &Shared, until: Millis, mut rng: Rng) {
             7 => {
                 let lease = rng.u64(1..4);
                 let granted =
-                    timeout(CLIENT_TIMEOUT, service.by(&CALLER).grant(lease, rng.u64(500..20_000), None)).await;
+                    timeout(CLIENT_TIMEOUT, service.by(&caller()).grant(lease, rng.u64(500..20_000), None)).await;
                 granted.map(|granted| granted.map(|_| 0).map_err(|error| error.value))
             }
-            8 => timeout(CLIENT_TIMEOUT, service.by(&CALLER).renew(rng.u64(1..4), None))
+            8 => timeout(CLIENT_TIMEOUT, service.by(&caller()).renew(rng.u64(1..4), None))
                 .await
                 .map(|renewed| renewed.map(|_| 0).map_err(|error| error.value)),
             _ => {
                 let oldest = lock(world).oracle.model().revision.saturating_sub(rng.u64(0..200));
-                let compacted = timeout(CLIENT_TIMEOUT, service.by(&CALLER).compact(oldest, None)).await;
+                let compacted = timeout(CLIENT_TIMEOUT, service.by(&caller()).compact(oldest, None)).await;
                 compacted.map(|done| done.map(|done| done.header.index).map_err(|error| error.value))
             }
         };
@@ -196,7 +197,7 @@ fn random_txn(rng: &mut Rng) -> Vec<Block<'static>> {
 /// Runs a transaction that depends on `seed` alone. Returns the index of its entry.
 async fn transact(world: &Shared, service: &Service, seed: u8, once: Option<&[u8]>) -> Result<u64, Error> {
     let txn = random_txn(&mut Rng::with_seed(seed.into()));
-    let outcome = service.by(&CALLER).transact(txn.clone(), once).await;
+    let outcome = service.by(&caller()).transact(txn.clone(), once).await;
     let Revisioned { header: at, value } = outcome.map_err(|error| error.value)?;
     let mut result = CommandResult { revision: at.revision, result: Ok(Done::Txn(value)) };
     clear_expiries(&mut result);
@@ -216,7 +217,7 @@ async fn read(world: &Shared, service: &Service, rng: &mut Rng) -> Result<u64, E
     let revision = rng.bool().then(|| newest.saturating_sub(rng.u64(0..50)).max(1));
     let consistency = pick(rng, &[Consistency::Linearizable, Consistency::Linearizable, Consistency::Stale]);
     let query = Query { revision, ..random_query(rng) };
-    let outcome = service.by(&CALLER).list(query.clone(), consistency).await;
+    let outcome = service.by(&caller()).list(query.clone(), consistency).await;
     let outcome = outcome.map(|Revisioned { header: at, value: list }| {
         lock(world).oracle.listed(&query, list.revision, &list.page);
         at.index
@@ -244,14 +245,14 @@ async fn hold_leases(world: &Shared, until: Millis, mut rng: Rng) {
             world.now() - world.paused_millis
         };
         let mut renewed_at = now(world);
-        if !matches!(timeout(CLIENT_TIMEOUT, granting.by(&CALLER).grant(id, ttl_millis, None)).await, Ok(Ok(_))) {
+        if !matches!(timeout(CLIENT_TIMEOUT, granting.by(&caller()).grant(id, ttl_millis, None)).await, Ok(Ok(_))) {
             continue;
         }
         loop {
             sleep(Duration::from_millis(rng.u64(1..ttl_millis + 1000))).await;
             let Some(renewing) = service(world, until, &mut rng).await else { return };
             let sent_at = now(world);
-            match timeout(CLIENT_TIMEOUT, renewing.by(&CALLER).renew(id, None)).await {
+            match timeout(CLIENT_TIMEOUT, renewing.by(&caller()).renew(id, None)).await {
                 Ok(Ok(_)) => renewed_at = sent_at,
                 Ok(Err(Revisioned { value: Error::Apply(ApplyError::LeaseNotFound(_)), .. })) => {
                     let held_millis = now(world) - renewed_at;
@@ -291,7 +292,7 @@ async fn check_timely_expiry(world: &Shared) {
         (process.service.clone(), ttl_millis)
     };
     let (before, granting) = (service.leadership(), service.clone());
-    let granted = tokio::spawn(async move { granting.by(&CALLER).grant(PROBE_LEASE, ttl_millis, None).await });
+    let granted = tokio::spawn(async move { granting.by(&caller()).grant(PROBE_LEASE, ttl_millis, None).await });
     let has_lease = || lock(world).oracle.model().leases.contains_key(&PROBE_LEASE);
     let (mut granted_at, mut now) = (None, lock(world).now());
     while !lock(world).oracle.has_failed() && (!granted.is_finished() || has_lease()) {
@@ -318,7 +319,7 @@ async fn watch(world: &Shared, until: Millis, mut rng: Rng) {
     let range = KeyRange::Prefix(b"m/"[..].into());
     let (mut next, mut seen) = (WatchPosition::start_of(2), Vec::new());
     while let Some((host, generation, service)) = process(world, until, &mut rng).await {
-        let mut watcher = service.by(&CALLER).resume(range.clone(), next).expect("the client may watch").value;
+        let mut watcher = service.by(&caller()).resume(range.clone(), next).expect("the client may watch").value;
         let leaves_at = lock(world).now() + rng.u64(100..5000);
         let mut missed = 0;
         while lock(world).now() < leaves_at {

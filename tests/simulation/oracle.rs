@@ -13,7 +13,7 @@ use protobuf::Message as _;
 use raft::eraftpb::{ConfChangeType, ConfChangeV2, Entry, EntryType, Message, MessageType};
 use raftkv_kv::command::Command;
 use raftkv_kv::store::{CommandResult, KeyValue, Page, State};
-use raftkv_kv::{Block, Header, KeyRange, Query};
+use raftkv_kv::{Block, Header, Query};
 use raftkv_log::channel::{Commit, RequestId};
 use raftkv_log::cluster::LogPosition;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
@@ -456,13 +456,10 @@ impl Oracle {
             let leases = leases.map(|(id, lease)| (id, (lease.ttl_millis, lease.is_of_key, lease.ends)));
             let expected =
                 model.leases.iter().map(|(id, lease)| (*id, (lease.ttl_millis, lease.is_of_key, lease.ends)));
-            let revision = model.revision;
             let same = (state.compacted(), state.clock_millis()) == (model.compacted, model.clock_millis)
                 && leases.eq(expected)
                 && state.len() == model.newest.len()
-                && state
-                    .range_at(&KeyRange::ALL, revision)
-                    .all(|(key, found)| found.read().as_ref() == model.newest.get(key));
+                && state.iter().all(|(key, found)| Some(&found) == model.newest.get(key));
             self.expect(same, || format!("host {host} diverges from the model at entry {index}"));
         }
     }

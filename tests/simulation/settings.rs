@@ -60,6 +60,7 @@ impl Settings {
             log_bytes: self.snapshot_log_bytes,
             interval: self.snapshot_interval,
             files: self.snapshot_keep,
+            ..Policy::default()
         }
     }
 }

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use proptest::prelude::*;
 use raftkv_kv::command::{Attach, Block, Command, Compare, KeyRange, Op, Operand, Order, OrderBy, Query, Relation};
-use raftkv_kv::store::{State, read_snapshot, write_snapshot};
+use raftkv_kv::store::{Allowance, ApplyError, Cost, State, read_snapshot, write_snapshot};
 use raftkv_log::channel::{RequestId, Writes};
 use raftkv_log::state_machine::{Entry, apply_entry};
 
@@ -196,20 +196,27 @@ fn check(state: &State, model: &Model) {
         (model.revision, model.compacted, model.clock_millis)
     );
     for revision in model.compacted..=model.revision {
-        let found = state.range_at(&KeyRange::ALL, revision);
+        let allowance = Allowance::new(Cost::LONG);
+        let found = state.range_at(&KeyRange::ALL, revision, &allowance).map(Result::unwrap);
         let found: Vec<_> = found
             .map(|(key, version)| (key.to_vec(), version.read().expect("the range has only keys that exist")))
             .collect();
         assert_eq!(found, model.all_at(revision), "at revision {revision}");
         for key in KEYS {
-            assert_eq!(state.get_at(key, revision), model.get_at(key, revision), "{key:?} at revision {revision}");
+            assert_eq!(
+                state.get_at(key, revision, &allowance).unwrap(),
+                model.get_at(key, revision),
+                "{key:?} at revision {revision}"
+            );
         }
     }
     // The pages cover the whole range, even if an entry is larger than a page.
+    let allowance = Allowance::new(Cost::LONG);
     let (mut keys, mut found) = (KeyRange::ALL, Vec::new());
     loop {
-        let page =
-            state.read(&Query { limit: 2, ..Query::new(keys.clone()) }, 10).expect("the newest revision is known");
+        let page = state
+            .read(&Query { limit: 2, ..Query::new(keys.clone()) }, 10, &allowance)
+            .expect("the newest revision is known");
         assert!(!page.more || !page.entries.is_empty(), "a page is empty, but not the last");
         found.extend(page.entries.into_iter().map(|entry| (entry.key.to_vec(), entry.found)));
         if !page.more {
@@ -233,7 +240,7 @@ fn check(state: &State, model: &Model) {
     for (key, found) in &model.newest {
         let query = Query { keys_only: true, ..Query::new(KeyRange::One(key[..].into())) };
         let expected = state.leases().get(found.revisions.lease).map(|lease| lease.expiry());
-        assert_eq!(state.read(&query, 10).map(|page| page.expiry), Ok(expected), "{key:?}");
+        assert_eq!(state.read(&query, 10, &allowance).map(|page| page.expiry), Ok(expected), "{key:?}");
     }
 }
 
@@ -252,11 +259,20 @@ proptest! {
                 state = restored;
                 continue;
             };
-            let index = state.applied() + 1;
-            let request = RequestId { node: 1, boot: 1, counter };
-            let mut result = None;
-            let writes = Writes::one(request, command.clone());
-            apply_entry(&mut state, &Entry::new(index, 1, &writes), |given| result = Some(given)).unwrap();
+            let apply = |state: &mut State, command: &Bytes| {
+                let (index, mut result) = (state.applied() + 1, None);
+                let writes = Writes::one(RequestId { node: 1, boot: 1, counter }, command.clone());
+                apply_entry(state, &Entry::new(index, 1, &writes), |given| result = Some(given)).unwrap();
+                result
+            };
+            // The model has no allowance, so it cannot predict where a batch is split.
+            let long = Command::Long(&command).encode().unwrap();
+            let mut result = apply(&mut state, if matches!(step, Step::Batch(_)) { &long } else { &command });
+            if result.as_ref().is_some_and(|result| result.result == Err(ApplyError::Deferred)) {
+                check(&state, &model);
+                result = apply(&mut state, &long);
+            }
+            let index = state.applied();
             let expected = model.apply(index, 1, &Command::decode(&command).unwrap());
             result.iter_mut().for_each(model::clear_expiries);
             prop_assert_eq!(result, Some(expected));

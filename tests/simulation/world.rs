@@ -5,12 +5,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
 use fastrand::Rng;
-use raftkv_kv::Caller;
 use raftkv_log::cluster::ClusterId;
 use raftkv_log::replica::window_size;
 use tokio::sync::Notify;
@@ -26,10 +24,6 @@ use crate::settings::Settings;
 
 /// Milliseconds, or the time since the start of the world in milliseconds.
 pub type Millis = u64;
-
-/// The caller identity of all simulated clients.
-pub const CALLER: Caller =
-    Caller { protocol: "simulation", address: SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 1) };
 
 pub type Shared = Arc<Mutex<World>>;
 

@@ -195,7 +195,8 @@ impl Client {
     /// Retries a request until a member serves it or the timeout expires.
     pub(crate) async fn send(&self, mut request: Request) -> Result<Response, Error> {
         let deadline = Instant::now() + self.timeout;
-        if request.writes {
+        // etcd's gateway has no idempotency keys.
+        if request.writes && !request.target.starts_with("/v3/") {
             request.headers.insert(&IDEMPOTENCY_KEY, random_key()?);
         }
         let first = self.current();
@@ -299,28 +300,29 @@ impl Client {
             return Ok((parts.headers, body));
         }
         let body = body.collect().await.map_err(|error| request.lost(error.to_string()))?.to_bytes();
-        Err(to_error(parts.status, &body))
+        Err(to_error(request, parts.status, &body))
     }
 }
 
 /// Converts an error response into an [`Error`].
-fn to_error(status: StatusCode, body: &[u8]) -> Error {
+fn to_error(request: &Request, status: StatusCode, body: &[u8]) -> Error {
     let problem: serde_json::Value = serde_json::from_slice(body).unwrap_or_default();
     // etcd names the field `message`.
     let why = problem["detail"]
         .as_str()
         .or(problem["message"].as_str())
         .map_or_else(|| String::from_utf8_lossy(body).trim().to_owned(), str::to_owned);
+    // A proxy may send any 5xx after the member has applied the write.
+    let is_not_applied = problem["outcome"] == "not_applied" || why.starts_with("not applied: ");
     match status {
         StatusCode::NOT_FOUND => Error::NotFound(why),
         StatusCode::PRECONDITION_FAILED => Error::Condition(why),
         // `Error::Unknown` adds this prefix itself.
-        StatusCode::GATEWAY_TIMEOUT => Error::Unknown(why.trim_start_matches("outcome unknown: ").to_owned()),
+        _ if status.is_server_error() && request.writes && !is_not_applied => {
+            Error::Unknown(why.trim_start_matches("outcome unknown: ").to_owned())
+        }
         // A retry may succeed.
-        StatusCode::SERVICE_UNAVAILABLE
-        | StatusCode::BAD_GATEWAY
-        | StatusCode::REQUEST_TIMEOUT
-        | StatusCode::INSUFFICIENT_STORAGE => Error::NotApplied(why),
+        _ if status.is_server_error() || status == StatusCode::REQUEST_TIMEOUT => Error::NotApplied(why),
         _ => Error::Rejected(why),
     }
 }
@@ -344,6 +346,18 @@ fn random_key() -> Result<HeaderValue, Error> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn server_error_is_unknown_unless_it_says_otherwise() {
+        let (write, read) = (Request::key(Method::PUT, b"k"), Request::key(Method::GET, b"k"));
+        for status in [500, 502, 503, 504, 507, 520].map(|status| StatusCode::from_u16(status).unwrap()) {
+            assert!(matches!(to_error(&write, status, b"<h1>Bad Gateway</h1>"), Error::Unknown(_)), "{status}");
+            assert!(matches!(to_error(&read, status, b"<h1>Bad Gateway</h1>"), Error::NotApplied(_)), "{status}");
+            for body in [r#"{"outcome":"not_applied"}"#, "not applied: too many connections; try again\n"] {
+                assert!(matches!(to_error(&write, status, body.as_bytes()), Error::NotApplied(_)), "{status}");
+            }
+        }
+    }
 
     #[test]
     fn endpoint_must_be_http_url() {

@@ -34,14 +34,7 @@ fn generate(protos: &Path, out: &Path) -> Result<()> {
     let mut json = pbjson_build::Builder::new();
     json.register_descriptors(&descriptors.encode_to_vec())?;
     json.out_dir(out).preserve_proto_field_names().ignore_unknown_fields();
-    json.build(&[".authpb", ".etcdserverpb", ".mvccpb", ".v3lockpb", ".v3electionpb"])?;
-    let mut config = Config::new();
-    config.bytes(["."]);
-    let services = tonic_prost_build::configure()
-        .out_dir(out)
-        .build_client(false)
-        .build_transport(false)
-        .generate_default_stubs(true);
-    services.compile_fds_with_config(descriptors, config)?;
+    json.build(&[".authpb", ".etcdserverpb", ".grpc.health.v1", ".mvccpb", ".v3lockpb", ".v3electionpb"])?;
+    Config::new().bytes(["."]).out_dir(out).compile_fds(descriptors)?;
     Ok(())
 }

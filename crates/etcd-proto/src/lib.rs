@@ -1,4 +1,4 @@
-//! The messages and services of the etcd v3 API, as of etcd 3.7. Each message also converts to and
+//! The messages of the etcd v3 API, as of etcd 3.7. Each message also converts to and
 //! from the JSON format of etcd's gRPC gateway.
 //!
 //! The code in `src/generated` is committed, so building this crate needs no protobuf compiler.
@@ -33,4 +33,5 @@ pub mod v3electionpb {
 
 pub mod health {
     include!("generated/grpc.health.v1.rs");
+    include!("generated/grpc.health.v1.serde.rs");
 }

@@ -45,11 +45,12 @@ pub const DEPTH_MAX: usize = 128;
 /// many JSON parsers lose precision.
 pub const BUMPED_REVISION_MAX: u64 = 1 << 52;
 
-/// The first byte of each encoded command, and the command format of the original variants.
-pub const FORMAT: u8 = 3;
+/// The command format, which is the first byte of each encoded command. Lower ones were never
+/// released.
+pub const FORMAT: u8 = 5;
 
-/// The command format that added [`Command::Bump`].
-pub const BUMP_FORMAT: u32 = 4;
+/// The number of [`Command::Long`] in its encoding.
+const LONG_VARIANT: u8 = 11;
 
 /// A change of the store.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -92,6 +93,10 @@ pub enum Command<'a> {
     Batch(Vec<&'a serde_bytes::Bytes>),
     /// Raises the store's revision to at least this one, and discards the history before it.
     Bump { revision: u64 },
+    /// Runs an encoded command with the largest allowance, [`Cost::LONG`](crate::store::Cost::LONG).
+    ///
+    /// A member proposes only one at a time, so that ordinary commands never wait behind many.
+    Long(#[serde(with = "serde_bytes")] &'a [u8]),
 }
 
 /// Runs `then` if all compares hold, and `or_else` otherwise.
@@ -281,6 +286,8 @@ impl<'a> Command<'a> {
             Command::Batch(commands) => {
                 commands.iter().try_for_each(|inner| Command::check_inner(inner)).map(|()| command)
             }
+            Command::Long([FORMAT, LONG_VARIANT, ..]) => Err(DecodeError::Unknown),
+            Command::Long(inner) => Command::decode(inner).map(|_| command),
             _ => Ok(command),
         }
     }
@@ -288,7 +295,7 @@ impl<'a> Command<'a> {
     /// Validates a nested command, which must not contain further commands.
     fn check_inner(bytes: &[u8]) -> Result<(), DecodeError> {
         match Command::decode_outer(bytes)? {
-            Command::Once { .. } | Command::Batch(_) => Err(DecodeError::Unknown),
+            Command::Once { .. } | Command::Batch(_) | Command::Long(_) => Err(DecodeError::Unknown),
             _ => Ok(()),
         }
     }
@@ -323,7 +330,9 @@ impl<'a> Command<'a> {
             // `Clock` can free space, because it ends leases. But it must not pass where `Renew` is
             // rejected: clients could not keep their leases.
             Command::Clock { .. } | Command::Renew { .. } | Command::Settings { .. } => Space::Keeps,
-            Command::Once { command, .. } => Command::decode_outer(command).map_or(Space::Takes, |inner| inner.space()),
+            Command::Once { command, .. } | Command::Long(command) => {
+                Command::decode_outer(command).map_or(Space::Takes, |inner| inner.space())
+            }
             Command::Batch(commands) => {
                 let spaces = commands.iter().map(|inner| Command::decode_outer(inner).map(|inner| inner.space()));
                 let is = |space| spaces.clone().any(|found| found == Ok(space));
@@ -341,20 +350,26 @@ impl<'a> Command<'a> {
     /// The leader calls this for each write. For a plain put, it only checks the lengths.
     pub fn format(bytes: &[u8]) -> Option<u32> {
         let Some(parts) = bytes.strip_prefix(&[FORMAT, 0, 0, 0, 0]) else {
-            return Command::decode(bytes)
-                .ok()
-                .map(|command| if command.bumps() { BUMP_FORMAT } else { FORMAT.into() });
+            return Command::decode(bytes).ok().map(|_| FORMAT.into());
         };
         let (_, rest) = first_part(first_part(parts)?.1)?;
         rest.is_empty().then_some(FORMAT.into())
     }
 
-    fn bumps(&self) -> bool {
-        let is_bump = |bytes: &[u8]| matches!(bytes, [FORMAT, 10, ..]);
+    /// Returns the number of conditions and operations that may run.
+    pub fn operations(&self) -> usize {
+        let nested = |command: &[u8]| match Command::is_put(command) {
+            true => 1,
+            false => Command::decode_outer(command).map_or(1, |inner| inner.operations()),
+        };
         match self {
-            Command::Once { command, .. } => is_bump(command),
-            Command::Batch(commands) => commands.iter().any(|command| is_bump(command)),
-            other => matches!(other, Command::Bump { .. }),
+            Command::Txn(blocks) => {
+                blocks.iter().map(|block| block.when.len() + block.then.len().max(block.or_else.len())).sum()
+            }
+            Command::Renew { leases } => leases.len(),
+            Command::Batch(commands) => commands.iter().map(|command| nested(command)).sum(),
+            Command::Once { command, .. } | Command::Long(command) => nested(command),
+            _ => 1,
         }
     }
 
@@ -477,6 +492,7 @@ mod tests {
             Command::Settings { history_bytes_max: 1 },
             Command::Batch(vec![serde_bytes::Bytes::new(&put)]),
             Command::Bump { revision: 1 },
+            Command::Long(&put),
         ];
         for (number, command) in (0..).zip(commands) {
             let bytes = command.encode().unwrap();
@@ -485,13 +501,14 @@ mod tests {
         }
     }
 
-    /// The leader rejects a bump until all members can apply it.
+    /// Each level would take a frame of the stack.
     #[test]
-    fn bump_needs_newer_format() {
-        let bump = Command::Bump { revision: 7 }.encode().unwrap();
-        let once = Command::Once { id: b"i", command: &bump }.encode().unwrap();
-        let batch = Command::Batch(vec![serde_bytes::Bytes::new(&bump)]).encode().unwrap();
-        assert_eq!([bump, once, batch].map(|bytes| Command::format(&bytes)), [Some(BUMP_FORMAT); 3]);
+    fn long_command_cannot_be_nested() {
+        let long = Command::Long(&Command::Revoke { lease: 7 }.encode().unwrap()).encode().unwrap();
+        let batch = Command::Batch(vec![serde_bytes::Bytes::new(&long)]);
+        for outer in [Command::Long(&long), Command::Once { id: b"i", command: &long }, batch] {
+            assert_eq!(Command::decode(&outer.encode().unwrap()), Err(DecodeError::Unknown));
+        }
     }
 
     #[test]
@@ -544,7 +561,7 @@ mod tests {
         fn random_bytes_decode_without_panic(mut bytes in prop::collection::vec(any::<u8>(), 0..64), plausible: bool) {
             if plausible && bytes.len() > 5 {
                 bytes[0] = FORMAT;
-                bytes[1] %= 11;
+                bytes[1] %= 12;
                 bytes[2..5].fill(0);
             }
             assert_eq!(Command::format(&bytes).is_some(), Command::decode(&bytes).is_ok());

@@ -10,15 +10,19 @@ use tokio::sync::{mpsc, watch};
 
 use crate::command::Command;
 use crate::store::{CommandResult, State};
-use crate::{Caller, Leadership, Service, Session};
+use crate::{Budget, Caller, Leadership, Service, Session};
 
-pub const CALLER: Caller =
-    Caller { protocol: "no protocol", address: SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 1) };
+/// Returns a caller with a memory budget of its own.
+pub fn caller() -> Caller {
+    let address = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 1);
+    Caller { protocol: "simulation", address, account: Budget::new(256 << 20).open() }
+}
 
 /// A member whose log is the test. It accepts values of one byte.
 pub struct Member {
     pub applier: Applier<State>,
     pub service: Service,
+    caller: Caller,
     proposals: mpsc::Receiver<Proposal<CommandResult>>,
 }
 
@@ -28,11 +32,11 @@ impl Member {
         let (sender, proposals) = mpsc::channel(16);
         let (_, leadership) = watch::channel(Leadership::default());
         let service = Service::new(1, Handle::new(sender, leadership, applier.view(), Vec::new()), 1);
-        Member { applier, service, proposals }
+        Member { applier, service, caller: caller(), proposals }
     }
 
     pub fn session(&self) -> Session<'_> {
-        self.service.by(&CALLER)
+        self.service.by(&self.caller)
     }
 
     /// Applies a command that another member proposed.
@@ -66,7 +70,7 @@ impl Member {
             Proposal::Write { command, reply } => {
                 self.apply_encoded(self.service.position().index + 1, command, Some(reply));
             }
-            Proposal::Read { reply } => reply.send(Ok(())).expect("the client waits"),
+            Proposal::Read { reply } => raftkv_log::channel::respond(reply, Ok(())),
             other => panic!("unexpected proposal: {other:?}"),
         }
     }

@@ -3,7 +3,7 @@
 use std::io::{self, IoSlice};
 use std::net::SocketAddr;
 use std::pin::Pin;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::{BufMut, Bytes, BytesMut};
@@ -20,6 +20,7 @@ const COALESCED_BYTES_MAX: usize = 1 << 10;
 
 /// Bytes that [`Connection::read_ahead`] reads per call. Most first requests are smaller.
 const AHEAD_BYTES: usize = 1 << 10;
+const AHEAD_BYTES_MAX: usize = 64 << 10;
 
 /// A connection whose writes time out if the peer stops reading.
 #[derive(Debug)]
@@ -80,6 +81,22 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         self.stream.read_buf(&mut ahead).await?;
         self.ahead = ahead.freeze();
         Ok(&self.ahead)
+    }
+
+    /// Returns `Ready` once the peer has closed its side. It reads ahead to find out. A peer
+    /// that sends more than 64 KiB meanwhile counts as closed.
+    pub fn poll_closed(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        let mut chunk = [0; 4 * AHEAD_BYTES];
+        let mut chunk = ReadBuf::new(&mut chunk);
+        let is_closed =
+            ready!(Pin::new(&mut self.stream).poll_read(cx, &mut chunk)).is_err() || chunk.filled().is_empty();
+        self.ahead = [&self.ahead, chunk.filled()].concat().into();
+        if is_closed || self.ahead.len() > AHEAD_BYTES_MAX {
+            return Poll::Ready(());
+        }
+        // The protocol may be waiting for these bytes, and more may follow.
+        cx.waker().wake_by_ref();
+        Poll::Pending
     }
 
     /// Sends a final response and closes the connection.

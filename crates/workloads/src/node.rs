@@ -3,15 +3,15 @@
 //! that a task does the work of the log's threads.
 
 use std::future::{Future, pending, ready};
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use raft::eraftpb::Message;
+use raftkv_kv::Service;
 use raftkv_kv::store::State;
-use raftkv_kv::{Caller, Service};
+use raftkv_kv::testing::caller;
 use raftkv_log::channel::{self, Leadership, RequestId};
 use raftkv_log::cluster::{ClusterId, Member, PeerUrl, Profile, bootstrap_hash};
 use raftkv_log::node::{self, Node, NodeIo, Policy, Rules};
@@ -32,8 +32,6 @@ use super::{Run, VALUE, key};
 
 /// The number of writes in a run, over all clients.
 pub const WRITES: u64 = 1024;
-
-const CALLER: Caller = Caller { protocol: "workload", address: SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 1) };
 
 const ID: u64 = 1;
 const KEYS: u64 = 10_000;
@@ -81,9 +79,10 @@ impl SingleNode {
             for client in 0..clients {
                 let (service, keys, writes) = (self.service.clone(), self.keys.clone(), writes.clone());
                 tasks.spawn(async move {
+                    let caller = caller();
                     for n in writes.skip(client as usize).step_by(clients as usize) {
                         service
-                            .by(&CALLER)
+                            .by(&caller)
                             .put(&keys[(n % KEYS) as usize], &VALUE)
                             .await
                             .expect("the node accepts writes");

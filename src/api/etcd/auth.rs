@@ -1,104 +1,102 @@
 //! Users and roles. raftkv has none yet, so it responds like etcd with authentication disabled.
 
-use raftkv_etcd_proto::etcdserverpb::auth_server::Auth;
 use raftkv_etcd_proto::etcdserverpb::*;
-use tonic::{Code, Request, Response, Status};
+use tonic::{Code, Status};
 
-use super::{Etcd, RpcResult, error};
+use super::{Etcd, error};
 
 fn missing(what: &str) -> Status {
     error::etcd(Code::FailedPrecondition, what)
 }
 
-fn no_user<T>() -> RpcResult<T> {
+fn no_user<T>() -> Result<T, Status> {
     Err(missing("user name not found"))
 }
 
-fn no_role<T>() -> RpcResult<T> {
+fn no_role<T>() -> Result<T, Status> {
     Err(missing("role name not found"))
 }
 
-fn not_yet<T>() -> RpcResult<T> {
+fn not_yet<T>() -> Result<T, Status> {
     Err(Status::unimplemented("raftkv has no users and roles yet"))
 }
 
-#[tonic::async_trait]
-impl Auth for Etcd {
-    async fn auth_status(&self, _: Request<AuthStatusRequest>) -> RpcResult<AuthStatusResponse> {
+impl Etcd {
+    pub async fn auth_status(self, _: AuthStatusRequest) -> Result<AuthStatusResponse, Status> {
         let header = self.header(self.api.service.position());
-        Ok(Response::new(AuthStatusResponse { header, enabled: false, auth_revision: 1 }))
+        Ok(AuthStatusResponse { header, enabled: false, auth_revision: 1 })
     }
 
-    async fn authenticate(&self, _: Request<AuthenticateRequest>) -> RpcResult<AuthenticateResponse> {
+    pub async fn authenticate(self, _: AuthenticateRequest) -> Result<AuthenticateResponse, Status> {
         Err(missing("authentication is not enabled"))
     }
 
-    async fn auth_enable(&self, _: Request<AuthEnableRequest>) -> RpcResult<AuthEnableResponse> {
+    pub async fn auth_enable(self, _: AuthEnableRequest) -> Result<AuthEnableResponse, Status> {
         Err(missing("root user does not exist"))
     }
 
-    async fn auth_disable(&self, _: Request<AuthDisableRequest>) -> RpcResult<AuthDisableResponse> {
-        Ok(Response::new(AuthDisableResponse { header: self.header(self.api.service.position()) }))
+    pub async fn auth_disable(self, _: AuthDisableRequest) -> Result<AuthDisableResponse, Status> {
+        Ok(AuthDisableResponse { header: self.header(self.api.service.position()) })
     }
 
-    async fn user_list(&self, _: Request<AuthUserListRequest>) -> RpcResult<AuthUserListResponse> {
-        Ok(Response::new(AuthUserListResponse { header: self.header(self.api.service.position()), users: Vec::new() }))
+    pub async fn user_list(self, _: AuthUserListRequest) -> Result<AuthUserListResponse, Status> {
+        Ok(AuthUserListResponse { header: self.header(self.api.service.position()), users: Vec::new() })
     }
 
-    async fn user_add(&self, _: Request<AuthUserAddRequest>) -> RpcResult<AuthUserAddResponse> {
+    pub async fn user_add(self, _: AuthUserAddRequest) -> Result<AuthUserAddResponse, Status> {
         not_yet()
     }
 
-    async fn user_get(&self, _: Request<AuthUserGetRequest>) -> RpcResult<AuthUserGetResponse> {
+    pub async fn user_get(self, _: AuthUserGetRequest) -> Result<AuthUserGetResponse, Status> {
         no_user()
     }
 
-    async fn user_delete(&self, _: Request<AuthUserDeleteRequest>) -> RpcResult<AuthUserDeleteResponse> {
+    pub async fn user_delete(self, _: AuthUserDeleteRequest) -> Result<AuthUserDeleteResponse, Status> {
         no_user()
     }
 
-    async fn user_change_password(
-        &self,
-        _: Request<AuthUserChangePasswordRequest>,
-    ) -> RpcResult<AuthUserChangePasswordResponse> {
+    pub async fn user_change_password(
+        self,
+        _: AuthUserChangePasswordRequest,
+    ) -> Result<AuthUserChangePasswordResponse, Status> {
         no_user()
     }
 
-    async fn user_grant_role(&self, _: Request<AuthUserGrantRoleRequest>) -> RpcResult<AuthUserGrantRoleResponse> {
+    pub async fn user_grant_role(self, _: AuthUserGrantRoleRequest) -> Result<AuthUserGrantRoleResponse, Status> {
         no_user()
     }
 
-    async fn user_revoke_role(&self, _: Request<AuthUserRevokeRoleRequest>) -> RpcResult<AuthUserRevokeRoleResponse> {
+    pub async fn user_revoke_role(self, _: AuthUserRevokeRoleRequest) -> Result<AuthUserRevokeRoleResponse, Status> {
         no_user()
     }
 
-    async fn role_list(&self, _: Request<AuthRoleListRequest>) -> RpcResult<AuthRoleListResponse> {
-        Ok(Response::new(AuthRoleListResponse { header: self.header(self.api.service.position()), roles: Vec::new() }))
+    pub async fn role_list(self, _: AuthRoleListRequest) -> Result<AuthRoleListResponse, Status> {
+        Ok(AuthRoleListResponse { header: self.header(self.api.service.position()), roles: Vec::new() })
     }
 
-    async fn role_add(&self, _: Request<AuthRoleAddRequest>) -> RpcResult<AuthRoleAddResponse> {
+    pub async fn role_add(self, _: AuthRoleAddRequest) -> Result<AuthRoleAddResponse, Status> {
         not_yet()
     }
 
-    async fn role_get(&self, _: Request<AuthRoleGetRequest>) -> RpcResult<AuthRoleGetResponse> {
+    pub async fn role_get(self, _: AuthRoleGetRequest) -> Result<AuthRoleGetResponse, Status> {
         no_role()
     }
 
-    async fn role_delete(&self, _: Request<AuthRoleDeleteRequest>) -> RpcResult<AuthRoleDeleteResponse> {
+    pub async fn role_delete(self, _: AuthRoleDeleteRequest) -> Result<AuthRoleDeleteResponse, Status> {
         no_role()
     }
 
-    async fn role_grant_permission(
-        &self,
-        _: Request<AuthRoleGrantPermissionRequest>,
-    ) -> RpcResult<AuthRoleGrantPermissionResponse> {
+    pub async fn role_grant_permission(
+        self,
+        _: AuthRoleGrantPermissionRequest,
+    ) -> Result<AuthRoleGrantPermissionResponse, Status> {
         no_role()
     }
 
-    async fn role_revoke_permission(
-        &self,
-        _: Request<AuthRoleRevokePermissionRequest>,
-    ) -> RpcResult<AuthRoleRevokePermissionResponse> {
+    pub async fn role_revoke_permission(
+        self,
+        _: AuthRoleRevokePermissionRequest,
+    ) -> Result<AuthRoleRevokePermissionResponse, Status> {
         no_role()
     }
 }

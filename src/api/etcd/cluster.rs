@@ -1,10 +1,9 @@
 //! The Cluster service: lists and changes the members.
 
-use raftkv_etcd_proto::etcdserverpb::cluster_server::Cluster;
 use raftkv_etcd_proto::etcdserverpb::*;
-use tonic::{Request, Response, Status};
+use tonic::Status;
 
-use super::{Etcd, RpcResult, error};
+use super::{Etcd, error};
 use raftkv_kv::{self as kv, ChangeFailure, Consistency, PeerUrl, Revisioned};
 
 fn peer_urls(urls: &[String]) -> Result<Vec<PeerUrl>, Status> {
@@ -34,49 +33,45 @@ impl Etcd {
     async fn changed_members(&self) -> Result<(Option<ResponseHeader>, Vec<Member>), Status> {
         self.members(Consistency::Linearizable).await.map_err(|_| error::change(ChangeFailure::Unknown))
     }
-}
 
-#[tonic::async_trait]
-impl Cluster for Etcd {
-    async fn member_add(&self, request: Request<MemberAddRequest>) -> RpcResult<MemberAddResponse> {
-        let MemberAddRequest { peer_ur_ls, is_learner } = request.into_inner();
+    pub async fn member_add(self, request: MemberAddRequest) -> Result<MemberAddResponse, Status> {
+        let MemberAddRequest { peer_ur_ls, is_learner } = request;
         let urls = peer_urls(&peer_ur_ls)?;
         let id = self.kv().add_member(urls, is_learner).await.map_err(failed)?.value;
         let (header, members) = self.changed_members().await?;
         let member = members.iter().find(|member| member.id == id).cloned();
-        Ok(Response::new(MemberAddResponse { header, member, members }))
+        Ok(MemberAddResponse { header, member, members })
     }
 
-    async fn member_remove(&self, request: Request<MemberRemoveRequest>) -> RpcResult<MemberRemoveResponse> {
-        let id = request.into_inner().id;
+    pub async fn member_remove(self, request: MemberRemoveRequest) -> Result<MemberRemoveResponse, Status> {
+        let id = request.id;
         let (header, before) = self.members(Consistency::Linearizable).await?;
         self.kv().remove_member(id).await.map_err(failed)?;
         // A member that has removed itself can no longer read.
         let (header, mut members) =
             if id == self.api.service.id() { (header, before) } else { self.changed_members().await? };
         members.retain(|member| member.id != id);
-        Ok(Response::new(MemberRemoveResponse { header, members }))
+        Ok(MemberRemoveResponse { header, members })
     }
 
-    async fn member_update(&self, request: Request<MemberUpdateRequest>) -> RpcResult<MemberUpdateResponse> {
-        let MemberUpdateRequest { id, peer_ur_ls } = request.into_inner();
+    pub async fn member_update(self, request: MemberUpdateRequest) -> Result<MemberUpdateResponse, Status> {
+        let MemberUpdateRequest { id, peer_ur_ls } = request;
         let urls = peer_urls(&peer_ur_ls)?;
         self.kv().update_member(kv::Member { id, urls }).await.map_err(failed)?;
         let (header, members) = self.changed_members().await?;
-        Ok(Response::new(MemberUpdateResponse { header, members }))
+        Ok(MemberUpdateResponse { header, members })
     }
 
-    async fn member_list(&self, request: Request<MemberListRequest>) -> RpcResult<MemberListResponse> {
-        let consistency =
-            if request.into_inner().linearizable { Consistency::Linearizable } else { Consistency::Stale };
+    pub async fn member_list(self, request: MemberListRequest) -> Result<MemberListResponse, Status> {
+        let consistency = if request.linearizable { Consistency::Linearizable } else { Consistency::Stale };
         let (header, members) = self.members(consistency).await?;
-        Ok(Response::new(MemberListResponse { header, members }))
+        Ok(MemberListResponse { header, members })
     }
 
-    async fn member_promote(&self, request: Request<MemberPromoteRequest>) -> RpcResult<MemberPromoteResponse> {
-        let id = request.into_inner().id;
+    pub async fn member_promote(self, request: MemberPromoteRequest) -> Result<MemberPromoteResponse, Status> {
+        let id = request.id;
         self.kv().promote_member(id).await.map_err(failed)?;
         let (header, members) = self.changed_members().await?;
-        Ok(Response::new(MemberPromoteResponse { header, members }))
+        Ok(MemberPromoteResponse { header, members })
     }
 }

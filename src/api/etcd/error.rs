@@ -1,9 +1,10 @@
 //! etcd's error codes and messages. Clients compare both.
 
+use hyper::StatusCode;
 use raftkv_kv::{ApplyError, ChangeFailure, Conflict, Error, Rejection, Revisioned};
 use tonic::{Code, Status};
 
-use crate::api::error::SEPARATED_HINT;
+use crate::api::error::{ApiError, SEPARATED_HINT};
 
 /// Returns an error with etcd's message prefix.
 pub fn etcd(code: Code, text: &str) -> Status {
@@ -17,6 +18,15 @@ pub fn invalid(text: &str) -> Status {
 /// The request is larger than any that the store accepts.
 pub fn too_large() -> Status {
     etcd(Code::ResourceExhausted, "request is too large")
+}
+
+pub fn body_too_large() -> ApiError {
+    ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, "not applied: etcdserver: request is too large")
+}
+
+/// The response exceeds the memory budget, and the connection is being closed.
+pub fn evicted() -> Status {
+    status(Error::Unknown)
 }
 
 pub fn busy() -> Status {
@@ -41,7 +51,8 @@ pub fn status(error: Error) -> Status {
         Error::EmptyKey => invalid("key is not provided"),
         Error::KeyTooLong { .. } | Error::ValueTooLarge { .. } | Error::TxnTooLarge => invalid("request is too large"),
         Error::StoreFull => etcd(Code::ResourceExhausted, "mvcc: database space exceeded"),
-        Error::TooManyLists | Error::BackupRuns => busy(),
+        Error::BackupRuns => busy(),
+        Error::OverBudget { .. } => etcd(Code::ResourceExhausted, &error.to_string()),
         Error::AnotherCluster => etcd(Code::FailedPrecondition, "cluster ID mismatch"),
         Error::Apply(rejection) => apply_error(rejection),
         Error::NotApplied(rejection) => self::rejection(rejection),
@@ -57,13 +68,16 @@ fn apply_error(rejection: ApplyError) -> Status {
         ApplyError::KeyNotFound => invalid("key not found"),
         ApplyError::Compacted { .. } => etcd(Code::OutOfRange, "mvcc: required revision has been compacted"),
         ApplyError::FutureRevision { .. } => etcd(Code::OutOfRange, "mvcc: required revision is a future revision"),
-        ApplyError::ValueTooLarge | ApplyError::ResultTooLarge | ApplyError::TooManyBytes => {
-            invalid("request is too large")
+        ApplyError::ValueTooLarge => invalid("request is too large"),
+        ApplyError::TooManyBytes { .. } | ApplyError::TooManyKeys { .. } => {
+            invalid(&format!("not applied: {rejection}"))
         }
         // No etcd call can cause these.
         ApplyError::NotANumber
         | ApplyError::Overflow
         | ApplyError::OtherCommand
+        | ApplyError::ResultTooLarge
+        | ApplyError::Deferred
         | ApplyError::TooManyResults
         | ApplyError::TooManyLargeResults => Status::internal(rejection.to_string()),
     }

@@ -1,38 +1,29 @@
-//! Routes gRPC calls to the etcd services. Requests have the same limits as HTTP bodies.
+//! Serves the etcd methods over gRPC. Requests have the same limits as HTTP bodies.
 
-use http_body_util::Full;
-use hyper::body::Incoming;
-use hyper::header::CONTENT_TYPE;
-use hyper::{HeaderMap, Method, Request, Response, StatusCode};
-use raftkv_etcd_proto::etcdserverpb::auth_server::AuthServer;
-use raftkv_etcd_proto::etcdserverpb::cluster_server::ClusterServer;
-use raftkv_etcd_proto::etcdserverpb::kv_server::KvServer;
-use raftkv_etcd_proto::etcdserverpb::lease_server::LeaseServer;
-use raftkv_etcd_proto::etcdserverpb::maintenance_server::MaintenanceServer;
-use raftkv_etcd_proto::etcdserverpb::watch_server::WatchServer;
-use raftkv_etcd_proto::health::health_server::HealthServer;
-use raftkv_etcd_proto::v3electionpb::election_server::ElectionServer;
-use raftkv_etcd_proto::v3lockpb::lock_server::LockServer;
-use tonic::body::Body;
-use tonic::codegen::Service as _;
+use std::sync::Arc;
+use std::task::Poll;
+
+use bytes::Bytes;
+use futures_util::stream::{self, BoxStream, StreamExt};
+use hyper::body::{Frame, Incoming};
+use hyper::header::{CONTENT_TYPE, HeaderValue};
+use hyper::{HeaderMap, Request, Response, StatusCode};
+use raftkv_kv::Account;
 use tonic::{Code, Status};
 
-use super::{Etcd, error, needs_leader};
+use super::call::{Call, Input, Reply};
+use super::encoding::{Encoding, REQUEST_BYTES_MAX, grpc_length};
+use super::methods::Method;
+use super::{Etcd, Messages, error};
 use crate::api::body;
 use crate::api::client::Client;
 use crate::api::error::ApiError;
+use crate::api::response::{HttpResponse, ResponseBody, StreamAborted};
 
-/// Maximum request size, also as JSON. The store has lower limits, which produce etcd's error.
-pub const REQUEST_BYTES_MAX: usize = 8 << 20;
+const GRPC: HeaderValue = HeaderValue::from_static("application/grpc");
 
-/// The methods that have their own metric label, most frequent first.
-#[rustfmt::skip]
-const METHODS: &[&str] = &[
-    "Range", "Put", "Txn", "DeleteRange", "RangeStream", "Compact", "Watch", "LeaseGrant", "LeaseRevoke",
-    "LeaseKeepAlive", "LeaseTimeToLive", "LeaseLeases", "Lock", "Unlock", "Campaign", "Proclaim", "Leader", "Observe",
-    "Resign", "MemberList", "MemberAdd", "MemberRemove", "MemberUpdate", "MemberPromote", "Check", "Status", "Alarm",
-    "Defragment", "Hash", "HashKV", "Snapshot", "MoveLeader", "Downgrade", "Authenticate",
-];
+/// Small responses that are ready together share a frame, up to about this size.
+const FRAME_BYTES: usize = 16 << 10;
 
 /// The names of the gRPC status codes, in numeric order.
 #[rustfmt::skip]
@@ -42,74 +33,88 @@ const CODES: [&str; 17] = [
     "DataLoss", "Unauthenticated",
 ];
 
-pub async fn respond(client: &Client, request: Request<Incoming>) -> Response<Body> {
-    let etcd = Etcd::new(client);
-    if is_client_streaming(request.uri().path()) {
-        return route(etcd, request.map(Body::new)).await;
-    }
+pub async fn respond(
+    client: &Arc<Client>,
+    method: Option<&'static Method>,
+    request: Request<Incoming>,
+) -> HttpResponse {
     let (head, mut body) = request.into_parts();
-    match body::read(&client.api, &mut body, REQUEST_BYTES_MAX, too_large).await {
-        Ok(whole) => route(etcd, Request::from_parts(head, Body::new(Full::new(whole.bytes.clone())))).await,
-        Err(rejection) => reject(client, body, rejection).await,
-    }
-}
-
-async fn route(etcd: Etcd, request: Request<Body>) -> Response<Body> {
-    if needs_leader(request.headers()) && etcd.api.service.leadership().leader == 0 {
-        return error::no_leader().into_http();
-    }
-    let name = request.uri().path().split('/').nth(1).unwrap_or_default();
-    let Ok(response) = match name {
-        // `respond` limits the size. tonic's own limit fails with a code that clients mistake for a
-        // compaction.
-        "etcdserverpb.KV" => KvServer::new(etcd).max_decoding_message_size(usize::MAX).call(request).await,
-        "etcdserverpb.Watch" => WatchServer::new(etcd).call(request).await,
-        "etcdserverpb.Lease" => LeaseServer::new(etcd).call(request).await,
-        "etcdserverpb.Cluster" => ClusterServer::new(etcd).call(request).await,
-        "etcdserverpb.Maintenance" => MaintenanceServer::new(etcd).call(request).await,
-        "etcdserverpb.Auth" => AuthServer::new(etcd).call(request).await,
-        "v3lockpb.Lock" => LockServer::new(etcd).call(request).await,
-        "v3electionpb.Election" => ElectionServer::new(etcd).max_decoding_message_size(usize::MAX).call(request).await,
-        "grpc.health.v1.Health" => HealthServer::new(etcd).call(request).await,
-        _ => Ok(Status::unimplemented(format!("unknown service {name}")).into_http()),
+    let Some(method) = method else {
+        return reject(client, body, Status::unimplemented(format!("unknown method {}", head.uri.path()))).await;
     };
+    let mut headers = head.headers;
+    let needs_leader = headers.get("hasleader").is_some_and(|value| value == "true");
+    let mut _buffered = None;
+    let input = if method.is_client_streaming {
+        Input::Stream(Encoding::Grpc.split(client.account().clone(), body))
+    } else {
+        match body::read_framed(client, &mut body, REQUEST_BYTES_MAX, error::body_too_large, grpc_length).await {
+            Ok(whole) => Input::Request(_buffered.insert(whole).bytes.clone()),
+            Err(rejection) => return reject(client, body, status(rejection)).await,
+        }
+    };
+    let call = Call { etcd: Etcd::new(client), encoding: Encoding::Grpc, input, is_txn: method.is_txn(), needs_leader };
+    let body = match (method.run)(call).await {
+        Ok(Reply::Response(first)) => ResponseBody { first, rest: Some(stream::iter([Ok(trailers(None))]).boxed()) },
+        Ok(Reply::Stream(responses)) => {
+            ResponseBody { first: Bytes::new(), rest: Some(frames(responses, client.account().clone())) }
+        }
+        Err(error) => return error.into_http(),
+    };
+    let mut response = Response::new(body);
+    headers.clear();
+    headers.insert(CONTENT_TYPE, GRPC);
+    *response.headers_mut() = headers;
     response
 }
 
-/// Rejects a call before it reaches a service.
-pub async fn reject(client: &Client, mut body: Incoming, rejection: ApiError) -> Response<Body> {
-    body::read_rest(&client.api, &Method::POST, &mut body).await;
-    let status = match rejection.status {
-        StatusCode::FORBIDDEN | StatusCode::MISDIRECTED_REQUEST => Status::permission_denied(rejection.reason),
-        StatusCode::PAYLOAD_TOO_LARGE | StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE => error::too_large(),
-        _ => error::busy(),
-    };
+/// Returns the frames of a response stream. The last one has the status.
+fn frames(mut responses: Messages<Bytes>, account: Account) -> BoxStream<'static, Result<Frame<Bytes>, StreamAborted>> {
+    let (mut next, mut has_ended) = (None, false);
+    Box::pin(stream::poll_fn(move |cx| {
+        let mut small = Vec::new();
+        while next.is_none() && !has_ended && small.len() < FRAME_BYTES {
+            match responses.poll_next_unpin(cx) {
+                Poll::Ready(Some(Ok(response))) if response.len() < FRAME_BYTES => small.extend_from_slice(&response),
+                Poll::Ready(Some(Ok(response))) if small.is_empty() => next = Some(Frame::data(response)),
+                // It waits until the client has read the small ones.
+                Poll::Ready(Some(Ok(response))) => {
+                    next = Some(Frame::data(account.charge(response.len()).attach(response)))
+                }
+                Poll::Ready(end) => (next, has_ended) = (Some(trailers(end.and_then(Result::err))), true),
+                Poll::Pending if small.is_empty() => return Poll::Pending,
+                Poll::Pending => break,
+            }
+        }
+        Poll::Ready(if small.is_empty() { next.take() } else { Some(Frame::data(small.into())) }.map(Ok))
+    }))
+}
+
+fn trailers(error: Option<Status>) -> Frame<Bytes> {
+    let mut trailers = HeaderMap::with_capacity(1);
+    match error {
+        None => drop(trailers.insert(Status::GRPC_STATUS, HeaderValue::from_static("0"))),
+        Some(error) => error.add_header(&mut trailers).expect("the message is percent-encoded"),
+    }
+    Frame::trailers(trailers)
+}
+
+/// Rejects a call before it reaches its handler.
+pub async fn reject(client: &Client, mut body: Incoming, status: Status) -> HttpResponse {
+    body::read_rest(&client.api, &hyper::Method::POST, &mut body).await;
     status.into_http()
 }
 
-pub fn too_large() -> ApiError {
-    ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, "not applied: etcdserver: request is too large")
+pub fn status(rejection: ApiError) -> Status {
+    match rejection.status {
+        StatusCode::FORBIDDEN | StatusCode::MISDIRECTED_REQUEST => Status::permission_denied(rejection.reason),
+        StatusCode::PAYLOAD_TOO_LARGE | StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE => error::too_large(),
+        _ => error::busy(),
+    }
 }
 
 pub fn is_grpc(headers: &HeaderMap) -> bool {
-    headers.get(CONTENT_TYPE).is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc"))
-}
-
-fn is_client_streaming(path: &str) -> bool {
-    matches!(path, "/etcdserverpb.Watch/Watch" | "/etcdserverpb.Lease/LeaseKeepAlive")
-}
-
-/// Returns whether a client may leave this stream unread. Disconnecting it would also end its other
-/// calls.
-pub fn may_wait(path: &str) -> bool {
-    let streams = ["/etcdserverpb.KV/RangeStream", "/v3electionpb.Election/Observe", "/grpc.health.v1.Health/Watch"];
-    is_client_streaming(path) || streams.contains(&path)
-}
-
-/// Returns a label from a fixed set, so that clients cannot create time series.
-pub fn method_label(path: &str) -> &'static str {
-    let name = path.rsplit('/').next().unwrap_or_default();
-    METHODS.iter().copied().find(|method| *method == name).unwrap_or("other")
+    headers.get(CONTENT_TYPE).is_some_and(|kind| kind.as_bytes().starts_with(GRPC.as_bytes()))
 }
 
 /// Returns the status of a response. Only a failed call has it in the headers.

@@ -1,37 +1,34 @@
 //! The maintenance and health services.
 
 use async_stream::try_stream;
+use futures_util::stream::{self, StreamExt};
 use raftkv_etcd_proto::etcdserverpb::alarm_request::AlarmAction;
 use raftkv_etcd_proto::etcdserverpb::downgrade_request::DowngradeAction;
-use raftkv_etcd_proto::etcdserverpb::maintenance_server::Maintenance;
 use raftkv_etcd_proto::etcdserverpb::*;
 use raftkv_etcd_proto::health::health_check_response::ServingStatus;
-use raftkv_etcd_proto::health::health_server::Health;
 use raftkv_etcd_proto::health::{HealthCheckRequest, HealthCheckResponse};
 use raftkv_kv::{Change, ChangeFailure, Revisioned, etcd_padding};
 use sha2::{Digest, Sha256};
-use tonic::codegen::BoxStream;
-use tonic::{Code, Request, Response, Status};
+use tonic::{Code, Status};
 
-use super::{Etcd, RpcResult, error};
+use super::{Etcd, Messages, error};
 use crate::api::ETCD_VERSION;
 
-#[tonic::async_trait]
-impl Maintenance for Etcd {
-    async fn alarm(&self, request: Request<AlarmRequest>) -> RpcResult<AlarmResponse> {
+impl Etcd {
+    pub async fn alarm(self, request: AlarmRequest) -> Result<AlarmResponse, Status> {
         // The alarm clears automatically once there is space, so disarming it is a no-op.
-        let is_asked = request.into_inner().action != AlarmAction::Deactivate as i32;
+        let is_asked = request.action != AlarmAction::Deactivate as i32;
         let full = AlarmMember { member_id: self.api.service.id(), alarm: AlarmType::Nospace as i32 };
         let alarms = if is_asked && self.api.service.is_full() { vec![full] } else { Vec::new() };
-        Ok(Response::new(AlarmResponse { header: self.header(self.api.service.position()), alarms }))
+        Ok(AlarmResponse { header: self.header(self.api.service.position()), alarms })
     }
 
-    async fn status(&self, _: Request<StatusRequest>) -> RpcResult<StatusResponse> {
+    pub async fn status(self, _: StatusRequest) -> Result<StatusResponse, Status> {
         let status = self.api.service.status().await.map_err(error::status)?;
         // etcdctl divides by the size.
         let (node, size) = (status.node, self.api.service.size_bytes().max(1).cast_signed());
         let errors = [(node.leader == 0, "etcdserver: no leader"), (self.api.service.is_full(), "NOSPACE")];
-        Ok(Response::new(StatusResponse {
+        Ok(StatusResponse {
             header: self.header(self.api.service.position()),
             version: ETCD_VERSION.to_owned(),
             db_size: size,
@@ -44,43 +41,42 @@ impl Maintenance for Etcd {
             errors: errors.into_iter().filter(|(holds, _)| *holds).map(|(_, text)| text.to_owned()).collect(),
             is_learner: node.members.iter().any(|member| member.id == node.id && !member.votes),
             ..StatusResponse::default()
-        }))
+        })
     }
 
-    async fn defragment(&self, _: Request<DefragmentRequest>) -> RpcResult<DefragmentResponse> {
+    pub async fn defragment(self, _: DefragmentRequest) -> Result<DefragmentResponse, Status> {
         // The memory is never fragmented in etcd's sense.
-        Ok(Response::new(DefragmentResponse::default()))
+        Ok(DefragmentResponse::default())
     }
 
-    async fn hash(&self, _: Request<HashRequest>) -> RpcResult<HashResponse> {
+    pub async fn hash(self, _: HashRequest) -> Result<HashResponse, Status> {
         let Revisioned { header, value } = self.kv().hash(None).await.map_err(error::of)?;
-        Ok(Response::new(HashResponse { header: self.header(header), hash: value as u32 }))
+        Ok(HashResponse { header: self.header(header), hash: value as u32 })
     }
 
-    async fn hash_kv(&self, request: Request<HashKvRequest>) -> RpcResult<HashKvResponse> {
-        let revision = request.into_inner().revision.max(0).cast_unsigned();
+    pub async fn hash_kv(self, request: HashKvRequest) -> Result<HashKvResponse, Status> {
+        let revision = request.revision.max(0).cast_unsigned();
         let status = self.api.service.status().await.map_err(error::status)?;
         let revision = if revision == 0 { status.revision } else { revision };
         let Revisioned { header, value } = self.kv().hash(Some(revision)).await.map_err(error::of)?;
-        Ok(Response::new(HashKvResponse {
+        Ok(HashKvResponse {
             header: self.header(header),
             hash: value as u32,
             // A new store was never compacted.
             compact_revision: if status.compacted > 1 { status.compacted.cast_signed() } else { -1 },
             hash_revision: revision.cast_signed(),
-        }))
+        })
     }
 
     /// Streams a backup as etcdctl expects it: zero-padded to a multiple of 512 bytes, and followed
     /// by its SHA-256.
-    async fn snapshot(&self, _: Request<SnapshotRequest>) -> RpcResult<BoxStream<SnapshotResponse>> {
+    pub async fn snapshot(self, _: SnapshotRequest) -> Result<Messages<SnapshotResponse>, Status> {
         let backup = self.kv().backup().await.map_err(error::of)?.value;
-        let (about_bytes, mut parts, stopping) = (backup.about_bytes, backup.parts(), self.stopping.clone());
-        Ok(Response::new(Box::pin(try_stream! {
+        let (about_bytes, mut parts) = (backup.about_bytes, backup.parts());
+        Ok(Box::pin(try_stream! {
             let (mut hash, mut sent_bytes, mut is_padded) = (Sha256::new(), 0, false);
             while !is_padded {
-                let part = stopping.run_until_cancelled(parts.recv()).await.ok_or_else(error::stopped)?;
-                let part = part.transpose().map_err(|error| Status::internal(error.to_string()))?;
+                let part = parts.recv().await.transpose().map_err(|error| Status::internal(error.to_string()))?;
                 is_padded = part.is_none();
                 let blob = part.unwrap_or_else(|| vec![0; etcd_padding(sent_bytes)].into());
                 hash.update(&blob);
@@ -90,11 +86,11 @@ impl Maintenance for Etcd {
                 yield SnapshotResponse { remaining_bytes, blob, ..Default::default() };
             }
             yield SnapshotResponse { blob: hash.finalize().to_vec().into(), ..Default::default() };
-        })))
+        }))
     }
 
-    async fn move_leader(&self, request: Request<MoveLeaderRequest>) -> RpcResult<MoveLeaderResponse> {
-        let target = request.into_inner().target_id;
+    pub async fn move_leader(self, request: MoveLeaderRequest) -> Result<MoveLeaderResponse, Status> {
+        let target = request.target_id;
         if self.api.service.leadership().leader != self.api.service.id() {
             return Err(error::etcd(Code::FailedPrecondition, "not leader"));
         }
@@ -104,12 +100,12 @@ impl Maintenance for Etcd {
             failure => error::change(failure),
         })?;
         // etcd sends no header here.
-        Ok(Response::new(MoveLeaderResponse::default()))
+        Ok(MoveLeaderResponse::default())
     }
 
     /// Validates the request as etcd does. There is no etcd storage format to convert.
-    async fn downgrade(&self, request: Request<DowngradeRequest>) -> RpcResult<DowngradeResponse> {
-        let DowngradeRequest { action, version } = request.into_inner();
+    pub async fn downgrade(self, request: DowngradeRequest) -> Result<DowngradeResponse, Status> {
+        let DowngradeRequest { action, version } = request;
         let (major, minor) = major_and_minor(ETCD_VERSION).expect("the version is valid");
         if action != DowngradeAction::Cancel as i32 {
             let target =
@@ -119,7 +115,7 @@ impl Maintenance for Etcd {
             }
         }
         let header = self.header(self.api.service.position());
-        Ok(Response::new(DowngradeResponse { header, version: format!("{major}.{minor}") }))
+        Ok(DowngradeResponse { header, version: format!("{major}.{minor}") })
     }
 }
 
@@ -128,22 +124,17 @@ fn major_and_minor(version: &str) -> Option<(u32, u32)> {
     Some((numbers.next()??, numbers.next()??))
 }
 
-#[tonic::async_trait]
-impl Health for Etcd {
-    async fn check(&self, request: Request<HealthCheckRequest>) -> RpcResult<HealthCheckResponse> {
-        match &request.into_inner().service[..] {
-            "" => Ok(Response::new(HealthCheckResponse { status: ServingStatus::Serving as i32 })),
+impl Etcd {
+    pub async fn check_health(self, request: HealthCheckRequest) -> Result<HealthCheckResponse, Status> {
+        match &request.service[..] {
+            "" => Ok(HealthCheckResponse { status: ServingStatus::Serving as i32 }),
             _ => Err(Status::not_found("unknown service")),
         }
     }
 
-    async fn watch(&self, request: Request<HealthCheckRequest>) -> RpcResult<BoxStream<HealthCheckResponse>> {
-        let known = request.into_inner().service.is_empty();
+    pub async fn watch_health(self, request: HealthCheckRequest) -> Result<Messages<HealthCheckResponse>, Status> {
+        let known = request.service.is_empty();
         let status = if known { ServingStatus::Serving } else { ServingStatus::ServiceUnknown } as i32;
-        let stopping = self.stopping.clone();
-        Ok(Response::new(Box::pin(try_stream! {
-            yield HealthCheckResponse { status };
-            stopping.cancelled().await;
-        })))
+        Ok(stream::iter([Ok(HealthCheckResponse { status })]).chain(stream::pending()).boxed())
     }
 }

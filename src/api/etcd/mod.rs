@@ -1,80 +1,60 @@
 //! The etcd v3 API. It translates etcd's messages into calls on a [`Session`].
 //!
 //! ```text
-//! grpc.rs     routes gRPC calls             kv.rs, txn.rs   keys and transactions
-//! v3.rs       serves /v3 over HTTP          watch.rs        watches
-//! gateway.rs  the same calls as JSON        lease.rs        leases
-//! convert.rs  messages to and from kv       lock.rs         locks and elections
-//! error.rs    etcd's codes and messages     cluster.rs      membership
-//! auth.rs     reports that auth is off      maintenance.rs  Status, HashKV, Alarm, …
+//! grpc.rs      calls over gRPC               kv.rs, txn.rs   keys and transactions
+//! gateway.rs   the same calls as JSON        watch.rs        watches
+//! methods.rs   the table of all methods      lease.rs        leases
+//! call.rs      runs one, in either format    lock.rs         locks and elections
+//! encoding.rs  reads and writes messages     cluster.rs      membership
+//! convert.rs   messages to and from kv       maintenance.rs  Status, HashKV, Alarm, …
+//! error.rs     etcd's codes and messages     auth.rs         reports that auth is off
 //! ```
 
 mod auth;
+mod call;
 mod cluster;
 mod convert;
+mod encoding;
 mod error;
-mod gateway;
+#[cfg(any(test, fuzzing))]
+#[path = "../../../fuzz/properties/etcd.rs"]
+pub mod fuzzing;
+pub mod gateway;
 pub mod grpc;
 mod kv;
 mod lease;
 mod lock;
 mod maintenance;
+mod methods;
 mod txn;
-pub mod v3;
 mod watch;
 
 use std::sync::Arc;
 
-use hyper::HeaderMap;
-use prost::Message;
+use futures_util::stream::BoxStream;
 use raftkv_etcd_proto::etcdserverpb::ResponseHeader;
 use raftkv_kv::{Caller, Header, Session};
-use tokio_util::sync::CancellationToken;
+use tonic::Status;
 
+pub use self::methods::Method;
 use crate::api::Api;
 use crate::api::client::Client;
-use crate::api::large_responses::{ResponsePermit, ResponsePermits, SMALL_RESPONSE_BYTES_MAX};
 
-/// The result of a gRPC method.
-type RpcResult<T> = Result<tonic::Response<T>, tonic::Status>;
+/// A stream of requests or responses.
+type Messages<T> = BoxStream<'static, Result<T, Status>>;
 
-/// The etcd services for one client.
+/// The etcd services for one call.
 #[derive(Debug, Clone)]
-pub struct Etcd {
+struct Etcd {
     api: Arc<Api>,
+    client: Arc<Client>,
     caller: Caller,
-    /// Ends all streams.
-    stopping: CancellationToken,
-    permits: ResponsePermits,
-}
-
-/// Returns whether the client wants to fail fast without a leader, to try another member.
-fn needs_leader(headers: &HeaderMap) -> bool {
-    headers.get("hasleader").is_some_and(|value| value == "true")
 }
 
 impl Etcd {
-    fn new(client: &Client) -> Self {
-        let caller = client.api.caller("the etcd API", client.caller.address);
-        Etcd { api: client.api.clone(), caller, stopping: client.stopping.clone(), permits: client.permits.clone() }
-    }
-
-    /// Wraps a response. A large one carries its permit in the extensions, where `port/http2.rs`
-    /// and `gateway.rs` find it.
-    ///
-    /// Calls that copy many keys need the permit before they read. A single large value is shared
-    /// with the store until it is encoded, so it can wait for the permit here.
-    async fn permitted<T: Message>(&self, permit: Option<ResponsePermit>, response: T) -> tonic::Response<T> {
-        let is_large = response.encoded_len() > SMALL_RESPONSE_BYTES_MAX;
-        let mut response = tonic::Response::new(response);
-        if is_large {
-            let permit = match permit {
-                Some(permit) => permit,
-                None => self.permits.acquire().await,
-            };
-            response.extensions_mut().insert(permit);
-        }
-        response
+    fn new(client: &Arc<Client>) -> Self {
+        let caller = Caller { protocol: "the etcd API", ..client.caller.clone() };
+        Etcd { api: client.api.clone(), client: client.clone(), caller }
     }
 
     fn kv(&self) -> Session<'_> {

@@ -14,6 +14,7 @@ use raftkv_kv::{Block, Compare, Entry, Header, KeyRange, Op, OpResult, Operand, 
 use tonic::Status;
 
 use super::{convert, error};
+use crate::api::large::offload;
 
 /// Maximum transaction size, as in etcd (`--max-txn-ops`): the length of the longest list (compare,
 /// success or failure) plus the size of the largest nested transaction.
@@ -25,11 +26,12 @@ const ALL_OPS_MAX: usize = 4096;
 /// Returns the blocks of a transaction.
 pub fn blocks(txn: &TxnRequest) -> Result<Vec<Block<'_>>, Status> {
     check_size(txn, OPS_MAX)?;
-    if count(txn) > ALL_OPS_MAX {
+    let count = count(txn);
+    if count > ALL_OPS_MAX {
         return Err(error::invalid("too many operations in txn request"));
     }
-    // Fails if two operations write the same key.
-    written_by_txn(txn)?;
+    // Fails if two operations write the same key. It compares each put with each deletion.
+    offload(count > 2 * OPS_MAX, || written_by_txn(txn))?;
     let mut blocks = Vec::new();
     add_block(txn, &mut blocks)?;
     Ok(blocks)
@@ -57,16 +59,6 @@ fn op<'a>(op: &'a RequestOp, blocks: &mut Vec<Block<'a>>) -> Result<Op<'a>, Stat
         Some(Request::RequestTxn(txn)) => add_block(txn, blocks).map(Op::Txn),
         None => Err(error::invalid("key not found")),
     }
-}
-
-/// Returns whether the response may contain an unbounded number of keys.
-pub fn reads_ranges(txn: &TxnRequest) -> bool {
-    txn.success.iter().chain(&txn.failure).any(|op| match &op.request {
-        Some(Request::RequestRange(range)) => !range.range_end.is_empty(),
-        Some(Request::RequestDeleteRange(delete)) => delete.prev_kv && !delete.range_end.is_empty(),
-        Some(Request::RequestTxn(inner)) => reads_ranges(inner),
-        Some(Request::RequestPut(_)) | None => false,
-    })
 }
 
 /// Returns whether a transaction only reads, and each read accepts stale data.

@@ -29,7 +29,7 @@ use super::response::{HttpResponse, ResponseBuilder};
 
 /// A request before it is routed.
 pub struct HttpRequest<'a> {
-    client: &'a Client,
+    client: &'a Arc<Client>,
     method: &'a Method,
     uri: &'a Uri,
     headers: Headers,
@@ -38,7 +38,7 @@ pub struct HttpRequest<'a> {
 
 /// Calls the handler for the request's path.
 pub(super) async fn respond(
-    client: &Client,
+    client: &Arc<Client>,
     events: &Arc<SharedEvents>,
     method: &Method,
     uri: &Uri,

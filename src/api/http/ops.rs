@@ -52,6 +52,7 @@ async fn content(
     let (kind, content) = match service {
         Service::Metrics => {
             api.metrics.record_store(api.service.stats());
+            api.metrics.record_budget(&api.budget);
             (OPENMETRICS, api.metrics.encode())
         }
         Service::Health => {

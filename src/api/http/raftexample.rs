@@ -59,7 +59,7 @@ async fn put(request: &mut HttpRequest<'_>, key: &[u8]) -> Result<Header, ApiErr
     Parameters::parse(uri.query())?.end()?;
     let when = headers.when(key)?;
     headers.end()?;
-    let value = body::value(&client.api, body).await?;
+    let value = body::value(client, body).await?;
     if when.is_unconditional() {
         // The hot path: it avoids allocating a transaction.
         return client.kv().put(key, &value.bytes).await.map(|done| done.header).map_err(ApiError::write);
@@ -99,7 +99,7 @@ async fn change_member(request: &mut HttpRequest<'_>, id: &[u8]) -> Result<Heade
     let change = if request.method == Method::POST {
         let usage =
             "not applied: POST /{id} adds the member with that numeric ID; POST /v1/kv/{key}?add=1 adds to a number";
-        Change::Add(Member { id: member_id(id, usage)?, urls: read_urls(&request.client.api, request.body).await? })
+        Change::Add(Member { id: member_id(id, usage)?, urls: read_urls(request.client, request.body).await? })
     } else {
         let usage =
             "not applied: DELETE /{id} removes the member with that numeric ID; DELETE /v1/kv/{key} deletes a key";

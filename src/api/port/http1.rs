@@ -5,9 +5,11 @@
 //! as RFC 9112 §6.3 permits.
 
 use std::convert::Infallible;
-use std::pin::Pin;
-use std::sync::Arc;
+use std::future::poll_fn;
+use std::pin::{Pin, pin};
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::task::Poll;
 
 use hyper::Request;
 use hyper::body::{Body, Incoming};
@@ -18,20 +20,20 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use raftkv_net::Connection;
 use tracing::debug;
 
+use super::socket::{READ_BUFFER_BYTES_MAX, SharedConnection, Socket};
 use crate::api::client::Client;
 use crate::api::dispatch::{self, HEAD_BYTES_MAX};
 use crate::api::http::SharedEvents;
 use crate::api::response::CLOSE;
 
-/// Larger values arrive in several chunks.
-const READ_BUFFER_BYTES_MAX: usize = 64 << 10;
-
-pub async fn serve(client: &Client, events: &Arc<SharedEvents>, connection: Connection) {
+pub async fn serve(client: Arc<Client>, events: &Arc<SharedEvents>, connection: Connection) {
+    let client = &client;
     // Whether the client may still be sending a request that already has its response.
     let unread = AtomicBool::new(false);
     // Whether the last response was streamed without a length.
     let open_ended = AtomicBool::new(false);
     let service = service_fn(|request: Request<Incoming>| async {
+        client.is_waiting.store(false, Ordering::Relaxed);
         let (mut response, is_unread) = dispatch::http(client, events, request).await;
         if is_unread {
             response.headers_mut().insert(CONNECTION, CLOSE);
@@ -40,6 +42,8 @@ pub async fn serve(client: &Client, events: &Arc<SharedEvents>, connection: Conn
         open_ended.store(response.body().size_hint().exact().is_none(), Ordering::Relaxed);
         Ok::<_, Infallible>(response)
     });
+    let connection = SharedConnection(Mutex::new(connection));
+    let socket = Socket { connection: &connection, buffer: client.account().charge(0), request_bytes: 0 };
     let mut served = Builder::new()
         .keep_alive(true)
         // A client that half-closes after its request (`nc`, HTTP/1.0) still gets the response.
@@ -51,30 +55,35 @@ pub async fn serve(client: &Client, events: &Arc<SharedEvents>, connection: Conn
         // With one flush for all pipelined requests, a response would wait for the next request,
         // and responses would use unbounded memory.
         .pipeline_flush(false)
-        .serve_connection(TokioIo::new(connection), service);
-    let outcome = tokio::select! {
-        biased;
-        outcome = &mut served => Some(outcome),
-        () = client.stopping.cancelled() => None,
-    };
-    let outcome = match outcome {
-        Some(outcome) => outcome,
-        None => {
-            Pin::new(&mut served).graceful_shutdown();
-            (&mut served).await
+        .serve_connection(TokioIo::new(socket), service);
+    // hyper's poll comes first, so this sees a request that has just begun to wait.
+    let has_left = poll_fn(|cx| match client.is_waiting.load(Ordering::Relaxed) {
+        true => connection.lock().poll_closed(cx),
+        false => Poll::Pending,
+    });
+    let until_closed = async move {
+        tokio::select! {
+            biased;
+            outcome = &mut served => return outcome,
+            () = client.closing.cancelled() => {}
+            () = has_left => client.closing.cancel(),
         }
+        Pin::new(&mut served).graceful_shutdown();
+        served.await
     };
-    let should_linger = match &outcome {
-        Ok(()) => unread.load(Ordering::Relaxed),
-        // An HTTP/1.0 client such as nginx reads until the connection closes. It would mistake a
-        // graceful close for a complete response.
-        Err(_) if open_ended.load(Ordering::Relaxed) => return served.into_parts().io.into_inner().reset(),
-        Err(error) => {
+    let outcome = client.account().until_evicted(pin!(until_closed)).await;
+    let mut connection = connection.0.into_inner().unwrap_or_else(PoisonError::into_inner);
+    let should_linger = match outcome {
+        Some(Ok(())) => unread.load(Ordering::Relaxed),
+        Some(Err(error)) if !open_ended.load(Ordering::Relaxed) => {
             debug!(%error, "client connection failed");
             !error.is_timeout()
         }
+        // An HTTP/1.0 client such as nginx reads until the connection closes. It would mistake a
+        // graceful close for a complete response.
+        Some(Err(_)) | None => return connection.reset(),
     };
     if should_linger {
-        served.into_parts().io.into_inner().linger().await;
+        connection.linger().await;
     }
 }

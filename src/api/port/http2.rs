@@ -11,39 +11,42 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::Bytes;
-use http_body_util::Either;
-use hyper::Request;
 use hyper::body::{Body, Frame, Incoming, SizeHint};
 use hyper::header::CONNECTION;
 use hyper::http::request::Parts;
 use hyper::server::conn::http2::Builder;
 use hyper::service::service_fn;
+use hyper::{Method, Request};
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use raftkv_kv::Charge;
 use raftkv_net::Connection;
 use tokio::time::{Instant, interval_at, timeout};
 use tracing::debug;
 
+use crate::api::body::STREAM_WINDOW_BYTES;
 use crate::api::client::Client;
 use crate::api::dispatch::{self, HEAD_BYTES_MAX, HEADERS_MAX};
 use crate::api::error::ApiError;
-use crate::api::etcd::grpc;
+use crate::api::etcd::{self, grpc};
 use crate::api::http::SharedEvents;
-use crate::api::large_responses::ResponsePermit;
 use crate::api::response::ResponseBuilder;
 use crate::api::{Api, body};
 
 /// Concurrent requests per connection. etcd clients send all calls and watches over one connection.
 const STREAMS_MAX: u32 = 10_000;
 
-/// Flow-control window for one request body.
-const STREAM_WINDOW_BYTES: u32 = 256 << 10;
+/// Memory for a connection: its task, h2's buffers and its header tables.
+pub const CONNECTION_BYTES: usize = 64 << 10;
+
+/// Memory for a request or a stream in progress: its task and its state in h2.
+const STREAM_BYTES: usize = 8 << 10;
 
 /// Flow-control window for the connection. h2 counts a small frame as 256 bytes, and closes the
 /// connection if such frames fill half of the window.
 ///
 /// This size fits a full stream window of the smallest requests (7 bytes). A client that cancels
 /// thousands of watches in a burst then waits instead of being disconnected.
-const CONNECTION_WINDOW_BYTES: u32 = STREAM_WINDOW_BYTES / 7 * 256 * 2;
+const CONNECTION_WINDOW_BYTES: u32 = STREAM_WINDOW_BYTES as u32 / 7 * 256 * 2;
 
 /// Requests that a client may reset before the server accepts them. After a stall, all pending
 /// requests may time out together. Above this limit, the connection is closed.
@@ -64,7 +67,7 @@ fn builder() -> Builder<TokioExecutor> {
         .max_concurrent_streams(STREAMS_MAX)
         .max_header_list_size((HEAD_BYTES_MAX + HEADERS_MAX * HEADER_OVERHEAD_BYTES) as u32)
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
-        .initial_stream_window_size(STREAM_WINDOW_BYTES)
+        .initial_stream_window_size(STREAM_WINDOW_BYTES as u32)
         .max_pending_accept_reset_streams(PENDING_RESETS_MAX)
         .keep_alive_interval(PING_INTERVAL)
         .keep_alive_timeout(PING_INTERVAL);
@@ -75,19 +78,26 @@ pub async fn serve(client: Arc<Client>, events: Arc<SharedEvents>, connection: C
     let limits = &client.api.limits;
     let activity = Arc::<Activity>::default();
     let service = service_fn(|request: Request<Incoming>| {
-        let (client, events, stream) = (client.clone(), events.clone(), Stream::begin(&activity));
+        let (client, events) = (client.clone(), events.clone());
+        let is_grpc = grpc::is_grpc(request.headers());
+        // Handlers do not read the body of a GET, so HTTP/2 would buffer it.
+        let has_unread_body = request.method() == Method::GET && !request.body().is_end_stream();
+        let unread_bytes = if has_unread_body { STREAM_WINDOW_BYTES } else { 0 };
+        let head_bytes = dispatch::header_bytes(request.headers())
+            + request.uri().path_and_query().map_or(0, |target| target.as_str().len());
+        let stream = Stream::begin(&activity, client.account().charge(STREAM_BYTES + head_bytes + unread_bytes));
         async move {
-            let (may_wait, mut response) = if grpc::is_grpc(request.headers()) {
-                (grpc::may_wait(request.uri().path()), dispatch::grpc(&client, request).await.map(Either::Left))
+            let (may_wait, response) = if is_grpc {
+                let method = etcd::Method::of_grpc(request.uri().path());
+                (method.is_some_and(etcd::Method::may_wait), dispatch::grpc(&client, method, request).await)
             } else {
                 // Boxed, or the task of every gRPC call would be as large as this future.
                 let (mut response, _) = Box::pin(dispatch::http(&client, &events, request)).await;
                 // HTTP/2 forbids this header.
                 response.headers_mut().remove(CONNECTION);
-                (false, response.map(Either::Right))
+                (false, response)
             };
-            let _permit = response.extensions_mut().remove::<ResponsePermit>();
-            Ok::<_, Infallible>(response.map(|body| Chunks { body, rest: Bytes::new(), stream, may_wait, _permit }))
+            Ok::<_, Infallible>(response.map(|body| Chunks { body, rest: Bytes::new(), stream, may_wait }))
         }
     });
     let mut served = pin!(builder().serve_connection(TokioIo::new(connection), service));
@@ -103,7 +113,7 @@ pub async fn serve(client: Arc<Client>, events: Arc<SharedEvents>, connection: C
                 }
                 return;
             }
-            () = client.stopping.cancelled(), if !is_closing => true,
+            () = client.closing.cancelled(), if !is_closing => true,
             _ = idle.tick() => activity.was_idle(),
             _ = stuck.tick() => {
                 if activity.is_stuck() {
@@ -177,12 +187,13 @@ struct Stream {
     activity: Arc<Activity>,
     /// The index in [`Activity::unread`] that counts this response's pending chunk.
     unread: Option<usize>,
+    _charge: Charge,
 }
 
 impl Stream {
-    fn begin(activity: &Arc<Activity>) -> Self {
+    fn begin(activity: &Arc<Activity>, _charge: Charge) -> Self {
         activity.streams.fetch_add(1, Ordering::Relaxed);
-        Stream { activity: activity.clone(), unread: None }
+        Stream { activity: activity.clone(), unread: None, _charge }
     }
 
     /// Records that a chunk is waiting for the client.
@@ -215,7 +226,6 @@ struct Chunks<B> {
     stream: Stream,
     /// Whether the client may leave the response unread without being disconnected.
     may_wait: bool,
-    _permit: Option<ResponsePermit>,
 }
 
 impl<B: Body<Data = Bytes> + Unpin> Body for Chunks<B> {

@@ -2,8 +2,10 @@
 
 mod http1;
 mod http2;
+mod socket;
 mod starting;
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -18,6 +20,9 @@ use super::Api;
 use super::client::Client;
 use super::error::ApiError;
 use super::http::SharedEvents;
+
+/// Memory for an HTTP/1 connection: its task and hyper's initial buffers.
+const CONNECTION_BYTES: usize = 20 << 10;
 
 /// The protocol that a client speaks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -57,16 +62,21 @@ struct Port {
 
 impl Protocol for Port {
     async fn serve(self, mut connection: Connection, stopping: CancellationToken) {
-        let protocol = tokio::select! {
-            biased;
-            protocol = detect_protocol(&mut connection, self.api.limits.header_timeout) => protocol,
-            () = stopping.cancelled() => return,
+        let Ok(client) = Client::new(self.api, &connection, stopping) else { return };
+        let account = client.account().clone();
+        let mut charge = account.charge(CONNECTION_BYTES);
+        let protocol = {
+            let detected = detect_protocol(&mut connection, client.api.limits.header_timeout);
+            account.until_evicted(pin!(client.closing.run_until_cancelled(detected))).await.flatten().flatten()
         };
-        let name = if protocol == Some(WireProtocol::Http2) { "HTTP/2" } else { "HTTP/1" };
-        let Ok(client) = Client::new(self.api, &connection, name, stopping) else { return };
+        // Boxed, so that a connection takes only the memory of its own protocol.
         match protocol {
-            Some(WireProtocol::Http1) => http1::serve(&client, &self.events, connection).await,
-            Some(WireProtocol::Http2) => http2::serve(Arc::new(client), self.events, connection).await,
+            Some(WireProtocol::Http1) => Box::pin(http1::serve(Arc::new(client), &self.events, connection)).await,
+            Some(WireProtocol::Http2) => {
+                charge.resize(http2::CONNECTION_BYTES);
+                let mut served = Box::pin(http2::serve(Arc::new(client.over_http2()), self.events, connection));
+                account.until_evicted(served.as_mut()).await;
+            }
             Some(WireProtocol::Tls) => {
                 debug!("client started a TLS handshake on a plaintext port");
                 // Go clients recognize a plaintext response. Others at least report a TLS error.

@@ -16,8 +16,8 @@ pub const TRANSACTION_BYTES_MAX: usize = 4 << 20;
 /// Arguments of all commands of a transaction. `SET key value NX GET EX 10` has the most for one key.
 const ARGUMENTS_MAX: usize = 7 * OPS_MAX;
 
-/// Memory overhead of each argument.
-const ARGUMENT_BYTES: usize = 64;
+/// Memory for an argument besides its bytes, with its share of the operation and the result.
+pub const ARGUMENT_BYTES: usize = 192;
 
 #[derive(Debug)]
 pub struct Client {

@@ -5,20 +5,30 @@ use std::pin::pin;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
+use raftkv_kv::Pipeline;
 use raftkv_net::Connection;
 use tokio::io::{AsyncReadExt, ReadHalf};
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tracing::debug;
 
-use super::client::Client;
+use super::client::{ARGUMENT_BYTES, Client};
 use super::outbox::{self, Outbox};
-use super::resp::{self, BadInput, Frame, Input, Protocol};
+use super::resp::{self, BadInput, Frame, Input, Protocol, Replies};
 use super::{RedisPort, pipeline};
-use crate::api::budget::{Charge, SMALL_BYTES_MAX};
 
 /// Size of a read from a client that sends little.
 const READ_BYTES: usize = 4 << 10;
+/// Size of a read from a client that pipelines.
+const READ_BYTES_MAX: usize = 64 << 10;
+
+/// Memory for a connection: its task and its queue of replies.
+const CONNECTION_BYTES: usize = 8 << 10;
+
+/// Memory for a full pipeline of typical commands.
+const PIPELINE_BYTES: usize = Pipeline::OPERATIONS_MAX * 3 * ARGUMENT_BYTES;
+/// The length of a pipeline while memory is short.
+const COMMANDS_MIN: usize = 64;
 
 /// How long a client may pause inside a command. Between commands, there is no limit.
 const READ_TIMEOUT: Duration = Duration::from_secs(60);
@@ -27,7 +37,7 @@ const READ_TIMEOUT: Duration = Duration::from_secs(60);
 pub async fn serve(port: &RedisPort, client: Client, mut connection: Connection, stopping: CancellationToken) {
     let outcome = {
         let (reader, writer) = tokio::io::split(&mut connection);
-        let (outbox, unread) = Outbox::new(port.reply_capacity.clone());
+        let (outbox, unread) = Outbox::new(client.caller.account.clone());
         let mut writing = pin!(outbox::write(unread, writer));
         tokio::select! {
             biased;
@@ -49,13 +59,22 @@ async fn run(
     outbox: Outbox,
     stopping: &CancellationToken,
 ) -> io::Result<()> {
-    let mut charge: Option<Charge<'_>> = None;
+    let account = client.caller.account.clone();
+    let mut charge = account.charge(CONNECTION_BYTES);
     let mut buffer = BytesMut::new();
     let mut read_bytes = READ_BYTES;
     loop {
-        let (commands, rest) = take_commands(&mut buffer);
-        if !commands.is_empty() && !pipeline::run(api, cursors, &mut client, &outbox, &commands).await? {
-            return Ok(());
+        let commands_max = if account.has_space(PIPELINE_BYTES) { Pipeline::OPERATIONS_MAX } else { COMMANDS_MIN };
+        let (commands, rest) = take_commands(&mut buffer, commands_max);
+        if !commands.is_empty() {
+            let arguments = commands.iter().map(Vec::len).sum::<usize>();
+            let mut running = account.charge(arguments * size_of::<Bytes>());
+            if let Err(error) = running.grow(arguments * ARGUMENT_BYTES).await {
+                return outbox.send(last_reply(&pipeline::error_reply(error.into()))).await;
+            }
+            if !pipeline::run(api, cursors, &mut client, &outbox, &commands).await? {
+                return Ok(());
+            }
         }
         drop(commands);
         let needed = match rest {
@@ -65,19 +84,14 @@ async fn run(
                 return outbox.send(last_reply(&Frame::error(bad.to_string()))).await;
             }
         };
-        let held = needed + client.memory_bytes();
-        if held > SMALL_BYTES_MAX {
-            charge = match charge.take() {
-                Some(charge) => charge.raise(held),
-                None => api.requests.take(held),
-            };
-            if charge.is_none() {
-                let reason = "TRYAGAIN not applied: too many bytes of commands in flight";
-                return outbox.send(last_reply(&Frame::Error(reason.to_owned()))).await;
-            }
-        } else if charge.take().is_some() {
+        // A command is in memory twice: as it arrived, and encoded for the log.
+        let held = CONNECTION_BYTES + read_bytes + 2 * needed.max(buffer.len()) + client.memory_bytes();
+        if held < charge.bytes() && needed > buffer.len() {
             // An idle connection would keep the memory of its largest command.
             buffer = BytesMut::from(&buffer[..]);
+            charge.resize(held);
+        } else if let Err(error) = charge.grow(held).await {
+            return outbox.send(last_reply(&pipeline::error_reply(error.into()))).await;
         }
         while buffer.len() < needed {
             buffer.reserve(read_bytes.max(needed - buffer.len()));
@@ -93,26 +107,27 @@ async fn run(
                 return Ok(());
             }
             // A client that fills the buffer has more to send.
-            read_bytes = if read == spare { SMALL_BYTES_MAX } else { READ_BYTES };
+            read_bytes = if read == spare { READ_BYTES_MAX } else { READ_BYTES };
         }
     }
 }
 
-fn last_reply(reply: &Frame) -> Vec<u8> {
-    let mut bytes = Vec::new();
+fn last_reply(reply: &Frame) -> Replies {
+    let mut bytes = Replies::default();
     reply.write(Protocol::Resp2, &mut bytes);
     bytes
 }
 
-/// Takes all complete commands from the buffer. Returns how many bytes the buffer must have before the
-/// next one can be complete.
-fn take_commands(buffer: &mut BytesMut) -> (Vec<Vec<Bytes>>, Result<usize, BadInput>) {
+/// Takes complete commands from the buffer, up to `commands_max`. Returns how many bytes the buffer
+/// must have before the next one can be complete.
+fn take_commands(buffer: &mut BytesMut, commands_max: usize) -> (Vec<Vec<Bytes>>, Result<usize, BadInput>) {
     let mut commands = Vec::new();
-    loop {
+    while commands.len() < commands_max {
         match resp::read_command(buffer) {
             Ok(Input::Command(command)) => commands.push(command),
             Ok(Input::Partial(needed)) => return (commands, Ok(needed)),
             Err(bad) => return (commands, Err(bad)),
         }
     }
+    (commands, Ok(0))
 }

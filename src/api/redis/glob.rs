@@ -1,15 +1,19 @@
 //! Glob patterns for `KEYS` and `SCAN`: `*`, `?`, `[a-z]`, `[^a]` and `\` before any
 //! of these.
 
-use bytes::Bytes;
+use raftkv_kv::{Account, Entry};
 
 use super::resp::Frame;
+use crate::api::large::offload;
 
 /// Bytes of a pattern that are read for each byte of a key, on average. Without a limit, one command
 /// could keep a thread of the server busy for hours.
 const STEPS_PER_BYTE_MAX: usize = 64;
 /// A shorter key gets as many steps as one of this length.
 const KEY_BYTES_MIN: usize = 16;
+
+/// Matching more keys than this may take milliseconds.
+const INLINE_BYTES_MAX: usize = 16 << 10;
 
 /// Returns the bytes with which all matching keys begin.
 pub fn prefix(pattern: &[u8]) -> &[u8] {
@@ -18,14 +22,18 @@ pub fn prefix(pattern: &[u8]) -> &[u8] {
 }
 
 /// Returns the array of the keys that match, or an error if the pattern takes too many steps.
-pub fn filter(pattern: &[u8], keys: impl Iterator<Item = Bytes>) -> Result<Frame, Frame> {
-    let mut matching = Vec::new();
-    for key in keys {
-        if matches(pattern, &key).ok_or_else(|| Frame::error("the pattern takes too long; use a simpler one"))? {
-            matching.push(Frame::Bulk(key));
+pub fn filter(pattern: &[u8], entries: Vec<Entry>, account: &Account) -> Result<Frame, Frame> {
+    let bytes = entries.iter().map(Entry::size_bytes).sum();
+    let _held = account.charge(bytes);
+    offload(bytes > INLINE_BYTES_MAX, || {
+        let mut matching = Vec::new();
+        for Entry { key, .. } in entries {
+            if matches(pattern, &key).ok_or_else(|| Frame::error("the pattern takes too long; use a simpler one"))? {
+                matching.push(Frame::Bulk(key));
+            }
         }
-    }
-    Ok(Frame::Array(matching))
+        Ok(Frame::Array(matching))
+    })
 }
 
 /// Returns whether a key matches, or `None` if that takes too many steps.

@@ -22,12 +22,12 @@ mod scan;
 mod step;
 mod transaction;
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use raftkv_net::{Connection, Protocol};
 use tokio::net::TcpListener;
-use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 
 use self::client::Client;
@@ -37,8 +37,7 @@ use crate::api::Api;
 /// Serves clients until `stop` is canceled. Returns when the commands in flight have finished.
 pub async fn serve(api: Arc<Api>, listener: TcpListener, stop: CancellationToken) {
     let (limits, open) = (api.limits.net.clone(), api.metrics.redis_connections.clone());
-    let reply_capacity = Arc::new(Semaphore::new(outbox::SHARED_BYTES_MAX));
-    let port = RedisPort { api, reply_capacity, cursors: Arc::default(), last_client_id: Arc::default() };
+    let port = RedisPort { api, cursors: Arc::default(), last_client_id: Arc::default() };
     raftkv_net::serve(vec![listener], port, limits, open, stop).await;
 }
 
@@ -46,7 +45,6 @@ pub async fn serve(api: Arc<Api>, listener: TcpListener, stop: CancellationToken
 #[derive(Clone)]
 struct RedisPort {
     api: Arc<Api>,
-    reply_capacity: Arc<Semaphore>,
     cursors: Arc<Cursors>,
     last_client_id: Arc<AtomicU64>,
 }
@@ -57,7 +55,8 @@ impl Protocol for RedisPort {
         let Ok(address) = connection.peer_addr() else { return };
         let id = self.last_client_id.fetch_add(1, Ordering::Relaxed) + 1;
         let client = Client::new(id, self.api.caller("the Redis protocol", address));
-        connection::serve(&self, client, connection, stopping).await;
+        let account = client.caller.account.clone();
+        account.until_evicted(pin!(connection::serve(&self, client, connection, stopping))).await;
     }
 
     async fn reject(self, connection: Connection) {

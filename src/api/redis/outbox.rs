@@ -4,50 +4,47 @@
 use std::io;
 use std::sync::Arc;
 
+use raftkv_kv::{Account, Charge};
 use tokio::io::{AsyncWrite, AsyncWriteExt};
 use tokio::sync::mpsc::{self, UnboundedReceiver, UnboundedSender};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use crate::api::budget::SMALL_BYTES_MAX;
+use super::resp::Replies;
 
-/// Size of the unread replies of one client.
+/// With this many bytes of unread replies, a client's next command waits.
 const CLIENT_BYTES_MAX: usize = 16 << 20;
 
-/// Size of the large unread replies of all clients.
-pub const SHARED_BYTES_MAX: usize = 512 << 20;
+/// Memory for queued replies besides their bytes.
+const OVERHEAD_BYTES: usize = 256;
 
-/// The sending side of a client's reply queue. The semaphores bound it, with one permit per byte.
+/// The sending side of a client's reply queue. The semaphore bounds it, with one permit per byte.
 pub struct Outbox {
     queue: UnboundedSender<Unread>,
     capacity: Arc<Semaphore>,
-    shared_capacity: Arc<Semaphore>,
+    account: Account,
 }
 
-/// Encoded replies, which hold their permits until they are written.
+/// Encoded replies, which hold their share of both limits until they are written.
 pub struct Unread {
-    replies: Vec<u8>,
+    replies: Replies,
     _permit: OwnedSemaphorePermit,
-    _shared_permit: Option<OwnedSemaphorePermit>,
+    _charge: Charge,
 }
 
 impl Outbox {
-    pub fn new(shared_capacity: Arc<Semaphore>) -> (Self, UnboundedReceiver<Unread>) {
+    pub fn new(account: Account) -> (Self, UnboundedReceiver<Unread>) {
         let (queue, unread) = mpsc::unbounded_channel();
-        (Outbox { queue, capacity: Arc::new(Semaphore::new(CLIENT_BYTES_MAX)), shared_capacity }, unread)
+        (Outbox { queue, capacity: Arc::new(Semaphore::new(CLIENT_BYTES_MAX)), account }, unread)
     }
 
     /// Queues replies, and waits if this client is at its limit.
-    ///
-    /// Fails at the shared limit, because waiting would keep these replies in memory, too.
-    pub async fn send(&self, replies: Vec<u8>) -> io::Result<()> {
-        let bytes = replies.len();
-        let is_large = CLIENT_BYTES_MAX - self.capacity.available_permits() + bytes > SMALL_BYTES_MAX;
-        let shared = is_large.then(|| self.shared_capacity.clone().try_acquire_many_owned(bytes as u32));
-        let _shared_permit = shared.transpose().map_err(|_| io::Error::other("too many unread replies"))?;
+    pub async fn send(&self, replies: Replies) -> io::Result<()> {
+        let bytes = replies.len() + OVERHEAD_BYTES;
+        let _charge = self.account.charge(bytes);
         let _permit = self.reserve(bytes.min(CLIENT_BYTES_MAX)).await;
-        self.queue.send(Unread { replies, _permit, _shared_permit }).map_err(|_| io::ErrorKind::BrokenPipe)?;
-        // Under memory pressure, a client must read its replies before its next command runs.
-        if is_large && self.shared_capacity.available_permits() < SHARED_BYTES_MAX / 2 {
+        self.queue.send(Unread { replies, _permit, _charge }).map_err(|_| io::ErrorKind::BrokenPipe)?;
+        // While the budget is short, a client must read its replies before its next command runs.
+        if !self.account.has_space(CLIENT_BYTES_MAX - self.capacity.available_permits()) {
             drop(self.reserve(CLIENT_BYTES_MAX).await);
         }
         Ok(())
@@ -61,26 +58,9 @@ impl Outbox {
 /// Writes replies until the outbox is dropped or the connection's write timeout expires.
 pub async fn write(mut queue: UnboundedReceiver<Unread>, mut writer: impl AsyncWrite + Unpin) -> io::Result<()> {
     while let Some(unread) = queue.recv().await {
-        writer.write_all(&unread.replies).await?;
+        for chunk in unread.replies.chunks() {
+            writer.write_all(chunk).await?;
+        }
     }
     Ok(())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[tokio::test]
-    async fn large_replies_of_all_clients_share_a_limit() {
-        let shared = Arc::new(Semaphore::new(1 << 20));
-        let ((first, mut unread), (second, _unread)) = (Outbox::new(shared.clone()), Outbox::new(shared.clone()));
-        let meanwhile = async {
-            let large = unread.recv().await;
-            assert!(second.send(vec![0; 1 << 20]).await.is_err());
-            second.send(b"+OK\r\n".to_vec()).await.expect("small replies are exempt");
-            drop(large);
-        };
-        tokio::join!(first.send(vec![0; 1 << 20]), meanwhile).0.unwrap();
-        assert_eq!(shared.available_permits(), 1 << 20);
-    }
 }

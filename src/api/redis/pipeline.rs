@@ -10,7 +10,7 @@ use raftkv_kv::{Error, Pipeline, PipelineError, Session};
 use super::client::Client;
 use super::commands::{self, Run, Standalone, server};
 use super::outbox::Outbox;
-use super::resp::Frame;
+use super::resp::{Frame, Replies};
 use super::scan::{self, Cursors};
 use super::step::ToReply;
 use super::transaction;
@@ -27,9 +27,9 @@ pub async fn run(
     outbox: &Outbox,
     commands: &[Vec<Bytes>],
 ) -> io::Result<bool> {
-    let caller = client.caller;
+    let caller = client.caller.clone();
     let kv = api.session(&caller);
-    let (pipeline, pending, output) = (kv.pipeline(), Vec::new(), Vec::new());
+    let (pipeline, pending, output) = (kv.pipeline(), Vec::new(), Replies::default());
     let mut runner = Runner { api, cursors, kv, client, outbox, pipeline, pending, output };
     for arguments in commands {
         runner.run(arguments).await?;
@@ -55,7 +55,7 @@ struct Runner<'a> {
     pipeline: Pipeline<'a>,
     pending: Vec<PendingReply<'a>>,
     /// Encoded replies that have not been sent.
-    output: Vec<u8>,
+    output: Replies,
 }
 
 enum PendingReply<'a> {
@@ -144,12 +144,12 @@ impl<'a> Runner<'a> {
     }
 
     async fn flush(&mut self) -> io::Result<()> {
-        if self.output.is_empty() { Ok(()) } else { self.outbox.send(mem::take(&mut self.output)).await }
+        if self.output.len() == 0 { Ok(()) } else { self.outbox.send(mem::take(&mut self.output)).await }
     }
 }
 
 /// Returns an error reply. Its prefix tells the client whether a retry is safe.
-fn error_reply(error: PipelineError) -> Frame {
+pub fn error_reply(error: PipelineError) -> Frame {
     let prefix = match error {
         PipelineError::Failed(Error::Unknown) => "UNKNOWN",
         PipelineError::Failed(Error::NotApplied(_)) | PipelineError::Skipped => "TRYAGAIN",

@@ -148,7 +148,8 @@ impl Frame {
         Frame::Error(format!("ERR {}", text.into()))
     }
 
-    pub fn write(&self, protocol: Protocol, out: &mut Vec<u8>) {
+    pub fn write(&self, protocol: Protocol, replies: &mut Replies) {
+        let out = &mut replies.last;
         match self {
             Frame::Simple(text) => line(out, b'+', text),
             // A line break would end the reply too early.
@@ -156,15 +157,15 @@ impl Frame {
             Frame::Integer(number) => line(out, b':', itoa::Buffer::new().format(*number)),
             Frame::Bulk(bytes) => {
                 line(out, b'$', itoa::Buffer::new().format(bytes.len()));
-                out.extend_from_slice(bytes);
-                out.extend_from_slice(b"\r\n");
+                replies.push(bytes);
+                replies.last.extend_from_slice(b"\r\n");
             }
             Frame::Nil | Frame::NilArray if protocol == Protocol::Resp3 => out.extend_from_slice(b"_\r\n"),
             Frame::Nil => out.extend_from_slice(b"$-1\r\n"),
             Frame::NilArray => out.extend_from_slice(b"*-1\r\n"),
             Frame::Array(frames) => {
                 line(out, b'*', itoa::Buffer::new().format(frames.len()));
-                frames.iter().for_each(|frame| frame.write(protocol, out));
+                frames.iter().for_each(|frame| frame.write(protocol, replies));
             }
             Frame::Map(pairs) => {
                 let (mark, len) = match protocol {
@@ -173,11 +174,45 @@ impl Frame {
                 };
                 line(out, mark, itoa::Buffer::new().format(len));
                 for (key, value) in pairs {
-                    key.write(protocol, out);
-                    value.write(protocol, out);
+                    key.write(protocol, replies);
+                    value.write(protocol, replies);
                 }
             }
         }
+    }
+}
+
+/// Encoded replies. They share large values with the store.
+#[derive(Debug, Default)]
+pub struct Replies {
+    earlier: Vec<Bytes>,
+    earlier_bytes: usize,
+    last: Vec<u8>,
+}
+
+impl Replies {
+    /// Values are shared from this size on, and other bytes are split into chunks of about this size.
+    const CHUNK_BYTES: usize = 64 << 10;
+
+    pub fn len(&self) -> usize {
+        self.earlier_bytes + self.last.len()
+    }
+
+    pub fn chunks(&self) -> impl Iterator<Item = &[u8]> {
+        self.earlier.iter().map(|chunk| &chunk[..]).chain([&self.last[..]])
+    }
+
+    #[cfg(test)]
+    pub fn to_vec(&self) -> Vec<u8> {
+        self.chunks().flatten().copied().collect()
+    }
+
+    fn push(&mut self, value: &Bytes) {
+        if self.last.len() + value.len() < Self::CHUNK_BYTES {
+            return self.last.extend_from_slice(value);
+        }
+        self.earlier_bytes += self.last.len() + value.len();
+        self.earlier.extend([std::mem::take(&mut self.last).into(), value.clone()]);
     }
 }
 
@@ -206,10 +241,10 @@ mod tests {
     }
 
     fn encode(arguments: &[Vec<u8>]) -> Vec<u8> {
-        let mut out = Vec::new();
+        let mut out = Replies::default();
         let arguments = arguments.iter().map(|argument| Frame::Bulk(argument.clone().into()));
         Frame::Array(arguments.collect()).write(Protocol::Resp2, &mut out);
-        out
+        out.to_vec()
     }
 
     proptest! {
@@ -256,9 +291,9 @@ mod tests {
     #[test]
     fn replies_follow_the_version() {
         let write = |frame: &Frame, protocol| {
-            let mut out = Vec::new();
+            let mut out = Replies::default();
             frame.write(protocol, &mut out);
-            String::from_utf8(out).unwrap()
+            String::from_utf8(out.to_vec()).unwrap()
         };
         let map = Frame::Map(vec![(Frame::text("a"), Frame::Nil)]);
         assert_eq!(write(&map, Protocol::Resp2), "*2\r\n$1\r\na\r\n$-1\r\n");

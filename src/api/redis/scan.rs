@@ -73,7 +73,7 @@ pub async fn scan(kv: &Session<'_>, cursors: &Cursors, arguments: &[Bytes]) -> R
         Some(last) if page.more => cursors.keep(last.key.clone(), previous),
         _ => 0,
     };
-    Ok(match glob::filter(&pattern, page.entries.into_iter().map(|entry| entry.key)) {
+    Ok(match glob::filter(&pattern, page.entries, kv.account()) {
         Ok(keys) => Frame::Array(vec![Frame::text(next.to_string()), keys]),
         Err(error) => error,
     })

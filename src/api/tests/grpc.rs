@@ -11,7 +11,7 @@ use prost::Message;
 use raftkv_etcd_proto::etcdserverpb::watch_request::RequestUnion;
 use raftkv_etcd_proto::etcdserverpb::{
     LeaseKeepAliveRequest, LeaseKeepAliveResponse, PutRequest, RangeRequest, RangeResponse, RangeStreamResponse,
-    WatchCreateRequest, WatchRequest, WatchResponse,
+    RequestOp, TxnRequest, WatchCreateRequest, WatchRequest, WatchResponse, request_op,
 };
 use raftkv_etcd_proto::v3lockpb::{LockRequest, LockResponse, UnlockRequest, UnlockResponse};
 use raftkv_kv::{Block, Consistency, KeyRange, Op};
@@ -59,9 +59,16 @@ impl Grpc {
         drop(sender);
         let request = Request::post(format!("http://{authority}/etcdserverpb.KV/Put"));
         let request = request.header("content-type", "application/grpc").header(header, value);
-        let (head, body) = self.0.clone().send_request(request.body(body).unwrap()).await.unwrap().into_parts();
-        let body = body.collect().await.unwrap();
-        body.trailers().unwrap_or(&head.headers)["grpc-status"].to_str().unwrap().to_owned()
+        status(self.0.clone().send_request(request.body(body).unwrap()).await.unwrap()).await
+    }
+
+    /// Sends these bytes as a call's whole body. Returns the status code.
+    async fn send_raw(&self, method: &str, bytes: Vec<u8>) -> String {
+        let (mut sender, body) = Channel::new(1);
+        sender.send_data(bytes.into()).await.unwrap();
+        drop(sender);
+        let request = Request::post(format!("http://localhost/{method}")).header("content-type", "application/grpc");
+        status(self.0.clone().send_request(request.body(body).unwrap()).await.unwrap()).await
     }
 
     /// Opens a bidirectional stream.
@@ -76,6 +83,12 @@ impl Grpc {
         drop(sender);
         responses.await.next().await
     }
+}
+
+async fn status(response: hyper::Response<Incoming>) -> String {
+    let (head, body) = response.into_parts();
+    let body = body.collect().await.unwrap();
+    body.trailers().unwrap_or(&head.headers)["grpc-status"].to_str().unwrap().to_owned()
 }
 
 fn frame(message: &impl Message) -> Bytes {
@@ -265,7 +278,7 @@ async fn cancelled_lock_call_leaves_the_queue() {
 
 #[tokio::test]
 async fn lock_waiters_do_not_exhaust_request_budget() {
-    let server = Server::with(Limits { requests_bytes_max: 256 << 10, ..Limits::default() }).await;
+    let server = Server::with(Limits { memory_bytes_max: 1 << 20, ..Limits::default() }).await;
     let client = Grpc::connect(&server).await;
     let queue = RangeRequest { key: "jobs/".into(), range_end: "jobs0".into(), count_only: true, ..Default::default() };
     for waiting in 1..=20 {
@@ -336,4 +349,48 @@ async fn range_stream_has_totals_in_last_part() {
         assert_eq!(parts.is_empty(), keys == 0);
         assert!(parts.iter().all(|part| (part.header, part.count, part.more) == (None, 0, false)));
     }
+}
+
+#[tokio::test]
+async fn oversized_request_is_rejected_before_decoding() {
+    let server = Server::start().await;
+    let client = Grpc::connect(&server).await;
+    let (invalid_argument, resource_exhausted) = ("3", "8");
+    for method in ["etcdserverpb.KV/Range", "etcdserverpb.Watch/Watch"] {
+        assert_eq!(client.send_raw(method, b"\0\xff\xff\xff\xff".to_vec()).await, resource_exhausted, "{method}");
+    }
+    // Each empty operation has two bytes. The nesting must not hide their number.
+    let inner = TxnRequest { failure: vec![RequestOp::default(); 600_000], ..Default::default() };
+    let nested = RequestOp { request: Some(request_op::Request::RequestTxn(inner)) };
+    let txn = frame(&TxnRequest { success: vec![nested], ..Default::default() }).to_vec();
+    assert_eq!(client.send_raw("etcdserverpb.KV/Txn", txn).await, invalid_argument);
+}
+
+/// The range is larger than the budget.
+#[tokio::test]
+async fn long_range_is_one_streamed_message() {
+    let server = Server::with(Limits { memory_bytes_max: 8 << 20, ..Limits::default() }).await;
+    for key in 0..150_u8 {
+        server.other_client().put(&[b'a', key], &[b'v'; VALUE_BYTES_MAX]).await.unwrap();
+    }
+    let client = Grpc::connect(&server).await;
+    for (limit, keys) in [(0, 150), (40, 40), (150, 150)] {
+        let request = RangeRequest { key: "a".into(), range_end: "b".into(), limit, ..Default::default() };
+        let range: RangeResponse = client.clone().call("etcdserverpb.KV/Range", request).await.unwrap();
+        assert_eq!((range.header.unwrap().revision, range.count, range.more), (151, 150, keys < 150));
+        assert!(range.kvs.iter().map(|found| found.key[1]).eq(0..keys));
+    }
+}
+
+#[tokio::test]
+async fn too_many_watchers_evict_their_connection() {
+    let server = Server::with(Limits { memory_bytes_max: 4 << 20, ..Limits::default() }).await;
+    let (other, hostile) = (Grpc::connect(&server).await, Grpc::connect(&server).await);
+    let requests = |count| vec![watch(b"k", WatchCreateRequest::default()); count];
+    let (_sender, mut responses) = other.begin("etcdserverpb.Watch/Watch", requests(1)).await;
+    assert!(responses.next::<WatchResponse>().await.unwrap().created);
+    let (_sender, flood) = hostile.begin("etcdserverpb.Watch/Watch", requests(5000)).await;
+    assert!(timeout(TIMEOUT, flood.body.collect()).await.unwrap().is_err());
+    server.other_client().put(b"k", b"v").await.unwrap();
+    assert_eq!(responses.next::<WatchResponse>().await.unwrap().events.len(), 1);
 }

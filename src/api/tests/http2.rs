@@ -7,9 +7,9 @@ use hyper::body::Incoming;
 use hyper::client::conn::http2::{Builder, SendRequest};
 use hyper::{Request, Response};
 use hyper_util::rt::{TokioExecutor, TokioIo};
+use raftkv_etcd_proto::etcdserverpb::RangeResponse;
 
 use super::*;
-use crate::api::large_responses::LARGE_RESPONSES_MAX;
 
 /// What an HTTP/2 client sends first: the preface and empty `SETTINGS`.
 const HELLO: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
@@ -157,35 +157,45 @@ async fn watch_does_not_hide_unread_response() {
     timeout(TIMEOUT, events).await.expect("the server hangs up");
 }
 
-/// Otherwise a few connections could fill the memory with lists.
+/// The client asks for the same lists again and again, and reads none.
 #[tokio::test]
-async fn list_waits_until_client_reads_others() {
-    let server = Server::start().await;
+async fn unread_responses_evict_their_connection() {
+    let server = Server::with(Limits { memory_bytes_max: 16 << 20, ..Limits::default() }).await;
     for key in 0..20_u8 {
         server.other_client().put(&[key], &[b'v'; VALUE_BYTES_MAX]).await.unwrap();
     }
     let stream = TokioIo::new(TcpStream::connect(server.address).await.unwrap());
     let handshake = Builder::new(TokioExecutor::new()).initial_stream_window_size(1000).handshake(stream).await;
-    let (sender, connection) = handshake.unwrap();
+    let (mut sender, connection) = handshake.unwrap();
     tokio::spawn(connection);
-    let ask = |method, path, body| {
-        let uri = format!("http://localhost{path}");
-        let request = Request::builder().method(method).uri(uri).body(Full::<Bytes>::from(body)).unwrap();
-        let response = sender.clone().send_request(request);
-        async { timeout(TIMEOUT, response).await.unwrap().unwrap() }
-    };
-    let mut unread = Vec::new();
-    for _ in 0..LARGE_RESPONSES_MAX / 2 {
-        unread.push(ask("GET", "/v1/kv", "").await);
-        unread.push(ask("POST", "/v3/kv/range", r#"{"key":"AA==","range_end":"AA=="}"#).await);
+    let (other, mut unread) = (Http2::connect(&server).await, Vec::new());
+    let requests = [("GET", "/v1/kv", ""), ("POST", "/v3/kv/range", r#"{"key":"AA==","range_end":"AA=="}"#)];
+    for (method, path, body) in requests.into_iter().cycle() {
+        let request = Request::builder().method(method).uri(format!("http://localhost{path}"));
+        let response = sender.send_request(request.body(Full::<Bytes>::from(body)).unwrap());
+        let Ok(response) = timeout(TIMEOUT, response).await.unwrap() else { break };
+        unread.push(response);
+        assert!(server.budget.used_bytes() <= 16 << 20, "{} bytes", server.budget.used_bytes());
+        assert_eq!(other.ask("GET", "/k", "").await.status(), 404);
     }
-    let next = tokio::spawn(ask("GET", "/v1/kv", ""));
-    for _ in 0..100 {
-        assert_eq!(ask("GET", "/k?consistency=stale", "").await.status(), 404);
+    assert_eq!((unread.len() > 2, server.budget.evictions()), (true, 1));
+}
+
+/// The range is larger than the budget.
+#[tokio::test]
+async fn long_json_range_is_streamed() {
+    let server = Server::with(Limits { memory_bytes_max: 8 << 20, ..Limits::default() }).await;
+    for key in 0..150_u8 {
+        server.other_client().put(&[b'a', key], &[b'v'; VALUE_BYTES_MAX]).await.unwrap();
     }
-    assert!(!next.is_finished(), "reads of one key overtake the list");
-    unread.pop();
-    assert_eq!(next.await.unwrap().status(), 200);
+    let client = Http2::connect(&server).await;
+    for (limit, keys) in [(0, 150), (40, 40)] {
+        let request = format!(r#"{{"key":"YQ==","range_end":"Yg==","limit":{limit}}}"#);
+        let response = client.ask("POST", "/v3/kv/range", &request);
+        let range: RangeResponse = serde_json::from_str(&text(response.await).await).unwrap();
+        assert_eq!((range.header.unwrap().revision, range.count, range.more), (151, 150, limit > 0));
+        assert!(range.kvs.iter().map(|found| found.key[1]).eq(0..keys));
+    }
 }
 
 /// Some clients end the request stream only after they have the response.

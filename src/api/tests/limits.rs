@@ -62,37 +62,77 @@ async fn endless_chunked_body_is_cut_off() {
     server.ask(get("k")).await.rejects(404, "Failed to GET");
 }
 
-#[tokio::test]
-async fn bodies_share_a_budget() {
-    let mut server = Server::with(Limits { requests_bytes_max: 100, ..Limits::default() }).await;
-    server.mode.send_replace(Mode::Hold);
-    let mut first = server.client().await;
-    first.send(put("k", &"v".repeat(60))).await;
-    server.holds(1).await;
-    let rejection = server.ask(put("k", &"v".repeat(60))).await;
-    rejection.rejects(503, "not applied: too many bytes");
-    assert_eq!(rejection.header("retry-after"), Some("1"));
-    let mut second = server.client().await;
-    second.send(put("k", &"v".repeat(40))).await;
-    server.holds(2).await;
-    server.mode.send_replace(Mode::Apply);
-    assert_eq!((first.receive().await.status, second.receive().await.status), (204, 204));
-    assert_eq!(server.ask(put("k", &"v".repeat(100))).await.status, 204, "the whole budget is free again");
+/// Returns a transaction whose body has about this size. gRPC clients never declare a length either.
+fn padded_txn(bytes: usize, declares_length: bool) -> String {
+    let txn = format!(r#"{{"then":[{{"put":{{"key":"k","value":"v"}}}}]{}}}"#, " ".repeat(bytes));
+    let head = "POST /v1/txn HTTP/1.1\r\nhost: localhost\r\n";
+    match declares_length {
+        true => format!("{head}content-length: {}\r\n\r\n{txn}", txn.len()),
+        false => format!("{head}transfer-encoding: chunked\r\n\r\n{:x}\r\n{txn}\r\n0\r\n\r\n", txn.len()),
+    }
 }
 
-/// gRPC clients never declare a body length.
+fn budget(memory_bytes_max: usize) -> Limits {
+    Limits { memory_bytes_max, ..Limits::default() }
+}
+
 #[tokio::test]
-async fn body_of_unknown_length_counts_as_it_comes() {
-    let server = Server::with(Limits { requests_bytes_max: 1 << 20, ..Limits::default() }).await;
-    let txn = |padding| {
-        let txn = format!(r#"{{"then":[{{"put":{{"key":"k","value":"v"}}}}]{}}}"#, " ".repeat(padding));
-        let head = "POST /v1/txn HTTP/1.1\r\nhost: localhost\r\ntransfer-encoding: chunked\r\n\r\n";
-        format!("{head}{:x}\r\n{txn}\r\n0\r\n\r\n", txn.len())
-    };
-    assert_eq!(server.ask(txn(0)).await.status, 200);
-    assert_eq!(server.ask(txn(300 << 10)).await.status, 200);
-    let rejection = server.ask(txn(1 << 20)).await;
-    assert_eq!(rejection.status, 503, "{}", rejection.text());
+async fn stalled_upload_is_evicted_for_another_client() {
+    let server = Server::with(budget(8 << 20)).await;
+    let mut stalled = server.client().await;
+    stalled.send(&padded_txn(2800 << 10, true)[..1000]).await;
+    server.until_clients_hold(|bytes| bytes > 5 << 20).await;
+    assert_eq!(server.ask(put("k", "v")).await.status, 204);
+    assert_eq!(server.budget.evictions(), 0, "a small request does not wait");
+    assert_eq!(server.ask(padded_txn(1 << 20, true)).await.status, 200);
+    assert!(stalled.stream.read(&mut [0]).await.is_err(), "the connection is reset");
+    assert!(server.ask(get("metrics")).await.text().contains("raftkv_client_evictions_total 1\n"));
+    server.until_clients_hold(|bytes| bytes == 0).await;
+}
+
+#[tokio::test]
+async fn body_larger_than_the_budget_is_rejected() {
+    let server = Server::with(budget(4 << 20)).await;
+    for declares_length in [true, false] {
+        assert_eq!(server.ask(padded_txn(300 << 10, declares_length)).await.status, 200);
+        let rejection = server.ask(padded_txn(2 << 20, declares_length)).await;
+        assert_eq!((rejection.status, rejection.text().contains("--client-memory-bytes")), (413, true));
+    }
+}
+
+#[tokio::test]
+async fn json_with_too_many_items_is_not_decoded() {
+    let server = Server::start().await;
+    for (path, status) in [("/v1/txn", 413), ("/v3/auth/authenticate", 400)] {
+        let body = format!(r#"{{"if":[{}{{}}]}}"#, "{},".repeat(60_000));
+        let rejection = server.ask(post(path, &body)).await;
+        assert_eq!((rejection.status, rejection.text().contains("large")), (status, true), "{}", rejection.text());
+    }
+}
+
+/// Each kind of call that can wait for hours.
+#[tokio::test]
+async fn waiting_call_ends_when_its_client_leaves() {
+    let server = Server::start().await;
+    let (kv, job) = (server.other_client(), r#"{"name":"am9i"}"#);
+    kv.lock(b"job", 0, Default::default()).await.unwrap();
+    let watch = post("/v3/watch", r#"{"create_request":{"key":"YQ=="}}"#);
+    let calls = [get("v1/watch?key=a&wait=1h"), get("v1/watch?key=a"), watch, post("/v3/lock/lock", job)];
+    for call in calls.into_iter().chain(["campaign", "observe"].map(|name| post(&format!("/v3/election/{name}"), job)))
+    {
+        // Bytes after the request must not hide the end of the connection.
+        for trailing in ["", "\r\n"] {
+            let mut client = server.client().await;
+            client.send(&call).await;
+            server.until_clients_hold(|bytes| bytes > 0).await;
+            client.send(trailing).await;
+            client.stream.shutdown().await.unwrap();
+            timeout(TIMEOUT, client.stream.read_to_end(&mut Vec::new())).await.expect(&call).unwrap();
+            drop(client);
+            server.until_clients_hold(|bytes| bytes == 0).await;
+        }
+    }
+    assert_eq!(server.other_member.stats().keys, 1, "the waiters have left the queue");
 }
 
 #[tokio::test]

@@ -16,8 +16,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use raftkv_kv::store::{CommandResult, State};
-use raftkv_kv::testing::CALLER;
-use raftkv_kv::{Service, Session};
+use raftkv_kv::testing::caller;
+use raftkv_kv::{Budget, Caller, Service, Session};
 use raftkv_log::channel::{
     self, Change, ChangeFailure, Commit, CommitSender, Conflict, Failure, Leadership, Proposal, Rejection, RequestId,
     StateCopy, Writes,
@@ -64,7 +64,9 @@ pub struct Server {
     pub leadership: watch::Sender<Leadership>,
     /// Writes without a quota, as another member may.
     pub other_member: Service,
+    other_caller: Caller,
     pub metrics: Arc<Metrics>,
+    pub budget: Arc<Budget>,
     pub shutdown: CancellationToken,
     pub served: JoinHandle<()>,
 }
@@ -102,13 +104,26 @@ impl Server {
         let address = SocketAddr::from(([127, 0, 0, 1], listener.local_addr().unwrap().port()));
         let shutdown = CancellationToken::new();
         let api = Api::new(service, metrics.clone(), origins, limits);
+        let budget = api.budget.clone();
         let served = tokio::spawn(port::serve(api, vec![listener], shutdown.clone()));
-        Server { address, mode, held, taken, leadership, other_member, metrics, shutdown, served }
+        Server {
+            address,
+            mode,
+            held,
+            taken,
+            leadership,
+            other_member,
+            other_caller: caller(),
+            metrics,
+            budget,
+            shutdown,
+            served,
+        }
     }
 
     /// Returns a session on another member.
     pub fn other_client(&self) -> Session<'_> {
-        self.other_member.by(&CALLER)
+        self.other_member.by(&self.other_caller)
     }
 
     pub async fn client(&self) -> Client {
@@ -119,6 +134,16 @@ impl Server {
     pub async fn ask(&self, request: impl AsRef<[u8]>) -> Received {
         let mut client = self.client().await;
         client.ask(request).await
+    }
+
+    /// Waits until the memory that is charged to clients meets a condition.
+    pub async fn until_clients_hold(&self, is_met: impl Fn(usize) -> bool) {
+        let met = async {
+            while !is_met(self.budget.used_bytes()) {
+                tokio::task::yield_now().await;
+            }
+        };
+        timeout(TIMEOUT, met).await.unwrap_or_else(|_| panic!("clients hold {} bytes", self.budget.used_bytes()));
     }
 
     /// Waits until the node holds this number of proposals.
@@ -343,6 +368,10 @@ impl Received {
 
 pub fn put(key: &str, value: &str) -> String {
     format!("PUT /{key} HTTP/1.1\r\nhost: localhost\r\ncontent-length: {}\r\n\r\n{value}", value.len())
+}
+
+pub fn post(target: &str, body: &str) -> String {
+    format!("POST {target} HTTP/1.1\r\nhost: localhost\r\ncontent-length: {}\r\n\r\n{body}", body.len())
 }
 
 pub fn get(key: &str) -> String {

@@ -160,7 +160,7 @@ async fn full_member_returns_result_of_retried_write() {
     let first = tokio::spawn(async move {
         let then =
             vec![Op::Put { key: b"c"[..].into(), value: Some(b"1"[..].into()), lease: Attach::None, prev: false }];
-        other_member.by(&CALLER).transact(vec![Block { then, ..Block::default() }], Some(b"once")).await
+        other_member.by(&caller()).transact(vec![Block { then, ..Block::default() }], Some(b"once")).await
     });
     server.holds(1).await;
     let mut client = server.client().await;

@@ -57,7 +57,7 @@ async fn prepare(server: &Server) {
     for (key, value) in [("k", "v"), ("n", "1")] {
         server.other_client().put(key.as_bytes(), value.as_bytes()).await.unwrap();
     }
-    if server.other_client().lease(7).await.unwrap().value.is_none() {
+    if server.other_client().lease(7, false).await.unwrap().value.is_none() {
         server.other_client().grant(7, 30_000, None).await.unwrap();
     }
 }

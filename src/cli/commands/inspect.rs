@@ -5,9 +5,10 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::Args;
+use serde_json::json;
 
 use crate::cli::error::{FAILED, fail, printed};
-use crate::cli::printer::escape;
+use crate::cli::printer::{Output, Printer, set_bytes};
 use crate::offline::{Findings, inspect};
 
 const EXAMPLES: &str = "\
@@ -27,7 +28,9 @@ pub struct Inspect {
     /// A data directory, a snapshot or a backup
     path: PathBuf,
 
-    /// Print all readable keys with their values
+    /// Print all readable keys with their values, as one JSON object per line
+    ///
+    /// Bytes that are not UTF-8 are in the fields key_base64 and value_base64.
     #[arg(long)]
     keys: bool,
 }
@@ -47,12 +50,15 @@ impl Inspect {
 
 /// Prints the findings to stdout. With `keys`, prints the keys there and the findings to stderr.
 fn print(findings: &Findings, keys: bool) -> io::Result<()> {
-    let mut out = io::stdout().lock();
+    let mut out = Printer::new(Output::Json);
     let Some(state) = findings.state.as_ref().filter(|_| keys) else {
-        return findings.lines.iter().try_for_each(|line| writeln!(out, "{line}"));
+        return findings.lines.iter().try_for_each(|line| writeln!(out.raw(), "{line}"));
     };
     for (key, stored) in state.iter() {
-        writeln!(out, "{}\t{}", escape(key, &[]), escape(&stored.value, &[]))?;
+        let mut json = json!({ "mod_revision": stored.revisions.modify, "lease": stored.revisions.lease });
+        set_bytes(&mut json, "key", key);
+        set_bytes(&mut json, "value", &stored.value);
+        out.json(&json)?;
     }
     findings.lines.iter().try_for_each(|line| writeln!(io::stderr(), "{line}"))
 }

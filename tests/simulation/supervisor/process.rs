@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use raftkv_kv::Service;
 use raftkv_kv::store::State as Store;
+use raftkv_kv::testing::caller;
 use raftkv_log::discovery::{ClusterView, DiscoveryError, Report};
 use raftkv_log::node::{self, Node, NodeIo, Rules};
 use raftkv_log::replica::data_dir::{DataDir, Opened};
@@ -28,7 +29,6 @@ use tracing::Instrument;
 use super::transport::{Endpoint, Transport};
 use super::world::{Shared, Style};
 use crate::process::{LOG_RESERVE_BYTES, MESSAGE_BYTES_MAX, VALUE_BYTES_MAX};
-use crate::world::CALLER;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -194,7 +194,8 @@ impl Process {
     async fn send_requests(self, endpoint: Arc<Endpoint>, service: Service) {
         loop {
             let key = format!("{}.{}", self.host, self.world.lock().now());
-            if endpoint.check_read().await.is_ok() && service.by(&CALLER).put(key.as_bytes(), b"value").await.is_ok() {
+            if endpoint.check_read().await.is_ok() && service.by(&caller()).put(key.as_bytes(), b"value").await.is_ok()
+            {
                 self.world.lock().oracle.acknowledged.push(key);
             }
             self.world.pause(1..3000).await;

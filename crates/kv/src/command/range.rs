@@ -53,14 +53,15 @@ impl KeyRange<'_> {
         key >= self.start() && self.reaches(key)
     }
 
-    /// Returns the part of the range after a key.
+    /// Returns the part of the range after a key, which need not be in the range.
     pub fn after(&self, key: &[u8]) -> KeyRange<'static> {
         let end = match self {
             KeyRange::One(one) => Some([&one[..], &[0]].concat()),
             KeyRange::Prefix(prefix) => prefix_end(prefix),
             KeyRange::Span { end, .. } => end.as_ref().map(|end| end.to_vec()),
         };
-        KeyRange::Span { start: [key, &[0]].concat().into(), end: end.map(Cow::Owned) }
+        let start = if key < self.start() { self.start().to_vec() } else { [key, &[0]].concat() };
+        KeyRange::Span { start: start.into(), end: end.map(Cow::Owned) }
     }
 }
 
@@ -111,11 +112,6 @@ impl<'a> Query<'a> {
     pub fn has_filter(&self) -> bool {
         (&self.created, &self.modified) != (&(0..=u64::MAX), &(0..=u64::MAX))
     }
-
-    /// Returns whether the read looks at no more keys than it returns.
-    pub fn stops_at_limit(&self) -> bool {
-        self.order == Order::default() && !self.has_filter() && !self.count
-    }
 }
 
 /// The sort order of a read. Ties are ordered by key.
@@ -146,6 +142,13 @@ mod tests {
         assert_eq!([&b"ab"[..], b"ab\0", b"ac", b"b"].map(|key| prefix.contains(key)), [false, true, true, false]);
         assert!(!one.contains(b"a") && !one.contains(b"a\0"));
         assert!(KeyRange::ALL.after(b"a").contains(&[255; 9]));
+    }
+
+    /// A client can pass the cursor of another list.
+    #[test]
+    fn key_before_range_does_not_widen_it() {
+        let rest = KeyRange::Prefix(b"public/"[..].into()).after(b"a/1");
+        assert_eq!([&b"private/1"[..], b"public/", b"public/1"].map(|key| rest.contains(key)), [false, true, true]);
     }
 
     #[test]

@@ -9,6 +9,7 @@ use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 use tracing::info;
 
+use super::lists::PinnedState;
 use super::{Consistency, Error, Result, Revisioned, Session};
 use crate::store::State;
 
@@ -21,6 +22,7 @@ pub struct Backup {
     /// Approximate size of the file.
     pub about_bytes: u64,
     permit: OwnedSemaphorePermit,
+    pinned: PinnedState,
 }
 
 /// The previous client may have received its whole file just before its permit is released.
@@ -38,8 +40,11 @@ impl Session<'_> {
         let header = self.service.position();
         let copy = self.service.log.backup().await.map_err(|rejection| self.reject(Error::NotApplied(rejection)))?;
         info!(caller = %self.caller, "backup");
-        let about_bytes = self.service.log.read_stale(State::snapshot_bytes);
-        Ok(Revisioned { header, value: Backup { copy, about_bytes, permit } })
+        // This clone shares its memory with `copy`. Memory sizing allows for one backup of a store
+        // that changes meanwhile, up to half of the quota.
+        let state = self.service.log.read_stale(State::clone);
+        let (about_bytes, pinned) = (state.snapshot_bytes(), self.pin(state, self.service.quota_bytes() / 2));
+        Ok(Revisioned { header, value: Backup { copy, about_bytes, permit, pinned } })
     }
 }
 
@@ -47,14 +52,14 @@ impl Backup {
     /// Returns the file in chunks. An error ends the stream.
     pub fn parts(self) -> mpsc::Receiver<io::Result<Bytes>> {
         let (chunks, receiver) = mpsc::channel(CHUNKS_MAX);
-        let Backup { copy, permit, .. } = self;
+        let Backup { copy, permit, pinned, .. } = self;
         spawn_blocking(move || {
             let outcome = copy.write(&mut ChunkWriter(&chunks));
             if let Err(error) = outcome {
                 // The client may have disconnected.
                 chunks.blocking_send(Err(io::Error::other(error))).ok();
             }
-            drop(permit);
+            drop((pinned, permit));
         });
         receiver
     }

@@ -122,7 +122,7 @@ mod tests {
 
     use super::*;
     use crate::command::VALUE_BYTES_MAX;
-    use crate::store::CommandResult;
+    use crate::store::{Allowance, CommandResult, Cost};
 
     const HISTORY_BYTES_MAX: u64 = 100 << 20;
     const LEASE: Command<'_> = Command::Grant { lease: 1, ttl_millis: 3_600_000 };
@@ -178,6 +178,7 @@ mod tests {
         let (mut log, mut proposed) = Log::start(Command::Put { key: b"a", value: b"1" });
         assert!(timeout(Duration::from_secs(1000), proposed.recv()).await.is_err(), "the history is short");
         let value = vec![7; VALUE_BYTES_MAX];
+        log.apply(Command::Settings { history_bytes_max: HISTORY_BYTES_MAX }.encode().unwrap(), None);
         (0..3).for_each(|_| log.apply(Command::Put { key: b"a", value: &value }.encode().unwrap(), None));
         let Some(Proposal::Write { command, reply }) = proposed.recv().await else { panic!("a timestamp") };
         log.apply(command, Some(reply));
@@ -246,7 +247,9 @@ mod tests {
     async fn clock_is_read_while_a_result_is_stored() {
         let put = Command::Put { key: b"a", value: b"1" }.encode().unwrap();
         let (log, mut proposed) = Log::start(Command::Once { id: b"once", command: &put });
-        assert!(log.handle.read_stale(State::clone).stored_result(b"once", &put).is_some());
+        assert!(
+            log.handle.read_stale(State::clone).stored_result(b"once", &put, &Allowance::new(Cost::LONG)).is_some()
+        );
         assert!(matches!(timeout(Duration::from_secs(60), proposed.recv()).await, Ok(Some(Proposal::Write { .. }))));
     }
 

@@ -1,6 +1,5 @@
 //! Why an operation failed.
 
-use super::LONG_LISTS_MAX;
 use crate::command::{DEPTH_MAX, OPS_MAX, RANGE_COMPARES_MAX};
 use crate::store::ApplyError;
 use raftkv_log::{Failure, Rejection};
@@ -22,8 +21,8 @@ pub enum Error {
     /// The store is larger than the quota of this member.
     #[error("not applied: the store is full; delete keys and compact the history, or raise --quota-bytes")]
     StoreFull,
-    #[error("{LONG_LISTS_MAX} long lists are running")]
-    TooManyLists,
+    #[error("the request needs more than {max} bytes of memory; split it, or raise --client-memory-bytes")]
+    OverBudget { max: usize },
     #[error("another backup of this member is in progress; use another member, or retry later")]
     BackupRuns,
     #[error(

@@ -1,10 +1,12 @@
 //! Leases: keys that expire together.
 
-use super::reads::LOCKED_KEYS_MAX;
 use super::writes::unexpected;
 use super::{Consistency, Error, Result, Revisioned, Session};
 use crate::command::Command;
-use crate::store::{ApplyError, Done, Expiry, State};
+use crate::store::{Allowance, ApplyError, Done, Entry, Expiry, State};
+
+/// Memory for a lease ID in a response.
+const LISTED_LEASE_BYTES: usize = 32;
 
 /// A lease, as one member sees it.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -48,23 +50,21 @@ impl Session<'_> {
         self.write(Command::Revoke { lease }, idempotency_key).await.map(|done| done.map(drop))
     }
 
-    /// Returns a lease, or `None` if it does not exist.
-    pub async fn lease(&self, id: u64) -> Result<Option<LeaseStatus>> {
+    /// Returns a lease, or `None` if it does not exist. Its `keys` are empty unless `with_keys` is set.
+    pub async fn lease(&self, id: u64, with_keys: bool) -> Result<Option<LeaseStatus>> {
         let last_timestamp = self.service.last_timestamp.clone();
-        let read = move |state: &State| {
-            let now_millis = last_timestamp.now_millis(state.clock_millis());
-            state.leases().get(id).map(|lease| {
-                let left_millis = lease.left_millis(now_millis);
-                let keys = state.leases().keys(id).map(<[u8]>::to_vec).collect();
-                LeaseStatus { id, ttl_millis: lease.ttl_millis, left_millis, keys }
-            })
-        };
         self.wait_for(Consistency::Linearizable).await?;
-        let is_short = |state: &State| state.leases().keys(id).nth(LOCKED_KEYS_MAX).is_none();
-        match self.read_local(|state| Ok(is_short(state).then(|| read(state))))? {
-            Revisioned { header, value: Some(value) } => Ok(Revisioned { header, value }),
-            _ => self.read_copy(move |state| Ok(read(state))).await,
-        }
+        self.read(move |state: &State, allowance: &Allowance| {
+            let Some(lease) = state.leases().get(id) else { return Ok(None) };
+            let left_millis = lease.left_millis(last_timestamp.now_millis(state.clock_millis()));
+            let keys = state.leases().keys(id).take_while(|_| with_keys).map(|key| {
+                allowance.visit(1)?;
+                allowance.copy(Entry::OVERHEAD_BYTES + key.len()).map(|()| key.to_vec())
+            });
+            let keys = keys.collect::<std::result::Result<_, _>>()?;
+            Ok(Some(LeaseStatus { id, ttl_millis: lease.ttl_millis, left_millis, keys }))
+        })
+        .await
     }
 
     /// Converts the expiry that a read has returned to the remaining TTL, in milliseconds.
@@ -76,9 +76,10 @@ impl Session<'_> {
     /// Returns the IDs of all leases that clients created.
     pub async fn leases(&self) -> Result<Vec<u64>> {
         self.wait_for(Consistency::Linearizable).await?;
-        self.read_copy(|state| {
+        self.read(|state: &State, allowance: &Allowance| {
+            allowance.visit(state.leases().len())?;
             let granted = state.leases().iter().filter(|(_, lease)| !lease.is_of_key);
-            Ok(granted.map(|(id, _)| id).collect())
+            granted.map(|(id, _)| allowance.copy(LISTED_LEASE_BYTES).map(|()| id)).collect()
         })
         .await
     }

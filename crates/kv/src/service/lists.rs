@@ -3,73 +3,57 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use raftkv_log::blocking;
-use tokio::sync::OwnedSemaphorePermit;
 use tokio::task::spawn_blocking;
-use tokio::time::Instant;
+use tokio::time::sleep;
+use tokio_util::task::AbortOnDropHandle;
 
-use super::{Consistency, Error, Result, Revisioned, Session};
+use super::{Caller, Consistency, Error, Result, Service, Session};
 use crate::command::Query;
-use crate::store::{Entry, Page, State};
+use crate::store::{Allowance, Page, State};
 
 const PART_KEYS_MAX: u64 = 1000;
+const PART_BYTES_MAX: usize = 256 << 10;
 
-impl<'a> Session<'a> {
+/// How often the charge for a copy of the state is updated.
+const CHARGE_INTERVAL: Duration = Duration::from_millis(100);
+
+impl Session<'_> {
     /// Lists a range in key order from a copy of the state, so that no compaction can interrupt it.
-    ///
-    /// Fails with [`Error::TooManyLists`] if [`LONG_LISTS_MAX`](crate::LONG_LISTS_MAX) are running.
     pub async fn parts(&self, query: Query<'static>, consistency: Consistency) -> Result<Parts> {
-        let permit = self.service.long_lists.clone().try_acquire_owned();
-        let permit = permit.map_err(|_| self.reject(Error::TooManyLists))?;
         self.wait_for(consistency).await?;
-        self.read_local(|state| {
+        let copy = self.read_local(|state| {
             query.revision.map_or(Ok(()), |revision| state.check_revision(revision))?;
-            Ok(Parts {
-                revision: query.revision.unwrap_or(state.revision()),
-                deadline: Instant::now() + Parts::TIMEOUT,
-                state: Some(Arc::new(state.clone())),
-                rest: Some(Query { count: false, ..query }),
-                _permit: permit,
-            })
-        })
+            Ok(self.pin(state.clone(), 0))
+        })?;
+        let (service, caller) = (self.service.clone(), self.caller.clone());
+        Ok(copy.map(|copy| Parts { service, caller, copy: Arc::new(copy), rest: Some(query) }))
     }
 
-    /// Lists a range in key order from the history. It holds no memory between pages, so it needs
-    /// no limit or deadline, but it fails if its revision is compacted.
-    pub fn pages(self, query: Query<'static>, consistency: Consistency) -> Pages<'a> {
-        Pages { session: self, consistency, rest: Some(query), count: None }
+    /// Keeps a copy of the state for a client. Later writes make the copy hold memory of its own,
+    /// which counts toward the client's account above `free_bytes`.
+    pub(super) fn pin(&self, state: State, free_bytes: u64) -> PinnedState {
+        let (log, mut charge) = (self.service.log.clone(), self.account().charge(0));
+        let state = Arc::new(state);
+        let copy = Arc::downgrade(&state);
+        let charging = tokio::spawn(async move {
+            while let Some(bytes) = copy.upgrade().map(|copy| log.read_stale(|current| copy.unshared_bytes(current))) {
+                charge.resize(charge.bytes().max(bytes.saturating_sub(free_bytes) as usize));
+                sleep(CHARGE_INTERVAL).await;
+            }
+        });
+        PinnedState { state: Some(state), _charging: AbortOnDropHandle::new(charging) }
     }
 }
 
-/// A list that holds a copy of the state. The copy uses more memory with each concurrent write.
+/// A copy of the state that a client holds.
 #[derive(Debug)]
-pub struct Parts {
-    pub revision: u64,
-    /// The front end must drop the list at this time, to release the copy.
-    pub deadline: Instant,
+pub(super) struct PinnedState {
     /// `None` only during `drop`.
     state: Option<Arc<State>>,
-    rest: Option<Query<'static>>,
-    _permit: OwnedSemaphorePermit,
+    _charging: AbortOnDropHandle<()>,
 }
 
-impl Parts {
-    pub const TIMEOUT: Duration = Duration::from_secs(60);
-
-    const BYTES_MAX: usize = 256 << 10;
-
-    /// Returns the next part, or `None` after the last one.
-    pub async fn next(&mut self) -> Option<Vec<Entry>> {
-        let (rest, state) = (self.rest.take()?, self.state.clone()?);
-        let part = first_part(&rest);
-        // A part may skip many keys that did not exist at the revision.
-        let page = blocking::run(move || state.read(&part, Self::BYTES_MAX).expect("the copy has the revision")).await;
-        self.rest = rest_after(rest, &page);
-        Some(page.entries)
-    }
-}
-
-impl Drop for Parts {
+impl Drop for PinnedState {
     fn drop(&mut self) {
         // The copy may be the last owner of a million deleted keys.
         let state = self.state.take();
@@ -77,44 +61,64 @@ impl Drop for Parts {
     }
 }
 
-/// A list that reads each page from the history.
-#[derive(Debug)]
-pub struct Pages<'a> {
-    session: Session<'a>,
-    consistency: Consistency,
+/// The rest of a list. A clone continues from the same position, at the same revision.
+#[derive(Debug, Clone)]
+pub struct Parts {
+    service: Service,
+    caller: Caller,
+    copy: Arc<PinnedState>,
     rest: Option<Query<'static>>,
-    /// The header and the count of the first page.
-    count: Option<Revisioned<Option<u64>>>,
 }
 
-impl Pages<'_> {
-    /// Returns the next page of up to 1 MiB, or `None` after the last one. All pages have the same
-    /// header and count.
-    pub async fn next(&mut self) -> Option<Result<Page>> {
+impl Parts {
+    /// Returns the next part, or `None` after the last one. Only the first part has the count.
+    pub async fn next(&mut self) -> Option<std::result::Result<Page, Error>> {
         let rest = self.rest.take()?;
-        let list = self.session.list(first_part(&rest), self.consistency).await;
-        Some(list.map(|Revisioned { header, value: list }| {
-            self.rest = rest_after(Query { revision: Some(list.revision), ..rest }, &list.page);
-            // This member has applied the revision, so later pages need no barrier.
-            self.consistency = Consistency::Stale;
-            let first = self.count.get_or_insert(Revisioned { header, value: list.page.count });
-            first.map(|count| Page { count, ..list.page })
-        }))
+        let (part, copy) = (Query { limit: rest.limit.min(PART_KEYS_MAX), ..rest.clone() }, self.copy.clone());
+        let read = move |_: &State, allowance: &Allowance| {
+            copy.state.as_ref().expect("the copy is in use").read(&part, PART_BYTES_MAX, allowance)
+        };
+        // All parts together are long work, so they take turns with those of other clients.
+        let page = self.service.by(&self.caller).read_long(read).await.map(|page| page.value).map_err(Error::from);
+        Some(page.inspect(|page| self.rest = rest_after(rest, page)))
     }
 
-    /// Returns whether the last page has been returned.
+    /// Returns whether the last part has been returned.
     pub fn is_done(&self) -> bool {
         self.rest.is_none()
     }
 }
 
-fn first_part(query: &Query<'static>) -> Query<'static> {
-    Query { limit: query.limit.min(PART_KEYS_MAX), ..query.clone() }
-}
-
 /// Returns the query for the keys after `page`, or `None` if the list is complete.
-fn rest_after(query: Query<'static>, page: &Page) -> Option<Query<'static>> {
+pub fn rest_after(query: Query<'static>, page: &Page) -> Option<Query<'static>> {
     let limit = query.limit - page.entries.len() as u64;
     let last = page.entries.last().filter(|_| page.more && limit > 0)?;
     Some(Query { keys: query.keys.after(&last.key), limit, count: false, ..query })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::command::{Command, KeyRange};
+    use crate::testing::Member;
+
+    /// A client opens a list and does not read it, while others overwrite all values.
+    #[tokio::test(start_paused = true)]
+    async fn unread_list_is_charged_for_replaced_values() {
+        let (member, value) = (Member::start(), vec![7; 100_000]);
+        let write_all = |first: u64| {
+            (0..10).for_each(|key| member.apply(first + key, Command::Put { key: &[key as u8], value: &value }))
+        };
+        write_all(2);
+        let session = member.session();
+        let list = session.parts(Query::new(KeyRange::ALL), Consistency::Stale).await.unwrap();
+        sleep(2 * CHARGE_INTERVAL).await;
+        assert_eq!(session.account().bytes(), 0, "the copy shares everything");
+        write_all(12);
+        sleep(2 * CHARGE_INTERVAL).await;
+        assert!(session.account().bytes() >= 1_000_000, "{}", session.account().bytes());
+        drop(list);
+        sleep(CHARGE_INTERVAL).await;
+        assert_eq!(session.account().bytes(), 0);
+    }
 }

@@ -36,7 +36,8 @@ impl Session<'_> {
     /// [`ApplyError::LeaseNotFound`] if the caller's key was deleted during the wait.
     pub async fn lock(&self, name: &[u8], lease: u64, value: Bytes) -> Result<LockKey> {
         // The task completes the write even if this future is dropped, and then drops the waiter.
-        let enqueued = tokio::spawn(Waiter::enqueue(self.service.clone(), *self.caller, name.to_vec(), lease, value));
+        let enqueued =
+            tokio::spawn(Waiter::enqueue(self.service.clone(), self.caller.clone(), name.to_vec(), lease, value));
         let mut waiter = enqueued.await.map_err(|_| self.reject(Error::Unknown))??;
         let own = waiter.key.clone();
         let order = Order { by: OrderBy::CreateRevision, descending: true };
@@ -152,7 +153,7 @@ impl Drop for Waiter {
         if self.holds_lock {
             return;
         }
-        let (service, caller, key) = (self.service.clone(), self.caller, self.key.key.clone());
+        let (service, caller, key) = (self.service.clone(), self.caller.clone(), self.key.key.clone());
         let is_unchanged = Some(Operand::ModRevision(self.mod_revision));
         tokio::spawn(async move {
             // The cluster may have no leader at the moment.
@@ -188,14 +189,14 @@ mod tests {
     use tokio::time::timeout;
 
     use super::*;
-    use crate::testing::{CALLER, Member};
+    use crate::testing::{Member, caller};
 
     #[tokio::test(start_paused = true)]
     async fn lock_skips_waiter_that_gave_up() {
         const WAIT: Duration = Duration::from_secs(5);
         let mut member = Member::start();
-        let service = member.service.clone();
-        let session = service.by(&CALLER);
+        let (service, caller) = (member.service.clone(), caller());
+        let session = service.by(&caller);
         let lock = || session.lock(b"job", 0, Bytes::new());
         let clients = async {
             let first = lock().await.unwrap().value;

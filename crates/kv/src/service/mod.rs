@@ -8,9 +8,11 @@
 //! pipeline.rs  many operations, in order      watch.rs       delivers changes to watchers
 //! leases.rs    keys that expire               members.rs     cluster membership
 //! lock.rs      locks and elections            backup.rs      a copy of the store
+//! budget.rs    the memory of all clients
 //! ```
 
 mod backup;
+mod budget;
 mod clock;
 mod error;
 mod leases;
@@ -35,10 +37,11 @@ use raftkv_log::Handle;
 use raftkv_log::status::NodeStatus;
 
 pub use self::backup::Backup;
+pub use self::budget::{Account, Budget, Charge, SMALL_BYTES_MAX};
 use self::clock::LastTimestamp;
 pub use self::error::Error;
 pub use self::leases::LeaseStatus;
-pub use self::lists::{Pages, Parts};
+pub use self::lists::{Parts, rest_after};
 pub use self::lock::LockKey;
 pub use self::members::ListedMember;
 pub use self::pipeline::{Pipeline, PipelineError};
@@ -61,8 +64,8 @@ pub use raftkv_log::{
 /// Concurrent long reads. Further ones wait, so that they cannot occupy every CPU.
 const LONG_READS_MAX: usize = 2;
 
-/// Concurrent lists in [`Parts`]. Each holds a copy of the state, so further ones are rejected.
-pub const LONG_LISTS_MAX: usize = 4;
+/// Concurrent long commands. Every other write waits behind them on all members.
+const LONG_WRITES_MAX: usize = 1;
 
 /// Concurrent backups. Each holds a copy of the state.
 const BACKUPS_MAX: usize = 1;
@@ -98,7 +101,7 @@ pub struct Service {
     history_bytes_max: u64,
     last_timestamp: Arc<LastTimestamp>,
     long_reads: Arc<Semaphore>,
-    long_lists: Arc<Semaphore>,
+    long_writes: Arc<Semaphore>,
     backups: Arc<Semaphore>,
 }
 
@@ -107,8 +110,8 @@ impl Service {
     /// watches do not wake and leases do not expire.
     pub fn new(id: u64, log: Handle<State>, value_bytes_max: usize) -> Self {
         let quota = Arc::new(Quota::new(u64::MAX));
-        let limits = [LONG_READS_MAX, LONG_LISTS_MAX, BACKUPS_MAX];
-        let [long_reads, long_lists, backups] = limits.map(|max| Arc::new(Semaphore::new(max)));
+        let limits = [LONG_READS_MAX, LONG_WRITES_MAX, BACKUPS_MAX];
+        let [long_reads, long_writes, backups] = limits.map(|max| Arc::new(Semaphore::new(max)));
         Service {
             id,
             log,
@@ -118,7 +121,7 @@ impl Service {
             history_bytes_max: u64::MAX,
             last_timestamp: Arc::default(),
             long_reads,
-            long_lists,
+            long_writes,
             backups,
         }
     }

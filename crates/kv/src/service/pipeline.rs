@@ -2,17 +2,24 @@
 //!
 //! Each operation is linearizable, and they take effect in the order in which they were sent.
 //! Consecutive writes share one log command. Only one command is in flight, so a retry after a
-//! leader change cannot reorder them. All reads share one read barrier.
+//! leader change cannot reorder them. A batch that is too much work for one log entry is split. All
+//! reads share one read barrier.
 
 use std::collections::VecDeque;
 
-use super::writes::{txn_command, txn_result, unexpected};
+use bytes::Bytes;
+
+use super::writes::{ENCODED_BYTES_MAX, txn_command, txn_result, unexpected};
 use super::{Consistency, Error, Revisioned, Session};
 use crate::command::{Block, Command, Op, size_bytes};
 use crate::store::{ApplyError, Done, TxnResult};
 
 /// Size of a batch. A larger write is a batch of its own.
 const BATCH_BYTES_MAX: u64 = 1 << 20;
+
+/// Commands in a batch that exceeded its allowance. A few of them may use up a long one, too, and the
+/// rest is then sent again.
+const LONG_BATCH_COMMANDS_MAX: usize = 64;
 
 /// Why an operation in a pipeline failed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -32,7 +39,7 @@ pub struct Pipeline<'a> {
     /// Operations that have not started.
     queue: VecDeque<Block<'a>>,
     /// The remaining results of the last batch.
-    results: VecDeque<Result<TxnResult, Error>>,
+    results: VecDeque<Result<TxnResult, PipelineError>>,
     /// Whether this member has applied every write that was acknowledged before the pipeline began.
     /// Only a read barrier or a command that went through the log proves that.
     is_caught_up: bool,
@@ -71,7 +78,7 @@ impl<'a> Pipeline<'a> {
             }
             self.write_batch(first).await;
         }
-        self.results.pop_front().map(|result| self.record(result))
+        self.results.pop_front()
     }
 
     /// Returns whether [`next`](Self::next) may wait for a write to commit.
@@ -128,37 +135,64 @@ impl<'a> Pipeline<'a> {
             admissions.push(self.admit(operation).map(|command| commands.push(command)));
             next = self.queue.pop_front_if(|operation| is_batch && fits(operation));
         }
-        let mut applied = self.propose(commands).await.map(Vec::into_iter);
+        let mut results = self.run_commands(&commands).await.into_iter();
         self.results.extend(admissions.into_iter().map(|admission| {
             admission?;
-            let results = applied.as_mut().map_err(|error| *error)?;
-            Ok(results.next().expect("each command has a result")?)
+            results.next().expect("each command has a result")
         }));
     }
 
     /// Checks each write separately, so that a full store still accepts the deletions in a batch.
-    fn admit(&self, operation: Block<'a>) -> Result<Command<'a>, Error> {
+    fn admit(&self, operation: Block<'a>) -> Result<Bytes, Error> {
         let (service, txn) = (self.session.service, vec![operation]);
         service.check_txn(&txn)?;
         let command = txn_command(txn);
         service.quota.check(&service.log, &command)?;
-        Ok(command)
+        command.encode().filter(|encoded| encoded.len() <= ENCODED_BYTES_MAX).ok_or(Error::TxnTooLarge)
     }
 
-    /// Proposes commands as one. Each succeeds or fails separately, at its own revision.
-    async fn propose(&mut self, commands: Vec<Command<'a>>) -> Result<Vec<Result<TxnResult, ApplyError>>, Error> {
-        let encoded: Option<Vec<_>> = commands.iter().map(Command::encode).collect();
-        let command = match &encoded.ok_or(Error::TxnTooLarge)?[..] {
-            [] => return Ok(Vec::new()),
+    /// Runs commands in order, in as few log entries as their allowance permits.
+    async fn run_commands(&mut self, commands: &[Bytes]) -> Vec<Result<TxnResult, PipelineError>> {
+        let (mut results, mut is_long) = (Vec::with_capacity(commands.len()), false);
+        while let rest @ [_, ..] = &commands[results.len()..] {
+            let batch = if is_long { &rest[..rest.len().min(LONG_BATCH_COMMANDS_MAX)] } else { rest };
+            let outcome = match self.failure {
+                Some(failure) => Err(failure),
+                None => {
+                    let outcome = self.propose(batch, is_long).await;
+                    self.record(outcome)
+                }
+            };
+            match outcome {
+                Ok(applied) => results.extend(applied.into_iter().map(|result| Ok(result.map_err(Error::Apply)?))),
+                Err(error) => results.extend(batch.iter().map(|_| Err(error))),
+            }
+            is_long = true;
+        }
+        results
+    }
+
+    /// Proposes commands as one, and returns the results of those that were not deferred. Each succeeds
+    /// or fails separately, at its own revision.
+    async fn propose(
+        &mut self,
+        commands: &[Bytes],
+        is_long: bool,
+    ) -> Result<Vec<Result<TxnResult, ApplyError>>, Error> {
+        let command = match commands {
             [command] => command.clone(),
             batch => {
                 let batch = batch.iter().map(|command| serde_bytes::Bytes::new(command)).collect();
                 Command::Batch(batch).encode().ok_or(Error::TxnTooLarge)?
             }
         };
-        let Revisioned { header, value } = self.session.service.propose(command).await?;
+        let Revisioned { header, value } = match is_long {
+            true => self.session.propose_long(&command).await?,
+            false => self.session.service.propose(command).await?,
+        };
         self.is_caught_up = true;
         let results: Vec<_> = match (value, commands.len()) {
+            (Err(ApplyError::Deferred), _) => Vec::new(),
             (result, 1) => vec![result.map(txn_result)],
             (Ok(Done::Batch(batch)), _) => batch.into_iter().map(|done| done.result.map(txn_result)).collect(),
             (other, _) => unexpected(&other?),
@@ -184,7 +218,7 @@ mod tests {
     use raftkv_log::{Failure, Rejection};
 
     use super::*;
-    use crate::testing::{CALLER, Member};
+    use crate::testing::{Member, caller};
     use crate::{Attach, KeyRange, OpResult, Query};
 
     fn put(value: &[u8]) -> Op<'_> {
@@ -201,8 +235,8 @@ mod tests {
         ops: Vec<Op<'_>>,
         log: impl FnMut(&Member, Proposal<crate::store::CommandResult>),
     ) -> Vec<Result<Option<u8>, PipelineError>> {
-        let service = member.service.clone();
-        let mut pipeline = service.by(&CALLER).pipeline();
+        let (service, caller) = (member.service.clone(), caller());
+        let mut pipeline = service.by(&caller).pipeline();
         ops.into_iter().for_each(|op| pipeline.push(Block { then: vec![op], ..Block::default() }));
         let client = async {
             let mut values = Vec::new();
@@ -229,6 +263,23 @@ mod tests {
         let expected = [Ok(None), Ok(None), Ok(None), too_large, Ok(None), Ok(Some(b'b')), Ok(None), Ok(Some(b'c'))];
         assert_eq!(values.await, expected);
         assert_eq!(proposals, 3, "one barrier and two batches");
+    }
+
+    /// Each append copies the value, so one entry with all of them would take 300 MiB.
+    #[tokio::test]
+    async fn expensive_pipeline_is_split_in_order() {
+        let (mut member, mut proposals) = (Member::start(), 0);
+        member.apply(2, Command::Put { key: b"k", value: &vec![b'v'; 3 << 20] });
+        let suffixes: Vec<u8> = (0..100).collect();
+        let appends = suffixes.chunks(1).map(|value| Op::Append { key: b"k".into(), value: value.into() }).collect();
+        let values = run(&mut member, appends, |member, proposal| {
+            proposals += 1;
+            member.commit(proposal);
+        });
+        assert_eq!(values.await, [Ok(None); 100]);
+        let found = member.session().get(b"k", None, Consistency::Stale).await.unwrap().value.unwrap();
+        assert_eq!(found.value[3 << 20..], suffixes);
+        assert!((11..20).contains(&proposals), "{proposals} entries");
     }
 
     /// The rejected write never reaches the log, so it does not show that the member is up to date.

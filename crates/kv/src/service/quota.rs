@@ -12,7 +12,7 @@ use tracing::{info, warn};
 
 use super::Error;
 use crate::command::Command;
-use crate::store::State;
+use crate::store::{ApplyError, State};
 
 const MONITOR_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -20,16 +20,23 @@ const MONITOR_INTERVAL: Duration = Duration::from_millis(100);
 /// the check, so that they do not wait for the lock while entries are applied.
 const MARGIN_BYTES: u64 = 128 << 20;
 
+/// Results that are stored for retries may use the quota divided by this, or the minimum. They are
+/// counted apart from the data, so that too much data does not block deletions with a key.
+const RESULTS_DIVISOR: u64 = 4;
+const RESULTS_BYTES_MIN: u64 = 16 << 20;
+
 #[derive(Debug)]
 pub struct Quota {
     pub bytes_max: u64,
     /// Whether the store is within [`MARGIN_BYTES`] of the quota.
     is_near: AtomicBool,
+    /// Whether the results that are stored for retries exceed their share.
+    has_too_many_results: AtomicBool,
 }
 
 impl Quota {
     pub fn new(bytes_max: u64) -> Self {
-        Quota { bytes_max, is_near: AtomicBool::new(true) }
+        Quota { bytes_max, is_near: AtomicBool::new(true), has_too_many_results: AtomicBool::new(false) }
     }
 
     /// Fails with [`Error::StoreFull`] if the store has no space for this command.
@@ -42,6 +49,11 @@ impl Quota {
         if is_full { Err(Error::StoreFull) } else { Ok(()) }
     }
 
+    /// Fails if the store has no space for the result of a write with an `Idempotency-Key`.
+    pub fn check_stored_results(&self) -> Result<(), Error> {
+        if self.has_too_many_results.load(Ordering::Relaxed) { Err(ApplyError::TooManyResults.into()) } else { Ok(()) }
+    }
+
     /// Tracks the size of the store, and logs when the store or its history reaches its limit.
     pub async fn monitor(&self, log: &Handle<State>) {
         let mut ticks = interval(MONITOR_INTERVAL);
@@ -51,6 +63,9 @@ impl Quota {
             ticks.tick().await;
             let (bytes, has_short_history) = log.read_stale(|state| (state.size_bytes(), state.has_short_history()));
             self.is_near.store(bytes + MARGIN_BYTES > quota, Ordering::Relaxed);
+            let results_bytes_max = RESULTS_BYTES_MIN.max(quota / RESULTS_DIVISOR);
+            let has_too_many_results = log.read_stale(State::stored_results_bytes) > results_bytes_max;
+            self.has_too_many_results.store(has_too_many_results, Ordering::Relaxed);
             if has_short_history && !had_short_history {
                 warn!(
                     "the history holds less than 10 minutes, so slow watchers may be canceled: raise --history-bytes"

@@ -7,10 +7,7 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::writes::check_key;
 use super::{Consistency, Error, KeyRange, Query, Result, Revisioned, Session, WatchPosition, Watcher};
 use crate::command::to_bytes;
-use crate::store::{ApplyError, KeyValue, Page, State};
-
-/// A range is read under the lock of the store up to this number of keys. Longer reads use a copy.
-pub(super) const LOCKED_KEYS_MAX: usize = 1000;
+use crate::store::{Allowance, ApplyError, KeyValue, Page, State};
 
 /// Bytes of keys and values in one page of a list, unless the first entry is larger.
 const PAGE_BYTES_MAX: usize = 1 << 20;
@@ -27,10 +24,20 @@ impl Session<'_> {
     pub async fn get(&self, key: &[u8], revision: Option<u64>, consistency: Consistency) -> Result<Option<KeyValue>> {
         check_key(key).map_err(|error| self.reject(error))?;
         self.wait_for(consistency).await?;
-        self.read_local(|state| match revision {
-            None => Ok(state.get(key)),
-            Some(revision) => state.check_revision(revision).map(|()| state.get_at(key, revision)),
-        })
+        let get = move |key: &[u8], state: &State, allowance: &Allowance| {
+            let found = match revision {
+                None => state.get(key),
+                Some(revision) => {
+                    state.check_revision(revision).and_then(|()| state.get_at(key, revision, allowance))?
+                }
+            };
+            allowance.copy(found.as_ref().map_or(0, |found| found.value.len())).map(|()| found)
+        };
+        if let Some(result) = self.read_short(|state, allowance| get(key, state, allowance)) {
+            return result;
+        }
+        let key = key.to_vec();
+        self.read_long(move |state: &State, allowance: &Allowance| get(&key, state, allowance)).await
     }
 
     /// Returns whether `key` exists, or existed at a revision in the history.
@@ -41,9 +48,13 @@ impl Session<'_> {
 
     /// Returns a hash of all keys at a revision. Members with the same history have the same hash.
     pub async fn hash(&self, revision: Option<u64>) -> Result<u64> {
-        self.read_copy(move |state| {
-            let entries = state.read(&Query { revision, ..Query::new(KeyRange::ALL) }, usize::MAX)?.entries;
-            Ok(entries.iter().fold(1, |sum: u64, entry| sum.rotate_left(1) ^ xxh3_64(&to_bytes(entry))))
+        self.read_long(move |state: &State, allowance: &Allowance| {
+            let revision = revision.unwrap_or(state.revision());
+            state.check_revision(revision)?;
+            state.range_at(&KeyRange::ALL, revision, allowance).try_fold(1, |sum: u64, found| {
+                let (key, version) = found?;
+                Ok(sum.rotate_left(1) ^ xxh3_64(&to_bytes(&(key, version.read()))))
+            })
         })
         .await
     }
@@ -52,8 +63,9 @@ impl Session<'_> {
     pub async fn random_key(&self) -> Result<Option<Bytes>> {
         self.wait_for(Consistency::Linearizable).await?;
         let random = getrandom::u64().expect("the system provides random numbers");
-        self.read_copy(move |state| {
+        self.read(move |state: &State, allowance: &Allowance| {
             let index = random.checked_rem(state.len() as u64);
+            allowance.visit(index.unwrap_or(0) as usize)?;
             Ok(index.and_then(|index| state.key_at(index as usize)).map(Bytes::copy_from_slice))
         })
         .await
@@ -64,24 +76,19 @@ impl Session<'_> {
         self.read_keys(query, consistency, PAGE_BYTES_MAX).await
     }
 
-    /// Returns all keys that match a query, without a size limit.
+    /// Returns all keys that match a query, or fails if they exceed the memory budget.
+    /// [`Session::parts`] has no such limit.
     pub async fn range(&self, query: Query<'static>, consistency: Consistency) -> Result<List> {
         self.read_keys(query, consistency, usize::MAX).await
     }
 
     async fn read_keys(&self, query: Query<'static>, consistency: Consistency, bytes_max: usize) -> Result<List> {
         self.wait_for(consistency).await?;
-        let page = Query { count: false, limit: query.limit.min(LOCKED_KEYS_MAX as u64), ..query.clone() };
-        if query.revision.is_none() && page.stops_at_limit() && page.limit > 0 {
-            let mut first = self.read_local(|state| read(state, &page, bytes_max))?;
-            let found = &mut first.value.page;
-            if !found.more || page.limit == query.limit && !query.count {
-                found.count = query.count.then_some(found.entries.len() as u64);
-                return Ok(first);
-            }
-        }
-        // Other reads may be long. The page is read again, so that it has the revision of the count.
-        self.read_copy(move |state| read(state, &query, bytes_max)).await
+        self.read(move |state: &State, allowance: &Allowance| {
+            let revision = query.revision.unwrap_or(state.revision());
+            Ok(List { revision, page: state.read(&query, bytes_max, allowance)? })
+        })
+        .await
     }
 
     /// Watches a range from `revision`, or by default after the revision in the result's header.
@@ -104,7 +111,13 @@ impl Session<'_> {
 
     /// Resumes a watch at the position of an earlier watcher on any member.
     pub fn resume(&self, keys: KeyRange<'static>, position: WatchPosition) -> Result<Watcher> {
-        Ok(self.now(Watcher::new(self.service.log.clone(), self.service.watchers.clone(), keys, position)))
+        Ok(self.now(Watcher::new(
+            self.service.log.clone(),
+            self.service.watchers.clone(),
+            keys,
+            position,
+            self.account(),
+        )))
     }
 
     /// Checks that a client's cursor or watch position belongs to this cluster.
@@ -112,8 +125,4 @@ impl Session<'_> {
         let own = self.service.cluster_id().await.map_err(|error| self.reject(error))?;
         if own == cluster_id { Ok(self.now(())) } else { Err(self.reject(Error::AnotherCluster)) }
     }
-}
-
-fn read(state: &State, query: &Query<'_>, bytes_max: usize) -> std::result::Result<List, ApplyError> {
-    Ok(List { revision: query.revision.unwrap_or(state.revision()), page: state.read(query, bytes_max)? })
 }

@@ -2,20 +2,37 @@
 
 use std::fmt;
 use std::net::SocketAddr;
+use std::sync::Arc;
 
-use raftkv_log::blocking;
+use raftkv_log::{Rejection, blocking};
+use tokio::sync::{MutexGuard, OwnedSemaphorePermit, Semaphore};
+use tokio::time::timeout;
 use tokio_util::task::AbortOnDropHandle;
 
+use super::budget::{Account, Charge, QUEUE_TIMEOUT};
 use super::{Error, Revisioned, Service};
-use crate::store::{ApplyError, State};
+use crate::store::{Allowance, ApplyError, Cost, State};
+
+/// The limit of a read under the store's lock. It covers a page of 1,000 keys, or the largest value.
+const SHORT_READ: Cost = Cost { keys: 2500, bytes: 5 << 20 };
+
+/// A result is in memory this many times while a front end encodes it.
+const RESULT_COPIES: usize = 2;
 
 /// The client that sent a request.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone)]
 pub struct Caller {
     /// The client's protocol, for log messages.
     pub protocol: &'static str,
     pub address: SocketAddr,
+    /// The memory of its connection.
+    pub account: Account,
 }
+
+/// A read of the state that stops when its allowance is used up.
+pub(super) trait Read<T>: Fn(&State, &Allowance) -> Result<T, ApplyError> + Send + Sync + 'static {}
+
+impl<T, F: Fn(&State, &Allowance) -> Result<T, ApplyError> + Send + Sync + 'static> Read<T> for F {}
 
 impl fmt::Display for Caller {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -42,11 +59,17 @@ pub struct Session<'a> {
 impl Service {
     /// Returns the operations for this caller.
     pub fn by<'a>(&'a self, caller: &'a Caller) -> Session<'a> {
+        caller.account.touch();
         Session { service: self, caller }
     }
 }
 
-impl Session<'_> {
+impl<'a> Session<'a> {
+    /// Returns the account that this session's memory counts toward.
+    pub fn account(&self) -> &'a Account {
+        &self.caller.account
+    }
+
     /// Returns `value` with the current position of this member.
     pub(super) fn now<T>(&self, value: T) -> Revisioned<T> {
         Revisioned { header: self.service.position(), value }
@@ -56,7 +79,7 @@ impl Session<'_> {
         self.now(error.into())
     }
 
-    /// Runs a short read on the local store. Writes wait until it returns.
+    /// Runs a lookup on the local store. Writes wait until it returns.
     pub(super) fn read_local<T>(&self, read: impl FnOnce(&State) -> Result<T, ApplyError>) -> super::Result<T> {
         self.service
             .log
@@ -64,26 +87,79 @@ impl Session<'_> {
             .split()
     }
 
-    /// Runs a long read on a copy of the state, on another thread, so that writes continue.
-    pub(super) async fn read_copy<T: Send + 'static>(
+    /// Runs a read of any size on the local store.
+    pub(super) async fn read<T: Send + 'static>(&self, read: impl Read<T>) -> super::Result<T> {
+        match self.read_short(&read) {
+            Some(result) => result,
+            None => self.read_long(read).await,
+        }
+    }
+
+    /// Runs a read under the store's lock. Returns `None` if it is too long for that, or if its result
+    /// has to wait for memory.
+    pub(super) fn read_short<T>(
         &self,
-        read: impl FnOnce(&State) -> Result<T, ApplyError> + Send + 'static,
-    ) -> super::Result<T> {
-        let service = self.service.clone();
+        read: impl FnOnce(&State, &Allowance) -> Result<T, ApplyError>,
+    ) -> Option<super::Result<T>> {
+        let allowance = Allowance::new(SHORT_READ);
+        match self.read_local(|state| read(state, &allowance)) {
+            Err(Revisioned { value: Error::Apply(error), .. }) if error.is_over_allowance() => None,
+            result => self.account().has_space(RESULT_COPIES * allowance.spent().bytes).then_some(result),
+        }
+    }
+
+    /// Runs a read on a copy of the state, on another thread, so that writes continue. It may visit
+    /// all keys a few times, and return as much as the memory budget allows.
+    pub(super) async fn read_long<T: Send + 'static>(&self, read: impl Read<T>) -> super::Result<T> {
+        let (service, caller, read) = (self.service.clone(), self.caller.clone(), Arc::new(read));
         // A response stream is not polled while its client does not read. Without a task, it could
         // be granted a permit and never use or release it.
         let task = tokio::spawn(async move {
-            let permit = service.long_reads.clone().acquire_owned().await.expect("the semaphore is never closed");
-            let state = service.log.read_stale(State::clone);
-            let copy = Revisioned { header: service.header(&state), value: state };
-            let read = move || {
-                let _permit = permit;
-                // This thread also drops the copy, which may be the last owner of a million keys.
-                copy.map(|state| read(&state))
-            };
-            blocking::run(read).await
+            let session = service.by(&caller);
+            let (result, bytes) = session.read_copy(read.clone()).await?;
+            let mut charge = caller.account.charge(0);
+            if charge.try_grow(bytes) {
+                return Ok((result, charge));
+            }
+            // Waiting with the result would hold the memory that the budget lacks.
+            drop(result);
+            charge.grow(bytes).await.map_err(|error| session.reject(error))?;
+            let (result, bytes) = session.read_copy(read).await?;
+            charge.resize(bytes);
+            Ok::<(_, Charge), Revisioned<Error>>((result, charge))
         });
-        blocking::finished(AbortOnDropHandle::new(task)).await.split()
+        Ok(blocking::finished(AbortOnDropHandle::new(task)).await?.0)
+    }
+
+    /// Returns the result of a long read, and the memory that it needs.
+    async fn read_copy<T: Send + 'static>(
+        &self,
+        read: Arc<impl Read<T>>,
+    ) -> Result<(Revisioned<T>, usize), Revisioned<Error>> {
+        let (_turn, permit) = self.wait_turn(&self.service.long_reads).await.map_err(|error| self.reject(error))?;
+        let state = self.service.log.read_stale(State::clone);
+        let bytes = self.account().budget().large_bytes_max() / RESULT_COPIES;
+        let allowance = Allowance::new(Cost { keys: state.full_read_keys(), bytes });
+        let copy = Revisioned { header: self.service.header(&state), value: state };
+        blocking::run(move || {
+            let _permit = permit;
+            // This thread also drops the copy, which may be the last owner of a million keys.
+            let result = copy.map(|state| read(&state, &allowance)).split()?;
+            Ok((result, RESULT_COPIES * allowance.spent().bytes))
+        })
+        .await
+    }
+
+    /// Waits for a permit for long work. Connections take turns, however many requests each has sent.
+    pub(super) async fn wait_turn(
+        &self,
+        permits: &Arc<Semaphore>,
+    ) -> Result<(MutexGuard<'a, ()>, OwnedSemaphorePermit), Error> {
+        let both = async {
+            let turn = self.account().turn().await;
+            (turn, permits.clone().acquire_owned().await.expect("the semaphore is never closed"))
+        };
+        timeout(QUEUE_TIMEOUT, both).await.map_err(|_| Error::NotApplied(Rejection::Busy))
     }
 
     /// Waits at a read barrier if the read must be linearizable.
@@ -92,7 +168,7 @@ impl Session<'_> {
             Consistency::Linearizable => self.service.caught_up().await.map_err(|error| self.reject(error)),
             // A member that replaces a lost disk would report that existing keys are missing.
             Consistency::Stale if self.service.log.is_joining() => {
-                Err(self.reject(Error::NotApplied(raftkv_log::Rejection::Behind)))
+                Err(self.reject(Error::NotApplied(Rejection::Behind)))
             }
             Consistency::Stale => Ok(()),
         }

@@ -7,14 +7,19 @@
 //! changes `b` and revision 8 changes `a`. The dispatcher reads both and wakes the watcher for
 //! revision 8, where it continues in the history.
 
-use std::collections::{BTreeMap, HashMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+use std::future::poll_fn;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::task::{Context, Poll};
 
 use bytes::Bytes;
+use futures_util::task::AtomicWaker;
 use tokio::sync::Notify;
 
 use super::KeyRange;
+use super::budget::{Account, Charge};
+use crate::command::size_bytes;
 use crate::store::{ApplyError, Change, KeyValue, State};
 use raftkv_log::Handle;
 
@@ -22,6 +27,9 @@ use raftkv_log::Handle;
 const CHANGES_MAX: usize = 1000;
 /// A read stops once the total size of its events reaches this limit.
 const EVENTS_BYTES_MAX: usize = 64 << 10;
+
+/// Memory for a watcher besides its range, including what its front end keeps.
+const WATCHER_BYTES: usize = 1 << 10;
 
 /// A position in the sequence of all changes.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -87,14 +95,14 @@ struct Interests {
 struct Signal {
     /// The first revision that concerns the watcher and that it may not have read, or 0.
     revision: AtomicU64,
-    notify: Notify,
+    waker: AtomicWaker,
 }
 
 impl Signal {
     fn wake(&self, revision: u64) {
         // Keep an earlier revision that the watcher has not read yet.
         if self.revision.compare_exchange(0, revision, Ordering::AcqRel, Ordering::Relaxed).is_ok() {
-            self.notify.notify_one();
+            self.waker.wake();
         }
     }
 }
@@ -165,10 +173,12 @@ impl Interests {
                 self.watchers[id].1.wake(*revision);
             }
         }
-        for id in &self.spans {
-            let (keys, signal) = &self.watchers[id];
-            if let Some((_, revision)) = changes.iter().find(|(key, _)| keys.contains(key)) {
-                signal.wake(*revision);
+        let Some((_, first_revision)) = changes.first().filter(|_| !self.spans.is_empty()) else { return };
+        // One search per span. Waking it at an earlier revision than its first match is harmless.
+        let changed: BTreeSet<&[u8]> = changes.iter().map(|(key, _)| &key[..]).collect();
+        for (keys, signal) in self.spans.iter().map(|id| &self.watchers[id]) {
+            if changed.range(keys.start()..).next().is_some_and(|key| keys.reaches(key)) {
+                signal.wake(*first_revision);
             }
         }
     }
@@ -234,6 +244,7 @@ pub struct Watcher {
     next: WatchPosition,
     /// The last read reached the newest change.
     is_caught_up: bool,
+    _charge: Charge,
 }
 
 impl Drop for Watcher {
@@ -248,25 +259,39 @@ impl Watcher {
         watchers: Arc<Watchers>,
         keys: KeyRange<'static>,
         next: WatchPosition,
+        account: &Account,
     ) -> Self {
+        // The range is kept here, and twice in the index.
+        let _charge = account.charge(WATCHER_BYTES + 3 * size_bytes(&keys) as usize);
         let revision = log.read_stale(State::revision);
         let (id, signal) = watchers.lock().add(&keys, revision);
         watchers.arrived.notify_one();
-        Watcher { log, watchers, keys, id, signal, next, is_caught_up: false }
+        Watcher { log, watchers, keys, id, signal, next, is_caught_up: false, _charge }
     }
 
     /// Returns the next events. There are none if no scanned change matches the watched keys.
     ///
     /// Fails with [`ApplyError::Compacted`] if the watcher's next revision has been compacted.
     pub fn read(&mut self) -> Result<Events, ApplyError> {
+        self.read_until(u64::MAX)
+    }
+
+    /// Like [`Watcher::read`], but returns no events after revision `last`.
+    pub fn read_until(&mut self, last: u64) -> Result<Events, ApplyError> {
         self.skip_unrelated_changes();
         self.log.read_stale(|state| {
             check_position(self.next, state)?;
             let (mut events, mut bytes, mut read) = (Vec::new(), 0, 0);
             for change in state.changes(self.next.revision, self.next.offset) {
                 if read >= CHANGES_MAX || bytes >= EVENTS_BYTES_MAX {
-                    let continues = change.revision == self.next.revision;
+                    let continues = change.revision == self.next.revision && self.next.offset > 0;
+                    self.is_caught_up = false;
                     return Ok(Events { events, revision: state.revision(), continues });
+                }
+                if change.revision > last {
+                    self.next = WatchPosition::start_of(change.revision).max(self.next);
+                    self.is_caught_up = false;
+                    return Ok(Events { events, revision: state.revision(), continues: false });
                 }
                 read += 1;
                 let number = if change.revision == self.next.revision { self.next.offset + 1 } else { 1 };
@@ -299,11 +324,14 @@ impl Watcher {
     ///
     /// This method is cancel safe.
     pub async fn changed(&mut self) {
+        poll_fn(|cx| self.poll_changed(cx)).await;
+    }
+
+    /// Like [`Watcher::changed`], for a task that serves many watchers.
+    pub fn poll_changed(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        self.signal.waker.register(cx.waker());
         self.skip_unrelated_changes();
-        while self.is_caught_up {
-            self.signal.notify.notified().await;
-            self.skip_unrelated_changes();
-        }
+        if self.is_caught_up { Poll::Pending } else { Poll::Ready(()) }
     }
 
     /// Advances a caught-up watcher past changes to other keys. Otherwise an idle watcher would
@@ -353,7 +381,8 @@ impl Event {
         WatchPosition { revision: self.revision, offset: self.number }
     }
 
-    fn size_bytes(&self) -> usize {
+    /// Returns the size of the key and the values.
+    pub fn size_bytes(&self) -> usize {
         let values = self.after.iter().chain(&self.before);
         self.key.len() + values.map(|found| found.value.len()).sum::<usize>()
     }
@@ -398,10 +427,14 @@ mod tests {
             Store { applier, log, watchers }
         }
 
+        fn watch_from(&self, keys: KeyRange<'static>, next: WatchPosition) -> Watcher {
+            Watcher::new(self.log.clone(), self.watchers.clone(), keys, next, &crate::testing::caller().account)
+        }
+
         /// Returns a watcher that has seen all changes.
         fn watch(&self, keys: KeyRange<'static>) -> Watcher {
             let next = WatchPosition::start_of(self.log.read_stale(State::revision) + 1);
-            let mut watcher = Watcher::new(self.log.clone(), self.watchers.clone(), keys, next);
+            let mut watcher = self.watch_from(keys, next);
             assert_eq!(watcher.read().unwrap().events, []);
             watcher
         }
@@ -454,7 +487,8 @@ mod tests {
         let mut watcher = store.watch(KeyRange::One(last.to_be_bytes().to_vec().into()));
         yield_now().await;
         let delete = Op::Delete { keys: KeyRange::ALL, prev: false };
-        store.apply(last + 3, Command::Txn(vec![Block { then: vec![delete], ..Block::default() }]));
+        let deletion = Command::Txn(vec![Block { then: vec![delete], ..Block::default() }]).encode().unwrap();
+        store.apply(last + 3, Command::Long(&deletion));
         let deletion = async {
             watcher.changed().await;
             while watcher.read().unwrap().events.is_empty() {
@@ -521,7 +555,7 @@ mod tests {
         let store = Store::start().await;
         (0..2 * CHANGES_MAX as u64).for_each(|number| store.put(2 + number, b"b"));
         let keys = KeyRange::One(text("a"));
-        let mut watcher = Watcher::new(store.log.clone(), store.watchers.clone(), keys, WatchPosition::start_of(2));
+        let mut watcher = store.watch_from(keys, WatchPosition::start_of(2));
         watcher.read().unwrap();
         assert!(watcher.position().revision <= CHANGES_MAX as u64 + 2);
     }
@@ -533,7 +567,7 @@ mod tests {
         let value = vec![7; EVENTS_BYTES_MAX / 2];
         (2..12).for_each(|index| store.apply(index, Command::Put { key: &[index as u8], value: &value }));
         let keys = KeyRange::ALL;
-        let mut watcher = Watcher::new(store.log.clone(), store.watchers.clone(), keys, WatchPosition::start_of(2));
+        let mut watcher = store.watch_from(keys, WatchPosition::start_of(2));
         assert_eq!([(); 5].map(|()| watcher.read().unwrap().events.len()), [2; 5]);
     }
 
@@ -550,8 +584,7 @@ mod tests {
         let then = ["c", "a", "d", "b"].map(put).into();
         store.apply(2, Command::Txn(vec![Block { then, ..Block::default() }]));
         store.put(3, b"a");
-        let mut watcher =
-            Watcher::new(store.log.clone(), store.watchers.clone(), KeyRange::ALL, WatchPosition::start_of(2));
+        let mut watcher = store.watch_from(KeyRange::ALL, WatchPosition::start_of(2));
         let mut read = || {
             let found = watcher.read().unwrap();
             (found.events.iter().map(|event| event.key[0]).collect::<Vec<_>>(), found.continues)
@@ -565,8 +598,7 @@ mod tests {
     async fn watcher_that_follows_another_misses_nothing() {
         let store = Store::start().await;
         let keys = KeyRange::One(text("a"));
-        let watch =
-            || Watcher::new(store.log.clone(), store.watchers.clone(), keys.clone(), WatchPosition::start_of(2));
+        let watch = || store.watch_from(keys.clone(), WatchPosition::start_of(2));
         let mut first = watch();
         store.put(2, b"a");
         first.read().unwrap();

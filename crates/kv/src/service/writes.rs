@@ -3,21 +3,19 @@
 use std::borrow::Cow;
 
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use tracing::info;
 
 use super::{Consistency, Error, Header, Result, Revisioned, Service, Session};
-use crate::command::{Attach, Block, Command, KEY_BYTES_MAX, KeyRange, Op, Query, is_valid_txn};
-use crate::store::{ApplyError, CommandResult, Done, OpResult, TxnResult};
+use crate::command::{Attach, Block, Command, KEY_BYTES_MAX, KeyRange, Op, is_valid_txn};
+use crate::store::{Allowance, ApplyError, CommandResult, Cost, Done, OpResult, State, TxnResult};
 use raftkv_log::{Applied, COMMAND_BYTES_MAX, Rejection};
 
-/// Size limit of an encoded command. It leaves space for an `Idempotency-Key`.
-const ENCODED_BYTES_MAX: usize = COMMAND_BYTES_MAX - 512;
+/// Size limit of an encoded command. It leaves space for an `Idempotency-Key` and [`Command::Long`].
+pub(super) const ENCODED_BYTES_MAX: usize = COMMAND_BYTES_MAX - 512;
 
 /// A request that deletes this many keys is logged with its caller.
 const LOGGED_DELETIONS_MIN: u64 = 100;
-
-/// A read-only transaction runs under the store's lock if it reads at most this many single keys.
-const SHORT_TXN_KEYS_MAX: usize = 128;
 
 impl Session<'_> {
     /// Sets `key` to `value`. Returns after the write is committed and applied here.
@@ -56,14 +54,17 @@ impl Session<'_> {
     }
 
     async fn read_txn(&self, txn: Vec<Block<'_>>, consistency: Consistency) -> Result<TxnResult> {
-        if is_short_read(&txn) {
-            self.wait_for(consistency).await?;
-            return self.read_local(|state| state.read_blocks(&txn));
+        self.wait_for(consistency).await?;
+        if let Some(result) = self.read_short(|state, allowance| state.read_blocks(&txn, allowance)) {
+            return result;
         }
         // The read runs on another thread, which cannot borrow the keys of the request.
         let encoded = Command::Txn(txn).encode().ok_or_else(|| self.reject(Error::TxnTooLarge))?;
-        self.wait_for(consistency).await?;
-        self.read_copy(move |state| state.read_txn(&encoded)).await
+        self.read_long(move |state: &State, allowance: &Allowance| {
+            let Ok(Command::Txn(txn)) = Command::decode(&encoded) else { unreachable!("it was encoded above") };
+            state.read_blocks(&txn, allowance)
+        })
+        .await
     }
 
     /// Discards the history before `revision`.
@@ -86,23 +87,45 @@ impl Session<'_> {
             Some(id) => Command::Once { id, command: &encoded }.encode().ok_or_else(too_large)?,
             None => encoded.clone(),
         };
-        let outcome = match self.service.quota.check(&self.service.log, &command) {
-            Ok(()) => self.service.propose(entry).await,
+        let quota = &self.service.quota;
+        let admitted = quota.check(&self.service.log, &command);
+        let outcome = match admitted.and_then(|()| idempotency_key.map_or(Ok(()), |_| quota.check_stored_results())) {
+            // The history may have a million changes.
+            Ok(()) if matches!(command, Command::Compact { .. } | Command::Bump { .. }) => {
+                self.propose_long(&entry).await
+            }
+            Ok(()) => match self.service.propose(entry.clone()).await {
+                Ok(Revisioned { value: Err(ApplyError::Deferred), .. }) => self.propose_long(&entry).await,
+                outcome => outcome,
+            },
             Err(full) => Err(full),
         };
         let applied = match (outcome, idempotency_key) {
-            // A full store or disk rejects new writes, but a retry must still get its first result.
-            (Err(full @ (Error::StoreFull | Error::NotApplied(Rejection::DiskFull))), Some(id)) => {
-                self.service.stored_result(id, &encoded).await.ok_or(full)
+            // A write that this member turns away may be a retry, which must get its first result.
+            (Err(error @ (Error::StoreFull | Error::NotApplied(Rejection::DiskFull) | Error::Apply(_))), Some(id)) => {
+                self.service.stored_result(id, &encoded).await.ok_or(error)
             }
             (outcome, _) => outcome,
         };
         applied.map_err(|error| self.reject(error))?.split()
     }
+
+    /// Replicates an encoded command as a [`Command::Long`], after this member's earlier ones.
+    pub(super) fn propose_long(&self, command: &[u8]) -> BoxFuture<'_, std::result::Result<Committed, Error>> {
+        let command = Command::Long(command).encode().ok_or(Error::TxnTooLarge);
+        // Boxed, so that this rare branch does not enlarge every request's future.
+        Box::pin(async move {
+            let (command, service) = (command?, self.service.clone());
+            let (_turn, permit) = self.wait_turn(&service.long_writes).await?;
+            // The task keeps the permit if the client leaves, because the command still runs.
+            let proposed = tokio::spawn(async move { (service.propose(command).await, permit).0 });
+            proposed.await.unwrap_or(Err(Error::Unknown))
+        })
+    }
 }
 
 /// The result of a command that went through the log.
-type Committed = Revisioned<std::result::Result<Done, ApplyError>>;
+pub(super) type Committed = Revisioned<std::result::Result<Done, ApplyError>>;
 
 impl Service {
     /// Replicates an encoded command, and waits until this member has applied it.
@@ -114,7 +137,7 @@ impl Service {
     /// Returns the result of an earlier request with this `Idempotency-Key`.
     async fn stored_result(&self, id: &[u8], command: &[u8]) -> Option<Committed> {
         let stored = self.log.read(|state| {
-            let CommandResult { revision, result } = state.stored_result(id, command)?;
+            let CommandResult { revision, result } = state.stored_result(id, command, &Allowance::new(Cost::LONG))?;
             Some(Revisioned { header: Header { revision, ..self.header(state) }, value: result })
         });
         stored.await.ok()?
@@ -171,13 +194,6 @@ pub(super) fn txn_result(done: Done) -> TxnResult {
         Done::Txn(result) => result,
         other => unexpected(&other),
     }
-}
-
-/// Returns whether a read-only transaction only looks up a few keys at the current revision.
-fn is_short_read(txn: &[Block<'_>]) -> bool {
-    let is_lookup = |op: &Op<'_>| matches!(op, Op::Get(Query { keys: KeyRange::One(_), revision: None, .. }));
-    let [Block { when, then, .. }] = txn else { return false };
-    when.is_empty() && then.len() <= SHORT_TXN_KEYS_MAX && then.iter().all(is_lookup)
 }
 
 /// Panics, because the store has returned the result of another kind of command.

@@ -4,12 +4,14 @@ use std::io::Read;
 
 use raftkv_log::{Entry, Error, LogPosition, Space, StateMachine, WriteSnapshot};
 
+use super::allowance::{Allowance, Cost};
+use super::key::Key;
 use super::result::{ApplyError, CommandResult, Done};
 use super::snapshot::{read_snapshot, write_snapshot};
 use super::state::{DROPPED_CHANGES_MAX, State};
 use super::txn::Draft;
 use super::value::Value;
-use crate::command::{self, BUMP_FORMAT, Command, KeyRange};
+use crate::command::{self, Command, KeyRange};
 
 /// A timestamp stops expiring leases after this many keys or empty leases, because other writes
 /// wait meanwhile. The next timestamp expires the rest.
@@ -19,7 +21,7 @@ impl StateMachine for State {
     type Command<'a> = Command<'a>;
     type Output = CommandResult;
 
-    const FORMAT: u32 = BUMP_FORMAT;
+    const FORMAT: u32 = command::FORMAT as u32;
 
     fn initial(index: u64) -> Self {
         State::bootstrapped(index)
@@ -55,45 +57,17 @@ impl StateMachine for State {
     }
 
     fn apply(&mut self, position: LogPosition, command: Command<'_>) -> CommandResult {
-        let LogPosition { index, term } = position;
-        let result = match command {
+        match command {
             Command::Put { key, value } => {
                 self.put(key, value);
-                Ok(Done::Put)
+                CommandResult { revision: self.revision, result: Ok(Done::Put) }
             }
-            Command::Txn(blocks) => self.transact(index, &blocks, None),
-            Command::Compact { revision } => self.compact(revision),
-            Command::Bump { revision } => self.bump(revision),
-            Command::Grant { lease, ttl_millis } => self.grant(index, lease, ttl_millis),
-            Command::Revoke { lease } => match self.leases.get(lease) {
-                Some(_) => {
-                    self.end_lease(lease);
-                    Ok(Done::Revoked)
-                }
-                None => Err(ApplyError::LeaseNotFound(lease)),
-            },
-            Command::Renew { leases } => {
-                Ok(Done::Renewed(leases.into_iter().map(|lease| self.leases.renew(lease, index)).collect()))
+            Command::Long(command) => self.run_or_defer(position, decode_inner(command), &Allowance::new(Cost::LONG)),
+            command => {
+                let allowance = Allowance::new(Cost::ordinary(command.operations()));
+                self.run_or_defer(position, command, &allowance)
             }
-            Command::Clock { term: proposed_in, applied, now_millis } => {
-                // A deposed leader's timestamp is ignored: its successor has its own clock.
-                if proposed_in == term {
-                    self.set_clock(applied, now_millis);
-                }
-                Ok(Done::ClockRead)
-            }
-            // A retry also gets the revision of the original result.
-            Command::Once { id, command } => return self.run_once(position, id, command),
-            Command::Batch(commands) => {
-                let decode = |command| Command::decode(command).expect("decoding the outer command has checked it");
-                Ok(Done::Batch(commands.into_iter().map(|command| self.apply(position, decode(command))).collect()))
-            }
-            Command::Settings { history_bytes_max } => {
-                self.history_bytes_max = history_bytes_max;
-                Ok(Done::SettingsChanged)
-            }
-        };
-        CommandResult { revision: self.revision, result }
+        }
     }
 
     fn after_entry(&mut self) {
@@ -117,20 +91,90 @@ impl StateMachine for State {
     }
 }
 
+fn decode_inner(command: &[u8]) -> Command<'_> {
+    Command::decode(command).expect("decoding the outer command has checked it")
+}
+
 impl State {
+    /// Runs a command. If it exceeds an allowance that is not the largest possible, it is deferred.
+    fn run_or_defer(&mut self, position: LogPosition, command: Command<'_>, allowance: &Allowance) -> CommandResult {
+        // In a long batch, only the first command has the whole allowance. Later ones get another try.
+        let has_largest = allowance.is_long() && allowance.spent() == Cost::default();
+        match self.run(position, command, allowance) {
+            CommandResult { revision, result: Err(error) } if error.is_over_allowance() && !has_largest => {
+                CommandResult { revision, result: Err(ApplyError::Deferred) }
+            }
+            output => output,
+        }
+    }
+
+    fn run(&mut self, position: LogPosition, command: Command<'_>, allowance: &Allowance) -> CommandResult {
+        let LogPosition { index, term } = position;
+        let result = match command {
+            Command::Put { key, value } => {
+                self.put(key, value);
+                Ok(Done::Put)
+            }
+            Command::Txn(blocks) => {
+                // Many transactions may share an entry, and each may copy values into the history.
+                self.shorten_history(DROPPED_CHANGES_MAX);
+                self.transact(index, &blocks, None, allowance)
+            }
+            Command::Compact { revision } => self.compact(revision),
+            Command::Bump { revision } => self.bump(revision),
+            Command::Grant { lease, ttl_millis } => self.grant(index, lease, ttl_millis),
+            Command::Revoke { lease } => self.revoke(lease, allowance),
+            Command::Renew { leases } => {
+                Ok(Done::Renewed(leases.into_iter().map(|lease| self.leases.renew(lease, index)).collect()))
+            }
+            Command::Clock { term: proposed_in, applied, now_millis } => {
+                // A deposed leader's timestamp is ignored: its successor has its own clock.
+                if proposed_in == term {
+                    self.set_clock(applied, now_millis);
+                }
+                Ok(Done::ClockRead)
+            }
+            // A retry also gets the revision of the original result.
+            Command::Once { id, command } => return self.run_once(position, id, command, allowance),
+            Command::Batch(commands) => {
+                let outputs =
+                    commands.into_iter().map(|command| self.run_or_defer(position, decode_inner(command), allowance));
+                Ok(Done::Batch(
+                    outputs.take_while(|output| !matches!(output.result, Err(ApplyError::Deferred))).collect(),
+                ))
+            }
+            Command::Settings { history_bytes_max } => {
+                self.history_bytes_max = history_bytes_max;
+                Ok(Done::SettingsChanged)
+            }
+            Command::Long(_) => unreachable!("decoding rejects a nested long command"),
+        };
+        CommandResult { revision: self.revision, result }
+    }
+
+    fn revoke(&mut self, lease: u64, allowance: &Allowance) -> Result<Done, ApplyError> {
+        self.leases.get(lease).ok_or(ApplyError::LeaseNotFound(lease))?;
+        if !allowance.is_long() {
+            allowance.visit_all(self.leases.keys(lease))?;
+        }
+        self.end_lease(lease);
+        Ok(Done::Revoked)
+    }
+
     /// Removes a lease and its keys, in one revision. Returns the number of keys.
     fn end_lease(&mut self, lease: u64) -> u64 {
-        let keys: Vec<Vec<u8>> = self.leases.keys(lease).map(<[u8]>::to_vec).collect();
+        let keys: Vec<Key> = self.leases.keys(lease).map(Key::from).collect();
+        let count = keys.len() as u64;
         let mut draft = Draft::new(self, 0);
-        for key in &keys {
-            draft.delete(&KeyRange::One(key.into()));
+        for key in keys {
+            draft.delete(&KeyRange::One(key[..].into()));
         }
         draft.commit();
         // The lease of a single key ends with the key.
         if self.leases.get(lease).is_some() {
             self.leases.remove(lease);
         }
-        keys.len() as u64
+        count
     }
 
     fn set_clock(&mut self, applied: u64, now_millis: u64) {
@@ -145,22 +189,24 @@ impl State {
         }
     }
 
-    fn run_once(&mut self, position: LogPosition, id: &[u8], command: &[u8]) -> CommandResult {
-        if let Some(output) = self.stored_result(id, command) {
+    fn run_once(&mut self, position: LogPosition, id: &[u8], command: &[u8], allowance: &Allowance) -> CommandResult {
+        if let Some(output) = self.stored_result(id, command, allowance) {
             return output;
         }
         if self.stored_results.is_full() {
             return CommandResult { revision: self.revision, result: Err(ApplyError::TooManyResults) };
         }
-        let output = match Command::decode(command).expect("decoding the outer command has checked it") {
+        let output = match decode_inner(command) {
             Command::Txn(blocks) => {
-                let result = self.transact(position.index, &blocks, Some(id));
+                let result = self.transact(position.index, &blocks, Some(id), allowance);
                 CommandResult { revision: self.revision, result }
             }
             // All other results are small.
-            other => self.apply(position, other),
+            other => self.run(position, other, allowance),
         };
-        if !matches!(output.result, Err(ApplyError::TooManyLargeResults)) {
+        // A later attempt may have the space or the allowance that this one lacked.
+        if !matches!(output.result, Err(error) if error == ApplyError::TooManyLargeResults || error.is_over_allowance())
+        {
             self.stored_results.keep(id, command, command::to_bytes(&output), position.index);
         }
         output

@@ -28,10 +28,23 @@ const CHUNK_BYTES: usize = 64 << 10;
 /// Beyond this size of a chunk, small values are shared, too.
 const COPIED_BYTES_MAX: usize = 1 << 20;
 
-#[derive(Debug, Clone, Default, PartialEq)]
+/// Memory for a [`Start`], and for a shared value besides its bytes. These count toward the size of
+/// the history, so they must not depend on the platform.
+const START_BYTES: usize = 12;
+const SHARED_BYTES: usize = 32;
+
+#[derive(Debug, Clone, Default)]
 pub struct History {
     chunks: VecDeque<Arc<Chunk>>,
     bytes: u64,
+    /// Not replicated.
+    recorded_bytes: u64,
+}
+
+impl PartialEq for History {
+    fn eq(&self, other: &Self) -> bool {
+        (self.bytes, &self.chunks) == (other.bytes, &other.chunks)
+    }
 }
 
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -124,6 +137,17 @@ impl History {
         self.bytes
     }
 
+    /// Starts a chunk. A change at `revision` must follow.
+    pub fn start_chunk(&mut self, revision: u64) {
+        // It will probably get as many small changes as the previous one.
+        let capacity = self.chunks.back().map_or(0, |last| last.bytes.len().min(CHUNK_BYTES) / 64 * 65);
+        self.chunks.push_back(Arc::new(Chunk {
+            first: revision,
+            bytes: Vec::with_capacity(capacity),
+            ..Chunk::default()
+        }));
+    }
+
     /// Starts a change. [`History::end`] must follow.
     pub fn begin(&mut self, revision: u64, key: &[u8], before: Before<'_>) {
         let is_full = self
@@ -131,10 +155,7 @@ impl History {
             .back()
             .is_none_or(|chunk| chunk.bytes.len() + chunk.large_bytes >= CHUNK_BYTES && chunk.last() < revision);
         if is_full {
-            // A chunk that follows a full one will probably fill up, too.
-            let capacity = if self.chunks.is_empty() { 0 } else { CHUNK_BYTES + 1024 };
-            let chunk = Chunk { first: revision, bytes: Vec::with_capacity(capacity), ..Chunk::default() };
-            self.chunks.push_back(Arc::new(chunk));
+            self.start_chunk(revision);
         }
         let chunk = self.last_chunk();
         let size_before = chunk.size_bytes();
@@ -143,7 +164,8 @@ impl History {
             Before::Value(value) => chunk.put_value(value),
             Before::DeletedAt(deleted) => chunk.put_absent(deleted),
         }
-        self.bytes += self.last_chunk().size_bytes() - size_before;
+        let grown = chunk.size_bytes() - size_before;
+        self.grow(grown);
     }
 
     /// Ends the change that was started last. `after` is the new version, or `None` if the key was
@@ -155,7 +177,18 @@ impl History {
             Some(value) => chunk.put_value(value),
             None => chunk.put_absent(0),
         }
-        self.bytes += self.last_chunk().size_bytes() - size_before;
+        let grown = chunk.size_bytes() - size_before;
+        self.grow(grown);
+    }
+
+    fn grow(&mut self, bytes: u64) {
+        self.bytes += bytes;
+        self.recorded_bytes += bytes;
+    }
+
+    /// Returns the size of the changes that this process has recorded, including dropped ones.
+    pub fn recorded_bytes(&self) -> u64 {
+        self.recorded_bytes
     }
 
     /// Records the key order of the last changes, which share a revision. `order` holds each
@@ -182,6 +215,8 @@ impl History {
 
     /// Returns the change of `key` at this revision.
     pub fn find(&self, revision: u64, key: &[u8]) -> Option<Change<'_>> {
+        #[cfg(test)]
+        super::allowance::tests::count_step();
         let position = self.chunks.partition_point(|chunk| chunk.last() < revision);
         self.chunks.get(position)?.find(revision, key)
     }
@@ -251,7 +286,7 @@ impl Chunk {
     }
 
     fn size_bytes(&self) -> u64 {
-        (self.bytes.len() + self.large_bytes) as u64
+        (self.bytes.len() + self.large_bytes + self.starts.len() * START_BYTES + self.large.len() * SHARED_BYTES) as u64
     }
 
     fn put_number(&mut self, number: u64) {

@@ -6,6 +6,10 @@ use super::deadlines::{Deadlines, Ends, prefixed};
 use super::key::Key;
 use super::tree::Tree;
 
+/// Memory for a lease, and for each of its keys besides the name.
+const LEASE_BYTES: u64 = 128;
+const ATTACHED_KEY_BYTES: u64 = 48;
+
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Lease {
     pub ttl_millis: u64,
@@ -53,6 +57,8 @@ pub struct Leases {
     leases: Tree<Lease>,
     /// The keys of all leases, each prefixed with its lease ID.
     keys: Tree<()>,
+    /// The length of the names in `keys`.
+    key_bytes: u64,
     deadlines: Deadlines,
     /// Increases with each generated ID.
     pub chosen: u64,
@@ -65,6 +71,11 @@ impl Leases {
 
     pub fn is_empty(&self) -> bool {
         self.leases.is_empty()
+    }
+
+    /// Returns the approximate memory usage.
+    pub fn size_bytes(&self) -> u64 {
+        self.leases.len() as u64 * LEASE_BYTES + self.keys.len() as u64 * ATTACHED_KEY_BYTES + self.key_bytes
     }
 
     pub fn get(&self, id: u64) -> Option<Lease> {
@@ -125,12 +136,14 @@ impl Leases {
 
     pub fn attach(&mut self, id: u64, key: &[u8]) {
         self.keys.insert(prefixed(id, key), ());
+        self.key_bytes += key.len() as u64;
     }
 
     /// Detaches a key from its lease, and removes a single-key lease.
     pub fn detach(&mut self, id: u64, key: &[u8]) {
         let removed = self.keys.remove(&prefixed(id, key));
         assert!(removed.is_some(), "the key has the lease {id}");
+        self.key_bytes -= key.len() as u64;
         if self.get(id).is_some_and(|lease| lease.is_of_key) {
             self.remove(id);
         }

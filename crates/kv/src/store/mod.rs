@@ -2,12 +2,14 @@
 //!
 //! ```text
 //! apply.rs      applies commands      state.rs     the data          leases.rs          leases
+//! allowance.rs  limits their work
 //! txn.rs        transactions          tree.rs      the key map       deadlines.rs       expiry order
 //! range.rs      range reads           key.rs       its keys          stored_results.rs  idempotency
 //! long.rs       detects slow writes   value.rs     its values        revision_times.rs  revision ages
 //! snapshot.rs   the snapshot format   history.rs   recent changes    result.rs          results
 //! ```
 
+mod allowance;
 mod apply;
 mod deadlines;
 #[cfg(any(test, feature = "testing"))]
@@ -27,6 +29,7 @@ mod tree;
 mod txn;
 mod value;
 
+pub use self::allowance::{Allowance, Cost};
 pub use self::deadlines::Ends;
 pub use self::history::{Change, Version};
 pub use self::leases::{Expiry, Lease};

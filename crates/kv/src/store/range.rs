@@ -4,6 +4,7 @@ use std::cmp::Ordering;
 
 use bytes::Bytes;
 
+use super::allowance::Allowance;
 use super::history::Version;
 use super::result::{ApplyError, Entry, Page};
 use super::state::State;
@@ -12,6 +13,12 @@ use crate::command::{KeyRange, Order, OrderBy, Query};
 
 /// Selects the newest versions, including those of a transaction in progress.
 const NEWEST: u64 = u64::MAX;
+
+/// Searching the history for a version, or sorting a key, counts as visiting this many keys.
+const SEARCH_KEYS: usize = 4;
+
+/// A key and one of its versions.
+type Found<'s> = (&'s [u8], Version<'s>);
 
 impl State {
     /// Checks that this revision is readable.
@@ -26,19 +33,27 @@ impl State {
     }
 
     /// Returns the value of a key at a revision that [`State::check_revision`] accepts.
-    pub fn get_at(&self, key: &[u8], revision: u64) -> Option<KeyValue> {
+    pub fn get_at(&self, key: &[u8], revision: u64, allowance: &Allowance) -> Result<Option<KeyValue>, ApplyError> {
         let newest = match self.keys.get(key) {
             Some(value) => Version::Shared(value),
+            None if revision >= self.revision => Version::Absent { deleted: 0 },
             None => Version::Absent { deleted: self.deleted.get(key).copied().unwrap_or(0) },
         };
-        self.version_at(key, newest, revision).read()
+        Ok(self.version_at(key, newest, revision, allowance)?.read())
     }
 
     /// Goes back from the newest version of a key to the one at a revision.
-    fn version_at<'s>(&'s self, key: &[u8], newest: Version<'s>, revision: u64) -> Version<'s> {
+    fn version_at<'s>(
+        &'s self,
+        key: &[u8],
+        newest: Version<'s>,
+        revision: u64,
+        allowance: &Allowance,
+    ) -> Result<Version<'s>, ApplyError> {
+        allowance.visit(1)?;
         // Returning early avoids a cache miss for the value's revisions.
         if revision >= self.revision {
-            return newest;
+            return Ok(newest);
         }
         let mut version = newest;
         loop {
@@ -47,19 +62,22 @@ impl State {
                 Version::Small(_) | Version::Shared(_) => version.parts().expect("the version exists").0.modify,
             };
             if since <= revision {
-                return version;
+                return Ok(version);
             }
+            allowance.visit(SEARCH_KEYS)?;
             let change = self.history.find(since, key);
             version = change.expect("the history has all changes after the first readable revision").before;
         }
     }
 
     /// Returns the keys of a range at a revision that [`State::check_revision`] accepts, in order.
+    /// The caller must stop at the first error.
     pub fn range_at<'s>(
         &'s self,
         keys: &'s KeyRange<'_>,
         revision: u64,
-    ) -> impl Iterator<Item = (&'s [u8], Version<'s>)> {
+        allowance: &'s Allowance,
+    ) -> impl Iterator<Item = Result<Found<'s>, ApplyError>> {
         let live = self.keys.range(keys.start()).map(|(key, value)| (&key[..], Version::Shared(value)));
         let is_past = revision < self.revision;
         let deleted = self.deleted.range(keys.start()).take_while(move |_| is_past);
@@ -72,49 +90,62 @@ impl State {
         });
         let versions = merged.take_while(|(key, _)| keys.reaches(key));
         versions
-            .map(move |(key, newest)| (key, self.version_at(key, newest, revision)))
-            .filter(|(_, found)| found.exists())
+            .map(move |(key, newest)| Ok((key, self.version_at(key, newest, revision, allowance)?)))
+            .filter(|found| !matches!(found, Ok((_, Version::Absent { .. }))))
     }
 
     /// Returns the keys that a query asks for, up to `bytes_max` bytes of keys and values. The
     /// first entry may be larger.
-    pub fn read(&self, query: &Query<'_>, bytes_max: usize) -> Result<Page, ApplyError> {
+    pub fn read(&self, query: &Query<'_>, bytes_max: usize, allowance: &Allowance) -> Result<Page, ApplyError> {
         let revision = query.revision.unwrap_or(NEWEST);
         if query.revision.is_some() {
             self.check_revision(revision)?;
         }
-        let has_filter = query.has_filter();
+        let (mut page, has_filter) = (Page::default(), query.has_filter());
         if let KeyRange::One(key) = &query.keys
             && !has_filter
             && query.limit > 0
         {
             // Most reads are of one key, and need no search for its neighbours.
-            let mut page = Page::default();
-            let found = self.get_at(key, revision);
-            if let Some(found) = found.as_ref().filter(|_| query.keys_only && query.revision.is_none()) {
-                page.expiry = self.leases.get(found.revisions.lease).map(|lease| lease.expiry());
+            if let Some(found) = self.get_at(key, revision, allowance)? {
+                if query.keys_only && query.revision.is_none() {
+                    page.expiry = self.leases.get(found.revisions.lease).map(|lease| lease.expiry());
+                }
+                let entry = Entry::new(key, found, query.keys_only);
+                allowance.copy(entry.size_bytes())?;
+                page.entries = vec![entry];
             }
-            page.entries.extend(found.map(|found| Entry::new(key, found, query.keys_only)));
             page.count = query.count.then_some(page.entries.len() as u64);
             return Ok(page);
         }
-        let count = query.count.then(|| match &query.keys {
-            KeyRange::Prefix(all) if all.is_empty() && revision == NEWEST => self.keys.len() as u64,
-            keys => self.range_at(keys, revision).count() as u64,
-        });
-        let mut page = Page { count, ..Page::default() };
-        let mut found = self.range_at(&query.keys, revision).filter(|(_, version)| {
-            let Some((revisions, _)) = version.parts().filter(|_| has_filter) else { return true };
+        let mut found = self.range_at(&query.keys, revision, allowance).filter(|found| {
+            let Some((_, version)) = found.as_ref().ok().filter(|_| has_filter) else { return true };
+            let (revisions, _) = version.parts().expect("a range has only keys that exist");
             query.created.contains(&revisions.create) && query.modified.contains(&revisions.modify)
         });
         if query.limit == 0 {
-            page.more = found.next().is_some();
+            page.more = found.next().transpose()?.is_some();
         } else if query.order == Order::default() {
-            page.fill(found, query, bytes_max);
+            page.fill(found, query, bytes_max, allowance)?;
         } else {
-            let mut sorted: Vec<_> = found.collect();
-            sorted.sort_by(|one, other| compare(query.order, one, other));
-            page.fill(sorted.into_iter(), query, bytes_max);
+            let fitting = bytes_max.min(allowance.bytes_left()) / Entry::OVERHEAD_BYTES + 1;
+            // One more key shows whether the page is complete.
+            let count = fitting.min(usize::try_from(query.limit).unwrap_or(usize::MAX)) + 1;
+            page.fill(
+                first_sorted(found, query.order, count, allowance)?.into_iter().map(Ok),
+                query,
+                bytes_max,
+                allowance,
+            )?;
+        }
+        if query.count {
+            page.count = Some(match &query.keys {
+                _ if !page.more && !has_filter => page.entries.len() as u64,
+                KeyRange::Prefix(all) if all.is_empty() && revision == NEWEST => self.keys.len() as u64,
+                keys => {
+                    self.range_at(keys, revision, allowance).try_fold(0, |count, found| found.map(|_| count + 1))?
+                }
+            });
         }
         Ok(page)
     }
@@ -129,22 +160,58 @@ impl Entry {
 
 impl Page {
     /// Adds entries up to the limits.
-    fn fill<'s>(&mut self, found: impl Iterator<Item = (&'s [u8], Version<'s>)>, query: &Query<'_>, bytes_max: usize) {
+    fn fill<'s>(
+        &mut self,
+        found: impl Iterator<Item = Result<Found<'s>, ApplyError>>,
+        query: &Query<'_>,
+        bytes_max: usize,
+        allowance: &Allowance,
+    ) -> Result<(), ApplyError> {
         let mut bytes = 0;
-        for (key, version) in found {
-            let found = version.read().expect("a range has only keys that exist");
-            let entry = Entry::new(key, found, query.keys_only);
+        for found in found {
+            let (key, version) = found?;
+            let entry = Entry::new(key, version.read().expect("a range has only keys that exist"), query.keys_only);
             bytes += entry.size_bytes();
             if self.entries.len() as u64 >= query.limit || (bytes > bytes_max && !self.entries.is_empty()) {
                 self.more = true;
                 break;
             }
+            allowance.copy(entry.size_bytes())?;
             self.entries.push(entry);
         }
+        Ok(())
     }
 }
 
-fn compare(order: Order, (key, one): &(&[u8], Version<'_>), (other_key, other): &(&[u8], Version<'_>)) -> Ordering {
+/// Returns the first `count` keys in this order. It holds about twice as many, however long the
+/// range is.
+fn first_sorted<'s>(
+    found: impl Iterator<Item = Result<Found<'s>, ApplyError>>,
+    order: Order,
+    count: usize,
+    allowance: &Allowance,
+) -> Result<Vec<Found<'s>>, ApplyError> {
+    let (mut first, mut first_dropped) = (Vec::new(), None);
+    for found in found {
+        let (key, version) = found?;
+        if order.by == OrderBy::Value {
+            allowance.scan(version.parts().map_or(0, |(_, value)| value.len()))?;
+        }
+        if first_dropped.as_ref().is_some_and(|dropped| compare(order, dropped, &(key, version)).is_lt()) {
+            continue;
+        }
+        first.push((key, version));
+        if first.len() == 2 * count {
+            first.select_nth_unstable_by(count, |one, other| compare(order, one, other));
+            first_dropped = first.drain(count..).next();
+        }
+    }
+    allowance.visit(SEARCH_KEYS * first.len().min(count))?;
+    first.sort_unstable_by(|one, other| compare(order, one, other));
+    Ok(first)
+}
+
+fn compare(order: Order, (key, one): &Found<'_>, (other_key, other): &Found<'_>) -> Ordering {
     let [(one, value), (other, other_value)] =
         [one, other].map(|version| version.parts().expect("a range has only keys that exist"));
     let ordering = match order.by {
@@ -154,5 +221,5 @@ fn compare(order: Order, (key, one): &(&[u8], Version<'_>), (other_key, other): 
         OrderBy::ModRevision => one.modify.cmp(&other.modify),
         OrderBy::Version => one.version.cmp(&other.version),
     };
-    if order.descending { ordering.reverse() } else { ordering }
+    if order.descending { ordering.reverse() } else { ordering }.then_with(|| key.cmp(other_key))
 }

@@ -30,7 +30,8 @@ pub enum Done {
     Compacted,
     ClockRead,
     SettingsChanged,
-    /// One result for each command.
+    /// One result for each command up to the first that was deferred. That one and all later ones
+    /// have not run.
     Batch(Vec<CommandResult>),
 }
 
@@ -70,11 +71,12 @@ pub struct Entry {
 }
 
 impl Entry {
+    /// Two pointers with their lengths, and the revisions.
+    pub const OVERHEAD_BYTES: usize = 100;
+
     /// Returns the approximate memory usage.
-    pub(super) fn size_bytes(&self) -> usize {
-        /// Two pointers with their lengths, and the revisions.
-        const OVERHEAD_BYTES: usize = 100;
-        OVERHEAD_BYTES + self.key.len() + self.found.value.len()
+    pub fn size_bytes(&self) -> usize {
+        Entry::OVERHEAD_BYTES + self.key.len() + self.found.value.len()
     }
 }
 
@@ -107,10 +109,10 @@ pub enum ApplyError {
     Overflow,
     #[error("the value would be larger than 4 MiB")]
     ValueTooLarge,
-    #[error("the result would be larger than 32 MiB, or 4 MiB with an Idempotency-Key; read less per request")]
+    #[error("the result would be larger than 4 MiB, the limit with an Idempotency-Key; read less per request")]
     ResultTooLarge,
-    #[error("the transaction would write more than 1 GiB, because it extends large values too often")]
-    TooManyBytes,
+    #[error("the request would return or copy more than {max} bytes of stored data; split it, or read in pages")]
+    TooManyBytes { max: u64 },
     #[error("revision {revision} is compacted; the oldest one is {oldest}")]
     Compacted { revision: u64, oldest: u64 },
     #[error("revision {revision} is in the future; the newest one is {newest}")]
@@ -124,4 +126,17 @@ pub enum ApplyError {
          without Idempotency-Key"
     )]
     TooManyLargeResults,
+    #[error("the request would visit more than {max} keys; split it, or narrow its ranges")]
+    TooManyKeys { max: u64 },
+    /// The command must be proposed again, as a [`Command::Long`](crate::command::Command::Long).
+    /// The service does that, so clients never see this error.
+    #[error("the command exceeds the work limit of its log entry")]
+    Deferred,
+}
+
+impl ApplyError {
+    /// Returns whether an [`Allowance`](super::Allowance) was used up.
+    pub fn is_over_allowance(&self) -> bool {
+        matches!(self, ApplyError::TooManyKeys { .. } | ApplyError::TooManyBytes { .. })
+    }
 }

@@ -466,7 +466,7 @@ mod tests {
         assert_eq!((data[0], data.len(), xxhash_rust::xxh3::xxh3_64(&data)), (FORMAT, GOLDEN.0, GOLDEN.1));
     }
 
-    const GOLDEN: (usize, u64) = (40_688, 4_057_379_554_499_780_450);
+    const GOLDEN: (usize, u64) = (40_688, 921_958_043_692_492_000);
 
     #[test]
     fn cut_or_flipped_snapshot_is_rejected() {

@@ -6,6 +6,7 @@
 use std::mem;
 use std::sync::Arc;
 
+use super::allowance::{Allowance, Cost};
 use super::deadlines::Ends;
 use super::history::{Before, Change, Chunk, History};
 use super::leases::{Lease, Leases};
@@ -26,9 +27,12 @@ const HISTORY_DIVISOR: u64 = 8;
 pub(super) const DROPPED_CHANGES_MAX: usize = 10_000;
 
 /// Memory for each key besides its name and its value.
-const KEY_OVERHEAD_BYTES: u64 = 64;
-/// Memory for each lease.
-const LEASE_BYTES: u64 = 128;
+const KEY_OVERHEAD_BYTES: u64 = 88;
+/// The part of that which is in the tree.
+const KEY_SLOT_BYTES: u64 = 48;
+
+/// A change can make the tree copy a node that is this many times as large as its record.
+const COPIED_NODE_FACTOR: u64 = 32;
 
 /// Bytes per key in a snapshot, besides its name and its value.
 const KEY_SNAPSHOT_BYTES: u64 = 40;
@@ -74,7 +78,7 @@ impl State {
             compacted: 1,
             next_compaction: 0,
             revision_times: RevisionTimes::default(),
-            history_bytes_max: u64::MAX,
+            history_bytes_max: HISTORY_BYTES_MIN,
             clock_millis: 0,
             live_bytes: 0,
             applied,
@@ -287,8 +291,26 @@ impl State {
     /// compaction can free.
     pub fn size_bytes(&self) -> u64 {
         let live_bytes = self.live_bytes + self.keys.len() as u64 * KEY_OVERHEAD_BYTES;
-        let history_bytes = self.history.bytes().saturating_sub(self.history_bytes_min());
-        live_bytes + self.leases.len() as u64 * LEASE_BYTES + history_bytes
+        live_bytes + self.leases.size_bytes() + self.history.bytes().saturating_sub(self.history_bytes_min())
+    }
+
+    /// Returns the approximate memory usage of the results that are stored for retries.
+    pub fn stored_results_bytes(&self) -> u64 {
+        self.stored_results.size_bytes()
+    }
+
+    /// Estimates the memory that only this copy holds, now that the store has moved on to `current`.
+    pub fn unshared_bytes(&self, current: &State) -> u64 {
+        // Installing a snapshot resets the count, and replaces everything.
+        let changed = current.history.recorded_bytes().checked_sub(self.history.recorded_bytes());
+        let whole = self.size_bytes() + self.history.bytes().min(self.history_bytes_min());
+        let tree = |changed: u64| (changed * COPIED_NODE_FACTOR).min(self.keys.len() as u64 * KEY_SLOT_BYTES);
+        changed.map_or(whole, |changed| whole.min(changed + tree(changed)))
+    }
+
+    /// Returns a number of keys to visit that suffices to count and sort all keys at any revision.
+    pub fn full_read_keys(&self) -> usize {
+        Cost::LONG.keys + (self.size_bytes() / 8 + self.history.bytes() / 4) as usize
     }
 
     /// Returns how much of the history stays, however old it is.
@@ -302,10 +324,9 @@ impl State {
         !is_compacted && self.compacted > self.revision_times.expired(self.clock_millis).max(1)
     }
 
-    /// Returns whether the history is long enough to need a limit, and its limit differs from this
-    /// one.
+    /// Returns whether the history will soon need a limit, and its limit differs from this one.
     pub fn lacks_history_limit(&self, bytes_max: u64) -> bool {
-        self.history_bytes_max != bytes_max && self.has_long_history()
+        self.history_bytes_max != bytes_max && self.history.bytes() > HISTORY_BYTES_MIN / 8
     }
 
     pub fn is_empty(&self) -> bool {
@@ -336,14 +357,16 @@ impl State {
 
     /// Returns the result of the first write with this `Idempotency-Key`, if any. If that write had
     /// another command, the result is [`ApplyError::OtherCommand`].
-    pub fn stored_result(&self, id: &[u8], command: &[u8]) -> Option<CommandResult> {
-        match self.stored_results.look_up(id, command) {
-            Lookup::New => None,
-            Lookup::Duplicate(result) => Some(command::from_bytes(&result).expect("the result was encoded here")),
-            Lookup::OtherCommand => {
-                Some(CommandResult { revision: self.revision, result: Err(ApplyError::OtherCommand) })
-            }
-        }
+    pub fn stored_result(&self, id: &[u8], command: &[u8], allowance: &Allowance) -> Option<CommandResult> {
+        let result = match self.stored_results.look_up(id, command) {
+            Lookup::New => return None,
+            Lookup::Duplicate(result) => allowance.copy(result.len()).map(|()| result),
+            Lookup::OtherCommand => Err(ApplyError::OtherCommand),
+        };
+        Some(match result {
+            Ok(result) => command::from_bytes(&result).expect("the result was encoded here"),
+            Err(error) => CommandResult { revision: self.revision, result: Err(error) },
+        })
     }
 
     /// Returns whether a timestamp would start or expire anything at this time.

@@ -19,6 +19,9 @@ const BYTES_MAX: u64 = 64 << 20;
 /// others. A plain write takes about 60 bytes.
 const LIMITS: [(u64, u64); 2] = [(4 << 10, 32 << 20), (128, 48 << 20)];
 
+/// Memory for a result besides its bytes: its slots in two trees, and a second copy of its ID.
+const OVERHEAD_BYTES: u64 = 224;
+
 #[derive(Debug, Clone, PartialEq)]
 pub struct StoredResult {
     /// Hash of the command.
@@ -51,6 +54,11 @@ impl StoredResults {
             Some(stored) if stored.command == xxh3_64(command) => Lookup::Duplicate(stored.result.clone()),
             Some(_) => Lookup::OtherCommand,
         }
+    }
+
+    /// Returns the approximate memory usage.
+    pub fn size_bytes(&self) -> u64 {
+        self.bytes + self.by_id.len() as u64 * OVERHEAD_BYTES
     }
 
     pub fn is_full(&self) -> bool {

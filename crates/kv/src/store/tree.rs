@@ -64,6 +64,8 @@ impl<V> Tree<V> {
     pub fn get(&self, key: &[u8]) -> Option<&V> {
         let mut node = &self.root;
         node.touch();
+        #[cfg(test)]
+        super::allowance::tests::count_step();
         while let Node::Inner(inner) = node {
             node = &inner[child(inner, key)].1;
             node.touch();
@@ -95,6 +97,8 @@ impl<V> Tree<V> {
         std::iter::from_fn(move || {
             loop {
                 if let Some(slot) = leaf.next() {
+                    #[cfg(test)]
+                    super::allowance::tests::count_step();
                     return Some(slot);
                 }
                 match ahead.pop()? {
@@ -162,16 +166,16 @@ impl<V: Clone> Tree<V> {
         Some(value)
     }
 
-    /// Removes the keys from `start` on that `reach` accepts, and returns them in order. After a
-    /// key that `reach` rejects, it must reject all.
-    pub fn remove_range(&mut self, start: &[u8], reach: impl Fn(&[u8]) -> bool) -> Vec<(Key, V)> {
-        let mut removed = Vec::new();
+    /// Removes the keys from `start` on that `reach` accepts, and passes them to `removed` in order.
+    /// After a key that `reach` rejects, it must reject all.
+    pub fn remove_range(&mut self, start: &[u8], reach: impl Fn(&[u8]) -> bool, removed: &mut impl FnMut(Key, V)) {
         if self.range(start).next().is_some_and(|(key, _)| reach(key)) {
-            self.root.remove_range(start, &reach, &mut removed);
-            self.len -= removed.len();
+            self.root.remove_range(start, &reach, &mut |key, value| {
+                self.len -= 1;
+                removed(key, value);
+            });
             self.remove_idle_roots();
         }
-        removed
     }
 
     /// Removes roots with a single child.
@@ -254,12 +258,12 @@ impl<V: Clone> Node<V> {
         }
     }
 
-    fn remove_range(&mut self, start: &[u8], reach: &impl Fn(&[u8]) -> bool, removed: &mut Vec<(Key, V)>) {
+    fn remove_range(&mut self, start: &[u8], reach: &impl Fn(&[u8]) -> bool, removed: &mut impl FnMut(Key, V)) {
         match self {
             Node::Leaf(leaf) => {
                 let first = find(leaf, start).unwrap_or_else(|i| i);
                 let end = first + leaf[first..].partition_point(|(key, _)| reach(key));
-                removed.extend(Arc::make_mut(leaf).drain(first..end));
+                Arc::make_mut(leaf).drain(first..end).for_each(|(key, value)| removed(key, value));
             }
             Node::Inner(inner) => {
                 let inner = Arc::make_mut(inner);
@@ -419,7 +423,8 @@ mod tests {
                     },
                     Step::RemoveRange => {
                         let end = start.saturating_add(count);
-                        let removed = tree.remove_range(&bytes(start), |key| key < &bytes(end)[..]);
+                        let mut removed = Vec::new();
+                        tree.remove_range(&bytes(start), |key| key < &bytes(end)[..], &mut |key, value| removed.push((key, value)));
                         let expected = plain.extract_if(start..end, |_, _| true).map(|(key, value)| (bytes(key)[..].into(), value));
                         prop_assert_eq!(removed, expected.collect::<Vec<_>>());
                     }

@@ -2,61 +2,47 @@
 
 use std::mem;
 
+use super::allowance::Allowance;
 use super::deadlines::Ends;
 use super::key::Key;
 use super::leases::Lease;
-use super::result::{ApplyError, Done, Entry, OpResult, Page, TxnResult};
+use super::result::{ApplyError, Done, OpResult, Page, TxnResult};
 use super::state::State;
 use super::tree::Tree;
 use super::value::{Revisions, Value};
-use crate::command::{self, Attach, Block, Command, Compare, KeyRange, Op, Operand, Query, Relation, VALUE_BYTES_MAX};
-
-/// Largest transaction result, in bytes. Every member builds it.
-const RESULT_BYTES_MAX: usize = 32 << 20;
+use crate::command::{self, Attach, Block, Compare, KeyRange, Op, Operand, Query, Relation, VALUE_BYTES_MAX};
 
 /// Largest result of a transaction with an `Idempotency-Key`, which has to be stored.
-const STORED_RESULT_BYTES_MAX: usize = 4 << 20;
+const STORED_RESULT_BYTES_MAX: u64 = 4 << 20;
 
-/// Bytes of values that a transaction can write. It may write more than it contains, because an
-/// operation that extends a value copies it.
-const WRITTEN_BYTES_MAX: usize = 1 << 30;
+/// The encoded result of an operation that returns no values is at most this large.
+const PLAIN_RESULT_BYTES_MAX: u64 = 20;
+
+/// A revision that replaces more keys starts a chunk of the history. A compaction rewrites the chunk
+/// in which it ends, and each of the earlier revisions in that chunk could trigger one.
+const SHARED_CHUNK_CHANGES_MAX: usize = 10_000;
+
+/// Cloning the state counts as visiting one key for this many chunks of its history.
+const CLONED_CHUNKS_PER_KEY: usize = 8;
 
 impl State {
-    /// Like [`State::read_blocks`], for an encoded transaction.
-    pub fn read_txn(&self, txn: &[u8]) -> Result<TxnResult, ApplyError> {
-        let Ok(Command::Txn(blocks)) = Command::decode(txn) else { unreachable!("the caller has encoded it") };
-        self.read_blocks(&blocks)
-    }
-
     /// Runs a read-only transaction that [`command::is_valid_txn`] accepts.
     ///
     /// # Panics
     ///
     /// Panics if an operation writes.
-    pub fn read_blocks(&self, blocks: &[Block<'_>]) -> Result<TxnResult, ApplyError> {
-        let mut bytes_left = RESULT_BYTES_MAX;
-        self.read_block(blocks, 0, &mut bytes_left)
+    pub fn read_blocks(&self, blocks: &[Block<'_>], allowance: &Allowance) -> Result<TxnResult, ApplyError> {
+        self.read_block(blocks, 0, allowance)
     }
 
-    fn read_block(&self, blocks: &[Block<'_>], nth: usize, bytes_left: &mut usize) -> Result<TxnResult, ApplyError> {
-        let block = &blocks[nth];
-        let succeeded = block.when.iter().all(|compare| self.holds(compare));
-        let results = block.branch(succeeded).iter().map(|op| match op {
-            Op::Get(query) => self.read_within(query, bytes_left).map(OpResult::Got),
-            Op::Txn(later) | Op::Step(later) => self.read_block(blocks, *later as usize, bytes_left).map(OpResult::Txn),
+    fn read_block(&self, blocks: &[Block<'_>], nth: usize, allowance: &Allowance) -> Result<TxnResult, ApplyError> {
+        let succeeded = self.all_hold(&blocks[nth].when, allowance)?;
+        let results = blocks[nth].branch(succeeded).iter().map(|op| match op {
+            Op::Get(query) => self.read(query, usize::MAX, allowance).map(OpResult::Got),
+            Op::Txn(later) | Op::Step(later) => self.read_block(blocks, *later as usize, allowance).map(OpResult::Txn),
             write => panic!("a read-only transaction contains {write:?}"),
         });
         Ok(TxnResult { succeeded, results: results.collect::<Result<_, _>>()? })
-    }
-
-    /// Reads everything that a query asks for, and deducts its size from `bytes_left`.
-    fn read_within(&self, query: &Query<'_>, bytes_left: &mut usize) -> Result<Page, ApplyError> {
-        let page = self.read(query, *bytes_left)?;
-        if page.more && (page.entries.len() as u64) < query.limit {
-            return Err(ApplyError::ResultTooLarge);
-        }
-        deduct(bytes_left, page.entries.iter().map(Entry::size_bytes).sum())?;
-        Ok(page)
     }
 
     /// Runs a transaction of the entry at `index`. With an `Idempotency-Key`, it fails unless there
@@ -66,49 +52,89 @@ impl State {
         index: u64,
         blocks: &[Block<'_>],
         once: Option<&[u8]>,
+        allowance: &Allowance,
     ) -> Result<Done, ApplyError> {
-        let succeeded = blocks.iter().map(|block| block.when.iter().all(|compare| self.holds(compare))).collect();
+        let succeeded = blocks.iter().map(|block| self.all_hold(&block.when, allowance)).collect::<Result<_, _>>()?;
         let reads_past = |op: &Op<'_>| matches!(op, Op::Get(Query { revision: Some(_), .. }));
-        // Operations change the state immediately, and a historical read must not see that.
-        let before = blocks.iter().flat_map(Block::ops).any(reads_past).then(|| self.clone());
-        let txn = EvaluatedTxn { blocks, succeeded, before };
-        let mut draft = Draft::new(self, index);
-        if once.is_some() {
-            draft.result_bytes_left = STORED_RESULT_BYTES_MAX;
+        // Operations change the state immediately, and a historical read must not see that. A long
+        // transaction rolls back faster with the copy.
+        let mut before = None;
+        if allowance.is_long() || blocks.iter().flat_map(Block::ops).any(reads_past) {
+            allowance.visit(self.history.chunks().len() / CLONED_CHUNKS_PER_KEY)?;
+            before = Some(self.clone());
         }
+        let has_free_deletions = allowance.is_long() && self.cannot_fail(blocks, once);
+        let txn = EvaluatedTxn { blocks, succeeded, before, allowance, has_free_deletions };
+        let mut draft = Draft::new(self, index);
         let results = draft.run_block(&txn, 0, txn.succeeded[0]).and_then(|results| {
-            let may_keep = |id| draft.state.stored_results.may_keep(id, command::size_bytes(&results));
-            if once.is_none_or(may_keep) { Ok(results) } else { Err(ApplyError::TooManyLargeResults) }
+            let Some(id) = once else { return Ok(results) };
+            match command::size_bytes(&results) {
+                bytes if bytes > STORED_RESULT_BYTES_MAX => Err(ApplyError::ResultTooLarge),
+                bytes if !draft.state.stored_results.may_keep(id, bytes) => Err(ApplyError::TooManyLargeResults),
+                _ => Ok(results),
+            }
         });
+        let EvaluatedTxn { succeeded, before, .. } = txn;
         match results {
             Ok(results) => {
+                drop(before);
                 draft.commit();
-                Ok(Done::Txn(TxnResult { succeeded: txn.succeeded[0], results }))
+                Ok(Done::Txn(TxnResult { succeeded: succeeded[0], results }))
             }
             Err(error) => {
-                draft.undo();
+                draft.undo(before);
                 Err(error)
             }
         }
     }
 
-    fn holds(&self, compare: &Compare<'_>) -> bool {
-        if let KeyRange::One(key) = &compare.keys {
-            return holds(compare, self.keys.get(key));
-        }
-        let found = self.keys.range(compare.keys.start()).take_while(|(key, _)| compare.keys.reaches(key));
-        let mut found = found.map(|(_, value)| value).peekable();
-        match found.peek() {
-            None => holds(compare, None),
-            Some(_) => found.all(|value| holds(compare, Some(value))),
-        }
+    /// Returns whether a transaction commits once its conditions are evaluated.
+    fn cannot_fail(&self, blocks: &[Block<'_>], once: Option<&[u8]>) -> bool {
+        let ops = || blocks.iter().flat_map(Block::ops);
+        let result_bytes = (ops().count() as u64 + 1) * PLAIN_RESULT_BYTES_MAX;
+        once.is_none_or(|id| self.stored_results.may_keep(id, result_bytes))
+            && ops().all(|op| match op {
+                Op::Put { value: Some(_), lease: Attach::None | Attach::TtlMillis(_), prev: false, .. }
+                | Op::Delete { prev: false, .. }
+                | Op::Txn(_) => true,
+                Op::Step(later) => blocks[*later as usize].when.is_empty(),
+                _ => false,
+            })
     }
-}
 
-/// Deducts `bytes` from the space that is left in a result.
-fn deduct(bytes_left: &mut usize, bytes: usize) -> Result<(), ApplyError> {
-    *bytes_left = bytes_left.checked_sub(bytes).ok_or(ApplyError::ResultTooLarge)?;
-    Ok(())
+    fn all_hold(&self, compares: &[Compare<'_>], allowance: &Allowance) -> Result<bool, ApplyError> {
+        for compare in compares {
+            if !self.holds(compare, allowance)? {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+
+    fn holds(&self, compare: &Compare<'_>, allowance: &Allowance) -> Result<bool, ApplyError> {
+        if let KeyRange::One(key) = &compare.keys {
+            return allowance.visit(1).map(|()| holds(compare, self.keys.get(key)));
+        }
+        let mut found = self.newest(&compare.keys).peekable();
+        if found.peek().is_none() {
+            return Ok(holds(compare, None));
+        }
+        for value in found {
+            allowance.visit(1)?;
+            if let Operand::Value(expected) = &compare.operand {
+                allowance.scan(expected.len().min(value.packed().len()))?;
+            }
+            if !holds(compare, Some(value)) {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+
+    /// Returns the current values of a range.
+    fn newest<'s>(&'s self, keys: &'s KeyRange<'_>) -> impl Iterator<Item = &'s Value> {
+        self.keys.range(keys.start()).take_while(|(key, _)| keys.reaches(key)).map(|(_, value)| value)
+    }
 }
 
 /// Returns whether a compare holds for a key with this value.
@@ -138,8 +164,12 @@ struct EvaluatedTxn<'t> {
     blocks: &'t [Block<'t>],
     /// Whether the compares of each block hold.
     succeeded: Vec<bool>,
-    /// The state before the transaction, if an operation reads an older revision.
+    /// The state before the transaction, if it is long or reads an older revision.
     before: Option<State>,
+    allowance: &'t Allowance,
+    /// Whether it may delete any number of keys. A key is deleted only once, so its write has paid
+    /// for that. This does not hold for deletions that are rolled back.
+    has_free_deletions: bool,
 }
 
 /// Uncommitted key changes that will share one revision.
@@ -159,9 +189,6 @@ pub(super) struct Draft<'s> {
     /// Each change: the key, and its value before the transaction. Only the first change of a key
     /// has it.
     changes: Vec<(Key, Option<Value>)>,
-    /// The remaining size limits for the result and for written values.
-    result_bytes_left: usize,
-    write_bytes_left: usize,
     /// Leases that were created for single keys.
     granted: Vec<u64>,
     chosen_leases: u64,
@@ -170,16 +197,7 @@ pub(super) struct Draft<'s> {
 impl<'s> Draft<'s> {
     pub fn new(state: &'s mut State, index: u64) -> Self {
         let (revision, chosen_leases) = (state.revision + 1, state.leases.chosen);
-        Draft {
-            state,
-            index,
-            revision,
-            changes: Vec::new(),
-            result_bytes_left: RESULT_BYTES_MAX,
-            write_bytes_left: WRITTEN_BYTES_MAX,
-            granted: Vec::new(),
-            chosen_leases,
-        }
+        Draft { state, index, revision, changes: Vec::new(), granted: Vec::new(), chosen_leases }
     }
 
     /// Runs one branch of a block.
@@ -190,25 +208,35 @@ impl<'s> Draft<'s> {
     fn run(&mut self, txn: &EvaluatedTxn<'_>, op: &Op<'_>) -> Result<OpResult, ApplyError> {
         match op {
             Op::Put { key, value, lease, prev } => {
-                let found = self.state.keys.get(key).map(Value::read);
+                let found = if *prev || value.is_none() { self.state.get(key) } else { None };
+                txn.allowance.copy(found.as_ref().map_or(0, |found| found.value.len()))?;
                 let value = match (value, &found) {
                     (Some(value), _) => &value[..],
                     (None, Some(found)) => &found.value,
                     (None, None) => return Err(ApplyError::KeyNotFound),
                 };
                 self.put(key, value, *lease)?;
-                let prev = found.filter(|_| *prev);
-                deduct(&mut self.result_bytes_left, prev.iter().map(|found| found.value.len()).sum())?;
-                Ok(OpResult::Put { prev })
+                Ok(OpResult::Put { prev: found.filter(|_| *prev) })
             }
             Op::Delete { keys, prev } => {
-                let page = if *prev { self.read(None, &Query::new(keys.clone()))? } else { Page::default() };
+                let mut page = Page::default();
+                if *prev {
+                    page = self.state.read(&Query::new(keys.clone()), usize::MAX, txn.allowance)?;
+                } else if !txn.has_free_deletions && !matches!(keys, KeyRange::One(_)) {
+                    txn.allowance.visit_all(self.state.newest(keys))?;
+                }
                 Ok(OpResult::Deleted { count: self.delete(keys), prev: page.entries })
             }
-            Op::Get(query) => self.read(txn.before.as_ref(), query).map(OpResult::Got),
+            Op::Get(query) => {
+                let state = txn.before.as_ref().filter(|_| query.revision.is_some()).unwrap_or(self.state);
+                state.read(query, usize::MAX, txn.allowance).map(OpResult::Got)
+            }
             Op::Add { key, by } => {
                 let number = match self.state.keys.get(key).map(Value::parts) {
-                    Some((_, value)) => parse_number(value).ok_or(ApplyError::NotANumber)?,
+                    Some((_, value)) => {
+                        txn.allowance.scan(value.len())?;
+                        parse_number(value).ok_or(ApplyError::NotANumber)?
+                    }
                     None => 0,
                 };
                 let number = number.checked_add(*by).ok_or(ApplyError::Overflow)?;
@@ -221,6 +249,7 @@ impl<'s> Draft<'s> {
                 if length > VALUE_BYTES_MAX {
                     return Err(ApplyError::ValueTooLarge);
                 }
+                txn.allowance.copy(found.len())?;
                 let value = [found, value].concat();
                 self.put(key, &value, Attach::Keep { must_exist: false })?;
                 Ok(OpResult::Appended { length: length as u64 })
@@ -228,7 +257,7 @@ impl<'s> Draft<'s> {
             Op::Txn(later) | Op::Step(later) => {
                 let nth = *later as usize;
                 let succeeded = match op {
-                    Op::Step(_) => txn.blocks[nth].when.iter().all(|compare| self.state.holds(compare)),
+                    Op::Step(_) => self.state.all_hold(&txn.blocks[nth].when, txn.allowance)?,
                     _ => txn.succeeded[nth],
                 };
                 Ok(OpResult::Txn(TxnResult { succeeded, results: self.run_block(txn, nth, succeeded)? }))
@@ -236,14 +265,7 @@ impl<'s> Draft<'s> {
         }
     }
 
-    /// Reads keys for the result. Historical reads use `before`.
-    fn read(&mut self, before: Option<&State>, query: &Query<'_>) -> Result<Page, ApplyError> {
-        let state = before.filter(|_| query.revision.is_some()).unwrap_or(self.state);
-        state.read_within(query, &mut self.result_bytes_left)
-    }
-
     fn put(&mut self, key: &[u8], value: &[u8], lease: Attach) -> Result<(), ApplyError> {
-        self.write_bytes_left = self.write_bytes_left.checked_sub(value.len()).ok_or(ApplyError::TooManyBytes)?;
         let before = self.state.keys.get(key).map(|entry| entry.parts().0);
         let lease = match lease {
             Attach::None => 0,
@@ -265,63 +287,34 @@ impl<'s> Draft<'s> {
         let revisions = before.map_or(Revisions::first(self.revision), |before| before.next(self.revision));
         let value = Value::new(value, Revisions { lease, ..revisions });
         let before = replace(&mut self.state.keys, key, Some(value));
-        self.changes.push((key.into(), self.first(before)));
+        self.changes.push((key.into(), before.filter(|before| is_older(before, self.revision))));
         Ok(())
-    }
-
-    /// Returns a replaced value if it is from before the transaction. Others would only take
-    /// memory.
-    fn first(&self, before: Option<Value>) -> Option<Value> {
-        before.filter(|before| before.parts().0.modify < self.revision)
     }
 
     /// Deletes keys, and returns how many there were.
     pub fn delete(&mut self, keys: &KeyRange<'_>) -> u64 {
-        let removed = self.state.keys.remove_range(keys.start(), |key| keys.reaches(key));
-        let count = removed.len() as u64;
-        let changes: Vec<_> = removed.into_iter().map(|(key, value)| (key, self.first(Some(value)))).collect();
-        self.changes.extend(changes);
-        count
+        let count_before = self.changes.len();
+        let mut removed =
+            |key, value| self.changes.push((key, Some(value).filter(|value| is_older(value, self.revision))));
+        self.state.keys.remove_range(keys.start(), |key| keys.reaches(key), &mut removed);
+        (self.changes.len() - count_before) as u64
     }
 
     /// Records the changes in the history, and increments the revision if there are any.
-    pub fn commit(self) {
-        // A key that was changed several times has one change in the history: from its first value,
-        // at the position of its last operation.
-        let mut changes: Vec<_> = self.changes.into_iter().enumerate().collect();
-        changes.sort_by(|(_, (one, _)), (_, (other, _))| one.cmp(other));
-        changes.dedup_by(|(later, (key, _)), (position, (first, _))| {
-            let is_same = key == first;
-            if is_same {
-                *position = *later;
-            }
-            is_same
-        });
-        // A large deletion leaves a gap. It needs one search, which finds the next key, if there is
-        // one.
-        let mut gap: Option<Option<Key>> = None;
-        let mut sorted = Vec::with_capacity(changes.len());
-        for (position, (key, before)) in changes {
-            let mut after = None;
-            let is_in_gap = gap.as_ref().is_some_and(|end| end.as_ref().is_none_or(|end| key < *end));
-            if !is_in_gap {
-                let found = self.state.keys.range(&key).next();
-                after = found.filter(|(found, _)| *found == key).map(|(_, value)| value.clone());
-                gap = Some(found.map(|(found, _)| found.clone()));
-            }
-            if before.is_some() || after.is_some() {
-                sorted.push((position, key, before, after));
-            }
+    pub fn commit(mut self) {
+        let changes = mem::take(&mut self.changes);
+        if changes.iter().filter(|(_, before)| before.is_some()).nth(SHARED_CHUNK_CHANGES_MAX).is_some() {
+            self.state.history.start_chunk(self.revision);
         }
-        if !sorted.is_empty() {
-            self.state.revision = self.revision;
-            let mut order: Vec<usize> = (0..sorted.len()).collect();
-            order.sort_by_key(|nth| sorted[*nth].0);
-            for nth in &order {
-                let (_, key, before, after) = &sorted[*nth];
-                self.state.record(key, before.as_ref(), after.as_ref());
+        // A deletion of a million keys is in key order already, and needs no further memory.
+        if changes.is_sorted_by(|(one, _), (other, _)| one < other) {
+            let mut lookup = AscendingLookup::default();
+            for (key, before) in changes {
+                let after = lookup.find(&self.state.keys, &key);
+                self.record(&key, before.as_ref(), after.as_ref());
             }
-            self.state.history.sort(&order);
+        } else {
+            self.record_unsorted(changes);
         }
         for id in self.granted {
             // The key was written again by a later operation.
@@ -331,13 +324,77 @@ impl<'s> Draft<'s> {
         }
     }
 
-    /// Restores the state before the first operation.
-    fn undo(self) {
+    fn record(&mut self, key: &[u8], before: Option<&Value>, after: Option<&Value>) {
+        if before.is_some() || after.is_some() {
+            self.state.revision = self.revision;
+            self.state.record(key, before, after);
+        }
+    }
+
+    /// A key that was changed several times has one change in the history: from its first value, at
+    /// the position of its last operation.
+    fn record_unsorted(&mut self, changes: Vec<(Key, Option<Value>)>) {
+        let mut changes: Vec<_> =
+            changes.into_iter().zip(0_u32..).map(|(change, position)| (change, position, None)).collect();
+        changes
+            .sort_unstable_by(|((one, _), first, _), ((other, _), second, _)| one.cmp(other).then(first.cmp(second)));
+        changes.dedup_by(|((key, _), later, _), ((first, _), position, _)| {
+            let is_same = key == first;
+            if is_same {
+                *position = *later;
+            }
+            is_same
+        });
+        let mut lookup = AscendingLookup::default();
+        changes.retain_mut(|((key, before), _, after)| {
+            *after = lookup.find(&self.state.keys, key);
+            before.is_some() || after.is_some()
+        });
+        let mut order: Vec<usize> = (0..changes.len()).collect();
+        order.sort_unstable_by_key(|nth| changes[*nth].1);
+        for nth in &order {
+            let ((key, before), _, after) = &changes[*nth];
+            self.record(key, before.as_ref(), after.as_ref());
+        }
+        if !order.is_empty() {
+            self.state.history.sort(&order);
+        }
+    }
+
+    /// Restores the state before the first operation, from a `copy` if there is one.
+    fn undo(self, copy: Option<State>) {
+        if let Some(copy) = copy {
+            *self.state = copy;
+            return;
+        }
         for (key, before) in self.changes.into_iter().rev() {
             replace(&mut self.state.keys, &key, before);
         }
         self.granted.iter().for_each(|id| self.state.leases.remove(*id));
         self.state.leases.chosen = self.chosen_leases;
+    }
+}
+
+/// Returns whether a value is from before the transaction at `revision`.
+fn is_older(value: &Value, revision: u64) -> bool {
+    value.parts().0.modify < revision
+}
+
+/// Looks up keys in ascending order. The gap that a large deletion leaves needs only one search.
+#[derive(Default)]
+struct AscendingLookup {
+    /// The key that the last search found, or `Some(None)` if it reached the end.
+    next: Option<Option<Key>>,
+}
+
+impl AscendingLookup {
+    fn find(&mut self, keys: &Tree<Value>, key: &Key) -> Option<Value> {
+        if self.next.as_ref().is_some_and(|next| next.as_ref().is_none_or(|next| key < next)) {
+            return None;
+        }
+        let found = keys.range(key).next();
+        self.next = Some(found.map(|(found, _)| found.clone()));
+        found.filter(|(found, _)| found == key).map(|(_, value)| value.clone())
     }
 }
 
@@ -363,7 +420,8 @@ fn parse_number(value: &[u8]) -> Option<i64> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::store::Expiry;
+    use crate::command::Command;
+    use crate::store::{Cost, Expiry};
 
     const KEY: &[u8] = b"k";
 
@@ -393,7 +451,8 @@ mod tests {
         run(&mut state, vec![put(Attach::TtlMillis(100))]);
         let clock = Command::Clock { term: 1, applied: state.applied(), now_millis: 1000 };
         state.apply_one(&clock.encode().unwrap()).unwrap();
-        assert_eq!(ttls(&state.read_blocks(&[Block { then: vec![ttl()], ..Block::default() }]).unwrap()), [Some(70)]);
+        let read = state.read_blocks(&[Block { then: vec![ttl()], ..Block::default() }], &Allowance::new(Cost::LONG));
+        assert_eq!(ttls(&read.unwrap()), [Some(70)]);
 
         let delete = Op::Delete { keys: KeyRange::ALL, prev: false };
         let writes = [put(Attach::TtlMillis(200)), put(Attach::None), put(Attach::TtlMillis(300)), delete];
@@ -419,6 +478,7 @@ mod tests {
             Block { when: vec![missing], then: vec![], or_else: vec![ttl()] },
             Block { then: vec![old], ..Block::default() },
         ];
-        assert_eq!(state.read_blocks(&blocks).map(Done::Txn), state.transact(3, &blocks, None));
+        let allowance = Allowance::new(Cost::LONG);
+        assert_eq!(state.read_blocks(&blocks, &allowance).map(Done::Txn), state.transact(3, &blocks, None, &allowance));
     }
 }

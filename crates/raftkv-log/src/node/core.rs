@@ -480,6 +480,11 @@ impl Core {
         self.raw.store().memory_bytes()
     }
 
+    /// Estimates the memory of the entries after `index`.
+    pub fn log_memory_bytes_after(&self, index: u64) -> u64 {
+        self.raw.store().memory_bytes_between(index, self.last_index())
+    }
+
     /// Drops the oldest entries, up to `index`, until the in-memory log fits in `bytes_max`. The
     /// entries must be applied.
     pub fn shrink(&mut self, index: u64, bytes_max: u64) {

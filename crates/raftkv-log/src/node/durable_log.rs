@@ -172,7 +172,12 @@ impl DurableLog {
 
     /// Whether the write queue is over its limit.
     pub fn is_congested(&self) -> bool {
-        self.writer.queued_bytes() > QUEUED_BYTES_MAX
+        self.queued_bytes() > QUEUED_BYTES_MAX
+    }
+
+    /// Returns the size of the appends that wait for the disk.
+    pub fn queued_bytes(&self) -> u64 {
+        self.writer.queued_bytes()
     }
 
     /// Returns the number of the write in progress, or 0. Queued writes do not count.

@@ -198,7 +198,10 @@ impl<A: Send + 'static> Node<A> {
     }
 
     fn has_space_for(&mut self, append: &Message) -> bool {
-        append.entries.is_empty() || self.log.reserve(append.entries.iter().map(entry_bytes).sum())
+        // Uncommitted entries do not count, because only a later entry may be able to commit them.
+        let has_memory =
+            self.log.queued_bytes() + self.commits.backlog_bytes() as u64 <= self.snapshotter.memory_bytes_max();
+        append.entries.is_empty() || has_memory && self.log.reserve(append.entries.iter().map(entry_bytes).sum())
     }
 
     /// Steps raft with a received snapshot once its file is open.

@@ -495,11 +495,18 @@ impl<A: Send + 'static> Node<A> {
             Some(Rejection::DiskFull)
         } else if self.hung_disk.hangs() {
             Some(Rejection::DiskHung)
-        } else if self.commits.is_congested() || self.log.is_congested() {
+        } else if self.commits.is_congested() || self.log.is_congested() || self.exceeds_memory() {
             Some(Rejection::Busy)
         } else {
             None
         }
+    }
+
+    /// Whether the writes that are not applied yet take all the memory that the log may use.
+    fn exceeds_memory(&self) -> bool {
+        // Pending writes share their memory with their entries.
+        let unpublished = self.core.log_memory_bytes_after(self.commits.published()).max(self.proposals.bytes() as u64);
+        unpublished + self.commits.backlog_bytes() as u64 > self.snapshotter.memory_bytes_max()
     }
 
     fn on_snapshot(&mut self, done: Result<Done, JoinError>) -> Result<(), Stopped> {

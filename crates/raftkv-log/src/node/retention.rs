@@ -58,22 +58,27 @@ pub struct Policy {
     pub interval: Duration,
     /// Number of snapshot files to keep. The default is 2.
     pub files: usize,
+    /// Limit for the log entries in memory, at least 8 MiB. The default is 1 GiB.
+    ///
+    /// A follower that needs more gets a snapshot. Writes are rejected while this much is waiting to
+    /// be applied.
+    pub memory_bytes_max: u64,
 }
 
 impl Default for Policy {
     fn default() -> Self {
-        Policy { writes: 10_000, log_bytes: 64 << 20, interval: Duration::ZERO, files: 2 }
+        Policy { writes: 10_000, log_bytes: 64 << 20, interval: Duration::ZERO, files: 2, memory_bytes_max: 1 << 30 }
     }
 }
 
 impl Policy {
     /// Returns the bytes of log kept in memory for members that are briefly offline.
     pub(crate) fn memory_bytes(&self) -> u64 {
-        (self.log_bytes / 8).min(MEMORY_BYTES_MAX)
+        (self.log_bytes / 8).min(MEMORY_BYTES_MAX).min(self.memory_bytes_max)
     }
 
     /// Returns the bytes of log kept in memory for a slow member before it needs a snapshot.
-    pub(crate) fn memory_bytes_max(&self) -> u64 {
+    pub(crate) fn slow_bytes_max(&self) -> u64 {
         self.memory_bytes().max(SLOW_BYTES_MAX)
     }
 }
@@ -156,7 +161,8 @@ mod tests {
     const MIB: u64 = 1 << 20;
 
     fn retention(file_bytes: u64) -> Retention {
-        let policy = Policy { writes: 100, log_bytes: 64 * MIB, interval: Duration::from_secs(60), files: 2 };
+        let policy =
+            Policy { writes: 100, log_bytes: 64 * MIB, interval: Duration::from_secs(60), ..Policy::default() };
         let mut retention = Retention::new(policy, Duration::from_secs(1), 7, 0);
         retention.on_snapshot(9, file_bytes, Growth { writes: 1000, bytes: 10 * MIB }, 5);
         retention
@@ -240,7 +246,7 @@ mod tests {
     fn memory_holds_an_eighth_of_the_log_limit() {
         for (log_mib, memory_mib, most_mib) in [(64, 8, 256), (512, 64, 256), (4096, 64, 256)] {
             let policy = Policy { log_bytes: log_mib * MIB, ..Policy::default() };
-            assert_eq!((policy.memory_bytes(), policy.memory_bytes_max()), (memory_mib * MIB, most_mib * MIB));
+            assert_eq!((policy.memory_bytes(), policy.slow_bytes_max()), (memory_mib * MIB, most_mib * MIB));
         }
     }
 }

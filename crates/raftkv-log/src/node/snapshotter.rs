@@ -169,6 +169,11 @@ impl Snapshotter {
         SnapshotStatus { index, log_from: self.log_base + 1, error: self.error.clone() }
     }
 
+    /// Returns the limit for the log entries in memory.
+    pub fn memory_bytes_max(&self) -> u64 {
+        self.retention.policy().memory_bytes_max
+    }
+
     pub fn count_published(&mut self, writes: u64) {
         self.writes += writes;
     }
@@ -409,8 +414,8 @@ impl Snapshotter {
         followers.filter_map(|id| core.reached(id)).min()
     }
 
-    /// Trims the in-memory log. Entries that a slow follower needs stay, up to `memory_bytes_max`.
-    /// Beyond that, only those after the newest snapshot stay.
+    /// Trims the in-memory log. Entries that a slow follower needs stay, up to `slow_bytes_max`.
+    /// Beyond that, only those after the newest snapshot stay, up to `memory_bytes_max`.
     pub fn shrink_memory(&self, core: &mut Core, members: &Members, election: &Election, published: u64, now: u64) {
         let policy = self.retention.policy();
         if core.log_memory_bytes() <= policy.memory_bytes() || core.is_restoring() {
@@ -419,7 +424,9 @@ impl Snapshotter {
         let needed = self.slowest_follower(core, members, election, now).unwrap_or(published);
         core.shrink(published.min(needed), policy.memory_bytes());
         // Entries after the newest snapshot stay, or a slow follower could not catch up at all.
-        core.shrink(self.retention.index(), policy.memory_bytes_max());
+        core.shrink(self.retention.index(), policy.slow_bytes_max());
+        // At the limit, it has to wait until the writes slow down.
+        core.shrink(published, policy.memory_bytes_max);
     }
 
     /// Compacts the on-disk entries that the newest snapshot covers and memory no longer holds.

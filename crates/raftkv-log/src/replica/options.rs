@@ -96,6 +96,8 @@ impl Options {
             "request_timeout must not be 0".to_owned()
         } else if self.snapshots.writes == 0 || self.snapshots.log_bytes == 0 || self.snapshots.files == 0 {
             format!("only the interval may be 0 in snapshots: {:?}", self.snapshots)
+        } else if self.snapshots.memory_bytes_max < 8 << 20 {
+            format!("memory_bytes_max is {}, but must be at least 8 MiB", self.snapshots.memory_bytes_max)
         } else if let Some(member) = members.iter().find(is_invalid) {
             format!("member {} needs a unique, nonzero ID and at least one URL", member.id)
         } else if *id == Some(0) || advertise.as_ref().is_some_and(Vec::is_empty) {

@@ -21,7 +21,7 @@ use crate::cluster::{self, ClusterId, PeerUrl, Process, Profile, URLS_MAX, forma
 /// Each request and response names its own version, and the newest that its sender speaks. A member
 /// uses the newest version that both speak, and the oldest of its own until it has heard from the
 /// peer.
-pub const VERSIONS: RangeInclusive<u64> = 1..=1;
+pub const VERSIONS: RangeInclusive<u64> = 2..=2;
 
 pub const PIPELINE: &str = "/raft";
 pub const STREAM: &str = "/raft/stream/message";

@@ -19,7 +19,7 @@ pub const IDENTITY: &str = "identity";
 pub const UNFINISHED_RECOVERY: &str = "new-cluster";
 /// Marks a directory whose restore has not finished. A member refuses to start while it exists.
 pub const UNFINISHED_RESTORE: &str = "unfinished-restore";
-const VERSION: u32 = 2;
+const VERSION: u32 = 3;
 const TITLE: &str = "raftkv identity, format ";
 
 /// The name of the log directory within a data directory.
@@ -204,7 +204,7 @@ mod tests {
     use super::super::disk_memory::MemoryDisk;
     use super::*;
 
-    const TEXT: &str = "raftkv identity, format 2\n\
+    const TEXT: &str = "raftkv identity, format 3\n\
                         cluster 00000000000000c1\n\
                         member 3\n\
                         nonce 0123456789abcdef\n\
@@ -212,7 +212,7 @@ mod tests {
                         replaces 0000000000000000\n\
                         log 1\n\
                         removed 0\n\
-                        crc32c 2661c9ec\n";
+                        crc32c 5276dcd3\n";
 
     fn identity() -> Identity {
         let (directory_id, cluster_id) = (0x0123_4567_89ab_cdef, ClusterId::new(0xa7));

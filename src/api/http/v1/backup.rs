@@ -1,31 +1,17 @@
 //! `/v1/backup`: a copy of the whole store.
 
-use std::io;
-
-use bytes::Bytes;
+use futures_util::stream::{TryStreamExt, poll_fn};
 use raftkv_kv::Revisioned;
-use tokio::sync::mpsc;
 
 use super::{HandlerResult, Request, Success};
 use crate::api::error::ApiError;
-use crate::api::response::{BYTES, Stream, StreamAborted, StreamSender};
+use crate::api::response::{BYTES, ResponseBody, StreamAborted};
 
+/// Streams the file. On failure, the client sees a broken connection.
 pub async fn get(request: Request<'_>) -> HandlerResult {
     request.end()?;
     let Revisioned { header, value: backup } = request.kv.backup().await.map_err(ApiError::read)?;
-    let about_bytes = Some(backup.about_bytes);
-    let (sender, body) = Stream::new(1);
-    tokio::spawn(send(backup.parts(), sender));
-    Ok(Success::stream(header, BYTES, body, about_bytes))
-}
-
-/// Sends the file. On failure, the client sees a broken connection.
-async fn send(mut parts: mpsc::Receiver<io::Result<Bytes>>, mut sender: StreamSender) {
-    while let Some(part) = parts.recv().await {
-        let Ok(part) = part else { return sender.abort(StreamAborted("the backup failed")) };
-        if sender.send_data(part).await.is_err() {
-            // The client has disconnected.
-            return;
-        }
-    }
+    let (about_bytes, mut parts) = (Some(backup.about_bytes), backup.parts());
+    let parts = poll_fn(move |cx| parts.poll_recv(cx)).map_err(|error| StreamAborted(error.to_string()));
+    Ok(Success::stream(header, BYTES, ResponseBody::stream(parts), about_bytes))
 }

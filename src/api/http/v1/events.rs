@@ -7,7 +7,7 @@ use std::collections::VecDeque;
 use std::io::Write;
 
 use bytes::Bytes;
-use raftkv_kv::{ApplyError, ClusterId, Event, Events, KeyRange, WatchPosition, Watcher};
+use raftkv_kv::{self as kv, Account, ClusterId, Event, Events, KeyRange, WatchPosition, Watcher};
 use serde::Serialize;
 use tokio::sync::Mutex;
 use tokio::task::yield_now;
@@ -15,7 +15,7 @@ use tokio::task::yield_now;
 use super::json::{self, Field, JsonEntry};
 
 /// Cache size limit. The newest part stays even if it is larger.
-const BYTES_MAX: usize = 8 << 20;
+const BYTES_MAX: usize = 2 << 20;
 const PARTS_MAX: usize = 64;
 
 /// The encoding of events. `prev` adds the previous versions.
@@ -62,7 +62,8 @@ impl SharedEvents {
         watcher: &mut Watcher,
         format: Format,
         cluster_id: ClusterId,
-    ) -> Result<Option<Encoded>, ApplyError> {
+        account: &Account,
+    ) -> Result<Option<Encoded>, kv::Error> {
         // This lock is fair, and waiting for it keeps no thread busy.
         let mut recent = self.0.lock().await;
         let from = watcher.position();
@@ -70,7 +71,8 @@ impl SharedEvents {
         let may_share = matches!(format, Format::Stream { .. });
         let is_next =
             |part: &&Part| may_share && part.from == from && part.format == format && part.keys == *watcher.keys();
-        if let Some(Part { next, events, .. }) = recent.parts.iter().find(is_next) {
+        let fits = |part: &&Part| account.has_space(part.events.text.len());
+        if let Some(Part { next, events, .. }) = recent.parts.iter().find(is_next).filter(fits) {
             watcher.follow(*next)?;
             return Ok(Some(events.clone()));
         }
@@ -80,6 +82,13 @@ impl SharedEvents {
             // Many changes of other keys may follow.
             yield_now().await;
             return Ok(None);
+        }
+        let (bytes, mut charge) = (events.iter().map(Event::size_bytes).sum(), account.charge(0));
+        if !charge.try_grow(bytes) {
+            // Large values are shared with the store until they are encoded.
+            drop(recent);
+            charge.grow_patiently(bytes).await?;
+            recent = self.0.lock().await;
         }
         let text = match format {
             Format::Stream { prev } => encode_stream(&events, cluster_id, prev),
@@ -190,11 +199,14 @@ mod tests {
         let mut watchers = [watch("a"), watch("a")];
         let mut texts = Vec::new();
         for watcher in &mut watchers {
-            texts.push(events.next(watcher, stream, cluster_id).await.unwrap().unwrap().text);
+            texts.push(
+                events.next(watcher, stream, cluster_id, member.session().account()).await.unwrap().unwrap().text,
+            );
         }
         assert_eq!(texts[0].as_ptr(), texts[1].as_ptr());
         for (mut watcher, format) in [(watch("b"), stream), (watch("a"), Format::LongPoll { prev: false })] {
-            let other = events.next(&mut watcher, format, cluster_id).await.unwrap().unwrap();
+            let other =
+                events.next(&mut watcher, format, cluster_id, member.session().account()).await.unwrap().unwrap();
             assert_ne!(other.text, texts[0]);
         }
         // The change came after the text was encoded.
@@ -202,7 +214,7 @@ mod tests {
         let [first, second] = &mut watchers;
         for watcher in [first, second, &mut watch("a")] {
             let mut text = Vec::new();
-            while let Some(next) = events.next(watcher, stream, cluster_id).await.unwrap() {
+            while let Some(next) = events.next(watcher, stream, cluster_id, member.session().account()).await.unwrap() {
                 text.extend_from_slice(&next.text);
             }
             assert!(String::from_utf8(text).unwrap().contains("a/2"));

@@ -41,7 +41,7 @@ async fn put(mut request: Request<'_>, key: &[u8]) -> HandlerResult {
     let when = request.headers.when(key)?;
     request.end()?;
     let attach = attach(ttl_millis, lease)?;
-    let value = body::value(request.api, request.body).await?;
+    let value = body::value(request.client, request.body).await?;
     let header = write(request.kv, key, &value.bytes, attach, when).await?;
     Ok(Success { etag: Some(header.revision), ..Success::done(header) })
 }

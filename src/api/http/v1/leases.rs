@@ -1,5 +1,7 @@
 //! `/v1/leases`: keys that expire together.
 
+use std::collections::BTreeMap;
+
 use hyper::{Method, StatusCode};
 use raftkv_client::Lease;
 use raftkv_kv::{LeaseStatus, Revisioned};
@@ -12,7 +14,7 @@ use crate::api::error::ApiError;
 pub async fn list(request: Request<'_>) -> HandlerResult {
     request.parameters.end()?;
     let leases = request.kv.leases().await.map_err(ApiError::read)?;
-    Ok(Success::json(leases.header, &json!({ "leases": leases.value })))
+    Success::large_json(leases.header, &BTreeMap::from([("leases", leases.value)]), request.client)
 }
 
 pub async fn grant(mut request: Request<'_>) -> HandlerResult {
@@ -33,13 +35,12 @@ pub async fn respond(mut request: Request<'_>, id: &str) -> HandlerResult {
     request.end()?;
     match *request.method {
         Method::GET | Method::HEAD => {
-            let permit = request.client.permits.acquire().await;
-            let Revisioned { header, value: lease } = request.kv.lease(id).await.map_err(ApiError::read)?;
+            let Revisioned { header, value: lease } = request.kv.lease(id, true).await.map_err(ApiError::read)?;
             let missing = || ApiError::new(StatusCode::NOT_FOUND, format!("there is no lease {id}")).header(header);
             let LeaseStatus { ttl_millis, left_millis, keys, .. } = lease.ok_or_else(missing)?;
             let keys = keys.iter().map(|bytes| key(bytes)).collect();
             let lease = Lease { lease: id, left_ms: left_millis, ttl_ms: ttl_millis, keys };
-            Ok(Success::large_json(header, &lease, Some(permit)))
+            Success::large_json(header, &lease, request.client)
         }
         Method::POST => {
             let renewed = request.kv.renew(id, once.as_deref()).await.map_err(ApiError::write)?;

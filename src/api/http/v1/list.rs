@@ -1,15 +1,16 @@
 //! `GET /v1/kv`: the keys of a range, in pages or line by line. All of them are from one revision.
 
+use async_stream::try_stream;
 use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine};
 use bytes::Bytes;
+use futures_util::Stream;
 use hyper::header::HeaderValue;
 use raftkv_client::Page;
 use raftkv_kv::{ClusterId, KeyRange, List, Parts, Query, Revisioned};
-use tokio::time::timeout_at;
 
 use super::{HandlerResult, Request, Success, json};
 use crate::api::error::ApiError;
-use crate::api::response::{Stream, StreamAborted, StreamSender};
+use crate::api::response::{ResponseBody, StreamAborted};
 
 const LIMIT_DEFAULT: u64 = 1000;
 
@@ -40,9 +41,7 @@ pub async fn get(mut request: Request<'_>) -> HandlerResult {
         }
         let query = Query { count: false, ..query(limit.unwrap_or(u64::MAX)) };
         let parts = request.kv.parts(query, consistency).await.map_err(ApiError::read)?;
-        let (sender, body) = Stream::new(2);
-        tokio::spawn(send_lines(parts.value, keys_only, sender));
-        return Ok(Success::stream(parts.header, LINES, body, None));
+        return Ok(Success::stream(parts.header, LINES, ResponseBody::stream(lines(parts.value, keys_only)), None));
     }
     let (mut query, mut count_before) = (query(limit.unwrap_or(LIMIT_DEFAULT)), None);
     if let Some(cursor) = cursor {
@@ -55,7 +54,6 @@ pub async fn get(mut request: Request<'_>) -> HandlerResult {
         query = Query { keys: keys.after(&cursor.last), revision: Some(cursor.revision), count: false, ..query };
         count_before = Some(cursor.count);
     }
-    let permit = request.client.permits.acquire().await;
     let Revisioned { header, value: list } = request.kv.list(query, consistency).await.map_err(ApiError::read)?;
     let List { revision, page } = list;
     let count = count_before.or(page.count).expect("the first page has the count");
@@ -64,7 +62,7 @@ pub async fn get(mut request: Request<'_>) -> HandlerResult {
         let cluster_id = request.api.service.cluster_id().await.map_err(ApiError::read_failed)?;
         response.cursor = Some(Cursor { cluster_id, revision, count, last: last.key.to_vec() }.encode());
     }
-    Ok(Success::large_json(header, &response, Some(permit)))
+    Success::large_json(header, &response, request.client)
 }
 
 /// Where the next page starts.
@@ -93,50 +91,22 @@ impl Cursor {
     }
 }
 
-/// Sends one key per line, until the client disconnects or the deadline passes.
-async fn send_lines(mut parts: Parts, keys_only: bool, mut sender: StreamSender) {
-    while let Some(entries) = parts.next().await {
-        let mut lines = Vec::new();
-        for entry in &entries {
-            json::write_line(&mut lines, &json::entry(&entry.key, &entry.found, !keys_only));
-        }
-        match timeout_at(parts.deadline, sender.send_data(Bytes::from(lines))).await {
-            Ok(Ok(())) => {}
-            // The client has disconnected.
-            Ok(Err(_)) => return,
-            Err(_) => return sender.abort(StreamAborted("the list took longer than 60 s")),
+/// Returns one key per line.
+fn lines(mut parts: Parts, keys_only: bool) -> impl Stream<Item = Result<Bytes, StreamAborted>> {
+    try_stream! {
+        while let Some(part) = parts.next().await {
+            let mut lines = Vec::new();
+            for entry in part.map_err(|error| StreamAborted(error.to_string()))?.entries {
+                json::write_line(&mut lines, &json::entry(&entry.key, &entry.found, !keys_only));
+            }
+            yield lines.into();
         }
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use http_body_util::BodyExt;
-
     use super::*;
-    use raftkv_kv::command::Command;
-    use raftkv_kv::{Consistency, testing::Member};
-
-    /// The client must notice that keys are missing.
-    #[tokio::test(start_paused = true)]
-    async fn slow_list_is_aborted() {
-        let member = Member::start();
-        let value = vec![b'v'; 256 << 10];
-        for index in 2..9 {
-            member.apply(index, Command::Put { key: &[b'0' + index as u8], value: &value });
-        }
-        let all = Query::new(KeyRange::ALL);
-        let parts = member.session().parts(all, Consistency::Stale).await.unwrap();
-        let (sender, mut body) = Stream::new(2);
-        // The client reads nothing, so the list ends at its deadline.
-        tokio::spawn(send_lines(parts.value, false, sender)).await.unwrap();
-        while let Some(frame) = body.frame().await {
-            if frame.is_err() {
-                return;
-            }
-        }
-        panic!("the list ends as if it were complete");
-    }
 
     #[test]
     fn cursor_is_read_as_written() {

@@ -8,8 +8,9 @@ use raftkv_kv::{
 use serde_json::{Value, json};
 
 use super::{HandlerResult, Request, Success};
+use crate::api::body;
+use crate::api::client::Client;
 use crate::api::error::ApiError;
-use crate::api::{Api, body};
 
 /// Maximum size of one member's URLs. A host name has up to 253 bytes.
 const URLS_BYTES_MAX: usize = URLS_MAX * 512;
@@ -32,7 +33,7 @@ pub async fn add(mut request: Request<'_>) -> HandlerResult {
     let stays_learner = request.parameters.flag("learner")?;
     request.headers.once()?;
     request.end()?;
-    let urls = read_urls(request.api, request.body).await?;
+    let urls = read_urls(request.client, request.body).await?;
     let join_request = JoinRequest { id: 0, urls, stays_learner, directory: None };
     let Revisioned { header, value: id } =
         request.kv.reconfigure(Change::Join(join_request)).await.map_err(ApiError::change)?;
@@ -69,7 +70,7 @@ pub async fn respond(mut request: Request<'_>, path: &str) -> HandlerResult {
 async fn put(mut request: Request<'_>, id: u64) -> HandlerResult {
     let must_exist = request.headers.must_exist();
     request.end()?;
-    let (kv, member) = (request.kv, Member { id, urls: read_urls(request.api, request.body).await? });
+    let (kv, member) = (request.kv, Member { id, urls: read_urls(request.client, request.body).await? });
     let changed = if must_exist { kv.update_member(member).await } else { kv.reconfigure(Change::Add(member)).await };
     changed.map(|done| Success::done(done.header)).map_err(|failure| match failure.value {
         ChangeFailure::Conflict(Conflict::NoMember(_)) if must_exist => {
@@ -110,12 +111,12 @@ pub fn member_id(id: &[u8], usage: &'static str) -> Result<u64, ApiError> {
 }
 
 /// Reads a body with the peer URLs of a member.
-pub async fn read_urls(api: &Api, body: &mut Incoming) -> Result<Vec<PeerUrl>, ApiError> {
+pub async fn read_urls(client: &Client, body: &mut Incoming) -> Result<Vec<PeerUrl>, ApiError> {
     let too_large = || {
         let reason = format!("not applied: the URLs of a member have up to {URLS_BYTES_MAX} bytes");
         ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, reason)
     };
-    addresses(&body::read(api, body, URLS_BYTES_MAX, too_large).await?.bytes)
+    addresses(&body::read(client, body, URLS_BYTES_MAX, too_large).await?.bytes)
 }
 
 /// Parses URLs with `+` between them.

@@ -32,8 +32,8 @@ use super::parameters::Parameters;
 use crate::api::Api;
 use crate::api::client::Client;
 use crate::api::error::ApiError;
-use crate::api::large_responses::{self, ResponsePermit};
-use crate::api::response::{BYTES, HttpResponse, JSON, ResponseBuilder, Stream};
+use crate::api::large;
+use crate::api::response::{BYTES, HttpResponse, JSON, ResponseBody, ResponseBuilder};
 
 pub const PREFIX: &str = "/v1/";
 
@@ -43,7 +43,7 @@ const OPENAPI: &str = include_str!("openapi.json");
 /// A request under `/v1`.
 struct Request<'a> {
     api: &'a Api,
-    client: &'a Client,
+    client: &'a Arc<Client>,
     kv: Session<'a>,
     events: &'a Arc<SharedEvents>,
     method: &'a Method,
@@ -70,7 +70,7 @@ enum Content {
     Length(usize),
     Stream {
         kind: HeaderValue,
-        body: Stream,
+        body: ResponseBody,
         /// The estimated size, if known.
         about_bytes: Option<u64>,
     },
@@ -86,15 +86,16 @@ impl Success {
     }
 
     fn json(header: Header, value: &impl Serialize) -> Self {
-        Success::large_json(header, value, None)
+        Success::new(StatusCode::OK, header, Content::Json(json::line(value).into()))
     }
 
-    /// Holds `permit` until the client has read the response, if that is large.
-    fn large_json(header: Header, value: &impl Serialize, permit: Option<ResponsePermit>) -> Self {
-        Success::new(StatusCode::OK, header, Content::Json(large_responses::body(permit, json::line(value))))
+    /// Like [`Success::json`], for a value that contains stored data.
+    fn large_json(header: Header, value: &impl Serialize, client: &Client) -> HandlerResult {
+        let json = large::encode_json(client.account(), "", value, "\n").ok_or_else(ApiError::evicted)?;
+        Ok(Success::new(StatusCode::OK, header, Content::Json(json)))
     }
 
-    fn stream(header: Header, kind: HeaderValue, body: Stream, about_bytes: Option<u64>) -> Self {
+    fn stream(header: Header, kind: HeaderValue, body: ResponseBody, about_bytes: Option<u64>) -> Self {
         Success::new(StatusCode::OK, header, Content::Stream { kind, body, about_bytes })
     }
 }

@@ -16,9 +16,9 @@ use serde::{Deserialize, Serialize};
 use super::json::{self, Field, JsonEntry};
 use super::keys::attach;
 use super::{HandlerResult, Request, Success};
-use crate::api::body;
 use crate::api::error::ApiError;
 use crate::api::http::parameters::parse_millis;
+use crate::api::{body, large};
 
 /// Maximum JSON size. Keys and values are limited to half of this, so base64 always fits.
 const TEXT_BYTES_MAX: usize = 8 << 20;
@@ -131,8 +131,9 @@ pub async fn post(mut request: Request<'_>) -> HandlerResult {
         let reason = "not applied: a transaction is limited to 8 MiB of JSON; base64 is more compact than escapes";
         ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, reason)
     };
-    let text = body::read(request.api, request.body, TEXT_BYTES_MAX, too_large).await?;
-    let txn: Txn = serde_json::from_slice(&text.bytes)
+    let text = body::read(request.client, request.body, TEXT_BYTES_MAX, too_large).await?;
+    let _decoded = large::reserve_json(request.client.account(), &text.bytes).await.map_err(ApiError::write_failed)?;
+    let txn: Txn = large::offload(text.bytes.len() > kv::SMALL_BYTES_MAX, || serde_json::from_slice(&text.bytes))
         .map_err(|error| ApiError::bad_request(format!("not applied: invalid transaction: {error}")))?;
     let mut blocks = Vec::new();
     add_block(&mut blocks, txn)?;
@@ -143,16 +144,10 @@ pub async fn post(mut request: Request<'_>) -> HandlerResult {
             format!("not applied: a transaction is limited to {ITEMS_MAX} conditions and {ITEMS_MAX} operations");
         return Err(ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, reason));
     }
-    // Without reads, the response is small.
-    let reads = |op: &kv::Op<'_>| {
-        matches!(op, kv::Op::Get(_) | kv::Op::Put { prev: true, .. } | kv::Op::Delete { prev: true, .. })
-    };
-    let has_reads = blocks.iter().any(|block| block.then.iter().chain(&block.or_else).any(reads));
-    let permit = if has_reads { Some(request.client.permits.acquire().await) } else { None };
     let Revisioned { header, value: result } =
         request.kv.transact(blocks, once.as_deref()).await.map_err(ApiError::write)?;
     let response = TxnResponse { revision: Some(header.revision), ..TxnResponse::new(&result) };
-    Ok(Success::large_json(header, &response, permit))
+    Success::large_json(header, &response, request.client)
 }
 
 /// Adds a transaction's block, followed by its nested blocks. Returns its index.

@@ -7,19 +7,21 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use async_stream::stream;
 use bytes::Bytes;
+use futures_util::{Stream, StreamExt};
 use hyper::StatusCode;
 use hyper::header::HeaderValue;
-use raftkv_kv::{ApplyError, ClusterId, Header, KeyRange, Revisioned, WatchPosition, Watcher};
-use tokio::time::{Instant, interval, timeout_at};
-use tokio_util::sync::CancellationToken;
+use raftkv_kv::{self as kv, ClusterId, Header, KeyRange, Revisioned, WatchPosition, Watcher};
+use tokio::time::{Instant, MissedTickBehavior, interval, timeout_at};
 
 use super::events::{Encoded, Format, SharedEvents, encode_poll, id};
 use super::{Content, HandlerResult, Request, Success};
+use crate::api::client::Client;
 use crate::api::error::ApiError;
-use crate::api::response::{Stream, StreamSender};
+use crate::api::response::ResponseBody;
 
-/// Interval between progress events. They also detect disconnected clients.
+/// Interval between progress events. They keep proxies from closing an idle stream.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
 
 const EVENTS: HeaderValue = HeaderValue::from_static("text/event-stream");
@@ -43,42 +45,41 @@ pub async fn get(mut request: Request<'_>) -> HandlerResult {
     };
     let Revisioned { header, value: watcher } = watch.map_err(ApiError::read)?;
     let cluster_id = request.api.service.cluster_id().await.map_err(ApiError::read_failed)?;
-    let stop = request.client.stopping.clone();
     let format = if wait_millis.is_some() { Format::LongPoll { prev } } else { Format::Stream { prev } };
-    let mut reader = Reader { watcher, events: request.events.clone(), format, cluster_id };
+    let mut reader =
+        Reader { watcher, client: request.client.clone(), events: request.events.clone(), format, cluster_id };
     if let Some(millis) = wait_millis {
-        return wait(reader, Duration::from_millis(millis), header, &stop).await;
+        return wait(reader, Duration::from_millis(millis), header).await;
     }
     // A compacted position fails immediately, with a status that stops a browser's retries.
-    let first = reader.next().await.map_err(|rejection| ApiError::read_failed(rejection.into()))?;
-    let (sender, body) = Stream::new(1);
-    tokio::spawn(send(reader, first, sender, stop));
-    Ok(Success::stream(header, EVENTS, body, None))
+    let first = reader.next().await.map_err(ApiError::read_failed)?;
+    Ok(Success::stream(header, EVENTS, ResponseBody::stream(events(reader, first).map(Ok)), None))
 }
 
 /// A watcher whose events are encoded.
 struct Reader {
     watcher: Watcher,
+    client: Arc<Client>,
     events: Arc<SharedEvents>,
     format: Format,
     cluster_id: ClusterId,
 }
 
 impl Reader {
-    async fn next(&mut self) -> Result<Option<Encoded>, ApplyError> {
-        self.events.next(&mut self.watcher, self.format, self.cluster_id).await
+    async fn next(&mut self) -> Result<Option<Encoded>, kv::Error> {
+        self.events.next(&mut self.watcher, self.format, self.cluster_id, self.client.account()).await
     }
 }
 
 /// Responds with the first events, or with none after `time` or on shutdown.
-async fn wait(mut reader: Reader, time: Duration, header: Header, stop: &CancellationToken) -> HandlerResult {
+async fn wait(mut reader: Reader, time: Duration, header: Header) -> HandlerResult {
     let deadline = Instant::now() + time;
     let Encoded { text, revision } = loop {
-        if let Some(found) = reader.next().await.map_err(|rejection| ApiError::read_failed(rejection.into()))? {
+        if let Some(found) = reader.next().await.map_err(ApiError::read_failed)? {
             break found;
         }
         let watcher = &mut reader.watcher;
-        let changed = timeout_at(deadline, stop.run_until_cancelled(watcher.changed())).await;
+        let changed = timeout_at(deadline, reader.client.wait(watcher.changed())).await;
         if !matches!(changed, Ok(Some(()))) {
             let (next, revision) = (watcher.position(), watcher.seen());
             break Encoded { text: encode_poll(&[], revision, next, reader.cluster_id, false).into(), revision };
@@ -87,37 +88,35 @@ async fn wait(mut reader: Reader, time: Duration, header: Header, stop: &Cancell
     Ok(Success::new(StatusCode::OK, Header { revision, ..header }, Content::Json(text)))
 }
 
-/// Sends events until the client disconnects, the server stops, or the position is compacted.
-async fn send(mut reader: Reader, first: Option<Encoded>, mut sender: StreamSender, stop: CancellationToken) {
-    let mut progress = interval(PROGRESS_INTERVAL);
-    let mut found = Ok(first);
-    loop {
-        let is_last = found.is_err();
-        let text = found.map_or_else(|error| Some(encode_error(error)), |events| events.map(|events| events.text));
-        if let Some(text) = text
-            && (sender.send_data(text).await.is_err() || is_last)
-        {
-            return;
-        }
-        tokio::select! {
-            biased;
-            () = stop.cancelled() => return,
-            () = reader.watcher.changed() => {}
-            _ = progress.tick() => {
-                let watcher = &mut reader.watcher;
-                let (id, seen) = (id(watcher.position(), reader.cluster_id), watcher.seen());
-                let text = format!("event: progress\nid: {id}\ndata: {{\"revision\":{seen}}}\n\n");
-                if sender.send_data(Bytes::from(text)).await.is_err() {
-                    return;
-                }
+/// Returns events until the client leaves, the server stops, or the position is compacted.
+fn events(mut reader: Reader, first: Option<Encoded>) -> impl Stream<Item = Bytes> {
+    stream! {
+        let mut progress = interval(PROGRESS_INTERVAL);
+        progress.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut found = Ok(first);
+        loop {
+            match found {
+                Ok(Some(events)) => yield events.text,
+                Ok(None) => {}
+                Err(error) => return yield encode_error(error),
             }
+            let is_progress_due = tokio::select! {
+                biased;
+                changed = reader.client.wait(reader.watcher.changed()) => if changed.is_some() { false } else { return },
+                _ = progress.tick() => true,
+            };
+            if is_progress_due {
+                let (id, seen) = (id(reader.watcher.position(), reader.cluster_id), reader.watcher.seen());
+                yield format!("event: progress\nid: {id}\ndata: {{\"revision\":{seen}}}\n\n").into();
+            }
+            found = reader.next().await;
         }
-        found = reader.next().await;
     }
 }
 
-fn encode_error(rejection: ApplyError) -> Bytes {
-    let data = serde_json::json!({ "code": "compacted", "detail": rejection.to_string() });
+fn encode_error(error: kv::Error) -> Bytes {
+    let error = ApiError::read_failed(error);
+    let data = serde_json::json!({ "code": error.code(), "detail": error.reason });
     format!("event: error\ndata: {data}\n\n").into()
 }
 
@@ -126,28 +125,4 @@ fn parse_id(id: &[u8]) -> Option<(WatchPosition, ClusterId)> {
     let mut parts = std::str::from_utf8(id).ok()?.splitn(3, '.');
     let (revision, offset) = (parts.next()?.parse().ok()?, parts.next()?.parse::<u32>().ok()?);
     Some((WatchPosition { revision, offset: offset as usize }, ClusterId::parse(parts.next()?)?))
-}
-
-#[cfg(test)]
-mod tests {
-    use http_body_util::BodyExt;
-    use tokio::time::timeout;
-
-    use super::*;
-    use raftkv_kv::testing::Member;
-
-    /// Otherwise dead connections would exhaust the connection limit.
-    #[tokio::test(start_paused = true)]
-    async fn lost_client_is_noticed_although_nothing_changes() {
-        let watcher = Member::start().session().resume(KeyRange::ALL, WatchPosition::start_of(2)).unwrap().value;
-        let format = Format::Stream { prev: false };
-        let reader = Reader { watcher, events: Arc::default(), format, cluster_id: ClusterId::new(7).unwrap() };
-        let (sender, mut body) = Stream::new(1);
-        let sending = tokio::spawn(send(reader, None, sender, CancellationToken::new()));
-        for _ in 0..3 {
-            timeout(2 * PROGRESS_INTERVAL, body.frame()).await.expect("a progress event").unwrap().unwrap();
-        }
-        drop(body);
-        timeout(2 * PROGRESS_INTERVAL, sending).await.expect("the watch ends").unwrap();
-    }
 }

@@ -62,7 +62,7 @@ pub fn quit(client: &mut Client, _: &[Bytes]) -> Frame {
 }
 
 pub fn reset(client: &mut Client, _: &[Bytes]) -> Frame {
-    *client = Client::new(client.id, client.caller);
+    *client = Client::new(client.id, client.caller.clone());
     Frame::Simple("RESET")
 }
 

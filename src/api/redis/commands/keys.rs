@@ -69,10 +69,11 @@ pub fn ttl(arguments: &[Bytes], unit_millis: u64) -> Parsed<'_> {
 pub fn keys(arguments: &[Bytes]) -> Parsed<'_> {
     let pattern = &arguments[1];
     let query = names(KeyRange::Prefix(glob::prefix(pattern).into()));
-    Ok(Step::new(vec![Op::Get(query)], move |result| {
-        let keys = page(result).entries.into_iter().map(|entry| entry.key);
-        glob::filter(pattern, keys).unwrap_or_else(|error| error)
-    }))
+    let mut step = Step::new(vec![Op::Get(query)], |_| Frame::Nil);
+    step.reply = Box::new(move |kv, result| {
+        glob::filter(pattern, page(result).entries, kv.account()).unwrap_or_else(|error| error)
+    });
+    Ok(step)
 }
 
 /// Returns the result of a block's only read.

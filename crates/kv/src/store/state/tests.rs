@@ -7,8 +7,13 @@ use crate::store::{Done, KEPT_MILLIS, OpResult, read_snapshot, stored_results, w
 
 const MEBIBYTE: &[u8] = &[7; 1 << 20];
 
+/// Applies a command as the service does: again as a long one if it is deferred.
 fn apply(state: &mut State, command: Command<'_>) -> CommandResult {
-    state.apply_one(&command.encode().unwrap()).unwrap()
+    let command = command.encode().unwrap();
+    match state.apply_one(&command).unwrap() {
+        CommandResult { result: Err(ApplyError::Deferred), .. } => apply(state, Command::Long(&command)),
+        result => result,
+    }
 }
 
 fn txn(op: Op<'_>) -> Command<'_> {
@@ -86,6 +91,7 @@ fn history_keeps_changes_of_10_minutes() {
         (0..51).for_each(|_| drop(apply(state, Command::Put { key: b"a", value: MEBIBYTE })));
         state.revision()
     };
+    apply(&mut state, Command::Settings { history_bytes_max: u64::MAX });
     read_clock(&mut state, 1);
     let first = write_50_mebibytes(&mut state);
     read_clock(&mut state, MINUTE);
@@ -108,6 +114,7 @@ fn history_keeps_changes_of_10_minutes() {
 fn limited_history_forgets_its_oldest_changes() {
     let mut state = State::bootstrapped(1);
     assert!(!state.lacks_history_limit(40 << 20));
+    apply(&mut state, Command::Settings { history_bytes_max: u64::MAX });
     for name in 0..100 {
         apply(&mut state, Command::Put { key: &[name], value: MEBIBYTE });
         apply(&mut state, txn(Op::Delete { keys: KeyRange::One((&[name][..]).into()), prev: false }));
@@ -162,7 +169,7 @@ fn compaction_to_newest_revision_frees_deleted_values() {
     assert!(state.history.bytes() > 9 << 20);
     let revision = state.revision();
     apply(&mut state, Command::Compact { revision });
-    assert!(state.history.bytes() < 100, "{} bytes are left", state.history.bytes());
+    assert!(state.history.bytes() < 200, "{} bytes are left", state.history.bytes());
     assert_eq!(state.changes(revision, 0).filter(|change| !change.before.exists()).count(), 9);
     assert!(restored(&state) == state, "all members keep the same history");
 }
@@ -190,16 +197,31 @@ fn transaction_reads_and_copies_limited_bytes() {
     let (get, delete) = (Op::Get(Query::new(KeyRange::ALL)), Op::Delete { keys: KeyRange::ALL, prev: true });
     let append = Op::Append { key: [0][..].into(), value: b""[..].into() };
     let put = Op::Put { key: [0][..].into(), value: None, lease: Attach::None, prev: true };
-    for (op, count, rejected) in [
-        (get, 8, ApplyError::ResultTooLarge),
-        (put, 32, ApplyError::ResultTooLarge),
-        (append, 1025, ApplyError::TooManyBytes),
-    ] {
+    for (op, count) in [(get, 8), (put, 32), (append, 33)] {
         let mut ops = vec![op; count];
         ops.push(delete.clone());
-        assert_eq!(apply(&mut state, all(ops)).result, Err(rejected));
+        assert_eq!(apply(&mut state, all(ops)).result, Err(ApplyError::TooManyBytes { max: 32 << 20 }));
     }
     assert_eq!(state.len(), 4);
+}
+
+/// A rollback would let a client repeat the same large deletion for free.
+#[test]
+fn only_deletion_that_cannot_fail_is_unlimited() {
+    let mut state = State::bootstrapped(1);
+    apply(&mut state, Command::Grant { lease: 7, ttl_millis: 5 });
+    let names: Vec<_> = (0..=Cost::LONG.keys as u32).map(u32::to_be_bytes).collect();
+    for names in names.chunks(10_000) {
+        apply(&mut state, all(names.iter().map(|name| put(name, b"", Attach::Lease(7))).collect()));
+    }
+    let delete = Op::Delete { keys: KeyRange::ALL, prev: false };
+    let rejected = apply(&mut state, all(vec![delete.clone(), put(b"a", b"", Attach::Lease(8))])).result;
+    assert_eq!((rejected, state.len()), (Err(ApplyError::TooManyKeys { max: 100_000 }), names.len()));
+    let (deletion, revocation) = (txn(delete).encode().unwrap(), Command::Revoke { lease: 7 });
+    for command in [Command::Once { id: b"id", command: &deletion }, revocation] {
+        let mut state = state.clone();
+        assert!(apply(&mut state, command).result.is_ok() && state.is_empty());
+    }
 }
 
 /// A snapshot cannot hold a longer value.

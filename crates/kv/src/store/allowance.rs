@@ -1,0 +1,91 @@
+//! Limits the work and the memory of a command or a read.
+//!
+//! A request of a few bytes can visit every key, or copy a large value a thousand times. So the
+//! store counts keys and bytes while it works, and stops at a limit. It never measures time, because
+//! all members must stop at the same step. See `docs/design/limits.md`.
+
+use std::cell::Cell;
+
+use super::result::ApplyError;
+
+/// Comparing or parsing this many bytes of a value counts as visiting one key.
+const SCANNED_BYTES_PER_KEY: usize = 256;
+
+/// An amount of work.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Cost {
+    /// Keys and past versions that were visited. This stands for time.
+    pub keys: usize,
+    /// Bytes of stored data that were copied or returned. This stands for memory.
+    pub bytes: usize,
+}
+
+impl Cost {
+    /// The limit of a [`Command::Long`](crate::command::Command::Long).
+    pub const LONG: Cost = Cost { keys: 100_000, bytes: 32 << 20 };
+
+    /// Returns the limit of any other command with this many conditions and operations.
+    pub fn ordinary(operations: usize) -> Cost {
+        Cost { keys: 128 + 4 * operations, bytes: Cost::LONG.bytes.min((64 << 10) + (2 << 10) * operations) }
+    }
+}
+
+/// The work that a command or a read may do, and has done so far.
+#[derive(Debug)]
+pub struct Allowance {
+    max: Cost,
+    /// Cells, because nested iterators count into them.
+    keys: Cell<usize>,
+    bytes: Cell<usize>,
+}
+
+impl Allowance {
+    pub fn new(max: Cost) -> Self {
+        Allowance { max, keys: Cell::new(0), bytes: Cell::new(0) }
+    }
+
+    pub fn spent(&self) -> Cost {
+        Cost { keys: self.keys.get(), bytes: self.bytes.get() }
+    }
+
+    /// Returns whether this is the allowance of a long command.
+    pub(super) fn is_long(&self) -> bool {
+        self.max == Cost::LONG
+    }
+
+    pub(super) fn bytes_left(&self) -> usize {
+        self.max.bytes.saturating_sub(self.bytes.get())
+    }
+
+    /// Counts visited keys. Once it has failed, all later calls fail.
+    pub fn visit(&self, keys: usize) -> Result<(), ApplyError> {
+        self.keys.set(self.keys.get() + keys);
+        if self.keys.get() > self.max.keys {
+            Err(ApplyError::TooManyKeys { max: self.max.keys as u64 })
+        } else {
+            Ok(())
+        }
+    }
+
+    /// Visits all `keys`, and stops early at the limit.
+    pub(super) fn visit_all<T>(&self, mut keys: impl Iterator<Item = T>) -> Result<(), ApplyError> {
+        keys.try_for_each(|_| self.visit(1))
+    }
+
+    /// Counts bytes of a value that are examined in place.
+    pub(super) fn scan(&self, bytes: usize) -> Result<(), ApplyError> {
+        self.visit(bytes / SCANNED_BYTES_PER_KEY)
+    }
+
+    /// Counts bytes that are about to be copied or returned.
+    pub fn copy(&self, bytes: usize) -> Result<(), ApplyError> {
+        self.bytes.set(self.bytes.get() + bytes);
+        if self.bytes.get() > self.max.bytes {
+            return Err(ApplyError::TooManyBytes { max: self.max.bytes as u64 });
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+pub(super) mod tests;

@@ -1,0 +1,208 @@
+//! Runs one call in either encoding: decodes its requests, calls the handler, and encodes the
+//! responses.
+
+use std::future::pending;
+use std::pin::pin;
+use std::time::Duration;
+
+use async_stream::{stream, try_stream};
+use bytes::Bytes;
+use futures_util::stream::{Stream, StreamExt};
+use prost::Message as _;
+use raftkv_etcd_proto::etcdserverpb::{RangeRequest, RangeResponse};
+use raftkv_kv::{Account, Charge, Parts};
+use tokio::time::sleep;
+use tonic::Status;
+
+use super::encoding::{Encoding, Message, grpc_prefix};
+use super::kv::RangeResult;
+use super::{Etcd, Messages, convert, error};
+use crate::api::large;
+
+/// A stream that requires a leader fails after this many checks without one, so that the client
+/// fails over.
+const LEADERLESS_CHECKS_MAX: u32 = 6;
+const LEADER_CHECK_INTERVAL: Duration = Duration::from_millis(500);
+
+/// A call before its requests are decoded.
+pub struct Call {
+    pub etcd: Etcd,
+    pub encoding: Encoding,
+    pub input: Input,
+    /// Whether the request is a `TxnRequest`.
+    pub is_txn: bool,
+    /// Whether the client wants to fail fast without a leader, to try another member.
+    pub needs_leader: bool,
+}
+
+pub enum Input {
+    Request(Bytes),
+    Stream(Messages<Bytes>),
+}
+
+/// The encoded result of a call.
+pub enum Reply {
+    Response(Bytes),
+    /// A stream of responses, or the chunks of one long response.
+    Stream(Messages<Bytes>),
+}
+
+impl Call {
+    pub async fn unary<Q: Message, A: Message, F>(mut self, handler: impl FnOnce(Etcd, Q) -> F) -> Result<Reply, Status>
+    where
+        F: Future<Output = Result<A, Status>>,
+    {
+        let (request, _decoded) = self.request().await?;
+        let account = self.etcd.caller.account.clone();
+        let response = handler(self.etcd, request).await?;
+        self.encoding.encode(&account, &response, false).map(Reply::Response)
+    }
+
+    /// Like [`Call::unary`], but sends a long range while it is read.
+    pub async fn range<F>(mut self, handler: impl FnOnce(Etcd, RangeRequest) -> F) -> Result<Reply, Status>
+    where
+        F: Future<Output = Result<RangeResult, Status>>,
+    {
+        let (request, _decoded) = self.request().await?;
+        let account = self.etcd.caller.account.clone();
+        match handler(self.etcd, request).await? {
+            RangeResult { first, rest: None } => self.encoding.encode(&account, &first, false).map(Reply::Response),
+            RangeResult { first, rest: Some(rest) } => {
+                let held = account.charge(2 * first.encoded_len());
+                Ok(Reply::Stream(match self.encoding {
+                    Encoding::Grpc => long_grpc_range(first, rest, held).await?,
+                    Encoding::Json => long_json_range(first, rest, held, account).boxed(),
+                }))
+            }
+        }
+    }
+
+    pub async fn server_streaming<Q: Message, A: Message, F>(
+        mut self,
+        handler: impl FnOnce(Etcd, Q) -> F,
+    ) -> Result<Reply, Status>
+    where
+        F: Future<Output = Result<Messages<A>, Status>>,
+    {
+        let (request, decoded) = self.request().await?;
+        let responses = handler(self.etcd.clone(), request).await?;
+        Ok(self.stream(responses, decoded))
+    }
+
+    pub async fn bidirectional<Q: Message, A: Message>(
+        mut self,
+        handler: impl FnOnce(Etcd, Messages<Q>) -> Messages<A>,
+    ) -> Result<Reply, Status> {
+        self.check_leader()?;
+        let Input::Stream(requests) = self.take_input() else { unreachable!("the method is client-streaming") };
+        let (encoding, charge) = (self.encoding, self.etcd.caller.account.charge(0));
+        let responses = handler(self.etcd.clone(), requests.map(move |request| encoding.decode(request?)).boxed());
+        Ok(self.stream(responses, charge))
+    }
+
+    fn take_input(&mut self) -> Input {
+        std::mem::replace(&mut self.input, Input::Request(Bytes::new()))
+    }
+
+    /// Decodes the only request. The charge covers its memory.
+    async fn request<Q: Message>(&mut self) -> Result<(Q, Charge), Status> {
+        self.check_leader()?;
+        let Input::Request(request) = self.take_input() else { unreachable!("the method has one request") };
+        let charge = self.encoding.reserve(&self.etcd.caller.account, &request, self.is_txn).await?;
+        Ok((self.encoding.decode(request)?, charge))
+    }
+
+    fn check_leader(&self) -> Result<(), Status> {
+        if self.needs_leader && self.etcd.api.service.leadership().leader == 0 {
+            Err(error::no_leader())
+        } else {
+            Ok(())
+        }
+    }
+
+    /// Encodes responses until they end, the server stops, or a required leader is missing.
+    fn stream<A: Message>(self, mut responses: Messages<A>, request: Charge) -> Reply {
+        let Call { etcd, encoding, needs_leader, .. } = self;
+        Reply::Stream(Box::pin(stream! {
+            let _request = request;
+            let mut closing = pin!(etcd.client.closing.cancelled());
+            let mut leaderless = pin!(async { if needs_leader { until_leaderless(&etcd).await } else { pending().await } });
+            loop {
+                let next = tokio::select! {
+                    biased;
+                    () = &mut closing => Some(Err(error::stopped())),
+                    () = &mut leaderless => Some(Err(error::no_leader())),
+                    next = responses.next() => next,
+                };
+                match next.map(|next| encoding.encode(&etcd.caller.account, &next?, true)) {
+                    Some(Ok(encoded)) => yield Ok(encoded),
+                    Some(Err(error)) => return yield Err(error),
+                    None => return,
+                }
+            }
+        }))
+    }
+}
+
+async fn until_leaderless(etcd: &Etcd) {
+    let mut checks = 0;
+    while checks < LEADERLESS_CHECKS_MAX {
+        sleep(LEADER_CHECK_INTERVAL).await;
+        checks = if etcd.api.service.leadership().leader == 0 { checks + 1 } else { 0 };
+    }
+}
+
+/// Returns the next keys of a range, with `more` set if they are the last and the limit cut it short.
+async fn next_part(rest: &mut Parts) -> Option<Result<RangeResponse, Status>> {
+    let page = rest.next().await?.map_err(error::status);
+    Some(page.map(|page| RangeResponse { more: page.more && rest.is_done(), ..convert::range_response(None, page) }))
+}
+
+/// Returns one gRPC message in chunks. Concatenated protobuf messages decode as one, with their lists
+/// joined. The length comes first, so the range is read twice.
+async fn long_grpc_range(first: RangeResponse, mut rest: Parts, held: Charge) -> Result<Messages<Bytes>, Status> {
+    let (mut length, mut measured) = (first.encoded_len(), rest.clone());
+    while let Some(part) = next_part(&mut measured).await {
+        length += part?.encoded_len();
+    }
+    let length =
+        u32::try_from(length).map_err(|_| Status::resource_exhausted("the response exceeds 4 GiB; set a limit"))?;
+    Ok(Box::pin(try_stream! {
+        let start = [&grpc_prefix(length), &first.encode_to_vec()[..]].concat();
+        drop((first, held));
+        yield start.into();
+        while let Some(part) = next_part(&mut rest).await {
+            let part = part?.encode_to_vec();
+            yield part.into();
+        }
+    }))
+}
+
+/// Returns one JSON object in chunks.
+fn long_json_range(
+    mut first: RangeResponse,
+    mut rest: Parts,
+    held: Charge,
+    account: Account,
+) -> impl Stream<Item = Result<Bytes, Status>> {
+    try_stream! {
+        // Writes the items of a list, without its brackets.
+        let items = |kvs: Vec<_>| {
+            let list = large::encode_json(&account, "", &kvs, "").ok_or_else(error::evicted)?;
+            Ok::<_, Status>(list.slice(1..list.len() - 1))
+        };
+        let (first_items, mut more) = (items(std::mem::take(&mut first.kvs))?, false);
+        let mut start = serde_json::to_string(&first).expect("a message can be written as JSON");
+        start.replace_range(start.len() - 1.., r#","kvs":["#);
+        let start = [start.as_bytes(), &first_items].concat();
+        drop((first_items, held));
+        yield start.into();
+        while let Some(part) = next_part(&mut rest).await {
+            let part = part?;
+            more = part.more;
+            let part = [b",", &items(part.kvs)?[..]].concat();
+            yield part.into();
+        }
+        yield Bytes::from(if more { r#"],"more":true}"# } else { "]}" });
+    }
+}

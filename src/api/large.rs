@@ -1,0 +1,101 @@
+//! Encodes and decodes JSON whose size a client controls, within the memory budget.
+
+use std::io::{self, Write};
+
+use bytes::Bytes;
+use raftkv_kv::{self as kv, Account, Charge, SMALL_BYTES_MAX};
+use serde::Serialize;
+use tokio::runtime::{Handle, RuntimeFlavor};
+use tokio::task::block_in_place;
+
+/// The fields and list items in a request. The largest valid transaction has fewer.
+pub const ITEMS_MAX: usize = 100_000;
+
+/// Memory for a decoded item, which may take only two bytes on the wire.
+const ITEM_BYTES: usize = 400;
+
+/// Reserves the memory to decode a request with this many items, and `bytes` for their content.
+pub async fn reserve_items(account: &Account, items: usize, bytes: usize) -> Result<Charge, kv::Error> {
+    if items > ITEMS_MAX {
+        return Err(kv::Error::TxnTooLarge);
+    }
+    account.reserve(items * ITEM_BYTES + bytes).await
+}
+
+/// Reserves the memory to decode a JSON request.
+pub async fn reserve_json(account: &Account, json: &[u8]) -> Result<Charge, kv::Error> {
+    let items = offload(json.len() > SMALL_BYTES_MAX, || {
+        let (mut items, mut is_in_string, mut is_escaped) = (0, false, false);
+        for byte in json {
+            match byte {
+                _ if is_escaped => is_escaped = false,
+                b'\\' => is_escaped = is_in_string,
+                b'"' => is_in_string = !is_in_string,
+                b'{' | b'[' | b',' if !is_in_string => items += 1,
+                _ => {}
+            }
+        }
+        items
+    });
+    reserve_items(account, items, json.len()).await
+}
+
+/// Encodes `value` between `prefix` and `suffix`. Returns `None` if the connection was evicted, for
+/// example because escapes make the text six times as large as the data.
+pub fn encode_json(account: &Account, prefix: &str, value: &impl Serialize, suffix: &str) -> Option<Bytes> {
+    let encode = |out: &mut dyn Write| {
+        out.write_all(prefix.as_bytes())?;
+        serde_json::to_writer(&mut *out, value)?;
+        out.write_all(suffix.as_bytes())
+    };
+    let mut small = SmallBuffer(Vec::with_capacity(256));
+    if encode(&mut small).is_ok() {
+        return Some(small.0.into());
+    }
+    offload(true, || {
+        let mut length = Length(0);
+        encode(&mut length).expect("responses serialize to JSON");
+        let _charge = account.charge(length.0);
+        let mut text = (!account.is_evicted()).then(|| Vec::with_capacity(length.0))?;
+        encode(&mut text).expect("responses serialize to JSON");
+        Some(text.into())
+    })
+}
+
+/// Runs `work`. If it is long, this thread first hands its other tasks to another one, so that the
+/// raft node and other clients do not wait.
+pub fn offload<T>(is_long: bool, work: impl FnOnce() -> T) -> T {
+    let has_other_threads =
+        || Handle::try_current().is_ok_and(|runtime| runtime.runtime_flavor() == RuntimeFlavor::MultiThread);
+    if is_long && has_other_threads() { block_in_place(work) } else { work() }
+}
+
+/// A buffer that fails when it would become large.
+struct SmallBuffer(Vec<u8>);
+
+impl Write for SmallBuffer {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        if self.0.len() + bytes.len() > SMALL_BYTES_MAX {
+            return Err(io::ErrorKind::FileTooLarge.into());
+        }
+        self.0.write(bytes)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+/// Counts the bytes that are written.
+struct Length(usize);
+
+impl Write for Length {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.0 += bytes.len();
+        Ok(bytes.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}

@@ -1,0 +1,72 @@
+//! An HTTP/1 connection as hyper sees it. The server keeps access to the socket, to notice that a
+//! waiting client has left.
+
+use std::io::{self, IoSlice};
+use std::pin::Pin;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::task::{Context, Poll, ready};
+
+use raftkv_kv::Charge;
+use raftkv_net::Connection;
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+
+/// hyper's read buffer is limited to this size, so larger values arrive in several chunks.
+pub const READ_BUFFER_BYTES_MAX: usize = 64 << 10;
+
+/// A connection that one task uses in two places. The lock is never contended.
+pub struct SharedConnection(pub Mutex<Connection>);
+
+impl SharedConnection {
+    pub fn lock(&self) -> MutexGuard<'_, Connection> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+pub struct Socket<'a> {
+    pub connection: &'a SharedConnection,
+    /// Covers hyper's read buffer, which grows with the largest request and never shrinks.
+    pub buffer: Charge,
+    /// The bytes that were read since the last write.
+    pub request_bytes: usize,
+}
+
+impl AsyncRead for Socket<'_> {
+    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        let filled = buffer.filled().len();
+        ready!(Pin::new(&mut *self.connection.lock()).poll_read(cx, buffer))?;
+        self.request_bytes = READ_BUFFER_BYTES_MAX.min(self.request_bytes + buffer.filled().len() - filled);
+        if self.request_bytes > self.buffer.bytes() {
+            let bytes = self.request_bytes.next_power_of_two();
+            self.buffer.resize(bytes);
+        }
+        Poll::Ready(Ok(()))
+    }
+}
+
+impl AsyncWrite for Socket<'_> {
+    fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        self.poll_write_vectored(cx, &[IoSlice::new(bytes)])
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        slices: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        self.request_bytes = 0;
+        Pin::new(&mut *self.connection.lock()).poll_write_vectored(cx, slices)
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        true
+    }
+
+    /// hyper calls this on every poll, and TCP has nothing to flush.
+    fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut *self.connection.lock()).poll_shutdown(cx)
+    }
+}

@@ -1,0 +1,140 @@
+//! Finds the memory limit of this process, and divides it. `docs/design/limits.md` explains the shares.
+
+use std::fs;
+use std::path::Path;
+
+use rustix::process::{Resource, getrlimit};
+use sysinfo::System;
+use tracing::{info, warn};
+
+use crate::config::{Config, HISTORY_BYTES_DEFAULT, MEMORY_BYTES_MIN};
+
+/// The limit if the memory size is unknown, for example in a sandbox without `/proc`.
+const FALLBACK_BYTES: u64 = 4 << 30;
+
+/// Memory for the program, its buffers and the minimum history, however small the store is.
+const FIXED_BYTES: u64 = 64 << 20;
+
+/// The smallest client budget holds the largest request. The largest one serves thousands of connections.
+const CLIENT_BYTES_MIN: u64 = 32 << 20;
+const CLIENT_BYTES_MAX: u64 = 256 << 20;
+
+/// Up to this limit, the allocator must not keep freed memory.
+const TIGHT_BYTES_MAX: u64 = 2 << 30;
+
+/// How much memory each part of the server may use.
+#[derive(Debug, PartialEq, Eq)]
+pub struct Shares {
+    memory_bytes: u64,
+    pub quota_bytes: u64,
+    pub history_bytes: u64,
+    pub client_bytes: u64,
+    pub log_bytes: u64,
+}
+
+impl Shares {
+    /// Divides the memory limit. Flags override single shares.
+    pub fn new(config: &Config) -> Self {
+        let memory_bytes = config.memory_bytes.unwrap_or_else(limit_bytes);
+        let quota_bytes = config.quota_bytes.unwrap_or(safe_quota_bytes(memory_bytes));
+        Shares {
+            memory_bytes,
+            quota_bytes,
+            history_bytes: config.history_bytes.unwrap_or(HISTORY_BYTES_DEFAULT.min(quota_bytes / 4)),
+            client_bytes: config
+                .client_memory_bytes
+                .unwrap_or((memory_bytes / 8).clamp(CLIENT_BYTES_MIN, CLIENT_BYTES_MAX)),
+            log_bytes: memory_bytes.max(MEMORY_BYTES_MIN) / 8,
+        }
+    }
+
+    /// Makes the allocator return freed memory immediately, if memory is tight. By default it waits
+    /// for a second, which is enough for large requests to leave 150 MiB behind.
+    #[expect(unsafe_code, reason = "mimalloc has no safe interface for its options")]
+    pub fn tune_allocator(&self) {
+        /// `mi_option_purge_delay` in `mimalloc.h`. The bindings have no name for it.
+        const PURGE_DELAY: libmimalloc_sys::mi_option_t = 15;
+        if self.memory_bytes <= TIGHT_BYTES_MAX {
+            // SAFETY: the call writes one integer, which the allocator may read at any time.
+            unsafe { libmimalloc_sys::mi_option_set(PURGE_DELAY, 0) };
+        }
+    }
+
+    /// Logs the limits, and warns if they do not fit together.
+    pub fn log(&self) {
+        let Shares { memory_bytes, quota_bytes, client_bytes, .. } = *self;
+        info!(memory_bytes, quota_bytes, client_memory_bytes = client_bytes, "memory limits");
+        if quota_bytes > safe_quota_bytes(memory_bytes) || memory_bytes < MEMORY_BYTES_MIN {
+            warn!("a full store may exceed the memory limit: lower --quota-bytes, or give this member more memory");
+        }
+    }
+}
+
+/// A member holds the store twice while it installs a snapshot.
+fn safe_quota_bytes(memory_bytes: u64) -> u64 {
+    (memory_bytes.max(MEMORY_BYTES_MIN) - FIXED_BYTES) / 3
+}
+
+/// Returns the lowest of the machine's memory and the limits of a container or a service manager.
+fn limit_bytes() -> u64 {
+    let mut system = System::new();
+    system.refresh_memory();
+    let machine = Some(system.total_memory()).filter(|bytes| *bytes > 0);
+    let own_cgroups = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
+    let cgroup = cgroup_limit_bytes(Path::new("/sys/fs/cgroup"), &own_cgroups);
+    let limits = [machine, cgroup, getrlimit(Resource::Data).current, getrlimit(Resource::As).current];
+    limits.into_iter().flatten().min().unwrap_or_else(|| {
+        warn!(memory_bytes = FALLBACK_BYTES, "cannot determine the memory size; set --memory-bytes");
+        FALLBACK_BYTES
+    })
+}
+
+/// Returns the lowest limit of this process' cgroup and its ancestors, in cgroup v1 or v2.
+///
+/// systemd sets `MemoryMax=` on the service or on a slice above it. A container sees its own cgroup
+/// at the root, whatever the path says.
+fn cgroup_limit_bytes(root: &Path, own_cgroups: &str) -> Option<u64> {
+    let mut limits = Vec::new();
+    for line in own_cgroups.lines().chain(["0::/", "1:memory:/"]) {
+        let (mount, files, path) = match line.splitn(3, ':').collect::<Vec<_>>()[..] {
+            [_, "", path] => (root.to_owned(), &["memory.max", "memory.high"][..], path),
+            [_, controllers, path] if controllers.split(',').any(|name| name == "memory") => {
+                (root.join("memory"), &["memory.limit_in_bytes"][..], path)
+            }
+            _ => continue,
+        };
+        for cgroup in Path::new(path.trim_start_matches('/')).ancestors() {
+            let texts = files.iter().filter_map(|file| fs::read_to_string(mount.join(cgroup).join(file)).ok());
+            limits.extend(texts.filter_map(|text| text.trim().parse::<u64>().ok()));
+        }
+    }
+    limits.into_iter().min()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn lowest_cgroup_limit_applies() {
+        let service = "0::/system.slice/raftkv.service";
+        for (own, files, limit) in [
+            (service, &[("system.slice/raftkv.service/memory.max", "300\n"), ("memory.max", "900")][..], Some(300)),
+            (
+                service,
+                &[("system.slice/raftkv.service/memory.max", "max"), ("system.slice/memory.high", "400")],
+                Some(400),
+            ),
+            (service, &[("system.slice/other.service/memory.max", "100")], None),
+            ("0::/../host/path", &[("memory.max", "500")], Some(500)),
+            ("3:cpu:/x\n2:blkio,memory:/a/b", &[("memory/a/memory.limit_in_bytes", "600")], Some(600)),
+        ] {
+            let root = tempfile::tempdir().unwrap();
+            for (path, text) in files.iter().map(|(path, text)| (root.path().join(path), text)) {
+                fs::create_dir_all(path.parent().unwrap()).unwrap();
+                fs::write(path, text).unwrap();
+            }
+            assert_eq!(cgroup_limit_bytes(root.path(), own), limit, "{files:?}");
+        }
+    }
+}
