@@ -40,7 +40,7 @@ pub struct Metrics {
     pub applied_index: Gauge,
     pub store_keys: Gauge,
     pub store_revision: Gauge,
-    pub history_short: Gauge,
+    watchers_canceled: Counter,
     /// These two use the names that etcd tools expect.
     has_leader: Gauge,
     resident_bytes: Gauge,
@@ -70,7 +70,7 @@ impl Metrics {
             applied_index: add(to, "raft_applied_index", "Highest index applied by the store"),
             store_keys: add(to, "store_keys", "Keys in the store"),
             store_revision: add(to, "store_revision", "Revision of the store"),
-            history_short: add(to, "history_short", "1 if --history-bytes is too small for the last 10 minutes"),
+            watchers_canceled: add(to, "watchers_canceled", "Watchers that needed changes beyond --history-bytes"),
             has_leader,
             resident_bytes,
             registry,
@@ -82,7 +82,7 @@ impl Metrics {
         self.applied_index.set(stats.applied.cast_signed());
         self.store_keys.set(stats.keys as i64);
         self.store_revision.set(stats.revision.cast_signed());
-        self.history_short.set(stats.has_short_history.into());
+        self.watchers_canceled.inner().store(stats.canceled_watchers, Ordering::Relaxed);
     }
 
     /// Updates the metrics of the clients' memory.

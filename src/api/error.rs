@@ -214,6 +214,7 @@ fn status(error: kv::Error) -> StatusCode {
             | ApplyError::TooManyBytes { .. }
             | ApplyError::TooManyKeys { .. } => StatusCode::PAYLOAD_TOO_LARGE,
             ApplyError::Compacted { .. } => StatusCode::GONE,
+            ApplyError::NoSpace => StatusCode::INSUFFICIENT_STORAGE,
             ApplyError::FutureRevision { .. } => StatusCode::BAD_REQUEST,
             ApplyError::OtherCommand => StatusCode::UNPROCESSABLE_ENTITY,
             ApplyError::TooManyResults | ApplyError::TooManyLargeResults | ApplyError::Deferred => {

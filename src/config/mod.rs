@@ -150,7 +150,7 @@ pub struct Config {
     #[arg(long, value_name = "BYTES", value_parser = bytes(1 << 20..=1 << 50), help_heading = "Storage")]
     pub quota_bytes: Option<u64>,
 
-    /// Size limit for the history, which covers up to 10 minutes of changes [default: 64MiB]
+    /// Size limit for the history of changes, which serves watches and historical reads [default: 64MiB]
     ///
     /// The default is a quarter of --quota-bytes if that is less. The leader's value applies to all
     /// members.

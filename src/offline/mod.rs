@@ -130,7 +130,7 @@ pub fn restore(backup: &Path, data_dir: &Path, own: Member, bump: Option<u64>) -
 
 fn begin_new_cluster(state: &mut State, bump: Option<u64>) -> Result<(), Error> {
     let revision = first_revision(state.revision(), bump, UNIX_EPOCH.elapsed().unwrap_or_default())?;
-    state.begin_new_cluster(revision, getrandom::u64().map_err(WalError::Random)?);
+    state.begin_new_cluster(revision);
     Ok(())
 }
 

@@ -178,6 +178,63 @@ fn lost_lease_has_no_ttl() {
 }
 
 #[test]
+fn leases_are_listed_in_order_of_expiry() {
+    let cluster = Cluster::start(1);
+    let node = &cluster.nodes[0];
+    for (id, ttl) in [(1, 3000), (2, 1000), (3, 2000)] {
+        must_call(node, "lease/grant", &json!({ "ID": id, "TTL": ttl }));
+    }
+    assert_eq!(
+        must_call(node, "lease/leases", &json!({}))["leases"],
+        json!([{ "ID": "2" }, { "ID": "3" }, { "ID": "1" }])
+    );
+}
+
+#[test]
+fn raised_alarm_stops_writes_on_all_members_until_it_is_cleared() {
+    let mut cluster = Cluster::start(3);
+    let alarm = |node: &Node, action: &str| {
+        must_call(node, "maintenance/alarm", &json!({ "action": action, "memberID": 1, "alarm": "NOSPACE" }))["alarms"]
+            .take()
+    };
+    let raised = json!([{ "memberID": "1", "alarm": "NOSPACE" }]);
+    cluster.nodes[0].must_put("k", "1");
+    assert_eq!(alarm(&cluster.nodes[0], "ACTIVATE"), raised);
+    cluster.nodes[1].kill();
+    cluster.nodes[1].start();
+    cluster.must_agree();
+    let node = &cluster.nodes[1];
+    assert_eq!((alarm(node, "GET"), node.put("k", "2").unwrap().status), (raised.clone(), 507));
+    assert_eq!(
+        call(node, "lease/grant", &json!({ "TTL": 9 })).1["message"],
+        "etcdserver: mvcc: database space exceeded"
+    );
+    assert_eq!(must_call(node, "kv/deleterange", &json!({ "key": "aw==" }))["deleted"], "1");
+    assert_eq!(alarm(&cluster.nodes[2], "DEACTIVATE"), raised);
+    assert_eq!(alarm(node, "GET"), Value::Null);
+    node.must_put("k", "3");
+}
+
+/// A standby waits for a lock while others write, and then the member restarts.
+#[test]
+fn quiet_watcher_resumes_below_the_history_after_restart() {
+    let mut cluster = Cluster::with_flags(1, &["--history-bytes=32MiB", "--snapshot-count=10"]);
+    cluster.start_all();
+    let node = &mut cluster.nodes[0];
+    node.must_put("quiet/a", "1");
+    node.must_put("gone/a", "1");
+    assert_eq!(request("DELETE", node.port, "/v1/kv/gone/a", b"").unwrap().status, 204);
+    (0..40).for_each(|_| node.must_put("busy", vec![7; 1 << 20]));
+    node.kill();
+    node.start();
+    node.wait_ready();
+    node.must_put("quiet/a", "2");
+    let poll = |query: &str| request("GET", node.port, &format!("/v1/watch?wait=10s&{query}"), b"").unwrap();
+    assert_eq!(poll("prefix=quiet/&revision=3").json()["events"][0]["value"], "2");
+    assert_eq!(["prefix=quiet/&revision=2", "prefix=gone/&revision=4"].map(|query| poll(query).status), [410; 2]);
+}
+
+#[test]
 fn watch_from_revision_reports_each_change() {
     let cluster = Cluster::start(1);
     let node = &cluster.nodes[0];

@@ -8,10 +8,11 @@ use raftkv_kv::command::{Attach, Block, Command, Compare, KeyRange, Op, Operand,
 use raftkv_kv::store::{
     ApplyError, CommandResult, Done, Ends, Entry, KEPT_MILLIS, KeyValue, OpResult, Page, Revisions, TxnResult,
 };
-use xxhash_rust::xxh3::xxh3_64;
+use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-/// Mirrors the store's limit.
+/// These mirror the store's limits.
 const EXPIRED_KEYS_MAX: usize = 5000;
+const GRACE_MILLIS_MAX: u32 = 15_000;
 
 type Keyspace = BTreeMap<Vec<u8>, KeyValue>;
 
@@ -20,6 +21,16 @@ pub struct Lease {
     pub ttl_millis: u64,
     pub is_of_key: bool,
     pub ends: Ends,
+    pub term: u64,
+    /// The grace that elections have added since the last renewal, and the part that `ends` includes.
+    pub earned_millis: u32,
+    pub claimed_millis: u32,
+}
+
+impl Lease {
+    fn new(ttl_millis: u64, is_of_key: bool, index: u64, term: u64) -> Self {
+        Lease { ttl_millis, is_of_key, ends: Ends::AfterEntry(index), term, earned_millis: 0, claimed_millis: 0 }
+    }
 }
 
 #[derive(Debug, Clone)]
@@ -38,6 +49,11 @@ pub struct Model {
     pub leases: BTreeMap<u64, Lease>,
     /// How many lease IDs the store has chosen.
     chosen_leases: u64,
+    /// The hash of the log up to the current entry. The caller sets it.
+    pub log_hash: u64,
+    /// The last term whose election has extended the leases.
+    graced_term: u64,
+    has_alarm: bool,
     pub outcomes: BTreeMap<Vec<u8>, (Vec<u8>, CommandResult, Ends)>,
 }
 
@@ -57,6 +73,9 @@ impl Default for Model {
             newest: Keyspace::new(),
             leases: BTreeMap::new(),
             chosen_leases: 0,
+            log_hash: 0,
+            graced_term: 0,
+            has_alarm: false,
             outcomes: BTreeMap::new(),
         }
     }
@@ -72,6 +91,9 @@ impl Model {
             Command::Once { id, command } => match self.outcomes.get(*id) {
                 Some((known, result, _)) if known == command => return result.clone(),
                 Some(_) => Err(ApplyError::OtherCommand),
+                None if self.alarm_rejects(&Command::decode(command).expect("it was decoded")) => {
+                    Err(ApplyError::NoSpace)
+                }
                 None => {
                     let inner = Command::decode(command).expect("the outer command was decoded");
                     let result = self.apply(index, term, &inner);
@@ -84,8 +106,13 @@ impl Model {
         CommandResult { revision: self.revision, result }
     }
 
+    fn alarm_rejects(&self, command: &Command<'_>) -> bool {
+        self.has_alarm && !matches!(command, Command::Batch(_)) && command.space() == raftkv_log::Space::Takes
+    }
+
     fn run_command(&mut self, index: u64, term: u64, command: &Command<'_>) -> Result<Done, ApplyError> {
         match command {
+            _ if self.alarm_rejects(command) => Err(ApplyError::NoSpace),
             Command::Put { key, value } => {
                 let (key, value) = ((*key).into(), Some((*value).into()));
                 let put = Op::Put { key, value, lease: Attach::None, prev: false };
@@ -114,7 +141,7 @@ impl Model {
                     return Err(ApplyError::LeaseExists(*lease));
                 }
                 let id = if *lease == 0 { self.choose_lease() } else { *lease };
-                let lease = Lease { ttl_millis: *ttl_millis, is_of_key: false, ends: Ends::AfterEntry(index) };
+                let lease = Lease::new(*ttl_millis, false, index, term);
                 self.leases.insert(id, lease);
                 Ok(Done::Granted { lease: id, ttl_millis: *ttl_millis })
             }
@@ -128,16 +155,22 @@ impl Model {
                     .iter()
                     .map(|id| {
                         let lease = self.leases.get_mut(id)?;
-                        lease.ends = Ends::AfterEntry(index);
+                        *lease = Lease::new(lease.ttl_millis, lease.is_of_key, index, term);
                         Some(lease.ttl_millis)
                     })
                     .collect(),
             )),
-            Command::Clock { term: proposed_in, applied, now_millis } => {
+            Command::Clock { term: proposed_in, applied, now_millis, grace_millis } => {
                 if *proposed_in == term {
+                    self.add_grace(term, *grace_millis);
                     self.set_clock(*applied, *now_millis);
                 }
                 Ok(Done::ClockRead)
+            }
+            Command::RequestClock => Ok(Done::ClockRead),
+            Command::Alarm { member } => {
+                self.has_alarm = member.is_some();
+                Ok(Done::SettingsChanged)
             }
             Command::Settings { history_bytes_max } => {
                 self.history_bytes_max = *history_bytes_max;
@@ -222,7 +255,7 @@ impl Model {
                     Attach::Lease(id) => return Err(ApplyError::LeaseNotFound(id)),
                     Attach::TtlMillis(ttl_millis) => {
                         let id = self.choose_lease();
-                        let lease = Lease { ttl_millis, is_of_key: true, ends: Ends::AfterEntry(index) };
+                        let lease = Lease::new(ttl_millis, true, index, 0);
                         self.leases.insert(id, lease);
                         id
                     }
@@ -296,7 +329,7 @@ impl Model {
     fn choose_lease(&mut self) -> u64 {
         loop {
             self.chosen_leases += 1;
-            let id = xxh3_64(&self.chosen_leases.to_le_bytes()) >> 11;
+            let id = xxh3_64_with_seed(&self.chosen_leases.to_le_bytes(), self.log_hash) >> 11;
             if id > 0 && !self.leases.contains_key(&id) {
                 return id;
             }
@@ -313,6 +346,15 @@ impl Model {
         count
     }
 
+    fn add_grace(&mut self, term: u64, millis: u32) {
+        if millis > 0 && term > self.graced_term {
+            self.graced_term = term;
+            for lease in self.leases.values_mut().filter(|lease| !lease.is_of_key && lease.term < term) {
+                lease.earned_millis = GRACE_MILLIS_MAX.min(lease.earned_millis + millis);
+            }
+        }
+    }
+
     fn set_clock(&mut self, applied: u64, now_millis: u64) {
         self.clock_millis = self.clock_millis.max(now_millis);
         let now = self.clock_millis;
@@ -324,6 +366,12 @@ impl Model {
         self.outcomes.values_mut().for_each(|(_, _, ends)| start(ends, KEPT_MILLIS));
         self.leases.values_mut().for_each(|lease| start(&mut lease.ends, lease.ttl_millis));
         self.outcomes.retain(|_, (_, _, ends)| !is_due(ends, now));
+        for lease in self.leases.values_mut().filter(|lease| is_due(&lease.ends, now)) {
+            if let Ends::At(deadline) = &mut lease.ends {
+                *deadline += u64::from(lease.earned_millis - lease.claimed_millis);
+                lease.claimed_millis = lease.earned_millis;
+            }
+        }
         let mut due: Vec<_> = self
             .leases
             .iter()

@@ -315,6 +315,9 @@ impl Oracle {
         });
         if index > self.last() {
             self.expect(index == self.last() + 1, || format!("entry {index} is committed before {}", index - 1));
+            let (none, model) = (raftkv_log::channel::Writes::none(), &mut self.reference.model);
+            model.log_hash =
+                raftkv_log::Entry::new(index, entry_term, what.unwrap_or(&none)).chain_hash(model.log_hash);
             for (request, command) in what.iter().flat_map(|writes| writes.iter()) {
                 self.apply(index, entry_term, request, &Bytes::copy_from_slice(command));
             }

@@ -35,6 +35,13 @@ enum Step {
     Renew {
         id: u64,
     },
+    Alarm {
+        member: Option<u64>,
+    },
+    /// The first timestamp of a new term.
+    Election {
+        grace_millis: u32,
+    },
     Clock {
         wrong_term: bool,
         behind: u64,
@@ -157,11 +164,13 @@ fn step() -> impl Strategy<Value = Step> {
             .prop_map(|(wrong_term, behind, passed)| Step::Clock { wrong_term, behind, passed: passed % 900 + passed / 69_000 * 60_000 }),
         2 => (0..3u8, key(), value()).prop_map(|(id, key, value)| Step::Once { id, key, value }),
         1 => any::<u64>().prop_map(|history_bytes_max| Step::Settings { history_bytes_max }),
+        1 => prop::option::weighted(0.3, 0..3u64).prop_map(|member| Step::Alarm { member }),
+        2 => prop_oneof![0..900u32, 0..20_000u32].prop_map(|grace_millis| Step::Election { grace_millis }),
         1 => Just(Step::Restore),
     ]
 }
 
-fn encode(step: &Step, state: &State) -> Option<Bytes> {
+fn encode(step: &Step, state: &State, term: u64) -> Option<Bytes> {
     let command = match step {
         Step::Put { key, value } => Command::Put { key, value },
         Step::Once { id, key, value } => {
@@ -179,11 +188,18 @@ fn encode(step: &Step, state: &State) -> Option<Bytes> {
         Step::Revoke { id } => Command::Revoke { lease: *id },
         Step::Renew { id } => Command::Renew { leases: vec![*id, 77] },
         Step::Clock { wrong_term, behind, passed } => Command::Clock {
-            // Entries have term 1. Any other term belongs to a deposed leader.
-            term: u64::from(!*wrong_term),
+            term: term - u64::from(*wrong_term),
             applied: state.applied().saturating_sub(*behind),
             now_millis: state.clock_millis() + passed,
+            grace_millis: 0,
         },
+        Step::Election { grace_millis } => Command::Clock {
+            term,
+            applied: state.applied(),
+            now_millis: state.clock_millis(),
+            grace_millis: *grace_millis,
+        },
+        Step::Alarm { member } => Command::Alarm { member: *member },
         Step::Settings { history_bytes_max } => Command::Settings { history_bytes_max: *history_bytes_max },
         Step::Restore => return None,
     };
@@ -233,13 +249,12 @@ fn check(state: &State, model: &Model) {
         *before = None;
     }
     assert_eq!(changes.collect::<Vec<_>>(), expected);
-    let leases = state.leases().iter().map(|(id, lease)| {
-        (id, model::Lease { ttl_millis: lease.ttl_millis, is_of_key: lease.is_of_key, ends: lease.ends })
-    });
-    assert!(leases.eq(model.leases.clone()), "{:?}", model.leases);
+    let leases = state.leases().iter().map(|(id, lease)| (id, lease.ttl_millis, lease.is_of_key, lease.ends));
+    let expected = model.leases.iter().map(|(id, lease)| (*id, lease.ttl_millis, lease.is_of_key, lease.ends));
+    assert!(leases.eq(expected), "{:?}", model.leases);
     for (key, found) in &model.newest {
         let query = Query { keys_only: true, ..Query::new(KeyRange::One(key[..].into())) };
-        let expected = state.leases().get(found.revisions.lease).map(|lease| lease.expiry());
+        let expected = state.leases().expiry(found.revisions.lease);
         assert_eq!(state.read(&query, 10, &allowance).map(|page| page.expiry), Ok(expected), "{key:?}");
     }
 }
@@ -250,8 +265,10 @@ proptest! {
     #[test]
     fn store_agrees_with_model(steps in prop::collection::vec(step(), 1..60)) {
         let (mut state, mut model) = (State::bootstrapped(1), Model::default());
+        let mut term = 1;
         for (counter, step) in (1..).zip(&steps) {
-            let Some(command) = encode(step, &state) else {
+            term += u64::from(matches!(step, Step::Election { .. }));
+            let Some(command) = encode(step, &state, term) else {
                 let mut snapshot = Vec::new();
                 write_snapshot(&state, &mut snapshot).unwrap();
                 let restored = read_snapshot(&snapshot[..]).unwrap();
@@ -262,7 +279,7 @@ proptest! {
             let apply = |state: &mut State, command: &Bytes| {
                 let (index, mut result) = (state.applied() + 1, None);
                 let writes = Writes::one(RequestId { node: 1, boot: 1, counter }, command.clone());
-                apply_entry(state, &Entry::new(index, 1, &writes), |given| result = Some(given)).unwrap();
+                apply_entry(state, &Entry::new(index, term, &writes), |given| result = Some(given)).unwrap();
                 result
             };
             // The model has no allowance, so it cannot predict where a batch is split.
@@ -273,7 +290,8 @@ proptest! {
                 result = apply(&mut state, &long);
             }
             let index = state.applied();
-            let expected = model.apply(index, 1, &Command::decode(&command).unwrap());
+            model.log_hash = state.log_hash();
+            let expected = model.apply(index, term, &Command::decode(&command).unwrap());
             result.iter_mut().for_each(model::clear_expiries);
             prop_assert_eq!(result, Some(expected));
             check(&state, &model);

@@ -47,7 +47,7 @@ pub const BUMPED_REVISION_MAX: u64 = 1 << 52;
 
 /// The command format, which is the first byte of each encoded command. Lower ones were never
 /// released.
-pub const FORMAT: u8 = 5;
+pub const FORMAT: u8 = 6;
 
 /// The number of [`Command::Long`] in its encoding.
 const LONG_VARIANT: u8 = 11;
@@ -74,8 +74,9 @@ pub enum Command<'a> {
     /// Restarts the time to live of these leases.
     Renew { leases: Vec<u64> },
     /// Advances the replicated clock. The leader of `term` proposes it, and had applied the entries
-    /// up to `applied` when it read its own clock.
-    Clock { term: u64, applied: u64, now_millis: u64 },
+    /// up to `applied` when it read its own clock. After an unplanned election, `grace_millis`
+    /// extends the leases that were last renewed in an earlier term.
+    Clock { term: u64, applied: u64, now_millis: u64, grace_millis: u32 },
     /// Runs a command once. For 60 seconds, a retry with the same ID gets the original result, and
     /// another command with that ID is rejected.
     Once {
@@ -97,6 +98,11 @@ pub enum Command<'a> {
     ///
     /// A member proposes only one at a time, so that ordinary commands never wait behind many.
     Long(#[serde(with = "serde_bytes")] &'a [u8]),
+    /// Asks the leader for a timestamp. A member that was down or cut off needs one to set its clock.
+    RequestClock,
+    /// Raises the `NOSPACE` alarm in the name of a member, or clears it. While it is raised, commands
+    /// that take space are rejected.
+    Alarm { member: Option<u64> },
 }
 
 /// Runs `then` if all compares hold, and `or_else` otherwise.
@@ -329,7 +335,8 @@ impl<'a> Command<'a> {
             Command::Compact { .. } | Command::Bump { .. } | Command::Revoke { .. } => Space::Frees,
             // `Clock` can free space, because it ends leases. But it must not pass where `Renew` is
             // rejected: clients could not keep their leases.
-            Command::Clock { .. } | Command::Renew { .. } | Command::Settings { .. } => Space::Keeps,
+            Command::Clock { .. } | Command::Renew { .. } => Space::Keeps,
+            Command::Settings { .. } | Command::RequestClock | Command::Alarm { .. } => Space::Keeps,
             Command::Once { command, .. } | Command::Long(command) => {
                 Command::decode_outer(command).map_or(Space::Takes, |inner| inner.space())
             }
@@ -487,12 +494,14 @@ mod tests {
             Command::Grant { lease: 1, ttl_millis: 2 },
             Command::Revoke { lease: 1 },
             Command::Renew { leases: vec![1, 2] },
-            Command::Clock { term: 1, applied: 2, now_millis: 3 },
+            Command::Clock { term: 1, applied: 2, now_millis: 3, grace_millis: 0 },
             Command::Once { id: b"i", command: &put },
             Command::Settings { history_bytes_max: 1 },
             Command::Batch(vec![serde_bytes::Bytes::new(&put)]),
             Command::Bump { revision: 1 },
             Command::Long(&put),
+            Command::RequestClock,
+            Command::Alarm { member: Some(1) },
         ];
         for (number, command) in (0..).zip(commands) {
             let bytes = command.encode().unwrap();

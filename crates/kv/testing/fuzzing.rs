@@ -40,7 +40,7 @@ fn state(u: &mut Unstructured<'_>) -> Result<State> {
             4 => Command::Compact { revision: number },
             5 => Command::Grant { lease: number, ttl_millis: counter },
             6 => Command::Revoke { lease: number },
-            7 => Command::Clock { term: 1, applied: number, now_millis: counter },
+            7 => Command::Clock { term: 1, applied: number, now_millis: counter, grace_millis: number as u32 },
             8 => Command::Once { id: key, command: bytes },
             // The bytes may be any command.
             _ => match Command::decode(bytes) {

@@ -65,6 +65,7 @@ fn apply_error(rejection: ApplyError) -> Status {
     match rejection {
         ApplyError::LeaseNotFound(_) => etcd(Code::NotFound, "requested lease not found"),
         ApplyError::LeaseExists(_) => etcd(Code::FailedPrecondition, "lease already exists"),
+        ApplyError::NoSpace => status(Error::StoreFull),
         ApplyError::KeyNotFound => invalid("key not found"),
         ApplyError::Compacted { .. } => etcd(Code::OutOfRange, "mvcc: required revision has been compacted"),
         ApplyError::FutureRevision { .. } => etcd(Code::OutOfRange, "mvcc: required revision is a future revision"),

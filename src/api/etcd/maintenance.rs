@@ -15,12 +15,32 @@ use super::{Etcd, Messages, error};
 use crate::api::ETCD_VERSION;
 
 impl Etcd {
+    /// Lists, raises or clears the `NOSPACE` alarm. The alarm of a store above its quota cannot be
+    /// cleared: it ends once there is space.
     pub async fn alarm(self, request: AlarmRequest) -> Result<AlarmResponse, Status> {
-        // The alarm clears automatically once there is space, so disarming it is a no-op.
-        let is_asked = request.action != AlarmAction::Deactivate as i32;
-        let full = AlarmMember { member_id: self.api.service.id(), alarm: AlarmType::Nospace as i32 };
-        let alarms = if is_asked && self.api.service.is_full() { vec![full] } else { Vec::new() };
-        Ok(AlarmResponse { header: self.header(self.api.service.position()), alarms })
+        let service = &self.api.service;
+        // Without a leader, the local alarm is still worth reporting.
+        if service.leadership().leader != 0 {
+            service.caught_up().await.map_err(error::status)?;
+        }
+        let member = match (request.action(), request.alarm()) {
+            (AlarmAction::Get, AlarmType::None | AlarmType::Nospace) => service.alarm(),
+            (AlarmAction::Activate, AlarmType::Nospace) => {
+                self.kv().set_alarm(Some(request.member_id)).await.map_err(error::of)?;
+                Some(request.member_id)
+            }
+            (AlarmAction::Activate, AlarmType::Corrupt) => {
+                return Err(error::invalid("only the NOSPACE alarm can be raised"));
+            }
+            (AlarmAction::Deactivate, AlarmType::Nospace) => {
+                let raised = service.alarm();
+                self.kv().set_alarm(None).await.map_err(error::of)?;
+                raised.filter(|_| !service.is_full())
+            }
+            _ => None,
+        };
+        let alarms = member.map(|member_id| AlarmMember { member_id, alarm: AlarmType::Nospace as i32 });
+        Ok(AlarmResponse { header: self.header(service.position()), alarms: alarms.into_iter().collect() })
     }
 
     pub async fn status(self, _: StatusRequest) -> Result<StatusResponse, Status> {

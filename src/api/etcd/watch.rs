@@ -19,7 +19,7 @@ use raftkv_etcd_proto::mvccpb::{Event, KeyValue};
 use raftkv_kv::{self as kv, ApplyError, Entry, WatchPosition, Watcher};
 use tokio::sync::mpsc::{self, UnboundedReceiver, UnboundedSender};
 use tokio::task::{coop, yield_now};
-use tokio::time::{Instant, sleep_until};
+use tokio::time::{Instant, sleep, sleep_until};
 use tonic::Status;
 
 use super::convert::{key_value, keys};
@@ -29,6 +29,9 @@ use super::{Etcd, Messages, error};
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
 /// The minimum interval between two searches for such watchers.
 const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// How often a progress request checks whether all watchers have started.
+const PROGRESS_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// A response ends at this size if the client accepts fragments.
 const FRAGMENT_BYTES: usize = 1 << 20;
@@ -52,6 +55,7 @@ impl Etcd {
             ready,
             fragmented: None,
             progress: None,
+            waiting_progress: 0,
             idle: Vec::new(),
             idle_check: None,
         };
@@ -74,6 +78,8 @@ struct WatchStream {
     /// The watcher that has sent a fragment. It continues first, as clientv3 expects.
     fragmented: Option<i64>,
     progress: Option<Progress>,
+    /// Progress requests that wait until the store reaches the start of all watchers.
+    waiting_progress: usize,
     /// The watchers that are due for a progress notification, and when to look for them again.
     idle: Vec<i64>,
     idle_check: Option<Instant>,
@@ -146,14 +152,20 @@ impl WatchStream {
             request = request => match request.transpose()?.map(|request| request.request_union) {
                 Some(Some(RequestUnion::CreateRequest(request))) => return self.create(request).map(Some),
                 Some(Some(RequestUnion::CancelRequest(request))) => return Ok(self.cancel(request.watch_id)),
-                Some(Some(RequestUnion::ProgressRequest(_))) => self.start_progress(),
+                Some(Some(RequestUnion::ProgressRequest(_))) => {
+                    self.waiting_progress += 1;
+                    self.start_progress();
+                }
                 Some(None) => {}
                 None => self.requests = None,
             },
             Some(id) = self.ready.recv() => if let Some(watch) = self.watches.get(&id) {
                 watch.wake.is_queued.store(false, Ordering::Release);
+                // On a busy stream, the timer below never fires.
+                self.start_progress();
                 return self.read(id).await;
             },
+            () = async { sleep(PROGRESS_RETRY_DELAY).await }, if self.waiting_progress > 0 => self.start_progress(),
             () = async { sleep_until(idle_check.expect("it is set")).await }, if idle_check.is_some() => self.find_idle(),
         }
         Ok(None)
@@ -219,7 +231,8 @@ impl WatchStream {
     fn start_progress(&mut self) {
         let revision = self.etcd.api.service.position().revision;
         // After this revision, a client would resume a watcher that starts later too early.
-        if self.watches.values().all(|watch| watch.has_started(revision)) {
+        if self.waiting_progress > 0 && self.watches.values().all(|watch| watch.has_started(revision)) {
+            self.waiting_progress -= 1;
             self.progress = Some(Progress { revision, behind: self.watches.keys().copied().collect() });
         }
     }
@@ -235,7 +248,11 @@ impl WatchStream {
                 return self.read(id).await;
             }
             Some(_) => drop(behind.pop()),
-            None => return Ok(self.progress.take().map(|_| self.response(-1, revision))),
+            None => {
+                self.progress = None;
+                self.start_progress();
+                return Ok(Some(self.response(-1, revision)));
+            }
         }
         Ok(None)
     }

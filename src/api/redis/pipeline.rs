@@ -5,7 +5,7 @@
 use std::{io, mem};
 
 use bytes::Bytes;
-use raftkv_kv::{Error, Pipeline, PipelineError, Session};
+use raftkv_kv::{ApplyError, Error, Pipeline, PipelineError, Session};
 
 use super::client::Client;
 use super::commands::{self, Run, Standalone, server};
@@ -153,7 +153,7 @@ pub fn error_reply(error: PipelineError) -> Frame {
     let prefix = match error {
         PipelineError::Failed(Error::Unknown) => "UNKNOWN",
         PipelineError::Failed(Error::NotApplied(_)) | PipelineError::Skipped => "TRYAGAIN",
-        PipelineError::Failed(Error::StoreFull) => "OOM",
+        PipelineError::Failed(Error::StoreFull | Error::Apply(ApplyError::NoSpace)) => "OOM",
         PipelineError::Failed(_) => "ERR",
     };
     Frame::Error(format!("{prefix} {error}"))

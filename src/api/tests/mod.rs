@@ -89,7 +89,7 @@ impl Server {
         let applier = Applier::new(State::bootstrapped(1));
         applier.identify(ClusterId::parse(CLUSTER_ID).unwrap());
         let (proposals, proposed) = mpsc::channel(1);
-        let (leadership, leads) = watch::channel(Leadership { term: 3, leader: 7 });
+        let (leadership, leads) = watch::channel(Leadership { term: 3, leader: 7, is_transferred: false });
         let other_member = Service::new(1, Handle::new(proposals, leads, applier.view(), Vec::new()), VALUE_BYTES_MAX);
         let service = other_member.clone().quota(quota_bytes);
         let background = service.clone();

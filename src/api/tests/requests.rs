@@ -210,7 +210,7 @@ async fn failed_proposal_gets_its_status() {
         assert_eq!(response.header("x-raft-term"), Some("3"));
     }
     server.mode.send_replace(rejected(Rejection::NoLeader));
-    server.leadership.send_replace(Leadership { term: 4, leader: 0 });
+    server.leadership.send_replace(Leadership { term: 4, ..Leadership::default() });
     let response = server.ask(get("k")).await;
     response.rejects(503, "not read: no leader");
     assert_eq!((response.header("x-raft-leader"), response.header("x-raft-term")), (None, Some("4")));

@@ -1,268 +1,384 @@
-//! Advances the store's clock, on which leases, stored results and the history depend.
+//! Advances the store's clock, on which leases and stored results depend.
 //!
-//! Only the leader proposes timestamps. It continues from the store's time after a grace period, in
-//! which clients can renew their leases. The clock therefore stops while there is no leader, and no
-//! lease expires early. It also stops while the leader is paused, because all members may be
+//! Only the leader proposes timestamps, but every member keeps time: it counts from the moment at
+//! which it applied the last timestamp. That moment is later than the one at which the leader read
+//! its clock. So a new leader can continue from its own count, and nothing expires early.
+//!
+//! A member counts only while it knows a leader, and not while it is paused. All members may be
 //! paused, as after `docker pause`, and then no client can renew its lease.
 
-use std::sync::{Mutex, PoisonError};
+use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use raftkv_log::{Handle, Leadership};
 use tokio::time::{Instant, MissedTickBehavior, interval};
 
 use crate::command::Command;
 use crate::store::State;
-use raftkv_log::Handle;
 
-const TIMESTAMP_INTERVAL: Duration = Duration::from_millis(100);
-/// Clients find the new leader within this time.
-const PAUSE_AFTER_ELECTION: Duration = Duration::from_secs(5);
-/// While leases exist or clients write, timestamps are at most this far apart. An election then loses
-/// little time.
-const TIMESTAMP_INTERVAL_MAX: Duration = Duration::from_secs(10);
-/// More time than this between two ticks does not count: the leader was paused.
+const TICK: Duration = Duration::from_millis(100);
+/// More time than this between two ticks does not count: the member was paused.
 const TICK_MAX: Duration = Duration::from_secs(1);
+/// While leases exist, timestamps are at most this far apart.
+const TIMESTAMP_INTERVAL_MAX: Duration = Duration::from_secs(5);
+/// After an unplanned election, clients find the new leader within this time.
+const GRACE: Duration = Duration::from_secs(5);
 
-/// The last timestamp and when this member saw it, to estimate the time until the next one.
+/// This member's reading of the store's clock.
 #[derive(Debug)]
-pub struct LastTimestamp(Mutex<(u64, Instant)>);
+pub struct Clock(Mutex<Reading>);
 
-impl Default for LastTimestamp {
+#[derive(Debug)]
+struct Reading {
+    /// The last timestamp that this member has applied, in milliseconds.
+    timestamp: u64,
+    /// The store's time at `read_at`.
+    time: Duration,
+    read_at: Instant,
+    has_leader: bool,
+    /// The time that has not counted since this member last asked for a timestamp.
+    lost: Duration,
+}
+
+impl Default for Clock {
     fn default() -> Self {
-        LastTimestamp(Mutex::new((0, Instant::now())))
+        // A member does not know how long it was down.
+        let (time, lost) = (Duration::ZERO, Duration::MAX);
+        Clock(Mutex::new(Reading { timestamp: 0, time, read_at: Instant::now(), has_leader: false, lost }))
     }
 }
 
-impl LastTimestamp {
-    /// Returns the current time of the store's clock, if `millis` is its last timestamp.
-    pub fn now_millis(&self, millis: u64) -> u64 {
-        let mut last = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        if last.0 != millis {
-            *last = (millis, Instant::now());
+impl Reading {
+    fn time_at(&self, now: Instant) -> Duration {
+        let counted = if self.has_leader { (now - self.read_at).min(TICK_MAX) } else { Duration::ZERO };
+        // Without a timestamp for longer than this, the leader is gone, or nothing needs the clock.
+        let limit = Duration::from_millis(self.timestamp) + TIMESTAMP_INTERVAL_MAX + TICK_MAX;
+        self.time.max((self.time + counted).min(limit))
+    }
+
+    /// Counts the time since the last call. A follower starts over at a new timestamp.
+    fn advance(&mut self, timestamp: u64, has_leader: bool, leads: bool) {
+        let is_new = std::mem::replace(&mut self.timestamp, timestamp) != timestamp;
+        let now = Instant::now();
+        let time = self.time_at(now);
+        self.lost = self.lost.saturating_add(now - self.read_at - (time - self.time));
+        (self.time, self.read_at, self.has_leader) = (time, now, has_leader);
+        if is_new && !leads {
+            self.time = Duration::from_millis(timestamp);
         }
-        // Without a leader, the clock stops.
-        millis + last.1.elapsed().min(TIMESTAMP_INTERVAL_MAX).as_millis() as u64
+    }
+
+    fn since_timestamp(&self) -> Duration {
+        self.time.saturating_sub(Duration::from_millis(self.timestamp))
     }
 }
 
-/// A leader's clock.
-struct Clock {
+/// The term in which this member keeps the store's clock.
+struct Lead {
     term: u64,
-    last_tick: Instant,
-    /// The time since the election, without pauses.
-    passed: Duration,
-    /// The store's time at the end of [`PAUSE_AFTER_ELECTION`].
-    base_millis: u64,
-    /// The value of `passed` at the last timestamp.
-    last_timestamp: Duration,
+    /// The grace period that no timestamp has recorded yet.
+    grace: Duration,
 }
 
 impl Clock {
-    fn new(term: u64) -> Self {
-        let last_timestamp = PAUSE_AFTER_ELECTION;
-        Clock { term, last_tick: Instant::now(), passed: Duration::ZERO, base_millis: 0, last_timestamp }
+    /// Returns the current time of the store's clock, if `timestamp` is its last timestamp.
+    pub fn now_millis(&self, timestamp: u64) -> u64 {
+        timestamp.max(self.reading().time_at(Instant::now()).as_millis() as u64)
     }
 
-    fn tick(&mut self) {
-        let now = Instant::now();
-        self.passed += (now - self.last_tick).min(TICK_MAX);
-        self.last_tick = now;
+    /// Keeps time. While member `id` leads, it proposes timestamps, and its limit for the history.
+    pub async fn run(&self, id: u64, log: &Handle<State>, history_bytes_max: u64) {
+        let (mut changes, mut elections) = (log.watch_state(), log.watch_leadership());
+        let mut ticks = interval(TICK);
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut lead: Option<Lead> = None;
+        loop {
+            // A follower must notice a timestamp at once, or each change of leader would lose a tick.
+            let follows_timestamps = lead.is_none() && log.read_stale(State::uses_clock);
+            tokio::select! {
+                biased;
+                _ = ticks.tick() => {}
+                Ok(()) = elections.changed() => {}
+                Ok(()) = changes.changed(), if follows_timestamps => {}
+            }
+            let leadership = log.leadership();
+            lead = lead.filter(|lead| lead.term == leadership.term && leadership.leader == id);
+            self.advance(log, lead.is_some());
+            if leadership.leader != id {
+                self.request_timestamp(log).await;
+                continue;
+            }
+            if log.read_stale(|state| state.lacks_history_limit(history_bytes_max)) {
+                propose(log, Command::Settings { history_bytes_max }).await;
+            }
+            if lead.is_none() && log.read_stale(State::uses_clock) {
+                lead = self.take_over(log, leadership).await;
+            }
+            if let Some(lead) = &mut lead {
+                self.propose_timestamp(log, lead).await;
+            }
+        }
+    }
+
+    fn reading(&self) -> MutexGuard<'_, Reading> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn advance(&self, log: &Handle<State>, leads: bool) {
+        let (timestamp, has_leader) = (log.read_stale(State::clock_millis), log.leadership().leader != 0);
+        self.reading().advance(timestamp, has_leader, leads);
+    }
+
+    /// Asks for a fresh timestamp if this member has lost time, because it may become the leader next.
+    async fn request_timestamp(&self, log: &Handle<State>) {
+        let is_late = self.reading().lost > TICK;
+        let may_ask = || log.leadership().leader != 0 && log.read_stale(State::uses_clock);
+        if is_late && may_ask() && propose(log, Command::RequestClock).await {
+            self.reading().lost = Duration::ZERO;
+        }
+    }
+
+    /// Continues the clock of the previous leader. Returns `None` if the cluster has no quorum.
+    async fn take_over(&self, log: &Handle<State>, leadership: Leadership) -> Option<Lead> {
+        // The previous leader's last timestamps may not be applied yet.
+        log.barrier().await.ok()?;
+        self.advance(log, false);
+        // Since the last timestamp, the previous leader may have been without a quorum.
+        let grace = if leadership.is_transferred { Duration::ZERO } else { GRACE + self.reading().since_timestamp() };
+        Some(Lead { term: leadership.term, grace })
+    }
+
+    async fn propose_timestamp(&self, log: &Handle<State>, lead: &mut Lead) {
+        // Read the index first: the time of an entry must not start before it was applied.
+        let (applied, uses_clock) = log.read_stale(|state| (state.applied(), state.uses_clock()));
+        self.advance(log, true);
+        let (now_millis, since_timestamp) = {
+            let reading = self.reading();
+            // Followers notice a timestamp only if it differs from the previous one.
+            ((reading.time.as_millis() as u64).max(reading.timestamp + 1), reading.since_timestamp())
+        };
+        let is_due = uses_clock && (since_timestamp >= TIMESTAMP_INTERVAL_MAX || !lead.grace.is_zero());
+        if is_due || log.read_stale(|state| state.needs_clock(now_millis)) {
+            let grace_millis = lead.grace.as_millis() as u32;
+            if propose(log, Command::Clock { term: lead.term, applied, now_millis, grace_millis }).await {
+                lead.grace = Duration::ZERO;
+            }
+        }
     }
 }
 
-/// Proposes timestamps while member `id` leads, and its limit for the history if the store needs one.
-pub async fn run(id: u64, log: &Handle<State>, last_timestamp: &LastTimestamp, history_bytes_max: u64) {
-    let mut clock: Option<Clock> = None;
-    let mut ticks = interval(TIMESTAMP_INTERVAL);
-    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    loop {
-        ticks.tick().await;
-        last_timestamp.now_millis(log.read_stale(State::clock_millis));
-        let leadership = log.leadership();
-        if leadership.leader != id {
-            clock = None;
-            continue;
-        }
-        let clock = match &mut clock {
-            Some(clock) if clock.term == leadership.term => clock,
-            other => other.insert(Clock::new(leadership.term)),
-        };
-        if log.read_stale(|state| state.lacks_history_limit(history_bytes_max)) {
-            let settings = Command::Settings { history_bytes_max }.encode().expect("the settings are small");
-            // If it fails, the next tick proposes them again.
-            log.write(settings).await.ok();
-        }
-        // Read the index first: the time of an entry must not start before it was applied.
-        let applied = log.read_stale(State::applied);
-        clock.tick();
-        let Some(running) = clock.passed.checked_sub(PAUSE_AFTER_ELECTION) else {
-            clock.base_millis = log.read_stale(State::clock_millis);
-            continue;
-        };
-        // `LastTimestamp` notices a timestamp only if it differs from the previous one.
-        let now_millis = clock.base_millis + running.as_millis().max(1) as u64;
-        let is_old = clock.passed - clock.last_timestamp >= TIMESTAMP_INTERVAL_MAX;
-        let is_due = log.read_stale(|state| state.needs_clock(now_millis) || state.uses_clock() && is_old);
-        if is_due {
-            clock.last_timestamp = clock.passed;
-            let timestamp = Command::Clock { term: leadership.term, applied, now_millis };
-            // If it fails, the next tick proposes a newer timestamp.
-            log.write(timestamp.encode().expect("a timestamp is small")).await.ok();
-        }
-    }
+/// Returns whether the command was applied. If not, the next tick proposes it again.
+async fn propose(log: &Handle<State>, command: Command<'_>) -> bool {
+    log.write(command.encode().expect("the command is small")).await.is_ok()
 }
 
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
-    use raftkv_log::channel::{self, Commit, Failure, Leadership, Proposal, RequestId, Responder, Writes};
+    use raftkv_log::channel::{self, Commit, Proposal, RequestId, Responder, Writes};
     use raftkv_log::replica::Applier;
     use tokio::sync::{mpsc, watch};
-    use tokio::time::timeout;
+    use tokio::time::{advance, timeout_at};
 
     use super::*;
-    use crate::command::VALUE_BYTES_MAX;
-    use crate::store::{Allowance, CommandResult, Cost};
+    use crate::command::{Attach, Block, Op, VALUE_BYTES_MAX};
+    use crate::store::CommandResult;
 
     const HISTORY_BYTES_MAX: u64 = 100 << 20;
-    const LEASE: Command<'_> = Command::Grant { lease: 1, ttl_millis: 3_600_000 };
+    const SECOND: Duration = Duration::from_secs(1);
 
-    /// The log of a member that leads. The test commits what it proposes.
-    struct Log {
+    /// Members 1 and 2 with one log, in which proposals commit instantly.
+    struct Cluster {
         applier: Applier<State>,
-        handle: Handle<State>,
+        log: Handle<State>,
+        proposed: mpsc::Receiver<Proposal<CommandResult>>,
         leadership: watch::Sender<Leadership>,
+        members: [tokio::task::JoinHandle<()>; 2],
         index: u64,
     }
 
-    impl Log {
-        fn start(first: Command<'_>) -> (Log, mpsc::Receiver<Proposal<CommandResult>>) {
+    impl Cluster {
+        /// Member 1 has just won the first election.
+        fn start() -> Self {
             let applier = Applier::new(State::bootstrapped(1));
-            let (proposals, proposed) = mpsc::channel(1);
-            let (leadership, leads) = watch::channel(Leadership { term: 1, leader: 1 });
-            let handle = Handle::new(proposals, leads, applier.view(), Vec::new());
-            let mut log = Log { applier, handle, leadership, index: 1 };
-            log.apply(first.encode().unwrap(), None);
-            let leading = log.handle.clone();
-            tokio::spawn(async move { run(1, &leading, &LastTimestamp::default(), HISTORY_BYTES_MAX).await });
-            (log, proposed)
+            let (proposals, proposed) = mpsc::channel(8);
+            let (leadership, leads) = watch::channel(Leadership { term: 1, leader: 1, is_transferred: false });
+            let log = Handle::new(proposals, leads, applier.view(), Vec::new());
+            let members = [1, 2].map(|id| start_member(id, &log));
+            Cluster { applier, log, proposed, leadership, members, index: 1 }
         }
 
-        fn apply(&mut self, command: Bytes, reply: Option<Responder<CommandResult>>) {
+        fn restart(&mut self, id: u64) {
+            std::mem::replace(&mut self.members[id as usize - 1], start_member(id, &self.log)).abort();
+        }
+
+        fn apply(&mut self, command: Command<'_>) {
+            self.commit(command.encode().unwrap(), None);
+        }
+
+        fn commit(&mut self, command: Bytes, reply: Option<Responder<CommandResult>>) {
             self.index += 1;
             let (index, term) = (self.index, self.leadership.borrow().term);
             let writes = Writes::one(RequestId { node: 1, boot: 1, counter: index }, command);
             self.applier.apply([Commit::Apply { index, term, writes, replies: vec![reply] }]).unwrap();
         }
-    }
 
-    #[tokio::test(start_paused = true)]
-    async fn leases_that_end_together_need_one_tick() {
-        let grant = Command::Grant { lease: 0, ttl_millis: 60_000 };
-        let (mut log, mut proposed) = Log::start(grant.clone());
-        (1..5000).for_each(|_| log.apply(grant.encode().unwrap(), None));
-        let mut first_end = None;
-        while !log.handle.read_stale(State::clone).leases().is_empty() {
-            let Some(Proposal::Write { command, reply }) = proposed.recv().await else { panic!("a timestamp") };
-            log.apply(command, Some(reply));
-            if log.handle.read_stale(State::clone).leases().len() < 5000 {
-                let since = first_end.get_or_insert(Instant::now()).elapsed();
-                assert!(since < TIMESTAMP_INTERVAL, "some leases wait for the next tick");
+        fn grant(&mut self, ttl_millis: u64) {
+            self.apply(Command::Grant { lease: 0, ttl_millis });
+        }
+
+        fn put_with_ttl(&mut self, millis: u64) {
+            let put =
+                Op::Put { key: b"k".into(), value: Some(b"v".into()), lease: Attach::TtlMillis(millis), prev: false };
+            self.apply(Command::Txn(vec![Block { then: vec![put], ..Block::default() }]));
+        }
+
+        /// Makes the other member the leader.
+        fn elect(&self, is_transferred: bool) {
+            let term = self.leadership.borrow().term + 1;
+            self.leadership.send_replace(Leadership { term, leader: 2 - term % 2, is_transferred });
+        }
+
+        /// Runs for `time`, or until the last lease has expired. Returns whether it has.
+        async fn run(&mut self, time: Duration) -> bool {
+            let (end, had_leases) = (Instant::now() + time, self.has_leases());
+            while let Ok(proposal) = timeout_at(end, self.proposed.recv()).await {
+                match proposal {
+                    Some(Proposal::Write { command, reply }) => self.commit(command, Some(reply)),
+                    Some(Proposal::Read { reply }) => channel::respond(reply, Ok(())),
+                    other => panic!("unexpected proposal: {other:?}"),
+                }
+                if had_leases && !self.has_leases() {
+                    return true;
+                }
             }
+            false
+        }
+
+        /// Returns the milliseconds until the last lease expires, with `event` after each `interval`.
+        async fn lifetime(&mut self, interval: Duration, mut event: impl FnMut(&mut Self)) -> u128 {
+            let began = Instant::now();
+            while !self.run(interval).await {
+                assert!(began.elapsed() < 100 * SECOND, "the lease does not expire");
+                event(self);
+            }
+            began.elapsed().as_millis()
+        }
+
+        fn has_leases(&self) -> bool {
+            self.log.read_stale(|state| !state.leases().is_empty())
         }
     }
 
-    /// The history needs the time of each change. Without leases, an idle cluster writes nothing.
-    #[tokio::test(start_paused = true)]
-    async fn clock_is_read_once_after_last_write() {
-        let (mut log, mut proposed) = Log::start(Command::Put { key: b"a", value: b"1" });
-        assert!(timeout(Duration::from_secs(1000), proposed.recv()).await.is_err(), "the history is short");
-        let value = vec![7; VALUE_BYTES_MAX];
-        log.apply(Command::Settings { history_bytes_max: HISTORY_BYTES_MAX }.encode().unwrap(), None);
-        (0..3).for_each(|_| log.apply(Command::Put { key: b"a", value: &value }.encode().unwrap(), None));
-        let Some(Proposal::Write { command, reply }) = proposed.recv().await else { panic!("a timestamp") };
-        log.apply(command, Some(reply));
-        assert!(timeout(Duration::from_secs(1000), proposed.recv()).await.is_err());
+    fn start_member(id: u64, log: &Handle<State>) -> tokio::task::JoinHandle<()> {
+        let (log, clock) = (log.clone(), Clock::default());
+        tokio::spawn(async move { clock.run(id, &log, HISTORY_BYTES_MAX).await })
+    }
+
+    #[track_caller]
+    fn assert_on_time(lifetime_millis: u128, expected_millis: u128) {
+        assert!((expected_millis..=expected_millis + 300).contains(&lifetime_millis), "{lifetime_millis} ms");
     }
 
     #[tokio::test(start_paused = true)]
-    async fn leader_limits_long_history() {
-        let (mut log, mut proposed) = Log::start(Command::Put { key: b"a", value: b"1" });
-        let value = vec![7; VALUE_BYTES_MAX];
-        (0..10).for_each(|_| log.apply(Command::Put { key: b"a", value: &value }.encode().unwrap(), None));
-        let Some(Proposal::Write { command, reply }) = proposed.recv().await else { panic!("the settings") };
-        let settings = Command::Settings { history_bytes_max: HISTORY_BYTES_MAX };
-        assert_eq!(Command::decode(&command), Ok(settings));
-        log.apply(command, Some(reply));
-        assert!(!log.handle.read_stale(State::clone).lacks_history_limit(HISTORY_BYTES_MAX));
+    async fn first_lease_of_new_cluster_expires_on_time() {
+        let mut cluster = Cluster::start();
+        cluster.grant(100);
+        assert_on_time(cluster.lifetime(SECOND, |_| {}).await, 100);
     }
 
-    /// A lease must not seem to live for 10 s longer than it does.
     #[tokio::test(start_paused = true)]
-    async fn time_passes_between_two_timestamps() {
-        let last_timestamp = LastTimestamp::default();
-        let mut seen = vec![last_timestamp.now_millis(1000)];
-        for seconds in [3, 100] {
-            tokio::time::advance(Duration::from_secs(seconds)).await;
-            seen.push(last_timestamp.now_millis(1000));
+    async fn key_expires_on_time_however_often_the_leader_changes() {
+        for is_transferred in [true, false] {
+            let mut cluster = Cluster::start();
+            cluster.put_with_ttl(20_000);
+            assert_on_time(cluster.lifetime(SECOND / 3, |cluster| cluster.elect(is_transferred)).await, 20_000);
         }
-        seen.push(last_timestamp.now_millis(2000));
-        assert_eq!(seen, [1000, 4000, 11_000, 2000]);
     }
 
-    /// A new leader continues from the last timestamp. So the clock must be read long before the
-    /// lease ends.
     #[tokio::test(start_paused = true)]
-    async fn clock_is_read_every_10_s_while_a_lease_exists() {
-        let (mut log, mut proposed) = Log::start(LEASE);
-        let mut timestamps = Vec::new();
-        let minute = timeout(PAUSE_AFTER_ELECTION + Duration::from_secs(60), async {
-            while let Some(Proposal::Write { command, reply }) = proposed.recv().await {
-                log.apply(command, Some(reply));
-                timestamps.push(log.handle.read_stale(State::clone).clock_millis() / 1000);
-            }
-        });
-        assert!(minute.await.is_err(), "the clock stopped");
-        assert_eq!(timestamps, [0, 10, 20, 30, 40, 50]);
+    async fn transfers_add_nothing_to_a_lease() {
+        let mut cluster = Cluster::start();
+        cluster.grant(10_000);
+        assert_on_time(cluster.lifetime(3 * SECOND, |cluster| cluster.elect(true)).await, 10_000);
+    }
+
+    /// The restarted member has replayed a timestamp that is seconds old.
+    #[tokio::test(start_paused = true)]
+    async fn rolling_restart_loses_no_time() {
+        let mut cluster = Cluster::start();
+        cluster.put_with_ttl(10_000);
+        cluster.run(4 * SECOND).await;
+        cluster.restart(2);
+        cluster.run(SECOND / 2).await;
+        cluster.elect(true);
+        assert_on_time(cluster.lifetime(SECOND, |_| {}).await, 5500);
+    }
+
+    /// The old leader may have been cut off since its last timestamp, and its clients with it.
+    #[tokio::test(start_paused = true)]
+    async fn election_returns_the_unconfirmed_time_and_adds_grace() {
+        let mut cluster = Cluster::start();
+        cluster.grant(4000);
+        cluster.run(3 * SECOND).await;
+        cluster.elect(false);
+        assert_on_time(cluster.lifetime(SECOND, |_| {}).await, 4000 + 5000);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn lease_expires_although_elections_never_stop() {
+        let mut cluster = Cluster::start();
+        cluster.grant(2000);
+        assert_on_time(cluster.lifetime(SECOND, |cluster| cluster.elect(false)).await, 2000 + 15_000);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn time_without_a_leader_does_not_count() {
+        let mut cluster = Cluster::start();
+        cluster.put_with_ttl(3000);
+        cluster.run(SECOND).await;
+        cluster.leadership.send_modify(|leadership| leadership.leader = 0);
+        cluster.run(60 * SECOND).await;
+        cluster.elect(false);
+        assert_on_time(cluster.lifetime(SECOND, |_| {}).await, 2000);
     }
 
     /// `docker pause` of all members, or a laptop that was closed. No client could renew its lease.
     #[tokio::test(start_paused = true)]
     async fn pause_of_all_members_ends_no_lease() {
-        let (mut log, mut proposed) = Log::start(Command::Grant { lease: 1, ttl_millis: 10_000 });
-        let Some(Proposal::Write { command, reply }) = proposed.recv().await else { panic!("a timestamp") };
-        log.apply(command, Some(reply));
-        tokio::time::advance(Duration::from_secs(40)).await;
-        let resumed = Instant::now();
-        while log.handle.read_stale(State::clone).leases().get(1).is_some() {
-            let Some(Proposal::Write { command, reply }) = proposed.recv().await else { panic!("a timestamp") };
-            log.apply(command, Some(reply));
-        }
-        let left = resumed.elapsed();
-        assert!((Duration::from_secs(9)..Duration::from_secs(11)).contains(&left), "{left:?} left");
+        let mut cluster = Cluster::start();
+        cluster.grant(10_000);
+        cluster.run(SECOND).await;
+        advance(40 * SECOND).await;
+        assert_on_time(cluster.lifetime(SECOND, |_| {}).await, 9000 - TICK_MAX.as_millis());
     }
 
-    /// Stored results expire after a few minutes. Without timestamps, they would accumulate.
     #[tokio::test(start_paused = true)]
-    async fn clock_is_read_while_a_result_is_stored() {
+    async fn leases_that_end_together_need_one_tick() {
+        let mut cluster = Cluster::start();
+        (0..5000).for_each(|_| cluster.grant(60_000));
+        assert_on_time(cluster.lifetime(SECOND, |_| {}).await, 60_000);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn idle_cluster_writes_only_while_it_needs_the_clock() {
+        let mut cluster = Cluster::start();
         let put = Command::Put { key: b"a", value: b"1" }.encode().unwrap();
-        let (log, mut proposed) = Log::start(Command::Once { id: b"once", command: &put });
-        assert!(
-            log.handle.read_stale(State::clone).stored_result(b"once", &put, &Allowance::new(Cost::LONG)).is_some()
-        );
-        assert!(matches!(timeout(Duration::from_secs(60), proposed.recv()).await, Ok(Some(Proposal::Write { .. }))));
+        cluster.apply(Command::Once { id: b"once", command: &put });
+        cluster.run(100 * SECOND).await;
+        assert!(!cluster.log.read_stale(State::uses_clock), "the stored result has expired");
+        assert!(cluster.index < 20, "{} entries", cluster.index);
+        let index = cluster.index;
+        cluster.run(1000 * SECOND).await;
+        assert_eq!(cluster.index, index);
     }
 
-    /// The owner of a lease cannot renew it meanwhile.
     #[tokio::test(start_paused = true)]
-    async fn time_without_a_majority_does_not_count() {
-        let (mut log, mut proposed) = Log::start(LEASE);
-        let Some(Proposal::Write { reply, .. }) = proposed.recv().await else { panic!("a timestamp") };
-        assert!(timeout(Duration::from_secs(1000), proposed.recv()).await.is_err());
-        log.leadership.send_replace(Leadership { term: 2, leader: 1 });
-        channel::respond(reply, Err(Failure::Unknown));
-        let Some(Proposal::Write { command, reply }) = proposed.recv().await else { panic!("a timestamp") };
-        log.apply(command, Some(reply));
-        assert_eq!(log.handle.read_stale(State::clone).clock_millis(), 1);
+    async fn leader_limits_long_history() {
+        let (mut cluster, value) = (Cluster::start(), vec![7; VALUE_BYTES_MAX]);
+        (0..10).for_each(|_| cluster.apply(Command::Put { key: b"a", value: &value }));
+        assert!(cluster.log.read_stale(|state| state.lacks_history_limit(HISTORY_BYTES_MAX)));
+        cluster.run(SECOND).await;
+        assert!(!cluster.log.read_stale(|state| state.lacks_history_limit(HISTORY_BYTES_MAX)));
     }
 }

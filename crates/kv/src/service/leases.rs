@@ -52,11 +52,11 @@ impl Session<'_> {
 
     /// Returns a lease, or `None` if it does not exist. Its `keys` are empty unless `with_keys` is set.
     pub async fn lease(&self, id: u64, with_keys: bool) -> Result<Option<LeaseStatus>> {
-        let last_timestamp = self.service.last_timestamp.clone();
+        let clock = self.service.clock.clone();
         self.wait_for(Consistency::Linearizable).await?;
         self.read(move |state: &State, allowance: &Allowance| {
-            let Some(lease) = state.leases().get(id) else { return Ok(None) };
-            let left_millis = lease.left_millis(last_timestamp.now_millis(state.clock_millis()));
+            let Some((lease, expiry)) = state.leases().get(id).zip(state.leases().expiry(id)) else { return Ok(None) };
+            let left_millis = expiry.left_millis(clock.now_millis(state.clock_millis()));
             let keys = state.leases().keys(id).take_while(|_| with_keys).map(|key| {
                 allowance.visit(1)?;
                 allowance.copy(Entry::OVERHEAD_BYTES + key.len()).map(|()| key.to_vec())
@@ -70,16 +70,22 @@ impl Session<'_> {
     /// Converts the expiry that a read has returned to the remaining TTL, in milliseconds.
     pub fn millis_until(&self, expiry: Expiry) -> u64 {
         let clock_millis = self.service.log.read_stale(State::clock_millis);
-        expiry.left_millis(self.service.last_timestamp.now_millis(clock_millis))
+        expiry.left_millis(self.service.clock.now_millis(clock_millis))
     }
 
-    /// Returns the IDs of all leases that clients created.
+    /// Returns the IDs of all leases that clients created, in the order in which they expire.
     pub async fn leases(&self) -> Result<Vec<u64>> {
         self.wait_for(Consistency::Linearizable).await?;
-        self.read(|state: &State, allowance: &Allowance| {
-            allowance.visit(state.leases().len())?;
-            let granted = state.leases().iter().filter(|(_, lease)| !lease.is_of_key);
-            granted.map(|(id, _)| allowance.copy(LISTED_LEASE_BYTES).map(|()| id)).collect()
+        let clock = self.service.clock.clone();
+        self.read(move |state: &State, allowance: &Allowance| {
+            let leases = state.leases();
+            allowance.visit(leases.len())?;
+            let granted = leases.iter().filter(|(_, lease)| !lease.is_of_key);
+            let granted = granted.map(|(id, _)| allowance.copy(LISTED_LEASE_BYTES).map(|()| id));
+            let mut ids = granted.collect::<std::result::Result<Vec<_>, _>>()?;
+            let now_millis = clock.now_millis(state.clock_millis());
+            ids.sort_by_cached_key(|id| leases.expiry(*id).map(|expiry| expiry.left_millis(now_millis)));
+            Ok(ids)
         })
         .await
     }

@@ -32,13 +32,13 @@ use std::sync::Arc;
 use serde::Serialize;
 use tokio::sync::Semaphore;
 
-use crate::store::State;
+use crate::store::{HISTORY_BYTES_MIN, State};
 use raftkv_log::Handle;
 use raftkv_log::status::NodeStatus;
 
 pub use self::backup::Backup;
 pub use self::budget::{Account, Budget, Charge, SMALL_BYTES_MAX};
-use self::clock::LastTimestamp;
+use self::clock::Clock;
 pub use self::error::Error;
 pub use self::leases::LeaseStatus;
 pub use self::lists::{Parts, rest_after};
@@ -99,7 +99,7 @@ pub struct Service {
     watchers: Arc<watch::Watchers>,
     quota: Arc<Quota>,
     history_bytes_max: u64,
-    last_timestamp: Arc<LastTimestamp>,
+    clock: Arc<Clock>,
     long_reads: Arc<Semaphore>,
     long_writes: Arc<Semaphore>,
     backups: Arc<Semaphore>,
@@ -118,8 +118,8 @@ impl Service {
             value_bytes_max,
             watchers: Arc::default(),
             quota,
-            history_bytes_max: u64::MAX,
-            last_timestamp: Arc::default(),
+            history_bytes_max: HISTORY_BYTES_MIN,
+            clock: Arc::default(),
             long_reads,
             long_writes,
             backups,
@@ -131,8 +131,7 @@ impl Service {
         Service { quota: Arc::new(Quota::new(bytes_max)), ..self }
     }
 
-    /// Proposes this limit for the history while this member leads. Above it, the store also drops
-    /// changes of the last 10 minutes.
+    /// Proposes this limit for the history while this member leads.
     pub fn history(self, bytes_max: u64) -> Self {
         Service { history_bytes_max: bytes_max, ..self }
     }
@@ -141,7 +140,8 @@ impl Service {
     pub async fn run(&self) {
         tokio::select! {
             () = watch::dispatch(&self.log, &self.watchers) => {}
-            () = clock::run(self.id, &self.log, &self.last_timestamp, self.history_bytes_max) => {}
+            () = watch::release_backlog(&self.log, &self.watchers) => {}
+            () = self.clock.run(self.id, &self.log, self.history_bytes_max) => {}
             () = self.quota.monitor(&self.log) => {}
         }
     }
@@ -161,9 +161,15 @@ impl Service {
         self.log.read_stale(State::size_bytes)
     }
 
-    /// Returns whether the store exceeds its quota.
+    /// Returns the member that the `NOSPACE` alarm names: the one that an operator has raised it for,
+    /// or this one if the store exceeds its quota.
+    pub fn alarm(&self) -> Option<u64> {
+        self.log.read_stale(State::alarm).or((self.size_bytes() > self.quota.bytes_max).then_some(self.id))
+    }
+
+    /// Returns whether writes that take space are rejected.
     pub fn is_full(&self) -> bool {
-        self.size_bytes() > self.quota.bytes_max
+        self.alarm().is_some()
     }
 
     /// Returns the size at which the store is full.
@@ -225,7 +231,7 @@ impl Service {
             applied: state.applied(),
             keys: state.len(),
             revision: state.revision(),
-            has_short_history: state.has_short_history(),
+            canceled_watchers: self.watchers.canceled(),
         })
     }
 }
@@ -237,6 +243,6 @@ pub struct StoreStats {
     pub applied: u64,
     pub keys: usize,
     pub revision: u64,
-    /// Whether the history's byte limit has removed changes of the last 10 minutes.
-    pub has_short_history: bool,
+    /// Watchers that have ended so far because the history's limit dropped changes that they needed.
+    pub canceled_watchers: u64,
 }

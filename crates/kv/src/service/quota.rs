@@ -54,30 +54,25 @@ impl Quota {
         if self.has_too_many_results.load(Ordering::Relaxed) { Err(ApplyError::TooManyResults.into()) } else { Ok(()) }
     }
 
-    /// Tracks the size of the store, and logs when the store or its history reaches its limit.
+    /// Tracks the size of the store, and logs when it reaches the quota.
     pub async fn monitor(&self, log: &Handle<State>) {
         let mut ticks = interval(MONITOR_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let (quota, mut was_full, mut had_short_history) = (self.bytes_max, false, false);
+        let (quota, mut was_full) = (self.bytes_max, false);
         loop {
             ticks.tick().await;
-            let (bytes, has_short_history) = log.read_stale(|state| (state.size_bytes(), state.has_short_history()));
+            let bytes = log.read_stale(State::size_bytes);
             self.is_near.store(bytes + MARGIN_BYTES > quota, Ordering::Relaxed);
             let results_bytes_max = RESULTS_BYTES_MIN.max(quota / RESULTS_DIVISOR);
             let has_too_many_results = log.read_stale(State::stored_results_bytes) > results_bytes_max;
             self.has_too_many_results.store(has_too_many_results, Ordering::Relaxed);
-            if has_short_history && !had_short_history {
-                warn!(
-                    "the history holds less than 10 minutes, so slow watchers may be canceled: raise --history-bytes"
-                );
-            }
             let is_full = bytes > quota;
             if is_full && !was_full {
                 warn!(bytes, quota, "the store is full: delete keys and compact the history, or raise --quota-bytes");
             } else if was_full && !is_full {
                 info!(bytes, quota, "the store is below its quota again");
             }
-            (was_full, had_short_history) = (is_full, has_short_history);
+            was_full = is_full;
         }
     }
 }

@@ -6,16 +6,23 @@
 //! For example, a watcher of `a` has read everything up to revision 6 and sleeps. Revision 7
 //! changes `b` and revision 8 changes `a`. The dispatcher reads both and wakes the watcher for
 //! revision 8, where it continues in the history.
+//!
+//! If the history has dropped a watcher's next change, the watcher continues in the
+//! [`Backlog`](crate::store::Backlog). If it is not there either, the watcher skips to the start of the
+//! history, provided that the store can prove that its keys did not change in between.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::future::poll_fn;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll};
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::task::AtomicWaker;
 use tokio::sync::Notify;
+use tokio::task::spawn_blocking;
+use tokio::time::sleep;
 
 use super::KeyRange;
 use super::budget::{Account, Charge};
@@ -30,6 +37,11 @@ const EVENTS_BYTES_MAX: usize = 64 << 10;
 
 /// Memory for a watcher besides its range, including what its front end keeps.
 const WATCHER_BYTES: usize = 1 << 10;
+
+/// The backlog may use the client budget divided by this.
+const BACKLOG_DIVISOR: usize = 2;
+/// How often the changes that all watchers have read are released from the backlog.
+const RELEASE_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A position in the sequence of all changes.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -75,6 +87,7 @@ pub struct Watchers {
     interests: Mutex<Interests>,
     /// Wakes the dispatcher for the first watcher. Without watchers, writes do not wake it.
     arrived: Notify,
+    canceled: AtomicU64,
 }
 
 /// Which watcher waits for which keys.
@@ -91,14 +104,22 @@ struct Interests {
 }
 
 /// Wakes one watcher.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 struct Signal {
     /// The first revision that concerns the watcher and that it may not have read, or 0.
     revision: AtomicU64,
     waker: AtomicWaker,
+    /// The revision that the watcher reads next, or 0 if it is caught up.
+    reading: AtomicU64,
+    account: Account,
 }
 
 impl Signal {
+    /// Returns the oldest revision that the watcher has yet to read.
+    fn needed_revision(&self) -> Option<u64> {
+        [&self.reading, &self.revision].into_iter().map(|revision| revision.load(Ordering::Acquire)).find(|at| *at != 0)
+    }
+
     fn wake(&self, revision: u64) {
         // Keep an earlier revision that the watcher has not read yet.
         if self.revision.compare_exchange(0, revision, Ordering::AcqRel, Ordering::Relaxed).is_ok() {
@@ -108,6 +129,11 @@ impl Signal {
 }
 
 impl Watchers {
+    /// Returns the number of watchers that have ended because of the history's limit.
+    pub fn canceled(&self) -> u64 {
+        self.canceled.load(Ordering::Relaxed)
+    }
+
     fn are_none(&self) -> bool {
         self.lock().watchers.is_empty()
     }
@@ -119,7 +145,7 @@ impl Watchers {
 
 impl Interests {
     /// Adds a watcher. `revision` is the store's newest one.
-    fn add(&mut self, keys: &KeyRange<'static>, revision: u64) -> (u64, Arc<Signal>) {
+    fn add(&mut self, keys: &KeyRange<'static>, revision: u64, signal: Arc<Signal>) -> u64 {
         if self.watchers.is_empty() {
             self.position = WatchPosition::start_of(revision + 1);
         }
@@ -132,9 +158,8 @@ impl Interests {
             }
             KeyRange::Span { .. } => self.spans.insert(id),
         };
-        let signal = Arc::<Signal>::default();
-        self.watchers.insert(id, (keys.clone(), signal.clone()));
-        (id, signal)
+        self.watchers.insert(id, (keys.clone(), signal));
+        id
     }
 
     fn remove(&mut self, id: u64) {
@@ -159,6 +184,12 @@ impl Interests {
             }
             KeyRange::Span { .. } => drop(self.spans.remove(&id)),
         }
+    }
+
+    /// Returns the watcher that needs the oldest of the revisions that are `available`, and that revision.
+    fn slowest(&self, available: impl Fn(u64) -> bool) -> Option<(u64, u64)> {
+        let needs = self.watchers.iter().filter_map(|(id, (_, signal))| Some((signal.needed_revision()?, *id)));
+        needs.filter(|(revision, _)| available(*revision)).min().map(|(revision, id)| (id, revision))
     }
 
     /// Wakes each watcher for its first match in `changes`. It reads the rest from the history.
@@ -202,35 +233,100 @@ pub async fn dispatch(log: &Handle<State>, watchers: &Watchers) {
 
 /// Dispatches some changes. Returns whether more are left.
 fn dispatch_some(log: &Handle<State>, watchers: &Watchers) -> bool {
-    let WatchPosition { revision, offset } = {
+    let from = {
         let interests = watchers.lock();
         if interests.watchers.is_empty() {
             return false;
         }
         interests.position
     };
-    let (changes, newest, has_gap) = log.read_stale(|state| {
-        let has_gap = revision < state.compacted();
-        let changes = state.changes(revision, if has_gap { 0 } else { offset }).take(CHANGES_MAX);
-        let changes: Vec<_> = changes.map(|change| (change.key.to_vec(), change.revision)).collect();
-        (changes, state.revision(), has_gap)
+    let (mut changes, mut next) = (Vec::new(), from);
+    let (scan, oldest) = log.read_stale(|state| {
+        let scan = scan(state, &mut next, |change, _| {
+            let fits = changes.len() < CHANGES_MAX;
+            changes.extend(fits.then(|| (change.key.to_vec(), change.revision)));
+            fits
+        });
+        (scan, state.compacted())
     });
     let mut interests = watchers.lock();
-    if has_gap {
-        // The history no longer has all changes since then. Each watcher checks its own position.
-        interests.watchers.values().for_each(|(_, signal)| signal.wake(revision));
+    if scan == Scan::Gap {
+        // Each watcher checks whether the missing changes concern it.
+        interests.watchers.values().for_each(|(_, signal)| signal.wake(from.revision));
+        next = WatchPosition::start_of(oldest);
     }
     interests.wake(&changes);
-    let last = changes.last().filter(|_| changes.len() == CHANGES_MAX).map(|(_, revision)| *revision);
-    interests.position = match last {
-        None => WatchPosition::start_of(newest + 1),
-        // All changes belong to the partly dispatched revision.
-        Some(last) if last == revision => WatchPosition { revision, offset: offset + CHANGES_MAX },
-        Some(last) => {
-            WatchPosition { revision: last, offset: changes.iter().filter(|(_, revision)| *revision == last).count() }
+    interests.position = next;
+    scan != Scan::CaughtUp
+}
+
+/// Where a scan of the changes has ended.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Scan {
+    CaughtUp,
+    BetweenRevisions,
+    WithinRevision,
+    /// The next change is neither in the history nor in the backlog.
+    Gap,
+}
+
+/// Passes the changes from `next` on to `take`, each with its number within its revision, until it
+/// returns false. `next` moves past those that it has taken.
+fn scan(state: &State, next: &mut WatchPosition, mut take: impl FnMut(&Change<'_>, usize) -> bool) -> Scan {
+    let from = *next;
+    let mut run = |changes: &mut dyn Iterator<Item = Change<'_>>, last_revision: u64| {
+        for change in changes {
+            *next = WatchPosition::start_of(change.revision).max(*next);
+            if !take(&change, next.offset + 1) {
+                return if next.offset > 0 { Scan::WithinRevision } else { Scan::BetweenRevisions };
+            }
+            next.offset += 1;
         }
+        *next = WatchPosition::start_of(last_revision + 1).max(*next);
+        if last_revision == state.revision() { Scan::CaughtUp } else { Scan::BetweenRevisions }
     };
-    last.is_some()
+    if from.revision >= state.compacted() {
+        return run(&mut state.changes(from.revision, from.offset), state.revision());
+    }
+    let chunk = state.backlog().find(from.revision);
+    chunk.map_or(Scan::Gap, |chunk| run(&mut chunk.since(from.revision, from.offset), chunk.last()))
+}
+
+/// Releases the part of the backlog that all watchers have read, and charges the rest to the slowest.
+pub async fn release_backlog(log: &Handle<State>, watchers: &Watchers) {
+    let mut charged: Option<(u64, Charge)> = None;
+    let mut checked_revision = 0;
+    loop {
+        sleep(RELEASE_INTERVAL).await;
+        let (backlog, oldest, newest) =
+            log.read_stale(|state| (state.backlog().clone(), state.compacted(), state.revision()));
+        if std::mem::replace(&mut checked_revision, newest) == newest && backlog.bytes() == 0 {
+            continue;
+        }
+        let interests = watchers.lock();
+        let slowest = interests.slowest(|revision| revision >= oldest || backlog.find(revision).is_some());
+        let dispatched = interests.position.revision;
+        let needed = interests.watchers.values().next().map(|(_, signal)| {
+            let revision = slowest.map_or(dispatched, |(_, revision)| revision.min(dispatched));
+            // Installing a snapshot replaces the backlog with one that keeps nothing.
+            backlog.keep(revision, backlog_bytes_max(&signal.account));
+            revision
+        });
+        let released = backlog.release_before(needed);
+        if !released.is_empty() {
+            spawn_blocking(move || drop(released));
+        }
+        charged = slowest.filter(|_| backlog.bytes() > 0).map(|(id, _)| {
+            let known = charged.take().filter(|(charged_id, _)| *charged_id == id);
+            let (id, mut charge) = known.unwrap_or_else(|| (id, interests.watchers[&id].1.account.charge(0)));
+            charge.resize(backlog.bytes() as usize);
+            (id, charge)
+        });
+    }
+}
+
+fn backlog_bytes_max(account: &Account) -> u64 {
+    (account.budget().bytes_max() / BACKLOG_DIVISOR) as u64
 }
 
 /// Reads the changes of a range in order.
@@ -244,7 +340,18 @@ pub struct Watcher {
     next: WatchPosition,
     /// The last read reached the newest change.
     is_caught_up: bool,
+    /// The watcher starts below an explicit compaction.
+    is_rejected: bool,
+    gap: Option<Gap>,
     _charge: Charge,
+}
+
+/// Revisions that a watcher cannot read, and skips if its keys did not change in them.
+#[derive(Debug)]
+struct Gap {
+    /// The first revision after the gap.
+    end: u64,
+    unchecked: KeyRange<'static>,
 }
 
 impl Drop for Watcher {
@@ -263,56 +370,93 @@ impl Watcher {
     ) -> Self {
         // The range is kept here, and twice in the index.
         let _charge = account.charge(WATCHER_BYTES + 3 * size_bytes(&keys) as usize);
-        let revision = log.read_stale(State::revision);
-        let (id, signal) = watchers.lock().add(&keys, revision);
+        let (newest, compacted, backlog) =
+            log.read_stale(|state| (state.revision(), state.explicitly_compacted(), state.backlog().clone()));
+        let (revision, waker, reading) = (AtomicU64::new(0), AtomicWaker::new(), AtomicU64::new(next.revision));
+        let signal = Arc::new(Signal { revision, waker, reading, account: account.clone() });
+        let id = {
+            let mut interests = watchers.lock();
+            backlog.keep(next.revision.min(newest + 1), backlog_bytes_max(account));
+            interests.add(&keys, newest, signal.clone())
+        };
         watchers.arrived.notify_one();
-        Watcher { log, watchers, keys, id, signal, next, is_caught_up: false, _charge }
+        let is_rejected = next.revision < compacted;
+        Watcher { log, watchers, keys, id, signal, next, is_caught_up: false, is_rejected, gap: None, _charge }
     }
 
     /// Returns the next events. There are none if no scanned change matches the watched keys.
     ///
-    /// Fails with [`ApplyError::Compacted`] if the watcher's next revision has been compacted.
+    /// Fails with [`ApplyError::Compacted`] if the watcher starts below an explicit compaction, or
+    /// may have missed an event.
     pub fn read(&mut self) -> Result<Events, ApplyError> {
         self.read_until(u64::MAX)
     }
 
     /// Like [`Watcher::read`], but returns no events after revision `last`.
     pub fn read_until(&mut self, last: u64) -> Result<Events, ApplyError> {
+        self.check_start()?;
         self.skip_unrelated_changes();
-        self.log.read_stale(|state| {
-            check_position(self.next, state)?;
-            let (mut events, mut bytes, mut read) = (Vec::new(), 0, 0);
-            for change in state.changes(self.next.revision, self.next.offset) {
-                if read >= CHANGES_MAX || bytes >= EVENTS_BYTES_MAX {
-                    let continues = change.revision == self.next.revision && self.next.offset > 0;
-                    self.is_caught_up = false;
-                    return Ok(Events { events, revision: state.revision(), continues });
-                }
-                if change.revision > last {
-                    self.next = WatchPosition::start_of(change.revision).max(self.next);
-                    self.is_caught_up = false;
-                    return Ok(Events { events, revision: state.revision(), continues: false });
+        let (mut events, mut bytes, mut read) = (Vec::new(), 0, 0);
+        let (scan, revision) = self.log.read_stale(|state| {
+            let scan = scan(state, &mut self.next, |change, number| {
+                if read >= CHANGES_MAX || bytes >= EVENTS_BYTES_MAX || change.revision > last {
+                    return false;
                 }
                 read += 1;
-                let number = if change.revision == self.next.revision { self.next.offset + 1 } else { 1 };
-                self.next = WatchPosition { revision: change.revision, offset: number };
                 if self.keys.contains(change.key) {
-                    let event = event(&change, number);
+                    let event = event(change, number);
                     bytes += event.size_bytes();
                     events.push(event);
                 }
+                true
+            });
+            (scan, state.revision())
+        });
+        if scan == Scan::Gap {
+            self.cross_gap()?;
+        }
+        self.set_caught_up(scan == Scan::CaughtUp);
+        Ok(Events { events, revision, continues: scan == Scan::WithinRevision })
+    }
+
+    /// Checks some more keys for changes in the gap, and skips it after the last one.
+    fn cross_gap(&mut self) -> Result<(), ApplyError> {
+        // On a copy, because a key may have thousands of versions to search.
+        let state = self.log.read_stale(State::clone);
+        let gap = self.gap.take().unwrap_or_else(|| Gap { end: state.compacted(), unchecked: self.keys.clone() });
+        state.backlog().keep(gap.end, backlog_bytes_max(&self.signal.account));
+        match state.check_unchanged(&gap.unchecked, self.next.revision, CHANGES_MAX) {
+            Ok(Some(unchecked)) => self.gap = Some(Gap { unchecked, ..gap }),
+            Ok(None) => self.next = WatchPosition::start_of(gap.end),
+            Err(error) => {
+                let is_limit = self.next.revision >= state.explicitly_compacted();
+                self.watchers.canceled.fetch_add(is_limit.into(), Ordering::Relaxed);
+                return Err(error);
             }
-            self.next = self.next.max(WatchPosition::start_of(state.revision() + 1));
-            self.is_caught_up = true;
-            Ok(Events { events, revision: state.revision(), continues: false })
-        })
+        }
+        Ok(())
+    }
+
+    fn check_start(&self) -> Result<(), ApplyError> {
+        if self.is_rejected {
+            let (revision, oldest) = (self.next.revision, self.log.read_stale(State::compacted));
+            return Err(ApplyError::Compacted { revision, oldest });
+        }
+        Ok(())
+    }
+
+    /// Also publishes the revision that the backlog must keep for this watcher.
+    fn set_caught_up(&mut self, is_caught_up: bool) {
+        self.is_caught_up = is_caught_up;
+        let reading = self.gap.as_ref().map_or(self.next.revision, |gap| gap.end);
+        self.signal.reading.store(if is_caught_up { 0 } else { reading }, Ordering::Release);
     }
 
     /// Skips to `next`, which another watcher of the same keys has reached from this position.
     pub fn follow(&mut self, next: WatchPosition) -> Result<(), ApplyError> {
-        let newest = self.log.read_stale(|state| check_position(self.next, state).map(|()| state.revision()))?;
-        self.next = next;
-        self.is_caught_up = next.revision > newest;
+        self.check_start()?;
+        (self.next, self.gap) = (next, None);
+        self.set_caught_up(next.revision > self.log.read_stale(State::revision));
         Ok(())
     }
 
@@ -342,7 +486,10 @@ impl Watcher {
             let signaled = self.signal.revision.swap(0, Ordering::AcqRel);
             let next = if signaled == 0 { interests.position } else { WatchPosition::start_of(signaled) };
             self.next = self.next.max(next);
-            self.is_caught_up = signaled == 0;
+            if signaled != 0 {
+                self.is_caught_up = false;
+                self.signal.reading.store(self.next.revision, Ordering::Release);
+            }
         }
     }
 
@@ -358,11 +505,6 @@ impl Watcher {
         self.skip_unrelated_changes();
         self.next
     }
-}
-
-fn check_position(position: WatchPosition, state: &State) -> Result<(), ApplyError> {
-    let (revision, oldest) = (position.revision, state.compacted());
-    if revision < oldest { Err(ApplyError::Compacted { revision, oldest }) } else { Ok(()) }
 }
 
 fn event(change: &Change<'_>, number: usize) -> Event {
@@ -389,236 +531,4 @@ impl Event {
 }
 
 #[cfg(test)]
-mod tests {
-    use std::borrow::Cow;
-    use std::time::Duration;
-
-    use tokio::sync::{mpsc, watch};
-    use tokio::task::yield_now;
-    use tokio::time::timeout;
-
-    use super::*;
-    use crate::command::{Attach, Block, Command, Op};
-    use crate::store::CommandResult;
-    use raftkv_log::channel::{Commit, Leadership, RequestId, Writes};
-    use raftkv_log::replica::Applier;
-
-    fn text(text: &'static str) -> Cow<'static, [u8]> {
-        text.as_bytes().into()
-    }
-
-    struct Store {
-        applier: Applier<State>,
-        log: Handle<State>,
-        watchers: Arc<Watchers>,
-    }
-
-    impl Store {
-        /// Returns an empty store with a running dispatcher.
-        async fn start() -> Self {
-            let applier = Applier::new(State::bootstrapped(1));
-            let (proposals, _) = mpsc::channel(1);
-            let (_, leadership) = watch::channel(Leadership::default());
-            let log = Handle::new(proposals, leadership, applier.view(), Vec::new());
-            let watchers = Arc::<Watchers>::default();
-            let (of_dispatcher, watched) = (log.clone(), watchers.clone());
-            tokio::spawn(async move { dispatch(&of_dispatcher, &watched).await });
-            yield_now().await;
-            Store { applier, log, watchers }
-        }
-
-        fn watch_from(&self, keys: KeyRange<'static>, next: WatchPosition) -> Watcher {
-            Watcher::new(self.log.clone(), self.watchers.clone(), keys, next, &crate::testing::caller().account)
-        }
-
-        /// Returns a watcher that has seen all changes.
-        fn watch(&self, keys: KeyRange<'static>) -> Watcher {
-            let next = WatchPosition::start_of(self.log.read_stale(State::revision) + 1);
-            let mut watcher = self.watch_from(keys, next);
-            assert_eq!(watcher.read().unwrap().events, []);
-            watcher
-        }
-
-        fn put(&self, index: u64, key: &[u8]) {
-            self.apply(index, Command::Put { key, value: b"v" });
-        }
-
-        fn apply(&self, index: u64, command: Command<'_>) {
-            let request = RequestId { node: 1, boot: 1, counter: index };
-            let writes = Writes::one(request, command.encode().unwrap());
-            self.applier
-                .apply([Commit::<CommandResult>::Apply { index, term: 1, writes, replies: vec![None] }])
-                .unwrap();
-        }
-    }
-
-    #[tokio::test]
-    async fn change_wakes_watchers_of_its_key_only() {
-        let store = Store::start().await;
-        let between =
-            |start: &'static str, end: &'static str| KeyRange::Span { start: text(start), end: Some(text(end)) };
-        let concerned = [
-            KeyRange::One(text("a/1")),
-            KeyRange::Prefix(text("a/")),
-            KeyRange::Prefix(text("a/1")),
-            KeyRange::ALL,
-            between("a", "b"),
-        ];
-        let others = [KeyRange::One(text("a")), KeyRange::Prefix(text("a/12")), between("a/10", "b")];
-        let (concerned, others) = (concerned.map(|keys| store.watch(keys)), others.map(|keys| store.watch(keys)));
-        yield_now().await;
-        store.put(2, b"a/1");
-        for mut watcher in concerned {
-            timeout(Duration::from_secs(20), watcher.changed()).await.expect("the change wakes the watcher");
-            assert_eq!(watcher.read().unwrap().events.len(), 1);
-        }
-        assert!(others.iter().all(|watcher| watcher.signal.revision.load(Ordering::Relaxed) == 0));
-        drop(others);
-        let interests = store.watchers.lock();
-        assert!(interests.keys.is_empty() && interests.prefixes.is_empty() && interests.spans.is_empty());
-    }
-
-    /// The dispatcher reads the deletion in several steps.
-    #[tokio::test]
-    async fn large_deletion_wakes_watcher_of_its_last_key() {
-        let store = Store::start().await;
-        let last = CHANGES_MAX as u64 + 9;
-        (0..=last).for_each(|number| store.put(2 + number, &number.to_be_bytes()));
-        let mut watcher = store.watch(KeyRange::One(last.to_be_bytes().to_vec().into()));
-        yield_now().await;
-        let delete = Op::Delete { keys: KeyRange::ALL, prev: false };
-        let deletion = Command::Txn(vec![Block { then: vec![delete], ..Block::default() }]).encode().unwrap();
-        store.apply(last + 3, Command::Long(&deletion));
-        let deletion = async {
-            watcher.changed().await;
-            while watcher.read().unwrap().events.is_empty() {
-                watcher.changed().await;
-            }
-        };
-        timeout(Duration::from_secs(20), deletion).await.expect("the change wakes the watcher");
-    }
-
-    /// The dispatcher is at work while the watcher begins to wait on another thread.
-    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn change_is_not_lost_as_watcher_begins_to_wait() {
-        let store = Store::start().await;
-        for revision in 2..1000 {
-            let mut watcher = store.watch(KeyRange::One(text("a")));
-            let waiting = {
-                let mut interests = store.watchers.lock();
-                let waiting = tokio::spawn(async move {
-                    watcher.changed().await;
-                    watcher.position().revision
-                });
-                // Time for the other thread to start.
-                (0..20_000).for_each(|_| std::hint::spin_loop());
-                interests.wake(&[(b"a".to_vec(), revision)]);
-                interests.position = WatchPosition::start_of(revision + 1);
-                waiting
-            };
-            assert_eq!(waiting.await.unwrap(), revision);
-        }
-    }
-
-    /// The history may forget changes that do not concern the watcher.
-    #[tokio::test]
-    async fn quiet_watcher_survives_compaction() {
-        let store = Store::start().await;
-        let mut watcher = store.watch(KeyRange::One(text("a")));
-        assert!(timeout(Duration::from_millis(1), watcher.changed()).await.is_err());
-        let value = vec![7; 64 << 10];
-        for index in 2..6 {
-            store.apply(index, Command::Put { key: b"b", value: &value });
-            yield_now().await;
-        }
-        store.apply(6, Command::Compact { revision: 5 });
-        assert_eq!((watcher.read().unwrap().events, watcher.position()), (vec![], WatchPosition::start_of(6)));
-    }
-
-    /// It has missed changes that may concern it.
-    #[tokio::test]
-    async fn watcher_behind_the_history_is_woken() {
-        let store = Store::start().await;
-        let mut watcher = store.watch(KeyRange::One(text("a")));
-        let value = vec![7; 64 << 10];
-        for (index, key) in (2..).zip([b"a", b"b", b"b"]) {
-            store.apply(index, Command::Put { key, value: &value });
-        }
-        store.apply(5, Command::Compact { revision: 4 });
-        timeout(Duration::from_secs(20), watcher.changed()).await.expect("the watcher is woken");
-        assert!(watcher.read().is_err());
-    }
-
-    /// The state is locked while a watcher reads.
-    #[tokio::test]
-    async fn watcher_reads_limited_number_of_changes() {
-        let store = Store::start().await;
-        (0..2 * CHANGES_MAX as u64).for_each(|number| store.put(2 + number, b"b"));
-        let keys = KeyRange::One(text("a"));
-        let mut watcher = store.watch_from(keys, WatchPosition::start_of(2));
-        watcher.read().unwrap();
-        assert!(watcher.position().revision <= CHANGES_MAX as u64 + 2);
-    }
-
-    /// A slow watcher would otherwise get a thousand large values at once.
-    #[tokio::test]
-    async fn events_come_in_limited_chunks() {
-        let store = Store::start().await;
-        let value = vec![7; EVENTS_BYTES_MAX / 2];
-        (2..12).for_each(|index| store.apply(index, Command::Put { key: &[index as u8], value: &value }));
-        let keys = KeyRange::ALL;
-        let mut watcher = store.watch_from(keys, WatchPosition::start_of(2));
-        assert_eq!([(); 5].map(|()| watcher.read().unwrap().events.len()), [2; 5]);
-    }
-
-    #[tokio::test]
-    async fn events_of_one_revision_come_in_order() {
-        let store = Store::start().await;
-        let value: Cow<'_, [u8]> = vec![7; EVENTS_BYTES_MAX / 2].into();
-        let put = |key: &'static str| Op::Put {
-            key: text(key),
-            value: Some(value.clone()),
-            lease: Attach::None,
-            prev: false,
-        };
-        let then = ["c", "a", "d", "b"].map(put).into();
-        store.apply(2, Command::Txn(vec![Block { then, ..Block::default() }]));
-        store.put(3, b"a");
-        let mut watcher = store.watch_from(KeyRange::ALL, WatchPosition::start_of(2));
-        let mut read = || {
-            let found = watcher.read().unwrap();
-            (found.events.iter().map(|event| event.key[0]).collect::<Vec<_>>(), found.continues)
-        };
-        assert_eq!([read(), read(), read()], [(b"ca".into(), true), (b"db".into(), false), (b"a".into(), false)]);
-    }
-
-    /// The other watcher had read before the newest change, which was dispatched before this one
-    /// arrived.
-    #[tokio::test]
-    async fn watcher_that_follows_another_misses_nothing() {
-        let store = Store::start().await;
-        let keys = KeyRange::One(text("a"));
-        let watch = || store.watch_from(keys.clone(), WatchPosition::start_of(2));
-        let mut first = watch();
-        store.put(2, b"a");
-        first.read().unwrap();
-        store.put(3, b"a");
-        yield_now().await;
-        let mut second = watch();
-        second.follow(first.next).unwrap();
-        timeout(Duration::from_secs(20), second.changed()).await.expect("there is another change");
-        assert_eq!(second.read().unwrap().events.len(), 1);
-    }
-
-    /// The dispatcher has not seen the change yet when the second watcher arrives.
-    #[tokio::test]
-    async fn new_watcher_does_not_hide_changes_from_others() {
-        let store = Store::start().await;
-        let mut first = store.watch(KeyRange::One(text("a")));
-        yield_now().await;
-        store.put(2, b"a");
-        let _second = store.watch(KeyRange::One(text("b")));
-        timeout(Duration::from_secs(20), first.changed()).await.expect("the change wakes the watcher");
-        assert_eq!(first.read().unwrap().events.len(), 1);
-    }
-}
+mod tests;

@@ -79,6 +79,13 @@ impl Session<'_> {
         self.write(Command::Bump { revision }, idempotency_key).await.map(|done| done.map(drop))
     }
 
+    /// Raises the `NOSPACE` alarm in the name of a member, or clears it. While it is raised, all members
+    /// reject writes that take space.
+    pub async fn set_alarm(&self, member: Option<u64>) -> Result<()> {
+        info!(caller = %self.caller, "{} the NOSPACE alarm", if member.is_some() { "raise" } else { "clear" });
+        self.write(Command::Alarm { member }, None).await.map(|done| done.map(drop))
+    }
+
     pub(super) async fn write(&self, command: Command<'_>, idempotency_key: Option<&[u8]>) -> Result<Done> {
         let too_large = || self.reject(Error::TxnTooLarge);
         // The limit must not depend on whether the client sends an `Idempotency-Key`.

@@ -58,7 +58,7 @@ impl StateMachine for State {
 
     fn apply(&mut self, position: LogPosition, command: Command<'_>) -> CommandResult {
         match command {
-            Command::Put { key, value } => {
+            Command::Put { key, value } if self.alarm.is_none() => {
                 self.put(key, value);
                 CommandResult { revision: self.revision, result: Ok(Done::Put) }
             }
@@ -111,6 +111,9 @@ impl State {
     fn run(&mut self, position: LogPosition, command: Command<'_>, allowance: &Allowance) -> CommandResult {
         let LogPosition { index, term } = position;
         let result = match command {
+            Command::Put { .. } | Command::Txn(_) | Command::Grant { .. } if self.alarm_rejects(&command) => {
+                Err(ApplyError::NoSpace)
+            }
             Command::Put { key, value } => {
                 self.put(key, value);
                 Ok(Done::Put)
@@ -122,17 +125,26 @@ impl State {
             }
             Command::Compact { revision } => self.compact(revision),
             Command::Bump { revision } => self.bump(revision),
-            Command::Grant { lease, ttl_millis } => self.grant(index, lease, ttl_millis),
+            Command::Grant { lease, ttl_millis } => self.grant(position, lease, ttl_millis),
             Command::Revoke { lease } => self.revoke(lease, allowance),
             Command::Renew { leases } => {
-                Ok(Done::Renewed(leases.into_iter().map(|lease| self.leases.renew(lease, index)).collect()))
+                Ok(Done::Renewed(leases.into_iter().map(|lease| self.leases.renew(lease, position)).collect()))
             }
-            Command::Clock { term: proposed_in, applied, now_millis } => {
+            Command::Clock { term: proposed_in, applied, now_millis, grace_millis } => {
                 // A deposed leader's timestamp is ignored: its successor has its own clock.
                 if proposed_in == term {
+                    self.leases.on_election(term, grace_millis);
                     self.set_clock(applied, now_millis);
                 }
                 Ok(Done::ClockRead)
+            }
+            Command::RequestClock => {
+                self.is_clock_requested = true;
+                Ok(Done::ClockRead)
+            }
+            Command::Alarm { member } => {
+                self.alarm = member;
+                Ok(Done::SettingsChanged)
             }
             // A retry also gets the revision of the original result.
             Command::Once { id, command } => return self.run_once(position, id, command, allowance),
@@ -150,6 +162,10 @@ impl State {
             Command::Long(_) => unreachable!("decoding rejects a nested long command"),
         };
         CommandResult { revision: self.revision, result }
+    }
+
+    fn alarm_rejects(&self, command: &Command<'_>) -> bool {
+        self.alarm.is_some() && command.space() == Space::Takes
     }
 
     fn revoke(&mut self, lease: u64, allowance: &Allowance) -> Result<Done, ApplyError> {
@@ -179,13 +195,13 @@ impl State {
 
     fn set_clock(&mut self, applied: u64, now_millis: u64) {
         self.clock_millis = self.clock_millis.max(now_millis);
-        self.revision_times.note(self.clock_millis, self.revision);
+        self.is_clock_requested = false;
         self.stored_results.on_clock(applied, self.clock_millis);
         self.leases.on_clock(applied, self.clock_millis);
         let mut keys = 0;
         while let Some(lease) = self.leases.due(self.clock_millis).filter(|_| keys < EXPIRED_KEYS_MAX) {
             // A lease without keys takes time, too.
-            keys += self.end_lease(lease).max(1);
+            keys += if self.leases.claim_grace(lease) { 1 } else { self.end_lease(lease).max(1) };
         }
     }
 
@@ -197,6 +213,9 @@ impl State {
             return CommandResult { revision: self.revision, result: Err(ApplyError::TooManyResults) };
         }
         let output = match decode_inner(command) {
+            inner if self.alarm_rejects(&inner) => {
+                return CommandResult { revision: self.revision, result: Err(ApplyError::NoSpace) };
+            }
             Command::Txn(blocks) => {
                 let result = self.transact(position.index, &blocks, Some(id), allowance);
                 CommandResult { revision: self.revision, result }

@@ -21,6 +21,7 @@ use std::sync::Arc;
 
 use integer_encoding::VarIntWriter;
 
+use super::backlog::Backlog;
 use super::value::{KeyValue, Revisions, SMALL_BYTES_MAX, Value, take_number, try_unpack, unpack};
 
 /// A chunk ends with the revision that brings it to this size.
@@ -39,6 +40,8 @@ pub struct History {
     bytes: u64,
     /// Not replicated.
     recorded_bytes: u64,
+    /// Not replicated. Copies of the state share it.
+    backlog: Arc<Backlog>,
 }
 
 impl PartialEq for History {
@@ -57,6 +60,7 @@ pub struct Chunk {
     /// Values that are too large to be copied.
     pub(super) large: Vec<Value>,
     large_bytes: usize,
+    has_deletions: bool,
 }
 
 /// Where a change begins.
@@ -173,6 +177,7 @@ impl History {
     pub fn end(&mut self, after: Option<&Value>) {
         let chunk = self.last_chunk();
         let size_before = chunk.size_bytes();
+        chunk.has_deletions |= after.is_none();
         match after {
             Some(value) => chunk.put_value(value),
             None => chunk.put_absent(0),
@@ -228,6 +233,7 @@ impl History {
         }
         let chunk = self.chunks.pop_front()?;
         self.bytes -= chunk.size_bytes();
+        self.backlog.offer(&chunk);
         Some(chunk)
     }
 
@@ -245,11 +251,17 @@ impl History {
             let is_oldest = change.revision == revision;
             trimmed.put_version(if is_oldest { Version::Absent { deleted: 0 } } else { change.before });
             trimmed.put_version(change.after);
+            trimmed.has_deletions |= !change.after.exists();
         }
         let trimmed_bytes = trimmed.size_bytes();
         let whole = std::mem::replace(oldest, Arc::new(trimmed));
         self.bytes = self.bytes + trimmed_bytes - whole.size_bytes();
+        self.backlog.offer(&whole);
         Some(whole)
+    }
+
+    pub fn backlog(&self) -> &Arc<Backlog> {
+        &self.backlog
     }
 
     /// Returns the oldest revision in the history.
@@ -267,6 +279,8 @@ impl History {
         let is_valid = chunk.is_valid() && chunk.first > after && chunk.last() <= revision;
         if is_valid {
             chunk.large_bytes = chunk.large.iter().map(|value| value.packed().len()).sum();
+            let has_deletions = chunk.since(0, 0).any(|change| !change.after.exists());
+            chunk.has_deletions = has_deletions;
             self.bytes += chunk.size_bytes();
             self.chunks.push_back(Arc::new(chunk));
         }
@@ -285,7 +299,12 @@ impl Chunk {
         self.starts.len()
     }
 
-    fn size_bytes(&self) -> u64 {
+    /// Returns the changes that delete a key.
+    pub(super) fn deletions(&self) -> impl Iterator<Item = Change<'_>> {
+        self.since(0, 0).take_while(|_| self.has_deletions).filter(|change| !change.after.exists())
+    }
+
+    pub(super) fn size_bytes(&self) -> u64 {
         (self.bytes.len() + self.large_bytes + self.starts.len() * START_BYTES + self.large.len() * SHARED_BYTES) as u64
     }
 

@@ -1,6 +1,11 @@
 //! Leases and the keys that they keep alive.
+//!
+//! A client cannot renew its lease while the cluster has lost its leader. So each unplanned election
+//! extends the leases that exist by a grace period. A lease claims it only when its deadline has
+//! passed, so an election takes no time per lease.
 
-use xxhash_rust::xxh3::xxh3_64;
+use raftkv_log::LogPosition;
+use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::deadlines::{Deadlines, Ends, prefixed};
 use super::key::Key;
@@ -10,25 +15,31 @@ use super::tree::Tree;
 const LEASE_BYTES: u64 = 128;
 const ATTACHED_KEY_BYTES: u64 = 48;
 
+/// The most that elections add to a lease between two renewals. So a lease whose owner is gone
+/// expires even if elections never stop.
+const GRACE_MILLIS_MAX: u32 = 15_000;
+
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Lease {
     pub ttl_millis: u64,
     /// The lease is the time to live of one key, and ends with the next write of that key.
     pub is_of_key: bool,
     pub ends: Ends,
+    /// The term of the last renewal. Only later elections extend the lease.
+    pub term: u64,
+    /// The grace that `ends` already includes.
+    pub grace_millis: u32,
 }
 
 impl Lease {
-    pub fn expiry(&self) -> Expiry {
-        match self.ends {
-            Ends::AfterEntry(_) => Expiry::Pending { ttl_millis: self.ttl_millis },
-            Ends::At(deadline_millis) => Expiry::At { deadline_millis },
-        }
+    /// Returns a lease that the entry at this position grants or renews.
+    pub fn renewable(ttl_millis: u64, LogPosition { index, term }: LogPosition) -> Self {
+        Lease { ttl_millis, is_of_key: false, ends: Ends::AfterEntry(index), term, grace_millis: 0 }
     }
 
-    /// Returns the remaining time to live at this time of the replicated clock.
-    pub fn left_millis(&self, now_millis: u64) -> u64 {
-        self.expiry().left_millis(now_millis)
+    /// Returns the time to live of a key that the entry at `index` writes. No election extends it.
+    pub fn of_key(ttl_millis: u64, index: u64) -> Self {
+        Lease { ttl_millis, is_of_key: true, ends: Ends::AfterEntry(index), term: u64::MAX, grace_millis: 0 }
     }
 }
 
@@ -62,6 +73,8 @@ pub struct Leases {
     deadlines: Deadlines,
     /// Increases with each generated ID.
     pub chosen: u64,
+    /// The term and the grace period of the last unplanned elections, oldest first.
+    pub(super) elections: Vec<(u64, u32)>,
 }
 
 impl Leases {
@@ -87,6 +100,48 @@ impl Leases {
         self.leases.iter().map(|(id, lease)| (id_of(id), *lease))
     }
 
+    /// Returns when a lease expires, including the grace that it has not claimed yet.
+    pub fn expiry(&self, id: u64) -> Option<Expiry> {
+        let lease = self.get(id)?;
+        let unclaimed = u64::from(self.unclaimed_grace_millis(lease));
+        Some(match lease.ends {
+            Ends::AfterEntry(_) => Expiry::Pending { ttl_millis: lease.ttl_millis.saturating_add(unclaimed) },
+            Ends::At(deadline) => Expiry::At { deadline_millis: deadline.saturating_add(unclaimed) },
+        })
+    }
+
+    fn unclaimed_grace_millis(&self, lease: Lease) -> u32 {
+        let since_renewal = self.elections.iter().filter(|(term, _)| *term > lease.term);
+        total_grace_millis(since_renewal).saturating_sub(lease.grace_millis)
+    }
+
+    /// Records the grace period of the election that began `term`, once.
+    pub fn on_election(&mut self, term: u64, grace_millis: u32) {
+        if grace_millis > 0 && self.elections.last().is_none_or(|(last, _)| *last < term) {
+            self.elections.push((term, grace_millis));
+            while total_grace_millis(self.elections.iter().skip(1)) == GRACE_MILLIS_MAX {
+                self.elections.remove(0);
+            }
+        }
+    }
+
+    /// Postpones the deadline of a lease by its unclaimed grace. Returns false if it has none.
+    pub fn claim_grace(&mut self, id: u64) -> bool {
+        let lease = self.get(id).expect("the caller has found it");
+        let (Ends::At(deadline), more @ 1..) = (lease.ends, self.unclaimed_grace_millis(lease)) else { return false };
+        let ends = Ends::At(deadline.saturating_add(more.into()));
+        self.replace(id, Lease { ends, grace_millis: lease.grace_millis + more, ..lease });
+        true
+    }
+
+    /// Prepares the leases for a new cluster, whose terms start over.
+    pub fn begin_new_cluster(&mut self) {
+        self.elections.clear();
+        for (id, lease) in self.clone().iter().filter(|(_, lease)| !lease.is_of_key) {
+            self.replace(id, Lease { term: 0, grace_millis: 0, ..lease });
+        }
+    }
+
     /// Returns the keys of a lease.
     pub fn keys(&self, id: u64) -> impl Iterator<Item = &[u8]> {
         let keys = self.keys.range(&id.to_be_bytes()).map(|(key, ())| key.split_at(8));
@@ -98,10 +153,13 @@ impl Leases {
     /// It is a hash, because clients choose small IDs, which would collide with the unlisted
     /// single-key leases. It has 53 bits, because many JSON parsers cannot represent larger
     /// integers.
-    pub fn choose_id(&mut self) -> u64 {
+    ///
+    /// The hash of the log differs between clusters. A client that has outlived its cluster therefore
+    /// never shares a lease with a client of the next one.
+    pub fn choose_id(&mut self, log_hash: u64) -> u64 {
         loop {
             self.chosen += 1;
-            let id = xxh3_64(&self.chosen.to_le_bytes()) >> 11;
+            let id = xxh3_64_with_seed(&self.chosen.to_le_bytes(), log_hash) >> 11;
             if id != 0 && self.get(id).is_none() {
                 return id;
             }
@@ -114,17 +172,19 @@ impl Leases {
         self.deadlines.add(&id.to_be_bytes(), lease.ends, lease.ttl_millis);
     }
 
-    /// Restarts a lease's countdown from the entry at `index`. Returns its time to live.
-    pub fn renew(&mut self, id: u64, index: u64) -> Option<u64> {
-        let lease = self.get(id)?;
-        self.set_end(id, lease, Ends::AfterEntry(index));
-        Some(lease.ttl_millis)
+    /// Restarts a lease's countdown from the entry at this position. Returns its time to live.
+    pub fn renew(&mut self, id: u64, position: LogPosition) -> Option<u64> {
+        let Lease { ttl_millis, is_of_key, .. } = self.get(id)?;
+        let renewed =
+            if is_of_key { Lease::of_key(ttl_millis, position.index) } else { Lease::renewable(ttl_millis, position) };
+        self.replace(id, renewed);
+        Some(ttl_millis)
     }
 
-    fn set_end(&mut self, id: u64, lease: Lease, ends: Ends) {
-        self.deadlines.remove(&id.to_be_bytes(), lease.ends);
-        self.deadlines.add(&id.to_be_bytes(), ends, lease.ttl_millis);
-        self.leases.get_mut(&id.to_be_bytes()).expect("the caller has found it").ends = ends;
+    fn replace(&mut self, id: u64, lease: Lease) {
+        let old = std::mem::replace(self.leases.get_mut(&id.to_be_bytes()).expect("the caller has found it"), lease);
+        self.deadlines.remove(&id.to_be_bytes(), old.ends);
+        self.deadlines.add(&id.to_be_bytes(), lease.ends, lease.ttl_millis);
     }
 
     /// Removes a lease without keys.
@@ -170,6 +230,10 @@ impl Leases {
     pub fn deadlines(&self) -> &Deadlines {
         &self.deadlines
     }
+}
+
+fn total_grace_millis<'e>(elections: impl Iterator<Item = &'e (u64, u32)>) -> u32 {
+    elections.fold(0, |total, (_, millis)| GRACE_MILLIS_MAX.min(millis.saturating_add(total)))
 }
 
 fn id_of(bytes: &[u8]) -> u64 {

@@ -13,7 +13,7 @@ impl State {
     /// Returns whether an entry is long-running.
     pub(super) fn takes_long(&self, entry: &Entry<'_>) -> bool {
         let keys = entry.commands().map(|command| self.affected(command));
-        keys.sum::<usize>() > KEYS_MAX || self.must_drop_changes(self.clock_millis)
+        keys.sum::<usize>() > KEYS_MAX || self.must_drop_changes()
     }
 
     /// Estimates the keys and leases that an encoded command changes. An ordinary command cannot do
@@ -25,7 +25,6 @@ impl State {
         }
         match Command::decode(command) {
             Ok(Command::Long(_)) => ENOUGH,
-            Ok(Command::Clock { now_millis, .. }) if self.must_drop_changes(now_millis) => ENOUGH,
             Ok(Command::Clock { applied, now_millis, .. }) => {
                 let stored_results = self.stored_results.deadlines().affected(applied, now_millis);
                 self.leases.affected(applied, now_millis).chain(stored_results).take(ENOUGH).count()
@@ -72,8 +71,8 @@ mod tests {
             apply(&mut state, &txn(Op::Put { key, value, lease: Attach::Lease(7), prev: false }));
         }
         let applied = state.applied();
-        apply(&mut state, &Command::Clock { term: 1, applied, now_millis: 1 });
-        let clock = |now_millis| Command::Clock { term: 1, applied, now_millis };
+        apply(&mut state, &Command::Clock { term: 1, applied, now_millis: 1, grace_millis: 0 });
+        let clock = |now_millis| Command::Clock { term: 1, applied, now_millis, grace_millis: 0 };
         let deletion = delete(KeyRange::ALL).encode().unwrap();
         let adds = |count| {
             Command::Txn(vec![Block { then: vec![Op::Add { key: b"n".into(), by: 1 }; count], ..Block::default() }])

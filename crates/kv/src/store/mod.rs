@@ -1,17 +1,19 @@
 //! The store: the replicated state, and the commands that change it.
 //!
 //! ```text
-//! apply.rs      applies commands      state.rs     the data          leases.rs          leases
-//! allowance.rs  limits their work
-//! txn.rs        transactions          tree.rs      the key map       deadlines.rs       expiry order
-//! range.rs      range reads           key.rs       its keys          stored_results.rs  idempotency
-//! long.rs       detects slow writes   value.rs     its values        revision_times.rs  revision ages
-//! snapshot.rs   the snapshot format   history.rs   recent changes    result.rs          results
+//! apply.rs      applies commands      state.rs    the data          leases.rs          leases
+//! allowance.rs  limits their work     tree.rs     the key map       deadlines.rs       expiry order
+//! txn.rs        transactions          key.rs      its keys          stored_results.rs  idempotency
+//! range.rs      range reads           value.rs    its values        history.rs         recent changes
+//! long.rs       detects slow writes   result.rs   results           backlog.rs         unread older ones
+//! snapshot.rs   the snapshot format                                 deletions.rs       older deletions
 //! ```
 
 mod allowance;
 mod apply;
+mod backlog;
 mod deadlines;
+mod deletions;
 #[cfg(any(test, feature = "testing"))]
 #[path = "../../testing/fuzzing.rs"]
 pub mod fuzzing;
@@ -21,7 +23,6 @@ mod leases;
 mod long;
 mod range;
 mod result;
-mod revision_times;
 mod snapshot;
 mod state;
 mod stored_results;
@@ -30,12 +31,13 @@ mod txn;
 mod value;
 
 pub use self::allowance::{Allowance, Cost};
+pub use self::backlog::Backlog;
 pub use self::deadlines::Ends;
 pub use self::history::{Change, Version};
 pub use self::leases::{Expiry, Lease};
 pub use self::result::{ApplyError, CommandResult, Done, Entry, OpResult, Page, TxnResult};
 pub use self::snapshot::{InvalidSnapshot, read_corrupt, read_revision, read_snapshot, write_snapshot};
-pub use self::state::State;
+pub use self::state::{HISTORY_BYTES_MIN, State};
 pub use self::stored_results::KEPT_MILLIS;
 pub use self::value::{KeyValue, Revisions};
 

@@ -4,7 +4,7 @@ use std::cmp::Ordering;
 
 use bytes::Bytes;
 
-use super::allowance::Allowance;
+use super::allowance::{Allowance, Cost};
 use super::history::Version;
 use super::result::{ApplyError, Entry, Page};
 use super::state::State;
@@ -94,6 +94,38 @@ impl State {
             .filter(|found| !matches!(found, Ok((_, Version::Absent { .. }))))
     }
 
+    /// Checks that these keys did not change from `revision` until the history begins. It checks up to
+    /// `keys_max` of them, and returns the range that is left.
+    ///
+    /// Fails with [`ApplyError::Compacted`] if they changed, or if the store cannot tell.
+    pub fn check_unchanged(
+        &self,
+        keys: &KeyRange<'_>,
+        revision: u64,
+        keys_max: usize,
+    ) -> Result<Option<KeyRange<'static>>, ApplyError> {
+        let compacted = ApplyError::Compacted { revision, oldest: self.compacted };
+        if revision < self.explicitly_compacted().max(1) {
+            return Err(compacted);
+        }
+        let (allowance, mut count, mut rest) = (Allowance::new(Cost::LONG), 0, None);
+        // The first changes in the history know the versions that they replaced.
+        for found in self.range_at(keys, self.compacted - 1, &allowance) {
+            let (key, version) = found.map_err(|_| compacted)?;
+            if version.parts().is_some_and(|(revisions, _)| revisions.modify >= revision) {
+                return Err(compacted);
+            }
+            count += 1;
+            if count == keys_max {
+                rest = Some(keys.after(key));
+                break;
+            }
+        }
+        // A single key that is as old as that has not been deleted.
+        let is_proven = matches!(keys, KeyRange::One(_)) && count == 1 || !self.deletions.may_include(keys, revision);
+        if is_proven { Ok(rest) } else { Err(compacted) }
+    }
+
     /// Returns the keys that a query asks for, up to `bytes_max` bytes of keys and values. The
     /// first entry may be larger.
     pub fn read(&self, query: &Query<'_>, bytes_max: usize, allowance: &Allowance) -> Result<Page, ApplyError> {
@@ -109,7 +141,7 @@ impl State {
             // Most reads are of one key, and need no search for its neighbours.
             if let Some(found) = self.get_at(key, revision, allowance)? {
                 if query.keys_only && query.revision.is_none() {
-                    page.expiry = self.leases.get(found.revisions.lease).map(|lease| lease.expiry());
+                    page.expiry = self.leases.expiry(found.revisions.lease);
                 }
                 let entry = Entry::new(key, found, query.keys_only);
                 allowance.copy(entry.size_bytes())?;

@@ -132,6 +132,8 @@ pub enum ApplyError {
     /// The service does that, so clients never see this error.
     #[error("the command exceeds the work limit of its log entry")]
     Deferred,
+    #[error("not applied: an operator has raised the NOSPACE alarm; clear it with `etcdctl alarm disarm`")]
+    NoSpace,
 }
 
 impl ApplyError {

@@ -10,6 +10,7 @@ use raftkv_log::COMMAND_BYTES_MAX;
 use xxhash_rust::xxh3::Xxh3;
 
 use super::deadlines::Ends;
+use super::deletions::Span;
 use super::history::{Chunk, History, Start};
 use super::key::Key;
 use super::leases::{Lease, Leases};
@@ -18,8 +19,8 @@ use super::stored_results::{StoredResult, StoredResults};
 use super::tree::Tree;
 use super::value::{Revisions, Value, hash, try_unpack};
 
-/// Formats 1 and 2 were never released.
-const FORMAT: u8 = 3;
+/// Lower formats were never released.
+const FORMAT: u8 = 4;
 /// One command contains key and value, so no state has a longer pair.
 const PAIR_BYTES_MAX: usize = COMMAND_BYTES_MAX;
 /// Memory to reserve before the bytes arrive, and bytes to read or write in one step.
@@ -28,7 +29,9 @@ const STEP_BYTES: usize = 64 << 10;
 /// Why snapshot data cannot be read.
 #[derive(Debug, thiserror::Error)]
 pub enum InvalidSnapshot {
-    #[error("the state has format {0}, which another version of raftkv wrote: upgrade this node")]
+    #[error(
+        "the state has format {0}, but this version of raftkv reads format {FORMAT}: use the version that wrote it"
+    )]
     OtherFormat(u8),
     #[error("the snapshot data is corrupt: {0}")]
     Corrupt(&'static str),
@@ -57,9 +60,13 @@ pub fn write_snapshot(state: &State, out: &mut dyn Write) -> io::Result<()> {
         out.put(key)?;
         out.put(value)?;
     }
-    out.number(state.revision_times.len() as u64)?;
-    for (then, revision) in state.revision_times.iter() {
-        out.number(then)?;
+    out.number(state.is_clock_requested.into())?;
+    out.number(state.alarm.is_some().into())?;
+    out.number(state.alarm.unwrap_or(0))?;
+    out.number(state.deletions.len() as u64)?;
+    for Span { first, last, revision } in state.deletions.from(&[]) {
+        out.bytes(first)?;
+        out.bytes(last)?;
         out.number(revision)?;
     }
     write_history(&state.history, &mut out)?;
@@ -93,11 +100,17 @@ fn write_history(history: &History, out: &mut HashedWriter<'_>) -> io::Result<()
 
 fn write_leases(leases: &Leases, out: &mut HashedWriter<'_>) -> io::Result<()> {
     out.number(leases.chosen)?;
+    out.number(leases.elections.len() as u64)?;
+    for (term, grace_millis) in &leases.elections {
+        out.number(*term)?;
+        out.put(&grace_millis.to_le_bytes())?;
+    }
     out.number(leases.len() as u64)?;
     for (id, lease) in leases.iter() {
-        for number in [id, lease.ttl_millis, u64::from(lease.is_of_key)] {
+        for number in [id, lease.ttl_millis, u64::from(lease.is_of_key), lease.term] {
             out.number(number)?;
         }
+        out.put(&lease.grace_millis.to_le_bytes())?;
         out.ends(lease.ends)?;
     }
     Ok(())
@@ -144,11 +157,9 @@ fn read_into(state: &mut State, data: impl Read) -> Result<(), InvalidSnapshot> 
         return Err(InvalidSnapshot::Corrupt("its revisions are not in order"));
     }
     read_keys(&mut input, state)?;
-    for _ in 0..input.number()? {
-        if !state.revision_times.push(input.number()?, input.number()?) {
-            return Err(InvalidSnapshot::Corrupt("its timestamps are not in order"));
-        }
-    }
+    state.is_clock_requested = input.number()? != 0;
+    state.alarm = (input.number()? != 0).then_some(input.number()?);
+    read_deletions(&mut input, state)?;
     read_history(&mut input, state)?;
     read_leases(&mut input, state)?;
     state.stored_results = read_stored_results(&mut input)?;
@@ -192,6 +203,17 @@ fn read_keys(input: &mut HashedReader<impl Read>, state: &mut State) -> Result<(
     Ok(())
 }
 
+fn read_deletions(input: &mut HashedReader<impl Read>, state: &mut State) -> Result<(), InvalidSnapshot> {
+    for _ in 0..input.number()? {
+        let (first, last, revision) = (input.bytes()?, input.bytes()?, input.number()?);
+        if first > last || state.deletions.from(&first).next().is_some() {
+            return Err(InvalidSnapshot::Corrupt("its deletions are not in order"));
+        }
+        state.deletions.insert(Span { first: &first, last: &last, revision });
+    }
+    Ok(())
+}
+
 /// Reads the history, and rebuilds the index of deleted keys from it.
 fn read_history(input: &mut HashedReader<impl Read>, state: &mut State) -> Result<(), InvalidSnapshot> {
     const CORRUPT: InvalidSnapshot = InvalidSnapshot::Corrupt("a part of its history is invalid");
@@ -229,12 +251,16 @@ fn read_leases(input: &mut HashedReader<impl Read>, state: &mut State) -> Result
     let (mut leases, mut last) = (Leases::default(), 0);
     leases.chosen = input.number()?;
     for _ in 0..input.number()? {
+        leases.elections.push((input.number()?, u32::from_le_bytes(input.array()?)));
+    }
+    for _ in 0..input.number()? {
         let (id, ttl_millis, is_of_key) = (input.number()?, input.number()?, input.number()? != 0);
         if id <= last {
             return Err(InvalidSnapshot::Corrupt("its leases are not in order"));
         }
         last = id;
-        leases.add(id, Lease { ttl_millis, is_of_key, ends: input.ends()? });
+        let (term, grace_millis) = (input.number()?, u32::from_le_bytes(input.array()?));
+        leases.add(id, Lease { ttl_millis, is_of_key, ends: input.ends()?, term, grace_millis });
     }
     for (key, entry) in state.keys.iter() {
         match entry.parts().0.lease {
@@ -443,7 +469,7 @@ mod tests {
             txn(vec![Op::Delete { keys: KeyRange::One(b"a"[..].into()), prev: false }]),
             Command::Once { id: b"id", command: &once },
             Command::Put { key: b"large", value: &large },
-            Command::Clock { term: 1, applied: 6, now_millis: 3 },
+            Command::Clock { term: 1, applied: 6, now_millis: 3, grace_millis: 0 },
         ];
         let mut state = State::bootstrapped(1);
         for command in commands {
@@ -480,7 +506,7 @@ mod tests {
         let longer = [&whole[..], &[0]].concat();
         assert!(read_snapshot(&longer[..]).unwrap_err().to_string().contains("bytes follow"));
         let other = [&[FORMAT + 1], &whole[1..]].concat();
-        assert!(read_snapshot(&other[..]).unwrap_err().to_string().contains("upgrade this node"));
+        assert!(read_snapshot(&other[..]).unwrap_err().to_string().contains("use the version that wrote it"));
     }
 
     #[test]

@@ -6,18 +6,20 @@
 use std::mem;
 use std::sync::Arc;
 
+use raftkv_log::LogPosition;
+
 use super::allowance::{Allowance, Cost};
-use super::deadlines::Ends;
+use super::backlog::Backlog;
+use super::deletions::Deletions;
 use super::history::{Before, Change, Chunk, History};
 use super::leases::{Lease, Leases};
 use super::result::{ApplyError, CommandResult, Done};
-use super::revision_times::RevisionTimes;
 use super::stored_results::{Lookup, StoredResults};
 use super::tree::Tree;
 use super::value::{KeyValue, Revisions, Value, hash};
 use crate::command;
 
-/// The history keeps at least this much, however old it is.
+/// The history keeps at least this much, whatever its limit is.
 pub const HISTORY_BYTES_MIN: u64 = 32 << 20;
 /// It also keeps at least the size of the live data, divided by this.
 const HISTORY_DIVISOR: u64 = 8;
@@ -45,6 +47,8 @@ pub struct State {
     /// The revision of the deletion, for each deleted key in the history.
     pub(super) deleted: Tree<u64>,
     pub(super) history: History,
+    /// Where the changes that the limit has dropped from the history deleted keys.
+    pub(super) deletions: Deletions,
     pub(super) leases: Leases,
     pub(super) stored_results: StoredResults,
     pub(super) revision: u64,
@@ -53,11 +57,14 @@ pub struct State {
     pub(super) compacted: u64,
     /// The lowest revision that a client may still compact to.
     pub(super) next_compaction: u64,
-    pub(super) revision_times: RevisionTimes,
-    /// Above this size, the history drops changes of the last 10 minutes.
+    /// Above this size, the history drops its oldest changes.
     pub(super) history_bytes_max: u64,
     /// The replicated clock, in milliseconds.
     pub(super) clock_millis: u64,
+    /// Whether a member has asked for a timestamp since the last one.
+    pub(super) is_clock_requested: bool,
+    /// The member in whose name an operator has raised the `NOSPACE` alarm.
+    pub(super) alarm: Option<u64>,
     /// Bytes of all keys and values.
     pub(super) live_bytes: u64,
     pub(super) applied: u64,
@@ -72,14 +79,16 @@ impl State {
             keys: Tree::default(),
             deleted: Tree::default(),
             history: History::default(),
+            deletions: Deletions::default(),
             leases: Leases::default(),
             stored_results: StoredResults::default(),
             revision: 1,
             compacted: 1,
             next_compaction: 0,
-            revision_times: RevisionTimes::default(),
             history_bytes_max: HISTORY_BYTES_MIN,
             clock_millis: 0,
+            is_clock_requested: false,
+            alarm: None,
             live_bytes: 0,
             applied,
             content_hash: 0,
@@ -163,7 +172,7 @@ impl State {
         self.next_compaction = revision + 1;
         // Automatic compaction may already be further ahead.
         if revision >= self.compacted {
-            self.compacted = revision;
+            (self.compacted, self.deletions) = (revision, Deletions::default());
             let mut dropped = Vec::new();
             dropped.extend(std::iter::from_fn(|| self.history.drop_oldest(|chunk| chunk.last() < revision)));
             // The changes of the revision itself stay, because a watcher may start with them.
@@ -173,27 +182,18 @@ impl State {
         Ok(Done::Compacted)
     }
 
-    /// Returns whether the history is larger than what it always keeps.
-    fn has_long_history(&self) -> bool {
-        // The newest chunk stays, too.
-        let is_long = self.history.bytes() > self.history_bytes_min();
-        is_long && self.history.chunks().len() > 1
-    }
-
-    /// Returns whether the history must drop changes at this time: they have expired, or
-    /// the history exceeds its limit.
-    pub(super) fn must_drop_changes(&self, now_millis: u64) -> bool {
-        let expired = |chunk: &Chunk| chunk.last() < self.revision_times.expired(now_millis);
-        self.has_long_history()
-            && (self.history.bytes() > self.history_bytes_max || self.history.chunks().next().is_some_and(expired))
+    /// Returns whether the history exceeds its limit. The newest chunk always stays.
+    pub(super) fn must_drop_changes(&self) -> bool {
+        self.history.bytes() > self.history_bytes_max.max(self.history_bytes_min()) && self.history.chunks().len() > 1
     }
 
     /// Drops old chunks. Stops at a chunk with more than `changes_max` changes.
     pub(super) fn shorten_history(&mut self, changes_max: usize) {
         let mut dropped = Vec::new();
-        while self.must_drop_changes(self.clock_millis)
+        while self.must_drop_changes()
             && let Some(chunk) = self.history.drop_oldest(|chunk| chunk.len() <= changes_max)
         {
+            chunk.deletions().for_each(|change| self.deletions.add(change.key, change.revision));
             dropped.push(chunk);
         }
         if !dropped.is_empty() {
@@ -213,21 +213,21 @@ impl State {
             kept.for_each(|(key, deleted)| self.deleted.insert(key.clone(), *deleted));
             return;
         }
-        let changes = dropped.iter().flat_map(|chunk| chunk.since(0, 0));
-        for change in changes.filter(|change| change.revision < revision && !change.after.exists()) {
+        let changes = dropped.iter().flat_map(|chunk| chunk.deletions());
+        for change in changes.filter(|change| change.revision < revision) {
             if self.deleted.get(change.key) == Some(&change.revision) {
                 self.deleted.remove(change.key);
             }
         }
     }
 
-    pub(super) fn grant(&mut self, index: u64, lease: u64, ttl_millis: u64) -> Result<Done, ApplyError> {
+    pub(super) fn grant(&mut self, position: LogPosition, lease: u64, ttl_millis: u64) -> Result<Done, ApplyError> {
         let lease = match lease {
-            0 => self.leases.choose_id(),
+            0 => self.leases.choose_id(self.log_hash),
             id if self.leases.get(id).is_some() => return Err(ApplyError::LeaseExists(id)),
             id => id,
         };
-        self.leases.add(lease, Lease { ttl_millis, is_of_key: false, ends: Ends::AfterEntry(index) });
+        self.leases.add(lease, Lease::renewable(ttl_millis, position));
         Ok(Done::Granted { lease, ttl_millis })
     }
 
@@ -236,11 +236,8 @@ impl State {
     /// Clients of the old cluster may have seen later revisions. So the revision jumps past any
     /// that the old cluster can have reached, and all earlier ones count as compacted. Clients then
     /// cannot mistake an old result for a new one, and watchers learn that they missed events.
-    ///
-    /// Clients may also hold later leases. `random` keeps new lease IDs from colliding with those.
-    pub fn begin_new_cluster(&mut self, revision: u64, random: u64) {
-        // The upper half of the numbers is left for counting.
-        self.leases.chosen = random >> 1;
+    pub fn begin_new_cluster(&mut self, revision: u64) {
+        self.leases.begin_new_cluster();
         self.skip_to(revision);
     }
 
@@ -256,7 +253,7 @@ impl State {
         self.revision = revision;
         self.compacted = self.revision;
         self.next_compaction = self.revision + 1;
-        (self.history, self.deleted, self.revision_times) = Default::default();
+        (self.history, self.deleted, self.deletions) = Default::default();
     }
 
     /// Returns the keys with their values, in order.
@@ -313,15 +310,9 @@ impl State {
         Cost::LONG.keys + (self.size_bytes() / 8 + self.history.bytes() / 4) as usize
     }
 
-    /// Returns how much of the history stays, however old it is.
+    /// Returns how much of the history stays, whatever its limit is.
     fn history_bytes_min(&self) -> u64 {
         HISTORY_BYTES_MIN.max(self.live_bytes / HISTORY_DIVISOR)
-    }
-
-    /// Returns whether the history limit has dropped changes of the last 10 minutes.
-    pub fn has_short_history(&self) -> bool {
-        let is_compacted = self.compacted < self.next_compaction;
-        !is_compacted && self.compacted > self.revision_times.expired(self.clock_millis).max(1)
     }
 
     /// Returns whether the history will soon need a limit, and its limit differs from this one.
@@ -347,6 +338,21 @@ impl State {
         self.history.since(revision, skip)
     }
 
+    /// Returns the changes that have left the history, but that this member keeps for its watchers.
+    pub fn backlog(&self) -> &Arc<Backlog> {
+        self.history.backlog()
+    }
+
+    /// Returns the revision of the last compaction that a client has asked for, or 0.
+    pub fn explicitly_compacted(&self) -> u64 {
+        self.next_compaction.saturating_sub(1)
+    }
+
+    /// Returns the member in whose name an operator has raised the `NOSPACE` alarm.
+    pub fn alarm(&self) -> Option<u64> {
+        self.alarm
+    }
+
     pub fn leases(&self) -> &Leases {
         &self.leases
     }
@@ -369,20 +375,17 @@ impl State {
         })
     }
 
-    /// Returns whether a timestamp would start or expire anything at this time.
+    /// Returns whether a timestamp was requested, or would start or expire anything at this time.
     pub fn needs_clock(&self, now_millis: u64) -> bool {
-        [self.leases.deadlines(), self.stored_results.deadlines()]
-            .iter()
-            .any(|deadlines| deadlines.are_waiting() || deadlines.first().is_some_and(|first| first <= now_millis))
+        self.is_clock_requested
+            || [self.leases.deadlines(), self.stored_results.deadlines()]
+                .iter()
+                .any(|deadlines| deadlines.are_waiting() || deadlines.first().is_some_and(|first| first <= now_millis))
     }
 
-    /// Returns whether anything depends on the clock: a lease, a stored result, or the age of a
-    /// change.
+    /// Returns whether a lease or a stored result depends on the clock.
     pub fn uses_clock(&self) -> bool {
-        // A short history drops nothing soon. So a small store that is idle writes nothing.
-        let has_new_changes =
-            self.revision_times.newest() < self.revision && self.history.bytes() > HISTORY_BYTES_MIN / 2;
-        !self.leases.is_empty() || !self.stored_results.is_empty() || has_new_changes || self.has_long_history()
+        !self.leases.is_empty() || !self.stored_results.is_empty()
     }
 
     /// Returns the index of the last entry applied.

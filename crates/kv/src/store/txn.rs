@@ -3,7 +3,6 @@
 use std::mem;
 
 use super::allowance::Allowance;
-use super::deadlines::Ends;
 use super::key::Key;
 use super::leases::Lease;
 use super::result::{ApplyError, Done, OpResult, Page, TxnResult};
@@ -277,9 +276,8 @@ impl<'s> Draft<'s> {
                 Some(_) | None => return Err(ApplyError::LeaseNotFound(id)),
             },
             Attach::TtlMillis(ttl_millis) => {
-                let id = self.state.leases.choose_id();
-                let ends = Ends::AfterEntry(self.index);
-                self.state.leases.add(id, Lease { ttl_millis, is_of_key: true, ends });
+                let id = self.state.leases.choose_id(self.state.log_hash);
+                self.state.leases.add(id, Lease::of_key(ttl_millis, self.index));
                 self.granted.push(id);
                 id
             }
@@ -449,7 +447,7 @@ mod tests {
     fn read_returns_expiry_as_of_its_step() {
         let mut state = State::bootstrapped(1);
         run(&mut state, vec![put(Attach::TtlMillis(100))]);
-        let clock = Command::Clock { term: 1, applied: state.applied(), now_millis: 1000 };
+        let clock = Command::Clock { term: 1, applied: state.applied(), now_millis: 1000, grace_millis: 0 };
         state.apply_one(&clock.encode().unwrap()).unwrap();
         let read = state.read_blocks(&[Block { then: vec![ttl()], ..Block::default() }], &Allowance::new(Cost::LONG));
         assert_eq!(ttls(&read.unwrap()), [Some(70)]);

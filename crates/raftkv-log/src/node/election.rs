@@ -29,6 +29,8 @@ pub struct Election {
     reported_gone: Leadership,
     /// Whether this member has run its one startup campaign.
     campaigned_at_start: bool,
+    /// The term in which a leader has last asked this member to succeed it.
+    transferred_term: u64,
     metrics: Arc<Metrics>,
 }
 
@@ -44,6 +46,7 @@ impl Election {
             fast_ticks: 0,
             reported_gone: Leadership::default(),
             campaigned_at_start: false,
+            transferred_term: 0,
             metrics,
         }
     }
@@ -119,6 +122,11 @@ impl Election {
         }
     }
 
+    /// Records that the leader of `term` hands over to this member.
+    pub fn note_transfer(&mut self, term: u64) {
+        self.transferred_term = term + 1;
+    }
+
     /// Records whether a follower has a large apply backlog.
     pub fn note_congestion(&mut self, member: u64, is_congested: bool) {
         if is_congested {
@@ -152,7 +160,8 @@ impl Election {
     /// Publishes term and leader if they changed, and returns them.
     pub fn publish_change(&mut self, core: &Core) -> Option<Leadership> {
         let status = core.status();
-        let leadership = Leadership { term: status.term, leader: status.leader };
+        let is_transferred = status.leader == self.id && status.term == self.transferred_term;
+        let leadership = Leadership { term: status.term, leader: status.leader, is_transferred };
         if leadership == self.leadership {
             return None;
         }

@@ -150,6 +150,10 @@ impl<A: Send + 'static> Node<A> {
             // As leader, this member would reject all writes. The current leader tries another one.
             MessageType::MsgTimeoutNow if self.log.is_full() => self.count_rejected("log full"),
             MessageType::MsgTimeoutNow if self.hung_disk.is_late() => self.count_rejected("disk slow"),
+            MessageType::MsgTimeoutNow => {
+                self.election.note_transfer(message.term);
+                self.core.step(message);
+            }
             // The leader must not count on this member, and the responses would block on the disk.
             MessageType::MsgHeartbeat if self.hung_disk.is_left_behind() => self.count_rejected("disk hung"),
             // The leader retransmits it like a lost message.

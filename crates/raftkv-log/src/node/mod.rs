@@ -432,7 +432,7 @@ impl<A: Send + 'static> Node<A> {
     }
 
     fn note_leadership(&mut self) {
-        let Some(Leadership { term, leader }) = self.election.publish_change(&self.core) else {
+        let Some(Leadership { term, leader, .. }) = self.election.publish_change(&self.core) else {
             return;
         };
         if self.core.is_leader() && self.members.cluster_id().is_none() {

@@ -30,7 +30,7 @@ fn put<'a>(key: &'a [u8], value: &'a [u8], lease: Attach) -> Op<'a> {
 
 fn read_clock(state: &mut State, now_millis: u64) {
     let applied = state.applied();
-    apply(state, Command::Clock { term: 1, applied, now_millis });
+    apply(state, Command::Clock { term: 1, applied, now_millis, grace_millis: 0 });
 }
 
 fn restored(state: &State) -> State {
@@ -45,8 +45,11 @@ fn retried_write_gets_its_first_result() {
     let mut state = State::bootstrapped(1);
     let put = Command::Put { key: b"a", value: b"1" }.encode().unwrap();
     let first = apply(&mut state, Command::Once { id: b"first", command: &put });
-    let others =
-        stored_results::StoredResult { command: 0, result: vec![0; 64 << 20].into(), ends: Ends::AfterEntry(1) };
+    let others = stored_results::StoredResult {
+        command: 0,
+        result: vec![0; 64 << 20].into(),
+        ends: crate::store::Ends::AfterEntry(1),
+    };
     state.stored_results.add(b"others", others);
     let full = Err(ApplyError::TooManyResults);
     assert_eq!(apply(&mut state, Command::Once { id: b"new", command: &put }).result, full);
@@ -82,32 +85,29 @@ fn large_results_leave_space_for_plain_writes() {
     }
 }
 
-/// Kubernetes compacts every 5 minutes, and needs the changes until then.
 #[test]
-fn history_keeps_changes_of_10_minutes() {
-    const MINUTE: u64 = 60_000;
+fn history_within_its_limit_never_expires() {
     let mut state = State::bootstrapped(1);
-    let write_50_mebibytes = |state: &mut State| {
-        (0..51).for_each(|_| drop(apply(state, Command::Put { key: b"a", value: MEBIBYTE })));
-        state.revision()
-    };
-    apply(&mut state, Command::Settings { history_bytes_max: u64::MAX });
-    read_clock(&mut state, 1);
-    let first = write_50_mebibytes(&mut state);
-    read_clock(&mut state, MINUTE);
-    let second = write_50_mebibytes(&mut state);
-    read_clock(&mut state, 10 * MINUTE);
-    assert_eq!((state.compacted(), state.has_short_history()), (1, false));
-    read_clock(&mut state, 11 * MINUTE);
-    apply(&mut state, Command::Put { key: b"b", value: b"1" });
-    assert_eq!(state.compacted(), first);
-    assert!(restored(&state) == state, "all members keep the same history");
-    // An idle store keeps the minimum.
-    assert!(state.uses_clock());
-    read_clock(&mut state, 30 * MINUTE);
-    read_clock(&mut state, 50 * MINUTE);
-    assert!((second - 17..second).contains(&state.compacted()), "{}", state.compacted());
-    assert!(!state.uses_clock() && !state.has_short_history());
+    apply(&mut state, Command::Settings { history_bytes_max: 200 << 20 });
+    (0..50).for_each(|_| drop(apply(&mut state, Command::Put { key: b"a", value: MEBIBYTE })));
+    for now_millis in [1, 86_400_000] {
+        read_clock(&mut state, now_millis);
+    }
+    assert_eq!(state.compacted(), 1);
+}
+
+/// The two logs differ only in the start time of the member.
+#[test]
+fn clusters_grant_different_lease_ids() {
+    let [one, other] = [1, 2].map(|boot| {
+        let request = raftkv_log::channel::RequestId { node: 1, boot, counter: 1 };
+        let writes =
+            raftkv_log::channel::Writes::one(request, Command::Grant { lease: 0, ttl_millis: 1 }.encode().unwrap());
+        let mut state = State::bootstrapped(1);
+        raftkv_log::state_machine::apply_entry(&mut state, &raftkv_log::Entry::new(2, 1, &writes), drop).unwrap();
+        state.leases().iter().map(|(id, _)| id).next()
+    });
+    assert_ne!(one, other);
 }
 
 #[test]
@@ -124,7 +124,6 @@ fn limited_history_forgets_its_oldest_changes() {
     apply(&mut state, Command::Put { key: b"a", value: b"1" });
     let oldest = state.compacted();
     assert!((39 << 20..=40 << 20).contains(&state.history.bytes()), "{}", state.history.bytes());
-    assert!(state.has_short_history());
     assert_eq!(state.changes(oldest, 0).next().map(|change| change.revision), Some(oldest));
     assert!(restored(&state) == state, "all members keep the same history");
 }

@@ -1,0 +1,300 @@
+use std::borrow::Cow;
+
+use tokio::sync::{mpsc, watch};
+use tokio::task::yield_now;
+use tokio::time::timeout;
+
+use super::*;
+use crate::command::{Attach, Block, Command, Op};
+use crate::store::CommandResult;
+use raftkv_log::channel::{Commit, Leadership, RequestId, Writes};
+use raftkv_log::replica::Applier;
+
+fn text(text: &'static str) -> Cow<'static, [u8]> {
+    text.as_bytes().into()
+}
+
+struct Store {
+    applier: Applier<State>,
+    log: Handle<State>,
+    watchers: Arc<Watchers>,
+}
+
+impl Store {
+    /// Returns an empty store with a running dispatcher.
+    async fn start() -> Self {
+        let applier = Applier::new(State::bootstrapped(1));
+        let (proposals, _) = mpsc::channel(1);
+        let (_, leadership) = watch::channel(Leadership::default());
+        let log = Handle::new(proposals, leadership, applier.view(), Vec::new());
+        let watchers = Arc::<Watchers>::default();
+        let (of_dispatcher, watched) = (log.clone(), watchers.clone());
+        tokio::spawn(async move {
+            tokio::join!(dispatch(&of_dispatcher, &watched), release_backlog(&of_dispatcher, &watched))
+        });
+        yield_now().await;
+        Store { applier, log, watchers }
+    }
+
+    fn watch_from(&self, keys: KeyRange<'static>, next: WatchPosition) -> Watcher {
+        Watcher::new(self.log.clone(), self.watchers.clone(), keys, next, &crate::testing::caller().account)
+    }
+
+    /// Returns a watcher that has seen all changes.
+    fn watch(&self, keys: KeyRange<'static>) -> Watcher {
+        let next = WatchPosition::start_of(self.log.read_stale(State::revision) + 1);
+        let mut watcher = self.watch_from(keys, next);
+        assert_eq!(watcher.read().unwrap().events, []);
+        watcher
+    }
+
+    /// Applies the next entry, and returns the store's revision.
+    fn append(&self, command: Command<'_>) -> u64 {
+        self.apply(self.log.read_stale(State::applied) + 1, command);
+        self.log.read_stale(State::revision)
+    }
+
+    fn delete(&self, keys: KeyRange<'_>) {
+        let deletion = Command::Txn(vec![Block { then: vec![Op::Delete { keys, prev: false }], ..Block::default() }]);
+        self.append(Command::Long(&deletion.encode().unwrap()));
+    }
+
+    /// Writes another key until the history has dropped all earlier changes.
+    fn flood(&self) {
+        let (value, revision) = (vec![7; 1 << 20], self.log.read_stale(State::revision));
+        while self.log.read_stale(State::compacted) <= revision + 1 {
+            self.append(Command::Put { key: b"busy", value: &value });
+        }
+    }
+
+    fn put(&self, index: u64, key: &[u8]) {
+        self.apply(index, Command::Put { key, value: b"v" });
+    }
+
+    fn apply(&self, index: u64, command: Command<'_>) {
+        let request = RequestId { node: 1, boot: 1, counter: index };
+        let writes = Writes::one(request, command.encode().unwrap());
+        self.applier.apply([Commit::<CommandResult>::Apply { index, term: 1, writes, replies: vec![None] }]).unwrap();
+    }
+}
+
+/// Reads until the watcher is caught up, and returns the number of events.
+fn count_events(watcher: &mut Watcher) -> Result<usize, ApplyError> {
+    let mut count = watcher.read()?.events.len();
+    while !watcher.is_caught_up {
+        count += watcher.read()?.events.len();
+    }
+    Ok(count)
+}
+
+#[tokio::test]
+async fn change_wakes_watchers_of_its_key_only() {
+    let store = Store::start().await;
+    let between = |start: &'static str, end: &'static str| KeyRange::Span { start: text(start), end: Some(text(end)) };
+    let concerned = [
+        KeyRange::One(text("a/1")),
+        KeyRange::Prefix(text("a/")),
+        KeyRange::Prefix(text("a/1")),
+        KeyRange::ALL,
+        between("a", "b"),
+    ];
+    let others = [KeyRange::One(text("a")), KeyRange::Prefix(text("a/12")), between("a/10", "b")];
+    let (concerned, others) = (concerned.map(|keys| store.watch(keys)), others.map(|keys| store.watch(keys)));
+    yield_now().await;
+    store.put(2, b"a/1");
+    for mut watcher in concerned {
+        timeout(Duration::from_secs(20), watcher.changed()).await.expect("the change wakes the watcher");
+        assert_eq!(watcher.read().unwrap().events.len(), 1);
+    }
+    assert!(others.iter().all(|watcher| watcher.signal.revision.load(Ordering::Relaxed) == 0));
+    drop(others);
+    let interests = store.watchers.lock();
+    assert!(interests.keys.is_empty() && interests.prefixes.is_empty() && interests.spans.is_empty());
+}
+
+/// The dispatcher reads the deletion in several steps.
+#[tokio::test]
+async fn large_deletion_wakes_watcher_of_its_last_key() {
+    let store = Store::start().await;
+    let last = CHANGES_MAX as u64 + 9;
+    (0..=last).for_each(|number| store.put(2 + number, &number.to_be_bytes()));
+    let mut watcher = store.watch(KeyRange::One(last.to_be_bytes().to_vec().into()));
+    yield_now().await;
+    store.delete(KeyRange::ALL);
+    let deletion = async {
+        watcher.changed().await;
+        while watcher.read().unwrap().events.is_empty() {
+            watcher.changed().await;
+        }
+    };
+    timeout(Duration::from_secs(20), deletion).await.expect("the change wakes the watcher");
+}
+
+/// The dispatcher is at work while the watcher begins to wait on another thread.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn change_is_not_lost_as_watcher_begins_to_wait() {
+    let store = Store::start().await;
+    for revision in 2..1000 {
+        let mut watcher = store.watch(KeyRange::One(text("a")));
+        let waiting = {
+            let mut interests = store.watchers.lock();
+            let waiting = tokio::spawn(async move {
+                watcher.changed().await;
+                watcher.position().revision
+            });
+            // Time for the other thread to start.
+            (0..20_000).for_each(|_| std::hint::spin_loop());
+            interests.wake(&[(b"a".to_vec(), revision)]);
+            interests.position = WatchPosition::start_of(revision + 1);
+            waiting
+        };
+        assert_eq!(waiting.await.unwrap(), revision);
+    }
+}
+
+/// The history may forget changes that do not concern the watcher.
+#[tokio::test]
+async fn quiet_watcher_survives_compaction() {
+    let store = Store::start().await;
+    let mut watcher = store.watch(KeyRange::One(text("a")));
+    assert!(timeout(Duration::from_millis(1), watcher.changed()).await.is_err());
+    let value = vec![7; 64 << 10];
+    for index in 2..6 {
+        store.apply(index, Command::Put { key: b"b", value: &value });
+        yield_now().await;
+    }
+    store.apply(6, Command::Compact { revision: 5 });
+    assert_eq!((watcher.read().unwrap().events, watcher.position()), (vec![], WatchPosition::start_of(6)));
+}
+
+/// The changes leave the history before the dispatcher has seen them.
+#[tokio::test(start_paused = true)]
+async fn connected_watchers_get_a_deletion_larger_than_the_history() {
+    let (store, value) = (Store::start().await, vec![7; 1 << 20]);
+    for key in 0..40 {
+        store.append(Command::Put { key: &[b'a', key], value: &value });
+    }
+    let mut watchers = ["a", "c"].map(|prefix| store.watch(KeyRange::Prefix(text(prefix))));
+    store.delete(KeyRange::Prefix(text("a")));
+    let revision = [b"b", b"c"].map(|key| store.append(Command::Put { key, value: b"v" }))[0];
+    assert_eq!(store.log.read_stale(State::compacted), revision);
+    sleep(2 * RELEASE_INTERVAL).await;
+    assert!(watchers[0].signal.account.bytes() > 40 << 20, "the backlog counts toward the slowest watcher");
+    assert_eq!(watchers.each_mut().map(count_events), [Ok(40), Ok(1)]);
+    sleep(2 * RELEASE_INTERVAL).await;
+    assert_eq!(store.log.read_stale(|state| state.backlog().bytes()), 0);
+    assert_eq!(watchers[0].signal.account.bytes(), watchers[1].signal.account.bytes());
+}
+
+#[tokio::test]
+async fn watch_resumes_below_the_history_only_if_it_has_missed_nothing() {
+    let store = Store::start().await;
+    let put = |key: &str| store.append(Command::Put { key: key.as_bytes(), value: b"v" });
+    for number in 0..2 * CHANGES_MAX {
+        put(&format!("quiet/{number}"));
+        put(&format!("written/{number}"));
+    }
+    let from = WatchPosition::start_of(["deleted/1", "later/1", "twice/1"].map(put)[2] + 1);
+    store.delete(KeyRange::Prefix(text("deleted/")));
+    put("written/999");
+    put("twice/1");
+    put("brief/1");
+    store.delete(KeyRange::Prefix(text("brief/")));
+    store.flood();
+    put("later/1");
+    put("twice/1");
+    let resume = |prefix| count_events(&mut store.watch_from(KeyRange::Prefix(text(prefix)), from)).ok();
+    assert_eq!(["quiet/", "absent/", "later/"].map(resume), [Some(0), Some(0), Some(1)]);
+    assert_eq!(["written/", "deleted/", "twice/", "brief/"].map(resume), [None; 4]);
+    assert_eq!(store.watchers.canceled(), 4);
+    store.append(Command::Compact { revision: from.revision + 1 });
+    assert_eq!(resume("quiet/"), None, "an explicit compaction always counts");
+}
+
+#[tokio::test]
+async fn stalled_watcher_ends_when_the_backlog_is_full() {
+    let store = Store::start().await;
+    let account = crate::Budget::new(4 << 20).open();
+    let watch = |key| {
+        let (keys, from) = (KeyRange::One(text(key)), WatchPosition::start_of(2));
+        let mut watcher = Watcher::new(store.log.clone(), store.watchers.clone(), keys, from, &account);
+        assert_eq!(count_events(&mut watcher), Ok(0));
+        watcher
+    };
+    let (mut stalled, mut quiet) = (watch("a"), watch("b"));
+    store.put(2, b"a");
+    (0..2).for_each(|_| store.flood());
+    assert!(store.log.read_stale(|state| state.backlog().bytes()) <= 2 << 20);
+    timeout(Duration::from_secs(20), stalled.changed()).await.expect("the watcher is woken");
+    assert!(matches!(count_events(&mut stalled), Err(ApplyError::Compacted { revision: 2, .. })));
+    assert_eq!(count_events(&mut quiet), Ok(0));
+}
+
+/// The state is locked while a watcher reads.
+#[tokio::test]
+async fn watcher_reads_limited_number_of_changes() {
+    let store = Store::start().await;
+    (0..2 * CHANGES_MAX as u64).for_each(|number| store.put(2 + number, b"b"));
+    let keys = KeyRange::One(text("a"));
+    let mut watcher = store.watch_from(keys, WatchPosition::start_of(2));
+    watcher.read().unwrap();
+    assert!(watcher.position().revision <= CHANGES_MAX as u64 + 2);
+}
+
+/// A slow watcher would otherwise get a thousand large values at once.
+#[tokio::test]
+async fn events_come_in_limited_chunks() {
+    let store = Store::start().await;
+    let value = vec![7; EVENTS_BYTES_MAX / 2];
+    (2..12).for_each(|index| store.apply(index, Command::Put { key: &[index as u8], value: &value }));
+    let keys = KeyRange::ALL;
+    let mut watcher = store.watch_from(keys, WatchPosition::start_of(2));
+    assert_eq!([(); 5].map(|()| watcher.read().unwrap().events.len()), [2; 5]);
+}
+
+#[tokio::test]
+async fn events_of_one_revision_come_in_order() {
+    let store = Store::start().await;
+    let value: Cow<'_, [u8]> = vec![7; EVENTS_BYTES_MAX / 2].into();
+    let put =
+        |key: &'static str| Op::Put { key: text(key), value: Some(value.clone()), lease: Attach::None, prev: false };
+    let then = ["c", "a", "d", "b"].map(put).into();
+    store.apply(2, Command::Txn(vec![Block { then, ..Block::default() }]));
+    store.put(3, b"a");
+    let mut watcher = store.watch_from(KeyRange::ALL, WatchPosition::start_of(2));
+    let mut read = || {
+        let found = watcher.read().unwrap();
+        (found.events.iter().map(|event| event.key[0]).collect::<Vec<_>>(), found.continues)
+    };
+    assert_eq!([read(), read(), read()], [(b"ca".into(), true), (b"db".into(), false), (b"a".into(), false)]);
+}
+
+/// The other watcher had read before the newest change, which was dispatched before this one
+/// arrived.
+#[tokio::test]
+async fn watcher_that_follows_another_misses_nothing() {
+    let store = Store::start().await;
+    let keys = KeyRange::One(text("a"));
+    let watch = || store.watch_from(keys.clone(), WatchPosition::start_of(2));
+    let mut first = watch();
+    store.put(2, b"a");
+    first.read().unwrap();
+    store.put(3, b"a");
+    yield_now().await;
+    let mut second = watch();
+    second.follow(first.next).unwrap();
+    timeout(Duration::from_secs(20), second.changed()).await.expect("there is another change");
+    assert_eq!(second.read().unwrap().events.len(), 1);
+}
+
+/// The dispatcher has not seen the change yet when the second watcher arrives.
+#[tokio::test]
+async fn new_watcher_does_not_hide_changes_from_others() {
+    let store = Store::start().await;
+    let mut first = store.watch(KeyRange::One(text("a")));
+    yield_now().await;
+    store.put(2, b"a");
+    let _second = store.watch(KeyRange::One(text("b")));
+    timeout(Duration::from_secs(20), first.changed()).await.expect("the change wakes the watcher");
+    assert_eq!(first.read().unwrap().events.len(), 1);
+}

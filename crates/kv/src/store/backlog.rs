@@ -1,0 +1,79 @@
+//! Changes that have left the history, but that a watcher of this member has not read yet.
+//!
+//! One large deletion can push everything out of the history, and the next write drops the deletion
+//! itself. The backlog keeps these chunks until the watchers have caught up. It is local to a member:
+//! no command reads it, and it never delays one.
+
+use std::collections::VecDeque;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use super::history::Chunk;
+
+/// The dropped chunks that watchers still need. By default it keeps nothing.
+#[derive(Debug, Default)]
+pub struct Backlog(Mutex<Kept>);
+
+#[derive(Debug, Default)]
+struct Kept {
+    /// The oldest revision that a watcher needs.
+    from: Option<u64>,
+    bytes_max: u64,
+    bytes: u64,
+    chunks: VecDeque<Arc<Chunk>>,
+}
+
+impl Backlog {
+    /// Keeps the changes from `revision` on, in addition to those that are kept already. Above
+    /// `bytes_max`, the oldest ones are dropped.
+    pub fn keep(&self, revision: u64, bytes_max: u64) {
+        let mut kept = self.lock();
+        (kept.from, kept.bytes_max) = (Some(kept.from.map_or(revision, |from| from.min(revision))), bytes_max);
+    }
+
+    /// Keeps only the changes from `revision` on, or none. Returns the other chunks, which may take long
+    /// to free.
+    pub fn release_before(&self, revision: Option<u64>) -> Vec<Arc<Chunk>> {
+        let mut kept = self.lock();
+        kept.from = revision;
+        kept.take_unneeded()
+    }
+
+    /// Returns the chunk that has the changes of this revision.
+    pub fn find(&self, revision: u64) -> Option<Arc<Chunk>> {
+        let kept = self.lock();
+        let position = kept.chunks.partition_point(|chunk| chunk.last() < revision);
+        kept.chunks.get(position).filter(|chunk| chunk.first <= revision).cloned()
+    }
+
+    pub fn bytes(&self) -> u64 {
+        self.lock().bytes
+    }
+
+    /// Keeps a chunk that leaves the history, if a watcher needs it.
+    pub(super) fn offer(&self, chunk: &Arc<Chunk>) {
+        let mut kept = self.lock();
+        // The copy of the state that a snapshot is written from may have dropped it first.
+        if kept.chunks.back().is_none_or(|newest| newest.last() < chunk.last()) {
+            kept.bytes += chunk.size_bytes();
+            kept.chunks.push_back(chunk.clone());
+            kept.take_unneeded();
+        }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Kept> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Kept {
+    fn take_unneeded(&mut self) -> Vec<Arc<Chunk>> {
+        let mut unneeded = Vec::new();
+        while let Some(oldest) = self.chunks.front()
+            && (self.bytes > self.bytes_max || self.from.is_none_or(|from| oldest.last() < from))
+        {
+            self.bytes -= oldest.size_bytes();
+            unneeded.extend(self.chunks.pop_front());
+        }
+        unneeded
+    }
+}
