@@ -320,6 +320,14 @@ fn etcdctl_works_as_with_etcd() {
     assert!(printed.lines().filter(|line| *line == "3").count() >= 2, "three members, all healthy: {printed}");
 }
 
+/// For this command, etcdctl 3.4 sends the whole URL as `:authority`.
+#[test]
+fn etcdctl_reports_the_status_of_each_url() {
+    if require_program("etcdctl") {
+        assert_eq!(etcdctl(&Cluster::start(1), "etcdctl endpoint status").lines().count(), 1);
+    }
+}
+
 #[test]
 fn import_copies_all_keys_without_a_lease() {
     let (from, to) = (Cluster::start(1), Cluster::start(1));

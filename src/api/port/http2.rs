@@ -23,6 +23,7 @@ use raftkv_net::Connection;
 use tokio::time::{Instant, interval_at, timeout};
 use tracing::debug;
 
+use super::authority::AuthorityFilter;
 use crate::api::body::STREAM_WINDOW_BYTES;
 use crate::api::client::Client;
 use crate::api::dispatch::{self, HEAD_BYTES_MAX, HEADERS_MAX};
@@ -100,7 +101,7 @@ pub async fn serve(client: Arc<Client>, events: Arc<SharedEvents>, connection: C
             Ok::<_, Infallible>(response.map(|body| Chunks { body, rest: Bytes::new(), stream, may_wait }))
         }
     });
-    let mut served = pin!(builder().serve_connection(TokioIo::new(connection), service));
+    let mut served = pin!(builder().serve_connection(TokioIo::new(AuthorityFilter::new(connection)), service));
     let every = |time| interval_at(Instant::now() + time, time);
     let (mut idle, mut stuck) = (every(limits.header_timeout), every(limits.net.write_timeout));
     let mut is_closing = false;
@@ -147,7 +148,7 @@ pub async fn reject(api: Arc<Api>, connection: Connection) {
             Ok::<_, Infallible>(ResponseBuilder::new(headers).rejection(&ApiError::too_many_connections()))
         }
     });
-    let served = builder().serve_connection(TokioIo::new(connection), service);
+    let served = builder().serve_connection(TokioIo::new(AuthorityFilter::new(connection)), service);
     if let Ok(Err(error)) = timeout(api.limits.net.linger_timeout, served).await {
         debug!(%error, "rejected client connection failed");
     }

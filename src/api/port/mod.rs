@@ -1,5 +1,6 @@
 //! The client port. It detects each connection's protocol from its first bytes.
 
+mod authority;
 mod http1;
 mod http2;
 mod socket;

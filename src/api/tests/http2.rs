@@ -262,3 +262,47 @@ async fn tls_client_is_told_to_use_http() {
     let mut client = server.client().await;
     client.ask(b"\x16\x03\x01\x02\x00\x01").await.rejects(400, "use http:// instead of https://");
 }
+
+/// Sends a request as raw frames. Returns the first part of the response body.
+async fn ask_raw(client: &mut Client, stream: u32, fields: &[u8], body: &[u8]) -> Vec<u8> {
+    for (kind, flags, payload) in [(1, 4, fields), (0, 1, body)] {
+        let length = (payload.len() as u32).to_be_bytes();
+        client.send([&length[1..], &[kind, flags], &stream.to_be_bytes(), payload].concat()).await;
+    }
+    loop {
+        let mut head = [0; 9];
+        timeout(TIMEOUT, client.stream.read_exact(&mut head)).await.unwrap().unwrap();
+        let mut payload = vec![0; u32::from_be_bytes([0, head[0], head[1], head[2]]) as usize];
+        client.stream.read_exact(&mut payload).await.unwrap();
+        match head[3] {
+            0 => return payload,
+            3 | 7 => panic!("the server sent RST_STREAM or GOAWAY: {head:?} {payload:?}"),
+            _ => {}
+        }
+    }
+}
+
+/// grpcio sends all addresses of its target. Its second call refers to the dynamic table.
+#[tokio::test]
+async fn grpc_call_with_invalid_authority_succeeds() {
+    let server = Server::start().await;
+    server.other_client().put(b"k", b"value").await.unwrap();
+    let mut client = server.client().await;
+    client.send(HELLO).await;
+    let first = b"\x83\x86\x44\x16/etcdserverpb.KV/Range\x41\x07a:1,b:2\x5f\x10application/grpc";
+    for (stream, fields) in [(1, &first[..]), (3, b"\x83\x86\xc0\xbf\xbe")] {
+        let response = ask_raw(&mut client, stream, fields, b"\0\0\0\0\x03\x0a\x01k").await;
+        assert!(response.windows(5).any(|bytes| bytes == b"value"), "{response:?}");
+    }
+}
+
+#[tokio::test]
+async fn invalid_authority_fails_the_host_check() {
+    let server = Server::start().await;
+    for authority in [&b"\x41\x0blocalhost/x"[..], b"\x81"] {
+        let mut client = server.client().await;
+        client.send(HELLO).await;
+        let response = ask_raw(&mut client, 1, &[b"\x82\x86\x44\x02/k", authority].concat(), b"").await;
+        assert!(String::from_utf8(response).unwrap().contains("is not a name of this server"));
+    }
+}
