@@ -35,6 +35,9 @@ use crate::metrics::{GrpcLabels, HttpLabels, Metrics};
 /// Patroni accepts only digits and dots.
 const ETCD_VERSION: &str = "3.5.21";
 
+/// The upper limit of `--max-txn-ops`. The store rejects larger transactions.
+pub const TXN_OPS_MAX: usize = raftkv_kv::OPS_MAX;
+
 /// The entry point for requests of every protocol. It identifies callers, opens their sessions,
 /// holds the limits and counts requests.
 #[derive(Debug)]
@@ -84,6 +87,8 @@ pub struct Limits {
     pub net: raftkv_net::Limits,
     /// The size of the [`Budget`] that all clients share.
     pub memory_bytes_max: usize,
+    /// The size of an etcd transaction: `--max-txn-ops`.
+    pub txn_ops_max: usize,
     /// From the end of one request to the end of the next one's headers. On expiry, the connection
     /// is closed.
     pub header_timeout: Duration,
@@ -100,6 +105,7 @@ impl Default for Limits {
         Limits {
             net: raftkv_net::Limits::default(),
             memory_bytes_max: 256 << 20,
+            txn_ops_max: 128,
             header_timeout: Duration::from_secs(75),
             body_idle_timeout: Duration::from_secs(10),
             body_timeout: Duration::from_secs(60),

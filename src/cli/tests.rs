@@ -37,6 +37,7 @@ fn defaults_start_one_node_on_port_9121() {
     assert_eq!((config.tick, config.election_ticks), (Duration::from_millis(100), 10));
     assert_eq!(config.request_timeout, Duration::from_secs(5));
     assert_eq!((config.max_value_bytes, config.wal_segment_bytes), (3 << 19, 64 << 20));
+    assert_eq!(config.max_txn_ops, 128);
 }
 
 /// The log is also a library, with defaults of its own.

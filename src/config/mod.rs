@@ -15,6 +15,7 @@ pub use self::values::Join;
 use self::values::{
     bytes, client_urls, duration, host_port, id, join, members, name, number, origins, own_urls, peer_urls, value,
 };
+use crate::api::TXN_OPS_MAX;
 use crate::api::origin::Origin;
 use crate::logs::LogFormat;
 
@@ -202,6 +203,11 @@ pub struct Config {
     #[arg(long, value_name = "BYTES", default_value = "1536KiB", value_parser = bytes(1..=VALUE_BYTES_MAX))]
     #[arg(help_heading = "Limits and logs")]
     pub max_value_bytes: u64,
+
+    /// Most conditions, or operations in one branch, of an etcd transaction, up to 10000
+    #[arg(long, value_name = "OPS", default_value = "128", value_parser = number(1..=TXN_OPS_MAX))]
+    #[arg(help_heading = "Limits and logs")]
+    pub max_txn_ops: usize,
 
     /// Memory for all connections, requests, responses and watchers [default: an eighth of the memory,
     /// from 32MiB to 256MiB]

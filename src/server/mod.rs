@@ -80,7 +80,8 @@ async fn serve(config: Config, shares: Shares, started: Instant) -> Result<(), E
     let origins = OriginPolicy::new(config.allow_origin.unwrap_or_default(), advertise::host_name());
     let connections_max = resources::connections_max() / ports.count();
     let net = raftkv_net::Limits { connections_max, ..raftkv_net::Limits::default() };
-    let limits = Limits { net, memory_bytes_max: shares.client_bytes as usize, ..Limits::default() };
+    let memory_bytes_max = shares.client_bytes as usize;
+    let limits = Limits { net, memory_bytes_max, txn_ops_max: config.max_txn_ops, ..Limits::default() };
     let clients = ports.serve(Api::new(service, metrics, origins, limits));
     run_until_stopped(replica, clients, signals, config.request_timeout + GRACE).await
 }

@@ -137,6 +137,20 @@ fn compare_supports_negative_numbers() {
     assert!(must_call(&cluster.nodes[0], "kv/txn", &json!({ "compare": [compare] })).get("succeeded").is_none());
 }
 
+#[test]
+fn max_txn_ops_sets_the_size_of_a_transaction() {
+    for (flags, ops_max) in [(&[][..], 128), (&["--max-txn-ops", "10000"], 10_000)] {
+        let mut cluster = Cluster::with_flags(1, flags);
+        cluster.start_all();
+        let txn = |count: usize| {
+            let put = |n: usize| json!({ "request_put": { "key": BASE64_STANDARD.encode(n.to_string()) } });
+            call(&cluster.nodes[0], "kv/txn", &json!({ "success": (0..count).map(put).collect::<Value>() })).1
+        };
+        assert_eq!(txn(ops_max)["succeeded"], true);
+        assert_eq!(txn(ops_max + 1)["message"], "etcdserver: too many operations in txn request");
+    }
+}
+
 /// Makes a gRPC call with an extra header, and returns its error code and message.
 fn failed_grpc_call(node: &Node, method: &str, header: &str, message: &[u8]) -> (String, String) {
     let mut curl = Command::new("curl");

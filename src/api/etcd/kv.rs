@@ -92,7 +92,7 @@ impl Etcd {
     }
 
     pub async fn txn(self, request: TxnRequest) -> Result<TxnResponse, Status> {
-        let blocks = txn::blocks(&request)?;
+        let blocks = txn::blocks(&request, self.api.limits.txn_ops_max)?;
         let done = match txn::is_serializable(&request) {
             true => self.kv().read_stale(blocks).await,
             false => self.kv().transact(blocks, None).await,

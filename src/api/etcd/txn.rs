@@ -10,28 +10,30 @@ use raftkv_etcd_proto::etcdserverpb::{
     Compare as EtcdCompare, DeleteRangeResponse, PutResponse, RequestOp, ResponseHeader, ResponseOp, TxnRequest,
     TxnResponse,
 };
-use raftkv_kv::{Block, Compare, Entry, Header, KeyRange, Op, OpResult, Operand, Relation, TxnResult};
+use raftkv_kv::{Block, Compare, Entry, Header, KeyRange, OPS_MAX, Op, OpResult, Operand, Relation, TxnResult};
 use tonic::Status;
 
 use super::{convert, error};
 use crate::api::large::offload;
 
-/// Maximum transaction size, as in etcd (`--max-txn-ops`): the length of the longest list (compare,
-/// success or failure) plus the size of the largest nested transaction.
-const OPS_MAX: usize = 128;
+/// All levels and branches together may have this many times `--max-txn-ops` operations.
+const ALL_OPS_FACTOR: usize = 32;
 
-/// Maximum number of operations across all levels and branches.
-const ALL_OPS_MAX: usize = 4096;
+/// The search for duplicate keys leaves the async runtime above this number of operations.
+const INLINE_OPS_MAX: usize = 256;
 
 /// Returns the blocks of a transaction.
-pub fn blocks(txn: &TxnRequest) -> Result<Vec<Block<'_>>, Status> {
-    check_size(txn, OPS_MAX)?;
+///
+/// `ops_max` limits its size as in etcd: the length of the longest list (compare, success or
+/// failure) plus the size of the largest nested transaction.
+pub fn blocks(txn: &TxnRequest, ops_max: usize) -> Result<Vec<Block<'_>>, Status> {
+    check_size(txn, ops_max)?;
     let count = count(txn);
-    if count > ALL_OPS_MAX {
+    if count > OPS_MAX.min(ALL_OPS_FACTOR * ops_max) {
         return Err(error::invalid("too many operations in txn request"));
     }
     // Fails if two operations write the same key. It compares each put with each deletion.
-    offload(count > 2 * OPS_MAX, || written_by_txn(txn))?;
+    offload(count > INLINE_OPS_MAX, || written_by_txn(txn))?;
     let mut blocks = Vec::new();
     add_block(txn, &mut blocks)?;
     Ok(blocks)
