@@ -137,6 +137,31 @@ fn compare_supports_negative_numbers() {
     assert!(must_call(&cluster.nodes[0], "kv/txn", &json!({ "compare": [compare] })).get("succeeded").is_none());
 }
 
+/// A client that watches from the revision after a read must see the write that followed it.
+#[test]
+fn txn_operations_report_the_revision_they_saw() {
+    fn revisions(txn: &Value) -> Vec<&str> {
+        let responses = txn["responses"].as_array().unwrap().iter();
+        let responses = responses.flat_map(|op| op.as_object().unwrap().values());
+        responses
+            .flat_map(|op| op["header"]["revision"].as_str().map_or_else(|| revisions(op), |at| vec![at]))
+            .collect()
+    }
+    let cluster = Cluster::start(1);
+    let [get, put, delete] =
+        ["request_range", "request_put", "request_delete_range"].map(|op| json!({ op: { "key": "aw==" } }));
+    let miss = json!({ "request_delete_range": { "key": "eA==" } });
+    let nested = json!({ "request_txn": { "success": [get, put, get] } });
+    for (ops, expected) in [
+        (json!([get, miss, nested, miss, get]), "1 1 1 2 2 2 2"),
+        (json!([get, miss, get]), "2 2 2"),
+        (json!([get, delete, get]), "2 3 3"),
+    ] {
+        let response = must_call(&cluster.nodes[0], "kv/txn", &json!({ "success": ops }));
+        assert_eq!(revisions(&response).join(" "), expected, "{ops}");
+    }
+}
+
 #[test]
 fn max_txn_ops_sets_the_size_of_a_transaction() {
     for (flags, ops_max) in [(&[][..], 128), (&["--max-txn-ops", "10000"], 10_000)] {

@@ -193,15 +193,36 @@ fn written_by_ops(ops: &[RequestOp]) -> Result<WrittenKeys<'_>, Status> {
 }
 
 /// Converts a transaction's result. The caller fills in the header.
+///
+/// Each operation reports the revision that it saw: the previous one until the first change. A
+/// client that watches from the revision after a read would otherwise miss that change.
 pub fn response(txn: &TxnRequest, result: TxnResult, at: Header) -> TxnResponse {
+    let mut seen = at.revision - u64::from(result.results.iter().any(is_change));
+    block_response(txn, result, at, &mut seen)
+}
+
+fn is_change(result: &OpResult) -> bool {
+    match result {
+        OpResult::Got(_) => false,
+        OpResult::Deleted { count, .. } => *count > 0,
+        OpResult::Txn(inner) => inner.results.iter().any(is_change),
+        OpResult::Put { .. } | OpResult::Added { .. } | OpResult::Appended { .. } => true,
+    }
+}
+
+fn block_response(txn: &TxnRequest, result: TxnResult, at: Header, seen: &mut u64) -> TxnResponse {
     let ops = if result.succeeded { &txn.success } else { &txn.failure };
     let done = ops.iter().zip(result.results);
-    let responses = done.map(|(op, result)| ResponseOp { response: response_op(op, result, at) });
+    let responses = done.map(|(op, result)| ResponseOp { response: response_op(op, result, at, seen) });
     TxnResponse { header: Some(ResponseHeader::default()), succeeded: result.succeeded, responses: responses.collect() }
 }
 
-fn response_op(op: &RequestOp, result: OpResult, at: Header) -> Option<Response> {
-    let header = Some(ResponseHeader { revision: at.revision.cast_signed(), ..ResponseHeader::default() });
+fn response_op(op: &RequestOp, result: OpResult, at: Header, seen: &mut u64) -> Option<Response> {
+    // A nested transaction may read before its first change.
+    if !matches!(result, OpResult::Txn(_)) && is_change(&result) {
+        *seen = at.revision;
+    }
+    let header = Some(ResponseHeader { revision: seen.cast_signed(), ..ResponseHeader::default() });
     Some(match (op.request.as_ref()?, result) {
         (_, OpResult::Got(page)) => Response::ResponseRange(convert::range_response(header, page)),
         (Request::RequestPut(put), OpResult::Put { prev }) => {
@@ -213,7 +234,7 @@ fn response_op(op: &RequestOp, result: OpResult, at: Header) -> Option<Response>
             deleted: count.cast_signed(),
             prev_kvs: prev.into_iter().map(convert::key_value).collect(),
         }),
-        (Request::RequestTxn(txn), OpResult::Txn(inner)) => Response::ResponseTxn(response(txn, inner, at)),
+        (Request::RequestTxn(txn), OpResult::Txn(inner)) => Response::ResponseTxn(block_response(txn, inner, at, seen)),
         (_, other) => unreachable!("the result does not match its operation: {other:?}"),
     })
 }
