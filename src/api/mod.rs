@@ -96,6 +96,9 @@ pub struct Limits {
     pub body_idle_timeout: Duration,
     /// From the first to the last chunk of a body. On expiry, the request gets 408.
     pub body_timeout: Duration,
+    /// How long a client may leave an etcd stream unread, or an HTTP/2 ping unanswered. On expiry,
+    /// the connection is closed.
+    pub pause_timeout: Duration,
     /// How long `/readyz` and `/status` wait for the node.
     pub probe_timeout: Duration,
 }
@@ -109,6 +112,7 @@ impl Default for Limits {
             header_timeout: Duration::from_secs(75),
             body_idle_timeout: Duration::from_secs(10),
             body_timeout: Duration::from_secs(60),
+            pause_timeout: Duration::from_secs(300),
             probe_timeout: Duration::from_secs(1),
         }
     }

@@ -72,6 +72,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         Connection { stream, ahead: Bytes::new(), write_timeout, linger_timeout, stalled: None }
     }
 
+    /// Replaces the write timeout. A write that is already blocked keeps its deadline.
+    pub fn set_write_timeout(&mut self, write_timeout: Duration) {
+        self.write_timeout = write_timeout;
+    }
+
     /// Waits for more bytes, and returns all that have arrived. Later reads return them again.
     ///
     /// At EOF, it returns the same bytes as before.

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures_util::stream::{self, StreamExt, TryStreamExt};
 use hyper::body::Incoming;
-use hyper::{HeaderMap, StatusCode};
+use hyper::{HeaderMap, Request, StatusCode};
 use serde_json::json;
 use tonic::{Code, Status};
 
@@ -32,6 +32,12 @@ pub fn recognize(method: &hyper::Method, path: &str, headers: &HeaderMap) -> Opt
         .filter(|_| method == hyper::Method::POST)?;
     let needs_leader = headers.get("grpc-metadata-hasleader").is_some_and(|value| value == "true");
     Some(GatewayRequest { method: Method::of_gateway(path), needs_leader })
+}
+
+/// Returns whether this is a gateway request whose responses the client may leave unread.
+pub fn may_wait(request: &Request<Incoming>) -> bool {
+    let call = recognize(request.method(), request.uri().path(), request.headers());
+    call.and_then(|call| call.method).is_some_and(Method::may_wait)
 }
 
 /// Serves a call. A client-streaming one takes the `body`.

@@ -23,6 +23,7 @@ use tracing::debug;
 use super::socket::{READ_BUFFER_BYTES_MAX, SharedConnection, Socket};
 use crate::api::client::Client;
 use crate::api::dispatch::{self, HEAD_BYTES_MAX};
+use crate::api::etcd::gateway;
 use crate::api::http::SharedEvents;
 use crate::api::response::CLOSE;
 
@@ -32,8 +33,12 @@ pub async fn serve(client: Arc<Client>, events: &Arc<SharedEvents>, connection: 
     let unread = AtomicBool::new(false);
     // Whether the last response was streamed without a length.
     let open_ended = AtomicBool::new(false);
+    let connection = SharedConnection(Mutex::new(connection));
+    let limits = &client.api.limits;
     let service = service_fn(|request: Request<Incoming>| async {
         client.is_waiting.store(false, Ordering::Relaxed);
+        let write_timeout = if gateway::may_wait(&request) { limits.pause_timeout } else { limits.net.write_timeout };
+        connection.lock().set_write_timeout(write_timeout);
         let (mut response, is_unread) = dispatch::http(client, events, request).await;
         if is_unread {
             response.headers_mut().insert(CONNECTION, CLOSE);
@@ -42,14 +47,13 @@ pub async fn serve(client: Arc<Client>, events: &Arc<SharedEvents>, connection: 
         open_ended.store(response.body().size_hint().exact().is_none(), Ordering::Relaxed);
         Ok::<_, Infallible>(response)
     });
-    let connection = SharedConnection(Mutex::new(connection));
     let socket = Socket { connection: &connection, buffer: client.account().charge(0), request_bytes: 0 };
     let mut served = Builder::new()
         .keep_alive(true)
         // A client that half-closes after its request (`nc`, HTTP/1.0) still gets the response.
         .half_close(true)
         .timer(TokioTimer::new())
-        .header_read_timeout(client.api.limits.header_timeout)
+        .header_read_timeout(limits.header_timeout)
         .max_header_size(HEAD_BYTES_MAX)
         .max_buf_size(READ_BUFFER_BYTES_MAX)
         // With one flush for all pipelined requests, a response would wait for the next request,

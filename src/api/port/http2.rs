@@ -8,7 +8,6 @@ use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::task::{Context, Poll, ready};
-use std::time::Duration;
 
 use bytes::Bytes;
 use hyper::body::{Body, Frame, Incoming, SizeHint};
@@ -28,10 +27,10 @@ use crate::api::body::STREAM_WINDOW_BYTES;
 use crate::api::client::Client;
 use crate::api::dispatch::{self, HEAD_BYTES_MAX, HEADERS_MAX};
 use crate::api::error::ApiError;
-use crate::api::etcd::{self, grpc};
+use crate::api::etcd::{self, gateway, grpc};
 use crate::api::http::SharedEvents;
 use crate::api::response::ResponseBuilder;
-use crate::api::{Api, body};
+use crate::api::{Api, Limits, body};
 
 /// Concurrent requests per connection. etcd clients send all calls and watches over one connection.
 const STREAMS_MAX: u32 = 10_000;
@@ -59,10 +58,7 @@ const CHUNK_BYTES_MAX: usize = 64 << 10;
 /// HTTP/2 counts this much for each header, in addition to its name and its value.
 const HEADER_OVERHEAD_BYTES: usize = 32;
 
-/// A dead client is detected after about twice this time, even if it only watches.
-const PING_INTERVAL: Duration = Duration::from_secs(20);
-
-fn builder() -> Builder<TokioExecutor> {
+fn builder(limits: &Limits) -> Builder<TokioExecutor> {
     let mut http = Builder::new(TokioExecutor::new());
     http.timer(TokioTimer::new())
         .max_concurrent_streams(STREAMS_MAX)
@@ -70,13 +66,17 @@ fn builder() -> Builder<TokioExecutor> {
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
         .initial_stream_window_size(STREAM_WINDOW_BYTES as u32)
         .max_pending_accept_reset_streams(PENDING_RESETS_MAX)
-        .keep_alive_interval(PING_INTERVAL)
-        .keep_alive_timeout(PING_INTERVAL);
+        // Pings detect a process that hangs. TCP keepalive detects a dead machine sooner, but not
+        // while a ping is in flight, so pings are rare.
+        .keep_alive_interval(limits.pause_timeout)
+        .keep_alive_timeout(limits.pause_timeout);
     http
 }
 
-pub async fn serve(client: Arc<Client>, events: Arc<SharedEvents>, connection: Connection) {
+pub async fn serve(client: Arc<Client>, events: Arc<SharedEvents>, mut connection: Connection) {
     let limits = &client.api.limits;
+    // The events for a paused watcher may fill the socket. `Activity` times the other responses.
+    connection.set_write_timeout(limits.pause_timeout);
     let activity = Arc::<Activity>::default();
     let service = service_fn(|request: Request<Incoming>| {
         let (client, events) = (client.clone(), events.clone());
@@ -92,16 +92,17 @@ pub async fn serve(client: Arc<Client>, events: Arc<SharedEvents>, connection: C
                 let method = etcd::Method::of_grpc(request.uri().path());
                 (method.is_some_and(etcd::Method::may_wait), dispatch::grpc(&client, method, request).await)
             } else {
+                let may_wait = gateway::may_wait(&request);
                 // Boxed, or the task of every gRPC call would be as large as this future.
                 let (mut response, _) = Box::pin(dispatch::http(&client, &events, request)).await;
                 // HTTP/2 forbids this header.
                 response.headers_mut().remove(CONNECTION);
-                (false, response)
+                (may_wait, response)
             };
             Ok::<_, Infallible>(response.map(|body| Chunks { body, rest: Bytes::new(), stream, may_wait }))
         }
     });
-    let mut served = pin!(builder().serve_connection(TokioIo::new(AuthorityFilter::new(connection)), service));
+    let mut served = pin!(builder(limits).serve_connection(TokioIo::new(AuthorityFilter::new(connection)), service));
     let every = |time| interval_at(Instant::now() + time, time);
     let (mut idle, mut stuck) = (every(limits.header_timeout), every(limits.net.write_timeout));
     let mut is_closing = false;
@@ -148,7 +149,7 @@ pub async fn reject(api: Arc<Api>, connection: Connection) {
             Ok::<_, Infallible>(ResponseBuilder::new(headers).rejection(&ApiError::too_many_connections()))
         }
     });
-    let served = builder().serve_connection(TokioIo::new(AuthorityFilter::new(connection)), service);
+    let served = builder(&api.limits).serve_connection(TokioIo::new(AuthorityFilter::new(connection)), service);
     if let Ok(Err(error)) = timeout(api.limits.net.linger_timeout, served).await {
         debug!(%error, "rejected client connection failed");
     }

@@ -306,3 +306,42 @@ async fn invalid_authority_fails_the_host_check() {
         assert!(String::from_utf8(response).unwrap().contains("is not a name of this server"));
     }
 }
+
+/// The client reads nothing, so it does not acknowledge pings. The clock runs in steps of 10 s.
+#[tokio::test]
+async fn paused_watcher_stays_connected_for_minutes() {
+    let server = Server::start().await;
+    let mut client = server.client().await;
+    client.send(HELLO).await;
+    let watch = b"\x83\x86\x44\x19/etcdserverpb.Watch/Watch\x41\x01a\x5f\x10application/grpc";
+    ask_raw(&mut client, 1, watch, b"\0\0\0\0\x05\x0a\x03\x0a\x01k").await;
+    tokio::time::pause();
+    for seconds in (0..700).step_by(10) {
+        assert!(seconds > 580 || server.metrics.client_connections.get() == 1, "closed after {seconds} s");
+        tokio::time::sleep(Duration::from_secs(10)).await;
+    }
+    assert_eq!(server.metrics.client_connections.get(), 0, "a hung client is disconnected");
+}
+
+/// The events exceed the socket buffers. The HTTP/2 client has the largest flow-control windows.
+#[tokio::test]
+async fn paused_json_watcher_may_fill_its_socket() {
+    let server = Server::start().await;
+    let create = r#"{"create_request":{"key":"aw=="}}"#;
+    let (mut http1, mut http2) = (server.client().await, server.client().await);
+    http1.send(post("/v3/watch", create)).await;
+    http1.read_until("created").await;
+    let windows = b"\0\0\x06\x04\0\0\0\0\0\0\x04\x7f\0\0\0\0\0\x04\x08\0\0\0\0\0\x7f\0\0\0";
+    http2.send([HELLO, windows].concat()).await;
+    ask_raw(&mut http2, 1, b"\x83\x86\x44\x09/v3/watch\x41\x09localhost", create.as_bytes()).await;
+    for _ in 0..(8 << 20) / VALUE_BYTES_MAX {
+        server.other_client().put(b"k", &[b'v'; VALUE_BYTES_MAX]).await.unwrap();
+    }
+    tokio::time::pause();
+    for (seconds, connections) in [(280, 2), (400, 0)] {
+        for _ in 0..seconds {
+            tokio::time::sleep(Duration::from_secs(1)).await;
+        }
+        assert_eq!(server.metrics.client_connections.get(), connections);
+    }
+}
