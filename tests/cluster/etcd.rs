@@ -298,6 +298,39 @@ fn watch_from_revision_reports_each_change() {
     assert_eq!(deletion["events"][0]["kv"], json!({ "key": "aw==", "mod_revision": "4" }));
 }
 
+/// Opens a JSON watch stream that requires a leader, and returns its lines.
+fn watch_lines(node: &Node, body: &str) -> impl Iterator<Item = Value> + use<> {
+    let agent: ureq::Agent = ureq::Agent::config_builder().timeout_global(Some(DEADLINE)).build().into();
+    let request = agent.post(format!("http://127.0.0.1:{}/v3/watch", node.port));
+    let response = request.header("Grpc-Metadata-hasleader", "true").send(body).unwrap();
+    BufReader::new(response.into_body().into_reader()).lines().map(|line| serde_json::from_str(&line.unwrap()).unwrap())
+}
+
+#[test]
+fn json_watch_stream_takes_several_requests() {
+    let cluster = Cluster::start(1);
+    let node = &cluster.nodes[0];
+    let creates = ["YQ==", "Yg=="].map(|key| json!({ "create_request": { "key": key } }).to_string());
+    let mut lines = watch_lines(node, &creates.join("\n"));
+    assert_eq!(lines.by_ref().take(2).filter(|line| line["result"]["created"] == true).count(), 2);
+    for key in ["a", "b"] {
+        node.must_put(key, "1");
+        assert_eq!(lines.next().unwrap()["result"]["events"][0]["kv"]["key"], BASE64_STANDARD.encode(key));
+    }
+}
+
+/// The client can then try another member.
+#[test]
+fn json_watch_with_hasleader_ends_without_leader() {
+    let mut cluster = Cluster::start(2);
+    cluster.nodes[0].must_put("k", "1");
+    let mut lines = watch_lines(&cluster.nodes[0], r#"{"create_request":{"key":"aw=="}}"#);
+    assert_eq!(lines.next().unwrap()["result"]["created"], true);
+    cluster.nodes[1].kill();
+    assert_eq!(lines.next().unwrap()["error"]["message"], "etcdserver: no leader");
+    assert_eq!(lines.next(), None);
+}
+
 /// The holder of a lock may acquire it again, and the next client still has to wait.
 #[test]
 fn lock_passes_on_when_its_owner_unlocks() {
