@@ -17,7 +17,7 @@ use super::error::ApiError;
 use super::{Api, Limits};
 
 /// A body is in memory this many times: as it arrived, and in the command for the log.
-const BODY_COPIES: usize = 2;
+pub const BODY_COPIES: usize = 2;
 
 /// HTTP/2 buffers this much of a request body that nothing reads.
 pub const STREAM_WINDOW_BYTES: usize = 256 << 10;

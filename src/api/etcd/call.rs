@@ -14,7 +14,7 @@ use raftkv_kv::{Account, Charge, Parts};
 use tokio::time::sleep;
 use tonic::Status;
 
-use super::encoding::{Encoding, Message, grpc_prefix};
+use super::encoding::{Encoding, Message, REQUEST_BYTES_MAX, STREAMED_BYTES_MAX, grpc_prefix};
 use super::kv::RangeResult;
 use super::{Etcd, Messages, convert, error};
 use crate::api::large;
@@ -95,8 +95,13 @@ impl Call {
     ) -> Result<Reply, Status> {
         self.check_leader()?;
         let Input::Stream(requests) = self.take_input() else { unreachable!("the method is client-streaming") };
-        let (encoding, charge) = (self.encoding, self.etcd.caller.account.charge(0));
-        let responses = handler(self.etcd.clone(), requests.map(move |request| encoding.decode(request?)).boxed());
+        let (encoding, account) = (self.encoding, self.etcd.caller.account.clone());
+        let charge = account.charge(0);
+        let requests = requests.then(move |request| {
+            let account = account.clone();
+            async move { encoding.decode(encoding.decompress(&account, request?, STREAMED_BYTES_MAX).await?) }
+        });
+        let responses = handler(self.etcd.clone(), requests.boxed());
         Ok(self.stream(responses, charge))
     }
 
@@ -108,6 +113,7 @@ impl Call {
     async fn request<Q: Message>(&mut self) -> Result<(Q, Charge), Status> {
         self.check_leader()?;
         let Input::Request(request) = self.take_input() else { unreachable!("the method has one request") };
+        let request = self.encoding.decompress(&self.etcd.caller.account, request, REQUEST_BYTES_MAX).await?;
         let charge = self.encoding.reserve(&self.etcd.caller.account, &request, self.is_txn).await?;
         Ok((self.encoding.decode(request)?, charge))
     }

@@ -1,6 +1,9 @@
 //! Reads and writes etcd's messages as protobuf or JSON. Limits apply before anything is decoded.
 
+use std::io::Read;
+
 use bytes::{Buf, BufMut, Bytes, BytesMut};
+use flate2::bufread::GzDecoder;
 use futures_util::stream::{StreamExt, poll_fn};
 use http_body_util::BodyExt;
 use hyper::body::Incoming;
@@ -14,13 +17,14 @@ use tokio_util::task::AbortOnDropHandle;
 use tonic::Status;
 
 use super::{Messages, error};
+use crate::api::body::BODY_COPIES;
 use crate::api::large::{self, ITEMS_MAX, offload};
 
 /// Maximum request size, also as JSON. The store has lower limits, which produce etcd's error.
 pub const REQUEST_BYTES_MAX: usize = 8 << 20;
 
 /// Maximum size of a request in a stream. The largest valid one has two keys in base64.
-const STREAMED_BYTES_MAX: usize = 16 << 10;
+pub const STREAMED_BYTES_MAX: usize = 16 << 10;
 
 /// Memory for a request that waits in a stream, besides its bytes.
 const QUEUED_BYTES: usize = 192;
@@ -44,6 +48,34 @@ pub enum Encoding {
 }
 
 impl Encoding {
+    /// Decompresses a gRPC request to at most `bytes_max`. Other requests are returned unchanged.
+    pub async fn decompress(self, account: &Account, request: Bytes, bytes_max: usize) -> Result<Bytes, Status> {
+        if self != Encoding::Grpc || request.first() != Some(&1) {
+            return Ok(request);
+        }
+        check_grpc_length(&request)?;
+        // gzip ends with the original length, so the memory can be reserved first.
+        let compressed @ &[0x1f, 0x8b, .., a, b, c, d] = &request[PREFIX_BYTES..] else {
+            return Err(Status::unimplemented("the request is not compressed with gzip; use gzip or no compression"));
+        };
+        let length = u32::from_le_bytes([a, b, c, d]);
+        let total = PREFIX_BYTES.saturating_add(length as usize);
+        if total > bytes_max {
+            return Err(error::too_large());
+        }
+        let charge = account.reserve(BODY_COPIES * total).await.map_err(error::status)?;
+        let mut plain = vec![0; total];
+        plain[..PREFIX_BYTES].copy_from_slice(&grpc_prefix(length));
+        let is_valid = offload(total.max(request.len()) > SMALL_BYTES_MAX, || {
+            let mut decoder = GzDecoder::new(compressed);
+            // The read at the end verifies the checksum.
+            decoder.read_exact(&mut plain[PREFIX_BYTES..]).is_ok()
+                && matches!(decoder.read(&mut [0]), Ok(0))
+                && decoder.into_inner().is_empty()
+        });
+        if is_valid { Ok(charge.attach(plain.into())) } else { Err(Status::internal("the gzip request is corrupt")) }
+    }
+
     /// Reserves the memory to decode a request. Two bytes on the wire can become a hundred.
     pub async fn reserve(self, account: &Account, request: &[u8], is_txn: bool) -> Result<Charge, Status> {
         let reserved = match self {
@@ -61,13 +93,8 @@ impl Encoding {
     pub fn decode<T: Message>(self, request: Bytes) -> Result<T, Status> {
         let invalid = |error: serde_json::Error| Status::invalid_argument(error.to_string());
         match self {
-            Encoding::Grpc if request.first() == Some(&1) => {
-                Err(Status::unimplemented("compressed requests are not supported"))
-            }
-            Encoding::Grpc if grpc_length(&request) != Some(request.len()) => {
-                Err(Status::internal("the length of the request differs from its prefix"))
-            }
             Encoding::Grpc => {
+                check_grpc_length(&request)?;
                 T::decode(request.slice(PREFIX_BYTES..)).map_err(|error| Status::internal(error.to_string()))
             }
             Encoding::Json if request.is_empty() => Ok(T::default()),
@@ -156,6 +183,13 @@ impl Encoding {
 pub fn grpc_length(start: &[u8]) -> Option<usize> {
     let [_, length @ ..] = start.first_chunk::<PREFIX_BYTES>()?;
     Some(PREFIX_BYTES.saturating_add(u32::from_be_bytes(*length) as usize))
+}
+
+fn check_grpc_length(request: &[u8]) -> Result<(), Status> {
+    match grpc_length(request) == Some(request.len()) {
+        true => Ok(()),
+        false => Err(Status::internal("the length of the request differs from its prefix")),
+    }
 }
 
 pub fn grpc_prefix(length: u32) -> [u8; PREFIX_BYTES] {

@@ -366,6 +366,41 @@ async fn oversized_request_is_rejected_before_decoding() {
     assert_eq!(client.send_raw("etcdserverpb.KV/Txn", txn).await, invalid_argument);
 }
 
+fn gzip_frame(message: &impl Message) -> Vec<u8> {
+    let mut encoder = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::fast());
+    std::io::Write::write_all(&mut encoder, &message.encode_to_vec()).unwrap();
+    let compressed = encoder.finish().unwrap();
+    [&[1], &(compressed.len() as u32).to_be_bytes()[..], &compressed].concat()
+}
+
+#[tokio::test]
+async fn gzip_request_is_decompressed_within_limits() {
+    let server = Server::start().await;
+    let client = Grpc::connect(&server).await;
+    let (ok, resource_exhausted, unimplemented, internal) = ("0", "8", "12", "13");
+    let put =
+        |bytes| gzip_frame(&PutRequest { key: "k".into(), value: vec![b'v'; bytes].into(), ..Default::default() });
+    let (mut understated, mut corrupt) = (put(1000), put(1000));
+    let end = understated.len();
+    understated[end - 3] = 0;
+    corrupt[end - 5] ^= 1;
+    for (request, code) in [
+        (put(3), ok),
+        (put(9 << 20), resource_exhausted),
+        (understated, internal),
+        (corrupt, internal),
+        (vec![1], internal),
+        (b"\x01\0\0\0\x04zstd".to_vec(), unimplemented),
+    ] {
+        assert_eq!(client.send_raw("etcdserverpb.KV/Put", request).await, code);
+    }
+    assert_eq!(server.ask(get("k")).await.text(), "vvv");
+    let keep_alive = gzip_frame(&LeaseKeepAliveRequest { id: 1 });
+    assert_eq!(client.send_raw("etcdserverpb.Lease/LeaseKeepAlive", keep_alive).await, ok);
+    let long_watch = gzip_frame(&watch(&[b'k'; 20_000], Default::default()));
+    assert_eq!(client.send_raw("etcdserverpb.Watch/Watch", long_watch).await, resource_exhausted);
+}
+
 /// The range is larger than the budget.
 #[tokio::test]
 async fn long_range_is_one_streamed_message() {
