@@ -95,6 +95,8 @@ pub struct Parameters {
     pub client_load: ClientLoad,
     /// Number of clients that use the whole data model.
     pub operations: u64,
+    /// Number of clients that contend for a lock.
+    pub contenders: u64,
     pub faults: Vec<Fault>,
     /// Average pause between two faults.
     pub pause_millis: Millis,
@@ -147,6 +149,7 @@ impl Parameters {
             sync_millis: pick(rng, &[0, 1, 10]),
             skew: pick(rng, &[0, 0, 3, 10]),
             is_upgraded,
+            contenders: pick(rng, &[0, 0, 2, 3]),
         }
     }
 }

@@ -16,6 +16,7 @@ mod history;
 #[path = "../history/tests/mod.rs"]
 mod history_tests;
 mod host;
+mod locks;
 mod model;
 mod network;
 mod operations;

@@ -46,7 +46,7 @@ pub fn start(world: &Shared, clients: u64, until: Millis) {
 }
 
 /// Returns the service of a random running host, or `None` if the run is over.
-async fn service(world: &Shared, until: Millis, rng: &mut Rng) -> Option<Service> {
+pub async fn service(world: &Shared, until: Millis, rng: &mut Rng) -> Option<Service> {
     Some(process(world, until, rng).await?.2)
 }
 

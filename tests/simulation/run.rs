@@ -14,7 +14,7 @@ use raftkv_log::status::Queues;
 use crate::clients::{self, read, write};
 use crate::faults::{self, Parameters};
 use crate::world::{Millis, Shared, World, lock, run_until};
-use crate::{costs, operations, panics, progress};
+use crate::{costs, locks, operations, panics, progress};
 
 /// After the faults end, the cluster must work again within this time.
 pub const RECOVERY_MILLIS_MAX: Millis = 60_000;
@@ -79,6 +79,7 @@ pub fn run(seed: u64, fault_millis: Millis, keep_events: bool) -> RunResult {
             faults::inject_until(&mut lock(&world), parameters.clone(), fault_millis);
             clients::start(&world, parameters.client_load, fault_millis);
             operations::start(&world, parameters.operations, fault_millis);
+            locks::start(&world, parameters.contenders, fault_millis);
             progress::watch(&mut lock(&world), fault_millis);
             run_until(&world, fault_millis).await;
             faults::repair(&mut lock(&world), &parameters);

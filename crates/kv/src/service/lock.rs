@@ -3,6 +3,12 @@
 //! Each client joins a queue by creating the key `name/<lease ID>`. The oldest key holds the lock,
 //! and every other client waits until all older keys are deleted. An election is a lock whose
 //! keys have values.
+//!
+//! All calls with the same lease share one key, for example an abandoned call and its retry through
+//! another member. Two rules keep the cleanup of one call from deleting a lock that another has won:
+//!
+//! - A call deletes the key only if it wrote the key last, and did not find it holding the lock.
+//! - A call succeeds only if it wrote the key last, or has written it again while it held the lock.
 
 use std::time::Duration;
 
@@ -46,13 +52,22 @@ impl Session<'_> {
             let key = KeyRange::One(previous.key.to_vec().into());
             self.wait_for_event(key, header.revision, |event| event.after.is_none()).await?;
         }
-        waiter.holds_lock = true;
         // The lease may have expired, or another call may have re-created the key at the back.
         let found = self.get(&own.key, None, Consistency::Stale).await?;
-        match found.value.as_ref().is_some_and(|found| found.revisions.create == own.create_revision) {
-            true => Ok(found.map(|_| own)),
-            false => Err(found.map(|_| ApplyError::LeaseNotFound(own.lease).into())),
+        let is_held = match found.value.as_ref().map(|found| found.revisions) {
+            Some(revisions) if revisions.create != own.create_revision => found.map(|_| false),
+            // Another call wrote the key last and may still delete it. A new mod revision prevents
+            // that. The value stays, because this may be the abandoned call, and its value outdated.
+            Some(revisions) if revisions.modify != waiter.mod_revision => {
+                self.rewrite(&own.key, own.create_revision, None).await?
+            }
+            _ => found.map(|found| found.is_some()),
+        };
+        if !is_held.value {
+            return Err(is_held.map(|_| ApplyError::LeaseNotFound(own.lease).into()));
         }
+        waiter.holds_lock = true;
+        Ok(is_held.map(|_| own))
     }
 
     /// Releases a lock. With `create_revision`, a later key with the same name is kept.
@@ -62,11 +77,7 @@ impl Session<'_> {
 
     /// Changes the value of a lock's key. Returns false if the key no longer exists.
     pub async fn proclaim(&self, key: &[u8], create_revision: u64, value: &[u8]) -> Result<bool> {
-        let lease = Attach::Keep { must_exist: true };
-        let then = vec![Op::Put { key: key.into(), value: Some(value.into()), lease, prev: false }];
-        let when = vec![equals(key, Operand::CreateRevision(create_revision))];
-        let result = self.transact(vec![Block { when, then, or_else: Vec::new() }], None).await?;
-        Ok(result.map(|result| result.succeeded))
+        self.rewrite(key, create_revision, Some(value)).await
     }
 
     /// Returns the key that holds the lock `name`, or `None` if the lock is free.
@@ -96,6 +107,15 @@ impl Session<'_> {
             watcher.changed().await;
         }
         Ok(self.now(()))
+    }
+
+    /// Writes a key again, by default with its current value. Returns false if it no longer exists.
+    async fn rewrite(&self, key: &[u8], create_revision: u64, value: Option<&[u8]>) -> Result<bool> {
+        let lease = Attach::Keep { must_exist: true };
+        let then = vec![Op::Put { key: key.into(), value: value.map(Into::into), lease, prev: false }];
+        let when = vec![equals(key, Operand::CreateRevision(create_revision))];
+        let result = self.transact(vec![Block { when, then, or_else: Vec::new() }], None).await?;
+        Ok(result.map(|result| result.succeeded))
     }
 
     async fn delete_if(&self, key: &[u8], condition: Option<Operand<'_>>) -> Result<()> {
@@ -191,9 +211,10 @@ mod tests {
     use super::*;
     use crate::testing::{Member, caller};
 
+    const WAIT: Duration = Duration::from_secs(5);
+
     #[tokio::test(start_paused = true)]
     async fn lock_skips_waiter_that_gave_up() {
-        const WAIT: Duration = Duration::from_secs(5);
         let mut member = Member::start();
         let (service, caller) = (member.service.clone(), caller());
         let session = service.by(&caller);
@@ -209,5 +230,60 @@ mod tests {
             assert!(!session.proclaim(&first.key, first.create_revision, b"x").await.unwrap().value);
         };
         member.serve(clients, Member::commit).await;
+    }
+
+    /// The first call goes to a stalled member. It joins the queue after its retry, and is canceled
+    /// after the retry has won.
+    #[tokio::test(start_paused = true)]
+    async fn late_cleanup_keeps_lock_that_retry_won() {
+        let mut member = Member::start();
+        let (service, caller) = (member.service.clone(), caller());
+        let session = service.by(&caller);
+        let lock = |lease| session.lock(b"job", lease, Bytes::new());
+        let clients = async {
+            let first = lock(0).await.unwrap().value;
+            let lease = session.grant(0, DEFAULT_TTL_MILLIS, None).await.unwrap().value;
+            let (mut retry, mut abandoned) = (Box::pin(lock(lease)), Box::pin(lock(lease)));
+            assert!(timeout(WAIT, &mut retry).await.is_err(), "the first client holds the lock");
+            assert!(timeout(WAIT, &mut abandoned).await.is_err(), "the first client holds the lock");
+            session.unlock(&first.key, None).await.unwrap();
+            let second = retry.await.unwrap().value;
+            drop(abandoned);
+            assert!(timeout(WAIT, lock(0)).await.is_err(), "the second client still holds the lock");
+            assert_eq!(session.holder(b"job").await.unwrap().value.unwrap().key, second.key);
+        };
+        member.serve(clients, Member::commit).await;
+    }
+
+    /// The stalled member resumes before it notices that the client has left.
+    #[tokio::test(start_paused = true)]
+    async fn stalled_campaign_keeps_proclaimed_value() {
+        let mut member = Member::start();
+        let (service, caller) = (member.service.clone(), caller());
+        let session = service.by(&caller);
+        let campaign = |lease| session.lock(b"job", lease, Bytes::from_static(b"a"));
+        let clients = async {
+            let first = campaign(0).await.unwrap().value;
+            let lease = session.grant(0, DEFAULT_TTL_MILLIS, None).await.unwrap().value;
+            let mut stalled = pin!(campaign(lease));
+            assert!(timeout(WAIT, &mut stalled).await.is_err(), "the first client leads");
+            session.unlock(&first.key, None).await.unwrap();
+            let second = campaign(lease).await.unwrap().value;
+            assert!(session.proclaim(&second.key, second.create_revision, b"b").await.unwrap().value);
+            stalled.await.unwrap();
+            assert_eq!(session.holder(b"job").await.unwrap().value.unwrap().found.value, "b");
+        };
+        member.serve(clients, Member::commit).await;
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn lock_without_retry_writes_once() {
+        let mut member = Member::start();
+        let (service, caller) = (member.service.clone(), caller());
+        let client = async {
+            let held = service.by(&caller).lock(b"job", 0, Bytes::new()).await.unwrap().value;
+            assert_eq!(service.position().revision, held.create_revision);
+        };
+        member.serve(client, Member::commit).await;
     }
 }
