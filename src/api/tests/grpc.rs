@@ -237,6 +237,23 @@ async fn progress_includes_changes_of_other_keys() {
     assert_eq!((response.watch_id, response.header.unwrap().revision), (-1, 2));
 }
 
+/// The member lags behind the one that the client has come from.
+#[tokio::test]
+async fn progress_waits_for_the_start_of_all_watchers() {
+    let server = Server::start().await;
+    let create = |key| watch(key, WatchCreateRequest { start_revision: 3, ..Default::default() });
+    let progress = WatchRequest { request_union: Some(RequestUnion::ProgressRequest(Default::default())) };
+    let client = Grpc::connect(&server).await;
+    let requests = vec![create(b"a"), progress, create(b"b")];
+    let (_sender, mut responses) = client.begin("etcdserverpb.Watch/Watch", requests).await;
+    for _ in 0..2 {
+        assert!(responses.next::<WatchResponse>().await.unwrap().created);
+    }
+    server.other_client().put(b"other", b"v").await.unwrap();
+    let response: WatchResponse = responses.next().await.unwrap();
+    assert_eq!((response.watch_id, response.header.unwrap().revision), (-1, 2));
+}
+
 /// A client times out, retries, and then disconnects.
 #[tokio::test]
 async fn cancelled_lock_call_leaves_the_queue() {

@@ -68,6 +68,11 @@ impl Reading {
         }
     }
 
+    fn is_late(&self) -> bool {
+        // Before the first timestamp, no countdown has started.
+        self.timestamp > 0 && self.lost > TICK
+    }
+
     fn since_timestamp(&self) -> Duration {
         self.time.saturating_sub(Duration::from_millis(self.timestamp))
     }
@@ -131,7 +136,7 @@ impl Clock {
 
     /// Asks for a fresh timestamp if this member has lost time, because it may become the leader next.
     async fn request_timestamp(&self, log: &Handle<State>) {
-        let is_late = self.reading().lost > TICK;
+        let is_late = self.reading().is_late();
         let may_ask = || log.leadership().leader != 0 && log.read_stale(State::uses_clock);
         if is_late && may_ask() && propose(log, Command::RequestClock).await {
             self.reading().lost = Duration::ZERO;

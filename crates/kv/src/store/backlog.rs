@@ -13,6 +13,13 @@ use super::history::Chunk;
 #[derive(Debug, Default)]
 pub struct Backlog(Mutex<Kept>);
 
+/// States that differ only in their backlogs are equal.
+impl PartialEq for Backlog {
+    fn eq(&self, _: &Self) -> bool {
+        true
+    }
+}
+
 #[derive(Debug, Default)]
 struct Kept {
     /// The oldest revision that a watcher needs.
@@ -49,15 +56,17 @@ impl Backlog {
         self.lock().bytes
     }
 
-    /// Keeps a chunk that leaves the history, if a watcher needs it.
-    pub(super) fn offer(&self, chunk: &Arc<Chunk>) {
+    /// Keeps the chunks that leave the history, if a watcher needs them.
+    pub(super) fn offer(&self, chunks: &[Arc<Chunk>]) {
         let mut kept = self.lock();
-        // The copy of the state that a snapshot is written from may have dropped it first.
-        if kept.chunks.back().is_none_or(|newest| newest.last() < chunk.last()) {
-            kept.bytes += chunk.size_bytes();
-            kept.chunks.push_back(chunk.clone());
-            kept.take_unneeded();
+        for chunk in chunks {
+            // The copy of the state that a snapshot is written from may have dropped it first.
+            if kept.chunks.back().is_none_or(|newest| newest.last() < chunk.last()) {
+                kept.bytes += chunk.size_bytes();
+                kept.chunks.push_back(chunk.clone());
+            }
         }
+        kept.take_unneeded();
     }
 
     fn lock(&self) -> MutexGuard<'_, Kept> {

@@ -21,7 +21,6 @@ use std::sync::Arc;
 
 use integer_encoding::VarIntWriter;
 
-use super::backlog::Backlog;
 use super::value::{KeyValue, Revisions, SMALL_BYTES_MAX, Value, take_number, try_unpack, unpack};
 
 /// A chunk ends with the revision that brings it to this size.
@@ -40,8 +39,6 @@ pub struct History {
     bytes: u64,
     /// Not replicated.
     recorded_bytes: u64,
-    /// Not replicated. Copies of the state share it.
-    backlog: Arc<Backlog>,
 }
 
 impl PartialEq for History {
@@ -233,7 +230,6 @@ impl History {
         }
         let chunk = self.chunks.pop_front()?;
         self.bytes -= chunk.size_bytes();
-        self.backlog.offer(&chunk);
         Some(chunk)
     }
 
@@ -256,12 +252,7 @@ impl History {
         let trimmed_bytes = trimmed.size_bytes();
         let whole = std::mem::replace(oldest, Arc::new(trimmed));
         self.bytes = self.bytes + trimmed_bytes - whole.size_bytes();
-        self.backlog.offer(&whole);
         Some(whole)
-    }
-
-    pub fn backlog(&self) -> &Arc<Backlog> {
-        &self.backlog
     }
 
     /// Returns the oldest revision in the history.

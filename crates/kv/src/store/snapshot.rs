@@ -492,7 +492,7 @@ mod tests {
         assert_eq!((data[0], data.len(), xxhash_rust::xxh3::xxh3_64(&data)), (FORMAT, GOLDEN.0, GOLDEN.1));
     }
 
-    const GOLDEN: (usize, u64) = (40_688, 921_958_043_692_492_000);
+    const GOLDEN: (usize, u64) = (40_727, 12_913_338_476_035_174_443);
 
     #[test]
     fn cut_or_flipped_snapshot_is_rejected() {

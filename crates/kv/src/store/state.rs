@@ -49,6 +49,8 @@ pub struct State {
     pub(super) history: History,
     /// Where the changes that the limit has dropped from the history deleted keys.
     pub(super) deletions: Deletions,
+    /// Copies of the state share it.
+    backlog: Arc<Backlog>,
     pub(super) leases: Leases,
     pub(super) stored_results: StoredResults,
     pub(super) revision: u64,
@@ -80,6 +82,7 @@ impl State {
             deleted: Tree::default(),
             history: History::default(),
             deletions: Deletions::default(),
+            backlog: Arc::default(),
             leases: Leases::default(),
             stored_results: StoredResults::default(),
             revision: 1,
@@ -177,6 +180,7 @@ impl State {
             dropped.extend(std::iter::from_fn(|| self.history.drop_oldest(|chunk| chunk.last() < revision)));
             // The changes of the revision itself stay, because a watcher may start with them.
             dropped.extend(self.history.trim(revision));
+            self.backlog.offer(&dropped);
             self.forget_deletions(&dropped, revision);
         }
         Ok(Done::Compacted)
@@ -199,6 +203,7 @@ impl State {
         if !dropped.is_empty() {
             let first = self.history.first().expect("the newest chunk stays");
             self.compacted = self.compacted.max(first);
+            self.backlog.offer(&dropped);
             self.forget_deletions(&dropped, first);
         }
     }
@@ -340,7 +345,7 @@ impl State {
 
     /// Returns the changes that have left the history, but that this member keeps for its watchers.
     pub fn backlog(&self) -> &Arc<Backlog> {
-        self.history.backlog()
+        &self.backlog
     }
 
     /// Returns the revision of the last compaction that a client has asked for, or 0.
