@@ -55,11 +55,16 @@ pub fn encode_json(account: &Account, prefix: &str, value: &impl Serialize, suff
     offload(true, || {
         let mut length = Length(0);
         encode(&mut length).expect("responses serialize to JSON");
-        let _charge = account.charge(length.0);
+        let _charge = charge_encoding(account, length.0);
         let mut text = (!account.is_evicted()).then(|| Vec::with_capacity(length.0))?;
         encode(&mut text).expect("responses serialize to JSON");
         Some(text.into())
     })
+}
+
+/// Charges for a response while it is encoded. Half of the charge of a large result is meant for that.
+pub fn charge_encoding(account: &Account, bytes: usize) -> Charge {
+    account.charge(bytes.saturating_sub(account.bytes() / 2))
 }
 
 /// Runs `work`. If it is long, this thread first hands its other tasks to another one, so that the

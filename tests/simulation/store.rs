@@ -220,8 +220,8 @@ fn check(state: &State, model: &Model) {
         assert_eq!(found, model.all_at(revision), "at revision {revision}");
         for key in KEYS {
             assert_eq!(
-                state.get_at(key, revision, &allowance).unwrap(),
-                model.get_at(key, revision),
+                state.get_at(key, revision, &allowance),
+                Ok(model.get_at(key, revision)),
                 "{key:?} at revision {revision}"
             );
         }

@@ -109,7 +109,7 @@ impl Encoding {
         let encoded = match self {
             Encoding::Grpc => {
                 let length = response.encoded_len();
-                let _charge = (length > SMALL_BYTES_MAX).then(|| account.charge(length));
+                let _charge = (length > SMALL_BYTES_MAX).then(|| large::charge_encoding(account, length));
                 (!account.is_evicted()).then(|| {
                     let mut encoded = Vec::with_capacity(PREFIX_BYTES + length);
                     encoded.put_slice(&grpc_prefix(length as u32));

@@ -1,7 +1,10 @@
 //! Glob patterns for `KEYS` and `SCAN`: `*`, `?`, `[a-z]`, `[^a]` and `\` before any
 //! of these.
 
+use std::sync::{Mutex, PoisonError};
+
 use raftkv_kv::{Account, Entry};
+use tokio::sync::Semaphore;
 
 use super::resp::Frame;
 use crate::api::large::offload;
@@ -15,6 +18,11 @@ const KEY_BYTES_MIN: usize = 16;
 /// Matching more keys than this may take milliseconds.
 const INLINE_BYTES_MAX: usize = 16 << 10;
 
+/// Long matches run one at a time, so that they leave CPUs for other clients. Each waiting one blocks
+/// a thread.
+static LONG_MATCH: Mutex<()> = Mutex::new(());
+static WAITING_MATCHES: Semaphore = Semaphore::const_new(64);
+
 /// Returns the bytes with which all matching keys begin.
 pub fn prefix(pattern: &[u8]) -> &[u8] {
     let end = pattern.iter().position(|byte| b"*?[\\".contains(byte));
@@ -25,7 +33,12 @@ pub fn prefix(pattern: &[u8]) -> &[u8] {
 pub fn filter(pattern: &[u8], entries: Vec<Entry>, account: &Account) -> Result<Frame, Frame> {
     let bytes = entries.iter().map(Entry::size_bytes).sum();
     let _held = account.charge(bytes);
+    // A prefix costs less than the read that has found the keys.
+    let is_long = bytes > INLINE_BYTES_MAX && pattern[prefix(pattern).len()..] != *b"*";
+    let busy = |_| Frame::Error("TRYAGAIN too many patterns are being matched".to_owned());
+    let _waiting = is_long.then(|| WAITING_MATCHES.try_acquire()).transpose().map_err(busy)?;
     offload(bytes > INLINE_BYTES_MAX, || {
+        let _turn = is_long.then(|| LONG_MATCH.lock().unwrap_or_else(PoisonError::into_inner));
         let mut matching = Vec::new();
         for Entry { key, .. } in entries {
             if matches(pattern, &key).ok_or_else(|| Frame::error("the pattern takes too long; use a simpler one"))? {

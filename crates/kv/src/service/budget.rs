@@ -29,7 +29,7 @@ use tokio::time::{Instant, timeout, timeout_at};
 use tokio_util::task::AbortOnDropHandle;
 use tracing::warn;
 
-use super::Error;
+use super::{Entry, Error};
 
 /// An allocation or a connection up to this size is small.
 pub const SMALL_BYTES_MAX: usize = 128 << 10;
@@ -118,6 +118,8 @@ impl Budget {
 
     /// Evicts connections until the total will be at most `target_bytes`. Those that became large
     /// within `grace` are expected to free their memory by themselves.
+    ///
+    /// Stalled large ones are evicted down to half of the budget, because more allocations may follow.
     fn evict(&self, target_bytes: usize, grace: Duration) {
         let accounts = self.accounts.lock().unwrap_or_else(PoisonError::into_inner);
         let now_millis = self.now_millis();
@@ -137,7 +139,8 @@ impl Budget {
         });
         let (mut left, mut connections) = (staying.iter().map(|(bytes, ..)| bytes).sum::<usize>(), 0);
         for (bytes, _, usage) in &staying {
-            if left <= target_bytes {
+            let is_stalled = *bytes > SMALL_BYTES_MAX && !grace.is_zero();
+            if left <= target_bytes && !(is_stalled && left > self.bytes_max / 2) {
                 break;
             }
             usage.is_evicted.store(true, Release);
@@ -222,8 +225,7 @@ impl Account {
         let mut stalled_at = Instant::now() + STALL_TIMEOUT;
         while budget.used_bytes() > used_bytes_max {
             if timeout_at(stalled_at, budget.released.notified()).await.is_err() {
-                // More than this allocation needs, because others wait behind it.
-                budget.evict(used_bytes_max.min(budget.bytes_max / 2), STALL_TIMEOUT);
+                budget.evict(used_bytes_max, STALL_TIMEOUT);
                 stalled_at += STALL_TIMEOUT;
             }
         }
@@ -321,6 +323,13 @@ impl Charge {
     pub fn attach(self, bytes: Bytes) -> Bytes {
         Bytes::from_owner(Charged { bytes, _charge: self })
     }
+
+    /// Keeps a large charge until a front end has encoded and dropped the result that `entry` is part of.
+    pub(super) fn attach_to_result(self, entry: Option<&mut Entry>) {
+        if let Some(entry) = entry.filter(|_| self.bytes > SMALL_BYTES_MAX) {
+            entry.key = self.attach(std::mem::take(&mut entry.key));
+        }
+    }
 }
 
 impl Drop for Charge {
@@ -378,6 +387,14 @@ mod tests {
             (accounts.map(|account| account.is_evicted()), began.elapsed()),
             ([false, true, false], STALL_TIMEOUT)
         );
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn large_request_evicts_no_more_idle_connections_than_it_needs() {
+        let budget = Budget::new(16 * MIB);
+        let _idle = [(); 192].map(|()| stalled(&budget, 64 << 10));
+        let _charge = budget.open().reserve(MIB).await.unwrap();
+        assert_eq!(budget.evictions(), 16);
     }
 
     #[tokio::test(start_paused = true)]

@@ -84,11 +84,16 @@ impl Session<'_> {
 
     async fn read_keys(&self, query: Query<'static>, consistency: Consistency, bytes_max: usize) -> Result<List> {
         self.wait_for(consistency).await?;
-        self.read(move |state: &State, allowance: &Allowance| {
+        let read = move |state: &State, allowance: &Allowance| {
             let revision = query.revision.unwrap_or(state.revision());
             Ok(List { revision, page: state.read(&query, bytes_max, allowance)? })
-        })
-        .await
+        };
+        if let Some(result) = self.read_short(&read) {
+            return result;
+        }
+        let (mut list, charge) = self.read_long_charged(read).await?;
+        charge.attach_to_result(list.value.page.entries.first_mut());
+        Ok(list)
     }
 
     /// Watches a range from `revision`, or by default after the revision in the result's header.

@@ -111,6 +111,14 @@ impl<'a> Session<'a> {
     /// Runs a read on a copy of the state, on another thread, so that writes continue. It may visit
     /// all keys a few times, and return as much as the memory budget allows.
     pub(super) async fn read_long<T: Send + 'static>(&self, read: impl Read<T>) -> super::Result<T> {
+        self.read_long_charged(read).await.map(|(result, _)| result)
+    }
+
+    /// Like [`Session::read_long`]. It also returns the charge for the result and its encoding.
+    pub(super) async fn read_long_charged<T: Send + 'static>(
+        &self,
+        read: impl Read<T>,
+    ) -> Result<(Revisioned<T>, Charge), Revisioned<Error>> {
         let (service, caller, read) = (self.service.clone(), self.caller.clone(), Arc::new(read));
         // A response stream is not polled while its client does not read. Without a task, it could
         // be granted a permit and never use or release it.
@@ -128,7 +136,7 @@ impl<'a> Session<'a> {
             charge.resize(bytes);
             Ok::<(_, Charge), Revisioned<Error>>((result, charge))
         });
-        Ok(blocking::finished(AbortOnDropHandle::new(task)).await?.0)
+        blocking::finished(AbortOnDropHandle::new(task)).await
     }
 
     /// Returns the result of a long read, and the memory that it needs.
@@ -136,7 +144,8 @@ impl<'a> Session<'a> {
         &self,
         read: Arc<impl Read<T>>,
     ) -> Result<(Revisioned<T>, usize), Revisioned<Error>> {
-        let (_turn, permit) = self.wait_turn(&self.service.long_reads).await.map_err(|error| self.reject(error))?;
+        let turn = timeout(QUEUE_TIMEOUT, self.wait_turn(&self.service.long_reads)).await;
+        let (_turn, permit) = turn.map_err(|_| self.reject(Error::NotApplied(Rejection::Busy)))?;
         let state = self.service.log.read_stale(State::clone);
         let bytes = self.account().budget().large_bytes_max() / RESULT_COPIES;
         let allowance = Allowance::new(Cost { keys: state.full_read_keys(), bytes });
@@ -151,15 +160,9 @@ impl<'a> Session<'a> {
     }
 
     /// Waits for a permit for long work. Connections take turns, however many requests each has sent.
-    pub(super) async fn wait_turn(
-        &self,
-        permits: &Arc<Semaphore>,
-    ) -> Result<(MutexGuard<'a, ()>, OwnedSemaphorePermit), Error> {
-        let both = async {
-            let turn = self.account().turn().await;
-            (turn, permits.clone().acquire_owned().await.expect("the semaphore is never closed"))
-        };
-        timeout(QUEUE_TIMEOUT, both).await.map_err(|_| Error::NotApplied(Rejection::Busy))
+    pub(super) async fn wait_turn(&self, permits: &Arc<Semaphore>) -> (MutexGuard<'a, ()>, OwnedSemaphorePermit) {
+        let turn = self.account().turn().await;
+        (turn, permits.clone().acquire_owned().await.expect("the semaphore is never closed"))
     }
 
     /// Waits at a read barrier if the read must be linearizable.

@@ -1,15 +1,18 @@
 //! Writes: each becomes one command in the log.
 
 use std::borrow::Cow;
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
+use tokio::time::timeout;
 use tracing::info;
 
+use super::budget::QUEUE_TIMEOUT;
 use super::{Consistency, Error, Header, Result, Revisioned, Service, Session};
 use crate::command::{Attach, Block, Command, KEY_BYTES_MAX, KeyRange, Op, is_valid_txn};
-use crate::store::{Allowance, ApplyError, CommandResult, Cost, Done, OpResult, State, TxnResult};
-use raftkv_log::{Applied, COMMAND_BYTES_MAX, Rejection};
+use crate::store::{Allowance, ApplyError, CommandResult, Cost, Done, Entry, OpResult, Page, State, TxnResult};
+use raftkv_log::{Applied, COMMAND_BYTES_MAX, Rejection, Space, StateMachine};
 
 /// Size limit of an encoded command. It leaves space for an `Idempotency-Key` and [`Command::Long`].
 pub(super) const ENCODED_BYTES_MAX: usize = COMMAND_BYTES_MAX - 512;
@@ -60,11 +63,13 @@ impl Session<'_> {
         }
         // The read runs on another thread, which cannot borrow the keys of the request.
         let encoded = Command::Txn(txn).encode().ok_or_else(|| self.reject(Error::TxnTooLarge))?;
-        self.read_long(move |state: &State, allowance: &Allowance| {
+        let read = move |state: &State, allowance: &Allowance| {
             let Ok(Command::Txn(txn)) = Command::decode(&encoded) else { unreachable!("it was encoded above") };
             state.read_blocks(&txn, allowance)
-        })
-        .await
+        };
+        let (mut result, charge) = self.read_long_charged(read).await?;
+        charge.attach_to_result(entries(&mut result.value.results).next());
+        Ok(result)
     }
 
     /// Discards the history before `revision`.
@@ -119,14 +124,27 @@ impl Session<'_> {
 
     /// Replicates an encoded command as a [`Command::Long`], after this member's earlier ones.
     pub(super) fn propose_long(&self, command: &[u8]) -> BoxFuture<'_, std::result::Result<Committed, Error>> {
+        // What frees space must remain possible, however many long commands other clients send.
+        let patience = if State::space(command) == Space::Frees { Duration::MAX } else { QUEUE_TIMEOUT };
+        let result_bytes = if returns_entries(command) { Cost::LONG.bytes } else { 0 };
         let command = Command::Long(command).encode().ok_or(Error::TxnTooLarge);
         // Boxed, so that this rare branch does not enlarge every request's future.
         Box::pin(async move {
             let (command, service) = (command?, self.service.clone());
-            let (_turn, permit) = self.wait_turn(&service.long_writes).await?;
+            let turn = timeout(patience, self.wait_turn(&service.long_writes)).await;
+            let (_turn, permit) = turn.map_err(|_| Error::NotApplied(Rejection::Busy))?;
+            // The results of earlier long commands may still be in memory.
+            let mut charge = self.account().charge(0);
+            charge.grow_patiently(result_bytes.min(self.account().budget().large_bytes_max() / 2)).await?;
+            charge.resize(0);
             // The task keeps the permit if the client leaves, because the command still runs.
             let proposed = tokio::spawn(async move { (service.propose(command).await, permit).0 });
-            proposed.await.unwrap_or(Err(Error::Unknown))
+            let mut committed = proposed.await.unwrap_or(Err(Error::Unknown))?;
+            if let Ok(Done::Txn(TxnResult { results, .. })) = &mut committed.value {
+                charge.resize(entries(results).map(|entry| entry.size_bytes()).sum());
+                charge.attach_to_result(entries(results).next());
+            }
+            Ok(committed)
         })
     }
 }
@@ -206,6 +224,21 @@ pub(super) fn txn_result(done: Done) -> TxnResult {
 /// Panics, because the store has returned the result of another kind of command.
 pub(super) fn unexpected(done: &Done) -> ! {
     unreachable!("the result belongs to another command: {done:?}")
+}
+
+/// Returns whether an encoded command is a transaction whose result may contain many keys.
+fn returns_entries(command: &[u8]) -> bool {
+    let reads = |op: &Op<'_>| matches!(op, Op::Get(_) | Op::Delete { prev: true, .. });
+    matches!(Command::decode(command), Ok(Command::Txn(blocks)) if blocks.iter().flat_map(Block::ops).any(reads))
+}
+
+/// Returns the entries that a transaction has read or deleted.
+fn entries(results: &mut [OpResult]) -> Box<dyn Iterator<Item = &mut Entry> + '_> {
+    Box::new(results.iter_mut().flat_map(|result| match result {
+        OpResult::Got(Page { entries, .. }) | OpResult::Deleted { prev: entries, .. } => Box::new(entries.iter_mut()),
+        OpResult::Txn(inner) => entries(&mut inner.results),
+        _ => Box::new(std::iter::empty()),
+    }))
 }
 
 /// Returns how many keys a transaction has deleted.

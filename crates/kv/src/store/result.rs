@@ -126,7 +126,7 @@ pub enum ApplyError {
          without Idempotency-Key"
     )]
     TooManyLargeResults,
-    #[error("the request would visit more than {max} keys; split it, or narrow its ranges")]
+    #[error("the request would visit more than {max} keys; narrow its ranges, or send a large deletion on its own")]
     TooManyKeys { max: u64 },
     /// The command must be proposed again, as a [`Command::Long`](crate::command::Command::Long).
     /// The service does that, so clients never see this error.
