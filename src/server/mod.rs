@@ -82,8 +82,8 @@ async fn serve(config: Config, shares: Shares, started: Instant) -> Result<(), E
     let net = raftkv_net::Limits { connections_max, ..raftkv_net::Limits::default() };
     let memory_bytes_max = shares.client_bytes as usize;
     let limits = Limits { net, memory_bytes_max, txn_ops_max: config.max_txn_ops, ..Limits::default() };
-    let clients = ports.serve(Api::new(service, metrics, origins, limits));
-    run_until_stopped(replica, clients, signals, config.request_timeout + GRACE).await
+    let clients = ports.serve(Api::new(service.clone(), metrics, origins, limits));
+    run_until_stopped(replica, &service, clients, signals, config.request_timeout + GRACE).await
 }
 
 /// Opens the data directory and binds the client ports.
@@ -116,6 +116,7 @@ async fn prepare(config: &Config, shares: &Shares, metrics: &Metrics) -> Result<
 
 async fn run_until_stopped(
     mut replica: Replica<State>,
+    service: &Service,
     mut clients: Clients,
     mut signals: Signals,
     grace: Duration,
@@ -130,6 +131,7 @@ async fn run_until_stopped(
                     // Without the replica, requests in flight cannot complete.
                     outcome = replica.ended() => return outcome,
                 }
+                service.prepare_to_stop().await;
                 replica.stop();
                 replica.ended().await
             };

@@ -11,7 +11,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use raftkv_log::{Handle, Leadership};
-use tokio::time::{Instant, MissedTickBehavior, interval};
+use tokio::time::{Instant, MissedTickBehavior, interval, timeout};
 
 use crate::command::Command;
 use crate::store::State;
@@ -21,6 +21,8 @@ const TICK: Duration = Duration::from_millis(100);
 const TICK_MAX: Duration = Duration::from_secs(1);
 /// While leases exist, timestamps are at most this far apart.
 const TIMESTAMP_INTERVAL_MAX: Duration = Duration::from_secs(5);
+/// A follower whose count may be further behind than this asks for a fresh timestamp.
+const LOST_MAX: Duration = Duration::from_millis(50);
 /// After an unplanned election, clients find the new leader within this time.
 const GRACE: Duration = Duration::from_secs(5);
 
@@ -36,7 +38,8 @@ struct Reading {
     time: Duration,
     read_at: Instant,
     has_leader: bool,
-    /// The time that has not counted since this member last asked for a timestamp.
+    /// The time that has not counted since this member last asked for a timestamp, or
+    /// `Duration::MAX` if it is unknown.
     lost: Duration,
 }
 
@@ -56,21 +59,27 @@ impl Reading {
         self.time.max((self.time + counted).min(limit))
     }
 
-    /// Counts the time since the last call. A follower starts over at a new timestamp.
-    fn advance(&mut self, timestamp: u64, has_leader: bool, leads: bool) {
+    /// Counts the time since the last call. Unless this member has proposed it, a new timestamp replaces
+    /// the count.
+    fn advance(&mut self, timestamp: u64, has_leader: bool, keeps_clock: bool) {
         let is_new = std::mem::replace(&mut self.timestamp, timestamp) != timestamp;
         let now = Instant::now();
         let time = self.time_at(now);
-        self.lost = self.lost.saturating_add(now - self.read_at - (time - self.time));
+        let (passed, counted) = (now - self.read_at, time - self.time);
+        self.lost = self.lost.saturating_add(passed - counted);
         (self.time, self.read_at, self.has_leader) = (time, now, has_leader);
-        if is_new && !leads {
+        if is_new && !keeps_clock {
+            // A count that is far ahead shows that this member has applied the timestamp late.
+            if self.since_timestamp() > LOST_MAX {
+                self.lost = Duration::MAX;
+            }
             self.time = Duration::from_millis(timestamp);
         }
     }
 
     fn is_late(&self) -> bool {
         // Before the first timestamp, no countdown has started.
-        self.timestamp > 0 && self.lost > TICK
+        self.timestamp > 0 && self.lost > LOST_MAX
     }
 
     fn since_timestamp(&self) -> Duration {
@@ -88,7 +97,9 @@ struct Lead {
 impl Clock {
     /// Returns the current time of the store's clock, if `timestamp` is its last timestamp.
     pub fn now_millis(&self, timestamp: u64) -> u64 {
-        timestamp.max(self.reading().time_at(Instant::now()).as_millis() as u64)
+        let reading = self.reading();
+        // A count from an earlier timestamp may be ahead of the store's clock.
+        if reading.timestamp < timestamp { timestamp } else { reading.time_at(Instant::now()).as_millis() as u64 }
     }
 
     /// Keeps time. While member `id` leads, it proposes timestamps, and its limit for the history.
@@ -98,13 +109,18 @@ impl Clock {
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut lead: Option<Lead> = None;
         loop {
-            // A follower must notice a timestamp at once, or each change of leader would lose a tick.
-            let follows_timestamps = lead.is_none() && log.read_stale(State::uses_clock);
+            let uses_clock = log.read_stale(State::uses_clock);
             tokio::select! {
                 biased;
                 _ = ticks.tick() => {}
                 Ok(()) = elections.changed() => {}
-                Ok(()) = changes.changed(), if follows_timestamps => {}
+                // A follower must notice a timestamp at once, or each change of leader would lose a tick.
+                // The leader waits for the next tick, unless a follower waits for it.
+                Ok(()) = changes.changed(), if uses_clock => {
+                    if lead.is_some() && !log.read_stale(State::is_clock_requested) {
+                        continue;
+                    }
+                }
             }
             let leadership = log.leadership();
             lead = lead.filter(|lead| lead.term == leadership.term && leadership.leader == id);
@@ -129,9 +145,9 @@ impl Clock {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn advance(&self, log: &Handle<State>, leads: bool) {
+    fn advance(&self, log: &Handle<State>, keeps_clock: bool) {
         let (timestamp, has_leader) = (log.read_stale(State::clock_millis), log.leadership().leader != 0);
-        self.reading().advance(timestamp, has_leader, leads);
+        self.reading().advance(timestamp, has_leader, keeps_clock);
     }
 
     /// Asks for a fresh timestamp if this member has lost time, because it may become the leader next.
@@ -170,6 +186,18 @@ impl Clock {
             }
         }
     }
+}
+
+/// Sets the clocks of all members with a fresh timestamp. It gives up after a second.
+pub async fn synchronize(log: &Handle<State>) {
+    let mut changes = log.watch_state();
+    let exchange = async {
+        if log.read_stale(State::uses_clock) && propose(log, Command::RequestClock).await {
+            while log.read_stale(State::is_clock_requested) && changes.changed().await.is_ok() {}
+        }
+    };
+    // Without it, leases only expire a little later.
+    timeout(TICK_MAX, exchange).await.ok();
 }
 
 /// Returns whether the command was applied. If not, the next tick proposes it again.
@@ -315,9 +343,22 @@ mod tests {
         cluster.put_with_ttl(10_000);
         cluster.run(4 * SECOND).await;
         cluster.restart(2);
-        cluster.run(SECOND / 2).await;
+        cluster.run(SECOND / 100).await;
         cluster.elect(true);
-        assert_on_time(cluster.lifetime(SECOND, |_| {}).await, 5500);
+        assert_on_time(cluster.lifetime(SECOND, |_| {}).await, 5990);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn follower_that_applies_a_timestamp_late_asks_for_another() {
+        let mut reading = Clock::default().0.into_inner().unwrap();
+        reading.advance(1000, true, false);
+        reading.lost = Duration::ZERO;
+        advance(SECOND).await;
+        reading.advance(1990, true, false);
+        assert!(!reading.is_late());
+        advance(SECOND).await;
+        reading.advance(2200, true, false);
+        assert!(reading.is_late());
     }
 
     /// The old leader may have been cut off since its last timestamp, and its clients with it.

@@ -38,8 +38,8 @@ pub struct LockKey {
 impl Session<'_> {
     /// Waits until the caller holds the lock `name`. Grants a 60 s lease if `lease` is 0.
     ///
-    /// Dropping the future removes the caller from the queue. Fails with
-    /// [`ApplyError::LeaseNotFound`] if the caller's key was deleted during the wait.
+    /// Dropping the future removes the caller from the queue, unless a retry has taken its place. Fails
+    /// with [`ApplyError::LeaseNotFound`] if the caller's key was deleted during the wait.
     pub async fn lock(&self, name: &[u8], lease: u64, value: Bytes) -> Result<LockKey> {
         // The task completes the write even if this future is dropped, and then drops the waiter.
         let enqueued =
@@ -66,7 +66,7 @@ impl Session<'_> {
         if !is_held.value {
             return Err(is_held.map(|_| ApplyError::LeaseNotFound(own.lease).into()));
         }
-        waiter.holds_lock = true;
+        waiter.keeps_key = true;
         Ok(is_held.map(|_| own))
     }
 
@@ -134,7 +134,8 @@ struct Waiter {
     /// The revision at which this call wrote the key. A retry writes it again, possibly through
     /// another member, and the cleanup of this call then leaves it alone.
     mod_revision: u64,
-    holds_lock: bool,
+    /// Whether a client may have been told that it holds the lock. The key must then stay.
+    keeps_key: bool,
 }
 
 impl Waiter {
@@ -157,20 +158,20 @@ impl Waiter {
             or_else: vec![put(true), Op::Get(holder_query(&name))],
         };
         let Revisioned { header, value: result } = session.transact(vec![block], None).await?;
-        let (create_revision, holds_lock) = match &result.results[..] {
+        let (create_revision, keeps_key) = match &result.results[..] {
             [OpResult::Put { prev: Some(previous) }, OpResult::Got(holder)] => {
                 (previous.revisions.create, holder.entries.iter().any(|holder| holder.key == key))
             }
             _ => (header.revision, false),
         };
         let key = LockKey { key, create_revision, lease };
-        Ok(Waiter { service, caller, key, mod_revision: header.revision, holds_lock })
+        Ok(Waiter { service, caller, key, mod_revision: header.revision, keeps_key })
     }
 }
 
 impl Drop for Waiter {
     fn drop(&mut self) {
-        if self.holds_lock {
+        if self.keeps_key {
             return;
         }
         let (service, caller, key) = (self.service.clone(), self.caller.clone(), self.key.key.clone());

@@ -146,6 +146,14 @@ impl Service {
         }
     }
 
+    /// Prepares a leader for a graceful shutdown. Its successor may have just restarted, and then needs a
+    /// fresh timestamp to continue the store's clock without a loss.
+    pub async fn prepare_to_stop(&self) {
+        if self.leadership().leader == self.id {
+            clock::synchronize(&self.log).await;
+        }
+    }
+
     /// Returns the ID of this member.
     pub fn id(&self) -> u64 {
         self.id

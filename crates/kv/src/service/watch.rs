@@ -370,7 +370,7 @@ impl Watcher {
     ) -> Self {
         // The range is kept here, and twice in the index.
         let _charge = account.charge(WATCHER_BYTES + 3 * size_bytes(&keys) as usize);
-        let (newest, compacted, backlog) =
+        let (newest, explicitly_compacted, backlog) =
             log.read_stale(|state| (state.revision(), state.explicitly_compacted(), state.backlog().clone()));
         let (revision, waker, reading) = (AtomicU64::new(0), AtomicWaker::new(), AtomicU64::new(next.revision));
         let signal = Arc::new(Signal { revision, waker, reading, account: account.clone() });
@@ -380,7 +380,7 @@ impl Watcher {
             interests.add(&keys, newest, signal.clone())
         };
         watchers.arrived.notify_one();
-        let is_rejected = next.revision < compacted;
+        let is_rejected = next.revision < explicitly_compacted;
         Watcher { log, watchers, keys, id, signal, next, is_caught_up: false, is_rejected, gap: None, _charge }
     }
 

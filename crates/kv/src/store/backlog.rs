@@ -9,6 +9,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use super::history::Chunk;
 
+const CHANGES_FREED_INLINE_MAX: usize = 10_000;
+
 /// The dropped chunks that watchers still need. By default it keeps nothing.
 #[derive(Debug, Default)]
 pub struct Backlog(Mutex<Kept>);
@@ -27,6 +29,8 @@ struct Kept {
     bytes_max: u64,
     bytes: u64,
     chunks: VecDeque<Arc<Chunk>>,
+    /// Large chunks that did not fit. The next release returns them.
+    to_free: Vec<Arc<Chunk>>,
 }
 
 impl Backlog {
@@ -42,7 +46,7 @@ impl Backlog {
     pub fn release_before(&self, revision: Option<u64>) -> Vec<Arc<Chunk>> {
         let mut kept = self.lock();
         kept.from = revision;
-        kept.take_unneeded()
+        [kept.take_unneeded(), std::mem::take(&mut kept.to_free)].concat()
     }
 
     /// Returns the chunk that has the changes of this revision.
@@ -66,7 +70,11 @@ impl Backlog {
                 kept.chunks.push_back(chunk.clone());
             }
         }
-        kept.take_unneeded();
+        let unneeded = kept.take_unneeded();
+        // Freeing a large one here would delay the command.
+        if kept.from.is_some() {
+            kept.to_free.extend(unneeded.into_iter().filter(|chunk| chunk.len() > CHANGES_FREED_INLINE_MAX));
+        }
     }
 
     fn lock(&self) -> MutexGuard<'_, Kept> {

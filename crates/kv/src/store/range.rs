@@ -78,6 +78,17 @@ impl State {
         revision: u64,
         allowance: &'s Allowance,
     ) -> impl Iterator<Item = Result<Found<'s>, ApplyError>> {
+        self.versions_at(keys, revision, allowance).filter(|found| !matches!(found, Ok((_, Version::Absent { .. }))))
+    }
+
+    /// Like [`State::range_at`], including keys that did not exist then. It also accepts the revision
+    /// before the oldest one, unless a client has compacted to that one.
+    fn versions_at<'s>(
+        &'s self,
+        keys: &'s KeyRange<'_>,
+        revision: u64,
+        allowance: &'s Allowance,
+    ) -> impl Iterator<Item = Result<Found<'s>, ApplyError>> {
         let live = self.keys.range(keys.start()).map(|(key, value)| (&key[..], Version::Shared(value)));
         let is_past = revision < self.revision;
         let deleted = self.deleted.range(keys.start()).take_while(move |_| is_past);
@@ -89,13 +100,11 @@ impl State {
             (Some(_), _) => live.next(),
         });
         let versions = merged.take_while(|(key, _)| keys.reaches(key));
-        versions
-            .map(move |(key, newest)| Ok((key, self.version_at(key, newest, revision, allowance)?)))
-            .filter(|found| !matches!(found, Ok((_, Version::Absent { .. }))))
+        versions.map(move |(key, newest)| Ok((key, self.version_at(key, newest, revision, allowance)?)))
     }
 
-    /// Checks that these keys did not change from `revision` until the history begins. It checks up to
-    /// `keys_max` of them, and returns the range that is left.
+    /// Checks that these keys did not change from `revision` until the history begins. It stops after
+    /// visiting about `keys_max` keys, and returns the range that is left.
     ///
     /// Fails with [`ApplyError::Compacted`] if they changed, or if the store cannot tell.
     pub fn check_unchanged(
@@ -108,21 +117,21 @@ impl State {
         if revision < self.explicitly_compacted().max(1) {
             return Err(compacted);
         }
-        let (allowance, mut count, mut rest) = (Allowance::new(Cost::LONG), 0, None);
+        let (allowance, mut has_old_key, mut rest) = (Allowance::new(Cost::LONG), false, None);
         // The first changes in the history know the versions that they replaced.
-        for found in self.range_at(keys, self.compacted - 1, &allowance) {
+        for found in self.versions_at(keys, self.compacted - 1, &allowance) {
             let (key, version) = found.map_err(|_| compacted)?;
             if version.parts().is_some_and(|(revisions, _)| revisions.modify >= revision) {
                 return Err(compacted);
             }
-            count += 1;
-            if count == keys_max {
+            has_old_key |= version.exists();
+            if allowance.spent().keys >= keys_max {
                 rest = Some(keys.after(key));
                 break;
             }
         }
         // A single key that is as old as that has not been deleted.
-        let is_proven = matches!(keys, KeyRange::One(_)) && count == 1 || !self.deletions.may_include(keys, revision);
+        let is_proven = matches!(keys, KeyRange::One(_)) && has_old_key || !self.deletions.may_include(keys, revision);
         if is_proven { Ok(rest) } else { Err(compacted) }
     }
 

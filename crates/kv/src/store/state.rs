@@ -333,7 +333,7 @@ impl State {
         self.revision
     }
 
-    /// Returns the oldest revision that can be read and watched.
+    /// Returns the oldest revision that can be read. Explicit compactions and the history's limit raise it.
     pub fn compacted(&self) -> u64 {
         self.compacted
     }
@@ -360,6 +360,11 @@ impl State {
 
     pub fn leases(&self) -> &Leases {
         &self.leases
+    }
+
+    /// Returns whether a member has asked for a timestamp since the last one.
+    pub fn is_clock_requested(&self) -> bool {
+        self.is_clock_requested
     }
 
     pub fn clock_millis(&self) -> u64 {

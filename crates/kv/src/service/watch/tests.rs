@@ -203,8 +203,11 @@ async fn watch_resumes_below_the_history_only_if_it_has_missed_nothing() {
     store.flood();
     put("later/1");
     put("twice/1");
+    for number in 0..30_000 {
+        put(&format!("later/new/{number}"));
+    }
     let resume = |prefix| count_events(&mut store.watch_from(KeyRange::Prefix(text(prefix)), from)).ok();
-    assert_eq!(["quiet/", "absent/", "later/"].map(resume), [Some(0), Some(0), Some(1)]);
+    assert_eq!(["quiet/", "absent/", "later/"].map(resume), [Some(0), Some(0), Some(30_001)]);
     assert_eq!(["written/", "deleted/", "twice/", "brief/"].map(resume), [None; 4]);
     assert_eq!(store.watchers.canceled(), 4);
     store.append(Command::Compact { revision: from.revision + 1 });
