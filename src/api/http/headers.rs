@@ -55,7 +55,7 @@ impl Headers {
 
     /// Returns whether the client has cached the value with this ETag.
     pub fn has_etag(&self, revision: u64) -> bool {
-        let known = self.known.as_ref().and_then(|known| known.to_str().ok()).unwrap_or_default();
+        let Some(known) = self.known.as_ref().and_then(|known| known.to_str().ok()) else { return false };
         known.trim() == "*" || known.split(',').any(|tag| parse_tag(tag) == Some(revision))
     }
 

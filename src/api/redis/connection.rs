@@ -25,6 +25,9 @@ const READ_BYTES_MAX: usize = 64 << 10;
 /// Memory for a connection: its task and its queue of replies.
 const CONNECTION_BYTES: usize = 8 << 10;
 
+/// [`CONNECTION_BYTES`] covers this many arguments, so a single command needs no charge.
+const FREE_ARGUMENTS: usize = 8;
+
 /// Memory for a full pipeline of typical commands.
 const PIPELINE_BYTES: usize = Pipeline::OPERATIONS_MAX * 3 * ARGUMENT_BYTES;
 /// The length of a pipeline while memory is short.
@@ -67,7 +70,7 @@ async fn run(
         let commands_max = if account.has_space(PIPELINE_BYTES) { Pipeline::OPERATIONS_MAX } else { COMMANDS_MIN };
         let (commands, rest) = take_commands(&mut buffer, commands_max);
         if !commands.is_empty() {
-            let arguments = commands.iter().map(Vec::len).sum::<usize>();
+            let arguments = commands.iter().map(Vec::len).sum::<usize>().saturating_sub(FREE_ARGUMENTS);
             let mut running = account.charge(arguments * size_of::<Bytes>());
             if let Err(error) = running.grow(arguments * ARGUMENT_BYTES).await {
                 return outbox.send(last_reply(&pipeline::error_reply(error.into()))).await;

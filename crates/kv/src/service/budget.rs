@@ -187,6 +187,7 @@ impl Account {
     }
 
     /// Records memory without waiting. This may evict any connection, including this one.
+    #[inline]
     pub fn charge(&self, bytes: usize) -> Charge {
         let mut charge = Charge { account: self.clone(), bytes: 0 };
         charge.resize(bytes);
@@ -257,7 +258,14 @@ impl Charge {
     }
 
     /// Sets the size without waiting. This may evict any connection, including this one.
+    #[inline]
     pub fn resize(&mut self, bytes: usize) {
+        if bytes != self.bytes {
+            self.change_size(bytes);
+        }
+    }
+
+    fn change_size(&mut self, bytes: usize) {
         let (usage, old) = (&*self.account.0, std::mem::replace(&mut self.bytes, bytes));
         let budget = &*usage.budget;
         if bytes < old {
@@ -266,7 +274,7 @@ impl Charge {
             if old > SMALL_BYTES_MAX || budget.used_bytes() > budget.bytes_max / 2 {
                 budget.released.notify_one();
             }
-        } else if bytes > old {
+        } else {
             let (more, step) = (bytes - old, budget.bytes_max.div_ceil(EVICTION_STEPS));
             let own = usage.bytes.fetch_add(more, Relaxed);
             if own <= SMALL_BYTES_MAX && own + more > SMALL_BYTES_MAX {
@@ -309,6 +317,7 @@ impl Charge {
     }
 
     /// Raises the size to at least `bytes` if that needs no wait.
+    #[inline]
     pub fn try_grow(&mut self, bytes: usize) -> bool {
         let budget = self.account.budget();
         let fits = bytes <= self.bytes.max(SMALL_BYTES_MAX)

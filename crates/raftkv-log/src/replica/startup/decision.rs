@@ -148,8 +148,12 @@ impl Startup {
         }
     }
 
-    /// Fails if the ID has no peer URL: it is neither in the member list nor advertised. This needs
-    /// only the flags, so a program can check it before it creates a data directory.
+    /// Checks the ID. This needs only the flags, so a program can do it before it creates a data
+    /// directory.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the ID has no peer URL: it is neither in the member list nor advertised.
     pub fn check_id(&self) -> Result<(), StartError> {
         let Some(id) = self.id else { return Ok(()) };
         let has_default_url = self.members.is_empty() && (self.join.is_some() || id == 1);
