@@ -125,7 +125,7 @@ pub struct Leadership {
     pub term: u64,
     /// The leader's ID, or 0 if no leader is known.
     pub leader: u64,
-    /// Whether this node leads because its predecessor handed over. It is false on followers.
+    /// Whether this node leads after a leadership transfer. It is false on followers.
     pub is_transferred: bool,
 }
 

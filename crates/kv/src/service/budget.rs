@@ -1,4 +1,4 @@
-//! The memory that all clients of a member share: connections, requests, responses and watchers.
+//! Limits the memory of connections, requests, responses and watchers.
 //!
 //! Each connection has an [`Account`], and everything that the member holds for it has a [`Charge`].
 //! Three rules keep the total within the [`Budget`]:
@@ -44,7 +44,7 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(1);
 /// connections need a moment to free their memory, so it cannot run for every allocation.
 const EVICTION_STEPS: usize = 16;
 
-/// The memory for all clients of a member.
+/// The memory limit that all client connections share.
 #[derive(Debug)]
 pub struct Budget {
     bytes_max: usize,

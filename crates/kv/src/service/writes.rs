@@ -12,7 +12,7 @@ use super::budget::QUEUE_TIMEOUT;
 use super::{Consistency, Error, Header, Result, Revisioned, Service, Session};
 use crate::command::{Attach, Block, Command, KEY_BYTES_MAX, KeyRange, Op, is_valid_txn};
 use crate::store::{Allowance, ApplyError, CommandResult, Cost, Done, Entry, OpResult, Page, State, TxnResult};
-use raftkv_log::{Applied, COMMAND_BYTES_MAX, Rejection, Space, StateMachine};
+use raftkv_log::{Applied, COMMAND_BYTES_MAX, Rejection, Space};
 
 /// Size limit of an encoded command. It leaves space for an `Idempotency-Key` and [`Command::Long`].
 pub(super) const ENCODED_BYTES_MAX: usize = COMMAND_BYTES_MAX - 512;
@@ -124,14 +124,16 @@ impl Session<'_> {
 
     /// Replicates an encoded command as a [`Command::Long`], after this member's earlier ones.
     pub(super) fn propose_long(&self, command: &[u8]) -> BoxFuture<'_, std::result::Result<Committed, Error>> {
-        // What frees space must remain possible, however many long commands other clients send.
-        let patience = if State::space(command) == Space::Frees { Duration::MAX } else { QUEUE_TIMEOUT };
-        let result_bytes = if returns_entries(command) { Cost::LONG.bytes } else { 0 };
+        let decoded = Command::decode(command).ok();
+        // Commands that free space must succeed, however many long commands other clients send.
+        let frees_space = decoded.as_ref().is_some_and(|command| command.space() == Space::Frees);
+        let turn_timeout = if frees_space { Duration::MAX } else { QUEUE_TIMEOUT };
+        let result_bytes = if decoded.as_ref().is_some_and(returns_entries) { Cost::LONG.bytes } else { 0 };
         let command = Command::Long(command).encode().ok_or(Error::TxnTooLarge);
         // Boxed, so that this rare branch does not enlarge every request's future.
         Box::pin(async move {
             let (command, service) = (command?, self.service.clone());
-            let turn = timeout(patience, self.wait_turn(&service.long_writes)).await;
+            let turn = timeout(turn_timeout, self.wait_turn(&service.long_writes)).await;
             let (_turn, permit) = turn.map_err(|_| Error::NotApplied(Rejection::Busy))?;
             // The results of earlier long commands may still be in memory.
             let mut charge = self.account().charge(0);
@@ -226,10 +228,10 @@ pub(super) fn unexpected(done: &Done) -> ! {
     unreachable!("the result belongs to another command: {done:?}")
 }
 
-/// Returns whether an encoded command is a transaction whose result may contain many keys.
-fn returns_entries(command: &[u8]) -> bool {
+/// Returns whether a command is a transaction whose result may contain many keys.
+fn returns_entries(command: &Command<'_>) -> bool {
     let reads = |op: &Op<'_>| matches!(op, Op::Get(_) | Op::Delete { prev: true, .. });
-    matches!(Command::decode(command), Ok(Command::Txn(blocks)) if blocks.iter().flat_map(Block::ops).any(reads))
+    matches!(command, Command::Txn(blocks) if blocks.iter().flat_map(Block::ops).any(reads))
 }
 
 /// Returns the entries that a transaction has read or deleted.

@@ -5,10 +5,11 @@ use std::io::Read;
 use raftkv_log::{Entry, Error, LogPosition, Space, StateMachine, WriteSnapshot};
 
 use super::allowance::{Allowance, Cost};
+use super::history::DROPPED_CHANGES_MAX;
 use super::key::Key;
 use super::result::{ApplyError, CommandResult, Done};
 use super::snapshot::{read_snapshot, write_snapshot};
-use super::state::{DROPPED_CHANGES_MAX, State};
+use super::state::State;
 use super::txn::Draft;
 use super::value::Value;
 use crate::command::{self, Command, KeyRange};

@@ -7,9 +7,7 @@
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use super::history::Chunk;
-
-const CHANGES_FREED_INLINE_MAX: usize = 10_000;
+use super::history::{Chunk, DROPPED_CHANGES_MAX};
 
 /// The dropped chunks that watchers still need. By default it keeps nothing.
 #[derive(Debug, Default)]
@@ -73,7 +71,7 @@ impl Backlog {
         let unneeded = kept.take_unneeded();
         // Freeing a large one here would delay the command.
         if kept.from.is_some() {
-            kept.to_free.extend(unneeded.into_iter().filter(|chunk| chunk.len() > CHANGES_FREED_INLINE_MAX));
+            kept.to_free.extend(unneeded.into_iter().filter(|chunk| chunk.len() > DROPPED_CHANGES_MAX));
         }
     }
 

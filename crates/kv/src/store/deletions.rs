@@ -25,7 +25,7 @@ pub struct Deletions {
     bytes: usize,
 }
 
-/// The keys from `first` to `last`, inclusive. None of them was deleted after `revision`.
+/// The keys from `first` to `last`, inclusive. `revision` is their last deletion.
 #[derive(Debug, Clone, Copy)]
 pub struct Span<'k> {
     pub first: &'k [u8],
@@ -36,7 +36,7 @@ pub struct Span<'k> {
 impl Deletions {
     /// Records a deletion. Revisions must not decrease.
     pub fn add(&mut self, key: &[u8], revision: u64) {
-        let covering = self.from(key).next().filter(|span| span.first <= key).map(|span| Key::from(span.last));
+        let covering = self.range(key).next().filter(|span| span.first <= key).map(|span| Key::from(span.last));
         match covering {
             Some(last) => self.spans.get_mut(&last).expect("it was just found").1 = revision,
             None => self.insert(Span { first: key, last: key, revision }),
@@ -50,7 +50,7 @@ impl Deletions {
 
     /// Returns whether one of these keys may have been deleted at `revision` or later.
     pub fn may_include(&self, keys: &KeyRange<'_>, revision: u64) -> bool {
-        let overlapping = self.from(keys.start()).take_while(|span| keys.reaches(span.first.max(keys.start())));
+        let overlapping = self.range(keys.start()).take_while(|span| keys.reaches(span.first.max(keys.start())));
         overlapping.map(|span| span.revision).any(|deleted| deleted >= revision)
     }
 
@@ -59,7 +59,7 @@ impl Deletions {
     }
 
     /// Returns the spans that end at `key` or later, in order.
-    pub fn from<'d>(&'d self, key: &[u8]) -> impl Iterator<Item = Span<'d>> + use<'d> {
+    pub fn range<'d>(&'d self, key: &[u8]) -> impl Iterator<Item = Span<'d>> + use<'d> {
         self.spans.range(key).map(|(last, (first, revision))| Span { first, last, revision: *revision })
     }
 
@@ -71,7 +71,7 @@ impl Deletions {
 
     /// Returns a summary with half as many spans.
     fn halved(&self) -> Deletions {
-        let spans: Vec<_> = self.from(&[]).collect();
+        let spans: Vec<_> = self.range(&[]).collect();
         let shared =
             |nth: &usize| spans[nth - 1].last.iter().zip(spans[*nth].first).take_while(|(a, b)| a == b).count();
         // The spans that stay apart from their predecessors.

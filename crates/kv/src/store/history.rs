@@ -28,6 +28,9 @@ const CHUNK_BYTES: usize = 64 << 10;
 /// Beyond this size of a chunk, small values are shared, too.
 const COPIED_BYTES_MAX: usize = 1 << 20;
 
+/// A chunk with more changes takes long to free, so that must not happen under the store's lock.
+pub(super) const DROPPED_CHANGES_MAX: usize = 10_000;
+
 /// Memory for a [`Start`], and for a shared value besides its bytes. These count toward the size of
 /// the history, so they must not depend on the platform.
 const START_BYTES: usize = 12;

@@ -40,7 +40,7 @@ impl State {
 mod tests {
     use super::*;
     use crate::command::{Attach, Block, KeyRange, Op};
-    use crate::store::state::DROPPED_CHANGES_MAX;
+    use crate::store::history::DROPPED_CHANGES_MAX;
     use crate::store::{read_snapshot, write_snapshot};
     use raftkv_log::channel::{RequestId, Writes};
 

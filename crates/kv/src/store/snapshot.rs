@@ -64,7 +64,7 @@ pub fn write_snapshot(state: &State, out: &mut dyn Write) -> io::Result<()> {
     out.number(state.alarm.is_some().into())?;
     out.number(state.alarm.unwrap_or(0))?;
     out.number(state.deletions.len() as u64)?;
-    for Span { first, last, revision } in state.deletions.from(&[]) {
+    for Span { first, last, revision } in state.deletions.range(&[]) {
         out.bytes(first)?;
         out.bytes(last)?;
         out.number(revision)?;
@@ -206,7 +206,7 @@ fn read_keys(input: &mut HashedReader<impl Read>, state: &mut State) -> Result<(
 fn read_deletions(input: &mut HashedReader<impl Read>, state: &mut State) -> Result<(), InvalidSnapshot> {
     for _ in 0..input.number()? {
         let (first, last, revision) = (input.bytes()?, input.bytes()?, input.number()?);
-        if first > last || state.deletions.from(&first).next().is_some() {
+        if first > last || state.deletions.range(&first).next().is_some() {
             return Err(InvalidSnapshot::Corrupt("its deletions are not in order"));
         }
         state.deletions.insert(Span { first: &first, last: &last, revision });

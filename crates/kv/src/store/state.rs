@@ -24,10 +24,6 @@ pub const HISTORY_BYTES_MIN: u64 = 32 << 20;
 /// It also keeps at least the size of the live data, divided by this.
 const HISTORY_DIVISOR: u64 = 8;
 
-/// A larger chunk of the history takes long to drop. The next write drops it, on a copy of the
-/// state.
-pub(super) const DROPPED_CHANGES_MAX: usize = 10_000;
-
 /// Memory for each key besides its name and its value.
 const KEY_OVERHEAD_BYTES: u64 = 88;
 /// The part of that which is in the tree.

@@ -122,7 +122,7 @@ impl Election {
         }
     }
 
-    /// Records that the leader of `term` hands over to this member.
+    /// Records that the leader of `term` transfers leadership to this member.
     pub fn note_transfer(&mut self, term: u64) {
         self.transferred_term = term + 1;
     }
