@@ -85,9 +85,15 @@ impl ApiError {
         ApiError { allow: Some(allow), ..ApiError::new(StatusCode::METHOD_NOT_ALLOWED, reason) }
     }
 
-    pub fn too_many_connections() -> Self {
-        let reason = "not applied: too many connections; try again";
-        ApiError::new(StatusCode::SERVICE_UNAVAILABLE, reason).retry()
+    pub fn refused(why: raftkv_net::Refusal) -> Self {
+        match why {
+            raftkv_net::Refusal::TooManyConnections => {
+                ApiError::new(StatusCode::SERVICE_UNAVAILABLE, "not applied: too many connections; try again").retry()
+            }
+            raftkv_net::Refusal::NeedsTls => {
+                ApiError::bad_request("this port requires TLS; use https:// instead of http://")
+            }
+        }
     }
 
     /// The request was served, but its connection was evicted. The client never sees this.

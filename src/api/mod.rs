@@ -65,6 +65,13 @@ impl Api {
         self.service.by(caller)
     }
 
+    /// Runs a TLS handshake that holds `bytes` of the budget. Returns `None` on eviction.
+    async fn charge_handshake<F: Future>(&self, bytes: usize, handshake: F) -> Option<F::Output> {
+        let account = self.budget.open();
+        let _charge = account.charge(bytes);
+        account.until_evicted(std::pin::pin!(handshake)).await
+    }
+
     fn count(&self, served: Served) {
         match served {
             Served::Http(labels) => self.metrics.http_requests.get_or_create(&labels).inc(),

@@ -36,7 +36,7 @@ impl Ports {
         let started = stop.clone();
         tokio::spawn(async move {
             started.run_until_cancelled(tokio::time::sleep(delay)).await;
-            port::serve_while_starting(listeners, started).await;
+            port::serve_while_starting(listeners, Default::default(), started).await;
         });
         Ok(stop.drop_guard())
     }
@@ -51,8 +51,8 @@ impl Ports {
 
     pub fn serve(self, api: Arc<Api>) -> Clients {
         let stop = CancellationToken::new();
-        let redis = self.redis.map(|listener| redis::serve(api.clone(), listener, stop.clone()));
-        let http = port::serve(api, self.http, stop.clone());
+        let redis = self.redis.map(|listener| redis::serve(api.clone(), listener, Default::default(), stop.clone()));
+        let http = port::serve(api, self.http, Default::default(), stop.clone());
         let task = tokio::spawn(async {
             match redis {
                 Some(redis) => drop(tokio::join!(http, redis)),

@@ -1,80 +1,138 @@
-//! A TCP connection with a write timeout, for clients and servers.
+//! A plain or encrypted connection, for clients and servers.
 
 use std::io::{self, IoSlice};
 use std::net::SocketAddr;
 use std::pin::Pin;
+use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use bytes::{BufMut, Bytes, BytesMut};
-use rustix::net::sockopt;
+use bytes::{Bytes, BytesMut};
+use raftkv_tls::ClientConfig;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadBuf};
 use tokio::net::TcpStream;
-use tokio::time::{Sleep, sleep, timeout};
+use tokio::time::timeout;
 use tracing::debug;
 
-use super::Limits;
-
-/// Vectored writes up to this size are copied into one buffer, which is cheaper than `writev`.
-const COALESCED_BYTES_MAX: usize = 1 << 10;
+use super::encrypted::{self, Encrypted};
+use super::limits::Limits;
+use super::socket::Socket;
+use super::standing::Standing;
 
 /// Bytes that [`Connection::read_ahead`] reads per call. Most first requests are smaller.
 const AHEAD_BYTES: usize = 1 << 10;
 const AHEAD_BYTES_MAX: usize = 64 << 10;
 
 /// A connection whose writes time out if the peer stops reading.
+///
+/// With TLS, written bytes may stay in a buffer until the connection is flushed.
 #[derive(Debug)]
-pub struct Connection<S = TcpStream> {
-    stream: S,
+pub struct Connection {
+    stream: Stream,
     /// What [`Connection::read_ahead`] has read.
     ahead: Bytes,
-    write_timeout: Duration,
     linger_timeout: Duration,
-    /// Runs while a write is blocked.
-    stalled: Option<Pin<Box<Sleep>>>,
+    standing: Standing,
+}
+
+#[derive(Debug)]
+pub(crate) enum Stream {
+    Plain(Socket),
+    Tls(Box<Encrypted>),
+}
+
+/// Evaluates an expression with the pinned stream of either kind.
+macro_rules! with_stream {
+    ($connection:ident, $stream:ident => $expression:expr) => {
+        match &mut $connection.stream {
+            Stream::Plain(socket) => {
+                let $stream = Pin::new(socket);
+                $expression
+            }
+            Stream::Tls(encrypted) => {
+                let $stream = Pin::new(&mut **encrypted);
+                $expression
+            }
+        }
+    };
 }
 
 impl Connection {
-    /// Connects to a server.
+    /// Connects to a server without TLS.
     pub async fn connect(address: SocketAddr) -> io::Result<Self> {
-        Ok(Connection::new(TcpStream::connect(address).await?, &Limits::default()))
+        Ok(Connection::dialed(Stream::Plain(dial(address).await?)))
     }
 
-    pub(crate) fn new(stream: TcpStream, limits: &Limits) -> Self {
-        // Small messages would otherwise wait for up to a round trip.
-        if let Err(error) = stream.set_nodelay(true).and_then(|()| keep_alive(&stream)) {
-            debug!(%error, "cannot set a socket option");
-        }
-        Connection::over(stream, limits)
+    /// Connects to a server whose certificate must name `host`. The caller sets the timeout.
+    ///
+    /// The errors of the handshake and of later reads say what is wrong with TLS.
+    pub async fn connect_tls(address: SocketAddr, host: &str, config: Arc<ClientConfig>) -> io::Result<Self> {
+        let name = raftkv_tls::server_name(host).map_err(io::Error::other)?;
+        Ok(Connection::dialed(Stream::Tls(Encrypted::connect(dial(address).await?, name, config).await?)))
+    }
+
+    pub(crate) fn dialed(stream: Stream) -> Self {
+        Connection::new(stream, Limits::default().linger_timeout, Standing::default())
+    }
+
+    pub(crate) fn new(stream: Stream, linger_timeout: Duration, standing: Standing) -> Self {
+        Connection { stream, ahead: Bytes::new(), linger_timeout, standing }
     }
 
     /// Returns the remote address.
     pub fn peer_addr(&self) -> io::Result<SocketAddr> {
-        self.stream.peer_addr().map(canonical)
+        self.tcp().peer_addr().map(canonical)
     }
 
     /// Returns the local address.
     pub fn local_addr(&self) -> io::Result<SocketAddr> {
-        self.stream.local_addr().map(canonical)
+        self.tcp().local_addr().map(canonical)
+    }
+
+    /// Returns whether the connection is encrypted.
+    pub fn is_tls(&self) -> bool {
+        matches!(self.stream, Stream::Tls(_))
+    }
+
+    /// Returns the common name in the client's verified certificate, or `None` if it presented no
+    /// certificate. The name is empty if the certificate has none. Another member is `root`.
+    pub fn client_name(&self) -> Option<&str> {
+        match &self.stream {
+            Stream::Plain(_) => None,
+            Stream::Tls(encrypted) => encrypted.client_name.as_deref(),
+        }
+    }
+
+    /// Returns the handle by which a protocol protects this connection at the connection limit.
+    pub fn standing(&self) -> Standing {
+        self.standing.clone()
+    }
+
+    /// Returns the memory that TLS needs for this connection, or 0 if it is plain.
+    pub fn tls_bytes(&self) -> usize {
+        if self.is_tls() { encrypted::MEMORY_BYTES } else { 0 }
     }
 
     /// Resets the connection, so that the peer sees an error instead of EOF.
     pub fn reset(self) {
-        if let Err(error) = self.stream.set_zero_linger() {
+        if let Err(error) = self.tcp().set_zero_linger() {
             debug!(%error, "cannot reset a connection");
         }
     }
-}
 
-impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
-    fn over(stream: S, limits: &Limits) -> Self {
-        let Limits { write_timeout, linger_timeout, .. } = *limits;
-        Connection { stream, ahead: Bytes::new(), write_timeout, linger_timeout, stalled: None }
+    fn tcp(&self) -> &TcpStream {
+        match &self.stream {
+            Stream::Plain(socket) => &socket.stream,
+            Stream::Tls(encrypted) => &encrypted.socket().stream,
+        }
     }
 
     /// Replaces the write timeout. A write that is already blocked keeps its deadline.
     pub fn set_write_timeout(&mut self, write_timeout: Duration) {
-        self.write_timeout = write_timeout;
+        match &mut self.stream {
+            Stream::Plain(socket) => socket.write_timeout = write_timeout,
+            Stream::Tls(encrypted) => encrypted.socket_mut().write_timeout = write_timeout,
+        }
     }
 
     /// Waits for more bytes, and returns all that have arrived. Later reads return them again.
@@ -83,7 +141,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
     pub async fn read_ahead(&mut self) -> io::Result<&[u8]> {
         let mut ahead = BytesMut::with_capacity(self.ahead.len() + AHEAD_BYTES);
         ahead.extend_from_slice(&self.ahead);
-        self.stream.read_buf(&mut ahead).await?;
+        with_stream!(self, stream => stream.get_mut().read_buf(&mut ahead).await)?;
         self.ahead = ahead.freeze();
         Ok(&self.ahead)
     }
@@ -93,8 +151,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
     pub fn poll_closed(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         let mut chunk = [0; 4 * AHEAD_BYTES];
         let mut chunk = ReadBuf::new(&mut chunk);
-        let is_closed =
-            ready!(Pin::new(&mut self.stream).poll_read(cx, &mut chunk)).is_err() || chunk.filled().is_empty();
+        let is_closed = ready!(with_stream!(self, stream => stream.poll_read(cx, &mut chunk))).is_err()
+            || chunk.filled().is_empty();
         self.ahead = [&self.ahead, chunk.filled()].concat().into();
         if is_closed || self.ahead.len() > AHEAD_BYTES_MAX {
             return Poll::Ready(());
@@ -124,34 +182,22 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
             debug!("the peer is still sending after the linger timeout; disconnecting");
         }
     }
-
-    /// Returns the result of a write, or an error if it has been blocked for the write timeout.
-    fn or_stalled<T>(&mut self, written: Poll<io::Result<T>>, cx: &mut Context<'_>) -> Poll<io::Result<T>> {
-        if written.is_ready() {
-            self.stalled = None;
-            return written;
-        }
-        let write_timeout = self.write_timeout;
-        let stalled = self.stalled.get_or_insert_with(|| Box::pin(sleep(write_timeout)));
-        stalled.as_mut().poll(cx).map(|()| Err(io::ErrorKind::TimedOut.into()))
-    }
 }
 
-impl<S: AsyncRead + Unpin> AsyncRead for Connection<S> {
+impl AsyncRead for Connection {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         if !self.ahead.is_empty() {
             let len = self.ahead.len().min(buffer.remaining());
             buffer.put_slice(&self.ahead.split_to(len));
             return Poll::Ready(Ok(()));
         }
-        Pin::new(&mut self.stream).poll_read(cx, buffer)
+        with_stream!(self, stream => stream.poll_read(cx, buffer))
     }
 }
 
-impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for Connection<S> {
+impl AsyncWrite for Connection {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        let written = Pin::new(&mut self.stream).poll_write(cx, bytes);
-        self.or_stalled(written, cx)
+        with_stream!(self, stream => stream.poll_write(cx, bytes))
     }
 
     fn poll_write_vectored(
@@ -159,40 +205,24 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for Connection<S> {
         cx: &mut Context<'_>,
         slices: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        let stream = Pin::new(&mut self.stream);
-        let len: usize = slices.iter().map(|slice| slice.len()).sum();
-        let written = if len <= COALESCED_BYTES_MAX {
-            let mut buffer = [0; COALESCED_BYTES_MAX];
-            let mut unfilled = &mut buffer[..];
-            slices.iter().for_each(|slice| unfilled.put_slice(slice));
-            stream.poll_write(cx, &buffer[..len])
-        } else {
-            stream.poll_write_vectored(cx, slices)
-        };
-        self.or_stalled(written, cx)
+        with_stream!(self, stream => stream.poll_write_vectored(cx, slices))
     }
 
     fn is_write_vectored(&self) -> bool {
-        self.stream.is_write_vectored()
+        true
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        let flushed = Pin::new(&mut self.stream).poll_flush(cx);
-        self.or_stalled(flushed, cx)
+        with_stream!(self, stream => stream.poll_flush(cx))
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        let closed = Pin::new(&mut self.stream).poll_shutdown(cx);
-        self.or_stalled(closed, cx)
+        with_stream!(self, stream => stream.poll_shutdown(cx))
     }
 }
 
-/// Enables TCP keepalive, which detects a dead peer after about 2 minutes.
-fn keep_alive(stream: &TcpStream) -> io::Result<()> {
-    sockopt::set_tcp_keepidle(stream, Duration::from_secs(60))?;
-    sockopt::set_tcp_keepintvl(stream, Duration::from_secs(15))?;
-    sockopt::set_tcp_keepcnt(stream, 4)?;
-    Ok(sockopt::set_socket_keepalive(stream, true)?)
+pub(crate) async fn dial(address: SocketAddr) -> io::Result<Socket> {
+    Ok(Socket::new(TcpStream::connect(address).await?, Limits::default().write_timeout))
 }
 
 /// Converts an IPv4-mapped address, such as `::ffff:127.0.0.1`, to IPv4.
@@ -202,29 +232,16 @@ fn canonical(address: SocketAddr) -> SocketAddr {
 
 #[cfg(test)]
 mod tests {
-    use tokio::io::duplex;
+    use tokio::net::TcpListener;
 
     use super::*;
-
-    /// The write timeout applies to each stall, not to their sum.
-    #[tokio::test(start_paused = true)]
-    async fn client_that_reads_slowly_gets_everything() {
-        let (stream, mut client) = duplex(100);
-        let mut connection = Connection::over(stream, &Limits::default());
-        let sending = tokio::spawn(async move { connection.write_all(&[7; 1000]).await });
-        for _ in 0..10 {
-            // Nothing else happens for 20 s.
-            assert!(timeout(Duration::from_secs(20), std::future::pending::<()>()).await.is_err());
-            client.read_exact(&mut [0; 100]).await.unwrap();
-        }
-        sending.await.unwrap().unwrap();
-    }
 
     /// HTTP/1 and HTTP/2 clients may send their first line byte by byte.
     #[tokio::test]
     async fn bytes_that_were_read_ahead_are_read_again() {
-        let (stream, mut client) = duplex(100);
-        let mut connection = Connection::over(stream, &Limits::default());
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let mut connection = Connection::connect(listener.local_addr().unwrap()).await.unwrap();
+        let (mut client, _) = listener.accept().await.unwrap();
         for (next, all) in [("G", "G"), ("ET", "GET")] {
             client.write_all(next.as_bytes()).await.unwrap();
             assert_eq!(connection.read_ahead().await.unwrap(), all.as_bytes());

@@ -6,8 +6,11 @@ use std::time::Duration;
 #[derive(Debug, Clone)]
 pub struct Limits {
     /// The maximum number of open connections. Further clients are rejected, so that they get an
-    /// error instead of waiting in the listen queue.
+    /// error instead of waiting in the listen queue. A port with TLS first closes the oldest
+    /// connection that was never [trusted](crate::Standing::trust).
     pub connections_max: usize,
+    /// From a connection's start to the end of its TLS handshake.
+    pub handshake_timeout: Duration,
     /// A client that reads nothing of its response for this long is disconnected.
     pub write_timeout: Duration,
     /// How long a client may keep sending after the server has closed its side. Closing earlier
@@ -19,6 +22,7 @@ impl Default for Limits {
     fn default() -> Self {
         Limits {
             connections_max: 10_000,
+            handshake_timeout: Duration::from_secs(10),
             write_timeout: Duration::from_secs(30),
             linger_timeout: Duration::from_secs(1),
         }

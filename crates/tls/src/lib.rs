@@ -1,1 +1,32 @@
-//! Certificates and TLS configurations.
+//! Certificates and TLS configurations, derived from a cluster [`Secret`] or read from PEM files.
+//!
+//! A client builds its configuration from [`ClientSettings`]. A member loads its [`Sources`] into a
+//! [`Keyring`], which turns them into [`Credentials`] for its ports. `docs/design/tls.md` gives the
+//! reasons for the design.
+//!
+//! This crate opens no connections. `raftkv-net` does.
+
+mod authority;
+mod certificate;
+mod client;
+mod credentials;
+mod error;
+mod explain;
+mod keyring;
+mod peer;
+mod provider;
+mod secret;
+#[cfg(test)]
+mod tests;
+
+pub use rustls::ClientConfig;
+
+pub use self::authority::{ROOT, UserCertificate};
+pub use self::certificate::{KeyFiles, common_name};
+pub use self::client::{ClientSettings, server_name};
+pub use self::credentials::{Credentials, Expiry, Port, Remote};
+pub use self::error::Error;
+pub use self::explain::{explain, is_plain_server};
+pub use self::keyring::{Keyring, PeerFiles, Reload, Sources};
+pub use self::peer::{NamePattern, PeerNames};
+pub use self::secret::{SECRET_VARIABLE, Secret, SecretSource, Secrets, permission_warning};

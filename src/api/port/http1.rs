@@ -33,6 +33,7 @@ pub async fn serve(client: Arc<Client>, events: &Arc<SharedEvents>, connection: 
     let unread = AtomicBool::new(false);
     // Whether the last response was streamed without a length.
     let open_ended = AtomicBool::new(false);
+    let is_tls = connection.is_tls();
     let connection = SharedConnection(Mutex::new(connection));
     let limits = &client.api.limits;
     let service = service_fn(|request: Request<Incoming>| async {
@@ -47,7 +48,7 @@ pub async fn serve(client: Arc<Client>, events: &Arc<SharedEvents>, connection: 
         open_ended.store(response.body().size_hint().exact().is_none(), Ordering::Relaxed);
         Ok::<_, Infallible>(response)
     });
-    let socket = Socket { connection: &connection, buffer: client.account().charge(0), request_bytes: 0 };
+    let socket = Socket { connection: &connection, is_tls, buffer: client.account().charge(0), request_bytes: 0 };
     let mut served = Builder::new()
         .keep_alive(true)
         // A client that half-closes after its request (`nc`, HTTP/1.0) still gets the response.

@@ -18,7 +18,7 @@ use hyper::service::service_fn;
 use hyper::{Method, Request};
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use raftkv_kv::Charge;
-use raftkv_net::Connection;
+use raftkv_net::{Connection, Refusal};
 use tokio::time::{Instant, interval_at, timeout};
 use tracing::debug;
 
@@ -139,14 +139,14 @@ pub async fn serve(client: Arc<Client>, events: Arc<SharedEvents>, mut connectio
     }
 }
 
-/// Rejects all requests on a connection above the connection limit, then closes it.
-pub async fn reject(api: Arc<Api>, connection: Connection) {
+/// Rejects all requests on a connection, then closes it.
+pub async fn reject(api: Arc<Api>, connection: Connection, why: Refusal) {
     let service = service_fn(|request: Request<Incoming>| {
         let api = api.clone();
         async move {
             let (Parts { method, headers, .. }, mut body) = request.into_parts();
             body::read_rest(&api, &method, &mut body).await;
-            Ok::<_, Infallible>(ResponseBuilder::new(headers).rejection(&ApiError::too_many_connections()))
+            Ok::<_, Infallible>(ResponseBuilder::new(headers).rejection(&ApiError::refused(why)))
         }
     });
     let served = builder(&api.limits).serve_connection(TokioIo::new(AuthorityFilter::new(connection)), service);

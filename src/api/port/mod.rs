@@ -10,7 +10,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use raftkv_net::{Connection, Protocol};
+use raftkv_net::{Connection, Protocol, Refusal, TLS_FIRST_BYTE, Tls};
 use tokio::net::TcpListener;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
@@ -41,7 +41,7 @@ impl WireProtocol {
         /// Start of the HTTP/2 preface. No HTTP/1 method has this name.
         const HTTP2: &[u8] = b"PRI ";
         match first {
-            [0x16, ..] => Some(WireProtocol::Tls),
+            [TLS_FIRST_BYTE, ..] => Some(WireProtocol::Tls),
             _ if first.starts_with(HTTP2) => Some(WireProtocol::Http2),
             _ if HTTP2.starts_with(first) => None,
             _ => Some(WireProtocol::Http1),
@@ -50,9 +50,9 @@ impl WireProtocol {
 }
 
 /// Serves clients until `stop` is cancelled. Returns when the requests in flight have finished.
-pub async fn serve(api: Arc<Api>, listeners: Vec<TcpListener>, stop: CancellationToken) {
+pub async fn serve(api: Arc<Api>, listeners: Vec<TcpListener>, tls: Tls, stop: CancellationToken) {
     let (limits, open) = (api.limits.net.clone(), api.metrics.client_connections.clone());
-    raftkv_net::serve(listeners, Port { api, events: Arc::default() }, limits, open, stop).await;
+    raftkv_net::serve(listeners, tls, Port { api, events: Arc::default() }, limits, open, stop).await;
 }
 
 #[derive(Clone)]
@@ -62,10 +62,12 @@ struct Port {
 }
 
 impl Protocol for Port {
+    const PORT: raftkv_net::Port = raftkv_net::Port::Client;
+
     async fn serve(self, mut connection: Connection, stopping: CancellationToken) {
         let Ok(client) = Client::new(self.api, &connection, stopping) else { return };
         let account = client.account().clone();
-        let mut charge = account.charge(CONNECTION_BYTES);
+        let mut charge = account.charge(CONNECTION_BYTES + connection.tls_bytes());
         let protocol = {
             let detected = detect_protocol(&mut connection, client.api.limits.header_timeout);
             account.until_evicted(pin!(client.closing.run_until_cancelled(detected))).await.flatten().flatten()
@@ -74,7 +76,7 @@ impl Protocol for Port {
         match protocol {
             Some(WireProtocol::Http1) => Box::pin(http1::serve(Arc::new(client), &self.events, connection)).await,
             Some(WireProtocol::Http2) => {
-                charge.resize(http2::CONNECTION_BYTES);
+                charge.resize(http2::CONNECTION_BYTES + connection.tls_bytes());
                 let mut served = Box::pin(http2::serve(Arc::new(client.over_http2()), self.events, connection));
                 account.until_evicted(served.as_mut()).await;
             }
@@ -88,12 +90,16 @@ impl Protocol for Port {
         }
     }
 
-    async fn reject(self, mut connection: Connection) {
+    async fn reject(self, mut connection: Connection, why: Refusal) {
         match detect_protocol(&mut connection, self.api.limits.net.linger_timeout).await {
-            Some(WireProtocol::Http2) => http2::reject(self.api, connection).await,
-            Some(_) => connection.finish(ApiError::too_many_connections().raw().as_bytes()).await,
+            Some(WireProtocol::Http2) => http2::reject(self.api, connection, why).await,
+            Some(_) => connection.finish(ApiError::refused(why).raw().as_bytes()).await,
             None => {}
         }
+    }
+
+    async fn charge<F: Future + Send>(&self, bytes: usize, handshake: F) -> Option<F::Output> {
+        self.api.charge_handshake(bytes, handshake).await
     }
 }
 

@@ -24,6 +24,7 @@ impl SharedConnection {
 
 pub struct Socket<'a> {
     pub connection: &'a SharedConnection,
+    pub is_tls: bool,
     /// Covers hyper's read buffer, which grows with the largest request and never shrinks.
     pub buffer: Charge,
     /// The bytes that were read since the last write.
@@ -61,9 +62,9 @@ impl AsyncWrite for Socket<'_> {
         true
     }
 
-    /// hyper calls this on every poll, and TCP has nothing to flush.
-    fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Poll::Ready(Ok(()))
+    /// hyper calls this on every poll, and only TLS has anything to flush.
+    fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        if self.is_tls { Pin::new(&mut *self.connection.lock()).poll_flush(cx) } else { Poll::Ready(Ok(())) }
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {

@@ -26,7 +26,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use raftkv_net::{Connection, Protocol};
+use raftkv_net::{Connection, Port, Protocol, Refusal, Tls};
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 
@@ -35,10 +35,10 @@ use self::scan::Cursors;
 use crate::api::Api;
 
 /// Serves clients until `stop` is canceled. Returns when the commands in flight have finished.
-pub async fn serve(api: Arc<Api>, listener: TcpListener, stop: CancellationToken) {
+pub async fn serve(api: Arc<Api>, listener: TcpListener, tls: Tls, stop: CancellationToken) {
     let (limits, open) = (api.limits.net.clone(), api.metrics.redis_connections.clone());
     let port = RedisPort { api, cursors: Arc::default(), last_client_id: Arc::default() };
-    raftkv_net::serve(vec![listener], port, limits, open, stop).await;
+    raftkv_net::serve(vec![listener], tls, port, limits, open, stop).await;
 }
 
 /// The state that all Redis connections share.
@@ -50,16 +50,27 @@ struct RedisPort {
 }
 
 impl Protocol for RedisPort {
+    const PORT: Port = Port::Redis;
+
     async fn serve(self, connection: Connection, stopping: CancellationToken) {
         // This fails if the client has already disconnected.
         let Ok(address) = connection.peer_addr() else { return };
         let id = self.last_client_id.fetch_add(1, Ordering::Relaxed) + 1;
         let client = Client::new(id, self.api.caller("the Redis protocol", address));
         let account = client.caller.account.clone();
+        let _tls = account.charge(connection.tls_bytes());
         account.until_evicted(pin!(connection::serve(&self, client, connection, stopping))).await;
     }
 
-    async fn reject(self, connection: Connection) {
-        connection.finish(b"-ERR max number of clients reached\r\n").await;
+    async fn reject(self, connection: Connection, why: Refusal) {
+        let reply = match why {
+            Refusal::TooManyConnections => "-ERR max number of clients reached\r\n",
+            Refusal::NeedsTls => "-ERR this port requires TLS; use redis-cli --tls or a rediss:// URL\r\n",
+        };
+        connection.finish(reply.as_bytes()).await;
+    }
+
+    async fn charge<F: Future + Send>(&self, bytes: usize, handshake: F) -> Option<F::Output> {
+        self.api.charge_handshake(bytes, handshake).await
     }
 }

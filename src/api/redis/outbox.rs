@@ -61,6 +61,7 @@ pub async fn write(mut queue: UnboundedReceiver<Unread>, mut writer: impl AsyncW
         for chunk in unread.replies.chunks() {
             writer.write_all(chunk).await?;
         }
+        writer.flush().await?;
     }
     Ok(())
 }

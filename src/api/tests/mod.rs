@@ -105,7 +105,7 @@ impl Server {
         let shutdown = CancellationToken::new();
         let api = Api::new(service, metrics.clone(), origins, limits);
         let budget = api.budget.clone();
-        let served = tokio::spawn(port::serve(api, vec![listener], shutdown.clone()));
+        let served = tokio::spawn(port::serve(api, vec![listener], Default::default(), shutdown.clone()));
         Server {
             address,
             mode,

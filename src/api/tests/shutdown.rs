@@ -68,7 +68,7 @@ async fn all_listeners_serve_requests() {
     }
     let addresses: Vec<_> = listeners.iter().map(|listener| listener.local_addr().unwrap()).collect();
     let shutdown = CancellationToken::new();
-    let served = tokio::spawn(port::serve(api, listeners, shutdown.clone()));
+    let served = tokio::spawn(port::serve(api, listeners, Default::default(), shutdown.clone()));
     for address in addresses {
         let mut client = Client { stream: TcpStream::connect(address).await.unwrap(), read: Vec::new() };
         assert_eq!(client.ask(get("livez")).await.status, 200);

@@ -14,7 +14,7 @@ use hyper::header::{ALLOW, CONNECTION, CONTENT_TYPE, HeaderValue};
 use hyper::service::service_fn;
 use hyper::{Method, Request, Response, StatusCode};
 use hyper_util::rt::{TokioIo, TokioTimer};
-use raftkv_net::{Connection, Protocol};
+use raftkv_net::{Connection, Protocol, Refusal};
 use tokio::net::TcpListener;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
@@ -51,7 +51,7 @@ const CONNECTIONS_MAX: usize = 256;
 pub async fn serve(supervisor: Arc<Supervisor>, listeners: Vec<TcpListener>) {
     let limits = raftkv_net::Limits { connections_max: CONNECTIONS_MAX, ..raftkv_net::Limits::default() };
     let (open, stop) = (supervisor.shared.connections.clone(), supervisor.shared.tasks.stop.clone());
-    raftkv_net::serve(listeners, Port(supervisor), limits, open, stop).await;
+    raftkv_net::serve(listeners, Default::default(), Port(supervisor), limits, open, stop).await;
 }
 
 /// The protocol of the peer port.
@@ -59,12 +59,14 @@ pub async fn serve(supervisor: Arc<Supervisor>, listeners: Vec<TcpListener>) {
 struct Port(Arc<Supervisor>);
 
 impl Protocol for Port {
+    const PORT: raftkv_net::Port = raftkv_net::Port::Peer;
+
     /// Returns immediately if the transport closes, or if the peer is no longer a member.
     async fn serve(self, connection: Connection, stop: CancellationToken) {
         stop.run_until_cancelled(serve_connection(&self.0, connection, stop.clone())).await;
     }
 
-    async fn reject(self, _: Connection) {
+    async fn reject(self, _: Connection, _: Refusal) {
         tracing::warn!("closed a connection to the peer port: {CONNECTIONS_MAX} are open");
     }
 }

@@ -10,7 +10,7 @@ use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper::{Request, Response, StatusCode};
 use hyper_util::rt::TokioIo;
-use raftkv_net::{Connection, Limits, Protocol};
+use raftkv_net::{Connection, Limits, Port, Protocol, Refusal};
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tokio::time::timeout;
@@ -35,7 +35,14 @@ impl StartupPort {
         let duplicates = raftkv_net::duplicate(&listeners)?;
         let (report, stop) = (watch::Sender::new(report), CancellationToken::new());
         let reporter = Reporter { report: report.subscribe(), callers };
-        tokio::spawn(raftkv_net::serve(duplicates, reporter, Limits::default(), Default::default(), stop.clone()));
+        tokio::spawn(raftkv_net::serve(
+            duplicates,
+            Default::default(),
+            reporter,
+            Limits::default(),
+            Default::default(),
+            stop.clone(),
+        ));
         Ok(StartupPort { listeners, report, _stop: stop.drop_guard() })
     }
 
@@ -68,6 +75,8 @@ impl Reporter {
 }
 
 impl Protocol for Reporter {
+    const PORT: Port = Port::Peer;
+
     async fn serve(self, connection: Connection, _: CancellationToken) {
         let service = service_fn(|request| std::future::ready(Ok::<_, Infallible>(self.respond(&request))));
         let served = http1::Builder::new().keep_alive(false).serve_connection(TokioIo::new(connection), service);
@@ -76,5 +85,5 @@ impl Protocol for Reporter {
         }
     }
 
-    async fn reject(self, _: Connection) {}
+    async fn reject(self, _: Connection, _: Refusal) {}
 }

@@ -1,0 +1,128 @@
+//! Turns an accepted socket into a connection. On a port with TLS, the first byte tells a handshake
+//! from plain text.
+
+use std::io;
+use std::net::SocketAddr;
+use std::sync::Mutex;
+use std::time::{Duration, Instant};
+
+use prometheus_client::metrics::gauge::Gauge;
+use raftkv_tls::Port;
+use tokio::net::TcpStream;
+use tokio::time::timeout;
+use tokio_util::sync::CancellationToken;
+use tracing::{debug, warn};
+
+use super::connection::{Connection, Stream};
+use super::encrypted::{Encrypted, HANDSHAKE_MEMORY_BYTES};
+use super::limits::Limits;
+use super::protocol::{Protocol, Refusal};
+use super::socket::Socket;
+use super::standing::Standing;
+use super::tls::Tls;
+
+/// The first byte of a TLS connection: the record type of a handshake message.
+pub const TLS_FIRST_BYTE: u8 = 0x16;
+
+/// A port logs one warning about its visitors in this time, so that strangers cannot flood the log.
+const WARNING_INTERVAL: Duration = Duration::from_secs(5);
+
+/// What the connections of one port share until their protocol takes over.
+pub struct Entrance {
+    tls: Tls,
+    limits: Limits,
+    warned_at: Mutex<Option<Instant>>,
+}
+
+/// Counts a plain connection on a port with TLS, until it is dropped.
+pub struct Counted(Gauge);
+
+impl Drop for Counted {
+    fn drop(&mut self) {
+        self.0.dec();
+    }
+}
+
+impl Entrance {
+    pub fn new(tls: Tls, limits: Limits) -> Self {
+        Entrance { tls, limits, warned_at: Mutex::default() }
+    }
+
+    /// Returns the connection for the protocol, or `None` if it was closed.
+    pub async fn enter<P: Protocol>(
+        &self,
+        stream: TcpStream,
+        standing: Standing,
+        protocol: &P,
+        stopping: &CancellationToken,
+    ) -> Option<(Connection, Option<Counted>)> {
+        let connection = |stream| Connection::new(stream, self.limits.linger_timeout, standing);
+        let socket = Socket::new(stream, self.limits.write_timeout);
+        if !self.tls.secures(P::PORT) {
+            return Some((connection(Stream::Plain(socket)), None));
+        }
+        // This fails if the client has already disconnected.
+        let from = socket.stream.peer_addr().ok()?;
+        let negotiated = timeout(self.limits.handshake_timeout, self.negotiate(socket, protocol));
+        // Boxed, so that the connection's task does not keep the memory of the handshake.
+        let negotiated = Box::pin(stopping.run_until_cancelled(negotiated)).await?;
+        match negotiated.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())) {
+            Ok(stream @ Stream::Tls(_)) => return Some((connection(stream), None)),
+            Ok(plain) if self.tls.allows_plain => return Some((connection(plain), Some(self.count_plain(P::PORT)))),
+            Ok(plain) => {
+                let why = match P::PORT {
+                    Port::Peer => {
+                        "it sent plain text; if it is a member, start it with the secret or its certificates, or \
+                         start this one with --allow-plain"
+                    }
+                    Port::Client | Port::Redis => "it sent plain text, and the port requires TLS",
+                };
+                self.warn(P::PORT, from, why);
+                Box::pin(protocol.clone().reject(connection(plain), Refusal::NeedsTls)).await;
+            }
+            Err(error) => match raftkv_tls::explain(&error) {
+                Some(why) => self.warn(P::PORT, from, &why),
+                None => debug!(%from, %error, "a TLS handshake did not complete"),
+            },
+        }
+        None
+    }
+
+    async fn negotiate<P: Protocol>(&self, socket: Socket, protocol: &P) -> io::Result<Stream> {
+        let mut first = [0];
+        if socket.stream.peek(&mut first).await? == 0 {
+            return Err(io::ErrorKind::UnexpectedEof.into());
+        }
+        if first != [TLS_FIRST_BYTE] {
+            return Ok(Stream::Plain(socket));
+        }
+        // Boxed, so that a silent connection takes little memory.
+        let handshake = Box::pin(Encrypted::accept(socket, P::PORT, self.tls.credentials.clone()));
+        let accepted = protocol.charge(HANDSHAKE_MEMORY_BYTES, handshake).await;
+        accepted.unwrap_or_else(|| Err(io::ErrorKind::OutOfMemory.into())).map(Stream::Tls)
+    }
+
+    fn count_plain(&self, port: Port) -> Counted {
+        let labels = [("port", name(port))];
+        self.tls.plain.accepted.get_or_create(&labels).inc();
+        let open = self.tls.plain.open.get_or_create(&labels).clone();
+        open.inc();
+        Counted(open)
+    }
+
+    fn warn(&self, port: Port, from: SocketAddr, why: &str) {
+        let mut warned_at = self.warned_at.lock().expect("no holder of the lock panics");
+        if warned_at.is_none_or(|then| then.elapsed() >= WARNING_INTERVAL) {
+            *warned_at = Some(Instant::now());
+            warn!(%from, "rejected a connection to the {} port: {why}", name(port));
+        }
+    }
+}
+
+fn name(port: Port) -> &'static str {
+    match port {
+        Port::Client => "client",
+        Port::Redis => "redis",
+        Port::Peer => "peer",
+    }
+}

@@ -1,0 +1,32 @@
+//! The interface between the accept loop and the protocol of a port.
+
+use raftkv_tls::Port;
+use tokio_util::sync::CancellationToken;
+
+use super::connection::Connection;
+
+/// What a protocol does with a connection.
+pub trait Protocol: Clone + Send + Sync + 'static {
+    /// The port that the protocol serves. It determines the certificates.
+    const PORT: Port;
+
+    /// Serves a client until it disconnects. After `stopping`, only finishes the request in flight.
+    fn serve(self, connection: Connection, stopping: CancellationToken) -> impl Future<Output = ()> + Send;
+
+    /// Tells a client why it is not served.
+    fn reject(self, connection: Connection, why: Refusal) -> impl Future<Output = ()> + Send;
+
+    /// Runs a TLS handshake that holds up to `bytes` of memory. A protocol with a memory budget
+    /// charges them, and returns `None` if it has to abort the handshake.
+    fn charge<F: Future + Send>(&self, _bytes: usize, handshake: F) -> impl Future<Output = Option<F::Output>> + Send {
+        async { Some(handshake.await) }
+    }
+}
+
+/// Why a port does not serve a connection.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Refusal {
+    TooManyConnections,
+    /// The client has sent plain text to a port that requires TLS.
+    NeedsTls,
+}

@@ -1,0 +1,103 @@
+//! The TLS of a member: its current credentials, and whether it tolerates plain connections.
+
+use std::io;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use prometheus_client::metrics::counter::Counter;
+use prometheus_client::metrics::family::Family;
+use prometheus_client::metrics::gauge::Gauge;
+use raftkv_tls::{Credentials, PeerNames, Port, Remote};
+use tokio::sync::watch;
+use tokio::time::timeout;
+
+use super::connection::{Connection, Stream, dial};
+use super::encrypted::Encrypted;
+
+/// The timeout for the handshake with another member, whose host is known to be up.
+const MEMBER_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// How a member secures its connections. The default is plain text on all ports.
+#[derive(Debug, Clone)]
+pub struct Tls {
+    /// New connections use the latest value. Open ones end if it lacks their CA.
+    pub credentials: watch::Receiver<Arc<Credentials>>,
+    /// Whether ports with TLS also accept plain text, and members without TLS are dialed.
+    pub allows_plain: bool,
+    /// The hosts that the credentials accept in a peer's certificate.
+    pub peer_names: Arc<PeerNames>,
+    pub plain: PlainConnections,
+}
+
+/// Counts the plain connections that ports with TLS have served, by port.
+#[derive(Debug, Clone, Default)]
+pub struct PlainConnections {
+    pub open: Family<[(&'static str, &'static str); 1], Gauge>,
+    pub accepted: Family<[(&'static str, &'static str); 1], Counter>,
+}
+
+impl Default for Tls {
+    fn default() -> Self {
+        let credentials = watch::channel(Arc::default()).1;
+        Tls { credentials, allows_plain: false, peer_names: Arc::default(), plain: PlainConnections::default() }
+    }
+}
+
+impl Tls {
+    /// Returns whether the port has TLS.
+    pub fn secures(&self, port: Port) -> bool {
+        self.credentials.borrow().secures(port)
+    }
+
+    /// Returns the fingerprints of the secrets, starting with the one that signs.
+    pub fn fingerprints(&self) -> Vec<String> {
+        self.credentials.borrow().fingerprints.clone()
+    }
+
+    /// Connects to another member. Each TCP connection attempt gets `connect_timeout`.
+    ///
+    /// It falls back to plain text only if that is allowed, and the other side has answered the
+    /// handshake in plain text. A bad certificate or a timeout never causes a fallback.
+    pub async fn connect_member(
+        &self,
+        address: SocketAddr,
+        connect_timeout: Duration,
+    ) -> Result<Connection, DialError> {
+        let connect = async || within(connect_timeout, dial(address)).await.map_err(DialError::Connect);
+        let mut credentials = self.credentials.clone();
+        let config = credentials.borrow_and_update().dial();
+        if let Some(config) = config {
+            let handshake = Encrypted::connect(connect().await?, address.ip().into(), config);
+            match within(MEMBER_HANDSHAKE_TIMEOUT, handshake).await {
+                Ok(mut encrypted) => {
+                    encrypted.follow(credentials, Remote::Member);
+                    return Ok(Connection::dialed(Stream::Tls(encrypted)));
+                }
+                Err(error) if !raftkv_tls::is_plain_server(&error) => return Err(DialError::Handshake(error)),
+                Err(_) if self.allows_plain => {}
+                Err(_) => {
+                    let why = "the other member speaks plain text, not TLS; start it with the secret or its \
+                               certificates, or start this one with --allow-plain";
+                    return Err(DialError::Handshake(io::Error::new(io::ErrorKind::InvalidData, why)));
+                }
+            }
+        }
+        Ok(Connection::dialed(Stream::Plain(connect().await?)))
+    }
+}
+
+/// Why there is no connection to another member.
+#[derive(Debug, thiserror::Error)]
+pub enum DialError {
+    /// Nothing has accepted the connection.
+    #[error(transparent)]
+    Connect(io::Error),
+    /// A process listens at the address, but has not proved to be a member.
+    #[error("the TLS handshake failed: {0}")]
+    Handshake(io::Error),
+}
+
+async fn within<T>(time: Duration, work: impl Future<Output = io::Result<T>>) -> io::Result<T> {
+    timeout(time, work).await.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
+}

@@ -1,0 +1,69 @@
+//! The TLS configuration of a client.
+
+use std::env;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use rustls::pki_types::ServerName;
+use rustls::sign::SingleCertAndKey;
+use rustls::{ClientConfig, RootCertStore};
+
+use crate::authority::{ROOT, Realm};
+use crate::certificate::{KeyFiles, read_authorities, read_certificates, roots};
+use crate::error::Error;
+use crate::provider::provider;
+use crate::secret::Secrets;
+
+/// Where Debian, Red Hat, SUSE, and Alpine or macOS keep the public CAs.
+const SYSTEM_BUNDLES: [&str; 4] = [
+    "/etc/ssl/certs/ca-certificates.crt",
+    "/etc/pki/tls/certs/ca-bundle.crt",
+    "/etc/ssl/ca-bundle.pem",
+    "/etc/ssl/cert.pem",
+];
+
+/// Whom a client trusts, and how it identifies itself. The default trusts the system's CAs.
+#[derive(Debug, Clone, Default)]
+pub struct ClientSettings {
+    /// Trusts the client CAs of these secrets. Without `identity`, the client logs in as `root`.
+    pub secrets: Option<Secrets>,
+    /// Trusts the CAs in this PEM file.
+    pub ca: Option<PathBuf>,
+    /// The client's certificate.
+    pub identity: Option<KeyFiles>,
+}
+
+impl ClientSettings {
+    /// Builds the configuration. It offers no ALPN protocol; an HTTP/2 client should add `h2`.
+    pub fn config(&self) -> Result<ClientConfig, Error> {
+        let mut authorities = self.ca.as_deref().map(read_authorities).transpose()?.unwrap_or_default();
+        for authority in self.secrets.iter().flat_map(|secrets| secrets.authorities(Realm::Clients)) {
+            authorities.push(authority.certificate()?.into());
+        }
+        let roots = if authorities.is_empty() { system_roots()? } else { roots(&authorities)? };
+        let builder = ClientConfig::builder_with_provider(provider()).with_safe_default_protocol_versions()?;
+        let builder = builder.with_root_certificates(roots);
+        let identity = match (&self.identity, &self.secrets) {
+            (Some(files), _) => files.read()?,
+            (None, Some(secrets)) => secrets.signer(Realm::Clients).issue_user(ROOT)?.into_identity()?,
+            (None, None) => return Ok(builder.with_no_client_auth()),
+        };
+        Ok(builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(identity))))
+    }
+}
+
+/// Reads the CAs in `SSL_CERT_FILE` or in the system's bundle.
+fn system_roots() -> Result<RootCertStore, Error> {
+    let system = || SYSTEM_BUNDLES.iter().map(Path::new).find(|path| path.exists()).map(Path::to_owned);
+    let bundle = env::var_os("SSL_CERT_FILE").map(PathBuf::from).or_else(system).ok_or(Error::NoAuthority)?;
+    let mut roots = RootCertStore::empty();
+    // A system may have old CAs that rustls cannot parse.
+    roots.add_parsable_certificates(read_certificates(&bundle)?);
+    Ok(roots)
+}
+
+/// Parses the host of a URL: a name, an IPv4 address, or an IPv6 address with or without brackets.
+pub fn server_name(host: &str) -> Result<ServerName<'static>, Error> {
+    let bare = host.trim_start_matches('[').trim_end_matches(']');
+    ServerName::try_from(bare.to_owned()).map_err(|_| Error::Name(host.to_owned()))
+}

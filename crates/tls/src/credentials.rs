@@ -1,0 +1,169 @@
+//! The TLS configurations of a member at one moment. A reload replaces them as a whole.
+
+use std::sync::Arc;
+
+use rustls::client::Resumption;
+use rustls::pki_types::{CertificateDer, UnixTime};
+use rustls::server::danger::ClientCertVerifier;
+use rustls::server::{ClientHello, NoClientAuth, NoServerSessionStorage, WebPkiClientVerifier};
+use rustls::sign::{CertifiedKey, SingleCertAndKey};
+use rustls::version::TLS13;
+use rustls::{ALL_VERSIONS, ClientConfig, ServerConfig, SupportedProtocolVersion};
+
+use crate::certificate::{Certificates, not_after, roots};
+use crate::error::Error;
+use crate::peer::{PeerNames, PeerVerifier};
+use crate::provider::provider;
+
+/// The ALPN protocol by which a member asks for the peer handshake, also on a client port.
+const MEMBER_PROTOCOL: &[u8] = b"raftkv-member";
+
+/// A port of a member.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Port {
+    Client,
+    Redis,
+    Peer,
+}
+
+/// Who is at the other end of a connection.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Remote {
+    Client,
+    Member,
+}
+
+/// When a certificate in use ends.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Expiry {
+    /// `server`, `client-ca`, `peer` or `peer-ca`.
+    pub certificate: &'static str,
+    /// Seconds since 1970. For a chain or a bundle, this is the earliest end.
+    pub unix_seconds: i64,
+}
+
+/// What a member presents and whom it trusts. The default has no TLS.
+#[derive(Debug, Default)]
+pub struct Credentials {
+    clients: Option<ForClients>,
+    peers: Option<ForPeers>,
+    /// The fingerprints of the secrets, starting with the one that signs.
+    pub fingerprints: Vec<String>,
+    pub expiries: Vec<Expiry>,
+}
+
+#[derive(Debug)]
+struct ForClients {
+    http: Arc<ServerConfig>,
+    redis: Arc<ServerConfig>,
+    chain: Arc<dyn ClientCertVerifier>,
+}
+
+#[derive(Debug)]
+struct ForPeers {
+    accept: Arc<ServerConfig>,
+    dial: Arc<ClientConfig>,
+    chain: Arc<dyn ClientCertVerifier>,
+}
+
+impl Credentials {
+    /// Adds TLS for clients. They may present a certificate from one of the `authorities`.
+    pub(crate) fn serve_clients(&mut self, own: Arc<CertifiedKey>, authorities: &Certificates) -> Result<(), Error> {
+        let chain = if authorities.is_empty() { Arc::new(NoClientAuth) } else { verifier(authorities, false)? };
+        let http = server_config(&own, chain.clone(), ALL_VERSIONS, &[b"h2", b"http/1.1"])?;
+        // A browser offers only HTTP, so a web page cannot use its certificate at the Redis port.
+        let redis = server_config(&own, chain.clone(), ALL_VERSIONS, &[b"redis"])?;
+        self.record_expiry("server", &own.cert);
+        self.record_expiry("client-ca", authorities);
+        self.clients = Some(ForClients { http, redis, chain });
+        Ok(())
+    }
+
+    /// Adds mutual TLS between members.
+    pub(crate) fn serve_peers(
+        &mut self,
+        own: Arc<CertifiedKey>,
+        authorities: &Certificates,
+        names: Option<Arc<PeerNames>>,
+    ) -> Result<(), Error> {
+        let chain = verifier(authorities, true)?;
+        let verifier = Arc::new(PeerVerifier { chain: chain.clone(), names });
+        let accept = server_config(&own, verifier.clone(), &[&TLS13], &[])?;
+        let mut dial = ClientConfig::builder_with_provider(provider())
+            .with_protocol_versions(&[&TLS13])?
+            .dangerous()
+            .with_custom_certificate_verifier(verifier)
+            .with_client_cert_resolver(Arc::new(SingleCertAndKey::from(own.clone())));
+        dial.alpn_protocols = vec![MEMBER_PROTOCOL.to_vec()];
+        dial.resumption = Resumption::disabled();
+        self.record_expiry("peer", &own.cert);
+        self.record_expiry("peer-ca", authorities);
+        self.peers = Some(ForPeers { accept, dial: Arc::new(dial), chain });
+        Ok(())
+    }
+
+    fn record_expiry(&mut self, certificate: &'static str, all: &Certificates) {
+        let earliest = all.iter().filter_map(not_after).min();
+        self.expiries.extend(earliest.map(|unix_seconds| Expiry { certificate, unix_seconds }));
+    }
+
+    /// Returns whether the port has TLS. A reload never changes that.
+    pub fn secures(&self, port: Port) -> bool {
+        match port {
+            Port::Client | Port::Redis => self.clients.is_some(),
+            Port::Peer => self.peers.is_some(),
+        }
+    }
+
+    /// Returns the configuration that answers `hello`, and whom it authenticates. Returns `None` if
+    /// the port has no TLS.
+    pub fn accept(&self, port: Port, hello: &ClientHello<'_>) -> Option<(Arc<ServerConfig>, Remote)> {
+        let is_member = hello.alpn().is_some_and(|mut offered| offered.any(|name| name == MEMBER_PROTOCOL));
+        let member = self.peers.as_ref().map(|peers| (peers.accept.clone(), Remote::Member));
+        match port {
+            Port::Peer => member,
+            Port::Client if is_member && member.is_some() => member,
+            Port::Client => Some((self.clients.as_ref()?.http.clone(), Remote::Client)),
+            Port::Redis => Some((self.clients.as_ref()?.redis.clone(), Remote::Client)),
+        }
+    }
+
+    /// Returns the configuration for connecting to another member, at either of its HTTP ports.
+    pub fn dial(&self) -> Option<Arc<ClientConfig>> {
+        self.peers.as_ref().map(|peers| peers.dial.clone())
+    }
+
+    /// Returns whether a chain that was accepted at `then` still leads to a trusted CA.
+    pub fn still_trusts(&self, remote: Remote, chain: &[CertificateDer<'_>], then: UnixTime) -> bool {
+        let verifier = match remote {
+            Remote::Client => self.clients.as_ref().map(|clients| &clients.chain),
+            Remote::Member => self.peers.as_ref().map(|peers| &peers.chain),
+        };
+        let (Some(verifier), [certificate, intermediates @ ..]) = (verifier, chain) else { return false };
+        verifier.verify_client_cert(certificate, intermediates, then).is_ok()
+    }
+}
+
+fn verifier(authorities: &Certificates, is_required: bool) -> Result<Arc<dyn ClientCertVerifier>, Error> {
+    let builder = WebPkiClientVerifier::builder_with_provider(Arc::new(roots(authorities)?), provider());
+    let builder = if is_required { builder } else { builder.allow_unauthenticated() };
+    Ok(builder.build().expect("there is a CA, and no revocation list"))
+}
+
+fn server_config(
+    own: &Arc<CertifiedKey>,
+    verifier: Arc<dyn ClientCertVerifier>,
+    versions: &[&'static SupportedProtocolVersion],
+    protocols: &[&[u8]],
+) -> Result<Arc<ServerConfig>, Error> {
+    let mut config = ServerConfig::builder_with_provider(provider())
+        .with_protocol_versions(versions)?
+        .with_client_cert_verifier(verifier)
+        .with_cert_resolver(Arc::new(SingleCertAndKey::from(own.clone())));
+    config.alpn_protocols = protocols.iter().map(|name| name.to_vec()).collect();
+    config.ignore_client_order = true;
+    // A resumed session skips the certificate check, so it could outlive the certificate or its CA.
+    config.session_storage = Arc::new(NoServerSessionStorage {});
+    config.send_tls13_tickets = 0;
+    Ok(Arc::new(config))
+}

@@ -1,0 +1,25 @@
+//! Why secrets, keys or certificates cannot be used. No message contains any part of them.
+
+use std::io;
+use std::path::PathBuf;
+
+/// Why a TLS configuration cannot be built.
+#[derive(Debug, thiserror::Error)]
+pub enum Error {
+    #[error("cannot read {}: {cause}", path.display())]
+    Read { path: PathBuf, cause: io::Error },
+    #[error("{} {why}", path.display())]
+    File { path: PathBuf, why: String },
+    #[error("{origin} is not a secret of 64 hex digits; create one with `raftkv secret new`")]
+    Secret { origin: String },
+    #[error("{0:?} is not a host name or an IP address")]
+    Name(String),
+    #[error("no CA is known to verify the server; use the cluster's secret or a CA file")]
+    NoAuthority,
+    #[error("cannot get random bytes: {0}")]
+    Random(getrandom::Error),
+    #[error("cannot create a certificate: {0}")]
+    Issue(#[from] rcgen::Error),
+    #[error("cannot configure TLS: {0}")]
+    Config(#[from] rustls::Error),
+}

@@ -1,0 +1,159 @@
+//! The cluster secret, and the file that holds it.
+
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
+use std::str::FromStr;
+use std::{env, fmt, fs};
+
+use crate::authority::{Authority, Realm, UserCertificate};
+use crate::certificate::read;
+use crate::error::Error;
+
+/// The environment variable that can replace the secret file.
+pub const SECRET_VARIABLE: &str = "RAFTKV_SECRET";
+
+/// 32 random bytes, from which all members derive the same CAs.
+///
+/// `Display` writes the secret as 64 hex digits. `Debug` hides it.
+#[derive(Clone, PartialEq, Eq)]
+pub struct Secret([u8; 32]);
+
+impl Secret {
+    /// Creates a random secret.
+    pub fn generate() -> Result<Self, Error> {
+        let mut bytes = [0; 32];
+        getrandom::fill(&mut bytes).map_err(Error::Random)?;
+        Ok(Secret(bytes))
+    }
+
+    /// Returns 16 hex digits that identify the secret without revealing it. They are also in the
+    /// name of its client CA.
+    pub fn fingerprint(&self) -> String {
+        self.authority(Realm::Clients).fingerprint()
+    }
+
+    pub(crate) fn authority(&self, realm: Realm) -> Authority {
+        Authority::derive(&self.0, realm)
+    }
+
+    fn from_hex(text: &str) -> Option<Self> {
+        let digits: Vec<u8> = text.chars().map(|digit| Some(digit.to_digit(16)? as u8)).collect::<Option<_>>()?;
+        let digits: [u8; 64] = digits.try_into().ok()?;
+        Some(Secret(std::array::from_fn(|index| digits[2 * index] << 4 | digits[2 * index + 1])))
+    }
+}
+
+impl FromStr for Secret {
+    type Err = Error;
+
+    /// Accepts only 64 hex digits. A certificate lets a stranger test guesses offline, so a
+    /// passphrase would be too weak.
+    fn from_str(text: &str) -> Result<Self, Error> {
+        Secret::from_hex(text).ok_or_else(|| Error::Secret { origin: "the text".to_owned() })
+    }
+}
+
+impl fmt::Display for Secret {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.iter().try_for_each(|byte| write!(f, "{byte:02x}"))
+    }
+}
+
+impl fmt::Debug for Secret {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Secret(..)")
+    }
+}
+
+/// One or more secrets. The first one signs, and all are trusted.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Secrets(Vec<Secret>);
+
+impl Secrets {
+    /// Parses one secret per line, and skips empty lines. Errors name `origin`.
+    pub fn parse(text: &str, origin: &str) -> Result<Self, Error> {
+        let lines = (1..).zip(text.lines().map(str::trim)).filter(|(_, line)| !line.is_empty());
+        let parse = |(number, line)| {
+            Secret::from_hex(line).ok_or_else(|| Error::Secret { origin: format!("line {number} of {origin}") })
+        };
+        let secrets: Vec<_> = lines.map(parse).collect::<Result<_, _>>()?;
+        if secrets.is_empty() {
+            return Err(Error::Secret { origin: format!("{origin} is empty, which") });
+        }
+        Ok(Secrets(secrets))
+    }
+
+    /// Returns the fingerprint of each secret, starting with the one that signs.
+    pub fn fingerprints(&self) -> Vec<String> {
+        self.0.iter().map(Secret::fingerprint).collect()
+    }
+
+    /// Returns the client CAs of all secrets as PEM. Clients verify the servers with them.
+    pub fn client_ca_pem(&self) -> Result<String, Error> {
+        self.authorities(Realm::Clients).map(|authority| Ok(authority.certificate()?.pem())).collect()
+    }
+
+    /// Creates a key and a certificate that logs in as `user` for one year.
+    pub fn user_certificate(&self, user: &str) -> Result<UserCertificate, Error> {
+        self.signer(Realm::Clients).issue_user(user).map(UserCertificate::from)
+    }
+
+    pub(crate) fn signer(&self, realm: Realm) -> Authority {
+        self.0[0].authority(realm)
+    }
+
+    pub(crate) fn authorities(&self, realm: Realm) -> impl Iterator<Item = Authority> {
+        self.0.iter().map(move |secret| secret.authority(realm))
+    }
+}
+
+impl From<Secret> for Secrets {
+    fn from(secret: Secret) -> Self {
+        Secrets(vec![secret])
+    }
+}
+
+/// Where the secrets come from.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum SecretSource {
+    File(PathBuf),
+    /// The variable [`SECRET_VARIABLE`], with the same content as a file.
+    Environment,
+}
+
+impl SecretSource {
+    /// Returns `file` if there is one, or else the environment if it has the variable.
+    ///
+    /// An empty variable counts, so that a failed `$(cat secret)` is an error and never turns TLS
+    /// off.
+    pub fn find(file: Option<&Path>) -> Option<Self> {
+        let file = file.map(|path| SecretSource::File(path.to_owned()));
+        file.or_else(|| env::var_os(SECRET_VARIABLE).map(|_| SecretSource::Environment))
+    }
+
+    /// Reads the secrets.
+    pub fn read(&self) -> Result<Secrets, Error> {
+        match self {
+            SecretSource::File(path) => {
+                Secrets::parse(&String::from_utf8_lossy(&read(path)?), &path.display().to_string())
+            }
+            SecretSource::Environment => {
+                Secrets::parse(&env::var_os(SECRET_VARIABLE).unwrap_or_default().to_string_lossy(), SECRET_VARIABLE)
+            }
+        }
+    }
+
+    /// Returns a warning if every user of the machine can read the secrets.
+    pub fn warning(&self) -> Option<String> {
+        match self {
+            SecretSource::File(path) => permission_warning(path),
+            SecretSource::Environment => None,
+        }
+    }
+}
+
+/// Returns a warning if every user of the machine can read the file.
+pub fn permission_warning(path: &Path) -> Option<String> {
+    let is_public = fs::metadata(path).is_ok_and(|file| file.is_file() && file.permissions().mode() & 0o004 != 0);
+    is_public.then(|| format!("{0} is readable by everyone on this machine; run `chmod 600 {0}`", path.display()))
+}
