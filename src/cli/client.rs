@@ -10,11 +10,14 @@ use raftkv_client::Client;
 
 use super::error::{CLIENT_EXIT_CODES, Failure, fail, warn};
 use super::printer::{Output, Printer};
+use super::security::Security;
 use crate::config::values::duration;
 
 /// TTL limits for keys and leases, the same as the server's.
 pub const TTL_MIN: Duration = Duration::from_millis(1);
 pub const TTL_MAX: Duration = Duration::from_secs(3660 * 24 * 3600);
+
+pub const DEFAULT_ENDPOINT: &str = "127.0.0.1:9121";
 
 const TIMEOUT_MIN: Duration = Duration::from_millis(100);
 const TIMEOUT_MAX: Duration = Duration::from_secs(30);
@@ -45,9 +48,10 @@ pub struct Connection {
     /// Comma-separated client URLs of members. RAFTKV_ENDPOINTS sets them for all commands except
     /// bench
     ///
-    /// If an endpoint fails, the client tries the next.
+    /// If an endpoint fails, the client tries the next. A URL without a scheme means https:// if
+    /// there is a secret or a certificate, and http:// otherwise.
     #[arg(long, global = true, env = "RAFTKV_ENDPOINTS", value_name = "URL,URL")]
-    #[arg(default_value = "http://127.0.0.1:9121")]
+    #[arg(default_value = DEFAULT_ENDPOINT)]
     endpoints: String,
 
     /// Request timeout, including retries, up to 30s
@@ -57,38 +61,63 @@ pub struct Connection {
 
     /// Output format: plain for scripts, table, or json with one object per line
     ///
-    /// The default is table for `status` and `member list`, and plain otherwise.
+    /// The default is table for `status` and for members, users and roles, and plain otherwise.
     #[arg(short, long, global = true, value_name = "FORMAT", hide_possible_values = true)]
     output: Option<Output>,
+
+    #[command(flatten, next_help_heading = "Security")]
+    security: Security,
 }
 
 impl<R: Request> Remote<R> {
     /// Sends the request, prints the response, and returns the exit code.
     pub fn run(self) -> ExitCode {
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(Failure::Runtime);
-        let outcome = runtime.and_then(|runtime| {
-            let outcome = runtime.block_on(self.send());
-            // Do not wait for a DNS lookup that is still running.
-            runtime.shutdown_background();
-            outcome
-        });
-        match outcome {
-            Ok(()) => ExitCode::SUCCESS,
-            // The reader closed the pipe, as in `raftkv list | head`.
-            Err(Failure::Output(error)) if error.kind() == io::ErrorKind::BrokenPipe => ExitCode::SUCCESS,
-            Err(failure) => fail(&failure, failure.exit_code()),
-        }
+        exit_code(block_on(self.send()))
     }
 
     async fn send(self) -> Result<(), Failure> {
-        let Connection { endpoints, timeout, output } = self.connection;
+        let Connection { endpoints, timeout, output, security } = self.connection;
         let client =
-            Client::new(&endpoints)?.timeout(timeout).on_retry(|error| warn(format_args!("{error}; retrying")));
+            security.client(&endpoints)?.timeout(timeout).on_retry(|error| warn(format_args!("{error}; retrying")));
         let mut out = Printer::new(output.unwrap_or_else(|| self.request.default_output()));
         let sent = self.request.send(&client, &mut out).await;
         // A failed command may have table rows to print, too.
         sent.and(out.flush())
     }
+}
+
+// The flags of a command that needs no cluster.
+#[derive(Debug, Args)]
+pub struct Local {
+    /// Output format: plain, table, or json
+    #[arg(short, long, global = true, value_name = "FORMAT", default_value = "plain", hide_possible_values = true)]
+    output: Output,
+}
+
+impl Local {
+    /// Runs a command that prints its result, and returns the exit code.
+    pub fn run(self, command: impl FnOnce(&mut Printer) -> Result<(), Failure>) -> ExitCode {
+        let mut out = Printer::new(self.output);
+        exit_code(command(&mut out).and_then(|()| out.flush()))
+    }
+}
+
+fn exit_code(outcome: Result<(), Failure>) -> ExitCode {
+    match outcome {
+        Ok(()) => ExitCode::SUCCESS,
+        // The reader closed the pipe, as in `raftkv list | head`.
+        Err(Failure::Output(error)) if error.kind() == io::ErrorKind::BrokenPipe => ExitCode::SUCCESS,
+        Err(failure) => fail(&failure, failure.exit_code()),
+    }
+}
+
+/// Runs requests on a runtime of their own.
+pub fn block_on<T>(requests: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(Failure::Runtime)?;
+    let outcome = runtime.block_on(requests);
+    // Do not wait for a DNS lookup that is still running.
+    runtime.shutdown_background();
+    outcome
 }
 
 /// Returns the argument itself, the contents of `@FILE`, or stdin for `-`.

@@ -22,8 +22,11 @@ Exit codes:
 /// Why a client command failed.
 #[derive(Debug, thiserror::Error)]
 pub enum Failure {
-    #[error(transparent)]
+    #[error("{0}{hint}", hint = hint(.0))]
     Client(#[from] Error),
+    /// The source of an import failed. Nothing was changed.
+    #[error("cannot read the source: {0}{hint}", hint = hint(.0).replace("--", "--from-").replace("KV_", "KV_FROM_"))]
+    Source(Error),
     #[error("{0}")]
     Usage(String),
     /// The command failed after some of its writes were applied.
@@ -48,13 +51,30 @@ impl Failure {
     pub fn exit_code(&self) -> u8 {
         match self {
             Failure::Client(Error::NotFound(_) | Error::Condition(_)) | Failure::Unhealthy(_) => FAILED,
-            Failure::Usage(_) | Failure::Client(Error::InvalidEndpoint(_)) => USAGE,
-            Failure::Client(Error::Rejected(_) | Error::NotApplied(_)) | Failure::File(_) | Failure::Runtime(_) => {
-                NOT_APPLIED
-            }
+            Failure::Usage(_) | Failure::Client(Error::InvalidEndpoint(_) | Error::InvalidTls(_)) => USAGE,
+            Failure::Client(Error::Rejected(_) | Error::NotApplied(_) | Error::Handshake(_))
+            | Failure::Client(Error::Unauthenticated(_) | Error::Forbidden(_))
+            | Failure::Source(_)
+            | Failure::File(_)
+            | Failure::Runtime(_) => NOT_APPLIED,
             // Printing can fail after a write was applied.
             Failure::Client(Error::Unknown(_)) | Failure::Partial { .. } | Failure::Output(_) => UNKNOWN,
         }
+    }
+}
+
+impl From<raftkv_tls::Error> for Failure {
+    fn from(error: raftkv_tls::Error) -> Self {
+        Error::from(error).into()
+    }
+}
+
+/// Names the flags that help with an error.
+fn hint(error: &Error) -> &'static str {
+    match error {
+        Error::Handshake(why) if why.contains(" CA") => "; check --secret-file, or --cacert and --cert",
+        Error::Unauthenticated(_) => "; check --user and its password, or use --secret-file, --cert or RAFTKV_TOKEN",
+        _ => "",
     }
 }
 

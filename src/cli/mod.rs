@@ -4,7 +4,9 @@ mod arguments;
 mod client;
 mod commands;
 mod error;
+mod password;
 mod printer;
+mod security;
 
 use std::env;
 use std::ffi::{OsStr, OsString};
@@ -23,6 +25,7 @@ Examples:
   raftkv put greeting hello       write a key
   raftkv get greeting             print its value
   raftkv watch user/              watch all keys with a prefix
+  raftkv secret new               print a secret that secures a cluster
   raftkv bench                    measure write throughput and latency
 
 `raftkv help COMMAND` describes a command and its flags.";

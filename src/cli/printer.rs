@@ -51,6 +51,10 @@ impl Printer {
         Printer { output, is_terminal: io::stdout().is_terminal(), out: io::stdout().lock(), table: None }
     }
 
+    pub fn output(&self) -> Output {
+        self.output
+    }
+
     pub fn is_terminal(&self) -> bool {
         self.is_terminal
     }

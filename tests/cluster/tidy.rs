@@ -17,7 +17,7 @@ use proc_macro2::{Delimiter, TokenStream, TokenTree};
 /// The build without the `testing` feature checks that only public names of the log are used.
 const LAYERS: &[(&str, &str)] = &[
     ("raftkv::main", "cli"),
-    ("raftkv::cli", "config logs offline server raftkv_bench raftkv_client raftkv_log"),
+    ("raftkv::cli", "config logs offline server raftkv_bench raftkv_client raftkv_etcd_proto raftkv_log raftkv_tls"),
     ("raftkv::server", "api api::port api::redis config logs metrics raftkv_kv raftkv_kv::store raftkv_log raftkv_net"),
     ("raftkv::offline", "raftkv_kv raftkv_kv::store raftkv_log"),
     ("raftkv::api::port", "api api::dispatch api::etcd api::http raftkv_kv raftkv_net"),

@@ -1,4 +1,4 @@
-//! What every connection needs, whatever its protocol: the address, the requests, the counters, and
+//! What every connection needs, whatever its protocol: the server, the requests, the counters, and
 //! the rules for when to reconnect.
 
 use std::cell::RefCell;
@@ -6,9 +6,8 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use tokio::net::TcpStream;
-
 use super::Protocol;
+use super::server::{Server, Stream};
 use super::source::{Operation, Source};
 use super::stats::{Failure, Stats, Success};
 use super::template::Templates;
@@ -17,8 +16,7 @@ use super::timer::Timer;
 #[derive(Clone)]
 pub struct ConnectionContext {
     pub protocol: Protocol,
-    /// `HOST:PORT`.
-    pub address: String,
+    pub server: Server,
     pub templates: Arc<Templates>,
     pub pipeline: usize,
     pub timeout: Duration,
@@ -29,12 +27,9 @@ pub struct ConnectionContext {
 }
 
 impl ConnectionContext {
-    pub async fn connect(&self) -> Result<TcpStream, Failure> {
-        let connected = tokio::time::timeout(self.timeout, TcpStream::connect(&self.address)).await;
-        let stream = connected.map_err(|_| Failure::Unreachable)?.map_err(|error| Failure::from_connect(&error))?;
-        // Connections write whole requests, so Nagle's algorithm would only delay them.
-        stream.set_nodelay(true)?;
-        Ok(stream)
+    pub async fn connect(&self) -> Result<Stream, Failure> {
+        let connected = tokio::time::timeout(self.timeout, self.server.connect()).await;
+        connected.map_err(|_| Failure::Unreachable)?.map_err(|error| Failure::from_connect(&error))
     }
 
     /// Counts the outcome of an operation. Schedules a retry if the load retries failures and
@@ -124,8 +119,8 @@ pub mod fixture {
         let progress = Arc::new(Progress::default());
         ConnectionContext {
             protocol,
-            address: address.to_owned(),
-            templates: Arc::new(Templates::new(protocol, Consistency::Linearizable, address, &value)),
+            server: Server::plain(address),
+            templates: Arc::new(Templates::new(protocol, Consistency::Linearizable, "", &value)),
             pipeline,
             timeout,
             has_duration: true,

@@ -10,13 +10,13 @@ use h2::client::SendRequest;
 use hyper::http::{HeaderMap, Request, StatusCode};
 use prost::Message;
 use raftkv_etcd_proto::etcdserverpb::RangeResponse;
-use tokio::net::TcpStream;
 use tokio::task::{JoinSet, spawn_local};
 use tokio_util::sync::CancellationToken;
 use tracing::debug;
 
 use super::context::{Backoff, ConnectionContext};
 use super::response::RESPONSE_BYTES_MAX;
+use super::server::{Server, Stream};
 use super::source::{Next, Operation, OperationKind, Source};
 use super::stats::{Failure, Success};
 
@@ -24,7 +24,7 @@ use super::stats::{Failure, Success};
 const WINDOW_BYTES: u32 = 16 << 20;
 
 /// Runs a client for each source. Reconnects when the connection breaks.
-pub async fn run(context: ConnectionContext, mut sources: Vec<Source>, stream: TcpStream) {
+pub async fn run(context: ConnectionContext, mut sources: Vec<Source>, stream: Stream) {
     let (mut connected, mut backoff) = (Ok(stream), Backoff::new());
     loop {
         let connection = match connected {
@@ -71,7 +71,7 @@ async fn run_client(
     source: &mut Source,
     mut connection: Connection,
 ) -> Result<(), Failure> {
-    let [put, range] = ["Put", "Range"].map(|method| request_head(&context.address, method));
+    let [put, range] = ["Put", "Range"].map(|method| request_head(&context.server, method));
     let mut body = Vec::new();
     loop {
         let now = Instant::now();
@@ -123,7 +123,7 @@ struct Connection {
 }
 
 impl Connection {
-    async fn start(stream: TcpStream) -> Result<Self, Failure> {
+    async fn start(stream: Stream) -> Result<Self, Failure> {
         let mut builder = h2::client::Builder::new();
         builder.initial_window_size(WINDOW_BYTES).initial_connection_window_size(WINDOW_BYTES).enable_push(false);
         let (requests, driver) = builder.handshake(stream).await.map_err(|_| Failure::Unreachable)?;
@@ -181,10 +181,14 @@ fn failure(error: h2::Error) -> Failure {
 }
 
 /// Returns the HTTP head for a method of the KV service.
-fn request_head(address: &str, method: &str) -> Request<()> {
-    let request = Request::post(format!("http://{address}/etcdserverpb.KV/{method}"));
+fn request_head(server: &Server, method: &str) -> Request<()> {
+    let scheme = if server.tls.is_some() { "https" } else { "http" };
+    let mut request = Request::post(format!("{scheme}://{}/etcdserverpb.KV/{method}", server.address));
+    if let Some(token) = &server.authorization {
+        request = request.header("token", token);
+    }
     let request = request.header("content-type", "application/grpc").header("te", "trailers");
-    request.body(()).expect("the address was valid when connecting")
+    request.body(()).expect("the address was valid when connecting, and a token is plain text")
 }
 
 fn grpc_status(headers: &HeaderMap) -> Result<Option<u32>, Failure> {

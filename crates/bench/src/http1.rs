@@ -5,17 +5,19 @@
 //! its buffers and copies requests from templates.
 
 use std::collections::VecDeque;
+use std::future::poll_fn;
 use std::io;
 use std::pin::{Pin, pin};
+use std::task::{Context, Poll, ready};
 use std::time::Instant;
 
 use bytes::{Buf, BytesMut};
-use tokio::io::Interest;
-use tokio::net::TcpStream;
+use tokio::io::{AsyncReadExt, AsyncWrite};
 use tokio::time::{Sleep, sleep_until};
 
 use super::context::{Backoff, ConnectionContext};
 use super::response::Response;
+use super::server::Stream;
 use super::source::{Next, Operation, Source};
 use super::stats::Failure;
 
@@ -24,7 +26,7 @@ const READ_BYTES_MIN: usize = 16 << 10;
 const UNWRITTEN_BYTES_MAX: usize = 1 << 20;
 
 /// Sends the operations of `source`. Reconnects when the connection breaks.
-pub async fn run(context: ConnectionContext, mut source: Source, stream: TcpStream) {
+pub async fn run(context: ConnectionContext, mut source: Source, stream: Stream) {
     let (mut connected, mut backoff) = (Ok(stream), Backoff::new());
     loop {
         let outcome = match connected {
@@ -46,7 +48,7 @@ pub async fn run(context: ConnectionContext, mut source: Source, stream: TcpStre
 struct Connection<'a> {
     context: &'a ConnectionContext,
     source: &'a mut Source,
-    stream: TcpStream,
+    stream: Stream,
     /// Operations without a response, and when each was sent.
     in_flight: VecDeque<(Operation, Instant)>,
     output: Vec<u8>,
@@ -56,7 +58,7 @@ struct Connection<'a> {
 }
 
 impl<'a> Connection<'a> {
-    fn new(context: &'a ConnectionContext, source: &'a mut Source, stream: TcpStream) -> Self {
+    fn new(context: &'a ConnectionContext, source: &'a mut Source, stream: Stream) -> Self {
         Connection {
             context,
             source,
@@ -86,28 +88,22 @@ impl<'a> Connection<'a> {
         loop {
             let now = Instant::now();
             let (next_due, source_is_done) = self.add_due_requests(now);
-            self.write()?;
             if source_is_done && self.in_flight.is_empty() {
                 return Ok(());
             }
             if now >= self.context.deadline(self.source) {
                 return Err(Failure::TimedOut);
             }
-            let writing = self.unwritten() > 0;
-            let interest = if writing { Interest::READABLE | Interest::WRITABLE } else { Interest::READABLE };
+            let timer = &self.context.timer;
             let due = async {
                 match next_due {
-                    Some(instant) => self.context.timer.sleep_until(instant).await,
+                    Some(instant) => timer.sleep_until(instant).await,
                     None => std::future::pending().await,
                 }
             };
             tokio::select! {
                 biased;
-                ready = self.stream.ready(interest) => {
-                    if ready?.is_readable() {
-                        self.read()?;
-                    }
-                }
+                transferred = poll_fn(|cx| self.poll_transfer(cx)) => transferred?,
                 () = due => {}
                 () = timeout.as_mut() => self.check_timeout(timeout.as_mut())?,
             }
@@ -134,36 +130,37 @@ impl<'a> Connection<'a> {
         self.output.len() - self.written
     }
 
-    /// Writes as much output as the stream accepts without blocking.
-    fn write(&mut self) -> io::Result<()> {
+    /// Writes and reads. Is ready when input has arrived, or when a full output has room again.
+    fn poll_transfer(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Failure>> {
+        let was_full = self.unwritten() >= UNWRITTEN_BYTES_MAX;
+        if let Poll::Ready(written) = self.poll_write(cx) {
+            written?;
+        }
+        if was_full && self.unwritten() < UNWRITTEN_BYTES_MAX {
+            return Poll::Ready(Ok(()));
+        }
+        self.input.reserve(READ_BYTES_MIN);
+        let read_bytes = ready!(pin!(self.stream.read_buf(&mut self.input)).poll(cx))?;
+        Poll::Ready(if read_bytes == 0 { Err(Failure::Broken) } else { self.record_responses() })
+    }
+
+    /// Writes as much output as the stream accepts.
+    fn poll_write(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         while self.unwritten() > 0 {
-            match self.stream.try_write(&self.output[self.written..]) {
-                Ok(written) => self.written += written,
-                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
-                    // Without this, the buffer would grow for as long as it never runs empty.
-                    if self.written >= UNWRITTEN_BYTES_MAX {
-                        self.output.drain(..self.written);
-                        self.written = 0;
-                    }
-                    return Ok(());
-                }
-                Err(error) => return Err(error),
+            // Without this, the buffer would grow for as long as it never runs empty.
+            if self.written >= UNWRITTEN_BYTES_MAX {
+                self.output.drain(..self.written);
+                self.written = 0;
             }
+            self.written += ready!(Pin::new(&mut self.stream).poll_write(cx, &self.output[self.written..]))?;
         }
         self.output.clear();
         self.written = 0;
-        Ok(())
+        Pin::new(&mut self.stream).poll_flush(cx)
     }
 
-    /// Reads available input and records the outcome of each complete response.
-    fn read(&mut self) -> Result<(), Failure> {
-        self.input.reserve(READ_BYTES_MIN);
-        match self.stream.try_read_buf(&mut self.input) {
-            Ok(0) => return Err(Failure::Broken),
-            Ok(_) => {}
-            Err(error) if error.kind() == io::ErrorKind::WouldBlock => return Ok(()),
-            Err(error) => return Err(error.into()),
-        }
+    /// Records the outcome of each complete response in the input.
+    fn record_responses(&mut self) -> Result<(), Failure> {
         let now = Instant::now();
         while let Some(response) = Response::parse(&self.input)? {
             // A 1xx response precedes the final response to the same request.
@@ -219,10 +216,11 @@ mod tests {
             let most = UNWRITTEN_BYTES_MAX + (1 << 17);
             // The loop ends when the kernel's buffers are full too.
             while connection.unwritten() < UNWRITTEN_BYTES_MAX {
-                connection.stream.writable().await.unwrap();
+                tokio::task::yield_now().await;
                 connection.add_due_requests(now);
                 assert!(connection.unwritten() <= most, "{}", connection.unwritten());
-                connection.write().unwrap();
+                let written = poll_fn(|cx| Poll::Ready(connection.poll_write(cx))).await;
+                assert!(!matches!(written, Poll::Ready(Err(_))), "{written:?}");
                 assert!(connection.output.len() <= UNWRITTEN_BYTES_MAX + most, "{}", connection.output.len());
                 if connection.unwritten() > 0 {
                     connection.add_due_requests(now);

@@ -13,6 +13,7 @@ mod output;
 mod report;
 mod response;
 mod schedule;
+mod server;
 mod source;
 mod stats;
 mod template;
@@ -36,6 +37,8 @@ pub use self::output::{Format, Output};
 pub use self::report::Report;
 pub use self::schedule::Arrivals;
 use self::schedule::Timeline;
+pub use self::server::Authorization;
+use self::server::Server;
 use self::source::{Budget, Load};
 use self::stats::{Progress, Stats};
 pub use self::template::KEYS_MAX;
@@ -51,6 +54,9 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 pub struct Settings {
     /// `HOST:PORT` of each server. Connections are assigned to them round-robin.
     pub endpoints: Vec<String>,
+    /// `None` for servers without TLS.
+    pub tls: Option<raftkv_tls::ClientConfig>,
+    pub authorization: Option<Authorization>,
     pub protocol: Protocol,
     pub connections: usize,
     /// The maximum number of requests in flight on each connection.
@@ -166,10 +172,13 @@ fn run_load(settings: &Settings, name: &str, retry_failures: bool) -> Result<Fin
     };
     // Values can be large, so all connections to a server share one copy.
     let value = random_value(settings.value_bytes, settings.seed);
-    let templates = |host: &String| Arc::new(Templates::new(settings.protocol, settings.consistency, host, &value));
-    let templates: Vec<_> = settings.endpoints.iter().map(templates).collect();
+    let servers = Vec::from_iter(settings.endpoints.iter().map(|address| {
+        let server = Server::new(address, settings);
+        let templates = Templates::new(settings.protocol, settings.consistency, &server.http1_headers(), &value);
+        (server, Arc::new(templates))
+    }));
     let threads = settings.threads.min(settings.connections);
-    let first = Worker { settings: settings.clone(), load, templates, progress: Arc::default(), thread: 0, threads };
+    let first = Worker { settings: settings.clone(), load, servers, progress: Arc::default(), thread: 0, threads };
     let (ready_sender, ready) = mpsc::channel();
     let (mut starts, mut handles) = (Vec::new(), Vec::new());
     for thread in 0..threads {

@@ -346,6 +346,8 @@ mod tests {
     fn settings() -> Settings {
         Settings {
             endpoints: vec!["a:1".to_owned()],
+            tls: None,
+            authorization: None,
             protocol: Protocol::Http,
             connections: 1,
             pipeline: 1,

@@ -34,15 +34,16 @@ struct Template {
 }
 
 impl Templates {
-    pub fn new(protocol: Protocol, consistency: Consistency, host: &str, value: &[u8]) -> Self {
+    /// `headers` are the lines that every HTTP/1.1 request has.
+    pub fn new(protocol: Protocol, consistency: Consistency, headers: &str, value: &[u8]) -> Self {
         match protocol {
             Protocol::Http | Protocol::Plain => {
                 let query = match consistency {
                     Consistency::Linearizable => "",
                     Consistency::Stale => "?consistency=stale",
                 };
-                let head = format!(" HTTP/1.1\r\nHost: {host}\r\nContent-Length: {}\r\n\r\n", value.len());
-                let tail = format!("{query} HTTP/1.1\r\nHost: {host}\r\n\r\n");
+                let head = format!(" HTTP/1.1\r\n{headers}Content-Length: {}\r\n\r\n", value.len());
+                let tail = format!("{query} HTTP/1.1\r\n{headers}\r\n");
                 Templates {
                     write: Template::new(b"PUT /", &[head.as_bytes(), value].concat(), false),
                     read: Template::new(b"GET /", tail.as_bytes(), false),
@@ -55,8 +56,8 @@ impl Templates {
                     Consistency::Stale => "\",\"serializable\":true}",
                 };
                 Templates {
-                    write: etcd_json("/v3/kv/put", host, &write_tail),
-                    read: etcd_json("/v3/kv/range", host, read_tail),
+                    write: etcd_json("/v3/kv/put", headers, &write_tail),
+                    read: etcd_json("/v3/kv/range", headers, read_tail),
                 }
             }
             Protocol::Etcd => {
@@ -100,10 +101,10 @@ impl Template {
 }
 
 /// Returns a request to etcd's gateway. Its JSON has keys and values in base64.
-fn etcd_json(path: &str, host: &str, tail: &str) -> Template {
+fn etcd_json(path: &str, headers: &str, tail: &str) -> Template {
     let open = "{\"key\":\"";
     let length = open.len() + KEY_BASE64_BYTES + tail.len();
-    let head = format!("POST {path} HTTP/1.1\r\nHost: {host}\r\nContent-Length: {length}\r\n\r\n{open}");
+    let head = format!("POST {path} HTTP/1.1\r\n{headers}Content-Length: {length}\r\n\r\n{open}");
     Template::new(head.as_bytes(), tail.as_bytes(), true)
 }
 
@@ -123,7 +124,7 @@ mod tests {
     use super::*;
 
     fn request(protocol: Protocol, consistency: Consistency, kind: OperationKind, value: &[u8]) -> Vec<u8> {
-        let templates = Templates::new(protocol, consistency, "h:1", value);
+        let templates = Templates::new(protocol, consistency, "Host: h:1\r\n", value);
         let mut out = b"before".to_vec();
         templates.append(&Operation { kind, key: 1234, due: Instant::now() }, &mut out);
         out.split_off(6)

@@ -4,11 +4,11 @@ use std::cell::RefCell;
 use std::rc::Rc;
 use std::sync::{Arc, mpsc};
 
-use tokio::net::TcpStream;
 use tokio::task::{JoinSet, LocalSet};
 
 use super::context::ConnectionContext;
 use super::schedule::Timeline;
+use super::server::{Server, Stream};
 use super::source::{Load, Source};
 use super::stats::{Failure, Progress, Stats};
 use super::template::Templates;
@@ -19,8 +19,8 @@ use super::{Error, Protocol, Settings, etcd, http1};
 pub struct Worker {
     pub settings: Settings,
     pub load: Load,
-    /// The requests for each endpoint.
-    pub templates: Vec<Arc<Templates>>,
+    /// Each server with its requests.
+    pub servers: Vec<(Server, Arc<Templates>)>,
     pub progress: Arc<Progress>,
     pub thread: usize,
     pub threads: usize,
@@ -48,38 +48,38 @@ impl Worker {
         (self.thread..self.settings.connections).step_by(self.threads)
     }
 
-    fn endpoint(&self, connection: usize) -> &str {
-        &self.settings.endpoints[connection % self.settings.endpoints.len()]
+    fn server(&self, connection: usize) -> &(Server, Arc<Templates>) {
+        &self.servers[connection % self.servers.len()]
     }
 
-    async fn connect(&self) -> Result<(Timer, Vec<TcpStream>), Error> {
+    async fn connect(&self) -> Result<(Timer, Vec<Stream>), Error> {
         let timer = Timer::start()?;
         let mut streams = Vec::new();
         for connection in self.connections() {
-            let endpoint = self.endpoint(connection);
-            let unreachable = |why: String| Error::Unreachable { endpoint: endpoint.to_owned(), why };
-            let connected = tokio::time::timeout(self.settings.timeout, TcpStream::connect(endpoint)).await;
+            let (server, _) = self.server(connection);
+            let unreachable = |why: String| Error::Unreachable { endpoint: server.address.clone(), why };
+            let connected = tokio::time::timeout(self.settings.timeout, server.connect()).await;
             let stream = connected.map_err(|_| unreachable(Failure::TimedOut.to_string()))?.map_err(|error| {
                 match Failure::from_connect(&error) {
                     Failure::Exhausted => unreachable(format!("{}: {error}", Failure::Exhausted)),
-                    _ => unreachable(error.to_string()),
+                    _ => unreachable(raftkv_tls::explain(&error).unwrap_or_else(|| error.to_string())),
                 }
             })?;
-            stream.set_nodelay(true)?;
             streams.push(stream);
         }
         Ok((timer, streams))
     }
 
-    async fn run_connections(&self, streams: Vec<TcpStream>, timeline: Timeline, timer: &Timer) -> Stats {
+    async fn run_connections(&self, streams: Vec<Stream>, timeline: Timeline, timer: &Timer) -> Stats {
         let settings = &self.settings;
         let stats = Rc::new(RefCell::new(Stats::new(timeline, self.progress.clone())));
         let mut connections = JoinSet::new();
         for (connection, stream) in self.connections().zip(streams) {
+            let (server, templates) = self.server(connection).clone();
             let context = ConnectionContext {
                 protocol: settings.protocol,
-                address: self.endpoint(connection).to_owned(),
-                templates: self.templates[connection % settings.endpoints.len()].clone(),
+                server,
+                templates,
                 pipeline: settings.pipeline,
                 timeout: settings.timeout,
                 has_duration: settings.duration.is_some(),

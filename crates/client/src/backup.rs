@@ -8,7 +8,9 @@ use hyper::Method;
 use hyper::body::Incoming;
 use tokio::time::{Instant, timeout};
 
-use crate::http::{Client, Error, Request};
+use crate::error::Error;
+use crate::http::Client;
+use crate::request::Request;
 
 /// The download fails if the member sends nothing for this long.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -38,6 +40,7 @@ impl Client {
                     let revision = number("x-raft-revision").unwrap_or(0);
                     return Ok(Backup { revision, about_bytes: number("x-about-length"), body });
                 }
+                Err(error @ (Error::Unauthenticated(_) | Error::Forbidden(_))) => return Err(error),
                 Err(error) => last = Some(error),
             }
         }

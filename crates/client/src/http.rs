@@ -1,23 +1,22 @@
 //! Sends requests, with retries and failover between members.
 
-use std::fmt::Write;
 use std::pin::pin;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use bytes::Bytes;
 use http_body_util::{BodyExt, Full};
+use hyper::HeaderMap;
 use hyper::body::Incoming;
-use hyper::header::{ETAG, HeaderName, HeaderValue};
-use hyper::{HeaderMap, Method, StatusCode, Uri};
-use hyper_util::client::legacy;
-use hyper_util::client::legacy::connect::{HttpConnector, capture_connection};
-use hyper_util::rt::TokioExecutor;
-use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
-use serde::de::DeserializeOwned;
+use hyper::header::{AUTHORIZATION, HeaderName, HeaderValue};
+use hyper_util::client::legacy::connect::capture_connection;
+use raftkv_tls::{ClientConfig, ClientSettings};
 use tokio::time::{Instant, sleep, timeout_at};
 
-use crate::types::Range;
+use crate::credentials::Credentials;
+use crate::error::Error;
+use crate::pool::{Pool, is_https, parse_endpoints};
+use crate::request::{Request, Response, to_error};
 
 /// The server keeps a write's result for 60 s, so retries must stop after half of that.
 const TIMEOUT_MAX: Duration = Duration::from_secs(30);
@@ -25,148 +24,59 @@ const TIMEOUT_MAX: Duration = Duration::from_secs(30);
 const PAUSE: Duration = Duration::from_millis(100);
 /// How long to wait for a connection before trying the next member.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(300);
-/// Timeout for all addresses of one host name together. A lost packet costs 1 s.
-const HOST_CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
 static IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
-
-/// Why a request failed.
-#[derive(Debug, thiserror::Error)]
-pub enum Error {
-    #[error("{0:?} is not a valid endpoint; use a URL like http://127.0.0.1:9121")]
-    InvalidEndpoint(String),
-    #[error("{0}")]
-    NotFound(String),
-    /// The condition did not hold. Nothing was changed.
-    #[error("{0}")]
-    Condition(String),
-    /// The server rejected the request. Nothing was changed.
-    #[error("{0}")]
-    Rejected(String),
-    /// No member could serve the request. Nothing was changed.
-    #[error("{0}")]
-    NotApplied(String),
-    /// The write may have been applied, or may still be.
-    #[error("outcome unknown: {0}")]
-    Unknown(String),
-}
-
-impl Error {
-    pub(crate) fn unexpected(what: &str) -> Self {
-        Error::Unknown(format!("unexpected response from the server: {what}"))
-    }
-}
 
 /// A client for one cluster. Clones share their connections.
 #[derive(Debug, Clone)]
 pub struct Client {
-    http: legacy::Client<HttpConnector, Full<Bytes>>,
-    endpoints: std::sync::Arc<[String]>,
+    pub(crate) pool: Pool,
+    pub(crate) credentials: Option<Credentials>,
+    endpoints: Arc<[String]>,
     /// The member that responded last.
-    current: std::sync::Arc<AtomicUsize>,
+    current: Arc<AtomicUsize>,
     timeout: Duration,
     on_retry: fn(&Error),
 }
 
-/// A request before it is sent.
-#[derive(Debug, Clone)]
-pub(crate) struct Request {
-    method: Method,
-    target: String,
-    headers: HeaderMap,
-    body: Bytes,
-    writes: bool,
-}
-
-/// A successful response.
-#[derive(Debug)]
-pub(crate) struct Response {
-    headers: HeaderMap,
-    pub body: Bytes,
-}
-
-impl Response {
-    /// Returns the revision of the key.
-    pub fn revision(&self) -> u64 {
-        let etag = self.headers.get(ETAG).and_then(|etag| etag.to_str().ok()).unwrap_or_default();
-        etag.trim_matches('"').parse().unwrap_or(0)
-    }
-
-    pub fn json<T: DeserializeOwned>(&self) -> Result<T, Error> {
-        serde_json::from_slice(&self.body).map_err(|error| Error::unexpected(&error.to_string()))
-    }
-}
-
-impl Request {
-    pub fn new(method: Method, path: &str) -> Self {
-        let writes = method != Method::GET;
-        Request { method, target: path.to_owned(), headers: HeaderMap::new(), body: Bytes::new(), writes }
-    }
-
-    pub fn key(method: Method, key: &[u8]) -> Self {
-        Request::new(method, &format!("/v1/kv/{}", percent_encode(key, NON_ALPHANUMERIC)))
-    }
-
-    pub fn parameter(mut self, name: &str, value: &(impl AsRef<[u8]> + ?Sized)) -> Self {
-        let separator = if self.target.contains('?') { '&' } else { '?' };
-        write!(self.target, "{separator}{name}={}", percent_encode(value.as_ref(), NON_ALPHANUMERIC))
-            .expect("writing to a String succeeds");
-        self
-    }
-
-    pub fn range(self, range: &Range) -> Self {
-        match range {
-            Range::Prefix(prefix) => self.parameter("prefix", prefix),
-            Range::Between { start, end } => self.parameter("start", start).parameter("end", end),
-        }
-    }
-
-    pub fn header(mut self, name: HeaderName, value: &str) -> Self {
-        self.headers.insert(name, HeaderValue::from_str(value).expect("the value is plain text"));
-        self
-    }
-
-    pub fn body(self, body: Bytes) -> Self {
-        Request { body, ..self }
-    }
-
-    /// Marks the request as read-only, although its method is not GET.
-    pub fn reads(self) -> Self {
-        Request { writes: false, ..self }
-    }
-
-    /// The member did not get the request.
-    pub fn not_sent(&self, why: &str) -> Error {
-        Error::NotApplied(format!("{}: {why}", if self.writes { "not applied" } else { "not read" }))
-    }
-
-    /// The member may have received the request, but no response arrived.
-    fn lost(&self, why: String) -> Error {
-        if self.writes { Error::Unknown(why) } else { self.not_sent(&why) }
-    }
-}
-
 impl Client {
     /// Returns a client for a cluster. `endpoints` is a comma-separated list of member URLs.
+    ///
+    /// For `https://`, the client trusts the system's CAs. A URL without a scheme means `http://`.
     pub fn new(endpoints: &str) -> Result<Self, Error> {
-        let endpoints = endpoints.split(',').map(|endpoint| {
-            let url = endpoint.trim();
-            let url = if url.contains("://") { url.to_owned() } else { format!("http://{url}") };
-            let url = url.trim_end_matches('/').to_owned();
-            let is_valid = url
-                .parse::<Uri>()
-                .is_ok_and(|uri| uri.scheme_str() == Some("http") && uri.authority().is_some() && uri.path() == "/");
-            if is_valid { Ok(url) } else { Err(Error::InvalidEndpoint(endpoint.to_owned())) }
-        });
-        let mut connector = HttpConnector::new();
-        connector.set_connect_timeout(Some(HOST_CONNECT_TIMEOUT));
+        Client::build(parse_endpoints(endpoints, "http")?, &ClientSettings::default())
+    }
+
+    /// Like [`Client::new`], with your own certificates. A URL without a scheme means `https://`.
+    pub fn with_tls(endpoints: &str, tls: &ClientSettings) -> Result<Self, Error> {
+        Client::build(parse_endpoints(endpoints, "https")?, tls)
+    }
+
+    fn build(endpoints: Vec<String>, tls: &ClientSettings) -> Result<Self, Error> {
+        let tls = is_https(&endpoints[0]).then(|| tls.config()).transpose()?;
         Ok(Client {
-            http: legacy::Client::builder(TokioExecutor::new()).build(connector),
-            endpoints: endpoints.collect::<Result<_, _>>()?,
-            current: std::sync::Arc::default(),
+            pool: Pool::new(tls, false),
+            credentials: None,
+            endpoints: endpoints.into(),
+            current: Arc::default(),
             timeout: Duration::from_secs(10),
             on_retry: |_| {},
         })
+    }
+
+    /// Sends these credentials with each request. `http://` does not encrypt them.
+    pub fn credentials(self, credentials: Credentials) -> Self {
+        Client { credentials: Some(credentials), ..self }
+    }
+
+    /// Returns the TLS configuration, or `None` for `http://`.
+    pub fn tls(&self) -> Option<&ClientConfig> {
+        self.pool.tls()
+    }
+
+    /// Returns the credentials that each request carries.
+    pub fn current_credentials(&self) -> Option<&Credentials> {
+        self.credentials.as_ref()
     }
 
     /// Sets the request timeout, including retries. The maximum is 30 s.
@@ -180,14 +90,14 @@ impl Client {
         Client { on_retry: callback, ..self }
     }
 
-    /// Reports the error after one failed attempt at each endpoint. `attempts` have failed in a
-    /// row.
-    pub(crate) fn report(&self, attempts: usize, error: &Error) {
-        if attempts == self.endpoints.len() {
+    /// Reports the error after one failed attempt at each endpoint.
+    pub(crate) fn report(&self, failures: &Failures, error: &Error) {
+        if failures.count == self.endpoints.len() {
             (self.on_retry)(error);
         }
     }
 
+    /// Returns the URLs of the members. All have the same scheme.
     pub fn endpoints(&self) -> &[String] {
         &self.endpoints
     }
@@ -195,32 +105,38 @@ impl Client {
     /// Retries a request until a member serves it or the timeout expires.
     pub(crate) async fn send(&self, mut request: Request) -> Result<Response, Error> {
         let deadline = Instant::now() + self.timeout;
-        // etcd's gateway has no idempotency keys.
-        if request.writes && !request.target.starts_with("/v3/") {
+        if request.has_idempotency_key {
             request.headers.insert(&IDEMPOTENCY_KEY, random_key()?);
         }
         let first = self.current();
         // A hung member must not use up the whole timeout.
         let share = self.timeout / self.endpoints.len() as u32;
         let (mut last, mut unknown) = (request.not_sent("request timed out"), None);
+        let mut failures = Failures::default();
         for nth in 0.. {
             let at = (first + nth) % self.endpoints.len();
             let attempt_deadline = deadline.min(Instant::now() + share);
             let outcome = self.attempt(at, &request, self.connect_timeout(nth), attempt_deadline).await;
-            match &outcome {
-                Err(error @ (Error::NotApplied(_) | Error::Unknown(_))) if Instant::now() < deadline => {
-                    self.report(nth + 1, error);
-                }
-                Err(Error::NotApplied(_) | Error::Unknown(_)) => {}
-                _ => self.current.store(at, Ordering::Relaxed),
+            if !outcome.as_ref().is_err_and(Error::allows_failover) {
+                self.current.store(at, Ordering::Relaxed);
             }
-            match outcome {
+            let error = match outcome {
                 Ok(response) => return Ok(response),
-                Err(error @ Error::NotApplied(_)) => last = error,
-                Err(Error::Unknown(why)) => unknown = Some(why),
-                // The first attempt may have been applied by a member with different limits.
-                Err(Error::Rejected(_)) if unknown.is_some() => break,
-                Err(error) => return Err(error),
+                Err(error) => error,
+            };
+            if !failures.allow_retry(self, &error) {
+                // The first attempt may have been applied by a member with different limits, and a
+                // retry without a key may fail because of it.
+                let is_replayed =
+                    request.has_idempotency_key && matches!(error, Error::NotFound(_) | Error::Condition(_));
+                return Err(unknown.filter(|_| !is_replayed).map_or(error, Error::Unknown));
+            }
+            if Instant::now() < deadline {
+                self.report(&failures, &error);
+            }
+            match error {
+                Error::Unknown(why) => unknown = Some(why),
+                error => last = error,
             }
             if (nth + 1) % self.endpoints.len() == 0 {
                 sleep(PAUSE).await;
@@ -262,8 +178,7 @@ impl Client {
         let connect_by = deadline.min(Instant::now() + connect_timeout);
         let response = async {
             let (headers, body) = self.open(endpoint, request, connect_by).await?;
-            let body = body.collect().await.map_err(|error| request.lost(error.to_string()))?.to_bytes();
-            Ok(Response { headers, body })
+            Response::new(headers, body.collect().await.map_err(|error| request.lost(error.to_string()))?)
         };
         let late = || request.lost(format!("{}: request timed out", self.endpoints[endpoint]));
         timeout_at(deadline, response).await.unwrap_or_else(|_| Err(late()))
@@ -282,8 +197,11 @@ impl Client {
         *sent.method_mut() = request.method.clone();
         *sent.uri_mut() = url.parse().map_err(|_| Error::Rejected(format!("{url:?} is not a valid URL")))?;
         *sent.headers_mut() = request.headers.clone();
+        if let Some(credentials) = &self.credentials {
+            sent.headers_mut().insert(AUTHORIZATION, sensitive(&credentials.authorization())?);
+        }
         let connection = capture_connection(&mut sent);
-        let mut response = pin!(self.http.request(sent));
+        let mut response = pin!(self.pool.request(sent));
         let response = match timeout_at(connect_by, &mut response).await {
             Ok(response) => response,
             Err(_) if connection.connection_metadata().is_some() => response.await,
@@ -292,6 +210,12 @@ impl Client {
             }
         };
         let response = response.map_err(|error| {
+            if let Some(why) = raftkv_tls::explain(&error) {
+                let why = format!("{}: {why}", self.endpoints[endpoint]);
+                // In TLS 1.3, the server rejects a certificate after the client has sent its request.
+                let is_handshake = error.is_connect() || raftkv_tls::is_rejection(&error);
+                return if is_handshake { Error::Handshake(why) } else { request.lost(why) };
+            }
             let why = format!("{}: {}", self.endpoints[endpoint], reason(&error));
             if error.is_connect() { request.not_sent(&why) } else { request.lost(why) }
         })?;
@@ -304,27 +228,30 @@ impl Client {
     }
 }
 
-/// Converts an error response into an [`Error`].
-fn to_error(request: &Request, status: StatusCode, body: &[u8]) -> Error {
-    let problem: serde_json::Value = serde_json::from_slice(body).unwrap_or_default();
-    // etcd names the field `message`.
-    let why = problem["detail"]
-        .as_str()
-        .or(problem["message"].as_str())
-        .map_or_else(|| String::from_utf8_lossy(body).trim().to_owned(), str::to_owned);
-    // A proxy may send any 5xx after the member has applied the write.
-    let is_not_applied = problem["outcome"] == "not_applied" || why.starts_with("not applied: ");
-    match status {
-        StatusCode::NOT_FOUND => Error::NotFound(why),
-        StatusCode::PRECONDITION_FAILED => Error::Condition(why),
-        // `Error::Unknown` adds this prefix itself.
-        _ if status.is_server_error() && request.writes && !is_not_applied => {
-            Error::Unknown(why.trim_start_matches("outcome unknown: ").to_owned())
-        }
-        // A retry may succeed.
-        _ if status.is_server_error() || status == StatusCode::REQUEST_TIMEOUT => Error::NotApplied(why),
-        _ => Error::Rejected(why),
+/// The attempts that have failed in a row.
+#[derive(Debug, Default)]
+pub(crate) struct Failures {
+    pub count: usize,
+    /// How many of the latest ones failed in the TLS handshake.
+    handshakes: usize,
+}
+
+impl Failures {
+    /// Counts a failure, and returns whether another attempt can succeed. A failed handshake
+    /// repeats itself, so it is final once it has happened at every endpoint.
+    pub fn allow_retry(&mut self, client: &Client, error: &Error) -> bool {
+        self.count += 1;
+        self.handshakes = if matches!(error, Error::Handshake(_)) { self.handshakes + 1 } else { 0 };
+        error.allows_failover() && self.handshakes < client.endpoints.len()
     }
+}
+
+/// Returns a header value that debug output hides.
+pub(crate) fn sensitive(text: &str) -> Result<HeaderValue, Error> {
+    let invalid = |_| Error::Unauthenticated("the token has invalid characters".to_owned());
+    let mut value = HeaderValue::from_str(text).map_err(invalid)?;
+    value.set_sensitive(true);
+    Ok(value)
 }
 
 /// Returns the root cause, which is the most specific.
@@ -341,30 +268,4 @@ fn random_key() -> Result<HeaderValue, Error> {
     getrandom::fill(&mut bytes).map_err(|error| Error::NotApplied(format!("no random numbers: {error}")))?;
     let text: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
     Ok(HeaderValue::from_str(&text).expect("digits are a header value"))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn server_error_is_unknown_unless_it_says_otherwise() {
-        let (write, read) = (Request::key(Method::PUT, b"k"), Request::key(Method::GET, b"k"));
-        for status in [500, 502, 503, 504, 507, 520].map(|status| StatusCode::from_u16(status).unwrap()) {
-            assert!(matches!(to_error(&write, status, b"<h1>Bad Gateway</h1>"), Error::Unknown(_)), "{status}");
-            assert!(matches!(to_error(&read, status, b"<h1>Bad Gateway</h1>"), Error::NotApplied(_)), "{status}");
-            for body in [r#"{"outcome":"not_applied"}"#, "not applied: too many connections; try again\n"] {
-                assert!(matches!(to_error(&write, status, body.as_bytes()), Error::NotApplied(_)), "{status}");
-            }
-        }
-    }
-
-    #[test]
-    fn endpoint_must_be_http_url() {
-        let client = Client::new("http://a:1, b:2/,[::1]:3").unwrap();
-        assert_eq!(client.endpoints(), ["http://a:1", "http://b:2", "http://[::1]:3"]);
-        for invalid in ["", "a:1,", "https://a", "http://", "zzz://", "http://a/path"] {
-            assert!(matches!(Client::new(invalid), Err(Error::InvalidEndpoint(_))), "{invalid}");
-        }
-    }
 }

@@ -15,9 +15,29 @@
 //! The client fails over to the next member when a request fails. Each write has an
 //! `Idempotency-Key`, so a retried write takes effect once. If the outcome is still unknown at the
 //! timeout, the error says so.
+//!
+//! A secured cluster needs its CA, and a password or a client certificate:
+//!
+//! ```no_run
+//! # fn example(password: String) -> Result<(), raftkv_client::Error> {
+//! use raftkv_client::{Client, ClientSettings, Credentials};
+//!
+//! let tls = ClientSettings { ca: Some("ca.crt".into()), ..ClientSettings::default() };
+//! let credentials = Credentials::Password { user: "app".into(), password };
+//! let client = Client::with_tls("https://kv1:9121,https://kv2:9121", &tls)?.credentials(credentials);
+//! # Ok(())
+//! # }
+//! ```
 
+mod auth;
 mod backup;
+mod credentials;
+mod error;
+mod etcd;
 mod http;
+mod permission;
+mod pool;
+mod request;
 #[cfg(test)]
 mod tests;
 mod types;
@@ -30,11 +50,16 @@ use std::time::Duration;
 use bytes::Bytes;
 use hyper::Method;
 use hyper::header::{IF_MATCH, IF_NONE_MATCH};
+pub use raftkv_tls::{ClientSettings, KeyFiles, Secrets};
 use serde_json::Value;
 
 pub use self::backup::Backup;
-use self::http::Request;
-pub use self::http::{Client, Error};
+pub use self::credentials::Credentials;
+pub use self::error::Error;
+pub use self::etcd::Etcd;
+pub use self::http::Client;
+pub use self::permission::{Access, Keys, Permission, Role, User};
+use self::request::Request;
 pub use self::types::{Entry, Found, Lease, Member, Page, Range};
 pub use self::watch::{Event, Watch};
 
@@ -171,7 +196,7 @@ impl Client {
 
     /// Runs a transaction, in the JSON format of `POST /v1/txn`.
     pub async fn txn(&self, txn: &Value) -> Result<Value, Error> {
-        self.send(Request::new(Method::POST, "/v1/txn").body(txn.to_string().into())).await?.json()
+        self.send(Request::new(Method::POST, "/v1/txn").json(txn)).await?.json()
     }
 
     /// Raises the store's revision to at least `revision`, and compacts the history before it.
@@ -256,14 +281,9 @@ impl Client {
         self.send(Request::new(Method::POST, &format!("/v1/members/{id}/lead"))).await.map(drop)
     }
 
-    /// Sends a `RangeRequest` to the JSON gateway of etcd or raftkv.
-    pub async fn etcd_range(&self, range: &Value) -> Result<Value, Error> {
-        self.send(Request::new(Method::POST, "/v3/kv/range").body(range.to_string().into()).reads()).await?.json()
-    }
-
     /// Runs a transaction through the JSON gateway. A retry may apply it twice.
     pub async fn etcd_txn(&self, txn: &Value) -> Result<(), Error> {
-        self.send(Request::new(Method::POST, "/v3/kv/txn").body(txn.to_string().into())).await.map(drop)
+        self.send(Request::new(Method::POST, "/v3/kv/txn").json(txn).without_idempotency_key()).await.map(drop)
     }
 
     /// Returns the status of one member, as `GET /status` does.

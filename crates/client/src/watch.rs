@@ -8,7 +8,9 @@ use hyper::body::Incoming;
 use serde::Deserialize;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::http::{Client, Error, Request};
+use crate::error::Error;
+use crate::http::{Client, Failures};
+use crate::request::Request;
 use crate::types::{Entry, Fields, Range};
 
 /// The server sends something at least every 10 s.
@@ -42,7 +44,7 @@ pub struct Watch {
     last_event_id: Option<String>,
     endpoint: usize,
     /// Consecutive failed attempts to open a stream.
-    failures: usize,
+    failures: Failures,
     stream: Option<Incoming>,
     received: Vec<u8>,
 }
@@ -56,7 +58,7 @@ impl Client {
             revision,
             last_event_id: None,
             endpoint: self.current(),
-            failures: 0,
+            failures: Failures::default(),
             stream: None,
             received: Vec::new(),
         }
@@ -66,7 +68,8 @@ impl Client {
 impl Watch {
     /// Waits for the next change. Retries indefinitely while no member is reachable.
     ///
-    /// An error means that the changes since the last event are no longer known.
+    /// An error means that the changes since the last event are no longer known, or that the
+    /// members reject this client.
     pub async fn next(&mut self) -> Result<Event, Error> {
         loop {
             while let Some(message) = self.take_message() {
@@ -92,20 +95,19 @@ impl Watch {
                 (None, Some(revision)) => request.parameter("revision", &revision.to_string()),
                 (None, None) => request,
             };
-            let connect_by = Instant::now() + self.client.connect_timeout(self.failures);
+            let connect_by = Instant::now() + self.client.connect_timeout(self.failures.count);
             let opening = self.client.open(self.endpoint, &request, connect_by);
             let opened = timeout(IDLE_TIMEOUT, opening).await;
             let opened = opened.unwrap_or_else(|_| Err(Error::NotApplied("request timed out".to_owned())));
             let body = match opened {
                 Ok((_, body)) => body,
-                Err(error @ (Error::NotApplied(_) | Error::Unknown(_))) => {
-                    self.failures += 1;
-                    self.client.report(self.failures, &error);
+                Err(error) if self.failures.allow_retry(&self.client, &error) => {
+                    self.client.report(&self.failures, &error);
                     return Ok(false);
                 }
                 Err(error) => return Err(error),
             };
-            self.failures = 0;
+            self.failures = Failures::default();
             self.stream = Some(body);
         }
         let stream = self.stream.as_mut().expect("it was just opened");

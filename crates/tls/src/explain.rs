@@ -44,6 +44,22 @@ pub fn is_plain_server(error: &(dyn Error + 'static)) -> bool {
     find(error).is_some_and(is_plain)
 }
 
+/// Returns whether the other side has rejected this side's certificate, and so has read no request.
+pub fn is_rejection(error: &(dyn Error + 'static)) -> bool {
+    use AlertDescription::*;
+    let Some(rustls::Error::AlertReceived(alert)) = find(error) else { return false };
+    [
+        UnknownCA,
+        DecryptError,
+        CertificateExpired,
+        CertificateRequired,
+        BadCertificate,
+        CertificateUnknown,
+        UnsupportedCertificate,
+    ]
+    .contains(alert)
+}
+
 fn is_plain(error: &rustls::Error) -> bool {
     matches!(error, rustls::Error::InvalidMessage(InvalidMessage::InvalidContentType))
 }

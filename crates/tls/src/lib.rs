@@ -26,7 +26,7 @@ pub use self::certificate::{KeyFiles, common_name};
 pub use self::client::{ClientSettings, server_name};
 pub use self::credentials::{Credentials, Expiry, Port, Remote};
 pub use self::error::Error;
-pub use self::explain::{explain, is_plain_server};
+pub use self::explain::{explain, is_plain_server, is_rejection};
 pub use self::keyring::{Keyring, PeerFiles, Reload, Sources};
 pub use self::peer::{NamePattern, PeerNames};
 pub use self::secret::{SECRET_VARIABLE, Secret, SecretSource, Secrets, permission_warning};

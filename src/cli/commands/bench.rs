@@ -1,15 +1,18 @@
-//! `raftkv bench`. It reads no environment variables, not even `RAFTKV_ENDPOINTS`. Otherwise a
-//! forgotten variable could put the load on a production cluster.
+//! `raftkv bench`. It does not read `RAFTKV_ENDPOINTS`. Otherwise a forgotten variable could put the
+//! load on a production cluster.
 
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::Args;
-use raftkv_bench::{Arrivals, Consistency, Distribution, Format, KEYS_MAX, Output, Protocol, Settings};
-use raftkv_log::PeerUrl;
+use raftkv_bench::{Arrivals, Authorization, Consistency, Distribution, Format, KEYS_MAX, Output, Protocol, Settings};
+use raftkv_client::{Client, Credentials};
+use raftkv_log::ClientUrl;
 
-use crate::cli::error::{FAILED, USAGE, fail};
+use crate::cli::client::{DEFAULT_ENDPOINT, block_on};
+use crate::cli::error::{FAILED, Failure, USAGE, fail};
+use crate::cli::security::Security;
 use crate::config::VALUE_BYTES_MAX;
 use crate::config::values::{bytes, duration, number, value};
 
@@ -33,6 +36,8 @@ Examples:
     raftkv bench --keys 1000000 --distribution sequential --stop-after 1000000 --warm-up 0s
   Put the same load on etcd over gRPC, where 64 clients share four HTTP/2 connections:
     raftkv bench --protocol etcd --connections 4 --pipeline 16 http://127.0.0.1:2379
+  Load a secured cluster as a user who may write the prefix key-:
+    raftkv bench --cacert ca.crt --user bench https://kv1:9121
 
 Exit codes: 0 at least one operation succeeded; 1 no operation succeeded, or a server could not be reached at the \
 start; 2 a flag is invalid.";
@@ -49,8 +54,8 @@ start; 2 a flag is invalid.";
 #[derive(Debug, Args)]
 #[command(allow_negative_numbers = true, after_long_help = EXAMPLES)]
 pub struct Bench {
-    /// Server URLs; connections are assigned to them round-robin
-    #[arg(value_name = "ENDPOINT", default_value = "http://127.0.0.1:9121", value_parser = value(endpoint))]
+    /// Server URLs; connections are assigned to them round-robin [default: 127.0.0.1:9121]
+    #[arg(value_name = "ENDPOINT", value_parser = value(endpoint))]
     endpoints: Vec<String>,
 
     /// Server protocol
@@ -142,13 +147,16 @@ pub struct Bench {
     /// Write the results to FILE as JSON
     #[arg(long, value_name = "FILE", help_heading = "Output")]
     json: Option<PathBuf>,
+
+    #[command(flatten, next_help_heading = "Security")]
+    security: Security,
 }
 
 impl Bench {
     pub fn run(self) -> ExitCode {
         let (settings, output) = match self.settings() {
             Ok(valid) => valid,
-            Err(message) => return fail(message, USAGE),
+            Err(failure) => return fail(&failure, if failure.exit_code() == USAGE { USAGE } else { FAILED }),
         };
         crate::server::raise_open_files_limit();
         match raftkv_bench::run(&settings).map_err(anyhow::Error::from).and_then(|report| output.write(&report)) {
@@ -157,15 +165,20 @@ impl Bench {
         }
     }
 
-    fn settings(self) -> Result<(Settings, Output), String> {
+    fn settings(self) -> Result<(Settings, Output), Failure> {
         let (connections, servers) = (self.connections, self.endpoints.len());
         if connections < servers {
-            return Err(format!(
+            return Err(Failure::Usage(format!(
                 "--connections \"{connections}\": use at least one for each of the {servers} endpoints"
-            ));
+            )));
         }
+        let urls = if servers == 0 { DEFAULT_ENDPOINT.to_owned() } else { self.endpoints.join(",") };
+        let client = self.security.client(&urls)?.timeout(self.timeout);
+        let addresses = client.endpoints().iter().filter_map(|url| Some(url.split_once("://")?.1.to_owned()));
         let settings = Settings {
-            endpoints: self.endpoints,
+            endpoints: addresses.collect(),
+            tls: client.tls().cloned(),
+            authorization: block_on(authorize(client, self.protocol))?.map(Authorization),
             protocol: self.protocol,
             connections,
             pipeline: self.pipeline,
@@ -188,10 +201,23 @@ impl Bench {
     }
 }
 
+/// Returns the `Authorization` of each request. The load only counts its failures, so a request
+/// with a clear error tries TLS and the credentials first.
+async fn authorize(client: Client, protocol: Protocol) -> Result<Option<String>, Failure> {
+    if matches!(protocol, Protocol::Etcd | Protocol::EtcdJson) {
+        return Ok(client.etcd().await?.token().map(str::to_owned));
+    }
+    let authorization = client.current_credentials().map(Credentials::authorization);
+    if protocol == Protocol::Http && (authorization.is_some() || client.tls().is_some()) {
+        client.members_stale().await?;
+    }
+    Ok(authorization)
+}
+
 fn endpoint(text: &str) -> Result<String, String> {
-    // A client URL has the form of a peer URL. A pasted URL often ends with a slash.
-    let url = PeerUrl::parse(text.strip_suffix('/').unwrap_or(text));
-    url.map(|url| url.authority()).map_err(|_| "use http://HOST:PORT, for example http://127.0.0.1:9121".to_owned())
+    // A pasted URL often ends with a slash.
+    let url = ClientUrl::parse(text.strip_suffix('/').unwrap_or(text)).map(|url| url.to_string());
+    url.map_err(|_| "use http://HOST:PORT or https://HOST:PORT, for example http://127.0.0.1:9121".to_owned())
 }
 
 #[cfg(test)]
@@ -207,7 +233,7 @@ mod tests {
     fn try_parse(line: &str) -> Result<(Settings, Output), String> {
         let args = crate::cli::arguments::normalize(format!("raftkv bench {line}").split_whitespace().map(Into::into));
         let cli: Cli = clap::Parser::try_parse_from(&args[1..]).map_err(|error| error.to_string())?;
-        cli.bench.settings()
+        cli.bench.settings().map_err(|failure| failure.to_string())
     }
 
     #[test]
@@ -269,7 +295,7 @@ mod tests {
             ("--json", ["a value is required", "--json <FILE>"]),
             ("--preload=yes", ["unexpected value 'yes'", "--preload"]),
             ("127.0.0.1:9121", ["'127.0.0.1:9121' for '[ENDPOINT]", "use http://HOST:PORT"]),
-            ("https://a:1", ["'https://a:1' for '[ENDPOINT]", "use http://HOST:PORT"]),
+            ("https://a:1 http://b:1", ["mixes https:// and http://", "use one scheme"]),
             ("http://a:1 http://a/x", ["'http://a/x' for '[ENDPOINT]", "use http://HOST:PORT"]),
             ("--conections 1", ["unexpected argument '--conections'", "'--connections'"]),
             ("--qqqq", ["unexpected argument '--qqqq'", "--help"]),

@@ -63,9 +63,9 @@ impl Request for Member {
             Command::Add { url, learner } => {
                 let id = client.add_member(&url, learner).await?;
                 let known = join_url(&url, client).await;
-                let plain = format!(
-                    "member {id} added; start it on its machine with: raftkv --join {known} --advertise-peer {url}"
-                );
+                let secret = if known.starts_with("https:") { " --secret-file FILE" } else { "" };
+                let command = format!("raftkv{secret} --join {known} --advertise-peer {url}");
+                let plain = format!("member {id} added; start it on its machine with: {command}");
                 return out.result(&json!({ "id": id }), &plain);
             }
             Command::Remove(Id { id }) => client.remove_member(id).await.map(|()| id)?,
@@ -76,12 +76,15 @@ impl Request for Member {
     }
 }
 
-/// Returns a client URL that a new member at `peer_url` can reach.
+/// Returns a client URL that a new member at `peer_url` can reach. It has the scheme of the
+/// endpoints.
 async fn join_url(peer_url: &str, client: &Client) -> String {
     let is_loopback = |url: &str| PeerUrl::parse(url).is_ok_and(|url| url.is_loopback());
     let members = if is_loopback(peer_url) { Vec::new() } else { client.members_stale().await.unwrap_or_default() };
     let mut urls = members.into_iter().flat_map(|member| member.client_urls);
-    urls.find(|url| !is_loopback(url)).unwrap_or_else(|| client.endpoints()[0].to_string())
+    let first = &client.endpoints()[0];
+    let has_same_scheme = |url: &str| url.starts_with("https:") == first.starts_with("https:");
+    urls.find(|url| !is_loopback(url) && has_same_scheme(url)).unwrap_or_else(|| first.clone())
 }
 
 async fn list(client: &Client, out: &mut Printer) -> Result<(), Failure> {

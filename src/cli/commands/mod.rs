@@ -1,7 +1,9 @@
 //! The commands. Each has a file with its arguments and its implementation.
 
+mod auth;
 mod backup;
 mod bench;
+mod cert;
 mod completions;
 mod del;
 mod get;
@@ -15,9 +17,12 @@ mod member;
 mod put;
 mod recover;
 mod restore;
+mod role;
+mod secret;
 mod serve;
 mod status;
 mod txn;
+mod user;
 mod watch;
 
 use std::process::ExitCode;
@@ -42,6 +47,11 @@ pub enum Command {
     Member(Remote<member::Member>),
     Leader(Remote<leader::Leader>),
     Status(Remote<status::Status>),
+    Secret(secret::Secret),
+    Cert(cert::Cert),
+    User(Remote<user::User>),
+    Role(Remote<role::Role>),
+    Auth(Remote<auth::Auth>),
     Backup(Remote<backup::Backup>),
     Restore(restore::Restore),
     Import(Remote<import::Import>),
@@ -67,6 +77,11 @@ impl Command {
             Command::Member(member) => member.run(),
             Command::Leader(leader) => leader.run(),
             Command::Status(status) => status.run(),
+            Command::Secret(secret) => secret.run(),
+            Command::Cert(cert) => cert.run(),
+            Command::User(user) => user.run(),
+            Command::Role(role) => role.run(),
+            Command::Auth(auth) => auth.run(),
             Command::Backup(backup) => backup.run(),
             Command::Restore(restore) => restore.run(),
             Command::Import(import) => import.run(),

@@ -51,6 +51,7 @@ impl Request for Status {
                     statuses.push(status);
                 }
                 Err(error) => {
+                    let error = Failure::from(error);
                     let plain = format!("{endpoint}\t{error}");
                     out.row(&json!({ "endpoint": endpoint, "error": error.to_string() }), COLUMNS, &plain)?;
                     problems.push(format!("{endpoint} is unavailable"));

@@ -1,0 +1,65 @@
+//! A server under load, and how to open a connection to it.
+
+use std::io;
+use std::sync::Arc;
+
+use tokio::net::TcpStream;
+use tokio_rustls::TlsConnector;
+use tokio_rustls::client::TlsStream;
+use tokio_util::either::Either;
+
+use super::{Protocol, Settings};
+
+pub type Stream = Either<TcpStream, TlsStream<TcpStream>>;
+
+#[derive(Clone)]
+pub struct Server {
+    /// `HOST:PORT`.
+    pub address: String,
+    pub tls: Option<TlsConnector>,
+    /// The value of the `Authorization` header.
+    pub authorization: Option<String>,
+}
+
+impl Server {
+    pub fn new(address: &str, settings: &Settings) -> Self {
+        let tls = settings.tls.clone().map(|mut config| {
+            let protocol = if settings.protocol == Protocol::Etcd { "h2" } else { "http/1.1" };
+            config.alpn_protocols = vec![protocol.into()];
+            TlsConnector::from(Arc::new(config))
+        });
+        let authorization = settings.authorization.clone().map(|Authorization(value)| value);
+        Server { address: address.to_owned(), tls, authorization }
+    }
+
+    #[cfg(test)]
+    pub fn plain(address: &str) -> Self {
+        Server { address: address.to_owned(), tls: None, authorization: None }
+    }
+
+    pub async fn connect(&self) -> io::Result<Stream> {
+        let stream = TcpStream::connect(&self.address).await?;
+        // Connections write whole requests, so Nagle's algorithm would only delay them.
+        stream.set_nodelay(true)?;
+        let Some(tls) = &self.tls else { return Ok(Either::Left(stream)) };
+        let host = self.address.rsplit_once(':').map_or(&*self.address, |(host, _)| host);
+        let name = raftkv_tls::server_name(host).map_err(io::Error::other)?;
+        Ok(Either::Right(tls.connect(name, stream).await?))
+    }
+
+    /// Returns the header lines that every HTTP/1.1 request has.
+    pub fn http1_headers(&self) -> String {
+        let authorization = self.authorization.iter().map(|value| format!("Authorization: {value}\r\n"));
+        format!("Host: {}\r\n{}", self.address, String::from_iter(authorization))
+    }
+}
+
+/// The value of an `Authorization` header. Debug output does not show it.
+#[derive(Clone)]
+pub struct Authorization(pub String);
+
+impl std::fmt::Debug for Authorization {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_tuple("Authorization").finish_non_exhaustive()
+    }
+}

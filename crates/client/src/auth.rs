@@ -1,0 +1,119 @@
+//! Manages users, roles and authentication.
+//!
+//! The server does not recognize a retry of these changes. If the response to an attempt is lost
+//! and the retry is rejected, the result is [`Error::Unknown`].
+
+use hyper::Method;
+use serde::de::DeserializeOwned;
+use serde_json::{Value, json};
+
+use crate::error::Error;
+use crate::http::Client;
+use crate::permission::{Keys, Permission, Role, User};
+use crate::request::{Request, encode};
+
+impl Client {
+    /// Returns whether authentication is enabled. This needs no credentials.
+    pub async fn is_auth_enabled(&self) -> Result<bool, Error> {
+        self.field(Request::new(Method::GET, "/v1/auth"), "enabled").await
+    }
+
+    /// Enables or disables authentication. Enabling it needs the user `root` with the role `root`.
+    pub async fn set_auth_enabled(&self, enabled: bool) -> Result<(), Error> {
+        self.change(Request::new(Method::PUT, "/v1/auth").json(&json!({ "enabled": enabled }))).await
+    }
+
+    /// Returns a token for a user. It works at every member, and expires after 1 hour without use.
+    pub async fn login(&self, user: &str, password: &str) -> Result<String, Error> {
+        let request = Request::new(Method::POST, "/v1/auth/tokens").reads();
+        self.field(request.json(&json!({ "user": user, "password": password })), "token").await
+    }
+
+    /// Returns all users.
+    pub async fn users(&self) -> Result<Vec<User>, Error> {
+        self.field(Request::new(Method::GET, "/v1/users"), "users").await
+    }
+
+    /// Returns a user with the names of its roles.
+    pub async fn user(&self, name: &str) -> Result<User, Error> {
+        self.send(user(Method::GET, name, "")).await?.json()
+    }
+
+    /// Adds a user. Without a password, only a client certificate identifies it.
+    pub async fn add_user(&self, name: &str, password: Option<&str>) -> Result<(), Error> {
+        let mut body = json!({ "name": name });
+        if let Some(password) = password {
+            body["password"] = password.into();
+        }
+        self.change(Request::new(Method::POST, "/v1/users").json(&body)).await
+    }
+
+    /// Deletes a user, and ends its tokens.
+    pub async fn delete_user(&self, name: &str) -> Result<(), Error> {
+        self.change(user(Method::DELETE, name, "")).await
+    }
+
+    /// Changes the password of a user, and ends its tokens.
+    pub async fn set_password(&self, name: &str, password: &str) -> Result<(), Error> {
+        self.change(user(Method::PUT, name, "/password").json(&json!({ "password": password }))).await
+    }
+
+    /// Gives a role to a user.
+    pub async fn grant_role(&self, name: &str, role: &str) -> Result<(), Error> {
+        self.change(user(Method::PUT, name, &format!("/roles/{}", encode(role)))).await
+    }
+
+    /// Takes a role from a user.
+    pub async fn revoke_role(&self, name: &str, role: &str) -> Result<(), Error> {
+        self.change(user(Method::DELETE, name, &format!("/roles/{}", encode(role)))).await
+    }
+
+    /// Returns all roles.
+    pub async fn roles(&self) -> Result<Vec<Role>, Error> {
+        self.field(Request::new(Method::GET, "/v1/roles"), "roles").await
+    }
+
+    /// Returns a role with its permissions.
+    pub async fn role(&self, name: &str) -> Result<Role, Error> {
+        self.send(role(Method::GET, name, "")).await?.json()
+    }
+
+    /// Adds a role without permissions.
+    pub async fn add_role(&self, name: &str) -> Result<(), Error> {
+        self.change(Request::new(Method::POST, "/v1/roles").json(&json!({ "name": name }))).await
+    }
+
+    /// Deletes a role, and takes it from its users.
+    pub async fn delete_role(&self, name: &str) -> Result<(), Error> {
+        self.change(role(Method::DELETE, name, "")).await
+    }
+
+    /// Gives a permission to a role. It replaces an earlier one for exactly the same keys.
+    pub async fn grant_permission(&self, name: &str, permission: &Permission) -> Result<(), Error> {
+        self.change(role(Method::POST, name, "/permissions").json(&json!(permission))).await
+    }
+
+    /// Takes the permission for exactly these keys from a role.
+    pub async fn revoke_permission(&self, name: &str, keys: &Keys) -> Result<(), Error> {
+        let request = role(Method::DELETE, name, "/permissions");
+        let request = keys.fields().into_iter().fold(request, |request, (name, key)| request.parameter(name, key));
+        self.change(request).await
+    }
+
+    async fn change(&self, request: Request) -> Result<(), Error> {
+        self.send(request.without_idempotency_key()).await.map(drop)
+    }
+
+    async fn field<T: DeserializeOwned>(&self, request: Request, name: &str) -> Result<T, Error> {
+        let response: Value = self.send(request).await?.json()?;
+        T::deserialize(&response[name]).map_err(|error| Error::unexpected(&format!("{name}: {error}")))
+    }
+}
+
+fn user(method: Method, name: &str, rest: &str) -> Request {
+    Request::new(method, &format!("/v1/users/{}{rest}", encode(name)))
+}
+
+fn role(method: Method, name: &str, rest: &str) -> Request {
+    Request::new(method, &format!("/v1/roles/{}{rest}", encode(name)))
+}

@@ -1,0 +1,45 @@
+//! Why a request failed, and whether it may have been applied.
+
+/// Why a request failed.
+#[derive(Debug, thiserror::Error)]
+pub enum Error {
+    #[error("{0}")]
+    InvalidEndpoint(String),
+    /// A secret, a certificate or a key cannot be used.
+    #[error(transparent)]
+    InvalidTls(#[from] raftkv_tls::Error),
+    /// The TLS handshake failed. Nothing was changed.
+    #[error("{0}")]
+    Handshake(String),
+    /// The credentials are missing or wrong. Nothing was changed.
+    #[error("{0}")]
+    Unauthenticated(String),
+    /// The user lacks a permission. Nothing was changed.
+    #[error("{0}")]
+    Forbidden(String),
+    #[error("{0}")]
+    NotFound(String),
+    /// The condition did not hold. Nothing was changed.
+    #[error("{0}")]
+    Condition(String),
+    /// The server rejected the request. Nothing was changed.
+    #[error("{0}")]
+    Rejected(String),
+    /// No member could serve the request. Nothing was changed.
+    #[error("{0}")]
+    NotApplied(String),
+    /// The write may have been applied, or may still be.
+    #[error("outcome unknown: {0}")]
+    Unknown(String),
+}
+
+impl Error {
+    pub(crate) fn unexpected(what: &str) -> Self {
+        Error::Unknown(format!("unexpected response from the server: {what}"))
+    }
+
+    /// Whether another member may serve the request.
+    pub(crate) fn allows_failover(&self) -> bool {
+        matches!(self, Error::NotApplied(_) | Error::Unknown(_) | Error::Handshake(_))
+    }
+}

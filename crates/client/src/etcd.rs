@@ -1,0 +1,74 @@
+//! Reads from etcd over gRPC. etcd's JSON gateway would be simpler, but it rejects client
+//! certificates once authentication is enabled.
+
+use bytes::Bytes;
+use hyper::Method;
+use hyper::header::{CONTENT_TYPE, TE};
+use prost::Message;
+use raftkv_etcd_proto::etcdserverpb::{AuthenticateRequest, AuthenticateResponse, RangeRequest, RangeResponse};
+
+use crate::credentials::Credentials;
+use crate::error::Error;
+use crate::http::{Client, sensitive};
+use crate::pool::Pool;
+use crate::request::Request;
+
+/// The length of the prefix of a gRPC message: whether it is compressed, and its length.
+const PREFIX_BYTES: usize = 5;
+
+/// A client for the gRPC API of etcd or raftkv. It lacks `Debug`, because it holds a token.
+pub struct Etcd {
+    client: Client,
+    token: Option<String>,
+}
+
+impl Client {
+    /// Returns a gRPC client for the same endpoints. Logs in if there is a password.
+    pub async fn etcd(mut self) -> Result<Etcd, Error> {
+        let credentials = self.credentials.take();
+        self.pool = Pool::new(self.tls().cloned(), true);
+        let mut etcd = Etcd { client: self, token: None };
+        etcd.token = match credentials {
+            Some(Credentials::Password { user, password }) => etcd.authenticate(user, password).await?,
+            Some(Credentials::Token(token)) => Some(token),
+            None => None,
+        };
+        Ok(etcd)
+    }
+}
+
+impl Etcd {
+    /// Returns the token that each call carries.
+    pub fn token(&self) -> Option<&str> {
+        self.token.as_deref()
+    }
+
+    /// Reads a key or a range.
+    pub async fn range(&self, request: &RangeRequest) -> Result<RangeResponse, Error> {
+        self.call("/etcdserverpb.KV/Range", request).await
+    }
+
+    /// Returns a token, or `None` while authentication is disabled.
+    async fn authenticate(&self, name: String, password: String) -> Result<Option<String>, Error> {
+        match self.call("/etcdserverpb.Auth/Authenticate", &AuthenticateRequest { name, password }).await {
+            Ok(AuthenticateResponse { token, .. }) => Ok(Some(token)),
+            Err(Error::Rejected(why)) if why.ends_with("authentication is not enabled") => Ok(None),
+            Err(error) => Err(error),
+        }
+    }
+
+    async fn call<R: Message + Default>(&self, path: &str, message: &impl Message) -> Result<R, Error> {
+        let length = u32::try_from(message.encoded_len()).expect("a request is small");
+        let body = Bytes::from([&[0], &length.to_be_bytes()[..], &message.encode_to_vec()].concat());
+        let request = Request::new(Method::POST, path).reads().body(body);
+        let mut request = request.header(CONTENT_TYPE, "application/grpc").header(TE, "trailers");
+        if let Some(token) = &self.token {
+            request.headers.insert("token", sensitive(token)?);
+        }
+        let body = self.client.send(request).await?.body;
+        if body.len() < PREFIX_BYTES {
+            return Err(Error::unexpected("no gRPC message"));
+        }
+        R::decode(body.slice(PREFIX_BYTES..)).map_err(|error| Error::unexpected(&error.to_string()))
+    }
+}

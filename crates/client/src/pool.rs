@@ -1,0 +1,99 @@
+//! The endpoints of a cluster, and the connections to them.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use http_body_util::Full;
+use hyper::Uri;
+use hyper_rustls::HttpsConnector;
+use hyper_util::client::legacy::connect::HttpConnector;
+use hyper_util::client::legacy::{self, ResponseFuture};
+use hyper_util::rt::TokioExecutor;
+use raftkv_tls::ClientConfig;
+
+use crate::error::Error;
+
+/// Timeout for all addresses of one host name together. A lost packet costs 1 s.
+const HOST_CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Open connections. Either all of them use TLS, or none does.
+#[derive(Debug, Clone)]
+pub(crate) enum Pool {
+    Plain(legacy::Client<HttpConnector, Full<Bytes>>),
+    Tls(legacy::Client<HttpsConnector<HttpConnector>, Full<Bytes>>, Box<ClientConfig>),
+}
+
+impl Pool {
+    pub fn new(tls: Option<ClientConfig>, is_http2: bool) -> Self {
+        let mut builder = legacy::Client::builder(TokioExecutor::new());
+        builder.http2_only(is_http2);
+        let mut tcp = HttpConnector::new();
+        tcp.set_connect_timeout(Some(HOST_CONNECT_TIMEOUT));
+        // Otherwise the first request would wait for the acknowledgment of the TLS handshake.
+        tcp.set_nodelay(true);
+        let Some(mut config) = tls else { return Pool::Plain(builder.build(tcp)) };
+        tcp.enforce_http(false);
+        config.alpn_protocols = vec![if is_http2 { "h2" } else { "http/1.1" }.into()];
+        let mut connector = HttpsConnector::from((tcp, config.clone()));
+        connector.enforce_https();
+        Pool::Tls(builder.build(connector), Box::new(config))
+    }
+
+    pub fn tls(&self) -> Option<&ClientConfig> {
+        match self {
+            Pool::Plain(_) => None,
+            Pool::Tls(_, config) => Some(config),
+        }
+    }
+
+    pub fn request(&self, request: hyper::Request<Full<Bytes>>) -> ResponseFuture {
+        match self {
+            Pool::Plain(client) => client.request(request),
+            Pool::Tls(client, _) => client.request(request),
+        }
+    }
+}
+
+/// Parses a comma-separated list of URLs. A URL without a scheme gets the `default` one.
+pub(crate) fn parse_endpoints(list: &str, default: &str) -> Result<Vec<String>, Error> {
+    let parse = |endpoint: &str| {
+        let url = endpoint.trim();
+        let url = if url.contains("://") { url.to_owned() } else { format!("{default}://{url}") };
+        let uri = url.trim_end_matches('/').parse::<Uri>().unwrap_or_default();
+        match (uri.scheme_str(), uri.authority(), uri.path()) {
+            (_, Some(authority), _) if authority.as_str().contains('@') => {
+                Err(Error::InvalidEndpoint("an endpoint must not contain a user or a password".to_owned()))
+            }
+            (Some(scheme @ ("http" | "https")), Some(authority), "/") => Ok(format!("{scheme}://{authority}")),
+            _ => Err(Error::InvalidEndpoint(format!(
+                "{endpoint:?} is not a valid endpoint; use a URL like {default}://127.0.0.1:9121"
+            ))),
+        }
+    };
+    let urls: Vec<String> = list.split(',').map(parse).collect::<Result<_, _>>()?;
+    if urls.iter().any(|url| is_https(url) != is_https(&urls[0])) {
+        let why = format!("{list:?} mixes https:// and http://, so a failover would drop TLS; use one scheme");
+        return Err(Error::InvalidEndpoint(why));
+    }
+    Ok(urls)
+}
+
+pub(crate) fn is_https(url: &str) -> bool {
+    url.starts_with("https:")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn endpoints_are_urls_with_one_scheme() {
+        let urls = parse_endpoints("http://a:1, b:2/,[::1]:3", "http").unwrap();
+        assert_eq!(urls, ["http://a:1", "http://b:2", "http://[::1]:3"]);
+        assert_eq!(parse_endpoints("HTTPS://a,b:2", "https").unwrap(), ["https://a", "https://b:2"]);
+        for invalid in ["", "a:1,", "https://a,b", "http://", "zzz://", "http://a/path", "http://ann:hidden@a"] {
+            let Err(Error::InvalidEndpoint(why)) = parse_endpoints(invalid, "http") else { panic!("{invalid}") };
+            assert!(!why.contains("hidden"), "{why}");
+        }
+    }
+}

@@ -1,0 +1,176 @@
+//! Requests, and what their responses mean.
+
+use std::fmt::{Display, Write};
+
+use bytes::Bytes;
+use http_body_util::Collected;
+use hyper::header::{ETAG, HeaderName, HeaderValue};
+use hyper::{HeaderMap, Method, StatusCode};
+use percent_encoding::{NON_ALPHANUMERIC, percent_decode, percent_encode};
+use serde::de::DeserializeOwned;
+use serde_json::Value;
+
+use crate::error::Error;
+use crate::types::Range;
+
+/// A request before it is sent. It lacks `Debug`, because its body may hold a password.
+pub(crate) struct Request {
+    pub method: Method,
+    pub target: String,
+    pub headers: HeaderMap,
+    pub body: Bytes,
+    writes: bool,
+    /// Whether the server recognizes a retry by its `Idempotency-Key`.
+    pub has_idempotency_key: bool,
+}
+
+/// A successful response.
+#[derive(Debug)]
+pub(crate) struct Response {
+    headers: HeaderMap,
+    pub body: Bytes,
+}
+
+impl Response {
+    /// Returns the response, unless it has the status of a failed gRPC call.
+    pub fn new(headers: HeaderMap, body: Collected<Bytes>) -> Result<Self, Error> {
+        // A call that fails immediately has its status in the headers, and no trailers.
+        match grpc_error(body.trailers().unwrap_or(&headers)) {
+            Some(error) => Err(error),
+            None => Ok(Response { headers, body: body.to_bytes() }),
+        }
+    }
+
+    /// Returns the revision of the key.
+    pub fn revision(&self) -> u64 {
+        let etag = self.headers.get(ETAG).and_then(|etag| etag.to_str().ok()).unwrap_or_default();
+        etag.trim_matches('"').parse().unwrap_or(0)
+    }
+
+    pub fn json<T: DeserializeOwned>(&self) -> Result<T, Error> {
+        serde_json::from_slice(&self.body).map_err(|error| Error::unexpected(&error.to_string()))
+    }
+}
+
+impl Request {
+    pub fn new(method: Method, path: &str) -> Self {
+        let writes = method != Method::GET;
+        let (headers, body) = (HeaderMap::new(), Bytes::new());
+        Request { method, target: path.to_owned(), headers, body, writes, has_idempotency_key: writes }
+    }
+
+    pub fn key(method: Method, key: &[u8]) -> Self {
+        Request::new(method, &format!("/v1/kv/{}", encode(key)))
+    }
+
+    pub fn parameter(mut self, name: &str, value: &(impl AsRef<[u8]> + ?Sized)) -> Self {
+        let separator = if self.target.contains('?') { '&' } else { '?' };
+        write!(self.target, "{separator}{name}={}", encode(value)).expect("writing to a String succeeds");
+        self
+    }
+
+    pub fn range(self, range: &Range) -> Self {
+        match range {
+            Range::Prefix(prefix) => self.parameter("prefix", prefix),
+            Range::Between { start, end } => self.parameter("start", start).parameter("end", end),
+        }
+    }
+
+    pub fn header(mut self, name: HeaderName, value: &str) -> Self {
+        self.headers.insert(name, HeaderValue::from_str(value).expect("the value is plain text"));
+        self
+    }
+
+    pub fn body(self, body: Bytes) -> Self {
+        Request { body, ..self }
+    }
+
+    pub fn json(self, body: &Value) -> Self {
+        self.body(body.to_string().into())
+    }
+
+    pub fn without_idempotency_key(self) -> Self {
+        Request { has_idempotency_key: false, ..self }
+    }
+
+    /// Marks the request as read-only, although its method is not GET.
+    pub fn reads(self) -> Self {
+        Request { writes: false, ..self.without_idempotency_key() }
+    }
+
+    /// The member did not get the request.
+    pub fn not_sent(&self, why: &str) -> Error {
+        Error::NotApplied(format!("{}: {why}", if self.writes { "not applied" } else { "not read" }))
+    }
+
+    /// The member may have received the request, but no response arrived.
+    pub fn lost(&self, why: String) -> Error {
+        if self.writes { Error::Unknown(why) } else { self.not_sent(&why) }
+    }
+}
+
+/// Percent-encodes a part of a URL.
+pub(crate) fn encode(part: &(impl AsRef<[u8]> + ?Sized)) -> impl Display {
+    percent_encode(part.as_ref(), NON_ALPHANUMERIC)
+}
+
+/// Converts an error response into an [`Error`].
+pub(crate) fn to_error(request: &Request, status: StatusCode, body: &[u8]) -> Error {
+    let problem: Value = serde_json::from_slice(body).unwrap_or_default();
+    // etcd names the field `message`.
+    let why = problem["detail"]
+        .as_str()
+        .or(problem["message"].as_str())
+        .map_or_else(|| String::from_utf8_lossy(body).trim().to_owned(), str::to_owned);
+    // A proxy may send any 5xx after the member has applied the write.
+    let is_not_applied = problem["outcome"] == "not_applied" || why.starts_with("not applied: ");
+    match status {
+        StatusCode::UNAUTHORIZED => Error::Unauthenticated(why),
+        StatusCode::FORBIDDEN => Error::Forbidden(why),
+        StatusCode::NOT_FOUND => Error::NotFound(why),
+        StatusCode::PRECONDITION_FAILED => Error::Condition(why),
+        // `Error::Unknown` adds this prefix itself.
+        _ if status.is_server_error() && request.writes && !is_not_applied => {
+            Error::Unknown(why.trim_start_matches("outcome unknown: ").to_owned())
+        }
+        // A retry may succeed.
+        StatusCode::REQUEST_TIMEOUT | StatusCode::TOO_MANY_REQUESTS => Error::NotApplied(why),
+        _ if status.is_server_error() => Error::NotApplied(why),
+        _ => Error::Rejected(why),
+    }
+}
+
+/// Converts the status of a failed gRPC call into an [`Error`]. All calls are reads.
+fn grpc_error(metadata: &HeaderMap) -> Option<Error> {
+    let code = metadata.get("grpc-status")?;
+    let message = metadata.get("grpc-message").map_or(&[][..], HeaderValue::as_bytes);
+    let why = percent_decode(message).decode_utf8_lossy().into_owned();
+    Some(match code.as_bytes() {
+        b"0" => return None,
+        b"3" if why.contains("user name is empty") || why.contains("authentication failed") => {
+            Error::Unauthenticated(why)
+        }
+        b"16" => Error::Unauthenticated(why),
+        b"7" => Error::Forbidden(why),
+        // DeadlineExceeded, ResourceExhausted and Unavailable.
+        b"4" | b"8" | b"14" => Error::NotApplied(why),
+        _ => Error::Rejected(why),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn server_error_is_unknown_unless_it_says_otherwise() {
+        let (write, read) = (Request::key(Method::PUT, b"k"), Request::key(Method::GET, b"k"));
+        for status in [500, 502, 503, 504, 507, 520].map(|status| StatusCode::from_u16(status).unwrap()) {
+            assert!(matches!(to_error(&write, status, b"<h1>Bad Gateway</h1>"), Error::Unknown(_)), "{status}");
+            assert!(matches!(to_error(&read, status, b"<h1>Bad Gateway</h1>"), Error::NotApplied(_)), "{status}");
+            for body in [r#"{"outcome":"not_applied"}"#, "not applied: too many connections; try again\n"] {
+                assert!(matches!(to_error(&write, status, body.as_bytes()), Error::NotApplied(_)), "{status}");
+            }
+        }
+    }
+}

@@ -1,0 +1,59 @@
+//! `raftkv auth`.
+
+use clap::{Args, Subcommand};
+use raftkv_client::{Client, Credentials};
+use serde_json::json;
+
+use super::{Failure, Printer, Request};
+
+const EXAMPLES: &str = "\
+While authentication is enabled, each request needs a user whose roles permit it. A cluster that is bootstrapped with a
+secret starts that way, and the secret identifies you as root.
+
+Examples:
+  raftkv user add root
+  raftkv user grant root root
+  raftkv auth enable
+  export RAFTKV_TOKEN=$(raftkv auth token --user ann)    type the password only once";
+
+/// Enable or disable authentication, or log in
+#[derive(Debug, Args)]
+#[command(after_help = EXAMPLES)]
+pub struct Auth {
+    #[command(subcommand)]
+    command: Command,
+}
+
+#[derive(Debug, Subcommand)]
+enum Command {
+    /// Check the user and the permissions of each request. The user root must have the role root
+    Enable,
+    /// Permit everything to every client that can connect, and end all tokens
+    Disable,
+    /// Print whether authentication is enabled
+    Status,
+    /// Log in as --user, and print a token
+    ///
+    /// Use it in RAFTKV_TOKEN, or in the header `Authorization: Bearer TOKEN`. It works at every
+    /// member, and expires after 1 hour without use.
+    Token,
+}
+
+impl Request for Auth {
+    async fn send(self, client: &Client, out: &mut Printer) -> Result<(), Failure> {
+        let enabled = match self.command {
+            Command::Enable => client.set_auth_enabled(true).await.map(|()| true)?,
+            Command::Disable => client.set_auth_enabled(false).await.map(|()| false)?,
+            Command::Status => client.is_auth_enabled().await?,
+            Command::Token => {
+                let Some(Credentials::Password { user, password }) = client.current_credentials() else {
+                    return Err(Failure::Usage("a token needs a login: add --user NAME".to_owned()));
+                };
+                let token = client.login(user, password).await?;
+                return out.result(&json!({ "token": token }), &token);
+            }
+        };
+        let plain = if enabled { "authentication is enabled" } else { "authentication is disabled" };
+        out.result(&json!({ "enabled": enabled }), plain)
+    }
+}

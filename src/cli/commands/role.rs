@@ -1,0 +1,140 @@
+//! `raftkv role`.
+
+use clap::builder::{PossibleValuesParser, TypedValueParser};
+use clap::{Args, Subcommand};
+use raftkv_client::{Access, Client, Keys, Permission, Role as Listed};
+use serde_json::json;
+
+use super::{Failure, Output, Printer, Request};
+use crate::cli::printer::escape;
+
+const EXAMPLES: &str = "\
+A request is permitted if the roles of its user together cover all its keys. The role `root` is built in, and permits
+everything.
+
+Examples:
+  raftkv role add app
+  raftkv role grant app readwrite app/ --prefix    all keys that start with app/
+  raftkv role grant app read config                one key
+  raftkv role grant app read '' --prefix           all keys
+  raftkv role revoke app config
+  raftkv user grant ann app";
+
+const ACCESSES: [(&str, Access); 3] =
+    [("read", Access::Read), ("write", Access::Write), ("readwrite", Access::ReadWrite)];
+
+/// Manage roles, which permit users to read and write keys
+#[derive(Debug, Args)]
+#[command(after_help = EXAMPLES)]
+pub struct Role {
+    #[command(subcommand)]
+    command: Command,
+}
+
+#[derive(Debug, Subcommand)]
+enum Command {
+    /// Add a role without permissions
+    Add(Name),
+    /// Delete a role, and take it from its users
+    Delete(Name),
+    /// Print all roles with their permissions
+    List,
+    /// Print a role with its permissions
+    Get(Name),
+    /// Permit a role to read or write a key, a prefix or a range
+    Grant {
+        #[command(flatten)]
+        role: Name,
+        /// What the role may do with the keys
+        #[arg(value_parser = access())]
+        access: Access,
+        #[command(flatten)]
+        selection: Selection,
+    },
+    /// Take a permission from a role. Name exactly the keys that were granted
+    Revoke {
+        #[command(flatten)]
+        role: Name,
+        #[command(flatten)]
+        selection: Selection,
+    },
+}
+
+#[derive(Debug, Args)]
+struct Name {
+    /// The role's name
+    name: String,
+}
+
+#[derive(Debug, Args)]
+struct Selection {
+    /// The key, the prefix, or the start of the range
+    key: String,
+    /// All keys that start with KEY
+    #[arg(long, group = "range")]
+    prefix: bool,
+    /// All keys from KEY up to, but excluding, END
+    #[arg(long, group = "range")]
+    end: Option<String>,
+    /// All keys from KEY on
+    #[arg(long, group = "range")]
+    no_end: bool,
+}
+
+impl Selection {
+    fn keys(self) -> Keys {
+        match self {
+            Selection { key, prefix: true, .. } => Keys::Prefix(key.into()),
+            Selection { key, end: None, no_end: false, .. } => Keys::Key(key.into()),
+            Selection { key, end, .. } => Keys::Range { start: key.into(), end: end.map(Vec::from) },
+        }
+    }
+}
+
+fn access() -> impl TypedValueParser<Value = Access> {
+    let find = |typed: String| ACCESSES.iter().find(|(name, _)| *name == typed).expect("clap has checked it").1;
+    PossibleValuesParser::new(ACCESSES.map(|(name, _)| name)).map(find)
+}
+
+impl Request for Role {
+    fn default_output(&self) -> Output {
+        if matches!(self.command, Command::List | Command::Get(_)) { Output::Table } else { Output::Plain }
+    }
+
+    async fn send(self, client: &Client, out: &mut Printer) -> Result<(), Failure> {
+        let name = match self.command {
+            Command::List => return client.roles().await?.iter().try_for_each(|role| print(role, out)),
+            Command::Get(Name { name }) => return print(&client.role(&name).await?, out),
+            Command::Add(Name { name }) => client.add_role(&name).await.map(|()| name)?,
+            Command::Delete(Name { name }) => client.delete_role(&name).await.map(|()| name)?,
+            Command::Grant { role: Name { name }, access, selection } => {
+                client.grant_permission(&name, &Permission { access, keys: selection.keys() }).await.map(|()| name)?
+            }
+            Command::Revoke { role: Name { name }, selection } => {
+                client.revoke_permission(&name, &selection.keys()).await.map(|()| name)?
+            }
+        };
+        out.result(&json!({ "name": name }), "")
+    }
+}
+
+fn print(role: &Listed, out: &mut Printer) -> Result<(), Failure> {
+    if out.output() == Output::Json {
+        return out.result(&json!(role), "");
+    }
+    let permissions = Vec::from_iter(role.permissions.iter().map(describe));
+    let plain = format!("{}\t{}", out.text(role.name.as_bytes()), permissions.join("\t"));
+    out.result(&json!({ "name": role.name, "permissions": permissions }), &plain)
+}
+
+/// Returns the arguments of `role grant` for a permission.
+fn describe(permission: &Permission) -> String {
+    let (access, _) = ACCESSES.iter().find(|(_, access)| *access == permission.access).expect("all are listed");
+    let text = |key: &[u8]| if key.is_empty() { "''".to_owned() } else { escape(key, &[]) };
+    match &permission.keys {
+        Keys::Key(key) => format!("{access} {}", text(key)),
+        Keys::Prefix(prefix) => format!("{access} {} --prefix", text(prefix)),
+        Keys::Range { start, end: Some(end) } => format!("{access} {} --end {}", text(start), text(end)),
+        Keys::Range { start, end: None } => format!("{access} {} --no-end", text(start)),
+    }
+}

@@ -1,0 +1,111 @@
+//! `raftkv user`.
+
+use std::path::PathBuf;
+
+use clap::{Args, Subcommand};
+use raftkv_client::{Client, User as Listed};
+use serde_json::json;
+
+use super::{Failure, Output, Printer, Request};
+use crate::cli::password::PasswordSource;
+
+const EXAMPLES: &str = "\
+A user may do what its roles permit: see `raftkv help role`. The role `root` permits everything, including these
+commands. Permissions apply once authentication is enabled: see `raftkv help auth`.
+
+Examples:
+  raftkv user add ann                  ask for the password of a new user
+  raftkv user add web --no-password    add a user for a certificate from `raftkv cert user web`
+  raftkv user grant ann app            give ann the role app
+  raftkv get app/color --user ann      send a request as ann";
+
+/// Manage users, their passwords and their roles
+#[derive(Debug, Args)]
+#[command(after_help = EXAMPLES)]
+pub struct User {
+    #[command(subcommand)]
+    command: Command,
+}
+
+#[derive(Debug, Subcommand)]
+enum Command {
+    /// Add a user without roles
+    Add {
+        #[command(flatten)]
+        login: Login,
+        /// Let only a client certificate identify the user
+        #[arg(long, conflicts_with = "new_password_file")]
+        no_password: bool,
+    },
+    /// Delete a user, and end its tokens and watches
+    Delete(Name),
+    /// Print all users with their roles
+    List,
+    /// Print a user with its roles
+    Get(Name),
+    /// Change the password of a user, and end its tokens
+    Passwd(Login),
+    /// Give a role to a user
+    Grant(Assignment),
+    /// Take a role from a user
+    Revoke(Assignment),
+}
+
+#[derive(Debug, Args)]
+struct Name {
+    /// The user's name
+    name: String,
+}
+
+#[derive(Debug, Args)]
+struct Login {
+    /// The user's name
+    name: String,
+    /// Read the new password from the first line of FILE [default: RAFTKV_NEW_PASSWORD, or a prompt]
+    #[arg(long, value_name = "FILE")]
+    new_password_file: Option<PathBuf>,
+}
+
+#[derive(Debug, Args)]
+struct Assignment {
+    /// The user's name
+    name: String,
+    /// The role's name
+    role: String,
+}
+
+impl Login {
+    fn password(&self) -> Result<String, Failure> {
+        let file = self.new_password_file.as_deref();
+        PasswordSource { file, flag: "new-password-file", variable: "RAFTKV_NEW_PASSWORD" }.read_new(&self.name)
+    }
+}
+
+impl Request for User {
+    fn default_output(&self) -> Output {
+        if matches!(self.command, Command::List | Command::Get(_)) { Output::Table } else { Output::Plain }
+    }
+
+    async fn send(self, client: &Client, out: &mut Printer) -> Result<(), Failure> {
+        let name = match self.command {
+            Command::List => return client.users().await?.iter().try_for_each(|user| print(user, out)),
+            Command::Get(Name { name }) => return print(&client.user(&name).await?, out),
+            Command::Add { login, no_password } => {
+                let password = if no_password { None } else { Some(login.password()?) };
+                client.add_user(&login.name, password.as_deref()).await.map(|()| login.name)?
+            }
+            Command::Delete(Name { name }) => client.delete_user(&name).await.map(|()| name)?,
+            Command::Passwd(login) => {
+                client.set_password(&login.name, &login.password()?).await.map(|()| login.name)?
+            }
+            Command::Grant(Assignment { name, role }) => client.grant_role(&name, &role).await.map(|()| name)?,
+            Command::Revoke(Assignment { name, role }) => client.revoke_role(&name, &role).await.map(|()| name)?,
+        };
+        out.result(&json!({ "name": name }), "")
+    }
+}
+
+fn print(user: &Listed, out: &mut Printer) -> Result<(), Failure> {
+    let [name, roles] = [&user.name, &user.roles.join(" ")].map(|text| out.text(text.as_bytes()));
+    out.row(&json!(user), &["name", "roles", "has_password"], &format!("{name}\t{roles}"))
+}
