@@ -85,7 +85,8 @@ impl<const IS_SOURCE: bool> Args for Flags<IS_SOURCE> {
     fn augment_args(command: Command) -> Command {
         let arg = |name: &str, help: &str| {
             let (flag, variable) = (Self::flag(name), Self::variable(name));
-            Arg::new(&flag).long(flag).help(format!("{help} [env: {variable}]")).env(variable).global(true)
+            // The ID must differ from that of the argument KEY.
+            Arg::new(&variable).long(flag).help(format!("{help} [env: {variable}]")).env(variable).global(true)
         };
         let file = |name, help: &str| arg(name, help).value_name("FILE").value_parser(value_parser!(PathBuf));
         let [secret, password, token] = ["secret", "password", "token"].map(Self::variable);
@@ -110,13 +111,13 @@ impl<const IS_SOURCE: bool> Args for Flags<IS_SOURCE> {
 
 impl<const IS_SOURCE: bool> FromArgMatches for Flags<IS_SOURCE> {
     fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
-        let file = |name| matches.get_one::<PathBuf>(&Self::flag(name)).cloned();
+        let file = |name| matches.get_one::<PathBuf>(&Self::variable(name)).cloned();
         Ok(Flags {
             secret_file: file("secret-file"),
             ca: file("cacert"),
             cert: file("cert"),
             key: file("key"),
-            user: matches.get_one::<String>(&Self::flag("user")).cloned(),
+            user: matches.get_one::<String>(&Self::variable("user")).cloned(),
             password_file: file("password-file"),
         })
     }

@@ -8,7 +8,7 @@ pub enum Error {
     /// A secret, a certificate or a key cannot be used.
     #[error(transparent)]
     InvalidTls(#[from] raftkv_tls::Error),
-    /// The TLS handshake failed. Nothing was changed.
+    /// The TLS handshake failed, or only one side uses TLS. Nothing was changed.
     #[error("{0}")]
     Handshake(String),
     /// The credentials are missing or wrong. Nothing was changed.

@@ -25,6 +25,7 @@ pub struct Etcd {
 impl Client {
     /// Returns a gRPC client for the same endpoints. Logs in if there is a password.
     pub async fn etcd(mut self) -> Result<Etcd, Error> {
+        self.check_handshake().await?;
         let credentials = self.credentials.take();
         self.pool = Pool::new(self.tls().cloned(), true);
         let mut etcd = Etcd { client: self, token: None };
@@ -34,6 +35,19 @@ impl Client {
             None => None,
         };
         Ok(etcd)
+    }
+
+    /// Fails if the handshake fails at every endpoint. The HTTP/2 library would hide the reason.
+    async fn check_handshake(&self) -> Result<(), Error> {
+        let mut outcome = Ok(());
+        for endpoint in 0..self.endpoints().len() {
+            match self.send_to(endpoint, Request::new(Method::GET, "/version")).await {
+                Err(error @ Error::Handshake(_)) => outcome = Err(error),
+                // The calls retry and report all other errors.
+                _ => return Ok(()),
+            }
+        }
+        outcome
     }
 }
 

@@ -125,6 +125,7 @@ pub(crate) fn to_error(request: &Request, status: StatusCode, body: &[u8]) -> Er
     // A proxy may send any 5xx after the member has applied the write.
     let is_not_applied = problem["outcome"] == "not_applied" || why.starts_with("not applied: ");
     match status {
+        StatusCode::BAD_REQUEST if why.contains("this port requires TLS") => Error::Handshake(why),
         StatusCode::UNAUTHORIZED => Error::Unauthenticated(why),
         StatusCode::FORBIDDEN => Error::Forbidden(why),
         StatusCode::NOT_FOUND => Error::NotFound(why),

@@ -7,7 +7,7 @@ use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, timeout};
 
-use crate::{Client, Error, Range};
+use crate::{Client, Credentials, Error, Range};
 
 const OK: &str = "HTTP/1.1 200 OK\r\n";
 
@@ -32,6 +32,10 @@ async fn member(responses: [String; 2]) -> (Client, JoinHandle<Vec<String>>) {
     (client, requests)
 }
 
+fn empty_response(status: &str) -> String {
+    format!("HTTP/1.1 {status}\r\ncontent-length: 0\r\nconnection: close\r\n\r\n")
+}
+
 /// The member may have applied the first request. It recognizes the second one by its key.
 #[tokio::test]
 async fn retried_write_has_same_idempotency_key() {
@@ -40,6 +44,25 @@ async fn retried_write_has_same_idempotency_key() {
     let requests = requests.await.unwrap();
     let key = |request: &String| request.lines().find(|line| line.starts_with("idempotency-key: ")).map(str::to_owned);
     assert!(key(&requests[0]).is_some() && key(&requests[0]) == key(&requests[1]), "{requests:?}");
+}
+
+/// The queue of password checks may be full. A wrong password stays wrong.
+#[tokio::test]
+async fn busy_login_is_retried_and_wrong_one_is_not() {
+    let statuses = ["429 Too Many Requests", "401 Unauthorized"];
+    let (client, requests) = member(statuses.map(empty_response)).await;
+    let client = client.credentials(Credentials::Password { user: "ann".into(), password: "hidden".into() });
+    assert!(matches!(client.get("k").await, Err(Error::Unauthenticated(_))));
+    assert!(requests.await.unwrap()[1].contains("authorization: Basic YW5uOmhpZGRlbg==\r\n"));
+    assert!(!format!("{client:?}{:?}", Credentials::Token("hidden".into())).contains("hidden"));
+}
+
+/// The lost attempt may have deleted the user.
+#[tokio::test]
+async fn rejected_retry_of_user_change_is_unknown() {
+    let (client, requests) = member([String::new(), empty_response("404 Not Found")]).await;
+    assert!(matches!(client.delete_user("ann").await, Err(Error::Unknown(_))));
+    assert!(!requests.await.unwrap()[0].contains("idempotency-key"));
 }
 
 /// Nothing has changed before the connection broke, but something may have since.

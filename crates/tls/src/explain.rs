@@ -46,18 +46,19 @@ pub fn is_plain_server(error: &(dyn Error + 'static)) -> bool {
 
 /// Returns whether the other side has rejected this side's certificate, and so has read no request.
 pub fn is_rejection(error: &(dyn Error + 'static)) -> bool {
-    use AlertDescription::*;
-    let Some(rustls::Error::AlertReceived(alert)) = find(error) else { return false };
-    [
-        UnknownCA,
-        DecryptError,
-        CertificateExpired,
-        CertificateRequired,
-        BadCertificate,
-        CertificateUnknown,
-        UnsupportedCertificate,
-    ]
-    .contains(alert)
+    use AlertDescription as Alert;
+    matches!(
+        find(error),
+        Some(rustls::Error::AlertReceived(
+            Alert::UnknownCA
+                | Alert::DecryptError
+                | Alert::CertificateExpired
+                | Alert::CertificateRequired
+                | Alert::BadCertificate
+                | Alert::CertificateUnknown
+                | Alert::UnsupportedCertificate
+        ))
+    )
 }
 
 fn is_plain(error: &rustls::Error) -> bool {
