@@ -11,6 +11,7 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
+use raftkv_client::{Client, ClientSettings, Secrets};
 use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
 
@@ -244,6 +245,10 @@ pub struct Node {
     pub dir: PathBuf,
     /// A command that executes the server, such as `nsenter` with its arguments.
     pub launcher: Vec<String>,
+    /// The server's binary.
+    pub program: PathBuf,
+    /// `--secret-file`. With it, [`Node::status`] and [`Node::wait_ready`] use TLS and act as root.
+    pub secret: Option<PathBuf>,
     /// `--cluster`. If it is empty, the member gets neither this flag nor `--id`.
     cluster: String,
     extra: Vec<String>,
@@ -262,6 +267,8 @@ impl Node {
             peer_port: 0,
             dir: dir.to_owned(),
             launcher: Vec::new(),
+            program: env!("CARGO_BIN_EXE_raftkv").into(),
+            secret: None,
             cluster: cluster.to_owned(),
             extra: flags.iter().map(ToString::to_string).collect(),
             log: dir.with_extension("log"),
@@ -274,11 +281,12 @@ impl Node {
         let log = File::options().create(true).append(true).open(&self.log).unwrap();
         let id = self.id.to_string();
         let membership = if self.cluster.is_empty() { vec![] } else { vec!["--id", &id, "--cluster", &self.cluster] };
-        let mut words = self.launcher.iter().map(String::as_str).chain([env!("CARGO_BIN_EXE_raftkv")]);
+        let mut words = self.launcher.iter().map(String::as_str).chain(self.program.to_str());
         let child = command(words.next().expect("a program"))
             .args(words.chain(membership))
             .args(["--port", &self.port.to_string(), "--wal-segment-bytes", "16MiB", "--data-dir"])
             .arg(&self.dir)
+            .args(self.secret.iter().map(|file| format!("--secret-file={}", file.display())))
             .args(&self.extra)
             .stdout(Stdio::null())
             .stderr(log)
@@ -290,6 +298,18 @@ impl Node {
     /// Returns the address of the client port.
     pub fn address(&self) -> SocketAddr {
         (self.host, self.port).into()
+    }
+
+    /// Returns the URL of the client port.
+    pub fn endpoint(&self) -> String {
+        format!("{}://{}", if self.secret.is_some() { "https" } else { "http" }, self.address())
+    }
+
+    /// Returns a client for this member alone. It acts as root if the member has a secret.
+    pub fn client(&self) -> Client {
+        let secrets = self.secret.as_ref().map(|file| Secrets::parse(&fs::read_to_string(file).unwrap(), "the file"));
+        let settings = ClientSettings { secrets: secrets.transpose().unwrap(), ..ClientSettings::default() };
+        Client::with_tls(&self.endpoint(), &settings).unwrap()
     }
 
     fn pid(&self) -> Pid {
@@ -420,6 +440,9 @@ impl Node {
     }
 
     pub fn status(&self) -> Option<serde_json::Value> {
+        if self.secret.is_some() {
+            return block_on(self.client().status(0)).ok();
+        }
         request("GET", self.address(), "/status", b"")
             .ok()
             .filter(|response| response.status == 200)
@@ -429,7 +452,10 @@ impl Node {
     pub fn wait_ready(&self) {
         wait_for_or(
             || format!("node {} is ready\n{}", self.id, self.log()),
-            || is_ok(self.address(), "/readyz").then_some(()),
+            || match self.secret {
+                Some(_) => block_on(self.client().members()).ok().map(drop),
+                None => is_ok(self.address(), "/readyz").then_some(()),
+            },
         );
     }
 
@@ -559,6 +585,19 @@ impl Cluster {
         cluster
     }
 
+    /// Starts `count` members that share a secret, in the file `secret` in `root`.
+    pub fn start_secured(count: usize, flags: &[&str]) -> Self {
+        let mut cluster = Cluster::with_flags(count, flags);
+        let secret = cluster.root.path().join("secret");
+        write_private(&secret, &must_run(&["secret", "new"]));
+        for node in &mut cluster.nodes {
+            node.cluster = node.cluster.replace("http://", "https://");
+            node.secret = Some(secret.clone());
+        }
+        cluster.start_all();
+        cluster
+    }
+
     pub fn start_all(&mut self) {
         self.nodes.iter_mut().for_each(Node::start);
         self.nodes.iter().for_each(Node::wait_ready);
@@ -609,6 +648,18 @@ impl Cluster {
             }
         }
     }
+}
+
+/// Replaces a file atomically with one that only its owner can read.
+pub fn write_private(path: &Path, text: &str) {
+    let file = tempfile::NamedTempFile::new_in(path.parent().unwrap()).unwrap();
+    fs::write(&file, text).unwrap();
+    file.persist(path).unwrap();
+}
+
+/// Runs requests of the client library.
+pub fn block_on<T>(requests: impl IntoFuture<Output = T>) -> T {
+    tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(requests.into_future())
 }
 
 /// Copies a directory and everything below it.

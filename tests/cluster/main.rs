@@ -35,6 +35,7 @@ mod redis;
 mod rejections;
 mod requests;
 mod requirements;
+mod security;
 mod single_node;
 mod snapshots;
 mod startup;

@@ -7,7 +7,7 @@ use std::path::Path;
 use crate::harness::{Cluster, Node, wait_for};
 use crate::requirements::require_path;
 
-const SMALL: &[&str] = &["--snapshot-count", "50", "--snapshot-log-bytes", "16KiB", "--snapshot-keep", "1"];
+pub const SMALL: &[&str] = &["--snapshot-count", "50", "--snapshot-log-bytes", "16KiB", "--snapshot-keep", "1"];
 
 fn fill(cluster: &Cluster, at: usize, name: &str, count: usize, acknowledged: &mut BTreeMap<String, String>) {
     for n in 0..count {
@@ -19,7 +19,7 @@ fn fill(cluster: &Cluster, at: usize, name: &str, count: usize, acknowledged: &m
 
 /// Writes until the leader has compacted all entries that it has now. A follower that is down then
 /// needs a snapshot.
-fn fill_until_compacted(cluster: &mut Cluster, at: usize, name: &str, acknowledged: &mut BTreeMap<String, String>) {
+pub fn fill_until_compacted(cluster: &mut Cluster, at: usize, name: &str, acknowledged: &mut BTreeMap<String, String>) {
     let leader = cluster.leader();
     let last = wait_for("the status of the leader", || cluster.nodes[leader].status()?["applied"].as_u64());
     // The leader keeps the log for a follower that it heard from recently, so this takes about an

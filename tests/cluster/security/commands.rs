@@ -1,0 +1,167 @@
+//! Tests the commands for secrets, certificates, users and roles, and `bench` and `import` with TLS.
+
+use std::fs;
+use std::io::{Read, Write};
+use std::os::unix::fs::PermissionsExt;
+use std::process::Stdio;
+
+use serde_json::{Value, json};
+
+use super::{PASSWORD, Shell};
+use crate::harness::{Cluster, KillOnDrop, command, wait_for};
+use crate::requirements::{require, succeeds};
+
+fn json(text: &str) -> Value {
+    serde_json::from_str(text).unwrap()
+}
+
+#[test]
+fn secret_alone_secures_a_new_cluster() {
+    let cluster = Cluster::start_secured(3, &[]);
+    let (shell, root) = (Shell::new(&cluster), Shell::root(&cluster));
+    shell.must_run("put greeting hello --secret-file secret");
+    let without_scheme = shell.with("RAFTKV_ENDPOINTS", &cluster.nodes[1].address().to_string());
+    assert_eq!(without_scheme.with("RAFTKV_SECRET", &shell.read("secret")).must_run("get greeting"), "hello");
+    assert_eq!(root.must_run("auth status"), "authentication is enabled\n");
+    assert_eq!(root.must_run("user list -o plain"), "root\troot\n");
+    wait_for("a healthy cluster", || (root.run("status").0 == Some(0)).then_some(()));
+    root.must_run("backup monday.raftkv");
+    // These variables configure a server on the same machine.
+    root.with("RAFTKV_TLS_CERT", "missing").with("RAFTKV_TLS_KEY", "missing").must_run("get greeting");
+}
+
+#[test]
+fn password_token_and_certificate_identify_a_user() {
+    let cluster = Cluster::start_secured(1, &[]);
+    let (client, root) = (Shell::new(&cluster).with("RAFTKV_CACERT", "ca.crt"), Shell::root(&cluster));
+    root.export_ca();
+    root.add_user("ann", "app/");
+    root.must_run("cert user ann");
+    let by_password = client.with("RAFTKV_USER", "ann").with("RAFTKV_PASSWORD", PASSWORD);
+    let by_token = client.with("RAFTKV_TOKEN", by_password.must_run("auth token").trim());
+    let by_certificate = client.with("RAFTKV_CERT", "ann.crt").with("RAFTKV_KEY", "ann.key");
+    let despite_secret = root.with("RAFTKV_USER", "ann").with("RAFTKV_PASSWORD_FILE", "password");
+    for ann in [&by_password, &by_token, &by_certificate, &despite_secret] {
+        ann.must_run("put app/color blue");
+        ann.must_fail("put other red", 3, &["permission"]);
+        ann.must_fail("watch other", 3, &["permission"]);
+        ann.must_fail("user add bob --no-password", 3, &["permission"]);
+    }
+
+    root.with("RAFTKV_NEW_PASSWORD", "new").must_run("user passwd ann");
+    by_password.must_fail("get app/color", 3, &["--user"]);
+    by_token.must_fail("get app/color", 3, &["RAFTKV_TOKEN"]);
+    by_password.with("RAFTKV_PASSWORD", "new").must_run("get app/color");
+    root.must_run("user revoke ann ann");
+    by_certificate.must_fail("get app/color", 3, &["permission"]);
+    assert_eq!(root.must_run("auth disable -o json"), "{\"enabled\":false}\n");
+    by_certificate.must_run("put other red");
+}
+
+#[test]
+fn users_and_roles_are_listed_and_deleted() {
+    let cluster = Cluster::start(1);
+    let shell = Shell::new(&cluster);
+    let selections = ["a", "b/ --prefix", "c --end e", "x --no-end"];
+    shell.must_run("role add a/é");
+    for (access, keys) in ["read", "write", "readwrite", "read"].iter().zip(selections) {
+        shell.must_run(&format!("role grant a/é {access} {keys}"));
+    }
+    let listed = "a/é\tread a\twrite b/ --prefix\treadwrite c --end e\tread x --no-end\n";
+    assert_eq!(shell.must_run("role get a/é -o plain"), listed);
+    let permission = &json(&shell.must_run("role get a/é -o json"))["permissions"][2];
+    assert_eq!(permission, &json!({ "access": "readwrite", "start": "c", "end": "e" }));
+    assert!(shell.must_run("role list").contains("| write b/ --prefix "));
+    selections.iter().for_each(|keys| drop(shell.must_run(&format!("role revoke a/é {keys}"))));
+    assert_eq!(shell.must_run("role get a/é -o plain"), "a/é\t\n");
+
+    shell.must_run("user add web? --no-password");
+    shell.must_fail("user add web? --no-password", 3, &["exists"]);
+    shell.must_run("user grant web? a/é");
+    let user = json!({ "name": "web?", "roles": ["a/é"], "has_password": false });
+    assert_eq!(json(&shell.must_run("user get web? -o json")), user);
+    shell.must_run("role delete a/é");
+    assert_eq!(shell.must_run("user list -o plain"), "web?\t\n");
+    shell.must_run("user delete web?");
+    shell.must_fail("user get web?", 1, &[]);
+    shell.must_fail("auth enable", 3, &["root"]);
+}
+
+#[test]
+fn user_key_is_private_and_never_replaced() {
+    let cluster = Cluster::new(1);
+    let root = Shell::root(&cluster);
+    root.write("secret", &root.must_run("secret new"));
+    assert_eq!(root.must_run("cert user web"), "wrote ./web.crt and ./web.key\n");
+    assert_eq!(fs::metadata(root.dir.join("web.key")).unwrap().permissions().mode() & 0o777, 0o600);
+    let key = root.read("web.key");
+    fs::remove_file(root.dir.join("web.crt")).unwrap();
+    root.must_fail("cert user web", 3, &["web.key exists"]);
+    assert_eq!((root.read("web.key"), root.dir.join("web.crt").exists()), (key, false));
+}
+
+#[test]
+fn new_password_is_typed_twice() {
+    if !require("script from util-linux", succeeds("script -qec true /dev/null")) {
+        return;
+    }
+    let cluster = Cluster::start(1);
+    let line =
+        format!("exec '{}' user add ann --endpoints {}", env!("CARGO_BIN_EXE_raftkv"), cluster.nodes[0].endpoint());
+    for (repeated, code) in [("typo", 2), ("hidden", 0)] {
+        let mut script = command("script");
+        script.args(["-qec", &line, "/dev/null"]).stdin(Stdio::piped()).stdout(Stdio::piped());
+        let terminal = &mut KillOnDrop(script.spawn().unwrap()).0;
+        let mut shown = Vec::new();
+        for (prompt, typed) in [("New password of ann: ", "hidden"), ("Repeat the password: ", repeated)] {
+            while !shown.ends_with(prompt.as_bytes()) {
+                let mut byte = [0];
+                terminal.stdout.as_mut().unwrap().read_exact(&mut byte).unwrap();
+                shown.extend(byte);
+            }
+            writeln!(terminal.stdin.as_mut().unwrap(), "{typed}").unwrap();
+        }
+        assert_eq!(wait_for("the command exits", || terminal.try_wait().unwrap()).code(), Some(code));
+    }
+    assert_eq!(json(&Shell::new(&cluster).must_run("user get ann -o json"))["has_password"], true);
+}
+
+#[test]
+fn bench_uses_tls_and_credentials() {
+    let cluster = Cluster::start_secured(1, &[]);
+    let (shell, root) = (Shell::new(&cluster), Shell::root(&cluster));
+    root.export_ca();
+    root.add_user("bench", "key-");
+    let load =
+        "--connections 2 --pipeline 2 --reads 50 --value-bytes 100KiB --stop-after 40 --warm-up 0s --output json";
+    for protocol in ["http", "etcd", "etcd-json"] {
+        let bench = format!("bench {} --protocol {protocol} {load}", cluster.nodes[0].endpoint());
+        for flags in ["--secret-file secret", "--cacert ca.crt --user bench --password-file password"] {
+            let report = json(&shell.must_run(&format!("{bench} {flags}")));
+            assert_eq!((&report["operations"], &report["failed"]), (&json!(40), &json!(0)), "{protocol}: {report}");
+        }
+        let wrong = shell.with("RAFTKV_PASSWORD", "wrong");
+        wrong.must_fail(&format!("{bench} --cacert ca.crt --user bench"), 1, &["--user"]);
+    }
+}
+
+#[test]
+fn import_has_credentials_for_source_and_target() {
+    let (from, to) = (Cluster::start_secured(1, &[]), Cluster::start_secured(1, &[]));
+    let (source, target) = (Shell::root(&from), Shell::root(&to));
+    source.must_run("put app/color blue");
+    source.add_user("ann", "app/");
+    source.must_run("cert user ann");
+    source.export_ca();
+    target.with("RAFTKV_NEW_PASSWORD", "of root").must_run("user passwd root");
+    let by_password = target.with("RAFTKV_USER", "root").with("RAFTKV_PASSWORD", "of root");
+
+    let (url, dir) = (from.nodes[0].endpoint(), source.dir.display());
+    let import = format!("import {url} --prefix app/ --from-cacert {dir}/ca.crt");
+    target.must_fail(&import, 3, &["cannot read the source", "--from-user"]);
+    let printed = target.must_run(&format!("{import} --from-cert {dir}/ann.crt --from-key {dir}/ann.key"));
+    assert_eq!((&*printed, &*target.must_run("get app/color")), ("1 keys copied\n", "blue"));
+    source.must_run("put app/color red");
+    by_password.with("RAFTKV_FROM_PASSWORD", PASSWORD).must_run(&format!("{import} --from-user ann"));
+    assert_eq!(target.must_run("get app/color"), "red");
+}
