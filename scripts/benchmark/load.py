@@ -23,7 +23,7 @@ class Generator:
         """Runs a load against the leader. Returns the report of `raftkv bench`."""
         seed = ["--seed", str(next(self.seeds))]
         command = [self.binary, "bench", "--output", "json", *seed, *cluster.load_flags(clients), *flags]
-        command.append(f"http://127.0.0.1:{cluster.leader().port}")
+        command.append(f"{cluster.scheme}://127.0.0.1:{cluster.leader().port}")
         done = subprocess.run(command, capture_output=True, text=True, timeout=TIMEOUT_SECONDS)
         if done.returncode != 0:
             raise Failed(f"{' '.join(command)}: {done.stderr.strip()}")

@@ -14,6 +14,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 from . import pages
 from .load import Generator
+from .secure import SecureEtcd, SecureRaftkv, SecureRaftkvGrpc
 from .servers import HOME, ApiServer, Echo, Etcd, EtcdJson, Failed, Raftkv, RaftkvGrpc, wait_for
 
 KEYS = 100_000
@@ -171,6 +172,30 @@ def reads(bench):
         groups[consistency] = {system: values["rate"] for system, values in results[64].items()}
     pages.bars("reads.svg", "Reads per second, three nodes, 64 clients", groups)
     return text + "\n![Reads per second](reads.svg)\n"
+
+
+def secure(bench):
+    """What TLS and authentication cost, and the same load on an equally secured etcd."""
+    load = ["--keys", str(KEYS), "--value-bytes", str(VALUE_BYTES)]
+    systems = [SecureRaftkv, Raftkv, SecureRaftkvGrpc, *([SecureEtcd] if Etcd in bench.systems else [])]
+    results = {"writes": {}, "linearizable reads": {}}
+    for pair in range(bench.pairs):
+        for system in systems:
+            name = "raftkv, plain" if system is Raftkv else system.name
+            print(f"pair {pair + 1}: {name}", flush=True)
+            cluster = bench.start(system, 3)
+            bench.generator.fill(cluster, KEYS, VALUE_BYTES)
+            cluster.wait_idle()
+            for of_kind, reads_percent in zip(results.values(), ("0", "100")):
+                values, _ = bench.generator.measure(cluster, bench.seconds, *load, "--reads", reads_percent)
+                collect(of_kind, name, values)
+            bench.stop()
+    text = "\nUnless a system is marked as plain, its clients use TLS and are a user with a password and a role for "
+    text += "a prefix, and its members use mutual TLS.\n"
+    for kind, by_system in results.items():
+        text += f"\nThree nodes, 64 clients, {kind} of {VALUE_BYTES} bytes, {KEYS:,} keys, sent to the leader:\n\n"
+        text += pages.compare(LATENCIES + READ_COSTS, by_system)
+    return text
 
 
 def api(bench):
@@ -517,6 +542,7 @@ def nodes(count):
 MEASUREMENTS = {
     "writes": writes,
     "reads": reads,
+    "secure": secure,
     "api": api,
     "kubernetes": kubernetes,
     "lone": lone,

@@ -31,6 +31,8 @@ class Failed(Exception):
 class Cluster:
     """The nodes of one system. Subclasses implement what differs between systems."""
 
+    scheme = "http"
+
     def __init__(self, nodes):
         self.nodes = nodes
 
@@ -99,7 +101,7 @@ class Cluster:
 
     def write(self, node, key, timeout):
         """Returns whether the node acknowledged a write."""
-        return request(node.port, f"/{key}", b"v", "PUT", timeout)[0] == 204
+        return node.request(f"/{key}", b"v", "PUT", timeout)[0] == 204
 
     def compact(self):
         """Deletes old data, if the system does not do that by itself."""
@@ -112,7 +114,7 @@ class Raftkv(Cluster):
 
     def __init__(self, binary, count, node_prefix=name):
         port = free_ports()
-        members = ",".join(f"http://127.0.0.1:{port + 50 + id}" for id in range(1, count + 1))
+        members = ",".join(f"{self.scheme}://127.0.0.1:{port + 50 + id}" for id in range(1, count + 1))
         nodes = []
         for id in range(1, count + 1):
             listen = f"127.0.0.1:{port + id}"
@@ -126,10 +128,10 @@ class Raftkv(Cluster):
         return ["--protocol", "http", "--connections", str(clients)]
 
     def is_ready(self, node):
-        return request(node.port, "/readyz")[0] == 200
+        return node.request("/readyz")[0] == 200
 
     def status(self, node):
-        return json.loads(request(node.port, "/status")[1])
+        return json.loads(node.request("/status")[1])
 
     def leader_of(self, node):
         leader = self.status(node)["leader"]
@@ -167,10 +169,10 @@ class Etcd(Cluster):
 
     def __init__(self, binary, count, node_prefix=name):
         port = free_ports()
-        members = ",".join(f"n{id}=http://127.0.0.1:{port + 50 + id}" for id in range(1, count + 1))
+        members = ",".join(f"n{id}={self.scheme}://127.0.0.1:{port + 50 + id}" for id in range(1, count + 1))
         nodes = []
         for id in range(1, count + 1):
-            client, peer = f"http://127.0.0.1:{port + id}", f"http://127.0.0.1:{port + 50 + id}"
+            client, peer = (f"{self.scheme}://127.0.0.1:{port + offset + id}" for offset in (0, 50))
             command = [binary, "--name", f"n{id}", "--listen-client-urls", client, "--advertise-client-urls", client]
             command += ["--listen-peer-urls", peer, "--initial-advertise-peer-urls", peer]
             command += ["--initial-cluster", members, "--initial-cluster-state", "new"]
@@ -184,10 +186,10 @@ class Etcd(Cluster):
         return grpc_flags(clients)
 
     def is_ready(self, node):
-        return json.loads(request(node.port, "/health")[1])["health"] == "true"
+        return json.loads(node.request("/health")[1])["health"] == "true"
 
     def status(self, node):
-        return json.loads(request(node.port, "/v3/maintenance/status", b"{}")[1])
+        return json.loads(node.request("/v3/maintenance/status", b"{}")[1])
 
     def leader_of(self, node):
         leader = self.status(node).get("leader")
@@ -207,14 +209,14 @@ class Etcd(Cluster):
     def write(self, node, key, timeout):
         encoded = [base64.b64encode(text).decode() for text in (key.encode(), b"v")]
         body = json.dumps({"key": encoded[0], "value": encoded[1]})
-        return request(node.port, "/v3/kv/put", body.encode(), "POST", timeout)[0] == 200
+        return node.request("/v3/kv/put", body.encode(), "POST", timeout)[0] == 200
 
     def compact(self):
         """Deletes old revisions, which etcd operators do regularly."""
         node = self.leader()
         revision = int(self.status(node)["header"]["revision"])
         body = json.dumps({"revision": str(revision), "physical": True})
-        request(node.port, "/v3/kv/compaction", body.encode(), timeout=600)
+        node.request("/v3/kv/compaction", body.encode(), timeout=600)
 
 
 class EtcdJson(Etcd):
@@ -240,7 +242,7 @@ class Echo(Cluster):
         return ["--protocol", "plain", "--connections", str(clients)]
 
     def is_ready(self, node):
-        return request(node.port, "/")[0] == 200
+        return node.request("/")[0] == 200
 
     def leader(self):
         return self.nodes[0]
@@ -306,6 +308,8 @@ class Node:
         self.name, self.port, self.command = name, port, command
         self.dir = HOME / name
         self.process = None
+        # For a server with TLS: an SSL context. For one with authentication: a token.
+        self.context = self.token = None
 
     def start(self):
         self.dir.parent.mkdir(parents=True, exist_ok=True)
@@ -337,19 +341,23 @@ class Node:
         return sum(path.stat().st_blocks * 512 for path in self.dir.rglob("*") if path.is_file())
 
     def metric(self, name):
-        text = request(self.port, "/metrics")[1].decode()
+        text = self.request("/metrics")[1].decode()
         return float(re.search(rf"^{name} (\S+)$", text, re.M)[1])
 
-
-def request(port, path, body=None, method=None, timeout=5):
-    """Returns status and body of the response. Raises OSError or HTTPException if there is none."""
-    connection = http.client.HTTPConnection("127.0.0.1", port, timeout=timeout)
-    try:
-        connection.request(method or ("GET" if body is None else "POST"), path, body)
-        response = connection.getresponse()
-        return response.status, response.read()
-    finally:
-        connection.close()
+    def request(self, path, body=None, method=None, timeout=5):
+        """Returns status and body of the response. Raises OSError or HTTPException if there is
+        none."""
+        if self.context:
+            connection = http.client.HTTPSConnection("127.0.0.1", self.port, timeout=timeout, context=self.context)
+        else:
+            connection = http.client.HTTPConnection("127.0.0.1", self.port, timeout=timeout)
+        try:
+            headers = {"Authorization": self.token} if self.token else {}
+            connection.request(method or ("GET" if body is None else "POST"), path, body, headers)
+            response = connection.getresponse()
+            return response.status, response.read()
+        finally:
+            connection.close()
 
 
 def wait_for(what, condition, seconds=READY_SECONDS, pause=0.01):

@@ -1,0 +1,121 @@
+"""Clusters of raftkv and of etcd with TLS for clients, mutual TLS between members, and
+authentication. The load runs as a user whose role permits only the keys of `raftkv bench`."""
+
+import base64
+import json
+import secrets
+import shutil
+import ssl
+import subprocess
+
+from .servers import HOME, Etcd, Failed, Raftkv, grpc_flags
+
+FILES = HOME / "security"
+CA, PASSWORD_FILE = FILES / "ca.pem", FILES / "password"
+USER, PREFIX = "bench", "key-"
+LOGIN_FLAGS = ["--cacert", str(CA), "--user", USER, "--password-file", str(PASSWORD_FILE)]
+
+
+class SecureRaftkv(Raftkv):
+    """raftkv with a cluster secret. Each request carries the password."""
+
+    scheme = "https"
+
+    def __init__(self, binary, count):
+        super().__init__(binary, count)
+        self.binary, self.secret = binary, FILES / "secret"
+        create_files()
+        self.secret.touch(mode=0o600)
+        self.secret.write_text(run(binary, "secret", "new"))
+        CA.write_text(run(binary, "cert", "ca", "--secret-file", self.secret))
+        for node in self.nodes:
+            node.command += ["--secret-file", str(self.secret)]
+            node.context = ssl.create_default_context(cafile=CA)
+
+    def start_ready(self):
+        self.start()
+        for node in self.nodes:
+            self.wait_ready(node)
+        endpoint = ["--endpoints", f"https://127.0.0.1:{self.nodes[0].port}"]
+        for command in (
+            ["role", "add", USER],
+            ["role", "grant", USER, "readwrite", PREFIX, "--prefix"],
+            ["user", "add", USER, "--new-password-file", PASSWORD_FILE],
+            ["user", "grant", USER, USER],
+        ):
+            run(self.binary, *command, *endpoint, "--secret-file", self.secret)
+        token = run(self.binary, "auth", "token", *endpoint, *LOGIN_FLAGS).strip()
+        for node in self.nodes:
+            node.token = f"Bearer {token}"
+        return self
+
+    def load_flags(self, clients):
+        return super().load_flags(clients) + LOGIN_FLAGS
+
+
+class SecureRaftkvGrpc(SecureRaftkv):
+    """The same with etcd clients. Each call carries a token."""
+
+    name = "raftkv, gRPC"
+
+    def load_flags(self, clients):
+        return grpc_flags(clients) + LOGIN_FLAGS
+
+
+class SecureEtcd(Etcd):
+    """etcd with P-256 certificates, like those of raftkv, and with its default tokens."""
+
+    scheme = "https"
+
+    def __init__(self, binary, count):
+        super().__init__(binary, count)
+        create_files()
+        ca_key, cert, key = FILES / "ca.key", FILES / "etcd.pem", FILES / "etcd.key"
+        new = ["openssl", "req", "-x509", "-nodes", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256"]
+        run(*new, "-subj", "/CN=ca", "-keyout", ca_key, "-out", CA, "-addext", "keyUsage=keyCertSign")
+        run(*new, "-subj", "/CN=etcd", "-keyout", key, "-out", cert, "-CA", CA, "-CAkey", ca_key,
+            "-addext", "basicConstraints=CA:FALSE", "-addext", "subjectAltName=IP:127.0.0.1")
+        for node in self.nodes:
+            node.command += [f"--cert-file={cert}", f"--key-file={key}", "--peer-client-cert-auth"]
+            node.command += [f"--peer-cert-file={cert}", f"--peer-key-file={key}", f"--peer-trusted-ca-file={CA}"]
+            node.context = ssl.create_default_context(cafile=CA)
+
+    def start_ready(self):
+        super().start_ready()
+        password = PASSWORD_FILE.read_text()
+        start, end = (base64.b64encode(key.encode()).decode() for key in (PREFIX, PREFIX[:-1] + "."))
+        for name in ("root", USER):
+            self.call("role/add", name=name)
+            self.call("user/add", name=name, password=password)
+            self.call("user/grant", user=name, role=name)
+        self.call("role/grant", name=USER, perm={"permType": "READWRITE", "key": start, "range_end": end})
+        self.call("enable")
+        token = self.call("authenticate", name="root", password=password)["token"]
+        for node in self.nodes:
+            node.token = token
+        return self
+
+    def call(self, method, **fields):
+        """Calls the Auth service."""
+        status, body = self.nodes[0].request(f"/v3/auth/{method}", json.dumps(fields).encode())
+        if status != 200:
+            raise Failed(f"etcd: {method}: {body.decode().strip()}")
+        return json.loads(body)
+
+    def load_flags(self, clients):
+        return super().load_flags(clients) + LOGIN_FLAGS
+
+
+def create_files():
+    """Replaces the files of the previous cluster with a new password."""
+    shutil.rmtree(FILES, ignore_errors=True)
+    FILES.mkdir(mode=0o700, parents=True)
+    PASSWORD_FILE.write_text(secrets.token_hex())
+
+
+def run(*command):
+    """Returns the output of a command."""
+    done = subprocess.run(command, capture_output=True, text=True)
+    if done.returncode != 0:
+        raise Failed(f"{' '.join(map(str, command))}: {done.stderr.strip()}")
+    return done.stdout
