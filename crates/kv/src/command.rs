@@ -9,6 +9,7 @@
 //!
 //! No other file uses bincode, so another codec can replace it here.
 
+mod auth;
 mod range;
 
 use std::borrow::Cow;
@@ -20,6 +21,9 @@ use serde::{Deserialize, Serialize};
 
 use raftkv_log::{COMMAND_BYTES_MAX, Space};
 
+pub use self::auth::{
+    Access, AuthChange, Bounds, Identity, NAME_BYTES_MAX, PASSWORD_BYTES_MAX, PasswordHash, Proof, ROOT, TokenHash, is_valid_name,
+};
 pub use self::range::{KeyRange, Order, OrderBy, Query};
 
 /// Largest key, in bytes. It is the same on all nodes.
@@ -45,12 +49,19 @@ pub const DEPTH_MAX: usize = 128;
 /// many JSON parsers lose precision.
 pub const BUMPED_REVISION_MAX: u64 = 1 << 52;
 
-/// The command format, which is the first byte of each encoded command. Lower ones were never
-/// released.
-pub const FORMAT: u8 = 6;
+/// The first byte of an encoded command is the format that has introduced it. Lower formats than
+/// this one were never released.
+const BASE_FORMAT: u8 = 6;
 
-/// The number of [`Command::Long`] in its encoding.
+/// The newest format. It adds users and roles.
+pub const FORMAT: u8 = 7;
+
+/// The numbers of the commands that may contain a [`Command::Once`] or a [`Command::Batch`].
 const LONG_VARIANT: u8 = 11;
+const AS_VARIANT: u8 = 14;
+
+/// The start of an encoded [`Command::Put`].
+const PUT_PREFIX: [u8; 5] = [BASE_FORMAT, 0, 0, 0, 0];
 
 /// A change of the store.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -103,6 +114,19 @@ pub enum Command<'a> {
     /// Raises the `NOSPACE` alarm in the name of a member, or clears it. While it is raised, commands
     /// that take space are rejected.
     Alarm { member: Option<u64> },
+    /// Runs an encoded command in the name of a client. The store checks the client's permissions when
+    /// it applies the command, so a revocation takes effect at one position in the log.
+    As {
+        #[serde(borrow)]
+        identity: Identity<'a>,
+        #[serde(with = "serde_bytes")]
+        command: &'a [u8],
+    },
+    Auth(AuthChange),
+    /// Stores a new token for the user in whose name the command runs.
+    IssueToken(TokenHash),
+    /// Restarts the time to live of these tokens.
+    RenewTokens(Vec<TokenHash>),
 }
 
 /// Runs `then` if all compares hold, and `or_else` otherwise.
@@ -279,9 +303,16 @@ impl<'a> Command<'a> {
     pub fn encode(&self) -> Option<Bytes> {
         let size = codec().serialized_size(self).ok()?;
         let mut bytes = Vec::with_capacity(1 + size as usize);
-        bytes.push(FORMAT);
+        bytes.push(self.own_format());
         codec().serialize_into(&mut bytes, self).ok()?;
         (bytes.len() <= COMMAND_BYTES_MAX).then(|| bytes.into())
+    }
+
+    fn own_format(&self) -> u8 {
+        match self {
+            Command::As { .. } | Command::Auth(_) | Command::IssueToken(_) | Command::RenewTokens(_) => FORMAT,
+            _ => BASE_FORMAT,
+        }
     }
 
     /// Decodes a command that this or another node encoded.
@@ -292,23 +323,27 @@ impl<'a> Command<'a> {
             Command::Batch(commands) => {
                 commands.iter().try_for_each(|inner| Command::check_inner(inner)).map(|()| command)
             }
-            Command::Long([FORMAT, LONG_VARIANT, ..]) => Err(DecodeError::Unknown),
-            Command::Long(inner) => Command::decode(inner).map(|_| command),
+            Command::Long([FORMAT, ..] | [_, LONG_VARIANT, ..]) | Command::As { command: [_, AS_VARIANT, ..], .. } => {
+                Err(DecodeError::Unknown)
+            }
+            Command::Long(inner) | Command::As { command: inner, .. } => Command::decode(inner).map(|_| command),
             _ => Ok(command),
         }
     }
 
-    /// Validates a nested command, which must not contain further commands.
+    /// Validates a nested command, which must not contain further commands, or hide a newer format.
     fn check_inner(bytes: &[u8]) -> Result<(), DecodeError> {
         match Command::decode_outer(bytes)? {
             Command::Once { .. } | Command::Batch(_) | Command::Long(_) => Err(DecodeError::Unknown),
+            inner if inner.own_format() != BASE_FORMAT => Err(DecodeError::Unknown),
             _ => Ok(()),
         }
     }
 
     fn decode_outer(bytes: &'a [u8]) -> Result<Self, DecodeError> {
         match bytes.split_first() {
-            Some((&FORMAT, body)) => match codec().deserialize(body) {
+            Some((&format @ BASE_FORMAT..=FORMAT, body)) => match codec().deserialize::<Self>(body) {
+                Ok(command) if command.own_format() != format => Err(DecodeError::Unknown),
                 Ok(Command::Txn(blocks)) if !is_valid_txn(&blocks) => Err(DecodeError::Unknown),
                 Ok(Command::Bump { revision }) if revision > BUMPED_REVISION_MAX => Err(DecodeError::Unknown),
                 decoded => decoded.map_err(|_| DecodeError::Unknown),
@@ -337,7 +372,9 @@ impl<'a> Command<'a> {
             // rejected: clients could not keep their leases.
             Command::Clock { .. } | Command::Renew { .. } => Space::Keeps,
             Command::Settings { .. } | Command::RequestClock | Command::Alarm { .. } => Space::Keeps,
-            Command::Once { command, .. } | Command::Long(command) => {
+            // An operator must be able to log in to free space, and to lock out the user that has taken it.
+            Command::Auth(_) | Command::IssueToken(_) | Command::RenewTokens(_) => Space::Frees,
+            Command::Once { command, .. } | Command::Long(command) | Command::As { command, .. } => {
                 Command::decode_outer(command).map_or(Space::Takes, |inner| inner.space())
             }
             Command::Batch(commands) => {
@@ -356,11 +393,11 @@ impl<'a> Command<'a> {
     ///
     /// The leader calls this for each write. For a plain put, it only checks the lengths.
     pub fn format(bytes: &[u8]) -> Option<u32> {
-        let Some(parts) = bytes.strip_prefix(&[FORMAT, 0, 0, 0, 0]) else {
-            return Command::decode(bytes).ok().map(|_| FORMAT.into());
+        let Some(parts) = bytes.strip_prefix(&PUT_PREFIX) else {
+            return Command::decode(bytes).ok().map(|command| command.own_format().into());
         };
         let (_, rest) = first_part(first_part(parts)?.1)?;
-        rest.is_empty().then_some(FORMAT.into())
+        rest.is_empty().then_some(BASE_FORMAT.into())
     }
 
     /// Returns the number of conditions and operations that may run.
@@ -375,28 +412,27 @@ impl<'a> Command<'a> {
             }
             Command::Renew { leases } => leases.len(),
             Command::Batch(commands) => commands.iter().map(|command| nested(command)).sum(),
-            Command::Once { command, .. } | Command::Long(command) => nested(command),
+            Command::RenewTokens(tokens) => tokens.len(),
+            Command::Once { command, .. } | Command::Long(command) | Command::As { command, .. } => nested(command),
             _ => 1,
         }
     }
 
     /// Returns whether an encoded command is a plain put. It reads two bytes.
     pub fn is_put(bytes: &[u8]) -> bool {
-        matches!(bytes, [FORMAT, 0, ..])
+        matches!(bytes, [BASE_FORMAT, 0, ..])
     }
 
     /// Returns the key of a plain put, or the keys of the plain puts in a batch.
     pub fn put_keys(&self) -> impl Iterator<Item = &'a [u8]> {
+        let key_of = |command: &'a [u8]| first_part(command.strip_prefix(&PUT_PREFIX)?).map(|(key, _)| key);
         let (own, batch) = match self {
             Command::Put { key, .. } => (Some(*key), &[][..]),
+            Command::As { command, .. } => (key_of(command), &[][..]),
             Command::Batch(commands) => (None, &commands[..]),
             _ => (None, &[][..]),
         };
-        let encoded = batch.iter().filter_map(|command| {
-            let parts = command.strip_prefix(&[FORMAT, 0, 0, 0, 0])?;
-            first_part(parts).map(|(key, _)| key)
-        });
-        own.into_iter().chain(encoded)
+        own.into_iter().chain(batch.iter().filter_map(move |command| key_of(command)))
     }
 }
 
@@ -438,7 +474,7 @@ mod tests {
         let bytes = put.encode().unwrap();
         assert_eq!(
             bytes[..],
-            [FORMAT, 0, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0, b'k', 2, 0, 0, 0, 0, 0, 0, 0, b'h', b'i'],
+            [6, 0, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0, b'k', 2, 0, 0, 0, 0, 0, 0, 0, b'h', b'i'],
             "format, variant u32, key length u64, key, value length u64, value"
         );
         assert_eq!(Command::decode(&bytes), Ok(put));
@@ -475,6 +511,25 @@ mod tests {
             Op::Step(1),
         ];
         assert_eq!(numbers(ops), [0, 1, 2, 3, 4, 5, 6]);
+        let proofs = [Proof::None, Proof::Invalid, Proof::Certificate, Proof::Login { auth_version: 1 }];
+        assert_eq!(numbers(proofs), [0, 1, 2, 3]);
+        assert_eq!(numbers([Access::Read, Access::Write, Access::ReadWrite]), [0, 1, 2]);
+        let (name, keys) = (String::new, || Bounds::of(&KeyRange::ALL));
+        let changes = [
+            AuthChange::Bootstrap,
+            AuthChange::Enable,
+            AuthChange::Disable,
+            AuthChange::AddUser { user: name(), password: None },
+            AuthChange::DeleteUser { user: name() },
+            AuthChange::SetPassword { user: name(), password: None },
+            AuthChange::GrantRole { user: name(), role: name() },
+            AuthChange::RevokeRole { user: name(), role: name() },
+            AuthChange::AddRole { role: name() },
+            AuthChange::DeleteRole { role: name() },
+            AuthChange::GrantPermission { role: name(), keys: keys(), access: Access::Read },
+            AuthChange::RevokePermission { role: name(), keys: keys() },
+        ];
+        assert_eq!(numbers(changes), Vec::from_iter(0..12));
     }
 
     #[test]
@@ -502,10 +557,16 @@ mod tests {
             Command::Long(&put),
             Command::RequestClock,
             Command::Alarm { member: Some(1) },
+            Command::As { identity: Identity::ANONYMOUS, command: &put },
+            Command::Auth(AuthChange::Enable),
+            Command::IssueToken([7; 32]),
+            Command::RenewTokens(vec![[7; 32]]),
         ];
         for (number, command) in (0..).zip(commands) {
             let bytes = command.encode().unwrap();
-            assert_eq!((&bytes[..2], Command::is_put(&bytes)), (&[FORMAT, number][..], number == 0));
+            let format = if number < AS_VARIANT { 6 } else { 7 };
+            assert_eq!((&bytes[..2], Command::is_put(&bytes)), (&[format, number][..], number == 0));
+            assert_eq!(Command::format(&bytes), Some(format.into()));
             assert_eq!(Command::decode(&bytes), Ok(command));
         }
     }
@@ -516,6 +577,25 @@ mod tests {
         let long = Command::Long(&Command::Revoke { lease: 7 }.encode().unwrap()).encode().unwrap();
         let batch = Command::Batch(vec![serde_bytes::Bytes::new(&long)]);
         for outer in [Command::Long(&long), Command::Once { id: b"i", command: &long }, batch] {
+            assert_eq!(Command::decode(&outer.encode().unwrap()), Err(DecodeError::Unknown));
+        }
+    }
+
+    /// A client could otherwise choose its identity, or an old member get a command that it cannot apply.
+    #[test]
+    fn newer_command_cannot_be_nested() {
+        let identity = Identity::ANONYMOUS;
+        let enable = Command::Auth(AuthChange::Enable).encode().unwrap();
+        let signed = Command::As { identity, command: &enable }.encode().unwrap();
+        let mut disguised = enable.to_vec();
+        disguised[0] = BASE_FORMAT;
+        assert_eq!(Command::decode(&disguised), Err(DecodeError::Unknown));
+        for outer in [
+            Command::As { identity, command: &signed },
+            Command::Long(&signed),
+            Command::Once { id: b"i", command: &enable },
+            Command::Batch(vec![serde_bytes::Bytes::new(&signed)]),
+        ] {
             assert_eq!(Command::decode(&outer.encode().unwrap()), Err(DecodeError::Unknown));
         }
     }
@@ -569,8 +649,8 @@ mod tests {
         #[test]
         fn random_bytes_decode_without_panic(mut bytes in prop::collection::vec(any::<u8>(), 0..64), plausible: bool) {
             if plausible && bytes.len() > 5 {
-                bytes[0] = FORMAT;
-                bytes[1] %= 12;
+                bytes[0] = BASE_FORMAT + bytes[0] % 2;
+                bytes[1] %= 18;
                 bytes[2..5].fill(0);
             }
             assert_eq!(Command::format(&bytes).is_some(), Command::decode(&bytes).is_ok());
@@ -579,7 +659,7 @@ mod tests {
         #[test]
         fn put_of_any_length_is_checked(key in 0..9u8, value in 0..9u8, len in 0..40usize) {
             let mut bytes = vec![0; len.max(22)];
-            (bytes[0], bytes[5]) = (FORMAT, key);
+            (bytes[0], bytes[5]) = (BASE_FORMAT, key);
             bytes[13 + usize::from(key)] = value;
             assert_eq!(Command::format(&bytes).is_some(), Command::decode(&bytes).is_ok());
         }

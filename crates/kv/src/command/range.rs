@@ -53,15 +53,19 @@ impl KeyRange<'_> {
         key >= self.start() && self.reaches(key)
     }
 
-    /// Returns the part of the range after a key, which need not be in the range.
-    pub fn after(&self, key: &[u8]) -> KeyRange<'static> {
-        let end = match self {
+    /// Returns the first key after the range, or `None` if it has no end.
+    pub fn end(&self) -> Option<Vec<u8>> {
+        match self {
             KeyRange::One(one) => Some([&one[..], &[0]].concat()),
             KeyRange::Prefix(prefix) => prefix_end(prefix),
             KeyRange::Span { end, .. } => end.as_ref().map(|end| end.to_vec()),
-        };
+        }
+    }
+
+    /// Returns the part of the range after a key, which need not be in the range.
+    pub fn after(&self, key: &[u8]) -> KeyRange<'static> {
         let start = if key < self.start() { self.start().to_vec() } else { [key, &[0]].concat() };
-        KeyRange::Span { start: start.into(), end: end.map(Cow::Owned) }
+        KeyRange::Span { start: start.into(), end: self.end().map(Cow::Owned) }
     }
 }
 

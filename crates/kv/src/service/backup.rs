@@ -11,7 +11,7 @@ use tracing::info;
 
 use super::lists::PinnedState;
 use super::{Consistency, Error, Result, Revisioned, Session};
-use crate::store::State;
+use crate::store::{Need, State};
 
 /// Chunks that are buffered for the client. The writer waits when the buffer is full.
 const CHUNKS_MAX: usize = 4;
@@ -34,11 +34,13 @@ impl Session<'_> {
     ///
     /// The copy has all writes up to the revision in the header, and possibly later ones.
     pub async fn backup(&self) -> Result<Backup> {
+        self.authorize(Need::Root).await?;
         let permit = timeout(PERMIT_TIMEOUT, self.service.backups.clone().acquire_owned()).await;
         let permit = permit.map_err(|_| self.reject(Error::BackupRuns))?.expect("the semaphore is never closed");
         self.wait_for(Consistency::Linearizable).await?;
         let header = self.service.position();
         let copy = self.service.log.backup().await.map_err(|rejection| self.reject(Error::NotApplied(rejection)))?;
+        self.authorize(Need::Root).await?;
         info!(caller = %self.caller, "backup");
         // This clone shares its memory with `copy`. Memory sizing allows for one backup of a store
         // that changes meanwhile, up to half of the quota.

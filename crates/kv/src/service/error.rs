@@ -1,7 +1,7 @@
 //! Why an operation failed.
 
-use crate::command::{DEPTH_MAX, OPS_MAX, RANGE_COMPARES_MAX};
-use crate::store::ApplyError;
+use crate::command::{DEPTH_MAX, NAME_BYTES_MAX, OPS_MAX, PASSWORD_BYTES_MAX, RANGE_COMPARES_MAX};
+use crate::store::{ApplyError, AuthError};
 use raftkv_log::{Failure, Rejection};
 
 /// Why a read or a write failed.
@@ -30,6 +30,14 @@ pub enum Error {
          different one; retry without the position"
     )]
     AnotherCluster,
+    #[error("the name of a user or a role must have 1 to {NAME_BYTES_MAX} bytes, and no control characters")]
+    InvalidName,
+    #[error("a password must have 1 to {PASSWORD_BYTES_MAX} bytes")]
+    InvalidPassword,
+    #[error("the range has no keys: its end must follow its start")]
+    EmptyRange,
+    #[error("too many passwords are waiting to be checked; try again")]
+    TooManyLogins,
     /// The store rejected the command, which changed nothing.
     #[error("{0}")]
     Apply(#[from] ApplyError),
@@ -38,6 +46,12 @@ pub enum Error {
     NotApplied(Rejection),
     #[error("outcome unknown: the write was proposed but not seen committed in time, and may still be applied")]
     Unknown,
+}
+
+impl From<AuthError> for Error {
+    fn from(error: AuthError) -> Self {
+        Error::Apply(error.into())
+    }
 }
 
 impl From<Failure> for Error {

@@ -1,9 +1,10 @@
 //! Leases: keys that expire together.
 
+use super::session::Guarded;
 use super::writes::unexpected;
 use super::{Consistency, Error, Result, Revisioned, Session};
 use crate::command::Command;
-use crate::store::{Allowance, ApplyError, Done, Entry, Expiry, State};
+use crate::store::{Allowance, ApplyError, Done, Entry, Expiry, Need, State};
 
 /// Memory for a lease ID in a response.
 const LISTED_LEASE_BYTES: usize = 32;
@@ -54,7 +55,8 @@ impl Session<'_> {
     pub async fn lease(&self, id: u64, with_keys: bool) -> Result<Option<LeaseStatus>> {
         let clock = self.service.clock.clone();
         self.wait_for(Consistency::Linearizable).await?;
-        self.read(move |state: &State, allowance: &Allowance| {
+        self.read(move |state: Guarded<'_>, allowance: &Allowance| {
+            let state = state.require(if with_keys { Need::ReadLease(id) } else { Need::User })?;
             let Some((lease, expiry)) = state.leases().get(id).zip(state.leases().expiry(id)) else { return Ok(None) };
             let left_millis = expiry.left_millis(clock.now_millis(state.clock_millis()));
             let keys = state.leases().keys(id).take_while(|_| with_keys).map(|key| {
@@ -77,11 +79,15 @@ impl Session<'_> {
     pub async fn leases(&self) -> Result<Vec<u64>> {
         self.wait_for(Consistency::Linearizable).await?;
         let clock = self.service.clock.clone();
-        self.read(move |state: &State, allowance: &Allowance| {
+        self.read(move |guarded: Guarded<'_>, allowance: &Allowance| {
+            let state = guarded.require(Need::User)?;
             let leases = state.leases();
             allowance.visit(leases.len())?;
             let granted = leases.iter().filter(|(_, lease)| !lease.is_of_key);
-            let granted = granted.map(|(id, _)| allowance.copy(LISTED_LEASE_BYTES).map(|()| id));
+            let granted = granted.map(|(id, _)| {
+                guarded.require(Need::ReadLease(id))?;
+                allowance.copy(LISTED_LEASE_BYTES).map(|()| id)
+            });
             let mut ids = granted.collect::<std::result::Result<Vec<_>, _>>()?;
             let now_millis = clock.now_millis(state.clock_millis());
             ids.sort_by_cached_key(|id| leases.expiry(*id).map(|expiry| expiry.left_millis(now_millis)));

@@ -7,9 +7,10 @@ use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 use tokio_util::task::AbortOnDropHandle;
 
+use super::session::Guarded;
 use super::{Caller, Consistency, Error, Result, Service, Session};
 use crate::command::Query;
-use crate::store::{Allowance, Page, State};
+use crate::store::{Allowance, Need, Page, State};
 
 const PART_KEYS_MAX: u64 = 1000;
 const PART_BYTES_MAX: usize = 256 << 10;
@@ -22,6 +23,7 @@ impl Session<'_> {
     pub async fn parts(&self, query: Query<'static>, consistency: Consistency) -> Result<Parts> {
         self.wait_for(consistency).await?;
         let copy = self.read_local(|state| {
+            let state = state.require(Need::Read(&query.keys))?;
             query.revision.map_or(Ok(()), |revision| state.check_revision(revision))?;
             Ok(self.pin(state.clone(), 0))
         })?;
@@ -75,7 +77,8 @@ impl Parts {
     pub async fn next(&mut self) -> Option<std::result::Result<Page, Error>> {
         let rest = self.rest.take()?;
         let (part, copy) = (Query { limit: rest.limit.min(PART_KEYS_MAX), ..rest.clone() }, self.copy.clone());
-        let read = move |_: &State, allowance: &Allowance| {
+        let read = move |current: Guarded<'_>, allowance: &Allowance| {
+            current.require(Need::Read(&part.keys))?;
             copy.state.as_ref().expect("the copy is in use").read(&part, PART_BYTES_MAX, allowance)
         };
         // All parts together are long work, so they take turns with those of other clients.

@@ -102,7 +102,7 @@ impl Session<'_> {
 
     /// Waits for a matching event after `revision`, or until a compaction may have hidden one.
     async fn wait_for_event(&self, keys: KeyRange<'static>, revision: u64, matches: fn(&Event) -> bool) -> Result<()> {
-        let mut watcher = self.resume(keys, WatchPosition::start_of(revision + 1))?.value;
+        let mut watcher = self.resume(keys, WatchPosition::start_of(revision + 1)).await?.value;
         while watcher.read().is_ok_and(|found| !found.events.iter().any(matches)) {
             watcher.changed().await;
         }
@@ -177,9 +177,10 @@ impl Drop for Waiter {
         let (service, caller, key) = (self.service.clone(), self.caller.clone(), self.key.key.clone());
         let is_unchanged = Some(Operand::ModRevision(self.mod_revision));
         tokio::spawn(async move {
-            // The cluster may have no leader at the moment.
+            // The cluster may have no leader at the moment. Without the permission, the key stays until
+            // its lease expires.
             while let Err(error) = service.by(&caller).delete_if(&key, is_unchanged.clone()).await
-                && error.value != Error::NotApplied(Rejection::Stopping)
+                && !matches!(error.value, Error::NotApplied(Rejection::Stopping) | Error::Apply(ApplyError::Denied(_)))
             {
                 sleep(CLEANUP_RETRY_DELAY).await;
             }

@@ -3,6 +3,7 @@
 use tracing::info;
 
 use super::{Consistency, Error, Result, Revisioned, Session};
+use crate::store::Need;
 use raftkv_log::discovery::Report;
 use raftkv_log::status::{Lag, MemberStatus};
 use raftkv_log::{Change, ChangeFailure, Conflict, JoinRequest, Member, PeerUrl};
@@ -16,13 +17,14 @@ pub struct ListedMember {
     pub lag: Option<Lag>,
 }
 
-impl Session<'_> {
+impl<'a> Session<'a> {
     /// Returns all members, by ID.
     pub async fn members(&self, consistency: Consistency) -> Result<Vec<ListedMember>> {
         // A stale list also works on a member that is still joining.
         if consistency == Consistency::Linearizable {
             self.wait_for(consistency).await?;
         }
+        self.authorize(Need::User).await?;
         let log = &self.service.log;
         let lags = if consistency == Consistency::Linearizable { log.lags().await } else { None };
         let status = log.status().await.map_err(|rejection| self.reject(Error::NotApplied(rejection)))?;
@@ -36,16 +38,32 @@ impl Session<'_> {
 
     /// Returns what a new member needs to find the cluster. It needs no quorum.
     pub async fn discovery_report(&self) -> Result<Report> {
+        self.authorize(Need::User).await?;
         self.now(self.service.log.report().await.map_err(Error::NotApplied)).split()
     }
 
+    /// Returns the operations that change the members, if the caller has the role `root`.
+    ///
+    /// The store does not apply these changes, so the member checks the caller on an up-to-date state.
+    pub async fn membership(self) -> std::result::Result<Membership<'a>, Revisioned<Error>> {
+        self.wait_for(Consistency::Linearizable).await?;
+        self.authorize(Need::Root).await?;
+        Ok(Membership(self))
+    }
+}
+
+/// A session that may change the members.
+#[derive(Debug, Clone, Copy)]
+pub struct Membership<'a>(Session<'a>);
+
+impl Membership<'_> {
     /// Changes the membership or the leader. Returns the ID of the affected member.
     ///
     /// It is idempotent: a change that is already in effect succeeds. The methods below reject such
     /// a change instead, as etcd does.
     pub async fn reconfigure(&self, change: Change) -> Result<u64, ChangeFailure> {
-        info!(caller = %self.caller, "{change}");
-        self.now(self.service.log.reconfigure(change).await).split()
+        info!(caller = %self.0.caller, "{change}");
+        self.0.now(self.0.service.log.reconfigure(change).await).split()
     }
 
     /// Adds a member at URLs that are not in use. It starts as a learner, and the leader promotes
@@ -81,16 +99,15 @@ impl Session<'_> {
 
     async fn existing_member(&self, id: u64) -> Result<MemberStatus, ChangeFailure> {
         let found = self.current_members().await?.value.into_iter().find(|member| member.id == id);
-        found.map(|member| self.now(member)).ok_or_else(|| self.conflict(Conflict::NoMember(id)))
+        found.map(|member| self.0.now(member)).ok_or_else(|| self.conflict(Conflict::NoMember(id)))
     }
 
     async fn current_members(&self) -> Result<Vec<MemberStatus>, ChangeFailure> {
-        let reject = |rejection| self.now(ChangeFailure::Rejected(rejection));
-        self.service.log.barrier().await.map_err(reject)?;
-        Ok(self.now(self.service.log.status().await.map_err(reject)?.members))
+        let reject = |rejection| self.0.now(ChangeFailure::Rejected(rejection));
+        Ok(self.0.now(self.0.service.log.status().await.map_err(reject)?.members))
     }
 
     fn conflict(&self, conflict: Conflict) -> Revisioned<ChangeFailure> {
-        self.now(ChangeFailure::Conflict(conflict))
+        self.0.now(ChangeFailure::Conflict(conflict))
     }
 }

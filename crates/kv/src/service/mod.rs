@@ -8,26 +8,33 @@
 //! pipeline.rs  many operations, in order      watch.rs       delivers changes to watchers
 //! leases.rs    keys that expire               members.rs     cluster membership
 //! lock.rs      locks and elections            backup.rs      a copy of the store
-//! budget.rs    the memory of all clients
+//! budget.rs    the memory of all clients      caller.rs      the client of a request
+//! users.rs     users and roles                login.rs       checks passwords and tokens
+//! passwords.rs hashes, and limits guessing
 //! ```
 
 mod backup;
 mod budget;
+mod caller;
 mod clock;
 mod error;
 mod leases;
 mod lists;
 mod lock;
+mod login;
 mod members;
+mod passwords;
 mod pipeline;
 mod quota;
 mod reads;
 mod revisioned;
 mod session;
+mod users;
 mod watch;
 mod writes;
 
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 
 use serde::Serialize;
 use tokio::sync::Semaphore;
@@ -38,24 +45,29 @@ use raftkv_log::status::NodeStatus;
 
 pub use self::backup::Backup;
 pub use self::budget::{Account, Budget, Charge, SMALL_BYTES_MAX};
+pub use self::caller::{Caller, Login};
 use self::clock::Clock;
 pub use self::error::Error;
 pub use self::leases::LeaseStatus;
 pub use self::lists::{Parts, rest_after};
 pub use self::lock::LockKey;
-pub use self::members::ListedMember;
+pub use self::login::Credentials;
+use self::login::Logins;
+pub use self::members::{ListedMember, Membership};
+pub use self::passwords::LastPassword;
 pub use self::pipeline::{Pipeline, PipelineError};
 use self::quota::Quota;
 pub use self::reads::List;
 pub use self::revisioned::{Header, Result, Revisioned};
-pub use self::session::{Caller, Consistency, Session};
+pub use self::session::{Consistency, Session};
+pub use self::users::AuthStatus;
 pub use self::watch::{Event, Events, WatchPosition, Watcher};
 pub use self::writes::check_key;
 pub use crate::command::{
-    Attach, BUMPED_REVISION_MAX, Block, Compare, KEY_BYTES_MAX, KeyRange, OPS_MAX, Op, Operand, Order, OrderBy, Query,
+    Access, Attach, AuthChange, BUMPED_REVISION_MAX, Block, Bounds, PasswordHash, Compare, KEY_BYTES_MAX, KeyRange, OPS_MAX, Op, Operand, Order, OrderBy, Query,
     Relation,
 };
-pub use crate::store::{ApplyError, Entry, Expiry, KeyValue, OpResult, Page, Revisions, TxnResult};
+pub use crate::store::{ApplyError, AuthError, Denial, Entry, Expiry, KeyValue, Need, OpResult, Page, Revisions, Role, TxnResult, User};
 pub use raftkv_log::{
     Change, ChangeFailure, ClusterId, Conflict, JoinRequest, Leadership, Member, PeerUrl, Profile, Rejection, URLS_MAX,
     etcd_padding,
@@ -100,6 +112,9 @@ pub struct Service {
     quota: Arc<Quota>,
     history_bytes_max: u64,
     clock: Arc<Clock>,
+    logins: Arc<Logins>,
+    /// Whether this member enables authentication in a new cluster, and has not seen that it is too late.
+    may_bootstrap_auth: Arc<AtomicBool>,
     long_reads: Arc<Semaphore>,
     long_writes: Arc<Semaphore>,
     backups: Arc<Semaphore>,
@@ -120,6 +135,8 @@ impl Service {
             quota,
             history_bytes_max: HISTORY_BYTES_MIN,
             clock: Arc::default(),
+            logins: Logins::new(),
+            may_bootstrap_auth: Arc::default(),
             long_reads,
             long_writes,
             backups,
@@ -136,13 +153,19 @@ impl Service {
         Service { history_bytes_max: bytes_max, ..self }
     }
 
-    /// Wakes watchers, monitors the quota, and advances the store's clock while this member leads.
+    /// Sets whether a new cluster starts with authentication on, and with `root` without a password.
+    pub fn auth_in_new_cluster(self, is_enabled: bool) -> Self {
+        Service { may_bootstrap_auth: Arc::new(is_enabled.into()), ..self }
+    }
+
+    /// Wakes watchers, monitors the quota, renews tokens, and advances the store's clock while this member leads.
     pub async fn run(&self) {
         tokio::select! {
             () = watch::dispatch(&self.log, &self.watchers) => {}
             () = watch::release_backlog(&self.log, &self.watchers) => {}
             () = self.clock.run(self.id, &self.log, self.history_bytes_max) => {}
             () = self.quota.monitor(&self.log) => {}
+            () = self.logins.renew_tokens(&self.log) => {}
         }
     }
 
@@ -201,7 +224,8 @@ impl Service {
     /// Waits until this member has applied all entries that were committed before the call. Fails
     /// if there is no leader within the request timeout, or if this member does not catch up.
     pub async fn caught_up(&self) -> std::result::Result<(), Error> {
-        self.log.barrier().await.map_err(Error::NotApplied)
+        self.log.barrier().await.map_err(Error::NotApplied)?;
+        self.bootstrap_auth().await
     }
 
     /// Returns the term and the leader that this member knows.

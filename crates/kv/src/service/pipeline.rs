@@ -12,7 +12,7 @@ use bytes::Bytes;
 use super::writes::{ENCODED_BYTES_MAX, txn_command, txn_result, unexpected};
 use super::{Consistency, Error, Revisioned, Session};
 use crate::command::{Block, Command, Op, size_bytes};
-use crate::store::{ApplyError, Done, TxnResult};
+use crate::store::{ApplyError, Done, Need, TxnResult};
 
 /// Size of a batch. A larger write is a batch of its own.
 const BATCH_BYTES_MAX: u64 = 1 << 20;
@@ -43,6 +43,8 @@ pub struct Pipeline<'a> {
     /// Whether this member has applied every write that was acknowledged before the pipeline began.
     /// Only a read barrier or a command that went through the log proves that.
     is_caught_up: bool,
+    /// Whether this member has already tried to catch up because of a denial.
+    has_current_permissions: bool,
     /// Set when the cluster is unavailable. Later operations fail immediately with this error,
     /// instead of waiting for a timeout each.
     failure: Option<PipelineError>,
@@ -52,7 +54,7 @@ impl<'a> Session<'a> {
     /// Starts a pipeline for operations that have already been received. Operations that arrive
     /// later need a new pipeline, because their reads need a new barrier.
     pub fn pipeline(self) -> Pipeline<'a> {
-        Pipeline { session: self, queue: VecDeque::new(), results: VecDeque::new(), is_caught_up: false, failure: None }
+        Pipeline { session: self, queue: VecDeque::new(), results: VecDeque::new(), is_caught_up: false, has_current_permissions: false, failure: None }
     }
 }
 
@@ -99,6 +101,19 @@ impl<'a> Pipeline<'a> {
         }
     }
 
+    /// Like [`Session::authorize`], but catches up at most once for the whole pipeline.
+    pub async fn authorize(&mut self, need: Need<'_>) -> Result<(), PipelineError> {
+        let Err(denial) = self.session.check(need) else { return Ok(()) };
+        if let Some(failure) = self.failure {
+            return Err(failure);
+        }
+        if std::mem::replace(&mut self.has_current_permissions, true) {
+            return Err(Error::Apply(denial.into()).into());
+        }
+        let authorized = self.session.authorize(need).await.map_err(Error::from);
+        self.record(authorized)
+    }
+
     /// Returns whether a write may still be applied. The front end must then close the connection,
     /// so that the client's next pipeline cannot overtake the write.
     pub fn has_unknown_outcome(&self) -> bool {
@@ -132,7 +147,7 @@ impl<'a> Pipeline<'a> {
         let is_batch = can_batch(&first);
         let (mut next, mut commands, mut admissions) = (Some(first), Vec::new(), Vec::new());
         while let Some(operation) = next {
-            admissions.push(self.admit(operation).map(|command| commands.push(command)));
+            admissions.push(self.admit(operation).await.map(|command| commands.push(command)));
             next = self.queue.pop_front_if(|operation| is_batch && fits(operation));
         }
         let mut results = self.run_commands(&commands).await.into_iter();
@@ -143,12 +158,15 @@ impl<'a> Pipeline<'a> {
     }
 
     /// Checks each write separately, so that a full store still accepts the deletions in a batch.
-    fn admit(&self, operation: Block<'a>) -> Result<Bytes, Error> {
+    async fn admit(&mut self, operation: Block<'a>) -> Result<Bytes, PipelineError> {
         let (service, txn) = (self.session.service, vec![operation]);
         service.check_txn(&txn)?;
+        if self.session.checks_writes_early() {
+            self.authorize(Need::Txn(&txn)).await?;
+        }
         let command = txn_command(txn);
         service.quota.check(&service.log, &command)?;
-        command.encode().filter(|encoded| encoded.len() <= ENCODED_BYTES_MAX).ok_or(Error::TxnTooLarge)
+        Ok(command.encode().filter(|encoded| encoded.len() <= ENCODED_BYTES_MAX).ok_or(Error::TxnTooLarge)?)
     }
 
     /// Runs commands in order, in as few log entries as their allowance permits.
@@ -188,7 +206,7 @@ impl<'a> Pipeline<'a> {
         };
         let Revisioned { header, value } = match is_long {
             true => self.session.propose_long(&command).await?,
-            false => self.session.service.propose(command).await?,
+            false => self.session.propose(command).await?,
         };
         self.is_caught_up = true;
         let results: Vec<_> = match (value, commands.len()) {

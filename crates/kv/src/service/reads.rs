@@ -4,10 +4,11 @@ use bytes::Bytes;
 use raftkv_log::ClusterId;
 use xxhash_rust::xxh3::xxh3_64;
 
+use super::session::Guarded;
 use super::writes::check_key;
 use super::{Consistency, Error, KeyRange, Query, Result, Revisioned, Session, WatchPosition, Watcher};
 use crate::command::to_bytes;
-use crate::store::{Allowance, ApplyError, KeyValue, Page, State};
+use crate::store::{Allowance, ApplyError, KeyValue, Need, Page};
 
 /// Bytes of keys and values in one page of a list, unless the first entry is larger.
 const PAGE_BYTES_MAX: usize = 1 << 20;
@@ -24,7 +25,8 @@ impl Session<'_> {
     pub async fn get(&self, key: &[u8], revision: Option<u64>, consistency: Consistency) -> Result<Option<KeyValue>> {
         check_key(key).map_err(|error| self.reject(error))?;
         self.wait_for(consistency).await?;
-        let get = move |key: &[u8], state: &State, allowance: &Allowance| {
+        let get = move |key: &[u8], state: Guarded<'_>, allowance: &Allowance| {
+            let state = state.require(Need::Read(&KeyRange::One(key.into())))?;
             let found = match revision {
                 None => state.get(key),
                 Some(revision) => {
@@ -37,18 +39,20 @@ impl Session<'_> {
             return result;
         }
         let key = key.to_vec();
-        self.read_long(move |state: &State, allowance: &Allowance| get(&key, state, allowance)).await
+        self.read_long(move |state: Guarded<'_>, allowance: &Allowance| get(&key, state, allowance)).await
     }
 
     /// Returns whether `key` exists, or existed at a revision in the history.
     pub async fn knows(&self, key: &[u8]) -> Result<bool> {
         self.wait_for(Consistency::Linearizable).await?;
-        self.read_local(|state| Ok(state.knows(key)))
+        self.read_local(|state| Ok(state.require(Need::Read(&KeyRange::One(key.into())))?.knows(key)))
     }
 
     /// Returns a hash of all keys at a revision. Members with the same history have the same hash.
     pub async fn hash(&self, revision: Option<u64>) -> Result<u64> {
-        self.read_long(move |state: &State, allowance: &Allowance| {
+        self.authorize(Need::Root).await?;
+        self.read_long(move |state: Guarded<'_>, allowance: &Allowance| {
+            let state = state.require(Need::Root)?;
             let revision = revision.unwrap_or(state.revision());
             state.check_revision(revision)?;
             state.range_at(&KeyRange::ALL, revision, allowance).try_fold(1, |sum: u64, found| {
@@ -63,7 +67,8 @@ impl Session<'_> {
     pub async fn random_key(&self) -> Result<Option<Bytes>> {
         self.wait_for(Consistency::Linearizable).await?;
         let random = getrandom::u64().expect("the system provides random numbers");
-        self.read(move |state: &State, allowance: &Allowance| {
+        self.read(move |state: Guarded<'_>, allowance: &Allowance| {
+            let state = state.require(Need::Read(&KeyRange::ALL))?;
             let index = random.checked_rem(state.len() as u64);
             allowance.visit(index.unwrap_or(0) as usize)?;
             Ok(index.and_then(|index| state.key_at(index as usize)).map(Bytes::copy_from_slice))
@@ -84,7 +89,8 @@ impl Session<'_> {
 
     async fn read_keys(&self, query: Query<'static>, consistency: Consistency, bytes_max: usize) -> Result<List> {
         self.wait_for(consistency).await?;
-        let read = move |state: &State, allowance: &Allowance| {
+        let read = move |state: Guarded<'_>, allowance: &Allowance| {
+            let state = state.require(Need::Read(&query.keys))?;
             let revision = query.revision.unwrap_or(state.revision());
             Ok(List { revision, page: state.read(&query, bytes_max, allowance)? })
         };
@@ -111,18 +117,14 @@ impl Session<'_> {
             let value = ApplyError::FutureRevision { revision, newest: header.revision }.into();
             return Err(Revisioned { header, value });
         }
-        Ok(Revisioned { header, ..self.resume(keys, WatchPosition::start_of(revision))? })
+        Ok(Revisioned { header, ..self.resume(keys, WatchPosition::start_of(revision)).await? })
     }
 
     /// Resumes a watch at the position of an earlier watcher on any member.
-    pub fn resume(&self, keys: KeyRange<'static>, position: WatchPosition) -> Result<Watcher> {
-        Ok(self.now(Watcher::new(
-            self.service.log.clone(),
-            self.service.watchers.clone(),
-            keys,
-            position,
-            self.account(),
-        )))
+    pub async fn resume(&self, keys: KeyRange<'static>, position: WatchPosition) -> Result<Watcher> {
+        self.authorize(Need::Read(&keys)).await?;
+        let (log, watchers) = (self.service.log.clone(), self.service.watchers.clone());
+        Ok(self.now(Watcher::new(log, watchers, keys, position, self.caller.clone())))
     }
 
     /// Checks that a client's cursor or watch position belongs to this cluster.

@@ -1,7 +1,5 @@
 //! The operations of one caller.
 
-use std::fmt;
-use std::net::SocketAddr;
 use std::sync::Arc;
 
 use raftkv_log::{Rejection, blocking};
@@ -10,8 +8,9 @@ use tokio::time::timeout;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::budget::{Account, Charge, QUEUE_TIMEOUT};
-use super::{Error, Revisioned, Service};
-use crate::store::{Allowance, ApplyError, Cost, State};
+use super::{Caller, Error, Revisioned, Service};
+use crate::command::Identity;
+use crate::store::{Allowance, ApplyError, Cost, Denial, Need, State};
 
 /// The limit of a read under the store's lock. It covers a page of 1,000 keys, or the largest value.
 const SHORT_READ: Cost = Cost { keys: 2500, bytes: 5 << 20 };
@@ -19,26 +18,24 @@ const SHORT_READ: Cost = Cost { keys: 2500, bytes: 5 << 20 };
 /// A result is in memory this many times while a front end encodes it.
 const RESULT_COPIES: usize = 2;
 
-/// The client that sent a request.
-#[derive(Debug, Clone)]
-pub struct Caller {
-    /// The client's protocol, for log messages.
-    pub protocol: &'static str,
-    pub address: SocketAddr,
-    /// The memory of its connection.
-    pub account: Account,
+/// The state as a read sees it. The read must say what it needs before it gets the data, so each
+/// read is authorized on the state that answers it.
+#[derive(Clone, Copy)]
+pub(super) struct Guarded<'a> {
+    state: &'a State,
+    identity: Identity<'a>,
+}
+
+impl<'a> Guarded<'a> {
+    pub fn require(self, need: Need<'_>) -> Result<&'a State, ApplyError> {
+        Ok(self.state.authorize(self.identity, need).map(|()| self.state)?)
+    }
 }
 
 /// A read of the state that stops when its allowance is used up.
-pub(super) trait Read<T>: Fn(&State, &Allowance) -> Result<T, ApplyError> + Send + Sync + 'static {}
+pub(super) trait Read<T>: Fn(Guarded<'_>, &Allowance) -> Result<T, ApplyError> + Send + Sync + 'static {}
 
-impl<T, F: Fn(&State, &Allowance) -> Result<T, ApplyError> + Send + Sync + 'static> Read<T> for F {}
-
-impl fmt::Display for Caller {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} over {}", self.address, self.protocol)
-    }
-}
+impl<T, F: Fn(Guarded<'_>, &Allowance) -> Result<T, ApplyError> + Send + Sync + 'static> Read<T> for F {}
 
 /// Which writes a read must include.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -79,11 +76,33 @@ impl<'a> Session<'a> {
         self.now(error.into())
     }
 
+    /// Checks that the caller may do something. Before it denies a request, the member catches up,
+    /// because another member may just have granted the permission.
+    ///
+    /// The operations of a session make their own checks. A front end calls this to reject a request
+    /// before it reads the body, or for a request that needs no session.
+    pub async fn authorize(&self, need: Need<'_>) -> Result<(), Revisioned<Error>> {
+        if self.check(need).is_ok() {
+            return Ok(());
+        }
+        // A browser sends its password only after a denial, also to a member without a quorum.
+        if self.caller.login.is_some() || self.service.leadership().leader != 0 {
+            self.wait_for(Consistency::Linearizable).await?;
+        }
+        self.check(need).map_err(|denial| self.reject(ApplyError::Denied(denial)))
+    }
+
+    /// Like [`Session::authorize`], on the local state.
+    pub(super) fn check(&self, need: Need<'_>) -> Result<(), Denial> {
+        self.service.log.read_stale(|state| state.authorize(self.caller.identity(), need))
+    }
+
     /// Runs a lookup on the local store. Writes wait until it returns.
-    pub(super) fn read_local<T>(&self, read: impl FnOnce(&State) -> Result<T, ApplyError>) -> super::Result<T> {
+    pub(super) fn read_local<T>(&self, read: impl FnOnce(Guarded<'_>) -> Result<T, ApplyError>) -> super::Result<T> {
+        let identity = self.caller.identity();
         self.service
             .log
-            .read_stale(|state| Revisioned { header: self.service.header(state), value: read(state) })
+            .read_stale(|state| Revisioned { header: self.service.header(state), value: read(Guarded { state, identity }) })
             .split()
     }
 
@@ -99,7 +118,7 @@ impl<'a> Session<'a> {
     /// has to wait for memory.
     pub(super) fn read_short<T>(
         &self,
-        read: impl FnOnce(&State, &Allowance) -> Result<T, ApplyError>,
+        read: impl FnOnce(Guarded<'_>, &Allowance) -> Result<T, ApplyError>,
     ) -> Option<super::Result<T>> {
         let allowance = Allowance::new(SHORT_READ);
         match self.read_local(|state| read(state, &allowance)) {
@@ -150,10 +169,11 @@ impl<'a> Session<'a> {
         let bytes = self.account().budget().large_bytes_max() / RESULT_COPIES;
         let allowance = Allowance::new(Cost { keys: state.full_read_keys(), bytes });
         let copy = Revisioned { header: self.service.header(&state), value: state };
+        let caller = self.caller.clone();
         blocking::run(move || {
             let _permit = permit;
             // This thread also drops the copy, which may be the last owner of a million keys.
-            let result = copy.map(|state| read(&state, &allowance)).split()?;
+            let result = copy.map(|state| read(Guarded { state: &state, identity: caller.identity() }, &allowance)).split()?;
             Ok((result, RESULT_COPIES * allowance.spent().bytes))
         })
         .await
@@ -184,6 +204,7 @@ mod tests {
 
     use tokio::time::timeout;
 
+    use super::{Allowance, Guarded};
     use crate::service::LONG_READS_MAX;
     use crate::testing::Member;
 
@@ -194,11 +215,11 @@ mod tests {
         let member = Member::start();
         let session = member.session();
         let busy = member.service.long_reads.acquire_many(LONG_READS_MAX as u32).await;
-        let mut stalled = [(); LONG_READS_MAX].map(|()| Box::pin(session.hash(None)));
+        let mut stalled = [(); LONG_READS_MAX].map(|()| Box::pin(session.read_long(|_: Guarded<'_>, _: &Allowance| Ok(()))));
         for read in &mut stalled {
             assert!(timeout(WAIT, read).await.is_err(), "the read waits for a permit");
         }
         drop(busy);
-        timeout(WAIT, session.hash(None)).await.expect("the permits are released").unwrap();
+        timeout(WAIT, session.read_long(|_: Guarded<'_>, _: &Allowance| Ok(()))).await.expect("the permits are released").unwrap();
     }
 }

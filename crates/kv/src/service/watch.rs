@@ -24,10 +24,10 @@ use tokio::sync::Notify;
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
-use super::KeyRange;
 use super::budget::{Account, Charge};
+use super::{Caller, KeyRange};
 use crate::command::size_bytes;
-use crate::store::{ApplyError, Change, KeyValue, State};
+use crate::store::{ApplyError, Change, KeyValue, Need, State};
 use raftkv_log::Handle;
 
 /// Maximum number of changes to read while holding the store lock.
@@ -95,6 +95,8 @@ pub struct Watchers {
 struct Interests {
     /// The next change to dispatch.
     position: WatchPosition,
+    /// The version of the users and roles when the dispatcher last looked.
+    auth_version: u64,
     last_id: u64,
     watchers: HashMap<u64, (KeyRange<'static>, Arc<Signal>)>,
     keys: HashMap<Vec<u8>, HashSet<u64>>,
@@ -241,18 +243,20 @@ fn dispatch_some(log: &Handle<State>, watchers: &Watchers) -> bool {
         interests.position
     };
     let (mut changes, mut next) = (Vec::new(), from);
-    let (scan, oldest) = log.read_stale(|state| {
+    let (scan, oldest, auth_version) = log.read_stale(|state| {
         let scan = scan(state, &mut next, |change, _| {
             let fits = changes.len() < CHANGES_MAX;
             changes.extend(fits.then(|| (change.key.to_vec(), change.revision)));
             fits
         });
-        (scan, state.compacted())
+        (scan, state.compacted(), state.auth().version())
     });
     let mut interests = watchers.lock();
-    if scan == Scan::Gap {
-        // Each watcher checks whether the missing changes concern it.
+    if std::mem::replace(&mut interests.auth_version, auth_version) != auth_version || scan == Scan::Gap {
+        // Each watcher checks whether it is still permitted, and whether missing changes concern it.
         interests.watchers.values().for_each(|(_, signal)| signal.wake(from.revision));
+    }
+    if scan == Scan::Gap {
         next = WatchPosition::start_of(oldest);
     }
     interests.wake(&changes);
@@ -334,6 +338,7 @@ fn backlog_bytes_max(account: &Account) -> u64 {
 pub struct Watcher {
     log: Handle<State>,
     watchers: Arc<Watchers>,
+    caller: Caller,
     keys: KeyRange<'static>,
     id: u64,
     signal: Arc<Signal>,
@@ -366,8 +371,9 @@ impl Watcher {
         watchers: Arc<Watchers>,
         keys: KeyRange<'static>,
         next: WatchPosition,
-        account: &Account,
+        caller: Caller,
     ) -> Self {
+        let account = &caller.account;
         // The range is kept here, and twice in the index.
         let _charge = account.charge(WATCHER_BYTES + 3 * size_bytes(&keys) as usize);
         let (newest, explicitly_compacted, backlog) =
@@ -381,13 +387,13 @@ impl Watcher {
         };
         watchers.arrived.notify_one();
         let is_rejected = next.revision < explicitly_compacted;
-        Watcher { log, watchers, keys, id, signal, next, is_caught_up: false, is_rejected, gap: None, _charge }
+        Watcher { log, watchers, caller, keys, id, signal, next, is_caught_up: false, is_rejected, gap: None, _charge }
     }
 
     /// Returns the next events. There are none if no scanned change matches the watched keys.
     ///
     /// Fails with [`ApplyError::Compacted`] if the watcher starts below an explicit compaction, or
-    /// may have missed an event.
+    /// may have missed an event. Fails with [`ApplyError::Denied`] once its caller may not read the keys.
     pub fn read(&mut self) -> Result<Events, ApplyError> {
         self.read_until(u64::MAX)
     }
@@ -398,6 +404,7 @@ impl Watcher {
         self.skip_unrelated_changes();
         let (mut events, mut bytes, mut read) = (Vec::new(), 0, 0);
         let (scan, revision) = self.log.read_stale(|state| {
+            state.authorize(self.caller.identity(), Need::Read(&self.keys))?;
             let scan = scan(state, &mut self.next, |change, number| {
                 if read >= CHANGES_MAX || bytes >= EVENTS_BYTES_MAX || change.revision > last {
                     return false;
@@ -410,8 +417,8 @@ impl Watcher {
                 }
                 true
             });
-            (scan, state.revision())
-        });
+            Ok::<_, ApplyError>((scan, state.revision()))
+        })?;
         if scan == Scan::Gap {
             self.cross_gap()?;
         }
@@ -455,8 +462,9 @@ impl Watcher {
     /// Skips to `next`, which another watcher of the same keys has reached from this position.
     pub fn follow(&mut self, next: WatchPosition) -> Result<(), ApplyError> {
         self.check_start()?;
+        let newest = self.log.read_stale(|state| state.authorize(self.caller.identity(), Need::Read(&self.keys)).map(|()| state.revision()))?;
         (self.next, self.gap) = (next, None);
-        self.set_caught_up(next.revision > self.log.read_stale(State::revision));
+        self.set_caught_up(next.revision > newest);
         Ok(())
     }
 

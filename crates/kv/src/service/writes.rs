@@ -9,13 +9,14 @@ use tokio::time::timeout;
 use tracing::info;
 
 use super::budget::QUEUE_TIMEOUT;
+use super::session::Guarded;
 use super::{Consistency, Error, Header, Result, Revisioned, Service, Session};
-use crate::command::{Attach, Block, Command, KEY_BYTES_MAX, KeyRange, Op, is_valid_txn};
-use crate::store::{Allowance, ApplyError, CommandResult, Cost, Done, Entry, OpResult, Page, State, TxnResult};
+use crate::command::{Attach, Block, Command, Identity, KEY_BYTES_MAX, KeyRange, Op, is_valid_txn};
+use crate::store::{Allowance, ApplyError, CommandResult, Cost, Done, Entry, Need, OpResult, Page, TxnResult};
 use raftkv_log::{Applied, COMMAND_BYTES_MAX, Rejection, Space};
 
-/// Size limit of an encoded command. It leaves space for an `Idempotency-Key` and [`Command::Long`].
-pub(super) const ENCODED_BYTES_MAX: usize = COMMAND_BYTES_MAX - 512;
+/// Size limit of an encoded command. It leaves space for the commands that wrap it.
+pub(super) const ENCODED_BYTES_MAX: usize = COMMAND_BYTES_MAX - 1024;
 
 /// A request that deletes this many keys is logged with its caller.
 const LOGGED_DELETIONS_MIN: u64 = 100;
@@ -58,14 +59,14 @@ impl Session<'_> {
 
     async fn read_txn(&self, txn: Vec<Block<'_>>, consistency: Consistency) -> Result<TxnResult> {
         self.wait_for(consistency).await?;
-        if let Some(result) = self.read_short(|state, allowance| state.read_blocks(&txn, allowance)) {
+        if let Some(result) = self.read_short(|state, allowance| state.require(Need::Txn(&txn))?.read_blocks(&txn, allowance)) {
             return result;
         }
         // The read runs on another thread, which cannot borrow the keys of the request.
         let encoded = Command::Txn(txn).encode().ok_or_else(|| self.reject(Error::TxnTooLarge))?;
-        let read = move |state: &State, allowance: &Allowance| {
+        let read = move |state: Guarded<'_>, allowance: &Allowance| {
             let Ok(Command::Txn(txn)) = Command::decode(&encoded) else { unreachable!("it was encoded above") };
-            state.read_blocks(&txn, allowance)
+            state.require(Need::Txn(&txn))?.read_blocks(&txn, allowance)
         };
         let (mut result, charge) = self.read_long_charged(read).await?;
         charge.attach_to_result(entries(&mut result.value.results).next());
@@ -74,12 +75,14 @@ impl Session<'_> {
 
     /// Discards the history before `revision`.
     pub async fn compact(&self, revision: u64, idempotency_key: Option<&[u8]>) -> Result<()> {
+        self.authorize(Need::Root).await?;
         info!(caller = %self.caller, revision, "compact the history");
         self.write(Command::Compact { revision }, idempotency_key).await.map(|done| done.map(drop))
     }
 
     /// Raises the store's revision to at least `revision`, and discards the history before it.
     pub async fn bump(&self, revision: u64, idempotency_key: Option<&[u8]>) -> Result<()> {
+        self.authorize(Need::Root).await?;
         info!(caller = %self.caller, revision, "bump the revision");
         self.write(Command::Bump { revision }, idempotency_key).await.map(|done| done.map(drop))
     }
@@ -87,11 +90,17 @@ impl Session<'_> {
     /// Raises the `NOSPACE` alarm in the name of a member, or clears it. While it is raised, all members
     /// reject writes that take space.
     pub async fn set_alarm(&self, member: Option<u64>) -> Result<()> {
+        self.authorize(Need::Root).await?;
         info!(caller = %self.caller, "{} the NOSPACE alarm", if member.is_some() { "raise" } else { "clear" });
         self.write(Command::Alarm { member }, None).await.map(|done| done.map(drop))
     }
 
     pub(super) async fn write(&self, command: Command<'_>, idempotency_key: Option<&[u8]>) -> Result<Done> {
+        if self.checks_writes_early() {
+            self.authorize(Need::Command(&command)).await?;
+        }
+        let idempotency_key = idempotency_key.map(|id| self.own_id(id));
+        let idempotency_key = idempotency_key.as_deref();
         let too_large = || self.reject(Error::TxnTooLarge);
         // The limit must not depend on whether the client sends an `Idempotency-Key`.
         let encoded = command.encode().filter(|encoded| encoded.len() <= ENCODED_BYTES_MAX).ok_or_else(too_large)?;
@@ -106,7 +115,7 @@ impl Session<'_> {
             Ok(()) if matches!(command, Command::Compact { .. } | Command::Bump { .. }) => {
                 self.propose_long(&entry).await
             }
-            Ok(()) => match self.service.propose(entry.clone()).await {
+            Ok(()) => match self.propose(entry.clone()).await {
                 Ok(Revisioned { value: Err(ApplyError::Deferred), .. }) => self.propose_long(&entry).await,
                 outcome => outcome,
             },
@@ -115,11 +124,50 @@ impl Session<'_> {
         let applied = match (outcome, idempotency_key) {
             // A write that this member turns away may be a retry, which must get its first result.
             (Err(error @ (Error::StoreFull | Error::NotApplied(Rejection::DiskFull) | Error::Apply(_))), Some(id)) => {
-                self.service.stored_result(id, &encoded).await.ok_or(error)
+                self.stored_result(id, &command, &encoded).await.ok_or(error)
             }
             (outcome, _) => outcome,
         };
         applied.map_err(|error| self.reject(error))?.split()
+    }
+
+    /// Returns whether this member checks a write before the store does, to spare the log. The front
+    /// end has just found that an anonymous client may do everything, and a second check would make
+    /// each write wait for the store's lock again.
+    pub(super) fn checks_writes_early(&self) -> bool {
+        self.caller.identity() != Identity::ANONYMOUS
+    }
+
+    /// Qualifies an `Idempotency-Key` with its user. Neither a name nor a key contains a zero byte.
+    fn own_id<'i>(&self, id: &'i [u8]) -> Cow<'i, [u8]> {
+        match self.caller.identity().user {
+            "" => id.into(),
+            user => [user.as_bytes(), &[0], id].concat().into(),
+        }
+    }
+
+    /// Returns the result of an earlier request with this `Idempotency-Key`.
+    async fn stored_result(&self, id: &[u8], command: &Command<'_>, encoded: &[u8]) -> Option<Committed> {
+        self.wait_for(Consistency::Linearizable).await.ok()?;
+        let allowance = Allowance::new(Cost::LONG);
+        let stored = self.read_local(|state| Ok(state.require(Need::Command(command))?.stored_result(id, encoded, &allowance)));
+        let Revisioned { header, value } = stored.ok()?;
+        value.map(|CommandResult { revision, result }| Revisioned { header: Header { revision, ..header }, value: result })
+    }
+
+    /// Replicates an encoded command in the caller's name, and waits until this member has applied it.
+    pub(super) async fn propose(&self, command: Bytes) -> std::result::Result<Committed, Error> {
+        self.service.bootstrap_auth().await?;
+        let identity = self.caller.identity();
+        if identity != Identity::ANONYMOUS {
+            let attributed = Command::As { identity, command: &command }.encode().ok_or(Error::TxnTooLarge)?;
+            match self.service.propose(attributed).await {
+                // Authentication cannot be on before all members know it, as in a rolling upgrade.
+                Err(Error::NotApplied(Rejection::NotUnderstood { .. })) if identity.has_open_access => {}
+                outcome => return outcome,
+            }
+        }
+        self.service.propose(command).await
     }
 
     /// Replicates an encoded command as a [`Command::Long`], after this member's earlier ones.
@@ -132,7 +180,7 @@ impl Session<'_> {
         let command = Command::Long(command).encode().ok_or(Error::TxnTooLarge);
         // Boxed, so that this rare branch does not enlarge every request's future.
         Box::pin(async move {
-            let (command, service) = (command?, self.service.clone());
+            let (command, service, caller) = (command?, self.service.clone(), self.caller.clone());
             let turn = timeout(turn_timeout, self.wait_turn(&service.long_writes)).await;
             let (_turn, permit) = turn.map_err(|_| Error::NotApplied(Rejection::Busy))?;
             // The results of earlier long commands may still be in memory.
@@ -140,7 +188,7 @@ impl Session<'_> {
             charge.grow_patiently(result_bytes.min(self.account().budget().large_bytes_max() / 2)).await?;
             charge.resize(0);
             // The task keeps the permit if the client leaves, because the command still runs.
-            let proposed = tokio::spawn(async move { (service.propose(command).await, permit).0 });
+            let proposed = tokio::spawn(async move { (service.by(&caller).propose(command).await, permit).0 });
             let mut committed = proposed.await.unwrap_or(Err(Error::Unknown))?;
             if let Ok(Done::Txn(TxnResult { results, .. })) = &mut committed.value {
                 charge.resize(entries(results).map(|entry| entry.size_bytes()).sum());
@@ -159,15 +207,6 @@ impl Service {
     pub(super) async fn propose(&self, command: Bytes) -> std::result::Result<Committed, Error> {
         let Applied { index, term, output: CommandResult { revision, result } } = self.log.write(command).await?;
         Ok(Revisioned { header: Header { index, term, revision }, value: result })
-    }
-
-    /// Returns the result of an earlier request with this `Idempotency-Key`.
-    async fn stored_result(&self, id: &[u8], command: &[u8]) -> Option<Committed> {
-        let stored = self.log.read(|state| {
-            let CommandResult { revision, result } = state.stored_result(id, command, &Allowance::new(Cost::LONG))?;
-            Some(Revisioned { header: Header { revision, ..self.header(state) }, value: result })
-        });
-        stored.await.ok()?
     }
 
     pub(super) fn check_txn(&self, txn: &[Block<'_>]) -> std::result::Result<(), Error> {

@@ -5,14 +5,17 @@ use std::io::Read;
 use raftkv_log::{Entry, Error, LogPosition, Space, StateMachine, WriteSnapshot};
 
 use super::allowance::{Allowance, Cost};
+use super::authorize::Need;
+use super::deadlines::Ends;
 use super::history::DROPPED_CHANGES_MAX;
 use super::key::Key;
-use super::result::{ApplyError, CommandResult, Done};
+use super::result::{ApplyError, AuthError, CommandResult, Denial, Done};
 use super::snapshot::{read_snapshot, write_snapshot};
 use super::state::State;
+use super::tokens::Token;
 use super::txn::Draft;
 use super::value::Value;
-use crate::command::{self, Command, KeyRange};
+use crate::command::{self, AuthChange, Command, Identity, KeyRange};
 
 /// A timestamp stops expiring leases after this many keys or empty leases, because other writes
 /// wait meanwhile. The next timestamp expires the rest.
@@ -58,17 +61,22 @@ impl StateMachine for State {
     }
 
     fn apply(&mut self, position: LogPosition, command: Command<'_>) -> CommandResult {
-        match command {
-            Command::Put { key, value } if self.alarm.is_none() => {
+        let (identity, command) = match command {
+            Command::As { identity, command } => (identity, decode_inner(command)),
+            command => (Identity::ANONYMOUS, command),
+        };
+        let (command, cost) = match command {
+            Command::Put { key, value } if self.alarm.is_none() && self.check(identity, &command).is_ok() => {
                 self.put(key, value);
-                CommandResult { revision: self.revision, result: Ok(Done::Put) }
+                return CommandResult { revision: self.revision, result: Ok(Done::Put) };
             }
-            Command::Long(command) => self.run_or_defer(position, decode_inner(command), &Allowance::new(Cost::LONG)),
+            Command::Long(command) => (decode_inner(command), Cost::LONG),
             command => {
-                let allowance = Allowance::new(Cost::ordinary(command.operations()));
-                self.run_or_defer(position, command, &allowance)
+                let cost = Cost::ordinary(command.operations());
+                (command, cost)
             }
-        }
+        };
+        self.run_or_defer(Context { position, identity, allowance: &Allowance::new(cost) }, command)
     }
 
     fn after_entry(&mut self) {
@@ -96,12 +104,20 @@ fn decode_inner(command: &[u8]) -> Command<'_> {
     Command::decode(command).expect("decoding the outer command has checked it")
 }
 
+/// Where and for which client a command runs.
+#[derive(Clone, Copy)]
+struct Context<'a> {
+    position: LogPosition,
+    identity: Identity<'a>,
+    allowance: &'a Allowance,
+}
+
 impl State {
     /// Runs a command. If it exceeds an allowance that is not the largest possible, it is deferred.
-    fn run_or_defer(&mut self, position: LogPosition, command: Command<'_>, allowance: &Allowance) -> CommandResult {
+    fn run_or_defer(&mut self, context: Context<'_>, command: Command<'_>) -> CommandResult {
         // In a long batch, only the first command has the whole allowance. Later ones get another try.
-        let has_largest = allowance.is_long() && allowance.spent() == Cost::default();
-        match self.run(position, command, allowance) {
+        let has_largest = context.allowance.is_long() && context.allowance.spent() == Cost::default();
+        match self.run(context, command) {
             CommandResult { revision, result: Err(error) } if error.is_over_allowance() && !has_largest => {
                 CommandResult { revision, result: Err(ApplyError::Deferred) }
             }
@@ -109,8 +125,22 @@ impl State {
         }
     }
 
-    fn run(&mut self, position: LogPosition, command: Command<'_>, allowance: &Allowance) -> CommandResult {
-        let LogPosition { index, term } = position;
+    /// Checks a client's permissions for a command.
+    fn check(&self, identity: Identity<'_>, command: &Command<'_>) -> Result<(), Denial> {
+        match command {
+            // Members send these in their own name.
+            Command::Clock { .. } | Command::RequestClock | Command::Settings { .. } | Command::RenewTokens(_) => Ok(()),
+            // Each of its commands is checked when it runs, and fails alone.
+            Command::Batch(_) => Ok(()),
+            command => self.authorize(identity, Need::Command(command)),
+        }
+    }
+
+    fn run(&mut self, context: Context<'_>, command: Command<'_>) -> CommandResult {
+        let Context { position: position @ LogPosition { index, term }, identity, allowance } = context;
+        if let Err(denial) = self.check(identity, &command) {
+            return CommandResult { revision: self.revision, result: Err(denial.into()) };
+        }
         let result = match command {
             Command::Put { .. } | Command::Txn(_) | Command::Grant { .. } if self.alarm_rejects(&command) => {
                 Err(ApplyError::NoSpace)
@@ -148,10 +178,10 @@ impl State {
                 Ok(Done::SettingsChanged)
             }
             // A retry also gets the revision of the original result.
-            Command::Once { id, command } => return self.run_once(position, id, command, allowance),
+            Command::Once { id, command } => return self.run_once(context, id, command),
             Command::Batch(commands) => {
                 let outputs =
-                    commands.into_iter().map(|command| self.run_or_defer(position, decode_inner(command), allowance));
+                    commands.into_iter().map(|command| self.run_or_defer(context, decode_inner(command)));
                 Ok(Done::Batch(
                     outputs.take_while(|output| !matches!(output.result, Err(ApplyError::Deferred))).collect(),
                 ))
@@ -160,7 +190,19 @@ impl State {
                 self.history_bytes_max = history_bytes_max;
                 Ok(Done::SettingsChanged)
             }
-            Command::Long(_) => unreachable!("decoding rejects a nested long command"),
+            Command::Auth(AuthChange::Bootstrap) if !self.is_new() => Ok(Done::SettingsChanged),
+            Command::Auth(change) => self.auth.change(change).map(|()| Done::SettingsChanged).map_err(ApplyError::Auth),
+            Command::IssueToken(_) if !self.auth.is_enabled() => Err(AuthError::NotEnabled.into()),
+            Command::IssueToken(hash) => {
+                let token = Token { user: identity.user.to_owned(), issued: index, ends: Ends::AfterEntry(index) };
+                self.auth.tokens.add(hash, token);
+                Ok(Done::SettingsChanged)
+            }
+            Command::RenewTokens(hashes) => {
+                hashes.into_iter().for_each(|hash| self.auth.tokens.renew(hash, index));
+                Ok(Done::SettingsChanged)
+            }
+            Command::Long(_) | Command::As { .. } => unreachable!("decoding rejects a nested {command:?}"),
         };
         CommandResult { revision: self.revision, result }
     }
@@ -198,6 +240,7 @@ impl State {
         self.clock_millis = self.clock_millis.max(now_millis);
         self.is_clock_requested = false;
         self.stored_results.on_clock(applied, self.clock_millis);
+        self.auth.tokens.on_clock(applied, self.clock_millis);
         self.leases.on_clock(applied, self.clock_millis);
         let mut keys = 0;
         while let Some(lease) = self.leases.due(self.clock_millis).filter(|_| keys < EXPIRED_KEYS_MAX) {
@@ -206,7 +249,8 @@ impl State {
         }
     }
 
-    fn run_once(&mut self, position: LogPosition, id: &[u8], command: &[u8], allowance: &Allowance) -> CommandResult {
+    fn run_once(&mut self, context: Context<'_>, id: &[u8], command: &[u8]) -> CommandResult {
+        let Context { position, allowance, .. } = context;
         if let Some(output) = self.stored_result(id, command, allowance) {
             return output;
         }
@@ -222,7 +266,7 @@ impl State {
                 CommandResult { revision: self.revision, result }
             }
             // All other results are small.
-            other => self.run(position, other, allowance),
+            other => self.run(context, other),
         };
         // A later attempt may have the space or the allowance that this one lacked.
         if !matches!(output.result, Err(error) if error == ApplyError::TooManyLargeResults || error.is_over_allowance())

@@ -144,7 +144,12 @@ impl Leases {
 
     /// Returns the keys of a lease.
     pub fn keys(&self, id: u64) -> impl Iterator<Item = &[u8]> {
-        let keys = self.keys.range(&id.to_be_bytes()).map(|(key, ())| key.split_at(8));
+        self.keys_from(id, &[])
+    }
+
+    /// Returns the keys of a lease that are not before `start`.
+    pub fn keys_from<'l>(&'l self, id: u64, start: &[u8]) -> impl Iterator<Item = &'l [u8]> + use<'l> {
+        let keys = self.keys.range(&prefixed(id, start)).map(|(key, ())| key.split_at(8));
         keys.take_while(move |(owner, _)| id_of(owner) == id).map(|(_, key)| key)
     }
 

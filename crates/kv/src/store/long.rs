@@ -25,9 +25,13 @@ impl State {
         }
         match Command::decode(command) {
             Ok(Command::Long(_)) => ENOUGH,
+            Ok(Command::As { command, .. }) => self.affected(command),
+            // One change may concern all users, or all their tokens.
+            Ok(Command::Auth(_)) => self.auth.users.len() + self.auth.tokens.len(),
             Ok(Command::Clock { applied, now_millis, .. }) => {
                 let stored_results = self.stored_results.deadlines().affected(applied, now_millis);
-                self.leases.affected(applied, now_millis).chain(stored_results).take(ENOUGH).count()
+                let tokens = self.auth.tokens.deadlines().affected(applied, now_millis);
+                self.leases.affected(applied, now_millis).chain(stored_results).chain(tokens).take(ENOUGH).count()
             }
             Ok(command) => command.operations(),
             // Decoding fails again when the entry is applied.

@@ -6,11 +6,14 @@
 //! txn.rs        transactions          key.rs      its keys          stored_results.rs  idempotency
 //! range.rs      range reads           value.rs    its values        history.rs         recent changes
 //! long.rs       detects slow writes   result.rs   results           backlog.rs         unread older ones
-//! snapshot.rs   the snapshot format                                 deletions.rs       older deletions
+//! snapshot.rs   the snapshot format   auth.rs     users and roles   deletions.rs       older deletions
+//! authorize.rs  checks permissions    role.rs     one role          tokens.rs          logins
 //! ```
 
 mod allowance;
 mod apply;
+mod auth;
+mod authorize;
 mod backlog;
 mod deadlines;
 mod deletions;
@@ -23,22 +26,28 @@ mod leases;
 mod long;
 mod range;
 mod result;
+mod role;
 mod snapshot;
 mod state;
 mod stored_results;
+mod tokens;
 mod tree;
 mod txn;
 mod value;
 
 pub use self::allowance::{Allowance, Cost};
+pub use self::auth::{Auth, User};
+pub use self::authorize::Need;
 pub use self::backlog::Backlog;
 pub use self::deadlines::Ends;
 pub use self::history::{Change, Version};
 pub use self::leases::{Expiry, Lease};
-pub use self::result::{ApplyError, CommandResult, Done, Entry, OpResult, Page, TxnResult};
+pub use self::result::{ApplyError, AuthError, CommandResult, Denial, Done, Entry, OpResult, Page, TxnResult};
+pub use self::role::{Permissions, Role};
 pub use self::snapshot::{InvalidSnapshot, read_corrupt, read_revision, read_snapshot, write_snapshot};
 pub use self::state::{HISTORY_BYTES_MIN, State};
 pub use self::stored_results::KEPT_MILLIS;
+pub use self::tokens::TOKEN_TTL_MILLIS;
 pub use self::value::{KeyValue, Revisions};
 
 #[cfg(test)]
@@ -122,7 +131,7 @@ mod tests {
     #[test]
     fn leader_rejects_unknown_command() {
         let put = Command::Put { key: b"k", value: b"v" }.encode().unwrap();
-        assert_eq!(State::format(&put), Some(crate::command::FORMAT.into()));
+        assert_eq!(State::format(&put), Some(6));
         assert_eq!(State::format(&[2, 99, 0, 0, 0]), None);
     }
 

@@ -134,6 +134,50 @@ pub enum ApplyError {
     Deferred,
     #[error("not applied: an operator has raised the NOSPACE alarm; clear it with `etcdctl alarm disarm`")]
     NoSpace,
+    #[error(transparent)]
+    Denied(#[from] Denial),
+    #[error(transparent)]
+    Auth(#[from] AuthError),
+}
+
+/// Why a client may not do something.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
+pub enum Denial {
+    #[error("authentication is required: use a password, a token or a client certificate")]
+    NoCredentials,
+    #[error("the user name or the password is wrong, or the login has ended")]
+    InvalidCredentials,
+    #[error("a client certificate is required, because authentication is off")]
+    NoCertificate,
+    #[error("permission denied: there is no user with the common name of the client certificate")]
+    UnknownUser,
+    #[error("permission denied: the user's roles do not permit this request")]
+    Forbidden,
+}
+
+/// Why a request about users or roles was rejected.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
+pub enum AuthError {
+    #[error("the user already exists")]
+    UserExists,
+    #[error("there is no such user")]
+    UserNotFound,
+    #[error("the role already exists")]
+    RoleExists,
+    #[error("there is no such role")]
+    RoleNotFound,
+    #[error("the user does not have this role")]
+    RoleNotGranted,
+    #[error("the role has no permission for exactly these keys")]
+    PermissionNotGranted,
+    #[error("there is no user root; add it, and grant it the role root")]
+    NoRootUser,
+    #[error("the user root does not have the role root; grant it first")]
+    NoRootRole,
+    #[error("the user root must keep the role root while authentication is on")]
+    RootRequired,
+    #[error("authentication is off, so there are no logins")]
+    NotEnabled,
 }
 
 impl ApplyError {

@@ -4,23 +4,31 @@
 //! The reader bounds every length before using it, and verifies the checksum and the content hash.
 
 use std::io::{self, Read, Write};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use raftkv_log::COMMAND_BYTES_MAX;
 use xxhash_rust::xxh3::Xxh3;
 
+use super::auth::{Auth, User};
 use super::deadlines::Ends;
 use super::deletions::Span;
 use super::history::{Chunk, History, Start};
 use super::key::Key;
 use super::leases::{Lease, Leases};
+use super::role::{Permissions, Role};
 use super::state::State;
 use super::stored_results::{StoredResult, StoredResults};
+use super::tokens::Token;
 use super::tree::Tree;
 use super::value::{Revisions, Value, hash, try_unpack};
+use crate::command;
 
-/// Lower formats were never released.
-const FORMAT: u8 = 4;
+/// The format of a state that has never had a user or a role. Members that do not know users can read
+/// it during a rolling upgrade. Lower formats were never released.
+const BASE_FORMAT: u8 = 4;
+/// Adds users, roles and tokens.
+const FORMAT: u8 = 5;
 /// One command contains key and value, so no state has a longer pair.
 const PAIR_BYTES_MAX: usize = COMMAND_BYTES_MAX;
 /// Memory to reserve before the bytes arrive, and bytes to read or write in one step.
@@ -30,7 +38,7 @@ const STEP_BYTES: usize = 64 << 10;
 #[derive(Debug, thiserror::Error)]
 pub enum InvalidSnapshot {
     #[error(
-        "the state has format {0}, but this version of raftkv reads format {FORMAT}: use the version that wrote it"
+        "the state has format {0}, but this version of raftkv reads formats {BASE_FORMAT} and {FORMAT}: use the version that wrote it"
     )]
     OtherFormat(u8),
     #[error("the snapshot data is corrupt: {0}")]
@@ -42,11 +50,16 @@ pub enum InvalidSnapshot {
 /// Writes the whole state.
 pub fn write_snapshot(state: &State, out: &mut dyn Write) -> io::Result<()> {
     let mut out = HashedWriter::new(out);
-    out.put(&[FORMAT])?;
+    let has_auth = state.auth.version() > 0;
+    out.put(&[if has_auth { FORMAT } else { BASE_FORMAT }])?;
     let State { applied, revision, compacted, next_compaction, clock_millis, history_bytes_max, .. } = *state;
     let numbers = [applied, revision, compacted, next_compaction, clock_millis, history_bytes_max];
     for number in numbers.into_iter().chain([state.content_hash, state.log_hash]) {
         out.number(number)?;
+    }
+    // Before the keys, so that no key can be salvaged without the rules that protect it.
+    if has_auth {
+        write_auth(&state.auth, &mut out)?;
     }
     out.number(state.keys.len() as u64)?;
     for (key, entry) in state.keys.iter() {
@@ -79,6 +92,20 @@ pub fn write_snapshot(state: &State, out: &mut dyn Write) -> io::Result<()> {
         out.bytes(&stored.result)?;
     }
     out.end()
+}
+
+fn write_auth(auth: &Auth, out: &mut HashedWriter<'_>) -> io::Result<()> {
+    let users: Vec<(String, &User)> = auth.users().map(|(name, user)| (name, &**user)).collect();
+    let roles: Vec<(String, &Permissions)> = auth.roles().map(|(name, role)| (name, role.permissions())).collect();
+    out.bytes(&command::to_bytes(&(auth.is_enabled, auth.version, users, roles)))?;
+    out.number(auth.tokens.len() as u64)?;
+    for (hash, token) in auth.tokens.iter() {
+        out.put(hash)?;
+        out.bytes(token.user.as_bytes())?;
+        out.number(token.issued)?;
+        out.ends(token.ends)?;
+    }
+    Ok(())
 }
 
 fn write_history(history: &History, out: &mut HashedWriter<'_>) -> io::Result<()> {
@@ -133,20 +160,21 @@ pub fn read_corrupt(data: impl Read) -> (State, Option<InvalidSnapshot>) {
 
 /// Reads the revision at the start of a snapshot, without checking the rest.
 pub fn read_revision(data: impl Read) -> Result<u64, InvalidSnapshot> {
-    read_start(&mut HashedReader::new(data)).map(|(_, revision)| revision)
+    read_start(&mut HashedReader::new(data)).map(|(.., revision)| revision)
 }
 
-/// Checks the format. Returns the applied index and the revision.
-fn read_start(input: &mut HashedReader<impl Read>) -> Result<(u64, u64), InvalidSnapshot> {
+/// Returns the format, the applied index and the revision.
+fn read_start(input: &mut HashedReader<impl Read>) -> Result<(u8, u64, u64), InvalidSnapshot> {
     match input.array()? {
-        [FORMAT] => Ok((input.number()?, input.number()?)),
+        [format @ BASE_FORMAT..=FORMAT] => Ok((format, input.number()?, input.number()?)),
         [format] => Err(InvalidSnapshot::OtherFormat(format)),
     }
 }
 
 fn read_into(state: &mut State, data: impl Read) -> Result<(), InvalidSnapshot> {
     let mut input = HashedReader::new(data);
-    (state.applied, state.revision) = read_start(&mut input)?;
+    let format;
+    (format, state.applied, state.revision) = read_start(&mut input)?;
     state.compacted = input.number()?;
     state.next_compaction = input.number()?;
     state.clock_millis = input.number()?;
@@ -155,6 +183,9 @@ fn read_into(state: &mut State, data: impl Read) -> Result<(), InvalidSnapshot> 
     state.log_hash = log_hash;
     if state.compacted > state.revision {
         return Err(InvalidSnapshot::Corrupt("its revisions are not in order"));
+    }
+    if format == FORMAT {
+        state.auth = read_auth(&mut input)?;
     }
     read_keys(&mut input, state)?;
     state.is_clock_requested = input.number()? != 0;
@@ -175,6 +206,27 @@ fn read_into(state: &mut State, data: impl Read) -> Result<(), InvalidSnapshot> 
         return Err(InvalidSnapshot::Corrupt("bytes follow its end"));
     }
     Ok(())
+}
+
+fn read_auth(input: &mut HashedReader<impl Read>) -> Result<Auth, InvalidSnapshot> {
+    const CORRUPT: InvalidSnapshot = InvalidSnapshot::Corrupt("its users and roles are invalid");
+    let (is_enabled, version @ 1.., users, roles): (_, u64, Vec<(String, User)>, Vec<(String, Permissions)>) =
+        command::from_bytes(&input.bytes()?).ok_or(CORRUPT)?
+    else {
+        return Err(CORRUPT);
+    };
+    let mut auth = Auth { is_enabled, version, ..Auth::default() };
+    for (name, user) in users {
+        auth.users.insert(name.as_bytes().into(), Arc::new(user));
+    }
+    for (name, permissions) in roles {
+        auth.roles.insert(name.as_bytes().into(), Arc::new(Role::new(permissions)));
+    }
+    for _ in 0..input.number()? {
+        let (hash, user) = (input.array()?, String::from_utf8(input.bytes()?.into()).map_err(|_| CORRUPT)?);
+        auth.tokens.add(hash, Token { user, issued: input.number()?, ends: input.ends()? });
+    }
+    Ok(auth)
 }
 
 /// Reads the keys, and sums up their hashes and sizes.
@@ -451,7 +503,7 @@ mod tests {
     //! `tests/simulation/store.rs` checks round trips. These tests check invalid input.
 
     use super::*;
-    use crate::command::{Attach, Block, Command, KeyRange, Op};
+    use crate::command::{Access, Attach, AuthChange, Block, Bounds, Command, KeyRange, Op, PasswordHash, ROOT};
 
     fn state() -> State {
         let put = |key: &'static str, lease| {
@@ -478,6 +530,24 @@ mod tests {
         state
     }
 
+    fn state_with_users() -> State {
+        let (root, role) = (|| ROOT.to_owned(), || "app".to_owned());
+        let keys = Bounds::of(&KeyRange::Prefix(b"app/".into()));
+        let changes = [
+            AuthChange::AddUser { user: root(), password: Some(PasswordHash("hash".into())) },
+            AuthChange::GrantRole { user: root(), role: root() },
+            AuthChange::AddRole { role: role() },
+            AuthChange::GrantPermission { role: role(), keys, access: Access::Write },
+            AuthChange::Enable,
+        ];
+        let mut state = state();
+        for change in changes {
+            state.auth.change(change).unwrap();
+        }
+        state.auth.tokens.add([7; 32], Token { user: root(), issued: 9, ends: Ends::At(5) });
+        state
+    }
+
     fn encode(state: &State) -> Vec<u8> {
         let mut data = Vec::new();
         write_snapshot(state, &mut data).unwrap();
@@ -489,15 +559,20 @@ mod tests {
     fn snapshot_keeps_its_format() {
         let data = encode(&state());
         assert_eq!(read_snapshot(&data[..]).unwrap(), state());
-        assert_eq!((data[0], data.len(), xxhash_rust::xxh3::xxh3_64(&data)), (FORMAT, GOLDEN.0, GOLDEN.1));
+        assert_eq!((data[0], data.len(), xxhash_rust::xxh3::xxh3_64(&data)), (BASE_FORMAT, GOLDEN.0, GOLDEN.1));
+        let data = encode(&state_with_users());
+        assert_eq!(read_snapshot(&data[..]).unwrap(), state_with_users());
+        let golden = (FORMAT, GOLDEN_WITH_USERS.0, GOLDEN_WITH_USERS.1);
+        assert_eq!((data[0], data.len(), xxhash_rust::xxh3::xxh3_64(&data)), golden);
     }
 
     const GOLDEN: (usize, u64) = (40_727, 12_913_338_476_035_174_443);
+    const GOLDEN_WITH_USERS: (usize, u64) = (0, 0);
 
     #[test]
     fn cut_or_flipped_snapshot_is_rejected() {
-        let whole = encode(&state());
-        for at in (0..whole.len()).step_by(7).chain(whole.len() - 600..whole.len()) {
+        let whole = encode(&state_with_users());
+        for at in (0..whole.len()).step_by(7).chain(0..400).chain(whole.len() - 600..whole.len()) {
             assert!(read_snapshot(&whole[..at]).is_err(), "cut at {at}");
             let mut flipped = whole.clone();
             flipped[at] ^= 1 << (at % 8);

@@ -9,12 +9,14 @@ use std::sync::Arc;
 use raftkv_log::LogPosition;
 
 use super::allowance::{Allowance, Cost};
+use super::auth::Auth;
 use super::backlog::Backlog;
 use super::deletions::Deletions;
 use super::history::{Before, Change, Chunk, History};
 use super::leases::{Lease, Leases};
 use super::result::{ApplyError, CommandResult, Done};
 use super::stored_results::{Lookup, StoredResults};
+use super::tokens::Tokens;
 use super::tree::Tree;
 use super::value::{KeyValue, Revisions, Value, hash};
 use crate::command;
@@ -49,6 +51,7 @@ pub struct State {
     backlog: Arc<Backlog>,
     pub(super) leases: Leases,
     pub(super) stored_results: StoredResults,
+    pub(super) auth: Auth,
     pub(super) revision: u64,
     /// The oldest revision that can be read. It rises when a client compacts the history, and when
     /// the state drops old changes.
@@ -81,6 +84,7 @@ impl State {
             backlog: Arc::default(),
             leases: Leases::default(),
             stored_results: StoredResults::default(),
+            auth: Auth::default(),
             revision: 1,
             compacted: 1,
             next_compaction: 0,
@@ -237,7 +241,10 @@ impl State {
     /// Clients of the old cluster may have seen later revisions. So the revision jumps past any
     /// that the old cluster can have reached, and all earlier ones count as compacted. Clients then
     /// cannot mistake an old result for a new one, and watchers learn that they missed events.
+    ///
+    /// All tokens end, because a backup does not know which of them have been revoked since.
     pub fn begin_new_cluster(&mut self, revision: u64) {
+        self.auth.tokens = Tokens::default();
         self.leases.begin_new_cluster();
         self.skip_to(revision);
     }
@@ -354,6 +361,15 @@ impl State {
         self.alarm
     }
 
+    pub fn auth(&self) -> &Auth {
+        &self.auth
+    }
+
+    /// Returns whether no client has ever changed a key, a user or a role.
+    pub fn is_new(&self) -> bool {
+        self.revision == 1 && self.auth.version() == 0
+    }
+
     pub fn leases(&self) -> &Leases {
         &self.leases
     }
@@ -384,14 +400,14 @@ impl State {
     /// Returns whether a timestamp was requested, or would start or expire anything at this time.
     pub fn needs_clock(&self, now_millis: u64) -> bool {
         self.is_clock_requested
-            || [self.leases.deadlines(), self.stored_results.deadlines()]
+            || [self.leases.deadlines(), self.stored_results.deadlines(), self.auth.tokens.deadlines()]
                 .iter()
                 .any(|deadlines| deadlines.are_waiting() || deadlines.first().is_some_and(|first| first <= now_millis))
     }
 
-    /// Returns whether a lease or a stored result depends on the clock.
+    /// Returns whether a lease, a stored result or a token depends on the clock.
     pub fn uses_clock(&self) -> bool {
-        !self.leases.is_empty() || !self.stored_results.is_empty()
+        !self.leases.is_empty() || !self.stored_results.is_empty() || !self.auth.tokens.is_empty()
     }
 
     /// Returns the index of the last entry applied.

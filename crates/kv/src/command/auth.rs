@@ -1,0 +1,182 @@
+//! The parts of commands that concern users, roles and permissions.
+
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+
+use super::range::KeyRange;
+
+/// The role that may do everything, and the user that must have it while authentication is on.
+pub const ROOT: &str = "root";
+
+/// Longest name of a user or a role, in bytes.
+pub const NAME_BYTES_MAX: usize = 255;
+
+/// Longest password, in bytes.
+pub const PASSWORD_BYTES_MAX: usize = 1024;
+
+/// The SHA-256 of a token. The token itself is never stored.
+pub type TokenHash = [u8; 32];
+
+/// Returns whether a user or a role may have this name.
+pub fn is_valid_name(name: &str) -> bool {
+    (1..=NAME_BYTES_MAX).contains(&name.len()) && !name.contains(char::is_control)
+}
+
+/// What a member has found out about a client. The store decides what such a client may do.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Identity<'a> {
+    pub user: &'a str,
+    pub proof: Proof,
+    /// Whether the client may do everything while authentication is off. A member can restrict
+    /// that to clients with a certificate.
+    pub has_open_access: bool,
+}
+
+impl Identity<'_> {
+    /// The sender of a command that carries no identity.
+    pub const ANONYMOUS: Identity<'static> = Identity { user: "", proof: Proof::None, has_open_access: true };
+}
+
+/// How a client has shown that it is a user.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Proof {
+    None,
+    /// A wrong password, or an unknown token.
+    Invalid,
+    Certificate,
+    /// A password or a token that was valid at this version of the users and roles.
+    Login {
+        auth_version: u64,
+    },
+}
+
+/// What a permission allows.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Access {
+    Read,
+    Write,
+    ReadWrite,
+}
+
+/// The keys of a permission. Unlike a [`KeyRange`], it has only one form for each set of keys.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Bounds {
+    pub start: Vec<u8>,
+    /// The first key after the range, or `None` if the range has no end.
+    pub end: Option<Vec<u8>>,
+}
+
+impl Bounds {
+    /// The smallest key. No key is empty.
+    pub const FIRST_KEY: &[u8] = &[0];
+
+    pub fn of(keys: &KeyRange<'_>) -> Self {
+        Bounds { start: keys.start().max(Bounds::FIRST_KEY).to_vec(), end: keys.end() }
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.end.as_ref().is_some_and(|end| *end <= self.start)
+    }
+
+    /// Returns the same keys as a single key or a prefix, if they are one.
+    pub fn to_range(&self) -> KeyRange<'static> {
+        match &self.end {
+            None if self.start == Bounds::FIRST_KEY => KeyRange::ALL,
+            Some(end) if end.strip_suffix(&[0]) == Some(&self.start) => KeyRange::One(self.start.clone().into()),
+            end => KeyRange::between(self.start.clone(), end.clone()),
+        }
+    }
+}
+
+/// A change of the users and roles.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum AuthChange {
+    /// Creates `root` without a password and enables authentication, unless the store has ever changed.
+    Bootstrap,
+    Enable,
+    /// Also ends all logins.
+    Disable,
+    AddUser {
+        user: String,
+        password: Option<PasswordHash>,
+    },
+    DeleteUser {
+        user: String,
+    },
+    /// Also ends the user's logins.
+    SetPassword {
+        user: String,
+        password: Option<PasswordHash>,
+    },
+    GrantRole {
+        user: String,
+        role: String,
+    },
+    RevokeRole {
+        user: String,
+        role: String,
+    },
+    AddRole {
+        role: String,
+    },
+    /// Also revokes the role from its users.
+    DeleteRole {
+        role: String,
+    },
+    /// Replaces the role's permission for exactly these keys, if it has one.
+    GrantPermission {
+        role: String,
+        keys: Bounds,
+        access: Access,
+    },
+    RevokePermission {
+        role: String,
+        keys: Bounds,
+    },
+}
+
+/// A salted hash in the PHC string format, which names its algorithm and parameters.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PasswordHash(pub String);
+
+impl fmt::Debug for PasswordHash {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("PasswordHash")
+    }
+}
+
+impl fmt::Display for Bounds {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.to_range() {
+            KeyRange::One(key) => write!(f, "key \"{}\"", key.escape_ascii()),
+            KeyRange::Prefix(prefix) => write!(f, "prefix \"{}\"", prefix.escape_ascii()),
+            KeyRange::Span { start, end } => {
+                write!(f, "keys from \"{}\"", start.escape_ascii())?;
+                end.map_or(Ok(()), |end| write!(f, " to \"{}\"", end.escape_ascii()))
+            }
+        }
+    }
+}
+
+/// The text of an audit line.
+impl fmt::Display for AuthChange {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            AuthChange::Bootstrap | AuthChange::Enable => write!(f, "enable authentication"),
+            AuthChange::Disable => write!(f, "disable authentication"),
+            AuthChange::AddUser { user, .. } => write!(f, "add user {user:?}"),
+            AuthChange::DeleteUser { user } => write!(f, "delete user {user:?}"),
+            AuthChange::SetPassword { user, .. } => write!(f, "change the password of user {user:?}"),
+            AuthChange::GrantRole { user, role } => write!(f, "grant role {role:?} to user {user:?}"),
+            AuthChange::RevokeRole { user, role } => write!(f, "revoke role {role:?} from user {user:?}"),
+            AuthChange::AddRole { role } => write!(f, "add role {role:?}"),
+            AuthChange::DeleteRole { role } => write!(f, "delete role {role:?}"),
+            AuthChange::GrantPermission { role, keys, access } => {
+                write!(f, "grant {access:?} on {keys} to role {role:?}")
+            }
+            AuthChange::RevokePermission { role, keys } => write!(f, "revoke {keys} from role {role:?}"),
+        }
+    }
+}

@@ -1,0 +1,53 @@
+//! The client that has sent a request.
+
+use std::fmt;
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use super::budget::Account;
+use crate::command::{Identity, Proof, is_valid_name};
+
+#[derive(Debug, Clone)]
+pub struct Caller {
+    /// The client's protocol, for log messages.
+    pub protocol: &'static str,
+    pub address: SocketAddr,
+    /// The memory of its connection.
+    pub account: Account,
+    /// `None` if the client has sent neither credentials nor a certificate.
+    pub login: Option<Arc<Login>>,
+    /// Whether the client may do everything while authentication is off.
+    pub has_open_access: bool,
+}
+
+/// The user that a client claims to be, and the evidence for it.
+#[derive(Debug)]
+pub struct Login {
+    /// A valid name, or empty.
+    pub(super) user: String,
+    pub(super) proof: Proof,
+}
+
+impl Login {
+    /// Returns the login of a client whose verified certificate has this common name.
+    pub fn certificate(name: &str) -> Arc<Self> {
+        let user = if is_valid_name(name) { name.to_owned() } else { String::new() };
+        Arc::new(Login { user, proof: Proof::Certificate })
+    }
+}
+
+impl Caller {
+    pub(super) fn identity(&self) -> Identity<'_> {
+        let (user, proof) = self.login.as_ref().map_or(("", Proof::None), |login| (&login.user, login.proof));
+        Identity { user, proof, has_open_access: self.has_open_access }
+    }
+}
+
+impl fmt::Display for Caller {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if let Identity { user, proof: Proof::Certificate | Proof::Login { .. }, .. } = self.identity() {
+            write!(f, "user {user:?} at ")?;
+        }
+        write!(f, "{} over {}", self.address, self.protocol)
+    }
+}
