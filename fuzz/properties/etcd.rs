@@ -43,10 +43,21 @@ pub fn call(bytes: &[u8]) {
         member.apply(3, Command::Put { key: b"b", value: b"2" });
         member.apply(4, Command::Grant { lease: 1, ttl_millis: 60_000 });
         let api = Api::new(member.service.clone(), Arc::default(), Default::default(), Limits::default());
-        let (closing, is_waiting) = Default::default();
-        let etcd = Etcd::new(&Arc::new(Client { api, caller, is_local: true, is_http2: true, closing, is_waiting }));
+        let (closing, is_waiting, last_password, standing) = Default::default();
+        let client = Arc::new(Client {
+            api,
+            caller,
+            last_password,
+            standing,
+            is_local: true,
+            is_http2: true,
+            closing,
+            is_waiting,
+        });
+        let etcd = Etcd::new(&client, client.caller.clone());
         let served = async {
-            let call = Call { etcd, encoding, input, is_txn: method.is_txn(), needs_leader: false };
+            let request_bytes_max = method.request_bytes_max();
+            let call = Call { etcd, encoding, input, request_bytes_max, is_txn: method.is_txn(), needs_leader: false };
             if let Ok(Reply::Stream(responses)) = (method.run)(call).await {
                 responses.count().await;
             }
@@ -99,6 +110,8 @@ pub fn seeds() -> Vec<Vec<u8>> {
         both::<LeaseKeepAliveRequest>("LeaseKeepAlive", r#"{"ID":1}"#),
         both::<CampaignRequest>("Campaign", r#"{"name":"YQ==","lease":1,"value":"dg=="}"#),
         both::<MemberAddRequest>("MemberAdd", r#"{"peerURLs":["http://a:1"]}"#),
+        both::<AuthenticateRequest>("Authenticate", r#"{"name":"root","password":"secret"}"#),
+        both::<AuthRoleGrantPermissionRequest>("RoleGrantPermission", r#"{"name":"r","perm":{"key":"YQ=="}}"#),
         both::<HashKvRequest>("HashKV", r#"{"revision":2}"#),
     ];
     seeds.concat()

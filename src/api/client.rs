@@ -1,19 +1,24 @@
 //! The state that all requests on one HTTP or gRPC connection share.
 
+use std::borrow::Cow;
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use raftkv_kv::{Account, Caller, Session};
-use raftkv_net::Connection;
+use raftkv_kv::{self as kv, Account, Caller, LastPassword, Need};
+use raftkv_net::{Connection, Standing};
 use tokio_util::sync::CancellationToken;
 
 use super::Api;
+use super::credentials::Authorization;
 
 #[derive(Debug)]
 pub struct Client {
     pub api: Arc<Api>,
+    /// The client as its certificate identifies it. A request may name another user.
     pub caller: Caller,
+    pub last_password: LastPassword,
+    pub standing: Standing,
     /// Whether the client connected to a loopback address.
     pub is_local: bool,
     pub is_http2: bool,
@@ -25,9 +30,19 @@ pub struct Client {
 
 impl Client {
     pub fn new(api: Arc<Api>, connection: &Connection, stopping: CancellationToken) -> io::Result<Self> {
-        let caller = api.caller("HTTP/1", connection.peer_addr()?);
+        let caller = api.caller("HTTP/1", connection)?;
         let is_local = connection.local_addr()?.ip().is_loopback();
-        Ok(Client { api, caller, is_local, is_http2: false, closing: stopping, is_waiting: AtomicBool::new(false) })
+        let (last_password, standing) = (LastPassword::default(), connection.standing());
+        Ok(Client {
+            api,
+            caller,
+            last_password,
+            standing,
+            is_local,
+            is_http2: false,
+            closing: stopping,
+            is_waiting: AtomicBool::new(false),
+        })
     }
 
     /// Returns this client after it has turned out to speak HTTP/2.
@@ -35,8 +50,24 @@ impl Client {
         Client { caller: Caller { protocol: "HTTP/2", ..self.caller }, is_http2: true, ..self }
     }
 
-    pub fn kv(&self) -> Session<'_> {
-        self.api.session(&self.caller)
+    /// Returns the caller of one request. A proxy may send those of several users on one connection.
+    pub async fn identify(&self, authorization: Option<Authorization>) -> Result<Cow<'_, Caller>, kv::Error> {
+        let Some(authorization) = authorization else { return Ok(Cow::Borrowed(&self.caller)) };
+        let credentials = authorization.credentials(&self.last_password);
+        // Boxed, so that requests without credentials have a small future.
+        Box::pin(self.api.session(&self.caller).log_in(credentials)).await.map(Cow::Owned)
+    }
+
+    /// Returns the caller of a request if it has what the route needs. Call this before reading the body.
+    pub async fn admit(
+        &self,
+        authorization: Option<Authorization>,
+        need: Need<'_>,
+    ) -> Result<Cow<'_, Caller>, kv::Error> {
+        let caller = self.identify(authorization).await?;
+        self.api.session(&caller).authorize(need).await?;
+        self.standing.trust();
+        Ok(caller)
     }
 
     pub fn account(&self) -> &Account {

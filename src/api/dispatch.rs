@@ -9,9 +9,10 @@ use hyper::{HeaderMap, Method, Request, StatusCode, Uri};
 use raftkv_kv::KEY_BYTES_MAX;
 
 use super::client::Client;
+use super::credentials::Authorization;
 use super::error::ApiError;
 use super::etcd::{self, gateway, grpc};
-use super::http::{self, Headers, SharedEvents};
+use super::http::{self, Headers, HttpRequest, SharedEvents};
 use super::response::{HttpResponse, ResponseBuilder};
 use super::{Api, Served, body};
 use crate::metrics::{GrpcLabels, HttpLabels};
@@ -45,6 +46,7 @@ pub async fn http(
     // The gateway has no preconditions, and must not ignore one.
     let admitted =
         admitted.and_then(|origin| gateway_call.as_ref().map_or(Ok(()), |_| conditions.end()).map(|()| origin));
+    let authorization = Authorization::of_http(&mut headers);
     let builder = ResponseBuilder::new(headers);
     // A streaming call takes the body.
     let mut body = Some(body);
@@ -56,10 +58,11 @@ pub async fn http(
             match gateway_call {
                 None => {
                     let body = body.as_mut().expect("it was just set");
-                    http::respond(client, events, &method, &uri, conditions, body, builder).await
+                    let request = HttpRequest { client, method: &method, uri: &uri, headers: conditions, body };
+                    http::respond(request, authorization, events, builder).await
                 }
                 // Boxed, because hyper moves each request's future, and this branch is large.
-                Some(call) => Box::pin(gateway::respond(client, call, &mut body, builder)).await,
+                Some(call) => Box::pin(gateway::respond(client, call, authorization, &mut body, builder)).await,
             }
         }
     };

@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 
 use hyper::StatusCode;
-use raftkv_kv::{self as kv, ApplyError, ChangeFailure, Conflict, Header, Rejection};
+use raftkv_kv::{self as kv, ApplyError, AuthError, ChangeFailure, Conflict, Denial, Header, Rejection};
 
 /// Completes the message of [`Conflict::Separated`], which cannot name this server's flags.
 pub const SEPARATED_HINT: &str = ": restart it with --advertise-peer, for example http://10.0.0.1:9021";
@@ -54,6 +54,7 @@ impl ApiError {
         }
         match self.status {
             StatusCode::BAD_REQUEST => "invalid_request",
+            StatusCode::UNAUTHORIZED => "unauthenticated",
             StatusCode::FORBIDDEN => "forbidden",
             StatusCode::NOT_FOUND => "not_found",
             StatusCode::METHOD_NOT_ALLOWED => "method_not_allowed",
@@ -64,6 +65,7 @@ impl ApiError {
             StatusCode::PAYLOAD_TOO_LARGE => "too_large",
             StatusCode::URI_TOO_LONG => "key_too_long",
             StatusCode::UNPROCESSABLE_ENTITY => "idempotency_key_reused",
+            StatusCode::TOO_MANY_REQUESTS => "too_many_requests",
             StatusCode::SERVICE_UNAVAILABLE => "unavailable",
             StatusCode::GATEWAY_TIMEOUT => "outcome_unknown",
             StatusCode::INSUFFICIENT_STORAGE => "storage_full",
@@ -174,7 +176,8 @@ impl ApiError {
         if error == kv::Error::AnotherCluster {
             rejection.code = Some("another_cluster");
         }
-        if rejection.status == StatusCode::SERVICE_UNAVAILABLE { rejection.retry() } else { rejection }
+        rejection.retries = matches!(rejection.status, StatusCode::SERVICE_UNAVAILABLE | StatusCode::TOO_MANY_REQUESTS);
+        rejection
     }
 
     /// Closes the connection, because the rest of the request cannot be read.
@@ -206,7 +209,10 @@ impl ApiError {
 
 fn status(error: kv::Error) -> StatusCode {
     match error {
-        kv::Error::EmptyKey => StatusCode::BAD_REQUEST,
+        kv::Error::EmptyKey | kv::Error::EmptyRange | kv::Error::InvalidName | kv::Error::InvalidPassword => {
+            StatusCode::BAD_REQUEST
+        }
+        kv::Error::TooManyLogins => StatusCode::TOO_MANY_REQUESTS,
         kv::Error::KeyTooLong { .. } => StatusCode::URI_TOO_LONG,
         kv::Error::ValueTooLarge { .. } | kv::Error::TxnTooLarge | kv::Error::OverBudget { .. } => {
             StatusCode::PAYLOAD_TOO_LARGE
@@ -222,6 +228,15 @@ fn status(error: kv::Error) -> StatusCode {
             ApplyError::Compacted { .. } => StatusCode::GONE,
             ApplyError::NoSpace => StatusCode::INSUFFICIENT_STORAGE,
             ApplyError::FutureRevision { .. } => StatusCode::BAD_REQUEST,
+            ApplyError::Denied(Denial::Forbidden | Denial::UnknownUser) => StatusCode::FORBIDDEN,
+            ApplyError::Denied(_) => StatusCode::UNAUTHORIZED,
+            ApplyError::Auth(
+                AuthError::UserNotFound
+                | AuthError::RoleNotFound
+                | AuthError::RoleNotGranted
+                | AuthError::PermissionNotGranted,
+            ) => StatusCode::NOT_FOUND,
+            ApplyError::Auth(_) => StatusCode::CONFLICT,
             ApplyError::OtherCommand => StatusCode::UNPROCESSABLE_ENTITY,
             ApplyError::TooManyResults | ApplyError::TooManyLargeResults | ApplyError::Deferred => {
                 StatusCode::SERVICE_UNAVAILABLE

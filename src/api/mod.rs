@@ -10,6 +10,7 @@
 
 mod body;
 mod client;
+mod credentials;
 mod dispatch;
 mod error;
 pub mod etcd;
@@ -22,11 +23,12 @@ mod response;
 #[cfg(test)]
 mod tests;
 
-use std::net::SocketAddr;
+use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use raftkv_kv::{Budget, Caller, Service, Session};
+use raftkv_kv::{Budget, Caller, Login, Service, Session};
+use raftkv_net::Connection;
 
 use self::origin::OriginPolicy;
 use crate::metrics::{GrpcLabels, HttpLabels, Metrics};
@@ -37,6 +39,9 @@ const ETCD_VERSION: &str = "3.5.21";
 
 /// The upper limit of `--max-txn-ops`. The store rejects larger transactions.
 pub const TXN_OPS_MAX: usize = raftkv_kv::OPS_MAX;
+
+/// The largest request body or Redis command of a client that has not logged in.
+const STRANGER_BYTES_MAX: usize = 16 << 10;
 
 /// The entry point for requests of every protocol. It identifies callers, opens their sessions,
 /// holds the limits and counts requests.
@@ -55,9 +60,11 @@ impl Api {
         Arc::new(Api { budget: Budget::new(limits.memory_bytes_max), service, metrics, origins, limits })
     }
 
-    /// Identifies the client at `address`, and opens the memory account of its connection.
-    fn caller(&self, protocol: &'static str, address: SocketAddr) -> Caller {
-        Caller { protocol, address, account: self.budget.open() }
+    /// Identifies a connection's client by its certificate, and opens its memory account.
+    fn caller(&self, protocol: &'static str, connection: &Connection) -> io::Result<Caller> {
+        let login = connection.client_name().map(Login::certificate);
+        let has_open_access = login.is_some() || !self.limits.requires_certificate;
+        Ok(Caller { protocol, address: connection.peer_addr()?, account: self.budget.open(), login, has_open_access })
     }
 
     /// Returns the operations available to `caller`.
@@ -92,6 +99,8 @@ enum Served {
 #[derive(Debug, Clone)]
 pub struct Limits {
     pub net: raftkv_net::Limits,
+    /// Whether only clients with a certificate get in while authentication is off.
+    pub requires_certificate: bool,
     /// The size of the [`Budget`] that all clients share.
     pub memory_bytes_max: usize,
     /// The size of an etcd transaction: `--max-txn-ops`.
@@ -114,6 +123,7 @@ impl Default for Limits {
     fn default() -> Self {
         Limits {
             net: raftkv_net::Limits::default(),
+            requires_certificate: false,
             memory_bytes_max: 256 << 20,
             txn_ops_max: 128,
             header_timeout: Duration::from_secs(75),

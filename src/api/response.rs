@@ -76,6 +76,9 @@ pub const JSON: HeaderValue = HeaderValue::from_static("application/json");
 const PROBLEM: HeaderValue = HeaderValue::from_static("application/problem+json");
 
 const ANY: HeaderValue = HeaderValue::from_static("*");
+/// For a browser, the wildcard does not include `Authorization`.
+const ALL_HEADERS: HeaderValue = HeaderValue::from_static("*, authorization");
+const CHALLENGE: HeaderValue = HeaderValue::from_static(r#"Basic realm="raftkv", charset="UTF-8""#);
 
 static X_ACCEL_BUFFERING: HeaderName = HeaderName::from_static("x-accel-buffering");
 static X_RAFT_INDEX: HeaderName = HeaderName::from_static("x-raft-index");
@@ -133,7 +136,7 @@ impl ResponseBuilder {
     pub fn preflight(self, origin: HeaderValue) -> HttpResponse {
         self.readable_by(origin)
             .with(header::ACCESS_CONTROL_ALLOW_METHODS, ANY)
-            .with(header::ACCESS_CONTROL_ALLOW_HEADERS, ANY)
+            .with(header::ACCESS_CONTROL_ALLOW_HEADERS, ALL_HEADERS)
             .empty(StatusCode::NO_CONTENT)
     }
 
@@ -159,6 +162,9 @@ impl ResponseBuilder {
         if let Some(allow) = rejection.allow {
             builder = builder.with(header::ALLOW, HeaderValue::from_static(allow));
         }
+        if rejection.status == StatusCode::UNAUTHORIZED {
+            builder = builder.with(header::WWW_AUTHENTICATE, CHALLENGE);
+        }
         if rejection.retries {
             builder = builder.with(header::RETRY_AFTER, HeaderValue::from_static("1"));
         }
@@ -182,7 +188,7 @@ impl ResponseBuilder {
             "status": status.as_u16(),
             "code": rejection.code(),
             "detail": rejection.reason,
-            "retryable": status == StatusCode::SERVICE_UNAVAILABLE || is_unknown && (is_idempotent || !writes),
+            "retryable": matches!(status, StatusCode::SERVICE_UNAVAILABLE | StatusCode::TOO_MANY_REQUESTS) || is_unknown && (is_idempotent || !writes),
         });
         if writes {
             problem["outcome"] = if is_unknown { "unknown" } else { "not_applied" }.into();

@@ -30,6 +30,7 @@ mod logging;
 mod machines;
 mod membership;
 mod memory;
+mod permissions;
 mod proxy;
 mod redis;
 mod rejections;

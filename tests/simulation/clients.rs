@@ -215,5 +215,5 @@ pub async fn read(
 
 /// Requests a membership change.
 pub async fn reconfigure(service: &Service, change: Change) -> Result<(), ChangeFailure> {
-    service.by(&caller()).reconfigure(change).await.map(drop).map_err(|error| error.value)
+    service.by(&caller()).membership_unchecked().reconfigure(change).await.map(drop).map_err(|error| error.value)
 }

@@ -167,6 +167,9 @@ impl Model {
                 }
                 Ok(Done::ClockRead)
             }
+            Command::As { .. } | Command::Auth(_) | Command::IssueToken(_) | Command::RenewTokens(_) => {
+                unreachable!("the store's own tests cover users")
+            }
             Command::RequestClock => Ok(Done::ClockRead),
             Command::Alarm { member } => {
                 self.has_alarm = member.is_some();

@@ -22,7 +22,8 @@ use serde::{Deserialize, Serialize};
 use raftkv_log::{COMMAND_BYTES_MAX, Space};
 
 pub use self::auth::{
-    Access, AuthChange, Bounds, Identity, NAME_BYTES_MAX, PASSWORD_BYTES_MAX, PasswordHash, Proof, ROOT, TokenHash, is_valid_name,
+    Access, AuthChange, Bounds, Identity, NAME_BYTES_MAX, PASSWORD_BYTES_MAX, PasswordHash, Proof, ROOT, TokenHash,
+    is_valid_name,
 };
 pub use self::range::{KeyRange, Order, OrderBy, Query};
 
@@ -77,17 +78,31 @@ pub enum Command<'a> {
     #[serde(borrow)]
     Txn(Vec<Block<'a>>),
     /// Discards the history before a revision.
-    Compact { revision: u64 },
+    Compact {
+        revision: u64,
+    },
     /// Creates a lease. The state chooses the ID if it is 0.
-    Grant { lease: u64, ttl_millis: u64 },
+    Grant {
+        lease: u64,
+        ttl_millis: u64,
+    },
     /// Ends a lease and deletes its keys.
-    Revoke { lease: u64 },
+    Revoke {
+        lease: u64,
+    },
     /// Restarts the time to live of these leases.
-    Renew { leases: Vec<u64> },
+    Renew {
+        leases: Vec<u64>,
+    },
     /// Advances the replicated clock. The leader of `term` proposes it, and had applied the entries
     /// up to `applied` when it read its own clock. After an unplanned election, `grace_millis`
     /// extends the leases that were last renewed in an earlier term.
-    Clock { term: u64, applied: u64, now_millis: u64, grace_millis: u32 },
+    Clock {
+        term: u64,
+        applied: u64,
+        now_millis: u64,
+        grace_millis: u32,
+    },
     /// Runs a command once. For 60 seconds, a retry with the same ID gets the original result, and
     /// another command with that ID is rejected.
     Once {
@@ -97,14 +112,18 @@ pub enum Command<'a> {
         command: &'a [u8],
     },
     /// Limits the size of the history.
-    Settings { history_bytes_max: u64 },
+    Settings {
+        history_bytes_max: u64,
+    },
     /// Runs these encoded commands one after the other. Each succeeds or fails alone, at a revision
     /// of its own.
     ///
     /// This lets a client pipeline commands without a retry reordering them.
     Batch(Vec<&'a serde_bytes::Bytes>),
     /// Raises the store's revision to at least this one, and discards the history before it.
-    Bump { revision: u64 },
+    Bump {
+        revision: u64,
+    },
     /// Runs an encoded command with the largest allowance, [`Cost::LONG`](crate::store::Cost::LONG).
     ///
     /// A member proposes only one at a time, so that ordinary commands never wait behind many.
@@ -113,7 +132,9 @@ pub enum Command<'a> {
     RequestClock,
     /// Raises the `NOSPACE` alarm in the name of a member, or clears it. While it is raised, commands
     /// that take space are rejected.
-    Alarm { member: Option<u64> },
+    Alarm {
+        member: Option<u64>,
+    },
     /// Runs an encoded command in the name of a client. The store checks the client's permissions when
     /// it applies the command, so a revocation takes effect at one position in the log.
     As {

@@ -15,7 +15,13 @@ use crate::{Budget, Caller, Leadership, Service, Session};
 /// Returns a caller with a memory budget of its own.
 pub fn caller() -> Caller {
     let address = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 1);
-    Caller { protocol: "simulation", address, account: Budget::new(256 << 20).open(), login: None, has_open_access: true }
+    Caller {
+        protocol: "simulation",
+        address,
+        account: Budget::new(256 << 20).open(),
+        login: None,
+        has_open_access: true,
+    }
 }
 
 /// A member whose log is the test. It accepts values of one byte.

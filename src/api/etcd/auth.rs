@@ -1,102 +1,165 @@
-//! Users and roles. raftkv has none yet, so it responds like etcd with authentication disabled.
+//! The Auth service: logins, users and roles.
 
+use bytes::Bytes;
+use raftkv_etcd_proto::authpb::Permission;
+use raftkv_etcd_proto::authpb::permission::Type;
 use raftkv_etcd_proto::etcdserverpb::*;
-use tonic::{Code, Status};
+use raftkv_kv::{Access, ApplyError, AuthChange, Bounds, Denial, Error, KeyRange, PasswordHash, Revisioned};
+use tonic::Status;
 
-use super::{Etcd, error};
-
-fn missing(what: &str) -> Status {
-    error::etcd(Code::FailedPrecondition, what)
-}
-
-fn no_user<T>() -> Result<T, Status> {
-    Err(missing("user name not found"))
-}
-
-fn no_role<T>() -> Result<T, Status> {
-    Err(missing("role name not found"))
-}
-
-fn not_yet<T>() -> Result<T, Status> {
-    Err(Status::unimplemented("raftkv has no users and roles yet"))
-}
+use super::{Etcd, convert, error};
 
 impl Etcd {
-    pub async fn auth_status(self, _: AuthStatusRequest) -> Result<AuthStatusResponse, Status> {
-        let header = self.header(self.api.service.position());
-        Ok(AuthStatusResponse { header, enabled: false, auth_revision: 1 })
+    async fn change(&self, change: AuthChange) -> Result<Option<ResponseHeader>, Status> {
+        Ok(self.header(self.kv().change_auth(change).await.map_err(error::of)?.header))
     }
 
-    pub async fn authenticate(self, _: AuthenticateRequest) -> Result<AuthenticateResponse, Status> {
-        Err(missing("authentication is not enabled"))
+    /// Hashes a new password. With an empty one, the user cannot log in.
+    async fn new_password(&self, password: &str, hashed: &str) -> Result<Option<PasswordHash>, Status> {
+        match (password, hashed) {
+            ("", "") => Ok(None),
+            ("", _) => Err(error::invalid("raftkv does not accept bcrypt hashes; send the password itself")),
+            _ => Ok(Some(self.kv().hash_password(password).await.map_err(error::of)?.value)),
+        }
+    }
+
+    pub async fn auth_status(self, _: AuthStatusRequest) -> Result<AuthStatusResponse, Status> {
+        let Revisioned { header, value } = self.kv().auth_status().await.map_err(error::of)?;
+        // etcd counts from 1.
+        Ok(AuthStatusResponse {
+            header: self.header(header),
+            enabled: value.is_enabled,
+            auth_revision: value.version + 1,
+        })
+    }
+
+    pub async fn authenticate(self, request: AuthenticateRequest) -> Result<AuthenticateResponse, Status> {
+        let issued = self.kv().issue_token(&request.name, &request.password, &self.client.last_password).await;
+        let Revisioned { header, value: token } = issued.map_err(|rejection| match rejection.value {
+            Error::Apply(ApplyError::Denied(Denial::InvalidCredentials)) => {
+                error::invalid("authentication failed, invalid user ID or password")
+            }
+            other => error::status(other),
+        })?;
+        self.client.standing.trust();
+        Ok(AuthenticateResponse { header: self.header(header), token })
     }
 
     pub async fn auth_enable(self, _: AuthEnableRequest) -> Result<AuthEnableResponse, Status> {
-        Err(missing("root user does not exist"))
+        Ok(AuthEnableResponse { header: self.change(AuthChange::Enable).await? })
     }
 
     pub async fn auth_disable(self, _: AuthDisableRequest) -> Result<AuthDisableResponse, Status> {
-        Ok(AuthDisableResponse { header: self.header(self.api.service.position()) })
+        Ok(AuthDisableResponse { header: self.change(AuthChange::Disable).await? })
     }
 
     pub async fn user_list(self, _: AuthUserListRequest) -> Result<AuthUserListResponse, Status> {
-        Ok(AuthUserListResponse { header: self.header(self.api.service.position()), users: Vec::new() })
+        let Revisioned { header, value } = self.kv().users().await.map_err(error::of)?;
+        Ok(AuthUserListResponse {
+            header: self.header(header),
+            users: value.into_iter().map(|(name, _)| name).collect(),
+        })
     }
 
-    pub async fn user_add(self, _: AuthUserAddRequest) -> Result<AuthUserAddResponse, Status> {
-        not_yet()
+    pub async fn user_add(self, request: AuthUserAddRequest) -> Result<AuthUserAddResponse, Status> {
+        let password = match request.options.is_some_and(|options| options.no_password) {
+            true => None,
+            false => self.new_password(&request.password, &request.hashed_password).await?,
+        };
+        Ok(AuthUserAddResponse { header: self.change(AuthChange::AddUser { user: request.name, password }).await? })
     }
 
-    pub async fn user_get(self, _: AuthUserGetRequest) -> Result<AuthUserGetResponse, Status> {
-        no_user()
+    pub async fn user_get(self, request: AuthUserGetRequest) -> Result<AuthUserGetResponse, Status> {
+        let Revisioned { header, value } = self.kv().user(&request.name).await.map_err(error::of)?;
+        Ok(AuthUserGetResponse { header: self.header(header), roles: value.roles.iter().cloned().collect() })
     }
 
-    pub async fn user_delete(self, _: AuthUserDeleteRequest) -> Result<AuthUserDeleteResponse, Status> {
-        no_user()
+    pub async fn user_delete(self, request: AuthUserDeleteRequest) -> Result<AuthUserDeleteResponse, Status> {
+        Ok(AuthUserDeleteResponse { header: self.change(AuthChange::DeleteUser { user: request.name }).await? })
     }
 
     pub async fn user_change_password(
         self,
-        _: AuthUserChangePasswordRequest,
+        request: AuthUserChangePasswordRequest,
     ) -> Result<AuthUserChangePasswordResponse, Status> {
-        no_user()
+        let password = self.new_password(&request.password, &request.hashed_password).await?;
+        let header = self.change(AuthChange::SetPassword { user: request.name, password }).await?;
+        Ok(AuthUserChangePasswordResponse { header })
     }
 
-    pub async fn user_grant_role(self, _: AuthUserGrantRoleRequest) -> Result<AuthUserGrantRoleResponse, Status> {
-        no_user()
+    pub async fn user_grant_role(self, request: AuthUserGrantRoleRequest) -> Result<AuthUserGrantRoleResponse, Status> {
+        let AuthUserGrantRoleRequest { user, role } = request;
+        Ok(AuthUserGrantRoleResponse { header: self.change(AuthChange::GrantRole { user, role }).await? })
     }
 
-    pub async fn user_revoke_role(self, _: AuthUserRevokeRoleRequest) -> Result<AuthUserRevokeRoleResponse, Status> {
-        no_user()
+    pub async fn user_revoke_role(
+        self,
+        request: AuthUserRevokeRoleRequest,
+    ) -> Result<AuthUserRevokeRoleResponse, Status> {
+        let AuthUserRevokeRoleRequest { name: user, role } = request;
+        Ok(AuthUserRevokeRoleResponse { header: self.change(AuthChange::RevokeRole { user, role }).await? })
     }
 
     pub async fn role_list(self, _: AuthRoleListRequest) -> Result<AuthRoleListResponse, Status> {
-        Ok(AuthRoleListResponse { header: self.header(self.api.service.position()), roles: Vec::new() })
+        let Revisioned { header, value } = self.kv().roles().await.map_err(error::of)?;
+        Ok(AuthRoleListResponse {
+            header: self.header(header),
+            roles: value.into_iter().map(|(name, _)| name).collect(),
+        })
     }
 
-    pub async fn role_add(self, _: AuthRoleAddRequest) -> Result<AuthRoleAddResponse, Status> {
-        not_yet()
+    pub async fn role_add(self, request: AuthRoleAddRequest) -> Result<AuthRoleAddResponse, Status> {
+        if request.name.is_empty() {
+            return Err(error::invalid("role name is empty"));
+        }
+        Ok(AuthRoleAddResponse { header: self.change(AuthChange::AddRole { role: request.name }).await? })
     }
 
-    pub async fn role_get(self, _: AuthRoleGetRequest) -> Result<AuthRoleGetResponse, Status> {
-        no_role()
+    pub async fn role_get(self, request: AuthRoleGetRequest) -> Result<AuthRoleGetResponse, Status> {
+        let Revisioned { header, value } = self.kv().role(&request.role).await.map_err(error::of)?;
+        let perm = value.permissions().iter().map(|(keys, access)| permission(keys, *access)).collect();
+        Ok(AuthRoleGetResponse { header: self.header(header), perm })
     }
 
-    pub async fn role_delete(self, _: AuthRoleDeleteRequest) -> Result<AuthRoleDeleteResponse, Status> {
-        no_role()
+    pub async fn role_delete(self, request: AuthRoleDeleteRequest) -> Result<AuthRoleDeleteResponse, Status> {
+        Ok(AuthRoleDeleteResponse { header: self.change(AuthChange::DeleteRole { role: request.role }).await? })
     }
 
     pub async fn role_grant_permission(
         self,
-        _: AuthRoleGrantPermissionRequest,
+        request: AuthRoleGrantPermissionRequest,
     ) -> Result<AuthRoleGrantPermissionResponse, Status> {
-        no_role()
+        let permission = request.perm.ok_or_else(|| error::invalid("permission not given"))?;
+        let access =
+            match Type::try_from(permission.perm_type).map_err(|_| error::invalid("invalid auth management"))? {
+                Type::Read => Access::Read,
+                Type::Write => Access::Write,
+                Type::Readwrite => Access::ReadWrite,
+            };
+        let keys = Bounds::of(&convert::keys(&permission.key, &permission.range_end));
+        let header = self.change(AuthChange::GrantPermission { role: request.name, keys, access }).await?;
+        Ok(AuthRoleGrantPermissionResponse { header })
     }
 
     pub async fn role_revoke_permission(
         self,
-        _: AuthRoleRevokePermissionRequest,
+        request: AuthRoleRevokePermissionRequest,
     ) -> Result<AuthRoleRevokePermissionResponse, Status> {
-        no_role()
+        let keys = Bounds::of(&convert::keys(&request.key, &request.range_end));
+        let header = self.change(AuthChange::RevokePermission { role: request.role, keys }).await?;
+        Ok(AuthRoleRevokePermissionResponse { header })
     }
+}
+
+fn permission(keys: &Bounds, access: Access) -> Permission {
+    let kind = match access {
+        Access::Read => Type::Read,
+        Access::Write => Type::Write,
+        Access::ReadWrite => Type::Readwrite,
+    };
+    let range_end = match keys.to_range() {
+        KeyRange::One(_) => Bytes::new(),
+        _ => keys.end.clone().unwrap_or(vec![0]).into(),
+    };
+    Permission { perm_type: kind as i32, key: keys.start.clone().into(), range_end }
 }

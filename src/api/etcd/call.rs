@@ -14,7 +14,7 @@ use raftkv_kv::{Account, Charge, Parts};
 use tokio::time::sleep;
 use tonic::Status;
 
-use super::encoding::{Encoding, Message, REQUEST_BYTES_MAX, STREAMED_BYTES_MAX, grpc_prefix};
+use super::encoding::{Encoding, Message, STREAMED_BYTES_MAX, grpc_prefix};
 use super::kv::RangeResult;
 use super::{Etcd, Messages, convert, error};
 use crate::api::large;
@@ -29,6 +29,8 @@ pub struct Call {
     pub etcd: Etcd,
     pub encoding: Encoding,
     pub input: Input,
+    /// The limit for a request after its decompression.
+    pub request_bytes_max: usize,
     /// Whether the request is a `TxnRequest`.
     pub is_txn: bool,
     /// Whether the client wants to fail fast without a leader, to try another member.
@@ -113,7 +115,7 @@ impl Call {
     async fn request<Q: Message>(&mut self) -> Result<(Q, Charge), Status> {
         self.check_leader()?;
         let Input::Request(request) = self.take_input() else { unreachable!("the method has one request") };
-        let request = self.encoding.decompress(&self.etcd.caller.account, request, REQUEST_BYTES_MAX).await?;
+        let request = self.encoding.decompress(&self.etcd.caller.account, request, self.request_bytes_max).await?;
         let charge = self.encoding.reserve(&self.etcd.caller.account, &request, self.is_txn).await?;
         Ok((self.encoding.decode(request)?, charge))
     }

@@ -4,7 +4,7 @@ use raftkv_etcd_proto::etcdserverpb::*;
 use tonic::Status;
 
 use super::{Etcd, error};
-use raftkv_kv::{self as kv, ChangeFailure, Consistency, PeerUrl, Revisioned};
+use raftkv_kv::{self as kv, ChangeFailure, Consistency, Membership, PeerUrl, Revisioned};
 
 fn peer_urls(urls: &[String]) -> Result<Vec<PeerUrl>, Status> {
     let parsed: Option<Vec<PeerUrl>> = urls.iter().map(|url| PeerUrl::parse(url).ok()).collect();
@@ -16,6 +16,10 @@ fn failed(failure: Revisioned<ChangeFailure>) -> Status {
 }
 
 impl Etcd {
+    pub(super) async fn membership(&self) -> Result<Membership<'_>, Status> {
+        self.kv().membership().await.map_err(error::of)
+    }
+
     async fn members(&self, consistency: Consistency) -> Result<(Option<ResponseHeader>, Vec<Member>), Status> {
         let listed = self.kv().members(consistency).await.map_err(error::of)?.value;
         let member = |kv::ListedMember { status, .. }| Member {
@@ -37,7 +41,7 @@ impl Etcd {
     pub async fn member_add(self, request: MemberAddRequest) -> Result<MemberAddResponse, Status> {
         let MemberAddRequest { peer_ur_ls, is_learner } = request;
         let urls = peer_urls(&peer_ur_ls)?;
-        let id = self.kv().add_member(urls, is_learner).await.map_err(failed)?.value;
+        let id = self.membership().await?.add_member(urls, is_learner).await.map_err(failed)?.value;
         let (header, members) = self.changed_members().await?;
         let member = members.iter().find(|member| member.id == id).cloned();
         Ok(MemberAddResponse { header, member, members })
@@ -46,7 +50,7 @@ impl Etcd {
     pub async fn member_remove(self, request: MemberRemoveRequest) -> Result<MemberRemoveResponse, Status> {
         let id = request.id;
         let (header, before) = self.members(Consistency::Linearizable).await?;
-        self.kv().remove_member(id).await.map_err(failed)?;
+        self.membership().await?.remove_member(id).await.map_err(failed)?;
         // A member that has removed itself can no longer read.
         let (header, mut members) =
             if id == self.api.service.id() { (header, before) } else { self.changed_members().await? };
@@ -57,7 +61,7 @@ impl Etcd {
     pub async fn member_update(self, request: MemberUpdateRequest) -> Result<MemberUpdateResponse, Status> {
         let MemberUpdateRequest { id, peer_ur_ls } = request;
         let urls = peer_urls(&peer_ur_ls)?;
-        self.kv().update_member(kv::Member { id, urls }).await.map_err(failed)?;
+        self.membership().await?.update_member(kv::Member { id, urls }).await.map_err(failed)?;
         let (header, members) = self.changed_members().await?;
         Ok(MemberUpdateResponse { header, members })
     }
@@ -70,7 +74,7 @@ impl Etcd {
 
     pub async fn member_promote(self, request: MemberPromoteRequest) -> Result<MemberPromoteResponse, Status> {
         let id = request.id;
-        self.kv().promote_member(id).await.map_err(failed)?;
+        self.membership().await?.promote_member(id).await.map_err(failed)?;
         let (header, members) = self.changed_members().await?;
         Ok(MemberPromoteResponse { header, members })
     }

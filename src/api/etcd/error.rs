@@ -1,7 +1,7 @@
 //! etcd's error codes and messages. Clients compare both.
 
 use hyper::StatusCode;
-use raftkv_kv::{ApplyError, ChangeFailure, Conflict, Error, Rejection, Revisioned};
+use raftkv_kv::{ApplyError, AuthError, ChangeFailure, Conflict, Denial, Error, Rejection, Revisioned};
 use tonic::{Code, Status};
 
 use crate::api::error::{ApiError, SEPARATED_HINT};
@@ -51,7 +51,9 @@ pub fn status(error: Error) -> Status {
         Error::EmptyKey => invalid("key is not provided"),
         Error::KeyTooLong { .. } | Error::ValueTooLarge { .. } | Error::TxnTooLarge => invalid("request is too large"),
         Error::StoreFull => etcd(Code::ResourceExhausted, "mvcc: database space exceeded"),
-        Error::BackupRuns => busy(),
+        Error::BackupRuns | Error::TooManyLogins => busy(),
+        Error::EmptyRange => invalid("invalid auth management"),
+        Error::InvalidName | Error::InvalidPassword => invalid(&error.to_string()),
         Error::OverBudget { .. } => etcd(Code::ResourceExhausted, &error.to_string()),
         Error::AnotherCluster => etcd(Code::FailedPrecondition, "cluster ID mismatch"),
         Error::Apply(rejection) => apply_error(rejection),
@@ -73,6 +75,13 @@ fn apply_error(rejection: ApplyError) -> Status {
         ApplyError::TooManyBytes { .. } | ApplyError::TooManyKeys { .. } => {
             invalid(&format!("not applied: {rejection}"))
         }
+        ApplyError::Denied(Denial::NoCredentials) => invalid("user name is empty"),
+        ApplyError::Denied(Denial::InvalidCredentials) => etcd(Code::Unauthenticated, "invalid auth token"),
+        ApplyError::Denied(Denial::NoCertificate) => etcd(Code::Unauthenticated, &rejection.to_string()),
+        ApplyError::Denied(Denial::Forbidden | Denial::UnknownUser) => {
+            etcd(Code::PermissionDenied, "permission denied")
+        }
+        ApplyError::Auth(error) => auth_error(error),
         // No etcd call can cause these.
         ApplyError::NotANumber
         | ApplyError::Overflow
@@ -82,6 +91,22 @@ fn apply_error(rejection: ApplyError) -> Status {
         | ApplyError::TooManyResults
         | ApplyError::TooManyLargeResults => Status::internal(rejection.to_string()),
     }
+}
+
+fn auth_error(error: AuthError) -> Status {
+    let text = match error {
+        AuthError::RootRequired => return invalid("invalid auth management"),
+        AuthError::UserExists => "user name already exists",
+        AuthError::UserNotFound => "user name not found",
+        AuthError::RoleExists => "role name already exists",
+        AuthError::RoleNotFound => "role name not found",
+        AuthError::RoleNotGranted => "role is not granted to the user",
+        AuthError::PermissionNotGranted => "permission is not granted to the role",
+        AuthError::NoRootUser => "root user does not exist",
+        AuthError::NoRootRole => "root user does not have root role",
+        AuthError::NotEnabled => "authentication is not enabled",
+    };
+    etcd(Code::FailedPrecondition, text)
 }
 
 fn rejection(rejection: Rejection) -> Status {

@@ -10,11 +10,12 @@ use serde_json::json;
 use tonic::{Code, Status};
 
 use super::call::{Call, Input, Reply};
-use super::encoding::{Encoding, REQUEST_BYTES_MAX};
+use super::encoding::Encoding;
 use super::methods::Method;
-use super::{Etcd, Messages, error};
+use super::{Messages, error};
 use crate::api::body;
 use crate::api::client::Client;
+use crate::api::credentials::Authorization;
 use crate::api::response::{HttpResponse, JSON, ResponseBody, ResponseBuilder, StreamAborted, TEXT};
 
 /// What the head of a gateway request says.
@@ -44,19 +45,24 @@ pub fn may_wait(request: &Request<Incoming>) -> bool {
 pub async fn respond(
     client: &Arc<Client>,
     request: GatewayRequest,
+    authorization: Option<Authorization>,
     body: &mut Option<Incoming>,
     builder: ResponseBuilder,
 ) -> HttpResponse {
     let GatewayRequest { method: Some(method), needs_leader } = request else {
         return builder.content(StatusCode::NOT_FOUND, TEXT, "Not Found\n");
     };
-    let mut _buffered = None;
+    let etcd = match method.admit(client, authorization).await {
+        Ok(etcd) => etcd,
+        Err(error) => return failure(method, &error, builder),
+    };
+    let (request_bytes_max, mut _buffered) = (method.request_bytes_max(), None);
     let input = match body.take_if(|_| method.is_client_streaming) {
         Some(body) => Input::Stream(Encoding::Json.split(client.account().clone(), body)),
         None => match body::read(
             client,
             body.as_mut().expect("only a stream takes it"),
-            REQUEST_BYTES_MAX,
+            request_bytes_max,
             error::body_too_large,
         )
         .await
@@ -65,7 +71,7 @@ pub async fn respond(
             Err(rejection) => return builder.rejection(&rejection),
         },
     };
-    let call = Call { etcd: Etcd::new(client), encoding: Encoding::Json, input, is_txn: method.is_txn(), needs_leader };
+    let call = Call { etcd, encoding: Encoding::Json, input, request_bytes_max, is_txn: method.is_txn(), needs_leader };
     let reply = match (method.run)(call).await {
         Ok(Reply::Stream(lines)) if method.is_client_streaming => with_first_line(lines).await,
         reply => reply,
@@ -81,14 +87,18 @@ pub async fn respond(
             JSON,
             ResponseBody::stream(chunks.map_err(|error| StreamAborted(error.to_string()))),
         ),
-        Err(error) if method.is_server_streaming => {
-            builder.content(http_status(error.code()), JSON, error_line(&error))
-        }
-        Err(error) => {
-            let json = json!({ "error": error.message(), "code": error.code() as i32, "message": error.message() });
-            builder.content(http_status(error.code()), JSON, json.to_string())
-        }
+        Err(error) => failure(method, &error, builder),
     }
+}
+
+fn failure(method: &Method, error: &Status, builder: ResponseBuilder) -> HttpResponse {
+    let json = match method.is_server_streaming {
+        true => error_line(error),
+        false => json!({ "error": error.message(), "code": error.code() as i32, "message": error.message() })
+            .to_string()
+            .into(),
+    };
+    builder.content(http_status(error.code()), JSON, json)
 }
 
 /// Waits for the first line, so that an error in its place sets the HTTP status.

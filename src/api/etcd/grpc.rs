@@ -12,11 +12,12 @@ use raftkv_kv::Account;
 use tonic::{Code, Status};
 
 use super::call::{Call, Input, Reply};
-use super::encoding::{Encoding, REQUEST_BYTES_MAX, grpc_length};
+use super::encoding::{Encoding, grpc_length};
 use super::methods::Method;
-use super::{Etcd, Messages, error};
+use super::{Messages, error};
 use crate::api::body;
 use crate::api::client::Client;
+use crate::api::credentials::Authorization;
 use crate::api::error::ApiError;
 use crate::api::response::{HttpResponse, ResponseBody, StreamAborted};
 
@@ -44,16 +45,20 @@ pub async fn respond(
     };
     let mut headers = head.headers;
     let needs_leader = headers.get("hasleader").is_some_and(|value| value == "true");
-    let mut _buffered = None;
+    let etcd = match method.admit(client, Authorization::of_grpc(&mut headers)).await {
+        Ok(etcd) => etcd,
+        Err(status) => return reject(client, body, status).await,
+    };
+    let (request_bytes_max, mut _buffered) = (method.request_bytes_max(), None);
     let input = if method.is_client_streaming {
         Input::Stream(Encoding::Grpc.split(client.account().clone(), body))
     } else {
-        match body::read_framed(client, &mut body, REQUEST_BYTES_MAX, error::body_too_large, grpc_length).await {
+        match body::read_framed(client, &mut body, request_bytes_max, error::body_too_large, grpc_length).await {
             Ok(whole) => Input::Request(_buffered.insert(whole).bytes.clone()),
             Err(rejection) => return reject(client, body, status(rejection)).await,
         }
     };
-    let call = Call { etcd: Etcd::new(client), encoding: Encoding::Grpc, input, is_txn: method.is_txn(), needs_leader };
+    let call = Call { etcd, encoding: Encoding::Grpc, input, request_bytes_max, is_txn: method.is_txn(), needs_leader };
     let body = match (method.run)(call).await {
         Ok(Reply::Response(first)) => ResponseBody { first, rest: Some(stream::iter([Ok(trailers(None))]).boxed()) },
         Ok(Reply::Stream(responses)) => {

@@ -10,10 +10,10 @@ use tonic::{Code, Status};
 use super::convert::key_value;
 use super::{Etcd, Messages, error};
 
-/// Replaces `NotFound` and `InvalidArgument` with `Unknown`, as etcd does for locks and elections.
+/// Replaces some codes with `Unknown`, as etcd does for locks and elections.
 fn without_code(error: Status) -> Status {
     match error.code() {
-        Code::NotFound | Code::InvalidArgument => Status::unknown(error.message()),
+        Code::NotFound | Code::InvalidArgument | Code::PermissionDenied => Status::unknown(error.message()),
         _ => error,
     }
 }

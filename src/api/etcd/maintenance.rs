@@ -114,7 +114,7 @@ impl Etcd {
         if self.api.service.leadership().leader != self.api.service.id() {
             return Err(error::etcd(Code::FailedPrecondition, "not leader"));
         }
-        let changed = self.kv().reconfigure(Change::Lead(target)).await;
+        let changed = self.membership().await?.reconfigure(Change::Lead(target)).await;
         changed.map_err(|rejection| match rejection.value {
             ChangeFailure::Conflict(_) => error::etcd(Code::FailedPrecondition, "bad leader transferee"),
             failure => error::change(failure),

@@ -1,28 +1,48 @@
 //! The table of all etcd methods. gRPC and the JSON gateway share it, so they cannot differ.
 
+use std::sync::Arc;
+
 use futures_util::future::BoxFuture;
+use raftkv_kv::Need;
 use tonic::Status;
 
-use super::Etcd;
 use super::call::{Call, Reply};
+use super::encoding::REQUEST_BYTES_MAX;
+use super::{Etcd, error};
+use crate::api::STRANGER_BYTES_MAX;
+use crate::api::client::Client;
+use crate::api::credentials::Authorization;
+
+/// Which clients may start a call. The store then checks what the request itself needs.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Rule {
+    /// Credentials are ignored, so that a client with an expired token can log in.
+    Anyone,
+    /// Each request in the stream is checked instead. Clients expect that for watches.
+    PerRequest,
+    User,
+    Root,
+}
 
 #[derive(Debug)]
 pub struct Method {
     pub(super) grpc_path: &'static str,
     /// The paths below `/v3/`.
     gateway_paths: &'static [&'static str],
+    rule: Rule,
     pub(super) is_client_streaming: bool,
     pub(super) is_server_streaming: bool,
     pub(super) run: fn(Call) -> BoxFuture<'static, Result<Reply, Status>>,
 }
 
-/// Each row has the gRPC path, the gateway paths, the method of [`Call`] that drives the exchange,
-/// and the handler.
+/// Each row has the gRPC path, the gateway paths, the access rule, the method of [`Call`] that drives
+/// the exchange, and the handler.
 macro_rules! methods {
-    ($($grpc:literal $($gateway:literal)* => $kind:ident($handler:ident),)*) => {
+    ($($grpc:literal $($gateway:literal)* => $rule:ident $kind:ident($handler:ident),)*) => {
         &[$(Method {
             grpc_path: $grpc,
             gateway_paths: &[$($gateway),*],
+            rule: Rule::$rule,
             is_client_streaming: methods!(@client_streams $kind),
             is_server_streaming: methods!(@server_streams $kind),
             run: |call| Box::pin(call.$kind(Etcd::$handler)),
@@ -36,57 +56,57 @@ macro_rules! methods {
 
 /// The most frequent come first.
 pub(super) static METHODS: &[Method] = methods! {
-    "/etcdserverpb.KV/Range" "kv/range" => range(range),
-    "/etcdserverpb.KV/Put" "kv/put" => unary(put),
-    "/etcdserverpb.KV/Txn" "kv/txn" => unary(txn),
-    "/etcdserverpb.KV/DeleteRange" "kv/deleterange" => unary(delete_range),
-    "/etcdserverpb.KV/RangeStream" => server_streaming(range_stream),
-    "/etcdserverpb.KV/Compact" "kv/compaction" => unary(compact),
-    "/etcdserverpb.Watch/Watch" "watch" => bidirectional(watch),
-    "/etcdserverpb.Lease/LeaseGrant" "lease/grant" => unary(lease_grant),
-    "/etcdserverpb.Lease/LeaseRevoke" "lease/revoke" "kv/lease/revoke" => unary(lease_revoke),
-    "/etcdserverpb.Lease/LeaseKeepAlive" "lease/keepalive" => bidirectional(lease_keep_alive),
-    "/etcdserverpb.Lease/LeaseTimeToLive" "lease/timetolive" "kv/lease/timetolive" => unary(lease_time_to_live),
-    "/etcdserverpb.Lease/LeaseLeases" "lease/leases" "kv/lease/leases" => unary(lease_leases),
-    "/v3lockpb.Lock/Lock" "lock/lock" => unary(lock),
-    "/v3lockpb.Lock/Unlock" "lock/unlock" => unary(unlock),
-    "/v3electionpb.Election/Campaign" "election/campaign" => unary(campaign),
-    "/v3electionpb.Election/Proclaim" "election/proclaim" => unary(proclaim),
-    "/v3electionpb.Election/Leader" "election/leader" => unary(leader),
-    "/v3electionpb.Election/Observe" "election/observe" => server_streaming(observe),
-    "/v3electionpb.Election/Resign" "election/resign" => unary(resign),
-    "/etcdserverpb.Cluster/MemberList" "cluster/member/list" => unary(member_list),
-    "/etcdserverpb.Cluster/MemberAdd" "cluster/member/add" => unary(member_add),
-    "/etcdserverpb.Cluster/MemberRemove" "cluster/member/remove" => unary(member_remove),
-    "/etcdserverpb.Cluster/MemberUpdate" "cluster/member/update" => unary(member_update),
-    "/etcdserverpb.Cluster/MemberPromote" "cluster/member/promote" => unary(member_promote),
-    "/grpc.health.v1.Health/Check" => unary(check_health),
-    "/grpc.health.v1.Health/Watch" => server_streaming(watch_health),
-    "/etcdserverpb.Maintenance/Status" "maintenance/status" => unary(status),
-    "/etcdserverpb.Maintenance/Alarm" "maintenance/alarm" => unary(alarm),
-    "/etcdserverpb.Maintenance/Defragment" "maintenance/defragment" => unary(defragment),
-    "/etcdserverpb.Maintenance/Hash" "maintenance/hash" => unary(hash),
-    "/etcdserverpb.Maintenance/HashKV" "maintenance/hashkv" => unary(hash_kv),
-    "/etcdserverpb.Maintenance/Snapshot" "maintenance/snapshot" => server_streaming(snapshot),
-    "/etcdserverpb.Maintenance/MoveLeader" "maintenance/transfer-leadership" => unary(move_leader),
-    "/etcdserverpb.Maintenance/Downgrade" "maintenance/downgrade" => unary(downgrade),
-    "/etcdserverpb.Auth/Authenticate" "auth/authenticate" => unary(authenticate),
-    "/etcdserverpb.Auth/AuthStatus" "auth/status" => unary(auth_status),
-    "/etcdserverpb.Auth/AuthEnable" "auth/enable" => unary(auth_enable),
-    "/etcdserverpb.Auth/AuthDisable" "auth/disable" => unary(auth_disable),
-    "/etcdserverpb.Auth/UserAdd" "auth/user/add" => unary(user_add),
-    "/etcdserverpb.Auth/UserGet" "auth/user/get" => unary(user_get),
-    "/etcdserverpb.Auth/UserList" "auth/user/list" => unary(user_list),
-    "/etcdserverpb.Auth/UserDelete" "auth/user/delete" => unary(user_delete),
-    "/etcdserverpb.Auth/UserChangePassword" "auth/user/changepw" => unary(user_change_password),
-    "/etcdserverpb.Auth/UserGrantRole" "auth/user/grant" => unary(user_grant_role),
-    "/etcdserverpb.Auth/UserRevokeRole" "auth/user/revoke" => unary(user_revoke_role),
-    "/etcdserverpb.Auth/RoleAdd" "auth/role/add" => unary(role_add),
-    "/etcdserverpb.Auth/RoleGet" "auth/role/get" => unary(role_get),
-    "/etcdserverpb.Auth/RoleList" "auth/role/list" => unary(role_list),
-    "/etcdserverpb.Auth/RoleDelete" "auth/role/delete" => unary(role_delete),
-    "/etcdserverpb.Auth/RoleGrantPermission" "auth/role/grant" => unary(role_grant_permission),
-    "/etcdserverpb.Auth/RoleRevokePermission" "auth/role/revoke" => unary(role_revoke_permission),
+    "/etcdserverpb.KV/Range" "kv/range" => User range(range),
+    "/etcdserverpb.KV/Put" "kv/put" => User unary(put),
+    "/etcdserverpb.KV/Txn" "kv/txn" => User unary(txn),
+    "/etcdserverpb.KV/DeleteRange" "kv/deleterange" => User unary(delete_range),
+    "/etcdserverpb.KV/RangeStream" => User server_streaming(range_stream),
+    "/etcdserverpb.KV/Compact" "kv/compaction" => Root unary(compact),
+    "/etcdserverpb.Watch/Watch" "watch" => PerRequest bidirectional(watch),
+    "/etcdserverpb.Lease/LeaseGrant" "lease/grant" => User unary(lease_grant),
+    "/etcdserverpb.Lease/LeaseRevoke" "lease/revoke" "kv/lease/revoke" => User unary(lease_revoke),
+    "/etcdserverpb.Lease/LeaseKeepAlive" "lease/keepalive" => User bidirectional(lease_keep_alive),
+    "/etcdserverpb.Lease/LeaseTimeToLive" "lease/timetolive" "kv/lease/timetolive" => User unary(lease_time_to_live),
+    "/etcdserverpb.Lease/LeaseLeases" "lease/leases" "kv/lease/leases" => User unary(lease_leases),
+    "/v3lockpb.Lock/Lock" "lock/lock" => User unary(lock),
+    "/v3lockpb.Lock/Unlock" "lock/unlock" => User unary(unlock),
+    "/v3electionpb.Election/Campaign" "election/campaign" => User unary(campaign),
+    "/v3electionpb.Election/Proclaim" "election/proclaim" => User unary(proclaim),
+    "/v3electionpb.Election/Leader" "election/leader" => User unary(leader),
+    "/v3electionpb.Election/Observe" "election/observe" => User server_streaming(observe),
+    "/v3electionpb.Election/Resign" "election/resign" => User unary(resign),
+    "/etcdserverpb.Cluster/MemberList" "cluster/member/list" => User unary(member_list),
+    "/etcdserverpb.Cluster/MemberAdd" "cluster/member/add" => Root unary(member_add),
+    "/etcdserverpb.Cluster/MemberRemove" "cluster/member/remove" => Root unary(member_remove),
+    "/etcdserverpb.Cluster/MemberUpdate" "cluster/member/update" => Root unary(member_update),
+    "/etcdserverpb.Cluster/MemberPromote" "cluster/member/promote" => Root unary(member_promote),
+    "/grpc.health.v1.Health/Check" => Anyone unary(check_health),
+    "/grpc.health.v1.Health/Watch" => Anyone server_streaming(watch_health),
+    "/etcdserverpb.Maintenance/Status" "maintenance/status" => User unary(status),
+    "/etcdserverpb.Maintenance/Alarm" "maintenance/alarm" => User unary(alarm),
+    "/etcdserverpb.Maintenance/Defragment" "maintenance/defragment" => Root unary(defragment),
+    "/etcdserverpb.Maintenance/Hash" "maintenance/hash" => Root unary(hash),
+    "/etcdserverpb.Maintenance/HashKV" "maintenance/hashkv" => Root unary(hash_kv),
+    "/etcdserverpb.Maintenance/Snapshot" "maintenance/snapshot" => Root server_streaming(snapshot),
+    "/etcdserverpb.Maintenance/MoveLeader" "maintenance/transfer-leadership" => Root unary(move_leader),
+    "/etcdserverpb.Maintenance/Downgrade" "maintenance/downgrade" => Root unary(downgrade),
+    "/etcdserverpb.Auth/Authenticate" "auth/authenticate" => Anyone unary(authenticate),
+    "/etcdserverpb.Auth/AuthStatus" "auth/status" => Anyone unary(auth_status),
+    "/etcdserverpb.Auth/AuthEnable" "auth/enable" => Root unary(auth_enable),
+    "/etcdserverpb.Auth/AuthDisable" "auth/disable" => Root unary(auth_disable),
+    "/etcdserverpb.Auth/UserAdd" "auth/user/add" => Root unary(user_add),
+    "/etcdserverpb.Auth/UserGet" "auth/user/get" => User unary(user_get),
+    "/etcdserverpb.Auth/UserList" "auth/user/list" => Root unary(user_list),
+    "/etcdserverpb.Auth/UserDelete" "auth/user/delete" => Root unary(user_delete),
+    "/etcdserverpb.Auth/UserChangePassword" "auth/user/changepw" => Root unary(user_change_password),
+    "/etcdserverpb.Auth/UserGrantRole" "auth/user/grant" => Root unary(user_grant_role),
+    "/etcdserverpb.Auth/UserRevokeRole" "auth/user/revoke" => Root unary(user_revoke_role),
+    "/etcdserverpb.Auth/RoleAdd" "auth/role/add" => Root unary(role_add),
+    "/etcdserverpb.Auth/RoleGet" "auth/role/get" => User unary(role_get),
+    "/etcdserverpb.Auth/RoleList" "auth/role/list" => Root unary(role_list),
+    "/etcdserverpb.Auth/RoleDelete" "auth/role/delete" => Root unary(role_delete),
+    "/etcdserverpb.Auth/RoleGrantPermission" "auth/role/grant" => Root unary(role_grant_permission),
+    "/etcdserverpb.Auth/RoleRevokePermission" "auth/role/revoke" => Root unary(role_revoke_permission),
 };
 
 impl Method {
@@ -101,6 +121,26 @@ impl Method {
     /// Returns the name without the service, such as `Put`.
     pub fn name(&self) -> &'static str {
         self.grpc_path.rsplit_once('/').map_or(self.grpc_path, |(_, name)| name)
+    }
+
+    /// Applies the method's access rule, before any request is read.
+    pub(super) async fn admit(
+        &self,
+        client: &Arc<Client>,
+        authorization: Option<Authorization>,
+    ) -> Result<Etcd, Status> {
+        let caller = match self.rule {
+            Rule::Anyone => client.identify(None).await,
+            Rule::PerRequest => client.identify(authorization).await,
+            Rule::User => client.admit(authorization, Need::User).await,
+            Rule::Root => client.admit(authorization, Need::Root).await,
+        };
+        Ok(Etcd::new(client, caller.map_err(error::status)?.into_owned()))
+    }
+
+    /// Returns the size limit for the request of a call that is not client-streaming.
+    pub(super) fn request_bytes_max(&self) -> usize {
+        if self.rule == Rule::Anyone { STRANGER_BYTES_MAX } else { REQUEST_BYTES_MAX }
     }
 
     pub(super) fn is_txn(&self) -> bool {

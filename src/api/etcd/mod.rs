@@ -7,7 +7,7 @@
 //! call.rs      runs one, in either format    lock.rs         locks and elections
 //! encoding.rs  reads and writes messages     cluster.rs      membership
 //! convert.rs   messages to and from kv       maintenance.rs  Status, HashKV, Alarm, …
-//! error.rs     etcd's codes and messages     auth.rs         reports that auth is off
+//! error.rs     etcd's codes and messages     auth.rs         users and roles
 //! ```
 
 mod auth;
@@ -52,8 +52,8 @@ struct Etcd {
 }
 
 impl Etcd {
-    fn new(client: &Arc<Client>) -> Self {
-        let caller = Caller { protocol: "the etcd API", ..client.caller.clone() };
+    fn new(client: &Arc<Client>, caller: Caller) -> Self {
+        let caller = Caller { protocol: "the etcd API", ..caller };
         Etcd { api: client.api.clone(), client: client.clone(), caller }
     }
 

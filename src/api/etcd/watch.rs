@@ -16,7 +16,7 @@ use raftkv_etcd_proto::etcdserverpb::watch_request::RequestUnion;
 use raftkv_etcd_proto::etcdserverpb::{ResponseHeader, WatchCreateRequest, WatchRequest, WatchResponse};
 use raftkv_etcd_proto::mvccpb::event::EventType;
 use raftkv_etcd_proto::mvccpb::{Event, KeyValue};
-use raftkv_kv::{self as kv, ApplyError, Entry, WatchPosition, Watcher};
+use raftkv_kv::{self as kv, ApplyError, Denial, Entry, Revisioned, WatchPosition, Watcher};
 use tokio::sync::mpsc::{self, UnboundedReceiver, UnboundedSender};
 use tokio::task::{coop, yield_now};
 use tokio::time::{Instant, sleep, sleep_until};
@@ -69,7 +69,7 @@ struct WatchStream {
     /// `None` after the last request.
     requests: Option<Messages<WatchRequest>>,
     watches: HashMap<i64, Watch>,
-    /// Watchers that ended because of a compaction. A client may still cancel them.
+    /// Watchers that ended because of a compaction or a denial. A client may still cancel them.
     ended: HashSet<i64>,
     next_id: i64,
     /// The IDs of the watchers that may have events. Each is in the queue at most once.
@@ -150,7 +150,7 @@ impl WatchStream {
         let idle_check = self.idle_check;
         tokio::select! {
             request = request => match request.transpose()?.map(|request| request.request_union) {
-                Some(Some(RequestUnion::CreateRequest(request))) => return self.create(request).map(Some),
+                Some(Some(RequestUnion::CreateRequest(request))) => return self.create(request).await.map(Some),
                 Some(Some(RequestUnion::CancelRequest(request))) => return Ok(self.cancel(request.watch_id)),
                 Some(Some(RequestUnion::ProgressRequest(_))) => {
                     self.waiting_progress += 1;
@@ -171,7 +171,7 @@ impl WatchStream {
         Ok(None)
     }
 
-    fn create(&mut self, mut request: WatchCreateRequest) -> Result<WatchResponse, Status> {
+    async fn create(&mut self, mut request: WatchCreateRequest) -> Result<WatchResponse, Status> {
         let at = self.etcd.api.service.position();
         let created = WatchResponse { header: self.etcd.header(at), created: true, ..Default::default() };
         let (key, range_end) = (std::mem::take(&mut request.key), std::mem::take(&mut request.range_end));
@@ -187,14 +187,21 @@ impl WatchStream {
         if let Some(reason) = rejection {
             return Ok(WatchResponse { watch_id: -1, canceled: true, cancel_reason: reason.to_owned(), ..created });
         }
-        let id = if request.watch_id == 0 { self.unused_id() } else { request.watch_id };
         let first_revision = match request.start_revision {
             0 => at.revision + 1,
             revision => revision.cast_unsigned(),
         };
         // An empty key means the smallest key.
         let keys = keys(if key.is_empty() { &[0] } else { &key }, &range_end);
-        let watcher = self.etcd.kv().resume(keys, WatchPosition::start_of(first_revision)).map_err(error::of)?.value;
+        let watcher = match self.etcd.kv().resume(keys, WatchPosition::start_of(first_revision)).await {
+            Ok(watcher) => watcher.value,
+            Err(Revisioned { value: kv::Error::Apply(ApplyError::Denied(denial)), .. }) => {
+                return Ok(WatchResponse { watch_id: -1, ..denied(denial, created) });
+            }
+            Err(other) => return Err(error::of(other)),
+        };
+        self.etcd.client.standing.trust();
+        let id = if request.watch_id == 0 { self.unused_id() } else { request.watch_id };
         // The list may have any length.
         let has_filter = |filter: &i32| request.filters.contains(filter);
         request.filters =
@@ -288,6 +295,7 @@ impl WatchStream {
             let found = match watch.watcher.read_until(last) {
                 Ok(found) => found,
                 Err(ApplyError::Compacted { oldest, .. }) => return Ok(Some(self.end(id, oldest))),
+                Err(ApplyError::Denied(denial)) => return Ok(Some(denied(denial, self.end(id, 0)))),
                 Err(other) => return Err(error::status(other.into())),
             };
             revision = found.events.last().map_or(revision, |event| event.revision);
@@ -339,6 +347,13 @@ impl WatchStream {
         let header = ResponseHeader { revision: revision.cast_signed(), ..self.etcd.header_without_revision() };
         WatchResponse { header: Some(header), watch_id, ..Default::default() }
     }
+}
+
+/// Cancels a watcher. clientv3 compares the reason with Go's text for a gRPC error, and logs in again.
+fn denied(denial: Denial, response: WatchResponse) -> WatchResponse {
+    let status = error::status(ApplyError::Denied(denial).into());
+    let cancel_reason = format!("rpc error: code = {:?} desc = {}", status.code(), status.message());
+    WatchResponse { canceled: true, cancel_reason, ..response }
 }
 
 impl Watch {

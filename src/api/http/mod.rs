@@ -16,49 +16,67 @@ mod raftexample;
 mod target;
 mod v1;
 
+use std::borrow::Cow;
 use std::sync::Arc;
 
 use hyper::body::Incoming;
 use hyper::{Method, Uri};
+use raftkv_kv::Need;
 
 pub(super) use self::headers::Headers;
+use self::headers::is_read;
 use self::target::Route;
 pub(super) use self::v1::SharedEvents;
 use super::client::Client;
+use super::credentials::Authorization;
+use super::error::ApiError;
 use super::response::{HttpResponse, ResponseBuilder};
 
 /// A request before it is routed.
 pub struct HttpRequest<'a> {
-    client: &'a Arc<Client>,
-    method: &'a Method,
-    uri: &'a Uri,
-    headers: Headers,
-    body: &'a mut Incoming,
+    pub(super) client: &'a Arc<Client>,
+    pub(super) method: &'a Method,
+    pub(super) uri: &'a Uri,
+    pub(super) headers: Headers,
+    pub(super) body: &'a mut Incoming,
 }
 
-/// Calls the handler for the request's path.
+/// The paths that need no credentials. All others need a user, and the store checks the rest.
+fn is_public(method: &Method, path: &str) -> bool {
+    match path {
+        "/livez" | "/readyz" | "/health" | "/version" | "/metrics" | "/v1/auth" => is_read(method),
+        "/v1/auth/tokens" => true,
+        _ => false,
+    }
+}
+
+/// Admits the client, and calls the handler for the request's path.
 pub(super) async fn respond(
-    client: &Arc<Client>,
+    request: HttpRequest<'_>,
+    authorization: Option<Authorization>,
     events: &Arc<SharedEvents>,
-    method: &Method,
-    uri: &Uri,
-    headers: Headers,
-    body: &mut Incoming,
     builder: ResponseBuilder,
 ) -> HttpResponse {
+    let HttpRequest { client, method, uri, .. } = request;
+    let caller = match is_public(method, uri.path()) {
+        true => Ok(Cow::Borrowed(&client.caller)),
+        false => client.admit(authorization, Need::User).await,
+    };
+    let failed = if is_read(method) { ApiError::read_failed } else { ApiError::write_failed };
+    let kv = caller.as_ref().map(|caller| client.api.session(caller)).map_err(|error| failed(*error));
     // Matched before decoding, so that escapes in a key cannot change the route.
     if uri.path().starts_with(v1::PREFIX) {
-        return v1::respond(HttpRequest { client, method, uri, headers, body }, events, builder).await;
+        return v1::respond(request, kv, events, builder).await;
     }
-    let key = match target::key(uri) {
-        Ok(key) => key,
+    let (kv, key) = match kv.and_then(|kv| Ok((kv, target::key(uri)?))) {
+        Ok(admitted) => admitted,
         Err(rejection) => return raftexample::reject(&client.api, method, builder, rejection),
     };
     match Route::of(&key) {
-        Route::Key => raftexample::respond(HttpRequest { client, method, uri, headers, body }, &key, builder).await,
+        Route::Key => raftexample::respond(request, kv, &key, builder).await,
         Route::Service(service) => {
-            ops::respond(&client.api, method, Some(service), uri.query(), &headers, builder).await
+            ops::respond(&client.api, method, Some(service), uri.query(), &request.headers, builder).await
         }
-        Route::Reserved => ops::respond(&client.api, method, None, None, &headers, builder).await,
+        Route::Reserved => ops::respond(&client.api, method, None, None, &request.headers, builder).await,
     }
 }

@@ -83,21 +83,24 @@ impl<'a> Parameters<'a> {
 
     /// Consumes a range, if there is one: `prefix=`, or `start=` and `end=`, or `key=`.
     pub fn range(&mut self) -> Result<Option<KeyRange<'static>>, ApiError> {
-        let [key, prefix, start, end] =
-            ["key", "prefix", "start", "end"].map(|name| self.bytes(name).map(|bytes| Cow::Owned(bytes.into_owned())));
-        match (key, prefix, start, end) {
-            (None, None, None, None) => Ok(None),
-            (Some(key), None, None, None) => Ok(Some(KeyRange::One(key))),
-            (None, Some(prefix), None, None) => Ok(Some(KeyRange::Prefix(prefix))),
-            (None, None, start, end) => Ok(Some(KeyRange::Span { start: start.unwrap_or_default(), end })),
-            _ => Err(ApiError::bad_request("use either key=, or prefix=, or start= and end=")),
-        }
+        range(["key", "prefix", "start", "end"].map(|name| self.bytes(name).map(Cow::into_owned)))
     }
 
     /// Rejects the parameters that no handler consumed.
     pub fn end(&self) -> Result<(), ApiError> {
         let Some((name, _)) = self.0.first() else { return Ok(()) };
         Err(ApiError::bad_request(format!("unknown parameter {}; a question mark in a key is %3F", quoted(name))))
+    }
+}
+
+/// Returns the range that a key, a prefix, a start and an end describe, if any is given.
+pub fn range(fields: [Option<Vec<u8>>; 4]) -> Result<Option<KeyRange<'static>>, ApiError> {
+    match fields.map(|field| field.map(Cow::Owned)) {
+        [None, None, None, None] => Ok(None),
+        [Some(key), None, None, None] => Ok(Some(KeyRange::One(key))),
+        [None, Some(prefix), None, None] => Ok(Some(KeyRange::Prefix(prefix))),
+        [None, None, start, end] => Ok(Some(KeyRange::Span { start: start.unwrap_or_default(), end })),
+        _ => Err(ApiError::bad_request("use either key=, or prefix=, or start= and end=")),
     }
 }
 

@@ -11,30 +11,34 @@
 //! the revision of the key's last write.
 
 use hyper::{Method, StatusCode};
-use raftkv_kv::{self as kv, Attach, Change, Header, KeyValue, Member};
+use raftkv_kv::{self as kv, Attach, Change, Header, KeyValue, Member, Session};
 
 use super::HttpRequest;
 use super::parameters::Parameters;
 use super::v1::{self, member_id, read_urls};
-use crate::api::client::Client;
 use crate::api::error::ApiError;
 use crate::api::response::{BYTES, HttpResponse, ResponseBuilder};
 use crate::api::{Api, body};
 
 const ALLOW: &str = "PUT, GET, HEAD, POST, DELETE";
 
-pub async fn respond(mut request: HttpRequest<'_>, key: &[u8], builder: ResponseBuilder) -> HttpResponse {
+pub async fn respond(
+    mut request: HttpRequest<'_>,
+    kv: Session<'_>,
+    key: &[u8],
+    builder: ResponseBuilder,
+) -> HttpResponse {
     let (api, method) = (&request.client.api, request.method);
     let rejection = match *method {
-        Method::PUT => match put(&mut request, key).await {
+        Method::PUT => match put(&mut request, kv, key).await {
             Ok(header) => return done(api, builder.revision(header.revision), header),
             Err(rejection) => rejection,
         },
-        Method::GET | Method::HEAD => match get(&request, key).await {
+        Method::GET | Method::HEAD => match get(&request, kv, key).await {
             Ok(read) => return value(&request, read, builder),
             Err(rejection) => rejection,
         },
-        Method::POST | Method::DELETE => match change_member(&mut request, key).await {
+        Method::POST | Method::DELETE => match change_member(&mut request, kv, key).await {
             Ok(header) => return done(api, builder, header),
             Err(rejection) => rejection,
         },
@@ -54,7 +58,7 @@ pub fn reject(api: &Api, method: &Method, builder: ResponseBuilder, rejection: A
     }
 }
 
-async fn put(request: &mut HttpRequest<'_>, key: &[u8]) -> Result<Header, ApiError> {
+async fn put(request: &mut HttpRequest<'_>, kv: Session<'_>, key: &[u8]) -> Result<Header, ApiError> {
     let HttpRequest { client, uri, headers, body, .. } = request;
     Parameters::parse(uri.query())?.end()?;
     let when = headers.when(key)?;
@@ -62,15 +66,19 @@ async fn put(request: &mut HttpRequest<'_>, key: &[u8]) -> Result<Header, ApiErr
     let value = body::value(client, body).await?;
     if when.is_unconditional() {
         // The hot path: it avoids allocating a transaction.
-        return client.kv().put(key, &value.bytes).await.map(|done| done.header).map_err(ApiError::write);
+        return kv.put(key, &value.bytes).await.map(|done| done.header).map_err(ApiError::write);
     }
-    v1::write(client.kv(), key, &value.bytes, Attach::None, when).await
+    v1::write(kv, key, &value.bytes, Attach::None, when).await
 }
 
-async fn get(request: &HttpRequest<'_>, key: &[u8]) -> Result<kv::Revisioned<Option<KeyValue>>, ApiError> {
+async fn get(
+    request: &HttpRequest<'_>,
+    kv: Session<'_>,
+    key: &[u8],
+) -> Result<kv::Revisioned<Option<KeyValue>>, ApiError> {
     let consistency = Parameters::parse(request.uri.query())?.only_consistency()?;
     request.headers.end()?;
-    request.client.kv().get(key, None, consistency).await.map_err(ApiError::read)
+    kv.get(key, None, consistency).await.map_err(ApiError::read)
 }
 
 fn value(request: &HttpRequest<'_>, read: kv::Revisioned<Option<KeyValue>>, builder: ResponseBuilder) -> HttpResponse {
@@ -93,7 +101,7 @@ fn done(api: &Api, builder: ResponseBuilder, header: Header) -> HttpResponse {
 }
 
 /// `POST` adds a member or changes its URLs. `DELETE` removes it.
-async fn change_member(request: &mut HttpRequest<'_>, id: &[u8]) -> Result<Header, ApiError> {
+async fn change_member(request: &mut HttpRequest<'_>, kv: Session<'_>, id: &[u8]) -> Result<Header, ApiError> {
     Parameters::parse(request.uri.query())?.end()?;
     request.headers.end()?;
     let change = if request.method == Method::POST {
@@ -105,13 +113,14 @@ async fn change_member(request: &mut HttpRequest<'_>, id: &[u8]) -> Result<Heade
             "not applied: DELETE /{id} removes the member with that numeric ID; DELETE /v1/kv/{key} deletes a key";
         Change::Remove(member_id(id, usage)?)
     };
-    reject_if_key(request.client, id).await?;
-    request.client.kv().reconfigure(change).await.map(|done| done.header).map_err(ApiError::change)
+    let membership = kv.membership().await.map_err(ApiError::write)?;
+    reject_if_key(kv, id).await?;
+    membership.reconfigure(change).await.map(|done| done.header).map_err(ApiError::change)
 }
 
 /// Rejects a membership change if the client may have meant a current or deleted key of that name.
-async fn reject_if_key(client: &Client, id: &[u8]) -> Result<(), ApiError> {
-    if !client.kv().knows(id).await.map_err(ApiError::write)?.value {
+async fn reject_if_key(kv: Session<'_>, id: &[u8]) -> Result<(), ApiError> {
+    if !kv.knows(id).await.map_err(ApiError::write)?.value {
         return Ok(());
     }
     let id = String::from_utf8_lossy(id);

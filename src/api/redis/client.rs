@@ -4,6 +4,7 @@ use std::mem;
 
 use bytes::Bytes;
 use raftkv_kv::{Caller, OPS_MAX};
+use raftkv_net::Standing;
 
 use super::resp::{Frame, Protocol};
 
@@ -22,7 +23,10 @@ pub const ARGUMENT_BYTES: usize = 192;
 #[derive(Debug)]
 pub struct Client {
     pub id: u64,
+    /// The client as its certificate identifies it, and as `AUTH` has identified it since.
+    connected: Caller,
     pub caller: Caller,
+    pub standing: Standing,
     pub protocol: Protocol,
     pub name: Bytes,
     /// The commands since `MULTI`.
@@ -32,9 +36,24 @@ pub struct Client {
 }
 
 impl Client {
-    pub fn new(id: u64, caller: Caller) -> Self {
+    pub fn new(id: u64, caller: Caller, standing: Standing) -> Self {
         let (protocol, name, watched) = Default::default();
-        Client { id, caller, protocol, name, queue: None, watched, has_quit: false }
+        Client {
+            id,
+            connected: caller.clone(),
+            caller,
+            standing,
+            protocol,
+            name,
+            queue: None,
+            watched,
+            has_quit: false,
+        }
+    }
+
+    /// Logs out, and discards all settings.
+    pub fn reset(&mut self) {
+        *self = Client::new(self.id, self.connected.clone(), self.standing.clone());
     }
 
     /// Returns the memory used by watched keys and queued commands.

@@ -5,7 +5,7 @@ use std::pin::pin;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use raftkv_kv::Pipeline;
+use raftkv_kv::{Need, Pipeline};
 use raftkv_net::Connection;
 use tokio::io::{AsyncReadExt, ReadHalf};
 use tokio::time::timeout;
@@ -16,6 +16,7 @@ use super::client::{ARGUMENT_BYTES, Client};
 use super::outbox::{self, Outbox};
 use super::resp::{self, BadInput, Frame, Input, Protocol, Replies};
 use super::{RedisPort, pipeline};
+use crate::api::STRANGER_BYTES_MAX;
 
 /// Size of a read from a client that sends little.
 const READ_BYTES: usize = 4 << 10;
@@ -87,6 +88,11 @@ async fn run(
                 return outbox.send(last_reply(&Frame::error(bad.to_string()))).await;
             }
         };
+        if needed > STRANGER_BYTES_MAX
+            && let Err(denied) = api.session(&client.caller).authorize(Need::User).await
+        {
+            return outbox.send(last_reply(&pipeline::error_reply(denied.value.into()))).await;
+        }
         // A command is in memory twice: as it arrived, and encoded for the log.
         let held = CONNECTION_BYTES + read_bytes + 2 * needed.max(buffer.len()) + client.memory_bytes();
         if held < charge.bytes() && needed > buffer.len() {

@@ -5,10 +5,10 @@
 use std::{io, mem};
 
 use bytes::Bytes;
-use raftkv_kv::{ApplyError, Error, Pipeline, PipelineError, Session};
+use raftkv_kv::{ApplyError, Denial, Error, Need, Pipeline, PipelineError, Session};
 
 use super::client::Client;
-use super::commands::{self, Run, Standalone, server};
+use super::commands::{self, Command, Run, Standalone, connection, server};
 use super::outbox::Outbox;
 use super::resp::{Frame, Replies};
 use super::scan::{self, Cursors};
@@ -27,23 +27,21 @@ pub async fn run(
     outbox: &Outbox,
     commands: &[Vec<Bytes>],
 ) -> io::Result<bool> {
-    let caller = client.caller.clone();
-    let kv = api.session(&caller);
-    let (pipeline, pending, output) = (kv.pipeline(), Vec::new(), Replies::default());
-    let mut runner = Runner { api, cursors, kv, client, outbox, pipeline, pending, output };
-    for arguments in commands {
-        runner.run(arguments).await?;
-        if runner.client.has_quit {
-            break;
+    let mut rest = commands;
+    while !rest.is_empty() {
+        // A pipeline belongs to one caller, so it ends with a command that may change the login.
+        let caller = client.caller.clone();
+        let kv = api.session(&caller);
+        let (pipeline, pending, output) = (kv.pipeline(), Vec::new(), Replies::default());
+        let mut runner = Runner { api, cursors, kv, client, outbox, pipeline, pending, output, is_admitted: false };
+        let count = runner.run_all(rest).await?;
+        api.count(Served::Redis { commands: count });
+        if runner.pipeline.has_unknown_outcome() || runner.client.has_quit {
+            return Ok(false);
         }
-        if runner.pending.len() >= Pipeline::OPERATIONS_MAX {
-            runner.drain().await?;
-        }
+        rest = &rest[count..];
     }
-    runner.drain().await?;
-    api.count(Served::Redis { commands: commands.len() });
-    runner.flush().await?;
-    Ok(!runner.pipeline.has_unknown_outcome() && !runner.client.has_quit)
+    Ok(true)
 }
 
 struct Runner<'a> {
@@ -56,6 +54,8 @@ struct Runner<'a> {
     pending: Vec<PendingReply<'a>>,
     /// Encoded replies that have not been sent.
     output: Replies,
+    /// Whether the caller has turned out to be a user, or to need no login.
+    is_admitted: bool,
 }
 
 enum PendingReply<'a> {
@@ -65,14 +65,49 @@ enum PendingReply<'a> {
 }
 
 impl<'a> Runner<'a> {
-    async fn run(&mut self, arguments: &'a [Bytes]) -> io::Result<()> {
-        let command = commands::find(arguments);
-        let reply = match (command, &mut self.client.queue) {
-            (Err(error), _) => Err(error),
-            (Ok(command), Some(queue)) if !command.bypasses_queue() => {
-                command.step(arguments).and_then(|_| queue.add(arguments))
+    /// Runs commands up to the first that may change the login, and sends the replies. Returns their number.
+    async fn run_all(&mut self, commands: &'a [Vec<Bytes>]) -> io::Result<usize> {
+        let mut count = 0;
+        for arguments in commands {
+            let command = commands::find(arguments);
+            let is_public = command.as_ref().is_ok_and(|command| command.is_public());
+            let admitted = if is_public { Ok(()) } else { self.admit().await };
+            self.run(admitted.and(command), arguments).await?;
+            count += 1;
+            if is_public {
+                break;
             }
-            (Ok(command), _) => match command.run {
+            if self.pending.len() >= Pipeline::OPERATIONS_MAX {
+                self.drain().await?;
+            }
+        }
+        self.drain().await?;
+        self.flush().await.map(|()| count)
+    }
+
+    async fn admit(&mut self) -> Result<(), Frame> {
+        if !self.is_admitted {
+            self.pipeline.authorize(Need::User).await.map_err(error_reply)?;
+            self.client.standing.trust();
+            self.is_admitted = true;
+        }
+        Ok(())
+    }
+
+    /// Adds a command to the transaction. `EXEC` checks the permissions again.
+    async fn enqueue(&mut self, command: &Command, arguments: &[Bytes]) -> Result<Frame, Frame> {
+        let block = command.step(arguments)?.block;
+        self.pipeline.authorize(Need::Txn(&[block])).await.map_err(error_reply)?;
+        self.client.queue.as_mut().expect("the caller has found it").add(arguments)
+    }
+
+    async fn run(&mut self, command: Result<&'static Command, Frame>, arguments: &'a [Bytes]) -> io::Result<()> {
+        let reply = match command {
+            Err(error) => Err(error),
+            Ok(command) if self.client.queue.is_some() && !command.bypasses_queue() => {
+                self.enqueue(command, arguments).await
+            }
+            Ok(command) => match command.run {
                 Run::Keys(parse) => match parse(arguments) {
                     Ok(step) => {
                         self.pipeline.push(step.block);
@@ -83,7 +118,7 @@ impl<'a> Runner<'a> {
                 },
                 Run::Stateless(run) => Ok(run(arguments)),
                 Run::Client(run) => {
-                    // `HELLO` changes the encoding of later replies only.
+                    // `RESET` changes the encoding of later replies only.
                     self.drain().await?;
                     Ok(run(self.client, arguments))
                 }
@@ -106,6 +141,8 @@ impl<'a> Runner<'a> {
         let transaction = if kind == Standalone::Exec { self.client.take_transaction() } else { None };
         let command = async {
             match kind {
+                Standalone::Auth => connection::auth(self.api, self.client, arguments).await,
+                Standalone::Hello => connection::hello(self.api, self.client, arguments).await,
                 Standalone::Exec => transaction::exec(&self.kv, transaction).await,
                 Standalone::Watch => transaction::watch(&self.kv, self.client, &arguments[1..]).await,
                 Standalone::Scan => scan::scan(&self.kv, self.cursors, arguments).await,
@@ -152,7 +189,9 @@ impl<'a> Runner<'a> {
 pub fn error_reply(error: PipelineError) -> Frame {
     let prefix = match error {
         PipelineError::Failed(Error::Unknown) => "UNKNOWN",
-        PipelineError::Failed(Error::NotApplied(_)) | PipelineError::Skipped => "TRYAGAIN",
+        PipelineError::Failed(Error::NotApplied(_) | Error::TooManyLogins) | PipelineError::Skipped => "TRYAGAIN",
+        PipelineError::Failed(Error::Apply(ApplyError::Denied(Denial::Forbidden))) => "NOPERM",
+        PipelineError::Failed(Error::Apply(ApplyError::Denied(_))) => "NOAUTH",
         PipelineError::Failed(Error::StoreFull | Error::Apply(ApplyError::NoSpace)) => "OOM",
         PipelineError::Failed(_) => "ERR",
     };

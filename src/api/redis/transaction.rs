@@ -1,7 +1,9 @@
 //! `WATCH` and `EXEC`: commands that are applied atomically.
 
 use bytes::Bytes;
-use raftkv_kv::{Block, Compare, Error, KeyRange, OPS_MAX, Op, OpResult, Operand, Relation, Session, check_key};
+use raftkv_kv::{
+    ApplyError, Block, Compare, Error, KeyRange, OPS_MAX, Op, OpResult, Operand, Relation, Session, check_key,
+};
 
 use super::client::{Client, TRANSACTION_BYTES_MAX, Transaction, too_large_error};
 use super::commands;
@@ -62,6 +64,7 @@ pub async fn exec(kv: &Session<'_>, transaction: Option<Transaction>) -> Result<
     let done = match kv.transact(blocks, None).await {
         Ok(done) => done.value,
         Err(error) => match error.value {
+            denied @ Error::Apply(ApplyError::Denied(_)) => return Err(denied),
             Error::Apply(error) => return Ok(Frame::Error(format!("EXECABORT not applied: {error}"))),
             Error::TxnTooLarge => return Ok(too_large_error()),
             error => return Err(error),

@@ -127,9 +127,8 @@ impl Session<'_> {
     }
 
     async fn prove(&self, attempt: Attempt<'_>) -> std::result::Result<Proof, Error> {
-        let look_up = || {
-            self.service.log.read_stale(|state| (state.auth().version(), state.auth().user(attempt.user).cloned()))
-        };
+        let look_up =
+            || self.service.log.read_stale(|state| (state.auth().version(), state.auth().user(attempt.user).cloned()));
         let (auth_version, user) = look_up();
         let stored = user.as_ref().and_then(|user| user.password.as_ref());
         // The names of the users are no secret from a client that may do everything.

@@ -50,6 +50,12 @@ impl<'a> Session<'a> {
         self.authorize(Need::Root).await?;
         Ok(Membership(self))
     }
+
+    /// Like [`Session::membership`], without the read barrier, so that a change can arrive at any time.
+    #[cfg(any(test, feature = "testing"))]
+    pub fn membership_unchecked(self) -> Membership<'a> {
+        Membership(self)
+    }
 }
 
 /// A session that may change the members.

@@ -64,10 +64,12 @@ pub use self::users::AuthStatus;
 pub use self::watch::{Event, Events, WatchPosition, Watcher};
 pub use self::writes::check_key;
 pub use crate::command::{
-    Access, Attach, AuthChange, BUMPED_REVISION_MAX, Block, Bounds, PasswordHash, Compare, KEY_BYTES_MAX, KeyRange, OPS_MAX, Op, Operand, Order, OrderBy, Query,
-    Relation,
+    Access, Attach, AuthChange, BUMPED_REVISION_MAX, Block, Bounds, Compare, KEY_BYTES_MAX, KeyRange, OPS_MAX, Op,
+    Operand, Order, OrderBy, PasswordHash, Query, Relation,
 };
-pub use crate::store::{ApplyError, AuthError, Denial, Entry, Expiry, KeyValue, Need, OpResult, Page, Revisions, Role, TxnResult, User};
+pub use crate::store::{
+    ApplyError, AuthError, Denial, Entry, Expiry, KeyValue, Need, OpResult, Page, Revisions, Role, TxnResult, User,
+};
 pub use raftkv_log::{
     Change, ChangeFailure, ClusterId, Conflict, JoinRequest, Leadership, Member, PeerUrl, Profile, Rejection, URLS_MAX,
     etcd_padding,

@@ -12,6 +12,7 @@
 //! Logged-in connections never wait, and each address has one place in the queue for a hash.
 
 use std::collections::HashMap;
+use std::fmt;
 use std::hash::Hash;
 use std::net::{IpAddr, Ipv6Addr};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
@@ -47,6 +48,12 @@ type Digest = CtOutput<Hmac<Sha256>>;
 /// The password that a connection has used last, if it was correct.
 #[derive(Default)]
 pub struct LastPassword(Mutex<Option<Digest>>);
+
+impl fmt::Debug for LastPassword {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("LastPassword")
+    }
+}
 
 impl LastPassword {
     /// A mismatch forgets the password, because a proxy lets other clients guess on this connection.

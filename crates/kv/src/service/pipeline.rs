@@ -54,7 +54,14 @@ impl<'a> Session<'a> {
     /// Starts a pipeline for operations that have already been received. Operations that arrive
     /// later need a new pipeline, because their reads need a new barrier.
     pub fn pipeline(self) -> Pipeline<'a> {
-        Pipeline { session: self, queue: VecDeque::new(), results: VecDeque::new(), is_caught_up: false, has_current_permissions: false, failure: None }
+        Pipeline {
+            session: self,
+            queue: VecDeque::new(),
+            results: VecDeque::new(),
+            is_caught_up: false,
+            has_current_permissions: false,
+            failure: None,
+        }
     }
 }
 

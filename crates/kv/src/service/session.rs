@@ -102,7 +102,10 @@ impl<'a> Session<'a> {
         let identity = self.caller.identity();
         self.service
             .log
-            .read_stale(|state| Revisioned { header: self.service.header(state), value: read(Guarded { state, identity }) })
+            .read_stale(|state| Revisioned {
+                header: self.service.header(state),
+                value: read(Guarded { state, identity }),
+            })
             .split()
     }
 
@@ -173,7 +176,8 @@ impl<'a> Session<'a> {
         blocking::run(move || {
             let _permit = permit;
             // This thread also drops the copy, which may be the last owner of a million keys.
-            let result = copy.map(|state| read(Guarded { state: &state, identity: caller.identity() }, &allowance)).split()?;
+            let result =
+                copy.map(|state| read(Guarded { state: &state, identity: caller.identity() }, &allowance)).split()?;
             Ok((result, RESULT_COPIES * allowance.spent().bytes))
         })
         .await
@@ -215,11 +219,15 @@ mod tests {
         let member = Member::start();
         let session = member.session();
         let busy = member.service.long_reads.acquire_many(LONG_READS_MAX as u32).await;
-        let mut stalled = [(); LONG_READS_MAX].map(|()| Box::pin(session.read_long(|_: Guarded<'_>, _: &Allowance| Ok(()))));
+        let mut stalled =
+            [(); LONG_READS_MAX].map(|()| Box::pin(session.read_long(|_: Guarded<'_>, _: &Allowance| Ok(()))));
         for read in &mut stalled {
             assert!(timeout(WAIT, read).await.is_err(), "the read waits for a permit");
         }
         drop(busy);
-        timeout(WAIT, session.read_long(|_: Guarded<'_>, _: &Allowance| Ok(()))).await.expect("the permits are released").unwrap();
+        timeout(WAIT, session.read_long(|_: Guarded<'_>, _: &Allowance| Ok(())))
+            .await
+            .expect("the permits are released")
+            .unwrap();
     }
 }

@@ -8,7 +8,9 @@ use tracing::info;
 
 use super::session::Guarded;
 use super::{Consistency, Error, Result, Service, Session};
-use crate::command::{Access, AuthChange, Bounds, Command, KEY_BYTES_MAX, KeyRange, PASSWORD_BYTES_MAX, PasswordHash, ROOT, is_valid_name};
+use crate::command::{
+    Access, AuthChange, Bounds, Command, KEY_BYTES_MAX, KeyRange, PASSWORD_BYTES_MAX, PasswordHash, ROOT, is_valid_name,
+};
 use crate::store::{Allowance, Auth, AuthError, Need, Role, State, User};
 
 /// Whether authentication is on.
@@ -52,7 +54,9 @@ impl Session<'_> {
 
     pub async fn role(&self, name: &str) -> Result<Arc<Role>> {
         self.wait_for(Consistency::Linearizable).await?;
-        self.read_local(|state| Ok(role(state.require(Need::OwnRole(name))?.auth(), name).ok_or(AuthError::RoleNotFound)?))
+        self.read_local(|state| {
+            Ok(role(state.require(Need::OwnRole(name))?.auth(), name).ok_or(AuthError::RoleNotFound)?)
+        })
     }
 
     /// Hashes a new password of 1 to 1024 bytes, for an [`AuthChange`].

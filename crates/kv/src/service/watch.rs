@@ -462,7 +462,9 @@ impl Watcher {
     /// Skips to `next`, which another watcher of the same keys has reached from this position.
     pub fn follow(&mut self, next: WatchPosition) -> Result<(), ApplyError> {
         self.check_start()?;
-        let newest = self.log.read_stale(|state| state.authorize(self.caller.identity(), Need::Read(&self.keys)).map(|()| state.revision()))?;
+        let newest = self.log.read_stale(|state| {
+            state.authorize(self.caller.identity(), Need::Read(&self.keys)).map(|()| state.revision())
+        })?;
         (self.next, self.gap) = (next, None);
         self.set_caught_up(next.revision > newest);
         Ok(())

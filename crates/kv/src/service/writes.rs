@@ -59,7 +59,9 @@ impl Session<'_> {
 
     async fn read_txn(&self, txn: Vec<Block<'_>>, consistency: Consistency) -> Result<TxnResult> {
         self.wait_for(consistency).await?;
-        if let Some(result) = self.read_short(|state, allowance| state.require(Need::Txn(&txn))?.read_blocks(&txn, allowance)) {
+        if let Some(result) =
+            self.read_short(|state, allowance| state.require(Need::Txn(&txn))?.read_blocks(&txn, allowance))
+        {
             return result;
         }
         // The read runs on another thread, which cannot borrow the keys of the request.
@@ -150,9 +152,13 @@ impl Session<'_> {
     async fn stored_result(&self, id: &[u8], command: &Command<'_>, encoded: &[u8]) -> Option<Committed> {
         self.wait_for(Consistency::Linearizable).await.ok()?;
         let allowance = Allowance::new(Cost::LONG);
-        let stored = self.read_local(|state| Ok(state.require(Need::Command(command))?.stored_result(id, encoded, &allowance)));
+        let stored =
+            self.read_local(|state| Ok(state.require(Need::Command(command))?.stored_result(id, encoded, &allowance)));
         let Revisioned { header, value } = stored.ok()?;
-        value.map(|CommandResult { revision, result }| Revisioned { header: Header { revision, ..header }, value: result })
+        value.map(|CommandResult { revision, result }| Revisioned {
+            header: Header { revision, ..header },
+            value: result,
+        })
     }
 
     /// Replicates an encoded command in the caller's name, and waits until this member has applied it.

@@ -129,7 +129,9 @@ impl State {
     fn check(&self, identity: Identity<'_>, command: &Command<'_>) -> Result<(), Denial> {
         match command {
             // Members send these in their own name.
-            Command::Clock { .. } | Command::RequestClock | Command::Settings { .. } | Command::RenewTokens(_) => Ok(()),
+            Command::Clock { .. } | Command::RequestClock | Command::Settings { .. } | Command::RenewTokens(_) => {
+                Ok(())
+            }
             // Each of its commands is checked when it runs, and fails alone.
             Command::Batch(_) => Ok(()),
             command => self.authorize(identity, Need::Command(command)),
@@ -180,8 +182,7 @@ impl State {
             // A retry also gets the revision of the original result.
             Command::Once { id, command } => return self.run_once(context, id, command),
             Command::Batch(commands) => {
-                let outputs =
-                    commands.into_iter().map(|command| self.run_or_defer(context, decode_inner(command)));
+                let outputs = commands.into_iter().map(|command| self.run_or_defer(context, decode_inner(command)));
                 Ok(Done::Batch(
                     outputs.take_while(|output| !matches!(output.result, Err(ApplyError::Deferred))).collect(),
                 ))

@@ -16,9 +16,8 @@ pub struct Role {
 
 impl Role {
     pub fn new(permissions: Permissions) -> Self {
-        let union_without = |other: Access| {
-            union(permissions.iter().filter(|(_, access)| **access != other).map(|(keys, _)| keys))
-        };
+        let union_without =
+            |other: Access| union(permissions.iter().filter(|(_, access)| **access != other).map(|(keys, _)| keys));
         Role { readable: union_without(Access::Write), writable: union_without(Access::Read), permissions }
     }
 

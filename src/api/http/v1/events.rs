@@ -188,15 +188,16 @@ mod tests {
         put(2, b"a/1");
         put(3, b"b/1");
         let (events, cluster_id) = (SharedEvents::default(), ClusterId::new(7).unwrap());
-        let watch = |prefix: &str| {
+        let watch = async |prefix: &str| {
             member
                 .session()
                 .resume(KeyRange::Prefix(prefix.as_bytes().to_vec().into()), WatchPosition::start_of(2))
+                .await
                 .unwrap()
                 .value
         };
         let stream = Format::Stream { prev: false };
-        let mut watchers = [watch("a"), watch("a")];
+        let mut watchers = [watch("a").await, watch("a").await];
         let mut texts = Vec::new();
         for watcher in &mut watchers {
             texts.push(
@@ -204,7 +205,8 @@ mod tests {
             );
         }
         assert_eq!(texts[0].as_ptr(), texts[1].as_ptr());
-        for (mut watcher, format) in [(watch("b"), stream), (watch("a"), Format::LongPoll { prev: false })] {
+        for (mut watcher, format) in [(watch("b").await, stream), (watch("a").await, Format::LongPoll { prev: false })]
+        {
             let other =
                 events.next(&mut watcher, format, cluster_id, member.session().account()).await.unwrap().unwrap();
             assert_ne!(other.text, texts[0]);
@@ -212,7 +214,7 @@ mod tests {
         // The change came after the text was encoded.
         put(4, b"a/2");
         let [first, second] = &mut watchers;
-        for watcher in [first, second, &mut watch("a")] {
+        for watcher in [first, second, &mut watch("a").await] {
             let mut text = Vec::new();
             while let Some(next) = events.next(watcher, stream, cluster_id, member.session().account()).await.unwrap() {
                 text.extend_from_slice(&next.text);

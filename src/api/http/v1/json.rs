@@ -4,6 +4,8 @@ use base64::prelude::{BASE64_STANDARD, Engine};
 use raftkv_kv::{Entry, KeyValue, Revisions};
 use serde::Serialize;
 
+use crate::api::error::ApiError;
+
 /// A key or a value. The variant determines the field name.
 #[derive(Serialize)]
 #[serde(rename_all = "snake_case")]
@@ -42,6 +44,19 @@ pub fn entry<'a>(key: &'a [u8], found: &'a KeyValue, with_value: bool) -> JsonEn
 
 pub fn entries(entries: &[Entry], with_values: bool) -> Vec<JsonEntry<'_>> {
     entries.iter().map(|listed| entry(&listed.key, &listed.found, with_values)).collect()
+}
+
+/// Returns the bytes of a field that is given as text or as base64.
+pub fn bytes(name: &str, text: Option<String>, base64: Option<String>) -> Result<Option<Vec<u8>>, ApiError> {
+    match (text, base64) {
+        (None, None) => Ok(None),
+        (Some(text), None) => Ok(Some(text.into_bytes())),
+        (None, Some(base64)) => match BASE64_STANDARD.decode(base64) {
+            Ok(bytes) => Ok(Some(bytes)),
+            Err(_) => Err(ApiError::bad_request(format!("{name}_base64 is not valid base64"))),
+        },
+        (Some(_), Some(_)) => Err(ApiError::bad_request(format!("use either {name} or {name}_base64"))),
+    }
 }
 
 /// Appends `value` and a newline.

@@ -35,8 +35,9 @@ pub async fn add(mut request: Request<'_>) -> HandlerResult {
     request.end()?;
     let urls = read_urls(request.client, request.body).await?;
     let join_request = JoinRequest { id: 0, urls, stays_learner, directory: None };
+    let membership = request.kv.membership().await.map_err(ApiError::write)?;
     let Revisioned { header, value: id } =
-        request.kv.reconfigure(Change::Join(join_request)).await.map_err(ApiError::change)?;
+        membership.reconfigure(Change::Join(join_request)).await.map_err(ApiError::change)?;
     Ok(Success { status: StatusCode::CREATED, ..Success::json(header, &json!({ "id": id })) })
 }
 
@@ -62,7 +63,8 @@ pub async fn respond(mut request: Request<'_>, path: &str) -> HandlerResult {
         _ => return Err(ApiError::method("GET, HEAD, PUT, DELETE")),
     };
     request.end()?;
-    let changed = request.kv.reconfigure(change).await.map_err(ApiError::change)?;
+    let membership = request.kv.membership().await.map_err(ApiError::write)?;
+    let changed = membership.reconfigure(change).await.map_err(ApiError::change)?;
     Ok(Success::done(changed.header))
 }
 
@@ -70,8 +72,13 @@ pub async fn respond(mut request: Request<'_>, path: &str) -> HandlerResult {
 async fn put(mut request: Request<'_>, id: u64) -> HandlerResult {
     let must_exist = request.headers.must_exist();
     request.end()?;
-    let (kv, member) = (request.kv, Member { id, urls: read_urls(request.client, request.body).await? });
-    let changed = if must_exist { kv.update_member(member).await } else { kv.reconfigure(Change::Add(member)).await };
+    let member = Member { id, urls: read_urls(request.client, request.body).await? };
+    let membership = request.kv.membership().await.map_err(ApiError::write)?;
+    let changed = if must_exist {
+        membership.update_member(member).await
+    } else {
+        membership.reconfigure(Change::Add(member)).await
+    };
     changed.map(|done| Success::done(done.header)).map_err(|failure| match failure.value {
         ChangeFailure::Conflict(Conflict::NoMember(_)) if must_exist => {
             ApiError::new(StatusCode::PRECONDITION_FAILED, format!("there is no member {id}")).header(failure.header)

@@ -2,6 +2,7 @@
 //!
 //! Handlers only translate between HTTP and [`Session`]. Errors are RFC 9457 problem details.
 
+mod auth;
 mod backup;
 mod events;
 mod json;
@@ -9,7 +10,9 @@ mod keys;
 mod leases;
 mod list;
 mod members;
+mod roles;
 mod txn;
+mod users;
 mod watch;
 
 use std::sync::Arc;
@@ -102,13 +105,20 @@ impl Success {
 
 type HandlerResult = Result<Success, ApiError>;
 
-/// Responds to a request whose path starts with [`PREFIX`].
-pub async fn respond(request: HttpRequest<'_>, events: &Arc<SharedEvents>, builder: ResponseBuilder) -> HttpResponse {
+/// Responds to a request whose path starts with [`PREFIX`]. `kv` is an error if the client was not admitted.
+pub async fn respond(
+    request: HttpRequest<'_>,
+    kv: Result<Session<'_>, ApiError>,
+    events: &Arc<SharedEvents>,
+    builder: ResponseBuilder,
+) -> HttpResponse {
     let HttpRequest { client, method, uri, headers, body } = request;
-    let (api, kv, path) = (&*client.api, client.kv(), &uri.path()[PREFIX.len()..]);
+    let (api, path) = (&*client.api, &uri.path()[PREFIX.len()..]);
     let is_idempotent = headers.is_idempotent();
-    let result = match Parameters::parse(uri.query()) {
-        Ok(parameters) => route(Request { api, client, kv, events, method, headers, parameters, body }, path).await,
+    let result = match kv.and_then(|kv| Ok((kv, Parameters::parse(uri.query())?))) {
+        Ok((kv, parameters)) => {
+            route(Request { api, client, kv, events, method, headers, parameters, body }, path).await
+        }
         Err(rejection) => Err(rejection),
     };
     let at = |header: Header| builder.raft(header, api.service.leadership().leader).store_revision(header.revision);
@@ -162,8 +172,24 @@ async fn route(request: Request<'_>, path: &str) -> HandlerResult {
             Some(("leases", id)) => leases::respond(request, id).await,
             // Boxed, so that this rare branch does not enlarge every request's future.
             Some(("members", path)) => Box::pin(members::respond(request, path)).await,
-            _ => Err(ApiError::no_path()),
+            _ => Box::pin(route_auth(request, path)).await,
         },
+    }
+}
+
+/// Routes the paths of users and roles. A name in a path is percent-encoded.
+async fn route_auth(request: Request<'_>, path: &str) -> HandlerResult {
+    match path.split('/').collect::<Vec<_>>()[..] {
+        ["auth"] => auth::status(request).await,
+        ["auth", "tokens"] => auth::issue_token(request).await,
+        ["users"] => users::all(request).await,
+        ["users", user] => users::one(request, auth::name(user)?).await,
+        ["users", user, "password"] => users::password(request, auth::name(user)?).await,
+        ["users", user, "roles", role] => users::role(request, auth::name(user)?, auth::name(role)?).await,
+        ["roles"] => roles::all(request).await,
+        ["roles", role] => roles::one(request, auth::name(role)?).await,
+        ["roles", role, "permissions"] => roles::permissions(request, auth::name(role)?).await,
+        _ => Err(ApiError::no_path()),
     }
 }
 

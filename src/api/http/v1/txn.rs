@@ -8,12 +8,11 @@
 //! }
 //! ```
 
-use base64::prelude::{BASE64_STANDARD, Engine};
 use hyper::StatusCode;
 use raftkv_kv::{self as kv, Block, KeyRange, OpResult, Operand, Query, Relation, Revisioned, TxnResult};
 use serde::{Deserialize, Serialize};
 
-use super::json::{self, Field, JsonEntry};
+use super::json::{self, Field, JsonEntry, bytes};
 use super::keys::attach;
 use super::{HandlerResult, Request, Success};
 use crate::api::error::ApiError;
@@ -159,19 +158,6 @@ fn add_block(blocks: &mut Vec<Block<'static>>, txn: Txn) -> Result<u32, ApiError
     let or_else = txn.or_else.into_iter().map(|op| op.read(blocks)).collect::<Result<_, _>>()?;
     blocks[index] = Block { when, then, or_else };
     Ok(index as u32)
-}
-
-/// Returns the bytes of a field that is given as text or as base64.
-fn bytes(name: &str, text: Option<String>, base64: Option<String>) -> Result<Option<Vec<u8>>, ApiError> {
-    match (text, base64) {
-        (None, None) => Ok(None),
-        (Some(text), None) => Ok(Some(text.into_bytes())),
-        (None, Some(base64)) => match BASE64_STANDARD.decode(base64) {
-            Ok(bytes) => Ok(Some(bytes)),
-            Err(_) => Err(ApiError::bad_request(format!("{name}_base64 is not valid base64"))),
-        },
-        (Some(_), Some(_)) => Err(ApiError::bad_request(format!("use either {name} or {name}_base64"))),
-    }
 }
 
 fn key(text: Option<String>, base64: Option<String>) -> Result<Vec<u8>, ApiError> {

@@ -39,7 +39,8 @@ pub async fn get(mut request: Request<'_>) -> HandlerResult {
         Some(id) => {
             let (position, cluster_id) = parse_id(id)
                 .ok_or_else(|| ApiError::bad_request("invalid event ID; pass the last event's ID unchanged"))?;
-            request.kv.check_cluster_id(cluster_id).await.and_then(|_| request.kv.resume(range, position))
+            request.kv.check_cluster_id(cluster_id).await.map_err(ApiError::read)?;
+            request.kv.resume(range, position).await
         }
         None => request.kv.watch(range, revision).await,
     };

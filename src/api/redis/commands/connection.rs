@@ -1,38 +1,66 @@
 //! Commands that only change the state of the connection.
 
 use bytes::Bytes;
+use raftkv_kv::{ApplyError, Credentials, Denial, Error, LastPassword, Need};
 
 use super::server::REDIS_VERSION;
+use crate::api::Api;
 use crate::api::redis::client::{Client, Queue, Watched};
 use crate::api::redis::resp::{Frame, Protocol};
 use crate::api::redis::step::{integer, is, syntax_error};
 
-pub fn auth(_: &mut Client, _: &[Bytes]) -> Frame {
-    // ioredis continues if it finds the words "without any password configured for the default user".
-    Frame::error("raftkv runs without any password configured for the default user; connect without one")
+/// The user of `AUTH` with only a password.
+const DEFAULT_USER: &[u8] = b"default";
+
+/// `AUTH [user] password`
+pub async fn auth(api: &Api, client: &mut Client, arguments: &[Bytes]) -> Result<Frame, Error> {
+    match arguments {
+        [_, password] => log_in(api, client, DEFAULT_USER, password).await,
+        [_, user, password] => log_in(api, client, user, password).await,
+        _ => Ok(syntax_error()),
+    }
+}
+
+/// Replaces the connection's login, also with a wrong password: later commands must not run as a user
+/// that the client did not mean.
+async fn log_in(api: &Api, client: &mut Client, user: &[u8], password: &[u8]) -> Result<Frame, Error> {
+    let credentials = Credentials::Password { user, password, last: &LastPassword::default() };
+    client.caller = api.session(&client.caller).log_in(credentials).await?;
+    match api.session(&client.caller).authorize(Need::User).await.map_err(Error::from) {
+        Err(Error::Apply(ApplyError::Denied(Denial::InvalidCredentials))) => {
+            Ok(Frame::Error("WRONGPASS invalid username-password pair or user is disabled.".to_owned()))
+        }
+        Err(error) => Err(error),
+        Ok(()) => {
+            client.standing.trust();
+            Ok(Frame::OK)
+        }
+    }
 }
 
 /// `HELLO [version [AUTH user password] [SETNAME name]]`
-pub fn hello(client: &mut Client, arguments: &[Bytes]) -> Frame {
-    let mut protocol = client.protocol;
-    if let Some(version) = arguments.get(1) {
-        protocol = match &version[..] {
-            b"2" => Protocol::Resp2,
-            b"3" => Protocol::Resp3,
-            _ => return Frame::Error("NOPROTO unsupported protocol version".to_owned()),
-        };
-    }
-    let mut options = arguments.iter().skip(2);
-    while let Some(option) = options.next() {
-        let reply = match options.next() {
-            Some(name) if is(option, "SETNAME") => client.set_name(name),
-            Some(_) if is(option, "AUTH") => auth(client, arguments),
-            _ => syntax_error(),
+pub async fn hello(api: &Api, client: &mut Client, arguments: &[Bytes]) -> Result<Frame, Error> {
+    let protocol = match arguments.get(1).map(|version| &version[..]) {
+        None => client.protocol,
+        Some(b"2") => Protocol::Resp2,
+        Some(b"3") => Protocol::Resp3,
+        Some(_) => return Ok(Frame::Error("NOPROTO unsupported protocol version".to_owned())),
+    };
+    let mut options = arguments.get(2..).unwrap_or_default();
+    while !options.is_empty() {
+        let reply;
+        (reply, options) = match options {
+            [option, name, rest @ ..] if is(option, "SETNAME") => (client.set_name(name), rest),
+            [option, user, password, rest @ ..] if is(option, "AUTH") => {
+                (log_in(api, client, user, password).await?, rest)
+            }
+            _ => return Ok(syntax_error()),
         };
         if reply != Frame::OK {
-            return reply;
+            return Ok(reply);
         }
     }
+    api.session(&client.caller).authorize(Need::User).await?;
     client.protocol = protocol;
     let version = if protocol == Protocol::Resp3 { 3 } else { 2 };
     let facts = [
@@ -45,7 +73,7 @@ pub fn hello(client: &mut Client, arguments: &[Bytes]) -> Frame {
         ("role", Frame::text("master")),
         ("modules", Frame::Array(Vec::new())),
     ];
-    Frame::Map(facts.into_iter().map(|(name, value)| (Frame::text(name), value)).collect())
+    Ok(Frame::Map(facts.into_iter().map(|(name, value)| (Frame::text(name), value)).collect()))
 }
 
 pub fn select(_: &mut Client, arguments: &[Bytes]) -> Frame {
@@ -62,7 +90,7 @@ pub fn quit(client: &mut Client, _: &[Bytes]) -> Frame {
 }
 
 pub fn reset(client: &mut Client, _: &[Bytes]) -> Frame {
-    *client = Client::new(client.id, client.caller.clone());
+    client.reset();
     Frame::Simple("RESET")
 }
 

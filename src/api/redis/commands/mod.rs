@@ -1,6 +1,6 @@
 //! The command table. Each command has one row in [`COMMANDS`].
 
-mod connection;
+pub mod connection;
 mod keys;
 pub mod server;
 mod strings;
@@ -37,7 +37,9 @@ pub enum Run {
 /// Commands that the pipeline runs one by one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Standalone {
+    Auth,
     Exec,
+    Hello,
     Info,
     RandomKey,
     Scan,
@@ -86,7 +88,7 @@ const fn other(name: &'static str, arguments: i64, run: Run, summary: &'static s
 /// Sorted by name.
 pub const COMMANDS: &[Command] = &[
     write("APPEND", 3, Keys::First, strings::append, "Appends to a value"),
-    other("AUTH", -2, Run::Client(connection::auth), "Fails, because there are no passwords"),
+    other("AUTH", -2, Run::Standalone(Standalone::Auth), "Logs in"),
     other("CLIENT", -2, Run::Client(connection::client), "Names the connection"),
     // Its reply is large, so it must not accumulate in a pipeline or a transaction.
     other("COMMAND", -1, Run::Client(|_, arguments| command(arguments)), "Lists the commands"),
@@ -114,7 +116,7 @@ pub const COMMANDS: &[Command] = &[
     write("GETEX", -2, Keys::First, strings::getex, "Returns a value and sets its expiry"),
     read("GETRANGE", 4, Keys::First, strings::getrange, "Returns a part of a value"),
     write("GETSET", 3, Keys::First, strings::getset, "Sets a key and returns its previous value"),
-    other("HELLO", -1, Run::Client(connection::hello), "Selects the protocol version"),
+    other("HELLO", -1, Run::Standalone(Standalone::Hello), "Selects the protocol version, and logs in"),
     write("INCR", 2, Keys::First, |args| strings::add(&args[1], 1), "Adds 1 to a number"),
     write("INCRBY", 3, Keys::First, strings::incrby, "Adds to a number"),
     other("INFO", -1, Run::Standalone(Standalone::Info), "Returns server information"),
@@ -201,6 +203,12 @@ impl Command {
                 Err(Frame::error(format!("{} is not allowed in a transaction", self.name)))
             }
         }
+    }
+
+    /// Returns whether a client needs no login for this command. For all others it does, and the store
+    /// checks the keys.
+    pub fn is_public(&self) -> bool {
+        matches!(self.name, "AUTH" | "HELLO" | "QUIT" | "RESET")
     }
 
     /// Returns whether the command runs immediately after `MULTI`.

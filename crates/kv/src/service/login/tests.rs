@@ -1,0 +1,102 @@
+use raftkv_log::Rejection;
+use raftkv_log::channel::Proposal;
+
+use super::*;
+use crate::command::{AuthChange, Identity, ROOT};
+use crate::store::TOKEN_TTL_MILLIS;
+use crate::testing::{Member, caller};
+use crate::{ApplyError, Denial, Need};
+
+const ADMIN: Identity<'_> = Identity { user: ROOT, proof: Proof::Certificate, has_open_access: true };
+
+impl Member {
+    /// Applies a command that `root` has sent to another member.
+    fn apply_as_root(&self, command: Command<'_>) {
+        let command = Command::As { identity: ADMIN, command: &command.encode().unwrap() };
+        self.apply(self.service.position().index + 1, command);
+    }
+
+    fn issue(&self, token: &str) {
+        self.apply_as_root(Command::IssueToken(Sha256::digest(token).into()));
+    }
+
+    fn set_clock(&self, now_millis: u64) {
+        let applied = self.service.position().index;
+        self.apply(applied + 1, Command::Clock { term: 1, applied, now_millis, grace_millis: 0 });
+    }
+
+    fn has_token(&self, token: &str) -> bool {
+        self.service.log.read_stale(|state| state.auth().tokens().get(&Sha256::digest(token).into()).is_some())
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn token_expires_unless_it_is_used() {
+    let mut member = Member::start();
+    let (service, stranger) = (member.service.clone(), caller());
+    let log_in = async |token: &str| service.by(&stranger).log_in(Credentials::Token(token.as_bytes())).await.unwrap();
+    member.apply_as_root(Command::Auth(AuthChange::Bootstrap));
+    let tokens = ["used", "streaming", "idle"];
+    tokens.into_iter().for_each(|token| member.issue(token));
+    member.set_clock(0);
+    let (_stream, _) = (log_in("streaming").await, log_in("idle").await.login.map(drop));
+    member.serve(sleep(2 * RENEWAL_INTERVAL), |_, proposal| panic!("an early renewal: {proposal:?}")).await;
+
+    member.set_clock(TOKEN_TTL_MILLIS * 3 / 4);
+    log_in("used").await;
+    member.serve(sleep(2 * RENEWAL_INTERVAL), Member::commit).await;
+    member.set_clock(TOKEN_TTL_MILLIS);
+    assert_eq!(tokens.map(|token| member.has_token(token)), [true, true, false]);
+    member.set_clock(2 * TOKEN_TTL_MILLIS);
+    assert_eq!(tokens.map(|token| member.has_token(token)), [false; 3]);
+}
+
+/// The client has logged in at the leader, and this follower has not applied that yet.
+#[tokio::test]
+async fn member_catches_up_before_it_rejects_a_token() {
+    let mut member = Member::start();
+    let (service, stranger) = (member.service.clone(), caller());
+    member.apply_as_root(Command::Auth(AuthChange::Bootstrap));
+    let request = async |token: &str| {
+        let caller = service.by(&stranger).log_in(Credentials::Token(token.as_bytes())).await?;
+        Ok::<_, Error>(service.by(&caller).authorize(Need::Root).await?)
+    };
+    let catch_up = |member: &Member, barrier| {
+        member.issue("new");
+        member.commit(barrier);
+    };
+    assert_eq!(member.serve(request("new"), catch_up).await, Ok(()));
+    let denied = Err(ApplyError::Denied(Denial::InvalidCredentials).into());
+    assert_eq!(member.serve(request("wrong"), Member::commit).await, denied);
+    let no_leader = |_: &Member, barrier| match barrier {
+        Proposal::Read { reply } => reply.send(Err(Rejection::NoLeader)).unwrap(),
+        other => panic!("{other:?}"),
+    };
+    assert_eq!(member.serve(request("unknown"), no_leader).await, Err(Error::NotApplied(Rejection::NoLeader)));
+}
+
+/// The password is changed while the read waits at its barrier.
+#[tokio::test]
+async fn read_is_checked_on_the_state_that_answers() {
+    let mut member = Member::start();
+    let (service, stranger) = (member.service.clone(), caller());
+    member.apply_as_root(Command::Auth(AuthChange::Bootstrap));
+    member.issue("token");
+    let root = service.by(&stranger).log_in(Credentials::Token(b"token")).await.unwrap();
+    let session = service.by(&root);
+    let read = member.serve(session.get(b"k", None, crate::Consistency::Linearizable), |member, barrier| {
+        member.apply_as_root(Command::Auth(AuthChange::SetPassword { user: ROOT.into(), password: None }));
+        member.commit(barrier);
+    });
+    assert_eq!(read.await.unwrap_err().value, ApplyError::Denied(Denial::InvalidCredentials).into());
+}
+
+/// The first client has a certificate, which would allow everything while authentication is off.
+#[tokio::test]
+async fn new_cluster_enables_auth_before_first_write() {
+    let mut member = Member::start();
+    member.service = member.service.auth_in_new_cluster(true);
+    let (service, app) = (member.service.clone(), Caller { login: Some(Login::certificate("app")), ..caller() });
+    let written = member.serve(service.by(&app).put(b"k", b"v"), Member::commit).await;
+    assert_eq!(written.unwrap_err().value, ApplyError::Denied(Denial::UnknownUser).into());
+}

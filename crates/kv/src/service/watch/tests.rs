@@ -37,7 +37,7 @@ impl Store {
     }
 
     fn watch_from(&self, keys: KeyRange<'static>, next: WatchPosition) -> Watcher {
-        Watcher::new(self.log.clone(), self.watchers.clone(), keys, next, &crate::testing::caller().account)
+        Watcher::new(self.log.clone(), self.watchers.clone(), keys, next, crate::testing::caller())
     }
 
     /// Returns a watcher that has seen all changes.
@@ -220,7 +220,13 @@ async fn stalled_watcher_ends_when_the_backlog_is_full() {
     let account = crate::Budget::new(4 << 20).open();
     let watch = |key| {
         let (keys, from) = (KeyRange::One(text(key)), WatchPosition::start_of(2));
-        let mut watcher = Watcher::new(store.log.clone(), store.watchers.clone(), keys, from, &account);
+        let mut watcher = Watcher::new(
+            store.log.clone(),
+            store.watchers.clone(),
+            keys,
+            from,
+            Caller { account: account.clone(), ..crate::testing::caller() },
+        );
         assert_eq!(count_events(&mut watcher), Ok(0));
         watcher
     };

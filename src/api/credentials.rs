@@ -1,0 +1,79 @@
+//! The `Authorization` header, and the metadata in which etcd's clients send their token.
+
+use base64::prelude::{BASE64_STANDARD, Engine};
+use hyper::HeaderMap;
+use hyper::header::{AUTHORIZATION, HeaderName, HeaderValue};
+use raftkv_kv::{Credentials, LastPassword};
+
+static TOKEN: HeaderName = HeaderName::from_static("token");
+
+/// The credentials of a request.
+pub enum Authorization {
+    /// The decoded `user:password` of RFC 7617.
+    Basic(Vec<u8>),
+    /// A token, from this offset on.
+    Token(HeaderValue, usize),
+}
+
+impl Authorization {
+    pub fn of_http(headers: &mut HeaderMap) -> Option<Self> {
+        headers.remove(AUTHORIZATION).and_then(Authorization::parse)
+    }
+
+    pub fn of_grpc(headers: &mut HeaderMap) -> Option<Self> {
+        headers.remove(&TOKEN).and_then(Authorization::parse).or_else(|| Authorization::of_http(headers))
+    }
+
+    /// Any value but an empty one is credentials. A malformed one is wrong credentials, and must not
+    /// fall back to the client certificate.
+    pub fn parse(header: HeaderValue) -> Option<Self> {
+        let value = header.as_bytes();
+        let after = |scheme: &[u8]| {
+            let (start, rest) = value.split_at_checked(scheme.len())?;
+            start.eq_ignore_ascii_case(scheme).then(|| rest.trim_ascii_start())
+        };
+        if let Some(encoded) = after(b"Basic ") {
+            return Some(Authorization::Basic(BASE64_STANDARD.decode(encoded).unwrap_or_default()));
+        }
+        // etcd's clients send the token without a scheme.
+        let offset = after(b"Bearer ").map_or(0, |token| value.len() - token.len());
+        (!value.is_empty()).then_some(Authorization::Token(header, offset))
+    }
+
+    pub fn credentials<'a>(&'a self, last: &'a LastPassword) -> Credentials<'a> {
+        match self {
+            Authorization::Basic(text) => {
+                let mut parts = text.splitn(2, |byte| *byte == b':');
+                let (user, password) = (parts.next().unwrap_or_default(), parts.next().unwrap_or_default());
+                Credentials::Password { user, password, last }
+            }
+            Authorization::Token(header, offset) => Credentials::Token(&header.as_bytes()[*offset..]),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_form_names_a_user_or_a_token() {
+        for (header, expected) in [
+            ("Basic YXBwOmE6Yg==", Some("app has a:b")),
+            ("bASIC   YXBw", Some("app has ")),
+            ("Basic !", Some(" has ")),
+            ("Bearer abc", Some("token abc")),
+            ("abc", Some("token abc")),
+            ("Digest abc", Some("token Digest abc")),
+            ("", None),
+        ] {
+            let found = Authorization::parse(HeaderValue::from_static(header)).map(|found| {
+                match found.credentials(&LastPassword::default()) {
+                    Credentials::Password { user, password, .. } => [user, b" has ", password].concat(),
+                    Credentials::Token(token) => [b"token ", token].concat(),
+                }
+            });
+            assert_eq!(found.as_deref(), expected.map(str::as_bytes), "{header}");
+        }
+    }
+}
