@@ -9,6 +9,7 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 use raftkv_log::metrics::{self as log, add};
+use raftkv_net::PlainConnections;
 
 use crate::logs;
 
@@ -35,6 +36,8 @@ pub struct Metrics {
     client_memory_bytes: Gauge,
     client_memory_limit_bytes: Gauge,
     client_evictions: Counter,
+    pub plain_connections: PlainConnections,
+    certificate_expiry: Family<[(&'static str, &'static str); 1], Gauge>,
     pub redis_commands: Counter,
     pub redis_connections: Gauge,
     pub applied_index: Gauge,
@@ -65,6 +68,19 @@ impl Metrics {
             ),
             client_memory_limit_bytes: add(to, "client_memory_limit_bytes", "The value of --client-memory-bytes"),
             client_evictions: add(to, "client_evictions", "Connections closed because clients used too much memory"),
+            plain_connections: PlainConnections {
+                open: add(to, "tls_plain_connections", "Open plain connections that --allow-plain permits"),
+                accepted: add(
+                    to,
+                    "tls_plain_connections_accepted",
+                    "Plain connections that --allow-plain has permitted",
+                ),
+            },
+            certificate_expiry: add(
+                to,
+                "tls_certificate_expiry_seconds",
+                "Unix time at which a certificate in use ends",
+            ),
             redis_commands: add(to, "redis_commands", "Redis commands served"),
             redis_connections: add(to, "redis_connections", "Open Redis connections"),
             applied_index: add(to, "raft_applied_index", "Highest index applied by the store"),
@@ -90,6 +106,11 @@ impl Metrics {
         self.client_memory_bytes.set(budget.used_bytes() as i64);
         self.client_memory_limit_bytes.set(budget.bytes_max() as i64);
         self.client_evictions.inner().store(budget.evictions(), Ordering::Relaxed);
+    }
+
+    /// Records when a certificate ends.
+    pub fn record_expiry(&self, certificate: &'static str, unix_seconds: i64) {
+        self.certificate_expiry.get_or_create(&[("certificate", certificate)]).set(unix_seconds);
     }
 
     /// Returns the metrics in the OpenMetrics text format.

@@ -17,6 +17,7 @@ pub struct Client {
     /// Whether the client connected to a loopback address.
     pub is_local: bool,
     pub is_http2: bool,
+    pub is_tls: bool,
     /// Ends waiting calls and streams: on shutdown, or when an HTTP/1 client has left.
     pub closing: CancellationToken,
     /// Whether the current HTTP/1 request may wait indefinitely.
@@ -27,7 +28,15 @@ impl Client {
     pub fn new(api: Arc<Api>, connection: &Connection, stopping: CancellationToken) -> io::Result<Self> {
         let caller = api.caller("HTTP/1", connection.peer_addr()?);
         let is_local = connection.local_addr()?.ip().is_loopback();
-        Ok(Client { api, caller, is_local, is_http2: false, closing: stopping, is_waiting: AtomicBool::new(false) })
+        Ok(Client {
+            api,
+            caller,
+            is_local,
+            is_http2: false,
+            is_tls: connection.is_tls(),
+            closing: stopping,
+            is_waiting: AtomicBool::new(false),
+        })
     }
 
     /// Returns this client after it has turned out to speak HTTP/2.

@@ -45,7 +45,10 @@ fn defaults_start_one_node_on_port_9121() {
 fn defaults_match_the_log_library() {
     let config = serve("").unwrap();
     let library = Options::new(Startup::default(), config.data_dir());
-    assert_eq!(format!("{:?}", config.log_options(library.snapshots.memory_bytes_max)), format!("{library:?}"));
+    assert_eq!(
+        format!("{:?}", config.log_options(library.snapshots.memory_bytes_max, Default::default())),
+        format!("{library:?}")
+    );
 }
 
 #[test]
@@ -57,7 +60,11 @@ fn join_takes_a_boolean_or_a_list() {
         ("--join=true", Some(0)),
         ("--join http://a:1,http://b:1", Some(2)),
     ] {
-        assert_eq!(serve(flags).unwrap().log_options(1 << 30).startup.join.map(|urls| urls.len()), urls, "{flags}");
+        assert_eq!(
+            serve(flags).unwrap().log_options(1 << 30, Default::default()).startup.join.map(|urls| urls.len()),
+            urls,
+            "{flags}"
+        );
     }
 }
 

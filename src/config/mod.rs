@@ -3,14 +3,16 @@
 //! A field's name determines its flag, `--data-dir`, and its environment variable,
 //! `RAFTKV_DATA_DIR`.
 
+mod tls;
 pub mod values;
 
 use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{ArgAction, Args};
-use raftkv_log::{ClientUrl, Member, Options, PeerUrl, SnapshotPolicy, Startup};
+use raftkv_log::{ClientUrl, Member, Options, PeerUrl, SnapshotPolicy, Startup, Tls};
 
+use self::tls::TlsFlags;
 pub use self::values::Join;
 use self::values::{
     bytes, client_urls, duration, host_port, id, join, members, name, number, origins, own_urls, peer_urls, value,
@@ -219,11 +221,38 @@ pub struct Config {
     /// Format of the log lines on stderr
     #[arg(long, value_name = "FORMAT", default_value = "text", help_heading = "Limits and logs")]
     pub log_format: LogFormat,
+
+    #[command(flatten)]
+    pub tls: TlsFlags,
 }
 
 impl Config {
+    /// Checks that the flags do not contradict each other. The error says what to change.
+    pub fn check(&self) -> Result<(), String> {
+        let listed = self.cluster.iter().flat_map(|member| &member.urls).map(|url| ("--cluster", url));
+        let advertised = self.advertise_peer.iter().flatten().map(|url| ("--advertise-peer", url));
+        let join = if let Join::Through(urls) = &self.join { &urls[..] } else { &[] };
+        let mut urls = listed.chain(advertised).chain(join.iter().map(|url| ("--join", url)));
+        self.tls.check(urls.find(|(_, url)| url.is_https()).map(|(flag, _)| flag))
+    }
+
+    /// Returns whether the member has a cluster secret.
+    pub fn has_secret(&self) -> bool {
+        self.tls.sources().secret.is_some()
+    }
+
+    /// Returns whether a certificate can identify a client.
+    pub fn has_client_ca(&self) -> bool {
+        self.has_secret() || self.tls.sources().client_ca.is_some()
+    }
+
+    /// Returns whether clients need a certificate while authentication is off.
+    pub fn requires_certificate(&self) -> bool {
+        self.has_client_ca() && !self.tls.allow_plain
+    }
+
     /// Returns the options for the replicated log, which may keep `memory_bytes_max` in memory.
-    pub fn log_options(&self, memory_bytes_max: u64) -> Options {
+    pub fn log_options(&self, memory_bytes_max: u64, tls: Tls) -> Options {
         // The default list stands for a single node at any address.
         let is_default = self.cluster == [Member { id: 1, urls: vec![PeerUrl::default()] }];
         Options {
@@ -251,6 +280,7 @@ impl Config {
                 files: self.snapshot_keep,
                 memory_bytes_max,
             },
+            tls,
         }
     }
 

@@ -8,6 +8,7 @@ use std::time::Duration;
 use bytesize::ByteSize;
 use clap::builder::{OsStringValueParser, TypedValueParser};
 use raftkv_log::{ClientUrl, HOST_BYTES_MAX, Member, PeerUrl, URLS_MAX};
+use raftkv_tls::NamePattern;
 
 use crate::api::origin::Origin;
 
@@ -120,6 +121,19 @@ pub fn origins(text: &str) -> Result<Vec<Origin>, String> {
         })
     });
     parsed.collect()
+}
+
+/// Parses the host names and IP addresses for a certificate.
+pub fn hosts(text: &str) -> Result<Vec<String>, String> {
+    let host = |host: &str| match raftkv_tls::server_name(host) {
+        Ok(_) => Ok(host.to_ascii_lowercase()),
+        Err(error) => Err(format!("{error}; use a list like kv.example.com,10.0.0.100")),
+    };
+    text.split(',').map(host).collect()
+}
+
+pub fn patterns(text: &str) -> Result<Vec<NamePattern>, String> {
+    text.split(',').map(str::parse).collect()
 }
 
 pub fn id(text: &str) -> Result<u64, String> {

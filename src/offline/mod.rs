@@ -10,9 +10,9 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use raftkv_kv::BUMPED_REVISION_MAX;
 use raftkv_kv::store::{InvalidSnapshot, State, read_revision};
-use raftkv_log::discovery::{ClusterView, Report};
+use raftkv_log::discovery::{ClusterView, DiscoveryError, Report};
 use raftkv_log::offline::{self, LockedDir, Salvaged};
-use raftkv_log::{ClusterId, Member, PeerUrl, StartError, WalError};
+use raftkv_log::{ClusterId, Member, PeerUrl, StartError, Tls, WalError};
 use tokio::task::JoinSet;
 
 pub use self::inspect::{Findings, inspect};
@@ -51,6 +51,11 @@ pub enum Error {
          cluster is obsolete, stop its members first"
     )]
     OtherCluster(PeerUrl),
+    #[error(
+        "the former peer {0} is running and requires TLS, so this command cannot check that its cluster has no quorum. \
+         Make sure of that with `raftkv status`, and stop that member first"
+    )]
+    SecuredPeer(PeerUrl),
     #[error(
         "cannot listen at peer port {port} for members that the corrupt log does not list: {source}; stop the process \
          that uses the port"
@@ -204,12 +209,14 @@ impl Survivor {
         if let Some(port) = own.first().map(PeerUrl::port).filter(|_| !self.salvaged.corruption.is_empty()) {
             urls.extend(raftkv_log::listen_for_callers(port).await.map_err(|source| Error::Listen { port, source })?);
         }
-        let requests = urls.into_iter().map(|url| async move { raftkv_log::discover(&url).await });
+        let requests = urls.into_iter().map(|url| async move { raftkv_log::discover(&Tls::default(), &url).await });
         let reports = JoinSet::from_iter(requests).join_all().await;
-        Ok(Vec::from_iter(reports.into_iter().filter_map(|report| match report {
-            Ok(Report::Member(view)) => Some(view),
+        let views = reports.into_iter().filter_map(|report| match report {
+            Ok(Report::Member(view)) => Some(Ok(view)),
+            Err(DiscoveryError::NeedsTls(url)) => Some(Err(Error::SecuredPeer(url.with_https(true)))),
             _ => None,
-        })))
+        });
+        views.collect()
     }
 
     /// Bootstraps a new cluster in the directory. Also returns where the old files were moved.

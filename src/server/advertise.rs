@@ -1,9 +1,12 @@
-//! The name and client URL that a member advertises by default.
+//! The name and client URL that a member advertises by default, and the hosts in its certificate.
 
+use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
 
 use raftkv_log::{ClientUrl, PeerUrl};
 use rustix::system::uname;
+
+use crate::config::Config;
 
 /// Returns the default member name. Members on loopback may share a host name, so they use their
 /// ID.
@@ -15,7 +18,21 @@ pub fn host_name() -> String {
     uname().nodename().to_string_lossy().into_owned()
 }
 
-/// Returns the URL of the client port, which listens on `local`.
+/// Returns the hosts by which clients may reach this member, as far as the flags tell.
+pub fn hosts(config: &Config) -> BTreeSet<String> {
+    let machine = ["localhost".to_owned(), "127.0.0.1".into(), "::1".into(), host_name(), own_address().to_string()];
+    let listed = config.cluster.iter().filter(|member| Some(member.id) == config.id).flat_map(|member| &member.urls);
+    let peer = listed.chain(config.advertise_peer.iter().flatten()).map(PeerUrl::host);
+    let client = config.advertise_client.iter().flatten().map(ClientUrl::host);
+    let bound =
+        config.listen.iter().chain(&config.listen_redis).filter_map(|address| Some(address.rsplit_once(':')?.0));
+    let bound = bound.filter(|host| !["0.0.0.0", "[::]"].contains(host));
+    let named = config.tls.tls_name.iter().flatten().cloned();
+    peer.chain(client).chain(bound).map(str::to_owned).chain(machine).chain(named).collect()
+}
+
+/// Returns the URL of the client port, which listens on `local`. Its scheme is `http://`, and
+/// clients that use TLS see it with `https://`.
 ///
 /// Clients cannot connect to a wildcard address, so it is replaced with the host of a peer URL. If
 /// all peer URLs are on loopback, the machine's own address is used.

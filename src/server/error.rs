@@ -1,6 +1,7 @@
 //! Server errors, with their exit codes and hints about which flag to change.
 
 use std::io;
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use raftkv_log::{Conflict, StartError, Stopped, WalError};
@@ -12,6 +13,12 @@ pub enum Error {
     Start { error: StartError },
     #[error("{flag} {address} cannot be bound: {source}")]
     Bind { flag: &'static str, address: String, source: io::Error },
+    #[error("{0}")]
+    Usage(String),
+    #[error(transparent)]
+    Tls(#[from] raftkv_tls::Error),
+    #[error("cannot use {}: {source}", path.display())]
+    Secured { path: PathBuf, source: io::Error },
     #[error(transparent)]
     Stopped(#[from] Arc<Stopped>),
     #[error("cannot start the runtime: {0}")]
@@ -60,7 +67,12 @@ impl Error {
                     | StartError::JoinRejected { .. }
                     | StartError::OwnUrls(_),
             } => 2,
-            Error::Start { .. } | Error::Bind { .. } | Error::Stopped(_) | Error::Runtime(_) => 1,
+            Error::Usage(_) | Error::Tls(_) => 2,
+            Error::Start { .. }
+            | Error::Bind { .. }
+            | Error::Secured { .. }
+            | Error::Stopped(_)
+            | Error::Runtime(_) => 1,
         }
     }
 }

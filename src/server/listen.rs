@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use std::{io, iter};
 
+use raftkv_net::Tls;
 use tokio::net::TcpListener;
 use tokio::task::JoinHandle;
 use tokio_util::sync::{CancellationToken, DropGuard};
@@ -31,12 +32,12 @@ impl Ports {
 
     /// Rejects HTTP requests after `delay`, until the guard is dropped. Before that, connections
     /// wait in the backlog, so that clients do not notice a quick start.
-    pub fn reject_after(&self, delay: Duration) -> io::Result<DropGuard> {
+    pub fn reject_after(&self, delay: Duration, tls: Tls) -> io::Result<DropGuard> {
         let (listeners, stop) = (raftkv_net::duplicate(&self.http)?, CancellationToken::new());
         let started = stop.clone();
         tokio::spawn(async move {
             started.run_until_cancelled(tokio::time::sleep(delay)).await;
-            port::serve_while_starting(listeners, Default::default(), started).await;
+            port::serve_while_starting(listeners, tls, started).await;
         });
         Ok(stop.drop_guard())
     }
@@ -49,10 +50,15 @@ impl Ports {
         self.http.iter().map(TcpListener::local_addr).collect()
     }
 
-    pub fn serve(self, api: Arc<Api>) -> Clients {
+    /// Returns the addresses of the HTTP and Redis ports.
+    pub fn addresses(&self) -> io::Result<Vec<SocketAddr>> {
+        self.http.iter().chain(&self.redis).map(TcpListener::local_addr).collect()
+    }
+
+    pub fn serve(self, api: Arc<Api>, tls: Tls) -> Clients {
         let stop = CancellationToken::new();
-        let redis = self.redis.map(|listener| redis::serve(api.clone(), listener, Default::default(), stop.clone()));
-        let http = port::serve(api, self.http, Default::default(), stop.clone());
+        let redis = self.redis.map(|listener| redis::serve(api.clone(), listener, tls.clone(), stop.clone()));
+        let http = port::serve(api, self.http, tls, stop.clone());
         let task = tokio::spawn(async {
             match redis {
                 Some(redis) => drop(tokio::join!(http, redis)),

@@ -4,7 +4,9 @@
 //! leadership and syncs the log.
 
 mod advertise;
+mod certificates;
 mod error;
+mod exposure;
 mod listen;
 mod memory;
 mod resources;
@@ -16,9 +18,12 @@ use std::time::{Duration, Instant};
 use raftkv_kv::Service;
 use raftkv_kv::store::State;
 use raftkv_log::{NodeStopped, PeerUrl, Prepared, Replica, Stopped};
+use raftkv_net::{Port, Tls};
 use tracing::{info, warn};
 
+use self::certificates::Certificates;
 pub use self::error::Error;
+use self::exposure::Protections;
 use self::listen::{Clients, Ports};
 use self::memory::Shares;
 pub use self::resources::raise_open_files_limit;
@@ -36,6 +41,7 @@ const GRACE: Duration = Duration::from_secs(1);
 /// immediately.
 pub fn run(config: Config) -> Result<(), Error> {
     let started = Instant::now();
+    config.check().map_err(Error::Usage)?;
     let shares = Shares::new(&config);
     shares.tune_allocator();
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().map_err(Error::Runtime)?;
@@ -47,9 +53,13 @@ pub fn run(config: Config) -> Result<(), Error> {
 
 async fn serve(config: Config, shares: Shares, started: Instant) -> Result<(), Error> {
     let mut signals = Signals::listen().map_err(Error::Runtime)?;
+    let hangup = signals::hangup().map_err(Error::Runtime)?;
     let metrics = Arc::new(Metrics::new());
+    let (certificates, tls) = Certificates::load(&config, metrics.clone())?;
+    // The task runs until the runtime shuts down.
+    tokio::spawn(certificates.clone().keep_current(hangup, tls.secures(Port::Client) || tls.secures(Port::Peer)));
     let (mut prepared, ports) = tokio::select! {
-        prepared = prepare(&config, &shares, &metrics) => prepared?,
+        prepared = prepare(&config, &tls, &shares, &metrics) => prepared?,
         // A member may wait indefinitely for its cluster.
         _ = signals.next() => {
             info!("stopped during startup");
@@ -58,14 +68,18 @@ async fn serve(config: Config, shares: Shares, started: Instant) -> Result<(), E
     };
     let (id, own_urls) = (prepared.id(), prepared.own_urls().to_vec());
     let addresses = ports.http_addresses().map_err(Error::Runtime)?;
+    let client_url = advertise::client_url(addresses[0], &own_urls);
+    let hosts = own_urls.iter().map(PeerUrl::host).chain([client_url.host()]);
+    certificates.add_hosts(hosts.map(str::to_owned).collect()).await?;
     prepared.describe(
         config.name.clone().unwrap_or_else(|| advertise::name(id, &own_urls)),
-        config.advertise_client.clone().unwrap_or_else(|| vec![advertise::client_url(addresses[0], &own_urls)]),
+        config.advertise_client.clone().unwrap_or_else(|| vec![client_url]),
     );
     let replica = prepared.start()?;
     let log = replica.handle();
     info!(id, clients = ?addresses, "started in {:.1?}", started.elapsed());
     shares.log();
+    exposure::warn_if_open(&config, &tls, &ports.addresses().map_err(Error::Runtime)?, &own_urls);
     if config.listen.is_none() && addresses.iter().all(|address| address.ip().is_loopback()) {
         let port = addresses[0].port();
         info!("serving clients on this machine only; use --listen 0.0.0.0:{port} for remote clients or in a container");
@@ -82,7 +96,7 @@ async fn serve(config: Config, shares: Shares, started: Instant) -> Result<(), E
     let net = raftkv_net::Limits { connections_max, ..raftkv_net::Limits::default() };
     let memory_bytes_max = shares.client_bytes as usize;
     let limits = Limits { net, memory_bytes_max, txn_ops_max: config.max_txn_ops, ..Limits::default() };
-    let clients = ports.serve(Api::new(service.clone(), metrics, origins, limits));
+    let clients = ports.serve(Api::new(service.clone(), metrics, origins, limits), tls);
     run_until_stopped(replica, &service, clients, signals, config.request_timeout + GRACE).await
 }
 
@@ -90,8 +104,13 @@ async fn serve(config: Config, shares: Shares, started: Instant) -> Result<(), E
 ///
 /// A first start binds before it writes anything, so that a port conflict leaves no files behind.
 /// It does not know its peer URLs yet, and binds again if they call for other interfaces.
-async fn prepare(config: &Config, shares: &Shares, metrics: &Metrics) -> Result<(Prepared<State>, Ports), Error> {
-    let options = config.log_options(shares.log_bytes);
+async fn prepare(
+    config: &Config,
+    tls: &Tls,
+    shares: &Shares,
+    metrics: &Metrics,
+) -> Result<(Prepared<State>, Ports), Error> {
+    let options = config.log_options(shares.log_bytes, tls.clone());
     let is_local = |urls: &[PeerUrl]| urls.iter().all(PeerUrl::is_loopback);
     let expects_local = is_local(&config.advertise_peer.clone().unwrap_or_else(|| options.startup.seeds()));
     let early = match raftkv_log::owner(&options.data_dir)? {
@@ -101,10 +120,15 @@ async fn prepare(config: &Config, shares: &Shares, metrics: &Metrics) -> Result<
             Some(Ports::bind(config, expects_local).await?)
         }
     };
-    let rejecting =
-        early.as_ref().map(|ports| ports.reject_after(config.request_timeout)).transpose().map_err(Error::Runtime)?;
+    let protections = Protections::check(config, tls)?;
+    let rejecting = early
+        .as_ref()
+        .map(|ports| ports.reject_after(config.request_timeout, tls.clone()))
+        .transpose()
+        .map_err(Error::Runtime)?;
     // Another thread opens the directory, so that a hung disk does not block signals.
     let prepared = tokio::spawn(Prepared::new(options, metrics.log.clone())).await.expect("startup does not panic")?;
+    raftkv_log::blocking::run(|| protections.record()).await?;
     drop(rejecting);
     let is_local = is_local(prepared.own_urls());
     let ports = match early.filter(|_| is_local == expects_local) {

@@ -1,8 +1,13 @@
-//! The signals that shut the server down.
+//! The signals that shut the server down or reload its certificates.
 
 use std::io;
 
 use tokio::signal::unix::{Signal, SignalKind, signal};
+
+/// Receives SIGHUP, which then no longer ends the process.
+pub fn hangup() -> io::Result<Signal> {
+    signal(SignalKind::hangup())
+}
 
 /// Receives SIGTERM and SIGINT.
 pub struct Signals {

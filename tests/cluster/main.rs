@@ -39,3 +39,4 @@ mod single_node;
 mod snapshots;
 mod startup;
 mod tidy;
+mod tls;

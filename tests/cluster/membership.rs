@@ -148,7 +148,7 @@ fn invalid_membership_change_is_rejected() {
     let bad = [
         (400, 5, "http://127.0.0.1:45279/", "trailing slash"),
         (400, 5, "", "http://"),
-        (400, 5, "https://127.0.0.1:45279", "http://"),
+        (400, 5, "ftp://127.0.0.1:45279", "http://"),
         (400, 5, "http://127.0.0.1", "no port"),
         (400, 5, "http://user@127.0.0.1:45279", "user information"),
         (400, 0, "http://127.0.0.1:45279", "IDs start at 1"),

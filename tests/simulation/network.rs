@@ -242,6 +242,7 @@ impl Peers for SimulatedPeers {
             queued_bytes: 0,
             snapshot: None,
             last_error: None,
+            secrets: Vec::new(),
         };
         peers.into_iter().map(status).collect()
     }

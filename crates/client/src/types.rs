@@ -100,6 +100,10 @@ pub struct Member {
     /// The URLs at which the other members reach it.
     pub urls: Vec<String>,
     pub client_urls: Vec<String>,
+    /// The fingerprints of its secrets, starting with the one that signs. Empty if it has none, or
+    /// if the responding member cannot reach it.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub secrets: Vec<String>,
     /// False for a learner.
     pub votes: bool,
     pub leads: bool,

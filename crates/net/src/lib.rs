@@ -15,7 +15,7 @@ mod socket;
 mod standing;
 mod tls;
 
-pub use raftkv_tls::Port;
+pub use raftkv_tls::{Port, explain};
 
 pub use self::bind::{RETRY_INTERVAL, RETRY_TIMEOUT, bind, bind_all, bind_when_available, duplicate};
 pub use self::connection::Connection;

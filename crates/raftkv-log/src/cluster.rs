@@ -1,6 +1,8 @@
 //! Members, their peer URLs, and the identity of a cluster.
 
+use std::cmp::Ordering;
 use std::fmt;
+use std::hash::{Hash, Hasher};
 use std::net::{IpAddr, Ipv6Addr};
 use std::num::NonZeroU64;
 
@@ -56,12 +58,44 @@ pub fn format_members(members: &[Member]) -> String {
     members.iter().map(|member| format_urls(&member.urls)).collect::<Vec<_>>().join(",")
 }
 
-/// The URL of a peer port: `http://HOST:PORT` in lower case, without a path.
+/// The URL of a peer port: `http://HOST:PORT` or `https://HOST:PORT` in lower case, without a path.
+///
+/// The scheme is only for display, so that a cluster keeps its identity when it turns on TLS.
+/// Comparisons ignore it, and URLs on disk and between members always have `http://`.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct PeerUrl {
     host: String,
     port: u16,
+    is_https: Ignored,
+}
+
+/// A flag that takes no part in comparisons.
+#[derive(Debug, Clone, Copy)]
+struct Ignored(bool);
+
+impl PartialEq for Ignored {
+    fn eq(&self, _: &Self) -> bool {
+        true
+    }
+}
+
+impl Eq for Ignored {}
+
+impl PartialOrd for Ignored {
+    fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
+        Some(self.cmp(other))
+    }
+}
+
+impl Ord for Ignored {
+    fn cmp(&self, _: &Self) -> Ordering {
+        Ordering::Equal
+    }
+}
+
+impl Hash for Ignored {
+    fn hash<H: Hasher>(&self, _: &mut H) {}
 }
 
 impl PeerUrl {
@@ -69,11 +103,12 @@ impl PeerUrl {
     ///
     /// # Errors
     ///
-    /// Fails unless the text is `http://HOST:PORT`. Port 0 and wildcard addresses are invalid.
+    /// Fails unless the text is `http://HOST:PORT` or `https://HOST:PORT`. Port 0 and wildcard
+    /// addresses are invalid.
     pub fn parse(text: &str) -> Result<Self, InvalidPeerUrl> {
         let reject = |why| Err(InvalidPeerUrl { url: text.chars().take(SHOWN_CHARS_MAX).collect(), why });
-        let Some(authority) = text.strip_prefix("http://") else {
-            return reject("does not start with http://");
+        let Some((scheme @ ("http" | "https"), authority)) = text.split_once("://") else {
+            return reject("does not start with http:// or https://");
         };
         if authority.contains(['/', '?', '#']) {
             return reject("has a path, a query or a trailing slash");
@@ -103,7 +138,7 @@ impl PeerUrl {
             Ok(number) if number != 0 && port.bytes().all(|b| b.is_ascii_digit()) => number,
             _ => return reject("has no valid port (1 to 65535)"),
         };
-        let url = PeerUrl { host, port };
+        let url = PeerUrl { host, port, is_https: Ignored(scheme == "https") };
         match url.address() {
             Some(address) if address.to_canonical().is_unspecified() => {
                 reject("means all interfaces, so other machines cannot connect to it")
@@ -139,7 +174,22 @@ impl PeerUrl {
     }
 
     pub(crate) fn with_port(&self, port: u16) -> Self {
-        PeerUrl { host: self.host.clone(), port }
+        PeerUrl { port, ..self.clone() }
+    }
+
+    /// Returns whether the URL is displayed with `https://`.
+    pub fn is_https(&self) -> bool {
+        self.is_https.0
+    }
+
+    /// Returns an equal URL that is displayed with `https://` or with `http://`.
+    pub fn with_https(&self, is_https: bool) -> Self {
+        PeerUrl { is_https: Ignored(is_https), ..self.clone() }
+    }
+
+    /// Returns the form for disks and for other members, which all versions can parse.
+    pub(crate) fn canonical(&self) -> String {
+        format!("http://{}:{}", self.host, self.port)
     }
 
     /// Returns `HOST:PORT`, for connecting and binding.
@@ -151,13 +201,13 @@ impl PeerUrl {
 impl Default for PeerUrl {
     /// Returns `http://127.0.0.1:9021`, the URL of a single node.
     fn default() -> Self {
-        PeerUrl { host: "127.0.0.1".to_owned(), port: 9021 }
+        PeerUrl { host: "127.0.0.1".to_owned(), port: 9021, is_https: Ignored(false) }
     }
 }
 
 impl fmt::Display for PeerUrl {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "http://{}:{}", self.host, self.port)
+        write!(f, "{}://{}:{}", if self.is_https() { "https" } else { "http" }, self.host, self.port)
     }
 }
 
@@ -171,7 +221,7 @@ impl TryFrom<String> for PeerUrl {
 
 impl From<PeerUrl> for String {
     fn from(url: PeerUrl) -> String {
-        url.to_string()
+        url.canonical()
     }
 }
 
@@ -183,7 +233,7 @@ pub struct InvalidPeerUrl {
     why: &'static str,
 }
 
-/// The URL of a client port: like a [`PeerUrl`], or with `https://`, for example behind a proxy.
+/// The URL of a client port: like a [`PeerUrl`], but it keeps its scheme.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct ClientUrl(String);
@@ -193,13 +243,20 @@ impl ClientUrl {
     ///
     /// # Errors
     ///
-    /// Fails like [`PeerUrl::parse`], except that `https://` is valid.
+    /// Fails like [`PeerUrl::parse`].
     pub fn parse(text: &str) -> Result<Self, InvalidPeerUrl> {
-        let Some(authority) = text.strip_prefix("https://") else {
-            return PeerUrl::parse(text).map(|url| ClientUrl(url.to_string()));
-        };
-        let url = PeerUrl::parse(&format!("http://{authority}"))?;
-        Ok(ClientUrl(format!("https://{}", url.authority())))
+        PeerUrl::parse(text).map(|url| ClientUrl(url.to_string()))
+    }
+
+    /// Returns the host: a name, an IPv4 address, or an IPv6 address in brackets.
+    pub fn host(&self) -> &str {
+        let (_, authority) = self.0.split_once("://").expect("the URL has a scheme");
+        authority.rsplit_once(':').expect("the URL has a port").0
+    }
+
+    /// Returns the URL for a client. One that uses TLS is never sent to a plain URL.
+    pub fn for_client(&self, uses_tls: bool) -> String {
+        if uses_tls { self.0.replacen("http://", "https://", 1) } else { self.0.clone() }
     }
 }
 
@@ -318,7 +375,7 @@ pub fn bootstrap_hash(initial_members: &[Member]) -> u64 {
         text.push_str(&member.id.to_string());
         for url in &member.urls {
             text.push('=');
-            text.push_str(&url.to_string());
+            text.push_str(&url.canonical());
         }
         text.push('\n');
     }
@@ -337,6 +394,17 @@ mod tests {
     }
 
     #[test]
+    fn scheme_of_peer_url_changes_no_identity() {
+        let [plain, secure] = ["http://a:1", "https://a:1"].map(|url| PeerUrl::parse(url).unwrap());
+        assert_eq!((&plain, plain.cmp(&secure), &*secure.to_string()), (&secure, Ordering::Equal, "https://a:1"));
+        assert_eq!(serde_json::to_string(&secure).unwrap(), r#""http://a:1""#);
+        assert_eq!(
+            bootstrap_hash(&[Member { id: 1, urls: vec![plain] }]),
+            bootstrap_hash(&[Member { id: 1, urls: vec![secure] }])
+        );
+    }
+
+    #[test]
     fn loopback_url_is_found_without_resolving_names() {
         let loopback = |url| PeerUrl::parse(url).unwrap().is_loopback();
         for url in ["http://LOCALHOST:1", "http://127.0.0.1:1", "http://127.1.2.3:1", "http://[::1]:1"] {
@@ -351,7 +419,7 @@ mod tests {
     fn invalid_url_is_rejected_with_reason() {
         for (text, why) in [
             ("http://127.0.0.1:45279/", "trailing slash"),
-            ("https://a:1", "http://"),
+            ("ftp://a:1", "http://"),
             ("a:1", "http://"),
             ("", "http://"),
             ("http://a", "no port"),

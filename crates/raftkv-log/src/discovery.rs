@@ -75,4 +75,7 @@ pub enum DiscoveryError {
     /// A process accepted the connection, but sent no valid report. It may have data.
     #[error("{0}")]
     Unusable(String),
+    /// A process requires TLS, which the requester does not have. It may have data.
+    #[error("{0} requires TLS; start this member with the cluster's secret or its certificates")]
+    NeedsTls(PeerUrl),
 }

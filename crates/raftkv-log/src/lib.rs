@@ -147,6 +147,7 @@ pub use cluster::{
     ClientUrl, ClusterId, HOST_BYTES_MAX, InvalidPeerUrl, LogPosition, Member, PeerUrl, Profile, URLS_MAX,
 };
 pub use node::{Policy as SnapshotPolicy, Stopped as NodeStopped};
+pub use raftkv_net::Tls;
 pub use replica::startup::listen_for_callers;
 pub use replica::{
     ApplyStopped, Backup, Handle, Options, Owner, Prepared, Replica, StartError, Startup, Stopped, offline, owner,

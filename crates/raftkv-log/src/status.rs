@@ -69,6 +69,10 @@ pub struct MemberStatus {
     /// The attributes that it advertises.
     #[serde(flatten)]
     pub profile: Profile,
+    /// The fingerprints of its secrets, starting with the one that signs. They are up to 4 s old,
+    /// and empty if it has no secret or is unreachable.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub secrets: Vec<String>,
     /// False for a learner.
     pub votes: bool,
     /// Whether it stays a learner until an operator promotes it.
@@ -180,6 +184,9 @@ pub struct PeerStatus {
     pub snapshot: Option<SnapshotProgress>,
     /// The most recent connection error.
     pub last_error: Option<String>,
+    /// The fingerprints in the last probe. [`MemberStatus::secrets`] reports them.
+    #[serde(skip)]
+    pub secrets: Vec<String>,
 }
 
 /// How much of a snapshot has been transferred, for operators.

@@ -22,7 +22,7 @@ impl Etcd {
             id: status.id,
             name: status.profile.name,
             peer_ur_ls: status.urls.iter().map(ToString::to_string).collect(),
-            client_ur_ls: status.profile.client_urls.iter().map(ToString::to_string).collect(),
+            client_ur_ls: status.profile.client_urls.iter().map(|url| url.for_client(self.client.is_tls)).collect(),
             is_learner: !status.votes,
         };
         // etcd sends no revision with the member list.

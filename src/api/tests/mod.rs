@@ -250,6 +250,7 @@ fn status(commit: u64) -> NodeStatus {
                 client_urls: vec![ClientUrl::parse("http://a:2").unwrap()],
                 command_format: 1,
             },
+            secrets: Vec::new(),
             votes: true,
             progress: None,
             connection: None,

@@ -8,7 +8,7 @@ use serde_json::json;
 use super::{Failure, Output, Printer, Request};
 use crate::cli::error::warn;
 
-const COLUMNS: &[&str] = &["id", "name", "role", "state", "behind", "urls", "client_urls"];
+const COLUMNS: &[&str] = &["id", "name", "role", "state", "behind", "urls", "client_urls", "secrets"];
 
 /// List, add, update and remove cluster members
 #[derive(Debug, Args)]
@@ -93,8 +93,10 @@ async fn list(client: &Client, out: &mut Printer) -> Result<(), Failure> {
         }
         members => members?,
     };
+    let has_secrets = members.iter().any(|member| !member.secrets.is_empty());
+    let columns = if has_secrets { COLUMNS } else { &COLUMNS[..COLUMNS.len() - 1] };
     for member in members {
-        let Listed { id, name, urls, client_urls, votes, leads, up, behind } = &member;
+        let Listed { id, name, urls, client_urls, secrets, votes, leads, up, behind } = &member;
         let role = match (leads, votes) {
             (true, _) => "leader",
             (false, true) => "follower",
@@ -106,12 +108,16 @@ async fn list(client: &Client, out: &mut Printer) -> Result<(), Failure> {
             (_, None) => "no leader".to_owned(),
         };
         let state = if *up == Some(false) { "unreachable" } else { "up" };
-        let plain = format!("{id}\t{name}\t{role}\t{lag}\t{}\t{}", urls.join(" "), client_urls.join(" "));
-        let json = json!({
+        let mut plain = format!("{id}\t{name}\t{role}\t{lag}\t{}\t{}", urls.join(" "), client_urls.join(" "));
+        let mut json = json!({
             "id": id, "name": name, "role": role, "state": state, "up": up, "behind": behind,
             "urls": urls, "client_urls": client_urls,
         });
-        out.row(&json, COLUMNS, &plain)?;
+        if has_secrets {
+            plain += &format!("\t{}", secrets.join(" "));
+            json["secrets"] = json!(secrets);
+        }
+        out.row(&json, columns, &plain)?;
     }
     Ok(())
 }

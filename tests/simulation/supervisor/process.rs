@@ -244,6 +244,9 @@ impl Environment for Process {
         std::mem::take(&mut self.world.lock().host(self.host).callers)
     }
 
+    /// The simulated network has no certificates.
+    fn trust_hosts(&self, _: &[raftkv_log::Member]) {}
+
     async fn discover(self, url: PeerUrl) -> Result<Report, DiscoveryError> {
         let respond = |port| async move {
             match port {

@@ -19,6 +19,7 @@ impl<A: Send + 'static> Node<A> {
             id: member.id,
             urls: member.urls.clone(),
             profile: self.members.profile(member.id),
+            secrets: Vec::new(),
             votes: self.core.conf_state().voters.contains(&member.id),
             stays_learner: self.members.is_held(member.id),
             progress: self.core.progress(member.id),

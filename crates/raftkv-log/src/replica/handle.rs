@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use raftkv_net::{Port, Tls};
 use tokio::sync::{mpsc, oneshot, watch};
 
 use super::apply::View;
@@ -21,6 +22,7 @@ pub struct Handle<S: StateMachine> {
     pub(super) leadership: watch::Receiver<Leadership>,
     pub(super) view: View<S>,
     pub(super) own_urls: Arc<[PeerUrl]>,
+    pub(super) tls: Tls,
 }
 
 impl<S: StateMachine> Clone for Handle<S> {
@@ -30,6 +32,7 @@ impl<S: StateMachine> Clone for Handle<S> {
             leadership: self.leadership.clone(),
             view: self.view.clone(),
             own_urls: self.own_urls.clone(),
+            tls: self.tls.clone(),
         }
     }
 }
@@ -43,7 +46,7 @@ impl<S: StateMachine> Handle<S> {
         view: View<S>,
         own_urls: Vec<PeerUrl>,
     ) -> Self {
-        Handle { proposals, leadership, view, own_urls: own_urls.into() }
+        Handle { proposals, leadership, view, own_urls: own_urls.into(), tls: Tls::default() }
     }
 
     /// Replicates a command, and returns its result once this member has applied it.
@@ -134,7 +137,17 @@ impl<S: StateMachine> Handle<S> {
     pub async fn status(&self) -> Result<NodeStatus, Rejection> {
         let (reply, response) = oneshot::channel();
         self.send(Proposal::Status { reply })?;
-        response.await.map_err(|_| Rejection::Stopping)
+        let mut status = response.await.map_err(|_| Rejection::Stopping)?;
+        // The node knows nothing about TLS.
+        for member in &mut status.members {
+            member.urls.iter_mut().for_each(|url| *url = url.with_https(self.tls.secures(Port::Peer)));
+            member.secrets = match &member.connection {
+                Some(peer) if peer.stream_in => peer.secrets.clone(),
+                None if member.id == status.id => self.tls.fingerprints(),
+                _ => Vec::new(),
+            };
+        }
+        Ok(status)
     }
 
     /// Returns a copy of the state with every write that any member acknowledged before this call.

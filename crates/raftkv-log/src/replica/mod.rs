@@ -210,7 +210,7 @@ impl<S: StateMachine> Prepared<S> {
             metrics: metrics.clone(),
             _lock: Some(lock.clone()),
         };
-        let environment = RealEnvironment::new(options.startup.listen.clone());
+        let environment = RealEnvironment::new(&options.startup, options.tls.clone());
         let started: Started<S> = startup::open(&options.startup, &data_dir, &environment).await?;
         let name = format!("member-{}", started.opened.identity.member);
         let profile = Profile { name, client_urls: Vec::new(), command_format: S::FORMAT };
@@ -276,6 +276,7 @@ impl<S: StateMachine> Prepared<S> {
                 replaces: identity.replaces.clone(),
                 urls: own_urls.clone(),
                 callers: environment.callers.clone(),
+                tls: options.tls.clone(),
                 snapshots: Arc::new(Files(snapshots.clone())),
                 metrics: metrics.clone(),
             },
@@ -308,7 +309,13 @@ impl<S: StateMachine> Prepared<S> {
             metrics,
         };
         let stop = CancellationToken::new();
-        let handle = Handle { proposals: proposals_in, leadership, view: applier.view(), own_urls: own_urls.into() };
+        let handle = Handle {
+            proposals: proposals_in,
+            leadership,
+            view: applier.view(),
+            own_urls: own_urls.into(),
+            tls: options.tls,
+        };
         let (node, view) = (Node::new(settings, replay, io).run(stop.clone()), applier.view());
         let node = async move {
             let outcome = node.await;

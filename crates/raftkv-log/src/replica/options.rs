@@ -4,6 +4,8 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use raftkv_net::Tls;
+
 use super::apply::ApplyStopped;
 use crate::channel::{ChangeFailure, Conflict};
 use crate::cluster::{ClusterId, Member, PeerUrl};
@@ -29,6 +31,8 @@ pub struct Options {
     pub request_timeout: Duration,
     /// When to take snapshots, and how many to keep.
     pub snapshots: Policy,
+    /// How members authenticate each other. The default is plain text without authentication.
+    pub tls: Tls,
 }
 
 /// How a member finds its address and its cluster. The default is a single node on loopback.
@@ -79,6 +83,7 @@ impl Options {
             election_ticks: 10,
             request_timeout: Duration::from_secs(5),
             snapshots: Policy::default(),
+            tls: Tls::default(),
         }
     }
 

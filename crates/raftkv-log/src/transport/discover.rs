@@ -1,20 +1,22 @@
 //! The requests that need no membership: `GET /v1/discovery` for a [`Report`], and `POST /raft/join`
 //! for a member ID.
 //!
-//! The sender cannot verify the responses, because it does not know the cluster yet.
+//! Only TLS can verify the responses, because the sender does not know the cluster yet.
 
 use std::time::Duration;
 
 use bytes::Bytes;
 use http_body_util::Full;
 use hyper::{Request, StatusCode};
+use raftkv_net::Tls;
 use serde::de::DeserializeOwned;
 use tokio::time::timeout;
 
 use super::IO_TIMEOUT;
-use super::dial::{Connected, connect_to, drive};
+use super::dial::{Connected, connect_to, describe_error, drive, is_handshake_failure};
 use super::exchange::{describe_failure, read_response};
 use super::handshake::{discovery_request, invitation, join_request};
+use super::rejection::needs_tls;
 use crate::channel::{ChangeFailure, Conflict, JoinRequest};
 use crate::cluster::PeerUrl;
 use crate::discovery::{ClusterView, DiscoveryError, Report};
@@ -27,14 +29,14 @@ const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
 /// # Errors
 ///
 /// Fails if the connection fails, or if no valid report arrives within 2 s.
-pub async fn discover(url: &PeerUrl) -> Result<Report, DiscoveryError> {
-    exchange(discovery_request(url), url, REPORT_TIMEOUT).await
+pub async fn discover(tls: &Tls, url: &PeerUrl) -> Result<Report, DiscoveryError> {
+    exchange(tls, discovery_request(url), url, REPORT_TIMEOUT).await
 }
 
 /// Tells a process that is starting at `url` where this member's cluster is.
-pub async fn invite(url: &PeerUrl, own: &ClusterView) {
+pub async fn invite(tls: &Tls, url: &PeerUrl, own: &ClusterView) {
     let Some(cluster_id) = own.cluster_id else { return };
-    if let Err(error) = exchange::<Report>(invitation(url, cluster_id, &own.urls), url, REPORT_TIMEOUT).await {
+    if let Err(error) = exchange::<Report>(tls, invitation(url, cluster_id, &own.urls), url, REPORT_TIMEOUT).await {
         tracing::debug!(%error, "an invited machine is not up yet");
     }
 }
@@ -42,10 +44,14 @@ pub async fn invite(url: &PeerUrl, own: &ClusterView) {
 /// Asks the member at `url` to add this one to its cluster. Returns the assigned ID.
 ///
 /// After the outer error, the change may still have been made.
-pub async fn join(url: &PeerUrl, request: &JoinRequest) -> Result<Result<u64, ChangeFailure>, DiscoveryError> {
+pub async fn join(
+    tls: &Tls,
+    url: &PeerUrl,
+    request: &JoinRequest,
+) -> Result<Result<u64, ChangeFailure>, DiscoveryError> {
     let body = serde_json::to_vec(request).expect("a join request is plain data");
     // The responder times out after `IO_TIMEOUT`. Wait long enough to receive its error.
-    exchange(join_request(body.into()), url, 2 * IO_TIMEOUT).await
+    exchange(tls, join_request(body.into()), url, 2 * IO_TIMEOUT).await
 }
 
 /// Checks that a joining directory responds at its address. If it claims the address of a member,
@@ -70,20 +76,26 @@ pub async fn verify_joiner<F: Future<Output = Result<Report, DiscoveryError>>>(
 }
 
 async fn exchange<T: DeserializeOwned>(
+    tls: &Tls,
     request: Request<Full<Bytes>>,
     url: &PeerUrl,
     limit: Duration,
 ) -> Result<T, DiscoveryError> {
-    let connected = connect_to(url).await.map_err(|error| DiscoveryError::Unreachable(error.to_string()));
-    let (mut sender, connection): Connected<_> = connected?;
+    // A member with the wrong secret must not take a peer for absent, and bootstrap without it.
+    let (mut sender, connection): Connected<_> =
+        connect_to(tls, url).await.map_err(|error| match is_handshake_failure(&error) {
+            true => DiscoveryError::Unusable(error.to_string()),
+            false => DiscoveryError::Unreachable(error.to_string()),
+        })?;
+    let unusable = |why: String| DiscoveryError::Unusable(format!("request to {url}: {why}"));
     let exchanged = drive(connection, async {
-        let response = sender.send_request(request).await.map_err(|error| error.to_string())?;
-        let response = read_response(response, REPORT_BYTES_MAX).await?;
-        match serde_json::from_slice(response.body()) {
-            Ok(body) if response.status() == StatusCode::OK => Ok(body),
-            _ => Err(describe_failure(&response)),
-        }
+        let response = sender.send_request(request).await.map_err(|error| describe_error(&error))?;
+        read_response(response, REPORT_BYTES_MAX).await
     });
-    let result = timeout(limit, exchanged).await.unwrap_or_else(|_| Err("timed out".to_owned()));
-    result.map_err(|error| DiscoveryError::Unusable(format!("request to {url}: {error}")))
+    let response = timeout(limit, exchanged).await.unwrap_or_else(|_| Err("timed out".to_owned())).map_err(unusable)?;
+    match serde_json::from_slice(response.body()) {
+        Ok(body) if response.status() == StatusCode::OK => Ok(body),
+        _ if needs_tls(response.headers()) => Err(DiscoveryError::NeedsTls(url.clone())),
+        _ => Err(unusable(describe_failure(&response))),
+    }
 }

@@ -106,7 +106,7 @@ async fn open_connection(shared: &Shared, peer: &Peer) -> Result<Sender, Exchang
         return Err(ExchangeError::NotSent("the peer was unreachable a moment ago".to_owned()));
     }
     let connections = peer.connections();
-    let connected = connections.run_until_cancelled(connect(peer)).await;
+    let connected = connections.run_until_cancelled(connect(&shared.tls, peer)).await;
     let connected = connected.unwrap_or_else(|| Err(io::Error::other(peer.why_cancelled())));
     let (sender, connection) = connected.map_err(|error| ExchangeError::NotSent(error.to_string()))?;
     shared.tasks.spawn_until(&connections, async move {

@@ -13,7 +13,7 @@ use hyper::header::{HOST, HeaderMap, HeaderName, HeaderValue};
 use hyper::{Method, Request};
 
 use super::rejection::{PeerRejection, RequestError};
-use crate::cluster::{self, ClusterId, PeerUrl, Process, Profile, URLS_MAX, format_cluster_ids, parse_cluster_ids};
+use crate::cluster::{ClusterId, PeerUrl, Process, Profile, URLS_MAX, format_cluster_ids, parse_cluster_ids};
 
 /// The versions of the peer protocol that this member speaks: headers, endpoints, frames and the
 /// encoding of proposals.
@@ -320,7 +320,7 @@ fn parse_profile(header: &HeaderValue) -> Result<Profile, RequestError> {
 }
 
 fn format_urls(urls: &[PeerUrl]) -> HeaderValue {
-    HeaderValue::try_from(cluster::format_urls(urls)).expect("a peer URL is ASCII")
+    HeaderValue::try_from(Vec::from_iter(urls.iter().map(PeerUrl::canonical)).join("+")).expect("a peer URL is ASCII")
 }
 
 pub fn urls(headers: &HeaderMap) -> Option<Vec<PeerUrl>> {

@@ -31,7 +31,7 @@ use super::peer::Peer;
 use super::probe::Probe;
 use super::propose::{PROPOSE_BYTES_MAX, decode_proposals, encode_results};
 use super::receive_snapshot::receive_snapshot;
-use super::rejection::{REJECTION, RequestError};
+use super::rejection::{NEEDS_TLS_RESPONSE, REJECTION, RequestError};
 use super::shared::Shared;
 use super::stream::send::MessageStream;
 use super::supervisor::Supervisor;
@@ -51,7 +51,7 @@ const CONNECTIONS_MAX: usize = 256;
 pub async fn serve(supervisor: Arc<Supervisor>, listeners: Vec<TcpListener>) {
     let limits = raftkv_net::Limits { connections_max: CONNECTIONS_MAX, ..raftkv_net::Limits::default() };
     let (open, stop) = (supervisor.shared.connections.clone(), supervisor.shared.tasks.stop.clone());
-    raftkv_net::serve(listeners, Default::default(), Port(supervisor), limits, open, stop).await;
+    raftkv_net::serve(listeners, supervisor.shared.tls.clone(), Port(supervisor), limits, open, stop).await;
 }
 
 /// The protocol of the peer port.
@@ -63,11 +63,17 @@ impl Protocol for Port {
 
     /// Returns immediately if the transport closes, or if the peer is no longer a member.
     async fn serve(self, connection: Connection, stop: CancellationToken) {
+        connection.standing().trust();
         stop.run_until_cancelled(serve_connection(&self.0, connection, stop.clone())).await;
     }
 
-    async fn reject(self, _: Connection, _: Refusal) {
-        tracing::warn!("closed a connection to the peer port: {CONNECTIONS_MAX} are open");
+    async fn reject(self, connection: Connection, why: Refusal) {
+        match why {
+            Refusal::TooManyConnections => {
+                tracing::warn!("closed a connection to the peer port: {CONNECTIONS_MAX} are open")
+            }
+            Refusal::NeedsTls => connection.finish(NEEDS_TLS_RESPONSE).await,
+        }
     }
 }
 
@@ -188,7 +194,9 @@ async fn join(shared: &Shared, body: Incoming) -> Result<Response<ResponseBody>,
     let body = read_body(shared, body, RECONFIGURE_BYTES_MAX).await?;
     let join_request = serde_json::from_slice(&body).map_err(|_| RequestError::Malformed("the join request"))?;
     let view = view(shared).await?;
-    let response = match verify_joiner(&join_request, &view, |url| async move { discover(&url).await }).await {
+    let response = match verify_joiner(&join_request, &view, |url| async move { discover(&shared.tls, &url).await })
+        .await
+    {
         Ok(()) => shared.events.ask(|reply| Event::Join { join_request, reply }).await.ok_or(RequestError::Timeout)?,
         Err(conflict) => Err(conflict.into()),
     };
@@ -206,7 +214,7 @@ async fn reconfigure(shared: &Shared, body: Incoming) -> Result<Response<Respons
 }
 
 fn probe(shared: &Shared) -> Response<ResponseBody> {
-    json(serde_json::to_vec(&Probe::new(&shared.identity)).expect("numbers and a string are JSON").into())
+    json(serde_json::to_vec(&Probe::new(shared)).expect("numbers and a string are JSON").into())
 }
 
 /// Reads a body of at most `bytes_max`. All bodies in memory share one limit.

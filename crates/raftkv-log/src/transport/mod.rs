@@ -74,6 +74,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use raft::eraftpb::Message;
+use raftkv_net::Tls;
 use tokio::net::TcpListener;
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
@@ -120,6 +121,7 @@ pub struct Settings {
     pub urls: Vec<PeerUrl>,
     /// Receives the URLs of the members that try to open a stream.
     pub callers: Callers,
+    pub tls: Tls,
     pub metrics: Arc<Metrics>,
     pub snapshots: Arc<dyn SnapshotFiles>,
 }

@@ -100,6 +100,7 @@ struct Health {
     round_trip: Option<Duration>,
     clock_drift_seconds: Option<f64>,
     last_error: Option<String>,
+    secrets: Vec<String>,
 }
 
 /// The state of the stream that carries the peer's messages to this member.
@@ -107,6 +108,8 @@ struct Health {
 pub enum StreamState {
     Open,
     Unreachable,
+    /// A process listens, but the two sides cannot agree on TLS.
+    TlsFailed,
     Rejected(PeerRejection),
 }
 
@@ -314,6 +317,7 @@ impl Peer {
         match stream {
             StreamState::Open => tracing::info!(peer, "connected to peer"),
             StreamState::Unreachable => tracing::warn!(peer, error, "peer is unreachable"),
+            StreamState::TlsFailed => tracing::warn!(peer, error, "cannot secure the connection to peer"),
             StreamState::Rejected(rejection) => tracing::warn!(peer, error, "peer rejected this member: {rejection}"),
         }
     }
@@ -323,10 +327,11 @@ impl Peer {
         locked(&self.health).last_error = Some(error);
     }
 
-    pub fn record_probe(&self, round_trip: Duration, clock_drift_seconds: f64) {
+    pub fn record_probe(&self, round_trip: Duration, clock_drift_seconds: f64, secrets: Vec<String>) {
         let mut health = locked(&self.health);
         health.round_trip = Some(round_trip);
         health.clock_drift_seconds = Some(clock_drift_seconds);
+        health.secrets = secrets;
     }
 
     pub fn status(&self) -> PeerStatus {
@@ -343,6 +348,7 @@ impl Peer {
             queued_bytes,
             snapshot: self.snapshots.progress(),
             last_error: health.last_error.clone(),
+            secrets: health.secrets.clone(),
         }
     }
 }

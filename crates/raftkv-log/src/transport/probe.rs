@@ -1,4 +1,4 @@
-//! Measures the round-trip time and the clock drift to each peer.
+//! Measures the round-trip time and the clock drift to each peer, and asks which secrets it has.
 //!
 //! Operators see the results. The transport itself does not use them.
 
@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use tokio::time::{MissedTickBehavior, interval};
 
 use super::exchange::{PeerResponse, describe_failure, exchange};
-use super::handshake::{LocalIdentity, PROBING};
+use super::handshake::PROBING;
 use super::peer::Peer;
 use super::shared::Shared;
 use crate::metrics;
@@ -29,13 +29,16 @@ pub struct Probe {
     #[serde(rename = "cluster")]
     pub bootstrap_hash: String,
     pub unix_micros: u64,
+    /// The fingerprints of the secrets.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub secrets: Vec<String>,
 }
 
 impl Probe {
     /// Returns this member's response.
-    pub fn new(identity: &LocalIdentity) -> Self {
+    pub fn new(Shared { identity, tls, .. }: &Shared) -> Self {
         let bootstrap_hash = format!("{:016x}", identity.bootstrap_hash);
-        Probe { id: identity.id, bootstrap_hash, unix_micros: unix_micros() }
+        Probe { id: identity.id, bootstrap_hash, unix_micros: unix_micros(), secrets: tls.fingerprints() }
     }
 }
 
@@ -50,15 +53,15 @@ pub async fn run(shared: Arc<Shared>, peer: Arc<Peer>) {
         let request = shared.identity.request(Method::GET, PROBING, peer.id, Bytes::new());
         let Ok(PeerResponse { response, round_trip }) = exchange(&shared, &peer, request).await else { continue };
         let local_micros = unix_micros();
-        let remote_micros = match serde_json::from_slice::<Probe>(response.body()) {
-            Ok(probe) if response.status() == StatusCode::OK => probe.unix_micros,
+        let probe = match serde_json::from_slice::<Probe>(response.body()) {
+            Ok(probe) if response.status() == StatusCode::OK => probe,
             _ => {
                 peer.record_error(format!("probe: {}", describe_failure(&response)));
                 continue;
             }
         };
-        let drift = drift_seconds(local_micros, remote_micros, round_trip);
-        peer.record_probe(round_trip, drift);
+        let drift = drift_seconds(local_micros, probe.unix_micros, round_trip);
+        peer.record_probe(round_trip, drift, probe.secrets);
         // The supervisor deletes the metrics of a removed peer. Do not create them again.
         if !peer.stop.is_cancelled() {
             shared.metrics.peer_round_trip_seconds.get_or_create(&label).set(round_trip.as_secs_f64());

@@ -8,6 +8,15 @@ use super::frame::FrameError;
 /// The header that carries the error token.
 pub const REJECTION: HeaderName = HeaderName::from_static("x-raft-refusal");
 
+/// The whole response to plain text at a port that requires TLS.
+pub const NEEDS_TLS_RESPONSE: &[u8] = b"HTTP/1.1 400 Bad Request\r\nx-raft-refusal: needs-tls\r\nconnection: close\r\n\
+    content-length: 55\r\n\r\nthis peer port requires TLS and a member's certificate\n";
+
+/// Returns whether these are the headers of [`NEEDS_TLS_RESPONSE`].
+pub fn needs_tls(headers: &HeaderMap) -> bool {
+    headers.get(REJECTION).is_some_and(|token| token == "needs-tls")
+}
+
 /// Why a member rejects another member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum PeerRejection {

@@ -92,7 +92,8 @@ async fn send_file(shared: &Shared, peer: &Peer, message: &Message) -> Result<()
     if !peer.may_connect() {
         return Err("the peer was unreachable a moment ago".to_owned());
     }
-    let (mut sender, connection): Connected<FileBody> = connect(peer).await.map_err(|error| error.to_string())?;
+    let (mut sender, connection): Connected<FileBody> =
+        connect(&shared.tls, peer).await.map_err(|error| error.to_string())?;
     let mut frame = BytesMut::new();
     encode(&mut frame, shared.identity.boot(), peer.outbox.next_sequence(), message);
     if frame.len() > MESSAGE_FRAME_BYTES_MAX {

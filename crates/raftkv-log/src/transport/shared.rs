@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use prometheus_client::metrics::gauge::Gauge;
 use raft::eraftpb::Message;
+use raftkv_net::Tls;
 use tokio::sync::{Semaphore, mpsc};
 use tokio_util::sync::CancellationToken;
 
@@ -40,11 +41,12 @@ pub struct Shared {
     pub snapshots_receiving: Arc<Semaphore>,
     leader: AtomicU64,
     pub callers: Callers,
+    pub tls: Tls,
 }
 
 impl Shared {
     pub fn new(settings: Settings, events: mpsc::Sender<Event>, stop: CancellationToken) -> Arc<Shared> {
-        let Settings { id, bootstrap_hash, process, cluster_id, replaces, urls, callers, metrics, snapshots } =
+        let Settings { id, bootstrap_hash, process, cluster_id, replaces, urls, callers, tls, metrics, snapshots } =
             settings;
         let identity = LocalIdentity::new(id, bootstrap_hash, &process, &urls).replacing(replaces);
         cluster_id.into_iter().for_each(|cluster_id| identity.set_cluster_id(cluster_id));
@@ -61,6 +63,7 @@ impl Shared {
             snapshots_receiving: Arc::new(Semaphore::new(RECEIVING_MAX)),
             leader: AtomicU64::new(0),
             callers,
+            tls,
         })
     }
 

@@ -10,7 +10,7 @@ use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper::{Request, Response, StatusCode};
 use hyper_util::rt::TokioIo;
-use raftkv_net::{Connection, Limits, Port, Protocol, Refusal};
+use raftkv_net::{Connection, Limits, Port, Protocol, Refusal, Tls};
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tokio::time::timeout;
@@ -19,6 +19,7 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 use super::IO_TIMEOUT;
 use super::callers::Callers;
 use super::handshake::DISCOVERY;
+use super::rejection::NEEDS_TLS_RESPONSE;
 use crate::discovery::Report;
 
 /// The bound peer port of a member that is starting.
@@ -30,19 +31,12 @@ pub struct StartupPort {
 
 impl StartupPort {
     /// Serves `report` on the listeners.
-    pub fn serve(listeners: Vec<TcpListener>, report: Report, callers: Callers) -> io::Result<Self> {
+    pub fn serve(listeners: Vec<TcpListener>, tls: Tls, report: Report, callers: Callers) -> io::Result<Self> {
         // The task uses duplicates, so that the port stays bound when the transport takes over.
         let duplicates = raftkv_net::duplicate(&listeners)?;
         let (report, stop) = (watch::Sender::new(report), CancellationToken::new());
         let reporter = Reporter { report: report.subscribe(), callers };
-        tokio::spawn(raftkv_net::serve(
-            duplicates,
-            Default::default(),
-            reporter,
-            Limits::default(),
-            Default::default(),
-            stop.clone(),
-        ));
+        tokio::spawn(raftkv_net::serve(duplicates, tls, reporter, Limits::default(), Default::default(), stop.clone()));
         Ok(StartupPort { listeners, report, _stop: stop.drop_guard() })
     }
 
@@ -85,5 +79,9 @@ impl Protocol for Reporter {
         }
     }
 
-    async fn reject(self, _: Connection, _: Refusal) {}
+    async fn reject(self, connection: Connection, why: Refusal) {
+        if why == Refusal::NeedsTls {
+            connection.finish(NEEDS_TLS_RESPONSE).await;
+        }
+    }
 }

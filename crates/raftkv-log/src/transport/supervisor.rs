@@ -195,6 +195,7 @@ mod tests {
             cluster_id: None,
             replaces: Vec::new(),
             callers: Default::default(),
+            tls: Default::default(),
             urls: vec![],
             metrics: Arc::default(),
             snapshots: Arc::new(NoSnapshots),

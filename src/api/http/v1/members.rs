@@ -17,7 +17,7 @@ const URLS_BYTES_MAX: usize = URLS_MAX * 512;
 
 pub async fn list(mut request: Request<'_>) -> HandlerResult {
     let Revisioned { header, value: members } = members(&mut request).await?;
-    let members: Vec<Value> = members.iter().map(describe).collect();
+    let members: Vec<Value> = members.iter().map(|member| describe(member, request.client.is_tls)).collect();
     Ok(Success::json(header, &json!({ "members": members })))
 }
 
@@ -55,7 +55,7 @@ pub async fn respond(mut request: Request<'_>, path: &str) -> HandlerResult {
             let Revisioned { header, value: members } = members(&mut request).await?;
             let missing = || ApiError::new(StatusCode::NOT_FOUND, format!("there is no member {id}")).header(header);
             let member = members.iter().find(|member| member.status.id == id).ok_or_else(missing)?;
-            return Ok(Success::json(header, &describe(member)));
+            return Ok(Success::json(header, &describe(member, request.client.is_tls)));
         }
         Method::PUT => return put(request, id).await,
         Method::DELETE => Change::Remove(id),
@@ -86,13 +86,14 @@ async fn members(request: &mut Request<'_>) -> Result<Revisioned<Vec<ListedMembe
     request.kv.members(consistency).await.map_err(ApiError::read)
 }
 
-fn describe(ListedMember { status, leads, lag }: &ListedMember) -> Value {
+fn describe(ListedMember { status, leads, lag }: &ListedMember, uses_tls: bool) -> Value {
     let Profile { name, client_urls, .. } = &status.profile;
     json!(raftkv_client::Member {
         id: status.id,
         name: name.clone(),
         urls: status.urls.iter().map(ToString::to_string).collect(),
-        client_urls: client_urls.iter().map(ToString::to_string).collect(),
+        client_urls: client_urls.iter().map(|url| url.for_client(uses_tls)).collect(),
+        secrets: status.secrets.clone(),
         votes: status.votes,
         leads: *leads,
         up: lag.map(|lag| lag.is_up).or(status.connection.as_ref().map(|peer| peer.stream_in)),

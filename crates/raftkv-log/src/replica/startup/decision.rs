@@ -294,7 +294,7 @@ impl Startup {
         for (url, response) in &survey.responses {
             let their_list = match response {
                 Err(DiscoveryError::Unreachable(_)) => continue,
-                Err(DiscoveryError::Unusable(error)) => return wait(format!("a peer may have data: {error}")),
+                Err(error) => return wait(format!("a peer may have data: {error}")),
                 Ok(Report::Loading) => return wait(format!("{url} is loading its data")),
                 Ok(Report::Member(view)) if view.cluster_id.is_some() => {
                     return wait(format!(

@@ -3,15 +3,16 @@
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, MutexGuard};
 
+use raftkv_net::Tls;
 use tokio::net::TcpListener;
 
 use super::decision::Machine;
 use super::listen::{listen, local_urls, routed_url};
 use crate::channel::{ChangeFailure, JoinRequest};
-use crate::cluster::PeerUrl;
+use crate::cluster::{Member, PeerUrl};
 use crate::discovery::{ClusterView, DiscoveryError, Report};
 use crate::replica::now_micros;
-use crate::replica::options::StartError;
+use crate::replica::options::{StartError, Startup};
 use crate::transport::{self, Callers, StartupPort};
 
 /// What startup needs besides the disk. The simulation has its own implementation.
@@ -25,6 +26,10 @@ pub trait Environment: Clone + Send + Sync + 'static {
     /// Returns the URLs of the members of any established cluster that have tried to connect to
     /// this one since the last call.
     fn take_callers(&self) -> BTreeSet<PeerUrl>;
+
+    /// Accepts certificates that name the hosts of these members or of the seeds, and no others.
+    /// The members must come from a log, not from what a peer claims about itself.
+    fn trust_hosts(&self, members: &[Member]);
 
     /// Requests the report of the process at `url`.
     fn discover(self, url: PeerUrl) -> impl Future<Output = Result<Report, DiscoveryError>> + Send + 'static;
@@ -50,14 +55,21 @@ type Bound = Option<(Vec<PeerUrl>, StartupPort)>;
 #[derive(Clone)]
 pub struct RealEnvironment {
     listen: Option<String>,
+    seeds: Vec<PeerUrl>,
+    tls: Tls,
     pub callers: Callers,
     bound: Arc<Mutex<Bound>>,
 }
 
 impl RealEnvironment {
-    /// `listen` overrides the address of the peer port.
-    pub fn new(listen: Option<String>) -> Self {
-        RealEnvironment { listen, callers: Callers::default(), bound: Arc::default() }
+    pub fn new(flags: &Startup, tls: Tls) -> Self {
+        RealEnvironment {
+            listen: flags.listen.clone(),
+            seeds: flags.seeds(),
+            tls,
+            callers: Callers::default(),
+            bound: Arc::default(),
+        }
     }
 
     /// Passes the peer port on to the transport.
@@ -82,7 +94,7 @@ impl Environment for RealEnvironment {
             Some((_, port)) => port,
             None => {
                 let listeners = listen(self.listen.as_deref(), own_urls).await?;
-                let port = StartupPort::serve(listeners, report.clone(), self.callers.clone());
+                let port = StartupPort::serve(listeners, self.tls.clone(), report.clone(), self.callers.clone());
                 port.map_err(|source| StartError::Bind { address: own_urls[0].authority(), source })?
             }
         };
@@ -95,16 +107,21 @@ impl Environment for RealEnvironment {
         self.callers.take()
     }
 
+    fn trust_hosts(&self, members: &[Member]) {
+        let urls = members.iter().flat_map(|member| &member.urls).chain(&self.seeds);
+        self.tls.peer_names.set_hosts(urls.map(|url| url.host().to_owned()).collect());
+    }
+
     async fn discover(self, url: PeerUrl) -> Result<Report, DiscoveryError> {
-        transport::discover(&url).await
+        transport::discover(&self.tls, &url).await
     }
 
     async fn invite(self, url: PeerUrl, own: ClusterView) {
-        transport::invite(&url, &own).await;
+        transport::invite(&self.tls, &url, &own).await;
     }
 
     async fn join(&self, url: &PeerUrl, request: &JoinRequest) -> Result<Result<u64, ChangeFailure>, DiscoveryError> {
-        transport::join(url, request).await
+        transport::join(&self.tls, url, request).await
     }
 
     fn now_micros(&self) -> u64 {

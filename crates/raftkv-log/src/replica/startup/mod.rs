@@ -53,6 +53,7 @@ pub async fn open<S: StateMachine>(
     data_dir: &DataDir,
     environment: &impl Environment,
 ) -> Result<Started<S>, StartError> {
+    environment.trust_hosts(&[]);
     let mut opener = Opener { flags, data_dir, environment, boot: environment.now_micros(), retry: Retry::new() };
     let (mut opened, members, own_urls) = match opener.load().await? {
         Some(opened) => opener.resume(opened).await?,
@@ -69,14 +70,15 @@ pub async fn open<S: StateMachine>(
 }
 
 /// Listens at a stopped member's peer port for 3 s, and returns the URLs of the members of any
-/// established cluster that have tried to connect.
+/// established cluster that have tried to connect without TLS.
 ///
 /// # Errors
 ///
 /// Fails if the port cannot be bound.
 pub async fn listen_for_callers(port: u16) -> io::Result<BTreeSet<PeerUrl>> {
     let callers = Callers::default();
-    let _port = StartupPort::serve(vec![raftkv_net::bind_all(port).await?], Report::Loading, callers.clone())?;
+    let listeners = vec![raftkv_net::bind_all(port).await?];
+    let _port = StartupPort::serve(listeners, raftkv_net::Tls::default(), Report::Loading, callers.clone())?;
     sleep(LISTEN_PERIOD).await;
     Ok(callers.take())
 }
@@ -119,6 +121,7 @@ impl<E: Environment> Opener<'_, E> {
         let (id, initial_members) = (opened.identity.member, opened.recovered.initial_members.clone());
         let is_restored = opened.is_restored();
         let known = StoredMember { id, is_restored, initial_members, members: opened.replay.members_in_log() };
+        self.environment.trust_hosts(&known.members);
         let logged = known.members.iter().find(|member| member.id == id).map_or(&[][..], |own| &own.urls);
         let own_urls = loop {
             match self.flags.resume(&known, &self.machine(logged).await) {
@@ -155,6 +158,7 @@ impl<E: Environment> Opener<'_, E> {
             environment.listen(&own.urls, Report::Empty(directory.clone())).await?;
             let urls = former_peers.iter().cloned().chain(flags.seeds()).collect();
             let survey = Survey::take(urls, &own.urls, |url| environment.clone().discover(url)).await;
+            environment.trust_hosts(&Vec::from_iter(survey.views().flat_map(|(_, view)| view.members.clone())));
             if let Some(cluster_id) = survey.views().find_map(|(_, view)| view.cluster_id) {
                 identity = data_dir.provisional_identity(Some(cluster_id))?;
             }

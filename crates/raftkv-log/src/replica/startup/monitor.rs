@@ -46,16 +46,21 @@ impl Monitor {
         let mut tasks = JoinSet::new();
         let start = |url: &PeerUrl| (url.clone(), tasks.spawn(invite(url.clone(), environment.clone(), node.clone())));
         let invitations: Vec<_> = self.invitations.iter().map(start).collect();
+        // The views of the peers whose logs list members that this one may not know yet.
+        let mut ahead = Vec::new();
         loop {
             sleep(INTERVAL).await;
             let (own, mut urls) = (describe(node).await?, environment.take_callers());
             if own.leader != 0 && urls.is_empty() && Instant::now() < due {
+                trust_members(&environment, &own, &mut ahead);
                 continue;
             }
             due = Instant::now() + IDLE_INTERVAL;
             let logged = own.members.iter().flat_map(|member| &member.urls);
             urls.extend(logged.chain(&self.seeds).chain(located.values()).cloned());
             let survey = Survey::take(urls, &own.urls, |url| environment.clone().discover(url)).await;
+            ahead = survey.views().map(|(_, view)| view.clone()).filter(|view| is_same_cluster(&own, view)).collect();
+            trust_members(&environment, &own, &mut ahead);
             located.clear();
             for (url, view) in survey.views() {
                 if !self.bootstrapped_alone && preempts(view, &own) {
@@ -93,6 +98,12 @@ impl Monitor {
         }
         node.send(Event::Displaced { by }).await.ok()
     }
+}
+
+/// Trusts the hosts in this member's log, and in the logs that are still ahead of it.
+fn trust_members(environment: &impl Environment, own: &ClusterView, ahead: &mut Vec<ClusterView>) {
+    ahead.retain(|view| view.commit > own.commit);
+    environment.trust_hosts(&Vec::from_iter(ahead.iter().chain([own]).flat_map(|view| view.members.clone())));
 }
 
 /// Returns the node's view of its cluster, or `None` if it has stopped.

@@ -13,13 +13,13 @@ use tokio::time::{Instant, sleep_until, timeout};
 
 use super::backoff::Backoff;
 use crate::transport::IO_TIMEOUT;
-use crate::transport::dial::{connect, is_connection_refused};
+use crate::transport::dial::{connect, describe_error, is_connection_refused, is_handshake_failure};
 use crate::transport::events::Event;
 use crate::transport::exchange::{trusted_rejection, verify_response};
 use crate::transport::frame::Decoder;
 use crate::transport::handshake::STREAM;
 use crate::transport::peer::{Peer, StreamState};
-use crate::transport::rejection::PeerRejection;
+use crate::transport::rejection::{PeerRejection, needs_tls};
 use crate::transport::shared::Shared;
 
 /// The backoff resets after a stream has been open for this long.
@@ -43,6 +43,7 @@ pub async fn keep_open(shared: &Shared, peer: &Peer) {
         }
         let (state, error) = match ended.unwrap_or_else(|| Ended::Broken(peer.why_cancelled().to_owned())) {
             Ended::NotOpened(error) => (StreamState::Unreachable, error),
+            Ended::TlsFailed(error) => (StreamState::TlsFailed, error),
             Ended::ConnectionRefused(error) => {
                 shared.events.send(Event::ConnectionRefused { peer: peer.id }).await;
                 (StreamState::Unreachable, error)
@@ -75,6 +76,7 @@ pub async fn keep_open(shared: &Shared, peer: &Peer) {
 /// How an attempt to open and read a stream ended.
 enum Ended {
     NotOpened(String),
+    TlsFailed(String),
     ConnectionRefused(String),
     Rejected(PeerRejection),
     /// The stream was open.
@@ -82,9 +84,10 @@ enum Ended {
 }
 
 async fn open_and_read(shared: &Shared, peer: &Peer) -> Ended {
-    let (mut sender, connection) = match connect(peer).await {
+    let (mut sender, connection) = match connect(&shared.tls, peer).await {
         Ok(connected) => connected,
         Err(error) if is_connection_refused(&error) => return Ended::ConnectionRefused(error.to_string()),
+        Err(error) if is_handshake_failure(&error) => return Ended::TlsFailed(error.to_string()),
         Err(error) => return Ended::NotOpened(error.to_string()),
     };
     // This task drives the connection itself. With a task for the connection, each message would
@@ -105,9 +108,14 @@ async fn open_and_read(shared: &Shared, peer: &Peer) -> Ended {
     };
     let response = match timeout(IO_TIMEOUT, opening).await {
         Ok(Ok(response)) => response,
-        Ok(Err(error)) => return Ended::NotOpened(format!("open the stream: {error}")),
+        Ok(Err(error)) => return Ended::NotOpened(format!("open the stream: {}", describe_error(&error))),
         Err(_) => return Ended::NotOpened("open the stream: timed out".to_owned()),
     };
+    if needs_tls(response.headers()) {
+        return Ended::TlsFailed(
+            "the peer requires TLS; start this member with the cluster's secret or its certificates".to_owned(),
+        );
+    }
     if response.status() != StatusCode::OK {
         return match trusted_rejection(shared, peer, &response).await {
             Some(rejection) => Ended::Rejected(rejection),

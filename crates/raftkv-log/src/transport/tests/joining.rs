@@ -15,13 +15,15 @@ impl Node {
     }
 }
 
+static PLAIN: std::sync::LazyLock<Tls> = std::sync::LazyLock::new(Default::default);
+
 fn empty(directory_id: u64) -> Report {
     Report::Empty(EmptyDirectory { directory_id, ..EmptyDirectory::default() })
 }
 
 fn startup_port(report: Report, callers: Callers) -> (StartupPort, PeerUrl) {
     let (listener, url) = listen();
-    (StartupPort::serve(vec![listener], report, callers).unwrap(), url)
+    (StartupPort::serve(vec![listener], PLAIN.clone(), report, callers).unwrap(), url)
 }
 
 fn join_request(directory_id: u64, urls: Vec<PeerUrl>) -> JoinRequest {
@@ -31,12 +33,12 @@ fn join_request(directory_id: u64, urls: Vec<PeerUrl>) -> JoinRequest {
 #[tokio::test]
 async fn port_reports_each_stage_of_startup() {
     let (port, url) = startup_port(Report::Loading, Callers::default());
-    assert_eq!(discover(&url).await, Ok(Report::Loading));
+    assert_eq!(discover(&PLAIN, &url).await, Ok(Report::Loading));
     port.set_report(empty(7));
-    assert_eq!(discover(&url).await, Ok(empty(7)));
+    assert_eq!(discover(&PLAIN, &url).await, Ok(empty(7)));
     let mut one = Node::start(1, 1, port.into_listeners().remove(0), &url, Vec::new());
     let view = ClusterView { id: 1, directories: [(1, u64::MAX)].into(), ..ClusterView::default() };
-    let (report, ()) = tokio::join!(discover(&url), one.describe(Some(view.clone())));
+    let (report, ()) = tokio::join!(discover(&PLAIN, &url), one.describe(Some(view.clone())));
     assert_eq!(report, Ok(Report::Member(view)));
     assert!(one.transport.status().is_empty(), "the sender does not become a peer");
     assert!(one.checked_peers.lock().unwrap().is_empty());
@@ -45,17 +47,17 @@ async fn port_reports_each_stage_of_startup() {
 /// A process that accepts the connection may have data, and must block a bootstrap.
 #[tokio::test]
 async fn only_failed_connection_counts_as_unreachable() {
-    assert!(matches!(discover(&dead_url()).await, Err(DiscoveryError::Unreachable(_))));
+    assert!(matches!(discover(&PLAIN, &dead_url()).await, Err(DiscoveryError::Unreachable(_))));
     let mut one = Node::alone(1);
     let url = one.url.clone();
     let oversized = ClusterView { voters: vec![u64::MAX; 1 << 16], ..ClusterView::default() };
     for view in [None, Some(oversized)] {
-        let error = tokio::join!(discover(&url), one.describe(view)).0.unwrap_err();
+        let error = tokio::join!(discover(&PLAIN, &url), one.describe(view)).0.unwrap_err();
         assert!(matches!(&error, DiscoveryError::Unusable(text) if text.contains(&url.to_string())), "{error:?}");
     }
     let (listener, url) = listen();
     for response in ["", "HTTP/1.1 200 OK\r\n\r\n<html>", "HTTP/1.1 403 Forbidden\r\n\r\n\"loading\""] {
-        let (report, ()) = tokio::join!(discover(&url), async {
+        let (report, ()) = tokio::join!(discover(&PLAIN, &url), async {
             let (mut stream, _) = listener.accept().await.unwrap();
             read_head(&mut stream).await;
             stream.write_all(response.as_bytes()).await.unwrap();
@@ -75,9 +77,10 @@ async fn startup_port_records_callers_with_a_cluster() {
     peer.set_cluster_id(ClusterId::new(9).unwrap());
     assert_eq!(connect().await.status(), StatusCode::SERVICE_UNAVAILABLE);
     assert_eq!(callers.take(), BTreeSet::from([dead_url()]));
-    discover(&url).await.unwrap();
+    discover(&PLAIN, &url).await.unwrap();
     assert!(callers.take().is_empty(), "discovery is anonymous");
-    invite(&url, &ClusterView { cluster_id: ClusterId::new(9), urls: vec![dead_url()], ..Default::default() }).await;
+    invite(&PLAIN, &url, &ClusterView { cluster_id: ClusterId::new(9), urls: vec![dead_url()], ..Default::default() })
+        .await;
     assert_eq!(callers.take(), BTreeSet::from([dead_url()]));
 }
 
@@ -86,7 +89,7 @@ async fn joiner_that_responds_gets_an_id() {
     let mut one = Node::alone(1);
     let (_port, own) = startup_port(empty(7), Callers::default());
     let (url, request) = (one.url.clone(), join_request(7, vec![dead_url(), own]));
-    let (response, ()) = tokio::join!(join(&url, &request), async {
+    let (response, ()) = tokio::join!(join(&PLAIN, &url, &request), async {
         one.describe(Some(ClusterView::default())).await;
         let wanted = |event| match event {
             Event::Join { join_request, reply } if join_request == request => Some(reply),
@@ -111,7 +114,7 @@ async fn joiner_must_respond_at_the_claimed_address() {
         (join_request(8, vec![own.clone()]), "another process"),
         (JoinRequest { directory: None, ..join_request(7, vec![own]) }, "another process"),
     ] {
-        match tokio::join!(join(&url, &request), one.describe(Some(view.clone()))).0 {
+        match tokio::join!(join(&PLAIN, &url, &request), one.describe(Some(view.clone()))).0 {
             Ok(Err(ChangeFailure::Conflict(Conflict::JoinerUnreachable(why)))) if why.contains(reason) => {}
             other => panic!("{request:?}: {other:?}"),
         }

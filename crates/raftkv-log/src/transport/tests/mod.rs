@@ -292,6 +292,7 @@ fn settings(id: u64, boot: u64, url: &PeerUrl, snapshots: Arc<dyn SnapshotFiles>
         cluster_id: None,
         replaces: Vec::new(),
         callers: Default::default(),
+        tls: Default::default(),
         urls: vec![url.clone()],
         metrics: Arc::default(),
         snapshots,

@@ -1,0 +1,98 @@
+//! The flags for TLS.
+
+use std::path::PathBuf;
+
+use clap::Args;
+use raftkv_tls::{KeyFiles, NamePattern, PeerFiles, SecretSource, Sources};
+
+use super::values::{hosts, patterns, value};
+
+// clap treats a `Vec` field as a flag with multiple occurrences. These aliases prevent that.
+type Hosts = Vec<String>;
+type Patterns = Vec<NamePattern>;
+
+/// How a server secures its ports. Without any of these flags, all ports are plain.
+#[derive(Debug, Clone, Args)]
+#[command(next_help_heading = "Security")]
+pub struct TlsFlags {
+    /// File with the cluster secret, from `raftkv secret new`. It turns on TLS on all ports
+    ///
+    /// Use the same secret on all members. The variable RAFTKV_SECRET can hold it instead. If the
+    /// file has several lines, the first signs and all are trusted. The server reloads this file
+    /// and all certificate files when they change.
+    #[arg(long, value_name = "FILE")]
+    secret_file: Option<PathBuf>,
+
+    /// More host names or IP addresses for the certificate from the secret, such as a load balancer's
+    #[arg(long, value_name = "NAME,NAME", value_parser = value(hosts), conflicts_with = "tls_cert")]
+    pub tls_name: Option<Hosts>,
+
+    /// Also accept plain connections, and connect to plain members. Use it to secure a running cluster
+    ///
+    /// The cluster stays open to strangers until all members run without this flag.
+    #[arg(long)]
+    pub allow_plain: bool,
+
+    /// Certificate chain for the client and Redis ports, as PEM [default: from the secret]
+    #[arg(long, value_name = "FILE", requires = "tls_key")]
+    tls_cert: Option<PathBuf>,
+
+    /// Private key of --tls-cert, as PEM
+    #[arg(long, value_name = "FILE", requires = "tls_cert")]
+    tls_key: Option<PathBuf>,
+
+    /// CAs whose certificates identify clients, as PEM, in addition to the CA from the secret
+    #[arg(long, value_name = "FILE")]
+    tls_client_ca: Option<PathBuf>,
+
+    /// Certificate chain for connections between members, as PEM [default: from the secret]
+    #[arg(long, value_name = "FILE", requires_all = ["peer_tls_key", "peer_tls_ca"])]
+    peer_tls_cert: Option<PathBuf>,
+
+    /// Private key of --peer-tls-cert, as PEM
+    #[arg(long, value_name = "FILE", requires = "peer_tls_cert")]
+    peer_tls_key: Option<PathBuf>,
+
+    /// CAs of the members' certificates, as PEM
+    ///
+    /// A member's certificate must also name the host of a member, of --cluster, of --join or of
+    /// --peer-tls-name. So clients can have the same CA.
+    #[arg(long, value_name = "FILE", requires = "peer_tls_cert")]
+    peer_tls_ca: Option<PathBuf>,
+
+    /// More hosts whose certificates count as members, such as kv-*.example.com or 10.0.0.*
+    #[arg(long, value_name = "PATTERN,PATTERN", value_parser = value(patterns), requires = "peer_tls_cert")]
+    pub peer_tls_name: Option<Patterns>,
+}
+
+impl TlsFlags {
+    /// Returns where the secrets and certificates come from.
+    pub fn sources(&self) -> Sources {
+        let files = |certificate: &Option<PathBuf>, key: &Option<PathBuf>| {
+            Some(KeyFiles { certificate: certificate.clone()?, key: key.clone()? })
+        };
+        let peer = files(&self.peer_tls_cert, &self.peer_tls_key).zip(self.peer_tls_ca.clone());
+        Sources {
+            secret: SecretSource::find(self.secret_file.as_deref()),
+            server: files(&self.tls_cert, &self.tls_key),
+            client_ca: self.tls_client_ca.clone(),
+            peer: peer.map(|(own, ca)| PeerFiles { own, ca }),
+        }
+    }
+
+    /// Checks the combinations that clap cannot, because the secret may be in the environment.
+    /// `https` is a flag with an `https://` peer URL, if there is one.
+    pub(super) fn check(&self, https: Option<&str>) -> Result<(), String> {
+        let Sources { secret: None, server, client_ca, peer } = self.sources() else { return Ok(()) };
+        let problem = if let (Some(flag), None) = (https, peer) {
+            format!("{flag} has an https:// URL; add --secret-file or --peer-tls-cert, or use an http:// peer URL")
+        } else if client_ca.is_some() && server.is_none() {
+            "--tls-client-ca needs a certificate for the server; add --tls-cert and --tls-key, or --secret-file".into()
+        } else if self.tls_name.is_some() {
+            "--tls-name adds names to the certificate from the secret; add --secret-file".into()
+        } else {
+            return Ok(());
+        };
+        Err(problem)
+    }
+}

@@ -1,0 +1,159 @@
+//! Loads the secret and the certificates, and keeps them current while the server runs.
+
+use std::collections::BTreeSet;
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use raftkv_log::blocking;
+use raftkv_net::Tls;
+use raftkv_tls::{Credentials, Keyring, PeerNames};
+use tokio::signal::unix::Signal;
+use tokio::sync::watch;
+use tracing::{error, info, warn};
+
+use super::advertise;
+use super::error::Error;
+use crate::config::Config;
+use crate::metrics::Metrics;
+
+/// How often the files are read. Polling also works on network file systems and with symlinks.
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
+
+const RENEWAL_INTERVAL: Duration = Duration::from_secs(24 * 3600);
+
+/// Each renewal warns about a certificate that ends within this time.
+const WARNING_PERIOD: Duration = RENEWAL_INTERVAL.saturating_mul(14);
+
+/// The source of a server's [`Tls`]. Clones share the state.
+#[derive(Clone)]
+pub struct Certificates(Arc<Mutex<Publisher>>);
+
+impl Certificates {
+    /// Reads the files in the flags.
+    pub fn load(config: &Config, metrics: Arc<Metrics>) -> Result<(Self, Tls), Error> {
+        let sources = config.tls.sources();
+        let warning = sources.secret.as_ref().and_then(|secret| secret.warning());
+        let peer_names = Arc::new(PeerNames::new(config.tls.peer_tls_name.clone().unwrap_or_default()));
+        let keyring = Keyring::load(sources, peer_names.clone())?;
+        if let Some(warning) = warning {
+            warn!("{warning}");
+        }
+        let (sender, credentials) = watch::channel(Arc::default());
+        let (allows_plain, plain) = (config.tls.allow_plain, metrics.plain_connections.clone());
+        let hosts = advertise::hosts(config);
+        let mut publisher = Publisher { keyring, hosts, sender, metrics, published_at: UNIX_EPOCH };
+        publisher.publish()?;
+        publisher.warn_about_expiry();
+        Ok((Certificates(Arc::new(Mutex::new(publisher))), Tls { credentials, allows_plain, peer_names, plain }))
+    }
+
+    /// Adds hosts to the derived certificate. A member knows its own URLs only after startup.
+    pub async fn add_hosts(&self, hosts: BTreeSet<String>) -> Result<(), Error> {
+        let add = move |publisher: &mut Publisher| {
+            if hosts.is_subset(&publisher.hosts) {
+                return Ok(());
+            }
+            publisher.hosts.extend(hosts);
+            publisher.publish()
+        };
+        Ok(self.with(add).await?)
+    }
+
+    /// Reloads the files at each `hangup`, and also every 2 s if `should_poll`.
+    pub async fn keep_current(self, mut hangup: Signal, should_poll: bool) {
+        loop {
+            tokio::select! {
+                Some(()) = hangup.recv() => info!("received SIGHUP: checking the secret and the certificates"),
+                () = tokio::time::sleep(POLL_INTERVAL), if should_poll => {}
+                else => return,
+            }
+            self.with(Publisher::refresh).await;
+        }
+    }
+
+    /// Runs `work` on another thread, because a file system may hang.
+    async fn with<T: Send + 'static>(&self, work: impl FnOnce(&mut Publisher) -> T + Send + 'static) -> T {
+        let publisher = self.0.clone();
+        blocking::run(move || work(&mut publisher.lock().expect("no holder of the lock panics"))).await
+    }
+}
+
+/// Builds credentials, and passes them to the ports.
+struct Publisher {
+    keyring: Keyring,
+    /// The hosts that the derived certificate names.
+    hosts: BTreeSet<String>,
+    sender: watch::Sender<Arc<Credentials>>,
+    metrics: Arc<Metrics>,
+    published_at: SystemTime,
+}
+
+impl Publisher {
+    fn refresh(&mut self) {
+        let reload = self.keyring.reload();
+        for error in reload.new_errors {
+            warn!("{error}; the previous content stays in use");
+        }
+        // Certificates follow the wall clock, which may be corrected in either direction.
+        let is_due = !self.published_at.elapsed().is_ok_and(|age| age < RENEWAL_INTERVAL);
+        if !reload.has_changed && !is_due {
+            return;
+        }
+        match self.publish() {
+            Ok(()) if reload.has_changed => {
+                info!(secrets = ?self.sender.borrow().fingerprints, "reloaded the secret and the certificates");
+            }
+            Ok(()) => {}
+            Err(error) => error!(%error, "cannot renew the certificates; the previous ones stay in use"),
+        }
+        self.warn_about_expiry();
+    }
+
+    fn publish(&mut self) -> Result<(), raftkv_tls::Error> {
+        let credentials = self.keyring.credentials(&self.hosts)?;
+        for expiry in &credentials.expiries {
+            self.metrics.record_expiry(expiry.certificate, expiry.unix_seconds);
+        }
+        self.sender.send_replace(Arc::new(credentials));
+        self.published_at = SystemTime::now();
+        Ok(())
+    }
+
+    fn warn_about_expiry(&self) {
+        for expiry in &self.sender.borrow().expiries {
+            let end = UNIX_EPOCH + Duration::from_secs(expiry.unix_seconds.try_into().unwrap_or(0));
+            let verb = match end.duration_since(SystemTime::now()) {
+                Ok(left) if left > WARNING_PERIOD => continue,
+                Ok(_) => "expires",
+                Err(_) => "expired",
+            };
+            let end = humantime::format_rfc3339_seconds(end);
+            warn!("the {} certificate {verb} at {end}; replace its file", expiry.certificate);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use raftkv_tls::{Secret, SecretSource, Sources};
+
+    use super::*;
+
+    #[test]
+    fn certificate_is_renewed_when_its_day_is_over() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(&file, Secret::generate().unwrap().to_string()).unwrap();
+        let sources = Sources { secret: Some(SecretSource::File(file.path().into())), ..Sources::default() };
+        let keyring = Keyring::load(sources, Arc::default()).unwrap();
+        let ((sender, mut credentials), now) = (watch::channel(Arc::default()), SystemTime::now());
+        let mut publisher =
+            Publisher { keyring, hosts: BTreeSet::new(), sender, metrics: Arc::default(), published_at: now };
+        for (published_at, is_renewed) in
+            [(now - RENEWAL_INTERVAL / 2, false), (now - RENEWAL_INTERVAL, true), (now + RENEWAL_INTERVAL, true)]
+        {
+            publisher.published_at = published_at;
+            publisher.refresh();
+            assert_eq!(credentials.borrow_and_update().has_changed(), is_renewed, "{published_at:?}");
+        }
+    }
+}

@@ -1,0 +1,96 @@
+//! Guards against plain ports that the operator did not intend.
+//!
+//! The file `secured` in the data directory lists the protections that the member has had. A unit
+//! file that loses its secret then stops the member instead of opening it to strangers.
+
+use std::fs::{self, File};
+use std::io::{self, Write};
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+
+use raftkv_log::PeerUrl;
+use raftkv_net::{Port, Tls};
+use tracing::warn;
+
+use super::error::Error;
+use crate::config::Config;
+
+const FILE: &str = "secured";
+
+/// The protections of this start, and those that the data directory records.
+pub struct Protections {
+    path: PathBuf,
+    recorded: String,
+    next: String,
+}
+
+impl Protections {
+    /// Fails if the flags lack a protection that the member has had, unless they allow plain text.
+    pub fn check(config: &Config, tls: &Tls) -> Result<Self, Error> {
+        let path = config.data_dir().join(FILE);
+        let recorded = match fs::read_to_string(&path) {
+            // Startup explains what is wrong with the directory.
+            Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => {
+                String::new()
+            }
+            read => read.map_err(|source| Error::Secured { path: path.clone(), source })?,
+        };
+        let mut next = String::new();
+        for (name, is_on) in [
+            ("TLS between members", tls.secures(Port::Peer)),
+            ("TLS for clients", tls.secures(Port::Client)),
+            ("a CA for clients", config.has_client_ca()),
+        ] {
+            let was_on = recorded.lines().any(|line| line == name);
+            if was_on && !is_on && !tls.allows_plain {
+                return Err(Error::Usage(format!(
+                    "the data directory {} has run with {name}; add its --secret-file or its certificate flags, or \
+                     start once with --allow-plain to give that up",
+                    config.data_dir().display()
+                )));
+            }
+            // A member that allows plain text is not secured yet, so it may go back.
+            if is_on && (was_on || !tls.allows_plain) {
+                next += &format!("{name}\n");
+            }
+        }
+        Ok(Protections { path, recorded, next })
+    }
+
+    /// Updates the file. The data directory must exist and be locked.
+    pub fn record(self) -> Result<(), Error> {
+        if self.next == self.recorded {
+            return Ok(());
+        }
+        replace(&self.path, &self.next).map_err(|source| Error::Secured { path: self.path, source })
+    }
+}
+
+/// Replaces a file atomically and durably.
+fn replace(path: &Path, content: &str) -> io::Result<()> {
+    let temporary = path.with_extension("tmp");
+    let mut file = File::create(&temporary)?;
+    file.write_all(content.as_bytes())?;
+    file.sync_all()?;
+    fs::rename(&temporary, path)?;
+    File::open(path.parent().expect("the file is in the data directory"))?.sync_all()
+}
+
+/// Warns if other machines can reach a port that takes plain text.
+pub fn warn_if_open(config: &Config, tls: &Tls, client_addresses: &[SocketAddr], own_urls: &[PeerUrl]) {
+    let is_loopback =
+        |address: &String| PeerUrl::parse(&format!("http://{address}")).is_ok_and(|url| url.is_loopback());
+    let is_peer_local = config.listen_peer.as_ref().map_or(own_urls.iter().all(PeerUrl::is_loopback), is_loopback);
+    let is_client_local = client_addresses.iter().all(|address| address.ip().to_canonical().is_loopback());
+    if tls.allows_plain {
+        warn!("--allow-plain lets anyone connect without TLS; remove it once all members and clients use TLS");
+    }
+    for (port, is_local, name, risk) in [
+        (Port::Peer, is_peer_local, "peer", "can take over the cluster"),
+        (Port::Client, is_client_local, "client", "can read and alter the traffic"),
+    ] {
+        if !is_local && !tls.secures(port) {
+            warn!("the {name} port has no TLS, so anyone on its network {risk}; see --secret-file");
+        }
+    }
+}

@@ -1,0 +1,183 @@
+//! Certificate files in the layout of `kubeadm init phase certs`: one CA for members and clients.
+
+use std::fs;
+use std::os::unix::fs::symlink;
+use std::path::Path;
+
+use raftkv_tls::{ClientSettings, KeyFiles, Secret};
+use rcgen::ExtendedKeyUsagePurpose::{ClientAuth, ServerAuth};
+use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair, date_time_ymd};
+use tempfile::TempDir;
+
+use super::client::Https;
+use super::{give_secret, peer_urls};
+use crate::harness::{Cluster, Node, free_port, wait_for};
+use crate::requirements::require_loopback_addresses;
+
+/// A CA, and a directory with its certificates.
+struct Pki {
+    ca: CertifiedIssuer<'static, KeyPair>,
+    dir: TempDir,
+}
+
+impl Pki {
+    fn new() -> Self {
+        let mut params = CertificateParams::default();
+        params.distinguished_name.push(DnType::CommonName, "etcd-ca");
+        params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+        let ca = CertifiedIssuer::self_signed(params, KeyPair::generate().unwrap()).unwrap();
+        let pki = Pki { ca, dir: tempfile::tempdir().unwrap() };
+        fs::write(pki.dir.path().join("ca.crt"), pki.ca.pem()).unwrap();
+        for (name, hosts) in [
+            ("server", &["localhost", "127.0.0.1"][..]),
+            ("peer", &["localhost", "127.0.0.1"]),
+            ("healthcheck-client", &[]),
+            ("apiserver-etcd-client", &[]),
+        ] {
+            pki.issue(name, hosts, 2100);
+        }
+        pki
+    }
+
+    /// Writes `NAME.crt` and `NAME.key`. A certificate without hosts is for a client.
+    fn issue(&self, name: &str, hosts: &[&str], end_year: i32) {
+        let mut params = CertificateParams::new(Vec::from_iter(hosts.iter().map(ToString::to_string))).unwrap();
+        params.distinguished_name.push(DnType::CommonName, name);
+        params.extended_key_usages = if hosts.is_empty() { vec![ClientAuth] } else { vec![ServerAuth, ClientAuth] };
+        params.not_after = date_time_ymd(end_year, 1, 1);
+        let (key, files) = (KeyPair::generate().unwrap(), self.files(name));
+        fs::write(files.certificate, params.signed_by(&key, &self.ca).unwrap().pem()).unwrap();
+        fs::write(files.key, key.serialize_pem()).unwrap();
+    }
+
+    fn files(&self, name: &str) -> KeyFiles {
+        let [certificate, key] = ["crt", "key"].map(|kind| self.dir.path().join(format!("{name}.{kind}")));
+        KeyFiles { certificate, key }
+    }
+
+    fn client(&self, name: &str) -> Https {
+        let ca = Some(self.dir.path().join("ca.crt"));
+        Https::new(ClientSettings { ca, identity: Some(self.files(name)), secrets: None })
+    }
+
+    fn start(&self, count: usize, extra: &[&str]) -> Cluster {
+        let mut cluster = Cluster::new(count);
+        let urls = peer_urls(&cluster).join(",");
+        for node in &mut cluster.nodes {
+            node.set_cluster(&urls);
+            start(node, self.dir.path(), "peer", extra);
+        }
+        cluster.nodes.iter().for_each(|node| self.client("healthcheck-client").wait_ready(node));
+        cluster
+    }
+}
+
+/// Starts a member with the files in `dir`, and the peer certificate `peer`.
+fn start(node: &mut Node, dir: &Path, peer: &str, extra: &[&str]) {
+    let dir = dir.display();
+    let flags = format!(
+        "--tls-cert={dir}/server.crt --tls-key={dir}/server.key --tls-client-ca={dir}/ca.crt \
+         --peer-tls-cert={dir}/{peer}.crt --peer-tls-key={dir}/{peer}.key --peer-tls-ca={dir}/ca.crt"
+    );
+    node.set_flags(&Vec::from_iter(flags.split(' ').chain(extra.iter().copied())));
+    node.start();
+}
+
+#[test]
+fn client_of_same_ca_cannot_open_peer_port() {
+    let pki = Pki::new();
+    let cluster = pki.start(3, &[]);
+    let apiserver = pki.client("apiserver-etcd-client");
+    apiserver.put(&cluster.nodes[0], "key", "value");
+    assert_eq!(apiserver.get(&cluster.nodes[1], "key"), "value");
+
+    pki.issue("127.0.0.1", &[], 2100);
+    pki.issue("web", &["web.example"], 2100);
+    let discover = |name| pki.client(name).request(cluster.nodes[0].peer_port, "GET /v1/discovery", "");
+    assert_eq!(discover("peer").unwrap().0, 200);
+    for name in ["web", "apiserver-etcd-client", "127.0.0.1"] {
+        assert!(discover(name).is_err(), "{name}");
+    }
+    cluster.nodes[0].wait_logged(r#"it names ["web.example"], but no host of a member"#, 1);
+}
+
+/// The impostor could otherwise answer that the member was removed.
+#[test]
+fn member_rejects_impostor_at_peer_address() {
+    let pki = Pki::new();
+    let mut cluster = pki.start(2, &[]);
+    pki.issue("web", &["web.example"], 2100);
+    pki.issue("old", &["127.0.0.1"], 2020);
+    for (name, why) in [("web", "but no host of a member"), ("old", "certificate expired at 2020-01-01")] {
+        cluster.nodes[1].kill();
+        start(&mut cluster.nodes[1], pki.dir.path(), name, &[]);
+        cluster.nodes[0].wait_logged(why, 1);
+        let status = || pki.client("healthcheck-client").get(&cluster.nodes[0], "status");
+        wait_for("the dialer fails, too", || status().contains(why).then_some(()));
+    }
+    cluster.nodes[1].wait_logged("the peer certificate expired at 2020-01-01", 1);
+}
+
+#[test]
+fn new_host_joins_only_if_operator_names_it() {
+    if !require_loopback_addresses() {
+        return;
+    }
+    let pki = Pki::new();
+    let (mut cluster, admin) = (pki.start(1, &["--peer-tls-name=127.0.1.*"]), pki.client("healthcheck-client"));
+    let join = format!("--join=https://127.0.0.1:{}", cluster.nodes[0].port);
+    for (host, is_matched) in [("127.0.1.2", true), ("127.0.2.3", false)] {
+        pki.issue(host, &[host], 2100);
+        let (new, url) = (cluster.new_machine(0), format!("https://{host}:{}", free_port()));
+        start(&mut cluster.nodes[new], pki.dir.path(), host, &[&join, &format!("--advertise-peer={url}")]);
+        if !is_matched {
+            cluster.nodes[0].wait_logged(&format!("it names [\"{host}\"], but no host of a member"), 1);
+            admin.until(&cluster.nodes[0], "POST /v1/members", &url, 201);
+        }
+        admin.wait_ready(&cluster.nodes[new]);
+    }
+    cluster.nodes.iter().for_each(|node| admin.put(node, "key", "value"));
+}
+
+/// Kubernetes updates a mounted Secret by swapping a symlink.
+#[test]
+fn swapped_symlink_replaces_certificates() {
+    let (old, new, mut cluster) = (Pki::new(), Pki::new(), Cluster::new(1));
+    new.issue("server", &["127.0.0.1"], 2099);
+    let (current, next) = (cluster.root.path().join("current"), cluster.root.path().join("next"));
+    symlink(&old.dir, &current).unwrap();
+    let node = &mut cluster.nodes[0];
+    start(node, &current, "peer", &[]);
+    old.client("healthcheck-client").wait_ready(node);
+    let mut session = old.client("healthcheck-client").connect(node.port).unwrap();
+    assert_eq!(session.request("PUT /key", "value").unwrap().0, 204);
+
+    symlink(&new.dir, &next).unwrap();
+    fs::rename(&next, &current).unwrap();
+    let client = new.client("healthcheck-client");
+    assert_eq!(client.get(node, "key"), "value");
+    assert!(session.request("GET /key", "").is_err(), "its CA is gone");
+    let end = client.metric(node, r#"raftkv_tls_certificate_expiry_seconds{certificate="server"}"#);
+    assert_eq!(end, Some(date_time_ymd(2099, 1, 1).unix_timestamp() as u64));
+
+    fs::copy(old.files("server").key, new.files("server").key).unwrap();
+    node.wait_logged("server.key is not the key of the first certificate", 1);
+    assert_eq!(client.get(node, "key"), "value");
+}
+
+/// The new machine has no CA for the client port's certificate.
+#[test]
+fn secret_joins_port_with_own_certificate() {
+    let (pki, secret, mut cluster) = (Pki::new(), Secret::generate().unwrap(), Cluster::new(1));
+    let KeyFiles { certificate, key } = pki.files("server");
+    let own = [format!("--tls-cert={}", certificate.display()), format!("--tls-key={}", key.display())];
+    give_secret(&mut cluster.nodes[0], &secret, &[&own[0], &own[1]]);
+    let new = cluster.new_machine(0);
+    let join = format!("--join=https://127.0.0.1:{}", cluster.nodes[0].port);
+    let advertise = format!("--advertise-peer={}", peer_urls(&cluster)[new]);
+    give_secret(&mut cluster.nodes[new], &secret, &[&join, &advertise]);
+    cluster.nodes.iter_mut().for_each(Node::start);
+    let ca = Some(pki.dir.path().join("ca.crt"));
+    let root = Https::new(ClientSettings { ca, secrets: Some(secret.into()), identity: None });
+    cluster.nodes.iter().for_each(|node| root.put(node, "key", "value"));
+}

@@ -1,0 +1,244 @@
+//! Clusters whose certificates come from the secret.
+
+use std::fs::{self, Permissions};
+use std::os::unix::fs::PermissionsExt;
+
+use raftkv_tls::{Secret, Secrets};
+use serde_json::json;
+
+use super::client::Https;
+use super::{Secured, give_secret, peer_urls, root, secret_file};
+use crate::harness::{Cluster, Node, command, free_port, raftkv, request, run, stdout_of, wait_for};
+use crate::requirements::require_program;
+
+/// Covers every exchange between members: discovery, streams, forwarding, probes, a join through
+/// the client port, and a snapshot.
+#[test]
+fn secured_cluster_replicates_and_grows() {
+    let Secured { mut cluster, secret, root } = Secured::start(3, &["--snapshot-log-bytes=8KiB", "--snapshot-count=2"]);
+    let large = "0123456789".repeat(150_000);
+    for node in &cluster.nodes {
+        root.put(node, &format!("key-{}", node.id), &large);
+    }
+    for node in &cluster.nodes {
+        root.put(node, "last", "small");
+        node.wait_logged("snapshot", 1);
+    }
+    let new = cluster.new_machine(0);
+    let join = format!("--join=https://127.0.0.1:{}", cluster.nodes[0].port);
+    let advertise = format!("--advertise-peer={}", peer_urls(&cluster)[new]);
+    give_secret(&mut cluster.nodes[new], &secret, &[&join, &advertise]);
+    cluster.nodes[new].start();
+    root.wait_ready(&cluster.nodes[new]);
+    assert!(root.get(&cluster.nodes[new], "key-2") == large);
+
+    let first = &cluster.nodes[0];
+    assert_eq!(root.members(first, "urls"), Vec::from_iter(peer_urls(&cluster).iter().map(|url| json!([url]))));
+    assert_eq!(root.members(first, "client_urls")[1], json!([format!("https://127.0.0.1:{}", cluster.nodes[1].port)]));
+    let mut grep = command("grep");
+    grep.args(["-rqiE", &format!("{secret}|PRIVATE KEY")]).args([first.dir.clone(), first.dir.with_extension("log")]);
+    assert_eq!(grep.status().unwrap().code(), Some(1), "neither the data directory nor the log has a key");
+}
+
+#[test]
+fn curl_etcdctl_and_redis_cli_connect() {
+    if !["curl", "etcdctl", "redis-cli"].into_iter().all(require_program) {
+        return;
+    }
+    let redis = free_port();
+    let Secured { cluster, secret, .. } = Secured::start(1, &[&format!("--listen-redis=127.0.0.1:{redis}")]);
+    let (secrets, dir, port) = (Secrets::from(secret), cluster.root.path(), cluster.nodes[0].port);
+    let user = secrets.user_certificate("root").unwrap();
+    for (name, pem) in [("ca", secrets.client_ca_pem().unwrap()), ("crt", user.certificate_pem), ("key", user.key_pem)]
+    {
+        fs::write(dir.join(name), pem).unwrap();
+    }
+    let script = format!(
+        r#"set -e
+        tls="--cacert ca --cert crt --key key"
+        head -c 1000000 /dev/zero | tr '\0' x > large
+        etcdctl $tls --endpoints https://localhost:{port} put greeting hello
+        curl -sS $tls https://localhost:{port}/greeting -w ' %{{http_version}}\n'
+        curl -sS $tls https://127.0.0.1:{port}/greeting -w ' %{{http_version}}\n' --tls-max 1.2 --http1.1
+        curl -sS --cacert ca https://localhost:{port}/livez
+        curl -sS $tls https://localhost:{port}/large -T large
+        curl -sS $tls https://localhost:{port}/large | wc -c | tr -d ' '
+        redis-cli --tls $tls -p {redis} get large | wc -c | tr -d ' '
+        redis-cli -p {redis} ping | head -1
+        curl -sS http://localhost:{port}/greeting -w '%{{http_code}}\n'"#
+    );
+    let expected = "OK\nhello 2\nhello 1.1\nok\n1000000\n1000001\n\
+                    ERR this port requires TLS; use redis-cli --tls or a rediss:// URL\n\
+                    this port requires TLS; use https:// instead of http://\n400\n";
+    assert_eq!(stdout_of(command("sh").args(["-c", &script]).current_dir(dir)), expected);
+}
+
+#[test]
+fn waiting_member_answers_probes_over_tls() {
+    let mut secured = Secured::new(3, &["--request-timeout=100ms"]);
+    let node = &mut secured.cluster.nodes[0];
+    node.start();
+    secured.root.get(node, "livez");
+    assert!(secured.root.until(node, "GET /readyz", "", 503).contains("waiting to bootstrap"));
+    if require_program("curl") {
+        let url = format!("https://localhost:{}/livez", node.port);
+        assert_eq!(stdout_of(command("curl").args(["-sSk", "-w", "%{http_version}", &url])), "ok\n2");
+    }
+}
+
+#[test]
+fn certificate_names_the_extra_hosts() {
+    let Secured { cluster, root, .. } = Secured::start(1, &["--tls-name=lb.example,10.1.2.3"]);
+    let get = |host| Https { host, ..root.clone() }.request(cluster.nodes[0].port, "GET /livez", "");
+    for host in ["lb.example", "10.1.2.3", "localhost", "::1"] {
+        assert_eq!(get(host).unwrap().0, 200);
+    }
+    let error = get("other.example").unwrap_err();
+    assert!(error.contains("lb.example, ") && error.ends_with("--tls-name other.example"), "{error}");
+}
+
+#[test]
+fn member_with_wrong_secret_says_so_and_waits() {
+    let mut secured = Secured::new(3, &[]);
+    let nodes = &mut secured.cluster.nodes;
+    nodes.iter_mut().for_each(Node::start);
+    nodes.iter().for_each(|node| secured.root.wait_ready(node));
+    nodes[2].kill();
+    give_secret(&mut nodes[2], &Secret::generate().unwrap(), &[]);
+    nodes[2].start();
+    nodes.iter().for_each(|node| node.wait_logged("the secret or the CA file is wrong", 1));
+
+    // With --id, two empty members are a majority. They must not overlook the one with the data.
+    let other = Secret::generate().unwrap();
+    for node in &mut nodes[1..] {
+        node.wipe();
+        give_secret(node, &other, &[]);
+    }
+    nodes[1..].iter_mut().for_each(Node::start);
+    nodes[1..].iter().for_each(|node| node.wait_logged("a peer may have data: connect to https://", 1));
+}
+
+#[test]
+fn running_cluster_is_secured_in_two_rounds() {
+    let (mut cluster, secret) = (Cluster::start(3), Secret::generate().unwrap());
+    let (root, urls) = (root(&[&secret]), peer_urls(&cluster).join(","));
+    cluster.nodes[0].must_put("before", "plain");
+
+    // Without --allow-plain, both sides explain why they stay apart.
+    cluster.nodes[0].stop();
+    give_secret(&mut cluster.nodes[0], &secret, &[]);
+    cluster.nodes[0].start();
+    cluster.nodes[0].wait_logged("the other member speaks plain text", 1);
+    cluster.nodes[1].wait_logged("the peer requires TLS", 1);
+
+    for node in &mut cluster.nodes {
+        node.stop();
+        node.set_cluster(&urls);
+        give_secret(node, &secret, &["--allow-plain"]);
+        node.start();
+        node.put_with_retries("during", "both");
+        assert_eq!(root.get(node, "before"), "plain");
+    }
+    let node = &cluster.nodes[0];
+    let list = request("GET", node.port, "/v1/members", b"").unwrap().json();
+    assert_eq!(list["members"][0]["client_urls"], json!([format!("http://127.0.0.1:{}", node.port)]));
+    assert!(root.metric(node, r#"raftkv_tls_plain_connections_accepted_total{port="client"}"#) > Some(0));
+    let open = || root.metric(node, r#"raftkv_tls_plain_connections{port="peer"}"#);
+    wait_for("all members use TLS", || (open() == Some(0)).then_some(()));
+
+    for node in &mut cluster.nodes {
+        node.stop();
+        give_secret(node, &secret, &[]);
+        node.start();
+        assert_eq!(root.get(node, "during"), "both");
+        assert_eq!(node.get("during").unwrap().status, 400);
+    }
+}
+
+#[test]
+fn secured_directory_refuses_plain_start() {
+    let mut secured = Secured::start(1, &[]);
+    let node = &mut secured.cluster.nodes[0];
+    node.stop();
+    node.set_cluster(&node.url());
+    node.set_flags(&[]);
+    node.start();
+    assert_eq!(node.wait().code(), Some(2));
+    node.wait_logged("has run with TLS between members; add its --secret-file", 1);
+    for flags in [&["--allow-plain"][..], &[]] {
+        node.set_flags(flags);
+        node.start();
+        node.wait_ready();
+        node.stop();
+    }
+}
+
+#[test]
+fn survivor_recovers_with_a_new_secret() {
+    let Secured { mut cluster, root: old, .. } = Secured::start(2, &[]);
+    old.put(&cluster.nodes[0], "key", "kept");
+    cluster.nodes[0].kill();
+    let dir = cluster.nodes[0].dir.display().to_string();
+    let recover = || run(&["recover", "--yes", "--data-dir", &dir]);
+    let (code, _, error) = recover();
+    assert!(code == Some(1) && error.contains("is running and requires TLS"), "{error}");
+    cluster.nodes[1].kill();
+    assert_eq!(recover().0, Some(0));
+    let new = Secret::generate().unwrap();
+    give_secret(&mut cluster.nodes[0], &new, &[]);
+    cluster.nodes[0].start();
+    assert_eq!(root(&[&new]).get(&cluster.nodes[0], "key"), "kept");
+}
+
+#[test]
+fn secret_may_come_from_the_environment() {
+    let Secured { mut cluster, secret, root } = Secured::new(1, &[]);
+    let node = &mut cluster.nodes[0];
+    node.set_flags(&[]);
+    node.launcher = vec!["env".into(), format!("RAFTKV_SECRET={secret}")];
+    node.start();
+    root.put(node, "key", "value");
+    let help = stdout_of(raftkv(&["help", "serve"]).env("RAFTKV_SECRET", secret.to_string()));
+    assert!(!help.contains(&secret.to_string()));
+}
+
+#[test]
+fn risky_setup_is_logged() {
+    let mut secured = Secured::new(1, &[]);
+    let node = &mut secured.cluster.nodes[0];
+    fs::set_permissions(secret_file(node), Permissions::from_mode(0o644)).unwrap();
+    node.start();
+    node.wait_logged("is readable by everyone on this machine; run `chmod 600", 1);
+
+    let mut cluster = Cluster::with_flags(1, &["--listen=0.0.0.0:0", "--listen-peer=0.0.0.0:0"]);
+    cluster.nodes[0].start();
+    cluster.nodes[0].wait_logged("the client port has no TLS", 1);
+    cluster.nodes[0].wait_logged("the peer port has no TLS", 1);
+}
+
+#[test]
+fn contradictory_flags_are_usage_errors() {
+    let dir = tempfile::tempdir().unwrap();
+    fs::write(dir.path().join("weak"), "hunter2\n").unwrap();
+    for (flags, advice) in [
+        ("--cluster https://a:1", "--cluster has an https:// URL; add --secret-file"),
+        ("--join https://a:1 --tls-cert a --tls-key a", "--join has an https:// URL"),
+        ("--tls-key a", "--tls-cert <FILE>"),
+        ("--peer-tls-cert a --peer-tls-key a", "--peer-tls-ca <FILE>"),
+        ("--peer-tls-name a", "--peer-tls-cert <FILE>"),
+        ("--tls-client-ca a", "add --tls-cert and --tls-key, or --secret-file"),
+        ("--tls-name a", "add --secret-file"),
+        ("--tls-name a/b", "\"a/b\" is not a host name"),
+        ("--secret-file missing", "cannot read missing"),
+        ("--secret-file weak", "line 1 of weak is not a secret of 64 hex digits"),
+        ("--tls-cert weak --tls-key weak", "weak has no certificate"),
+    ] {
+        let output = raftkv(&Vec::from_iter(flags.split(' '))).current_dir(&dir).output().unwrap();
+        let error = String::from_utf8_lossy(&output.stderr);
+        assert!(
+            output.status.code() == Some(2) && error.contains(advice) && !error.contains("hunter2"),
+            "{flags}: {error}"
+        );
+    }
+    assert_eq!(fs::read_dir(&dir).unwrap().count(), 1, "no data directory was created");
+}
