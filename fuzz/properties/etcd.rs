@@ -51,6 +51,7 @@ pub fn call(bytes: &[u8]) {
             standing,
             is_local: true,
             is_http2: true,
+            is_tls: false,
             closing,
             is_waiting,
         });

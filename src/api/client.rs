@@ -22,6 +22,7 @@ pub struct Client {
     /// Whether the client connected to a loopback address.
     pub is_local: bool,
     pub is_http2: bool,
+    pub is_tls: bool,
     /// Ends waiting calls and streams: on shutdown, or when an HTTP/1 client has left.
     pub closing: CancellationToken,
     /// Whether the current HTTP/1 request may wait indefinitely.
@@ -32,14 +33,14 @@ impl Client {
     pub fn new(api: Arc<Api>, connection: &Connection, stopping: CancellationToken) -> io::Result<Self> {
         let caller = api.caller("HTTP/1", connection)?;
         let is_local = connection.local_addr()?.ip().is_loopback();
-        let (last_password, standing) = (LastPassword::default(), connection.standing());
         Ok(Client {
             api,
             caller,
-            last_password,
-            standing,
+            last_password: LastPassword::default(),
+            standing: connection.standing(),
             is_local,
             is_http2: false,
+            is_tls: connection.is_tls(),
             closing: stopping,
             is_waiting: AtomicBool::new(false),
         })

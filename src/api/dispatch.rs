@@ -40,7 +40,8 @@ pub async fn http(
     let (Parts { method, uri, mut headers, .. }, body) = request.into_parts();
     let waits_for_continue = !body.is_end_stream() && headers.contains_key(EXPECT);
     let is_preflight = method == Method::OPTIONS && headers.contains_key(ACCESS_CONTROL_REQUEST_METHOD);
-    let admitted = admit(&client.api, &headers, &uri, client.is_local);
+    // DNS rebinding fails with TLS, because the certificate does not have the page's name.
+    let admitted = admit(&client.api, &headers, &uri, client.is_local && !client.is_tls);
     let gateway_call = gateway::recognize(&method, uri.path(), &headers);
     let conditions = Headers::take(&method, &mut headers);
     // The gateway has no preconditions, and must not ignore one.

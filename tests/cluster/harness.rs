@@ -111,13 +111,13 @@ impl Destination for SocketAddr {
 
 /// Sends one request on a new connection. Returns an error if the connection is refused or breaks.
 pub fn request(method: &str, to: impl Destination, path: &str, body: &[u8]) -> Result<Response, ureq::Error> {
-    let agent: ureq::Agent = ureq::Agent::config_builder()
-        .timeout_global(Some(DEADLINE))
-        .http_status_as_error(false)
-        .max_redirects(0)
-        .build()
-        .into();
-    request_with(&agent, method, to, path, body)
+    request_with(&agent(), method, to, path, body)
+}
+
+/// Returns an HTTP client for which every status is a response.
+pub fn agent() -> ureq::Agent {
+    let config = ureq::Agent::config_builder().timeout_global(Some(DEADLINE));
+    config.http_status_as_error(false).max_redirects(0).build().into()
 }
 
 /// Sends one request through `agent`, which keeps its connection open.

@@ -40,3 +40,4 @@ mod single_node;
 mod snapshots;
 mod startup;
 mod tidy;
+mod tls;

@@ -62,9 +62,10 @@ impl Client {
     }
 
     pub fn request_with(&self, method: &str, path: &str, headers: &[(&str, &str)], body: &str) -> Response {
-        let authorization = self.authorization();
-        let headers = [headers, &[("authorization", &authorization)]].concat();
-        request_with(method, self.port, path, &headers, body.as_bytes()).unwrap()
+        let request = hyper::Request::builder().method(method).uri(format!("http://127.0.0.1:{}{path}", self.port));
+        let request = headers.iter().fold(request, |request, (name, value)| request.header(*name, *value));
+        let request = request.header("authorization", self.authorization()).body(body).unwrap();
+        read_response(agent().run(request).unwrap()).unwrap()
     }
 
     pub fn request(&self, method: &str, path: &str, body: &str) -> Response {

@@ -4,6 +4,7 @@ use std::io::Write;
 
 use super::clients::connect;
 use super::*;
+use crate::requirements::require_open_files;
 
 #[test]
 fn users_and_tokens_survive_snapshots_and_restarts() {
@@ -17,7 +18,7 @@ fn users_and_tokens_survive_snapshots_and_restarts() {
         root.must("PUT", "/late", &"v".repeat(1000));
     }
     secured.cluster.nodes[2].start();
-    secured.cluster.nodes[2].wait_logged("installed a snapshot", 1);
+    secured.cluster.nodes[2].wait_logged("snapshot installed", 1);
     for restarts in [false, true] {
         if restarts {
             secured.cluster.nodes.iter_mut().for_each(Node::kill);
@@ -46,7 +47,7 @@ fn restore_keeps_users_and_ends_tokens() {
         "restore",
         backup.to_str().unwrap(),
         "--data-dir",
-        node.data_dir.to_str().unwrap(),
+        node.dir.to_str().unwrap(),
         "--advertise-peer",
         &node.url(),
     ]);
@@ -85,10 +86,12 @@ fn log_has_audit_lines_and_no_credentials() {
 /// All clients have the attacker's address, so only the user name and the connection tell them apart.
 #[test]
 fn wrong_passwords_do_not_stop_working_clients() {
+    if !require_open_files() {
+        return;
+    }
     let secured = Secured::start(1, &[]);
     let (app, root) = (secured.client(0, APP), secured.client(0, ROOT).with_token());
     let mut logged_in = app.redis();
-    raftkv::raise_open_files_limit();
     let guesses = Vec::from_iter((0..2000).map(|number| {
         let user = if number % 2 == 0 { "root".to_owned() } else { format!("user-{number}") };
         let mut socket = connect(app.port);
