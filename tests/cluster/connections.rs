@@ -5,19 +5,10 @@ use std::io::{ErrorKind, Read, Write};
 use std::net::{TcpListener, TcpStream};
 use std::time::Instant;
 
-use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
-
 use crate::harness::{
     Cluster, DEADLINE, KillOnDrop, Node, command, free_port, request, request_with, wait_for, wait_ready,
 };
-use crate::requirements::require;
-
-/// Raises this process's limit on open files.
-fn require_open_files() -> bool {
-    let limit = getrlimit(Resource::Nofile);
-    let raised = Rlimit { current: limit.current.map(|current| current.max(8192)), ..limit };
-    require("8192 open files", setrlimit(Resource::Nofile, raised).is_ok())
-}
+use crate::requirements::{require, require_open_files};
 
 fn connect(node: &Node) -> TcpStream {
     let socket = TcpStream::connect(("127.0.0.1", node.port)).unwrap();

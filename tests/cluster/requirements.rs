@@ -7,6 +7,8 @@ use std::io::{self, Write};
 use std::net::TcpListener;
 use std::path::Path;
 use std::process::Command;
+
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use std::{env, thread};
 
 use crate::harness::command;
@@ -69,4 +71,11 @@ fn require_namespaces(what: &str, kinds: &str, probe: &str) -> Option<Command> {
     let mut unshare = command("unshare");
     unshare.args(flags?.split(' '));
     Some(unshare)
+}
+
+/// Raises this process's limit on open files.
+pub fn require_open_files() -> bool {
+    let limit = getrlimit(Resource::Nofile);
+    let raised = Rlimit { current: limit.current.map(|current| current.max(8192)), ..limit };
+    require("8192 open files", setrlimit(Resource::Nofile, raised).is_ok())
 }

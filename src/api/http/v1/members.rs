@@ -17,7 +17,7 @@ const URLS_BYTES_MAX: usize = URLS_MAX * 512;
 
 pub async fn list(mut request: Request<'_>) -> HandlerResult {
     let Revisioned { header, value: members } = members(&mut request).await?;
-    let members: Vec<Value> = members.iter().map(describe).collect();
+    let members: Vec<Value> = members.iter().map(|member| describe(member, request.client.is_tls)).collect();
     Ok(Success::json(header, &json!({ "members": members })))
 }
 
@@ -35,8 +35,9 @@ pub async fn add(mut request: Request<'_>) -> HandlerResult {
     request.end()?;
     let urls = read_urls(request.client, request.body).await?;
     let join_request = JoinRequest { id: 0, urls, stays_learner, directory: None };
+    let membership = request.kv.membership().await.map_err(ApiError::write)?;
     let Revisioned { header, value: id } =
-        request.kv.reconfigure(Change::Join(join_request)).await.map_err(ApiError::change)?;
+        membership.reconfigure(Change::Join(join_request)).await.map_err(ApiError::change)?;
     Ok(Success { status: StatusCode::CREATED, ..Success::json(header, &json!({ "id": id })) })
 }
 
@@ -55,14 +56,15 @@ pub async fn respond(mut request: Request<'_>, path: &str) -> HandlerResult {
             let Revisioned { header, value: members } = members(&mut request).await?;
             let missing = || ApiError::new(StatusCode::NOT_FOUND, format!("there is no member {id}")).header(header);
             let member = members.iter().find(|member| member.status.id == id).ok_or_else(missing)?;
-            return Ok(Success::json(header, &describe(member)));
+            return Ok(Success::json(header, &describe(member, request.client.is_tls)));
         }
         Method::PUT => return put(request, id).await,
         Method::DELETE => Change::Remove(id),
         _ => return Err(ApiError::method("GET, HEAD, PUT, DELETE")),
     };
     request.end()?;
-    let changed = request.kv.reconfigure(change).await.map_err(ApiError::change)?;
+    let membership = request.kv.membership().await.map_err(ApiError::write)?;
+    let changed = membership.reconfigure(change).await.map_err(ApiError::change)?;
     Ok(Success::done(changed.header))
 }
 
@@ -70,8 +72,13 @@ pub async fn respond(mut request: Request<'_>, path: &str) -> HandlerResult {
 async fn put(mut request: Request<'_>, id: u64) -> HandlerResult {
     let must_exist = request.headers.must_exist();
     request.end()?;
-    let (kv, member) = (request.kv, Member { id, urls: read_urls(request.client, request.body).await? });
-    let changed = if must_exist { kv.update_member(member).await } else { kv.reconfigure(Change::Add(member)).await };
+    let member = Member { id, urls: read_urls(request.client, request.body).await? };
+    let membership = request.kv.membership().await.map_err(ApiError::write)?;
+    let changed = if must_exist {
+        membership.update_member(member).await
+    } else {
+        membership.reconfigure(Change::Add(member)).await
+    };
     changed.map(|done| Success::done(done.header)).map_err(|failure| match failure.value {
         ChangeFailure::Conflict(Conflict::NoMember(_)) if must_exist => {
             ApiError::new(StatusCode::PRECONDITION_FAILED, format!("there is no member {id}")).header(failure.header)
@@ -86,13 +93,14 @@ async fn members(request: &mut Request<'_>) -> Result<Revisioned<Vec<ListedMembe
     request.kv.members(consistency).await.map_err(ApiError::read)
 }
 
-fn describe(ListedMember { status, leads, lag }: &ListedMember) -> Value {
+fn describe(ListedMember { status, leads, lag }: &ListedMember, uses_tls: bool) -> Value {
     let Profile { name, client_urls, .. } = &status.profile;
     json!(raftkv_client::Member {
         id: status.id,
         name: name.clone(),
         urls: status.urls.iter().map(ToString::to_string).collect(),
-        client_urls: client_urls.iter().map(ToString::to_string).collect(),
+        client_urls: client_urls.iter().map(|url| url.for_client(uses_tls)).collect(),
+        secrets: status.secrets.clone(),
         votes: status.votes,
         leads: *leads,
         up: lag.map(|lag| lag.is_up).or(status.connection.as_ref().map(|peer| peer.stream_in)),
