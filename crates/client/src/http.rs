@@ -224,7 +224,13 @@ impl Client {
             return Ok((parts.headers, body));
         }
         let body = body.collect().await.map_err(|error| request.lost(error.to_string()))?.to_bytes();
-        Err(to_error(request, parts.status, &body))
+        Err(match to_error(request, parts.status, &body) {
+            // During a rolling upgrade, another member may know the request.
+            Error::NotFound(why) if why.contains("there is no such path") => {
+                request.not_sent(&format!("{} does not know this request; upgrade it", self.endpoints[endpoint]))
+            }
+            error => error,
+        })
     }
 }
 

@@ -31,6 +31,7 @@ async fn openapi_matches_the_handlers() {
     let api = client.json("GET", "openapi.json", "").await;
     for (path, operations) in api["paths"].as_object().unwrap() {
         let target = path.trim_start_matches("/v1/").replace("{key}", "k").replace("{id}", "1");
+        let target = target.replace("{name}", "n").replace("{role}", "r");
         let methods: BTreeSet<String> = operations
             .as_object()
             .unwrap()

@@ -31,6 +31,24 @@ const WRITES: [Write; 20] = [
     ("DELETE", "/5", "", false),
 ];
 
+/// The changes of users and roles, in an order in which they succeed. They take no conditions.
+const AUTH_WRITES: [(&str, &str, &str); 12] = [
+    ("POST", "/v1/roles", r#"{"name": "r"}"#),
+    ("POST", "/v1/roles/r/permissions", r#"{"access": "read", "key": "k"}"#),
+    ("DELETE", "/v1/roles/r/permissions?key=k", ""),
+    ("POST", "/v1/users", r#"{"name": "u"}"#),
+    ("PUT", "/v1/users/u/password", r#"{"password": "p"}"#),
+    ("PUT", "/v1/users/u/roles/r", ""),
+    ("DELETE", "/v1/users/u/roles/r", ""),
+    ("DELETE", "/v1/users/u", ""),
+    ("DELETE", "/v1/roles/r", ""),
+    ("PUT", "/v1/users/root/roles/root", ""),
+    ("PUT", "/v1/auth", r#"{"enabled": true}"#),
+    ("POST", "/v1/auth/tokens", r#"{"user": "root", "password": "p"}"#),
+];
+
+const AUTH_READS: [&str; 5] = ["/v1/auth", "/v1/users", "/v1/users/root", "/v1/roles", "/v1/roles/root"];
+
 const READS: [&str; 13] = [
     "/k",
     "/status",
@@ -86,7 +104,8 @@ fn tables_have_every_request_of_the_api() {
     let api: Value = serde_json::from_str(include_str!("../http/v1/openapi.json")).unwrap();
     let tested =
         WRITES.map(|(method, target, ..)| (method, target)).into_iter().chain(READS.map(|target| ("GET", target)));
-    let tested: Vec<_> = tested.collect();
+    let auth = AUTH_WRITES.map(|(method, target, _)| (method, target));
+    let tested: Vec<_> = tested.chain(auth).chain(AUTH_READS.map(|target| ("GET", target))).collect();
     for (path, operations) in api["paths"].as_object().unwrap() {
         let is_path = |target: &str| {
             let parts: Vec<&str> = target.split('?').next().unwrap().split('/').collect();
@@ -142,6 +161,21 @@ async fn condition_is_honored_or_rejected() {
             let response = server.ask(with_headers("GET", target, &format!("{condition}\r\n"), "")).await;
             assert_eq!(response.status, status, "GET {target} with {condition}: {}", response.text());
         }
+    }
+}
+
+#[tokio::test]
+async fn condition_on_users_and_roles_is_rejected() {
+    let server = Server::start().await;
+    for (target, body) in [("/v1/users", r#"{"name": "root", "password": "p"}"#), ("/v1/roles", r#"{"name": "root"}"#)]
+    {
+        assert_eq!(server.ask(with_headers("POST", target, "", body)).await.status, 204);
+    }
+    for (method, target, body) in AUTH_READS.map(|target| ("GET", target, "")).into_iter().chain(AUTH_WRITES) {
+        let condition = if method == "GET" { "if-match: *\r\n" } else { "idempotency-key: 1\r\n" };
+        assert_eq!(server.ask(with_headers(method, target, condition, body)).await.status, 400, "{method} {target}");
+        let response = server.ask(with_headers(method, target, "", body)).await;
+        assert!(response.status < 300, "{method} {target}: {}", response.text());
     }
 }
 

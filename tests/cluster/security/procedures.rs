@@ -106,7 +106,7 @@ fn distribute(cluster: &Cluster, load: &Load, secrets: &str) {
         node.signal(Signal::HUP);
         wait_for(&format!("node {} has the fingerprints {expected}", node.id), || {
             let (_, members, _) = root.run("member list -o json");
-            members.lines().map(json).find(|member| member["id"] == node.id && member["fingerprints"] == expected)
+            members.lines().map(json).find(|member| member["id"] == node.id && member["secrets"] == expected)
         });
         load.must_progress(&format!("after node {} has the fingerprints {expected}", node.id));
     }
@@ -123,25 +123,30 @@ fn rolling_upgrade_enables_users_at_its_end() {
     cluster.nodes.iter_mut().for_each(|node| node.program.clone_from(&previous));
     cluster.start_all();
     let shell = Shell::new(&cluster);
+    let must_ask_for_upgrade = |node: &Node, message: &str| {
+        let (code, _, error) = shell.run(&format!("role add early --timeout 2s --endpoints {}", node.endpoint()));
+        assert!(matches!(code, Some(3 | 4)) && error.contains(message), "{error}");
+    };
     Load::during("a-rolling-upgrade", &mut cluster, Access::default(), |cluster, load| {
         for node in &mut cluster.nodes[..2] {
             restart(node, load, |node| node.program.clone_from(&current));
         }
-        shell.must_fail("user add root --no-password", 3, &["upgrade member 3"]);
+        must_ask_for_upgrade(&cluster.nodes[0], "member 3 cannot apply this command; upgrade it");
+        must_ask_for_upgrade(&cluster.nodes[2], "does not know this request; upgrade it");
 
         // The old member falls behind the log, and needs a snapshot from an upgraded leader.
         assert_eq!(cluster.nodes[2].stop(), Some(0));
         fill_until_compacted(cluster, 0, "filler", &mut BTreeMap::new());
-        shell.must_fail("user add root --no-password", 3, &["upgrade member 3"]);
+        must_ask_for_upgrade(&cluster.nodes[1], "member 3 cannot apply this command; upgrade it");
         cluster.nodes[2].start();
         cluster.nodes[2].wait_ready();
         load.must_progress("after the old member has received a snapshot");
 
         restart(&mut cluster.nodes[2], load, |node| node.program.clone_from(&current));
-        wait_for("all members have the new format", || (shell.run("role add first").0 == Some(0)).then_some(()));
         shell.must_run("user add root --no-password");
         shell.add_user("app", PREFIX);
     });
+    shell.must_fail("role get early", 1, &[]);
     shell.must_run("user grant root root");
     shell.must_run("auth enable");
     for node in &cluster.nodes {
