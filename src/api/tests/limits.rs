@@ -103,7 +103,7 @@ async fn body_larger_than_the_budget_is_rejected() {
 #[tokio::test]
 async fn json_with_too_many_items_is_not_decoded() {
     let server = Server::start().await;
-    for (path, status) in [("/v1/txn", 413), ("/v3/auth/authenticate", 400)] {
+    for (path, status) in [("/v1/txn", 413), ("/v3/auth/user/add", 400)] {
         let body = format!(r#"{{"if":[{}{{}}]}}"#, "{},".repeat(60_000));
         let rejection = server.ask(post(path, &body)).await;
         assert_eq!((rejection.status, rejection.text().contains("large")), (status, true), "{}", rejection.text());

@@ -43,14 +43,7 @@ fn restore_keeps_users_and_ends_tokens() {
     std::fs::write(&backup, secured.client(0, ROOT).must("GET", "/v1/backup", "").body).unwrap();
     let node = &mut secured.cluster.nodes[0];
     node.wipe();
-    must_run(&[
-        "restore",
-        backup.to_str().unwrap(),
-        "--data-dir",
-        node.dir.to_str().unwrap(),
-        "--advertise-peer",
-        &node.url(),
-    ]);
+    must_run(&["restore", backup.to_str().unwrap(), "--data-dir", node.dir.to_str().unwrap()]);
     secured.cluster.start_all();
     let status = |user, path| secured.client(0, user).request("PUT", path, "v").status;
     assert_eq!([status(APP, "/w/k"), status(APP, "/r/k"), status(token, "/w/k")], [204, 403, 401]);

@@ -567,7 +567,7 @@ mod tests {
     }
 
     const GOLDEN: (usize, u64) = (40_727, 12_913_338_476_035_174_443);
-    const GOLDEN_WITH_USERS: (usize, u64) = (0, 0);
+    const GOLDEN_WITH_USERS: (usize, u64) = (40_929, 4_461_908_964_876_854_738);
 
     #[test]
     fn cut_or_flipped_snapshot_is_rejected() {
