@@ -2,12 +2,14 @@
 //! the fuzzer compile this file.
 
 use hyper::Uri;
+use hyper::header::HeaderValue;
 use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
-use raftkv_kv::{KEY_BYTES_MAX, PeerUrl, URLS_MAX};
+use raftkv_kv::{Credentials, KEY_BYTES_MAX, LastPassword, PeerUrl, URLS_MAX};
 
 use super::parameters::Parameters;
 use super::target::{Route, key};
 use super::v1::{addresses, member_id};
+use crate::api::credentials::Authorization;
 use crate::api::error::ApiError;
 
 /// Largest error response, in bytes. It must stay short even if it quotes a long request.
@@ -56,6 +58,17 @@ pub fn addresses_body(bytes: &[u8]) {
     assert_eq!(addresses(text.as_bytes()).ok(), Some(urls));
 }
 
+/// Parses `bytes` as an `Authorization` header. Unless it is empty, it must count as credentials, so that
+/// it never falls back to the client certificate.
+pub fn authorization(bytes: &[u8]) {
+    let Ok(header) = HeaderValue::from_bytes(bytes) else { return };
+    let Some(authorization) = Authorization::parse(header) else { return assert!(bytes.is_empty()) };
+    match authorization.credentials(&LastPassword::default()) {
+        Credentials::Password { user, .. } => assert!(!user.contains(&b':')),
+        Credentials::Token(token) => assert!(bytes.ends_with(token)),
+    }
+}
+
 fn one_line(rejection: &ApiError) {
     let line = rejection.line();
     let text = line.strip_suffix('\n').expect("an error ends with a newline");
@@ -63,7 +76,7 @@ fn one_line(rejection: &ApiError) {
     assert!(!text.is_empty() && !text.contains(char::is_control), "{line:?}");
 }
 
-/// Returns the initial inputs of [`target`] and [`addresses_body`].
+/// Returns the initial inputs of [`target`] and [`authorization`], and of [`addresses_body`].
 #[cfg(test)]
 pub fn seeds() -> [Vec<Vec<u8>>; 2] {
     let targets = [
@@ -81,6 +94,8 @@ pub fn seeds() -> [Vec<Vec<u8>>; 2] {
         "/key?consistency=linearizable&consistency=stale",
         "/key?x=%0a",
         "/",
+        "Basic YXBwOmE6Yg==",
+        "Bearer 0123",
     ];
     let many: Vec<String> = (1..=URLS_MAX + 1).map(|port| format!("http://a:{port}")).collect();
     let long = format!("http://{}", "\u{1f980}".repeat(200));

@@ -54,8 +54,9 @@ fn snapshot_file(bytes: &[u8]) {
     node::fuzzing::start_from_meta(bytes);
 }
 
-/// Parses HTTP request targets: paths, keys and queries.
+/// Parses HTTP request heads: paths, keys, queries and credentials.
 fn http_target(bytes: &[u8]) {
+    api::http::fuzzing::authorization(bytes);
     api::http::fuzzing::target(bytes);
 }
 

@@ -502,6 +502,15 @@ mod tests {
     }
 
     #[test]
+    fn identity_keeps_its_format() {
+        let identity = Identity { user: "u", proof: Proof::Login { auth_version: 9 }, has_open_access: true };
+        let bytes = Command::As { identity, command: b"c" }.encode().unwrap();
+        let text = |byte| [1, 0, 0, 0, 0, 0, 0, 0, byte];
+        let parts = [&[7, 14, 0, 0, 0][..], &text(b'u'), &[3, 0, 0, 0], &9_u64.to_le_bytes(), &[1], &text(b'c')];
+        assert_eq!(bytes[..], parts.concat(), "format, variant, user, proof, version, open access, command");
+    }
+
+    #[test]
     fn parts_of_commands_keep_their_numbers() {
         fn numbers<T: Serialize, const N: usize>(parts: [T; N]) -> Vec<u8> {
             parts.iter().map(|part| to_bytes(part)[0]).collect()

@@ -6,7 +6,7 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::state::State;
 use super::{read_snapshot, write_snapshot};
-use crate::command::{Attach, Block, Command, KeyRange, Op};
+use crate::command::{Access, Attach, AuthChange, Block, Bounds, Command, Identity, KeyRange, Op, Proof, ROOT};
 
 /// Decodes `bytes` as a command, which must encode to the same bytes. Then applies commands made
 /// from `bytes` to two replicas. Both must have the same state, which must survive a snapshot.
@@ -25,7 +25,7 @@ fn state(u: &mut Unstructured<'_>) -> Result<State> {
         let (counter, len, kind): (u64, u8, u8) = u.arbitrary()?;
         let bytes = u.bytes(usize::from(len).min(u.len()))?;
         let (key, number) = (&bytes[..bytes.len().min(1)], u64::from(len));
-        let command = match kind % 10 {
+        let command = match kind % 12 {
             0 | 1 => Command::Put { key, value: bytes },
             2 => {
                 let (value, lease) = (Some(bytes.into()), Attach::TtlMillis(number));
@@ -42,13 +42,19 @@ fn state(u: &mut Unstructured<'_>) -> Result<State> {
             6 => Command::Revoke { lease: number },
             7 => Command::Clock { term: 1, applied: number, now_millis: counter, grace_millis: number as u32 },
             8 => Command::Once { id: key, command: bytes },
+            10 => Command::Auth(auth_change(counter, key)),
+            11 => Command::IssueToken([len; 32]),
             // The bytes may be any command.
             _ => match Command::decode(bytes) {
                 Ok(command) => command,
                 Err(_) => Command::Renew { leases: vec![number] },
             },
         };
-        let command = command.encode().expect("the command is small");
+        let mut command = command.encode().expect("the command is small");
+        if kind >= 128 {
+            let identity = Identity { user: name(kind.into()), proof: Proof::Certificate, has_open_access: true };
+            command = Command::As { identity, command: &command }.encode().expect("the command is small");
+        }
         let results = [&mut one, &mut other].map(|state| state.apply_one(&command).map_err(|error| error.to_string()));
         assert_eq!(results[0], results[1]);
         if results[0].is_err() {
@@ -58,6 +64,29 @@ fn state(u: &mut Unstructured<'_>) -> Result<State> {
     assert_eq!(one, other);
     assert_eq!(read_snapshot(&encode(&one)[..]).expect("a new snapshot is valid"), one);
     Ok(one)
+}
+
+fn name(number: u64) -> &'static str {
+    if number % 7 < 4 { ROOT } else { "app" }
+}
+
+fn auth_change(number: u64, key: &[u8]) -> AuthChange {
+    let (user, role) = (name(number >> 8).to_owned(), name(number >> 16).to_owned());
+    let keys = Bounds::of(&KeyRange::Prefix(key.into()));
+    match number % 12 {
+        0 => AuthChange::Bootstrap,
+        1 => AuthChange::Enable,
+        2 => AuthChange::Disable,
+        3 => AuthChange::AddUser { user, password: None },
+        4 => AuthChange::DeleteUser { user },
+        5 => AuthChange::SetPassword { user, password: None },
+        6 => AuthChange::GrantRole { user, role },
+        7 => AuthChange::RevokeRole { user, role },
+        8 => AuthChange::AddRole { role },
+        9 => AuthChange::DeleteRole { role },
+        10 => AuthChange::GrantPermission { role, keys, access: Access::ReadWrite },
+        _ => AuthChange::RevokePermission { role, keys },
+    }
 }
 
 /// Reads `bytes` as a snapshot of the state, once as they are and once with a valid checksum. Then
@@ -103,12 +132,13 @@ pub fn seeds() -> [Vec<Vec<u8>>; 2] {
     let txn = Command::Txn(vec![Block { then: vec![put_with_ttl], ..Block::default() }])
         .encode()
         .expect("the command is small");
+    let add_role = Command::Auth(AuthChange::AddRole { role: "app".into() }).encode().expect("the command is small");
     let mut snapshots = vec![encode(&state)];
-    for command in [&put, &txn] {
+    for command in [&put, &txn, &add_role] {
         state.apply_one(command).expect("the command is known");
         snapshots.push(encode(&state));
     }
-    let commands =
-        [&put, &txn].map(|command| [&[1, 0, 0, 0, 0, 0, 0, 0, command.len() as u8, 9], &command[..]].concat());
+    let commands = [&put, &txn, &add_role]
+        .map(|command| [&[1, 0, 0, 0, 0, 0, 0, 0, command.len() as u8, 9], &command[..]].concat());
     [[vec![put.to_vec(), txn.to_vec()], commands.to_vec()].concat(), snapshots]
 }
