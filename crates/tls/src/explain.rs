@@ -44,6 +44,23 @@ pub fn is_plain_server(error: &(dyn Error + 'static)) -> bool {
     find(error).is_some_and(is_plain)
 }
 
+/// Returns whether the other side has rejected this side's certificate, and so has read no request.
+pub fn is_rejection(error: &(dyn Error + 'static)) -> bool {
+    use AlertDescription as Alert;
+    matches!(
+        find(error),
+        Some(rustls::Error::AlertReceived(
+            Alert::UnknownCA
+                | Alert::DecryptError
+                | Alert::CertificateExpired
+                | Alert::CertificateRequired
+                | Alert::BadCertificate
+                | Alert::CertificateUnknown
+                | Alert::UnsupportedCertificate
+        ))
+    )
+}
+
 fn is_plain(error: &rustls::Error) -> bool {
     matches!(error, rustls::Error::InvalidMessage(InvalidMessage::InvalidContentType))
 }
