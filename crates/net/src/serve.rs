@@ -136,3 +136,68 @@ fn forget(ended: Result<u64, JoinError>, strangers: &mut Strangers) {
         Err(error) => error!(%error, "a connection's task failed"),
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use raftkv_tls::{ClientSettings, Keyring, Port, Secret, SecretSource, Sources};
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+    use tokio::sync::watch;
+
+    use super::*;
+    use crate::connection::Connection;
+
+    /// Trusts a client that sends `t`, and echoes each byte.
+    #[derive(Clone)]
+    struct Echo;
+
+    impl Protocol for Echo {
+        const PORT: Port = Port::Client;
+
+        async fn serve(self, mut connection: Connection, _: CancellationToken) {
+            assert_eq!((connection.is_tls(), connection.client_name()), (true, Some("root")));
+            while let Ok(byte) = connection.read_u8().await {
+                if byte == b't' {
+                    connection.standing().trust();
+                }
+                connection.write_u8(byte).await.unwrap();
+            }
+        }
+
+        async fn reject(self, connection: Connection, _: Refusal) {
+            connection.finish(b"!").await;
+        }
+    }
+
+    async fn echo(connection: &mut Connection, byte: u8) -> Option<u8> {
+        connection.write_u8(byte).await.ok()?;
+        connection.read_u8().await.ok()
+    }
+
+    #[tokio::test]
+    async fn full_port_closes_its_oldest_stranger() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let (secret, source) = (Secret::generate().unwrap(), SecretSource::File(file.path().into()));
+        std::fs::write(&file, secret.to_string()).unwrap();
+        let keyring = Keyring::load(Sources { secret: Some(source), ..Sources::default() }, Arc::default()).unwrap();
+        let credentials = keyring.credentials(&BTreeSet::from(["kv".to_owned()])).unwrap();
+        let tls = Tls { credentials: watch::channel(Arc::new(credentials)).1, ..Tls::default() };
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let (address, limits) = (listener.local_addr().unwrap(), Limits { connections_max: 3, ..Limits::default() });
+        tokio::spawn(serve(vec![listener], tls, Echo, limits, Gauge::default(), CancellationToken::new()));
+
+        let config = Arc::new(ClientSettings { secrets: Some(secret.into()), ..Default::default() }.config().unwrap());
+        let mut clients = Vec::new();
+        for byte in *b"tsst" {
+            let mut client = Connection::connect_tls(address, "kv", config.clone()).await.unwrap();
+            assert_eq!(echo(&mut client, byte).await, Some(byte));
+            clients.push(client);
+        }
+        for (client, expected) in clients.iter_mut().zip([Some(b't'), None, Some(b't'), Some(b't')]) {
+            assert_eq!(echo(client, b't').await, expected);
+        }
+        let mut late = Connection::connect_tls(address, "kv", config).await.unwrap();
+        assert_eq!(echo(&mut late, b't').await, Some(b'!'), "all others are trusted");
+    }
+}

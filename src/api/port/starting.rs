@@ -21,11 +21,15 @@ use crate::api::error::ApiError;
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// Bounds the memory of connections, which have no budget yet.
+const CONNECTIONS_MAX: usize = 1024;
+
 const WAITING: &str = "not applied: this member is waiting to bootstrap or join a cluster; its log says why";
 
 /// Rejects every request except `/livez`, until `started`.
 pub async fn serve_while_starting(listeners: Vec<TcpListener>, tls: Tls, started: CancellationToken) {
-    raftkv_net::serve(listeners, tls, Starting, Limits::default(), Default::default(), started).await;
+    let limits = Limits { connections_max: CONNECTIONS_MAX, ..Limits::default() };
+    raftkv_net::serve(listeners, tls, Starting, limits, Default::default(), started).await;
 }
 
 #[derive(Clone)]

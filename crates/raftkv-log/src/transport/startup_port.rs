@@ -22,6 +22,9 @@ use super::handshake::DISCOVERY;
 use super::rejection::NEEDS_TLS_RESPONSE;
 use crate::discovery::Report;
 
+/// Bounds the memory of stalled TLS handshakes.
+const CONNECTIONS_MAX: usize = 256;
+
 /// The bound peer port of a member that is starting.
 pub struct StartupPort {
     listeners: Vec<TcpListener>,
@@ -36,7 +39,8 @@ impl StartupPort {
         let duplicates = raftkv_net::duplicate(&listeners)?;
         let (report, stop) = (watch::Sender::new(report), CancellationToken::new());
         let reporter = Reporter { report: report.subscribe(), callers };
-        tokio::spawn(raftkv_net::serve(duplicates, tls, reporter, Limits::default(), Default::default(), stop.clone()));
+        let limits = Limits { connections_max: CONNECTIONS_MAX, ..Limits::default() };
+        tokio::spawn(raftkv_net::serve(duplicates, tls, reporter, limits, Default::default(), stop.clone()));
         Ok(StartupPort { listeners, report, _stop: stop.drop_guard() })
     }
 

@@ -1,5 +1,7 @@
 //! Tests of discovery, of the startup port and of join requests.
 
+use std::sync::LazyLock;
+
 use super::*;
 use crate::channel::{ChangeFailure, Conflict, Directory, JoinRequest};
 use crate::discovery::{ClusterView, DiscoveryError, EmptyDirectory, Report};
@@ -15,7 +17,7 @@ impl Node {
     }
 }
 
-static PLAIN: std::sync::LazyLock<Tls> = std::sync::LazyLock::new(Default::default);
+static PLAIN: LazyLock<Tls> = LazyLock::new(Tls::default);
 
 fn empty(directory_id: u64) -> Report {
     Report::Empty(EmptyDirectory { directory_id, ..EmptyDirectory::default() })
