@@ -86,7 +86,7 @@ jobs:
     timeout-minutes: 30
     steps:
       - uses: actions/checkout@v5
-      - run: cargo package --locked --package raftkv-net --package raftkv-log
+      - run: cargo package --locked --package raftkv-tls --package raftkv-net --package raftkv-log
 
   latest-clippy:
     runs-on: ubuntu-24.04

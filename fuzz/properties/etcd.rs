@@ -44,7 +44,15 @@ pub fn call(bytes: &[u8]) {
         member.apply(4, Command::Grant { lease: 1, ttl_millis: 60_000 });
         let api = Api::new(member.service.clone(), Arc::default(), Default::default(), Limits::default());
         let (closing, is_waiting) = Default::default();
-        let etcd = Etcd::new(&Arc::new(Client { api, caller, is_local: true, is_http2: true, closing, is_waiting }));
+        let etcd = Etcd::new(&Arc::new(Client {
+            api,
+            caller,
+            is_local: true,
+            is_http2: true,
+            is_tls: false,
+            closing,
+            is_waiting,
+        }));
         let served = async {
             let call = Call { etcd, encoding, input, is_txn: method.is_txn(), needs_leader: false };
             if let Ok(Reply::Stream(responses)) = (method.run)(call).await {

@@ -13,7 +13,7 @@ use crate::api;
 /// A target's name, which is also its directory in `fuzz/corpus`, and its function.
 type Target = (&'static str, fn(&[u8]));
 
-pub const TARGETS: [Target; 10] = [
+pub const TARGETS: [Target; 11] = [
     ("admit_step", admit_step),
     ("api_body", api_body),
     ("etcd_request", etcd_request),
@@ -21,6 +21,7 @@ pub const TARGETS: [Target; 10] = [
     ("propose_body", propose_body),
     ("redis_commands", redis_commands),
     ("snapshot_file", snapshot_file),
+    ("tls_handshake", tls_handshake),
     ("transport_frame", transport_frame),
     ("wal_frame", wal_frame),
     ("wal_recover", wal_recover),
@@ -34,6 +35,12 @@ fn wal_frame(bytes: &[u8]) {
 /// Recovers the log from corrupt segments.
 fn wal_recover(bytes: &[u8]) {
     wal::fuzzing::recover(bytes);
+}
+
+/// Reads TLS handshakes and certificates.
+fn tls_handshake(bytes: &[u8]) {
+    raftkv_tls::fuzzing::handshake(bytes);
+    raftkv_tls::fuzzing::certificate(bytes);
 }
 
 /// Reads peer frames and handshake headers.
@@ -138,6 +145,7 @@ mod tests {
             ("propose_body", [proposals, changes].concat()),
             ("redis_commands", api::redis::fuzzing::seeds()),
             ("snapshot_file", [files, states, metas].concat()),
+            ("tls_handshake", raftkv_tls::fuzzing::seeds()),
             ("transport_frame", [frames, headers].concat()),
             ("wal_frame", wal_frame),
             ("wal_recover", wal_recover),

@@ -144,7 +144,7 @@ impl Credentials {
     }
 }
 
-fn verifier(authorities: &Certificates, is_required: bool) -> Result<Arc<dyn ClientCertVerifier>, Error> {
+pub fn verifier(authorities: &Certificates, is_required: bool) -> Result<Arc<dyn ClientCertVerifier>, Error> {
     let builder = WebPkiClientVerifier::builder_with_provider(Arc::new(roots(authorities)?), provider());
     let builder = if is_required { builder } else { builder.allow_unauthenticated() };
     Ok(builder.build().expect("there is a CA, and no revocation list"))

@@ -65,6 +65,13 @@ impl Keyring {
         })
     }
 
+    /// Returns a keyring whose secrets never change.
+    #[cfg(any(test, feature = "testing"))]
+    pub(crate) fn with_secrets(secrets: Secrets) -> Self {
+        let secrets = Loaded::new(move || Ok(secrets.clone())).ok();
+        Keyring { secrets, server: None, client_ca: None, peer: None, peer_names: Arc::default() }
+    }
+
     /// Reads all sources again. It compares their content, so it also notices a swapped symlink.
     pub fn reload(&mut self) -> Reload {
         let mut reload = Reload::default();

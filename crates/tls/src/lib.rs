@@ -12,6 +12,9 @@ mod client;
 mod credentials;
 mod error;
 mod explain;
+#[cfg(any(test, feature = "testing"))]
+#[path = "../testing/fuzzing.rs"]
+pub mod fuzzing;
 mod keyring;
 mod peer;
 mod provider;

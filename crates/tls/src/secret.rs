@@ -78,7 +78,7 @@ impl Secrets {
         };
         let secrets: Vec<_> = lines.map(parse).collect::<Result<_, _>>()?;
         if secrets.is_empty() {
-            return Err(Error::Secret { origin: format!("{origin} is empty, which") });
+            return Err(Error::Secret { origin: format!("the empty content of {origin}") });
         }
         Ok(Secrets(secrets))
     }

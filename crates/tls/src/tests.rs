@@ -106,7 +106,7 @@ fn failed_handshake_says_what_is_wrong() {
     let error = |secret, host| connect(root(secret), host, &Member::new(ONE), Port::Client).unwrap_err();
     assert!(error(TWO, "kv1").contains("the secret or the CA file is wrong"));
     let error = error(ONE, "balancer");
-    assert!(error.contains("it names 0::1, kv1;") || error.contains("it names ::1, kv1;"), "{error}");
+    assert!(error.contains("::1, kv1;"), "{error}");
     assert!(error.ends_with("--tls-name balancer"), "{error}");
 }
 
