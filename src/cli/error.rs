@@ -73,6 +73,7 @@ impl From<raftkv_tls::Error> for Failure {
 fn hint(error: &Error) -> &'static str {
     match error {
         Error::Handshake(why) if why.contains(" CA") => "; check --secret-file, or --cacert and --cert",
+        Error::Handshake(why) if why.contains("requires a certificate") => " If not, add --cert and --key",
         Error::Unauthenticated(_) => "; check --user and its password, or use --secret-file, --cert or RAFTKV_TOKEN",
         _ => "",
     }

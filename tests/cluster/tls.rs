@@ -6,14 +6,12 @@ mod reload;
 mod secret;
 mod strangers;
 
-use std::fs;
-use std::os::unix::fs::OpenOptionsExt;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use raftkv_tls::{ClientSettings, Secret, Secrets};
 
 use self::client::Https;
-use crate::harness::{Cluster, Node};
+use crate::harness::{Cluster, Node, write_private};
 
 /// Members that share a secret, each with a file of its own.
 struct Secured {
@@ -64,12 +62,4 @@ fn give_secret(node: &mut Node, secret: &Secret, flags: &[&str]) {
     write_private(&secret_file(node), &lines(&[secret]));
     let flag = format!("--secret-file={}", secret_file(node).display());
     node.set_flags(&[&[&*flag], flags].concat());
-}
-
-/// Replaces a file atomically with one that only its owner can read.
-fn write_private(path: &Path, content: &str) {
-    let new = path.with_extension("new");
-    fs::File::options().write(true).create_new(true).mode(0o600).open(&new).unwrap();
-    fs::write(&new, content).unwrap();
-    fs::rename(&new, path).unwrap();
 }
