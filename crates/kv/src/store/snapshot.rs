@@ -210,7 +210,8 @@ fn read_into(state: &mut State, data: impl Read) -> Result<(), InvalidSnapshot> 
 
 fn read_auth(input: &mut HashedReader<impl Read>) -> Result<Auth, InvalidSnapshot> {
     const CORRUPT: InvalidSnapshot = InvalidSnapshot::Corrupt("its users and roles are invalid");
-    let (is_enabled, version @ 1.., users, roles): (_, u64, Vec<(String, User)>, Vec<(String, Permissions)>) =
+    type Named<T> = Vec<(String, T)>;
+    let (is_enabled, version @ 1.., users, roles): (_, u64, Named<User>, Named<Permissions>) =
         command::from_bytes(&input.bytes()?).ok_or(CORRUPT)?
     else {
         return Err(CORRUPT);

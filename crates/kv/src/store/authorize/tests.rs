@@ -60,7 +60,8 @@ fn operation_is_checked_in_any_branch_and_depth() {
     state.run_as(ADMIN, &Command::Grant { lease: 7, ttl_millis: 9 }).unwrap();
     state.run_as(ADMIN, &txn(put("secret", Attach::Lease(7), false))).unwrap();
     let keys = ["r/k", "w/k", "rw/k", "secret"];
-    let operations: [(fn(&str) -> Op<'_>, _); 8] = [
+    type OnKey = fn(&str) -> Op<'_>;
+    let operations: [(OnKey, _); 8] = [
         (|key| Op::Get(Query::new(one(key))), [true, false, true, false]),
         (|key| put(key, Attach::None, false), [false, true, true, false]),
         (|key| put(key, Attach::None, true), [false, false, true, false]),
