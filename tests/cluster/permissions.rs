@@ -125,6 +125,14 @@ fn published_etcd_bypasses_are_denied() {
     assert_eq!(root.must("GET", "/secret", "").text(), "value");
 }
 
+/// The difference between two hashes is the hash of one write, whose value a user could then guess.
+#[test]
+fn status_shows_hashes_only_to_root() {
+    let secured = Secured::start(1, &[]);
+    let has_hashes = |user| secured.client(0, user).must("GET", "/status", "").text().contains("state_hash");
+    assert_eq!([ROOT, APP].map(has_hashes), [true, false]);
+}
+
 #[test]
 fn cursor_of_another_list_reveals_nothing() {
     let secured = Secured::start(1, &[]);
@@ -179,13 +187,17 @@ fn watch_ends_when_its_user_loses_the_right() {
 #[test]
 fn enable_ends_the_idle_watch_of_a_stranger() {
     let secured = Secured::start(1, &[]);
-    let root = secured.client(0, ROOT);
+    let (root, ended) = (secured.client(0, ROOT), secured.client(0, APP).with_token());
+    let add = || ended.request_with("POST", "/v1/kv/n?add=1", &[("idempotency-key", "same")], "");
+    assert_eq!(add().text(), "1");
     root.must("PUT", "/v1/auth", r#"{"enabled":false}"#);
+    assert_eq!(add().text(), "1", "a retry finds its result");
     let [mut strangers, mut users] =
         [User::Stranger, APP].map(|user| secured.client(0, user).stream("GET", "/v1/watch?key=m", ""));
     let mut redis = secured.client(0, APP).redis();
     root.must("PUT", "/v1/auth", r#"{"enabled":true}"#);
     strangers.until("unauthenticated");
+    assert_eq!(add().status, 401, "disabling authentication has ended the token");
     assert_eq!(redis.ask("SET m v"), "+OK", "a client can log in before authentication is on");
     users.until("event: put");
 }

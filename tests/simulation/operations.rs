@@ -319,7 +319,9 @@ async fn watch(world: &Shared, until: Millis, mut rng: Rng) {
     let range = KeyRange::Prefix(b"m/"[..].into());
     let (mut next, mut seen) = (WatchPosition::start_of(2), Vec::new());
     while let Some((host, generation, service)) = process(world, until, &mut rng).await {
-        let mut watcher = service.by(&caller()).resume(range.clone(), next).await.expect("the client may watch").value;
+        // A joining member may not catch up in time.
+        let Ok(resumed) = service.by(&caller()).resume(range.clone(), next).await else { continue };
+        let mut watcher = resumed.value;
         let leaves_at = lock(world).now() + rng.u64(100..5000);
         let mut missed = 0;
         while lock(world).now() < leaves_at {

@@ -62,6 +62,9 @@ impl Etcd {
     }
 
     pub async fn user_add(self, request: AuthUserAddRequest) -> Result<AuthUserAddResponse, Status> {
+        if request.name.is_empty() {
+            return Err(error::invalid("user name is empty"));
+        }
         let password = match request.options.is_some_and(|options| options.no_password) {
             true => None,
             false => self.new_password(&request.password, &request.hashed_password).await?,
@@ -136,6 +139,10 @@ impl Etcd {
                 Type::Write => Access::Write,
                 Type::Readwrite => Access::ReadWrite,
             };
+        // A variable that a script has left empty must not grant all keys.
+        if permission.key.is_empty() {
+            return Err(error::status(Error::EmptyRange));
+        }
         let keys = Bounds::of(&convert::keys(&permission.key, &permission.range_end));
         let header = self.change(AuthChange::GrantPermission { role: request.name, keys, access }).await?;
         Ok(AuthRoleGrantPermissionResponse { header })

@@ -4,14 +4,15 @@ use async_stream::try_stream;
 use bytes::Bytes;
 use raftkv_etcd_proto::v3electionpb::*;
 use raftkv_etcd_proto::v3lockpb::{LockRequest, LockResponse, UnlockRequest, UnlockResponse};
-use raftkv_kv::Revisioned;
+use raftkv_kv::{Error, Revisioned};
 use tonic::{Code, Status};
 
 use super::convert::key_value;
 use super::{Etcd, Messages, error};
 
 /// Replaces some codes with `Unknown`, as etcd does for locks and elections.
-fn without_code(error: Status) -> Status {
+fn failed(rejection: Revisioned<Error>) -> Status {
+    let error = error::of(rejection);
     match error.code() {
         Code::NotFound | Code::InvalidArgument | Code::PermissionDenied => Status::unknown(error.message()),
         _ => error,
@@ -35,7 +36,7 @@ impl Etcd {
         if key.is_empty() {
             return Err(error::etcd(Code::Unknown, "key is not provided"));
         }
-        let header = self.kv().unlock(&key, None).await.map_err(error::of)?.header;
+        let header = self.kv().unlock(&key, None).await.map_err(failed)?.header;
         Ok(UnlockResponse { header: self.header(header) })
     }
 
@@ -55,7 +56,7 @@ impl Etcd {
         let ProclaimRequest { leader, value } = request;
         let leader = leader_key(leader)?;
         let result = self.kv().proclaim(&leader.key, leader.rev.cast_unsigned(), &value).await;
-        let Revisioned { header, value: is_leader } = result.map_err(error::of)?;
+        let Revisioned { header, value: is_leader } = result.map_err(failed)?;
         if !is_leader {
             return Err(Status::unknown("election: not leader"));
         }
@@ -64,7 +65,7 @@ impl Etcd {
 
     pub async fn leader(self, request: LeaderRequest) -> Result<LeaderResponse, Status> {
         let name = request.name;
-        let Revisioned { header, value } = self.kv().holder(&name).await.map_err(error::of)?;
+        let Revisioned { header, value } = self.kv().holder(&name).await.map_err(failed)?;
         let leader = value.ok_or_else(|| Status::unknown("election: no leader"))?;
         Ok(LeaderResponse { header: self.header(header), kv: Some(key_value(leader)) })
     }
@@ -83,13 +84,13 @@ impl Etcd {
 
     pub async fn resign(self, request: ResignRequest) -> Result<ResignResponse, Status> {
         let leader = leader_key(request.leader)?;
-        let header = self.kv().unlock(&leader.key, Some(leader.rev.cast_unsigned())).await.map_err(error::of)?.header;
+        let header = self.kv().unlock(&leader.key, Some(leader.rev.cast_unsigned())).await.map_err(failed)?.header;
         Ok(ResignResponse { header: self.header(header) })
     }
 
     /// Runs an operation that may wait indefinitely, until the server stops or the client leaves.
     async fn wait<T>(&self, operation: impl Future<Output = raftkv_kv::Result<T>>) -> Result<Revisioned<T>, Status> {
         let result = self.client.wait(operation).await.ok_or_else(error::stopped)?;
-        result.map_err(error::of).map_err(without_code)
+        result.map_err(failed)
     }
 }

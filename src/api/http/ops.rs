@@ -3,7 +3,7 @@
 
 use hyper::http::HeaderValue;
 use hyper::{Method, StatusCode};
-use raftkv_kv::{self as kv, Rejection};
+use raftkv_kv::{self as kv, Rejection, Session};
 use tokio::time::timeout;
 
 use super::headers::Headers;
@@ -18,6 +18,7 @@ const OPENMETRICS: HeaderValue = HeaderValue::from_static("application/openmetri
 /// Responds to a request for a reserved path. `service` is `None` if the path is unused.
 pub async fn respond(
     api: &Api,
+    kv: Session<'_>,
     method: &Method,
     service: Option<Service>,
     query: Option<&str>,
@@ -30,7 +31,7 @@ pub async fn respond(
             format!("not applied: reserved for services: {RESERVED}; choose another key"),
         )),
         (&Method::GET | &Method::HEAD, Some(service)) => match headers.end() {
-            Ok(()) => content(api, service, query).await,
+            Ok(()) => content(api, kv, service, query).await,
             Err(rejection) => Err(rejection),
         },
         (&Method::GET | &Method::HEAD, None) => {
@@ -46,6 +47,7 @@ pub async fn respond(
 
 async fn content(
     api: &Api,
+    kv: Session<'_>,
     service: Service,
     query: Option<&str>,
 ) -> Result<(StatusCode, HeaderValue, String), ApiError> {
@@ -74,7 +76,7 @@ async fn content(
             });
             (JSON, format!("{version}\n"))
         }
-        Service::Status => (JSON, status(api).await?),
+        Service::Status => (JSON, status(api, kv).await?),
     };
     Ok((StatusCode::OK, kind, content))
 }
@@ -115,8 +117,8 @@ async fn ready(api: &Api) -> Result<(), ApiError> {
     }
 }
 
-async fn status(api: &Api) -> Result<String, ApiError> {
-    match timeout(api.limits.probe_timeout, api.service.status()).await {
+async fn status(api: &Api, kv: Session<'_>) -> Result<String, ApiError> {
+    match timeout(api.limits.probe_timeout, kv.status()).await {
         Ok(Ok(status)) => serde_json::to_string(&status).map(|json| json + "\n").map_err(|error| {
             ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, format!("cannot serialize the status: {error}"))
         }),

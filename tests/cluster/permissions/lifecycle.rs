@@ -103,3 +103,24 @@ fn wrong_passwords_do_not_stop_working_clients() {
     assert!(statuses.iter().filter(|status| *status == "401").count() < 1000, "most guesses are never checked");
     secured.client(0, ROOT).must("GET", "/w/k", "");
 }
+
+/// The new member replays the log, in which the keys precede `auth enable`.
+#[test]
+fn joining_member_shows_no_keys_to_a_stranger() {
+    let mut secured = Secured::start(1, &[]);
+    let root = secured.client(0, ROOT);
+    root.must("PUT", "/v1/auth", r#"{"enabled":false}"#);
+    for key in 0..200 {
+        root.must("PUT", &format!("/{key}"), &"v".repeat(20_000));
+    }
+    root.must("PUT", "/v1/auth", r#"{"enabled":true}"#);
+    let joiner = secured.cluster.new_member(2);
+    let joiner = &mut secured.cluster.nodes[joiner];
+    root.must("PUT", "/v1/members/2", &joiner.url());
+    joiner.start();
+    joiner.wait_alive();
+    let stranger = Client { port: joiner.port, redis_port: 0, user: User::Stranger };
+    let all = json!({ "create_request": { "key": "AA==", "range_end": "AA==", "start_revision": 1 } });
+    let response = stranger.stream("POST", "/v3/watch", &all.to_string()).until("user name is empty");
+    assert!(!response.contains("events"), "{response}");
+}

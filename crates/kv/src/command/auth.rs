@@ -174,7 +174,7 @@ impl fmt::Display for AuthChange {
             AuthChange::AddRole { role } => write!(f, "add role {role:?}"),
             AuthChange::DeleteRole { role } => write!(f, "delete role {role:?}"),
             AuthChange::GrantPermission { role, keys, access } => {
-                write!(f, "grant {access:?} on {keys} to role {role:?}")
+                write!(f, "grant {} on {keys} to role {role:?}", format!("{access:?}").to_lowercase())
             }
             AuthChange::RevokePermission { role, keys } => write!(f, "revoke {keys} from role {role:?}"),
         }

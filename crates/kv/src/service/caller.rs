@@ -29,6 +29,11 @@ pub struct Login {
 }
 
 impl Login {
+    /// Returns the login of a client whose credentials name no user.
+    pub fn invalid() -> Arc<Self> {
+        Arc::new(Login { user: String::new(), proof: Proof::Invalid })
+    }
+
     /// Returns the login of a client whose verified certificate has this common name.
     pub fn certificate(name: &str) -> Arc<Self> {
         let user = if is_valid_name(name) { name.to_owned() } else { String::new() };

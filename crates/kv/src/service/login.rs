@@ -4,20 +4,20 @@
 //! denies its requests. So they are ignored while authentication is off, and a client can already use
 //! its password when an operator enables it.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::fmt::{self, Write};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use raftkv_log::Handle;
 use sha2::{Digest, Sha256};
 use tokio::time::sleep;
-use tracing::{debug, warn};
+use tracing::debug;
 
-use super::passwords::{Attempt, LastPassword, Passwords, random_bytes};
+use super::passwords::{Attempt, LastPassword, Passwords, lock, random_bytes};
 use super::{Caller, Error, Login, Result, Session};
 use crate::command::{Command, PASSWORD_BYTES_MAX, Proof, TokenHash, is_valid_name};
-use crate::store::{AuthError, State};
+use crate::store::{AuthError, State, Token};
 
 /// The response to a wrong password waits this long.
 const FAILURE_DELAY: Duration = Duration::from_secs(1);
@@ -38,7 +38,7 @@ pub enum Credentials<'a> {
 /// The local state of the logins at one member.
 pub(super) struct Logins {
     pub passwords: Arc<Passwords>,
-    /// The tokens that a request has used since the last renewal, or that an open stream holds.
+    /// The tokens that a request has used since their last renewal, or that an open stream holds.
     tokens: Mutex<HashMap<TokenHash, Arc<Login>>>,
 }
 
@@ -53,27 +53,23 @@ impl Logins {
         Arc::new(Logins { passwords: Passwords::new(), tokens: Mutex::default() })
     }
 
-    fn tokens(&self) -> MutexGuard<'_, HashMap<TokenHash, Arc<Login>>> {
-        self.tokens.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    /// Renews each token that is in use when half of its time to live has passed.
+    /// Renews each token that has been used when half of its time to live has passed.
     pub async fn renew_tokens(&self, log: &Handle<State>) {
         loop {
             sleep(RENEWAL_INTERVAL).await;
-            let mut due = Vec::new();
-            log.read_stale(|state| {
-                self.tokens().retain(|hash, login| {
-                    let is_due = state.auth().tokens().needs_renewal(hash, state.clock_millis());
-                    due.extend(is_due.then_some(*hash));
-                    is_due || Arc::strong_count(login) > 1
-                });
-            });
-            due.truncate(RENEWED_TOKENS_MAX);
-            if !due.is_empty()
-                && let Err(error) = log.write(Command::RenewTokens(due).encode().expect("the list is limited")).await
-            {
-                debug!(%error, "cannot renew tokens; retrying");
+            let (tokens, now_millis) = log.read_stale(|state| (state.auth().tokens().clone(), state.clock_millis()));
+            lock(&self.tokens).retain(|hash, _| tokens.get(hash).is_some());
+            let is_due = |hash: &TokenHash| tokens.needs_renewal(hash, now_millis);
+            let due = Vec::from_iter(lock(&self.tokens).keys().copied().filter(is_due).take(RENEWED_TOKENS_MAX));
+            if due.is_empty() {
+                continue;
+            }
+            match log.write(Command::RenewTokens(due.clone()).encode().expect("the list is limited")).await {
+                Ok(_) => {
+                    let due = HashSet::<_>::from_iter(due);
+                    lock(&self.tokens).retain(|hash, login| Arc::strong_count(login) > 1 || !due.contains(hash));
+                }
+                Err(error) => debug!(%error, "cannot renew tokens; retrying"),
             }
         }
     }
@@ -115,14 +111,14 @@ impl Session<'_> {
             return Ok(login);
         }
         self.catch_up_before_rejecting().await?;
-        Ok(self.find_token(hash).unwrap_or_else(|| Arc::new(Login { user: String::new(), proof: Proof::Invalid })))
+        Ok(self.find_token(hash).unwrap_or_else(Login::invalid))
     }
 
     fn find_token(&self, hash: &TokenHash) -> Option<Arc<Login>> {
         self.service.log.read_stale(|state| {
-            let (auth, token) = (state.auth(), state.auth().tokens().get(hash)?);
-            let login = || Login { user: token.user.clone(), proof: Proof::Login { auth_version: auth.version() } };
-            Some(self.service.logins.tokens().entry(*hash).or_insert_with(|| Arc::new(login())).clone())
+            let Token { user, auth_version, .. } = state.auth().tokens().get(hash)?;
+            let login = || Login { user: user.clone(), proof: Proof::Login { auth_version: *auth_version } };
+            Some(lock(&self.service.logins.tokens).entry(*hash).or_insert_with(|| Arc::new(login())).clone())
         })
     }
 
@@ -132,8 +128,8 @@ impl Session<'_> {
         let (auth_version, user) = look_up();
         let stored = user.as_ref().and_then(|user| user.password.as_ref());
         // The names of the users are no secret from a client that may do everything.
-        let is_pointless = stored.is_none() && self.caller.has_open_access && !self.is_auth_enabled();
-        if !is_pointless && self.service.logins.passwords.verify(attempt, stored).await? {
+        let skips_hash = stored.is_none() && self.ignores_credentials();
+        if !skips_hash && self.service.logins.passwords.verify(attempt, stored).await? {
             return Ok(Proof::Login { auth_version });
         }
         self.catch_up_before_rejecting().await?;
@@ -143,9 +139,6 @@ impl Session<'_> {
             return Ok(Proof::Login { auth_version });
         }
         if self.is_auth_enabled() {
-            // An unknown name may be a password in the wrong field.
-            let user = user.map(|_| attempt.user);
-            warn!(caller = %self.caller, user, "login failed: wrong user name or password");
             sleep(FAILURE_DELAY).await;
         }
         Ok(Proof::Invalid)
@@ -154,11 +147,15 @@ impl Session<'_> {
     /// Catches up, because another member may just have issued the token or changed the password.
     async fn catch_up_before_rejecting(&self) -> std::result::Result<(), Error> {
         // Credentials that are ignored must not keep a client from a member without a quorum.
-        let are_ignored = self.caller.has_open_access && !self.is_auth_enabled();
+        let are_ignored = self.ignores_credentials();
         if are_ignored && self.service.leadership().leader == 0 {
             return Ok(());
         }
         self.service.caught_up().await.or_else(|error| if are_ignored { Ok(()) } else { Err(error) })
+    }
+
+    fn ignores_credentials(&self) -> bool {
+        self.caller.has_open_access && !self.is_auth_enabled()
     }
 
     fn is_auth_enabled(&self) -> bool {

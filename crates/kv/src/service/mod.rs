@@ -90,16 +90,23 @@ pub struct Status {
     #[serde(flatten)]
     pub node: NodeStatus,
     pub applied: u64,
-    /// Hash of all keys with their values, revisions and leases, 16 hexadecimal digits. Members
-    /// with the same applied index have the same hash.
-    pub state_hash: String,
-    /// Hash of all applied entries, 16 hexadecimal digits.
-    pub log_hash: String,
+    /// Only for the role `root`, because two readings would let a client guess the value written between.
+    #[serde(flatten)]
+    pub hashes: Option<Hashes>,
     pub revision: u64,
     /// The oldest revision that can be read.
     pub compacted: u64,
     pub keys: usize,
     pub leases: usize,
+}
+
+/// Members with the same applied index have the same hashes. Each has 16 hexadecimal digits.
+#[derive(Debug, Serialize)]
+pub struct Hashes {
+    /// Of all keys with their values, revisions and leases.
+    pub state_hash: String,
+    /// Of all applied entries.
+    pub log_hash: String,
 }
 
 /// The key-value service of one member. [`Service::by`] returns the operations of a caller.
@@ -244,14 +251,21 @@ impl Service {
         Header { index: state.applied(), term: self.leadership().term, revision: state.revision() }
     }
 
-    /// Returns the status of this member. It needs no quorum.
+    /// Returns the status of this member, without hashes. It needs no quorum.
     pub async fn status(&self) -> std::result::Result<Status, Error> {
+        self.status_for(None).await
+    }
+
+    /// Like [`Service::status`], with the hashes if the caller may see them.
+    async fn status_for(&self, caller: Option<&Caller>) -> std::result::Result<Status, Error> {
         let node = self.log.status().await.map_err(Error::NotApplied)?;
         Ok(self.log.read_stale(|state| Status {
             node,
             applied: state.applied(),
-            state_hash: format!("{:016x}", state.content_hash()),
-            log_hash: format!("{:016x}", state.log_hash()),
+            hashes: caller.filter(|caller| state.authorize(caller.identity(), Need::Root).is_ok()).map(|_| Hashes {
+                state_hash: format!("{:016x}", state.content_hash()),
+                log_hash: format!("{:016x}", state.log_hash()),
+            }),
             revision: state.revision(),
             compacted: state.compacted(),
             keys: state.len(),

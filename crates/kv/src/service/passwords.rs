@@ -9,7 +9,8 @@
 //! the connection's last password ─▶ turn of (address, user) ─▶ cache ─▶ turn of address ─▶ hash
 //! ```
 //!
-//! Logged-in connections never wait, and each address has one place in the queue for a hash.
+//! A connection that repeats its correct password does not wait, and each address has one place in the
+//! queue for a hash.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -26,13 +27,15 @@ use raftkv_log::blocking;
 use sha2::Sha256;
 use tokio::sync::Semaphore;
 use tokio::time::{sleep, timeout};
+use tracing::warn;
 
 use super::Error;
 use crate::command::PasswordHash;
 
 const CONCURRENT_HASHES_MAX: usize = 2;
 
-/// Hashes that one address, and all together, may have queued. Further attempts are rejected.
+/// Hashes that one address, and all together, may have queued. Further attempts are rejected. Half of
+/// the total is reserved for the first hash of each address, so that a few cannot lock out the others.
 const QUEUED_PER_ADDRESS_MAX: usize = 64;
 const QUEUED_MAX: usize = 1024;
 
@@ -40,9 +43,9 @@ const QUEUED_MAX: usize = 1024;
 const TURN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How long a miss keeps its turn if the queue has no space for it.
-const REJECTED_TURN: Duration = Duration::from_millis(100);
+const REJECTED_TURN: Duration = Duration::from_secs(1);
 
-/// The HMAC of a password and its stored hash. Comparing two takes constant time.
+/// The HMAC of a stored hash, which has a unique salt, and a password. Comparing two takes constant time.
 type Digest = CtOutput<Hmac<Sha256>>;
 
 /// The password that a connection has used last, if it was correct.
@@ -105,7 +108,9 @@ impl Passwords {
 
     /// Returns whether a password matches `stored`. Without a stored hash, it takes as long to fail.
     pub async fn verify(self: &Arc<Self>, attempt: Attempt<'_>, stored: Option<&PasswordHash>) -> Result<bool, Error> {
-        let hmac = self.hmac.clone().chain_update(stored.map_or("", |stored| &stored.0));
+        let hash = stored.map_or("", |stored| &stored.0);
+        // Without the length, the start of a password could stand in for another user's hash.
+        let hmac = self.hmac.clone().chain_update(hash.len().to_le_bytes()).chain_update(hash);
         let digest = hmac.chain_update(attempt.password).finalize();
         if attempt.last.confirms(&digest) {
             return Ok(true);
@@ -124,17 +129,23 @@ impl Passwords {
     ) -> Result<bool, Error> {
         let turn = self.user_turns.of((network(address), user.to_owned())).lock_owned();
         let turn = timeout(TURN_TIMEOUT, turn).await.map_err(|_| Error::TooManyLogins)?;
-        if lock(&self.cache).get(user) == Some(&digest) {
-            return Ok(true);
-        }
+        let is_cached = match lock(&self.cache).get(user) {
+            Some(cached) if *cached == digest => return Ok(true),
+            cached => cached.is_some(),
+        };
         let (passwords, user, password, stored) = (self.clone(), user.to_owned(), password.to_vec(), stored.cloned());
-        // The task keeps the turn if the client leaves.
+        // The task keeps the turn and logs a failure even if the client leaves.
         let task = tokio::spawn(async move {
+            let has_password = stored.is_some();
             let verified = passwords.in_turn(address, move || matches(&password, stored.as_ref())).await;
-            match verified {
-                Ok(true) => drop(lock(&passwords.cache).insert(user, digest)),
-                Ok(false) => {}
-                Err(_) => sleep(REJECTED_TURN).await,
+            if verified == Ok(true) {
+                lock(&passwords.cache).insert(user, digest);
+            } else if verified.is_ok() || is_cached {
+                // An unknown name may be a password in the wrong field.
+                warn!(%address, user = has_password.then_some(user), "login failed: wrong user name or password");
+                if verified.is_err() {
+                    sleep(REJECTED_TURN).await;
+                }
             }
             drop(turn);
             verified
@@ -149,7 +160,8 @@ impl Passwords {
         hash: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, Error> {
         let turn = self.address_turns.of(network(address));
-        let place = self.queued.try_acquire().ok().filter(|_| Arc::strong_count(&turn) <= QUEUED_PER_ADDRESS_MAX);
+        let own_max = if self.queued.available_permits() > QUEUED_MAX / 2 { QUEUED_PER_ADDRESS_MAX } else { 1 };
+        let place = self.queued.try_acquire().ok().filter(|_| Arc::strong_count(&turn) <= own_max);
         let _place = place.ok_or(Error::TooManyLogins)?;
         let _turn = turn.lock().await;
         let _permit = self.hashing.acquire().await.expect("the semaphore is never closed");
@@ -183,7 +195,7 @@ pub(super) fn random_bytes() -> [u8; 32] {
     bytes
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
@@ -243,22 +255,35 @@ mod tests {
         assert!(next_guess.await.unwrap());
     }
 
+    /// The attacker has found its own hash in a backup.
     #[tokio::test]
-    async fn full_queue_of_one_address_admits_another() {
+    async fn last_password_confirms_no_other_user() {
+        let (passwords, stored, last) = (Passwords::new(), hash(b"own"), LastPassword::default());
+        let own = Attempt { address: [10, 0, 0, 1].into(), user: "app", password: b"own", last: &last };
+        assert_eq!(passwords.verify(own, Some(&stored)).await, Ok(true));
+        let forged = format!("{}own", stored.0);
+        assert_eq!(
+            passwords.verify(Attempt { user: "root", password: forged.as_bytes(), ..own }, None).await,
+            Ok(false)
+        );
+    }
+
+    #[tokio::test]
+    async fn full_queues_of_some_addresses_admit_another() {
         let (passwords, last) = (Passwords::new(), LastPassword::default());
         let busy = passwords.hashing.acquire_many(CONCURRENT_HASHES_MAX as u32).await.unwrap();
         let users: Vec<String> = (0..=QUEUED_PER_ADDRESS_MAX).map(|number| number.to_string()).collect();
         let verify = |address: u8, user| {
             passwords.verify(Attempt { address: [10, 0, 0, address].into(), user, password: b"x", last: &last }, None)
         };
-        for user in &users[1..] {
-            assert_eq!(at_once(verify(1, user)), None);
+        for address in (0..20).filter(|address| *address != 2) {
+            users[1..].iter().for_each(|user| assert_eq!(at_once(verify(address, user)), None));
         }
         assert_eq!(verify(1, &users[0]).await, Err(Error::TooManyLogins));
         let mut other = pin!(verify(2, &users[0]));
         assert_eq!(at_once(&mut other), None);
         drop(busy);
         assert_eq!(other.await, Ok(false));
-        assert!(passwords.queued.available_permits() < QUEUED_MAX - 32, "it has not waited for the whole queue");
+        assert!(passwords.queued.available_permits() < QUEUED_MAX * 3 / 4, "it has not waited for the whole queue");
     }
 }

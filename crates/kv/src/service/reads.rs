@@ -122,6 +122,10 @@ impl Session<'_> {
 
     /// Resumes a watch at the position of an earlier watcher on any member.
     pub async fn resume(&self, keys: KeyRange<'static>, position: WatchPosition) -> Result<Watcher> {
+        // A joining member replays old states, in which authentication may be off.
+        if self.service.log.is_joining() {
+            self.wait_for(Consistency::Linearizable).await?;
+        }
         self.authorize(Need::Read(&keys)).await?;
         let (log, watchers) = (self.service.log.clone(), self.service.watchers.clone());
         Ok(self.now(Watcher::new(log, watchers, keys, position, self.caller.clone())))

@@ -8,7 +8,7 @@ use tokio::time::timeout;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::budget::{Account, Charge, QUEUE_TIMEOUT};
-use super::{Caller, Error, Revisioned, Service};
+use super::{Caller, Error, Revisioned, Service, Status};
 use crate::command::Identity;
 use crate::store::{Allowance, ApplyError, Cost, Denial, Need, State};
 
@@ -65,6 +65,11 @@ impl<'a> Session<'a> {
     /// Returns the account that this session's memory counts toward.
     pub fn account(&self) -> &'a Account {
         &self.caller.account
+    }
+
+    /// Returns the status of this member, as the caller may see it. It needs no quorum.
+    pub async fn status(&self) -> Result<Status, Error> {
+        self.service.status_for(Some(self.caller)).await
     }
 
     /// Returns `value` with the current position of this member.

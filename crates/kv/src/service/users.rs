@@ -77,7 +77,7 @@ impl Session<'_> {
         let result = self.write(Command::Auth(change), None).await;
         match &result {
             Ok(_) => info!(caller = %self.caller, "{description}"),
-            Err(error) => info!(caller = %self.caller, error = %error.value, "{description}"),
+            Err(error) => info!(caller = %self.caller, "failed to {description}: {}", error.value),
         }
         Ok(result?.map(drop))
     }

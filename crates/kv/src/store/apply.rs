@@ -195,7 +195,8 @@ impl State {
             Command::Auth(change) => self.auth.change(change).map(|()| Done::SettingsChanged).map_err(ApplyError::Auth),
             Command::IssueToken(_) if !self.auth.is_enabled() => Err(AuthError::NotEnabled.into()),
             Command::IssueToken(hash) => {
-                let token = Token { user: identity.user.to_owned(), issued: index, ends: Ends::AfterEntry(index) };
+                let (user, auth_version) = (identity.user.to_owned(), self.auth.version());
+                let token = Token { user, issued: index, auth_version, ends: Ends::AfterEntry(index) };
                 self.auth.tokens.add(hash, token);
                 Ok(Done::SettingsChanged)
             }

@@ -79,7 +79,8 @@ impl Auth {
             }
             AuthChange::Disable if !self.is_enabled => {}
             AuthChange::Disable => {
-                (self.is_enabled, self.tokens) = (false, Tokens::default());
+                // The tokens stay, but only name their users, whose retries must find their stored results.
+                self.is_enabled = false;
                 self.change_all_users(|user| user.logins_since = version);
             }
             AuthChange::AddUser { user, .. } if self.user(&user).is_some() => return Err(AuthError::UserExists),

@@ -1,4 +1,4 @@
-//! Decides what a client may do. [`State::authorize`] is the only such decision, for all protocols.
+//! Decides what a client may do. [`State::authorize`] decides for all protocols.
 //!
 //! It never filters: a request gets all the keys that it asks for, or is denied. A user's roles
 //! together must cover the whole range, including the keys that do not exist.

@@ -47,7 +47,7 @@ pub use self::role::{Permissions, Role};
 pub use self::snapshot::{InvalidSnapshot, read_corrupt, read_revision, read_snapshot, write_snapshot};
 pub use self::state::{HISTORY_BYTES_MIN, State};
 pub use self::stored_results::KEPT_MILLIS;
-pub use self::tokens::TOKEN_TTL_MILLIS;
+pub use self::tokens::{TOKEN_TTL_MILLIS, Token};
 pub use self::value::{KeyValue, Revisions};
 
 #[cfg(test)]

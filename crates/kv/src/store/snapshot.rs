@@ -103,6 +103,7 @@ fn write_auth(auth: &Auth, out: &mut HashedWriter<'_>) -> io::Result<()> {
         out.put(hash)?;
         out.bytes(token.user.as_bytes())?;
         out.number(token.issued)?;
+        out.number(token.auth_version)?;
         out.ends(token.ends)?;
     }
     Ok(())
@@ -224,7 +225,8 @@ fn read_auth(input: &mut HashedReader<impl Read>) -> Result<Auth, InvalidSnapsho
     }
     for _ in 0..input.number()? {
         let (hash, user) = (input.array()?, String::from_utf8(input.bytes()?.into()).map_err(|_| CORRUPT)?);
-        auth.tokens.add(hash, Token { user, issued: input.number()?, ends: input.ends()? });
+        auth.tokens
+            .add(hash, Token { user, issued: input.number()?, auth_version: input.number()?, ends: input.ends()? });
     }
     Ok(auth)
 }
@@ -544,7 +546,7 @@ mod tests {
         for change in changes {
             state.auth.change(change).unwrap();
         }
-        state.auth.tokens.add([7; 32], Token { user: root(), issued: 9, ends: Ends::At(5) });
+        state.auth.tokens.add([7; 32], Token { user: root(), issued: 9, auth_version: 5, ends: Ends::At(5) });
         state
     }
 

@@ -16,6 +16,8 @@ pub struct Token {
     pub user: String,
     /// The index of the entry that has issued it.
     pub issued: u64,
+    /// The version of the users and roles at that time.
+    pub auth_version: u64,
     pub ends: Ends,
 }
 
@@ -114,7 +116,10 @@ mod tests {
     }
 
     fn issue(tokens: &mut Tokens, user: &str, index: u64) {
-        tokens.add(hash(index), Token { user: user.into(), issued: index, ends: Ends::AfterEntry(index) });
+        tokens.add(
+            hash(index),
+            Token { user: user.into(), issued: index, auth_version: 1, ends: Ends::AfterEntry(index) },
+        );
     }
 
     #[test]

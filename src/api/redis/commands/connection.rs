@@ -1,7 +1,7 @@
 //! Commands that only change the state of the connection.
 
 use bytes::Bytes;
-use raftkv_kv::{ApplyError, Credentials, Denial, Error, LastPassword, Need};
+use raftkv_kv::{ApplyError, Credentials, Denial, Error, LastPassword, Login, Need};
 
 use super::server::REDIS_VERSION;
 use crate::api::Api;
@@ -21,10 +21,11 @@ pub async fn auth(api: &Api, client: &mut Client, arguments: &[Bytes]) -> Result
     }
 }
 
-/// Replaces the connection's login, also with a wrong password: later commands must not run as a user
+/// Replaces the connection's login, also if that fails: later commands must not run as a user
 /// that the client did not mean.
 async fn log_in(api: &Api, client: &mut Client, user: &[u8], password: &[u8]) -> Result<Frame, Error> {
     let credentials = Credentials::Password { user, password, last: &LastPassword::default() };
+    client.caller.login = Some(Login::invalid());
     client.caller = api.session(&client.caller).log_in(credentials).await?;
     match api.session(&client.caller).authorize(Need::User).await.map_err(Error::from) {
         Err(Error::Apply(ApplyError::Denied(Denial::InvalidCredentials))) => {

@@ -36,19 +36,22 @@ async fn token_expires_unless_it_is_used() {
     let (service, stranger) = (member.service.clone(), caller());
     let log_in = async |token: &str| service.by(&stranger).log_in(Credentials::Token(token.as_bytes())).await.unwrap();
     member.apply_as_root(Command::Auth(AuthChange::Bootstrap));
-    let tokens = ["used", "streaming", "idle"];
+    let tokens = ["early", "late", "streaming", "idle"];
     tokens.into_iter().for_each(|token| member.issue(token));
     member.set_clock(0);
-    let (_stream, _) = (log_in("streaming").await, log_in("idle").await.login.map(drop));
+    let _stream = log_in("streaming").await;
+    log_in("early").await;
     member.serve(sleep(2 * RENEWAL_INTERVAL), |_, proposal| panic!("an early renewal: {proposal:?}")).await;
 
     member.set_clock(TOKEN_TTL_MILLIS * 3 / 4);
-    log_in("used").await;
+    log_in("late").await;
     member.serve(sleep(2 * RENEWAL_INTERVAL), Member::commit).await;
     member.set_clock(TOKEN_TTL_MILLIS);
-    assert_eq!(tokens.map(|token| member.has_token(token)), [true, true, false]);
+    assert_eq!(tokens.map(|token| member.has_token(token)), [true, true, true, false]);
+    member.set_clock(TOKEN_TTL_MILLIS * 7 / 4);
+    member.serve(sleep(2 * RENEWAL_INTERVAL), Member::commit).await;
     member.set_clock(2 * TOKEN_TTL_MILLIS);
-    assert_eq!(tokens.map(|token| member.has_token(token)), [false; 3]);
+    assert_eq!(tokens.map(|token| member.has_token(token)), [false, false, true, false]);
 }
 
 /// The client has logged in at the leader, and this follower has not applied that yet.

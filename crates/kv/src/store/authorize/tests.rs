@@ -132,12 +132,11 @@ fn write_is_checked_when_it_is_applied() {
         let encoded = write.encode().unwrap();
         let once = Command::Once { id: b"i", command: &encoded };
         assert_eq!(state.run_as(login, &once), Ok(Done::Put));
-        state.run_as(login, &Command::IssueToken([7; 32])).unwrap();
         changes.into_iter().for_each(|change| state.change(change));
         for command in [&write, &once, &Command::Long(&encoded)] {
             assert_eq!(state.run_as(login, command), Err(denial.into()), "{command:?}");
         }
-        assert_eq!((state.revision(), state.auth.tokens().is_empty()), (2, denial != Denial::Forbidden));
+        assert_eq!(state.revision(), 2);
     }
 }
 
