@@ -295,6 +295,11 @@ impl WatchStream {
             let found = match watch.watcher.read_until(last) {
                 Ok(found) => found,
                 Err(ApplyError::Compacted { oldest, .. }) => return Ok(Some(self.end(id, oldest))),
+                // clientv3 would close a canceled watch without an error. After `Unavailable`, it logs in
+                // for a new stream and resumes all its watches.
+                Err(ended @ ApplyError::Denied(Denial::NoCredentials | Denial::InvalidCredentials)) => {
+                    return Err(Status::unavailable(error::status(ended.into()).message()));
+                }
                 Err(ApplyError::Denied(denial)) => return Ok(Some(denied(denial, self.end(id, 0)))),
                 Err(other) => return Err(error::status(other.into())),
             };
