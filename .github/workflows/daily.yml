@@ -55,6 +55,23 @@ jobs:
           name: fuzz
           path: target/fuzz-logs
 
+  compatibility:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 45
+    steps:
+      - uses: actions/checkout@v5
+      - uses: mamba-org/setup-micromamba@v2
+      - uses: actions/setup-go@v6
+        with:
+          go-version-file: scripts/clientv3/go.mod
+          cache-dependency-path: scripts/clientv3/go.sum
+      - run: scripts/compatibility
+      - if: failure()
+        uses: actions/upload-artifact@v6
+        with:
+          name: compatibility
+          path: target/compatibility/*/*.log
+
   mutants:
     runs-on: ubuntu-24.04
     timeout-minutes: 240

@@ -36,6 +36,7 @@ mod redis;
 mod rejections;
 mod requests;
 mod requirements;
+mod secure_clients;
 mod security;
 mod single_node;
 mod snapshots;
