@@ -24,6 +24,12 @@
 //! [`raftkv_kv`] waits at a read barrier until this member has applied every write that was
 //! acknowledged before the read began. Then it reads the local store.
 //!
+//! # Security
+//!
+//! [`raftkv_tls`] turns the cluster secret or certificate files into TLS for all ports. [`api`]
+//! passes the credentials of a request to [`raftkv_kv`], which finds its user. The store checks that
+//! user's permissions when it applies a write or serves a read, in one function for all protocols.
+//!
 //! # Where to start reading
 //!
 //! [`api`] translates the protocols, [`raftkv_kv`] implements the operations, and [`raftkv_log`]

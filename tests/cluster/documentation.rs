@@ -9,6 +9,7 @@
 //! A block that begins with `# on kv1, kv2` runs on each of those machines. The machine `kv2` is
 //! simulated by the address 127.0.0.2 and its own directory. There, `raftkv --…` starts a service,
 //! and `systemctl` starts and stops it. A running service must be ready by the end of the block.
+//! `scp` copies a file to another machine, and a new password is never prompted for.
 //!
 //! The documented ports are replaced with reserved ones, so another raftkv may be running.
 
@@ -37,14 +38,14 @@ fn documented_commands_print_what_is_shown() {
             pages_with_commands.push(page);
         }
     }
-    for page in ["README.md", "docs/http-api.md", "docs/operations.md"] {
+    for page in ["README.md", "docs/http-api.md", "docs/operations.md", "docs/security.md"] {
         assert!(pages_with_commands.iter().any(|found| found == page), "{page} has no commands: are blocks found?");
     }
 }
 
 /// Runs the blocks of one page in an empty checkout.
 fn run_page(page: &str, blocks: &[Block]) {
-    let has_machines = page == "docs/operations.md";
+    let has_machines = ["docs/operations.md", "docs/security.md"].contains(&page);
     if has_machines && !require_loopback_addresses() {
         return;
     }
@@ -165,8 +166,8 @@ impl Checkout {
         for name in ["README.md", "Procfile", "scripts/cluster"] {
             checkout.add(name, &fs::read_to_string(root().join(name)).unwrap());
         }
-        for (name, script) in [("bin/cargo", CARGO), ("bin/raftkv", RAFTKV), ("bin/systemctl", SYSTEMCTL)] {
-            checkout.add(name, script);
+        for (name, script) in [("cargo", CARGO), ("raftkv", RAFTKV), ("scp", SCP), ("systemctl", SYSTEMCTL)] {
+            checkout.add(&format!("bin/{name}"), script);
         }
         checkout
     }
@@ -223,7 +224,8 @@ impl Checkout {
         let named = commands.strip_prefix("# on kv").and_then(|rest| rest.split_once('\n'));
         let (machines, commands) = named.unwrap_or(("1", commands));
         let printed = machines.split(", kv").map(|machine| self.run_on(machine, commands)).collect();
-        let is_ready = format!("{CURL_UNTIL_READY} $RAFTKV_ENDPOINTS/readyz");
+        let scheme = "$(grep -q -e --secret-file flags && echo https || echo http)";
+        let is_ready = format!("{CURL_UNTIL_READY} --insecure {scheme}://$RAFTKV_LISTEN/readyz");
         for machine in machines.split(", kv") {
             self.run_on(machine, &format!("[[ ! -e pid ]] || {is_ready} || {{ cat log >&2; exit 1; }}"));
         }
@@ -232,7 +234,7 @@ impl Checkout {
 
     fn run_on(&self, machine: &str, commands: &str) -> String {
         let home = self.path(&format!("machine-{machine}"));
-        if !home.exists() {
+        if !home.join("var").exists() {
             fs::create_dir_all(home.join("var")).unwrap();
             // All machines see the same backups.
             fs::create_dir_all(self.path("backups")).unwrap();
@@ -244,7 +246,9 @@ impl Checkout {
             .env("RAFTKV_LISTEN", &client)
             // All loopback addresses are local, so a member needs this to find its entry.
             .env("RAFTKV_ADVERTISE_PEER", format!("http://{peer}"))
-            .env("RAFTKV_ENDPOINTS", format!("http://{client}"));
+            // Like the default endpoint, it has TLS if the command has a secret or a CA.
+            .env("RAFTKV_ENDPOINTS", &client)
+            .env("RAFTKV_NEW_PASSWORD", "typed at the prompt");
         stdout_of(&mut bash).replace(&*home.to_string_lossy(), "")
     }
 
@@ -309,7 +313,7 @@ RAFTKV_PORT=9121 RAFTKV_CLUSTER=http://127.0.0.1:9021 exec "$RAFTKV_BIN" "${@:2}
 
 /// Maps the documented host names to loopback, and a machine's paths to `home`.
 fn localize(text: &str, home: &str) -> String {
-    text.replace("http://kv", "http://127.0.0.").replace("/var/", &format!("{home}/var/"))
+    text.replace("://kv", "://127.0.0.").replace("/var/", &format!("{home}/var/"))
 }
 
 /// Runs `raftkv`. A server starts as a service, as with a unit file.
@@ -326,9 +330,18 @@ recover) exec "$RAFTKV_BIN" "$@" --yes ;;
 esac
 "#;
 
-/// Starts and stops the service of a machine. Like systemd, it does not wait for readiness.
+/// Runs `scp -p FILE kv2:`.
+const SCP: &str = r#"#!/usr/bin/env bash
+set -euo pipefail
+machine=${3#kv}
+mkdir -p "../machine-${machine%:}"
+cp "$1" "$2" "../machine-${machine%:}"
+"#;
+
+/// Starts, stops and reloads the service of a machine. Like systemd, it does not wait for readiness.
 const SYSTEMCTL: &str = r#"#!/usr/bin/env bash
 set -euo pipefail
+[[ $1 != reload ]] || kill -HUP "$(<pid)"
 if [[ $1 == stop || $1 == restart ]]; then
     kill -TERM "$(<pid)"
     while kill -0 "$(<pid)" 2>/dev/null; do sleep 0.05; done
@@ -342,7 +355,7 @@ fi
 
 /// The Markdown files that users and contributors read, as paths from the root.
 fn pages() -> Vec<String> {
-    let mut pages = vec!["README.md".to_owned(), "CHANGELOG.md".to_owned(), "CONTRIBUTING.md".to_owned()];
+    let mut pages = ["README.md", "CHANGELOG.md", "CONTRIBUTING.md", "SECURITY.md"].map(str::to_owned).to_vec();
     let mut directories = vec!["docs".to_owned()];
     while let Some(directory) = directories.pop() {
         for entry in fs::read_dir(root().join(&directory)).unwrap() {
