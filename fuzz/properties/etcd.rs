@@ -43,12 +43,11 @@ pub fn call(bytes: &[u8]) {
         member.apply(3, Command::Put { key: b"b", value: b"2" });
         member.apply(4, Command::Grant { lease: 1, ttl_millis: 60_000 });
         let api = Api::new(member.service.clone(), Arc::default(), Default::default(), Limits::default());
-        let (closing, is_waiting, last_password, standing) = Default::default();
+        let (closing, is_waiting, last_password) = Default::default();
         let client = Arc::new(Client {
             api,
             caller,
             last_password,
-            standing,
             is_local: true,
             is_http2: true,
             is_tls: false,

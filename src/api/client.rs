@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use raftkv_kv::{self as kv, Account, Caller, LastPassword, Need};
-use raftkv_net::{Connection, Standing};
+use raftkv_net::Connection;
 use tokio_util::sync::CancellationToken;
 
 use super::Api;
@@ -18,7 +18,6 @@ pub struct Client {
     /// The client as its certificate identifies it. A request may name another user.
     pub caller: Caller,
     pub last_password: LastPassword,
-    pub standing: Standing,
     /// Whether the client connected to a loopback address.
     pub is_local: bool,
     pub is_http2: bool,
@@ -37,7 +36,6 @@ impl Client {
             api,
             caller,
             last_password: LastPassword::default(),
-            standing: connection.standing(),
             is_local,
             is_http2: false,
             is_tls: connection.is_tls(),
@@ -67,7 +65,6 @@ impl Client {
     ) -> Result<Cow<'_, Caller>, kv::Error> {
         let caller = self.identify(authorization).await?;
         self.api.session(&caller).authorize(need).await?;
-        self.standing.trust();
         Ok(caller)
     }
 

@@ -63,8 +63,9 @@ impl Api {
     /// Identifies a connection's client by its certificate, and opens its memory account.
     fn caller(&self, protocol: &'static str, connection: &Connection) -> io::Result<Caller> {
         let login = connection.client_name().map(Login::certificate);
+        let account = self.budget.open_with(connection.is_authenticated());
         let has_open_access = login.is_some() || !self.limits.requires_certificate;
-        Ok(Caller { protocol, address: connection.peer_addr()?, account: self.budget.open(), login, has_open_access })
+        Ok(Caller { protocol, address: connection.peer_addr()?, account, login, has_open_access })
     }
 
     /// Returns the operations available to `caller`.
@@ -74,7 +75,7 @@ impl Api {
 
     /// Runs a TLS handshake that holds `bytes` of the budget. Returns `None` on eviction.
     async fn charge_handshake<F: Future>(&self, bytes: usize, handshake: F) -> Option<F::Output> {
-        let account = self.budget.open();
+        let account = self.budget.open_with(Arc::default());
         let _charge = account.charge(bytes);
         account.until_evicted(std::pin::pin!(handshake)).await
     }

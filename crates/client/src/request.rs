@@ -151,6 +151,7 @@ fn grpc_error(metadata: &HeaderMap) -> Option<Error> {
         b"3" if why.contains("user name is empty") || why.contains("authentication failed") => {
             Error::Unauthenticated(why)
         }
+        b"9" if why.contains("this port requires TLS") => Error::Handshake(why),
         b"16" => Error::Unauthenticated(why),
         b"7" => Error::Forbidden(why),
         // DeadlineExceeded, ResourceExhausted and Unavailable.

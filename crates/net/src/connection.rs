@@ -4,6 +4,7 @@ use std::io::{self, IoSlice};
 use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
@@ -17,7 +18,6 @@ use tracing::debug;
 use super::encrypted::{self, Encrypted};
 use super::limits::Limits;
 use super::socket::Socket;
-use super::standing::Standing;
 
 /// Bytes that [`Connection::read_ahead`] reads per call. Most first requests are smaller.
 const AHEAD_BYTES: usize = 1 << 10;
@@ -32,7 +32,7 @@ pub struct Connection {
     /// What [`Connection::read_ahead`] has read.
     ahead: Bytes,
     linger_timeout: Duration,
-    standing: Standing,
+    is_authenticated: Arc<AtomicBool>,
 }
 
 #[derive(Debug)]
@@ -72,11 +72,11 @@ impl Connection {
     }
 
     pub(crate) fn dialed(stream: Stream) -> Self {
-        Connection::new(stream, Limits::default().linger_timeout, Standing::default())
+        Connection::new(stream, Limits::default().linger_timeout, Arc::default())
     }
 
-    pub(crate) fn new(stream: Stream, linger_timeout: Duration, standing: Standing) -> Self {
-        Connection { stream, ahead: Bytes::new(), linger_timeout, standing }
+    pub(crate) fn new(stream: Stream, linger_timeout: Duration, is_authenticated: Arc<AtomicBool>) -> Self {
+        Connection { stream, ahead: Bytes::new(), linger_timeout, is_authenticated }
     }
 
     /// Returns the remote address.
@@ -103,9 +103,14 @@ impl Connection {
         }
     }
 
-    /// Returns the handle by which a protocol protects this connection at the connection limit.
-    pub fn standing(&self) -> Standing {
-        self.standing.clone()
+    /// Keeps this connection open when a port with TLS reaches its connection limit.
+    pub fn set_authenticated(&self) {
+        self.is_authenticated.store(true, Ordering::Relaxed);
+    }
+
+    /// Returns the flag of [`Connection::set_authenticated`], for a protocol that sets it later.
+    pub fn is_authenticated(&self) -> Arc<AtomicBool> {
+        self.is_authenticated.clone()
     }
 
     /// Returns the memory that TLS needs for this connection, or 0 if it is plain.

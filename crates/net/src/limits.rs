@@ -7,7 +7,7 @@ use std::time::Duration;
 pub struct Limits {
     /// The maximum number of open connections. Further clients are rejected, so that they get an
     /// error instead of waiting in the listen queue. A port with TLS first closes the oldest
-    /// connection that was never [trusted](crate::Standing::trust).
+    /// connection that is not [authenticated](crate::Connection::set_authenticated).
     pub connections_max: usize,
     /// From a connection's start to the end of its TLS handshake.
     pub handshake_timeout: Duration,

@@ -3,6 +3,7 @@
 use std::future::poll_fn;
 use std::io;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::task::Poll;
 use std::time::Duration;
 
@@ -13,11 +14,11 @@ use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, error, info, warn};
 
-use super::entrance::Entrance;
+use super::acceptor::Acceptor;
 use super::limits::Limits;
 use super::protocol::{Protocol, Refusal};
-use super::standing::{Standing, Strangers};
 use super::tls::Tls;
+use super::unauthenticated::Unauthenticated;
 
 /// How many connections over the limit can be sent a rejection concurrently. Any more are closed
 /// immediately.
@@ -38,8 +39,8 @@ pub async fn serve<P: Protocol>(
     shutdown: CancellationToken,
 ) {
     let (connections_max, has_tls) = (limits.connections_max, tls.secures(P::PORT));
-    let entrance = Arc::new(Entrance::new(tls, limits));
-    let (mut connections, mut strangers, mut count) = (JoinSet::new(), Strangers::default(), 0);
+    let acceptor = Arc::new(Acceptor::new(tls, limits));
+    let (mut connections, mut unauthenticated, mut count) = (JoinSet::new(), Unauthenticated::default(), 0);
     let mut accepting = true;
     loop {
         open.set(connections.len() as i64);
@@ -47,7 +48,7 @@ pub async fn serve<P: Protocol>(
             biased;
             () = shutdown.cancelled() => break,
             Some(ended) = connections.join_next() => {
-                forget(ended, &mut strangers);
+                forget(ended, &mut unauthenticated);
                 continue;
             }
             accepted = accept(&listeners) => accepted,
@@ -61,24 +62,24 @@ pub async fn serve<P: Protocol>(
                     accepting = true;
                 }
                 count += 1;
-                let (entrance, protocol, number) = (entrance.clone(), protocol.clone(), count);
-                let (standing, stopping) = (Standing::default(), shutdown.child_token());
+                let (acceptor, protocol, number) = (acceptor.clone(), protocol.clone(), count);
+                let (is_authenticated, stopping) = (Arc::<AtomicBool>::default(), shutdown.child_token());
                 let is_full = connections.len() >= connections_max;
-                if !is_full || strangers.close_oldest() {
-                    let own = standing.clone();
+                if !is_full || unauthenticated.close_oldest() {
+                    let own = is_authenticated.clone();
                     let task = connections.spawn(async move {
-                        if let Some((connection, _counted)) = entrance.enter(stream, own, &protocol, &stopping).await {
+                        if let Some((connection, _counted)) = acceptor.accept(stream, own, &protocol, &stopping).await {
                             protocol.serve(connection, stopping).await;
                         }
                         number
                     });
                     if has_tls {
-                        strangers.insert(number, standing, task);
+                        unauthenticated.insert(number, is_authenticated, task);
                     }
                 } else if connections.len() < connections_max + REJECTIONS_MAX {
                     connections.spawn(async move {
                         if let Some((connection, _counted)) =
-                            entrance.enter(stream, standing, &protocol, &stopping).await
+                            acceptor.accept(stream, is_authenticated, &protocol, &stopping).await
                         {
                             protocol.reject(connection, Refusal::TooManyConnections).await;
                         }
@@ -106,7 +107,7 @@ pub async fn serve<P: Protocol>(
     }
     drop(listeners);
     while let Some(ended) = connections.join_next().await {
-        forget(ended, &mut strangers);
+        forget(ended, &mut unauthenticated);
         open.set(connections.len() as i64);
     }
 }
@@ -129,10 +130,10 @@ fn is_client_error(error: &io::Error) -> bool {
     matches!(error.kind(), ConnectionAborted | ConnectionReset | Interrupted)
 }
 
-fn forget(ended: Result<u64, JoinError>, strangers: &mut Strangers) {
+fn forget(ended: Result<u64, JoinError>, unauthenticated: &mut Unauthenticated) {
     match ended {
-        Ok(number) => strangers.remove(number),
-        Err(error) if error.is_cancelled() => debug!("closed a stranger's connection at the connection limit"),
+        Ok(number) => unauthenticated.remove(number),
+        Err(error) if error.is_cancelled() => debug!("closed an unauthenticated connection at the connection limit"),
         Err(error) => error!(%error, "a connection's task failed"),
     }
 }
@@ -148,7 +149,7 @@ mod tests {
     use super::*;
     use crate::connection::Connection;
 
-    /// Trusts a client that sends `t`, and echoes each byte.
+    /// Authenticates a client that sends `t`, and echoes each byte.
     #[derive(Clone)]
     struct Echo;
 
@@ -159,7 +160,7 @@ mod tests {
             assert_eq!((connection.is_tls(), connection.client_name()), (true, Some("root")));
             while let Ok(byte) = connection.read_u8().await {
                 if byte == b't' {
-                    connection.standing().trust();
+                    connection.set_authenticated();
                 }
                 connection.write_u8(byte).await.unwrap();
             }
@@ -198,6 +199,6 @@ mod tests {
             assert_eq!(echo(client, b't').await, expected);
         }
         let mut late = Connection::connect_tls(address, "kv", config).await.unwrap();
-        assert_eq!(echo(&mut late, b't').await, Some(b'!'), "all others are trusted");
+        assert_eq!(echo(&mut late, b't').await, Some(b'!'), "all others are authenticated");
     }
 }

@@ -41,7 +41,6 @@ impl Etcd {
             }
             other => error::status(other),
         })?;
-        self.client.standing.trust();
         Ok(AuthenticateResponse { header: self.header(header), token })
     }
 

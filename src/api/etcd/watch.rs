@@ -200,7 +200,6 @@ impl WatchStream {
             }
             Err(other) => return Err(error::of(other)),
         };
-        self.etcd.client.standing.trust();
         let id = if request.watch_id == 0 { self.unused_id() } else { request.watch_id };
         // The list may have any length.
         let has_filter = |filter: &i32| request.filters.contains(filter);

@@ -20,6 +20,7 @@ use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use raftkv_kv::Charge;
 use raftkv_net::{Connection, Refusal};
 use tokio::time::{Instant, interval_at, timeout};
+use tonic::Status;
 use tracing::debug;
 
 use super::authority::AuthorityFilter;
@@ -146,7 +147,12 @@ pub async fn reject(api: Arc<Api>, connection: Connection, why: Refusal) {
         async move {
             let (Parts { method, headers, .. }, mut body) = request.into_parts();
             body::read_rest(&api, &method, &mut body).await;
-            Ok::<_, Infallible>(ResponseBuilder::new(headers).rejection(&ApiError::refused(why)))
+            let rejection = ApiError::refused(why);
+            // A gRPC client does not show the body of an HTTP error.
+            Ok::<_, Infallible>(match why == Refusal::NeedsTls && grpc::is_grpc(&headers) {
+                true => Status::failed_precondition(rejection.reason).into_http(),
+                false => ResponseBuilder::new(headers).rejection(&rejection),
+            })
         }
     });
     let served = builder(&api.limits).serve_connection(TokioIo::new(AuthorityFilter::new(connection)), service);

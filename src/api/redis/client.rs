@@ -4,7 +4,6 @@ use std::mem;
 
 use bytes::Bytes;
 use raftkv_kv::{Caller, OPS_MAX};
-use raftkv_net::Standing;
 
 use super::resp::{Frame, Protocol};
 
@@ -26,7 +25,6 @@ pub struct Client {
     /// The client as its certificate identifies it, and as `AUTH` has identified it since.
     connected: Caller,
     pub caller: Caller,
-    pub standing: Standing,
     pub protocol: Protocol,
     pub name: Bytes,
     /// The commands since `MULTI`.
@@ -36,24 +34,14 @@ pub struct Client {
 }
 
 impl Client {
-    pub fn new(id: u64, caller: Caller, standing: Standing) -> Self {
+    pub fn new(id: u64, caller: Caller) -> Self {
         let (protocol, name, watched) = Default::default();
-        Client {
-            id,
-            connected: caller.clone(),
-            caller,
-            standing,
-            protocol,
-            name,
-            queue: None,
-            watched,
-            has_quit: false,
-        }
+        Client { id, connected: caller.clone(), caller, protocol, name, queue: None, watched, has_quit: false }
     }
 
     /// Logs out, and discards all settings.
     pub fn reset(&mut self) {
-        *self = Client::new(self.id, self.connected.clone(), self.standing.clone());
+        *self = Client::new(self.id, self.connected.clone());
     }
 
     /// Returns the memory used by watched keys and queued commands.

@@ -56,7 +56,7 @@ impl Protocol for RedisPort {
         // This fails if the client has already disconnected.
         let Ok(caller) = self.api.caller("the Redis protocol", &connection) else { return };
         let id = self.last_client_id.fetch_add(1, Ordering::Relaxed) + 1;
-        let client = Client::new(id, caller, connection.standing());
+        let client = Client::new(id, caller);
         let account = client.caller.account.clone();
         let _tls = account.charge(connection.tls_bytes());
         account.until_evicted(pin!(connection::serve(&self, client, connection, stopping))).await;

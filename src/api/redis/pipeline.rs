@@ -88,7 +88,6 @@ impl<'a> Runner<'a> {
     async fn admit(&mut self) -> Result<(), Frame> {
         if !self.is_admitted {
             self.pipeline.authorize(Need::User).await.map_err(error_reply)?;
-            self.client.standing.trust();
             self.is_admitted = true;
         }
         Ok(())

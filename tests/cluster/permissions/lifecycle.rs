@@ -116,6 +116,7 @@ fn joining_member_shows_no_keys_to_a_stranger() {
     root.must("PUT", "/v1/auth", r#"{"enabled":true}"#);
     let joiner = secured.cluster.new_member(2);
     let joiner = &mut secured.cluster.nodes[joiner];
+    joiner.set_flags(&["--join"]);
     root.must("PUT", "/v1/members/2", &joiner.url());
     joiner.start();
     joiner.wait_alive();

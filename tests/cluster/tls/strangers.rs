@@ -5,12 +5,11 @@ use std::net::TcpStream;
 use std::sync::Arc;
 
 use raftkv_tls::ClientConfig;
-use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 use super::client::Https;
 use super::{Secured, root};
 use crate::harness::{Cluster, DEADLINE, Node, request};
-use crate::requirements::require;
+use crate::requirements::require_open_files;
 
 /// The start of a ClientHello whose rest never comes.
 const STALLED: &[u8] = b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc";
@@ -52,10 +51,7 @@ fn tls_client_is_told_about_plain_port() {
 
 #[test]
 fn stalled_handshakes_lock_out_no_client_or_peer() {
-    let limit = getrlimit(Resource::Nofile);
-    let has_files = limit.maximum.is_none_or(|files| files >= 8192)
-        && setrlimit(Resource::Nofile, Rlimit { current: limit.current.max(Some(8192)), ..limit }).is_ok();
-    if !require("8192 open files", has_files) {
+    if !require_open_files() {
         return;
     }
     let Secured { mut cluster, root, .. } = Secured::new(2, &[]);

@@ -1,7 +1,7 @@
 //! Limits the memory of connections, requests, responses and watchers.
 //!
 //! Each connection has an [`Account`], and everything that the member holds for it has a [`Charge`].
-//! Three rules keep the total within the [`Budget`]:
+//! Four rules keep the total within the [`Budget`]:
 //!
 //! 1. A large allocation waits while it would take the total above three quarters of the budget. A
 //!    small one never waits, so the last quarter serves small requests and probes.
@@ -9,6 +9,8 @@
 //!    long are evicted.
 //! 3. If the total exceeds the budget anyway, the largest connections are evicted immediately. Small
 //!    ones go in the order of their size times their idle time.
+//! 4. When memory is short, connections that have not authenticated are evicted first and without a
+//!    wait, until they hold only a quarter of the budget.
 //!
 //! Redis evicts clients in a similar way, with `maxmemory-clients`.
 
@@ -44,6 +46,9 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(1);
 /// connections need a moment to free their memory, so it cannot run for every allocation.
 const EVICTION_STEPS: usize = 16;
 
+/// When memory is short, unauthenticated connections may keep the budget divided by this.
+const UNAUTHENTICATED_DIVISOR: usize = 4;
+
 /// The memory limit that all client connections share.
 #[derive(Debug)]
 pub struct Budget {
@@ -73,13 +78,19 @@ impl Budget {
         })
     }
 
-    /// Opens the account of a connection.
+    /// Opens the account of a client that needs no authentication.
     pub fn open(self: &Arc<Self>) -> Account {
+        self.open_with(Arc::new(true.into()))
+    }
+
+    /// Opens the account of a connection. The first authorized request sets `is_authenticated`.
+    pub fn open_with(self: &Arc<Self>, is_authenticated: Arc<AtomicBool>) -> Account {
         let usage = Arc::new(Usage {
             budget: self.clone(),
             bytes: AtomicUsize::new(0),
             last_used: AtomicU64::new(self.opened.fetch_add(1, Relaxed) + 1),
             large_since_millis: AtomicU64::new(0),
+            is_authenticated,
             is_evicted: AtomicBool::new(false),
             connection: AtomicWaker::new(),
             turn: tokio::sync::Mutex::default(),
@@ -121,15 +132,40 @@ impl Budget {
     ///
     /// Stalled large ones are evicted down to half of the budget, because more allocations may follow.
     fn evict(&self, target_bytes: usize, grace: Duration) {
-        let accounts = self.accounts.lock().unwrap_or_else(PoisonError::into_inner);
+        self.evict_unauthenticated(target_bytes);
         let now_millis = self.now_millis();
         let is_recent = |usage: &Usage| {
             usage.bytes.load(Relaxed) > SMALL_BYTES_MAX
                 && usage.large_since_millis.load(Relaxed) + grace.as_millis() as u64 > now_millis
                 && !grace.is_zero()
         };
+        self.evict_while(
+            |usage| !is_recent(usage),
+            |bytes, left| {
+                left > target_bytes || bytes > SMALL_BYTES_MAX && !grace.is_zero() && left > self.bytes_max / 2
+            },
+        );
+    }
+
+    /// Like [`Budget::evict`], for the unauthenticated connections above their share.
+    fn evict_unauthenticated(&self, target_bytes: usize) {
+        let mut excess = self.used_bytes().saturating_sub(target_bytes);
+        self.evict_while(
+            |usage| !usage.is_authenticated.load(Relaxed),
+            |bytes, left| {
+                let is_needed = excess > 0;
+                excess = excess.saturating_sub(bytes);
+                is_needed && left > self.bytes_max / UNAUTHENTICATED_DIVISOR
+            },
+        );
+    }
+
+    /// Evicts candidates in the order of rule 3. `continues` gets the size of the next one, and the total
+    /// of all that are left.
+    fn evict_while(&self, is_candidate: impl Fn(&Usage) -> bool, mut continues: impl FnMut(usize, usize) -> bool) {
+        let accounts = self.accounts.lock().unwrap_or_else(PoisonError::into_inner);
         let staying = accounts.iter().filter_map(Weak::upgrade);
-        let staying = staying.filter(|usage| !usage.is_evicted.load(Relaxed) && !is_recent(usage));
+        let staying = staying.filter(|usage| !usage.is_evicted.load(Relaxed) && is_candidate(usage));
         let mut staying: Vec<_> =
             staying.map(|usage| (usage.bytes.load(Relaxed), usage.last_used.load(Relaxed), usage)).collect();
         let opened = self.opened.load(Relaxed);
@@ -139,8 +175,7 @@ impl Budget {
         });
         let (mut left, mut connections) = (staying.iter().map(|(bytes, ..)| bytes).sum::<usize>(), 0);
         for (bytes, _, usage) in &staying {
-            let is_stalled = *bytes > SMALL_BYTES_MAX && !grace.is_zero();
-            if left <= target_bytes && !(is_stalled && left > self.bytes_max / 2) {
+            if !continues(*bytes, left) {
                 break;
             }
             usage.is_evicted.store(true, Release);
@@ -170,6 +205,7 @@ struct Usage {
     last_used: AtomicU64,
     /// When `bytes` last rose above [`SMALL_BYTES_MAX`].
     large_since_millis: AtomicU64,
+    is_authenticated: Arc<AtomicBool>,
     is_evicted: AtomicBool,
     connection: AtomicWaker,
     /// Held during long work, so that a connection has only one place in the queue for it.
@@ -223,6 +259,7 @@ impl Account {
     async fn wait_in_queue(self, bytes: usize, used_bytes_max: usize) -> Charge {
         let budget = self.budget();
         let _first = budget.queue.lock().await;
+        budget.evict_unauthenticated(used_bytes_max);
         let mut stalled_at = Instant::now() + STALL_TIMEOUT;
         while budget.used_bytes() > used_bytes_max {
             if timeout_at(stalled_at, budget.released.notified()).await.is_err() {
@@ -231,6 +268,11 @@ impl Account {
             }
         }
         self.charge(bytes)
+    }
+
+    /// Records that the connection's client may make requests.
+    pub(super) fn set_authenticated(&self) {
+        self.0.is_authenticated.store(true, Relaxed);
     }
 
     /// Records a request.
@@ -369,7 +411,10 @@ mod tests {
 
     /// Holds memory like a connection whose client does not read.
     fn stalled(budget: &Arc<Budget>, bytes: usize) -> Account {
-        let account = budget.open();
+        stall(budget.open(), bytes)
+    }
+
+    fn stall(account: Account, bytes: usize) -> Account {
         let charge = account.charge(bytes);
         tokio::spawn(async move { charge.account.until_evicted(pin!(pending::<()>())).await.map(|()| charge.bytes()) });
         account
@@ -424,6 +469,19 @@ mod tests {
             tokio::task::yield_now().await;
         }
         assert!(idle.is_evicted() && !active.is_evicted() && budget.used_bytes() <= 17 * MIB);
+    }
+
+    /// The watcher is larger than each handshake, and has been idle for longer.
+    #[tokio::test(start_paused = true)]
+    async fn flood_of_handshakes_disturbs_no_user() {
+        let (budget, began) = (Budget::new(16 * MIB), Instant::now());
+        let watcher = stalled(&budget, 100 << 10);
+        for _ in 0..5000 {
+            stall(budget.open_with(Arc::default()), 48 << 10);
+            tokio::task::yield_now().await;
+        }
+        let _upload = budget.open().reserve(4 * MIB).await.unwrap();
+        assert_eq!((watcher.is_evicted(), began.elapsed()), (false, Duration::ZERO));
     }
 
     #[tokio::test]

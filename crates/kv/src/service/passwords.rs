@@ -229,12 +229,13 @@ mod tests {
     use std::pin::pin;
 
     use futures_util::FutureExt;
+    use tokio::task::unconstrained;
 
     use super::*;
 
     /// Returns the verdict if it needs no waiting.
     fn at_once(verified: impl Future<Output = Result<bool, Error>>) -> Option<bool> {
-        verified.now_or_never().map(Result::unwrap)
+        unconstrained(verified).now_or_never().map(Result::unwrap)
     }
 
     /// The attacker abandons each guess that is not confirmed at once.

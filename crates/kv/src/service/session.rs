@@ -99,7 +99,9 @@ impl<'a> Session<'a> {
 
     /// Like [`Session::authorize`], on the local state.
     pub(super) fn check(&self, need: Need<'_>) -> Result<(), Denial> {
-        self.service.log.read_stale(|state| state.authorize(self.caller.identity(), need))
+        self.service.log.read_stale(|state| state.authorize(self.caller.identity(), need))?;
+        self.account().set_authenticated();
+        Ok(())
     }
 
     /// Runs a lookup on the local store. Writes wait until it returns.

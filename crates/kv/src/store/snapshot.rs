@@ -570,7 +570,7 @@ mod tests {
     }
 
     const GOLDEN: (usize, u64) = (40_727, 12_913_338_476_035_174_443);
-    const GOLDEN_WITH_USERS: (usize, u64) = (40_929, 4_461_908_964_876_854_738);
+    const GOLDEN_WITH_USERS: (usize, u64) = (40_937, 15_057_503_118_709_823_697);
 
     #[test]
     fn cut_or_flipped_snapshot_is_rejected() {

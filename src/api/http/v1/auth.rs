@@ -48,7 +48,6 @@ pub async fn issue_token(mut request: Request<'_>) -> HandlerResult {
     let Login { user, password } = read_json(&mut request, r#"{"user": "…", "password": "…"}"#).await?;
     let issued = request.kv.issue_token(&user, &password, &request.client.last_password).await;
     let Revisioned { header, value: token } = issued.map_err(ApiError::write)?;
-    request.client.standing.trust();
     Ok(Success::json(header, &json!({ "token": token })))
 }
 

@@ -31,11 +31,7 @@ async fn log_in(api: &Api, client: &mut Client, user: &[u8], password: &[u8]) ->
         Err(Error::Apply(ApplyError::Denied(Denial::InvalidCredentials))) => {
             Ok(Frame::Error("WRONGPASS invalid username-password pair or user is disabled.".to_owned()))
         }
-        Err(error) => Err(error),
-        Ok(()) => {
-            client.standing.trust();
-            Ok(Frame::OK)
-        }
+        admitted => admitted.map(|()| Frame::OK),
     }
 }
 

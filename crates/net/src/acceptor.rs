@@ -3,7 +3,8 @@
 
 use std::io;
 use std::net::SocketAddr;
-use std::sync::Mutex;
+use std::sync::atomic::AtomicBool;
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use prometheus_client::metrics::gauge::Gauge;
@@ -18,17 +19,16 @@ use super::encrypted::{Encrypted, HANDSHAKE_MEMORY_BYTES};
 use super::limits::Limits;
 use super::protocol::{Protocol, Refusal};
 use super::socket::Socket;
-use super::standing::Standing;
 use super::tls::Tls;
 
 /// The first byte of a TLS connection: the record type of a handshake message.
 pub const TLS_FIRST_BYTE: u8 = 0x16;
 
-/// A port logs one warning about its visitors in this time, so that strangers cannot flood the log.
+/// A port logs one warning about rejected connections in this time, so that strangers cannot flood the log.
 const WARNING_INTERVAL: Duration = Duration::from_secs(5);
 
 /// What the connections of one port share until their protocol takes over.
-pub struct Entrance {
+pub struct Acceptor {
     tls: Tls,
     limits: Limits,
     warned_at: Mutex<Option<Instant>>,
@@ -43,20 +43,20 @@ impl Drop for Counted {
     }
 }
 
-impl Entrance {
+impl Acceptor {
     pub fn new(tls: Tls, limits: Limits) -> Self {
-        Entrance { tls, limits, warned_at: Mutex::default() }
+        Acceptor { tls, limits, warned_at: Mutex::default() }
     }
 
     /// Returns the connection for the protocol, or `None` if it was closed.
-    pub async fn enter<P: Protocol>(
+    pub async fn accept<P: Protocol>(
         &self,
         stream: TcpStream,
-        standing: Standing,
+        is_authenticated: Arc<AtomicBool>,
         protocol: &P,
         stopping: &CancellationToken,
     ) -> Option<(Connection, Option<Counted>)> {
-        let connection = |stream| Connection::new(stream, self.limits.linger_timeout, standing);
+        let connection = |stream| Connection::new(stream, self.limits.linger_timeout, is_authenticated);
         let socket = Socket::new(stream, self.limits.write_timeout);
         if !self.tls.secures(P::PORT) {
             return Some((connection(Stream::Plain(socket)), None));
