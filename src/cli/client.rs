@@ -49,7 +49,8 @@ pub struct Connection {
     /// bench
     ///
     /// If an endpoint fails, the client tries the next. A URL without a scheme means https:// if
-    /// there is a secret or a certificate, and http:// otherwise.
+    /// there is a secret or a certificate, or a password or a token for another machine. Otherwise
+    /// it means http://.
     #[arg(long, global = true, env = "RAFTKV_ENDPOINTS", value_name = "URL,URL")]
     #[arg(default_value = DEFAULT_ENDPOINT)]
     endpoints: String,

@@ -59,7 +59,7 @@ fn parse(args: impl Iterator<Item = OsString>) -> Result<Command, clap::Error> {
 }
 
 /// Returns the definition of all commands. Each server flag gets an environment variable. An empty
-/// variable counts as unset, as in etcd.
+/// variable counts as unset, as in etcd, unless it configures TLS.
 fn definition() -> clap::Command {
     Cli::command().mut_subcommands(|command| {
         let is_server = command.get_name() == arguments::DEFAULT_COMMAND;
@@ -70,13 +70,20 @@ fn definition() -> clap::Command {
             };
             // The help explains the variable names once, not at each flag.
             match env::var_os(&variable) {
-                Some(value) if !value.is_empty() && !is_service_link(&variable, &value) => {
+                Some(value) if is_set(&variable, &value) && !is_service_link(&variable, &value) => {
                     arg.env(variable).hide_env(true)
                 }
                 _ => arg.env(None),
             }
         })
     })
+}
+
+/// Whether a variable counts. An empty one for TLS does, so that a failed substitution is an error
+/// and never turns TLS off.
+fn is_set(variable: &OsStr, value: &OsStr) -> bool {
+    let name = variable.to_string_lossy();
+    !value.is_empty() || name.ends_with("_SECRET_FILE") || name.contains("_TLS_")
 }
 
 /// Whether Kubernetes injected this variable for a Service, like `RAFTKV_PORT=tcp://10.0.0.5:9121`.
@@ -97,10 +104,10 @@ fn name_variable(mut error: clap::Error) -> clap::Error {
     if let Some(ContextValue::String(arg)) = error.get(ContextKind::InvalidArg)
         && let Some(ContextValue::String(value)) = error.get(ContextKind::InvalidValue)
         && let Some((flag, _value_name)) = arg.trim_start_matches('-').split_once(' ')
-        && env::var(variable_for(flag)).is_ok_and(|set| !set.is_empty() && set == *value)
+        && let variable = variable_for(flag)
+        && env::var_os(&variable).is_some_and(|set| is_set(variable.as_ref(), &set) && set == **value)
     {
-        let variable = ContextValue::String(variable_for(flag));
-        error.insert(ContextKind::InvalidArg, variable);
+        error.insert(ContextKind::InvalidArg, ContextValue::String(variable));
     }
     error
 }

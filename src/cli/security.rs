@@ -7,7 +7,7 @@ use std::env;
 use std::path::{Path, PathBuf};
 
 use clap::{Arg, ArgMatches, Args, Command, FromArgMatches, value_parser};
-use raftkv_client::{Client, Credentials};
+use raftkv_client::{Client, Credentials, is_loopback};
 use raftkv_tls::{ClientSettings, KeyFiles, SecretSource, Secrets, permission_warning};
 
 use super::error::{Failure, warn};
@@ -33,10 +33,15 @@ impl<const IS_SOURCE: bool> Flags<IS_SOURCE> {
     /// Returns a client. Reads the files, and asks for a password if necessary.
     pub fn client(&self, endpoints: &str) -> Result<Client, Failure> {
         let secrets = read_secrets(self.secret_file.as_deref(), &Self::variable("secret"))?;
+        let has_credentials = self.user.is_some() || variable(&Self::variable("token"))?.is_some();
+        let needs_tls = has_credentials && !is_loopback(endpoints);
         let client = match (secrets, self.ca.clone(), self.identity()?) {
-            (None, None, None) => Client::new(endpoints)?,
+            (None, None, None) if !needs_tls => Client::new(endpoints)?,
             (secrets, ca, identity) => Client::with_tls(endpoints, &ClientSettings { secrets, ca, identity })?,
         };
+        if needs_tls && client.tls().is_none() {
+            warn("http:// sends the password or the token unencrypted; use https://");
+        }
         Ok(self.credentials()?.into_iter().fold(client, Client::credentials))
     }
 

@@ -55,8 +55,8 @@ pub struct TlsFlags {
 
     /// CAs of the members' certificates, as PEM
     ///
-    /// A member's certificate must also name the host of a member, of --cluster, of --join or of
-    /// --peer-tls-name. So clients can have the same CA.
+    /// A member's certificate must also allow server and client authentication, and name the host
+    /// of a member, of --cluster or of --peer-tls-name. So clients can have the same CA.
     #[arg(long, value_name = "FILE", requires = "peer_tls_cert")]
     peer_tls_ca: Option<PathBuf>,
 

@@ -12,7 +12,7 @@ use raftkv_kv::BUMPED_REVISION_MAX;
 use raftkv_kv::store::{InvalidSnapshot, State, read_revision};
 use raftkv_log::discovery::{ClusterView, DiscoveryError, Report};
 use raftkv_log::offline::{self, LockedDir, Salvaged};
-use raftkv_log::{ClusterId, Member, PeerUrl, StartError, Tls, WalError};
+use raftkv_log::{ClusterId, ListenError, Member, PeerUrl, StartError, Tls, WalError};
 use tokio::task::JoinSet;
 
 pub use self::inspect::{Findings, inspect};
@@ -52,10 +52,10 @@ pub enum Error {
     )]
     OtherCluster(PeerUrl),
     #[error(
-        "the former peer {0} is running and requires TLS, so this command cannot check that its cluster has no quorum. \
-         Make sure of that with `raftkv status`, and stop that member first"
+        "cannot check that the cluster has no quorum: {0}. Give this command the member's --secret-file, or its \
+         --peer-tls-cert, --peer-tls-key and --peer-tls-ca. If they are lost, stop all other members first"
     )]
-    SecuredPeer(PeerUrl),
+    SecuredPeer(String),
     #[error(
         "cannot listen at peer port {port} for members that the corrupt log does not list: {source}; stop the process \
          that uses the port"
@@ -178,10 +178,11 @@ impl Survivor {
         self.directory.member()
     }
 
-    /// Fails if the other members have a leader, or if enough of them respond to elect one.
-    pub fn check_quorum_is_lost(&self) -> Result<(), Error> {
+    /// Fails if the other members have a leader, or if enough of them respond to elect one. Also
+    /// fails if a running member requires other credentials than those in `tls`.
+    pub fn check_quorum_is_lost(&self, tls: &Tls) -> Result<(), Error> {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(Error::Runtime)?;
-        let views = runtime.block_on(self.survey());
+        let views = runtime.block_on(self.survey(tls));
         // Do not wait for a DNS lookup that is still running.
         runtime.shutdown_background();
         let (views, foreign): (Vec<_>, Vec<_>) =
@@ -199,7 +200,7 @@ impl Survivor {
     }
 
     /// Returns the views of the former peers that are running.
-    async fn survey(&self) -> Result<Vec<ClusterView>, Error> {
+    async fn survey(&self, tls: &Tls) -> Result<Vec<ClusterView>, Error> {
         let members = self.salvaged.members();
         let own = members.iter().find(|member| member.id == self.member()).map_or(&[][..], |own| &own.urls);
         let mut urls = BTreeSet::from_iter(members.iter().flat_map(|member| member.urls.clone()));
@@ -207,13 +208,20 @@ impl Survivor {
         urls.retain(|url| !(url.is_loopback() && own.contains(url)));
         // The log lacks the members that joined after a corruption, but they keep calling this one.
         if let Some(port) = own.first().map(PeerUrl::port).filter(|_| !self.salvaged.corruption.is_empty()) {
-            urls.extend(raftkv_log::listen_for_callers(port).await.map_err(|source| Error::Listen { port, source })?);
+            urls.extend(raftkv_log::listen_for_callers(port, tls).await.map_err(|error| match error {
+                ListenError::Bind(source) => Error::Listen { port, source },
+                ListenError::Handshake { .. } => Error::SecuredPeer(error.to_string()),
+            })?);
         }
-        let requests = urls.into_iter().map(|url| async move { raftkv_log::discover(&Tls::default(), &url).await });
+        let discover = async |tls: Tls, url| raftkv_log::discover(&tls, &url).await;
+        let requests = urls.into_iter().map(|url| discover(tls.clone(), url));
         let reports = JoinSet::from_iter(requests).join_all().await;
         let views = reports.into_iter().filter_map(|report| match report {
             Ok(Report::Member(view)) => Some(Ok(view)),
-            Err(DiscoveryError::NeedsTls(url)) => Some(Err(Error::SecuredPeer(url.with_https(true)))),
+            Err(DiscoveryError::NeedsTls(url)) => {
+                Some(Err(Error::SecuredPeer(format!("{} is running and requires TLS", url.with_https(true)))))
+            }
+            Err(DiscoveryError::Untrusted(why)) => Some(Err(Error::SecuredPeer(why))),
             _ => None,
         });
         views.collect()

@@ -6,7 +6,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use raftkv_log::blocking;
 use raftkv_net::Tls;
-use raftkv_tls::{Credentials, Keyring, PeerNames};
+use raftkv_tls::{Keyring, MemberCredentials, PeerNames, Trigger};
 use tokio::signal::unix::Signal;
 use tokio::sync::watch;
 use tracing::{error, info, warn};
@@ -16,8 +16,9 @@ use super::error::Error;
 use crate::config::Config;
 use crate::metrics::Metrics;
 
-/// How often the files are read. Polling also works on network file systems and with symlinks.
-const POLL_INTERVAL: Duration = Duration::from_secs(2);
+/// How often the files are read. Polling also works on network file systems and with symlinks. A
+/// change takes two polls.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(24 * 3600);
 
@@ -26,9 +27,9 @@ const WARNING_PERIOD: Duration = RENEWAL_INTERVAL.saturating_mul(14);
 
 /// The source of a server's [`Tls`]. Clones share the state.
 #[derive(Clone)]
-pub struct Certificates(Arc<Mutex<Publisher>>);
+pub struct Reloader(Arc<Mutex<Publisher>>);
 
-impl Certificates {
+impl Reloader {
     /// Reads the files in the flags.
     pub fn load(config: &Config, metrics: Arc<Metrics>) -> Result<(Self, Tls), Error> {
         let sources = config.tls.sources();
@@ -44,7 +45,7 @@ impl Certificates {
         let mut publisher = Publisher { keyring, hosts, sender, metrics, published_at: UNIX_EPOCH };
         publisher.publish()?;
         publisher.warn_about_expiry();
-        Ok((Certificates(Arc::new(Mutex::new(publisher))), Tls { credentials, allows_plain, peer_names, plain }))
+        Ok((Reloader(Arc::new(Mutex::new(publisher))), Tls { credentials, allows_plain, peer_names, plain }))
     }
 
     /// Adds hosts to the derived certificate. A member knows its own URLs only after startup.
@@ -59,15 +60,18 @@ impl Certificates {
         Ok(self.with(add).await?)
     }
 
-    /// Reloads the files at each `hangup`, and also every 2 s if `should_poll`.
+    /// Reloads the files at each `hangup`, and also every second if `should_poll`.
     pub async fn keep_current(self, mut hangup: Signal, should_poll: bool) {
         loop {
-            tokio::select! {
-                Some(()) = hangup.recv() => info!("received SIGHUP: checking the secret and the certificates"),
-                () = tokio::time::sleep(POLL_INTERVAL), if should_poll => {}
+            let trigger = tokio::select! {
+                Some(()) = hangup.recv() => {
+                    info!("received SIGHUP: checking the secret and the certificates");
+                    Trigger::Signal
+                }
+                () = tokio::time::sleep(POLL_INTERVAL), if should_poll => Trigger::Poll,
                 else => return,
-            }
-            self.with(Publisher::refresh).await;
+            };
+            self.with(move |publisher| publisher.refresh(trigger)).await;
         }
     }
 
@@ -83,14 +87,14 @@ struct Publisher {
     keyring: Keyring,
     /// The hosts that the derived certificate names.
     hosts: BTreeSet<String>,
-    sender: watch::Sender<Arc<Credentials>>,
+    sender: watch::Sender<Arc<MemberCredentials>>,
     metrics: Arc<Metrics>,
     published_at: SystemTime,
 }
 
 impl Publisher {
-    fn refresh(&mut self) {
-        let reload = self.keyring.reload();
+    fn refresh(&mut self, trigger: Trigger) {
+        let reload = self.keyring.reload(trigger);
         for error in reload.new_errors {
             warn!("{error}; the previous content stays in use");
         }
@@ -152,7 +156,7 @@ mod tests {
             [(now - RENEWAL_INTERVAL / 2, false), (now - RENEWAL_INTERVAL, true), (now + RENEWAL_INTERVAL, true)]
         {
             publisher.published_at = published_at;
-            publisher.refresh();
+            publisher.refresh(Trigger::Poll);
             assert_eq!(credentials.borrow_and_update().has_changed(), is_renewed, "{published_at:?}");
         }
     }

@@ -6,9 +6,9 @@
 mod advertise;
 mod certificates;
 mod error;
-mod exposure;
 mod listen;
 mod memory;
+mod protections;
 mod resources;
 mod signals;
 
@@ -21,11 +21,11 @@ use raftkv_log::{NodeStopped, PeerUrl, Prepared, Replica, Stopped};
 use raftkv_net::{Port, Tls};
 use tracing::{info, warn};
 
-use self::certificates::Certificates;
+use self::certificates::Reloader;
 pub use self::error::Error;
-use self::exposure::Protections;
 use self::listen::{Clients, Ports};
 use self::memory::Shares;
+use self::protections::Protections;
 pub use self::resources::raise_open_files_limit;
 use self::signals::Signals;
 use crate::api::origin::OriginPolicy;
@@ -55,7 +55,7 @@ async fn serve(config: Config, shares: Shares, started: Instant) -> Result<(), E
     let mut signals = Signals::listen().map_err(Error::Runtime)?;
     let hangup = signals::hangup().map_err(Error::Runtime)?;
     let metrics = Arc::new(Metrics::new());
-    let (certificates, tls) = Certificates::load(&config, metrics.clone())?;
+    let (certificates, tls) = Reloader::load(&config, metrics.clone())?;
     // The task runs until the runtime shuts down.
     tokio::spawn(certificates.clone().keep_current(hangup, tls.secures(Port::Client) || tls.secures(Port::Peer)));
     let (mut prepared, ports) = tokio::select! {
@@ -79,7 +79,7 @@ async fn serve(config: Config, shares: Shares, started: Instant) -> Result<(), E
     let log = replica.handle();
     info!(id, clients = ?addresses, "started in {:.1?}", started.elapsed());
     shares.log();
-    exposure::warn_if_open(&config, &tls, &ports.addresses().map_err(Error::Runtime)?, &own_urls);
+    protections::warn_if_open(&config, &tls, &ports.addresses().map_err(Error::Runtime)?, &own_urls);
     if config.listen.is_none() && addresses.iter().all(|address| address.ip().is_loopback()) {
         let port = addresses[0].port();
         info!("serving clients on this machine only; use --listen 0.0.0.0:{port} for remote clients or in a container");

@@ -48,8 +48,17 @@ impl Client {
     }
 
     /// Like [`Client::new`], with your own certificates. A URL without a scheme means `https://`.
+    ///
+    /// `http://` is an error if `tls` has a secret, a CA or a certificate.
     pub fn with_tls(endpoints: &str, tls: &ClientSettings) -> Result<Self, Error> {
-        Client::build(parse_endpoints(endpoints, "https")?, tls)
+        let endpoints = parse_endpoints(endpoints, "https")?;
+        if !is_https(&endpoints[0]) && (tls.secrets.is_some() || tls.ca.is_some() || tls.identity.is_some()) {
+            return Err(Error::InvalidEndpoint(format!(
+                "{} has no TLS, so it cannot use a secret or a certificate; use https://, or remove them",
+                endpoints[0]
+            )));
+        }
+        Client::build(endpoints, tls)
     }
 
     fn build(endpoints: Vec<String>, tls: &ClientSettings) -> Result<Self, Error> {

@@ -59,6 +59,7 @@ pub use self::error::Error;
 pub use self::etcd::Etcd;
 pub use self::http::Client;
 pub use self::permission::{Access, Keys, Permission, Role, User};
+pub use self::pool::is_loopback;
 use self::request::Request;
 pub use self::types::{Entry, Found, Lease, Member, Page, Range};
 pub use self::watch::{Event, Watch};

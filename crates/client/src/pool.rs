@@ -1,5 +1,6 @@
 //! The endpoints of a cluster, and the connections to them.
 
+use std::net::IpAddr;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -76,6 +77,16 @@ pub(crate) fn parse_endpoints(list: &str, default: &str) -> Result<Vec<String>, 
         return Err(Error::InvalidEndpoint(why));
     }
     Ok(urls)
+}
+
+/// Returns whether all endpoints in a comma-separated list are on this machine.
+pub fn is_loopback(endpoints: &str) -> bool {
+    let is_local = |host: &str| {
+        let address = host.trim_matches(['[', ']']).parse::<IpAddr>();
+        host.eq_ignore_ascii_case("localhost") || address.is_ok_and(|address| address.is_loopback())
+    };
+    let is_local = |url: &String| url.parse::<Uri>().is_ok_and(|uri| uri.host().is_some_and(is_local));
+    parse_endpoints(endpoints, "http").is_ok_and(|urls| urls.iter().all(is_local))
 }
 
 pub(crate) fn is_https(url: &str) -> bool {

@@ -7,7 +7,7 @@ use std::task::{Context, Poll, ready};
 use std::{fmt, mem};
 
 use bytes::{Bytes, BytesMut};
-use raftkv_tls::{Credentials, Port, ROOT, Remote};
+use raftkv_tls::{MemberCredentials, Party, Port, ROOT, Remote, annotate};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::watch;
 use tokio_rustls::rustls::ClientConfig;
@@ -28,7 +28,7 @@ pub const HANDSHAKE_MEMORY_BYTES: usize = HANDSHAKE_BYTES_MAX + (16 << 10);
 /// Encrypted bytes that may wait for the socket.
 const UNSENT_BYTES_MAX: usize = 32 << 10;
 
-/// The size of a read while the other side sends a lot. rustls alone reads 4 KiB per system call.
+/// The size of a read while much data arrives. rustls alone reads 4 KiB per system call.
 const BULK_READ_BYTES: usize = 32 << 10;
 
 /// Memory for the keys, the certificates and the buffer of one record. The larger buffers exist
@@ -40,11 +40,12 @@ pub struct Encrypted {
     stream: TlsStream<Records>,
     pub client_name: Option<String>,
     trust: Trust,
+    remote: Party,
 }
 
-/// Whether the other side's CA is still trusted.
+/// Whether the remote party's CA is still trusted.
 enum Trust {
-    /// The other side has no certificate, or this side never reloads its CAs.
+    /// The remote party has no certificate, or the trusted CAs never change.
     Constant,
     /// The future completes when the CA is gone.
     Until(Pin<Box<dyn Future<Output = ()> + Send + Sync>>),
@@ -52,27 +53,30 @@ enum Trust {
 }
 
 impl Encrypted {
-    /// Performs the client's side of the handshake.
+    /// Performs the client's side of the handshake with another member.
     pub async fn connect(
         socket: Socket,
         name: ServerName<'static>,
         config: Arc<ClientConfig>,
     ) -> io::Result<Box<Self>> {
         let handshake = Box::pin(TlsConnector::from(config).connect(name, Records::new(socket, usize::MAX)));
-        Ok(Encrypted::new(handshake.await.map_err(explained)?.into()))
+        Ok(Encrypted::new(handshake.await.map_err(|error| annotate(error, Party::Peer))?.into(), Party::Peer))
     }
 
     /// Performs the server's side of the handshake.
     pub async fn accept(
         socket: Socket,
         port: Port,
-        mut credentials: watch::Receiver<Arc<Credentials>>,
+        mut credentials: watch::Receiver<Arc<MemberCredentials>>,
     ) -> io::Result<Box<Self>> {
         let hello = LazyConfigAcceptor::new(Acceptor::default(), Records::new(socket, HANDSHAKE_BYTES_MAX));
-        let hello = hello.await.map_err(explained)?;
+        let party = if port == Port::Peer { Party::Peer } else { Party::Client };
+        let hello = hello.await.map_err(|error| annotate(error, party))?;
         let accepted = credentials.borrow_and_update().accept(port, &hello.client_hello());
         let (config, remote) = accepted.ok_or_else(|| io::Error::other("the port has no TLS"))?;
-        let mut encrypted = Encrypted::new(hello.into_stream(config).await.map_err(explained)?.into());
+        let party = if remote == Remote::Member { Party::Peer } else { Party::Client };
+        let stream = hello.into_stream(config).await.map_err(|error| annotate(error, party))?;
+        let mut encrypted = Encrypted::new(stream.into(), party);
         let certificate = encrypted.stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
         encrypted.client_name = certificate.map(|certificate| match remote {
             Remote::Client => raftkv_tls::common_name(certificate).unwrap_or_default(),
@@ -82,17 +86,17 @@ impl Encrypted {
         Ok(encrypted)
     }
 
-    fn new(mut stream: TlsStream<Records>) -> Box<Self> {
+    fn new(mut stream: TlsStream<Records>, remote: Party) -> Box<Self> {
         match &mut stream {
             TlsStream::Client(stream) => stream.get_mut().1.set_buffer_limit(Some(UNSENT_BYTES_MAX)),
             TlsStream::Server(stream) => stream.get_mut().1.set_buffer_limit(Some(UNSENT_BYTES_MAX)),
         }
         stream.get_mut().0.allowed_bytes = usize::MAX;
-        Box::new(Encrypted { stream, client_name: None, trust: Trust::Constant })
+        Box::new(Encrypted { stream, client_name: None, trust: Trust::Constant, remote })
     }
 
-    /// Makes the connection fail once new `credentials` lack the CA of the other side.
-    pub fn follow(&mut self, mut credentials: watch::Receiver<Arc<Credentials>>, remote: Remote) {
+    /// Makes the connection fail once new `credentials` lack the CA of the remote party.
+    pub fn follow(&mut self, mut credentials: watch::Receiver<Arc<MemberCredentials>>, remote: Remote) {
         let Some(chain) = self.stream.get_ref().1.peer_certificates().map(<[_]>::to_vec) else { return };
         let then = UnixTime::now();
         self.trust = Trust::Until(Box::pin(async move {
@@ -122,7 +126,7 @@ impl Encrypted {
             self.trust = Trust::Lost;
         }
         match self.trust {
-            Trust::Lost => Err(io::Error::other("the CA of the other side's certificate is no longer trusted")),
+            Trust::Lost => Err(io::Error::other("the CA of the remote certificate is no longer trusted")),
             _ => Ok(Pin::new(&mut self.stream)),
         }
     }
@@ -139,7 +143,7 @@ impl AsyncRead for Encrypted {
         Poll::Ready(match ready!(self.trusted(cx)?.poll_read(cx, buffer)) {
             // Many clients close without `close_notify`. HTTP and RESP detect truncation themselves.
             Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Ok(()),
-            read => read.map_err(explained),
+            read => read.map_err(|error| annotate(error, self.remote)),
         })
     }
 }
@@ -164,21 +168,6 @@ impl AsyncWrite for Encrypted {
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         Pin::new(&mut self.stream).poll_shutdown(cx)
-    }
-}
-
-/// A TLS error with a message that says what to do.
-#[derive(Debug, thiserror::Error)]
-#[error("{message}")]
-struct Explained {
-    message: String,
-    source: io::Error,
-}
-
-fn explained(source: io::Error) -> io::Error {
-    match raftkv_tls::explain(&source) {
-        Some(message) => io::Error::new(source.kind(), Explained { message, source }),
-        None => source,
     }
 }
 

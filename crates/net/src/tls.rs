@@ -8,12 +8,15 @@ use std::time::Duration;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
-use raftkv_tls::{Credentials, PeerNames, Port, Remote};
+use raftkv_tls::{MemberCredentials, PeerNames, Port, Remote};
+use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tokio::time::timeout;
+use tokio_rustls::rustls::ContentType;
 
 use super::connection::{Connection, Stream, dial};
 use super::encrypted::Encrypted;
+use super::socket::Socket;
 
 /// The timeout for the handshake with another member, whose host is known to be up.
 const MEMBER_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -22,7 +25,7 @@ const MEMBER_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(3);
 #[derive(Debug, Clone)]
 pub struct Tls {
     /// New connections use the latest value. Open ones end if it lacks their CA.
-    pub credentials: watch::Receiver<Arc<Credentials>>,
+    pub credentials: watch::Receiver<Arc<MemberCredentials>>,
     /// Whether ports with TLS also accept plain text, and members without TLS are dialed.
     pub allows_plain: bool,
     /// The hosts that the credentials accept in a peer's certificate.
@@ -57,7 +60,7 @@ impl Tls {
 
     /// Connects to another member. Each TCP connection attempt gets `connect_timeout`.
     ///
-    /// It falls back to plain text only if that is allowed, and the other side has answered the
+    /// It falls back to plain text only if that is allowed, and the peer has answered the
     /// handshake in plain text. A bad certificate or a timeout never causes a fallback.
     pub async fn connect_member(
         &self,
@@ -84,6 +87,18 @@ impl Tls {
             }
         }
         Ok(Connection::dialed(Stream::Plain(connect().await?)))
+    }
+
+    /// Accepts another member's connection, with or without TLS, for a command that only listens.
+    /// Unlike [`serve`](crate::serve()), it returns the error of a failed handshake.
+    pub async fn accept_member(&self, stream: TcpStream) -> io::Result<Connection> {
+        let mut first = [0];
+        let is_tls = stream.peek(&mut first).await.is_ok() && first == [u8::from(ContentType::Handshake)];
+        let socket = Socket::new(stream, MEMBER_HANDSHAKE_TIMEOUT);
+        Ok(Connection::dialed(match is_tls {
+            true => Stream::Tls(Encrypted::accept(socket, Port::Peer, self.credentials.clone()).await?),
+            false => Stream::Plain(socket),
+        }))
     }
 }
 

@@ -75,6 +75,9 @@ pub enum DiscoveryError {
     /// A process accepted the connection, but sent no valid report. It may have data.
     #[error("{0}")]
     Unusable(String),
+    /// A process and the requester do not accept each other's certificates. It may have data.
+    #[error("{0}")]
+    Untrusted(String),
     /// A process requires TLS, which the requester does not have. It may have data.
     #[error("{0} requires TLS; start this member with the cluster's secret or its certificates")]
     NeedsTls(PeerUrl),

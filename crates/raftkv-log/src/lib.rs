@@ -148,7 +148,7 @@ pub use cluster::{
 };
 pub use node::{Policy as SnapshotPolicy, Stopped as NodeStopped};
 pub use raftkv_net::Tls;
-pub use replica::startup::listen_for_callers;
+pub use replica::startup::{ListenError, listen_for_callers};
 pub use replica::{
     ApplyStopped, Backup, Handle, Options, Owner, Prepared, Replica, StartError, Startup, Stopped, offline, owner,
 };

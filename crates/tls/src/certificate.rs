@@ -2,12 +2,15 @@
 
 use std::fs;
 use std::net::IpAddr;
+use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use rustls::RootCertStore;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use rustls::server::WebPkiClientVerifier;
+use rustls::server::danger::ClientCertVerifier;
 use rustls::sign::CertifiedKey;
 use x509_parser::certificate::X509Certificate;
 use x509_parser::extensions::GeneralName;
@@ -69,7 +72,14 @@ pub fn roots(authorities: &Certificates) -> Result<RootCertStore, rustls::Error>
     Ok(roots)
 }
 
-fn invalid(path: &Path, why: impl Into<String>) -> Error {
+/// Returns a verifier for client certificates from these CAs.
+pub fn verifier(authorities: &Certificates, is_required: bool) -> Result<Arc<dyn ClientCertVerifier>, Error> {
+    let builder = WebPkiClientVerifier::builder_with_provider(Arc::new(roots(authorities)?), provider());
+    let builder = if is_required { builder } else { builder.allow_unauthenticated() };
+    Ok(builder.build().expect("there is a CA, and no revocation list"))
+}
+
+pub fn invalid(path: &Path, why: impl Into<String>) -> Error {
     Error::File { path: path.to_owned(), why: why.into() }
 }
 
@@ -80,6 +90,18 @@ fn parse<'a>(certificate: &'a CertificateDer<'_>) -> Option<X509Certificate<'a>>
 /// Returns the subject's common name. Of several, it returns the last, as etcd does.
 pub fn common_name(certificate: &CertificateDer<'_>) -> Option<String> {
     Some(parse(certificate)?.subject().iter_common_name().last()?.as_str().ok()?.to_owned())
+}
+
+/// Returns the issuer's common name.
+pub fn issuer_name(certificate: &CertificateDer<'_>) -> Option<String> {
+    Some(parse(certificate)?.issuer().iter_common_name().last()?.as_str().ok()?.to_owned())
+}
+
+/// Returns the validity period, in seconds since 1970.
+pub fn validity(certificate: &CertificateDer<'_>) -> Option<RangeInclusive<u64>> {
+    let parsed = parse(certificate)?;
+    let [start, end] = [parsed.validity().not_before, parsed.validity().not_after];
+    Some(start.timestamp().try_into().unwrap_or(0)..=end.timestamp().try_into().unwrap_or(0))
 }
 
 /// Returns the end of the validity period, in seconds since 1970.

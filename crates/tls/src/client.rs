@@ -4,12 +4,14 @@ use std::env;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use rustls::pki_types::ServerName;
+use rustls::client::WebPkiServerVerifier;
+use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
+use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::sign::SingleCertAndKey;
-use rustls::{ClientConfig, RootCertStore};
+use rustls::{CertificateError, ClientConfig, DigitallySignedStruct, OtherError, RootCertStore, SignatureScheme};
 
-use crate::authority::{ROOT, Realm};
-use crate::certificate::{KeyFiles, read_authorities, read_certificates, roots};
+use crate::authority::{CaKind, ROOT};
+use crate::certificate::{KeyFiles, issuer_name, read_authorities, read_certificates, roots};
 use crate::error::Error;
 use crate::provider::provider;
 use crate::secret::Secrets;
@@ -37,18 +39,68 @@ impl ClientSettings {
     /// Builds the configuration. It offers no ALPN protocol; an HTTP/2 client should add `h2`.
     pub fn config(&self) -> Result<ClientConfig, Error> {
         let mut authorities = self.ca.as_deref().map(read_authorities).transpose()?.unwrap_or_default();
-        for authority in self.secrets.iter().flat_map(|secrets| secrets.authorities(Realm::Clients)) {
+        for authority in self.secrets.iter().flat_map(|secrets| secrets.authorities(CaKind::Client)) {
             authorities.push(authority.certificate()?.into());
         }
         let roots = if authorities.is_empty() { system_roots()? } else { roots(&authorities)? };
         let builder = ClientConfig::builder_with_provider(provider()).with_safe_default_protocol_versions()?;
-        let builder = builder.with_root_certificates(roots);
+        let verifier = WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider()).build();
+        let verifier = ServerVerifier(verifier.map_err(|_| Error::NoAuthority)?);
+        let builder = builder.dangerous().with_custom_certificate_verifier(Arc::new(verifier));
         let identity = match (&self.identity, &self.secrets) {
             (Some(files), _) => files.read()?,
-            (None, Some(secrets)) => secrets.signer(Realm::Clients).issue_user(ROOT)?.into_identity()?,
+            (None, Some(secrets)) => secrets.signer(CaKind::Client).issue_user(ROOT)?.into_identity()?,
             (None, None) => return Ok(builder.with_no_client_auth()),
         };
         Ok(builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(identity))))
+    }
+}
+
+/// The standard verifier, with a better error for a client that has connected to a peer port.
+#[derive(Debug)]
+struct ServerVerifier(Arc<WebPkiServerVerifier>);
+
+#[derive(Debug, thiserror::Error)]
+#[error("it belongs to a peer port; connect to the client port")]
+struct PeerPort;
+
+impl ServerCertVerifier for ServerVerifier {
+    fn verify_server_cert(
+        &self,
+        certificate: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        host: &ServerName<'_>,
+        ocsp_response: &[u8],
+        now: UnixTime,
+    ) -> Result<ServerCertVerified, rustls::Error> {
+        self.0.verify_server_cert(certificate, intermediates, host, ocsp_response, now).map_err(|error| {
+            match issuer_name(certificate).is_some_and(|issuer| issuer.starts_with(CaKind::Peer.name())) {
+                true => CertificateError::Other(OtherError(Arc::new(PeerPort))).into(),
+                false => error,
+            }
+        })
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        self.0.verify_tls12_signature(message, certificate, signature)
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        self.0.verify_tls13_signature(message, certificate, signature)
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        self.0.supported_verify_schemes()
     }
 }
 

@@ -5,12 +5,12 @@ use std::sync::Arc;
 use rustls::client::Resumption;
 use rustls::pki_types::{CertificateDer, UnixTime};
 use rustls::server::danger::ClientCertVerifier;
-use rustls::server::{ClientHello, NoClientAuth, NoServerSessionStorage, WebPkiClientVerifier};
+use rustls::server::{ClientHello, NoClientAuth, NoServerSessionStorage};
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::version::TLS13;
 use rustls::{ALL_VERSIONS, ClientConfig, ServerConfig, SupportedProtocolVersion};
 
-use crate::certificate::{Certificates, not_after, roots};
+use crate::certificate::{Certificates, not_after, verifier};
 use crate::error::Error;
 use crate::peer::{PeerNames, PeerVerifier};
 use crate::provider::provider;
@@ -44,7 +44,7 @@ pub struct Expiry {
 
 /// What a member presents and whom it trusts. The default has no TLS.
 #[derive(Debug, Default)]
-pub struct Credentials {
+pub struct MemberCredentials {
     clients: Option<ForClients>,
     peers: Option<ForPeers>,
     /// The fingerprints of the secrets, starting with the one that signs.
@@ -66,7 +66,7 @@ struct ForPeers {
     chain: Arc<dyn ClientCertVerifier>,
 }
 
-impl Credentials {
+impl MemberCredentials {
     /// Adds TLS for clients. They may present a certificate from one of the `authorities`.
     pub(crate) fn serve_clients(&mut self, own: Arc<CertifiedKey>, authorities: &Certificates) -> Result<(), Error> {
         let chain = if authorities.is_empty() { Arc::new(NoClientAuth) } else { verifier(authorities, false)? };
@@ -86,8 +86,8 @@ impl Credentials {
         authorities: &Certificates,
         names: Option<Arc<PeerNames>>,
     ) -> Result<(), Error> {
-        let chain = verifier(authorities, true)?;
-        let verifier = Arc::new(PeerVerifier { chain: chain.clone(), names });
+        let verifier = Arc::new(PeerVerifier::new(authorities, names)?);
+        let chain = verifier.chain.clone();
         let accept = server_config(&own, verifier.clone(), &[&TLS13], &[])?;
         let mut dial = ClientConfig::builder_with_provider(provider())
             .with_protocol_versions(&[&TLS13])?
@@ -142,12 +142,6 @@ impl Credentials {
         let (Some(verifier), [certificate, intermediates @ ..]) = (verifier, chain) else { return false };
         verifier.verify_client_cert(certificate, intermediates, then).is_ok()
     }
-}
-
-pub fn verifier(authorities: &Certificates, is_required: bool) -> Result<Arc<dyn ClientCertVerifier>, Error> {
-    let builder = WebPkiClientVerifier::builder_with_provider(Arc::new(roots(authorities)?), provider());
-    let builder = if is_required { builder } else { builder.allow_unauthenticated() };
-    Ok(builder.build().expect("there is a CA, and no revocation list"))
 }
 
 fn server_config(

@@ -12,6 +12,8 @@ pub enum Error {
     File { path: PathBuf, why: String },
     #[error("{origin} is not a secret of 64 hex digits; create one with `raftkv secret new`")]
     Secret { origin: String },
+    #[error("the name of the secret file is itself a secret; pass the file's path, or put the secret in RAFTKV_SECRET")]
+    SecretAsPath,
     #[error("{0:?} is not a host name or an IP address")]
     Name(String),
     #[error("no CA is known to verify the server; use the cluster's secret or a CA file")]

@@ -7,36 +7,67 @@ use std::{io, iter};
 use rustls::pki_types::UnixTime;
 use rustls::{AlertDescription, CertificateError, InvalidMessage};
 
-/// Explains a TLS failure anywhere in the chain of `error`. Returns `None` for other errors.
+/// The remote end of a connection, as messages name it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Party {
+    Server,
+    Client,
+    Peer,
+}
+
+/// A TLS error with a message that says what to do.
+#[derive(Debug, thiserror::Error)]
+#[error("{message}")]
+struct Annotated {
+    message: String,
+    source: io::Error,
+}
+
+/// Gives a TLS failure on a connection to `remote` its explanation. Other errors stay as they are.
+pub fn annotate(source: io::Error, remote: Party) -> io::Error {
+    match find(&source).map(|error| describe(error, remote)) {
+        Some(message) => io::Error::new(source.kind(), Annotated { message, source }),
+        None => source,
+    }
+}
+
+/// Explains a TLS failure anywhere in the chain of `error`. Returns `None` for other errors. The
+/// remote end is a server, unless [`annotate`] has named another party.
 ///
 /// In TLS 1.3, a client learns at its first read that the server has rejected its certificate. So
 /// the errors of a request need this, too.
 pub fn explain(error: &(dyn Error + 'static)) -> Option<String> {
+    find(error).map(Annotated::to_string).or_else(|| Some(describe(find(error)?, Party::Server)))
+}
+
+fn describe(error: &rustls::Error, remote: Party) -> String {
     use AlertDescription as Alert;
-    let error = find(error)?;
-    Some(match error {
-        _ if is_plain(error) => "the other side speaks plain text, not TLS; use http:// instead of https://, or \
-                                 start the server with --secret-file"
-            .to_owned(),
-        rustls::Error::InvalidCertificate(error) => explain_certificate(error),
-        rustls::Error::NoCertificatesPresented => "the other side sent no certificate".to_owned(),
+    let (remote, local) = match remote {
+        Party::Server => ("the server", "this client"),
+        Party::Client => ("the client", "this server"),
+        Party::Peer => ("the peer", "this member"),
+    };
+    match error {
+        _ if is_plain(error) => format!(
+            "{remote} speaks plain text, not TLS; use http:// instead of https://, or start the server with \
+             --secret-file"
+        ),
+        rustls::Error::InvalidCertificate(error) => format!("{remote}'s certificate {}", describe_certificate(error)),
+        rustls::Error::NoCertificatesPresented => format!("{remote} sent no certificate"),
         rustls::Error::AlertReceived(Alert::UnknownCA | Alert::DecryptError) => {
-            "the other side does not know the CA of this side's certificate: the secret or the CA file is wrong"
-                .to_owned()
+            format!("{remote} does not know the CA of {local}'s certificate: the secret or the CA file is wrong")
         }
-        rustls::Error::AlertReceived(Alert::CertificateExpired) => {
-            "the other side says that this side's certificate has expired or is not valid yet; renew it, or correct \
-             the clock"
-                .to_owned()
-        }
+        rustls::Error::AlertReceived(Alert::CertificateExpired) => format!(
+            "{remote} says that {local}'s certificate has expired or is not valid yet; renew it, or correct the clock"
+        ),
         rustls::Error::AlertReceived(Alert::CertificateRequired) => {
-            "the other side requires a certificate; is this its peer port?".to_owned()
+            format!("{remote} requires a certificate; is this its peer port?")
         }
         rustls::Error::AlertReceived(
             Alert::BadCertificate | Alert::CertificateUnknown | Alert::UnsupportedCertificate,
-        ) => "the other side rejected this side's certificate; its log or its error message says why".to_owned(),
+        ) => format!("{remote} rejected {local}'s certificate; its log or its error message says why"),
         error => format!("TLS failed: {error}"),
-    })
+    }
 }
 
 /// Returns whether a handshake failed because the server does not speak TLS.
@@ -44,7 +75,7 @@ pub fn is_plain_server(error: &(dyn Error + 'static)) -> bool {
     find(error).is_some_and(is_plain)
 }
 
-/// Returns whether the other side has rejected this side's certificate, and so has read no request.
+/// Returns whether the server has rejected the client's certificate, and so has read no request.
 pub fn is_rejection(error: &(dyn Error + 'static)) -> bool {
     use AlertDescription as Alert;
     matches!(
@@ -65,7 +96,7 @@ fn is_plain(error: &rustls::Error) -> bool {
     matches!(error, rustls::Error::InvalidMessage(InvalidMessage::InvalidContentType))
 }
 
-fn find<'a>(error: &'a (dyn Error + 'static)) -> Option<&'a rustls::Error> {
+fn find<'a, E: Error + 'static>(error: &'a (dyn Error + 'static)) -> Option<&'a E> {
     // `io::Error::source` skips the error that it wraps.
     let next = |&error: &&'a (dyn Error + 'static)| match error.downcast_ref::<io::Error>() {
         Some(error) => error.get_ref().map(|inner| inner as _),
@@ -74,9 +105,9 @@ fn find<'a>(error: &'a (dyn Error + 'static)) -> Option<&'a rustls::Error> {
     iter::successors(Some(error), next).find_map(|error| error.downcast_ref())
 }
 
-fn explain_certificate(error: &CertificateError) -> String {
+pub fn describe_certificate(error: &CertificateError) -> String {
     let date = |time: &UnixTime| humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_secs(time.as_secs()));
-    let why = match error {
+    match error {
         CertificateError::UnknownIssuer | CertificateError::BadSignature => {
             "is from an unknown CA: the secret or the CA file is wrong".to_owned()
         }
@@ -94,10 +125,12 @@ fn explain_certificate(error: &CertificateError) -> String {
                  --tls-name {host}"
             )
         }
+        CertificateError::InvalidPurposeContext { required, .. } => {
+            format!("does not allow {required}; add that to its extended key usage")
+        }
         CertificateError::Other(error) => format!("was rejected: {error}"),
         error => format!("was rejected: {error}"),
-    };
-    format!("the other side's certificate {why}")
+    }
 }
 
 /// Extracts the name from webpki's `DnsName("a")` or `IpAddress(::1)`.

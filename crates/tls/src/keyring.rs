@@ -1,17 +1,21 @@
-//! Keeps a member's secrets and certificates current, and builds its [`Credentials`] from them.
+//! Keeps a member's secrets and certificates current, and builds its [`MemberCredentials`] from them.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::time::Duration;
 
+use rustls::pki_types::UnixTime;
+use rustls::server::danger::ClientCertVerifier;
 use rustls::sign::CertifiedKey;
 
-use crate::authority::Realm;
-use crate::certificate::{Certificates, KeyFiles, read_authorities};
+use crate::authority::CaKind;
+use crate::certificate::{Certificates, KeyFiles, invalid, read_authorities, validity};
 use crate::client::server_name;
-use crate::credentials::Credentials;
+use crate::credentials::MemberCredentials;
 use crate::error::Error;
-use crate::peer::PeerNames;
+use crate::explain::describe_certificate;
+use crate::peer::{PeerNames, PeerVerifier};
 use crate::secret::{SecretSource, Secrets};
 
 /// Where a member's secrets and certificates come from. Certificate files take precedence over
@@ -33,13 +37,40 @@ pub struct PeerFiles {
     pub ca: PathBuf,
 }
 
+impl PeerFiles {
+    /// Reads the files, and checks that a peer with the same CAs would accept the certificate.
+    fn read(&self) -> Result<(Identity, Certificates), Error> {
+        let (own, authorities) = (Identity::read(&self.own)?, read_authorities(&self.ca)?);
+        let (certificate, intermediates) = own.key.cert.split_first().expect("a chain is not empty");
+        // A member with an expired certificate or a wrong clock still starts, and warns.
+        let now = UnixTime::now().as_secs();
+        let time = validity(certificate).map_or(now, |valid| now.max(*valid.start()).min(*valid.end()));
+        let time = UnixTime::since_unix_epoch(Duration::from_secs(time));
+        let why = match PeerVerifier::new(&authorities, None)?.verify_client_cert(certificate, intermediates, time) {
+            Ok(_) => return Ok((own, authorities)),
+            Err(rustls::Error::InvalidCertificate(why)) => describe_certificate(&why),
+            Err(error) => format!("was rejected: {error}"),
+        };
+        Err(invalid(&own.path, format!("is not a member's certificate from {}: it {why}", self.ca.display())))
+    }
+}
+
 /// The last good content of each source.
 pub struct Keyring {
     secrets: Option<Loaded<Secrets>>,
     server: Option<Loaded<Identity>>,
     client_ca: Option<Loaded<Certificates>>,
-    peer: Option<(Loaded<Identity>, Loaded<Certificates>)>,
+    peer: Option<Loaded<(Identity, Certificates)>>,
     peer_names: Arc<PeerNames>,
+}
+
+/// Why the sources are read again.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Trigger {
+    /// A file may be half written, so new content counts only once two polls in a row return it.
+    Poll,
+    /// The operator has finished writing the files.
+    Signal,
 }
 
 /// The outcome of [`Keyring::reload`].
@@ -53,11 +84,16 @@ pub struct Reload {
 impl Keyring {
     /// Reads all sources. Peer certificates from files must name one of `peer_names`.
     pub fn load(sources: Sources, peer_names: Arc<PeerNames>) -> Result<Self, Error> {
-        let identity = |files: KeyFiles| Loaded::new(move || files.read().map(Identity));
-        let authorities = |path: PathBuf| Loaded::new(move || read_authorities(&path));
-        let peer = |files: PeerFiles| Ok::<_, Error>((identity(files.own)?, authorities(files.ca)?));
+        let secrets = |source: SecretSource| {
+            let is_regular = matches!(&source, SecretSource::File(path) if path.is_file());
+            Loaded::new(is_regular, move || source.read())
+        };
+        let is_regular = |files: &KeyFiles| files.certificate.is_file() && files.key.is_file();
+        let identity = |files: KeyFiles| Loaded::new(is_regular(&files), move || Identity::read(&files));
+        let authorities = |path: PathBuf| Loaded::new(path.is_file(), move || read_authorities(&path));
+        let peer = |files: PeerFiles| Loaded::new(is_regular(&files.own) && files.ca.is_file(), move || files.read());
         Ok(Keyring {
-            secrets: sources.secret.map(|source| Loaded::new(move || source.read())).transpose()?,
+            secrets: sources.secret.map(secrets).transpose()?,
             server: sources.server.map(identity).transpose()?,
             client_ca: sources.client_ca.map(authorities).transpose()?,
             peer: sources.peer.map(peer).transpose()?,
@@ -68,84 +104,120 @@ impl Keyring {
     /// Returns a keyring whose secrets never change.
     #[cfg(any(test, feature = "testing"))]
     pub(crate) fn with_secrets(secrets: Secrets) -> Self {
-        let secrets = Loaded::new(move || Ok(secrets.clone())).ok();
+        let secrets = Loaded::new(false, move || Ok(secrets.clone())).ok();
         Keyring { secrets, server: None, client_ca: None, peer: None, peer_names: Arc::default() }
     }
 
     /// Reads all sources again. It compares their content, so it also notices a swapped symlink.
-    pub fn reload(&mut self) -> Reload {
+    pub fn reload(&mut self, trigger: Trigger) -> Reload {
         let mut reload = Reload::default();
-        self.secrets.iter_mut().for_each(|secrets| secrets.reload(&mut reload));
-        self.server.iter_mut().for_each(|server| server.reload(&mut reload));
-        self.client_ca.iter_mut().for_each(|authorities| authorities.reload(&mut reload));
-        if let Some((own, authorities)) = &mut self.peer {
-            own.reload(&mut reload);
-            authorities.reload(&mut reload);
+        if let Some(secrets) = &mut self.secrets {
+            secrets.reload(trigger, |_, _| Ok(()), &mut reload);
+        }
+        if let Some(server) = &mut self.server {
+            server.reload(trigger, Identity::check_successor, &mut reload);
+        }
+        if let Some(authorities) = &mut self.client_ca {
+            authorities.reload(trigger, |_, _| Ok(()), &mut reload);
+        }
+        if let Some(peer) = &mut self.peer {
+            peer.reload(trigger, |(old, _), (new, _)| old.check_successor(new), &mut reload);
         }
         reload
     }
 
     /// Builds the credentials. Derived certificates get new keys, and that of the client ports
     /// names `hosts`. It leaves out hosts that no client could verify.
-    pub fn credentials(&self, hosts: &BTreeSet<String>) -> Result<Credentials, Error> {
+    pub fn credentials(&self, hosts: &BTreeSet<String>) -> Result<MemberCredentials, Error> {
         let secrets = self.secrets.as_ref().map(|secrets| &secrets.content);
-        let derived = |realm| -> Result<Certificates, Error> {
-            let authorities = secrets.into_iter().flat_map(|secrets| secrets.authorities(realm));
+        let derived = |kind| -> Result<Certificates, Error> {
+            let authorities = secrets.into_iter().flat_map(|secrets| secrets.authorities(kind));
             authorities.map(|authority| Ok(authority.certificate()?.into())).collect()
         };
-        let mut credentials = Credentials::default();
+        let mut credentials = MemberCredentials::default();
         credentials.fingerprints = secrets.map(Secrets::fingerprints).unwrap_or_default();
 
-        let mut authorities = derived(Realm::Clients)?;
+        let mut authorities = derived(CaKind::Client)?;
         authorities.extend(self.client_ca.iter().flat_map(|file| file.content.clone()));
         if let Some(own) = &self.server {
-            credentials.serve_clients(own.content.0.clone(), &authorities)?;
+            credentials.serve_clients(own.content.key.clone(), &authorities)?;
         } else if let Some(secrets) = secrets {
             let hosts = hosts.iter().filter_map(|host| Some(server_name(host).ok()?.to_str().into_owned()));
-            let own = secrets.signer(Realm::Clients).issue_server(BTreeSet::from_iter(hosts).into_iter().collect())?;
+            let own = secrets.signer(CaKind::Client).issue_server(BTreeSet::from_iter(hosts).into_iter().collect())?;
             credentials.serve_clients(own.into_identity()?, &authorities)?;
         }
 
-        if let Some((own, authorities)) = &self.peer {
-            credentials.serve_peers(own.content.0.clone(), &authorities.content, Some(self.peer_names.clone()))?;
+        if let Some(Loaded { content: (own, authorities), .. }) = &self.peer {
+            credentials.serve_peers(own.key.clone(), authorities, Some(self.peer_names.clone()))?;
         } else if let Some(secrets) = secrets {
-            let own = secrets.signer(Realm::Peers).issue_peer()?;
-            credentials.serve_peers(own.into_identity()?, &derived(Realm::Peers)?, None)?;
+            let own = secrets.signer(CaKind::Peer).issue_peer()?;
+            credentials.serve_peers(own.into_identity()?, &derived(CaKind::Peer)?, None)?;
         }
         Ok(credentials)
     }
 }
 
 /// A certificate chain and its key. The chain determines the key.
-struct Identity(Arc<CertifiedKey>);
+struct Identity {
+    key: Arc<CertifiedKey>,
+    /// The certificate file.
+    path: PathBuf,
+}
+
+impl Identity {
+    fn read(files: &KeyFiles) -> Result<Self, Error> {
+        Ok(Identity { key: files.read()?, path: files.certificate.clone() })
+    }
+
+    /// Fails if this certificate is valid now, and `next` is not.
+    fn check_successor(&self, next: &Self) -> Result<(), Error> {
+        let now = UnixTime::now().as_secs();
+        let is_valid = |identity: &Self| validity(&identity.key.cert[0]).is_some_and(|valid| valid.contains(&now));
+        if is_valid(self) && !is_valid(next) {
+            return Err(invalid(&next.path, "has expired or is not valid yet"));
+        }
+        Ok(())
+    }
+}
 
 impl PartialEq for Identity {
     fn eq(&self, other: &Self) -> bool {
-        self.0.cert == other.0.cert
+        self.key.cert == other.key.cert
     }
 }
 
 /// The last good content of one source.
 struct Loaded<T> {
     read: Box<dyn Fn() -> Result<T, Error> + Send>,
+    /// Whether the source has only regular files. A second read of a pipe is empty, or blocks.
+    is_regular: bool,
     content: T,
+    /// New content that only the last poll has returned.
+    candidate: Option<T>,
     /// The message of the last read, if it failed.
     failure: Option<String>,
 }
 
 impl<T: PartialEq> Loaded<T> {
-    fn new(read: impl Fn() -> Result<T, Error> + Send + 'static) -> Result<Self, Error> {
-        Ok(Loaded { content: read()?, read: Box::new(read), failure: None })
+    fn new(is_regular: bool, read: impl Fn() -> Result<T, Error> + Send + 'static) -> Result<Self, Error> {
+        Ok(Loaded { content: read()?, read: Box::new(read), is_regular, candidate: None, failure: None })
     }
 
-    fn reload(&mut self, reload: &mut Reload) {
-        match (self.read)() {
-            Ok(content) => {
-                reload.has_changed |= content != self.content;
-                (self.content, self.failure) = (content, None);
+    /// `check` gets the old and the new content, and may reject the change.
+    fn reload(&mut self, trigger: Trigger, check: fn(&T, &T) -> Result<(), Error>, reload: &mut Reload) {
+        if !self.is_regular {
+            return;
+        }
+        let (candidate, failure) = (self.candidate.take(), self.failure.take());
+        match (self.read)().and_then(|content| check(&self.content, &content).map(|()| content)) {
+            Ok(content) if content == self.content => {}
+            Ok(content) if trigger == Trigger::Signal || candidate.as_ref() == Some(&content) => {
+                (self.content, reload.has_changed) = (content, true);
             }
+            Ok(content) => self.candidate = Some(content),
             Err(error) => {
-                if self.failure.replace(error.to_string()) != self.failure {
+                self.failure = Some(error.to_string());
+                if self.failure != failure {
                     reload.new_errors.push(error);
                 }
             }

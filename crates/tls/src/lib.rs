@@ -1,7 +1,7 @@
 //! Certificates and TLS configurations, derived from a cluster [`Secret`] or read from PEM files.
 //!
 //! A client builds its configuration from [`ClientSettings`]. A member loads its [`Sources`] into a
-//! [`Keyring`], which turns them into [`Credentials`] for its ports. `docs/design/tls.md` gives the
+//! [`Keyring`], which turns them into [`MemberCredentials`] for its ports. `docs/design/tls.md` gives the
 //! reasons for the design.
 //!
 //! This crate opens no connections. `raftkv-net` does.
@@ -27,9 +27,9 @@ pub use rustls::ClientConfig;
 pub use self::authority::{ROOT, UserCertificate};
 pub use self::certificate::{KeyFiles, common_name};
 pub use self::client::{ClientSettings, server_name};
-pub use self::credentials::{Credentials, Expiry, Port, Remote};
+pub use self::credentials::{Expiry, MemberCredentials, Port, Remote};
 pub use self::error::Error;
-pub use self::explain::{explain, is_plain_server, is_rejection};
-pub use self::keyring::{Keyring, PeerFiles, Reload, Sources};
+pub use self::explain::{Party, annotate, explain, is_plain_server, is_rejection};
+pub use self::keyring::{Keyring, PeerFiles, Reload, Sources, Trigger};
 pub use self::peer::{NamePattern, PeerNames};
 pub use self::secret::{SECRET_VARIABLE, Secret, SecretSource, Secrets, permission_warning};

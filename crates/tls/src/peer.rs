@@ -5,14 +5,17 @@ use std::str::FromStr;
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::client::verify_server_name;
+use rustls::client::{verify_server_cert_signed_by_trust_anchor, verify_server_name};
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::ParsedCertificate;
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
-use rustls::{CertificateError, DigitallySignedStruct, DistinguishedName, Error, OtherError, SignatureScheme};
+use rustls::{
+    CertificateError, DigitallySignedStruct, DistinguishedName, Error, OtherError, RootCertStore, SignatureScheme,
+};
 
-use crate::certificate::host_names;
+use crate::certificate::{Certificates, host_names, roots, verifier};
 use crate::client::server_name;
+use crate::provider::provider;
 
 /// A host name or an IP address, in which `*` stands for any part of one label.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -47,48 +50,95 @@ impl NamePattern {
 #[derive(Debug, Default)]
 pub struct PeerNames {
     patterns: Vec<NamePattern>,
-    hosts: Mutex<BTreeSet<String>>,
+    hosts: Mutex<Hosts>,
+    accepts_all: bool,
+}
+
+#[derive(Debug, Default)]
+struct Hosts {
+    members: BTreeSet<String>,
+    /// These may answer this member, but may not connect to it.
+    servers: BTreeSet<String>,
 }
 
 impl PeerNames {
     pub fn new(patterns: Vec<NamePattern>) -> Self {
-        PeerNames { patterns, hosts: Mutex::default() }
+        PeerNames { patterns, ..PeerNames::default() }
     }
 
-    /// Replaces the hosts that count besides the patterns.
-    pub fn set_hosts(&self, hosts: BTreeSet<String>) {
-        *self.hosts() = hosts;
+    /// Accepts all hosts, for a command that only looks for running members.
+    pub fn all() -> Self {
+        PeerNames { accepts_all: true, ..PeerNames::default() }
     }
 
-    fn hosts(&self) -> MutexGuard<'_, BTreeSet<String>> {
+    /// Replaces the hosts that count besides the patterns. `servers` count only when this member
+    /// dials.
+    pub fn set_hosts(&self, members: BTreeSet<String>, servers: BTreeSet<String>) {
+        *self.hosts() = Hosts { members, servers };
+    }
+
+    fn hosts(&self) -> MutexGuard<'_, Hosts> {
         self.hosts.lock().expect("no holder of the lock panics")
     }
 
     /// Checks the subject alternative names. The common name never counts, because it names users.
-    fn check(&self, certificate: &CertificateDer<'_>) -> Result<(), Error> {
+    fn check(&self, certificate: &CertificateDer<'_>, is_dialing: bool) -> Result<(), Error> {
         let (parsed, names) = (ParsedCertificate::try_from(certificate)?, host_names(certificate));
-        let is_named = |host: &String| server_name(host).is_ok_and(|host| verify_server_name(&parsed, &host).is_ok());
+        // The name must be literal: a wildcard certificate may belong to any service in the domain.
+        let is_named = |host: &String| {
+            server_name(host.trim_end_matches('.')).is_ok_and(|host| {
+                names.iter().any(|name| *name == host.to_str()) && verify_server_name(&parsed, &host).is_ok()
+            })
+        };
         let is_matched = |pattern: &NamePattern| names.iter().any(|name| pattern.matches(name));
-        if self.hosts().iter().any(is_named) || self.patterns.iter().any(is_matched) {
+        let hosts = self.hosts();
+        let is_known = hosts.members.iter().any(is_named) || (is_dialing && hosts.servers.iter().any(is_named));
+        if self.accepts_all || is_known || self.patterns.iter().any(is_matched) {
             return Ok(());
         }
-        Err(CertificateError::Other(OtherError(Arc::new(NotAMember(names)))).into())
+        let why = if names.is_empty() { NotAMember::NoHost } else { NotAMember::OtherHosts(names) };
+        Err(CertificateError::Other(OtherError(Arc::new(why))).into())
     }
 }
 
 #[derive(Debug, thiserror::Error)]
-#[error("it names {0:?}, but no host of a member or of --cluster; to admit a new member, use --peer-tls-name")]
-struct NotAMember(Vec<String>);
+enum NotAMember {
+    #[error("it has no subject alternative name; a member's certificate must name its host")]
+    NoHost,
+    #[error("it names {0:?}, but no host of a member or of --cluster; to admit a new member, use --peer-tls-name")]
+    OtherHosts(Vec<String>),
+}
 
 /// Verifies the other member's certificate, as the server and as the client of a connection.
 ///
 /// The dialed host plays no part: it may come from a URL that a stranger has claimed.
 #[derive(Debug)]
 pub struct PeerVerifier {
-    /// Checks the CA, the dates and the purpose. Every member is also a client of the others.
+    /// Checks the CA, the dates and the usage for clients.
     pub chain: Arc<dyn ClientCertVerifier>,
+    roots: RootCertStore,
     /// `None` if the CA signs for members only.
-    pub names: Option<Arc<PeerNames>>,
+    names: Option<Arc<PeerNames>>,
+}
+
+impl PeerVerifier {
+    pub fn new(authorities: &Certificates, names: Option<Arc<PeerNames>>) -> Result<Self, crate::Error> {
+        Ok(PeerVerifier { chain: verifier(authorities, true)?, roots: roots(authorities)?, names })
+    }
+
+    /// A member is both a client and a server, so its certificate must allow both usages.
+    fn verify(
+        &self,
+        certificate: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        now: UnixTime,
+        is_dialing: bool,
+    ) -> Result<(), Error> {
+        self.chain.verify_client_cert(certificate, intermediates, now)?;
+        let (parsed, algorithms) = (certificate.try_into()?, provider().signature_verification_algorithms.all);
+        verify_server_cert_signed_by_trust_anchor(&parsed, &self.roots, intermediates, now, algorithms)?;
+        self.names.as_ref().map_or(Ok(()), |names| names.check(certificate, is_dialing))
+    }
 }
 
 impl ClientCertVerifier for PeerVerifier {
@@ -103,9 +153,7 @@ impl ClientCertVerifier for PeerVerifier {
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
-        let verified = self.chain.verify_client_cert(certificate, intermediates, now)?;
-        self.names.as_ref().map_or(Ok(()), |names| names.check(certificate))?;
-        Ok(verified)
+        self.verify(certificate, intermediates, now, false).map(|()| ClientCertVerified::assertion())
     }
 
     fn verify_tls12_signature(
@@ -140,7 +188,7 @@ impl ServerCertVerifier for PeerVerifier {
         _ocsp_response: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        self.verify_client_cert(certificate, intermediates, now).map(|_| ServerCertVerified::assertion())
+        self.verify(certificate, intermediates, now, true).map(|()| ServerCertVerified::assertion())
     }
 
     fn verify_tls12_signature(
@@ -163,5 +211,22 @@ impl ServerCertVerifier for PeerVerifier {
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
         self.chain.supported_verify_schemes()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn member_needs_literal_host_name() {
+        let (names, host) = (PeerNames::default(), |host: &str| BTreeSet::from([host.to_owned()]));
+        names.set_hosts(host("kv1.example.com"), host("balancer"));
+        for (name, accepted) in
+            [("KV1.example.com", [true, true]), ("*.example.com", [false, false]), ("balancer", [false, true])]
+        {
+            let certificate = rcgen::generate_simple_self_signed([name.to_owned()]).unwrap().cert;
+            assert_eq!([false, true].map(|is_dialing| names.check(certificate.der(), is_dialing).is_ok()), accepted);
+        }
     }
 }

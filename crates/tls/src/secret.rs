@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::str::FromStr;
 use std::{env, fmt, fs};
 
-use crate::authority::{Authority, Realm, UserCertificate};
+use crate::authority::{Authority, CaKind, UserCertificate};
 use crate::certificate::read;
 use crate::error::Error;
 
@@ -29,11 +29,11 @@ impl Secret {
     /// Returns 16 hex digits that identify the secret without revealing it. They are also in the
     /// name of its client CA.
     pub fn fingerprint(&self) -> String {
-        self.authority(Realm::Clients).fingerprint()
+        self.authority(CaKind::Client).fingerprint()
     }
 
-    pub(crate) fn authority(&self, realm: Realm) -> Authority {
-        Authority::derive(&self.0, realm)
+    pub(crate) fn authority(&self, kind: CaKind) -> Authority {
+        Authority::derive(&self.0, kind)
     }
 
     fn from_hex(text: &str) -> Option<Self> {
@@ -90,20 +90,20 @@ impl Secrets {
 
     /// Returns the client CAs of all secrets as PEM. Clients verify the servers with them.
     pub fn client_ca_pem(&self) -> Result<String, Error> {
-        self.authorities(Realm::Clients).map(|authority| Ok(authority.certificate()?.pem())).collect()
+        self.authorities(CaKind::Client).map(|authority| Ok(authority.certificate()?.pem())).collect()
     }
 
     /// Creates a key and a certificate that logs in as `user` for one year.
     pub fn user_certificate(&self, user: &str) -> Result<UserCertificate, Error> {
-        self.signer(Realm::Clients).issue_user(user).map(UserCertificate::from)
+        self.signer(CaKind::Client).issue_user(user).map(UserCertificate::from)
     }
 
-    pub(crate) fn signer(&self, realm: Realm) -> Authority {
-        self.0[0].authority(realm)
+    pub(crate) fn signer(&self, kind: CaKind) -> Authority {
+        self.0[0].authority(kind)
     }
 
-    pub(crate) fn authorities(&self, realm: Realm) -> impl Iterator<Item = Authority> {
-        self.0.iter().map(move |secret| secret.authority(realm))
+    pub(crate) fn authorities(&self, kind: CaKind) -> impl Iterator<Item = Authority> {
+        self.0.iter().map(move |secret| secret.authority(kind))
     }
 }
 
@@ -135,7 +135,10 @@ impl SecretSource {
     pub fn read(&self) -> Result<Secrets, Error> {
         match self {
             SecretSource::File(path) => {
-                Secrets::parse(&String::from_utf8_lossy(&read(path)?), &path.display().to_string())
+                let name = path.display().to_string();
+                // After `--secret-file $(cat secret)`, the error must not repeat the name.
+                let hide = |error| Secrets::parse(&name, "").map_or(error, |_| Error::SecretAsPath);
+                Secrets::parse(&String::from_utf8_lossy(&read(path).map_err(hide)?), &name)
             }
             SecretSource::Environment => {
                 Secrets::parse(&env::var_os(SECRET_VARIABLE).unwrap_or_default().to_string_lossy(), SECRET_VARIABLE)

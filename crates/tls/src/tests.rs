@@ -2,6 +2,8 @@
 
 use std::collections::BTreeSet;
 use std::fs;
+use std::io::Write;
+use std::os::fd::AsRawFd;
 use std::sync::Arc;
 
 use rustls::pki_types::UnixTime;
@@ -10,7 +12,7 @@ use rustls::{ClientConnection, ConnectionCommon, ServerConnection};
 use tempfile::TempDir;
 
 use super::*;
-use crate::authority::Realm;
+use crate::authority::CaKind;
 
 const ONE: &str = "000102030405060708090a0b0c0d0e0f101112131415161718191a1b1c1d1e1f";
 const TWO: &str = "ffffffffffffffffffffffffffffffffffffffffffffffffffffffffffffffff";
@@ -32,10 +34,10 @@ impl Member {
 
     fn reload(&mut self, secrets: &str) -> Reload {
         fs::write(self.directory.path().join("secret"), secrets).unwrap();
-        self.keyring.reload()
+        self.keyring.reload(Trigger::Signal)
     }
 
-    fn credentials(&self) -> Credentials {
+    fn credentials(&self) -> MemberCredentials {
         self.keyring.credentials(&BTreeSet::from(["kv1".to_owned(), "[::1]".to_owned()])).unwrap()
     }
 }
@@ -74,10 +76,10 @@ fn connect(client: Arc<ClientConfig>, host: &str, member: &Member, port: Port) -
 fn derivation_matches_test_vector() {
     let secret: Secret = ONE.parse().unwrap();
     assert_eq!(secret.fingerprint(), "91bd4512f49cda4d");
-    for (realm, name) in
-        [(Realm::Clients, "raftkv client CA 91bd4512f49cda4d"), (Realm::Peers, "raftkv peer CA 13060e9eb092e719")]
+    for (kind, name) in
+        [(CaKind::Client, "raftkv client CA 91bd4512f49cda4d"), (CaKind::Peer, "raftkv peer CA 13060e9eb092e719")]
     {
-        assert_eq!(common_name(secret.authority(realm).certificate().unwrap().der()).unwrap(), name);
+        assert_eq!(common_name(secret.authority(kind).certificate().unwrap().der()).unwrap(), name);
     }
 }
 
@@ -136,6 +138,38 @@ fn reload_trusts_all_lines_and_skips_bad_file() {
         assert_eq!((reload.has_changed, reload.new_errors.len(), is_trusted(&member)), (false, errors, true));
     }
     assert!(member.reload(TWO).has_changed && !is_trusted(&member));
+}
+
+#[test]
+fn poll_skips_half_written_file() {
+    let mut member = Member::new(&format!("{ONE}\n{TWO}"));
+    let whole = format!("{TWO}\n{ONE}");
+    for (content, has_changed) in [(TWO, false), (&whole, false), (&whole, true), (&whole, false)] {
+        fs::write(member.directory.path().join("secret"), content).unwrap();
+        assert_eq!(member.keyring.reload(Trigger::Poll).has_changed, has_changed);
+    }
+}
+
+#[test]
+fn secret_from_pipe_is_read_once() {
+    let (reader, mut writer) = std::io::pipe().unwrap();
+    writer.write_all(ONE.as_bytes()).unwrap();
+    drop(writer);
+    let secret = Some(SecretSource::File(format!("/dev/fd/{}", reader.as_raw_fd()).into()));
+    let mut keyring = Keyring::load(Sources { secret, ..Sources::default() }, Arc::default()).unwrap();
+    assert!(keyring.reload(Trigger::Poll).new_errors.is_empty());
+}
+
+#[test]
+fn secret_in_place_of_path_is_not_repeated() {
+    let error = SecretSource::File(ONE.into()).read().unwrap_err().to_string();
+    assert!(error.contains("RAFTKV_SECRET") && !error.contains(ONE), "{error}");
+}
+
+#[test]
+fn client_at_peer_port_is_told_so() {
+    let error = connect(root(ONE), "kv1", &Member::new(ONE), Port::Peer).unwrap_err();
+    assert!(error.ends_with("connect to the client port"), "{error}");
 }
 
 #[test]

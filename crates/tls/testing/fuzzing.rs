@@ -10,10 +10,10 @@ use rustls::ClientConnection;
 use rustls::pki_types::{CertificateDer, UnixTime};
 use rustls::server::Acceptor;
 
-use crate::authority::{ROOT, Realm};
-use crate::certificate::{common_name, host_names, not_after};
+use crate::authority::{CaKind, ROOT};
+use crate::certificate::{common_name, host_names, not_after, verifier};
 use crate::client::{ClientSettings, server_name};
-use crate::credentials::{Credentials, Port, verifier};
+use crate::credentials::{MemberCredentials, Port};
 use crate::explain::explain;
 use crate::secret::Secrets;
 
@@ -21,7 +21,7 @@ fn secrets() -> Secrets {
     Secrets::parse(&"17".repeat(32), "the fuzzer").expect("these are 64 hex digits")
 }
 
-static MEMBER: LazyLock<Credentials> = LazyLock::new(|| {
+static MEMBER: LazyLock<MemberCredentials> = LazyLock::new(|| {
     let keyring = crate::keyring::Keyring::with_secrets(secrets());
     keyring.credentials(&BTreeSet::new()).expect("a secret yields credentials")
 });
@@ -54,7 +54,7 @@ fn receive(port: Port, mut bytes: &[u8]) -> Result<(), rustls::Error> {
 /// Reads the bytes as a certificate. Only the seed for `root` may pass as a client.
 pub fn certificate(bytes: &[u8]) {
     static AUTHORITY: LazyLock<CertificateDer<'_>> =
-        LazyLock::new(|| secrets().signer(Realm::Clients).certificate().expect("a CA signs itself").into());
+        LazyLock::new(|| secrets().signer(CaKind::Client).certificate().expect("a CA signs itself").into());
     let certificate = CertificateDer::from(bytes);
     let (name, ..) = (common_name(&certificate), host_names(&certificate), not_after(&certificate));
     let verifier = verifier(&vec![AUTHORITY.clone()], true).expect("the CA is valid");
@@ -74,7 +74,7 @@ pub fn seeds() -> Vec<Vec<u8>> {
         client.expect("a valid configuration").write_tls(&mut hello).expect("a Vec takes all bytes");
         hello
     });
-    let (clients, peers) = (secrets().signer(Realm::Clients), secrets().signer(Realm::Peers));
+    let (clients, peers) = (secrets().signer(CaKind::Client), secrets().signer(CaKind::Peer));
     let issued = [clients.issue_user(ROOT), clients.issue_server(vec!["kv1".into(), "::1".into()]), peers.issue_peer()];
     let identities = issued.map(|issued| issued.and_then(|issued| issued.into_identity()).expect("a CA can sign"));
     hellos.into_iter().chain(identities.map(|identity| identity.cert[0].to_vec())).collect()

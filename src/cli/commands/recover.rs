@@ -1,10 +1,15 @@
 //! `raftkv recover`.
 
+use std::collections::BTreeSet;
 use std::io::{self, IsTerminal, Write};
 use std::path::PathBuf;
 use std::process::ExitCode;
+use std::sync::Arc;
 
 use clap::Args;
+use raftkv_log::Tls;
+use raftkv_tls::{KeyFiles, Keyring, PeerFiles, PeerNames, SecretSource, Sources};
+use tokio::sync::watch;
 
 use super::restore::{NEXT_STEPS, NewCluster};
 use crate::cli::error::{FAILED, USAGE, fail, succeed};
@@ -12,7 +17,8 @@ use crate::offline::Survivor;
 
 const EXAMPLES: &str = "\
 Use this only if a majority of the members is permanently lost. If their disks still exist, move them to other machines
-instead, which loses no data. The command refuses to run while it can reach a quorum.
+instead, which loses no data. The command refuses to run while it can reach a quorum. In a secured cluster, it
+needs the secret or the peer certificate for that check.
 
 If several members survive, choose the directory with the highest term, then the highest entry index:
   raftkv inspect /var/lib/raftkv
@@ -36,6 +42,41 @@ pub struct Recover {
 
     #[command(flatten)]
     new_cluster: NewCluster,
+
+    #[command(flatten, next_help_heading = "Security")]
+    security: PeerSecurity,
+}
+
+// The server's flags for connections between members.
+#[derive(Debug, Args)]
+struct PeerSecurity {
+    /// File with the cluster secret, or set RAFTKV_SECRET [env: RAFTKV_SECRET_FILE]
+    #[arg(long, value_name = "FILE", env = "RAFTKV_SECRET_FILE")]
+    secret_file: Option<PathBuf>,
+
+    /// The member's certificate chain for its peers [env: RAFTKV_PEER_TLS_CERT]
+    #[arg(long, value_name = "FILE", env = "RAFTKV_PEER_TLS_CERT", requires_all = ["peer_tls_key", "peer_tls_ca"])]
+    peer_tls_cert: Option<PathBuf>,
+
+    /// Private key of --peer-tls-cert [env: RAFTKV_PEER_TLS_KEY]
+    #[arg(long, value_name = "FILE", env = "RAFTKV_PEER_TLS_KEY", requires = "peer_tls_cert")]
+    peer_tls_key: Option<PathBuf>,
+
+    /// CAs of the members' certificates [env: RAFTKV_PEER_TLS_CA]
+    #[arg(long, value_name = "FILE", env = "RAFTKV_PEER_TLS_CA", requires = "peer_tls_cert")]
+    peer_tls_ca: Option<PathBuf>,
+}
+
+impl PeerSecurity {
+    /// Accepts plain members and all hosts: a corrupt log may lack members, and a false report can
+    /// only block the recovery.
+    fn load(self) -> Result<Tls, raftkv_tls::Error> {
+        let own = self.peer_tls_cert.zip(self.peer_tls_key).map(|(certificate, key)| KeyFiles { certificate, key });
+        let peer = own.zip(self.peer_tls_ca).map(|(own, ca)| PeerFiles { own, ca });
+        let sources = Sources { secret: SecretSource::find(self.secret_file.as_deref()), peer, ..Sources::default() };
+        let credentials = Keyring::load(sources, Arc::new(PeerNames::all()))?.credentials(&BTreeSet::new())?;
+        Ok(Tls { credentials: watch::channel(Arc::new(credentials)).1, allows_plain: true, ..Tls::default() })
+    }
 }
 
 impl Recover {
@@ -48,11 +89,15 @@ impl Recover {
             }
             Err(error) => return fail(error, FAILED),
         }
+        let tls = match self.security.load() {
+            Ok(tls) => tls,
+            Err(error) => return fail(error, USAGE),
+        };
         let survivor = match Survivor::open(&self.data_dir) {
             Ok(survivor) => survivor,
             Err(error) => return fail(error, FAILED),
         };
-        if let Err(error) = survivor.check_quorum_is_lost() {
+        if let Err(error) = survivor.check_quorum_is_lost(&tls) {
             return fail(error, FAILED);
         }
         if let Err(error) = explain(&survivor) {

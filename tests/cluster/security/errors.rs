@@ -14,7 +14,31 @@ fn wrong_scheme_is_explained() {
     let root = Shell::root(&secured);
     for command in ["put k v", "watch"] {
         root.must_fail(&format!("{command} --endpoints https://{}", plain.nodes[0].address()), 3, &["use http://"]);
-        root.must_fail(&format!("{command} --endpoints http://{}", secured.nodes[0].address()), 3, &["https://"]);
+        let line = format!("{command} --endpoints http://{}", secured.nodes[0].address());
+        Shell::new(&secured).must_fail(&line, 3, &["https://"]);
+        root.must_fail(&line, 2, &["cannot use a secret or a certificate; use https://"]);
+    }
+}
+
+/// 0.0.0.0 reaches this machine on Linux, but is not a loopback address.
+#[cfg(target_os = "linux")]
+#[test]
+fn password_for_other_machine_defaults_to_tls() {
+    let cluster = Cluster::start(1);
+    let shell = Shell::new(&cluster).with("RAFTKV_PASSWORD", "guess").with("RAFTKV_USER", "ann");
+    let error = |host| shell.run(&format!("put k v --timeout 1s --endpoints {host}:{}", cluster.nodes[0].port)).2;
+    let warning = "sends the password or the token unencrypted";
+    assert!(error("http://0.0.0.0").contains(warning));
+    assert!(!error("127.0.0.1").contains(warning) && !error("127.0.0.1").contains("https://"));
+    // A machine without CAs fails before it connects.
+    assert!(["https://0.0.0.0", "no CA is known"].iter().any(|part| error("0.0.0.0").contains(part)));
+}
+
+#[test]
+fn empty_tls_variable_is_a_usage_error() {
+    let cluster = Cluster::new(1);
+    for variable in ["RAFTKV_SECRET_FILE", "RAFTKV_TLS_CLIENT_CA", "RAFTKV_PEER_TLS_CERT"] {
+        Shell::new(&cluster).with(variable, "").must_fail("serve", 2, &[variable]);
     }
 }
 

@@ -5,7 +5,7 @@ use std::os::unix::fs::symlink;
 use std::path::Path;
 
 use raftkv_tls::{ClientSettings, KeyFiles, Secret};
-use rcgen::ExtendedKeyUsagePurpose::{ClientAuth, ServerAuth};
+use rcgen::ExtendedKeyUsagePurpose::{self, ClientAuth, ServerAuth};
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair, date_time_ymd};
 use tempfile::TempDir;
 
@@ -41,9 +41,13 @@ impl Pki {
 
     /// Writes `NAME.crt` and `NAME.key`. A certificate without hosts is for a client.
     fn issue(&self, name: &str, hosts: &[&str], end_year: i32) {
+        self.issue_for(if hosts.is_empty() { &[ClientAuth] } else { &[ServerAuth, ClientAuth] }, name, hosts, end_year);
+    }
+
+    fn issue_for(&self, usages: &[ExtendedKeyUsagePurpose], name: &str, hosts: &[&str], end_year: i32) {
         let mut params = CertificateParams::new(Vec::from_iter(hosts.iter().map(ToString::to_string))).unwrap();
         params.distinguished_name.push(DnType::CommonName, name);
-        params.extended_key_usages = if hosts.is_empty() { vec![ClientAuth] } else { vec![ServerAuth, ClientAuth] };
+        params.extended_key_usages = usages.to_vec();
         params.not_after = date_time_ymd(end_year, 1, 1);
         let (key, files) = (KeyPair::generate().unwrap(), self.files(name));
         fs::write(files.certificate, params.signed_by(&key, &self.ca).unwrap().pem()).unwrap();
@@ -93,12 +97,55 @@ fn client_of_same_ca_cannot_open_peer_port() {
 
     pki.issue("127.0.0.1", &[], 2100);
     pki.issue("web", &["web.example"], 2100);
+    pki.issue_for(&[ClientAuth], "client-on-member", &["127.0.0.1"], 2100);
     let discover = |name| pki.client(name).request(cluster.nodes[0].peer_port, "GET /v1/discovery", "");
     assert_eq!(discover("peer").unwrap().0, 200);
-    for name in ["web", "apiserver-etcd-client", "127.0.0.1"] {
+    for name in ["web", "apiserver-etcd-client", "127.0.0.1", "client-on-member"] {
         assert!(discover(name).is_err(), "{name}");
     }
     cluster.nodes[0].wait_logged(r#"it names ["web.example"], but no host of a member"#, 1);
+}
+
+#[test]
+fn join_host_is_not_a_member() {
+    let pki = Pki::new();
+    let mut cluster = pki.start(1, &[]);
+    let node = &mut cluster.nodes[0];
+    node.stop();
+    start(node, pki.dir.path(), "peer", &["--join=https://balancer.raftkv.invalid:9121"]);
+    let is_member = |host| {
+        pki.issue("caller", &[host], 2100);
+        pki.client("caller").request(node.peer_port, "GET /v1/discovery", "").is_ok()
+    };
+    pki.client("healthcheck-client").wait_ready(node);
+    assert!(is_member("127.0.0.1") && !is_member("balancer.raftkv.invalid"));
+}
+
+#[test]
+fn reload_rejects_unusable_peer_files() {
+    let pki = Pki::new();
+    let mut cluster = pki.start(1, &[]);
+    let (node, ca) = (&mut cluster.nodes[0], pki.dir.path().join("ca.crt"));
+    pki.issue("peer", &["127.0.0.1"], 2020);
+    node.wait_logged("peer.crt has expired or is not valid yet; the previous content stays", 1);
+    pki.issue_for(&[ServerAuth], "peer", &["127.0.0.1"], 2100);
+    node.wait_logged("it does not allow client authentication", 1);
+    pki.issue("peer", &["127.0.0.1"], 2100);
+    fs::copy(pki.files("peer").certificate, ca).unwrap();
+    node.wait_logged("ca.crt: it is from an unknown CA", 1);
+    node.stop();
+    node.start();
+    assert_eq!(node.wait().code(), Some(2));
+}
+
+#[test]
+fn join_at_only_tls_port_names_the_peer_url() {
+    let (pki, mut cluster) = (Pki::new(), Cluster::new(1));
+    let KeyFiles { certificate, key } = pki.files("server");
+    cluster.nodes[0].set_flags(&["--tls-cert", certificate.to_str().unwrap(), "--tls-key", key.to_str().unwrap()]);
+    let new = cluster.new_machine(0);
+    cluster.nodes.iter_mut().for_each(Node::start);
+    cluster.nodes[new].wait_logged("join through the peer URL", 1);
 }
 
 /// The impostor could otherwise answer that the member was removed.

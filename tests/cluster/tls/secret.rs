@@ -2,9 +2,10 @@
 
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt;
+use std::path::Path;
 
 use raftkv_tls::{Secret, Secrets};
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::client::Https;
 use super::{Secured, give_secret, peer_urls, root, secret_file};
@@ -160,6 +161,7 @@ fn secured_directory_refuses_plain_start() {
     let mut secured = Secured::start(1, &[]);
     let node = &mut secured.cluster.nodes[0];
     node.stop();
+    assert_eq!(fs::read_to_string(node.dir.join("secured")).unwrap(), "peer-tls\nclient-tls\nclient-ca\n");
     node.set_cluster(&node.url());
     node.set_flags(&[]);
     node.start();
@@ -188,6 +190,73 @@ fn survivor_recovers_with_a_new_secret() {
     give_secret(&mut cluster.nodes[0], &new, &[]);
     cluster.nodes[0].start();
     assert_eq!(root(&[&new]).get(&cluster.nodes[0], "key"), "kept");
+}
+
+#[test]
+fn recover_with_secret_checks_the_quorum() {
+    let Secured { mut cluster, root, .. } = Secured::start(3, &[]);
+    root.put(&cluster.nodes[0], "key", "kept");
+    cluster.nodes[0].kill();
+    assert_recovery_is_refused(&cluster.nodes[0]);
+    cluster.nodes[1].kill();
+    wait_for("the last member has no leader", || {
+        (recover(&cluster.nodes[0], Some(&secret_file(&cluster.nodes[0]))).0 == Some(0)).then_some(())
+    });
+}
+
+/// The corrupt log lists no other member, so only their calls reveal the quorum.
+#[test]
+fn recover_notices_callers_with_tls() {
+    const MARK: &str = "before the joins";
+    let Secured { mut cluster, secret, root } = Secured::start(1, &[]);
+    root.put(&cluster.nodes[0], "key", MARK);
+    for _ in 0..2 {
+        let (new, urls) = (cluster.new_machine(0), peer_urls(&cluster));
+        let flags = [format!("--join={}", urls[0]), format!("--advertise-peer={}", urls[new])];
+        give_secret(&mut cluster.nodes[new], &secret, &[&flags[0], &flags[1]]);
+        cluster.nodes[new].start();
+    }
+    for node in &cluster.nodes {
+        let members = || serde_json::from_str::<Value>(&root.get(node, "status")).unwrap()["members"].clone();
+        let voters = || members().as_array().unwrap().iter().filter(|member| member["votes"] == true).count();
+        wait_for("all members vote", || (voters() == 3).then_some(()));
+    }
+    cluster.nodes[0].kill();
+    let segment = cluster.nodes[0].dir.join("wal/0000000000000001.wal");
+    let mut bytes = fs::read(&segment).unwrap();
+    let at = bytes.windows(MARK.len()).position(|found| found == MARK.as_bytes()).unwrap();
+    bytes[at] ^= 1;
+    fs::write(&segment, bytes).unwrap();
+    assert_recovery_is_refused(&cluster.nodes[0]);
+}
+
+fn recover(node: &Node, secret: Option<&Path>) -> (Option<i32>, String) {
+    let mut command = raftkv(&["recover", "--yes", "--data-dir", node.dir.to_str().unwrap()]);
+    let output = command.envs(secret.map(|file| ("RAFTKV_SECRET_FILE", file))).output().unwrap();
+    (output.status.code(), String::from_utf8(output.stderr).unwrap())
+}
+
+/// Tries without a secret, with another one, and with the member's.
+fn assert_recovery_is_refused(node: &Node) {
+    let (own, other) = (secret_file(node), node.dir.with_extension("other"));
+    fs::write(&other, Secret::generate().unwrap().to_string()).unwrap();
+    for (secret, why) in
+        [(None, "--secret-file"), (Some(&*other), "--secret-file"), (Some(&*own), "still has a quorum")]
+    {
+        let (code, error) = recover(node, secret);
+        assert!(code == Some(1) && error.contains(why), "{secret:?}: {error}");
+    }
+}
+
+#[test]
+fn join_with_wrong_secret_gets_no_other_hint() {
+    let mut cluster = Secured::start(1, &[]).cluster;
+    let (new, urls) = (cluster.new_machine(0), peer_urls(&cluster));
+    let flags = [format!("--join={}", urls[0]), format!("--advertise-peer={}", urls[new])];
+    give_secret(&mut cluster.nodes[new], &Secret::generate().unwrap(), &[&flags[0], &flags[1]]);
+    cluster.nodes[new].start();
+    cluster.nodes[new]
+        .wait_logged("the peer's certificate is from an unknown CA: the secret or the CA file is wrong)\n", 1);
 }
 
 #[test]

@@ -35,7 +35,7 @@ fn peer_port_serves_neither_root_nor_plain_text() {
     let response = request("GET", node.peer_port, "/v1/discovery", b"").unwrap();
     assert_eq!((response.status, &*response.text()), (400, "this peer port requires TLS and a member's certificate\n"));
     node.wait_logged("rejected a connection to the peer port: it sent plain text", 1);
-    assert!(root.request(node.peer_port, "GET /v1/discovery", "").unwrap_err().contains("unknown CA"));
+    assert!(root.request(node.peer_port, "GET /v1/discovery", "").unwrap_err().contains("to a peer port"));
 
     let mut config = ClientConfig::clone(&root.config);
     config.alpn_protocols = vec![b"raftkv-member".to_vec()];

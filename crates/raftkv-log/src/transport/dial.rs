@@ -19,8 +19,13 @@ use crate::cluster::PeerUrl;
 /// The timeout for a DNS lookup, and for each connection attempt.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The kind of error for a failed TLS handshake. No lookup or TCP connection attempt returns it.
-const HANDSHAKE_FAILED: io::ErrorKind = io::ErrorKind::InvalidData;
+/// Why there is no connection to a URL.
+#[derive(Debug, thiserror::Error)]
+#[error("connect to {url}: {cause}")]
+pub struct ConnectError {
+    url: PeerUrl,
+    pub cause: DialError,
+}
 
 /// An HTTP/1 connection: the end that sends requests, and the future that drives the socket.
 pub type Connected<B> = (SendRequest<B>, http1::Connection<TokioIo<Connection>, B>);
@@ -35,54 +40,55 @@ where
     B::Data: Send,
     B::Error: Into<Box<dyn Error + Send + Sync>>,
 {
-    let mut failure: Option<io::Error> = None;
+    let mut failure: Option<ConnectError> = None;
     for (index, url) in peer.urls() {
         match connect_to(tls, &url).await {
             Ok(connected) => {
                 peer.record_connect(Some(index));
                 return Ok(connected);
             }
-            Err(error) => failure = Some(merge_errors(failure, error)),
+            Err(error) => {
+                failure = failure.filter(|earlier| outranks(&earlier.cause, &error.cause)).or(Some(error));
+            }
         }
     }
     peer.record_connect(None);
-    Err(failure.unwrap_or_else(|| io::Error::other("the peer has no URL")))
+    let failure = failure.ok_or_else(|| io::Error::other("the peer has no URL"))?;
+    let (DialError::Connect(cause) | DialError::Handshake(cause)) = &failure.cause;
+    Err(io::Error::new(cause.kind(), failure))
 }
 
 /// Connects to one URL. The error names the URL.
-pub async fn connect_to<B>(tls: &Tls, url: &PeerUrl) -> io::Result<Connected<B>>
+pub async fn connect_to<B>(tls: &Tls, url: &PeerUrl) -> Result<Connected<B>, ConnectError>
 where
     B: Body + 'static,
     B::Data: Send,
     B::Error: Into<Box<dyn Error + Send + Sync>>,
 {
-    match open(tls, url).await {
-        Ok(connection) => http1::handshake(TokioIo::new(connection)).await.map_err(io::Error::other),
-        Err(error) => {
-            let url = url.with_https(tls.secures(Port::Peer));
-            Err(io::Error::new(error.kind(), format!("connect to {url}: {error}")))
-        }
-    }
+    let failed = |cause| ConnectError { url: url.with_https(tls.secures(Port::Peer)), cause };
+    let connection = open(tls, url).await.map_err(failed)?;
+    http1::handshake(TokioIo::new(connection))
+        .await
+        .map_err(|error| failed(DialError::Connect(io::Error::other(error))))
 }
 
 /// Connects to the first reachable address of the URL's host.
-async fn open(tls: &Tls, url: &PeerUrl) -> io::Result<Connection> {
+async fn open(tls: &Tls, url: &PeerUrl) -> Result<Connection, DialError> {
     let addresses = timeout(CONNECT_TIMEOUT, lookup_host(url.authority())).await;
     let mut failure = None;
-    for address in addresses.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))? {
-        let error = match tls.connect_member(address, CONNECT_TIMEOUT).await {
+    for address in addresses.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())).map_err(DialError::Connect)? {
+        match tls.connect_member(address, CONNECT_TIMEOUT).await {
             Ok(connection) => return Ok(connection),
-            Err(DialError::Connect(error)) => error,
-            Err(error @ DialError::Handshake(_)) => io::Error::new(HANDSHAKE_FAILED, error),
-        };
-        failure = Some(merge_errors(failure, error));
+            Err(error) => failure = failure.filter(|earlier| outranks(earlier, &error)).or(Some(error)),
+        }
     }
-    Err(failure.unwrap_or_else(|| io::Error::other("the host name has no address")))
+    Err(failure.unwrap_or_else(|| DialError::Connect(io::Error::other("the host name has no address"))))
 }
 
 /// Returns whether a process has accepted the connection, but the TLS handshake with it failed.
 pub fn is_handshake_failure(error: &io::Error) -> bool {
-    error.kind() == HANDSHAKE_FAILED
+    let inner = error.get_ref().and_then(|inner| inner.downcast_ref());
+    matches!(inner, Some(ConnectError { cause: DialError::Handshake(_), .. }))
 }
 
 /// Describes a failed request. In TLS 1.3, that is when a peer's rejection of this member's
@@ -96,12 +102,13 @@ pub fn is_connection_refused(error: &io::Error) -> bool {
     error.kind() == io::ErrorKind::ConnectionRefused
 }
 
-/// Merges the errors of several attempts.
+/// Returns whether the error of an earlier attempt says more than that of a later one.
 ///
-/// The result is `ConnectionRefused` only if every attempt was. A failed handshake takes
+/// So the result is `ConnectionRefused` only if every attempt was. A failed handshake takes
 /// precedence, because it shows that a process listens.
-fn merge_errors(earlier: Option<io::Error>, error: io::Error) -> io::Error {
-    earlier.filter(|earlier| !is_connection_refused(earlier) && !is_handshake_failure(&error)).unwrap_or(error)
+fn outranks(earlier: &DialError, later: &DialError) -> bool {
+    let was_refused = matches!(earlier, DialError::Connect(error) if is_connection_refused(error));
+    !was_refused && !matches!(later, DialError::Handshake(_))
 }
 
 /// Drives a connection until the only exchange on it is complete.

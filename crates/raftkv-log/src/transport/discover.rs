@@ -8,12 +8,12 @@ use std::time::Duration;
 use bytes::Bytes;
 use http_body_util::Full;
 use hyper::{Request, StatusCode};
-use raftkv_net::Tls;
+use raftkv_net::{DialError, Tls, explain};
 use serde::de::DeserializeOwned;
 use tokio::time::timeout;
 
 use super::IO_TIMEOUT;
-use super::dial::{Connected, connect_to, describe_error, drive, is_handshake_failure};
+use super::dial::{Connected, connect_to, drive};
 use super::exchange::{describe_failure, read_response};
 use super::handshake::{discovery_request, invitation, join_request};
 use super::rejection::needs_tls;
@@ -82,17 +82,21 @@ async fn exchange<T: DeserializeOwned>(
     limit: Duration,
 ) -> Result<T, DiscoveryError> {
     // A member with the wrong secret must not take a peer for absent, and bootstrap without it.
-    let (mut sender, connection): Connected<_> =
-        connect_to(tls, url).await.map_err(|error| match is_handshake_failure(&error) {
-            true => DiscoveryError::Unusable(error.to_string()),
-            false => DiscoveryError::Unreachable(error.to_string()),
-        })?;
+    let (mut sender, connection): Connected<_> = connect_to(tls, url).await.map_err(|error| match &error.cause {
+        DialError::Handshake(cause) if explain(cause).is_some() => DiscoveryError::Untrusted(error.to_string()),
+        DialError::Handshake(_) => DiscoveryError::Unusable(error.to_string()),
+        DialError::Connect(_) => DiscoveryError::Unreachable(error.to_string()),
+    })?;
     let unusable = |why: String| DiscoveryError::Unusable(format!("request to {url}: {why}"));
     let exchanged = drive(connection, async {
-        let response = sender.send_request(request).await.map_err(|error| describe_error(&error))?;
-        read_response(response, REPORT_BYTES_MAX).await
+        // In TLS 1.3, the peer's rejection of this member's certificate arrives after the request.
+        let response = sender.send_request(request).await.map_err(|error| match explain(&error) {
+            Some(why) => DiscoveryError::Untrusted(format!("request to {url}: {why}")),
+            None => unusable(error.to_string()),
+        })?;
+        read_response(response, REPORT_BYTES_MAX).await.map_err(unusable)
     });
-    let response = timeout(limit, exchanged).await.unwrap_or_else(|_| Err("timed out".to_owned())).map_err(unusable)?;
+    let response = timeout(limit, exchanged).await.unwrap_or_else(|_| Err(unusable("timed out".to_owned())))?;
     match serde_json::from_slice(response.body()) {
         Ok(body) if response.status() == StatusCode::OK => Ok(body),
         _ if needs_tls(response.headers()) => Err(DiscoveryError::NeedsTls(url.clone())),

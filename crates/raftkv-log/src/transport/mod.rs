@@ -88,7 +88,7 @@ pub use self::forward::ForwardError;
 pub use self::rejection::PeerRejection;
 use self::shared::Shared;
 pub use self::snapshot::{SnapshotFiles, SnapshotSink};
-pub use self::startup_port::StartupPort;
+pub use self::startup_port::{StartupPort, record_caller};
 use self::supervisor::Supervisor;
 use crate::channel::{Rejection, RequestId};
 use crate::cluster::{ClusterId, Member, PeerUrl, Process};

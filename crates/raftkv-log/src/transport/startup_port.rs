@@ -54,6 +54,11 @@ impl StartupPort {
     }
 }
 
+/// Answers one connection as a member that is loading its data, and records the caller.
+pub async fn record_caller(connection: Connection, callers: Callers) {
+    Reporter { report: watch::channel(Report::Loading).1, callers }.serve(connection, CancellationToken::new()).await;
+}
+
 #[derive(Clone)]
 struct Reporter {
     report: watch::Receiver<Report>,

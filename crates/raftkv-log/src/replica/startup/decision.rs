@@ -282,10 +282,15 @@ impl Startup {
     fn bootstrap(&self, own: &Member, directory: &EmptyDirectory, survey: &Survey) -> Result<Step, Blocked> {
         let listed = if self.members.is_empty() { vec![own.clone()] } else { self.members.clone() };
         if self.join.is_some() || listed.iter().all(|entry| entry.id != own.id) {
-            return wait(format!(
-                "found no cluster to join ({}). A member on another machine must advertise a peer URL other than loopback",
-                survey.describe(&self.seeds())
-            ));
+            let errors = || survey.responses.values().filter_map(|response| response.as_ref().err());
+            let hint = match errors().find(|error| !matches!(error, DiscoveryError::Unreachable(_))) {
+                None => ". A member on another machine must advertise a peer URL other than loopback",
+                Some(DiscoveryError::Unusable(_)) => {
+                    ". If only one of a member's two ports has TLS, join through the peer URL"
+                }
+                Some(_) => "",
+            };
+            return wait(format!("found no cluster to join ({}){hint}", survey.describe(&self.seeds())));
         }
         if let Some(reason) = listed.iter().find_map(|one| listed.iter().find_map(|other| separation(one, other))) {
             return Err(StartError::Separated(reason).into());

@@ -28,6 +28,8 @@ pub trait Environment: Clone + Send + Sync + 'static {
     fn take_callers(&self) -> BTreeSet<PeerUrl>;
 
     /// Accepts certificates that name the hosts of these members or of the seeds, and no others.
+    /// Once there are members, the hosts of join URLs count only when this member dials.
+    ///
     /// The members must come from a log, not from what a peer claims about itself.
     fn trust_hosts(&self, members: &[Member]);
 
@@ -55,7 +57,8 @@ type Bound = Option<(Vec<PeerUrl>, StartupPort)>;
 #[derive(Clone)]
 pub struct RealEnvironment {
     listen: Option<String>,
-    seeds: Vec<PeerUrl>,
+    listed: Vec<Member>,
+    join: Vec<PeerUrl>,
     tls: Tls,
     pub callers: Callers,
     bound: Arc<Mutex<Bound>>,
@@ -65,7 +68,8 @@ impl RealEnvironment {
     pub fn new(flags: &Startup, tls: Tls) -> Self {
         RealEnvironment {
             listen: flags.listen.clone(),
-            seeds: flags.seeds(),
+            listed: flags.members.clone(),
+            join: flags.join.clone().unwrap_or_default(),
             tls,
             callers: Callers::default(),
             bound: Arc::default(),
@@ -108,8 +112,11 @@ impl Environment for RealEnvironment {
     }
 
     fn trust_hosts(&self, members: &[Member]) {
-        let urls = members.iter().flat_map(|member| &member.urls).chain(&self.seeds);
-        self.tls.peer_names.set_hosts(urls.map(|url| url.host().to_owned()).collect());
+        let host = |url: &PeerUrl| url.host().to_owned();
+        // A join URL may name a load balancer, whose certificate must not make it a member.
+        let join = self.join.iter().filter(|_| members.is_empty());
+        let urls = members.iter().chain(&self.listed).flat_map(|member| &member.urls).chain(join);
+        self.tls.peer_names.set_hosts(urls.map(host).collect(), self.join.iter().map(host).collect());
     }
 
     async fn discover(self, url: PeerUrl) -> Result<Report, DiscoveryError> {

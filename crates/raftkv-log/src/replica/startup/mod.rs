@@ -11,8 +11,11 @@ pub mod survey;
 
 use std::collections::BTreeSet;
 use std::io;
+use std::net::SocketAddr;
+use std::pin::pin;
 use std::time::Duration;
 
+use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 use tracing::{debug, info, warn};
 
@@ -27,7 +30,7 @@ use crate::channel::{ChangeFailure, Conflict, Directory, JoinRequest};
 use crate::cluster::{Member, PeerUrl, bootstrap_hash};
 use crate::discovery::{EmptyDirectory, Report};
 use crate::state_machine::StateMachine;
-use crate::transport::{Callers, StartupPort};
+use crate::transport::{Callers, record_caller};
 
 /// How long an empty member listens for former peers. They reconnect at least every 2 s.
 const LISTEN_PERIOD: Duration = Duration::from_secs(3);
@@ -70,17 +73,45 @@ pub async fn open<S: StateMachine>(
 }
 
 /// Listens at a stopped member's peer port for 3 s, and returns the URLs of the members of any
-/// established cluster that have tried to connect without TLS.
+/// established cluster that have tried to connect.
 ///
 /// # Errors
 ///
-/// Fails if the port cannot be bound.
-pub async fn listen_for_callers(port: u16) -> io::Result<BTreeSet<PeerUrl>> {
-    let callers = Callers::default();
-    let listeners = vec![raftkv_net::bind_all(port).await?];
-    let _port = StartupPort::serve(listeners, raftkv_net::Tls::default(), Report::Loading, callers.clone())?;
-    sleep(LISTEN_PERIOD).await;
-    Ok(callers.take())
+/// Fails if the port cannot be bound, or if the TLS handshake with a caller fails.
+pub async fn listen_for_callers(port: u16, tls: &raftkv_net::Tls) -> Result<BTreeSet<PeerUrl>, ListenError> {
+    let listener = raftkv_net::bind_all(port).await.map_err(ListenError::Bind)?;
+    let (callers, mut connections) = (Callers::default(), JoinSet::new());
+    let mut end = pin!(sleep(LISTEN_PERIOD));
+    loop {
+        tokio::select! {
+            Ok((stream, from)) = listener.accept() => {
+                let (tls, callers) = (tls.clone(), callers.clone());
+                connections.spawn(async move {
+                    let connection = tls.accept_member(stream).await;
+                    record_caller(connection.map_err(|cause| ListenError::Handshake { from, cause })?, callers).await;
+                    Ok(())
+                });
+            }
+            Some(served) = connections.join_next() => served.expect("a connection does not panic")?,
+            () = &mut end => return Ok(callers.take()),
+        }
+    }
+}
+
+/// Why [`listen_for_callers`] cannot tell which members are running.
+#[derive(Debug, thiserror::Error)]
+pub enum ListenError {
+    /// The port is not available.
+    #[error(transparent)]
+    Bind(io::Error),
+    /// A caller uses TLS, but the handshake failed.
+    #[error("the TLS handshake with a caller from {} failed: {cause}", from.ip().to_canonical())]
+    Handshake {
+        /// The caller's address.
+        from: SocketAddr,
+        /// Why the handshake failed.
+        cause: io::Error,
+    },
 }
 
 /// An open directory, the members to connect to, and this member's URLs.

@@ -36,12 +36,12 @@ impl Protections {
             read => read.map_err(|source| Error::Secured { path: path.clone(), source })?,
         };
         let mut next = String::new();
-        for (name, is_on) in [
-            ("TLS between members", tls.secures(Port::Peer)),
-            ("TLS for clients", tls.secures(Port::Client)),
-            ("a CA for clients", config.has_client_ca()),
+        for (token, name, is_on) in [
+            ("peer-tls", "TLS between members", tls.secures(Port::Peer)),
+            ("client-tls", "TLS for clients", tls.secures(Port::Client)),
+            ("client-ca", "a CA for clients", config.has_client_ca()),
         ] {
-            let was_on = recorded.lines().any(|line| line == name);
+            let was_on = recorded.lines().any(|line| line == token);
             if was_on && !is_on && !tls.allows_plain {
                 return Err(Error::Usage(format!(
                     "the data directory {} has run with {name}; add its --secret-file or its certificate flags, or \
@@ -51,7 +51,7 @@ impl Protections {
             }
             // A member that allows plain text is not secured yet, so it may go back.
             if is_on && (was_on || !tls.allows_plain) {
-                next += &format!("{name}\n");
+                next += &format!("{token}\n");
             }
         }
         Ok(Protections { path, recorded, next })
