@@ -178,18 +178,20 @@ def secure(bench):
     """What TLS and authentication cost, and the same load on an equally secured etcd."""
     load = ["--keys", str(KEYS), "--value-bytes", str(VALUE_BYTES)]
     systems = [SecureRaftkv, Raftkv, SecureRaftkvGrpc, *([SecureEtcd] if Etcd in bench.systems else [])]
-    results = {"writes": {}, "linearizable reads": {}}
-    for pair in range(bench.pairs):
-        for system in systems:
-            name = "raftkv, plain" if system is Raftkv else system.name
-            print(f"pair {pair + 1}: {name}", flush=True)
-            cluster = bench.start(system, 3)
-            bench.generator.fill(cluster, KEYS, VALUE_BYTES)
-            cluster.wait_idle()
-            for of_kind, reads_percent in zip(results.values(), ("0", "100")):
+    # All clusters stay up, so that the runs of a pair are only seconds apart. The speed of a shared
+    # machine drifts by more than the cost of TLS.
+    clusters = {"raftkv, plain" if system is Raftkv else system.name: bench.start(system, 3) for system in systems}
+    for cluster in clusters.values():
+        bench.generator.fill(cluster, KEYS, VALUE_BYTES)
+        cluster.wait_idle()
+    results = {}
+    for kind, reads_percent in (("writes", "0"), ("linearizable reads", "100")):
+        for pair in range(bench.pairs):
+            print(f"pair {pair + 1}: {kind}", flush=True)
+            for name, cluster in clusters.items():
                 values, _ = bench.generator.measure(cluster, bench.seconds, *load, "--reads", reads_percent)
-                collect(of_kind, name, values)
-            bench.stop()
+                collect(results.setdefault(kind, {}), name, values)
+    bench.stop()
     text = "\nUnless a system is marked as plain, its clients use TLS and are a user with a password and a role for "
     text += "a prefix, and its members use mutual TLS.\n"
     for kind, by_system in results.items():

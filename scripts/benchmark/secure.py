@@ -10,27 +10,36 @@ import subprocess
 
 from .servers import HOME, Etcd, Failed, Raftkv, grpc_flags
 
-FILES = HOME / "security"
-CA, PASSWORD_FILE = FILES / "ca.pem", FILES / "password"
 USER, PREFIX = "bench", "key-"
-LOGIN_FLAGS = ["--cacert", str(CA), "--user", USER, "--password-file", str(PASSWORD_FILE)]
+
+
+class Files:
+    """A new directory for the keys of one cluster, with a new password."""
+
+    def __init__(self, name):
+        self.dir = HOME / f"{name}-files"
+        shutil.rmtree(self.dir, ignore_errors=True)
+        self.dir.mkdir(mode=0o700, parents=True)
+        self.ca, self.password = self.dir / "ca.pem", self.dir / "password"
+        self.password.write_text(secrets.token_hex())
+        self.login_flags = ["--cacert", str(self.ca), "--user", USER, "--password-file", str(self.password)]
 
 
 class SecureRaftkv(Raftkv):
     """raftkv with a cluster secret. Each request carries the password."""
 
-    scheme = "https"
+    scheme, node_prefix = "https", "secure-raftkv"
 
     def __init__(self, binary, count):
-        super().__init__(binary, count)
-        self.binary, self.secret = binary, FILES / "secret"
-        create_files()
+        super().__init__(binary, count, self.node_prefix)
+        self.files = Files(self.node_prefix)
+        self.binary, self.secret = binary, self.files.dir / "secret"
         self.secret.touch(mode=0o600)
         self.secret.write_text(run(binary, "secret", "new"))
-        CA.write_text(run(binary, "cert", "ca", "--secret-file", self.secret))
+        self.files.ca.write_text(run(binary, "cert", "ca", "--secret-file", self.secret))
         for node in self.nodes:
             node.command += ["--secret-file", str(self.secret)]
-            node.context = ssl.create_default_context(cafile=CA)
+            node.context = ssl.create_default_context(cafile=self.files.ca)
 
     def start_ready(self):
         self.start()
@@ -40,26 +49,26 @@ class SecureRaftkv(Raftkv):
         for command in (
             ["role", "add", USER],
             ["role", "grant", USER, "readwrite", PREFIX, "--prefix"],
-            ["user", "add", USER, "--new-password-file", PASSWORD_FILE],
+            ["user", "add", USER, "--new-password-file", self.files.password],
             ["user", "grant", USER, USER],
         ):
             run(self.binary, *command, *endpoint, "--secret-file", self.secret)
-        token = run(self.binary, "auth", "token", *endpoint, *LOGIN_FLAGS).strip()
+        token = run(self.binary, "auth", "token", *endpoint, *self.files.login_flags).strip()
         for node in self.nodes:
             node.token = f"Bearer {token}"
         return self
 
     def load_flags(self, clients):
-        return super().load_flags(clients) + LOGIN_FLAGS
+        return super().load_flags(clients) + self.files.login_flags
 
 
 class SecureRaftkvGrpc(SecureRaftkv):
     """The same with etcd clients. Each call carries a token."""
 
-    name = "raftkv, gRPC"
+    name, node_prefix = "raftkv, gRPC", "secure-raftkv-grpc"
 
     def load_flags(self, clients):
-        return grpc_flags(clients) + LOGIN_FLAGS
+        return grpc_flags(clients) + self.files.login_flags
 
 
 class SecureEtcd(Etcd):
@@ -69,20 +78,20 @@ class SecureEtcd(Etcd):
 
     def __init__(self, binary, count):
         super().__init__(binary, count)
-        create_files()
-        ca_key, cert, key = FILES / "ca.key", FILES / "etcd.pem", FILES / "etcd.key"
+        self.files = Files("etcd")
+        ca_key, cert, key = (self.files.dir / name for name in ("ca.key", "etcd.pem", "etcd.key"))
         new = ["openssl", "req", "-x509", "-nodes", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256"]
-        run(*new, "-subj", "/CN=ca", "-keyout", ca_key, "-out", CA, "-addext", "keyUsage=keyCertSign")
-        run(*new, "-subj", "/CN=etcd", "-keyout", key, "-out", cert, "-CA", CA, "-CAkey", ca_key,
+        run(*new, "-subj", "/CN=ca", "-keyout", ca_key, "-out", self.files.ca, "-addext", "keyUsage=keyCertSign")
+        run(*new, "-subj", "/CN=etcd", "-keyout", key, "-out", cert, "-CA", self.files.ca, "-CAkey", ca_key,
             "-addext", "basicConstraints=CA:FALSE", "-addext", "subjectAltName=IP:127.0.0.1")
         for node in self.nodes:
             node.command += [f"--cert-file={cert}", f"--key-file={key}", "--peer-client-cert-auth"]
-            node.command += [f"--peer-cert-file={cert}", f"--peer-key-file={key}", f"--peer-trusted-ca-file={CA}"]
-            node.context = ssl.create_default_context(cafile=CA)
+            node.command += [f"--peer-cert-file={cert}", f"--peer-key-file={key}", f"--peer-trusted-ca-file={self.files.ca}"]
+            node.context = ssl.create_default_context(cafile=self.files.ca)
 
     def start_ready(self):
         super().start_ready()
-        password = PASSWORD_FILE.read_text()
+        password = self.files.password.read_text()
         start, end = (base64.b64encode(key.encode()).decode() for key in (PREFIX, PREFIX[:-1] + "."))
         for name in ("root", USER):
             self.call("role/add", name=name)
@@ -103,14 +112,7 @@ class SecureEtcd(Etcd):
         return json.loads(body)
 
     def load_flags(self, clients):
-        return super().load_flags(clients) + LOGIN_FLAGS
-
-
-def create_files():
-    """Replaces the files of the previous cluster with a new password."""
-    shutil.rmtree(FILES, ignore_errors=True)
-    FILES.mkdir(mode=0o700, parents=True)
-    PASSWORD_FILE.write_text(secrets.token_hex())
+        return super().load_flags(clients) + self.files.login_flags
 
 
 def run(*command):
