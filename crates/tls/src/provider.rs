@@ -4,10 +4,9 @@ use std::sync::{Arc, LazyLock};
 
 use rustls::crypto::CryptoProvider;
 use rustls::crypto::ring::cipher_suite::*;
-use rustls::crypto::ring::kx_group::{SECP256R1, SECP384R1, X25519};
+use rustls::crypto::ring::kx_group::{SECP256R1, X25519};
 
-/// Returns ring's algorithms with the fastest ones first: AES-128-GCM and X25519. A handshake with
-/// P-384 takes about ten times the CPU.
+/// Returns ring's algorithms with AES-128-GCM first, which is the fastest on servers.
 pub fn provider() -> Arc<CryptoProvider> {
     static PROVIDER: LazyLock<Arc<CryptoProvider>> = LazyLock::new(|| {
         #[allow(deprecated, reason = "ring has no post-quantum key exchange, but it is small and quick to build")]
@@ -15,7 +14,9 @@ pub fn provider() -> Arc<CryptoProvider> {
         let preferred =
             [TLS13_AES_128_GCM_SHA256, TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256, TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256];
         provider.cipher_suites.sort_by_key(|suite| !preferred.contains(suite));
-        provider.kx_groups = vec![X25519, SECP256R1, SECP384R1];
+        // rustls chooses P-384 whenever both sides support it, whatever their order. That costs
+        // milliseconds of CPU per handshake, and usually another round trip.
+        provider.kx_groups = vec![X25519, SECP256R1];
         Arc::new(provider)
     });
     PROVIDER.clone()
