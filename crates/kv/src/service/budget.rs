@@ -59,6 +59,8 @@ pub struct Budget {
     opened: AtomicU64,
     evictions: AtomicU64,
     created: Instant,
+    /// When the last eviction was logged, in seconds since `created`, from 1.
+    warned_second: AtomicU64,
     /// Allocations wait here in order. Only the first one listens to `released`.
     queue: tokio::sync::Mutex<()>,
     released: Notify,
@@ -73,6 +75,7 @@ impl Budget {
             opened: AtomicU64::new(0),
             evictions: AtomicU64::new(0),
             created: Instant::now(),
+            warned_second: AtomicU64::new(0),
             queue: tokio::sync::Mutex::default(),
             released: Notify::new(),
         })
@@ -182,8 +185,10 @@ impl Budget {
             usage.connection.wake();
             (left, connections) = (left - bytes, connections + 1);
         }
-        if connections > 0 {
-            self.evictions.fetch_add(connections, Relaxed);
+        self.evictions.fetch_add(connections, Relaxed);
+        // One warning per second, because a stranger can cause evictions at any rate.
+        let second = self.created.elapsed().as_secs() + 1;
+        if connections > 0 && self.warned_second.swap(second, Relaxed) != second {
             let (largest_bytes, budget_bytes) = (staying[0].0, self.bytes_max);
             warn!(
                 connections,
