@@ -55,7 +55,8 @@ pub trait StateMachine: Sized + Send + Sync + 'static {
 
     /// Restores the state from a snapshot that any member took at `index`.
     ///
-    /// Read `data` to its end, because only the end proves that it is complete.
+    /// Read `data` to its end, because only the end proves that it is complete. This may run while the
+    /// snapshot is still being received, and its result may be discarded, so avoid side effects.
     ///
     /// # Errors
     ///

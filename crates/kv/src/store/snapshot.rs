@@ -234,7 +234,7 @@ fn read_auth(input: &mut HashedReader<impl Read>) -> Result<Auth, InvalidSnapsho
 
 /// Reads the keys, and sums up their hashes and sizes.
 fn read_keys(input: &mut HashedReader<impl Read>, state: &mut State) -> Result<(), InvalidSnapshot> {
-    let mut last: Option<Key> = None;
+    let (mut last, mut pair): (Option<Key>, _) = (None, Vec::new());
     // Counts may be corrupt, so they are never used to preallocate.
     for _ in 0..input.number()? {
         let [key_len, value_len] = [input.len()?, input.len()?];
@@ -245,14 +245,16 @@ fn read_keys(input: &mut HashedReader<impl Read>, state: &mut State) -> Result<(
         if create > modify || modify > state.revision || version == 0 {
             return Err(InvalidSnapshot::Corrupt("the revisions of a key are not in order"));
         }
-        let (key, value) = (Key::from(&input.take(key_len)?[..]), input.take(value_len)?);
+        pair.resize(key_len + value_len, 0);
+        input.fill(&mut pair)?;
+        let (key, value) = (Key::from(&pair[..key_len]), &pair[key_len..]);
         if last.as_ref().is_some_and(|last| key <= *last) {
             return Err(InvalidSnapshot::Corrupt("its keys are not in order"));
         }
         let revisions = Revisions { create, modify, version, lease };
-        state.content_hash = state.content_hash.wrapping_add(hash(&key, &value, revisions));
+        state.content_hash = state.content_hash.wrapping_add(hash(&key, value, revisions));
         state.live_bytes += (key.len() + value.len()) as u64;
-        state.keys.insert(key.clone(), Value::new(&value, revisions));
+        state.keys.insert(key.clone(), Value::new(value, revisions));
         last = Some(key);
     }
     Ok(())

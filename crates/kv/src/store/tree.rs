@@ -226,13 +226,16 @@ impl<V: Clone> Node<V> {
         match self {
             Node::Leaf(leaf) => {
                 let leaf = Arc::make_mut(leaf);
-                let i = find(leaf, &key).expect_err("a key is added once");
+                let i = match is_last && is_after(leaf, &key) {
+                    true => leaf.len(),
+                    false => find(leaf, &key).expect_err("a key is added once"),
+                };
                 let upper = insert_or_split(leaf, i, (key, value), is_last)?;
                 Some((upper[0].0.clone(), Node::Leaf(Arc::new(upper))))
             }
             Node::Inner(inner) => {
                 let inner = Arc::make_mut(inner);
-                let i = child(inner, &key);
+                let i = if is_last && is_after(inner, &key) { inner.len() - 1 } else { child(inner, &key) };
                 let is_last = is_last && i + 1 == inner.len();
                 let split = inner[i].1.insert(key, value, is_last)?;
                 let upper = insert_or_split(inner, i + 1, split, is_last)?;
@@ -301,6 +304,11 @@ impl<V: Clone> Node<V> {
 /// Returns the index of the key, or an error with its insertion point.
 fn find<V>(leaf: &[(Key, V)], key: &[u8]) -> Result<usize, usize> {
     leaf.binary_search_by(|(other, _)| other[..].cmp(key))
+}
+
+/// Whether the key is after all slots. Keys in order, as in a snapshot, then need no search.
+fn is_after<T>(slots: &[(Key, T)], key: &Key) -> bool {
+    slots.last().is_some_and(|(last, _)| last < key)
 }
 
 /// Returns the child that may contain the key.

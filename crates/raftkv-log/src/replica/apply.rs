@@ -6,11 +6,12 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, RwLock, RwLockRea
 
 use tokio::sync::{oneshot, watch};
 
+use super::loader::Loader;
 use super::seen::SeenRequests;
 use crate::blocking;
 use crate::channel::{self, Applied, Commit, CommitReceiver, ReadReply, Responder, WriteSnapshot, Writes};
 use crate::cluster::ClusterId;
-use crate::state_machine::{Entry, Error, StateMachine, apply_entry, restore_state};
+use crate::state_machine::{Entry, Error, StateMachine, apply_entry};
 
 /// Writes that are applied under one lock, not counting the last entry's.
 const SLICE_WRITES: usize = 512;
@@ -81,6 +82,7 @@ pub struct Applier<S> {
     /// The writes that the state contains.
     seen: Mutex<SeenRequests>,
     changed: watch::Sender<()>,
+    pub(super) loader: Arc<Loader<S>>,
 }
 
 impl<S: StateMachine> Applier<S> {
@@ -92,7 +94,7 @@ impl<S: StateMachine> Applier<S> {
             is_joining: Arc::default(),
             changes,
         };
-        Applier { view, seen: Mutex::default(), changed }
+        Applier { view, seen: Mutex::default(), changed, loader: Arc::new(Loader::new()) }
     }
 
     pub fn view(&self) -> View<S> {
@@ -152,14 +154,14 @@ impl<S: StateMachine> Applier<S> {
     /// Replaces the state with a snapshot. Readers see the old state until the whole snapshot is
     /// read. This blocks on the disk.
     pub fn restore(&self, index: u64, data: &mut dyn Read) -> Result<(), ApplyStopped> {
-        let restored = read_snapshot(index, data);
-        let (seen, state) = restored.map_err(|source| ApplyStopped::Restore { index, source })?;
-        *self.seen() = seen;
-        // The old state is freed after the lock is released. That takes long for a million keys.
-        let old = std::mem::replace(&mut *self.view.state_mut(), state);
-        self.changed.send_replace(());
-        drop(old);
-        Ok(())
+        let loaded = self.loader.load(index, data, |(seen, state)| {
+            *self.seen() = seen;
+            // The old state is freed after the lock is released. That takes long for a million keys.
+            let old = std::mem::replace(&mut *self.view.state_mut(), state);
+            self.changed.send_replace(());
+            drop(old);
+        });
+        loaded.map_err(|source| ApplyStopped::Restore { index, source })
     }
 
     fn seen(&self) -> MutexGuard<'_, SeenRequests> {
@@ -255,11 +257,6 @@ impl<S: StateMachine> Applier<S> {
         self.changed.send_replace(());
         responses.into_iter().for_each(Response::send);
     }
-}
-
-/// Reads snapshot data: the IDs of the applied writes, then the state.
-fn read_snapshot<S: StateMachine>(index: u64, data: &mut dyn Read) -> Result<(SeenRequests, S), Error> {
-    Ok((SeenRequests::read(data)?, restore_state(index, data)?))
 }
 
 /// A long-running commit, and the copy of the state that it will change.

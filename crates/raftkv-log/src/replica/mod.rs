@@ -5,17 +5,19 @@ mod apply;
 mod backup;
 pub mod data_dir;
 mod handle;
+mod loader;
 pub mod offline;
 mod options;
 mod seen;
+mod snapshot_files;
 pub mod startup;
 
 use std::future::pending;
-use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
+use tokio::runtime;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
@@ -31,17 +33,17 @@ pub use self::handle::Handle;
 pub use self::options::{Options, Owner, StartError, Startup, owner};
 #[cfg(any(test, feature = "testing"))]
 pub use self::seen::{set_window_size, window_size};
+use self::snapshot_files::Files;
 use self::startup::Started;
 use self::startup::environment::RealEnvironment;
 use crate::channel::{self, Leadership};
-use crate::cluster::{ClientUrl, LogPosition, PeerUrl, Profile};
+use crate::cluster::{ClientUrl, PeerUrl, Profile};
 use crate::metrics::Metrics;
 use crate::node::{self, Node, NodeIo, Rules};
 use crate::state_machine::StateMachine;
-use crate::transport::{self, SnapshotFiles, SnapshotSink, Transport};
+use crate::transport::{self, Transport};
 use crate::wal::disk::RealDisk;
 use crate::wal::identity::{Identity, Lock};
-use crate::wal::snapshot::{Incoming, Snapshots};
 use crate::wal::writer::Writer;
 use crate::{blocking, wal};
 
@@ -183,6 +185,8 @@ pub struct Prepared<S> {
     started: Started<S>,
     environment: RealEnvironment,
     profile: Profile,
+    /// The runtime to which the peer port belongs.
+    runtime: runtime::Handle,
 }
 
 impl<S: StateMachine> Prepared<S> {
@@ -214,7 +218,7 @@ impl<S: StateMachine> Prepared<S> {
         let started: Started<S> = startup::open(&options.startup, &data_dir, &environment).await?;
         let name = format!("member-{}", started.opened.identity.member);
         let profile = Profile { name, command_format: S::FORMAT, ..Profile::default() };
-        Ok(Prepared { options, metrics, lock, started, environment, profile })
+        Ok(Prepared { options, metrics, lock, started, environment, profile, runtime: runtime::Handle::current() })
     }
 
     /// Returns the ID of this member, which the cluster may have chosen.
@@ -240,6 +244,9 @@ impl<S: StateMachine> Prepared<S> {
 
     /// Starts the tasks. From now on the member takes part in the cluster.
     ///
+    /// The state machine runs on the current runtime. Raft and the peer connections run on the one that
+    /// ran [`Prepared::new`]. If that is a separate one, a busy service cannot delay heartbeats.
+    ///
     /// # Errors
     ///
     /// Fails if the operating system cannot provide a thread or a random number.
@@ -248,7 +255,9 @@ impl<S: StateMachine> Prepared<S> {
     ///
     /// Panics outside of a Tokio runtime.
     pub fn start(self) -> Result<Replica<S>, StartError> {
-        let Prepared { options, metrics, lock, started, environment, profile } = self;
+        let Prepared { options, metrics, lock, started, environment, profile, runtime } = self;
+        let service_runtime = runtime::Handle::current();
+        let _entered = runtime.enter();
         let Started { opened, members, own_urls, monitor } = started;
         let id = opened.identity.member;
         let process = opened.process(profile);
@@ -282,7 +291,7 @@ impl<S: StateMachine> Prepared<S> {
                 urls: own_urls.clone(),
                 callers: environment.callers.clone(),
                 tls: options.tls.clone(),
-                snapshots: Arc::new(Files(snapshots.clone())),
+                snapshots: Arc::new(Files { snapshots: snapshots.clone(), loader: applier.loader.clone() }),
                 metrics: metrics.clone(),
             },
             environment.take_listeners(),
@@ -332,7 +341,7 @@ impl<S: StateMachine> Prepared<S> {
         };
         tokio::spawn(monitor.run(environment, peer_events_in));
         let node = tokio::spawn(holding(lock.clone(), node));
-        let applier = tokio::spawn(holding(lock, applier.run(commits_out)));
+        let applier = service_runtime.spawn(holding(lock, applier.run(commits_out)));
         Ok(Replica { id, handle, running: tokio::spawn(run(node, applier)), outcome: None, stop })
     }
 }
@@ -371,35 +380,4 @@ async fn lock(options: &Options) -> Result<Lock, StartError> {
 
 fn now_micros() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_micros() as u64)
-}
-
-/// The snapshot files as the transport sees them.
-struct Files(Arc<Snapshots>);
-
-impl SnapshotFiles for Files {
-    fn open(&self, index: u64, term: u64) -> io::Result<(u64, Box<dyn io::Read + Send>)> {
-        let file = self.0.open_file(index, term).map_err(io::Error::other)?;
-        Ok((file.size_bytes(), Box::new(file)))
-    }
-
-    fn receive(&self) -> io::Result<Box<dyn SnapshotSink>> {
-        Ok(Box::new(Sink(self.0.receive().map_err(io::Error::other)?)))
-    }
-}
-
-/// An incoming snapshot.
-struct Sink(Incoming);
-
-impl SnapshotSink for Sink {
-    fn write(&mut self, bytes: &[u8]) -> io::Result<()> {
-        self.0.write(bytes).map_err(io::Error::other)
-    }
-
-    fn finish(self: Box<Self>) -> io::Result<LogPosition> {
-        let meta = self.0.finish().map_err(|error| match error {
-            wal::Error::IncomingCorrupt { .. } => io::Error::new(io::ErrorKind::InvalidData, error),
-            error => io::Error::other(error),
-        })?;
-        Ok(meta.position())
-    }
 }

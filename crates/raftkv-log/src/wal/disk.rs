@@ -44,6 +44,8 @@ pub trait DiskFile: Send {
     /// Preallocates `len` bytes for a new file, so that a full disk is detected early.
     fn allocate(&mut self, len: u64) -> Result<(), DiskError>;
     fn sync_data(&mut self) -> Result<(), DiskError>;
+    /// Advises the system to drop the first `len` bytes from its page cache. They must be durable.
+    fn evict(&mut self, _len: u64) {}
     /// Updates the path in error messages after a rename.
     fn renamed(&mut self, path: &Path);
 }
@@ -186,6 +188,13 @@ impl DiskFile for RealFile {
 
     fn sync_data(&mut self) -> Result<(), DiskError> {
         self.file.sync_data().map_err(failed("sync", &self.path))
+    }
+
+    #[cfg(target_os = "linux")]
+    fn evict(&mut self, len: u64) {
+        if let Err(error) = rustix::fs::fadvise(&self.file, 0, len.try_into().ok(), rustix::fs::Advice::DontNeed) {
+            tracing::debug!(%error, path = %self.path.display(), "cannot drop a file from the page cache");
+        }
     }
 
     fn renamed(&mut self, path: &Path) {

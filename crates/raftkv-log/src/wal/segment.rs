@@ -19,7 +19,12 @@ pub const FIRST_ID: u64 = 1;
 /// Frames below this size zero-fill the space ahead of the tail. A sync is slower if the file
 /// system must also mark blocks as written, and zero-filling pays that cost once for many frames.
 /// With large frames, it would write each byte twice.
-const SMALL_FRAME_BYTES: u64 = 128 << 10;
+const SMALL_FRAME_BYTES: u64 = 16 << 10;
+/// A segment leaves the page cache after this many bytes of large frames. Only a restart reads them,
+/// and the next frames reuse the freed pages, which is much faster than getting unused ones.
+const CACHED_BYTES_MAX: u64 = 4 << 20;
+/// The usual block size of a file system.
+const BLOCK_BYTES: u64 = 4096;
 /// The zero-fill length after a large frame. It starts small because more large frames may follow,
 /// and doubles up to the maximum.
 const ZERO_AHEAD_BYTES_MIN: u64 = 16 << 10;
@@ -38,7 +43,9 @@ const END_MARKER_AT: usize = 512;
 const SUFFIX: &str = ".wal";
 /// Name of a segment whose first frame is not durable yet.
 const DRAFT: &str = "segment.new";
-static ZEROS: [u8; ZERO_AHEAD_BYTES_MAX as usize] = [0; ZERO_AHEAD_BYTES_MAX as usize];
+/// Zeros are written in pieces of this size. Linux caches each as one folio, and every sync walks all
+/// blocks of the folio that it writes.
+static ZEROS: [u8; 64 << 10] = [0; 64 << 10];
 
 /// An open segment. Frames are appended at its tail.
 pub struct Segment {
@@ -53,6 +60,8 @@ pub struct Segment {
     written: u64,
     /// The length of the last zero-fill.
     zero_ahead_bytes: u64,
+    /// Bytes of large frames since the segment last left the page cache.
+    cached_bytes: u64,
     /// The highest entry index in the segment that is still needed, or 0 if there is none.
     pub last_index: u64,
 }
@@ -85,7 +94,7 @@ impl Segment {
         };
         file.write_at(0, &header.encode())?;
         let (tail, next_sequence) = (HEADER_BYTES, first_sequence);
-        Ok(Segment { file, header, tail, next_sequence, written, zero_ahead_bytes: 0, last_index: 0 })
+        Ok(Segment { file, header, tail, next_sequence, written, zero_ahead_bytes: 0, cached_bytes: 0, last_index: 0 })
     }
 
     /// Makes a new segment with its first frame durable, then gives it its final name.
@@ -115,7 +124,7 @@ impl Segment {
     ) -> Segment {
         // It is unknown which blocks after the tail were written before, so the next write adds
         // zeros again.
-        Segment { file, header, tail, next_sequence, written: tail, zero_ahead_bytes: 0, last_index }
+        Segment { file, header, tail, next_sequence, written: tail, zero_ahead_bytes: 0, cached_bytes: 0, last_index }
     }
 
     /// Returns the space left for frames.
@@ -128,14 +137,20 @@ impl Segment {
         seal_frame(frame, self.header.salt, self.next_sequence);
         let (end, size_bytes) = (self.tail + frame.len() as u64, self.header.size_bytes);
         assert!(end <= size_bytes, "a frame ends at {end} in a segment of {size_bytes} bytes");
+        let (len, is_small) = (frame.len(), (frame.len() as u64) < SMALL_FRAME_BYTES);
+        let block_end = end.next_multiple_of(BLOCK_BYTES);
         if end > self.written {
-            let is_small = (frame.len() as u64) < SMALL_FRAME_BYTES;
             let longer = (2 * self.zero_ahead_bytes).clamp(ZERO_AHEAD_BYTES_MIN, ZERO_AHEAD_BYTES_MAX);
             self.zero_ahead_bytes = if is_small { longer } else { 0 };
             self.written = (end + self.zero_ahead_bytes).min(size_bytes);
             write_zeros(self.file.as_mut(), end, self.written)?;
+        } else if end > self.tail.next_multiple_of(BLOCK_BYTES) && block_end <= size_bytes {
+            // Fill the frame's last block. Otherwise the system would read it first, if it is not cached.
+            frame.resize((block_end - self.tail) as usize, 0);
         }
         self.file.write_at(self.tail, frame)?;
+        frame.truncate(len);
+        self.cached_bytes += if is_small { 0 } else { len as u64 };
         self.tail = end;
         self.next_sequence += 1;
         Ok(())
@@ -148,7 +163,12 @@ impl Segment {
 
     /// Makes all written frames durable.
     pub fn sync(&mut self) -> Result<(), Error> {
-        Ok(self.file.sync_data()?)
+        self.file.sync_data()?;
+        if self.cached_bytes >= CACHED_BYTES_MAX {
+            self.cached_bytes = 0;
+            self.file.evict(self.tail);
+        }
+        Ok(())
     }
 }
 
@@ -253,7 +273,7 @@ pub fn ids(disk: &dyn Disk, dir: &Path) -> Result<Vec<u64>, Error> {
 fn write_zeros(file: &mut dyn DiskFile, from: u64, to: u64) -> Result<(), Error> {
     let mut at = from;
     while at < to {
-        let len = (to - at).min(ZERO_AHEAD_BYTES_MAX);
+        let len = (to - at).min(ZEROS.len() as u64);
         file.write_at(at, &ZEROS[..len as usize])?;
         at += len;
     }

@@ -266,6 +266,12 @@ impl Incoming {
         self.unfinished.file.size_bytes()
     }
 
+    /// Opens the file a second time, for [`SnapshotReader::follow`].
+    pub fn reopen(&self) -> Result<(Box<dyn DiskFile>, PathBuf), Error> {
+        let Unfinished { snapshots, path, .. } = &self.unfinished;
+        Ok((snapshots.disk.open(path)?, path.clone()))
+    }
+
     /// Verifies the file, and only then turns it into a snapshot. It is durable when this returns.
     pub fn finish(self) -> Result<Meta, Error> {
         if self.failed {
@@ -274,8 +280,8 @@ impl Incoming {
                 why: "it could not be written to the disk".to_owned(),
             });
         }
-        let Unfinished { snapshots, path, .. } = &self.unfinished;
-        let verified = SnapshotReader::open(snapshots.disk.open(path)?, path).and_then(|(meta, reader)| {
+        let (file, path) = self.reopen()?;
+        let verified = SnapshotReader::open(file, &path).and_then(|(meta, reader)| {
             reader.verify()?;
             Ok(meta)
         });

@@ -237,7 +237,7 @@ fn only_small_frames_need_zeros_ahead() {
         disk.operations() - before
     };
     assert_eq!(operations(10, 512 << 10), 20, "each append needs a write and a sync");
-    assert!((2001..2010).contains(&operations(1000, 1 << 10)), "a few writes of zeros");
+    assert!((2001..2040).contains(&operations(1000, 1 << 10)), "a few writes of zeros");
 }
 
 #[test]
