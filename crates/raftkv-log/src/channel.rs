@@ -296,7 +296,7 @@ impl<A> CommitSender<A> {
 
     /// Index of the last entry from this channel that the service has applied, or 0.
     pub fn applied(&self) -> u64 {
-        self.progress.applied.load(Ordering::Relaxed)
+        self.progress.applied.load(Ordering::Acquire)
     }
 }
 
@@ -320,7 +320,7 @@ impl<A> CommitReceiver<A> {
     /// The commits of the last call count as applied from now on.
     pub async fn receive(&mut self, batch: &mut Vec<Commit<A>>) -> bool {
         self.progress.backlog_bytes.fetch_sub(std::mem::take(&mut self.received_bytes), Ordering::Relaxed);
-        self.progress.applied.store(self.received_index, Ordering::Relaxed);
+        self.progress.applied.store(self.received_index, Ordering::Release);
         let Some(first) = self.receiver.recv().await else {
             return false;
         };

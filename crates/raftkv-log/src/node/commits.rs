@@ -7,7 +7,7 @@ use super::commit_notifier::CommitNotifier;
 use super::core::Core;
 use super::members::Members;
 use super::notice::Notice;
-use crate::channel::{Commit, CommitSender, ReadReply, RequestId, Responder, Writes};
+use crate::channel::{self, Commit, CommitSender, ReadReply, RequestId, Responder, Writes};
 use crate::cluster::ClusterId;
 
 /// Apply backlog above which proposals are rejected.
@@ -76,15 +76,17 @@ impl<A> Commits<A> {
         self.batch.push(Commit::Joined);
     }
 
-    /// Adds reads that may be served once everything before them is applied.
+    /// Releases reads once everything that was added before them is applied. Usually it already is.
     pub fn release_reads(&mut self, replies: Vec<ReadReply>) {
-        if !replies.is_empty() {
+        if self.batch.is_empty() && self.applied() == self.published {
+            replies.into_iter().for_each(|reply| channel::respond(reply, Ok(())));
+        } else if !replies.is_empty() {
             self.batch.push(Commit::Barrier { replies });
         }
     }
 
     /// Requests a snapshot of the service's state at this log position.
-    pub fn request_snapshot(&mut self, reply: tokio::sync::oneshot::Sender<crate::channel::WriteSnapshot>) {
+    pub fn request_snapshot(&mut self, reply: tokio::sync::oneshot::Sender<channel::WriteSnapshot>) {
         self.batch.push(Commit::Snapshot { reply });
     }
 
@@ -144,7 +146,7 @@ mod tests {
 
     use super::super::members::DirectoryCheck;
     use super::*;
-    use crate::channel::{self, Applied};
+    use crate::channel::Applied;
     use crate::cluster::{Member, PeerUrl, Process};
     use crate::wal::snapshot::Meta;
 
@@ -233,5 +235,25 @@ mod tests {
             commits.is_congested()
         });
         assert_eq!(congested, [false, true]);
+    }
+
+    fn read_is_immediate(commits: &mut Commits<()>) -> bool {
+        let (reply, mut response) = oneshot::channel();
+        commits.release_reads(vec![reply]);
+        commits.publish().unwrap();
+        response.try_recv().is_ok()
+    }
+
+    #[tokio::test]
+    async fn read_waits_only_for_unapplied_commits() {
+        let (sender, mut receiver) = channel::commits();
+        let mut commits = Commits::new(sender, 1);
+        assert!(read_is_immediate(&mut commits));
+        commits.restore(5, None, Box::new(std::io::empty()));
+        assert!(!read_is_immediate(&mut commits), "the snapshot is not published");
+        receiver.receive(&mut Vec::new()).await;
+        assert!(!read_is_immediate(&mut commits), "the snapshot is being installed");
+        receiver.receive(&mut Vec::new()).await;
+        assert!(read_is_immediate(&mut commits));
     }
 }

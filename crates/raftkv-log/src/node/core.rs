@@ -12,6 +12,7 @@
 //!    report each by its number to [`Core::persisted`].
 
 mod flow_control;
+mod read_index;
 mod turn;
 
 use std::collections::{BTreeMap, VecDeque};
@@ -26,7 +27,7 @@ pub use self::turn::Turn;
 use super::logger;
 use super::memory_log::MemoryLog;
 use super::notice::Notice;
-use crate::channel::{Rejection, RequestId, Writes};
+use crate::channel::{Rejection, Writes};
 #[cfg(test)]
 use crate::cluster::BOOTSTRAP;
 use crate::cluster::LogPosition;
@@ -241,7 +242,7 @@ impl Core {
         raft.set_randomized_election_timeout(self.election_ticks + random as usize);
     }
 
-    /// Ends the lease of a leader whose process is gone.
+    /// Ends the lease of a leader that is presumed dead.
     ///
     /// This follower then responds to candidates immediately, and only the random part of its own
     /// election timeout remains.
@@ -265,10 +266,20 @@ impl Core {
     /// Steps raft with a message that `admit` has accepted.
     pub fn step(&mut self, message: Message) {
         let (from, kind) = (message.from, message.get_msg_type());
+        if kind == MessageType::MsgReadIndex && self.can_confirm_read_with(from) {
+            return self.respond_with_read_index(message);
+        }
+        let (is_empty, committed) = (message.entries.is_empty(), self.raw.raft.raft_log.committed);
         if let Err(error) = self.raw.step(message) {
             tracing::debug!(%error, "raft ignored a message");
         }
         match kind {
+            // A commit notification needs no response: the entries have their own. If that was
+            // lost, the leader sends another empty append. It commits nothing new, and gets one.
+            MessageType::MsgAppend if is_empty && self.raw.raft.raft_log.committed > committed => {
+                let response = self.raw.raft.msgs.pop().map(|response| (response.get_msg_type(), response.reject));
+                assert_eq!(response, Some((MessageType::MsgAppendResponse, false)), "raft accepted the append");
+            }
             MessageType::MsgAppendResponse => drop(self.unacked_probes.remove(&from)),
             MessageType::MsgHeartbeatResponse if self.is_leader() => self.probe_for_losses(from),
             _ => {}
@@ -346,6 +357,12 @@ impl Core {
         self.term_at(raft.raft_log.applied) == Some(raft.term)
     }
 
+    /// Sends heartbeats ahead of the next tick, if this node is the leader. A follower's response
+    /// resumes its replication.
+    pub fn send_heartbeats(&mut self) {
+        self.raw.ping();
+    }
+
     /// Sends a heartbeat to every peer. The responses echo `number` as their context.
     pub fn send_liveness_probes(&mut self, number: u64) {
         let raft = &mut self.raw.raft;
@@ -361,18 +378,6 @@ impl Core {
         let others = raft.prs().iter().filter(|(id, _)| **id != from);
         let heartbeats: Vec<Message> = others.map(heartbeat).collect();
         raft.msgs.extend(heartbeats);
-    }
-
-    /// Asks the leader for its commit index. Returns false if the request cannot be served now.
-    pub fn read_index(&mut self, context: RequestId) -> bool {
-        let raft = &self.raw.raft;
-        // Raft silently drops the request if there is no leader, or if this leader has not
-        // committed an entry in its term yet.
-        if raft.leader_id == raft::INVALID_ID || (self.is_leader() && !raft.commit_to_current_term()) {
-            return false;
-        }
-        self.raw.read_index(context.to_bytes().to_vec());
-        true
     }
 
     /// Starts a leadership transfer to the live voter with the longest log. Ties rotate from the

@@ -2,12 +2,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::time::Duration;
 
 use tokio::sync::watch;
 use tracing::info;
 
 use super::core::Core;
 use super::members::Members;
+use super::silence::Silence;
 use crate::channel::Leadership;
 use crate::metrics::Metrics;
 use crate::status::Role;
@@ -23,6 +25,7 @@ pub struct Election {
     last_heard: BTreeMap<u64, u64>,
     /// Members with a large apply backlog.
     congested: BTreeSet<u64>,
+    silence: Silence,
     /// Remaining fast ticks. The election clock runs faster until they are used up.
     fast_ticks: usize,
     /// The leadership whose process was last reported gone.
@@ -35,7 +38,13 @@ pub struct Election {
 }
 
 impl Election {
-    pub fn new(id: u64, timeout_ticks: usize, published: watch::Sender<Leadership>, metrics: Arc<Metrics>) -> Self {
+    pub fn new(
+        id: u64,
+        timeout_ticks: usize,
+        tick: Duration,
+        published: watch::Sender<Leadership>,
+        metrics: Arc<Metrics>,
+    ) -> Self {
         Election {
             id,
             timeout_ticks,
@@ -43,6 +52,7 @@ impl Election {
             published,
             last_heard: BTreeMap::new(),
             congested: BTreeSet::new(),
+            silence: Silence::new(timeout_ticks as u64, tick),
             fast_ticks: 0,
             reported_gone: Leadership::default(),
             campaigned_at_start: false,
@@ -60,6 +70,9 @@ impl Election {
         // A new member must not campaign before it may vote.
         if members.may_vote() || core.is_leader() {
             core.tick();
+        }
+        if self.silence.tick() && self.leader() != 0 && self.suspect_leader(core, members) {
+            info!(leader = self.leader(), "the leader has fallen silent");
         }
         self.campaign_at_start(core, members, true);
     }
@@ -81,21 +94,27 @@ impl Election {
     /// Speeds up the next election after a connection to the leader was refused.
     ///
     /// A slow or partitioned leader still holds its port, so this is stronger evidence than
-    /// silence. The election clock runs faster for up to two elections. Timeouts stay randomized to
-    /// avoid split votes.
+    /// silence.
     ///
     /// The evidence can be wrong, for example if a firewall rejects connections. The other members
     /// then still hear from the leader and deny their votes. This happens once per term, so a false
     /// alarm cannot keep disrupting the cluster.
     pub fn on_leader_gone(&mut self, core: &mut Core, members: &Members) {
-        let may_campaign = members.may_vote() && core.role() == Role::Follower;
-        if !may_campaign || self.reported_gone == self.leadership {
-            return;
+        if self.reported_gone != self.leadership && self.suspect_leader(core, members) {
+            info!(leader = self.leader(), "the leader's process is gone");
+            self.reported_gone = self.leadership;
         }
-        info!(leader = self.leadership.leader, "the leader's process is gone");
-        self.reported_gone = self.leadership;
-        core.end_lease();
-        self.fast_ticks = 3 * self.timeout_ticks;
+    }
+
+    /// Stops rejecting candidates, and runs the election clock faster for up to two elections.
+    /// Timeouts stay randomized to avoid split votes. Returns false if this member may not campaign.
+    fn suspect_leader(&mut self, core: &mut Core, members: &Members) -> bool {
+        let may_campaign = members.may_vote() && core.role() == Role::Follower;
+        if may_campaign {
+            core.end_lease();
+            self.fast_ticks = 3 * self.timeout_ticks;
+        }
+        may_campaign
     }
 
     pub fn has_fast_ticks(&self) -> bool {
@@ -117,6 +136,12 @@ impl Election {
     /// Records a message from `member`.
     pub fn heard(&mut self, member: u64, now: u64) {
         self.last_heard.insert(member, now);
+        self.note_activity(member);
+    }
+
+    /// Records that `member` is sending, even if its message is not complete yet.
+    pub fn note_activity(&mut self, member: u64) {
+        self.silence.heard(member);
         if member == self.leadership.leader {
             self.fast_ticks = 0;
         }
@@ -182,6 +207,7 @@ impl Election {
         self.published.send_replace(leadership);
         if leadership.leader != 0 {
             self.fast_ticks = 0;
+            self.silence.watch(leadership);
         }
         Some(leadership)
     }
@@ -197,7 +223,7 @@ mod tests {
     use crate::wal::snapshot::Meta;
 
     fn election() -> Election {
-        Election::new(1, 10, watch::channel(Leadership::default()).0, Arc::default())
+        Election::new(1, 10, Duration::from_millis(100), watch::channel(Leadership::default()).0, Arc::default())
     }
 
     fn members(is_fresh: bool) -> Members {

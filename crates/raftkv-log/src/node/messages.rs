@@ -40,6 +40,7 @@ impl<A: Send + 'static> Node<A> {
     pub(super) fn on_peer(&mut self, event: Event) -> Result<(), Stopped> {
         match event {
             Event::Message(message) => return self.on_message(message),
+            Event::Receiving { peer } => self.election.note_activity(peer),
             Event::Snapshot { message } => self.snapshotter.open(message),
             Event::SnapshotSent { peer, delivered } => {
                 self.snapshotter.on_sent(peer, delivered, &mut self.core, self.now);
@@ -82,6 +83,7 @@ impl<A: Send + 'static> Node<A> {
             }
             Event::StreamOpened { peer } => {
                 self.members.attached(peer);
+                self.core.send_heartbeats();
                 self.election.campaign_at_start(&mut self.core, &self.members, false);
             }
             Event::Unreachable { peer } => {

@@ -8,7 +8,7 @@
 //! | file | owns |
 //! |---|---|
 //! | `core` | raft, and which message must wait for which write |
-//! | `election` | the current leader, member liveness, early elections |
+//! | `election`, `silence` | the current leader, member liveness, early elections |
 //! | `durable_log` | in-flight appends, free disk space |
 //! | `hung_disk` | hung disk detection, and the leader's reaction |
 //! | `proposals` | pending writes, group commit, forwarding to the leader |
@@ -48,6 +48,7 @@ mod replay;
 mod report;
 mod retention;
 mod rules;
+mod silence;
 mod snapshotter;
 #[cfg(test)]
 mod tests;
@@ -95,7 +96,7 @@ use crate::wal::writer::{self, Writer};
 /// Limit per turn on peer messages, and on client requests, so that neither starves the other.
 const EVENTS_PER_TURN: usize = 1024;
 
-/// Fast ticks per tick. They drive the election clock after the leader's process has died. A vote
+/// Fast ticks per tick. They drive the election clock once the leader is presumed dead. A vote
 /// needs a round trip and a sync, so a higher rate would start the next election too early.
 const FAST_TICKS_PER_TICK: u32 = 10;
 
@@ -250,7 +251,7 @@ impl<A: Send + 'static> Node<A> {
             stop_by: None,
             next_transfer: 0,
             core,
-            election: Election::new(id, election_ticks, io.leadership, metrics.clone()),
+            election: Election::new(id, election_ticks, settings.tick, io.leadership, metrics.clone()),
             members,
             changes: Changes::new(id, boot, applied_changes),
             log: DurableLog::new(io.wal, io.wal_events, reserve_bytes),

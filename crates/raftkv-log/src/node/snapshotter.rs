@@ -258,6 +258,8 @@ impl Snapshotter {
                     self.retention.on_snapshot(meta.index, bytes, growth, now);
                     core.compact(metadata(&meta), 0);
                     self.compact(core, log);
+                    // A follower may be waiting for it.
+                    core.send_heartbeats();
                 }
             }
             Err(error) => {
@@ -477,6 +479,8 @@ pub fn conf_state(meta: &Meta) -> ConfState {
 #[cfg(test)]
 mod tests {
     use raft::eraftpb::{Entry, HardState};
+    use std::time::Duration;
+
     use tokio::sync::watch;
 
     use super::super::core::{Start, bootstrap};
@@ -515,11 +519,12 @@ mod tests {
         let url = PeerUrl::parse("http://a:1").unwrap();
         let initial_members: Vec<Member> = (1..=3).map(|id| Member { id, urls: vec![url.clone()] }).collect();
         let members = Members::new(1, &Meta::bootstrap(&initial_members), BTreeMap::new(), false);
-        let mut election = Election::new(1, 10, watch::channel(Leadership::default()).0, Arc::default());
+        let mut election =
+            Election::new(1, 10, Duration::from_millis(100), watch::channel(Leadership::default()).0, Arc::default());
         election.heard(3, 0);
         for (snapshot, dropped) in [(30, 8), (5, 5)] {
             let files = Snapshots::open(Arc::new(MemoryDisk::new()), "/data".as_ref()).unwrap();
-            let retention = Retention::new(Policy::default(), std::time::Duration::from_millis(100), snapshot, 0);
+            let retention = Retention::new(Policy::default(), Duration::from_millis(100), snapshot, 0);
             let snapshotter =
                 Snapshotter::new(1, Arc::new(files), Origin { retention, log: Growth::default(), log_base: 1 });
             let mut core = leader();
@@ -533,7 +538,7 @@ mod tests {
     #[test]
     fn delivered_snapshot_resets_backoff() {
         let files = Snapshots::open(Arc::new(MemoryDisk::new()), "/data".as_ref()).unwrap();
-        let retention = Retention::new(Policy::default(), std::time::Duration::from_millis(100), 5, 0);
+        let retention = Retention::new(Policy::default(), Duration::from_millis(100), 5, 0);
         let mut snapshotter =
             Snapshotter::new(1, Arc::new(files), Origin { retention, log: Growth::default(), log_base: 1 });
         let mut core = leader();

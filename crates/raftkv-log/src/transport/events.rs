@@ -28,6 +28,8 @@ pub enum Event {
     /// A deduplicated raft message from a verified sender. The transport has not checked its
     /// content.
     Message(Message),
+    /// A part of a long message has arrived: the link is slow, but the peer is alive.
+    Receiving { peer: u64 },
     /// Member `from` forwards writes to the leader.
     ///
     /// Dropping `reply` tells the member that their outcome is unknown.

@@ -29,8 +29,6 @@ pub const KEEP_ALIVE: [u8; LENGTH_BYTES] = [0; LENGTH_BYTES];
 
 const LENGTH_BYTES: usize = 8;
 const HEADER_BYTES: usize = 8 + 8 + 4;
-/// The decoder frees its buffer after a frame that has made it larger than this.
-const KEPT_BYTES_MAX: usize = 1 << 20;
 
 /// A decoded frame.
 #[derive(Debug, Clone, PartialEq)]
@@ -112,18 +110,21 @@ fn checksum(frame: &[u8]) -> u32 {
 pub fn decode_one(bytes: &[u8]) -> Result<Frame, FrameError> {
     match read_length(bytes)? {
         Some(0) => Err(FrameError::TooShort(0)),
-        Some(length) if bytes.len() == LENGTH_BYTES + length => decode_body(&bytes[LENGTH_BYTES..]),
+        Some(length) if bytes.len() == LENGTH_BYTES + length => {
+            decode_body(Bytes::copy_from_slice(&bytes[LENGTH_BYTES..]))
+        }
         _ => Err(FrameError::Truncated),
     }
 }
 
 /// Decodes the frames of a stream that arrives in chunks.
 ///
-/// It copies only a frame that spans chunks. Other frames are decoded in place.
+/// Each frame is copied once, to an allocation that its entries share. An entry that pointed into a
+/// chunk would keep the whole read buffer alive.
 #[derive(Default)]
 pub struct Decoder {
     chunk: Bytes,
-    partial: BytesMut,
+    partial: Vec<u8>,
 }
 
 impl Decoder {
@@ -141,35 +142,15 @@ impl Decoder {
     #[allow(clippy::should_implement_trait)]
     pub fn next(&mut self) -> Result<Option<Frame>, FrameError> {
         loop {
-            if self.partial.is_empty() {
-                match read_length(&self.chunk)? {
-                    Some(0) => self.chunk.advance(LENGTH_BYTES),
-                    Some(length) if self.chunk.len() - LENGTH_BYTES >= length => {
-                        let frame = decode_body(&self.chunk[LENGTH_BYTES..][..length]);
-                        self.chunk.advance(LENGTH_BYTES + length);
-                        return frame.map(Some);
-                    }
-                    _ => {
-                        self.partial.extend_from_slice(&self.chunk);
-                        self.chunk.clear();
-                        return Ok(None);
-                    }
-                }
-            } else {
-                self.fill(LENGTH_BYTES);
-                let Some(length) = read_length(&self.partial)? else { return Ok(None) };
-                self.fill(LENGTH_BYTES + length);
-                if self.partial.len() < LENGTH_BYTES + length {
-                    return Ok(None);
-                }
-                let frame = if length == 0 { None } else { Some(decode_body(&self.partial[LENGTH_BYTES..])?) };
-                self.partial.clear();
-                if self.partial.capacity() > KEPT_BYTES_MAX {
-                    self.partial = BytesMut::new();
-                }
-                if frame.is_some() {
-                    return Ok(frame);
-                }
+            self.fill(LENGTH_BYTES);
+            let Some(length) = read_length(&self.partial)? else { return Ok(None) };
+            self.fill(LENGTH_BYTES + length);
+            if self.partial.len() < LENGTH_BYTES + length {
+                return Ok(None);
+            }
+            let frame = Bytes::from(std::mem::take(&mut self.partial));
+            if length > 0 {
+                return decode_body(frame.slice(LENGTH_BYTES..)).map(Some);
             }
         }
     }
@@ -188,9 +169,11 @@ impl Decoder {
     /// Moves bytes from `chunk` to `partial` until `partial` has `wanted` bytes, if there are
     /// enough.
     fn fill(&mut self, wanted: usize) {
-        let missing = wanted.saturating_sub(self.partial.len()).min(self.chunk.len());
-        self.partial.extend_from_slice(&self.chunk[..missing]);
-        self.chunk.advance(missing);
+        let missing = wanted.saturating_sub(self.partial.len());
+        let available = missing.min(self.chunk.len());
+        self.partial.reserve_exact(missing);
+        self.partial.extend_from_slice(&self.chunk[..available]);
+        self.chunk.advance(available);
     }
 }
 
@@ -210,18 +193,17 @@ fn read_length(bytes: &[u8]) -> Result<Option<usize>, FrameError> {
 /// Checks and parses a frame.
 ///
 /// `frame` starts after the length and has at least [`HEADER_BYTES`] bytes.
-fn decode_body(frame: &[u8]) -> Result<Frame, FrameError> {
+fn decode_body(frame: Bytes) -> Result<Frame, FrameError> {
     let (mut header, message) = frame.split_at(HEADER_BYTES);
     let (boot, sequence) = (header.get_u64(), header.get_u64());
-    if header.get_u32() != checksum(frame) {
+    if header.get_u32() != checksum(&frame) {
         return Err(FrameError::Checksum);
     }
     if count_entries(message).ok_or(FrameError::Undecodable)? > FRAME_ENTRIES_MAX {
         return Err(FrameError::TooManyEntries);
     }
-    // Parsing a slice copies each entry. With `Bytes`, an entry that stays in memory would keep the
-    // whole read buffer alive.
-    let message = Message::parse_from_bytes(message).map_err(|_| FrameError::Undecodable)?;
+    let message =
+        Message::parse_from_carllerche_bytes(&frame.slice(HEADER_BYTES..)).map_err(|_| FrameError::Undecodable)?;
     Ok(Frame { boot, sequence, message })
 }
 
@@ -372,7 +354,7 @@ mod tests {
             frame.extend_from_slice(&message);
             let checksum = checksum(&frame);
             frame[16..20].copy_from_slice(&checksum.to_be_bytes());
-            if let Ok(frame) = decode_body(&frame) {
+            if let Ok(frame) = decode_body(frame.into()) {
                 prop_assert_eq!(count_entries(&message), Some(frame.message.entries.len()));
             }
         }

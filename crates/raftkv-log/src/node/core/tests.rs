@@ -2,6 +2,7 @@
 
 mod flow_control;
 mod follower;
+mod shortcuts;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,6 +11,7 @@ use proptest::prelude::*;
 use raft::eraftpb::{ConfChangeSingle, ConfChangeType};
 
 use super::*;
+use crate::channel::RequestId;
 use crate::node::admit::admit;
 use crate::node::tests::{new_core, settle};
 use crate::wal::Append;

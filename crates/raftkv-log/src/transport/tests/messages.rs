@@ -211,6 +211,26 @@ async fn slow_link_gets_time_for_a_long_message() {
     assert!(start.elapsed() > Duration::from_secs(30) && !connection.is_cancelled());
 }
 
+/// Otherwise the follower would take the leader for silent.
+#[tokio::test(start_paused = true)]
+async fn slowly_arriving_message_is_reported() {
+    let (url, (events, mut received)) = (PeerUrl::parse("http://a:1").unwrap(), mpsc::channel(100));
+    let reader = Shared::new(settings(2, 1, &url, Arc::new(NoSnapshots)), events, CancellationToken::new());
+    let mut frame = bytes::BytesMut::new();
+    encode(&mut frame, 1, 1, &append(1, 2, 7, 1000));
+    let (mut link, body) = http_body_util::Channel::<Bytes>::new(1);
+    let sending = async move {
+        for byte in &frame[..50] {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+            link.send_data(vec![*byte].into()).await.unwrap();
+        }
+    };
+    let (sender, connection) = (quiet_peer(1), std::pin::pin!(std::future::pending::<()>()));
+    tokio::join!(sending, stream::receive::read_frames(&reader, &sender, body, connection, true));
+    let reports = std::iter::from_fn(|| received.try_recv().ok());
+    assert_eq!(reports.filter(|event| matches!(event, Event::Receiving { peer: 1 })).count(), 10, "one per 50 ms");
+}
+
 /// Two followers exchange no messages.
 #[tokio::test(start_paused = true)]
 async fn stream_without_messages_stays_open() {

@@ -1,0 +1,42 @@
+//! ReadIndex: the leader tells a reader its commit index, once a quorum has confirmed that it still
+//! leads (Raft thesis, section 6.4).
+//!
+//! Raft confirms it with a round of heartbeats. That round is unnecessary if the leader and the
+//! follower that asks are a quorum, as in a cluster of three. The leader responds in its term, and
+//! the follower ignores a response from an older term than its own. So neither had voted in a later
+//! term when the read began, and no later leader existed. No clock is involved.
+
+use raft::eraftpb::{Message, MessageType};
+
+use super::Core;
+use crate::channel::RequestId;
+
+impl Core {
+    /// Asks the leader for its commit index. Returns false if the request cannot be served now.
+    pub fn read_index(&mut self, context: RequestId) -> bool {
+        let raft = &self.raw.raft;
+        // Raft silently drops the request if there is no leader, or if this leader has not
+        // committed an entry in its term yet.
+        if raft.leader_id == raft::INVALID_ID || (self.is_leader() && !raft.commit_to_current_term()) {
+            return false;
+        }
+        self.raw.read_index(context.to_bytes().to_vec());
+        true
+    }
+
+    /// Whether this node leads, knows all earlier commits, and forms a quorum with `follower`.
+    pub(super) fn can_confirm_read_with(&self, follower: u64) -> bool {
+        let raft = &self.raw.raft;
+        self.is_leader()
+            && raft.commit_to_current_term()
+            && raft.prs().has_quorum(&[raft.id, follower].into_iter().collect())
+    }
+
+    pub(super) fn respond_with_read_index(&mut self, request: Message) {
+        let raft = &mut self.raw.raft;
+        let (from, to, term, index) = (raft.id, request.from, raft.term, raft.raft_log.committed);
+        let mut response = Message { from, to, term, index, entries: request.entries, ..Message::default() };
+        response.set_msg_type(MessageType::MsgReadIndexResp);
+        raft.msgs.push(response);
+    }
+}

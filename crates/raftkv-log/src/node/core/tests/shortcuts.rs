@@ -1,0 +1,73 @@
+//! Tests of the messages that the core saves: heartbeats for a read, and responses to commit
+//! notifications.
+
+use MessageType::*;
+
+use super::*;
+
+fn message(kind: MessageType, from: u64, term: u64) -> Message {
+    let mut message = Message { from, to: 1, term, ..Message::default() };
+    message.set_msg_type(kind);
+    message
+}
+
+fn read(kind: MessageType, from: u64, term: u64) -> Message {
+    let context = Entry { data: request(1).to_bytes().to_vec().into(), ..Entry::default() };
+    Message { entries: vec![context].into(), ..message(kind, from, term) }
+}
+
+/// Returns what the core sends for a message, once its writes are durable.
+fn responses(core: &mut Core, message: Message) -> Vec<MessageType> {
+    core.step(message);
+    let Turn { writes, messages, .. } = core.turn();
+    writes.iter().for_each(|write| core.persisted(write.number));
+    messages.iter().chain(&core.turn().messages).map(Message::get_msg_type).collect()
+}
+
+#[test]
+fn follower_read_needs_heartbeats_without_quorum() {
+    let cases: [(&[u64], &[u64], &[MessageType]); 3] = [
+        (&[1, 2, 3], &[], &[MsgReadIndexResp]),
+        (&[1, 3, 4], &[2], &[MsgHeartbeat; 3]),
+        (&[1, 2, 3, 4], &[], &[MsgHeartbeat; 3]),
+    ];
+    for (voters, learners, expected) in cases {
+        let mut core = new_core(voters, learners);
+        core.campaign();
+        settle(&mut core, &[2, 3, 4]);
+        assert_eq!(responses(&mut core, read(MsgReadIndex, 2, 0)), expected, "{voters:?} and {learners:?}");
+    }
+}
+
+/// Its commit index may be older than that of the previous leader.
+#[test]
+fn new_leader_serves_no_read_before_first_commit() {
+    let mut core = new_core(&[1, 2, 3], &[]);
+    core.campaign();
+    responses(&mut core, message(MsgRequestPreVoteResponse, 2, 2));
+    responses(&mut core, message(MsgRequestVoteResponse, 2, 2));
+    assert!(core.is_leader());
+    assert_eq!(responses(&mut core, read(MsgReadIndex, 2, 0)), []);
+}
+
+/// The old leader does not know of the election, and responds without asking the others.
+#[test]
+fn read_index_of_deposed_leader_is_ignored() {
+    let mut core = new_core(&[1, 2, 3], &[]);
+    responses(&mut core, message(MsgHeartbeat, 3, 3));
+    for (leader, term, reads) in [(2, 2, 0), (3, 3, 1)] {
+        core.step(read(MsgReadIndexResp, leader, term));
+        assert_eq!(core.turn().reads.len(), reads);
+    }
+}
+
+#[test]
+fn only_repeated_commit_notification_gets_response() {
+    let mut core = new_core(&[1, 2, 3], &[]);
+    let entries = vec![Entry { index: 2, term: 2, ..Entry::default() }].into();
+    let append = Message { index: 1, log_term: 1, entries, ..message(MsgAppend, 2, 2) };
+    assert_eq!(responses(&mut core, append), [MsgAppendResponse]);
+    let notification = Message { index: 2, log_term: 2, commit: 2, ..message(MsgAppend, 2, 2) };
+    assert_eq!((responses(&mut core, notification.clone()), core.status().commit), (vec![], 2));
+    assert_eq!(responses(&mut core, notification), [MsgAppendResponse], "the leader has missed the first response");
+}

@@ -1,0 +1,149 @@
+//! Detects a leader that has fallen silent, before the election timeout.
+//!
+//! The election timeout must outlast the longest pause of a busy machine or a bad link. Most
+//! clusters never have such pauses. So a follower suspects the leader earlier, but only while
+//! heartbeats are regular. It is an adaptive failure detector with two timeouts.
+//!
+//! With the defaults, four silent ticks make the leader a suspect. After a heartbeat that is 50 ms
+//! late, the follower relies on the election timeout for the next minute. A leader that freezes
+//! without such a warning is replaced, even if it would have resumed within the timeout.
+
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use crate::channel::Leadership;
+
+/// The shortest suspicious silence. It outlasts a heartbeat interval and a TCP retransmission.
+const SILENCE_MIN: Duration = Duration::from_millis(400);
+
+/// The same in ticks, so that a single late heartbeat is never suspicious.
+const SILENCE_TICKS_MIN: u64 = 4;
+
+/// Election timeouts for which heartbeats must be regular after a late one.
+const RECOVERY_TIMEOUTS: u64 = 60;
+
+/// Watches how regularly a follower hears from its leader.
+pub struct Silence {
+    timeout_ticks: u64,
+    /// This many silent ticks in a row make the leader a suspect.
+    suspect_ticks: u64,
+    /// The longest regular time between two messages: a tick, and an eighth of a suspicious silence.
+    gap_max: Duration,
+    /// The last known leader. It stays while this member campaigns, to notice a false alarm.
+    watched: Leadership,
+    heard_at: Instant,
+    /// Ticks that have begun since then. Unlike the clock, they stop while this member is paused.
+    ticks_since_heard: u64,
+    /// Ticks in which a leader must still be heard before its heartbeats count as regular.
+    probation_ticks: u64,
+}
+
+impl Silence {
+    pub fn new(timeout_ticks: u64, tick: Duration) -> Self {
+        let min_ticks = SILENCE_MIN.as_micros().div_ceil(tick.as_micros().max(1)) as u64;
+        let suspect_ticks = (timeout_ticks * 2 / 5).max(min_ticks).max(SILENCE_TICKS_MIN);
+        Silence {
+            timeout_ticks,
+            suspect_ticks,
+            gap_max: tick + tick * suspect_ticks as u32 / 8,
+            watched: Leadership::default(),
+            heard_at: Instant::now(),
+            ticks_since_heard: 0,
+            probation_ticks: timeout_ticks,
+        }
+    }
+
+    /// Starts to watch a leader, unless it is the last one in the same term.
+    pub fn watch(&mut self, leadership: Leadership) {
+        if self.watched != leadership {
+            (self.watched, self.heard_at, self.ticks_since_heard) = (leadership, Instant::now(), 0);
+        }
+    }
+
+    /// Records that a member has sent a message, or a part of one.
+    pub fn heard(&mut self, member: u64) {
+        if member != self.watched.leader {
+            return;
+        }
+        let now = Instant::now();
+        if now - self.heard_at > self.gap_max {
+            self.probation_ticks = RECOVERY_TIMEOUTS * self.timeout_ticks;
+        }
+        (self.heard_at, self.ticks_since_heard) = (now, 0);
+    }
+
+    /// Begins a tick. Returns true if the leader has just become a suspect.
+    pub fn tick(&mut self) -> bool {
+        let silent_ticks = self.ticks_since_heard;
+        self.ticks_since_heard += 1;
+        if silent_ticks == 0 {
+            self.probation_ticks = self.probation_ticks.saturating_sub(1);
+        }
+        silent_ticks == self.suspect_ticks && self.probation_ticks == 0
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::time::advance;
+
+    use super::*;
+
+    const TICK: Duration = Duration::from_millis(100);
+
+    fn following(mut silence: Silence, regular_ticks: u64) -> Silence {
+        silence.watch(Leadership { term: 2, leader: 2, is_transferred: false });
+        hear(&mut silence, regular_ticks);
+        silence
+    }
+
+    fn hear(silence: &mut Silence, ticks: u64) {
+        for _ in 0..ticks {
+            silence.heard(silence.watched.leader);
+            assert!(!silence.tick());
+        }
+    }
+
+    /// Returns the silent tick at which the leader becomes a suspect. Member 3 is never silent.
+    fn suspected_at(silence: &mut Silence) -> Option<u64> {
+        (1..99).find(|_| {
+            silence.heard(3);
+            silence.tick()
+        })
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn regular_leader_is_suspected_early() {
+        for (timeout_ticks, tick, expected) in [(10, TICK, 4), (50, TICK, 20), (50, TICK / 10, 40), (5, TICK * 10, 4)] {
+            let mut silence = following(Silence::new(timeout_ticks, tick), timeout_ticks);
+            assert_eq!(suspected_at(&mut silence), Some(expected));
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn leader_is_not_suspected_right_after_start() {
+        assert_eq!(suspected_at(&mut following(Silence::new(10, TICK), 9)), None);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn late_heartbeat_suspends_suspicion_for_a_minute() {
+        for (gap_millis, regular, expected) in [(150, 1, Some(4)), (151, 599, None), (151, 600, Some(4))] {
+            let mut silence = following(Silence::new(10, TICK), 10);
+            advance(Duration::from_millis(gap_millis)).await;
+            hear(&mut silence, regular);
+            assert_eq!(suspected_at(&mut silence), expected, "{regular} ticks after a gap of {gap_millis} ms");
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn replaced_leader_causes_no_probation() {
+        for (term, expected) in [(2, None), (3, Some(4))] {
+            let mut silence = following(Silence::new(10, TICK), 10);
+            advance(5 * TICK).await;
+            silence.watch(Leadership { term, leader: 2, is_transferred: false });
+            hear(&mut silence, 1);
+            assert_eq!(suspected_at(&mut silence), expected, "the next leader is of term {term}");
+        }
+    }
+}
