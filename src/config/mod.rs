@@ -215,7 +215,8 @@ pub struct Config {
 
     /// Election timeout, in ticks without a heartbeat. Use the same value on all members
     ///
-    /// Each follower adds random jitter of up to the same length.
+    /// Each follower adds random jitter of up to the same length. While heartbeats are regular, a
+    /// silent leader is replaced after two fifths of the timeout, but at least 400ms.
     #[arg(long, value_name = "TICKS", default_value = "10", value_parser = number(ELECTION_TICKS_MIN..=1000))]
     #[arg(help_heading = "Timing")]
     pub election_ticks: usize,
@@ -243,6 +244,13 @@ pub struct Config {
     /// When it is short, large requests wait, and the connections that hold the most are closed.
     #[arg(long, value_name = "BYTES", value_parser = bytes(16 << 20..=1 << 40), help_heading = "Limits and logs")]
     pub client_memory_bytes: Option<u64>,
+
+    /// Threads for clients and the store [default: one fewer than the CPUs, at least 1]
+    ///
+    /// Raft, the log and the snapshots have their own threads. More threads raise the peak throughput, and
+    /// fewer use less CPU time per request.
+    #[arg(long, value_name = "THREADS", value_parser = number(1..=1024_usize), help_heading = "Limits and logs")]
+    pub worker_threads: Option<usize>,
 
     /// Format of the log lines on stderr
     #[arg(long, value_name = "FORMAT", default_value = "text", help_heading = "Limits and logs")]

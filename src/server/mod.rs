@@ -20,6 +20,7 @@ use raftkv_kv::Service;
 use raftkv_kv::store::State;
 use raftkv_log::{NodeStopped, PeerUrl, Prepared, Replica, Stopped};
 use raftkv_net::{Port, Tls};
+use tokio::runtime::{Builder, Handle, Runtime};
 use tracing::{info, warn};
 
 use self::certificates::Reloader;
@@ -48,14 +49,21 @@ pub fn run(config: Config) -> Result<(), Error> {
     }
     let shares = Shares::new(&config);
     shares.tune_allocator();
-    let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().map_err(Error::Runtime)?;
-    let outcome = runtime.block_on(serve(config, shares, started));
+    let clients = runtime("worker", config.worker_threads.unwrap_or_else(resources::worker_threads))?;
+    // Raft has its own thread, so that no client load can delay a heartbeat.
+    let raft = runtime("raft", 1)?;
+    let outcome = clients.block_on(serve(config, shares, raft.handle(), started));
     // Do not wait for a thread that is still reading a long log or writing a snapshot.
-    runtime.shutdown_background();
+    clients.shutdown_background();
+    raft.shutdown_background();
     outcome
 }
 
-async fn serve(config: Config, shares: Shares, started: Instant) -> Result<(), Error> {
+fn runtime(name: &str, threads: usize) -> Result<Runtime, Error> {
+    Builder::new_multi_thread().thread_name(name).worker_threads(threads).enable_all().build().map_err(Error::Runtime)
+}
+
+async fn serve(config: Config, shares: Shares, raft: &Handle, started: Instant) -> Result<(), Error> {
     let mut signals = Signals::listen().map_err(Error::Runtime)?;
     let hangup = signals::hangup().map_err(Error::Runtime)?;
     let metrics = Arc::new(Metrics::new());
@@ -64,7 +72,7 @@ async fn serve(config: Config, shares: Shares, started: Instant) -> Result<(), E
     // The task runs until the runtime shuts down.
     tokio::spawn(certificates.clone().keep_current(hangup, tls.secures(Port::Client) || tls.secures(Port::Peer)));
     let (mut prepared, ports) = tokio::select! {
-        prepared = prepare(&config, &tls, &shares, &metrics) => prepared?,
+        prepared = prepare(&config, &tls, &shares, &metrics, raft) => prepared?,
         never = systemd::report_slow_start() => match never {},
         // A member may wait indefinitely for its cluster.
         _ = signals.next() => {
@@ -141,6 +149,7 @@ async fn prepare(
     tls: &Tls,
     shares: &Shares,
     metrics: &Metrics,
+    raft: &Handle,
 ) -> Result<(Prepared<State>, Ports), Error> {
     let options = config.log_options(shares.log_bytes, tls.clone());
     let is_local = |urls: &[PeerUrl]| urls.iter().all(PeerUrl::is_loopback);
@@ -158,8 +167,8 @@ async fn prepare(
         .map(|ports| ports.reject_after(config.request_timeout, tls.clone()))
         .transpose()
         .map_err(Error::Runtime)?;
-    // Another thread opens the directory, so that a hung disk does not block signals.
-    let prepared = tokio::spawn(Prepared::new(options, metrics.log.clone())).await.expect("startup does not panic")?;
+    // Raft stays on this runtime. Its thread also opens the directory, so a hung disk does not block signals.
+    let prepared = raft.spawn(Prepared::new(options, metrics.log.clone())).await.expect("startup does not panic")?;
     raftkv_log::blocking::run(|| protections.record()).await?;
     drop(rejecting);
     let is_local = is_local(prepared.own_urls());

@@ -1,4 +1,6 @@
-//! Derives the connection limit from the available file descriptors.
+//! Derives the connection limit from the available file descriptors, and the threads from the CPUs.
+
+use std::thread::available_parallelism;
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tracing::warn;
@@ -8,6 +10,11 @@ const RESERVED_FILES: u64 = 512;
 
 /// macOS reports no hard limit on open files, but may reject a soft limit above this.
 const MACOS_OPEN_MAX: u64 = 10_240;
+
+/// Returns the default number of threads for clients and the store. One CPU is left for raft's thread.
+pub fn worker_threads() -> usize {
+    available_parallelism().map_or(1, |cpus| (cpus.get() - 1).max(1))
+}
 
 /// Raises the open file limit as far as possible. Returns how many clients may connect, so that the
 /// WAL can always open its next segment.

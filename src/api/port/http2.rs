@@ -4,6 +4,8 @@
 //! responses, so [`serve`] enforces both.
 
 use std::convert::Infallible;
+use std::future::poll_fn;
+use std::io;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -24,6 +26,7 @@ use tonic::Status;
 use tracing::debug;
 
 use super::authority::AuthorityFilter;
+use super::write_buffer::{BUFFER_BYTES, WriteBuffer};
 use crate::api::body::STREAM_WINDOW_BYTES;
 use crate::api::client::Client;
 use crate::api::dispatch::{self, HEAD_BYTES_MAX, HEADERS_MAX};
@@ -36,8 +39,8 @@ use crate::api::{Api, Limits, body};
 /// Concurrent requests per connection. etcd clients send all calls and watches over one connection.
 const STREAMS_MAX: u32 = 10_000;
 
-/// Memory for a connection: its task, h2's buffers and its header tables.
-pub const CONNECTION_BYTES: usize = 64 << 10;
+/// Memory for a connection: its task, h2's buffers and header tables, and the write buffer.
+pub const CONNECTION_BYTES: usize = (64 << 10) + BUFFER_BYTES;
 
 /// Memory for a request or a stream in progress: its task and its state in h2.
 const STREAM_BYTES: usize = 8 << 10;
@@ -88,7 +91,8 @@ pub async fn serve(client: Arc<Client>, events: Arc<SharedEvents>, mut connectio
         let head_bytes = dispatch::header_bytes(request.headers())
             + request.uri().path_and_query().map_or(0, |target| target.as_str().len());
         let stream = Stream::begin(&activity, client.account().charge(STREAM_BYTES + head_bytes + unread_bytes));
-        async move {
+        // Boxed, because hyper and tokio move this large future several times.
+        Box::pin(async move {
             let (may_wait, response) = if is_grpc {
                 let method = etcd::Method::of_grpc(request.uri().path());
                 (method.is_some_and(etcd::Method::may_wait), dispatch::grpc(&client, method, request).await)
@@ -101,16 +105,18 @@ pub async fn serve(client: Arc<Client>, events: Arc<SharedEvents>, mut connectio
                 (may_wait, response)
             };
             Ok::<_, Infallible>(response.map(|body| Chunks { body, rest: Bytes::new(), stream, may_wait }))
-        }
+        })
     });
-    let mut served = pin!(builder(limits).serve_connection(TokioIo::new(AuthorityFilter::new(connection)), service));
+    let buffer = WriteBuffer::new(connection);
+    let mut served =
+        pin!(builder(limits).serve_connection(TokioIo::new(AuthorityFilter::new(buffer.clone())), service));
     let every = |time| interval_at(Instant::now() + time, time);
     let (mut idle, mut stuck) = (every(limits.header_timeout), every(limits.net.write_timeout));
     let mut is_closing = false;
     loop {
         let should_close = tokio::select! {
             biased;
-            outcome = &mut served => {
+            outcome = drive(served.as_mut(), &buffer, &activity) => {
                 if let Err(error) = outcome {
                     debug!(%error, "client connection failed");
                 }
@@ -138,6 +144,30 @@ pub async fn serve(client: Arc<Client>, events: Arc<SharedEvents>, mut connectio
         // Forgets the requests that ended before.
         activity.was_idle();
     }
+}
+
+/// Drives a connection until it ends, and writes the responses that are ready together at once.
+async fn drive(
+    mut connection: Pin<&mut impl Future<Output = hyper::Result<()>>>,
+    buffer: &WriteBuffer,
+    activity: &Activity,
+) -> io::Result<()> {
+    let mut has_yielded = false;
+    poll_fn(|cx| {
+        // A response wakes this task, and tokio would run it next. After a yield, it runs behind the
+        // other requests that the same commit has completed.
+        if !std::mem::take(&mut has_yielded) && activity.streams.load(Ordering::Relaxed) > 1 {
+            has_yielded = true;
+            cx.waker().wake_by_ref();
+            return Poll::Pending;
+        }
+        if let Poll::Ready(outcome) = connection.as_mut().poll(cx) {
+            return Poll::Ready(outcome.map_err(io::Error::other));
+        }
+        ready!(buffer.poll_drain(cx))?;
+        Poll::Pending
+    })
+    .await
 }
 
 /// Rejects all requests on a connection, then closes it.

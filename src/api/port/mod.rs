@@ -5,6 +5,7 @@ mod http1;
 mod http2;
 mod socket;
 mod starting;
+mod write_buffer;
 
 use std::pin::pin;
 use std::sync::Arc;

@@ -24,6 +24,9 @@ use crate::metrics::{Measurement, Operation, Protocol};
 /// Replies are sent when they reach this size, or when all commands have run.
 const FLUSH_BYTES: usize = 64 << 10;
 
+/// A connection runs commands for this long before other clients get the thread.
+const TIME_SLICE: Duration = Duration::from_millis(2);
+
 /// Runs commands and sends the replies. Returns whether the connection stays open.
 pub async fn run(
     api: &Api,
@@ -51,6 +54,7 @@ pub async fn run(
             output,
             is_admitted: false,
             sending: Duration::ZERO,
+            last_yield: Instant::now(),
         };
         let count = runner.run_all(rest).await?;
         if runner.pipeline.has_unknown_outcome() || runner.client.has_quit {
@@ -76,6 +80,8 @@ struct Runner<'a> {
     is_admitted: bool,
     /// Time spent waiting for the client to read its replies.
     sending: Duration,
+    /// When this connection last let other clients run.
+    last_yield: Instant,
 }
 
 enum PendingReply<'a> {
@@ -104,6 +110,7 @@ impl<'a> Runner<'a> {
             let reply = self.run(admitted.and(command), arguments).await?;
             self.pending.push((reply, measurement));
             count += 1;
+            self.share_thread().await;
             if is_public {
                 break;
             }
@@ -239,8 +246,17 @@ impl<'a> Runner<'a> {
             if self.output.len() > FLUSH_BYTES {
                 self.flush().await?;
             }
+            self.share_thread().await;
         }
         Ok(())
+    }
+
+    /// Yields at the end of a time slice. A pipeline of reads never waits, and would keep the thread.
+    async fn share_thread(&mut self) {
+        if self.last_yield.elapsed() > TIME_SLICE {
+            tokio::task::yield_now().await;
+            self.last_yield = Instant::now();
+        }
     }
 
     async fn flush(&mut self) -> io::Result<()> {
