@@ -49,6 +49,7 @@ class Generator:
             "cpu": 1e5 * cost["cpu"] / operations,
             "generator": 1e5 * report["generator"]["cpu_seconds"] / operations,
             "syncs": cost["syncs"] / operations,
+            "switches": cost["switches"] / operations,
             "memory": cluster.peak_bytes() / 1e6,
         }
         if "written" in cost:

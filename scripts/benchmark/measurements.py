@@ -2,6 +2,7 @@
 clusters unless its docstring says otherwise. It returns the markdown for its section of
 docs/performance/."""
 
+import itertools
 import json
 import os
 import re
@@ -9,13 +10,14 @@ import shutil
 import signal
 import statistics
 import subprocess
+import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
 
 from . import pages
 from .load import Generator
 from .secure import SecureEtcd, SecureRaftkv, SecureRaftkvGrpc
-from .servers import HOME, ApiServer, Echo, Etcd, EtcdJson, Failed, Raftkv, RaftkvGrpc, wait_for
+from .servers import HOME, ApiServer, Echo, Etcd, EtcdJson, Failed, Previous, PreviousGrpc, Raftkv, RaftkvGrpc, wait_for
 
 KEYS = 100_000
 VALUE_BYTES = 128
@@ -25,6 +27,9 @@ SMALL_VALUE_BYTES = 100
 KEY_BYTES = 15
 # While a cluster starts or elects a leader, a write without a response is retried after this timeout.
 RETRY_SECONDS = 0.05
+# A cluster runs undisturbed for this long before its leader fails.
+STEADY_SECONDS = 1.5
+OVERLOAD_SECONDS = 600
 
 # Title, key and unit of each metric.
 LATENCIES = [
@@ -50,7 +55,8 @@ class Bench:
         self.programs, self.pairs, self.seconds = programs, pairs, seconds
         self.trials, self.many_keys = trials, many_keys
         self.generator = Generator(programs["raftkv"])
-        self.systems = [Raftkv] + ([Etcd] if programs.get("etcd") else [])
+        self.systems = [system for system in (Raftkv, Previous, Etcd) if programs.get(system.program)]
+        self.grpc_systems = [system for system in (RaftkvGrpc, PreviousGrpc, Etcd) if programs.get(system.program)]
         self.running = []
         # The load average of the machine before the first measurement.
         self.load_before = 0.0
@@ -64,6 +70,16 @@ class Bench:
     def start(self, system, *args):
         """Returns a cluster that serves requests."""
         return self.create(system, *args).start_ready()
+
+    def start_filled(self, system):
+        """Returns an idle cluster of three nodes with KEYS keys.
+
+        If the clusters of all systems stay up, the runs of a pair are only seconds apart. The speed
+        of a shared machine drifts within minutes."""
+        cluster = self.start(system, 3)
+        self.generator.fill(cluster, KEYS, VALUE_BYTES)
+        cluster.wait_idle()
+        return cluster
 
     def stop(self):
         """Stops all clusters."""
@@ -101,15 +117,13 @@ class Bench:
         self.stop()
         return values["p50"]
 
-    def compare(self, systems, count, flags, clients, prepare=None):
+    def compare(self, systems, count, flags, clients):
         """Puts the same load on each system, `pairs` times. Returns {clients: {system: {metric:
         [values]}}}, and the last report as {clients: {system: report}}."""
         results, reports = {}, {}
         for pair in range(self.pairs):
             for system in systems:
                 cluster = self.start(system, count)
-                if prepare and system is not Echo:
-                    prepare(cluster)
                 for number in clients:
                     print(f"pair {pair + 1}: {count} × {system.name}, {number} clients", flush=True)
                     values, report = self.generator.measure(cluster, self.seconds, *flags, clients=number)
@@ -153,37 +167,34 @@ def writes(bench):
 
 
 def reads(bench):
-    """Throughput, latency and costs of linearizable and of stale reads."""
-
-    def fill(cluster):
-        bench.generator.fill(cluster, KEYS, VALUE_BYTES)
-        cluster.wait_idle()
-
+    """Throughput, latency and costs of linearizable and of stale reads. All clusters stay up."""
     flags = ["--keys", str(KEYS), "--value-bytes", str(VALUE_BYTES), "--reads", "100"]
-    # echo runs next to raftkv: their results are close, and other work on the machine changes
-    # within minutes.
-    systems = [Raftkv, Echo, *([Etcd, EtcdJson] if Etcd in bench.systems else [])]
+    # echo runs next to raftkv, because their results are close.
+    systems = [Raftkv, Echo, *bench.systems[1:], *([EtcdJson] if Etcd in bench.systems else [])]
+    clusters = [bench.start_filled(system) for system in systems]
     text, groups = "", {}
     for consistency in ("linearizable", "stale"):
-        results, _ = bench.compare(systems, 3, [*flags, "--consistency", consistency], (64,), fill)
+        results = {}
+        for pair in range(bench.pairs):
+            print(f"pair {pair + 1}: {consistency} reads", flush=True)
+            for cluster in clusters:
+                values, _ = bench.generator.measure(cluster, bench.seconds, *flags, "--consistency", consistency)
+                collect(results, cluster.name, values)
         text += f"\nThree nodes, 64 clients, {consistency} reads of {VALUE_BYTES} bytes from the leader"
         text += " (serializable in etcd)" if consistency == "stale" else ""
-        text += ":\n\n" + pages.compare(LATENCIES + READ_COSTS, results[64], "echo")
-        groups[consistency] = {system: values["rate"] for system, values in results[64].items()}
+        text += ":\n\n" + pages.compare(LATENCIES + READ_COSTS, results, "echo")
+        groups[consistency] = {system: values["rate"] for system, values in results.items()}
+    bench.stop()
     pages.bars("reads.svg", "Reads per second, three nodes, 64 clients", groups)
     return text + "\n![Reads per second](reads.svg)\n"
 
 
 def secure(bench):
-    """What TLS and authentication cost, and the same load on an equally secured etcd."""
+    """What TLS and authentication cost, and the same load on an equally secured etcd. All
+    clusters stay up."""
     load = ["--keys", str(KEYS), "--value-bytes", str(VALUE_BYTES)]
     systems = [SecureRaftkv, Raftkv, SecureRaftkvGrpc, *([SecureEtcd] if Etcd in bench.systems else [])]
-    # All clusters stay up, so that the runs of a pair are only seconds apart. The speed of a shared
-    # machine drifts by more than the cost of TLS.
-    clusters = {"raftkv, plain" if system is Raftkv else system.name: bench.start(system, 3) for system in systems}
-    for cluster in clusters.values():
-        bench.generator.fill(cluster, KEYS, VALUE_BYTES)
-        cluster.wait_idle()
+    clusters = {"raftkv, plain" if system is Raftkv else system.name: bench.start_filled(system) for system in systems}
     results = {}
     for kind, reads_percent in (("writes", "0"), ("linearizable reads", "100")):
         for pair in range(bench.pairs):
@@ -201,25 +212,23 @@ def secure(bench):
 
 
 def api(bench):
-    """The same etcd clients on both systems: writes, linearizable reads, ranges and watches."""
+    """The same etcd clients on both systems: writes, linearizable reads, ranges and watches. All
+    clusters stay up."""
     load = ["--keys", str(KEYS), "--value-bytes", str(VALUE_BYTES)]
-    systems = [RaftkvGrpc, *([Etcd] if Etcd in bench.systems else [])]
-    results = {}
+    clusters, results = [bench.start_filled(system) for system in bench.grpc_systems], {}
     for pair in range(bench.pairs):
-        for system in systems:
-            print(f"pair {pair + 1}: {system.name}, etcd API", flush=True)
-            cluster = bench.start(system, 3)
-            bench.generator.fill(cluster, KEYS, VALUE_BYTES)
-            cluster.wait_idle()
-            for kind, flags in (("writes", load), ("reads", [*load, "--reads", "100"])):
-                for clients in (64, 256):
+        print(f"pair {pair + 1}: etcd API", flush=True)
+        for kind, flags in (("writes", load), ("reads", [*load, "--reads", "100"])):
+            for clients in (64, 256):
+                for cluster in clusters:
                     values, _ = bench.generator.measure(cluster, bench.seconds, *flags, clients=clients)
                     of_load = {f"{kind}-{clients}-{metric}": values[metric] for metric in ("rate", "cpu")}
-                    collect(results, system.name, of_load)
-            collect(results, system.name, {"ranges": bench.client("range", cluster)["rate"]})
+                    collect(results, cluster.name, of_load)
+        for cluster in clusters:
+            collect(results, cluster.name, {"ranges": bench.client("range", cluster)["rate"]})
             delays = bench.client("watch", cluster)
-            collect(results, system.name, {f"event-{metric}": value for metric, value in delays.items()})
-            bench.stop()
+            collect(results, cluster.name, {f"event-{metric}": value for metric, value in delays.items()})
+    bench.stop()
     metrics = []
     for kind in ("writes", "reads"):
         for clients in (64, 256):
@@ -229,6 +238,19 @@ def api(bench):
     metrics += [(f"{p} from a write to its event, 1000 watchers", f"event-{p}", "ms") for p in ("p50", "p99")]
     text = f"\nThree nodes, values of {VALUE_BYTES} bytes, {KEYS:,} keys, linearizable reads. Clients use gRPC and share "
     return text + "four connections to the leader:\n\n" + pages.compare(metrics, results)
+
+
+def large_values(bench):
+    """Writes of 1 to 256 KiB from etcd clients."""
+    text = ""
+    for kib, keys in ((1, 100_000), (16, 10_000), (256, 1000)):
+        results, _ = bench.compare(bench.grpc_systems, 3, ["--keys", str(keys), "--value-bytes", f"{kib << 10}"], (64,))
+        for values in results[64].values():
+            values["amplification"] = [written / 3 / (kib << 10) for written in values.get("written", [])]
+        metrics = [*LATENCIES[:3], COSTS[0], ("disk bytes per stored byte and member", "amplification", "")]
+        text += f"\nThree nodes, 64 gRPC clients, values of {kib} KiB, {keys:,} keys:\n\n"
+        text += pages.compare(metrics, results[64])
+    return text
 
 
 def kubernetes(bench):
@@ -291,7 +313,8 @@ def lone(bench):
                 values, _ = bench.generator.measure(bench.start(system, count), bench.seconds, *flags, clients=1)
                 bench.stop()
                 collect(results, system.name, values)
-        text += f"\n{nodes(count)}, one client:\n\n" + pages.compare(LATENCIES[:3] + COSTS[:1], results)
+        metrics = [*LATENCIES[:3], COSTS[0], ("context switches of all servers per operation", "switches", "")]
+        text += f"\n{nodes(count)}, one client:\n\n" + pages.compare(metrics, results)
         text += f"\nOne fdatasync: {pages.spread(syncs)} ms. Baseline (round trips and fdatasync): "
         text += f"{pages.spread(baselines)} ms.\n"
         for system, values in results.items():
@@ -374,24 +397,62 @@ def large_state_baseline(bench):
 
 
 def failover(bench):
-    """Time from kill -9 of the leader until another node acknowledges a write. The clusters of all
-    systems run at the same time, and only one of them is under load."""
+    """Time from the failure of the leader until another node acknowledges a write. SIGSTOP stands
+    for a machine that vanishes: its connections stay open and silent. The clusters of all systems
+    run at the same time, and only one of them is under load."""
     results = {}
     clusters = [bench.start(system, 3) for system in bench.systems]
-    for trial in range(bench.trials):
+    for trial, failure in itertools.product(range(bench.trials), (signal.SIGKILL, signal.SIGSTOP)):
+        time.sleep(STEADY_SECONDS)
         for cluster in clusters:
             leader = cluster.leader()
             survivor = next(node for node in cluster.nodes if node is not leader)
             begin = time.monotonic()
-            leader.end(signal.SIGKILL)
-            wait_for_write(cluster, survivor, f"failover-{trial}")
-            collect(results, cluster.name, {"time": 1000 * (time.monotonic() - begin)})
+            leader.process.send_signal(failure)
+            try:
+                wait_for_write(cluster, survivor, f"failover-{trial}")
+                collect(results, cluster.name, {failure.name: 1000 * (time.monotonic() - begin)})
+            finally:
+                leader.end(signal.SIGKILL)
             leader.start()
             cluster.wait_ready(leader)
     bench.stop()
     text = f"\nThree nodes, trials: {bench.trials}. A write without a response is retried after "
     text += f"{RETRY_SECONDS * 1000:.0f} ms (to etcd through its gateway):\n\n"
-    return text + pages.compare([("kill -9 of the leader to the next write", "time", "ms")], results)
+    metrics = [
+        ("kill -9 of the leader to the next write", "SIGKILL", "ms"),
+        ("kill -STOP of the leader to the next write", "SIGSTOP", "ms"),
+    ]
+    return text + pages.compare(metrics, results)
+
+
+def overload(bench):
+    """Elections while clients and other programs want more CPU time and disk bandwidth than there
+    is. The raftkv clusters are under load at the same time."""
+    small = ["--keys", "1000000", "--value-bytes", str(VALUE_BYTES)]
+    loads = [(1024, small), (256, ["--keys", "1000", "--value-bytes", "65536"]), (1024, [*small, "--reads", "50"])]
+    clusters = [bench.start(system, 3) for system in bench.systems if system is not Etcd]
+
+    def run(cluster):
+        term = lambda: cluster.status(cluster.leader())["term"]
+        first_term, operations, end = term(), 0, time.monotonic() + OVERLOAD_SECONDS
+        for clients, flags in itertools.takewhile(lambda _: time.monotonic() < end, itertools.cycle(loads)):
+            timing = ["--warm-up", "0s", "--duration", "20s", "--timeout", "20s"]
+            operations += bench.generator.run(cluster, *timing, *flags, clients=clients)["operations"]
+        return [cluster.name, str(term() - first_term), f"{operations:,}"]
+
+    busy = [subprocess.Popen([sys.executable, "-c", "while True: pass"]) for _ in range(os.cpu_count())]
+    try:
+        with ThreadPoolExecutor() as pool:
+            rows = list(pool.map(run, clusters))
+    finally:
+        for process in busy:
+            process.kill()
+            process.wait()
+    bench.stop()
+    text = f"\nThree nodes for {OVERLOAD_SECONDS // 60} minutes, beside a busy loop for each CPU. The load changes "
+    text += "every 20 s: 1024 writers of a million small values, 256 writers of 64 KiB, and 1024 clients that read "
+    return text + "and write:\n\n" + pages.table(["", "elections", "operations"], rows)
 
 
 def start(bench):
@@ -546,16 +607,18 @@ MEASUREMENTS = {
     "reads": reads,
     "secure": secure,
     "api": api,
+    "large-values": large_values,
     "kubernetes": kubernetes,
     "lone": lone,
     "memory": memory,
     "failover": failover,
+    "overload": overload,
     "start": start,
     "snapshot": snapshot,
     "growth": growth,
     "watches": watches,
     "lists": lists,
 }
-# Not part of `all`. `growth` is slow, and etcd needs tens of gigabytes of disk for it. The others
-# need Go.
-ON_REQUEST = {"growth", "api", "kubernetes", "watches", "lists"}
+# Not part of `all`. `growth` and `overload` are slow, and etcd needs tens of gigabytes of disk for
+# `growth`. The others need Go.
+ON_REQUEST = {"growth", "overload", "api", "kubernetes", "watches", "lists"}

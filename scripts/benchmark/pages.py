@@ -6,7 +6,7 @@ from html import escape
 from pathlib import Path
 
 PAGES = Path("docs/performance")
-COLORS = {"raftkv": "#c2410c", "etcd": "#1d4ed8", "etcd-json": "#7aa2f7", "echo": "#6b7280"}
+COLORS = {"raftkv": "#c2410c", "previous": "#fdba74", "etcd": "#1d4ed8", "etcd-json": "#7aa2f7", "echo": "#6b7280"}
 
 
 def number(value):

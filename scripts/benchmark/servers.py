@@ -3,6 +3,7 @@ their leader, and reads their costs from the kernel and from their metrics. Thei
 target/bench/."""
 
 import base64
+import contextlib
 import http.client
 import json
 import os
@@ -93,6 +94,7 @@ class Cluster:
         return {
             "cpu": sum(node.cpu_seconds() for node in running),
             "written": written_bytes(),
+            "switches": sum(node.context_switches() for node in running),
             "syncs": sum(self.syncs(node) for node in running),
         }
 
@@ -153,6 +155,19 @@ class RaftkvGrpc(Raftkv):
 
     def load_flags(self, clients):
         return grpc_flags(clients)
+
+
+class Previous(Raftkv):
+    """Another build of raftkv, from --previous."""
+
+    name = program = "previous"
+
+    def __init__(self, binary, count, node_prefix=name):
+        super().__init__(binary, count, node_prefix)
+
+
+class PreviousGrpc(Previous, RaftkvGrpc):
+    """The same with etcd clients."""
 
 
 def grpc_flags(clients):
@@ -331,6 +346,14 @@ class Node:
         # 14 and 15.
         fields = Path(f"/proc/{self.process.pid}/stat").read_text().rpartition(")")[2].split()
         return (int(fields[11]) + int(fields[12])) / TICKS_PER_SECOND
+
+    def context_switches(self):
+        """Returns how often the threads that exist now have left a CPU."""
+        total = 0
+        for status in Path(f"/proc/{self.process.pid}/task").glob("*/status"):
+            with contextlib.suppress(OSError):  # The thread has just ended.
+                total += sum(map(int, re.findall(r"ctxt_switches:\s+(\d+)", status.read_text())))
+        return total
 
     def memory_bytes(self, field):
         """Returns the current memory for `VmRSS`, and the peak for `VmHWM`."""
