@@ -55,12 +55,15 @@ fn key_expires_although_its_ttl_is_written_back() {
     let script = "local left = redis.call('PTTL', 'window')
         if left > 0 then redis.call('SET', 'window', 1, 'PX', left) end
         return left";
-    query(&mut connection, "SET window 0 PX 1000");
-    crate::harness::wait_for("the key expires", || {
-        let left: i64 = redis::cmd("EVAL").arg(script).arg(0).query(&mut connection).unwrap();
-        assert_ne!(left, -1, "the key has lost its TTL");
-        (left == -2).then_some(())
-    });
+    // A busy limiter also sees the last millisecond of the window.
+    for ttl_millis in [1000, 2, 1] {
+        query(&mut connection, &format!("SET window 0 PX {ttl_millis}"));
+        crate::harness::wait_for(&format!("a key with a TTL of {ttl_millis} ms expires"), || {
+            let left: i64 = redis::cmd("EVAL").arg(script).arg(0).query(&mut connection).unwrap();
+            assert_ne!(left, -1, "the key has lost its TTL");
+            (left == -2).then_some(())
+        });
+    }
 }
 
 #[test]

@@ -115,15 +115,16 @@ impl<'a> Workspace<'a> {
     ///
     /// A new TTL starts only at the next clock reading in the log. Without this rule, a key whose TTL
     /// is written back more often than that would never expire. The result is a millisecond short,
-    /// so that it differs from a renewal with the full TTL.
+    /// so that it differs from a renewal with the full TTL, but at least 1 ms, which is a valid TTL.
     pub fn show_ttl(&mut self, key: &[u8], left_millis: u64) -> u64 {
         let sets_ttl =
             |op: &Op<'_>| matches!(op, Op::Put { key: written, lease: Attach::TtlMillis(_), .. } if **written == *key);
-        if left_millis <= 1 || self.effects.writes.iter().any(sets_ttl) {
+        if left_millis == 0 || self.effects.writes.iter().any(sets_ttl) {
             return left_millis;
         }
-        self.seen_ttls.insert(key.to_vec(), (left_millis - 1, self.lease_of(key)));
-        left_millis - 1
+        let shown_millis = (left_millis - 1).max(1);
+        self.seen_ttls.insert(key.to_vec(), (shown_millis, self.lease_of(key)));
+        shown_millis
     }
 
     fn lease_of(&self, key: &[u8]) -> u64 {
