@@ -50,7 +50,7 @@ pub fn run(config: Config) -> Result<(), Error> {
     let shares = Shares::new(&config);
     shares.tune_allocator();
     let clients = runtime("worker", config.worker_threads.unwrap_or_else(resources::worker_threads))?;
-    // Raft has its own thread, so that no client load can delay a heartbeat.
+    // In a cluster, raft has its own thread, so that client load cannot delay heartbeats.
     let raft = runtime("raft", 1)?;
     let outcome = clients.block_on(serve(config, shares, raft.handle(), started));
     // Do not wait for a thread that is still reading a long log or writing a snapshot.
@@ -167,7 +167,7 @@ async fn prepare(
         .map(|ports| ports.reject_after(config.request_timeout, tls.clone()))
         .transpose()
         .map_err(Error::Runtime)?;
-    // Raft stays on this runtime. Its thread also opens the directory, so a hung disk does not block signals.
+    // This selects raft's runtime. It also keeps a hung disk from blocking signals.
     let prepared = raft.spawn(Prepared::new(options, metrics.log.clone())).await.expect("startup does not panic")?;
     raftkv_log::blocking::run(|| protections.record()).await?;
     drop(rejecting);

@@ -351,6 +351,20 @@ impl Node {
         peak.trim().trim_end_matches(" kB").parse::<u64>().unwrap() * 1024
     }
 
+    /// Returns how often the threads with this name have left the CPU. Works on Linux only.
+    pub fn context_switches(&self, thread_name: &str) -> u64 {
+        let threads = fs::read_dir(format!("/proc/{}/task", self.pid().as_raw_nonzero())).unwrap();
+        let of_thread = |thread: fs::DirEntry| {
+            // A thread may end meanwhile.
+            let status = fs::read_to_string(thread.path().join("status")).ok()?;
+            let field = |name| status.lines().find_map(|line| line.strip_prefix(name)).map(str::trim);
+            let count = |name| field(name)?.parse::<u64>().ok();
+            field("Name:").filter(|name| *name == thread_name)?;
+            Some(count("voluntary_ctxt_switches:")? + count("nonvoluntary_ctxt_switches:")?)
+        };
+        threads.flatten().filter_map(of_thread).sum()
+    }
+
     pub fn is_running(&mut self) -> bool {
         self.process.as_mut().is_some_and(|child| child.try_wait().unwrap().is_none())
     }

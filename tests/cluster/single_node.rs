@@ -7,6 +7,7 @@ use std::net::TcpStream;
 use rustix::process::Signal;
 
 use crate::harness::{Cluster, Node, request, wait_for};
+use crate::requirements::require_path;
 
 #[test]
 fn acknowledged_writes_survive_kill_9() {
@@ -82,4 +83,27 @@ fn wait_for_second_connection(node: &Node) {
         let metrics = request("GET", node.port, "/metrics", b"").unwrap().text();
         metrics.contains("raftkv_client_connections 2\n").then_some(())
     });
+}
+
+/// The thread protects heartbeats from client load. Without peers, it would only add latency.
+#[test]
+fn raft_moves_to_its_thread_when_a_member_joins() {
+    const WRITES: u64 = 200;
+    if !require_path("/proc/self/task") {
+        return;
+    }
+    let mut cluster = Cluster::start(1);
+    let switches_of_writes = |node: &Node| {
+        let before = node.context_switches("raft");
+        (0..WRITES).for_each(|_| node.must_put("key", "value"));
+        node.context_switches("raft").saturating_sub(before)
+    };
+    let alone = switches_of_writes(&cluster.nodes[0]);
+    assert!(alone < WRITES / 2, "raft's thread woke up {alone} times");
+
+    // A member that never starts sends nothing, so only the writes wake the thread.
+    let second = cluster.new_member(2);
+    cluster.nodes[0].must_add(2, &cluster.nodes[second].url());
+    let with_peer = switches_of_writes(&cluster.nodes[0]);
+    assert!(with_peer > WRITES / 2, "raft's thread woke up {with_peer} times");
 }

@@ -2,7 +2,7 @@
 //!
 //! h2 flushes after each DATA frame of more than 256 bytes. A gRPC response then takes two writes,
 //! because its trailers follow the data. So this buffer ignores h2's flushes, and the connection's
-//! task flushes it once, when h2 has nothing more to write.
+//! task calls [`WriteBuffer::poll_drain`] once, when h2 has nothing more to write.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
@@ -57,6 +57,7 @@ impl AsyncWrite for WriteBuffer {
         true
     }
 
+    /// Does nothing. The connection's task must drain the buffer before it waits.
     fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
         Poll::Ready(Ok(()))
     }

@@ -8,8 +8,8 @@ use tokio::sync::watch;
 use tracing::info;
 
 use super::core::Core;
+use super::failure_detector::FailureDetector;
 use super::members::Members;
-use super::silence::Silence;
 use crate::channel::Leadership;
 use crate::metrics::Metrics;
 use crate::status::Role;
@@ -25,7 +25,7 @@ pub struct Election {
     last_heard: BTreeMap<u64, u64>,
     /// Members with a large apply backlog.
     congested: BTreeSet<u64>,
-    silence: Silence,
+    detector: FailureDetector,
     /// Remaining fast ticks. The election clock runs faster until they are used up.
     fast_ticks: usize,
     /// The leadership whose process was last reported gone.
@@ -52,7 +52,7 @@ impl Election {
             published,
             last_heard: BTreeMap::new(),
             congested: BTreeSet::new(),
-            silence: Silence::new(timeout_ticks as u64, tick),
+            detector: FailureDetector::new(timeout_ticks as u64, tick),
             fast_ticks: 0,
             reported_gone: Leadership::default(),
             campaigned_at_start: false,
@@ -71,8 +71,9 @@ impl Election {
         if members.may_vote() || core.is_leader() {
             core.tick();
         }
-        if self.silence.tick() && self.leader() != 0 && self.suspect_leader(core, members) {
+        if self.detector.tick() && self.leader() != 0 && may_campaign(core, members) {
             info!(leader = self.leader(), "the leader has fallen silent");
+            self.speed_up_election(core);
         }
         self.campaign_at_start(core, members, true);
     }
@@ -100,21 +101,18 @@ impl Election {
     /// then still hear from the leader and deny their votes. This happens once per term, so a false
     /// alarm cannot keep disrupting the cluster.
     pub fn on_leader_gone(&mut self, core: &mut Core, members: &Members) {
-        if self.reported_gone != self.leadership && self.suspect_leader(core, members) {
+        if self.reported_gone != self.leadership && may_campaign(core, members) {
             info!(leader = self.leader(), "the leader's process is gone");
+            self.speed_up_election(core);
             self.reported_gone = self.leadership;
         }
     }
 
     /// Stops rejecting candidates, and runs the election clock faster for up to two elections.
-    /// Timeouts stay randomized to avoid split votes. Returns false if this member may not campaign.
-    fn suspect_leader(&mut self, core: &mut Core, members: &Members) -> bool {
-        let may_campaign = members.may_vote() && core.role() == Role::Follower;
-        if may_campaign {
-            core.end_lease();
-            self.fast_ticks = 3 * self.timeout_ticks;
-        }
-        may_campaign
+    /// Timeouts stay randomized to avoid split votes.
+    fn speed_up_election(&mut self, core: &mut Core) {
+        core.end_lease();
+        self.fast_ticks = 3 * self.timeout_ticks;
     }
 
     pub fn has_fast_ticks(&self) -> bool {
@@ -136,12 +134,7 @@ impl Election {
     /// Records a message from `member`.
     pub fn heard(&mut self, member: u64, now: u64) {
         self.last_heard.insert(member, now);
-        self.note_activity(member);
-    }
-
-    /// Records that `member` is sending, even if its message is not complete yet.
-    pub fn note_activity(&mut self, member: u64) {
-        self.silence.heard(member);
+        self.detector.heard(member);
         if member == self.leadership.leader {
             self.fast_ticks = 0;
         }
@@ -207,10 +200,14 @@ impl Election {
         self.published.send_replace(leadership);
         if leadership.leader != 0 {
             self.fast_ticks = 0;
-            self.silence.watch(leadership);
+            self.detector.watch(leadership);
         }
         Some(leadership)
     }
+}
+
+fn may_campaign(core: &Core, members: &Members) -> bool {
+    members.may_vote() && core.role() == Role::Follower
 }
 
 #[cfg(test)]

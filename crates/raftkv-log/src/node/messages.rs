@@ -40,7 +40,7 @@ impl<A: Send + 'static> Node<A> {
     pub(super) fn on_peer(&mut self, event: Event) -> Result<(), Stopped> {
         match event {
             Event::Message(message) => return self.on_message(message),
-            Event::Receiving { peer } => self.election.note_activity(peer),
+            Event::PartialMessage { peer } => return self.on_partial_message(peer),
             Event::Snapshot { message } => self.snapshotter.open(message),
             Event::SnapshotSent { peer, delivered } => {
                 self.snapshotter.on_sent(peer, delivered, &mut self.core, self.now);
@@ -83,6 +83,7 @@ impl<A: Send + 'static> Node<A> {
             }
             Event::StreamOpened { peer } => {
                 self.members.attached(peer);
+                // The peer's response resumes its replication without waiting for a tick.
                 self.core.send_heartbeats();
                 self.election.campaign_at_start(&mut self.core, &self.members, false);
             }
@@ -126,6 +127,21 @@ impl<A: Send + 'static> Node<A> {
             );
         }
         Ok(())
+    }
+
+    /// Treats a part of the leader's message as a heartbeat.
+    ///
+    /// On a slow link, heartbeats queue behind a large message for longer than the election timeout.
+    /// The follower must not campaign then, and it must respond, or the leader would lose its quorum.
+    /// The heartbeat has no commit index and no context, so it commits nothing and confirms no read.
+    fn on_partial_message(&mut self, peer: u64) -> Result<(), Stopped> {
+        let status = self.core.status();
+        if peer != status.leader {
+            return Ok(());
+        }
+        let mut heartbeat = Message { from: peer, to: status.id, term: status.term, ..Message::default() };
+        heartbeat.set_msg_type(MessageType::MsgHeartbeat);
+        self.on_message(heartbeat)
     }
 
     fn on_message(&mut self, message: Message) -> Result<(), Stopped> {

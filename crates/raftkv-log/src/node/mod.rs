@@ -8,7 +8,7 @@
 //! | file | owns |
 //! |---|---|
 //! | `core` | raft, and which message must wait for which write |
-//! | `election`, `silence` | the current leader, member liveness, early elections |
+//! | `election`, `failure_detector` | the current leader, member liveness, early elections |
 //! | `durable_log` | in-flight appends, free disk space |
 //! | `hung_disk` | hung disk detection, and the leader's reaction |
 //! | `proposals` | pending writes, group commit, forwarding to the leader |
@@ -29,6 +29,7 @@ pub mod core;
 mod decision;
 mod durable_log;
 mod election;
+mod failure_detector;
 #[cfg(any(test, feature = "testing"))]
 #[path = "../../testing/node/fuzzing.rs"]
 pub mod fuzzing;
@@ -48,7 +49,6 @@ mod replay;
 mod report;
 mod retention;
 mod rules;
-mod silence;
 mod snapshotter;
 #[cfg(test)]
 mod tests;
@@ -58,6 +58,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use raft::eraftpb::{ConfChangeV2, EntryType, Message, MessageType};
+use tokio::runtime;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinError;
 use tokio::time::{MissedTickBehavior, timeout};
@@ -120,13 +121,6 @@ pub struct Settings {
     pub reserve_bytes: u64,
     /// Maximum size of the entries in one message, unless a single entry is larger.
     pub message_bytes_max: u64,
-}
-
-impl Settings {
-    /// Converts a duration to ticks, rounding up.
-    fn ticks(&self, time: Duration) -> u64 {
-        time.as_micros().div_ceil(self.tick.as_micros().max(1)) as u64
-    }
 }
 
 /// The node's connections to the service, the disk and its peers.
@@ -240,7 +234,7 @@ impl<A: Send + 'static> Node<A> {
         let Settings { id, process: Process { boot, .. }, election_ticks, reserve_bytes, request_timeout, .. } =
             settings;
         metrics.raft_commit_index.set(core.status().commit.cast_signed());
-        let request_ticks = settings.ticks(request_timeout);
+        let request_ticks = timer::ticks(request_timeout, settings.tick);
         // Without unapplied entries, the transport already has the right members. A joining member
         // got them from a peer, while its own log only has the initial members' original URLs.
         let last_index_at_start = Some(core.last_index()).filter(|end| *end > applied);
@@ -271,12 +265,30 @@ impl<A: Send + 'static> Node<A> {
 
     /// Runs until `stop` is cancelled and leadership is transferred, or until a fatal error.
     pub async fn run(mut self, stop: CancellationToken) -> Result<(), Stopped> {
-        let outcome =
-            if self.members.is_removed(self.settings.id) { Err(Stopped::Removed) } else { self.serve(stop).await };
+        let outcome = self.serve(&stop, |_| false).await;
         self.close(outcome).await
     }
 
-    async fn serve(&mut self, stop: CancellationToken) -> Result<(), Stopped> {
+    /// Like [`Node::run`], but moves to `runtime` once the cluster has another member.
+    ///
+    /// A single member stays on the current runtime, which saves two thread wake-ups per request. It
+    /// sends no heartbeats that a busy thread could delay.
+    pub async fn run_and_migrate(mut self, runtime: runtime::Handle, stop: CancellationToken) -> Result<(), Stopped> {
+        match self.serve(&stop, Self::has_peers).await {
+            Ok(()) if !self.has_stopped() => blocking::finished(runtime.spawn(self.run(stop))).await,
+            outcome => self.close(outcome).await,
+        }
+    }
+
+    fn has_peers(&self) -> bool {
+        self.members.iter().any(|member| member.id != self.settings.id)
+    }
+
+    /// Handles events until the node has stopped, or `until` holds after a turn.
+    async fn serve(&mut self, stop: &CancellationToken, until: fn(&Self) -> bool) -> Result<(), Stopped> {
+        if self.members.is_removed(self.settings.id) {
+            return Err(Stopped::Removed);
+        }
         let mut ticks = tokio::time::interval(self.settings.tick);
         // Skip missed ticks after a pause. Otherwise the node would start an election before it
         // reads the queued heartbeats.
@@ -287,7 +299,7 @@ impl<A: Send + 'static> Node<A> {
         let mut stopped = std::pin::pin!(stop.cancelled());
         loop {
             self.turn()?;
-            if self.has_stopped() {
+            if self.has_stopped() || until(self) {
                 return Ok(());
             }
             let event = tokio::select! {

@@ -11,6 +11,8 @@
 
 use std::time::Duration;
 
+use super::timer::ticks;
+
 /// A state up to this size is cheap to write.
 const SMALL_STATE_BYTES: u64 = 1 << 20;
 
@@ -116,7 +118,7 @@ pub struct Retention {
 impl Retention {
     /// Continues from the snapshot at `index`. `tick` is the time between two ticks.
     pub fn new(policy: Policy, tick: Duration, index: u64, file_bytes: u64) -> Self {
-        let interval_ticks = policy.interval.as_micros().div_ceil(tick.as_micros().max(1)) as u64;
+        let interval_ticks = ticks(policy.interval, tick);
         Retention { policy, index, file_bytes, log: Growth::default(), tick: 0, interval_ticks, free_bytes: u64::MAX }
     }
 

@@ -1,10 +1,17 @@
-//! An optional timer for the node's `select!` loop. While it is not set, it waits forever.
+//! Time in the node: ticks, and optional timers for its `select!` loop.
 
 use std::future::pending;
 use std::pin::Pin;
+use std::time::Duration;
 
 use tokio::time::{Instant, Sleep, sleep_until};
 
+/// Converts a duration to ticks, rounding up.
+pub fn ticks(time: Duration, tick: Duration) -> u64 {
+    time.as_micros().div_ceil(tick.as_micros().max(1)) as u64
+}
+
+/// A timer that waits forever while it is not set.
 #[derive(Default)]
 pub struct Timer(Option<Pin<Box<Sleep>>>);
 

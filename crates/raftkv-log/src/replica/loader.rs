@@ -1,6 +1,6 @@
 //! Loads snapshots into memory, starting while they are still being received.
 //!
-//! A thread reads the file behind the transport, which writes it. If raft then installs that
+//! A thread tails the file while the transport writes it. If raft then installs that
 //! snapshot, its state is ready or nearly so. In any other case, the state is read from the finished
 //! file. So a failed preload only costs time.
 
@@ -26,8 +26,8 @@ type Loaded<S> = (SeenRequests, S);
 
 /// Loads the snapshots of one member.
 pub struct Loader<S> {
-    /// Held while a second state is in memory. No preload starts meanwhile.
-    second_state: Arc<Semaphore>,
+    /// Limits memory use: no preload starts while another load holds this.
+    preload_slot: Arc<Semaphore>,
     /// The preload of the last snapshot that was received completely, with its index.
     received: Mutex<Option<(u64, Preload<S>)>>,
 }
@@ -42,12 +42,12 @@ pub struct Preload<S> {
 
 impl<S: StateMachine> Loader<S> {
     pub fn new() -> Self {
-        Loader { second_state: Arc::new(Semaphore::new(1)), received: Mutex::new(None) }
+        Loader { preload_slot: Arc::new(Semaphore::new(1)), received: Mutex::new(None) }
     }
 
     /// Starts to load an incoming snapshot, unless another one is being loaded.
     pub fn preload(&self, incoming: &Incoming) -> Option<Preload<S>> {
-        let permit = self.second_state.clone().try_acquire_owned().ok()?;
+        let permit = self.preload_slot.clone().try_acquire_owned().ok()?;
         Preload::start(incoming, permit).inspect_err(|error| debug!(%error, "cannot preload a snapshot")).ok()
     }
 
@@ -63,7 +63,8 @@ impl<S: StateMachine> Loader<S> {
         match preload.and_then(|(_, preload)| preload.finish()) {
             Some((loaded, _permit)) => install(loaded),
             None => {
-                let _permit = self.second_state.try_acquire();
+                // Raft needs this snapshot, so load it even if a preload holds the slot.
+                let _permit = self.preload_slot.try_acquire();
                 install(read(index, data)?);
             }
         }
@@ -84,14 +85,15 @@ impl<S> fmt::Debug for Loader<S> {
 impl<S: StateMachine> Preload<S> {
     fn start(incoming: &Incoming, permit: OwnedSemaphorePermit) -> Result<Self, Error> {
         let (file, path) = incoming.reopen()?;
-        let ((sizes, growth), (claim, claimed)) = (mpsc::channel(), mpsc::channel());
+        let (sizes, sizes_out) = mpsc::channel();
+        let (claim, claim_out) = mpsc::channel();
         let load = move || {
-            let (meta, mut data) = SnapshotReader::follow(file, &path, Box::new(move || growth.recv().ok()))?;
+            let (meta, mut data) = SnapshotReader::follow(file, &path, Box::new(move || sizes_out.recv().ok()))?;
             read(meta.index, &mut data)
         };
         let thread = thread::Builder::new().name("preload".to_owned()).spawn(move || {
             let loaded = load().inspect_err(|error| debug!(%error, "gave up preloading a snapshot")).ok()?;
-            claimed.recv_timeout(CLAIM_TIMEOUT).ok().map(|()| (loaded, permit))
+            claim_out.recv_timeout(CLAIM_TIMEOUT).ok().map(|()| (loaded, permit))
         })?;
         Ok(Preload { sizes, claim, thread })
     }

@@ -185,8 +185,8 @@ pub struct Prepared<S> {
     started: Started<S>,
     environment: RealEnvironment,
     profile: Profile,
-    /// The runtime to which the peer port belongs.
-    runtime: runtime::Handle,
+    /// The runtime for raft and the peer connections. The peer port is bound to it.
+    raft_runtime: runtime::Handle,
 }
 
 impl<S: StateMachine> Prepared<S> {
@@ -218,7 +218,7 @@ impl<S: StateMachine> Prepared<S> {
         let started: Started<S> = startup::open(&options.startup, &data_dir, &environment).await?;
         let name = format!("member-{}", started.opened.identity.member);
         let profile = Profile { name, command_format: S::FORMAT, ..Profile::default() };
-        Ok(Prepared { options, metrics, lock, started, environment, profile, runtime: runtime::Handle::current() })
+        Ok(Prepared { options, metrics, lock, started, environment, profile, raft_runtime: runtime::Handle::current() })
     }
 
     /// Returns the ID of this member, which the cluster may have chosen.
@@ -245,7 +245,8 @@ impl<S: StateMachine> Prepared<S> {
     /// Starts the tasks. From now on the member takes part in the cluster.
     ///
     /// The state machine runs on the current runtime. Raft and the peer connections run on the one that
-    /// ran [`Prepared::new`]. If that is a separate one, a busy service cannot delay heartbeats.
+    /// ran [`Prepared::new`]. If that is a separate one, a busy service cannot delay heartbeats. A
+    /// member that starts alone runs raft beside the state machine until another member is added.
     ///
     /// # Errors
     ///
@@ -255,9 +256,7 @@ impl<S: StateMachine> Prepared<S> {
     ///
     /// Panics outside of a Tokio runtime.
     pub fn start(self) -> Result<Replica<S>, StartError> {
-        let Prepared { options, metrics, lock, started, environment, profile, runtime } = self;
-        let service_runtime = runtime::Handle::current();
-        let _entered = runtime.enter();
+        let Prepared { options, metrics, lock, started, environment, profile, raft_runtime } = self;
         let Started { opened, members, own_urls, monitor } = started;
         let id = opened.identity.member;
         let process = opened.process(profile);
@@ -281,6 +280,7 @@ impl<S: StateMachine> Prepared<S> {
             let _held = &log_lock;
             drop(wal_events_in.send(event));
         })?;
+        let entered = raft_runtime.enter();
         let transport = Transport::start(
             transport::Settings {
                 id,
@@ -299,6 +299,7 @@ impl<S: StateMachine> Prepared<S> {
             peer_events_in.clone(),
             CancellationToken::new(),
         );
+        drop(entered);
         let settings = node::Settings {
             id,
             bootstrap_hash: identity.bootstrap_hash,
@@ -330,7 +331,8 @@ impl<S: StateMachine> Prepared<S> {
             own_urls: own_urls.into(),
             tls: options.tls,
         };
-        let (node, view) = (Node::new(settings, replay, io).run(stop.clone()), applier.view());
+        let node = Node::new(settings, replay, io).run_and_migrate(raft_runtime.clone(), stop.clone());
+        let view = applier.view();
         let node = async move {
             let outcome = node.await;
             // Without a cluster ID, the removal notice may have come from an older cluster.
@@ -339,9 +341,9 @@ impl<S: StateMachine> Prepared<S> {
             }
             outcome
         };
-        tokio::spawn(monitor.run(environment, peer_events_in));
+        raft_runtime.spawn(monitor.run(environment, peer_events_in));
         let node = tokio::spawn(holding(lock.clone(), node));
-        let applier = service_runtime.spawn(holding(lock, applier.run(commits_out)));
+        let applier = tokio::spawn(holding(lock, applier.run(commits_out)));
         Ok(Replica { id, handle, running: tokio::spawn(run(node, applier)), outcome: None, stop })
     }
 }

@@ -29,7 +29,7 @@ pub enum Event {
     /// content.
     Message(Message),
     /// A part of a long message has arrived: the link is slow, but the peer is alive.
-    Receiving { peer: u64 },
+    PartialMessage { peer: u64 },
     /// Member `from` forwards writes to the leader.
     ///
     /// Dropping `reply` tells the member that their outcome is unknown.

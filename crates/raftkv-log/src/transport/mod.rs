@@ -177,6 +177,8 @@ pub trait Peers: Send {
     fn reconfigure(&self, leader: u64, body: Bytes) -> ForwardFuture<Bytes>;
 
     /// Sets the leader that this member reports to its peers, 0 for none.
+    ///
+    /// Unless it is this member, queued appends may be dropped.
     fn set_leader(&self, leader: u64);
 
     /// Sets the cluster ID once the node knows it. Members of other clusters are then rejected.
@@ -241,7 +243,7 @@ impl Peers for Transport {
     }
 
     fn set_leader(&self, leader: u64) {
-        self.supervisor.shared.set_leader(leader);
+        self.supervisor.set_leader(leader);
     }
 
     fn set_cluster_id(&self, cluster_id: ClusterId) {

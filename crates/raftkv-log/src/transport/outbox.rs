@@ -189,6 +189,12 @@ impl Outbox {
         queues.sequence
     }
 
+    /// Drops the queued messages with entries.
+    pub fn drop_appends(&self) {
+        let mut queues = self.lock();
+        queues.bytes -= queues.bulk.drain(..).map(|message| memory_size(&message)).sum::<usize>();
+    }
+
     /// Drops all messages and closes the stream, because the peer is removed.
     ///
     /// The outbox accepts no further messages.

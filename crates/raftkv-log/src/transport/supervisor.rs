@@ -37,6 +37,15 @@ impl Supervisor {
         peers.iter().map(|peer| peer.status()).collect()
     }
 
+    /// Records the leader. A former leader drops its queued appends, because on a slow link they would
+    /// keep its followers from electing the next one.
+    pub fn set_leader(&self, leader: u64) {
+        self.shared.set_leader(leader);
+        if leader != self.shared.identity.id {
+            locked(&self.peers).values().for_each(|peer| peer.outbox.drop_appends());
+        }
+    }
+
     /// Makes `members` the listed peers.
     ///
     /// Adds new members, updates URLs and removes peers that are no longer listed. Peers that were

@@ -2,20 +2,22 @@
 
 use std::future::Future;
 
+use tokio::runtime::Handle;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-/// Runs tasks, and cancels them when the transport closes.
+/// Runs tasks on the runtime that started the transport, and cancels them when the transport closes.
 pub struct Tasks {
     /// Cancelled when the transport closes.
     pub stop: CancellationToken,
     tracker: TaskTracker,
+    runtime: Handle,
 }
 
 impl Tasks {
     pub fn new(stop: CancellationToken) -> Self {
-        Tasks { stop, tracker: TaskTracker::new() }
+        Tasks { stop, tracker: TaskTracker::new(), runtime: Handle::current() }
     }
 
     /// Runs a task until it ends or the transport closes.
@@ -25,13 +27,13 @@ impl Tasks {
 
     /// Runs a task that exits on its own when the transport closes.
     pub fn spawn_stopping(&self, task: impl Future<Output = ()> + Send + 'static) {
-        self.tracker.spawn(task);
+        self.tracker.spawn_on(task, &self.runtime);
     }
 
     /// Runs a task until it ends or `stop` is cancelled. `stop` must be a child of [`Tasks::stop`].
     pub fn spawn_until(&self, stop: &CancellationToken, task: impl Future<Output = ()> + Send + 'static) {
         let stop = stop.clone();
-        self.tracker.spawn(async move {
+        self.spawn_stopping(async move {
             // `None` means cancelled. A task has no result either way.
             stop.run_until_cancelled(task).await;
         });

@@ -2,9 +2,10 @@
 //! leads (Raft thesis, section 6.4).
 //!
 //! Raft confirms it with a round of heartbeats. That round is unnecessary if the leader and the
-//! follower that asks are a quorum, as in a cluster of three. The leader responds in its term, and
-//! the follower ignores a response from an older term than its own. So neither had voted in a later
-//! term when the read began, and no later leader existed. No clock is involved.
+//! follower that asks are a quorum, as in a cluster of three. The response carries the leader's
+//! term, and the follower drops it if its own term is higher. So if the follower accepts it, neither
+//! member had voted in a later term when the read began. Every quorum includes one of them, so no
+//! later leader existed. No clock is involved.
 
 use raft::eraftpb::{Message, MessageType};
 

@@ -6,6 +6,7 @@ mod first_start;
 mod leader;
 mod replacement;
 mod requests;
+mod slow_link;
 mod snapshots;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -113,6 +114,8 @@ pub struct FakePeersState {
     /// The peer list that the node last set.
     listed: Vec<Member>,
     dropped: BTreeSet<u64>,
+    /// The last message that the node has sent.
+    last_sent: Option<Message>,
 }
 
 /// A request that the node forwards to the leader, and its response channel.
@@ -156,6 +159,7 @@ impl FakePeers {
 
 impl Peers for FakePeers {
     fn send(&self, messages: Vec<Message>) {
+        self.state().last_sent = messages.last().cloned();
         for message in messages.into_iter().filter(|message| self.state().up.contains(&message.to)) {
             let mut response = agree(&message);
             if let Some(response) = &mut response

@@ -162,7 +162,7 @@ proptest! {
     /// response, and all queues end up empty.
     #[test]
     fn each_request_gets_one_correct_response(steps in prop::collection::vec((0..9u8, 0..10u8), 1..60)) {
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build().unwrap();
+        let runtime = runtime::Builder::new_current_thread().enable_time().start_paused(true).build().unwrap();
         runtime.block_on(run(steps));
     }
 }

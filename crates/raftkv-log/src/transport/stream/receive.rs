@@ -25,7 +25,7 @@ use crate::transport::shared::Shared;
 /// The backoff resets after a stream has been open for this long.
 const STABLE_AFTER: Duration = Duration::from_secs(1);
 /// While a frame is incomplete, the node is told at this interval that the peer is still sending.
-const RECEIVING_INTERVAL: Duration = Duration::from_millis(50);
+const PARTIAL_MESSAGE_INTERVAL: Duration = Duration::from_millis(50);
 /// An unlisted peer is dropped after this time without a stream.
 const UNLISTED_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -178,7 +178,6 @@ where
         };
         peer.counters.received_bytes.inc_by(chunk.len() as u64);
         decoder.push(chunk);
-        let mut has_delivered = false;
         loop {
             let delivered = match decoder.next() {
                 Ok(None) => break,
@@ -189,16 +188,13 @@ where
                 shared.count_rejected(error.token());
                 return format!("closed the stream: {error}");
             }
-            has_delivered = true;
+            last_event = Instant::now();
         }
-        let is_slow = !has_delivered && !decoder.is_empty() && last_event.elapsed() >= RECEIVING_INTERVAL;
-        if is_slow {
-            shared.events.send(Event::Receiving { peer: peer.id }).await;
+        if !decoder.is_empty() && last_event.elapsed() >= PARTIAL_MESSAGE_INTERVAL {
+            shared.events.send(Event::PartialMessage { peer: peer.id }).await;
+            last_event = Instant::now();
         }
         // Set after delivery, so that a slow node does not make the peer time out.
         last_read = Instant::now();
-        if has_delivered || is_slow {
-            last_event = last_read;
-        }
     }
 }

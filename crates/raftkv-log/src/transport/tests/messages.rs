@@ -54,6 +54,20 @@ async fn heartbeat_overtakes_appends_on_the_stream() {
     assert!(appends < 20, "the heartbeat arrived after {appends} appends");
 }
 
+/// The test shares the transport's thread, so the messages stay queued until it awaits.
+#[tokio::test]
+async fn former_leader_drops_its_queued_appends() {
+    let (one, mut two) = pair().await;
+    for (index, leader) in [(1, 0), (2, 2), (3, 1)] {
+        one.transport.send(vec![append(1, 2, index, 100), heartbeat(1, 2, index)]);
+        one.transport.set_leader(leader);
+    }
+    for expected in [heartbeat(1, 2, 1), heartbeat(1, 2, 2), heartbeat(1, 2, 3), append(1, 2, 3, 100)] {
+        assert_eq!(two.message().await, expected);
+    }
+    assert_eq!(one.transport.supervisor.peer(2).unwrap().outbox.queued(), (0, 0));
+}
+
 #[tokio::test]
 async fn messages_without_a_stream_use_the_pipeline() {
     let mut two = Node::alone(2);
@@ -228,7 +242,7 @@ async fn slowly_arriving_message_is_reported() {
     let (sender, connection) = (quiet_peer(1), std::pin::pin!(std::future::pending::<()>()));
     tokio::join!(sending, stream::receive::read_frames(&reader, &sender, body, connection, true));
     let reports = std::iter::from_fn(|| received.try_recv().ok());
-    assert_eq!(reports.filter(|event| matches!(event, Event::Receiving { peer: 1 })).count(), 10, "one per 50 ms");
+    assert_eq!(reports.filter(|event| matches!(event, Event::PartialMessage { peer: 1 })).count(), 10, "one per 50 ms");
 }
 
 /// Two followers exchange no messages.

@@ -2,7 +2,7 @@
 //!
 //! The election timeout must outlast the longest pause of a busy machine or a bad link. Most
 //! clusters never have such pauses. So a follower suspects the leader earlier, but only while
-//! heartbeats are regular. It is an adaptive failure detector with two timeouts.
+//! heartbeats are regular.
 //!
 //! With the defaults, four silent ticks make the leader a suspect. After a heartbeat that is 50 ms
 //! late, the follower relies on the election timeout for the next minute. A leader that freezes
@@ -12,38 +12,39 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
+use super::timer::ticks;
 use crate::channel::Leadership;
 
 /// The shortest suspicious silence. It outlasts a heartbeat interval and a TCP retransmission.
 const SILENCE_MIN: Duration = Duration::from_millis(400);
 
-/// The same in ticks, so that a single late heartbeat is never suspicious.
+/// The minimum for long ticks, so that a single late heartbeat is never suspicious.
 const SILENCE_TICKS_MIN: u64 = 4;
 
 /// Election timeouts for which heartbeats must be regular after a late one.
-const RECOVERY_TIMEOUTS: u64 = 60;
+const PROBATION_TIMEOUTS: u64 = 60;
 
 /// Watches how regularly a follower hears from its leader.
-pub struct Silence {
+pub struct FailureDetector {
     timeout_ticks: u64,
-    /// This many silent ticks in a row make the leader a suspect.
+    /// The early timeout: 40 % of the election timeout, subject to both minimums.
     suspect_ticks: u64,
-    /// The longest regular time between two messages: a tick, and an eighth of a suspicious silence.
+    /// A longer gap between two messages starts the probation. It is 150 ms by default.
     gap_max: Duration,
     /// The last known leader. It stays while this member campaigns, to notice a false alarm.
     watched: Leadership,
     heard_at: Instant,
     /// Ticks that have begun since then. Unlike the clock, they stop while this member is paused.
     ticks_since_heard: u64,
-    /// Ticks in which a leader must still be heard before its heartbeats count as regular.
+    /// Remaining ticks with a message from the leader before the early timeout applies. At startup,
+    /// this is one election timeout.
     probation_ticks: u64,
 }
 
-impl Silence {
+impl FailureDetector {
     pub fn new(timeout_ticks: u64, tick: Duration) -> Self {
-        let min_ticks = SILENCE_MIN.as_micros().div_ceil(tick.as_micros().max(1)) as u64;
-        let suspect_ticks = (timeout_ticks * 2 / 5).max(min_ticks).max(SILENCE_TICKS_MIN);
-        Silence {
+        let suspect_ticks = (timeout_ticks * 2 / 5).max(ticks(SILENCE_MIN, tick)).max(SILENCE_TICKS_MIN);
+        FailureDetector {
             timeout_ticks,
             suspect_ticks,
             gap_max: tick + tick * suspect_ticks as u32 / 8,
@@ -54,21 +55,21 @@ impl Silence {
         }
     }
 
-    /// Starts to watch a leader, unless it is the last one in the same term.
+    /// Restarts the timeout if the leader or the term has changed.
     pub fn watch(&mut self, leadership: Leadership) {
         if self.watched != leadership {
             (self.watched, self.heard_at, self.ticks_since_heard) = (leadership, Instant::now(), 0);
         }
     }
 
-    /// Records that a member has sent a message, or a part of one.
+    /// Records a message from a member.
     pub fn heard(&mut self, member: u64) {
         if member != self.watched.leader {
             return;
         }
         let now = Instant::now();
         if now - self.heard_at > self.gap_max {
-            self.probation_ticks = RECOVERY_TIMEOUTS * self.timeout_ticks;
+            self.probation_ticks = PROBATION_TIMEOUTS * self.timeout_ticks;
         }
         (self.heard_at, self.ticks_since_heard) = (now, 0);
     }
@@ -92,58 +93,58 @@ mod tests {
 
     const TICK: Duration = Duration::from_millis(100);
 
-    fn following(mut silence: Silence, regular_ticks: u64) -> Silence {
-        silence.watch(Leadership { term: 2, leader: 2, is_transferred: false });
-        hear(&mut silence, regular_ticks);
-        silence
+    fn following(mut detector: FailureDetector, regular_ticks: u64) -> FailureDetector {
+        detector.watch(Leadership { term: 2, leader: 2, is_transferred: false });
+        hear(&mut detector, regular_ticks);
+        detector
     }
 
-    fn hear(silence: &mut Silence, ticks: u64) {
+    fn hear(detector: &mut FailureDetector, ticks: u64) {
         for _ in 0..ticks {
-            silence.heard(silence.watched.leader);
-            assert!(!silence.tick());
+            detector.heard(detector.watched.leader);
+            assert!(!detector.tick());
         }
     }
 
     /// Returns the silent tick at which the leader becomes a suspect. Member 3 is never silent.
-    fn suspected_at(silence: &mut Silence) -> Option<u64> {
+    fn suspected_at(detector: &mut FailureDetector) -> Option<u64> {
         (1..99).find(|_| {
-            silence.heard(3);
-            silence.tick()
+            detector.heard(3);
+            detector.tick()
         })
     }
 
     #[tokio::test(start_paused = true)]
     async fn regular_leader_is_suspected_early() {
         for (timeout_ticks, tick, expected) in [(10, TICK, 4), (50, TICK, 20), (50, TICK / 10, 40), (5, TICK * 10, 4)] {
-            let mut silence = following(Silence::new(timeout_ticks, tick), timeout_ticks);
-            assert_eq!(suspected_at(&mut silence), Some(expected));
+            let mut detector = following(FailureDetector::new(timeout_ticks, tick), timeout_ticks);
+            assert_eq!(suspected_at(&mut detector), Some(expected));
         }
     }
 
     #[tokio::test(start_paused = true)]
     async fn leader_is_not_suspected_right_after_start() {
-        assert_eq!(suspected_at(&mut following(Silence::new(10, TICK), 9)), None);
+        assert_eq!(suspected_at(&mut following(FailureDetector::new(10, TICK), 9)), None);
     }
 
     #[tokio::test(start_paused = true)]
     async fn late_heartbeat_suspends_suspicion_for_a_minute() {
         for (gap_millis, regular, expected) in [(150, 1, Some(4)), (151, 599, None), (151, 600, Some(4))] {
-            let mut silence = following(Silence::new(10, TICK), 10);
+            let mut detector = following(FailureDetector::new(10, TICK), 10);
             advance(Duration::from_millis(gap_millis)).await;
-            hear(&mut silence, regular);
-            assert_eq!(suspected_at(&mut silence), expected, "{regular} ticks after a gap of {gap_millis} ms");
+            hear(&mut detector, regular);
+            assert_eq!(suspected_at(&mut detector), expected, "{regular} ticks after a gap of {gap_millis} ms");
         }
     }
 
     #[tokio::test(start_paused = true)]
     async fn replaced_leader_causes_no_probation() {
         for (term, expected) in [(2, None), (3, Some(4))] {
-            let mut silence = following(Silence::new(10, TICK), 10);
+            let mut detector = following(FailureDetector::new(10, TICK), 10);
             advance(5 * TICK).await;
-            silence.watch(Leadership { term, leader: 2, is_transferred: false });
-            hear(&mut silence, 1);
-            assert_eq!(suspected_at(&mut silence), expected, "the next leader is of term {term}");
+            detector.watch(Leadership { term, leader: 2, is_transferred: false });
+            hear(&mut detector, 1);
+            assert_eq!(suspected_at(&mut detector), expected, "the next leader is of term {term}");
         }
     }
 }

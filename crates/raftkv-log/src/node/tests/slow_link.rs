@@ -1,0 +1,43 @@
+//! Tests of a follower that receives one message for longer than the election timeout.
+
+use super::*;
+
+/// Returns a follower and its leader's ID.
+async fn follower() -> (TestNode, u64) {
+    let node = TestNode::start(&MemoryDisk::new(), 3, Policy::default());
+    Leader::of(&node).commit();
+    sleep(TICK).await;
+    let leader = node.status().await.leader;
+    assert!(leader > 1, "the node follows {leader}");
+    (node, leader)
+}
+
+/// Lets a part of a message arrive, and returns what the node sends in the next tick.
+async fn receive_part(node: &TestNode, peer: u64) -> Option<MessageType> {
+    node.others.state().last_sent = None;
+    node.others.emit(Event::PartialMessage { peer });
+    sleep(TICK).await;
+    let sent = node.others.state().last_sent.take()?;
+    assert!(sent.context.is_empty(), "a context would confirm a read");
+    Some(sent.get_msg_type())
+}
+
+/// Without these responses, the leader would step down for lack of a quorum.
+#[tokio::test(start_paused = true)]
+async fn long_message_from_leader_counts_as_heartbeats() {
+    let (node, leader) = follower().await;
+    for _ in 0..50 {
+        assert_eq!(receive_part(&node, leader).await, Some(MessageType::MsgHeartbeatResponse));
+    }
+    assert_eq!(node.status().await.leader, leader);
+}
+
+#[tokio::test(start_paused = true)]
+async fn long_message_from_follower_delays_no_election() {
+    let (node, leader) = follower().await;
+    let other = if leader == 2 { 3 } else { 2 };
+    for _ in 0..20 {
+        assert_ne!(receive_part(&node, other).await, Some(MessageType::MsgHeartbeatResponse));
+    }
+    assert_eq!(node.status().await.leader, 0);
+}
