@@ -5,6 +5,8 @@
 //! runs new seeds. [`supervisor`] simulates startup. This binary also tests the store against its
 //! model, and the linearizability checker.
 
+#![warn(clippy::disallowed_types)]
+
 mod clients;
 mod commands;
 mod corruption;
@@ -12,6 +14,7 @@ mod costs;
 mod event_log;
 mod faults;
 #[path = "../history/mod.rs"]
+#[expect(clippy::disallowed_types, reason = "the checker runs after the simulation")]
 mod history;
 #[path = "../history/tests/mod.rs"]
 mod history_tests;
@@ -32,6 +35,7 @@ mod store;
 mod supervisor;
 mod world;
 
+use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use run::{Batch, run, run_batch};
@@ -39,12 +43,22 @@ use tracing_subscriber::filter::Targets;
 use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
 
+/// Each process has other addresses and other random keys, which must not affect a run.
 #[test]
 fn same_seed_reproduces_all_events() {
-    for seed in 0..4 {
-        let [first, second] = [(); 2].map(|()| run(seed, 20_000, true));
-        assert_eq!(first.events, second.events, "seed {seed}");
-        assert_eq!(first.digest, second.digest, "seed {seed}");
+    for (seed, simulation) in [("6054250", None), ("7", None), ("1", Some("SIMULATE_SUPERVISOR"))] {
+        let start = || {
+            let mut command = Command::new(std::env::current_exe().unwrap());
+            command.args(["--ignored", "--exact", "--nocapture", "simulate"]).env("SIMULATE_SEED", seed);
+            command.envs(simulation.map(|name| (name, "1"))).stdout(Stdio::piped()).spawn().unwrap()
+        };
+        let [first, second] = [start(), start()].map(|process| {
+            let output = String::from_utf8(process.wait_with_output().unwrap().stdout).unwrap();
+            // The last lines have the duration of the test.
+            output.split_once("test result: ok").unwrap_or_else(|| panic!("{output}")).0.to_owned()
+        });
+        assert!(first.contains("digest"), "{first}");
+        assert_eq!(first, second, "seed {seed}");
     }
 }
 

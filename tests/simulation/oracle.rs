@@ -4,7 +4,7 @@
 //! the state after each batch, and the responses to clients. It ignores state that a node keeps to
 //! itself.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -29,8 +29,8 @@ pub struct Oracle {
     /// Tells the processes to stop after a failure.
     pub failed: Arc<AtomicBool>,
     /// The vote of each member in each term. A vote must survive every crash.
-    votes: HashMap<Ballot, u64>,
-    leaders: HashMap<u64, u64>,
+    votes: BTreeMap<Ballot, u64>,
+    leaders: BTreeMap<u64, u64>,
     /// Every entry that a leader ever sent, by index and term.
     entries: BTreeMap<LogPosition, Sent>,
     /// The committed entries after the bootstrap snapshot.
@@ -38,12 +38,12 @@ pub struct Oracle {
     /// The next index that each host has to publish.
     next: BTreeMap<u64, u64>,
     /// The state hashes at each index.
-    hashes: HashMap<u64, StateHashes>,
+    hashes: BTreeMap<u64, StateHashes>,
     reference: Reference,
     /// The highest index of a write that was acknowledged.
     acknowledged_index: u64,
     /// The writes of each value.
-    writes: HashMap<Bytes, Writes>,
+    writes: BTreeMap<Bytes, Writes>,
     /// Size of the state machine's deduplication window, per member.
     window: u64,
     /// Membership changes that a leader sent, by index and term.
@@ -67,7 +67,7 @@ struct Sent {
     before: u64,
 }
 
-#[derive(PartialEq, Eq, Hash)]
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct Ballot {
     voter: u64,
     term: u64,
@@ -108,11 +108,11 @@ struct Writes {
 #[derive(Default)]
 struct Reference {
     model: Model,
-    seen: HashSet<RequestId>,
+    seen: BTreeSet<RequestId>,
     /// The newest boot of each member.
-    newest: HashMap<u64, NewestBoot>,
+    newest: BTreeMap<u64, NewestBoot>,
     /// The command results of each entry.
-    results: HashMap<u64, Vec<CommandResult>>,
+    results: BTreeMap<u64, Vec<CommandResult>>,
 }
 
 impl Reference {

@@ -12,6 +12,8 @@
 //! All decisions about ordering, consistency and time are made in this crate, where the simulation
 //! tests them. Front ends use only the names at the crate root.
 
+#![warn(clippy::disallowed_types)]
+
 pub mod command;
 mod service;
 pub mod store;

@@ -23,6 +23,13 @@ pub async fn run<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -
     finished(spawn_blocking(work)).await
 }
 
+/// Drops a value on a thread that may block, because freeing it takes long.
+pub fn drop_later(value: impl Send + 'static) {
+    if !IN_PLACE.get() {
+        spawn_blocking(move || drop(value));
+    }
+}
+
 /// Waits for a task, and handles a panic or a runtime shutdown as [`run`] does.
 pub async fn finished<T>(task: impl Future<Output = Result<T, JoinError>>) -> T {
     match outcome(task.await) {

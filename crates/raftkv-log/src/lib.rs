@@ -100,6 +100,7 @@
 //! part of the supported interface.
 
 #![cfg_attr(not(any(test, feature = "testing")), warn(missing_docs, unnameable_types, clippy::missing_errors_doc))]
+#![warn(clippy::disallowed_types)]
 
 pub mod blocking;
 pub mod discovery;

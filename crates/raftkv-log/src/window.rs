@@ -86,7 +86,7 @@ impl Window {
 
 #[cfg(test)]
 mod tests {
-    use std::collections::HashSet;
+    use std::collections::BTreeSet;
 
     use proptest::prelude::*;
 
@@ -131,7 +131,7 @@ mod tests {
         #[test]
         fn window_agrees_with_a_set(counters in prop::collection::vec(1u64..400, 0..400)) {
             let mut window = Window::new(128);
-            let (mut seen, mut highest) = (HashSet::new(), 0);
+            let (mut seen, mut highest) = (BTreeSet::new(), 0);
             for counter in counters {
                 let expected = if counter + 128 <= highest {
                     Seen::TooOld

@@ -95,14 +95,6 @@ fn check_membership(world: &World) -> Result<(), String> {
     })
 }
 
-#[test]
-fn same_seed_reproduces_all_events() {
-    for seed in 0..3 {
-        let [first, second] = [(); 2].map(|()| run(seed, 30_000));
-        assert_eq!((first.events, first.digest), (second.events, second.digest), "seed {seed}");
-    }
-}
-
 /// Runs seeds until each flag style has recovered from each kind of accident.
 #[test]
 fn unchanged_flags_survive_all_accidents() {

@@ -63,6 +63,7 @@ impl Service {
                 }
             };
             tokio::select! {
+                biased;
                 () = forward => {}
                 () = outgrow => {
                     drop((parts, state));

@@ -1,6 +1,6 @@
 //! Key counts for monitoring. Counting takes linear time, so large counts are cached.
 
-use std::collections::HashMap;
+use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -19,10 +19,10 @@ const CACHE_TIME_PER_KEY: Duration = Duration::from_micros(10);
 /// The last count of each prefix, and until when it is valid. The prefixes are constants, which
 /// bounds the map.
 #[derive(Debug, Default)]
-pub(super) struct Counts(Mutex<HashMap<&'static str, (KeyCount, Instant)>>);
+pub(super) struct Counts(Mutex<BTreeMap<&'static str, (KeyCount, Instant)>>);
 
 impl Counts {
-    fn lock(&self) -> MutexGuard<'_, HashMap<&'static str, (KeyCount, Instant)>> {
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<&'static str, (KeyCount, Instant)>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -3,7 +3,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 use tokio_util::task::AbortOnDropHandle;
 
@@ -58,8 +57,7 @@ pub(super) struct PinnedState {
 impl Drop for PinnedState {
     fn drop(&mut self) {
         // The copy may be the last owner of a million deleted keys.
-        let state = self.state.take();
-        spawn_blocking(move || drop(state));
+        raftkv_log::blocking::drop_later(self.state.take());
     }
 }
 

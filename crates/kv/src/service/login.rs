@@ -4,7 +4,7 @@
 //! denies its requests. So they are ignored while authentication is off, and a client can already use
 //! its password when an operator enables it.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::{self, Write};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
@@ -40,7 +40,7 @@ pub enum Credentials<'a> {
 pub(super) struct Logins {
     pub passwords: Arc<Passwords>,
     /// The tokens that a request has used since their last renewal, or that an open stream holds.
-    tokens: Mutex<HashMap<TokenHash, Arc<Login>>>,
+    tokens: Mutex<BTreeMap<TokenHash, Arc<Login>>>,
     failures: AtomicU64,
 }
 
@@ -73,7 +73,7 @@ impl Logins {
             }
             match log.write(Command::RenewTokens(due.clone()).encode().expect("the list is limited")).await {
                 Ok(_) => {
-                    let due = HashSet::<_>::from_iter(due);
+                    let due = BTreeSet::<_>::from_iter(due);
                     lock(&self.tokens).retain(|hash, login| Arc::strong_count(login) > 1 || !due.contains(hash));
                 }
                 Err(error) => debug!(%error, "cannot renew tokens; retrying"),

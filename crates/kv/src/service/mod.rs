@@ -183,6 +183,7 @@ impl Service {
     /// Wakes watchers, monitors the quota, renews tokens, and advances the store's clock while this member leads.
     pub async fn run(&self) {
         tokio::select! {
+            biased;
             () = watch::dispatch(&self.log, &self.watchers) => {}
             () = watch::release_backlog(&self.log, &self.watchers) => {}
             () = self.clock.run(self.id, &self.log, self.history_bytes_max) => {}

@@ -12,9 +12,8 @@
 //! A connection that repeats its correct password does not wait, and each address has one place in the
 //! queue for a hash.
 
-use std::collections::HashMap;
+use std::collections::BTreeMap;
 use std::fmt;
-use std::hash::Hash;
 use std::net::{IpAddr, Ipv6Addr};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
@@ -80,7 +79,7 @@ pub(super) struct Passwords {
     /// Keyed with random bytes, which never leave the process.
     hmac: Hmac<Sha256>,
     /// The verified password of each user that has logged in.
-    cache: Mutex<HashMap<String, Digest>>,
+    cache: Mutex<BTreeMap<String, Digest>>,
     user_turns: Turns<(IpAddr, String)>,
     address_turns: Turns<IpAddr>,
     queued: Semaphore,
@@ -200,7 +199,7 @@ pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 /// A fair lock for each key that is in use.
-struct Turns<K>(Mutex<HashMap<K, Weak<tokio::sync::Mutex<()>>>>);
+struct Turns<K>(Mutex<BTreeMap<K, Weak<tokio::sync::Mutex<()>>>>);
 
 impl<K> Default for Turns<K> {
     fn default() -> Self {
@@ -208,14 +207,12 @@ impl<K> Default for Turns<K> {
     }
 }
 
-impl<K: Hash + Eq> Turns<K> {
+impl<K: Ord> Turns<K> {
     fn of(&self, key: K) -> Arc<tokio::sync::Mutex<()>> {
         let mut turns = lock(&self.0);
         turns.get(&key).and_then(Weak::upgrade).unwrap_or_else(|| {
-            if turns.len() == turns.capacity() {
+            if turns.len().is_power_of_two() {
                 turns.retain(|_, turn| turn.strong_count() > 0);
-                let len = turns.len();
-                turns.reserve(len);
             }
             let turn = Arc::default();
             turns.insert(key, Arc::downgrade(&turn));

@@ -5,7 +5,7 @@
 //! If it needs more time or memory, it moves on to lanes in which it runs alone. See
 //! `docs/design/scripts.md`.
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -51,7 +51,7 @@ const PAUSE_MAX: Duration = Duration::from_millis(100);
 /// The programs that wait on this member. A connection has at most one, which bounds the queues.
 pub(super) struct Lanes {
     /// By encoded identity. A task serves each queue, and removes it when it is empty.
-    shared: Mutex<HashMap<Bytes, VecDeque<Waiting>>>,
+    shared: Mutex<BTreeMap<Bytes, VecDeque<Waiting>>>,
     solo: [Arc<Semaphore>; SOLO_TIMES.len()],
     /// Each name waits at a gate first, so that many copies of an endless loop take one place in a lane.
     gates: [[tokio::sync::Mutex<()>; GATES]; SOLO_TIMES.len()],

@@ -11,7 +11,7 @@
 //! [`Backlog`](crate::store::Backlog). If it is not there either, the watcher skips to the start of the
 //! history, provided that the store can prove that its keys did not change in between.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet};
 use std::future::poll_fn;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -21,14 +21,13 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::task::AtomicWaker;
 use tokio::sync::Notify;
-use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
 use super::budget::{Account, Charge};
 use super::{Caller, KeyRange};
 use crate::command::size_bytes;
 use crate::store::{ApplyError, Change, KeyValue, Need, State};
-use raftkv_log::Handle;
+use raftkv_log::{Handle, blocking};
 
 /// Maximum number of changes to read while holding the store lock.
 const CHANGES_MAX: usize = 1000;
@@ -98,11 +97,11 @@ struct Interests {
     /// The version of the users and roles when the dispatcher last looked.
     auth_version: u64,
     last_id: u64,
-    watchers: HashMap<u64, (KeyRange<'static>, Arc<Signal>)>,
-    keys: HashMap<Vec<u8>, HashSet<u64>>,
+    watchers: BTreeMap<u64, (KeyRange<'static>, Arc<Signal>)>,
+    keys: BTreeMap<Vec<u8>, BTreeSet<u64>>,
     /// By the length of the prefix.
-    prefixes: BTreeMap<usize, HashMap<Vec<u8>, HashSet<u64>>>,
-    spans: HashSet<u64>,
+    prefixes: BTreeMap<usize, BTreeMap<Vec<u8>, BTreeSet<u64>>>,
+    spans: BTreeSet<u64>,
 }
 
 /// Wakes one watcher.
@@ -170,7 +169,7 @@ impl Interests {
     }
 
     fn remove(&mut self, id: u64) {
-        fn remove(ids: &mut HashMap<Vec<u8>, HashSet<u64>>, key: &[u8], id: u64) {
+        fn remove(ids: &mut BTreeMap<Vec<u8>, BTreeSet<u64>>, key: &[u8], id: u64) {
             if let Some(of_key) = ids.get_mut(key) {
                 of_key.remove(&id);
                 if of_key.is_empty() {
@@ -201,7 +200,7 @@ impl Interests {
 
     /// Wakes each watcher for its first match in `changes`. It reads the rest from the history.
     fn wake(&self, changes: &[(Vec<u8>, u64)]) {
-        let mut woken = HashSet::new();
+        let mut woken = BTreeSet::new();
         for (key, revision) in changes {
             let by_prefix = self.prefixes.range(..=key.len()).filter_map(|(len, prefixes)| {
                 let prefix = &key[..*len];
@@ -323,7 +322,7 @@ pub async fn release_backlog(log: &Handle<State>, watchers: &Watchers) {
         });
         let released = backlog.release_before(needed);
         if !released.is_empty() {
-            spawn_blocking(move || drop(released));
+            blocking::drop_later(released);
         }
         charged = slowest.filter(|_| backlog.bytes() > 0).map(|(id, _)| {
             let known = charged.take().filter(|(charged_id, _)| *charged_id == id);

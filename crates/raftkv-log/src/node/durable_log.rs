@@ -38,6 +38,8 @@ pub struct DurableLog {
     /// Appends that are not durable yet, by number.
     in_flight: VecDeque<(u64, OnDurable)>,
     last_number: u64,
+    /// The number of the last append with directory IDs.
+    last_directory_ids: u64,
     free_space: FreeSpace,
     /// The followers of this leader whose disks are full.
     full_followers: BTreeSet<u64>,
@@ -56,6 +58,7 @@ impl DurableLog {
             events,
             in_flight: VecDeque::new(),
             last_number: 0,
+            last_directory_ids: 0,
             free_space: FreeSpace::Ok,
             full_followers: BTreeSet::new(),
             needs_full_followers: false,
@@ -136,13 +139,16 @@ impl DurableLog {
 
     pub fn append(&mut self, append: Append, then: OnDurable) {
         self.last_number += 1;
+        if !append.directory_ids.is_empty() {
+            self.last_directory_ids = self.last_number;
+        }
         self.in_flight.push_back((self.last_number, then));
         self.writer.append(Append { number: self.last_number, ..append });
     }
 
-    /// Whether everything appended so far is durable.
-    pub fn is_durable(&self) -> bool {
-        self.in_flight.is_empty()
+    /// Whether the directory IDs that were appended so far are durable.
+    pub fn are_directory_ids_durable(&self) -> bool {
+        self.in_flight.front().is_none_or(|(oldest, _)| *oldest > self.last_directory_ids)
     }
 
     /// Reserves log space for commands of these sizes. Returns false if they do not fit.
@@ -269,13 +275,13 @@ mod tests {
         let event = log.next_event().await.unwrap();
         log.on_event(event, &mut core).unwrap();
         assert_eq!(first.try_recv(), Ok(PeerCheck::Known));
-        assert!(second.try_recv().is_err() && !log.is_durable());
+        assert!(second.try_recv().is_err());
         disk.work().await;
         assert!(disk.turn());
         let event = log.next_event().await.unwrap();
         log.on_event(event, &mut core).unwrap();
         assert_eq!((second.try_recv(), third.try_recv()), (Ok(PeerCheck::Known), Ok(PeerCheck::Known)));
-        assert_eq!((log.is_durable(), log.status().queued_bytes), (true, 0));
+        assert_eq!(log.status().queued_bytes, 0);
     }
 
     /// The leader's own disk is not full.

@@ -297,9 +297,9 @@ impl<A: Send + 'static> Node<A> {
         match self.members.check_process(peer, process) {
             DirectoryCheck::Known | DirectoryCheck::New => {
                 let directory_ids = self.members.take_directory_ids_to_write();
-                // A recent handshake may have queued this directory ID. It is only known to be
-                // durable once all appends are.
-                if directory_ids.is_empty() && self.log.is_durable() {
+                // A recent handshake may have queued this directory ID. Other appends must not delay
+                // the handshake: a leader with a hung disk needs this peer to elect a successor.
+                if directory_ids.is_empty() && self.log.are_directory_ids_durable() {
                     channel::respond(reply, PeerCheck::Known);
                 } else {
                     self.log.append(Append { directory_ids, ..Append::default() }, OnDurable::AcceptPeer(reply));

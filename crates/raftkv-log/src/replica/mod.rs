@@ -126,6 +126,7 @@ impl<S: StateMachine> Replica<S> {
             while let Ok(elected) = leadership.wait_for(|now| now.leader == id).await.map(|now| *now) {
                 let run = task(elected.term);
                 tokio::select! {
+                    biased;
                     changed = leadership.wait_for(|now| *now != elected) => if changed.is_err() { return },
                     () = async { run.await; pending().await } => {}
                 }
@@ -163,6 +164,7 @@ async fn run(
     mut applier: JoinHandle<Result<(), ApplyStopped>>,
 ) -> Result<(), Stopped> {
     tokio::select! {
+        biased;
         outcome = blocking::finished(&mut node) => match outcome {
             // The node stops when the applier does, and the applier has the cause.
             Err(node::Stopped::ServiceGone(_)) | Ok(()) => Ok(blocking::finished(applier).await?),

@@ -1,6 +1,6 @@
 //! The peer processes that the node has accepted.
 
-use std::collections::HashMap;
+use std::collections::BTreeMap;
 use std::sync::Mutex;
 
 use super::events::{Event, EventSender, PeerCheck};
@@ -19,7 +19,7 @@ pub struct KnownPeers {
 #[derive(Default)]
 struct Known {
     /// The process of each peer.
-    processes: HashMap<u64, Incarnation>,
+    processes: BTreeMap<u64, Incarnation>,
     /// Counts the calls to [`KnownPeers::forget`].
     forgotten: u64,
 }

@@ -91,6 +91,7 @@ async fn serve_connection(supervisor: &Arc<Supervisor>, connection: Connection, 
         .serve_connection(TokioIo::new(connection), service);
     let mut served = pin!(served);
     let result = tokio::select! {
+        biased;
         result = &mut served => result,
         () = sleep(FIRST_HEADER_TIMEOUT) => {
             if !has_request.load(Ordering::Relaxed) {

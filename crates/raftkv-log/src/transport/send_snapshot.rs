@@ -110,6 +110,7 @@ async fn send_file(shared: &Shared, peer: &Peer, message: &Message) -> Result<()
         read_response(response, RESPONSE_BYTES_MAX).await
     });
     let response = tokio::select! {
+        biased;
         exchanged = exchanged => exchanged?,
         () = meter.stalled() => return Err("the transfer stalled".to_owned()),
     };

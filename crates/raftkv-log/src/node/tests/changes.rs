@@ -386,6 +386,7 @@ async fn forwarded_change_gets_correct_response() {
         let mut responses = responses.into_iter();
         let outcome = loop {
             tokio::select! {
+                biased;
                 outcome = &mut asked => break outcome.unwrap(),
                 Some(Forwarded::Change(_, reply)) = node.forwarded.recv() => {
                     reply.send(responses.next().unwrap_or(not_sent())).unwrap();

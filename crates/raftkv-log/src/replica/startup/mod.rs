@@ -84,6 +84,8 @@ pub async fn listen_for_callers(port: u16, tls: &raftkv_net::Tls) -> Result<BTre
     let mut end = pin!(sleep(LISTEN_PERIOD));
     loop {
         tokio::select! {
+            biased;
+            () = &mut end => return Ok(callers.take()),
             Ok((stream, from)) = listener.accept() => {
                 let (tls, callers) = (tls.clone(), callers.clone());
                 connections.spawn(async move {
@@ -93,7 +95,6 @@ pub async fn listen_for_callers(port: u16, tls: &raftkv_net::Tls) -> Result<BTre
                 });
             }
             Some(served) = connections.join_next() => served.expect("a connection does not panic")?,
-            () = &mut end => return Ok(callers.take()),
         }
     }
 }

@@ -69,6 +69,7 @@ pub async fn keep_open(shared: &Shared, peer: &Peer) {
             return;
         }
         tokio::select! {
+            biased;
             () = backoff.wait() => {}
             () = peer.connect_now.notified() => backoff.reset(),
         }

@@ -8,7 +8,7 @@ mod peers;
 mod rejections;
 mod snapshots;
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet};
 
 use http_body_util::{BodyExt, Full};
 use hyper::body::Incoming;
@@ -39,7 +39,7 @@ struct Node {
     metrics: Arc<Metrics>,
     events: mpsc::UnboundedReceiver<Event>,
     /// The response to [`Event::CheckPeer`] for each peer, [`PeerCheck::Known`] by default.
-    peer_checks: Arc<Mutex<HashMap<u64, PeerCheck>>>,
+    peer_checks: Arc<Mutex<BTreeMap<u64, PeerCheck>>>,
     /// The peer ID and process of each [`Event::CheckPeer`].
     checked_peers: Arc<Mutex<Vec<(u64, Process)>>>,
     /// Handles [`Event::CheckPeer`] and passes the other events on.
@@ -100,7 +100,7 @@ impl Node {
         let metrics = settings.metrics.clone();
         let (sender, mut receiver) = mpsc::channel(64);
         let (passed, events) = mpsc::unbounded_channel();
-        let peer_checks = Arc::new(Mutex::new(HashMap::new()));
+        let peer_checks = Arc::new(Mutex::new(BTreeMap::new()));
         let checked_peers = Arc::new(Mutex::new(Vec::new()));
         let (checks, checked) = (peer_checks.clone(), checked_peers.clone());
         let event_loop = tokio::spawn(async move {

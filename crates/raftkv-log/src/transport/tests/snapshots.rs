@@ -206,6 +206,7 @@ fn start_proxy(to: &PeerUrl) -> (PeerUrl, Arc<Mutex<Fault>>) {
                     }
                 };
                 tokio::select! {
+                    biased;
                     () = up => {}
                     // An error ends the connection too.
                     _ = tokio::io::copy(&mut from_far, &mut to_near) => {}
