@@ -4,6 +4,4 @@
 export RAFTKV_TOOLS=${RAFTKV_TOOLS:-$HOME/.cache/raftkv-tools}
 export PATH=$RAFTKV_TOOLS/linters/bin:$RAFTKV_TOOLS/python/bin:$RAFTKV_TOOLS/prometheus/usr/bin:$PATH:/usr/sbin
 export PATH=$RAFTKV_TOOLS/s3/bin:$PATH
-# The version from which tests/cluster/security tests a rolling upgrade.
-export RAFTKV_PREVIOUS=${RAFTKV_PREVIOUS:-$RAFTKV_TOOLS/previous/raftkv}
 export NODE_PATH=$RAFTKV_TOOLS/node/lib/node_modules

@@ -18,10 +18,7 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 45
     steps:
-      # The upgrade test builds an earlier commit.
       - uses: actions/checkout@v5
-        with:
-          fetch-depth: 0
       - uses: mamba-org/setup-micromamba@v2
       - run: rustup default "$RUST_VERSION"
       # The disk tests mount and freeze file systems.

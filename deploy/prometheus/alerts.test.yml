@@ -227,6 +227,22 @@ tests:
         eval_time: 25m
         exp_samples: []
 
+  - name: a member is replaced
+    interval: 1m
+    input_series:
+      - series: 'raftkv_member_replacements_total{job="raftkv", instance="a"}'
+        values: 0x4 1x70
+      - series: 'raftkv_member_replacements_total{job="raftkv", instance="b"}'
+        values: 0x4 1x70
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 6m
+        exp_samples:
+          - {value: 1, labels: '{alertname="RaftkvMemberReplaced", job="raftkv"}'}
+      - expr: *firing
+        eval_time: 70m
+        exp_samples: []
+
   - name: store and memory fill up
     interval: 1m
     input_series:

@@ -50,6 +50,14 @@ groups:
           summary: "{{ $labels.instance }} restarts repeatedly."
           runbook_url: docs/monitoring.md#raftkvmemberrestarting
 
+      - alert: RaftkvMemberReplaced
+        expr: max by (namespace, job) (increase(raftkv_member_replacements_total[1h])) > 0
+        labels:
+          severity: warning
+        annotations:
+          summary: "A member of {{ $labels.job }} lost its data and was replaced."
+          runbook_url: docs/monitoring.md#raftkvmemberreplaced
+
       # A rolling restart may move the leadership once per member.
       - alert: RaftkvFrequentElections
         expr: |

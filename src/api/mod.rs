@@ -8,6 +8,7 @@
 //!
 //! Front ends never import each other. They share [`Api`] and the other files in this directory.
 
+mod availability;
 mod body;
 mod client;
 mod credentials;
@@ -30,6 +31,7 @@ use std::time::{Duration, Instant};
 use raftkv_kv::{Budget, Caller, Login, Service, Session};
 use raftkv_net::Connection;
 
+pub use self::availability::Availability;
 use self::origin::OriginPolicy;
 use crate::metrics::{Measurement, Metrics, Operation, Protocol};
 
@@ -49,6 +51,7 @@ const STRANGER_BYTES_MAX: usize = 16 << 10;
 pub struct Api {
     /// Front ends read only the member's status from it. Data access needs [`Api::session`].
     service: Service,
+    availability: Arc<Availability>,
     metrics: Arc<Metrics>,
     origins: OriginPolicy,
     limits: Limits,
@@ -58,10 +61,17 @@ pub struct Api {
 }
 
 impl Api {
-    pub fn new(service: Service, metrics: Arc<Metrics>, origins: OriginPolicy, limits: Limits) -> Arc<Self> {
+    pub fn new(
+        service: Service,
+        availability: Arc<Availability>,
+        metrics: Arc<Metrics>,
+        origins: OriginPolicy,
+        limits: Limits,
+    ) -> Arc<Self> {
         Arc::new(Api {
             budget: Budget::new(limits.memory_bytes_max),
             service,
+            availability,
             metrics,
             origins,
             limits,

@@ -69,11 +69,16 @@ impl Body for ResponseBody {
     }
 }
 
+pub const EVENTS: HeaderValue = HeaderValue::from_static("text/event-stream");
 pub const TEXT: HeaderValue = HeaderValue::from_static("text/plain; charset=utf-8");
 pub const CLOSE: HeaderValue = HeaderValue::from_static("close");
 pub const BYTES: HeaderValue = HeaderValue::from_static("application/octet-stream");
 pub const JSON: HeaderValue = HeaderValue::from_static("application/json");
 const PROBLEM: HeaderValue = HeaderValue::from_static("application/problem+json");
+
+/// Ends a stream of server-sent events, and tells the client to reconnect in a second. A browser's
+/// `EventSource` gets this instead of 503, after which it would never try again.
+pub const RECONNECT: &str = ": this member is unavailable\nretry: 1000\n\n";
 
 const ANY: HeaderValue = HeaderValue::from_static("*");
 /// For a browser, the wildcard does not include `Authorization`.

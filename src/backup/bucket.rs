@@ -134,7 +134,10 @@ impl Bucket {
 
     fn failed(&self, operation: &'static str, name: &str) -> impl Fn(object_store::Error) -> Error + use<> {
         let url = self.url(name);
-        move |error| Error::new(operation, &url, connect::explain(&error))
+        move |error| Error {
+            is_full: connect::is_full(&error),
+            ..Error::new(operation, &url, connect::explain(&error))
+        }
     }
 }
 

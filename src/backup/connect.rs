@@ -104,9 +104,28 @@ pub fn explain(error: &object_store::Error) -> String {
     }
 }
 
+/// Whether the server has no space, or the bucket exceeds its quota. S3 has no standard code for
+/// that.
+pub fn is_full(error: &object_store::Error) -> bool {
+    let text = error.to_string();
+    ["507 Insufficient Storage", "QuotaExceeded</Code>", "StorageFull</Code>"].iter().any(|sign| text.contains(sign))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn quota_errors_mean_a_full_bucket() {
+        for (response, expected) in [
+            ("507 Insufficient Storage: <Code>XMinioStorageFull</Code>", true),
+            ("403 Forbidden: <Code>QuotaExceeded</Code>", true),
+            ("403 Forbidden: <Code>AccessDenied</Code>", false),
+        ] {
+            let source = format!("Server returned non-2xx status code: {response}").into();
+            assert_eq!(is_full(&object_store::Error::Generic { store: "S3", source }), expected, "{response}");
+        }
+    }
 
     #[test]
     fn response_body_is_never_quoted() {

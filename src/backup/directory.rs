@@ -3,12 +3,12 @@
 use std::collections::BTreeMap;
 use std::fs::{self, DirBuilder, File};
 use std::io::{self, Write};
-use std::os::unix::fs::DirBuilderExt;
-use std::path::{Path, PathBuf};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt};
+use std::path::{self, Path, PathBuf};
 use std::time::Duration;
 
 use futures_util::StreamExt;
-use raftkv_log::blocking;
+use raftkv_log::{Options, blocking};
 use tempfile::NamedTempFile;
 use tokio::sync::Mutex;
 use tokio::time::timeout;
@@ -36,6 +36,22 @@ impl Directory {
                 }
             }
             Ok(sizes)
+        })
+        .await
+    }
+
+    /// Returns the free space, less what the `log` may still need if it is on the same disk. That
+    /// may be negative.
+    pub async fn room_bytes(&self, log: &Options, state_bytes: u64) -> Result<i64, Error> {
+        let (path, log) = (self.0.clone(), log.clone());
+        step("find the free space in", &self.0, move || {
+            // The first backup creates the directory.
+            let path = path::absolute(path)?;
+            let existing = path.ancestors().find(|path| path.exists()).unwrap_or(&path);
+            let stats = rustix::fs::statvfs(existing)?;
+            let is_shared = fs::metadata(existing)?.dev() == fs::metadata(&log.data_dir)?.dev();
+            let reserved = if is_shared { log.growth_bytes_max(state_bytes).map_err(io::Error::other)? } else { 0 };
+            Ok((stats.f_bavail * stats.f_frsize).cast_signed() - reserved.cast_signed())
         })
         .await
     }
@@ -121,5 +137,8 @@ async fn step<T: Send + 'static>(
         .await
     };
     let hung = |_| Err(io::Error::other(format!("the disk did not respond within {STEP_TIMEOUT:?}")));
-    timeout(STEP_TIMEOUT, run).await.unwrap_or_else(hung).map_err(|error| Error::new(operation, path.display(), error))
+    timeout(STEP_TIMEOUT, run).await.unwrap_or_else(hung).map_err(|error| {
+        let is_full = matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded);
+        Error { is_full, ..Error::new(operation, path.display(), error) }
+    })
 }

@@ -5,6 +5,7 @@
 //! status.rs     the outcome, on every member     directory.rs  writes files durably
 //! location.rs   parses URLs                      bucket.rs     reads and writes S3 objects
 //! name.rs       the names of backups             connect.rs    S3 settings and errors
+//! retention.rs  deletes old backups
 //! ```
 
 mod bucket;
@@ -12,6 +13,7 @@ mod connect;
 mod directory;
 mod location;
 mod name;
+mod retention;
 mod schedule;
 mod status;
 mod target;
@@ -38,12 +40,16 @@ const READ_BYTES: u64 = 256 << 10;
 
 /// A failed operation on a directory or a bucket. The message never contains credentials.
 #[derive(Debug, thiserror::Error)]
-#[error("cannot {0}")]
-pub struct Error(String);
+#[error("cannot {what}")]
+pub struct Error {
+    what: String,
+    /// Whether the target has rejected a write for lack of space.
+    is_full: bool,
+}
 
 impl Error {
     fn new(operation: &str, subject: impl Display, why: impl Display) -> Self {
-        Error(format!("{operation} {subject}: {why}"))
+        Error { what: format!("{operation} {subject}: {why}"), is_full: false }
     }
 }
 

@@ -11,7 +11,8 @@ use serde::{Deserialize, Serialize};
 pub struct Name {
     pub cluster_id: ClusterId,
     pub time: Time,
-    /// The backup has all log entries up to this index. Unlike the time, it never goes back.
+    /// Orders the backups of a cluster in one target. See
+    /// [`Listing::next_index`](super::Listing::next_index).
     pub index: u64,
     /// The backup has all writes up to this revision, and perhaps later ones.
     pub revision: u64,

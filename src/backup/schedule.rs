@@ -6,12 +6,14 @@ use std::{io, thread};
 
 use futures_util::{StreamExt, stream};
 use raftkv_kv::{ClusterId, Revisioned, Service};
+use raftkv_log::Options;
 use tokio::time::{Instant, sleep};
 use tracing::{info, warn};
 
 use super::Error;
 use super::location::Location;
 use super::name::{Name, Time};
+use super::retention::Retention;
 use super::status::{Failure, Metrics, Record, Status, Success};
 use super::target::{Listing, Target};
 
@@ -37,8 +39,8 @@ pub struct Schedule {
 impl Schedule {
     /// Runs the schedule until the process exits. It has a thread and a runtime of its own, so that
     /// hashing and a hung target never hold up clients or the shutdown.
-    pub fn start(self, service: Service, metrics: Arc<Metrics>) -> io::Result<()> {
-        let scheduler = Scheduler { schedule: self, service, metrics };
+    pub fn start(self, service: Service, log: Options, metrics: Arc<Metrics>) -> io::Result<()> {
+        let scheduler = Scheduler { schedule: self, service, log, metrics, started: Time::now() };
         scheduler.show(Record::default());
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         let run = async move { tokio::join!(scheduler.observe(), scheduler.run_while_leader()) };
@@ -58,7 +60,9 @@ impl Schedule {
 struct Scheduler {
     schedule: Schedule,
     service: Service,
+    log: Options,
     metrics: Arc<Metrics>,
+    started: Time,
 }
 
 impl Scheduler {
@@ -152,14 +156,13 @@ impl Scheduler {
     /// Gives the current interval its backup, stores it in `last`, and then applies the retention.
     async fn attempt(&self, term: u64, last: &mut Option<Success>) -> Result<(), Error> {
         let target = Target::open(&self.schedule.location).await?;
-        let Listing { mut backups, unfinished } = target.list().await?;
+        let listing = target.list().await?;
         // This proves that the listing has nothing from a later leader.
         self.confirm(term).await.map_err(|error| self.not_taken(error))?;
         let cluster_id = self.service.cluster_id().await.map_err(|error| self.not_taken(error))?;
         let is_own = |name: &Name| name.cluster_id == cluster_id && name.is_scheduled;
         let is_current = |name: &Name| !self.schedule.is_due(name.time, Time::now());
-        backups.retain(|(name, _)| is_own(name));
-        for name in unfinished.into_iter().filter(is_own) {
+        for name in listing.unfinished.iter().copied().filter(is_own) {
             match target.discard(name).await {
                 // If the target refuses deletes, each retry would leave another copy behind.
                 Err(error) if is_current(&name) => return Err(error),
@@ -167,36 +170,59 @@ impl Scheduler {
             }
         }
 
-        // The previous leader may have finished a backup, but not its record.
-        let (name, size_bytes) = match backups.pop_if(|(name, _)| is_current(name)) {
-            Some(finished) => finished,
-            None => self.take(&target, cluster_id, term).await?,
+        let backups = listing.backups.iter().copied().filter(|(name, _)| is_own(name)).collect();
+        let mut earlier =
+            Retention { target: &target, backups, log: &self.log, state_bytes: self.service.size_bytes() };
+
+        // The previous leader may have finished a backup, but not its record. One from before this
+        // process, or from beyond its revision, may belong to a history that was rolled back.
+        let revision = self.service.position().revision;
+        let is_finished = |name: &Name| is_current(name) && name.time >= self.started && name.revision <= revision;
+        let taken = match earlier.backups.pop_back_if(|(name, _)| is_finished(name)) {
+            Some(finished) => Ok(finished),
+            None => self.take(&listing, &mut earlier, cluster_id, term).await,
+        };
+        let (name, size_bytes) = match taken {
+            // A quota shows only when it is exceeded. The retry takes the place of the oldest
+            // backup.
+            Err(error) if error.is_full => {
+                return earlier.trim(earlier.backups.len().saturating_sub(1).max(1)).await.and(Err(error));
+            }
+            taken => taken?,
         };
         let Name { time, revision, .. } = name;
         let url = target.url(&name.to_string());
         info!(url, size_bytes, revision, "scheduled backup is complete");
         *last = Some(Success { time, member: self.service.id(), url, size_bytes, revision });
-
-        // The new backup counts, but is not in the list. One failure must not stop the other deletions.
-        let mut deleted = Ok(());
-        for (old, _) in &backups[..backups.len().saturating_sub(self.schedule.keep - 1)] {
-            deleted = deleted.and(target.delete(*old).await);
-        }
-        deleted
+        earlier.trim(self.schedule.keep - 1).await
     }
 
     /// Writes and verifies a new backup. Returns its name and size.
-    async fn take(&self, target: &Target, cluster_id: ClusterId, term: u64) -> Result<(Name, u64), Error> {
-        let time = Time::now();
+    async fn take(
+        &self,
+        listing: &Listing,
+        earlier: &mut Retention<'_>,
+        cluster_id: ClusterId,
+        term: u64,
+    ) -> Result<(Name, u64), Error> {
+        let (target, about_bytes, time) = (earlier.target, earlier.state_bytes, Time::now());
+        earlier.make_room(about_bytes).await?;
         let Revisioned { header, value: mut parts } = self.service.backup().await.map_err(|error| match error {
             raftkv_kv::Error::BackupRuns => self.not_taken("a client is downloading a backup from the leader"),
             error => self.not_taken(error),
         })?;
-        let name = Name { cluster_id, time, index: header.index, revision: header.revision, is_scheduled: true };
+        let index = listing.next_index(cluster_id, header.index);
+        let name = Name { cluster_id, time, index, revision: header.revision, is_scheduled: true };
         // A deposed leader must not complete its backup, because its successor takes one.
         let confirmed = stream::once(self.confirm(term)).filter_map(async |leads| leads.err().map(Err));
-        let parts = Box::pin(stream::poll_fn(move |cx| parts.poll_recv(cx)).chain(confirmed));
-        let written = target.put(name, self.service.size_bytes(), parts).await;
+        // The size is an estimate, so each part needs room, too.
+        let parts = async_stream::try_stream! {
+            while let Some(part) = parts.recv().await.transpose()? {
+                earlier.make_room(part.len() as u64).await.map_err(io::Error::other)?;
+                yield part;
+            }
+        };
+        let written = target.put(name, about_bytes, Box::pin(parts.chain(confirmed))).await;
         if written.is_err() {
             warn_if_not_discarded(target.discard(name).await);
         }

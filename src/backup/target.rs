@@ -2,6 +2,8 @@
 
 use std::collections::BTreeMap;
 
+use raftkv_log::{ClusterId, Options};
+
 use super::bucket::Bucket;
 use super::directory::Directory;
 use super::location::Location;
@@ -14,6 +16,7 @@ pub enum Target {
 }
 
 /// The backups in a target. Files with other names are left out.
+#[derive(Default)]
 pub struct Listing {
     /// The verified backups with their sizes in bytes: by cluster, and then from old to new.
     pub backups: Vec<(Name, u64)>,
@@ -44,6 +47,15 @@ impl Target {
         }))
     }
 
+    /// Returns how many bytes the target can take, or `None` if that is unknown. On the disk of the
+    /// `log`, backups leave room for its growth.
+    pub(super) async fn room_bytes(&self, log: &Options, state_bytes: u64) -> Result<Option<i64>, Error> {
+        match self {
+            Target::Directory(directory) => directory.room_bytes(log, state_bytes).await.map(Some),
+            Target::Bucket(_) => Ok(None),
+        }
+    }
+
     /// Writes a backup, reads it back and returns its size. Until then, it is listed as unfinished.
     pub(super) async fn put(&self, name: Name, about_bytes: u64, parts: impl Parts) -> Result<u64, Error> {
         match self {
@@ -69,6 +81,16 @@ impl Target {
 }
 
 impl Listing {
+    /// Returns the index in the name of a new backup that has the log up to `log_index`.
+    ///
+    /// That is the log index, unless an earlier backup has reached it. So the last backup always
+    /// has the highest index, even if the clock is wrong or the cluster was rolled back to a VM
+    /// snapshot.
+    pub fn next_index(&self, cluster_id: ClusterId, log_index: u64) -> u64 {
+        let earlier = self.backups.iter().filter(|(name, _)| name.cluster_id == cluster_id);
+        earlier.map(|(name, _)| name.index.saturating_add(1)).fold(log_index, u64::max)
+    }
+
     fn new(sizes: &BTreeMap<String, u64>) -> Self {
         let unfinished = Vec::from_iter(sizes.keys().filter_map(|file| Name::parse(file.strip_suffix(PARTIAL)?)));
         let named = sizes.iter().filter_map(|(file, bytes)| Some((Name::parse(file)?, *bytes)));

@@ -81,8 +81,11 @@ fn argument(flag: &Arg, name: &str, value: &DeValue<'_>) -> Result<Option<String
             items.ok_or_else(|| format!("{name} takes an array of strings"))?.join(separator)
         }
         (DeValue::String(text), _) => text.to_string(),
-        // `join` takes a boolean or a list.
-        (DeValue::Boolean(is_on), _) if flag.get_default_values() == ["false"] => is_on.to_string(),
+        (DeValue::Boolean(is_on), _)
+            if flag.get_default_values() == ["false"] || flag.get_default_values() == ["true"] =>
+        {
+            is_on.to_string()
+        }
         (DeValue::Integer(integer), _) => i128::from_str_radix(integer.as_str(), integer.radix())
             .map_err(|error| format!("{name}: {error}"))?
             .to_string(),

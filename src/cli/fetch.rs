@@ -77,6 +77,12 @@ async fn newest(location: &Location, target: &Target) -> Result<(String, Option<
         [] => Err(Failure::File(format!("{location} has no backups; check the URL, or give that of one backup"))),
         [[older @ .., (name, _)]] => {
             warn(format_args!("the newest backup is {}", target.url(&name.to_string())));
+            if let Some((ahead, _)) = older.iter().rfind(|(old, _)| old.revision > name.revision) {
+                let url = target.url(&ahead.to_string());
+                warn(format_args!(
+                    "the cluster was rolled back after {url}, which has writes that the newest backup lacks"
+                ));
+            }
             Ok((name.to_string(), older.last().map(|(name, _)| target.url(&name.to_string()))))
         }
         _ => {

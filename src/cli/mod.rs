@@ -5,6 +5,7 @@ mod arguments;
 mod client;
 mod commands;
 mod config_file;
+mod confirm;
 mod error;
 mod fetch;
 mod password;

@@ -87,6 +87,13 @@ pub struct Config {
     #[arg(action = ArgAction::Set, num_args = 0..=1, default_missing_value = "true", help_heading = "Membership")]
     pub join: Join,
 
+    /// Rejoin under a new ID if the data directory is empty, corrupt or rolled back
+    ///
+    /// With false, the member waits until `raftkv member remove` has removed its old ID. Use that
+    /// if a machine may start before its data volume is mounted.
+    #[arg(long, value_name = "BOOL", default_value_t = true, action = ArgAction::Set, help_heading = "Membership")]
+    pub auto_rejoin: bool,
+
     /// Previous peer URLs, when all URLs in --cluster have changed
     ///
     /// This confirms that the data directory belongs to the new list. The flag has no effect once
@@ -308,6 +315,7 @@ impl Config {
                 advertise: self.advertise_peer.clone(),
                 moved_from: self.moved_from.clone().unwrap_or_default(),
                 listen: self.listen_peer.clone(),
+                rejoins_manually: !self.auto_rejoin,
             },
             data_dir: self.data_dir(),
             segment_bytes: self.wal_segment_bytes,

@@ -29,13 +29,16 @@ pub fn inspect(path: &Path) -> Result<Findings, Error> {
 
 fn directory(path: &Path) -> Result<Findings, Error> {
     let mut lines = Vec::new();
+    lines.extend(offline::marked(path)?.map(|marked| format!("mark: {marked}")));
+    let copy = path.join(offline::SET_ASIDE);
+    lines.extend(copy.exists().then(|| format!("set aside: {} has the files from before a fault", copy.display())));
     let has_identity = match raftkv_log::owner(path) {
         Ok(Some(owner)) => {
             let cluster = owner.cluster_id.map_or_else(String::new, |id| format!(" of cluster {id}"));
-            let removed = if owner.is_removed { ", removed from the cluster" } else { "" };
-            lines.push(format!("member {}{cluster}, bootstrap hash {:016x}{removed}", owner.id, owner.bootstrap_hash));
+            lines.push(format!("member {}{cluster}, bootstrap hash {:016x}", owner.id, owner.bootstrap_hash));
             true
         }
+        Ok(None) if !lines.is_empty() => return Ok(Findings { lines, state: None, is_corrupt: true }),
         Ok(None) => return Err(StartError::NothingToResume { data_dir: path.to_owned() }.into()),
         Err(error) => {
             lines.push(format!("identity: {error}"));
@@ -78,8 +81,8 @@ fn directory(path: &Path) -> Result<Findings, Error> {
                     false => "raftkv inspect --keys prints all keys, to load into another cluster",
                 };
                 lines.push(format!(
-                    "if the other members have a quorum, move this directory aside and restart the member to rejoin; \
-                     if not, keep it: {advice}"
+                    "if the other members have a quorum, the member sets these files aside and rejoins when it \
+                     restarts; if not, keep them: {advice}"
                 ));
             }
             Ok(Findings { lines, state: Some(salvaged.state), is_corrupt })

@@ -42,7 +42,7 @@ pub enum Error {
     RevisionTooHigh(u64),
     #[error(
         "the cluster still has a quorum, according to member {0}, and recovery would lose its newer writes. Start this \
-         member with its usual flags instead. If its files are corrupt, move the data directory aside first"
+         member with its usual flags instead. If its files are corrupt, it sets them aside and rejoins"
     )]
     HasQuorum(u64),
     #[error(
@@ -184,6 +184,11 @@ impl Survivor {
         self.directory.member()
     }
 
+    /// Returns the directory that the data comes from, which may be the set-aside copy.
+    pub fn source(&self) -> &Path {
+        self.directory.source()
+    }
+
     /// Fails if the other members have a leader, or if enough of them respond to elect one. Also
     /// fails if a running member requires other credentials than those in `tls`.
     pub fn check_quorum_is_lost(&self, tls: &Tls) -> Result<(), Error> {
@@ -194,8 +199,7 @@ impl Survivor {
         let (views, foreign): (Vec<_>, Vec<_>) =
             views?.into_iter().partition(|view| view.cluster_id == self.salvaged.cluster_id());
         for view in &views {
-            let responding = view.voters.iter().filter(|id| views.iter().any(|other| other.id == **id)).count();
-            if ![0, self.member()].contains(&view.leader) || responding > view.voters.len() / 2 {
+            if ![0, self.member()].contains(&view.leader) || view.has_majority_in(views.iter()) {
                 return Err(Error::HasQuorum(view.id));
             }
         }

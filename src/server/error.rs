@@ -4,7 +4,7 @@ use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use raftkv_log::{Conflict, StartError, Stopped, WalError};
+use raftkv_log::{Conflict, Mark, Marked, StartError, Stopped, WalError};
 
 /// Why a server failed to start or to keep running.
 #[derive(Debug, thiserror::Error)]
@@ -45,7 +45,11 @@ fn hint(error: &StartError) -> String {
         StartError::OwnUrls(Conflict::Separated(_)) => {
             ": restart it with --advertise-peer, for example http://10.0.0.1:9021".to_owned()
         }
-        StartError::Wal(WalError::RecoveryInterrupted(_)) => "; run `raftkv recover` again".to_owned(),
+        StartError::Wal(WalError::Marked(marked)) => match marked.mark {
+            Mark::UnfinishedRecovery => "; run `raftkv recover` again".to_owned(),
+            Mark::UnfinishedRestore | Mark::UnfinishedSetAside | Mark::Removed => String::new(),
+            _ => ". If the directory is current and intact after all, see `raftkv unmark --help`".to_owned(),
+        },
         _ => String::new(),
     }
 }
@@ -54,7 +58,7 @@ impl Error {
     /// Returns 2 for a usage error, 0 for a removed member, and 1 otherwise.
     pub fn exit_code(&self) -> u8 {
         match self {
-            Error::Start { error: StartError::AlreadyRemoved { .. } } => 0,
+            Error::Start { error: StartError::Wal(WalError::Marked(Marked { mark: Mark::Removed, .. })) } => 0,
             Error::Start {
                 error:
                     StartError::NotTheOwner { .. }

@@ -30,15 +30,10 @@ impl Ports {
         Ok(Ports { http: http(config, is_local).await?, redis })
     }
 
-    /// Rejects HTTP requests after `delay`, until the guard is dropped. Before that, connections
-    /// wait in the backlog, so that clients do not notice a quick start.
-    pub fn reject_after(&self, delay: Duration, tls: Tls) -> io::Result<DropGuard> {
+    /// Rejects HTTP requests until the guard is dropped.
+    pub fn reject(&self, tls: Tls) -> io::Result<DropGuard> {
         let (listeners, stop) = (raftkv_net::duplicate(&self.http)?, CancellationToken::new());
-        let started = stop.clone();
-        tokio::spawn(async move {
-            started.run_until_cancelled(tokio::time::sleep(delay)).await;
-            port::serve_while_starting(listeners, tls, started).await;
-        });
+        tokio::spawn(port::serve_while_starting(listeners, tls, stop.clone()));
         Ok(stop.drop_guard())
     }
 

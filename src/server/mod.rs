@@ -31,7 +31,7 @@ use self::protections::Protections;
 pub use self::resources::raise_open_files_limit;
 use self::signals::Signals;
 use crate::api::origin::OriginPolicy;
-use crate::api::{Api, Limits, redis};
+use crate::api::{Api, Availability, Limits, redis};
 use crate::config::Config;
 use crate::logs;
 use crate::metrics::Metrics;
@@ -118,7 +118,9 @@ async fn serve(config: Config, shares: Shares, raft: &Handle, started: Instant) 
     tokio::spawn(async move { background.run().await });
 
     if let Some(schedule) = config.backups.schedule().map_err(Error::Usage)? {
-        schedule.start(service.clone(), metrics.backup.clone()).map_err(Error::Runtime)?;
+        schedule
+            .start(service.clone(), config.log_options(shares.log_bytes, tls.clone()), metrics.backup.clone())
+            .map_err(Error::Runtime)?;
     }
 
     let host_names = hosts.into_iter().chain(advertise::host_name().split('.').next().map(str::to_owned)).collect();
@@ -135,7 +137,8 @@ async fn serve(config: Config, shares: Shares, raft: &Handle, started: Instant) 
         txn_ops_max: config.max_txn_ops,
         ..Limits::default()
     };
-    let clients = ports.serve(Api::new(service.clone(), metrics, origins, limits), tls, redis_address);
+    let api = Api::new(service.clone(), Availability::track(service.clone()), metrics, origins, limits);
+    let clients = ports.serve(api, tls, redis_address);
     tokio::spawn(systemd::report_running(id, leadership));
     run_until_stopped(replica, &service, clients, signals, config.request_timeout + GRACE).await
 }
@@ -154,21 +157,28 @@ async fn prepare(
     let options = config.log_options(shares.log_bytes, tls.clone());
     let is_local = |urls: &[PeerUrl]| urls.iter().all(PeerUrl::is_loopback);
     let expects_local = is_local(&config.advertise_peer.clone().unwrap_or_else(|| options.startup.seeds()));
-    let early = match raftkv_log::owner(&options.data_dir)? {
-        Some(_) => None,
-        None => {
-            options.startup.check_id()?;
-            Some(Ports::bind(config, expects_local).await?)
+    // Startup reports what is wrong with a directory.
+    let mut early = None;
+    if let Ok(None) = raftkv_log::owner(&options.data_dir) {
+        options.startup.check_id()?;
+        early = Some(Ports::bind(config, expects_local).await?);
+    }
+    let protections = Protections::check(config, tls)?;
+    // This selects raft's runtime. It also keeps a hung disk from blocking signals.
+    let mut preparing = raft.spawn(Prepared::new(options, metrics.log.clone()));
+    // Clients do not notice a quick start. During a slow one, they and the probes get a response.
+    let (prepared, rejecting) = match tokio::time::timeout(config.request_timeout, &mut preparing).await {
+        Ok(prepared) => (prepared, None),
+        Err(_) => {
+            let ports = match early.take() {
+                Some(ports) => ports,
+                None => Ports::bind(config, expects_local).await?,
+            };
+            let rejecting = early.insert(ports).reject(tls.clone()).map_err(Error::Runtime)?;
+            (preparing.await, Some(rejecting))
         }
     };
-    let protections = Protections::check(config, tls)?;
-    let rejecting = early
-        .as_ref()
-        .map(|ports| ports.reject_after(config.request_timeout, tls.clone()))
-        .transpose()
-        .map_err(Error::Runtime)?;
-    // This selects raft's runtime. It also keeps a hung disk from blocking signals.
-    let prepared = raft.spawn(Prepared::new(options, metrics.log.clone())).await.expect("startup does not panic")?;
+    let prepared = prepared.expect("startup does not panic")?;
     raftkv_log::blocking::run(|| protections.record()).await?;
     drop(rejecting);
     let is_local = is_local(prepared.own_urls());
@@ -214,10 +224,7 @@ async fn run_until_stopped(
     match outcome {
         Ok(()) => info!("stopped"),
         Err(stopped) if matches!(*stopped, Stopped::Node(NodeStopped::Removed)) => {
-            info!(
-                "this member was removed from the cluster and has stopped. To rejoin under a new ID, move its data \
-                 directory aside and start it again"
-            );
+            info!("{stopped}");
             // The client that requested the removal through this member still gets its response.
             clients.close(GRACE).await;
         }

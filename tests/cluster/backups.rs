@@ -3,16 +3,16 @@
 mod s3;
 
 use std::collections::BTreeSet;
+use std::fs;
 use std::os::unix::fs::PermissionsExt;
-use std::path::{Path, PathBuf};
-use std::{env, fs};
+use std::path::Path;
 
 use raftkv::backup::{Name, Time};
 use serde_json::Value;
 use tempfile::TempDir;
 
-use crate::harness::{Cluster, Node, must_run, request, run, wait_for, wait_for_or};
-use crate::requirements::require;
+use crate::harness::{Cluster, Node, copy_dir, must_run, request, run, wait_for, wait_for_or};
+use crate::requirements::require_mount_namespace;
 
 fn text(path: &Path) -> &str {
     path.to_str().unwrap()
@@ -125,6 +125,59 @@ fn retention_deletes_only_own_scheduled_backups() {
     assert_eq!(fs::metadata(newest).unwrap().permissions().mode() & 0o777, 0o600);
 }
 
+/// The member returns to a VM snapshot, so its log is shorter than in the earlier backups.
+#[test]
+fn backups_of_abandoned_history_are_deleted_first() {
+    let mut cluster = Cluster::start(1);
+    let (target, earlier) = (cluster.root.path().join("backups"), cluster.root.path().join("earlier"));
+    let node = &mut cluster.nodes[0];
+    node.stop();
+    copy_dir(&node.dir, &earlier);
+    node.set_flags(&["--backup-to", text(&target), "--backup-interval=1s", "--backup-keep=1"]);
+    node.start();
+    (0..50).for_each(|_| node.put_with_retries("key", "abandoned"));
+    wait_backup(node);
+    node.wipe();
+    copy_dir(&earlier, &node.dir);
+    node.start();
+    node.put_with_retries("key", "current");
+    wait_for("the newest backup has the current value", || {
+        let (code, keys, _) = run(&["inspect", "--keys", text(&target)]);
+        (code == Some(0) && keys.contains("current") && files(&target).len() == 1).then_some(())
+    });
+}
+
+/// Runs a node with a tmpfs of this size at `disk`. Returns `None` if the test is skipped.
+fn start_with_small_disk(node: &mut Node, disk: &Path, size: &str, keep: &str) -> Option<()> {
+    node.mount_tmpfs(require_mount_namespace()?, disk, size);
+    let target = disk.join("backups");
+    node.set_flags(&["--backup-to", text(&target), "--backup-interval=1s", "--backup-keep", keep]);
+    node.start();
+    node.put_with_retries("key", &"v".repeat(1 << 20));
+    Some(())
+}
+
+#[test]
+fn full_target_recovers_by_retention() {
+    let mut cluster = Cluster::new(1);
+    let (disk, node) = (cluster.root.path().join("disk"), &mut cluster.nodes[0]);
+    let Some(()) = start_with_small_disk(node, &disk, "7m", "10") else { return };
+    node.wait_logged("deleting the oldest backup early", 2);
+    node.must_put("later", "value");
+    wait_backup(node);
+}
+
+#[test]
+fn backups_leave_room_for_the_log() {
+    let mut cluster = Cluster::new(1);
+    let (disk, node) = (cluster.root.path().join("disk"), &mut cluster.nodes[0]);
+    node.dir = disk.join("data");
+    let Some(()) = start_with_small_disk(node, &disk, "64m", "100") else { return };
+    let error = wait_status(node, "error", Value::is_object);
+    assert!(error["message"].as_str().unwrap().contains("the space for the log"), "{error}");
+    node.must_put("later", "value");
+}
+
 #[test]
 fn failing_target_shows_on_followers_until_fixed() {
     let root = TempDir::new().unwrap();
@@ -175,28 +228,4 @@ fn invalid_backup_settings_exit_with_2() {
         let (code, _, why) = run(args);
         assert!(code == Some(2) && why.contains(message) && !why.contains("hunter2"), "{args:?}: {why}");
     }
-}
-
-#[test]
-fn member_of_previous_version_ignores_the_record() {
-    let previous = PathBuf::from(env::var_os("RAFTKV_PREVIOUS").unwrap_or_default());
-    if !require("the previous version of raftkv in RAFTKV_PREVIOUS", previous.is_file()) {
-        return;
-    }
-    let mut cluster = Cluster::new(3);
-    cluster.nodes.iter_mut().for_each(|node| node.program.clone_from(&previous));
-    cluster.start_all();
-    cluster.nodes[2].stop();
-    let target = cluster.root.path().join("backups");
-    for node in &mut cluster.nodes[..2] {
-        node.stop();
-        node.program = env!("CARGO_BIN_EXE_raftkv").into();
-        node.set_flags(&["--backup-to", text(&target)]);
-        node.start();
-    }
-    wait_status(&cluster.nodes[0], "last", Value::is_object);
-    cluster.nodes[2].start();
-    cluster.nodes[2].put_with_retries("key", "value");
-    cluster.must_agree();
-    assert!(cluster.nodes[2].is_running());
 }

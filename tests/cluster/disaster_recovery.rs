@@ -325,6 +325,7 @@ fn interrupted_recovery_is_completed() {
     // Simulate a crash after only the old cluster's identity file was moved.
     let new = dir.join("new-cluster");
     fs::create_dir(&new).unwrap();
+    fs::write(dir.join("mark.unfinished-recovery"), "").unwrap();
     for name in ["identity", "snap", "wal"] {
         fs::rename(dir.join(name), new.join(name)).unwrap();
     }

@@ -1,6 +1,7 @@
 //! Tests the etcd API through the JSON gateway, etcdctl and client libraries.
 
 use std::io::{BufRead, BufReader, Write};
+use std::net::TcpStream;
 use std::process::{Command, Stdio};
 
 use base64::Engine;
@@ -317,6 +318,34 @@ fn json_watch_stream_takes_several_requests() {
         node.must_put(key, "1");
         assert_eq!(lines.next().unwrap()["result"]["events"][0]["kv"]["key"], BASE64_STANDARD.encode(key));
     }
+}
+
+/// The member restarts with an old state, and gets the missed writes after the watch was requested.
+#[test]
+fn watch_from_now_gets_no_old_events() {
+    let mut cluster = Cluster::with_flags(3, &["--request-timeout=30s"]);
+    cluster.start_all();
+    let behind = cluster.follower();
+    cluster.nodes.rotate_left(behind);
+    let (node, others) = cluster.nodes.split_first_mut().unwrap();
+    node.kill();
+    others[0].put_with_retries("k", "old");
+    others.iter_mut().for_each(Node::kill);
+    node.start();
+    wait_for("the member's status", || node.status());
+    let mut watch = TcpStream::connect(node.address()).unwrap();
+    let body = r#"{"create_request":{"key":"aw=="}}"#;
+    write!(watch, "POST /v3/watch HTTP/1.0\r\ncontent-length: {}\r\n\r\n{body}", body.len()).unwrap();
+    others.iter_mut().for_each(Node::start);
+    watch.set_read_timeout(Some(DEADLINE)).unwrap();
+    let mut lines = BufReader::new(watch).lines().map(Result::unwrap);
+    assert!(lines.any(|line| line.contains(r#""created":true"#)));
+    node.put_with_retries("k", "new");
+    let event = lines.next().unwrap();
+    assert!(
+        event.contains(&BASE64_STANDARD.encode("new")) && !event.contains(&BASE64_STANDARD.encode("old")),
+        "{event}"
+    );
 }
 
 /// The client can then try another member.

@@ -245,8 +245,6 @@ pub struct Node {
     pub dir: PathBuf,
     /// A command that executes the server, such as `nsenter` with its arguments.
     pub launcher: Vec<String>,
-    /// The server's binary.
-    pub program: PathBuf,
     /// `--secret-file`. With it, [`Node::status`] and [`Node::wait_ready`] use TLS and act as root.
     pub secret: Option<PathBuf>,
     /// `--cluster`. If it is empty, the member gets neither this flag nor `--id`.
@@ -267,7 +265,6 @@ impl Node {
             peer_port: 0,
             dir: dir.to_owned(),
             launcher: Vec::new(),
-            program: env!("CARGO_BIN_EXE_raftkv").into(),
             secret: None,
             cluster: cluster.to_owned(),
             extra: flags.iter().map(ToString::to_string).collect(),
@@ -281,7 +278,7 @@ impl Node {
         let log = File::options().create(true).append(true).open(&self.log).unwrap();
         let id = self.id.to_string();
         let membership = if self.cluster.is_empty() { vec![] } else { vec!["--id", &id, "--cluster", &self.cluster] };
-        let mut words = self.launcher.iter().map(String::as_str).chain(self.program.to_str());
+        let mut words = self.launcher.iter().map(String::as_str).chain([env!("CARGO_BIN_EXE_raftkv")]);
         let child = command(words.next().expect("a program"))
             .args(words.chain(membership))
             .args(["--port", &self.port.to_string(), "--wal-segment-bytes", "16MiB", "--data-dir"])
@@ -429,6 +426,20 @@ impl Node {
     pub fn must_remove(&self, id: u64) {
         let response = self.remove(id);
         assert_eq!(response.status, 204, "DELETE /{id} at {}: {}\n{}", self.id, response.text(), self.log());
+    }
+
+    /// Mounts a new tmpfs at `dir` for each process of this member. `unshare` creates its mount
+    /// namespace.
+    pub fn mount_tmpfs(&mut self, unshare: Command, dir: &Path, size: &str) {
+        fs::create_dir_all(dir).unwrap();
+        let script = format!("mount -t tmpfs -o size={size} tmpfs {} && exec \"$@\"", dir.display());
+        let words = [unshare.get_program()].into_iter().chain(unshare.get_args()).map(|word| word.to_str().unwrap());
+        self.launcher = words.chain(["sh", "-c", &script, "sh"]).map(str::to_owned).collect();
+    }
+
+    /// Clears the mark of the data directory.
+    pub fn unmark(&self) {
+        must_run(&["unmark", "--yes", "--data-dir", self.dir.to_str().unwrap()]);
     }
 
     /// Sets the flags for the next start.

@@ -6,6 +6,7 @@
 
 #![allow(clippy::unwrap_used, reason = "a failed unwrap fails the test")]
 
+mod availability;
 mod backups;
 mod bench;
 mod cli;
@@ -24,6 +25,7 @@ mod failover;
 mod formats;
 mod full_disk;
 mod harness;
+mod healing;
 #[path = "../history/mod.rs"]
 mod history;
 mod hung_disk;

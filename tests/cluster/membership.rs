@@ -214,7 +214,7 @@ fn removed_member_remembers_its_removal() {
     cluster.nodes[1].kill();
     cluster.nodes[2].start();
     assert_eq!(cluster.nodes[2].wait().code(), Some(0), "{}", cluster.nodes[2].log());
-    cluster.nodes[2].wait_logged("raftkv: member 3 was removed from the cluster", 1);
+    cluster.nodes[2].wait_logged("(mark.removed): this member was removed from the cluster", 1);
 }
 
 /// The member joins by itself, and the operator's late request changes nothing.

@@ -7,7 +7,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::process::Output;
 use std::time::{Duration, Instant};
 
-use crate::harness::{Cluster, Node, copy_dir, free_port, raftkv, request, wait_for};
+use crate::harness::{Cluster, Node, free_port, raftkv, request, wait_for};
 
 fn run(args: &[&str]) -> Output {
     raftkv(args).env("RUST_LOG", "off").output().unwrap()
@@ -102,6 +102,7 @@ fn corrupt_log_is_rejected_with_file_and_offset() {
     assert!(!log.contains("panicked"), "{log}");
 
     fs::write(&segment, &intact).unwrap();
+    node.unmark();
     node.start();
     node.wait_ready();
     assert_eq!(node.must_get("key-10"), b"a value to be found");
@@ -139,11 +140,10 @@ fn missing_log_is_rejected_until_restored() {
     assert_eq!(node.must_get("k"), b"v");
 }
 
-/// The directory of a member was copied, and both copies run. The process that started first stops
-/// and names the cause, whether it has the original or the copy. The other process continues as the
-/// member.
+/// The directory of a member was copied, and both copies run. Whichever starts first, the process
+/// at the logged address continues as the member. The copy stops and names the cause.
 #[test]
-fn copied_member_stops_older_process() {
+fn copy_never_supersedes_a_running_member() {
     for copy_first in [false, true] {
         let mut cluster = Cluster::start(3);
         cluster.nodes[0].must_put("k", "v");
@@ -171,40 +171,19 @@ fn copied_member_stops_older_process() {
         cluster.nodes[older].start();
         cluster.nodes[older].wait_alive();
         cluster.nodes[newer].start();
-        assert_eq!(cluster.nodes[older].wait().code(), Some(1), "{}", cluster.nodes[older].log());
-        let log = cluster.nodes[older].log();
+        assert_eq!(cluster.nodes[copy].wait().code(), Some(1), "{}", cluster.nodes[copy].log());
+        let log = cluster.nodes[copy].log();
         assert!(log.lines().last().unwrap().contains("must never run twice"), "{log}");
-        cluster.nodes[newer].wait_ready();
+        cluster.nodes[original].wait_ready();
         cluster.nodes[other].must_put("k", "w");
-        cluster.nodes[newer].must_put("l", "x");
-        assert_eq!(cluster.nodes[newer].must_get("k"), b"w");
-        cluster.must_agree();
-        assert!(cluster.nodes[newer].is_running(), "{}", cluster.nodes[newer].log());
-    }
-}
+        assert_eq!(cluster.nodes[original].must_get("k"), b"w");
 
-/// The member's disk lost entries that it had acknowledged. The leader's messages reveal this.
-#[test]
-fn member_with_rolled_back_log_stops() {
-    let mut cluster = Cluster::start(3);
-    let rolled_back = cluster.follower();
-    let old = cluster.root.path().join("old");
-    assert_eq!(cluster.nodes[rolled_back].stop(), Some(0));
-    copy_dir(&cluster.nodes[rolled_back].dir, &old);
-    cluster.nodes[rolled_back].start();
-    cluster.nodes[rolled_back].wait_ready();
-    for n in 0..10 {
-        cluster.nodes[rolled_back].must_put(&format!("k{n}"), "v");
+        // The copy stays out even when the original is gone.
+        cluster.nodes[original].kill();
+        cluster.nodes[copy].start();
+        assert_eq!(cluster.nodes[copy].wait().code(), Some(1), "{}", cluster.nodes[copy].log());
+        cluster.nodes[copy].wait_logged("mark.superseded", 1);
     }
-    cluster.must_agree();
-    cluster.nodes[rolled_back].kill();
-    fs::remove_dir_all(&cluster.nodes[rolled_back].dir).unwrap();
-    copy_dir(&old, &cluster.nodes[rolled_back].dir);
-    cluster.nodes[rolled_back].start();
-    assert_eq!(cluster.nodes[rolled_back].wait().code(), Some(1), "{}", cluster.nodes[rolled_back].log());
-    let log = cluster.nodes[rolled_back].log();
-    assert!(log.lines().last().unwrap().contains("its disk lost data"), "{log}");
-    cluster.nodes[(rolled_back + 1) % 3].must_put("k", "w");
 }
 
 /// Two clusters use the same addresses. Their members reject each other and count the rejected

@@ -245,6 +245,7 @@ fn node_with_corrupt_snapshot_refuses_to_start() {
     let log = cluster.nodes[0].log();
     assert!(log.lines().last().unwrap().contains(".snap"), "{log}");
     fs::write(&newest, intact).unwrap();
+    cluster.nodes[0].unmark();
     cluster.nodes[0].start();
     cluster.nodes[0].wait_ready();
     cluster.must_hold(&acknowledged);

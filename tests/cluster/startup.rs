@@ -18,7 +18,7 @@ const ADDRESSES: &str = "--cluster=http://10.0.0.1:9021,http://10.0.0.2:9021,htt
 const SHORT_TIMEOUT: &str = "--request-timeout=500ms";
 
 /// Returns the ID of each member, which must be running.
-fn ids(cluster: &Cluster) -> Vec<u64> {
+pub fn ids(cluster: &Cluster) -> Vec<u64> {
     cluster.nodes.iter().map(|node| node.status().unwrap()["id"].as_u64().unwrap()).collect()
 }
 
@@ -31,7 +31,7 @@ fn voters(node: &Node) -> Vec<u64> {
 }
 
 /// Checks that a member waits for this reason, without a raft log and without serving.
-fn must_wait(node: &Node, reason: &str) {
+pub fn must_wait(node: &Node, reason: &str) {
     node.wait_logged(reason, 1);
     node.wait_alive();
     for path in ["readyz", "k?consistency=stale"] {
@@ -41,12 +41,12 @@ fn must_wait(node: &Node, reason: &str) {
 }
 
 /// Starts all members and writes the key that [`must_have_data`] reads.
-fn start_with_data(cluster: &mut Cluster) {
+pub fn start_with_data(cluster: &mut Cluster) {
     cluster.start_all();
     cluster.nodes[0].put_with_retries("k", "v");
 }
 
-fn must_have_data(cluster: &Cluster) {
+pub fn must_have_data(cluster: &Cluster) {
     for node in &cluster.nodes {
         node.wait_ready();
         let read = wait_for("a read", || Some(node.get("k").unwrap()).filter(|response| response.status != 503));
@@ -302,7 +302,7 @@ fn displaced_node_stays_stopped_and_keeps_files() {
 
     // Without a leader, the old cluster may be the obsolete one.
     peers[0].start();
-    node.wait_logged("belongs to another cluster, and this member keeps serving", 1);
+    node.wait_logged("belongs to another cluster", 1);
     peers[1].start();
     assert_eq!(node.wait().code(), Some(1), "{}", node.log());
     node.wait_logged("has a leader and lists this address", 1);
@@ -311,12 +311,70 @@ fn displaced_node_stays_stopped_and_keeps_files() {
     peers.iter_mut().for_each(Node::kill);
     node.start();
     assert_eq!(node.wait().code(), Some(1), "{}", node.log());
-    let log = node.log();
-    let (_, marker) = log.trim_end().rsplit_once("stop the other cluster and delete ").expect(&log);
-    fs::remove_file(marker).unwrap();
+    node.wait_logged("mark.displaced", 1);
+    node.unmark();
     node.start();
     node.wait_ready();
     assert_eq!(node.must_get("k"), b"second cluster");
+}
+
+/// One URL in the list of a new cluster is mistyped, and belongs to another cluster.
+#[test]
+fn one_wrong_url_does_not_join_a_foreign_cluster() {
+    let (foreign, mut cluster) = (Cluster::start(3), Cluster::with_flags(3, &[SHORT_TIMEOUT]));
+    let mut urls = Vec::from_iter(cluster.nodes.iter().map(Node::url));
+    let list = urls.join(",");
+    urls[2] = foreign.nodes[0].url();
+    cluster.nodes[0].set_cluster(&urls.join(","));
+    cluster.nodes[0].start();
+    must_wait(&cluster.nodes[0], "add --join to join that cluster");
+    assert_eq!(voters(&foreign.nodes[0]).len(), members(&foreign.nodes[0]).len());
+
+    cluster.nodes[0].kill();
+    cluster.nodes[0].set_cluster(&list);
+    cluster.start_all();
+    assert_eq!(ids(&cluster), [1, 2, 3]);
+}
+
+#[test]
+fn restored_member_waits_beside_a_working_cluster() {
+    let mut cluster = Cluster::with_flags(3, &[SHORT_TIMEOUT]);
+    start_with_data(&mut cluster);
+    let backup = cluster.root.path().join("backup");
+    let (node, others) = cluster.nodes.split_first_mut().unwrap();
+    must_run(&["backup", backup.to_str().unwrap(), "--endpoints", &node.endpoint()]);
+    node.wipe();
+    must_run(&["restore", backup.to_str().unwrap(), "--data-dir", node.dir.to_str().unwrap()]);
+    others[0].put_with_retries("k", "newer");
+    node.start();
+    node.wait_logged("belongs to a working cluster", 1);
+    node.wait_alive();
+    assert_eq!(node.get("k?consistency=stale").unwrap().status, 503);
+
+    others.iter_mut().for_each(Node::kill);
+    node.wait_ready();
+    assert_eq!(node.must_get("k"), b"v");
+}
+
+/// Nobody can dial the member, yet it serves. The log keeps its URL, so the correction is enough.
+#[test]
+fn wrong_advertised_url_does_no_lasting_harm() {
+    let mut cluster = Cluster::new(3);
+    start_with_data(&mut cluster);
+    let urls = |node: &Node| Vec::from_iter(members(node).iter().map(|member| member["urls"].clone()));
+    let (before, node) = (urls(&cluster.nodes[0]), &mut cluster.nodes[2]);
+    node.kill();
+    let advertise = format!("--advertise-peer=http://127.0.0.1:{}", free_port());
+    node.set_flags(&[&advertise, &format!("--listen-peer=127.0.0.1:{}", free_port())]);
+    node.start();
+    node.wait_logged("cannot move this member", 1);
+    node.put_with_retries("through", "reverse connections");
+    assert_eq!(urls(node), before);
+
+    node.kill();
+    node.set_flags(&[]);
+    node.start();
+    must_have_data(&cluster);
 }
 
 /// Containers keep their names and volumes. They first get new addresses, and then each other's.

@@ -13,7 +13,7 @@ use raft::eraftpb::{Message, MessageType};
 use raftkv_log::channel::{Rejection, RequestId};
 use raftkv_log::cluster::{ClusterId, Member, PeerUrl};
 use raftkv_log::status::PeerStatus;
-use raftkv_log::transport::{Event, ForwardError, ForwardFuture, PeerCheck, PeerRejection, Peers};
+use raftkv_log::transport::{Event, ForwardError, ForwardFuture, OutgoingSnapshot, PeerCheck, PeerRejection, Peers};
 use raftkv_log::window::{Seen, Window};
 use tokio::sync::mpsc::error::TrySendError;
 use tokio::sync::oneshot;
@@ -167,8 +167,8 @@ impl Peers for SimulatedPeers {
         self.with(|world| messages.into_iter().for_each(|message| world.transmit(self.id, self.generation, message)));
     }
 
-    fn send_snapshot(&self, message: Message) {
-        self.with(|world| world.send_snapshot(self.id, self.generation, message));
+    fn send_snapshot(&self, message: Message, snapshot: OutgoingSnapshot) {
+        self.with(|world| world.send_snapshot(self.id, self.generation, message, snapshot));
     }
 
     fn propose(&self, leader: u64, proposals: Vec<(RequestId, Bytes)>) -> ForwardFuture<Vec<Result<(), Rejection>>> {
@@ -335,18 +335,18 @@ impl World {
             .then_some(generations)
     }
 
-    /// Returns the generations of both processes if the sender can connect to the receiver.
-    ///
-    /// The receiver may know only an old address of the sender, and then has no stream open.
-    fn posts(&self, from: u64, to: u64) -> Option<Generations> {
-        self.stream(to, from).map(|reverse| Generations { sender: reverse.receiver, receiver: reverse.sender })
+    /// Returns the generations of both processes if either has dialed the other. One may know only
+    /// an old address of the other, and then uses reverse connections.
+    fn connected(&self, from: u64, to: u64) -> Option<Generations> {
+        let reverse = || self.stream(to, from).map(|ends| Generations { sender: ends.receiver, receiver: ends.sender });
+        self.stream(from, to).or_else(reverse)
     }
 
     fn transmit(&mut self, from: u64, generation: u64, message: Message) {
         self.oracle.sent(from, &message);
         self.messages += 1;
         let to = message.to;
-        let open = self.stream(from, to).or_else(|| self.posts(from, to)).filter(|ends| ends.sender == generation);
+        let open = self.connected(from, to).filter(|ends| ends.sender == generation);
         let kind = message.get_msg_type();
         let lost = self.is_lost(from, to) || self.net.lost_kinds.contains(&(kind as i32));
         let now = self.now();
@@ -534,7 +534,7 @@ impl World {
         request: impl FnOnce(oneshot::Sender<T>) -> Event + Send + 'static,
         reply: oneshot::Sender<Result<T, ForwardError>>,
     ) {
-        let Some(leader_generation) = self.stream(leader, id).map(|ends| ends.sender) else {
+        let Some(leader_generation) = self.connected(leader, id).map(|ends| ends.sender) else {
             // The requester may be gone.
             reply.send(Err(ForwardError::NotSent("not connected".to_owned()))).ok();
             return;
@@ -568,7 +568,7 @@ impl World {
         });
     }
 
-    fn send_snapshot(&mut self, from: u64, generation: u64, message: Message) {
+    fn send_snapshot(&mut self, from: u64, generation: u64, message: Message, snapshot: OutgoingSnapshot) {
         assert_eq!(message.get_msg_type(), MessageType::MsgSnapshot);
         self.oracle.sent(from, &message);
         let to = message.to;
@@ -578,7 +578,7 @@ impl World {
         self.host(from).process.as_mut().expect("the sender is running").snapshots_sent += 1;
         let delay = self.delay() * 5;
         self.after(delay, move |world| {
-            let delivered = world.copy_snapshot(from, generation, message);
+            let delivered = world.copy_snapshot(from, generation, message, snapshot);
             if !delivered {
                 let now = world.now();
                 world.net.lost_at.insert(Link { from, to }, now);
@@ -593,31 +593,20 @@ impl World {
 
     /// Copies the snapshot to the other host and delivers the message. Returns false if any step
     /// fails.
-    fn copy_snapshot(&mut self, from: u64, generation: u64, message: Message) -> bool {
+    fn copy_snapshot(&mut self, from: u64, generation: u64, message: Message, snapshot: OutgoingSnapshot) -> bool {
         let to = message.to;
         let lost = self.is_lost(from, to) || self.is_lost(to, from) || self.net.snapshots_lost;
         if self.net.snapshots_lost {
             self.note(format_args!("a snapshot from {from} to {to} is lost"));
         }
-        let Some(Generations { receiver: to_generation, .. }) = self.posts(from, to).filter(|_| !lost) else {
+        let Some(Generations { receiver: to_generation, .. }) = self.connected(from, to).filter(|_| !lost) else {
             return false;
         };
-        let (Some(sender), Some(receiver)) = (self.process(from, generation), self.process(to, to_generation)) else {
+        let (Some(_), Some(receiver)) = (self.process(from, generation), self.process(to, to_generation)) else {
             return false;
         };
-        let metadata = message.get_snapshot().get_metadata();
-        let (index, term) = (metadata.index, metadata.term);
-        let file = sender.snapshots.open_file(index, term);
-        let mut bytes = Vec::new();
-        let read =
-            file.map_err(|_| ()).and_then(|mut file| std::io::Read::read_to_end(&mut file, &mut bytes).map_err(drop));
-        if self.hosts[&from].disk.has_stopped() {
-            self.cut_power(from);
-            return false;
-        }
-        if read.is_err() {
-            return false;
-        }
+        let (index, mut bytes) = (message.get_snapshot().get_metadata().index, Vec::new());
+        (snapshot.write)(&mut bytes).expect("writing to memory succeeds");
         let snapshots = receiver.snapshots.clone();
         let loss = self.net.loss;
         let corrupt = self.chance(loss);

@@ -1,5 +1,6 @@
 //! Runs one seed, from its parameters to its [`RunResult`], or many seeds.
 
+use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -31,6 +32,21 @@ pub struct RunResult {
     pub operations: usize,
     pub commits: usize,
     pub terms: usize,
+    pub counts: Counts,
+}
+
+/// How often each situation that the faults must cause was reached.
+pub type Counts = BTreeMap<&'static str, u64>;
+
+/// A batch with this much time with faults must reach every counted situation.
+const COVERAGE_MILLIS_MIN: Millis = 100 * 300_000;
+
+pub fn add_counts(total: &mut Counts, run: &Counts) {
+    run.iter().for_each(|(name, count)| *total.entry(name).or_default() += count);
+}
+
+pub fn unreached(counts: &Counts) -> Vec<&'static str> {
+    counts.iter().filter(|(_, count)| **count == 0).map(|(name, _)| *name).collect()
 }
 
 impl RunResult {
@@ -252,6 +268,7 @@ fn outcome(world: &Shared) -> RunResult {
         operations: world.history.len(),
         commits: world.oracle.commits(),
         terms: world.oracle.elections(),
+        counts: Counts::new(),
     };
     drop(hosts);
     outcome
@@ -275,13 +292,13 @@ pub struct Batch {
 }
 
 /// Runs a batch of seeds and prints the progress. Finally reruns the first failed seed and panics
-/// with its report.
+/// with its report. A large batch also fails if one of its counts is 0.
 pub fn run_batch(batch: &Batch) {
     let Batch { run, first_seed, threads, fault_millis, .. } = *batch;
     let (next, done, simulated, operations) =
         (AtomicU64::new(first_seed), AtomicU64::new(0), AtomicU64::new(0), AtomicU64::new(0));
     let began = Instant::now();
-    let failures = std::sync::Mutex::new(Vec::new());
+    let (failures, counts) = (std::sync::Mutex::new(Vec::new()), std::sync::Mutex::new(Counts::new()));
     std::thread::scope(|scope| {
         for _ in 0..threads {
             scope.spawn(|| {
@@ -296,6 +313,7 @@ pub fn run_batch(batch: &Batch) {
                     let outcome = run(seed, fault_millis, false);
                     simulated.fetch_add(outcome.simulated_millis, Ordering::Relaxed);
                     operations.fetch_add(outcome.operations as u64, Ordering::Relaxed);
+                    add_counts(&mut counts.lock().expect("no panic"), &outcome.counts);
                     if batch.print_digests {
                         println!("seed {seed} digest {:016x}", outcome.digest);
                     }
@@ -311,12 +329,13 @@ pub fn run_batch(batch: &Batch) {
             });
         }
     });
-    let failures = failures.into_inner().expect("no panic");
+    let (failures, counts) = (failures.into_inner().expect("no panic"), counts.into_inner().expect("no panic"));
+    counts.iter().for_each(|(name, count)| println!("{count:>8} {name}"));
+    let done = done.into_inner();
     let (seconds, elapsed) = (simulated.into_inner() as f64 / 1000.0, began.elapsed().as_secs_f64());
     println!(
-        "{} seeds from {first_seed}: {:.1} simulated hours, {} operations, in {elapsed:.1} s on {threads} threads, each \
+        "{done} seeds from {first_seed}: {:.1} simulated hours, {} operations, in {elapsed:.1} s on {threads} threads, each \
          {:.0} times as fast as real time; {} failed",
-        done.into_inner(),
         seconds / 3600.0,
         operations.into_inner(),
         seconds / elapsed / threads as f64,
@@ -326,4 +345,6 @@ pub fn run_batch(batch: &Batch) {
         let outcome = run(*seed, fault_millis, true);
         panic!("\n{}", outcome.report(*seed, fault_millis));
     }
+    let unreached = unreached(&counts);
+    assert!(done * fault_millis < COVERAGE_MILLIS_MIN || unreached.is_empty(), "no seed has reached {unreached:?}");
 }

@@ -97,7 +97,8 @@ impl Acceptor {
             return Ok(Stream::Plain(socket));
         }
         // Boxed, so that a silent connection takes little memory.
-        let handshake = Box::pin(Encrypted::accept(socket, P::PORT, self.tls.credentials.clone()));
+        let handshake =
+            Box::pin(Encrypted::accept(socket, P::PORT, self.tls.credentials.clone(), protocol.prefers_http1()));
         let accepted = protocol.charge(HANDSHAKE_MEMORY_BYTES, handshake).await;
         accepted.unwrap_or_else(|| Err(io::ErrorKind::OutOfMemory.into())).map(Stream::Tls)
     }

@@ -151,6 +151,11 @@ impl Connection {
         Ok(&self.ahead)
     }
 
+    /// Makes later reads return `bytes` first. A protocol upgrade may have read too far.
+    pub fn unread(&mut self, bytes: &[u8]) {
+        self.ahead = [bytes, &self.ahead].concat().into();
+    }
+
     /// Returns `Ready` once the peer has closed its side. It reads ahead to find out. A peer
     /// that sends more than 64 KiB meanwhile counts as closed.
     pub fn poll_closed(&mut self, cx: &mut Context<'_>) -> Poll<()> {

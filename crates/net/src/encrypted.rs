@@ -68,12 +68,16 @@ impl Encrypted {
         socket: Socket,
         port: Port,
         mut credentials: watch::Receiver<Arc<MemberCredentials>>,
+        prefers_http1: bool,
     ) -> io::Result<Box<Self>> {
         let hello = LazyConfigAcceptor::new(Acceptor::default(), Records::new(socket, HANDSHAKE_BYTES_MAX));
         let party = if port == Port::Peer { Party::Peer } else { Party::Client };
         let hello = hello.await.map_err(|error| annotate(error, party))?;
         let accepted = credentials.borrow_and_update().accept(port, &hello.client_hello());
-        let (config, remote) = accepted.ok_or_else(|| io::Error::other("the port has no TLS"))?;
+        let (mut config, remote) = accepted.ok_or_else(|| io::Error::other("the port has no TLS"))?;
+        if prefers_http1 {
+            Arc::make_mut(&mut config).alpn_protocols.sort_by_key(|name| name != b"http/1.1");
+        }
         let party = if remote == Remote::Member { Party::Peer } else { Party::Client };
         let stream = hello.into_stream(config).await.map_err(|error| annotate(error, party))?;
         let mut encrypted = Encrypted::new(stream.into(), party);

@@ -16,6 +16,11 @@ pub trait Protocol: Clone + Send + Sync + 'static {
     /// Tells a client why it is not served.
     fn reject(self, connection: Connection, why: Refusal) -> impl Future<Output = ()> + Send;
 
+    /// Whether a TLS client that offers both HTTP/1.1 and HTTP/2 currently gets HTTP/1.1.
+    fn prefers_http1(&self) -> bool {
+        false
+    }
+
     /// Runs a TLS handshake that holds up to `bytes` of memory. A protocol with a memory budget
     /// charges them, and returns `None` if it has to abort the handshake.
     fn charge<F: Future + Send>(&self, _bytes: usize, handshake: F) -> impl Future<Output = Option<F::Output>> + Send {

@@ -96,7 +96,7 @@ impl Tls {
         let is_tls = stream.peek(&mut first).await.is_ok() && first == [u8::from(ContentType::Handshake)];
         let socket = Socket::new(stream, MEMBER_HANDSHAKE_TIMEOUT);
         Ok(Connection::dialed(match is_tls {
-            true => Stream::Tls(Encrypted::accept(socket, Port::Peer, self.credentials.clone()).await?),
+            true => Stream::Tls(Encrypted::accept(socket, Port::Peer, self.credentials.clone(), false).await?),
             false => Stream::Plain(socket),
         }))
     }

@@ -14,7 +14,12 @@ use crate::cluster::{ClusterId, Member, PeerUrl};
 #[serde(rename_all = "snake_case")]
 pub enum Report {
     /// The process is reading its data directory.
-    Loading,
+    Loading {
+        /// Identifies the directory, or is 0 if it has no identity.
+        directory_id: u64,
+        /// Distinguishes this process from one on a copy of the directory.
+        boot: u64,
+    },
     /// The process waits to bootstrap or join a cluster.
     Empty(EmptyDirectory),
     /// The process runs raft.
@@ -39,8 +44,12 @@ pub struct EmptyDirectory {
 pub struct ClusterView {
     /// The ID of the reporting member.
     pub id: u64,
-    /// The peer URLs that it advertises. They differ from those in `members` while it moves.
+    /// The boot number of its process.
+    pub boot: u64,
+    /// The peer URLs that it advertises.
     pub urls: Vec<PeerUrl>,
+    /// Whether it waits for the log to list those URLs.
+    pub is_moving: bool,
     /// `None` until the first leader has committed the ID, which precedes all writes.
     pub cluster_id: Option<ClusterId>,
     /// The leader's ID, or 0 if no leader is known.
@@ -63,6 +72,24 @@ impl ClusterView {
     /// Returns the member that has one of these URLs.
     pub fn member_at(&self, urls: &[PeerUrl]) -> Option<&Member> {
         self.members.iter().find(|member| member.is_at(urls))
+    }
+
+    /// Returns the directory ID of the reporting member.
+    pub fn directory_id(&self) -> u64 {
+        self.directories.get(&self.id).copied().unwrap_or(0)
+    }
+
+    /// Whether both members belong to one cluster. A member that does not know its cluster ID yet
+    /// matches any, as in the handshake.
+    pub fn is_same_cluster(&self, other: &ClusterView) -> bool {
+        self.initial_members == other.initial_members
+            && self.cluster_id.zip(other.cluster_id).is_none_or(|(a, b)| a == b)
+    }
+
+    /// Whether a majority of this cluster's voters is among the running members in `views`.
+    pub fn has_majority_in<'a>(&self, views: impl Iterator<Item = &'a ClusterView> + Clone) -> bool {
+        let runs = |id: &&u64| views.clone().any(|view| view.id == **id && view.cluster_id == self.cluster_id);
+        self.voters.iter().filter(runs).count() > self.voters.len() / 2
     }
 }
 

@@ -156,5 +156,6 @@ pub use replica::{
 pub use state_machine::{Entry, Error, StateMachine, snapshot_round_trip};
 pub use transport::discover;
 pub use wal::disk::DiskError;
+pub use wal::mark::{Mark, Marked};
 pub use wal::snapshot::{MAGIC as SNAPSHOT_MAGIC, etcd_padding};
 pub use wal::{Error as WalError, SEGMENT_BYTES_MIN};

@@ -216,7 +216,7 @@ pub struct PeerStatus {
     pub secrets: Vec<String>,
 }
 
-/// How much of a snapshot has been transferred, for operators.
+/// How much of a snapshot has been transferred, for operators. The total is an estimate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(untagged)]
 #[allow(missing_docs, reason = "the field names describe the variants")]

@@ -21,7 +21,6 @@ pub fn lead(voters: u64, count: u64) -> Run {
 
 struct Leader {
     core: Core,
-    voters: Vec<u64>,
     /// Reused by every call of `write`.
     proposals: Vec<(RequestId, Bytes)>,
     proposed: u64,
@@ -42,7 +41,7 @@ impl Leader {
             seed: 1,
             message_bytes_max: 1 << 20,
         });
-        let mut leader = Leader { core, voters, proposals: Vec::new(), proposed: 0, compacted: BOOTSTRAP.index };
+        let mut leader = Leader { core, proposals: Vec::new(), proposed: 0, compacted: BOOTSTRAP.index };
         leader.core.campaign();
         leader.run_until_idle();
         assert!(leader.core.is_leader(), "all voters accept the candidate");
@@ -59,10 +58,7 @@ impl Leader {
         let position = self.core.status();
         if position.commit - self.compacted >= COMPACT_EVERY {
             self.compacted = position.commit;
-            self.core.compact(
-                snapshot(LogPosition { term: position.term, index: position.commit }, &self.voters),
-                position.commit,
-            );
+            self.core.shrink(position.commit, 0);
         }
         committed
     }

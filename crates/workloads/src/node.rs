@@ -19,7 +19,7 @@ use raftkv_log::replica::Handle;
 use raftkv_log::replica::data_dir::{DataDir, Opened};
 use raftkv_log::state_machine::StateMachine;
 use raftkv_log::status::PeerStatus;
-use raftkv_log::transport::{ForwardFuture, Peers};
+use raftkv_log::transport::{ForwardFuture, OutgoingSnapshot, Peers};
 use raftkv_log::wal::SEGMENT_BYTES_MIN;
 use raftkv_log::wal::writer::ManualWriter;
 use tokio::runtime::{Builder, Runtime};
@@ -175,7 +175,7 @@ impl Peers for NoPeers {
         assert!(messages.is_empty(), "a single-node cluster has no peers");
     }
 
-    fn send_snapshot(&self, _message: Message) {
+    fn send_snapshot(&self, _message: Message, _snapshot: OutgoingSnapshot) {
         unreachable!("a single-node cluster has no peers");
     }
 

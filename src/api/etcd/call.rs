@@ -3,7 +3,6 @@
 
 use std::future::pending;
 use std::pin::pin;
-use std::time::Duration;
 
 use async_stream::{stream, try_stream};
 use bytes::Bytes;
@@ -11,7 +10,6 @@ use futures_util::stream::{Stream, StreamExt};
 use prost::Message as _;
 use raftkv_etcd_proto::etcdserverpb::{RangeRequest, RangeResponse};
 use raftkv_kv::{Account, Charge, Parts};
-use tokio::time::sleep;
 use tonic::Status;
 
 use super::encoding::{Encoding, Message, STREAMED_BYTES_MAX, grpc_prefix};
@@ -19,11 +17,6 @@ use super::kv::RangeResult;
 use super::{Etcd, Messages, convert, error};
 use crate::api::large;
 use crate::metrics::Operation;
-
-/// A stream that requires a leader fails after this many checks without one, so that the client
-/// fails over.
-const LEADERLESS_CHECKS_MAX: u32 = 6;
-const LEADER_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// A call before its requests are decoded.
 pub struct Call {
@@ -140,10 +133,11 @@ impl Call {
     /// Encodes responses until they end, the server stops, or a required leader is missing.
     fn stream<A: Message>(self, mut responses: Messages<A>, request: Charge) -> Reply {
         let Call { etcd, encoding, needs_leader, .. } = self;
+        let period = etcd.api.availability.period();
         Reply::Stream(Box::pin(stream! {
             let _request = request;
             let mut closing = pin!(etcd.client.closing.cancelled());
-            let mut leaderless = pin!(async { if needs_leader { until_leaderless(&etcd).await } else { pending().await } });
+            let mut leaderless = pin!(async { if needs_leader { period.until_unavailable().await } else { pending().await } });
             loop {
                 let next = tokio::select! {
                     biased;
@@ -158,14 +152,6 @@ impl Call {
                 }
             }
         }))
-    }
-}
-
-async fn until_leaderless(etcd: &Etcd) {
-    let mut checks = 0;
-    while checks < LEADERLESS_CHECKS_MAX {
-        sleep(LEADER_CHECK_INTERVAL).await;
-        checks = if etcd.api.service.leadership().leader == 0 { checks + 1 } else { 0 };
     }
 }
 

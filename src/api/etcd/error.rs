@@ -43,6 +43,12 @@ pub fn no_leader() -> Status {
     etcd(Code::Unavailable, "no leader")
 }
 
+/// Ends a watch stream that cannot create a watcher. Clients then resume their watchers on a new
+/// stream, but would give up after [`no_leader`].
+pub fn behind() -> Status {
+    rejection(Rejection::Behind)
+}
+
 /// Ends a stream when the server stops.
 pub fn stopped() -> Status {
     etcd(Code::Unavailable, "server stopped")
@@ -155,7 +161,9 @@ pub fn change(failure: ChangeFailure) -> Status {
                 precondition("re-configuration failed due to not enough started members")
             }
             Conflict::Separated(_) => etcd(Code::FailedPrecondition, &format!("{conflict}{SEPARATED_HINT}")),
-            Conflict::TooOld { .. } | Conflict::JoinerUnreachable(_) => precondition(&conflict.to_string()),
+            Conflict::TooOld { .. } | Conflict::JoinerUnreachable(_) | Conflict::ReplacementInProgress(_) => {
+                precondition(&conflict.to_string())
+            }
         },
     }
 }

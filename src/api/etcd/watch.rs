@@ -172,6 +172,10 @@ impl WatchStream {
     }
 
     async fn create(&mut self, mut request: WatchCreateRequest) -> Result<WatchResponse, Status> {
+        // A member that is behind would report old changes as new.
+        if request.start_revision == 0 {
+            self.etcd.api.service.caught_up().await.map_err(|_| error::behind())?;
+        }
         let at = self.etcd.api.service.position();
         let created = WatchResponse { header: self.etcd.header(at), created: true, ..Default::default() };
         let (key, range_end) = (std::mem::take(&mut request.key), std::mem::take(&mut request.range_end));

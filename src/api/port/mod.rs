@@ -70,7 +70,15 @@ impl Protocol for Port {
         let account = client.account().clone();
         let mut charge = account.charge(CONNECTION_BYTES + connection.tls_bytes());
         let protocol = {
-            let detected = detect_protocol(&mut connection, client.api.limits.header_timeout);
+            let Api { availability, limits, .. } = &*client.api;
+            let detected = async {
+                let protocol = detect_protocol(&mut connection, limits.header_timeout).await?;
+                // A gRPC balancer skips this member until the server has sent its HTTP/2 settings.
+                if protocol == WireProtocol::Http2 {
+                    timeout(limits.header_timeout, availability.until_started()).await.ok()?;
+                }
+                Some(protocol)
+            };
             account.until_evicted(pin!(client.closing.run_until_cancelled(detected))).await.flatten().flatten()
         };
         // Boxed, so that a connection takes only the memory of its own protocol.
@@ -97,6 +105,10 @@ impl Protocol for Port {
             Some(_) => connection.finish(ApiError::refused(why).raw().as_bytes()).await,
             None => {}
         }
+    }
+
+    fn prefers_http1(&self) -> bool {
+        self.api.availability.is_starting()
     }
 
     async fn charge<F: Future + Send>(&self, bytes: usize, handshake: F) -> Option<F::Output> {

@@ -8,8 +8,9 @@ use raftkv_kv::{Caller, OPS_MAX};
 
 use super::database::Database;
 use super::resp::{Frame, Protocol};
-use super::sentinel::{Period, Sentinel};
+use super::sentinel::Sentinel;
 use super::subscriptions::Subscriptions;
+use crate::api::availability::Period;
 
 /// Length of a client name.
 const NAME_BYTES_MAX: usize = 256;
@@ -37,6 +38,8 @@ pub struct Client {
     pub watched: Watched,
     pub has_quit: bool,
     pub sentinel: Arc<Sentinel>,
+    /// A connection ends with the period of its start, so the commands of a transaction are either
+    /// all served or all rejected.
     pub period: Period,
     pub subscriptions: Subscriptions,
 }

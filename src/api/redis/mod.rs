@@ -6,7 +6,7 @@
 //! outbox.rs       buffers their replies        transaction.rs  WATCH and EXEC
 //! client.rs       the state of a connection    scan.rs         SCAN
 //! resp.rs         the wire format              glob.rs         key patterns
-//! database.rs     databases as key prefixes    sentinel.rs     the leader and this member's health
+//! database.rs     databases as key prefixes    sentinel.rs     which member is the master
 //! program.rs      reads, then writes           scripts.rs      the script cache
 //! errors.rs       error replies                context.rs      what a program works on
 //! subscriptions.rs  Sentinel's channels
@@ -88,7 +88,7 @@ impl Protocol for RedisPort {
             caller,
             Database::new(self.api.limits.allows_redis_flush),
             self.sentinel.clone(),
-            self.sentinel.period(),
+            self.api.availability.period(),
         );
         let account = client.caller.account.clone();
         let _tls = account.charge(connection.tls_bytes());

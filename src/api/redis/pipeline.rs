@@ -105,7 +105,7 @@ impl<'a> Runner<'a> {
             let measurement = self.api.metrics.requests.measure(Protocol::Redis, operation, started);
             let is_public = command.as_ref().is_ok_and(|command| command.is_public());
             // A health check learns without a login that there is no leader.
-            let is_refused = command.is_err() && !self.client.period.has_leader;
+            let is_refused = command.is_err() && !self.client.period.is_available;
             let admitted = if is_public || is_refused { Ok(()) } else { self.admit().await };
             let reply = self.run(admitted.and(command), arguments).await?;
             self.pending.push((reply, measurement));

@@ -34,7 +34,7 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
 use super::origin::OriginPolicy;
-use super::{Api, Limits, port};
+use super::{Api, Availability, Limits, port};
 use crate::metrics::Metrics;
 
 /// A test that waits longer is considered hung.
@@ -104,7 +104,7 @@ impl Server {
         let listener = TcpListener::bind("[::]:0").await.unwrap();
         let address = SocketAddr::from(([127, 0, 0, 1], listener.local_addr().unwrap().port()));
         let shutdown = CancellationToken::new();
-        let api = Api::new(service, metrics.clone(), origins, limits);
+        let api = Api::new(service, Availability::always(), metrics.clone(), origins, limits);
         let budget = api.budget.clone();
         let served = tokio::spawn(port::serve(api, vec![listener], Default::default(), shutdown.clone()));
         Server {

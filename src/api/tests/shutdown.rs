@@ -61,7 +61,7 @@ async fn all_listeners_serve_requests() {
     let (proposals, _proposed) = mpsc::channel(1);
     let (_, leads) = watch::channel(Leadership::default());
     let service = Service::new(1, Handle::new(proposals, leads, applier.view(), Vec::new()), 1);
-    let api = Api::new(service, metrics, OriginPolicy::default(), Limits::default());
+    let api = Api::new(service, Availability::always(), metrics, OriginPolicy::default(), Limits::default());
     let mut listeners = Vec::new();
     for _ in 0..3 {
         listeners.push(TcpListener::bind("127.0.0.1:0").await.unwrap());

@@ -13,7 +13,7 @@ use serde_json::json;
 use tempfile::NamedTempFile;
 
 use super::{Failure, Printer, Request};
-use crate::backup::{Bucket, Location, Name, S3Url, Time, read_parts};
+use crate::backup::{Bucket, Listing, Location, Name, S3Url, Target, Time, read_parts};
 use crate::cli::error::warn;
 use crate::cli::fetch::progress;
 use crate::offline::{self, BackupHeader, verify_backup};
@@ -71,11 +71,16 @@ impl Backup {
         }
         let directory =
             if is_directory { &target } else { target.parent().expect("a file is in a directory") }.to_owned();
+        let earlier = if is_directory {
+            Target::open(&Location::Path(directory.clone())).await?.list().await?
+        } else {
+            Listing::default()
+        };
         let (partial, header) = download(client, &directory).await?;
         partial.as_file().sync_all().map_err(failed)?;
         let mut path = path.to_owned();
         if is_directory {
-            let name = name(&header)?;
+            let name = name(&header, &earlier)?;
             target.push(&name);
             path.push(&name);
         }
@@ -104,8 +109,9 @@ impl Backup {
         if exists && !self.force {
             return Err(Failure::File(format!("{url} exists; choose another key or add --force")));
         }
+        let earlier = if key.is_none() { Target::Bucket(bucket.clone()).list().await? } else { Listing::default() };
         let (file, header) = download(client, &env::temp_dir()).await?;
-        let key = key.map_or_else(|| name(&header), Ok)?;
+        let key = key.map_or_else(|| name(&header, &earlier), Ok)?;
         let failed = |error: io::Error| Failure::File(format!("read {}: {error}", file.path().display()));
         let bytes = file.as_file().metadata().map_err(failed)?.len();
         let progress = progress("uploading", bytes);
@@ -135,10 +141,11 @@ async fn download(client: &Client, directory: &Path) -> Result<(NamedTempFile, B
     Ok((partial, header))
 }
 
-/// Returns the name of a backup in a directory or under a prefix.
-fn name(header: &BackupHeader) -> Result<String, Failure> {
+/// Returns the name of a backup in a directory or under a prefix that has these `earlier` ones.
+fn name(header: &BackupHeader, earlier: &Listing) -> Result<String, Failure> {
     let BackupHeader { cluster_id, index, revision } = *header;
     let cluster_id = cluster_id.ok_or_else(|| Failure::File("the backup has no cluster ID".to_owned()))?;
+    let index = earlier.next_index(cluster_id, index);
     Ok(Name { cluster_id, time: Time::now(), index, revision, is_scheduled: false }.to_string())
 }
 

@@ -25,6 +25,7 @@ mod secret;
 mod serve;
 mod status;
 mod txn;
+mod unmark;
 mod user;
 mod watch;
 
@@ -62,6 +63,7 @@ pub enum Command {
     Import(Remote<import::Import>),
     Inspect(inspect::Inspect),
     Recover(recover::Recover),
+    Unmark(unmark::Unmark),
     Bench(bench::Bench),
     Completions(completions::Completions),
     Man(man::Man),
@@ -96,6 +98,7 @@ impl Command {
             Command::Import(import) => import.run(),
             Command::Inspect(inspect) => inspect.run(),
             Command::Recover(recover) => recover.run(),
+            Command::Unmark(unmark) => unmark.run(),
             Command::Bench(bench) => bench.run(),
             Command::Completions(completions) => completions.run(definition()),
             Command::Man(man) => man.run(definition()),

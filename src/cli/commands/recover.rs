@@ -1,7 +1,7 @@
 //! `raftkv recover`.
 
 use std::collections::BTreeSet;
-use std::io::{self, IsTerminal, Write};
+use std::io::{self, Write};
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::sync::Arc;
@@ -12,6 +12,7 @@ use raftkv_tls::{KeyFiles, Keyring, PeerFiles, PeerNames, SecretSource, Sources}
 use tokio::sync::watch;
 
 use super::restore::{NEXT_STEPS, NewCluster};
+use crate::cli::confirm::Confirmation;
 use crate::cli::error::{FAILED, USAGE, fail, succeed};
 use crate::offline::Survivor;
 
@@ -33,12 +34,14 @@ No flags need to change:
 #[command(after_help = EXAMPLES)]
 pub struct Recover {
     /// The data directory of a stopped member
+    ///
+    /// It may be marked as unsafe. If the member has set its files aside and has not rejoined, the
+    /// recovery uses those.
     #[arg(long, value_name = "DIR")]
     data_dir: PathBuf,
 
-    /// Do not ask for confirmation
-    #[arg(long)]
-    yes: bool,
+    #[command(flatten)]
+    confirmation: Confirmation,
 
     #[command(flatten)]
     new_cluster: NewCluster,
@@ -103,15 +106,8 @@ impl Recover {
         if let Err(error) = explain(&survivor) {
             return fail(format_args!("print what may be lost: {error}"), FAILED);
         }
-        if !self.yes {
-            if !io::stdin().is_terminal() {
-                return fail("recovery requires confirmation: run it in a terminal, or add --yes", USAGE);
-            }
-            match confirm() {
-                Ok(true) => {}
-                Ok(false) => return fail("nothing was changed", FAILED),
-                Err(error) => return fail(format_args!("ask for confirmation: {error}"), FAILED),
-            }
+        if let Err(code) = self.confirmation.ask("recovery") {
+            return code;
         }
         match survivor.recover(self.new_cluster.bump_revision) {
             Ok((summary, old)) => {
@@ -137,25 +133,17 @@ fn explain(survivor: &Survivor) -> io::Result<()> {
     }
     writeln!(
         err,
-        "This bootstraps a new cluster with the data of member {member}, up to entry {} of term {}.\n\
+        "This bootstraps a new cluster with the data of member {member} in {}, up to entry {} of term {}.\n\
          - Acknowledged writes that only the lost members had are lost.\n\
          - The other members must stay stopped: {}.\n\
            Each one shuts down when it contacts the new cluster. Those that cannot reach it may still form a quorum and\n\
            accept writes that this cluster will never have.\n\
          - To rejoin, move their data directories aside and start them once this member is ready.",
+        survivor.source().display(),
         position.index,
         position.term,
         if others.is_empty() { "there are none".to_owned() } else { others.join(", ") }
     )
-}
-
-fn confirm() -> io::Result<bool> {
-    let mut err = io::stderr().lock();
-    write!(err, "Type yes to continue: ")?;
-    err.flush()?;
-    let mut input = String::new();
-    io::stdin().read_line(&mut input)?;
-    Ok(input.trim() == "yes")
 }
 
 fn describe(member: &raftkv_log::Member) -> String {

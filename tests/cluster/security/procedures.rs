@@ -1,7 +1,5 @@
 //! Runs the procedures that promise no downtime, under load.
 
-use std::collections::BTreeMap;
-use std::env;
 use std::path::PathBuf;
 
 use raftkv_client::{ClientSettings, Credentials, KeyFiles};
@@ -10,8 +8,6 @@ use rustix::process::Signal;
 use super::load::{Access, Load, PREFIX};
 use super::{PASSWORD, Shell};
 use crate::harness::{Cluster, Node, wait_for};
-use crate::requirements::require;
-use crate::snapshots::{SMALL, fill_until_compacted};
 
 /// Stops a member, changes its configuration, and starts it.
 fn restart(node: &mut Node, load: &Load, change: impl FnOnce(&mut Node)) {
@@ -109,49 +105,5 @@ fn distribute(cluster: &Cluster, load: &Load, secrets: &str) {
             members.lines().map(json).find(|member| member["id"] == node.id && member["secrets"] == expected)
         });
         load.must_progress(&format!("after node {} has the fingerprints {expected}", node.id));
-    }
-}
-
-#[test]
-fn rolling_upgrade_enables_users_at_its_end() {
-    let previous = PathBuf::from(env::var_os("RAFTKV_PREVIOUS").unwrap_or_default());
-    if !require("the previous version of raftkv in RAFTKV_PREVIOUS", previous.is_file()) {
-        return;
-    }
-    let mut cluster = Cluster::with_flags(3, SMALL);
-    let current = cluster.nodes[0].program.clone();
-    cluster.nodes.iter_mut().for_each(|node| node.program.clone_from(&previous));
-    cluster.start_all();
-    let shell = Shell::new(&cluster);
-    let must_ask_for_upgrade = |node: &Node, message: &str| {
-        let (code, _, error) = shell.run(&format!("role add early --timeout 2s --endpoints {}", node.endpoint()));
-        assert!(matches!(code, Some(3 | 4)) && error.contains(message), "{error}");
-    };
-    Load::during("a-rolling-upgrade", &mut cluster, Access::default(), |cluster, load| {
-        for node in &mut cluster.nodes[..2] {
-            restart(node, load, |node| node.program.clone_from(&current));
-        }
-        must_ask_for_upgrade(&cluster.nodes[0], "member 3 cannot apply this command; upgrade it");
-        must_ask_for_upgrade(&cluster.nodes[2], "does not know this request; upgrade it");
-
-        // The old member falls behind the log, and needs a snapshot from an upgraded leader.
-        assert_eq!(cluster.nodes[2].stop(), Some(0));
-        fill_until_compacted(cluster, 0, "filler", &mut BTreeMap::new());
-        must_ask_for_upgrade(&cluster.nodes[1], "member 3 cannot apply this command; upgrade it");
-        cluster.nodes[2].start();
-        cluster.nodes[2].wait_ready();
-        load.must_progress("after the old member has received a snapshot");
-
-        restart(&mut cluster.nodes[2], load, |node| node.program.clone_from(&current));
-        shell.must_run("user add root --no-password");
-        shell.add_user("app", PREFIX);
-    });
-    shell.must_fail("role get early", 1, &[]);
-    shell.must_run("user grant root root");
-    shell.must_run("auth enable");
-    for node in &cluster.nodes {
-        let shell = shell.with("RAFTKV_ENDPOINTS", &node.endpoint());
-        shell.must_run(&format!("put {PREFIX}k v --user app --password-file password"));
-        shell.must_fail(&format!("put {PREFIX}k v"), 3, &["--user"]);
     }
 }

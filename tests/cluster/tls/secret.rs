@@ -83,7 +83,7 @@ fn waiting_member_answers_probes_over_tls() {
     assert!(secured.root.until(node, "GET /readyz", "", 503).contains("waiting to bootstrap"));
     if require_program("curl") {
         let url = format!("https://localhost:{}/livez", node.port);
-        assert_eq!(stdout_of(command("curl").args(["-sSk", "-w", "%{http_version}", &url])), "ok\n2");
+        assert_eq!(stdout_of(command("curl").args(["-sSk", "-w", "%{http_version}", &url])), "ok\n1.1");
     }
 }
 

@@ -3,22 +3,11 @@
 //! A fault is skipped if it would destroy a majority of the disks, or cause one of the cases that
 //! no member can detect. `docs/guarantees.md` lists those.
 
-use std::error::Error;
-use std::path::Path;
-
-use raftkv_kv::store::State as Store;
-use raftkv_log::cluster::BOOTSTRAP;
-use raftkv_log::offline::new_cluster::NewCluster;
-use raftkv_log::replica::Applier;
-use raftkv_log::replica::data_dir::DataDir;
-use raftkv_log::wal::identity::Identity;
-use raftkv_log::wal::snapshot::SnapshotReader;
-use raftkv_log::{ClusterId, Member, PeerUrl, StateMachine};
-
-use super::oracle::Oracle;
-use super::process::Port;
-use super::world::{Shared, Style, World};
-use super::{check_membership, wait_until};
+use super::check_membership;
+use super::flags::{Mistake, Style};
+use super::procedures;
+use super::world::{Defect, Shared, VISITOR, World};
+use crate::corruption;
 use crate::faults::pick;
 use crate::world::Millis;
 
@@ -28,38 +17,35 @@ pub async fn inject_until(world: &Shared, end: Millis) {
     while world.lock().now() < end {
         let pause_max = pick(&mut world.lock().rng, &[200, 2000, 8000]);
         world.pause(1..pause_max).await;
-        let hosts = world.lock().numbers();
-        let host = pick(&mut world.lock().rng, &hosts);
-        if world.lock().rng.u32(0..25) == 0 {
-            restore(world, host).await;
-        } else {
-            world.lock().inject(host);
+        let mut hosts = world.lock().numbers();
+        world.lock().rng.shuffle(&mut hosts);
+        let choice = world.lock().rng.u32(0..50);
+        match choice {
+            0..2 => procedures::restore(world, hosts[0], hosts[1]).await,
+            2..6 => procedures::run_any(world, hosts[0], hosts[1]).await,
+            _ => world.lock().inject(hosts[0], hosts[1]),
         }
     }
 }
 
 impl World {
-    fn inject(&mut self, host: u64) {
+    fn inject(&mut self, host: u64, other: u64) {
         self.has_moved &= check_membership(self).is_err();
-        let size = self.hosts.len();
-        match self.rng.u32(0..24) {
+        let (size, disk) = (self.numbers().len(), self.hosts[&host].directory.disk.clone());
+        let all_vote = self.voters().count() == size;
+        match self.rng.u32(0..40) {
             0..2 => self.cut_power(host),
             2 => {
                 self.note(format_args!("host {host} is killed"));
                 self.kill(host);
             }
-            3..5 => {
-                let disk = &self.hosts[&host].directory.disk;
-                if !disk.has_stopped() {
-                    disk.stop_at(disk.operations() + self.rng.u64(1..30));
-                }
-            }
+            3..5 if !disk.has_stopped() => disk.stop_at(disk.operations() + self.rng.u64(1..30)),
             5..8 => self.partition(host),
             8..13 if !self.cut.is_empty() => {
                 self.note("the partitions heal");
                 self.cut.clear();
             }
-            13..20 if self.may_wipe(host) => {
+            13..19 if self.may_wipe(host) => {
                 let role = if self.host(host).directory.is_voter() { "voter" } else { "joiner" };
                 self.note(format_args!("host {host} is wiped as a {role}"));
                 self.wipe(host);
@@ -67,13 +53,62 @@ impl World {
                     self.partition(host);
                 }
             }
-            20..23 if self.style != Style::Join || self.voters().count() == size => self.move_hosts(),
-            23 if size < HOSTS_MAX && 2 * self.voters().count() > size + 1 && !self.may_have_stray() => {
+            19..23 if self.may_wipe(host) && self.host(host).directory.is_voter() => self.corrupt(host),
+            23..26 if !self.style.depends_on_addresses() || all_vote => self.move_hosts(),
+            26 if size < HOSTS_MAX && 2 * self.voters().count() > size + 1 && self.may_wipe(host) => {
                 self.note(format_args!("host {} is added", size + 1));
-                self.add_host();
+                self.add_host(size as u64 + 1);
             }
+            27 => {
+                self.note(format_args!("host {host} will have an I/O error"));
+                disk.fail_at(disk.operations() + self.rng.u64(0..30));
+            }
+            28 => {
+                self.note(format_args!("the disk of host {host} is full"));
+                disk.set_capacity(Some(disk.used_bytes()));
+            }
+            29 => {
+                self.note(format_args!("host {host} can only dial out"));
+                self.host(host).is_firewalled = true;
+            }
+            30 => {
+                self.note(format_args!("host {host} resolves no names"));
+                self.host(host).lacks_dns = true;
+            }
+            31 => {
+                self.note(format_args!("host {host} does not rejoin automatically"));
+                self.host(host).rejoins_manually = true;
+            }
+            32..34 if all_vote && !self.has_moved => {
+                let mistake = self.member_mistake(host, other);
+                self.start_with(host, mistake);
+            }
+            34..36 if all_vote && !self.has_moved => {
+                self.dismiss_visitor();
+                self.add_host(VISITOR);
+                let mistake = self.visitor_mistake(host);
+                self.start_with(VISITOR, mistake);
+            }
+            36..40 => self.repair_hosts(),
             _ => {}
         }
+    }
+
+    fn start_with(&mut self, host: u64, mistake: Mistake) {
+        self.note(format_args!("host {host} is started with {mistake:?}"));
+        self.kill(host);
+        self.host(host).mistake = Some(mistake);
+    }
+
+    fn corrupt(&mut self, host: u64) {
+        self.cut_power(host);
+        let disk = self.hosts[&host].directory.disk.clone();
+        disk.set_capacity(None);
+        let flipped = corruption::flip(&disk, self.settings.segment_bytes, &mut self.rng);
+        let Some(flip) = flipped.expect("the log recovers exactly or not at all") else { return };
+        self.note(format_args!("host {host} has a flip of {flip}"));
+        let directory = &mut self.host(host).directory;
+        (directory.defect, directory.view) = (Some(Defect::Corrupt), None);
     }
 
     fn partition(&mut self, host: u64) {
@@ -84,7 +119,7 @@ impl World {
     }
 
     fn voters(&self) -> impl Iterator<Item = u64> {
-        self.hosts.keys().copied().filter(|host| self.hosts[host].directory.is_voter())
+        self.numbers().into_iter().filter(|host| self.hosts[host].directory.is_voter())
     }
 
     /// Whether the first host may bootstrap alone. Another empty host could then join its cluster.
@@ -93,10 +128,10 @@ impl World {
     }
 
     fn may_wipe(&self, host: u64) -> bool {
-        let (survivors, size) = (self.voters().filter(|voter| *voter != host).count(), self.hosts.len());
+        let (survivors, size) = (self.voters().filter(|voter| *voter != host).count(), self.numbers().len());
         match self.style {
-            // Only its address links a host without a listed name to the member that it replaces.
-            Style::Join if self.has_moved || self.may_have_stray() => false,
+            _ if self.hosts[&host].mistake.is_some() || self.may_have_stray() => false,
+            style if style.depends_on_addresses() && self.has_moved => false,
             Style::Join if host == 1 => survivors == size - 1,
             _ => survivors > size / 2,
         }
@@ -124,8 +159,9 @@ impl World {
         self.has_moved = true;
     }
 
-    /// Ends the partitions and the power cuts, and updates DNS.
+    /// Ends all faults.
     pub fn repair(&mut self) {
+        self.repair_hosts();
         self.note("the network and the power are repaired");
         self.cut.clear();
         self.interrupts_starts = false;
@@ -135,81 +171,24 @@ impl World {
         }
     }
 
-    /// Returns the cluster ID in a host's identity file.
-    fn stored_cluster_id(&self, host: u64) -> Option<ClusterId> {
-        let data_dir = self.data_dir(host);
-        Identity::load(data_dir.disk.as_ref(), &data_dir.path).expect("the identity is readable")?.cluster_id
-    }
-
-    /// Stops all hosts, moves their directories aside, and restores the backup on one of them.
-    fn restore(&mut self, host: u64, backup: Vec<u8>, acknowledged: Vec<String>) -> Result<(), Box<dyn Error>> {
-        self.note(format_args!("host {host} is restored from a backup"));
-        for other in self.numbers() {
-            self.wipe(other);
-            if other != host {
-                self.host(other).down_until = Millis::MAX;
+    /// Corrects the configuration of all hosts, and frees their disks.
+    pub fn repair_hosts(&mut self) {
+        self.note("the hosts are repaired");
+        self.dismiss_visitor();
+        for number in self.numbers() {
+            let host = self.host(number);
+            (host.is_firewalled, host.lacks_dns) = (false, false);
+            host.directory.disk.set_capacity(None);
+            if host.mistake.take().is_some() | std::mem::take(&mut host.rejoins_manually) {
+                self.kill(number);
             }
         }
-        let (file, own) = (Path::new("/backup"), Member { id: 1, urls: vec![PeerUrl::default()] });
-        self.host(host).directory.disk.set_content(file, backup);
-        let DataDir { disk, path, segment_bytes, .. } = self.data_dir(host);
-        let (meta, mut data) = SnapshotReader::open(disk.open(file)?, file)?;
-        let applier = Applier::new(Store::initial(BOOTSTRAP.index));
-        applier.restore(meta.index, &mut data)?;
-        disk.create_dir(&path)?;
-        let new_cluster = NewCluster { disk, data_dir: &path, segment_bytes, now_micros: self.wall_clock_micros() };
-        new_cluster.begin_restore()?;
-        new_cluster.bootstrap::<Store>(own, &meta, &applier.view().state(), Vec::new())?;
-        let cluster_id = self.stored_cluster_id(host).expect("a restore creates a cluster ID");
-        self.oracle = Oracle::restored(cluster_id, acknowledged);
-        Ok(())
     }
-}
 
-/// Follows the documented restore procedure, if the host can provide a backup.
-async fn restore(world: &Shared, host: u64) {
-    let (port, mut file) = (world.lock().host(host).port.clone(), Vec::new());
-    let acknowledged = world.lock().oracle.acknowledged.clone();
-    let Some(Port::Running(source)) = port else { return };
-    if source.is_stray || source.check_read().await.is_err() {
-        return;
+    fn dismiss_visitor(&mut self) {
+        if self.hosts.contains_key(&VISITOR) {
+            self.kill(VISITOR);
+            self.host(VISITOR).down_until = Millis::MAX;
+        }
     }
-    let Ok(backup) = source.handle.backup().await else { return };
-    backup.write(&mut file).expect("writing to memory succeeds");
-    let style = world.lock().style;
-    world.lock().restore(host, file, acknowledged).expect("the restore succeeds");
-    wait_until(world, |world| match &world.hosts[&host].directory.view {
-        Some(view) if view.leader != 0 => Ok(()),
-        _ => Err("the restored member is not ready".to_owned()),
-    })
-    .await;
-    if style == Style::ListWithId || style == Style::Join && host != 1 {
-        start_undisturbed(world, host).await;
-    } else {
-        start_all(world);
-    }
-}
-
-/// Pauses the faults until each host has seen the restored member. An empty majority with explicit
-/// IDs, or a first host without a list, would bootstrap a cluster if it missed that member.
-async fn start_undisturbed(world: &Shared, restored: u64) {
-    world.lock().repair();
-    wait_until(world, |world| match &world.hosts[&restored].port {
-        Some(Port::Running(member)) if member.process.is_up() => Ok(()),
-        _ => Err("the restored member is down".to_owned()),
-    })
-    .await;
-    start_all(world);
-    wait_until(world, |world| match world.hosts.keys().find(|host| world.stored_cluster_id(**host).is_none()) {
-        Some(host) => Err(format!("host {host} has not seen the restored member")),
-        None => Ok(()),
-    })
-    .await;
-    world.lock().interrupts_starts = true;
-}
-
-fn start_all(world: &Shared) {
-    let world = &mut *world.lock();
-    let now = world.now();
-    world.hosts.values_mut().for_each(|host| host.down_until = now + world.rng.u64(0..2000));
 }

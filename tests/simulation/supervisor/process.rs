@@ -12,22 +12,27 @@ use raftkv_kv::store::State as Store;
 use raftkv_kv::testing::caller;
 use raftkv_log::discovery::{ClusterView, DiscoveryError, Report};
 use raftkv_log::node::{self, Node, NodeIo, Rules};
-use raftkv_log::replica::data_dir::{DataDir, Opened};
-use raftkv_log::replica::startup::decision::Machine;
+use raftkv_log::replica::data_dir::{DataDir, Opened, SET_ASIDE};
+use raftkv_log::replica::startup::address::Machine;
+use raftkv_log::replica::startup::decision::WaitsFor;
 use raftkv_log::replica::startup::environment::Environment;
 use raftkv_log::replica::startup::{self, Started};
 use raftkv_log::transport::{Event, Peers, verify_joiner};
 use raftkv_log::wal::disk_memory::MemoryDisk;
 use raftkv_log::wal::identity::Identity;
 use raftkv_log::wal::writer::ManualWriter;
-use raftkv_log::{ChangeFailure, Handle, JoinRequest, Leadership, PeerUrl, Profile, StartError, StateMachine, channel};
+use raftkv_log::{
+    Change, ChangeFailure, Handle, JoinRequest, Leadership, PeerUrl, Profile, StartError, StateMachine, channel,
+};
 use tokio::sync::{mpsc, watch};
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 use tracing::Instrument;
 
+use super::coverage::row_of_wait;
+use super::flags::{Mistake, Style};
 use super::transport::{Endpoint, Transport};
-use super::world::{Shared, Style};
+use super::world::{Defect, Shared, VISITOR};
 use crate::process::{LOG_RESERVE_BYTES, MESSAGE_BYTES_MAX, VALUE_BYTES_MAX};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -70,7 +75,8 @@ impl Process {
         {
             let world = self.world.lock();
             let is_up = |to: &u64| world.reaches(self.host, *to) && !world.hosts[to].directory.disk.has_stopped();
-            if let Some(to) = world.resolve(url).filter(is_up) {
+            let is_open = |to: &u64| *to == self.host || !world.hosts[to].is_firewalled;
+            if let Some(to) = world.resolve(self.host, url).filter(is_up).filter(is_open) {
                 return Ok((to, world.hosts[&to].port.clone().ok_or(ErrorKind::ConnectionRefused)?));
             }
         }
@@ -86,51 +92,58 @@ impl Process {
             Ok(started) => Ok(self.serve(started, data_dir).await),
             Err(error) => Err(error),
         };
-        let mut world = self.world.lock();
-        let is_stray = world.host(host).directory.is_stray;
         match outcome {
             _ if !self.is_up() => {}
-            Ok(node::Stopped::Displaced { .. }) if is_stray => {
-                world.note(format_args!("host {host} is displaced"));
-                world.host(host).directory.is_displaced = true;
-                world.kill(host);
-            }
-            Ok(node::Stopped::Preempted { .. }) => {
-                world.note(format_args!("host {host} abandons its bootstrap"));
-                world.kill(host);
-            }
-            Err(StartError::Displaced { .. }) if is_stray => {
-                world.note(format_args!("host {host} stays stopped, and the operator moves its directory aside"));
-                world.wipe(host);
-            }
-            Ok(stopped) => panic!("host {host} stopped: {stopped}"),
-            Err(error) => panic!("host {host} does not start: {error}"),
+            Ok(stopped) => self.world.lock().on_stop(host, &stopped),
+            Err(error) => self.world.lock().on_start_error(host, &error),
         }
     }
 
-    /// Checks the result of the startup. Returns whether the directory is stray.
-    fn check_start(&self, identity: &Identity) -> bool {
-        let (mut world, host, id) = (self.world.lock(), self.host, identity.member);
+    /// Checks the result of the startup.
+    fn check_start(&self, opened: &Opened<Store>) {
+        let (mut world, host) = (self.world.lock(), self.host);
+        let Identity { member: id, directory_id, cluster_id, .. } = opened.identity;
         let (style, was_called) = (world.style, world.host(host).was_called);
         let directory = &mut world.host(host).directory;
-        assert!(!directory.is_displaced, "host {host} runs again after it was displaced");
+        let has_healed = directory.defect.is_some_and(Defect::heals) && directory.id != directory_id;
+        if has_healed {
+            assert!(cluster_id.is_some(), "host {host} bootstraps after it has set its files aside");
+            (directory.defect, directory.is_unsafe, directory.is_initial) = (None, false, false);
+        }
+        assert!(!directory.is_unsafe, "host {host} runs again, although it knew that its directory is unsafe");
+        assert!(host != VISITOR || directory.defect == Some(Defect::Copy), "the visitor runs as member {id}");
         assert!(style == Style::Join || !directory.is_initial || id == host, "initial member {host} has ID {id}");
+        directory.id = directory_id;
         // Without a list, only a caller can tell the first host that its cluster exists.
-        let is_alone = style == Style::Join && host == 1 && !directory.is_initial && identity.cluster_id.is_none();
-        let is_stray = is_alone && (directory.is_stray || !was_called);
-        directory.is_stray = is_stray;
-        world
-            .note(format_args!("host {host} runs as member {id}{}", if is_stray { " of a stray cluster" } else { "" }));
-        is_stray
+        if style == Style::Join && host == 1 && !directory.is_initial {
+            if cluster_id.is_none() && !was_called {
+                directory.defect = Some(Defect::Stray);
+            } else if cluster_id.is_some() {
+                directory.defect.take_if(|defect| *defect == Defect::Stray);
+            }
+        }
+        let defect = directory.defect.map_or(String::new(), |defect| format!(" ({defect:?})"));
+        world.note(format_args!("host {host} runs as member {id}{defect}"));
+        if has_healed {
+            world.count("Set aside");
+        }
+        world.count(match cluster_id {
+            _ if !opened.replay.is_fresh() || opened.is_restored() => "Resume",
+            Some(_) => "Start",
+            None => "Bootstrap",
+        });
     }
 
     /// Connects the tasks as the server does, and runs the node.
     async fn serve(&self, started: Started<Store>, data_dir: DataDir) -> node::Stopped {
         let Started { opened, members, own_urls, monitor } = started;
-        let name = format!("kv{}", self.host);
-        let advertised = opened.process(Profile { name, command_format: Store::FORMAT, ..Profile::default() });
+        self.check_start(&opened);
+        let is_old = matches!(self.world.lock().host(self.host).mistake, Some(Mistake::OldVersion));
+        let (name, command_format) = (format!("kv{}", self.host), Store::FORMAT - u32::from(is_old));
+        let advertised = opened.process(Profile { name, command_format, ..Profile::default() });
         let Opened { identity, wal, snapshots, replay, applier, .. } = opened;
-        let (id, bootstrap_hash, is_stray) = (identity.member, identity.bootstrap_hash, self.check_start(&identity));
+        let Identity { member: id, bootstrap_hash, replaces, .. } = identity;
+        let is_outside = self.world.lock().host(self.host).directory.is_outside();
         let settings = self.world.lock().settings.clone();
         let (proposals_in, proposals) = mpsc::channel(settings.proposals_max);
         let (events, peer_events) = mpsc::channel(settings.peer_events_max);
@@ -144,7 +157,8 @@ impl Process {
             process: self.clone(),
             id,
             bootstrap_hash,
-            is_stray,
+            replaces,
+            is_outside,
             advertised: advertised.clone(),
             handle,
             events: events.clone(),
@@ -158,9 +172,9 @@ impl Process {
         self.world.lock().host(self.host).port = Some(Port::Running(endpoint.clone()));
         self.spawn(self.clone().write_log(log_thread));
         self.spawn(monitor.run(self.clone(), events));
-        if !is_stray {
+        if !is_outside {
             self.spawn(self.clone().send_requests(endpoint.clone(), service.clone()));
-            self.spawn(self.clone().record_views(endpoint));
+            self.spawn(self.clone().record_views(endpoint.clone()));
         }
         self.spawn(async move { service.run().await });
         // The node stops if the applier fails.
@@ -176,10 +190,13 @@ impl Process {
             reserve_bytes: LOG_RESERVE_BYTES,
             message_bytes_max: MESSAGE_BYTES_MAX,
         };
-        let (rules, metrics) = (Rules { format: Store::format, space: Store::space }, data_dir.metrics);
+        let (rules, metrics) = (Rules { format: Store::format, space: Store::space }, data_dir.metrics.clone());
         let io =
             NodeIo { proposals, commits, rules, leadership, wal, wal_events, peers, peer_events, snapshots, metrics };
-        Node::new(settings, replay, io).run(CancellationToken::new()).await.expect_err("no shutdown was requested")
+        let outcome = Node::new(settings, replay, io).run(CancellationToken::new()).await;
+        let stopped = outcome.expect_err("no shutdown was requested");
+        data_dir.mark_if_unsafe(&stopped, endpoint.cluster_id.get().copied()).await;
+        stopped
     }
 
     async fn write_log(self, mut log_thread: ManualWriter) {
@@ -229,9 +246,9 @@ impl Environment for Process {
     async fn machine(&self, urls: Vec<PeerUrl>, join: &[PeerUrl]) -> Machine {
         let world = self.world.lock();
         Machine {
-            host_name: format!("kv{}", self.host),
-            local_urls: urls.into_iter().filter(|url| world.resolve(url) == Some(self.host)).collect(),
-            routed_url: join.first().map(|_| world.url(self.host)),
+            host_name: if world.style == Style::Aliases { "machine".to_owned() } else { format!("kv{}", self.host) },
+            local_urls: urls.into_iter().filter(|url| world.resolve(self.host, url) == Some(self.host)).collect(),
+            routed_url: join.first().map(|_| world.address_url(self.host)),
         }
     }
 
@@ -266,12 +283,29 @@ impl Environment for Process {
     async fn join(&self, url: &PeerUrl, request: &JoinRequest) -> Result<Result<u64, ChangeFailure>, DiscoveryError> {
         let respond = |port| async move {
             let Port::Running(member) = port else { return None };
-            match verify_joiner(request, &member.view().await?, |url| member.process.clone().discover(url)).await {
-                Ok(()) => member.ask(|reply| Event::Join { join_request: request.clone(), reply }).await,
+            let discover = |url| member.process.clone().discover(url);
+            match verify_joiner(request.clone(), &member.view().await?, discover).await {
+                Ok(change) => {
+                    if matches!(change, Change::Join(_)) {
+                        self.world.lock().count("Join");
+                    }
+                    member.ask(|reply| Event::Join { change, reply }).await
+                }
                 Err(conflict) => Some(Err(conflict.into())),
             }
         };
         self.request(url, respond).await
+    }
+
+    fn record_wait(&self, what: WaitsFor) {
+        let mut world = self.world.lock();
+        if world.host(self.host).waits_for.replace(what) != Some(what) {
+            world.count(row_of_wait(what));
+        }
+        if what == WaitsFor::Operator && world.rng.u32(0..20) == 0 {
+            world.note(format_args!("the operator deletes what host {} has set aside", self.host));
+            self.disk.delete_tree(&world.data_dir(self.host).path.join(SET_ASIDE));
+        }
     }
 
     fn now_micros(&self) -> u64 {

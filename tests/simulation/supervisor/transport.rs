@@ -1,19 +1,22 @@
 //! A model of the peer transport that routes by URL, so that any process may respond at a member's
-//! address. It has the handshake and the backoff of the shipped transport.
+//! address. It has the handshake, the backoff and the reverse connections of the shipped transport.
 
 use std::collections::BTreeMap;
-use std::io::{ErrorKind, Read};
+use std::io::ErrorKind;
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
-use raft::eraftpb::Message;
+use raft::eraftpb::{EntryType, Message, MessageType};
 use raftkv_kv::store::State as Store;
 use raftkv_log::channel::RequestId;
 use raftkv_log::discovery::ClusterView;
+use raftkv_log::replica::startup::environment::Environment;
 use raftkv_log::status::PeerStatus;
-use raftkv_log::transport::{Event, ForwardError, ForwardFuture, PeerCheck, PeerRejection, Peers};
+use raftkv_log::transport::{
+    Event, ForwardError, ForwardFuture, OutgoingSnapshot, PeerCheck, PeerRejection, Peers, find_duplicate,
+};
 use raftkv_log::wal::snapshot::Snapshots;
 use raftkv_log::{ClusterId, Handle, Member, PeerUrl, Rejection, cluster};
 use tokio::sync::{mpsc, oneshot};
@@ -21,6 +24,7 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
 use super::process::{Port, Process};
+use super::world::Defect;
 
 const IO_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -29,7 +33,8 @@ pub struct Endpoint {
     pub process: Process,
     pub id: u64,
     pub bootstrap_hash: u64,
-    pub is_stray: bool,
+    pub replaces: Vec<ClusterId>,
+    pub is_outside: bool,
     pub advertised: cluster::Process,
     pub handle: Handle<Store>,
     pub events: mpsc::Sender<Event>,
@@ -42,6 +47,8 @@ pub struct Endpoint {
 pub struct Peer {
     urls: Vec<PeerUrl>,
     is_listed: bool,
+    /// The boot number of its newest process that was accepted.
+    boot: u64,
     closed: CancellationToken,
     dialed: Connection,
     accepted: Connection,
@@ -57,6 +64,8 @@ impl Drop for Peer {
 struct Connection {
     remote: Weak<Endpoint>,
     closed_by_remote: CancellationToken,
+    /// Whether it runs over a connection that the other side has opened.
+    is_reverse: bool,
 }
 
 impl Endpoint {
@@ -144,19 +153,29 @@ impl Endpoint {
 
     /// Tries to open a stream. Returns the event that reports the result to the node, if any.
     async fn handshake(self: &Arc<Self>, peer: u64, url: &PeerUrl) -> Option<Event> {
-        let (host, port) = match self.process.connect(url).await {
-            Ok(connected) => connected,
-            Err(error) => return (error == ErrorKind::ConnectionRefused).then_some(Event::ConnectionRefused { peer }),
-        };
-        if self.cluster_id.get().is_some() {
-            self.process.world.lock().host(host).record_caller(self.handle.own_urls());
+        let connected = self.process.connect(url).await;
+        if let Ok((host, _)) = &connected
+            && self.cluster_id.get().is_some()
+        {
+            self.process.world.lock().hosts.get_mut(host)?.record_caller(self.handle.own_urls());
         }
-        let remote = match port {
-            Port::Running(remote) if remote.id == peer && self.is_same_cluster(&remote) => remote,
-            _ => return None,
+        let (remote, is_reverse) = match (connected, self.spare(peer)) {
+            (Ok((_, Port::Running(remote))), _)
+                if remote.replaces.iter().any(|id| self.cluster_id.get() == Some(id)) =>
+            {
+                return Some(Event::Rejected { peer, rejection: PeerRejection::Replaced });
+            }
+            (Ok((_, Port::Running(remote))), _) if remote.id == peer && self.is_same_cluster(&remote) => {
+                (remote, false)
+            }
+            (_, Some(remote)) => (remote, true),
+            (Err(ErrorKind::ConnectionRefused), None) => return Some(Event::ConnectionRefused { peer }),
+            (_, None) => return None,
         };
         let closed = self.peers().get(&peer)?.closed.clone();
-        let verdict = remote.check(self).await?.map(|()| remote.accept(self, closed));
+        let verdict =
+            if remote.is_copy(self).await { Err(PeerRejection::Superseded) } else { remote.check(self).await? };
+        let verdict = verdict.map(|()| remote.accept(self, closed, is_reverse));
         self.process.world.pause(1..5).await;
         self.check(&remote).await?.ok()?;
         Some(match verdict {
@@ -166,6 +185,21 @@ impl Endpoint {
             }
             Err(rejection) => Event::Rejected { peer, rejection },
         })
+    }
+
+    /// Returns the peer if it supplies reverse connections, which it does while it can dial.
+    fn spare(&self, peer: u64) -> Option<Arc<Endpoint>> {
+        let is_direct = !self.peers().get(&peer)?.accepted.is_reverse;
+        self.remote(peer, |peer| &peer.accepted).filter(|_| is_direct)
+    }
+
+    /// Whether the caller is a new process, and another one with its directory responds at its
+    /// address.
+    async fn is_copy(&self, caller: &Endpoint) -> bool {
+        let cluster::Process { directory_id, boot, .. } = caller.advertised;
+        let urls = self.peers().get(&caller.id).filter(|peer| peer.boot != boot).map(|peer| peer.urls.clone());
+        let discover = |url| self.process.clone().discover(url);
+        find_duplicate(&urls.unwrap_or_default(), directory_id, boot, discover).await.is_some()
     }
 
     async fn check(&self, other: &Endpoint) -> Option<Result<(), PeerRejection>> {
@@ -183,20 +217,25 @@ impl Endpoint {
     }
 
     /// Accepts a stream, and returns the caller's end of it.
-    fn accept(self: &Arc<Self>, caller: &Arc<Self>, closed_by_remote: CancellationToken) -> Connection {
+    fn accept(
+        self: &Arc<Self>,
+        caller: &Arc<Self>,
+        closed_by_remote: CancellationToken,
+        is_reverse: bool,
+    ) -> Connection {
         self.set_peer(caller.id, caller.handle.own_urls(), false);
         self.clone().deliver(Event::StreamOpened { peer: caller.id });
         let mut peers = self.peers();
         let peer = peers.get_mut(&caller.id).expect("the peer was just set");
-        peer.accepted = Connection { remote: Arc::downgrade(caller), closed_by_remote };
-        Connection { remote: Arc::downgrade(self), closed_by_remote: peer.closed.clone() }
+        peer.boot = caller.advertised.boot;
+        peer.accepted = Connection { remote: Arc::downgrade(caller), closed_by_remote, is_reverse };
+        Connection { remote: Arc::downgrade(self), closed_by_remote: peer.closed.clone(), is_reverse }
     }
 
-    /// Copies a snapshot to a peer. Fails if either host loses power, or if the file is gone.
-    fn copy_snapshot(&self, message: Message) -> Option<()> {
-        let (remote, metadata, mut bytes) =
-            (self.dialed(message.to)?, message.get_snapshot().get_metadata(), Vec::new());
-        self.snapshots.open_file(metadata.index, metadata.term).ok()?.read_to_end(&mut bytes).ok()?;
+    /// Copies a snapshot to a peer. Fails if the peer cannot store it.
+    fn copy_snapshot(&self, message: Message, snapshot: OutgoingSnapshot) -> Option<()> {
+        let (remote, mut bytes) = (self.dialed(message.to)?, Vec::new());
+        (snapshot.write)(&mut bytes).expect("writing to memory succeeds");
         let mut incoming = remote.snapshots.receive().ok()?;
         incoming.write(&bytes).and_then(|()| incoming.finish()).ok()?;
         remote.deliver(Event::Snapshot { message });
@@ -217,23 +256,43 @@ impl Endpoint {
     }
 }
 
+/// Makes the writes in a message as unreadable as the receiver's defect requires.
+fn pretend_newer_version(message: &mut Message, defect: Option<Defect>) {
+    let is_append = message.get_msg_type() == MessageType::MsgAppend;
+    let entries =
+        message.entries.iter_mut().filter(|entry| is_append && entry.get_entry_type() == EntryType::EntryNormal);
+    for entry in entries.filter(|entry| !entry.context.is_empty()) {
+        match defect {
+            Some(Defect::NewerEntries) => {
+                (entry.context, entry.data) = (Bytes::new(), r#""of a later version""#.into())
+            }
+            Some(Defect::NewerCommands) => entry.data = vec![u8::MAX; entry.data.len()].into(),
+            _ => {}
+        }
+    }
+}
+
 /// The node's side of an [`Endpoint`].
 pub struct Transport(pub Arc<Endpoint>);
 
 impl Peers for Transport {
     fn send(&self, messages: Vec<Message>) {
         let own = &self.0;
-        for message in messages {
+        for mut message in messages {
             own.process.world.lock().oracle.sent(own.advertised.directory_id, &message);
-            match own.remote(message.to, |peer| &peer.accepted).or_else(|| own.dialed(message.to)) {
-                Some(remote) => remote.deliver(Event::Message(message)),
+            match own.remote(message.to, |peer| &peer.accepted) {
+                Some(remote) => {
+                    let defect = own.process.world.lock().host(remote.process.host).directory.defect;
+                    pretend_newer_version(&mut message, defect);
+                    remote.deliver(Event::Message(message));
+                }
                 None => own.clone().deliver(Event::Unreachable { peer: message.to }),
             }
         }
     }
 
-    fn send_snapshot(&self, message: Message) {
-        let (peer, delivered) = (message.to, self.0.copy_snapshot(message).is_some());
+    fn send_snapshot(&self, message: Message, snapshot: OutgoingSnapshot) {
+        let (peer, delivered) = (message.to, self.0.copy_snapshot(message, snapshot).is_some());
         self.0.clone().deliver(Event::SnapshotSent { peer, delivered });
     }
 
@@ -251,7 +310,7 @@ impl Peers for Transport {
 
     fn set_cluster_id(&self, cluster_id: ClusterId) {
         self.0.cluster_id.get_or_init(|| cluster_id);
-        if !self.0.is_stray {
+        if !self.0.is_outside {
             self.0.process.world.lock().oracle.identified(self.0.process.host, cluster_id);
         }
     }

@@ -7,37 +7,25 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use fastrand::Rng;
+use raftkv_log::PeerUrl;
 use raftkv_log::discovery::ClusterView;
 use raftkv_log::replica::data_dir::DataDir;
+use raftkv_log::replica::startup::decision::WaitsFor;
 use raftkv_log::wal::disk_memory::MemoryDisk;
-use raftkv_log::{Member, PeerUrl, Startup};
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
+use super::coverage::table_rows;
+use super::flags::{Mistake, Style};
 use super::oracle::Oracle;
 use super::process::{Port, Process};
 use crate::faults::pick;
+use crate::run::Counts;
 use crate::settings::Settings;
 use crate::world::Millis;
 
-/// The flags with which the supervisor starts the hosts.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Style {
-    /// The same list of host names everywhere.
-    List,
-    /// That list, and each host's position in it.
-    ListWithId,
-    /// Host 1 advertises its name. The others join, and advertise their IP addresses.
-    Join,
-}
-
-impl Style {
-    pub const ALL: [Style; 3] = [Style::List, Style::ListWithId, Style::Join];
-
-    pub fn of(seed: u64) -> Self {
-        Style::ALL[seed as usize % Style::ALL.len()]
-    }
-}
+/// The number of a host that must never become a member.
+pub const VISITOR: u64 = 100;
 
 #[derive(Default)]
 pub struct Host {
@@ -54,9 +42,22 @@ pub struct Host {
     pub callers: BTreeSet<PeerUrl>,
     /// Whether a member of an established cluster has connected to the current process.
     pub was_called: bool,
+    /// What the current process last waited for.
+    pub waits_for: Option<WaitsFor>,
+    /// Whether a firewall drops new connections to this host.
+    pub is_firewalled: bool,
+    /// Whether this host can resolve no names.
+    pub lacks_dns: bool,
+    pub rejoins_manually: bool,
+    pub mistake: Option<Mistake>,
 }
 
 impl Host {
+    /// Whether its process has started raft.
+    pub fn is_running(&self) -> bool {
+        matches!(self.port, Some(Port::Running(_)))
+    }
+
     pub fn record_caller(&mut self, urls: &[PeerUrl]) {
         self.callers.extend(urls.iter().cloned());
         self.was_called = true;
@@ -69,14 +70,56 @@ pub struct Directory {
     pub disk: MemoryDisk,
     /// Whether the host has had this directory since before the first bootstrap.
     pub is_initial: bool,
-    /// Whether it bootstrapped a second cluster, because it could not detect the first.
-    pub is_stray: bool,
-    pub is_displaced: bool,
+    pub defect: Option<Defect>,
+    /// Whether a process has exited because of the defect, which it must therefore remember.
+    pub is_unsafe: bool,
+    /// The directory ID with which a member last ran.
+    pub id: u64,
     /// Its latest view of the cluster with the data.
     pub view: Option<ClusterView>,
 }
 
+/// What is wrong with a data directory.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Defect {
+    /// A bit has flipped, perhaps an unused one.
+    Corrupt,
+    RolledBack,
+    /// It was rolled back to when it was the only member.
+    Outgrown,
+    /// The original is in use on another host.
+    Copy,
+    /// The cluster knows the member by another directory ID.
+    Unknown,
+    Removed,
+    /// Its cluster was lost, and recovered on another host.
+    Replaced,
+    /// It bootstrapped a second cluster, because it could not detect the first.
+    Stray,
+    /// It was restored while the cluster still works.
+    Restored,
+    /// It receives entries of a kind that only a newer version knows.
+    NewerEntries,
+    /// It receives commands that only a newer version can decode.
+    NewerCommands,
+}
+
+impl Defect {
+    /// Whether the member rejoins without an operator.
+    pub fn heals(self) -> bool {
+        matches!(self, Defect::Corrupt | Defect::RolledBack | Defect::Outgrown)
+    }
+}
+
 impl Directory {
+    /// Whether it is not a part of the cluster with the data. Such a directory has no clients.
+    pub fn is_outside(&self) -> bool {
+        matches!(
+            self.defect,
+            Some(Defect::Copy | Defect::Outgrown | Defect::Replaced | Defect::Stray | Defect::Restored)
+        )
+    }
+
     pub fn is_voter(&self) -> bool {
         self.view.as_ref().is_some_and(|view| view.voters.contains(&view.id))
     }
@@ -98,6 +141,7 @@ pub struct World {
     last_address: u16,
     pub oracle: Oracle,
     pub events: Vec<String>,
+    pub counts: Counts,
 }
 
 #[derive(Clone)]
@@ -120,9 +164,10 @@ impl Shared {
             last_address: 0,
             oracle: Oracle::default(),
             events: Vec::new(),
+            counts: table_rows(),
         };
         world.note(format_args!("{size} hosts, {style:?}"));
-        (0..size).for_each(|_| world.add_host().directory.is_initial = true);
+        (1..=size).for_each(|host| world.add_host(host).directory.is_initial = true);
         Shared(Arc::new(Mutex::new(world)))
     }
 
@@ -140,7 +185,7 @@ impl Shared {
     /// Starts every process that is down, regardless of why it ended.
     pub fn supervise(&self) {
         let mut world = self.lock();
-        for host in world.numbers() {
+        for host in Vec::from_iter(world.hosts.keys().copied()) {
             let disk = world.host(host).directory.disk.clone();
             if disk.has_stopped() {
                 world.cut_power(host);
@@ -171,31 +216,26 @@ impl World {
         self.events.push(line);
     }
 
+    /// Counts that a row of a table in `docs/design/startup.md` was reached.
+    pub fn count(&mut self, row: &'static str) {
+        *self.counts.get_mut(row).unwrap_or_else(|| panic!("no table has the row {row}")) += 1;
+    }
+
     pub fn host(&mut self, host: u64) -> &mut Host {
         self.hosts.get_mut(&host).expect("the host exists")
     }
 
+    /// Returns the hosts that should be members.
     pub fn numbers(&self) -> Vec<u64> {
-        self.hosts.keys().copied().collect()
+        self.hosts.keys().copied().filter(|host| *host != VISITOR).collect()
     }
 
     /// Adds a host. The others have it in their list from their next start.
-    pub fn add_host(&mut self) -> &mut Host {
-        let (host, address) = (self.hosts.len() as u64 + 1, self.unused_address());
+    pub fn add_host(&mut self, host: u64) -> &mut Host {
+        let address = self.unused_address();
         self.hosts.insert(host, Host { address, ..Host::default() });
         self.wipe(host);
         self.host(host)
-    }
-
-    pub fn flags(&self, host: u64) -> Startup {
-        let members = self.hosts.keys().map(|&id| Member { id, urls: vec![name_url(id)] }).collect();
-        let listed = Startup { members, ..Startup::default() };
-        match self.style {
-            Style::List => listed,
-            Style::ListWithId => Startup { id: Some(host), ..listed },
-            Style::Join if host == 1 => Startup { advertise: Some(vec![name_url(1)]), ..Startup::default() },
-            Style::Join => Startup { join: Some(listed.seeds()), ..Startup::default() },
-        }
     }
 
     pub fn data_dir(&self, host: u64) -> DataDir {
@@ -214,11 +254,12 @@ impl World {
         let down_until = self.now() + self.rng.u64(100..downtime_max);
         let host = self.host(host);
         host.kill.take().inspect(|kill| kill.cancel());
-        (host.port, host.callers, host.was_called, host.down_until) = (None, BTreeSet::new(), false, down_until);
+        (host.port, host.waits_for, host.down_until) = (None, None, down_until);
+        (host.callers, host.was_called) = (BTreeSet::new(), false);
     }
 
     pub fn cut_power(&mut self, host: u64) {
-        let is_running = matches!(self.host(host).port, Some(Port::Running(_)));
+        let is_running = self.host(host).is_running();
         self.note(format_args!("host {host} loses power{}", if is_running { "" } else { " before raft starts" }));
         self.kill(host);
         let survival_percent = pick(&mut self.rng, &[0, 50, 100]);
@@ -237,18 +278,20 @@ impl World {
 
     /// Returns the URL that the log should list for a host.
     pub fn url(&self, host: u64) -> PeerUrl {
-        if self.style != Style::Join || host == 1 {
-            return name_url(host);
-        }
+        if self.style != Style::Join || host == 1 { name_url(host) } else { self.address_url(host) }
+    }
+
+    pub fn address_url(&self, host: u64) -> PeerUrl {
         let [high, low] = self.hosts[&host].address.to_be_bytes();
         PeerUrl::parse(&format!("http://10.0.{high}.{low}:9021")).expect("the URL is valid")
     }
 
-    /// Returns the host to which a URL currently leads.
-    pub fn resolve(&self, url: &PeerUrl) -> Option<u64> {
+    /// Returns the host to which a URL currently leads from host `from`.
+    pub fn resolve(&self, from: u64, url: &PeerUrl) -> Option<u64> {
         let address = match url.host().strip_prefix("kv") {
+            Some(_) if self.hosts[&from].lacks_dns => return None,
             Some(number) => {
-                let host = &self.hosts[&number.parse().ok()?];
+                let host = self.hosts.get(&number.parse().ok()?)?;
                 if self.now() < host.dns_stale_until { host.old_address } else { host.address }
             }
             None if url.is_loopback() => return None,
@@ -262,6 +305,6 @@ impl World {
     }
 }
 
-fn name_url(host: u64) -> PeerUrl {
+pub fn name_url(host: u64) -> PeerUrl {
     PeerUrl::parse(&format!("http://kv{host}:9021")).expect("the URL is valid")
 }

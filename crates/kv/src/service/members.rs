@@ -86,7 +86,7 @@ impl Membership<'_> {
                 return Err(self.conflict(Conflict::AddressInUse { url, id: member.id }));
             }
         }
-        self.reconfigure(Change::Join(JoinRequest { id: 0, urls, stays_learner, directory: None })).await
+        self.reconfigure(Change::Join(JoinRequest { urls, stays_learner, ..JoinRequest::default() })).await
     }
 
     /// Changes the URLs of an existing member.

@@ -204,6 +204,9 @@ impl<'a> Session<'a> {
             Consistency::Stale if self.service.log.is_joining() => {
                 Err(self.reject(Error::NotApplied(Rejection::Behind)))
             }
+            Consistency::Stale if self.service.log.has_stopped() => {
+                Err(self.reject(Error::NotApplied(Rejection::Stopping)))
+            }
             Consistency::Stale => Ok(()),
         }
     }

@@ -31,9 +31,8 @@ pub enum Change {
 
 /// A request to add a member under an ID that the leader assigns.
 ///
-/// A retry from the same data directory gets the same ID. A new directory at the address of a
-/// silent member replaces that member.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+/// A retry from the same data directory gets the same ID.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JoinRequest {
     /// The preferred ID, or 0. The leader chooses another one if it has been used.
     pub id: u64,
@@ -43,6 +42,8 @@ pub struct JoinRequest {
     pub stays_learner: bool,
     /// The data directory. `None` if an operator adds the member before its first start.
     pub directory: Option<Directory>,
+    /// The silent member at these URLs that has lost its data. The same log entry removes it.
+    pub replaces: Option<u64>,
 }
 
 /// Identifies a joining member before it has an ID.
@@ -67,6 +68,15 @@ impl Change {
             | Change::Lead(id) => *id,
         }
     }
+
+    /// Returns the ID of the member that this change removes.
+    pub fn removed(&self) -> Option<u64> {
+        match self {
+            Change::Remove(id) => Some(*id),
+            Change::Join(request) => request.replaces,
+            Change::Add(_) | Change::Move(_) | Change::Promote(_) | Change::Lead(_) => None,
+        }
+    }
 }
 
 impl fmt::Display for Change {
@@ -74,6 +84,9 @@ impl fmt::Display for Change {
         match self {
             Change::Add(Member { id, urls }) => write!(f, "add member {id} at {}", list(urls)),
             Change::Move(Member { id, urls }) => write!(f, "move member {id} to {}", list(urls)),
+            Change::Join(JoinRequest { urls, replaces: Some(id), .. }) => {
+                write!(f, "replace member {id} at {}", list(urls))
+            }
             Change::Join(JoinRequest { urls, .. }) => write!(f, "add a member at {}", list(urls)),
             Change::Remove(id) => write!(f, "remove member {id}"),
             Change::Promote(id) => write!(f, "promote member {id} to voter"),
@@ -119,7 +132,7 @@ pub enum Conflict {
         "{url} is the address of member {id}; if that machine has lost its data, just start it, and it will rejoin"
     )]
     AddressInUse { url: PeerUrl, id: u64 },
-    #[error("the cluster cannot reach the new member at its peer URL: {0}")]
+    #[error("the cluster cannot reach the member at its new peer URL: {0}")]
     JoinerUnreachable(String),
     #[error("{0}; first give each member a URL that all machines reach")]
     Separated(String),
@@ -131,6 +144,8 @@ pub enum Conflict {
     CannotLead(u64),
     #[error("member {0} lacks a part of the log; try again when it has caught up")]
     Behind(u64),
+    #[error("member {0} is still catching up, and members are replaced one at a time")]
+    ReplacementInProgress(u64),
     #[error("member {0} did not take over leadership; check that it is running and has free disk space")]
     DoesNotTakeOver(u64),
     #[error("to {change} would leave no quorum, because {}", describe_unresponsive(silent))]

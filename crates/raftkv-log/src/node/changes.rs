@@ -9,7 +9,7 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
-use raft::eraftpb::ConfChangeType;
+use raft::eraftpb::ConfState;
 use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
 use tokio::task::{JoinError, JoinSet};
@@ -23,8 +23,7 @@ use super::logged_change::LoggedChange;
 use super::members::Members;
 use super::notice::Notice;
 use crate::blocking;
-use crate::channel::{self, Change, ChangeFailure, ChangeReply, Conflict, Rejection, RequestId};
-use crate::cluster::Member;
+use crate::channel::{self, Change, ChangeFailure, ChangeReply, Conflict, JoinRequest, Rejection, RequestId};
 use crate::status::{Progress, ProgressState};
 use crate::transport::{ForwardError, Peers};
 
@@ -41,6 +40,12 @@ const RETRY_TICKS: u64 = 10;
 /// outcome of its request would be unknown.
 const LIVENESS_TICKS: u64 = RETRY_TICKS / 2;
 
+/// Election timeouts for which a silent learner delays the replacement of a voter. A new one needs
+/// some time to start.
+const LEARNER_SILENCE_TIMEOUTS: u64 = 10;
+/// Election timeouts after which a round counts as stuck, for example on a full disk.
+const ROUND_TIMEOUTS_MAX: u64 = 120;
+
 /// The origin of a change request.
 enum Requester {
     /// A client of this member.
@@ -56,7 +61,7 @@ struct Waiting {
     requester: Requester,
     /// The tick at which the request times out.
     deadline: u64,
-    /// Whether the change may be in some member's log.
+    /// Whether the change may be in some member's log, or the leadership transfer has begun.
     proposed: bool,
     /// Forwarded requests in flight. Each may still add the change to a log.
     open_requests: u32,
@@ -69,12 +74,34 @@ impl Waiting {
     fn is_in_doubt(&self) -> bool {
         self.proposed || self.open_requests > 0
     }
+
+    /// Rejects the change, unless an earlier attempt may still take effect. Then only that or the
+    /// deadline can resolve it, and it keeps waiting.
+    fn reject(self, failure: ChangeFailure) -> Option<Waiting> {
+        if self.is_in_doubt() {
+            debug!(%failure, "retried membership change rejected");
+            return Some(self);
+        }
+        self.requester.reject(failure);
+        None
+    }
+
+    /// Records that the change may take effect, and tells a member so. A client keeps waiting.
+    fn acknowledge(self) -> Option<Waiting> {
+        match self.requester {
+            Requester::Client(_) => Some(Waiting { proposed: true, ..self }),
+            Requester::Member(reply) => {
+                respond(reply, &LeaderResponse::Accepted);
+                None
+            }
+        }
+    }
 }
 
 /// The leader's response to a forwarded change.
 #[derive(Debug, Serialize, Deserialize)]
 enum LeaderResponse {
-    /// The change is in the log.
+    /// The change is in the log, or the leadership transfer has begun.
     #[serde(rename = "Taken")]
     Accepted,
     /// The change is already in effect. Holds the member ID.
@@ -182,6 +209,10 @@ impl Changes {
     }
 
     fn forward(&mut self, leader: u64, peers: &dyn Peers, now: u64) {
+        let is_done = |waiting: &Waiting| leader != 0 && waiting.logged.change == Change::Lead(leader);
+        while let Some(done) = self.waiting.iter().position(is_done).and_then(|index| self.waiting.remove(index)) {
+            done.requester.confirm(leader);
+        }
         // This member is no longer the leader. Forwarding members retry with the next one.
         while let Some(index) =
             self.waiting.iter().position(|waiting| matches!(waiting.requester, Requester::Member(_)))
@@ -207,7 +238,7 @@ impl Changes {
     /// committed.
     fn propose_one(
         &mut self,
-        mut waiting: Waiting,
+        waiting: Waiting,
         core: &mut Core,
         members: &Members,
         election: &Election,
@@ -219,24 +250,26 @@ impl Changes {
             return None;
         }
         if self.in_flight == Some(request) {
-            return waiting.requester.acknowledge().map(|requester| Waiting { requester, ..waiting });
+            return waiting.acknowledge();
         }
         let decision = members.validate(&waiting.logged, core.conf_state());
-        // An earlier attempt may be in a log, so only a commit or the deadline can resolve it.
-        if waiting.is_in_doubt() && (self.in_flight.is_some() || decision.is_err()) {
-            return Some(waiting);
-        }
         // Another change or a leadership transfer is in progress.
         if self.in_flight.is_some() || !core.may_change() {
             return Some(waiting);
         }
         let decision = match (decision, &waiting.logged.change) {
+            (Ok(decision @ Decision::Propose(_)), Change::Join(JoinRequest { replaces: Some(old), .. })) => {
+                self.check_replacement(*old, core, members, election, now).map(|()| decision).map_err(Into::into)
+            }
             (Ok(Decision::Propose(_)), Change::Promote(id))
                 if !self.rounds.get(id).is_some_and(|round| round.has_caught_up) =>
             {
                 Err(Conflict::Behind(*id).into())
             }
-            (decision @ Ok(Decision::LeadershipTransfer(_) | Decision::Propose(_)), _) => {
+            (decision, _) => decision,
+        };
+        let decision = match decision {
+            Ok(Decision::LeadershipTransfer(_) | Decision::Propose(_)) => {
                 match check_liveness(&mut self.liveness_check, &waiting.logged.change, core, now) {
                     Liveness::Majority => decision,
                     Liveness::Unknown => return Some(waiting),
@@ -245,34 +278,22 @@ impl Changes {
                     }
                 }
             }
-            (decision, _) => decision,
+            _ => decision,
         };
         match decision {
-            Err(failure) => {
-                waiting.requester.reject(failure);
-                None
-            }
+            Err(failure) => waiting.reject(failure),
             Ok(Decision::AlreadyApplied(member)) => {
                 waiting.requester.confirm(member);
                 None
             }
             Ok(Decision::LeadershipTransfer(to)) => {
                 let begins = core.transfer_leadership(|id| election.is_up(id, now) && to.is_none_or(|to| to == id));
-                if let Some(to) = to.filter(|_| !begins) {
-                    waiting.requester.reject(Conflict::DoesNotTakeOver(to).into());
-                    return None;
+                match to {
+                    Some(_) if begins => waiting.acknowledge(),
+                    Some(to) => waiting.reject(Conflict::DoesNotTakeOver(to).into()),
+                    // The next leader removes this one.
+                    None => Some(waiting),
                 }
-                Some(waiting)
-            }
-            Ok(Decision::Replace(old)) => {
-                if let Err(conflict) = self.remove_replaced(&old, core, election, now) {
-                    waiting.requester.reject(conflict.into());
-                    return None;
-                }
-                if let Change::Join(request) = &mut waiting.logged.change {
-                    request.stays_learner |= members.is_held(old.id);
-                }
-                Some(waiting)
             }
             Ok(Decision::Propose(change)) => {
                 if core.propose_change(change).is_err() {
@@ -280,8 +301,7 @@ impl Changes {
                 }
                 info!(change = %waiting.logged.change, "membership change proposed");
                 self.in_flight = Some(request);
-                waiting.proposed = true;
-                waiting.requester.acknowledge().map(|requester| Waiting { requester, ..waiting })
+                waiting.acknowledge()
             }
         }
     }
@@ -300,11 +320,7 @@ impl Changes {
         match response.map(|body| serde_json::from_slice(&body)) {
             Ok(Ok(LeaderResponse::Accepted)) => waiting.proposed = true,
             Ok(Ok(LeaderResponse::Applied(member))) => return waiting.requester.confirm(member),
-            Ok(Ok(LeaderResponse::Rejected(failure))) if !waiting.is_in_doubt() => {
-                return waiting.requester.reject(failure);
-            }
-            // The retry may conflict with its own earlier attempt. Wait for the commit.
-            Ok(Ok(LeaderResponse::Rejected(failure))) => debug!(%failure, "retried membership change rejected"),
+            Ok(Ok(LeaderResponse::Rejected(failure))) => return self.waiting.extend(waiting.reject(failure)),
             Ok(Ok(LeaderResponse::NotLeader)) => waiting.retry_at = now + 1,
             Err(ForwardError::NotSent(why)) => {
                 debug!(why, "change not forwarded");
@@ -356,10 +372,10 @@ impl Changes {
     pub fn tick(&mut self, core: &mut Core, members: &Members, election: &Election, now: u64) {
         while let Some(index) = self.waiting.iter().position(|waiting| waiting.deadline <= now) {
             let waiting = self.waiting.remove(index).expect("the index is valid");
-            let failure = match waiting.logged.change {
-                Change::Lead(id) if core.status().leader != 0 => Conflict::DoesNotTakeOver(id).into(),
-                _ if waiting.is_in_doubt() => ChangeFailure::Unknown,
-                _ => ChangeFailure::Rejected(Rejection::NoLeader),
+            let failure = if waiting.is_in_doubt() {
+                ChangeFailure::Unknown
+            } else {
+                ChangeFailure::Rejected(Rejection::NoLeader)
             };
             waiting.requester.reject(failure);
         }
@@ -367,7 +383,9 @@ impl Changes {
             let last_up = |id| self.last_up.get(&id).copied().filter(|_| !election.is_up(id, now)).unwrap_or(now);
             self.last_up = members.iter().map(|member| (member.id, last_up(member.id))).collect();
         }
-        if let Some(own) = members.pending_move().filter(|_| self.waiting.is_empty()) {
+        // With other voters, one of them must first reach this member at its new URL.
+        let is_only_voter = core.conf_state().voters == [self.id];
+        if let Some(own) = members.pending_move().filter(|_| is_only_voter && self.waiting.is_empty()) {
             // The result is ignored, because a later tick retries on failure.
             self.accept(Change::Move(own), oneshot::channel().0, now + RETRY_TICKS);
         }
@@ -383,32 +401,35 @@ impl Changes {
         }
     }
 
-    /// Removes a member whose address a joining directory has taken, if the member has been silent
-    /// for an election timeout and the other voters have a quorum.
-    fn remove_replaced(
-        &mut self,
-        old: &Member,
-        core: &mut Core,
+    /// Checks that member `old` has been silent for an election timeout, and that no earlier
+    /// replacement has left the cluster short of a voter.
+    fn check_replacement(
+        &self,
+        old: u64,
+        core: &Core,
+        members: &Members,
         election: &Election,
         now: u64,
     ) -> Result<(), Conflict> {
-        let id = old.id;
-        if election.is_up(id, now) || self.last_up.get(&id).is_none_or(|tick| now - tick < election.timeout_ticks()) {
-            return Err(Conflict::AddressInUse { url: old.urls[0].clone(), id });
+        let is_silent = |id, timeouts| {
+            let has_timed_out = |tick: &u64| now - tick >= timeouts * election.timeout_ticks();
+            !election.is_up(id, now) && self.last_up.get(&id).is_some_and(has_timed_out)
+        };
+        let url = members.get(old).ok_or(Conflict::NoMember(old))?.urls[0].clone();
+        if !is_silent(old, 1) {
+            return Err(Conflict::AddressInUse { url, id: old });
         }
-        let change = Change::Remove(id);
-        match check_liveness(&mut self.liveness_check, &change, core, now) {
-            Liveness::Unknown => {}
-            Liveness::Silent(silent) => return Err(Conflict::NoQuorum { change: Box::new(change), silent }),
-            Liveness::Majority => {
-                let logged = LoggedChange { request: self.next_request(), change };
-                if core.propose_change(logged.to_raft(ConfChangeType::RemoveNode, id)).is_ok() {
-                    info!(id, "the member has lost its data directory: removing it, so that its machine can rejoin");
-                    self.in_flight = Some(logged.request);
-                }
-            }
+        let ConfState { voters, learners, .. } = core.conf_state();
+        let is_stuck = |round: &Round| now - round.since >= ROUND_TIMEOUTS_MAX * election.timeout_ticks();
+        let is_catching_up = |id: &&u64| {
+            !members.is_held(**id)
+                && !is_silent(**id, LEARNER_SILENCE_TIMEOUTS)
+                && !self.rounds.get(id).is_some_and(is_stuck)
+        };
+        match learners.iter().find(is_catching_up) {
+            Some(learner) if voters.contains(&old) => Err(Conflict::ReplacementInProgress(*learner)),
+            _ => Ok(()),
         }
-        Ok(())
     }
 
     fn promote_learner(&mut self, core: &mut Core, members: &Members, election: &Election, now: u64) {
@@ -478,17 +499,6 @@ impl Requester {
         match self {
             Requester::Client(reply) => channel::respond(reply, Ok(member)),
             Requester::Member(reply) => respond(reply, &LeaderResponse::Applied(member)),
-        }
-    }
-
-    /// Tells a member that its change is in the log. Returns a client, which waits for the commit.
-    fn acknowledge(self) -> Option<Requester> {
-        match self {
-            Requester::Client(_) => Some(self),
-            Requester::Member(reply) => {
-                respond(reply, &LeaderResponse::Accepted);
-                None
-            }
         }
     }
 }

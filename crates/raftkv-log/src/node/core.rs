@@ -230,6 +230,11 @@ impl Core {
             self.replace_election_timeout();
             self.raw.tick();
         }
+        // A learner never campaigns, so raft would remember a silent leader forever.
+        let raft = &mut self.raw.raft;
+        if raft.state == StateRole::Follower && !raft.promotable() && raft.pass_election_timeout() {
+            raft.leader_id = raft::INVALID_ID;
+        }
     }
 
     /// Replaces raft's random election timeout with one derived from the seed, node ID and term.
@@ -430,6 +435,16 @@ impl Core {
         self.raw.raft.prs().get(id).is_some_and(|progress| progress.pending_snapshot > 0)
     }
 
+    /// Records the index of the snapshot that the node sends for raft's `message`. Returns false if
+    /// raft no longer waits for that transfer.
+    pub fn begin_snapshot_transfer(&mut self, message: &Message, index: u64) -> bool {
+        let is_wanted = self.is_leader() && message.term == self.raw.raft.term && self.is_sending_snapshot(message.to);
+        if is_wanted && let Some(progress) = self.raw.raft.mut_prs().get_mut(message.to) {
+            progress.pending_snapshot = index;
+        }
+        is_wanted
+    }
+
     /// Reports the result of a snapshot transfer.
     ///
     /// Until then, raft sends no entries to that member.
@@ -445,29 +460,6 @@ impl Core {
         if self.is_member(id) {
             self.raw.report_unreachable(id);
         }
-    }
-
-    /// Records that a snapshot file exists, and drops the entries up to `keep_from` from memory.
-    pub fn compact(&mut self, snapshot: SnapshotMetadata, keep_from: u64) {
-        self.raw.mut_store().set_snapshot(snapshot);
-        self.raw.mut_store().shrink(keep_from, 0);
-    }
-
-    /// Returns the position of the newest snapshot, unless its transfers keep failing.
-    pub fn offered_snapshot(&self) -> Option<LogPosition> {
-        self.raw.store().offered_snapshot()
-    }
-
-    /// Whether a follower needs a newer snapshot than the last. The call resets this.
-    pub fn take_snapshot_wanted(&self) -> bool {
-        self.raw.store().take_snapshot_wanted()
-    }
-
-    /// Stops offering the newest snapshot, because its transfers fail.
-    ///
-    /// The next follower that needs a snapshot gets a new one.
-    pub fn forget_snapshot(&mut self) {
-        self.raw.mut_store().forget_snapshot();
     }
 
     /// Whether a received snapshot is being made durable, or will be from the next turn on.

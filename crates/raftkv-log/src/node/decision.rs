@@ -14,8 +14,6 @@ pub enum Decision {
     AlreadyApplied(u64),
     /// The leader must first transfer leadership, to the given member or to any.
     LeadershipTransfer(Option<u64>),
-    /// A new data directory has taken the address of this member, which must first be removed.
-    Replace(Member),
     Propose(ConfChangeV2),
 }
 
@@ -58,7 +56,8 @@ impl Members {
         if self.is_removed(id) {
             return Err(Conflict::RemovedId(id).into());
         }
-        for other in self.iter().filter(|other| other.id != id && !matches!(logged.change, Change::Move(_))) {
+        let may_share_url = matches!(logged.change, Change::Move(_)) || logged.change.removed().is_some();
+        for other in self.iter().filter(|other| other.id != id && !may_share_url) {
             if let Some(url) = other.urls.iter().find(|url| member.urls.contains(url)) {
                 return Err(Conflict::AddressInUse { url: url.clone(), id: other.id }.into());
             }
@@ -102,23 +101,32 @@ impl Members {
             }
         }
         let at_address: Vec<_> = self.iter().filter(|member| member.is_at(&join_request.urls)).collect();
-        let id = match (&at_address[..], join_request.directory) {
-            ([member], None) if !self.has_started(member.id) => return Ok(Decision::AlreadyApplied(member.id)),
-            // A joiner asks for another ID if any peer has met this voter's earlier directory.
-            ([member], Some(_))
+        let mut stays_learner = join_request.stays_learner;
+        let id = match (&at_address[..], join_request.replaces) {
+            (_, Some(old)) => {
+                let old = at_address.iter().find(|member| member.id == old).ok_or(Conflict::NoMember(old))?;
+                // Several members have the same URLs if one has moved to the address of a dead one.
+                if let Some(other) = at_address.iter().find(|other| other.urls != old.urls) {
+                    return Err(Conflict::AddressInUse { url: other.urls[0].clone(), id: other.id }.into());
+                }
+                stays_learner |= self.is_held(old.id);
+                self.unused_id(join_request.id)
+            }
+            ([member], None) if !self.has_started(member.id) && join_request.directory.is_none() => {
+                return Ok(Decision::AlreadyApplied(member.id));
+            }
+            ([member], None)
                 if !self.has_started(member.id)
                     && (member.id == join_request.id || !conf_state.voters.contains(&member.id)) =>
             {
                 member.id
             }
-            // Several members have the same URLs if one has moved to the address of a dead one.
-            ([member, rest @ ..], Some(_)) if rest.iter().all(|other| other.urls == member.urls) => {
-                return Ok(Decision::Replace((*member).clone()));
-            }
             _ => self.unused_id(join_request.id),
         };
-        let chosen =
-            LoggedChange { change: Change::Join(JoinRequest { id, ..join_request.clone() }), ..logged.clone() };
+        let chosen = LoggedChange {
+            change: Change::Join(JoinRequest { id, stays_learner, ..join_request.clone() }),
+            ..logged.clone()
+        };
         self.validate_addition(&Member { id, urls: join_request.urls.clone() }, &chosen, conf_state)
     }
 }
@@ -133,8 +141,10 @@ fn addition(logged: &LoggedChange, id: u64, conf_state: &ConfState) -> ConfChang
 pub fn voters_after(change: &Change, conf_state: &ConfState) -> Option<Vec<u64>> {
     let voters = conf_state.voters.iter().copied();
     match change {
-        Change::Remove(id) if conf_state.voters.contains(id) => Some(voters.filter(|voter| voter != id).collect()),
         Change::Promote(id) if !conf_state.voters.contains(id) => Some(voters.chain([*id]).collect()),
-        _ => None,
+        _ => {
+            let removed = change.removed().filter(|id| conf_state.voters.contains(id))?;
+            Some(voters.filter(|voter| *voter != removed).collect())
+        }
     }
 }

@@ -24,11 +24,14 @@ impl LoggedChange {
         (logged.change.member() != 0).then_some(logged)
     }
 
+    /// Returns the change for raft. A replacement first removes the old member.
     pub fn to_raft(&self, kind: ConfChangeType, id: u64) -> ConfChangeV2 {
-        let mut single = ConfChangeSingle { node_id: id, ..ConfChangeSingle::default() };
-        single.set_change_type(kind);
+        let single = |change_type, node_id| ConfChangeSingle { change_type, node_id, ..ConfChangeSingle::default() };
+        let replaced =
+            self.change.removed().filter(|old| *old != id).map(|old| single(ConfChangeType::RemoveNode, old));
+        let changes = replaced.into_iter().chain([single(kind, id)]).collect();
         let context = serde_json::to_vec(self).expect("a change is serializable");
-        ConfChangeV2 { changes: vec![single].into(), context: context.into(), ..ConfChangeV2::default() }
+        ConfChangeV2 { changes, context: context.into(), ..ConfChangeV2::default() }
     }
 }
 

@@ -264,7 +264,9 @@ impl Members {
     pub fn view(&self, leader: u64, commit: u64) -> ClusterView {
         ClusterView {
             id: self.id,
+            boot: self.processes.get(&self.id).map_or(0, |own| own.boot),
             urls: self.advertised.clone(),
+            is_moving: self.pending_move().is_some(),
             cluster_id: self.cluster_id,
             leader,
             commit,
@@ -413,18 +415,18 @@ impl Members {
                     self.learn(id, Process { directory_id, boot: 0, profile, note: None });
                 }
             }
-            Change::Remove(id) => {
-                self.held.remove(id);
-                self.members.remove(id);
-                self.removed.insert(*id);
-                self.processes.remove(id);
-                self.logged.remove(id);
-                self.raise_command_format();
-            }
             Change::Promote(id) => {
                 self.held.remove(id);
             }
-            Change::Lead(_) => {}
+            Change::Remove(_) | Change::Lead(_) => {}
+        }
+        if let Some(id) = change.removed() {
+            self.held.remove(&id);
+            self.members.remove(&id);
+            self.removed.insert(id);
+            self.processes.remove(&id);
+            self.logged.remove(&id);
+            self.raise_command_format();
         }
         self.settle_addresses();
         self.voters = conf_state.voters.iter().copied().collect();

@@ -3,7 +3,6 @@
 //! The node writes entries here before it tells raft that it has done so. The write-ahead log has
 //! them too, or will have them soon.
 
-use std::cell::Cell;
 use std::collections::VecDeque;
 
 use raft::eraftpb::{ConfState, Entry, HardState, Snapshot, SnapshotMetadata};
@@ -39,10 +38,6 @@ pub struct MemoryLog {
     appended_bytes: u64,
     hard_state: HardState,
     conf_state: ConfState,
-    /// The newest snapshot that has a file.
-    snapshot: Option<SnapshotMetadata>,
-    /// Whether a follower needs a newer snapshot than that.
-    snapshot_wanted: Cell<bool>,
 }
 
 /// An entry and the cumulative memory size of all entries up to it since startup.
@@ -67,8 +62,6 @@ impl MemoryLog {
             appended_bytes: 0,
             hard_state,
             conf_state,
-            snapshot: None,
-            snapshot_wanted: Cell::new(false),
         };
         log.extend(entries);
         log
@@ -119,24 +112,6 @@ impl MemoryLog {
         self.start = LogPosition { term: snapshot.term, index: snapshot.index };
         (self.dropped, self.start_bytes) = (self.entries.len(), self.end_bytes());
         self.conf_state = snapshot.get_conf_state().clone();
-        self.snapshot = Some(snapshot.clone());
-    }
-
-    /// Offers a snapshot to followers. Its file is durable.
-    pub fn set_snapshot(&mut self, snapshot: SnapshotMetadata) {
-        self.snapshot = Some(snapshot);
-        // It satisfies the requests that arrived while it was being written.
-        self.snapshot_wanted.set(false);
-    }
-
-    /// Returns the position of the snapshot offered to followers.
-    pub fn offered_snapshot(&self) -> Option<LogPosition> {
-        self.snapshot.as_ref().map(|snapshot| LogPosition { term: snapshot.term, index: snapshot.index })
-    }
-
-    /// Offers no snapshot until there is a new one.
-    pub fn forget_snapshot(&mut self) {
-        self.snapshot = None;
     }
 
     pub fn set_conf_state(&mut self, conf_state: ConfState) {
@@ -145,11 +120,6 @@ impl MemoryLog {
 
     pub fn conf_state(&self) -> &ConfState {
         &self.conf_state
-    }
-
-    /// Whether a follower needs a newer snapshot. Clears the request.
-    pub fn take_snapshot_wanted(&self) -> bool {
-        self.snapshot_wanted.take()
     }
 
     /// Returns the position of the last dropped entry.
@@ -249,26 +219,11 @@ impl Storage for MemoryLog {
         Ok(self.last())
     }
 
-    /// Returns the newest snapshot if the follower can use it, and otherwise requests a new one.
-    /// The log must continue where the snapshot ends, and the snapshot must list the follower,
-    /// which would ignore it otherwise.
-    fn snapshot(&self, request: u64, to: u64) -> Result<Snapshot> {
-        let helps = |snapshot: &&SnapshotMetadata| {
-            let members = snapshot.get_conf_state();
-            snapshot.index >= self.start.index.max(request)
-                && [&members.voters, &members.learners, &members.voters_outgoing].iter().any(|ids| ids.contains(&to))
-        };
-        match self.snapshot.as_ref().filter(helps) {
-            Some(metadata) => {
-                let mut snapshot = Snapshot::default();
-                snapshot.set_metadata(metadata.clone());
-                Ok(snapshot)
-            }
-            None => {
-                self.snapshot_wanted.set(true);
-                Err(Error::Store(StorageError::SnapshotTemporarilyUnavailable))
-            }
-        }
+    /// Returns a placeholder. The node sends its current state instead, which is never older.
+    fn snapshot(&self, _request: u64, _to: u64) -> Result<Snapshot> {
+        let mut snapshot = Snapshot::default();
+        (snapshot.mut_metadata().index, snapshot.mut_metadata().term) = (self.start.index, self.start.term);
+        Ok(snapshot)
     }
 }
 
@@ -379,30 +334,6 @@ mod tests {
         log.shrink(10_001, 0);
         log.free_dropped();
         assert!(log.dropped > 0 && log.entries.len() < 10_000);
-    }
-
-    /// A follower ignores a snapshot that does not list it, and the leader would wait forever.
-    #[test]
-    fn snapshot_is_offered_only_to_its_members() {
-        let mut log = memory_log(vec![entry(2, 1), entry(3, 1)]);
-        assert!(log.snapshot(0, 2).is_err() && log.take_snapshot_wanted());
-        assert!(log.snapshot(0, 2).is_err(), "asked again while the snapshot is being written");
-        let mut metadata = SnapshotMetadata { index: 3, term: 1, ..SnapshotMetadata::default() };
-        metadata.set_conf_state((vec![1], vec![2]).into());
-        log.set_snapshot(metadata.clone());
-        assert_eq!(log.snapshot(0, 2).unwrap().get_metadata().index, 3);
-        assert!(!log.take_snapshot_wanted());
-        assert!(log.snapshot(0, 3).is_err() && log.take_snapshot_wanted());
-        assert!(log.snapshot(4, 2).is_err(), "too old");
-        log.append(vec![entry(4, 1)]);
-        log.shrink(3, 0);
-        assert!(log.snapshot(3, 2).is_ok(), "the log continues where the snapshot ends");
-        log.shrink(4, 0);
-        assert!(log.snapshot(0, 2).is_err(), "entry 4 is missing");
-        log.restore(&SnapshotMetadata { index: 9, ..metadata });
-        assert_eq!(log.snapshot(0, 2).unwrap().get_metadata().index, 9, "a received snapshot can be passed on");
-        log.forget_snapshot();
-        assert!(log.snapshot(0, 2).is_err() && log.take_snapshot_wanted());
     }
 
     #[test]

@@ -11,7 +11,7 @@ use super::members::DirectoryCheck;
 use super::report::{LAGS_REQUEST, POSITION_REQUEST};
 use super::snapshotter::Received;
 use super::{Node, Stopped};
-use crate::channel::{self, COMMAND_BYTES_MAX, Change, Proposal, Rejection, RequestId, Space, Writes};
+use crate::channel::{self, COMMAND_BYTES_MAX, Proposal, Rejection, RequestId, Space, Writes};
 use crate::cluster::Process;
 use crate::metrics::Reason;
 use crate::transport::{Event, PeerCheck, PeerRejection};
@@ -47,9 +47,7 @@ impl<A: Send + 'static> Node<A> {
             }
             Event::Reconfigure { body, reply } if body == LAGS_REQUEST => self.serve_lags(reply),
             Event::Reconfigure { body, reply } if body == POSITION_REQUEST => self.serve_position(reply),
-            Event::Join { join_request, reply } => {
-                self.on_request(Proposal::Reconfigure { change: Change::Join(join_request), reply });
-            }
+            Event::Join { change, reply } => self.on_request(Proposal::Reconfigure { change, reply }),
             Event::Reconfigure { body, reply } => {
                 let leads = self.core.is_leader() && self.stop_by.is_none();
                 let deadline = self.now + self.request_ticks + 1;
@@ -68,6 +66,8 @@ impl<A: Send + 'static> Node<A> {
             }
             Event::Preempted { .. } => {}
             Event::Displaced { by } => return Err(Stopped::Displaced { by }),
+            Event::OtherCluster { at } => return Err(Stopped::OtherCluster { at }),
+            Event::PeerVoters { voters } => return self.check_voters(&voters),
             Event::Propose { from, proposals, reply } => {
                 let outcomes = self.append_forwarded(from, &proposals);
                 channel::respond(reply, outcomes);
@@ -109,11 +109,21 @@ impl<A: Send + 'static> Node<A> {
         Ok(())
     }
 
+    /// Detects a rollback to a time when this member was the only voter. It then elects itself, and
+    /// accepts no messages from the real leader.
+    fn check_voters(&self, voters: &[u64]) -> Result<(), Stopped> {
+        let knows_all_changes = self.core.conf_state().voters == [self.settings.id] && self.core.may_change();
+        match voters.iter().find(|id| self.members.get(**id).is_none() && !self.members.is_removed(**id)) {
+            Some(&id) if knows_all_changes => Err(Stopped::UnknownVoter { id }),
+            _ => Ok(()),
+        }
+    }
+
     /// Handles a peer that knows this member under a different directory ID.
     fn on_unknown_directory(&mut self, peer: u64) -> Result<(), Stopped> {
         // Both belong to the same cluster, so this directory was wiped.
         if !self.members.is_fresh() || self.members.cluster_id().is_some() {
-            return Err(Stopped::OtherDirectory { peer });
+            return Err(Stopped::OtherDirectory { peer, is_new: self.members.is_fresh() });
         }
         if self.members.rejected(peer) {
             let connections = self.peers.status();
@@ -210,7 +220,7 @@ impl<A: Send + 'static> Node<A> {
             }
             // This directory never held the entries, so another directory acknowledged them.
             AdmitError::DataLost { .. } if self.members.is_fresh() => {
-                Err(Stopped::OtherDirectory { peer: message.from })
+                Err(Stopped::OtherDirectory { peer: message.from, is_new: true })
             }
             AdmitError::DataLost { commit, last } => Err(Stopped::DataLost { leader: message.from, commit, last }),
         }
@@ -297,8 +307,9 @@ impl<A: Send + 'static> Node<A> {
         match self.members.check_process(peer, process) {
             DirectoryCheck::Known | DirectoryCheck::New => {
                 let directory_ids = self.members.take_directory_ids_to_write();
-                // A recent handshake may have queued this directory ID. Other appends must not delay
-                // the handshake: a leader with a hung disk needs this peer to elect a successor.
+                // A recent handshake may have queued this directory ID. Other appends must not
+                // delay the handshake: a leader with a hung disk needs this peer to elect a
+                // successor.
                 if directory_ids.is_empty() && self.log.are_directory_ids_durable() {
                     channel::respond(reply, PeerCheck::Known);
                 } else {

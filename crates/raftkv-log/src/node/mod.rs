@@ -85,12 +85,14 @@ pub use self::rules::Rules;
 use self::snapshotter::{Done, Snapshotter};
 use crate::blocking;
 use crate::channel::{
-    self, Change, ChangeFailure, CommitSender, Failure, Leadership, Proposal, Rejection, ServiceGone, Space, StateCopy,
+    self, Change, ChangeFailure, CommitSender, Failure, JoinRequest, Leadership, Proposal, Rejection, ServiceGone,
+    Space, StateCopy,
 };
 use crate::cluster::{ClusterId, PeerUrl, Process};
 use crate::metrics::{Metrics, Reason};
 use crate::transport::{self, Peers};
 use crate::wal;
+use crate::wal::mark::Mark;
 use crate::wal::snapshot::Snapshots;
 use crate::wal::writer::{self, Writer};
 
@@ -151,18 +153,22 @@ pub enum Stopped {
          that forgot its votes must not vote again. Put the old directory back; if it is lost, move this one aside \
          and start again, to rejoin under a new ID"
     )]
-    OtherDirectory { peer: u64 },
+    OtherDirectory { peer: u64, is_new: bool },
     #[error(
-        "member {peer} reports that another process has since started with this member's data directory, or with a copy \
-         of it. A member must never run twice. Stop the other process; if this directory is the older copy, move it aside \
-         and start again, to rejoin under a new ID"
+        "member {peer} reports that another process runs with this member's data directory, or with a copy of it. A \
+         member must never run twice. To rejoin under a new ID, move this directory aside and start again"
     )]
     Superseded { peer: u64 },
     #[error(
         "this member acknowledged entries up to {commit} to leader {leader}, but its log ends at {last}: its disk lost \
-         data. Move the data directory aside and start again, to rejoin under a new ID"
+         data. The next start sets the files aside, and rejoins under a new ID"
     )]
     DataLost { leader: u64, commit: u64, last: u64 },
+    #[error(
+        "this member's log lacks the addition of member {id}, which it has committed itself: its disk lost data. The \
+         next start sets the files aside, and rejoins under a new ID"
+    )]
+    UnknownVoter { id: u64 },
     #[error(
         "this member's cluster lost its quorum, and an operator has recovered it from the data of member {peer}. This \
          member's data is no longer in use: move its directory aside, because it may have newer writes, and start again \
@@ -177,8 +183,13 @@ pub enum Stopped {
     Displaced { by: PeerUrl },
     #[error("this member began to bootstrap a cluster, but {by} already has one; start it again to join that cluster")]
     Preempted { by: PeerUrl },
+    #[error("this member was restored and is still alone, but {at} belongs to a working cluster")]
+    OtherCluster { at: PeerUrl },
     /// This member was removed. This is a normal shutdown, not a failure.
-    #[error("this member was removed from the cluster")]
+    #[error(
+        "this member was removed from the cluster. To rejoin under a new ID, move its data directory aside and start \
+         it again"
+    )]
     Removed,
     #[error(
         "entry {index} is of a kind that this version of raftkv does not know: a newer version wrote it. Upgrade this \
@@ -190,6 +201,29 @@ pub enum Stopped {
          been in use. Upgrade this member"
     )]
     TooOld { format: u32 },
+}
+
+impl Stopped {
+    /// Returns the mark that keeps the member from using its data directory again, if it is unsafe.
+    pub(crate) fn mark(&self) -> Option<Mark> {
+        match self {
+            Stopped::Wal(error) => error.mark(),
+            // A new directory stands for a lost disk.
+            Stopped::DataLost { .. } | Stopped::UnknownVoter { .. } | Stopped::OtherDirectory { is_new: true, .. } => {
+                Some(Mark::DataLost)
+            }
+            Stopped::OtherDirectory { .. } => Some(Mark::OtherDirectory),
+            Stopped::Superseded { .. } => Some(Mark::Superseded),
+            Stopped::Replaced { .. } => Some(Mark::Replaced),
+            Stopped::Displaced { .. } => Some(Mark::Displaced),
+            Stopped::Removed => Some(Mark::Removed),
+            Stopped::ServiceGone(_)
+            | Stopped::Preempted { .. }
+            | Stopped::OtherCluster { .. }
+            | Stopped::NewerEntry { .. }
+            | Stopped::TooOld { .. } => None,
+        }
+    }
 }
 
 /// The node's task.
@@ -359,10 +393,12 @@ impl<A: Send + 'static> Node<A> {
         }
         self.commits.notify_followers(&mut self.core);
 
-        let Turn { messages, writes, restored, committed, changes, reads } = self.core.turn();
+        let Turn { mut messages, writes, restored, committed, changes, reads } = self.core.turn();
         // The disk and the followers work in parallel. The core holds back any message that depends
         // on a write.
         self.log.write(writes);
+        let is_snapshot = |message: &mut Message| message.get_msg_type() == MessageType::MsgSnapshot;
+        let snapshot_messages = Vec::from_iter(messages.extract_if(.., is_snapshot));
         self.send(messages);
         // A received snapshot replaces the state before any later entry is applied.
         if let Some(metadata) = restored {
@@ -403,6 +439,9 @@ impl<A: Send + 'static> Node<A> {
         // Reads come after the writes that they must see, and a snapshot after all that it covers.
         self.commits.release_reads(self.reads.release(reads, self.commits.published()));
         self.snapshotter.take_if_due(&self.core, &self.members, &mut self.commits, &self.log, now);
+        for message in snapshot_messages {
+            self.snapshotter.copy_for(message, &mut self.core, &self.members, &mut self.commits);
+        }
         let published = self.commits.published();
         if self.last_index_at_start.is_some_and(|last| published >= last.min(self.core.last_index())) {
             self.last_index_at_start = None;
@@ -541,8 +580,9 @@ impl<A: Send + 'static> Node<A> {
                 if taken.is_err() {
                     self.metrics.snapshot_failures.inc();
                 }
-                self.snapshotter.on_taken(taken, &mut self.core, &self.log, self.now);
+                self.snapshotter.on_taken(taken, &self.core, &self.log, self.now);
             }
+            Done::Copied(message, snapshot) => self.peers.send_snapshot(*message, snapshot),
             Done::Removed(removed) => {
                 self.snapshotter.on_removed();
                 if let Err(error) = removed {
@@ -571,9 +611,16 @@ impl<A: Send + 'static> Node<A> {
             self.commits.note_joined();
         }
         info!(id = change.member(), "members changed: {change}");
+        // A new member replays the replacements of the past.
+        if let Change::Join(JoinRequest { id, replaces: Some(old), .. }) = change
+            && !was_joining
+        {
+            warn!("member {old} has lost its data, and its machine has rejoined as member {id}; check its disk");
+            self.metrics.member_replacements.inc();
+        }
         self.connect_members();
         self.changes.on_applied(&logged);
-        if *change == Change::Remove(self.settings.id) { Err(Stopped::Removed) } else { Ok(()) }
+        if change.removed() == Some(self.settings.id) { Err(Stopped::Removed) } else { Ok(()) }
     }
 
     /// Connects the transport to all members and disconnects removed ones.
@@ -586,11 +633,6 @@ impl<A: Send + 'static> Node<A> {
     fn send(&mut self, mut messages: Vec<Message>) {
         if messages.is_empty() {
             return;
-        }
-        // A snapshot message is sent with its file, on a dedicated connection.
-        let is_snapshot = |message: &mut Message| message.get_msg_type() == MessageType::MsgSnapshot;
-        for message in messages.extract_if(.., is_snapshot) {
-            self.peers.send_snapshot(message);
         }
         messages::set_backpressure(&mut messages, self.log.is_full(), self.commits.is_congested());
         self.peers.send(messages);

@@ -170,16 +170,11 @@ impl<A> Proposals<A> {
             Ok(outcomes) if outcomes.len() == batch.len() => {
                 // In reverse, because writes are requeued at the front.
                 for (proposed, outcome) in batch.iter().zip(outcomes).rev() {
+                    self.leader_hangs = outcome == Err(Rejection::DiskHung);
                     match outcome {
                         Ok(()) => continue,
                         // If the leader is busy, its next log file may not be ready yet.
-                        Err(
-                            rejection @ (Rejection::NoLeader
-                            | Rejection::Busy
-                            | Rejection::Stopping
-                            | Rejection::DiskHung),
-                        ) => {
-                            self.leader_hangs = rejection == Rejection::DiskHung;
+                        Err(Rejection::NoLeader | Rejection::Busy | Rejection::Stopping | Rejection::DiskHung) => {
                             self.pending.not_proposed(std::slice::from_ref(proposed));
                         }
                         Err(

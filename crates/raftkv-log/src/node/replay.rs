@@ -165,7 +165,7 @@ impl Replay {
         let mut applied = metadata(&self.snapshot);
         (applied.index, applied.term) = (self.applied.index, self.applied.term);
         applied.set_conf_state(self.raft.conf_state().clone());
-        let mut core = Core::new(Start {
+        let core = Core::new(Start {
             id: self.id,
             base: self.base,
             applied,
@@ -175,11 +175,8 @@ impl Replay {
             seed: settings.seed,
             message_bytes_max: settings.message_bytes_max,
         });
-        if self.snapshot.index > BOOTSTRAP.index {
-            core.compact(metadata(&self.snapshot), self.base.index);
-        }
         let retention = Retention::new(self.policy, settings.tick, self.snapshot.index, self.snapshot_bytes);
-        let origin = Origin { retention, log: self.log, log_base: self.log_base };
+        let origin = Origin { retention, newest: self.snapshot.position(), log: self.log, log_base: self.log_base };
         let Replay { members, applied_changes, .. } = self;
         Replayed { core, members, applied_changes, applied: self.applied.index, origin }
     }

@@ -79,6 +79,13 @@ impl Policy {
         (self.log_bytes / 8).min(MEMORY_BYTES_MAX).min(self.memory_bytes_max)
     }
 
+    /// Returns the most disk space that the log and the snapshots take while space is scarce: the
+    /// log since the last snapshot, the tail before it, and the old snapshots beside a new one.
+    pub(crate) fn disk_bytes_max(&self, state_bytes: u64) -> u64 {
+        // The last member to take a staggered snapshot waits for up to twice the size of the state.
+        self.log_bytes.max(2 * state_bytes) + self.memory_bytes() + (self.files as u64 + 1) * state_bytes
+    }
+
     /// Returns the bytes of log kept in memory for a slow member before it needs a snapshot.
     pub(crate) fn slow_bytes_max(&self) -> u64 {
         self.memory_bytes().max(SLOW_BYTES_MAX)
@@ -129,6 +136,11 @@ impl Retention {
     /// Returns the index of the last snapshot.
     pub fn index(&self) -> u64 {
         self.index
+    }
+
+    /// Returns the size of the last snapshot, or 0 if it has no file.
+    pub fn file_bytes(&self) -> u64 {
+        self.file_bytes
     }
 
     /// Whether a snapshot is due at tick `now`. `members_before` counts the members with lower IDs.

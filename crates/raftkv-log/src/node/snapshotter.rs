@@ -2,6 +2,9 @@
 //!
 //! The service returns a function that serializes its state. It runs on another thread, so writes
 //! continue. The node adds the log position and the membership at that position.
+//!
+//! A member that needs a snapshot gets the current state, not the newest file. So a leader with a
+//! full, hung or corrupt disk can still bring it up to date.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -22,6 +25,7 @@ use crate::blocking;
 use crate::channel::WriteSnapshot;
 use crate::cluster::{BOOTSTRAP, LogPosition};
 use crate::status::SnapshotStatus;
+use crate::transport::OutgoingSnapshot;
 use crate::wal;
 use crate::wal::snapshot::{Meta, Snapshots};
 
@@ -34,9 +38,6 @@ const STUCK_TIMEOUTS: u64 = 30;
 /// Backoff after a failed transfer. It grows linearly up to the maximum.
 const FAILURE_TICKS: u64 = 5;
 const FAILURE_TICKS_MAX: u64 = 50;
-
-/// Failed transfers to one member before a new snapshot is taken, in case the file is corrupt.
-const FAILURES_MAX: u64 = 3;
 
 /// Ticks before a failed snapshot is retried. On a full disk, a write that frees space also
 /// triggers a retry.
@@ -54,6 +55,8 @@ pub type SnapshotData = Box<dyn io::Read + Send>;
 pub enum Done {
     /// This member's own snapshot, and the size of its file.
     Taken(Result<(Meta, u64), wal::Error>),
+    /// The state for a member, ready to be sent.
+    Copied(Box<Message>, OutgoingSnapshot),
     Purged(Result<(), wal::Error>),
     /// Unused received snapshots were deleted.
     Removed(Result<(), wal::Error>),
@@ -81,6 +84,8 @@ pub struct Snapshotter {
     id: u64,
     files: Arc<Snapshots>,
     retention: Retention,
+    /// The position of the newest snapshot file.
+    newest: LogPosition,
     /// Writes published since startup.
     writes: u64,
     /// Size of the log after the last snapshot, as of startup.
@@ -129,6 +134,8 @@ struct Lag {
 /// The snapshot and log state at startup.
 pub struct Origin {
     pub retention: Retention,
+    /// The position of the restored snapshot.
+    pub newest: LogPosition,
     /// Log growth since the restored snapshot. Only applied writes count.
     pub log: Growth,
     /// The index of the last entry before the log.
@@ -137,11 +144,12 @@ pub struct Origin {
 
 impl Snapshotter {
     pub fn new(id: u64, files: Arc<Snapshots>, origin: Origin) -> Self {
-        let Origin { retention, log: Growth { writes, bytes: recovered_bytes }, log_base } = origin;
+        let Origin { retention, newest, log: Growth { writes, bytes: recovered_bytes }, log_base } = origin;
         Snapshotter {
             id,
             files,
             retention,
+            newest,
             writes,
             recovered_bytes,
             log_base,
@@ -191,7 +199,7 @@ impl Snapshotter {
     ///
     /// On a full disk, a snapshot is due once, and again after each write that may have freed
     /// space. It then replaces all older files. A failed attempt is retried.
-    pub fn take_if_due<A>(
+    pub fn take_if_due<A: 'static>(
         &mut self,
         core: &Core,
         members: &Members,
@@ -211,37 +219,51 @@ impl Snapshotter {
             return;
         }
         let index = commits.published();
-        let wanted = core.take_snapshot_wanted();
-        // Raft may want another snapshot at the same index, because the transfers of the last one
-        // failed.
-        if index < self.retention.index() + u64::from(!wanted) {
+        if index <= self.newest.index {
             return;
         }
         let log = self.log(core);
         self.retention.free_bytes = disk.free_bytes();
         let members_before = || members.iter().filter(|member| member.id < self.id).count() as u64;
         let is_due = if disk.is_full() { self.may_free_space } else { self.retention.is_due(log, members_before, now) };
-        if !wanted && !is_due && self.retry_at.is_none_or(|at| at > now) {
+        if !is_due && self.retry_at.is_none_or(|at| at > now) {
             return;
         }
         (self.may_free_space, self.retry_at) = (false, None);
-        let term = core.term_at(index).expect("the last entry applied is held");
-        let meta = members.meta(index, term, core.conf_state());
-        let (reply, data) = oneshot::channel();
-        commits.request_snapshot(reply);
+        let copy = copy_state(core, members, commits);
         self.taking = Some((log, now));
         let (files, last) = (self.files.clone(), self.retention.index());
         let keep = if disk.is_full() { 1 } else { self.retention.policy().files };
         self.work.spawn(async move {
-            // The service only drops the request when the process exits.
-            let Ok(data) = data.await else { return std::future::pending().await };
+            let (meta, data) = copy.await;
             let taken = blocking::run(move || take(&files, last, meta, data, keep)).await;
             Done::Taken(taken)
         });
     }
 
+    /// Copies the state at the published index for the receiver of raft's snapshot `message`.
+    pub fn copy_for<A: 'static>(
+        &mut self,
+        mut message: Message,
+        core: &mut Core,
+        members: &Members,
+        commits: &mut Commits<A>,
+    ) {
+        if !core.begin_snapshot_transfer(&message, commits.published()) {
+            return;
+        }
+        let (copy, files, about_bytes) =
+            (copy_state(core, members, commits), self.files.clone(), self.retention.file_bytes());
+        self.work.spawn(async move {
+            let (meta, data) = copy.await;
+            message.mut_snapshot().set_metadata(metadata(&meta));
+            let write: WriteSnapshot = Box::new(move |out| files.send(&meta, out, data).map_err(io::Error::other));
+            Done::Copied(Box::new(message), OutgoingSnapshot { about_bytes, write })
+        });
+    }
+
     /// Handles the result of a local snapshot.
-    pub fn on_taken(&mut self, taken: Result<(Meta, u64), wal::Error>, core: &mut Core, log: &DurableLog, now: u64) {
+    pub fn on_taken(&mut self, taken: Result<(Meta, u64), wal::Error>, core: &Core, log: &DurableLog, now: u64) {
         let (growth, start) = self.taking.take().expect("a snapshot was being taken");
         let is_full = log.is_full() || taken.as_ref().is_err_and(wal::Error::is_disk_full);
         let pause = FULL_FACTOR * (now - start);
@@ -256,10 +278,8 @@ impl Snapshotter {
                 // A snapshot that was received meanwhile is newer.
                 if !core.is_restoring() && meta.index >= self.retention.index() {
                     self.retention.on_snapshot(meta.index, bytes, growth, now);
-                    core.compact(metadata(&meta), 0);
+                    self.newest = meta.position();
                     self.compact(core, log);
-                    // A follower may be waiting for it.
-                    core.send_heartbeats();
                 }
             }
             Err(error) => {
@@ -285,9 +305,6 @@ impl Snapshotter {
         let FailedTransfers { failures, report_at } = self.failed.entry(peer).or_default();
         *failures += 1;
         *report_at = now + (*failures * FAILURE_TICKS).min(FAILURE_TICKS_MAX);
-        if *failures % FAILURES_MAX == 0 {
-            core.forget_snapshot();
-        }
     }
 
     pub fn tick(&self, core: &mut Core, now: u64) {
@@ -400,7 +417,7 @@ impl Snapshotter {
         info!(index = meta.index, "snapshot installed");
         members.restore(&meta);
         self.retention.on_snapshot(meta.index, size_bytes, self.log(core), now);
-        self.log_base = meta.index;
+        (self.newest, self.log_base) = (meta.position(), meta.index);
         let (files, keep, index) = (self.files.clone(), self.retention.policy().files, meta.index);
         self.work.spawn(async move { Done::Purged(blocking::run(move || files.purge(keep, index)).await) });
         commits.restore(meta.index, meta.cluster_id, data);
@@ -437,14 +454,32 @@ impl Snapshotter {
     /// On a full disk, it also compacts those still in memory. Slow followers can get them from
     /// there until the next restart.
     fn compact(&mut self, core: &Core, log: &DurableLog) -> bool {
-        let Some(covered) = core.offered_snapshot() else { return false };
-        let LogPosition { term, index } = if log.is_full() { covered } else { covered.min(core.compacted_to()) };
+        let LogPosition { term, index } =
+            if log.is_full() { self.newest } else { self.newest.min(core.compacted_to()) };
         let is_longer = index > self.log_base;
         if is_longer {
             log.compact(index, term);
             self.log_base = index;
         }
         is_longer
+    }
+}
+
+/// Asks the service for its state at the published index.
+fn copy_state<A>(
+    core: &Core,
+    members: &Members,
+    commits: &mut Commits<A>,
+) -> impl Future<Output = (Meta, WriteSnapshot)> + use<A> {
+    let index = commits.published();
+    let term = core.term_at(index).expect("the last entry applied is held");
+    let meta = members.meta(index, term, core.conf_state());
+    let (reply, data) = oneshot::channel();
+    commits.request_snapshot(reply);
+    async move {
+        // The service only drops the request when the process exits.
+        let Ok(data) = data.await else { return std::future::pending().await };
+        (meta, data)
     }
 }
 
@@ -525,8 +560,11 @@ mod tests {
         for (snapshot, dropped) in [(30, 8), (5, 5)] {
             let files = Snapshots::open(Arc::new(MemoryDisk::new()), "/data".as_ref()).unwrap();
             let retention = Retention::new(Policy::default(), Duration::from_millis(100), snapshot, 0);
-            let snapshotter =
-                Snapshotter::new(1, Arc::new(files), Origin { retention, log: Growth::default(), log_base: 1 });
+            let snapshotter = Snapshotter::new(
+                1,
+                Arc::new(files),
+                Origin { retention, newest: BOOTSTRAP, log: Growth::default(), log_base: 1 },
+            );
             let mut core = leader();
             snapshotter.shrink_memory(&mut core, &members, &election, 72, 100);
             assert_eq!(core.compacted_to().index, dropped, "the newest snapshot is at {snapshot}");
@@ -539,8 +577,11 @@ mod tests {
     fn delivered_snapshot_resets_backoff() {
         let files = Snapshots::open(Arc::new(MemoryDisk::new()), "/data".as_ref()).unwrap();
         let retention = Retention::new(Policy::default(), Duration::from_millis(100), 5, 0);
-        let mut snapshotter =
-            Snapshotter::new(1, Arc::new(files), Origin { retention, log: Growth::default(), log_base: 1 });
+        let mut snapshotter = Snapshotter::new(
+            1,
+            Arc::new(files),
+            Origin { retention, newest: BOOTSTRAP, log: Growth::default(), log_base: 1 },
+        );
         let mut core = leader();
         for start in [100, 200] {
             snapshotter.on_sent(3, false, &mut core, start);

@@ -4,16 +4,19 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use tracing::info;
+use tokio::time::sleep;
+use tracing::{error, info};
 
 use super::apply::Applier;
 use super::options::StartError;
-use crate::cluster::{BOOTSTRAP, ClusterId, Member, Process, Profile};
+use crate::blocking;
+use crate::cluster::{BOOTSTRAP, ClusterId, LogPosition, Member, Process, Profile};
 use crate::metrics::Metrics;
-use crate::node::{Policy, Replay};
+use crate::node::{Policy, Replay, Stopped};
 use crate::state_machine::StateMachine;
 use crate::wal::disk::Disk;
-use crate::wal::identity::{Identity, LOG_DIR, Lock};
+use crate::wal::identity::{IDENTITY, Identity, LOG_DIR, Lock, SNAPSHOT_DIR};
+use crate::wal::mark::{Mark, Marked};
 use crate::wal::snapshot::{Meta, Snapshots};
 use crate::wal::{self, Options, Recovered, Wal};
 
@@ -23,8 +26,10 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 /// A snapshot of this size takes seconds to read.
 const LARGE_BYTES: u64 = 64 << 20;
 
-/// A member refuses to start while this file exists. See [`StartError::Displaced`].
-const DISPLACED: &str = "displaced";
+/// The directory within a data directory to which a member moves its unsafe files.
+pub const SET_ASIDE: &str = "set-aside";
+
+const MARK_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Where a data directory is, and how its log is written.
 #[derive(Clone)]
@@ -66,23 +71,45 @@ impl<S> Opened<S> {
     }
 }
 
+/// The state that can be recovered from a data directory.
+pub struct Salvaged<S> {
+    pub(super) meta: Meta,
+    /// The state after the last readable entry, committed or not.
+    pub state: S,
+    /// The errors from everything that was unreadable.
+    pub corruption: Vec<wal::Error>,
+}
+
+impl<S> Salvaged<S> {
+    /// Returns the position of the last entry in the state.
+    pub fn position(&self) -> LogPosition {
+        self.meta.position()
+    }
+
+    /// Returns the ID of the cluster that the state belongs to.
+    pub fn cluster_id(&self) -> Option<ClusterId> {
+        self.meta.cluster_id
+    }
+
+    /// Returns the members as of that entry.
+    pub fn members(&self) -> &[Member] {
+        &self.meta.members
+    }
+}
+
 impl DataDir {
     fn log(&self) -> Options {
         Options { dir: self.path.join(LOG_DIR), segment_bytes: self.segment_bytes }
     }
 
     /// Returns the identity that an earlier start left here. `None` if no start got
-    /// as far as talking to other members. A removed member never starts again.
+    /// as far as talking to other members. Fails if the directory has a mark.
     pub fn identity(&self) -> Result<Option<Identity>, StartError> {
         let (disk, log) = (self.disk.as_ref(), self.log());
-        let marker = self.path.join(DISPLACED);
-        if disk.size(&marker).map_err(wal::Error::from)?.is_some() {
-            return Err(StartError::Displaced { marker });
+        if let Some(marked) = self.marked()? {
+            return Err(marked.into());
         }
         match Identity::load(disk, &self.path)? {
-            Some(Identity { is_removed: true, member: id, .. }) => {
-                Err(StartError::AlreadyRemoved { id, data_dir: self.path.clone() })
-            }
             // The member may have crashed after creating the log and before recording that.
             Some(identity) if Wal::exists(disk, &log.dir)? => {
                 Ok(Some(if identity.has_log { identity } else { identity.record_log(disk, &self.path)? }))
@@ -112,10 +139,131 @@ impl DataDir {
         Ok(self.disk.sync_dir(&log)?)
     }
 
-    /// Records that another cluster lists this member's address.
-    pub fn record_displacement(&self) -> Result<(), wal::Error> {
-        self.disk.create(&self.path.join(DISPLACED))?;
-        Ok(self.disk.sync_dir(&self.path)?)
+    pub fn marked(&self) -> Result<Option<Marked>, wal::Error> {
+        Ok(Marked::find(self.disk.as_ref(), &self.path)?)
+    }
+
+    /// Marks the directory as unsafe. Retries until that is durable, because the member must not
+    /// exit before.
+    pub async fn mark(&self, mark: Mark, details: String) {
+        loop {
+            let (DataDir { disk, path, _lock, .. }, text) = (self.clone(), format!("{details}\n"));
+            let Err(cause) = blocking::run(move || mark.set(disk.as_ref(), &path, &text)).await else { return };
+            error!(%cause, "cannot mark the data directory as unsafe; retrying. Do not restart this member: {details}");
+            sleep(MARK_RETRY_DELAY).await;
+        }
+    }
+
+    /// Marks the directory if the reason why its node has stopped makes it unsafe.
+    pub async fn mark_if_unsafe(&self, stopped: &Stopped, cluster_id: Option<ClusterId>) {
+        // Without a cluster ID, the removal notice may have come from an older cluster.
+        if let Some(mark) = stopped.mark().filter(|mark| *mark != Mark::Removed || cluster_id.is_some()) {
+            self.mark(mark, stopped.to_string()).await;
+        }
+    }
+
+    /// Whether the member has set its files aside before, and that copy still exists.
+    pub fn has_set_aside(&self) -> Result<bool, wal::Error> {
+        Ok(!self.disk.list(&self.path.join(SET_ASIDE))?.is_empty())
+    }
+
+    /// Returns the log or snapshot directory if it is a mount point, which cannot be moved.
+    pub fn mount_point(&self) -> Option<PathBuf> {
+        [LOG_DIR, SNAPSHOT_DIR].map(|name| self.path.join(name)).into_iter().find(|dir| self.disk.is_mount_point(dir))
+    }
+
+    /// Returns why the member cannot set its files aside, and what the operator must do.
+    pub fn set_aside_obstacle(&self) -> Result<Option<String>, wal::Error> {
+        if self.has_set_aside()? {
+            let copy = self.path.join(SET_ASIDE);
+            return Ok(Some(format!(
+                "{} has files from an earlier fault; check the disk, then move or delete them",
+                copy.display()
+            )));
+        }
+        Ok(self.mount_point().map(|dir| {
+            format!("{} is a mount point; move the member's files aside yourself, with its mark", dir.display())
+        }))
+    }
+
+    /// Returns the directory ID and the cluster ID of an unsafe directory, as far as they are
+    /// known.
+    pub fn identify_unsafe<S: StateMachine>(&self) -> Result<(Option<u64>, Option<ClusterId>), wal::Error> {
+        let identity = match Identity::load(self.disk.as_ref(), &self.path) {
+            Err(error) if error.mark().is_none() => return Err(error),
+            loaded => loaded.ok().flatten(),
+        };
+        // An initial member has its cluster ID only in its log.
+        let cluster_id = identity.as_ref().and_then(|identity| identity.cluster_id);
+        Ok((
+            identity.map(|identity| identity.directory_id),
+            cluster_id.or_else(|| self.salvage::<S>().ok()?.cluster_id()),
+        ))
+    }
+
+    /// Moves the member's files and its marks to [`SET_ASIDE`], or completes an interrupted move.
+    /// The data directory itself stays, because it may be a mount point.
+    pub fn set_aside(&self) -> Result<(), wal::Error> {
+        let (disk, target) = (self.disk.as_ref(), self.path.join(SET_ASIDE));
+        Mark::UnfinishedSetAside.set(disk, &self.path, "")?;
+        disk.create_dir(&target)?;
+        let mut names = Vec::new();
+        for dir in [LOG_DIR, SNAPSHOT_DIR] {
+            names.extend((!disk.list(&self.path.join(dir))?.is_empty()).then_some(dir));
+        }
+        names.extend(disk.size(&self.path.join(IDENTITY))?.map(|_| IDENTITY));
+        names.extend(Mark::list(disk, &self.path)?.into_iter().filter(|mark| mark.may_heal()).map(Mark::file_name));
+        for name in names {
+            disk.rename(&self.path.join(name), &target.join(name))?;
+        }
+        disk.sync_dir(&target)?;
+        disk.sync_dir(&self.path)?;
+        Ok(Mark::clear_all(disk, &self.path)?)
+    }
+
+    /// Restores the newest intact snapshot in memory, and applies the later entries up to the first
+    /// corruption, committed or not. The directory stays unchanged.
+    pub fn salvage<S: StateMachine>(&self) -> Result<Salvaged<S>, StartError> {
+        let DataDir { disk, path: data_dir, .. } = self;
+        let (mut recovered, corruption) = Recovered::read(disk.clone(), &data_dir.join(LOG_DIR))?;
+        let mut corruption: Vec<wal::Error> = corruption.into_iter().collect();
+        // The state is the same for every member, so it can be read without the identity.
+        let identity = Identity::load(disk.as_ref(), data_dir).unwrap_or_else(|error| {
+            corruption.push(error);
+            None
+        });
+        let identity = identity.unwrap_or(Identity { member: 1, ..Identity::default() });
+        let snapshots = Snapshots::open_read_only(disk.clone(), data_dir);
+        let mut newest = None;
+        for LogPosition { index, term } in snapshots.list()?.into_iter().rev() {
+            match snapshots.read(index, term).and_then(|(meta, data)| data.verify().map(|()| meta)) {
+                Ok(meta) => {
+                    newest = Some(meta);
+                    break;
+                }
+                Err(error) => corruption.push(error),
+            }
+        }
+        let base = newest.as_ref().map_or(BOOTSTRAP, Meta::position);
+        let continues = recovered.entries.continues(base.index, base.term);
+        if !continues && newest.is_none() {
+            return Err(wal::Error::SnapshotMissing { dir: data_dir.join(SNAPSHOT_DIR), index: base.index }.into());
+        }
+        let before_entries = recovered.entries.last().map(|last| last - recovered.entries.len());
+        if let Some(index) = before_entries.or(recovered.compacted.map(|compacted| compacted.index))
+            && index > base.index
+        {
+            corruption.push(wal::Error::SnapshotMissing { dir: data_dir.join(SNAPSHOT_DIR), index });
+        }
+        if !continues {
+            recovered.entries.clear();
+        }
+        recovered.hard_state.commit = recovered.entries.last().unwrap_or(base.index);
+        let (_, replay, applier) = self.restore(&identity, &recovered, &snapshots, newest)?;
+        if replay.applied() == BOOTSTRAP.index {
+            return Err(StartError::NothingToResume { data_dir: data_dir.to_owned() });
+        }
+        Ok(Salvaged { meta: replay.meta(), state: applier.into_state(), corruption })
     }
 
     /// Recovers what an earlier start left.
@@ -131,7 +279,7 @@ impl DataDir {
 
     /// Restores a snapshot, or the initial state, and applies the entries after it that are known
     /// to be committed.
-    pub(super) fn restore<S: StateMachine>(
+    fn restore<S: StateMachine>(
         &self,
         identity: &Identity,
         recovered: &Recovered,

@@ -93,6 +93,11 @@ impl<S: StateMachine> Handle<S> {
         self.view.is_joining()
     }
 
+    /// Whether the node has stopped. The local state may then be unsafe to serve.
+    pub fn has_stopped(&self) -> bool {
+        self.proposals.is_closed()
+    }
+
     /// Waits until this member has applied every write that any member acknowledged before this
     /// call.
     ///

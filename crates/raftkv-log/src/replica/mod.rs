@@ -13,16 +13,14 @@ mod snapshot_files;
 pub mod startup;
 
 use std::future::pending;
-use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Instant, SystemTime, UNIX_EPOCH};
 
 use tokio::runtime;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinHandle;
-use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
-use tracing::{info, warn};
+use tracing::info;
 
 pub use self::apply::ApplyStopped;
 #[cfg(any(test, feature = "testing"))]
@@ -43,7 +41,7 @@ use crate::node::{self, Node, NodeIo, Rules};
 use crate::state_machine::StateMachine;
 use crate::transport::{self, Transport};
 use crate::wal::disk::RealDisk;
-use crate::wal::identity::{Identity, Lock};
+use crate::wal::identity::Lock;
 use crate::wal::writer::Writer;
 use crate::{blocking, wal};
 
@@ -55,9 +53,6 @@ const PEER_EVENTS_MAX: usize = 4096;
 
 /// Log space that is held back when the disk is full. It is enough for any number of elections.
 const LOG_RESERVE_BYTES: u64 = 1 << 20;
-
-/// Timeout for recording that this member was removed.
-const RECORD_REMOVAL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Bytes of entries in one message to a follower.
 const MESSAGE_BYTES_MAX: u64 = 1 << 20;
@@ -184,6 +179,7 @@ pub struct Prepared<S> {
     metrics: Arc<Metrics>,
     /// Nothing else may use the directory until the last task of this member has ended.
     lock: Arc<Lock>,
+    data_dir: DataDir,
     started: Started<S>,
     environment: RealEnvironment,
     profile: Profile,
@@ -200,7 +196,9 @@ impl<S: StateMachine> Prepared<S> {
     /// # Errors
     ///
     /// Fails if the options are invalid, the port is in use, or the cluster rejects this member.
-    /// Also fails if the data directory is locked, corrupt or owned by another member.
+    /// Also fails if the data directory is locked, corrupt, marked as unsafe or owned by another
+    /// member. After corruption, the next call rejoins the cluster if the other members have a
+    /// quorum.
     ///
     /// # Panics
     ///
@@ -220,7 +218,16 @@ impl<S: StateMachine> Prepared<S> {
         let started: Started<S> = startup::open(&options.startup, &data_dir, &environment).await?;
         let name = format!("member-{}", started.opened.identity.member);
         let profile = Profile { name, command_format: S::FORMAT, ..Profile::default() };
-        Ok(Prepared { options, metrics, lock, started, environment, profile, raft_runtime: runtime::Handle::current() })
+        Ok(Prepared {
+            options,
+            metrics,
+            lock,
+            data_dir,
+            started,
+            environment,
+            profile,
+            raft_runtime: runtime::Handle::current(),
+        })
     }
 
     /// Returns the ID of this member, which the cluster may have chosen.
@@ -258,7 +265,7 @@ impl<S: StateMachine> Prepared<S> {
     ///
     /// Panics outside of a Tokio runtime.
     pub fn start(self) -> Result<Replica<S>, StartError> {
-        let Prepared { options, metrics, lock, started, environment, profile, raft_runtime } = self;
+        let Prepared { options, metrics, lock, data_dir, started, environment, profile, raft_runtime } = self;
         let Started { opened, members, own_urls, monitor } = started;
         let id = opened.identity.member;
         let process = opened.process(profile);
@@ -337,9 +344,8 @@ impl<S: StateMachine> Prepared<S> {
         let view = applier.view();
         let node = async move {
             let outcome = node.await;
-            // Without a cluster ID, the removal notice may have come from an older cluster.
-            if matches!(outcome, Err(node::Stopped::Removed)) && view.cluster_id().is_some() {
-                record_removal(identity, options.data_dir).await;
+            if let Err(stopped) = &outcome {
+                data_dir.mark_if_unsafe(stopped, view.cluster_id()).await;
             }
             outcome
         };
@@ -355,18 +361,6 @@ async fn holding<T>(lock: Arc<Lock>, task: impl Future<Output = T>) -> T {
     let outcome = task.await;
     drop(lock);
     outcome
-}
-
-/// Records this member's removal in the data directory, so that a restart detects it even if the
-/// other members are gone.
-async fn record_removal(identity: Identity, data_dir: PathBuf) {
-    let noted = blocking::run(move || identity.record_removal(&RealDisk, &data_dir));
-    let why = match timeout(RECORD_REMOVAL_TIMEOUT, noted).await {
-        Ok(Ok(())) => return,
-        Ok(Err(error)) => error.to_string(),
-        Err(_) => "the disk does not respond".to_owned(),
-    };
-    warn!("the removal is not recorded, so a later start has to ask the other members: {why}");
 }
 
 /// Locks the data directory. A process that was just killed may hold it a moment longer.

@@ -12,7 +12,6 @@ mod new_cluster;
 #[cfg(any(test, feature = "testing"))]
 pub mod new_cluster;
 
-use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::{fs, io};
@@ -20,6 +19,7 @@ use std::{fs, io};
 use self::new_cluster::NewCluster;
 use super::apply::Applier;
 use super::data_dir::DataDir;
+pub use super::data_dir::{SET_ASIDE, Salvaged};
 use super::now_micros;
 use super::options::StartError;
 use super::seen::SeenRequests;
@@ -28,58 +28,47 @@ use crate::node::Policy;
 use crate::state_machine::StateMachine;
 use crate::wal::disk::{Disk, DiskError, RealDisk};
 pub use crate::wal::identity::IDENTITY;
-use crate::wal::identity::{Identity, LOG_DIR, Lock, SNAPSHOT_DIR, UNFINISHED_RECOVERY};
+use crate::wal::identity::{Identity, LOG_DIR, Lock, SNAPSHOT_DIR};
+use crate::wal::mark::{Mark, Marked};
 use crate::wal::snapshot::{Meta, SnapshotReader, Snapshots};
 use crate::wal::{self, Recovered};
 
 /// The size of the first log segment of a new cluster.
 const SEGMENT_BYTES: u64 = 64 << 20;
 
-/// The state that can be recovered from a data directory.
-pub struct Salvaged<S> {
-    meta: Meta,
-    /// The state after the last readable entry, committed or not.
-    pub state: S,
-    /// The errors from everything that was unreadable.
-    pub corruption: Vec<wal::Error>,
-}
-
-impl<S> Salvaged<S> {
-    /// Returns the position of the last entry in the state.
-    pub fn position(&self) -> LogPosition {
-        self.meta.position()
-    }
-
-    /// Returns the ID of the cluster that the state belongs to.
-    pub fn cluster_id(&self) -> Option<ClusterId> {
-        self.meta.cluster_id
-    }
-
-    /// Returns the members as of that entry.
-    pub fn members(&self) -> &[Member] {
-        &self.meta.members
-    }
-}
+/// The directory within a data directory in which a disaster recovery writes the new cluster.
+const NEW_CLUSTER: &str = "new-cluster";
 
 /// A data directory that is locked for disaster recovery.
 pub struct LockedDir {
     path: PathBuf,
+    /// The directory with the member's files: `path`, or its set-aside copy.
+    source: PathBuf,
     identity: Identity,
     _lock: Lock,
 }
 
 impl LockedDir {
-    /// Locks a member's data directory.
+    /// Locks a member's data directory, with or without a mark. If the member has set its files
+    /// aside and has not rejoined yet, those files are the source.
     ///
     /// # Errors
     ///
     /// Fails if the member is running, or if the directory has no valid identity file.
     pub fn open(path: &Path) -> Result<Self, StartError> {
         let lock = Lock::take(path)?;
-        let Some(identity) = Identity::load(&RealDisk, path)?.filter(|identity| identity.member != 0) else {
-            return Err(StartError::NothingToResume { data_dir: path.to_owned() });
-        };
-        Ok(LockedDir { path: path.to_owned(), identity, _lock: lock })
+        check_is_whole(path)?;
+        for source in [path.to_owned(), path.join(SET_ASIDE)] {
+            if let Some(identity) = Identity::load(&RealDisk, &source)?.filter(|identity| identity.member != 0) {
+                return Ok(LockedDir { path: path.to_owned(), source, identity, _lock: lock });
+            }
+        }
+        Err(StartError::NothingToResume { data_dir: path.to_owned() })
+    }
+
+    /// Returns the directory with the member's files.
+    pub fn source(&self) -> &Path {
+        &self.source
     }
 
     /// Returns the ID of the member that owns the directory.
@@ -93,11 +82,10 @@ impl LockedDir {
     ///
     /// Fails if [`salvage`] does.
     pub fn salvage<S: StateMachine>(&self) -> Result<Salvaged<S>, StartError> {
-        salvage(&self.path)
+        salvage(&self.source)
     }
 
-    /// Bootstraps a new cluster in this directory, and returns the path to which the old files
-    /// moved.
+    /// Bootstraps a new cluster in this directory, and returns the path of the old files.
     ///
     /// The only member keeps its ID and URLs, and tells the members of the lost cluster to stop.
     /// After a crash, call [`finish_recovery`].
@@ -107,24 +95,19 @@ impl LockedDir {
     /// Fails on a disk error, if the owner is no longer a member, or if the log or snapshot
     /// directory is a mount point.
     pub fn recover<S: StateMachine>(&self, salvaged: &Salvaged<S>) -> Result<PathBuf, StartError> {
-        let id = self.identity.member;
-        let own = salvaged.meta.members.iter().find(|member| member.id == id).cloned();
-        let own = own.ok_or(StartError::NotListed { id })?;
-        // The IDs of the lost members are not used again.
-        let lost = salvaged.meta.members.iter().map(|member| member.id).filter(|other| *other != id);
-        let meta =
-            Meta { removed: salvaged.meta.removed.iter().copied().chain(lost).collect(), ..salvaged.meta.clone() };
-        for part in [SNAPSHOT_DIR, LOG_DIR].map(|name| self.path.join(name)) {
-            check_can_move(&part)?;
+        if let Some(dir) = real_dir(&self.path).mount_point() {
+            let reason = "it is a mount point; move its files into an ordinary directory of the same name first";
+            return Err(disk_error("move", &dir)(io::Error::other(reason)).into());
         }
-        let new = self.path.join(UNFINISHED_RECOVERY);
+        let new = self.path.join(NEW_CLUSTER);
         if new.exists() {
             fs::remove_dir_all(&new).map_err(disk_error("remove", &new))?;
         }
-        let replaces = self.identity.replaces.iter().copied().chain(meta.cluster_id).collect();
         RealDisk.create_dir(&new).map_err(wal::Error::from)?;
-        new_cluster_in(&new).bootstrap(own, &meta, &salvaged.state, replaces)?;
-        Ok(swap(&self.path)?)
+        new_cluster_in(&new).recover(&self.identity, salvaged)?;
+        Mark::UnfinishedRecovery.set(&RealDisk, &self.path, "").map_err(wal::Error::from)?;
+        let old = swap(&self.path)?;
+        Ok(if self.source == self.path { old } else { self.source.clone() })
     }
 }
 
@@ -135,8 +118,7 @@ impl LockedDir {
 ///
 /// Fails on a disk error, or if the directory is locked.
 pub fn finish_recovery(data_dir: &Path) -> Result<Option<PathBuf>, wal::Error> {
-    if !data_dir.join(UNFINISHED_RECOVERY).exists() || data_dir.join(IDENTITY).exists() {
-        // It had not begun to replace anything.
+    if marked(data_dir)?.is_none_or(|marked| marked.mark != Mark::UnfinishedRecovery) {
         return Ok(None);
     }
     let _lock = Lock::take(data_dir)?;
@@ -146,13 +128,13 @@ pub fn finish_recovery(data_dir: &Path) -> Result<Option<PathBuf>, wal::Error> {
 /// Replaces the old cluster's files with the new ones. After a crash, the member refuses to start
 /// until this has run again.
 fn swap(data_dir: &Path) -> Result<PathBuf, wal::Error> {
-    let new = data_dir.join(UNFINISHED_RECOVERY);
+    let new = data_dir.join(NEW_CLUSTER);
     // The directory ID is new, so no earlier recovery has used this name.
-    let directory_id = Identity::load(&RealDisk, &new)?.map_or(0, |identity| identity.directory_id);
+    let identity = Identity::load(&RealDisk, if new.join(IDENTITY).exists() { &new } else { data_dir })?;
+    let directory_id = identity.map_or(0, |identity| identity.directory_id);
     let old = data_dir.join(format!("old-cluster-{directory_id:016x}"));
     RealDisk.create_dir(&old)?;
-    // Without its identity, the directory belongs to no member.
-    for name in [IDENTITY, SNAPSHOT_DIR, LOG_DIR] {
+    for name in [SNAPSHOT_DIR, LOG_DIR, IDENTITY] {
         let (here, next) = (data_dir.join(name), new.join(name));
         if !next.exists() {
             // An interrupted recovery has already moved it.
@@ -162,25 +144,12 @@ fn swap(data_dir: &Path) -> Result<PathBuf, wal::Error> {
             RealDisk.rename(&here, &old.join(name))?;
             RealDisk.sync_dir(data_dir)?;
         }
-        if name != IDENTITY {
-            RealDisk.rename(&next, &here)?;
-        }
+        RealDisk.rename(&next, &here)?;
+        RealDisk.sync_dir(data_dir)?;
     }
-    RealDisk.sync_dir(data_dir)?;
-    RealDisk.rename(&new.join(IDENTITY), &data_dir.join(IDENTITY))?;
-    RealDisk.sync_dir(data_dir)?;
+    Mark::clear_all(&RealDisk, data_dir)?;
     fs::remove_dir_all(&new).map_err(disk_error("remove", &new))?;
     Ok(old)
-}
-
-/// Rejects a mount point, because the recovery would fail halfway when it tries to move it.
-fn check_can_move(part: &Path) -> Result<(), wal::Error> {
-    let device = |path: &Path| fs::metadata(path).ok().map(|found| found.dev());
-    if part.exists() && device(part) != part.parent().and_then(device) {
-        let reason = "it is a mount point; move its files into an ordinary directory of the same name first";
-        return Err(disk_error("move", part)(io::Error::other(reason)));
-    }
-    Ok(())
 }
 
 /// Creates `data_dir`, and keeps members from starting there until [`restore`] succeeds. Call it
@@ -296,54 +265,44 @@ pub fn contents(data_dir: &Path) -> Result<Contents, wal::Error> {
 ///
 /// Fails if no state can be recovered, or if the state machine cannot read it.
 pub fn salvage<S: StateMachine>(data_dir: &Path) -> Result<Salvaged<S>, StartError> {
-    let disk: Arc<dyn Disk> = Arc::new(RealDisk);
-    let (mut recovered, corruption) = Recovered::read(disk.clone(), &data_dir.join(LOG_DIR))?;
-    let mut corruption: Vec<wal::Error> = corruption.into_iter().collect();
-    // The state is the same for every member, so it can be read without the identity.
-    let identity = Identity::load(&RealDisk, data_dir).unwrap_or_else(|error| {
-        corruption.push(error);
-        None
-    });
-    let identity = identity.unwrap_or(Identity { member: 1, ..Identity::default() });
-    let snapshots = Snapshots::open_read_only(disk.clone(), data_dir);
-    let mut newest = None;
-    for LogPosition { index, term } in snapshots.list()?.into_iter().rev() {
-        match snapshots.read(index, term).and_then(|(meta, data)| data.verify().map(|()| meta)) {
-            Ok(meta) => {
-                newest = Some(meta);
-                break;
-            }
-            Err(error) => corruption.push(error),
-        }
-    }
-    let base = newest.as_ref().map_or(BOOTSTRAP, Meta::position);
-    let continues = recovered.entries.continues(base.index, base.term);
-    if !continues && newest.is_none() {
-        return Err(wal::Error::SnapshotMissing { dir: data_dir.join(SNAPSHOT_DIR), index: base.index }.into());
-    }
-    let before_entries = recovered.entries.last().map(|last| last - recovered.entries.len());
-    if let Some(index) = before_entries.or(recovered.compacted.map(|compacted| compacted.index))
-        && index > base.index
-    {
-        corruption.push(wal::Error::SnapshotMissing { dir: data_dir.join(SNAPSHOT_DIR), index });
-    }
-    if !continues {
-        recovered.entries.clear();
-    }
-    recovered.hard_state.commit = recovered.entries.last().unwrap_or(base.index);
-    let directory = DataDir {
+    real_dir(data_dir).salvage()
+}
+
+/// Returns the mark that keeps a member from using a data directory, if it has one.
+///
+/// # Errors
+///
+/// Fails on a disk error.
+pub fn marked(data_dir: &Path) -> Result<Option<Marked>, wal::Error> {
+    real_dir(data_dir).marked()
+}
+
+/// Removes the marks of a data directory, so that a member can start with it again.
+///
+/// # Errors
+///
+/// Fails on a disk error, if the directory is locked, or if an operation on it is unfinished.
+pub fn clear_marks(data_dir: &Path) -> Result<(), wal::Error> {
+    let _lock = Lock::take(data_dir)?;
+    check_is_whole(data_dir)?;
+    Ok(Mark::clear_all(&RealDisk, data_dir)?)
+}
+
+/// Fails if the directory has only a part of its files.
+fn check_is_whole(data_dir: &Path) -> Result<(), wal::Error> {
+    let unfinished = marked(data_dir)?.filter(|marked| marked.mark.is_unfinished());
+    unfinished.map_or(Ok(()), |marked| Err(wal::Error::Marked(marked)))
+}
+
+fn real_dir(path: &Path) -> DataDir {
+    DataDir {
         _lock: None,
-        disk,
-        path: data_dir.to_owned(),
+        disk: Arc::new(RealDisk),
+        path: path.to_owned(),
         segment_bytes: SEGMENT_BYTES,
         policy: Policy::default(),
         metrics: Arc::default(),
-    };
-    let (_, replay, applier) = directory.restore(&identity, &recovered, &snapshots, newest)?;
-    if replay.applied() == BOOTSTRAP.index {
-        return Err(StartError::NothingToResume { data_dir: data_dir.to_owned() });
     }
-    Ok(Salvaged { meta: replay.meta(), state: applier.into_state(), corruption })
 }
 
 fn disk_error(operation: &'static str, path: &Path) -> impl FnOnce(io::Error) -> wal::Error {

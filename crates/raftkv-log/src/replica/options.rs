@@ -10,8 +10,9 @@ use super::apply::ApplyStopped;
 use crate::channel::{ChangeFailure, Conflict};
 use crate::cluster::{ClusterId, Member, PeerUrl};
 use crate::node::{self, Policy};
-use crate::wal::disk::RealDisk;
-use crate::wal::identity::{Identity, LOG_DIR};
+use crate::wal::disk::{Disk, DiskError, RealDisk};
+use crate::wal::identity::{Identity, LOG_DIR, SNAPSHOT_DIR};
+use crate::wal::mark::{Mark, Marked};
 use crate::wal::{self, SEGMENT_BYTES_MIN, Wal};
 
 /// How to start a member. [`Options::new`] provides defaults.
@@ -56,6 +57,9 @@ pub struct Startup {
     pub moved_from: Vec<PeerUrl>,
     /// `HOST:PORT` for peers. `None` listens at this member's own URLs.
     pub listen: Option<String>,
+    /// Whether a member that has lost its data waits until an operator removes its old ID, instead
+    /// of replacing it.
+    pub rejoins_manually: bool,
 }
 
 impl Startup {
@@ -85,6 +89,23 @@ impl Options {
             snapshots: Policy::default(),
             tls: Tls::default(),
         }
+    }
+
+    /// Returns by how many bytes the data directory may still grow while the state has
+    /// `state_bytes`. Other files on its disk must leave that much free. This blocks on the disk.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the directory cannot be read.
+    pub fn growth_bytes_max(&self, state_bytes: u64) -> Result<u64, DiskError> {
+        let mut used_bytes = 0;
+        for dir in [LOG_DIR, SNAPSHOT_DIR].map(|name| self.data_dir.join(name)) {
+            for name in RealDisk.list(&dir)? {
+                used_bytes += RealDisk.size(&dir.join(name))?.unwrap_or(0);
+            }
+        }
+        // The log also has a segment that is partly compacted, and a spare one.
+        Ok((self.snapshots.disk_bytes_max(state_bytes) + 2 * self.segment_bytes).saturating_sub(used_bytes))
     }
 
     pub(super) fn validate(&self) -> Result<(), StartError> {
@@ -130,12 +151,10 @@ pub enum StartError {
     #[error("the data directory belongs to another cluster: it knows the members {members}")]
     AnotherCluster { members: String },
     #[error(
-        "this node bootstrapped its own cluster, but another cluster lists its address. To join that cluster, move the \
-         data directory aside and start again with its member list or a join URL. If this node has the current data, \
-         stop the other cluster and delete {}",
-        marker.display()
+        "this data directory is a copy of the one with which member {id} runs at {url}. A member must never run twice. \
+         To join under a new ID, move the directory aside and start again"
     )]
-    Displaced { marker: PathBuf },
+    Copy { id: u64, url: PeerUrl },
     #[error("the data directory {} is new, so there is nothing to resume from", data_dir.display())]
     NothingToResume { data_dir: PathBuf },
     #[error("member {id} is not in the list of members, and a first start needs its URL")]
@@ -146,11 +165,6 @@ pub enum StartError {
     OwnUrls(Conflict),
     #[error("{0}; give each member a URL that all machines reach")]
     Separated(String),
-    #[error(
-        "member {id} was removed from the cluster, as its data directory {} records. To rejoin under a new ID, move \
-         the directory aside and start again with the member list or a join URL", data_dir.display()
-    )]
-    AlreadyRemoved { id: u64, data_dir: PathBuf },
     #[error("the cluster rejected this member; {url} says: {failure}")]
     JoinRejected { url: PeerUrl, failure: ChangeFailure },
     #[error("this machine has the address of member {here}, not of member {id}")]
@@ -165,6 +179,23 @@ pub enum StartError {
     Apply(#[from] ApplyStopped),
 }
 
+impl StartError {
+    /// Returns the mark that keeps the member from using its data directory again, if it is unsafe.
+    pub(super) fn mark(&self) -> Option<Mark> {
+        match self {
+            StartError::Wal(error) => error.mark(),
+            StartError::Copy { .. } => Some(Mark::Superseded),
+            _ => None,
+        }
+    }
+}
+
+impl From<Marked> for StartError {
+    fn from(marked: Marked) -> Self {
+        StartError::Wal(wal::Error::Marked(marked))
+    }
+}
+
 /// The member that a data directory belongs to.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Owner {
@@ -174,8 +205,6 @@ pub struct Owner {
     pub bootstrap_hash: u64,
     /// The ID of the cluster that it joined, or that a restore created.
     pub cluster_id: Option<ClusterId>,
-    /// Whether it was removed from the cluster.
-    pub is_removed: bool,
 }
 
 /// Returns the owner of a data directory, or `None` if it has no log yet or does not exist.
@@ -186,6 +215,6 @@ pub struct Owner {
 pub fn owner(data_dir: &Path) -> Result<Option<Owner>, StartError> {
     let Some(identity) = Identity::load(&RealDisk, data_dir)? else { return Ok(None) };
     let has_log = identity.has_log || Wal::exists(&RealDisk, &data_dir.join(LOG_DIR))?;
-    let Identity { member: id, bootstrap_hash, cluster_id, is_removed, .. } = identity;
-    Ok(has_log.then_some(Owner { id, bootstrap_hash, cluster_id, is_removed }))
+    let Identity { member: id, bootstrap_hash, cluster_id, .. } = identity;
+    Ok(has_log.then_some(Owner { id, bootstrap_hash, cluster_id }))
 }

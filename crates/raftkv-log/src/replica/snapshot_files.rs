@@ -16,11 +16,6 @@ pub struct Files<S> {
 }
 
 impl<S: StateMachine> SnapshotFiles for Files<S> {
-    fn open(&self, index: u64, term: u64) -> io::Result<(u64, Box<dyn io::Read + Send>)> {
-        let file = self.snapshots.open_file(index, term).map_err(io::Error::other)?;
-        Ok((file.size_bytes(), Box::new(file)))
-    }
-
     fn receive(&self) -> io::Result<Box<dyn SnapshotSink>> {
         let incoming = self.snapshots.receive().map_err(io::Error::other)?;
         Ok(Box::new(Sink { preload: self.loader.preload(&incoming), incoming, loader: self.loader.clone() }))

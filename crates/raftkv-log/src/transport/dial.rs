@@ -13,11 +13,11 @@ use raftkv_net::{Connection, DialError, Port, Tls};
 use tokio::net::lookup_host;
 use tokio::time::timeout;
 
-use super::peer::Peer;
+use super::peer::{Peer, Route};
 use crate::cluster::PeerUrl;
 
 /// The timeout for a DNS lookup, and for each connection attempt.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
+pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Why there is no connection to a URL.
 #[derive(Debug, thiserror::Error)]
@@ -30,22 +30,35 @@ pub struct ConnectError {
 /// An HTTP/1 connection: the end that sends requests, and the future that drives the socket.
 pub type Connected<B> = (SendRequest<B>, http1::Connection<TokioIo<Connection>, B>);
 
+/// Opens a connection for a request to the peer.
+///
+/// While the peer's stream is open, the connection takes the same route. So a member that hears a
+/// peer can reach it, even if the peer's name no longer resolves.
+pub async fn connect(tls: &Tls, peer: &Peer) -> io::Result<Connection> {
+    match peer.route() {
+        None => dial(tls, peer).await,
+        Some(Route::Direct(address)) => {
+            let dialed = tls.connect_member(address, CONNECT_TIMEOUT).await;
+            dialed.or_else(|error| peer.spare.take().ok_or_else(|| io::Error::other(error)))
+        }
+        Some(Route::Reverse) => {
+            let spare = timeout(CONNECT_TIMEOUT, peer.spare.next()).await;
+            spare.map_err(|_| io::Error::other("the peer has opened no reverse connection"))
+        }
+    }
+}
+
 /// Connects to the peer's first reachable URL.
 ///
 /// The error has the kind `ConnectionRefused` only if all URLs refuse the connection: the hosts are
 /// up, and no process listens.
-pub async fn connect<B>(tls: &Tls, peer: &Peer) -> io::Result<Connected<B>>
-where
-    B: Body + 'static,
-    B::Data: Send,
-    B::Error: Into<Box<dyn Error + Send + Sync>>,
-{
+pub async fn dial(tls: &Tls, peer: &Peer) -> io::Result<Connection> {
     let mut failure: Option<ConnectError> = None;
     for (index, url) in peer.urls() {
-        match connect_to(tls, &url).await {
-            Ok(connected) => {
+        match dial_url(tls, &url).await {
+            Ok(connection) => {
                 peer.record_connect(Some(index));
-                return Ok(connected);
+                return Ok(connection);
             }
             Err(error) => {
                 failure = failure.filter(|earlier| outranks(&earlier.cause, &error.cause)).or(Some(error));
@@ -59,17 +72,18 @@ where
 }
 
 /// Connects to one URL. The error names the URL.
-pub async fn connect_to<B>(tls: &Tls, url: &PeerUrl) -> Result<Connected<B>, ConnectError>
+pub async fn dial_url(tls: &Tls, url: &PeerUrl) -> Result<Connection, ConnectError> {
+    open(tls, url).await.map_err(|cause| ConnectError { url: url.with_https(tls.secures(Port::Peer)), cause })
+}
+
+/// Starts HTTP/1 on a connection.
+pub async fn handshake<B>(connection: Connection) -> io::Result<Connected<B>>
 where
     B: Body + 'static,
     B::Data: Send,
     B::Error: Into<Box<dyn Error + Send + Sync>>,
 {
-    let failed = |cause| ConnectError { url: url.with_https(tls.secures(Port::Peer)), cause };
-    let connection = open(tls, url).await.map_err(failed)?;
-    http1::handshake(TokioIo::new(connection))
-        .await
-        .map_err(|error| failed(DialError::Connect(io::Error::other(error))))
+    http1::handshake(TokioIo::new(connection)).await.map_err(io::Error::other)
 }
 
 /// Connects to the first reachable address of the URL's host.

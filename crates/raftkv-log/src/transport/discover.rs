@@ -13,12 +13,12 @@ use serde::de::DeserializeOwned;
 use tokio::time::timeout;
 
 use super::IO_TIMEOUT;
-use super::dial::{Connected, connect_to, drive};
+use super::dial::{dial_url, drive, handshake};
 use super::exchange::{describe_failure, read_response};
 use super::handshake::{discovery_request, invitation, join_request};
 use super::rejection::needs_tls;
-use crate::channel::{ChangeFailure, Conflict, JoinRequest};
-use crate::cluster::PeerUrl;
+use crate::channel::{Change, ChangeFailure, Conflict, JoinRequest};
+use crate::cluster::{Member, PeerUrl};
 use crate::discovery::{ClusterView, DiscoveryError, Report};
 
 const REPORT_BYTES_MAX: usize = 1 << 20;
@@ -41,7 +41,7 @@ pub async fn invite(tls: &Tls, url: &PeerUrl, own: &ClusterView) {
     }
 }
 
-/// Asks the member at `url` to add this one to its cluster. Returns the assigned ID.
+/// Asks the member at `url` to list this one at the URLs in the request. Returns its ID.
 ///
 /// After the outer error, the change may still have been made.
 pub async fn join(
@@ -54,25 +54,49 @@ pub async fn join(
     exchange(tls, join_request(body.into()), url, 2 * IO_TIMEOUT).await
 }
 
-/// Checks that a joining directory responds at its address. If it claims the address of a member,
-/// it must respond at that one, because the leader will remove the member.
+/// Checks that the directory in a request responds at its URL, and returns the change that it
+/// needs: an empty directory joins, and a running member moves.
+///
+/// If the request names the address of a member, the directory must respond at that one, because
+/// the leader may replace the member.
 pub async fn verify_joiner<F: Future<Output = Result<Report, DiscoveryError>>>(
-    request: &JoinRequest,
+    request: JoinRequest,
     view: &ClusterView,
     discover: impl Fn(PeerUrl) -> F,
-) -> Result<(), Conflict> {
-    let (replaced, directory) = (view.member_at(&request.urls), request.directory);
+) -> Result<Change, Conflict> {
+    let (listed, directory_id) = (view.member_at(&request.urls), request.directory.map(|own| own.directory_id));
     let mut why = "it has no URL".to_owned();
-    for url in request.urls.iter().filter(|url| replaced.is_none_or(|member| member.urls.contains(url))) {
+    for url in request.urls.iter().filter(|url| listed.is_none_or(|member| member.urls.contains(url))) {
         why = match discover(url.clone()).await {
-            Ok(Report::Empty(empty)) if directory.is_some_and(|own| own.directory_id == empty.directory_id) => {
-                return Ok(());
+            Ok(Report::Empty(empty)) if directory_id == Some(empty.directory_id) => return Ok(Change::Join(request)),
+            Ok(Report::Member(found)) if directory_id == Some(found.directory_id()) && found.is_same_cluster(view) => {
+                return Ok(Change::Move(Member { id: found.id, urls: found.urls }));
             }
             Ok(_) => format!("another process listens at {url}"),
             Err(error) => error.to_string(),
         };
     }
     Err(Conflict::JoinerUnreachable(why))
+}
+
+/// Returns the first of `urls` at which a process other than `boot` runs with this data directory.
+pub async fn find_duplicate<F: Future<Output = Result<Report, DiscoveryError>>>(
+    urls: &[PeerUrl],
+    directory_id: u64,
+    boot: u64,
+    discover: impl Fn(PeerUrl) -> F,
+) -> Option<PeerUrl> {
+    for url in urls {
+        let found = match discover(url.clone()).await {
+            Ok(Report::Loading { directory_id, boot }) => (directory_id, boot),
+            Ok(Report::Member(view)) => (view.directory_id(), view.boot),
+            Ok(Report::Empty(_)) | Err(_) => continue,
+        };
+        if found.0 == directory_id && found.1 != boot {
+            return Some(url.clone());
+        }
+    }
+    None
 }
 
 async fn exchange<T: DeserializeOwned>(
@@ -82,12 +106,13 @@ async fn exchange<T: DeserializeOwned>(
     limit: Duration,
 ) -> Result<T, DiscoveryError> {
     // A member with the wrong secret must not take a peer for absent, and bootstrap without it.
-    let (mut sender, connection): Connected<_> = connect_to(tls, url).await.map_err(|error| match &error.cause {
+    let connection = dial_url(tls, url).await.map_err(|error| match &error.cause {
         DialError::Handshake(cause) if explain(cause).is_some() => DiscoveryError::Untrusted(error.to_string()),
         DialError::Handshake(_) => DiscoveryError::Unusable(error.to_string()),
         DialError::Connect(_) => DiscoveryError::Unreachable(error.to_string()),
     })?;
     let unusable = |why: String| DiscoveryError::Unusable(format!("request to {url}: {why}"));
+    let (mut sender, connection) = handshake(connection).await.map_err(|error| unusable(error.to_string()))?;
     let exchanged = drive(connection, async {
         // In TLS 1.3, the peer's rejection of this member's certificate arrives after the request.
         let response = sender.send_request(request).await.map_err(|error| match explain(&error) {

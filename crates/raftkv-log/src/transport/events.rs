@@ -11,7 +11,7 @@ use tokio::time::timeout;
 
 use super::rejection::PeerRejection;
 use super::{IO_TIMEOUT, locked};
-use crate::channel::{ChangeReply, JoinRequest, Rejection, RequestId};
+use crate::channel::{Change, ChangeReply, Rejection, RequestId};
 use crate::cluster::{PeerUrl, Process};
 use crate::discovery::ClusterView;
 
@@ -53,8 +53,12 @@ pub enum Event {
     Displaced { by: PeerUrl },
     /// Discovery found that the member at `by` already has a cluster, while this one bootstraps.
     Preempted { by: PeerUrl },
-    /// A joining member asks for an ID. The transport has verified that it listens at its URL.
-    Join { join_request: JoinRequest, reply: ChangeReply },
+    /// Discovery found a working cluster at `at`, while this member is restored and still alone.
+    OtherCluster { at: PeerUrl },
+    /// Discovery found these voters in the log of a member of this cluster.
+    PeerVoters { voters: Vec<u64> },
+    /// A member asks to join or to move. The transport has verified that it listens at its URL.
+    Join { change: Change, reply: ChangeReply },
     /// A peer process presents its directory ID and profile for the first time.
     ///
     /// The transport accepts the peer once the node has recorded the directory ID and returned

@@ -13,7 +13,7 @@ use hyper::client::conn::http1::SendRequest;
 use hyper::{Request, Response};
 use tokio::time::timeout;
 
-use super::dial::connect;
+use super::dial::{connect, handshake};
 use super::handshake::Responder;
 use super::peer::Peer;
 use super::rejection::{PeerRejection, RequestError};
@@ -106,7 +106,7 @@ async fn open_connection(shared: &Shared, peer: &Peer) -> Result<Sender, Exchang
         return Err(ExchangeError::NotSent("the peer was unreachable a moment ago".to_owned()));
     }
     let connections = peer.connections();
-    let connected = connections.run_until_cancelled(connect(&shared.tls, peer)).await;
+    let connected = connections.run_until_cancelled(async { handshake(connect(&shared.tls, peer).await?).await }).await;
     let connected = connected.unwrap_or_else(|| Err(io::Error::other(peer.why_cancelled())));
     let (sender, connection) = connected.map_err(|error| ExchangeError::NotSent(error.to_string()))?;
     shared.tasks.spawn_until(&connections, async move {
@@ -171,15 +171,9 @@ pub async fn verify_response<T>(
 /// may have taken over the peer's address.
 pub async fn trusted_rejection<T>(shared: &Shared, peer: &Peer, response: &Response<T>) -> Option<PeerRejection> {
     let rejection = PeerRejection::from_headers(response.headers())?;
-    match rejection {
-        PeerRejection::BootstrapMismatch
-        | PeerRejection::AnotherCluster
-        | PeerRejection::WrongReceiver
-        | PeerRejection::Version => Some(rejection),
-        PeerRejection::Replaced => shared.identity.is_replaced_by(response.headers()).then_some(rejection),
-        PeerRejection::OtherDirectory
-        | PeerRejection::Superseded
-        | PeerRejection::NotAMember
-        | PeerRejection::Removed => verify_response(shared, peer, response).await.is_ok().then_some(rejection),
-    }
+    let is_trusted = match rejection {
+        PeerRejection::Replaced => shared.identity.is_replaced_by(response.headers()),
+        _ => !rejection.is_from_peer() || verify_response(shared, peer, response).await.is_ok(),
+    };
+    is_trusted.then_some(rejection)
 }

@@ -23,6 +23,7 @@ pub const FRAME_BYTES_MAX: usize = 8 << 20;
 /// an empty entry takes 2 bytes in the frame and about 110 bytes in memory.
 pub const FRAME_ENTRIES_MAX: usize = 1 << 16;
 /// Bytes of a frame ahead of its message.
+#[cfg(any(test, feature = "testing"))]
 pub const FRAME_OVERHEAD_BYTES: usize = LENGTH_BYTES + HEADER_BYTES;
 /// Sent on an idle stream, so that the reader knows that the sender is alive.
 pub const KEEP_ALIVE: [u8; LENGTH_BYTES] = [0; LENGTH_BYTES];
@@ -106,7 +107,8 @@ fn checksum(frame: &[u8]) -> u32 {
     crc32c::crc32c_append(crc32c::crc32c(&frame[..HEADER_BYTES - 4]), &frame[HEADER_BYTES..])
 }
 
-/// Decodes exactly one frame: the body of a `POST /raft`.
+/// Decodes exactly one frame.
+#[cfg(any(test, feature = "testing"))]
 pub fn decode_one(bytes: &[u8]) -> Result<Frame, FrameError> {
     match read_length(bytes)? {
         Some(0) => Err(FrameError::TooShort(0)),

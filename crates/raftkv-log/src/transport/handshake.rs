@@ -21,10 +21,10 @@ use crate::cluster::{ClusterId, PeerUrl, Process, Profile, URLS_MAX, format_clus
 /// Each request and response names its own version, and the newest that its sender speaks. A member
 /// uses the newest version that both speak, and the oldest of its own until it has heard from the
 /// peer.
-pub const VERSIONS: RangeInclusive<u64> = 2..=2;
+pub const VERSIONS: RangeInclusive<u64> = 3..=3;
 
-pub const PIPELINE: &str = "/raft";
 pub const STREAM: &str = "/raft/stream/message";
+pub const REVERSE: &str = "/raft/reverse";
 pub const PROPOSE: &str = "/raft/propose";
 pub const SNAPSHOT: &str = "/raft/snapshot";
 pub const RECONFIGURE: &str = "/raft/reconfigure";

@@ -19,13 +19,11 @@ use tokio::net::TcpListener;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
-use super::IO_TIMEOUT;
 use super::discover::{discover, verify_joiner};
 use super::events::Event;
 use super::forward::RECONFIGURE_BYTES_MAX;
-use super::frame::{FRAME_BYTES_MAX, FRAME_OVERHEAD_BYTES, decode_one};
 use super::handshake::{
-    DISCOVERY, JOIN, PIPELINE, PROBING, PROPOSE, RECONFIGURE, SNAPSHOT, STREAM, check_host_and_version,
+    DISCOVERY, JOIN, PROBING, PROPOSE, RECONFIGURE, REVERSE, SNAPSHOT, STREAM, check_host_and_version,
 };
 use super::peer::Peer;
 use super::probe::Probe;
@@ -35,6 +33,7 @@ use super::rejection::{NEEDS_TLS_RESPONSE, REJECTION, RequestError};
 use super::shared::Shared;
 use super::stream::send::MessageStream;
 use super::supervisor::Supervisor;
+use super::{IO_TIMEOUT, reverse};
 use crate::discovery::{ClusterView, Report};
 
 /// The header timeout of a connection's first request. Silent connections would otherwise exhaust
@@ -51,7 +50,17 @@ const CONNECTIONS_MAX: usize = 256;
 pub async fn serve(supervisor: Arc<Supervisor>, listeners: Vec<TcpListener>) {
     let limits = raftkv_net::Limits { connections_max: CONNECTIONS_MAX, ..raftkv_net::Limits::default() };
     let (open, stop) = (supervisor.shared.connections.clone(), supervisor.shared.tasks.stop.clone());
+    supervisor.shared.tasks.spawn(serve_reversed(supervisor.clone()));
     raftkv_net::serve(listeners, supervisor.shared.tls.clone(), Port(supervisor), limits, open, stop).await;
+}
+
+/// Serves the connections that this member has opened for its peers' requests.
+async fn serve_reversed(supervisor: Arc<Supervisor>) {
+    let shared = &supervisor.shared;
+    let mut reversed = shared.reversed.1.lock().await;
+    while let Some(connection) = reversed.recv().await {
+        shared.tasks.spawn(Port(supervisor.clone()).serve(connection, shared.tasks.stop.child_token()));
+    }
 }
 
 /// The protocol of the peer port.
@@ -88,7 +97,8 @@ async fn serve_connection(supervisor: &Arc<Supervisor>, connection: Connection, 
         .timer(TokioTimer::new())
         .header_read_timeout(HEADER_TIMEOUT)
         .max_buf_size(BUFFER_BYTES_MAX)
-        .serve_connection(TokioIo::new(connection), service);
+        .serve_connection(TokioIo::new(connection), service)
+        .with_upgrades();
     let mut served = pin!(served);
     let result = tokio::select! {
         biased;
@@ -132,8 +142,8 @@ async fn route(
     let shared = &supervisor.shared;
     let path = request.uri().path();
     let allowed = match path {
-        PIPELINE | PROPOSE | SNAPSHOT | RECONFIGURE | JOIN => Method::POST,
-        STREAM | PROBING | DISCOVERY => Method::GET,
+        PROPOSE | SNAPSHOT | RECONFIGURE | JOIN => Method::POST,
+        STREAM | REVERSE | PROBING | DISCOVERY => Method::GET,
         _ => return Err(RequestError::NotFound),
     };
     if *request.method() != allowed {
@@ -161,8 +171,13 @@ async fn route(
         STREAM => Ok(open_stream(shared, peer, connection).await),
         PROPOSE => propose(shared, &peer, request.into_body()).await,
         RECONFIGURE => reconfigure(shared, request.into_body()).await,
-        SNAPSHOT => receive_snapshot(shared, &peer, request.into_body()).await.map(|()| no_content()),
-        _ => receive_message(shared, &peer, request.into_body()).await,
+        SNAPSHOT => receive_snapshot(shared, &peer, request).await.map(|()| empty(StatusCode::NO_CONTENT)),
+        _ => {
+            reverse::accept(shared, peer, request);
+            let mut response = empty(StatusCode::SWITCHING_PROTOCOLS);
+            reverse::insert_upgrade_headers(response.headers_mut());
+            Ok(response)
+        }
     }
 }
 
@@ -174,13 +189,6 @@ async fn open_stream(shared: &Arc<Shared>, peer: Arc<Peer>, connection: Cancella
     Response::new(ResponseBody::Stream(stream))
 }
 
-async fn receive_message(shared: &Shared, peer: &Peer, body: Incoming) -> Result<Response<ResponseBody>, RequestError> {
-    let body = read_body(shared, body, FRAME_BYTES_MAX + FRAME_OVERHEAD_BYTES).await?;
-    peer.counters.received_bytes.inc_by(body.len() as u64);
-    shared.deliver(peer, decode_one(&body)?).await?;
-    Ok(no_content())
-}
-
 async fn propose(shared: &Shared, peer: &Peer, body: Incoming) -> Result<Response<ResponseBody>, RequestError> {
     let body = read_body(shared, body, PROPOSE_BYTES_MAX).await?;
     let proposals = decode_proposals(&body).ok_or(RequestError::Malformed("the proposals"))?;
@@ -190,15 +198,15 @@ async fn propose(shared: &Shared, peer: &Peer, body: Incoming) -> Result<Respons
     Ok(Response::new(ResponseBody::Full(Full::new(encode_results(&results)))))
 }
 
-/// Adds a joining member. A retry after a timeout gets the same ID.
+/// Adds a joining member, or moves a running one. A retry after a timeout gets the same ID.
 async fn join(shared: &Shared, body: Incoming) -> Result<Response<ResponseBody>, RequestError> {
     let body = read_body(shared, body, RECONFIGURE_BYTES_MAX).await?;
     let join_request = serde_json::from_slice(&body).map_err(|_| RequestError::Malformed("the join request"))?;
     let view = view(shared).await?;
-    let response = match verify_joiner(&join_request, &view, |url| async move { discover(&shared.tls, &url).await })
+    let response = match verify_joiner(join_request, &view, |url| async move { discover(&shared.tls, &url).await })
         .await
     {
-        Ok(()) => shared.events.ask(|reply| Event::Join { join_request, reply }).await.ok_or(RequestError::Timeout)?,
+        Ok(change) => shared.events.ask(|reply| Event::Join { change, reply }).await.ok_or(RequestError::Timeout)?,
         Err(conflict) => Err(conflict.into()),
     };
     Ok(json(serde_json::to_vec(&response).expect("a response is plain data").into()))
@@ -235,9 +243,9 @@ async fn read_body(shared: &Shared, body: Incoming, bytes_max: usize) -> Result<
     }
 }
 
-fn no_content() -> Response<ResponseBody> {
+fn empty(status: StatusCode) -> Response<ResponseBody> {
     let mut response = Response::new(ResponseBody::Full(Full::default()));
-    *response.status_mut() = StatusCode::NO_CONTENT;
+    *response.status_mut() = status;
     response
 }
 

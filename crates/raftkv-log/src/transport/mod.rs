@@ -5,9 +5,9 @@
 //! [`Event`]s.
 //!
 //! ```text
-//! node ──Peers::send──▶ outbox ──▶ stream, or pipeline without a stream ──▶ peer
-//! node ◀─Event::Message─────────── stream, or listener                  ◀── peer
-//! snapshot file ──▶ send_snapshot ──▶ receive_snapshot ──▶ snapshot file
+//! node ──Peers::send──▶ outbox ──▶ stream ──▶ peer
+//! node ◀─Event::Message─────────── stream ◀── peer
+//! state ──▶ send_snapshot ──▶ receive_snapshot ──▶ snapshot file
 //! ```
 //!
 //! # Guarantees
@@ -20,6 +20,7 @@
 //! - A snapshot arrives whole or not at all.
 //! - A forwarded request is sent at most once. An error says whether the leader may have received
 //!   it.
+//! - Two members exchange everything if either of them can dial the other.
 //! - Every queue is bounded, and the node never waits for a peer.
 //!
 //! The transport does not know the rules of raft. The node checks the content of the messages.
@@ -27,11 +28,11 @@
 //! # Reading order
 //!
 //! 1. Formats, without I/O: `frame`, `propose`, `rejection`, `handshake`.
-//! 2. State: `log_throttle`, `events`, `outbox`, `snapshot/progress`, `peer`, `known_peers`,
-//!    `callers`, `tasks`, `shared`.
-//! 3. Connections to a peer: `dial`, `exchange`, `stream`, `pipeline`, `probe`.
+//! 2. State: `log_throttle`, `events`, `outbox`, `snapshot/progress`, `spare`, `peer`,
+//!    `known_peers`, `callers`, `tasks`, `shared`.
+//! 3. Connections to a peer: `dial`, `exchange`, `discover`, `reverse`, `stream`, `probe`.
 //! 4. The peers as a whole: `supervisor`, which starts those tasks for each peer.
-//! 5. Requests: `forward`, `discover`, `send_snapshot`, `receive_snapshot`, and `listener`, which
+//! 5. Requests: `forward`, `send_snapshot`, `receive_snapshot`, and `listener`, which
 //!    serves them. `startup_port` takes its place until raft starts.
 //!
 //! Each file imports only files that come before it.
@@ -52,14 +53,15 @@ mod listener;
 mod log_throttle;
 mod outbox;
 mod peer;
-mod pipeline;
 mod probe;
 mod propose;
 mod receive_snapshot;
 mod rejection;
+mod reverse;
 mod send_snapshot;
 mod shared;
 mod snapshot;
+mod spare;
 mod startup_port;
 mod stream;
 mod supervisor;
@@ -82,12 +84,12 @@ use tokio_util::sync::CancellationToken;
 pub use self::callers::Callers;
 #[cfg(feature = "testing")]
 pub use self::discover::verify_joiner;
-pub use self::discover::{discover, invite, join};
+pub use self::discover::{discover, find_duplicate, invite, join};
 pub use self::events::{Event, PeerCheck};
 pub use self::forward::ForwardError;
 pub use self::rejection::PeerRejection;
 use self::shared::Shared;
-pub use self::snapshot::{SnapshotFiles, SnapshotSink};
+pub use self::snapshot::{OutgoingSnapshot, SnapshotFiles, SnapshotSink};
 pub use self::startup_port::{StartupPort, record_caller};
 use self::supervisor::Supervisor;
 use crate::channel::{Rejection, RequestId};
@@ -111,8 +113,7 @@ pub struct Settings {
     ///
     /// Peers reject a member that returns with a different directory ID. The boot number must be
     /// durable before the transport starts: peers use it to drop delayed messages from an earlier
-    /// process. If two processes run on copies of one directory, peers reject the lower boot
-    /// number.
+    /// process, and to tell two processes on copies of one directory apart.
     pub process: Process,
     /// The cluster ID, if already known.
     pub cluster_id: Option<ClusterId>,
@@ -154,17 +155,17 @@ impl Transport {
 pub trait Peers: Send {
     /// Queues each message for the peer in its `to`.
     ///
-    /// A full queue drops the message and reports the peer as unreachable. A message to a member
-    /// without a known address is dropped. Pass all messages of a turn in one call: each call wakes
-    /// a peer's connection at most once.
+    /// A queue that is full or has no stream drops the message, and reports the peer as
+    /// unreachable. A message to a member without a known address is dropped. Pass all messages of
+    /// a turn in one call: each call wakes a peer's connection at most once.
     fn send(&self, messages: Vec<Message>);
 
-    /// Sends a snapshot: the MsgSnapshot, and the file that its metadata names.
+    /// Sends a snapshot: the MsgSnapshot, and the content that its metadata names.
     ///
     /// The node receives one [`Event::SnapshotSent`], unless the transport closes first. At most
     /// four transfers run concurrently, one per peer; further calls fail immediately. Panics if the
     /// message is not a MsgSnapshot or carries data.
-    fn send_snapshot(&self, message: Message);
+    fn send_snapshot(&self, message: Message, snapshot: OutgoingSnapshot);
 
     /// Forwards writes to the leader. Returns the result of each, in order.
     ///
@@ -227,9 +228,9 @@ impl Peers for Transport {
         }
     }
 
-    fn send_snapshot(&self, message: Message) {
+    fn send_snapshot(&self, message: Message, snapshot: OutgoingSnapshot) {
         let peer = self.supervisor.peer(message.to);
-        send_snapshot::send_snapshot(&self.supervisor.shared, peer, message);
+        send_snapshot::send_snapshot(&self.supervisor.shared, peer, message, snapshot);
     }
 
     fn propose(&self, leader: u64, proposals: Vec<(RequestId, Bytes)>) -> ForwardFuture<Vec<Result<(), Rejection>>> {

@@ -1,8 +1,7 @@
 //! The queue of outgoing messages for one peer.
 //!
-//! The node enqueues messages without waiting. The peer's stream dequeues them, or the pipeline
-//! does while no stream is open. A full outbox drops new messages, and raft retransmits those that
-//! still matter.
+//! The node enqueues messages without waiting. The peer's stream dequeues them. An outbox that is
+//! full or has no stream drops new messages, and raft retransmits those that still matter.
 //!
 //! Heartbeats, votes and acknowledgements overtake log entries. Otherwise a leader that sends many
 //! entries could lose its leadership.
@@ -12,20 +11,15 @@ use std::sync::{Mutex, MutexGuard};
 use std::task::Waker;
 
 use raft::eraftpb::{Message, MessageType};
-use tokio::sync::Notify;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use super::{IO_TIMEOUT, locked};
 
-/// The queue length limit while the peer has a stream open.
+/// The queue length limit.
 pub const QUEUED_MESSAGES_MAX: usize = 4096;
 /// The size limit of all queued messages. The connection holds up to one more batch.
 pub const QUEUED_BYTES_MAX: usize = 32 << 20;
-/// The queue length limit while the peer has no stream open.
-pub const PIPELINE_MESSAGES_MAX: usize = 64;
-/// The number of concurrent pipeline requests.
-pub const PIPELINE_WORKERS: usize = 4;
 /// A stream dequeues messages until its batch reaches this size.
 const BATCH_BYTES: usize = 256 << 10;
 
@@ -33,8 +27,6 @@ const BATCH_BYTES: usize = 256 << 10;
 #[derive(Default)]
 pub struct Outbox {
     queues: Mutex<Queues>,
-    /// Wakes the pipeline workers.
-    pub pipeline: Notify,
 }
 
 #[derive(Default)]
@@ -71,30 +63,24 @@ pub enum Taken {
 }
 
 impl Outbox {
-    /// Adds messages and wakes the stream or the pipeline. Returns the number of dropped messages.
+    /// Adds messages and wakes the stream. Returns the number of dropped messages.
     pub fn push(&self, messages: impl Iterator<Item = Message>) -> usize {
         let mut queues = self.lock();
-        let (was_empty, mut dropped, mut queued) = (queues.is_empty(), 0, 0);
-        let messages_max = if queues.stream.is_some() { QUEUED_MESSAGES_MAX } else { PIPELINE_MESSAGES_MAX };
+        let (was_empty, mut dropped) = (queues.is_empty(), 0);
         for message in messages {
             let size = memory_size(&message);
-            let is_full = queues.len() >= messages_max || queues.bytes + size > QUEUED_BYTES_MAX;
-            if is_full || queues.is_closed {
+            let is_full = queues.len() >= QUEUED_MESSAGES_MAX || queues.bytes + size > QUEUED_BYTES_MAX;
+            if is_full || queues.stream.is_none() {
                 dropped += 1;
                 continue;
             }
             queues.bytes += size;
-            queued += 1;
             match message.msg_type {
                 MessageType::MsgAppend | MessageType::MsgSnapshot => queues.bulk.push_back(message),
                 _ => queues.urgent.push_back(message),
             }
         }
-        let Some(stream) = &mut queues.stream else {
-            drop(queues);
-            (0..queued.min(PIPELINE_WORKERS)).for_each(|_| self.pipeline.notify_one());
-            return dropped;
-        };
+        let Some(stream) = &mut queues.stream else { return dropped };
         if was_empty {
             stream.last_progress = Instant::now();
         } else if stream.last_progress.elapsed() > IO_TIMEOUT {
@@ -168,18 +154,6 @@ impl Outbox {
         let Some(stream) = &mut queues.stream else { return Taken::Detached };
         stream.last_progress = Instant::now();
         Taken::Messages { sequence: queues.sequence, messages: Vec::new() }
-    }
-
-    /// Takes one message for the pipeline, with its sequence number.
-    ///
-    /// Returns `None` while the peer has a stream open.
-    pub fn take_for_pipeline(&self) -> Option<(u64, Message)> {
-        let mut queues = self.lock();
-        if queues.stream.is_some() {
-            return None;
-        }
-        let (message, _) = queues.pop()?;
-        Some((queues.sequence, message))
     }
 
     /// Returns the sequence number for a snapshot's message, which bypasses the outbox.
@@ -311,9 +285,9 @@ mod tests {
     #[test]
     fn full_outbox_drops_new_messages() {
         let outbox = Outbox::default();
-        assert_eq!(outbox.push((0..70).map(|_| append(1))), 70 - PIPELINE_MESSAGES_MAX);
+        assert_eq!(outbox.push((0..70).map(|_| append(1))), 70, "there is no stream");
         let stream = outbox.attach(CancellationToken::new());
-        assert_eq!(outbox.push((0..5000).map(|_| append(1))), 5000 + PIPELINE_MESSAGES_MAX - QUEUED_MESSAGES_MAX);
+        assert_eq!(outbox.push((0..5000).map(|_| append(1))), 5000 - QUEUED_MESSAGES_MAX);
         assert_eq!(outbox.detach(stream), Some(QUEUED_MESSAGES_MAX));
         outbox.attach(CancellationToken::new());
         assert_eq!(
@@ -352,20 +326,5 @@ mod tests {
         assert_eq!(outbox.detach(old), None);
         assert_eq!(types(outbox.take(new, Waker::noop())).len(), 1);
         assert_eq!(outbox.queued(), (0, 0));
-    }
-
-    #[test]
-    fn stream_and_pipeline_share_sequence_numbers() {
-        let outbox = Outbox::default();
-        outbox.push((0..2).map(|_| append(1)));
-        assert_eq!(outbox.take_for_pipeline().unwrap().0, 1);
-        let stream = outbox.attach(CancellationToken::new());
-        assert!(outbox.take_for_pipeline().is_none(), "the stream takes the messages");
-        outbox.push([append(1)].into_iter());
-        let Taken::Messages { sequence, messages } = outbox.take(stream, Waker::noop()) else { panic!("no messages") };
-        assert_eq!((sequence, messages.len()), (2, 2));
-        outbox.detach(stream);
-        outbox.push([append(1)].into_iter());
-        assert_eq!(outbox.take_for_pipeline().unwrap().0, 4);
     }
 }

@@ -1,5 +1,6 @@
 //! One peer: its addresses, its outbox and its connection state.
 
+use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
@@ -18,12 +19,14 @@ use super::log_throttle::LogThrottle;
 use super::outbox::Outbox;
 use super::rejection::PeerRejection;
 use super::snapshot::progress::Transfers;
+use super::spare::Spare;
 use crate::cluster::{ClusterId, PeerUrl};
 use crate::metrics::{self, Metrics};
 use crate::status::PeerStatus;
 use crate::window::{Seen, Window};
 
-/// The size of the deduplication window. Pipeline and stream frames may be reordered by this many.
+/// The size of the deduplication window. Frames on different connections may be reordered by this
+/// many.
 const WINDOW_FRAMES: usize = 8192;
 /// The maximum number of concurrent forwarded requests per peer. Further ones wait.
 const FORWARDED_MAX: usize = 8;
@@ -39,6 +42,7 @@ pub struct Peer {
     pub connect_now: Notify,
     /// The pool of idle connections.
     pub idle: Mutex<Vec<SendRequest<Full<Bytes>>>>,
+    pub spare: Spare,
     /// One permit for each request that is forwarded to this peer.
     pub forwarding: Semaphore,
     pub snapshots: Transfers,
@@ -63,8 +67,19 @@ struct Address {
     /// Whether the log lists the peer as a member. If not, the URLs are those that it advertised.
     is_listed: bool,
     no_connect_before: Option<Instant>,
+    /// The route of the peer's stream, while it is open.
+    route: Option<Route>,
     /// Cancelled when the URLs change. Closes the connections to the old ones.
     connections: CancellationToken,
+}
+
+/// How connections reach the peer.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Route {
+    /// This member dials the address.
+    Direct(SocketAddr),
+    /// The peer dials this member.
+    Reverse,
 }
 
 /// The peer's counters in the metrics, looked up once because they change with every message.
@@ -77,7 +92,7 @@ pub struct Counters {
 /// Limits for log lines that a peer can cause at any rate.
 #[derive(Default)]
 pub struct LogThrottles {
-    superseded: LogThrottle,
+    pub superseded: LogThrottle,
     pub snapshot_rejected: LogThrottle,
     pub snapshot_not_delivered: LogThrottle,
 }
@@ -124,6 +139,7 @@ impl Peer {
             outbox: Outbox::default(),
             connect_now: Notify::new(),
             idle: Mutex::default(),
+            spare: Spare::default(),
             forwarding: Semaphore::new(FORWARDED_MAX),
             snapshots: Transfers::new(id, metrics),
             counters: Counters {
@@ -137,6 +153,7 @@ impl Peer {
                 preferred: 0,
                 is_listed,
                 no_connect_before: None,
+                route: None,
                 connections: stop.child_token(),
             }),
             stop,
@@ -180,6 +197,7 @@ impl Peer {
 
     fn reconnect(&self, address: &mut Address) {
         std::mem::replace(&mut address.connections, self.stop.child_token()).cancel();
+        address.route = None;
         locked(&self.idle).clear();
         self.connect_now.notify_one();
     }
@@ -233,6 +251,22 @@ impl Peer {
         let mut urls: Vec<_> = address.urls.iter().cloned().enumerate().collect();
         urls.rotate_left(address.preferred);
         urls
+    }
+
+    /// Returns the route of the peer's stream, if it is open.
+    pub fn route(&self) -> Option<Route> {
+        locked(&self.address).route
+    }
+
+    /// Records that the peer's stream has opened on `route`, or that it has ended.
+    pub fn set_route(&self, route: Option<Route>) {
+        let mut address = locked(&self.address);
+        (address.route, address.no_connect_before) = (route, None);
+        // The other connections may lead to another process, or may have died with the stream.
+        locked(&self.idle).clear();
+        if route.is_none() {
+            drop(self.spare.take());
+        }
     }
 
     /// Returns whether a request may open a connection now.

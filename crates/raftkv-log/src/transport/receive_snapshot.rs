@@ -5,7 +5,8 @@ use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
 use http_body_util::BodyExt;
-use hyper::body::{Body, Incoming};
+use hyper::Request;
+use hyper::body::Incoming;
 use raft::eraftpb::{Message, MessageType};
 use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot};
 use tokio::time::timeout;
@@ -17,7 +18,8 @@ use super::rejection::RequestError;
 use super::shared::Shared;
 use super::snapshot::progress::Meter;
 use super::snapshot::{
-    BLOCK_BYTES, BLOCKS_QUEUED_MAX, FILE_BYTES_MAX, MESSAGE_FRAME_BYTES_MAX, STALL_TIMEOUT, SnapshotFiles, SnapshotSink,
+    ABOUT_BYTES, BLOCK_BYTES, BLOCKS_QUEUED_MAX, FILE_BYTES_MAX, MESSAGE_FRAME_BYTES_MAX, STALL_TIMEOUT, SnapshotFiles,
+    SnapshotSink,
 };
 use crate::channel;
 use crate::cluster::LogPosition;
@@ -27,8 +29,12 @@ type Sink = Box<dyn SnapshotSink>;
 /// Receives a snapshot from a verified peer.
 ///
 /// The node receives its message once the file is verified and durable.
-pub async fn receive_snapshot(shared: &Arc<Shared>, peer: &Peer, body: Incoming) -> Result<(), RequestError> {
-    let received = peer.stop.run_until_cancelled(receive_file(shared, peer, body)).await;
+pub async fn receive_snapshot(
+    shared: &Arc<Shared>,
+    peer: &Peer,
+    request: Request<Incoming>,
+) -> Result<(), RequestError> {
+    let received = peer.stop.run_until_cancelled(receive_file(shared, peer, request)).await;
     // The peer was removed. It learns the reason at its next attempt.
     let received = received.unwrap_or(Err(RequestError::Busy));
     if let Err(error) = &received
@@ -39,11 +45,9 @@ pub async fn receive_snapshot(shared: &Arc<Shared>, peer: &Peer, body: Incoming)
     received
 }
 
-async fn receive_file(shared: &Arc<Shared>, peer: &Peer, mut body: Incoming) -> Result<(), RequestError> {
-    let length = body.size_hint().exact().ok_or(RequestError::Malformed("no Content-Length"))?;
-    if length > FILE_BYTES_MAX + MESSAGE_FRAME_BYTES_MAX as u64 {
-        return Err(RequestError::TooLarge);
-    }
+async fn receive_file(shared: &Arc<Shared>, peer: &Peer, request: Request<Incoming>) -> Result<(), RequestError> {
+    let about_bytes = request.headers().get(ABOUT_BYTES).and_then(|bytes| bytes.to_str().ok()?.parse().ok());
+    let mut body = request.into_body();
     let permit = shared.snapshots_receiving.clone().try_acquire_owned().map_err(|_| RequestError::Busy)?;
     let (frame, rest) = read_frame(&mut body).await?;
     let message =
@@ -54,7 +58,7 @@ async fn receive_file(shared: &Arc<Shared>, peer: &Peer, mut body: Incoming) -> 
     if !message.get_snapshot().data.is_empty() {
         return Err(RequestError::Malformed("the message itself contains the snapshot"));
     }
-    let meter = peer.snapshots.start_receiving(rest.len() as u64 + body.size_hint().lower());
+    let meter = peer.snapshots.start_receiving(about_bytes.unwrap_or(0));
     let (blocks_in, blocks) = mpsc::channel(BLOCKS_QUEUED_MAX);
     let files = shared.snapshot_files.clone();
     let writing = shared.tasks.spawn_blocking(move || write_file(files.as_ref(), blocks));
@@ -95,6 +99,9 @@ async fn read_file(
     let (mut block, mut chunk) = (BytesMut::with_capacity(BLOCK_BYTES), rest);
     loop {
         meter.add(chunk.len() as u64);
+        if meter.done_bytes() > FILE_BYTES_MAX {
+            return Err(RequestError::TooLarge);
+        }
         while !chunk.is_empty() {
             let capacity = BLOCK_BYTES - block.len();
             block.extend_from_slice(&chunk.split_to(capacity.min(chunk.len())));

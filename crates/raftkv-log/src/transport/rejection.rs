@@ -38,10 +38,9 @@ pub enum PeerRejection {
     /// The receiver has a different directory ID on record for the sender.
     #[error("the sender's ID belongs to another data directory")]
     OtherDirectory,
-    /// The receiver has seen a higher boot number from the same data directory.
-    #[error(
-        "another process has since started with the sender's data directory; check for a copy or a leftover process"
-    )]
+    /// Another process with the same data directory responds at the sender's logged address, or has
+    /// a higher boot number.
+    #[error("another process runs with the sender's data directory; check for a copy or a leftover process")]
     Superseded,
     /// The receiver's log does not list the sender.
     #[error("the sender is not a member, as far as the receiver knows")]
@@ -77,6 +76,13 @@ impl PeerRejection {
             PeerRejection::NotAMember => "not-a-member",
             PeerRejection::Removed => "removed",
         }
+    }
+
+    /// Whether only the expected peer can send this rejection. The others come from any process at
+    /// its address.
+    pub fn is_from_peer(self) -> bool {
+        use PeerRejection::{AnotherCluster, BootstrapMismatch, Version, WrongReceiver};
+        !matches!(self, BootstrapMismatch | AnotherCluster | WrongReceiver | Version)
     }
 
     /// Returns the rejection in the headers of a response. Returns `None` for any other error, and

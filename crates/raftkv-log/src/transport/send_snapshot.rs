@@ -1,17 +1,17 @@
-//! Sends a snapshot to a peer. A thread reads the file, a few blocks ahead of the connection.
+//! Sends a snapshot to a peer. A thread serializes the state, a few blocks ahead of the connection.
 
-use std::io::{self, Read};
+use std::io::{self, BufWriter, Write};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
 use bytes::{Bytes, BytesMut};
-use hyper::body::{Body, Frame, SizeHint};
+use hyper::body::{Body, Frame};
 use hyper::{Method, StatusCode};
 use raft::eraftpb::{Message, MessageType};
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
 
-use super::dial::{Connected, connect, drive};
+use super::dial::{connect, drive, handshake};
 use super::events::Event;
 use super::exchange::{describe_failure, read_response, verify_response};
 use super::frame::encode;
@@ -19,7 +19,8 @@ use super::handshake::SNAPSHOT;
 use super::peer::Peer;
 use super::shared::Shared;
 use super::snapshot::progress::Meter;
-use super::snapshot::{BLOCK_BYTES, BLOCKS_QUEUED_MAX, FILE_BYTES_MAX, MESSAGE_FRAME_BYTES_MAX};
+use super::snapshot::{ABOUT_BYTES, BLOCK_BYTES, BLOCKS_QUEUED_MAX, MESSAGE_FRAME_BYTES_MAX, OutgoingSnapshot};
+use crate::channel::WriteSnapshot;
 
 /// The response size limit. An error is one line of text.
 const RESPONSE_BYTES_MAX: usize = 4 << 10;
@@ -28,7 +29,7 @@ const RESPONSE_BYTES_MAX: usize = 4 << 10;
 ///
 /// The node receives one [`Event::SnapshotSent`], however the transfer ends. Snapshots are not
 /// queued: without a free slot, the transfer fails immediately.
-pub fn send_snapshot(shared: &Arc<Shared>, peer: Option<Arc<Peer>>, message: Message) {
+pub fn send_snapshot(shared: &Arc<Shared>, peer: Option<Arc<Peer>>, message: Message, snapshot: OutgoingSnapshot) {
     assert_eq!(message.get_msg_type(), MessageType::MsgSnapshot, "only a MsgSnapshot comes with a file");
     assert!(message.get_snapshot().data.is_empty(), "the snapshot is in the file, not in the message");
     let slot = Slot::acquire(shared, peer.clone());
@@ -37,7 +38,7 @@ pub fn send_snapshot(shared: &Arc<Shared>, peer: Option<Arc<Peer>>, message: Mes
         let shared = owned;
         let result = match slot {
             // Frees the slot. The node may send the next snapshot when it receives the event below.
-            Ok(slot) => send_in_slot(&shared, slot, &message).await,
+            Ok(slot) => send_in_slot(&shared, slot, &message, snapshot).await,
             Err(error) => Err(error.to_owned()),
         };
         let (to, index) = (message.to, message.get_snapshot().get_metadata().index);
@@ -71,9 +72,14 @@ impl Slot {
     }
 }
 
-async fn send_in_slot(shared: &Shared, slot: Slot, message: &Message) -> Result<(), String> {
+async fn send_in_slot(
+    shared: &Shared,
+    slot: Slot,
+    message: &Message,
+    snapshot: OutgoingSnapshot,
+) -> Result<(), String> {
     let peer = &slot.peer;
-    let sent = peer.connections().run_until_cancelled_owned(send_file(shared, peer, message)).await;
+    let sent = peer.connections().run_until_cancelled_owned(send_file(shared, peer, message, snapshot)).await;
     let sent = sent.unwrap_or_else(|| Err(peer.why_cancelled().to_owned()));
     if let Err(error) = &sent {
         peer.record_error(format!("send a snapshot: {error}"));
@@ -81,19 +87,12 @@ async fn send_in_slot(shared: &Shared, slot: Slot, message: &Message) -> Result<
     sent
 }
 
-async fn send_file(shared: &Shared, peer: &Peer, message: &Message) -> Result<(), String> {
-    let (index, term) = (message.get_snapshot().get_metadata().index, message.get_snapshot().get_metadata().term);
-    let files = shared.snapshot_files.clone();
-    let opened = shared.tasks.spawn_blocking(move || files.open(index, term)).await.map_err(io::Error::other);
-    let (total_bytes, file) = opened.flatten().map_err(|error| format!("open the file: {error}"))?;
-    if total_bytes > FILE_BYTES_MAX {
-        return Err(format!("the file has {total_bytes} bytes, but the limit is {FILE_BYTES_MAX}"));
-    }
+async fn send_file(shared: &Shared, peer: &Peer, message: &Message, snapshot: OutgoingSnapshot) -> Result<(), String> {
     if !peer.may_connect() {
         return Err("the peer was unreachable a moment ago".to_owned());
     }
-    let (mut sender, connection): Connected<FileBody> =
-        connect(&shared.tls, peer).await.map_err(|error| error.to_string())?;
+    let connected = async { handshake(connect(&shared.tls, peer).await?).await };
+    let (mut sender, connection) = connected.await.map_err(|error| error.to_string())?;
     let mut frame = BytesMut::new();
     encode(&mut frame, shared.identity.boot(), peer.outbox.next_sequence(), message);
     if frame.len() > MESSAGE_FRAME_BYTES_MAX {
@@ -101,10 +100,11 @@ async fn send_file(shared: &Shared, peer: &Peer, message: &Message) -> Result<()
     }
     let (blocks_in, blocks) = mpsc::channel(BLOCKS_QUEUED_MAX);
     // The thread exits when the request body, which owns the receiver, is dropped.
-    drop(shared.tasks.spawn_blocking(move || read_file(file, total_bytes, &blocks_in)));
-    let meter = peer.snapshots.start_sending(total_bytes);
-    let body = FileBody { frame: Some(frame.freeze()), blocks, left_bytes: total_bytes, meter: meter.clone() };
-    let request = shared.identity.request_with(Method::POST, SNAPSHOT, peer.id, body);
+    drop(shared.tasks.spawn_blocking(move || write_blocks(snapshot.write, Blocks(blocks_in))));
+    let meter = peer.snapshots.start_sending(snapshot.about_bytes);
+    let body = FileBody { frame: Some(frame.freeze()), blocks, meter: meter.clone() };
+    let mut request = shared.identity.request_with(Method::POST, SNAPSHOT, peer.id, body);
+    request.headers_mut().insert(ABOUT_BYTES, snapshot.about_bytes.into());
     let exchanged = drive(connection, async {
         let response = sender.send_request(request).await.map_err(|error| format!("send the file: {error}"))?;
         read_response(response, RESPONSE_BYTES_MAX).await
@@ -122,30 +122,34 @@ async fn send_file(shared: &Shared, peer: &Peer, message: &Message) -> Result<()
     }
 }
 
-/// Reads the file in blocks, until its end or until the receiver of the blocks is dropped.
-fn read_file(file: Box<dyn Read + Send>, total_bytes: u64, blocks: &mpsc::Sender<io::Result<Bytes>>) {
-    let mut file = file.take(total_bytes);
-    loop {
-        let mut block = Vec::with_capacity(BLOCK_BYTES);
-        let block = match file.by_ref().take(BLOCK_BYTES as u64).read_to_end(&mut block) {
-            Ok(0) => return,
-            Ok(_) => Ok(Bytes::from(block)),
-            Err(error) => Err(error),
-        };
-        let has_failed = block.is_err();
-        if blocks.blocking_send(block).is_err() || has_failed {
-            return;
-        }
+/// Writes the file in blocks, until its end or until the receiver of the blocks is dropped.
+fn write_blocks(write: WriteSnapshot, blocks: Blocks) {
+    let mut out = BufWriter::with_capacity(BLOCK_BYTES, blocks);
+    if let Err(error) = write(&mut out).and_then(|()| out.flush()) {
+        // The transfer may have ended.
+        out.get_ref().0.blocking_send(Err(error)).ok();
+    }
+}
+
+/// The queue between the thread and the connection. A write waits while it is full.
+struct Blocks(mpsc::Sender<io::Result<Bytes>>);
+
+impl Write for Blocks {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        let block = &bytes[..bytes.len().min(BLOCK_BYTES)];
+        self.0.blocking_send(Ok(Bytes::copy_from_slice(block))).map_err(|_| io::ErrorKind::BrokenPipe)?;
+        Ok(block.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
     }
 }
 
 /// The body of the request: the frame, then the file.
-///
-/// It fails if the file is shorter than its stated size.
 struct FileBody {
     frame: Option<Bytes>,
     blocks: mpsc::Receiver<io::Result<Bytes>>,
-    left_bytes: u64,
     meter: Arc<Meter>,
 }
 
@@ -158,23 +162,11 @@ impl Body for FileBody {
         if let Some(frame) = this.frame.take() {
             return Poll::Ready(Some(Ok(Frame::data(frame))));
         }
-        if this.left_bytes == 0 {
+        let Some(block) = ready!(this.blocks.poll_recv(context)).transpose()? else {
+            this.meter.complete();
             return Poll::Ready(None);
-        }
-        let block = match ready!(this.blocks.poll_recv(context)) {
-            Some(block) => block?,
-            None => return Poll::Ready(Some(Err(io::ErrorKind::UnexpectedEof.into()))),
         };
-        this.left_bytes -= block.len() as u64;
         this.meter.add(block.len() as u64);
         Poll::Ready(Some(Ok(Frame::data(block))))
-    }
-
-    fn is_end_stream(&self) -> bool {
-        self.frame.is_none() && self.left_bytes == 0
-    }
-
-    fn size_hint(&self) -> SizeHint {
-        SizeHint::with_exact(self.frame.as_ref().map_or(0, |frame| frame.len() as u64) + self.left_bytes)
     }
 }

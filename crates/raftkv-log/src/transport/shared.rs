@@ -5,8 +5,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use prometheus_client::metrics::gauge::Gauge;
 use raft::eraftpb::Message;
-use raftkv_net::Tls;
-use tokio::sync::{Semaphore, mpsc};
+use raftkv_net::{Connection, Tls};
+use tokio::sync::{Mutex, Semaphore, mpsc};
 use tokio_util::sync::CancellationToken;
 
 use super::Settings;
@@ -33,6 +33,8 @@ pub struct Shared {
     pub snapshot_files: Arc<dyn SnapshotFiles>,
     /// The number of inbound peer connections.
     pub connections: Gauge,
+    /// Passes reverse connections to the listener. While it is full, the peers get no new spares.
+    pub reversed: (mpsc::Sender<Connection>, Mutex<mpsc::Receiver<Connection>>),
     /// One permit for each byte of a request body.
     pub body_bytes: Semaphore,
     /// One permit for each snapshot that this member sends.
@@ -50,6 +52,7 @@ impl Shared {
             settings;
         let identity = LocalIdentity::new(id, bootstrap_hash, &process, &urls).replacing(replaces);
         cluster_id.into_iter().for_each(|cluster_id| identity.set_cluster_id(cluster_id));
+        let (reversed_in, reversed) = mpsc::channel(1);
         Arc::new(Shared {
             identity,
             metrics,
@@ -58,6 +61,7 @@ impl Shared {
             tasks: Tasks::new(stop),
             snapshot_files: snapshots,
             connections: Gauge::default(),
+            reversed: (reversed_in, Mutex::new(reversed)),
             body_bytes: Semaphore::new(BODY_BYTES_MAX),
             snapshots_sending: Arc::new(Semaphore::new(SENDING_MAX)),
             snapshots_receiving: Arc::new(Semaphore::new(RECEIVING_MAX)),

@@ -56,7 +56,8 @@ impl StartupPort {
 
 /// Answers one connection as a member that is loading its data, and records the caller.
 pub async fn record_caller(connection: Connection, callers: Callers) {
-    Reporter { report: watch::channel(Report::Loading).1, callers }.serve(connection, CancellationToken::new()).await;
+    let report = watch::channel(Report::Loading { directory_id: 0, boot: 0 }).1;
+    Reporter { report, callers }.serve(connection, CancellationToken::new()).await;
 }
 
 #[derive(Clone)]

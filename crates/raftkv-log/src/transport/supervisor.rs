@@ -3,12 +3,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
 
-use super::handshake::Requester;
-use super::outbox::PIPELINE_WORKERS;
+use super::discover::{discover, find_duplicate};
+use super::handshake::{Incarnation, Requester};
 use super::peer::Peer;
-use super::rejection::RequestError;
+use super::rejection::{PeerRejection, RequestError};
 use super::shared::Shared;
-use super::{locked, pipeline, probe, stream};
+use super::{locked, probe, stream};
 use crate::cluster::{ClusterId, Member, PeerUrl};
 use crate::metrics::{self, Metrics};
 use crate::status::PeerStatus;
@@ -80,6 +80,9 @@ impl Supervisor {
         let Requester { id, cluster_id, sender, urls } = requester;
         let incarnation = sender.incarnation;
         let known_peers = &self.shared.known_peers;
+        if !known_peers.contains(id, incarnation) {
+            self.reject_copy(id, incarnation).await?;
+        }
         known_peers.check(&self.shared.events, id, &sender).await?;
         let mut peers = locked(&self.peers);
         if !known_peers.contains(id, incarnation) {
@@ -103,6 +106,19 @@ impl Supervisor {
         Ok(peer)
     }
 
+    /// Rejects a new process of a peer if another one with its data directory responds at the
+    /// peer's address.
+    async fn reject_copy(&self, id: u64, Incarnation { directory_id, boot }: Incarnation) -> Result<(), PeerRejection> {
+        let Some(peer) = self.peer(id) else { return Ok(()) };
+        let urls = Vec::from_iter(peer.urls().into_iter().map(|(_, url)| url));
+        let discover = async |url| discover(&self.shared.tls, &url).await;
+        let Some(url) = find_duplicate(&urls, directory_id, boot, discover).await else { return Ok(()) };
+        if peer.log_throttles.superseded.is_due() {
+            tracing::warn!(peer = id, "rejected a copy of the member that runs at {url}");
+        }
+        Err(PeerRejection::Superseded)
+    }
+
     /// Sets the cluster ID, and resets the peers that reported a different one.
     pub fn set_cluster_id(self: &Arc<Self>, cluster_id: ClusterId) {
         let identity = &self.shared.identity;
@@ -124,9 +140,6 @@ impl Supervisor {
         let peer = Arc::new(Peer::new(id, urls, is_listed, &shared.metrics, tasks.stop.child_token()));
         tasks.spawn_until(&peer.stop, self.clone().keep_stream_open(peer.clone()));
         tasks.spawn_until(&peer.stop, probe::run(shared.clone(), peer.clone()));
-        for _ in 0..PIPELINE_WORKERS {
-            tasks.spawn_until(&peer.stop, pipeline::run_worker(shared.clone(), peer.clone()));
-        }
         peer
     }
 

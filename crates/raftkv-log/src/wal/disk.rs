@@ -22,7 +22,7 @@ pub trait Disk: Send + Sync {
     fn open(&self, path: &Path) -> Result<Box<dyn DiskFile>, DiskError>;
     /// Creates a file for reading and writing. An existing file is an error.
     fn create(&self, path: &Path) -> Result<Box<dyn DiskFile>, DiskError>;
-    /// Renames a file atomically, replacing any file at `to`.
+    /// Renames a file or a directory atomically, replacing any file at `to`.
     fn rename(&self, from: &Path, to: &Path) -> Result<(), DiskError>;
     fn remove(&self, path: &Path) -> Result<(), DiskError>;
     /// Makes the file names in a directory durable.
@@ -31,6 +31,10 @@ pub trait Disk: Send + Sync {
     fn size(&self, path: &Path) -> Result<Option<u64>, DiskError>;
     /// Returns the free space of the file system that contains `dir`.
     fn free_bytes(&self, dir: &Path) -> Result<u64, DiskError>;
+    /// Returns whether something is mounted at `dir`, so that it cannot be renamed.
+    fn is_mount_point(&self, _dir: &Path) -> bool {
+        false
+    }
     /// Returns a random number. As a file's salt, it distinguishes new content from stale bytes.
     fn random(&self) -> Result<u64, getrandom::Error>;
 }
@@ -154,6 +158,13 @@ impl Disk for RealDisk {
     fn free_bytes(&self, dir: &Path) -> Result<u64, DiskError> {
         let stats = rustix::fs::statvfs(dir).map_err(io::Error::from).map_err(failed("find free space", dir))?;
         Ok(stats.f_bavail * stats.f_frsize)
+    }
+
+    fn is_mount_point(&self, dir: &Path) -> bool {
+        // Device numbers miss a bind mount. A rename across mounts fails even before the kernel
+        // looks for the file.
+        let renamed = fs::rename(dir.join("no-such-file"), dir.with_file_name("no-such-file"));
+        renamed.is_err_and(|error| error.kind() == io::ErrorKind::CrossesDevices)
     }
 
     fn random(&self) -> Result<u64, getrandom::Error> {

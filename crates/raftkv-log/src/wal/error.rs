@@ -5,10 +5,11 @@
 use std::path::PathBuf;
 
 use super::disk::DiskError;
+use super::mark::{Mark, Marked};
 
 /// What an operator can do about lost or corrupt files.
-const REPLACE_OR_RESTORE: &str = "if the other members of the cluster have a quorum, move the data directory \
-                                  aside and start again to rejoin; otherwise keep it, and recover or restore a backup";
+const REPLACE_OR_RESTORE: &str = "if the other members of the cluster have a quorum, the next start sets the files \
+                                  aside and rejoins; otherwise keep them, and recover or restore a backup";
 
 /// An error in a member's data directory: its log, its snapshots or its identity file.
 #[derive(Debug, thiserror::Error)]
@@ -29,10 +30,8 @@ pub enum Error {
     OtherFormat { file: PathBuf, version: u32 },
     #[error("{} is missing, but {} has data; {REPLACE_OR_RESTORE}", identity.display(), data.display())]
     IdentityMissing { identity: PathBuf, data: PathBuf },
-    #[error("disaster recovery of {} was interrupted", .0.display())]
-    RecoveryInterrupted(PathBuf),
-    #[error("the restore into {} did not finish; restore the backup again", .0.display())]
-    RestoreUnfinished(PathBuf),
+    #[error("{0}")]
+    Marked(Marked),
     #[error(
         "the log in {} is missing; check that its volume is mounted. If the log is lost and the other members of the \
          cluster have a quorum, move the data directory aside and start again to rejoin",
@@ -62,6 +61,14 @@ pub enum Error {
 }
 
 impl Error {
+    /// Returns the mark for a directory that has caused this error. An I/O error says nothing about
+    /// the data, and a log that is missing as a whole may be on a volume that is not mounted yet.
+    pub(crate) fn mark(&self) -> Option<Mark> {
+        let is_corrupt =
+            matches!(self, Error::Corrupt { .. } | Error::IdentityMissing { .. } | Error::SnapshotMissing { .. });
+        is_corrupt.then_some(Mark::Corrupt)
+    }
+
     /// Returns true if the disk is full or a disk quota is exceeded.
     pub fn is_disk_full(&self) -> bool {
         matches!(self, Error::Disk(error) | Error::SnapshotTooLarge { source: error, .. } if error.is_disk_full())

@@ -15,11 +15,7 @@ use crate::cluster::{ClusterId, format_cluster_ids, parse_cluster_ids};
 const LOCK: &str = "LOCK";
 /// The name of the identity file within a data directory.
 pub const IDENTITY: &str = "identity";
-/// The staging directory of the replacement cluster. It exists only during disaster recovery.
-pub const UNFINISHED_RECOVERY: &str = "new-cluster";
-/// Marks a directory whose restore has not finished. A member refuses to start while it exists.
-pub const UNFINISHED_RESTORE: &str = "unfinished-restore";
-const VERSION: u32 = 3;
+const VERSION: u32 = 4;
 const TITLE: &str = "raftkv identity, format ";
 
 /// The name of the log directory within a data directory.
@@ -69,22 +65,14 @@ pub struct Identity {
     pub replaces: Vec<ClusterId>,
     /// The log was created. If it is missing now, it was lost.
     pub has_log: bool,
-    /// The member was permanently removed from the cluster.
-    pub is_removed: bool,
 }
 
 impl Identity {
     /// Reads the identity of a data directory. Returns `None` if the directory was never used. A
     /// log without an identity is an error.
     pub fn load(disk: &dyn Disk, data_dir: &Path) -> Result<Option<Identity>, Error> {
-        if disk.size(&data_dir.join(UNFINISHED_RESTORE))?.is_some() {
-            return Err(Error::RestoreUnfinished(data_dir.to_owned()));
-        }
         let path = data_dir.join(IDENTITY);
         if disk.size(&path)?.is_none() {
-            if disk.size(&data_dir.join(UNFINISHED_RECOVERY))?.is_some() {
-                return Err(Error::RecoveryInterrupted(data_dir.to_owned()));
-            }
             let (log, snapshots) = (data_dir.join(LOG_DIR), data_dir.join(SNAPSHOT_DIR));
             let data = match (segment::ids(disk, &log)?.is_empty(), disk.list(&snapshots)?.is_empty()) {
                 (true, true) => return Ok(None),
@@ -124,11 +112,6 @@ impl Identity {
         Ok(identity)
     }
 
-    /// Records that the member was removed. This is durable when it returns.
-    pub fn record_removal(self, disk: &dyn Disk, data_dir: &Path) -> Result<(), Error> {
-        Identity { is_removed: true, ..self }.save(disk, data_dir)
-    }
-
     /// Writes the file. It is durable when this returns.
     pub fn save(&self, disk: &dyn Disk, data_dir: &Path) -> Result<(), Error> {
         let (path, new) = (data_dir.join(IDENTITY), data_dir.join("identity.new"));
@@ -149,13 +132,13 @@ impl Identity {
     }
 
     fn to_text(&self) -> String {
-        let Identity { bootstrap_hash, member, directory_id, cluster_id, replaces, has_log, is_removed } = self;
+        let Identity { bootstrap_hash, member, directory_id, cluster_id, replaces, has_log } = self;
         let cluster_id = cluster_id.map_or(0, ClusterId::get);
         let replaces = format_cluster_ids(replaces);
-        let [log, removed] = [has_log, is_removed].map(|flag| u64::from(*flag));
+        let log = u8::from(*has_log);
         let lines = format!(
             "{TITLE}{VERSION}\ncluster {bootstrap_hash:016x}\nmember {member}\nnonce {directory_id:016x}\n\
-             store {cluster_id:016x}\nreplaces {replaces}\nlog {log}\nremoved {removed}\n"
+             store {cluster_id:016x}\nreplaces {replaces}\nlog {log}\n"
         );
         let crc = crc32c::crc32c(lines.as_bytes());
         format!("{lines}crc32c {crc:08x}\n")
@@ -184,8 +167,8 @@ impl Identity {
             let (bootstrap_hash, member) = (number(text("cluster")?, 16)?, number(text("member")?, 10)?);
             let (directory_id, cluster_id) = (number(text("nonce")?, 16)?, ClusterId::new(number(text("store")?, 16)?));
             let replaces = parse_cluster_ids(text("replaces")?)?;
-            let (has_log, is_removed) = (text("log")? == "1", text("removed")? == "1");
-            Some(Identity { bootstrap_hash, member, directory_id, cluster_id, replaces, has_log, is_removed })
+            let has_log = text("log")? == "1";
+            Some(Identity { bootstrap_hash, member, directory_id, cluster_id, replaces, has_log })
         };
         match version.and_then(|_| identity()) {
             Some(identity) => Ok(identity),
@@ -204,27 +187,18 @@ mod tests {
     use super::super::disk_memory::MemoryDisk;
     use super::*;
 
-    const TEXT: &str = "raftkv identity, format 3\n\
+    const TEXT: &str = "raftkv identity, format 4\n\
                         cluster 00000000000000c1\n\
                         member 3\n\
                         nonce 0123456789abcdef\n\
                         store 00000000000000a7\n\
                         replaces 0000000000000000\n\
                         log 1\n\
-                        removed 0\n\
-                        crc32c 5276dcd3\n";
+                        crc32c 9da01e4e\n";
 
     fn identity() -> Identity {
         let (directory_id, cluster_id) = (0x0123_4567_89ab_cdef, ClusterId::new(0xa7));
-        Identity {
-            bootstrap_hash: 0xc1,
-            member: 3,
-            directory_id,
-            cluster_id,
-            replaces: Vec::new(),
-            has_log: true,
-            is_removed: false,
-        }
+        Identity { bootstrap_hash: 0xc1, member: 3, directory_id, cluster_id, replaces: Vec::new(), has_log: true }
     }
 
     #[test]
@@ -235,9 +209,6 @@ mod tests {
         let recovered = Identity { replaces, ..identity() };
         assert!(recovered.to_text().contains("\nreplaces 0000000000000001,0000000000000002\n"));
         assert_eq!(Identity::parse(recovered.to_text().as_bytes(), PathBuf::new()).unwrap(), recovered);
-        let removed = Identity { is_removed: true, ..identity() };
-        assert!(removed.to_text().contains("\nlog 1\nremoved 1\ncrc32c "), "{}", removed.to_text());
-        assert_eq!(Identity::parse(removed.to_text().as_bytes(), PathBuf::new()).unwrap(), removed);
     }
 
     #[test]

@@ -18,8 +18,8 @@
 //!    segments, `spare` prepares the next segment, and [`writer`] runs the log on its own thread.
 //! 2. Read: `recovery` reads the segments back with `frame_reader`, `replay` applies their records,
 //!    and `entries` returns the entries.
-//! 3. [`snapshot`] stores the files that replace compacted entries. [`identity`] protects the data
-//!    directory.
+//! 3. [`snapshot`] stores the files that replace compacted entries. [`identity`] and [`mark`]
+//!    protect the data directory.
 
 pub mod disk;
 #[cfg(any(test, feature = "testing"))]
@@ -33,6 +33,7 @@ mod frame_reader;
 pub mod fuzzing;
 pub mod identity;
 mod log;
+pub mod mark;
 pub mod record;
 mod recovery;
 mod replay;

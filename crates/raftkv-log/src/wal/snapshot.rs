@@ -14,7 +14,7 @@ mod synced_appender;
 #[cfg(test)]
 mod tests;
 
-use std::io::{self, Read};
+use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -76,6 +76,16 @@ impl Snapshots {
         Ok(size_bytes)
     }
 
+    /// Writes a snapshot to a stream, without using the disk.
+    pub fn send(
+        &self,
+        meta: &Meta,
+        stream: &mut dyn io::Write,
+        write_data: impl FnOnce(&mut dyn io::Write) -> io::Result<()>,
+    ) -> Result<(), Error> {
+        send(meta, self.disk.random().map_err(Error::Random)?, stream, write_data)
+    }
+
     /// Opens the directory without modifying it, because a running member may be using it.
     pub fn open_read_only(disk: Arc<dyn Disk>, data_dir: &Path) -> Self {
         Snapshots { disk, dir: data_dir.join(SNAPSHOT_DIR), next_number: Arc::default() }
@@ -84,12 +94,6 @@ impl Snapshots {
     /// Starts to receive a snapshot from another member.
     pub fn receive(&self) -> Result<Incoming, Error> {
         Ok(Incoming { unfinished: Unfinished::create(self)?, failed: false })
-    }
-
-    /// Opens the file of a snapshot for sending. It stays readable if it is purged meanwhile.
-    pub fn open_file(&self, index: u64, term: u64) -> Result<SnapshotFile, Error> {
-        let file = self.disk.open(&self.path(index, term))?;
-        Ok(SnapshotFile { size_bytes: file.size()?, file, offset: 0 })
     }
 
     /// Opens a snapshot for restoring. Truncation is detected only when the reader reaches the end.
@@ -291,27 +295,5 @@ impl Incoming {
         })?;
         self.unfinished.publish(&meta)?;
         Ok(meta)
-    }
-}
-
-/// A snapshot file opened for sending. The receiver verifies it.
-pub struct SnapshotFile {
-    file: Box<dyn DiskFile>,
-    size_bytes: u64,
-    offset: u64,
-}
-
-impl SnapshotFile {
-    pub fn size_bytes(&self) -> u64 {
-        self.size_bytes
-    }
-}
-
-impl Read for SnapshotFile {
-    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        let len = buffer.len().min(usize::try_from(self.size_bytes - self.offset).unwrap_or(usize::MAX));
-        self.file.read_at(self.offset, &mut buffer[..len]).map_err(io::Error::other)?;
-        self.offset += len as u64;
-        Ok(len)
     }
 }

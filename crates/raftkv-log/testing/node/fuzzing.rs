@@ -181,8 +181,7 @@ impl TestNode {
                 self.core.propose_notice(&Notice::Probe).ok();
             }
             236..=243 => self.take_snapshot(),
-            244..=249 => self.finish_snapshot(u64::from(choice)),
-            250..=251 => self.core.forget_snapshot(),
+            244..=251 => self.finish_snapshot(u64::from(choice)),
             252..=253 => self.lose_power(),
             _ => self.persist(usize::MAX),
         }
@@ -361,7 +360,7 @@ impl TestNode {
         if keep_from > self.core.compacted_to().index {
             self.writing.push_back(DiskWrite::Compaction(keep_from));
         }
-        self.core.compact(metadata(&meta), keep_from);
+        self.core.shrink(keep_from, 0);
         self.disk.snapshot = meta;
     }
 
@@ -388,11 +387,7 @@ impl Disk {
             seed: 7,
             message_bytes_max: 1 << 20,
         };
-        let mut core = Core::new(start);
-        if snapshot.index > BOOTSTRAP.index {
-            core.compact(metadata(&snapshot), base.index);
-        }
-        (core, members)
+        (Core::new(start), members)
     }
 
     fn write(&mut self, write: Append, restored: Option<Meta>) {
@@ -490,7 +485,7 @@ pub fn seeds() -> [Vec<Vec<u8>>; 3] {
     let member = |id| Member { id, urls: vec![PeerUrl::parse("http://b:1").expect("a URL")] };
     let request = RequestId { node: 2, boot: 1, counter: 1 };
     let directory = Some(Directory { directory_id: 7, command_format: 1 });
-    let join_request = JoinRequest { id: 0, urls: member(5).urls, stays_learner: false, directory };
+    let join_request = JoinRequest { id: 0, urls: member(5).urls, stays_learner: false, directory, replaces: None };
     let changes = [
         Change::Add(member(5)),
         Change::Move(member(2)),
@@ -503,7 +498,7 @@ pub fn seeds() -> [Vec<Vec<u8>>; 3] {
         changes.map(|change| serde_json::to_vec(&LoggedChange { request, change }).expect("plain data")).into();
     let view = ClusterView { cluster_id: ClusterId::new(9), ..node.members.view(1, 7) };
     let empty = EmptyDirectory { listed: vec![member(1)], former_peers: member(2).urls, ..EmptyDirectory::default() };
-    let reports = [Report::Loading, Report::Empty(empty), Report::Member(view)];
+    let reports = [Report::Loading { directory_id: 7, boot: 1 }, Report::Empty(empty), Report::Member(view)];
     changes.extend(reports.map(|report| serde_json::to_vec(&report).expect("plain data")));
     [vec![events], vec![serde_json::to_vec(&meta).expect("plain data")], changes]
 }

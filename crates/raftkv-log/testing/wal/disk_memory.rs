@@ -176,6 +176,13 @@ impl MemoryDisk {
         shared.files.insert(id, Content { bytes, durable_len, ..Content::default() });
     }
 
+    /// Deletes a directory with all files below it, durably.
+    pub fn delete_tree(&self, dir: &Path) {
+        let mut shared = self.shared();
+        shared.names.retain(|path, _| !path.starts_with(dir));
+        shared.durable_names.retain(|path, _| !path.starts_with(dir));
+    }
+
     /// Flips one bit of a file: bit `bit % 8` of byte `bit / 8`.
     pub fn flip(&self, path: &Path, bit: u64) {
         let mut bytes = self.content(path).expect("the file to corrupt exists");
@@ -232,9 +239,9 @@ impl Change {
                 names.insert(path.clone(), *id);
             }
             Change::Rename(from, to) => {
-                if let Some(id) = names.remove(from) {
-                    names.insert(to.clone(), id);
-                }
+                let moved = Vec::from_iter(names.extract_if(.., |path, _| path.starts_with(from)));
+                let renamed = |path: PathBuf| to.iter().chain(path.iter().skip(from.iter().count())).collect();
+                names.extend(moved.into_iter().map(|(path, id)| (renamed(path), id)));
             }
             Change::Unlink(path) => {
                 names.remove(path);
@@ -259,6 +266,12 @@ impl Shared {
     fn change(&mut self, path: &Path, change: Change) {
         change.apply(&mut self.names);
         self.changes.push((path.parent().unwrap_or(path).to_owned(), change));
+    }
+
+    fn sync_dir(&mut self, dir: &Path) {
+        for (_, change) in self.changes.extract_if(.., |(of, _)| of == dir) {
+            change.apply(&mut self.durable_names);
+        }
     }
 
     fn extend(&mut self, id: u64, len: usize, operation: &'static str, path: &Path) -> Result<(), DiskError> {
@@ -345,9 +358,11 @@ impl Disk for MemoryDisk {
 
     fn rename(&self, from: &Path, to: &Path) -> Result<(), DiskError> {
         operate(&mut self.shared(), "rename", from, |shared| {
-            if !shared.names.contains_key(from) {
+            if !shared.names.keys().any(|path| path.starts_with(from)) {
                 return Err(error("rename", from, io::ErrorKind::NotFound.into()));
             }
+            // Changes are kept by path, so those within a directory cannot wait beyond its rename.
+            shared.sync_dir(from);
             shared.change(from, Change::Rename(from.to_owned(), to.to_owned()));
             Ok(())
         })
@@ -367,10 +382,7 @@ impl Disk for MemoryDisk {
         let mut shared = self.shared();
         // After a failed sync, the next crash decides which names are durable.
         shared.count_operation("sync directory", dir).map_err(|(_, error)| error)?;
-        let (here, elsewhere) = std::mem::take(&mut shared.changes).into_iter().partition(|(of, _)| of == dir);
-        shared.changes = elsewhere;
-        let here: Vec<(PathBuf, Change)> = here;
-        here.iter().for_each(|(_, change)| change.apply(&mut shared.durable_names));
+        shared.sync_dir(dir);
         Ok(())
     }
 

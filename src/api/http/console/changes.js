@@ -59,8 +59,7 @@ class Feed {
     for (let chunk; !(chunk = await reader.read()).done;) {
       const events = (rest + chunk.value).split('\n\n');
       rest = events.pop();
-      this.#lastId =
-        events.findLast((event) => !event.startsWith('event: error'))?.match(/^id: (.*)/m)[1] ?? this.#lastId;
+      this.#lastId = events.findLast((event) => /^id: /m.test(event))?.match(/^id: (.*)/m)[1] ?? this.#lastId;
       const changes = events.filter((event) => event.startsWith('event: put') || event.startsWith('event: delete'));
       this.total += changes.length;
       this.#unparsed = [...this.#unparsed, ...changes.slice(-ROWS_MAX)].slice(-ROWS_MAX);

@@ -41,7 +41,7 @@ pub async fn add(mut request: Request<'_>) -> HandlerResult {
     request.headers.once()?;
     request.end()?;
     let urls = read_urls(request.client, request.body).await?;
-    let join_request = JoinRequest { id: 0, urls, stays_learner, directory: None };
+    let join_request = JoinRequest { urls, stays_learner, ..JoinRequest::default() };
     let membership = request.kv.membership().await.map_err(ApiError::write)?;
     let Revisioned { header, value: id } =
         membership.reconfigure(Change::Join(join_request)).await.map_err(ApiError::change)?;

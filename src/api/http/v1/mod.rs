@@ -37,7 +37,7 @@ use crate::api::Api;
 use crate::api::client::Client;
 use crate::api::error::ApiError;
 use crate::api::large;
-use crate::api::response::{BYTES, HttpResponse, JSON, ResponseBody, ResponseBuilder};
+use crate::api::response::{BYTES, EVENTS, HttpResponse, JSON, RECONNECT, ResponseBody, ResponseBuilder};
 
 pub const PREFIX: &str = "/v1/";
 
@@ -116,6 +116,7 @@ pub async fn respond(
     let HttpRequest { client, method, uri, headers, body } = request;
     let (api, path) = (&*client.api, &uri.path()[PREFIX.len()..]);
     let is_idempotent = headers.is_idempotent();
+    let is_event_source = path == "watch" && headers.accept.as_ref() == Some(&EVENTS);
     let result = match kv.and_then(|kv| Ok((kv, Parameters::parse(uri.query())?))) {
         Ok((kv, parameters)) => {
             route(Request { api, client, kv, events, method, headers, parameters, body }, path).await
@@ -125,6 +126,9 @@ pub async fn respond(
     let at = |header: Header| builder.raft(header, api.service.leadership().leader).store_revision(header.revision);
     let Success { status, header, etag, content } = match result {
         Ok(success) => success,
+        Err(rejection) if is_event_source && rejection.status == StatusCode::SERVICE_UNAVAILABLE => {
+            return at(api.service.position()).content(StatusCode::OK, EVENTS, RECONNECT);
+        }
         Err(rejection) => {
             let header = rejection.header.unwrap_or_else(|| api.service.position());
             return at(header).problem(&rejection, !is_read(method), is_idempotent);

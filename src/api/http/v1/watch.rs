@@ -3,6 +3,8 @@
 //!
 //! An event ID is `REVISION.N.CLUSTER`, for the Nth change in a revision. A client can resume after
 //! its last ID on any member. It gets an error if the cluster was re-created.
+//!
+//! A member that is unavailable would show no changes, so it ends its watches and rejects new ones.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,20 +13,18 @@ use async_stream::stream;
 use bytes::Bytes;
 use futures_util::{Stream, StreamExt};
 use hyper::StatusCode;
-use hyper::header::HeaderValue;
-use raftkv_kv::{self as kv, ClusterId, Header, KeyRange, Revisioned, WatchPosition, Watcher};
+use raftkv_kv::{self as kv, ClusterId, Header, KeyRange, Rejection, Revisioned, WatchPosition, Watcher};
 use tokio::time::{Instant, MissedTickBehavior, interval, timeout_at};
 
 use super::events::{Encoded, Format, SharedEvents, encode_poll, id};
 use super::{Content, HandlerResult, Request, Success};
+use crate::api::availability::Period;
 use crate::api::client::Client;
 use crate::api::error::ApiError;
-use crate::api::response::ResponseBody;
+use crate::api::response::{EVENTS, RECONNECT, ResponseBody};
 
 /// Interval between progress events. They keep proxies from closing an idle stream.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
-
-const EVENTS: HeaderValue = HeaderValue::from_static("text/event-stream");
 
 pub async fn get(mut request: Request<'_>) -> HandlerResult {
     let parameters = &mut request.parameters;
@@ -33,6 +33,10 @@ pub async fn get(mut request: Request<'_>) -> HandlerResult {
     let (prev, wait_millis) = (parameters.flag("prev")?, parameters.millis("wait")?);
     let last = parameters.bytes("last_event_id");
     parameters.end()?;
+    let period = request.api.availability.period();
+    if !period.is_available {
+        return Err(no_leader());
+    }
     let header = request.headers.last_event_id.as_ref().map(|id| id.as_bytes());
     // The header wins: a reconnecting browser reuses the URL, and sends the last event ID.
     let watch = match header.or(last.as_deref()) {
@@ -48,7 +52,7 @@ pub async fn get(mut request: Request<'_>) -> HandlerResult {
     let cluster_id = request.api.service.cluster_id().await.map_err(ApiError::read_failed)?;
     let format = if wait_millis.is_some() { Format::LongPoll { prev } } else { Format::Stream { prev } };
     let mut reader =
-        Reader { watcher, client: request.client.clone(), events: request.events.clone(), format, cluster_id };
+        Reader { watcher, client: request.client.clone(), events: request.events.clone(), format, cluster_id, period };
     if let Some(millis) = wait_millis {
         return wait(reader, Duration::from_millis(millis), header).await;
     }
@@ -64,12 +68,30 @@ struct Reader {
     events: Arc<SharedEvents>,
     format: Format,
     cluster_id: ClusterId,
+    period: Period,
 }
 
 impl Reader {
     async fn next(&mut self) -> Result<Option<Encoded>, kv::Error> {
         self.events.next(&mut self.watcher, self.format, self.cluster_id, self.client.account()).await
     }
+
+    /// Waits until there may be new events. Returns false if the client has left, the server stops,
+    /// or the member has become unavailable.
+    async fn changed(&mut self) -> bool {
+        let changed = self.period.ended.run_until_cancelled(self.watcher.changed());
+        self.client.wait(changed).await.flatten().is_some()
+    }
+
+    /// Returns an event with the position at which the client can resume.
+    fn progress(&mut self) -> String {
+        let (id, seen) = (id(self.watcher.position(), self.cluster_id), self.watcher.seen());
+        format!("event: progress\nid: {id}\ndata: {{\"revision\":{seen}}}\n\n")
+    }
+}
+
+fn no_leader() -> ApiError {
+    ApiError::read_failed(kv::Error::NotApplied(Rejection::NoLeader))
 }
 
 /// Responds with the first events, or with none after `time` or on shutdown.
@@ -79,17 +101,19 @@ async fn wait(mut reader: Reader, time: Duration, header: Header) -> HandlerResu
         if let Some(found) = reader.next().await.map_err(ApiError::read_failed)? {
             break found;
         }
-        let watcher = &mut reader.watcher;
-        let changed = timeout_at(deadline, reader.client.wait(watcher.changed())).await;
-        if !matches!(changed, Ok(Some(()))) {
-            let (next, revision) = (watcher.position(), watcher.seen());
+        if timeout_at(deadline, reader.changed()).await != Ok(true) {
+            if reader.period.ended.is_cancelled() {
+                return Err(no_leader());
+            }
+            let (next, revision) = (reader.watcher.position(), reader.watcher.seen());
             break Encoded { text: encode_poll(&[], revision, next, reader.cluster_id, false).into(), revision };
         }
     };
     Ok(Success::new(StatusCode::OK, Header { revision, ..header }, Content::Json(text)))
 }
 
-/// Returns events until the client leaves, the server stops, or the position is compacted.
+/// Returns events until the client leaves, the server stops or becomes unavailable, or the position
+/// is compacted.
 fn events(mut reader: Reader, first: Option<Encoded>) -> impl Stream<Item = Bytes> {
     stream! {
         let mut progress = interval(PROGRESS_INTERVAL);
@@ -101,14 +125,16 @@ fn events(mut reader: Reader, first: Option<Encoded>) -> impl Stream<Item = Byte
                 Ok(None) => {}
                 Err(error) => return yield encode_error(error),
             }
-            let is_progress_due = tokio::select! {
+            let changed = tokio::select! {
                 biased;
-                changed = reader.client.wait(reader.watcher.changed()) => if changed.is_some() { false } else { return },
-                _ = progress.tick() => true,
+                changed = reader.changed() => Some(changed),
+                _ = progress.tick() => None,
             };
-            if is_progress_due {
-                let (id, seen) = (id(reader.watcher.position(), reader.cluster_id), reader.watcher.seen());
-                yield format!("event: progress\nid: {id}\ndata: {{\"revision\":{seen}}}\n\n").into();
+            match changed {
+                Some(true) => {}
+                Some(false) if reader.period.ended.is_cancelled() => return yield (reader.progress() + RECONNECT).into(),
+                Some(false) => return,
+                None => yield reader.progress().into(),
             }
             found = reader.next().await;
         }

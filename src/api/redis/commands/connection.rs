@@ -70,7 +70,7 @@ pub async fn hello(api: &Api, client: &mut Client, arguments: &[Bytes]) -> Resul
         ("id", Frame::Integer(client.id.cast_signed())),
         ("mode", Frame::text("standalone")),
         // Any member with a leader accepts any command.
-        ("role", Frame::text(if client.period.has_leader { "master" } else { "replica" })),
+        ("role", Frame::text(if client.period.is_available { "master" } else { "replica" })),
         ("modules", Frame::Array(Vec::new())),
     ];
     Ok(Frame::Map(facts.into_iter().map(|(name, value)| (Frame::text(name), value)).collect()))

@@ -20,7 +20,7 @@ const SUBSCRIBER_PING: Command = other("PING", -1, Run::Stateless(subscriber_pin
 pub fn restrict(client: &mut Client, command: &'static Command) -> Result<&'static Command, Frame> {
     // Some clients try the next Sentinel after a reply without an address, but not after an error.
     // So their handshake must work.
-    if !client.period.has_leader && !command.is_public() && !matches!(command.name, "CLIENT" | "INFO" | "SENTINEL") {
+    if !client.period.is_available && !command.is_public() && !matches!(command.name, "CLIENT" | "INFO" | "SENTINEL") {
         client.has_quit = true;
         return Err(Frame::Error("TRYAGAIN not applied: this member has no leader; use another member".to_owned()));
     }
@@ -70,7 +70,7 @@ pub fn role(api: &Api) -> Frame {
 
 /// Returns the Replication section of `INFO`.
 pub fn replication(api: &Api, client: &Client) -> Vec<(&'static str, String)> {
-    let mut facts = match client.period.has_leader {
+    let mut facts = match client.period.is_available {
         true => vec![("role", "master".to_owned())],
         false => vec![("role", "slave".to_owned()), ("master_link_status", "down".to_owned())],
     };
@@ -91,7 +91,7 @@ pub async fn sentinel(api: &Api, client: &Client, arguments: &[Bytes]) -> Result
         _ => return Ok(unsupported()),
     };
     let node = api.service.status().await?.node;
-    let master = client.sentinel.update_master(&node).filter(|_| client.period.has_leader);
+    let master = client.sentinel.update_master(&node).filter(|_| client.period.is_available);
     let others: Vec<_> = node.members.iter().filter(|member| member.id != node.id).filter_map(Endpoint::of).collect();
     let describe_master = |master: &Endpoint| {
         let quorum = node.members.iter().filter(|member| member.votes).count() / 2 + 1;

@@ -570,7 +570,7 @@ fn follower_reaches_snapshot_while_it_is_sent() {
     let mut core = new_core(&[1, 2], &[3]);
     core.campaign();
     settle(&mut core, &[2]);
-    core.compact(SnapshotMetadata { index: 2, term: 2, ..bootstrap(&[1, 2], &[3]) }, 2);
+    core.shrink(2, 0);
     for delivered in [false, true] {
         assert_eq!((core.reached(3), core.is_sending_snapshot(3)), (Some(0), false));
         respond(&mut core, 3, MessageType::MsgHeartbeatResponse, 0);

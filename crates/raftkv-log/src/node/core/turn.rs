@@ -182,7 +182,19 @@ impl Core {
             let term = self.raw.raft.term;
             self.raw.raft.become_follower(term, raft::INVALID_ID);
         }
-        match self.raw.apply_conf_change(&change) {
+        let applied = match change.get_changes() {
+            // A replacement changes only one voter, so it needs no joint consensus. Raft would
+            // enter that for any two changes.
+            [removal, addition] if addition.get_change_type() == ConfChangeType::AddLearnerNode => {
+                let alone = |single: &ConfChangeSingle| ConfChangeV2 {
+                    changes: vec![single.clone()].into(),
+                    ..ConfChangeV2::default()
+                };
+                self.raw.apply_conf_change(&alone(removal)).and_then(|_| self.raw.apply_conf_change(&alone(addition)))
+            }
+            _ => self.raw.apply_conf_change(&change),
+        };
+        match applied {
             Ok(conf_state) => {
                 self.raw.mut_store().set_conf_state(conf_state);
                 Some(change)

@@ -343,7 +343,7 @@ fn new_format_is_used_once_all_members_know_it() {
     assert_eq!(three.command_format(), 5, "a new member changes nothing");
     let join = |command_format| {
         let directory = Some(Directory { directory_id: 14, command_format });
-        Change::Join(JoinRequest { id: 4, urls: member(4, 9004).urls, stays_learner: false, directory })
+        Change::Join(JoinRequest { id: 4, urls: member(4, 9004).urls, stays_learner: false, directory, replaces: None })
     };
     assert!(rejection(&three, join(4)).contains("too old"));
     assert!(validate(&three, join(5)).is_ok());

@@ -207,7 +207,13 @@ async fn joining_directory_gets_one_id() {
     let join = |directory_id, url: &str| {
         let urls = vec![PeerUrl::parse(url).unwrap()];
         let directory = Some(Directory { directory_id, command_format: 1 });
-        node.handle.reconfigure(Change::Join(JoinRequest { id: 0, urls, stays_learner: false, directory }))
+        node.handle.reconfigure(Change::Join(JoinRequest {
+            id: 0,
+            urls,
+            stays_learner: false,
+            directory,
+            replaces: None,
+        }))
     };
     let both = tokio::join!(join(44, "http://c:4"), join(55, "http://c:5"));
     assert_eq!(both, (Ok(4), Ok(5)));
@@ -224,7 +230,7 @@ async fn joining_directory_gets_one_id() {
 async fn held_learner_votes_once_promoted() {
     let node = TestNode::leader().await;
     let urls = member(4).urls;
-    let join_request = JoinRequest { id: 0, urls, stays_learner: true, directory: None };
+    let join_request = JoinRequest { id: 0, urls, stays_learner: true, directory: None, replaces: None };
     node.others.state().behind.insert(4);
     for _ in 0..2 {
         assert_eq!(node.handle.reconfigure(Change::Join(join_request.clone())).await, Ok(4), "the same request");
@@ -243,15 +249,20 @@ async fn held_learner_votes_once_promoted() {
 
 #[tokio::test(start_paused = true)]
 async fn operator_chooses_the_next_leader() {
-    let mut node = TestNode::leader().await;
+    let node = TestNode::leader().await;
     assert_eq!(node.change(Change::Lead(1)).await, Ok(()), "it leads already");
     assert!(is_conflict(&node.change(Change::Lead(9)).await, "there is no member 9"));
-    let handle = node.handle.clone();
-    let asked = tokio::spawn(async move { handle.reconfigure(Change::Lead(3)).await });
-    let Some(Forwarded::Change(_, reply)) = node.forwarded.recv().await else { panic!("a forwarded change") };
-    assert_eq!(node.handle.leadership().leader, 3, "the next leader confirms it");
-    reply.send(Ok(Bytes::from_static(br#"{"Made":3}"#))).unwrap();
-    assert_eq!(asked.await.unwrap(), Ok(3));
+    assert_eq!(node.handle.reconfigure(Change::Lead(3)).await, Ok(3));
+    assert_eq!(node.handle.leadership().leader, 3);
+}
+
+/// The successor may still receive the message that makes it the leader.
+#[tokio::test(start_paused = true)]
+async fn late_leadership_transfer_has_unknown_outcome() {
+    let node = TestNode::leader().await;
+    node.others.state().behind.insert(3);
+    assert_eq!(node.change(Change::Add(member(4))).await, Ok(()));
+    assert_eq!(node.change(Change::Lead(3)).await, Err(ChangeFailure::Unknown));
 }
 
 #[tokio::test(start_paused = true)]

@@ -31,7 +31,7 @@ use crate::replica::Handle;
 use crate::replica::data_dir::DataDir;
 use crate::state_machine::{Error, StateMachine};
 use crate::status::{NodeStatus, PeerStatus};
-use crate::transport::{Event, ForwardError, ForwardFuture};
+use crate::transport::{Event, ForwardError, ForwardFuture, OutgoingSnapshot};
 use crate::wal::disk_memory::MemoryDisk;
 use crate::wal::snapshot::Meta;
 use crate::wal::writer::ManualWriter;
@@ -197,7 +197,7 @@ impl Peers for FakePeers {
         }
     }
 
-    fn send_snapshot(&self, message: Message) {
+    fn send_snapshot(&self, message: Message, _: OutgoingSnapshot) {
         let (peer, index) = (message.to, message.get_snapshot().get_metadata().index);
         let mut state = self.state();
         state.snapshots.push((Instant::now(), index));

@@ -22,10 +22,19 @@ impl TestNode {
 
     /// Joins with a new data directory that prefers this ID.
     async fn join(&self, Member { id, urls }: Member) -> Result<u64, ChangeFailure> {
-        let directory = Some(Directory { directory_id: 77, command_format: 1 });
-        let request = JoinRequest { id, urls, stays_learner: false, directory };
+        let request = JoinRequest { id, urls, replaces: None, ..replacement(id.max(1)) };
         self.handle.reconfigure(Change::Join(request)).await
     }
+
+    async fn replace(&self, old: u64) -> Result<u64, ChangeFailure> {
+        self.handle.reconfigure(Change::Join(replacement(old))).await
+    }
+}
+
+/// Returns the request of a new data directory at the address of member `old`.
+fn replacement(old: u64) -> JoinRequest {
+    let directory = Some(Directory { directory_id: 70 + old, command_format: 1 });
+    JoinRequest { urls: member(old).urls, directory, replaces: Some(old), ..JoinRequest::default() }
 }
 
 fn in_use(id: u64) -> Result<u64, ChangeFailure> {
@@ -37,7 +46,7 @@ async fn wiped_member_returns_as_learner_with_new_id() {
     let node = TestNode::leader().await;
     node.lose(3).await;
     node.others.state().up.remove(&4);
-    assert_eq!(tokio::join!(node.join(member(3)), node.join(member(3))), (Ok(4), Ok(4)), "a retry gets the same ID");
+    assert_eq!(tokio::join!(node.replace(3), node.replace(3)), (Ok(4), Ok(4)), "a retry gets the same ID");
     assert_eq!(node.members().await, (vec![1, 2, 4], vec![1, 2]));
     assert_eq!(node.handshake(3).await, PeerCheck::Removed);
     node.others.state().up.insert(4);
@@ -50,13 +59,13 @@ async fn member_is_replaced_only_after_silence() {
     let node = TestNode::leader().await;
     node.handshake(3).await;
     sleep(25 * TICK).await;
-    assert_eq!((node.join(member(1)).await, node.join(member(3)).await), (in_use(1), in_use(3)));
+    assert_eq!((node.replace(1).await, node.replace(3).await), (in_use(1), in_use(3)));
     node.others.state().up.remove(&3);
     node.others.emit(Event::Unreachable { peer: 3 });
     sleep(5 * TICK).await;
-    assert_eq!(node.join(member(3)).await, in_use(3), "a broken connection is not enough");
+    assert_eq!(node.replace(3).await, in_use(3), "a broken connection is not enough");
     sleep(10 * TICK).await;
-    assert_eq!(node.join(member(3)).await, Ok(4));
+    assert_eq!(node.replace(3).await, Ok(4));
 }
 
 #[tokio::test(start_paused = true)]
@@ -64,8 +73,8 @@ async fn replacement_needs_quorum_of_remaining_voters() {
     let node = TestNode::leader().await;
     node.lose(3).await;
     node.others.state().up.remove(&2);
-    let no_quorum = Conflict::NoQuorum { change: Box::new(Change::Remove(3)), silent: vec![2] };
-    assert_eq!(node.join(member(3)).await, Err(no_quorum.into()));
+    let no_quorum = Conflict::NoQuorum { change: Box::new(Change::Join(replacement(3))), silent: vec![2] };
+    assert_eq!(node.replace(3).await, Err(no_quorum.into()));
     node.others.state().up.insert(2);
     sleep(5 * TICK).await;
     assert_eq!(node.members().await.1, [1, 2, 3]);
@@ -85,29 +94,58 @@ async fn joiner_can_decline_its_listed_id() {
     let node = TestNode::leader().await;
     node.others.state().up.remove(&3);
     sleep(25 * TICK).await;
-    assert_eq!(node.join(Member { id: 0, ..member(3) }).await, Ok(4));
+    assert_eq!(node.join(Member { id: 0, ..member(3) }).await, in_use(3), "only a named member is replaced");
+    assert_eq!(node.replace(3).await, Ok(4));
     assert_eq!(node.members().await.0, [1, 2, 4]);
 }
 
 /// Member 5 has moved to the address of the dead member 4, and then loses its disk.
 #[tokio::test(start_paused = true)]
-async fn all_members_at_the_address_are_replaced() {
+async fn one_of_two_members_at_an_address_is_replaced() {
     let node = TestNode::start(&MemoryDisk::new(), 5, Policy::default());
     node.lead().await;
     node.lose(4).await;
     assert_eq!(node.change(Change::Move(Member { id: 5, ..member(4) })).await, Ok(()));
     node.lose(5).await;
-    assert_eq!(node.join(member(4)).await, Ok(6));
-    assert_eq!(node.members().await.0, [1, 2, 3, 6]);
+    assert_eq!(node.replace(4).await, Ok(6));
+    assert_eq!(node.members().await.0, [1, 2, 3, 5, 6]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn stuck_learner_stops_delaying_replacements() {
+    let node = TestNode::start(&MemoryDisk::new(), 5, Policy::default());
+    node.lead().await;
+    node.lose(4).await;
+    node.lose(5).await;
+    node.others.state().behind.insert(6);
+    assert_eq!(node.replace(4).await, Ok(6));
+    sleep(1000 * TICK).await;
+    assert_eq!(node.replace(5).await, Err(Conflict::ReplacementInProgress(6).into()));
+    sleep(300 * TICK).await;
+    assert_eq!(node.replace(5).await, Ok(7));
+}
+
+#[tokio::test(start_paused = true)]
+async fn members_are_replaced_one_at_a_time() {
+    let node = TestNode::start(&MemoryDisk::new(), 5, Policy::default());
+    node.lead().await;
+    node.lose(4).await;
+    node.lose(5).await;
+    node.others.state().up.remove(&6);
+    assert_eq!(node.replace(4).await, Ok(6));
+    assert_eq!(node.replace(5).await, Err(Conflict::ReplacementInProgress(6).into()));
+    node.others.state().up.insert(6);
+    sleep(5 * TICK).await;
+    assert_eq!(node.replace(5).await, Ok(7));
 }
 
 #[tokio::test(start_paused = true)]
 async fn replacement_of_held_learner_stays_learner() {
     let node = TestNode::leader().await;
-    let held = JoinRequest { id: 0, urls: member(4).urls, stays_learner: true, directory: None };
+    let held = JoinRequest { urls: member(4).urls, stays_learner: true, ..JoinRequest::default() };
     assert_eq!(node.change(Change::Join(held)).await, Ok(()));
     node.lose(4).await;
-    assert_eq!(node.join(member(4)).await, Ok(5));
+    assert_eq!(node.replace(4).await, Ok(5));
     sleep(25 * TICK).await;
     assert_eq!(node.members().await, (vec![1, 2, 3, 5], vec![1, 2, 3]));
 }

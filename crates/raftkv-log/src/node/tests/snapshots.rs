@@ -77,9 +77,8 @@ async fn log_in_memory_is_freed() {
     assert!(write.is_unique(), "the node still holds a write that it has dropped");
 }
 
-/// A lagging member does not need a newer snapshot.
 #[tokio::test(start_paused = true)]
-async fn restarted_leader_sends_the_snapshot_that_it_has() {
+async fn leader_with_full_disk_sends_its_current_state() {
     let policy = policy_for_six_entries_in_memory();
     let node = TestNode::start(&MemoryDisk::new(), 3, policy.clone());
     node.lead().await;
@@ -87,9 +86,12 @@ async fn restarted_leader_sends_the_snapshot_that_it_has() {
     let newest = node.status().await.snapshot.index;
     node.write_up_to(newest + 2).await;
     let node = node.restart(policy).await;
+    node.disk.set_capacity(Some(node.disk.used_bytes()));
     node.others.state().without_log.insert(3, 0);
     node.lead().await;
-    assert_eq!(node.others.state().snapshots.iter().map(|(_, index)| *index).collect::<Vec<_>>(), [newest]);
+    let sent = node.others.state().snapshots.clone();
+    assert!(matches!(sent[..], [(_, index)] if index >= newest + 2), "{sent:?}");
+    assert_eq!(node.status().await.snapshot.index, newest);
 }
 
 /// A follower that is slow gets the entries that it lacks. One that is gone gets a snapshot.
@@ -151,8 +153,7 @@ async fn installed_snapshot_replaces_log_and_counts() {
     }
 }
 
-/// The file may be corrupt, so three failures trigger a new snapshot. Each failure increases the
-/// backoff.
+/// Each failure increases the backoff.
 #[tokio::test(start_paused = true)]
 async fn failed_snapshot_is_sent_again_later() {
     let node = TestNode::start(&MemoryDisk::new(), 3, Policy { writes: 10, log_bytes: 800, ..Policy::default() });
@@ -168,7 +169,6 @@ async fn failed_snapshot_is_sent_again_later() {
     let expected = [5, 10, 15, 20, 25, 30, 35, 40, 45, 50, 50, 50].map(|ticks| (3 + ticks) as f32);
     assert!(pauses.clone().zip(expected).all(|(pause, ticks)| (pause - ticks).abs() <= 1.0), "{pauses:?}");
     assert_eq!(sent.len(), 13, "twelve transfers failed");
-    assert!(sent[0].1 == sent[2].1 && sent[2].1 < sent[3].1, "{sent:?}");
 }
 
 #[tokio::test(start_paused = true)]

@@ -6,11 +6,13 @@ use std::sync::Arc;
 use raft::eraftpb::HardState;
 
 use crate::cluster::{ClusterId, Member, bootstrap_hash};
+use crate::replica::data_dir::Salvaged;
 use crate::replica::options::StartError;
 use crate::replica::seen::SeenRequests;
 use crate::state_machine::StateMachine;
 use crate::wal::disk::Disk;
-use crate::wal::identity::{Identity, LOG_DIR, SNAPSHOT_DIR, UNFINISHED_RESTORE};
+use crate::wal::identity::{Identity, LOG_DIR, SNAPSHOT_DIR};
+use crate::wal::mark::Mark;
 use crate::wal::snapshot::{Meta, Snapshots};
 use crate::wal::{self, Append, Wal};
 
@@ -32,13 +34,9 @@ impl NewCluster<'_> {
         Ok(self.mark_and_clear()?)
     }
 
-    fn is_marked(&self) -> Result<bool, wal::Error> {
-        Ok(self.disk.size(&self.data_dir.join(UNFINISHED_RESTORE))?.is_some())
-    }
-
     /// Whether the directory holds more than a failed restore or a provisional identity.
     fn has_member(&self) -> Result<bool, wal::Error> {
-        if self.is_marked()? {
+        if Mark::list(self.disk.as_ref(), self.data_dir)?.contains(&Mark::UnfinishedRestore) {
             return Ok(false);
         }
         let has_files = |name| self.disk.list(&self.data_dir.join(name)).map(|files| !files.is_empty());
@@ -49,15 +47,22 @@ impl NewCluster<'_> {
 
     fn mark_and_clear(&self) -> Result<(), wal::Error> {
         let NewCluster { disk, data_dir, .. } = self;
-        if !self.is_marked()? {
-            // The marker is empty, so that it fits on a full disk.
-            disk.create(&data_dir.join(UNFINISHED_RESTORE))?;
-        }
-        disk.sync_dir(data_dir)?;
+        Mark::UnfinishedRestore.set(disk.as_ref(), data_dir, "")?;
         for dir in [LOG_DIR, SNAPSHOT_DIR].map(|name| data_dir.join(name)) {
             disk.list(&dir)?.iter().try_for_each(|name| disk.remove(&dir.join(name)))?;
         }
         Ok(())
+    }
+
+    /// Creates the data directory of a new cluster from what the member with this `identity` has
+    /// salvaged. That member keeps its ID and URLs, and the IDs of the others are not used again.
+    pub fn recover<S: StateMachine>(&self, identity: &Identity, salvaged: &Salvaged<S>) -> Result<(), StartError> {
+        let (id, Salvaged { meta, state, .. }) = (identity.member, salvaged);
+        let own = meta.members.iter().find(|member| member.id == id).ok_or(StartError::NotListed { id })?;
+        let lost = meta.members.iter().map(|member| member.id).filter(|other| *other != id);
+        let meta = Meta { removed: meta.removed.iter().copied().chain(lost).collect(), ..meta.clone() };
+        let replaces = identity.replaces.iter().copied().chain(meta.cluster_id).collect();
+        Ok(self.bootstrap(own.clone(), &meta, state, replaces)?)
     }
 
     /// Creates the data directory of a new cluster whose only member starts from `state`.
@@ -99,13 +104,8 @@ impl NewCluster<'_> {
             cluster_id: meta.cluster_id,
             replaces,
             has_log: true,
-            is_removed: false,
         };
         identity.save(disk.as_ref(), data_dir)?;
-        if self.is_marked()? {
-            disk.remove(&data_dir.join(UNFINISHED_RESTORE))?;
-            disk.sync_dir(data_dir)?;
-        }
-        Ok(())
+        Ok(Mark::clear_all(disk.as_ref(), data_dir)?)
     }
 }

@@ -1,40 +1,54 @@
-//! The startup decision: a pure function of the flags, the data directory, the machine's addresses
-//! and the peers' reports. `docs/design/startup.md` presents it as a table.
+//! The startup decision: a pure function of the flags, the data directory and the peers' reports.
+//! `docs/design/startup.md` presents it as a table.
 
-use std::collections::BTreeSet;
-
+use self::WaitsFor::{FreeUrl, InitialMembers, Leader, Operator, OtherCluster, OwnCluster, PeerWithData};
 use super::survey::Survey;
 use crate::channel::Conflict;
 use crate::cluster::{ClusterId, Member, PeerUrl, format_members, format_urls, separation};
 use crate::discovery::{ClusterView, DiscoveryError, EmptyDirectory, Report};
 use crate::replica::options::{StartError, Startup};
+use crate::wal::mark::Marked;
 
-/// How this machine can be addressed.
-#[derive(Debug, Clone, Default)]
-pub struct Machine {
-    pub host_name: String,
-    /// The URLs in question that resolve to this machine.
-    pub local_urls: BTreeSet<PeerUrl>,
-    /// A peer URL with the source address of the route to the join URLs.
-    pub routed_url: Option<PeerUrl>,
-}
-
-/// What a data directory that has taken part in a cluster knows.
+/// What is left of a data directory that is corrupt or has lost entries.
 #[derive(Debug, Clone)]
-pub struct StoredMember {
-    pub id: u64,
-    /// Whether a restore or a disaster recovery created the directory.
-    pub is_restored: bool,
-    pub initial_members: Vec<Member>,
-    pub members: Vec<Member>,
+pub struct UnsafeDirectory {
+    pub marked: Marked,
+    /// `None` if the identity file is unreadable.
+    pub directory_id: Option<u64>,
+    pub cluster_id: Option<ClusterId>,
+    /// The cluster that has listed this member since the process started.
+    pub listed_by: Option<ClusterId>,
+    /// Why the files cannot be set aside, and what the operator must do.
+    pub obstacle: Option<String>,
 }
 
 /// Why startup cannot continue.
 #[derive(Debug)]
 pub enum Blocked {
-    /// Retry later, and tell the operator this reason.
-    Wait(String),
+    /// Retry later, and tell the operator this message.
+    Wait(WaitsFor, String),
     Fail(StartError),
+}
+
+/// What a member waits for. Each has a row in the table of `docs/design/startup.md`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum WaitsFor {
+    /// The machine lacks the member's address, or cannot tell which one that is.
+    Address,
+    /// A restored member must not serve until the cluster that still works has stopped.
+    OtherCluster,
+    /// No cluster that responds is evidently this member's.
+    OwnCluster,
+    /// The log lists another member at this URL, which has not lost its data.
+    FreeUrl,
+    /// Only an operator may admit this member, or make room for its files.
+    Operator,
+    /// No leader has accepted the join request yet.
+    Leader,
+    /// A peer may have data, so a bootstrap is not safe.
+    PeerWithData,
+    /// Too few initial members are up and have the same list.
+    InitialMembers,
 }
 
 impl From<StartError> for Blocked {
@@ -43,8 +57,8 @@ impl From<StartError> for Blocked {
     }
 }
 
-fn wait<T>(reason: impl Into<String>) -> Result<T, Blocked> {
-    Err(Blocked::Wait(reason.into()))
+pub(super) fn wait<T>(what: WaitsFor, message: impl Into<String>) -> Result<T, Blocked> {
+    Err(Blocked::Wait(what, message.into()))
 }
 
 /// What an empty data directory does next.
@@ -53,121 +67,30 @@ pub enum Step {
     /// Start as member `id`. Without a cluster ID, this bootstraps a new cluster.
     Create { id: u64, cluster_id: Option<ClusterId>, initial_members: Vec<Member>, members: Vec<Member> },
     /// Ask the member at this peer URL to add `member`. An ID of 0 asks for a new one.
-    Join { url: PeerUrl, member: Member },
+    Join { url: PeerUrl, member: Member, replaces: Option<u64> },
 }
 
 impl Startup {
-    /// Returns the peer URLs of a member with data.
-    pub(super) fn resume(&self, known: &StoredMember, machine: &Machine) -> Result<Vec<PeerUrl>, Blocked> {
-        let logged = known.members.iter().find(|member| member.id == known.id);
-        // A backup can be restored on any machine, so the flags decide until other members join.
-        let is_restored_alone = known.is_restored && known.members.len() == 1;
-        let has_moved = logged.is_some_and(|own| own.is_at(&self.moved_from));
-        if let Some(logged) = logged.filter(|_| !is_restored_alone && !has_moved) {
-            self.check_owner(known, logged)?;
+    /// Checks that no working cluster claims a restored member that is still alone.
+    pub(super) fn check_restored(&self, own_urls: &[PeerUrl], survey: &Survey) -> Result<(), Blocked> {
+        let seeds = self.seeds();
+        if let Some((url, _)) = survey.claims(&seeds, own_urls).next() {
+            return wait(
+                OtherCluster,
+                format!(
+                    "this member was restored, but {url} belongs to a working cluster, which may have newer data. To join that \
+                 cluster, move this data directory aside and start again. If that cluster is obsolete, stop its members"
+                ),
+            );
         }
-        let from_flags = || self.identify(machine).map(|own| own.urls);
-        match logged.filter(|_| self.advertise.is_none()) {
-            None => from_flags(),
-            Some(own) if self.members.is_empty() && self.join.is_none() => self.bindable(&own.urls, machine),
-            Some(_) if has_moved || is_restored_alone && !self.members.is_empty() => from_flags(),
-            Some(own) if is_restored_alone && own.urls == [PeerUrl::default()] => from_flags(),
-            // The directory has moved to another listed machine, which has another name.
-            Some(own)
-                if !machine.is_at(&own.urls)
-                    && !self.members.is_empty()
-                    && from_flags().is_ok_and(|urls| machine.is_at(&urls))
-                    && (self.listen.is_none() || own.is_at(&self.seeds())) =>
-            {
-                from_flags()
-            }
-            Some(own) if machine.lacks(&own.urls).is_none() => Ok(own.urls.clone()),
-            // The logged address is gone, has not been assigned yet, or belongs to a NAT gateway.
-            Some(own) => match from_flags() {
-                Ok(urls) if machine.lacks(&urls).is_none() => Ok(urls),
-                _ => self.bindable(&own.urls, machine),
-            },
-        }
-    }
-
-    /// Checks that the flags refer to this directory's member and cluster. The list may be out of
-    /// date, and a member that has replaced itself no longer has the ID of its position.
-    fn check_owner(&self, known: &StoredMember, logged: &Member) -> Result<(), StartError> {
-        let is_initial = !known.is_restored && known.initial_members.iter().any(|member| member.id == known.id);
-        let is_own_entry = |id| self.members.iter().any(|entry| entry.id == id && entry.is_at(&logged.urls));
-        if let Some(id) = self.id.filter(|id| is_initial && *id != known.id && !is_own_entry(*id)) {
-            return Err(StartError::NotTheOwner { id, owner: known.id });
-        }
-        let is_listed = |member: &Member| self.members.iter().any(|entry| entry.is_at(&member.urls));
-        if !self.members.is_empty() && !known.members.iter().chain(&known.initial_members).any(is_listed) {
-            return Err(StartError::AnotherCluster { members: format_members(&known.members) });
+        // Without a list, only its callers reveal such a cluster.
+        if seeds.iter().all(|url| own_urls.contains(url))
+            && !survey.has_listened
+            && !own_urls.iter().all(PeerUrl::is_loopback)
+        {
+            return wait(OtherCluster, "listening for members of an existing cluster before serving restored data");
         }
         Ok(())
-    }
-
-    /// Returns this member according to the flags alone. Its ID is 0 if they do not imply one.
-    pub(super) fn identify(&self, machine: &Machine) -> Result<Member, Blocked> {
-        let entry = self.own_entry(machine)?;
-        let default_id = u64::from(self.members.is_empty() && self.join.is_none());
-        let id = entry.map(|entry| entry.id).or(self.id).unwrap_or(default_id);
-        let urls = match (&self.advertise, entry, &machine.routed_url) {
-            (Some(urls), _, _) => urls.clone(),
-            (None, Some(entry), _) => entry.urls.clone(),
-            (None, None, _) if !self.members.is_empty() => {
-                let (name, list) = (&machine.host_name, format_members(&self.members));
-                return wait(format!(
-                    "no entry of {list} matches the host name {name} or an address of this machine; correct the list, or \
-                     set the member ID"
-                ));
-            }
-            (None, None, _) if self.join.is_none() => vec![PeerUrl::default()],
-            (None, None, Some(routed)) => vec![routed.clone()],
-            (None, None, None) => return wait("there is no route to the cluster yet, or its name cannot be resolved"),
-        };
-        Ok(Member { id, urls: self.bindable(&urls, machine)? })
-    }
-
-    /// Finds this member in the list: by ID, advertised URL, host name or local address.
-    fn own_entry(&self, machine: &Machine) -> Result<Option<&Member>, StartError> {
-        let matching = |is_own: &dyn Fn(&PeerUrl) -> bool| -> Vec<&Member> {
-            self.members.iter().filter(|entry| entry.urls.iter().any(is_own)).collect()
-        };
-        let advertised = matching(&|url| self.advertise.as_ref().is_some_and(|own| own.contains(url)));
-        let (named, local) =
-            (matching(&|url| machine.is_named(url)), matching(&|url| machine.local_urls.contains(url)));
-        let found = [&advertised, &named, &local].into_iter().find(|found| found.len() == 1).map(|found| found[0]);
-        let Some(id) = self.id else {
-            return if found.is_none() && local.len() > 1 { Err(StartError::AmbiguousEntry) } else { Ok(found) };
-        };
-        let has_address = self.advertise.is_some() || self.listen.is_some();
-        match (self.members.iter().find(|entry| entry.id == id), found) {
-            (Some(entry), Some(here)) if here != entry && !local.contains(&entry) && !has_address => {
-                Err(StartError::OtherMachine { id, here: here.id })
-            }
-            (entry, _) => self.check_id().map(|()| entry),
-        }
-    }
-
-    /// Checks the ID. This needs only the flags, so a program can do it before it creates a data
-    /// directory.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the ID has no peer URL: it is neither in the member list nor advertised.
-    pub fn check_id(&self) -> Result<(), StartError> {
-        let Some(id) = self.id else { return Ok(()) };
-        let has_default_url = self.members.is_empty() && (self.join.is_some() || id == 1);
-        let has_url = has_default_url || self.advertise.is_some() || self.members.iter().any(|entry| entry.id == id);
-        if has_url { Ok(()) } else { Err(StartError::NotListed { id }) }
-    }
-
-    fn bindable(&self, urls: &[PeerUrl], machine: &Machine) -> Result<Vec<PeerUrl>, Blocked> {
-        match machine.lacks(urls).filter(|_| self.listen.is_none()) {
-            Some(url) => {
-                wait(format!("this machine does not have the address of {url} yet; behind NAT, set a listen address"))
-            }
-            None => Ok(urls.to_vec()),
-        }
     }
 
     /// Decides what an empty data directory does. `own` is the result of [`Startup::identify`].
@@ -178,22 +101,103 @@ impl Startup {
         format: u32,
         survey: &Survey,
     ) -> Result<Step, Blocked> {
+        match self.find_cluster(directory, survey)? {
+            Some((url, view)) => self.enter(own, directory.directory_id, format, url, view, survey),
+            None => self.bootstrap(own, directory, survey),
+        }
+    }
+
+    /// Decides whether a member may set its unsafe files aside: its own cluster must have a quorum
+    /// without it, and must admit the empty `directory` that remains. Records in `old` which
+    /// cluster lists the member.
+    pub(super) fn check_healing(
+        &self,
+        own: &Member,
+        old: &mut UnsafeDirectory,
+        directory: &EmptyDirectory,
+        format: u32,
+        survey: &Survey,
+    ) -> Result<(), Blocked> {
+        let marked = &old.marked;
+        if survey.responses.is_empty() && survey.has_listened {
+            return Err(StartError::from(marked.clone()).into());
+        }
+        let recover = "If a majority of the disks is lost, stop this member and run `raftkv recover`";
+        let Some((url, view)) = self.find_cluster(directory, survey)? else {
+            return wait(OwnCluster, format!("{marked}. No other member responds. {recover}"));
+        };
+        let by_directory = view
+            .members
+            .iter()
+            .find(|member| view.directories.get(&member.id).copied().is_some_and(|id| Some(id) == old.directory_id));
+        let listed = by_directory.or(view.member_at(&own.urls).filter(|_| view.cluster_id == old.cluster_id));
+        old.listed_by = listed.and(view.cluster_id).or(old.listed_by);
+        // Without automatic rejoining, the operator admits a member by removing its old ID.
+        let is_admitted = self.rejoins_manually && old.cluster_id == view.cluster_id;
+        if old.listed_by != view.cluster_id && !is_admitted {
+            return wait(
+                OwnCluster,
+                format!(
+                    "{marked}. The cluster of {url} does not list this member; to join it, move the data directory aside and \
+                 start again"
+                ),
+            );
+        }
+        if let Some(obstacle) = &old.obstacle {
+            return wait(Operator, format!("{marked}. {obstacle}"));
+        }
+        let with_leader = survey.views().map(|(_, view)| view).filter(|view| view.leader != 0);
+        if !view.has_majority_in(with_leader) {
+            return wait(Leader, format!("{marked}. The other members have no quorum; start them. {recover}"));
+        }
+        match (self.enter(own, directory.directory_id, format, url, view, survey)?, listed) {
+            (Step::Join { replaces: None, .. }, Some(Member { id, urls })) if !own.is_at(urls) => wait(
+                Operator,
+                format!(
+                    "{marked}. The cluster lists it at {}; to admit it here, run `raftkv member remove {id}`",
+                    format_urls(urls)
+                ),
+            ),
+            _ => Ok(()),
+        }
+    }
+
+    /// Returns the newest view of the cluster that the seeds belong to, if they have one.
+    fn find_cluster<'a>(
+        &self,
+        directory: &EmptyDirectory,
+        survey: &'a Survey,
+    ) -> Result<Option<(&'a PeerUrl, &'a ClusterView)>, Blocked> {
         // A caller may belong to an unrelated cluster that once used this address. It blocks a
         // bootstrap, but only a single node, which has no other source, joins it.
         let is_single = self.members.len() <= 1 && self.join.is_none();
         let trusted = if is_single { directory.former_peers.clone() } else { self.seeds() };
-        let mut clusters = survey
-            .views()
-            .filter(|(url, _)| trusted.contains(url))
-            .filter_map(|(url, view)| Some((url, view.cluster_id?)));
-        let Some((url, cluster_id)) = clusters.next() else { return self.bootstrap(own, directory, survey) };
-        if let Some((other, _)) = clusters.find(|(_, other)| *other != cluster_id) {
-            return wait(format!(
-                "{url} and {other} belong to different clusters; stop the members of the obsolete one"
-            ));
+        let mut seeds = survey.views().filter(|(url, view)| trusted.contains(url) && view.cluster_id.is_some());
+        let Some((url, first)) = seeds.next() else { return Ok(None) };
+        if let Some((other, _)) = seeds.find(|(_, other)| other.cluster_id != first.cluster_id) {
+            return wait(
+                OwnCluster,
+                format!("{url} and {other} belong to different clusters; stop the members of the obsolete one"),
+            );
         }
-        let views: Vec<_> = survey.views().filter(|(_, view)| view.cluster_id == Some(cluster_id)).collect();
-        self.enter(own, directory.directory_id, format, &views, survey)
+        Ok(survey.views().filter(|(_, view)| view.cluster_id == first.cluster_id).max_by_key(|(_, view)| rank(view)))
+    }
+
+    /// Whether the flags or the log show that this machine belongs to the cluster of `view`. One
+    /// URL in a longer list does not, because it may be a mistake.
+    pub(super) fn belongs_to(&self, own: &Member, directory_id: u64, view: &ClusterView, survey: &Survey) -> bool {
+        let seeds = self.seeds();
+        let is_named = |id: &&u64| {
+            let is_at_seed = |(url, other): (_, &ClusterView)| {
+                seeds.contains(url) && (other.id, other.cluster_id) == (**id, view.cluster_id)
+            };
+            view.members.iter().any(|member| member.id == **id && member.is_at(&seeds))
+                || survey.views().any(is_at_seed)
+        };
+        self.join.is_some()
+            || self.members.len() <= 1
+            || self.predecessor(own, directory_id, view, survey).is_some()
+            || view.voters.iter().filter(is_named).count() > view.voters.len() / 2
     }
 
     /// Returns the member that the log lists at this machine, perhaps under another URL than the
@@ -214,17 +218,27 @@ impl Startup {
         view.member_at(&own.urls).or_else(|| view.members.iter().find(|member| member.urls.iter().any(is_alias)))
     }
 
-    /// Enters the existing cluster that `views` describe.
+    /// Enters the existing cluster whose newest `view` comes from `url`.
     fn enter(
         &self,
         own: &Member,
         directory_id: u64,
         format: u32,
-        views: &[(&PeerUrl, &ClusterView)],
+        url: &PeerUrl,
+        view: &ClusterView,
         survey: &Survey,
     ) -> Result<Step, Blocked> {
-        let rank = |(_, view): &&(_, &ClusterView)| (view.commit, view.id == view.leader);
-        let (url, view) = *views.iter().max_by_key(rank).expect("a member has responded");
+        if !self.belongs_to(own, directory_id, view, survey) {
+            return wait(
+                OwnCluster,
+                format!(
+                    "{url} belongs to a cluster of {}, and the member list does not name a majority of its voters. Correct the list, or \
+                 add --join to join that cluster",
+                    format_members(&view.members)
+                ),
+            );
+        }
+        let views = Vec::from_iter(survey.views().filter(|(_, other)| other.cluster_id == view.cluster_id));
         if format < view.command_format {
             let failure = Conflict::TooOld { newest: format, used: view.command_format }.into();
             return Err(StartError::JoinRejected { url: url.clone(), failure }.into());
@@ -248,34 +262,45 @@ impl Startup {
             let ClusterView { cluster_id, initial_members, members, .. } = view.clone();
             return Ok(Step::Create { id, cluster_id, initial_members, members });
         }
-        if let Some(id) = id_at_url.filter(|_| never_started_id.is_none()) {
-            if has_responded(id) {
-                return wait(format!("member {id} has moved away from this address, but the log does not say so yet"));
-            }
-            // A port that happened to be free does not show that its member has lost its data.
-            if self.join.is_some() && self.members.is_empty() && self.advertise.is_none() && own.urls[0].is_loopback() {
-                return wait(format!(
-                    "{} belongs to member {id}; advertise it to replace that member, or advertise another port",
-                    own.urls[0]
-                ));
-            }
+        let replaces = id_at_url.filter(|_| never_started_id.is_none());
+        if let Some(id) = replaces {
+            self.check_replacement(own, id, has_responded(id))?;
         }
         let preferred_id = if id_at_url.is_some() { never_started_id.unwrap_or(0) } else { own.id };
         // The leader replaces only a member at the requested URLs. Once it runs, the new member
         // moves to its own.
         let urls = predecessor.filter(|old| !old.is_at(&own.urls)).unwrap_or(own).urls.clone();
-        // A join URL may be a client URL, but the request goes to a peer port.
-        match views.iter().filter(|(url, view)| view.leader != 0 && view.urls.contains(url)).max_by_key(rank) {
-            Some((url, _)) => Ok(Step::Join { url: (*url).clone(), member: Member { id: preferred_id, urls } }),
-            None if view.leader == 0 => wait(format!(
-                "{url} has data, but its cluster has no leader; start its other members. If a majority of the disks is \
-                 lost, recover the cluster from that member"
-            )),
-            None => wait(format!(
-                "the member at {url} advertises {}, which this machine cannot reach; restart it with a reachable peer URL",
-                format_urls(&view.urls)
-            )),
+        Ok(Step::Join { url: choose_join_url(url, view, &views)?, member: Member { id: preferred_id, urls }, replaces })
+    }
+
+    /// Checks that this machine may replace member `id`, which the log lists at its address.
+    fn check_replacement(&self, own: &Member, id: u64, has_responded: bool) -> Result<(), Blocked> {
+        if has_responded {
+            return wait(
+                FreeUrl,
+                format!("member {id} has moved away from this address, but the log does not say so yet"),
+            );
         }
+        // A port that happened to be free does not show that its member has lost its data.
+        if self.join.is_some() && self.members.is_empty() && self.advertise.is_none() && own.urls[0].is_loopback() {
+            return wait(
+                FreeUrl,
+                format!(
+                    "{} belongs to member {id}; to replace that member, pass this URL in --advertise-peer. Otherwise, pass one with another port",
+                    own.urls[0]
+                ),
+            );
+        }
+        if self.rejoins_manually {
+            return wait(
+                Operator,
+                format!(
+                    "member {id} has lost its data, and automatic rejoining is off. If its volume is not mounted, mount it \
+                     and start again. To admit this machine under a new ID, run `raftkv member remove {id}` at another member"
+                ),
+            );
+        }
+        Ok(())
     }
 
     /// Bootstraps a new cluster, unless any other member may have data.
@@ -290,7 +315,7 @@ impl Startup {
                 }
                 Some(_) => "",
             };
-            return wait(format!("found no cluster to join ({}){hint}", survey.describe(&self.seeds())));
+            return wait(OwnCluster, format!("found no cluster to join ({}){hint}", survey.describe(&self.seeds())));
         }
         if let Some(reason) = listed.iter().find_map(|one| listed.iter().find_map(|other| separation(one, other))) {
             return Err(StartError::Separated(reason).into());
@@ -299,21 +324,24 @@ impl Startup {
         for (url, response) in &survey.responses {
             let their_list = match response {
                 Err(DiscoveryError::Unreachable(_)) => continue,
-                Err(error) => return wait(format!("a peer may have data: {error}")),
-                Ok(Report::Loading) => return wait(format!("{url} is loading its data")),
+                Err(error) => return wait(PeerWithData, format!("a peer may have data: {error}")),
+                Ok(Report::Loading { .. }) => return wait(PeerWithData, format!("{url} is loading its data")),
                 Ok(Report::Member(view)) if view.cluster_id.is_some() => {
-                    return wait(format!(
-                        "{url} belongs to an existing cluster; add it to the member list to join that cluster, or stop it \
+                    return wait(
+                        PeerWithData,
+                        format!(
+                            "{url} belongs to an existing cluster; add it to the member list to join that cluster, or stop it \
                          and use a new data directory if the cluster is obsolete"
-                    ));
+                        ),
+                    );
                 }
                 Ok(Report::Member(view))
                     if view.directories.get(&own.id).is_some_and(|id| *id != directory.directory_id) =>
                 {
-                    return wait(format!(
-                        "{url} knows member {} by another data directory, and has no leader yet",
-                        own.id
-                    ));
+                    return wait(
+                        PeerWithData,
+                        format!("{url} knows member {} by another data directory, and has no leader yet", own.id),
+                    );
                 }
                 Ok(Report::Member(view)) => &view.initial_members,
                 Ok(Report::Empty(other)) => {
@@ -323,63 +351,78 @@ impl Startup {
             };
             if *their_list != listed && self.seeds().contains(url) {
                 let [theirs, ours] = [their_list, &listed].map(|list| format_members(list));
-                return wait(format!(
-                    "{url} was started with the members [{theirs}], and this member with [{ours}]; give all members the \
+                return wait(
+                    InitialMembers,
+                    format!(
+                        "{url} was started with the members [{theirs}], and this member with [{ours}]; give all members the \
                      same list, in the same order"
-                ));
+                    ),
+                );
             }
         }
         let is_up = |url: &PeerUrl| own.urls.contains(url) || survey.responses.get(url).is_some_and(Result::is_ok);
         if let Some(url) = empty.iter().flat_map(|empty| &empty.former_peers).find(|url| !is_up(url)) {
-            return wait(format!(
-                "{url} has data and is unreachable; start it, or restart this member if it is obsolete"
-            ));
+            return wait(
+                PeerWithData,
+                format!("{url} has data and is unreachable; start it, or restart this member if it is obsolete"),
+            );
         }
         if empty.iter().any(|empty| empty.has_seen_cluster) {
-            return wait(if listed.len() == 1 {
-                "this address belongs to an existing cluster; join through one of its members. If that cluster is \
+            return wait(
+                PeerWithData,
+                if listed.len() == 1 {
+                    "this address belongs to an existing cluster; join through one of its members. If that cluster is \
                  obsolete, use a new data directory"
-            } else {
-                "these members had a cluster, but no reachable member has its data; check that their volumes are \
+                } else {
+                    "these members had a cluster, but no reachable member has its data; check that their volumes are \
                  mounted and start them, or restore a backup. To start over with an empty store, stop all members and \
                  move their data directories aside"
-            });
+                },
+            );
         }
         let needed = if self.id.is_some() { listed.len() / 2 + 1 } else { listed.len() };
         if listed.iter().filter(|entry| entry.id == own.id || entry.urls.iter().any(is_up)).count() < needed {
             let (count, found) = (listed.len(), survey.describe(&self.seeds()));
-            return wait(format!(
-                "a new cluster needs {needed} of its {count} members to be reachable and empty ({found})"
-            ));
+            return wait(
+                InitialMembers,
+                format!("a new cluster needs {needed} of its {count} members to be reachable and empty ({found})"),
+            );
         }
         if !survey.has_listened && !own.urls.iter().all(PeerUrl::is_loopback) {
-            return wait("listening for members of an existing cluster before bootstrapping a new one");
+            return wait(PeerWithData, "listening for members of an existing cluster before bootstrapping a new one");
         }
         Ok(Step::Create { id: own.id, cluster_id: None, initial_members: listed.clone(), members: listed })
     }
 }
 
-impl Machine {
-    /// Whether one of the URLs has this machine's name or resolves to it.
-    fn is_at(&self, urls: &[PeerUrl]) -> bool {
-        urls.iter().any(|url| self.is_named(url) || url.is_loopback() || self.local_urls.contains(url))
+/// Returns the peer URL of a member that knows the leader. A seed may be a client URL.
+fn choose_join_url(url: &PeerUrl, view: &ClusterView, views: &[(&PeerUrl, &ClusterView)]) -> Result<PeerUrl, Blocked> {
+    match views
+        .iter()
+        .filter(|(url, view)| view.leader != 0 && view.urls.contains(url))
+        .max_by_key(|(_, view)| rank(view))
+    {
+        Some((url, _)) => Ok((*url).clone()),
+        None if view.leader == 0 => wait(
+            Leader,
+            format!(
+                "{url} has data, but its cluster has no leader; start its other members. If a majority of the disks is \
+                 lost, recover the cluster from that member"
+            ),
+        ),
+        None => wait(
+            Leader,
+            format!(
+                "the member at {url} advertises {}, which this machine cannot reach; restart it with a reachable peer URL",
+                format_urls(&view.urls)
+            ),
+        ),
     }
+}
 
-    /// Whether the URL has this machine's name. Either name may omit its domain.
-    fn is_named(&self, url: &PeerUrl) -> bool {
-        let (own, host) = (self.host_name.to_ascii_lowercase() + ".", format!("{}.", url.host()));
-        url.has_name() && (own.starts_with(&host) || host.starts_with(&own))
-    }
-
-    /// Returns a URL whose IP address this machine does not have. A name may resolve later.
-    fn lacks<'a>(&self, urls: &'a [PeerUrl]) -> Option<&'a PeerUrl> {
-        urls.iter().find(|url| {
-            !url.has_name()
-                && !url.is_loopback()
-                && !self.local_urls.contains(url)
-                && self.routed_url.as_ref() != Some(url)
-        })
-    }
+/// Orders views from old to new. Among equals, the leader's is the newest.
+fn rank(view: &ClusterView) -> (u64, bool) {
+    (view.commit, view.id == view.leader)
 }
 
 #[cfg(test)]

@@ -6,7 +6,8 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use raftkv_net::Tls;
 use tokio::net::TcpListener;
 
-use super::decision::Machine;
+use super::address::Machine;
+use super::decision::WaitsFor;
 use super::listen::{listen, local_urls, routed_url};
 use crate::channel::{ChangeFailure, JoinRequest};
 use crate::cluster::{Member, PeerUrl};
@@ -39,12 +40,15 @@ pub trait Environment: Clone + Send + Sync + 'static {
     /// Calls the process at `url`, so that it finds this member among its callers.
     fn invite(self, url: PeerUrl, own: ClusterView) -> impl Future<Output = ()> + Send + 'static;
 
-    /// Asks the member at `url` for a member ID.
+    /// Asks the member at `url` to list this one at the URLs in the request. Returns its ID.
     fn join(
         &self,
         url: &PeerUrl,
         request: &JoinRequest,
     ) -> impl Future<Output = Result<Result<u64, ChangeFailure>, DiscoveryError>> + Send;
+
+    /// Tells the simulation which row of the startup decision applies.
+    fn record_wait(&self, _: WaitsFor) {}
 
     /// Returns the wall-clock time in microseconds since 1970.
     fn now_micros(&self) -> u64;

@@ -1,8 +1,10 @@
-//! Starts a member with flags that stay the same on the first day and after any accident.
+//! Starts a member. The same flags work for a bootstrap, a restart and a lost disk.
 //!
-//! [`open`] gathers the facts, and `decision` chooses between resuming, bootstrapping, joining and
-//! waiting. Once raft runs, [`Monitor`] continues to compare this member's view with its peers'.
+//! [`open`] gathers the facts, `address` chooses this member's URLs, and `decision` chooses between
+//! bootstrapping, joining, setting unsafe files aside, and waiting. Once raft runs, [`Monitor`]
+//! continues to compare this member's view with its peers'.
 
+pub mod address;
 pub mod decision;
 pub mod environment;
 mod listen;
@@ -19,18 +21,21 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 use tracing::{debug, info, warn};
 
-use self::decision::{Blocked, Machine, Step, StoredMember};
+use self::address::{Machine, StoredMember};
+use self::decision::{Blocked, Step, UnsafeDirectory, WaitsFor};
 use self::environment::Environment;
-use self::monitor::Monitor;
+use self::monitor::{Monitor, Origin};
 use self::survey::Survey;
-use super::data_dir::{DataDir, Opened};
+use super::data_dir::{DataDir, Opened, SET_ASIDE};
 use super::options::{StartError, Startup};
 use crate::blocking;
 use crate::channel::{ChangeFailure, Conflict, Directory, JoinRequest};
 use crate::cluster::{Member, PeerUrl, bootstrap_hash};
 use crate::discovery::{EmptyDirectory, Report};
 use crate::state_machine::StateMachine;
-use crate::transport::{Callers, record_caller};
+use crate::transport::{Callers, find_duplicate, record_caller};
+use crate::wal::identity::Identity;
+use crate::wal::mark::{Mark, Marked};
 
 /// How long an empty member listens for former peers. They reconnect at least every 2 s.
 const LISTEN_PERIOD: Duration = Duration::from_secs(3);
@@ -57,18 +62,29 @@ pub async fn open<S: StateMachine>(
     environment: &impl Environment,
 ) -> Result<Started<S>, StartError> {
     environment.trust_hosts(&[]);
-    let mut opener = Opener { flags, data_dir, environment, boot: environment.now_micros(), retry: Retry::new() };
-    let (mut opened, members, own_urls) = match opener.load().await? {
-        Some(opened) => opener.resume(opened).await?,
-        None => opener.create().await?,
+    let mut opener = Opener::new(flags, data_dir, environment);
+    let (mut opened, members, own_urls) = match opener.open::<S>().await {
+        Ok(opened) => opened,
+        Err(error) => {
+            if let Some(mark) = error.mark() {
+                data_dir.mark(mark, error.to_string()).await;
+            }
+            return Err(error);
+        }
     };
     opened.replay.advertise(&own_urls).map_err(StartError::OwnUrls)?;
-    let bootstrapped_alone = opened.recovered.initial_members.len() == 1 && opened.identity.cluster_id.is_none();
+    let origin = match opened.is_restored() {
+        true => Origin::Restored { replaces: opened.identity.replaces.clone() },
+        false if opened.recovered.initial_members.len() == 1 && opened.identity.cluster_id.is_none() => {
+            Origin::BootstrappedAlone
+        }
+        false => Origin::Cluster,
+    };
     // A restored member invites the hosts of its join URLs. The cluster's first machine has no
     // seeds, so it would otherwise bootstrap a second cluster.
     let join = flags.join.iter().flatten().filter(|url| opened.is_restored() && !url.is_loopback());
     let invitations = join.map(|url| url.with_port(own_urls[0].port())).collect();
-    let monitor = Monitor { seeds: flags.seeds(), data_dir: data_dir.clone(), bootstrapped_alone, invitations };
+    let monitor = Monitor { seeds: flags.seeds(), origin, invitations };
     Ok(Started { opened, members, own_urls, monitor })
 }
 
@@ -124,17 +140,39 @@ struct Opener<'a, E> {
     environment: &'a E,
     /// The lowest boot number that this process may use.
     boot: u64,
+    /// The start of the first survey. Callers have been recorded since then.
+    listening_since: Option<Instant>,
+    former_peers: BTreeSet<PeerUrl>,
     retry: Retry,
 }
 
-impl<E: Environment> Opener<'_, E> {
-    /// Reads the data directory. Returns `None` if it has never taken part in a cluster.
+impl<'a, E: Environment> Opener<'a, E> {
+    fn new(flags: &'a Startup, data_dir: &'a DataDir, environment: &'a E) -> Self {
+        let (boot, former_peers) = (environment.now_micros(), BTreeSet::new());
+        Opener { flags, data_dir, environment, boot, listening_since: None, former_peers, retry: Retry::new() }
+    }
+
+    async fn open<S: StateMachine>(&mut self) -> Result<OpenedMember<S>, StartError> {
+        match self.data_dir.marked()? {
+            Some(marked) if marked.mark.may_heal() => self.set_aside::<S>(marked).await?,
+            Some(marked) if marked.mark == Mark::UnfinishedSetAside => self.data_dir.set_aside()?,
+            _ => {}
+        }
+        match self.load().await? {
+            Some(opened) => self.resume(opened).await,
+            None => self.create().await,
+        }
+    }
+
+    /// Replays the log, and reports that to the peers meanwhile. Returns `None` if the directory
+    /// has never taken part in a cluster, and discards its unused log.
     async fn load<S: StateMachine>(&mut self) -> Result<Option<Opened<S>>, StartError> {
         let Some(identity) = self.data_dir.identity()? else { return Ok(None) };
         // Loading can take long. An empty peer must not mistake this member for one that is down.
+        let report = Report::Loading { directory_id: identity.directory_id, boot: self.boot };
         if !self.flags.members.is_empty()
             && let Ok(own) = self.flags.identify(&self.machine(&[]).await)
-            && let Err(error) = self.environment.listen(&own.urls, Report::Loading).await
+            && let Err(error) = self.environment.listen(&own.urls, report).await
         {
             debug!(%error, "cannot listen at the listed address; the log may have another one");
         }
@@ -150,51 +188,80 @@ impl<E: Environment> Opener<'_, E> {
     }
 
     async fn resume<S>(&mut self, opened: Opened<S>) -> Result<OpenedMember<S>, StartError> {
-        let (id, initial_members) = (opened.identity.member, opened.recovered.initial_members.clone());
-        let is_restored = opened.is_restored();
+        let Opener { flags, environment, .. } = *self;
+        let (Identity { member: id, directory_id, .. }, boot) = (opened.identity.clone(), opened.recovered.boot);
+        let (is_restored, initial_members) = (opened.is_restored(), opened.recovered.initial_members.clone());
         let known = StoredMember { id, is_restored, initial_members, members: opened.replay.members_in_log() };
-        self.environment.trust_hosts(&known.members);
+        environment.trust_hosts(&known.members);
         let logged = known.members.iter().find(|member| member.id == id).map_or(&[][..], |own| &own.urls);
         let own_urls = loop {
-            match self.flags.resume(&known, &self.machine(logged).await) {
+            match flags.urls_on_resume(&known, &self.machine(logged).await) {
                 Ok(urls) => break urls,
-                Err(blocked) => self.retry.after(blocked).await?,
+                Err(blocked) => self.wait(blocked).await?,
             }
         };
-        self.environment.listen(&own_urls, Report::Loading).await?;
+        environment.listen(&own_urls, Report::Loading { directory_id, boot }).await?;
+        // A copy of a single node has no peers that could mistake it for the original.
+        if own_urls != logged
+            && known.members.len() > 1
+            && let Some(url) = find_duplicate(logged, directory_id, boot, |url| environment.clone().discover(url)).await
+        {
+            return Err(StartError::Copy { id, url });
+        }
+        while known.is_restored_alone()
+            && let Err(blocked) = flags.check_restored(&own_urls, &self.survey(&own_urls).await)
+        {
+            self.wait(blocked).await?;
+        }
         Ok((opened, known.members, own_urls))
+    }
+
+    /// Sets the files of a corrupt or rolled-back member aside, once its cluster can replace it.
+    async fn set_aside<S: StateMachine>(&mut self, marked: Marked) -> Result<(), StartError> {
+        let Opener { flags, data_dir, .. } = *self;
+        let reading = data_dir.clone();
+        let (directory_id, cluster_id) = blocking::run(move || reading.identify_unsafe::<S>()).await?;
+        let mut old = UnsafeDirectory { marked, directory_id, cluster_id, listed_by: None, obstacle: None };
+        let mut own = None;
+        loop {
+            let own = self.identify(&mut own).await?;
+            // The empty directory has no ID yet. A temporary one lets this process recognize
+            // itself.
+            let (temporary_id, has_seen_cluster) = (self.boot, true);
+            let (directory, survey) = self.survey_as_empty(&own, temporary_id, has_seen_cluster).await?;
+            old.obstacle = data_dir.set_aside_obstacle()?;
+            match flags.check_healing(&own, &mut old, &directory, S::FORMAT, &survey) {
+                Ok(()) => break,
+                Err(blocked) => self.wait(blocked).await?,
+            }
+        }
+        data_dir.set_aside()?;
+        let copy = data_dir.path.join(SET_ASIDE);
+        warn!(copy = %copy.display(), "set the unsafe files aside; delete them once this member has rejoined");
+        Ok(())
     }
 
     async fn create<S: StateMachine>(&mut self) -> Result<OpenedMember<S>, StartError> {
         let Opener { flags, data_dir, environment, .. } = *self;
-        let own = loop {
-            match flags.identify(&self.machine(&[]).await) {
-                Ok(own) => break own,
-                Err(blocked) => self.retry.after(blocked).await?,
-            }
-        };
+        let mut found = None;
         // Nothing is written before the port is bound, so that a port conflict leaves no files.
-        environment.listen(&own.urls, Report::Loading).await?;
-        let (listening_since, mut former_peers) = (Instant::now(), BTreeSet::new());
+        environment
+            .listen(&self.identify(&mut found).await?.urls, Report::Loading { directory_id: 0, boot: 0 })
+            .await?;
         let mut identity = data_dir.provisional_identity(None)?;
+        let mut has_seen_cluster = identity.cluster_id.is_some() || data_dir.has_set_aside()?;
         loop {
-            let has_listened = listening_since.elapsed() >= LISTEN_PERIOD;
-            let capacity = FORMER_PEERS_MAX - former_peers.len();
-            former_peers.extend(environment.take_callers().into_iter().take(capacity));
-            let directory = EmptyDirectory {
-                directory_id: identity.directory_id,
-                listed: flags.members.clone(),
-                has_seen_cluster: identity.cluster_id.is_some(),
-                former_peers: former_peers.iter().cloned().collect(),
-            };
-            environment.listen(&own.urls, Report::Empty(directory.clone())).await?;
-            let urls = former_peers.iter().cloned().chain(flags.seeds()).collect();
-            let survey = Survey::take(urls, &own.urls, |url| environment.clone().discover(url)).await;
-            environment.trust_hosts(&Vec::from_iter(survey.views().flat_map(|(_, view)| view.members.clone())));
-            if let Some(cluster_id) = survey.views().find_map(|(_, view)| view.cluster_id) {
-                identity = data_dir.provisional_identity(Some(cluster_id))?;
+            let (own, directory_id) = (self.identify(&mut found).await?, identity.directory_id);
+            let (directory, survey) = self.survey_as_empty(&own, directory_id, has_seen_cluster).await?;
+            for view in survey.views().map(|(_, view)| view).filter(|view| view.cluster_id.is_some()) {
+                has_seen_cluster = true;
+                // A cluster at a mistyped URL must not block the bootstrap once the list is
+                // corrected.
+                if identity.cluster_id.is_none() && flags.belongs_to(&own, directory_id, view, &survey) {
+                    identity = data_dir.provisional_identity(view.cluster_id)?;
+                }
             }
-            let blocked = match flags.decide(&own, &directory, S::FORMAT, &Survey { has_listened, ..survey }) {
+            let blocked = match flags.decide(&own, &directory, S::FORMAT, &survey) {
                 Ok(Step::Create { id, cluster_id, initial_members, members }) => {
                     let hash = bootstrap_hash(&initial_members);
                     let opened = data_dir.create(hash, id, cluster_id, &initial_members, self.boot)?;
@@ -203,30 +270,92 @@ impl<E: Environment> Opener<'_, E> {
                     info!(id, data_dir = %data_dir.path.display(), "first start: {action}");
                     return Ok((opened, members, own.urls));
                 }
-                Ok(Step::Join { url, member }) => {
-                    let directory = Directory { directory_id: identity.directory_id, command_format: S::FORMAT };
-                    self.join(url, &member, directory).await
+                Ok(Step::Join { url, member: Member { id, urls }, replaces }) => {
+                    let directory = Some(Directory { directory_id, command_format: S::FORMAT });
+                    self.join(url, &JoinRequest { id, urls, stays_learner: false, directory, replaces }).await
                 }
                 Err(blocked) => blocked,
             };
-            self.retry.after(blocked).await?;
+            self.wait(blocked).await?;
         }
+    }
+
+    /// Returns this member according to the flags, and stores it in `last`.
+    ///
+    /// Its entry in the list is looked up each time, because DNS may have been stale. Without a
+    /// list, it keeps the port that it has bound.
+    async fn identify(&mut self, last: &mut Option<Member>) -> Result<Member, StartError> {
+        if let Some(own) = last.clone().filter(|_| self.flags.members.is_empty()) {
+            return Ok(own);
+        }
+        loop {
+            match self.flags.identify(&self.machine(&[]).await) {
+                Ok(own) => return Ok(last.insert(own).clone()),
+                Err(blocked) => self.wait(blocked).await?,
+            }
+        }
+    }
+
+    /// Reports an empty directory to the peers, and collects their reports.
+    async fn survey_as_empty(
+        &mut self,
+        own: &Member,
+        directory_id: u64,
+        has_seen_cluster: bool,
+    ) -> Result<(EmptyDirectory, Survey), StartError> {
+        let (listed, former_peers) = (self.flags.members.clone(), self.collect_former_peers());
+        let directory = EmptyDirectory { directory_id, listed, has_seen_cluster, former_peers };
+        self.environment.listen(&own.urls, Report::Empty(directory.clone())).await?;
+        let survey = self.survey(&own.urls).await;
+        self.environment.trust_hosts(&Vec::from_iter(survey.views().flat_map(|(_, view)| view.members.clone())));
+        Ok((EmptyDirectory { former_peers: self.former_peers.iter().cloned().collect(), ..directory }, survey))
+    }
+
+    /// Collects the reports of the seeds and of the former peers.
+    async fn survey(&mut self, own_urls: &[PeerUrl]) -> Survey {
+        let has_listened = self.listening_since.get_or_insert_with(Instant::now).elapsed() >= LISTEN_PERIOD;
+        let urls = self.collect_former_peers().into_iter().chain(self.flags.seeds()).collect();
+        Survey { has_listened, ..Survey::take(urls, own_urls, |url| self.environment.clone().discover(url)).await }
+    }
+
+    /// Returns the members of established clusters that have tried to connect to this process.
+    fn collect_former_peers(&mut self) -> Vec<PeerUrl> {
+        let capacity = FORMER_PEERS_MAX - self.former_peers.len();
+        self.former_peers.extend(self.environment.take_callers().into_iter().take(capacity));
+        self.former_peers.iter().cloned().collect()
     }
 
     /// Requests a member ID. Returns `Wait` even on success: the next survey finds the ID, so a
     /// lost response needs no special handling.
-    async fn join(&self, url: PeerUrl, own: &Member, directory: Directory) -> Blocked {
-        let request =
-            JoinRequest { id: own.id, urls: own.urls.clone(), stays_learner: false, directory: Some(directory) };
-        Blocked::Wait(match self.environment.join(&url, &request).await {
-            Ok(Ok(id)) => format!("joining the cluster as member {id}"),
+    async fn join(&self, url: PeerUrl, request: &JoinRequest) -> Blocked {
+        let message = match self.environment.join(&url, request).await {
+            Ok(Ok(id)) => {
+                if let Some(old) = request.replaces {
+                    let data_dir = self.data_dir.path.display();
+                    warn!(%data_dir, "member {id} replaces member {old}, whose data is not in this data directory");
+                }
+                format!("joining the cluster as member {id}")
+            }
             Ok(Err(failure @ ChangeFailure::Invalid(_))) => return StartError::JoinRejected { url, failure }.into(),
             Ok(Err(ChangeFailure::Conflict(Conflict::AddressInUse { url, id }))) => {
                 format!("{url} is the address of member {id}, which the leader will replace once it has been silent")
             }
             Ok(Err(failure)) => format!("cannot join through {url} yet: {failure}"),
             Err(error) => error.to_string(),
-        })
+        };
+        Blocked::Wait(WaitsFor::Leader, message)
+    }
+
+    /// Waits until the next attempt is due, or fails if none can succeed.
+    async fn wait(&mut self, blocked: Blocked) -> Result<(), StartError> {
+        match blocked {
+            Blocked::Fail(error) => Err(error),
+            Blocked::Wait(what, reason) => {
+                self.environment.record_wait(what);
+                self.retry.after(reason).await;
+                Ok(())
+            }
+        }
     }
 
     /// Looks up the URLs in the flags, and this member's URLs in the log.
@@ -249,22 +378,15 @@ impl Retry {
         Retry { delay: RETRY_DELAY_MIN, reason: String::new(), logged_at: Instant::now() }
     }
 
-    /// Waits until the next attempt is due, or fails if none can succeed.
-    async fn after(&mut self, blocked: Blocked) -> Result<(), StartError> {
-        match blocked {
-            Blocked::Fail(error) => return Err(error),
-            Blocked::Wait(reason) if reason != self.reason => {
-                info!("waiting to start: {reason}");
-                (self.reason, self.logged_at) = (reason, Instant::now());
-            }
-            Blocked::Wait(reason) if self.logged_at.elapsed() >= LOG_INTERVAL => {
-                warn!("still waiting to start: {reason}");
-                self.logged_at = Instant::now();
-            }
-            Blocked::Wait(_) => {}
+    async fn after(&mut self, reason: String) {
+        if reason != self.reason {
+            info!("waiting to start: {reason}");
+            (self.reason, self.logged_at) = (reason, Instant::now());
+        } else if self.logged_at.elapsed() >= LOG_INTERVAL {
+            warn!("still waiting to start: {reason}");
+            self.logged_at = Instant::now();
         }
         sleep(self.delay).await;
         self.delay = (2 * self.delay).min(RETRY_DELAY_MAX);
-        Ok(())
     }
 }

@@ -1,5 +1,5 @@
-//! Continues discovery while a member runs. It finds peers whose logged address is out of date, and
-//! stops a node that bootstrapped a second cluster because it missed the first.
+//! Continues discovery while a member runs. It finds peers whose logged address is out of date,
+//! announces this member's new address, and stops a node that has become a second cluster.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -7,17 +7,17 @@ use std::time::Duration;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
-use tracing::{error, warn};
+use tracing::warn;
 
 use super::environment::Environment;
-use super::survey::Survey;
-use crate::blocking;
-use crate::cluster::PeerUrl;
+use super::survey::{Survey, has_run_at};
+use crate::channel::{Directory, JoinRequest};
+use crate::cluster::{ClusterId, PeerUrl, format_urls};
 use crate::discovery::ClusterView;
-use crate::replica::data_dir::DataDir;
 use crate::transport::Event;
 
-/// The interval between surveys while there is no leader, or while peers are connecting.
+/// The interval between surveys while the member has no leader, changes its URL, is restored and
+/// still alone, or has new callers.
 const INTERVAL: Duration = Duration::from_millis(500);
 const IDLE_INTERVAL: Duration = Duration::from_secs(10);
 
@@ -25,10 +25,20 @@ const IDLE_INTERVAL: Duration = Duration::from_secs(10);
 pub struct Monitor {
     /// The URLs from the flags.
     pub(super) seeds: Vec<PeerUrl>,
-    pub(super) data_dir: DataDir,
-    pub(super) bootstrapped_alone: bool,
+    pub(super) origin: Origin,
     /// The peer URLs that this member calls until they have joined, so that they do not bootstrap.
     pub(super) invitations: Vec<PeerUrl>,
+}
+
+/// How a member got its data directory.
+pub(super) enum Origin {
+    /// It joined a cluster, or bootstrapped one with others.
+    Cluster,
+    BootstrappedAlone,
+    /// An operator restored it, or recovered it from the clusters in `replaces`.
+    Restored {
+        replaces: Vec<ClusterId>,
+    },
 }
 
 impl Monitor {
@@ -43,7 +53,7 @@ impl Monitor {
 
     async fn watch(self, environment: impl Environment, node: &mpsc::Sender<Event>) -> Option<()> {
         let (mut due, mut located, mut foreign) = (Instant::now(), BTreeMap::new(), BTreeSet::new());
-        let mut tasks = JoinSet::new();
+        let (mut tasks, mut own_move) = (JoinSet::new(), Move::default());
         let start = |url: &PeerUrl| (url.clone(), tasks.spawn(invite(url.clone(), environment.clone(), node.clone())));
         let invitations: Vec<_> = self.invitations.iter().map(start).collect();
         // The views of the peers whose logs list members that this one may not know yet.
@@ -51,52 +61,111 @@ impl Monitor {
         loop {
             sleep(INTERVAL).await;
             let (own, mut urls) = (describe(node).await?, environment.take_callers());
-            if own.leader != 0 && urls.is_empty() && Instant::now() < due {
+            let is_restored_alone = matches!(self.origin, Origin::Restored { .. }) && own.members.len() == 1;
+            if own.leader != 0 && !own.is_moving && !is_restored_alone && urls.is_empty() && Instant::now() < due {
                 trust_members(&environment, &own, &mut ahead);
                 continue;
             }
             due = Instant::now() + IDLE_INTERVAL;
             let logged = own.members.iter().flat_map(|member| &member.urls);
             urls.extend(logged.chain(&self.seeds).chain(located.values()).cloned());
-            let survey = Survey::take(urls, &own.urls, |url| environment.clone().discover(url)).await;
-            ahead = survey.views().map(|(_, view)| view.clone()).filter(|view| is_same_cluster(&own, view)).collect();
+            // This member's own name may lead to a peer while DNS is stale.
+            let skipped = Vec::from_iter(own.urls.iter().filter(|url| !url.has_name()).cloned());
+            let survey = Survey::take(urls, &skipped, |url| environment.clone().discover(url)).await;
+            ahead = survey.views().map(|(_, view)| view.clone()).filter(|view| own.is_same_cluster(view)).collect();
             trust_members(&environment, &own, &mut ahead);
-            located.clear();
+            for (_, view) in
+                survey.views().filter(|(_, view)| own.cluster_id.is_some() && view.cluster_id == own.cluster_id)
+            {
+                node.send(Event::PeerVoters { voters: view.voters.clone() }).await.ok()?;
+            }
+            if let Some(event) = self.find_other_cluster(&own, &survey) {
+                node.send(event).await.ok()?;
+            }
             for (url, view) in survey.views() {
-                if !self.bootstrapped_alone && preempts(view, &own) {
-                    node.send(Event::Preempted { by: url.clone() }).await.ok()?;
-                } else if is_same_cluster(&own, view) {
-                    // Prefer a logged URL, which ends the use of a discovered one.
-                    if own.members.iter().any(|member| member.id == view.id && member.urls.contains(url)) {
-                        located.insert(view.id, url.clone());
-                    } else if view.urls.contains(url) {
-                        located.entry(view.id).or_insert(url.clone());
-                    }
-                } else if self.bootstrapped_alone && displaces(view, &own.urls) {
-                    return self.stop_displaced(url.clone(), node).await;
-                } else if view.cluster_id.is_some() && foreign.insert(url.clone()) {
+                if view.cluster_id.is_some() && !own.is_same_cluster(view) && foreign.insert(url.clone()) {
                     warn!(
-                        "{url} belongs to another cluster, and this member keeps serving its own data. Check which of \
-                         the two is current before you stop or delete anything"
+                        "{url} belongs to another cluster. Check which of the two is current before you stop or delete anything"
                     );
                 }
             }
-            let has_joined =
-                |host: &str| survey.views().any(|(url, view)| url.host() == host && is_same_cluster(&own, view));
-            invitations.iter().filter(|(url, _)| has_joined(url.host())).for_each(|(_, task)| task.abort());
             foreign.retain(|url| survey.responses.contains_key(url));
+            let has_joined =
+                |host: &str| survey.views().any(|(url, view)| url.host() == host && own.is_same_cluster(view));
+            invitations.iter().filter(|(url, _)| has_joined(url.host())).for_each(|(_, task)| task.abort());
+            located = locate_peers(&own, &survey);
             for (peer, url) in located.clone() {
                 node.send(Event::Located { peer, url }).await.ok()?;
+            }
+            if own.is_moving && own.leader != 0 {
+                own_move.request(&environment, &own, &located).await;
             }
         }
     }
 
-    /// Stops the node, and keeps a supervisor from restarting it.
-    async fn stop_displaced(self, by: PeerUrl, node: &mpsc::Sender<Event>) -> Option<()> {
-        if let Err(error) = blocking::run(move || self.data_dir.record_displacement()).await {
-            error!(%error, "cannot record that another cluster uses this address; do not restart this member");
+    /// Returns the event that stops this node if its address belongs to another cluster.
+    fn find_other_cluster(&self, own: &ClusterView, survey: &Survey) -> Option<Event> {
+        let find =
+            |is_found: &dyn Fn(&ClusterView) -> bool| Some(survey.views().find(|(_, view)| is_found(view))?.0.clone());
+        match &self.origin {
+            Origin::Cluster => find(&|view| preempts(view, own)).map(|by| Event::Preempted { by }),
+            Origin::BootstrappedAlone => {
+                let displaces =
+                    |view: &ClusterView| !own.is_same_cluster(view) && view.leader != 0 && has_run_at(view, &own.urls);
+                find(&displaces).map(|by| Event::Displaced { by })
+            }
+            // The members of a replaced cluster stop when they reach this one.
+            Origin::Restored { replaces } if own.members.len() == 1 => survey
+                .claims(&self.seeds, &own.urls)
+                .find(|(_, cluster_id)| own.cluster_id != Some(*cluster_id) && !replaces.contains(cluster_id))
+                .map(|(at, _)| Event::OtherCluster { at: at.clone() }),
+            Origin::Restored { .. } => None,
         }
-        node.send(Event::Displaced { by }).await.ok()
+    }
+}
+
+/// Returns the peer URL at which each other member has responded. A URL that the log lists for the
+/// member takes precedence, which ends the use of a discovered one.
+fn locate_peers(own: &ClusterView, survey: &Survey) -> BTreeMap<u64, PeerUrl> {
+    let mut located = BTreeMap::new();
+    for (url, view) in survey.views().filter(|(_, view)| view.id != own.id && own.is_same_cluster(view)) {
+        let listed_for = |id: Option<u64>| {
+            own.members.iter().any(|member| id.is_none_or(|id| id == member.id) && member.urls.contains(url))
+        };
+        if listed_for(Some(view.id)) {
+            located.insert(view.id, url.clone());
+        } else if view.urls.contains(url) || listed_for(None) {
+            // Any other URL may be a client port.
+            located.entry(view.id).or_insert(url.clone());
+        }
+    }
+    located
+}
+
+/// This member's attempts to get its new URLs into the log.
+#[derive(Default)]
+struct Move {
+    attempts: usize,
+    last_error: String,
+}
+
+impl Move {
+    /// Asks the next peer to commit the URLs. It first checks that this member responds there, so a
+    /// mistyped URL never gets into the log.
+    async fn request(&mut self, environment: &impl Environment, own: &ClusterView, peers: &BTreeMap<u64, PeerUrl>) {
+        let Some(url) = peers.values().nth(self.attempts % peers.len().max(1)) else { return };
+        self.attempts += 1;
+        let directory = Some(Directory { directory_id: own.directory_id(), command_format: own.command_format });
+        let request = JoinRequest { id: own.id, urls: own.urls.clone(), directory, ..JoinRequest::default() };
+        let error = match environment.join(url, &request).await {
+            Ok(Ok(_)) => return,
+            Ok(Err(failure)) => failure.to_string(),
+            Err(error) => error.to_string(),
+        };
+        if error != self.last_error {
+            warn!(error, "cannot move this member to {}; it keeps its old URL meanwhile", format_urls(&own.urls));
+            self.last_error = error;
+        }
     }
 }
 
@@ -121,20 +190,8 @@ async fn invite(url: PeerUrl, environment: impl Environment, node: mpsc::Sender<
     }
 }
 
-/// A member that does not know its cluster ID yet matches any, as in the handshake.
-fn is_same_cluster(one: &ClusterView, other: &ClusterView) -> bool {
-    one.initial_members == other.initial_members && one.cluster_id.zip(other.cluster_id).is_none_or(|(a, b)| a == b)
-}
-
 /// Whether this member is still bootstrapping, and an established cluster will never accept it.
 fn preempts(view: &ClusterView, own: &ClusterView) -> bool {
     let knows_other = view.directories.get(&own.id).is_some_and(|id| own.directories.get(&own.id) != Some(id));
-    own.cluster_id.is_none() && view.cluster_id.is_some() && (knows_other || !is_same_cluster(own, view))
-}
-
-/// Whether a cluster has a leader, and a member that once ran at one of these URLs. A member that
-/// was only added, perhaps with a mistyped URL, does not count.
-fn displaces(view: &ClusterView, urls: &[PeerUrl]) -> bool {
-    let has_run = |id| id != view.id && view.directories.contains_key(&id);
-    view.leader != 0 && view.member_at(urls).is_some_and(|member| has_run(member.id))
+    own.cluster_id.is_none() && view.cluster_id.is_some() && (knows_other || !own.is_same_cluster(view))
 }

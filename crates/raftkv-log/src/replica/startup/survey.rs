@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use tokio::task::JoinSet;
 
 use crate::blocking;
-use crate::cluster::PeerUrl;
+use crate::cluster::{ClusterId, PeerUrl};
 use crate::discovery::{ClusterView, DiscoveryError, Report};
 
 /// URLs in one round. Further URLs are left out and count as unreachable.
@@ -39,30 +39,51 @@ impl Survey {
                     view.members.iter().flat_map(|member| &member.urls).chain(&view.urls).cloned().collect()
                 }
                 Ok(Report::Empty(empty)) => empty.former_peers.clone(),
-                Ok(Report::Loading) | Err(_) => Vec::new(),
+                Ok(Report::Loading { .. }) | Err(_) => Vec::new(),
             };
             survey.responses.insert(url, response);
         }
     }
 
     /// Returns the reports of running members, each with the URL at which it responded.
-    pub fn views(&self) -> impl Iterator<Item = (&PeerUrl, &ClusterView)> {
+    pub fn views(&self) -> impl Iterator<Item = (&PeerUrl, &ClusterView)> + Clone {
         self.responses.iter().filter_map(|(url, response)| match response {
             Ok(Report::Member(view)) => Some((url, view)),
             _ => None,
         })
     }
 
-    /// Describes the responses from `urls` for a log message. Assumes that none has a cluster ID.
+    /// Returns the members of working clusters that claim a restored member: its `seeds` name the
+    /// cluster, or the cluster lists a member at `own_urls`.
+    pub fn claims<'a>(
+        &'a self,
+        seeds: &'a [PeerUrl],
+        own_urls: &'a [PeerUrl],
+    ) -> impl Iterator<Item = (&'a PeerUrl, ClusterId)> {
+        let works = |view: &ClusterView| view.leader != 0 || view.has_majority_in(self.views().map(|(_, view)| view));
+        let claiming =
+            self.views().filter(move |(url, view)| (seeds.contains(url) || has_run_at(view, own_urls)) && works(view));
+        claiming.filter_map(|(url, view)| Some((url, view.cluster_id?)))
+    }
+
+    /// Describes the responses from `urls` for a log message. Assumes that none has the wanted
+    /// cluster.
     pub fn describe(&self, urls: &[PeerUrl]) -> String {
         let describe = |url| {
             Some(match self.responses.get(url)? {
-                Ok(Report::Loading) => format!("{url} is loading its data"),
+                Ok(Report::Loading { .. }) => format!("{url} is loading its data"),
                 Ok(Report::Empty(_)) => format!("{url} is empty"),
+                Ok(Report::Member(view)) if view.cluster_id.is_some() => format!("{url} belongs to another cluster"),
                 Ok(Report::Member(_)) => format!("{url} is bootstrapping"),
                 Err(error) => error.to_string(),
             })
         };
         urls.iter().filter_map(describe).collect::<Vec<_>>().join("; ")
     }
+}
+
+/// Whether another member of this cluster has run at one of these URLs. A member that was only
+/// added, perhaps with a mistyped URL, does not count.
+pub fn has_run_at(view: &ClusterView, urls: &[PeerUrl]) -> bool {
+    view.member_at(urls).is_some_and(|member| member.id != view.id && view.directories.contains_key(&member.id))
 }

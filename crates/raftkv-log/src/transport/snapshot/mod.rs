@@ -1,8 +1,9 @@
 //! Snapshot transfers between members, with `POST /raft/snapshot`.
 //!
-//! The request body is a frame with the raft message, followed by the snapshot file. Each side
-//! keeps only a few blocks in memory, regardless of the file size. An interrupted transfer is not
-//! resumed: the sending node receives an event, and raft starts a new one.
+//! The request body is a frame with the raft message, followed by a snapshot file. The sender
+//! produces that from its state while it sends, so it needs no disk. Each side keeps only a few
+//! blocks in memory, regardless of the file size. An interrupted transfer is not resumed: the
+//! sending node receives an event, and raft starts a new one.
 //!
 //! The transport does not know the file's format. The owner of the files implements
 //! [`SnapshotFiles`] and verifies each received file before the node uses it.
@@ -12,11 +13,14 @@ pub mod progress;
 use std::io;
 use std::time::Duration;
 
+use hyper::header::HeaderName;
+
+use crate::channel::WriteSnapshot;
 use crate::cluster::LogPosition;
 
 /// The largest snapshot file that a member sends or accepts.
 pub const FILE_BYTES_MAX: u64 = 64 << 30;
-/// The file is read, sent and written in blocks of this size.
+/// The file is produced, sent and written in blocks of this size.
 pub const BLOCK_BYTES: usize = 256 << 10;
 /// The maximum number of blocks queued between the connection and the file I/O thread.
 pub const BLOCKS_QUEUED_MAX: usize = 4;
@@ -31,13 +35,19 @@ pub const SENDING_MAX: usize = 4;
 /// The maximum number of concurrent incoming snapshots.
 pub const RECEIVING_MAX: usize = 2;
 
+/// The header with [`OutgoingSnapshot::about_bytes`].
+pub const ABOUT_BYTES: HeaderName = HeaderName::from_static("x-raft-snapshot-bytes");
+
+/// A snapshot for a peer. It holds on to a copy of the state until it is written or dropped.
+pub struct OutgoingSnapshot {
+    /// An estimate of the size, for progress reports.
+    pub about_bytes: u64,
+    /// Writes the whole file. The transport calls it on a thread that may block.
+    pub write: WriteSnapshot,
+}
+
 /// The snapshot files of a member. The transport calls it on threads that may block.
 pub trait SnapshotFiles: Send + Sync + 'static {
-    /// Opens the snapshot at this index and term. Returns its size in bytes and its content.
-    ///
-    /// The content stays readable if the file is purged meanwhile.
-    fn open(&self, index: u64, term: u64) -> io::Result<(u64, Box<dyn io::Read + Send>)>;
-
     /// Creates a file for a snapshot that a peer sends.
     fn receive(&self) -> io::Result<Box<dyn SnapshotSink>>;
 }
@@ -56,16 +66,12 @@ pub trait SnapshotSink: Send {
     fn finish(self: Box<Self>) -> io::Result<LogPosition>;
 }
 
-/// The files of a member that can neither send nor receive snapshots.
+/// The files of a member that cannot receive snapshots.
 #[cfg(test)]
 pub struct NoSnapshots;
 
 #[cfg(test)]
 impl SnapshotFiles for NoSnapshots {
-    fn open(&self, _index: u64, _term: u64) -> io::Result<(u64, Box<dyn io::Read + Send>)> {
-        Err(io::ErrorKind::Unsupported.into())
-    }
-
     fn receive(&self) -> io::Result<Box<dyn SnapshotSink>> {
         Err(io::ErrorKind::Unsupported.into())
     }

@@ -39,15 +39,15 @@ impl Transfers {
     }
 
     /// Starts to measure a snapshot that is sent to the peer.
-    pub fn start_sending(&self, total_bytes: u64) -> Arc<Meter> {
-        let meter = Meter::start(self.peer, "sending a snapshot", total_bytes, self.sent_bytes.clone());
+    pub fn start_sending(&self, about_bytes: u64) -> Arc<Meter> {
+        let meter = Meter::start(self.peer, "sending a snapshot", about_bytes, self.sent_bytes.clone());
         *locked(&self.sending) = Arc::downgrade(&meter);
         meter
     }
 
     /// Starts to measure a snapshot that the peer sends.
-    pub fn start_receiving(&self, total_bytes: u64) -> Arc<Meter> {
-        let meter = Meter::start(self.peer, "receiving a snapshot", total_bytes, self.received_bytes.clone());
+    pub fn start_receiving(&self, about_bytes: u64) -> Arc<Meter> {
+        let meter = Meter::start(self.peer, "receiving a snapshot", about_bytes, self.received_bytes.clone());
         *locked(&self.receiving) = Arc::downgrade(&meter);
         meter
     }
@@ -55,10 +55,13 @@ impl Transfers {
     /// Returns the progress of the snapshot that is being sent, or else received.
     pub fn progress(&self) -> Option<SnapshotProgress> {
         if let Some(meter) = locked(&self.sending).upgrade() {
-            return Some(SnapshotProgress::Sending { sent_bytes: meter.done_bytes(), total_bytes: meter.total_bytes });
+            return Some(SnapshotProgress::Sending {
+                sent_bytes: meter.done_bytes(),
+                total_bytes: meter.total_bytes(),
+            });
         }
         let meter = locked(&self.receiving).upgrade()?;
-        Some(SnapshotProgress::Receiving { received_bytes: meter.done_bytes(), total_bytes: meter.total_bytes })
+        Some(SnapshotProgress::Receiving { received_bytes: meter.done_bytes(), total_bytes: meter.total_bytes() })
     }
 }
 
@@ -66,23 +69,24 @@ impl Transfers {
 pub struct Meter {
     peer: u64,
     action: &'static str,
-    total_bytes: u64,
+    about_bytes: u64,
     counter: Counter,
     state: Mutex<State>,
 }
 
 struct State {
     done_bytes: u64,
+    is_complete: bool,
     last_progress: Instant,
     last_logged: Instant,
 }
 
 impl Meter {
-    fn start(peer: u64, action: &'static str, total_bytes: u64, counter: Counter) -> Arc<Meter> {
-        tracing::info!(peer, total_bytes, "{action}");
+    fn start(peer: u64, action: &'static str, about_bytes: u64, counter: Counter) -> Arc<Meter> {
+        tracing::info!(peer, about_bytes, "{action}");
         let now = Instant::now();
-        let state = Mutex::new(State { done_bytes: 0, last_progress: now, last_logged: now });
-        Arc::new(Meter { peer, action, total_bytes, counter, state })
+        let state = Mutex::new(State { done_bytes: 0, is_complete: false, last_progress: now, last_logged: now });
+        Arc::new(Meter { peer, action, about_bytes, counter, state })
     }
 
     /// Records more transferred bytes.
@@ -93,13 +97,22 @@ impl Meter {
         state.last_progress = now;
         if now - state.last_logged >= LOG_INTERVAL {
             state.last_logged = now;
-            let percent = state.done_bytes as f64 * 100.0 / self.total_bytes as f64;
-            tracing::info!(peer = self.peer, done_bytes = state.done_bytes, "{}: {percent:.0} %", self.action);
+            let Meter { peer, action, about_bytes, .. } = self;
+            tracing::info!(peer, done_bytes = state.done_bytes, about_bytes, "still {action}");
         }
     }
 
-    fn done_bytes(&self) -> u64 {
+    /// Records that the last byte was transferred.
+    pub fn complete(&self) {
+        locked(&self.state).is_complete = true;
+    }
+
+    pub fn done_bytes(&self) -> u64 {
         locked(&self.state).done_bytes
+    }
+
+    fn total_bytes(&self) -> u64 {
+        self.about_bytes.max(self.done_bytes())
     }
 
     /// Returns when the transfer has made no progress for [`STALL_TIMEOUT`].
@@ -109,8 +122,7 @@ impl Meter {
         loop {
             let (last_progress, timeout) = {
                 let state = locked(&self.state);
-                let is_complete = state.done_bytes >= self.total_bytes;
-                (state.last_progress, if is_complete { RESPONSE_TIMEOUT } else { STALL_TIMEOUT })
+                (state.last_progress, if state.is_complete { RESPONSE_TIMEOUT } else { STALL_TIMEOUT })
             };
             if last_progress.elapsed() >= timeout {
                 return;
@@ -134,6 +146,7 @@ mod tests {
         meter.stalled().await;
         assert_eq!(start.elapsed().as_secs(), 2 * STALL_TIMEOUT.as_secs());
         meter.add(50);
+        meter.complete();
         meter.stalled().await;
         assert_eq!(start.elapsed().as_secs(), 2 * STALL_TIMEOUT.as_secs() + RESPONSE_TIMEOUT.as_secs());
         assert_eq!(meter.counter.get(), 100);

@@ -9,18 +9,19 @@ use bytes::Bytes;
 use http_body_util::BodyExt;
 use hyper::body::Body;
 use hyper::{Method, StatusCode};
+use raftkv_net::Connection;
 use tokio::time::{Instant, sleep_until, timeout};
 
 use super::backoff::Backoff;
-use crate::transport::IO_TIMEOUT;
-use crate::transport::dial::{connect, describe_error, is_connection_refused, is_handshake_failure};
+use crate::transport::dial::{describe_error, dial, handshake, is_connection_refused, is_handshake_failure};
 use crate::transport::events::Event;
 use crate::transport::exchange::{trusted_rejection, verify_response};
-use crate::transport::frame::Decoder;
+use crate::transport::frame::{Decoder, FrameError};
 use crate::transport::handshake::STREAM;
-use crate::transport::peer::{Peer, StreamState};
+use crate::transport::peer::{Peer, Route, StreamState};
 use crate::transport::rejection::{PeerRejection, needs_tls};
 use crate::transport::shared::Shared;
+use crate::transport::{IO_TIMEOUT, reverse};
 
 /// The backoff resets after a stream has been open for this long.
 const STABLE_AFTER: Duration = Duration::from_secs(1);
@@ -38,7 +39,7 @@ pub async fn keep_open(shared: &Shared, peer: &Peer) {
     loop {
         backoff.limit_rate().await;
         let start = Instant::now();
-        let ended = peer.connections().run_until_cancelled_owned(open_and_read(shared, peer)).await;
+        let ended = peer.connections().run_until_cancelled_owned(connect_and_read(shared, peer)).await;
         if ended.is_none() && peer.is_stopping() {
             // This task is being cancelled too, and there is no peer failure to report.
             return future::pending().await;
@@ -57,6 +58,7 @@ pub async fn keep_open(shared: &Shared, peer: &Peer) {
             }
             Ended::Broken(error) => {
                 last_open = Instant::now();
+                peer.set_route(None);
                 shared.events.report_unreachable(peer.id);
                 if start.elapsed() >= STABLE_AFTER {
                     backoff.reset();
@@ -70,8 +72,8 @@ pub async fn keep_open(shared: &Shared, peer: &Peer) {
         }
         tokio::select! {
             biased;
-            () = backoff.wait() => {}
             () = peer.connect_now.notified() => backoff.reset(),
+            () = backoff.wait() => {}
         }
     }
 }
@@ -86,11 +88,27 @@ enum Ended {
     Broken(String),
 }
 
-async fn open_and_read(shared: &Shared, peer: &Peer) -> Ended {
-    let (mut sender, connection) = match connect(&shared.tls, peer).await {
+/// Reads a stream from the peer's URLs, or else from its spare connection.
+async fn connect_and_read(shared: &Shared, peer: &Peer) -> Ended {
+    let ended = match dial(&shared.tls, peer).await.and_then(|dialed| Ok((dialed.peer_addr()?, dialed))) {
+        Ok((address, connection)) => open_and_read(shared, peer, connection, Route::Direct(address)).await,
+        Err(error) if is_connection_refused(&error) => Ended::ConnectionRefused(error.to_string()),
+        Err(error) if is_handshake_failure(&error) => Ended::TlsFailed(error.to_string()),
+        Err(error) => Ended::NotOpened(error.to_string()),
+    };
+    // In these cases, the peer itself has responded.
+    if matches!(ended, Ended::Broken(_)) || matches!(ended, Ended::Rejected(rejection) if rejection.is_from_peer()) {
+        return ended;
+    }
+    match peer.spare.take() {
+        Some(spare) => open_and_read(shared, peer, spare, Route::Reverse).await,
+        None => ended,
+    }
+}
+
+async fn open_and_read(shared: &Shared, peer: &Peer, connection: Connection, route: Route) -> Ended {
+    let (mut sender, connection) = match handshake(connection).await {
         Ok(connected) => connected,
-        Err(error) if is_connection_refused(&error) => return Ended::ConnectionRefused(error.to_string()),
-        Err(error) if is_handshake_failure(&error) => return Ended::TlsFailed(error.to_string()),
         Err(error) => return Ended::NotOpened(error.to_string()),
     };
     // This task drives the connection itself. With a task for the connection, each message would
@@ -129,9 +147,21 @@ async fn open_and_read(shared: &Shared, peer: &Peer) -> Ended {
         Ok(responder) => responder.leader,
         Err(error) => return Ended::NotOpened(format!("open the stream: the response is not from the peer: {error}")),
     };
+    peer.set_route(Some(route));
     peer.set_stream_state(StreamState::Open, None);
     shared.events.send(Event::Accepted { peer: peer.id, leader }).await;
-    Ended::Broken(read_frames(shared, peer, response.into_body(), connection, is_connected).await)
+    let reading = read_frames(shared, peer, response.into_body(), connection, is_connected);
+    Ended::Broken(match route {
+        Route::Direct(address) => tokio::select! {
+            biased;
+            why = reading => why,
+            never = reverse::supply(shared, peer, address) => match never {},
+        },
+        Route::Reverse => {
+            tracing::warn!(peer = peer.id, "the peer cannot be dialed; using the connections that it opens");
+            reading.await
+        }
+    })
 }
 
 /// Delivers all frames of an open stream, and drives its connection while `is_connected`. Returns
@@ -175,7 +205,7 @@ where
             },
             Some(Err(error)) => return format!("the stream broke: {error}"),
             None if decoder.is_empty() => return "the peer ended the stream".to_owned(),
-            None => return "the peer ended the stream within a frame".to_owned(),
+            None => return format!("the peer ended the stream: {}", FrameError::Truncated),
         };
         peer.counters.received_bytes.inc_by(chunk.len() as u64);
         decoder.push(chunk);

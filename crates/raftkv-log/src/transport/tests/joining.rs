@@ -3,7 +3,7 @@
 use std::sync::LazyLock;
 
 use super::*;
-use crate::channel::{ChangeFailure, Conflict, Directory, JoinRequest};
+use crate::channel::{Change, ChangeFailure, Conflict, Directory, JoinRequest};
 use crate::discovery::{ClusterView, DiscoveryError, EmptyDirectory, Report};
 
 impl Node {
@@ -17,6 +17,8 @@ impl Node {
     }
 }
 
+const LOADING: Report = Report::Loading { directory_id: 7, boot: 1 };
+
 static PLAIN: LazyLock<Tls> = LazyLock::new(Tls::default);
 
 fn empty(directory_id: u64) -> Report {
@@ -29,13 +31,13 @@ fn startup_port(report: Report, callers: Callers) -> (StartupPort, PeerUrl) {
 }
 
 fn join_request(directory_id: u64, urls: Vec<PeerUrl>) -> JoinRequest {
-    JoinRequest { id: 0, urls, stays_learner: false, directory: Some(Directory { directory_id, command_format: 1 }) }
+    JoinRequest { urls, directory: Some(Directory { directory_id, command_format: 1 }), ..JoinRequest::default() }
 }
 
 #[tokio::test]
 async fn port_reports_each_stage_of_startup() {
-    let (port, url) = startup_port(Report::Loading, Callers::default());
-    assert_eq!(discover(&PLAIN, &url).await, Ok(Report::Loading));
+    let (port, url) = startup_port(LOADING, Callers::default());
+    assert_eq!(discover(&PLAIN, &url).await, Ok(LOADING));
     port.set_report(empty(7));
     assert_eq!(discover(&PLAIN, &url).await, Ok(empty(7)));
     let mut one = Node::start(1, 1, port.into_listeners().remove(0), &url, Vec::new());
@@ -94,7 +96,7 @@ async fn joiner_that_responds_gets_an_id() {
     let (response, ()) = tokio::join!(join(&PLAIN, &url, &request), async {
         one.describe(Some(ClusterView::default())).await;
         let wanted = |event| match event {
-            Event::Join { join_request, reply } if join_request == request => Some(reply),
+            Event::Join { change: Change::Join(found), reply } if found == request => Some(reply),
             _ => None,
         };
         one.event("the join request", wanted).await.send(Ok(4)).unwrap();
@@ -107,7 +109,7 @@ async fn joiner_that_responds_gets_an_id() {
 async fn joiner_must_respond_at_the_claimed_address() {
     let mut one = Node::alone(1);
     let (_port, own) = startup_port(empty(7), Callers::default());
-    let (_other_port, loading) = startup_port(Report::Loading, Callers::default());
+    let (_other_port, loading) = startup_port(LOADING, Callers::default());
     let (url, view) = (one.url.clone(), ClusterView { members: vec![member(2, &dead_url())], ..Default::default() });
     for (request, reason) in [
         (join_request(7, vec![]), "no URL"),
@@ -127,7 +129,7 @@ async fn joiner_must_respond_at_the_claimed_address() {
 #[tokio::test]
 async fn join_with_invalid_version_or_body_fails() {
     let mut one = Node::alone(1);
-    for (version, status, token) in [("1", 412, "version"), ("3", 412, "version"), ("2", 400, "malformed")] {
+    for (version, status, token) in [("2", 412, "version"), ("4", 412, "version"), ("3", 400, "malformed")] {
         let request = Request::post(JOIN).header("host", "raft").header("x-raft-version", version);
         let response = call(&one.url, request.body(Full::default()).unwrap()).await;
         assert_eq!((response.status().as_u16(), rejection(response.headers())), (status, token), "{version}");

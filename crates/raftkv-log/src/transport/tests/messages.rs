@@ -1,4 +1,4 @@
-//! Tests of messages between members, over the stream and the pipeline.
+//! Tests of messages between members.
 
 use super::*;
 
@@ -69,39 +69,15 @@ async fn former_leader_drops_its_queued_appends() {
 }
 
 #[tokio::test]
-async fn messages_without_a_stream_use_the_pipeline() {
-    let mut two = Node::alone(2);
-    let (listener, _) = listen();
-    // Member 1 advertises a URL that refuses connections, so member 2 cannot open a stream.
-    let one = Node::start(1, 1, listener, &dead_url(), vec![member(2, &two.url)]);
-    one.transport.send((0..20).map(|index| heartbeat(1, 2, index)).collect());
-    let mut received = Vec::new();
-    while received.len() < 20 {
-        received.push(two.message().await.index);
-    }
-    received.sort_unstable();
-    assert_eq!(received, (0..20).collect::<Vec<_>>());
-    assert!(!one.transport.status()[0].stream_out);
-}
-
-#[tokio::test]
 async fn duplicate_frame_reaches_the_node_once() {
-    let mut one = Node::alone(1);
-    let url = dead_url();
-    let [boot_7, boot_8] = [7, 8].map(|boot| identity_at(2, boot, &url));
-    let post = |boot, sequence, index| {
-        let two = if boot == 7 { &boot_7 } else { &boot_8 };
-        two.request(Method::POST, PIPELINE, 1, frame(boot, sequence, &heartbeat(2, 1, index)))
-    };
-    for (boot, sequence, index) in [(7, 1, 10), (7, 1, 11), (7, 2, 12), (8, 1, 13)] {
-        assert_eq!(call(&one.url, post(boot, sequence, index)).await.status(), StatusCode::NO_CONTENT);
-    }
+    let frames = [(7, 1, 10), (7, 1, 11), (7, 2, 12), (8, 1, 13), (7, 3, 14)];
+    let body = frames.map(|(boot, sequence, index)| frame(boot, sequence, &heartbeat(2, 1, index))).concat();
+    let ((fake_url, _serving), (listener, url)) = (fake_peer(2, "200 OK", body.into()), listen());
+    let mut one = Node::start(1, 1, listener, &url, vec![member(2, &fake_url)]);
     let received = [one.message().await.index, one.message().await.index, one.message().await.index];
     assert_eq!(received, [10, 12, 13]);
     assert_eq!(one.metrics.transport_duplicates.get(), 1);
-    let late = boot_8.request(Method::POST, PIPELINE, 1, frame(7, 3, &heartbeat(2, 1, 14)));
-    let response = call(&one.url, late).await;
-    assert_eq!((response.status().as_u16(), rejection(response.headers())), (400, "frame-old-boot"));
+    one.until_rejected("frame-old-boot").await;
 }
 
 /// The reader of the stream stalls until the outbox is full.

@@ -22,8 +22,8 @@ use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
 use super::forward::RECONFIGURE_BYTES_MAX;
-use super::frame::{Decoder, FRAME_BYTES_MAX, encode};
-use super::handshake::{DISCOVERY, JOIN, LocalIdentity, PIPELINE, PROBING, PROPOSE, RECONFIGURE, SNAPSHOT, STREAM};
+use super::frame::{Decoder, encode};
+use super::handshake::{DISCOVERY, JOIN, LocalIdentity, PROBING, PROPOSE, RECONFIGURE, SNAPSHOT, STREAM};
 use super::snapshot::NoSnapshots;
 use super::*;
 use crate::metrics::Reason;

@@ -1,6 +1,6 @@
 //! Tests of peers that start, restart, move and leave.
 
-use super::super::dial::{connect, is_connection_refused};
+use super::super::dial::{dial, is_connection_refused};
 use super::super::peer::Peer;
 use super::*;
 
@@ -56,7 +56,7 @@ async fn dead_urls_are_tried_last() {
     let urls = vec![dead.clone(), dead_url(), alive.clone()];
     let peer = Peer::new(2, urls, true, &Metrics::default(), CancellationToken::new());
     for _ in 0..3 {
-        assert!(connect::<Full<Bytes>>(&Default::default(), &peer).await.is_ok());
+        assert!(dial(&Default::default(), &peer).await.is_ok());
         assert_eq!(peer.urls()[0], (2, alive.clone()));
     }
     peer.set_listed_urls(vec![dead.clone()]);
@@ -271,7 +271,7 @@ async fn peer_is_down_only_if_no_address_listens() {
         (vec![unroutable, dead], false),
     ] {
         let peer = Peer::new(2, urls, true, &Metrics::default(), CancellationToken::new());
-        let Err(error) = connect::<Full<Bytes>>(&Default::default(), &peer).await else { panic!("a process listens") };
+        let Err(error) = dial(&Default::default(), &peer).await else { panic!("a process listens") };
         assert_eq!(is_connection_refused(&error), is_down, "{error}");
     }
 }

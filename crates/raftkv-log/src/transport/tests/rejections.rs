@@ -1,6 +1,7 @@
 //! Tests of rejected requests, responses and frames.
 
 use super::*;
+use crate::discovery::Report;
 
 #[tokio::test]
 async fn rejected_request_gets_status_and_token() {
@@ -35,7 +36,6 @@ async fn rejected_request_gets_status_and_token() {
         (post(DISCOVERY, Bytes::new()), 405, "method"),
         (post(RECONFIGURE, Bytes::from(vec![0; RECONFIGURE_BYTES_MAX + 1])), 413, "too-large"),
         (post("/raft/snapshots", Bytes::new()), 404, "not-found"),
-        (post(PIPELINE, Bytes::from(vec![0; FRAME_BYTES_MAX + 100])), 413, "too-large"),
         (post(PROPOSE, Bytes::from_static(b"\x02")), 400, "malformed"),
     ] {
         let before = one.rejected_total(token);
@@ -120,32 +120,12 @@ async fn peer_with_wiped_directory_is_not_used() {
 }
 
 #[tokio::test]
-async fn invalid_frame_closes_its_connection() {
-    let mut one = Node::alone(1);
-    let two = identity(2, &dead_url());
-    let good = frame(1, 1, &heartbeat(2, 1, 1));
-    let mut corrupt = good.to_vec();
-    *corrupt.last_mut().unwrap() ^= 1;
-    for (bytes, status, token) in [
-        (Bytes::from_static(b"no frame at all"), 413, "frame-too-long"),
-        (Bytes::new(), 400, "frame-truncated"),
-        (good.slice(..good.len() - 1), 400, "frame-truncated"),
-        (corrupt.into(), 400, "frame-checksum"),
-        (frame(1, 1, &heartbeat(3, 1, 1)), 400, "frame-wrong-sender"),
-        (frame(1, 1, &heartbeat(2, 3, 1)), 400, "frame-wrong-receiver"),
-    ] {
-        let response = call(&one.url, two.request(Method::POST, PIPELINE, 1, bytes)).await;
-        assert_eq!((response.status().as_u16(), rejection(response.headers())), (status, token));
-        assert_eq!(response.headers()["connection"], "close");
-        assert!(one.rejected_total(token) > 0, "{token}");
-    }
-    assert_eq!(call(&one.url, two.request(Method::POST, PIPELINE, 1, good)).await.status(), StatusCode::NO_CONTENT);
-    assert_eq!(one.message().await.index, 1);
-}
-
-#[tokio::test]
 async fn invalid_frame_ends_the_stream_after_valid_ones() {
+    let mut corrupt = frame(1, 2, &heartbeat(2, 1, 1)).to_vec();
+    *corrupt.last_mut().unwrap() ^= 1;
     for (invalid, token) in [
+        (corrupt.into(), "frame-checksum"),
+        (frame(1, 2, &heartbeat(2, 3, 1)), "frame-wrong-receiver"),
         (Bytes::from_static(b"\xff\xff\xff\xff\xff\xff\xff\xff"), "frame-too-long"),
         (Bytes::from_static(b"\0\0\0\0\0\0\0\x01x"), "frame-too-short"),
         (frame(1, 2, &heartbeat(3, 1, 1)), "frame-wrong-sender"),
@@ -162,34 +142,25 @@ async fn invalid_frame_ends_the_stream_after_valid_ones() {
     }
 }
 
-/// Two processes run on copies of one data directory. Peers accept the one with the higher boot.
+/// Two processes run on copies of one data directory.
 #[tokio::test]
-async fn older_boot_of_a_peer_is_rejected() {
+async fn copy_is_rejected_while_the_original_responds() {
+    let ((listener, url), (copy_listener, copy_url)) = (listen(), listen());
+    let original = Report::Loading { directory_id: directory_id(2), boot: 5 };
+    let port = StartupPort::serve(vec![listener], Tls::default(), original, Callers::default()).unwrap();
     let mut one = Node::alone(1);
-    let (listener, url) = listen();
-    let mut early = Node::start(2, 5, listener, &url, vec![member(1, &one.url)]);
-    early.connected(1).await;
-    one.connected(2).await;
-    let (listener, other_url) = listen();
-    let mut late = Node::start(2, 6, listener, &other_url, vec![member(1, &one.url)]);
-    late.connected(1).await;
-    assert_eq!(
-        early.rejected().await,
-        (1, PeerRejection::Superseded),
-        "its stream was replaced, and its next attempt rejected"
-    );
-    late.transport.send(vec![heartbeat(2, 1, 7)]);
-    assert_eq!(one.message().await.index, 7);
-    early.close().await;
+    one.transport.set_peers(vec![member(2, &url)]);
+    let mut copy = Node::start(2, 6, copy_listener, &copy_url, vec![member(1, &one.url)]);
+    assert_eq!(copy.rejected().await, (1, PeerRejection::Superseded));
 
-    // The older process can also be the one that connects later.
+    // Now the directory may have moved. The process with the higher boot is the member.
+    drop(port);
+    copy.connected(1).await;
+    copy.transport.send(vec![heartbeat(2, 1, 7)]);
+    assert_eq!(one.message().await.index, 7);
     let (listener, url) = listen();
     let mut early = Node::start(2, 4, listener, &url, vec![member(1, &one.url)]);
     assert_eq!(early.rejected().await, (1, PeerRejection::Superseded));
-    let response =
-        call(&one.url, identity_at(2, 4, &url).request(Method::POST, PIPELINE, 1, frame(4, 1, &heartbeat(2, 1, 1))));
-    let response = response.await;
-    assert_eq!((response.status().as_u16(), rejection(response.headers())), (412, "superseded"));
 }
 
 /// The older process responds at the peer's listed address, after the newer one has connected.

@@ -63,15 +63,15 @@ fn byte_at(offset: u64) -> u8 {
 struct SharedFiles(Arc<Files>);
 
 impl SnapshotFiles for SharedFiles {
-    fn open(&self, index: u64, term: u64) -> io::Result<(u64, Box<dyn Read + Send>)> {
-        assert_eq!((index, term), (7, 3));
-        Ok((self.0.size_bytes, Box::new(Source { files: self.0.clone(), offset: 0 })))
-    }
-
     fn receive(&self) -> io::Result<Box<dyn SnapshotSink>> {
         self.0.open_sinks.fetch_add(1, Ordering::SeqCst);
         Ok(Box::new(Sink { files: self.0.clone(), offset: 0, corrupt: false }))
     }
+}
+
+fn content(files: &Arc<Files>) -> OutgoingSnapshot {
+    let mut source = Source { files: files.clone(), offset: 0 };
+    OutgoingSnapshot { about_bytes: files.size_bytes, write: Box::new(move |out| io::copy(&mut source, out).map(drop)) }
 }
 
 struct Source {
@@ -259,7 +259,7 @@ async fn large_snapshot_uses_bounded_memory() {
     let files = Files::new(SIZE_BYTES);
     let (mut one, mut two, _) = pair(&files).await;
     files.writing.close();
-    one.transport.send_snapshot(snapshot(1, 2));
+    one.transport.send_snapshot(snapshot(1, 2), content(&files));
     one.until("bytes in flight", |_| files.in_flight.load(Ordering::SeqCst) > 1 << 20).await;
     // The receiver's disk stalls. Messages still pass in both directions.
     for index in 0..100 {
@@ -298,21 +298,48 @@ async fn broken_transfer_leaves_no_file_and_can_be_retried() {
     let files = Files::new(8 << 20);
     let (mut one, mut two, fault) = pair(&files).await;
     *fault.lock().unwrap() = Fault::Close;
-    one.transport.send_snapshot(snapshot(1, 2));
+    one.transport.send_snapshot(snapshot(1, 2), content(&files));
     assert_eq!(sent(&mut one).await, (2, false));
     two.until("the removal of the file", |_| files.has_no_received_file()).await;
     assert!(files.written.load(Ordering::SeqCst) < files.size_bytes);
     *fault.lock().unwrap() = Fault::None;
-    // The file is shorter than its stated size.
+    // The file ends too early.
     files.readable_bytes.store(5 << 20, Ordering::SeqCst);
-    one.transport.send_snapshot(snapshot(1, 2));
+    one.transport.send_snapshot(snapshot(1, 2), content(&files));
     assert_eq!(sent(&mut one).await, (2, false));
     two.until("the removal of the file", |_| files.has_no_received_file()).await;
     files.readable_bytes.store(files.size_bytes, Ordering::SeqCst);
-    one.transport.send_snapshot(snapshot(1, 2));
+    one.transport.send_snapshot(snapshot(1, 2), content(&files));
     assert_eq!(received(&mut two).await, snapshot(1, 2));
     assert_eq!(sent(&mut one).await, (2, true));
     assert_eq!(files.finished_sinks.load(Ordering::SeqCst), 1);
+}
+
+/// Member 1 knows no address at which member 2 listens.
+#[tokio::test]
+async fn peer_that_cannot_be_dialed_gets_everything() {
+    let (files, (one, one_url), (two, _)) = (Files::new(1 << 20), listen(), listen());
+    let members = vec![member(1, &one_url), member(2, &dead_url())];
+    let mut one = Node::start(1, 1, one, &one_url, members.clone());
+    let mut two = Node::start_with(2, 1, two, &dead_url(), members, Arc::new(SharedFiles(files.clone())));
+    one.connected(2).await;
+    two.connected(1).await;
+    two.transport.send(vec![heartbeat(2, 1, 5)]);
+    assert_eq!(one.message().await.index, 5);
+    one.transport.send_snapshot(snapshot(1, 2), content(&files));
+    assert_eq!((received(&mut two).await, sent(&mut one).await), (snapshot(1, 2), (2, true)));
+
+    // Each concurrent request needs a connection of its own.
+    let forwards = [(); 4].map(|()| tokio::spawn(one.transport.reconfigure(2, Bytes::new())));
+    let mut replies = Vec::new();
+    while replies.len() < forwards.len() {
+        let wanted = |event| if let Event::Reconfigure { reply, .. } = event { Some(reply) } else { None };
+        replies.push(two.event("a forwarded request", wanted).await);
+    }
+    replies.into_iter().for_each(|reply| reply.send("done".into()).unwrap());
+    for forward in forwards {
+        assert_eq!(forward.await.unwrap(), Ok("done".into()));
+    }
 }
 
 #[tokio::test]
@@ -320,7 +347,7 @@ async fn snapshot_corrupt_in_transit_is_rejected() {
     let files = Files::new(4 << 20);
     let (mut one, mut two, fault) = pair(&files).await;
     *fault.lock().unwrap() = Fault::FlipBit;
-    one.transport.send_snapshot(snapshot(1, 2));
+    one.transport.send_snapshot(snapshot(1, 2), content(&files));
     assert_eq!(sent(&mut one).await, (2, false));
     assert_eq!(two.rejected_total("snapshot-damaged"), 1);
     assert!(files.has_no_received_file());
@@ -337,7 +364,7 @@ async fn file_with_another_snapshot_is_rejected() {
     let (mut one, mut two, _) = pair(&files).await;
     for (index, term) in [(8, 3), (7, 4)] {
         *files.contained.lock().unwrap() = LogPosition { index, term };
-        one.transport.send_snapshot(snapshot(1, 2));
+        one.transport.send_snapshot(snapshot(1, 2), content(&files));
         assert_eq!(sent(&mut one).await, (2, false));
     }
     assert_eq!(two.rejected_total("snapshot-mismatch"), 2);
@@ -351,13 +378,13 @@ async fn second_snapshot_to_a_peer_fails_immediately() {
     let files = Files::new(1000);
     let (mut one, mut two, _) = pair(&files).await;
     files.writing.close();
-    one.transport.send_snapshot(snapshot(1, 2));
-    one.transport.send_snapshot(snapshot(1, 2));
+    one.transport.send_snapshot(snapshot(1, 2), content(&files));
+    one.transport.send_snapshot(snapshot(1, 2), content(&files));
     assert_eq!(sent(&mut one).await, (2, false), "the second, while the first is being sent");
     files.writing.open();
     assert_eq!(sent(&mut one).await, (2, true));
     received(&mut two).await;
-    one.transport.send_snapshot(snapshot(1, 2));
+    one.transport.send_snapshot(snapshot(1, 2), content(&files));
     assert_eq!(sent(&mut one).await, (2, true), "the slot is free when the node receives the event");
 }
 
@@ -371,9 +398,9 @@ async fn fifth_concurrent_snapshot_fails() {
         silent.push(listener);
         peers.push(member(id, &url));
     }
-    let mut one = Node::start_with(1, 1, listener, &url, peers, Arc::new(SharedFiles(Files::new(SIZE_BYTES))));
+    let (mut one, files) = (Node::start(1, 1, listener, &url, peers), Files::new(SIZE_BYTES));
     for to in 2..=6 {
-        one.transport.send_snapshot(snapshot(1, to));
+        one.transport.send_snapshot(snapshot(1, to), content(&files));
     }
     assert_eq!(sent(&mut one).await, (6, false));
     // The peers are removed while their snapshots are being sent.
@@ -391,19 +418,16 @@ async fn fifth_concurrent_snapshot_fails() {
 async fn snapshot_that_cannot_be_sent_is_reported() {
     let (listener, url) = listen();
     let peers = vec![member(2, &dead_url())];
-    let mut one = Node::start_with(1, 1, listener, &url, peers, Arc::new(SharedFiles(Files::new(100))));
+    let (mut one, files) = (Node::start(1, 1, listener, &url, peers), Files::new(100));
     for to in [2, 3] {
-        one.transport.send_snapshot(snapshot(1, to));
+        one.transport.send_snapshot(snapshot(1, to), content(&files));
         assert_eq!(sent(&mut one).await, (to, false));
     }
-    // The sender cannot open the file. Then the receiver cannot store it.
-    let (mut three, _four) = super::pair().await;
-    three.transport.send_snapshot(snapshot(1, 2));
-    assert_eq!(sent(&mut three).await, (2, false));
+    // The receiver cannot store the file.
     let two = Node::alone(2);
     one.transport.set_peers(vec![member(2, &two.url)]);
     one.connected(2).await;
-    one.transport.send_snapshot(snapshot(1, 2));
+    one.transport.send_snapshot(snapshot(1, 2), content(&files));
     assert_eq!(sent(&mut one).await, (2, false));
     assert_eq!(two.rejected_total("snapshot-not-stored"), 1);
 }
@@ -413,7 +437,7 @@ async fn removal_of_the_receiver_ends_the_transfer() {
     let files = Files::new(SIZE_BYTES);
     let (mut one, two, _) = pair(&files).await;
     files.writing.close();
-    one.transport.send_snapshot(snapshot(1, 2));
+    one.transport.send_snapshot(snapshot(1, 2), content(&files));
     one.until("bytes in flight", |_| files.in_flight.load(Ordering::SeqCst) > 1 << 20).await;
     one.transport.set_peers(vec![]);
     assert_eq!(sent(&mut one).await, (2, false));
@@ -427,7 +451,7 @@ async fn snapshot_overtaken_by_messages_is_delivered() {
     let files = Files::new(1000);
     let (mut one, mut two, _) = pair(&files).await;
     files.writing.close();
-    one.transport.send_snapshot(snapshot(1, 2));
+    one.transport.send_snapshot(snapshot(1, 2), content(&files));
     two.until("the file", |_| files.open_sinks.load(Ordering::SeqCst) == 1).await;
     for index in 0..10_000 {
         one.transport.send(vec![heartbeat(1, 2, index)]);
@@ -444,7 +468,7 @@ async fn snapshot_is_delivered_after_sender_disconnects() {
     let files = Files::new(1000);
     let (mut one, mut two, _) = pair(&files).await;
     files.finishing.close();
-    one.transport.send_snapshot(snapshot(1, 2));
+    one.transport.send_snapshot(snapshot(1, 2), content(&files));
     two.until("the whole file", |_| files.finished_sinks.load(Ordering::SeqCst) == 1).await;
     one.transport.set_peers(vec![]);
     assert_eq!(sent(&mut one).await, (2, false));
@@ -489,7 +513,7 @@ async fn invalid_snapshot_request_is_rejected() {
 }
 
 #[tokio::test]
-async fn snapshot_without_length_or_slot_is_rejected() {
+async fn third_incoming_snapshot_is_rejected() {
     let one = Node::alone(1);
     let begin = async |length: &str| {
         let request = identity(2, &dead_url()).request(Method::POST, SNAPSHOT, 1, Bytes::new());
@@ -504,8 +528,6 @@ async fn snapshot_without_length_or_slot_is_rejected() {
         timeout(DEADLINE, stream.read_exact(&mut line)).await.unwrap().unwrap();
         String::from_utf8(line.to_vec()).unwrap()
     };
-    assert_eq!(status(begin("Transfer-Encoding: chunked").await).await, "HTTP/1.1 400");
-    assert_eq!(status(begin(&format!("Content-Length: {}", 65_u64 << 30)).await).await, "HTTP/1.1 413");
     let _two = (begin("Content-Length: 1000").await, begin("Content-Length: 1000").await);
     one.until("two snapshots", |one| one.transport.supervisor.shared.snapshots_receiving.available_permits() == 0)
         .await;

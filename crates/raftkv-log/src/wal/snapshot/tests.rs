@@ -132,22 +132,6 @@ fn snapshot_of_any_size_is_read_back() {
 }
 
 #[test]
-fn open_snapshot_file_stays_readable_after_purge() {
-    let disk = MemoryDisk::new();
-    let snapshots = open(&disk);
-    write(&snapshots, 5, 1).unwrap();
-    write(&snapshots, 9, 1).unwrap();
-    let whole = disk.content(&path(5, 1)).unwrap();
-    let mut reading = snapshots.open_file(5, 1).unwrap();
-    assert_eq!(reading.size_bytes(), whole.len() as u64);
-    snapshots.purge(1, 9).unwrap();
-    let mut bytes = Vec::new();
-    reading.read_to_end(&mut bytes).unwrap();
-    assert_eq!(bytes, whole);
-    assert!(snapshots.open_file(5, 1).is_err());
-}
-
-#[test]
 fn corrupt_snapshot_is_rejected_by_read_and_receive() {
     let disk = MemoryDisk::new();
     let snapshots = open(&disk);
@@ -430,11 +414,9 @@ fn snapshots_on_real_disk_are_purged_and_sent() {
     snapshots.purge(2, 7).unwrap();
     let snapshots = open();
     assert_eq!(snapshots.list().unwrap(), [position(6, 3), position(7, 3)]);
-    let mut reading = snapshots.open_file(7, 3).unwrap();
     snapshots.purge(1, 9).unwrap();
     let mut incoming = snapshots.receive().unwrap();
-    std::io::copy(&mut reading, &mut ToIncoming(&mut incoming)).unwrap();
-    assert_eq!(incoming.size_bytes(), reading.size_bytes());
+    snapshots.send(&meta(7, 3), &mut ToIncoming(&mut incoming), |out| out.write_all(&bytes)).unwrap();
     assert_eq!(incoming.finish().unwrap(), meta(7, 3));
     assert_eq!(read(&snapshots, 7, 3).unwrap(), bytes);
     assert_eq!(snapshots.newest(position(7, 3), 7, |_| None).unwrap(), Some(meta(7, 3)));

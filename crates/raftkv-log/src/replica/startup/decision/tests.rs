@@ -3,6 +3,7 @@
 use std::fmt::Debug;
 
 use self::Expected::{Fails, Is, Waits};
+use super::super::address::{Machine, StoredMember};
 use super::*;
 
 const NAMES: &str = "kv1 kv2 kv3";
@@ -22,7 +23,7 @@ enum Expected<T> {
 fn check<T: Debug + PartialEq>(outcome: Result<T, Blocked>, expected: Expected<T>) {
     let is_expected = match (&outcome, &expected) {
         (Ok(value), Is(expected)) => value == expected,
-        (Err(Blocked::Wait(reason)), Waits(part)) => reason.contains(part),
+        (Err(Blocked::Wait(_, reason)), Waits(part)) => reason.contains(part),
         (Err(Blocked::Fail(error)), Fails(part)) => error.to_string().contains(part),
         _ => false,
     };
@@ -94,7 +95,8 @@ fn member_finds_its_entry() {
     check(list("kv.east kv.west").identify(&machine("kv", "kv.west")), Is(member(2, "kv.west")));
     check(list(NAMES).identify(&named("kv")), Waits("matches the host name kv "));
     check(list("10.0.0.1").identify(&named("10")), Waits("no entry"));
-    check(list(NAMES).identify(&at("kv1 kv2")), Fails("several entries"));
+    check(list(NAMES).identify(&at("kv1 kv2")), Waits("check the DNS records"));
+    check(list(IPS).identify(&at("10.0.0.1 10.0.0.2")), Fails("several entries"));
 }
 
 #[test]
@@ -127,46 +129,49 @@ fn data(hosts: &str) -> StoredMember {
 #[test]
 fn member_with_data_keeps_its_address() {
     for flags in [list(""), list(NAMES), list(NAMES).id(1), list("kv2 kv3"), join("kv9")] {
-        check(flags.resume(&data(NAMES), &named("kv1")), Is(urls("kv1")));
+        check(flags.urls_on_resume(&data(NAMES), &named("kv1")), Is(urls("kv1")));
     }
     for flags in [list(""), list(IPS), list(IPS).id(1), join("kv9")] {
-        check(flags.resume(&data(IPS), &at("10.0.0.1")), Is(urls("10.0.0.1")));
-        check(flags.resume(&data(IPS), &at("")), Waits("does not have the address of http://10.0.0.1"));
-        check(flags.behind_nat().resume(&data(IPS), &at("")), Is(urls("10.0.0.1")));
+        check(flags.urls_on_resume(&data(IPS), &at("10.0.0.1")), Is(urls("10.0.0.1")));
+        check(flags.urls_on_resume(&data(IPS), &at("")), Waits("does not have the address of http://10.0.0.1"));
+        check(flags.behind_nat().urls_on_resume(&data(IPS), &at("")), Is(urls("10.0.0.1")));
     }
 }
 
 #[test]
 fn member_with_data_follows_its_machine() {
-    check(list("").advertise("kv9").resume(&data(NAMES), &at("")), Is(urls("kv9")));
-    check(list(IPS).resume(&data(IPS), &at("10.0.0.2")), Is(urls("10.0.0.2")));
-    check(join("kv2").resume(&data(IPS), &routed("10.0.0.9")), Is(urls("10.0.0.9")));
-    check(list(NAMES).resume(&data(NAMES), &named("kv2")), Is(urls("kv2")));
-    check(list(NAMES).behind_nat().resume(&data(NAMES), &named("kv2")), Is(urls("kv2")));
+    check(list("").advertise("kv9").urls_on_resume(&data(NAMES), &at("")), Is(urls("kv9")));
+    check(list(IPS).urls_on_resume(&data(IPS), &at("10.0.0.2")), Is(urls("10.0.0.2")));
+    check(join("kv2").urls_on_resume(&data(IPS), &routed("10.0.0.9")), Is(urls("10.0.0.9")));
+    check(list(NAMES).urls_on_resume(&data(NAMES), &named("kv2")), Is(urls("kv2")));
+    check(list(NAMES).behind_nat().urls_on_resume(&data(NAMES), &named("kv2")), Is(urls("kv2")));
+    check(list("kv2 kv3 kv4").urls_on_resume(&data(NAMES), &at("kv4")), Is(urls("kv4")));
+    // DNS may be stale.
+    check(list(NAMES).urls_on_resume(&data(NAMES), &at("kv2")), Is(urls("kv1")));
     let renamed = Startup { moved_from: urls(NAMES), ..list("db1 db2 db3") };
-    check(renamed.resume(&data(NAMES), &named("db1")), Is(urls("db1")));
+    check(renamed.urls_on_resume(&data(NAMES), &named("db1")), Is(urls("db1")));
 }
 
 #[test]
 fn flags_must_refer_to_the_directory() {
-    check(list(NAMES).id(2).resume(&data(NAMES), &at("")), Fails("belongs to member 1, not to 2"));
-    check(list("kv3 kv1").id(2).resume(&data(NAMES), &at("")), Is(urls("kv1")));
-    check(list("db1 db2").resume(&data(NAMES), &named("db1")), Fails("another cluster"));
+    check(list(NAMES).id(2).urls_on_resume(&data(NAMES), &at("")), Fails("belongs to member 1, not to 2"));
+    check(list("kv3 kv1").id(2).urls_on_resume(&data(NAMES), &at("")), Is(urls("kv1")));
+    check(list("db1 db2").urls_on_resume(&data(NAMES), &named("db1")), Fails("another cluster"));
     // All initial members have been replaced, and the list is out of date.
     let successor = StoredMember { id: 4, members: vec![member(4, "db1")], ..data(NAMES) };
-    check(list(NAMES).id(1).resume(&successor, &at("")), Is(urls("db1")));
+    check(list(NAMES).id(1).urls_on_resume(&successor, &at("")), Is(urls("db1")));
     // A new member crashed before it received the entry that adds it.
-    check(list("db1 db2").resume(&StoredMember { id: 5, ..data(NAMES) }, &named("db2")), Is(urls("db2")));
+    check(list("db1 db2").urls_on_resume(&StoredMember { id: 5, ..data(NAMES) }, &named("db2")), Is(urls("db2")));
 }
 
 #[test]
 fn restored_member_takes_address_from_flags() {
     let restored = |hosts| StoredMember { is_restored: true, ..data(hosts) };
-    check(list(NAMES).id(2).resume(&restored("db1"), &named("kv2")), Is(urls("kv2")));
-    check(join("kv1").resume(&restored("127.0.0.1"), &routed("10.0.0.2")), Is(urls("10.0.0.2")));
-    check(join("kv1").resume(&restored("kv2"), &routed("10.0.0.2")), Is(urls("kv2")));
-    check(list("").resume(&restored("kv2"), &at("")), Is(urls("kv2")));
-    check(list(NAMES).resume(&restored("db1 db2"), &named("kv1")), Fails("another cluster"));
+    check(list(NAMES).id(2).urls_on_resume(&restored("db1"), &named("kv2")), Is(urls("kv2")));
+    check(join("kv1").urls_on_resume(&restored("127.0.0.1"), &routed("10.0.0.2")), Is(urls("10.0.0.2")));
+    check(join("kv1").urls_on_resume(&restored("kv2"), &routed("10.0.0.2")), Is(urls("kv2")));
+    check(list("").urls_on_resume(&restored("kv2"), &at("")), Is(urls("kv2")));
+    check(list(NAMES).urls_on_resume(&restored("db1 db2"), &named("kv1")), Fails("another cluster"));
 }
 
 /// What the empty directory on kv1 has found.
@@ -238,7 +243,9 @@ fn empty() -> EmptyDirectory {
 fn view(id: u64, leader: u64) -> ClusterView {
     ClusterView {
         id,
+        boot: 1,
         urls: urls(&format!("kv{id}")),
+        is_moving: false,
         cluster_id: ClusterId::new(7),
         leader,
         commit: 10,
@@ -268,7 +275,12 @@ fn joins(host: &str, preferred_id: u64) -> Expected<Step> {
 }
 
 fn joins_as(host: &str, member: Member) -> Expected<Step> {
-    Is(Step::Join { url: url(host), member })
+    Is(Step::Join { url: url(host), member, replaces: None })
+}
+
+/// Expects that the machine replaces member 1, which the log lists at `logged`.
+fn replaces(host: &str, logged: &str) -> Expected<Step> {
+    Is(Step::Join { url: url(host), member: member(0, logged), replaces: Some(1) })
 }
 
 #[test]
@@ -284,7 +296,7 @@ fn sign_of_data_blocks_bootstrap() {
     let majority = || with_id().empty("kv2");
     let unusable = Err(DiscoveryError::Unusable("412".to_owned()));
     check(majority().response("kv3", unusable).decide(), Waits("may have data: 412"));
-    check(majority().response("kv3", Ok(Report::Loading)).decide(), Waits("is loading"));
+    check(majority().response("kv3", Ok(Report::Loading { directory_id: 33, boot: 1 })).decide(), Waits("is loading"));
     check(majority().just_started().decide(), Waits("listening"));
     check(majority().called_by("kv3").decide(), Waits("kv3:9021 has data and is unreachable"));
     check(majority().called_by("kv4").running(view(4, 4)).decide(), Waits("kv4:9021 belongs to an existing"));
@@ -320,7 +332,7 @@ fn single_node_listens_for_former_peers() {
     check(Facts::new(list("")).just_started().decide(), bootstraps("127.0.0.1"));
     check(single().just_started().decide(), Waits("listening"));
     check(single().decide(), bootstraps("kv1"));
-    check(single().called_by("kv2").running(view(2, 2)).decide(), joins("kv2", 0));
+    check(single().called_by("kv2").running(view(2, 2)).decide(), replaces("kv2", "kv1"));
     check(single().called_by("kv2").decide(), Waits("has data and is unreachable"));
     check(single().has_seen_cluster().decide(), Waits("this address belongs to an existing cluster"));
 }
@@ -331,7 +343,7 @@ fn member_keeps_its_id_only_if_it_never_started() {
         check(facts().running(unaware(2, 2)).decide(), starts_as(1, view(2, 2)));
         check(facts().running(unaware(2, 0)).running(unaware(3, 0)).decide(), starts_as(1, view(2, 0)));
         check(facts().running(unaware(2, 3)).decide(), joins("kv2", 1));
-        check(facts().running(unaware(2, 2)).running(view(3, 2)).decide(), joins("kv2", 0));
+        check(facts().running(unaware(2, 2)).running(view(3, 2)).decide(), replaces("kv2", "kv1"));
         let has_met = ClusterView { directories: [(1, OWN_DIRECTORY)].into(), ..view(3, 2) };
         check(facts().running(unaware(2, 2)).running(has_met).decide(), starts_as(1, view(2, 2)));
         check(facts().running(view(2, 0)).running(unaware(3, 0)).decide(), Waits("no leader"));
@@ -342,10 +354,10 @@ fn member_keeps_its_id_only_if_it_never_started() {
 
 #[test]
 fn wiped_member_joins_under_a_new_id() {
-    check(with_id().running(view(2, 2)).running(view(3, 2)).decide(), joins("kv2", 0));
+    check(with_id().running(view(2, 2)).running(view(3, 2)).decide(), replaces("kv2", "kv1"));
     // Member 2 does not know yet that it has lost leadership.
     let newer = ClusterView { commit: 11, ..view(3, 3) };
-    check(with_id().running(view(2, 2)).running(newer.clone()).decide(), joins("kv3", 0));
+    check(with_id().running(view(2, 2)).running(newer.clone()).decide(), replaces("kv3", "kv1"));
     let mut added = ClusterView { directories: [(4, OWN_DIRECTORY)].into(), ..newer };
     added.members[0].id = 4;
     check(with_id().running(view(2, 3)).running(added.clone()).decide(), starts_as(4, added));
@@ -358,8 +370,8 @@ fn wiped_member_replaces_itself_under_another_url() {
         let report = Report::Empty(EmptyDirectory { directory_id, ..empty() });
         without_id().running(logged).response(host, Ok(report)).decide()
     };
-    check(found_at("10.0.0.1", OWN_DIRECTORY), joins_as("kv2", member(0, "10.0.0.1")));
-    check(found_at("10.0.0.1", OWN_DIRECTORY + 1), joins("kv2", 1));
+    check(found_at("10.0.0.1", OWN_DIRECTORY), replaces("kv2", "10.0.0.1"));
+    check(found_at("10.0.0.1", OWN_DIRECTORY + 1), Waits("add --join"));
     // A stale DNS record leads another member's name to this machine.
     check(found_at("kv3", OWN_DIRECTORY), joins("kv2", 1));
 }
@@ -382,7 +394,7 @@ fn reused_address_does_not_replace_a_healthy_member() {
         facts.flags.decide(&member(0, "127.0.0.1"), &facts.directory, 1, &facts.survey)
     };
     check(on_loopback(join("kv2")), Waits("belongs to member 1"));
-    check(on_loopback(join("kv2").advertise("127.0.0.1")), joins_as("kv2", member(0, "127.0.0.1")));
+    check(on_loopback(join("kv2").advertise("127.0.0.1")), replaces("kv2", "127.0.0.1"));
 }
 
 #[test]
@@ -394,4 +406,77 @@ fn join_needs_one_usable_cluster() {
     let through_proxy = || Facts::new(join("proxy").advertise("kv4")).response("proxy", Ok(Report::Member(view(2, 2))));
     check(through_proxy().running(view(2, 2)).decide(), joins_as("kv2", member(0, "kv4")));
     check(through_proxy().decide(), Waits("advertises http://kv2:9021, which this machine cannot reach"));
+}
+
+#[test]
+fn list_must_name_a_majority_of_the_cluster() {
+    let production = ClusterView { members: members("db1 kv2 db3"), ..view(2, 2) };
+    let decide = |flags| Facts::new(flags).running(production.clone()).decide();
+    check(decide(list(NAMES)), Waits("add --join"));
+    check(decide(list("kv1 kv2 db3")), joins("kv2", 1));
+    check(decide(Startup { join: Some(Vec::new()), ..list(NAMES) }), joins("kv2", 1));
+    // The log lists member 3 under another name.
+    check(
+        without_id().running(production.clone()).running(ClusterView { id: 3, ..production }).decide(),
+        joins("kv2", 1),
+    );
+}
+
+#[test]
+fn manual_rejoin_waits_for_the_removal() {
+    let manual = || Facts::new(Startup { rejoins_manually: true, ..list(NAMES) });
+    check(manual().running(view(2, 2)).decide(), Waits("`raftkv member remove 1`"));
+    check(manual().running(without_member_1(2)).decide(), joins("kv2", 1));
+}
+
+fn without_member_1(id: u64) -> ClusterView {
+    ClusterView { members: members(NAMES).split_off(1), voters: vec![2, 3], ..unaware(id, 2) }
+}
+
+#[test]
+fn restored_member_waits_while_a_cluster_claims_it() {
+    let check_restored = |facts: Facts| facts.flags.check_restored(&urls("kv1"), &facts.survey);
+    check(check_restored(without_id().running(view(2, 2))), Waits("kv2:9021 belongs to a working cluster"));
+    check(check_restored(without_id().running(view(2, 0)).running(view(3, 0))), Waits("working cluster"));
+    check(check_restored(without_id().running(view(2, 0)).empty("kv3")), Is(()));
+    check(check_restored(single().just_started()), Waits("listening"));
+    check(check_restored(single().running(view(2, 2))), Waits("working cluster"));
+    check(check_restored(single().running(without_member_1(2))), Is(()));
+}
+
+/// Returns the corrupt directory of member 1.
+fn corrupt() -> UnsafeDirectory {
+    let marked = Marked { mark: crate::Mark::Corrupt, data_dir: "/data".into(), details: String::new() };
+    UnsafeDirectory { marked, directory_id: Some(11), cluster_id: None, listed_by: None, obstacle: None }
+}
+
+impl Facts {
+    fn check_healing(self, old: &mut UnsafeDirectory) -> Result<(), Blocked> {
+        self.flags.check_healing(&member(1, "kv1"), old, &self.directory, 1, &self.survey)
+    }
+}
+
+#[test]
+fn corrupt_member_needs_a_quorum_of_its_own_cluster() {
+    let healthy = || without_id().running(view(2, 2)).running(view(3, 2));
+    check(healthy().check_healing(&mut corrupt()), Is(()));
+    check(without_id().running(view(2, 2)).check_healing(&mut corrupt()), Waits("no quorum"));
+    check(with_id().empty("kv2").empty("kv3").check_healing(&mut corrupt()), Waits("No other member"));
+    check(single().check_healing(&mut corrupt()), Fails("mark.corrupt"));
+    let obstacle = Some("an earlier copy".to_owned());
+    check(healthy().check_healing(&mut UnsafeDirectory { obstacle, ..corrupt() }), Waits("an earlier copy"));
+    // Without its identity file, only its log can tell which cluster is its own.
+    let in_cluster = |id| UnsafeDirectory { directory_id: None, cluster_id: ClusterId::new(id), ..corrupt() };
+    check(healthy().check_healing(&mut in_cluster(7)), Is(()));
+    check(healthy().check_healing(&mut in_cluster(8)), Waits("does not list this member"));
+}
+
+#[test]
+fn only_removal_while_it_waits_admits_corrupt_member() {
+    let manual = || Facts::new(Startup { rejoins_manually: true, ..list(NAMES) });
+    let removed = || manual().running(without_member_1(2)).running(without_member_1(3));
+    let mut old = corrupt();
+    check(removed().check_healing(&mut old), Waits("does not list this member"));
+    check(manual().running(view(2, 2)).running(view(3, 2)).check_healing(&mut old), Waits("member remove 1"));
+    check(removed().check_healing(&mut old), Is(()));
 }

@@ -1,0 +1,191 @@
+//! Chooses a member's own peer URLs from the flags, the log and the machine's addresses.
+
+use std::collections::BTreeSet;
+
+use super::decision::WaitsFor::Address;
+use super::decision::{Blocked, wait};
+use crate::cluster::{Member, PeerUrl, format_members};
+use crate::replica::options::{StartError, Startup};
+
+/// How this machine can be addressed.
+#[derive(Debug, Clone, Default)]
+pub struct Machine {
+    pub host_name: String,
+    /// The URLs in question that resolve to this machine.
+    pub local_urls: BTreeSet<PeerUrl>,
+    /// A peer URL with the source address of the route to the join URLs.
+    pub routed_url: Option<PeerUrl>,
+}
+
+/// What a data directory that has taken part in a cluster knows.
+#[derive(Debug, Clone)]
+pub struct StoredMember {
+    pub id: u64,
+    /// Whether a restore or a disaster recovery created the directory.
+    pub is_restored: bool,
+    pub initial_members: Vec<Member>,
+    pub members: Vec<Member>,
+}
+
+impl StoredMember {
+    /// Whether no other member has joined since a restore or a disaster recovery.
+    pub fn is_restored_alone(&self) -> bool {
+        self.is_restored && self.members.len() == 1
+    }
+}
+
+impl Startup {
+    /// Returns the peer URLs of a member with data.
+    pub(super) fn urls_on_resume(&self, known: &StoredMember, machine: &Machine) -> Result<Vec<PeerUrl>, Blocked> {
+        let logged = known.members.iter().find(|member| member.id == known.id);
+        // A backup can be restored on any machine, so the flags decide until other members join.
+        let is_restored_alone = known.is_restored_alone();
+        let has_moved = logged.is_some_and(|own| own.is_at(&self.moved_from));
+        if let Some(logged) = logged.filter(|_| !is_restored_alone && !has_moved) {
+            self.check_owner(known, logged)?;
+        }
+        let from_flags = || self.identify(machine).map(|own| own.urls);
+        match logged.filter(|_| self.advertise.is_none()) {
+            None => from_flags(),
+            Some(own) if self.members.is_empty() && self.join.is_none() => self.check_bindable(&own.urls, machine),
+            Some(_) if has_moved || is_restored_alone && !self.members.is_empty() => from_flags(),
+            Some(own) if is_restored_alone && own.urls == [PeerUrl::default()] => from_flags(),
+            Some(own) if from_flags().is_ok_and(|urls| self.is_on_other_machine(own, &urls, machine)) => from_flags(),
+            Some(own) if machine.lacks(&own.urls).is_none() => Ok(own.urls.clone()),
+            // The logged address is gone, has not been assigned yet, or belongs to a NAT gateway.
+            Some(own) => match from_flags() {
+                Ok(urls) if machine.lacks(&urls).is_none() => Ok(urls),
+                _ => self.check_bindable(&own.urls, machine),
+            },
+        }
+    }
+
+    /// Whether the directory of member `logged` is now on the listed machine with these `urls`.
+    fn is_on_other_machine(&self, logged: &Member, urls: &[PeerUrl], machine: &Machine) -> bool {
+        let is_there = match logged.is_at(&self.seeds()) {
+            // The list still has the logged URL. A name that merely resolves to this machine may be
+            // stale.
+            true => urls.iter().any(|url| machine.is_named(url) || !url.has_name()),
+            // With a listen address, the logged URL may belong to a NAT gateway in front of this
+            // machine.
+            false => self.listen.is_none(),
+        };
+        !self.members.is_empty() && !machine.is_at(&logged.urls) && machine.is_at(urls) && is_there
+    }
+
+    /// Checks that the flags refer to this directory's member and cluster. The list may be out of
+    /// date, and a member that has replaced itself no longer has the ID of its position.
+    fn check_owner(&self, known: &StoredMember, logged: &Member) -> Result<(), StartError> {
+        let is_initial = !known.is_restored && known.initial_members.iter().any(|member| member.id == known.id);
+        let is_own_entry = |id| self.members.iter().any(|entry| entry.id == id && entry.is_at(&logged.urls));
+        if let Some(id) = self.id.filter(|id| is_initial && *id != known.id && !is_own_entry(*id)) {
+            return Err(StartError::NotTheOwner { id, owner: known.id });
+        }
+        let is_listed = |member: &Member| self.members.iter().any(|entry| entry.is_at(&member.urls));
+        if !self.members.is_empty() && !known.members.iter().chain(&known.initial_members).any(is_listed) {
+            return Err(StartError::AnotherCluster { members: format_members(&known.members) });
+        }
+        Ok(())
+    }
+
+    /// Returns this member according to the flags alone. Its ID is 0 if they do not imply one.
+    pub(super) fn identify(&self, machine: &Machine) -> Result<Member, Blocked> {
+        let entry = self.own_entry(machine)?;
+        let default_id = u64::from(self.members.is_empty() && self.join.is_none());
+        let id = entry.map(|entry| entry.id).or(self.id).unwrap_or(default_id);
+        let urls = match (&self.advertise, entry, &machine.routed_url) {
+            (Some(urls), _, _) => urls.clone(),
+            (None, Some(entry), _) => entry.urls.clone(),
+            (None, None, _) if !self.members.is_empty() => {
+                let (name, list) = (&machine.host_name, format_members(&self.members));
+                return wait(
+                    Address,
+                    format!(
+                        "no entry of {list} matches the host name {name} or an address of this machine; correct the list, or \
+                     set the member ID"
+                    ),
+                );
+            }
+            (None, None, _) if self.join.is_none() => vec![PeerUrl::default()],
+            (None, None, Some(routed)) => vec![routed.clone()],
+            (None, None, None) => {
+                return wait(Address, "there is no route to the cluster yet, or its name cannot be resolved");
+            }
+        };
+        Ok(Member { id, urls: self.check_bindable(&urls, machine)? })
+    }
+
+    /// Finds this member in the list: by ID, advertised URL, host name or local address.
+    fn own_entry(&self, machine: &Machine) -> Result<Option<&Member>, Blocked> {
+        let matching = |is_own: &dyn Fn(&PeerUrl) -> bool| -> Vec<&Member> {
+            self.members.iter().filter(|entry| entry.urls.iter().any(is_own)).collect()
+        };
+        let advertised = matching(&|url| self.advertise.as_ref().is_some_and(|own| own.contains(url)));
+        let (named, local) =
+            (matching(&|url| machine.is_named(url)), matching(&|url| machine.local_urls.contains(url)));
+        let found = [&advertised, &named, &local].into_iter().find(|found| found.len() == 1).map(|found| found[0]);
+        // A contradiction that rests on DNS may be gone at the next attempt.
+        let may_be_stale = named.is_empty()
+            && local.iter().flat_map(|entry| &entry.urls).any(|url| url.has_name() && !url.is_loopback());
+        let reject = |error: StartError| match may_be_stale {
+            true => wait(Address, format!("{error}; check the DNS records and the member ID")),
+            false => Err(error.into()),
+        };
+        let Some(id) = self.id else {
+            return if found.is_none() && local.len() > 1 { reject(StartError::AmbiguousEntry) } else { Ok(found) };
+        };
+        let has_address = self.advertise.is_some() || self.listen.is_some();
+        match (self.members.iter().find(|entry| entry.id == id), found) {
+            (Some(entry), Some(here)) if here != entry && !local.contains(&entry) && !has_address => {
+                reject(StartError::OtherMachine { id, here: here.id })
+            }
+            (entry, _) => Ok(self.check_id().map(|()| entry)?),
+        }
+    }
+
+    /// Checks the ID. This needs only the flags, so a program can do it before it creates a data
+    /// directory.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the ID has no peer URL: it is neither in the member list nor advertised.
+    pub fn check_id(&self) -> Result<(), StartError> {
+        let Some(id) = self.id else { return Ok(()) };
+        let has_default_url = self.members.is_empty() && (self.join.is_some() || id == 1);
+        let has_url = has_default_url || self.advertise.is_some() || self.members.iter().any(|entry| entry.id == id);
+        if has_url { Ok(()) } else { Err(StartError::NotListed { id }) }
+    }
+
+    fn check_bindable(&self, urls: &[PeerUrl], machine: &Machine) -> Result<Vec<PeerUrl>, Blocked> {
+        match machine.lacks(urls).filter(|_| self.listen.is_none()) {
+            Some(url) => wait(
+                Address,
+                format!("this machine does not have the address of {url} yet; behind NAT, set a listen address"),
+            ),
+            None => Ok(urls.to_vec()),
+        }
+    }
+}
+
+impl Machine {
+    /// Whether one of the URLs has this machine's name or resolves to it.
+    fn is_at(&self, urls: &[PeerUrl]) -> bool {
+        urls.iter().any(|url| self.is_named(url) || url.is_loopback() || self.local_urls.contains(url))
+    }
+
+    /// Whether the URL has this machine's name. Either name may omit its domain.
+    fn is_named(&self, url: &PeerUrl) -> bool {
+        let (own, host) = (self.host_name.to_ascii_lowercase() + ".", format!("{}.", url.host()));
+        url.has_name() && (own.starts_with(&host) || host.starts_with(&own))
+    }
+
+    /// Returns a URL whose IP address this machine does not have. A name may resolve later.
+    fn lacks<'a>(&self, urls: &'a [PeerUrl]) -> Option<&'a PeerUrl> {
+        urls.iter().find(|url| {
+            !url.has_name()
+                && !url.is_loopback()
+                && !self.local_urls.contains(url)
+                && self.routed_url.as_ref() != Some(url)
+        })
+    }
+}

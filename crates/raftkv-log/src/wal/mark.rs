@@ -1,0 +1,175 @@
+//! Marks that keep a member from using its data directory.
+//!
+//! A supervisor restarts a member whatever made it stop. So a member that learns that its directory
+//! is unsafe must record that before it exits. For example, the leader tells member 2 that it has
+//! lost acknowledged entries. If member 2 forgot that, it could elect a leader that lacks them.
+//!
+//! A mark is a file in the data directory. Its name is the reason, so an empty file is enough on a
+//! full disk. Its content is only for the operator.
+
+use std::fmt;
+use std::path::{Path, PathBuf};
+
+use super::disk::{Disk, DiskError, read_all};
+
+/// Why no member may run raft on the files in a data directory.
+///
+/// A directory may have several marks. The first in this order applies.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Mark {
+    /// A restore has begun to write the directory.
+    UnfinishedRestore,
+    /// A disaster recovery has begun to replace the files.
+    UnfinishedRecovery,
+    /// The member has begun to set its files aside. Its next start completes that.
+    UnfinishedSetAside,
+    /// The member was removed from the cluster.
+    Removed,
+    /// A disaster recovery has replaced the member's cluster.
+    Replaced,
+    /// The member bootstrapped a second cluster at an address of the first.
+    Displaced,
+    /// Another process runs with a copy of the directory.
+    Superseded,
+    /// The cluster knows the member by another directory.
+    OtherDirectory,
+    /// The log lacks entries that the member has acknowledged.
+    DataLost,
+    /// A file is corrupt or missing.
+    Corrupt,
+}
+
+impl Mark {
+    /// All marks, in their order.
+    pub const ALL: [Mark; 10] = [
+        Mark::UnfinishedRestore,
+        Mark::UnfinishedRecovery,
+        Mark::UnfinishedSetAside,
+        Mark::Removed,
+        Mark::Replaced,
+        Mark::Displaced,
+        Mark::Superseded,
+        Mark::OtherDirectory,
+        Mark::DataLost,
+        Mark::Corrupt,
+    ];
+
+    /// Returns the name of the mark's file, such as `mark.corrupt`.
+    pub fn file_name(self) -> &'static str {
+        match self {
+            Mark::UnfinishedRestore => "mark.unfinished-restore",
+            Mark::UnfinishedRecovery => "mark.unfinished-recovery",
+            Mark::UnfinishedSetAside => "mark.unfinished-set-aside",
+            Mark::Removed => "mark.removed",
+            Mark::Replaced => "mark.replaced",
+            Mark::Displaced => "mark.displaced",
+            Mark::Superseded => "mark.superseded",
+            Mark::OtherDirectory => "mark.other-directory",
+            Mark::DataLost => "mark.data-lost",
+            Mark::Corrupt => "mark.corrupt",
+        }
+    }
+
+    /// Whether only the member's own disk is at fault, so that it may rejoin under a new ID.
+    pub fn may_heal(self) -> bool {
+        matches!(self, Mark::DataLost | Mark::Corrupt)
+    }
+
+    /// Whether the directory has only a part of its files, until an operation is completed.
+    pub fn is_unfinished(self) -> bool {
+        matches!(self, Mark::UnfinishedRestore | Mark::UnfinishedRecovery | Mark::UnfinishedSetAside)
+    }
+
+    /// Marks a directory durably. `details` are left out if the disk is full.
+    pub(crate) fn set(self, disk: &dyn Disk, data_dir: &Path, details: &str) -> Result<(), DiskError> {
+        let path = data_dir.join(self.file_name());
+        let mut file = if disk.size(&path)?.is_some() { disk.open(&path)? } else { disk.create(&path)? };
+        disk.sync_dir(data_dir)?;
+        match file.write_at(0, details.as_bytes()).and_then(|()| file.sync_data()) {
+            Err(error) if error.is_disk_full() => Ok(()),
+            written => written,
+        }
+    }
+
+    /// Removes all marks of a directory durably. The one that applies goes last, so that a crash
+    /// cannot expose a weaker one.
+    pub(crate) fn clear_all(disk: &dyn Disk, data_dir: &Path) -> Result<(), DiskError> {
+        for mark in Mark::list(disk, data_dir)?.into_iter().rev() {
+            disk.remove(&data_dir.join(mark.file_name()))?;
+            disk.sync_dir(data_dir)?;
+        }
+        Ok(())
+    }
+
+    /// Returns the marks of a directory, in their order.
+    pub(crate) fn list(disk: &dyn Disk, data_dir: &Path) -> Result<Vec<Mark>, DiskError> {
+        let names = disk.list(data_dir)?;
+        Ok(Mark::ALL.into_iter().filter(|mark| names.iter().any(|name| name == mark.file_name())).collect())
+    }
+}
+
+/// A data directory with a mark. Its message tells the operator what to do.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Marked {
+    /// The mark that applies.
+    pub mark: Mark,
+    /// The directory.
+    pub data_dir: PathBuf,
+    /// The error that caused the mark. It may be empty.
+    pub details: String,
+}
+
+impl Marked {
+    /// Returns the mark that applies to a directory, if it has any.
+    pub(crate) fn find(disk: &dyn Disk, data_dir: &Path) -> Result<Option<Marked>, DiskError> {
+        let Some(&mark) = Mark::list(disk, data_dir)?.first() else { return Ok(None) };
+        let content = read_all(disk.open(&data_dir.join(mark.file_name()))?.as_ref())?;
+        // A crash may have left zeros.
+        let details = String::from_utf8_lossy(&content).trim_matches(['\0', '\n']).to_owned();
+        Ok(Some(Marked { mark, data_dir: data_dir.to_owned(), details }))
+    }
+}
+
+impl fmt::Display for Marked {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let data_dir = self.data_dir.display();
+        match (self.mark, self.mark.file_name()) {
+            (Mark::UnfinishedRestore, _) => {
+                write!(f, "the restore into {data_dir} did not finish; restore the backup again")
+            }
+            (Mark::UnfinishedRecovery, _) => write!(f, "disaster recovery of {data_dir} was interrupted"),
+            (Mark::UnfinishedSetAside, _) => {
+                write!(f, "the member was interrupted while it set the files in {data_dir} aside; start it again")
+            }
+            (_, name) if self.details.is_empty() => write!(f, "the data directory {data_dir} is unsafe ({name})"),
+            (_, name) => write!(f, "the data directory {data_dir} is unsafe ({name}): {}", self.details),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::disk_memory::MemoryDisk;
+    use super::*;
+
+    #[test]
+    fn mark_survives_power_loss_on_a_full_disk() {
+        let (disk, data_dir) = (MemoryDisk::new(), Path::new("/data"));
+        disk.set_capacity(Some(0));
+        Mark::DataLost.set(&disk, data_dir, "details").unwrap();
+        disk.crash(&mut || false);
+        let marked = Marked::find(&disk, data_dir).unwrap().unwrap();
+        assert_eq!(marked.to_string(), "the data directory /data is unsafe (mark.data-lost)");
+    }
+
+    #[test]
+    fn removed_member_stays_out_although_corrupt() {
+        let (disk, data_dir) = (MemoryDisk::new(), Path::new("/data"));
+        Mark::Corrupt.set(&disk, data_dir, "first").unwrap();
+        Mark::Removed.set(&disk, data_dir, "second").unwrap();
+        let marked = Marked::find(&disk, data_dir).unwrap().unwrap();
+        assert_eq!((marked.mark.may_heal(), &*marked.details), (false, "second"));
+        Mark::clear_all(&disk, data_dir).unwrap();
+        assert_eq!(Marked::find(&disk, data_dir).unwrap(), None);
+    }
+}

@@ -1,0 +1,57 @@
+//! `raftkv unmark`.
+
+use std::path::PathBuf;
+use std::process::ExitCode;
+
+use clap::Args;
+use raftkv_log::offline;
+
+use crate::cli::confirm::Confirmation;
+use crate::cli::error::{FAILED, fail, succeed, warn};
+
+const EXAMPLES: &str = "\
+A member marks its data directory when it learns that the directory is unsafe, and never starts with it again. Clear
+the mark only if the member was wrong, or if you have repaired the cause:
+  - You have put back the file that was corrupt or missing.
+  - You have stopped the other cluster, or a copy of the member that has never served.
+
+A member that votes with an outdated directory can erase acknowledged writes on all members. If in doubt, move the
+directory aside instead, and let the member rejoin.
+
+Example:
+  raftkv inspect /var/lib/raftkv               show the mark
+  raftkv unmark --data-dir /var/lib/raftkv";
+
+/// Let a member start with a data directory that it has marked as unsafe
+#[derive(Debug, Args)]
+#[command(after_help = EXAMPLES)]
+pub struct Unmark {
+    /// The data directory of a stopped member
+    #[arg(long, value_name = "DIR")]
+    data_dir: PathBuf,
+
+    #[command(flatten)]
+    confirmation: Confirmation,
+}
+
+impl Unmark {
+    pub fn run(self) -> ExitCode {
+        let data_dir = self.data_dir.display();
+        match offline::marked(&self.data_dir) {
+            Ok(Some(marked)) if marked.mark.is_unfinished() => return fail(marked, FAILED),
+            Ok(Some(marked)) => {
+                warn(format_args!("{marked}\nStarting with an outdated directory can lose acknowledged writes."))
+            }
+            Ok(None) if self.data_dir.is_dir() => return succeed(format_args!("{data_dir} has no mark")),
+            Ok(None) => return fail(format_args!("{data_dir} does not exist"), FAILED),
+            Err(error) => return fail(error, FAILED),
+        }
+        if let Err(code) = self.confirmation.ask("clearing the mark") {
+            return code;
+        }
+        match offline::clear_marks(&self.data_dir) {
+            Ok(()) => succeed(format_args!("cleared the mark of {data_dir}")),
+            Err(error) => fail(error, FAILED),
+        }
+    }
+}

@@ -1,0 +1,99 @@
+//! Checks why a process has ended, and reacts as an operator would.
+//!
+//! A `row` is the bold name in a table of `docs/design/startup.md`.
+
+use std::io::ErrorKind;
+
+use raftkv_log::node::Stopped;
+use raftkv_log::wal::mark::Marked;
+use raftkv_log::{StartError, wal};
+
+use super::world::{Defect, World};
+
+/// What the simulation must have done to cause an exit.
+enum Cause {
+    /// The directory is unsafe because of this defect. No member may run with it again.
+    Unsafe(Defect),
+    /// The directory has this defect, and an operator moves it aside.
+    Unusable(Defect),
+    /// An operator has made a mistake.
+    Mistake,
+    /// Any accident.
+    Any,
+}
+
+impl World {
+    pub fn on_stop(&mut self, host: u64, stopped: &Stopped) {
+        let (row, cause) = match stopped {
+            Stopped::Wal(error) if is_injected(error) => ("Disk error", Cause::Any),
+            Stopped::Wal(_) => ("Disk error", Cause::Unsafe(Defect::Corrupt)),
+            Stopped::DataLost { .. } => ("Data lost", Cause::Unsafe(Defect::RolledBack)),
+            Stopped::UnknownVoter { .. } => ("Unknown voter", Cause::Unsafe(Defect::Outgrown)),
+            Stopped::OtherDirectory { .. } => ("Other directory", Cause::Unsafe(Defect::Unknown)),
+            Stopped::Superseded { .. } => ("Superseded", Cause::Unsafe(Defect::Copy)),
+            Stopped::Removed => ("Removed", Cause::Unsafe(Defect::Removed)),
+            Stopped::Replaced { .. } => ("Replaced", Cause::Unsafe(Defect::Replaced)),
+            Stopped::Displaced { .. } => ("Displaced", Cause::Unsafe(Defect::Stray)),
+            Stopped::OtherCluster { .. } => ("Other cluster", Cause::Unusable(Defect::Restored)),
+            Stopped::Preempted { .. } => ("Preempted", Cause::Any),
+            Stopped::TooOld { .. } => ("Too old", Cause::Mistake),
+            Stopped::NewerEntry { .. } => ("Newer entry", Cause::Unusable(Defect::NewerEntries)),
+            Stopped::ServiceGone(_) if self.hosts[&host].directory.defect == Some(Defect::NewerCommands) => {
+                ("State machine error", Cause::Unusable(Defect::NewerCommands))
+            }
+            // An injected disk error can fail the state machine while it reads a snapshot.
+            Stopped::ServiceGone(_) => ("State machine error", Cause::Any),
+            _ => panic!("no table has a row for this reason: {stopped}"),
+        };
+        self.on_exit(host, row, cause, &stopped.to_string());
+    }
+
+    pub fn on_start_error(&mut self, host: u64, error: &StartError) {
+        let (row, cause) = match error {
+            StartError::Wal(wal::Error::Marked(marked)) => return self.on_marked(host, marked),
+            StartError::Wal(error) if is_injected(error) => ("Exit: unreadable", Cause::Any),
+            StartError::Wal(_) => ("Exit: unreadable", Cause::Unsafe(Defect::Corrupt)),
+            StartError::Apply(_) => ("Exit: unreadable", Cause::Any),
+            StartError::Copy { .. } => ("Exit: copy", Cause::Unsafe(Defect::Copy)),
+            _ => ("Exit: wrong flags", Cause::Mistake),
+        };
+        self.on_exit(host, row, cause, &error.to_string());
+    }
+
+    fn on_exit(&mut self, host: u64, row: &'static str, cause: Cause, message: &str) {
+        self.count(row);
+        self.note(format_args!("host {host} exits ({row}): {message}"));
+        self.kill(host);
+        let is_mistaken = self.hosts[&host].mistake.is_some();
+        let directory = &mut self.host(host).directory;
+        let is_explained = match cause {
+            Cause::Unsafe(defect) | Cause::Unusable(defect) => directory.defect == Some(defect),
+            Cause::Mistake => is_mistaken,
+            Cause::Any => true,
+        };
+        assert!(is_explained, "host {host} exits without a cause: {message}");
+        match cause {
+            Cause::Unsafe(_) => (directory.is_unsafe, directory.view) = (true, None),
+            Cause::Unusable(_) => self.move_aside(host),
+            Cause::Mistake | Cause::Any => {}
+        }
+    }
+
+    fn on_marked(&mut self, host: u64, marked: &Marked) {
+        let Some(defect) = self.hosts[&host].directory.defect else { panic!("host {host} is intact, but {marked}") };
+        self.on_exit(host, "Exit: marked", Cause::Unsafe(defect), marked.mark.file_name());
+        if !defect.heals() {
+            self.move_aside(host);
+        }
+    }
+
+    pub fn move_aside(&mut self, host: u64) {
+        self.note(format_args!("the operator moves the directory of host {host} aside"));
+        self.wipe(host);
+    }
+}
+
+/// Whether the simulation has injected the error: a full disk, or an I/O error of kind `Other`.
+fn is_injected(error: &wal::Error) -> bool {
+    error.is_disk_full() || matches!(error, wal::Error::Disk(error) if error.source.kind() == ErrorKind::Other)
+}
