@@ -21,6 +21,11 @@ pub struct Name {
 }
 
 impl Name {
+    /// Whether the schedule of this cluster took the backup, and may delete it.
+    pub fn is_scheduled_by(&self, cluster_id: ClusterId) -> bool {
+        self.is_scheduled && self.cluster_id == cluster_id
+    }
+
     /// Returns `None` unless raftkv would write exactly this name.
     pub fn parse(text: &str) -> Option<Self> {
         let (stem, suffix) = text.split_once('.')?;

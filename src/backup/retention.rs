@@ -34,10 +34,18 @@ impl Retention<'_> {
         result
     }
 
+    /// Deletes the oldest backups while they take space that the log needs.
+    pub async fn make_room_for_log(&mut self) -> Result<(), Error> {
+        while self.backups.len() > 1 && self.room_bytes().await?.is_some_and(i64::is_negative) {
+            self.delete_oldest().await?;
+        }
+        Ok(())
+    }
+
     /// Deletes the oldest backups until the target has room for `bytes` more. Deletes none if that
     /// cannot be enough.
     pub async fn make_room(&mut self, bytes: u64) -> Result<(), Error> {
-        while let Some(room) = self.target.room_bytes(self.log, self.state_bytes).await?
+        while let Some(room) = self.room_bytes().await?
             && room < bytes.cast_signed()
         {
             let missing_bytes = bytes.cast_signed().abs_diff(room);
@@ -50,10 +58,18 @@ impl Retention<'_> {
                 );
                 return Err(Error::new("write a backup to", self.target.url(""), why));
             }
-            let kept = self.backups.len() - 1;
-            warn!(kept, "the backup target is short of space: deleting the oldest backup early");
-            self.trim(kept).await?;
+            self.delete_oldest().await?;
         }
         Ok(())
+    }
+
+    async fn room_bytes(&self) -> Result<Option<i64>, Error> {
+        self.target.room_bytes(self.log, self.state_bytes).await
+    }
+
+    async fn delete_oldest(&mut self) -> Result<(), Error> {
+        let kept = self.backups.len() - 1;
+        warn!(kept, "the backup target is short of space: deleting the oldest backup early");
+        self.trim(kept).await
     }
 }

@@ -8,7 +8,7 @@ use futures_util::{StreamExt, stream};
 use raftkv_kv::{ClusterId, Revisioned, Service};
 use raftkv_log::Options;
 use tokio::time::{Instant, sleep};
-use tracing::{info, warn};
+use tracing::{debug, info, warn};
 
 use super::Error;
 use super::location::Location;
@@ -19,6 +19,9 @@ use super::target::{Listing, Target};
 
 /// How often a member looks at the clock, the leadership and the record.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+/// How often a member checks that its backups leave room for the log.
+const SPACE_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The delay after a failure doubles between these, up to a quarter of the interval.
 const RETRY_DELAY_MIN: Duration = Duration::from_secs(1);
@@ -43,7 +46,8 @@ impl Schedule {
         let scheduler = Scheduler { schedule: self, service, log, metrics, started: Time::now() };
         scheduler.show(Record::default());
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-        let run = async move { tokio::join!(scheduler.observe(), scheduler.run_while_leader()) };
+        let run =
+            async move { tokio::join!(scheduler.observe(), scheduler.protect_log(), scheduler.run_while_leader()) };
         thread::Builder::new().name("backup".to_owned()).spawn(move || runtime.block_on(run)).map(drop)
     }
 
@@ -90,6 +94,32 @@ impl Scheduler {
     async fn read_record(&self) -> Option<Record> {
         let note = self.service.status().await.ok()?.node.note;
         Some(note.and_then(|note| serde_json::from_str(&note).ok()).unwrap_or_default())
+    }
+
+    /// Deletes old backups when the store has grown and the log needs their space. Followers do so
+    /// too, because they keep the backups from their time as leader.
+    async fn protect_log(&self) {
+        if !matches!(self.schedule.location, Location::Path(_)) {
+            return;
+        }
+        loop {
+            sleep(SPACE_CHECK_INTERVAL).await;
+            if let Ok(cluster_id) = self.service.cluster_id().await
+                && let Err(error) = self.make_room_for_log(cluster_id).await
+            {
+                debug!(%error, "cannot check the space for the log; the next backup reports why");
+            }
+        }
+    }
+
+    async fn make_room_for_log(&self, cluster_id: ClusterId) -> Result<(), Error> {
+        let target = Target::open(&self.schedule.location).await?;
+        self.retention(&target, &target.list().await?, cluster_id).make_room_for_log().await
+    }
+
+    fn retention<'a>(&'a self, target: &'a Target, listing: &Listing, cluster_id: ClusterId) -> Retention<'a> {
+        let backups = listing.backups.iter().copied().filter(|(name, _)| name.is_scheduled_by(cluster_id)).collect();
+        Retention { target, backups, log: &self.log, state_bytes: self.service.size_bytes() }
     }
 
     async fn run_while_leader(&self) {
@@ -160,9 +190,8 @@ impl Scheduler {
         // This proves that the listing has nothing from a later leader.
         self.confirm(term).await.map_err(|error| self.not_taken(error))?;
         let cluster_id = self.service.cluster_id().await.map_err(|error| self.not_taken(error))?;
-        let is_own = |name: &Name| name.cluster_id == cluster_id && name.is_scheduled;
         let is_current = |name: &Name| !self.schedule.is_due(name.time, Time::now());
-        for name in listing.unfinished.iter().copied().filter(is_own) {
+        for name in listing.unfinished.iter().copied().filter(|name| name.is_scheduled_by(cluster_id)) {
             match target.discard(name).await {
                 // If the target refuses deletes, each retry would leave another copy behind.
                 Err(error) if is_current(&name) => return Err(error),
@@ -170,9 +199,7 @@ impl Scheduler {
             }
         }
 
-        let backups = listing.backups.iter().copied().filter(|(name, _)| is_own(name)).collect();
-        let mut earlier =
-            Retention { target: &target, backups, log: &self.log, state_bytes: self.service.size_bytes() };
+        let mut earlier = self.retention(&target, &listing, cluster_id);
 
         // The previous leader may have finished a backup, but not its record. One from before this
         // process, or from beyond its revision, may belong to a history that was rolled back.

@@ -178,6 +178,27 @@ fn backups_leave_room_for_the_log() {
     node.must_put("later", "value");
 }
 
+/// No backup is due, as on a former leader.
+#[test]
+fn old_backups_give_way_to_a_growing_store() {
+    let mut cluster = Cluster::new(1);
+    let (disk, node) = (cluster.root.path().join("disk"), &mut cluster.nodes[0]);
+    let Some(unshare) = require_mount_namespace() else { return };
+    let target = disk.join("backups");
+    node.dir = disk.join("data");
+    node.mount_tmpfs(unshare, &disk, "140m");
+    node.set_flags(&["--backup-to", text(&target), "--backup-interval=30days"]);
+    node.start();
+    let newest = node.path(wait_status(node, "last", Value::is_object)["url"].as_str().unwrap());
+    let cluster_id = node.status().unwrap()["cluster_id"].as_str().unwrap().to_owned();
+    let oldest = node.path(target.join(format!("raftkv-{cluster_id}-20200101T000000Z-i1-r1.backup")));
+    fs::write(&oldest, vec![0; 10 << 20]).unwrap();
+
+    (0..5).for_each(|key| node.must_put(&key.to_string(), vec![0; 1 << 20]));
+    wait_for("the oldest backup is deleted", || (!oldest.exists()).then_some(()));
+    assert!(newest.exists());
+}
+
 #[test]
 fn failing_target_shows_on_followers_until_fixed() {
     let root = TempDir::new().unwrap();

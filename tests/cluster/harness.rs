@@ -437,6 +437,11 @@ impl Node {
         self.launcher = words.chain(["sh", "-c", &script, "sh"]).map(str::to_owned).collect();
     }
 
+    /// Returns where tests find an absolute path of this member, which may have its own mounts.
+    pub fn path(&self, path: impl AsRef<Path>) -> PathBuf {
+        format!("/proc/{}/root{}", self.pid().as_raw_nonzero(), path.as_ref().display()).into()
+    }
+
     /// Clears the mark of the data directory.
     pub fn unmark(&self) {
         must_run(&["unmark", "--yes", "--data-dir", self.dir.to_str().unwrap()]);

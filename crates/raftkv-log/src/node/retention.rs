@@ -79,8 +79,10 @@ impl Policy {
         (self.log_bytes / 8).min(MEMORY_BYTES_MAX).min(self.memory_bytes_max)
     }
 
-    /// Returns the most disk space that the log and the snapshots take while space is scarce: the
-    /// log since the last snapshot, the tail before it, and the old snapshots beside a new one.
+    /// Returns the peak size of the log entries and the snapshots on a disk that is short of space.
+    ///
+    /// The peak is just before a compaction. The disk then holds the entries since the previous
+    /// snapshot, those in memory before it, the old snapshots and the new one.
     pub(crate) fn disk_bytes_max(&self, state_bytes: u64) -> u64 {
         // The last member to take a staggered snapshot waits for up to twice the size of the state.
         self.log_bytes.max(2 * state_bytes) + self.memory_bytes() + (self.files as u64 + 1) * state_bytes

@@ -104,8 +104,8 @@ impl Options {
                 used_bytes += RealDisk.size(&dir.join(name))?.unwrap_or(0);
             }
         }
-        // The log also has a segment that is partly compacted, and a spare one.
-        Ok((self.snapshots.disk_bytes_max(state_bytes) + 2 * self.segment_bytes).saturating_sub(used_bytes))
+        // The first and the last segment are only partly used, and the next one is preallocated.
+        Ok((self.snapshots.disk_bytes_max(state_bytes) + 3 * self.segment_bytes).saturating_sub(used_bytes))
     }
 
     pub(super) fn validate(&self) -> Result<(), StartError> {
