@@ -30,8 +30,8 @@ pub struct Election {
     fast_ticks: usize,
     /// The leadership whose process was last reported gone.
     reported_gone: Leadership,
-    /// Whether this member has run its one startup campaign.
-    campaigned_at_start: bool,
+    /// Whether this member has neither known a leader nor run its one startup campaign.
+    is_starting: bool,
     /// The term in which a leader has last asked this member to succeed it.
     transferred_term: u64,
     metrics: Arc<Metrics>,
@@ -55,7 +55,7 @@ impl Election {
             detector: FailureDetector::new(timeout_ticks as u64, tick),
             fast_ticks: 0,
             reported_gone: Leadership::default(),
-            campaigned_at_start: false,
+            is_starting: true,
             transferred_term: 0,
             metrics,
         }
@@ -83,11 +83,11 @@ impl Election {
     /// Only the connected voter with the lowest ID does so. If a lower ID may still connect, it
     /// waits for the next tick. Randomized timeouts remain the fallback.
     pub fn campaign_at_start(&mut self, core: &mut Core, members: &Members, at_tick: bool) {
-        if self.campaigned_at_start || self.leadership.leader != 0 || !members.may_vote() {
+        if !self.is_starting || !members.may_vote() {
             return;
         }
         if members.first_candidate() == Some(self.id) && (at_tick || members.is_lowest()) {
-            self.campaigned_at_start = true;
+            self.is_starting = false;
             core.campaign();
         }
     }
@@ -199,7 +199,7 @@ impl Election {
         self.metrics.raft_leader.set(leadership.leader.cast_signed());
         self.published.send_replace(leadership);
         if leadership.leader != 0 {
-            self.fast_ticks = 0;
+            (self.fast_ticks, self.is_starting) = (0, false);
             self.detector.watch(leadership);
         }
         Some(leadership)
@@ -214,7 +214,7 @@ fn may_campaign(core: &Core, members: &Members) -> bool {
 mod tests {
     use raft::eraftpb::{Message, MessageType};
 
-    use super::super::tests::new_core;
+    use super::super::tests::{new_core, settle};
     use super::*;
     use crate::cluster::{Member, PeerUrl};
     use crate::wal::snapshot::Meta;
@@ -288,6 +288,21 @@ mod tests {
             has_fast_ticks
         });
         assert!(ticks.count() < 30, "the clock runs fast for two elections at most");
+    }
+
+    /// Member 3 knew no leader at its handshake. A campaign now would depose it just as it wins.
+    #[test]
+    fn later_election_gets_no_startup_campaign() {
+        let (mut election, mut members, mut core) = (election(), members(false), new_core(&[1, 2, 3], &[]));
+        follow(&mut core, &mut election, 2);
+        members.accepted(3, 0);
+        members.attached(3);
+        let context = raft::CAMPAIGN_TRANSFER.into();
+        core.step(Message { msg_type: MessageType::MsgRequestVote, from: 3, term: 3, context, ..Message::default() });
+        assert_eq!(election.publish_change(&core).unwrap().leader, 0);
+        settle(&mut core, &[]);
+        election.tick(&mut core, &members);
+        assert_eq!(core.role(), Role::Follower);
     }
 
     /// Its data directory may have been wiped, and with it the votes.

@@ -644,8 +644,9 @@ impl<A: Send + 'static> Node<A> {
         self.stop_by = Some(self.now + wait_ticks);
     }
 
+    /// A former leader stays until its successor is elected, because that may need its vote.
     fn has_stopped(&self) -> bool {
-        self.stop_by.is_some_and(|tick| tick <= self.now || !self.core.is_leader())
+        self.stop_by.is_some_and(|tick| tick <= self.now || ![0, self.settings.id].contains(&self.core.status().leader))
     }
 
     /// Disconnects from the peers, then waits until all appends are durable.

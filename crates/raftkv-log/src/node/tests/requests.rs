@@ -311,3 +311,22 @@ async fn leader_that_returns_behaves_like_a_new_one() {
     let in_flight = (0..300).map(|_| start_write(&node)).collect();
     assert_eq!(returned, measure(&node, in_flight).await);
 }
+
+/// The third member may be unreachable for the successor, for example just after a restart.
+#[tokio::test(start_paused = true)]
+async fn stopping_leader_votes_for_its_successor() {
+    let node = TestNode::start(&MemoryDisk::new(), 3, Policy::default());
+    node.lead().await;
+    node.others.state().up.clear();
+    node.stop.cancel();
+    sleep(TICK / 10).await;
+
+    let transfer = node.others.state().last_sent.clone().unwrap();
+    let NodeStatus { term, commit, .. } = node.status().await;
+    let mut request = response_to(&transfer, MessageType::MsgRequestVote, commit);
+    (request.term, request.log_term, request.context) = (term + 1, term, raft::CAMPAIGN_TRANSFER.into());
+    node.others.emit(Event::Message(request));
+    node.node.await.unwrap().unwrap();
+    let vote = node.others.state().last_sent.clone().unwrap();
+    assert_eq!((vote.get_msg_type(), vote.reject), (MessageType::MsgRequestVoteResponse, false));
+}
