@@ -1,9 +1,8 @@
 //! Decides for all protocols whether this member should have clients.
 //!
-//! A member becomes *unavailable* if it has not caught up with its cluster within [`GRACE`] of its
-//! start or of a failed read barrier, or has no leader for that long. It is available again once it
-//! has caught up. Meanwhile, each front end sends its clients elsewhere in the way that they
-//! understand:
+//! A member becomes *unavailable* when it has no leader or lags behind its cluster for [`GRACE`].
+//! It is available again once it has caught up. Meanwhile, each front end makes its clients fail
+//! over to another member:
 //!
 //! | Clients | While the member is unavailable |
 //! |---|---|

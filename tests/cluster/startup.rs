@@ -356,7 +356,8 @@ fn restored_member_waits_beside_a_working_cluster() {
     assert_eq!(node.must_get("k"), b"v");
 }
 
-/// Nobody can dial the member, yet it serves. The log keeps its URL, so the correction is enough.
+/// The member serves over reverse connections. The log keeps its old URL, so the operator only has
+/// to fix the flag.
 #[test]
 fn wrong_advertised_url_does_no_lasting_harm() {
     let mut cluster = Cluster::new(3);

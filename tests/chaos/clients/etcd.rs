@@ -59,8 +59,8 @@ impl Transport<'_> {
                 if response.status == 200 {
                     return Ok(serde_json::from_slice(&response.body).expect("a valid response"));
                 }
-                // A member that waits to join responds in plain text on every path.
-                if response.status == 503 && response.text().starts_with("not applied: this member is waiting") {
+                // A member that is starting responds in plain text on every path.
+                if response.status == 503 && response.text().starts_with("not applied: ") {
                     return Err(Failure::NotApplied);
                 }
                 let error = response.json();
