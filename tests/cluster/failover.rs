@@ -97,7 +97,7 @@ fn five_members_continue_with_three() {
     put(&cluster, survivor, "three-of-five");
     cluster.nodes[leader].start();
     cluster.nodes[other].start();
-    cluster.nodes[leader].wait_alive();
+    cluster.nodes[leader].wait_started();
     put(&cluster, leader, "five-again");
     cluster.nodes[other].wait_ready();
     cluster.must_hold(&acknowledged);
@@ -118,7 +118,7 @@ fn stopped_member_catches_up_after_restart() {
     cluster.nodes[a].must_put("my-key", "bar");
     assert_eq!(cluster.nodes[b].must_get("my-key"), b"bar");
     cluster.nodes[stopped].start();
-    cluster.nodes[stopped].wait_alive();
+    cluster.nodes[stopped].wait_started();
     assert_eq!(cluster.nodes[stopped].must_get("my-key"), b"bar");
 }
 

@@ -489,11 +489,20 @@ impl Node {
         );
     }
 
-    /// Waits until the member responds. It may not have a leader or even a cluster yet.
+    /// Waits until the member responds. It may still be loading its data, or have no cluster.
     pub fn wait_alive(&self) {
+        self.wait_ok("/livez");
+    }
+
+    /// Waits until the member has loaded its data and serves requests. It may have no leader.
+    pub fn wait_started(&self) {
+        self.wait_ok("/version");
+    }
+
+    fn wait_ok(&self, path: &str) {
         wait_for_or(
-            || format!("node {} is alive\n{}", self.id, self.log()),
-            || is_ok(self.address(), "/livez").then_some(()),
+            || format!("{path} of node {}\n{}", self.id, self.log()),
+            || is_ok(self.address(), path).then_some(()),
         );
     }
 }

@@ -143,7 +143,7 @@ fn ten_machines_join_one_after_another() {
     let machines: Vec<usize> = (0..10).map(|through| cluster.new_machine(through)).collect();
     for at in &machines {
         cluster.nodes[*at].start();
-        cluster.nodes[*at].wait_alive();
+        cluster.nodes[*at].wait_started();
     }
     cluster.wait_joined(&machines);
     assert_eq!(ids(&cluster.nodes[10]), (1..=11).collect::<Vec<_>>());

@@ -18,7 +18,7 @@ fn fourth_member_joins_and_third_leaves() {
     let url = cluster.nodes[fourth].url();
     cluster.nodes[0].must_add(4, &url);
     cluster.nodes[fourth].start();
-    cluster.nodes[fourth].wait_alive();
+    cluster.nodes[fourth].wait_started();
     assert_eq!(cluster.nodes[fourth].must_get("my-key"), b"hello");
     cluster.nodes[fourth].must_put("from-the-fourth", "hi");
     assert_eq!(cluster.nodes[0].must_get("from-the-fourth"), b"hi");

@@ -169,7 +169,7 @@ fn copy_never_supersedes_a_running_member() {
         // The test writes nothing until one process has stopped. Otherwise one copy could lack what
         // the other has acknowledged.
         cluster.nodes[older].start();
-        cluster.nodes[older].wait_alive();
+        cluster.nodes[older].wait_started();
         cluster.nodes[newer].start();
         assert_eq!(cluster.nodes[copy].wait().code(), Some(1), "{}", cluster.nodes[copy].log());
         let log = cluster.nodes[copy].log();
@@ -202,7 +202,7 @@ fn member_of_another_cluster_is_rejected() {
     // The foreign node listens at the address of the stopped member.
     let mut foreign = theirs.nodes.remove(2 - stopped);
     foreign.start();
-    foreign.wait_alive();
+    foreign.wait_started();
     wait_for("our members reject the foreign node", || {
         let metrics = request("GET", ours.nodes[other].port, "/metrics", b"").ok()?.text();
         metrics.lines().any(|line| line.starts_with("raftkv_transport_rejected_total{reason=\"cluster")).then_some(())

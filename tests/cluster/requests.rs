@@ -54,7 +54,7 @@ fn first_member_returns_503_until_second_starts() {
     cluster.start_all();
     cluster.nodes.iter_mut().for_each(|node| node.kill());
     cluster.nodes[0].start();
-    cluster.nodes[0].wait_alive();
+    cluster.nodes[0].wait_started();
     for _ in 0..2 {
         let put = cluster.nodes[0].put("k", "v").unwrap();
         assert_eq!((put.status, put.headers["retry-after"].as_str()), (503, "1"), "{}", put.text());

@@ -159,7 +159,7 @@ fn check_catch_up_by_snapshot(flags: &[&str]) {
         cluster.nodes[lagging].start();
         if round < 2 {
             // The next round kills it, whatever it does by then.
-            cluster.nodes[lagging].wait_alive();
+            cluster.nodes[lagging].wait_started();
             fill(&cluster, running, "meanwhile", 20, &mut acknowledged);
         } else {
             cluster.nodes[lagging].wait_ready();

@@ -119,7 +119,7 @@ fn joining_member_shows_no_keys_to_a_stranger() {
     joiner.set_flags(&["--join"]);
     root.must("PUT", "/v1/members/2", &joiner.url());
     joiner.start();
-    joiner.wait_alive();
+    joiner.wait_started();
     let stranger = Client { port: joiner.port, redis_port: 0, user: User::Stranger };
     let all = json!({ "create_request": { "key": "AA==", "range_end": "AA==", "start_revision": 1 } });
     let response = stranger.stream("POST", "/v3/watch", &all.to_string()).until("user name is empty");
