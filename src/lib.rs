@@ -36,7 +36,7 @@
 //! replicates them. [`server`] wires them together, with the settings in [`config`]. [`cli`] has a
 //! file for each command, [`backup`] takes scheduled backups, and [`offline`] implements restore and
 //! disaster recovery.
-//! `tests/cluster/tidy.rs` checks which module may import which.
+//! `tests/repo/imports.rs` checks which module may import which.
 
 pub mod api;
 pub mod backup;
@@ -46,7 +46,6 @@ mod duration;
 #[cfg(any(test, fuzzing))]
 #[path = "../fuzz/properties/mod.rs"]
 pub mod fuzzing;
-pub mod logs;
+pub mod logging;
 pub mod metrics;
-pub mod offline;
 pub mod server;

@@ -20,7 +20,7 @@ use raftkv_net::PlainConnections;
 use self::process::Process;
 pub use self::process::resident_bytes;
 pub use self::requests::{Measurement, Operation, Outcome, Protocol, Requests};
-use crate::logs;
+use crate::logging;
 
 /// A gauge with one label.
 type Labeled = Family<[(&'static str, &'static str); 1], Gauge>;
@@ -63,7 +63,7 @@ impl Metrics {
         let has_leader = add(&mut registry, "etcd_server_has_leader", "1 if this member knows a leader");
         let process = Process::new(&mut registry);
         let to = registry.sub_registry_with_prefix("raftkv");
-        to.register("log_lines_dropped", "Log lines dropped because stderr was not read", logs::DROPPED.clone());
+        to.register("log_lines_dropped", "Log lines dropped because stderr was not read", logging::DROPPED.clone());
         let build: Labeled = add(to, "build_info", "Always 1, with the version as a label");
         build.get_or_create(&[("version", env!("CARGO_PKG_VERSION"))]).set(1);
         let requests = Requests::default();

@@ -140,7 +140,7 @@ jobs:
     steps:
       - uses: actions/checkout@v5
       - run: sudo apt-get update && sudo apt-get install --yes valgrind
-      # The compiler that crates/workloads/instructions.txt was recorded with.
+      # The compiler that benches/instructions/instructions.txt was recorded with.
       - run: rustup default 1.95
       - run: scripts/instructions
 

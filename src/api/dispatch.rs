@@ -10,14 +10,14 @@ use hyper::http::request::Parts;
 use hyper::{HeaderMap, Method, Request, StatusCode, Uri};
 use raftkv_kv::KEY_BYTES_MAX;
 
-use super::body;
 use super::client::Client;
 use super::credentials::Authorization;
 use super::error::ApiError;
 use super::etcd::{self, gateway, grpc};
-use super::http::{self, Headers, HttpRequest, SharedEvents, console};
+use super::http::{self, Headers, HttpRequest, SharedEvents};
 use super::origin::OriginError;
 use super::response::{HttpResponse, ResponseBuilder};
+use super::{body, console};
 use crate::metrics::{Operation, Protocol};
 
 /// Maximum number of request headers. For HTTP/1, hyper enforces it.

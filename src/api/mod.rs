@@ -11,12 +11,13 @@
 mod availability;
 mod body;
 mod client;
+mod console;
 mod credentials;
 mod dispatch;
 mod error;
 pub mod etcd;
 pub mod http;
-mod large;
+mod json;
 pub mod origin;
 pub mod port;
 pub mod redis;

@@ -1,18 +1,22 @@
-//! Scheduled backups, and the places that hold backups. `docs/design/backups.md` has the design.
+//! Takes, stores and restores backups. `docs/design/backups.md` has the design.
 //!
 //! ```text
 //! schedule.rs   takes one backup per interval    target.rs     a directory or an S3 prefix
 //! status.rs     the outcome, on every member     directory.rs  writes files durably
 //! location.rs   parses URLs                      bucket.rs     reads and writes S3 objects
 //! name.rs       the names of backups             connect.rs    S3 settings and errors
-//! retention.rs  deletes old backups
+//! retention.rs  deletes old backups              fetch.rs      finds and downloads a backup
+//! restore.rs    restore and disaster recovery    inspect.rs    describes a backup or a directory
 //! ```
 
 mod bucket;
 mod connect;
 mod directory;
+pub mod fetch;
+pub mod inspect;
 mod location;
 mod name;
+pub mod restore;
 mod retention;
 mod schedule;
 mod status;
@@ -40,16 +44,20 @@ const READ_BYTES: u64 = 256 << 10;
 
 /// A failed operation on a directory or a bucket. The message never contains credentials.
 #[derive(Debug, thiserror::Error)]
-#[error("cannot {what}")]
+#[error("{message}")]
 pub struct Error {
-    what: String,
+    message: String,
     /// Whether the target has rejected a write for lack of space.
     is_full: bool,
 }
 
 impl Error {
     fn new(operation: &str, subject: impl Display, why: impl Display) -> Self {
-        Error { what: format!("{operation} {subject}: {why}"), is_full: false }
+        Error::with_message(format!("cannot {operation} {subject}: {why}"))
+    }
+
+    fn with_message(message: String) -> Self {
+        Error { message, is_full: false }
     }
 }
 

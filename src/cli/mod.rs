@@ -4,14 +4,11 @@
 mod arguments;
 mod client;
 mod commands;
-mod config_file;
 mod confirm;
 mod error;
-mod fetch;
 mod password;
 mod printer;
 mod security;
-mod settings;
 
 use std::ffi::OsString;
 use std::process::ExitCode;
@@ -19,6 +16,7 @@ use std::process::ExitCode;
 use clap::{CommandFactory, FromArgMatches, Parser};
 
 use self::commands::Command;
+use crate::config::sources;
 
 const EXAMPLES: &str = "\
 Without a command, raftkv starts a server: `raftkv --id 1` is `raftkv serve --id 1`.
@@ -57,7 +55,7 @@ pub fn main(args: impl Iterator<Item = OsString>) -> ExitCode {
 }
 
 fn parse(args: impl Iterator<Item = OsString>) -> Result<Command, clap::Error> {
-    let (matches, settings) = settings::parse(Cli::command(), arguments::normalize(args))?;
+    let (matches, settings) = sources::parse(Cli::command(), arguments::normalize(args))?;
     let mut command = Cli::from_arg_matches(&matches)?.command;
     if let Command::Config(show) = &mut command {
         show.settings = settings;

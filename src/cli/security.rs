@@ -12,7 +12,7 @@ use raftkv_tls::{ClientSettings, KeyFiles, SecretSource, Secrets, permission_war
 
 use super::error::{Failure, warn};
 use super::password::{PasswordSource, variable};
-use super::settings::variable_for;
+use crate::config::sources::variable_for;
 
 /// The flags for a cluster.
 pub type Security = Flags<false>;

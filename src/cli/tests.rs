@@ -7,7 +7,7 @@ use raftkv_log::{Options, PeerUrl, Startup};
 
 use super::*;
 use crate::config::Config;
-use crate::logs::LogFormat;
+use crate::logging::LogFormat;
 
 /// Parses the words after the program name. An error is the text that the user sees.
 fn parse(line: &str) -> Result<Command, String> {

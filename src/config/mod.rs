@@ -4,6 +4,8 @@
 //! and its key in the configuration file, `data-dir`.
 
 mod backups;
+mod file;
+pub mod sources;
 mod tls;
 pub mod values;
 
@@ -22,7 +24,7 @@ use self::values::{
 };
 use crate::api::TXN_OPS_MAX;
 use crate::api::origin::Origin;
-use crate::logs::LogFormat;
+use crate::logging::LogFormat;
 
 /// The upper limit of `--max-value-bytes`. Such a value fits in a WAL frame and in a peer frame on
 /// every node.

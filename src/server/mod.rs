@@ -33,7 +33,7 @@ use self::signals::Signals;
 use crate::api::origin::OriginPolicy;
 use crate::api::{Api, Availability, Limits, redis};
 use crate::config::Config;
-use crate::logs;
+use crate::logging;
 use crate::metrics::Metrics;
 
 /// Time for the last responses to reach their clients at shutdown, on top of the request timeout.
@@ -215,7 +215,7 @@ async fn run_until_stopped(
                 outcome = graceful => outcome,
                 signal = signals.next() => {
                     warn!("received a second signal: exiting immediately");
-                    logs::finish("");
+                    logging::finish("");
                     std::process::exit(128 + signal);
                 }
             }

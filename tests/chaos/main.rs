@@ -13,7 +13,7 @@ mod disk;
 mod flip;
 mod full_store;
 #[allow(dead_code, reason = "the chaos test uses only a part of it")]
-#[path = "../cluster/harness.rs"]
+#[path = "../support/harness.rs"]
 mod harness;
 #[path = "../history/mod.rs"]
 mod history;
@@ -24,7 +24,7 @@ mod options;
 mod random;
 mod records;
 #[allow(dead_code, reason = "the chaos test uses only a part of it")]
-#[path = "../cluster/requirements.rs"]
+#[path = "../support/requirements.rs"]
 mod requirements;
 mod run;
 mod tools;

@@ -15,7 +15,7 @@ use tonic::Status;
 use super::encoding::{Encoding, Message, STREAMED_BYTES_MAX, grpc_prefix};
 use super::kv::RangeResult;
 use super::{Etcd, Messages, convert, error};
-use crate::api::large;
+use crate::api::json;
 use crate::metrics::Operation;
 
 /// A call before its requests are decoded.
@@ -191,7 +191,7 @@ fn long_json_range(
     try_stream! {
         // Writes the items of a list, without its brackets.
         let items = |kvs: Vec<_>| {
-            let list = large::encode_json(&account, "", &kvs, "").ok_or_else(error::evicted)?;
+            let list = json::encode_json(&account, "", &kvs, "").ok_or_else(error::evicted)?;
             Ok::<_, Status>(list.slice(1..list.len() - 1))
         };
         let (first_items, mut more) = (items(std::mem::take(&mut first.kvs))?, false);

@@ -18,7 +18,7 @@ use tonic::Status;
 
 use super::{Messages, error};
 use crate::api::body::BODY_COPIES;
-use crate::api::large::{self, ITEMS_MAX, offload};
+use crate::api::json::{self, ITEMS_MAX, offload};
 
 /// Maximum request size, also as JSON. The store has lower limits, which produce etcd's error.
 pub const REQUEST_BYTES_MAX: usize = 8 << 20;
@@ -83,9 +83,9 @@ impl Encoding {
                 let mut fields = 0;
                 // Decoding reports a malformed message.
                 count_fields(request.get(PREFIX_BYTES..).unwrap_or_default(), is_txn.then_some(0), &mut fields);
-                large::reserve_items(account, fields, 0).await
+                json::reserve_items(account, fields, 0).await
             }
-            Encoding::Json => large::reserve_json(account, request).await,
+            Encoding::Json => json::reserve_json(account, request).await,
         };
         reserved.map_err(error::status)
     }
@@ -109,7 +109,7 @@ impl Encoding {
         let encoded = match self {
             Encoding::Grpc => {
                 let length = response.encoded_len();
-                let _charge = (length > SMALL_BYTES_MAX).then(|| large::charge_encoding(account, length));
+                let _charge = (length > SMALL_BYTES_MAX).then(|| json::charge_encoding(account, length));
                 (!account.is_evicted()).then(|| {
                     let mut encoded = Vec::with_capacity(PREFIX_BYTES + length);
                     encoded.put_slice(&grpc_prefix(length as u32));
@@ -117,8 +117,8 @@ impl Encoding {
                     encoded.into()
                 })
             }
-            Encoding::Json if is_in_stream => large::encode_json(account, r#"{"result":"#, response, "}\n"),
-            Encoding::Json => large::encode_json(account, "", response, ""),
+            Encoding::Json if is_in_stream => json::encode_json(account, r#"{"result":"#, response, "}\n"),
+            Encoding::Json => json::encode_json(account, "", response, ""),
         };
         encoded.ok_or_else(error::evicted)
     }

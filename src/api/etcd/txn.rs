@@ -14,7 +14,7 @@ use raftkv_kv::{Block, Compare, Entry, Header, KeyRange, OPS_MAX, Op, OpResult, 
 use tonic::Status;
 
 use super::{convert, error};
-use crate::api::large::offload;
+use crate::api::json::offload;
 
 /// All levels and branches together may have this many times `--max-txn-ops` operations.
 const ALL_OPS_FACTOR: usize = 32;

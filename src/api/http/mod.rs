@@ -8,11 +8,10 @@
 //!                                          labels.rs      operation and outcome, for metrics
 //! ```
 
-pub(super) mod console;
 #[cfg(any(test, fuzzing))]
 #[path = "../../../fuzz/properties/api.rs"]
 pub mod fuzzing;
-mod headers;
+pub(super) mod headers;
 mod labels;
 mod ops;
 mod parameters;

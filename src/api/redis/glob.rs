@@ -7,7 +7,7 @@ use raftkv_kv::{Account, Entry};
 use tokio::sync::Semaphore;
 
 use super::resp::Frame;
-use crate::api::large::offload;
+use crate::api::json::offload;
 
 /// Bytes of a pattern that are read for each byte of a key, on average. Without a limit, one command
 /// could keep a thread of the server busy for hours.

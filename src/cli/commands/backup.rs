@@ -13,10 +13,10 @@ use serde_json::json;
 use tempfile::NamedTempFile;
 
 use super::{Failure, Printer, Request};
+use crate::backup::fetch::progress;
+use crate::backup::restore::{self, BackupHeader, verify_backup};
 use crate::backup::{Bucket, Listing, Location, Name, S3Url, Target, Time, read_parts};
 use crate::cli::error::warn;
-use crate::cli::fetch::progress;
-use crate::offline::{self, BackupHeader, verify_backup};
 
 const EXAMPLES: &str = "\
 The backup contains all leases and every write that was acknowledged before it began. It does not block writes. An
@@ -156,9 +156,9 @@ fn reason_to_keep(file: &Path, new: &BackupHeader) -> Option<String> {
         Ok(old) if old.revision > new.revision => {
             Some(format!("is a newer backup (revision {}, but the cluster is at {})", old.revision, new.revision))
         }
-        Err(offline::Error::CorruptBackup { .. }) if !starts_like_backup(file) => Some("is not a backup".to_owned()),
+        Err(restore::Error::CorruptBackup { .. }) if !starts_like_backup(file) => Some("is not a backup".to_owned()),
         // Nothing can be restored from a backup without a valid header.
-        Ok(_) | Err(offline::Error::CorruptBackup { .. }) => None,
+        Ok(_) | Err(restore::Error::CorruptBackup { .. }) => None,
         Err(error) => Some(format!("cannot be checked ({error})")),
     }
 }

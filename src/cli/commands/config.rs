@@ -7,8 +7,8 @@ use clap::Args;
 use raftkv_tls::{Keyring, PeerNames, SECRET_VARIABLE, SecretSource};
 
 use crate::cli::error::{USAGE, fail, succeed};
-use crate::cli::settings::{Setting, Source};
 use crate::config::Config;
+use crate::config::sources::{Setting, Source};
 use crate::server::Shares;
 
 /// Comments start in this column, unless the setting is longer.

@@ -10,11 +10,12 @@ use std::process::ExitCode;
 use clap::Args;
 use serde_json::json;
 
+use crate::backup::fetch::LocalBackup;
+use crate::backup::inspect::{Findings, inspect};
 use crate::backup::{Location, Name};
-use crate::cli::error::{FAILED, USAGE, fail, printed};
-use crate::cli::fetch::LocalBackup;
+use crate::cli::client::block_on;
+use crate::cli::error::{FAILED, USAGE, fail, printed, warn};
 use crate::cli::printer::{Output, Printer, set_bytes};
-use crate::offline::{Findings, inspect};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -46,7 +47,7 @@ impl Inspect {
         let findings = match Location::parse(&self.url) {
             Err(error) => return fail(error, USAGE),
             Ok(Location::Path(path)) if is_data_directory(&path) => inspect(&path).map_err(|error| error.to_string()),
-            Ok(location) => LocalBackup::fetch(&location, &env::temp_dir())
+            Ok(location) => block_on(async { Ok(LocalBackup::fetch(&location, &env::temp_dir(), warn).await?) })
                 .map_err(|error| error.to_string())
                 .and_then(|source| inspect(source.path()).map_err(|error| source.explain(&error))),
         };

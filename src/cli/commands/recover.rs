@@ -12,9 +12,9 @@ use raftkv_tls::{KeyFiles, Keyring, PeerFiles, PeerNames, SecretSource, Sources}
 use tokio::sync::watch;
 
 use super::restore::{NEXT_STEPS, NewCluster};
+use crate::backup::restore::Survivor;
 use crate::cli::confirm::Confirmation;
 use crate::cli::error::{FAILED, USAGE, fail, succeed};
-use crate::offline::Survivor;
 
 const EXAMPLES: &str = "\
 Use this only if a majority of the members is permanently lost. If their disks still exist, move them to other machines

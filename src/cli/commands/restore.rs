@@ -8,10 +8,11 @@ use clap::Args;
 use raftkv_log::{Member, PeerUrl};
 
 use crate::backup::Location;
-use crate::cli::error::{FAILED, USAGE, fail, succeed};
-use crate::cli::fetch::LocalBackup;
+use crate::backup::fetch::LocalBackup;
+use crate::backup::restore;
+use crate::cli::client::block_on;
+use crate::cli::error::{FAILED, USAGE, fail, succeed, warn};
 use crate::config::CLUSTER_DEFAULT;
-use crate::offline;
 
 const EXAMPLES: &str = "\
 The new cluster has one member and a new cluster ID. No flags need to change:
@@ -68,11 +69,12 @@ impl Restore {
         }
     }
 
-    fn restore(&self, location: &Location) -> Result<offline::Summary, String> {
+    fn restore(&self, location: &Location) -> Result<restore::Summary, String> {
         raftkv_log::offline::begin_restore(&self.data_dir).map_err(|error| error.to_string())?;
-        let source = LocalBackup::fetch(location, &self.data_dir).map_err(|error| error.to_string())?;
+        let source = block_on(async { Ok(LocalBackup::fetch(location, &self.data_dir, warn).await?) });
+        let source = source.map_err(|error| error.to_string())?;
         let own = Member { id: 1, urls: vec![PeerUrl::parse(CLUSTER_DEFAULT).expect("the default is valid")] };
-        offline::restore(source.path(), &self.data_dir, own, self.new_cluster.bump_revision)
+        restore::restore(source.path(), &self.data_dir, own, self.new_cluster.bump_revision)
             .map_err(|error| source.explain(&error))
     }
 }

@@ -6,7 +6,7 @@ use clap::Args;
 
 use crate::cli::error::{USAGE, fail};
 use crate::config::Config;
-use crate::{logs, server};
+use crate::{logging, server};
 
 const EXAMPLES: &str = "\
 Durations look like 100ms, 5s or 1h30m. Sizes look like 65536, 64KiB or 1.5GiB. A single dash works, too: -id 1.
@@ -52,16 +52,16 @@ pub struct Serve {
 
 impl Serve {
     pub fn run(self) -> ExitCode {
-        if let Err(error) = logs::init(self.config.log_format) {
+        if let Err(error) = logging::init(self.config.log_format) {
             return fail(error, USAGE);
         }
         match server::run(self.config) {
             Ok(()) => {
-                logs::finish("");
+                logging::finish("");
                 ExitCode::SUCCESS
             }
             Err(error) => {
-                logs::finish(&format!("raftkv: {error}\n"));
+                logging::finish(&format!("raftkv: {error}\n"));
                 ExitCode::from(error.exit_code())
             }
         }

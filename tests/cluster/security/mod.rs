@@ -1,5 +1,6 @@
 //! Tests secured clusters as their operator uses them: through the command line.
 
+mod clients;
 mod commands;
 mod errors;
 mod load;

@@ -15,6 +15,7 @@
 //! workspace.rs a program's copy of the state
 //! ```
 
+mod auth;
 mod backup;
 mod budget;
 mod caller;
@@ -24,19 +25,14 @@ mod error;
 mod leases;
 mod lists;
 mod lock;
-mod login;
 mod members;
-mod passwords;
 mod pipeline;
-mod programs;
 mod quota;
 mod reads;
 mod revisioned;
-mod round;
+mod script;
 mod session;
-mod users;
 mod watch;
-mod workspace;
 mod writes;
 
 use std::sync::Arc;
@@ -49,6 +45,10 @@ use crate::store::{HISTORY_BYTES_MIN, State};
 use raftkv_log::Handle;
 pub use raftkv_log::status::{MemberStatus, NodeStatus};
 
+pub use self::auth::login::Credentials;
+use self::auth::login::Logins;
+pub use self::auth::passwords::LastPassword;
+pub use self::auth::users::AuthStatus;
 pub use self::backup::Backup;
 pub use self::budget::{Account, Budget, Charge, SMALL_BYTES_MAX};
 pub use self::caller::{Caller, Login};
@@ -58,18 +58,14 @@ pub use self::error::Error;
 pub use self::leases::LeaseStatus;
 pub use self::lists::{Parts, rest_after};
 pub use self::lock::LockKey;
-pub use self::login::Credentials;
-use self::login::Logins;
 pub use self::members::{ListedMember, Membership};
-pub use self::passwords::LastPassword;
 pub use self::pipeline::{Pipeline, PipelineError};
 use self::quota::Quota;
 pub use self::reads::List;
 pub use self::revisioned::{Header, Result, Revisioned};
+pub use self::script::context::Workspace;
 pub use self::session::{Consistency, Session};
-pub use self::users::AuthStatus;
 pub use self::watch::{Event, Events, WatchPosition, Watcher};
-pub use self::workspace::Workspace;
 pub use self::writes::check_key;
 pub use crate::command::{
     Access, Attach, AuthChange, BUMPED_REVISION_MAX, Block, Bounds, Compare, KEY_BYTES_MAX, KeyRange, OPS_MAX, Op,
@@ -137,7 +133,7 @@ pub struct Service {
     long_reads: Arc<Semaphore>,
     long_writes: Arc<Semaphore>,
     backups: Arc<Semaphore>,
-    lanes: Arc<programs::Lanes>,
+    lanes: Arc<script::Lanes>,
 }
 
 impl Service {

@@ -4,15 +4,15 @@ use std::io::Read;
 
 use raftkv_log::{Entry, Error, LogPosition, Space, StateMachine, WriteSnapshot};
 
-use super::allowance::{Allowance, Cost};
-use super::authorize::Need;
+use super::auth::authorize::Need;
+use super::auth::tokens::Token;
+use super::cost::{Allowance, Cost};
 use super::deadlines::Ends;
 use super::history::DROPPED_CHANGES_MAX;
 use super::key::Key;
 use super::result::{ApplyError, AuthError, CommandResult, Denial, Done};
 use super::snapshot::{read_snapshot, write_snapshot};
 use super::state::State;
-use super::tokens::Token;
 use super::txn::Draft;
 use super::value::Value;
 use crate::command::{self, AuthChange, Command, Identity, KeyRange};

@@ -221,7 +221,7 @@ impl History {
     /// Returns the change of `key` at this revision.
     pub fn find(&self, revision: u64, key: &[u8]) -> Option<Change<'_>> {
         #[cfg(test)]
-        super::allowance::tests::count_step();
+        super::cost::tests::count_step();
         let position = self.chunks.partition_point(|chunk| chunk.last() < revision);
         self.chunks.get(position)?.find(revision, key)
     }

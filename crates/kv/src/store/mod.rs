@@ -11,12 +11,11 @@
 //! conflicts.rs  contended keys
 //! ```
 
-mod allowance;
 mod apply;
 mod auth;
-mod authorize;
 mod backlog;
 mod conflicts;
+mod cost;
 mod deadlines;
 mod deletions;
 #[cfg(any(test, feature = "testing"))]
@@ -25,34 +24,32 @@ pub mod fuzzing;
 mod history;
 mod key;
 mod leases;
-mod long;
 mod range;
 mod result;
-mod role;
+mod slow_entries;
 mod snapshot;
 mod state;
 mod stored_results;
-mod tokens;
 mod tree;
 mod txn;
 mod value;
 
-pub use self::allowance::{Allowance, Cost};
+pub use self::auth::authorize::Need;
+pub use self::auth::role::{Permissions, Role};
+pub use self::auth::tokens::{TOKEN_TTL_MILLIS, Token};
 pub use self::auth::{Auth, User};
-pub use self::authorize::Need;
 pub use self::backlog::Backlog;
 pub use self::conflicts::Conflicts;
+pub use self::cost::{Allowance, Cost};
 pub use self::deadlines::Ends;
 pub use self::history::{Change, Version};
 pub use self::leases::{Expiry, Lease};
 pub use self::result::{
     ApplyError, AuthError, CommandResult, Denial, Done, Entry, KeyCount, OpResult, Page, TxnResult,
 };
-pub use self::role::{Permissions, Role};
 pub use self::snapshot::{InvalidSnapshot, read_corrupt, read_revision, read_snapshot, write_snapshot};
 pub use self::state::{HISTORY_BYTES_MIN, State};
 pub use self::stored_results::KEPT_MILLIS;
-pub use self::tokens::{TOKEN_TTL_MILLIS, Token};
 pub use self::value::{KeyValue, Revisions};
 
 #[cfg(test)]

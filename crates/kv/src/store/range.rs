@@ -4,7 +4,7 @@ use std::cmp::Ordering;
 
 use bytes::Bytes;
 
-use super::allowance::{Allowance, Cost};
+use super::cost::{Allowance, Cost};
 use super::history::Version;
 use super::result::{ApplyError, Entry, Page};
 use super::state::State;

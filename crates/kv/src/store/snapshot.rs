@@ -10,16 +10,16 @@ use bytes::Bytes;
 use raftkv_log::COMMAND_BYTES_MAX;
 use xxhash_rust::xxh3::Xxh3;
 
+use super::auth::role::{Permissions, Role};
+use super::auth::tokens::Token;
 use super::auth::{Auth, User};
 use super::deadlines::Ends;
 use super::deletions::Span;
 use super::history::{Chunk, History, Start};
 use super::key::Key;
 use super::leases::{Lease, Leases};
-use super::role::{Permissions, Role};
 use super::state::State;
 use super::stored_results::{StoredResult, StoredResults};
-use super::tokens::Token;
 use super::tree::Tree;
 use super::value::{Revisions, Value, hash, try_unpack};
 use crate::command;

@@ -8,19 +8,20 @@ use std::sync::Arc;
 
 use raftkv_log::LogPosition;
 
-use super::allowance::{Allowance, Cost};
 use super::auth::Auth;
+use super::auth::authorize::Need;
+use super::auth::tokens::Tokens;
 use super::backlog::Backlog;
 use super::conflicts::Conflicts;
+use super::cost::{Allowance, Cost};
 use super::deletions::Deletions;
 use super::history::{Before, Change, Chunk, History};
 use super::leases::{Lease, Leases};
-use super::result::{ApplyError, CommandResult, Done, KeyCount};
+use super::result::{ApplyError, CommandResult, Denial, Done, KeyCount};
 use super::stored_results::{Lookup, StoredResults};
-use super::tokens::Tokens;
 use super::tree::Tree;
 use super::value::{KeyValue, Revisions, Value, hash};
-use crate::command::{self, KeyRange};
+use crate::command::{self, Identity, KeyRange};
 
 /// The history keeps at least this much, whatever its limit is.
 pub const HISTORY_BYTES_MIN: u64 = 32 << 20;
@@ -403,6 +404,11 @@ impl State {
     /// Returns the member in whose name an operator has raised the `NOSPACE` alarm.
     pub fn alarm(&self) -> Option<u64> {
         self.alarm
+    }
+
+    /// Checks that a client may do something in this state.
+    pub fn authorize(&self, identity: Identity<'_>, need: Need<'_>) -> Result<(), Denial> {
+        self.auth.authorize(&self.leases, identity, need)
     }
 
     pub fn auth(&self) -> &Auth {

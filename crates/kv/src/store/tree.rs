@@ -65,7 +65,7 @@ impl<V> Tree<V> {
         let mut node = &self.root;
         node.touch();
         #[cfg(test)]
-        super::allowance::tests::count_step();
+        super::cost::tests::count_step();
         while let Node::Inner(inner) = node {
             node = &inner[child(inner, key)].1;
             node.touch();
@@ -98,7 +98,7 @@ impl<V> Tree<V> {
             loop {
                 if let Some(slot) = leaf.next() {
                     #[cfg(test)]
-                    super::allowance::tests::count_step();
+                    super::cost::tests::count_step();
                     return Some(slot);
                 }
                 match ahead.pop()? {

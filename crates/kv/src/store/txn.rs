@@ -2,7 +2,7 @@
 
 use std::mem;
 
-use super::allowance::Allowance;
+use super::cost::Allowance;
 use super::key::Key;
 use super::leases::Lease;
 use super::result::{ApplyError, Done, OpResult, Page, TxnResult};

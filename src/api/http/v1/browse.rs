@@ -7,7 +7,7 @@ use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine};
 use raftkv_kv::{Consistency, KeyRange, Query};
 use serde::Serialize;
 
-use super::json::{self, Field, JsonEntry};
+use super::fields::{self, Field, JsonEntry};
 use super::{HandlerResult, Request, Success};
 use crate::api::error::ApiError;
 
@@ -68,6 +68,6 @@ pub async fn get(mut request: Request<'_>) -> HandlerResult {
             break (batch.header, None);
         }
     };
-    let prefixes = prefixes.iter().map(|prefix| json::key(prefix)).collect();
-    Success::large_json(header, &Page { prefixes, kvs: json::entries(&entries, false), cursor }, request.client)
+    let prefixes = prefixes.iter().map(|prefix| fields::key(prefix)).collect();
+    Success::large_json(header, &Page { prefixes, kvs: fields::entries(&entries, false), cursor }, request.client)
 }

@@ -12,7 +12,7 @@ use serde::Serialize;
 use tokio::sync::Mutex;
 use tokio::task::yield_now;
 
-use super::json::{self, Field, JsonEntry};
+use super::fields::{self, Field, JsonEntry};
 
 /// Cache size limit. The newest part stays even if it is larger.
 const BYTES_MAX: usize = 2 << 20;
@@ -142,9 +142,9 @@ struct LongPollResponse<'a> {
 }
 
 fn to_json(event: &Event, label: Option<Label>, prev: bool) -> JsonEvent<'_> {
-    let entry = |found| json::entry(&event.key, found, true);
+    let entry = |found| fields::entry(&event.key, found, true);
     let (put, prev) = (event.after.as_ref().map(entry), event.before.as_ref().filter(|_| prev).map(entry));
-    JsonEvent { label, revision: event.revision, deleted: put.is_none().then(|| json::key(&event.key)), put, prev }
+    JsonEvent { label, revision: event.revision, deleted: put.is_none().then(|| fields::key(&event.key)), put, prev }
 }
 
 fn label(event: &Event, cluster_id: ClusterId) -> Label {
@@ -156,7 +156,7 @@ fn encode_stream(events: &[Event], cluster_id: ClusterId, prev: bool) -> Vec<u8>
     for event in events {
         let Label { r#type: kind, id } = label(event, cluster_id);
         write!(text, "event: {kind}\nid: {id}\ndata: ").expect("writing to a Vec succeeds");
-        json::write_line(&mut text, &to_json(event, None, prev));
+        fields::write_line(&mut text, &to_json(event, None, prev));
         text.push(b'\n');
     }
     text
@@ -166,7 +166,7 @@ fn encode_stream(events: &[Event], cluster_id: ClusterId, prev: bool) -> Vec<u8>
 pub fn encode_poll(events: &[Event], revision: u64, next: WatchPosition, cluster_id: ClusterId, prev: bool) -> Vec<u8> {
     let last_event_id = id(events.last().map_or(next, Event::position), cluster_id);
     let events = events.iter().map(|event| to_json(event, Some(label(event, cluster_id)), prev)).collect();
-    json::line(&LongPollResponse { revision, events, last_event_id })
+    fields::line(&LongPollResponse { revision, events, last_event_id })
 }
 
 /// Returns the event ID for a watch position.

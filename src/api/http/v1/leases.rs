@@ -7,7 +7,7 @@ use raftkv_client::Lease;
 use raftkv_kv::{LeaseStatus, Revisioned};
 use serde_json::json;
 
-use super::json::key;
+use super::fields::key;
 use super::{HandlerResult, Request, Success};
 use crate::api::error::ApiError;
 use crate::api::http::headers::is_read;

@@ -8,7 +8,7 @@ use hyper::header::HeaderValue;
 use raftkv_client::Page;
 use raftkv_kv::{ClusterId, KeyRange, List, Parts, Query, Revisioned};
 
-use super::{HandlerResult, Request, Success, json};
+use super::{HandlerResult, Request, Success, fields};
 use crate::api::error::ApiError;
 use crate::api::response::{ResponseBody, StreamAborted};
 
@@ -57,7 +57,7 @@ pub async fn get(mut request: Request<'_>) -> HandlerResult {
     let Revisioned { header, value: list } = request.kv.list(query, consistency).await.map_err(ApiError::read)?;
     let List { revision, page } = list;
     let count = count_before.or(page.count).expect("the first page has the count");
-    let mut response = Page { revision, count, kvs: json::entries(&page.entries, !keys_only), cursor: None };
+    let mut response = Page { revision, count, kvs: fields::entries(&page.entries, !keys_only), cursor: None };
     if let Some(last) = page.entries.last().filter(|_| page.more) {
         let cluster_id = request.api.service.cluster_id().await.map_err(ApiError::read_failed)?;
         response.cursor = Some(Cursor { cluster_id, revision, count, last: last.key.to_vec() }.encode());
@@ -97,7 +97,7 @@ fn lines(mut parts: Parts, keys_only: bool) -> impl Stream<Item = Result<Bytes, 
         while let Some(part) = parts.next().await {
             let mut lines = Vec::new();
             for entry in part.map_err(|error| StreamAborted(error.to_string()))?.entries {
-                json::write_line(&mut lines, &json::entry(&entry.key, &entry.found, !keys_only));
+                fields::write_line(&mut lines, &fields::entry(&entry.key, &entry.found, !keys_only));
             }
             yield lines.into();
         }

@@ -6,7 +6,7 @@ mod auth;
 mod backup;
 mod browse;
 mod events;
-mod json;
+mod fields;
 mod keys;
 mod leases;
 mod list;
@@ -36,7 +36,7 @@ use super::parameters::Parameters;
 use crate::api::Api;
 use crate::api::client::Client;
 use crate::api::error::ApiError;
-use crate::api::large;
+use crate::api::json;
 use crate::api::response::{BYTES, EVENTS, HttpResponse, JSON, RECONNECT, ResponseBody, ResponseBuilder};
 
 pub const PREFIX: &str = "/v1/";
@@ -90,12 +90,12 @@ impl Success {
     }
 
     fn json(header: Header, value: &impl Serialize) -> Self {
-        Success::new(StatusCode::OK, header, Content::Json(json::line(value).into()))
+        Success::new(StatusCode::OK, header, Content::Json(fields::line(value).into()))
     }
 
     /// Like [`Success::json`], for a value that contains stored data.
     fn large_json(header: Header, value: &impl Serialize, client: &Client) -> HandlerResult {
-        let json = large::encode_json(client.account(), "", value, "\n").ok_or_else(ApiError::evicted)?;
+        let json = json::encode_json(client.account(), "", value, "\n").ok_or_else(ApiError::evicted)?;
         Ok(Success::new(StatusCode::OK, header, Content::Json(json)))
     }
 

@@ -7,7 +7,7 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::auth::{change, read_json};
-use super::json::bytes;
+use super::fields::bytes;
 use super::{HandlerResult, Request, Success};
 use crate::api::error::ApiError;
 use crate::api::http::parameters::range;

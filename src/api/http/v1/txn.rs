@@ -12,12 +12,12 @@ use hyper::StatusCode;
 use raftkv_kv::{self as kv, Attach, Block, KeyRange, OpResult, Operand, Query, Relation, Revisioned, TxnResult};
 use serde::{Deserialize, Serialize};
 
-use super::json::{self, Field, JsonEntry, bytes};
+use super::fields::{self, Field, JsonEntry, bytes};
 use super::keys::attach;
 use super::{HandlerResult, Request, Success};
 use crate::api::error::ApiError;
 use crate::api::http::parameters::parse_millis;
-use crate::api::{body, large};
+use crate::api::{body, json};
 
 /// Maximum JSON size. Keys and values are limited to half of this, so base64 always fits.
 const TEXT_BYTES_MAX: usize = 8 << 20;
@@ -133,8 +133,8 @@ pub async fn post(mut request: Request<'_>) -> HandlerResult {
         ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, reason)
     };
     let text = body::read(request.client, request.body, TEXT_BYTES_MAX, too_large).await?;
-    let _decoded = large::reserve_json(request.client.account(), &text.bytes).await.map_err(ApiError::write_failed)?;
-    let txn: Txn = large::offload(text.bytes.len() > kv::SMALL_BYTES_MAX, || serde_json::from_slice(&text.bytes))
+    let _decoded = json::reserve_json(request.client.account(), &text.bytes).await.map_err(ApiError::write_failed)?;
+    let txn: Txn = json::offload(text.bytes.len() > kv::SMALL_BYTES_MAX, || serde_json::from_slice(&text.bytes))
         .map_err(|error| ApiError::bad_request(format!("not applied: invalid transaction: {error}")))?;
     let mut blocks = Vec::new();
     add_block(&mut blocks, txn)?;
@@ -293,14 +293,16 @@ struct PrevValue<'a> {
 
 impl<'a> TxnResponse<'a> {
     fn new(txn: &'a TxnResult) -> Self {
-        let value =
-            |prev: &'a kv::KeyValue| PrevValue { value: json::value(&prev.value), mod_revision: prev.revisions.modify };
+        let value = |prev: &'a kv::KeyValue| PrevValue {
+            value: fields::value(&prev.value),
+            mod_revision: prev.revisions.modify,
+        };
         let results = txn.results.iter().map(|result| match result {
             OpResult::Put { prev } => OpResponse::Put(PutResponse { prev: prev.as_ref().map(value) }),
             OpResult::Deleted { count, prev } => {
-                OpResponse::Delete { deleted: *count, prev: json::entries(prev, true) }
+                OpResponse::Delete { deleted: *count, prev: fields::entries(prev, true) }
             }
-            OpResult::Got(page) => OpResponse::Get { kvs: json::entries(&page.entries, true), more: page.more },
+            OpResult::Got(page) => OpResponse::Get { kvs: fields::entries(&page.entries, true), more: page.more },
             OpResult::Added { number } => OpResponse::Add { value: *number },
             OpResult::Appended { length } => OpResponse::Append { length: *length },
             OpResult::Txn(nested) => OpResponse::Txn(TxnResponse::new(nested)),

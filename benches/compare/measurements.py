@@ -1,0 +1,624 @@
+"""The measurements of `scripts/bench`. Each one alternates between the systems (A B A B …), on new
+clusters unless its docstring says otherwise. It returns the markdown for its section of
+docs/performance/."""
+
+import itertools
+import json
+import os
+import re
+import shutil
+import signal
+import statistics
+import subprocess
+import sys
+import time
+from concurrent.futures import ThreadPoolExecutor
+
+from . import pages
+from .load import Generator
+from .secure import SecureEtcd, SecureRaftkv, SecureRaftkvGrpc
+from .servers import HOME, ApiServer, Echo, Etcd, EtcdJson, Failed, Previous, PreviousGrpc, Raftkv, RaftkvGrpc, wait_for
+
+KEYS = 100_000
+VALUE_BYTES = 128
+# For the measurements with `--keys` and more keys.
+SMALL_VALUE_BYTES = 100
+# The length of the keys of `raftkv bench`.
+KEY_BYTES = 15
+# While a cluster starts or elects a leader, a write without a response is retried after this timeout.
+RETRY_SECONDS = 0.05
+# A cluster runs undisturbed for this long before its leader fails.
+STEADY_SECONDS = 1.5
+OVERLOAD_SECONDS = 600
+
+# Title, key and unit of each metric.
+LATENCIES = [
+    ("operations", "rate", "1/s"),
+    ("p50", "p50", "ms"),
+    ("p99", "p99", "ms"),
+    ("p99, corrected", "corrected_p99", "ms"),
+]
+COSTS = [
+    ("CPU of all servers, 100,000 operations", "cpu", "s"),
+    ("CPU of the load generator, 100,000 operations", "generator", "s"),
+    ("fsyncs per operation", "syncs", ""),
+    ("written to disk per operation", "written", "bytes"),
+    ("peak memory of a node", "memory", "MB"),
+]
+READ_COSTS = [metric for metric in COSTS if metric[1] in ("cpu", "generator", "memory")]
+
+
+class Bench:
+    """The programs and settings that all measurements share, and the running clusters."""
+
+    def __init__(self, programs, pairs, seconds, trials, many_keys):
+        self.programs, self.pairs, self.seconds = programs, pairs, seconds
+        self.trials, self.many_keys = trials, many_keys
+        self.generator = Generator(programs["raftkv"])
+        self.systems = [system for system in (Raftkv, Previous, Etcd) if programs.get(system.program)]
+        self.grpc_systems = [system for system in (RaftkvGrpc, PreviousGrpc, Etcd) if programs.get(system.program)]
+        self.running = []
+        # The load average of the machine before the first measurement.
+        self.load_before = 0.0
+
+    def create(self, system, *args):
+        """Returns a cluster that is not started yet. `stop` ends it."""
+        cluster = system(self.programs[system.program], *args)
+        self.running.append(cluster)
+        return cluster
+
+    def start(self, system, *args):
+        """Returns a cluster that serves requests."""
+        return self.create(system, *args).start_ready()
+
+    def start_filled(self, system):
+        """Returns an idle cluster of three nodes with KEYS keys.
+
+        If the clusters of all systems stay up, the runs of a pair are only seconds apart. The speed
+        of a shared machine drifts within minutes."""
+        cluster = self.start(system, 3)
+        self.generator.fill(cluster, KEYS, VALUE_BYTES)
+        cluster.wait_idle()
+        return cluster
+
+    def stop(self):
+        """Stops all clusters."""
+        for cluster in self.running:
+            cluster.stop()
+        self.running = []
+
+    def client(self, load, cluster):
+        """Runs a load of benches/compare/clients against the leader. Returns its results."""
+        return run_go("clients", load, f"http://127.0.0.1:{cluster.leader().port}")
+
+    def fdatasync_baseline(self, processes=1):
+        """Returns the median milliseconds of one fdatasync after a write of 512 bytes, in
+        concurrent processes."""
+        directories = [HOME / f"fdatasync-{number}" for number in range(processes)]
+        for directory in directories:
+            directory.mkdir(parents=True, exist_ok=True)
+        commands = [[self.programs["baselines"], "fdatasync", str(directory)] for directory in directories]
+        running = [subprocess.Popen(command, stdout=subprocess.PIPE) for command in commands]
+        outputs = [process.communicate()[0] for process in running]
+        if any(process.returncode for process in running):
+            raise Failed("cannot measure fdatasync")
+        return statistics.median(json.loads(output)["p50_us"] for output in outputs) / 1000
+
+    def memory_baseline(self, megabytes):
+        """Returns the nanoseconds of a read at a random address, for dependent and for independent
+        reads."""
+        command = [self.programs["baselines"], "memory", str(megabytes)]
+        result = json.loads(subprocess.run(command, capture_output=True, check=True).stdout)
+        return result["dependent"], result["independent"]
+
+    def round_trip_baseline(self):
+        """Returns the median milliseconds of a request to echo, from a single client."""
+        values, _ = self.generator.measure(self.start(Echo), self.seconds, clients=1)
+        self.stop()
+        return values["p50"]
+
+    def compare(self, systems, count, flags, clients):
+        """Puts the same load on each system, `pairs` times. Returns {clients: {system: {metric:
+        [values]}}}, and the last report as {clients: {system: report}}."""
+        results, reports = {}, {}
+        for pair in range(self.pairs):
+            for system in systems:
+                cluster = self.start(system, count)
+                for number in clients:
+                    print(f"pair {pair + 1}: {count} × {system.name}, {number} clients", flush=True)
+                    values, report = self.generator.measure(cluster, self.seconds, *flags, clients=number)
+                    collect(results.setdefault(number, {}), system.name, values)
+                    reports.setdefault(number, {})[system.name] = report
+                self.stop()
+        return results, reports
+
+
+def run_go(name, *arguments):
+    """Runs a program of benches/compare. Returns the JSON that it prints."""
+    program = HOME.resolve() / name
+    if not program.exists():
+        subprocess.run(["go", "build", "-C", f"benches/compare/{name}", "-o", str(program), "."], check=True)
+    return json.loads(subprocess.run([program, *arguments], check=True, stdout=subprocess.PIPE).stdout)
+
+
+def collect(results, system, values):
+    """Appends {metric: value} to {system: {metric: [values]}}."""
+    for metric, value in values.items():
+        results.setdefault(system, {}).setdefault(metric, []).append(value)
+
+
+def writes(bench):
+    """Throughput, latency and costs of writes."""
+    flags = ["--keys", str(KEYS), "--value-bytes", str(VALUE_BYTES)]
+    systems = [*bench.systems, *([EtcdJson] if Etcd in bench.systems else []), Echo]
+    text, groups = "", {}
+    for count in (3, 1):
+        results, reports = bench.compare(systems, count, flags, (64, 256))
+        for clients, by_system in results.items():
+            text += f"\n{nodes(count)}, {clients} clients, values of {VALUE_BYTES} bytes, {KEYS:,} keys, "
+            text += "sent to the leader:\n\n" + pages.compare(LATENCIES + COSTS, by_system, "echo")
+            rates = {system: values["rate"] for system, values in by_system.items() if system != "echo"}
+            groups[f"{count} × {clients} clients"] = rates
+        if count == 3:
+            curves = {system: report["writes"]["curve"] for system, report in reports[64].items() if system != "echo"}
+            pages.curves("writes-latency.svg", "Latency of writes, three nodes, 64 clients", curves)
+    pages.bars("writes.svg", "Writes per second, nodes × clients", groups)
+    return text + "\n![Writes per second](writes.svg)\n![Latency](writes-latency.svg)\n"
+
+
+def reads(bench):
+    """Throughput, latency and costs of linearizable and of stale reads. All clusters stay up."""
+    flags = ["--keys", str(KEYS), "--value-bytes", str(VALUE_BYTES), "--reads", "100"]
+    # echo runs next to raftkv, because their results are close.
+    systems = [Raftkv, Echo, *bench.systems[1:], *([EtcdJson] if Etcd in bench.systems else [])]
+    clusters = [bench.start_filled(system) for system in systems]
+    text, groups = "", {}
+    for consistency in ("linearizable", "stale"):
+        results = {}
+        for pair in range(bench.pairs):
+            print(f"pair {pair + 1}: {consistency} reads", flush=True)
+            for cluster in clusters:
+                values, _ = bench.generator.measure(cluster, bench.seconds, *flags, "--consistency", consistency)
+                collect(results, cluster.name, values)
+        text += f"\nThree nodes, 64 clients, {consistency} reads of {VALUE_BYTES} bytes from the leader"
+        text += " (serializable in etcd)" if consistency == "stale" else ""
+        text += ":\n\n" + pages.compare(LATENCIES + READ_COSTS, results, "echo")
+        groups[consistency] = {system: values["rate"] for system, values in results.items()}
+    bench.stop()
+    pages.bars("reads.svg", "Reads per second, three nodes, 64 clients", groups)
+    return text + "\n![Reads per second](reads.svg)\n"
+
+
+def secure(bench):
+    """What TLS and authentication cost, and the same load on an equally secured etcd. All
+    clusters stay up."""
+    load = ["--keys", str(KEYS), "--value-bytes", str(VALUE_BYTES)]
+    systems = [SecureRaftkv, Raftkv, SecureRaftkvGrpc, *([SecureEtcd] if Etcd in bench.systems else [])]
+    clusters = {"raftkv, plain" if system is Raftkv else system.name: bench.start_filled(system) for system in systems}
+    results = {}
+    for kind, reads_percent in (("writes", "0"), ("linearizable reads", "100")):
+        for pair in range(bench.pairs):
+            print(f"pair {pair + 1}: {kind}", flush=True)
+            for name, cluster in clusters.items():
+                values, _ = bench.generator.measure(cluster, bench.seconds, *load, "--reads", reads_percent)
+                collect(results.setdefault(kind, {}), name, values)
+    bench.stop()
+    text = "\nUnless a system is marked as plain, its clients use TLS and are a user with a password and a role for "
+    text += "a prefix, and its members use mutual TLS.\n"
+    for kind, by_system in results.items():
+        text += f"\nThree nodes, 64 clients, {kind} of {VALUE_BYTES} bytes, {KEYS:,} keys, sent to the leader:\n\n"
+        text += pages.compare(LATENCIES + READ_COSTS, by_system)
+    return text
+
+
+def api(bench):
+    """The same etcd clients on both systems: writes, linearizable reads, ranges and watches. All
+    clusters stay up."""
+    load = ["--keys", str(KEYS), "--value-bytes", str(VALUE_BYTES)]
+    clusters, results = [bench.start_filled(system) for system in bench.grpc_systems], {}
+    for pair in range(bench.pairs):
+        print(f"pair {pair + 1}: etcd API", flush=True)
+        for kind, flags in (("writes", load), ("reads", [*load, "--reads", "100"])):
+            for clients in (64, 256):
+                for cluster in clusters:
+                    values, _ = bench.generator.measure(cluster, bench.seconds, *flags, clients=clients)
+                    of_load = {f"{kind}-{clients}-{metric}": values[metric] for metric in ("rate", "cpu")}
+                    collect(results, cluster.name, of_load)
+        for cluster in clusters:
+            collect(results, cluster.name, {"ranges": bench.client("range", cluster)["rate"]})
+            delays = bench.client("watch", cluster)
+            collect(results, cluster.name, {f"event-{metric}": value for metric, value in delays.items()})
+    bench.stop()
+    metrics = []
+    for kind in ("writes", "reads"):
+        for clients in (64, 256):
+            metrics.append((f"{kind}, {clients} clients", f"{kind}-{clients}-rate", "1/s"))
+            metrics.append((f"CPU of all servers, 100,000 {kind}, {clients} clients", f"{kind}-{clients}-cpu", "s"))
+    metrics.append(("ranges of 1000 keys, 64 clients", "ranges", "1/s"))
+    metrics += [(f"{p} from a write to its event, 1000 watchers", f"event-{p}", "ms") for p in ("p50", "p99")]
+    text = f"\nThree nodes, values of {VALUE_BYTES} bytes, {KEYS:,} keys, linearizable reads. Clients use gRPC and share "
+    return text + "four connections to the leader:\n\n" + pages.compare(metrics, results)
+
+
+def large_values(bench):
+    """Writes of 1 to 256 KiB from etcd clients."""
+    text = ""
+    for kib, keys in ((1, 100_000), (16, 10_000), (256, 1000)):
+        results, _ = bench.compare(bench.grpc_systems, 3, ["--keys", str(keys), "--value-bytes", f"{kib << 10}"], (64,))
+        for values in results[64].values():
+            values["amplification"] = [written / 3 / (kib << 10) for written in values.get("written", [])]
+        metrics = [*LATENCIES[:3], COSTS[0], ("disk bytes per stored byte and member", "amplification", "")]
+        text += f"\nThree nodes, 64 gRPC clients, values of {kib} KiB, {keys:,} keys:\n\n"
+        text += pages.compare(metrics, results[64])
+    return text
+
+
+def kubernetes(bench):
+    """A Kubernetes API server whose objects are created, updated, watched, listed and deleted."""
+    binary = os.environ.get("KUBE_APISERVER_BIN") or build_api_server()
+    results = {}
+    for pair in range(bench.pairs):
+        for system in bench.systems:
+            print(f"pair {pair + 1}: {system.name}, Kubernetes", flush=True)
+            cluster = bench.start(system, 3)
+            server = ApiServer(binary, cluster)
+            try:
+                server.start_ready()
+                before = cluster.cost()["cpu"]
+                load = run_go("kubernetes", server.url, server.TOKEN)
+                cpu = cluster.cost()["cpu"] - before
+            finally:
+                server.stop()
+            bench.stop()
+            collect(results, system.name, {"rate": load["rate"], "cpu": 1e4 * cpu / load["requests"]})
+    metrics = [
+        ("requests to Kubernetes", "rate", "1/s"),
+        ("CPU of all store members, 10,000 requests", "cpu", "s"),
+    ]
+    return "\nThree members, and one Kubernetes API server:\n\n" + pages.compare(metrics, results)
+
+
+def build_api_server():
+    """Returns the path of kube-apiserver. Building it takes half an hour on two cores."""
+    program, source = HOME.resolve() / "kube-apiserver", HOME.resolve() / "kubernetes-source"
+    if not program.exists():
+        version = "1.37.2"
+        download = ["go", "mod", "download", "-json", f"k8s.io/kubernetes@v{version}"]
+        module = json.loads(subprocess.run(download, check=True, stdout=subprocess.PIPE).stdout)["Dir"]
+        subprocess.run(["cp", "-r", "--no-preserve=mode", module, source], check=True)
+        # The module lacks its staging directories, which are published as separate modules.
+        mod = source / "go.mod"
+        mod.write_text(re.sub(r"(k8s\.io/\S+) => \./staging/\S+", rf"\1 => \1 v0.{version[2:]}", mod.read_text()))
+        (source / "go.work").unlink(missing_ok=True)
+        build = ["go", "build", "-C", source, "-mod=mod", "-o", program, "./cmd/kube-apiserver"]
+        subprocess.run(build, check=True)
+        shutil.rmtree(source)
+    return str(program)
+
+
+def lone(bench):
+    """Latency of a single client that sends one write at a time."""
+    flags = ["--keys", str(KEYS), "--value-bytes", str(VALUE_BYTES)]
+    text = ""
+    for count in (1, 3):
+        results, syncs, baselines = {}, [], []
+        for pair in range(bench.pairs):
+            syncs.append(bench.fdatasync_baseline())
+            # One round trip from the client to the leader, and one from the leader to a follower if
+            # there is one.
+            round_trips = bench.round_trip_baseline() * min(count, 2)
+            baselines.append(bench.fdatasync_baseline(processes=count) + round_trips)
+            for system in bench.systems:
+                print(f"pair {pair + 1}: {count} × {system.name}, one client", flush=True)
+                values, _ = bench.generator.measure(bench.start(system, count), bench.seconds, *flags, clients=1)
+                bench.stop()
+                collect(results, system.name, values)
+        metrics = [*LATENCIES[:3], COSTS[0], ("context switches of all servers per operation", "switches", "")]
+        text += f"\n{nodes(count)}, one client:\n\n" + pages.compare(metrics, results)
+        text += f"\nOne fdatasync: {pages.spread(syncs)} ms. Baseline (round trips and fdatasync): "
+        text += f"{pages.spread(baselines)} ms.\n"
+        for system, values in results.items():
+            target = [sync + 0.1 for sync in syncs]
+            text += f"p50 of {system}: {pages.spread(pages.ratios(values['p50'], target))} × (one fdatasync + 100 µs), "
+            text += f"{pages.spread(pages.ratios(values['p50'], baselines))} × the baseline.\n"
+    return text
+
+
+def memory(bench):
+    """Memory and disk space of a large state, and how fast a follower without data and a restarted
+    member get it."""
+    results = {}
+    for pair in range(bench.pairs):
+        for system in bench.systems:
+            print(f"pair {pair + 1}: {system.name}, {bench.many_keys:,} keys", flush=True)
+            collect(results, system.name, large_state(bench, bench.create(system, 3)))
+            bench.stop()
+        collect(results, "baseline", large_state_baseline(bench))
+    metrics = [
+        ("time to write all keys", "fill", "s"),
+        ("memory of the leader after that", "resident", "MB"),
+        ("peak memory of the leader", "peak", "MB"),
+        ("disk space of the leader", "disk", "MB"),
+        ("catch-up of a follower without data", "catch_up", "s"),
+        ("restart of a member", "restart", "s"),
+        ("peak memory during the restart", "restart_peak", "MB"),
+    ]
+    text = f"\nThree nodes, of which the third starts later; {bench.many_keys:,} keys with values of "
+    return text + f"{SMALL_VALUE_BYTES} bytes, each written once:\n\n" + pages.compare(metrics, results)
+
+
+def large_state(bench, cluster):
+    third = cluster.nodes[2]
+    for node in cluster.nodes[:2]:
+        wipe_and_start(cluster, node)
+    for node in cluster.nodes[:2]:
+        cluster.wait_ready(node)
+    begin = time.monotonic()
+    bench.generator.fill(cluster, bench.many_keys, SMALL_VALUE_BYTES)
+    values = {"fill": time.monotonic() - begin}
+    cluster.compact()
+    leader = cluster.leader()
+    values["resident"] = leader.memory_bytes("VmRSS") / 1e6
+    values["peak"] = leader.memory_bytes("VmHWM") / 1e6
+    values["disk"] = leader.disk_bytes() / 1e6
+    index = cluster.applied(leader)
+    begin = time.monotonic()
+    wipe_and_start(cluster, third)
+    wait_for("the third node has caught up", lambda: cluster.applied(third) >= index)
+    values["catch_up"] = time.monotonic() - begin
+    third.end()
+    begin = time.monotonic()
+    third.start()
+    wait_for("the third node is ready", lambda: cluster.is_ready(third) and cluster.applied(third) >= index)
+    values["restart"] = time.monotonic() - begin
+    values["restart_peak"] = third.memory_bytes("VmHWM") / 1e6
+    return values
+
+
+def large_state_baseline(bench):
+    """Sends the same writes to echo, and writes the bytes of all keys and values to a file and
+    reads them back."""
+    data = os.urandom(KEY_BYTES + SMALL_VALUE_BYTES) * bench.many_keys
+    echo, path = bench.start(Echo), HOME / "baseline"
+    begin = time.monotonic()
+    bench.generator.fill(echo, bench.many_keys, SMALL_VALUE_BYTES)
+    values = {"fill": time.monotonic() - begin}
+    bench.stop()
+    begin = time.monotonic()
+    with open(path, "wb") as file:
+        file.write(data)
+        os.fsync(file.fileno())
+    values["catch_up"] = time.monotonic() - begin
+    begin = time.monotonic()
+    path.read_bytes()
+    values["restart"] = time.monotonic() - begin
+    path.unlink()
+    return values | dict.fromkeys(["resident", "peak", "disk", "restart_peak"], len(data) / 1e6)
+
+
+def failover(bench):
+    """Time from the failure of the leader until another node acknowledges a write. SIGSTOP stands
+    for a machine that vanishes: its connections stay open and silent. The clusters of all systems
+    run at the same time, and only one of them is under load."""
+    results = {}
+    clusters = [bench.start(system, 3) for system in bench.systems]
+    for trial, failure in itertools.product(range(bench.trials), (signal.SIGKILL, signal.SIGSTOP)):
+        time.sleep(STEADY_SECONDS)
+        for cluster in clusters:
+            leader = cluster.leader()
+            survivor = next(node for node in cluster.nodes if node is not leader)
+            begin = time.monotonic()
+            leader.process.send_signal(failure)
+            try:
+                wait_for_write(cluster, survivor, f"failover-{trial}")
+                collect(results, cluster.name, {failure.name: 1000 * (time.monotonic() - begin)})
+            finally:
+                leader.end(signal.SIGKILL)
+            leader.start()
+            cluster.wait_ready(leader)
+    bench.stop()
+    text = f"\nThree nodes, trials: {bench.trials}. A write without a response is retried after "
+    text += f"{RETRY_SECONDS * 1000:.0f} ms (to etcd through its gateway):\n\n"
+    metrics = [
+        ("kill -9 of the leader to the next write", "SIGKILL", "ms"),
+        ("kill -STOP of the leader to the next write", "SIGSTOP", "ms"),
+    ]
+    return text + pages.compare(metrics, results)
+
+
+def overload(bench):
+    """Elections while clients and other programs want more CPU time and disk bandwidth than there
+    is. The raftkv clusters are under load at the same time."""
+    small = ["--keys", "1000000", "--value-bytes", str(VALUE_BYTES)]
+    loads = [(1024, small), (256, ["--keys", "1000", "--value-bytes", "65536"]), (1024, [*small, "--reads", "50"])]
+    clusters = [bench.start(system, 3) for system in bench.systems if system is not Etcd]
+
+    def run(cluster):
+        term = lambda: cluster.status(cluster.leader())["term"]
+        first_term, operations, end = term(), 0, time.monotonic() + OVERLOAD_SECONDS
+        for clients, flags in itertools.takewhile(lambda _: time.monotonic() < end, itertools.cycle(loads)):
+            timing = ["--warm-up", "0s", "--duration", "20s", "--timeout", "20s"]
+            operations += bench.generator.run(cluster, *timing, *flags, clients=clients)["operations"]
+        return [cluster.name, str(term() - first_term), f"{operations:,}"]
+
+    busy = [subprocess.Popen([sys.executable, "-c", "while True: pass"]) for _ in range(os.cpu_count())]
+    try:
+        with ThreadPoolExecutor() as pool:
+            rows = list(pool.map(run, clusters))
+    finally:
+        for process in busy:
+            process.kill()
+            process.wait()
+    bench.stop()
+    text = f"\nThree nodes for {OVERLOAD_SECONDS // 60} minutes, beside a busy loop for each CPU. The load changes "
+    text += "every 20 s: 1024 writers of a million small values, 256 writers of 64 KiB, and 1024 clients that read "
+    return text + "and write:\n\n" + pages.table(["", "elections", "operations"], rows)
+
+
+def start(bench):
+    """Time from the start of three new nodes to the first acknowledged write. echo has one node."""
+    results = {}
+    for trial in range(bench.trials):
+        for system in [*bench.systems, Echo]:
+            cluster = bench.create(system, 3)
+            begin = time.monotonic()
+            cluster.start()
+            wait_for_write(cluster, cluster.nodes[0], f"start-{trial}")
+            collect(results, system.name, {"time": 1000 * (time.monotonic() - begin)})
+            bench.stop()
+    text = f"\nTrials: {bench.trials}. A write without a response is retried after {RETRY_SECONDS * 1000:.0f} ms:"
+    metrics = [("start of three new nodes to the first write", "time", "ms")]
+    return text + "\n\n" + pages.compare(metrics, results, "echo")
+
+
+def wait_for_write(cluster, node, key):
+    wait_for("a write is acknowledged", lambda: cluster.write(node, key, RETRY_SECONDS), pause=0.005)
+
+
+def snapshot(bench):
+    """Latency of writes to a large state, in intervals with and without a snapshot."""
+    results = {}
+    for pair in range(bench.pairs):
+        for system in bench.systems:
+            print(f"pair {pair + 1}: {system.name}, snapshots of {bench.many_keys:,} keys", flush=True)
+            cluster = bench.start(system, 3)
+            bench.generator.fill(cluster, bench.many_keys, SMALL_VALUE_BYTES)
+            cluster.compact()
+            without, during = intervals(bench, cluster)
+            bench.stop()
+            for key, latencies in (("without", without), ("during", during)):
+                if latencies:
+                    p99 = statistics.median(p99 for p99, _ in latencies)
+                    longest = max(longest for _, longest in latencies)
+                    collect(results, system.name, {f"{key}_p99": p99, f"{key}_max": longest})
+            collect(results, system.name, {"snapshots": len(during)})
+    metrics = [
+        ("p99 without a snapshot", "without_p99", "ms"),
+        ("p99 during a snapshot", "during_p99", "ms"),
+        ("longest write without a snapshot", "without_max", "ms"),
+        ("longest write during a snapshot", "during_max", "ms"),
+        ("intervals with a snapshot, of 12", "snapshots", ""),
+    ]
+    text = f"\nThree nodes, {bench.many_keys:,} keys, 64 clients, 12 intervals of 5 s:\n\n"
+    return text + pages.compare(metrics, results)
+
+
+def intervals(bench, cluster):
+    """Returns p99 and maximum latency in milliseconds of the intervals without and with a
+    snapshot."""
+    without, during = [], []
+    flags = ["--keys", str(bench.many_keys), "--value-bytes", str(SMALL_VALUE_BYTES)]
+    flags += ["--warm-up", "0s", "--duration", "5s"]
+    snapshots = lambda: [cluster.snapshots(node) for node in cluster.nodes]
+    for _ in range(12):
+        before = snapshots()
+        latency = bench.generator.run(cluster, *flags)["writes"]["latency"]
+        latencies = without if snapshots() == before else during
+        latencies.append((latency["p99_us"] / 1000, latency["max_us"] / 1000))
+    return without, during
+
+
+def growth(bench):
+    """Writes to a store with 10,000 keys and to one with 10,000,000. Both clusters run during the
+    whole measurement, and the load alternates between them."""
+    results = {}
+    for system in bench.systems:
+        clusters = {}
+        for keys in (10_000, 10_000_000):
+            print(f"{system.name}: {keys:,} keys", flush=True)
+            clusters[keys] = bench.start(system, 3, f"{system.name}-of-{keys}")
+            bench.generator.fill(clusters[keys], keys, SMALL_VALUE_BYTES)
+            clusters[keys].wait_idle()
+        for pair in range(bench.pairs):
+            for keys, cluster in clusters.items():
+                print(f"pair {pair + 1}: {system.name}, {keys:,} keys", flush=True)
+                flags = ["--keys", str(keys), "--value-bytes", str(SMALL_VALUE_BYTES)]
+                measured, _ = bench.generator.measure(cluster, bench.seconds, *flags)
+                collect(results, system.name, {f"{key}-{keys}": value for key, value in measured.items()})
+        values = results[system.name]
+        values["rate-ratio"] = pages.ratios(values["rate-10000000"], values["rate-10000"])
+        values["cpu-ratio"] = pages.ratios(values["cpu-10000000"], values["cpu-10000"])
+        bench.stop()
+    metrics = [
+        ("writes with 10,000 keys", "rate-10000", "1/s"),
+        ("writes with 10,000,000 keys", "rate-10000000", "1/s"),
+        ("ratio", "rate-ratio", ""),
+        ("CPU with 10,000 keys, 100,000 writes", "cpu-10000", "s"),
+        ("CPU with 10,000,000 keys, 100,000 writes", "cpu-10000000", "s"),
+        ("ratio", "cpu-ratio", ""),
+        ("peak memory of a node", "memory-10000000", "MB"),
+    ]
+    text = "\nThree nodes, 64 clients:\n\n" + pages.compare(metrics, results)
+    (small, _), (large, independent) = bench.memory_baseline(10), bench.memory_baseline(2000)
+    text += f"\nBaseline: a read at a random address takes {small:.0f} ns in 10 MB and {large:.0f} ns in 2 GB if its "
+    return text + f"address depends on the read before it. Independent reads take {independent:.0f} ns each in 2 GB.\n"
+
+
+def watches(bench):
+    """Time from sending a write to receiving its event."""
+    results = {}
+    for pair in range(bench.pairs):
+        for system in bench.systems:
+            print(f"pair {pair + 1}: {system.name}, watches", flush=True)
+            collect(results, system.name, bench.client("watch", bench.start(system, 3)))
+            bench.stop()
+    metrics = [("p50", "p50", "ms"), ("p99", "p99", "ms"), ("events that did not arrive", "lost", "")]
+    text = "\nThree nodes, 1000 watchers of 1000 prefixes at the leader, 2000 writes per second. "
+    return text + "Time from sending a write to receiving its event:\n\n" + pages.compare(metrics, results)
+
+
+def lists(bench):
+    """Lists of all keys while they are overwritten."""
+    results = {}
+    load = ["--keys", str(bench.many_keys), "--value-bytes", str(SMALL_VALUE_BYTES), "--rate", "2000"]
+    for pair in range(bench.pairs):
+        for system in bench.systems:
+            print(f"pair {pair + 1}: {system.name}, lists of {bench.many_keys:,} keys", flush=True)
+            cluster = bench.start(system, 3)
+            bench.generator.fill(cluster, bench.many_keys, SMALL_VALUE_BYTES)
+            cluster.wait_idle()
+            with ThreadPoolExecutor() as pool:
+                writing = pool.submit(bench.generator.run, cluster, *load, "--duration", f"{bench.seconds}s")
+                listed = []
+                while not writing.done():
+                    listed.append(bench.client("list", cluster))
+                latency = writing.result()["writes"]["latency"]
+            bench.stop()
+            if any(one["keys"] != bench.many_keys for one in listed):
+                raise Failed(f"{system.name} lists {listed} instead of {bench.many_keys} keys")
+            rate = statistics.median(one["keys_per_second"] for one in listed)
+            collect(results, system.name, {"rate": rate, "p99": latency["p99_us"] / 1000})
+    metrics = [("keys listed per second", "rate", "1/s"), ("p99 of concurrent writes", "p99", "ms")]
+    text = f"\nThree nodes, {bench.many_keys:,} keys in pages of 10,000, all from one revision. Meanwhile, clients "
+    return text + "overwrite 2000 keys per second:\n\n" + pages.compare(metrics, results)
+
+
+def wipe_and_start(cluster, node):
+    subprocess.run(["rm", "-rf", str(node.dir)], check=True)
+    cluster.start(cluster.nodes.index(node))
+
+
+def nodes(count):
+    return "Three nodes" if count == 3 else "One node"
+
+
+MEASUREMENTS = {
+    "writes": writes,
+    "reads": reads,
+    "secure": secure,
+    "api": api,
+    "large-values": large_values,
+    "kubernetes": kubernetes,
+    "lone": lone,
+    "memory": memory,
+    "failover": failover,
+    "overload": overload,
+    "start": start,
+    "snapshot": snapshot,
+    "growth": growth,
+    "watches": watches,
+    "lists": lists,
+}
+# Not part of `all`. `growth` and `overload` are slow, and etcd needs tens of gigabytes of disk for
+# `growth`. The others need Go.
+ON_REQUEST = {"growth", "overload", "api", "kubernetes", "watches", "lists"}

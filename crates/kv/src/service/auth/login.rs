@@ -1,0 +1,175 @@
+//! Authentication: finds the user that a password or a token names.
+//!
+//! Wrong credentials are not an error here. They yield a login that proves nothing, and the store
+//! denies its requests. So they are ignored while authentication is off, and a client can already use
+//! its password when an operator enables it.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::{self, Write};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use raftkv_log::Handle;
+use sha2::{Digest, Sha256};
+use tokio::time::sleep;
+use tracing::debug;
+
+use super::passwords::{Attempt, LastPassword, Passwords, lock, random_bytes};
+use crate::command::{Command, PASSWORD_BYTES_MAX, Proof, TokenHash, is_valid_name};
+use crate::service::{Caller, Consistency, Error, Login, Result, Session};
+use crate::store::{AuthError, State, Token};
+
+/// The response to a wrong password waits this long.
+const FAILURE_DELAY: Duration = Duration::from_secs(1);
+
+/// How often a member looks for tokens that are in use and need a renewal.
+const RENEWAL_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Tokens in one renewal. Further ones wait for the next.
+const RENEWED_TOKENS_MAX: usize = 10_000;
+
+/// What a client sends to prove that it is a user.
+#[derive(Clone, Copy)]
+pub enum Credentials<'a> {
+    Password { user: &'a [u8], password: &'a [u8], last: &'a LastPassword },
+    Token(&'a [u8]),
+}
+
+/// The local state of the logins at one member.
+pub(crate) struct Logins {
+    pub passwords: Arc<Passwords>,
+    /// The tokens that a request has used since their last renewal, or that an open stream holds.
+    tokens: Mutex<BTreeMap<TokenHash, Arc<Login>>>,
+    failures: AtomicU64,
+}
+
+impl fmt::Debug for Logins {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Logins")
+    }
+}
+
+impl Logins {
+    pub fn new() -> Arc<Self> {
+        Arc::new(Logins { passwords: Passwords::new(), tokens: Mutex::default(), failures: AtomicU64::new(0) })
+    }
+
+    /// Returns the number of logins with a wrong user name or password.
+    pub fn failures(&self) -> u64 {
+        self.failures.load(Ordering::Relaxed)
+    }
+
+    /// Renews each token that has been used when half of its time to live has passed.
+    pub async fn renew_tokens(&self, log: &Handle<State>) {
+        loop {
+            sleep(RENEWAL_INTERVAL).await;
+            let (tokens, now_millis) = log.read_stale(|state| (state.auth().tokens().clone(), state.clock_millis()));
+            lock(&self.tokens).retain(|hash, _| tokens.get(hash).is_some());
+            let is_due = |hash: &TokenHash| tokens.needs_renewal(hash, now_millis);
+            let due = Vec::from_iter(lock(&self.tokens).keys().copied().filter(is_due).take(RENEWED_TOKENS_MAX));
+            if due.is_empty() {
+                continue;
+            }
+            match log.write(Command::RenewTokens(due.clone()).encode().expect("the list is limited")).await {
+                Ok(_) => {
+                    let due = BTreeSet::<_>::from_iter(due);
+                    lock(&self.tokens).retain(|hash, login| Arc::strong_count(login) > 1 || !due.contains(hash));
+                }
+                Err(error) => debug!(%error, "cannot renew tokens; retrying"),
+            }
+        }
+    }
+}
+
+impl Session<'_> {
+    /// Returns this caller with the login that its credentials prove. It replaces a certificate's.
+    ///
+    /// Fails only if this member cannot decide: it is overloaded, or cannot catch up with a leader.
+    pub async fn log_in(&self, credentials: Credentials<'_>) -> std::result::Result<Caller, Error> {
+        let login = match credentials {
+            Credentials::Token(token) => self.token_login(&Sha256::digest(token).into()).await?,
+            Credentials::Password { user, password, last } => {
+                let user = str::from_utf8(user).ok().filter(|user| is_valid_name(user)).unwrap_or_default();
+                // A longer password is wrong in any case, and must not take memory in the queue.
+                let password = &password[..password.len().min(PASSWORD_BYTES_MAX + 1)];
+                let proof = self.prove(Attempt { address: self.caller.address.ip(), user, password, last }).await?;
+                Arc::new(Login { user: user.to_owned(), proof })
+            }
+        };
+        Ok(Caller { login: Some(login), ..self.caller.clone() })
+    }
+
+    /// Verifies a password, and returns a new token for its user.
+    pub async fn issue_token(&self, user: &str, password: &str, last: &LastPassword) -> Result<String> {
+        if !self.is_auth_enabled() && !self.auth_status(Consistency::Linearizable).await?.value.is_enabled {
+            return Err(self.reject(AuthError::NotEnabled));
+        }
+        let credentials = Credentials::Password { user: user.as_bytes(), password: password.as_bytes(), last };
+        let caller = self.log_in(credentials).await.map_err(|error| self.reject(error))?;
+        let mut token = String::new();
+        random_bytes().iter().for_each(|byte| write!(token, "{byte:02x}").expect("writing to a String succeeds"));
+        let issued = self.service.by(&caller).write(Command::IssueToken(Sha256::digest(&token).into()), None).await?;
+        Ok(issued.map(|_| token))
+    }
+
+    async fn token_login(&self, hash: &TokenHash) -> std::result::Result<Arc<Login>, Error> {
+        if let Some(login) = self.find_token(hash) {
+            return Ok(login);
+        }
+        self.catch_up_before_rejecting().await?;
+        Ok(self.find_token(hash).unwrap_or_else(Login::invalid))
+    }
+
+    fn find_token(&self, hash: &TokenHash) -> Option<Arc<Login>> {
+        self.service.log.read_stale(|state| {
+            let Token { user, auth_version, .. } = state.auth().tokens().get(hash)?;
+            let login = || Login { user: user.clone(), proof: Proof::Login { auth_version: *auth_version } };
+            Some(lock(&self.service.logins.tokens).entry(*hash).or_insert_with(|| Arc::new(login())).clone())
+        })
+    }
+
+    async fn prove(&self, attempt: Attempt<'_>) -> std::result::Result<Proof, Error> {
+        let look_up =
+            || self.service.log.read_stale(|state| (state.auth().version(), state.auth().user(attempt.user).cloned()));
+        let (auth_version, user) = look_up();
+        let stored = user.as_ref().and_then(|user| user.password.as_ref());
+        // The names of the users are no secret from a client that may do everything.
+        let skips_hash = stored.is_none() && self.ignores_credentials();
+        if !skips_hash && self.service.logins.passwords.verify(attempt, stored).await? {
+            return Ok(Proof::Login { auth_version });
+        }
+        self.catch_up_before_rejecting().await?;
+        let (auth_version, user) = look_up();
+        let current = user.as_ref().and_then(|user| user.password.as_ref());
+        if current != stored && self.service.logins.passwords.verify(attempt, current).await? {
+            return Ok(Proof::Login { auth_version });
+        }
+        if self.is_auth_enabled() {
+            self.service.logins.failures.fetch_add(1, Ordering::Relaxed);
+            sleep(FAILURE_DELAY).await;
+        }
+        Ok(Proof::Invalid)
+    }
+
+    /// Catches up, because another member may just have issued the token or changed the password.
+    async fn catch_up_before_rejecting(&self) -> std::result::Result<(), Error> {
+        // Credentials that are ignored must not keep a client from a member without a quorum.
+        let are_ignored = self.ignores_credentials();
+        if are_ignored && self.service.leadership().leader == 0 {
+            return Ok(());
+        }
+        self.service.caught_up().await.or_else(|error| if are_ignored { Ok(()) } else { Err(error) })
+    }
+
+    fn ignores_credentials(&self) -> bool {
+        self.caller.has_open_access && !self.is_auth_enabled()
+    }
+
+    fn is_auth_enabled(&self) -> bool {
+        self.service.log.read_stale(|state| state.auth().is_enabled())
+    }
+}
+
+#[cfg(test)]
+mod tests;

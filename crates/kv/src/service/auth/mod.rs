@@ -1,0 +1,5 @@
+//! Authentication and the management of users. The store decides what a user may do.
+
+pub(super) mod login;
+pub(super) mod passwords;
+pub(super) mod users;

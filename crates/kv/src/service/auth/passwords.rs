@@ -1,0 +1,287 @@
+//! Hashes and verifies passwords, and limits the rate at which they can be guessed.
+//!
+//! An argon2id hash takes about 40 ms and 19 MiB. So a member remembers each verified password as an
+//! HMAC, and HTTP Basic authentication costs no further hash. That shortcut would let an attacker
+//! send many guesses at once and wait only for a quick response. Therefore the attempts of one address
+//! for one user take turns, and a miss keeps its turn until it has been hashed.
+//!
+//! ```text
+//! the connection's last password ─▶ turn of (address, user) ─▶ cache ─▶ turn of address ─▶ hash
+//! ```
+//!
+//! A connection that repeats its correct password does not wait, and each address has one place in the
+//! queue for a hash.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::net::{IpAddr, Ipv6Addr};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::time::Duration;
+
+use argon2::Argon2;
+use argon2::password_hash::{PasswordHasher, PasswordVerifier};
+use hmac::digest::CtOutput;
+use hmac::{Hmac, KeyInit, Mac};
+use raftkv_log::blocking;
+use sha2::Sha256;
+use tokio::sync::Semaphore;
+use tokio::time::{sleep, timeout};
+use tracing::warn;
+
+use crate::command::PasswordHash;
+use crate::service::Error;
+
+const CONCURRENT_HASHES_MAX: usize = 2;
+
+/// Hashes that one address, and all together, may have queued. Further attempts are rejected. Half of
+/// the total is reserved for the first hash of each address, so that a few cannot lock out the others.
+const QUEUED_PER_ADDRESS_MAX: usize = 64;
+const QUEUED_MAX: usize = 1024;
+
+/// How long an attempt may wait behind others of its address for the same user.
+const TURN_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// How long a miss keeps its turn if the queue has no space for it.
+const REJECTED_TURN: Duration = Duration::from_secs(1);
+
+/// The HMAC of a stored hash, which has a unique salt, and a password. Comparing two takes constant time.
+type Digest = CtOutput<Hmac<Sha256>>;
+
+/// The password that a connection has used last, if it was correct.
+#[derive(Default)]
+pub struct LastPassword(Mutex<Option<Digest>>);
+
+impl fmt::Debug for LastPassword {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("LastPassword")
+    }
+}
+
+impl LastPassword {
+    /// A mismatch forgets the password, because a proxy lets other clients guess on this connection.
+    fn confirms(&self, digest: &Digest) -> bool {
+        let mut last = lock(&self.0);
+        last.take_if(|last| last != digest);
+        last.is_some()
+    }
+}
+
+/// A password that a client has sent.
+#[derive(Clone, Copy)]
+pub(crate) struct Attempt<'a> {
+    pub address: IpAddr,
+    pub user: &'a str,
+    pub password: &'a [u8],
+    pub last: &'a LastPassword,
+}
+
+pub(crate) struct Passwords {
+    /// Keyed with random bytes, which never leave the process.
+    hmac: Hmac<Sha256>,
+    /// The verified password of each user that has logged in.
+    cache: Mutex<BTreeMap<String, Digest>>,
+    user_turns: Turns<(IpAddr, String)>,
+    address_turns: Turns<IpAddr>,
+    queued: Semaphore,
+    hashing: Semaphore,
+}
+
+impl Passwords {
+    pub fn new() -> Arc<Self> {
+        Arc::new(Passwords {
+            hmac: Hmac::new_from_slice(&random_bytes()).expect("HMAC accepts any key length"),
+            cache: Mutex::default(),
+            user_turns: Turns::default(),
+            address_turns: Turns::default(),
+            queued: Semaphore::new(QUEUED_MAX),
+            hashing: Semaphore::new(CONCURRENT_HASHES_MAX),
+        })
+    }
+
+    /// Hashes a new password with a random salt.
+    pub async fn hash(self: &Arc<Self>, address: IpAddr, password: &[u8]) -> Result<PasswordHash, Error> {
+        let (passwords, password) = (self.clone(), password.to_vec());
+        // The task keeps its permit if the client leaves, because the hash still runs.
+        blocking::finished(tokio::spawn(async move { passwords.in_turn(address, move || hash(&password)).await })).await
+    }
+
+    /// Returns whether a password matches `stored`. Without a stored hash, it takes as long to fail.
+    pub async fn verify(self: &Arc<Self>, attempt: Attempt<'_>, stored: Option<&PasswordHash>) -> Result<bool, Error> {
+        let hash = stored.map_or("", |stored| &stored.0);
+        // Without the length, the start of a password could stand in for another user's hash.
+        let hmac = self.hmac.clone().chain_update(hash.len().to_le_bytes()).chain_update(hash);
+        let digest = hmac.chain_update(attempt.password).finalize();
+        if attempt.last.confirms(&digest) {
+            return Ok(true);
+        }
+        // Boxed, so that this rare branch does not enlarge every request's future.
+        let is_correct = Box::pin(self.verify_in_turn(attempt, stored, digest.clone())).await?;
+        *lock(&attempt.last.0) = is_correct.then_some(digest);
+        Ok(is_correct)
+    }
+
+    async fn verify_in_turn(
+        self: &Arc<Self>,
+        Attempt { address, user, password, .. }: Attempt<'_>,
+        stored: Option<&PasswordHash>,
+        digest: Digest,
+    ) -> Result<bool, Error> {
+        let turn = self.user_turns.of((network(address), user.to_owned())).lock_owned();
+        let turn = timeout(TURN_TIMEOUT, turn).await.map_err(|_| Error::TooManyLogins)?;
+        let is_cached = match lock(&self.cache).get(user) {
+            Some(cached) if *cached == digest => return Ok(true),
+            cached => cached.is_some(),
+        };
+        let (passwords, user, password, stored) = (self.clone(), user.to_owned(), password.to_vec(), stored.cloned());
+        // The task keeps the turn and logs a failure even if the client leaves.
+        let task = tokio::spawn(async move {
+            let has_password = stored.is_some();
+            let verified = passwords.in_turn(address, move || matches(&password, stored.as_ref())).await;
+            if verified == Ok(true) {
+                lock(&passwords.cache).insert(user, digest);
+            } else if verified.is_ok() || is_cached {
+                // An unknown name may be a password in the wrong field.
+                warn!(%address, user = has_password.then_some(user), "login failed: wrong user name or password");
+                if verified.is_err() {
+                    sleep(REJECTED_TURN).await;
+                }
+            }
+            drop(turn);
+            verified
+        });
+        blocking::finished(task).await
+    }
+
+    /// Runs a hash on another thread, after those that the address has queued before.
+    async fn in_turn<T: Send + 'static>(
+        &self,
+        address: IpAddr,
+        hash: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<T, Error> {
+        let turn = self.address_turns.of(network(address));
+        let own_max = if self.queued.available_permits() > QUEUED_MAX / 2 { QUEUED_PER_ADDRESS_MAX } else { 1 };
+        let place = self.queued.try_acquire().ok().filter(|_| Arc::strong_count(&turn) <= own_max);
+        let _place = place.ok_or(Error::TooManyLogins)?;
+        let _turn = turn.lock().await;
+        let _permit = self.hashing.acquire().await.expect("the semaphore is never closed");
+        Ok(blocking::run(hash).await)
+    }
+}
+
+fn hash(password: &[u8]) -> PasswordHash {
+    PasswordHash(Argon2::default().hash_password(password).expect("the default parameters are valid").to_string())
+}
+
+fn matches(password: &[u8], stored: Option<&PasswordHash>) -> bool {
+    let Some(stored) = stored else {
+        std::hint::black_box(hash(password));
+        return false;
+    };
+    Argon2::default().verify_password(password, &stored.0[..]).is_ok()
+}
+
+/// Returns the part of an address that one client cannot vary. An IPv6 client has a /64 network.
+fn network(address: IpAddr) -> IpAddr {
+    match address {
+        IpAddr::V4(_) => address,
+        IpAddr::V6(address) => Ipv6Addr::from_bits(address.to_bits() >> 64 << 64).into(),
+    }
+}
+
+pub(crate) fn random_bytes() -> [u8; 32] {
+    let mut bytes = [0; 32];
+    getrandom::fill(&mut bytes).expect("the system provides random numbers");
+    bytes
+}
+
+pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// A fair lock for each key that is in use.
+struct Turns<K>(Mutex<BTreeMap<K, Weak<tokio::sync::Mutex<()>>>>);
+
+impl<K> Default for Turns<K> {
+    fn default() -> Self {
+        Turns(Mutex::default())
+    }
+}
+
+impl<K: Ord> Turns<K> {
+    fn of(&self, key: K) -> Arc<tokio::sync::Mutex<()>> {
+        let mut turns = lock(&self.0);
+        turns.get(&key).and_then(Weak::upgrade).unwrap_or_else(|| {
+            if turns.len().is_power_of_two() {
+                turns.retain(|_, turn| turn.strong_count() > 0);
+            }
+            let turn = Arc::default();
+            turns.insert(key, Arc::downgrade(&turn));
+            turn
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::pin::pin;
+
+    use futures_util::FutureExt;
+    use tokio::task::unconstrained;
+
+    use super::*;
+
+    /// Returns the verdict if it needs no waiting.
+    fn at_once(verified: impl Future<Output = Result<bool, Error>>) -> Option<bool> {
+        unconstrained(verified).now_or_never().map(Result::unwrap)
+    }
+
+    /// The attacker abandons each guess that is not confirmed at once.
+    #[tokio::test]
+    async fn abandoned_guess_delays_only_its_own_address() {
+        let (passwords, stored) = (Passwords::new(), hash(b"correct"));
+        let [logged_in, attacker, other] = Default::default();
+        let verify = |address: u8, password: &'static str, last| {
+            let address = IpAddr::from([10, 0, 0, address]);
+            passwords.verify(Attempt { address, user: "app", password: password.as_bytes(), last }, Some(&stored))
+        };
+        assert!(verify(1, "correct", &logged_in).await.unwrap());
+        assert_eq!(at_once(verify(1, "wrong", &attacker)), None);
+        let mut next_guess = pin!(verify(1, "correct", &attacker));
+        assert_eq!(at_once(&mut next_guess), None, "the cache confirms nothing before the last guess is hashed");
+        assert_eq!(at_once(verify(1, "correct", &logged_in)), Some(true));
+        assert_eq!(at_once(verify(2, "correct", &other)), Some(true));
+        assert!(next_guess.await.unwrap());
+    }
+
+    /// The attacker has found its own hash in a backup.
+    #[tokio::test]
+    async fn last_password_confirms_no_other_user() {
+        let (passwords, stored, last) = (Passwords::new(), hash(b"own"), LastPassword::default());
+        let own = Attempt { address: [10, 0, 0, 1].into(), user: "app", password: b"own", last: &last };
+        assert_eq!(passwords.verify(own, Some(&stored)).await, Ok(true));
+        let forged = format!("{}own", stored.0);
+        assert_eq!(
+            passwords.verify(Attempt { user: "root", password: forged.as_bytes(), ..own }, None).await,
+            Ok(false)
+        );
+    }
+
+    #[tokio::test]
+    async fn full_queues_of_some_addresses_admit_another() {
+        let (passwords, last) = (Passwords::new(), LastPassword::default());
+        let busy = passwords.hashing.acquire_many(CONCURRENT_HASHES_MAX as u32).await.unwrap();
+        let users: Vec<String> = (0..=QUEUED_PER_ADDRESS_MAX).map(|number| number.to_string()).collect();
+        let verify = |address: u8, user| {
+            passwords.verify(Attempt { address: [10, 0, 0, address].into(), user, password: b"x", last: &last }, None)
+        };
+        for address in (0..20).filter(|address| *address != 2) {
+            users[1..].iter().for_each(|user| assert_eq!(at_once(verify(address, user)), None));
+        }
+        assert_eq!(verify(1, &users[0]).await, Err(Error::TooManyLogins));
+        let mut other = pin!(verify(2, &users[0]));
+        assert_eq!(at_once(&mut other), None);
+        drop(busy);
+        assert_eq!(other.await, Ok(false));
+        assert!(passwords.queued.available_permits() < QUEUED_MAX * 3 / 4, "it has not waited for the whole queue");
+    }
+}

@@ -1,0 +1,134 @@
+//! Reads and changes users and roles.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use raftkv_log::Rejection;
+use tracing::info;
+
+use crate::command::{
+    Access, AuthChange, Bounds, Command, KEY_BYTES_MAX, KeyRange, PASSWORD_BYTES_MAX, PasswordHash, ROOT, is_valid_name,
+};
+use crate::service::session::Guarded;
+use crate::service::{Consistency, Error, Result, Service, Session};
+use crate::store::{Allowance, Auth, AuthError, Need, Role, State, User};
+
+/// Whether authentication is on.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct AuthStatus {
+    pub is_enabled: bool,
+    /// The number of changes of users and roles so far.
+    pub version: u64,
+}
+
+impl Session<'_> {
+    /// Returns whether authentication is on. Any client may ask.
+    pub async fn auth_status(&self, consistency: Consistency) -> Result<AuthStatus> {
+        self.wait_for(consistency).await?;
+        let status = |auth: &Auth| AuthStatus { is_enabled: auth.is_enabled(), version: auth.version() };
+        Ok(self.now(self.service.log.read_stale(|state| status(state.auth()))))
+    }
+
+    /// Returns all users, by name.
+    pub async fn users(&self) -> Result<Vec<(String, Arc<User>)>> {
+        self.read_auth(|auth| auth.users().map(|(name, user)| (name, user.clone())).collect()).await
+    }
+
+    /// Returns all roles, by name.
+    pub async fn roles(&self) -> Result<Vec<(String, Arc<Role>)>> {
+        self.read_auth(|auth| auth.roles().filter_map(|(name, _)| Some((name.clone(), role(auth, &name)?))).collect())
+            .await
+    }
+
+    async fn read_auth<T: Send + 'static>(&self, read: fn(&Auth) -> T) -> Result<T> {
+        self.wait_for(Consistency::Linearizable).await?;
+        self.read_long(move |state: Guarded<'_>, _: &Allowance| Ok(read(state.require(Need::Root)?.auth()))).await
+    }
+
+    pub async fn user(&self, name: &str) -> Result<Arc<User>> {
+        self.wait_for(Consistency::Linearizable).await?;
+        self.read_local(|state| {
+            Ok(state.require(Need::OwnUser(name))?.auth().user(name).cloned().ok_or(AuthError::UserNotFound)?)
+        })
+    }
+
+    pub async fn role(&self, name: &str) -> Result<Arc<Role>> {
+        self.wait_for(Consistency::Linearizable).await?;
+        self.read_local(|state| {
+            Ok(role(state.require(Need::OwnRole(name))?.auth(), name).ok_or(AuthError::RoleNotFound)?)
+        })
+    }
+
+    /// Hashes a new password of 1 to 1024 bytes, for an [`AuthChange`].
+    pub async fn hash_password(&self, password: &str) -> Result<PasswordHash> {
+        self.authorize(Need::Root).await?;
+        if !(1..=PASSWORD_BYTES_MAX).contains(&password.len()) {
+            return Err(self.reject(Error::InvalidPassword));
+        }
+        let hash = self.service.logins.passwords.hash(self.caller.address.ip(), password.as_bytes()).await;
+        self.now(hash).split()
+    }
+
+    /// Changes users or roles, and logs the change with its caller.
+    pub async fn change_auth(&self, change: AuthChange) -> Result<()> {
+        self.authorize(Need::Root).await?;
+        validate(&change).map_err(|error| self.reject(error))?;
+        let description = change.to_string();
+        let result = self.write(Command::Auth(change), None).await;
+        match &result {
+            Ok(_) => info!(caller = %self.caller, "{description}"),
+            Err(error) => info!(caller = %self.caller, "failed to {description}: {}", error.value),
+        }
+        Ok(result?.map(drop))
+    }
+}
+
+impl Service {
+    /// Enables authentication in a new cluster, if this member was told to. This precedes the first
+    /// write and the first linearizable read, so no client sees the cluster without it.
+    pub(crate) async fn bootstrap_auth(&self) -> std::result::Result<(), Error> {
+        if !self.may_bootstrap_auth.load(Ordering::Acquire) {
+            return Ok(());
+        }
+        if self.log.read_stale(State::is_new) {
+            let command = Command::Auth(AuthChange::Bootstrap).encode().expect("the command is small");
+            // If the store rejects the command, another member has been first. If its outcome is
+            // unknown, the client's own request is still not applied.
+            Box::pin(self.propose(command)).await.map(drop).map_err(|error| match error {
+                Error::Unknown => Error::NotApplied(Rejection::NoLeader),
+                other => other,
+            })?;
+        }
+        self.may_bootstrap_auth.store(false, Ordering::Release);
+        Ok(())
+    }
+}
+
+/// Returns a role. `root` needs no creation, and shows the permission that it implies.
+fn role(auth: &Auth, name: &str) -> Option<Arc<Role>> {
+    match name {
+        ROOT => Some(Arc::new(Role::new([(Bounds::of(&KeyRange::ALL), Access::ReadWrite)].into()))),
+        _ => auth.role(name).cloned(),
+    }
+}
+
+fn validate(change: &AuthChange) -> std::result::Result<(), Error> {
+    let (names, keys) = match change {
+        AuthChange::Bootstrap | AuthChange::Enable | AuthChange::Disable => (vec![], None),
+        AuthChange::AddUser { user, .. } | AuthChange::DeleteUser { user } | AuthChange::SetPassword { user, .. } => {
+            (vec![user], None)
+        }
+        AuthChange::GrantRole { user, role } | AuthChange::RevokeRole { user, role } => (vec![user, role], None),
+        AuthChange::AddRole { role } | AuthChange::DeleteRole { role } => (vec![role], None),
+        AuthChange::GrantPermission { role, keys, .. } | AuthChange::RevokePermission { role, keys } => {
+            (vec![role], Some(keys))
+        }
+    };
+    let len = |keys: &Bounds| keys.start.len().max(keys.end.as_ref().map_or(0, |end| end.len().saturating_sub(1)));
+    match keys {
+        _ if !names.into_iter().all(|name| is_valid_name(name)) => Err(Error::InvalidName),
+        Some(keys) if keys.is_empty() => Err(Error::EmptyRange),
+        Some(keys) if len(keys) > KEY_BYTES_MAX => Err(Error::KeyTooLong { max: KEY_BYTES_MAX }),
+        _ => Ok(()),
+    }
+}

@@ -1,0 +1,150 @@
+//! Decides what a client may do. [`Auth::authorize`] decides for all protocols.
+//!
+//! It never filters: a request gets all the keys that it asks for, or is denied. A user's roles
+//! together must cover the whole range, including the keys that do not exist.
+
+use std::collections::BTreeSet;
+
+use super::role::Role;
+use super::{Auth, User};
+use crate::command::{Attach, Block, Bounds, Command, Identity, KeyRange, Op, Proof, ROOT};
+use crate::store::leases::Leases;
+use crate::store::result::Denial;
+
+/// What a request needs.
+#[derive(Debug, Clone, Copy)]
+pub enum Need<'a> {
+    /// To be any user.
+    User,
+    /// The role `root`.
+    Root,
+    /// To be this user.
+    OwnUser(&'a str),
+    /// To have this role.
+    OwnRole(&'a str),
+    Read(&'a KeyRange<'a>),
+    /// To read all keys of this lease.
+    ReadLease(u64),
+    /// Everything that a transaction may do, whichever branches run.
+    Txn(&'a [Block<'a>]),
+    Command(&'a Command<'a>),
+}
+
+/// [`Role::readable`] or [`Role::writable`].
+type Right = for<'r> fn(&'r Role, &[u8]) -> Option<&'r Bounds>;
+
+impl Auth {
+    /// Checks that a client may do something. The rights on a lease follow from its keys.
+    pub(crate) fn authorize(&self, leases: &Leases, identity: Identity<'_>, need: Need<'_>) -> Result<(), Denial> {
+        if !self.is_enabled() {
+            return if identity.has_open_access { Ok(()) } else { Err(Denial::NoCertificate) };
+        }
+        let user = match (identity.proof, self.user(identity.user)) {
+            (Proof::None, _) => return Err(Denial::NoCredentials),
+            (Proof::Certificate, user) => user.ok_or(Denial::UnknownUser)?,
+            (Proof::Login { auth_version }, Some(user)) if auth_version >= user.logins_since => user,
+            (Proof::Login { .. } | Proof::Invalid, _) => return Err(Denial::InvalidCredentials),
+        };
+        let rights = Rights { auth: self, leases, user };
+        let is_permitted = user.roles.contains(ROOT)
+            || match need {
+                Need::User => true,
+                Need::Root => false,
+                Need::OwnUser(name) => name == identity.user,
+                Need::OwnRole(name) => user.roles.contains(name),
+                Need::Read(keys) => rights.cover(Role::readable, keys),
+                Need::ReadLease(lease) => rights.cover_lease(Role::readable, lease),
+                Need::Txn(blocks) => rights.permit_txn(blocks),
+                Need::Command(command) => rights.permit_command(command),
+            };
+        if is_permitted { Ok(()) } else { Err(Denial::Forbidden) }
+    }
+}
+
+/// The permissions of a user without the role `root`.
+struct Rights<'s> {
+    auth: &'s Auth,
+    leases: &'s Leases,
+    user: &'s User,
+}
+
+impl Rights<'_> {
+    fn permit_command(&self, command: &Command<'_>) -> bool {
+        let permit_inner = |inner| Command::decode(inner).is_ok_and(|inner| self.permit_command(&inner));
+        match command {
+            Command::Put { key, .. } => self.find(Role::writable, key).is_some(),
+            Command::Txn(blocks) => self.permit_txn(blocks),
+            Command::Grant { .. } | Command::IssueToken(_) => true,
+            Command::Revoke { lease } => self.cover_lease(Role::writable, *lease),
+            Command::Renew { leases } => self.permit_leases(leases.iter().copied()),
+            Command::Once { command, .. } | Command::Long(command) => permit_inner(command),
+            Command::Batch(commands) => commands.iter().all(|command| permit_inner(command)),
+            Command::Compact { .. } | Command::Bump { .. } | Command::Alarm { .. } | Command::Auth(_) => false,
+            // Only members send these.
+            Command::Clock { .. }
+            | Command::RequestClock
+            | Command::Settings { .. }
+            | Command::RenewTokens(_)
+            | Command::As { .. } => false,
+        }
+    }
+
+    /// Nested transactions are further blocks, so this covers every depth.
+    fn permit_txn(&self, blocks: &[Block<'_>]) -> bool {
+        let may_write = |keys: &KeyRange<'_>, reads: bool| {
+            self.cover(Role::writable, keys) && (!reads || self.cover(Role::readable, keys))
+        };
+        let ops = || blocks.iter().flat_map(Block::ops);
+        let leases = ops().filter_map(|op| match op {
+            Op::Put { lease: Attach::Lease(lease), .. } => Some(*lease),
+            _ => None,
+        });
+        blocks.iter().flat_map(|block| &block.when).all(|compare| self.cover(Role::readable, &compare.keys))
+            && ops().all(|op| match op {
+                Op::Get(query) => self.cover(Role::readable, &query.keys),
+                Op::Put { key, prev, .. } => may_write(&KeyRange::One(key[..].into()), *prev),
+                Op::Delete { keys, prev } => may_write(keys, *prev),
+                // Their results reveal the value or its length.
+                Op::Add { key, .. } | Op::Append { key, .. } => may_write(&KeyRange::One(key[..].into()), true),
+                Op::Txn(_) | Op::Step(_) => true,
+            })
+            && self.permit_leases(leases)
+    }
+
+    /// The user of a lease decides when all its keys are deleted, so it must be able to write them.
+    fn permit_leases(&self, leases: impl Iterator<Item = u64>) -> bool {
+        BTreeSet::from_iter(leases).into_iter().all(|lease| self.cover_lease(Role::writable, lease))
+    }
+
+    fn cover(&self, right: Right, keys: &KeyRange<'_>) -> bool {
+        self.cover_all(right, |from| {
+            let next = from.max(keys.start());
+            keys.reaches(next).then_some(next)
+        })
+    }
+
+    fn cover_lease(&self, right: Right, lease: u64) -> bool {
+        self.cover_all(right, |from| self.leases.keys_from(lease, from).next())
+    }
+
+    /// Returns whether the user has a right on all keys of a set. `first_from` returns the set's first
+    /// key that is not before its argument.
+    ///
+    /// Each step skips a whole permitted range, so the size of the set does not matter.
+    fn cover_all<'k>(&'k self, right: Right, first_from: impl Fn(&'k [u8]) -> Option<&'k [u8]>) -> bool {
+        let mut from = Some(Bounds::FIRST_KEY);
+        while let Some(key) = from.and_then(&first_from) {
+            let Some(permitted) = self.find(right, key) else { return false };
+            from = permitted.end.as_deref();
+        }
+        true
+    }
+
+    /// Returns a range of any of the user's roles that contains `key`.
+    fn find(&self, right: Right, key: &[u8]) -> Option<&Bounds> {
+        self.user.roles.iter().find_map(|name| right(self.auth.role(name)?, key))
+    }
+}
+
+#[cfg(test)]
+mod tests;

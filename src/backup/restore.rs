@@ -1,0 +1,259 @@
+//! Creates a new cluster from a backup (restore) or from a member's data directory (disaster
+//! recovery). No running member may use the files.
+
+use std::collections::BTreeSet;
+use std::fmt;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, UNIX_EPOCH};
+
+use raftkv_kv::BUMPED_REVISION_MAX;
+use raftkv_kv::store::{InvalidSnapshot, State, read_revision};
+use raftkv_log::discovery::{ClusterView, DiscoveryError, Report};
+use raftkv_log::offline::{self, LockedDir, Salvaged};
+use raftkv_log::{ClusterId, ListenError, Member, PeerUrl, StartError, Tls, WalError};
+use tokio::task::JoinSet;
+
+/// The start of 2025. An earlier clock has not been set.
+const CLOCK_MIN: Duration = Duration::from_secs(1_735_689_600);
+
+/// Why a restore, a recovery or an inspection failed.
+#[derive(Debug, thiserror::Error)]
+pub enum Error {
+    #[error("{} does not exist", .0.display())]
+    Missing(PathBuf),
+    #[error("{} is not a file; save a piped backup to a file first", .0.display())]
+    NotAFile(PathBuf),
+    #[error("{} is a WAL segment; inspect the data directory that contains it", .0.display())]
+    WalSegment(PathBuf),
+    #[error(
+        "{} belongs to user {uid}, who could not read the new files; run this command with: sudo -u '#{uid}'",
+        data_dir.display()
+    )]
+    OtherUser { data_dir: PathBuf, uid: u32 },
+    #[error("{} is corrupt at byte {offset}: {why}", file.display())]
+    CorruptBackup { file: PathBuf, offset: u64, why: String },
+    #[error("cannot derive a revision above {0} from the system clock; correct the clock, or set --bump-revision")]
+    ClockBehind(u64),
+    #[error("revision {0} would exceed the limit of {BUMPED_REVISION_MAX}; check the system clock and --bump-revision")]
+    RevisionTooHigh(u64),
+    #[error(
+        "the cluster still has a quorum, according to member {0}, and recovery would lose its newer writes. Start this \
+         member with its usual flags instead. If its files are corrupt, it sets them aside and rejoins"
+    )]
+    HasQuorum(u64),
+    #[error(
+        "the former peer {0} belongs to another cluster with a leader, perhaps one that was already recovered or \
+         restored. To join it, move this data directory aside and start this member with its usual flags. If that \
+         cluster is obsolete, stop its members first"
+    )]
+    OtherCluster(PeerUrl),
+    #[error(
+        "cannot check that the cluster has no quorum: {0}. Give this command the member's --secret-file, or its \
+         --peer-tls-cert, --peer-tls-key and --peer-tls-ca. If they are lost, stop all other members first"
+    )]
+    SecuredPeer(String),
+    #[error(
+        "cannot listen at peer port {port} for members that the corrupt log does not list: {source}; stop the process \
+         that uses the port"
+    )]
+    Listen { port: u16, source: std::io::Error },
+    #[error("cannot start the runtime: {0}")]
+    Runtime(std::io::Error),
+    #[error(transparent)]
+    Snapshot(#[from] InvalidSnapshot),
+    #[error(transparent)]
+    Start(#[from] StartError),
+    #[error(transparent)]
+    Wal(#[from] WalError),
+}
+
+impl Error {
+    /// Drops the advice that only applies to the files of a data directory.
+    pub(super) fn in_backup(error: WalError) -> Self {
+        match error {
+            WalError::Corrupt { file, offset, why } => Error::CorruptBackup { file, offset, why },
+            other => other.into(),
+        }
+    }
+}
+
+/// What a new cluster starts with.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Summary {
+    pub keys: usize,
+    pub leases: usize,
+    /// The first revision of the new cluster.
+    pub revision: u64,
+}
+
+impl fmt::Display for Summary {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Summary { keys, leases, revision } = self;
+        write!(f, "{keys} keys and {leases} leases at revision {revision}")
+    }
+}
+
+impl Summary {
+    pub(super) fn of(state: &State) -> Self {
+        Summary { keys: state.len(), leases: state.leases().len(), revision: state.revision() }
+    }
+}
+
+/// Where and when a backup was taken.
+pub struct BackupHeader {
+    pub cluster_id: Option<ClusterId>,
+    /// The index of the last log entry in the backup.
+    pub index: u64,
+    pub revision: u64,
+}
+
+impl BackupHeader {
+    /// Reads the start of a backup.
+    pub fn read(backup: &Path) -> Result<Self, Error> {
+        let file = offline::open_snapshot(backup).map_err(Error::in_backup)?;
+        Ok(BackupHeader {
+            cluster_id: file.cluster_id,
+            index: file.position.index,
+            revision: read_revision(file.data)?,
+        })
+    }
+}
+
+/// Checks that a backup is intact, and returns its header.
+pub fn verify_backup(backup: &Path) -> Result<BackupHeader, Error> {
+    offline::verify_snapshot(backup).map_err(Error::in_backup)?;
+    BackupHeader::read(backup)
+}
+
+/// Creates the data directory of a new cluster from a backup. `own` is its only member.
+pub fn restore(backup: &Path, data_dir: &Path, own: Member, bump: Option<u64>) -> Result<Summary, Error> {
+    match offline::restore(backup, data_dir, own, |state| begin_new_cluster(state, bump)) {
+        Ok(state) => Ok(Summary::of(&state)),
+        Err(_) if backup.exists() && !backup.is_file() => Err(Error::NotAFile(backup.to_owned())),
+        // If the backup is at fault, report that without advice about data directories.
+        Err(error) => verify_backup(backup).and(Err(error)),
+    }
+}
+
+fn begin_new_cluster(state: &mut State, bump: Option<u64>) -> Result<(), Error> {
+    let revision = first_revision(state.revision(), bump, UNIX_EPOCH.elapsed().unwrap_or_default())?;
+    state.begin_new_cluster(revision);
+    Ok(())
+}
+
+/// Returns the first revision of a new cluster: by default, the Unix time in microseconds.
+///
+/// A cluster that averages less than a million revisions per second never overtakes the clock. So
+/// the result exceeds all revisions of earlier clusters, even those restored from the same backup.
+fn first_revision(last: u64, bump: Option<u64>, now: Duration) -> Result<u64, Error> {
+    let revision = match bump {
+        Some(bump) => last.saturating_add(bump),
+        None if now < CLOCK_MIN || now.as_micros() <= last.into() => return Err(Error::ClockBehind(last)),
+        None => now.as_micros().try_into().unwrap_or(u64::MAX),
+    };
+    if revision > BUMPED_REVISION_MAX { Err(Error::RevisionTooHigh(revision)) } else { Ok(revision) }
+}
+
+/// A surviving member of a cluster that has lost quorum.
+pub struct Survivor {
+    directory: LockedDir,
+    pub salvaged: Salvaged<State>,
+}
+
+impl Survivor {
+    /// Reads all recoverable data. Fails if a running member uses the directory.
+    pub fn open(data_dir: &Path) -> Result<Self, Error> {
+        if !data_dir.exists() {
+            return Err(Error::Missing(data_dir.to_owned()));
+        }
+        if let Ok(file) = data_dir.join(offline::IDENTITY).metadata()
+            && file.uid() != rustix::process::geteuid().as_raw()
+        {
+            return Err(Error::OtherUser { data_dir: data_dir.to_owned(), uid: file.uid() });
+        }
+        let directory = LockedDir::open(data_dir)?;
+        let salvaged = directory.salvage()?;
+        Ok(Survivor { directory, salvaged })
+    }
+
+    pub fn member(&self) -> u64 {
+        self.directory.member()
+    }
+
+    /// Returns the directory that the data comes from, which may be the set-aside copy.
+    pub fn source(&self) -> &Path {
+        self.directory.source()
+    }
+
+    /// Fails if the other members have a leader, or if enough of them respond to elect one. Also
+    /// fails if a running member requires other credentials than those in `tls`.
+    pub fn check_quorum_is_lost(&self, tls: &Tls) -> Result<(), Error> {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(Error::Runtime)?;
+        let views = runtime.block_on(self.survey(tls));
+        // Do not wait for a DNS lookup that is still running.
+        runtime.shutdown_background();
+        let (views, foreign): (Vec<_>, Vec<_>) =
+            views?.into_iter().partition(|view| view.cluster_id == self.salvaged.cluster_id());
+        for view in &views {
+            if ![0, self.member()].contains(&view.leader) || view.has_majority_in(views.iter()) {
+                return Err(Error::HasQuorum(view.id));
+            }
+        }
+        match foreign.iter().find(|view| view.leader != 0).and_then(|view| view.urls.first()) {
+            Some(url) => Err(Error::OtherCluster(url.clone())),
+            None => Ok(()),
+        }
+    }
+
+    /// Returns the views of the former peers that are running.
+    async fn survey(&self, tls: &Tls) -> Result<Vec<ClusterView>, Error> {
+        let members = self.salvaged.members();
+        let own = members.iter().find(|member| member.id == self.member()).map_or(&[][..], |own| &own.urls);
+        let mut urls = BTreeSet::from_iter(members.iter().flat_map(|member| member.urls.clone()));
+        // Any unrelated node may use this member's port on loopback.
+        urls.retain(|url| !(url.is_loopback() && own.contains(url)));
+        // The log lacks the members that joined after a corruption, but they keep calling this one.
+        if let Some(port) = own.first().map(PeerUrl::port).filter(|_| !self.salvaged.corruption.is_empty()) {
+            urls.extend(raftkv_log::listen_for_callers(port, tls).await.map_err(|error| match error {
+                ListenError::Bind(source) => Error::Listen { port, source },
+                ListenError::Handshake { .. } => Error::SecuredPeer(error.to_string()),
+            })?);
+        }
+        let discover = async |tls: Tls, url| raftkv_log::discover(&tls, &url).await;
+        let requests = urls.into_iter().map(|url| discover(tls.clone(), url));
+        let reports = JoinSet::from_iter(requests).join_all().await;
+        let views = reports.into_iter().filter_map(|report| match report {
+            Ok(Report::Member(view)) => Some(Ok(view)),
+            Err(DiscoveryError::NeedsTls(url)) => {
+                Some(Err(Error::SecuredPeer(format!("{} is running and requires TLS", url.with_https(true)))))
+            }
+            Err(DiscoveryError::Untrusted(why)) => Some(Err(Error::SecuredPeer(why))),
+            _ => None,
+        });
+        views.collect()
+    }
+
+    /// Bootstraps a new cluster in the directory. Also returns where the old files were moved.
+    pub fn recover(mut self, bump: Option<u64>) -> Result<(Summary, PathBuf), Error> {
+        begin_new_cluster(&mut self.salvaged.state, bump)?;
+        let old = self.directory.recover(&self.salvaged)?;
+        Ok((Summary::of(&self.salvaged.state), old))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn wrong_clock_needs_explicit_bump() {
+        let revision = first_revision(7, None, CLOCK_MIN).unwrap();
+        assert_eq!(revision, 1_735_689_600_000_000);
+        for (last, now) in [(7, Duration::from_secs(60)), (revision, CLOCK_MIN), (7, 3 * CLOCK_MIN)] {
+            assert!(first_revision(last, None, now).is_err(), "{last} at {now:?}");
+            assert_eq!(first_revision(last, Some(5), now).unwrap(), last + 5);
+        }
+        assert!(first_revision(7, Some(u64::MAX), CLOCK_MIN).is_err());
+    }
+}

@@ -1,0 +1,253 @@
+//! Tests scheduled backups to a directory. [`s3`] tests them against an S3 server.
+
+mod disaster_recovery;
+mod s3;
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::os::unix::fs::PermissionsExt;
+use std::path::Path;
+
+use raftkv::backup::{Name, Time};
+use serde_json::Value;
+use tempfile::TempDir;
+
+use crate::harness::{Cluster, Node, copy_dir, must_run, request, run, wait_for, wait_for_or};
+use crate::requirements::require_mount_namespace;
+
+fn text(path: &Path) -> &str {
+    path.to_str().unwrap()
+}
+
+fn files(directory: &Path) -> BTreeSet<String> {
+    let entries = fs::read_dir(directory).into_iter().flatten();
+    entries.map(|entry| entry.unwrap().file_name().into_string().unwrap()).collect()
+}
+
+/// Waits until `last` or `error` in a member's backup status meets a condition, and returns it.
+fn wait_status(node: &Node, field: &str, condition: impl Fn(&Value) -> bool) -> Value {
+    wait_for_or(
+        || format!("backup.{field} of node {}: {:?}\n{}", node.id, node.status(), node.log()),
+        || Some(node.status()?["backup"][field].clone()).filter(&condition),
+    )
+}
+
+/// Waits for a backup that has all writes so far.
+fn wait_backup(node: &Node) -> Value {
+    let revision = node.status().unwrap()["revision"].as_u64();
+    wait_status(node, "last", |last| last["revision"].as_u64() >= revision)
+}
+
+fn metric(node: &Node, name: &str) -> u64 {
+    let metrics = request("GET", node.address(), "/metrics", b"").unwrap().text();
+    let prefix = format!("raftkv_backup_{name} ");
+    metrics.lines().find_map(|line| line.strip_prefix(&prefix)).expect(name).parse().unwrap()
+}
+
+/// Each machine has a directory of its own, so a new leader cannot see the last backup.
+#[test]
+fn elections_add_no_backup_to_an_interval() {
+    let mut cluster = Cluster::new(3);
+    for node in &mut cluster.nodes {
+        node.set_flags(&["--backup-to", text(&node.dir.with_extension("backups")), "--backup-interval=4s"]);
+    }
+    cluster.start_all();
+    let mut last = wait_status(&cluster.nodes[0], "last", Value::is_object);
+    for _ in 0..2 {
+        let leader = cluster.leader();
+        last = wait_status(&cluster.nodes[leader], "last", |new| new.is_object() && *new != last);
+        assert_eq!(cluster.nodes[leader].stop(), Some(0));
+        cluster.nodes[leader].start();
+    }
+    wait_status(&cluster.nodes[0], "last", |new| new["time"].as_str() > last["time"].as_str());
+
+    let names = cluster.nodes.iter().flat_map(|node| files(&node.dir.with_extension("backups")));
+    let intervals = Vec::from_iter(names.filter_map(|name| Name::parse(&name)).map(|name| name.time.0 / 4));
+    assert!(intervals.len() >= 4 && BTreeSet::from_iter(&intervals).len() == intervals.len(), "{intervals:?}");
+}
+
+#[test]
+fn last_backup_is_known_everywhere_after_restart() {
+    let target = TempDir::new().unwrap();
+    let flags = ["--backup-to", text(target.path()), "--backup-interval=30days", "--snapshot-count=2"];
+    let mut cluster = Cluster::with_flags(3, &flags);
+    cluster.start_all();
+    let last = wait_status(&cluster.nodes[0], "last", Value::is_object);
+    // With the file gone, only the members can remember it.
+    let file = last["url"].as_str().unwrap();
+    assert_eq!(last["size_bytes"], fs::metadata(file).unwrap().len());
+    fs::remove_file(file).unwrap();
+    let commit = cluster.nodes[0].status().unwrap()["commit"].as_u64();
+    wait_for("snapshots that cover the record", || {
+        cluster.nodes[0].must_put("key", "value");
+        cluster.nodes.iter().all(|node| node.status().unwrap()["snapshot"]["index"].as_u64() > commit).then_some(())
+    });
+    cluster.nodes.iter_mut().for_each(Node::kill);
+    cluster.start_all();
+    for node in &cluster.nodes {
+        assert_eq!(wait_status(node, "last", Value::is_object), last);
+        let time = Time::try_from(last["time"].as_str().unwrap().to_owned()).unwrap();
+        assert_eq!(metric(node, "last_success_timestamp_seconds"), time.0);
+        assert_eq!(last["size_bytes"], metric(node, "size_bytes"));
+    }
+}
+
+#[test]
+fn retention_deletes_only_own_scheduled_backups() {
+    let mut cluster = Cluster::start(1);
+    let (target, node) = (cluster.root.path().join("backups"), &mut cluster.nodes[0]);
+    fs::create_dir(&target).unwrap();
+    node.must_put("key", "value");
+    must_run(&["backup", text(&target), "--endpoints", &node.endpoint()]);
+    let own = node.status().unwrap()["cluster_id"].as_str().unwrap().to_owned();
+    let other = "raftkv-00000000000000aa-20200101T000000Z-i1-r1.backup";
+    for name in ["notes", other, &format!("{other}.partial"), &format!("raftkv-{own}-20200101T000000Z-i1-r1.backup.gz")]
+    {
+        fs::write(target.join(name), "").unwrap();
+    }
+    let foreign = files(&target);
+    // The oldest backup is from a clock that was far ahead, and a crash has left a partial file.
+    for rest in ["20990101T000000Z-i1-r1.backup", "20200101T000000Z-i2-r1.backup.partial"] {
+        fs::write(target.join(format!("raftkv-{own}-{rest}")), "").unwrap();
+    }
+
+    node.stop();
+    node.set_flags(&["--backup-to", &format!("file://{}", text(&target)), "--backup-interval=1s", "--backup-keep=2"]);
+    node.start();
+    node.wait_logged("scheduled backup is complete", 4);
+    let kept = wait_for("two backups", || {
+        Some(&files(&target) - &foreign)
+            .filter(|kept| kept.len() == 2 && kept.iter().all(|name| name.ends_with("backup")))
+    });
+    node.kill();
+    let now = files(&target);
+    assert!(now.is_superset(&foreign) && !kept.iter().any(|name| name.contains("-2099")), "{now:?}");
+    let newest = target.join(kept.last().unwrap());
+    assert_eq!(fs::metadata(newest).unwrap().permissions().mode() & 0o777, 0o600);
+}
+
+/// The member returns to a VM snapshot, so its log is shorter than in the earlier backups.
+#[test]
+fn backups_of_abandoned_history_are_deleted_first() {
+    let mut cluster = Cluster::start(1);
+    let (target, earlier) = (cluster.root.path().join("backups"), cluster.root.path().join("earlier"));
+    let node = &mut cluster.nodes[0];
+    node.stop();
+    copy_dir(&node.dir, &earlier);
+    node.set_flags(&["--backup-to", text(&target), "--backup-interval=1s", "--backup-keep=1"]);
+    node.start();
+    (0..50).for_each(|_| node.put_with_retries("key", "abandoned"));
+    wait_backup(node);
+    node.wipe();
+    copy_dir(&earlier, &node.dir);
+    node.start();
+    node.put_with_retries("key", "current");
+    wait_for("the newest backup has the current value", || {
+        let (code, keys, _) = run(&["inspect", "--keys", text(&target)]);
+        (code == Some(0) && keys.contains("current") && files(&target).len() == 1).then_some(())
+    });
+}
+
+/// Runs a node with a tmpfs of this size at `disk`. Returns `None` if the test is skipped.
+fn start_with_small_disk(node: &mut Node, disk: &Path, size: &str, keep: &str) -> Option<()> {
+    node.mount_tmpfs(require_mount_namespace()?, disk, size);
+    let target = disk.join("backups");
+    node.set_flags(&["--backup-to", text(&target), "--backup-interval=1s", "--backup-keep", keep]);
+    node.start();
+    node.put_with_retries("key", &"v".repeat(1 << 20));
+    Some(())
+}
+
+#[test]
+fn full_target_recovers_by_retention() {
+    let mut cluster = Cluster::new(1);
+    let (disk, node) = (cluster.root.path().join("disk"), &mut cluster.nodes[0]);
+    let Some(()) = start_with_small_disk(node, &disk, "7m", "10") else { return };
+    node.wait_logged("deleting the oldest backup early", 2);
+    node.must_put("later", "value");
+    wait_backup(node);
+}
+
+#[test]
+fn backups_leave_room_for_the_log() {
+    let mut cluster = Cluster::new(1);
+    let (disk, node) = (cluster.root.path().join("disk"), &mut cluster.nodes[0]);
+    node.dir = disk.join("data");
+    let Some(()) = start_with_small_disk(node, &disk, "64m", "100") else { return };
+    let error = wait_status(node, "error", Value::is_object);
+    assert!(error["message"].as_str().unwrap().contains("the space for the log"), "{error}");
+    node.must_put("later", "value");
+}
+
+/// No backup is due, as on a former leader.
+#[test]
+fn old_backups_give_way_to_a_growing_store() {
+    let mut cluster = Cluster::new(1);
+    let (disk, node) = (cluster.root.path().join("disk"), &mut cluster.nodes[0]);
+    let Some(unshare) = require_mount_namespace() else { return };
+    let target = disk.join("backups");
+    node.dir = disk.join("data");
+    node.mount_tmpfs(unshare, &disk, "140m");
+    node.set_flags(&["--backup-to", text(&target), "--backup-interval=30days"]);
+    node.start();
+    let newest = node.path(wait_status(node, "last", Value::is_object)["url"].as_str().unwrap());
+    let cluster_id = node.status().unwrap()["cluster_id"].as_str().unwrap().to_owned();
+    let oldest = node.path(target.join(format!("raftkv-{cluster_id}-20200101T000000Z-i1-r1.backup")));
+    fs::write(&oldest, vec![0; 10 << 20]).unwrap();
+
+    (0..5).for_each(|key| node.must_put(&key.to_string(), vec![0; 1 << 20]));
+    wait_for("the oldest backup is deleted", || (!oldest.exists()).then_some(()));
+    assert!(newest.exists());
+}
+
+#[test]
+fn failing_target_shows_on_followers_until_fixed() {
+    let root = TempDir::new().unwrap();
+    let obstacle = root.path().join("obstacle");
+    fs::write(&obstacle, "").unwrap();
+    let mut cluster = Cluster::with_flags(3, &["--backup-to", text(&obstacle.join("backups"))]);
+    cluster.start_all();
+    let (leader, follower) = (cluster.leader(), cluster.follower());
+    let follower = &cluster.nodes[follower];
+    let error = wait_status(follower, "error", Value::is_object);
+    assert!(error["message"].as_str().unwrap().contains("obstacle/backups: Not a directory"), "{error}");
+    assert_eq!((metric(follower, "failing"), metric(follower, "last_success_timestamp_seconds")), (1, 0));
+    assert!(metric(&cluster.nodes[leader], "failures_total") > 0);
+    follower.must_put("key", "value");
+
+    fs::remove_file(obstacle).unwrap();
+    wait_backup(follower);
+    assert_eq!((metric(follower, "failing"), metric(follower, "interval_seconds")), (0, 3600));
+}
+
+#[test]
+fn corrupt_newest_backup_names_the_one_before() {
+    let cluster = Cluster::start(1);
+    let (node, target, restored) =
+        (&cluster.nodes[0], cluster.root.path().join("backups"), cluster.root.path().join("new"));
+    fs::create_dir(&target).unwrap();
+    let [older, newer] = ["a", "b"].map(|key| {
+        node.must_put(key, "value");
+        must_run(&["backup", text(&target), "--endpoints", &node.endpoint()]).split_once(": ").unwrap().0.to_owned()
+    });
+    assert!(must_run(&["inspect", text(&target)]).contains("intact: 2 keys"));
+    fs::write(&newer, &fs::read(&newer).unwrap()[..100]).unwrap();
+    let (code, _, why) = run(&["restore", text(&target), "--data-dir", text(&restored)]);
+    assert!(code == Some(1) && why.contains(&format!("{newer} is corrupt")) && why.contains(&older), "{why}");
+    assert!(must_run(&["restore", &older, "--data-dir", text(&restored)]).starts_with("1 keys"));
+}
+
+#[test]
+fn invalid_backup_settings_exit_with_2() {
+    for (args, message) in [
+        (&["--backup-to=s3://id:hunter2@bucket"][..], "--backup-to: an S3 URL must not contain credentials"),
+        (&["backup", "s3://id:hunter2@bucket"], "must not contain credentials"),
+        (&["restore", "https://id:hunter2@host/b", "--data-dir=unused"], "unknown scheme"),
+        (&["--backup-to=b", "--backup-interval=0s"], "from 1s"),
+        (&["--backup-to=b", "--backup-interval=1.5s"], "whole seconds"),
+        (&["--backup-to=b", "--backup-keep=0"], "from 1"),
+    ] {
+        let (code, _, why) = run(args);
+        assert!(code == Some(2) && why.contains(message) && !why.contains("hunter2"), "{args:?}: {why}");
+    }
+}

@@ -1,0 +1,407 @@
+//! Runs the commands of README.md and of the pages in `docs/`, and compares what they print. Also
+//! tests `scripts/cluster` and the Procfile.
+//!
+//! A `sh` block is typed into a terminal. A `text` block directly after it shows everything that
+//! the commands print; `…` stands for any text within a line. A block that begins with `cargo run`
+//! starts a server, which runs until the end of the page. Indented blocks are examples and are not
+//! run.
+//!
+//! A block that begins with `# on kv1, kv2` runs on each of those machines. The machine `kv2` is
+//! simulated by the address 127.0.0.2 and its own directory. There, `raftkv --…` starts a service,
+//! and `systemctl` starts and stops it. A running service must be ready by the end of the block.
+//! `scp` copies a file to another machine, and a new password is never prompted for.
+//!
+//! The documented ports are replaced with reserved ones, so another raftkv may be running.
+
+mod examples;
+
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::os::unix::process::CommandExt;
+use std::path::PathBuf;
+use std::process::{Child, Command, Output};
+
+use rustix::process::{Pid, Signal, kill_process_group};
+use tempfile::TempDir;
+
+use crate::harness::{command, free_port, stdout_of, wait_for};
+use crate::pages::{pages, root};
+use crate::requirements::{require, require_loopback_addresses, require_program, require_python_module, succeeds};
+
+#[test]
+fn documented_commands_print_what_is_shown() {
+    if !require_shell_tools() {
+        return;
+    }
+    let mut pages_with_commands = Vec::new();
+    for page in pages() {
+        let blocks = blocks(&fs::read_to_string(root().join(&page)).unwrap());
+        if !blocks.is_empty() {
+            run_page(&page, &blocks);
+            pages_with_commands.push(page);
+        }
+    }
+    for page in ["README.md", "docs/http-api.md", "docs/operations.md", "docs/security.md"] {
+        assert!(pages_with_commands.iter().any(|found| found == page), "{page} has no commands: are blocks found?");
+    }
+}
+
+/// Runs the blocks of one page in an empty checkout.
+fn run_page(page: &str, blocks: &[Block]) {
+    let has_machines = ["docs/operations.md", "docs/security.md"].contains(&page);
+    if has_machines && !require_loopback_addresses() {
+        return;
+    }
+    let checkout = Checkout::new();
+    let mut servers = Vec::new();
+    for Block { commands, output } in blocks {
+        if commands.starts_with("cargo run") {
+            servers.push(checkout.serve(commands));
+            let port = flag(commands, "--port").unwrap_or("9121");
+            checkout.must_run(&format!("{CURL_UNTIL_READY} http://127.0.0.1:{port}/readyz"));
+            continue;
+        }
+        let printed = if has_machines { checkout.run_on_machines(commands) } else { checkout.must_run(commands) };
+        if let Some(output) = output {
+            let output = checkout.map_ports(&localize(output, ""));
+            assert!(prints(&printed, &output), "{page}:\n{commands}should print\n{output}but prints\n{printed}");
+        }
+    }
+    for server in servers {
+        server.interrupt();
+    }
+}
+
+#[test]
+fn cluster_script_starts_kills_and_restarts_nodes() {
+    if !require_shell_tools() {
+        return;
+    }
+    let checkout = Checkout::new();
+    let run = |commands: &str| checkout.must_run(commands);
+    let started = run("scripts/cluster start 2");
+    assert!(started.contains("node 2 started") && started.contains("waiting for a second node"), "{started}");
+    let started = run("scripts/cluster start");
+    assert!(started.contains("node 1 started") && started.contains("node 2 is already running"), "{started}");
+    let status = run("scripts/cluster status");
+    assert_eq!((status.matches(" leader ").count(), status.matches(" follower ").count()), (2, 2), "{status}");
+
+    run("curl -sSf http://127.0.0.1:12380/my-key -XPUT -d foo");
+    assert_eq!(run("scripts/cluster kill 2"), "node 2 killed\n");
+    run("curl -sSf http://127.0.0.1:12380/my-key -XPUT -d bar");
+    assert_eq!(run("curl -sSf http://127.0.0.1:32380/my-key"), "bar");
+    let status = run("scripts/cluster status");
+    assert!(status.lines().any(|line| line.starts_with("2 ") && line.contains(" down ")), "{status}");
+    run("scripts/cluster start 2");
+    assert_eq!(run("curl -sSf http://127.0.0.1:22380/my-key"), "bar");
+
+    let stopped = run("scripts/cluster stop");
+    assert_eq!(stopped.matches(" stopped\n").count(), 3, "{stopped}");
+    assert!(run("scripts/cluster logs 1").contains("stopped"));
+    run("scripts/cluster start");
+    assert_eq!(run("curl -sSf http://127.0.0.1:12380/my-key"), "bar");
+    run("scripts/cluster clean");
+    assert!(!checkout.path("target/cluster").exists());
+    let usage = checkout.run("scripts/cluster kill");
+    assert_eq!(usage.status.code(), Some(2), "{usage:?}");
+}
+
+#[test]
+fn procfile_after_single_node_starts_new_cluster() {
+    if !require_shell_tools() || !require_python_module("honcho") {
+        return;
+    }
+    let checkout = Checkout::new();
+    // The data of a single node must not become the data of the cluster's first node.
+    let single = checkout.serve("cargo run");
+    checkout.must_run(&format!("{CURL_UNTIL_READY} http://127.0.0.1:9121/single -XPUT -d single"));
+    single.interrupt();
+
+    let runner = checkout.serve("exec python3 -m honcho start");
+    for (port, value) in [(12380, "one"), (22380, "two"), (32380, "three")] {
+        checkout.must_run(&format!("{CURL_UNTIL_READY} http://127.0.0.1:{port}/my-key -XPUT -d {value}"));
+        for reader in [12380, 22380, 32380] {
+            let read = checkout.must_run(&format!("{CURL_UNTIL_READY} http://127.0.0.1:{reader}/my-key"));
+            assert_eq!(read, value, "written at {port}, read at {reader}");
+        }
+    }
+    runner.interrupt();
+}
+
+fn require_shell_tools() -> bool {
+    require_program("bash") && require("curl 7.71 or later", succeeds("curl --retry-all-errors --version"))
+}
+
+/// Retries until the server listens and its cluster has a quorum.
+const CURL_UNTIL_READY: &str =
+    "curl --silent --show-error --fail --retry 60 --retry-all-errors --retry-delay 1 --retry-max-time 60";
+
+const DOCUMENTED_PORTS: [&str; 10] =
+    ["9121", "9021", "12379", "12380", "22379", "22380", "32379", "32380", "42379", "42380"];
+
+/// A directory with the repository files that the commands need.
+struct Checkout {
+    dir: TempDir,
+    /// The reserved port for each documented one.
+    ports: BTreeMap<&'static str, String>,
+}
+
+impl Checkout {
+    fn new() -> Self {
+        let ports = DOCUMENTED_PORTS.map(|port| (port, free_port().to_string())).into();
+        let checkout = Checkout { dir: TempDir::new().unwrap(), ports };
+        for name in ["README.md", "Procfile", "scripts/cluster"] {
+            checkout.add(name, &fs::read_to_string(root().join(name)).unwrap());
+        }
+        for (name, script) in [("cargo", CARGO), ("raftkv", RAFTKV), ("scp", SCP), ("systemctl", SYSTEMCTL)] {
+            checkout.add(&format!("bin/{name}"), script);
+        }
+        checkout
+    }
+
+    /// Replaces the documented ports with reserved ones.
+    fn map_ports(&self, text: &str) -> String {
+        let mut mapped = String::new();
+        for word in text.split_inclusive(|c: char| !c.is_ascii_digit()) {
+            let number = word.trim_end_matches(|c: char| !c.is_ascii_digit());
+            mapped += self.ports.get(number).map_or(number, String::as_str);
+            mapped += &word[number.len()..];
+        }
+        // `scripts/cluster` computes these from a node number. `bash` below sets the variables.
+        mapped.replace("${node}2380", "$((PORT_${node}2380))").replace("${1}2380", "$((PORT_${1}2380))")
+    }
+
+    fn path(&self, name: &str) -> PathBuf {
+        self.dir.path().join(name)
+    }
+
+    /// Adds an executable file. A child process writes it: other tests' children could inherit a
+    /// file that is open here, and executing it would then fail with `ETXTBSY`.
+    fn add(&self, name: &str, content: &str) {
+        let path = self.path(name);
+        fs::create_dir_all(path.parent().unwrap()).unwrap();
+        let script = r#"printf %s "$1" >"$0" && chmod +x "$0""#;
+        stdout_of(command("sh").args(["-c", script]).arg(path).arg(self.map_ports(content)));
+    }
+
+    fn bash(&self, commands: &str) -> Command {
+        let path = format!("{}:{}", self.path("bin").display(), std::env::var("PATH").unwrap_or_default());
+        let mut command = command("bash");
+        command
+            .args(["-euo", "pipefail", "-c", &self.map_ports(commands)])
+            .current_dir(self.dir.path())
+            .env("PATH", path)
+            .env("RAFTKV_BIN", env!("CARGO_BIN_EXE_raftkv"))
+            .envs(self.ports.iter().map(|(documented, reserved)| (format!("PORT_{documented}"), reserved)));
+        command
+    }
+
+    fn run(&self, commands: &str) -> Output {
+        self.bash(commands).output().unwrap()
+    }
+
+    /// Returns what the commands print. Panics if they fail.
+    fn must_run(&self, commands: &str) -> String {
+        stdout_of(&mut self.bash(commands))
+    }
+
+    /// Runs commands on the machines that their first line names, or else on `kv1`. Returns what
+    /// they print.
+    fn run_on_machines(&self, commands: &str) -> String {
+        let named = commands.strip_prefix("# on kv").and_then(|rest| rest.split_once('\n'));
+        let (machines, commands) = named.unwrap_or(("1", commands));
+        let printed = machines.split(", kv").map(|machine| self.run_on(machine, commands)).collect();
+        let scheme = "$(grep -q -e --secret-file flags && echo https || echo http)";
+        let is_ready = format!("{CURL_UNTIL_READY} --insecure {scheme}://$RAFTKV_LISTEN/readyz");
+        for machine in machines.split(", kv") {
+            self.run_on(machine, &format!("[[ ! -e pid ]] || {is_ready} || {{ cat log >&2; exit 1; }}"));
+        }
+        printed
+    }
+
+    fn run_on(&self, machine: &str, commands: &str) -> String {
+        let home = self.path(&format!("machine-{machine}"));
+        if !home.join("var").exists() {
+            fs::create_dir_all(home.join("var")).unwrap();
+            // All machines see the same backups.
+            fs::create_dir_all(self.path("backups")).unwrap();
+            std::os::unix::fs::symlink(self.path("backups"), home.join("var/backups")).unwrap();
+        }
+        let [client, peer] = ["9121", "9021"].map(|port| format!("127.0.0.{machine}:{}", self.ports[port]));
+        let mut bash = self.bash(&localize(commands, &home.to_string_lossy()));
+        bash.current_dir(&home)
+            .env("RAFTKV_LISTEN", &client)
+            // All loopback addresses are local, so a member needs this to find its entry.
+            .env("RAFTKV_ADVERTISE_PEER", format!("http://{peer}"))
+            // Like the default endpoint, it has TLS if the command has a secret or a CA.
+            .env("RAFTKV_ENDPOINTS", &client)
+            .env("RAFTKV_NEW_PASSWORD", "typed at the prompt");
+        stdout_of(&mut bash).replace(&*home.to_string_lossy(), "")
+    }
+
+    /// Starts commands that run until they are interrupted.
+    fn serve(&self, commands: &str) -> Server {
+        let log = self.path("server.log");
+        let output = File::options().create(true).append(true).open(&log).unwrap();
+        let child =
+            self.bash(commands).stdout(output.try_clone().unwrap()).stderr(output).process_group(0).spawn().unwrap();
+        Server { child: Some(child), log }
+    }
+}
+
+impl Drop for Checkout {
+    fn drop(&mut self) {
+        self.run("for pid in machine-*/pid; do [[ ! -e $pid ]] || kill -KILL $(<$pid) || true; done");
+        self.run("scripts/cluster clean");
+    }
+}
+
+/// A server in its own process group, as in its own terminal.
+struct Server {
+    child: Option<Child>,
+    log: PathBuf,
+}
+
+impl Server {
+    /// Sends SIGINT to all processes, as Ctrl-C does, and checks for a graceful shutdown.
+    fn interrupt(mut self) {
+        let mut child = self.child.take().unwrap();
+        kill_process_group(Pid::from_child(&child), Signal::INT).unwrap();
+        let status = wait_for("the server stops", || child.try_wait().unwrap());
+        let log = fs::read_to_string(&self.log).unwrap();
+        // honcho exits with 130 and prints the log of its processes.
+        assert!(matches!(status.code(), Some(0 | 130)) && log.contains("stopped"), "{status}\n{log}");
+    }
+}
+
+impl Drop for Server {
+    fn drop(&mut self) {
+        if let Some(child) = &mut self.child {
+            // SIGINT and not SIGKILL: honcho must stop its processes, which have other process
+            // groups.
+            kill_process_group(Pid::from_child(child), Signal::INT).ok();
+            child.wait().ok();
+        }
+    }
+}
+
+/// A `sh` block, and the `text` block after it.
+struct Block {
+    commands: String,
+    output: Option<String>,
+}
+
+fn blocks(markdown: &str) -> Vec<Block> {
+    let mut blocks: Vec<Block> = Vec::new();
+    let mut lines = markdown.lines();
+    // Whether only empty lines have followed the last `sh` block.
+    let mut after_commands = false;
+    while let Some(line) = lines.next() {
+        match line {
+            "```sh" => blocks.push(Block { commands: fenced(&mut lines), output: None }),
+            "```text" => {
+                let text = fenced(&mut lines);
+                if after_commands {
+                    blocks.last_mut().expect("commands above").output = Some(text);
+                }
+            }
+            // `etcd::documented_clients_work` runs the Python and JavaScript programs.
+            "```python" | "```js" | "```go" => drop(fenced(&mut lines)),
+            _ => {
+                assert!(!line.starts_with("```"), "a block is `sh`, `text` or a program, not {line}");
+                after_commands &= line.is_empty();
+                continue;
+            }
+        }
+        after_commands = line == "```sh";
+    }
+    blocks
+}
+
+fn fenced<'a>(lines: &mut impl Iterator<Item = &'a str>) -> String {
+    lines.take_while(|line| *line != "```").map(|line| format!("{line}\n")).collect()
+}
+
+fn prints(printed: &str, shown: &str) -> bool {
+    let (printed, shown) = (printed.trim_end_matches(['\r', '\n']), shown.trim_end_matches('\n'));
+    printed.lines().count() == shown.lines().count()
+        && printed.lines().zip(shown.lines()).all(|(line, pattern)| matches(line, pattern))
+}
+
+/// Returns whether a line equals the pattern, in which `…` stands for any text.
+fn matches(line: &str, pattern: &str) -> bool {
+    match pattern.split_once('…') {
+        None => line == pattern,
+        Some((start, rest)) => line.strip_prefix(start).is_some_and(|line| {
+            line.char_indices().map(|(at, _)| at).chain([line.len()]).any(|at| matches(&line[at..], rest))
+        }),
+    }
+}
+
+#[test]
+fn markdown_is_split_into_commands_and_output() {
+    let blocks = blocks("x\n```sh\na\nb\n```\n\n```text\nc\n```\n```sh\nd\n```\ny\n```text\ne\n```\n");
+    let seen: Vec<_> = blocks.iter().map(|block| (block.commands.as_str(), block.output.as_deref())).collect();
+    assert_eq!(seen, [("a\nb\n", Some("c\n")), ("d\n", None)]);
+}
+
+#[test]
+fn output_matches_only_the_shown_lines() {
+    assert!(prints("ab 12 c", "ab … c\n") && prints("a\r\nb", "a\nb\n") && prints("[1]", "[…]"));
+    assert!(!prints("ab 12 d", "ab … c") && !prints("a\nb", "a") && !prints("", "…x") && !prints("hello!", "hello"));
+}
+
+/// Returns the value of a flag in a command line.
+fn flag<'a>(commands: &'a str, name: &str) -> Option<&'a str> {
+    commands.split_whitespace().skip_while(|word| *word != name).nth(1)
+}
+
+/// Replaces `cargo`: `cargo run` starts the program that is already built, and `cargo build` and
+/// `cargo test` do nothing. The default ports are spelled out so that they are mapped, too.
+const CARGO: &str = r#"#!/usr/bin/env bash
+[[ $1 == run ]] || exit 0
+while (($# > 0)) && [[ $1 != -- ]]; do shift; done
+RAFTKV_PORT=9121 RAFTKV_CLUSTER=http://127.0.0.1:9021 exec "$RAFTKV_BIN" "${@:2}"
+"#;
+
+/// Maps the documented host names to loopback, and a machine's paths to `home`.
+fn localize(text: &str, home: &str) -> String {
+    text.replace("://kv", "://127.0.0.").replace("/var/", &format!("{home}/var/"))
+}
+
+/// Runs `raftkv`. A server starts as a service, as with a unit file.
+const RAFTKV: &str = r#"#!/usr/bin/env bash
+set -euo pipefail
+case $1 in
+--*)
+    printf '%q ' "$@" >flags
+    systemctl start raftkv
+    ;;
+# The confirmation prompt needs a terminal.
+recover) exec "$RAFTKV_BIN" "$@" --yes ;;
+*) exec "$RAFTKV_BIN" "$@" ;;
+esac
+"#;
+
+/// Runs `scp -p FILE kv2:`.
+const SCP: &str = r#"#!/usr/bin/env bash
+set -euo pipefail
+machine=${3#kv}
+mkdir -p "../machine-${machine%:}"
+cp "$1" "$2" "../machine-${machine%:}"
+"#;
+
+/// Starts, stops and reloads the service of a machine. Like systemd, it does not wait for readiness.
+const SYSTEMCTL: &str = r#"#!/usr/bin/env bash
+set -euo pipefail
+[[ $1 != reload ]] || kill -HUP "$(<pid)"
+if [[ $1 == stop || $1 == restart ]]; then
+    kill -TERM "$(<pid)"
+    while kill -0 "$(<pid)" 2>/dev/null; do sleep 0.05; done
+    rm pid
+fi
+if [[ $1 == start || $1 == restart ]]; then
+    eval "exec \"$RAFTKV_BIN\" $(<flags)" >>log 2>&1 </dev/null &
+    echo $! >pid
+fi
+"#;

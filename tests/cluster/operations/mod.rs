@@ -1,0 +1,6 @@
+//! Tests what operators rely on: logs, metrics, memory limits and service managers.
+
+mod logging;
+mod memory;
+mod monitoring;
+mod supervisors;

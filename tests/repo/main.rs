@@ -1,0 +1,8 @@
+//! Checks the repository itself: its import rules, and that the documentation matches the code.
+
+#![allow(clippy::unwrap_used, reason = "a failed unwrap fails the test")]
+
+mod imports;
+mod links;
+#[path = "../support/pages.rs"]
+mod pages;
