@@ -8,10 +8,11 @@ use std::env::{self, VarError};
 use std::io::{self, IsTerminal, Write};
 use std::panic::{self, PanicHookInfo};
 use std::sync::atomic::Ordering;
-use std::sync::{LazyLock, Mutex, PoisonError, mpsc};
+use std::sync::{LazyLock, mpsc};
 use std::thread;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use prometheus_client::metrics::counter::Counter;
 use tracing::warn;
 use tracing_appender::non_blocking::{NonBlocking, NonBlockingBuilder, WorkerGuard};
@@ -43,7 +44,7 @@ pub enum LogFormat {
 pub fn init(format: LogFormat) -> Result<(), InvalidFilter> {
     let registry = tracing_subscriber::registry().with(filter()?);
     let (queue, worker) = Queue::new(Stderr { reported_drops: 0 });
-    *WORKER.lock().unwrap_or_else(PoisonError::into_inner) = Some(worker);
+    *WORKER.lock() = Some(worker);
     let lines = tracing_subscriber::fmt::layer().with_writer(move || queue.clone());
     match format {
         LogFormat::Text => registry.with(lines.with_ansi(use_color())).init(),
@@ -56,7 +57,7 @@ pub fn init(format: LogFormat) -> Result<(), InvalidFilter> {
 /// Stops logging: flushes the queue, then writes `last`, which may be empty. Blocks for up to 1 s.
 pub fn finish(last: &str) {
     // The guard can block, too: it prints to stdout if the queue is full.
-    write_after(|| *WORKER.lock().unwrap_or_else(PoisonError::into_inner) = None, last);
+    write_after(|| *WORKER.lock() = None, last);
 }
 
 /// Calls `flush` and writes `text` directly to stderr. Stops waiting after [`FLUSH_TIMEOUT`].

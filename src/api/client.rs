@@ -5,7 +5,7 @@ use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use raftkv_kv::{self as kv, Account, Caller, LastPassword, Need};
+use raftkv_kv::{self as kv, Account, Caller, LastPassword, Requirement};
 use raftkv_net::Connection;
 use tokio_util::sync::CancellationToken;
 
@@ -61,7 +61,7 @@ impl Client {
     pub async fn admit(
         &self,
         authorization: Option<Authorization>,
-        need: Need<'_>,
+        need: Requirement<'_>,
     ) -> Result<Cow<'_, Caller>, kv::Error> {
         let caller = self.identify(authorization).await?;
         self.api.session(&caller).authorize(need).await?;

@@ -87,12 +87,12 @@ impl ApiError {
         ApiError { allow: Some(allow), ..ApiError::new(StatusCode::METHOD_NOT_ALLOWED, reason) }
     }
 
-    pub fn refused(why: raftkv_net::Refusal) -> Self {
+    pub fn connection_rejected(why: raftkv_net::ConnectionRejection) -> Self {
         match why {
-            raftkv_net::Refusal::TooManyConnections => {
+            raftkv_net::ConnectionRejection::TooManyConnections => {
                 ApiError::new(StatusCode::SERVICE_UNAVAILABLE, "not applied: too many connections; try again").retry()
             }
-            raftkv_net::Refusal::NeedsTls => {
+            raftkv_net::ConnectionRejection::NeedsTls => {
                 ApiError::bad_request("this port requires TLS; use https:// instead of http://")
             }
         }

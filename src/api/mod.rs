@@ -44,7 +44,7 @@ const ETCD_VERSION: &str = "3.5.21";
 pub const TXN_OPS_MAX: usize = raftkv_kv::OPS_MAX;
 
 /// The largest request body or Redis command of a client that has not logged in.
-const STRANGER_BYTES_MAX: usize = 16 << 10;
+const UNAUTHENTICATED_BYTES_MAX: usize = 16 << 10;
 
 /// The entry point for requests of every protocol. It identifies callers, opens their sessions,
 /// holds the limits and counts requests.
@@ -90,7 +90,7 @@ impl Api {
 
     /// Returns the operations available to `caller`.
     fn session<'a>(&'a self, caller: &'a Caller) -> Session<'a> {
-        self.service.by(caller)
+        self.service.session(caller)
     }
 
     /// Runs a TLS handshake that holds `bytes` of the budget. Returns `None` on eviction.
@@ -109,7 +109,7 @@ impl Api {
 /// Limits on client connections and requests.
 #[derive(Debug, Clone)]
 pub struct Limits {
-    pub net: raftkv_net::Limits,
+    pub net: raftkv_net::PortLimits,
     /// Whether only clients with a certificate get in while authentication is off.
     pub requires_certificate: bool,
     /// Whether Redis clients may delete all keys: `--redis-allow-flush`.
@@ -137,7 +137,7 @@ pub struct Limits {
 impl Default for Limits {
     fn default() -> Self {
         Limits {
-            net: raftkv_net::Limits::default(),
+            net: raftkv_net::PortLimits::default(),
             requires_certificate: false,
             allows_redis_flush: false,
             allows_redis_scripts: true,

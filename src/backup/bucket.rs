@@ -12,7 +12,7 @@ use object_store::aws::AmazonS3;
 use object_store::multipart::MultipartStore;
 use object_store::path::{Path as Key, PathPart};
 use object_store::{ObjectStore, ObjectStoreExt};
-use raftkv_log::blocking;
+use raftkv_net::blocking;
 
 use super::location::S3Url;
 use super::{Digest, Error, PARTIAL, Parts, connect};

@@ -8,7 +8,8 @@ use std::path::{self, Path, PathBuf};
 use std::time::Duration;
 
 use futures_util::StreamExt;
-use raftkv_log::{Options, blocking};
+use raftkv_log::Options;
+use raftkv_net::blocking;
 use tempfile::NamedTempFile;
 use tokio::sync::Mutex;
 use tokio::time::timeout;
@@ -127,11 +128,11 @@ async fn step<T: Send + 'static>(
     path: &Path,
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> Result<T, Error> {
-    static TURN: Mutex<()> = Mutex::const_new(());
+    static LOCK: Mutex<()> = Mutex::const_new(());
     let run = async {
-        let turn = TURN.lock().await;
+        let guard = LOCK.lock().await;
         blocking::run(move || {
-            let _turn = turn;
+            let _guard = guard;
             work()
         })
         .await

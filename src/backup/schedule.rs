@@ -7,6 +7,7 @@ use std::{io, thread};
 use futures_util::{StreamExt, stream};
 use raftkv_kv::{ClusterId, Revisioned, Service};
 use raftkv_log::Options;
+use raftkv_net::Backoff;
 use tokio::time::{Instant, sleep};
 use tracing::{debug, info, warn};
 
@@ -14,7 +15,7 @@ use super::Error;
 use super::location::Location;
 use super::name::{Name, Time};
 use super::retention::Retention;
-use super::status::{Failure, Metrics, Record, Status, Success};
+use super::status::{FailedAttempt, Metrics, Record, Status, Success};
 use super::target::{Listing, Target};
 
 /// How often a member looks at the clock, the leadership and the record.
@@ -159,15 +160,15 @@ impl Scheduler {
 
     async fn lead(&self, term: u64, mut record: Record) {
         let delay_max = (self.schedule.interval / 4).clamp(RETRY_DELAY_MIN, RETRY_DELAY_MAX);
-        let (mut delay, mut retry_at) = (RETRY_DELAY_MIN, Instant::now());
+        let (mut backoff, mut retry_at) = (Backoff::new(RETRY_DELAY_MIN, delay_max), Instant::now());
         loop {
             let is_due = record.last.as_ref().is_none_or(|last| self.schedule.is_due(last.time, Time::now()));
             if is_due && Instant::now() >= retry_at {
                 record.error = self.attempt(term, &mut record.last).await.err().map(|error| self.failure(&error));
-                (retry_at, delay) = match record.error {
-                    Some(_) => (Instant::now() + delay, delay_max.min(2 * delay)),
-                    None => (Instant::now(), RETRY_DELAY_MIN),
-                };
+                match record.error {
+                    Some(_) => retry_at = Instant::now() + backoff.next_delay(),
+                    None => backoff.reset(),
+                }
             }
             if self.read_record().await.is_some_and(|replicated| replicated != record) {
                 self.service.set_note(serde_json::to_string(&record).expect("a record is serializable"));
@@ -176,11 +177,11 @@ impl Scheduler {
         }
     }
 
-    fn failure(&self, error: &Error) -> Failure {
+    fn failure(&self, error: &Error) -> FailedAttempt {
         warn!(%error, "scheduled backup failed");
         self.metrics.failures.inc();
         let message = error.to_string().chars().take(MESSAGE_CHARS_MAX).collect();
-        Failure { time: Time::now(), member: self.service.id(), message }
+        FailedAttempt { time: Time::now(), member: self.service.id(), message }
     }
 
     /// Gives the current interval its backup, stores it in `last`, and then applies the retention.

@@ -1,7 +1,6 @@
 //! The outcome of scheduled backups, for `/status` and the metrics.
 
-use std::sync::{Mutex, PoisonError};
-
+use parking_lot::Mutex;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
@@ -15,7 +14,7 @@ use super::name::Time;
 pub struct Record {
     pub last: Option<Success>,
     /// The last failure, unless an attempt has succeeded since.
-    pub error: Option<Failure>,
+    pub error: Option<FailedAttempt>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -29,7 +28,7 @@ pub struct Success {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Failure {
+pub struct FailedAttempt {
     pub time: Time,
     pub member: u64,
     pub message: String,
@@ -79,11 +78,11 @@ impl Metrics {
         self.interval.set(status.interval_seconds.cast_signed());
         self.last_success.set(last.as_ref().map_or(0, |last| last.time.0.cast_signed()));
         self.size.set(last.as_ref().map_or(0, |last| last.size_bytes.cast_signed()));
-        *self.status.lock().unwrap_or_else(PoisonError::into_inner) = Some(status);
+        *self.status.lock() = Some(status);
     }
 
     /// Returns the status, or `None` without `--backup-to`.
     pub fn status(&self) -> Option<Status> {
-        self.status.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.status.lock().clone()
     }
 }

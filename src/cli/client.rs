@@ -8,7 +8,7 @@ use std::time::Duration;
 use clap::Args;
 use raftkv_client::Client;
 
-use super::error::{CLIENT_EXIT_CODES, Failure, fail, warn};
+use super::error::{CLIENT_EXIT_CODES, CommandError, fail, warn};
 use super::printer::{Output, Printer};
 use super::security::Security;
 use crate::config::values::duration;
@@ -29,7 +29,7 @@ pub trait Request: Args {
         Output::Plain
     }
 
-    async fn send(self, client: &Client, out: &mut Printer) -> Result<(), Failure>;
+    async fn send(self, client: &Client, out: &mut Printer) -> Result<(), CommandError>;
 }
 
 // `Remote` and `Connection` have no doc comments, because clap would print them instead of the
@@ -76,7 +76,7 @@ impl<R: Request> Remote<R> {
         exit_code(block_on(self.send()))
     }
 
-    async fn send(self) -> Result<(), Failure> {
+    async fn send(self) -> Result<(), CommandError> {
         let Connection { endpoints, timeout, output, security } = self.connection;
         let client =
             security.client(&endpoints)?.timeout(timeout).on_retry(|error| warn(format_args!("{error}; retrying")));
@@ -97,24 +97,24 @@ pub struct Local {
 
 impl Local {
     /// Runs a command that prints its result, and returns the exit code.
-    pub fn run(self, command: impl FnOnce(&mut Printer) -> Result<(), Failure>) -> ExitCode {
+    pub fn run(self, command: impl FnOnce(&mut Printer) -> Result<(), CommandError>) -> ExitCode {
         let mut out = Printer::new(self.output);
         exit_code(command(&mut out).and_then(|()| out.flush()))
     }
 }
 
-fn exit_code(outcome: Result<(), Failure>) -> ExitCode {
+fn exit_code(outcome: Result<(), CommandError>) -> ExitCode {
     match outcome {
         Ok(()) => ExitCode::SUCCESS,
         // The reader closed the pipe, as in `raftkv list | head`.
-        Err(Failure::Output(error)) if error.kind() == io::ErrorKind::BrokenPipe => ExitCode::SUCCESS,
+        Err(CommandError::Output(error)) if error.kind() == io::ErrorKind::BrokenPipe => ExitCode::SUCCESS,
         Err(failure) => fail(&failure, failure.exit_code()),
     }
 }
 
 /// Runs requests on a runtime of their own.
-pub fn block_on<T>(requests: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(Failure::Runtime)?;
+pub fn block_on<T>(requests: impl Future<Output = Result<T, CommandError>>) -> Result<T, CommandError> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(CommandError::Runtime)?;
     let outcome = runtime.block_on(requests);
     // Do not wait for a DNS lookup that is still running.
     runtime.shutdown_background();
@@ -122,14 +122,14 @@ pub fn block_on<T>(requests: impl Future<Output = Result<T, Failure>>) -> Result
 }
 
 /// Returns the argument itself, the contents of `@FILE`, or stdin for `-`.
-pub fn content(argument: &str) -> Result<Vec<u8>, Failure> {
+pub fn content(argument: &str) -> Result<Vec<u8>, CommandError> {
     if argument == "-" {
         let mut content = Vec::new();
         let read = io::stdin().lock().read_to_end(&mut content);
-        return read.map(|_| content).map_err(|error| Failure::Usage(format!("read stdin: {error}")));
+        return read.map(|_| content).map_err(|error| CommandError::Usage(format!("read stdin: {error}")));
     }
     match argument.strip_prefix('@') {
-        Some(path) => fs::read(path).map_err(|error| Failure::Usage(format!("read {path}: {error}"))),
+        Some(path) => fs::read(path).map_err(|error| CommandError::Usage(format!("read {path}: {error}"))),
         None => Ok(argument.as_bytes().to_vec()),
     }
 }

@@ -21,7 +21,7 @@ Exit codes:
 
 /// Why a client command failed.
 #[derive(Debug, thiserror::Error)]
-pub enum Failure {
+pub enum CommandError {
     #[error("{0}{hint}", hint = hint(.0))]
     Client(#[from] Error),
     /// The source of an import failed. Nothing was changed.
@@ -43,35 +43,35 @@ pub enum Failure {
     Runtime(io::Error),
 }
 
-impl Failure {
+impl CommandError {
     pub fn no_key(key: &str) -> Self {
         Error::NotFound(format!("the key {key:?} does not exist")).into()
     }
 
     pub fn exit_code(&self) -> u8 {
         match self {
-            Failure::Client(Error::NotFound(_) | Error::Condition(_)) | Failure::Unhealthy(_) => FAILED,
-            Failure::Usage(_) | Failure::Client(Error::InvalidEndpoint(_) | Error::InvalidTls(_)) => USAGE,
-            Failure::Client(Error::Rejected(_) | Error::NotApplied(_) | Error::Handshake(_))
-            | Failure::Client(Error::Unauthenticated(_) | Error::Forbidden(_))
-            | Failure::Source(_)
-            | Failure::File(_)
-            | Failure::Runtime(_) => NOT_APPLIED,
+            CommandError::Client(Error::NotFound(_) | Error::Condition(_)) | CommandError::Unhealthy(_) => FAILED,
+            CommandError::Usage(_) | CommandError::Client(Error::InvalidEndpoint(_) | Error::InvalidTls(_)) => USAGE,
+            CommandError::Client(Error::Rejected(_) | Error::NotApplied(_) | Error::Handshake(_))
+            | CommandError::Client(Error::Unauthenticated(_) | Error::Forbidden(_))
+            | CommandError::Source(_)
+            | CommandError::File(_)
+            | CommandError::Runtime(_) => NOT_APPLIED,
             // Printing can fail after a write was applied.
-            Failure::Client(Error::Unknown(_)) | Failure::Partial { .. } | Failure::Output(_) => UNKNOWN,
+            CommandError::Client(Error::Unknown(_)) | CommandError::Partial { .. } | CommandError::Output(_) => UNKNOWN,
         }
     }
 }
 
-impl From<raftkv_tls::Error> for Failure {
+impl From<raftkv_tls::Error> for CommandError {
     fn from(error: raftkv_tls::Error) -> Self {
         Error::from(error).into()
     }
 }
 
-impl From<crate::backup::Error> for Failure {
+impl From<crate::backup::Error> for CommandError {
     fn from(error: crate::backup::Error) -> Self {
-        Failure::File(error.to_string())
+        CommandError::File(error.to_string())
     }
 }
 
@@ -91,7 +91,7 @@ pub fn printed(written: io::Result<()>) -> ExitCode {
         Ok(()) => ExitCode::SUCCESS,
         // The reader closed the pipe, as in `raftkv --help | head -1`.
         Err(error) if error.kind() == io::ErrorKind::BrokenPipe => ExitCode::SUCCESS,
-        Err(error) => fail(Failure::Output(error), FAILED),
+        Err(error) => fail(CommandError::Output(error), FAILED),
     }
 }
 

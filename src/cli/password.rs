@@ -4,7 +4,7 @@ use std::io::{self, IsTerminal};
 use std::path::Path;
 use std::{env, fs};
 
-use super::error::Failure;
+use super::error::CommandError;
 
 /// Where a password comes from: a file, or else a variable, or else a prompt.
 pub struct PasswordSource<'a> {
@@ -16,33 +16,33 @@ pub struct PasswordSource<'a> {
 
 impl PasswordSource<'_> {
     /// Returns the current password of a user.
-    pub fn read(&self, user: &str) -> Result<String, Failure> {
+    pub fn read(&self, user: &str) -> Result<String, CommandError> {
         self.stored()?.map_or_else(|| self.prompt(&format!("Password of {user}: ")), Ok)
     }
 
     /// Returns a new password for a user. The prompt asks twice.
-    pub fn read_new(&self, user: &str) -> Result<String, Failure> {
+    pub fn read_new(&self, user: &str) -> Result<String, CommandError> {
         if let Some(password) = self.stored()? {
             return Ok(password);
         }
         let password = self.prompt(&format!("New password of {user}: "))?;
         if password != self.prompt("Repeat the password: ")? {
-            return Err(Failure::Usage("the passwords differ; run the command again".to_owned()));
+            return Err(CommandError::Usage("the passwords differ; run the command again".to_owned()));
         }
         Ok(password)
     }
 
-    fn stored(&self) -> Result<Option<String>, Failure> {
+    fn stored(&self) -> Result<Option<String>, CommandError> {
         let Some(file) = self.file else { return variable(self.variable) };
-        let invalid = |why: String| Failure::Usage(format!("--{} {}: {why}", self.flag, file.display()));
+        let invalid = |why: String| CommandError::Usage(format!("--{} {}: {why}", self.flag, file.display()));
         let text = fs::read_to_string(file).map_err(|error| invalid(error.to_string()))?;
         let line = text.lines().next().filter(|line| !line.is_empty());
         Ok(Some(line.ok_or_else(|| invalid("the first line is empty".to_owned()))?.to_owned()))
     }
 
-    fn prompt(&self, prompt: &str) -> Result<String, Failure> {
+    fn prompt(&self, prompt: &str) -> Result<String, CommandError> {
         let missing =
-            |why: &str| Failure::Usage(format!("no password: {why}; use --{} or {}", self.flag, self.variable));
+            |why: &str| CommandError::Usage(format!("no password: {why}; use --{} or {}", self.flag, self.variable));
         // A script must fail instead of waiting for input.
         if !io::stderr().is_terminal() {
             return Err(missing("there is no terminal for a prompt"));
@@ -53,7 +53,9 @@ impl PasswordSource<'_> {
 }
 
 /// Returns a confidential variable. An empty one counts as unset, and an error never shows it.
-pub fn variable(name: &str) -> Result<Option<String>, Failure> {
+pub fn variable(name: &str) -> Result<Option<String>, CommandError> {
     let value = env::var_os(name).filter(|value| !value.is_empty());
-    value.map(|value| value.into_string().map_err(|_| Failure::Usage(format!("{name} is not valid UTF-8")))).transpose()
+    value
+        .map(|value| value.into_string().map_err(|_| CommandError::Usage(format!("{name} is not valid UTF-8"))))
+        .transpose()
 }

@@ -10,7 +10,7 @@ use clap::{Arg, ArgMatches, Args, Command, FromArgMatches, value_parser};
 use raftkv_client::{Client, Credentials, is_loopback};
 use raftkv_tls::{ClientSettings, KeyFiles, SecretSource, Secrets, permission_warning};
 
-use super::error::{Failure, warn};
+use super::error::{CommandError, warn};
 use super::password::{PasswordSource, variable};
 use crate::config::sources::variable_for;
 
@@ -31,7 +31,7 @@ pub struct Flags<const IS_SOURCE: bool> {
 
 impl<const IS_SOURCE: bool> Flags<IS_SOURCE> {
     /// Returns a client. Reads the files, and asks for a password if necessary.
-    pub fn client(&self, endpoints: &str) -> Result<Client, Failure> {
+    pub fn client(&self, endpoints: &str) -> Result<Client, CommandError> {
         let secrets = read_secrets(self.secret_file.as_deref(), &Self::variable("secret"))?;
         let has_credentials = self.user.is_some() || variable(&Self::variable("token"))?.is_some();
         let needs_tls = has_credentials && !is_loopback(endpoints);
@@ -45,7 +45,7 @@ impl<const IS_SOURCE: bool> Flags<IS_SOURCE> {
         Ok(self.credentials()?.into_iter().fold(client, Client::credentials))
     }
 
-    fn identity(&self) -> Result<Option<KeyFiles>, Failure> {
+    fn identity(&self) -> Result<Option<KeyFiles>, CommandError> {
         match (self.cert.clone(), self.key.clone()) {
             (Some(certificate), Some(key)) => Ok(Some(KeyFiles { certificate, key })),
             (Some(_), None) => Err(Self::needs("cert", "key")),
@@ -54,7 +54,7 @@ impl<const IS_SOURCE: bool> Flags<IS_SOURCE> {
         }
     }
 
-    fn credentials(&self) -> Result<Option<Credentials>, Failure> {
+    fn credentials(&self) -> Result<Option<Credentials>, CommandError> {
         let Some(user) = self.user.clone() else {
             if self.password_file.is_some() {
                 return Err(Self::needs("password-file", "user"));
@@ -65,15 +65,17 @@ impl<const IS_SOURCE: bool> Flags<IS_SOURCE> {
         // etcdctl and curl take NAME:PASSWORD. The error must not repeat it.
         if user.contains(':') {
             let user = Self::flag("user");
-            return Err(Failure::Usage(format!("--{user} takes only a name; use a prompt, --{flag} or {variable}")));
+            return Err(CommandError::Usage(format!(
+                "--{user} takes only a name; use a prompt, --{flag} or {variable}"
+            )));
         }
         let password = PasswordSource { file: self.password_file.as_deref(), flag, variable }.read(&user)?;
         Ok(Some(Credentials::Password { user, password }))
     }
 
     /// clap's `requires` would miss a flag that follows a subcommand.
-    fn needs(flag: &str, other: &str) -> Failure {
-        Failure::Usage(format!("--{} needs --{}", Self::flag(flag), Self::flag(other)))
+    fn needs(flag: &str, other: &str) -> CommandError {
+        CommandError::Usage(format!("--{} needs --{}", Self::flag(flag), Self::flag(other)))
     }
 
     fn flag(name: &str) -> String {
@@ -134,7 +136,7 @@ impl<const IS_SOURCE: bool> FromArgMatches for Flags<IS_SOURCE> {
 
 /// Reads the secrets from a file, or else from the variable `name`. Warns if everyone can read the
 /// file.
-pub fn read_secrets(file: Option<&Path>, name: &str) -> Result<Option<Secrets>, Failure> {
+pub fn read_secrets(file: Option<&Path>, name: &str) -> Result<Option<Secrets>, CommandError> {
     let Some(file) = file else {
         // An empty variable is an error, so that a failed `$(cat secret)` never turns TLS off.
         return Ok(env::var_os(name).map(|text| Secrets::parse(&text.to_string_lossy(), name)).transpose()?);

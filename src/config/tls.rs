@@ -29,7 +29,7 @@ pub struct TlsFlags {
 
     /// Also accept plain connections, and connect to plain members. Use it to secure a running cluster
     ///
-    /// The cluster stays open to strangers until all members run without this flag.
+    /// The cluster stays open to unauthenticated clients until all members run without this flag.
     #[arg(long)]
     pub allow_plain: bool,
 

@@ -1,11 +1,12 @@
 //! Loads the secret and the certificates, and keeps them current while the server runs.
 
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use raftkv_log::blocking;
+use parking_lot::Mutex;
 use raftkv_net::Tls;
+use raftkv_net::blocking;
 use raftkv_tls::{Keyring, MemberCredentials, PeerNames, Trigger};
 use tokio::signal::unix::Signal;
 use tokio::sync::watch;
@@ -78,7 +79,7 @@ impl Reloader {
     /// Runs `work` on another thread, because a file system may hang.
     async fn with<T: Send + 'static>(&self, work: impl FnOnce(&mut Publisher) -> T + Send + 'static) -> T {
         let publisher = self.0.clone();
-        blocking::run(move || work(&mut publisher.lock().expect("no holder of the lock panics"))).await
+        blocking::run(move || work(&mut publisher.lock())).await
     }
 }
 

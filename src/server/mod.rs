@@ -126,7 +126,7 @@ async fn serve(config: Config, shares: Shares, raft: &Handle, started: Instant) 
     let host_names = hosts.into_iter().chain(advertise::host_name().split('.').next().map(str::to_owned)).collect();
     let origins = OriginPolicy::new(config.allow_origin.clone().unwrap_or_default(), host_names);
     let connections_max = resources::connections_max() / ports.count();
-    let net = raftkv_net::Limits { connections_max, ..raftkv_net::Limits::default() };
+    let net = raftkv_net::PortLimits { connections_max, ..raftkv_net::PortLimits::default() };
     let memory_bytes_max = shares.client_bytes as usize;
     let limits = Limits {
         net,
@@ -179,7 +179,7 @@ async fn prepare(
         }
     };
     let prepared = prepared.expect("startup does not panic")?;
-    raftkv_log::blocking::run(|| protections.record()).await?;
+    raftkv_net::blocking::run(|| protections.record()).await?;
     drop(rejecting);
     let is_local = is_local(prepared.own_urls());
     let ports = match early.filter(|_| is_local == expects_local) {

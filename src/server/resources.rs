@@ -22,7 +22,7 @@ pub fn connections_max() -> usize {
     raise_open_files_limit();
     let files = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
     let clients = files.saturating_sub(RESERVED_FILES).max(files / 4);
-    let wanted = raftkv_net::Limits::default().connections_max;
+    let wanted = raftkv_net::PortLimits::default().connections_max;
     let allowed = usize::try_from(clients).unwrap_or(usize::MAX).min(wanted);
     if allowed < wanted {
         warn!(files, "the open file limit is low: accepting at most {allowed} client connections");

@@ -157,7 +157,7 @@ async fn write_within(
     lock(world).open.insert(client, open.clone());
     lock(world).oracle.sent_write(&value);
     let result =
-        timeout(client_timeout.unwrap_or(request.timeout), request.service.by(&caller()).put(&key, &value)).await;
+        timeout(client_timeout.unwrap_or(request.timeout), request.service.session(&caller()).put(&key, &value)).await;
     let result = result.map(|outcome| outcome.map_err(|error| error.value));
     let mut world = lock(world);
     world.open.remove(&client);
@@ -196,7 +196,7 @@ pub async fn read(
     consistency: Consistency,
 ) -> Result<Option<Bytes>, Error> {
     let Some(request) = begin(&mut lock(world), host) else { return Err(Error::NotApplied(Rejection::Stopping)) };
-    let result = timeout(request.timeout, request.service.by(&caller()).get(&key, None, consistency)).await;
+    let result = timeout(request.timeout, request.service.session(&caller()).get(&key, None, consistency)).await;
     let result = result.map(|outcome| outcome.map_err(|error| error.value));
     let mut world = lock(world);
     let gone = matches!(result, Ok(Err(Error::NotApplied(Rejection::Stopping))));
@@ -215,5 +215,5 @@ pub async fn read(
 
 /// Requests a membership change.
 pub async fn reconfigure(service: &Service, change: Change) -> Result<(), ChangeFailure> {
-    service.by(&caller()).membership_unchecked().reconfigure(change).await.map(drop).map_err(|error| error.value)
+    service.session(&caller()).membership_unchecked().reconfigure(change).await.map(drop).map_err(|error| error.value)
 }

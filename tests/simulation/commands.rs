@@ -243,7 +243,7 @@ impl Cluster {
             ["get", _, key, "stale"] => {
                 let key = key.as_bytes().to_vec();
                 tokio::spawn(async move {
-                    let result = service.by(&caller()).get(&key, None, Consistency::Stale).await;
+                    let result = service.session(&caller()).get(&key, None, Consistency::Stale).await;
                     after(result.map_or_else(
                         |error| error.value.to_string(),
                         |read| without_padding(read.value.as_ref().map(|found| &found.value[..])),
@@ -253,14 +253,14 @@ impl Cluster {
             ["lease", _, time] => {
                 let ttl_millis = millis(time)?;
                 tokio::spawn(async move {
-                    let granted = service.by(&caller()).grant(0, ttl_millis, None).await;
+                    let granted = service.session(&caller()).grant(0, ttl_millis, None).await;
                     after(
                         granted.map_or_else(|error| error.value.to_string(), |lease| format!("lease {}", lease.value)),
                     )
                 })
             }
             ["leases", _] => tokio::spawn(async move {
-                let leases = service.by(&caller()).leases().await;
+                let leases = service.session(&caller()).leases().await;
                 after(
                     leases.map_or_else(|error| error.value.to_string(), |leases| format!("leases {:?}", leases.value)),
                 )

@@ -53,7 +53,8 @@ impl Contender {
         while let Some(service) = service(&self.world, self.until, &mut self.rng).await {
             // The client does not renew its lease, so that some locks end by expiry.
             let ttl_millis = self.rng.u64(2000..15_000);
-            if let Ok(Ok(lease)) = timeout(CLIENT_TIMEOUT, service.by(&caller()).grant(0, ttl_millis, None)).await {
+            if let Ok(Ok(lease)) = timeout(CLIENT_TIMEOUT, service.session(&caller()).grant(0, ttl_millis, None)).await
+            {
                 while self.take_turn(lease.value).await.is_some() {}
             }
             sleep(self.time_up_to(PAUSE_MILLIS_MAX)).await;
@@ -74,7 +75,11 @@ impl Contender {
         self.holder.lock().expect("no panic").take_if(|holder| *holder == lease);
         // An unlock with an unknown outcome could release a later lock with the same lease.
         let create_revision = self.is_election.then_some(held.create_revision);
-        timeout(CLIENT_TIMEOUT, service.by(&caller()).unlock(&held.key, create_revision)).await.ok()?.ok().map(drop)
+        timeout(CLIENT_TIMEOUT, service.session(&caller()).unlock(&held.key, create_revision))
+            .await
+            .ok()?
+            .ok()
+            .map(drop)
     }
 
     /// Calls random members with the same lease until a call succeeds.
@@ -92,7 +97,7 @@ impl Contender {
             });
             calls.spawn(async move {
                 sleep(delay).await;
-                timeout(retry_after + overlap, service.by(&caller()).lock(NAME, lease, value)).await.ok()?.ok()
+                timeout(retry_after + overlap, service.session(&caller()).lock(NAME, lease, value)).await.ok()?.ok()
             });
             let first_success = async {
                 while let Some(result) = calls.join_next().await {
@@ -117,7 +122,7 @@ impl Contender {
         let service = service(&self.world, self.until, &mut self.rng).await?;
         let caller = caller();
         let result =
-            timeout(CLIENT_TIMEOUT, service.by(&caller).proclaim(&held.key, held.create_revision, b"new")).await;
+            timeout(CLIENT_TIMEOUT, service.session(&caller).proclaim(&held.key, held.create_revision, b"new")).await;
         if result.is_ok_and(|result| result.is_ok_and(|is_leader| !is_leader.value)) && self.has_lease(held.lease) {
             self.fail(format!("lease {} won the election, but cannot proclaim", held.lease));
         }

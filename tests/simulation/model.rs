@@ -4,9 +4,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use raftkv_kv::command::{Attach, Block, Command, Compare, KeyRange, Op, Operand, OrderBy, Query, Relation};
+use raftkv_kv::command::{Block, Command, Compare, KeyRange, LeaseOption, Op, Operand, OrderBy, Query, Relation};
 use raftkv_kv::store::{
-    ApplyError, CommandResult, Done, Ends, Entry, KEPT_MILLIS, KeyValue, OpResult, Page, Revisions, TxnResult,
+    ApplyError, CommandResult, Ends, Entry, KEPT_MILLIS, KeyValue, OpResult, Output, Page, Revisions, TxnResult,
 };
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
@@ -110,13 +110,13 @@ impl Model {
         self.has_alarm && !matches!(command, Command::Batch(_)) && command.space() == raftkv_log::Space::Takes
     }
 
-    fn run_command(&mut self, index: u64, term: u64, command: &Command<'_>) -> Result<Done, ApplyError> {
+    fn run_command(&mut self, index: u64, term: u64, command: &Command<'_>) -> Result<Output, ApplyError> {
         match command {
             _ if self.alarm_rejects(command) => Err(ApplyError::NoSpace),
             Command::Put { key, value } => {
                 let (key, value) = ((*key).into(), Some((*value).into()));
-                let put = Op::Put { key, value, lease: Attach::None, prev: false };
-                self.transact(index, &[Block { then: vec![put], ..Block::default() }]).map(|_| Done::Put)
+                let put = Op::Put { key, value, lease: LeaseOption::None, prev: false };
+                self.transact(index, &[Block { then: vec![put], ..Block::default() }]).map(|_| Output::Put)
             }
             Command::Txn(blocks) => self.transact(index, blocks),
             Command::Compact { revision } => {
@@ -128,13 +128,13 @@ impl Model {
                 }
                 self.compacted = self.compacted.max(*revision);
                 self.compactions.insert(*revision);
-                Ok(Done::Compacted)
+                Ok(Output::Compacted)
             }
             Command::Bump { revision } => {
                 self.revision = self.revision.max(*revision);
                 self.compacted = self.compacted.max(*revision);
                 self.compactions.insert(*revision);
-                Ok(Done::Compacted)
+                Ok(Output::Compacted)
             }
             Command::Grant { lease, ttl_millis } => {
                 if self.leases.contains_key(lease) {
@@ -143,14 +143,14 @@ impl Model {
                 let id = if *lease == 0 { self.choose_lease() } else { *lease };
                 let lease = Lease::new(*ttl_millis, false, index, term);
                 self.leases.insert(id, lease);
-                Ok(Done::Granted { lease: id, ttl_millis: *ttl_millis })
+                Ok(Output::Granted { lease: id, ttl_millis: *ttl_millis })
             }
             Command::Revoke { lease } if self.leases.contains_key(lease) => {
                 self.end_lease(*lease);
-                Ok(Done::Revoked)
+                Ok(Output::Revoked)
             }
             Command::Revoke { lease } => Err(ApplyError::LeaseNotFound(*lease)),
-            Command::Renew { leases } => Ok(Done::Renewed(
+            Command::Renew { leases } => Ok(Output::Renewed(
                 leases
                     .iter()
                     .map(|id| {
@@ -165,43 +165,43 @@ impl Model {
                     self.add_grace(term, *grace_millis);
                     self.set_clock(*applied, *now_millis);
                 }
-                Ok(Done::ClockRead)
+                Ok(Output::ClockRead)
             }
             Command::As { .. } | Command::Auth(_) | Command::IssueToken(_) | Command::RenewTokens(_) => {
                 unreachable!("the store's own tests cover users")
             }
-            Command::RequestClock => Ok(Done::ClockRead),
+            Command::RequestClock => Ok(Output::ClockRead),
             Command::Alarm { member } => {
                 self.has_alarm = member.is_some();
-                Ok(Done::SettingsChanged)
+                Ok(Output::SettingsChanged)
             }
             Command::Settings { history_bytes_max } => {
                 self.history_bytes_max = *history_bytes_max;
-                Ok(Done::SettingsChanged)
+                Ok(Output::SettingsChanged)
             }
             Command::Batch(commands) => {
                 let decode = |command| Command::decode(command).expect("the outer command was decoded");
-                Ok(Done::Batch(commands.iter().map(|command| self.apply(index, term, &decode(command))).collect()))
+                Ok(Output::Batch(commands.iter().map(|command| self.apply(index, term, &decode(command))).collect()))
             }
             Command::Once { .. } | Command::Long(_) => unreachable!("it wraps another command, but not itself"),
         }
     }
 
     /// Returns the result of a read-only transaction at a revision.
-    pub fn read_txn_at(&self, revision: u64, blocks: &[Block<'_>]) -> Result<Done, ApplyError> {
+    pub fn read_txn_at(&self, revision: u64, blocks: &[Block<'_>]) -> Result<Output, ApplyError> {
         let newest = self.all_at(revision).into_iter().collect();
         let mut past = Model { newest, revision, compacted: 0, ..self.clone() };
         past.transact(0, blocks)
     }
 
-    fn transact(&mut self, index: u64, blocks: &[Block<'_>]) -> Result<Done, ApplyError> {
+    fn transact(&mut self, index: u64, blocks: &[Block<'_>]) -> Result<Output, ApplyError> {
         let before = self.clone();
         let mut draft = Draft { keys: self.newest.clone(), changed: Vec::new() };
         let succeeded = holds_all(&before.newest, &blocks[0]);
         match self.run_block(index, (blocks, 0), succeeded, &before, &mut draft) {
             Ok(result) => {
                 self.commit(draft);
-                Ok(Done::Txn(result))
+                Ok(Output::Txn(result))
             }
             Err(error) => {
                 *self = before;
@@ -251,12 +251,12 @@ impl Model {
                     (None, None) => return Err(ApplyError::KeyNotFound),
                 };
                 let lease = match *lease {
-                    Attach::None => 0,
-                    Attach::Keep { must_exist: true } if found.is_none() => return Err(ApplyError::KeyNotFound),
-                    Attach::Keep { .. } => found.as_ref().map_or(0, |found| found.revisions.lease),
-                    Attach::Lease(id) if self.leases.get(&id).is_some_and(|lease| !lease.is_of_key) => id,
-                    Attach::Lease(id) => return Err(ApplyError::LeaseNotFound(id)),
-                    Attach::TtlMillis(ttl_millis) => {
+                    LeaseOption::None => 0,
+                    LeaseOption::Keep { must_exist: true } if found.is_none() => return Err(ApplyError::KeyNotFound),
+                    LeaseOption::Keep { .. } => found.as_ref().map_or(0, |found| found.revisions.lease),
+                    LeaseOption::Lease(id) if self.leases.get(&id).is_some_and(|lease| !lease.is_of_key) => id,
+                    LeaseOption::Lease(id) => return Err(ApplyError::LeaseNotFound(id)),
+                    LeaseOption::TtlMillis(ttl_millis) => {
                         let id = self.choose_lease();
                         let lease = Lease::new(ttl_millis, true, index, 0);
                         self.leases.insert(id, lease);
@@ -484,8 +484,8 @@ pub fn clear_expiries(result: &mut CommandResult) {
         }
     }
     match &mut result.result {
-        Ok(Done::Txn(txn)) => clear(txn),
-        Ok(Done::Batch(results)) => results.iter_mut().for_each(clear_expiries),
+        Ok(Output::Txn(txn)) => clear(txn),
+        Ok(Output::Batch(results)) => results.iter_mut().for_each(clear_expiries),
         _ => {}
     }
 }

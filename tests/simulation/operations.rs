@@ -4,11 +4,11 @@
 use std::time::Duration;
 
 use fastrand::Rng;
-use raftkv_kv::store::{CommandResult, Done};
+use raftkv_kv::store::{CommandResult, Output};
 use raftkv_kv::testing::caller;
 use raftkv_kv::{
-    ApplyError, Attach, Block, Compare, Consistency, Error, KeyRange, Op, Operand, Order, OrderBy, Query, Relation,
-    Revisioned, Service, WatchPosition,
+    ApplyError, Block, Compare, Consistency, Error, KeyRange, LeaseOption, Op, Operand, Order, OrderBy, Query,
+    Relation, Revisioned, Service, WatchPosition,
 };
 use tokio::time::{sleep, timeout};
 
@@ -91,15 +91,15 @@ async fn operate(world: &Shared, until: Millis, mut rng: Rng) {
             7 => {
                 let lease = rng.u64(1..4);
                 let granted =
-                    timeout(CLIENT_TIMEOUT, service.by(&caller()).grant(lease, rng.u64(500..20_000), None)).await;
+                    timeout(CLIENT_TIMEOUT, service.session(&caller()).grant(lease, rng.u64(500..20_000), None)).await;
                 granted.map(|granted| granted.map(|_| 0).map_err(|error| error.value))
             }
-            8 => timeout(CLIENT_TIMEOUT, service.by(&caller()).renew(rng.u64(1..4), None))
+            8 => timeout(CLIENT_TIMEOUT, service.session(&caller()).renew(rng.u64(1..4), None))
                 .await
                 .map(|renewed| renewed.map(|_| 0).map_err(|error| error.value)),
             _ => {
                 let oldest = lock(world).oracle.model().revision.saturating_sub(rng.u64(0..200));
-                let compacted = timeout(CLIENT_TIMEOUT, service.by(&caller()).compact(oldest, None)).await;
+                let compacted = timeout(CLIENT_TIMEOUT, service.session(&caller()).compact(oldest, None)).await;
                 compacted.map(|done| done.map(|done| done.header.index).map_err(|error| error.value))
             }
         };
@@ -156,8 +156,13 @@ fn random_query(rng: &mut Rng) -> Query<'static> {
 
 fn random_op(rng: &mut Rng) -> Op<'static> {
     let must_exist = rng.bool();
-    let leases =
-        [Attach::None, Attach::Keep { must_exist }, Attach::Lease(1), Attach::Lease(2), Attach::TtlMillis(3000)];
+    let leases = [
+        LeaseOption::None,
+        LeaseOption::Keep { must_exist },
+        LeaseOption::Lease(1),
+        LeaseOption::Lease(2),
+        LeaseOption::TtlMillis(3000),
+    ];
     match rng.u32(0..7) {
         0 => Op::Delete { keys: random_keys(rng), prev: rng.bool() },
         1 => {
@@ -197,9 +202,9 @@ fn random_txn(rng: &mut Rng) -> Vec<Block<'static>> {
 /// Runs a transaction that depends on `seed` alone. Returns the index of its entry.
 async fn transact(world: &Shared, service: &Service, seed: u8, once: Option<&[u8]>) -> Result<u64, Error> {
     let txn = random_txn(&mut Rng::with_seed(seed.into()));
-    let outcome = service.by(&caller()).transact(txn.clone(), once).await;
+    let outcome = service.session(&caller()).transact(txn.clone(), once).await;
     let Revisioned { header: at, value } = outcome.map_err(|error| error.value)?;
-    let mut result = CommandResult { revision: at.revision, result: Ok(Done::Txn(value)) };
+    let mut result = CommandResult { revision: at.revision, result: Ok(Output::Txn(value)) };
     clear_expiries(&mut result);
     if once.is_none() && txn.iter().flat_map(Block::ops).all(|op| matches!(op, Op::Get(_) | Op::Txn(_) | Op::Step(_))) {
         lock(world).oracle.read_in_txn(&txn, &result);
@@ -217,7 +222,7 @@ async fn read(world: &Shared, service: &Service, rng: &mut Rng) -> Result<u64, E
     let revision = rng.bool().then(|| newest.saturating_sub(rng.u64(0..50)).max(1));
     let consistency = pick(rng, &[Consistency::Linearizable, Consistency::Linearizable, Consistency::Stale]);
     let query = Query { revision, ..random_query(rng) };
-    let outcome = service.by(&caller()).list(query.clone(), consistency).await;
+    let outcome = service.session(&caller()).list(query.clone(), consistency).await;
     let outcome = outcome.map(|Revisioned { header: at, value: list }| {
         lock(world).oracle.listed(&query, list.revision, &list.page);
         at.index
@@ -245,14 +250,15 @@ async fn hold_leases(world: &Shared, until: Millis, mut rng: Rng) {
             world.now() - world.paused_millis
         };
         let mut renewed_at = now(world);
-        if !matches!(timeout(CLIENT_TIMEOUT, granting.by(&caller()).grant(id, ttl_millis, None)).await, Ok(Ok(_))) {
+        if !matches!(timeout(CLIENT_TIMEOUT, granting.session(&caller()).grant(id, ttl_millis, None)).await, Ok(Ok(_)))
+        {
             continue;
         }
         loop {
             sleep(Duration::from_millis(rng.u64(1..ttl_millis + 1000))).await;
             let Some(renewing) = service(world, until, &mut rng).await else { return };
             let sent_at = now(world);
-            match timeout(CLIENT_TIMEOUT, renewing.by(&caller()).renew(id, None)).await {
+            match timeout(CLIENT_TIMEOUT, renewing.session(&caller()).renew(id, None)).await {
                 Ok(Ok(_)) => renewed_at = sent_at,
                 Ok(Err(Revisioned { value: Error::Apply(ApplyError::LeaseNotFound(_)), .. })) => {
                     let held_millis = now(world) - renewed_at;
@@ -292,7 +298,7 @@ async fn check_timely_expiry(world: &Shared) {
         (process.service.clone(), ttl_millis)
     };
     let (before, granting) = (service.leadership(), service.clone());
-    let granted = tokio::spawn(async move { granting.by(&caller()).grant(PROBE_LEASE, ttl_millis, None).await });
+    let granted = tokio::spawn(async move { granting.session(&caller()).grant(PROBE_LEASE, ttl_millis, None).await });
     let has_lease = || lock(world).oracle.model().leases.contains_key(&PROBE_LEASE);
     let (mut granted_at, mut now) = (None, lock(world).now());
     while !lock(world).oracle.has_failed() && (!granted.is_finished() || has_lease()) {
@@ -320,7 +326,7 @@ async fn watch(world: &Shared, until: Millis, mut rng: Rng) {
     let (mut next, mut seen) = (WatchPosition::start_of(2), Vec::new());
     while let Some((host, generation, service)) = process(world, until, &mut rng).await {
         // A joining member may not catch up in time.
-        let Ok(resumed) = service.by(&caller()).resume(range.clone(), next).await else { continue };
+        let Ok(resumed) = service.session(&caller()).resume(range.clone(), next).await else { continue };
         let mut watcher = resumed.value;
         let leaves_at = lock(world).now() + rng.u64(100..5000);
         let mut missed = 0;

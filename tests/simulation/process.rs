@@ -457,7 +457,7 @@ async fn write_log(
         };
         pause(before).await;
         wait_for_disk(&mut hung).await;
-        let is_open = log_thread.turn();
+        let is_open = log_thread.iterate();
         if is_open {
             log_thread.prepare_spare(retry);
             pause(after).await;

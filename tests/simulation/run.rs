@@ -78,7 +78,7 @@ impl RunResult {
 /// Runs one seed on this thread. Faults are injected for `fault_millis`, then the cluster must
 /// recover. `keep_events` keeps the text of all events for the report.
 pub fn run(seed: u64, fault_millis: Millis, keep_events: bool) -> RunResult {
-    raftkv_log::blocking::in_place();
+    raftkv_net::blocking::in_place();
     panics::keep();
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build();
     let runtime = runtime.expect("build a runtime");

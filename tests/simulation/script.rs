@@ -48,7 +48,7 @@ pub fn check_all() {
 
 /// Runs a script. Returns the script with its new output, up to the first failed command.
 fn run_script(text: &str) -> (String, Result<(), String>) {
-    raftkv_log::blocking::in_place();
+    raftkv_net::blocking::in_place();
     panics::keep();
     // If only one subscriber exists, `tracing` asks it once, on any thread, whether a log line is
     // wanted. A simulation on another thread would turn the line off for all threads.

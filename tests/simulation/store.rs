@@ -2,8 +2,10 @@
 
 use bytes::Bytes;
 use proptest::prelude::*;
-use raftkv_kv::command::{Attach, Block, Command, Compare, KeyRange, Op, Operand, Order, OrderBy, Query, Relation};
-use raftkv_kv::store::{Allowance, ApplyError, Cost, State, read_snapshot, write_snapshot};
+use raftkv_kv::command::{
+    Block, Command, Compare, KeyRange, LeaseOption, Op, Operand, Order, OrderBy, Query, Relation,
+};
+use raftkv_kv::store::{ApplyError, Cost, State, WorkLimit, read_snapshot, write_snapshot};
 use raftkv_log::channel::{RequestId, Writes};
 use raftkv_log::state_machine::{Entry, apply_entry};
 
@@ -118,10 +120,10 @@ fn query() -> impl Strategy<Value = Query<'static>> {
 
 fn op() -> impl Strategy<Value = Op<'static>> {
     let lease = prop_oneof![
-        2 => Just(Attach::None),
-        1 => any::<bool>().prop_map(|must_exist| Attach::Keep { must_exist }),
-        1 => Just(Attach::TtlMillis(500)),
-        1 => (1..3u64).prop_map(Attach::Lease),
+        2 => Just(LeaseOption::None),
+        1 => any::<bool>().prop_map(|must_exist| LeaseOption::Keep { must_exist }),
+        1 => Just(LeaseOption::TtlMillis(500)),
+        1 => (1..3u64).prop_map(LeaseOption::Lease),
     ];
     let by = prop_oneof![Just(i64::MAX), -3..3i64];
     prop_oneof![
@@ -212,26 +214,26 @@ fn check(state: &State, model: &Model) {
         (model.revision, model.compacted, model.clock_millis)
     );
     for revision in model.compacted..=model.revision {
-        let allowance = Allowance::new(Cost::LONG);
-        let found = state.range_at(&KeyRange::ALL, revision, &allowance).map(Result::unwrap);
+        let work_limit = WorkLimit::new(Cost::LONG);
+        let found = state.range_at(&KeyRange::ALL, revision, &work_limit).map(Result::unwrap);
         let found: Vec<_> = found
             .map(|(key, version)| (key.to_vec(), version.read().expect("the range has only keys that exist")))
             .collect();
         assert_eq!(found, model.all_at(revision), "at revision {revision}");
         for key in KEYS {
             assert_eq!(
-                state.get_at(key, revision, &allowance),
+                state.get_at(key, revision, &work_limit),
                 Ok(model.get_at(key, revision)),
                 "{key:?} at revision {revision}"
             );
         }
     }
     // The pages cover the whole range, even if an entry is larger than a page.
-    let allowance = Allowance::new(Cost::LONG);
+    let work_limit = WorkLimit::new(Cost::LONG);
     let (mut keys, mut found) = (KeyRange::ALL, Vec::new());
     loop {
         let page = state
-            .read(&Query { limit: 2, ..Query::new(keys.clone()) }, 10, &allowance)
+            .read(&Query { limit: 2, ..Query::new(keys.clone()) }, 10, &work_limit)
             .expect("the newest revision is known");
         assert!(!page.more || !page.entries.is_empty(), "a page is empty, but not the last");
         found.extend(page.entries.into_iter().map(|entry| (entry.key.to_vec(), entry.found)));
@@ -255,7 +257,7 @@ fn check(state: &State, model: &Model) {
     for (key, found) in &model.newest {
         let query = Query { keys_only: true, ..Query::new(KeyRange::One(key[..].into())) };
         let expected = state.leases().expiry(found.revisions.lease);
-        assert_eq!(state.read(&query, 10, &allowance).map(|page| page.expiry), Ok(expected), "{key:?}");
+        assert_eq!(state.read(&query, 10, &work_limit).map(|page| page.expiry), Ok(expected), "{key:?}");
     }
 }
 
@@ -282,7 +284,7 @@ proptest! {
                 apply_entry(state, &Entry::new(index, term, &writes), |given| result = Some(given)).unwrap();
                 result
             };
-            // The model has no allowance, so it cannot predict where a batch is split.
+            // The model has no work limit, so it cannot predict where a batch is split.
             let long = Command::Long(&command).encode().unwrap();
             let mut result = apply(&mut state, if matches!(step, Step::Batch(_)) { &long } else { &command });
             if result.as_ref().is_some_and(|result| result.result == Err(ApplyError::Deferred)) {

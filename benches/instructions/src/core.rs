@@ -6,7 +6,7 @@ use bytes::Bytes;
 use raft::eraftpb::{HardState, Message, MessageType, SnapshotMetadata};
 use raftkv_log::channel::{RequestId, Writes};
 use raftkv_log::cluster::{BOOTSTRAP, LogPosition};
-use raftkv_log::node::core::{Core, Start, Turn};
+use raftkv_log::node::core::{Core, Effects, Start};
 
 use super::{COMPACT_EVERY, Run, command, request};
 
@@ -67,7 +67,7 @@ impl Leader {
     fn run_until_idle(&mut self) -> u64 {
         let mut count = 0;
         loop {
-            let Turn { messages, writes, committed, .. } = self.core.turn();
+            let Effects { messages, writes, committed, .. } = self.core.handle_ready();
             if messages.is_empty() && writes.is_empty() && committed.is_empty() {
                 return count;
             }

@@ -82,7 +82,7 @@ impl SingleNode {
                     let caller = caller();
                     for n in writes.skip(client as usize).step_by(clients as usize) {
                         service
-                            .by(&caller)
+                            .session(&caller)
                             .put(&keys[(n % KEYS) as usize], &VALUE)
                             .await
                             .expect("the node accepts writes");
@@ -157,7 +157,7 @@ fn start_tasks() -> (Service, watch::Receiver<Leadership>) {
 async fn write_log(mut writer: ManualWriter) {
     loop {
         writer.work().await;
-        if !writer.turn() {
+        if !writer.iterate() {
             return;
         }
         writer.prepare_spare(false);

@@ -6,10 +6,12 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use raftkv_net::Backoff;
+
 use super::Protocol;
 use super::server::{Server, Stream};
 use super::source::{Operation, Source};
-use super::stats::{Failure, Stats, Success};
+use super::stats::{RequestError, Stats, Success};
 use super::template::Templates;
 use super::timer::Timer;
 
@@ -27,9 +29,9 @@ pub struct ConnectionContext {
 }
 
 impl ConnectionContext {
-    pub async fn connect(&self) -> Result<Stream, Failure> {
+    pub async fn connect(&self) -> Result<Stream, RequestError> {
         let connected = tokio::time::timeout(self.timeout, self.server.connect()).await;
-        connected.map_err(|_| Failure::Unreachable)?.map_err(|error| Failure::from_connect(&error))
+        connected.map_err(|_| RequestError::Unreachable)?.map_err(|error| RequestError::from_connect(&error))
     }
 
     /// Counts the outcome of an operation. Schedules a retry if the load retries failures and
@@ -40,7 +42,7 @@ impl ConnectionContext {
         operation: Operation,
         sent: Instant,
         now: Instant,
-        outcome: Result<Success, Failure>,
+        outcome: Result<Success, RequestError>,
     ) {
         self.stats.borrow_mut().record(&operation, sent, now, outcome);
         if outcome.is_err_and(|failure| !failure.is_permanent()) {
@@ -64,9 +66,9 @@ impl ConnectionContext {
     ///
     /// A failed attempt to connect counts as a failure. A connection that breaks does not: its
     /// requests in flight have been counted.
-    pub fn should_reconnect(&self, source: &mut Source, failure: Failure) -> bool {
+    pub fn should_reconnect(&self, source: &mut Source, failure: RequestError) -> bool {
         let now = Instant::now();
-        if matches!(failure, Failure::Unreachable | Failure::Exhausted) {
+        if matches!(failure, RequestError::Unreachable | RequestError::Exhausted) {
             self.stats.borrow_mut().record_failures(failure, 1, now);
         }
         let deadline = if !self.has_duration {
@@ -78,7 +80,7 @@ impl ConnectionContext {
             self.deadline(source)
         };
         if now >= deadline && self.has_duration {
-            self.stats.borrow_mut().record_failures(Failure::Unsent, source.abandon(), now);
+            self.stats.borrow_mut().record_failures(RequestError::Unsent, source.abandon(), now);
         }
         now < deadline
     }
@@ -86,22 +88,7 @@ impl ConnectionContext {
 
 /// The delay before each attempt to reconnect. It grows, so that many connections do not keep a
 /// server from starting.
-#[derive(Debug)]
-pub struct Backoff(Duration);
-
-impl Backoff {
-    const MIN: Duration = Duration::from_millis(10);
-    const MAX: Duration = Duration::from_millis(200);
-
-    pub fn new() -> Self {
-        Backoff(Self::MIN)
-    }
-
-    pub fn next(&mut self) -> Duration {
-        let longer = (self.0 * 2).min(Self::MAX);
-        std::mem::replace(&mut self.0, longer)
-    }
-}
+pub const RECONNECT_BACKOFF: Backoff = Backoff::new(Duration::from_millis(10), Duration::from_millis(200));
 
 /// A context and sources for tests: writes in a closed loop, for at most an hour.
 #[cfg(test)]
@@ -109,7 +96,7 @@ pub mod fixture {
     use super::super::Consistency;
     use super::super::keys::{Distribution, KeyChooser};
     use super::super::schedule::{Arrivals, Timeline};
-    use super::super::source::{Budget, Load};
+    use super::super::source::{Load, Remaining};
     use super::super::stats::Progress;
     use super::*;
 
@@ -136,7 +123,7 @@ pub mod fixture {
             reads_percent: 0,
             rate: None,
             arrivals: Arrivals::Fixed,
-            budget: Arc::new(Budget::new(limit)),
+            budget: Arc::new(Remaining::new(limit)),
             retry_failures: false,
             seed: 1,
         };
@@ -147,17 +134,5 @@ pub mod fixture {
     fn timeline() -> Timeline {
         let start = Instant::now();
         Timeline { start, measured_from: start, end: start + Duration::from_secs(3600) }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn backoff_doubles_up_to_its_maximum() {
-        let mut backoff = Backoff::new();
-        let delays: Vec<_> = (0..7).map(|_| backoff.next().as_millis()).collect();
-        assert_eq!(delays, [10, 20, 40, 80, 160, 200, 200]);
     }
 }

@@ -14,18 +14,18 @@ use tokio::task::{JoinSet, spawn_local};
 use tokio_util::sync::CancellationToken;
 use tracing::debug;
 
-use super::context::{Backoff, ConnectionContext};
+use super::context::{ConnectionContext, RECONNECT_BACKOFF};
 use super::response::RESPONSE_BYTES_MAX;
 use super::server::{Server, Stream};
 use super::source::{Next, Operation, OperationKind, Source};
-use super::stats::{Failure, Success};
+use super::stats::{RequestError, Success};
 
 /// HTTP/2's flow-control window.
 const WINDOW_BYTES: u32 = 16 << 20;
 
 /// Runs a client for each source. Reconnects when the connection breaks.
 pub async fn run(context: ConnectionContext, mut sources: Vec<Source>, stream: Stream) {
-    let (mut connected, mut backoff) = (Ok(stream), Backoff::new());
+    let (mut connected, mut backoff) = (Ok(stream), RECONNECT_BACKOFF);
     loop {
         let connection = match connected {
             Ok(stream) => Connection::start(stream).await,
@@ -33,17 +33,17 @@ pub async fn run(context: ConnectionContext, mut sources: Vec<Source>, stream: S
         };
         match connection {
             Ok(connection) => {
-                backoff = Backoff::new();
+                backoff.reset();
                 sources = run_clients(&context, sources, connection).await;
             }
             // Counted once for the connection, not once for each client.
             Err(failure) => context.stats.borrow_mut().record_failures(failure, 1, Instant::now()),
         }
-        sources.retain_mut(|source| context.should_reconnect(source, Failure::Broken));
+        sources.retain_mut(|source| context.should_reconnect(source, RequestError::Broken));
         if sources.is_empty() {
             return;
         }
-        tokio::time::sleep(backoff.next()).await;
+        tokio::time::sleep(backoff.next_delay()).await;
         connected = context.connect().await;
     }
 }
@@ -70,13 +70,13 @@ async fn run_client(
     context: &ConnectionContext,
     source: &mut Source,
     mut connection: Connection,
-) -> Result<(), Failure> {
+) -> Result<(), RequestError> {
     let [put, range] = ["Put", "Range"].map(|method| request_head(&context.server, method));
     let mut body = Vec::new();
     loop {
         let now = Instant::now();
         if now >= context.deadline(source) {
-            return Err(Failure::TimedOut);
+            return Err(RequestError::TimedOut);
         }
         let operation = match source.next(now) {
             Next::Send(operation) => operation,
@@ -86,7 +86,7 @@ async fn run_client(
                     () = context.timer.sleep_until(instant) => continue,
                     // The clients reconnect together, so the others wait for this client to
                     // return.
-                    () = connection.closed.cancelled() => return Err(Failure::Broken),
+                    () = connection.closed.cancelled() => return Err(RequestError::Broken),
                 }
             }
         };
@@ -95,18 +95,18 @@ async fn run_client(
         let message = Bytes::copy_from_slice(&body);
         let head = if operation.kind == OperationKind::Write { &put } else { &range };
         let call = call(&mut connection.requests, head.clone(), message, &operation);
-        let outcome = tokio::time::timeout(context.timeout, call).await.unwrap_or(Err(Failure::TimedOut));
+        let outcome = tokio::time::timeout(context.timeout, call).await.unwrap_or(Err(RequestError::TimedOut));
         let completed = Instant::now();
         context.record(source, operation, now, completed, outcome);
         match outcome {
-            Err(Failure::Broken) => return Err(Failure::Broken),
+            Err(RequestError::Broken) => return Err(RequestError::Broken),
             // No client had a response since this call began, so the server is probably gone.
-            Err(Failure::TimedOut) if connection.last_response.get() <= now => {
+            Err(RequestError::TimedOut) if connection.last_response.get() <= now => {
                 connection.closed.cancel();
-                return Err(Failure::Broken);
+                return Err(RequestError::Broken);
             }
             // The server still responds to other clients, so the connection stays open.
-            Err(Failure::TimedOut) => {}
+            Err(RequestError::TimedOut) => {}
             Ok(_) | Err(_) => connection.last_response.set(completed),
         }
     }
@@ -123,10 +123,10 @@ struct Connection {
 }
 
 impl Connection {
-    async fn start(stream: Stream) -> Result<Self, Failure> {
+    async fn start(stream: Stream) -> Result<Self, RequestError> {
         let mut builder = h2::client::Builder::new();
         builder.initial_window_size(WINDOW_BYTES).initial_connection_window_size(WINDOW_BYTES).enable_push(false);
-        let (requests, driver) = builder.handshake(stream).await.map_err(|_| Failure::Unreachable)?;
+        let (requests, driver) = builder.handshake(stream).await.map_err(|_| RequestError::Unreachable)?;
         let closed = CancellationToken::new();
         let closing = closed.clone();
         spawn_local(async move {
@@ -145,18 +145,18 @@ async fn call(
     head: Request<()>,
     message: Bytes,
     operation: &Operation,
-) -> Result<Success, Failure> {
+) -> Result<Success, RequestError> {
     // Waits if the server allows fewer concurrent streams than there are clients.
-    std::future::poll_fn(|cx| requests.poll_ready(cx)).await.map_err(|_| Failure::Broken)?;
-    let (response, mut stream) = requests.send_request(head, false).map_err(|_| Failure::Broken)?;
+    std::future::poll_fn(|cx| requests.poll_ready(cx)).await.map_err(|_| RequestError::Broken)?;
+    let (response, mut stream) = requests.send_request(head, false).map_err(|_| RequestError::Broken)?;
     stream.send_data(message, true).map_err(failure)?;
     let response = response.await.map_err(failure)?;
     if response.status() != StatusCode::OK {
-        return Err(Failure::Status(response.status().as_u16()));
+        return Err(RequestError::Status(response.status().as_u16()));
     }
     // A call that fails immediately has its status in the headers, and no trailers.
     if let Some(code) = grpc_status(response.headers())?.filter(|code| *code != 0) {
-        return Err(Failure::Grpc(code));
+        return Err(RequestError::Grpc(code));
     }
     let mut body = response.into_body();
     let mut message = Vec::new();
@@ -164,20 +164,20 @@ async fn call(
         let data = data.map_err(failure)?;
         body.flow_control().release_capacity(data.len()).map_err(failure)?;
         if message.len() + data.len() > RESPONSE_BYTES_MAX {
-            return Err(Failure::Malformed);
+            return Err(RequestError::Malformed);
         }
         message.extend_from_slice(&data);
     }
-    let trailers = body.trailers().await.map_err(failure)?.ok_or(Failure::Malformed)?;
-    match grpc_status(&trailers)?.ok_or(Failure::Malformed)? {
+    let trailers = body.trailers().await.map_err(failure)?.ok_or(RequestError::Malformed)?;
+    match grpc_status(&trailers)?.ok_or(RequestError::Malformed)? {
         0 => response_outcome(operation.kind, message),
-        code => Err(Failure::Grpc(code)),
+        code => Err(RequestError::Grpc(code)),
     }
 }
 
 /// Distinguishes a broken connection from a failed stream.
-fn failure(error: h2::Error) -> Failure {
-    if error.is_io() || error.is_go_away() { Failure::Broken } else { Failure::Reset }
+fn failure(error: h2::Error) -> RequestError {
+    if error.is_io() || error.is_go_away() { RequestError::Broken } else { RequestError::Reset }
 }
 
 /// Returns the HTTP head for a method of the KV service.
@@ -191,24 +191,24 @@ fn request_head(server: &Server, method: &str) -> Request<()> {
     request.body(()).expect("the address was valid when connecting, and a token is plain text")
 }
 
-fn grpc_status(headers: &HeaderMap) -> Result<Option<u32>, Failure> {
+fn grpc_status(headers: &HeaderMap) -> Result<Option<u32>, RequestError> {
     let Some(value) = headers.get("grpc-status") else { return Ok(None) };
     let code = value.to_str().ok().and_then(|text| text.parse().ok());
-    code.map(Some).ok_or(Failure::Malformed)
+    code.map(Some).ok_or(RequestError::Malformed)
 }
 
 /// Returns the outcome of a call from its response body: gRPC's prefix, then the message.
-fn response_outcome(kind: OperationKind, body: Vec<u8>) -> Result<Success, Failure> {
+fn response_outcome(kind: OperationKind, body: Vec<u8>) -> Result<Success, RequestError> {
     let mut message = Bytes::from(body);
     if message.len() < 5 || message.get_u8() != 0 || message.get_u32() as usize != message.len() {
-        return Err(Failure::Malformed);
+        return Err(RequestError::Malformed);
     }
     match kind {
         OperationKind::Write => Ok(Success::Written),
         OperationKind::Read => match RangeResponse::decode(message) {
             Ok(found) if found.kvs.is_empty() => Ok(Success::NotFound),
             Ok(_) => Ok(Success::Found),
-            Err(_) => Err(Failure::Malformed),
+            Err(_) => Err(RequestError::Malformed),
         },
     }
 }
@@ -260,7 +260,7 @@ mod tests {
 
     /// Runs two clients that share `operations` writes. Returns the number of successes, the
     /// failures, and the number of connections.
-    async fn run_against(scripts: Vec<Vec<Reaction>>, operations: u64) -> (u64, Vec<(Failure, u64)>, usize) {
+    async fn run_against(scripts: Vec<Vec<Reaction>>, operations: u64) -> (u64, Vec<(RequestError, u64)>, usize) {
         let body = async {
             let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
             let address = listener.local_addr().unwrap().to_string();
@@ -280,7 +280,7 @@ mod tests {
     async fn reset_stream_keeps_the_connection() {
         use Reaction::{Reset, Respond};
         let outcome = run_against(vec![vec![Respond, Reset, Respond, Reset, Reset, Respond]], 20).await;
-        assert_eq!(outcome, (17, vec![(Failure::Reset, 3)], 1));
+        assert_eq!(outcome, (17, vec![(RequestError::Reset, 3)], 1));
     }
 
     #[tokio::test]
@@ -290,14 +290,14 @@ mod tests {
         assert_eq!((successes, connections), (18, 2), "{failures:?}");
         // Either client can time out first. The other's call then breaks, or times out too.
         assert_eq!(failures.iter().map(|(_, count)| count).sum::<u64>(), 2, "{failures:?}");
-        assert!(failures.iter().any(|(failure, _)| *failure == Failure::TimedOut), "{failures:?}");
+        assert!(failures.iter().any(|(failure, _)| *failure == RequestError::TimedOut), "{failures:?}");
     }
 
     #[tokio::test]
     async fn one_timed_out_call_keeps_the_connection() {
         use Reaction::{Ignore, Respond};
         let (_, failures, connections) = run_against(vec![vec![Ignore, Respond]], 200).await;
-        assert_eq!((failures, connections), (vec![(Failure::TimedOut, 1)], 1));
+        assert_eq!((failures, connections), (vec![(RequestError::TimedOut, 1)], 1));
     }
 
     /// Returns gRPC's prefix and a message.
@@ -320,7 +320,7 @@ mod tests {
     fn invalid_response_body_is_malformed() {
         let bodies = [vec![], vec![0; 4], vec![0, 0, 0, 0, 9, 1], vec![1, 0, 0, 0, 0], response_body(&[0x12, 200])];
         for body in bodies {
-            assert_eq!(response_outcome(OperationKind::Read, body.clone()), Err(Failure::Malformed), "{body:?}");
+            assert_eq!(response_outcome(OperationKind::Read, body.clone()), Err(RequestError::Malformed), "{body:?}");
         }
     }
 
@@ -329,6 +329,6 @@ mod tests {
         let headers = |value| HeaderMap::from_iter([("grpc-status".parse().unwrap(), value)]);
         assert_eq!(grpc_status(&HeaderMap::new()), Ok(None));
         assert_eq!(grpc_status(&headers("14".parse().unwrap())), Ok(Some(14)));
-        assert_eq!(grpc_status(&headers("".parse().unwrap())), Err(Failure::Malformed));
+        assert_eq!(grpc_status(&headers("".parse().unwrap())), Err(RequestError::Malformed));
     }
 }

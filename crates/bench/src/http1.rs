@@ -15,11 +15,11 @@ use bytes::{Buf, BytesMut};
 use tokio::io::{AsyncReadExt, AsyncWrite};
 use tokio::time::{Sleep, sleep_until};
 
-use super::context::{Backoff, ConnectionContext};
+use super::context::{ConnectionContext, RECONNECT_BACKOFF};
 use super::response::Response;
 use super::server::Stream;
 use super::source::{Next, Operation, Source};
-use super::stats::Failure;
+use super::stats::RequestError;
 
 const READ_BYTES_MIN: usize = 16 << 10;
 /// No further request is added to the output while the server has this much left to read.
@@ -27,11 +27,11 @@ const UNWRITTEN_BYTES_MAX: usize = 1 << 20;
 
 /// Sends the operations of `source`. Reconnects when the connection breaks.
 pub async fn run(context: ConnectionContext, mut source: Source, stream: Stream) {
-    let (mut connected, mut backoff) = (Ok(stream), Backoff::new());
+    let (mut connected, mut backoff) = (Ok(stream), RECONNECT_BACKOFF);
     loop {
         let outcome = match connected {
             Ok(stream) => {
-                backoff = Backoff::new();
+                backoff.reset();
                 Connection::new(&context, &mut source, stream).run().await
             }
             Err(failure) => Err(failure),
@@ -40,7 +40,7 @@ pub async fn run(context: ConnectionContext, mut source: Source, stream: Stream)
         if !context.should_reconnect(&mut source, failure) {
             return;
         }
-        tokio::time::sleep(backoff.next()).await;
+        tokio::time::sleep(backoff.next_delay()).await;
         connected = context.connect().await;
     }
 }
@@ -72,7 +72,7 @@ impl<'a> Connection<'a> {
 
     /// Returns when the source is done and has all its responses. If the connection breaks first,
     /// the operations in flight fail.
-    async fn run(mut self) -> Result<(), Failure> {
+    async fn run(mut self) -> Result<(), RequestError> {
         let outcome = self.send_and_receive().await;
         if let Err(failure) = outcome {
             let now = Instant::now();
@@ -83,7 +83,7 @@ impl<'a> Connection<'a> {
         outcome
     }
 
-    async fn send_and_receive(&mut self) -> Result<(), Failure> {
+    async fn send_and_receive(&mut self) -> Result<(), RequestError> {
         let mut timeout = pin!(sleep_until((Instant::now() + self.context.timeout).into()));
         loop {
             let now = Instant::now();
@@ -92,7 +92,7 @@ impl<'a> Connection<'a> {
                 return Ok(());
             }
             if now >= self.context.deadline(self.source) {
-                return Err(Failure::TimedOut);
+                return Err(RequestError::TimedOut);
             }
             let timer = &self.context.timer;
             let due = async {
@@ -131,7 +131,7 @@ impl<'a> Connection<'a> {
     }
 
     /// Writes and reads. Is ready when input has arrived, or when a full output has room again.
-    fn poll_transfer(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Failure>> {
+    fn poll_transfer(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), RequestError>> {
         let was_full = self.unwritten() >= UNWRITTEN_BYTES_MAX;
         if let Poll::Ready(written) = self.poll_write(cx) {
             written?;
@@ -141,7 +141,7 @@ impl<'a> Connection<'a> {
         }
         self.input.reserve(READ_BYTES_MIN);
         let read_bytes = ready!(pin!(self.stream.read_buf(&mut self.input)).poll(cx))?;
-        Poll::Ready(if read_bytes == 0 { Err(Failure::Broken) } else { self.record_responses() })
+        Poll::Ready(if read_bytes == 0 { Err(RequestError::Broken) } else { self.record_responses() })
     }
 
     /// Writes as much output as the stream accepts.
@@ -160,18 +160,18 @@ impl<'a> Connection<'a> {
     }
 
     /// Records the outcome of each complete response in the input.
-    fn record_responses(&mut self) -> Result<(), Failure> {
+    fn record_responses(&mut self) -> Result<(), RequestError> {
         let now = Instant::now();
         while let Some(response) = Response::parse(&self.input)? {
             // A 1xx response precedes the final response to the same request.
             if !(100..200).contains(&response.status) {
-                let (operation, sent) = self.in_flight.pop_front().ok_or(Failure::Malformed)?;
+                let (operation, sent) = self.in_flight.pop_front().ok_or(RequestError::Malformed)?;
                 let outcome = response.outcome(self.context.protocol, operation.kind, &self.input);
                 self.context.record(self.source, operation, sent, now, outcome);
             }
             self.input.advance(response.length);
             if response.closes_connection {
-                return Err(Failure::Broken);
+                return Err(RequestError::Broken);
             }
         }
         Ok(())
@@ -179,12 +179,12 @@ impl<'a> Connection<'a> {
 
     /// Fails if the oldest request has timed out. Otherwise sets `timeout` to when it will. One
     /// timer for all requests is cheaper than one for each.
-    fn check_timeout(&self, mut timeout: Pin<&mut Sleep>) -> Result<(), Failure> {
+    fn check_timeout(&self, mut timeout: Pin<&mut Sleep>) -> Result<(), RequestError> {
         let now = Instant::now();
         let oldest_sent = self.in_flight.front().map_or(now, |(_, sent)| *sent);
         let deadline = oldest_sent + self.context.timeout;
         if now >= deadline {
-            return Err(Failure::TimedOut);
+            return Err(RequestError::TimedOut);
         }
         timeout.as_mut().reset(deadline.into());
         Ok(())

@@ -39,7 +39,7 @@ pub use self::schedule::Arrivals;
 use self::schedule::Timeline;
 pub use self::server::Authorization;
 use self::server::Server;
-use self::source::{Budget, Load};
+use self::source::{Load, Remaining};
 use self::stats::{Progress, Stats};
 pub use self::template::KEYS_MAX;
 use self::template::Templates;
@@ -166,7 +166,7 @@ fn run_load(settings: &Settings, name: &str, retry_failures: bool) -> Result<Fin
         reads_percent: settings.reads_percent,
         rate: settings.rate,
         arrivals: settings.arrivals,
-        budget: Arc::new(Budget::new(settings.stop_after)),
+        budget: Arc::new(Remaining::new(settings.stop_after)),
         retry_failures,
         seed: settings.seed,
     };

@@ -307,7 +307,7 @@ mod tests {
 
     use super::super::schedule::Timeline;
     use super::super::source::{Operation, OperationKind};
-    use super::super::stats::{Failure, Stats, Success};
+    use super::super::stats::{RequestError, Stats, Success};
     use super::*;
     use crate::{Arrivals, Consistency, Distribution};
 
@@ -334,7 +334,7 @@ mod tests {
             let mut stats = Stats::new(timeline, Arc::default());
             let write = Operation { kind: OperationKind::Write, key: 0, due: start };
             stats.record(&write, start, after(1000), Ok(Success::Written));
-            stats.record(&write, start, after(2000), Err(Failure::TimedOut));
+            stats.record(&write, start, after(2000), Err(RequestError::TimedOut));
             let settings = Settings { duration, stop_after: Some(2), ..settings() };
             measured_seconds(&settings, &FinishedLoad { stats, timeline, cpu_seconds: 0.0, reached_stop_after })
         };

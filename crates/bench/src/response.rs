@@ -3,7 +3,7 @@
 
 use super::Protocol;
 use super::source::OperationKind;
-use super::stats::{Failure, Success};
+use super::stats::{RequestError, Success};
 
 /// raftkv sends about 12 headers, and etcd's gateway a few more.
 const HEADERS_MAX: usize = 64;
@@ -23,19 +23,19 @@ pub struct Response {
 
 impl Response {
     /// Parses the response at the start of `input`. Returns `None` if more input is needed.
-    pub fn parse(input: &[u8]) -> Result<Option<Self>, Failure> {
+    pub fn parse(input: &[u8]) -> Result<Option<Self>, RequestError> {
         let mut headers = [httparse::EMPTY_HEADER; HEADERS_MAX];
         let mut head = httparse::Response::new(&mut headers);
         let head_length = match head.parse(input) {
             Ok(httparse::Status::Complete(length)) => length,
             Ok(httparse::Status::Partial) if input.len() < RESPONSE_BYTES_MAX => return Ok(None),
-            Ok(httparse::Status::Partial) | Err(_) => return Err(Failure::Malformed),
+            Ok(httparse::Status::Partial) | Err(_) => return Err(RequestError::Malformed),
         };
-        let status = head.code.ok_or(Failure::Malformed)?;
+        let status = head.code.ok_or(RequestError::Malformed)?;
         let (mut content_length, mut chunked, mut closes_connection) = (None, false, head.version == Some(0));
         for header in head.headers.iter() {
             if header.name.eq_ignore_ascii_case("content-length") {
-                content_length = Some(parse_decimal(header.value).ok_or(Failure::Malformed)?);
+                content_length = Some(parse_decimal(header.value).ok_or(RequestError::Malformed)?);
             } else if header.name.eq_ignore_ascii_case("transfer-encoding") {
                 chunked = header.value.eq_ignore_ascii_case(b"chunked");
             } else if header.name.eq_ignore_ascii_case("connection") {
@@ -48,7 +48,7 @@ impl Response {
             _ if chunked => chunked_length(body)?,
             (_, Some(length)) if length <= RESPONSE_BYTES_MAX => (body.len() >= length).then_some(length),
             // Too large, or a body that ends with the connection, which no supported server sends.
-            (_, Some(_) | None) => return Err(Failure::Malformed),
+            (_, Some(_) | None) => return Err(RequestError::Malformed),
         };
         Ok(body_length.map(|length| Response {
             status,
@@ -60,7 +60,7 @@ impl Response {
 
     /// Returns the outcome of the operation that this response is for. `input` is the buffer that
     /// was parsed.
-    pub fn outcome(&self, protocol: Protocol, kind: OperationKind, input: &[u8]) -> Result<Success, Failure> {
+    pub fn outcome(&self, protocol: Protocol, kind: OperationKind, input: &[u8]) -> Result<Success, RequestError> {
         use OperationKind::{Read, Write};
         match (protocol, kind, self.status) {
             (Protocol::Http, Write, 204) | (Protocol::Plain, Write, 200..300) => Ok(Success::Written),
@@ -69,29 +69,30 @@ impl Response {
             (Protocol::EtcdJson, Write, 200) => Ok(Success::Written),
             (Protocol::EtcdJson, Read, 200) if has_kvs(&input[self.body_start..self.length]) => Ok(Success::Found),
             (Protocol::EtcdJson, Read, 200) => Ok(Success::NotFound),
-            (_, _, status) => Err(Failure::Status(status)),
+            (_, _, status) => Err(RequestError::Status(status)),
         }
     }
 }
 
 /// Returns the length of a chunked body, or `None` if more input is needed.
-fn chunked_length(body: &[u8]) -> Result<Option<usize>, Failure> {
+fn chunked_length(body: &[u8]) -> Result<Option<usize>, RequestError> {
     let mut chunk_start = 0;
     loop {
         let (data_start, size) = match httparse::parse_chunk_size(&body[chunk_start..]) {
             Ok(httparse::Status::Complete(chunk)) => chunk,
             Ok(httparse::Status::Partial) if body.len() < RESPONSE_BYTES_MAX => return Ok(None),
-            Ok(httparse::Status::Partial) | Err(_) => return Err(Failure::Malformed),
+            Ok(httparse::Status::Partial) | Err(_) => return Err(RequestError::Malformed),
         };
-        let size = usize::try_from(size).ok().filter(|size| *size <= RESPONSE_BYTES_MAX).ok_or(Failure::Malformed)?;
+        let size =
+            usize::try_from(size).ok().filter(|size| *size <= RESPONSE_BYTES_MAX).ok_or(RequestError::Malformed)?;
         // An empty chunk ends the body. No supported server sends trailers after it.
         let data_end = chunk_start + data_start + size;
         match body.get(data_end..data_end + 2) {
-            None if data_end > RESPONSE_BYTES_MAX => return Err(Failure::Malformed),
+            None if data_end > RESPONSE_BYTES_MAX => return Err(RequestError::Malformed),
             None => return Ok(None),
             Some(b"\r\n") if size == 0 => return Ok(Some(data_end + 2)),
             Some(b"\r\n") => chunk_start = data_end + 2,
-            Some(_) => return Err(Failure::Malformed),
+            Some(_) => return Err(RequestError::Malformed),
         }
     }
 }
@@ -151,7 +152,7 @@ mod tests {
             "HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n1\r\nabc",
             "HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\nffffffffffffffff\r\n",
         ] {
-            assert_eq!(Response::parse(text.as_bytes()), Err(Failure::Malformed), "{text}");
+            assert_eq!(Response::parse(text.as_bytes()), Err(RequestError::Malformed), "{text}");
         }
     }
 
@@ -160,7 +161,7 @@ mod tests {
         let endless = |start: &str| [start.as_bytes(), &vec![b'x'; RESPONSE_BYTES_MAX]].concat();
         let head = "HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n";
         for start in ["HTTP/1.1 200 OK\r\nA: ".to_owned(), format!("{head}1;"), format!("{head}1\r\na\r\n2;")] {
-            assert_eq!(Response::parse(&endless(&start)), Err(Failure::Malformed), "{start}");
+            assert_eq!(Response::parse(&endless(&start)), Err(RequestError::Malformed), "{start}");
             assert_eq!(Response::parse(&endless(&start)[..1000]), Ok(None), "{start}");
         }
     }
@@ -174,13 +175,13 @@ mod tests {
             response.outcome(protocol, kind, body)
         };
         assert_eq!(outcome(Protocol::Http, Write, 204, false), Ok(Success::Written));
-        assert_eq!(outcome(Protocol::Http, Write, 200, false), Err(Failure::Status(200)));
-        assert_eq!(outcome(Protocol::Http, Write, 404, false), Err(Failure::Status(404)));
+        assert_eq!(outcome(Protocol::Http, Write, 200, false), Err(RequestError::Status(200)));
+        assert_eq!(outcome(Protocol::Http, Write, 404, false), Err(RequestError::Status(404)));
         assert_eq!(outcome(Protocol::Http, Read, 404, false), Ok(Success::NotFound));
-        assert_eq!(outcome(Protocol::Plain, Read, 404, false), Err(Failure::Status(404)));
+        assert_eq!(outcome(Protocol::Plain, Read, 404, false), Err(RequestError::Status(404)));
         assert_eq!(outcome(Protocol::Plain, Write, 201, false), Ok(Success::Written));
         assert_eq!(outcome(Protocol::EtcdJson, Read, 200, true), Ok(Success::Found));
         assert_eq!(outcome(Protocol::EtcdJson, Read, 200, false), Ok(Success::NotFound));
-        assert_eq!(outcome(Protocol::EtcdJson, Write, 503, false), Err(Failure::Status(503)));
+        assert_eq!(outcome(Protocol::EtcdJson, Write, 503, false), Err(RequestError::Status(503)));
     }
 }

@@ -57,7 +57,7 @@ pub struct Load {
     /// Requests per second over all sources. `None` selects a closed loop.
     pub rate: Option<f64>,
     pub arrivals: Arrivals,
-    pub budget: Arc<Budget>,
+    pub budget: Arc<Remaining>,
     /// Whether a source sends failed operations again. A preload needs this to write every key.
     pub retry_failures: bool,
     pub seed: u64,
@@ -139,15 +139,15 @@ impl Source {
 
 /// The number of operations that a run may still send after its warm-up.
 #[derive(Debug)]
-pub struct Budget {
+pub struct Remaining {
     /// `None` if the number is not limited.
     limit: Option<u64>,
     taken: AtomicU64,
 }
 
-impl Budget {
+impl Remaining {
     pub fn new(limit: Option<u64>) -> Self {
-        Budget { limit, taken: AtomicU64::new(0) }
+        Remaining { limit, taken: AtomicU64::new(0) }
     }
 
     /// Returns how many of `wanted` operations may be sent.
@@ -172,7 +172,7 @@ mod tests {
 
     fn load(rate: Option<f64>, arrivals: Arrivals, limit: Option<u64>) -> Load {
         let keys = KeyChooser::new(Distribution::Sequential, 1000);
-        let budget = Arc::new(Budget::new(limit));
+        let budget = Arc::new(Remaining::new(limit));
         Load { keys, reads_percent: 25, rate, arrivals, budget, retry_failures: false, seed: 1 }
     }
 

@@ -24,7 +24,7 @@ pub struct Stats {
     pub send_delays: Histogram<u64>,
     /// Reads that found no key.
     pub not_found: u64,
-    pub failures: BTreeMap<Failure, u64>,
+    pub failures: BTreeMap<RequestError, u64>,
     /// Successes in each second after the warm-up.
     pub successes_by_second: Vec<u64>,
     pub last_success: Option<Instant>,
@@ -45,7 +45,7 @@ pub enum Success {
 
 /// Why an operation or an attempt to connect failed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, thiserror::Error)]
-pub enum Failure {
+pub enum RequestError {
     #[error("status {0}")]
     Status(u16),
     #[error("grpc-status {0}")]
@@ -91,7 +91,13 @@ impl Stats {
     }
 
     /// Counts the outcome of an operation, unless the operation was due in the warm-up.
-    pub fn record(&mut self, operation: &Operation, sent: Instant, now: Instant, outcome: Result<Success, Failure>) {
+    pub fn record(
+        &mut self,
+        operation: &Operation,
+        sent: Instant,
+        now: Instant,
+        outcome: Result<Success, RequestError>,
+    ) {
         let counter = if outcome.is_ok() { &self.progress.done } else { &self.progress.failed };
         counter.fetch_add(1, Ordering::Relaxed);
         match outcome {
@@ -102,7 +108,7 @@ impl Stats {
     }
 
     /// Counts failures that belong to no operation that was sent, unless they occur in the warm-up.
-    pub fn record_failures(&mut self, failure: Failure, count: u64, now: Instant) {
+    pub fn record_failures(&mut self, failure: RequestError, count: u64, now: Instant) {
         self.progress.failed.fetch_add(count, Ordering::Relaxed);
         if count > 0 && now >= self.timeline.measured_from {
             self.count_failures(failure, count, now);
@@ -126,7 +132,7 @@ impl Stats {
         self.successes_by_second[second] += 1;
     }
 
-    fn count_failures(&mut self, failure: Failure, count: u64, now: Instant) {
+    fn count_failures(&mut self, failure: RequestError, count: u64, now: Instant) {
         *self.failures.entry(failure).or_default() += count;
         self.last_outcome = self.last_outcome.max(Some(now));
     }
@@ -163,31 +169,31 @@ fn nanos(duration: Duration) -> u64 {
     duration.as_nanos().try_into().unwrap_or(u64::MAX)
 }
 
-impl From<io::Error> for Failure {
+impl From<io::Error> for RequestError {
     /// Converts an error of an established connection.
     fn from(error: io::Error) -> Self {
-        Failure::from_local_limit(&error).unwrap_or(Failure::Broken)
+        RequestError::from_local_limit(&error).unwrap_or(RequestError::Broken)
     }
 }
 
-impl Failure {
+impl RequestError {
     pub fn from_connect(error: &io::Error) -> Self {
-        Failure::from_local_limit(error).unwrap_or(Failure::Unreachable)
+        RequestError::from_local_limit(error).unwrap_or(RequestError::Unreachable)
     }
 
     /// Returns `Exhausted` if the error comes from a limit of this machine, not from the server.
     fn from_local_limit(error: &io::Error) -> Option<Self> {
         let local = [Errno::MFILE, Errno::NFILE, Errno::ADDRNOTAVAIL, Errno::NOBUFS, Errno::NOMEM];
-        Errno::from_io_error(error).is_some_and(|errno| local.contains(&errno)).then_some(Failure::Exhausted)
+        Errno::from_io_error(error).is_some_and(|errno| local.contains(&errno)).then_some(RequestError::Exhausted)
     }
 
     /// Returns whether the same request would fail again, because the request itself is invalid.
     pub fn is_permanent(self) -> bool {
         match self {
-            Failure::Status(408 | 429) => false,
-            Failure::Status(status) => (400..500).contains(&status),
+            RequestError::Status(408 | 429) => false,
+            RequestError::Status(status) => (400..500).contains(&status),
             // INVALID_ARGUMENT, UNIMPLEMENTED, UNAUTHENTICATED.
-            Failure::Grpc(code) => matches!(code, 3 | 12 | 16),
+            RequestError::Grpc(code) => matches!(code, 3 | 12 | 16),
             _ => false,
         }
     }
@@ -200,10 +206,10 @@ mod tests {
     #[test]
     fn io_error_from_local_limit_is_exhausted() {
         let error = |errno: Errno| io::Error::from_raw_os_error(errno.raw_os_error());
-        assert_eq!(Failure::from_connect(&error(Errno::MFILE)), Failure::Exhausted);
-        assert_eq!(Failure::from(error(Errno::ADDRNOTAVAIL)), Failure::Exhausted);
-        assert_eq!(Failure::from_connect(&error(Errno::CONNREFUSED)), Failure::Unreachable);
-        assert_eq!(Failure::from(error(Errno::CONNRESET)), Failure::Broken);
+        assert_eq!(RequestError::from_connect(&error(Errno::MFILE)), RequestError::Exhausted);
+        assert_eq!(RequestError::from(error(Errno::ADDRNOTAVAIL)), RequestError::Exhausted);
+        assert_eq!(RequestError::from_connect(&error(Errno::CONNREFUSED)), RequestError::Unreachable);
+        assert_eq!(RequestError::from(error(Errno::CONNRESET)), RequestError::Broken);
     }
 
     #[test]
@@ -216,20 +222,20 @@ mod tests {
         let write = |due| Operation { kind: OperationKind::Write, key: 0, due };
         let read = |due| Operation { kind: OperationKind::Read, ..write(due) };
         stats.record(&write(after(900)), after(900), after(1100), Ok(Success::Written));
-        stats.record(&write(after(900)), after(900), after(1100), Err(Failure::Status(503)));
+        stats.record(&write(after(900)), after(900), after(1100), Err(RequestError::Status(503)));
         // Sent 200 ms after its due time, so its latency is 300 ms.
         stats.record(&write(after(1000)), after(1200), after(1300), Ok(Success::Written));
         let mut other = Stats::new(timeline, progress.clone());
         other.record(&read(after(2900)), after(2900), after(3100), Ok(Success::NotFound));
-        other.record(&read(after(2900)), after(2900), after(3100), Err(Failure::Status(503)));
-        other.record_failures(Failure::Unreachable, 5, after(999));
-        other.record_failures(Failure::Unreachable, 2, after(3200));
+        other.record(&read(after(2900)), after(2900), after(3100), Err(RequestError::Status(503)));
+        other.record_failures(RequestError::Unreachable, 5, after(999));
+        other.record_failures(RequestError::Unreachable, 2, after(3200));
         stats.merge(&other);
 
         assert_eq!((stats.writes.len(), stats.reads.len(), stats.not_found), (1, 1, 1));
         assert!(stats.writes.equivalent(stats.writes.max(), 300_000_000), "{}", stats.writes.max());
         assert!(stats.send_delays.equivalent(stats.send_delays.max(), 200_000_000), "{}", stats.send_delays.max());
-        assert_eq!(stats.failures, BTreeMap::from([(Failure::Status(503), 1), (Failure::Unreachable, 2)]));
+        assert_eq!(stats.failures, BTreeMap::from([(RequestError::Status(503), 1), (RequestError::Unreachable, 2)]));
         assert_eq!((stats.successes_by_second, stats.last_success), (vec![1, 0, 1], Some(after(3100))));
         assert_eq!(stats.last_outcome, Some(after(3200)), "the last outcome is a failure");
         assert_eq!((progress.done.load(Ordering::Relaxed), progress.failed.load(Ordering::Relaxed)), (3, 9));

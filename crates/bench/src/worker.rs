@@ -10,7 +10,7 @@ use super::context::ConnectionContext;
 use super::schedule::Timeline;
 use super::server::{Server, Stream};
 use super::source::{Load, Source};
-use super::stats::{Failure, Progress, Stats};
+use super::stats::{Progress, RequestError, Stats};
 use super::template::Templates;
 use super::timer::Timer;
 use super::{Error, Protocol, Settings, etcd, http1};
@@ -59,9 +59,9 @@ impl Worker {
             let (server, _) = self.server(connection);
             let unreachable = |why: String| Error::Unreachable { endpoint: server.address.clone(), why };
             let connected = tokio::time::timeout(self.settings.timeout, server.connect()).await;
-            let stream = connected.map_err(|_| unreachable(Failure::TimedOut.to_string()))?.map_err(|error| {
-                match Failure::from_connect(&error) {
-                    Failure::Exhausted => unreachable(format!("{}: {error}", Failure::Exhausted)),
+            let stream = connected.map_err(|_| unreachable(RequestError::TimedOut.to_string()))?.map_err(|error| {
+                match RequestError::from_connect(&error) {
+                    RequestError::Exhausted => unreachable(format!("{}: {error}", RequestError::Exhausted)),
                     _ => unreachable(raftkv_tls::explain(&error).unwrap_or_else(|| error.to_string())),
                 }
             })?;

@@ -124,7 +124,7 @@ pub enum Command<'a> {
     Bump {
         revision: u64,
     },
-    /// Runs an encoded command with the largest allowance, [`Cost::LONG`](crate::store::Cost::LONG).
+    /// Runs an encoded command with the largest work limit, [`Cost::LONG`](crate::store::Cost::LONG).
     ///
     /// A member proposes only one at a time, so that ordinary commands never wait behind many.
     Long(#[serde(with = "serde_bytes")] &'a [u8]),
@@ -212,7 +212,7 @@ pub enum Op<'a> {
         /// `None` keeps the value, which must exist.
         #[serde(borrow, with = "serde_bytes")]
         value: Option<Cow<'a, [u8]>>,
-        lease: Attach,
+        lease: LeaseOption,
         /// Return the previous version.
         prev: bool,
     },
@@ -254,7 +254,7 @@ impl Op<'_> {
 
 /// The lease of a key that is written.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Attach {
+pub enum LeaseOption {
     /// Detaches the key from its lease.
     None,
     /// Keeps the lease that the key has. With `must_exist`, a missing key is rejected.
@@ -525,14 +525,19 @@ mod tests {
             Operand::Lease(lease),
         ];
         assert_eq!(numbers(operands), [0, 1, 2, 3, 4]);
-        let leases = [Attach::None, Attach::Keep { must_exist: true }, Attach::Lease(lease), Attach::TtlMillis(5)];
+        let leases = [
+            LeaseOption::None,
+            LeaseOption::Keep { must_exist: true },
+            LeaseOption::Lease(lease),
+            LeaseOption::TtlMillis(5),
+        ];
         assert_eq!(numbers(leases), [0, 1, 2, 3]);
         let ranges = [KeyRange::One(text("a")), KeyRange::ALL, KeyRange::Span { start: text("a"), end: None }];
         assert_eq!(numbers(ranges), [0, 1, 2]);
         let orders = [OrderBy::Key, OrderBy::Value, OrderBy::CreateRevision, OrderBy::ModRevision, OrderBy::Version];
         assert_eq!(numbers(orders), [0, 1, 2, 3, 4]);
         let ops = [
-            Op::Put { key: text("k"), value: None, lease: Attach::None, prev: true },
+            Op::Put { key: text("k"), value: None, lease: LeaseOption::None, prev: true },
             Op::Delete { keys: KeyRange::ALL, prev: false },
             Op::Get(Query::new(KeyRange::ALL)),
             Op::Add { key: text("n"), by: -1 },

@@ -6,7 +6,7 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::state::State;
 use super::{read_snapshot, write_snapshot};
-use crate::command::{Access, Attach, AuthChange, Block, Bounds, Command, Identity, KeyRange, Op, Proof, ROOT};
+use crate::command::{Access, AuthChange, Block, Bounds, Command, Identity, KeyRange, LeaseOption, Op, Proof, ROOT};
 
 /// Decodes `bytes` as a command, which must encode to the same bytes. Then applies commands made
 /// from `bytes` to two replicas. Both must have the same state, which must survive a snapshot.
@@ -28,7 +28,7 @@ fn state(u: &mut Unstructured<'_>) -> Result<State> {
         let command = match kind % 12 {
             0 | 1 => Command::Put { key, value: bytes },
             2 => {
-                let (value, lease) = (Some(bytes.into()), Attach::TtlMillis(number));
+                let (value, lease) = (Some(bytes.into()), LeaseOption::TtlMillis(number));
                 let put = Op::Put { key: key.into(), value, lease, prev: true };
                 let delete = Op::Delete { keys: KeyRange::Prefix(bytes.into()), prev: false };
                 Command::Txn(vec![Block { then: vec![put, delete], ..Block::default() }])
@@ -128,7 +128,7 @@ pub fn seeds() -> [Vec<Vec<u8>>; 2] {
     let mut state = State::bootstrapped(1);
     let put = Command::Put { key: b"key", value: b"value" }.encode().expect("the command is small");
     let (key, value) = (b"k"[..].into(), Some(b"v"[..].into()));
-    let put_with_ttl = Op::Put { key, value, lease: Attach::TtlMillis(9), prev: false };
+    let put_with_ttl = Op::Put { key, value, lease: LeaseOption::TtlMillis(9), prev: false };
     let txn = Command::Txn(vec![Block { then: vec![put_with_ttl], ..Block::default() }])
         .encode()
         .expect("the command is small");

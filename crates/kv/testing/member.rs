@@ -42,7 +42,7 @@ impl Member {
     }
 
     pub fn session(&self) -> Session<'_> {
-        self.service.by(&self.caller)
+        self.service.session(&self.caller)
     }
 
     /// Applies a command that another member proposed.

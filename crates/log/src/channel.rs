@@ -282,7 +282,7 @@ pub struct CommitSender<A> {
 }
 
 impl<A> CommitSender<A> {
-    /// Sends the commits of one turn. Fails if the service has ended.
+    /// Sends the commits of one iteration. Fails if the service has ended.
     pub fn publish(&self, commits: Vec<Commit<A>>) -> Result<(), ServiceGone> {
         let size = commits.iter().map(Commit::size_bytes).sum();
         self.progress.backlog_bytes.fetch_add(size, Ordering::Relaxed);

@@ -102,7 +102,6 @@
 #![cfg_attr(not(any(test, feature = "testing")), warn(missing_docs, unnameable_types, clippy::missing_errors_doc))]
 #![warn(clippy::disallowed_types)]
 
-pub mod blocking;
 pub mod discovery;
 pub mod metrics;
 pub mod status;

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use mlua::{Error, Function, HookTriggers, Lua, LuaOptions, LuaString, StdLib, Table, Value, VmState};
 
 use crate::library;
-use crate::limits::{Budget, Deadline, Failure, Limits, check_deadline};
+use crate::limits::{Deadline, OutputLimit, ScriptError, ScriptLimits, check_deadline};
 use crate::reply::{self, Reply};
 use crate::script::Script;
 
@@ -39,9 +39,9 @@ impl Interpreter {
         script: &Script,
         keys: &[Bytes],
         arguments: &[Bytes],
-        limits: Limits,
+        limits: ScriptLimits,
         call: &mut dyn FnMut(Vec<Bytes>) -> Reply,
-    ) -> Result<Reply, Failure> {
+    ) -> Result<Reply, ScriptError> {
         let state = self.state.take().map_or_else(State::new, Ok)?;
         // A limit can interrupt the library anywhere, so the state is dropped in that case.
         let result = state.run(script, keys, arguments, limits, call)?;
@@ -49,7 +49,7 @@ impl Interpreter {
             state.lua.gc_collect()?;
         }
         self.state = Some(state);
-        result.map_err(Failure::Error)
+        result.map_err(ScriptError::Error)
     }
 }
 
@@ -82,7 +82,7 @@ impl State {
         script: &Script,
         keys: &[Bytes],
         arguments: &[Bytes],
-        limits: Limits,
+        limits: ScriptLimits,
         call: &mut dyn FnMut(Vec<Bytes>) -> Reply,
     ) -> mlua::Result<Result<Reply, String>> {
         let lua = &self.lua;
@@ -90,7 +90,7 @@ impl State {
             Some(deadline) => lua.set_app_data(Deadline(deadline)),
             None => lua.remove_app_data(),
         };
-        let mut commands_budget = Budget(limits.memory_bytes);
+        let mut commands_budget = OutputLimit(limits.memory_bytes);
         let (status, value, line): (LuaString, Value, Option<usize>) = lua.scope(|scope| {
             let execute = scope.create_function_mut(|lua, words: Table| {
                 let words = words.sequence_values().map(|word| reply::copy(&word?, &mut commands_budget));
@@ -104,7 +104,7 @@ impl State {
             result
         })?;
 
-        let mut budget = Budget(limits.memory_bytes);
+        let mut budget = OutputLimit(limits.memory_bytes);
         match (&*status.as_bytes(), value) {
             (b"returned", value) => Ok(Ok(reply::from_lua(lua, &value, 0, &mut budget)?)),
             (b"failed", Value::String(message)) => {
@@ -112,7 +112,7 @@ impl State {
                 Ok(Err(format!("{} script: {}{place}", reply::copy_line(&message, &mut budget)?, script.sha1())))
             }
             (_, Value::Error(error)) => Err(*error),
-            _ => Err(Error::external(Failure::MemoryLimit)),
+            _ => Err(Error::external(ScriptError::MemoryLimit)),
         }
     }
 

@@ -1,6 +1,6 @@
 //! A sandbox that runs the Lua scripts of Redis clients.
 //!
-//! [`Script::compile`] checks a script, and an [`Interpreter`] runs it within [`Limits`]. The
+//! [`Script::compile`] checks a script, and an [`Interpreter`] runs it within [`ScriptLimits`]. The
 //! caller executes the commands of `redis.call`.
 //!
 //! # Differences from Redis
@@ -41,6 +41,6 @@ mod script;
 mod tests;
 
 pub use interpreter::Interpreter;
-pub use limits::{Failure, Limits};
+pub use limits::{ScriptError, ScriptLimits};
 pub use reply::Reply;
 pub use script::Script;

@@ -6,7 +6,7 @@ use mlua::{Error, Lua, Result};
 
 /// What one run may use.
 #[derive(Clone, Copy, Debug)]
-pub struct Limits {
+pub struct ScriptLimits {
     pub time: Duration,
     /// Bounds three amounts separately: the Lua heap, the arguments of all commands, and the reply.
     pub memory_bytes: usize,
@@ -14,7 +14,7 @@ pub struct Limits {
 
 /// Why a script ended without a reply.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Failure {
+pub enum ScriptError {
     /// An uncaught error of Lua or `redis.call`, starting with its code.
     #[error("{0}")]
     Error(String),
@@ -24,7 +24,7 @@ pub enum Failure {
     MemoryLimit,
 }
 
-impl From<Error> for Failure {
+impl From<Error> for ScriptError {
     fn from(error: Error) -> Self {
         match error {
             Error::CallbackError { cause, .. } => Self::from((*cause).clone()),
@@ -44,17 +44,17 @@ pub struct Deadline(pub Instant);
 
 pub fn check_deadline(lua: &Lua) -> Result<()> {
     match lua.app_data_ref::<Deadline>() {
-        Some(deadline) if Instant::now() >= deadline.0 => Err(Error::external(Failure::TimeLimit)),
+        Some(deadline) if Instant::now() >= deadline.0 => Err(Error::external(ScriptError::TimeLimit)),
         _ => Ok(()),
     }
 }
 
 /// The bytes that may still be copied out of Lua, where many values can share one string or table.
-pub struct Budget(pub usize);
+pub struct OutputLimit(pub usize);
 
-impl Budget {
+impl OutputLimit {
     pub fn spend(&mut self, size_bytes: usize) -> Result<()> {
-        self.0 = self.0.checked_sub(size_bytes).ok_or_else(|| Error::external(Failure::MemoryLimit))?;
+        self.0 = self.0.checked_sub(size_bytes).ok_or_else(|| Error::external(ScriptError::MemoryLimit))?;
         Ok(())
     }
 }

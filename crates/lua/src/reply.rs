@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use mlua::{Error, Lua, LuaString, Result, Value};
 
-use crate::limits::{Budget, Failure, check_deadline, one_line};
+use crate::limits::{OutputLimit, ScriptError, check_deadline, one_line};
 
 /// The nesting of a script's reply. It also ends the conversion of a cyclic table.
 pub const DEPTH_MAX: usize = 64;
@@ -37,7 +37,7 @@ pub fn to_lua(lua: &Lua, reply: Reply) -> Result<Value> {
     })
 }
 
-pub fn from_lua(lua: &Lua, value: &Value, depth: usize, budget: &mut Budget) -> Result<Reply> {
+pub fn from_lua(lua: &Lua, value: &Value, depth: usize, budget: &mut OutputLimit) -> Result<Reply> {
     check_deadline(lua)?;
     budget.spend(size_of::<Reply>())?;
     Ok(match value {
@@ -48,7 +48,7 @@ pub fn from_lua(lua: &Lua, value: &Value, depth: usize, budget: &mut Budget) -> 
         Value::Number(_) => Reply::Integer(i64::MIN),
         Value::String(text) => Reply::Bulk(copy(text, budget)?),
         Value::Table(_) if depth == DEPTH_MAX => {
-            return Err(Error::external(Failure::Error("ERR reached lua stack limit".to_owned())));
+            return Err(Error::external(ScriptError::Error("ERR reached lua stack limit".to_owned())));
         }
         Value::Table(table) => match (table.raw_get("err")?, table.raw_get("ok")?) {
             (Value::String(text), _) => Reply::Error(copy_line(&text, budget)?),
@@ -62,13 +62,13 @@ pub fn from_lua(lua: &Lua, value: &Value, depth: usize, budget: &mut Budget) -> 
     })
 }
 
-pub fn copy(text: &LuaString, budget: &mut Budget) -> Result<Bytes> {
+pub fn copy(text: &LuaString, budget: &mut OutputLimit) -> Result<Bytes> {
     let bytes = text.as_bytes();
     budget.spend(bytes.len())?;
     Ok(Bytes::copy_from_slice(&bytes))
 }
 
-pub fn copy_line(text: &LuaString, budget: &mut Budget) -> Result<String> {
+pub fn copy_line(text: &LuaString, budget: &mut OutputLimit) -> Result<String> {
     // An invalid byte becomes a replacement character of three bytes.
     budget.spend(text.as_bytes().len().saturating_mul(3))?;
     Ok(one_line(&text.to_string_lossy()))

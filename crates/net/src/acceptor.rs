@@ -3,9 +3,8 @@
 
 use std::io;
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
-use std::sync::{Arc, Mutex};
-use std::time::{Duration, Instant};
 
 use prometheus_client::metrics::gauge::Gauge;
 use raftkv_tls::Port;
@@ -16,22 +15,21 @@ use tracing::{debug, warn};
 
 use super::connection::{Connection, Stream};
 use super::encrypted::{Encrypted, HANDSHAKE_MEMORY_BYTES};
-use super::limits::Limits;
-use super::protocol::{Protocol, Refusal};
+use super::limits::PortLimits;
+use super::log_throttle::LogThrottle;
+use super::protocol::{ConnectionRejection, Protocol};
 use super::socket::Socket;
 use super::tls::Tls;
 
 /// The first byte of a TLS connection: the record type of a handshake message.
 pub const TLS_FIRST_BYTE: u8 = 0x16;
 
-/// A port logs one warning about rejected connections in this time, so that strangers cannot flood the log.
-const WARNING_INTERVAL: Duration = Duration::from_secs(5);
-
 /// What the connections of one port share until their protocol takes over.
 pub struct Acceptor {
     tls: Tls,
-    limits: Limits,
-    warned_at: Mutex<Option<Instant>>,
+    limits: PortLimits,
+    /// Unauthenticated clients must not flood the log.
+    log_throttle: LogThrottle,
 }
 
 /// Counts a plain connection on a port with TLS, until it is dropped.
@@ -44,8 +42,8 @@ impl Drop for Counted {
 }
 
 impl Acceptor {
-    pub fn new(tls: Tls, limits: Limits) -> Self {
-        Acceptor { tls, limits, warned_at: Mutex::default() }
+    pub fn new(tls: Tls, limits: PortLimits) -> Self {
+        Acceptor { tls, limits, log_throttle: LogThrottle::default() }
     }
 
     /// Returns the connection for the protocol, or `None` if it was closed.
@@ -78,7 +76,7 @@ impl Acceptor {
                     Port::Client | Port::Redis => "it sent plain text, and the port requires TLS",
                 };
                 self.warn(P::PORT, from, why);
-                Box::pin(protocol.clone().reject(connection(plain), Refusal::NeedsTls)).await;
+                Box::pin(protocol.clone().reject(connection(plain), ConnectionRejection::NeedsTls)).await;
             }
             Err(error) => match raftkv_tls::explain(&error) {
                 Some(why) => self.warn(P::PORT, from, &why),
@@ -112,9 +110,7 @@ impl Acceptor {
     }
 
     fn warn(&self, port: Port, from: SocketAddr, why: &str) {
-        let mut warned_at = self.warned_at.lock().expect("no holder of the lock panics");
-        if warned_at.is_none_or(|then| then.elapsed() >= WARNING_INTERVAL) {
-            *warned_at = Some(Instant::now());
+        if self.log_throttle.is_due() {
             warn!(%from, "rejected a connection to the {} port: {why}", name(port));
         }
     }

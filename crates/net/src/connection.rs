@@ -16,7 +16,7 @@ use tokio::time::timeout;
 use tracing::debug;
 
 use super::encrypted::{self, Encrypted};
-use super::limits::Limits;
+use super::limits::PortLimits;
 use super::socket::Socket;
 
 /// Bytes that [`Connection::read_ahead`] reads per call. Most first requests are smaller.
@@ -72,7 +72,7 @@ impl Connection {
     }
 
     pub(crate) fn dialed(stream: Stream) -> Self {
-        Connection::new(stream, Limits::default().linger_timeout, Arc::default())
+        Connection::new(stream, PortLimits::default().linger_timeout, Arc::default())
     }
 
     pub(crate) fn new(stream: Stream, linger_timeout: Duration, is_authenticated: Arc<AtomicBool>) -> Self {
@@ -232,7 +232,7 @@ impl AsyncWrite for Connection {
 }
 
 pub(crate) async fn dial(address: SocketAddr) -> io::Result<Socket> {
-    Ok(Socket::new(TcpStream::connect(address).await?, Limits::default().write_timeout))
+    Ok(Socket::new(TcpStream::connect(address).await?, PortLimits::default().write_timeout))
 }
 
 /// Converts an IPv4-mapped address, such as `::ffff:127.0.0.1`, to IPv4.

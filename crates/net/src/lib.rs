@@ -1,14 +1,21 @@
 //! TCP and TLS listeners and connections for raftkv's client and peer ports.
 //!
-//! [`bind()`] opens a port. [`serve()`] accepts connections within [`Limits`], performs the [`Tls`]
+//! [`bind()`] opens a port. [`serve()`] accepts connections within [`PortLimits`], performs the [`Tls`]
 //! handshake if the port has one, and passes each connection to a [`Protocol`]. A protocol sees only
 //! a [`Connection`], not the underlying transport.
+//!
+//! The crate also has the tools that all network code shares: [`Backoff`], [`LogThrottle`] and
+//! [`blocking`].
 
 mod acceptor;
+mod authority;
+mod backoff;
 mod bind;
+pub mod blocking;
 mod connection;
 mod encrypted;
 mod limits;
+mod log_throttle;
 mod protocol;
 mod serve;
 mod socket;
@@ -18,9 +25,12 @@ mod unauthenticated;
 pub use raftkv_tls::{Port, explain};
 
 pub use self::acceptor::TLS_FIRST_BYTE;
+pub use self::authority::AuthorityFilter;
+pub use self::backoff::Backoff;
 pub use self::bind::{RETRY_INTERVAL, RETRY_TIMEOUT, bind, bind_all, bind_when_available, duplicate};
 pub use self::connection::Connection;
-pub use self::limits::Limits;
-pub use self::protocol::{Protocol, Refusal};
+pub use self::limits::PortLimits;
+pub use self::log_throttle::LogThrottle;
+pub use self::protocol::{ConnectionRejection, Protocol};
 pub use self::serve::serve;
 pub use self::tls::{DialError, PlainConnections, Tls};

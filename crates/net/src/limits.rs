@@ -4,7 +4,7 @@ use std::time::Duration;
 
 /// Limits on the clients of one port.
 #[derive(Debug, Clone)]
-pub struct Limits {
+pub struct PortLimits {
     /// The maximum number of open connections. Further clients are rejected, so that they get an
     /// error instead of waiting in the listen queue. A port with TLS first closes the oldest
     /// connection that is not [authenticated](crate::Connection::set_authenticated).
@@ -18,9 +18,9 @@ pub struct Limits {
     pub linger_timeout: Duration,
 }
 
-impl Default for Limits {
+impl Default for PortLimits {
     fn default() -> Self {
-        Limits {
+        PortLimits {
             connections_max: 10_000,
             handshake_timeout: Duration::from_secs(10),
             write_timeout: Duration::from_secs(30),

@@ -14,7 +14,7 @@ pub trait Protocol: Clone + Send + Sync + 'static {
     fn serve(self, connection: Connection, stopping: CancellationToken) -> impl Future<Output = ()> + Send;
 
     /// Tells a client why it is not served.
-    fn reject(self, connection: Connection, why: Refusal) -> impl Future<Output = ()> + Send;
+    fn reject(self, connection: Connection, why: ConnectionRejection) -> impl Future<Output = ()> + Send;
 
     /// Whether a TLS client that offers both HTTP/1.1 and HTTP/2 currently gets HTTP/1.1.
     fn prefers_http1(&self) -> bool {
@@ -30,7 +30,7 @@ pub trait Protocol: Clone + Send + Sync + 'static {
 
 /// Why a port does not serve a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Refusal {
+pub enum ConnectionRejection {
     TooManyConnections,
     /// The client has sent plain text to a port that requires TLS.
     NeedsTls,

@@ -15,8 +15,8 @@ use tokio_util::sync::CancellationToken;
 use tracing::{debug, error, info, warn};
 
 use super::acceptor::Acceptor;
-use super::limits::Limits;
-use super::protocol::{Protocol, Refusal};
+use super::limits::PortLimits;
+use super::protocol::{ConnectionRejection, Protocol};
 use super::tls::Tls;
 use super::unauthenticated::Unauthenticated;
 
@@ -34,7 +34,7 @@ pub async fn serve<P: Protocol>(
     mut listeners: Vec<TcpListener>,
     tls: Tls,
     protocol: P,
-    limits: Limits,
+    limits: PortLimits,
     open: Gauge,
     shutdown: CancellationToken,
 ) {
@@ -81,7 +81,7 @@ pub async fn serve<P: Protocol>(
                         if let Some((connection, _counted)) =
                             acceptor.accept(stream, is_authenticated, &protocol, &stopping).await
                         {
-                            protocol.reject(connection, Refusal::TooManyConnections).await;
+                            protocol.reject(connection, ConnectionRejection::TooManyConnections).await;
                         }
                         number
                     });
@@ -166,7 +166,7 @@ mod tests {
             }
         }
 
-        async fn reject(self, connection: Connection, _: Refusal) {
+        async fn reject(self, connection: Connection, _: ConnectionRejection) {
             connection.finish(b"!").await;
         }
     }
@@ -177,7 +177,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn full_port_closes_its_oldest_stranger() {
+    async fn full_port_closes_its_oldest_unauthenticated() {
         let file = tempfile::NamedTempFile::new().unwrap();
         let (secret, source) = (Secret::generate().unwrap(), SecretSource::File(file.path().into()));
         std::fs::write(&file, secret.to_string()).unwrap();
@@ -185,7 +185,8 @@ mod tests {
         let credentials = keyring.credentials(&BTreeSet::from(["kv".to_owned()])).unwrap();
         let tls = Tls { credentials: watch::channel(Arc::new(credentials)).1, ..Tls::default() };
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let (address, limits) = (listener.local_addr().unwrap(), Limits { connections_max: 3, ..Limits::default() });
+        let (address, limits) =
+            (listener.local_addr().unwrap(), PortLimits { connections_max: 3, ..PortLimits::default() });
         tokio::spawn(serve(vec![listener], tls, Echo, limits, Gauge::default(), CancellationToken::new()));
 
         let config = Arc::new(ClientSettings { secrets: Some(secret.into()), ..Default::default() }.config().unwrap());

@@ -2,8 +2,9 @@
 
 use std::collections::BTreeSet;
 use std::str::FromStr;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::{verify_server_cert_signed_by_trust_anchor, verify_server_name};
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
@@ -74,11 +75,7 @@ impl PeerNames {
     /// Replaces the hosts that count besides the patterns. `servers` count only when this member
     /// dials.
     pub fn set_hosts(&self, members: BTreeSet<String>, servers: BTreeSet<String>) {
-        *self.hosts() = Hosts { members, servers };
-    }
-
-    fn hosts(&self) -> MutexGuard<'_, Hosts> {
-        self.hosts.lock().expect("no holder of the lock panics")
+        *self.hosts.lock() = Hosts { members, servers };
     }
 
     /// Checks the subject alternative names. The common name never counts, because it names users.
@@ -91,7 +88,7 @@ impl PeerNames {
             })
         };
         let is_matched = |pattern: &NamePattern| names.iter().any(|name| pattern.matches(name));
-        let hosts = self.hosts();
+        let hosts = self.hosts.lock();
         let is_known = hosts.members.iter().any(is_named) || (is_dialing && hosts.servers.iter().any(is_named));
         if self.accepts_all || is_known || self.patterns.iter().any(is_matched) {
             return Ok(());
@@ -111,7 +108,7 @@ enum NotAMember {
 
 /// Verifies the other member's certificate, as the server and as the client of a connection.
 ///
-/// The dialed host plays no part: it may come from a URL that a stranger has claimed.
+/// The dialed host plays no part: it may come from a URL that an unauthenticated client has claimed.
 #[derive(Debug)]
 pub struct PeerVerifier {
     /// Checks the CA, the dates and the usage for clients.
@@ -142,7 +139,7 @@ impl PeerVerifier {
 }
 
 impl ClientCertVerifier for PeerVerifier {
-    /// The names of the CAs are of no use to members, and strangers need not see them.
+    /// The names of the CAs are of no use to members, and unauthenticated clients need not see them.
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
         &[]
     }

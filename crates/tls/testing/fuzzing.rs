@@ -1,4 +1,4 @@
-//! Fuzz targets for the bytes that a stranger sends before any authentication.
+//! Fuzz targets for the bytes that an unauthenticated client sends before any authentication.
 //!
 //! rustls parses them. This crate chooses a configuration from the ClientHello, and builds its error
 //! messages from fields of certificates that are not verified yet.

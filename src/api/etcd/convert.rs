@@ -3,7 +3,7 @@
 use raftkv_etcd_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use raftkv_etcd_proto::etcdserverpb::{DeleteRangeRequest, PutRequest, RangeRequest, RangeResponse, ResponseHeader};
 use raftkv_etcd_proto::mvccpb::KeyValue;
-use raftkv_kv::{self as kv, Attach, Consistency, Entry, KeyRange, Op, Order, OrderBy, Page, Query};
+use raftkv_kv::{self as kv, Consistency, Entry, KeyRange, LeaseOption, Op, Order, OrderBy, Page, Query};
 use tonic::Status;
 
 use super::error;
@@ -90,9 +90,9 @@ pub fn put(request: &PutRequest) -> Result<Op<'_>, Status> {
             key: (&request.key[..]).into(),
             value: (!request.ignore_value).then(|| (&request.value[..]).into()),
             lease: match request.lease {
-                _ if request.ignore_lease => Attach::Keep { must_exist: true },
-                0 => Attach::None,
-                lease => Attach::Lease(lease.cast_unsigned()),
+                _ if request.ignore_lease => LeaseOption::Keep { must_exist: true },
+                0 => LeaseOption::None,
+                lease => LeaseOption::Lease(lease.cast_unsigned()),
             },
             prev: request.prev_kv,
         }),

@@ -3,13 +3,13 @@
 use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
-use raftkv_kv::Need;
+use raftkv_kv::Requirement;
 use tonic::Status;
 
 use super::call::{Call, Reply};
 use super::encoding::REQUEST_BYTES_MAX;
 use super::{Etcd, error};
-use crate::api::STRANGER_BYTES_MAX;
+use crate::api::UNAUTHENTICATED_BYTES_MAX;
 use crate::api::client::Client;
 use crate::api::credentials::Authorization;
 use crate::metrics::{Measurement, Operation};
@@ -138,8 +138,8 @@ impl Method {
         let caller = match self.rule {
             Rule::Anyone => client.identify(None).await,
             Rule::PerRequest => client.identify(authorization).await,
-            Rule::User => client.admit(authorization, Need::User).await,
-            Rule::Root => client.admit(authorization, Need::Root).await,
+            Rule::User => client.admit(authorization, Requirement::User).await,
+            Rule::Root => client.admit(authorization, Requirement::Root).await,
         };
         Ok(Etcd::new(client, caller.map_err(error::status)?.into_owned()))
     }
@@ -158,7 +158,7 @@ impl Method {
 
     /// Returns the size limit for the request of a call that is not client-streaming.
     pub(super) fn request_bytes_max(&self) -> usize {
-        if self.rule == Rule::Anyone { STRANGER_BYTES_MAX } else { REQUEST_BYTES_MAX }
+        if self.rule == Rule::Anyone { UNAUTHENTICATED_BYTES_MAX } else { REQUEST_BYTES_MAX }
     }
 
     pub(super) fn is_txn(&self) -> bool {

@@ -24,7 +24,7 @@ use std::sync::Arc;
 
 use hyper::body::Incoming;
 use hyper::{Method, Uri};
-use raftkv_kv::Need;
+use raftkv_kv::Requirement;
 
 pub(super) use self::headers::Headers;
 use self::headers::is_read;
@@ -64,7 +64,7 @@ pub(super) async fn respond(
     let HttpRequest { client, method, uri, .. } = request;
     let caller = match is_public(method, uri.path()) {
         true => Ok(Cow::Borrowed(&client.caller)),
-        false => client.admit(authorization, Need::User).await,
+        false => client.admit(authorization, Requirement::User).await,
     };
     let failed = if is_read(method) { ApiError::read_failed } else { ApiError::write_failed };
     let kv = caller.as_ref().map(|caller| client.api.session(caller)).map_err(|error| failed(*error));

@@ -11,7 +11,7 @@
 //! the revision of the key's last write.
 
 use hyper::{Method, StatusCode};
-use raftkv_kv::{self as kv, Attach, Change, Header, KeyValue, Member, Session};
+use raftkv_kv::{self as kv, Change, Header, KeyValue, LeaseOption, Member, Session};
 
 use super::HttpRequest;
 use super::parameters::Parameters;
@@ -68,7 +68,7 @@ async fn put(request: &mut HttpRequest<'_>, kv: Session<'_>, key: &[u8]) -> Resu
         // The hot path: it avoids allocating a transaction.
         return kv.put(key, &value.bytes).await.map(|done| done.header).map_err(ApiError::write);
     }
-    v1::write(kv, key, &value.bytes, Attach::None, when).await
+    v1::write(kv, key, &value.bytes, LeaseOption::None, when).await
 }
 
 async fn get(

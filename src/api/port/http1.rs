@@ -7,8 +7,8 @@
 use std::convert::Infallible;
 use std::future::poll_fn;
 use std::pin::{Pin, pin};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::task::Poll;
 
 use hyper::Request;
@@ -34,7 +34,7 @@ pub async fn serve(client: Arc<Client>, events: &Arc<SharedEvents>, connection: 
     // Whether the last response was streamed without a length.
     let open_ended = AtomicBool::new(false);
     let is_tls = connection.is_tls();
-    let connection = SharedConnection(Mutex::new(connection));
+    let connection = SharedConnection::new(connection);
     let limits = &client.api.limits;
     let service = service_fn(|request: Request<Incoming>| async {
         client.is_waiting.store(false, Ordering::Relaxed);
@@ -77,7 +77,7 @@ pub async fn serve(client: Arc<Client>, events: &Arc<SharedEvents>, connection: 
         served.await
     };
     let outcome = client.account().until_evicted(pin!(until_closed)).await;
-    let mut connection = connection.0.into_inner().unwrap_or_else(PoisonError::into_inner);
+    let mut connection = connection.into_inner();
     let should_linger = match outcome {
         Some(Ok(())) => unread.load(Ordering::Relaxed),
         Some(Err(error)) if !open_ended.load(Ordering::Relaxed) => {

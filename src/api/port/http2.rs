@@ -20,12 +20,11 @@ use hyper::service::service_fn;
 use hyper::{Method, Request};
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use raftkv_kv::Charge;
-use raftkv_net::{Connection, Refusal};
+use raftkv_net::{AuthorityFilter, Connection, ConnectionRejection};
 use tokio::time::{Instant, interval_at, timeout};
 use tonic::Status;
 use tracing::debug;
 
-use super::authority::AuthorityFilter;
 use super::write_buffer::{BUFFER_BYTES, WriteBuffer};
 use crate::api::body::STREAM_WINDOW_BYTES;
 use crate::api::client::Client;
@@ -171,15 +170,15 @@ async fn drive(
 }
 
 /// Rejects all requests on a connection, then closes it.
-pub async fn reject(api: Arc<Api>, connection: Connection, why: Refusal) {
+pub async fn reject(api: Arc<Api>, connection: Connection, why: ConnectionRejection) {
     let service = service_fn(|request: Request<Incoming>| {
         let api = api.clone();
         async move {
             let (Parts { method, headers, .. }, mut body) = request.into_parts();
             body::read_rest(&api, &method, &mut body).await;
-            let rejection = ApiError::refused(why);
+            let rejection = ApiError::connection_rejected(why);
             // A gRPC client does not show the body of an HTTP error.
-            Ok::<_, Infallible>(match why == Refusal::NeedsTls && grpc::is_grpc(&headers) {
+            Ok::<_, Infallible>(match why == ConnectionRejection::NeedsTls && grpc::is_grpc(&headers) {
                 true => Status::failed_precondition(rejection.reason).into_http(),
                 false => ResponseBuilder::new(headers).rejection(&rejection),
             })

@@ -1,6 +1,5 @@
 //! The client port. It detects each connection's protocol from its first bytes.
 
-mod authority;
 mod http1;
 mod http2;
 mod socket;
@@ -11,7 +10,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use raftkv_net::{Connection, Protocol, Refusal, TLS_FIRST_BYTE, Tls};
+use raftkv_net::{Connection, ConnectionRejection, Protocol, TLS_FIRST_BYTE, Tls};
 use tokio::net::TcpListener;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
@@ -99,10 +98,10 @@ impl Protocol for Port {
         }
     }
 
-    async fn reject(self, mut connection: Connection, why: Refusal) {
+    async fn reject(self, mut connection: Connection, why: ConnectionRejection) {
         match detect_protocol(&mut connection, self.api.limits.net.linger_timeout).await {
             Some(WireProtocol::Http2) => http2::reject(self.api, connection, why).await,
-            Some(_) => connection.finish(ApiError::refused(why).raw().as_bytes()).await,
+            Some(_) => connection.finish(ApiError::connection_rejected(why).raw().as_bytes()).await,
             None => {}
         }
     }

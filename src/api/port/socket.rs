@@ -3,9 +3,9 @@
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, ready};
 
+use parking_lot::Mutex;
 use raftkv_kv::Charge;
 use raftkv_net::Connection;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
@@ -14,13 +14,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 pub const READ_BUFFER_BYTES_MAX: usize = 64 << 10;
 
 /// A connection that one task uses in two places. The lock is never contended.
-pub struct SharedConnection(pub Mutex<Connection>);
-
-impl SharedConnection {
-    pub fn lock(&self) -> MutexGuard<'_, Connection> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
+pub type SharedConnection = Mutex<Connection>;
 
 pub struct Socket<'a> {
     pub connection: &'a SharedConnection,

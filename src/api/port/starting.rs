@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use hyper::StatusCode;
-use raftkv_net::{Connection, Limits, Port, Protocol, Refusal, Tls};
+use raftkv_net::{Connection, ConnectionRejection, Port, PortLimits, Protocol, Tls};
 use tokio::net::TcpListener;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
@@ -24,7 +24,7 @@ const WAITING: &str =
 
 /// Rejects every request except `/livez`, until `started`.
 pub async fn serve_while_starting(listeners: Vec<TcpListener>, tls: Tls, started: CancellationToken) {
-    let limits = Limits { connections_max: CONNECTIONS_MAX, ..Limits::default() };
+    let limits = PortLimits { connections_max: CONNECTIONS_MAX, ..PortLimits::default() };
     raftkv_net::serve(listeners, tls, Starting, limits, Default::default(), started).await;
 }
 
@@ -55,8 +55,8 @@ impl Protocol for Starting {
         }
     }
 
-    async fn reject(self, connection: Connection, why: Refusal) {
-        connection.finish(ApiError::refused(why).raw().as_bytes()).await;
+    async fn reject(self, connection: Connection, why: ConnectionRejection) {
+        connection.finish(ApiError::connection_rejected(why).raw().as_bytes()).await;
     }
 
     fn prefers_http1(&self) -> bool {

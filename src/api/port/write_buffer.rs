@@ -6,9 +6,10 @@
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::task::{Context, Poll};
 
+use parking_lot::Mutex;
 use raftkv_net::Connection;
 use tokio::io::{AsyncRead, AsyncWrite, BufWriter, ReadBuf};
 
@@ -26,23 +27,19 @@ impl WriteBuffer {
 
     /// Writes the buffered bytes to the connection.
     pub fn poll_drain(&self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut *self.lock()).poll_flush(cx)
-    }
-
-    fn lock(&self) -> MutexGuard<'_, BufWriter<Connection>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        Pin::new(&mut *self.0.lock()).poll_flush(cx)
     }
 }
 
 impl AsyncRead for WriteBuffer {
     fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut *self.lock()).poll_read(cx, buffer)
+        Pin::new(&mut *self.0.lock()).poll_read(cx, buffer)
     }
 }
 
 impl AsyncWrite for WriteBuffer {
     fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        Pin::new(&mut *self.lock()).poll_write(cx, bytes)
+        Pin::new(&mut *self.0.lock()).poll_write(cx, bytes)
     }
 
     fn poll_write_vectored(
@@ -50,7 +47,7 @@ impl AsyncWrite for WriteBuffer {
         cx: &mut Context<'_>,
         slices: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut *self.lock()).poll_write_vectored(cx, slices)
+        Pin::new(&mut *self.0.lock()).poll_write_vectored(cx, slices)
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -64,6 +61,6 @@ impl AsyncWrite for WriteBuffer {
 
     /// Drains the buffer first.
     fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut *self.lock()).poll_shutdown(cx)
+        Pin::new(&mut *self.0.lock()).poll_shutdown(cx)
     }
 }

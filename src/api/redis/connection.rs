@@ -5,7 +5,7 @@ use std::pin::pin;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use raftkv_kv::{Need, Pipeline};
+use raftkv_kv::{Pipeline, Requirement};
 use raftkv_net::Connection;
 use tokio::io::{AsyncReadExt, ReadHalf};
 use tokio::time::timeout;
@@ -17,7 +17,7 @@ use super::errors::error_reply;
 use super::outbox::{self, Outbox};
 use super::resp::{self, BadInput, Frame, Input, Protocol, Replies};
 use super::{RedisPort, pipeline};
-use crate::api::STRANGER_BYTES_MAX;
+use crate::api::UNAUTHENTICATED_BYTES_MAX;
 
 /// Size of a read from a client that sends little.
 const READ_BYTES: usize = 4 << 10;
@@ -90,8 +90,8 @@ async fn run(
                 return outbox.send(last_reply(&Frame::error(bad.to_string()))).await;
             }
         };
-        if needed > STRANGER_BYTES_MAX
-            && let Err(denied) = api.session(&client.caller).authorize(Need::User).await
+        if needed > UNAUTHENTICATED_BYTES_MAX
+            && let Err(denied) = api.session(&client.caller).authorize(Requirement::User).await
         {
             return outbox.send(last_reply(&error_reply(denied.value.into()))).await;
         }
@@ -114,7 +114,7 @@ async fn run(
                 () = stopping.cancelled() => return Ok(()),
                 () = client.period.ended.cancelled() => return Ok(()),
                 messages = client.subscriptions.next_messages(&client.sentinel) => {
-                    if let Err(denied) = api.session(&client.caller).authorize(Need::User).await {
+                    if let Err(denied) = api.session(&client.caller).authorize(Requirement::User).await {
                         return outbox.send(last_reply(&error_reply(denied.value.into()))).await;
                     }
                     let mut replies = Replies::default();

@@ -1,7 +1,7 @@
 //! What a program works on. A program is a command that calls other commands.
 
 use bytes::Bytes;
-use raftkv_kv::Workspace;
+use raftkv_kv::TxnContext;
 
 use super::database::Database;
 use super::resp::Frame;
@@ -14,7 +14,7 @@ pub type Program = fn(&mut Context<'_, '_>, &[Bytes]) -> Result<Frame, Frame>;
 pub type Dispatch = fn(&mut Context<'_, '_>, &[Bytes], bool) -> Result<Frame, Frame>;
 
 pub struct Context<'c, 'w> {
-    pub workspace: &'c mut Workspace<'w>,
+    pub txn: &'c mut TxnContext<'w>,
     pub database: Database,
     pub scripts: &'c Scripts,
     pub dispatch: Dispatch,
@@ -30,6 +30,6 @@ impl Context<'_, '_> {
     /// Runs `part`, and discards its writes if it fails.
     pub fn atomically<T>(&mut self, part: impl FnOnce(&mut Context<'_, '_>) -> Result<T, Frame>) -> Result<T, Frame> {
         let (database, scripts, dispatch) = (self.database, self.scripts, self.dispatch);
-        self.workspace.atomically(|workspace| part(&mut Context { workspace, database, scripts, dispatch }))
+        self.txn.atomically(|txn| part(&mut Context { txn, database, scripts, dispatch }))
     }
 }

@@ -1,8 +1,7 @@
 //! Glob patterns for `KEYS` and `SCAN`: `*`, `?`, `[a-z]`, `[^a]` and `\` before any
 //! of these.
 
-use std::sync::{Mutex, PoisonError};
-
+use parking_lot::Mutex;
 use raftkv_kv::{Account, Entry};
 use tokio::sync::Semaphore;
 
@@ -38,7 +37,7 @@ pub fn filter(pattern: &[u8], entries: Vec<Entry>, account: &Account) -> Result<
     let busy = |_| Frame::Error("TRYAGAIN too many patterns are being matched".to_owned());
     let _waiting = is_long.then(|| WAITING_MATCHES.try_acquire()).transpose().map_err(busy)?;
     offload(bytes > INLINE_BYTES_MAX, || {
-        let _turn = is_long.then(|| LONG_MATCH.lock().unwrap_or_else(PoisonError::into_inner));
+        let _turn = is_long.then(|| LONG_MATCH.lock());
         let mut matching = Vec::new();
         for Entry { key, .. } in entries {
             if matches(pattern, &key).ok_or_else(|| Frame::error("the pattern takes too long; use a simpler one"))? {

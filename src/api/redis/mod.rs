@@ -37,7 +37,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use raftkv_net::{Connection, Port, Protocol, Refusal, Tls};
+use raftkv_net::{Connection, ConnectionRejection, Port, Protocol, Tls};
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 
@@ -95,10 +95,10 @@ impl Protocol for RedisPort {
         account.until_evicted(pin!(connection::serve(&self, client, connection, stopping))).await;
     }
 
-    async fn reject(self, connection: Connection, why: Refusal) {
+    async fn reject(self, connection: Connection, why: ConnectionRejection) {
         let reply = match why {
-            Refusal::TooManyConnections => "-ERR max number of clients reached\r\n",
-            Refusal::NeedsTls => "-ERR this port requires TLS; use redis-cli --tls or a rediss:// URL\r\n",
+            ConnectionRejection::TooManyConnections => "-ERR max number of clients reached\r\n",
+            ConnectionRejection::NeedsTls => "-ERR this port requires TLS; use redis-cli --tls or a rediss:// URL\r\n",
         };
         connection.finish(reply.as_bytes()).await;
     }

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use std::{io, mem};
 
 use bytes::Bytes;
-use raftkv_kv::{Need, Pipeline, Session};
+use raftkv_kv::{Pipeline, Requirement, Session};
 
 use super::client::Client;
 use super::commands::{self, Command, Run, Standalone, connection, failover, server};
@@ -124,7 +124,7 @@ impl<'a> Runner<'a> {
 
     async fn admit(&mut self) -> Result<(), Frame> {
         if !self.is_admitted {
-            self.pipeline.authorize(Need::User).await.map_err(error_reply)?;
+            self.pipeline.authorize(Requirement::User).await.map_err(error_reply)?;
             self.is_admitted = true;
         }
         Ok(())
@@ -138,7 +138,7 @@ impl<'a> Runner<'a> {
             queue.selected = Some(database.select(&arguments[1])?);
         } else if command.program(arguments).is_none() {
             let block = command.step(arguments, database)?.block;
-            self.pipeline.authorize(Need::Txn(&[block])).await.map_err(error_reply)?;
+            self.pipeline.authorize(Requirement::Txn(&[block])).await.map_err(error_reply)?;
         }
         queue.add(database, arguments)
     }

@@ -1,6 +1,6 @@
 //! Commands that read keys and then decide what to write: scripts, `RENAME` and a few others.
 //!
-//! They call other commands on a [`Workspace`](raftkv_kv::Workspace), which the service commits as
+//! They call other commands on a [`TxnContext`](raftkv_kv::TxnContext), which the service commits as
 //! one transaction.
 
 use std::sync::Arc;
@@ -27,7 +27,7 @@ pub async fn run_command(
     let (name, arguments) = (&arguments[1], arguments.to_vec());
     run(kv, scripts, database, name, move |context| {
         let reply = execute(context, command, &arguments).unwrap_or_else(|error| error);
-        context.workspace.hold(reply.memory_bytes());
+        context.txn.hold(reply.memory_bytes());
         reply
     })
     .await
@@ -43,8 +43,8 @@ pub async fn run(
     program: impl Fn(&mut Context<'_, '_>) -> Frame + Send + 'static,
 ) -> Result<Frame, Error> {
     let scripts = scripts.clone();
-    let reply = kv
-        .run_program(name, move |workspace| program(&mut Context { workspace, database, scripts: &scripts, dispatch }));
+    let reply =
+        kv.run_optimistic(name, move |txn| program(&mut Context { txn, database, scripts: &scripts, dispatch }));
     let contended = || Frame::Error("TRYAGAIN not applied: other clients kept changing the keys".to_owned());
     Ok(reply.await?.unwrap_or_else(contended))
 }
@@ -59,12 +59,10 @@ pub fn execute(context: &mut Context<'_, '_>, command: &Command, arguments: &[By
         [Op::Get(query)] if command.name == "PTTL" => Some(query.keys.start().to_vec()),
         _ => None,
     };
-    let result = context.workspace.run(step.block).map_err(|error| error_reply(error.into()))?;
-    match ((step.reply)(&context.workspace.session(), result), ttl_key) {
+    let result = context.txn.run(step.block).map_err(|error| error_reply(error.into()))?;
+    match ((step.reply)(&context.txn.session(), result), ttl_key) {
         (error @ Frame::Error(_), _) => Err(error),
-        (Frame::Integer(left @ 0..), Some(key)) => {
-            Ok(Frame::Integer(context.workspace.show_ttl(&key, left as u64) as i64))
-        }
+        (Frame::Integer(left @ 0..), Some(key)) => Ok(Frame::Integer(context.txn.show_ttl(&key, left as u64) as i64)),
         (reply, _) => Ok(reply),
     }
 }

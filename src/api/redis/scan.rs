@@ -1,9 +1,9 @@
 //! `SCAN`, which iterates over the keys with a cursor, and `RANDOMKEY`.
 
 use std::collections::{HashMap, VecDeque};
-use std::sync::{Mutex, PoisonError};
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 
 use super::database::{Database, Prefix};
 use super::glob;
@@ -41,7 +41,7 @@ impl Cursors {
     fn keep(&self, last: Bytes, previous: u64) -> u64 {
         // JavaScript clients have 53-bit integers.
         let number = (getrandom::u64().expect("the system has random numbers") >> 11).max(1);
-        let mut positions = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut positions = self.0.lock();
         let Positions { keys, order } = &mut *positions;
         if let Some(Position { previous, .. }) = keys.get(&previous) {
             let done = *previous;
@@ -59,7 +59,7 @@ impl Cursors {
     }
 
     fn find(&self, number: u64) -> Option<Bytes> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).keys.get(&number).map(|position| position.last.clone())
+        self.0.lock().keys.get(&number).map(|position| position.last.clone())
     }
 }
 

@@ -1,9 +1,9 @@
 //! This member's cache of compiled scripts, and its idle interpreters.
 
 use std::collections::{HashMap, VecDeque};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use raftkv_lua::{Interpreter, Script};
 
 /// The size of the cache. Above it, the oldest scripts are evicted, and clients get `NOSCRIPT`.
@@ -39,10 +39,10 @@ impl Scripts {
 
     /// Runs `work` with an interpreter that no other script uses.
     pub fn with_interpreter<T>(&self, work: impl FnOnce(&mut Interpreter) -> T) -> T {
-        let idle = lock(&self.idle).pop();
+        let idle = self.idle.lock().pop();
         let mut interpreter = idle.unwrap_or_default();
         let result = work(&mut interpreter);
-        let mut idle = lock(&self.idle);
+        let mut idle = self.idle.lock();
         if idle.len() < IDLE_INTERPRETERS_MAX {
             idle.push(interpreter);
         }
@@ -50,19 +50,19 @@ impl Scripts {
     }
 
     pub fn insert(&self, source: &[u8], script: &Script) {
-        lock(&self.cache).insert(source, script);
+        self.cache.lock().insert(source, script);
     }
 
     pub fn flush(&self) {
-        *lock(&self.cache) = Cache::default();
+        *self.cache.lock() = Cache::default();
     }
 
     pub fn find_source(&self, source: &[u8]) -> Option<Script> {
-        lock(&self.cache).by_source.get(source).cloned()
+        self.cache.lock().by_source.get(source).cloned()
     }
 
     pub fn find(&self, sha1: &[u8]) -> Option<Script> {
-        lock(&self.cache).by_sha1.get(&sha1.to_ascii_lowercase()).cloned()
+        self.cache.lock().by_sha1.get(&sha1.to_ascii_lowercase()).cloned()
     }
 }
 
@@ -86,10 +86,6 @@ impl Cache {
         self.by_source.insert(source.clone(), script.clone());
         self.order.push_back(source);
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]

@@ -2,10 +2,10 @@
 
 use std::collections::VecDeque;
 use std::mem;
-use std::sync::Mutex;
 use std::time::Duration;
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use raftkv_kv::{MemberStatus, NodeStatus, Service};
 use tokio::sync::watch;
 use tokio::time::timeout;
@@ -97,7 +97,7 @@ impl Sentinel {
     /// Records a master name. Clients ignore messages about other names, and may subscribe on
     /// another connection than the one on which they ask.
     pub fn remember(&self, name: &[u8]) {
-        let mut names = self.names.lock().expect("no thread panics with the lock");
+        let mut names = self.names.lock();
         names.retain(|known| known != name);
         names.truncate(NAMES_MAX - 1);
         names.push_front(Bytes::copy_from_slice(name));
@@ -105,7 +105,7 @@ impl Sentinel {
 
     /// Returns the default master name, and those that clients have asked for.
     pub fn names(&self) -> Vec<Bytes> {
-        let names = self.names.lock().expect("no thread panics with the lock");
+        let names = self.names.lock();
         let others = names.iter().filter(|name| *name != DEFAULT_NAME).cloned();
         [Bytes::from(DEFAULT_NAME)].into_iter().chain(others).collect()
     }

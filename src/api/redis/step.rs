@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 use super::resp::Frame;
 use raftkv_kv::{
-    Attach, Block, Compare, KeyRange, KeyValue, Op, OpResult, Operand, Query, Relation, Session, TxnResult,
+    Block, Compare, KeyRange, KeyValue, LeaseOption, Op, OpResult, Operand, Query, Relation, Session, TxnResult,
 };
 
 /// The operations of a command, and the function that builds its reply.
@@ -52,7 +52,7 @@ pub fn names(keys: KeyRange<'_>) -> Query<'_> {
     Query { keys_only: true, ..Query::new(keys) }
 }
 
-pub fn put<'a>(key: &'a [u8], value: Option<&'a [u8]>, lease: Attach, prev: bool) -> Op<'a> {
+pub fn put<'a>(key: &'a [u8], value: Option<&'a [u8]>, lease: LeaseOption, prev: bool) -> Op<'a> {
     Op::Put { key: key.into(), value: value.map(Into::into), lease, prev }
 }
 
@@ -61,7 +61,7 @@ pub fn delete(key: &[u8], prev: bool) -> Op<'_> {
 }
 
 /// Writes a key, or deletes it if its expiry is in the past.
-pub fn put_until<'a>(key: &'a [u8], value: Option<&'a [u8]>, lease: Option<Attach>, prev: bool) -> Op<'a> {
+pub fn put_until<'a>(key: &'a [u8], value: Option<&'a [u8]>, lease: Option<LeaseOption>, prev: bool) -> Op<'a> {
     match lease {
         Some(lease) => put(key, value, lease, prev),
         None => delete(key, prev),
@@ -160,9 +160,9 @@ impl TimeUnit {
 
     /// Returns the lease of a key that is written now, or `None` for a Unix time that has passed.
     /// The number must be positive.
-    pub fn lease(self, text: &[u8]) -> Result<Option<Attach>, Frame> {
+    pub fn lease(self, text: &[u8]) -> Result<Option<LeaseOption>, Frame> {
         match self.millis_left(text)? {
-            left @ 1.. => Ok(Some(Attach::TtlMillis(left as u64))),
+            left @ 1.. => Ok(Some(LeaseOption::TtlMillis(left as u64))),
             _ if self.is_timestamp && integer(text)? > 0 => Ok(None),
             _ => Err(invalid_expire_time()),
         }

@@ -69,7 +69,7 @@ pub async fn exec(
         |arguments: &[Bytes]| commands::find(arguments).is_ok_and(|found| found.program(arguments).is_some());
     if queue.commands.iter().any(|(_, arguments)| is_program(arguments)) {
         let run = move |context: &mut Context<'_, '_>| match context
-            .workspace
+            .txn
             .run(Block { when: when.clone(), ..Block::default() })
         {
             Ok(watch) if watch.succeeded => {
@@ -122,10 +122,10 @@ fn run_all(context: &mut Context<'_, '_>, commands: &[(Database, Vec<Bytes>)]) -
         context.database = *database;
         let command = commands::find(arguments)?;
         let reply = if command.name == "SELECT" { Frame::OK } else { program::execute(context, command, arguments)? };
-        context.workspace.hold(reply.memory_bytes());
+        context.txn.hold(reply.memory_bytes());
         // Only scripts check the limits themselves.
-        if context.workspace.time_left().is_zero() || context.workspace.memory_left_bytes() == 0 {
-            context.workspace.ask_for_more();
+        if context.txn.time_left().is_zero() || context.txn.memory_left_bytes() == 0 {
+            context.txn.ask_for_more();
             return Err(Frame::error("the transaction exceeded its time or memory limit"));
         }
         Ok(reply)

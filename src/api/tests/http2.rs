@@ -127,7 +127,7 @@ async fn idle_http2_connection_is_closed() {
 /// The client has a 2 MiB window, and reads nothing.
 #[tokio::test]
 async fn http2_client_that_reads_nothing_is_disconnected() {
-    let net = raftkv_net::Limits { write_timeout: Duration::from_millis(50), ..Default::default() };
+    let net = raftkv_net::PortLimits { write_timeout: Duration::from_millis(50), ..Default::default() };
     let server = Server::with(Limits { net, ..Limits::default() }).await;
     for key in 0..200_u8 {
         server.other_client().put(&[key], &[b'v'; VALUE_BYTES_MAX]).await.unwrap();
@@ -141,7 +141,7 @@ async fn http2_client_that_reads_nothing_is_disconnected() {
 /// Watch events keep arriving.
 #[tokio::test]
 async fn watch_does_not_hide_unread_response() {
-    let net = raftkv_net::Limits { write_timeout: Duration::from_millis(50), ..Default::default() };
+    let net = raftkv_net::PortLimits { write_timeout: Duration::from_millis(50), ..Default::default() };
     let server = Server::with(Limits { net, ..Limits::default() }).await;
     for key in 0..200_u8 {
         server.other_client().put(&[key], &[b'v'; VALUE_BYTES_MAX]).await.unwrap();
@@ -201,7 +201,7 @@ async fn long_json_range_is_streamed() {
 /// Some clients end the request stream only after they have the response.
 #[tokio::test]
 async fn http2_read_does_not_wait_for_end_of_stream() {
-    let net = raftkv_net::Limits { linger_timeout: TIMEOUT * 2, ..Default::default() };
+    let net = raftkv_net::PortLimits { linger_timeout: TIMEOUT * 2, ..Default::default() };
     let server = Server::with(Limits { net, ..Limits::default() }).await;
     let stream = TokioIo::new(TcpStream::connect(server.address).await.unwrap());
     let (mut sender, connection) = Builder::new(TokioExecutor::new()).handshake(stream).await.unwrap();
@@ -214,7 +214,7 @@ async fn http2_read_does_not_wait_for_end_of_stream() {
 /// The first client sends only the preface, and the second never acknowledges a ping.
 #[tokio::test]
 async fn silent_http2_clients_do_not_delay_stop() {
-    let net = raftkv_net::Limits { linger_timeout: Duration::from_millis(50), ..Default::default() };
+    let net = raftkv_net::PortLimits { linger_timeout: Duration::from_millis(50), ..Default::default() };
     let server = Server::with(Limits { net, ..Limits::default() }).await;
     let mut clients = [server.client().await, server.client().await];
     clients[0].send(&HELLO[..24]).await;
@@ -247,7 +247,7 @@ async fn flood_of_cancelled_requests_is_cut_off() {
 
 #[tokio::test]
 async fn http2_client_beyond_limit_gets_503() {
-    let limits = raftkv_net::Limits { connections_max: 0, ..Default::default() };
+    let limits = raftkv_net::PortLimits { connections_max: 0, ..Default::default() };
     let server = Server::with(Limits { net: limits, ..Limits::default() }).await;
     let rejection = Http2::connect(&server).await.ask("PUT", "/k", "v").await;
     assert_eq!((rejection.status().as_u16(), &rejection.headers()["retry-after"]), (503, &"1".parse().unwrap()));

@@ -2,7 +2,7 @@
 
 use super::*;
 
-fn limits(net: raftkv_net::Limits) -> Limits {
+fn limits(net: raftkv_net::PortLimits) -> Limits {
     Limits { net, ..Limits::default() }
 }
 
@@ -41,9 +41,11 @@ async fn rejected_client_still_sending_gets_reason() {
 
 #[tokio::test]
 async fn endless_chunked_body_is_cut_off() {
-    let server =
-        Server::with(limits(raftkv_net::Limits { linger_timeout: Duration::from_millis(50), ..Default::default() }))
-            .await;
+    let server = Server::with(limits(raftkv_net::PortLimits {
+        linger_timeout: Duration::from_millis(50),
+        ..Default::default()
+    }))
+    .await;
     let client = server.client().await;
     let (read, mut write) = client.stream.into_split();
     let sending = tokio::spawn(async move {
@@ -137,7 +139,7 @@ async fn waiting_call_ends_when_its_client_leaves() {
 
 #[tokio::test]
 async fn connection_beyond_limit_gets_503() {
-    let server = Server::with(limits(raftkv_net::Limits { connections_max: 2, ..Default::default() })).await;
+    let server = Server::with(limits(raftkv_net::PortLimits { connections_max: 2, ..Default::default() })).await;
     let mut open = [server.client().await, server.client().await];
     for client in &mut open {
         assert_eq!(client.ask(put("k", "v")).await.status, 204);
@@ -206,7 +208,7 @@ async fn trickling_headers_are_cut_off() {
 #[tokio::test]
 async fn request_in_flight_is_not_idle() {
     let tight = Duration::from_millis(150);
-    let net = raftkv_net::Limits { write_timeout: tight, ..Default::default() };
+    let net = raftkv_net::PortLimits { write_timeout: tight, ..Default::default() };
     let mut server = Server::with(Limits { header_timeout: tight, ..limits(net) }).await;
     server.mode.send_replace(Mode::Hold);
     let mut held = server.client().await;
@@ -261,7 +263,7 @@ async fn slow_body_gets_408() {
 #[tokio::test]
 async fn client_that_does_not_read_is_disconnected() {
     let server =
-        Server::with(limits(raftkv_net::Limits { write_timeout: Duration::from_millis(50), ..Default::default() }))
+        Server::with(limits(raftkv_net::PortLimits { write_timeout: Duration::from_millis(50), ..Default::default() }))
             .await;
     assert_eq!(server.ask(put("k", &"v".repeat(VALUE_BYTES_MAX))).await.status, 204);
     let mut client = server.client().await;
@@ -280,7 +282,7 @@ async fn client_that_does_not_read_is_disconnected() {
 #[tokio::test]
 async fn aborted_list_does_not_look_complete() {
     let server =
-        Server::with(limits(raftkv_net::Limits { write_timeout: Duration::from_millis(50), ..Default::default() }))
+        Server::with(limits(raftkv_net::PortLimits { write_timeout: Duration::from_millis(50), ..Default::default() }))
             .await;
     // More than the buffers of the sockets hold.
     for key in 0..400_u32 {

@@ -124,7 +124,7 @@ impl Server {
 
     /// Returns a session on another member.
     pub fn other_client(&self) -> Session<'_> {
-        self.other_member.by(&self.other_caller)
+        self.other_member.session(&self.other_caller)
     }
 
     pub async fn client(&self) -> Client {

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine};
-use raftkv_kv::{Attach, Block, Op};
+use raftkv_kv::{Block, LeaseOption, Op};
 use serde_json::{Value, json};
 
 use super::*;
@@ -160,8 +160,8 @@ async fn full_member_returns_result_of_retried_write() {
     let other_member = server.other_member.clone();
     let first = tokio::spawn(async move {
         let then =
-            vec![Op::Put { key: b"c"[..].into(), value: Some(b"1"[..].into()), lease: Attach::None, prev: false }];
-        other_member.by(&caller()).transact(vec![Block { then, ..Block::default() }], Some(b"once")).await
+            vec![Op::Put { key: b"c"[..].into(), value: Some(b"1"[..].into()), lease: LeaseOption::None, prev: false }];
+        other_member.session(&caller()).transact(vec![Block { then, ..Block::default() }], Some(b"once")).await
     });
     server.holds(1).await;
     let mut client = server.client().await;

@@ -4,7 +4,7 @@ use clap::{Args, Subcommand};
 use raftkv_client::{Client, Credentials};
 use serde_json::json;
 
-use super::{Failure, Printer, Request};
+use super::{CommandError, Printer, Request};
 
 const EXAMPLES: &str = "\
 While authentication is enabled, each request needs a user whose roles permit it. A cluster that is bootstrapped with a
@@ -40,14 +40,14 @@ enum Command {
 }
 
 impl Request for Auth {
-    async fn send(self, client: &Client, out: &mut Printer) -> Result<(), Failure> {
+    async fn send(self, client: &Client, out: &mut Printer) -> Result<(), CommandError> {
         let enabled = match self.command {
             Command::Enable => client.set_auth_enabled(true).await.map(|()| true)?,
             Command::Disable => client.set_auth_enabled(false).await.map(|()| false)?,
             Command::Status => client.is_auth_enabled().await?,
             Command::Token => {
                 let Some(Credentials::Password { user, password }) = client.current_credentials() else {
-                    return Err(Failure::Usage("a token needs a login: add --user NAME".to_owned()));
+                    return Err(CommandError::Usage("a token needs a login: add --user NAME".to_owned()));
                 };
                 let token = client.login(user, password).await?;
                 return out.result(&json!({ "token": token }), &token);

@@ -12,7 +12,7 @@ use raftkv_log::SNAPSHOT_MAGIC;
 use serde_json::json;
 use tempfile::NamedTempFile;
 
-use super::{Failure, Printer, Request};
+use super::{CommandError, Printer, Request};
 use crate::backup::fetch::progress;
 use crate::backup::restore::{self, BackupHeader, verify_backup};
 use crate::backup::{Bucket, Listing, Location, Name, S3Url, Target, Time, read_parts};
@@ -42,12 +42,12 @@ pub struct Backup {
 }
 
 impl Request for Backup {
-    async fn send(self, client: &Client, out: &mut Printer) -> Result<(), Failure> {
+    async fn send(self, client: &Client, out: &mut Printer) -> Result<(), CommandError> {
         if self.url == "-" {
             receive(client, out.raw()).await?;
             return out.flush();
         }
-        let (url, bytes, revision) = match Location::parse(&self.url).map_err(Failure::Usage)? {
+        let (url, bytes, revision) = match Location::parse(&self.url).map_err(CommandError::Usage)? {
             Location::Path(path) => self.save(client, &path).await?,
             Location::S3(url) => self.upload(client, &url).await?,
         };
@@ -58,13 +58,13 @@ impl Request for Backup {
 
 impl Backup {
     /// Writes a file. Returns its path, size and revision.
-    async fn save(&self, client: &Client, path: &Path) -> Result<(String, u64, u64), Failure> {
-        let failed = |error: io::Error| Failure::File(format!("write {}: {error}", path.display()));
+    async fn save(&self, client: &Client, path: &Path) -> Result<(String, u64, u64), CommandError> {
+        let failed = |error: io::Error| CommandError::File(format!("write {}: {error}", path.display()));
         // Replace the target of a symlink, not the symlink itself.
         let mut target = fs::canonicalize(path).or_else(|_| path::absolute(path)).map_err(failed)?;
         let is_directory = target.is_dir() || path.as_os_str().as_encoded_bytes().ends_with(b"/");
         if !is_directory && target.exists() && !target.is_file() {
-            return Err(Failure::File(format!("{} is not a file; use - for stdout", path.display())));
+            return Err(CommandError::File(format!("{} is not a file; use - for stdout", path.display())));
         }
         if is_directory {
             fs::create_dir_all(&target).map_err(failed)?;
@@ -89,7 +89,7 @@ impl Backup {
             && let Some(reason) = reason_to_keep(&target, &header)
         {
             let file = path.display();
-            return Err(Failure::File(format!(
+            return Err(CommandError::File(format!(
                 "{file} {reason}; check that the cluster has your data, then choose another file or add --force"
             )));
         }
@@ -100,19 +100,19 @@ impl Backup {
     }
 
     /// Writes an S3 object. Returns its URL, size and revision.
-    async fn upload(&self, client: &Client, url: &S3Url) -> Result<(String, u64, u64), Failure> {
+    async fn upload(&self, client: &Client, url: &S3Url) -> Result<(String, u64, u64), CommandError> {
         let (bucket, key) = Bucket::resolve(url).await?;
         let exists = match &key {
             Some(key) => bucket.exists(key).await?,
             None => false,
         };
         if exists && !self.force {
-            return Err(Failure::File(format!("{url} exists; choose another key or add --force")));
+            return Err(CommandError::File(format!("{url} exists; choose another key or add --force")));
         }
         let earlier = if key.is_none() { Target::Bucket(bucket.clone()).list().await? } else { Listing::default() };
         let (file, header) = download(client, &env::temp_dir()).await?;
         let key = key.map_or_else(|| name(&header, &earlier), Ok)?;
-        let failed = |error: io::Error| Failure::File(format!("read {}: {error}", file.path().display()));
+        let failed = |error: io::Error| CommandError::File(format!("read {}: {error}", file.path().display()));
         let bytes = file.as_file().metadata().map_err(failed)?.len();
         let progress = progress("uploading", bytes);
         let parts = read_parts(progress.wrap_read(file.reopen().map_err(failed)?));
@@ -132,19 +132,19 @@ impl Backup {
 }
 
 /// Receives a backup into a temporary file, and verifies it.
-async fn download(client: &Client, directory: &Path) -> Result<(NamedTempFile, BackupHeader), Failure> {
+async fn download(client: &Client, directory: &Path) -> Result<(NamedTempFile, BackupHeader), CommandError> {
     // Only the owner can read the temporary file, and it is deleted on failure.
     let mut partial = NamedTempFile::with_prefix_in("raftkv-partial-backup-", directory)
-        .map_err(|error| Failure::File(format!("write to {}: {error}", directory.display())))?;
+        .map_err(|error| CommandError::File(format!("write to {}: {error}", directory.display())))?;
     receive(client, &mut partial).await?;
-    let header = verify_backup(partial.path()).map_err(|error| Failure::File(error.to_string()))?;
+    let header = verify_backup(partial.path()).map_err(|error| CommandError::File(error.to_string()))?;
     Ok((partial, header))
 }
 
 /// Returns the name of a backup in a directory or under a prefix that has these `earlier` ones.
-fn name(header: &BackupHeader, earlier: &Listing) -> Result<String, Failure> {
+fn name(header: &BackupHeader, earlier: &Listing) -> Result<String, CommandError> {
     let BackupHeader { cluster_id, index, revision } = *header;
-    let cluster_id = cluster_id.ok_or_else(|| Failure::File("the backup has no cluster ID".to_owned()))?;
+    let cluster_id = cluster_id.ok_or_else(|| CommandError::File("the backup has no cluster ID".to_owned()))?;
     let index = earlier.next_index(cluster_id, index);
     Ok(Name { cluster_id, time: Time::now(), index, revision, is_scheduled: false }.to_string())
 }
@@ -170,11 +170,11 @@ fn starts_like_backup(file: &Path) -> bool {
     read.is_ok() && SNAPSHOT_MAGIC.starts_with(&start)
 }
 
-async fn receive(client: &Client, out: &mut dyn Write) -> Result<(), Failure> {
+async fn receive(client: &Client, out: &mut dyn Write) -> Result<(), CommandError> {
     let mut backup = client.backup().await?;
     let progress = progress("receiving", backup.about_bytes.unwrap_or(0));
     while let Some(chunk) = backup.next().await? {
-        out.write_all(&chunk).map_err(|error| Failure::File(format!("write the backup: {error}")))?;
+        out.write_all(&chunk).map_err(|error| CommandError::File(format!("write the backup: {error}")))?;
         progress.inc(chunk.len() as u64);
     }
     Ok(())

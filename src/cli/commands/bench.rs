@@ -11,7 +11,7 @@ use raftkv_client::{Client, Credentials};
 use raftkv_log::ClientUrl;
 
 use crate::cli::client::{DEFAULT_ENDPOINT, block_on};
-use crate::cli::error::{FAILED, Failure, USAGE, fail};
+use crate::cli::error::{CommandError, FAILED, USAGE, fail};
 use crate::cli::security::Security;
 use crate::config::VALUE_BYTES_MAX;
 use crate::config::values::{bytes, duration, number, value};
@@ -165,10 +165,10 @@ impl Bench {
         }
     }
 
-    fn settings(self) -> Result<(Settings, Output), Failure> {
+    fn settings(self) -> Result<(Settings, Output), CommandError> {
         let (connections, servers) = (self.connections, self.endpoints.len());
         if connections < servers {
-            return Err(Failure::Usage(format!(
+            return Err(CommandError::Usage(format!(
                 "--connections \"{connections}\": use at least one for each of the {servers} endpoints"
             )));
         }
@@ -203,7 +203,7 @@ impl Bench {
 
 /// Returns the `Authorization` of each request. The load only counts its failures, so a request
 /// with a clear error tries TLS and the credentials first.
-async fn authorize(client: Client, protocol: Protocol) -> Result<Option<String>, Failure> {
+async fn authorize(client: Client, protocol: Protocol) -> Result<Option<String>, CommandError> {
     if matches!(protocol, Protocol::Etcd | Protocol::EtcdJson) {
         return Ok(client.etcd().await?.token().map(str::to_owned));
     }

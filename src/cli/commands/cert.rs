@@ -11,7 +11,7 @@ use raftkv_tls::{SECRET_VARIABLE, Secrets};
 use serde_json::json;
 use tempfile::NamedTempFile;
 
-use super::{Failure, Printer};
+use super::{CommandError, Printer};
 use crate::cli::client::Local;
 use crate::cli::security::read_secrets;
 use crate::config::values::value;
@@ -59,7 +59,7 @@ enum Command {
 impl Cert {
     pub fn run(self) -> ExitCode {
         self.local.run(|out| {
-            let missing = || Failure::Usage(format!("no secret: use --secret-file or {SECRET_VARIABLE}"));
+            let missing = || CommandError::Usage(format!("no secret: use --secret-file or {SECRET_VARIABLE}"));
             let secrets = read_secrets(self.secret_file.as_deref(), SECRET_VARIABLE)?.ok_or_else(missing)?;
             match self.command {
                 Command::Ca => {
@@ -77,14 +77,15 @@ fn user_name(text: &str) -> Result<String, String> {
     is_valid.then(|| text.to_owned()).ok_or_else(|| "use a name without a slash, because it names the files".to_owned())
 }
 
-fn write_user(secrets: &Secrets, name: &str, dir: &Path, out: &mut Printer) -> Result<(), Failure> {
+fn write_user(secrets: &Secrets, name: &str, dir: &Path, out: &mut Printer) -> Result<(), CommandError> {
     let issued = secrets.user_certificate(name)?;
     let [cert, key] = ["crt", "key"].map(|extension| dir.join(format!("{name}.{extension}")));
     if let Some(path) = [&cert, &key].into_iter().find(|path| path.exists()) {
-        return Err(Failure::File(format!("{} exists; move it away, or use --dir", path.display())));
+        return Err(CommandError::File(format!("{} exists; move it away, or use --dir", path.display())));
     }
     for (path, pem, mode) in [(&key, &issued.key_pem, 0o600), (&cert, &issued.certificate_pem, 0o644)] {
-        create(dir, path, pem, mode).map_err(|error| Failure::File(format!("write {}: {error}", path.display())))?;
+        create(dir, path, pem, mode)
+            .map_err(|error| CommandError::File(format!("write {}: {error}", path.display())))?;
     }
     let [cert, key] = [cert, key].map(|path| path.display().to_string());
     out.result(&json!({ "cert": cert, "key": key }), &format!("wrote {cert} and {key}"))

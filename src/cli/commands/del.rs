@@ -5,7 +5,7 @@ use raftkv_client::{Client, Range};
 use serde_json::json;
 
 use super::put::When;
-use super::{Failure, Printer, Request};
+use super::{CommandError, Printer, Request};
 
 /// Delete a key, or all keys with a prefix
 #[derive(Debug, Args)]
@@ -22,14 +22,14 @@ pub struct Del {
 }
 
 impl Request for Del {
-    async fn send(self, client: &Client, out: &mut Printer) -> Result<(), Failure> {
+    async fn send(self, client: &Client, out: &mut Printer) -> Result<(), CommandError> {
         if self.prefix {
             let deleted = client.delete_range(&Range::Prefix(self.key.into_bytes())).await?;
             return out.result(&json!({ "deleted": deleted }), &deleted.to_string());
         }
         match client.delete(&self.key, self.when.condition()).await? {
             true => out.result(&json!({ "deleted": 1 }), ""),
-            false => Err(Failure::no_key(&self.key)),
+            false => Err(CommandError::no_key(&self.key)),
         }
     }
 }

@@ -3,7 +3,7 @@
 use clap::Args;
 use raftkv_client::Client;
 
-use super::{Failure, Printer, Request};
+use super::{CommandError, Printer, Request};
 
 /// Print the value of a key
 #[derive(Debug, Args)]
@@ -21,13 +21,13 @@ pub struct Get {
 }
 
 impl Request for Get {
-    async fn send(self, client: &Client, out: &mut Printer) -> Result<(), Failure> {
+    async fn send(self, client: &Client, out: &mut Printer) -> Result<(), CommandError> {
         let found = match self.revision {
             Some(revision) => client.get_at(&self.key, revision).await?,
             None if self.stale => client.get_stale(&self.key).await?,
             None => client.get(&self.key).await?,
         };
-        let found = found.ok_or_else(|| Failure::no_key(&self.key))?;
+        let found = found.ok_or_else(|| CommandError::no_key(&self.key))?;
         out.value(&self.key, &found)
     }
 }

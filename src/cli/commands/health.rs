@@ -4,7 +4,7 @@ use clap::Args;
 use raftkv_client::Client;
 use serde_json::json;
 
-use super::{Failure, Printer, Request};
+use super::{CommandError, Printer, Request};
 
 /// Check that each endpoint is ready to serve requests
 ///
@@ -14,15 +14,15 @@ use super::{Failure, Printer, Request};
 pub struct Health {}
 
 impl Request for Health {
-    async fn send(self, client: &Client, out: &mut Printer) -> Result<(), Failure> {
+    async fn send(self, client: &Client, out: &mut Printer) -> Result<(), CommandError> {
         let mut problems = Vec::new();
         for (index, endpoint) in client.endpoints().iter().enumerate() {
-            let error = client.ready(index).await.err().map(|error| Failure::from(error).to_string());
+            let error = client.ready(index).await.err().map(|error| CommandError::from(error).to_string());
             let row = json!({ "endpoint": endpoint, "ready": error.is_none(), "error": error });
             let plain = format!("{endpoint}\t{}", error.as_deref().unwrap_or("ready"));
             out.row(&row, &["endpoint", "ready", "error"], &plain)?;
             problems.extend(error.map(|_| format!("{endpoint} is not ready")));
         }
-        if problems.is_empty() { Ok(()) } else { Err(Failure::Unhealthy(problems)) }
+        if problems.is_empty() { Ok(()) } else { Err(CommandError::Unhealthy(problems)) }
     }
 }

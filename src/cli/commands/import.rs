@@ -11,7 +11,7 @@ use raftkv_etcd_proto::mvccpb::KeyValue;
 use serde_json::{Value, json};
 
 use crate::cli::client::Request;
-use crate::cli::error::Failure;
+use crate::cli::error::CommandError;
 use crate::cli::printer::Printer;
 use crate::cli::security::SourceSecurity;
 
@@ -59,14 +59,14 @@ pub struct Import {
 }
 
 impl Request for Import {
-    async fn send(self, client: &Client, out: &mut Printer) -> Result<(), Failure> {
-        let etcd = self.source.client(&self.from)?.etcd().await.map_err(Failure::Source)?;
+    async fn send(self, client: &Client, out: &mut Printer) -> Result<(), CommandError> {
+        let etcd = self.source.client(&self.from)?.etcd().await.map_err(CommandError::Source)?;
         let mut pages = Pages::new(etcd, self.prefix.as_bytes());
         let (mut copied, mut left_out) = (0, 0);
         let progress = ProgressBar::no_length().with_style(style());
         // Otherwise a revision that a client read from etcd could match another version of the key.
-        client.bump_revision(pages.revision_above().await.map_err(Failure::Source)?).await?;
-        let partial = |copied, error| Failure::Partial { done: format!("{copied} keys were copied"), error };
+        client.bump_revision(pages.revision_above().await.map_err(CommandError::Source)?).await?;
+        let partial = |copied, error| CommandError::Partial { done: format!("{copied} keys were copied"), error };
         while let Some(page) = pages.next().await.map_err(|error| partial(copied, error))? {
             progress.set_length(pages.count);
             progress.inc(page.len() as u64);

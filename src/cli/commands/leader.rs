@@ -4,7 +4,7 @@ use clap::{Args, Subcommand};
 use raftkv_client::{Client, Error};
 use serde_json::json;
 
-use super::{Failure, Printer, Request};
+use super::{CommandError, Printer, Request};
 
 /// Make another member the leader
 #[derive(Debug, Args)]
@@ -23,7 +23,7 @@ enum Command {
 }
 
 impl Request for Leader {
-    async fn send(self, client: &Client, out: &mut Printer) -> Result<(), Failure> {
+    async fn send(self, client: &Client, out: &mut Printer) -> Result<(), CommandError> {
         let Command::Transfer { id } = self.command;
         let id = match id {
             Some(id) => id,

@@ -6,7 +6,7 @@ use clap::{Args, Subcommand};
 use raftkv_client::Client;
 use serde_json::json;
 
-use super::{Failure, Printer, Request};
+use super::{CommandError, Printer, Request};
 use crate::cli::client::{TTL_MAX, TTL_MIN};
 use crate::config::values::duration;
 
@@ -42,7 +42,7 @@ struct Id {
 }
 
 impl Request for Lease {
-    async fn send(self, client: &Client, out: &mut Printer) -> Result<(), Failure> {
+    async fn send(self, client: &Client, out: &mut Printer) -> Result<(), CommandError> {
         match self.command {
             Command::Grant { ttl } => {
                 let id = client.grant(ttl).await?;

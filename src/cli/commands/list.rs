@@ -5,7 +5,7 @@ use indicatif::ProgressBar;
 use raftkv_client::{Client, Range};
 use serde_json::json;
 
-use super::{Failure, Printer, Request};
+use super::{CommandError, Printer, Request};
 
 /// Print all keys with a prefix
 #[derive(Debug, Args)]
@@ -24,7 +24,7 @@ pub struct List {
 }
 
 impl Request for List {
-    async fn send(self, client: &Client, out: &mut Printer) -> Result<(), Failure> {
+    async fn send(self, client: &Client, out: &mut Printer) -> Result<(), CommandError> {
         let range = Range::Prefix(self.prefix.into_bytes());
         if self.count {
             let count = client.count(&range).await?;

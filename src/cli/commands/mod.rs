@@ -34,7 +34,7 @@ use std::process::ExitCode;
 use clap::Subcommand;
 
 use super::client::{Remote, Request};
-use super::error::Failure;
+use super::error::CommandError;
 use super::printer::{Output, Printer};
 
 #[derive(Debug, Subcommand)]

@@ -6,7 +6,7 @@ use clap::Args;
 use raftkv_client::{Client, Condition};
 use serde_json::json;
 
-use super::{Failure, Printer, Request};
+use super::{CommandError, Printer, Request};
 use crate::cli::client::{TTL_MAX, TTL_MIN, content};
 use crate::config::values::duration;
 
@@ -68,7 +68,7 @@ impl When {
 }
 
 impl Request for Put {
-    async fn send(self, client: &Client, out: &mut Printer) -> Result<(), Failure> {
+    async fn send(self, client: &Client, out: &mut Printer) -> Result<(), CommandError> {
         let mut put = client.put(&self.key, content(&self.value)?);
         if let Some(condition) = self.when.condition() {
             put = put.when(condition);

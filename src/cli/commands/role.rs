@@ -5,7 +5,7 @@ use clap::{Args, Subcommand};
 use raftkv_client::{Access, Client, Keys, Permission, Role as Listed};
 use serde_json::json;
 
-use super::{Failure, Output, Printer, Request};
+use super::{CommandError, Output, Printer, Request};
 use crate::cli::printer::escape;
 
 const EXAMPLES: &str = "\
@@ -101,7 +101,7 @@ impl Request for Role {
         if matches!(self.command, Command::List | Command::Get(_)) { Output::Table } else { Output::Plain }
     }
 
-    async fn send(self, client: &Client, out: &mut Printer) -> Result<(), Failure> {
+    async fn send(self, client: &Client, out: &mut Printer) -> Result<(), CommandError> {
         let name = match self.command {
             Command::List => return client.roles().await?.iter().try_for_each(|role| print(role, out)),
             Command::Get(Name { name }) => return print(&client.role(&name).await?, out),
@@ -118,7 +118,7 @@ impl Request for Role {
     }
 }
 
-fn print(role: &Listed, out: &mut Printer) -> Result<(), Failure> {
+fn print(role: &Listed, out: &mut Printer) -> Result<(), CommandError> {
     if out.output() == Output::Json {
         return out.result(&json!(role), "");
     }

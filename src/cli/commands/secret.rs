@@ -5,7 +5,7 @@ use std::process::ExitCode;
 use clap::{Args, Subcommand};
 use serde_json::json;
 
-use super::{Failure, Printer};
+use super::{CommandError, Printer};
 use crate::cli::client::Local;
 
 const EXAMPLES: &str = "\
@@ -40,7 +40,7 @@ impl Secret {
     }
 }
 
-fn new(out: &mut Printer) -> Result<(), Failure> {
+fn new(out: &mut Printer) -> Result<(), CommandError> {
     let secret = raftkv_tls::Secret::generate()?;
     out.result(&json!({ "secret": secret.to_string(), "fingerprint": secret.fingerprint() }), &secret.to_string())
 }

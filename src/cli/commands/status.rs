@@ -4,7 +4,7 @@ use clap::Args;
 use raftkv_client::{Client, Error};
 use serde_json::{Value, json};
 
-use super::{Failure, Output, Printer, Request};
+use super::{CommandError, Output, Printer, Request};
 
 const COLUMNS: &[&str] = &[
     "endpoint",
@@ -30,7 +30,7 @@ impl Request for Status {
         Output::Table
     }
 
-    async fn send(self, client: &Client, out: &mut Printer) -> Result<(), Failure> {
+    async fn send(self, client: &Client, out: &mut Printer) -> Result<(), CommandError> {
         let requests = Vec::from_iter((0..client.endpoints().len()).map(|index| {
             let client = client.clone();
             tokio::spawn(async move { client.status(index).await })
@@ -51,7 +51,7 @@ impl Request for Status {
                     statuses.push(status);
                 }
                 Err(error) => {
-                    let error = Failure::from(error);
+                    let error = CommandError::from(error);
                     let plain = format!("{endpoint}\t{error}");
                     out.row(&json!({ "endpoint": endpoint, "error": error.to_string() }), COLUMNS, &plain)?;
                     problems.push(format!("{endpoint} is unavailable"));
@@ -66,7 +66,7 @@ impl Request for Status {
             problems
                 .extend(unreachable_members(client, &statuses).await.unwrap_or_else(|error| vec![error.to_string()]));
         }
-        if problems.is_empty() { Ok(()) } else { Err(Failure::Unhealthy(problems)) }
+        if problems.is_empty() { Ok(()) } else { Err(CommandError::Unhealthy(problems)) }
     }
 }
 

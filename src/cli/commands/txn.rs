@@ -4,7 +4,7 @@ use clap::Args;
 use raftkv_client::{Client, Error};
 use serde_json::Value;
 
-use super::{Failure, Printer, Request};
+use super::{CommandError, Printer, Request};
 use crate::cli::client::content;
 
 /// Run a transaction, in the JSON format of `POST /v1/txn`
@@ -16,9 +16,9 @@ pub struct Txn {
 }
 
 impl Request for Txn {
-    async fn send(self, client: &Client, out: &mut Printer) -> Result<(), Failure> {
+    async fn send(self, client: &Client, out: &mut Printer) -> Result<(), CommandError> {
         let txn: Value = serde_json::from_slice(&content(&self.txn)?)
-            .map_err(|error| Failure::Usage(format!("the transaction is not valid JSON: {error}")))?;
+            .map_err(|error| CommandError::Usage(format!("the transaction is not valid JSON: {error}")))?;
         let response = client.txn(&txn).await?;
         out.json(&response)?;
         match response["succeeded"].as_bool() {

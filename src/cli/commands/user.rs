@@ -6,7 +6,7 @@ use clap::{Args, Subcommand};
 use raftkv_client::{Client, User as Listed};
 use serde_json::json;
 
-use super::{Failure, Output, Printer, Request};
+use super::{CommandError, Output, Printer, Request};
 use crate::cli::password::PasswordSource;
 
 const EXAMPLES: &str = "\
@@ -75,7 +75,7 @@ struct Assignment {
 }
 
 impl Login {
-    fn password(&self) -> Result<String, Failure> {
+    fn password(&self) -> Result<String, CommandError> {
         let file = self.new_password_file.as_deref();
         PasswordSource { file, flag: "new-password-file", variable: "RAFTKV_NEW_PASSWORD" }.read_new(&self.name)
     }
@@ -86,7 +86,7 @@ impl Request for User {
         if matches!(self.command, Command::List | Command::Get(_)) { Output::Table } else { Output::Plain }
     }
 
-    async fn send(self, client: &Client, out: &mut Printer) -> Result<(), Failure> {
+    async fn send(self, client: &Client, out: &mut Printer) -> Result<(), CommandError> {
         let name = match self.command {
             Command::List => return client.users().await?.iter().try_for_each(|user| print(user, out)),
             Command::Get(Name { name }) => return print(&client.user(&name).await?, out),
@@ -105,7 +105,7 @@ impl Request for User {
     }
 }
 
-fn print(user: &Listed, out: &mut Printer) -> Result<(), Failure> {
+fn print(user: &Listed, out: &mut Printer) -> Result<(), CommandError> {
     let [name, roles] = [&user.name, &user.roles.join(" ")].map(|text| out.text(text.as_bytes()));
     out.row(&json!(user), &["name", "roles", "has_password"], &format!("{name}\t{roles}"))
 }

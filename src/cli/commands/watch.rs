@@ -3,7 +3,7 @@
 use clap::Args;
 use raftkv_client::{Client, Range};
 
-use super::{Failure, Printer, Request};
+use super::{CommandError, Printer, Request};
 
 /// Watch all keys with a prefix and print their changes
 #[derive(Debug, Args)]
@@ -18,7 +18,7 @@ pub struct Watch {
 }
 
 impl Request for Watch {
-    async fn send(self, client: &Client, out: &mut Printer) -> Result<(), Failure> {
+    async fn send(self, client: &Client, out: &mut Printer) -> Result<(), CommandError> {
         let mut watch = client.watch(Range::Prefix(self.prefix.into_bytes()), self.revision);
         loop {
             out.event(&watch.next().await?)?;

@@ -19,7 +19,7 @@ pub fn encoded(text: &str) -> String {
 
 #[derive(Debug, Clone)]
 pub enum User {
-    Stranger,
+    Anonymous,
     Password(&'static str, &'static str),
     Token(String),
 }
@@ -55,7 +55,7 @@ impl Client {
 
     pub fn authorization(&self) -> String {
         match &self.user {
-            User::Stranger => String::new(),
+            User::Anonymous => String::new(),
             User::Password(user, password) => format!("Basic {}", encoded(&format!("{user}:{password}"))),
             User::Token(token) => format!("Bearer {token}"),
         }
@@ -118,7 +118,7 @@ impl Client {
     pub fn redis(&self) -> Redis {
         let mut redis = Redis::connect(self.redis_port);
         let (user, password) = match self.user {
-            User::Stranger => return redis,
+            User::Anonymous => return redis,
             User::Password(user, password) => (user, password),
             User::Token(_) => ("app", "app-password"),
         };

@@ -27,7 +27,7 @@ fn users_and_tokens_survive_snapshots_and_restarts() {
         for member in 0..3 {
             let status = |user: &User, path| secured.client(member, user.clone()).request("GET", path, "").status;
             assert_eq!(
-                [status(&token, "/late"), status(&APP, "/k"), status(&User::Stranger, "/late")],
+                [status(&token, "/late"), status(&APP, "/k"), status(&User::Anonymous, "/late")],
                 [200, 403, 401]
             );
         }
@@ -106,7 +106,7 @@ fn wrong_passwords_do_not_stop_working_clients() {
 
 /// The new member replays the log, in which the keys precede `auth enable`.
 #[test]
-fn joining_member_shows_no_keys_to_a_stranger() {
+fn joining_member_shows_no_keys_without_a_login() {
     let mut secured = Secured::start(1, &[]);
     let root = secured.client(0, ROOT);
     root.must("PUT", "/v1/auth", r#"{"enabled":false}"#);
@@ -120,8 +120,8 @@ fn joining_member_shows_no_keys_to_a_stranger() {
     root.must("PUT", "/v1/members/2", &joiner.url());
     joiner.start();
     joiner.wait_started();
-    let stranger = Client { port: joiner.port, redis_port: 0, user: User::Stranger };
+    let anonymous = Client { port: joiner.port, redis_port: 0, user: User::Anonymous };
     let all = json!({ "create_request": { "key": "AA==", "range_end": "AA==", "start_revision": 1 } });
-    let response = stranger.stream("POST", "/v3/watch", &all.to_string()).until("user name is empty");
+    let response = anonymous.stream("POST", "/v3/watch", &all.to_string()).until("user name is empty");
     assert!(!response.contains("events"), "{response}");
 }

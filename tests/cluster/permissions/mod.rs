@@ -221,18 +221,18 @@ fn watch_ends_when_its_user_loses_the_right() {
 }
 
 #[test]
-fn enable_ends_the_idle_watch_of_a_stranger() {
+fn enable_ends_the_idle_watch_of_anonymous_client() {
     let secured = Secured::start(1, &[]);
     let (root, ended) = (secured.client(0, ROOT), secured.client(0, APP).with_token());
     let add = || ended.request_with("POST", "/v1/kv/n?add=1", &[("idempotency-key", "same")], "");
     assert_eq!(add().text(), "1");
     root.must("PUT", "/v1/auth", r#"{"enabled":false}"#);
     assert_eq!(add().text(), "1", "a retry finds its result");
-    let [mut strangers, mut users] =
-        [User::Stranger, APP].map(|user| secured.client(0, user).stream("GET", "/v1/watch?key=m", ""));
+    let [mut anonymous, mut users] =
+        [User::Anonymous, APP].map(|user| secured.client(0, user).stream("GET", "/v1/watch?key=m", ""));
     let mut redis = secured.client(0, APP).redis();
     root.must("PUT", "/v1/auth", r#"{"enabled":true}"#);
-    strangers.until("unauthenticated");
+    anonymous.until("unauthenticated");
     assert_eq!(add().status, 401, "disabling authentication has ended the token");
     assert_eq!(redis.ask("SET m v"), "+OK", "a client can log in before authentication is on");
     users.until("event: put");
@@ -283,10 +283,10 @@ fn etcd_errors_have_the_texts_that_clients_expect() {
         let response = client.request("POST", &format!("/v3/{path}"), &body.to_string());
         format!("{} {} {}", response.json()["code"], response.status, response.json()["error"].as_str().unwrap_or("ok"))
     };
-    let (stranger, expired) = (secured.client(0, User::Stranger), secured.client(0, User::Token("expired".into())));
+    let (anonymous, expired) = (secured.client(0, User::Anonymous), secured.client(0, User::Token("expired".into())));
     let reversed = json!({ "name": "one", "perm": { "key": encoded("b"), "range_end": encoded("a") } });
     for (client, path, body, code, text) in [
-        (&stranger, "kv/range", json!({}), "3 400", "user name is empty"),
+        (&anonymous, "kv/range", json!({}), "3 400", "user name is empty"),
         (&expired, "kv/range", json!({}), "16 401", "invalid auth token"),
         (
             &expired,

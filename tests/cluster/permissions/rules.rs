@@ -1,4 +1,4 @@
-//! Finds every route, etcd method and Redis command, and tries it as a stranger and as a user without
+//! Finds every route, etcd method and Redis command, and tries it as an unauthenticated client and as a user without
 //! permissions. A new one fails here until a list below states its access rule.
 
 use std::collections::BTreeSet;
@@ -26,7 +26,7 @@ fn usable(names: &[String], is_denied: impl Fn(&str) -> bool) -> BTreeSet<&str> 
 
 #[test]
 fn every_http_route_has_an_access_rule() {
-    const STRANGER: [&str; 7] = [
+    const ANONYMOUS: [&str; 7] = [
         "GET /health",
         "GET /livez",
         "GET /metrics",
@@ -46,7 +46,7 @@ fn every_http_route_has_an_access_rule() {
     ];
     let secured = start();
     let description = secured.client(0, ROOT).must("GET", "/v1/openapi.json", "").json();
-    let mut routes = Vec::from_iter(STRANGER.iter().chain(&ANY_USER).map(ToString::to_string));
+    let mut routes = Vec::from_iter(ANONYMOUS.iter().chain(&ANY_USER).map(ToString::to_string));
     routes.extend(["GET", "PUT", "POST", "DELETE"].map(|method| format!("{method} /1")));
     for (path, methods) in description["paths"].as_object().unwrap() {
         let path = Vec::from_iter(path.split('/').map(|part| if part.starts_with('{') { "1" } else { part })).join("/");
@@ -72,15 +72,16 @@ fn every_http_route_has_an_access_rule() {
         secured.client(0, user).stream(method, &format!("{path}{query}"), body).head
     };
     let is_challenge = |head: String| head.starts_with("HTTP/1.1 401") && head.contains("www-authenticate: Basic");
-    assert_eq!(usable(&routes, |route| is_challenge(status(User::Stranger, route))), STRANGER.into());
+    assert_eq!(usable(&routes, |route| is_challenge(status(User::Anonymous, route))), ANONYMOUS.into());
     let for_users = usable(&routes, |route| status(NOBODY, route).starts_with("HTTP/1.1 403"));
-    assert_eq!(for_users, BTreeSet::from_iter(STRANGER.into_iter().chain(ANY_USER)));
+    assert_eq!(for_users, BTreeSet::from_iter(ANONYMOUS.into_iter().chain(ANY_USER)));
 }
 
 #[test]
 fn every_etcd_method_has_an_access_rule() {
     // Each watch in a stream is checked on its own.
-    const STRANGER: [&str; 5] = ["Auth/AuthStatus", "Auth/Authenticate", "Health/Check", "Health/Watch", "Watch/Watch"];
+    const ANONYMOUS: [&str; 5] =
+        ["Auth/AuthStatus", "Auth/Authenticate", "Health/Check", "Health/Watch", "Watch/Watch"];
     const ANY_USER: [&str; 5] =
         ["Cluster/MemberList", "Lease/LeaseGrant", "Lease/LeaseTimeToLive", "Maintenance/Alarm", "Maintenance/Status"];
     let secured = start();
@@ -124,16 +125,16 @@ fn every_etcd_method_has_an_access_rule() {
         BTreeSet::from_iter(paths.into_iter().map(|path| path.rsplit('.').next().unwrap().to_owned()))
     };
     let expired = secured.client(0, User::Token("expired".into()));
-    assert_eq!(short(usable(&paths, |path| call(&expired, path) == 16)), STRANGER.map(str::to_owned).into());
+    assert_eq!(short(usable(&paths, |path| call(&expired, path) == 16)), ANONYMOUS.map(str::to_owned).into());
     // Locks and elections deny with the code `Unknown`.
     let nobody = secured.client(0, NOBODY).with_token();
     let for_users = short(usable(&paths, |path| matches!(call(&nobody, path), 2 | 7)));
-    assert_eq!(for_users, STRANGER.into_iter().chain(ANY_USER).map(str::to_owned).collect());
+    assert_eq!(for_users, ANONYMOUS.into_iter().chain(ANY_USER).map(str::to_owned).collect());
 }
 
 #[test]
 fn every_redis_command_has_an_access_rule() {
-    const STRANGER: [&str; 3] = ["AUTH", "QUIT", "RESET"];
+    const ANONYMOUS: [&str; 3] = ["AUTH", "QUIT", "RESET"];
     const ANY_USER: [&str; 25] = [
         "CLIENT",
         "COMMAND",
@@ -173,15 +174,15 @@ fn every_redis_command_has_an_access_rule() {
     let is_denied = |replies: [String; 4], code: &str| {
         replies.iter().all(|reply| reply.starts_with('-')) && replies.iter().any(|reply| reply.starts_with(code))
     };
-    let needs_login = |name: &str| name != "AUTH" && is_denied(replies(User::Stranger, name), "-NOAUTH");
-    assert_eq!(usable(&names, needs_login), STRANGER.into());
+    let needs_login = |name: &str| name != "AUTH" && is_denied(replies(User::Anonymous, name), "-NOAUTH");
+    assert_eq!(usable(&names, needs_login), ANONYMOUS.into());
     let for_users = usable(&names, |name| name != "AUTH" && is_denied(replies(NOBODY, name), "-NOPERM"));
-    assert_eq!(for_users, BTreeSet::from_iter(STRANGER.into_iter().chain(ANY_USER)));
+    assert_eq!(for_users, BTreeSet::from_iter(ANONYMOUS.into_iter().chain(ANY_USER)));
 }
 
 /// No client sends its body.
 #[test]
-fn stranger_is_rejected_before_a_large_body() {
+fn anonymous_is_rejected_before_a_large_body() {
     let secured = start();
     for (request, status) in
         [("PUT /k", 401), ("POST /v3/kv/put", 400), ("POST /v1/auth/tokens", 413), ("POST /v3/auth/authenticate", 413)]

@@ -32,7 +32,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Runs one seed on this thread. After `fault_millis`, the cluster must repair itself.
 pub fn run(seed: u64, fault_millis: Millis) -> RunResult {
-    raftkv_log::blocking::in_place();
+    raftkv_net::blocking::in_place();
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build();
     runtime.expect("build a runtime").block_on(async {
         panics::keep();

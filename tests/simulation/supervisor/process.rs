@@ -200,7 +200,7 @@ impl Process {
     }
 
     async fn write_log(self, mut log_thread: ManualWriter) {
-        while log_thread.turn() {
+        while log_thread.iterate() {
             log_thread.prepare_spare(true);
             log_thread.work().await;
             self.world.pause(0..20).await;
@@ -211,7 +211,8 @@ impl Process {
     async fn send_requests(self, endpoint: Arc<Endpoint>, service: Service) {
         loop {
             let key = format!("{}.{}", self.host, self.world.lock().now());
-            if endpoint.check_read().await.is_ok() && service.by(&caller()).put(key.as_bytes(), b"value").await.is_ok()
+            if endpoint.check_read().await.is_ok()
+                && service.session(&caller()).put(key.as_bytes(), b"value").await.is_ok()
             {
                 self.world.lock().oracle.acknowledged.push(key);
             }

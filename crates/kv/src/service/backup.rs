@@ -11,7 +11,7 @@ use tracing::info;
 
 use super::lists::{CHARGE_INTERVAL, PinnedState};
 use super::{Error, Result, Revisioned, Service, Session};
-use crate::store::{Need, State};
+use crate::store::{Requirement, State};
 
 /// Chunks that are buffered for the client. The writer waits when the buffer is full.
 const CHUNKS_MAX: usize = 4;
@@ -35,9 +35,9 @@ impl Session<'_> {
     ///
     /// The copy has all writes up to the revision in the header, and possibly later ones.
     pub async fn backup(&self) -> Result<Backup> {
-        self.authorize(Need::Root).await?;
+        self.authorize(Requirement::Root).await?;
         let (mut backup, state) = self.service.begin_backup().await.map_err(|error| self.reject(error))?;
-        self.authorize(Need::Root).await?;
+        self.authorize(Requirement::Root).await?;
         info!(caller = %self.caller, "backup");
         backup.value.pinned = Some(self.pin(state, self.service.backup_bytes_max()));
         Ok(backup)

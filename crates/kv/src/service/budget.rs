@@ -19,13 +19,16 @@ use std::future::poll_fn;
 use std::pin::Pin;
 use std::sync::atomic::Ordering::{Acquire, Relaxed, Release};
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize};
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::task::Poll;
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::task::AtomicWaker;
-use raftkv_log::{Rejection, blocking};
+use parking_lot::Mutex;
+use raftkv_log::Rejection;
+use raftkv_net::LogThrottle;
+use raftkv_net::blocking;
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout, timeout_at};
 use tokio_util::task::AbortOnDropHandle;
@@ -36,7 +39,7 @@ use super::{Entry, Error};
 /// An allocation or a connection up to this size is small.
 pub const SMALL_BYTES_MAX: usize = 128 << 10;
 
-/// How long a request may wait for memory, or for its turn at long work.
+/// How long a request may wait for memory, or for a permit for long work.
 pub(super) const QUEUE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How long connections may hold memory that another one waits for.
@@ -59,8 +62,7 @@ pub struct Budget {
     opened: AtomicU64,
     evictions: AtomicU64,
     created: Instant,
-    /// When the last eviction was logged, in seconds since `created`, from 1.
-    warned_second: AtomicU64,
+    log_throttle: LogThrottle,
     /// Allocations wait here in order. Only the first one listens to `released`.
     queue: tokio::sync::Mutex<()>,
     released: Notify,
@@ -75,7 +77,7 @@ impl Budget {
             opened: AtomicU64::new(0),
             evictions: AtomicU64::new(0),
             created: Instant::now(),
-            warned_second: AtomicU64::new(0),
+            log_throttle: LogThrottle::default(),
             queue: tokio::sync::Mutex::default(),
             released: Notify::new(),
         })
@@ -96,9 +98,9 @@ impl Budget {
             is_authenticated,
             is_evicted: AtomicBool::new(false),
             connection: AtomicWaker::new(),
-            turn: tokio::sync::Mutex::default(),
+            long_work_lock: tokio::sync::Mutex::default(),
         });
-        let mut accounts = self.accounts.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut accounts = self.accounts.lock();
         if accounts.len() == accounts.capacity() {
             accounts.retain(|account| account.strong_count() > 0);
             let len = accounts.len();
@@ -166,7 +168,7 @@ impl Budget {
     /// Evicts candidates in the order of rule 3. `continues` gets the size of the next one, and the total
     /// of all that are left.
     fn evict_while(&self, is_candidate: impl Fn(&Usage) -> bool, mut continues: impl FnMut(usize, usize) -> bool) {
-        let accounts = self.accounts.lock().unwrap_or_else(PoisonError::into_inner);
+        let accounts = self.accounts.lock();
         let staying = accounts.iter().filter_map(Weak::upgrade);
         let staying = staying.filter(|usage| !usage.is_evicted.load(Relaxed) && is_candidate(usage));
         let mut staying: Vec<_> =
@@ -186,9 +188,8 @@ impl Budget {
             (left, connections) = (left - bytes, connections + 1);
         }
         self.evictions.fetch_add(connections, Relaxed);
-        // One warning per second, because a stranger can cause evictions at any rate.
-        let second = self.created.elapsed().as_secs() + 1;
-        if connections > 0 && self.warned_second.swap(second, Relaxed) != second {
+        // One warning per second, because an unauthenticated client can cause evictions at any rate.
+        if connections > 0 && self.log_throttle.is_due() {
             let (largest_bytes, budget_bytes) = (staying[0].0, self.bytes_max);
             warn!(
                 connections,
@@ -214,7 +215,7 @@ struct Usage {
     is_evicted: AtomicBool,
     connection: AtomicWaker,
     /// Held during long work, so that a connection has only one place in the queue for it.
-    turn: tokio::sync::Mutex<()>,
+    long_work_lock: tokio::sync::Mutex<()>,
 }
 
 impl Account {
@@ -286,8 +287,8 @@ impl Account {
     }
 
     /// Waits until this connection's earlier long work has ended.
-    pub(super) async fn turn(&self) -> tokio::sync::MutexGuard<'_, ()> {
-        self.0.turn.lock().await
+    pub(super) async fn lock_long_work(&self) -> tokio::sync::MutexGuard<'_, ()> {
+        self.0.long_work_lock.lock().await
     }
 }
 
@@ -342,14 +343,14 @@ impl Charge {
     pub async fn grow(&mut self, bytes: usize) -> Result<(), Error> {
         if !self.try_grow(bytes) {
             // Boxed, so that this rare branch does not enlarge every request's future.
-            let waited = Box::pin(timeout(QUEUE_TIMEOUT, self.grow_patiently(bytes))).await;
+            let waited = Box::pin(timeout(QUEUE_TIMEOUT, self.grow_without_timeout(bytes))).await;
             return waited.unwrap_or(Err(Error::NotApplied(Rejection::Busy)));
         }
         Ok(())
     }
 
     /// Like [`Charge::grow`] without a timeout, for streams.
-    pub async fn grow_patiently(&mut self, bytes: usize) -> Result<(), Error> {
+    pub async fn grow_without_timeout(&mut self, bytes: usize) -> Result<(), Error> {
         if self.try_grow(bytes) {
             return Ok(());
         }

@@ -7,9 +7,9 @@
 //! A member counts only while it knows a leader, and not while it is paused. All members may be
 //! paused, as after `docker pause`, and then no client can renew its lease.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use raftkv_log::{Handle, Leadership};
 use tokio::time::{Instant, MissedTickBehavior, interval, timeout};
 
@@ -142,7 +142,7 @@ impl Clock {
     }
 
     fn reading(&self) -> MutexGuard<'_, Reading> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     fn advance(&self, log: &Handle<State>, keeps_clock: bool) {
@@ -214,7 +214,7 @@ mod tests {
     use tokio::time::{advance, timeout_at};
 
     use super::*;
-    use crate::command::{Attach, Block, Op, VALUE_BYTES_MAX};
+    use crate::command::{Block, LeaseOption, Op, VALUE_BYTES_MAX};
     use crate::store::CommandResult;
 
     const HISTORY_BYTES_MAX: u64 = 100 << 20;
@@ -261,8 +261,12 @@ mod tests {
         }
 
         fn put_with_ttl(&mut self, millis: u64) {
-            let put =
-                Op::Put { key: b"k".into(), value: Some(b"v".into()), lease: Attach::TtlMillis(millis), prev: false };
+            let put = Op::Put {
+                key: b"k".into(),
+                value: Some(b"v".into()),
+                lease: LeaseOption::TtlMillis(millis),
+                prev: false,
+            };
             self.apply(Command::Txn(vec![Block { then: vec![put], ..Block::default() }]));
         }
 
@@ -350,7 +354,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn follower_that_applies_a_timestamp_late_asks_for_another() {
-        let mut reading = Clock::default().0.into_inner().unwrap();
+        let mut reading = Clock::default().0.into_inner();
         reading.advance(1000, true, false);
         reading.lost = Duration::ZERO;
         advance(SECOND).await;

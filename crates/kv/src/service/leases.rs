@@ -4,7 +4,7 @@ use super::session::Guarded;
 use super::writes::unexpected;
 use super::{Consistency, Error, Result, Revisioned, Session};
 use crate::command::Command;
-use crate::store::{Allowance, ApplyError, Done, Entry, Expiry, Need, State};
+use crate::store::{ApplyError, Entry, Expiry, Output, Requirement, State, WorkLimit};
 
 /// Memory for a lease ID in a response.
 const LISTED_LEASE_BYTES: usize = 32;
@@ -23,7 +23,7 @@ impl Session<'_> {
     pub async fn grant(&self, lease: u64, ttl_millis: u64, idempotency_key: Option<&[u8]>) -> Result<u64> {
         let done = self.write(Command::Grant { lease, ttl_millis }, idempotency_key).await?;
         Ok(done.map(|done| match done {
-            Done::Granted { lease, .. } => lease,
+            Output::Granted { lease, .. } => lease,
             other => unexpected(&other),
         }))
     }
@@ -41,7 +41,7 @@ impl Session<'_> {
     pub async fn renew_all(&self, leases: Vec<u64>, idempotency_key: Option<&[u8]>) -> Result<Vec<Option<u64>>> {
         let done = self.write(Command::Renew { leases }, idempotency_key).await?;
         Ok(done.map(|done| match done {
-            Done::Renewed(renewed) => renewed,
+            Output::Renewed(renewed) => renewed,
             other => unexpected(&other),
         }))
     }
@@ -55,13 +55,13 @@ impl Session<'_> {
     pub async fn lease(&self, id: u64, with_keys: bool) -> Result<Option<LeaseStatus>> {
         let clock = self.service.clock.clone();
         self.wait_for(Consistency::Linearizable).await?;
-        self.read(move |state: Guarded<'_>, allowance: &Allowance| {
-            let state = state.require(if with_keys { Need::ReadLease(id) } else { Need::User })?;
+        self.read(move |state: Guarded<'_>, work_limit: &WorkLimit| {
+            let state = state.require(if with_keys { Requirement::ReadLease(id) } else { Requirement::User })?;
             let Some((lease, expiry)) = state.leases().get(id).zip(state.leases().expiry(id)) else { return Ok(None) };
             let left_millis = expiry.left_millis(clock.now_millis(state.clock_millis()));
             let keys = state.leases().keys(id).take_while(|_| with_keys).map(|key| {
-                allowance.visit(1)?;
-                allowance.copy(Entry::OVERHEAD_BYTES + key.len()).map(|()| key.to_vec())
+                work_limit.visit(1)?;
+                work_limit.copy(Entry::OVERHEAD_BYTES + key.len()).map(|()| key.to_vec())
             });
             let keys = keys.collect::<std::result::Result<_, _>>()?;
             Ok(Some(LeaseStatus { id, ttl_millis: lease.ttl_millis, left_millis, keys }))
@@ -79,14 +79,14 @@ impl Session<'_> {
     pub async fn leases(&self) -> Result<Vec<u64>> {
         self.wait_for(Consistency::Linearizable).await?;
         let clock = self.service.clock.clone();
-        self.read(move |guarded: Guarded<'_>, allowance: &Allowance| {
-            let state = guarded.require(Need::User)?;
+        self.read(move |guarded: Guarded<'_>, work_limit: &WorkLimit| {
+            let state = guarded.require(Requirement::User)?;
             let leases = state.leases();
-            allowance.visit(leases.len())?;
+            work_limit.visit(leases.len())?;
             let granted = leases.iter().filter(|(_, lease)| !lease.is_of_key);
             let granted = granted.map(|(id, _)| {
-                guarded.require(Need::ReadLease(id))?;
-                allowance.copy(LISTED_LEASE_BYTES).map(|()| id)
+                guarded.require(Requirement::ReadLease(id))?;
+                work_limit.copy(LISTED_LEASE_BYTES).map(|()| id)
             });
             let mut ids = granted.collect::<std::result::Result<Vec<_>, _>>()?;
             let now_millis = clock.now_millis(state.clock_millis());

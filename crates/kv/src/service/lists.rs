@@ -9,7 +9,7 @@ use tokio_util::task::AbortOnDropHandle;
 use super::session::Guarded;
 use super::{Caller, Consistency, Error, Result, Service, Session};
 use crate::command::Query;
-use crate::store::{Allowance, Need, Page, State};
+use crate::store::{Page, Requirement, State, WorkLimit};
 
 const PART_KEYS_MAX: u64 = 1000;
 const PART_BYTES_MAX: usize = 256 << 10;
@@ -22,7 +22,7 @@ impl Session<'_> {
     pub async fn parts(&self, query: Query<'static>, consistency: Consistency) -> Result<Parts> {
         self.wait_for(consistency).await?;
         let copy = self.read_local(|state| {
-            let state = state.require(Need::Read(&query.keys))?;
+            let state = state.require(Requirement::Read(&query.keys))?;
             query.revision.map_or(Ok(()), |revision| state.check_revision(revision))?;
             Ok(self.pin(state.clone(), 0))
         })?;
@@ -57,7 +57,7 @@ pub(super) struct PinnedState {
 impl Drop for PinnedState {
     fn drop(&mut self) {
         // The copy may be the last owner of a million deleted keys.
-        raftkv_log::blocking::drop_later(self.state.take());
+        raftkv_net::blocking::drop_later(self.state.take());
     }
 }
 
@@ -75,12 +75,12 @@ impl Parts {
     pub async fn next(&mut self) -> Option<std::result::Result<Page, Error>> {
         let rest = self.rest.take()?;
         let (part, copy) = (Query { limit: rest.limit.min(PART_KEYS_MAX), ..rest.clone() }, self.copy.clone());
-        let read = move |current: Guarded<'_>, allowance: &Allowance| {
-            current.require(Need::Read(&part.keys))?;
-            copy.state.as_ref().expect("the copy is in use").read(&part, PART_BYTES_MAX, allowance)
+        let read = move |current: Guarded<'_>, work_limit: &WorkLimit| {
+            current.require(Requirement::Read(&part.keys))?;
+            copy.state.as_ref().expect("the copy is in use").read(&part, PART_BYTES_MAX, work_limit)
         };
         // All parts together are long work, so they take turns with those of other clients.
-        let page = self.service.by(&self.caller).read_long(read).await.map(|page| page.value).map_err(Error::from);
+        let page = self.service.session(&self.caller).read_long(read).await.map(|page| page.value).map_err(Error::from);
         Some(page.inspect(|page| self.rest = rest_after(rest, page)))
     }
 

@@ -17,7 +17,7 @@ use raftkv_log::Rejection;
 use tokio::time::sleep;
 
 use super::{Caller, Consistency, Error, Event, Result, Revisioned, Service, Session, WatchPosition};
-use crate::command::{Attach, Block, Compare, KeyRange, Op, Operand, Order, OrderBy, Query, Relation};
+use crate::command::{Block, Compare, KeyRange, LeaseOption, Op, Operand, Order, OrderBy, Query, Relation};
 use crate::store::{ApplyError, Entry, OpResult};
 
 /// TTL of the lease that a client gets if it supplies none.
@@ -111,7 +111,7 @@ impl Session<'_> {
 
     /// Writes a key again, by default with its current value. Returns false if it no longer exists.
     async fn rewrite(&self, key: &[u8], create_revision: u64, value: Option<&[u8]>) -> Result<bool> {
-        let lease = Attach::Keep { must_exist: true };
+        let lease = LeaseOption::Keep { must_exist: true };
         let then = vec![Op::Put { key: key.into(), value: value.map(Into::into), lease, prev: false }];
         let when = vec![equals(key, Operand::CreateRevision(create_revision))];
         let result = self.transact(vec![Block { when, then, or_else: Vec::new() }], None).await?;
@@ -147,10 +147,10 @@ impl Waiter {
         lease: u64,
         value: Bytes,
     ) -> std::result::Result<Self, Revisioned<Error>> {
-        let session = service.by(&caller);
+        let session = service.session(&caller);
         let lease = if lease == 0 { session.grant(0, DEFAULT_TTL_MILLIS, None).await?.value } else { lease };
         let key = queue_key(&name, lease);
-        let attach = Attach::Lease(lease);
+        let attach = LeaseOption::Lease(lease);
         let put = |prev| Op::Put { key: key[..].into(), value: Some(value[..].into()), lease: attach, prev };
         let block = Block {
             when: vec![equals(&key, Operand::CreateRevision(0))],
@@ -179,7 +179,7 @@ impl Drop for Waiter {
         tokio::spawn(async move {
             // The cluster may have no leader at the moment. Without the permission, the key stays until
             // its lease expires.
-            while let Err(error) = service.by(&caller).delete_if(&key, is_unchanged.clone()).await
+            while let Err(error) = service.session(&caller).delete_if(&key, is_unchanged.clone()).await
                 && !matches!(error.value, Error::NotApplied(Rejection::Stopping) | Error::Apply(ApplyError::Denied(_)))
             {
                 sleep(CLEANUP_RETRY_DELAY).await;
@@ -219,7 +219,7 @@ mod tests {
     async fn lock_skips_waiter_that_gave_up() {
         let mut member = Member::start();
         let (service, caller) = (member.service.clone(), caller());
-        let session = service.by(&caller);
+        let session = service.session(&caller);
         let lock = || session.lock(b"job", 0, Bytes::new());
         let clients = async {
             let first = lock().await.unwrap().value;
@@ -240,7 +240,7 @@ mod tests {
     async fn late_cleanup_keeps_lock_that_retry_won() {
         let mut member = Member::start();
         let (service, caller) = (member.service.clone(), caller());
-        let session = service.by(&caller);
+        let session = service.session(&caller);
         let lock = |lease| session.lock(b"job", lease, Bytes::new());
         let clients = async {
             let first = lock(0).await.unwrap().value;
@@ -262,7 +262,7 @@ mod tests {
     async fn stalled_campaign_keeps_proclaimed_value() {
         let mut member = Member::start();
         let (service, caller) = (member.service.clone(), caller());
-        let session = service.by(&caller);
+        let session = service.session(&caller);
         let campaign = |lease| session.lock(b"job", lease, Bytes::from_static(b"a"));
         let clients = async {
             let first = campaign(0).await.unwrap().value;
@@ -283,7 +283,7 @@ mod tests {
         let mut member = Member::start();
         let (service, caller) = (member.service.clone(), caller());
         let client = async {
-            let held = service.by(&caller).lock(b"job", 0, Bytes::new()).await.unwrap().value;
+            let held = service.session(&caller).lock(b"job", 0, Bytes::new()).await.unwrap().value;
             assert_eq!(service.position().revision, held.create_revision);
         };
         member.serve(client, Member::commit).await;

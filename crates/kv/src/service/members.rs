@@ -3,7 +3,7 @@
 use tracing::info;
 
 use super::{Consistency, Error, Result, Revisioned, Session};
-use crate::store::Need;
+use crate::store::Requirement;
 use raftkv_log::discovery::Report;
 use raftkv_log::status::{Lag, MemberStatus, Positions};
 use raftkv_log::{Change, ChangeFailure, Conflict, JoinRequest, Member, PeerUrl};
@@ -24,7 +24,7 @@ impl<'a> Session<'a> {
         if consistency == Consistency::Linearizable {
             self.wait_for(consistency).await?;
         }
-        self.authorize(Need::User).await?;
+        self.authorize(Requirement::User).await?;
         let log = &self.service.log;
         let lags = if consistency == Consistency::Linearizable { log.lags().await } else { None };
         let status = log.status().await.map_err(|rejection| self.reject(Error::NotApplied(rejection)))?;
@@ -38,13 +38,13 @@ impl<'a> Session<'a> {
 
     /// Returns the role and the log position of each member that responds. It needs no quorum.
     pub async fn positions(&self) -> Result<Positions> {
-        self.authorize(Need::User).await?;
+        self.authorize(Requirement::User).await?;
         self.now(self.service.log.positions().await.map_err(Error::NotApplied)).split()
     }
 
     /// Returns what a new member needs to find the cluster. It needs no quorum.
     pub async fn discovery_report(&self) -> Result<Report> {
-        self.authorize(Need::User).await?;
+        self.authorize(Requirement::User).await?;
         self.now(self.service.log.report().await.map_err(Error::NotApplied)).split()
     }
 
@@ -53,7 +53,7 @@ impl<'a> Session<'a> {
     /// The store does not apply these changes, so the member checks the caller on an up-to-date state.
     pub async fn membership(self) -> std::result::Result<Membership<'a>, Revisioned<Error>> {
         self.wait_for(Consistency::Linearizable).await?;
-        self.authorize(Need::Root).await?;
+        self.authorize(Requirement::Root).await?;
         Ok(Membership(self))
     }
 

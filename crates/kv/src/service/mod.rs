@@ -63,17 +63,17 @@ pub use self::pipeline::{Pipeline, PipelineError};
 use self::quota::Quota;
 pub use self::reads::List;
 pub use self::revisioned::{Header, Result, Revisioned};
-pub use self::script::context::Workspace;
+pub use self::script::context::TxnContext;
 pub use self::session::{Consistency, Session};
 pub use self::watch::{Event, Events, WatchPosition, Watcher};
 pub use self::writes::check_key;
 pub use crate::command::{
-    Access, Attach, AuthChange, BUMPED_REVISION_MAX, Block, Bounds, Compare, KEY_BYTES_MAX, KeyRange, OPS_MAX, Op,
+    Access, AuthChange, BUMPED_REVISION_MAX, Block, Bounds, Compare, KEY_BYTES_MAX, KeyRange, LeaseOption, OPS_MAX, Op,
     Operand, Order, OrderBy, PasswordHash, Query, Relation,
 };
 pub use crate::store::{
-    ApplyError, AuthError, Denial, Entry, Expiry, KeyCount, KeyValue, Need, OpResult, Page, Revisions, Role, TxnResult,
-    User,
+    ApplyError, AuthError, Denial, Entry, Expiry, KeyCount, KeyValue, OpResult, Page, Requirement, Revisions, Role,
+    TxnResult, User,
 };
 pub use raftkv_log::{
     Change, ChangeFailure, ClusterId, Conflict, JoinRequest, Leadership, Member, PeerUrl, Profile, Rejection, URLS_MAX,
@@ -114,7 +114,7 @@ pub struct Hashes {
     pub log_hash: String,
 }
 
-/// The key-value service of one member. [`Service::by`] returns the operations of a caller.
+/// The key-value service of one member. [`Service::session`] returns the operations of a caller.
 ///
 /// Clones share the same member.
 #[derive(Debug, Clone)]
@@ -133,7 +133,7 @@ pub struct Service {
     long_reads: Arc<Semaphore>,
     long_writes: Arc<Semaphore>,
     backups: Arc<Semaphore>,
-    lanes: Arc<script::Lanes>,
+    script_queues: Arc<script::Queues>,
 }
 
 impl Service {
@@ -157,7 +157,7 @@ impl Service {
             long_reads,
             long_writes,
             backups,
-            lanes: Arc::default(),
+            script_queues: Arc::default(),
         }
     }
 
@@ -277,9 +277,11 @@ impl Service {
         Ok(self.log.read_stale(|state| Status {
             node,
             applied: state.applied(),
-            hashes: caller.filter(|caller| state.authorize(caller.identity(), Need::Root).is_ok()).map(|_| Hashes {
-                state_hash: format!("{:016x}", state.content_hash()),
-                log_hash: format!("{:016x}", state.log_hash()),
+            hashes: caller.filter(|caller| state.authorize(caller.identity(), Requirement::Root).is_ok()).map(|_| {
+                Hashes {
+                    state_hash: format!("{:016x}", state.content_hash()),
+                    log_hash: format!("{:016x}", state.log_hash()),
+                }
             }),
             revision: state.revision(),
             compacted: state.compacted(),

@@ -12,12 +12,12 @@ use bytes::Bytes;
 use super::writes::{ENCODED_BYTES_MAX, txn_command, txn_result, unexpected};
 use super::{Consistency, Error, Revisioned, Session};
 use crate::command::{Block, Command, Op, size_bytes};
-use crate::store::{ApplyError, Done, Need, TxnResult};
+use crate::store::{ApplyError, Output, Requirement, TxnResult};
 
 /// Size of a batch. A larger write is a batch of its own.
 const BATCH_BYTES_MAX: u64 = 1 << 20;
 
-/// Commands in a batch that exceeded its allowance. A few of them may use up a long one, too, and the
+/// Commands in a batch that exceeded its work limit. A few of them may use up a long one, too, and the
 /// rest is then sent again.
 const LONG_BATCH_COMMANDS_MAX: usize = 64;
 
@@ -109,15 +109,15 @@ impl<'a> Pipeline<'a> {
     }
 
     /// Like [`Session::authorize`], but catches up at most once for the whole pipeline.
-    pub async fn authorize(&mut self, need: Need<'_>) -> Result<(), PipelineError> {
-        let Err(denial) = self.session.check(need) else { return Ok(()) };
+    pub async fn authorize(&mut self, requirement: Requirement<'_>) -> Result<(), PipelineError> {
+        let Err(denial) = self.session.check(requirement) else { return Ok(()) };
         if let Some(failure) = self.failure {
             return Err(failure);
         }
         if std::mem::replace(&mut self.has_current_permissions, true) {
             return Err(Error::Apply(denial.into()).into());
         }
-        let authorized = self.session.authorize(need).await.map_err(Error::from);
+        let authorized = self.session.authorize(requirement).await.map_err(Error::from);
         self.record(authorized)
     }
 
@@ -169,14 +169,14 @@ impl<'a> Pipeline<'a> {
         let (service, txn) = (self.session.service, vec![operation]);
         service.check_txn(&txn)?;
         if self.session.checks_writes_early() {
-            self.authorize(Need::Txn(&txn)).await?;
+            self.authorize(Requirement::Txn(&txn)).await?;
         }
         let command = txn_command(txn);
         service.quota.check(&service.log, &command)?;
         Ok(command.encode().filter(|encoded| encoded.len() <= ENCODED_BYTES_MAX).ok_or(Error::TxnTooLarge)?)
     }
 
-    /// Runs commands in order, in as few log entries as their allowance permits.
+    /// Runs commands in order, in as few log entries as their work limit permits.
     async fn run_commands(&mut self, commands: &[Bytes]) -> Vec<Result<TxnResult, PipelineError>> {
         let (mut results, mut is_long) = (Vec::with_capacity(commands.len()), false);
         while let rest @ [_, ..] = &commands[results.len()..] {
@@ -219,7 +219,7 @@ impl<'a> Pipeline<'a> {
         let results: Vec<_> = match (value, commands.len()) {
             (Err(ApplyError::Deferred), _) => Vec::new(),
             (result, 1) => vec![result.map(txn_result)],
-            (Ok(Done::Batch(batch)), _) => batch.into_iter().map(|done| done.result.map(txn_result)).collect(),
+            (Ok(Output::Batch(batch)), _) => batch.into_iter().map(|done| done.result.map(txn_result)).collect(),
             (other, _) => unexpected(&other?),
         };
         self.session.log_deletions(header, results.iter().flatten().flat_map(|result| &result.results));
@@ -244,10 +244,10 @@ mod tests {
 
     use super::*;
     use crate::testing::{Member, caller};
-    use crate::{Attach, KeyRange, OpResult, Query};
+    use crate::{KeyRange, LeaseOption, OpResult, Query};
 
     fn put(value: &[u8]) -> Op<'_> {
-        Op::Put { key: b"k".into(), value: Some(value.into()), lease: Attach::None, prev: false }
+        Op::Put { key: b"k".into(), value: Some(value.into()), lease: LeaseOption::None, prev: false }
     }
 
     fn get() -> Op<'static> {
@@ -261,7 +261,7 @@ mod tests {
         log: impl FnMut(&Member, Proposal<crate::store::CommandResult>),
     ) -> Vec<Result<Option<u8>, PipelineError>> {
         let (service, caller) = (member.service.clone(), caller());
-        let mut pipeline = service.by(&caller).pipeline();
+        let mut pipeline = service.session(&caller).pipeline();
         ops.into_iter().for_each(|op| pipeline.push(Block { then: vec![op], ..Block::default() }));
         let client = async {
             let mut values = Vec::new();

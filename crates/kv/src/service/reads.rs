@@ -8,7 +8,7 @@ use super::session::Guarded;
 use super::writes::check_key;
 use super::{Consistency, Error, KeyRange, Query, Result, Revisioned, Session, WatchPosition, Watcher};
 use crate::command::to_bytes;
-use crate::store::{Allowance, ApplyError, KeyValue, Need, Page};
+use crate::store::{ApplyError, KeyValue, Page, Requirement, WorkLimit};
 
 /// Bytes of keys and values in one page of a list, unless the first entry is larger.
 const PAGE_BYTES_MAX: usize = 1 << 20;
@@ -25,37 +25,37 @@ impl Session<'_> {
     pub async fn get(&self, key: &[u8], revision: Option<u64>, consistency: Consistency) -> Result<Option<KeyValue>> {
         check_key(key).map_err(|error| self.reject(error))?;
         self.wait_for(consistency).await?;
-        let get = move |key: &[u8], state: Guarded<'_>, allowance: &Allowance| {
-            let state = state.require(Need::Read(&KeyRange::One(key.into())))?;
+        let get = move |key: &[u8], state: Guarded<'_>, work_limit: &WorkLimit| {
+            let state = state.require(Requirement::Read(&KeyRange::One(key.into())))?;
             let found = match revision {
                 None => state.get(key),
                 Some(revision) => {
-                    state.check_revision(revision).and_then(|()| state.get_at(key, revision, allowance))?
+                    state.check_revision(revision).and_then(|()| state.get_at(key, revision, work_limit))?
                 }
             };
-            allowance.copy(found.as_ref().map_or(0, |found| found.value.len())).map(|()| found)
+            work_limit.copy(found.as_ref().map_or(0, |found| found.value.len())).map(|()| found)
         };
-        if let Some(result) = self.read_short(|state, allowance| get(key, state, allowance)) {
+        if let Some(result) = self.read_short(|state, work_limit| get(key, state, work_limit)) {
             return result;
         }
         let key = key.to_vec();
-        self.read_long(move |state: Guarded<'_>, allowance: &Allowance| get(&key, state, allowance)).await
+        self.read_long(move |state: Guarded<'_>, work_limit: &WorkLimit| get(&key, state, work_limit)).await
     }
 
     /// Returns whether `key` exists, or existed at a revision in the history.
     pub async fn knows(&self, key: &[u8]) -> Result<bool> {
         self.wait_for(Consistency::Linearizable).await?;
-        self.read_local(|state| Ok(state.require(Need::Read(&KeyRange::One(key.into())))?.knows(key)))
+        self.read_local(|state| Ok(state.require(Requirement::Read(&KeyRange::One(key.into())))?.knows(key)))
     }
 
     /// Returns a hash of all keys at a revision. Members with the same history have the same hash.
     pub async fn hash(&self, revision: Option<u64>) -> Result<u64> {
-        self.authorize(Need::Root).await?;
-        self.read_long(move |state: Guarded<'_>, allowance: &Allowance| {
-            let state = state.require(Need::Root)?;
+        self.authorize(Requirement::Root).await?;
+        self.read_long(move |state: Guarded<'_>, work_limit: &WorkLimit| {
+            let state = state.require(Requirement::Root)?;
             let revision = revision.unwrap_or(state.revision());
             state.check_revision(revision)?;
-            state.range_at(&KeyRange::ALL, revision, allowance).try_fold(1, |sum: u64, found| {
+            state.range_at(&KeyRange::ALL, revision, work_limit).try_fold(1, |sum: u64, found| {
                 let (key, version) = found?;
                 Ok(sum.rotate_left(1) ^ xxh3_64(&to_bytes(&(key, version.read()))))
             })
@@ -67,11 +67,11 @@ impl Session<'_> {
     pub async fn random_key(&self, keys: KeyRange<'static>) -> Result<Option<Bytes>> {
         self.wait_for(Consistency::Linearizable).await?;
         let random = getrandom::u64().expect("the system provides random numbers");
-        self.read(move |state: Guarded<'_>, allowance: &Allowance| {
-            let state = state.require(Need::Read(&keys))?;
-            let count = state.count(&keys, allowance)?.keys;
+        self.read(move |state: Guarded<'_>, work_limit: &WorkLimit| {
+            let state = state.require(Requirement::Read(&keys))?;
+            let count = state.count(&keys, work_limit)?.keys;
             let index = random.checked_rem(count as u64);
-            allowance.visit(index.unwrap_or(0) as usize)?;
+            work_limit.visit(index.unwrap_or(0) as usize)?;
             Ok(index.and_then(|index| state.key_at(keys.start(), index as usize)).map(Bytes::copy_from_slice))
         })
         .await
@@ -90,10 +90,10 @@ impl Session<'_> {
 
     async fn read_keys(&self, query: Query<'static>, consistency: Consistency, bytes_max: usize) -> Result<List> {
         self.wait_for(consistency).await?;
-        let read = move |state: Guarded<'_>, allowance: &Allowance| {
-            let state = state.require(Need::Read(&query.keys))?;
+        let read = move |state: Guarded<'_>, work_limit: &WorkLimit| {
+            let state = state.require(Requirement::Read(&query.keys))?;
             let revision = query.revision.unwrap_or(state.revision());
-            Ok(List { revision, page: state.read(&query, bytes_max, allowance)? })
+            Ok(List { revision, page: state.read(&query, bytes_max, work_limit)? })
         };
         if let Some(result) = self.read_short(&read) {
             return result;
@@ -127,7 +127,7 @@ impl Session<'_> {
         if self.service.log.is_joining() {
             self.wait_for(Consistency::Linearizable).await?;
         }
-        self.authorize(Need::Read(&keys)).await?;
+        self.authorize(Requirement::Read(&keys)).await?;
         let (log, watchers) = (self.service.log.clone(), self.service.watchers.clone());
         Ok(self.now(Watcher::new(log, watchers, keys, position, self.caller.clone())))
     }

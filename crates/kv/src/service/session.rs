@@ -2,7 +2,8 @@
 
 use std::sync::Arc;
 
-use raftkv_log::{Rejection, blocking};
+use raftkv_log::Rejection;
+use raftkv_net::blocking;
 use tokio::sync::{MutexGuard, OwnedSemaphorePermit, Semaphore};
 use tokio::time::timeout;
 use tokio_util::task::AbortOnDropHandle;
@@ -10,7 +11,7 @@ use tokio_util::task::AbortOnDropHandle;
 use super::budget::{Account, Charge, QUEUE_TIMEOUT};
 use super::{Caller, Error, Revisioned, Service, Status};
 use crate::command::Identity;
-use crate::store::{Allowance, ApplyError, Cost, Denial, Need, State};
+use crate::store::{ApplyError, Cost, Denial, Requirement, State, WorkLimit};
 
 /// The limit of a read under the store's lock. It covers a page of 1,000 keys, or the largest value.
 const SHORT_READ: Cost = Cost { keys: 2500, bytes: 5 << 20 };
@@ -27,15 +28,15 @@ pub(super) struct Guarded<'a> {
 }
 
 impl<'a> Guarded<'a> {
-    pub fn require(self, need: Need<'_>) -> Result<&'a State, ApplyError> {
-        Ok(self.state.authorize(self.identity, need).map(|()| self.state)?)
+    pub fn require(self, requirement: Requirement<'_>) -> Result<&'a State, ApplyError> {
+        Ok(self.state.authorize(self.identity, requirement).map(|()| self.state)?)
     }
 }
 
-/// A read of the state that stops when its allowance is used up.
-pub(super) trait Read<T>: Fn(Guarded<'_>, &Allowance) -> Result<T, ApplyError> + Send + Sync + 'static {}
+/// A read of the state that stops when its work limit is used up.
+pub(super) trait Read<T>: Fn(Guarded<'_>, &WorkLimit) -> Result<T, ApplyError> + Send + Sync + 'static {}
 
-impl<T, F: Fn(Guarded<'_>, &Allowance) -> Result<T, ApplyError> + Send + Sync + 'static> Read<T> for F {}
+impl<T, F: Fn(Guarded<'_>, &WorkLimit) -> Result<T, ApplyError> + Send + Sync + 'static> Read<T> for F {}
 
 /// Which writes a read must include.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -55,7 +56,7 @@ pub struct Session<'a> {
 
 impl Service {
     /// Returns the operations for this caller.
-    pub fn by<'a>(&'a self, caller: &'a Caller) -> Session<'a> {
+    pub fn session<'a>(&'a self, caller: &'a Caller) -> Session<'a> {
         caller.account.touch();
         Session { service: self, caller }
     }
@@ -86,20 +87,20 @@ impl<'a> Session<'a> {
     ///
     /// The operations of a session make their own checks. A front end calls this to reject a request
     /// before it reads the body, or for a request that needs no session.
-    pub async fn authorize(&self, need: Need<'_>) -> Result<(), Revisioned<Error>> {
-        if self.check(need).is_ok() {
+    pub async fn authorize(&self, requirement: Requirement<'_>) -> Result<(), Revisioned<Error>> {
+        if self.check(requirement).is_ok() {
             return Ok(());
         }
         // A browser sends its password only after a denial, also to a member without a quorum.
         if self.caller.login.is_some() || self.service.leadership().leader != 0 {
             self.wait_for(Consistency::Linearizable).await?;
         }
-        self.check(need).map_err(|denial| self.reject(ApplyError::Denied(denial)))
+        self.check(requirement).map_err(|denial| self.reject(ApplyError::Denied(denial)))
     }
 
     /// Like [`Session::authorize`], on the local state.
-    pub(super) fn check(&self, need: Need<'_>) -> Result<(), Denial> {
-        self.service.log.read_stale(|state| state.authorize(self.caller.identity(), need))?;
+    pub(super) fn check(&self, requirement: Requirement<'_>) -> Result<(), Denial> {
+        self.service.log.read_stale(|state| state.authorize(self.caller.identity(), requirement))?;
         self.account().set_authenticated();
         Ok(())
     }
@@ -128,12 +129,12 @@ impl<'a> Session<'a> {
     /// has to wait for memory.
     pub(super) fn read_short<T>(
         &self,
-        read: impl FnOnce(Guarded<'_>, &Allowance) -> Result<T, ApplyError>,
+        read: impl FnOnce(Guarded<'_>, &WorkLimit) -> Result<T, ApplyError>,
     ) -> Option<super::Result<T>> {
-        let allowance = Allowance::new(SHORT_READ);
-        match self.read_local(|state| read(state, &allowance)) {
-            Err(Revisioned { value: Error::Apply(error), .. }) if error.is_over_allowance() => None,
-            result => self.account().has_space(RESULT_COPIES * allowance.spent().bytes).then_some(result),
+        let work_limit = WorkLimit::new(SHORT_READ);
+        match self.read_local(|state| read(state, &work_limit)) {
+            Err(Revisioned { value: Error::Apply(error), .. }) if error.exceeds_work_limit() => None,
+            result => self.account().has_space(RESULT_COPIES * work_limit.spent().bytes).then_some(result),
         }
     }
 
@@ -152,7 +153,7 @@ impl<'a> Session<'a> {
         // A response stream is not polled while its client does not read. Without a task, it could
         // be granted a permit and never use or release it.
         let task = tokio::spawn(async move {
-            let session = service.by(&caller);
+            let session = service.session(&caller);
             let (result, bytes) = session.read_copy(read.clone()).await?;
             let mut charge = caller.account.charge(0);
             if charge.try_grow(bytes) {
@@ -173,27 +174,27 @@ impl<'a> Session<'a> {
         &self,
         read: Arc<impl Read<T>>,
     ) -> Result<(Revisioned<T>, usize), Revisioned<Error>> {
-        let turn = timeout(QUEUE_TIMEOUT, self.wait_turn(&self.service.long_reads)).await;
-        let (_turn, permit) = turn.map_err(|_| self.reject(Error::NotApplied(Rejection::Busy)))?;
+        let acquired = timeout(QUEUE_TIMEOUT, self.acquire_permit(&self.service.long_reads)).await;
+        let (_lock, permit) = acquired.map_err(|_| self.reject(Error::NotApplied(Rejection::Busy)))?;
         let state = self.service.log.read_stale(State::clone);
         let bytes = self.account().budget().large_bytes_max() / RESULT_COPIES;
-        let allowance = Allowance::new(Cost { keys: state.full_read_keys(), bytes });
+        let work_limit = WorkLimit::new(Cost { keys: state.full_read_keys(), bytes });
         let copy = Revisioned { header: self.service.header(&state), value: state };
         let caller = self.caller.clone();
         blocking::run(move || {
             let _permit = permit;
             // This thread also drops the copy, which may be the last owner of a million keys.
             let result =
-                copy.map(|state| read(Guarded { state: &state, identity: caller.identity() }, &allowance)).split()?;
-            Ok((result, RESULT_COPIES * allowance.spent().bytes))
+                copy.map(|state| read(Guarded { state: &state, identity: caller.identity() }, &work_limit)).split()?;
+            Ok((result, RESULT_COPIES * work_limit.spent().bytes))
         })
         .await
     }
 
     /// Waits for a permit for long work. Connections take turns, however many requests each has sent.
-    pub(super) async fn wait_turn(&self, permits: &Arc<Semaphore>) -> (MutexGuard<'a, ()>, OwnedSemaphorePermit) {
-        let turn = self.account().turn().await;
-        (turn, permits.clone().acquire_owned().await.expect("the semaphore is never closed"))
+    pub(super) async fn acquire_permit(&self, permits: &Arc<Semaphore>) -> (MutexGuard<'a, ()>, OwnedSemaphorePermit) {
+        let lock = self.account().lock_long_work().await;
+        (lock, permits.clone().acquire_owned().await.expect("the semaphore is never closed"))
     }
 
     /// Waits at a read barrier if the read must be linearizable.
@@ -218,7 +219,7 @@ mod tests {
 
     use tokio::time::timeout;
 
-    use super::{Allowance, Guarded};
+    use super::{Guarded, WorkLimit};
     use crate::service::LONG_READS_MAX;
     use crate::testing::Member;
 
@@ -230,12 +231,12 @@ mod tests {
         let session = member.session();
         let busy = member.service.long_reads.acquire_many(LONG_READS_MAX as u32).await;
         let mut stalled =
-            [(); LONG_READS_MAX].map(|()| Box::pin(session.read_long(|_: Guarded<'_>, _: &Allowance| Ok(()))));
+            [(); LONG_READS_MAX].map(|()| Box::pin(session.read_long(|_: Guarded<'_>, _: &WorkLimit| Ok(()))));
         for read in &mut stalled {
             assert!(timeout(WAIT, read).await.is_err(), "the read waits for a permit");
         }
         drop(busy);
-        timeout(WAIT, session.read_long(|_: Guarded<'_>, _: &Allowance| Ok(())))
+        timeout(WAIT, session.read_long(|_: Guarded<'_>, _: &WorkLimit| Ok(())))
             .await
             .expect("the permits are released")
             .unwrap();

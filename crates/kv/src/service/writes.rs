@@ -11,8 +11,8 @@ use tracing::info;
 use super::budget::QUEUE_TIMEOUT;
 use super::session::Guarded;
 use super::{Consistency, Error, Header, Result, Revisioned, Service, Session};
-use crate::command::{Attach, Block, Command, Identity, KEY_BYTES_MAX, KeyRange, Op, is_valid_txn};
-use crate::store::{Allowance, ApplyError, CommandResult, Cost, Done, Entry, Need, OpResult, Page, TxnResult};
+use crate::command::{Block, Command, Identity, KEY_BYTES_MAX, KeyRange, LeaseOption, Op, is_valid_txn};
+use crate::store::{ApplyError, CommandResult, Cost, Entry, OpResult, Output, Page, Requirement, TxnResult, WorkLimit};
 use raftkv_log::{Applied, COMMAND_BYTES_MAX, Rejection, Space};
 
 /// Size limit of an encoded command. It leaves space for the commands that wrap it.
@@ -60,15 +60,15 @@ impl Session<'_> {
     async fn read_txn(&self, txn: Vec<Block<'_>>, consistency: Consistency) -> Result<TxnResult> {
         self.wait_for(consistency).await?;
         if let Some(result) =
-            self.read_short(|state, allowance| state.require(Need::Txn(&txn))?.read_blocks(&txn, allowance))
+            self.read_short(|state, work_limit| state.require(Requirement::Txn(&txn))?.read_blocks(&txn, work_limit))
         {
             return result;
         }
         // The read runs on another thread, which cannot borrow the keys of the request.
         let encoded = Command::Txn(txn).encode().ok_or_else(|| self.reject(Error::TxnTooLarge))?;
-        let read = move |state: Guarded<'_>, allowance: &Allowance| {
+        let read = move |state: Guarded<'_>, work_limit: &WorkLimit| {
             let Ok(Command::Txn(txn)) = Command::decode(&encoded) else { unreachable!("it was encoded above") };
-            state.require(Need::Txn(&txn))?.read_blocks(&txn, allowance)
+            state.require(Requirement::Txn(&txn))?.read_blocks(&txn, work_limit)
         };
         let (mut result, charge) = self.read_long_charged(read).await?;
         charge.attach_to_result(entries(&mut result.value.results).next());
@@ -77,14 +77,14 @@ impl Session<'_> {
 
     /// Discards the history before `revision`.
     pub async fn compact(&self, revision: u64, idempotency_key: Option<&[u8]>) -> Result<()> {
-        self.authorize(Need::Root).await?;
+        self.authorize(Requirement::Root).await?;
         info!(caller = %self.caller, revision, "compact the history");
         self.write(Command::Compact { revision }, idempotency_key).await.map(|done| done.map(drop))
     }
 
     /// Raises the store's revision to at least `revision`, and discards the history before it.
     pub async fn bump(&self, revision: u64, idempotency_key: Option<&[u8]>) -> Result<()> {
-        self.authorize(Need::Root).await?;
+        self.authorize(Requirement::Root).await?;
         info!(caller = %self.caller, revision, "bump the revision");
         self.write(Command::Bump { revision }, idempotency_key).await.map(|done| done.map(drop))
     }
@@ -92,14 +92,14 @@ impl Session<'_> {
     /// Raises the `NOSPACE` alarm in the name of a member, or clears it. While it is raised, all members
     /// reject writes that take space.
     pub async fn set_alarm(&self, member: Option<u64>) -> Result<()> {
-        self.authorize(Need::Root).await?;
+        self.authorize(Requirement::Root).await?;
         info!(caller = %self.caller, "{} the NOSPACE alarm", if member.is_some() { "raise" } else { "clear" });
         self.write(Command::Alarm { member }, None).await.map(|done| done.map(drop))
     }
 
-    pub(super) async fn write(&self, command: Command<'_>, idempotency_key: Option<&[u8]>) -> Result<Done> {
+    pub(super) async fn write(&self, command: Command<'_>, idempotency_key: Option<&[u8]>) -> Result<Output> {
         if self.checks_writes_early() {
-            self.authorize(Need::Command(&command)).await?;
+            self.authorize(Requirement::Command(&command)).await?;
         }
         let idempotency_key = idempotency_key.map(|id| self.own_id(id));
         let idempotency_key = idempotency_key.as_deref();
@@ -151,9 +151,10 @@ impl Session<'_> {
     /// Returns the result of an earlier request with this `Idempotency-Key`.
     async fn stored_result(&self, id: &[u8], command: &Command<'_>, encoded: &[u8]) -> Option<Committed> {
         self.wait_for(Consistency::Linearizable).await.ok()?;
-        let allowance = Allowance::new(Cost::LONG);
-        let stored =
-            self.read_local(|state| Ok(state.require(Need::Command(command))?.stored_result(id, encoded, &allowance)));
+        let work_limit = WorkLimit::new(Cost::LONG);
+        let stored = self.read_local(|state| {
+            Ok(state.require(Requirement::Command(command))?.stored_result(id, encoded, &work_limit))
+        });
         let Revisioned { header, value } = stored.ok()?;
         value.map(|CommandResult { revision, result }| Revisioned {
             header: Header { revision, ..header },
@@ -181,22 +182,22 @@ impl Session<'_> {
         let decoded = Command::decode(command).ok();
         // Commands that free space must succeed, however many long commands other clients send.
         let frees_space = decoded.as_ref().is_some_and(|command| command.space() == Space::Frees);
-        let turn_timeout = if frees_space { Duration::MAX } else { QUEUE_TIMEOUT };
+        let permit_timeout = if frees_space { Duration::MAX } else { QUEUE_TIMEOUT };
         let result_bytes = if decoded.as_ref().is_some_and(returns_entries) { Cost::LONG.bytes } else { 0 };
         let command = Command::Long(command).encode().ok_or(Error::TxnTooLarge);
         // Boxed, so that this rare branch does not enlarge every request's future.
         Box::pin(async move {
             let (command, service, caller) = (command?, self.service.clone(), self.caller.clone());
-            let turn = timeout(turn_timeout, self.wait_turn(&service.long_writes)).await;
-            let (_turn, permit) = turn.map_err(|_| Error::NotApplied(Rejection::Busy))?;
+            let acquired = timeout(permit_timeout, self.acquire_permit(&service.long_writes)).await;
+            let (_lock, permit) = acquired.map_err(|_| Error::NotApplied(Rejection::Busy))?;
             // The results of earlier long commands may still be in memory.
             let mut charge = self.account().charge(0);
-            charge.grow_patiently(result_bytes.min(self.account().budget().large_bytes_max() / 2)).await?;
+            charge.grow_without_timeout(result_bytes.min(self.account().budget().large_bytes_max() / 2)).await?;
             charge.resize(0);
             // The task keeps the permit if the client leaves, because the command still runs.
-            let proposed = tokio::spawn(async move { (service.by(&caller).propose(command).await, permit).0 });
+            let proposed = tokio::spawn(async move { (service.session(&caller).propose(command).await, permit).0 });
             let mut committed = proposed.await.unwrap_or(Err(Error::Unknown))?;
-            if let Ok(Done::Txn(TxnResult { results, .. })) = &mut committed.value {
+            if let Ok(Output::Txn(TxnResult { results, .. })) = &mut committed.value {
                 charge.resize(entries(results).map(|entry| entry.size_bytes()).sum());
                 charge.attach_to_result(entries(results).next());
             }
@@ -206,7 +207,7 @@ impl Session<'_> {
 }
 
 /// The result of a command that went through the log.
-pub(super) type Committed = Revisioned<std::result::Result<Done, ApplyError>>;
+pub(super) type Committed = Revisioned<std::result::Result<Output, ApplyError>>;
 
 impl Service {
     /// Replicates an encoded command, and waits until this member has applied it.
@@ -251,7 +252,8 @@ pub fn check_key(key: &[u8]) -> std::result::Result<(), Error> {
 /// Returns the command for a transaction. A plain put, the most common write, has a shorter one.
 pub(super) fn txn_command(txn: Vec<Block<'_>>) -> Command<'_> {
     if let [Block { when, then, .. }] = &txn[..]
-        && let ([], [Op::Put { key, value: Some(value), lease: Attach::None, prev: false }]) = (&when[..], &then[..])
+        && let ([], [Op::Put { key, value: Some(value), lease: LeaseOption::None, prev: false }]) =
+            (&when[..], &then[..])
         && let (&Cow::Borrowed(key), &Cow::Borrowed(value)) = (key, value)
     {
         return Command::Put { key, value };
@@ -260,17 +262,17 @@ pub(super) fn txn_command(txn: Vec<Block<'_>>) -> Command<'_> {
 }
 
 /// Converts the result of a [`txn_command`].
-pub(super) fn txn_result(done: Done) -> TxnResult {
-    match done {
-        Done::Put => TxnResult { succeeded: true, results: vec![OpResult::Put { prev: None }] },
-        Done::Txn(result) => result,
+pub(super) fn txn_result(output: Output) -> TxnResult {
+    match output {
+        Output::Put => TxnResult { succeeded: true, results: vec![OpResult::Put { prev: None }] },
+        Output::Txn(result) => result,
         other => unexpected(&other),
     }
 }
 
 /// Panics, because the store has returned the result of another kind of command.
-pub(super) fn unexpected(done: &Done) -> ! {
-    unreachable!("the result belongs to another command: {done:?}")
+pub(super) fn unexpected(output: &Output) -> ! {
+    unreachable!("the result belongs to another command: {output:?}")
 }
 
 /// Returns whether a command is a transaction whose result may contain many keys.

@@ -4,13 +4,13 @@ use std::io::Read;
 
 use raftkv_log::{Entry, Error, LogPosition, Space, StateMachine, WriteSnapshot};
 
-use super::auth::authorize::Need;
+use super::auth::authorize::Requirement;
 use super::auth::tokens::Token;
-use super::cost::{Allowance, Cost};
+use super::cost::{Cost, WorkLimit};
 use super::deadlines::Ends;
 use super::history::DROPPED_CHANGES_MAX;
 use super::key::Key;
-use super::result::{ApplyError, AuthError, CommandResult, Denial, Done};
+use super::result::{ApplyError, AuthError, CommandResult, Denial, Output};
 use super::snapshot::{read_snapshot, write_snapshot};
 use super::state::State;
 use super::txn::Draft;
@@ -44,7 +44,7 @@ impl StateMachine for State {
     }
 
     fn copy_for(&self, entry: &Entry<'_>) -> Option<Self> {
-        self.takes_long(entry).then(|| self.clone())
+        self.is_slow(entry).then(|| self.clone())
     }
 
     fn before_entry(&mut self, entry: &Entry<'_>, commands: &[Command<'_>]) {
@@ -68,7 +68,7 @@ impl StateMachine for State {
         let (command, cost) = match command {
             Command::Put { key, value } if self.alarm.is_none() && self.check(identity, &command).is_ok() => {
                 self.put(key, value);
-                return CommandResult { revision: self.revision, result: Ok(Done::Put) };
+                return CommandResult { revision: self.revision, result: Ok(Output::Put) };
             }
             Command::Long(command) => (decode_inner(command), Cost::LONG),
             command => {
@@ -76,7 +76,7 @@ impl StateMachine for State {
                 (command, cost)
             }
         };
-        self.run_or_defer(Context { position, identity, allowance: &Allowance::new(cost) }, command)
+        self.run_or_defer(Context { position, identity, work_limit: &WorkLimit::new(cost) }, command)
     }
 
     fn after_entry(&mut self) {
@@ -109,16 +109,16 @@ fn decode_inner(command: &[u8]) -> Command<'_> {
 struct Context<'a> {
     position: LogPosition,
     identity: Identity<'a>,
-    allowance: &'a Allowance,
+    work_limit: &'a WorkLimit,
 }
 
 impl State {
-    /// Runs a command. If it exceeds an allowance that is not the largest possible, it is deferred.
+    /// Runs a command. If it exceeds a work limit that is not the largest possible, it is deferred.
     fn run_or_defer(&mut self, context: Context<'_>, command: Command<'_>) -> CommandResult {
-        // In a long batch, only the first command has the whole allowance. Later ones get another try.
-        let has_largest = context.allowance.is_long() && context.allowance.spent() == Cost::default();
+        // In a long batch, only the first command has the whole work limit. Later ones get another try.
+        let has_largest = context.work_limit.is_long() && context.work_limit.spent() == Cost::default();
         match self.run(context, command) {
-            CommandResult { revision, result: Err(error) } if error.is_over_allowance() && !has_largest => {
+            CommandResult { revision, result: Err(error) } if error.exceeds_work_limit() && !has_largest => {
                 CommandResult { revision, result: Err(ApplyError::Deferred) }
             }
             output => output,
@@ -134,12 +134,12 @@ impl State {
             }
             // Each of its commands is checked when it runs, and fails alone.
             Command::Batch(_) => Ok(()),
-            command => self.authorize(identity, Need::Command(command)),
+            command => self.authorize(identity, Requirement::Command(command)),
         }
     }
 
     fn run(&mut self, context: Context<'_>, command: Command<'_>) -> CommandResult {
-        let Context { position: position @ LogPosition { index, term }, identity, allowance } = context;
+        let Context { position: position @ LogPosition { index, term }, identity, work_limit } = context;
         if let Err(denial) = self.check(identity, &command) {
             return CommandResult { revision: self.revision, result: Err(denial.into()) };
         }
@@ -149,19 +149,19 @@ impl State {
             }
             Command::Put { key, value } => {
                 self.put(key, value);
-                Ok(Done::Put)
+                Ok(Output::Put)
             }
             Command::Txn(blocks) => {
                 // Many transactions may share an entry, and each may copy values into the history.
                 self.shorten_history(DROPPED_CHANGES_MAX);
-                self.transact(index, &blocks, None, allowance)
+                self.transact(index, &blocks, None, work_limit)
             }
             Command::Compact { revision } => self.compact(revision),
             Command::Bump { revision } => self.bump(revision),
             Command::Grant { lease, ttl_millis } => self.grant(position, lease, ttl_millis),
-            Command::Revoke { lease } => self.revoke(lease, allowance),
+            Command::Revoke { lease } => self.revoke(lease, work_limit),
             Command::Renew { leases } => {
-                Ok(Done::Renewed(leases.into_iter().map(|lease| self.leases.renew(lease, position)).collect()))
+                Ok(Output::Renewed(leases.into_iter().map(|lease| self.leases.renew(lease, position)).collect()))
             }
             Command::Clock { term: proposed_in, applied, now_millis, grace_millis } => {
                 // A deposed leader's timestamp is ignored: its successor has its own clock.
@@ -169,40 +169,42 @@ impl State {
                     self.leases.on_election(term, grace_millis);
                     self.set_clock(applied, now_millis);
                 }
-                Ok(Done::ClockRead)
+                Ok(Output::ClockRead)
             }
             Command::RequestClock => {
                 self.is_clock_requested = true;
-                Ok(Done::ClockRead)
+                Ok(Output::ClockRead)
             }
             Command::Alarm { member } => {
                 self.alarm = member;
-                Ok(Done::SettingsChanged)
+                Ok(Output::SettingsChanged)
             }
             // A retry also gets the revision of the original result.
             Command::Once { id, command } => return self.run_once(context, id, command),
             Command::Batch(commands) => {
                 let outputs = commands.into_iter().map(|command| self.run_or_defer(context, decode_inner(command)));
-                Ok(Done::Batch(
+                Ok(Output::Batch(
                     outputs.take_while(|output| !matches!(output.result, Err(ApplyError::Deferred))).collect(),
                 ))
             }
             Command::Settings { history_bytes_max } => {
                 self.history_bytes_max = history_bytes_max;
-                Ok(Done::SettingsChanged)
+                Ok(Output::SettingsChanged)
             }
-            Command::Auth(AuthChange::Bootstrap) if !self.is_new() => Ok(Done::SettingsChanged),
-            Command::Auth(change) => self.auth.change(change).map(|()| Done::SettingsChanged).map_err(ApplyError::Auth),
+            Command::Auth(AuthChange::Bootstrap) if !self.is_new() => Ok(Output::SettingsChanged),
+            Command::Auth(change) => {
+                self.auth.change(change).map(|()| Output::SettingsChanged).map_err(ApplyError::Auth)
+            }
             Command::IssueToken(_) if !self.auth.is_enabled() => Err(AuthError::NotEnabled.into()),
             Command::IssueToken(hash) => {
                 let (user, auth_version) = (identity.user.to_owned(), self.auth.version());
                 let token = Token { user, issued: index, auth_version, ends: Ends::AfterEntry(index) };
                 self.auth.tokens.add(hash, token);
-                Ok(Done::SettingsChanged)
+                Ok(Output::SettingsChanged)
             }
             Command::RenewTokens(hashes) => {
                 hashes.into_iter().for_each(|hash| self.auth.tokens.renew(hash, index));
-                Ok(Done::SettingsChanged)
+                Ok(Output::SettingsChanged)
             }
             Command::Long(_) | Command::As { .. } => unreachable!("decoding rejects a nested {command:?}"),
         };
@@ -213,13 +215,13 @@ impl State {
         self.alarm.is_some() && command.space() == Space::Takes
     }
 
-    fn revoke(&mut self, lease: u64, allowance: &Allowance) -> Result<Done, ApplyError> {
+    fn revoke(&mut self, lease: u64, work_limit: &WorkLimit) -> Result<Output, ApplyError> {
         self.leases.get(lease).ok_or(ApplyError::LeaseNotFound(lease))?;
-        if !allowance.is_long() {
-            allowance.visit_all(self.leases.keys(lease))?;
+        if !work_limit.is_long() {
+            work_limit.visit_all(self.leases.keys(lease))?;
         }
         self.end_lease(lease);
-        Ok(Done::Revoked)
+        Ok(Output::Revoked)
     }
 
     /// Removes a lease and its keys, in one revision. Returns the number of keys.
@@ -252,8 +254,8 @@ impl State {
     }
 
     fn run_once(&mut self, context: Context<'_>, id: &[u8], command: &[u8]) -> CommandResult {
-        let Context { position, allowance, .. } = context;
-        if let Some(output) = self.stored_result(id, command, allowance) {
+        let Context { position, work_limit, .. } = context;
+        if let Some(output) = self.stored_result(id, command, work_limit) {
             return output;
         }
         if self.stored_results.is_full() {
@@ -264,14 +266,14 @@ impl State {
                 return CommandResult { revision: self.revision, result: Err(ApplyError::NoSpace) };
             }
             Command::Txn(blocks) => {
-                let result = self.transact(position.index, &blocks, Some(id), allowance);
+                let result = self.transact(position.index, &blocks, Some(id), work_limit);
                 CommandResult { revision: self.revision, result }
             }
             // All other results are small.
             other => self.run(context, other),
         };
-        // A later attempt may have the space or the allowance that this one lacked.
-        if !matches!(output.result, Err(error) if error == ApplyError::TooManyLargeResults || error.is_over_allowance())
+        // A later attempt may have the space or the work limit that this one lacked.
+        if !matches!(output.result, Err(error) if error == ApplyError::TooManyLargeResults || error.exceeds_work_limit())
         {
             self.stored_results.keep(id, command, command::to_bytes(&output), position.index);
         }

@@ -5,7 +5,9 @@
 //! no command reads it, and it never delays one.
 
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
+
+use parking_lot::Mutex;
 
 use super::history::{Chunk, DROPPED_CHANGES_MAX};
 
@@ -35,32 +37,32 @@ impl Backlog {
     /// Keeps the changes from `revision` on, in addition to those that are kept already. Above
     /// `bytes_max`, the oldest ones are dropped.
     pub fn keep(&self, revision: u64, bytes_max: u64) {
-        let mut kept = self.lock();
+        let mut kept = self.0.lock();
         (kept.from, kept.bytes_max) = (Some(kept.from.map_or(revision, |from| from.min(revision))), bytes_max);
     }
 
     /// Keeps only the changes from `revision` on, or none. Returns the other chunks, which may take long
     /// to free.
     pub fn release_before(&self, revision: Option<u64>) -> Vec<Arc<Chunk>> {
-        let mut kept = self.lock();
+        let mut kept = self.0.lock();
         kept.from = revision;
         [kept.take_unneeded(), std::mem::take(&mut kept.to_free)].concat()
     }
 
     /// Returns the chunk that has the changes of this revision.
     pub fn find(&self, revision: u64) -> Option<Arc<Chunk>> {
-        let kept = self.lock();
+        let kept = self.0.lock();
         let position = kept.chunks.partition_point(|chunk| chunk.last() < revision);
         kept.chunks.get(position).filter(|chunk| chunk.first <= revision).cloned()
     }
 
     pub fn bytes(&self) -> u64 {
-        self.lock().bytes
+        self.0.lock().bytes
     }
 
     /// Keeps the chunks that leave the history, if a watcher needs them.
     pub(super) fn offer(&self, chunks: &[Arc<Chunk>]) {
-        let mut kept = self.lock();
+        let mut kept = self.0.lock();
         for chunk in chunks {
             // The copy of the state that a snapshot is written from may have dropped it first.
             if kept.chunks.back().is_none_or(|newest| newest.last() < chunk.last()) {
@@ -73,10 +75,6 @@ impl Backlog {
         if kept.from.is_some() {
             kept.to_free.extend(unneeded.into_iter().filter(|chunk| chunk.len() > DROPPED_CHANGES_MAX));
         }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Kept> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -32,23 +32,23 @@ impl Cost {
 
 /// The work that a command or a read may do, and has done so far.
 #[derive(Debug)]
-pub struct Allowance {
+pub struct WorkLimit {
     max: Cost,
     /// Cells, because nested iterators count into them.
     keys: Cell<usize>,
     bytes: Cell<usize>,
 }
 
-impl Allowance {
+impl WorkLimit {
     pub fn new(max: Cost) -> Self {
-        Allowance { max, keys: Cell::new(0), bytes: Cell::new(0) }
+        WorkLimit { max, keys: Cell::new(0), bytes: Cell::new(0) }
     }
 
     pub fn spent(&self) -> Cost {
         Cost { keys: self.keys.get(), bytes: self.bytes.get() }
     }
 
-    /// Returns whether this is the allowance of a long command.
+    /// Returns whether this is the work limit of a long command.
     pub(super) fn is_long(&self) -> bool {
         self.max == Cost::LONG
     }

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! apply.rs      applies commands      state.rs    the data          leases.rs          leases
-//! allowance.rs  limits their work     tree.rs     the key map       deadlines.rs       expiry order
+//! work limit.rs  limits their work     tree.rs     the key map       deadlines.rs       expiry order
 //! txn.rs        transactions          key.rs      its keys          stored_results.rs  idempotency
 //! range.rs      range reads           value.rs    its values        history.rs         recent changes
 //! long.rs       detects slow writes   result.rs   results           backlog.rs         unread older ones
@@ -34,18 +34,18 @@ mod tree;
 mod txn;
 mod value;
 
-pub use self::auth::authorize::Need;
+pub use self::auth::authorize::Requirement;
 pub use self::auth::role::{Permissions, Role};
 pub use self::auth::tokens::{TOKEN_TTL_MILLIS, Token};
 pub use self::auth::{Auth, User};
 pub use self::backlog::Backlog;
 pub use self::conflicts::Conflicts;
-pub use self::cost::{Allowance, Cost};
+pub use self::cost::{Cost, WorkLimit};
 pub use self::deadlines::Ends;
 pub use self::history::{Change, Version};
 pub use self::leases::{Expiry, Lease};
 pub use self::result::{
-    ApplyError, AuthError, CommandResult, Denial, Done, Entry, KeyCount, OpResult, Page, TxnResult,
+    ApplyError, AuthError, CommandResult, Denial, Entry, KeyCount, OpResult, Output, Page, TxnResult,
 };
 pub use self::snapshot::{InvalidSnapshot, read_corrupt, read_revision, read_snapshot, write_snapshot};
 pub use self::state::{HISTORY_BYTES_MIN, State};
@@ -90,7 +90,7 @@ mod tests {
         assert_eq!(view.state().get(b"k").unwrap().value, "v");
         assert_eq!(
             written.await.unwrap(),
-            Ok(Applied { index: 2, term: 1, output: CommandResult { revision: 2, result: Ok(Done::Put) } })
+            Ok(Applied { index: 2, term: 1, output: CommandResult { revision: 2, result: Ok(Output::Put) } })
         );
         drop(sender);
         task.await.unwrap().unwrap();
@@ -124,7 +124,7 @@ mod tests {
         store.apply([Commit::Apply { index: 2, term: 1, writes, replies }]).unwrap();
         for (nth, result) in (0..).zip(results) {
             let revision = 2 + nth;
-            let expected = Applied { index: 2, term: 1, output: CommandResult { revision, result: Ok(Done::Put) } };
+            let expected = Applied { index: 2, term: 1, output: CommandResult { revision, result: Ok(Output::Put) } };
             assert_eq!(result.await.ok(), (nth != 2).then_some(Ok(expected)));
         }
     }

@@ -4,7 +4,7 @@ use std::cmp::Ordering;
 
 use bytes::Bytes;
 
-use super::cost::{Allowance, Cost};
+use super::cost::{Cost, WorkLimit};
 use super::history::Version;
 use super::result::{ApplyError, Entry, Page};
 use super::state::State;
@@ -33,13 +33,13 @@ impl State {
     }
 
     /// Returns the value of a key at a revision that [`State::check_revision`] accepts.
-    pub fn get_at(&self, key: &[u8], revision: u64, allowance: &Allowance) -> Result<Option<KeyValue>, ApplyError> {
+    pub fn get_at(&self, key: &[u8], revision: u64, work_limit: &WorkLimit) -> Result<Option<KeyValue>, ApplyError> {
         let newest = match self.keys.get(key) {
             Some(value) => Version::Shared(value),
             None if revision >= self.revision => Version::Absent { deleted: 0 },
             None => Version::Absent { deleted: self.deleted.get(key).copied().unwrap_or(0) },
         };
-        Ok(self.version_at(key, newest, revision, allowance)?.read())
+        Ok(self.version_at(key, newest, revision, work_limit)?.read())
     }
 
     /// Goes back from the newest version of a key to the one at a revision.
@@ -48,9 +48,9 @@ impl State {
         key: &[u8],
         newest: Version<'s>,
         revision: u64,
-        allowance: &Allowance,
+        work_limit: &WorkLimit,
     ) -> Result<Version<'s>, ApplyError> {
-        allowance.visit(1)?;
+        work_limit.visit(1)?;
         // Returning early avoids a cache miss for the value's revisions.
         if revision >= self.revision {
             return Ok(newest);
@@ -64,7 +64,7 @@ impl State {
             if since <= revision {
                 return Ok(version);
             }
-            allowance.visit(SEARCH_KEYS)?;
+            work_limit.visit(SEARCH_KEYS)?;
             let change = self.history.find(since, key);
             version = change.expect("the history has all changes after the first readable revision").before;
         }
@@ -76,9 +76,9 @@ impl State {
         &'s self,
         keys: &'s KeyRange<'_>,
         revision: u64,
-        allowance: &'s Allowance,
+        work_limit: &'s WorkLimit,
     ) -> impl Iterator<Item = Result<Found<'s>, ApplyError>> {
-        self.versions_at(keys, revision, allowance).filter(|found| !matches!(found, Ok((_, Version::Absent { .. }))))
+        self.versions_at(keys, revision, work_limit).filter(|found| !matches!(found, Ok((_, Version::Absent { .. }))))
     }
 
     /// Like [`State::range_at`], including keys that did not exist then. It also accepts the revision
@@ -87,7 +87,7 @@ impl State {
         &'s self,
         keys: &'s KeyRange<'_>,
         revision: u64,
-        allowance: &'s Allowance,
+        work_limit: &'s WorkLimit,
     ) -> impl Iterator<Item = Result<Found<'s>, ApplyError>> {
         let live = self.keys.range(keys.start()).map(|(key, value)| (&key[..], Version::Shared(value)));
         let is_past = revision < self.revision;
@@ -100,7 +100,7 @@ impl State {
             (Some(_), _) => live.next(),
         });
         let versions = merged.take_while(|(key, _)| keys.reaches(key));
-        versions.map(move |(key, newest)| Ok((key, self.version_at(key, newest, revision, allowance)?)))
+        versions.map(move |(key, newest)| Ok((key, self.version_at(key, newest, revision, work_limit)?)))
     }
 
     /// Checks that these keys did not change from `revision` until the history begins. It stops after
@@ -117,15 +117,15 @@ impl State {
         if revision < self.explicitly_compacted().max(1) {
             return Err(compacted);
         }
-        let (allowance, mut has_old_key, mut rest) = (Allowance::new(Cost::LONG), false, None);
+        let (work_limit, mut has_old_key, mut rest) = (WorkLimit::new(Cost::LONG), false, None);
         // The first changes in the history know the versions that they replaced.
-        for found in self.versions_at(keys, self.compacted - 1, &allowance) {
+        for found in self.versions_at(keys, self.compacted - 1, &work_limit) {
             let (key, version) = found.map_err(|_| compacted)?;
             if version.parts().is_some_and(|(revisions, _)| revisions.modify >= revision) {
                 return Err(compacted);
             }
             has_old_key |= version.exists();
-            if allowance.spent().keys >= keys_max {
+            if work_limit.spent().keys >= keys_max {
                 rest = Some(keys.after(key));
                 break;
             }
@@ -137,7 +137,7 @@ impl State {
 
     /// Returns the keys that a query asks for, up to `bytes_max` bytes of keys and values. The
     /// first entry may be larger.
-    pub fn read(&self, query: &Query<'_>, bytes_max: usize, allowance: &Allowance) -> Result<Page, ApplyError> {
+    pub fn read(&self, query: &Query<'_>, bytes_max: usize, work_limit: &WorkLimit) -> Result<Page, ApplyError> {
         let revision = query.revision.unwrap_or(NEWEST);
         if query.revision.is_some() {
             self.check_revision(revision)?;
@@ -148,18 +148,18 @@ impl State {
             && query.limit > 0
         {
             // Most reads are of one key, and need no search for its neighbours.
-            if let Some(found) = self.get_at(key, revision, allowance)? {
+            if let Some(found) = self.get_at(key, revision, work_limit)? {
                 if query.keys_only && query.revision.is_none() {
                     page.expiry = self.leases.expiry(found.revisions.lease);
                 }
                 let entry = Entry::new(key, found, query.keys_only);
-                allowance.copy(entry.size_bytes())?;
+                work_limit.copy(entry.size_bytes())?;
                 page.entries = vec![entry];
             }
             page.count = query.count.then_some(page.entries.len() as u64);
             return Ok(page);
         }
-        let mut found = self.range_at(&query.keys, revision, allowance).filter(|found| {
+        let mut found = self.range_at(&query.keys, revision, work_limit).filter(|found| {
             let Some((_, version)) = found.as_ref().ok().filter(|_| has_filter) else { return true };
             let (revisions, _) = version.parts().expect("a range has only keys that exist");
             query.created.contains(&revisions.create) && query.modified.contains(&revisions.modify)
@@ -167,16 +167,16 @@ impl State {
         if query.limit == 0 {
             page.more = found.next().transpose()?.is_some();
         } else if query.order == Order::default() {
-            page.fill(found, query, bytes_max, allowance)?;
+            page.fill(found, query, bytes_max, work_limit)?;
         } else {
-            let fitting = bytes_max.min(allowance.bytes_left()) / Entry::OVERHEAD_BYTES + 1;
+            let fitting = bytes_max.min(work_limit.bytes_left()) / Entry::OVERHEAD_BYTES + 1;
             // One more key shows whether the page is complete.
             let count = fitting.min(usize::try_from(query.limit).unwrap_or(usize::MAX)) + 1;
             page.fill(
-                first_sorted(found, query.order, count, allowance)?.into_iter().map(Ok),
+                first_sorted(found, query.order, count, work_limit)?.into_iter().map(Ok),
                 query,
                 bytes_max,
-                allowance,
+                work_limit,
             )?;
         }
         if query.count {
@@ -184,7 +184,7 @@ impl State {
                 _ if !page.more && !has_filter => page.entries.len() as u64,
                 KeyRange::Prefix(all) if all.is_empty() && revision == NEWEST => self.keys.len() as u64,
                 keys => {
-                    self.range_at(keys, revision, allowance).try_fold(0, |count, found| found.map(|_| count + 1))?
+                    self.range_at(keys, revision, work_limit).try_fold(0, |count, found| found.map(|_| count + 1))?
                 }
             });
         }
@@ -206,7 +206,7 @@ impl Page {
         found: impl Iterator<Item = Result<Found<'s>, ApplyError>>,
         query: &Query<'_>,
         bytes_max: usize,
-        allowance: &Allowance,
+        work_limit: &WorkLimit,
     ) -> Result<(), ApplyError> {
         let mut bytes = 0;
         for found in found {
@@ -217,7 +217,7 @@ impl Page {
                 self.more = true;
                 break;
             }
-            allowance.copy(entry.size_bytes())?;
+            work_limit.copy(entry.size_bytes())?;
             self.entries.push(entry);
         }
         Ok(())
@@ -230,13 +230,13 @@ fn first_sorted<'s>(
     found: impl Iterator<Item = Result<Found<'s>, ApplyError>>,
     order: Order,
     count: usize,
-    allowance: &Allowance,
+    work_limit: &WorkLimit,
 ) -> Result<Vec<Found<'s>>, ApplyError> {
     let (mut first, mut first_dropped) = (Vec::new(), None);
     for found in found {
         let (key, version) = found?;
         if order.by == OrderBy::Value {
-            allowance.scan(version.parts().map_or(0, |(_, value)| value.len()))?;
+            work_limit.scan(version.parts().map_or(0, |(_, value)| value.len()))?;
         }
         if first_dropped.as_ref().is_some_and(|dropped| compare(order, dropped, &(key, version)).is_lt()) {
             continue;
@@ -247,7 +247,7 @@ fn first_sorted<'s>(
             first_dropped = first.drain(count..).next();
         }
     }
-    allowance.visit(SEARCH_KEYS * first.len().min(count))?;
+    work_limit.visit(SEARCH_KEYS * first.len().min(count))?;
     first.sort_unstable_by(|one, other| compare(order, one, other));
     Ok(first)
 }

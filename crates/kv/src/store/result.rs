@@ -12,12 +12,12 @@ pub struct CommandResult {
     /// The revision of the store after the command.
     pub revision: u64,
     /// A rejected command changed nothing.
-    pub result: Result<Done, ApplyError>,
+    pub result: Result<Output, ApplyError>,
 }
 
 /// The result of a successful command.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Done {
+pub enum Output {
     Put,
     Txn(TxnResult),
     Granted {
@@ -189,8 +189,8 @@ pub enum AuthError {
 }
 
 impl ApplyError {
-    /// Returns whether an [`Allowance`](super::Allowance) was used up.
-    pub fn is_over_allowance(&self) -> bool {
+    /// Returns whether a [`WorkLimit`](super::WorkLimit) was used up.
+    pub fn exceeds_work_limit(&self) -> bool {
         matches!(self, ApplyError::TooManyKeys { .. } | ApplyError::TooManyBytes { .. })
     }
 }

@@ -1,4 +1,4 @@
-//! Detects long-running writes. They are applied to a copy of the state, so that clients can still
+//! Detects slow writes. They are applied to a copy of the state, so that clients can still
 //! read the current one.
 
 use raftkv_log::Entry;
@@ -6,18 +6,18 @@ use raftkv_log::Entry;
 use super::state::State;
 use crate::command::Command;
 
-/// An entry that changes more keys is long-running. This many take about a millisecond.
+/// An entry that changes more keys is slow. This many take about a millisecond.
 const KEYS_MAX: usize = 500;
 
 impl State {
-    /// Returns whether an entry is long-running.
-    pub(super) fn takes_long(&self, entry: &Entry<'_>) -> bool {
+    /// Returns whether an entry is slow.
+    pub(super) fn is_slow(&self, entry: &Entry<'_>) -> bool {
         let keys = entry.commands().map(|command| self.affected(command));
         keys.sum::<usize>() > KEYS_MAX || self.must_drop_changes()
     }
 
     /// Estimates the keys and leases that an encoded command changes. An ordinary command cannot do
-    /// much more than it spells out, because of its allowance.
+    /// much more than it spells out, because of its work limit.
     fn affected(&self, command: &[u8]) -> usize {
         const ENOUGH: usize = KEYS_MAX + 1;
         if Command::is_put(command) {
@@ -43,7 +43,7 @@ impl State {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::command::{Attach, Block, KeyRange, Op};
+    use crate::command::{Block, KeyRange, LeaseOption, Op};
     use crate::store::history::DROPPED_CHANGES_MAX;
     use crate::store::{read_snapshot, write_snapshot};
     use raftkv_log::channel::{RequestId, Writes};
@@ -67,12 +67,12 @@ mod tests {
     }
 
     #[test]
-    fn command_with_many_keys_takes_long() {
+    fn command_with_many_keys_is_slow() {
         let mut state = State::bootstrapped(1);
         apply(&mut state, &Command::Grant { lease: 7, ttl_millis: 1000 });
         for number in 0..MANY {
             let (key, value) = (number.to_be_bytes().to_vec().into(), Some(b"v"[..].into()));
-            apply(&mut state, &txn(Op::Put { key, value, lease: Attach::Lease(7), prev: false }));
+            apply(&mut state, &txn(Op::Put { key, value, lease: LeaseOption::Lease(7), prev: false }));
         }
         let applied = state.applied();
         apply(&mut state, &Command::Clock { term: 1, applied, now_millis: 1, grace_millis: 0 });
@@ -81,12 +81,12 @@ mod tests {
         let adds = |count| {
             Command::Txn(vec![Block { then: vec![Op::Add { key: b"n".into(), by: 1 }; count], ..Block::default() }])
         };
-        let takes_long = |command: Command<'_>| state.takes_long(&Entry::new(2, 1, &writes(&state, &command)));
+        let is_slow = |command: Command<'_>| state.is_slow(&Entry::new(2, 1, &writes(&state, &command)));
         for long in [Command::Long(&deletion), adds(KEYS_MAX + 1), clock(1001)] {
-            assert!(takes_long(long.clone()), "{long:?}");
+            assert!(is_slow(long.clone()), "{long:?}");
         }
         for short in [Command::Put { key: b"k", value: b"v" }, delete(KeyRange::ALL), adds(KEYS_MAX), clock(1000)] {
-            assert!(!takes_long(short.clone()), "{short:?}");
+            assert!(!is_slow(short.clone()), "{short:?}");
         }
     }
 
@@ -104,7 +104,7 @@ mod tests {
         // Whether the history still has the deletion, and whether the next write takes long.
         let mut next_write = || {
             apply(&mut state, &put);
-            (state.compacted() <= deletion, state.takes_long(&Entry::new(2, 1, &writes(&state, &put))))
+            (state.compacted() <= deletion, state.is_slow(&Entry::new(2, 1, &writes(&state, &put))))
         };
         assert_eq!([next_write(), next_write()], [(true, true), (false, false)]);
         assert!(!state.knows(&0_u64.to_be_bytes()));

@@ -508,7 +508,7 @@ mod tests {
     //! `tests/simulation/store.rs` checks round trips. These tests check invalid input.
 
     use super::*;
-    use crate::command::{Access, Attach, AuthChange, Block, Bounds, Command, KeyRange, Op, PasswordHash, ROOT};
+    use crate::command::{Access, AuthChange, Block, Bounds, Command, KeyRange, LeaseOption, Op, PasswordHash, ROOT};
 
     fn state() -> State {
         let put = |key: &'static str, lease| {
@@ -522,7 +522,7 @@ mod tests {
             Command::Put { key: b"a", value: b"1" },
             Command::Put { key: b"large", value: &large },
             Command::Grant { lease: 1, ttl_millis: 9 },
-            txn(vec![put("c", Attach::Lease(1)), put("b", Attach::TtlMillis(500))]),
+            txn(vec![put("c", LeaseOption::Lease(1)), put("b", LeaseOption::TtlMillis(500))]),
             txn(vec![Op::Delete { keys: KeyRange::One(b"a"[..].into()), prev: false }]),
             Command::Once { id: b"id", command: &once },
             Command::Put { key: b"large", value: &large },

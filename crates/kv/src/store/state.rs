@@ -9,15 +9,15 @@ use std::sync::Arc;
 use raftkv_log::LogPosition;
 
 use super::auth::Auth;
-use super::auth::authorize::Need;
+use super::auth::authorize::Requirement;
 use super::auth::tokens::Tokens;
 use super::backlog::Backlog;
 use super::conflicts::Conflicts;
-use super::cost::{Allowance, Cost};
+use super::cost::{Cost, WorkLimit};
 use super::deletions::Deletions;
 use super::history::{Before, Change, Chunk, History};
 use super::leases::{Lease, Leases};
-use super::result::{ApplyError, CommandResult, Denial, Done, KeyCount};
+use super::result::{ApplyError, CommandResult, Denial, KeyCount, Output};
 use super::stored_results::{Lookup, StoredResults};
 use super::tree::Tree;
 use super::value::{KeyValue, Revisions, Value, hash};
@@ -186,7 +186,7 @@ impl State {
         }
     }
 
-    pub(super) fn compact(&mut self, revision: u64) -> Result<Done, ApplyError> {
+    pub(super) fn compact(&mut self, revision: u64) -> Result<Output, ApplyError> {
         if revision > self.revision {
             return Err(ApplyError::FutureRevision { revision, newest: self.revision });
         }
@@ -204,7 +204,7 @@ impl State {
             self.backlog.offer(&dropped);
             self.forget_deletions(&dropped, revision);
         }
-        Ok(Done::Compacted)
+        Ok(Output::Compacted)
     }
 
     /// Returns whether the history exceeds its limit. The newest chunk always stays.
@@ -247,14 +247,14 @@ impl State {
         }
     }
 
-    pub(super) fn grant(&mut self, position: LogPosition, lease: u64, ttl_millis: u64) -> Result<Done, ApplyError> {
+    pub(super) fn grant(&mut self, position: LogPosition, lease: u64, ttl_millis: u64) -> Result<Output, ApplyError> {
         let lease = match lease {
             0 => self.leases.choose_id(self.log_hash),
             id if self.leases.get(id).is_some() => return Err(ApplyError::LeaseExists(id)),
             id => id,
         };
         self.leases.add(lease, Lease::renewable(ttl_millis, position));
-        Ok(Done::Granted { lease, ttl_millis })
+        Ok(Output::Granted { lease, ttl_millis })
     }
 
     /// Prepares the state for a new cluster that starts at a higher `revision`.
@@ -270,11 +270,11 @@ impl State {
         self.skip_to(revision);
     }
 
-    pub(super) fn bump(&mut self, revision: u64) -> Result<Done, ApplyError> {
+    pub(super) fn bump(&mut self, revision: u64) -> Result<Output, ApplyError> {
         if revision > self.revision {
             self.skip_to(revision);
         }
-        if revision < self.next_compaction { Ok(Done::Compacted) } else { self.compact(revision) }
+        if revision < self.next_compaction { Ok(Output::Compacted) } else { self.compact(revision) }
     }
 
     fn skip_to(&mut self, revision: u64) {
@@ -320,13 +320,13 @@ impl State {
     }
 
     /// Counts the keys of a range. It takes linear time, except for all keys.
-    pub fn count(&self, keys: &KeyRange<'_>, allowance: &Allowance) -> Result<KeyCount, ApplyError> {
+    pub fn count(&self, keys: &KeyRange<'_>, work_limit: &WorkLimit) -> Result<KeyCount, ApplyError> {
         if *keys == KeyRange::ALL {
             return Ok(KeyCount { keys: self.len(), with_lease: self.leases.key_count() });
         }
         let mut count = KeyCount::default();
         for (_, value) in self.keys.range(keys.start()).take_while(|(key, _)| keys.reaches(key)) {
-            allowance.visit(1)?;
+            work_limit.visit(1)?;
             count.keys += 1;
             count.with_lease += usize::from(value.parts().0.lease != 0);
         }
@@ -407,8 +407,8 @@ impl State {
     }
 
     /// Checks that a client may do something in this state.
-    pub fn authorize(&self, identity: Identity<'_>, need: Need<'_>) -> Result<(), Denial> {
-        self.auth.authorize(&self.leases, identity, need)
+    pub fn authorize(&self, identity: Identity<'_>, requirement: Requirement<'_>) -> Result<(), Denial> {
+        self.auth.authorize(&self.leases, identity, requirement)
     }
 
     pub fn auth(&self) -> &Auth {
@@ -435,10 +435,10 @@ impl State {
 
     /// Returns the result of the first write with this `Idempotency-Key`, if any. If that write had
     /// another command, the result is [`ApplyError::OtherCommand`].
-    pub fn stored_result(&self, id: &[u8], command: &[u8], allowance: &Allowance) -> Option<CommandResult> {
+    pub fn stored_result(&self, id: &[u8], command: &[u8], work_limit: &WorkLimit) -> Option<CommandResult> {
         let result = match self.stored_results.look_up(id, command) {
             Lookup::New => return None,
-            Lookup::Duplicate(result) => allowance.copy(result.len()).map(|()| result),
+            Lookup::Duplicate(result) => work_limit.copy(result.len()).map(|()| result),
             Lookup::OtherCommand => Err(ApplyError::OtherCommand),
         };
         Some(match result {

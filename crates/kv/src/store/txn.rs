@@ -2,14 +2,14 @@
 
 use std::mem;
 
-use super::cost::Allowance;
+use super::cost::WorkLimit;
 use super::key::Key;
 use super::leases::Lease;
-use super::result::{ApplyError, Done, OpResult, Page, TxnResult};
+use super::result::{ApplyError, OpResult, Output, Page, TxnResult};
 use super::state::State;
 use super::tree::Tree;
 use super::value::{Revisions, Value};
-use crate::command::{self, Attach, Block, Compare, KeyRange, Op, Operand, Query, Relation, VALUE_BYTES_MAX};
+use crate::command::{self, Block, Compare, KeyRange, LeaseOption, Op, Operand, Query, Relation, VALUE_BYTES_MAX};
 
 /// Largest result of a transaction with an `Idempotency-Key`, which has to be stored.
 const STORED_RESULT_BYTES_MAX: u64 = 4 << 20;
@@ -30,15 +30,15 @@ impl State {
     /// # Panics
     ///
     /// Panics if an operation writes.
-    pub fn read_blocks(&self, blocks: &[Block<'_>], allowance: &Allowance) -> Result<TxnResult, ApplyError> {
-        self.read_block(blocks, 0, allowance)
+    pub fn read_blocks(&self, blocks: &[Block<'_>], work_limit: &WorkLimit) -> Result<TxnResult, ApplyError> {
+        self.read_block(blocks, 0, work_limit)
     }
 
-    fn read_block(&self, blocks: &[Block<'_>], nth: usize, allowance: &Allowance) -> Result<TxnResult, ApplyError> {
-        let succeeded = self.all_hold(&blocks[nth].when, allowance)?;
+    fn read_block(&self, blocks: &[Block<'_>], nth: usize, work_limit: &WorkLimit) -> Result<TxnResult, ApplyError> {
+        let succeeded = self.all_hold(&blocks[nth].when, work_limit)?;
         let results = blocks[nth].branch(succeeded).iter().map(|op| match op {
-            Op::Get(query) => self.read(query, usize::MAX, allowance).map(OpResult::Got),
-            Op::Txn(later) | Op::Step(later) => self.read_block(blocks, *later as usize, allowance).map(OpResult::Txn),
+            Op::Get(query) => self.read(query, usize::MAX, work_limit).map(OpResult::Got),
+            Op::Txn(later) | Op::Step(later) => self.read_block(blocks, *later as usize, work_limit).map(OpResult::Txn),
             write => panic!("a read-only transaction contains {write:?}"),
         });
         Ok(TxnResult { succeeded, results: results.collect::<Result<_, _>>()? })
@@ -51,10 +51,10 @@ impl State {
         index: u64,
         blocks: &[Block<'_>],
         once: Option<&[u8]>,
-        allowance: &Allowance,
-    ) -> Result<Done, ApplyError> {
+        work_limit: &WorkLimit,
+    ) -> Result<Output, ApplyError> {
         let succeeded: Vec<_> =
-            blocks.iter().map(|block| self.all_hold(&block.when, allowance)).collect::<Result<_, _>>()?;
+            blocks.iter().map(|block| self.all_hold(&block.when, work_limit)).collect::<Result<_, _>>()?;
         if !succeeded[0] {
             self.record_conflicts(&blocks[0].when);
         }
@@ -62,12 +62,12 @@ impl State {
         // Operations change the state immediately, and a historical read must not see that. A long
         // transaction rolls back faster with the copy.
         let mut before = None;
-        if allowance.is_long() || blocks.iter().flat_map(Block::ops).any(reads_past) {
-            allowance.visit(self.history.chunks().len() / CLONED_CHUNKS_PER_KEY)?;
+        if work_limit.is_long() || blocks.iter().flat_map(Block::ops).any(reads_past) {
+            work_limit.visit(self.history.chunks().len() / CLONED_CHUNKS_PER_KEY)?;
             before = Some(self.clone());
         }
-        let has_free_deletions = allowance.is_long() && self.cannot_fail(blocks, once);
-        let txn = EvaluatedTxn { blocks, succeeded, before, allowance, has_free_deletions };
+        let has_free_deletions = work_limit.is_long() && self.cannot_fail(blocks, once);
+        let txn = EvaluatedTxn { blocks, succeeded, before, work_limit, has_free_deletions };
         let mut draft = Draft::new(self, index);
         let results = draft.run_block(&txn, 0, txn.succeeded[0]).and_then(|results| {
             let Some(id) = once else { return Ok(results) };
@@ -82,7 +82,7 @@ impl State {
             Ok(results) => {
                 drop(before);
                 draft.commit();
-                Ok(Done::Txn(TxnResult { succeeded: succeeded[0], results }))
+                Ok(Output::Txn(TxnResult { succeeded: succeeded[0], results }))
             }
             Err(error) => {
                 draft.undo(before);
@@ -107,7 +107,9 @@ impl State {
         let result_bytes = (ops().count() as u64 + 1) * PLAIN_RESULT_BYTES_MAX;
         once.is_none_or(|id| self.stored_results.may_keep(id, result_bytes))
             && ops().all(|op| match op {
-                Op::Put { value: Some(_), lease: Attach::None | Attach::TtlMillis(_), prev: false, .. }
+                Op::Put {
+                    value: Some(_), lease: LeaseOption::None | LeaseOption::TtlMillis(_), prev: false, ..
+                }
                 | Op::Delete { prev: false, .. }
                 | Op::Txn(_) => true,
                 Op::Step(later) => blocks[*later as usize].when.is_empty(),
@@ -115,27 +117,27 @@ impl State {
             })
     }
 
-    fn all_hold(&self, compares: &[Compare<'_>], allowance: &Allowance) -> Result<bool, ApplyError> {
+    fn all_hold(&self, compares: &[Compare<'_>], work_limit: &WorkLimit) -> Result<bool, ApplyError> {
         for compare in compares {
-            if !self.holds(compare, allowance)? {
+            if !self.holds(compare, work_limit)? {
                 return Ok(false);
             }
         }
         Ok(true)
     }
 
-    fn holds(&self, compare: &Compare<'_>, allowance: &Allowance) -> Result<bool, ApplyError> {
+    fn holds(&self, compare: &Compare<'_>, work_limit: &WorkLimit) -> Result<bool, ApplyError> {
         if let KeyRange::One(key) = &compare.keys {
-            return allowance.visit(1).map(|()| holds(compare, self.keys.get(key)));
+            return work_limit.visit(1).map(|()| holds(compare, self.keys.get(key)));
         }
         let mut found = self.newest(&compare.keys).peekable();
         if found.peek().is_none() {
             return Ok(holds(compare, None));
         }
         for value in found {
-            allowance.visit(1)?;
+            work_limit.visit(1)?;
             if let Operand::Value(expected) = &compare.operand {
-                allowance.scan(expected.len().min(value.packed().len()))?;
+                work_limit.scan(expected.len().min(value.packed().len()))?;
             }
             if !holds(compare, Some(value)) {
                 return Ok(false);
@@ -179,7 +181,7 @@ struct EvaluatedTxn<'t> {
     succeeded: Vec<bool>,
     /// The state before the transaction, if it is long or reads an older revision.
     before: Option<State>,
-    allowance: &'t Allowance,
+    work_limit: &'t WorkLimit,
     /// Whether it may delete any number of keys. A key is deleted only once, so its write has paid
     /// for that. This does not hold for deletions that are rolled back.
     has_free_deletions: bool,
@@ -222,7 +224,7 @@ impl<'s> Draft<'s> {
         match op {
             Op::Put { key, value, lease, prev } => {
                 let found = if *prev || value.is_none() { self.state.get(key) } else { None };
-                txn.allowance.copy(found.as_ref().map_or(0, |found| found.value.len()))?;
+                txn.work_limit.copy(found.as_ref().map_or(0, |found| found.value.len()))?;
                 let value = match (value, &found) {
                     (Some(value), _) => &value[..],
                     (None, Some(found)) => &found.value,
@@ -234,26 +236,26 @@ impl<'s> Draft<'s> {
             Op::Delete { keys, prev } => {
                 let mut page = Page::default();
                 if *prev {
-                    page = self.state.read(&Query::new(keys.clone()), usize::MAX, txn.allowance)?;
+                    page = self.state.read(&Query::new(keys.clone()), usize::MAX, txn.work_limit)?;
                 } else if !txn.has_free_deletions && !matches!(keys, KeyRange::One(_)) {
-                    txn.allowance.visit_all(self.state.newest(keys))?;
+                    txn.work_limit.visit_all(self.state.newest(keys))?;
                 }
                 Ok(OpResult::Deleted { count: self.delete(keys), prev: page.entries })
             }
             Op::Get(query) => {
                 let state = txn.before.as_ref().filter(|_| query.revision.is_some()).unwrap_or(self.state);
-                state.read(query, usize::MAX, txn.allowance).map(OpResult::Got)
+                state.read(query, usize::MAX, txn.work_limit).map(OpResult::Got)
             }
             Op::Add { key, by } => {
                 let number = match self.state.keys.get(key).map(Value::parts) {
                     Some((_, value)) => {
-                        txn.allowance.scan(value.len())?;
+                        txn.work_limit.scan(value.len())?;
                         parse_number(value).ok_or(ApplyError::NotANumber)?
                     }
                     None => 0,
                 };
                 let number = number.checked_add(*by).ok_or(ApplyError::Overflow)?;
-                self.put(key, number.to_string().as_bytes(), Attach::Keep { must_exist: false })?;
+                self.put(key, number.to_string().as_bytes(), LeaseOption::Keep { must_exist: false })?;
                 Ok(OpResult::Added { number })
             }
             Op::Append { key, value } => {
@@ -262,15 +264,15 @@ impl<'s> Draft<'s> {
                 if length > VALUE_BYTES_MAX {
                     return Err(ApplyError::ValueTooLarge);
                 }
-                txn.allowance.copy(found.len())?;
+                txn.work_limit.copy(found.len())?;
                 let value = [found, value].concat();
-                self.put(key, &value, Attach::Keep { must_exist: false })?;
+                self.put(key, &value, LeaseOption::Keep { must_exist: false })?;
                 Ok(OpResult::Appended { length: length as u64 })
             }
             Op::Txn(later) | Op::Step(later) => {
                 let nth = *later as usize;
                 let succeeded = match op {
-                    Op::Step(_) => self.state.all_hold(&txn.blocks[nth].when, txn.allowance)?,
+                    Op::Step(_) => self.state.all_hold(&txn.blocks[nth].when, txn.work_limit)?,
                     _ => txn.succeeded[nth],
                 };
                 Ok(OpResult::Txn(TxnResult { succeeded, results: self.run_block(txn, nth, succeeded)? }))
@@ -278,18 +280,18 @@ impl<'s> Draft<'s> {
         }
     }
 
-    fn put(&mut self, key: &[u8], value: &[u8], lease: Attach) -> Result<(), ApplyError> {
+    fn put(&mut self, key: &[u8], value: &[u8], lease: LeaseOption) -> Result<(), ApplyError> {
         let before = self.state.keys.get(key).map(|entry| entry.parts().0);
         let lease = match lease {
-            Attach::None => 0,
-            Attach::Keep { must_exist: true } if before.is_none() => return Err(ApplyError::KeyNotFound),
-            Attach::Keep { .. } => before.map_or(0, |before| before.lease),
-            Attach::Lease(id) => match self.state.leases.get(id) {
+            LeaseOption::None => 0,
+            LeaseOption::Keep { must_exist: true } if before.is_none() => return Err(ApplyError::KeyNotFound),
+            LeaseOption::Keep { .. } => before.map_or(0, |before| before.lease),
+            LeaseOption::Lease(id) => match self.state.leases.get(id) {
                 Some(Lease { is_of_key: false, .. }) => id,
                 // A single-key lease cannot be shared.
                 Some(_) | None => return Err(ApplyError::LeaseNotFound(id)),
             },
-            Attach::TtlMillis(ttl_millis) => {
+            LeaseOption::TtlMillis(ttl_millis) => {
                 let id = self.state.leases.choose_id(self.state.log_hash);
                 self.state.leases.add(id, Lease::of_key(ttl_millis, self.index));
                 self.granted.push(id);
@@ -437,7 +439,7 @@ mod tests {
 
     const KEY: &[u8] = b"k";
 
-    fn put(lease: Attach) -> Op<'static> {
+    fn put(lease: LeaseOption) -> Op<'static> {
         Op::Put { key: KEY.into(), value: Some(b"v"[..].into()), lease, prev: false }
     }
 
@@ -447,7 +449,7 @@ mod tests {
 
     fn run(state: &mut State, then: Vec<Op<'_>>) -> TxnResult {
         let txn = Command::Txn(vec![Block { then, ..Block::default() }]).encode().unwrap();
-        let Ok(Done::Txn(result)) = state.apply_one(&txn).unwrap().result else { panic!("the transaction failed") };
+        let Ok(Output::Txn(result)) = state.apply_one(&txn).unwrap().result else { panic!("the transaction failed") };
         result
     }
 
@@ -460,14 +462,15 @@ mod tests {
     #[test]
     fn read_returns_expiry_as_of_its_step() {
         let mut state = State::bootstrapped(1);
-        run(&mut state, vec![put(Attach::TtlMillis(100))]);
+        run(&mut state, vec![put(LeaseOption::TtlMillis(100))]);
         let clock = Command::Clock { term: 1, applied: state.applied(), now_millis: 1000, grace_millis: 0 };
         state.apply_one(&clock.encode().unwrap()).unwrap();
-        let read = state.read_blocks(&[Block { then: vec![ttl()], ..Block::default() }], &Allowance::new(Cost::LONG));
+        let read = state.read_blocks(&[Block { then: vec![ttl()], ..Block::default() }], &WorkLimit::new(Cost::LONG));
         assert_eq!(ttls(&read.unwrap()), [Some(70)]);
 
         let delete = Op::Delete { keys: KeyRange::ALL, prev: false };
-        let writes = [put(Attach::TtlMillis(200)), put(Attach::None), put(Attach::TtlMillis(300)), delete];
+        let writes =
+            [put(LeaseOption::TtlMillis(200)), put(LeaseOption::None), put(LeaseOption::TtlMillis(300)), delete];
         let ops = writes.into_iter().flat_map(|write| [ttl(), write]).chain([ttl()]).collect();
         assert_eq!(ttls(&run(&mut state, ops)), [Some(70), Some(200), None, Some(300), None]);
         assert!(state.leases().is_empty());
@@ -482,7 +485,7 @@ mod tests {
     #[test]
     fn read_only_txn_matches_applied_txn() {
         let mut state = State::bootstrapped(1);
-        run(&mut state, vec![put(Attach::TtlMillis(100))]);
+        run(&mut state, vec![put(LeaseOption::TtlMillis(100))]);
         let missing = Compare { keys: KeyRange::ALL, relation: Relation::Equal, operand: Operand::Version(0) };
         let old = Op::Get(Query { revision: Some(1), ..Query::new(KeyRange::ALL) });
         let blocks = [
@@ -490,7 +493,10 @@ mod tests {
             Block { when: vec![missing], then: vec![], or_else: vec![ttl()] },
             Block { then: vec![old], ..Block::default() },
         ];
-        let allowance = Allowance::new(Cost::LONG);
-        assert_eq!(state.read_blocks(&blocks, &allowance).map(Done::Txn), state.transact(3, &blocks, None, &allowance));
+        let work_limit = WorkLimit::new(Cost::LONG);
+        assert_eq!(
+            state.read_blocks(&blocks, &work_limit).map(Output::Txn),
+            state.transact(3, &blocks, None, &work_limit)
+        );
     }
 }

@@ -300,7 +300,7 @@ mod tests {
         for (kind, reason) in rejections {
             assert_eq!(admit(&message(kind), &core), Err(AdmitError::Invalid(reason)));
         }
-        turn(&mut core);
+        handle_ready(&mut core);
         for (kind, _) in rejections {
             assert_eq!(admit(&message(kind), &core), Ok(()));
         }
@@ -373,23 +373,23 @@ mod tests {
             if leads {
                 core.campaign();
                 for kind in [MessageType::MsgRequestPreVoteResponse, MessageType::MsgRequestVoteResponse] {
-                    turn(&mut core);
+                    handle_ready(&mut core);
                     core.step(Message { term: 4, ..message(kind) });
                 }
-                turn(&mut core);
+                handle_ready(&mut core);
                 prop_assert!(core.is_leader());
             }
             for message in messages {
                 if admit(&message, &core).is_ok() {
                     core.step(message);
-                    turn(&mut core);
+                    handle_ready(&mut core);
                 }
             }
         }
     }
 
-    fn turn(core: &mut Core) {
-        while let Some(last) = core.turn().writes.last() {
+    fn handle_ready(core: &mut Core) {
+        while let Some(last) = core.handle_ready().writes.last() {
             core.persisted(last.number);
         }
     }

@@ -10,6 +10,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
 use raft::eraftpb::ConfState;
+use raftkv_net::blocking;
 use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
 use tokio::task::{JoinError, JoinSet};
@@ -22,7 +23,6 @@ use super::liveness_check::{Liveness, LivenessCheck};
 use super::logged_change::LoggedChange;
 use super::members::Members;
 use super::notice::Notice;
-use crate::blocking;
 use crate::channel::{self, Change, ChangeFailure, ChangeReply, Conflict, JoinRequest, Rejection, RequestId};
 use crate::status::{Progress, ProgressState};
 use crate::transport::{ForwardError, Peers};

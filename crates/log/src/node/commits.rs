@@ -16,7 +16,7 @@ const BACKLOG_BYTES_MAX: usize = 64 << 20;
 /// The sending side of the commit channel.
 pub struct Commits<A> {
     channel: CommitSender<A>,
-    /// The commits of this turn. They are published together.
+    /// The commits of this iteration. They are published together.
     batch: Vec<Commit<A>>,
     /// Index of the last entry published to the service.
     published: u64,
@@ -90,7 +90,7 @@ impl<A> Commits<A> {
         self.batch.push(Commit::Snapshot { reply });
     }
 
-    /// Publishes what was added in this turn. Returns whether there was anything.
+    /// Publishes what was added in this iteration. Returns whether there was anything.
     pub fn publish(&mut self) -> Result<bool, Stopped> {
         if self.batch.is_empty() {
             return Ok(false);

@@ -8,12 +8,12 @@
 //! The caller alternates between two steps:
 //!
 //! 1. Feed in events with [`Core::tick`], [`Core::step`], [`Core::propose`] and the like.
-//! 2. Call [`Core::turn`] and do what it asks for. Make the writes durable in their order, and
+//! 2. Call [`Core::handle_ready`] and do what it asks for. Make the writes durable in their order, and
 //!    report each by its number to [`Core::persisted`].
 
 mod flow_control;
 mod read_index;
-mod turn;
+mod ready;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
@@ -23,7 +23,7 @@ use raft::{Config, RawNode, ReadOnlyOption, SnapshotStatus, StateRole};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use self::flow_control::APPENDS_MAX;
-pub use self::turn::Turn;
+pub use self::ready::Effects;
 use super::logger;
 use super::memory_log::MemoryLog;
 use super::notice::Notice;

@@ -4,12 +4,12 @@ use std::collections::{BTreeSet, VecDeque};
 use std::path::Path;
 
 use raft::eraftpb::HardState;
+use raftkv_net::blocking;
 use tokio::sync::{mpsc, oneshot};
 use tracing::{error, info};
 
 use super::Stopped;
 use super::core::Core;
-use crate::blocking;
 use crate::channel::{self, Space};
 use crate::status::WalStatus;
 use crate::transport::PeerCheck;
@@ -47,7 +47,7 @@ pub struct DurableLog {
     needs_full_followers: bool,
     /// Space reserved for terms and votes.
     reserve_bytes: u64,
-    /// Size of the entries passed to raft in this turn but not appended yet.
+    /// Size of the entries passed to raft in this iteration but not appended yet.
     staged_bytes: u64,
 }
 
@@ -270,14 +270,14 @@ mod tests {
         };
         let mut first = append(&mut log, 2);
         disk.work().await;
-        assert!(disk.turn());
+        assert!(disk.iterate());
         let (mut second, mut third) = (append(&mut log, 3), append(&mut log, 4));
         let event = log.next_event().await.unwrap();
         log.on_event(event, &mut core).unwrap();
         assert_eq!(first.try_recv(), Ok(PeerCheck::Known));
         assert!(second.try_recv().is_err());
         disk.work().await;
-        assert!(disk.turn());
+        assert!(disk.iterate());
         let event = log.next_event().await.unwrap();
         log.on_event(event, &mut core).unwrap();
         assert_eq!((second.try_recv(), third.try_recv()), (Ok(PeerCheck::Known), Ok(PeerCheck::Known)));

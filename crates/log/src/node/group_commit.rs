@@ -1,6 +1,6 @@
 //! Group commit: writes wait a short time so that one log append serves many of them.
 //!
-//! Each append costs a node turn, a message to each follower and an fsync on every member,
+//! Each append costs an iteration of the node, a message to each follower and an fsync on every member,
 //! regardless of its size. So a batch waits until it holds half of all in-flight writes. With many
 //! clients, two large batches alternate: the cluster commits one while the other collects writes
 //! from the clients that just got a response. A single client never waits.

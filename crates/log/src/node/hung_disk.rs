@@ -139,12 +139,12 @@ mod tests {
         hung_disk.tick(&log, &mut core, |_| true, 0);
         let request = RequestId { node: 1, boot: 1, counter: 1 };
         core.propose(vec![Writes::one(request, Bytes::from_static(b"x"))]).unwrap();
-        let turn = core.turn();
-        log.write(turn.writes);
+        let effects = core.handle_ready();
+        log.write(effects.writes);
         disk.work().await;
         for now in 1..=ticks {
             if committed == Some(now) {
-                turn.messages.iter().filter_map(agree).for_each(|response| core.step(response));
+                effects.messages.iter().filter_map(agree).for_each(|response| core.step(response));
             }
             hung_disk.tick(&log, &mut core, |_| true, now);
         }

@@ -124,7 +124,7 @@ mod tests {
             if liveness != Liveness::Unknown {
                 return liveness;
             }
-            let heartbeats = core.turn().messages.into_iter().filter(|message| up.contains(&message.to));
+            let heartbeats = core.handle_ready().messages.into_iter().filter(|message| up.contains(&message.to));
             heartbeats.filter_map(|heartbeat| agree(&heartbeat)).for_each(|response| liveness_check.heard(&response));
         }
         unreachable!("the check ends after {TIMEOUT} ticks")
@@ -151,7 +151,7 @@ mod tests {
         let (mut core, mut liveness_check) = (leader(), LivenessCheck::default());
         let change = Change::Remove(2);
         assert_eq!(liveness_check.poll(&change, &[1, 3], &mut core, 1, TIMEOUT), Liveness::Unknown);
-        let heartbeat = core.turn().messages.into_iter().find(|message| message.to == 3).unwrap();
+        let heartbeat = core.handle_ready().messages.into_iter().find(|message| message.to == 3).unwrap();
         assert_eq!(heartbeat.get_msg_type(), MessageType::MsgHeartbeat);
         liveness_check.leader_changed();
         assert_eq!(liveness_check.poll(&change, &[1, 3], &mut core, 2, TIMEOUT), Liveness::Unknown);

@@ -16,7 +16,7 @@ use crate::wal::record::entry_bytes;
 /// Freeing everything that a snapshot covers in one go would stall writes.
 const FREED_MAX: usize = 2048;
 
-/// Maximum capacity that [`Storage::entries`] preallocates. Most turns need less.
+/// Maximum capacity that [`Storage::entries`] preallocates. Most iterations need less.
 const RESERVED_MAX: usize = 512;
 
 /// Memory overhead per entry: the struct itself and the queue's spare capacity.

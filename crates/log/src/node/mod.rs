@@ -3,7 +3,7 @@
 //! It receives client proposals and peer messages, persists entries, sends messages, and publishes
 //! commits. It only waits for events, and never blocks on the disk, a peer or the service.
 //!
-//! Each concern has an owner, and `Node::turn` calls them in order:
+//! Each concern has an owner, and `Node::iterate` calls them in order:
 //!
 //! | file | owns |
 //! |---|---|
@@ -58,6 +58,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use raft::eraftpb::{ConfChangeV2, EntryType, Message, MessageType};
+use raftkv_net::blocking;
 use tokio::runtime;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinError;
@@ -68,7 +69,7 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use self::changes::Changes;
 use self::commits::Commits;
-use self::core::{Core, Turn};
+use self::core::{Core, Effects};
 use self::durable_log::DurableLog;
 use self::election::Election;
 use self::hung_disk::HungDisk;
@@ -82,8 +83,7 @@ pub use self::replay::Replay;
 use self::replay::Replayed;
 pub use self::retention::Policy;
 pub use self::rules::Rules;
-use self::snapshotter::{Done, Snapshotter};
-use crate::blocking;
+use self::snapshotter::{Finished, Snapshotter};
 use crate::channel::{
     self, Change, ChangeFailure, CommitSender, Failure, JoinRequest, Leadership, Proposal, Rejection, ServiceGone,
     Space, StateCopy,
@@ -97,7 +97,7 @@ use crate::wal::snapshot::Snapshots;
 use crate::wal::writer::{self, Writer};
 
 /// Limit per turn on peer messages, and on client requests, so that neither starves the other.
-const EVENTS_PER_TURN: usize = 1024;
+const EVENTS_PER_ITERATION: usize = 1024;
 
 /// Fast ticks per tick. They drive the election clock once the leader is presumed dead. A vote
 /// needs a round trip and a sync, so a higher rate would start the next election too early.
@@ -318,7 +318,7 @@ impl<A: Send + 'static> Node<A> {
         self.members.iter().any(|member| member.id != self.settings.id)
     }
 
-    /// Handles events until the node has stopped, or `until` holds after a turn.
+    /// Handles events until the node has stopped, or `until` holds after an iteration.
     async fn serve(&mut self, stop: &CancellationToken, until: fn(&Self) -> bool) -> Result<(), Stopped> {
         if self.members.is_removed(self.settings.id) {
             return Err(Stopped::Removed);
@@ -332,7 +332,7 @@ impl<A: Send + 'static> Node<A> {
         fast_ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut stopped = std::pin::pin!(stop.cancelled());
         loop {
-            self.turn()?;
+            self.iterate()?;
             if self.has_stopped() || until(self) {
                 return Ok(());
             }
@@ -360,17 +360,17 @@ impl<A: Send + 'static> Node<A> {
         }
     }
 
-    /// Handles the other queued events, so that one turn serves them all.
+    /// Handles the other queued events, so that one iteration serves them all.
     fn drain(&mut self) -> Result<(), Stopped> {
         while let Some(event) = self.log.try_next_event() {
             self.log.on_event(event, &mut self.core)?;
         }
         self.proposals.drain_forwards(self.now);
-        for _ in 0..EVENTS_PER_TURN {
+        for _ in 0..EVENTS_PER_ITERATION {
             let Ok(event) = self.peer_events.try_recv() else { break };
             self.on_peer(event)?;
         }
-        for _ in 0..EVENTS_PER_TURN {
+        for _ in 0..EVENTS_PER_ITERATION {
             let Ok(request) = self.requests.try_recv() else { break };
             self.on_request(request);
         }
@@ -378,7 +378,7 @@ impl<A: Send + 'static> Node<A> {
     }
 
     /// Feeds pending requests to raft and carries out its effects. The order of the steps matters.
-    fn turn(&mut self) -> Result<(), Stopped> {
+    fn iterate(&mut self) -> Result<(), Stopped> {
         let now = self.now;
         // A single voter has no peers whose events could start its election.
         self.election.campaign_at_start(&mut self.core, &self.members, false);
@@ -393,7 +393,7 @@ impl<A: Send + 'static> Node<A> {
         }
         self.commits.notify_followers(&mut self.core);
 
-        let Turn { mut messages, writes, restored, committed, changes, reads } = self.core.turn();
+        let Effects { mut messages, writes, restored, committed, changes, reads } = self.core.handle_ready();
         // The disk and the followers work in parallel. The core holds back any message that depends
         // on a write.
         self.log.write(writes);
@@ -573,26 +573,28 @@ impl<A: Send + 'static> Node<A> {
         unpublished + self.commits.backlog_bytes() as u64 > self.snapshotter.memory_bytes_max()
     }
 
-    fn on_snapshot(&mut self, done: Result<Done, JoinError>) -> Result<(), Stopped> {
+    fn on_snapshot(&mut self, done: Result<Finished, JoinError>) -> Result<(), Stopped> {
         let Some(done) = blocking::outcome(done) else { return Ok(()) };
         match done {
-            Done::Taken(taken) => {
+            Finished::Taken(taken) => {
                 if taken.is_err() {
                     self.metrics.snapshot_failures.inc();
                 }
                 self.snapshotter.on_taken(taken, &self.core, &self.log, self.now);
             }
-            Done::Copied(message, snapshot) => self.peers.send_snapshot(*message, snapshot),
-            Done::Removed(removed) => {
+            Finished::Copied(message, snapshot) => self.peers.send_snapshot(*message, snapshot),
+            Finished::Removed(removed) => {
                 self.snapshotter.on_removed();
                 if let Err(error) = removed {
                     warn!(%error, "cannot remove unused snapshots; retrying after the next snapshot");
                 }
             }
-            Done::Purged(Ok(())) => {}
-            Done::Purged(Err(error)) => warn!(%error, "cannot purge old snapshots; retrying after the next snapshot"),
-            Done::Opened(message, Ok(received)) => return self.on_received(*message, received),
-            Done::Opened(message, Err(error)) => {
+            Finished::Purged(Ok(())) => {}
+            Finished::Purged(Err(error)) => {
+                warn!(%error, "cannot purge old snapshots; retrying after the next snapshot")
+            }
+            Finished::Opened(message, Ok(received)) => return self.on_received(*message, received),
+            Finished::Opened(message, Err(error)) => {
                 warn!(from = message.from, %error, "cannot open the snapshot from the leader; waiting for another one")
             }
         }

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use raftkv_net::blocking;
 use tokio::task::{JoinError, JoinSet};
 use tracing::debug;
 
@@ -12,7 +13,6 @@ use super::durable_log::DurableLog;
 use super::group_commit::GroupCommit;
 use super::members::Members;
 use super::pending::{Expired, Pending, Proposed};
-use crate::blocking;
 use crate::channel::{Rejection, RequestId, Responder, Writes};
 use crate::metrics::{Metrics, Reason};
 use crate::transport::{ForwardError, Peers};
@@ -137,11 +137,11 @@ impl<A> Proposals<A> {
                 Rejection::NoLeader => self.pending.not_proposed(std::slice::from_ref(proposed)),
                 _ => self.pending.rejected(proposed, *rejection),
             }
-            // The write may have been requeued. Do not retry it in this turn.
+            // The write may have been requeued. Do not retry it in this iteration.
             self.not_before = now + 1;
         }
         if !log.reserve_commands(batch.iter().map(|(_, command)| command.len())) {
-            // The next turn retries.
+            // The next iteration retries.
             self.pending.not_proposed(&batch);
             if log.is_full() {
                 self.pending.reject_waiting(Rejection::DiskFull);

@@ -201,7 +201,7 @@ mod tests {
     use proptest::prelude::*;
     use raft::eraftpb::{ConfChangeSingle, ConfChangeType, ConfChangeV2};
 
-    use super::super::core::Turn;
+    use super::super::core::Effects;
     use super::super::notice::Notice;
     use super::*;
     use crate::channel::{Change, Writes};
@@ -294,11 +294,11 @@ mod tests {
             message_bytes_max: 1 << 20,
         });
         let mut members = Members::new(ID, meta, recovered.directory_ids.clone(), false);
-        let Turn { committed, changes, .. } = core.turn();
+        let Effects { committed, changes, .. } = core.handle_ready();
         let (mut commits, mut changes) = (Vec::new(), changes.into_iter().peekable());
         let mut position = meta.position();
         for entry in committed {
-            // As in the node, each change is applied with the final voters of the whole turn.
+            // As in the node, each change is applied with the final voters of the whole iteration.
             if let Some((_, change)) = changes.next_if(|(index, _)| *index == entry.index)
                 && let Some(logged) = LoggedChange::of(&change)
             {
@@ -382,7 +382,7 @@ mod tests {
             prop_assert_eq!((origin.log_base, origin.retention.index()), (base, meta.index));
             let status = core.status();
             prop_assert_eq!((status.commit, status.last, core.conf_state()), (commit, last, &conf_state));
-            prop_assert!(core.turn().committed.is_empty(), "all of it went to the service before");
+            prop_assert!(core.handle_ready().committed.is_empty(), "all of it went to the service before");
             prop_assert_eq!(core.term_at(last), entries.last().map(|entry| entry.term).or(Some(1)));
         }
     }

@@ -11,6 +11,7 @@ use std::io;
 use std::sync::Arc;
 
 use raft::eraftpb::{ConfState, Message, SnapshotMetadata};
+use raftkv_net::blocking;
 use tokio::sync::oneshot;
 use tokio::task::{JoinError, JoinSet};
 use tracing::{info, warn};
@@ -21,7 +22,6 @@ use super::durable_log::DurableLog;
 use super::election::Election;
 use super::members::Members;
 use super::retention::{Growth, Retention};
-use crate::blocking;
 use crate::channel::WriteSnapshot;
 use crate::cluster::{BOOTSTRAP, LogPosition};
 use crate::status::SnapshotStatus;
@@ -52,7 +52,7 @@ const FULL_FACTOR: u64 = 10;
 pub type SnapshotData = Box<dyn io::Read + Send>;
 
 /// The result of a background snapshot task.
-pub enum Done {
+pub enum Finished {
     /// This member's own snapshot, and the size of its file.
     Taken(Result<(Meta, u64), wal::Error>),
     /// The state for a member, ready to be sent.
@@ -111,7 +111,7 @@ pub struct Snapshotter {
     lagging: BTreeMap<u64, Lag>,
     /// The members whose last transfer failed.
     failed: BTreeMap<u64, FailedTransfers>,
-    work: JoinSet<Done>,
+    work: JoinSet<Finished>,
 }
 
 /// Consecutive failed snapshot transfers to a member.
@@ -168,7 +168,7 @@ impl Snapshotter {
     }
 
     /// Waits for the next background task to finish.
-    pub async fn done(&mut self) -> Option<Result<Done, JoinError>> {
+    pub async fn done(&mut self) -> Option<Result<Finished, JoinError>> {
         self.work.join_next().await
     }
 
@@ -237,7 +237,7 @@ impl Snapshotter {
         self.work.spawn(async move {
             let (meta, data) = copy.await;
             let taken = blocking::run(move || take(&files, last, meta, data, keep)).await;
-            Done::Taken(taken)
+            Finished::Taken(taken)
         });
     }
 
@@ -258,7 +258,7 @@ impl Snapshotter {
             let (meta, data) = copy.await;
             message.mut_snapshot().set_metadata(metadata(&meta));
             let write: WriteSnapshot = Box::new(move |out| files.send(&meta, out, data).map_err(io::Error::other));
-            Done::Copied(Box::new(message), OutgoingSnapshot { about_bytes, write })
+            Finished::Copied(Box::new(message), OutgoingSnapshot { about_bytes, write })
         });
     }
 
@@ -362,7 +362,7 @@ impl Snapshotter {
                 let size_bytes = data.size_bytes();
                 Received { meta: Box::new(meta), size_bytes, data: Box::new(data) }
             });
-            Done::Opened(Box::new(message), received)
+            Finished::Opened(Box::new(message), received)
         });
     }
 
@@ -395,7 +395,7 @@ impl Snapshotter {
         }
         self.is_removing = true;
         let files = self.files.clone();
-        self.work.spawn(async move { Done::Removed(blocking::run(move || files.remove(&unused)).await) });
+        self.work.spawn(async move { Finished::Removed(blocking::run(move || files.remove(&unused)).await) });
     }
 
     /// Records that the unused snapshots have been removed.
@@ -419,7 +419,7 @@ impl Snapshotter {
         self.retention.on_snapshot(meta.index, size_bytes, self.log(core), now);
         (self.newest, self.log_base) = (meta.position(), meta.index);
         let (files, keep, index) = (self.files.clone(), self.retention.policy().files, meta.index);
-        self.work.spawn(async move { Done::Purged(blocking::run(move || files.purge(keep, index)).await) });
+        self.work.spawn(async move { Finished::Purged(blocking::run(move || files.purge(keep, index)).await) });
         commits.restore(meta.index, meta.cluster_id, data);
     }
 

@@ -2,13 +2,14 @@
 
 use std::io::{Read, Write};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
+use std::sync::{Arc, OnceLock, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
+use parking_lot::Mutex;
+use raftkv_net::blocking;
 use tokio::sync::{oneshot, watch};
 
 use super::loader::Loader;
 use super::seen::SeenRequests;
-use crate::blocking;
 use crate::channel::{self, Applied, Commit, CommitReceiver, ReadReply, Responder, WriteSnapshot, Writes};
 use crate::cluster::ClusterId;
 use crate::state_machine::{Entry, Error, StateMachine, apply_entry};
@@ -136,9 +137,9 @@ impl<S: StateMachine> Applier<S> {
                         fits
                     };
                     let rest = std::iter::from_fn(|| commits.next_if(&mut in_slice));
-                    if let Some(long) = applier.apply_short(std::iter::once(next).chain(rest))? {
+                    if let Some(slow) = applier.apply_fast(std::iter::once(next).chain(rest))? {
                         let applier = applier.clone();
-                        blocking::run(move || applier.apply_long(long)).await?;
+                        blocking::run(move || applier.apply_slow(slow)).await?;
                     }
                 }
                 // A long backlog comes in one batch. Readers and other tasks get their turn between
@@ -155,7 +156,7 @@ impl<S: StateMachine> Applier<S> {
     /// read. This blocks on the disk.
     pub fn restore(&self, index: u64, data: &mut dyn Read) -> Result<(), ApplyStopped> {
         let loaded = self.loader.load(index, data, |(seen, state)| {
-            *self.seen() = seen;
+            *self.seen.lock() = seen;
             // The old state is freed after the lock is released. That takes long for a million keys.
             let old = std::mem::replace(&mut *self.view.state_mut(), state);
             self.changed.send_replace(());
@@ -164,42 +165,41 @@ impl<S: StateMachine> Applier<S> {
         loaded.map_err(|source| ApplyStopped::Restore { index, source })
     }
 
-    fn seen(&self) -> MutexGuard<'_, SeenRequests> {
-        self.seen.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Applies commits, none of which may be a [`Commit::Restore`].
     pub fn apply(&self, commits: impl IntoIterator<Item = Commit<S::Output>>) -> Result<(), ApplyStopped> {
         let mut commits = commits.into_iter();
-        while let Some(long) = self.apply_short(&mut commits)? {
-            self.apply_long(long)?;
+        while let Some(slow) = self.apply_fast(&mut commits)? {
+            self.apply_slow(slow)?;
         }
         Ok(())
     }
 
-    /// Applies commits under one lock, and returns the first long-running one unapplied.
-    fn apply_short(&self, slice: impl IntoIterator<Item = Commit<S::Output>>) -> Result<Option<Long<S>>, ApplyStopped> {
-        let (mut responses, mut long) = (Vec::new(), None);
-        let (mut state, mut seen) = (self.view.state_mut(), self.seen());
+    /// Applies commits under one lock, and returns the first slow one unapplied.
+    fn apply_fast(
+        &self,
+        slice: impl IntoIterator<Item = Commit<S::Output>>,
+    ) -> Result<Option<SlowCommit<S>>, ApplyStopped> {
+        let (mut responses, mut slow) = (Vec::new(), None);
+        let (mut state, mut seen) = (self.view.state_mut(), self.seen.lock());
         for commit in slice {
             if let Commit::Apply { index, term, writes, .. } = &commit
                 && let Some(copy) = state.copy_for(&Entry { index: *index, term: *term, writes, duplicates: &[] })
             {
-                long = Some(Long { copy, commit });
+                slow = Some(SlowCommit { copy, commit });
                 break;
             }
             self.apply_one(&mut state, &mut seen, commit, &mut responses)?;
         }
         drop((state, seen));
         self.notify(responses);
-        Ok(long)
+        Ok(slow)
     }
 
     /// Applies a commit to a copy of the state, which then replaces the state. Readers see the old
     /// state until then.
-    fn apply_long(&self, Long { mut copy, commit }: Long<S>) -> Result<(), ApplyStopped> {
+    fn apply_slow(&self, SlowCommit { mut copy, commit }: SlowCommit<S>) -> Result<(), ApplyStopped> {
         let mut responses = Vec::new();
-        self.apply_one(&mut copy, &mut self.seen(), commit, &mut responses)?;
+        self.apply_one(&mut copy, &mut self.seen.lock(), commit, &mut responses)?;
         let old = std::mem::replace(&mut *self.view.state_mut(), copy);
         self.notify(responses);
         // Neither readers nor clients wait while it is freed.
@@ -259,8 +259,8 @@ impl<S: StateMachine> Applier<S> {
     }
 }
 
-/// A long-running commit, and the copy of the state that it will change.
-struct Long<S: StateMachine> {
+/// A slow commit, and the copy of the state that it will change.
+struct SlowCommit<S: StateMachine> {
     copy: S,
     commit: Commit<S::Output>,
 }

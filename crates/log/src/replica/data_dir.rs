@@ -4,12 +4,12 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use raftkv_net::blocking;
 use tokio::time::sleep;
 use tracing::{error, info};
 
 use super::apply::Applier;
 use super::options::StartError;
-use crate::blocking;
 use crate::cluster::{BOOTSTRAP, ClusterId, LogPosition, Member, Process, Profile};
 use crate::metrics::Metrics;
 use crate::node::{Policy, Replay, Stopped};

@@ -6,11 +6,12 @@
 
 use std::fmt;
 use std::io::Read;
+use std::sync::Arc;
 use std::sync::mpsc::{self, Sender};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tracing::debug;
 
@@ -53,13 +54,13 @@ impl<S: StateMachine> Loader<S> {
 
     /// Keeps the preload of the snapshot at `index`, whose file is complete now.
     pub fn keep(&self, index: u64, preload: Preload<S>) {
-        *self.received() = Some((index, preload));
+        *self.received.lock() = Some((index, preload));
     }
 
     /// Passes the content of the snapshot at `index` to `install`. `data` is read unless it was
     /// preloaded. This blocks.
     pub fn load(&self, index: u64, data: &mut dyn Read, install: impl FnOnce(Loaded<S>)) -> Result<(), Error> {
-        let preload = self.received().take().filter(|(received, _)| *received == index);
+        let preload = self.received.lock().take().filter(|(received, _)| *received == index);
         match preload.and_then(|(_, preload)| preload.finish()) {
             Some((loaded, _permit)) => install(loaded),
             None => {
@@ -69,10 +70,6 @@ impl<S: StateMachine> Loader<S> {
             }
         }
         Ok(())
-    }
-
-    fn received(&self) -> MutexGuard<'_, Option<(u64, Preload<S>)>> {
-        self.received.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

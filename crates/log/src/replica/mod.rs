@@ -16,6 +16,7 @@ use std::future::pending;
 use std::sync::Arc;
 use std::time::{Instant, SystemTime, UNIX_EPOCH};
 
+use raftkv_net::blocking;
 use tokio::runtime;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinHandle;
@@ -40,10 +41,10 @@ use crate::metrics::Metrics;
 use crate::node::{self, Node, NodeIo, Rules};
 use crate::state_machine::StateMachine;
 use crate::transport::{self, Transport};
+use crate::wal;
 use crate::wal::disk::RealDisk;
 use crate::wal::identity::Lock;
 use crate::wal::writer::Writer;
-use crate::{blocking, wal};
 
 /// Proposals on their way to the node. Further ones are rejected as busy.
 const PROPOSALS_MAX: usize = 8192;

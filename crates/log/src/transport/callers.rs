@@ -2,11 +2,12 @@
 
 use std::collections::BTreeSet;
 use std::mem;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use hyper::HeaderMap;
+use parking_lot::Mutex;
 
-use super::{handshake, locked};
+use super::handshake;
 use crate::cluster::PeerUrl;
 
 /// Further URLs are ignored until the next [`Callers::take`]. Their members will connect again.
@@ -20,7 +21,7 @@ impl Callers {
     /// Records the sender of a request if it belongs to an established cluster.
     pub(super) fn record(&self, headers: &HeaderMap) {
         if handshake::check_host_and_version(headers).is_ok() && handshake::cluster_id(headers).is_some() {
-            let mut urls = locked(&self.0);
+            let mut urls = self.0.lock();
             let capacity = URLS_MAX - urls.len();
             urls.extend(handshake::urls(headers).into_iter().flatten().take(capacity));
         }
@@ -28,6 +29,6 @@ impl Callers {
 
     /// Returns the URLs that were recorded since the last call.
     pub fn take(&self) -> BTreeSet<PeerUrl> {
-        mem::take(&mut locked(&self.0))
+        mem::take(&mut self.0.lock())
     }
 }

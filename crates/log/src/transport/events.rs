@@ -2,15 +2,15 @@
 
 use std::collections::BTreeSet;
 use std::future;
-use std::sync::Mutex;
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use raft::eraftpb::Message;
 use tokio::sync::{Notify, mpsc, oneshot};
 use tokio::time::timeout;
 
+use super::IO_TIMEOUT;
 use super::rejection::PeerRejection;
-use super::{IO_TIMEOUT, locked};
 use crate::channel::{Change, ChangeReply, Rejection, RequestId};
 use crate::cluster::{PeerUrl, Process};
 use crate::discovery::ClusterView;
@@ -133,7 +133,7 @@ impl EventSender {
     ///
     /// [`EventSender::send_unreachable`] sends the event.
     pub fn report_unreachable(&self, peer: u64) {
-        if locked(&self.unreachable).insert(peer) {
+        if self.unreachable.lock().insert(peer) {
             self.unreachable_added.notify_one();
         }
     }
@@ -149,6 +149,6 @@ impl EventSender {
     }
 
     fn next_unreachable(&self) -> Option<u64> {
-        locked(&self.unreachable).pop_first()
+        self.unreachable.lock().pop_first()
     }
 }

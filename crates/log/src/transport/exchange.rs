@@ -13,12 +13,12 @@ use hyper::client::conn::http1::SendRequest;
 use hyper::{Request, Response};
 use tokio::time::timeout;
 
+use super::IO_TIMEOUT;
 use super::dial::{connect, handshake};
 use super::handshake::Responder;
 use super::peer::Peer;
 use super::rejection::{PeerRejection, RequestError};
 use super::shared::Shared;
-use super::{IO_TIMEOUT, locked};
 
 /// The maximum number of idle connections per peer.
 const IDLE_MAX: usize = 4;
@@ -54,7 +54,7 @@ pub async fn exchange(
     mut request: Request<Full<Bytes>>,
 ) -> Result<PeerResponse, ExchangeError> {
     loop {
-        let idle = locked(&peer.idle).pop();
+        let idle = peer.idle.lock().pop();
         let is_new = idle.is_none();
         let mut sender = match idle {
             Some(sender) => sender,
@@ -118,7 +118,7 @@ async fn open_connection(shared: &Shared, peer: &Peer) -> Result<Sender, Exchang
 }
 
 fn keep_idle(peer: &Peer, sender: Sender) {
-    let mut idle = locked(&peer.idle);
+    let mut idle = peer.idle.lock();
     idle.retain(|sender| !sender.is_closed());
     if idle.len() < IDLE_MAX && !sender.is_closed() {
         idle.push(sender);

@@ -63,7 +63,7 @@ pub enum FrameError {
 }
 
 impl FrameError {
-    /// Returns the `X-Raft-Refusal` value, which is also the `reason` label in the metrics.
+    /// Returns the `X-Raft-ConnectionRejection` value, which is also the `reason` label in the metrics.
     pub fn token(self) -> &'static str {
         match self {
             FrameError::TooLong(_) => "frame-too-long",

@@ -1,11 +1,11 @@
 //! The peer processes that the node has accepted.
 
 use std::collections::BTreeMap;
-use std::sync::Mutex;
+
+use parking_lot::Mutex;
 
 use super::events::{Event, EventSender, PeerCheck};
 use super::handshake::{Incarnation, Sender};
-use super::locked;
 use super::rejection::{PeerRejection, RequestError};
 
 /// Caches each [`PeerCheck::Known`], so that not every connection has to ask the node.
@@ -38,11 +38,11 @@ impl KnownPeers {
             return Ok(());
         }
         let process = sender.process()?;
-        let forgotten = locked(&self.known).forgotten;
+        let forgotten = self.known.lock().forgotten;
         let check = events.ask(|reply| Event::CheckPeer { peer, process, reply }).await;
         match check.ok_or(RequestError::Busy)? {
             PeerCheck::Known => {
-                let mut known = locked(&self.known);
+                let mut known = self.known.lock();
                 if known.forgotten != forgotten {
                     // A peer was removed meanwhile. If it was this one, the result is stale.
                     return Err(RequestError::Busy);
@@ -58,12 +58,12 @@ impl KnownPeers {
 
     /// Returns whether the node has accepted this process of a peer.
     pub fn contains(&self, peer: u64, incarnation: Incarnation) -> bool {
-        locked(&self.known).processes.get(&peer) == Some(&incarnation)
+        self.known.lock().processes.get(&peer) == Some(&incarnation)
     }
 
     /// Forgets a peer that was removed. The node is asked again at the peer's next attempt.
     pub fn forget(&self, peer: u64) {
-        let mut known = locked(&self.known);
+        let mut known = self.known.lock();
         known.processes.remove(&peer);
         known.forgotten += 1;
     }

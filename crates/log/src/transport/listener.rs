@@ -14,7 +14,7 @@ use hyper::header::{ALLOW, CONNECTION, CONTENT_TYPE, HeaderValue};
 use hyper::service::service_fn;
 use hyper::{Method, Request, Response, StatusCode};
 use hyper_util::rt::{TokioIo, TokioTimer};
-use raftkv_net::{Connection, Protocol, Refusal};
+use raftkv_net::{Connection, ConnectionRejection, Protocol};
 use tokio::net::TcpListener;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
@@ -48,7 +48,7 @@ const CONNECTIONS_MAX: usize = 256;
 
 /// Serves peers until the transport closes.
 pub async fn serve(supervisor: Arc<Supervisor>, listeners: Vec<TcpListener>) {
-    let limits = raftkv_net::Limits { connections_max: CONNECTIONS_MAX, ..raftkv_net::Limits::default() };
+    let limits = raftkv_net::PortLimits { connections_max: CONNECTIONS_MAX, ..raftkv_net::PortLimits::default() };
     let (open, stop) = (supervisor.shared.connections.clone(), supervisor.shared.tasks.stop.clone());
     supervisor.shared.tasks.spawn(serve_reversed(supervisor.clone()));
     raftkv_net::serve(listeners, supervisor.shared.tls.clone(), Port(supervisor), limits, open, stop).await;
@@ -76,12 +76,12 @@ impl Protocol for Port {
         stop.run_until_cancelled(serve_connection(&self.0, connection, stop.clone())).await;
     }
 
-    async fn reject(self, connection: Connection, why: Refusal) {
+    async fn reject(self, connection: Connection, why: ConnectionRejection) {
         match why {
-            Refusal::TooManyConnections => {
+            ConnectionRejection::TooManyConnections => {
                 tracing::warn!("closed a connection to the peer port: {CONNECTIONS_MAX} are open")
             }
-            Refusal::NeedsTls => connection.finish(NEEDS_TLS_RESPONSE).await,
+            ConnectionRejection::NeedsTls => connection.finish(NEEDS_TLS_RESPONSE).await,
         }
     }
 }

@@ -28,7 +28,7 @@
 //! # Reading order
 //!
 //! 1. Formats, without I/O: `frame`, `propose`, `rejection`, `handshake`.
-//! 2. State: `log_throttle`, `events`, `outbox`, `snapshot/progress`, `spare`, `peer`,
+//! 2. State: `events`, `outbox`, `snapshot/progress`, `spare`, `peer`,
 //!    `known_peers`, `callers`, `tasks`, `shared`.
 //! 3. Connections to a peer: `dial`, `exchange`, `discover`, `reverse`, `stream`, `probe`.
 //! 4. The peers as a whole: `supervisor`, which starts those tasks for each peer.
@@ -50,7 +50,6 @@ pub mod fuzzing;
 mod handshake;
 mod known_peers;
 mod listener;
-mod log_throttle;
 mod outbox;
 mod peer;
 mod probe;
@@ -71,7 +70,7 @@ mod tests;
 
 use std::future::Future;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -157,7 +156,7 @@ pub trait Peers: Send {
     ///
     /// A queue that is full or has no stream drops the message, and reports the peer as
     /// unreachable. A message to a member without a known address is dropped. Pass all messages of
-    /// a turn in one call: each call wakes a peer's connection at most once.
+    /// an iteration in one call: each call wakes a peer's connection at most once.
     fn send(&self, messages: Vec<Message>);
 
     /// Sends a snapshot: the MsgSnapshot, and the content that its metadata names.
@@ -266,9 +265,4 @@ impl Peers for Transport {
     fn close(&self) -> Pin<Box<dyn Future<Output = ()> + Send + '_>> {
         Box::pin(self.supervisor.shared.tasks.close())
     }
-}
-
-/// Locks a mutex. The transport never panics while it holds one.
-fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().expect("no holder of a transport lock panics")
 }

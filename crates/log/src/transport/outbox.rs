@@ -7,14 +7,14 @@
 //! entries could lose its leadership.
 
 use std::collections::VecDeque;
-use std::sync::{Mutex, MutexGuard};
 use std::task::Waker;
 
+use parking_lot::Mutex;
 use raft::eraftpb::{Message, MessageType};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use super::{IO_TIMEOUT, locked};
+use super::IO_TIMEOUT;
 
 /// The queue length limit.
 pub const QUEUED_MESSAGES_MAX: usize = 4096;
@@ -65,7 +65,7 @@ pub enum Taken {
 impl Outbox {
     /// Adds messages and wakes the stream. Returns the number of dropped messages.
     pub fn push(&self, messages: impl Iterator<Item = Message>) -> usize {
-        let mut queues = self.lock();
+        let mut queues = self.queues.lock();
         let (was_empty, mut dropped) = (queues.is_empty(), 0);
         for message in messages {
             let size = memory_size(&message);
@@ -98,7 +98,7 @@ impl Outbox {
 
     /// Adds a new stream and closes the peer's earlier one. Returns the generation of the new one.
     pub fn attach(&self, connection: CancellationToken) -> u64 {
-        let mut queues = self.lock();
+        let mut queues = self.queues.lock();
         queues.generation += 1;
         let stream = Stream { waker: None, connection, last_progress: Instant::now() };
         if queues.is_closed {
@@ -114,7 +114,7 @@ impl Outbox {
     /// Drops the queued messages and returns their count. They could be stale by the time the peer
     /// opens the next stream.
     pub fn detach(&self, generation: u64) -> Option<usize> {
-        let mut queues = self.lock();
+        let mut queues = self.queues.lock();
         if queues.generation != generation || queues.stream.take().is_none() {
             return None;
         }
@@ -123,7 +123,7 @@ impl Outbox {
 
     /// Dequeues a batch for the stream of `generation`. Registers the waker if the queue is empty.
     pub fn take(&self, generation: u64, waker: &Waker) -> Taken {
-        let mut queues = self.lock();
+        let mut queues = self.queues.lock();
         if queues.generation != generation {
             return Taken::Detached;
         }
@@ -147,7 +147,7 @@ impl Outbox {
 
     /// Records that the stream of `generation` is making progress on its last batch.
     pub fn record_progress(&self, generation: u64) -> Taken {
-        let mut queues = self.lock();
+        let mut queues = self.queues.lock();
         if queues.generation != generation {
             return Taken::Detached;
         }
@@ -158,14 +158,14 @@ impl Outbox {
 
     /// Returns the sequence number for a snapshot's message, which bypasses the outbox.
     pub fn next_sequence(&self) -> u64 {
-        let mut queues = self.lock();
+        let mut queues = self.queues.lock();
         queues.sequence += 1;
         queues.sequence
     }
 
     /// Drops the queued messages with entries.
     pub fn drop_appends(&self) {
-        let mut queues = self.lock();
+        let mut queues = self.queues.lock();
         queues.bytes -= queues.bulk.drain(..).map(|message| memory_size(&message)).sum::<usize>();
     }
 
@@ -173,7 +173,7 @@ impl Outbox {
     ///
     /// The outbox accepts no further messages.
     pub fn close(&self) {
-        let mut queues = self.lock();
+        let mut queues = self.queues.lock();
         queues.is_closed = true;
         queues.clear();
         if let Some(stream) = queues.stream.take() {
@@ -183,17 +183,13 @@ impl Outbox {
 
     /// Returns whether the peer has a stream open.
     pub fn is_attached(&self) -> bool {
-        self.lock().stream.is_some()
+        self.queues.lock().stream.is_some()
     }
 
     /// Returns the number of queued messages and their size in bytes.
     pub fn queued(&self) -> (usize, usize) {
-        let queues = self.lock();
+        let queues = self.queues.lock();
         (queues.len(), queues.bytes)
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Queues> {
-        locked(&self.queues)
     }
 }
 

@@ -1,21 +1,21 @@
 //! One peer: its addresses, its outbox and its connection state.
 
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use http_body_util::Full;
 use hyper::client::conn::http1::SendRequest;
+use parking_lot::Mutex;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
+use raftkv_net::LogThrottle;
 use tokio::sync::{Notify, Semaphore};
 use tokio_util::sync::CancellationToken;
 
 use super::frame::FrameError;
 use super::handshake::Incarnation;
-use super::locked;
-use super::log_throttle::LogThrottle;
 use super::outbox::Outbox;
 use super::rejection::PeerRejection;
 use super::snapshot::progress::Transfers;
@@ -166,7 +166,7 @@ impl Peer {
 
     /// Sets the URLs that the log lists for the peer.
     pub fn set_listed_urls(&self, urls: Vec<PeerUrl>) {
-        let mut address = locked(&self.address);
+        let mut address = self.address.lock();
         address.is_listed = true;
         self.set_urls(&mut address, urls);
     }
@@ -175,7 +175,7 @@ impl Peer {
     ///
     /// The log takes precedence, because the peer's configuration may be outdated.
     pub fn set_claimed_urls(&self, urls: Vec<PeerUrl>) {
-        let mut address = locked(&self.address);
+        let mut address = self.address.lock();
         if !address.is_listed {
             self.set_urls(&mut address, urls);
         }
@@ -192,31 +192,31 @@ impl Peer {
 
     /// Closes all connections to the peer. New ones begin with a handshake.
     pub fn disconnect(&self) {
-        self.reconnect(&mut locked(&self.address));
+        self.reconnect(&mut self.address.lock());
     }
 
     fn reconnect(&self, address: &mut Address) {
         std::mem::replace(&mut address.connections, self.stop.child_token()).cancel();
         address.route = None;
-        locked(&self.idle).clear();
+        self.idle.lock().clear();
         self.connect_now.notify_one();
     }
 
     /// Records the cluster ID from the peer's handshake, if it sent one.
     pub fn record_cluster_id(&self, cluster_id: Option<ClusterId>) {
-        *locked(&self.cluster_id) = cluster_id;
+        *self.cluster_id.lock() = cluster_id;
     }
 
     /// Returns the cluster ID that the peer last reported.
     pub fn cluster_id(&self) -> Option<ClusterId> {
-        *locked(&self.cluster_id)
+        *self.cluster_id.lock()
     }
 
     /// Returns the token that is cancelled when the URLs change or the peer is removed.
     ///
     /// Call it before [`Peer::urls`], and run every connection to these URLs under it.
     pub fn connections(&self) -> CancellationToken {
-        locked(&self.address).connections.clone()
+        self.address.lock().connections.clone()
     }
 
     /// Returns whether the peer was removed, or this member is stopping. Then there are no further
@@ -236,18 +236,18 @@ impl Peer {
 
     /// Returns whether the log lists the peer as a member.
     pub fn is_listed(&self) -> bool {
-        locked(&self.address).is_listed
+        self.address.lock().is_listed
     }
 
     /// Skips the reconnect backoff. Called when the peer has connected to this member.
     pub fn wake(&self) {
-        locked(&self.address).no_connect_before = None;
+        self.address.lock().no_connect_before = None;
         self.connect_now.notify_one();
     }
 
     /// Returns the URLs with their indices, starting with the one that worked last.
     pub fn urls(&self) -> Vec<(usize, PeerUrl)> {
-        let address = locked(&self.address);
+        let address = self.address.lock();
         let mut urls: Vec<_> = address.urls.iter().cloned().enumerate().collect();
         urls.rotate_left(address.preferred);
         urls
@@ -255,15 +255,15 @@ impl Peer {
 
     /// Returns the route of the peer's stream, if it is open.
     pub fn route(&self) -> Option<Route> {
-        locked(&self.address).route
+        self.address.lock().route
     }
 
     /// Records that the peer's stream has opened on `route`, or that it has ended.
     pub fn set_route(&self, route: Option<Route>) {
-        let mut address = locked(&self.address);
+        let mut address = self.address.lock();
         (address.route, address.no_connect_before) = (route, None);
         // The other connections may lead to another process, or may have died with the stream.
-        locked(&self.idle).clear();
+        self.idle.lock().clear();
         if route.is_none() {
             drop(self.spare.take());
         }
@@ -273,7 +273,7 @@ impl Peer {
     ///
     /// After a failed attempt, one request per [`RECONNECT_DELAY`] may retry.
     pub fn may_connect(&self) -> bool {
-        let (mut address, now) = (locked(&self.address), Instant::now());
+        let (mut address, now) = (self.address.lock(), Instant::now());
         match address.no_connect_before {
             None => true,
             Some(instant) if now < instant => false,
@@ -286,7 +286,7 @@ impl Peer {
 
     /// Records a connection attempt: the index of the URL that worked, or `None` if all failed.
     pub fn record_connect(&self, url: Option<usize>) {
-        let mut address = locked(&self.address);
+        let mut address = self.address.lock();
         address.no_connect_before = if url.is_none() { Some(Instant::now() + RECONNECT_DELAY) } else { None };
         // The list of URLs may have changed since the attempt began.
         address.preferred = url.filter(|index| *index < address.urls.len()).unwrap_or(0);
@@ -298,7 +298,7 @@ impl Peer {
     /// directory and must stop. A new incarnation is recorded. Boot numbers of different
     /// directories are not compared: the node decides which directory is the member's.
     pub fn check_incarnation(&self, incarnation: Incarnation) -> Result<(), PeerRejection> {
-        let mut received = locked(&self.received);
+        let mut received = self.received.lock();
         if received.incarnation.directory_id == incarnation.directory_id && incarnation.boot < received.incarnation.boot
         {
             if self.log_throttles.superseded.is_due() {
@@ -320,7 +320,7 @@ impl Peer {
 
     /// Marks a frame as received. Returns `true` if it is new, `false` if it is a duplicate.
     pub fn check_sequence(&self, boot: u64, sequence: u64) -> Result<bool, FrameError> {
-        let mut received = locked(&self.received);
+        let mut received = self.received.lock();
         if boot < received.incarnation.boot {
             return Err(FrameError::OldBoot(boot));
         }
@@ -340,7 +340,7 @@ impl Peer {
     /// A flapping stream logs at most one disconnect per second. A suppressed disconnect is logged
     /// at the next failed attempt.
     pub fn set_stream_state(&self, stream: StreamState, error: Option<String>) {
-        let mut health = locked(&self.health);
+        let mut health = self.health.lock();
         health.stream = Some(stream);
         self.up.set((stream == StreamState::Open).into());
         if error.is_some() {
@@ -363,11 +363,11 @@ impl Peer {
 
     /// Records an error that does not change the state of the stream.
     pub fn record_error(&self, error: String) {
-        locked(&self.health).last_error = Some(error);
+        self.health.lock().last_error = Some(error);
     }
 
     pub fn record_probe(&self, round_trip: Duration, clock_drift_seconds: f64, secrets: Vec<String>) {
-        let mut health = locked(&self.health);
+        let mut health = self.health.lock();
         health.round_trip = Some(round_trip);
         health.clock_drift_seconds = Some(clock_drift_seconds);
         health.secrets = secrets;
@@ -375,10 +375,10 @@ impl Peer {
 
     pub fn status(&self) -> PeerStatus {
         let (queued_messages, queued_bytes) = self.outbox.queued();
-        let health = locked(&self.health);
+        let health = self.health.lock();
         PeerStatus {
             id: self.id,
-            urls: locked(&self.address).urls.to_vec(),
+            urls: self.address.lock().urls.to_vec(),
             stream_in: health.stream == Some(StreamState::Open),
             stream_out: self.outbox.is_attached(),
             round_trip_seconds: health.round_trip.map(|round_trip| round_trip.as_secs_f64()),
@@ -427,7 +427,7 @@ mod tests {
     #[test]
     fn flapping_stream_logs_one_disconnect_per_second() {
         let peer = unlisted_peer();
-        let logged = || locked(&peer.health).logged;
+        let logged = || peer.health.lock().logged;
         for _ in 0..10 {
             peer.set_stream_state(StreamState::Unreachable, None);
             assert!(logged().is_some());
@@ -436,7 +436,7 @@ mod tests {
         }
         peer.set_stream_state(StreamState::Unreachable, None);
         assert_eq!(logged(), Some(StreamState::Open), "the disconnect is suppressed");
-        locked(&peer.health).log_throttle = LogThrottle::default();
+        peer.health.lock().log_throttle = LogThrottle::default();
         peer.set_stream_state(StreamState::Unreachable, None);
         assert_eq!(logged(), Some(StreamState::Unreachable), "the disconnect is logged a second later");
     }

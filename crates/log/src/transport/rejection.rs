@@ -63,7 +63,7 @@ impl PeerRejection {
         PeerRejection::Removed,
     ];
 
-    /// Returns the `X-Raft-Refusal` value.
+    /// Returns the `X-Raft-ConnectionRejection` value.
     pub fn token(self) -> &'static str {
         match self {
             PeerRejection::BootstrapMismatch => "cluster-mismatch",
@@ -121,7 +121,7 @@ pub enum RequestError {
 }
 
 impl RequestError {
-    /// Returns the `X-Raft-Refusal` value, which is also the `reason` label in the metrics.
+    /// Returns the `X-Raft-ConnectionRejection` value, which is also the `reason` label in the metrics.
     pub fn token(&self) -> &'static str {
         match self {
             RequestError::NotFound => "not-found",

@@ -1,12 +1,10 @@
 //! The spare connection that a peer has opened for this member's requests. `reverse` explains it.
 
-use std::sync::Mutex;
 use std::task::{Context, Waker};
 
+use parking_lot::Mutex;
 use raftkv_net::Connection;
 use tokio::sync::Notify;
-
-use super::locked;
 
 /// Holds at most one unused connection.
 #[derive(Default)]
@@ -18,13 +16,13 @@ pub struct Spare {
 impl Spare {
     /// Stores a connection, and closes the previous one.
     pub fn put(&self, connection: Connection) {
-        *locked(&self.connection) = Some(connection);
+        *self.connection.lock() = Some(connection);
         self.arrived.notify_one();
     }
 
     /// Takes the connection, unless the peer has closed it. The peer then opens the next one.
     pub fn take(&self) -> Option<Connection> {
-        let mut connection = locked(&self.connection).take()?;
+        let mut connection = self.connection.lock().take()?;
         connection.poll_closed(&mut Context::from_waker(Waker::noop())).is_pending().then_some(connection)
     }
 

@@ -10,7 +10,7 @@ use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper::{Request, Response, StatusCode};
 use hyper_util::rt::TokioIo;
-use raftkv_net::{Connection, Limits, Port, Protocol, Refusal, Tls};
+use raftkv_net::{Connection, ConnectionRejection, Port, PortLimits, Protocol, Tls};
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tokio::time::timeout;
@@ -39,7 +39,7 @@ impl StartupPort {
         let duplicates = raftkv_net::duplicate(&listeners)?;
         let (report, stop) = (watch::Sender::new(report), CancellationToken::new());
         let reporter = Reporter { report: report.subscribe(), callers };
-        let limits = Limits { connections_max: CONNECTIONS_MAX, ..Limits::default() };
+        let limits = PortLimits { connections_max: CONNECTIONS_MAX, ..PortLimits::default() };
         tokio::spawn(raftkv_net::serve(duplicates, tls, reporter, limits, Default::default(), stop.clone()));
         Ok(StartupPort { listeners, report, _stop: stop.drop_guard() })
     }
@@ -89,8 +89,8 @@ impl Protocol for Reporter {
         }
     }
 
-    async fn reject(self, connection: Connection, why: Refusal) {
-        if why == Refusal::NeedsTls {
+    async fn reject(self, connection: Connection, why: ConnectionRejection) {
+        if why == ConnectionRejection::NeedsTls {
             connection.finish(NEEDS_TLS_RESPONSE).await;
         }
     }

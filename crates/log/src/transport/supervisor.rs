@@ -1,14 +1,16 @@
 //! Starts and stops the tasks of each peer.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
+
+use parking_lot::Mutex;
 
 use super::discover::{discover, find_duplicate};
 use super::handshake::{Incarnation, Requester};
 use super::peer::Peer;
 use super::rejection::{PeerRejection, RequestError};
 use super::shared::Shared;
-use super::{locked, probe, stream};
+use super::{probe, stream};
 use crate::cluster::{ClusterId, Member, PeerUrl};
 use crate::metrics::{self, Metrics};
 use crate::status::PeerStatus;
@@ -28,12 +30,12 @@ impl Supervisor {
     }
 
     pub fn peer(&self, id: u64) -> Option<Arc<Peer>> {
-        locked(&self.peers).get(&id).cloned()
+        self.peers.lock().get(&id).cloned()
     }
 
     /// Returns the status of all peers, by ID.
     pub fn status(&self) -> Vec<PeerStatus> {
-        let peers: Vec<_> = locked(&self.peers).values().cloned().collect();
+        let peers: Vec<_> = self.peers.lock().values().cloned().collect();
         peers.iter().map(|peer| peer.status()).collect()
     }
 
@@ -42,7 +44,7 @@ impl Supervisor {
     pub fn set_leader(&self, leader: u64) {
         self.shared.set_leader(leader);
         if leader != self.shared.identity.id {
-            locked(&self.peers).values().for_each(|peer| peer.outbox.drop_appends());
+            self.peers.lock().values().for_each(|peer| peer.outbox.drop_appends());
         }
     }
 
@@ -51,7 +53,7 @@ impl Supervisor {
     /// Adds new members, updates URLs and removes peers that are no longer listed. Peers that were
     /// never listed stay.
     pub fn set_members(self: &Arc<Self>, members: Vec<Member>) {
-        let mut peers = locked(&self.peers);
+        let mut peers = self.peers.lock();
         let listed: BTreeSet<u64> = members.iter().map(|member| member.id).collect();
         let removed = peers.values().filter(|peer| peer.is_listed() && !listed.contains(&peer.id));
         let removed: Vec<u64> = removed.map(|peer| peer.id).collect();
@@ -84,7 +86,7 @@ impl Supervisor {
             self.reject_copy(id, incarnation).await?;
         }
         known_peers.check(&self.shared.events, id, &sender).await?;
-        let mut peers = locked(&self.peers);
+        let mut peers = self.peers.lock();
         if !known_peers.contains(id, incarnation) {
             // The peer was removed after the check. The node decides again at its next attempt.
             return Err(RequestError::Busy);
@@ -123,7 +125,7 @@ impl Supervisor {
     pub fn set_cluster_id(self: &Arc<Self>, cluster_id: ClusterId) {
         let identity = &self.shared.identity;
         identity.set_cluster_id(cluster_id);
-        let mut peers = locked(&self.peers);
+        let mut peers = self.peers.lock();
         let foreign: Vec<_> =
             peers.values().filter(|peer| identity.is_another_cluster(peer.cluster_id())).cloned().collect();
         for peer in foreign {
@@ -156,7 +158,7 @@ impl Supervisor {
     /// Removes a peer unless the log lists it by now. Returns whether it is removed.
     fn remove_unlisted(&self, peer: &Peer) -> bool {
         // `set_members` lists a peer under the same lock.
-        let mut peers = locked(&self.peers);
+        let mut peers = self.peers.lock();
         if peer.is_listed() {
             return false;
         }
@@ -171,7 +173,7 @@ impl Supervisor {
     ///
     /// `id` need not be a current peer.
     pub fn remove(&self, id: u64) {
-        self.remove_from(&mut locked(&self.peers), id);
+        self.remove_from(&mut self.peers.lock(), id);
     }
 
     fn remove_from(&self, peers: &mut BTreeMap<u64, Arc<Peer>>, id: u64) {
@@ -226,7 +228,7 @@ mod tests {
         let supervisor = Supervisor::new(Shared::new(settings, mpsc::channel(1).0, CancellationToken::new()));
         let add_unlisted = |id| {
             let peer = supervisor.start(id, vec![], false);
-            locked(&supervisor.peers).insert(id, peer.clone());
+            supervisor.peers.lock().insert(id, peer.clone());
             peer
         };
         let (two, three) = (add_unlisted(2), add_unlisted(3));

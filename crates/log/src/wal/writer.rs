@@ -386,7 +386,7 @@ mod tests {
         let queued = writer.queued_bytes();
         disk.stop_at(disk.operations());
         log.work().await;
-        assert!(!log.turn(), "the power is cut during the write");
+        assert!(!log.iterate(), "the power is cut during the write");
         assert_eq!((writer.queued_bytes(), queued > 500), (queued, true));
     }
 
@@ -404,7 +404,7 @@ mod tests {
         };
         assert_capacity(1000, 1000);
         disk.work().await;
-        assert!(disk.turn());
+        assert!(disk.iterate());
         disk.prepare_spare(false);
         assert_capacity(1000, whole);
         assert_capacity(FRAME_BYTES_MAX + 1000, whole + 1000);

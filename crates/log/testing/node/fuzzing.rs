@@ -14,7 +14,7 @@ use raft::eraftpb::{Entry, HardState, Message, MessageType};
 
 use self::choices::{any_change, any_message};
 use super::admit::{AdmitError, admit};
-use super::core::{Core, Start, Turn};
+use super::core::{Core, Effects, Start};
 use super::decision::Decision;
 use super::logged_change::LoggedChange;
 use super::members::Members;
@@ -185,9 +185,9 @@ impl TestNode {
             252..=253 => self.lose_power(),
             _ => self.persist(usize::MAX),
         }
-        // Several events can happen before a turn.
+        // Several events can happen before an iteration.
         if event % 4 != 0 && !self.has_stopped {
-            self.turn();
+            self.handle_ready();
         }
         Ok(())
     }
@@ -251,10 +251,10 @@ impl TestNode {
             .any(|(index, term)| self.committed.get(&index).is_some_and(|known| *known != term))
     }
 
-    /// Runs a turn of the core and checks the result.
-    fn turn(&mut self) {
+    /// Runs an iteration of the core and checks the result.
+    fn handle_ready(&mut self) {
         let before = self.core.status();
-        let Turn { messages, writes, restored, committed, changes, reads: _ } = self.core.turn();
+        let Effects { messages, writes, restored, committed, changes, reads: _ } = self.core.handle_ready();
         let after = self.core.status();
         assert!(
             before.term <= after.term && before.commit <= after.commit,
@@ -424,7 +424,7 @@ pub fn start_from_meta(bytes: &[u8]) {
     let written = members.meta(meta.index, meta.term, core.conf_state());
     assert_eq!(written.check(), Ok(()));
     core.campaign();
-    core.turn();
+    core.handle_ready();
 }
 
 /// Reads a membership change or a discovery report from another member. If the leader proposes the

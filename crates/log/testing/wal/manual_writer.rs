@@ -32,7 +32,7 @@ impl ManualWriter {
         (writer, ManualWriter { log_thread, next: None, spare_requests, spare, work, preparer })
     }
 
-    /// Waits until there is work for [`ManualWriter::turn`].
+    /// Waits until there is work for [`ManualWriter::iterate`].
     ///
     /// The write counts as in progress until the next call.
     pub async fn work(&mut self) {
@@ -44,8 +44,8 @@ impl ManualWriter {
     }
 
     /// Writes a batch of queued appends. Returns false after the log was closed or has failed.
-    pub fn turn(&mut self) -> bool {
-        self.next.take().is_none_or(|work| self.log_thread.turn(work))
+    pub fn iterate(&mut self) -> bool {
+        self.next.take().is_none_or(|work| self.log_thread.iterate(work))
     }
 
     /// Prepares a spare segment if the log requested it. With `retry`, it also retries a failed

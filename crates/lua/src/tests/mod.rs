@@ -5,15 +5,15 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use crate::{Failure, Interpreter, Limits, Reply, Script};
+use crate::{Interpreter, Reply, Script, ScriptError, ScriptLimits};
 
-const LIMITS: Limits = Limits { time: Duration::from_secs(60), memory_bytes: 8 << 20 };
+const LIMITS: ScriptLimits = ScriptLimits { time: Duration::from_secs(60), memory_bytes: 8 << 20 };
 
-fn evaluate(interpreter: &mut Interpreter, source: &str) -> Result<Reply, Failure> {
+fn evaluate(interpreter: &mut Interpreter, source: &str) -> Result<Reply, ScriptError> {
     evaluate_within(interpreter, source, LIMITS)
 }
 
-fn evaluate_within(interpreter: &mut Interpreter, source: &str, limits: Limits) -> Result<Reply, Failure> {
+fn evaluate_within(interpreter: &mut Interpreter, source: &str, limits: ScriptLimits) -> Result<Reply, ScriptError> {
     let script = Script::compile(source.as_bytes()).unwrap();
     interpreter.run(&script, &["key".into()], &["argument".into()], limits, &mut execute)
 }

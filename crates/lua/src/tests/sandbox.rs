@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::{LIMITS, evaluate, evaluate_within};
-use crate::{Failure, Interpreter, Limits, Reply, Script};
+use crate::{Interpreter, Reply, Script, ScriptError, ScriptLimits};
 
 /// Defines two large strings that differ in the last byte, and a table with a length of 2^50.
 const SETUP: &str = "
@@ -13,7 +13,7 @@ const SETUP: &str = "
     for i = 50, 0, -1 do sparse[2^i] = 1 end
     local function many(value) local t = {} for i = 1, 1e3 do t[i] = value end return t end";
 
-fn attack(interpreter: &mut Interpreter, source: &str, limits: Limits) -> Result<Reply, Failure> {
+fn attack(interpreter: &mut Interpreter, source: &str, limits: ScriptLimits) -> Result<Reply, ScriptError> {
     let result = evaluate_within(interpreter, &format!("{SETUP} {source}"), limits);
     assert_eq!(evaluate(interpreter, "return 'a' .. 1"), Ok(Reply::Bulk("a1".into())), "after {source}");
     result
@@ -21,7 +21,7 @@ fn attack(interpreter: &mut Interpreter, source: &str, limits: Limits) -> Result
 
 #[test]
 fn slow_script_hits_the_time_limit() {
-    let limits = Limits { time: Duration::from_millis(30), memory_bytes: 1 << 30 };
+    let limits = ScriptLimits { time: Duration::from_millis(30), memory_bytes: 1 << 30 };
     let mut interpreter = Interpreter::new();
     for source in [
         "while true do end",
@@ -45,7 +45,7 @@ fn slow_script_hits_the_time_limit() {
         "local t = {} for i = 1, 60 do t = {t, t} end return t",
         "local t = {} for i = 1, 60 do t = {t, t} end cjson.encode(t)",
     ] {
-        assert_eq!(attack(&mut interpreter, source, limits), Err(Failure::TimeLimit), "{source}");
+        assert_eq!(attack(&mut interpreter, source, limits), Err(ScriptError::TimeLimit), "{source}");
     }
 }
 
@@ -66,7 +66,7 @@ fn greedy_script_hits_the_memory_limit() {
         "return many({err = big})",
         "local t = {big} for i = 1, 60 do t = {t, t} end return t",
     ] {
-        assert_eq!(attack(&mut interpreter, source, LIMITS), Err(Failure::MemoryLimit), "{source}");
+        assert_eq!(attack(&mut interpreter, source, LIMITS), Err(ScriptError::MemoryLimit), "{source}");
     }
 }
 
@@ -89,7 +89,7 @@ fn harmless_trick_ends_normally() {
 /// Test threads have stacks of 2 MiB, like the threads of the server.
 #[test]
 fn deep_recursion_is_an_error() {
-    let limits = Limits { memory_bytes: 256 << 20, ..LIMITS };
+    let limits = ScriptLimits { memory_bytes: 256 << 20, ..LIMITS };
     let mut interpreter = Interpreter::new();
     for (source, message) in [
         ("local function f(...) f(1, ...) end f(unpack(many(1)))", "stack overflow"),
@@ -103,7 +103,7 @@ fn deep_recursion_is_an_error() {
         ("cjson.decode(('['):rep(1e5))", "too many nested"),
     ] {
         let result = attack(&mut interpreter, source, limits);
-        assert!(matches!(&result, Err(Failure::Error(text)) if text.contains(message)), "{source}: {result:?}");
+        assert!(matches!(&result, Err(ScriptError::Error(text)) if text.contains(message)), "{source}: {result:?}");
     }
 }
 
@@ -117,23 +117,22 @@ fn memory_limit_at_any_point_fails_cleanly() {
         t[5] = redis.sha1hex(cjson.encode(t))
         return t";
     let expected = evaluate(&mut Interpreter::new(), source).unwrap();
-    let results = Vec::from_iter(
-        (0..16_000)
-            .step_by(61)
-            .map(|memory_bytes| evaluate_within(&mut Interpreter::new(), source, Limits { memory_bytes, ..LIMITS })),
-    );
-    assert_eq!((results.first(), results.last()), (Some(&Err(Failure::MemoryLimit)), Some(&Ok(expected.clone()))));
+    let results =
+        Vec::from_iter((0..16_000).step_by(61).map(|memory_bytes| {
+            evaluate_within(&mut Interpreter::new(), source, ScriptLimits { memory_bytes, ..LIMITS })
+        }));
+    assert_eq!((results.first(), results.last()), (Some(&Err(ScriptError::MemoryLimit)), Some(&Ok(expected.clone()))));
     for result in results {
-        assert!(result == Err(Failure::MemoryLimit) || result.as_ref() == Ok(&expected), "{result:?}");
+        assert!(result == Err(ScriptError::MemoryLimit) || result.as_ref() == Ok(&expected), "{result:?}");
     }
 }
 
 #[test]
 fn command_after_the_deadline_is_not_executed() {
     let script = Script::compile(b"redis.pcall('ping')").unwrap();
-    let limits = Limits { time: Duration::ZERO, ..LIMITS };
+    let limits = ScriptLimits { time: Duration::ZERO, ..LIMITS };
     let result = Interpreter::new().run(&script, &[], &[], limits, &mut |words| panic!("executed {words:?}"));
-    assert_eq!(result, Err(Failure::TimeLimit));
+    assert_eq!(result, Err(ScriptError::TimeLimit));
 }
 
 #[test]

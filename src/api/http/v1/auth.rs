@@ -10,7 +10,7 @@ use serde_json::json;
 
 use super::{HandlerResult, Request, Success};
 use crate::api::error::ApiError;
-use crate::api::{STRANGER_BYTES_MAX, body};
+use crate::api::{UNAUTHENTICATED_BYTES_MAX, body};
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -68,10 +68,10 @@ pub async fn read_json<T: DeserializeOwned>(request: &mut Request<'_>, form: &st
     let too_large = || {
         ApiError::new(
             StatusCode::PAYLOAD_TOO_LARGE,
-            format!("not applied: the body exceeds {STRANGER_BYTES_MAX} bytes"),
+            format!("not applied: the body exceeds {UNAUTHENTICATED_BYTES_MAX} bytes"),
         )
     };
-    let text = body::read(request.client, request.body, STRANGER_BYTES_MAX, too_large).await?;
+    let text = body::read(request.client, request.body, UNAUTHENTICATED_BYTES_MAX, too_large).await?;
     serde_json::from_slice(&text.bytes).map_err(|error| {
         let (line, column) = (error.line(), error.column());
         ApiError::bad_request(format!("not applied: invalid body at line {line}, column {column}; send {form}"))

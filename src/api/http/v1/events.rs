@@ -87,7 +87,7 @@ impl SharedEvents {
         if !charge.try_grow(bytes) {
             // Large values are shared with the store until they are encoded.
             drop(recent);
-            charge.grow_patiently(bytes).await?;
+            charge.grow_without_timeout(bytes).await?;
             recent = self.0.lock().await;
         }
         let text = match format {

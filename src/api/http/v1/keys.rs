@@ -1,7 +1,7 @@
 //! `/v1/kv/{key}`: one key, as raw bytes.
 
 use hyper::{Method, StatusCode};
-use raftkv_kv::{Attach, Block, Consistency, Header, KeyRange, Op, OpResult, Revisioned, Session};
+use raftkv_kv::{Block, Consistency, Header, KeyRange, LeaseOption, Op, OpResult, Revisioned, Session};
 
 use super::{Content, HandlerResult, Request, Success};
 use crate::api::body;
@@ -47,11 +47,11 @@ async fn put(mut request: Request<'_>, key: &[u8]) -> HandlerResult {
 }
 
 /// Combines the mutually exclusive `ttl` and `lease` options of a put.
-pub fn attach(ttl_millis: Option<u64>, lease: Option<u64>) -> Result<Attach, ApiError> {
+pub fn attach(ttl_millis: Option<u64>, lease: Option<u64>) -> Result<LeaseOption, ApiError> {
     match (ttl_millis, lease) {
-        (None, None | Some(0)) => Ok(Attach::None),
-        (Some(ttl_millis), None) => Ok(Attach::TtlMillis(ttl_millis)),
-        (None, Some(lease)) => Ok(Attach::Lease(lease)),
+        (None, None | Some(0)) => Ok(LeaseOption::None),
+        (Some(ttl_millis), None) => Ok(LeaseOption::TtlMillis(ttl_millis)),
+        (None, Some(lease)) => Ok(LeaseOption::Lease(lease)),
         (Some(_), Some(_)) => Err(ApiError::bad_request("use either ttl or lease")),
     }
 }
@@ -61,7 +61,7 @@ pub async fn write(
     kv: Session<'_>,
     key: &[u8],
     value: &[u8],
-    lease: Attach,
+    lease: LeaseOption,
     when: Preconditions<'_>,
 ) -> Result<Header, ApiError> {
     let put = Op::Put { key: key.into(), value: Some(value.into()), lease, prev: false };

@@ -9,7 +9,7 @@
 //! ```
 
 use hyper::StatusCode;
-use raftkv_kv::{self as kv, Attach, Block, KeyRange, OpResult, Operand, Query, Relation, Revisioned, TxnResult};
+use raftkv_kv::{self as kv, Block, KeyRange, LeaseOption, OpResult, Operand, Query, Relation, Revisioned, TxnResult};
 use serde::{Deserialize, Serialize};
 
 use super::fields::{self, Field, JsonEntry, bytes};
@@ -234,7 +234,7 @@ impl Put {
                 .ok_or_else(|| ApiError::bad_request("ttl must be a duration like 30s, 5m or 2h, up to 3660d"))
         });
         let lease = match attach(ttl.transpose()?, self.lease)? {
-            Attach::None if self.keep_ttl => Attach::Keep { must_exist: false },
+            LeaseOption::None if self.keep_ttl => LeaseOption::Keep { must_exist: false },
             _ if self.keep_ttl => return Err(ApiError::bad_request("use either keep_ttl, or ttl or lease")),
             lease => lease,
         };

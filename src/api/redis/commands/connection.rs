@@ -1,7 +1,7 @@
 //! Commands that only change the state of the connection.
 
 use bytes::Bytes;
-use raftkv_kv::{ApplyError, Credentials, Denial, Error, LastPassword, Login, Need};
+use raftkv_kv::{ApplyError, Credentials, Denial, Error, LastPassword, Login, Requirement};
 
 use super::info::REDIS_VERSION;
 use crate::api::Api;
@@ -27,7 +27,7 @@ async fn log_in(api: &Api, client: &mut Client, user: &[u8], password: &[u8]) ->
     let credentials = Credentials::Password { user, password, last: &LastPassword::default() };
     client.caller.login = Some(Login::invalid());
     client.caller = api.session(&client.caller).log_in(credentials).await?;
-    match api.session(&client.caller).authorize(Need::User).await.map_err(Error::from) {
+    match api.session(&client.caller).authorize(Requirement::User).await.map_err(Error::from) {
         Err(Error::Apply(ApplyError::Denied(Denial::InvalidCredentials))) => {
             Ok(Frame::Error("WRONGPASS invalid username-password pair or user is disabled.".to_owned()))
         }
@@ -60,7 +60,7 @@ pub async fn hello(api: &Api, client: &mut Client, arguments: &[Bytes]) -> Resul
             return Ok(reply);
         }
     }
-    api.session(&client.caller).authorize(Need::User).await?;
+    api.session(&client.caller).authorize(Requirement::User).await?;
     client.protocol = protocol;
     let version = if protocol == Protocol::Resp3 { 3 } else { 2 };
     let facts = [

@@ -1,7 +1,7 @@
 //! `EVAL`, `EVALSHA` and `SCRIPT`.
 
 use bytes::Bytes;
-use raftkv_lua::{Failure, Limits, Reply, Script};
+use raftkv_lua::{Reply, Script, ScriptError, ScriptLimits};
 
 use crate::api::redis::context::Context;
 use crate::api::redis::resp::Frame;
@@ -25,18 +25,18 @@ pub fn eval(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> Result<Frame,
     };
     let may_write = is(name, "EVAL") || is(name, "EVALSHA");
     let scripts = context.scripts;
-    let limits = Limits { time: context.workspace.time_left(), memory_bytes: context.workspace.memory_left_bytes() };
+    let limits = ScriptLimits { time: context.txn.time_left(), memory_bytes: context.txn.memory_left_bytes() };
     let mut call = |arguments: Vec<Bytes>| {
         to_lua((context.dispatch)(context, &arguments, may_write).unwrap_or_else(|error| error))
     };
     let result = scripts.with_interpreter(|interpreter| interpreter.run(&script, keys, values, limits, &mut call));
     let limit = match result {
         Ok(reply) => return Ok(from_lua(reply)),
-        Err(Failure::Error(error)) => return Err(Frame::Error(error)),
-        Err(Failure::TimeLimit) => "time",
-        Err(Failure::MemoryLimit) => "memory",
+        Err(ScriptError::Error(error)) => return Err(Frame::Error(error)),
+        Err(ScriptError::TimeLimit) => "time",
+        Err(ScriptError::MemoryLimit) => "memory",
     };
-    context.workspace.ask_for_more();
+    context.txn.ask_for_more();
     Err(Frame::error(format!("not applied: the script exceeded its {limit} limit")))
 }
 
@@ -66,9 +66,8 @@ fn load(context: &mut Context<'_, '_>, source: &[u8]) -> Result<Script, Frame> {
     if let Some(script) = context.scripts.find_source(source) {
         return Ok(script);
     }
-    if source.len() > QUICK_SOURCE_BYTES_MAX && context.workspace.is_shared() || context.workspace.time_left().is_zero()
-    {
-        context.workspace.ask_for_more();
+    if source.len() > QUICK_SOURCE_BYTES_MAX && context.txn.is_shared() || context.txn.time_left().is_zero() {
+        context.txn.ask_for_more();
         return Err(Frame::error("not applied: the script exceeded its time limit"));
     }
     let script = Script::compile(source).map_err(Frame::Error)?;

@@ -7,7 +7,7 @@ use crate::api::redis::resp::Frame;
 use crate::api::redis::step::{
     Parsed, Step, TimeUnit, delete, found, is, names, one_if_done, put, syntax_error, unix_time,
 };
-use raftkv_kv::{Attach, KeyRange, Op, OpResult, Operand, Page, Query, Relation, TxnResult};
+use raftkv_kv::{KeyRange, LeaseOption, Op, OpResult, Operand, Page, Query, Relation, TxnResult};
 
 fn one(key: &Bytes) -> KeyRange<'_> {
     KeyRange::One((&key[..]).into())
@@ -36,7 +36,7 @@ pub fn kind(arguments: &[Bytes]) -> Parsed<'_> {
 pub fn expire(arguments: &[Bytes], unit: TimeUnit) -> Parsed<'_> {
     let (key, left) = (&arguments[1], unit.millis_left(&arguments[2])?);
     // A time that has passed deletes the key.
-    let change = if left > 0 { put(key, None, Attach::TtlMillis(left as u64), false) } else { delete(key, false) };
+    let change = if left > 0 { put(key, None, LeaseOption::TtlMillis(left as u64), false) } else { delete(key, false) };
     let step = Step::new(vec![change], one_if_done).if_exists(key);
     Ok(match &arguments[3..] {
         [] => step,
@@ -48,7 +48,7 @@ pub fn expire(arguments: &[Bytes], unit: TimeUnit) -> Parsed<'_> {
 
 pub fn persist(arguments: &[Bytes]) -> Parsed<'_> {
     let key = &arguments[1];
-    let step = Step::new(vec![put(key, None, Attach::None, false)], one_if_done);
+    let step = Step::new(vec![put(key, None, LeaseOption::None, false)], one_if_done);
     Ok(step.when(key, Relation::Greater, Operand::Lease(0)))
 }
 

@@ -7,7 +7,7 @@ use crate::api::redis::step::{
     Parsed, Step, TimeUnit, delete, found, get as read, integer, is, one_if_done, put, put_until, syntax_error, value,
     wrong_number,
 };
-use raftkv_kv::{Attach, Op, OpResult, TxnResult};
+use raftkv_kv::{LeaseOption, Op, OpResult, TxnResult};
 
 fn first_value(result: TxnResult) -> Frame {
     value(found(result).next().flatten())
@@ -25,14 +25,16 @@ pub fn set(arguments: &[Bytes]) -> Parsed<'_> {
     while let Some(option) = options.next() {
         match TimeUnit::of_option(option) {
             Some(unit) if lease.is_none() => lease = Some(unit.lease(options.next().ok_or_else(syntax_error)?)?),
-            None if is(option, "KEEPTTL") && lease.is_none() => lease = Some(Some(Attach::Keep { must_exist: false })),
+            None if is(option, "KEEPTTL") && lease.is_none() => {
+                lease = Some(Some(LeaseOption::Keep { must_exist: false }))
+            }
             None if is(option, "GET") => returns = true,
             None if is(option, "NX") && must_exist.is_none() => must_exist = Some(false),
             None if is(option, "XX") && must_exist.is_none() => must_exist = Some(true),
             _ => return Err(syntax_error()),
         }
     }
-    let write = put_until(key, Some(new), lease.unwrap_or(Some(Attach::None)), returns);
+    let write = put_until(key, Some(new), lease.unwrap_or(Some(LeaseOption::None)), returns);
     let mut step = match returns {
         true => Step::new(vec![write], first_value),
         false => Step::new(vec![write], |result| if result.succeeded { Frame::OK } else { Frame::Nil }),
@@ -48,7 +50,7 @@ pub fn set(arguments: &[Bytes]) -> Parsed<'_> {
 }
 
 pub fn setnx(arguments: &[Bytes]) -> Parsed<'_> {
-    let write = put(&arguments[1], Some(&arguments[2]), Attach::None, false);
+    let write = put(&arguments[1], Some(&arguments[2]), LeaseOption::None, false);
     Ok(Step::new(vec![write], one_if_done).if_missing(&arguments[1]))
 }
 
@@ -58,7 +60,7 @@ pub fn setex(arguments: &[Bytes], unit: TimeUnit) -> Parsed<'_> {
 }
 
 pub fn getset(arguments: &[Bytes]) -> Parsed<'_> {
-    let write = put(&arguments[1], Some(&arguments[2]), Attach::None, true);
+    let write = put(&arguments[1], Some(&arguments[2]), LeaseOption::None, true);
     Ok(Step::new(vec![write], first_value))
 }
 
@@ -71,7 +73,7 @@ pub fn getex(arguments: &[Bytes]) -> Parsed<'_> {
     let key = &arguments[1];
     let lease = match &arguments[2..] {
         [] => return get(arguments),
-        [option] if is(option, "PERSIST") => Some(Attach::None),
+        [option] if is(option, "PERSIST") => Some(LeaseOption::None),
         [option, time] => TimeUnit::of_option(option).ok_or_else(syntax_error)?.lease(time)?,
         _ => return Err(syntax_error()),
     };
@@ -88,7 +90,7 @@ fn set_many(arguments: &[Bytes], reply: fn(TxnResult) -> Frame) -> Parsed<'_> {
     let (pairs, []) = arguments[1..].as_chunks::<2>() else {
         return Err(wrong_number(&String::from_utf8_lossy(&arguments[0])));
     };
-    Ok(Step::new(pairs.iter().map(|[key, new]| put(key, Some(new), Attach::None, false)).collect(), reply))
+    Ok(Step::new(pairs.iter().map(|[key, new]| put(key, Some(new), LeaseOption::None, false)).collect(), reply))
 }
 
 pub fn mset(arguments: &[Bytes]) -> Parsed<'_> {

@@ -6,16 +6,17 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::{self, Write};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use raftkv_log::Handle;
 use sha2::{Digest, Sha256};
 use tokio::time::sleep;
 use tracing::debug;
 
-use super::passwords::{Attempt, LastPassword, Passwords, lock, random_bytes};
+use super::passwords::{Attempt, LastPassword, Passwords, random_bytes};
 use crate::command::{Command, PASSWORD_BYTES_MAX, Proof, TokenHash, is_valid_name};
 use crate::service::{Caller, Consistency, Error, Login, Result, Session};
 use crate::store::{AuthError, State, Token};
@@ -65,16 +66,16 @@ impl Logins {
         loop {
             sleep(RENEWAL_INTERVAL).await;
             let (tokens, now_millis) = log.read_stale(|state| (state.auth().tokens().clone(), state.clock_millis()));
-            lock(&self.tokens).retain(|hash, _| tokens.get(hash).is_some());
+            self.tokens.lock().retain(|hash, _| tokens.get(hash).is_some());
             let is_due = |hash: &TokenHash| tokens.needs_renewal(hash, now_millis);
-            let due = Vec::from_iter(lock(&self.tokens).keys().copied().filter(is_due).take(RENEWED_TOKENS_MAX));
+            let due = Vec::from_iter(self.tokens.lock().keys().copied().filter(is_due).take(RENEWED_TOKENS_MAX));
             if due.is_empty() {
                 continue;
             }
             match log.write(Command::RenewTokens(due.clone()).encode().expect("the list is limited")).await {
                 Ok(_) => {
                     let due = BTreeSet::<_>::from_iter(due);
-                    lock(&self.tokens).retain(|hash, login| Arc::strong_count(login) > 1 || !due.contains(hash));
+                    self.tokens.lock().retain(|hash, login| Arc::strong_count(login) > 1 || !due.contains(hash));
                 }
                 Err(error) => debug!(%error, "cannot renew tokens; retrying"),
             }
@@ -109,7 +110,8 @@ impl Session<'_> {
         let caller = self.log_in(credentials).await.map_err(|error| self.reject(error))?;
         let mut token = String::new();
         random_bytes().iter().for_each(|byte| write!(token, "{byte:02x}").expect("writing to a String succeeds"));
-        let issued = self.service.by(&caller).write(Command::IssueToken(Sha256::digest(&token).into()), None).await?;
+        let issued =
+            self.service.session(&caller).write(Command::IssueToken(Sha256::digest(&token).into()), None).await?;
         Ok(issued.map(|_| token))
     }
 
@@ -125,7 +127,7 @@ impl Session<'_> {
         self.service.log.read_stale(|state| {
             let Token { user, auth_version, .. } = state.auth().tokens().get(hash)?;
             let login = || Login { user: user.clone(), proof: Proof::Login { auth_version: *auth_version } };
-            Some(lock(&self.service.logins.tokens).entry(*hash).or_insert_with(|| Arc::new(login())).clone())
+            Some(self.service.logins.tokens.lock().entry(*hash).or_insert_with(|| Arc::new(login())).clone())
         })
     }
 

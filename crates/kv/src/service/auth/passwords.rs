@@ -3,10 +3,10 @@
 //! An argon2id hash takes about 40 ms and 19 MiB. So a member remembers each verified password as an
 //! HMAC, and HTTP Basic authentication costs no further hash. That shortcut would let an attacker
 //! send many guesses at once and wait only for a quick response. Therefore the attempts of one address
-//! for one user take turns, and a miss keeps its turn until it has been hashed.
+//! for one user take turns, and a miss keeps its lock until it has been hashed.
 //!
 //! ```text
-//! the connection's last password ─▶ turn of (address, user) ─▶ cache ─▶ turn of address ─▶ hash
+//! the connection's last password ─▶ lock of (address, user) ─▶ cache ─▶ lock of address ─▶ hash
 //! ```
 //!
 //! A connection that repeats its correct password does not wait, and each address has one place in the
@@ -15,14 +15,15 @@
 use std::collections::BTreeMap;
 use std::fmt;
 use std::net::{IpAddr, Ipv6Addr};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use argon2::Argon2;
 use argon2::password_hash::{PasswordHasher, PasswordVerifier};
 use hmac::digest::CtOutput;
 use hmac::{Hmac, KeyInit, Mac};
-use raftkv_log::blocking;
+use parking_lot::Mutex;
+use raftkv_net::blocking;
 use sha2::Sha256;
 use tokio::sync::Semaphore;
 use tokio::time::{sleep, timeout};
@@ -39,10 +40,10 @@ const QUEUED_PER_ADDRESS_MAX: usize = 64;
 const QUEUED_MAX: usize = 1024;
 
 /// How long an attempt may wait behind others of its address for the same user.
-const TURN_TIMEOUT: Duration = Duration::from_secs(5);
+const LOCK_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How long a miss keeps its turn if the queue has no space for it.
-const REJECTED_TURN: Duration = Duration::from_secs(1);
+/// How long a miss keeps its lock if the queue has no space for it.
+const REJECTED_LOCK_TIME: Duration = Duration::from_secs(1);
 
 /// The HMAC of a stored hash, which has a unique salt, and a password. Comparing two takes constant time.
 type Digest = CtOutput<Hmac<Sha256>>;
@@ -60,7 +61,7 @@ impl fmt::Debug for LastPassword {
 impl LastPassword {
     /// A mismatch forgets the password, because a proxy lets other clients guess on this connection.
     fn confirms(&self, digest: &Digest) -> bool {
-        let mut last = lock(&self.0);
+        let mut last = self.0.lock();
         last.take_if(|last| last != digest);
         last.is_some()
     }
@@ -80,8 +81,8 @@ pub(crate) struct Passwords {
     hmac: Hmac<Sha256>,
     /// The verified password of each user that has logged in.
     cache: Mutex<BTreeMap<String, Digest>>,
-    user_turns: Turns<(IpAddr, String)>,
-    address_turns: Turns<IpAddr>,
+    user_locks: Locks<(IpAddr, String)>,
+    address_locks: Locks<IpAddr>,
     queued: Semaphore,
     hashing: Semaphore,
 }
@@ -91,8 +92,8 @@ impl Passwords {
         Arc::new(Passwords {
             hmac: Hmac::new_from_slice(&random_bytes()).expect("HMAC accepts any key length"),
             cache: Mutex::default(),
-            user_turns: Turns::default(),
-            address_turns: Turns::default(),
+            user_locks: Locks::default(),
+            address_locks: Locks::default(),
             queued: Semaphore::new(QUEUED_MAX),
             hashing: Semaphore::new(CONCURRENT_HASHES_MAX),
         })
@@ -102,7 +103,8 @@ impl Passwords {
     pub async fn hash(self: &Arc<Self>, address: IpAddr, password: &[u8]) -> Result<PasswordHash, Error> {
         let (passwords, password) = (self.clone(), password.to_vec());
         // The task keeps its permit if the client leaves, because the hash still runs.
-        blocking::finished(tokio::spawn(async move { passwords.in_turn(address, move || hash(&password)).await })).await
+        blocking::finished(tokio::spawn(async move { passwords.queue_hashing(address, move || hash(&password)).await }))
+            .await
     }
 
     /// Returns whether a password matches `stored`. Without a stored hash, it takes as long to fail.
@@ -115,54 +117,54 @@ impl Passwords {
             return Ok(true);
         }
         // Boxed, so that this rare branch does not enlarge every request's future.
-        let is_correct = Box::pin(self.verify_in_turn(attempt, stored, digest.clone())).await?;
-        *lock(&attempt.last.0) = is_correct.then_some(digest);
+        let is_correct = Box::pin(self.verify_with_lock(attempt, stored, digest.clone())).await?;
+        *attempt.last.0.lock() = is_correct.then_some(digest);
         Ok(is_correct)
     }
 
-    async fn verify_in_turn(
+    async fn verify_with_lock(
         self: &Arc<Self>,
         Attempt { address, user, password, .. }: Attempt<'_>,
         stored: Option<&PasswordHash>,
         digest: Digest,
     ) -> Result<bool, Error> {
-        let turn = self.user_turns.of((network(address), user.to_owned())).lock_owned();
-        let turn = timeout(TURN_TIMEOUT, turn).await.map_err(|_| Error::TooManyLogins)?;
-        let is_cached = match lock(&self.cache).get(user) {
+        let lock = self.user_locks.of((network(address), user.to_owned())).lock_owned();
+        let lock = timeout(LOCK_TIMEOUT, lock).await.map_err(|_| Error::TooManyLogins)?;
+        let is_cached = match self.cache.lock().get(user) {
             Some(cached) if *cached == digest => return Ok(true),
             cached => cached.is_some(),
         };
         let (passwords, user, password, stored) = (self.clone(), user.to_owned(), password.to_vec(), stored.cloned());
-        // The task keeps the turn and logs a failure even if the client leaves.
+        // The task keeps the lock and logs a failure even if the client leaves.
         let task = tokio::spawn(async move {
             let has_password = stored.is_some();
-            let verified = passwords.in_turn(address, move || matches(&password, stored.as_ref())).await;
+            let verified = passwords.queue_hashing(address, move || matches(&password, stored.as_ref())).await;
             if verified == Ok(true) {
-                lock(&passwords.cache).insert(user, digest);
+                passwords.cache.lock().insert(user, digest);
             } else if verified.is_ok() || is_cached {
                 // An unknown name may be a password in the wrong field.
                 warn!(%address, user = has_password.then_some(user), "login failed: wrong user name or password");
                 if verified.is_err() {
-                    sleep(REJECTED_TURN).await;
+                    sleep(REJECTED_LOCK_TIME).await;
                 }
             }
-            drop(turn);
+            drop(lock);
             verified
         });
         blocking::finished(task).await
     }
 
     /// Runs a hash on another thread, after those that the address has queued before.
-    async fn in_turn<T: Send + 'static>(
+    async fn queue_hashing<T: Send + 'static>(
         &self,
         address: IpAddr,
         hash: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, Error> {
-        let turn = self.address_turns.of(network(address));
+        let lock = self.address_locks.of(network(address));
         let own_max = if self.queued.available_permits() > QUEUED_MAX / 2 { QUEUED_PER_ADDRESS_MAX } else { 1 };
-        let place = self.queued.try_acquire().ok().filter(|_| Arc::strong_count(&turn) <= own_max);
+        let place = self.queued.try_acquire().ok().filter(|_| Arc::strong_count(&lock) <= own_max);
         let _place = place.ok_or(Error::TooManyLogins)?;
-        let _turn = turn.lock().await;
+        let _lock = lock.lock().await;
         let _permit = self.hashing.acquire().await.expect("the semaphore is never closed");
         Ok(blocking::run(hash).await)
     }
@@ -194,29 +196,25 @@ pub(crate) fn random_bytes() -> [u8; 32] {
     bytes
 }
 
-pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 /// A fair lock for each key that is in use.
-struct Turns<K>(Mutex<BTreeMap<K, Weak<tokio::sync::Mutex<()>>>>);
+struct Locks<K>(Mutex<BTreeMap<K, Weak<tokio::sync::Mutex<()>>>>);
 
-impl<K> Default for Turns<K> {
+impl<K> Default for Locks<K> {
     fn default() -> Self {
-        Turns(Mutex::default())
+        Locks(Mutex::default())
     }
 }
 
-impl<K: Ord> Turns<K> {
+impl<K: Ord> Locks<K> {
     fn of(&self, key: K) -> Arc<tokio::sync::Mutex<()>> {
-        let mut turns = lock(&self.0);
-        turns.get(&key).and_then(Weak::upgrade).unwrap_or_else(|| {
-            if turns.len().is_power_of_two() {
-                turns.retain(|_, turn| turn.strong_count() > 0);
+        let mut locks = self.0.lock();
+        locks.get(&key).and_then(Weak::upgrade).unwrap_or_else(|| {
+            if locks.len().is_power_of_two() {
+                locks.retain(|_, lock| lock.strong_count() > 0);
             }
-            let turn = Arc::default();
-            turns.insert(key, Arc::downgrade(&turn));
-            turn
+            let lock = Arc::default();
+            locks.insert(key, Arc::downgrade(&lock));
+            lock
         })
     }
 }

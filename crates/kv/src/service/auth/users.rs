@@ -11,7 +11,7 @@ use crate::command::{
 };
 use crate::service::session::Guarded;
 use crate::service::{Consistency, Error, Result, Service, Session};
-use crate::store::{Allowance, Auth, AuthError, Need, Role, State, User};
+use crate::store::{Auth, AuthError, Requirement, Role, State, User, WorkLimit};
 
 /// Whether authentication is on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -42,26 +42,27 @@ impl Session<'_> {
 
     async fn read_auth<T: Send + 'static>(&self, read: fn(&Auth) -> T) -> Result<T> {
         self.wait_for(Consistency::Linearizable).await?;
-        self.read_long(move |state: Guarded<'_>, _: &Allowance| Ok(read(state.require(Need::Root)?.auth()))).await
+        self.read_long(move |state: Guarded<'_>, _: &WorkLimit| Ok(read(state.require(Requirement::Root)?.auth())))
+            .await
     }
 
     pub async fn user(&self, name: &str) -> Result<Arc<User>> {
         self.wait_for(Consistency::Linearizable).await?;
         self.read_local(|state| {
-            Ok(state.require(Need::OwnUser(name))?.auth().user(name).cloned().ok_or(AuthError::UserNotFound)?)
+            Ok(state.require(Requirement::OwnUser(name))?.auth().user(name).cloned().ok_or(AuthError::UserNotFound)?)
         })
     }
 
     pub async fn role(&self, name: &str) -> Result<Arc<Role>> {
         self.wait_for(Consistency::Linearizable).await?;
         self.read_local(|state| {
-            Ok(role(state.require(Need::OwnRole(name))?.auth(), name).ok_or(AuthError::RoleNotFound)?)
+            Ok(role(state.require(Requirement::OwnRole(name))?.auth(), name).ok_or(AuthError::RoleNotFound)?)
         })
     }
 
     /// Hashes a new password of 1 to 1024 bytes, for an [`AuthChange`].
     pub async fn hash_password(&self, password: &str) -> Result<PasswordHash> {
-        self.authorize(Need::Root).await?;
+        self.authorize(Requirement::Root).await?;
         if !(1..=PASSWORD_BYTES_MAX).contains(&password.len()) {
             return Err(self.reject(Error::InvalidPassword));
         }
@@ -71,7 +72,7 @@ impl Session<'_> {
 
     /// Changes users or roles, and logs the change with its caller.
     pub async fn change_auth(&self, change: AuthChange) -> Result<()> {
-        self.authorize(Need::Root).await?;
+        self.authorize(Requirement::Root).await?;
         validate(&change).map_err(|error| self.reject(error))?;
         let description = change.to_string();
         let result = self.write(Command::Auth(change), None).await;

@@ -1,6 +1,6 @@
-//! A private copy of the state, on which a program reads and writes before anything is committed.
+//! A private copy of the state, on which a transaction reads and writes before anything is committed.
 //!
-//! The workspace records the revision of each key that the program reads, and each write. They
+//! The context records the revision of each key that the transaction reads, and each write. They
 //! become the conditions and the operations of one ordinary transaction.
 
 use std::borrow::Cow;
@@ -11,96 +11,96 @@ use raftkv_log::Space;
 use tokio::time::Instant;
 
 use crate::command::{
-    Attach, Block, Command, Compare, KeyRange, OPS_MAX, Op, Operand, RANGE_COMPARES_MAX, Relation, size_bytes,
+    Block, Command, Compare, KeyRange, LeaseOption, OPS_MAX, Op, Operand, RANGE_COMPARES_MAX, Relation, size_bytes,
 };
 use crate::service::{Error, Session, check_key};
-use crate::store::{Allowance, ApplyError, Cost, Done, Need, State, TxnResult};
+use crate::store::{ApplyError, Cost, Output, Requirement, State, TxnResult, WorkLimit};
 
 /// The size of a condition in the log, besides its key.
 const CONDITION_BYTES: usize = 32;
 
-/// What one run of a program may use.
+/// What one run of a transaction may use.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Limits {
+pub(crate) struct RunLimits {
     pub time: Duration,
-    /// For the program's own memory, and again for the stored data that it reads or copies.
+    /// For the transaction's own memory, and again for the stored data that it reads or copies.
     pub memory_bytes: usize,
     /// For the keys that it reads, and again for its writes.
     pub operations: usize,
     /// The size of its conditions and writes in the log.
     pub log_bytes: usize,
-    /// Whether it shares its transaction with other programs. It must not use ranges then.
+    /// Whether it shares its transaction with other transactions. It must not use ranges then.
     pub is_shared: bool,
 }
 
 /// What a run has read and written.
 #[derive(Debug, Default)]
 pub(crate) struct Effects {
-    /// The revision of each key before the round, or 0 if it was missing.
+    /// The revision of each key before the batch, or 0 if it was missing.
     pub reads: BTreeMap<Vec<u8>, u64>,
     /// Conditions that no key in a range is new. `reads` has the keys that existed.
     pub ranges: Vec<Compare<'static>>,
     pub writes: Vec<Op<'static>>,
     pub log_bytes: usize,
-    /// The memory of the program's output.
+    /// The memory of the transaction's output.
     pub output_bytes: usize,
 }
 
-/// The keys as a program sees them: a recent state with the program's own writes.
+/// The keys as a transaction sees them: a recent state with the transaction's own writes.
 #[derive(Debug)]
-pub struct Workspace<'a> {
+pub struct TxnContext<'a> {
     session: Session<'a>,
     /// The state that the conditions refer to.
     base: &'a State,
     pub(crate) state: State,
     pub(crate) effects: Effects,
-    limits: Limits,
-    allowance: Allowance,
+    limits: RunLimits,
+    work_limit: WorkLimit,
     started: Instant,
-    /// The remaining TTLs that the program has seen, in milliseconds, and the lease of each.
+    /// The remaining TTLs that the transaction has seen, in milliseconds, and the lease of each.
     seen_ttls: BTreeMap<Vec<u8>, (u64, u64)>,
-    /// Whether the program should run again with higher limits, on a member that has caught up.
+    /// Whether the transaction should run again with higher limits, on a member that has caught up.
     pub(crate) needs_more: bool,
 }
 
-impl<'a> Workspace<'a> {
-    pub(crate) fn new(session: Session<'a>, base: &'a State, state: State, limits: Limits) -> Self {
-        let allowance = Allowance::new(Cost { keys: 8 * limits.operations, bytes: limits.memory_bytes });
+impl<'a> TxnContext<'a> {
+    pub(crate) fn new(session: Session<'a>, base: &'a State, state: State, limits: RunLimits) -> Self {
+        let work_limit = WorkLimit::new(Cost { keys: 8 * limits.operations, bytes: limits.memory_bytes });
         let (effects, started) = (Effects::default(), Instant::now());
-        Workspace {
+        TxnContext {
             session,
             base,
             state,
             effects,
             limits,
-            allowance,
+            work_limit,
             started,
             seen_ttls: BTreeMap::new(),
             needs_more: false,
         }
     }
 
-    /// Returns the session of the program's caller.
+    /// Returns the session of the transaction's caller.
     pub fn session(&self) -> Session<'a> {
         self.session
     }
 
-    /// Returns how much longer the program may run. The program must enforce this.
+    /// Returns how much longer the transaction may run. The transaction must enforce this.
     pub fn time_left(&self) -> Duration {
         self.limits.time.saturating_sub(self.started.elapsed())
     }
 
-    /// Returns how much memory the program may allocate. The program must enforce this.
+    /// Returns how much memory the transaction may allocate. The transaction must enforce this.
     pub fn memory_left_bytes(&self) -> usize {
         self.limits.memory_bytes.saturating_sub(self.effects.output_bytes)
     }
 
-    /// Records memory that the program's output holds until the commit.
+    /// Records memory that the transaction's output holds until the commit.
     pub fn hold(&mut self, bytes: usize) {
         self.effects.output_bytes += bytes;
     }
 
-    /// Returns whether other programs wait for this run.
+    /// Returns whether other transactions wait for this run.
     pub fn is_shared(&self) -> bool {
         self.limits.is_shared
     }
@@ -110,15 +110,14 @@ impl<'a> Workspace<'a> {
         self.needs_more = true;
     }
 
-    /// Returns the remaining TTL of a key to show to the program. If the program writes exactly this
+    /// Returns the remaining TTL of a key to show to the transaction. If the transaction writes exactly this
     /// TTL back, the key keeps its expiry.
     ///
     /// A new TTL starts only at the next clock reading in the log. Without this rule, a key whose TTL
     /// is written back more often than that would never expire. The result is a millisecond short,
     /// so that it differs from a renewal with the full TTL, but at least 1 ms, which is a valid TTL.
     pub fn show_ttl(&mut self, key: &[u8], left_millis: u64) -> u64 {
-        let sets_ttl =
-            |op: &Op<'_>| matches!(op, Op::Put { key: written, lease: Attach::TtlMillis(_), .. } if **written == *key);
+        let sets_ttl = |op: &Op<'_>| matches!(op, Op::Put { key: written, lease: LeaseOption::TtlMillis(_), .. } if **written == *key);
         if left_millis == 0 || self.effects.writes.iter().any(sets_ttl) {
             return left_millis;
         }
@@ -146,17 +145,17 @@ impl<'a> Workspace<'a> {
     pub fn run(&mut self, mut block: Block<'_>) -> Result<TxnResult, Error> {
         for op in &mut block.then {
             if let Op::Put { key, lease, .. } = op
-                && let Attach::TtlMillis(millis) = *lease
+                && let LeaseOption::TtlMillis(millis) = *lease
                 && self.seen_ttls.get(&key[..]).is_some_and(|seen| *seen == (millis, self.lease_of(key)))
             {
-                *lease = Attach::Keep { must_exist: false };
+                *lease = LeaseOption::Keep { must_exist: false };
             }
         }
         self.try_run(block).inspect_err(|error| {
             self.needs_more |= match error {
                 // Another member may just have granted the permission.
                 Error::Apply(ApplyError::Denied(_)) => self.limits.is_shared,
-                Error::Apply(error) => error.is_over_allowance(),
+                Error::Apply(error) => error.exceeds_work_limit(),
                 error => *error == Error::TxnTooLarge,
             };
         })
@@ -167,7 +166,7 @@ impl<'a> Workspace<'a> {
         let Command::Txn(txn) = &command else { unreachable!("it was built above") };
         let block = &txn[0];
         service.check_txn(txn)?;
-        self.authorize(Need::Txn(txn))?;
+        self.authorize(Requirement::Txn(txn))?;
         service.quota.check(&service.log, &command)?;
         if self.base.alarm().is_some() && command.space() == Space::Takes {
             return Err(ApplyError::NoSpace.into());
@@ -175,8 +174,8 @@ impl<'a> Workspace<'a> {
         block.when.iter().try_for_each(|compare| self.record_read(&compare.keys))?;
         for op in block.ops() {
             match op {
-                Op::Put { value: Some(_), prev: false, lease, .. } if *lease != (Attach::Keep { must_exist: true }) => {
-                }
+                Op::Put { value: Some(_), prev: false, lease, .. }
+                    if *lease != (LeaseOption::Keep { must_exist: true }) => {}
                 Op::Put { key, .. } | Op::Add { key, .. } | Op::Append { key, .. } => {
                     self.record_read(&KeyRange::One(key[..].into()))?;
                 }
@@ -193,7 +192,7 @@ impl<'a> Workspace<'a> {
         {
             return Err(Error::TxnTooLarge);
         }
-        let Done::Txn(result) = self.state.transact(self.base.applied(), txn, None, &self.allowance)? else {
+        let Output::Txn(result) = self.state.transact(self.base.applied(), txn, None, &self.work_limit)? else {
             unreachable!("a transaction returns its results")
         };
         for write in block.branch(result.succeeded).iter().filter_map(owned_write) {
@@ -203,12 +202,12 @@ impl<'a> Workspace<'a> {
         Ok(result)
     }
 
-    fn authorize(&self, need: Need<'_>) -> Result<(), ApplyError> {
-        Ok(self.base.authorize(self.session.caller.identity(), need)?)
+    fn authorize(&self, requirement: Requirement<'_>) -> Result<(), ApplyError> {
+        Ok(self.base.authorize(self.session.caller.identity(), requirement)?)
     }
 
     fn record_read(&mut self, keys: &KeyRange<'_>) -> Result<(), Error> {
-        self.authorize(Need::Read(keys))?;
+        self.authorize(Requirement::Read(keys))?;
         if let KeyRange::One(key) = keys {
             return self.record_key(key);
         }
@@ -222,8 +221,8 @@ impl<'a> Workspace<'a> {
         }
         self.effects.log_bytes = bytes;
         // A condition on the range does not notice a deletion.
-        let allowance = Allowance::new(Cost { keys: OPS_MAX, bytes: 0 });
-        for found in base.range_at(&keys, base.revision(), &allowance) {
+        let work_limit = WorkLimit::new(Cost { keys: OPS_MAX, bytes: 0 });
+        for found in base.range_at(&keys, base.revision(), &work_limit) {
             self.record_key(found.map_err(|_| Error::TxnTooLarge)?.0)?;
         }
         let operand = Operand::CreateRevision(base.revision() + 1);

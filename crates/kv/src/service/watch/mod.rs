@@ -13,21 +13,23 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::poll_fn;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::task::AtomicWaker;
+use parking_lot::{Mutex, MutexGuard};
+use raftkv_net::blocking;
 use tokio::sync::Notify;
 use tokio::time::sleep;
 
 use super::budget::{Account, Charge};
 use super::{Caller, KeyRange};
 use crate::command::size_bytes;
-use crate::store::{ApplyError, Change, KeyValue, Need, State};
-use raftkv_log::{Handle, blocking};
+use crate::store::{ApplyError, Change, KeyValue, Requirement, State};
+use raftkv_log::Handle;
 
 /// Maximum number of changes to read while holding the store lock.
 const CHANGES_MAX: usize = 1000;
@@ -145,7 +147,7 @@ impl Watchers {
     }
 
     fn lock(&self) -> MutexGuard<'_, Interests> {
-        self.interests.lock().unwrap_or_else(PoisonError::into_inner)
+        self.interests.lock()
     }
 }
 
@@ -408,7 +410,7 @@ impl Watcher {
         self.skip_unrelated_changes();
         let (mut events, mut bytes, mut read) = (Vec::new(), 0, 0);
         let (scan, revision) = self.log.read_stale(|state| {
-            state.authorize(self.caller.identity(), Need::Read(&self.keys))?;
+            state.authorize(self.caller.identity(), Requirement::Read(&self.keys))?;
             let scan = scan(state, &mut self.next, |change, number| {
                 if read >= CHANGES_MAX || bytes >= EVENTS_BYTES_MAX || change.revision > last {
                     return false;
@@ -467,7 +469,7 @@ impl Watcher {
     pub fn follow(&mut self, next: WatchPosition) -> Result<(), ApplyError> {
         self.check_start()?;
         let newest = self.log.read_stale(|state| {
-            state.authorize(self.caller.identity(), Need::Read(&self.keys)).map(|()| state.revision())
+            state.authorize(self.caller.identity(), Requirement::Read(&self.keys)).map(|()| state.revision())
         })?;
         (self.next, self.gap) = (next, None);
         self.set_caught_up(next.revision > newest);

@@ -5,7 +5,7 @@ use tokio::task::yield_now;
 use tokio::time::timeout;
 
 use super::*;
-use crate::command::{Attach, Block, Command, Op};
+use crate::command::{Block, Command, LeaseOption, Op};
 use crate::store::CommandResult;
 use raftkv_log::channel::{Commit, Leadership, RequestId, Writes};
 use raftkv_log::replica::Applier;
@@ -265,8 +265,12 @@ async fn events_come_in_limited_chunks() {
 async fn events_of_one_revision_come_in_order() {
     let store = Store::start().await;
     let value: Cow<'_, [u8]> = vec![7; EVENTS_BYTES_MAX / 2].into();
-    let put =
-        |key: &'static str| Op::Put { key: text(key), value: Some(value.clone()), lease: Attach::None, prev: false };
+    let put = |key: &'static str| Op::Put {
+        key: text(key),
+        value: Some(value.clone()),
+        lease: LeaseOption::None,
+        prev: false,
+    };
     let then = ["c", "a", "d", "b"].map(put).into();
     store.apply(2, Command::Txn(vec![Block { then, ..Block::default() }]));
     store.put(3, b"a");

@@ -7,13 +7,13 @@ use std::collections::BTreeSet;
 
 use super::role::Role;
 use super::{Auth, User};
-use crate::command::{Attach, Block, Bounds, Command, Identity, KeyRange, Op, Proof, ROOT};
+use crate::command::{Block, Bounds, Command, Identity, KeyRange, LeaseOption, Op, Proof, ROOT};
 use crate::store::leases::Leases;
 use crate::store::result::Denial;
 
 /// What a request needs.
 #[derive(Debug, Clone, Copy)]
-pub enum Need<'a> {
+pub enum Requirement<'a> {
     /// To be any user.
     User,
     /// The role `root`.
@@ -35,7 +35,12 @@ type Right = for<'r> fn(&'r Role, &[u8]) -> Option<&'r Bounds>;
 
 impl Auth {
     /// Checks that a client may do something. The rights on a lease follow from its keys.
-    pub(crate) fn authorize(&self, leases: &Leases, identity: Identity<'_>, need: Need<'_>) -> Result<(), Denial> {
+    pub(crate) fn authorize(
+        &self,
+        leases: &Leases,
+        identity: Identity<'_>,
+        requirement: Requirement<'_>,
+    ) -> Result<(), Denial> {
         if !self.is_enabled() {
             return if identity.has_open_access { Ok(()) } else { Err(Denial::NoCertificate) };
         }
@@ -47,15 +52,15 @@ impl Auth {
         };
         let rights = Rights { auth: self, leases, user };
         let is_permitted = user.roles.contains(ROOT)
-            || match need {
-                Need::User => true,
-                Need::Root => false,
-                Need::OwnUser(name) => name == identity.user,
-                Need::OwnRole(name) => user.roles.contains(name),
-                Need::Read(keys) => rights.cover(Role::readable, keys),
-                Need::ReadLease(lease) => rights.cover_lease(Role::readable, lease),
-                Need::Txn(blocks) => rights.permit_txn(blocks),
-                Need::Command(command) => rights.permit_command(command),
+            || match requirement {
+                Requirement::User => true,
+                Requirement::Root => false,
+                Requirement::OwnUser(name) => name == identity.user,
+                Requirement::OwnRole(name) => user.roles.contains(name),
+                Requirement::Read(keys) => rights.cover(Role::readable, keys),
+                Requirement::ReadLease(lease) => rights.cover_lease(Role::readable, lease),
+                Requirement::Txn(blocks) => rights.permit_txn(blocks),
+                Requirement::Command(command) => rights.permit_command(command),
             };
         if is_permitted { Ok(()) } else { Err(Denial::Forbidden) }
     }
@@ -96,7 +101,7 @@ impl Rights<'_> {
         };
         let ops = || blocks.iter().flat_map(Block::ops);
         let leases = ops().filter_map(|op| match op {
-            Op::Put { lease: Attach::Lease(lease), .. } => Some(*lease),
+            Op::Put { lease: LeaseOption::Lease(lease), .. } => Some(*lease),
             _ => None,
         });
         blocks.iter().flat_map(|block| &block.when).all(|compare| self.cover(Role::readable, &compare.keys))

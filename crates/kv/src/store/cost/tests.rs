@@ -1,5 +1,5 @@
 //! Checks that any command stays within its limits. The allocator, the tree and the history do the
-//! counting, so work that bypasses the allowance shows up here.
+//! counting, so work that bypasses the work limit shows up here.
 
 use std::cell::Cell;
 use std::sync::LazyLock;
@@ -9,7 +9,7 @@ use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
 
 use super::Cost;
-use crate::command::{Attach, Block, Command, Compare, KeyRange, Op, Operand, Order, OrderBy, Query, Relation};
+use crate::command::{Block, Command, Compare, KeyRange, LeaseOption, Op, Operand, Order, OrderBy, Query, Relation};
 use crate::store::State;
 
 thread_local!(static STEPS: Cell<usize> = const { Cell::new(0) });
@@ -34,7 +34,7 @@ static STORE: LazyLock<State> = LazyLock::new(|| {
     let put = |n| Op::Put {
         key: format!("small/{n}").into_bytes().into(),
         value: Some(b"1".into()),
-        lease: Attach::Lease(7),
+        lease: LeaseOption::Lease(7),
         prev: false,
     };
     apply(Command::Txn(vec![Block { then: (0..10_000).map(put).collect(), ..Block::default() }]));
@@ -62,7 +62,7 @@ fn op() -> impl Strategy<Value = Op<'static>> {
     prop_oneof![
         4 => query.prop_map(Op::Get),
         1 => (keys, any::<bool>()).prop_map(|(keys, prev)| Op::Delete { keys, prev }),
-        1 => (key(), any::<bool>()).prop_map(|(key, prev)| Op::Put { key, value: None, lease: Attach::None, prev }),
+        1 => (key(), any::<bool>()).prop_map(|(key, prev)| Op::Put { key, value: None, lease: LeaseOption::None, prev }),
         1 => key().prop_map(|key| Op::Append { key, value: b"x".into() }),
         1 => key().prop_map(|key| Op::Add { key, by: 1 }),
     ]
@@ -73,7 +73,7 @@ fn command() -> impl Strategy<Value = Bytes> {
     (prop::collection::vec(op(), 1..3), prop_oneof![Just(1), 1..300_usize], 0..5_u8, any::<[bool; 3]>()).prop_map(
         |(ops, times, shape, [compares, fails, is_long])| {
             let all = Compare { keys: KeyRange::ALL, relation: Relation::Greater, operand: Operand::Version(0) };
-            let failing = Op::Put { key: b"k".into(), value: None, lease: Attach::Lease(8), prev: false };
+            let failing = Op::Put { key: b"k".into(), value: None, lease: LeaseOption::Lease(8), prev: false };
             let txn = |times: usize| {
                 let then =
                     ops.iter().cycle().take(times * ops.len()).cloned().chain(fails.then(|| failing.clone())).collect();

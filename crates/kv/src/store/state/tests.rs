@@ -1,9 +1,9 @@
 //! What happens at the limits of the store. `tests/simulation/store.rs` covers the rest.
 
 use super::*;
-use crate::command::{Attach, Block, Command, KEY_BYTES_MAX, KeyRange, Op, Query, VALUE_BYTES_MAX};
+use crate::command::{Block, Command, KEY_BYTES_MAX, KeyRange, LeaseOption, Op, Query, VALUE_BYTES_MAX};
 use crate::store::apply::EXPIRED_KEYS_MAX;
-use crate::store::{Done, KEPT_MILLIS, OpResult, read_snapshot, stored_results, write_snapshot};
+use crate::store::{KEPT_MILLIS, OpResult, Output, read_snapshot, stored_results, write_snapshot};
 
 const MEBIBYTE: &[u8] = &[7; 1 << 20];
 
@@ -24,7 +24,7 @@ fn all(then: Vec<Op<'_>>) -> Command<'_> {
     Command::Txn(vec![Block { then, ..Block::default() }])
 }
 
-fn put<'a>(key: &'a [u8], value: &'a [u8], lease: Attach) -> Op<'a> {
+fn put<'a>(key: &'a [u8], value: &'a [u8], lease: LeaseOption) -> Op<'a> {
     Op::Put { key: key.into(), value: Some(value.into()), lease, prev: true }
 }
 
@@ -62,7 +62,7 @@ fn retried_write_gets_its_first_result() {
 fn large_results_leave_space_for_plain_writes() {
     let mut state = State::bootstrapped(1);
     apply(&mut state, Command::Put { key: b"a", value: MEBIBYTE });
-    let replace = txn(put(b"a", MEBIBYTE, Attach::None)).encode().unwrap();
+    let replace = txn(put(b"a", MEBIBYTE, LeaseOption::None)).encode().unwrap();
     let once = |state: &mut State, id: &[u8], command: &[u8]| apply(state, Command::Once { id, command }).result;
     let full = Err(ApplyError::TooManyLargeResults);
     let first = (0..=u8::MAX).find(|id| once(&mut state, &[*id], &replace) == full).expect("one is rejected");
@@ -72,12 +72,12 @@ fn large_results_leave_space_for_plain_writes() {
         let (revision, content) = (state.revision(), state.content_hash());
         assert!(once(&mut state, b"rejected", &replace) == full);
         assert_eq!((state.revision(), state.content_hash()), (revision, content), "a rejected write changes nothing");
-        let medium = txn(put(b"b", &[7; 1000], Attach::None)).encode().unwrap();
+        let medium = txn(put(b"b", &[7; 1000], LeaseOption::None)).encode().unwrap();
         for id in [b"medium 1", b"medium 2"] {
-            assert!(matches!(once(&mut state, id, &medium), Ok(Done::Txn(_))));
+            assert!(matches!(once(&mut state, id, &medium), Ok(Output::Txn(_))));
         }
         let small = Command::Put { key: b"b", value: b"1" }.encode().unwrap();
-        assert_eq!(once(&mut state, b"small", &small), Ok(Done::Put));
+        assert_eq!(once(&mut state, b"small", &small), Ok(Output::Put));
         for now_millis in [1, KEPT_MILLIS + 2] {
             read_clock(&mut state, now_millis);
         }
@@ -138,9 +138,9 @@ fn overtaken_compaction_succeeds_once() {
     let (oldest, revision) = (state.compacted(), state.revision());
     assert!(oldest > 50);
     let mut compact = |revision| apply(&mut state, Command::Compact { revision }).result;
-    assert_eq!(compact(50), Ok(Done::Compacted));
+    assert_eq!(compact(50), Ok(Output::Compacted));
     assert_eq!(compact(50), Err(ApplyError::Compacted { revision: 50, oldest }));
-    assert_eq!(compact(revision), Ok(Done::Compacted));
+    assert_eq!(compact(revision), Ok(Output::Compacted));
     assert_eq!(state.compacted(), revision);
 }
 
@@ -150,7 +150,7 @@ fn chosen_lease_ids_are_large() {
     let mut state = State::bootstrapped(1);
     let ids: Vec<u64> = (0..1000)
         .map(|_| match apply(&mut state, Command::Grant { lease: 0, ttl_millis: 5 }).result {
-            Ok(Done::Granted { lease, .. }) => lease,
+            Ok(Output::Granted { lease, .. }) => lease,
             other => panic!("{other:?}"),
         })
         .collect();
@@ -183,7 +183,7 @@ fn large_result_is_complete_unless_it_is_kept() {
     let rejected = apply(&mut state, Command::Once { id: b"id", command: &command }).result;
     assert_eq!((rejected, state.len()), (Err(ApplyError::ResultTooLarge), 5));
     let result = apply(&mut state, Command::decode(&command).unwrap()).result;
-    let Ok(Done::Txn(result)) = result else { panic!("the transaction was rejected") };
+    let Ok(Output::Txn(result)) = result else { panic!("the transaction was rejected") };
     let [OpResult::Got(page), OpResult::Deleted { count: 5, prev }] = &result.results[..] else { panic!("{result:?}") };
     assert_eq!((page.entries.len(), page.more, prev.len(), state.len()), (5, false, 5, 0));
 }
@@ -195,7 +195,7 @@ fn transaction_reads_and_copies_limited_bytes() {
     (0..4).for_each(|name| drop(apply(&mut state, Command::Put { key: &[name], value: MEBIBYTE })));
     let (get, delete) = (Op::Get(Query::new(KeyRange::ALL)), Op::Delete { keys: KeyRange::ALL, prev: true });
     let append = Op::Append { key: [0][..].into(), value: b""[..].into() };
-    let put = Op::Put { key: [0][..].into(), value: None, lease: Attach::None, prev: true };
+    let put = Op::Put { key: [0][..].into(), value: None, lease: LeaseOption::None, prev: true };
     for (op, count) in [(get, 8), (put, 32), (append, 33)] {
         let mut ops = vec![op; count];
         ops.push(delete.clone());
@@ -211,10 +211,10 @@ fn only_deletion_that_cannot_fail_is_unlimited() {
     apply(&mut state, Command::Grant { lease: 7, ttl_millis: 5 });
     let names: Vec<_> = (0..=Cost::LONG.keys as u32).map(u32::to_be_bytes).collect();
     for names in names.chunks(10_000) {
-        apply(&mut state, all(names.iter().map(|name| put(name, b"", Attach::Lease(7))).collect()));
+        apply(&mut state, all(names.iter().map(|name| put(name, b"", LeaseOption::Lease(7))).collect()));
     }
     let delete = Op::Delete { keys: KeyRange::ALL, prev: false };
-    let rejected = apply(&mut state, all(vec![delete.clone(), put(b"a", b"", Attach::Lease(8))])).result;
+    let rejected = apply(&mut state, all(vec![delete.clone(), put(b"a", b"", LeaseOption::Lease(8))])).result;
     assert_eq!((rejected, state.len()), (Err(ApplyError::TooManyKeys { max: 100_000 }), names.len()));
     let (deletion, revocation) = (txn(delete).encode().unwrap(), Command::Revoke { lease: 7 });
     for command in [Command::Once { id: b"id", command: &deletion }, revocation] {
@@ -241,8 +241,8 @@ fn failed_transaction_restores_first_value() {
     let mut state = State::bootstrapped(1);
     apply(&mut state, Command::Put { key: b"a", value: b"1" });
     let before = state.get(b"a");
-    let put = |value| put(b"a", value, Attach::None);
-    let missing = Op::Put { key: b"b"[..].into(), value: None, lease: Attach::None, prev: false };
+    let put = |value| put(b"a", value, LeaseOption::None);
+    let missing = Op::Put { key: b"b"[..].into(), value: None, lease: LeaseOption::None, prev: false };
     let result = apply(&mut state, all(vec![put(b"2"), put(b"3"), missing]));
     assert_eq!((result.result, state.get(b"a")), (Err(ApplyError::KeyNotFound), before));
 }
@@ -284,7 +284,7 @@ fn largest_writes_survive_snapshot() {
 fn keys_that_wait_to_expire_survive_snapshot() {
     let mut state = State::bootstrapped(1);
     for name in 0..EXPIRED_KEYS_MAX as u16 + 9 {
-        apply(&mut state, txn(put(&name.to_be_bytes(), b"v", Attach::TtlMillis(5))));
+        apply(&mut state, txn(put(&name.to_be_bytes(), b"v", LeaseOption::TtlMillis(5))));
     }
     for (now_millis, left) in [(100, 5009), (200, 9)] {
         read_clock(&mut state, now_millis);

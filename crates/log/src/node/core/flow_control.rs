@@ -64,7 +64,7 @@ impl Core {
         if self.raw.store().memory_bytes() + (log.unstable.entries_size as u64) < window_bytes {
             return true;
         }
-        // This turn's entries are not in the in-memory log yet.
+        // This iteration's entries are not in the in-memory log yet.
         let new_bytes = if next > log.unstable.offset { log.unstable.entries_size as u64 } else { 0 };
         let in_flight_bytes = self.raw.store().memory_bytes_between(progress.matched, next - 1) + new_bytes;
         in_flight_bytes < window_bytes

@@ -142,7 +142,7 @@ impl Cluster {
             238..=239 => self.crash(id),
             _ => {}
         }
-        self.turn(id);
+        self.handle_ready(id);
     }
 
     fn node(&mut self, id: u64) -> &mut TestNode {
@@ -155,7 +155,7 @@ impl Cluster {
         if admit(&message, core) == Ok(()) {
             core.step(message);
         }
-        self.turn(id);
+        self.handle_ready(id);
     }
 
     /// Makes the oldest write in a node's cache durable.
@@ -176,12 +176,12 @@ impl Cluster {
         node.core = node.disk.start(id, &voters);
     }
 
-    /// Runs a turn of a node and checks the result.
-    fn turn(&mut self, id: u64) {
+    /// Runs an iteration of a node and checks the result.
+    fn handle_ready(&mut self, id: u64) {
         let node = self.nodes.get_mut(&id).unwrap();
-        let turn = node.core.turn();
-        node.cache.extend(turn.writes);
-        for entry in &turn.committed {
+        let effects = node.core.handle_ready();
+        node.cache.extend(effects.writes);
+        for entry in &effects.committed {
             assert!(
                 node.disk.entries.contains(entry),
                 "node {id} reported entry {} as committed before it was durable",
@@ -196,27 +196,27 @@ impl Cluster {
             let term = node.core.status().term;
             assert_eq!(*self.leaders.entry(term).or_insert(id), id, "two leaders in term {term}");
         }
-        for message in &turn.messages {
+        for message in &effects.messages {
             check_durable(message, &node.disk);
             if message.get_msg_type() == MessageType::MsgRequestVoteResponse && !message.reject {
                 let vote = *node.votes.entry(message.term).or_insert(message.to);
                 assert_eq!(vote, message.to, "node {id} voted twice in term {}", message.term);
             }
         }
-        self.network.extend(turn.messages);
+        self.network.extend(effects.messages);
     }
 
     /// Delivers all messages and makes all writes durable. No clock advances.
     fn deliver_all(&mut self, id: u64) {
         for _ in 0..20 {
-            self.turn(id);
+            self.handle_ready(id);
             for message in std::mem::take(&mut self.network) {
                 self.deliver(message);
             }
             for id in self.voters.clone() {
                 while !self.node(id).cache.is_empty() {
                     self.persist(id);
-                    self.turn(id);
+                    self.handle_ready(id);
                 }
             }
         }
@@ -227,7 +227,7 @@ impl Cluster {
         for _ in 0..200 {
             for id in self.voters.clone() {
                 self.node(id).core.tick();
-                self.turn(id);
+                self.handle_ready(id);
             }
             while !self.network.is_empty() || self.nodes.values().any(|node| !node.cache.is_empty()) {
                 for message in std::mem::take(&mut self.network) {
@@ -235,7 +235,7 @@ impl Cluster {
                 }
                 for id in self.voters.clone() {
                     self.persist(id);
-                    self.turn(id);
+                    self.handle_ready(id);
                 }
             }
         }
@@ -302,17 +302,17 @@ proptest! {
     }
 }
 
-/// The only voter wins its election in the turn that writes its vote. Its learner must not get
+/// The only voter wins its election in the iteration that writes its vote. Its learner must not get
 /// entries earlier.
 #[test]
 fn only_voter_sends_entries_after_vote_is_durable() {
     let mut core = Disk::default().start_from(1, bootstrap(&[1], &[2]));
     core.campaign();
-    let turn = core.turn();
+    let effects = core.handle_ready();
     assert!(core.is_leader());
-    assert!(turn.messages.is_empty(), "{:?}", turn.messages);
-    core.persisted(turn.writes.last().unwrap().number);
-    assert!(core.turn().messages.iter().any(|message| message.get_msg_type() == MessageType::MsgAppend));
+    assert!(effects.messages.is_empty(), "{:?}", effects.messages);
+    core.persisted(effects.writes.last().unwrap().number);
+    assert!(core.handle_ready().messages.iter().any(|message| message.get_msg_type() == MessageType::MsgAppend));
 }
 
 /// One leader replaces entries that are not durable yet, and the next leader brings them back. They
@@ -327,15 +327,15 @@ fn restored_entries_are_durable_with_last_write() {
         message.entries = (2..).zip(terms).map(entry).collect();
         assert_eq!(admit(&message, &core), Ok(()));
         core.step(message);
-        core.turn().writes.pop().unwrap().number
+        core.handle_ready().writes.pop().unwrap().number
     };
     let first = append(2, 2, &[2, 2], 1);
     append(3, 3, &[3], 1);
     let last = append(2, 4, &[2, 2], 3);
     core.persisted(first);
-    assert_eq!(core.turn().committed, []);
+    assert_eq!(core.handle_ready().committed, []);
     core.persisted(last);
-    assert_eq!(core.turn().committed.len(), 2);
+    assert_eq!(core.handle_ready().committed.len(), 2);
 }
 
 /// A follower ignores candidates while it hears from its leader, unless the leader's process is
@@ -355,9 +355,9 @@ fn follower_responds_to_candidates_after_lease_end() {
         }
         let mut messages = Vec::new();
         loop {
-            let turn = core.turn();
-            messages.extend(turn.messages);
-            let Some(last) = turn.writes.last() else { break };
+            let effects = core.handle_ready();
+            messages.extend(effects.messages);
+            let Some(last) = effects.writes.last() else { break };
             core.persisted(last.number);
         }
         messages.into_iter().find(|response| response.to == 3).map(|response| response.get_msg_type())
@@ -384,7 +384,7 @@ fn only_voter_campaigns_after_log_is_durable() {
     core.campaign();
     (0..40).for_each(|_| core.tick());
     assert!(!core.is_leader());
-    while let Some(last) = core.turn().writes.last() {
+    while let Some(last) = core.handle_ready().writes.last() {
         core.persisted(last.number);
     }
     (0..40).for_each(|_| core.tick());
@@ -402,12 +402,12 @@ fn follower_restoring_snapshot_does_not_campaign() {
     assert_eq!(admit(&message, &core), Ok(()));
     core.step(message);
     assert!(core.is_restoring());
-    let write = core.turn().writes.pop().unwrap();
+    let write = core.handle_ready().writes.pop().unwrap();
     assert!(core.is_restoring());
     (0..40).for_each(|_| core.tick());
     assert_eq!(core.role(), Role::Follower);
     core.persisted(write.number);
-    assert!(core.turn().restored.is_some());
+    assert!(core.handle_ready().restored.is_some());
     (0..40).for_each(|_| core.tick());
     assert_eq!(core.role(), Role::Candidate);
 }
@@ -421,9 +421,9 @@ fn leader_sends_entries_before_own_fsync() {
     let core = &mut cluster.node(1).core;
     assert!(core.is_leader());
     core.propose(Writes::pack(&[(request(1), Bytes::from_static(b"x"))])).unwrap();
-    let turn = core.turn();
-    assert_eq!(turn.writes.len(), 1);
-    assert!(turn.messages.iter().any(|message| message.get_msg_type() == MessageType::MsgAppend));
+    let effects = core.handle_ready();
+    assert_eq!(effects.writes.len(), 1);
+    assert!(effects.messages.iter().any(|message| message.get_msg_type() == MessageType::MsgAppend));
 }
 
 /// Clients are told that no part of a rejected batch was logged.
@@ -446,9 +446,9 @@ fn only_voter_sends_heartbeats_while_it_writes() {
     core.campaign();
     settle(&mut core, &[2]);
     core.propose(write(1)).unwrap();
-    core.turn();
+    core.handle_ready();
     core.tick();
-    assert!(core.turn().messages.iter().any(|message| message.get_msg_type() == MessageType::MsgHeartbeat));
+    assert!(core.handle_ready().messages.iter().any(|message| message.get_msg_type() == MessageType::MsgHeartbeat));
 }
 
 /// Otherwise the leader would step down while all disks are slow.
@@ -460,11 +460,11 @@ fn follower_acks_heartbeats_while_it_writes() {
         message.set_msg_type(kind);
         message.entries = entries.into();
         core.step(message);
-        let Turn { writes, mut messages, .. } = core.turn();
+        let Effects { writes, mut messages, .. } = core.handle_ready();
         // The term becomes durable, and the entry does not.
         if let Some(write) = writes.iter().find(|write| write.entries.is_empty()) {
             core.persisted(write.number);
-            messages.append(&mut core.turn().messages);
+            messages.append(&mut core.handle_ready().messages);
         }
         messages.iter().map(Message::get_msg_type).collect::<Vec<_>>()
     };
@@ -504,9 +504,9 @@ fn membership_commit_is_persisted_immediately() {
     let mut core = Disk::default().start(1, &[1]);
     core.campaign();
     let persist = |core: &mut Core| {
-        let turn = core.turn();
-        turn.writes.iter().for_each(|write| core.persisted(write.number));
-        turn
+        let effects = core.handle_ready();
+        effects.writes.iter().for_each(|write| core.persisted(write.number));
+        effects
     };
     while !persist(&mut core).writes.is_empty() {}
     let mut change = ConfChangeV2::default();
@@ -516,9 +516,9 @@ fn membership_commit_is_persisted_immediately() {
     core.propose_change(change).unwrap();
     let index = core.last_index();
     assert_eq!(persist(&mut core).writes.len(), 1, "one write for the entry");
-    let turn = persist(&mut core);
-    assert_eq!(turn.changes.len(), 1);
-    let commit = turn.writes.iter().filter_map(|write| write.hard_state.as_ref()).map(|state| state.commit).max();
+    let effects = persist(&mut core);
+    assert_eq!(effects.changes.len(), 1);
+    let commit = effects.writes.iter().filter_map(|write| write.hard_state.as_ref()).map(|state| state.commit).max();
     assert_eq!(commit, Some(index));
     assert_eq!(persist(&mut core).writes.len(), 0, "the commit index is written once");
 }
@@ -556,7 +556,7 @@ fn new_leader_reads_after_commit_in_its_term() {
     assert!(!core.read_index(request(1)), "no leader is known");
     core.campaign();
     while !core.is_leader() {
-        core.turn().writes.iter().for_each(|write| core.persisted(write.number));
+        core.handle_ready().writes.iter().for_each(|write| core.persisted(write.number));
         respond(&mut core, 2, MessageType::MsgRequestPreVoteResponse, 0);
         respond(&mut core, 2, MessageType::MsgRequestVoteResponse, 0);
     }

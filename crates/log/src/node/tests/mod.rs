@@ -16,6 +16,7 @@ use std::sync::{Mutex, MutexGuard};
 
 use bytes::Bytes;
 use raft::eraftpb::HardState;
+use raftkv_net::blocking;
 use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
@@ -24,7 +25,6 @@ use tokio::time::{Instant, sleep, timeout};
 use self::leader::Leader;
 use super::core::{Start, bootstrap};
 use super::*;
-use crate::blocking;
 use crate::channel::{RequestId, WriteSnapshot, Writes};
 use crate::cluster::{BOOTSTRAP, LogPosition, Member, PeerUrl, Profile};
 use crate::replica::Handle;
@@ -289,10 +289,10 @@ pub fn new_core(voters: &[u64], learners: &[u64]) -> Core {
     })
 }
 
-/// Runs turns until nothing is left to do. These members agree to everything.
+/// Runs iterations until nothing is left to do. These members agree to everything.
 pub fn settle(core: &mut Core, others: &[u64]) {
     loop {
-        let Turn { writes, messages, .. } = core.turn();
+        let Effects { writes, messages, .. } = core.handle_ready();
         if writes.is_empty() && messages.is_empty() {
             return;
         }
@@ -398,7 +398,7 @@ impl TestNode {
             node: tokio::spawn(Node::new(settings, opened.replay, io).run(stop)),
             log: tokio::spawn(async move {
                 let mut is_idle = false;
-                while log.turn() {
+                while log.iterate() {
                     // After an idle second, retry preparing a spare segment.
                     log.prepare_spare(is_idle);
                     is_idle = timeout(Duration::from_secs(1), log.work()).await.is_err();

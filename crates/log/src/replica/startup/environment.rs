@@ -1,8 +1,9 @@
 //! The network and the clock, as startup uses them.
 
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use raftkv_net::Tls;
 use tokio::net::TcpListener;
 
@@ -82,11 +83,7 @@ impl RealEnvironment {
 
     /// Passes the peer port on to the transport.
     pub fn take_listeners(&self) -> Vec<TcpListener> {
-        self.bound().take().expect("startup has bound the peer port").1.into_listeners()
-    }
-
-    fn bound(&self) -> MutexGuard<'_, Bound> {
-        self.bound.lock().expect("no holder of the lock panics")
+        self.bound.lock().take().expect("startup has bound the peer port").1.into_listeners()
     }
 }
 
@@ -97,7 +94,7 @@ impl Environment for RealEnvironment {
     }
 
     async fn listen(&self, own_urls: &[PeerUrl], report: Report) -> Result<(), StartError> {
-        let bound = self.bound().take().filter(|(urls, _)| urls == own_urls || self.listen.is_some());
+        let bound = self.bound.lock().take().filter(|(urls, _)| urls == own_urls || self.listen.is_some());
         let port = match bound {
             Some((_, port)) => port,
             None => {
@@ -107,7 +104,7 @@ impl Environment for RealEnvironment {
             }
         };
         port.set_report(report);
-        *self.bound() = Some((own_urls.to_vec(), port));
+        *self.bound.lock() = Some((own_urls.to_vec(), port));
         Ok(())
     }
 

@@ -17,6 +17,8 @@ use std::net::SocketAddr;
 use std::pin::pin;
 use std::time::Duration;
 
+use raftkv_net::Backoff;
+use raftkv_net::blocking;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 use tracing::{debug, info, warn};
@@ -28,7 +30,6 @@ use self::monitor::{Monitor, Origin};
 use self::survey::Survey;
 use super::data_dir::{DataDir, Opened, SET_ASIDE};
 use super::options::{StartError, Startup};
-use crate::blocking;
 use crate::channel::{ChangeFailure, Conflict, Directory, JoinRequest};
 use crate::cluster::{Member, PeerUrl, bootstrap_hash};
 use crate::discovery::{EmptyDirectory, Report};
@@ -368,14 +369,18 @@ impl<'a, E: Environment> Opener<'a, E> {
 
 /// Paces the attempts to start, and logs why the member waits.
 struct Retry {
-    delay: Duration,
+    backoff: Backoff,
     reason: String,
     logged_at: Instant,
 }
 
 impl Retry {
     fn new() -> Self {
-        Retry { delay: RETRY_DELAY_MIN, reason: String::new(), logged_at: Instant::now() }
+        Retry {
+            backoff: Backoff::new(RETRY_DELAY_MIN, RETRY_DELAY_MAX),
+            reason: String::new(),
+            logged_at: Instant::now(),
+        }
     }
 
     async fn after(&mut self, reason: String) {
@@ -386,7 +391,6 @@ impl Retry {
             warn!("still waiting to start: {reason}");
             self.logged_at = Instant::now();
         }
-        sleep(self.delay).await;
-        self.delay = (2 * self.delay).min(RETRY_DELAY_MAX);
+        sleep(self.backoff.next_delay()).await;
     }
 }

@@ -2,9 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use raftkv_net::blocking;
 use tokio::task::JoinSet;
 
-use crate::blocking;
 use crate::cluster::{ClusterId, PeerUrl};
 use crate::discovery::{ClusterView, DiscoveryError, Report};
 

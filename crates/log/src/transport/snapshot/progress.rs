@@ -1,16 +1,16 @@
 //! The progress of snapshot transfers, for timeouts, the log, the metrics and the status.
 
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use crate::status::SnapshotProgress;
+use parking_lot::Mutex;
 use prometheus_client::metrics::counter::Counter;
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep_until};
 
 use super::{RESPONSE_TIMEOUT, STALL_TIMEOUT};
 use crate::metrics::{self, Metrics};
-use crate::transport::locked;
 
 const LOG_INTERVAL: Duration = Duration::from_secs(5);
 
@@ -41,26 +41,26 @@ impl Transfers {
     /// Starts to measure a snapshot that is sent to the peer.
     pub fn start_sending(&self, about_bytes: u64) -> Arc<Meter> {
         let meter = Meter::start(self.peer, "sending a snapshot", about_bytes, self.sent_bytes.clone());
-        *locked(&self.sending) = Arc::downgrade(&meter);
+        *self.sending.lock() = Arc::downgrade(&meter);
         meter
     }
 
     /// Starts to measure a snapshot that the peer sends.
     pub fn start_receiving(&self, about_bytes: u64) -> Arc<Meter> {
         let meter = Meter::start(self.peer, "receiving a snapshot", about_bytes, self.received_bytes.clone());
-        *locked(&self.receiving) = Arc::downgrade(&meter);
+        *self.receiving.lock() = Arc::downgrade(&meter);
         meter
     }
 
     /// Returns the progress of the snapshot that is being sent, or else received.
     pub fn progress(&self) -> Option<SnapshotProgress> {
-        if let Some(meter) = locked(&self.sending).upgrade() {
+        if let Some(meter) = self.sending.lock().upgrade() {
             return Some(SnapshotProgress::Sending {
                 sent_bytes: meter.done_bytes(),
                 total_bytes: meter.total_bytes(),
             });
         }
-        let meter = locked(&self.receiving).upgrade()?;
+        let meter = self.receiving.lock().upgrade()?;
         Some(SnapshotProgress::Receiving { received_bytes: meter.done_bytes(), total_bytes: meter.total_bytes() })
     }
 }
@@ -92,7 +92,7 @@ impl Meter {
     /// Records more transferred bytes.
     pub fn add(&self, bytes: u64) {
         self.counter.inc_by(bytes);
-        let (mut state, now) = (locked(&self.state), Instant::now());
+        let (mut state, now) = (self.state.lock(), Instant::now());
         state.done_bytes += bytes;
         state.last_progress = now;
         if now - state.last_logged >= LOG_INTERVAL {
@@ -104,11 +104,11 @@ impl Meter {
 
     /// Records that the last byte was transferred.
     pub fn complete(&self) {
-        locked(&self.state).is_complete = true;
+        self.state.lock().is_complete = true;
     }
 
     pub fn done_bytes(&self) -> u64 {
-        locked(&self.state).done_bytes
+        self.state.lock().done_bytes
     }
 
     fn total_bytes(&self) -> u64 {
@@ -121,7 +121,7 @@ impl Meter {
     pub async fn stalled(&self) {
         loop {
             let (last_progress, timeout) = {
-                let state = locked(&self.state);
+                let state = self.state.lock();
                 (state.last_progress, if state.is_complete { RESPONSE_TIMEOUT } else { STALL_TIMEOUT })
             };
             if last_progress.elapsed() >= timeout {

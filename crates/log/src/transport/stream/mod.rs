@@ -4,6 +4,6 @@
 //! carries the responder's messages. Each member therefore connects to all others and reads from
 //! them.
 
-mod backoff;
 pub mod receive;
+mod reconnect;
 pub mod send;

@@ -12,7 +12,7 @@ use hyper::{Method, StatusCode};
 use raftkv_net::Connection;
 use tokio::time::{Instant, sleep_until, timeout};
 
-use super::backoff::Backoff;
+use super::reconnect::Reconnect;
 use crate::transport::dial::{describe_error, dial, handshake, is_connection_refused, is_handshake_failure};
 use crate::transport::events::Event;
 use crate::transport::exchange::{trusted_rejection, verify_response};
@@ -34,10 +34,10 @@ const UNLISTED_TIMEOUT: Duration = Duration::from_secs(30);
 ///
 /// Returns if the log does not list the peer and no stream was open for [`UNLISTED_TIMEOUT`].
 pub async fn keep_open(shared: &Shared, peer: &Peer) {
-    let mut backoff = Backoff::new();
+    let mut reconnect = Reconnect::new();
     let mut last_open = Instant::now();
     loop {
-        backoff.limit_rate().await;
+        reconnect.limit_rate().await;
         let start = Instant::now();
         let ended = peer.connections().run_until_cancelled_owned(connect_and_read(shared, peer)).await;
         if ended.is_none() && peer.is_stopping() {
@@ -61,7 +61,7 @@ pub async fn keep_open(shared: &Shared, peer: &Peer) {
                 peer.set_route(None);
                 shared.events.report_unreachable(peer.id);
                 if start.elapsed() >= STABLE_AFTER {
-                    backoff.reset();
+                    reconnect.reset();
                 }
                 (StreamState::Unreachable, error)
             }
@@ -72,8 +72,8 @@ pub async fn keep_open(shared: &Shared, peer: &Peer) {
         }
         tokio::select! {
             biased;
-            () = peer.connect_now.notified() => backoff.reset(),
-            () = backoff.wait() => {}
+            () = peer.connect_now.notified() => reconnect.reset(),
+            () = reconnect.wait() => {}
         }
     }
 }

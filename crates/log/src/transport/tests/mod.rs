@@ -9,6 +9,7 @@ mod rejections;
 mod snapshots;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Mutex;
 
 use http_body_util::{BodyExt, Full};
 use hyper::body::Incoming;

@@ -90,7 +90,7 @@ async fn other_member_at_peer_address_is_not_used() {
 #[tokio::test]
 async fn removal_is_trusted_only_from_the_peer() {
     for (id, expected) in [(3, None), (2, Some((2, PeerRejection::Removed)))] {
-        let (fake_url, serving) = fake_peer(id, "410 Gone\r\nX-Raft-Refusal: removed", Bytes::new());
+        let (fake_url, serving) = fake_peer(id, "410 Gone\r\nX-Raft-ConnectionRejection: removed", Bytes::new());
         let (listener, url) = listen();
         let mut one = Node::start(1, 1, listener, &url, vec![member(2, &fake_url)]);
         match expected {

@@ -39,7 +39,7 @@ impl LogThread {
         loop {
             let work = self.queue.blocking_recv().unwrap_or(Work::Close);
             self.begin_write();
-            let is_open = self.turn(work);
+            let is_open = self.iterate(work);
             self.end_write();
             if !is_open {
                 return;
@@ -59,7 +59,7 @@ impl LogThread {
 
     /// Processes `work`, together with queued appends that fit into the batch. Returns false after
     /// the log was closed or has failed.
-    pub fn turn(&mut self, work: Work) -> bool {
+    pub fn iterate(&mut self, work: Work) -> bool {
         let (batch_bytes, next) = self.collect_batch(work);
         if let Err(error) = self.write_batch(batch_bytes).and_then(|()| self.compact(&next)) {
             tracing::error!(%error, "the log failed");

@@ -5,7 +5,7 @@ use super::*;
 use crate::command::{AuthChange, Identity, ROOT};
 use crate::store::TOKEN_TTL_MILLIS;
 use crate::testing::{Member, caller};
-use crate::{ApplyError, Denial, Need};
+use crate::{ApplyError, Denial, Requirement};
 
 const ADMIN: Identity<'_> = Identity { user: ROOT, proof: Proof::Certificate, has_open_access: true };
 
@@ -33,8 +33,9 @@ impl Member {
 #[tokio::test(start_paused = true)]
 async fn token_expires_unless_it_is_used() {
     let mut member = Member::start();
-    let (service, stranger) = (member.service.clone(), caller());
-    let log_in = async |token: &str| service.by(&stranger).log_in(Credentials::Token(token.as_bytes())).await.unwrap();
+    let (service, anonymous) = (member.service.clone(), caller());
+    let log_in =
+        async |token: &str| service.session(&anonymous).log_in(Credentials::Token(token.as_bytes())).await.unwrap();
     member.apply_as_root(Command::Auth(AuthChange::Bootstrap));
     let tokens = ["early", "late", "streaming", "idle"];
     tokens.into_iter().for_each(|token| member.issue(token));
@@ -58,11 +59,11 @@ async fn token_expires_unless_it_is_used() {
 #[tokio::test]
 async fn member_catches_up_before_it_rejects_a_token() {
     let mut member = Member::start();
-    let (service, stranger) = (member.service.clone(), caller());
+    let (service, anonymous) = (member.service.clone(), caller());
     member.apply_as_root(Command::Auth(AuthChange::Bootstrap));
     let request = async |token: &str| {
-        let caller = service.by(&stranger).log_in(Credentials::Token(token.as_bytes())).await?;
-        Ok::<_, Error>(service.by(&caller).authorize(Need::Root).await?)
+        let caller = service.session(&anonymous).log_in(Credentials::Token(token.as_bytes())).await?;
+        Ok::<_, Error>(service.session(&caller).authorize(Requirement::Root).await?)
     };
     let catch_up = |member: &Member, barrier| {
         member.issue("new");
@@ -82,11 +83,11 @@ async fn member_catches_up_before_it_rejects_a_token() {
 #[tokio::test]
 async fn read_is_checked_on_the_state_that_answers() {
     let mut member = Member::start();
-    let (service, stranger) = (member.service.clone(), caller());
+    let (service, anonymous) = (member.service.clone(), caller());
     member.apply_as_root(Command::Auth(AuthChange::Bootstrap));
     member.issue("token");
-    let root = service.by(&stranger).log_in(Credentials::Token(b"token")).await.unwrap();
-    let session = service.by(&root);
+    let root = service.session(&anonymous).log_in(Credentials::Token(b"token")).await.unwrap();
+    let session = service.session(&root);
     let read = member.serve(session.get(b"k", None, Consistency::Linearizable), |member, barrier| {
         member.apply_as_root(Command::Auth(AuthChange::SetPassword { user: ROOT.into(), password: None }));
         member.commit(barrier);
@@ -100,6 +101,6 @@ async fn new_cluster_enables_auth_before_first_write() {
     let mut member = Member::start();
     member.service = member.service.auth_in_new_cluster(true);
     let (service, app) = (member.service.clone(), Caller { login: Some(Login::certificate("app")), ..caller() });
-    let written = member.serve(service.by(&app).put(b"k", b"v"), Member::commit).await;
+    let written = member.serve(service.session(&app).put(b"k", b"v"), Member::commit).await;
     assert_eq!(written.unwrap_err().value, ApplyError::Denied(Denial::UnknownUser).into());
 }

@@ -2,11 +2,11 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::command::{Access, AuthChange, Compare, Operand, PasswordHash, Query, Relation};
-use crate::store::{ApplyError, AuthError, Done, State};
+use crate::store::{ApplyError, AuthError, Output, State};
 
 const APP: Identity<'_> = Identity { user: "app", proof: Proof::Certificate, has_open_access: true };
 const ADMIN: Identity<'_> = Identity { user: ROOT, ..APP };
-const FORBIDDEN: Result<Done, ApplyError> = Err(ApplyError::Denied(Denial::Forbidden));
+const FORBIDDEN: Result<Output, ApplyError> = Err(ApplyError::Denied(Denial::Forbidden));
 
 impl State {
     /// Returns a store in which `app` has one role for each list of permissions.
@@ -31,7 +31,7 @@ impl State {
         State::with_roles(&[&[(Access::Read, read), (Access::Write, write), (Access::ReadWrite, both)]])
     }
 
-    fn run_as(&mut self, identity: Identity<'_>, command: &Command<'_>) -> Result<Done, ApplyError> {
+    fn run_as(&mut self, identity: Identity<'_>, command: &Command<'_>) -> Result<Output, ApplyError> {
         let attributed = Command::As { identity, command: &command.encode().unwrap() };
         self.apply_one(&attributed.encode().unwrap()).unwrap().result
     }
@@ -45,7 +45,7 @@ fn one(key: &str) -> KeyRange<'_> {
     KeyRange::One(key.as_bytes().into())
 }
 
-fn put(key: &str, lease: Attach, prev: bool) -> Op<'_> {
+fn put(key: &str, lease: LeaseOption, prev: bool) -> Op<'_> {
     Op::Put { key: key.as_bytes().into(), value: Some(b"v".into()), lease, prev }
 }
 
@@ -58,14 +58,14 @@ fn txn(op: Op<'_>) -> Command<'_> {
 fn operation_is_checked_in_any_branch_and_depth() {
     let mut state = State::with_app();
     state.run_as(ADMIN, &Command::Grant { lease: 7, ttl_millis: 9 }).unwrap();
-    state.run_as(ADMIN, &txn(put("secret", Attach::Lease(7), false))).unwrap();
+    state.run_as(ADMIN, &txn(put("secret", LeaseOption::Lease(7), false))).unwrap();
     let keys = ["r/k", "w/k", "rw/k", "secret"];
     type OnKey = fn(&str) -> Op<'_>;
     let operations: [(OnKey, _); 8] = [
         (|key| Op::Get(Query::new(one(key))), [true, false, true, false]),
-        (|key| put(key, Attach::None, false), [false, true, true, false]),
-        (|key| put(key, Attach::None, true), [false, false, true, false]),
-        (|key| put(key, Attach::Lease(7), false), [false; 4]),
+        (|key| put(key, LeaseOption::None, false), [false, true, true, false]),
+        (|key| put(key, LeaseOption::None, true), [false, false, true, false]),
+        (|key| put(key, LeaseOption::Lease(7), false), [false; 4]),
         (|key| Op::Delete { keys: one(key), prev: false }, [false, true, true, false]),
         (|key| Op::Delete { keys: one(key), prev: true }, [false, false, true, false]),
         (|key| Op::Add { key: key.as_bytes().into(), by: 1 }, [false, false, true, false]),
@@ -99,10 +99,10 @@ fn lease_needs_the_right_on_all_its_keys() {
     ] {
         state.run_as(APP, &Command::Grant { lease, ttl_millis: 9 }).unwrap();
         for key in keys {
-            state.run_as(ADMIN, &txn(put(key, Attach::Lease(lease), false))).unwrap();
+            state.run_as(ADMIN, &txn(put(key, LeaseOption::Lease(lease), false))).unwrap();
         }
-        assert_eq!(state.authorize(APP, Need::ReadLease(lease)).is_ok(), may_read, "{keys:?}");
-        let attach = txn(put("w/new", Attach::Lease(lease), false));
+        assert_eq!(state.authorize(APP, Requirement::ReadLease(lease)).is_ok(), may_read, "{keys:?}");
+        let attach = txn(put("w/new", LeaseOption::Lease(lease), false));
         for command in [attach, Command::Renew { leases: vec![99, lease] }, Command::Revoke { lease }] {
             assert_eq!(state.run_as(APP, &command).is_ok(), may_write, "{command:?}");
         }
@@ -132,7 +132,7 @@ fn write_is_checked_when_it_is_applied() {
         let login = Identity { proof: Proof::Login { auth_version: state.auth.version() }, ..APP };
         let encoded = write.encode().unwrap();
         let once = Command::Once { id: b"i", command: &encoded };
-        assert_eq!(state.run_as(login, &once), Ok(Done::Put));
+        assert_eq!(state.run_as(login, &once), Ok(Output::Put));
         changes.into_iter().for_each(|change| state.change(change));
         for command in [&write, &once, &Command::Long(&encoded)] {
             assert_eq!(state.run_as(login, command), Err(denial.into()), "{command:?}");
@@ -145,17 +145,20 @@ fn write_is_checked_when_it_is_applied() {
 fn denied_write_of_batch_fails_alone() {
     let writes = [b"w/1", b"r/1", b"w/2"].map(|key| Command::Put { key, value: b"v" }.encode().unwrap());
     let batch = Command::Batch(writes.iter().map(|write| serde_bytes::Bytes::new(write)).collect());
-    let Ok(Done::Batch(results)) = State::with_app().run_as(APP, &batch) else { panic!("the batch is rejected") };
-    assert_eq!(Vec::from_iter(results.into_iter().map(|done| done.result)), [Ok(Done::Put), FORBIDDEN, Ok(Done::Put)]);
+    let Ok(Output::Batch(results)) = State::with_app().run_as(APP, &batch) else { panic!("the batch is rejected") };
+    assert_eq!(
+        Vec::from_iter(results.into_iter().map(|done| done.result)),
+        [Ok(Output::Put), FORBIDDEN, Ok(Output::Put)]
+    );
 }
 
-/// A member that has not applied `auth enable` yet proposes the writes of strangers.
+/// A member that has not applied `auth enable` yet proposes the writes of unauthenticated clients.
 #[test]
 fn anonymous_write_after_enable_is_denied() {
     let mut state = State::with_app();
     let write = Command::Put { key: b"k", value: b"v" }.encode().unwrap();
     assert_eq!(state.apply_one(&write).unwrap().result, Err(Denial::NoCredentials.into()));
-    assert_eq!(state.apply_one(&Command::RequestClock.encode().unwrap()).unwrap().result, Ok(Done::ClockRead));
+    assert_eq!(state.apply_one(&Command::RequestClock.encode().unwrap()).unwrap().result, Ok(Output::ClockRead));
 }
 
 #[test]
@@ -216,7 +219,7 @@ proptest! {
         let all = all.flat_map(|(a, b)| [None, Some(0)].map(|c| Vec::from_iter([a, b, c].into_iter().flatten())));
         let asked: Vec<Vec<u8>> = all.filter(|key| !key.is_empty() && keys.contains(key)).collect();
         let delete = [Block { then: vec![Op::Delete { keys: keys.clone(), prev: false }], ..Block::default() }];
-        for (need, other) in [(Need::Read(&keys), Access::Write), (Need::Txn(&delete), Access::Read)] {
+        for (requirement, other) in [(Requirement::Read(&keys), Access::Write), (Requirement::Txn(&delete), Access::Read)] {
             let is_permitted = |key: &Vec<u8>| {
                 roles.iter().any(|role| {
                     // A later permission for the same keys replaces an earlier one.
@@ -224,7 +227,7 @@ proptest! {
                     (0..role.len()).any(|nth| is_last(nth) && role[nth].0 != other && role[nth].1.contains(key))
                 })
             };
-            prop_assert_eq!(state.authorize(APP, need).is_ok(), asked.iter().all(is_permitted));
+            prop_assert_eq!(state.authorize(APP, requirement).is_ok(), asked.iter().all(is_permitted));
         }
     }
 

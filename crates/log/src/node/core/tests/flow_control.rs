@@ -22,10 +22,10 @@ impl SlowFollower {
         self.cluster.node(1).core.tick();
         loop {
             for id in 1..=3 {
-                self.cluster.turn(id);
+                self.cluster.handle_ready(id);
                 while !self.cluster.node(id).cache.is_empty() {
                     self.cluster.persist(id);
-                    self.cluster.turn(id);
+                    self.cluster.handle_ready(id);
                 }
             }
             if self.cluster.network.is_empty() {

@@ -36,9 +36,9 @@ impl Follower {
             195..=199 => self.cut_power(),
             _ => self.persist(1 + choice % 3),
         }
-        // Several messages may arrive before a turn.
+        // Several messages may arrive before an iteration.
         if !choice.is_multiple_of(4) {
-            self.turn();
+            self.handle_ready();
         }
     }
 
@@ -135,10 +135,10 @@ impl Follower {
         self.published = self.node.disk.base().index;
     }
 
-    fn turn(&mut self) {
-        let turn = self.node.core.turn();
-        self.node.cache.extend(turn.writes);
-        if let Some(SnapshotMetadata { index, term, .. }) = turn.restored {
+    fn handle_ready(&mut self) {
+        let effects = self.node.core.handle_ready();
+        self.node.cache.extend(effects.writes);
+        if let Some(SnapshotMetadata { index, term, .. }) = effects.restored {
             assert_eq!(
                 self.node.disk.snapshot,
                 Some(LogPosition { term, index }),
@@ -154,13 +154,13 @@ impl Follower {
             };
             disks.iter().all(has_entry)
         };
-        for Entry { index, term, .. } in turn.committed {
+        for Entry { index, term, .. } in effects.committed {
             assert!(is_durable(index, term), "entry {index} was committed before it was durable");
             assert_eq!(index, self.published + 1);
             self.published = index;
         }
         let status = self.node.core.status();
-        for message in &turn.messages {
+        for message in &effects.messages {
             check_durable(message, &self.node.disk);
             let is_acknowledged = message.get_msg_type() == MessageType::MsgAppendResponse && !message.reject;
             if is_acknowledged && message.term == status.term {
@@ -189,10 +189,10 @@ proptest! {
         for (event, choice) in events {
             follower.act(event, choice);
         }
-        follower.turn();
+        follower.handle_ready();
         while !follower.node.cache.is_empty() {
             follower.persist(1);
-            follower.turn();
+            follower.handle_ready();
         }
         let core = &follower.node.core;
         prop_assert!(core.log_is_durable() && !core.is_restoring());

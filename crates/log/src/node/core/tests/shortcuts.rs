@@ -19,9 +19,9 @@ fn read(kind: MessageType, from: u64, term: u64) -> Message {
 /// Returns what the core sends for a message, once its writes are durable.
 fn responses(core: &mut Core, message: Message) -> Vec<MessageType> {
     core.step(message);
-    let Turn { writes, messages, .. } = core.turn();
+    let Effects { writes, messages, .. } = core.handle_ready();
     writes.iter().for_each(|write| core.persisted(write.number));
-    messages.iter().chain(&core.turn().messages).map(Message::get_msg_type).collect()
+    messages.iter().chain(&core.handle_ready().messages).map(Message::get_msg_type).collect()
 }
 
 #[test]
@@ -57,7 +57,7 @@ fn read_index_of_deposed_leader_is_ignored() {
     responses(&mut core, message(MsgHeartbeat, 3, 3));
     for (leader, term, reads) in [(2, 2, 0), (3, 3, 1)] {
         core.step(read(MsgReadIndexResp, leader, term));
-        assert_eq!(core.turn().reads.len(), reads);
+        assert_eq!(core.handle_ready().reads.len(), reads);
     }
 }
 

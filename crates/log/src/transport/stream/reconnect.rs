@@ -2,25 +2,30 @@
 
 use std::time::Duration;
 
+use raftkv_net::Backoff;
 use tokio::time::{Instant, sleep};
 
 /// The first delay. It doubles with each attempt.
 const DELAY_MIN: Duration = Duration::from_millis(20);
 const DELAY_MAX: Duration = Duration::from_secs(1);
-/// The rate limit. It also applies after [`Backoff::reset`].
+/// The rate limit. It also applies after [`Reconnect::reset`].
 const ATTEMPTS_PER_SECOND_MAX: f64 = 5.0;
 
 /// Exponential backoff with a rate limit.
-pub struct Backoff {
-    delay: Duration,
+pub struct Reconnect {
+    backoff: Backoff,
     /// The token bucket of the rate limit.
     tokens: f64,
     refilled: Instant,
 }
 
-impl Backoff {
+impl Reconnect {
     pub fn new() -> Self {
-        Backoff { delay: DELAY_MIN, tokens: ATTEMPTS_PER_SECOND_MAX, refilled: Instant::now() }
+        Reconnect {
+            backoff: Backoff::new(DELAY_MIN, DELAY_MAX),
+            tokens: ATTEMPTS_PER_SECOND_MAX,
+            refilled: Instant::now(),
+        }
     }
 
     /// Waits until the rate limit allows an attempt.
@@ -41,8 +46,7 @@ impl Backoff {
 
     /// Sleeps for a random 50 to 100 % of the current delay, and doubles the next delay.
     pub async fn wait(&mut self) {
-        let delay = self.delay;
-        self.delay = (delay * 2).min(DELAY_MAX);
+        let delay = self.backoff.next_delay();
         // Jitter keeps members that disconnected together from reconnecting in lockstep. Without a
         // random number, the full delay works too.
         let random = getrandom::u32().unwrap_or(u32::MAX);
@@ -51,7 +55,7 @@ impl Backoff {
 
     /// Resets the delay to its minimum.
     pub fn reset(&mut self) {
-        self.delay = DELAY_MIN;
+        self.backoff.reset();
     }
 }
 
@@ -61,10 +65,10 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn attempts_after_resets_keep_the_rate_limit() {
-        let (mut backoff, start) = (Backoff::new(), Instant::now());
+        let (mut reconnect, start) = (Reconnect::new(), Instant::now());
         for _ in 0..5 + 50 {
-            backoff.limit_rate().await;
-            backoff.reset();
+            reconnect.limit_rate().await;
+            reconnect.reset();
         }
         let elapsed = start.elapsed().as_secs_f64();
         assert!((9.9..10.2).contains(&elapsed), "50 attempts after the first burst took {elapsed} s");
@@ -72,15 +76,15 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn delay_grows_from_20_ms_to_1_s() {
-        let mut backoff = Backoff::new();
+        let mut reconnect = Reconnect::new();
         let start = Instant::now();
-        backoff.wait().await;
+        reconnect.wait().await;
         assert!(start.elapsed() <= DELAY_MIN + Duration::from_millis(1));
         for _ in 0..10 {
-            backoff.wait().await;
+            reconnect.wait().await;
         }
         let last = Instant::now();
-        backoff.wait().await;
+        reconnect.wait().await;
         assert!(last.elapsed() >= DELAY_MAX / 2 && last.elapsed() <= DELAY_MAX + Duration::from_millis(1));
     }
 }

@@ -39,7 +39,7 @@ pub async fn finished<T>(task: impl Future<Output = Result<T, JoinError>>) -> T 
 }
 
 /// Returns a task's result, or `None` if the runtime is shutting down. Propagates a panic.
-pub(crate) fn outcome<T>(ended: Result<T, JoinError>) -> Option<T> {
+pub fn outcome<T>(ended: Result<T, JoinError>) -> Option<T> {
     match ended.map_err(JoinError::try_into_panic) {
         Ok(outcome) => Some(outcome),
         Err(Ok(panic)) => std::panic::resume_unwind(panic),

@@ -1,14 +1,13 @@
 //! Rate limiting for log messages.
 
-use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
-use super::locked;
+use parking_lot::Mutex;
 
 const INTERVAL: Duration = Duration::from_secs(1);
 
 /// Limits a log message to one line per second and suppresses the rest.
-#[derive(Default)]
+#[derive(Debug, Default)]
 pub struct LogThrottle {
     last: Mutex<Option<Instant>>,
 }
@@ -20,7 +19,7 @@ impl LogThrottle {
     }
 
     fn is_due_at(&self, now: Instant) -> bool {
-        let mut last = locked(&self.last);
+        let mut last = self.last.lock();
         let is_due = last.is_none_or(|last| now.saturating_duration_since(last) >= INTERVAL);
         if is_due {
             *last = Some(now);

@@ -1,4 +1,4 @@
-//! One turn of the core: what it asks the caller to write, send and apply, and in which order.
+//! One iteration of the core: what it asks the caller to write, send and apply, and in which order.
 
 use protobuf::Message as _;
 use raft::ReadState;
@@ -10,9 +10,9 @@ use super::{Core, Vote};
 use crate::cluster::LogPosition;
 use crate::wal::Append;
 
-/// What the caller must do after a turn.
+/// What the caller must do after an iteration.
 #[derive(Debug, Default)]
-pub struct Turn {
+pub struct Effects {
     /// Messages to send now.
     pub messages: Vec<Message>,
     /// Writes to make durable, in this order.
@@ -28,14 +28,14 @@ pub struct Turn {
 }
 
 impl Core {
-    /// Returns the effects of the events since the last turn.
-    pub fn turn(&mut self) -> Turn {
-        let mut turn = Turn::default();
+    /// Returns the effects of the events since the last iteration.
+    pub fn handle_ready(&mut self) -> Effects {
+        let mut effects = Effects::default();
         self.raw.mut_store().free_dropped();
-        self.release_messages(&mut turn);
+        self.release_messages(&mut effects);
         self.send_entries();
         if let Some((_, snapshot)) = self.restoring.take_if(|(write, _)| *write <= self.durable_write) {
-            turn.restored = Some(snapshot);
+            effects.restored = Some(snapshot);
         }
         while self.raw.has_ready() {
             let mut ready = self.raw.ready();
@@ -68,30 +68,30 @@ impl Core {
                 }
                 self.last_write = number;
                 let hard_state = self.unwritten_hard_state();
-                turn.writes.push(Append { number, snapshot, entries, hard_state, ..Append::default() });
+                effects.writes.push(Append { number, snapshot, entries, hard_state, ..Append::default() });
             }
             let committed = ready.take_committed_entries();
-            turn.reads.append(&mut ready.take_read_states());
+            effects.reads.append(&mut ready.take_read_states());
             // A leader's messages rely on its term and vote only. Most others rely on everything
             // written before.
             let mut messages = ready.take_messages();
             self.strip_duplicate_probes(&mut messages);
-            self.send_after(self.vote_write, messages, &mut turn);
-            self.send_after(self.last_write, ready.take_persisted_messages(), &mut turn);
+            self.send_after(self.vote_write, messages, &mut effects);
+            self.send_after(self.last_write, ready.take_persisted_messages(), &mut effects);
             self.raw.advance_append_async(ready);
-            let changes = turn.changes.len();
-            self.take_committed(committed, &mut turn);
+            let changes = effects.changes.len();
+            self.take_committed(committed, &mut effects);
             // Elections use the membership that is known to be committed. If a power cut made all
             // members forget that a removal was committed, they would request a vote from the
             // removed member, which may be gone.
-            if turn.changes.len() > changes
+            if effects.changes.len() > changes
                 && let Some(hard_state) = self.unwritten_hard_state()
             {
                 self.last_write = number;
-                turn.writes.push(Append { number, hard_state: Some(hard_state), ..Append::default() });
+                effects.writes.push(Append { number, hard_state: Some(hard_state), ..Append::default() });
             }
         }
-        turn
+        effects
     }
 
     /// Reports that the write with this number, and all before it, are durable.
@@ -120,36 +120,36 @@ impl Core {
     ///
     /// Heartbeat responses depend only on the term and vote. If they waited for entries, the leader
     /// would step down whenever all disks are slow.
-    fn send_after(&mut self, write: u64, mut messages: Vec<Message>, turn: &mut Turn) {
+    fn send_after(&mut self, write: u64, mut messages: Vec<Message>, effects: &mut Effects) {
         if write > self.vote_write {
             let is_response = |message: &mut Message| message.get_msg_type() == MessageType::MsgHeartbeatResponse;
             let responses = messages.extract_if(.., is_response).collect();
-            self.send_after(self.vote_write, responses, turn);
+            self.send_after(self.vote_write, responses, effects);
         }
         if messages.is_empty() {
             return;
         }
         if write <= self.durable_write {
-            extend(&mut turn.messages, messages);
+            extend(&mut effects.messages, messages);
         } else {
             self.waiting_messages.push_back((write, messages));
         }
     }
 
     /// Sends the messages that waited for writes that are durable now.
-    fn release_messages(&mut self, turn: &mut Turn) {
+    fn release_messages(&mut self, effects: &mut Effects) {
         // They are not sorted by write: a leader's messages wait for its vote only.
         self.waiting_messages.retain_mut(|(write, messages)| {
             let is_durable = *write <= self.durable_write;
             if is_durable {
-                extend(&mut turn.messages, std::mem::take(messages));
+                extend(&mut effects.messages, std::mem::take(messages));
             }
             !is_durable
         });
     }
 
-    /// Adds committed entries to the turn, and applies the membership changes among them.
-    fn take_committed(&mut self, committed: Vec<Entry>, turn: &mut Turn) {
+    /// Adds committed entries to the iteration, and applies the membership changes among them.
+    fn take_committed(&mut self, committed: Vec<Entry>, effects: &mut Effects) {
         let Some(last) = committed.last().map(|entry| entry.index) else {
             return;
         };
@@ -157,10 +157,10 @@ impl Core {
             if entry.get_entry_type() == EntryType::EntryConfChangeV2
                 && let Some(change) = self.apply_change(&entry.data)
             {
-                turn.changes.push((entry.index, change));
+                effects.changes.push((entry.index, change));
             }
         }
-        extend(&mut turn.committed, committed);
+        extend(&mut effects.committed, committed);
         self.raw.advance_apply_to(last);
     }
 
