@@ -18,7 +18,7 @@ use super::retention::Retention;
 use super::status::{FailedAttempt, Metrics, Record, Status, Success};
 use super::target::{Listing, Target};
 
-/// How often a member looks at the clock, the leadership and the record.
+/// How often a member looks at the clock and the record.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// How often a member checks that its backups leave room for the log.
@@ -124,25 +124,16 @@ impl Scheduler {
     }
 
     async fn run_while_leader(&self) {
-        loop {
-            let term = self.service.leadership().term;
+        let lead = async |term| loop {
             // After the read barrier, this member has the last record of the previous leader.
             if self.confirm(term).await.is_ok()
                 && let Some(record) = self.read_record().await
             {
-                let deposed = async {
-                    while self.leads(term) {
-                        sleep(POLL_INTERVAL).await;
-                    }
-                };
-                tokio::select! {
-                    biased;
-                    () = deposed => {}
-                    () = self.lead(term, record) => {}
-                }
+                self.lead(term, record).await;
             }
             sleep(POLL_INTERVAL).await;
-        }
+        };
+        self.service.while_leading(lead).await;
     }
 
     fn leads(&self, term: u64) -> bool {

@@ -1,17 +1,16 @@
 //! Manages the members: processes, directories, ports and disks. It changes the cluster with the
 //! same requests as an operator. An exit that the test did not cause is an error.
 
-use std::fs::{self, File};
+use std::fs;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::Signal;
 use serde_json::Value;
 
 use crate::disk::Disk;
-use crate::harness::{Response, command, free_port, raftkv};
+use crate::harness::{Node, Response, free_port};
 use crate::network::Network;
 use crate::random::Random;
 use crate::run::{Endpoint, Run, poll, send_request, status};
@@ -24,7 +23,6 @@ pub const TIMEOUT: Duration = Duration::from_secs(90);
 const FLAGS: &[&str] = &[
     "--tick=50ms",
     "--request-timeout=2s",
-    "--wal-segment-bytes=16MiB",
     "--snapshot-count=500",
     "--snapshot-log-bytes=1MiB",
     // The default follows the quota. A small one would compact changes that the watcher needs.
@@ -40,8 +38,7 @@ pub struct Member {
     url: String,
     flags: Vec<String>,
     home: PathBuf,
-    log: PathBuf,
-    process: Option<Child>,
+    node: Node,
 }
 
 impl Member {
@@ -50,15 +47,15 @@ impl Member {
     }
 
     pub fn data_dir(&self) -> PathBuf {
-        self.home.join("data")
+        self.node.dir.clone()
     }
 
     pub fn is_running(&self) -> bool {
-        self.process.is_some()
+        self.node.is_started()
     }
 
     pub fn log(&self) -> String {
-        fs::read_to_string(&self.log).unwrap_or_default()
+        self.node.log()
     }
 
     fn last_line(&self) -> String {
@@ -70,38 +67,26 @@ impl Member {
         self.home.with_extension("fail")
     }
 
-    fn start(&mut self, tools: &Tools) -> anyhow::Result<()> {
-        assert!(self.process.is_none(), "member {} is already running", self.id);
-        let mut command = tools.server.as_deref().map_or_else(|| raftkv(&[]), command);
-        command.args(&self.flags).arg("--data-dir").arg(self.data_dir());
-        if let Some(library) = &tools.fail_once {
-            command.env("LD_PRELOAD", library).env("CHAOS_FAIL", self.trigger());
+    fn start(&mut self, tools: &Tools) {
+        self.node.set_flags(&Vec::from_iter(self.flags.iter().map(String::as_str)));
+        if let Some(server) = &tools.server {
+            self.node.program.clone_from(server);
         }
-        let log = File::options().create(true).append(true).open(&self.log)?;
-        self.process = Some(command.stdout(Stdio::null()).stderr(log).spawn().context("start a member")?);
-        Ok(())
+        if let Some(library) = &tools.fail_once {
+            let (library, trigger) = (library.display(), self.trigger());
+            self.node.launcher =
+                vec!["env".into(), format!("LD_PRELOAD={library}"), format!("CHAOS_FAIL={}", trigger.display())];
+        }
+        self.node.start();
     }
 
     /// Deletes a removed member's files, except its log.
     fn discard(mut self, logs: &mut Vec<PathBuf>) -> anyhow::Result<()> {
-        logs.push(self.log.clone());
+        logs.push(self.node.log.clone());
         if self.disk.take().is_some() {
             fs::remove_file(self.home.with_extension("img"))?;
         }
         Ok(fs::remove_dir_all(&self.home)?)
-    }
-
-    fn signal(&self, signal: Signal) -> anyhow::Result<()> {
-        let process = self.process.as_ref().expect("the member is running");
-        Ok(kill_process(Pid::from_child(process), signal)?)
-    }
-}
-
-impl Drop for Member {
-    fn drop(&mut self) {
-        if let Some(mut process) = self.process.take() {
-            process.kill().and_then(|()| process.wait()).ok();
-        }
     }
 }
 
@@ -156,13 +141,12 @@ impl<'a> Cluster<'a> {
     }
 
     fn new_member(&self, id: u64, port: u16, first_start: &FirstStart) -> anyhow::Result<Member> {
-        let (client_port, redis_port, listen) = (free_port(), free_port(), free_port());
+        let (redis_port, listen) = (free_port(), free_port());
         let listen = self.network.add_proxy(id, port, listen)?;
         let home = self.home.join(format!("member-{id}"));
         let disk = if self.has_disks { Some(Disk::new(home.with_extension("img"), &home)?) } else { None };
         fs::create_dir_all(&home)?;
         let mut flags: Vec<String> = FLAGS.iter().map(ToString::to_string).collect();
-        flags.push(format!("--listen=127.0.0.1:{client_port}"));
         flags.push(format!("--listen-redis=127.0.0.1:{redis_port}"));
         flags.push(format!("--listen-peer={listen}"));
         let url = self.urls[id as usize - 1].clone();
@@ -173,8 +157,9 @@ impl<'a> Cluster<'a> {
                 vec![join_flag(*port), format!("--advertise-peer={url}")]
             }
         });
-        let log = home.with_extension("log");
-        Ok(Member { id, port: client_port, redis_port, disk, url, flags, home, log, process: None })
+        let mut node = Node::at(id, "", &home.join("data"), &[]);
+        node.log = home.with_extension("log");
+        Ok(Member { id, port: node.port, redis_port, disk, url, flags, home, node })
     }
 
     /// Returns the directory of this run.
@@ -187,7 +172,8 @@ impl<'a> Cluster<'a> {
     }
 
     pub fn start(&mut self, at: usize) -> anyhow::Result<()> {
-        self.members[at].start(&self.tools)
+        self.members[at].start(&self.tools);
+        Ok(())
     }
 
     /// Kills a member with SIGKILL.
@@ -200,8 +186,8 @@ impl<'a> Cluster<'a> {
 
     /// Like `kill`, but the member may already be exiting.
     pub fn kill_in_any_state(&mut self, at: usize) -> anyhow::Result<()> {
-        let mut process = self.members[at].process.take().expect("the member is running");
-        Ok(process.kill().and_then(|()| process.wait()).map(drop)?)
+        self.members[at].node.kill();
+        Ok(())
     }
 
     /// Restarts a member with this quota, or with the default one.
@@ -214,11 +200,13 @@ impl<'a> Cluster<'a> {
     }
 
     pub fn pause(&mut self, at: usize) -> anyhow::Result<()> {
-        self.members[at].signal(Signal::STOP)
+        self.members[at].node.signal(Signal::STOP);
+        Ok(())
     }
 
     pub fn resume(&mut self, at: usize) -> anyhow::Result<()> {
-        self.members[at].signal(Signal::CONT)
+        self.members[at].node.signal(Signal::CONT);
+        Ok(())
     }
 
     /// Restarts a stopped member with an empty directory, and waits until it has replaced itself.
@@ -255,10 +243,7 @@ impl<'a> Cluster<'a> {
     /// Returns an error if a member has exited unexpectedly.
     pub fn check(&mut self) -> anyhow::Result<()> {
         for member in &mut self.members {
-            if let Some(process) = &mut member.process
-                && let Some(status) = process.try_wait()?
-            {
-                member.process = None;
+            if let Some(status) = member.node.take_exit() {
                 bail!("member {} exited unexpectedly with {status}: {}", member.id, member.last_line());
             }
         }
@@ -268,10 +253,8 @@ impl<'a> Cluster<'a> {
     /// Waits until a member exits. Returns its exit code and the last line of its log.
     pub fn wait_exit(&mut self, at: usize, why: &str) -> anyhow::Result<(Option<i32>, String)> {
         let member = &mut self.members[at];
-        let process = member.process.as_mut().expect("the member is running");
         let what = format!("member {} exits because {why}", member.id);
-        let status = poll(&what, TIMEOUT, || process.try_wait().transpose())??;
-        member.process = None;
+        let status = poll(&what, TIMEOUT, || member.node.take_exit())?;
         Ok((status.code(), member.last_line()))
     }
 
@@ -280,17 +263,12 @@ impl<'a> Cluster<'a> {
     pub fn try_start(&mut self, at: usize) -> anyhow::Result<Option<(Option<i32>, String)>> {
         self.start(at)?;
         let member = &mut self.members[at];
-        let (port, process) = (member.port, member.process.as_mut().expect("just started"));
         let what = format!("member {} is ready or exits", member.id);
-        let exited = poll(&what, TIMEOUT, || match process.try_wait() {
-            Ok(None) => is_ready(port).then_some(Ok(None)),
-            Ok(Some(status)) => Some(Ok(Some(status))),
-            Err(error) => Some(Err(error)),
-        })??;
-        Ok(exited.map(|status| {
-            member.process = None;
-            (status.code(), member.last_line())
-        }))
+        let exited = poll(&what, TIMEOUT, || match member.node.take_exit() {
+            None => is_ready(member.port).then_some(None),
+            status => Some(status),
+        })?;
+        Ok(exited.map(|status| (status.code(), member.last_line())))
     }
 
     /// Waits until every running member is ready.
@@ -421,7 +399,7 @@ impl<'a> Cluster<'a> {
     /// Stops all members with SIGTERM. Each must exit with 0.
     pub fn stop(&mut self) -> anyhow::Result<()> {
         for at in 0..self.members.len() {
-            self.members[at].signal(Signal::TERM)?;
+            self.members[at].node.signal(Signal::TERM);
             let (code, last) = self.wait_exit(at, "it got TERM")?;
             ensure!(code == Some(0), "member {} stopped with {code:?}: {last}", self.members[at].id);
         }
@@ -440,7 +418,7 @@ impl<'a> Cluster<'a> {
 
     /// Returns the log files of all current and removed members.
     pub fn logs(&self) -> Vec<PathBuf> {
-        let present = self.members.iter().map(|member| member.log.clone());
+        let present = self.members.iter().map(|member| member.node.log.clone());
         present.chain(self.removed_logs.iter().cloned()).collect()
     }
 }

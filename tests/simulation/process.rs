@@ -14,12 +14,13 @@ use std::time::Duration;
 use raftkv_kv::Service;
 use raftkv_kv::command::Command;
 use raftkv_kv::store::{CommandResult, State as Store};
-use raftkv_log::channel::{self, Commit, CommitReceiver, CommitSender, Leadership};
+use raftkv_log::channel::{self, Commit, CommitReceiver, CommitSender};
 use raftkv_log::cluster::{self, Member, Profile};
 use raftkv_log::metrics::Metrics;
-use raftkv_log::node::{self, Node, NodeIo, Replay, Rules};
+use raftkv_log::node::{self, Replay};
+use raftkv_log::replica::View;
 use raftkv_log::replica::data_dir::{DataDir, Opened};
-use raftkv_log::replica::{Handle, View};
+use raftkv_log::replica::wiring::{Wired, wire};
 use raftkv_log::state_machine::StateMachine;
 use raftkv_log::transport::Event;
 use raftkv_log::wal;
@@ -39,9 +40,6 @@ use crate::world::{Millis, Shared, World, lock};
 /// Delay before the log retries preparing a spare segment.
 const SPARE_RETRY: Duration = Duration::from_secs(1);
 pub const VALUE_BYTES_MAX: usize = 4096;
-/// Small, like the simulated segments.
-pub const LOG_RESERVE_BYTES: u64 = 1 << 10;
-pub const MESSAGE_BYTES_MAX: u64 = 1 << 10;
 
 /// The newest command format of the older simulated version, which only supports plain writes.
 pub const OLD_FORMAT: u32 = Store::FORMAT;
@@ -183,8 +181,6 @@ impl World {
         }
         let command_format = self.hosts[&id].command_format();
         let profile = Profile { name: format!("host-{id}"), command_format, ..Profile::default() };
-        let process = opened.process(profile);
-        let Opened { identity, wal, snapshots, replay, applier, .. } = opened;
         let generation = self.hosts[&id].generation + 1;
         let seed = if self.scripted { id << 32 | generation } else { self.rng.u64(..) };
         let failed = self.oracle.failed.clone();
@@ -193,54 +189,44 @@ impl World {
         host.generation = generation;
         host.corrupt = false;
         host.metrics = Arc::default();
-        let (proposals_in, proposals) = mpsc::channel(settings.proposals_max);
-        let (peer_events_in, peer_events) = mpsc::channel(settings.peer_events_max);
-        let (wal_events_in, wal_events) = mpsc::unbounded_channel();
-        let (commits, unchecked_commits) = channel::commits();
-        let (checked_commits, store_commits) = channel::commits();
-        let (leadership_in, leadership) = watch::channel(Leadership::default());
         let disk = host.disk.clone();
         let turns = Mutex::new((Instant::now(), 0));
         let gate = Arc::new(Gate { failed, turns, frozen: AtomicBool::new(false), thaw: Notify::new(), disk });
         let stop = CancellationToken::new();
+        let mut options = settings.wire_options(&opened, profile, seed, data_dir);
+        (options.node.tick, options.rules.format) = (host.tick, format);
+        let (process, snapshots, applied) =
+            (options.node.process.clone(), opened.snapshots.clone(), opened.replay.applied());
+        let (now, world) = (self.now(), self.shared());
         let (completed_in, completed) = mpsc::unbounded_channel();
-        let (writer, log_thread) = ManualWriter::new(wal, move |event| drop(completed_in.send(event)));
-        let view = applier.view();
-        let node_settings = node::Settings {
-            id,
-            bootstrap_hash: identity.bootstrap_hash,
-            process: process.clone(),
-            tick: host.tick,
-            election_ticks: settings.election_ticks,
-            seed,
-            request_timeout: settings.request_timeout,
-            reserve_bytes: LOG_RESERVE_BYTES,
-            message_bytes_max: MESSAGE_BYTES_MAX,
+        let (mut log_thread, mut wal_events, mut peer_events) = (None, None, None);
+        let wired = wire(
+            opened,
+            options,
+            |wal, events| {
+                // `write_log` delays the events by the time of a sync.
+                wal_events = Some(events);
+                ManualWriter::start_into(&mut log_thread)(wal, completed_in)
+            },
+            |_, events| {
+                peer_events = Some(events);
+                Box::new(SimulatedPeers { world: world.clone(), id, generation })
+            },
+        );
+        let (Ok(wired), Some(log_thread), Some(wal_events), Some(peer_events)) =
+            (wired, log_thread, wal_events, peer_events)
+        else {
+            unreachable!("the models start without errors")
         };
-        let now = self.now();
-        let world = self.shared();
-        let io = NodeIo {
-            proposals,
-            commits,
-            rules: Rules { format, space: Store::space },
-            leadership: leadership_in,
-            wal: writer,
-            wal_events,
-            peers: Box::new(SimulatedPeers { world: self.shared(), id, generation }),
-            peer_events,
-            snapshots: snapshots.clone(),
-            metrics: data_dir.metrics.clone(),
-        };
-        let applied = replay.applied();
-        let service =
-            Service::new(id, Handle::new(proposals_in, leadership, view.clone(), Vec::new()), VALUE_BYTES_MAX);
-        let node = Node::new(node_settings, replay, io).run(stop.clone());
+        let Wired { handle, node, commits: unchecked_commits, applier } = wired;
+        let (checked_commits, store_commits) = channel::commits();
+        let (view, service, node) = (applier.view(), Service::new(id, handle, VALUE_BYTES_MAX), node.run(stop.clone()));
         self.host(id).process = Some(Process {
             generation,
             process,
             service: service.clone(),
             snapshots,
-            peer_events: peer_events_in,
+            peer_events,
             peer_table: PeerTable::default(),
             stop,
             stopping: false,
@@ -265,7 +251,7 @@ impl World {
         self.spawn(id, ended);
         self.spawn(id, async move { service.run().await });
         self.spawn(id, check_commits(self.shared(), id, generation, unchecked_commits, checked_commits, view));
-        self.spawn(id, write_log(self.shared(), id, log_thread, completed, wal_events_in));
+        self.spawn(id, write_log(self.shared(), id, log_thread, completed, wal_events));
         self.spawn(id, async move {
             if let Err(stopped) = applier.run(store_commits).await {
                 let mut world = lock(&store_world);

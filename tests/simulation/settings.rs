@@ -3,9 +3,16 @@
 use std::time::Duration;
 
 use fastrand::Rng;
+use raftkv_kv::store::State as Store;
 use raftkv_log::node::Policy;
+use raftkv_log::replica::data_dir::{DataDir, Opened};
+use raftkv_log::replica::wiring::WireOptions;
+use raftkv_log::{Profile, node};
 
 use crate::faults::pick;
+
+pub const LOG_RESERVE_BYTES: u64 = 1 << 10;
+pub const MESSAGE_BYTES_MAX: u64 = 1 << 10;
 
 /// The values are small, so that rare situations occur often.
 #[derive(Debug, Clone)]
@@ -40,6 +47,17 @@ impl Default for Settings {
 }
 
 impl Settings {
+    /// Returns the options with which a process is wired.
+    pub fn wire_options(&self, opened: &Opened<Store>, profile: Profile, seed: u64, data_dir: &DataDir) -> WireOptions {
+        let Settings { election_ticks, request_timeout, proposals_max, peer_events_max, .. } = *self;
+        let defaults = WireOptions::new(opened, profile, seed, data_dir.metrics.clone());
+        // The sizes are small, like the simulated segments.
+        let (reserve_bytes, message_bytes_max) = (LOG_RESERVE_BYTES, MESSAGE_BYTES_MAX);
+        let node =
+            node::Settings { election_ticks, request_timeout, reserve_bytes, message_bytes_max, ..defaults.node };
+        WireOptions { node, proposals_max, peer_events_max, ..defaults }
+    }
+
     pub fn random(rng: &mut Rng) -> Self {
         Settings {
             segment_bytes: pick(rng, &[12 << 10, 16 << 10, 64 << 10]) + rng.u64(0..8),

@@ -245,12 +245,14 @@ pub struct Node {
     pub dir: PathBuf,
     /// A command that executes the server, such as `nsenter` with its arguments.
     pub launcher: Vec<String>,
+    /// The server binary.
+    pub program: String,
     /// `--secret-file`. With it, [`Node::status`] and [`Node::wait_ready`] use TLS and act as root.
     pub secret: Option<PathBuf>,
     /// `--cluster`. If it is empty, the member gets neither this flag nor `--id`.
     cluster: String,
     extra: Vec<String>,
-    log: PathBuf,
+    pub log: PathBuf,
     process: Option<Child>,
 }
 
@@ -265,6 +267,7 @@ impl Node {
             peer_port: 0,
             dir: dir.to_owned(),
             launcher: Vec::new(),
+            program: env!("CARGO_BIN_EXE_raftkv").to_owned(),
             secret: None,
             cluster: cluster.to_owned(),
             extra: flags.iter().map(ToString::to_string).collect(),
@@ -278,7 +281,7 @@ impl Node {
         let log = File::options().create(true).append(true).open(&self.log).unwrap();
         let id = self.id.to_string();
         let membership = if self.cluster.is_empty() { vec![] } else { vec!["--id", &id, "--cluster", &self.cluster] };
-        let mut words = self.launcher.iter().map(String::as_str).chain([env!("CARGO_BIN_EXE_raftkv")]);
+        let mut words = self.launcher.iter().chain([&self.program]).map(String::as_str);
         let child = command(words.next().expect("a program"))
             .args(words.chain(membership))
             .args(["--port", &self.port.to_string(), "--wal-segment-bytes", "16MiB", "--data-dir"])
@@ -362,6 +365,18 @@ impl Node {
         threads.flatten().filter_map(of_thread).sum()
     }
 
+    /// Returns whether the member was started, and its exit has not been noticed yet.
+    pub fn is_started(&self) -> bool {
+        self.process.is_some()
+    }
+
+    /// Returns the exit status if the process has exited. The member can then be started again.
+    pub fn take_exit(&mut self) -> Option<ExitStatus> {
+        let status = self.process.as_mut()?.try_wait().unwrap()?;
+        self.process = None;
+        Some(status)
+    }
+
     pub fn is_running(&mut self) -> bool {
         self.process.as_mut().is_some_and(|child| child.try_wait().unwrap().is_none())
     }
@@ -432,8 +447,13 @@ impl Node {
     /// namespace.
     pub fn mount_tmpfs(&mut self, unshare: Command, dir: &Path, size: &str) {
         fs::create_dir_all(dir).unwrap();
-        let script = format!("mount -t tmpfs -o size={size} tmpfs {} && exec \"$@\"", dir.display());
-        let words = [unshare.get_program()].into_iter().chain(unshare.get_args()).map(|word| word.to_str().unwrap());
+        self.prepare_with(unshare, &format!("mount -t tmpfs -o size={size} tmpfs {}", dir.display()));
+    }
+
+    /// Runs each process of this member under `wrapper`, after the shell command `setup`.
+    pub fn prepare_with(&mut self, wrapper: Command, setup: &str) {
+        let script = format!("{setup} && exec \"$@\"");
+        let words = [wrapper.get_program()].into_iter().chain(wrapper.get_args()).map(|word| word.to_str().unwrap());
         self.launcher = words.chain(["sh", "-c", &script, "sh"]).map(str::to_owned).collect();
     }
 

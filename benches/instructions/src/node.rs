@@ -5,7 +5,6 @@
 use std::future::{Future, pending, ready};
 use std::pin::Pin;
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
 use raft::eraftpb::Message;
@@ -14,9 +13,9 @@ use raftkv_kv::store::State;
 use raftkv_kv::testing::caller;
 use raftkv_log::channel::{self, Leadership, RequestId};
 use raftkv_log::cluster::{ClusterId, Member, PeerUrl, Profile, bootstrap_hash};
-use raftkv_log::node::{self, Node, NodeIo, Policy, Rules};
-use raftkv_log::replica::Handle;
+use raftkv_log::node::Policy;
 use raftkv_log::replica::data_dir::{DataDir, Opened};
+use raftkv_log::replica::wiring::{WireOptions, Wired, wire};
 use raftkv_log::state_machine::StateMachine;
 use raftkv_log::status::PeerStatus;
 use raftkv_log::transport::{ForwardFuture, OutgoingSnapshot, Peers};
@@ -113,44 +112,14 @@ fn start_tasks() -> (Service, watch::Receiver<Leadership>) {
     let opened: Opened<State> = data_dir
         .create(bootstrap_hash(&initial_members), ID, None, &initial_members, 1)
         .expect("the disk has no faults");
-    let process = opened.process(Profile { command_format: State::FORMAT, ..Profile::default() });
-    let Opened { identity, wal, snapshots, replay, applier, .. } = opened;
-    let (proposals_in, proposals) = mpsc::channel(8192);
-    let (peer_events_in, peer_events) = mpsc::channel(1);
-    let (wal_events_in, wal_events) = mpsc::unbounded_channel();
-    let (commits, commits_out) = channel::commits();
-    let (leadership_in, leadership) = watch::channel(Leadership::default());
-    // Sending fails after the node has ended. The events are not needed then.
-    let (wal, writer) = ManualWriter::new(wal, move |event| drop(wal_events_in.send(event)));
-    let service =
-        Service::new(1, Handle::new(proposals_in, leadership.clone(), applier.view(), Vec::new()), VALUE.len());
-    let settings = node::Settings {
-        id: ID,
-        bootstrap_hash: identity.bootstrap_hash,
-        process,
-        tick: Duration::from_millis(100),
-        election_ticks: 10,
-        seed: 1,
-        request_timeout: Duration::from_secs(5),
-        reserve_bytes: 1 << 20,
-        message_bytes_max: 1 << 20,
-    };
-    let io = NodeIo {
-        proposals,
-        commits,
-        rules: Rules { format: State::format, space: State::space },
-        leadership: leadership_in,
-        wal,
-        wal_events,
-        peers: Box::new(NoPeers { _events: peer_events_in }),
-        peer_events,
-        snapshots,
-        metrics: data_dir.metrics.clone(),
-    };
-    tokio::spawn(Node::new(settings, replay, io).run(CancellationToken::new()));
-    tokio::spawn(write_log(writer));
-    tokio::spawn(applier.run(commits_out));
-    (service, leadership)
+    let profile = Profile { command_format: State::FORMAT, ..Profile::default() };
+    let (options, mut log) = (WireOptions::new(&opened, profile, 1, data_dir.metrics.clone()), None);
+    let wired = wire(opened, options, ManualWriter::start_into(&mut log), |_, _events| Box::new(NoPeers { _events }));
+    let Wired { handle, node, commits, applier } = wired.expect("no thread is started");
+    tokio::spawn(node.run(CancellationToken::new()));
+    tokio::spawn(write_log(log.expect("the log was started")));
+    tokio::spawn(applier.run(commits));
+    (Service::new(ID, handle.clone(), VALUE.len()), handle.watch_leadership())
 }
 
 /// Does the work of the log's threads.

@@ -1,40 +1,55 @@
-//! Replicates named counters with `raftkv-log`: three members in one process.
+//! Replicates named counters with `raftkv-log`. Three members run in one process, with TLS, and
+//! survive a failover and a restart.
 //!
 //!     cargo run --example counters [PORT PORT PORT]
 
-use std::collections::BTreeMap;
 use std::io::Read;
+use std::path::Path;
 use std::sync::Arc;
 
-use bytes::Bytes;
-use raftkv_log::{Error, LogPosition, Member, Options, PeerUrl, Replica, Startup, StateMachine, WriteSnapshot};
+use raftkv_log::{Error, LogPosition, StateMachine, WriteSnapshot};
+use raftkv_log::{Failure, Handle, Member, Options, PeerUrl, Rejection, Replica, Startup};
+use raftkv_log::{SecretSource, Tls, TlsSources};
+use rpds::RedBlackTreeMapSync;
 use serde::{Deserialize, Serialize};
 
-/// The state that every member holds.
-#[derive(Clone, Serialize, Deserialize)]
+/// The state that every member holds. A clone of a persistent map takes constant time, so a snapshot
+/// does not delay writes.
+#[derive(Clone, Default, Serialize, Deserialize)]
 struct Counters {
-    totals: BTreeMap<String, i64>,
+    totals: RedBlackTreeMapSync<String, i64>,
+    /// The sequence number of each client's last command.
+    sequences: RedBlackTreeMapSync<String, u64>,
+}
+
+/// Adds to a counter. A client numbers its commands, so that a retry has no second effect (Raft
+/// dissertation, 6.3).
+#[derive(Serialize, Deserialize)]
+struct Add {
+    client: String,
+    sequence: u64,
+    counter: String,
+    amount: i64,
 }
 
 impl StateMachine for Counters {
-    /// The name of a counter and the amount to add, encoded as in `visits 5`.
-    type Command<'a> = (&'a str, i64);
-    /// The counter's new total.
-    type Output = i64;
+    type Command<'a> = Add;
+    type Output = ();
 
     fn initial(_index: u64) -> Self {
-        Counters { totals: BTreeMap::new() }
+        Counters::default()
     }
 
-    fn decode(bytes: &[u8]) -> Result<(&str, i64), Error> {
-        let (name, amount) = str::from_utf8(bytes)?.split_once(' ').ok_or("expected NAME AMOUNT")?;
-        Ok((name, amount.parse()?))
+    fn decode(bytes: &[u8]) -> Result<Add, Error> {
+        Ok(serde_json::from_slice(bytes)?)
     }
 
-    fn apply(&mut self, _position: LogPosition, (name, amount): (&str, i64)) -> i64 {
-        let total = self.totals.entry(name.to_owned()).or_default();
-        *total = total.wrapping_add(amount);
-        *total
+    fn apply(&mut self, _position: LogPosition, add: Add) {
+        if self.sequences.get(&add.client).is_none_or(|last| add.sequence > *last) {
+            let total = self.totals.get(&add.counter).unwrap_or(&0).wrapping_add(add.amount);
+            self.totals.insert_mut(add.counter, total);
+            self.sequences.insert_mut(add.client, add.sequence);
+        }
     }
 
     fn snapshot(&self) -> WriteSnapshot {
@@ -47,52 +62,84 @@ impl StateMachine for Counters {
     }
 }
 
+/// Starts the member at `position` in the list, or restarts it from its directory.
+async fn start(members: &[Member], position: usize, root: &Path) -> Result<Replica<Counters>, Error> {
+    // Without `Startup::id`, only all members together can bootstrap a cluster, so lost disks never
+    // lead to a second one. On its own machine, a member finds its entry without `advertise`.
+    let advertise = Some(members[position].urls.clone());
+    let startup = Startup { members: members.to_vec(), advertise, ..Startup::default() };
+    // Members that share a secret authenticate each other and encrypt their traffic.
+    let tls = Tls::load(TlsSources { secret: Some(SecretSource::File(root.join("secret"))), ..TlsSources::default() })?;
+    let options = Options { tls, ..Options::new(startup, root.join(position.to_string())) };
+    // A real service would export these Prometheus metrics.
+    let metrics = Arc::default();
+    Ok(Replica::start(options, metrics).await?)
+}
+
+/// Counts 100 visits of a client.
+async fn visit(log: Handle<Counters>, client: &str) -> Result<(), Error> {
+    for sequence in 1..=100 {
+        let command =
+            serde_json::to_vec(&Add { client: client.into(), sequence, counter: "visits".into(), amount: 1 })?;
+        loop {
+            match log.write(command.clone().into()).await {
+                Ok(_) => break,
+                // After `Unknown`, only the sequence number makes the retry safe.
+                Err(Failure::Rejected(Rejection::NoLeader | Rejection::Busy) | Failure::Unknown) => {}
+                Err(failure) => return Err(failure.into()),
+            }
+        }
+    }
+    Ok(())
+}
+
+async fn stop(replica: &mut Replica<Counters>) -> Result<(), Error> {
+    replica.stop();
+    Ok(replica.ended().await?)
+}
+
 #[tokio::main]
 async fn main() -> Result<(), Error> {
     let root = tempfile::tempdir()?;
-    // Each member has an ID and a URL at which the others reach it.
-    let mut ports = std::env::args().skip(1);
-    let mut members = Vec::new();
+    let root = root.path();
+    // A secret is 32 random bytes in hexadecimal, as from `openssl rand -hex 32`.
+    let mut secret = [0; 32];
+    getrandom::fill(&mut secret).map_err(|error| error.to_string())?;
+    std::fs::write(root.join("secret"), secret.map(|byte| format!("{byte:02x}")).concat())?;
+
+    let (mut ports, mut members) = (std::env::args().skip(1), Vec::new());
     for id in 1..=3 {
         let port = match ports.next() {
             Some(port) => port.parse()?,
             None => std::net::TcpListener::bind("127.0.0.1:0")?.local_addr()?.port(),
         };
-        members.push(Member { id, urls: vec![PeerUrl::parse(&format!("http://127.0.0.1:{port}"))?] });
+        members.push(Member { id, urls: vec![PeerUrl::parse(&format!("https://127.0.0.1:{port}"))?] });
     }
     // The members start concurrently, because an empty one waits until it has found the others.
-    let start = |id| {
-        let options = Options::new(Startup::cluster(id, members.clone()), root.path().join(id.to_string()));
-        Replica::<Counters>::start(options, Arc::default())
-    };
-    let mut replicas: [_; 3] = tokio::try_join!(start(1), start(2), start(3))?.into();
-
-    // Wait for the first election.
-    let mut leadership = replicas[0].handle().watch_leadership();
-    let leader = leadership.wait_for(|now| now.leader != 0).await?.leader;
-    println!("member {leader} leads");
+    let start = |position| start(&members, position, root);
+    let mut replicas: [_; 3] = tokio::try_join!(start(0), start(1), start(2))?.into();
 
     // Any member accepts writes. Concurrent commands share log entries and fsyncs.
-    let writes = (0..300).map(|n| {
-        let log = replicas[n % 3].handle();
-        tokio::spawn(async move { log.write(Bytes::from_static(b"visits 2")).await })
-    });
-    for write in writes.collect::<Vec<_>>() {
-        write.await??;
-    }
+    tokio::try_join!(visit(replicas[0].handle(), "ann"), visit(replicas[1].handle(), "bob"))?;
 
-    // A read at any member sees all of them.
+    let leader = replicas[0].handle().watch_leadership().wait_for(|now| now.leader != 0).await?.leader;
+    let stopped = leader as usize - 1;
+    stop(&mut replicas[stopped]).await?;
+    println!("the leader has stopped");
+    visit(replicas[(stopped + 1) % 3].handle(), "eve").await?;
+
+    // The restarted member catches up, and a read at any member sees every write.
+    replicas[stopped] = start(stopped).await?;
     for replica in &replicas {
         println!("visits: {}", replica.handle().read(|counters| counters.totals["visits"]).await?);
     }
 
     // The leader rejects a command that it cannot decode, so it never enters the log.
-    let rejected = replicas[0].handle().write(Bytes::from_static(b"visits many")).await;
+    let rejected = replicas[0].handle().write("invalid".into()).await;
     println!("{}", rejected.err().ok_or("an invalid command was applied")?);
 
     for replica in &mut replicas {
-        replica.stop();
-        replica.ended().await?;
+        stop(replica).await?;
     }
     Ok(())
 }

@@ -183,6 +183,8 @@ pub enum Rejection {
     NotUnderstood { member: u64 },
     #[error("the node is stopping")]
     Stopping,
+    #[error("the command is larger than {COMMAND_BYTES_MAX} bytes")]
+    TooLarge,
 }
 
 /// Writes the service's state at one index, in the service's own format.

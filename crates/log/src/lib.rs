@@ -53,7 +53,8 @@
 //! # let port = std::net::TcpListener::bind("127.0.0.1:0")?.local_addr()?.port();
 //! # let url = format!("http://127.0.0.1:{port}");
 //! let member = Member { id: 1, urls: vec![PeerUrl::parse(&url)?] };
-//! let options = Options::new(Startup::cluster(1, vec![member]), dir.path().join("data"));
+//! let startup = Startup { members: vec![member], ..Startup::default() };
+//! let options = Options::new(startup, dir.path().join("data"));
 //! let mut replica = Replica::<Total>::start(options, Arc::default()).await?;
 //! let log = replica.handle();
 //! log.write(5u64.to_le_bytes().to_vec().into()).await?;
@@ -64,7 +65,7 @@
 //! # }
 //! ```
 //!
-//! `examples/counters.rs` runs three members.
+//! `examples/counters.rs` runs three members with TLS, through a failover and a restart.
 //!
 //! A [`Handle`] writes, reads, changes the membership and reports the leader. A write has one of
 //! three outcomes: applied, not applied ([`Failure::Rejected`]), or unknown ([`Failure::Unknown`]).
@@ -96,8 +97,13 @@
 //! 3. The entry is committed once a majority has synced it. Every member passes it to the state
 //!    machine in log order, and the member that received the write returns the result.
 //!
-//! The feature `testing` exposes these internals to the simulation and the fuzzer. They are not
-//! part of the supported interface.
+//! `ARCHITECTURE.md` in the repository follows a write through the code.
+//!
+//! # Testing
+//!
+//! The feature `testing` adds `TestCluster`, which runs members in memory, crashes and isolates
+//! them, and compares their states. It also exposes the internal modules to raftkv's simulation.
+//! Those are not part of the supported interface.
 
 #![cfg_attr(not(any(test, feature = "testing")), warn(missing_docs, unnameable_types, clippy::missing_errors_doc))]
 #![warn(clippy::disallowed_types)]
@@ -105,38 +111,49 @@
 pub mod discovery;
 pub mod metrics;
 pub mod status;
+#[cfg(any(test, feature = "testing"))]
+#[path = "../testing/cluster.rs"]
+mod test_cluster;
 
 #[cfg(not(any(test, feature = "testing")))]
 mod channel;
 #[cfg(any(test, feature = "testing"))]
+#[doc(hidden)]
 pub mod channel;
 #[cfg(not(any(test, feature = "testing")))]
 mod cluster;
 #[cfg(any(test, feature = "testing"))]
+#[doc(hidden)]
 pub mod cluster;
 #[cfg(not(any(test, feature = "testing")))]
 mod node;
 #[cfg(any(test, feature = "testing"))]
+#[doc(hidden)]
 pub mod node;
 #[cfg(not(any(test, feature = "testing")))]
 mod replica;
 #[cfg(any(test, feature = "testing"))]
+#[doc(hidden)]
 pub mod replica;
 #[cfg(not(any(test, feature = "testing")))]
 mod state_machine;
 #[cfg(any(test, feature = "testing"))]
+#[doc(hidden)]
 pub mod state_machine;
 #[cfg(not(any(test, feature = "testing")))]
 mod transport;
 #[cfg(any(test, feature = "testing"))]
+#[doc(hidden)]
 pub mod transport;
 #[cfg(not(any(test, feature = "testing")))]
 mod wal;
 #[cfg(any(test, feature = "testing"))]
+#[doc(hidden)]
 pub mod wal;
 #[cfg(not(any(test, feature = "testing")))]
 mod window;
 #[cfg(any(test, feature = "testing"))]
+#[doc(hidden)]
 pub mod window;
 
 pub use channel::{
@@ -147,12 +164,14 @@ pub use cluster::{
     ClientUrl, ClusterId, HOST_BYTES_MAX, InvalidPeerUrl, LogPosition, Member, PeerUrl, Profile, URLS_MAX,
 };
 pub use node::{Policy as SnapshotPolicy, Stopped as NodeStopped};
-pub use raftkv_net::Tls;
+pub use raftkv_net::{KeyFiles, PeerFiles, SecretSource, Tls, TlsError, TlsSources};
 pub use replica::startup::{ListenError, listen_for_callers};
 pub use replica::{
     ApplyStopped, Backup, Handle, Options, Owner, Prepared, Replica, StartError, Startup, Stopped, offline, owner,
 };
 pub use state_machine::{Entry, Error, StateMachine, snapshot_round_trip};
+#[cfg(any(test, feature = "testing"))]
+pub use test_cluster::TestCluster;
 pub use transport::discover;
 pub use wal::disk::DiskError;
 pub use wal::mark::{Mark, Marked};

@@ -10,8 +10,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use raftkv_log::{
-    Error, Failure, LogPosition, Member, Options, PeerUrl, Replica, Startup, StateMachine, WriteSnapshot, offline,
-    snapshot_round_trip,
+    COMMAND_BYTES_MAX, Error, Failure, LogPosition, Member, Options, PeerUrl, Rejection, Replica, Startup,
+    StateMachine, WriteSnapshot, offline, snapshot_round_trip,
 };
 use tempfile::TempDir;
 use tokio::runtime::Runtime;
@@ -84,6 +84,15 @@ async fn undecodable_entry_stops_member() {
 }
 
 #[tokio::test]
+async fn large_command_is_rejected() {
+    let dir = tempfile::tempdir().unwrap();
+    let replica = start(options(&dir)).await;
+    let write = async |bytes| replica.handle().write(vec![b'x'; bytes].into()).await.map(|applied| applied.output);
+    assert_eq!(write(COMMAND_BYTES_MAX + 1).await, Err(Failure::Rejected(Rejection::TooLarge)));
+    assert_eq!(write(COMMAND_BYTES_MAX).await, Ok(COMMAND_BYTES_MAX));
+}
+
+#[tokio::test]
 async fn backup_restores_into_new_cluster() {
     let dir = tempfile::tempdir().unwrap();
     let (file, data_dir) = (dir.path().join("backup"), dir.path().join("restored"));
@@ -122,7 +131,7 @@ async fn leader_task_runs_once_per_term() {
     let dir = tempfile::tempdir().unwrap();
     let replica = start(options(&dir)).await;
     let (started, mut terms) = mpsc::unbounded_channel();
-    tokio::spawn(replica.while_leading(move |term| {
+    tokio::spawn(replica.handle().while_leading(move |term| {
         started.send(term).unwrap();
         async {}
     }));

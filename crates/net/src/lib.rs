@@ -22,7 +22,7 @@ mod socket;
 mod tls;
 mod unauthenticated;
 
-pub use raftkv_tls::{Port, explain};
+pub use raftkv_tls::{Error as TlsError, KeyFiles, PeerFiles, Port, SecretSource, Sources as TlsSources, explain};
 
 pub use self::acceptor::TLS_FIRST_BYTE;
 pub use self::authority::AuthorityFilter;

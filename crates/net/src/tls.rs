@@ -1,5 +1,6 @@
 //! The TLS of a member: its current credentials, and whether it tolerates plain connections.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -8,7 +9,7 @@ use std::time::Duration;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
-use raftkv_tls::{MemberCredentials, PeerNames, Port, Remote};
+use raftkv_tls::{Keyring, MemberCredentials, PeerNames, Port, Remote, Sources};
 use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tokio::time::timeout;
@@ -48,6 +49,20 @@ impl Default for Tls {
 }
 
 impl Tls {
+    /// Reads a secret or certificate files once, and returns the TLS for the peer port.
+    ///
+    /// Certificates that are derived from a secret never expire. Those from files must name the
+    /// host of the member's URL, and a renewal takes a restart.
+    ///
+    /// # Errors
+    ///
+    /// Fails if a file is unreadable or invalid.
+    pub fn load(sources: Sources) -> Result<Self, raftkv_tls::Error> {
+        let tls = Tls::default();
+        let credentials = Keyring::load(sources, tls.peer_names.clone())?.credentials(&BTreeSet::new())?;
+        Ok(Tls { credentials: watch::channel(Arc::new(credentials)).1, ..tls })
+    }
+
     /// Returns whether the port has TLS.
     pub fn secures(&self, port: Port) -> bool {
         self.credentials.borrow().secures(port)

@@ -142,6 +142,7 @@ fn rejection(rejection: Rejection) -> Status {
         }
         Rejection::NotUnderstood { .. } => etcd(Code::FailedPrecondition, "not capable"),
         Rejection::Stopping => stopped(),
+        Rejection::TooLarge => too_large(),
     }
 }
 

@@ -1,39 +1,20 @@
 //! Tests a node whose disk fills up. It rejects writes, serves reads, and accepts writes again once
 //! there is space.
 
-use std::fs::{self, File};
-use std::path::{Path, PathBuf};
+use std::fs;
+use std::path::Path;
 
-use crate::harness::{KillOnDrop, free_port, request, wait_for, wait_ready};
+use crate::harness::{Node, free_port, request, wait_for, wait_ready};
 use crate::requirements::require_mount_namespace;
 
-/// A node on a small tmpfs. The tmpfs lives in a mount namespace that ends with the process.
-struct SmallDisk {
-    node: KillOnDrop,
-    dir: PathBuf,
-}
-
-impl SmallDisk {
-    /// Returns `None` if the test is skipped.
-    fn start(dir: &Path, size: &str, port: u16) -> Option<Self> {
-        let script = "mount -t tmpfs -o size=\"$1\" tmpfs \"$2\" && shift 2 && exec \"$@\"";
-        let child = require_mount_namespace()?
-            .args(["sh", "-c", script, "sh", size])
-            .arg(dir)
-            .arg(env!("CARGO_BIN_EXE_raftkv"))
-            .args(["--port", &port.to_string(), "--cluster", &format!("http://127.0.0.1:{}", free_port())])
-            .args(["--wal-segment-bytes", "16MiB", "--data-dir"])
-            .arg(dir.join("data"))
-            .stderr(File::create(dir.with_extension("log")).unwrap())
-            .spawn()
-            .unwrap();
-        Some(SmallDisk { node: KillOnDrop(child), dir: dir.to_owned() })
-    }
-
-    /// Returns the directory as the node sees it.
-    fn inside(&self) -> PathBuf {
-        PathBuf::from(format!("/proc/{}/root{}", self.node.0.id(), self.dir.display()))
-    }
+/// Starts a node whose data directory is on a tmpfs of this size at `dir`. Returns `None` if the test
+/// is skipped.
+fn start_on_small_disk(dir: &Path, size: &str, port: u16) -> Option<Node> {
+    let mut node = Node::at(1, &format!("http://127.0.0.1:{}", free_port()), &dir.join("data"), &[]);
+    (node.port, node.log) = (port, dir.with_extension("log"));
+    node.mount_tmpfs(require_mount_namespace()?, dir, size);
+    node.start();
+    Some(node)
 }
 
 #[test]
@@ -42,7 +23,7 @@ fn full_disk_rejects_writes_and_serves_reads() {
     let dir = root.path().join("disk");
     fs::create_dir(&dir).unwrap();
     let port = free_port();
-    let Some(disk) = SmallDisk::start(&dir, "56m", port) else { return };
+    let Some(node) = start_on_small_disk(&dir, "56m", port) else { return };
     wait_ready(port);
     let status = || request("GET", port, "/status", b"").unwrap().json();
     // The log segment and the spare segment take 32 of 56 MiB. The filler leaves no space for a
@@ -50,7 +31,7 @@ fn full_disk_rejects_writes_and_serves_reads() {
     wait_for("the spare segment is ready", || {
         (status()["wal"]["available_bytes"].as_u64() > Some(17 << 20)).then_some(())
     });
-    let filler = disk.inside().join("filler");
+    let filler = node.path(&dir).join("filler");
     fs::write(&filler, vec![7; 16 << 20]).unwrap();
     let mut acknowledged = 0;
     let rejected = loop {
@@ -84,7 +65,7 @@ fn disk_filled_under_load_can_be_freed() {
     let dir = root.path().join("disk");
     fs::create_dir(&dir).unwrap();
     let port = free_port();
-    let Some(mut disk) = SmallDisk::start(&dir, "40m", port) else { return };
+    let Some(mut node) = start_on_small_disk(&dir, "40m", port) else { return };
     wait_ready(port);
     let log = &dir.with_extension("log");
     std::thread::scope(|scope| {
@@ -105,7 +86,7 @@ fn disk_filled_under_load_can_be_freed() {
             });
         }
     });
-    assert!(disk.node.0.try_wait().unwrap().is_none(), "the node is still running");
+    assert!(node.is_running(), "the node is still running");
     let status = || request("GET", port, "/status", b"").unwrap().json();
     assert_eq!((&status()["wal"]["full"], status()["keys"].as_u64() > Some(0)), (&true.into(), true), "{}", status());
     // The log still has space for the operator's deletion and compaction.

@@ -5,9 +5,7 @@ use std::io::{ErrorKind, Read, Write};
 use std::net::{TcpListener, TcpStream};
 use std::time::Instant;
 
-use crate::harness::{
-    Cluster, DEADLINE, KillOnDrop, Node, command, free_port, request, request_with, wait_for, wait_ready,
-};
+use crate::harness::{Cluster, DEADLINE, Node, command, free_port, request, request_with, wait_for};
 use crate::requirements::{require, require_open_files};
 
 fn connect(node: &Node) -> TcpStream {
@@ -186,17 +184,10 @@ fn idle_connections_leave_files_for_the_log() {
     if !require_open_files() {
         return;
     }
-    let root = tempfile::tempdir().unwrap();
-    let (port, url) = (free_port(), format!("http://127.0.0.1:{}", free_port()));
-    let _server = command("sh")
-        .args(["-c", "ulimit -n 700 && exec \"$@\"", "sh", env!("CARGO_BIN_EXE_raftkv")])
-        .args(["--port", &port.to_string(), "--cluster", &url, "--wal-segment-bytes", "16MiB", "--data-dir"])
-        .arg(root.path().join("data"))
-        .stderr(std::process::Stdio::null())
-        .spawn()
-        .map(KillOnDrop)
-        .unwrap();
-    wait_ready(port);
+    let mut cluster = Cluster::new(1);
+    cluster.nodes[0].prepare_with(command("env"), "ulimit -n 700");
+    cluster.start_all();
+    let port = cluster.nodes[0].port;
     let agent: ureq::Agent = ureq::Agent::config_builder().http_status_as_error(false).build().into();
     assert_eq!(request_with(&agent, "PUT", port, "/k", b"v").unwrap().status, 204);
     let idle: Vec<_> = (0..400).map(|_| TcpStream::connect(("127.0.0.1", port)).unwrap()).collect();

@@ -1,7 +1,7 @@
 //! Tests members that start with the same flags on the first day and after an accident, as they do
 //! under a supervisor. A member that cannot start safely waits, and logs why.
 
-use std::fs::{self, File};
+use std::fs;
 use std::io::{BufRead, BufReader, Write};
 use std::net::{TcpListener, TcpStream};
 use std::sync::atomic::AtomicBool;
@@ -489,25 +489,15 @@ fn check_restore_on_second_machine(mut cluster: Cluster) {
 /// member.
 #[test]
 fn own_name_on_loopback_serves_all_interfaces() {
-    let Some(mut unshare) = require_mount_namespace() else { return };
+    let Some(unshare) = require_mount_namespace() else { return };
     let root = tempfile::tempdir().unwrap();
     let hosts = root.path().join("hosts");
     fs::write(&hosts, "127.0.0.1 localhost\n127.0.1.1 node1\n").unwrap();
-    let (port, peer_port, log) = (free_port(), free_port(), root.path().join("log"));
-    let _node = unshare
-        .args(["sh", "-c", "mount --bind \"$0\" /etc/hosts && exec \"$@\""])
-        .arg(&hosts)
-        .arg(env!("CARGO_BIN_EXE_raftkv"))
-        .args(["--port", &port.to_string(), "--cluster", &format!("http://node1:{peer_port}")])
-        .args(["--wal-segment-bytes", "16MiB", "--data-dir"])
-        .arg(root.path().join("data"))
-        .stderr(File::create(&log).unwrap())
-        .spawn()
-        .map(KillOnDrop)
-        .unwrap();
-    wait_ready(port);
+    let peer_port = free_port();
+    let mut node = Node::at(1, &format!("http://node1:{peer_port}"), &root.path().join("data"), &[]);
+    node.prepare_with(unshare, &format!("mount --bind {} /etc/hosts", hosts.display()));
+    node.start();
+    node.wait_ready();
     TcpStream::connect(("127.0.0.1", peer_port)).expect("the peer port is open on all interfaces");
-    wait_for("the log explains the address", || {
-        fs::read_to_string(&log).ok().filter(|log| log.contains("node1") && log.contains("set a listen address"))
-    });
+    node.wait_logged("set a listen address", 1);
 }

@@ -11,20 +11,18 @@ use raftkv_kv::Service;
 use raftkv_kv::store::State as Store;
 use raftkv_kv::testing::caller;
 use raftkv_log::discovery::{ClusterView, DiscoveryError, Report};
-use raftkv_log::node::{self, Node, NodeIo, Rules};
+use raftkv_log::node;
 use raftkv_log::replica::data_dir::{DataDir, Opened, SET_ASIDE};
 use raftkv_log::replica::startup::address::Machine;
 use raftkv_log::replica::startup::decision::WaitsFor;
 use raftkv_log::replica::startup::environment::Environment;
 use raftkv_log::replica::startup::{self, Started};
+use raftkv_log::replica::wiring::{WireOptions, Wired, wire};
 use raftkv_log::transport::{Event, Peers, verify_joiner};
 use raftkv_log::wal::disk_memory::MemoryDisk;
 use raftkv_log::wal::identity::Identity;
 use raftkv_log::wal::writer::ManualWriter;
-use raftkv_log::{
-    Change, ChangeFailure, Handle, JoinRequest, Leadership, PeerUrl, Profile, StartError, StateMachine, channel,
-};
-use tokio::sync::{mpsc, watch};
+use raftkv_log::{Change, ChangeFailure, JoinRequest, PeerUrl, Profile, StartError, StateMachine, channel};
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 use tracing::Instrument;
@@ -33,7 +31,7 @@ use super::coverage::row_of_wait;
 use super::flags::{Mistake, Style};
 use super::transport::{Endpoint, Transport};
 use super::world::{Defect, Shared, VISITOR};
-use crate::process::{LOG_RESERVE_BYTES, MESSAGE_BYTES_MAX, VALUE_BYTES_MAX};
+use crate::process::VALUE_BYTES_MAX;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -140,60 +138,53 @@ impl Process {
         self.check_start(&opened);
         let is_old = matches!(self.world.lock().host(self.host).mistake, Some(Mistake::OldVersion));
         let (name, command_format) = (format!("kv{}", self.host), Store::FORMAT - u32::from(is_old));
-        let advertised = opened.process(Profile { name, command_format, ..Profile::default() });
-        let Opened { identity, wal, snapshots, replay, applier, .. } = opened;
-        let Identity { member: id, bootstrap_hash, replaces, .. } = identity;
+        let (settings, seed) = {
+            let mut world = self.world.lock();
+            (world.settings.clone(), world.rng.u64(..))
+        };
+        let profile = Profile { name, command_format, ..Profile::default() };
+        let options = WireOptions { own_urls, ..settings.wire_options(&opened, profile, seed, &data_dir) };
+        let Identity { member: id, bootstrap_hash, replaces, .. } = opened.identity.clone();
         let is_outside = self.world.lock().host(self.host).directory.is_outside();
-        let settings = self.world.lock().settings.clone();
-        let (proposals_in, proposals) = mpsc::channel(settings.proposals_max);
-        let (events, peer_events) = mpsc::channel(settings.peer_events_max);
-        let (wal_events_in, wal_events) = mpsc::unbounded_channel();
-        let (commits, store_commits) = channel::commits();
-        let (leadership, leadership_out) = watch::channel(Leadership::default());
-        let (wal, log_thread) = ManualWriter::new(wal, move |event| drop(wal_events_in.send(event)));
-        let handle = Handle::new(proposals_in, leadership_out, applier.view(), own_urls);
-        let service = Service::new(id, handle.clone(), VALUE_BYTES_MAX);
-        let endpoint = Arc::new(Endpoint {
-            process: self.clone(),
-            id,
-            bootstrap_hash,
-            replaces,
-            is_outside,
-            advertised: advertised.clone(),
-            handle,
-            events: events.clone(),
-            snapshots: snapshots.clone(),
-            cluster_id: Default::default(),
-            peers: Default::default(),
+        let (advertised, snapshots, cluster_id) =
+            (options.node.process.clone(), opened.snapshots.clone(), opened.replay.cluster_id());
+        let (mut log_thread, mut endpoint) = (None, None);
+        let wired = wire(opened, options, ManualWriter::start_into(&mut log_thread), |handle, events| {
+            let endpoint = endpoint.insert(Arc::new(Endpoint {
+                process: self.clone(),
+                id,
+                bootstrap_hash,
+                replaces,
+                is_outside,
+                advertised,
+                handle: handle.clone(),
+                events,
+                snapshots,
+                cluster_id: Default::default(),
+                peers: Default::default(),
+            }));
+            let peers = Box::new(Transport(endpoint.clone()));
+            cluster_id.into_iter().for_each(|cluster_id| peers.set_cluster_id(cluster_id));
+            peers.set_peers(members);
+            peers
         });
-        let peers = Box::new(Transport(endpoint.clone()));
-        replay.cluster_id().into_iter().for_each(|cluster_id| peers.set_cluster_id(cluster_id));
-        peers.set_peers(members);
+        let (Ok(Wired { handle, node, commits, applier }), Some(log_thread), Some(endpoint)) =
+            (wired, log_thread, endpoint)
+        else {
+            unreachable!("the models start without errors")
+        };
+        let service = Service::new(id, handle, VALUE_BYTES_MAX);
         self.world.lock().host(self.host).port = Some(Port::Running(endpoint.clone()));
         self.spawn(self.clone().write_log(log_thread));
-        self.spawn(monitor.run(self.clone(), events));
+        self.spawn(monitor.run(self.clone(), endpoint.events.clone()));
         if !is_outside {
             self.spawn(self.clone().send_requests(endpoint.clone(), service.clone()));
             self.spawn(self.clone().record_views(endpoint.clone()));
         }
         self.spawn(async move { service.run().await });
         // The node stops if the applier fails.
-        self.spawn(applier.run(store_commits));
-        let settings = node::Settings {
-            id,
-            bootstrap_hash,
-            process: advertised,
-            tick: Duration::from_millis(100),
-            election_ticks: settings.election_ticks,
-            seed: self.world.lock().rng.u64(..),
-            request_timeout: settings.request_timeout,
-            reserve_bytes: LOG_RESERVE_BYTES,
-            message_bytes_max: MESSAGE_BYTES_MAX,
-        };
-        let (rules, metrics) = (Rules { format: Store::format, space: Store::space }, data_dir.metrics.clone());
-        let io =
-            NodeIo { proposals, commits, rules, leadership, wal, wal_events, peers, peer_events, snapshots, metrics };
-        let outcome = Node::new(settings, replay, io).run(CancellationToken::new()).await;
+        self.spawn(applier.run(commits));
+        let outcome = node.run(CancellationToken::new()).await;
         let stopped = outcome.expect_err("no shutdown was requested");
         data_dir.mark_if_unsafe(&stopped, endpoint.cluster_id.get().copied()).await;
         stopped

@@ -257,6 +257,11 @@ impl Service {
         self.log.watch_leadership()
     }
 
+    /// Runs `task` once for each term in which this member leads. See [`Handle::while_leading`].
+    pub async fn while_leading<F: Future<Output = ()>>(&self, task: impl FnMut(u64) -> F) {
+        self.log.while_leading(task).await;
+    }
+
     /// Returns the position up to which this member has applied the log.
     pub fn position(&self) -> Header {
         self.log.read_stale(|state| self.header(state))

@@ -295,8 +295,8 @@ mod tests {
     fn later_election_gets_no_startup_campaign() {
         let (mut election, mut members, mut core) = (election(), members(false), new_core(&[1, 2, 3], &[]));
         follow(&mut core, &mut election, 2);
-        members.accepted(3, 0);
-        members.attached(3);
+        members.vote_guard.accepted(3, 0);
+        members.vote_guard.attached(3);
         let context = raft::CAMPAIGN_TRANSFER.into();
         core.step(Message { msg_type: MessageType::MsgRequestVote, from: 3, term: 3, context, ..Message::default() });
         assert_eq!(election.publish_change(&core).unwrap().leader, 0);

@@ -61,7 +61,7 @@ impl<A: Send + 'static> Node<A> {
                 }
             }
             // Only a log that is still unused makes the next start decide again.
-            Event::Preempted { by } if self.members.is_fresh() && self.members.cluster_id().is_none() => {
+            Event::Preempted { by } if self.members.vote_guard.is_fresh() && self.members.cluster_id().is_none() => {
                 return Err(Stopped::Preempted { by });
             }
             Event::Preempted { .. } => {}
@@ -74,7 +74,7 @@ impl<A: Send + 'static> Node<A> {
             }
             Event::CheckPeer { peer, process, reply } => self.check_peer(peer, process, reply),
             Event::Accepted { peer, leader } => {
-                self.members.accepted(peer, leader);
+                self.members.vote_guard.accepted(peer, leader);
                 self.write_directory_ids();
                 for request in self.members.release_votes() {
                     self.on_message(request)?;
@@ -82,13 +82,13 @@ impl<A: Send + 'static> Node<A> {
                 self.election.campaign_at_start(&mut self.core, &self.members, false);
             }
             Event::StreamOpened { peer } => {
-                self.members.attached(peer);
+                self.members.vote_guard.attached(peer);
                 // The peer's response resumes its replication without waiting for a tick.
                 self.core.send_heartbeats();
                 self.election.campaign_at_start(&mut self.core, &self.members, false);
             }
             Event::Unreachable { peer } => {
-                self.members.unreachable(peer);
+                self.members.vote_guard.unreachable(peer);
                 self.election.lost(peer);
                 self.core.report_unreachable(peer);
             }
@@ -122,10 +122,10 @@ impl<A: Send + 'static> Node<A> {
     /// Handles a peer that knows this member under a different directory ID.
     fn on_unknown_directory(&mut self, peer: u64) -> Result<(), Stopped> {
         // Both belong to the same cluster, so this directory was wiped.
-        if !self.members.is_fresh() || self.members.cluster_id().is_some() {
-            return Err(Stopped::OtherDirectory { peer, is_new: self.members.is_fresh() });
+        if !self.members.vote_guard.is_fresh() || self.members.cluster_id().is_some() {
+            return Err(Stopped::OtherDirectory { peer, is_new: self.members.vote_guard.is_fresh() });
         }
-        if self.members.rejected(peer) {
+        if self.members.vote_guard.rejected(peer) {
             let connections = self.peers.status();
             let urls = connections.iter().filter(|other| other.id == peer).flat_map(|other| &other.urls);
             let urls: Vec<String> = urls.map(ToString::to_string).collect();
@@ -157,7 +157,9 @@ impl<A: Send + 'static> Node<A> {
     fn on_message(&mut self, message: Message) -> Result<(), Stopped> {
         if self.members.may_be_of_older_cluster(message.from) {
             match message.get_msg_type() {
-                MessageType::MsgRequestVote | MessageType::MsgRequestPreVote => self.members.hold_vote(message),
+                MessageType::MsgRequestVote | MessageType::MsgRequestPreVote => {
+                    self.members.vote_guard.hold_vote(message)
+                }
                 _ => self.count_rejected("sender has not accepted this member"),
             }
             return Ok(());
@@ -173,7 +175,7 @@ impl<A: Send + 'static> Node<A> {
         }
         match message.get_msg_type() {
             MessageType::MsgRequestVote | MessageType::MsgRequestPreVote if !self.members.may_vote() => {
-                self.members.hold_vote(message);
+                self.members.vote_guard.hold_vote(message);
             }
             MessageType::MsgTimeoutNow if !self.members.may_vote() => self.count_rejected("no vote yet"),
             // As leader, this member would reject all writes. The current leader tries another one.
@@ -219,7 +221,7 @@ impl<A: Send + 'static> Node<A> {
                 Ok(())
             }
             // This directory never held the entries, so another directory acknowledged them.
-            AdmitError::DataLost { .. } if self.members.is_fresh() => {
+            AdmitError::DataLost { .. } if self.members.vote_guard.is_fresh() => {
                 Err(Stopped::OtherDirectory { peer: message.from, is_new: true })
             }
             AdmitError::DataLost { commit, last } => Err(Stopped::DataLost { leader: message.from, commit, last }),

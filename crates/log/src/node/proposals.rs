@@ -177,11 +177,7 @@ impl<A> Proposals<A> {
                         Err(Rejection::NoLeader | Rejection::Busy | Rejection::Stopping | Rejection::DiskHung) => {
                             self.pending.not_proposed(std::slice::from_ref(proposed));
                         }
-                        Err(
-                            rejection @ (Rejection::DiskFull | Rejection::Behind | Rejection::NotUnderstood { .. }),
-                        ) => {
-                            self.pending.rejected(proposed, rejection);
-                        }
+                        Err(rejection) => self.pending.rejected(proposed, rejection),
                     }
                     self.not_before = now + 1;
                 }

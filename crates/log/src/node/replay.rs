@@ -89,7 +89,7 @@ impl Replay {
 
     /// Whether the data directory has never participated in a cluster.
     pub fn is_fresh(&self) -> bool {
-        self.members.is_fresh()
+        self.members.vote_guard.is_fresh()
     }
 
     /// Whether the applied entries do not list this member yet.

@@ -1,5 +1,6 @@
 //! A handle for the clients of a member: writes, reads, membership changes.
 
+use std::future::pending;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -18,7 +19,8 @@ use crate::status::{Lags, NodeStatus, Positions};
 /// cheap.
 #[derive(Debug)]
 pub struct Handle<S: StateMachine> {
-    pub(super) proposals: mpsc::Sender<Proposal<S::Output>>,
+    pub(super) id: u64,
+    pub(crate) proposals: mpsc::Sender<Proposal<S::Output>>,
     pub(super) leadership: watch::Receiver<Leadership>,
     pub(super) view: View<S>,
     pub(super) own_urls: Arc<[PeerUrl]>,
@@ -28,6 +30,7 @@ pub struct Handle<S: StateMachine> {
 impl<S: StateMachine> Clone for Handle<S> {
     fn clone(&self) -> Self {
         Handle {
+            id: self.id,
             proposals: self.proposals.clone(),
             leadership: self.leadership.clone(),
             view: self.view.clone(),
@@ -38,7 +41,7 @@ impl<S: StateMachine> Clone for Handle<S> {
 }
 
 impl<S: StateMachine> Handle<S> {
-    /// Creates a handle from the ends of a member's channels.
+    /// Creates a handle for member 1 from the ends of its channels.
     #[cfg(any(test, feature = "testing"))]
     pub fn new(
         proposals: mpsc::Sender<Proposal<S::Output>>,
@@ -46,7 +49,7 @@ impl<S: StateMachine> Handle<S> {
         view: View<S>,
         own_urls: Vec<PeerUrl>,
     ) -> Self {
-        Handle { proposals, leadership, view, own_urls: own_urls.into(), tls: Tls::default() }
+        Handle { id: 1, proposals, leadership, view, own_urls: own_urls.into(), tls: Tls::default() }
     }
 
     /// Replicates a command, and returns its result once this member has applied it.
@@ -57,12 +60,11 @@ impl<S: StateMachine> Handle<S> {
     ///
     /// After [`Failure::Rejected`], the command is safe to retry. After [`Failure::Unknown`], it
     /// may still be applied, so retry it only if it is idempotent.
-    ///
-    /// # Panics
-    ///
-    /// Panics if the command is larger than [`COMMAND_BYTES_MAX`].
+    /// A command above [`COMMAND_BYTES_MAX`] gets [`Rejection::TooLarge`].
     pub async fn write(&self, command: Bytes) -> Result<Applied<S::Output>, Failure> {
-        assert!(command.len() <= COMMAND_BYTES_MAX, "a command of {} bytes is too large", command.len());
+        if command.len() > COMMAND_BYTES_MAX {
+            return Err(Failure::Rejected(Rejection::TooLarge));
+        }
         let (reply, response) = oneshot::channel();
         self.send(Proposal::Write { command, reply }).map_err(Failure::Rejected)?;
         // If the member stops first, the write may already be in a log.
@@ -205,6 +207,30 @@ impl<S: StateMachine> Handle<S> {
     /// Returns a receiver that sees changes of the term and the leader.
     pub fn watch_leadership(&self) -> watch::Receiver<Leadership> {
         self.leadership.clone()
+    }
+
+    /// Returns a future that runs `task` once for each term in which this member is the leader.
+    ///
+    /// The task receives the term, and is cancelled when the member learns that it has lost
+    /// leadership. It may therefore overlap with the next leader's task. To fence it, put the term
+    /// into its commands and compare it in [`StateMachine::apply`]. The future completes when the
+    /// member stops.
+    pub fn while_leading<T, F>(&self, mut task: T) -> impl Future<Output = ()> + use<S, T, F>
+    where
+        T: FnMut(u64) -> F,
+        F: Future<Output = ()>,
+    {
+        let (id, mut leadership) = (self.id, self.watch_leadership());
+        async move {
+            while let Ok(elected) = leadership.wait_for(|now| now.leader == id).await.map(|now| *now) {
+                let run = task(elected.term);
+                tokio::select! {
+                    biased;
+                    changed = leadership.wait_for(|now| *now != elected) => if changed.is_err() { return },
+                    () = async { run.await; pending().await } => {}
+                }
+            }
+        }
     }
 
     /// Returns the URLs at which other members reach this one.

@@ -11,14 +11,13 @@ mod options;
 mod seen;
 mod snapshot_files;
 pub mod startup;
+pub mod wiring;
 
-use std::future::pending;
 use std::sync::Arc;
 use std::time::{Instant, SystemTime, UNIX_EPOCH};
 
 use raftkv_net::blocking;
 use tokio::runtime;
-use tokio::sync::{mpsc, watch};
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 use tracing::info;
@@ -27,7 +26,7 @@ pub use self::apply::ApplyStopped;
 #[cfg(any(test, feature = "testing"))]
 pub use self::apply::{Applier, View};
 pub use self::backup::Backup;
-use self::data_dir::{DataDir, Opened};
+use self::data_dir::DataDir;
 pub use self::handle::Handle;
 pub use self::options::{Options, Owner, StartError, Startup, owner};
 #[cfg(any(test, feature = "testing"))]
@@ -35,28 +34,16 @@ pub use self::seen::{set_window_size, window_size};
 use self::snapshot_files::Files;
 use self::startup::Started;
 use self::startup::environment::RealEnvironment;
-use crate::channel::{self, Leadership};
+use self::wiring::{WireOptions, Wired, wire};
 use crate::cluster::{ClientUrl, PeerUrl, Profile};
 use crate::metrics::Metrics;
-use crate::node::{self, Node, NodeIo, Rules};
+use crate::node;
 use crate::state_machine::StateMachine;
 use crate::transport::{self, Transport};
 use crate::wal;
 use crate::wal::disk::RealDisk;
-use crate::wal::identity::Lock;
+use crate::wal::identity::{Identity, Lock};
 use crate::wal::writer::Writer;
-
-/// Proposals on their way to the node. Further ones are rejected as busy.
-const PROPOSALS_MAX: usize = 8192;
-
-/// Events on their way from the peers to the node. Further ones wait in TCP's buffers.
-const PEER_EVENTS_MAX: usize = 4096;
-
-/// Log space that is held back when the disk is full. It is enough for any number of elections.
-const LOG_RESERVE_BYTES: u64 = 1 << 20;
-
-/// Bytes of entries in one message to a follower.
-const MESSAGE_BYTES_MAX: u64 = 1 << 20;
 
 /// Why a running member stopped on its own.
 #[derive(Debug, thiserror::Error)]
@@ -72,7 +59,6 @@ pub enum Stopped {
 
 /// A running member. Dropping it stops it.
 pub struct Replica<S: StateMachine> {
-    id: u64,
     handle: Handle<S>,
     running: JoinHandle<Result<(), Stopped>>,
     /// What `running` has returned.
@@ -104,30 +90,6 @@ impl<S: StateMachine> Replica<S> {
     /// Returns a handle for clients of this member.
     pub fn handle(&self) -> Handle<S> {
         self.handle.clone()
-    }
-
-    /// Returns a future that runs `task` once for each term in which this member is the leader.
-    ///
-    /// The task receives the term, and is cancelled when the member learns that it has lost
-    /// leadership. It may therefore overlap with the next leader's task. To fence it, put the term
-    /// into its commands and compare it in [`StateMachine::apply`]. The future completes when the
-    /// member stops.
-    pub fn while_leading<T, F>(&self, mut task: T) -> impl Future<Output = ()> + use<S, T, F>
-    where
-        T: FnMut(u64) -> F,
-        F: Future<Output = ()>,
-    {
-        let (id, mut leadership) = (self.id, self.handle.watch_leadership());
-        async move {
-            while let Ok(elected) = leadership.wait_for(|now| now.leader == id).await.map(|now| *now) {
-                let run = task(elected.term);
-                tokio::select! {
-                    biased;
-                    changed = leadership.wait_for(|now| *now != elected) => if changed.is_err() { return },
-                    () = async { run.await; pending().await } => {}
-                }
-            }
-        }
     }
 
     /// Begins a graceful shutdown, in which a leader first transfers leadership. [`Replica::ended`]
@@ -268,80 +230,51 @@ impl<S: StateMachine> Prepared<S> {
     pub fn start(self) -> Result<Replica<S>, StartError> {
         let Prepared { options, metrics, lock, data_dir, started, environment, profile, raft_runtime } = self;
         let Started { opened, members, own_urls, monitor } = started;
-        let id = opened.identity.member;
-        let process = opened.process(profile);
-        let Opened { identity, wal, snapshots, replay, applier, .. } = opened;
+        let Identity { member: id, bootstrap_hash, .. } = opened.identity;
         info!(
             id,
-            bootstrap_hash = %format_args!("{:016x}", identity.bootstrap_hash),
+            bootstrap_hash = %format_args!("{bootstrap_hash:016x}"),
             members = members.len(),
-            applied = replay.applied(),
+            applied = opened.replay.applied(),
             "data directory open"
         );
-        let (proposals_in, proposals) = mpsc::channel(PROPOSALS_MAX);
-        let (peer_events_in, peer_events) = mpsc::channel(PEER_EVENTS_MAX);
-        let (wal_events_in, wal_events) = mpsc::unbounded_channel();
-        let (commits, commits_out) = channel::commits();
-        let (leadership_in, leadership) = watch::channel(Leadership::default());
-        // The node may be gone before its log, if the disk hangs. Then the events go nowhere, and
-        // the directory stays locked.
-        let log_lock = lock.clone();
-        let wal = Writer::spawn(wal, move |event| {
-            let _held = &log_lock;
-            drop(wal_events_in.send(event));
-        })?;
-        let entered = raft_runtime.enter();
-        let transport = Transport::start(
-            transport::Settings {
-                id,
-                bootstrap_hash: identity.bootstrap_hash,
-                process: process.clone(),
-                cluster_id: replay.cluster_id(),
-                replaces: identity.replaces.clone(),
-                urls: own_urls.clone(),
-                callers: environment.callers.clone(),
-                tls: options.tls.clone(),
-                snapshots: Arc::new(Files { snapshots: snapshots.clone(), loader: applier.loader.clone() }),
-                metrics: metrics.clone(),
-            },
-            environment.take_listeners(),
-            members,
-            peer_events_in.clone(),
-            CancellationToken::new(),
-        );
-        drop(entered);
-        let settings = node::Settings {
+        let seed = getrandom::u64().map_err(wal::Error::Random)?;
+        let Options { tick, election_ticks, request_timeout, tls, .. } = options;
+        let defaults = WireOptions::new(&opened, profile, seed, metrics.clone());
+        let node = node::Settings { tick, election_ticks, request_timeout, ..defaults.node };
+        let transport = transport::Settings {
             id,
-            bootstrap_hash: identity.bootstrap_hash,
-            process,
-            tick: options.tick,
-            election_ticks: options.election_ticks,
-            seed: getrandom::u64().map_err(wal::Error::Random)?,
-            request_timeout: options.request_timeout,
-            reserve_bytes: LOG_RESERVE_BYTES,
-            message_bytes_max: MESSAGE_BYTES_MAX,
-        };
-        let io = NodeIo {
-            proposals,
-            commits,
-            rules: Rules { format: S::format, space: S::space },
-            leadership: leadership_in,
-            wal,
-            wal_events,
-            peers: Box::new(transport),
-            peer_events,
-            snapshots,
+            bootstrap_hash,
+            process: node.process.clone(),
+            cluster_id: opened.replay.cluster_id(),
+            replaces: opened.identity.replaces.clone(),
+            urls: own_urls.clone(),
+            callers: environment.callers.clone(),
+            tls: tls.clone(),
+            snapshots: Arc::new(Files { snapshots: opened.snapshots.clone(), loader: opened.applier.loader.clone() }),
             metrics,
         };
+        let Wired { handle, node, commits, applier } = wire(
+            opened,
+            WireOptions { node, own_urls, tls, ..defaults },
+            |wal, events| {
+                // The node may be gone before its log, if the disk hangs. Then the events go
+                // nowhere, and the directory stays locked.
+                let lock = lock.clone();
+                Writer::spawn(wal, move |event| {
+                    let _held = &lock;
+                    drop(events.send(event));
+                })
+            },
+            |_, events| {
+                let _entered = raft_runtime.enter();
+                let listeners = environment.take_listeners();
+                tokio::spawn(monitor.run(environment, events.clone()));
+                Box::new(Transport::start(transport, listeners, members, events, CancellationToken::new()))
+            },
+        )?;
         let stop = CancellationToken::new();
-        let handle = Handle {
-            proposals: proposals_in,
-            leadership,
-            view: applier.view(),
-            own_urls: own_urls.into(),
-            tls: options.tls,
-        };
-        let node = Node::new(settings, replay, io).run_and_migrate(raft_runtime.clone(), stop.clone());
+        let node = node.run_and_migrate(raft_runtime, stop.clone());
         let view = applier.view();
         let node = async move {
             let outcome = node.await;
@@ -350,10 +283,9 @@ impl<S: StateMachine> Prepared<S> {
             }
             outcome
         };
-        raft_runtime.spawn(monitor.run(environment, peer_events_in));
         let node = tokio::spawn(holding(lock.clone(), node));
-        let applier = tokio::spawn(holding(lock, applier.run(commits_out)));
-        Ok(Replica { id, handle, running: tokio::spawn(run(node, applier)), outcome: None, stop })
+        let applier = tokio::spawn(holding(lock, applier.run(commits)));
+        Ok(Replica { handle, running: tokio::spawn(run(node, applier)), outcome: None, stop })
     }
 }
 

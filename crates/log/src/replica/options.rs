@@ -64,6 +64,10 @@ pub struct Startup {
 
 impl Startup {
     /// Returns the startup of the member with entry `id` in `members`.
+    ///
+    /// A majority of the list can then bootstrap a cluster. If that majority later loses its disks
+    /// while the other members are down, it bootstraps a second, empty cluster. Without an ID, that
+    /// cannot happen.
     pub fn cluster(id: u64, members: Vec<Member>) -> Self {
         Startup { id: Some(id), members, ..Startup::default() }
     }

@@ -78,6 +78,7 @@ pub fn encode_results(results: &[ProposalResult]) -> Bytes {
                 body.put_u64(*member);
             }
             Err(Rejection::DiskHung) => body.put_u8(7),
+            Err(Rejection::TooLarge) => body.put_u8(8),
         }
     }
     body.freeze()
@@ -97,6 +98,7 @@ pub fn decode_results(mut body: &[u8]) -> Option<Vec<ProposalResult>> {
             5 => Err(Rejection::Behind),
             6 => Err(Rejection::NotUnderstood { member: body.try_get_u64().ok()? }),
             7 => Err(Rejection::DiskHung),
+            8 => Err(Rejection::TooLarge),
             _ => return None,
         });
     }

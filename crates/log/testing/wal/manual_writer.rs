@@ -3,14 +3,16 @@
 
 use std::sync::Arc;
 use std::sync::mpsc::{self, Receiver};
+use std::time::Duration;
 
-use tokio::sync::mpsc::WeakUnboundedSender;
+use tokio::sync::mpsc::{UnboundedSender, WeakUnboundedSender};
+use tokio::time::timeout;
 
 use super::Writer;
 use super::log_thread::{Event, LogThread, Work};
 use super::spare_thread::SparePreparer;
-use crate::wal::Wal;
 use crate::wal::spare::Spare;
+use crate::wal::{Error, Wal};
 
 /// The work that a [`Writer`] otherwise does on its two threads.
 pub struct ManualWriter {
@@ -30,6 +32,27 @@ impl ManualWriter {
         let (spare, work) = (writer.spare.clone(), writer.work.downgrade());
         let preparer = SparePreparer::default();
         (writer, ManualWriter { log_thread, next: None, spare_requests, spare, work, preparer })
+    }
+
+    /// Returns a `start_wal` function for [`wire`](crate::replica::wiring::wire), which leaves the
+    /// manual writer in `slot`.
+    pub fn start_into(slot: &mut Option<Self>) -> impl FnOnce(Wal, UnboundedSender<Event>) -> Result<Writer, Error> {
+        |wal, events| {
+            // Sending fails after the node has ended. The events are not needed then.
+            let (writer, manual) = ManualWriter::new(wal, move |event| drop(events.send(event)));
+            *slot = Some(manual);
+            Ok(writer)
+        }
+    }
+
+    /// Does all work without delay, until the log is closed.
+    pub async fn run(mut self) {
+        let mut is_idle = false;
+        while self.iterate() {
+            // After an idle second, retry preparing a spare segment.
+            self.prepare_spare(is_idle);
+            is_idle = timeout(Duration::from_secs(1), self.work()).await.is_err();
+        }
     }
 
     /// Waits until there is work for [`ManualWriter::iterate`].

@@ -32,7 +32,7 @@ fn foreign_directory_ids_are_not_persisted() {
     members.check_process(3, process(33));
     assert_eq!(members.take_directory_ids_to_write(), BTreeMap::new());
     assert_eq!(members.check_process(3, process(34)), DirectoryCheck::Other, "the ID is enforced from memory");
-    members.accepted(2, 0);
+    members.vote_guard.accepted(2, 0);
     assert_eq!(members.take_directory_ids_to_write(), BTreeMap::from([(2, 22)]));
     members.learn_cluster_id(ClusterId::new(7).unwrap(), 1);
     assert_eq!(members.take_directory_ids_to_write(), BTreeMap::from([(3, 33)]));
@@ -43,7 +43,7 @@ fn foreign_directory_ids_are_not_persisted() {
 fn successor_of_leftover_member_is_accepted() {
     let mut members = members(1, 5, true);
     members.check_process(5, process(55));
-    members.rejected(5);
+    members.vote_guard.rejected(5);
     members.learn_cluster_id(ClusterId::new(7).unwrap(), 1);
     members.forget_older_cluster();
     assert_eq!(members.take_directory_ids_to_write(), BTreeMap::new());
@@ -76,17 +76,17 @@ fn member_with_other_directory_id_is_rejected() {
 #[test]
 fn fresh_member_votes_after_quorum_accepted_it() {
     let mut five = members(1, 5, true);
-    five.hold_vote(Message { from: 2, term: 2, ..Message::default() });
-    five.hold_vote(Message { from: 2, term: 3, ..Message::default() });
-    five.accepted(2, 0);
+    five.vote_guard.hold_vote(Message { from: 2, term: 2, ..Message::default() });
+    five.vote_guard.hold_vote(Message { from: 2, term: 3, ..Message::default() });
+    five.vote_guard.accepted(2, 0);
     assert!(!five.may_vote() && five.release_votes().is_empty());
-    five.accepted(3, 0);
+    five.vote_guard.accepted(3, 0);
     assert!(five.may_vote());
     assert_eq!(five.release_votes().iter().map(|vote| vote.term).collect::<Vec<_>>(), [3]);
     assert!(five.release_votes().is_empty());
     assert!(members(1, 1, true).may_vote(), "it is the only member");
     // A member of an older cluster knows this one under a different directory ID.
-    assert!(five.rejected(9) && !five.rejected(9) && !five.may_vote());
+    assert!(five.vote_guard.rejected(9) && !five.vote_guard.rejected(9) && !five.may_vote());
     five.cluster_id = ClusterId::new(7);
     assert!(five.may_vote(), "the others have bootstrapped the cluster");
     assert!(members(1, 5, false).may_vote());
@@ -96,15 +96,15 @@ fn fresh_member_votes_after_quorum_accepted_it() {
 fn lowest_id_of_connected_quorum_campaigns_first() {
     let mut members = members(2, 3, true);
     assert_eq!(members.first_candidate(), None);
-    members.accepted(3, 0);
+    members.vote_guard.accepted(3, 0);
     assert_eq!(members.first_candidate(), None, "it does not receive our messages yet");
-    members.attached(3);
+    members.vote_guard.attached(3);
     assert_eq!(members.first_candidate(), Some(2));
-    members.accepted(1, 0);
-    members.attached(1);
+    members.vote_guard.accepted(1, 0);
+    members.vote_guard.attached(1);
     assert_eq!(members.first_candidate(), Some(1));
-    members.accepted(3, 1);
-    members.accepted(1, 1);
+    members.vote_guard.accepted(3, 1);
+    members.vote_guard.accepted(1, 1);
     assert_eq!(members.first_candidate(), None);
 }
 
@@ -231,14 +231,14 @@ fn only_change_of_voters_needs_a_quorum() {
 #[test]
 fn removed_voter_no_longer_counts() {
     let mut members = members(2, 3, true);
-    members.accepted(3, 0);
-    members.attached(3);
+    members.vote_guard.accepted(3, 0);
+    members.vote_guard.attached(3);
     assert!(!members.is_lowest() && members.may_vote());
     members.apply(&Change::Remove(1), &(vec![2, 3], vec![]).into());
     assert_eq!((members.is_lowest(), members.first_candidate()), (true, Some(2)));
-    members.unreachable(3);
+    members.vote_guard.unreachable(3);
     assert_eq!(members.first_candidate(), None, "one of two is no quorum");
-    members.accepted(3, 0);
+    members.vote_guard.accepted(3, 0);
     assert_eq!(members.first_candidate(), None, "member 3 does not receive our messages");
 }
 

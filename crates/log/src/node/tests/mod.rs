@@ -29,6 +29,7 @@ use crate::channel::{RequestId, WriteSnapshot, Writes};
 use crate::cluster::{BOOTSTRAP, LogPosition, Member, PeerUrl, Profile};
 use crate::replica::Handle;
 use crate::replica::data_dir::DataDir;
+use crate::replica::wiring::{WireOptions, Wired, wire};
 use crate::state_machine::{Error, StateMachine};
 use crate::status::{NodeStatus, PeerStatus};
 use crate::transport::{Event, ForwardError, ForwardFuture, OutgoingSnapshot};
@@ -128,13 +129,14 @@ impl FakePeers {
     /// Returns connections to members that are all up.
     pub fn new() -> (Self, mpsc::Receiver<Event>, mpsc::UnboundedReceiver<Forwarded>) {
         let (events_in, events) = mpsc::channel(10_000);
+        let (peers, forwarded) = FakePeers::sending_to(events_in);
+        (peers, events, forwarded)
+    }
+
+    fn sending_to(events: mpsc::Sender<Event>) -> (Self, mpsc::UnboundedReceiver<Forwarded>) {
         let (forwarded_in, forwarded) = mpsc::unbounded_channel();
         let state = FakePeersState { up: (2..=9).collect(), ..FakePeersState::default() };
-        (
-            FakePeers { state: Arc::new(Mutex::new(state)), events: events_in, forwarded: forwarded_in },
-            events,
-            forwarded,
-        )
+        (FakePeers { state: Arc::new(Mutex::new(state)), events, forwarded: forwarded_in }, forwarded)
     }
 
     fn state(&self) -> MutexGuard<'_, FakePeersState> {
@@ -351,59 +353,28 @@ impl TestNode {
             None => data_dir.create(7, 1, None, &(1..=initial_members).map(member).collect::<Vec<_>>(), 1),
         };
         let opened = opened.unwrap();
-        let (requests_in, requests) = mpsc::channel(1000);
-        let (wal_events_in, wal_events) = mpsc::unbounded_channel();
-        let (commits, commits_out) = channel::commits();
-        let (leadership_in, leadership) = watch::channel(Leadership::default());
-        let (others, peer_events, forwarded) = FakePeers::new();
-        let process = opened.process(Profile { command_format: 1, ..Profile::default() });
-        let (wal, mut log) = ManualWriter::new(opened.wal, move |event| drop(wal_events_in.send(event)));
-        let settings = Settings {
-            id: 1,
-            bootstrap_hash: 7,
-            process,
-            tick: TICK,
-            election_ticks: 10,
-            seed: 7,
-            request_timeout: REQUEST_TIMEOUT,
-            reserve_bytes: 1 << 10,
-            message_bytes_max: 1 << 20,
-        };
-        let io = NodeIo {
-            proposals: requests,
-            commits,
-            rules: Rules { format: Counter::format, space: Counter::space },
-            leadership: leadership_in,
-            wal,
-            wal_events,
-            peers: Box::new(others.clone()),
-            peer_events,
-            snapshots: opened.snapshots,
-            metrics,
-        };
+        let mut options = WireOptions::new(&opened, Profile { command_format: 1, ..Profile::default() }, 7, metrics);
+        (options.node.reserve_bytes, options.proposals_max, options.peer_events_max) = (1 << 10, 1000, 10_000);
+        let (mut log, mut peers) = (None, None);
+        let wired = wire(opened, options, ManualWriter::start_into(&mut log), |_, events| {
+            Box::new(peers.insert(FakePeers::sending_to(events)).0.clone())
+        });
+        let (Wired { handle, node, commits, applier }, (others, forwarded)) = (wired.unwrap(), peers.unwrap());
         for peer in 2..=initial_members {
             others.emit(Event::Accepted { peer, leader: 0 });
             others.emit(Event::StreamOpened { peer });
         }
         let stop = CancellationToken::new();
-        let handle = Handle::new(requests_in.clone(), leadership, opened.applier.view(), Vec::new());
-        tokio::spawn(opened.applier.run(commits_out));
+        tokio::spawn(applier.run(commits));
         TestNode {
             disk: disk.clone(),
-            requests: requests_in,
+            requests: handle.proposals.clone(),
             handle,
             others,
             forwarded,
             stop: stop.clone(),
-            node: tokio::spawn(Node::new(settings, opened.replay, io).run(stop)),
-            log: tokio::spawn(async move {
-                let mut is_idle = false;
-                while log.iterate() {
-                    // After an idle second, retry preparing a spare segment.
-                    log.prepare_spare(is_idle);
-                    is_idle = timeout(Duration::from_secs(1), log.work()).await.is_err();
-                }
-            }),
+            node: tokio::spawn(node.run(stop)),
+            log: tokio::spawn(log.unwrap().run()),
         }
     }
 

@@ -1,5 +1,10 @@
 //! The startup decision: a pure function of the flags, the data directory and the peers' reports.
 //! `docs/design/startup.md` presents it as a table.
+//!
+//! For example, the machine of member 3 starts with an empty disk and the usual list of three URLs.
+//! `find_cluster` sees that members 1 and 2 report the same cluster ID. `enter` finds that their log
+//! lists member 3 at this URL, with another directory ID, and returns a [`Step::Join`] that replaces
+//! member 3. If no member had responded, `bootstrap` would wait for the initial members instead.
 
 use self::WaitsFor::{FreeUrl, InitialMembers, Leader, Operator, OtherCluster, OwnCluster, PeerWithData};
 use super::survey::Survey;

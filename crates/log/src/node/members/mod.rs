@@ -1,18 +1,18 @@
-//! Tracks the cluster members, their data directories, and whether this node may vote.
+//! Tracks the cluster members and their data directories.
 //!
-//! A member whose data directory was wiped has forgotten its votes, so it must not vote again under
-//! its old ID. Each data directory has a random directory ID, and only the first one seen for a
-//! member is ever accepted. The ID of a removed member is never reused.
-//!
-//! For example, member 3 votes for member 1 and then loses its disk. After a restart with an empty
-//! directory, it could vote for member 2 in the same term and elect a second leader. But members 1
-//! and 2 remember its old directory ID, and reject the new one.
+//! Each data directory has a random directory ID, and only the first one seen for a member is ever
+//! accepted. The ID of a removed member is never reused.
+
+mod address_book;
+mod vote_guard;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
 
 use raft::eraftpb::{ConfState, Message};
 
+use self::address_book::AddressBook;
+use self::vote_guard::VoteGuard;
 use crate::channel::{Change, Conflict, Directory};
 use crate::cluster::{ClusterId, Member, PeerUrl, Process, Profile};
 use crate::discovery::ClusterView;
@@ -26,12 +26,7 @@ pub struct Members {
     cluster_id: Option<ClusterId>,
     initial_members: Vec<Member>,
     members: BTreeMap<u64, Member>,
-    /// The URLs at which this process listens.
-    advertised: Vec<PeerUrl>,
-    /// Whether the log has not listed those URLs yet. After that, an operator may change them.
-    is_moving: bool,
-    /// The peers that discovery found at a URL that the log does not list for them.
-    located: BTreeMap<u64, PeerUrl>,
+    address_book: AddressBook,
     voters: BTreeSet<u64>,
     /// Learners that wait until an operator promotes them.
     held: BTreeSet<u64>,
@@ -48,21 +43,9 @@ pub struct Members {
     note: Option<String>,
     /// The last rejected directory ID of each member.
     rejected: BTreeMap<u64, u64>,
-    /// Whether this data directory has never participated in the cluster. Only the other members
-    /// know whether it is new or was wiped.
-    fresh: bool,
     /// Peers that this node accepts although its log does not list them yet.
     unlisted_peers: BTreeSet<u64>,
-    /// Peers that accepted a handshake of this process.
-    accepted_by: BTreeSet<u64>,
-    /// Peers that know this member under a different directory ID.
-    rejected_by: BTreeSet<u64>,
-    /// Peers that knew no leader when they accepted the last handshake.
-    leaderless: BTreeSet<u64>,
-    /// Peers that receive messages from this node.
-    attached: BTreeSet<u64>,
-    /// The newest vote request of each candidate, kept until this node may vote.
-    held_votes: BTreeMap<u64, Message>,
+    pub vote_guard: VoteGuard,
 }
 
 /// The result of checking a peer's directory ID.
@@ -89,9 +72,7 @@ impl Members {
             cluster_id: None,
             initial_members: meta.initial_members.clone(),
             members: BTreeMap::new(),
-            advertised: Vec::new(),
-            is_moving: false,
-            located: BTreeMap::new(),
+            address_book: AddressBook::default(),
             voters: BTreeSet::new(),
             held: BTreeSet::new(),
             removed: BTreeSet::new(),
@@ -101,13 +82,8 @@ impl Members {
             command_format: 0,
             note: None,
             rejected: BTreeMap::new(),
-            fresh,
             unlisted_peers: BTreeSet::new(),
-            accepted_by: BTreeSet::new(),
-            rejected_by: BTreeSet::new(),
-            leaderless: BTreeSet::new(),
-            attached: BTreeSet::new(),
-            held_votes: BTreeMap::new(),
+            vote_guard: VoteGuard::new(id, fresh),
         };
         members.restore(meta);
         members
@@ -117,7 +93,7 @@ impl Members {
     pub fn restore(&mut self, meta: &Meta) {
         self.cluster_id = self.cluster_id.or(meta.cluster_id);
         self.members = meta.members.iter().map(|member| (member.id, member.clone())).collect();
-        self.settle_addresses();
+        self.address_book.settle(self.id, &self.members);
         self.voters = meta.voters.iter().copied().collect();
         (self.held, self.removed) = (meta.held.clone(), meta.removed.clone());
         self.command_format = meta.command_format;
@@ -217,34 +193,25 @@ impl Members {
 
     /// Returns the members at the URLs where they can be reached.
     pub fn addresses(&self) -> Vec<Member> {
-        let located = |id| self.located.get(&id).map(|url| Member { id, urls: vec![url.clone()] });
-        self.iter().map(|member| located(member.id).unwrap_or_else(|| member.clone())).collect()
+        self.iter().map(|member| self.address_book.look_up(member)).collect()
     }
 
     /// Records where discovery found a peer. Returns whether its address has changed.
     pub fn locate(&mut self, peer: u64, url: PeerUrl) -> bool {
-        let before = self.located.insert(peer, url);
-        self.settle_addresses();
-        self.located.get(&peer) != before.as_ref()
+        self.address_book.locate(peer, url, &self.members)
     }
 
     /// Sets the URLs at which this process listens. Fails if its peers could not reach them.
     pub fn advertise(&mut self, urls: &[PeerUrl]) -> Result<(), Conflict> {
-        (self.advertised, self.is_moving) = (urls.to_vec(), true);
-        self.settle_addresses();
+        self.address_book.advertise(urls);
+        self.address_book.settle(self.id, &self.members);
         self.pending_move().map_or(Ok(()), |own| self.check_reachable(&own))
     }
 
     /// Returns this member at its advertised URLs, if the log still lists it at older ones.
     pub fn pending_move(&self) -> Option<Member> {
-        (self.is_moving && self.members.contains_key(&self.id))
-            .then(|| Member { id: self.id, urls: self.advertised.clone() })
-    }
-
-    /// Forgets the addresses that the log has caught up with.
-    fn settle_addresses(&mut self) {
-        self.is_moving &= self.get(self.id).is_none_or(|own| own.urls != self.advertised);
-        self.located.retain(|id, url| self.members.get(id).is_some_and(|member| !member.urls.contains(url)));
+        let urls = self.address_book.unlisted_urls().filter(|_| self.members.contains_key(&self.id))?;
+        Some(Member { id: self.id, urls: urls.to_vec() })
     }
 
     /// Whether this learner waits until an operator promotes it.
@@ -265,7 +232,7 @@ impl Members {
         ClusterView {
             id: self.id,
             boot: self.processes.get(&self.id).map_or(0, |own| own.boot),
-            urls: self.advertised.clone(),
+            urls: self.address_book.advertised.clone(),
             is_moving: self.pending_move().is_some(),
             cluster_id: self.cluster_id,
             leader,
@@ -319,7 +286,7 @@ impl Members {
     /// Forgets the directory IDs of the peers that rejected this initial member. Call it once the
     /// cluster is bootstrapped, which proves that those peers were leftovers.
     pub fn forget_older_cluster(&mut self) {
-        for (peer, _) in self.unwritten_directory_ids.extract_if(.., |peer, _| self.rejected_by.contains(peer)) {
+        for (peer, _) in self.unwritten_directory_ids.extract_if(.., |peer, _| self.vote_guard.is_rejected_by(*peer)) {
             match self.logged.get(&peer) {
                 Some(logged) => self.processes.insert(peer, logged.clone()),
                 None => self.processes.remove(&peer),
@@ -428,55 +395,13 @@ impl Members {
             self.logged.remove(&id);
             self.raise_command_format();
         }
-        self.settle_addresses();
+        self.address_book.settle(self.id, &self.members);
         self.voters = conf_state.voters.iter().copied().collect();
     }
 
-    /// Records that `peer` accepted this node's handshake, and the leader it reported (0 for none).
-    pub fn accepted(&mut self, peer: u64, leader: u64) {
-        self.accepted_by.insert(peer);
-        self.rejected_by.remove(&peer);
-        if leader == 0 {
-            self.leaderless.insert(peer);
-        } else {
-            self.leaderless.remove(&peer);
-        }
-    }
-
-    /// Records that `peer` receives messages from this node.
-    pub fn attached(&mut self, peer: u64) {
-        self.attached.insert(peer);
-    }
-
-    /// Records that the connection to `peer` broke.
-    pub fn unreachable(&mut self, peer: u64) {
-        self.attached.remove(&peer);
-        self.leaderless.remove(&peer);
-    }
-
-    /// Whether this data directory has never participated, as far as this node knows.
-    pub fn is_fresh(&self) -> bool {
-        self.fresh
-    }
-
-    /// Records that `peer` rejected this member's directory ID. Returns false if it already had.
-    pub fn rejected(&mut self, peer: u64) -> bool {
-        self.held_votes.remove(&peer);
-        self.rejected_by.insert(peer)
-    }
-
-    /// Whether this node may vote and campaign.
-    ///
-    /// A fresh node may vote once a quorum has accepted its handshake. This is best effort: all
-    /// members that know an older directory may be down.
-    ///
-    /// If a peer knows an older directory, either this one was wiped or the peer is left over from
-    /// an older cluster. The node then waits until it is restarted or the others have bootstrapped
-    /// the cluster. The peer going down proves nothing, because it may come back.
+    /// Whether this node may vote and campaign. See [`VoteGuard::may_vote`].
     pub fn may_vote(&self) -> bool {
-        let has_accepted = |id: &&u64| **id == self.id || self.accepted_by.contains(id);
-        let is_accepted = || self.voters.iter().filter(has_accepted).count() > self.voters.len() / 2;
-        !self.fresh || (self.rejected_by.is_empty() || self.cluster_id.is_some()) && is_accepted()
+        self.vote_guard.may_vote(&self.voters, self.cluster_id.is_some())
     }
 
     /// Whether `peer` may be left over from an older cluster, so its messages must be ignored.
@@ -484,29 +409,17 @@ impl Members {
     /// An initial member with an empty log would follow any leader, so it waits until the peer has
     /// accepted it.
     pub fn may_be_of_older_cluster(&self, peer: u64) -> bool {
-        self.fresh && self.cluster_id.is_none() && !self.accepted_by.contains(&peer)
-    }
-
-    /// Holds a vote request until this node may vote.
-    pub fn hold_vote(&mut self, request: Message) {
-        self.held_votes.insert(request.from, request);
+        self.vote_guard.is_fresh() && self.cluster_id.is_none() && !self.vote_guard.is_accepted_by(peer)
     }
 
     /// Returns the held vote requests if this node may vote now.
     pub fn release_votes(&mut self) -> Vec<Message> {
-        if !self.may_vote() {
-            return Vec::new();
-        }
-        mem::take(&mut self.held_votes).into_values().collect()
+        if self.may_vote() { self.vote_guard.take_votes() } else { Vec::new() }
     }
 
-    /// Returns the voter that should campaign immediately: the connected one with the lowest ID.
-    ///
-    /// Returns `None` unless a quorum is connected and leaderless.
+    /// Returns the voter that should campaign immediately. See [`VoteGuard::first_candidate`].
     pub fn first_candidate(&self) -> Option<u64> {
-        let is_connected = |id: &u64| *id == self.id || (self.attached.contains(id) && self.leaderless.contains(id));
-        let connected: Vec<u64> = self.voters.iter().copied().filter(is_connected).collect();
-        (connected.len() > self.voters.len() / 2).then(|| connected[0])
+        self.vote_guard.first_candidate(&self.voters)
     }
 
     /// Whether this node has the lowest ID of all voters.

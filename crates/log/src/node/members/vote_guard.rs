@@ -1,0 +1,109 @@
+//! Decides from the peers' handshakes when this node may vote and campaign.
+//!
+//! A member whose data directory was wiped has forgotten its votes, so it must not vote again under
+//! its old ID. For example, member 3 votes for member 1 and then loses its disk. After a restart
+//! with an empty directory, it could vote for member 2 in the same term and elect a second leader.
+//! But members 1 and 2 remember its old directory ID, and reject the new one.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::mem;
+
+use raft::eraftpb::Message;
+
+/// What the handshakes with the peers have shown.
+#[derive(Debug, Default)]
+pub struct VoteGuard {
+    id: u64,
+    /// Whether this data directory has never participated in the cluster. Only the other members
+    /// know whether it is new or was wiped.
+    fresh: bool,
+    /// Peers that accepted a handshake of this process.
+    accepted_by: BTreeSet<u64>,
+    /// Peers that know this member under a different directory ID.
+    rejected_by: BTreeSet<u64>,
+    /// Peers that knew no leader when they accepted the last handshake.
+    leaderless: BTreeSet<u64>,
+    /// Peers that receive messages from this node.
+    attached: BTreeSet<u64>,
+    /// The newest vote request of each candidate, kept until this node may vote.
+    held_votes: BTreeMap<u64, Message>,
+}
+
+impl VoteGuard {
+    pub fn new(id: u64, fresh: bool) -> Self {
+        VoteGuard { id, fresh, ..VoteGuard::default() }
+    }
+
+    pub fn is_accepted_by(&self, peer: u64) -> bool {
+        self.accepted_by.contains(&peer)
+    }
+
+    pub fn is_rejected_by(&self, peer: u64) -> bool {
+        self.rejected_by.contains(&peer)
+    }
+
+    /// Records that `peer` accepted this node's handshake, and the leader it reported (0 for none).
+    pub fn accepted(&mut self, peer: u64, leader: u64) {
+        self.accepted_by.insert(peer);
+        self.rejected_by.remove(&peer);
+        if leader == 0 {
+            self.leaderless.insert(peer);
+        } else {
+            self.leaderless.remove(&peer);
+        }
+    }
+
+    /// Records that `peer` receives messages from this node.
+    pub fn attached(&mut self, peer: u64) {
+        self.attached.insert(peer);
+    }
+
+    /// Records that the connection to `peer` broke.
+    pub fn unreachable(&mut self, peer: u64) {
+        self.attached.remove(&peer);
+        self.leaderless.remove(&peer);
+    }
+
+    /// Whether this data directory has never participated, as far as this node knows.
+    pub fn is_fresh(&self) -> bool {
+        self.fresh
+    }
+
+    /// Records that `peer` rejected this member's directory ID. Returns false if it already had.
+    pub fn rejected(&mut self, peer: u64) -> bool {
+        self.held_votes.remove(&peer);
+        self.rejected_by.insert(peer)
+    }
+
+    /// Whether this node may vote and campaign.
+    ///
+    /// A fresh node may vote once a quorum has accepted its handshake. This is best effort: all
+    /// members that know an older directory may be down.
+    ///
+    /// If a peer knows an older directory, either this one was wiped or the peer is left over from
+    /// an older cluster. The node then waits until it is restarted or the others have bootstrapped
+    /// the cluster. The peer going down proves nothing, because it may come back.
+    pub fn may_vote(&self, voters: &BTreeSet<u64>, is_bootstrapped: bool) -> bool {
+        let has_accepted = |id: &&u64| **id == self.id || self.accepted_by.contains(id);
+        let is_accepted = || voters.iter().filter(has_accepted).count() > voters.len() / 2;
+        !self.fresh || (self.rejected_by.is_empty() || is_bootstrapped) && is_accepted()
+    }
+
+    /// Holds a vote request until this node may vote.
+    pub fn hold_vote(&mut self, request: Message) {
+        self.held_votes.insert(request.from, request);
+    }
+
+    pub fn take_votes(&mut self) -> Vec<Message> {
+        mem::take(&mut self.held_votes).into_values().collect()
+    }
+
+    /// Returns the voter that should campaign immediately: the connected one with the lowest ID.
+    ///
+    /// Returns `None` unless a quorum is connected and leaderless.
+    pub fn first_candidate(&self, voters: &BTreeSet<u64>) -> Option<u64> {
+        let is_connected = |id: &u64| *id == self.id || (self.attached.contains(id) && self.leaderless.contains(id));
+        let connected: Vec<u64> = voters.iter().copied().filter(is_connected).collect();
+        (connected.len() > voters.len() / 2).then(|| connected[0])
+    }
+}

@@ -1,0 +1,104 @@
+//! Connects the parts of a member with channels. The server, the tests and the simulations all do
+//! so through [`wire`].
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use raftkv_net::Tls;
+use tokio::sync::{mpsc, watch};
+
+use super::apply::Applier;
+use super::data_dir::Opened;
+use super::handle::Handle;
+use crate::channel::{self, CommitReceiver, Leadership};
+use crate::cluster::{PeerUrl, Profile};
+use crate::metrics::Metrics;
+use crate::node::{Node, NodeIo, Rules, Settings};
+use crate::state_machine::StateMachine;
+use crate::transport::{self, Peers};
+use crate::wal::writer::{self, Writer};
+use crate::wal::{self, Wal};
+
+/// The connected parts of a member. The caller runs the node and the applier as two tasks.
+pub struct Wired<S: StateMachine> {
+    /// The client end of the propose channel.
+    pub handle: Handle<S>,
+    pub node: Node<S::Output>,
+    /// The receiving end of the commit channel, for [`Applier::run`].
+    pub commits: CommitReceiver<S::Output>,
+    pub applier: Applier<S>,
+}
+
+/// Connects a node to its clients, its WAL, its peers and its state machine.
+///
+/// ```text
+///                     start_wal      start_transport
+///                          ▲ │        ▲ │
+///                  appends │ ▼ events │ ▼ events
+/// Handle ──proposals──▶         Node          ──commits──▶ Applier
+/// ```
+///
+/// The server starts threads and sockets in the two functions. The simulations start models.
+pub fn wire<S: StateMachine>(
+    opened: Opened<S>,
+    options: WireOptions,
+    start_wal: impl FnOnce(Wal, mpsc::UnboundedSender<writer::Event>) -> Result<Writer, wal::Error>,
+    start_transport: impl FnOnce(&Handle<S>, mpsc::Sender<transport::Event>) -> Box<dyn Peers>,
+) -> Result<Wired<S>, wal::Error> {
+    let Opened { wal, snapshots, replay, applier, .. } = opened;
+    let WireOptions { node: settings, rules, own_urls, tls, metrics, .. } = options;
+
+    let (proposals_in, proposals) = mpsc::channel(options.proposals_max);
+    let (commits, commits_out) = channel::commits();
+    let (wal_events_in, wal_events) = mpsc::unbounded_channel();
+    let (peer_events_in, peer_events) = mpsc::channel(options.peer_events_max);
+    let (leadership, leadership_out) = watch::channel(Leadership::default());
+
+    let (id, view, own_urls) = (settings.id, applier.view(), own_urls.into());
+    let handle = Handle { id, proposals: proposals_in, leadership: leadership_out, view, own_urls, tls };
+    let wal = start_wal(wal, wal_events_in)?;
+    let peers = start_transport(&handle, peer_events_in);
+    let io = NodeIo { proposals, commits, rules, leadership, wal, wal_events, peers, peer_events, snapshots, metrics };
+    Ok(Wired { handle, node: Node::new(settings, replay, io), commits: commits_out, applier })
+}
+
+/// The settings of a member and the sizes of its channels.
+pub struct WireOptions {
+    pub node: Settings,
+    pub rules: Rules,
+    /// Proposals on their way to the node. Further ones are rejected as busy.
+    pub proposals_max: usize,
+    /// Events on their way from the peers to the node. Further ones wait in TCP's buffers.
+    pub peer_events_max: usize,
+    pub own_urls: Vec<PeerUrl>,
+    pub tls: Tls,
+    pub metrics: Arc<Metrics>,
+}
+
+impl WireOptions {
+    /// Returns the defaults for the member that owns a data directory.
+    pub fn new<S: StateMachine>(opened: &Opened<S>, profile: Profile, seed: u64, metrics: Arc<Metrics>) -> Self {
+        let node = Settings {
+            id: opened.identity.member,
+            bootstrap_hash: opened.identity.bootstrap_hash,
+            process: opened.process(profile),
+            tick: Duration::from_millis(100),
+            election_ticks: 10,
+            seed,
+            request_timeout: Duration::from_secs(5),
+            // Enough for any number of elections.
+            reserve_bytes: 1 << 20,
+            message_bytes_max: 1 << 20,
+        };
+        let rules = Rules { format: S::format, space: S::space };
+        WireOptions {
+            node,
+            rules,
+            proposals_max: 8192,
+            peer_events_max: 4096,
+            own_urls: Vec::new(),
+            tls: Tls::default(),
+            metrics,
+        }
+    }
+}
