@@ -12,7 +12,7 @@ use tokio::task::yield_now;
 
 use super::Etcd;
 use super::call::{Call, Input, Reply};
-use super::encoding::{Encoding, grpc_prefix};
+use super::encoding::{Encoding, Splitter, grpc_prefix};
 use super::methods::METHODS;
 use crate::api::client::Client;
 use crate::api::{Api, Limits};
@@ -27,8 +27,8 @@ pub fn call(bytes: &[u8]) {
     let method = &METHODS[usize::from(selector / 2) % METHODS.len()];
     let encoding = if selector % 2 == 0 { Encoding::Grpc } else { Encoding::Json };
     let input = if method.is_client_streaming {
-        let mut buffer = BytesMut::from(request);
-        let requests = std::iter::from_fn(move || encoding.take_request(&mut buffer).transpose());
+        let (mut splitter, mut buffer) = (Splitter::default(), BytesMut::from(request));
+        let requests = std::iter::from_fn(move || splitter.take_request(encoding, &mut buffer).transpose());
         Input::Stream(stream::iter(requests.take(100)).boxed())
     } else if encoding == Encoding::Grpc {
         Input::Request([&grpc_prefix(request.len() as u32), request].concat().into())

@@ -4,7 +4,7 @@
 use bytes::{Bytes, BytesMut};
 
 use super::database::Database;
-use super::resp::{BadInput, Input, read_command};
+use super::resp::{BadInput, Input, Parser};
 #[cfg(test)]
 use super::resp::{Frame, Protocol, Replies};
 use super::{commands, glob};
@@ -29,10 +29,11 @@ pub fn commands(bytes: &[u8]) {
 
 fn read(chunks: &[&[u8]]) -> (Vec<Vec<Bytes>>, Option<BadInput>) {
     let (mut buffer, mut commands) = (BytesMut::new(), Vec::new());
+    let mut parser = Parser::default();
     for chunk in chunks {
         buffer.extend_from_slice(chunk);
         loop {
-            match read_command(&mut buffer) {
+            match parser.read_command(&mut buffer) {
                 Ok(Input::Command(command)) => {
                     assert!(!command.is_empty());
                     commands.push(command);

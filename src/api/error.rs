@@ -3,10 +3,14 @@
 use std::borrow::Cow;
 
 use hyper::StatusCode;
+use hyper::header::HeaderName;
 use raftkv_kv::{self as kv, ApplyError, AuthError, ChangeFailure, Conflict, Denial, Header, Rejection};
 
 /// Completes the message of [`Conflict::Separated`], which cannot name this server's flags.
 pub const SEPARATED_HINT: &str = ": restart it with --advertise-peer, for example http://10.0.0.1:9021";
+
+/// The header with [`ApiError::code`], for responses whose body is plain text.
+pub static X_ERROR_CODE: HeaderName = HeaderName::from_static("x-error-code");
 
 /// Why a request was not served.
 #[derive(Debug, Default)]
@@ -47,6 +51,10 @@ impl ApiError {
         ApiError { header: Some(header), ..self }
     }
 
+    fn with_code(self, code: &'static str) -> Self {
+        ApiError { code: Some(code), ..self }
+    }
+
     /// Returns the machine-readable error code.
     pub fn code(&self) -> &'static str {
         if let Some(code) = self.code {
@@ -80,6 +88,7 @@ impl ApiError {
     /// The path does not exist under `/v1`.
     pub fn no_path() -> Self {
         ApiError::new(StatusCode::NOT_FOUND, "there is no such path; /v1/openapi.json lists all")
+            .with_code("unknown_path")
     }
 
     pub fn method(allow: &'static str) -> Self {
@@ -94,6 +103,7 @@ impl ApiError {
             }
             raftkv_net::ConnectionRejection::NeedsTls => {
                 ApiError::bad_request("this port requires TLS; use https:// instead of http://")
+                    .with_code("tls_required")
             }
         }
     }
@@ -196,9 +206,10 @@ impl ApiError {
         let line = self.line();
         let mut raw = format!(
             "HTTP/1.1 {}\r\ncontent-type: text/plain; charset=utf-8\r\nx-content-type-options: nosniff\r\n\
-             cache-control: no-store\r\nconnection: close\r\ncontent-length: {}\r\n",
+             cache-control: no-store\r\nconnection: close\r\ncontent-length: {}\r\n{X_ERROR_CODE}: {}\r\n",
             self.status,
-            line.len()
+            line.len(),
+            self.code()
         );
         if self.retries {
             raw += "retry-after: 1\r\n";

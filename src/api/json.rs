@@ -24,20 +24,30 @@ pub async fn reserve_items(account: &Account, items: usize, bytes: usize) -> Res
 
 /// Reserves the memory to decode a JSON request.
 pub async fn reserve_json(account: &Account, json: &[u8]) -> Result<Charge, kv::Error> {
-    let items = offload(json.len() > SMALL_BYTES_MAX, || {
-        let (mut items, mut is_in_string, mut is_escaped) = (0, false, false);
-        for byte in json {
-            match byte {
-                _ if is_escaped => is_escaped = false,
-                b'\\' => is_escaped = is_in_string,
-                b'"' => is_in_string = !is_in_string,
-                b'{' | b'[' | b',' if !is_in_string => items += 1,
-                _ => {}
-            }
-        }
-        items
-    });
+    let mut lexer = Lexer::default();
+    let begins_item = |byte: &&u8| lexer.is_outside_strings(**byte) && matches!(byte, b'{' | b'[' | b',');
+    let items = offload(json.len() > SMALL_BYTES_MAX, || json.iter().filter(begins_item).count());
     reserve_items(account, items, json.len()).await
+}
+
+/// Tells the structure of a JSON text from its strings, byte by byte.
+#[derive(Debug, Default)]
+pub struct Lexer {
+    is_in_string: bool,
+    is_escaped: bool,
+}
+
+impl Lexer {
+    /// Consumes the next byte, and returns whether it is outside of all strings.
+    pub fn is_outside_strings(&mut self, byte: u8) -> bool {
+        match byte {
+            _ if self.is_escaped => self.is_escaped = false,
+            b'\\' if self.is_in_string => self.is_escaped = true,
+            b'"' => self.is_in_string = !self.is_in_string,
+            _ => return !self.is_in_string,
+        }
+        false
+    }
 }
 
 /// Encodes `value` between `prefix` and `suffix`. Returns `None` if the connection was evicted, for
@@ -62,7 +72,8 @@ pub fn encode_json(account: &Account, prefix: &str, value: &impl Serialize, suff
     })
 }
 
-/// Charges for a response while it is encoded. Half of the charge of a large result is meant for that.
+/// Charges for a response while it is encoded. A large result was charged twice its size, and the
+/// second half already covers its encoding.
 pub fn charge_encoding(account: &Account, bytes: usize) -> Charge {
     account.charge(bytes.saturating_sub(account.bytes() / 2))
 }

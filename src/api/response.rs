@@ -11,7 +11,7 @@ use hyper::http::HeaderValue;
 use hyper::{HeaderMap, Response, StatusCode};
 use raftkv_kv::{Account, Header};
 
-use super::error::ApiError;
+use super::error::{ApiError, X_ERROR_CODE};
 
 /// Memory for a chunk that waits for the client, besides its bytes.
 const CHUNK_OVERHEAD_BYTES: usize = 512;
@@ -163,7 +163,7 @@ impl ResponseBuilder {
     }
 
     fn reject(self, rejection: &ApiError, kind: HeaderValue, content: String) -> HttpResponse {
-        let mut builder = self;
+        let mut builder = self.with(X_ERROR_CODE.clone(), HeaderValue::from_static(rejection.code()));
         if let Some(allow) = rejection.allow {
             builder = builder.with(header::ALLOW, HeaderValue::from_static(allow));
         }

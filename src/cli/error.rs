@@ -4,7 +4,7 @@ use std::fmt::Display;
 use std::io::{self, Write};
 use std::process::ExitCode;
 
-use raftkv_client::Error;
+use raftkv_client::{Error, HandshakeFailure};
 
 pub const FAILED: u8 = 1;
 pub const USAGE: u8 = 2;
@@ -52,7 +52,7 @@ impl CommandError {
         match self {
             CommandError::Client(Error::NotFound(_) | Error::Condition(_)) | CommandError::Unhealthy(_) => FAILED,
             CommandError::Usage(_) | CommandError::Client(Error::InvalidEndpoint(_) | Error::InvalidTls(_)) => USAGE,
-            CommandError::Client(Error::Rejected(_) | Error::NotApplied(_) | Error::Handshake(_))
+            CommandError::Client(Error::Rejected(_) | Error::NotApplied(_) | Error::Handshake(..))
             | CommandError::Client(Error::Unauthenticated(_) | Error::Forbidden(_))
             | CommandError::Source(_)
             | CommandError::File(_)
@@ -78,8 +78,8 @@ impl From<crate::backup::Error> for CommandError {
 /// Names the flags that help with an error.
 fn hint(error: &Error) -> &'static str {
     match error {
-        Error::Handshake(why) if why.contains(" CA") => "; check --secret-file, or --cacert and --cert",
-        Error::Handshake(why) if why.contains("requires a certificate") => " If not, add --cert and --key",
+        Error::Handshake(HandshakeFailure::UnknownCa, _) => "; check --secret-file, or --cacert and --cert",
+        Error::Handshake(HandshakeFailure::CertificateRequired, _) => " If not, add --cert and --key",
         Error::Unauthenticated(_) => "; check --user and its password, or use --secret-file, --cert or RAFTKV_TOKEN",
         _ => "",
     }

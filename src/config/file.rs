@@ -81,17 +81,18 @@ fn argument(flag: &Arg, name: &str, value: &DeValue<'_>) -> Result<Option<String
             items.ok_or_else(|| format!("{name} takes an array of strings"))?.join(separator)
         }
         (DeValue::String(text), _) => text.to_string(),
-        (DeValue::Boolean(is_on), _)
-            if flag.get_default_values() == ["false"] || flag.get_default_values() == ["true"] =>
-        {
-            is_on.to_string()
-        }
+        (DeValue::Boolean(is_on), _) if is_boolean(flag) => is_on.to_string(),
         (DeValue::Integer(integer), _) => i128::from_str_radix(integer.as_str(), integer.radix())
             .map_err(|error| format!("{name}: {error}"))?
             .to_string(),
         _ => return Err(format!("{name} takes a string or an integer, not a TOML {}", value.type_str())),
     };
     Ok(Some(format!("--{name}={text}")))
+}
+
+/// Whether a flag takes `true` or `false`, whatever its default is.
+fn is_boolean(flag: &Arg) -> bool {
+    flag.get_value_parser().type_id() == clap::value_parser!(bool).type_id()
 }
 
 fn suggestion<'a>(key: &str, flags: impl Iterator<Item = &'a str>) -> String {

@@ -71,6 +71,16 @@ label! {
     }
 }
 
+impl From<raftkv_kv::Outcome> for Outcome {
+    fn from(outcome: raftkv_kv::Outcome) -> Self {
+        match outcome {
+            raftkv_kv::Outcome::Rejected => Outcome::ClientError,
+            raftkv_kv::Outcome::Unavailable => Outcome::ServerError,
+            raftkv_kv::Outcome::Unknown => Outcome::Unknown,
+        }
+    }
+}
+
 impl Operation {
     /// The other operations wait by design, or say nothing about the latency of the store.
     fn is_timed(self) -> bool {

@@ -20,6 +20,7 @@ mod replication;
 mod security;
 mod tls;
 
+#[allow(dead_code, reason = "a part of it serves only the chaos test")]
 #[path = "../support/harness.rs"]
 mod harness;
 #[path = "../history/mod.rs"]

@@ -1,5 +1,7 @@
 //! Why a request failed, and whether it may have been applied.
 
+use raftkv_tls::HandshakeFailure;
+
 /// Why a request failed.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
@@ -9,8 +11,8 @@ pub enum Error {
     #[error(transparent)]
     InvalidTls(#[from] raftkv_tls::Error),
     /// The TLS handshake failed, or only one side uses TLS. Nothing was changed.
-    #[error("{0}")]
-    Handshake(String),
+    #[error("{1}")]
+    Handshake(HandshakeFailure, String),
     /// The credentials are missing or wrong. Nothing was changed.
     #[error("{0}")]
     Unauthenticated(String),
@@ -40,6 +42,6 @@ impl Error {
 
     /// Whether another member may serve the request.
     pub(crate) fn allows_failover(&self) -> bool {
-        matches!(self, Error::NotApplied(_) | Error::Unknown(_) | Error::Handshake(_))
+        matches!(self, Error::NotApplied(_) | Error::Unknown(_) | Error::Handshake(..))
     }
 }

@@ -42,7 +42,7 @@ impl Client {
         let mut outcome = Ok(());
         for endpoint in 0..self.endpoints().len() {
             match self.send_to(endpoint, Request::new(Method::GET, "/version")).await {
-                Err(error @ Error::Handshake(_)) => outcome = Err(error),
+                Err(error @ Error::Handshake(..)) => outcome = Err(error),
                 // The calls retry and report all other errors.
                 _ => return Ok(()),
             }

@@ -10,13 +10,13 @@ use hyper::HeaderMap;
 use hyper::body::Incoming;
 use hyper::header::{AUTHORIZATION, HeaderName, HeaderValue};
 use hyper_util::client::legacy::connect::capture_connection;
-use raftkv_tls::{ClientConfig, ClientSettings};
+use raftkv_tls::{ClientConfig, ClientSettings, HandshakeFailure};
 use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::credentials::Credentials;
 use crate::error::Error;
 use crate::pool::{Pool, is_https, parse_endpoints};
-use crate::request::{Request, Response, to_error};
+use crate::request::{Request, Response, error_code, to_error};
 
 /// The server keeps a write's result for 60 s, so retries must stop after half of that.
 const TIMEOUT_MAX: Duration = Duration::from_secs(30);
@@ -223,7 +223,11 @@ impl Client {
                 let why = format!("{}: {why}", self.endpoints[endpoint]);
                 // In TLS 1.3, the server rejects a certificate after the client has sent its request.
                 let is_handshake = error.is_connect() || raftkv_tls::is_rejection(&error);
-                return if is_handshake { Error::Handshake(why) } else { request.lost(why) };
+                return if is_handshake {
+                    Error::Handshake(HandshakeFailure::of(&error), why)
+                } else {
+                    request.lost(why)
+                };
             }
             let why = format!("{}: {}", self.endpoints[endpoint], reason(&error));
             if error.is_connect() { request.not_sent(&why) } else { request.lost(why) }
@@ -233,13 +237,13 @@ impl Client {
             return Ok((parts.headers, body));
         }
         let body = body.collect().await.map_err(|error| request.lost(error.to_string()))?.to_bytes();
-        Err(match to_error(request, parts.status, &body) {
+        if error_code(&parts.headers) == Some("unknown_path") {
             // During a rolling upgrade, another member may know the request.
-            Error::NotFound(why) if why.contains("there is no such path") => {
+            return Err(
                 request.not_sent(&format!("{} does not know this request; upgrade it", self.endpoints[endpoint]))
-            }
-            error => error,
-        })
+            );
+        }
+        Err(to_error(request, parts.status, error_code(&parts.headers), &body))
     }
 }
 
@@ -256,7 +260,7 @@ impl Failures {
     /// repeats itself, so it is final once it has happened at every endpoint.
     pub fn allow_retry(&mut self, client: &Client, error: &Error) -> bool {
         self.count += 1;
-        self.handshakes = if matches!(error, Error::Handshake(_)) { self.handshakes + 1 } else { 0 };
+        self.handshakes = if matches!(error, Error::Handshake(..)) { self.handshakes + 1 } else { 0 };
         error.allows_failover() && self.handshakes < client.endpoints.len()
     }
 }

@@ -50,7 +50,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use hyper::Method;
 use hyper::header::{IF_MATCH, IF_NONE_MATCH};
-pub use raftkv_tls::{ClientSettings, KeyFiles, Secrets};
+pub use raftkv_tls::{ClientSettings, HandshakeFailure, KeyFiles, Secrets};
 use serde_json::Value;
 
 pub use self::backup::Backup;

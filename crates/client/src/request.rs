@@ -7,6 +7,7 @@ use http_body_util::Collected;
 use hyper::header::{ETAG, HeaderName, HeaderValue};
 use hyper::{HeaderMap, Method, StatusCode};
 use percent_encoding::{NON_ALPHANUMERIC, percent_decode, percent_encode};
+use raftkv_tls::HandshakeFailure;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
@@ -114,8 +115,13 @@ pub(crate) fn encode(part: &(impl AsRef<[u8]> + ?Sized)) -> impl Display {
     percent_encode(part.as_ref(), NON_ALPHANUMERIC)
 }
 
+/// Returns the error code of a response. Only raftkv itself sends one, and a proxy does not.
+pub(crate) fn error_code(headers: &HeaderMap) -> Option<&str> {
+    headers.get("x-error-code")?.to_str().ok()
+}
+
 /// Converts an error response into an [`Error`].
-pub(crate) fn to_error(request: &Request, status: StatusCode, body: &[u8]) -> Error {
+pub(crate) fn to_error(request: &Request, status: StatusCode, code: Option<&str>, body: &[u8]) -> Error {
     let problem: Value = serde_json::from_slice(body).unwrap_or_default();
     // etcd names the field `message`.
     let why = problem["detail"]
@@ -123,9 +129,9 @@ pub(crate) fn to_error(request: &Request, status: StatusCode, body: &[u8]) -> Er
         .or(problem["message"].as_str())
         .map_or_else(|| String::from_utf8_lossy(body).trim().to_owned(), str::to_owned);
     // A proxy may send any 5xx after the member has applied the write.
-    let is_not_applied = problem["outcome"] == "not_applied" || why.starts_with("not applied: ");
+    let is_not_applied = code.is_some_and(|code| code != "outcome_unknown");
     match status {
-        StatusCode::BAD_REQUEST if why.contains("this port requires TLS") => Error::Handshake(why),
+        StatusCode::BAD_REQUEST if code == Some("tls_required") => Error::Handshake(HandshakeFailure::Other, why),
         StatusCode::UNAUTHORIZED => Error::Unauthenticated(why),
         StatusCode::FORBIDDEN => Error::Forbidden(why),
         StatusCode::NOT_FOUND => Error::NotFound(why),
@@ -148,10 +154,11 @@ fn grpc_error(metadata: &HeaderMap) -> Option<Error> {
     let why = percent_decode(message).decode_utf8_lossy().into_owned();
     Some(match code.as_bytes() {
         b"0" => return None,
+        // etcd has no other code for these, and its own client compares the text, too.
         b"3" if why.contains("user name is empty") || why.contains("authentication failed") => {
             Error::Unauthenticated(why)
         }
-        b"9" if why.contains("this port requires TLS") => Error::Handshake(why),
+        b"9" if error_code(metadata) == Some("tls_required") => Error::Handshake(HandshakeFailure::Other, why),
         b"16" => Error::Unauthenticated(why),
         b"7" => Error::Forbidden(why),
         // DeadlineExceeded, ResourceExhausted and Unavailable.
@@ -168,11 +175,10 @@ mod tests {
     fn server_error_is_unknown_unless_it_says_otherwise() {
         let (write, read) = (Request::key(Method::PUT, b"k"), Request::key(Method::GET, b"k"));
         for status in [500, 502, 503, 504, 507, 520].map(|status| StatusCode::from_u16(status).unwrap()) {
-            assert!(matches!(to_error(&write, status, b"<h1>Bad Gateway</h1>"), Error::Unknown(_)), "{status}");
-            assert!(matches!(to_error(&read, status, b"<h1>Bad Gateway</h1>"), Error::NotApplied(_)), "{status}");
-            for body in [r#"{"outcome":"not_applied"}"#, "not applied: too many connections; try again\n"] {
-                assert!(matches!(to_error(&write, status, body.as_bytes()), Error::NotApplied(_)), "{status}");
-            }
+            assert!(matches!(to_error(&write, status, None, b"<h1>Bad Gateway</h1>"), Error::Unknown(_)), "{status}");
+            assert!(matches!(to_error(&read, status, None, b"<h1>Bad Gateway</h1>"), Error::NotApplied(_)), "{status}");
+            assert!(matches!(to_error(&write, status, Some("unavailable"), b""), Error::NotApplied(_)), "{status}");
+            assert!(matches!(to_error(&write, status, Some("outcome_unknown"), b""), Error::Unknown(_)), "{status}");
         }
     }
 }

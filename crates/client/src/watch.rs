@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use bytes::BytesMut;
 use http_body_util::BodyExt;
 use hyper::Method;
 use hyper::body::Incoming;
@@ -46,7 +47,9 @@ pub struct Watch {
     /// Consecutive failed attempts to open a stream.
     failures: Failures,
     stream: Option<Incoming>,
-    received: Vec<u8>,
+    received: BytesMut,
+    /// The length of the part of `received` in which no message ends.
+    scanned: usize,
 }
 
 impl Client {
@@ -60,7 +63,8 @@ impl Client {
             endpoint: self.current(),
             failures: Failures::default(),
             stream: None,
-            received: Vec::new(),
+            received: BytesMut::new(),
+            scanned: 0,
         }
     }
 }
@@ -79,7 +83,7 @@ impl Watch {
             }
             if !self.receive().await? {
                 self.stream = None;
-                self.received.clear();
+                (self.received, self.scanned) = Default::default();
                 self.endpoint = (self.endpoint + 1) % self.client.endpoints().len();
                 sleep(PAUSE).await;
             }
@@ -122,8 +126,10 @@ impl Watch {
 
     /// Takes a message, which ends with an empty line.
     fn take_message(&mut self) -> Option<String> {
-        let end = self.received.windows(2).position(|pair| pair == b"\n\n")? + 2;
-        let message = self.received.drain(..end).collect::<Vec<u8>>();
+        let from = std::mem::replace(&mut self.scanned, self.received.len().saturating_sub(1));
+        let end = from + self.received[from..].windows(2).position(|pair| pair == b"\n\n")? + 2;
+        let message = self.received.split_to(end);
+        self.scanned = 0;
         Some(String::from_utf8_lossy(&message).into_owned())
     }
 

@@ -410,6 +410,22 @@ impl<'a> Command<'a> {
         }
     }
 
+    /// Returns the most bytes of keys and values that the command can write.
+    pub fn added_bytes(&self) -> u64 {
+        let of_op = |op: &Op<'_>| match op {
+            Op::Put { key, value: Some(value), .. } | Op::Append { key, value } => key.len() + value.len(),
+            Op::Add { key, .. } => key.len(),
+            Op::Put { value: None, .. } | Op::Delete { .. } | Op::Get(_) | Op::Txn(_) | Op::Step(_) => 0,
+        };
+        let of_ops = |ops: &[Op<'_>]| ops.iter().map(of_op).sum::<usize>();
+        let bytes = match self {
+            Command::Put { key, value } => key.len() + value.len(),
+            Command::Txn(blocks) => blocks.iter().map(|block| of_ops(&block.then).max(of_ops(&block.or_else))).sum(),
+            _ => 0,
+        };
+        bytes as u64
+    }
+
     /// Returns the format of an encoded command, or `None` if this version cannot read it.
     ///
     /// The leader calls this for each write. For a plain put, it only checks the lengths.

@@ -70,6 +70,30 @@ fn describe(error: &rustls::Error, remote: Party) -> String {
     }
 }
 
+/// Why a client's TLS handshake failed, as far as the client's settings can fix it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum HandshakeFailure {
+    /// One side does not know the CA of the other side's certificate.
+    UnknownCa,
+    /// The server requires a client certificate.
+    CertificateRequired,
+    /// Any other cause, which the message explains.
+    Other,
+}
+
+impl HandshakeFailure {
+    /// Finds the cause anywhere in the chain of `error`.
+    pub fn of(error: &(dyn Error + 'static)) -> Self {
+        use rustls::Error::{AlertReceived, InvalidCertificate};
+        match find(error) {
+            Some(InvalidCertificate(CertificateError::UnknownIssuer | CertificateError::BadSignature))
+            | Some(AlertReceived(AlertDescription::UnknownCA | AlertDescription::DecryptError)) => Self::UnknownCa,
+            Some(AlertReceived(AlertDescription::CertificateRequired)) => Self::CertificateRequired,
+            _ => Self::Other,
+        }
+    }
+}
+
 /// Returns whether a handshake failed because the server does not speak TLS.
 pub fn is_plain_server(error: &(dyn Error + 'static)) -> bool {
     find(error).is_some_and(is_plain)

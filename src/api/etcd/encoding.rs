@@ -10,7 +10,7 @@ use hyper::body::Incoming;
 use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field};
 use raftkv_kv::{Account, Charge, SMALL_BYTES_MAX};
 use serde::Serialize;
-use serde::de::{DeserializeOwned, IgnoredAny};
+use serde::de::DeserializeOwned;
 use serde_json::Value;
 use tokio::sync::mpsc;
 use tokio_util::task::AbortOnDropHandle;
@@ -132,15 +132,19 @@ impl Encoding {
         let reading = AbortOnDropHandle::new(tokio::spawn(async move {
             let read = async {
                 let (mut buffer, mut charge) = (BytesMut::new(), account.charge(STREAM_BYTES));
+                let mut splitter = Splitter::default();
                 while let Some(frame) = body.frame().await.filter(|_| !account.is_evicted()) {
                     let frame = frame.map_err(|error| Status::cancelled(error.to_string()))?;
                     buffer.extend_from_slice(frame.data_ref().map_or(&[], |data| data));
-                    while let Some(request) = self.take_request(&mut buffer)? {
+                    let received_bytes = buffer.len();
+                    while let Some(request) = splitter.take_request(self, &mut buffer)? {
                         queue.send(Ok(account.charge(request.len() + QUEUED_BYTES).attach(request))).ok();
                     }
                     // An idle stream would keep the memory of its largest chunk.
-                    buffer = BytesMut::from(&buffer[..]);
-                    charge.resize(STREAM_BYTES + buffer.len());
+                    if buffer.len() < received_bytes {
+                        buffer = BytesMut::from(&buffer[..]);
+                    }
+                    charge.resize(STREAM_BYTES + buffer.capacity());
                 }
                 let is_complete = buffer.is_empty() || self == Encoding::Json && buffer.trim_ascii().is_empty();
                 if is_complete { Ok(()) } else { Err(Status::invalid_argument("the last request is incomplete")) }
@@ -156,19 +160,23 @@ impl Encoding {
         })
         .boxed()
     }
+}
 
-    /// Takes the first request of a stream from `buffer`, if it is complete.
-    pub fn take_request(self, buffer: &mut BytesMut) -> Result<Option<Bytes>, Status> {
-        let length = match self {
+/// Finds the requests in a stream. It examines each byte once, however the bytes arrive.
+#[derive(Debug, Default)]
+pub struct Splitter {
+    /// The length of the JSON that has been examined, and the objects that are open at its end.
+    scanned: usize,
+    depth: usize,
+    lexer: json::Lexer,
+}
+
+impl Splitter {
+    /// Takes the first request from `buffer`, if it is complete.
+    pub fn take_request(&mut self, encoding: Encoding, buffer: &mut BytesMut) -> Result<Option<Bytes>, Status> {
+        let length = match encoding {
             Encoding::Grpc => grpc_length(buffer),
-            Encoding::Json => {
-                let mut values = serde_json::Deserializer::from_slice(buffer).into_iter::<IgnoredAny>();
-                match values.next() {
-                    Some(Ok(_)) => Some(values.byte_offset()),
-                    Some(Err(error)) if !error.is_eof() => return Err(Status::invalid_argument(error.to_string())),
-                    _ => None,
-                }
-            }
+            Encoding::Json => self.json_length(buffer)?,
         };
         if length.unwrap_or(buffer.len()) > STREAMED_BYTES_MAX {
             return Err(error::too_large());
@@ -176,6 +184,23 @@ impl Encoding {
         let request = length.and_then(|length| buffer.get(..length)).map(Bytes::copy_from_slice);
         buffer.advance(request.as_ref().map_or(0, Bytes::len));
         Ok(request)
+    }
+
+    /// Returns the length of the first object once it is complete. Decoding checks its content.
+    fn json_length(&mut self, buffer: &[u8]) -> Result<Option<usize>, Status> {
+        for &byte in &buffer[self.scanned..] {
+            self.scanned += 1;
+            match (self.lexer.is_outside_strings(byte), byte, self.depth) {
+                (true, b'{', _) => self.depth += 1,
+                (true, b'}', 1) => return Ok(Some(std::mem::take(self).scanned)),
+                (true, b'}', 2..) => self.depth -= 1,
+                (_, _, 0) if !byte.is_ascii_whitespace() => {
+                    return Err(Status::invalid_argument("expected a JSON object"));
+                }
+                _ => {}
+            }
+        }
+        Ok(None)
     }
 }
 
@@ -238,5 +263,23 @@ fn normalized(value: Value) -> Value {
         }
         Value::Array(values) => values.into_iter().map(normalized).collect(),
         other => other,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn json_stream_is_split_byte_by_byte() {
+        let requests = [r#"{"a":{"b":"}\"{\\"}}"#, "\n {}"];
+        let (mut splitter, mut buffer, mut taken) = (Splitter::default(), BytesMut::new(), Vec::new());
+        for byte in requests.concat().bytes() {
+            buffer.put_u8(byte);
+            taken.extend(splitter.take_request(Encoding::Json, &mut buffer).unwrap());
+            assert_eq!(splitter.scanned, buffer.len(), "no byte is left to be examined again");
+        }
+        assert_eq!(taken, requests);
+        assert!(splitter.take_request(Encoding::Json, &mut BytesMut::from("[")).is_err());
     }
 }

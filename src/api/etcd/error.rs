@@ -1,5 +1,8 @@
 //! etcd's error codes and messages. Clients compare both.
 
+use std::error::Error as _;
+use std::sync::Arc;
+
 use hyper::StatusCode;
 use raftkv_kv::{ApplyError, AuthError, ChangeFailure, Conflict, Denial, Error, Rejection, Revisioned};
 use tonic::{Code, Status};
@@ -7,14 +10,9 @@ use tonic::{Code, Status};
 use crate::api::error::{ApiError, SEPARATED_HINT};
 use crate::metrics::Outcome;
 
-const PREFIX: &str = "etcdserver: ";
-const BUSY: &str = "too many requests";
-const NO_SPACE: &str = "mvcc: database space exceeded";
-const TIMED_OUT: &str = "request timed out";
-
 /// Returns an error with etcd's message prefix.
 pub fn etcd(code: Code, text: &str) -> Status {
-    Status::new(code, format!("{PREFIX}{text}"))
+    Status::new(code, format!("etcdserver: {text}"))
 }
 
 pub fn invalid(text: &str) -> Status {
@@ -36,7 +34,7 @@ pub fn evicted() -> Status {
 }
 
 pub fn busy() -> Status {
-    etcd(Code::ResourceExhausted, BUSY)
+    status(Error::NotApplied(Rejection::Busy))
 }
 
 pub fn no_leader() -> Status {
@@ -56,12 +54,10 @@ pub fn stopped() -> Status {
 
 /// Returns the outcome of a failed call. Some of etcd's codes stand for several outcomes.
 pub fn outcome(error: &Status) -> Outcome {
-    match (error.code(), error.message().strip_prefix(PREFIX)) {
-        (Code::Unavailable, Some(TIMED_OUT)) => Outcome::Unknown,
-        (Code::Unavailable | Code::Internal, _) | (Code::ResourceExhausted, Some(BUSY | NO_SPACE)) => {
-            Outcome::ServerError
-        }
-        _ => Outcome::ClientError,
+    match (error.source().and_then(|source| source.downcast_ref::<Error>()), error.code()) {
+        (Some(error), _) => error.outcome().into(),
+        (None, Code::Unavailable | Code::Internal) => Outcome::ServerError,
+        (None, _) => Outcome::ClientError,
     }
 }
 
@@ -69,21 +65,24 @@ pub fn of(rejection: Revisioned<Error>) -> Status {
     status(rejection.value)
 }
 
+/// Returns etcd's status for an error, which stays attached as its source.
 pub fn status(error: Error) -> Status {
-    match error {
+    let mut status = match error {
         Error::EmptyKey => invalid("key is not provided"),
         Error::KeyTooLong { .. } | Error::ValueTooLarge { .. } | Error::TxnTooLarge => invalid("request is too large"),
-        Error::StoreFull => etcd(Code::ResourceExhausted, NO_SPACE),
+        Error::StoreFull => rejection(Rejection::DiskFull),
         Error::BackupRuns | Error::TooManyLogins => busy(),
         Error::EmptyRange => invalid("invalid auth management"),
         Error::InvalidName | Error::InvalidPassword => invalid(&error.to_string()),
         Error::OverBudget { .. } => etcd(Code::ResourceExhausted, &error.to_string()),
         Error::AnotherCluster => etcd(Code::FailedPrecondition, "cluster ID mismatch"),
         Error::Apply(rejection) => apply_error(rejection),
-        Error::NotApplied(rejection) => self::rejection(rejection),
+        Error::NotApplied(rejected) => rejection(rejected),
         // On this error, clientv3 retries reads but not writes.
-        Error::Unknown => etcd(Code::Unavailable, TIMED_OUT),
-    }
+        Error::Unknown => etcd(Code::Unavailable, "request timed out"),
+    };
+    status.set_source(Arc::new(error));
+    status
 }
 
 fn apply_error(rejection: ApplyError) -> Status {
@@ -135,8 +134,8 @@ fn auth_error(error: AuthError) -> Status {
 fn rejection(rejection: Rejection) -> Status {
     match rejection {
         Rejection::NoLeader => no_leader(),
-        Rejection::Busy => busy(),
-        Rejection::DiskFull => etcd(Code::ResourceExhausted, NO_SPACE),
+        Rejection::Busy => etcd(Code::ResourceExhausted, "too many requests"),
+        Rejection::DiskFull => etcd(Code::ResourceExhausted, "mvcc: database space exceeded"),
         Rejection::DiskHung | Rejection::Behind => {
             etcd(Code::Unavailable, "request timed out, waiting for the applied index took too long")
         }
@@ -150,8 +149,8 @@ pub fn change(failure: ChangeFailure) -> Status {
     let precondition = |text| etcd(Code::FailedPrecondition, text);
     match failure {
         ChangeFailure::Invalid(_) => invalid("given member URLs are invalid"),
-        ChangeFailure::Rejected(rejected) => rejection(rejected),
-        ChangeFailure::Unknown => etcd(Code::Unavailable, TIMED_OUT),
+        ChangeFailure::Rejected(rejected) => status(Error::NotApplied(rejected)),
+        ChangeFailure::Unknown => status(Error::Unknown),
         ChangeFailure::Conflict(conflict) => match conflict {
             Conflict::NoMember(_) | Conflict::RemovedId(_) => etcd(Code::NotFound, "member not found"),
             Conflict::AddressInUse { .. } => precondition("Peer URLs already exists"),

@@ -14,6 +14,7 @@ use std::task::{Context, Poll, ready};
 use bytes::Bytes;
 use hyper::body::{Body, Frame, Incoming, SizeHint};
 use hyper::header::CONNECTION;
+use hyper::header::HeaderValue;
 use hyper::http::request::Parts;
 use hyper::server::conn::http2::Builder;
 use hyper::service::service_fn;
@@ -29,7 +30,7 @@ use super::write_buffer::{BUFFER_BYTES, WriteBuffer};
 use crate::api::body::STREAM_WINDOW_BYTES;
 use crate::api::client::Client;
 use crate::api::dispatch::{self, HEAD_BYTES_MAX, HEADERS_MAX};
-use crate::api::error::ApiError;
+use crate::api::error::{ApiError, X_ERROR_CODE};
 use crate::api::etcd::{self, gateway, grpc};
 use crate::api::http::SharedEvents;
 use crate::api::response::ResponseBuilder;
@@ -179,7 +180,12 @@ pub async fn reject(api: Arc<Api>, connection: Connection, why: ConnectionReject
             let rejection = ApiError::connection_rejected(why);
             // A gRPC client does not show the body of an HTTP error.
             Ok::<_, Infallible>(match why == ConnectionRejection::NeedsTls && grpc::is_grpc(&headers) {
-                true => Status::failed_precondition(rejection.reason).into_http(),
+                true => {
+                    let code = HeaderValue::from_static(rejection.code());
+                    let mut response = Status::failed_precondition(rejection.reason).into_http();
+                    response.headers_mut().insert(&X_ERROR_CODE, code);
+                    response
+                }
                 false => ResponseBuilder::new(headers).rejection(&rejection),
             })
         }

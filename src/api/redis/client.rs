@@ -7,7 +7,7 @@ use bytes::Bytes;
 use raftkv_kv::{Caller, OPS_MAX};
 
 use super::database::Database;
-use super::resp::{Frame, Protocol};
+use super::resp::{ErrorCode, Frame, Protocol};
 use super::sentinel::Sentinel;
 use super::subscriptions::Subscriptions;
 use crate::api::availability::Period;
@@ -162,5 +162,5 @@ impl Queue {
 pub fn too_large_error() -> Frame {
     let reason =
         format!("a transaction has at most {OPS_MAX} keys to read or write, and {} MiB", TRANSACTION_BYTES_MAX >> 20);
-    Frame::Error(format!("EXECABORT not applied: {reason}"))
+    ErrorCode::ExecAbort.reply(format!("not applied: {reason}"))
 }

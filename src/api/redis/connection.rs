@@ -15,7 +15,7 @@ use tracing::debug;
 use super::client::{ARGUMENT_BYTES, Client};
 use super::errors::error_reply;
 use super::outbox::{self, Outbox};
-use super::resp::{self, BadInput, Frame, Input, Protocol, Replies};
+use super::resp::{BadInput, Frame, Input, Parser, Protocol, Replies};
 use super::{RedisPort, pipeline};
 use crate::api::UNAUTHENTICATED_BYTES_MAX;
 
@@ -67,11 +67,11 @@ async fn run(
 ) -> io::Result<()> {
     let account = client.caller.account.clone();
     let mut charge = account.charge(CONNECTION_BYTES);
-    let mut buffer = BytesMut::new();
+    let (mut parser, mut buffer) = (Parser::default(), BytesMut::new());
     let mut read_bytes = READ_BYTES;
     loop {
         let commands_max = if account.has_space(PIPELINE_BYTES) { Pipeline::OPERATIONS_MAX } else { COMMANDS_MIN };
-        let (commands, rest) = take_commands(&mut buffer, commands_max);
+        let (commands, rest) = take_commands(&mut parser, &mut buffer, commands_max);
         if !commands.is_empty() {
             let arguments = commands.iter().map(Vec::len).sum::<usize>().saturating_sub(FREE_ARGUMENTS);
             let mut running = account.charge(arguments * size_of::<Bytes>());
@@ -141,10 +141,14 @@ fn last_reply(reply: &Frame) -> Replies {
 
 /// Takes complete commands from the buffer, up to `commands_max`. Returns how many bytes the buffer
 /// must have before the next one can be complete.
-fn take_commands(buffer: &mut BytesMut, commands_max: usize) -> (Vec<Vec<Bytes>>, Result<usize, BadInput>) {
+fn take_commands(
+    parser: &mut Parser,
+    buffer: &mut BytesMut,
+    commands_max: usize,
+) -> (Vec<Vec<Bytes>>, Result<usize, BadInput>) {
     let mut commands = Vec::new();
     while commands.len() < commands_max {
-        match resp::read_command(buffer) {
+        match parser.read_command(buffer) {
             Ok(Input::Command(command)) => commands.push(command),
             Ok(Input::Partial(needed)) => return (commands, Ok(needed)),
             Err(bad) => return (commands, Err(bad)),

@@ -5,7 +5,7 @@ use parking_lot::Mutex;
 use raftkv_kv::{Account, Entry};
 use tokio::sync::Semaphore;
 
-use super::resp::Frame;
+use super::resp::{ErrorCode, Frame};
 use crate::api::json::offload;
 
 /// Bytes of a pattern that are read for each byte of a key, on average. Without a limit, one command
@@ -34,7 +34,7 @@ pub fn filter(pattern: &[u8], entries: Vec<Entry>, account: &Account) -> Result<
     let _held = account.charge(bytes);
     // A prefix costs less than the read that has found the keys.
     let is_long = bytes > INLINE_BYTES_MAX && pattern[prefix(pattern).len()..] != *b"*";
-    let busy = |_| Frame::Error("TRYAGAIN too many patterns are being matched".to_owned());
+    let busy = |_| ErrorCode::TryAgain.reply("too many patterns are being matched");
     let _waiting = is_long.then(|| WAITING_MATCHES.try_acquire()).transpose().map_err(busy)?;
     offload(bytes > INLINE_BYTES_MAX, || {
         let _turn = is_long.then(|| LONG_MATCH.lock());

@@ -7,15 +7,13 @@
 //! client.rs       the state of a connection    scan.rs         SCAN
 //! resp.rs         the wire format              glob.rs         key patterns
 //! database.rs     databases as key prefixes    sentinel.rs     which member is the master
-//! program.rs      reads, then writes           scripts.rs      the script cache
-//! errors.rs       error replies                context.rs      what a program works on
+//! errors.rs       error replies                script/         EVAL, RENAME, …
 //! subscriptions.rs  Sentinel's channels
 //! ```
 
 mod client;
 mod commands;
 mod connection;
-mod context;
 mod database;
 mod errors;
 #[cfg(any(test, fuzzing))]
@@ -24,10 +22,9 @@ pub mod fuzzing;
 mod glob;
 mod outbox;
 mod pipeline;
-mod program;
 mod resp;
 mod scan;
-mod scripts;
+mod script;
 mod sentinel;
 mod step;
 mod subscriptions;
@@ -44,7 +41,7 @@ use tokio_util::sync::CancellationToken;
 use self::client::Client;
 use self::database::Database;
 use self::scan::Cursors;
-use self::scripts::Scripts;
+use self::script::Scripts;
 pub use self::sentinel::PROTOCOL;
 use self::sentinel::{Endpoint, Sentinel};
 use crate::api::Api;

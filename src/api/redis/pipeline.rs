@@ -10,14 +10,14 @@ use bytes::Bytes;
 use raftkv_kv::{Pipeline, Requirement, Session};
 
 use super::client::Client;
-use super::commands::{self, Command, Run, Standalone, connection, failover, server};
+use super::commands::{self, Command, Flag, Run, Standalone, connection, failover, server};
 use super::errors::{error_reply, outcome};
 use super::outbox::Outbox;
 use super::resp::{Frame, Replies};
 use super::scan::{self, Cursors};
-use super::scripts::Scripts;
-use super::step::{ToReply, is};
-use super::{program, transaction};
+use super::script::Scripts;
+use super::step::ToReply;
+use super::{script, transaction};
 use crate::api::Api;
 use crate::metrics::{Measurement, Operation, Protocol};
 
@@ -99,11 +99,11 @@ impl<'a> Runner<'a> {
             let command = commands::find(arguments).and_then(|command| failover::restrict(self.client, command));
             let operation = match &command {
                 // A transaction counts as its `EXEC`.
-                Ok(command) if self.client.queue.is_none() || command.bypasses_queue() => command.operation(),
+                Ok(command) if self.client.queue.is_none() || command.has(Flag::Unqueued) => command.operation,
                 _ => Operation::Other,
             };
             let measurement = self.api.metrics.requests.measure(Protocol::Redis, operation, started);
-            let is_public = command.as_ref().is_ok_and(|command| command.is_public());
+            let is_public = command.as_ref().is_ok_and(|command| command.has(Flag::Public));
             // A health check learns without a login that there is no leader.
             let is_refused = command.is_err() && !self.client.period.is_available;
             let admitted = if is_public || is_refused { Ok(()) } else { self.admit().await };
@@ -134,9 +134,9 @@ impl<'a> Runner<'a> {
     async fn enqueue(&mut self, command: &Command, arguments: &[Bytes]) -> Result<Frame, Frame> {
         let queue = self.client.queue.as_mut().expect("the caller has found it");
         let database = queue.selected.unwrap_or(self.client.database);
-        if command.name == "SELECT" {
+        if command.has(Flag::Selects) {
             queue.selected = Some(database.select(&arguments[1])?);
-        } else if command.program(arguments).is_none() {
+        } else if command.optimistic(arguments).is_none() {
             let block = command.step(arguments, database)?.block;
             self.pipeline.authorize(Requirement::Txn(&[block])).await.map_err(error_reply)?;
         }
@@ -148,16 +148,18 @@ impl<'a> Runner<'a> {
         command: Result<&'static Command, Frame>,
         arguments: &'a [Bytes],
     ) -> io::Result<PendingReply<'a>> {
+        // The name counts even if the arguments are wrong.
+        let is_select = || commands::named(&arguments[0]).is_some_and(|command| command.has(Flag::Selects));
         let reply = match command {
             Err(error) => Err(error),
             Ok(Command { run: Run::Script(_), .. }) if !self.scripts.is_enabled => {
                 Err(Frame::error("scripts are disabled by --redis-scripts false"))
             }
-            Ok(command) if self.client.queue.is_some() && !command.bypasses_queue() => {
+            Ok(command) if self.client.queue.is_some() && !command.has(Flag::Unqueued) => {
                 self.enqueue(command, arguments).await
             }
             Ok(command) => match command.run {
-                Run::Keys(_) if command.program(arguments).is_none() => {
+                Run::Keys(_) | Run::Expire(_) if command.optimistic(arguments).is_none() => {
                     match command.step(arguments, self.client.database) {
                         Ok(step) => {
                             self.pipeline.push(step.block);
@@ -166,10 +168,10 @@ impl<'a> Runner<'a> {
                         Err(error) => Err(error),
                     }
                 }
-                Run::Keys(_) | Run::Program(_) | Run::Script(_) => {
+                Run::Keys(_) | Run::Expire(_) | Run::Optimistic(_) | Run::Script(_) => {
                     self.drain().await?;
                     self.flush().await?;
-                    let reply = program::run_command(&self.kv, self.scripts, self.client.database, command, arguments);
+                    let reply = script::run_command(&self.kv, self.scripts, self.client.database, command, arguments);
                     self.pipeline.run(reply).await.map_err(error_reply)
                 }
                 Run::Stateless(run) => Ok(run(arguments)),
@@ -189,7 +191,7 @@ impl<'a> Runner<'a> {
             queue.is_aborted = true;
         }
         let reply = reply.unwrap_or_else(|error| error);
-        if matches!(reply, Frame::Error(_)) && is(&arguments[0], "SELECT") {
+        if matches!(reply, Frame::Error(..)) && is_select() {
             self.client.database.deselect();
         }
         Ok(PendingReply::Ready(reply))
@@ -216,7 +218,7 @@ impl<'a> Runner<'a> {
         let reply = self.pipeline.run(command).await.unwrap_or_else(error_reply);
         match (selected, &reply) {
             (Some(database), Frame::Array(_)) => self.client.database = database,
-            (Some(database), Frame::Error(_)) if database != self.client.database => self.client.database.deselect(),
+            (Some(database), Frame::Error(..)) if database != self.client.database => self.client.database.deselect(),
             _ => {}
         }
         if kind == Standalone::Watch && self.client.queue.is_none() {

@@ -3,6 +3,8 @@
 //! A command is an array of bulk strings, or an inline command: a line of words, as typed into `nc`. The
 //! reader limits every length before it uses it.
 
+use std::ops::Range;
+
 use bytes::{Buf, Bytes, BytesMut};
 
 /// Bytes of a command with all its arguments. It is more than any command that the store accepts.
@@ -38,42 +40,90 @@ pub enum BadInput {
     Http,
 }
 
-/// Takes the next command from a buffer.
-pub fn read_command(buffer: &mut BytesMut) -> Result<Input, BadInput> {
-    loop {
-        match buffer.first() {
-            None => return Ok(Input::Partial(1)),
-            Some(b'*') => {}
-            Some(_) => match read_words(buffer)? {
-                Some(words) if words.is_empty() => continue,
-                Some(words) => return Ok(Input::Command(words)),
-                None => return Ok(Input::Partial(buffer.len() + 1)),
-            },
+/// Takes commands from a buffer. It remembers how far it has checked a partial command, so the work
+/// stays linear however the bytes arrive.
+#[derive(Debug, Default)]
+pub struct Parser {
+    /// The length of the part that has been checked.
+    checked: usize,
+    /// The strings that follow that part, if the command is an array.
+    strings_left: usize,
+}
+
+impl Parser {
+    /// Takes the next command. Between calls, the buffer may only grow at its end.
+    pub fn read_command(&mut self, buffer: &mut BytesMut) -> Result<Input, BadInput> {
+        loop {
+            let input = match buffer.first() {
+                None => Input::Partial(1),
+                Some(b'*') => self.read_array(buffer)?,
+                Some(_) => self.read_words(buffer)?,
+            };
+            let Input::Command(arguments) = &input else { return Ok(input) };
+            *self = Parser::default();
+            if !arguments.is_empty() {
+                return Ok(input);
+            }
         }
-        let Some((count, mut at)) = header(buffer, 0, b'*')? else { return Ok(Input::Partial(buffer.len() + 1)) };
+    }
+
+    fn read_array(&mut self, buffer: &mut BytesMut) -> Result<Input, BadInput> {
+        // The ranges of a partial command are not kept, because no account is charged for them.
+        if let Some(needed) = self.check_strings(buffer, drop)? {
+            return Ok(Input::Partial(needed));
+        }
+        let Some((count, start)) = header(buffer, 0, b'*')? else { return Ok(Input::Partial(buffer.len() + 1)) };
         if count > ARGUMENTS_MAX {
             return Err(BadInput::Malformed("too many arguments"));
         }
+        *self = Parser { checked: start, strings_left: count };
         let mut ranges = Vec::with_capacity(count.min(64));
-        for _ in 0..count {
-            let Some((len, start)) = header(buffer, at, b'$')? else { return Ok(Input::Partial(buffer.len() + 1)) };
+        if let Some(needed) = self.check_strings(buffer, |range| ranges.push(range))? {
+            return Ok(Input::Partial(needed));
+        }
+        let taken = buffer.split_to(self.checked).freeze();
+        Ok(Input::Command(ranges.into_iter().map(|range| taken.slice(range)).collect()))
+    }
+
+    /// Passes the remaining strings to `found`. If one is incomplete, returns the length that the
+    /// buffer needs.
+    fn check_strings(&mut self, buffer: &[u8], mut found: impl FnMut(Range<usize>)) -> Result<Option<usize>, BadInput> {
+        while self.strings_left > 0 {
+            let Some((len, start)) = header(buffer, self.checked, b'$')? else { return Ok(Some(buffer.len() + 1)) };
             let end = start + len;
             if end > COMMAND_BYTES_MAX {
                 return Err(BadInput::TooLarge);
             }
-            if buffer.len() < end + 2 {
-                return Ok(Input::Partial(end + 2));
+            match buffer.get(end..end + 2) {
+                None => return Ok(Some(end + 2)),
+                Some(b"\r\n") => found(start..end),
+                Some(_) => return Err(BadInput::Malformed("a string is longer than its length says")),
             }
-            if buffer[end..end + 2] != *b"\r\n" {
-                return Err(BadInput::Malformed("a string is longer than its length says"));
-            }
-            ranges.push(start..end);
-            at = end + 2;
+            (self.checked, self.strings_left) = (end + 2, self.strings_left - 1);
         }
-        let taken = buffer.split_to(at).freeze();
-        if !ranges.is_empty() {
-            return Ok(Input::Command(ranges.into_iter().map(|range| taken.slice(range)).collect()));
+        Ok(None)
+    }
+
+    /// Takes a line of words.
+    fn read_words(&mut self, buffer: &mut BytesMut) -> Result<Input, BadInput> {
+        let available = buffer.len().min(LINE_BYTES_MAX);
+        let Some(end) = (self.checked..available).find(|at| buffer[*at] == b'\n') else {
+            self.checked = available;
+            let is_too_long = available == LINE_BYTES_MAX;
+            return if is_too_long {
+                Err(BadInput::Malformed("too long a line"))
+            } else {
+                Ok(Input::Partial(available + 1))
+            };
+        };
+        let line = buffer.split_to(end).freeze();
+        buffer.advance(1);
+        let names_host = line.get(..5).is_some_and(|start| start.eq_ignore_ascii_case(b"Host:"));
+        if names_host || line.starts_with(TLS_HANDSHAKE) || line.windows(6).any(|part| part == b" HTTP/") {
+            return Err(BadInput::Http);
         }
+        let words = line.split(u8::is_ascii_whitespace).filter(|word| !word.is_empty());
+        Ok(Input::Command(words.map(|word| line.slice_ref(word)).collect()))
     }
 }
 
@@ -97,27 +147,56 @@ fn header(buffer: &[u8], at: usize, mark: u8) -> Result<Option<(usize, usize)>, 
     }
 }
 
-/// Takes a line of words. Returns `None` if its end is not there yet.
-fn read_words(buffer: &mut BytesMut) -> Result<Option<Vec<Bytes>>, BadInput> {
-    let Some(end) = buffer.iter().take(LINE_BYTES_MAX).position(|byte| *byte == b'\n') else {
-        return if buffer.len() < LINE_BYTES_MAX { Ok(None) } else { Err(BadInput::Malformed("too long a line")) };
-    };
-    let line = buffer.split_to(end).freeze();
-    buffer.advance(1);
-    let names_host = line.get(..5).is_some_and(|start| start.eq_ignore_ascii_case(b"Host:"));
-    if names_host || line.starts_with(TLS_HANDSHAKE) || line.windows(6).any(|part| part == b" HTTP/") {
-        return Err(BadInput::Http);
-    }
-    let words = line.split(u8::is_ascii_whitespace).filter(|word| !word.is_empty());
-    Ok(Some(words.map(|word| line.slice_ref(word)).collect()))
-}
-
 /// The protocol version that a client has chosen.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum Protocol {
     #[default]
     Resp2,
     Resp3,
+}
+
+/// The kind of an error reply. It tells the client whether a retry is safe.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ErrorCode {
+    Err,
+    /// Like `Err`, and states that nothing was applied.
+    NotApplied,
+    ExecAbort,
+    NoAuth,
+    NoPerm,
+    NoProto,
+    NoScript,
+    NotBusy,
+    Oom,
+    TryAgain,
+    Unknown,
+    WrongPass,
+    /// A script's own error. Its text has whatever prefix the script has chosen.
+    Script,
+}
+
+impl ErrorCode {
+    pub fn reply(self, text: impl Into<String>) -> Frame {
+        Frame::Error(self, text.into())
+    }
+
+    pub fn prefix(self) -> &'static str {
+        match self {
+            ErrorCode::Err => "ERR ",
+            ErrorCode::NotApplied => "ERR not applied: ",
+            ErrorCode::ExecAbort => "EXECABORT ",
+            ErrorCode::NoAuth => "NOAUTH ",
+            ErrorCode::NoPerm => "NOPERM ",
+            ErrorCode::NoProto => "NOPROTO ",
+            ErrorCode::NoScript => "NOSCRIPT ",
+            ErrorCode::NotBusy => "NOTBUSY ",
+            ErrorCode::Oom => "OOM command not allowed when used memory > 'maxmemory'. ",
+            ErrorCode::TryAgain => "TRYAGAIN ",
+            ErrorCode::Unknown => "UNKNOWN ",
+            ErrorCode::WrongPass => "WRONGPASS ",
+            ErrorCode::Script => "",
+        }
+    }
 }
 
 /// A reply.
@@ -127,8 +206,8 @@ pub enum Frame {
     Simple(&'static str),
     /// Like `Simple`, from a script.
     Status(String),
-    /// Starts with an error prefix: `ERR`, `UNKNOWN`.
-    Error(String),
+    /// The text follows the prefix of the code.
+    Error(ErrorCode, String),
     Integer(i64),
     Bulk(Bytes),
     Nil,
@@ -151,14 +230,14 @@ impl Frame {
     }
 
     pub fn error(text: impl Into<String>) -> Self {
-        Frame::Error(format!("ERR {}", text.into()))
+        ErrorCode::Err.reply(text)
     }
 
     /// Returns the approximate memory usage.
     pub fn memory_bytes(&self) -> usize {
         size_of::<Frame>()
             + match self {
-                Frame::Status(text) | Frame::Error(text) => text.len(),
+                Frame::Status(text) | Frame::Error(_, text) => text.len(),
                 Frame::Bulk(bytes) => bytes.len(),
                 Frame::Array(frames) => frames.iter().map(Frame::memory_bytes).sum(),
                 Frame::Map(pairs) => pairs.iter().map(|(key, value)| key.memory_bytes() + value.memory_bytes()).sum(),
@@ -172,7 +251,7 @@ impl Frame {
             Frame::Simple(text) => line(out, b'+', text),
             // A line break would end the reply too early.
             Frame::Status(text) => line(out, b'+', &text.replace(['\r', '\n'], " ")),
-            Frame::Error(text) => line(out, b'-', &text.replace(['\r', '\n'], " ")),
+            Frame::Error(code, text) => line(out, b'-', &format!("{}{text}", code.prefix()).replace(['\r', '\n'], " ")),
             Frame::Integer(number) => line(out, b':', itoa::Buffer::new().format(*number)),
             Frame::Bulk(bytes) => {
                 line(out, b'$', itoa::Buffer::new().format(bytes.len()));
@@ -252,9 +331,10 @@ mod tests {
     /// Returns the commands in the input, however its bytes arrive.
     fn read_all(parts: &[&[u8]]) -> Result<Vec<Vec<Bytes>>, BadInput> {
         let (mut buffer, mut commands) = (BytesMut::new(), Vec::new());
+        let mut parser = Parser::default();
         for part in parts {
             buffer.extend_from_slice(part);
-            while let Input::Command(command) = read_command(&mut buffer)? {
+            while let Input::Command(command) = parser.read_command(&mut buffer)? {
                 commands.push(command);
             }
         }
@@ -281,6 +361,18 @@ mod tests {
             let each: Vec<&[u8]> = bytes.chunks(1).collect();
             prop_assert_eq!(&read_all(&each).unwrap(), &whole);
             prop_assert_eq!(whole, commands.iter().map(|command| command.iter().map(|word| Bytes::from(word.clone())).collect::<Vec<_>>()).collect::<Vec<_>>());
+        }
+    }
+
+    /// A parser that started over would notice the damage to the part that it has checked.
+    #[test]
+    fn partial_command_is_not_parsed_again() {
+        for (partial, damage) in [("*3\r\n$1\r\na\r\n$1\r\nb\r\n$", b'x'), ("GET a key", b'\n')] {
+            let (mut parser, mut buffer) = (Parser::default(), BytesMut::from(partial));
+            assert_eq!(parser.read_command(&mut buffer), Ok(Input::Partial(partial.len() + 1)));
+            buffer[4] = damage;
+            buffer.extend_from_slice(b"1");
+            assert_eq!(parser.read_command(&mut buffer), Ok(Input::Partial(partial.len() + 2)));
         }
     }
 

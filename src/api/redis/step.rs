@@ -126,7 +126,7 @@ pub fn unix_time() -> Duration {
 }
 
 /// The unit of a time argument in milliseconds, and whether it is a Unix time.
-#[derive(Clone, Copy)]
+#[derive(Debug, Clone, Copy)]
 pub struct TimeUnit {
     millis: i64,
     is_timestamp: bool,

@@ -8,14 +8,12 @@ use raftkv_kv::{
 };
 
 use super::client::{Client, TRANSACTION_BYTES_MAX, Transaction, too_large_error};
-use super::commands;
-use super::context::Context;
+use super::commands::{self, Flag};
 use super::database::Database;
 use super::errors::error_reply;
-use super::program;
-use super::resp::Frame;
-use super::scripts::Scripts;
-use super::step::{Step, ToReply, found, names};
+use super::resp::{ErrorCode, Frame};
+use super::script::{self, Context, Scripts};
+use super::step::{ToReply, found, names};
 
 /// Remembers the revisions of keys. `EXEC` does nothing if one has changed.
 pub async fn watch(kv: &Session<'_>, client: &mut Client, keys: &[Bytes]) -> Result<Frame, Error> {
@@ -52,8 +50,7 @@ pub async fn exec(
 ) -> Result<Frame, Error> {
     let Some(Transaction { queue, watched }) = transaction else { return Ok(Frame::error("EXEC without MULTI")) };
     if queue.is_aborted {
-        let reason = "EXECABORT Transaction discarded because of previous errors.";
-        return Ok(Frame::Error(reason.to_owned()));
+        return Ok(ErrorCode::ExecAbort.reply("Transaction discarded because of previous errors."));
     }
     if watched.has_failed {
         return Ok(Frame::NilArray);
@@ -65,9 +62,9 @@ pub async fn exec(
         operand: Operand::ModRevision(*revision),
     };
     let when: Vec<_> = watched.keys.iter().map(is_unchanged).collect();
-    let is_program =
-        |arguments: &[Bytes]| commands::find(arguments).is_ok_and(|found| found.program(arguments).is_some());
-    if queue.commands.iter().any(|(_, arguments)| is_program(arguments)) {
+    let is_optimistic =
+        |arguments: &[Bytes]| commands::find(arguments).is_ok_and(|found| found.optimistic(arguments).is_some());
+    if queue.commands.iter().any(|(_, arguments)| is_optimistic(arguments)) {
         let run = move |context: &mut Context<'_, '_>| match context
             .txn
             .run(Block { when: when.clone(), ..Block::default() })
@@ -78,17 +75,13 @@ pub async fn exec(
             Ok(_) => Frame::NilArray,
             Err(error) => error_reply(error.into()),
         };
-        return program::run(kv, scripts, database, b"EXEC", run).await;
+        return script::run(kv, scripts, database, b"EXEC", run).await;
     }
     let steps = (1..=queue.commands.len() as u32).map(Op::Step).collect();
     let mut blocks = vec![Block { when, then: steps, or_else: Vec::new() }];
     let mut replies = Vec::new();
     for (database, arguments) in &queue.commands {
-        let step = commands::find(arguments).and_then(|command| match command.name {
-            // The later commands were queued with its database.
-            "SELECT" => Ok(Step::new(Vec::new(), |_| Frame::OK)),
-            _ => command.step(arguments, *database),
-        });
+        let step = commands::find(arguments).and_then(|command| command.step(arguments, *database));
         match step {
             Ok(step) => {
                 blocks.push(step.block);
@@ -101,7 +94,7 @@ pub async fn exec(
         Ok(done) => done.value,
         Err(error) => match error.value {
             denied @ Error::Apply(ApplyError::Denied(_)) => return Err(denied),
-            Error::Apply(error) => return Ok(Frame::Error(format!("EXECABORT not applied: {error}"))),
+            Error::Apply(error) => return Ok(ErrorCode::ExecAbort.reply(format!("not applied: {error}"))),
             Error::TxnTooLarge => return Ok(too_large_error()),
             error => return Err(error),
         },
@@ -116,12 +109,12 @@ pub async fn exec(
     Ok(Frame::Array(replies.into_iter().zip(done.results).map(reply).collect()))
 }
 
-/// Runs the commands of a transaction that contains a program. Stops at the first that fails.
+/// Runs the commands of a transaction that contains an optimistic command. Stops at the first that fails.
 fn run_all(context: &mut Context<'_, '_>, commands: &[(Database, Vec<Bytes>)]) -> Result<Frame, Frame> {
     let replies = commands.iter().map(|(database, arguments)| {
         context.database = *database;
         let command = commands::find(arguments)?;
-        let reply = if command.name == "SELECT" { Frame::OK } else { program::execute(context, command, arguments)? };
+        let reply = if command.has(Flag::Selects) { Frame::OK } else { context.execute(command, arguments)? };
         context.txn.hold(reply.memory_bytes());
         // Only scripts check the limits themselves.
         if context.txn.time_left().is_zero() || context.txn.memory_left_bytes() == 0 {
@@ -135,12 +128,11 @@ fn run_all(context: &mut Context<'_, '_>, commands: &[(Database, Vec<Bytes>)]) -
 
 /// Converts the error of a command into the reply of `EXEC`.
 fn abort(error: Frame) -> Frame {
+    use ErrorCode::{ExecAbort, NoAuth, NoPerm, Oom, TryAgain};
     match error {
-        // These have the same code without a program in the transaction.
-        Frame::Error(text) if !["NOPERM", "NOAUTH", "OOM", "TRYAGAIN"].iter().any(|code| text.starts_with(code)) => {
-            let reason = text.trim_start_matches("ERR ").trim_start_matches("not applied: ");
-            Frame::Error(format!("EXECABORT not applied: {reason}"))
-        }
+        // Any other transaction fails with these codes, too.
+        Frame::Error(NoAuth | NoPerm | Oom | TryAgain, _) => error,
+        Frame::Error(_, reason) => ExecAbort.reply(format!("not applied: {reason}")),
         other => other,
     }
 }

@@ -67,6 +67,27 @@ fn printed_settings_are_a_valid_file() {
     assert_eq!(settings(&config(&first, &[], &[]).unwrap()), settings(&first));
 }
 
+/// Sets each setting that has a default to that default, or to its opposite.
+#[test]
+fn every_setting_survives_the_round_trip() {
+    let settings = |printed: &str| {
+        let settings = printed.lines().map(|line| line.trim_start_matches("# ").rsplit_once(" # ").unwrap().0);
+        settings.filter(|setting| setting.contains(" = ")).map(str::to_owned).collect::<Vec<_>>()
+    };
+    let defaults = settings(&config("", &[], &[]).unwrap());
+    assert!(defaults.contains(&"redis-scripts = true".to_owned()), "{defaults:?}");
+    assert_eq!(settings(&config(&defaults.join("\n"), &[], &[]).unwrap()), defaults);
+    for (name, value) in defaults.iter().filter_map(|setting| setting.split_once(" = ")) {
+        // The other switches need further settings.
+        if let Ok(is_on) = value.parse::<bool>()
+            && !["allow-plain", "join"].contains(&name)
+        {
+            let opposite = format!("{name} = {}", !is_on);
+            assert!(settings(&config(&opposite, &[], &[]).unwrap()).contains(&opposite), "{opposite}");
+        }
+    }
+}
+
 #[test]
 fn flags_that_belong_together_may_be_split() {
     let error = config("tls-key = 'key.pem'", &["--tls-cert", "cert.pem"], &[]).unwrap_err();

@@ -48,6 +48,42 @@ pub enum Error {
     Unknown,
 }
 
+/// What a failed request means for its client.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Outcome {
+    /// Not applied, because the request is invalid or not permitted.
+    Rejected,
+    /// Not applied, because the member or the cluster cannot serve the request now.
+    Unavailable,
+    /// The write may still be applied.
+    Unknown,
+}
+
+impl Error {
+    /// Returns whether the request may have been applied, and if not, whose fault that is.
+    pub fn outcome(&self) -> Outcome {
+        use ApplyError::{NoSpace, TooManyLargeResults, TooManyResults};
+        match self {
+            Error::Unknown => Outcome::Unknown,
+            Error::StoreFull
+            | Error::BackupRuns
+            | Error::TooManyLogins
+            | Error::NotApplied(_)
+            | Error::Apply(NoSpace | TooManyResults | TooManyLargeResults) => Outcome::Unavailable,
+            Error::EmptyKey
+            | Error::KeyTooLong { .. }
+            | Error::ValueTooLarge { .. }
+            | Error::TxnTooLarge
+            | Error::OverBudget { .. }
+            | Error::AnotherCluster
+            | Error::InvalidName
+            | Error::InvalidPassword
+            | Error::EmptyRange
+            | Error::Apply(_) => Outcome::Rejected,
+        }
+    }
+}
+
 impl From<AuthError> for Error {
     fn from(error: AuthError) -> Self {
         Error::Apply(error.into())

@@ -54,7 +54,7 @@ pub use self::budget::{Account, Budget, Charge, SMALL_BYTES_MAX};
 pub use self::caller::{Caller, Login};
 use self::clock::Clock;
 use self::counts::Counts;
-pub use self::error::Error;
+pub use self::error::{Error, Outcome};
 pub use self::leases::LeaseStatus;
 pub use self::lists::{Parts, rest_after};
 pub use self::lock::LockKey;

@@ -9,6 +9,7 @@ use std::collections::VecDeque;
 
 use bytes::Bytes;
 
+use super::quota::Reservation;
 use super::writes::{ENCODED_BYTES_MAX, txn_command, txn_result, unexpected};
 use super::{Consistency, Error, Revisioned, Session};
 use crate::command::{Block, Command, Op, size_bytes};
@@ -154,7 +155,10 @@ impl<'a> Pipeline<'a> {
         let is_batch = can_batch(&first);
         let (mut next, mut commands, mut admissions) = (Some(first), Vec::new(), Vec::new());
         while let Some(operation) = next {
-            admissions.push(self.admit(operation).await.map(|command| commands.push(command)));
+            admissions.push(self.admit(operation).await.map(|(command, reservation)| {
+                commands.push(command);
+                reservation
+            }));
             next = self.queue.pop_front_if(|operation| is_batch && fits(operation));
         }
         let mut results = self.run_commands(&commands).await.into_iter();
@@ -165,15 +169,18 @@ impl<'a> Pipeline<'a> {
     }
 
     /// Checks each write separately, so that a full store still accepts the deletions in a batch.
-    async fn admit(&mut self, operation: Block<'a>) -> Result<Bytes, PipelineError> {
+    async fn admit(&mut self, operation: Block<'a>) -> Result<(Bytes, Reservation<'a>), PipelineError> {
         let (service, txn) = (self.session.service, vec![operation]);
         service.check_txn(&txn)?;
         if self.session.checks_writes_early() {
             self.authorize(Requirement::Txn(&txn)).await?;
         }
         let command = txn_command(txn);
-        service.quota.check(&service.log, &command)?;
-        Ok(command.encode().filter(|encoded| encoded.len() <= ENCODED_BYTES_MAX).ok_or(Error::TxnTooLarge)?)
+        let reservation = service.quota.reserve(&service.log, &command)?;
+        Ok((
+            command.encode().filter(|encoded| encoded.len() <= ENCODED_BYTES_MAX).ok_or(Error::TxnTooLarge)?,
+            reservation,
+        ))
     }
 
     /// Runs commands in order, in as few log entries as their work limit permits.

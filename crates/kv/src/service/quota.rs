@@ -3,7 +3,7 @@
 //! The member that receives a request checks its own quota. The store never does, because members
 //! have different amounts of memory and must apply the same writes.
 
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use raftkv_log::{Handle, Space};
@@ -30,23 +30,46 @@ pub struct Quota {
     pub bytes_max: u64,
     /// Whether the store is within [`MARGIN_BYTES`] of the quota.
     is_near: AtomicBool,
+    /// The bytes that the writes in flight may add.
+    reserved_bytes: AtomicU64,
     /// Whether the results that are stored for retries exceed their share.
     has_too_many_results: AtomicBool,
 }
 
+/// The space of a write in flight. Dropping it releases the space.
+pub struct Reservation<'a>(Option<(&'a AtomicU64, u64)>);
+
+impl Drop for Reservation<'_> {
+    fn drop(&mut self) {
+        if let Some((reserved_bytes, bytes)) = self.0 {
+            reserved_bytes.fetch_sub(bytes, Ordering::Relaxed);
+        }
+    }
+}
+
 impl Quota {
     pub fn new(bytes_max: u64) -> Self {
-        Quota { bytes_max, is_near: AtomicBool::new(true), has_too_many_results: AtomicBool::new(false) }
+        Quota {
+            bytes_max,
+            is_near: AtomicBool::new(true),
+            reserved_bytes: AtomicU64::new(0),
+            has_too_many_results: AtomicBool::new(false),
+        }
     }
 
-    /// Fails with [`Error::StoreFull`] if the store has no space for this command.
-    pub fn check(&self, log: &Handle<State>, command: &Command<'_>) -> Result<(), Error> {
-        // One large value could exceed the quota by far. Other commands count once they are applied.
-        let bytes = if let Command::Put { value, .. } = command { value.len() as u64 } else { 0 };
-        let is_full = self.is_near.load(Ordering::Relaxed)
-            && command.space() == Space::Takes
-            && log.read_stale(State::size_bytes) + bytes > self.bytes_max;
-        if is_full { Err(Error::StoreFull) } else { Ok(()) }
+    /// Reserves the space that a command may take. Keep the reservation until the command is applied,
+    /// so that concurrent writes cannot exceed the quota together.
+    ///
+    /// Fails with [`Error::StoreFull`] if the store has no space for it.
+    pub fn reserve(&self, log: &Handle<State>, command: &Command<'_>) -> Result<Reservation<'_>, Error> {
+        if !self.is_near.load(Ordering::Relaxed) || command.space() != Space::Takes {
+            return Ok(Reservation(None));
+        }
+        let bytes = command.added_bytes();
+        let reserved_bytes = self.reserved_bytes.fetch_add(bytes, Ordering::Relaxed) + bytes;
+        let reservation = Reservation(Some((&self.reserved_bytes, bytes)));
+        let is_full = log.read_stale(State::size_bytes) + reserved_bytes > self.bytes_max;
+        if is_full { Err(Error::StoreFull) } else { Ok(reservation) }
     }
 
     /// Fails if the store has no space for the result of a write with an `Idempotency-Key`.
@@ -74,5 +97,47 @@ impl Quota {
             }
             was_full = is_full;
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::future::join;
+
+    use super::*;
+    use crate::testing::{Member, caller};
+    use crate::{Block, LeaseOption, Op};
+
+    /// Any key of this length fits once.
+    const KEY: &[u8] = &[b'k'; 600];
+
+    fn start() -> Member {
+        let mut member = Member::start();
+        member.service = member.service.quota(1000);
+        member
+    }
+
+    #[tokio::test]
+    async fn every_kind_of_write_counts_in_advance() {
+        let (key, value) = (|| [KEY, KEY].concat().into(), || b"v".into());
+        for op in [
+            Op::Put { key: key(), value: Some(value()), lease: LeaseOption::TtlMillis(9), prev: false },
+            Op::Append { key: key(), value: value() },
+            Op::Add { key: key(), by: 1 },
+        ] {
+            let (mut member, caller) = (start(), caller());
+            let (service, txn) = (member.service.clone(), vec![Block { or_else: vec![op], ..Block::default() }]);
+            let written = member.serve(service.session(&caller).transact(txn, None), Member::commit).await;
+            assert_eq!(written.map_err(Error::from), Err(Error::StoreFull));
+        }
+    }
+
+    #[tokio::test]
+    async fn concurrent_writes_count_together() {
+        let (mut member, caller) = (start(), caller());
+        let service = member.service.clone();
+        let put = async || service.session(&caller).put(KEY, b"v").await.map(drop).map_err(Error::from);
+        assert_eq!(member.serve(join(put(), put()), Member::commit).await, (Ok(()), Err(Error::StoreFull)));
+        assert_eq!(service.quota.reserved_bytes.load(Ordering::Relaxed), 0);
     }
 }

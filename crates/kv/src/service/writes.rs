@@ -111,8 +111,13 @@ impl Session<'_> {
             None => encoded.clone(),
         };
         let quota = &self.service.quota;
-        let admitted = quota.check(&self.service.log, &command);
-        let outcome = match admitted.and_then(|()| idempotency_key.map_or(Ok(()), |_| quota.check_stored_results())) {
+        let reservation = quota.reserve(&self.service.log, &command);
+        let outcome = match reservation
+            .as_ref()
+            .map(drop)
+            .map_err(|full| *full)
+            .and_then(|()| idempotency_key.map_or(Ok(()), |_| quota.check_stored_results()))
+        {
             // The history may have a million changes.
             Ok(()) if matches!(command, Command::Compact { .. } | Command::Bump { .. }) => {
                 self.propose_long(&entry).await

@@ -36,13 +36,13 @@ pub struct PeerResponse {
     pub round_trip: Duration,
 }
 
-/// Why an exchange has no response.
-#[derive(Debug, thiserror::Error)]
-pub enum ExchangeError {
-    /// The peer has not received the request.
+/// Why a request to a peer has no response.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum ForwardError {
+    /// The peer has not accepted the request.
     #[error("{0}")]
     NotSent(String),
-    /// The peer may have received the request.
+    /// The peer may have accepted the request.
     #[error("{0}")]
     Unknown(String),
 }
@@ -52,7 +52,7 @@ pub async fn exchange(
     shared: &Shared,
     peer: &Peer,
     mut request: Request<Full<Bytes>>,
-) -> Result<PeerResponse, ExchangeError> {
+) -> Result<PeerResponse, ForwardError> {
     loop {
         let idle = peer.idle.lock().pop();
         let is_new = idle.is_none();
@@ -61,54 +61,51 @@ pub async fn exchange(
             None => open_connection(shared, peer).await?,
         };
         let start = Instant::now();
-        match timeout(IO_TIMEOUT, send(&mut sender, request)).await {
-            Ok(Ok(response)) => {
+        let attempt = timeout(IO_TIMEOUT, send(&mut sender, request)).await;
+        match attempt.unwrap_or_else(|_| Err("timed out".to_owned())).map_err(ForwardError::Unknown)? {
+            Attempt::Response(response) => {
                 let round_trip = start.elapsed();
                 keep_idle(peer, sender);
                 return match verify_response(shared, peer, &response).await {
                     Ok(_) => Ok(PeerResponse { response, round_trip }),
-                    Err(error) if response.status().is_client_error() => Err(ExchangeError::NotSent(error.to_string())),
-                    Err(error) => Err(ExchangeError::Unknown(error.to_string())),
+                    Err(error) if response.status().is_client_error() => Err(ForwardError::NotSent(error.to_string())),
+                    Err(error) => Err(ForwardError::Unknown(error.to_string())),
                 };
             }
             // The peer closed the connection while it was idle. Try the next one.
-            Ok(Err(SendError::NotSent(unsent))) if !is_new => request = *unsent,
-            Ok(Err(SendError::NotSent(_))) => {
-                return Err(ExchangeError::NotSent("the peer closed the connection immediately".to_owned()));
+            Attempt::Unsent(unsent) if !is_new => request = unsent,
+            Attempt::Unsent(_) => {
+                return Err(ForwardError::NotSent("the peer closed the connection immediately".to_owned()));
             }
-            Ok(Err(SendError::Unknown(error))) => return Err(ExchangeError::Unknown(error)),
-            Err(_) => return Err(ExchangeError::Unknown("timed out".to_owned())),
         }
     }
 }
 
-enum SendError {
+/// How an attempt on one connection has ended.
+enum Attempt {
+    Response(Response<Bytes>),
     /// The connection returned the request before it wrote any of it.
-    NotSent(Box<Request<Full<Bytes>>>),
-    Unknown(String),
+    Unsent(Request<Full<Bytes>>),
 }
 
-async fn send(sender: &mut Sender, request: Request<Full<Bytes>>) -> Result<Response<Bytes>, SendError> {
+async fn send(sender: &mut Sender, request: Request<Full<Bytes>>) -> Result<Attempt, String> {
     if sender.ready().await.is_err() {
-        return Err(SendError::NotSent(Box::new(request)));
+        return Ok(Attempt::Unsent(request));
     }
     match sender.try_send_request(request).await {
-        Ok(response) => read_response(response, RESPONSE_BYTES_MAX).await.map_err(SendError::Unknown),
-        Err(mut error) => match error.take_message() {
-            Some(request) => Err(SendError::NotSent(Box::new(request))),
-            None => Err(SendError::Unknown(error.into_error().to_string())),
-        },
+        Ok(response) => read_response(response, RESPONSE_BYTES_MAX).await.map(Attempt::Response),
+        Err(mut error) => error.take_message().map(Attempt::Unsent).ok_or_else(|| error.into_error().to_string()),
     }
 }
 
-async fn open_connection(shared: &Shared, peer: &Peer) -> Result<Sender, ExchangeError> {
+async fn open_connection(shared: &Shared, peer: &Peer) -> Result<Sender, ForwardError> {
     if !peer.may_connect() {
-        return Err(ExchangeError::NotSent("the peer was unreachable a moment ago".to_owned()));
+        return Err(ForwardError::NotSent("the peer was unreachable a moment ago".to_owned()));
     }
     let connections = peer.connections();
     let connected = connections.run_until_cancelled(async { handshake(connect(&shared.tls, peer).await?).await }).await;
     let connected = connected.unwrap_or_else(|| Err(io::Error::other(peer.why_cancelled())));
-    let (sender, connection) = connected.map_err(|error| ExchangeError::NotSent(error.to_string()))?;
+    let (sender, connection) = connected.map_err(|error| ForwardError::NotSent(error.to_string()))?;
     shared.tasks.spawn_until(&connections, async move {
         if let Err(error) = connection.await {
             tracing::debug!(%error, "a connection to a peer ended");

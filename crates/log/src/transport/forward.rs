@@ -8,7 +8,7 @@ use hyper::{Method, StatusCode};
 use tokio::time::timeout;
 
 use super::IO_TIMEOUT;
-use super::exchange::{ExchangeError, describe_failure, exchange};
+use super::exchange::{ForwardError, describe_failure, exchange};
 use super::handshake::{PROPOSE, RECONFIGURE};
 use super::propose::{ProposalResult, decode_results, encode_proposals};
 use super::supervisor::Supervisor;
@@ -16,17 +16,6 @@ use crate::channel::RequestId;
 
 /// The size limit of a membership change and of its response.
 pub const RECONFIGURE_BYTES_MAX: usize = 64 << 10;
-
-/// Why a forwarded request has no response from the leader.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum ForwardError {
-    /// The leader has not accepted the request.
-    #[error("not sent to the leader: {0}")]
-    NotSent(String),
-    /// The leader may have accepted the request.
-    #[error("no response from the leader: {0}")]
-    Unknown(String),
-}
 
 /// Sends proposals to the leader. Returns the result of each.
 pub async fn propose(
@@ -68,12 +57,7 @@ async fn forward<T>(
     };
     let request = shared.identity.request(Method::POST, path, leader, body);
     let exchanged = peer.stop.run_until_cancelled(exchange(shared, &peer, request)).await;
-    let response = match exchanged {
-        Some(Ok(verified)) => verified.response,
-        Some(Err(ExchangeError::NotSent(error))) => return Err(ForwardError::NotSent(error)),
-        Some(Err(ExchangeError::Unknown(error))) => return Err(ForwardError::Unknown(error)),
-        None => return Err(ForwardError::Unknown("the connection was closed".to_owned())),
-    };
+    let response = exchanged.ok_or_else(|| ForwardError::Unknown("the connection was closed".to_owned()))??.response;
     match response.status() {
         StatusCode::OK => {
             decode(response.into_body()).ok_or(ForwardError::Unknown("the response is malformed".to_owned()))

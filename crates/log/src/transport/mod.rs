@@ -85,7 +85,7 @@ pub use self::callers::Callers;
 pub use self::discover::verify_joiner;
 pub use self::discover::{discover, find_duplicate, invite, join};
 pub use self::events::{Event, PeerCheck};
-pub use self::forward::ForwardError;
+pub use self::exchange::ForwardError;
 pub use self::rejection::PeerRejection;
 use self::shared::Shared;
 pub use self::snapshot::{OutgoingSnapshot, SnapshotFiles, SnapshotSink};

@@ -6,7 +6,7 @@ use raftkv_kv::{ApplyError, Credentials, Denial, Error, LastPassword, Login, Req
 use super::info::REDIS_VERSION;
 use crate::api::Api;
 use crate::api::redis::client::{Client, Queue, Watched};
-use crate::api::redis::resp::{Frame, Protocol};
+use crate::api::redis::resp::{ErrorCode, Frame, Protocol};
 use crate::api::redis::step::{integer, is, quote, syntax_error, unknown_subcommand};
 
 /// The user of `AUTH` with only a password.
@@ -29,7 +29,7 @@ async fn log_in(api: &Api, client: &mut Client, user: &[u8], password: &[u8]) ->
     client.caller = api.session(&client.caller).log_in(credentials).await?;
     match api.session(&client.caller).authorize(Requirement::User).await.map_err(Error::from) {
         Err(Error::Apply(ApplyError::Denied(Denial::InvalidCredentials))) => {
-            Ok(Frame::Error("WRONGPASS invalid username-password pair or user is disabled.".to_owned()))
+            Ok(ErrorCode::WrongPass.reply("invalid username-password pair or user is disabled."))
         }
         admitted => admitted.map(|()| Frame::OK),
     }
@@ -44,7 +44,7 @@ pub async fn hello(api: &Api, client: &mut Client, arguments: &[Bytes]) -> Resul
         Some(version) if integer(version).is_err() => {
             return Ok(Frame::error("Protocol version is not an integer or out of range"));
         }
-        Some(_) => return Ok(Frame::Error("NOPROTO unsupported protocol version".to_owned())),
+        Some(_) => return Ok(ErrorCode::NoProto.reply("unsupported protocol version")),
     };
     let mut options = arguments.get(2..).unwrap_or_default();
     while !options.is_empty() {

@@ -3,10 +3,10 @@
 use bytes::Bytes;
 use raftkv_kv::Error;
 
-use super::{Command, Run, other};
+use super::{Command, Flag, Operation, Run, other};
 use crate::api::Api;
 use crate::api::redis::client::Client;
-use crate::api::redis::resp::{Frame, Protocol};
+use crate::api::redis::resp::{ErrorCode, Frame, Protocol};
 use crate::api::redis::sentinel::{DEFAULT_NAME, Endpoint};
 use crate::api::redis::step::{is, wrong_number};
 use crate::api::redis::subscriptions::Kind;
@@ -14,28 +14,26 @@ use crate::api::redis::subscriptions::Kind;
 /// Length of a master name.
 const NAME_BYTES_MAX: usize = 128;
 
-const SUBSCRIBER_PING: Command = other("PING", -1, Run::Stateless(subscriber_ping), "Returns pong and the text");
+const SUBSCRIBER_PING: Command =
+    other("PING", -1, Run::Stateless(subscriber_ping), "Returns pong and the text").counts_as(Operation::Status);
 
 /// Returns the command to run in the connection's state, or rejects it.
 pub fn restrict(client: &mut Client, command: &'static Command) -> Result<&'static Command, Frame> {
-    // Some clients try the next Sentinel after a reply without an address, but not after an error.
-    // So their handshake must work.
-    if !client.period.is_available && !command.is_public() && !matches!(command.name, "CLIENT" | "INFO" | "SENTINEL") {
+    if !client.period.is_available && !command.has(Flag::WithoutLeader) {
         client.has_quit = true;
-        return Err(Frame::Error("TRYAGAIN not applied: this member has no leader; use another member".to_owned()));
+        return Err(ErrorCode::TryAgain.reply("not applied: this member has no leader; use another member"));
     }
     // In RESP2, a client could not tell other replies from messages.
-    if client.subscriptions.is_empty() || client.protocol == Protocol::Resp3 {
+    if client.subscriptions.is_empty() || client.protocol == Protocol::Resp3 || command.has(Flag::Subscriber) {
         return Ok(command);
     }
-    match command.name {
-        "PING" => Ok(&SUBSCRIBER_PING),
-        "PSUBSCRIBE" | "PUNSUBSCRIBE" | "QUIT" | "RESET" | "SUBSCRIBE" | "UNSUBSCRIBE" => Ok(command),
-        name => Err(Frame::error(format!(
-            "Can't execute '{}': only (P)SUBSCRIBE / (P)UNSUBSCRIBE / PING / QUIT / RESET are allowed in this context",
-            name.to_lowercase()
-        ))),
+    if command.has(Flag::Pongs) {
+        return Ok(&SUBSCRIBER_PING);
     }
+    Err(Frame::error(format!(
+        "Can't execute '{}': only (P)SUBSCRIBE / (P)UNSUBSCRIBE / PING / QUIT / RESET are allowed in this context",
+        command.name.to_lowercase()
+    )))
 }
 
 fn subscriber_ping(arguments: &[Bytes]) -> Frame {

@@ -156,7 +156,7 @@ impl<'a> TxnContext<'a> {
                 // Another member may just have granted the permission.
                 Error::Apply(ApplyError::Denied(_)) => self.limits.is_shared,
                 Error::Apply(error) => error.exceeds_work_limit(),
-                error => *error == Error::TxnTooLarge,
+                _ => false,
             };
         })
     }
@@ -167,7 +167,7 @@ impl<'a> TxnContext<'a> {
         let block = &txn[0];
         service.check_txn(txn)?;
         self.authorize(Requirement::Txn(txn))?;
-        service.quota.check(&service.log, &command)?;
+        service.quota.reserve(&service.log, &command)?;
         if self.base.alarm().is_some() && command.space() == Space::Takes {
             return Err(ApplyError::NoSpace.into());
         }
@@ -181,7 +181,7 @@ impl<'a> TxnContext<'a> {
                 }
                 Op::Get(query) => self.record_read(&query.keys)?,
                 Op::Delete { keys, prev } if *prev || matches!(keys, KeyRange::One(_)) => self.record_read(keys)?,
-                Op::Delete { .. } if self.limits.is_shared => return Err(Error::TxnTooLarge),
+                Op::Delete { .. } if self.limits.is_shared => return Err(self.exceed_limits()),
                 Op::Delete { .. } | Op::Txn(_) | Op::Step(_) => {}
             }
         }
@@ -190,7 +190,7 @@ impl<'a> TxnContext<'a> {
         if self.effects.writes.len() + writes().count() > self.limits.operations
             || self.effects.log_bytes + bytes > self.limits.log_bytes
         {
-            return Err(Error::TxnTooLarge);
+            return Err(self.exceed_limits());
         }
         let Output::Txn(result) = self.state.transact(self.base.applied(), txn, None, &self.work_limit)? else {
             unreachable!("a transaction returns its results")
@@ -200,6 +200,12 @@ impl<'a> TxnContext<'a> {
             self.effects.writes.push(write);
         }
         Ok(result)
+    }
+
+    /// Asks for higher limits, and returns the error that counts if none exist.
+    fn exceed_limits(&mut self) -> Error {
+        self.ask_for_more();
+        Error::TxnTooLarge
     }
 
     fn authorize(&self, requirement: Requirement<'_>) -> Result<(), ApplyError> {
@@ -217,13 +223,14 @@ impl<'a> TxnContext<'a> {
         }
         let bytes = self.effects.log_bytes + CONDITION_BYTES + size_bytes(&keys) as usize;
         if self.limits.is_shared || self.effects.ranges.len() == RANGE_COMPARES_MAX || bytes > self.limits.log_bytes {
-            return Err(Error::TxnTooLarge);
+            return Err(self.exceed_limits());
         }
         self.effects.log_bytes = bytes;
         // A condition on the range does not notice a deletion.
         let work_limit = WorkLimit::new(Cost { keys: OPS_MAX, bytes: 0 });
         for found in base.range_at(&keys, base.revision(), &work_limit) {
-            self.record_key(found.map_err(|_| Error::TxnTooLarge)?.0)?;
+            let (key, _) = found.map_err(|_| self.exceed_limits())?;
+            self.record_key(key)?;
         }
         let operand = Operand::CreateRevision(base.revision() + 1);
         self.effects.ranges.push(Compare { keys, relation: Relation::Less, operand });
@@ -238,7 +245,7 @@ impl<'a> TxnContext<'a> {
         }
         let bytes = *log_bytes + CONDITION_BYTES + key.len();
         if reads.len() == self.limits.operations || bytes > self.limits.log_bytes {
-            return Err(Error::TxnTooLarge);
+            return Err(self.exceed_limits());
         }
         *log_bytes = bytes;
         reads.insert(key.to_vec(), self.base.mod_revision(key));

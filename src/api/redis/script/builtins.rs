@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-use crate::api::redis::context::Context;
+use super::Context;
 use crate::api::redis::resp::Frame;
 use crate::api::redis::step::{TimeUnit, is, quote};
 
@@ -64,7 +64,7 @@ fn add_floats(one: &[u8], other: &[u8]) -> Result<String, Frame> {
 }
 
 /// `EXPIRE key time [XX] GT | LT`, and its variants. A key without a TTL counts as living forever.
-pub fn expire_if(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> Result<Frame, Frame> {
+pub fn expire_if(context: &mut Context<'_, '_>, arguments: &[Bytes], unit: TimeUnit) -> Result<Frame, Frame> {
     let (plain, options) = arguments.split_at(3);
     let known = ["NX", "XX", "GT", "LT"];
     if let Some(unknown) = options.iter().find(|option| !known.iter().any(|word| is(option, word))) {
@@ -77,19 +77,13 @@ pub fn expire_if(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> Result<F
     if gt && lt {
         return Err(Frame::error("GT and LT options at the same time are not compatible"));
     }
-    let unit = match &plain[0].to_ascii_uppercase()[..] {
-        b"EXPIRE" => TimeUnit::SECONDS,
-        b"PEXPIRE" => TimeUnit::MILLIS,
-        b"EXPIREAT" => TimeUnit::UNIX_SECONDS,
-        _ => TimeUnit::UNIX_MILLIS,
-    };
     let new = unit.millis_left(&plain[2])?;
     let applies = match ttl_millis(context, &plain[1])? {
         Some(old) if gt => new > old,
         Some(old) => new < old,
         None => lt && !xx,
     };
-    if applies { (context.dispatch)(context, plain, true) } else { Ok(Frame::Integer(0)) }
+    if applies { context.dispatch(plain, true) } else { Ok(Frame::Integer(0)) }
 }
 
 /// Returns the remaining TTL of a key, or `None` if it has none or is missing.

@@ -3,41 +3,41 @@
 use bytes::Bytes;
 use raftkv_lua::{Reply, Script, ScriptError, ScriptLimits};
 
-use crate::api::redis::context::Context;
-use crate::api::redis::resp::Frame;
+use super::Context;
+use crate::api::redis::resp::{ErrorCode, Frame};
 use crate::api::redis::step::{integer, is, unknown_subcommand};
 
 /// Compiling cannot be interrupted, so a larger script does not compile while others wait.
 const QUICK_SOURCE_BYTES_MAX: usize = 8 << 10;
 
 /// `EVAL script numkeys [key …] [argument …]`, `EVALSHA` and their read-only forms.
-pub fn eval(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> Result<Frame, Frame> {
-    let (name, rest) = (&arguments[0], &arguments[3..]);
+pub fn eval(
+    context: &mut Context<'_, '_>,
+    arguments: &[Bytes],
+    get_script: fn(&mut Context<'_, '_>, &[u8]) -> Result<Script, Frame>,
+    may_write: bool,
+) -> Result<Frame, Frame> {
     let count =
         usize::try_from(integer(&arguments[2])?).map_err(|_| Frame::error("Number of keys can't be negative"))?;
     let too_many = || Frame::error("Number of keys can't be greater than number of args");
-    let (keys, values) = rest.split_at_checked(count).ok_or_else(too_many)?;
-    let script = if is(name, "EVAL") || is(name, "EVAL_RO") {
-        load(context, &arguments[1])?
-    } else {
-        let unknown = || Frame::Error("NOSCRIPT No matching script. Please use EVAL.".to_owned());
-        context.scripts.find(&arguments[1]).ok_or_else(unknown)?
-    };
-    let may_write = is(name, "EVAL") || is(name, "EVALSHA");
+    let (keys, values) = arguments[3..].split_at_checked(count).ok_or_else(too_many)?;
+    let script = get_script(context, &arguments[1])?;
     let scripts = context.scripts;
     let limits = ScriptLimits { time: context.txn.time_left(), memory_bytes: context.txn.memory_left_bytes() };
+    let mut last_error = None;
     let mut call = |arguments: Vec<Bytes>| {
-        to_lua((context.dispatch)(context, &arguments, may_write).unwrap_or_else(|error| error))
+        to_lua(context.dispatch(&arguments, may_write).unwrap_or_else(|error| last_error.insert(error).clone()))
     };
     let result = scripts.with_interpreter(|interpreter| interpreter.run(&script, keys, values, limits, &mut call));
     let limit = match result {
+        Ok(Reply::Error(text)) => return Ok(script_error(text, last_error)),
         Ok(reply) => return Ok(from_lua(reply)),
-        Err(ScriptError::Error(error)) => return Err(Frame::Error(error)),
+        Err(ScriptError::Error(text)) => return Err(script_error(text, last_error)),
         Err(ScriptError::TimeLimit) => "time",
         Err(ScriptError::MemoryLimit) => "memory",
     };
     context.txn.ask_for_more();
-    Err(Frame::error(format!("not applied: the script exceeded its {limit} limit")))
+    Err(ErrorCode::NotApplied.reply(format!("the script exceeded its {limit} limit")))
 }
 
 /// `SCRIPT LOAD script | EXISTS sha1 … | FLUSH [ASYNC | SYNC] | KILL`
@@ -56,21 +56,37 @@ pub fn script(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> Result<Fram
             Ok(Frame::OK)
         }
         // The time limit ends a script, and no script blocks the server.
-        [kind] if is(kind, "KILL") => Err(Frame::Error("NOTBUSY No scripts in execution right now.".to_owned())),
+        [kind] if is(kind, "KILL") => Err(ErrorCode::NotBusy.reply("No scripts in execution right now.")),
         _ => Err(unknown_subcommand(arguments, "SCRIPT supports only LOAD, EXISTS, FLUSH and KILL")),
     }
 }
 
+/// Returns the reply for a script's error. If the script only passes on the error of its last failed
+/// command, the reply keeps that error's code.
+fn script_error(text: String, last_error: Option<Frame>) -> Frame {
+    if let Some(Frame::Error(code, reason)) = last_error
+        && let Some(rest) = text.strip_prefix(code.prefix()).filter(|rest| rest.starts_with(&reason))
+    {
+        return code.reply(rest);
+    }
+    ErrorCode::Script.reply(text)
+}
+
+/// Returns the cached script with this hash.
+pub fn find(context: &mut Context<'_, '_>, sha1: &[u8]) -> Result<Script, Frame> {
+    context.scripts.find(sha1).ok_or_else(|| ErrorCode::NoScript.reply("No matching script. Please use EVAL."))
+}
+
 /// Returns a script from the cache, or compiles and adds it.
-fn load(context: &mut Context<'_, '_>, source: &[u8]) -> Result<Script, Frame> {
+pub fn load(context: &mut Context<'_, '_>, source: &[u8]) -> Result<Script, Frame> {
     if let Some(script) = context.scripts.find_source(source) {
         return Ok(script);
     }
     if source.len() > QUICK_SOURCE_BYTES_MAX && context.txn.is_shared() || context.txn.time_left().is_zero() {
         context.txn.ask_for_more();
-        return Err(Frame::error("not applied: the script exceeded its time limit"));
+        return Err(ErrorCode::NotApplied.reply("the script exceeded its time limit"));
     }
-    let script = Script::compile(source).map_err(Frame::Error)?;
+    let script = Script::compile(source).map_err(|text| ErrorCode::Script.reply(text))?;
     context.scripts.insert(source, &script);
     Ok(script)
 }
@@ -80,7 +96,7 @@ fn to_lua(frame: Frame) -> Reply {
     match frame {
         Frame::Simple(text) => Reply::Status(text.to_owned()),
         Frame::Status(text) => Reply::Status(text),
-        Frame::Error(text) => Reply::Error(text),
+        Frame::Error(code, text) => Reply::Error(format!("{}{text}", code.prefix())),
         Frame::Integer(number) => Reply::Integer(number),
         Frame::Bulk(bytes) => Reply::Bulk(bytes),
         Frame::Nil | Frame::NilArray => Reply::Nil,
@@ -97,7 +113,25 @@ fn from_lua(reply: Reply) -> Frame {
         Reply::Integer(number) => Frame::Integer(number),
         Reply::Bulk(bytes) => Frame::Bulk(bytes),
         Reply::Status(text) => Frame::Status(text),
-        Reply::Error(text) => Frame::Error(text),
+        Reply::Error(text) => ErrorCode::Script.reply(text),
         Reply::Array(replies) => Frame::Array(replies.into_iter().map(from_lua).collect()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::api::redis::errors::outcome;
+    use crate::metrics::Outcome;
+
+    /// Server errors raise an alert, so a script must not be able to fake one.
+    #[test]
+    fn only_a_failed_command_is_a_server_error() {
+        let full = ErrorCode::Oom.reply("the store is full");
+        let Reply::Error(passed_on) = to_lua(full.clone()) else { panic!("the error is lost") };
+        assert_eq!(script_error(passed_on.clone(), Some(full.clone())), full);
+        for (text, last_error) in [(passed_on, None), ("TRYAGAIN later".to_owned(), Some(full))] {
+            assert_eq!(outcome(&script_error(text, last_error)), Outcome::ClientError);
+        }
     }
 }
