@@ -325,8 +325,11 @@ async fn watch(world: &Shared, until: Millis, mut rng: Rng) {
     let range = KeyRange::Prefix(b"m/"[..].into());
     let (mut next, mut seen) = (WatchPosition::start_of(2), Vec::new());
     while let Some((host, generation, service)) = process(world, until, &mut rng).await {
-        // A joining member may not catch up in time.
-        let Ok(resumed) = service.session(&caller()).resume(range.clone(), next).await else { continue };
+        // A joining member may not catch up in time, and a stopping one rejects at once.
+        let Ok(resumed) = service.session(&caller()).resume(range.clone(), next).await else {
+            sleep(Duration::from_millis(20)).await;
+            continue;
+        };
         let mut watcher = resumed.value;
         let leaves_at = lock(world).now() + rng.u64(100..5000);
         let mut missed = 0;
