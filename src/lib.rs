@@ -7,22 +7,7 @@
 //!                          store ◀────commits───────┘
 //! ```
 //!
-//! # The life of a write
-//!
-//! 1. [`api`] turns the path and the body of a `PUT` into a key and a value.
-//! 2. [`raftkv_kv`] checks their sizes, encodes a command and sends it into the propose channel.
-//! 3. [`raftkv_log`] appends the command to the log and replicates it. Once a majority of the
-//!    voters has it on disk, it is committed and comes back on the commit channel.
-//! 4. The [store](raftkv_kv::store) applies it on every member. The member that received the
-//!    request responds to the client.
-//!
-//! If a step fails, the client learns one of two things: the write was *not applied* and never will
-//! be, or its outcome is *unknown*.
-//!
-//! # The life of a read
-//!
-//! [`raftkv_kv`] waits at a read barrier until this member has applied every write that was
-//! acknowledged before the read began. Then it reads the local store.
+//! `ARCHITECTURE.md` follows one write and one read through all of these.
 //!
 //! # Security
 //!
@@ -34,8 +19,7 @@
 //!
 //! [`api`] translates the protocols, [`raftkv_kv`] implements the operations, and [`raftkv_log`]
 //! replicates them. [`server`] wires them together, with the settings in [`config`]. [`cli`] has a
-//! file for each command, [`backup`] takes scheduled backups, and [`offline`] implements restore and
-//! disaster recovery.
+//! file for each command, and [`backup`] takes and restores backups.
 //! `tests/repo/imports.rs` checks which module may import which.
 
 pub mod api;

@@ -1,8 +1,8 @@
 //! Decides for all protocols whether this member should have clients.
 //!
 //! A member becomes *unavailable* when it has no leader or lags behind its cluster for [`GRACE`].
-//! It is available again once it has caught up. Meanwhile, each front end makes its clients fail
-//! over to another member:
+//! The member is available again once it has caught up. Meanwhile, each front end makes its clients
+//! fail over to another member:
 //!
 //! | Clients | While the member is unavailable |
 //! |---|---|
@@ -101,7 +101,8 @@ impl Availability {
         loop {
             if !is_available {
                 warn!(
-                    "no leader or not caught up for {GRACE:?}: ending watches and Redis connections, so that clients fail over"
+                    "no leader or not caught up for {GRACE:?}: ending watches and Redis connections, so that clients \
+                     fail over"
                 );
                 self.begin_period(false);
                 catch_up().await;

@@ -249,9 +249,7 @@ fn status(error: kv::Error) -> StatusCode {
             ) => StatusCode::NOT_FOUND,
             ApplyError::Auth(_) => StatusCode::CONFLICT,
             ApplyError::OtherCommand => StatusCode::UNPROCESSABLE_ENTITY,
-            ApplyError::TooManyResults | ApplyError::TooManyLargeResults | ApplyError::Deferred => {
-                StatusCode::SERVICE_UNAVAILABLE
-            }
+            ApplyError::TooManyResults | ApplyError::TooManyLargeResults => StatusCode::SERVICE_UNAVAILABLE,
         },
         kv::Error::NotApplied(Rejection::DiskFull) | kv::Error::StoreFull => StatusCode::INSUFFICIENT_STORAGE,
         kv::Error::NotApplied(_) | kv::Error::BackupRuns => StatusCode::SERVICE_UNAVAILABLE,

@@ -193,7 +193,8 @@ impl ResponseBuilder {
             "status": status.as_u16(),
             "code": rejection.code(),
             "detail": rejection.reason,
-            "retryable": matches!(status, StatusCode::SERVICE_UNAVAILABLE | StatusCode::TOO_MANY_REQUESTS) || is_unknown && (is_idempotent || !writes),
+            "retryable": matches!(status, StatusCode::SERVICE_UNAVAILABLE | StatusCode::TOO_MANY_REQUESTS)
+                || is_unknown && (is_idempotent || !writes),
         });
         if writes {
             problem["outcome"] = if is_unknown { "unknown" } else { "not_applied" }.into();

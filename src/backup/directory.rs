@@ -57,7 +57,7 @@ impl Directory {
         .await
     }
 
-    /// Writes a file and returns its size. It gets its name once it is durable and verified.
+    /// Writes a file and returns its size. The file gets its name once it is durable and verified.
     pub async fn put(&self, name: &str, mut parts: impl Parts) -> Result<u64, Error> {
         let (directory, path, partial) = (self.0.clone(), self.0.join(name), format!("{name}{PARTIAL}"));
         let mut file = step("create", &path, move || create(&directory, &partial)).await?;

@@ -4,6 +4,7 @@ use std::fs::File;
 use std::io::Read;
 use std::path::Path;
 
+use raftkv_kv::Store;
 use raftkv_kv::store::{State, read_corrupt};
 use raftkv_log::offline::{self, Contents, SnapshotFile};
 use raftkv_log::{LogPosition, StartError, WalError};
@@ -64,7 +65,7 @@ fn directory(path: &Path) -> Result<Findings, Error> {
         };
         lines.push(format!("snapshot of entry {}, term {}: {state}", position.index, position.term));
     }
-    match offline::salvage::<State>(path) {
+    match offline::salvage::<Store>(path) {
         Ok(salvaged) => {
             // All other corruption is reported above.
             if let Some(gap) =
@@ -85,7 +86,7 @@ fn directory(path: &Path) -> Result<Findings, Error> {
                      restarts; if not, keep them: {advice}"
                 ));
             }
-            Ok(Findings { lines, state: Some(salvaged.state), is_corrupt })
+            Ok(Findings { lines, state: Some(salvaged.state.state), is_corrupt })
         }
         Err(error) => {
             lines.push(format!("nothing is recoverable: {error}"));

@@ -61,7 +61,8 @@ impl S3Url {
         }
         let is_prefix = key.is_empty() || key.ends_with('/');
         let key = Key::parse(key).ok().filter(|_| key.len() <= 1024).ok_or(
-            "the S3 key is invalid; use up to 1024 bytes, without control characters and without empty, . or .. segments",
+            "the S3 key is invalid; use up to 1024 bytes, without control characters and without empty, . or .. \
+             segments",
         )?;
         Ok(S3Url { bucket: bucket.to_owned(), key, is_prefix })
     }

@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, UNIX_EPOCH};
 
 use raftkv_kv::BUMPED_REVISION_MAX;
+use raftkv_kv::Store;
 use raftkv_kv::store::{InvalidSnapshot, State, read_revision};
 use raftkv_log::discovery::{ClusterView, DiscoveryError, Report};
 use raftkv_log::offline::{self, LockedDir, Salvaged};
@@ -128,7 +129,7 @@ pub fn verify_backup(backup: &Path) -> Result<BackupHeader, Error> {
 
 /// Creates the data directory of a new cluster from a backup. `own` is its only member.
 pub fn restore(backup: &Path, data_dir: &Path, own: Member, bump: Option<u64>) -> Result<Summary, Error> {
-    match offline::restore(backup, data_dir, own, |state| begin_new_cluster(state, bump)) {
+    match offline::restore(backup, data_dir, own, |store| begin_new_cluster(store, bump)) {
         Ok(state) => Ok(Summary::of(&state)),
         Err(_) if backup.exists() && !backup.is_file() => Err(Error::NotAFile(backup.to_owned())),
         // If the backup is at fault, report that without advice about data directories.
@@ -136,7 +137,7 @@ pub fn restore(backup: &Path, data_dir: &Path, own: Member, bump: Option<u64>) -
     }
 }
 
-fn begin_new_cluster(state: &mut State, bump: Option<u64>) -> Result<(), Error> {
+fn begin_new_cluster(Store { state, .. }: &mut Store, bump: Option<u64>) -> Result<(), Error> {
     let revision = first_revision(state.revision(), bump, UNIX_EPOCH.elapsed().unwrap_or_default())?;
     state.begin_new_cluster(revision);
     Ok(())
@@ -158,7 +159,7 @@ fn first_revision(last: u64, bump: Option<u64>, now: Duration) -> Result<u64, Er
 /// A surviving member of a cluster that has lost quorum.
 pub struct Survivor {
     directory: LockedDir,
-    pub salvaged: Salvaged<State>,
+    pub salvaged: Salvaged<Store>,
 }
 
 impl Survivor {

@@ -74,9 +74,7 @@ impl Scheduler {
     /// Keeps the status and the metrics in line with the replicated record.
     async fn observe(&self) {
         loop {
-            if let Some(record) = self.read_record().await {
-                self.show(record);
-            }
+            self.show(self.read_record());
             sleep(POLL_INTERVAL).await;
         }
     }
@@ -91,10 +89,9 @@ impl Scheduler {
         });
     }
 
-    /// Returns the record, or `None` if the node does not respond. An unreadable one counts as empty.
-    async fn read_record(&self) -> Option<Record> {
-        let note = self.service.status().await.ok()?.node.note;
-        Some(note.and_then(|note| serde_json::from_str(&note).ok()).unwrap_or_default())
+    /// Returns the replicated record. An unreadable one counts as empty.
+    fn read_record(&self) -> Record {
+        serde_json::from_str(&self.service.backup_record()).unwrap_or_default()
     }
 
     /// Deletes old backups when the store has grown and the log needs their space. Followers do so
@@ -126,10 +123,8 @@ impl Scheduler {
     async fn run_while_leader(&self) {
         let lead = async |term| loop {
             // After the read barrier, this member has the last record of the previous leader.
-            if self.confirm(term).await.is_ok()
-                && let Some(record) = self.read_record().await
-            {
-                self.lead(term, record).await;
+            if self.confirm(term).await.is_ok() {
+                self.lead(term, self.read_record()).await;
             }
             sleep(POLL_INTERVAL).await;
         };
@@ -161,8 +156,11 @@ impl Scheduler {
                     None => backoff.reset(),
                 }
             }
-            if self.read_record().await.is_some_and(|replicated| replicated != record) {
-                self.service.set_note(serde_json::to_string(&record).expect("a record is serializable"));
+            if self.read_record() != record {
+                let json = serde_json::to_string(&record).expect("a record is serializable");
+                if let Err(error) = self.service.record_backup(term, &json).await {
+                    debug!(%error, "cannot replicate the backup record; retrying");
+                }
             }
             sleep(POLL_INTERVAL).await;
         }

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use super::name::Time;
 
-/// What the leader replicates to all members, as JSON in the log's note.
+/// What the leader replicates to all members, as JSON in the store.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Record {
     pub last: Option<Success>,

@@ -71,8 +71,9 @@ fn join_takes_a_boolean_or_a_list() {
 #[test]
 fn every_flag_sets_its_value() {
     let line = "--id 2 --cluster http://a:1,http://b:2+http://c:3 --port 0 --listen [::1]:80 --listen-peer b:2 \
-                --allow-origin https://kv.example,http://a:1 --name z --advertise-client https://kv.example:443,http://b:1 \
-                --moved-from http://d:1+http://e:1,http://f:1 --data-dir d --tick 10s --election-ticks 3 --request-timeout 10m --max-value-bytes 4MiB --quota-bytes 2GiB \
+                --allow-origin https://kv.example,http://a:1 --name z --advertise-client \
+                https://kv.example:443,http://b:1 --moved-from http://d:1+http://e:1,http://f:1 --data-dir d --tick \
+                10s --election-ticks 3 --request-timeout 10m --max-value-bytes 4MiB --quota-bytes 2GiB \
                 --wal-segment-bytes 1GiB --log-format json";
     for line in [line.to_owned(), line.replace("--", "-"), line.replace("10s", "10000ms").replace("4MiB", "4194304")] {
         let config = serve(&line).unwrap();

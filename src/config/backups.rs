@@ -17,7 +17,8 @@ pub struct BackupFlags {
     ///
     /// The leader takes them, so use the same backup flags on all members. S3 settings come from
     /// AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY, AWS_REGION and AWS_ENDPOINT_URL.
-    // `schedule` checks the value. An error from clap would quote it, with any credentials in it.
+    // `schedule` checks the value. An error from clap would quote the value, including any
+    // credentials.
     #[arg(long, value_name = "URL", value_parser = value(|text| Ok(text.to_owned())))]
     backup_to: Option<String>,
 

@@ -90,9 +90,9 @@ fn argument(flag: &Arg, name: &str, value: &DeValue<'_>) -> Result<Option<String
     Ok(Some(format!("--{name}={text}")))
 }
 
-/// Whether a flag takes `true` or `false`, whatever its default is.
+/// Whether a flag takes `true` or `false`, alone or besides other values.
 fn is_boolean(flag: &Arg) -> bool {
-    flag.get_value_parser().type_id() == clap::value_parser!(bool).type_id()
+    flag.get_value_parser().type_id() == clap::value_parser!(bool).type_id() || flag.get_default_values() == ["false"]
 }
 
 fn suggestion<'a>(key: &str, flags: impl Iterator<Item = &'a str>) -> String {

@@ -140,7 +140,7 @@ impl Row {
 pub struct Measurement<'a> {
     requests: &'a Requests,
     protocol: Protocol,
-    /// A front end may correct it once it has decoded the request.
+    /// A front end may correct this value after decoding the request.
     pub operation: Operation,
     started: Option<Instant>,
     outcome: Outcome,

@@ -36,8 +36,8 @@ fn hint(error: &StartError) -> String {
     match error {
         StartError::NotTheOwner { owner, .. } => format!("; use --id {owner} or another --data-dir"),
         StartError::AnotherCluster { members, .. } => format!(
-            "; if these members have moved to the addresses in --cluster, add --moved-from {members} on each of them; if \
-             not, correct --cluster or --data-dir"
+            "; if these members have moved to the addresses in --cluster, add --moved-from {members} on each of them; \
+             if not, correct --cluster or --data-dir"
         ),
         StartError::NotListed { id } => format!("; --id {id} must be a position in --cluster"),
         StartError::AmbiguousEntry => "; set --id to this member's position in --cluster".to_owned(),

@@ -17,7 +17,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use raftkv_kv::Service;
-use raftkv_kv::store::State;
+use raftkv_kv::Store;
 use raftkv_log::{NodeStopped, PeerUrl, Prepared, Replica, Stopped};
 use raftkv_net::{Port, Tls};
 use tokio::runtime::{Builder, Handle, Runtime};
@@ -153,7 +153,7 @@ async fn prepare(
     shares: &Shares,
     metrics: &Metrics,
     raft: &Handle,
-) -> Result<(Prepared<State>, Ports), Error> {
+) -> Result<(Prepared<Store>, Ports), Error> {
     let options = config.log_options(shares.log_bytes, tls.clone());
     let is_local = |urls: &[PeerUrl]| urls.iter().all(PeerUrl::is_loopback);
     let expects_local = is_local(&config.advertise_peer.clone().unwrap_or_else(|| options.startup.seeds()));
@@ -190,7 +190,7 @@ async fn prepare(
 }
 
 async fn run_until_stopped(
-    mut replica: Replica<State>,
+    mut replica: Replica<Store>,
     service: &Service,
     mut clients: Clients,
     mut signals: Signals,

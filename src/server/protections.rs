@@ -1,7 +1,8 @@
 //! Guards against plain ports that the operator did not intend.
 //!
 //! The file `secured` in the data directory lists the protections that the member has had. A unit
-//! file that loses its secret then stops the member instead of opening it to unauthenticated clients.
+//! file that loses its secret then stops the member instead of opening it to unauthenticated
+//! clients.
 
 use std::fs::{self, File};
 use std::io::{self, Write};

@@ -271,7 +271,8 @@ impl fmt::Display for GaveUp {
         let key = text(key);
         write!(
             to,
-            "key {key}: gave up after {steps} steps: it is not known whether its {operations} operations are linearizable"
+            "key {key}: gave up after {steps} steps: it is not known whether its {operations} operations are \
+             linearizable"
         )
     }
 }

@@ -20,7 +20,8 @@ const LAYERS: &[(&str, &str)] = &[
     ("raftkv::cli", "backup config logging server raftkv_bench raftkv_client raftkv_etcd_proto raftkv_log raftkv_tls"),
     (
         "raftkv::server",
-        "api api::port api::redis backup config logging metrics raftkv_kv raftkv_kv::store raftkv_log raftkv_net raftkv_tls",
+        "api api::port api::redis backup config logging metrics raftkv_kv raftkv_kv::store raftkv_log raftkv_net \
+         raftkv_tls",
     ),
     ("raftkv::backup", "raftkv_kv raftkv_kv::store raftkv_log raftkv_net raftkv_tls"),
     ("raftkv::api::port", "api api::dispatch api::etcd api::http raftkv_kv raftkv_net"),
@@ -35,7 +36,8 @@ const LAYERS: &[(&str, &str)] = &[
     ("raftkv::config", "api backup duration logging raftkv_log raftkv_tls"),
     ("raftkv::duration", ""),
     ("raftkv", ""),
-    ("raftkv_kv::service", "command store raftkv_log raftkv_net"),
+    ("raftkv_kv::service", "command state_machine store raftkv_log raftkv_net"),
+    ("raftkv_kv::state_machine", "command store raftkv_log"),
     ("raftkv_kv::store", "command raftkv_log"),
     ("raftkv_kv::command", "raftkv_log"),
     (

@@ -6,3 +6,4 @@ mod imports;
 mod links;
 #[path = "../support/pages.rs"]
 mod pages;
+mod tour;

@@ -191,8 +191,8 @@ pub fn count_snapshot(world: &mut World, id: u64, generation: u64) {
     // The node slightly overestimates entry sizes. A full disk triggers extra snapshots.
     if !host.disk_limited && snapshots_taken > 2 * due + snapshots_sent + SNAPSHOTS_EXTRA {
         world.oracle.fail(format!(
-            "host {id} takes snapshot {snapshots_taken} since its start, after {writes} writes, {log_bytes} bytes of log and \
-             {} ms; it sent {snapshots_sent}, and has {settings:?}",
+            "host {id} takes snapshot {snapshots_taken} since its start, after {writes} writes, {log_bytes} bytes of \
+             log and {} ms; it sent {snapshots_sent}, and has {settings:?}",
             now - started
         ));
     }

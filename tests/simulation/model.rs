@@ -4,9 +4,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use raftkv_kv::command::{Block, Command, Compare, KeyRange, LeaseOption, Op, Operand, OrderBy, Query, Relation};
+use raftkv_kv::command::{
+    Block, Command, Compare, Envelope, KeyRange, LeaseOption, Op, Operand, OrderBy, Query, Relation,
+};
 use raftkv_kv::store::{
-    ApplyError, CommandResult, Ends, Entry, KEPT_MILLIS, KeyValue, OpResult, Output, Page, Revisions, TxnResult,
+    ApplyError, CommandResult, Ends, Entry, KEPT_MILLIS, KeyValue, OpResult, Output, Page, Results, Revisions,
+    TxnResult,
 };
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
@@ -54,7 +57,7 @@ pub struct Model {
     /// The last term whose election has extended the leases.
     graced_term: u64,
     has_alarm: bool,
-    pub outcomes: BTreeMap<Vec<u8>, (Vec<u8>, CommandResult, Ends)>,
+    pub outcomes: BTreeMap<Vec<u8>, (Bytes, CommandResult, Ends)>,
 }
 
 /// One key that a revision changed, with its value before and after.
@@ -82,37 +85,32 @@ impl Default for Model {
 }
 
 impl Model {
-    /// Applies a command of the entry at this index and term.
-    pub fn apply(&mut self, index: u64, term: u64, command: &Command<'_>) -> CommandResult {
-        let result = match command {
-            Command::Long(command) => {
-                return self.apply(index, term, &Command::decode(command).expect("it was decoded"));
-            }
-            Command::Once { id, command } => match self.outcomes.get(*id) {
-                Some((known, result, _)) if known == command => return result.clone(),
-                Some(_) => Err(ApplyError::OtherCommand),
-                None if self.alarm_rejects(&Command::decode(command).expect("it was decoded")) => {
-                    Err(ApplyError::NoSpace)
-                }
-                None => {
-                    let inner = Command::decode(command).expect("the outer command was decoded");
-                    let result = self.apply(index, term, &inner);
-                    self.outcomes.insert(id.to_vec(), (command.to_vec(), result.clone(), Ends::AfterEntry(index)));
-                    return result;
-                }
-            },
-            other => self.run_command(index, term, other),
-        };
-        CommandResult { revision: self.revision, result }
+    /// Applies an envelope of the entry at this index and term.
+    pub fn apply(&mut self, index: u64, term: u64, envelope: &Envelope<'_>) -> Results {
+        envelope
+            .commands
+            .iter()
+            .map(|command| self.apply_command(index, term, envelope.idempotency_key, command))
+            .collect()
     }
 
-    fn alarm_rejects(&self, command: &Command<'_>) -> bool {
-        self.has_alarm && !matches!(command, Command::Batch(_)) && command.space() == raftkv_log::Space::Takes
+    fn apply_command(&mut self, index: u64, term: u64, key: Option<&[u8]>, command: &Command<'_>) -> CommandResult {
+        let encoded = || command.clone().encode().expect("it was decoded");
+        if let Some((known, first, _)) = key.and_then(|key| self.outcomes.get(key)) {
+            let other = CommandResult { revision: self.revision, result: Err(ApplyError::OtherCommand) };
+            return if *known == encoded() { first.clone() } else { other };
+        }
+        let result = self.run_command(index, term, command);
+        let result = CommandResult { revision: self.revision, result };
+        if let Some(key) = key.filter(|_| result.result != Err(ApplyError::NoSpace)) {
+            self.outcomes.insert(key.to_vec(), (encoded(), result.clone(), Ends::AfterEntry(index)));
+        }
+        result
     }
 
     fn run_command(&mut self, index: u64, term: u64, command: &Command<'_>) -> Result<Output, ApplyError> {
         match command {
-            _ if self.alarm_rejects(command) => Err(ApplyError::NoSpace),
+            _ if self.has_alarm && command.space() == raftkv_log::Space::Takes => Err(ApplyError::NoSpace),
             Command::Put { key, value } => {
                 let (key, value) = ((*key).into(), Some((*value).into()));
                 let put = Op::Put { key, value, lease: LeaseOption::None, prev: false };
@@ -167,7 +165,7 @@ impl Model {
                 }
                 Ok(Output::ClockRead)
             }
-            Command::As { .. } | Command::Auth(_) | Command::IssueToken(_) | Command::RenewTokens(_) => {
+            Command::Auth(_) | Command::IssueToken(_) | Command::RenewTokens(_) => {
                 unreachable!("the store's own tests cover users")
             }
             Command::RequestClock => Ok(Output::ClockRead),
@@ -179,11 +177,7 @@ impl Model {
                 self.history_bytes_max = *history_bytes_max;
                 Ok(Output::SettingsChanged)
             }
-            Command::Batch(commands) => {
-                let decode = |command| Command::decode(command).expect("the outer command was decoded");
-                Ok(Output::Batch(commands.iter().map(|command| self.apply(index, term, &decode(command))).collect()))
-            }
-            Command::Once { .. } | Command::Long(_) => unreachable!("it wraps another command, but not itself"),
+            Command::RecordBackup { .. } => Ok(Output::SettingsChanged),
         }
     }
 
@@ -483,10 +477,8 @@ pub fn clear_expiries(result: &mut CommandResult) {
             }
         }
     }
-    match &mut result.result {
-        Ok(Output::Txn(txn)) => clear(txn),
-        Ok(Output::Batch(results)) => results.iter_mut().for_each(clear_expiries),
-        _ => {}
+    if let Ok(Output::Txn(txn)) = &mut result.result {
+        clear(txn);
     }
 }
 

@@ -178,10 +178,10 @@ impl Peers for SimulatedPeers {
         Box::pin(async move { response.await.unwrap_or(Err(no_response())) })
     }
 
-    fn reconfigure(&self, leader: u64, body: Bytes) -> ForwardFuture<Bytes> {
+    fn call(&self, peer: u64, body: Bytes) -> ForwardFuture<Bytes> {
         let (id, (reply, response)) = (self.id, oneshot::channel());
-        let request = move |reply| Event::Reconfigure { body, reply };
-        self.with(|world| world.forward(id, self.generation, leader, request, reply));
+        let request = move |reply| Event::Call { body, reply };
+        self.with(|world| world.forward(id, self.generation, peer, request, reply));
         Box::pin(async move { response.await.unwrap_or(Err(no_response())) })
     }
 

@@ -12,6 +12,7 @@ use bytes::Bytes;
 use protobuf::Message as _;
 use raft::eraftpb::{ConfChangeType, ConfChangeV2, Entry, EntryType, Message, MessageType};
 use raftkv_kv::command::Command;
+use raftkv_kv::command::Envelope;
 use raftkv_kv::store::{CommandResult, KeyValue, Page, State};
 use raftkv_kv::{Block, Header, Query};
 use raftkv_log::channel::{Commit, RequestId};
@@ -132,10 +133,12 @@ impl Reference {
             return None;
         }
         *highest = request.counter.max(*highest);
-        let decoded = Command::decode(command).expect("the leader has checked the command");
+        let decoded = Envelope::decode(command).expect("the leader has checked the command");
         let result = self.model.apply(index, term, &decoded);
-        self.results.entry(index).or_default().push(result);
-        let Command::Put { value, .. } = decoded else { return None };
+        self.results.entry(index).or_default().extend(result);
+        let (None, [Command::Put { value, .. }]) = (decoded.idempotency_key, &decoded.commands[..]) else {
+            return None;
+        };
         Some(command.slice_ref(value))
     }
 }
@@ -524,7 +527,8 @@ impl Oracle {
         let Writes { applied, acknowledged, .. } = self.writes.get_mut(value).expect("the write was sent");
         if !applied.contains(&written) || acknowledged.contains(&written) {
             let why = format!(
-                "{:?} is acknowledged as {written:?}, but is applied as {applied:?} and acknowledged as {acknowledged:?}",
+                "{:?} is acknowledged as {written:?}, but is applied as {applied:?} and acknowledged as \
+                 {acknowledged:?}",
                 text(value)
             );
             return self.fail(why);

@@ -12,8 +12,9 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use raftkv_kv::Service;
-use raftkv_kv::command::Command;
-use raftkv_kv::store::{CommandResult, State as Store};
+use raftkv_kv::Store;
+use raftkv_kv::command::{Command, Envelope};
+use raftkv_kv::store::Results;
 use raftkv_log::channel::{self, Commit, CommitReceiver, CommitSender};
 use raftkv_log::cluster::{self, Member, Profile};
 use raftkv_log::metrics::Metrics;
@@ -47,7 +48,8 @@ const NEW_FORMAT: u32 = OLD_FORMAT + 1;
 
 /// Returns the format of a command, as if all but plain writes were new.
 fn format(command: &[u8]) -> Option<u32> {
-    Store::format(command).map(|_| if Command::is_put(command) { OLD_FORMAT } else { NEW_FORMAT })
+    let is_put = matches!(Envelope::decode(command).ok()?.commands[..], [Command::Put { .. }]);
+    Some(if is_put { OLD_FORMAT } else { NEW_FORMAT })
 }
 
 /// A running process.
@@ -272,7 +274,7 @@ impl World {
         self.oracle.starts(id, meta.index);
         let mut replay = Replay::new(id, recovered, meta, 0, data_dir.policy.clone());
         for entry in entries {
-            let commit = replay.take::<CommandResult>(entry).expect("the store accepted the entry");
+            let commit = replay.take::<Results>(entry).expect("the store accepted the entry");
             if let Some(commit) = commit {
                 self.oracle.committed(id, recovered.hard_state.term, &commit);
             }
@@ -355,8 +357,8 @@ async fn check_commits(
     world: Shared,
     id: u64,
     generation: u64,
-    mut commits: CommitReceiver<CommandResult>,
-    store: CommitSender<CommandResult>,
+    mut commits: CommitReceiver<Results>,
+    store: CommitSender<Results>,
     view: View<Store>,
 ) {
     let mut batch = Vec::new();

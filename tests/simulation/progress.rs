@@ -118,7 +118,8 @@ fn demand_write(world: &mut World, majority: Majority) {
         if is_healthy && took > limit {
             let (processes, healthy) = (majority.processes.keys(), began - majority.since);
             world.oracle.fail(format!(
-                "members {processes:?} had been healthy for {healthy} ms, but a write at {id} takes {took} ms: {outcome:?}"
+                "members {processes:?} had been healthy for {healthy} ms, but a write at {id} takes {took} ms: \
+                 {outcome:?}"
             ));
         }
         !is_healthy || took > limit || outcome.is_ok()

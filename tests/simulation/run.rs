@@ -334,8 +334,8 @@ pub fn run_batch(batch: &Batch) {
     let done = done.into_inner();
     let (seconds, elapsed) = (simulated.into_inner() as f64 / 1000.0, began.elapsed().as_secs_f64());
     println!(
-        "{done} seeds from {first_seed}: {:.1} simulated hours, {} operations, in {elapsed:.1} s on {threads} threads, each \
-         {:.0} times as fast as real time; {} failed",
+        "{done} seeds from {first_seed}: {:.1} simulated hours, {} operations, in {elapsed:.1} s on {threads} \
+         threads, each {:.0} times as fast as real time; {} failed",
         seconds / 3600.0,
         operations.into_inner(),
         seconds / elapsed / threads as f64,

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use fastrand::Rng;
-use raftkv_kv::store::State as Store;
+use raftkv_kv::Store;
 use raftkv_log::node::Policy;
 use raftkv_log::replica::data_dir::{DataDir, Opened};
 use raftkv_log::replica::wiring::WireOptions;

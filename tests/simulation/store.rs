@@ -1,13 +1,13 @@
 //! Compares the store with the reference model on random commands.
 
-use bytes::Bytes;
 use proptest::prelude::*;
+use raftkv_kv::Store;
 use raftkv_kv::command::{
-    Block, Command, Compare, KeyRange, LeaseOption, Op, Operand, Order, OrderBy, Query, Relation,
+    Block, Command, Compare, Envelope, KeyRange, LeaseOption, Op, Operand, Order, OrderBy, Query, Relation,
 };
-use raftkv_kv::store::{ApplyError, Cost, State, WorkLimit, read_snapshot, write_snapshot};
+use raftkv_kv::store::{Cost, State, WorkLimit, read_snapshot, write_snapshot};
 use raftkv_log::channel::{RequestId, Writes};
-use raftkv_log::state_machine::{Entry, apply_entry};
+use raftkv_log::state_machine::{Entry, StateMachine, apply_entry};
 
 use crate::model::{self, Model};
 
@@ -128,7 +128,9 @@ fn op() -> impl Strategy<Value = Op<'static>> {
     let by = prop_oneof![Just(i64::MAX), -3..3i64];
     prop_oneof![
         3 => (key(), prop::option::weighted(0.8, value()), lease, any::<bool>())
-            .prop_map(|(key, value, lease, prev)| Op::Put { key: key.into(), value: value.map(Into::into), lease, prev }),
+            .prop_map(|(key, value, lease, prev)| {
+                Op::Put { key: key.into(), value: value.map(Into::into), lease, prev }
+            }),
         2 => (keys(), any::<bool>()).prop_map(|(keys, prev)| Op::Delete { keys, prev }),
         2 => query().prop_map(Op::Get),
         1 => (key(), by).prop_map(|(key, by)| Op::Add { key: key.into(), by }),
@@ -163,7 +165,9 @@ fn step() -> impl Strategy<Value = Step> {
         1 => (0..5u64).prop_map(|id| Step::Revoke { id }),
         2 => (0..5u64).prop_map(|id| Step::Renew { id }),
         4 => (prop::bool::weighted(0.1), 0..4u64, 0..70_000u64)
-            .prop_map(|(wrong_term, behind, passed)| Step::Clock { wrong_term, behind, passed: passed % 900 + passed / 69_000 * 60_000 }),
+            .prop_map(|(wrong_term, behind, passed)| {
+                Step::Clock { wrong_term, behind, passed: passed % 900 + passed / 69_000 * 60_000 }
+            }),
         2 => (0..3u8, key(), value()).prop_map(|(id, key, value)| Step::Once { id, key, value }),
         1 => any::<u64>().prop_map(|history_bytes_max| Step::Settings { history_bytes_max }),
         1 => prop::option::weighted(0.3, 0..3u64).prop_map(|member| Step::Alarm { member }),
@@ -172,17 +176,18 @@ fn step() -> impl Strategy<Value = Step> {
     ]
 }
 
-fn encode(step: &Step, state: &State, term: u64) -> Option<Bytes> {
+fn envelope<'a>(step: &'a Step, state: &State, term: u64) -> Option<Envelope<'a>> {
     let command = match step {
         Step::Put { key, value } => Command::Put { key, value },
         Step::Once { id, key, value } => {
-            let put = Command::Put { key, value }.encode()?;
-            return Command::Once { id: &[*id], command: &put }.encode();
+            let idempotency_key = Some(std::slice::from_ref(id));
+            return Some(Envelope { idempotency_key, ..Command::Put { key, value }.into() });
         }
         Step::Txn(blocks) => Command::Txn(blocks.clone()),
         Step::Batch(txns) => {
-            let commands: Vec<_> = txns.iter().map(|txn| Command::Txn(txn.clone()).encode()).collect::<Option<_>>()?;
-            return Command::Batch(commands.iter().map(|command| serde_bytes::Bytes::new(command)).collect()).encode();
+            // The model has no work limit, so it cannot predict where a batch is split.
+            let commands = txns.iter().cloned().map(Command::Txn).collect();
+            return Some(Envelope { is_long: true, commands, ..Envelope::default() });
         }
         Step::Bump { back } => Command::Bump { revision: (state.revision() + 3).saturating_sub(*back) },
         Step::Compact { back } => Command::Compact { revision: (state.revision() + 1).saturating_sub(*back) },
@@ -205,7 +210,7 @@ fn encode(step: &Step, state: &State, term: u64) -> Option<Bytes> {
         Step::Settings { history_bytes_max } => Command::Settings { history_bytes_max: *history_bytes_max },
         Step::Restore => return None,
     };
-    command.encode()
+    Some(command.into())
 }
 
 fn check(state: &State, model: &Model) {
@@ -266,36 +271,32 @@ proptest! {
 
     #[test]
     fn store_agrees_with_model(steps in prop::collection::vec(step(), 1..60)) {
-        let (mut state, mut model) = (State::bootstrapped(1), Model::default());
+        let (mut state, mut model) = (Store::initial(1), Model::default());
         let mut term = 1;
         for (counter, step) in (1..).zip(&steps) {
             term += u64::from(matches!(step, Step::Election { .. }));
-            let Some(command) = encode(step, &state, term) else {
+            let Some(envelope) = envelope(step, &state, term) else {
                 let mut snapshot = Vec::new();
                 write_snapshot(&state, &mut snapshot).unwrap();
                 let restored = read_snapshot(&snapshot[..]).unwrap();
-                assert_eq!(restored, state);
-                state = restored;
+                assert_eq!(restored, state.state);
+                state = restored.into();
                 continue;
             };
-            let apply = |state: &mut State, command: &Bytes| {
-                let (index, mut result) = (state.applied() + 1, None);
-                let writes = Writes::one(RequestId { node: 1, boot: 1, counter }, command.clone());
-                apply_entry(state, &Entry::new(index, term, &writes), |given| result = Some(given)).unwrap();
-                result
+            let apply = |state: &mut Store, envelope: &Envelope<'_>| {
+                let writes = Writes::one(RequestId { node: 1, boot: 1, counter }, envelope.encode().unwrap());
+                let (entry, mut results) = (Entry::new(state.applied() + 1, term, &writes), None);
+                apply_entry(state, &entry, entry.decode::<Store>().unwrap(), |output| results = Some(output));
+                results.unwrap()
             };
-            // The model has no work limit, so it cannot predict where a batch is split.
-            let long = Command::Long(&command).encode().unwrap();
-            let mut result = apply(&mut state, if matches!(step, Step::Batch(_)) { &long } else { &command });
-            if result.as_ref().is_some_and(|result| result.result == Err(ApplyError::Deferred)) {
+            let mut results = apply(&mut state, &envelope);
+            if results.is_empty() {
                 check(&state, &model);
-                result = apply(&mut state, &long);
+                results = apply(&mut state, &Envelope { is_long: true, ..envelope.clone() });
             }
-            let index = state.applied();
             model.log_hash = state.log_hash();
-            let expected = model.apply(index, term, &Command::decode(&command).unwrap());
-            result.iter_mut().for_each(model::clear_expiries);
-            prop_assert_eq!(result, Some(expected));
+            results.iter_mut().for_each(model::clear_expiries);
+            prop_assert_eq!(results, model.apply(state.applied(), term, &envelope));
             check(&state, &model);
         }
     }

@@ -4,7 +4,7 @@ use std::hint::black_box;
 
 use bytes::{Bytes, BytesMut};
 use raft::eraftpb::{Message, MessageType};
-use raftkv_kv::command::Command;
+use raftkv_kv::command::{Command, Envelope};
 use raftkv_log::transport::frame;
 
 use super::{Run, VALUE, command, entry, key};
@@ -26,7 +26,7 @@ pub fn decode_commands() -> Run {
     let commands: Vec<Bytes> = (0..COMMANDS).map(|n| command(n, COMMANDS)).collect();
     Box::new(move || {
         for command in &commands {
-            black_box(Command::decode(black_box(command)).expect("the command was just encoded"));
+            black_box(Envelope::decode(black_box(command)).expect("the command was just encoded"));
         }
     })
 }

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use raft::eraftpb::Message;
 use raftkv_kv::Service;
-use raftkv_kv::store::State;
+use raftkv_kv::Store;
 use raftkv_kv::testing::caller;
 use raftkv_log::channel::{self, Leadership, RequestId};
 use raftkv_log::cluster::{ClusterId, Member, PeerUrl, Profile, bootstrap_hash};
@@ -109,10 +109,10 @@ fn start_tasks() -> (Service, watch::Receiver<Leadership>) {
         policy: Policy { writes: u64::MAX, log_bytes: 1 << 30, ..Policy::default() },
         metrics: Arc::default(),
     };
-    let opened: Opened<State> = data_dir
+    let opened: Opened<Store> = data_dir
         .create(bootstrap_hash(&initial_members), ID, None, &initial_members, 1)
         .expect("the disk has no faults");
-    let profile = Profile { command_format: State::FORMAT, ..Profile::default() };
+    let profile = Profile { command_format: Store::FORMAT, ..Profile::default() };
     let (options, mut log) = (WireOptions::new(&opened, profile, 1, data_dir.metrics.clone()), None);
     let wired = wire(opened, options, ManualWriter::start_into(&mut log), |_, _events| Box::new(NoPeers { _events }));
     let Wired { handle, node, commits, applier } = wired.expect("no thread is started");
@@ -156,7 +156,7 @@ impl Peers for NoPeers {
         Box::pin(pending())
     }
 
-    fn reconfigure(&self, _leader: u64, _body: Bytes) -> ForwardFuture<Bytes> {
+    fn call(&self, _peer: u64, _body: Bytes) -> ForwardFuture<Bytes> {
         Box::pin(pending())
     }
 

@@ -5,10 +5,10 @@ use std::hint::black_box;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use raftkv_kv::store::{self, State};
+use raftkv_kv::{Store, store};
 use raftkv_log::channel::Writes;
 use raftkv_log::cluster::BOOTSTRAP;
-use raftkv_log::state_machine::{Entry, apply_entry};
+use raftkv_log::state_machine::{Entry, StateMachine, apply_entry};
 use raftkv_log::wal::snapshot::{Meta, Snapshots};
 
 use super::disk::PlainDisk;
@@ -24,12 +24,13 @@ const TERM: u64 = 1;
 const WRITES_PER_ENTRY: usize = 25;
 
 /// Applies `commands` in entries of `WRITES_PER_ENTRY` writes.
-fn apply_all(state: &mut State, commands: &[Bytes]) {
+fn apply_all(state: &mut Store, commands: &[Bytes]) {
     for commands in commands.chunks(WRITES_PER_ENTRY) {
         let writes = (state.revision()..).map(request).zip(commands.iter().cloned());
         for writes in Writes::pack(&writes.collect::<Vec<_>>()) {
             let entry = Entry::new(state.applied() + 1, TERM, &writes);
-            apply_entry(state, &entry, |result| drop(black_box(result))).expect("the commands are valid");
+            let envelopes = entry.decode::<Store>().expect("the commands are valid");
+            apply_entry(state, &entry, envelopes, |results| drop(black_box(results)));
         }
     }
 }
@@ -39,8 +40,8 @@ fn commands(count: u64) -> Vec<Bytes> {
 }
 
 /// Returns a store in which every key is written.
-fn filled_state() -> State {
-    let mut state = State::bootstrapped(BOOTSTRAP.index);
+fn filled_state() -> Store {
+    let mut state = Store::initial(BOOTSTRAP.index);
     apply_all(&mut state, &commands(KEYS));
     assert_eq!(state.len() as u64, KEYS, "every key is written once");
     state
@@ -53,7 +54,7 @@ pub fn apply() -> Run {
 }
 
 struct SnapshotFixture {
-    state: State,
+    state: Store,
     meta: Meta,
     snapshots: Snapshots,
 }

@@ -6,11 +6,10 @@ use base64::prelude::{BASE64_STANDARD, Engine as _};
 
 /// What identifies a user. It overrides the name in a client certificate.
 #[derive(Clone, PartialEq, Eq)]
+#[allow(missing_docs, reason = "each variant's comment covers its fields")]
 pub enum Credentials {
-    Password {
-        user: String,
-        password: String,
-    },
+    /// A user name and its password.
+    Password { user: String, password: String },
     /// A token from [`Client::login`](crate::Client::login).
     Token(String),
 }

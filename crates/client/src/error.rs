@@ -5,6 +5,7 @@ use raftkv_tls::HandshakeFailure;
 /// Why a request failed.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
+    /// An endpoint is not a valid URL.
     #[error("{0}")]
     InvalidEndpoint(String),
     /// A secret, a certificate or a key cannot be used.
@@ -19,6 +20,7 @@ pub enum Error {
     /// The user lacks a permission. Nothing was changed.
     #[error("{0}")]
     Forbidden(String),
+    /// The key, lease, member, user or role does not exist.
     #[error("{0}")]
     NotFound(String),
     /// The condition did not hold. Nothing was changed.

@@ -6,47 +6,58 @@ use base64::prelude::{BASE64_STANDARD, Engine as _};
 use serde::de::Error as _;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
+/// A user of the cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct User {
+    /// 1 to 255 bytes, without control characters.
     pub name: String,
+    /// The names of the user's roles.
     pub roles: Vec<String>,
     /// False if only a client certificate identifies the user.
     pub has_password: bool,
 }
 
+/// A named set of permissions.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Role {
+    /// The role `root` permits everything.
     pub name: String,
+    /// What the role permits. Ranges may overlap.
     pub permissions: Vec<Permission>,
 }
 
 /// The right to read or write some keys.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Permission {
+    /// What the role may do with the keys.
     pub access: Access,
+    /// The keys, whether or not they exist.
     #[serde(flatten)]
     pub keys: Keys,
 }
 
+/// What a permission allows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Access {
+    /// Get, list and watch.
     Read,
+    /// Put and delete.
     Write,
+    /// Both.
     ReadWrite,
 }
 
 /// The keys that a permission covers.
 #[derive(Debug, Clone, PartialEq, Eq)]
+#[allow(missing_docs, reason = "each variant's comment covers its fields")]
 pub enum Keys {
+    /// Exactly this key.
     Key(Vec<u8>),
     /// The empty prefix covers all keys.
     Prefix(Vec<u8>),
     /// From `start` (inclusive) to `end` (exclusive), or to the last key.
-    Range {
-        start: Vec<u8>,
-        end: Option<Vec<u8>>,
-    },
+    Range { start: Vec<u8>, end: Option<Vec<u8>> },
 }
 
 impl Keys {

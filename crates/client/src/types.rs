@@ -8,29 +8,36 @@ use serde::{Deserialize, Deserializer, Serialize};
 /// The value of a key, and the revision of its last write.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Found {
+    /// Arbitrary bytes.
     pub value: Bytes,
+    /// Usable as the condition of a later write.
     pub revision: u64,
 }
 
 /// A range of keys.
 #[derive(Debug, Clone, PartialEq, Eq)]
+#[allow(missing_docs, reason = "each variant's comment covers its fields")]
 pub enum Range {
+    /// All keys that start with these bytes.
     Prefix(Vec<u8>),
     /// From `start` (inclusive) to `end` (exclusive).
-    Between {
-        start: Vec<u8>,
-        end: Vec<u8>,
-    },
+    Between { start: Vec<u8>, end: Vec<u8> },
 }
 
 /// A key in a list.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Entry {
+    /// 1 to 4096 arbitrary bytes.
     pub key: Vec<u8>,
+    /// Empty if the request asked for keys only.
     pub value: Vec<u8>,
+    /// The revision that created the key.
     pub create_revision: u64,
+    /// The revision of the last write.
     pub mod_revision: u64,
+    /// The number of writes since the key was created.
     pub version: u64,
+    /// The ID of the key's lease, or 0.
     pub lease: u64,
 }
 
@@ -75,30 +82,40 @@ impl<'de> Deserialize<'de> for Entry {
 /// A part of a list. All parts are from one revision.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Page<E = Entry> {
+    /// The revision at which the list was read.
     pub revision: u64,
     /// The number of keys in the whole list.
     pub count: u64,
+    /// The keys of this page, in order.
     pub kvs: Vec<E>,
     /// Where the next page starts, or `None` if this is the last one.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub cursor: Option<String>,
 }
 
+/// A time to live that several keys can share.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Lease<K = Entry> {
+    /// The ID.
     pub lease: u64,
+    /// The milliseconds until the lease expires.
     pub left_ms: u64,
+    /// The milliseconds that each renewal grants.
     pub ttl_ms: u64,
+    /// The keys that expire with the lease.
     pub keys: Vec<K>,
 }
 
 /// A member of the cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Member {
+    /// Never 0, and never reused.
     pub id: u64,
+    /// A name that operators recognize. It need not be unique.
     pub name: String,
     /// The URLs at which the other members reach it.
     pub urls: Vec<String>,
+    /// Where clients reach the member.
     pub client_urls: Vec<String>,
     /// The fingerprints of its secrets, starting with the one that signs. Empty if it has none, or
     /// if the responding member cannot reach it.
@@ -106,6 +123,7 @@ pub struct Member {
     pub secrets: Vec<String>,
     /// False for a learner.
     pub votes: bool,
+    /// Whether this is the leader.
     pub leads: bool,
     /// Whether the leader has heard from it recently. Without a leader and in a stale list: whether
     /// it is connected to the responding member, which reports `None` for itself.

@@ -21,10 +21,13 @@ const PAUSE: Duration = Duration::from_millis(200);
 /// A change of one key.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Event {
+    /// The revision of the change. All changes of a transaction share one.
     pub revision: u64,
+    /// Whether the key was deleted or has expired.
     pub is_delete: bool,
     /// The key, with its new value unless it was deleted.
     pub entry: Entry,
+    /// The version before the change, if it was requested and the key existed.
     pub prev: Option<Entry>,
 }
 

@@ -2,7 +2,7 @@
 //! uses.
 //!
 //! ```text
-//!   front end ──▶ Session ──command──▶ raftkv_log ──commit──▶ store
+//!   front end ──▶ Session ──command──▶ raftkv_log ──commit──▶ Store
 //! ```
 //!
 //! A front end translates a request into a call on a [`Session`]. A write becomes a [`command`] in
@@ -12,13 +12,15 @@
 //! All decisions about ordering, consistency and time are made in this crate, where the simulation
 //! tests them. Front ends use only the names at the crate root.
 
-#![warn(clippy::disallowed_types)]
+#![warn(missing_docs, clippy::disallowed_types)]
 
 pub mod command;
 mod service;
+mod state_machine;
 pub mod store;
 #[cfg(any(test, feature = "testing"))]
 #[path = "../testing/member.rs"]
 pub mod testing;
 
 pub use self::service::*;
+pub use self::state_machine::Store;

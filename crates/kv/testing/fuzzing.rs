@@ -6,13 +6,15 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::state::State;
 use super::{read_snapshot, write_snapshot};
-use crate::command::{Access, AuthChange, Block, Bounds, Command, Identity, KeyRange, LeaseOption, Op, Proof, ROOT};
+use crate::command::{
+    Access, AuthChange, Block, Bounds, Command, Envelope, Identity, KeyRange, LeaseOption, Op, Proof, ROOT,
+};
 
-/// Decodes `bytes` as a command, which must encode to the same bytes. Then applies commands made
+/// Decodes `bytes` as an envelope, which must encode to the same bytes. Then applies commands made
 /// from `bytes` to two replicas. Both must have the same state, which must survive a snapshot.
 pub fn command(bytes: &[u8]) {
-    if let Ok(command) = Command::decode(bytes) {
-        assert_eq!(command.encode().as_deref(), Some(bytes));
+    if let Ok(envelope) = Envelope::decode(bytes) {
+        assert_eq!(envelope.encode().as_deref(), Some(bytes));
     }
     // An error only means that the input has ended.
     state(&mut Unstructured::new(bytes)).ok();
@@ -41,25 +43,16 @@ fn state(u: &mut Unstructured<'_>) -> Result<State> {
             5 => Command::Grant { lease: number, ttl_millis: counter },
             6 => Command::Revoke { lease: number },
             7 => Command::Clock { term: 1, applied: number, now_millis: counter, grace_millis: number as u32 },
-            8 => Command::Once { id: key, command: bytes },
+            8 => Command::RecordBackup { term: number % 2, record: name(counter) },
             10 => Command::Auth(auth_change(counter, key)),
             11 => Command::IssueToken([len; 32]),
-            // The bytes may be any command.
-            _ => match Command::decode(bytes) {
-                Ok(command) => command,
-                Err(_) => Command::Renew { leases: vec![number] },
-            },
+            _ => Command::Renew { leases: vec![number] },
         };
-        let mut command = command.encode().expect("the command is small");
-        if kind >= 128 {
-            let identity = Identity { user: name(kind.into()), proof: Proof::Certificate, has_open_access: true };
-            command = Command::As { identity, command: &command }.encode().expect("the command is small");
-        }
-        let results = [&mut one, &mut other].map(|state| state.apply_one(&command).map_err(|error| error.to_string()));
-        assert_eq!(results[0], results[1]);
-        if results[0].is_err() {
-            break;
-        }
+        let identity = Identity { user: name(kind.into()), proof: Proof::Certificate, has_open_access: true };
+        let (identity, idempotency_key) = ((kind >= 128).then_some(identity), (kind & 64 != 0).then_some(key));
+        // The bytes may be any envelope.
+        let envelope = Envelope::decode(bytes).unwrap_or(Envelope { identity, idempotency_key, ..command.into() });
+        assert_eq!(one.apply_one(envelope.clone()), other.apply_one(envelope));
     }
     assert_eq!(one, other);
     assert_eq!(read_snapshot(&encode(&one)[..]).expect("a new snapshot is valid"), one);
@@ -135,7 +128,7 @@ pub fn seeds() -> [Vec<Vec<u8>>; 2] {
     let add_role = Command::Auth(AuthChange::AddRole { role: "app".into() }).encode().expect("the command is small");
     let mut snapshots = vec![encode(&state)];
     for command in [&put, &txn, &add_role] {
-        state.apply_one(command).expect("the command is known");
+        state.apply_one(Envelope::decode(command).expect("the command is known"));
         snapshots.push(encode(&state));
     }
     let commands = [&put, &txn, &add_role]

@@ -8,8 +8,9 @@ use raftkv_log::channel::{Commit, Proposal, RequestId, Responder, Writes};
 use raftkv_log::replica::Applier;
 use tokio::sync::{mpsc, watch};
 
-use crate::command::Command;
-use crate::store::{CommandResult, State};
+use crate::command::Envelope;
+use crate::state_machine::Store;
+use crate::store::{Results, State};
 use crate::{Budget, Caller, Leadership, Service, Session};
 
 /// Returns a caller with a memory budget of its own.
@@ -26,35 +27,39 @@ pub fn caller() -> Caller {
 
 /// A member whose log is the test. It accepts values of one byte.
 pub struct Member {
-    pub applier: Applier<State>,
+    /// Applies the commits that the test makes up.
+    pub applier: Applier<Store>,
+    /// The service under test.
     pub service: Service,
     caller: Caller,
-    proposals: mpsc::Receiver<Proposal<CommandResult>>,
+    proposals: mpsc::Receiver<Proposal<Results>>,
 }
 
 impl Member {
+    /// Returns a member with an empty store.
     pub fn start() -> Self {
-        let applier = Applier::new(State::bootstrapped(1));
+        let applier = Applier::new(Store::from(State::bootstrapped(1)));
         let (sender, proposals) = mpsc::channel(16);
         let (_, leadership) = watch::channel(Leadership::default());
         let service = Service::new(1, Handle::new(sender, leadership, applier.view(), Vec::new()), 1);
         Member { applier, service, caller: caller(), proposals }
     }
 
+    /// Returns the session of an anonymous client.
     pub fn session(&self) -> Session<'_> {
         self.service.session(&self.caller)
     }
 
     /// Applies a command that another member proposed.
-    pub fn apply(&self, index: u64, command: Command<'_>) {
-        self.apply_encoded(index, command.encode().expect("the command is small"), None);
+    pub fn apply<'a>(&self, index: u64, envelope: impl Into<Envelope<'a>>) {
+        self.apply_encoded(index, envelope.into().encode().expect("the command is small"), None);
     }
 
     /// Runs the service until `client` returns, and passes each proposal to `log`.
     pub async fn serve<T>(
         &mut self,
         client: impl Future<Output = T>,
-        mut log: impl FnMut(&Member, Proposal<CommandResult>),
+        mut log: impl FnMut(&Member, Proposal<Results>),
     ) -> T {
         let service = self.service.clone();
         let node = async {
@@ -71,7 +76,7 @@ impl Member {
     }
 
     /// Handles a write or a read barrier as a healthy cluster does.
-    pub fn commit(&self, proposal: Proposal<CommandResult>) {
+    pub fn commit(&self, proposal: Proposal<Results>) {
         match proposal {
             Proposal::Write { command, reply } => {
                 self.apply_encoded(self.service.position().index + 1, command, Some(reply));
@@ -81,7 +86,7 @@ impl Member {
         }
     }
 
-    fn apply_encoded(&self, index: u64, command: Bytes, reply: Option<Responder<CommandResult>>) {
+    fn apply_encoded(&self, index: u64, command: Bytes, reply: Option<Responder<Results>>) {
         let writes = Writes::one(RequestId { node: 1, boot: 1, counter: index }, command);
         let commit = Commit::Apply { index, term: 1, writes, replies: vec![reply] };
         self.applier.apply([commit]).expect("the command is valid");

@@ -13,8 +13,8 @@ use raftkv_log::{SecretSource, Tls, TlsSources};
 use rpds::RedBlackTreeMapSync;
 use serde::{Deserialize, Serialize};
 
-/// The state that every member holds. A clone of a persistent map takes constant time, so a snapshot
-/// does not delay writes.
+/// The state that every member holds. A clone of a persistent map takes constant time, so a
+/// snapshot does not delay writes.
 #[derive(Clone, Default, Serialize, Deserialize)]
 struct Counters {
     totals: RedBlackTreeMapSync<String, i64>,

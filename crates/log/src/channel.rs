@@ -100,8 +100,6 @@ pub enum Proposal<A> {
     Lags { reply: oneshot::Sender<Option<Lags>> },
     /// Asks every member for its position in the log.
     Positions { reply: oneshot::Sender<Positions> },
-    /// Replaces the cluster's note, if this member leads.
-    Note(String),
 }
 
 /// The service's state at one log position, and the metadata that a new cluster needs.

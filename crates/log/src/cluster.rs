@@ -302,16 +302,11 @@ pub struct Profile {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Process {
     /// Identifies the data directory.
-    #[serde(rename = "nonce")]
     pub directory_id: u64,
     /// Increases with each start on that directory.
     pub boot: u64,
     #[serde(flatten)]
     pub profile: Profile,
-    /// Carries the cluster's [note](crate::Handle::set_note) through the log and through snapshots.
-    /// This is the only place in both where older versions ignore an unknown field.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub note: Option<String>,
 }
 
 /// Identifies a cluster for its whole lifetime. It is displayed as 16 hexadecimal digits.

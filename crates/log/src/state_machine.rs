@@ -65,7 +65,9 @@ pub trait StateMachine: Sized + Send + Sync + 'static {
 
     /// Returns the format that a command requires, or `None` if it cannot be decoded.
     ///
-    /// The leader calls this for each command before appending it to the log.
+    /// The leader calls this for each command before appending it to the log. If your encoder only
+    /// produces valid commands, read a version number instead of decoding. The leader still decodes
+    /// the commands that it receives from the network.
     fn format(command: &[u8]) -> Option<u32> {
         Self::decode(command).is_ok().then_some(Self::FORMAT)
     }
@@ -78,11 +80,11 @@ pub trait StateMachine: Sized + Send + Sync + 'static {
         Space::Takes
     }
 
-    /// Returns a copy of the state if applying this entry takes more than a few milliseconds.
+    /// Returns a copy of the state if applying these commands takes more than a few milliseconds.
     ///
-    /// The entry is then applied to the copy on another thread, while clients read the current
+    /// Their entry is then applied to the copy on another thread, while clients read the current
     /// state. By default, all requests wait for a slow write.
-    fn copy_for(&self, _entry: &Entry<'_>) -> Option<Self> {
+    fn copy_for(&self, _commands: &[Self::Command<'_>]) -> Option<Self> {
         None
     }
 
@@ -102,22 +104,18 @@ pub struct Entry<'a> {
     /// The term of the leader that appended the entry.
     pub term: u64,
     pub(crate) writes: &'a Writes,
-    /// The offsets of writes that were already applied. It is almost always empty.
-    pub(crate) duplicates: &'a [usize],
 }
 
 impl<'a> Entry<'a> {
-    /// Returns an entry without duplicates.
-    #[cfg(any(test, feature = "testing"))]
+    #[doc(hidden)]
     pub fn new(index: u64, term: u64, writes: &'a Writes) -> Self {
-        Entry { index, term, writes, duplicates: &[] }
+        Entry { index, term, writes }
     }
 
-    /// Returns the encoded commands, in order.
-    pub fn commands(&self) -> impl Iterator<Item = &'a [u8]> + use<'a> {
-        let Entry { writes, duplicates, .. } = *self;
-        let writes = writes.iter().enumerate().filter(|(offset, _)| !duplicates.contains(offset));
-        writes.map(|(_, (_, command))| command)
+    /// Decodes all commands before the first is applied, so that no entry is partly applied.
+    #[doc(hidden)]
+    pub fn decode<S: StateMachine>(&self) -> Result<Vec<S::Command<'a>>, Error> {
+        self.writes.iter().map(|(_, command)| S::decode(command)).collect()
     }
 
     /// Returns the hash of the log through this entry, given the `previous` hash. Members compare
@@ -128,20 +126,18 @@ impl<'a> Entry<'a> {
     }
 }
 
-/// Applies an entry and passes each result to `on_output`. If any command cannot be decoded, the
-/// state stays unchanged.
+/// Applies the decoded commands of an entry, and passes each result to `on_output`.
 pub fn apply_entry<S: StateMachine>(
     state: &mut S,
     entry: &Entry<'_>,
+    commands: Vec<S::Command<'_>>,
     mut on_output: impl FnMut(S::Output),
-) -> Result<(), Error> {
-    let commands = entry.commands().map(S::decode).collect::<Result<Vec<_>, _>>()?;
+) {
     state.before_entry(entry, &commands);
     for command in commands {
         on_output(state.apply(LogPosition { term: entry.term, index: entry.index }, command));
     }
     state.after_entry();
-    Ok(())
 }
 
 /// Restores a state and checks that it consumed all snapshot data.

@@ -31,9 +31,6 @@ pub struct NodeStatus {
     pub wal: WalStatus,
     /// The requests in progress.
     pub queues: Queues,
-    /// The last committed [note](crate::Handle::set_note).
-    #[serde(skip)]
-    pub note: Option<String>,
 }
 
 /// The newest snapshot, and the start of the log after it.
@@ -78,7 +75,7 @@ pub struct MemberStatus {
     pub secrets: Vec<String>,
     /// False for a learner.
     pub votes: bool,
-    /// Whether it stays a learner until an operator promotes it.
+    /// Whether the member stays a learner until an operator promotes it.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub stays_learner: bool,
     /// The replication progress, which only the leader knows.
@@ -134,7 +131,7 @@ pub struct Position {
     pub applied: u64,
     /// The last round-trip time to its leader.
     pub round_trip_seconds: Option<f64>,
-    /// The members that it has heard from within the last election timeout, if it is the leader.
+    /// The members that a leader has heard from within the last election timeout.
     pub followers: Vec<u64>,
 }
 

@@ -214,8 +214,8 @@ impl Peers for MemoryPeers {
         self.request(leader, |reply| Event::Propose { from: self.id, proposals, reply })
     }
 
-    fn reconfigure(&self, leader: u64, body: Bytes) -> ForwardFuture<Bytes> {
-        self.request(leader, |reply| Event::Reconfigure { body, reply })
+    fn call(&self, peer: u64, body: Bytes) -> ForwardFuture<Bytes> {
+        self.request(peer, |reply| Event::Call { body, reply })
     }
 
     fn set_leader(&self, _: u64) {}

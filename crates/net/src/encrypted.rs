@@ -18,8 +18,8 @@ use tokio_util::io::poll_read_buf;
 
 use super::socket::Socket;
 
-/// The bytes that an unauthenticated client may send to complete a handshake. They include the first record of a
-/// request, up to 16 KiB, which rustls may read along with it.
+/// The bytes that an unauthenticated client may send to complete a handshake. They include the
+/// first record of a request, up to 16 KiB, which rustls may read along with it.
 const HANDSHAKE_BYTES_MAX: usize = 32 << 10;
 
 /// Memory for a handshake in progress.

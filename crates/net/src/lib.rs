@@ -1,8 +1,8 @@
 //! TCP and TLS listeners and connections for raftkv's client and peer ports.
 //!
-//! [`bind()`] opens a port. [`serve()`] accepts connections within [`PortLimits`], performs the [`Tls`]
-//! handshake if the port has one, and passes each connection to a [`Protocol`]. A protocol sees only
-//! a [`Connection`], not the underlying transport.
+//! [`bind()`] opens a port. [`serve()`] accepts connections within [`PortLimits`], performs the
+//! [`Tls`] handshake if the port has one, and passes each connection to a [`Protocol`]. A protocol
+//! sees only a [`Connection`], not the underlying transport.
 //!
 //! The crate also has the tools that all network code shares: [`Backoff`], [`LogThrottle`] and
 //! [`blocking`].

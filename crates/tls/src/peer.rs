@@ -108,7 +108,8 @@ enum NotAMember {
 
 /// Verifies the other member's certificate, as the server and as the client of a connection.
 ///
-/// The dialed host plays no part: it may come from a URL that an unauthenticated client has claimed.
+/// The dialed host plays no part: it may come from a URL that an unauthenticated client has
+/// claimed.
 #[derive(Debug)]
 pub struct PeerVerifier {
     /// Checks the CA, the dates and the usage for clients.
@@ -139,7 +140,8 @@ impl PeerVerifier {
 }
 
 impl ClientCertVerifier for PeerVerifier {
-    /// The names of the CAs are of no use to members, and unauthenticated clients need not see them.
+    /// The names of the CAs are of no use to members, and unauthenticated clients need not see
+    /// them.
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
         &[]
     }

@@ -46,8 +46,8 @@ impl Secret {
 impl FromStr for Secret {
     type Err = Error;
 
-    /// Accepts only 64 hex digits. A certificate lets an unauthenticated client test guesses offline, so a
-    /// passphrase would be too weak.
+    /// Accepts only 64 hex digits. A certificate lets an unauthenticated client test guesses
+    /// offline, so a passphrase would be too weak.
     fn from_str(text: &str) -> Result<Self, Error> {
         Secret::from_hex(text).ok_or_else(|| Error::Secret { origin: "the text".to_owned() })
     }

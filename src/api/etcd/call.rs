@@ -137,7 +137,9 @@ impl Call {
         Reply::Stream(Box::pin(stream! {
             let _request = request;
             let mut closing = pin!(etcd.client.closing.cancelled());
-            let mut leaderless = pin!(async { if needs_leader { period.until_unavailable().await } else { pending().await } });
+            let mut leaderless = pin!(async {
+                if needs_leader { period.until_unavailable().await } else { pending().await }
+            });
             loop {
                 let next = tokio::select! {
                     biased;

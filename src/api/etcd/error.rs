@@ -109,7 +109,6 @@ fn apply_error(rejection: ApplyError) -> Status {
         | ApplyError::Overflow
         | ApplyError::OtherCommand
         | ApplyError::ResultTooLarge
-        | ApplyError::Deferred
         | ApplyError::TooManyResults
         | ApplyError::TooManyLargeResults => Status::internal(rejection.to_string()),
     }

@@ -87,7 +87,7 @@ fn frames(mut responses: Messages<Bytes>, account: Account) -> BoxStream<'static
             match responses.poll_next_unpin(cx) {
                 Poll::Ready(Some(Ok(response))) if response.len() < FRAME_BYTES => small.extend_from_slice(&response),
                 Poll::Ready(Some(Ok(response))) if small.is_empty() => next = Some(Frame::data(response)),
-                // It waits until the client has read the small ones.
+                // This large response stays in memory until the client has read the small ones.
                 Poll::Ready(Some(Ok(response))) => {
                     next = Some(Frame::data(account.charge(response.len()).attach(response)))
                 }

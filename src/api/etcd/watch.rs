@@ -166,7 +166,9 @@ impl WatchStream {
                 return self.read(id).await;
             },
             () = async { sleep(PROGRESS_RETRY_DELAY).await }, if self.waiting_progress > 0 => self.start_progress(),
-            () = async { sleep_until(idle_check.expect("it is set")).await }, if idle_check.is_some() => self.find_idle(),
+            () = async { sleep_until(idle_check.expect("it is set")).await }, if idle_check.is_some() => {
+                self.find_idle()
+            }
         }
         Ok(None)
     }

@@ -4,7 +4,6 @@
 //! raftexample.rs  PUT, GET /{key}          target.rs      the path: a key or a service
 //! v1/             everything under /v1     parameters.rs  the query string
 //! ops.rs          /metrics, /readyz, …     headers.rs     preconditions and idempotency keys
-//! console/        the web console
 //!                                          labels.rs      operation and outcome, for metrics
 //! ```
 

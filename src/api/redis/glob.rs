@@ -138,7 +138,7 @@ mod tests {
             no.iter().for_each(|key| assert!(!matches(pattern.as_bytes(), key.as_bytes()).unwrap(), "{pattern} {key}"));
         }
         assert_eq!((prefix(b"user:*"), prefix(b"a\\*"), prefix(b"abc")), (&b"user:"[..], &b"a"[..], &b"abc"[..]));
-        // It would take years if each star were tried with each length.
+        // Matching would take years if each star were tried with each length.
         assert!(!matches("a*".repeat(50).as_bytes(), "a".repeat(49).as_bytes()).unwrap());
     }
 

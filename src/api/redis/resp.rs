@@ -351,7 +351,10 @@ mod tests {
     proptest! {
         #[test]
         fn commands_are_read_in_any_chunks(
-            commands in prop::collection::vec(prop::collection::vec(prop::collection::vec(any::<u8>(), 0..9), 1..4), 1..5),
+            commands in prop::collection::vec(
+                prop::collection::vec(prop::collection::vec(any::<u8>(), 0..9), 1..4),
+                1..5,
+            ),
             cut in any::<prop::sample::Index>(),
         ) {
             let bytes: Vec<u8> = commands.iter().flat_map(|command| encode(command)).collect();
@@ -360,7 +363,13 @@ mod tests {
             prop_assert_eq!(&read_all(&[one, other]).unwrap(), &whole);
             let each: Vec<&[u8]> = bytes.chunks(1).collect();
             prop_assert_eq!(&read_all(&each).unwrap(), &whole);
-            prop_assert_eq!(whole, commands.iter().map(|command| command.iter().map(|word| Bytes::from(word.clone())).collect::<Vec<_>>()).collect::<Vec<_>>());
+            prop_assert_eq!(
+                whole,
+                commands
+                    .iter()
+                    .map(|command| command.iter().map(|word| Bytes::from(word.clone())).collect::<Vec<_>>())
+                    .collect::<Vec<_>>()
+            );
         }
     }
 

@@ -109,7 +109,8 @@ pub async fn exec(
     Ok(Frame::Array(replies.into_iter().zip(done.results).map(reply).collect()))
 }
 
-/// Runs the commands of a transaction that contains an optimistic command. Stops at the first that fails.
+/// Runs the commands of a transaction that contains an optimistic command. Stops at the first that
+/// fails.
 fn run_all(context: &mut Context<'_, '_>, commands: &[(Database, Vec<Bytes>)]) -> Result<Frame, Frame> {
     let replies = commands.iter().map(|(database, arguments)| {
         context.database = *database;

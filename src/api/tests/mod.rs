@@ -16,7 +16,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use raftkv_kv::store::{CommandResult, State};
+use raftkv_kv::store::{Results, State};
 use raftkv_kv::testing::caller;
 use raftkv_kv::{Budget, Caller, Service, Session};
 use raftkv_log::channel::{
@@ -87,7 +87,7 @@ impl Server {
 
     pub async fn with_quota(limits: Limits, origins: OriginPolicy, quota_bytes: u64) -> Self {
         let metrics = Arc::new(Metrics::new());
-        let applier = Applier::new(State::bootstrapped(1));
+        let applier = Applier::new(raftkv_kv::Store::from(State::bootstrapped(1)));
         applier.identify(ClusterId::parse(CLUSTER_ID).unwrap());
         let (proposals, proposed) = mpsc::channel(1);
         let (leadership, leads) = watch::channel(Leadership { term: 3, leader: 7, is_transferred: false });
@@ -154,15 +154,15 @@ impl Server {
 }
 
 struct Node {
-    commits: CommitSender<CommandResult>,
+    commits: CommitSender<Results>,
     index: u64,
-    held: Vec<Proposal<CommandResult>>,
+    held: Vec<Proposal<Results>>,
     holding: watch::Sender<usize>,
     taking: watch::Sender<usize>,
 }
 
 impl Node {
-    async fn run(mut self, mut proposals: mpsc::Receiver<Proposal<CommandResult>>, mut mode: watch::Receiver<Mode>) {
+    async fn run(mut self, mut proposals: mpsc::Receiver<Proposal<Results>>, mut mode: watch::Receiver<Mode>) {
         loop {
             let now = *mode.borrow_and_update();
             tokio::select! {
@@ -187,7 +187,7 @@ impl Node {
         }
     }
 
-    fn respond(&mut self, proposal: Proposal<CommandResult>, mode: Mode) {
+    fn respond(&mut self, proposal: Proposal<Results>, mode: Mode) {
         match (proposal, mode) {
             (Proposal::Write { reply, .. }, Mode::Reject(failure)) => channel::respond(reply, Err(failure)),
             // Reads continue while a disk is full.
@@ -222,7 +222,6 @@ impl Node {
                 channel::respond(reply, Some([(7, Lag { entries: 3, is_up: true })].into()));
             }
             (Proposal::Positions { reply }, _) => channel::respond(reply, Default::default()),
-            (Proposal::Note(_), _) => {}
             (Proposal::Status { reply }, _) => channel::respond(reply, status(self.index)),
             (Proposal::Copy { reply }, _) => {
                 let (snapshot_reply, data) = oneshot::channel();
@@ -240,7 +239,6 @@ fn status(commit: u64) -> NodeStatus {
         id: 7,
         bootstrap_hash: "0123456789abcdef".into(),
         cluster_id: Some(CLUSTER_ID.into()),
-        note: None,
         role: Role::Leader,
         term: 3,
         leader: 7,

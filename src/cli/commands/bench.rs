@@ -249,8 +249,8 @@ mod tests {
     #[test]
     fn every_flag_is_parsed() {
         let line = "--protocol etcd --connections 4 --pipeline 16 --rate 1000 --arrivals fixed --threads 2 --duration 3s \
-                    --warm-up 0s --stop-after 7 --timeout 5s --reads 90 --consistency stale --value-bytes 1KiB --keys 9 \
-                    --distribution zipf --preload --seed 0 --output json --json a http://a:1/ http://[::1]:2";
+                    --warm-up 0s --stop-after 7 --timeout 5s --reads 90 --consistency stale --value-bytes 1KiB --keys \
+                    9 --distribution zipf --preload --seed 0 --output json --json a http://a:1/ http://[::1]:2";
         for line in [line.to_owned(), line.replace("--", "-")] {
             let (settings, output) = try_parse(&line).unwrap();
             assert_eq!(settings.endpoints, ["a:1", "[::1]:2"]);

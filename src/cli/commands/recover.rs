@@ -136,7 +136,8 @@ fn explain(survivor: &Survivor) -> io::Result<()> {
         "This bootstraps a new cluster with the data of member {member} in {}, up to entry {} of term {}.\n\
          - Acknowledged writes that only the lost members had are lost.\n\
          - The other members must stay stopped: {}.\n\
-           Each one shuts down when it contacts the new cluster. Those that cannot reach it may still form a quorum and\n\
+           Each one shuts down when it contacts the new cluster. Those that cannot reach it may still form a quorum \
+           and\n\
            accept writes that this cluster will never have.\n\
          - To rejoin, move their data directories aside and start them once this member is ready.",
         survivor.source().display(),

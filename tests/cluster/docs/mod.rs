@@ -305,8 +305,8 @@ fn blocks(markdown: &str) -> Vec<Block> {
                     blocks.last_mut().expect("commands above").output = Some(text);
                 }
             }
-            // `etcd::documented_clients_work` runs the Python and JavaScript programs.
-            "```python" | "```js" | "```go" => drop(fenced(&mut lines)),
+            // `etcd::documented_clients_work` runs Python and JavaScript, and `tests/repo` checks Rust.
+            "```python" | "```js" | "```go" | "```rust" => drop(fenced(&mut lines)),
             _ => {
                 assert!(!line.starts_with("```"), "a block is `sh`, `text` or a program, not {line}");
                 after_commands &= line.is_empty();

@@ -104,7 +104,10 @@ fn nested_compare_sees_state_before_transaction() {
 fn duplicate_key_check_matches_etcd() {
     let cluster = Cluster::start(1);
     let put = |key: &str| json!({ "request_put": { "key": BASE64_STANDARD.encode(key) } });
-    let delete = |key: &str, end: &str| json!({ "request_delete_range": { "key": BASE64_STANDARD.encode(key), "range_end": BASE64_STANDARD.encode(end) } });
+    let delete = |key: &str, end: &str| {
+        let (key, end) = (BASE64_STANDARD.encode(key), BASE64_STANDARD.encode(end));
+        json!({ "request_delete_range": { "key": key, "range_end": end } })
+    };
     let inner = |op: &Value| json!({ "request_txn": { "success": [op] } });
     for (ops, is_accepted) in [
         ([put("a"), put("a")], false),

@@ -23,7 +23,8 @@ impl Proxy {
         let paths = ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"];
         let paths: String = paths.iter().map(|name| format!("{name}_temp_path {root}/{name};\n")).collect();
         let config = format!(
-            "daemon off; master_process off; pid {root}/pid; error_log stderr;\nevents {{}}\nhttp {{\naccess_log off;\n{paths}\
+            "daemon off; master_process off; pid {root}/pid; error_log stderr;\nevents {{}}\nhttp {{\naccess_log \
+             off;\n{paths}\
              server {{ listen 127.0.0.1:{port}; location / {{ proxy_pass http://127.0.0.1:{to}; }} }}\n}}\n"
         );
         fs::write(directory.path().join("conf"), config).unwrap();

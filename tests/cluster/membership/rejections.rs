@@ -205,7 +205,7 @@ fn member_of_another_cluster_is_rejected() {
     foreign.wait_started();
     wait_for("our members reject the foreign node", || {
         let metrics = request("GET", ours.nodes[other].port, "/metrics", b"").ok()?.text();
-        metrics.lines().any(|line| line.starts_with("raftkv_transport_rejected_total{reason=\"cluster")).then_some(())
+        metrics.lines().any(|line| line.starts_with("raftkv_transport_rejected_total{reason=\"bootstrap")).then_some(())
     });
     ours.nodes[other].must_put("k", "v");
     assert_eq!(request("GET", foreign.port, "/readyz", b"").unwrap().status, 503);

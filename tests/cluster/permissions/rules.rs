@@ -1,5 +1,5 @@
-//! Finds every route, etcd method and Redis command, and tries it as an unauthenticated client and as a user without
-//! permissions. A new one fails here until a list below states its access rule.
+//! Finds every route, etcd method and Redis command, and tries it as an unauthenticated client and
+//! as a user without permissions. A new one fails here until a list below states its access rule.
 
 use std::collections::BTreeSet;
 use std::fs;

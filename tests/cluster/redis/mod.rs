@@ -429,9 +429,10 @@ fn client_may_read_its_replies_late() {
     assert_eq!(replies.len(), "$-1\r\n".len() + 1499 * (10_000 + "$10000\r\n\r\n".len()) + "+OK\r\n".len());
 }
 
-/// Exceeds a quota of 1 MiB. Unlike `SET`, `APPEND` is accepted until the store is full.
-fn exceed_quota(port: u16) {
-    assert_eq!(query(&mut connect(port), &format!("APPEND filler {}", "x".repeat(1_200_000))), "1200000");
+/// Nearly fills a quota of 1 MiB. Returns a write that no longer fits.
+fn fill_store(port: u16) -> String {
+    assert_eq!(query(&mut connect(port), &format!("APPEND filler {}", "x".repeat(1_040_000))), "1040000");
+    format!("APPEND filler {}", "x".repeat(10_000))
 }
 
 /// A full store accepts deletions, even next to a write that it rejects.
@@ -439,8 +440,8 @@ fn exceed_quota(port: u16) {
 fn full_store_accepts_deletions_in_a_pipeline() {
     let (_cluster, ports) = start_with_flags(1, &["--quota-bytes=1MiB"]);
     assert_eq!(pipeline(ports[0], &["MSET a 1 b 2"]), ["+OK"]);
-    exceed_quota(ports[0]);
-    let replies = pipeline(ports[0], &["DEL a", "SET z 1", "DEL b"]);
+    let too_much = fill_store(ports[0]);
+    let replies = pipeline(ports[0], &["DEL a", &too_much, "DEL b"]);
     assert!(replies[0] == ":1" && replies[1].starts_with("-OOM ") && replies[2] == ":1", "{replies:?}");
 }
 
@@ -449,7 +450,7 @@ fn full_store_accepts_deletions_in_a_pipeline() {
 fn get_after_rejected_set_is_not_stale() {
     let (mut cluster, ports) = start_with_flags(3, &["--quota-bytes=1MiB"]);
     cluster.nodes[2].must_put("lock", "old");
-    exceed_quota(ports[2]);
+    let too_much = fill_store(ports[2]);
     // The commit index is persisted with the next entry.
     assert_eq!(pipeline(ports[2], &["DEL none"]), [":0"]);
     assert_eq!(cluster.nodes[2].stop(), Some(0));
@@ -460,12 +461,12 @@ fn get_after_rejected_set_is_not_stale() {
     lagging.start();
     wait_for("the log is replayed", || (lagging.status()?["keys"] == 2).then_some(()));
     assert_eq!(lagging.must_get("lock?consistency=stale"), b"old");
-    let replies = pipeline(ports[2], &["SET x y", "GET lock"]);
+    let replies = pipeline(ports[2], &[&too_much, "GET lock"]);
     assert!(replies[0].starts_with("-OOM ") && replies[1].starts_with("-TRYAGAIN "), "{replies:?}");
 
     cluster.nodes[0].start();
     cluster.nodes[2].wait_ready();
-    assert_eq!(pipeline(ports[2], &["SET x y", "GET lock"])[1], "$-1");
+    assert_eq!(pipeline(ports[2], &[&too_much, "GET lock"])[1], "$-1");
 }
 
 /// Without a quorum, each command fails as not applied, and a long pipeline times out only once.

@@ -91,10 +91,16 @@ proptest! {
             Err(violation) => {
                 prop_assert!(!has_order(&operations, None), "has a valid order, but:\n{violation}");
                 let core = violation.contradict();
-                prop_assert!(!has_order(&only(&operations, core), None), "the reported operations do not contradict each other:\n{violation}");
+                prop_assert!(
+                    !has_order(&only(&operations, core), None),
+                    "the reported operations do not contradict each other:\n{violation}"
+                );
                 for at in 0..core.len() {
                     let less = [&core[..at], &core[at + 1..]].concat();
-                    prop_assert!(has_order(&only(&operations, &less), None), "operation {at} is not part of the contradiction:\n{violation}");
+                    prop_assert!(
+                        has_order(&only(&operations, &less), None),
+                        "operation {at} is not part of the contradiction:\n{violation}"
+                    );
                 }
             }
         }

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use raft::eraftpb::{Message, MessageType};
-use raftkv_kv::store::State as Store;
+use raftkv_kv::Store;
 use raftkv_log::ClusterId;
 
 /// What must hold until the next restore.

@@ -5,7 +5,7 @@
 use std::error::Error;
 use std::path::Path;
 
-use raftkv_kv::store::State as Store;
+use raftkv_kv::Store;
 use raftkv_log::cluster::BOOTSTRAP;
 use raftkv_log::offline::new_cluster::NewCluster;
 use raftkv_log::replica::Applier;

@@ -8,7 +8,7 @@ use std::task::Poll;
 use std::time::Duration;
 
 use raftkv_kv::Service;
-use raftkv_kv::store::State as Store;
+use raftkv_kv::Store;
 use raftkv_kv::testing::caller;
 use raftkv_log::discovery::{ClusterView, DiscoveryError, Report};
 use raftkv_log::node;
@@ -22,7 +22,7 @@ use raftkv_log::transport::{Event, Peers, verify_joiner};
 use raftkv_log::wal::disk_memory::MemoryDisk;
 use raftkv_log::wal::identity::Identity;
 use raftkv_log::wal::writer::ManualWriter;
-use raftkv_log::{Change, ChangeFailure, JoinRequest, PeerUrl, Profile, StartError, StateMachine, channel};
+use raftkv_log::{Change, ChangeFailure, JoinRequest, PeerUrl, Profile, StartError, StateMachine};
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 use tracing::Instrument;

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use raft::eraftpb::{EntryType, Message, MessageType};
-use raftkv_kv::store::State as Store;
+use raftkv_kv::Store;
 use raftkv_log::channel::RequestId;
 use raftkv_log::discovery::ClusterView;
 use raftkv_log::replica::startup::environment::Environment;
@@ -301,8 +301,8 @@ impl Peers for Transport {
         self.0.forward(leader, move |reply| Event::Propose { from, proposals, reply })
     }
 
-    fn reconfigure(&self, leader: u64, body: Bytes) -> ForwardFuture<Bytes> {
-        self.0.forward(leader, move |reply| Event::Reconfigure { body, reply })
+    fn call(&self, peer: u64, body: Bytes) -> ForwardFuture<Bytes> {
+        self.0.forward(peer, move |reply| Event::Call { body, reply })
     }
 
     /// The handshake reads the leader from the handle.

@@ -26,7 +26,9 @@ pub fn is_valid_name(name: &str) -> bool {
 /// What a member has found out about a client. The store decides what such a client may do.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Identity<'a> {
+    /// The name that the client claims, or empty.
     pub user: &'a str,
+    /// How the claim was verified.
     pub proof: Proof,
     /// Whether the client may do everything while authentication is off. A member can restrict
     /// that to clients with a certificate.
@@ -40,20 +42,22 @@ impl Identity<'_> {
 
 /// How a client has shown that it is a user.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[allow(missing_docs, reason = "each variant's comment covers its fields")]
 pub enum Proof {
+    /// The client has sent no credentials.
     None,
     /// A wrong password, or an unknown token.
     Invalid,
+    /// The common name of a verified client certificate.
     Certificate,
     /// A password or a token that was valid at this version of the users and roles.
-    Login {
-        auth_version: u64,
-    },
+    Login { auth_version: u64 },
 }
 
 /// What a permission allows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
+#[allow(missing_docs, reason = "the names describe the variants")]
 pub enum Access {
     Read,
     Write,
@@ -63,6 +67,7 @@ pub enum Access {
 /// The keys of a permission. Unlike a [`KeyRange`], it has only one form for each set of keys.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Bounds {
+    /// The first key of the range.
     pub start: Vec<u8>,
     /// The first key after the range, or `None` if the range has no end.
     pub end: Option<Vec<u8>>,
@@ -72,10 +77,12 @@ impl Bounds {
     /// The smallest key. No key is empty.
     pub const FIRST_KEY: &[u8] = &[0];
 
+    /// Returns the bounds of a range.
     pub fn of(keys: &KeyRange<'_>) -> Self {
         Bounds { start: keys.start().max(Bounds::FIRST_KEY).to_vec(), end: keys.end() }
     }
 
+    /// Returns whether no key lies within the bounds.
     pub fn is_empty(&self) -> bool {
         self.end.as_ref().is_some_and(|end| *end <= self.start)
     }
@@ -92,49 +99,32 @@ impl Bounds {
 
 /// A change of the users and roles.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[allow(missing_docs, reason = "each variant's comment covers its fields")]
 pub enum AuthChange {
     /// Creates `root` without a password and enables authentication, unless the store has ever changed.
     Bootstrap,
+    /// Turns authentication on. The user `root` must exist and have the role `root`.
     Enable,
     /// Also ends all logins.
     Disable,
-    AddUser {
-        user: String,
-        password: Option<PasswordHash>,
-    },
-    DeleteUser {
-        user: String,
-    },
+    /// Creates a user. Without a password, it can log in only with a certificate.
+    AddUser { user: String, password: Option<PasswordHash> },
+    /// Deletes a user.
+    DeleteUser { user: String },
     /// Also ends the user's logins.
-    SetPassword {
-        user: String,
-        password: Option<PasswordHash>,
-    },
-    GrantRole {
-        user: String,
-        role: String,
-    },
-    RevokeRole {
-        user: String,
-        role: String,
-    },
-    AddRole {
-        role: String,
-    },
+    SetPassword { user: String, password: Option<PasswordHash> },
+    /// Gives a role to a user.
+    GrantRole { user: String, role: String },
+    /// Takes a role from a user.
+    RevokeRole { user: String, role: String },
+    /// Creates a role without permissions.
+    AddRole { role: String },
     /// Also revokes the role from its users.
-    DeleteRole {
-        role: String,
-    },
+    DeleteRole { role: String },
     /// Replaces the role's permission for exactly these keys, if it has one.
-    GrantPermission {
-        role: String,
-        keys: Bounds,
-        access: Access,
-    },
-    RevokePermission {
-        role: String,
-        keys: Bounds,
-    },
+    GrantPermission { role: String, keys: Bounds, access: Access },
+    /// Removes the permission for exactly these keys.
+    RevokePermission { role: String, keys: Bounds },
 }
 
 /// A salted hash in the PHC string format, which names its algorithm and parameters.

@@ -7,7 +7,9 @@ use serde::{Deserialize, Serialize};
 
 /// The keys of a read, a deletion, a compare or a watch.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[allow(missing_docs, reason = "each variant's comment covers its fields")]
 pub enum KeyRange<'a> {
+    /// Exactly this key.
     One(#[serde(borrow, with = "serde_bytes")] Cow<'a, [u8]>),
     /// All keys that begin with these bytes.
     Prefix(#[serde(borrow, with = "serde_bytes")] Cow<'a, [u8]>),
@@ -49,6 +51,7 @@ impl KeyRange<'_> {
         }
     }
 
+    /// Returns whether `key` is in the range.
     pub fn contains(&self, key: &[u8]) -> bool {
         key >= self.start() && self.reaches(key)
     }
@@ -80,12 +83,14 @@ fn prefix_end(prefix: &[u8]) -> Option<Vec<u8>> {
 /// A read of some keys, with all options of etcd's `RangeRequest`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Query<'a> {
+    /// The range to read.
     #[serde(borrow)]
     pub keys: KeyRange<'a>,
     /// The revision to read. `None` reads the newest state.
     pub revision: Option<u64>,
     /// The largest number of entries to return.
     pub limit: u64,
+    /// The order of the result. The limit applies after sorting.
     pub order: Order,
     /// Return only keys that were created at one of these revisions.
     pub created: RangeInclusive<u64>,
@@ -121,11 +126,15 @@ impl<'a> Query<'a> {
 /// The sort order of a read. Ties are ordered by key.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Order {
+    /// The field to sort by.
     pub by: OrderBy,
+    /// Whether the largest comes first.
     pub descending: bool,
 }
 
+/// The field by which a [`Query`] sorts its keys.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[allow(missing_docs, reason = "the names describe the variants")]
 pub enum OrderBy {
     #[default]
     Key,

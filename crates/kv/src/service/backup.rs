@@ -11,6 +11,7 @@ use tracing::info;
 
 use super::lists::{CHARGE_INTERVAL, PinnedState};
 use super::{Error, Result, Revisioned, Service, Session};
+use crate::command::Command;
 use crate::store::{Requirement, State};
 
 /// Chunks that are buffered for the client. The writer waits when the buffer is full.
@@ -82,7 +83,7 @@ impl Service {
         self.caught_up().await?;
         let header = self.position();
         let copy = self.log.backup().await.map_err(Error::NotApplied)?;
-        let state = self.log.read_stale(State::clone);
+        let state = self.log.read_stale(|store| store.state.clone());
         let backup = Backup { copy, about_bytes: state.snapshot_bytes(), permit, pinned: None };
         Ok((Revisioned { header, value: backup }, state))
     }
@@ -92,9 +93,15 @@ impl Service {
         self.quota_bytes() / 2
     }
 
-    /// Proposes the note that all members see in their status. See [`raftkv_log::Handle::set_note`].
-    pub fn set_note(&self, note: String) {
-        self.log.set_note(note);
+    /// Returns the record of scheduled backups, as far as this member has applied the log.
+    pub fn backup_record(&self) -> String {
+        self.log.read_stale(|store| store.backup_record().to_owned())
+    }
+
+    /// Replicates the record of scheduled backups. It has no effect unless `term` is still current.
+    pub async fn record_backup(&self, term: u64, record: &str) -> std::result::Result<(), Error> {
+        let command = Command::RecordBackup { term, record }.encode().ok_or(Error::TxnTooLarge)?;
+        Ok(self.log.write(command).await.map(drop)?)
     }
 }
 

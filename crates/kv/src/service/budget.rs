@@ -69,6 +69,7 @@ pub struct Budget {
 }
 
 impl Budget {
+    /// Returns a budget of `bytes_max` for all clients together.
     pub fn new(bytes_max: usize) -> Arc<Self> {
         Arc::new(Budget {
             bytes_max,
@@ -110,10 +111,12 @@ impl Budget {
         Account(usage)
     }
 
+    /// Returns the size of the budget.
     pub fn bytes_max(&self) -> usize {
         self.bytes_max
     }
 
+    /// Returns the sum of all charges.
     pub fn used_bytes(&self) -> usize {
         self.used.load(Relaxed)
     }
@@ -188,7 +191,8 @@ impl Budget {
             (left, connections) = (left - bytes, connections + 1);
         }
         self.evictions.fetch_add(connections, Relaxed);
-        // One warning per second, because an unauthenticated client can cause evictions at any rate.
+        // One warning per second, because an unauthenticated client can cause evictions at any
+        // rate.
         if connections > 0 && self.log_throttle.is_due() {
             let (largest_bytes, budget_bytes) = (staying[0].0, self.bytes_max);
             warn!(
@@ -219,6 +223,7 @@ struct Usage {
 }
 
 impl Account {
+    /// Returns the budget that this account draws from.
     pub fn budget(&self) -> &Budget {
         &self.0.budget
     }
@@ -247,6 +252,7 @@ impl Account {
         bytes <= SMALL_BYTES_MAX || self.budget().used_bytes() + bytes <= self.budget().large_bytes_max()
     }
 
+    /// Returns whether the connection must close, because the budget is short.
     pub fn is_evicted(&self) -> bool {
         self.0.is_evicted.load(Acquire)
     }
@@ -301,6 +307,7 @@ pub struct Charge {
 }
 
 impl Charge {
+    /// Returns the current size of the charge.
     pub fn bytes(&self) -> usize {
         self.bytes
     }

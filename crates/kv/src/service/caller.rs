@@ -7,10 +7,12 @@ use std::sync::Arc;
 use super::budget::Account;
 use crate::command::{Identity, Proof, is_valid_name};
 
+/// The client of a request, as a front end has identified it.
 #[derive(Debug, Clone)]
 pub struct Caller {
     /// The client's protocol, for log messages.
     pub protocol: &'static str,
+    /// The client's IP address and port.
     pub address: SocketAddr,
     /// The memory of its connection.
     pub account: Account,

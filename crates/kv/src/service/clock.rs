@@ -14,7 +14,7 @@ use raftkv_log::{Handle, Leadership};
 use tokio::time::{Instant, MissedTickBehavior, interval, timeout};
 
 use crate::command::Command;
-use crate::store::State;
+use crate::state_machine::Store;
 
 const TICK: Duration = Duration::from_millis(100);
 /// More time than this between two ticks does not count: the member was paused.
@@ -103,13 +103,13 @@ impl Clock {
     }
 
     /// Keeps time. While member `id` leads, it proposes timestamps, and its limit for the history.
-    pub async fn run(&self, id: u64, log: &Handle<State>, history_bytes_max: u64) {
+    pub async fn run(&self, id: u64, log: &Handle<Store>, history_bytes_max: u64) {
         let (mut changes, mut elections) = (log.watch_state(), log.watch_leadership());
         let mut ticks = interval(TICK);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut lead: Option<Lead> = None;
         loop {
-            let uses_clock = log.read_stale(State::uses_clock);
+            let uses_clock = log.read_stale(|store| store.uses_clock());
             tokio::select! {
                 biased;
                 _ = ticks.tick() => {}
@@ -117,7 +117,7 @@ impl Clock {
                 // A follower must notice a timestamp at once, or each change of leader would lose a tick.
                 // The leader waits for the next tick, unless a follower waits for it.
                 Ok(()) = changes.changed(), if uses_clock => {
-                    if lead.is_some() && !log.read_stale(State::is_clock_requested) {
+                    if lead.is_some() && !log.read_stale(|store| store.is_clock_requested()) {
                         continue;
                     }
                 }
@@ -132,7 +132,7 @@ impl Clock {
             if log.read_stale(|state| state.lacks_history_limit(history_bytes_max)) {
                 propose(log, Command::Settings { history_bytes_max }).await;
             }
-            if lead.is_none() && log.read_stale(State::uses_clock) {
+            if lead.is_none() && log.read_stale(|store| store.uses_clock()) {
                 lead = self.take_over(log, leadership).await;
             }
             if let Some(lead) = &mut lead {
@@ -145,22 +145,22 @@ impl Clock {
         self.0.lock()
     }
 
-    fn advance(&self, log: &Handle<State>, keeps_clock: bool) {
-        let (timestamp, has_leader) = (log.read_stale(State::clock_millis), log.leadership().leader != 0);
+    fn advance(&self, log: &Handle<Store>, keeps_clock: bool) {
+        let (timestamp, has_leader) = (log.read_stale(|store| store.clock_millis()), log.leadership().leader != 0);
         self.reading().advance(timestamp, has_leader, keeps_clock);
     }
 
     /// Asks for a fresh timestamp if this member has lost time, because it may become the leader next.
-    async fn request_timestamp(&self, log: &Handle<State>) {
+    async fn request_timestamp(&self, log: &Handle<Store>) {
         let is_late = self.reading().is_late();
-        let may_ask = || log.leadership().leader != 0 && log.read_stale(State::uses_clock);
+        let may_ask = || log.leadership().leader != 0 && log.read_stale(|store| store.uses_clock());
         if is_late && may_ask() && propose(log, Command::RequestClock).await {
             self.reading().lost = Duration::ZERO;
         }
     }
 
     /// Continues the clock of the previous leader. Returns `None` if the cluster has no quorum.
-    async fn take_over(&self, log: &Handle<State>, leadership: Leadership) -> Option<Lead> {
+    async fn take_over(&self, log: &Handle<Store>, leadership: Leadership) -> Option<Lead> {
         // The previous leader's last timestamps may not be applied yet.
         log.barrier().await.ok()?;
         self.advance(log, false);
@@ -169,7 +169,7 @@ impl Clock {
         Some(Lead { term: leadership.term, grace })
     }
 
-    async fn propose_timestamp(&self, log: &Handle<State>, lead: &mut Lead) {
+    async fn propose_timestamp(&self, log: &Handle<Store>, lead: &mut Lead) {
         // Read the index first: the time of an entry must not start before it was applied.
         let (applied, uses_clock) = log.read_stale(|state| (state.applied(), state.uses_clock()));
         self.advance(log, true);
@@ -189,11 +189,11 @@ impl Clock {
 }
 
 /// Sets the clocks of all members with a fresh timestamp. It gives up after a second.
-pub async fn synchronize(log: &Handle<State>) {
+pub async fn synchronize(log: &Handle<Store>) {
     let mut changes = log.watch_state();
     let exchange = async {
-        if log.read_stale(State::uses_clock) && propose(log, Command::RequestClock).await {
-            while log.read_stale(State::is_clock_requested) && changes.changed().await.is_ok() {}
+        if log.read_stale(|store| store.uses_clock()) && propose(log, Command::RequestClock).await {
+            while log.read_stale(|store| store.is_clock_requested()) && changes.changed().await.is_ok() {}
         }
     };
     // Without it, leases only expire a little later.
@@ -201,7 +201,7 @@ pub async fn synchronize(log: &Handle<State>) {
 }
 
 /// Returns whether the command was applied. If not, the next tick proposes it again.
-async fn propose(log: &Handle<State>, command: Command<'_>) -> bool {
+async fn propose(log: &Handle<Store>, command: Command<'_>) -> bool {
     log.write(command.encode().expect("the command is small")).await.is_ok()
 }
 
@@ -214,17 +214,18 @@ mod tests {
     use tokio::time::{advance, timeout_at};
 
     use super::*;
+    use crate::command::Envelope;
     use crate::command::{Block, LeaseOption, Op, VALUE_BYTES_MAX};
-    use crate::store::CommandResult;
+    use crate::store::{Results, State};
 
     const HISTORY_BYTES_MAX: u64 = 100 << 20;
     const SECOND: Duration = Duration::from_secs(1);
 
     /// Members 1 and 2 with one log, in which proposals commit instantly.
     struct Cluster {
-        applier: Applier<State>,
-        log: Handle<State>,
-        proposed: mpsc::Receiver<Proposal<CommandResult>>,
+        applier: Applier<Store>,
+        log: Handle<Store>,
+        proposed: mpsc::Receiver<Proposal<Results>>,
         leadership: watch::Sender<Leadership>,
         members: [tokio::task::JoinHandle<()>; 2],
         index: u64,
@@ -233,7 +234,7 @@ mod tests {
     impl Cluster {
         /// Member 1 has just won the first election.
         fn start() -> Self {
-            let applier = Applier::new(State::bootstrapped(1));
+            let applier = Applier::new(Store::from(State::bootstrapped(1)));
             let (proposals, proposed) = mpsc::channel(8);
             let (leadership, leads) = watch::channel(Leadership { term: 1, leader: 1, is_transferred: false });
             let log = Handle::new(proposals, leads, applier.view(), Vec::new());
@@ -249,7 +250,7 @@ mod tests {
             self.commit(command.encode().unwrap(), None);
         }
 
-        fn commit(&mut self, command: Bytes, reply: Option<Responder<CommandResult>>) {
+        fn commit(&mut self, command: Bytes, reply: Option<Responder<Results>>) {
             self.index += 1;
             let (index, term) = (self.index, self.leadership.borrow().term);
             let writes = Writes::one(RequestId { node: 1, boot: 1, counter: index }, command);
@@ -307,7 +308,7 @@ mod tests {
         }
     }
 
-    fn start_member(id: u64, log: &Handle<State>) -> tokio::task::JoinHandle<()> {
+    fn start_member(id: u64, log: &Handle<Store>) -> tokio::task::JoinHandle<()> {
         let (log, clock) = (log.clone(), Clock::default());
         tokio::spawn(async move { clock.run(id, &log, HISTORY_BYTES_MAX).await })
     }
@@ -413,10 +414,10 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn idle_cluster_writes_only_while_it_needs_the_clock() {
         let mut cluster = Cluster::start();
-        let put = Command::Put { key: b"a", value: b"1" }.encode().unwrap();
-        cluster.apply(Command::Once { id: b"once", command: &put });
+        let put = Command::Put { key: b"a", value: b"1" };
+        cluster.commit(Envelope { idempotency_key: Some(b"once"), ..put.into() }.encode().unwrap(), None);
         cluster.run(100 * SECOND).await;
-        assert!(!cluster.log.read_stale(State::uses_clock), "the stored result has expired");
+        assert!(!cluster.log.read_stale(|store| store.uses_clock()), "the stored result has expired");
         assert!(cluster.index < 20, "{} entries", cluster.index);
         let index = cluster.index;
         cluster.run(1000 * SECOND).await;

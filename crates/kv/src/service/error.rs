@@ -6,6 +6,7 @@ use raftkv_log::{Failure, Rejection};
 
 /// Why a read or a write failed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[allow(missing_docs, reason = "the messages describe the variants")]
 pub enum Error {
     #[error("the key is empty")]
     EmptyKey,

@@ -4,7 +4,7 @@ use super::session::Guarded;
 use super::writes::unexpected;
 use super::{Consistency, Error, Result, Revisioned, Session};
 use crate::command::Command;
-use crate::store::{ApplyError, Entry, Expiry, Output, Requirement, State, WorkLimit};
+use crate::store::{ApplyError, Entry, Expiry, Output, Requirement, WorkLimit};
 
 /// Memory for a lease ID in a response.
 const LISTED_LEASE_BYTES: usize = 32;
@@ -12,9 +12,13 @@ const LISTED_LEASE_BYTES: usize = 32;
 /// A lease, as one member sees it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LeaseStatus {
+    /// Never 0.
     pub id: u64,
+    /// The time that each renewal grants.
     pub ttl_millis: u64,
+    /// The time until the lease expires.
     pub left_millis: u64,
+    /// The attached keys, if they were requested.
     pub keys: Vec<Vec<u8>>,
 }
 
@@ -71,7 +75,7 @@ impl Session<'_> {
 
     /// Converts the expiry that a read has returned to the remaining TTL, in milliseconds.
     pub fn millis_until(&self, expiry: Expiry) -> u64 {
-        let clock_millis = self.service.log.read_stale(State::clock_millis);
+        let clock_millis = self.service.log.read_stale(|store| store.clock_millis());
         expiry.left_millis(self.service.clock.now_millis(clock_millis))
     }
 

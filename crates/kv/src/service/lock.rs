@@ -7,8 +7,9 @@
 //! All calls with the same lease share one key, for example an abandoned call and its retry through
 //! another member. Two rules keep the cleanup of one call from deleting a lock that another has won:
 //!
-//! - A call deletes the key only if it wrote the key last, and did not find it holding the lock.
-//! - A call succeeds only if it wrote the key last, or has written it again while it held the lock.
+//! - A call deletes the key only if the last write is its own, and the key did not hold the lock
+//!   before.
+//! - A call succeeds only if the last write is its own, or if it rewrote a key that held the lock.
 
 use std::time::Duration;
 
@@ -29,9 +30,11 @@ const CLEANUP_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// A client's key in the queue of a lock.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LockKey {
+    /// The caller's key under the name of the lock.
     pub key: Bytes,
     /// Distinguishes the key from an earlier or later one with the same name.
     pub create_revision: u64,
+    /// The lease of that key. The lock is released when it ends.
     pub lease: u64,
 }
 
@@ -125,7 +128,7 @@ impl Session<'_> {
     }
 }
 
-/// A call in the queue of a lock. If it is dropped before it holds the lock, it deletes its key,
+/// A call in the queue of a lock. Dropping a call that still waits deletes its key,
 /// which would otherwise block the clients behind it.
 struct Waiter {
     service: Service,

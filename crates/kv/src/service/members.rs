@@ -11,7 +11,9 @@ use raftkv_log::{Change, ChangeFailure, Conflict, JoinRequest, Member, PeerUrl};
 /// A member in a list.
 #[derive(Debug)]
 pub struct ListedMember {
+    /// The member as this node sees it.
     pub status: MemberStatus,
+    /// Whether this is the leader.
     pub leads: bool,
     /// `None` if no leader responds, and in a stale list.
     pub lag: Option<Lag>,

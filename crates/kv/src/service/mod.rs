@@ -5,14 +5,12 @@
 //! writes.rs    put, transact, compact         error.rs       why an operation failed
 //! reads.rs     get, list, watch               quota.rs       rejects writes to a full store
 //! lists.rs     long lists, in parts           clock.rs       advances the store's clock
-//! pipeline.rs  many operations, in order      watch.rs       delivers changes to watchers
-//! leases.rs    keys that expire               members.rs     cluster membership
-//! lock.rs      locks and elections            backup.rs      a copy of the store
-//! budget.rs    the memory of all clients      caller.rs      the client of a request
-//! users.rs     users and roles                login.rs       checks passwords and tokens
-//! passwords.rs hashes, and limits guessing    counts.rs      key counts for monitoring
-//! programs.rs  read, then write atomically    round.rs       programs that share a commit
-//! workspace.rs a program's copy of the state
+//! pipeline.rs  many operations, in order      members.rs     cluster membership
+//! leases.rs    keys that expire               backup.rs      a copy of the store
+//! lock.rs      locks and elections            caller.rs      the client of a request
+//! budget.rs    the memory of all clients      counts.rs      key counts for monitoring
+//! auth/        users, roles and logins        watch/         delivers changes to watchers
+//! script/      optimistic transactions
 //! ```
 
 mod auth;
@@ -41,6 +39,7 @@ use std::sync::atomic::AtomicBool;
 use serde::Serialize;
 use tokio::sync::Semaphore;
 
+use crate::state_machine::Store;
 use crate::store::{HISTORY_BYTES_MIN, State};
 use raftkv_log::Handle;
 pub use raftkv_log::status::{MemberStatus, NodeStatus};
@@ -92,16 +91,21 @@ const BACKUPS_MAX: usize = 1;
 /// The state of the node and of the store, for `/status`.
 #[derive(Debug, Serialize)]
 pub struct Status {
+    /// The state of raft, the log and the peers.
     #[serde(flatten)]
     pub node: NodeStatus,
+    /// The index of the last applied entry.
     pub applied: u64,
     /// Only for the role `root`, because two readings would let a client guess the value written between.
     #[serde(flatten)]
     pub hashes: Option<Hashes>,
+    /// The store's current revision.
     pub revision: u64,
     /// The oldest revision that can be read.
     pub compacted: u64,
+    /// The number of keys.
     pub keys: usize,
+    /// The number of leases.
     pub leases: usize,
 }
 
@@ -120,7 +124,7 @@ pub struct Hashes {
 #[derive(Debug, Clone)]
 pub struct Service {
     id: u64,
-    log: Handle<State>,
+    log: Handle<Store>,
     value_bytes_max: usize,
     watchers: Arc<watch::Watchers>,
     quota: Arc<Quota>,
@@ -128,7 +132,7 @@ pub struct Service {
     clock: Arc<Clock>,
     counts: Arc<Counts>,
     logins: Arc<Logins>,
-    /// Whether this member enables authentication in a new cluster, and has not seen that it is too late.
+    /// Whether this member must still enable authentication if the cluster turns out to be new.
     may_bootstrap_auth: Arc<AtomicBool>,
     long_reads: Arc<Semaphore>,
     long_writes: Arc<Semaphore>,
@@ -139,7 +143,7 @@ pub struct Service {
 impl Service {
     /// Returns the service of member `id`. The caller must also spawn [`Service::run`]. Otherwise
     /// watches do not wake and leases do not expire.
-    pub fn new(id: u64, log: Handle<State>, value_bytes_max: usize) -> Self {
+    pub fn new(id: u64, log: Handle<Store>, value_bytes_max: usize) -> Self {
         let quota = Arc::new(Quota::new(u64::MAX));
         let limits = [LONG_READS_MAX, LONG_WRITES_MAX, BACKUPS_MAX];
         let [long_reads, long_writes, backups] = limits.map(|max| Arc::new(Semaphore::new(max)));
@@ -208,13 +212,13 @@ impl Service {
 
     /// Returns the store's approximate size in memory, in bytes.
     pub fn size_bytes(&self) -> u64 {
-        self.log.read_stale(State::size_bytes)
+        self.log.read_stale(|store| store.size_bytes())
     }
 
     /// Returns the member that the `NOSPACE` alarm names: the one that an operator has raised it for,
     /// or this one if the store exceeds its quota.
     pub fn alarm(&self) -> Option<u64> {
-        self.log.read_stale(State::alarm).or((self.size_bytes() > self.quota.bytes_max).then_some(self.id))
+        self.log.read_stale(|store| store.alarm()).or((self.size_bytes() > self.quota.bytes_max).then_some(self.id))
     }
 
     /// Returns whether writes that take space are rejected.
@@ -317,11 +321,15 @@ impl Service {
 pub struct StoreStats {
     /// Index of the last applied entry.
     pub applied: u64,
+    /// The number of keys.
     pub keys: usize,
+    /// The store's current revision.
     pub revision: u64,
     /// The size that counts for the quota.
     pub size_bytes: u64,
+    /// The number of leases.
     pub leases: usize,
+    /// The open watches on this member.
     pub watchers: usize,
     /// Watchers that have ended so far because the history's limit dropped changes that they needed.
     pub canceled_watchers: u64,

@@ -1,30 +1,29 @@
 //! Pipelines: operations that a client sends without waiting for their results.
 //!
 //! Each operation is linearizable, and they take effect in the order in which they were sent.
-//! Consecutive writes share one log command. Only one command is in flight, so a retry after a
+//! Consecutive writes share one envelope. Only one envelope is in flight, so a retry after a
 //! leader change cannot reorder them. A batch that is too much work for one log entry is split. All
 //! reads share one read barrier.
 
 use std::collections::VecDeque;
 
-use bytes::Bytes;
-
 use super::quota::Reservation;
-use super::writes::{ENCODED_BYTES_MAX, txn_command, txn_result, unexpected};
-use super::{Consistency, Error, Revisioned, Session};
-use crate::command::{Block, Command, Op, size_bytes};
-use crate::store::{ApplyError, Output, Requirement, TxnResult};
+use super::writes::{txn_command, txn_result};
+use super::{Consistency, Error, Session};
+use crate::command::{Block, Command, Envelope, Op, size_bytes};
+use crate::store::{ApplyError, Requirement, TxnResult};
 
 /// Size of a batch. A larger write is a batch of its own.
 const BATCH_BYTES_MAX: u64 = 1 << 20;
 
-/// Commands in a batch that exceeded its work limit. A few of them may use up a long one, too, and the
-/// rest is then sent again.
+/// Commands in a batch that exceeded its work limit. A few of them may use up a long one, too, and
+/// the rest is then sent again.
 const LONG_BATCH_COMMANDS_MAX: usize = 64;
 
 /// Why an operation in a pipeline failed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum PipelineError {
+    /// The operation itself has failed.
     #[error(transparent)]
     Failed(#[from] Error),
     /// An earlier write may still be applied, and this operation must not overtake it.
@@ -169,22 +168,19 @@ impl<'a> Pipeline<'a> {
     }
 
     /// Checks each write separately, so that a full store still accepts the deletions in a batch.
-    async fn admit(&mut self, operation: Block<'a>) -> Result<(Bytes, Reservation<'a>), PipelineError> {
+    async fn admit(&mut self, operation: Block<'a>) -> Result<(Command<'a>, Reservation<'a>), PipelineError> {
         let (service, txn) = (self.session.service, vec![operation]);
         service.check_txn(&txn)?;
         if self.session.checks_writes_early() {
             self.authorize(Requirement::Txn(&txn)).await?;
         }
         let command = txn_command(txn);
-        let reservation = service.quota.reserve(&service.log, &command)?;
-        Ok((
-            command.encode().filter(|encoded| encoded.len() <= ENCODED_BYTES_MAX).ok_or(Error::TxnTooLarge)?,
-            reservation,
-        ))
+        let reservation = service.admit(&command)?;
+        Ok((command, reservation))
     }
 
     /// Runs commands in order, in as few log entries as their work limit permits.
-    async fn run_commands(&mut self, commands: &[Bytes]) -> Vec<Result<TxnResult, PipelineError>> {
+    async fn run_commands(&mut self, commands: &[Command<'_>]) -> Vec<Result<TxnResult, PipelineError>> {
         let (mut results, mut is_long) = (Vec::with_capacity(commands.len()), false);
         while let rest @ [_, ..] = &commands[results.len()..] {
             let batch = if is_long { &rest[..rest.len().min(LONG_BATCH_COMMANDS_MAX)] } else { rest };
@@ -204,32 +200,19 @@ impl<'a> Pipeline<'a> {
         results
     }
 
-    /// Proposes commands as one, and returns the results of those that were not deferred. Each succeeds
-    /// or fails separately, at its own revision.
+    /// Proposes commands in one envelope, and returns the results of those that were not deferred.
+    /// Each succeeds or fails separately, at its own revision.
     async fn propose(
         &mut self,
-        commands: &[Bytes],
+        commands: &[Command<'_>],
         is_long: bool,
     ) -> Result<Vec<Result<TxnResult, ApplyError>>, Error> {
-        let command = match commands {
-            [command] => command.clone(),
-            batch => {
-                let batch = batch.iter().map(|command| serde_bytes::Bytes::new(command)).collect();
-                Command::Batch(batch).encode().ok_or(Error::TxnTooLarge)?
-            }
-        };
-        let Revisioned { header, value } = match is_long {
-            true => self.session.propose_long(&command).await?,
-            false => self.session.propose(command).await?,
-        };
+        let envelope = Envelope { is_long, ..self.session.envelope(commands.into()) };
+        let applied = self.session.propose(&envelope).await?.output;
         self.is_caught_up = true;
-        let results: Vec<_> = match (value, commands.len()) {
-            (Err(ApplyError::Deferred), _) => Vec::new(),
-            (result, 1) => vec![result.map(txn_result)],
-            (Ok(Output::Batch(batch)), _) => batch.into_iter().map(|done| done.result.map(txn_result)).collect(),
-            (other, _) => unexpected(&other?),
-        };
-        self.session.log_deletions(header, results.iter().flatten().flat_map(|result| &result.results));
+        let revision = applied.last().map_or(0, |last| last.revision);
+        let results: Vec<_> = applied.into_iter().map(|done| done.result.map(txn_result)).collect();
+        self.session.log_deletions(revision, results.iter().flatten().flat_map(|result| &result.results));
         Ok(results)
     }
 }
@@ -265,7 +248,7 @@ mod tests {
     async fn run(
         member: &mut Member,
         ops: Vec<Op<'_>>,
-        log: impl FnMut(&Member, Proposal<crate::store::CommandResult>),
+        log: impl FnMut(&Member, Proposal<crate::store::Results>),
     ) -> Vec<Result<Option<u8>, PipelineError>> {
         let (service, caller) = (member.service.clone(), caller());
         let mut pipeline = service.session(&caller).pipeline();

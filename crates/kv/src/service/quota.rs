@@ -11,8 +11,9 @@ use tokio::time::{MissedTickBehavior, interval};
 use tracing::{info, warn};
 
 use super::Error;
-use crate::command::Command;
-use crate::store::{ApplyError, State};
+use crate::command::{Command, Op};
+use crate::state_machine::Store;
+use crate::store::{ApplyError, KEY_OVERHEAD_BYTES};
 
 const MONITOR_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -57,18 +58,18 @@ impl Quota {
         }
     }
 
-    /// Reserves the space that a command may take. Keep the reservation until the command is applied,
-    /// so that concurrent writes cannot exceed the quota together.
+    /// Reserves the space that a command may take. Keep the reservation until the command is
+    /// applied, so that concurrent writes cannot exceed the quota together.
     ///
     /// Fails with [`Error::StoreFull`] if the store has no space for it.
-    pub fn reserve(&self, log: &Handle<State>, command: &Command<'_>) -> Result<Reservation<'_>, Error> {
+    pub fn reserve(&self, log: &Handle<Store>, command: &Command<'_>) -> Result<Reservation<'_>, Error> {
         if !self.is_near.load(Ordering::Relaxed) || command.space() != Space::Takes {
             return Ok(Reservation(None));
         }
-        let bytes = command.added_bytes();
+        let bytes = added_bytes(command);
         let reserved_bytes = self.reserved_bytes.fetch_add(bytes, Ordering::Relaxed) + bytes;
         let reservation = Reservation(Some((&self.reserved_bytes, bytes)));
-        let is_full = log.read_stale(State::size_bytes) + reserved_bytes > self.bytes_max;
+        let is_full = log.read_stale(|store| store.size_bytes()) + reserved_bytes > self.bytes_max;
         if is_full { Err(Error::StoreFull) } else { Ok(reservation) }
     }
 
@@ -78,16 +79,16 @@ impl Quota {
     }
 
     /// Tracks the size of the store, and logs when it reaches the quota.
-    pub async fn monitor(&self, log: &Handle<State>) {
+    pub async fn monitor(&self, log: &Handle<Store>) {
         let mut ticks = interval(MONITOR_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let (quota, mut was_full) = (self.bytes_max, false);
         loop {
             ticks.tick().await;
-            let bytes = log.read_stale(State::size_bytes);
+            let bytes = log.read_stale(|store| store.size_bytes());
             self.is_near.store(bytes + MARGIN_BYTES > quota, Ordering::Relaxed);
             let results_bytes_max = RESULTS_BYTES_MIN.max(quota / RESULTS_DIVISOR);
-            let has_too_many_results = log.read_stale(State::stored_results_bytes) > results_bytes_max;
+            let has_too_many_results = log.read_stale(|store| store.stored_results_bytes()) > results_bytes_max;
             self.has_too_many_results.store(has_too_many_results, Ordering::Relaxed);
             let is_full = bytes > quota;
             if is_full && !was_full {
@@ -100,13 +101,30 @@ impl Quota {
     }
 }
 
+/// Returns how much a command that takes space can add to the store, as if each key were new.
+fn added_bytes(command: &Command<'_>) -> u64 {
+    let of_key = |key: &[u8], value: &[u8]| (key.len() + value.len()) as u64 + KEY_OVERHEAD_BYTES;
+    let of_op = |op: &Op<'_>| match op {
+        Op::Put { key, value: Some(value), .. } | Op::Append { key, value } => of_key(key, value),
+        Op::Add { key, .. } | Op::Put { key, value: None, .. } => of_key(key, &[]),
+        Op::Delete { .. } | Op::Get(_) | Op::Txn(_) | Op::Step(_) => 0,
+    };
+    let of_ops = |ops: &[Op<'_>]| ops.iter().map(of_op).sum::<u64>();
+    match command {
+        Command::Put { key, value } => of_key(key, value),
+        Command::Txn(blocks) => blocks.iter().map(|block| of_ops(&block.then).max(of_ops(&block.or_else))).sum(),
+        // A lease is about as large as an empty key.
+        _ => KEY_OVERHEAD_BYTES,
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use futures_util::future::join;
 
     use super::*;
     use crate::testing::{Member, caller};
-    use crate::{Block, LeaseOption, Op};
+    use crate::{Block, LeaseOption};
 
     /// Any key of this length fits once.
     const KEY: &[u8] = &[b'k'; 600];

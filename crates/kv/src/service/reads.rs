@@ -16,7 +16,9 @@ const PAGE_BYTES_MAX: usize = 1 << 20;
 /// The keys that match a query, and the revision at which they were read.
 #[derive(Debug, Clone)]
 pub struct List {
+    /// The revision at which the keys were read.
     pub revision: u64,
+    /// The keys.
     pub page: Page,
 }
 

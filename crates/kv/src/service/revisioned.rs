@@ -19,11 +19,14 @@ pub struct Header {
 /// from `header.revision + 1` misses no change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Revisioned<T> {
+    /// The position of the state that produced the value.
     pub header: Header,
+    /// The result, or the error.
     pub value: T,
 }
 
 impl<T> Revisioned<T> {
+    /// Converts the value, and keeps the header.
     pub fn map<U>(self, change: impl FnOnce(T) -> U) -> Revisioned<U> {
         Revisioned { header: self.header, value: change(self.value) }
     }

@@ -176,7 +176,7 @@ impl<'a> Session<'a> {
     ) -> Result<(Revisioned<T>, usize), Revisioned<Error>> {
         let acquired = timeout(QUEUE_TIMEOUT, self.acquire_permit(&self.service.long_reads)).await;
         let (_lock, permit) = acquired.map_err(|_| self.reject(Error::NotApplied(Rejection::Busy)))?;
-        let state = self.service.log.read_stale(State::clone);
+        let state = self.service.log.read_stale(|store| store.state.clone());
         let bytes = self.account().budget().large_bytes_max() / RESULT_COPIES;
         let work_limit = WorkLimit::new(Cost { keys: state.full_read_keys(), bytes });
         let copy = Revisioned { header: self.service.header(&state), value: state };

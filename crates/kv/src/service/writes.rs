@@ -1,21 +1,27 @@
-//! Writes: each becomes one command in the log.
+//! Writes: each becomes a command in an envelope, which the log replicates.
 
 use std::borrow::Cow;
 use std::time::Duration;
 
-use bytes::Bytes;
-use futures_util::future::BoxFuture;
+use smallvec::SmallVec;
 use tokio::time::timeout;
 use tracing::info;
 
 use super::budget::QUEUE_TIMEOUT;
+use super::quota::Reservation;
 use super::session::Guarded;
 use super::{Consistency, Error, Header, Result, Revisioned, Service, Session};
-use crate::command::{Block, Command, Identity, KEY_BYTES_MAX, KeyRange, LeaseOption, Op, is_valid_txn};
-use crate::store::{ApplyError, CommandResult, Cost, Entry, OpResult, Output, Page, Requirement, TxnResult, WorkLimit};
+use crate::command::{
+    Block, Command, Envelope, Identity, KEY_BYTES_MAX, KeyRange, LeaseOption, Op, from_bytes, hash, is_valid_txn,
+    size_bytes, to_bytes,
+};
+use crate::store::{
+    ApplyError, CommandResult, Cost, Entry, OpResult, Output, Page, Requirement, Results, TxnResult, WorkLimit,
+};
 use raftkv_log::{Applied, COMMAND_BYTES_MAX, Rejection, Space};
 
-/// Size limit of an encoded command. It leaves space for the commands that wrap it.
+/// Size limit of an encoded command. It leaves space for the envelope, so the limit does not depend
+/// on the client's name or its `Idempotency-Key`.
 pub(super) const ENCODED_BYTES_MAX: usize = COMMAND_BYTES_MAX - 1024;
 
 /// A request that deletes this many keys is logged with its caller.
@@ -40,14 +46,14 @@ impl Session<'_> {
         // A stored result is matched by the encoded command, so a retry must keep the same form.
         let command = if idempotency_key.is_some() { Command::Txn(txn) } else { txn_command(txn) };
         let result = self.write(command, idempotency_key).await?.map(txn_result);
-        self.log_deletions(result.header, &result.value.results);
+        self.log_deletions(result.header.revision, &result.value.results);
         Ok(result)
     }
 
-    pub(super) fn log_deletions<'r>(&self, header: Header, results: impl IntoIterator<Item = &'r OpResult>) {
+    pub(super) fn log_deletions<'r>(&self, revision: u64, results: impl IntoIterator<Item = &'r OpResult>) {
         let deleted = deleted(results);
         if deleted >= LOGGED_DELETIONS_MIN {
-            info!(caller = %self.caller, revision = header.revision, "{deleted} keys were deleted");
+            info!(caller = %self.caller, revision, "{deleted} keys were deleted");
         }
     }
 
@@ -65,9 +71,9 @@ impl Session<'_> {
             return result;
         }
         // The read runs on another thread, which cannot borrow the keys of the request.
-        let encoded = Command::Txn(txn).encode().ok_or_else(|| self.reject(Error::TxnTooLarge))?;
+        let encoded = to_bytes(&txn);
         let read = move |state: Guarded<'_>, work_limit: &WorkLimit| {
-            let Ok(Command::Txn(txn)) = Command::decode(&encoded) else { unreachable!("it was encoded above") };
+            let txn: Vec<Block<'_>> = from_bytes(&encoded).expect("it was encoded above");
             state.require(Requirement::Txn(&txn))?.read_blocks(&txn, work_limit)
         };
         let (mut result, charge) = self.read_long_charged(read).await?;
@@ -89,53 +95,46 @@ impl Session<'_> {
         self.write(Command::Bump { revision }, idempotency_key).await.map(|done| done.map(drop))
     }
 
-    /// Raises the `NOSPACE` alarm in the name of a member, or clears it. While it is raised, all members
-    /// reject writes that take space.
+    /// Raises the `NOSPACE` alarm in the name of a member, or clears it. During the alarm, all
+    /// members reject writes that take space.
     pub async fn set_alarm(&self, member: Option<u64>) -> Result<()> {
         self.authorize(Requirement::Root).await?;
         info!(caller = %self.caller, "{} the NOSPACE alarm", if member.is_some() { "raise" } else { "clear" });
         self.write(Command::Alarm { member }, None).await.map(|done| done.map(drop))
     }
 
+    /// Replicates a command in the caller's name, and waits until this member has applied it.
     pub(super) async fn write(&self, command: Command<'_>, idempotency_key: Option<&[u8]>) -> Result<Output> {
         if self.checks_writes_early() {
             self.authorize(Requirement::Command(&command)).await?;
         }
-        let idempotency_key = idempotency_key.map(|id| self.own_id(id));
-        let idempotency_key = idempotency_key.as_deref();
-        let too_large = || self.reject(Error::TxnTooLarge);
-        // The limit must not depend on whether the client sends an `Idempotency-Key`.
-        let encoded = command.encode().filter(|encoded| encoded.len() <= ENCODED_BYTES_MAX).ok_or_else(too_large)?;
-        let entry = match idempotency_key {
-            Some(id) => Command::Once { id, command: &encoded }.encode().ok_or_else(too_large)?,
-            None => encoded.clone(),
-        };
-        let quota = &self.service.quota;
-        let reservation = quota.reserve(&self.service.log, &command);
-        let outcome = match reservation
-            .as_ref()
-            .map(drop)
-            .map_err(|full| *full)
-            .and_then(|()| idempotency_key.map_or(Ok(()), |_| quota.check_stored_results()))
-        {
-            // The history may have a million changes.
-            Ok(()) if matches!(command, Command::Compact { .. } | Command::Bump { .. }) => {
-                self.propose_long(&entry).await
-            }
-            Ok(()) => match self.propose(entry.clone()).await {
-                Ok(Revisioned { value: Err(ApplyError::Deferred), .. }) => self.propose_long(&entry).await,
-                outcome => outcome,
-            },
-            Err(full) => Err(full),
-        };
-        let applied = match (outcome, idempotency_key) {
+        let key = idempotency_key.map(|key| self.own_id(key));
+        // The history may have a million changes.
+        let is_long = matches!(command, Command::Compact { .. } | Command::Bump { .. });
+        let mut envelope = Envelope { idempotency_key: key.as_deref(), is_long, ..self.envelope([command].into()) };
+        let applied = match (self.propose_one(&mut envelope).await, &key) {
             // A write that this member turns away may be a retry, which must get its first result.
-            (Err(error @ (Error::StoreFull | Error::NotApplied(Rejection::DiskFull) | Error::Apply(_))), Some(id)) => {
-                self.stored_result(id, &command, &encoded).await.ok_or(error)
+            (Err(error @ (Error::StoreFull | Error::NotApplied(Rejection::DiskFull) | Error::Apply(_))), Some(key)) => {
+                self.stored_result(key, &envelope.commands[0]).await.ok_or(error)
             }
             (outcome, _) => outcome,
         };
         applied.map_err(|error| self.reject(error))?.split()
+    }
+
+    /// Proposes an envelope with one command, and again as a long one if the store defers it.
+    async fn propose_one(&self, envelope: &mut Envelope<'_>) -> std::result::Result<Committed, Error> {
+        let _reservation = self.service.admit(&envelope.commands[0])?;
+        if envelope.idempotency_key.is_some() {
+            self.service.quota.check_stored_results()?;
+        }
+        loop {
+            let Applied { index, term, mut output } = self.propose(envelope).await?;
+            if let Some(CommandResult { revision, result }) = output.pop() {
+                return Ok(Revisioned { header: Header { index, term, revision }, value: result });
+            }
+            envelope.is_long = true;
+        }
     }
 
     /// Returns whether this member checks a write before the store does, to spare the log. The front
@@ -154,12 +153,11 @@ impl Session<'_> {
     }
 
     /// Returns the result of an earlier request with this `Idempotency-Key`.
-    async fn stored_result(&self, id: &[u8], command: &Command<'_>, encoded: &[u8]) -> Option<Committed> {
+    async fn stored_result(&self, id: &[u8], command: &Command<'_>) -> Option<Committed> {
         self.wait_for(Consistency::Linearizable).await.ok()?;
-        let work_limit = WorkLimit::new(Cost::LONG);
-        let stored = self.read_local(|state| {
-            Ok(state.require(Requirement::Command(command))?.stored_result(id, encoded, &work_limit))
-        });
+        let (hash, work_limit) = (hash(command), WorkLimit::new(Cost::LONG));
+        let stored = self
+            .read_local(|state| Ok(state.require(Requirement::Command(command))?.stored_result(id, hash, &work_limit)));
         let Revisioned { header, value } = stored.ok()?;
         value.map(|CommandResult { revision, result }| Revisioned {
             header: Header { revision, ..header },
@@ -167,58 +165,56 @@ impl Session<'_> {
         })
     }
 
-    /// Replicates an encoded command in the caller's name, and waits until this member has applied it.
-    pub(super) async fn propose(&self, command: Bytes) -> std::result::Result<Committed, Error> {
-        self.service.bootstrap_auth().await?;
-        let identity = self.caller.identity();
-        if identity != Identity::ANONYMOUS {
-            let attributed = Command::As { identity, command: &command }.encode().ok_or(Error::TxnTooLarge)?;
-            match self.service.propose(attributed).await {
-                // Authentication cannot be on before all members know it, as in a rolling upgrade.
-                Err(Error::NotApplied(Rejection::NotUnderstood { .. })) if identity.has_open_access => {}
-                outcome => return outcome,
-            }
-        }
-        self.service.propose(command).await
+    /// Returns an envelope in the caller's name.
+    pub(super) fn envelope<'e>(&'e self, commands: SmallVec<[Command<'e>; 1]>) -> Envelope<'e> {
+        let identity = Some(self.caller.identity()).filter(|identity| *identity != Identity::ANONYMOUS);
+        Envelope { identity, commands, ..Envelope::default() }
     }
 
-    /// Replicates an encoded command as a [`Command::Long`], after this member's earlier ones.
-    pub(super) fn propose_long(&self, command: &[u8]) -> BoxFuture<'_, std::result::Result<Committed, Error>> {
-        let decoded = Command::decode(command).ok();
+    /// Replicates an envelope, and waits until this member has applied it.
+    pub(super) async fn propose(&self, envelope: &Envelope<'_>) -> std::result::Result<Applied<Results>, Error> {
+        self.service.bootstrap_auth().await?;
+        if envelope.is_long {
+            // Boxed, so that this rare branch does not enlarge every request's future.
+            return Box::pin(self.propose_long(envelope)).await;
+        }
+        let encoded = envelope.encode().ok_or(Error::TxnTooLarge)?;
+        Ok(self.service.log.write(encoded).await?)
+    }
+
+    /// Replicates a long envelope after this member's earlier ones.
+    async fn propose_long(&self, envelope: &Envelope<'_>) -> std::result::Result<Applied<Results>, Error> {
         // Commands that free space must succeed, however many long commands other clients send.
-        let frees_space = decoded.as_ref().is_some_and(|command| command.space() == Space::Frees);
-        let permit_timeout = if frees_space { Duration::MAX } else { QUEUE_TIMEOUT };
-        let result_bytes = if decoded.as_ref().is_some_and(returns_entries) { Cost::LONG.bytes } else { 0 };
-        let command = Command::Long(command).encode().ok_or(Error::TxnTooLarge);
-        // Boxed, so that this rare branch does not enlarge every request's future.
-        Box::pin(async move {
-            let (command, service, caller) = (command?, self.service.clone(), self.caller.clone());
-            let acquired = timeout(permit_timeout, self.acquire_permit(&service.long_writes)).await;
-            let (_lock, permit) = acquired.map_err(|_| Error::NotApplied(Rejection::Busy))?;
-            // The results of earlier long commands may still be in memory.
-            let mut charge = self.account().charge(0);
-            charge.grow_without_timeout(result_bytes.min(self.account().budget().large_bytes_max() / 2)).await?;
-            charge.resize(0);
-            // The task keeps the permit if the client leaves, because the command still runs.
-            let proposed = tokio::spawn(async move { (service.session(&caller).propose(command).await, permit).0 });
-            let mut committed = proposed.await.unwrap_or(Err(Error::Unknown))?;
-            if let Ok(Output::Txn(TxnResult { results, .. })) = &mut committed.value {
-                charge.resize(entries(results).map(|entry| entry.size_bytes()).sum());
-                charge.attach_to_result(entries(results).next());
-            }
-            Ok(committed)
-        })
+        let permit_timeout = if envelope.space() == Space::Frees { Duration::MAX } else { QUEUE_TIMEOUT };
+        let acquired = timeout(permit_timeout, self.acquire_permit(&self.service.long_writes)).await;
+        let (_lock, permit) = acquired.map_err(|_| Error::NotApplied(Rejection::Busy))?;
+        // The results of earlier long commands may still be in memory.
+        let result_bytes = if envelope.commands.iter().any(returns_entries) { Cost::LONG.bytes } else { 0 };
+        let mut charge = self.account().charge(0);
+        charge.grow_without_timeout(result_bytes.min(self.account().budget().large_bytes_max() / 2)).await?;
+        charge.resize(0);
+        let (log, encoded) = (self.service.log.clone(), envelope.encode().ok_or(Error::TxnTooLarge)?);
+        // The task keeps the permit if the client leaves, because the commands still run.
+        let proposed = tokio::spawn(async move { (log.write(encoded).await, permit).0 });
+        let mut applied = proposed.await.map_err(|_| Error::Unknown)??;
+        if let [CommandResult { result: Ok(Output::Txn(TxnResult { results, .. })), .. }] = &mut applied.output[..] {
+            charge.resize(entries(results).map(|entry| entry.size_bytes()).sum());
+            charge.attach_to_result(entries(results).next());
+        }
+        Ok(applied)
     }
 }
 
 /// The result of a command that went through the log.
-pub(super) type Committed = Revisioned<std::result::Result<Output, ApplyError>>;
+type Committed = Revisioned<std::result::Result<Output, ApplyError>>;
 
 impl Service {
-    /// Replicates an encoded command, and waits until this member has applied it.
-    pub(super) async fn propose(&self, command: Bytes) -> std::result::Result<Committed, Error> {
-        let Applied { index, term, output: CommandResult { revision, result } } = self.log.write(command).await?;
-        Ok(Revisioned { header: Header { index, term, revision }, value: result })
+    /// Checks that a command fits into a log entry, and reserves its space in the store.
+    pub(super) fn admit(&self, command: &Command<'_>) -> std::result::Result<Reservation<'_>, Error> {
+        if size_bytes(command) >= ENCODED_BYTES_MAX as u64 {
+            return Err(Error::TxnTooLarge);
+        }
+        self.quota.reserve(&self.log, command)
     }
 
     pub(super) fn check_txn(&self, txn: &[Block<'_>]) -> std::result::Result<(), Error> {

@@ -1,8 +1,6 @@
-//! Applies log entries: the store's implementation of [`StateMachine`].
+//! Applies the commands of log entries to the state.
 
-use std::io::Read;
-
-use raftkv_log::{Entry, Error, LogPosition, Space, StateMachine, WriteSnapshot};
+use raftkv_log::{Entry, LogPosition, Space};
 
 use super::auth::authorize::Requirement;
 use super::auth::tokens::Token;
@@ -10,158 +8,123 @@ use super::cost::{Cost, WorkLimit};
 use super::deadlines::Ends;
 use super::history::DROPPED_CHANGES_MAX;
 use super::key::Key;
-use super::result::{ApplyError, AuthError, CommandResult, Denial, Output};
-use super::snapshot::{read_snapshot, write_snapshot};
+use super::observer::Observer;
+use super::result::{ApplyError, AuthError, CommandResult, Denial, Output, Results};
 use super::state::State;
 use super::txn::Draft;
 use super::value::Value;
-use crate::command::{self, AuthChange, Command, Identity, KeyRange};
+use crate::command::{self, AuthChange, Command, Envelope, Identity, KeyRange};
 
 /// A timestamp stops expiring leases after this many keys or empty leases, because other writes
 /// wait meanwhile. The next timestamp expires the rest.
 pub(super) const EXPIRED_KEYS_MAX: u64 = 5000;
 
-impl StateMachine for State {
-    type Command<'a> = Command<'a>;
-    type Output = CommandResult;
-
-    const FORMAT: u32 = command::FORMAT as u32;
-
-    fn initial(index: u64) -> Self {
-        State::bootstrapped(index)
-    }
-
-    fn decode(bytes: &[u8]) -> Result<Command<'_>, Error> {
-        Ok(Command::decode(bytes)?)
-    }
-
-    fn format(command: &[u8]) -> Option<u32> {
-        Command::format(command)
-    }
-
-    fn space(command: &[u8]) -> Space {
-        Command::decode(command).map_or(Space::Takes, |command| command.space())
-    }
-
-    fn copy_for(&self, entry: &Entry<'_>) -> Option<Self> {
-        self.is_slow(entry).then(|| self.clone())
-    }
-
-    fn before_entry(&mut self, entry: &Entry<'_>, commands: &[Command<'_>]) {
-        assert_eq!(entry.index, self.applied + 1, "entries are applied in order and without a gap");
-        // Loads the keys of all writes into the CPU cache at the same time.
-        if commands.len() > 1 || matches!(commands, [Command::Batch(_)]) {
-            self.keys.prefetch(commands.iter().flat_map(Command::put_keys), Value::touch);
-        }
-        self.applied = entry.index;
-        self.log_hash = entry.chain_hash(self.log_hash);
-        if !commands.is_empty() {
-            self.shorten_history(usize::MAX);
-        }
-    }
-
-    fn apply(&mut self, position: LogPosition, command: Command<'_>) -> CommandResult {
-        let (identity, command) = match command {
-            Command::As { identity, command } => (identity, decode_inner(command)),
-            command => (Identity::ANONYMOUS, command),
-        };
-        let (command, cost) = match command {
-            Command::Put { key, value } if self.alarm.is_none() && self.check(identity, &command).is_ok() => {
-                self.put(key, value);
-                return CommandResult { revision: self.revision, result: Ok(Output::Put) };
-            }
-            Command::Long(command) => (decode_inner(command), Cost::LONG),
-            command => {
-                let cost = Cost::ordinary(command.operations());
-                (command, cost)
-            }
-        };
-        self.run_or_defer(Context { position, identity, work_limit: &WorkLimit::new(cost) }, command)
-    }
-
-    fn after_entry(&mut self) {
-        self.shorten_history(DROPPED_CHANGES_MAX);
-    }
-
-    fn snapshot(&self) -> WriteSnapshot {
-        let mut state = self.clone();
-        Box::new(move |out| {
-            state.shorten_history(usize::MAX);
-            write_snapshot(&state, out)
-        })
-    }
-
-    fn restore(index: u64, data: &mut dyn Read) -> Result<Self, Error> {
-        let state = read_snapshot(data)?;
-        if state.applied() != index {
-            return Err(format!("the snapshot holds the state at {}", state.applied()).into());
-        }
-        Ok(state)
-    }
-}
-
-fn decode_inner(command: &[u8]) -> Command<'_> {
-    Command::decode(command).expect("decoding the outer command has checked it")
-}
-
-/// Where and for which client a command runs.
+/// What the commands of an envelope share.
 #[derive(Clone, Copy)]
 struct Context<'a> {
     position: LogPosition,
     identity: Identity<'a>,
+    idempotency_key: Option<&'a [u8]>,
     work_limit: &'a WorkLimit,
+    observer: &'a dyn Observer,
 }
 
 impl State {
-    /// Runs a command. If it exceeds a work limit that is not the largest possible, it is deferred.
-    fn run_or_defer(&mut self, context: Context<'_>, command: Command<'_>) -> CommandResult {
-        // In a long batch, only the first command has the whole work limit. Later ones get another try.
-        let has_largest = context.work_limit.is_long() && context.work_limit.spent() == Cost::default();
-        match self.run(context, command) {
-            CommandResult { revision, result: Err(error) } if error.exceeds_work_limit() && !has_largest => {
-                CommandResult { revision, result: Err(ApplyError::Deferred) }
-            }
-            output => output,
+    pub(crate) fn before_entry(&mut self, entry: &Entry<'_>, envelopes: &[Envelope<'_>], observer: &dyn Observer) {
+        assert_eq!(entry.index, self.applied + 1, "entries are applied in order and without a gap");
+        self.applied = entry.index;
+        self.log_hash = entry.chain_hash(self.log_hash);
+        let [first, others @ ..] = envelopes else { return };
+        // Loads the keys of all writes into the CPU cache at the same time.
+        if first.commands.len() + others.len() > 1 {
+            let keys = envelopes.iter().flat_map(|envelope| &envelope.commands).filter_map(|command| match command {
+                Command::Put { key, .. } => Some(*key),
+                _ => None,
+            });
+            self.keys.prefetch(keys, Value::touch);
         }
+        self.shorten_history(usize::MAX, observer);
+    }
+
+    /// Runs the commands of an envelope, until one exceeds a work limit that a long envelope would
+    /// raise. That command and the rest are deferred: they change nothing, and have no result.
+    pub(crate) fn apply(&mut self, position: LogPosition, envelope: &Envelope<'_>, observer: &dyn Observer) -> Results {
+        let Envelope { identity, idempotency_key, is_long, ref commands } = *envelope;
+        let identity = identity.unwrap_or(Identity::ANONYMOUS);
+        let work_limit = &WorkLimit::new(if is_long { Cost::LONG } else { Cost::ordinary(envelope.operations()) });
+        let context = Context { position, identity, idempotency_key, work_limit, observer };
+        let mut results = Results::new();
+        for command in commands {
+            let has_largest_limit = is_long && work_limit.spent() == Cost::default();
+            match self.apply_command(context, command) {
+                CommandResult { result: Err(error), .. } if error.exceeds_work_limit() && !has_largest_limit => break,
+                result => results.push(result),
+            }
+        }
+        results
+    }
+
+    pub(crate) fn after_entry(&mut self, observer: &dyn Observer) {
+        self.shorten_history(DROPPED_CHANGES_MAX, observer);
+    }
+
+    fn apply_command(&mut self, context: Context<'_>, command: &Command<'_>) -> CommandResult {
+        let result = match (self.check(context.identity, command), context.idempotency_key) {
+            (Err(denial), _) => Err(denial.into()),
+            (Ok(()), Some(key)) => return self.run_once(context, key, command),
+            (Ok(()), None) => self.run(context, command),
+        };
+        CommandResult { revision: self.revision, result }
     }
 
     /// Checks a client's permissions for a command.
     fn check(&self, identity: Identity<'_>, command: &Command<'_>) -> Result<(), Denial> {
         match command {
             // Members send these in their own name.
-            Command::Clock { .. } | Command::RequestClock | Command::Settings { .. } | Command::RenewTokens(_) => {
-                Ok(())
-            }
-            // Each of its commands is checked when it runs, and fails alone.
-            Command::Batch(_) => Ok(()),
+            Command::Clock { .. }
+            | Command::RequestClock
+            | Command::Settings { .. }
+            | Command::RenewTokens(_)
+            | Command::RecordBackup { .. } => Ok(()),
             command => self.authorize(identity, Requirement::Command(command)),
         }
     }
 
-    fn run(&mut self, context: Context<'_>, command: Command<'_>) -> CommandResult {
-        let Context { position: position @ LogPosition { index, term }, identity, work_limit } = context;
-        if let Err(denial) = self.check(identity, &command) {
-            return CommandResult { revision: self.revision, result: Err(denial.into()) };
+    /// Runs a command, or returns the result and the revision of its first run.
+    fn run_once(&mut self, context: Context<'_>, key: &[u8], command: &Command<'_>) -> CommandResult {
+        let hash = command::hash(command);
+        if let Some(first) = self.stored_result(key, hash, context.work_limit) {
+            return first;
         }
-        let result = match command {
-            Command::Put { .. } | Command::Txn(_) | Command::Grant { .. } if self.alarm_rejects(&command) => {
-                Err(ApplyError::NoSpace)
-            }
+        let result =
+            if self.stored_results.is_full() { Err(ApplyError::TooManyResults) } else { self.run(context, command) };
+        let result = CommandResult { revision: self.revision, result };
+        if !result.result.as_ref().is_err_and(ApplyError::is_temporary) {
+            self.stored_results.keep(key, hash, command::to_bytes(&result), context.position.index);
+        }
+        result
+    }
+
+    fn run(&mut self, context: Context<'_>, command: &Command<'_>) -> Result<Output, ApplyError> {
+        let Context { position, identity, idempotency_key, work_limit, observer } = context;
+        let LogPosition { index, term } = position;
+        match *command {
+            _ if self.alarm.is_some() && command.space() == Space::Takes => Err(ApplyError::NoSpace),
             Command::Put { key, value } => {
                 self.put(key, value);
                 Ok(Output::Put)
             }
-            Command::Txn(blocks) => {
+            Command::Txn(ref blocks) => {
                 // Many transactions may share an entry, and each may copy values into the history.
-                self.shorten_history(DROPPED_CHANGES_MAX);
-                self.transact(index, &blocks, None, work_limit)
+                self.shorten_history(DROPPED_CHANGES_MAX, observer);
+                self.transact(index, blocks, idempotency_key, work_limit, observer)
             }
-            Command::Compact { revision } => self.compact(revision),
-            Command::Bump { revision } => self.bump(revision),
+            Command::Compact { revision } => self.compact(revision, observer),
+            Command::Bump { revision } => self.bump(revision, observer),
             Command::Grant { lease, ttl_millis } => self.grant(position, lease, ttl_millis),
             Command::Revoke { lease } => self.revoke(lease, work_limit),
-            Command::Renew { leases } => {
-                Ok(Output::Renewed(leases.into_iter().map(|lease| self.leases.renew(lease, position)).collect()))
+            Command::Renew { ref leases } => {
+                Ok(Output::Renewed(leases.iter().map(|lease| self.leases.renew(*lease, position)).collect()))
             }
             Command::Clock { term: proposed_in, applied, now_millis, grace_millis } => {
                 // A deposed leader's timestamp is ignored: its successor has its own clock.
@@ -179,21 +142,13 @@ impl State {
                 self.alarm = member;
                 Ok(Output::SettingsChanged)
             }
-            // A retry also gets the revision of the original result.
-            Command::Once { id, command } => return self.run_once(context, id, command),
-            Command::Batch(commands) => {
-                let outputs = commands.into_iter().map(|command| self.run_or_defer(context, decode_inner(command)));
-                Ok(Output::Batch(
-                    outputs.take_while(|output| !matches!(output.result, Err(ApplyError::Deferred))).collect(),
-                ))
-            }
             Command::Settings { history_bytes_max } => {
                 self.history_bytes_max = history_bytes_max;
                 Ok(Output::SettingsChanged)
             }
             Command::Auth(AuthChange::Bootstrap) if !self.is_new() => Ok(Output::SettingsChanged),
-            Command::Auth(change) => {
-                self.auth.change(change).map(|()| Output::SettingsChanged).map_err(ApplyError::Auth)
+            Command::Auth(ref change) => {
+                self.auth.change(change.clone()).map(|()| Output::SettingsChanged).map_err(ApplyError::Auth)
             }
             Command::IssueToken(_) if !self.auth.is_enabled() => Err(AuthError::NotEnabled.into()),
             Command::IssueToken(hash) => {
@@ -202,17 +157,17 @@ impl State {
                 self.auth.tokens.add(hash, token);
                 Ok(Output::SettingsChanged)
             }
-            Command::RenewTokens(hashes) => {
-                hashes.into_iter().for_each(|hash| self.auth.tokens.renew(hash, index));
+            Command::RenewTokens(ref hashes) => {
+                hashes.iter().for_each(|hash| self.auth.tokens.renew(*hash, index));
                 Ok(Output::SettingsChanged)
             }
-            Command::Long(_) | Command::As { .. } => unreachable!("decoding rejects a nested {command:?}"),
-        };
-        CommandResult { revision: self.revision, result }
-    }
-
-    fn alarm_rejects(&self, command: &Command<'_>) -> bool {
-        self.alarm.is_some() && command.space() == Space::Takes
+            Command::RecordBackup { term: proposed_in, record } => {
+                if proposed_in == term {
+                    self.backup_record = record.into();
+                }
+                Ok(Output::SettingsChanged)
+            }
+        }
     }
 
     fn revoke(&mut self, lease: u64, work_limit: &WorkLimit) -> Result<Output, ApplyError> {
@@ -253,40 +208,17 @@ impl State {
         }
     }
 
-    fn run_once(&mut self, context: Context<'_>, id: &[u8], command: &[u8]) -> CommandResult {
-        let Context { position, work_limit, .. } = context;
-        if let Some(output) = self.stored_result(id, command, work_limit) {
-            return output;
-        }
-        if self.stored_results.is_full() {
-            return CommandResult { revision: self.revision, result: Err(ApplyError::TooManyResults) };
-        }
-        let output = match decode_inner(command) {
-            inner if self.alarm_rejects(&inner) => {
-                return CommandResult { revision: self.revision, result: Err(ApplyError::NoSpace) };
-            }
-            Command::Txn(blocks) => {
-                let result = self.transact(position.index, &blocks, Some(id), work_limit);
-                CommandResult { revision: self.revision, result }
-            }
-            // All other results are small.
-            other => self.run(context, other),
-        };
-        // A later attempt may have the space or the work limit that this one lacked.
-        if !matches!(output.result, Err(error) if error == ApplyError::TooManyLargeResults || error.exceeds_work_limit())
-        {
-            self.stored_results.keep(id, command, command::to_bytes(&output), position.index);
-        }
-        output
-    }
-
-    /// Applies an entry with one write.
+    /// Applies an entry with one envelope.
     #[cfg(any(test, feature = "testing"))]
-    pub(super) fn apply_one(&mut self, command: &bytes::Bytes) -> Result<CommandResult, Error> {
-        let request = raftkv_log::channel::RequestId { node: 1, boot: 1, counter: self.applied };
-        let writes = raftkv_log::channel::Writes::one(request, command.clone());
-        let (entry, mut result) = (Entry::new(self.applied + 1, 1, &writes), None);
-        raftkv_log::state_machine::apply_entry(self, &entry, |output| result = Some(output))?;
-        Ok(result.expect("each command has a result"))
+    pub(super) fn apply_one<'a>(&mut self, envelope: impl Into<Envelope<'a>>) -> Results {
+        use raftkv_log::channel::{RequestId, Writes};
+
+        let (envelope, index) = (envelope.into(), self.applied + 1);
+        let request = RequestId { node: 1, boot: 1, counter: self.applied };
+        let writes = Writes::one(request, envelope.encode().expect("the envelope is valid"));
+        self.before_entry(&Entry::new(index, 1, &writes), std::slice::from_ref(&envelope), &());
+        let results = self.apply(LogPosition { index, term: 1 }, &envelope, &());
+        self.after_entry(&());
+        results
     }
 }

@@ -21,7 +21,7 @@ pub struct Cost {
 }
 
 impl Cost {
-    /// The limit of a [`Command::Long`](crate::command::Command::Long).
+    /// The limit of a [long envelope](crate::command::Envelope::is_long).
     pub const LONG: Cost = Cost { keys: 100_000, bytes: 32 << 20 };
 
     /// Returns the limit of any other command with this many conditions and operations.
@@ -40,10 +40,12 @@ pub struct WorkLimit {
 }
 
 impl WorkLimit {
+    /// Returns an unused limit.
     pub fn new(max: Cost) -> Self {
         WorkLimit { max, keys: Cell::new(0), bytes: Cell::new(0) }
     }
 
+    /// Returns the work so far. After a failure, it exceeds the limit.
     pub fn spent(&self) -> Cost {
         Cost { keys: self.keys.get(), bytes: self.bytes.get() }
     }

@@ -29,7 +29,7 @@ const CHUNK_BYTES: usize = 64 << 10;
 const COPIED_BYTES_MAX: usize = 1 << 20;
 
 /// A chunk with more changes takes long to free, so that must not happen under the store's lock.
-pub(super) const DROPPED_CHANGES_MAX: usize = 10_000;
+pub(crate) const DROPPED_CHANGES_MAX: usize = 10_000;
 
 /// Memory for a [`Start`], and for a shared value besides its bytes. These count toward the size of
 /// the history, so they must not depend on the platform.
@@ -53,7 +53,7 @@ impl PartialEq for History {
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Chunk {
     /// The first revision.
-    pub(super) first: u64,
+    pub(crate) first: u64,
     /// One for each change, in the order of the operations.
     pub(super) starts: Vec<Start>,
     pub(super) bytes: Vec<u8>,
@@ -77,21 +77,26 @@ pub(super) struct Start {
 /// A change of one key.
 #[derive(Debug, Clone, Copy)]
 pub struct Change<'a> {
+    /// The revision of the change.
     pub revision: u64,
+    /// The key that has changed.
     pub key: &'a [u8],
+    /// The key before the change.
     pub before: Version<'a>,
+    /// The key after the change.
     pub after: Version<'a>,
 }
 
 /// The state of a key before or after a change.
 #[derive(Debug, Clone, Copy)]
+#[allow(missing_docs, reason = "each variant's comment covers its fields")]
 pub enum Version<'a> {
     /// The key did not exist. Holds the revision of its last deletion if the history may know it,
     /// otherwise 0.
-    Absent {
-        deleted: u64,
-    },
+    Absent { deleted: u64 },
+    /// A packed value that the history has copied.
     Small(&'a [u8]),
+    /// A large value that the history shares with the tree.
     Shared(&'a Value),
 }
 
@@ -130,6 +135,7 @@ impl<'a> Version<'a> {
         }
     }
 
+    /// Returns whether the key existed.
     pub fn exists(&self) -> bool {
         !matches!(self, Version::Absent { .. })
     }
@@ -143,7 +149,7 @@ impl History {
 
     /// Starts a chunk. A change at `revision` must follow.
     pub fn start_chunk(&mut self, revision: u64) {
-        // It will probably get as many small changes as the previous one.
+        // The chunk will probably get as many small changes as the previous one.
         let capacity = self.chunks.back().map_or(0, |last| last.bytes.len().min(CHUNK_BYTES) / 64 * 65);
         self.chunks.push_back(Arc::new(Chunk {
             first: revision,
@@ -298,7 +304,7 @@ impl Chunk {
         self.since(0, 0).take_while(|_| self.has_deletions).filter(|change| !change.after.exists())
     }
 
-    pub(super) fn size_bytes(&self) -> u64 {
+    pub(crate) fn size_bytes(&self) -> u64 {
         (self.bytes.len() + self.large_bytes + self.starts.len() * START_BYTES + self.large.len() * SHARED_BYTES) as u64
     }
 

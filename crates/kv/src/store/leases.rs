@@ -19,11 +19,14 @@ const ATTACHED_KEY_BYTES: u64 = 48;
 /// expires even if elections never stop.
 const GRACE_MILLIS_MAX: u32 = 15_000;
 
+/// A time to live that keys share.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Lease {
+    /// The time that each renewal grants.
     pub ttl_millis: u64,
     /// The lease is the time to live of one key, and ends with the next write of that key.
     pub is_of_key: bool,
+    /// When the lease expires unless it is renewed.
     pub ends: Ends,
     /// The term of the last renewal. Only later elections extend the lease.
     pub term: u64,
@@ -45,6 +48,7 @@ impl Lease {
 
 /// When a lease and its keys expire.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[allow(missing_docs, reason = "each variant's comment covers its fields")]
 pub enum Expiry {
     /// The countdown starts with the next timestamp.
     Pending { ttl_millis: u64 },

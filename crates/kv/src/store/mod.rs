@@ -1,20 +1,16 @@
 //! The store: the replicated state, and the commands that change it.
 //!
 //! ```text
-//! apply.rs      applies commands      state.rs    the data          leases.rs          leases
-//! work limit.rs  limits their work     tree.rs     the key map       deadlines.rs       expiry order
-//! txn.rs        transactions          key.rs      its keys          stored_results.rs  idempotency
-//! range.rs      range reads           value.rs    its values        history.rs         recent changes
-//! long.rs       detects slow writes   result.rs   results           backlog.rs         unread older ones
-//! snapshot.rs   the snapshot format   auth.rs     users and roles   deletions.rs       older deletions
-//! authorize.rs  checks permissions    role.rs     one role          tokens.rs          logins
-//! conflicts.rs  contended keys
+//! apply.rs         applies commands      state.rs   the data      leases.rs          leases
+//! txn.rs           transactions          tree.rs    the key map   deadlines.rs       expiry order
+//! range.rs         range reads           key.rs     its keys      stored_results.rs  idempotency
+//! cost.rs          limits their work     value.rs   its values    history.rs         recent changes
+//! slow_entries.rs  detects slow writes   result.rs  results       deletions.rs       older deletions
+//! snapshot.rs      the snapshot format   auth/      users, roles  observer.rs        side effects
 //! ```
 
 mod apply;
 mod auth;
-mod backlog;
-mod conflicts;
 mod cost;
 mod deadlines;
 mod deletions;
@@ -24,6 +20,7 @@ pub mod fuzzing;
 mod history;
 mod key;
 mod leases;
+mod observer;
 mod range;
 mod result;
 mod slow_entries;
@@ -38,187 +35,16 @@ pub use self::auth::authorize::Requirement;
 pub use self::auth::role::{Permissions, Role};
 pub use self::auth::tokens::{TOKEN_TTL_MILLIS, Token};
 pub use self::auth::{Auth, User};
-pub use self::backlog::Backlog;
-pub use self::conflicts::Conflicts;
 pub use self::cost::{Cost, WorkLimit};
 pub use self::deadlines::Ends;
 pub use self::history::{Change, Version};
+pub(crate) use self::history::{Chunk, DROPPED_CHANGES_MAX};
 pub use self::leases::{Expiry, Lease};
+pub(crate) use self::observer::Observer;
 pub use self::result::{
-    ApplyError, AuthError, CommandResult, Denial, Entry, KeyCount, OpResult, Output, Page, TxnResult,
+    ApplyError, AuthError, CommandResult, Denial, Entry, KeyCount, OpResult, Output, Page, Results, TxnResult,
 };
 pub use self::snapshot::{InvalidSnapshot, read_corrupt, read_revision, read_snapshot, write_snapshot};
-pub use self::state::{HISTORY_BYTES_MIN, State};
+pub use self::state::{HISTORY_BYTES_MIN, KEY_OVERHEAD_BYTES, State};
 pub use self::stored_results::KEPT_MILLIS;
 pub use self::value::{KeyValue, Revisions};
-
-#[cfg(test)]
-mod tests {
-    use std::sync::Arc;
-
-    use tokio::sync::oneshot;
-
-    use super::*;
-    use crate::command::Command;
-    use raftkv_log::StateMachine;
-    use raftkv_log::channel::{Applied, Commit, RequestId, Writes, commits};
-    use raftkv_log::replica::Applier;
-
-    fn put(index: u64, key: &[u8], value: &[u8]) -> Commit<CommandResult> {
-        let request = RequestId { node: 1, boot: 1, counter: index };
-        let writes = Writes::one(request, Command::Put { key, value }.encode().unwrap());
-        Commit::Apply { index, term: 1, writes, replies: vec![None] }
-    }
-
-    #[tokio::test]
-    async fn write_is_visible_before_its_response() {
-        let store = Applier::new(State::bootstrapped(1));
-        let view = store.view();
-        let (sender, receiver) = commits();
-        let task = tokio::spawn(store.run(receiver));
-        let (reply, written) = oneshot::channel();
-        let (read_reply, read) = oneshot::channel();
-        let request = RequestId { node: 1, boot: 1, counter: 1 };
-        let command = Command::Put { key: b"k", value: b"v" }.encode().unwrap();
-        sender
-            .publish(vec![
-                Commit::Apply { index: 2, term: 1, writes: Writes::one(request, command), replies: vec![Some(reply)] },
-                Commit::Barrier { replies: vec![read_reply] },
-            ])
-            .unwrap();
-        assert_eq!(read.await.unwrap(), Ok(()));
-        assert_eq!(view.state().get(b"k").unwrap().value, "v");
-        assert_eq!(
-            written.await.unwrap(),
-            Ok(Applied { index: 2, term: 1, output: CommandResult { revision: 2, result: Ok(Output::Put) } })
-        );
-        drop(sender);
-        task.await.unwrap().unwrap();
-    }
-
-    #[tokio::test]
-    async fn long_backlog_is_applied_without_gap() {
-        let store = Applier::new(State::bootstrapped(1));
-        let view = store.view();
-        let (sender, receiver) = commits();
-        sender.publish((2..5000).map(|index| put(index, &index.to_be_bytes(), b"v")).collect()).unwrap();
-        drop(sender);
-        store.run(receiver).await.unwrap();
-        assert_eq!((view.state().applied(), view.state().len()), (4999, 4998));
-    }
-
-    /// One of the clients does not wait for its result.
-    #[tokio::test]
-    async fn each_write_of_entry_gets_its_own_result() {
-        let store = Applier::new(State::bootstrapped(1));
-        let (mut replies, mut results) = (Vec::new(), Vec::new());
-        let mut writes = Vec::new();
-        for counter in 1..=5 {
-            let request = RequestId { node: 1, boot: 1, counter };
-            writes.push((request, Command::Put { key: b"k", value: b"v" }.encode().unwrap()));
-            let (reply, result) = oneshot::channel();
-            replies.push((counter != 3).then_some(reply));
-            results.push(result);
-        }
-        let writes = Writes::pack(&writes).remove(0);
-        store.apply([Commit::Apply { index: 2, term: 1, writes, replies }]).unwrap();
-        for (nth, result) in (0..).zip(results) {
-            let revision = 2 + nth;
-            let expected = Applied { index: 2, term: 1, output: CommandResult { revision, result: Ok(Output::Put) } };
-            assert_eq!(result.await.ok(), (nth != 2).then_some(Ok(expected)));
-        }
-    }
-
-    /// Older members could not apply it, and would stop.
-    #[test]
-    fn leader_rejects_unknown_command() {
-        let put = Command::Put { key: b"k", value: b"v" }.encode().unwrap();
-        assert_eq!(State::format(&put), Some(6));
-        assert_eq!(State::format(&[2, 99, 0, 0, 0]), None);
-    }
-
-    /// Later writes do not change the snapshot, and another store continues from it.
-    #[tokio::test]
-    async fn snapshot_has_state_at_its_log_position() {
-        let (reply, snapshot) = oneshot::channel();
-        let original = Applier::new(State::bootstrapped(1));
-        let view = original.view();
-        let (sender, receiver) = commits();
-        sender.publish(vec![put(2, b"a", b"1"), Commit::Snapshot { reply }, put(3, b"a", b"2")]).unwrap();
-        drop(sender);
-        original.run(receiver).await.unwrap();
-        let mut data = Vec::new();
-        snapshot.await.unwrap()(&mut data).unwrap();
-        let copy = Applier::new(State::bootstrapped(1));
-        copy.restore(2, &mut &data[..]).unwrap();
-        assert_eq!(copy.view().state().get(b"a").unwrap().value, "1");
-
-        let copy = Applier::new(State::bootstrapped(1));
-        let (copy_view, (sender, receiver)) = (copy.view(), commits());
-        let (read_reply, read) = oneshot::channel();
-        let restore = Commit::Restore { index: 2, cluster_id: None, data: Box::new(std::io::Cursor::new(data)) };
-        sender.publish(vec![Commit::Skip { index: 2, term: 9 }, restore, put(3, b"a", b"2")]).unwrap();
-        sender.publish(vec![Commit::Barrier { replies: vec![read_reply] }]).unwrap();
-        drop(sender);
-        copy.run(receiver).await.unwrap();
-        assert_eq!(read.await.unwrap(), Ok(()));
-        assert_eq!(*copy_view.state(), *view.state());
-    }
-
-    /// A file that ends too early changes nothing.
-    #[tokio::test]
-    async fn state_is_restored_from_snapshot_file() {
-        use raftkv_log::wal::disk_memory::MemoryDisk;
-        use raftkv_log::wal::snapshot::{Meta, Snapshots};
-
-        let (reply, snapshot) = oneshot::channel();
-        let original = Applier::new(State::bootstrapped(1));
-        let (view, (sender, receiver)) = (original.view(), commits());
-        sender.publish(vec![put(2, &[0, 255], &vec![7; 700_000]), Commit::Snapshot { reply }]).unwrap();
-        drop(sender);
-        original.run(receiver).await.unwrap();
-        let disk = MemoryDisk::new();
-        let snapshots = Snapshots::open(Arc::new(disk.clone()), "/data".as_ref()).unwrap();
-        let meta = Meta { index: 2, term: 1, voters: vec![1], ..Meta::default() };
-        snapshots.write(&meta, snapshot.await.unwrap()).unwrap();
-
-        for whole in [true, false] {
-            let copy = Applier::new(State::bootstrapped(1));
-            let (copy_view, (sender, receiver)) = (copy.view(), commits());
-            let mut changes = copy_view.changes();
-            let (_, data) = snapshots.read(2, 1).unwrap();
-            sender.publish(vec![Commit::Restore { index: 2, cluster_id: None, data: Box::new(data) }]).unwrap();
-            drop(sender);
-            let outcome = copy.run(receiver).await.map_err(|error| error.to_string());
-            if whole {
-                assert!(changes.changed().await.is_ok(), "watchers are notified of the new state");
-                assert_eq!((outcome, &*copy_view.state()), (Ok(()), &*view.state()));
-                let path = std::path::Path::new("/data/snap/0000000000000001-0000000000000002.snap");
-                let mut bytes = disk.content(path).unwrap();
-                // The end block.
-                bytes.truncate(bytes.len() - 20);
-                disk.set_content(path, bytes);
-            } else {
-                assert!(outcome.unwrap_err().contains("is corrupt at byte"));
-                assert_eq!(copy_view.state().applied(), 1);
-            }
-        }
-    }
-
-    #[tokio::test]
-    async fn invalid_snapshot_stops_store() {
-        // The log writes its own part before that of the store: no requests.
-        let mut data = vec![0; 8];
-        write_snapshot(&State::bootstrapped(5), &mut data).unwrap();
-        for (index, cut, why) in [(5, 1, "restore the state at entry 5: the snapshot data is corrupt"), (6, 0, "at 5")]
-        {
-            let store = Applier::new(State::bootstrapped(1));
-            let (view, (sender, receiver)) = (store.view(), commits());
-            let data = Box::new(std::io::Cursor::new(data[..data.len() - cut].to_vec()));
-            sender.publish(vec![Commit::Restore { index, cluster_id: None, data }]).unwrap();
-            let error = store.run(receiver).await.unwrap_err().to_string();
-            assert!(error.contains(why), "{error}");
-            assert_eq!(view.state().applied(), 1, "the old state stays");
-        }
-    }
-}

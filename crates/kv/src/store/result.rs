@@ -3,10 +3,16 @@
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
+use smallvec::SmallVec;
 
 use super::leases::Expiry;
 use super::value::KeyValue;
 
+/// The results of an envelope's commands, in order. Commands without a result were deferred, and
+/// must be proposed again in a long envelope.
+pub type Results = SmallVec<[CommandResult; 1]>;
+
+/// The result of one command.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CommandResult {
     /// The revision of the store after the command.
@@ -17,24 +23,27 @@ pub struct CommandResult {
 
 /// The result of a successful command.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[allow(missing_docs, reason = "each variant's comment covers its fields")]
 pub enum Output {
+    /// Of [`Command::Put`](crate::command::Command::Put).
     Put,
+    /// Of a transaction, whichever branch ran.
     Txn(TxnResult),
-    Granted {
-        lease: u64,
-        ttl_millis: u64,
-    },
+    /// The new lease.
+    Granted { lease: u64, ttl_millis: u64 },
     /// The time to live of each lease, or `None` if it does not exist.
     Renewed(Vec<Option<u64>>),
+    /// The lease and its keys are gone.
     Revoked,
+    /// Of a compaction or a bump.
     Compacted,
+    /// Of a timestamp, or a request for one.
     ClockRead,
+    /// Of any command that changes no key.
     SettingsChanged,
-    /// One result for each command up to the first that was deferred. That one and all later ones
-    /// have not run.
-    Batch(Vec<CommandResult>),
 }
 
+/// The result of a block of a transaction.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TxnResult {
     /// Whether the compares held.
@@ -43,30 +52,30 @@ pub struct TxnResult {
     pub results: Vec<OpResult>,
 }
 
+/// The result of one operation of a transaction.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[allow(missing_docs, reason = "each variant's comment covers its fields")]
 pub enum OpResult {
-    Put {
-        prev: Option<KeyValue>,
-    },
-    Deleted {
-        count: u64,
-        prev: Vec<Entry>,
-    },
+    /// `prev` is the replaced version, if it was requested.
+    Put { prev: Option<KeyValue> },
+    /// `prev` has the deleted keys, if they were requested.
+    Deleted { count: u64, prev: Vec<Entry> },
+    /// The keys that were read.
     Got(Page),
-    Added {
-        number: i64,
-    },
+    /// The sum.
+    Added { number: i64 },
     /// The length of the whole value.
-    Appended {
-        length: u64,
-    },
+    Appended { length: u64 },
     /// The result of a nested block.
     Txn(TxnResult),
 }
 
+/// A key with its value.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Entry {
+    /// 1 to 4096 arbitrary bytes.
     pub key: Bytes,
+    /// The value and its revisions.
     pub found: KeyValue,
 }
 
@@ -83,6 +92,7 @@ impl Entry {
 /// The result of a read.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Page {
+    /// The matching keys, in the order of the query.
     pub entries: Vec<Entry>,
     /// Whether more keys match.
     pub more: bool,
@@ -97,6 +107,7 @@ pub struct Page {
 /// The number of keys in a range.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct KeyCount {
+    /// All keys.
     pub keys: usize,
     /// The keys that expire.
     pub with_lease: usize,
@@ -104,6 +115,7 @@ pub struct KeyCount {
 
 /// Why the state machine rejected a command. Every member reaches the same decision.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
+#[allow(missing_docs, reason = "the messages describe the variants")]
 pub enum ApplyError {
     #[error("there is no lease {0}")]
     LeaseNotFound(u64),
@@ -136,10 +148,6 @@ pub enum ApplyError {
     TooManyLargeResults,
     #[error("the request would visit more than {max} keys; narrow its ranges, or send a large deletion on its own")]
     TooManyKeys { max: u64 },
-    /// The command must be proposed again, as a [`Command::Long`](crate::command::Command::Long).
-    /// The service does that, so clients never see this error.
-    #[error("the command exceeds the work limit of its log entry")]
-    Deferred,
     #[error("not applied: an operator has raised the NOSPACE alarm; clear it with `etcdctl alarm disarm`")]
     NoSpace,
     #[error(transparent)]
@@ -150,6 +158,7 @@ pub enum ApplyError {
 
 /// Why a client may not do something.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
+#[allow(missing_docs, reason = "the messages describe the variants")]
 pub enum Denial {
     #[error("authentication is required: use a password, a token or a client certificate")]
     NoCredentials,
@@ -165,6 +174,7 @@ pub enum Denial {
 
 /// Why a request about users or roles was rejected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
+#[allow(missing_docs, reason = "the messages describe the variants")]
 pub enum AuthError {
     #[error("the user already exists")]
     UserExists,
@@ -192,5 +202,11 @@ impl ApplyError {
     /// Returns whether a [`WorkLimit`](super::WorkLimit) was used up.
     pub fn exceeds_work_limit(&self) -> bool {
         matches!(self, ApplyError::TooManyKeys { .. } | ApplyError::TooManyBytes { .. })
+    }
+
+    /// Returns whether a later attempt may have the space or the work limit that this one lacked.
+    pub(super) fn is_temporary(&self) -> bool {
+        self.exceeds_work_limit()
+            || matches!(self, ApplyError::NoSpace | ApplyError::TooManyResults | ApplyError::TooManyLargeResults)
     }
 }

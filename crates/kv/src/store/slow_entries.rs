@@ -1,41 +1,33 @@
 //! Detects slow writes. They are applied to a copy of the state, so that clients can still
 //! read the current one.
 
-use raftkv_log::Entry;
-
 use super::state::State;
-use crate::command::Command;
+use crate::command::{Command, Envelope};
 
 /// An entry that changes more keys is slow. This many take about a millisecond.
 const KEYS_MAX: usize = 500;
 
 impl State {
-    /// Returns whether an entry is slow.
-    pub(super) fn is_slow(&self, entry: &Entry<'_>) -> bool {
-        let keys = entry.commands().map(|command| self.affected(command));
-        keys.sum::<usize>() > KEYS_MAX || self.must_drop_changes()
+    /// Returns whether an entry with these envelopes is slow.
+    pub(crate) fn is_slow(&self, envelopes: &[Envelope<'_>]) -> bool {
+        let keys = envelopes.iter().flat_map(|envelope| &envelope.commands).map(|command| self.affected(command));
+        envelopes.iter().any(|envelope| envelope.is_long) || keys.sum::<usize>() > KEYS_MAX || self.must_drop_changes()
     }
 
-    /// Estimates the keys and leases that an encoded command changes. An ordinary command cannot do
-    /// much more than it spells out, because of its work limit.
-    fn affected(&self, command: &[u8]) -> usize {
-        const ENOUGH: usize = KEYS_MAX + 1;
-        if Command::is_put(command) {
-            return 0;
-        }
-        match Command::decode(command) {
-            Ok(Command::Long(_)) => ENOUGH,
-            Ok(Command::As { command, .. }) => self.affected(command),
+    /// Estimates the keys and leases that a command changes. An ordinary command cannot do much
+    /// more than it spells out, because of its work limit.
+    fn affected(&self, command: &Command<'_>) -> usize {
+        match *command {
+            // An entry has at most a few thousand, which take the fast path.
+            Command::Put { .. } => 0,
             // One change may concern all users, or all their tokens.
-            Ok(Command::Auth(_)) => self.auth.users.len() + self.auth.tokens.len(),
-            Ok(Command::Clock { applied, now_millis, .. }) => {
+            Command::Auth(_) => self.auth.users.len() + self.auth.tokens.len(),
+            Command::Clock { applied, now_millis, .. } => {
                 let stored_results = self.stored_results.deadlines().affected(applied, now_millis);
                 let tokens = self.auth.tokens.deadlines().affected(applied, now_millis);
-                self.leases.affected(applied, now_millis).chain(stored_results).chain(tokens).take(ENOUGH).count()
+                self.leases.affected(applied, now_millis).chain(stored_results).chain(tokens).take(KEYS_MAX + 1).count()
             }
-            Ok(command) => command.operations(),
-            // Decoding fails again when the entry is applied.
-            Err(_) => 0,
+            _ => command.operations(),
         }
     }
 }
@@ -46,16 +38,11 @@ mod tests {
     use crate::command::{Block, KeyRange, LeaseOption, Op};
     use crate::store::history::DROPPED_CHANGES_MAX;
     use crate::store::{read_snapshot, write_snapshot};
-    use raftkv_log::channel::{RequestId, Writes};
 
     const MANY: u64 = KEYS_MAX as u64 + 1;
 
-    fn writes(state: &State, command: &Command<'_>) -> Writes {
-        Writes::one(RequestId { node: 1, boot: 1, counter: state.applied() }, command.encode().unwrap())
-    }
-
-    fn apply(state: &mut State, command: &Command<'_>) {
-        state.apply_one(&command.encode().unwrap()).unwrap();
+    fn long(command: Command<'_>) -> Envelope<'_> {
+        Envelope { is_long: true, ..command.into() }
     }
 
     fn txn(op: Op<'_>) -> Command<'_> {
@@ -69,24 +56,22 @@ mod tests {
     #[test]
     fn command_with_many_keys_is_slow() {
         let mut state = State::bootstrapped(1);
-        apply(&mut state, &Command::Grant { lease: 7, ttl_millis: 1000 });
+        state.apply_one(Command::Grant { lease: 7, ttl_millis: 1000 });
         for number in 0..MANY {
             let (key, value) = (number.to_be_bytes().to_vec().into(), Some(b"v"[..].into()));
-            apply(&mut state, &txn(Op::Put { key, value, lease: LeaseOption::Lease(7), prev: false }));
+            state.apply_one(txn(Op::Put { key, value, lease: LeaseOption::Lease(7), prev: false }));
         }
         let applied = state.applied();
-        apply(&mut state, &Command::Clock { term: 1, applied, now_millis: 1, grace_millis: 0 });
+        state.apply_one(Command::Clock { term: 1, applied, now_millis: 1, grace_millis: 0 });
         let clock = |now_millis| Command::Clock { term: 1, applied, now_millis, grace_millis: 0 };
-        let deletion = delete(KeyRange::ALL).encode().unwrap();
         let adds = |count| {
             Command::Txn(vec![Block { then: vec![Op::Add { key: b"n".into(), by: 1 }; count], ..Block::default() }])
         };
-        let is_slow = |command: Command<'_>| state.is_slow(&Entry::new(2, 1, &writes(&state, &command)));
-        for long in [Command::Long(&deletion), adds(KEYS_MAX + 1), clock(1001)] {
-            assert!(is_slow(long.clone()), "{long:?}");
+        for slow in [long(delete(KeyRange::ALL)), adds(KEYS_MAX + 1).into(), clock(1001).into()] {
+            assert!(state.is_slow(std::slice::from_ref(&slow)), "{slow:?}");
         }
         for short in [Command::Put { key: b"k", value: b"v" }, delete(KeyRange::ALL), adds(KEYS_MAX), clock(1000)] {
-            assert!(!is_slow(short.clone()), "{short:?}");
+            assert!(!state.is_slow(&[short.clone().into()]), "{short:?}");
         }
     }
 
@@ -94,17 +79,17 @@ mod tests {
     #[test]
     fn large_history_drop_waits_for_next_write() {
         let (mut state, value) = (State::bootstrapped(1), [7; 4000]);
-        apply(&mut state, &Command::Settings { history_bytes_max: 0 });
+        state.apply_one(Command::Settings { history_bytes_max: 0 });
         for number in 0..=DROPPED_CHANGES_MAX as u64 {
-            apply(&mut state, &Command::Put { key: &number.to_be_bytes(), value: &value });
+            state.apply_one(Command::Put { key: &number.to_be_bytes(), value: &value });
         }
-        apply(&mut state, &Command::Long(&delete(KeyRange::ALL).encode().unwrap()));
+        state.apply_one(long(delete(KeyRange::ALL)));
         let put = Command::Put { key: b"a", value: b"1" };
         let deletion = state.revision();
         // Whether the history still has the deletion, and whether the next write takes long.
         let mut next_write = || {
-            apply(&mut state, &put);
-            (state.compacted() <= deletion, state.is_slow(&Entry::new(2, 1, &writes(&state, &put))))
+            state.apply_one(put.clone());
+            (state.compacted() <= deletion, state.is_slow(&[put.clone().into()]))
         };
         assert_eq!([next_write(), next_write()], [(true, true), (false, false)]);
         assert!(!state.knows(&0_u64.to_be_bytes()));

@@ -24,11 +24,8 @@ use super::tree::Tree;
 use super::value::{Revisions, Value, hash, try_unpack};
 use crate::command;
 
-/// The format of a state that has never had a user or a role. Members that do not know users can read
-/// it during a rolling upgrade. Lower formats were never released.
-const BASE_FORMAT: u8 = 4;
-/// Adds users, roles and tokens.
-const FORMAT: u8 = 5;
+/// The first byte of a snapshot. Lower formats were never released.
+const FORMAT: u8 = 6;
 /// One command contains key and value, so no state has a longer pair.
 const PAIR_BYTES_MAX: usize = COMMAND_BYTES_MAX;
 /// Memory to reserve before the bytes arrive, and bytes to read or write in one step.
@@ -36,10 +33,9 @@ const STEP_BYTES: usize = 64 << 10;
 
 /// Why snapshot data cannot be read.
 #[derive(Debug, thiserror::Error)]
+#[allow(missing_docs, reason = "the messages describe the variants")]
 pub enum InvalidSnapshot {
-    #[error(
-        "the state has format {0}, but this version of raftkv reads formats {BASE_FORMAT} and {FORMAT}: use the version that wrote it"
-    )]
+    #[error("the state has format {0}, but this version of raftkv reads {FORMAT}: use the version that wrote it")]
     OtherFormat(u8),
     #[error("the snapshot data is corrupt: {0}")]
     Corrupt(&'static str),
@@ -50,17 +46,14 @@ pub enum InvalidSnapshot {
 /// Writes the whole state.
 pub fn write_snapshot(state: &State, out: &mut dyn Write) -> io::Result<()> {
     let mut out = HashedWriter::new(out);
-    let has_auth = state.auth.version() > 0;
-    out.put(&[if has_auth { FORMAT } else { BASE_FORMAT }])?;
+    out.put(&[FORMAT])?;
     let State { applied, revision, compacted, next_compaction, clock_millis, history_bytes_max, .. } = *state;
     let numbers = [applied, revision, compacted, next_compaction, clock_millis, history_bytes_max];
     for number in numbers.into_iter().chain([state.content_hash, state.log_hash]) {
         out.number(number)?;
     }
     // Before the keys, so that no key can be salvaged without the rules that protect it.
-    if has_auth {
-        write_auth(&state.auth, &mut out)?;
-    }
+    write_auth(&state.auth, &mut out)?;
     out.number(state.keys.len() as u64)?;
     for (key, entry) in state.keys.iter() {
         let (revisions, value) = entry.parts();
@@ -76,6 +69,7 @@ pub fn write_snapshot(state: &State, out: &mut dyn Write) -> io::Result<()> {
     out.number(state.is_clock_requested.into())?;
     out.number(state.alarm.is_some().into())?;
     out.number(state.alarm.unwrap_or(0))?;
+    out.bytes(state.backup_record.as_bytes())?;
     out.number(state.deletions.len() as u64)?;
     for Span { first, last, revision } in state.deletions.range(&[]) {
         out.bytes(first)?;
@@ -161,21 +155,20 @@ pub fn read_corrupt(data: impl Read) -> (State, Option<InvalidSnapshot>) {
 
 /// Reads the revision at the start of a snapshot, without checking the rest.
 pub fn read_revision(data: impl Read) -> Result<u64, InvalidSnapshot> {
-    read_start(&mut HashedReader::new(data)).map(|(.., revision)| revision)
+    read_start(&mut HashedReader::new(data)).map(|(_, revision)| revision)
 }
 
-/// Returns the format, the applied index and the revision.
-fn read_start(input: &mut HashedReader<impl Read>) -> Result<(u8, u64, u64), InvalidSnapshot> {
+/// Returns the applied index and the revision.
+fn read_start(input: &mut HashedReader<impl Read>) -> Result<(u64, u64), InvalidSnapshot> {
     match input.array()? {
-        [format @ BASE_FORMAT..=FORMAT] => Ok((format, input.number()?, input.number()?)),
+        [FORMAT] => Ok((input.number()?, input.number()?)),
         [format] => Err(InvalidSnapshot::OtherFormat(format)),
     }
 }
 
 fn read_into(state: &mut State, data: impl Read) -> Result<(), InvalidSnapshot> {
     let mut input = HashedReader::new(data);
-    let format;
-    (format, state.applied, state.revision) = read_start(&mut input)?;
+    (state.applied, state.revision) = read_start(&mut input)?;
     state.compacted = input.number()?;
     state.next_compaction = input.number()?;
     state.clock_millis = input.number()?;
@@ -185,12 +178,11 @@ fn read_into(state: &mut State, data: impl Read) -> Result<(), InvalidSnapshot> 
     if state.compacted > state.revision {
         return Err(InvalidSnapshot::Corrupt("its revisions are not in order"));
     }
-    if format == FORMAT {
-        state.auth = read_auth(&mut input)?;
-    }
+    state.auth = read_auth(&mut input)?;
     read_keys(&mut input, state)?;
     state.is_clock_requested = input.number()? != 0;
     state.alarm = (input.number()? != 0).then_some(input.number()?);
+    state.backup_record = input.text()?.into();
     read_deletions(&mut input, state)?;
     read_history(&mut input, state)?;
     read_leases(&mut input, state)?;
@@ -212,11 +204,8 @@ fn read_into(state: &mut State, data: impl Read) -> Result<(), InvalidSnapshot> 
 fn read_auth(input: &mut HashedReader<impl Read>) -> Result<Auth, InvalidSnapshot> {
     const CORRUPT: InvalidSnapshot = InvalidSnapshot::Corrupt("its users and roles are invalid");
     type Named<T> = Vec<(String, T)>;
-    let (is_enabled, version @ 1.., users, roles): (_, u64, Named<User>, Named<Permissions>) =
-        command::from_bytes(&input.bytes()?).ok_or(CORRUPT)?
-    else {
-        return Err(CORRUPT);
-    };
+    let (is_enabled, version, users, roles): (_, _, Named<User>, Named<Permissions>) =
+        command::from_bytes(&input.bytes()?).ok_or(CORRUPT)?;
     let mut auth = Auth { is_enabled, version, ..Auth::default() };
     for (name, user) in users {
         auth.users.insert(name.as_bytes().into(), Arc::new(user));
@@ -225,7 +214,7 @@ fn read_auth(input: &mut HashedReader<impl Read>) -> Result<Auth, InvalidSnapsho
         auth.roles.insert(name.as_bytes().into(), Arc::new(Role::new(permissions)));
     }
     for _ in 0..input.number()? {
-        let (hash, user) = (input.array()?, String::from_utf8(input.bytes()?.into()).map_err(|_| CORRUPT)?);
+        let (hash, user) = (input.array()?, input.text()?);
         auth.tokens
             .add(hash, Token { user, issued: input.number()?, auth_version: input.number()?, ends: input.ends()? });
     }
@@ -481,6 +470,10 @@ impl<R: Read> HashedReader<R> {
         self.take(len)
     }
 
+    fn text(&mut self) -> Result<String, InvalidSnapshot> {
+        String::from_utf8(self.bytes()?.into()).map_err(|_| InvalidSnapshot::Corrupt("a text is not UTF-8"))
+    }
+
     fn ends(&mut self) -> Result<Ends, InvalidSnapshot> {
         match [self.number()?, self.number()?] {
             [0, index] => Ok(Ends::AfterEntry(index)),
@@ -508,7 +501,9 @@ mod tests {
     //! `tests/simulation/store.rs` checks round trips. These tests check invalid input.
 
     use super::*;
-    use crate::command::{Access, AuthChange, Block, Bounds, Command, KeyRange, LeaseOption, Op, PasswordHash, ROOT};
+    use crate::command::{
+        Access, AuthChange, Block, Bounds, Command, Envelope, KeyRange, LeaseOption, Op, PasswordHash, ROOT,
+    };
 
     fn state() -> State {
         let put = |key: &'static str, lease| {
@@ -516,7 +511,7 @@ mod tests {
             Op::Put { key, value, lease, prev: false }
         };
         let txn = |then| Command::Txn(vec![Block { then, ..Block::default() }]);
-        let once = txn(vec![Op::Add { key: b"n"[..].into(), by: 1 }]).encode().unwrap();
+        let once = txn(vec![Op::Add { key: b"n"[..].into(), by: 1 }]);
         let large = vec![7; 10_000];
         let commands = [
             Command::Put { key: b"a", value: b"1" },
@@ -524,14 +519,15 @@ mod tests {
             Command::Grant { lease: 1, ttl_millis: 9 },
             txn(vec![put("c", LeaseOption::Lease(1)), put("b", LeaseOption::TtlMillis(500))]),
             txn(vec![Op::Delete { keys: KeyRange::One(b"a"[..].into()), prev: false }]),
-            Command::Once { id: b"id", command: &once },
+            Command::RecordBackup { term: 1, record: "{}" },
             Command::Put { key: b"large", value: &large },
             Command::Clock { term: 1, applied: 6, now_millis: 3, grace_millis: 0 },
         ];
         let mut state = State::bootstrapped(1);
         for command in commands {
-            state.apply_one(&command.encode().unwrap()).unwrap();
+            state.apply_one(command);
         }
+        state.apply_one(Envelope { idempotency_key: Some(b"id"), ..once.into() });
         state
     }
 
@@ -562,17 +558,12 @@ mod tests {
     /// Snapshots on disks contain these bytes, so the format must not change.
     #[test]
     fn snapshot_keeps_its_format() {
-        let data = encode(&state());
-        assert_eq!(read_snapshot(&data[..]).unwrap(), state());
-        assert_eq!((data[0], data.len(), xxhash_rust::xxh3::xxh3_64(&data)), (BASE_FORMAT, GOLDEN.0, GOLDEN.1));
         let data = encode(&state_with_users());
         assert_eq!(read_snapshot(&data[..]).unwrap(), state_with_users());
-        let golden = (FORMAT, GOLDEN_WITH_USERS.0, GOLDEN_WITH_USERS.1);
-        assert_eq!((data[0], data.len(), xxhash_rust::xxh3::xxh3_64(&data)), golden);
+        assert_eq!((data[0], data.len(), xxhash_rust::xxh3::xxh3_64(&data)), (FORMAT, GOLDEN.0, GOLDEN.1));
     }
 
-    const GOLDEN: (usize, u64) = (40_727, 12_913_338_476_035_174_443);
-    const GOLDEN_WITH_USERS: (usize, u64) = (40_937, 15_057_503_118_709_823_697);
+    const GOLDEN: (usize, u64) = (40_944, 4_116_256_552_756_573_010);
 
     #[test]
     fn cut_or_flipped_snapshot_is_rejected() {
@@ -593,8 +584,7 @@ mod tests {
     fn copy_does_not_change_under_later_writes() {
         let mut state = state();
         let (copy, before) = (state.clone(), encode(&state));
-        let later = Command::Put { key: b"large", value: b"2" }.encode().unwrap();
-        state.apply_one(&later).unwrap();
+        state.apply_one(Command::Put { key: b"large", value: b"2" });
         assert_eq!(encode(&copy), before);
         assert_ne!(encode(&state), before);
     }

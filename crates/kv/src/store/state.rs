@@ -11,12 +11,11 @@ use raftkv_log::LogPosition;
 use super::auth::Auth;
 use super::auth::authorize::Requirement;
 use super::auth::tokens::Tokens;
-use super::backlog::Backlog;
-use super::conflicts::Conflicts;
 use super::cost::{Cost, WorkLimit};
 use super::deletions::Deletions;
 use super::history::{Before, Change, Chunk, History};
 use super::leases::{Lease, Leases};
+use super::observer::Observer;
 use super::result::{ApplyError, CommandResult, Denial, KeyCount, Output};
 use super::stored_results::{Lookup, StoredResults};
 use super::tree::Tree;
@@ -29,7 +28,7 @@ pub const HISTORY_BYTES_MIN: u64 = 32 << 20;
 const HISTORY_DIVISOR: u64 = 8;
 
 /// Memory for each key besides its name and its value.
-const KEY_OVERHEAD_BYTES: u64 = 88;
+pub const KEY_OVERHEAD_BYTES: u64 = 88;
 /// The part of that which is in the tree.
 const KEY_SLOT_BYTES: u64 = 48;
 
@@ -49,9 +48,6 @@ pub struct State {
     pub(super) history: History,
     /// Where the changes that the limit has dropped from the history deleted keys.
     pub(super) deletions: Deletions,
-    /// Copies of the state share it.
-    backlog: Arc<Backlog>,
-    pub(super) conflicts: Arc<Conflicts>,
     pub(super) leases: Leases,
     pub(super) stored_results: StoredResults,
     pub(super) auth: Auth,
@@ -69,6 +65,8 @@ pub struct State {
     pub(super) is_clock_requested: bool,
     /// The member in whose name an operator has raised the `NOSPACE` alarm.
     pub(super) alarm: Option<u64>,
+    /// The outcome of scheduled backups. The store does not interpret it.
+    pub(super) backup_record: Arc<str>,
     /// Bytes of all keys and values.
     pub(super) live_bytes: u64,
     pub(super) applied: u64,
@@ -84,8 +82,6 @@ impl State {
             deleted: Tree::default(),
             history: History::default(),
             deletions: Deletions::default(),
-            backlog: Arc::default(),
-            conflicts: Arc::default(),
             leases: Leases::default(),
             stored_results: StoredResults::default(),
             auth: Auth::default(),
@@ -96,6 +92,7 @@ impl State {
             clock_millis: 0,
             is_clock_requested: false,
             alarm: None,
+            backup_record: Arc::default(),
             live_bytes: 0,
             applied,
             content_hash: 0,
@@ -110,8 +107,7 @@ impl State {
             deleted: Tree::default(),
             history: History::default(),
             deletions: Deletions::default(),
-            backlog: self.backlog.clone(),
-            conflicts: self.conflicts.clone(),
+            backup_record: self.backup_record.clone(),
             leases: self.leases.clone(),
             stored_results: StoredResults::default(),
             auth: self.auth.clone(),
@@ -186,7 +182,7 @@ impl State {
         }
     }
 
-    pub(super) fn compact(&mut self, revision: u64) -> Result<Output, ApplyError> {
+    pub(super) fn compact(&mut self, revision: u64, observer: &dyn Observer) -> Result<Output, ApplyError> {
         if revision > self.revision {
             return Err(ApplyError::FutureRevision { revision, newest: self.revision });
         }
@@ -201,7 +197,7 @@ impl State {
             dropped.extend(std::iter::from_fn(|| self.history.drop_oldest(|chunk| chunk.last() < revision)));
             // The changes of the revision itself stay, because a watcher may start with them.
             dropped.extend(self.history.trim(revision));
-            self.backlog.offer(&dropped);
+            observer.on_dropped(&dropped);
             self.forget_deletions(&dropped, revision);
         }
         Ok(Output::Compacted)
@@ -213,7 +209,7 @@ impl State {
     }
 
     /// Drops old chunks. Stops at a chunk with more than `changes_max` changes.
-    pub(super) fn shorten_history(&mut self, changes_max: usize) {
+    pub(crate) fn shorten_history(&mut self, changes_max: usize, observer: &dyn Observer) {
         let mut dropped = Vec::new();
         while self.must_drop_changes()
             && let Some(chunk) = self.history.drop_oldest(|chunk| chunk.len() <= changes_max)
@@ -224,7 +220,7 @@ impl State {
         if !dropped.is_empty() {
             let first = self.history.first().expect("the newest chunk stays");
             self.compacted = self.compacted.max(first);
-            self.backlog.offer(&dropped);
+            observer.on_dropped(&dropped);
             self.forget_deletions(&dropped, first);
         }
     }
@@ -266,15 +262,16 @@ impl State {
     /// All tokens end, because a backup does not know which of them have been revoked since.
     pub fn begin_new_cluster(&mut self, revision: u64) {
         self.auth.tokens = Tokens::default();
+        self.backup_record = Arc::default();
         self.leases.begin_new_cluster();
         self.skip_to(revision);
     }
 
-    pub(super) fn bump(&mut self, revision: u64) -> Result<Output, ApplyError> {
+    pub(super) fn bump(&mut self, revision: u64, observer: &dyn Observer) -> Result<Output, ApplyError> {
         if revision > self.revision {
             self.skip_to(revision);
         }
-        if revision < self.next_compaction { Ok(Output::Compacted) } else { self.compact(revision) }
+        if revision < self.next_compaction { Ok(Output::Compacted) } else { self.compact(revision, observer) }
     }
 
     fn skip_to(&mut self, revision: u64) {
@@ -295,6 +292,7 @@ impl State {
         self.live_bytes + self.keys.len() as u64 * KEY_SNAPSHOT_BYTES + self.history.bytes()
     }
 
+    /// Returns the current version of a key.
     pub fn get(&self, key: &[u8]) -> Option<KeyValue> {
         self.keys.get(key).map(Value::read)
     }
@@ -302,11 +300,6 @@ impl State {
     /// Returns the revision of a key's last write, or 0 if it is missing.
     pub fn mod_revision(&self, key: &[u8]) -> u64 {
         self.keys.get(key).map_or(0, |value| value.parts().0.modify)
-    }
-
-    /// Returns the keys on which transactions have recently failed.
-    pub fn conflicts(&self) -> &Conflicts {
-        &self.conflicts
     }
 
     /// Returns whether a key exists, or existed as far as the history reaches.
@@ -333,6 +326,7 @@ impl State {
         Ok(count)
     }
 
+    /// Returns the number of keys.
     pub fn len(&self) -> usize {
         self.keys.len()
     }
@@ -373,10 +367,12 @@ impl State {
         self.history_bytes_max != bytes_max && self.history.bytes() > HISTORY_BYTES_MIN / 8
     }
 
+    /// Returns whether the store has no keys.
     pub fn is_empty(&self) -> bool {
         self.keys.is_empty()
     }
 
+    /// Returns the current revision. A new store has revision 1.
     pub fn revision(&self) -> u64 {
         self.revision
     }
@@ -391,9 +387,9 @@ impl State {
         self.history.since(revision, skip)
     }
 
-    /// Returns the changes that have left the history, but that this member keeps for its watchers.
-    pub fn backlog(&self) -> &Arc<Backlog> {
-        &self.backlog
+    /// Returns the record of scheduled backups, which is empty until a leader has written one.
+    pub fn backup_record(&self) -> &str {
+        &self.backup_record
     }
 
     /// Returns the revision of the last compaction that a client has asked for, or 0.
@@ -411,6 +407,7 @@ impl State {
         self.auth.authorize(&self.leases, identity, requirement)
     }
 
+    /// Returns the users, roles and tokens.
     pub fn auth(&self) -> &Auth {
         &self.auth
     }
@@ -420,6 +417,7 @@ impl State {
         self.revision == 1 && self.auth.version() == 0
     }
 
+    /// Returns all leases, including those of single keys.
     pub fn leases(&self) -> &Leases {
         &self.leases
     }
@@ -429,14 +427,15 @@ impl State {
         self.is_clock_requested
     }
 
+    /// Returns the replicated clock, which stands still while there is no leader.
     pub fn clock_millis(&self) -> u64 {
         self.clock_millis
     }
 
     /// Returns the result of the first write with this `Idempotency-Key`, if any. If that write had
     /// another command, the result is [`ApplyError::OtherCommand`].
-    pub fn stored_result(&self, id: &[u8], command: &[u8], work_limit: &WorkLimit) -> Option<CommandResult> {
-        let result = match self.stored_results.look_up(id, command) {
+    pub(crate) fn stored_result(&self, id: &[u8], command_hash: u64, work_limit: &WorkLimit) -> Option<CommandResult> {
+        let result = match self.stored_results.look_up(id, command_hash) {
             Lookup::New => return None,
             Lookup::Duplicate(result) => work_limit.copy(result.len()).map(|()| result),
             Lookup::OtherCommand => Err(ApplyError::OtherCommand),

@@ -1,7 +1,6 @@
 //! The results of writes with an `Idempotency-Key`. A retry gets the original result.
 
 use bytes::Bytes;
-use xxhash_rust::xxh3::xxh3_64;
 
 use super::deadlines::{Deadlines, Ends};
 use super::key::Key;
@@ -48,10 +47,10 @@ pub enum Lookup {
 }
 
 impl StoredResults {
-    pub fn look_up(&self, id: &[u8], command: &[u8]) -> Lookup {
+    pub fn look_up(&self, id: &[u8], command: u64) -> Lookup {
         match self.by_id.get(id) {
             None => Lookup::New,
-            Some(stored) if stored.command == xxh3_64(command) => Lookup::Duplicate(stored.result.clone()),
+            Some(stored) if stored.command == command => Lookup::Duplicate(stored.result.clone()),
             Some(_) => Lookup::OtherCommand,
         }
     }
@@ -73,8 +72,8 @@ impl StoredResults {
     }
 
     /// Stores the result of a new write in the entry at `index`.
-    pub fn keep(&mut self, id: &[u8], command: &[u8], result: Bytes, index: u64) {
-        self.add(id, StoredResult { command: xxh3_64(command), result, ends: Ends::AfterEntry(index) });
+    pub fn keep(&mut self, id: &[u8], command: u64, result: Bytes, index: u64) {
+        self.add(id, StoredResult { command, result, ends: Ends::AfterEntry(index) });
     }
 
     pub fn add(&mut self, id: &[u8], stored: StoredResult) {

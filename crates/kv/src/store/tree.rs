@@ -410,30 +410,55 @@ mod tests {
         #[test]
         fn tree_behaves_like_btree_map(
             runs in prop::collection::vec(
-                (prop_oneof![3 => Just(Step::Write), 2 => Just(Step::Remove), 1 => Just(Step::RemoveRange), 1 => Just(Step::Copy)], 0..KEYS, 1..KEYS, 1..KEYS),
+                (
+                    prop_oneof![
+                        3 => Just(Step::Write),
+                        2 => Just(Step::Remove),
+                        1 => Just(Step::RemoveRange),
+                        1 => Just(Step::Copy),
+                    ],
+                    0..KEYS,
+                    1..KEYS,
+                    1..KEYS,
+                ),
                 1..20,
             ),
         ) {
             let (mut tree, mut plain) = (Tree::default(), BTreeMap::new());
             let mut copies = Vec::new();
             for (value, (step, start, stride, count)) in runs.into_iter().enumerate() {
-                let keys = (0..u32::from(count)).map(|n| ((u32::from(start) + n * u32::from(stride)) % u32::from(KEYS)) as u16);
+                let keys = (0..u32::from(count))
+                    .map(|n| ((u32::from(start) + n * u32::from(stride)) % u32::from(KEYS)) as u16);
                 match step {
-                    Step::Write => for key in keys {
-                        let there = plain.insert(key, value).is_some();
-                        match tree.get_mut(&bytes(key)) {
-                            Some(old) => { prop_assert!(there); *old = value }
-                            None => { prop_assert!(!there); tree.insert(bytes(key)[..].into(), value) }
+                    Step::Write => {
+                        for key in keys {
+                            let there = plain.insert(key, value).is_some();
+                            match tree.get_mut(&bytes(key)) {
+                                Some(old) => {
+                                    prop_assert!(there);
+                                    *old = value
+                                }
+                                None => {
+                                    prop_assert!(!there);
+                                    tree.insert(bytes(key)[..].into(), value)
+                                }
+                            }
                         }
-                    },
-                    Step::Remove => for key in keys {
-                        prop_assert_eq!(tree.remove(&bytes(key)), plain.remove(&key));
-                    },
+                    }
+                    Step::Remove => {
+                        for key in keys {
+                            prop_assert_eq!(tree.remove(&bytes(key)), plain.remove(&key));
+                        }
+                    }
                     Step::RemoveRange => {
                         let end = start.saturating_add(count);
                         let mut removed = Vec::new();
-                        tree.remove_range(&bytes(start), |key| key < &bytes(end)[..], &mut |key, value| removed.push((key, value)));
-                        let expected = plain.extract_if(start..end, |_, _| true).map(|(key, value)| (bytes(key)[..].into(), value));
+                        tree.remove_range(&bytes(start), |key| key < &bytes(end)[..], &mut |key, value| {
+                            removed.push((key, value))
+                        });
+                        let expected = plain
+                            .extract_if(start..end, |_, _| true)
+                            .map(|(key, value)| (bytes(key)[..].into(), value));
                         prop_assert_eq!(removed, expected.collect::<Vec<_>>());
                     }
                     Step::Copy => copies.push((tree.clone(), plain.clone())),
@@ -442,13 +467,21 @@ mod tests {
             }
             copies.push((tree, plain));
             for (tree, plain) in &copies {
-                prop_assert!(tree.iter().map(|(key, value)| (key.to_vec(), *value)).eq(plain.iter().map(|(key, value)| (bytes(*key).to_vec(), *value))));
+                prop_assert!(
+                    tree.iter()
+                        .map(|(key, value)| (key.to_vec(), *value))
+                        .eq(plain.iter().map(|(key, value)| (bytes(*key).to_vec(), *value)))
+                );
                 prop_assert_eq!(tree.len(), plain.len());
                 for key in 0..KEYS {
                     prop_assert_eq!(tree.get(&bytes(key)), plain.get(&key));
                 }
                 for start in (0..KEYS).step_by(97) {
-                    prop_assert!(tree.range(&bytes(start)).map(|(_, value)| value).eq(plain.range(start..).map(|(_, value)| value)));
+                    prop_assert!(
+                        tree.range(&bytes(start))
+                            .map(|(_, value)| value)
+                            .eq(plain.range(start..).map(|(_, value)| value))
+                    );
                 }
             }
         }

@@ -5,6 +5,7 @@ use std::mem;
 use super::cost::WorkLimit;
 use super::key::Key;
 use super::leases::Lease;
+use super::observer::Observer;
 use super::result::{ApplyError, OpResult, Output, Page, TxnResult};
 use super::state::State;
 use super::tree::Tree;
@@ -52,11 +53,12 @@ impl State {
         blocks: &[Block<'_>],
         once: Option<&[u8]>,
         work_limit: &WorkLimit,
+        observer: &dyn Observer,
     ) -> Result<Output, ApplyError> {
         let succeeded: Vec<_> =
             blocks.iter().map(|block| self.all_hold(&block.when, work_limit)).collect::<Result<_, _>>()?;
         if !succeeded[0] {
-            self.record_conflicts(&blocks[0].when);
+            self.report_conflicts(&blocks[0].when, observer);
         }
         let reads_past = |op: &Op<'_>| matches!(op, Op::Get(Query { revision: Some(_), .. }));
         // Operations change the state immediately, and a historical read must not see that. A long
@@ -91,12 +93,12 @@ impl State {
         }
     }
 
-    fn record_conflicts(&self, compares: &[Compare<'_>]) {
+    fn report_conflicts(&self, compares: &[Compare<'_>], observer: &dyn Observer) {
         for compare in compares {
             if let Compare { keys: KeyRange::One(key), operand: Operand::ModRevision(_), .. } = compare
                 && !holds(compare, self.keys.get(key))
             {
-                self.conflicts.record(key);
+                observer.on_conflict(key);
             }
         }
     }
@@ -448,8 +450,8 @@ mod tests {
     }
 
     fn run(state: &mut State, then: Vec<Op<'_>>) -> TxnResult {
-        let txn = Command::Txn(vec![Block { then, ..Block::default() }]).encode().unwrap();
-        let Ok(Output::Txn(result)) = state.apply_one(&txn).unwrap().result else { panic!("the transaction failed") };
+        let txn = Command::Txn(vec![Block { then, ..Block::default() }]);
+        let Ok(Output::Txn(result)) = state.apply_one(txn).remove(0).result else { panic!("the transaction failed") };
         result
     }
 
@@ -464,7 +466,7 @@ mod tests {
         let mut state = State::bootstrapped(1);
         run(&mut state, vec![put(LeaseOption::TtlMillis(100))]);
         let clock = Command::Clock { term: 1, applied: state.applied(), now_millis: 1000, grace_millis: 0 };
-        state.apply_one(&clock.encode().unwrap()).unwrap();
+        state.apply_one(clock);
         let read = state.read_blocks(&[Block { then: vec![ttl()], ..Block::default() }], &WorkLimit::new(Cost::LONG));
         assert_eq!(ttls(&read.unwrap()), [Some(70)]);
 
@@ -496,7 +498,7 @@ mod tests {
         let work_limit = WorkLimit::new(Cost::LONG);
         assert_eq!(
             state.read_blocks(&blocks, &work_limit).map(Output::Txn),
-            state.transact(3, &blocks, None, &work_limit)
+            state.transact(3, &blocks, None, &work_limit, &())
         );
     }
 }

@@ -33,7 +33,9 @@ const HEAD_STEPS: usize = (1 + 4 * VARINT_BYTES_MAX).div_ceil(ALLOCATION_STEP_BY
 /// increases with each change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Revisions {
+    /// The revision that created the key.
     pub create: u64,
+    /// The revision of the last write.
     pub modify: u64,
     /// Writes since the key was created; the first is 1.
     pub version: u64,
@@ -59,7 +61,9 @@ impl Revisions {
 /// A value with its revisions, as a reader gets it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KeyValue {
+    /// Arbitrary bytes.
     pub value: Bytes,
+    /// When the key was written, and its lease.
     pub revisions: Revisions,
 }
 

@@ -50,7 +50,6 @@ pub struct JoinRequest {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Directory {
     /// Identifies the data directory.
-    #[serde(rename = "nonce")]
     pub directory_id: u64,
     /// The newest command format that the member can apply.
     pub command_format: u32,

@@ -218,7 +218,9 @@ mod tests {
 
     proptest! {
         #[test]
-        fn packed_writes_are_read_back(lens in prop::collection::vec(prop_oneof![9 => 0..200usize, 1 => 0..9000usize], 0..80)) {
+        fn packed_writes_are_read_back(
+            lens in prop::collection::vec(prop_oneof![9 => 0..200usize, 1 => 0..9000usize], 0..80),
+        ) {
             let writes = writes(&lens);
             let packed = Writes::pack(&writes);
             let read: Vec<_> = packed.iter().flat_map(|entry| {
@@ -231,7 +233,10 @@ mod tests {
         }
 
         #[test]
-        fn reading_any_bytes_never_panics(context in prop::collection::vec(0..5u8, 0..90), data in prop::collection::vec(any::<u8>(), 0..9)) {
+        fn reading_any_bytes_never_panics(
+            context in prop::collection::vec(0..5u8, 0..90),
+            data in prop::collection::vec(any::<u8>(), 0..9),
+        ) {
             if let Some(writes) = Writes::read(context.into(), data.into()) {
                 prop_assert_eq!(writes.iter().count(), writes.count());
             }

@@ -368,7 +368,10 @@ mod tests {
     proptest! {
         /// Raft does not panic on any sequence of admitted messages, as a follower or as a leader.
         #[test]
-        fn admitted_messages_never_make_raft_panic(messages in prop::collection::vec(any_message(), 1..30), leads in any::<bool>()) {
+        fn admitted_messages_never_make_raft_panic(
+            messages in prop::collection::vec(any_message(), 1..30),
+            leads in any::<bool>(),
+        ) {
             let mut core = core();
             if leads {
                 core.campaign();

@@ -16,6 +16,7 @@ use tokio::sync::oneshot;
 use tokio::task::{JoinError, JoinSet};
 use tracing::{debug, info};
 
+use super::call::{Call, to_json};
 use super::core::Core;
 use super::decision::{Decision, voters_after};
 use super::election::Election;
@@ -50,7 +51,7 @@ const ROUND_TIMEOUTS_MAX: u64 = 120;
 enum Requester {
     /// A client of this member.
     Client(ChangeReply),
-    /// Another member. It only needs to know whether the leader accepts the change, because it sees
+    /// Another member, which only needs to know whether the leader accepts the change. That member sees
     /// the commit in its own log.
     Member(oneshot::Sender<Bytes>),
 }
@@ -102,12 +103,9 @@ impl Waiting {
 #[derive(Debug, Serialize, Deserialize)]
 enum LeaderResponse {
     /// The change is in the log, or the leadership transfer has begun.
-    #[serde(rename = "Taken")]
     Accepted,
     /// The change is already in effect. Holds the member ID.
-    #[serde(rename = "Made")]
     Applied(u64),
-    #[serde(rename = "Refused")]
     Rejected(ChangeFailure),
     /// The receiver is no longer the leader.
     NotLeader,
@@ -171,11 +169,13 @@ impl Changes {
 
     /// Accepts a change that another member forwards. `leads` says whether this member leads and is
     /// not stopping.
-    pub fn accept_forwarded(&mut self, body: &[u8], reply: oneshot::Sender<Bytes>, leads: bool, deadline: u64) {
-        let Ok(logged) = serde_json::from_slice(body) else {
-            let failure = ChangeFailure::Invalid("malformed membership change".to_owned());
-            return respond(reply, &LeaderResponse::Rejected(failure));
-        };
+    pub fn accept_forwarded(
+        &mut self,
+        logged: LoggedChange,
+        reply: oneshot::Sender<Bytes>,
+        leads: bool,
+        deadline: u64,
+    ) {
         if !leads {
             return respond(reply, &LeaderResponse::NotLeader);
         }
@@ -228,13 +228,12 @@ impl Changes {
             waiting.retry_at = now + RETRY_TICKS;
             waiting.open_requests += 1;
             let request = waiting.logged.request;
-            let body = serde_json::to_vec(&waiting.logged).expect("a change is serializable");
-            let response = peers.reconfigure(leader, body.into());
+            let response = peers.call(leader, to_json(&Call::Change(waiting.logged.clone())));
             self.forwards.spawn(async move { (request, response.await) });
         }
     }
 
-    /// Proposes a change if possible. Returns it if it is still waiting to be proposed or
+    /// Proposes a change if possible. Returns the change if it is still waiting to be proposed or
     /// committed.
     fn propose_one(
         &mut self,

@@ -42,7 +42,7 @@ impl CommitNotifier {
     ///
     /// `unsent` is the range of commits that they have not been sent.
     ///
-    /// If it returns false, call it again when [`CommitNotifier::due`] returns.
+    /// After `false`, ask again when [`CommitNotifier::due`] returns.
     pub fn is_due(&mut self, unsent: Range<u64>) -> bool {
         while self.awaited.first().is_some_and(|index| *index < unsent.start) {
             self.awaited.pop_first();

@@ -187,14 +187,17 @@ mod tests {
             commit::<()>(entry, &mut members, |_| None)
         };
         assert!(matches!(commit(""), Ok(Commit::Skip { index: 2, term: 1 })));
-        assert!(matches!(commit(r#"{"store":{"id":5,"command_format":1}}"#), Ok(Commit::Identify { index: 2, .. })));
+        assert!(matches!(
+            commit(r#"{"bootstrap":{"id":5,"command_format":1}}"#),
+            Ok(Commit::Identify { index: 2, .. })
+        ));
         assert!(
-            matches!(commit(r#"{"store":{"id":6,"command_format":1}}"#), Ok(Commit::Skip { .. })),
+            matches!(commit(r#"{"bootstrap":{"id":6,"command_format":1}}"#), Ok(Commit::Skip { .. })),
             "the first counts"
         );
         assert!(matches!(commit(r#""probe""#), Ok(Commit::Skip { .. })));
         assert!(matches!(
-            commit(r#"{"member":{"id":2,"process":{"nonce":77,"boot":3,"name":"b"}}}"#),
+            commit(r#"{"member":{"id":2,"process":{"directory_id":77,"boot":3,"name":"b"}}}"#),
             Ok(Commit::Skip { .. })
         ));
         assert!(matches!(commit(r#""of a later version""#), Err(Stopped::NewerEntry { index: 2 })));

@@ -153,7 +153,7 @@ impl DurableLog {
 
     /// Reserves log space for commands of these sizes. Returns false if they do not fit.
     ///
-    /// Until the disk is full, it holds back extra space for the commands that will free it up.
+    /// Until the disk is full, extra space stays reserved for commands that free space.
     pub fn reserve_commands(&mut self, sizes: impl Iterator<Item = usize>) -> bool {
         let kept_bytes = if self.is_full() { self.reserve_bytes } else { 2 * self.reserve_bytes };
         self.reserve_beside(kept_bytes, sizes.map(|size| size + COMMAND_OVERHEAD_BYTES).sum())

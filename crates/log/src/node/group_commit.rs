@@ -51,7 +51,7 @@ impl GroupCommit {
     ///
     /// `in_flight` counts them and the writes that are being committed.
     ///
-    /// If it returns false, call it again when [`GroupCommit::due`] returns.
+    /// After `false`, ask again when [`GroupCommit::due`] returns.
     pub fn is_due(&mut self, waiting: usize, in_flight: usize) -> bool {
         self.most_in_flight = self.most_in_flight.max(in_flight);
         if waiting < self.most_in_flight / 2 {

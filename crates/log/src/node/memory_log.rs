@@ -301,7 +301,9 @@ mod tests {
                     2 => {
                         let kept = list.len() / (1 + number as usize % 3);
                         log.shrink(index, kept as u64 * one);
-                        while list.len() > kept && let Some(oldest) = list.pop_front_if(|oldest| oldest.index <= index) {
+                        while list.len() > kept
+                            && let Some(oldest) = list.pop_front_if(|oldest| oldest.index <= index)
+                        {
                             start = LogPosition { term: oldest.term, index: oldest.index };
                         }
                     }
@@ -313,7 +315,10 @@ mod tests {
                     _ => log.free_dropped(),
                 }
                 let last = start.index + list.len() as u64;
-                prop_assert_eq!((log.start(), log.first_index(), log.last_index()), (start, Ok(start.index + 1), Ok(last)));
+                prop_assert_eq!(
+                    (log.start(), log.first_index(), log.last_index()),
+                    (start, Ok(start.index + 1), Ok(last))
+                );
                 prop_assert_eq!((log.memory_bytes(), log.appended_bytes()), (list.len() as u64 * one, appended));
                 let all = log.entries(start.index + 1, last + 1, None, GetEntriesContext::empty(false)).unwrap();
                 prop_assert!(all.iter().eq(&list), "other entries");

@@ -6,9 +6,9 @@ use tokio::sync::oneshot;
 use tracing::{debug, info, warn};
 
 use super::admit::{AdmitError, admit};
+use super::call::{Call, to_json};
 use super::durable_log::OnDurable;
 use super::members::DirectoryCheck;
-use super::report::{LAGS_REQUEST, POSITION_REQUEST};
 use super::snapshotter::Received;
 use super::{Node, Stopped};
 use crate::channel::{self, COMMAND_BYTES_MAX, Proposal, Rejection, RequestId, Space, Writes};
@@ -45,14 +45,8 @@ impl<A: Send + 'static> Node<A> {
             Event::SnapshotSent { peer, delivered } => {
                 self.snapshotter.on_sent(peer, delivered, &mut self.core, self.now);
             }
-            Event::Reconfigure { body, reply } if body == LAGS_REQUEST => self.serve_lags(reply),
-            Event::Reconfigure { body, reply } if body == POSITION_REQUEST => self.serve_position(reply),
             Event::Join { change, reply } => self.on_request(Proposal::Reconfigure { change, reply }),
-            Event::Reconfigure { body, reply } => {
-                let leads = self.core.is_leader() && self.stop_by.is_none();
-                let deadline = self.now + self.request_ticks + 1;
-                self.changes.accept_forwarded(&body, reply, leads, deadline);
-            }
+            Event::Call { body, reply } => self.on_call(&body, reply),
             Event::Describe { reply } => self.on_request(Proposal::Describe { reply }),
             Event::Located { peer, url } => {
                 if self.members.locate(peer, url.clone()) {
@@ -131,8 +125,8 @@ impl<A: Send + 'static> Node<A> {
             let urls: Vec<String> = urls.map(ToString::to_string).collect();
             warn!(
                 "member {peer} at {} belongs to an older cluster, which knows this machine by another data directory. \
-                 This member waits and does not vote. Restart it to join that cluster. If the cluster is obsolete, stop member \
-                 {peer} first",
+                 This member waits and does not vote. Restart it to join that cluster. If the cluster is obsolete, \
+                 stop member {peer} first",
                 urls.join(" and ")
             );
         }
@@ -258,6 +252,18 @@ impl<A: Send + 'static> Node<A> {
         }
     }
 
+    fn on_call(&mut self, body: &[u8], reply: oneshot::Sender<Bytes>) {
+        match serde_json::from_slice(body) {
+            Ok(Call::Change(change)) => {
+                let leads = self.core.is_leader() && self.stop_by.is_none();
+                self.changes.accept_forwarded(change, reply, leads, self.now + self.request_ticks + 1);
+            }
+            Ok(Call::Lags) => channel::respond(reply, to_json(&self.lags())),
+            Ok(Call::Position) => channel::respond(reply, to_json(&self.position())),
+            Err(error) => debug!(%error, "ignoring a call that this version does not know"),
+        }
+    }
+
     /// Appends forwarded writes if this member is the leader, and returns a result for each. The
     /// sender sees the accepted ones when they commit.
     fn append_forwarded(&mut self, from: u64, proposals: &[(RequestId, Bytes)]) -> Vec<Result<(), Rejection>> {
@@ -269,7 +275,10 @@ impl<A: Send + 'static> Node<A> {
             self.count_rejected("forwarded command");
             return vec![Err(Rejection::NotUnderstood { member: self.settings.id }); proposals.len()];
         }
-        let check = |(_, command): &(_, Bytes)| self.rules.check(command, &self.core, &self.members, &self.log);
+        let check = |(_, command): &(_, Bytes)| match (self.rules.is_valid)(command) {
+            true => self.rules.check(command, &self.core, &self.members, &self.log),
+            false => Err(Rejection::NotUnderstood { member: self.settings.id }),
+        };
         let checked: Vec<_> = proposals.iter().map(check).collect();
         let accepted = proposals.iter().zip(&checked).filter(|(_, checked)| checked.is_ok());
         let commands: Vec<_> = accepted.map(|(proposal, _)| proposal.clone()).collect();

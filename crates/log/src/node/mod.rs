@@ -7,7 +7,7 @@
 //!
 //! | file | owns |
 //! |---|---|
-//! | `core` | raft, and which message must wait for which write |
+//! | `core` | raft and its `Ready`, and which message must wait for which write |
 //! | `election`, `failure_detector` | the current leader, member liveness, early elections |
 //! | `durable_log` | in-flight appends, free disk space |
 //! | `hung_disk` | hung disk detection, and the leader's reaction |
@@ -19,9 +19,10 @@
 //! | `snapshotter`, `retention` | snapshots, and how much of the log is kept |
 //!
 //! Every peer message passes `admit` first. `replay` reads the log at startup. `rules` asks the
-//! service about its commands.
+//! service about its commands. `ARCHITECTURE.md` follows a write through these files.
 
 mod admit;
+mod call;
 mod changes;
 mod commit_notifier;
 mod commits;
@@ -171,8 +172,8 @@ pub enum Stopped {
     UnknownVoter { id: u64 },
     #[error(
         "this member's cluster lost its quorum, and an operator has recovered it from the data of member {peer}. This \
-         member's data is no longer in use: move its directory aside, because it may have newer writes, and start again \
-         with the member list or a join URL of the recovered cluster"
+         member's data is no longer in use: move its directory aside, because it may have newer writes, and start \
+         again with the member list or a join URL of the recovered cluster"
     )]
     Replaced { peer: u64 },
     #[error(
@@ -528,15 +529,6 @@ impl<A: Send + 'static> Node<A> {
             Proposal::Lags { reply } => self.find_lags(reply),
             Proposal::Positions { reply } => self.find_positions(reply),
             Proposal::Copy { reply } => channel::respond(reply, self.copy_state()),
-            Proposal::Note(note) => self.propose_note(note),
-        }
-    }
-
-    fn propose_note(&mut self, note: String) {
-        if self.core.is_leader() && self.write_rejection(|| Space::Keeps).is_none() {
-            let process = Process { note: Some(note), ..self.settings.process.clone() };
-            // This fails during a leadership transfer. The caller sees that the note is unchanged.
-            self.core.propose_notice(&Notice::Member { id: self.settings.id, process }).ok();
         }
     }
 

@@ -11,7 +11,6 @@ use crate::cluster::{ClusterId, Process};
 pub enum Notice {
     /// Sets the cluster ID. Only the first such notice takes effect. Commands are limited to
     /// `command_format` until every member supports a newer one.
-    #[serde(rename = "store")]
     Bootstrap { id: ClusterId, command_format: u32 },
     /// Announces a process of member `id`: its name, its URLs, and the formats that it can apply.
     Member { id: u64, process: Process },

@@ -409,9 +409,11 @@ mod tests {
                     }
                     7 if !in_flight.is_empty() => pending.lost(&in_flight.swap_remove(batch)),
                     8 => {
-                        let in_log = clients.iter().filter(|(_, client)| client.2 > 0).map(|(counter, _)| *counter).next();
+                        let in_log =
+                            clients.iter().filter(|(_, client)| client.2 > 0).map(|(counter, _)| *counter).next();
                         if let Some(counter) = in_log {
-                            let reply = pending.committed(RequestId { node: 1, boot: 7, counter }).expect("a client waits");
+                            let reply =
+                                pending.committed(RequestId { node: 1, boot: 7, counter }).expect("a client waits");
                             reply.send(Ok(Applied { index: 2, term: 1, output: () })).unwrap();
                         }
                     }
@@ -426,8 +428,12 @@ mod tests {
                 for (counter, mut client) in std::mem::take(&mut clients) {
                     match client.0.try_recv() {
                         Err(TryRecvError::Empty) => drop(clients.insert(counter, client)),
-                        Err(TryRecvError::Closed) => return Err(TestCaseError::fail(format!("write {counter} got no response"))),
-                        Ok(Err(Failure::Rejected(_))) => prop_assert_eq!(client.2, 0, "write {} may be in a log", counter),
+                        Err(TryRecvError::Closed) => {
+                            return Err(TestCaseError::fail(format!("write {counter} got no response")));
+                        }
+                        Ok(Err(Failure::Rejected(_))) => {
+                            prop_assert_eq!(client.2, 0, "write {} may be in a log", counter)
+                        }
                         Ok(Err(Failure::Unknown) | Ok(_)) => prop_assert!(client.2 > 0, "write {counter} is in no log"),
                     }
                 }

@@ -258,7 +258,7 @@ mod tests {
 
     /// Makes the leader propose the waiting writes. Its log has 4 KiB of space.
     fn propose(proposals: &mut Proposals<()>, core: &mut Core, log: &mut DurableLog, now: u64) {
-        let rules = Rules { format: |_| Some(0), space: |_| Space::Takes };
+        let rules = Rules { format: |_| Some(0), is_valid: |_| true, space: |_| Space::Takes };
         let members = Members::new(1, &Meta::default(), BTreeMap::new(), false);
         proposals.propose(core, &members, log, &FakePeers::new().0, rules, now);
     }

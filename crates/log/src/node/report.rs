@@ -3,19 +3,14 @@
 
 use std::time::Duration;
 
-use bytes::Bytes;
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 
 use super::Node;
+use super::call::{Call, to_json};
 use crate::channel;
 use crate::cluster::ClusterId;
 use crate::status::{Lag, Lags, MemberStatus, NodeStatus, Position, Positions, Queues, WalStatus};
-
-/// The body that a follower sends instead of a membership change to query the lag.
-pub const LAGS_REQUEST: &[u8] = b"\"lags\"";
-/// Like [`LAGS_REQUEST`], for the position of any member. Older versions reject it as malformed.
-pub const POSITION_REQUEST: &[u8] = b"\"position\"";
 
 /// How long to wait for the positions. A member that does not respond is left out.
 const POSITION_TIMEOUT: Duration = Duration::from_secs(1);
@@ -45,7 +40,6 @@ impl<A: Send + 'static> Node<A> {
             members: members.collect(),
             snapshot: self.snapshotter.status(),
             wal: WalStatus { hung: self.hung_disk.hangs(), ..self.log.status() },
-            note: self.members.note().map(str::to_owned),
             queues: Queues {
                 proposals: self.proposals.len(),
                 proposed_bytes: self.proposals.bytes(),
@@ -61,7 +55,7 @@ impl<A: Send + 'static> Node<A> {
         if leader == 0 || self.core.is_leader() {
             return channel::respond(reply, self.lags());
         }
-        let asked = self.peers.reconfigure(leader, Bytes::from_static(LAGS_REQUEST));
+        let asked = self.peers.call(leader, to_json(&Call::Lags));
         // The task ends when the leader responds or the connection closes.
         tokio::spawn(async move {
             let lags = asked.await.ok().and_then(|response| serde_json::from_slice(&response).ok());
@@ -69,17 +63,11 @@ impl<A: Send + 'static> Node<A> {
         });
     }
 
-    /// Serves a lag request from another member.
-    pub(super) fn serve_lags(&self, reply: oneshot::Sender<Bytes>) {
-        let lags = serde_json::to_vec(&self.lags()).expect("lags are serializable");
-        channel::respond(reply, lags.into());
-    }
-
     /// Asks all connected members for their positions.
     pub(super) fn find_positions(&self, reply: oneshot::Sender<Positions>) {
         let mut positions = Positions::from([(self.settings.id, self.position())]);
         let requests = Vec::from_iter(self.peers.status().iter().filter(|peer| peer.stream_out).map(|peer| {
-            let asked = self.peers.reconfigure(peer.id, Bytes::from_static(POSITION_REQUEST));
+            let asked = self.peers.call(peer.id, to_json(&Call::Position));
             (peer.id, tokio::spawn(timeout(POSITION_TIMEOUT, asked)))
         }));
         tokio::spawn(async move {
@@ -94,12 +82,7 @@ impl<A: Send + 'static> Node<A> {
         });
     }
 
-    /// Serves a position request from another member.
-    pub(super) fn serve_position(&self, reply: oneshot::Sender<Bytes>) {
-        channel::respond(reply, serde_json::to_vec(&self.position()).expect("a position is serializable").into());
-    }
-
-    fn position(&self) -> Position {
+    pub(super) fn position(&self) -> Position {
         let core = self.core.status();
         let to_leader = self.peers.status().into_iter().find(|peer| peer.id == core.leader);
         let followers = self.lags().into_iter().flatten().filter(|(id, lag)| lag.is_up && *id != core.id);
@@ -116,7 +99,7 @@ impl<A: Send + 'static> Node<A> {
     }
 
     /// Returns `None` unless this member is the leader.
-    fn lags(&self) -> Option<Lags> {
+    pub(super) fn lags(&self) -> Option<Lags> {
         let last = self.core.last_index();
         let lag = |id: u64| {
             let progress = self.core.progress(id)?;

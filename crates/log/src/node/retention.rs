@@ -115,7 +115,7 @@ pub struct Retention {
     /// Index and file size of the last snapshot. The size is 0 if there is no file.
     index: u64,
     file_bytes: u64,
-    /// The log growth that it covers, and the tick at which it completed.
+    /// The log growth that the snapshot covers, and the tick at which it completed.
     log: Growth,
     tick: u64,
     /// The policy's interval in ticks, 0 if it is off.

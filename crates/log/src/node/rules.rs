@@ -12,6 +12,8 @@ use crate::channel::{Rejection, Space, Writes};
 pub struct Rules {
     /// Returns the format of a command, or `None` if this version cannot apply it.
     pub format: fn(&[u8]) -> Option<u32>,
+    /// Returns whether a command can be decoded.
+    pub is_valid: fn(&[u8]) -> bool,
     pub space: fn(&[u8]) -> Space,
 }
 

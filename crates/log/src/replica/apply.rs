@@ -182,13 +182,10 @@ impl<S: StateMachine> Applier<S> {
         let (mut responses, mut slow) = (Vec::new(), None);
         let (mut state, mut seen) = (self.view.state_mut(), self.seen.lock());
         for commit in slice {
-            if let Commit::Apply { index, term, writes, .. } = &commit
-                && let Some(copy) = state.copy_for(&Entry { index: *index, term: *term, writes, duplicates: &[] })
-            {
-                slow = Some(SlowCommit { copy, commit });
+            slow = self.apply_one(&mut state, &mut seen, commit, &mut responses, S::copy_for)?;
+            if slow.is_some() {
                 break;
             }
-            self.apply_one(&mut state, &mut seen, commit, &mut responses)?;
         }
         drop((state, seen));
         self.notify(responses);
@@ -199,7 +196,7 @@ impl<S: StateMachine> Applier<S> {
     /// state until then.
     fn apply_slow(&self, SlowCommit { mut copy, commit }: SlowCommit<S>) -> Result<(), ApplyStopped> {
         let mut responses = Vec::new();
-        self.apply_one(&mut copy, &mut self.seen.lock(), commit, &mut responses)?;
+        self.apply_one(&mut copy, &mut self.seen.lock(), commit, &mut responses, |_, _| None)?;
         let old = std::mem::replace(&mut *self.view.state_mut(), copy);
         self.notify(responses);
         // Neither readers nor clients wait while it is freed.
@@ -207,39 +204,46 @@ impl<S: StateMachine> Applier<S> {
         Ok(())
     }
 
+    /// Applies a commit, unless `copy_for` finds that it is slow.
     fn apply_one(
         &self,
         state: &mut S,
         seen: &mut SeenRequests,
         commit: Commit<S::Output>,
         responses: &mut Vec<Response<S::Output>>,
-    ) -> Result<(), ApplyStopped> {
-        let failed = |index| move |source| ApplyStopped::Apply { index, source };
-        let mut skip = |index, term| {
-            let entry = Entry { index, term, writes: &Writes::none(), duplicates: &[] };
-            apply_entry(state, &entry, drop).map_err(failed(index))
-        };
+        copy_for: fn(&S, &[S::Command<'_>]) -> Option<S>,
+    ) -> Result<Option<SlowCommit<S>>, ApplyStopped> {
+        let mut skip = |index, term| apply_entry(state, &Entry::new(index, term, &Writes::none()), Vec::new(), drop);
         match commit {
-            Commit::Skip { index, term } => skip(index, term)?,
+            Commit::Skip { index, term } => skip(index, term),
             Commit::Identify { index, term, cluster_id } => {
-                skip(index, term)?;
+                skip(index, term);
                 self.identify(cluster_id);
             }
             Commit::Joined => self.set_joining(false),
             Commit::Barrier { replies } => responses.push(Response::Reads(replies)),
-            Commit::Apply { index, term, writes, replies } => {
+            Commit::Apply { index, term, writes, mut replies } => {
+                let entry = Entry::new(index, term, &writes);
+                let mut commands = entry.decode::<S>().map_err(|source| ApplyStopped::Apply { index, source })?;
+                if let Some(copy) = copy_for(state, &commands) {
+                    drop(commands);
+                    return Ok(Some(SlowCommit { copy, commit: Commit::Apply { index, term, writes, replies } }));
+                }
                 let duplicates = writes.iter().enumerate().filter(|(_, (request, _))| !seen.mark(*request));
-                let duplicates: Vec<usize> = duplicates.map(|(offset, _)| offset).collect();
-                // Dropping a responder reports an unknown outcome. That is correct for a duplicate:
-                // the first copy may have arrived in a snapshot, which holds no results.
-                let mut replies = replies.into_iter().enumerate().filter(|(offset, _)| !duplicates.contains(offset));
-                let on_output = |output| {
-                    if let Some((_, Some(reply))) = replies.next() {
+                for offset in Vec::from_iter(duplicates.map(|(offset, _)| offset)).into_iter().rev() {
+                    commands.remove(offset);
+                    // Dropping a responder reports an unknown outcome. That is correct for a duplicate:
+                    // the first copy may have arrived in a snapshot, which holds no results.
+                    if offset < replies.len() {
+                        replies.remove(offset);
+                    }
+                }
+                let mut replies = replies.into_iter();
+                apply_entry(state, &entry, commands, |output| {
+                    if let Some(Some(reply)) = replies.next() {
                         responses.push(Response::Write(reply, Applied { index, term, output }));
                     }
-                };
-                let entry = Entry { index, term, writes: &writes, duplicates: &duplicates };
-                apply_entry(state, &entry, on_output).map_err(failed(index))?;
+                });
             }
             Commit::Snapshot { reply } => {
                 let (seen, write_state) = (seen.clone(), state.snapshot());
@@ -248,7 +252,7 @@ impl<S: StateMachine> Applier<S> {
             }
             Commit::Restore { index, .. } => unreachable!("the restore at {index} cannot be part of a slice"),
         }
-        Ok(())
+        Ok(None)
     }
 
     /// Notifies watchers and clients. Call it after releasing the lock, when the writes are
@@ -337,8 +341,8 @@ mod tests {
             Ok(str::from_utf8(bytes)?)
         }
 
-        fn copy_for(&self, entry: &Entry<'_>) -> Option<Self> {
-            entry.commands().eq([b"long"]).then(|| self.clone())
+        fn copy_for(&self, commands: &[&str]) -> Option<Self> {
+            (commands == ["long"]).then(|| self.clone())
         }
 
         fn apply(&mut self, position: LogPosition, command: &str) {

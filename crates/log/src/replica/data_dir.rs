@@ -67,7 +67,7 @@ impl<S> Opened<S> {
 
     /// Returns the description of this process for its peers.
     pub fn process(&self, profile: Profile) -> Process {
-        Process { directory_id: self.identity.directory_id, boot: self.recovered.boot, profile, note: None }
+        Process { directory_id: self.identity.directory_id, boot: self.recovered.boot, profile }
     }
 }
 

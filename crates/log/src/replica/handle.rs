@@ -171,15 +171,6 @@ impl<S: StateMachine> Handle<S> {
         Ok(Backup::new(copy, write_data))
     }
 
-    /// Proposes a new note: a short text that the leader shares with all members, outside of the
-    /// state machine. It survives restarts and elections, but not a restore.
-    ///
-    /// Only the leader can set it, and the proposal may be dropped. Repeat the call until
-    /// [`NodeStatus::note`] has the text.
-    pub fn set_note(&self, note: String) {
-        self.send(Proposal::Note(note)).ok();
-    }
-
     /// Returns how far each member is behind the leader, or `None` if no leader responds.
     pub async fn lags(&self) -> Option<Lags> {
         let (reply, response) = oneshot::channel();

@@ -57,7 +57,7 @@ pub enum Stopped {
     Apply(#[from] ApplyStopped),
 }
 
-/// A running member. Dropping it stops it.
+/// A running member. Dropping this value stops the member.
 pub struct Replica<S: StateMachine> {
     handle: Handle<S>,
     running: JoinHandle<Result<(), Stopped>>,

@@ -165,7 +165,7 @@ pub fn begin_restore(data_dir: &Path) -> Result<(), StartError> {
 
 /// Creates the data directory of a new cluster from a backup, and returns the restored state.
 ///
-/// `own` is the only member. It moves to the address that it is started with. `prepare` may adjust
+/// `own` is the only member, and moves to the address of its first start. `prepare` may adjust
 /// the state before it is written.
 ///
 /// # Errors

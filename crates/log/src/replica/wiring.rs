@@ -90,7 +90,7 @@ impl WireOptions {
             reserve_bytes: 1 << 20,
             message_bytes_max: 1 << 20,
         };
-        let rules = Rules { format: S::format, space: S::space };
+        let rules = Rules { format: S::format, is_valid: |command| S::decode(command).is_ok(), space: S::space };
         WireOptions {
             node,
             rules,

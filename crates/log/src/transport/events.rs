@@ -34,12 +34,12 @@ pub enum Event {
     ///
     /// Dropping `reply` tells the member that their outcome is unknown.
     Propose { from: u64, proposals: Vec<(RequestId, Bytes)>, reply: oneshot::Sender<Vec<Result<(), Rejection>>> },
-    /// A member forwards a membership change to the leader.
+    /// A request from another member's node, such as a membership change.
     ///
-    /// The transport does not parse the change or the response; each has at most
-    /// `RECONFIGURE_BYTES_MAX` bytes. Dropping `reply` tells the member that the outcome is
+    /// The transport does not parse the request or the response; each has at most
+    /// `CALL_BYTES_MAX` bytes. Dropping `reply` tells the member that the outcome is
     /// unknown.
-    Reconfigure { body: Bytes, reply: oneshot::Sender<Bytes> },
+    Call { body: Bytes, reply: oneshot::Sender<Bytes> },
     /// A snapshot from a verified sender. Its file is verified and durable.
     Snapshot { message: Message },
     /// A [`Peers::send_snapshot`](super::Peers::send_snapshot) has finished. Sent once for each

@@ -84,7 +84,7 @@ pub async fn exchange(
 /// How an attempt on one connection has ended.
 enum Attempt {
     Response(Response<Bytes>),
-    /// The connection returned the request before it wrote any of it.
+    /// The connection returned the request without writing a byte.
     Unsent(Request<Full<Bytes>>),
 }
 

@@ -1,7 +1,7 @@
-//! Forwards writes and membership changes from a follower to the leader.
+//! Forwards writes to the leader, and sends calls to any peer.
 //!
 //! A request is sent at most once. The node decides whether to retry it. `listener` receives the
-//! requests at the leader.
+//! requests.
 
 use bytes::Bytes;
 use hyper::{Method, StatusCode};
@@ -9,13 +9,13 @@ use tokio::time::timeout;
 
 use super::IO_TIMEOUT;
 use super::exchange::{ForwardError, describe_failure, exchange};
-use super::handshake::{PROPOSE, RECONFIGURE};
+use super::handshake::{CALL, PROPOSE};
 use super::propose::{ProposalResult, decode_results, encode_proposals};
 use super::supervisor::Supervisor;
 use crate::channel::RequestId;
 
-/// The size limit of a membership change and of its response.
-pub const RECONFIGURE_BYTES_MAX: usize = 64 << 10;
+/// The size limit of a call and of its response.
+pub const CALL_BYTES_MAX: usize = 64 << 10;
 
 /// Sends proposals to the leader. Returns the result of each.
 pub async fn propose(
@@ -27,16 +27,16 @@ pub async fn propose(
     forward(supervisor, leader, PROPOSE, encode_proposals(proposals), decode).await
 }
 
-/// Sends a membership change to the leader. Returns its response.
+/// Sends a call to a peer. Returns its response.
 ///
 /// The nodes agree on the format of both.
-pub async fn reconfigure(supervisor: &Supervisor, leader: u64, change: Bytes) -> Result<Bytes, ForwardError> {
-    if change.len() > RECONFIGURE_BYTES_MAX {
-        let error = format!("the change has {} bytes, but the limit is {RECONFIGURE_BYTES_MAX}", change.len());
+pub async fn call(supervisor: &Supervisor, peer: u64, request: Bytes) -> Result<Bytes, ForwardError> {
+    if request.len() > CALL_BYTES_MAX {
+        let error = format!("the request has {} bytes, but the limit is {CALL_BYTES_MAX}", request.len());
         return Err(ForwardError::NotSent(error));
     }
-    let decode = |body: Bytes| (body.len() <= RECONFIGURE_BYTES_MAX).then_some(body);
-    forward(supervisor, leader, RECONFIGURE, change, decode).await
+    let decode = |body: Bytes| (body.len() <= CALL_BYTES_MAX).then_some(body);
+    forward(supervisor, peer, CALL, request, decode).await
 }
 
 /// Posts `body` to the leader. `decode` returns `None` if the response is malformed.

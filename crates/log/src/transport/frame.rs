@@ -63,7 +63,7 @@ pub enum FrameError {
 }
 
 impl FrameError {
-    /// Returns the `X-Raft-ConnectionRejection` value, which is also the `reason` label in the metrics.
+    /// Returns the `X-Raft-Rejection` value, which is also the `reason` label in the metrics.
     pub fn token(self) -> &'static str {
         match self {
             FrameError::TooLong(_) => "frame-too-long",
@@ -339,7 +339,9 @@ mod tests {
 
     proptest! {
         #[test]
-        fn decoder_never_panics_on_any_bytes(chunks in prop::collection::vec(prop::collection::vec(any::<u8>(), 0..64), 0..20)) {
+        fn decoder_never_panics_on_any_bytes(
+            chunks in prop::collection::vec(prop::collection::vec(any::<u8>(), 0..64), 0..20),
+        ) {
             let mut decoder = Decoder::default();
             for chunk in chunks {
                 decoder.push(chunk.into());
@@ -362,7 +364,10 @@ mod tests {
         }
 
         #[test]
-        fn frames_in_any_chunks_are_decoded(counts in prop::collection::vec(0usize..5, 1..6), splits in prop::collection::vec(1usize..70, 1..40)) {
+        fn frames_in_any_chunks_are_decoded(
+            counts in prop::collection::vec(0usize..5, 1..6),
+            splits in prop::collection::vec(1usize..70, 1..40),
+        ) {
             let mut bytes = BytesMut::new();
             let mut sent = Vec::new();
             for (sequence, count) in (1..).zip(counts) {
@@ -376,7 +381,10 @@ mod tests {
             for at in splits.iter().cycle() {
                 decoder.push(bytes.split_to((*at).min(bytes.len())));
                 received.extend(drain(&mut decoder).unwrap());
-                prop_assert_eq!(bytes.is_empty() && received.len() == sent.len(), decoder.is_empty() && bytes.is_empty());
+                prop_assert_eq!(
+                    bytes.is_empty() && received.len() == sent.len(),
+                    decoder.is_empty() && bytes.is_empty()
+                );
                 if bytes.is_empty() {
                     break;
                 }

@@ -21,13 +21,13 @@ use crate::cluster::{ClusterId, PeerUrl, Process, Profile, URLS_MAX, format_clus
 /// Each request and response names its own version, and the newest that its sender speaks. A member
 /// uses the newest version that both speak, and the oldest of its own until it has heard from the
 /// peer.
-pub const VERSIONS: RangeInclusive<u64> = 3..=3;
+pub const VERSIONS: RangeInclusive<u64> = 4..=4;
 
 pub const STREAM: &str = "/raft/stream/message";
 pub const REVERSE: &str = "/raft/reverse";
 pub const PROPOSE: &str = "/raft/propose";
 pub const SNAPSHOT: &str = "/raft/snapshot";
-pub const RECONFIGURE: &str = "/raft/reconfigure";
+pub const CALL: &str = "/raft/call";
 pub const DISCOVERY: &str = "/v1/discovery";
 pub const JOIN: &str = "/raft/join";
 pub const PROBING: &str = "/raft/probing";
@@ -35,17 +35,15 @@ pub const PROBING: &str = "/raft/probing";
 /// The `Host` that all members send, regardless of the receiver's URL.
 const PEER_HOST: HeaderValue = HeaderValue::from_static("raft");
 
-// These names are part of the wire format: `cluster-id` carries the bootstrap hash, `store-id` the
-// cluster ID, and `nonce` the directory ID.
 const FROM: HeaderName = HeaderName::from_static("x-raft-from");
 const TO: HeaderName = HeaderName::from_static("x-raft-to");
-const BOOTSTRAP_HASH: HeaderName = HeaderName::from_static("x-raft-cluster-id");
+const BOOTSTRAP_HASH: HeaderName = HeaderName::from_static("x-raft-bootstrap-hash");
 const PROTOCOL: HeaderName = HeaderName::from_static("x-raft-version");
 const NEWEST: HeaderName = HeaderName::from_static("x-raft-newest-version");
 const PROFILE: HeaderName = HeaderName::from_static("x-raft-profile");
-const CLUSTER_ID: HeaderName = HeaderName::from_static("x-raft-store-id");
-const REPLACES: HeaderName = HeaderName::from_static("x-raft-replaces-store-id");
-const DIRECTORY_ID: HeaderName = HeaderName::from_static("x-raft-nonce");
+const CLUSTER_ID: HeaderName = HeaderName::from_static("x-raft-cluster-id");
+const REPLACES: HeaderName = HeaderName::from_static("x-raft-replaces-cluster-id");
+const DIRECTORY_ID: HeaderName = HeaderName::from_static("x-raft-directory-id");
 const BOOT: HeaderName = HeaderName::from_static("x-raft-boot");
 const URLS: HeaderName = HeaderName::from_static("x-raft-peer-urls");
 const LEADER: HeaderName = HeaderName::from_static("x-raft-leader");
@@ -84,7 +82,7 @@ impl Sender {
     /// Parses the sender's profile and returns its process.
     pub fn process(&self) -> Result<Process, RequestError> {
         let Incarnation { directory_id, boot } = self.incarnation;
-        Ok(Process { directory_id, boot, profile: parse_profile(&self.profile)?, note: None })
+        Ok(Process { directory_id, boot, profile: parse_profile(&self.profile)? })
     }
 }
 
@@ -195,8 +193,8 @@ impl LocalIdentity {
         check_host_and_version(headers)?;
         let id = decimal(headers, &FROM).filter(|id| *id != 0).ok_or(RequestError::Malformed("X-Raft-From"))?;
         let to = decimal(headers, &TO).ok_or(RequestError::Malformed("X-Raft-To"))?;
-        let bootstrap_hash = hex(headers, &BOOTSTRAP_HASH).ok_or(RequestError::Malformed("X-Raft-Cluster-ID"))?;
-        let directory_id = hex(headers, &DIRECTORY_ID).ok_or(RequestError::Malformed("X-Raft-Nonce"))?;
+        let bootstrap_hash = hex(headers, &BOOTSTRAP_HASH).ok_or(RequestError::Malformed("X-Raft-Bootstrap-Hash"))?;
+        let directory_id = hex(headers, &DIRECTORY_ID).ok_or(RequestError::Malformed("X-Raft-Directory-ID"))?;
         let boot = decimal(headers, &BOOT).ok_or(RequestError::Malformed("X-Raft-Boot"))?;
         let urls = urls(headers).ok_or(RequestError::Malformed("X-Raft-Peer-URLs"))?;
         let cluster_id = cluster_id(headers);
@@ -338,7 +336,7 @@ mod tests {
         let client_urls = vec![ClientUrl::parse("https://kv.example:443").unwrap()];
         let addresses = [("other".to_owned(), "kv.example:1".to_owned())].into();
         let profile = Profile { name: "Jürgen's\tmachine".to_owned(), client_urls, addresses, command_format: 3 };
-        Process { directory_id: 0xabc, boot: 7, profile, note: None }
+        Process { directory_id: 0xabc, boot: 7, profile }
     }
 
     fn identity(id: u64, bootstrap_hash: u64) -> LocalIdentity {

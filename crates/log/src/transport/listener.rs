@@ -21,10 +21,8 @@ use tokio_util::sync::CancellationToken;
 
 use super::discover::{discover, verify_joiner};
 use super::events::Event;
-use super::forward::RECONFIGURE_BYTES_MAX;
-use super::handshake::{
-    DISCOVERY, JOIN, PROBING, PROPOSE, RECONFIGURE, REVERSE, SNAPSHOT, STREAM, check_host_and_version,
-};
+use super::forward::CALL_BYTES_MAX;
+use super::handshake::{CALL, DISCOVERY, JOIN, PROBING, PROPOSE, REVERSE, SNAPSHOT, STREAM, check_host_and_version};
 use super::peer::Peer;
 use super::probe::Probe;
 use super::propose::{PROPOSE_BYTES_MAX, decode_proposals, encode_results};
@@ -142,7 +140,7 @@ async fn route(
     let shared = &supervisor.shared;
     let path = request.uri().path();
     let allowed = match path {
-        PROPOSE | SNAPSHOT | RECONFIGURE | JOIN => Method::POST,
+        PROPOSE | SNAPSHOT | CALL | JOIN => Method::POST,
         STREAM | REVERSE | PROBING | DISCOVERY => Method::GET,
         _ => return Err(RequestError::NotFound),
     };
@@ -170,7 +168,7 @@ async fn route(
     match path {
         STREAM => Ok(open_stream(shared, peer, connection).await),
         PROPOSE => propose(shared, &peer, request.into_body()).await,
-        RECONFIGURE => reconfigure(shared, request.into_body()).await,
+        CALL => call(shared, request.into_body()).await,
         SNAPSHOT => receive_snapshot(shared, &peer, request).await.map(|()| empty(StatusCode::NO_CONTENT)),
         _ => {
             reverse::accept(shared, peer, request);
@@ -200,7 +198,7 @@ async fn propose(shared: &Shared, peer: &Peer, body: Incoming) -> Result<Respons
 
 /// Adds a joining member, or moves a running one. A retry after a timeout gets the same ID.
 async fn join(shared: &Shared, body: Incoming) -> Result<Response<ResponseBody>, RequestError> {
-    let body = read_body(shared, body, RECONFIGURE_BYTES_MAX).await?;
+    let body = read_body(shared, body, CALL_BYTES_MAX).await?;
     let join_request = serde_json::from_slice(&body).map_err(|_| RequestError::Malformed("the join request"))?;
     let view = view(shared).await?;
     let response = match verify_joiner(join_request, &view, |url| async move { discover(&shared.tls, &url).await })
@@ -216,9 +214,9 @@ async fn view(shared: &Shared) -> Result<ClusterView, RequestError> {
     shared.events.ask(|reply| Event::Describe { reply }).await.ok_or(RequestError::Busy)
 }
 
-async fn reconfigure(shared: &Shared, body: Incoming) -> Result<Response<ResponseBody>, RequestError> {
-    let body = read_body(shared, body, RECONFIGURE_BYTES_MAX).await?;
-    let response = shared.events.ask(|reply| Event::Reconfigure { body, reply }).await;
+async fn call(shared: &Shared, body: Incoming) -> Result<Response<ResponseBody>, RequestError> {
+    let body = read_body(shared, body, CALL_BYTES_MAX).await?;
+    let response = shared.events.ask(|reply| Event::Call { body, reply }).await;
     Ok(json(response.ok_or(RequestError::Timeout)?))
 }
 

@@ -171,10 +171,10 @@ pub trait Peers: Send {
     /// Panics if they exceed `PROPOSE_BYTES_MAX`.
     fn propose(&self, leader: u64, proposals: Vec<(RequestId, Bytes)>) -> ForwardFuture<Vec<Result<(), Rejection>>>;
 
-    /// Forwards a membership change to the leader. Returns the leader's response.
+    /// Sends a request to a peer's node, such as a membership change. Returns the response.
     ///
-    /// Both have at most `RECONFIGURE_BYTES_MAX` bytes.
-    fn reconfigure(&self, leader: u64, body: Bytes) -> ForwardFuture<Bytes>;
+    /// Both have at most `CALL_BYTES_MAX` bytes.
+    fn call(&self, peer: u64, body: Bytes) -> ForwardFuture<Bytes>;
 
     /// Sets the leader that this member reports to its peers, 0 for none.
     ///
@@ -237,9 +237,9 @@ impl Peers for Transport {
         Box::pin(async move { forward::propose(&supervisor, leader, &proposals).await })
     }
 
-    fn reconfigure(&self, leader: u64, body: Bytes) -> ForwardFuture<Bytes> {
+    fn call(&self, peer: u64, body: Bytes) -> ForwardFuture<Bytes> {
         let supervisor = self.supervisor.clone();
-        Box::pin(async move { forward::reconfigure(&supervisor, leader, body).await })
+        Box::pin(async move { forward::call(&supervisor, peer, body).await })
     }
 
     fn set_leader(&self, leader: u64) {

@@ -214,7 +214,7 @@ impl Peer {
 
     /// Returns the token that is cancelled when the URLs change or the peer is removed.
     ///
-    /// Call it before [`Peer::urls`], and run every connection to these URLs under it.
+    /// Get the token before [`Peer::urls`], and run every connection to these URLs under it.
     pub fn connections(&self) -> CancellationToken {
         self.address.lock().connections.clone()
     }

@@ -26,7 +26,6 @@ const DRIFT_SECONDS_MAX: f64 = 1.0;
 pub struct Probe {
     pub id: u64,
     /// 16 hex digits, as in the headers.
-    #[serde(rename = "cluster")]
     pub bootstrap_hash: String,
     pub unix_micros: u64,
     /// The fingerprints of the secrets.

@@ -6,10 +6,11 @@ use hyper::{Method, StatusCode};
 use super::frame::FrameError;
 
 /// The header that carries the error token.
-pub const REJECTION: HeaderName = HeaderName::from_static("x-raft-refusal");
+pub const REJECTION: HeaderName = HeaderName::from_static("x-raft-rejection");
 
 /// The whole response to plain text at a port that requires TLS.
-pub const NEEDS_TLS_RESPONSE: &[u8] = b"HTTP/1.1 400 Bad Request\r\nx-raft-refusal: needs-tls\r\nconnection: close\r\n\
+pub const NEEDS_TLS_RESPONSE: &[u8] =
+    b"HTTP/1.1 400 Bad Request\r\nx-raft-rejection: needs-tls\r\nconnection: close\r\n\
     content-length: 55\r\n\r\nthis peer port requires TLS and a member's certificate\n";
 
 /// Returns whether these are the headers of [`NEEDS_TLS_RESPONSE`].
@@ -63,15 +64,15 @@ impl PeerRejection {
         PeerRejection::Removed,
     ];
 
-    /// Returns the `X-Raft-ConnectionRejection` value.
+    /// Returns the `X-Raft-Rejection` value.
     pub fn token(self) -> &'static str {
         match self {
-            PeerRejection::BootstrapMismatch => "cluster-mismatch",
-            PeerRejection::AnotherCluster => "another-store",
+            PeerRejection::BootstrapMismatch => "bootstrap-mismatch",
+            PeerRejection::AnotherCluster => "another-cluster",
             PeerRejection::Replaced => "replaced",
             PeerRejection::WrongReceiver => "wrong-receiver",
             PeerRejection::Version => "version",
-            PeerRejection::OtherDirectory => "other-nonce",
+            PeerRejection::OtherDirectory => "other-directory",
             PeerRejection::Superseded => "superseded",
             PeerRejection::NotAMember => "not-a-member",
             PeerRejection::Removed => "removed",
@@ -121,7 +122,7 @@ pub enum RequestError {
 }
 
 impl RequestError {
-    /// Returns the `X-Raft-ConnectionRejection` value, which is also the `reason` label in the metrics.
+    /// Returns the `X-Raft-Rejection` value, which is also the `reason` label in the metrics.
     pub fn token(&self) -> &'static str {
         match self {
             RequestError::NotFound => "not-found",

@@ -15,7 +15,7 @@ use crate::cluster::{ClusterId, format_cluster_ids, parse_cluster_ids};
 const LOCK: &str = "LOCK";
 /// The name of the identity file within a data directory.
 pub const IDENTITY: &str = "identity";
-const VERSION: u32 = 4;
+const VERSION: u32 = 5;
 const TITLE: &str = "raftkv identity, format ";
 
 /// The name of the log directory within a data directory.
@@ -137,8 +137,9 @@ impl Identity {
         let replaces = format_cluster_ids(replaces);
         let log = u8::from(*has_log);
         let lines = format!(
-            "{TITLE}{VERSION}\ncluster {bootstrap_hash:016x}\nmember {member}\nnonce {directory_id:016x}\n\
-             store {cluster_id:016x}\nreplaces {replaces}\nlog {log}\n"
+            "{TITLE}{VERSION}\nbootstrap-hash {bootstrap_hash:016x}\nmember {member}\ndirectory-id \
+             {directory_id:016x}\n\
+             cluster-id {cluster_id:016x}\nreplaces {replaces}\nlog {log}\n"
         );
         let crc = crc32c::crc32c(lines.as_bytes());
         format!("{lines}crc32c {crc:08x}\n")
@@ -164,8 +165,9 @@ impl Identity {
         let mut text = |name: &str| lines.next()?.strip_prefix(name)?.strip_prefix(' ');
         let mut identity = || {
             let number = |text, radix| u64::from_str_radix(text, radix).ok();
-            let (bootstrap_hash, member) = (number(text("cluster")?, 16)?, number(text("member")?, 10)?);
-            let (directory_id, cluster_id) = (number(text("nonce")?, 16)?, ClusterId::new(number(text("store")?, 16)?));
+            let (bootstrap_hash, member) = (number(text("bootstrap-hash")?, 16)?, number(text("member")?, 10)?);
+            let (directory_id, cluster_id) =
+                (number(text("directory-id")?, 16)?, ClusterId::new(number(text("cluster-id")?, 16)?));
             let replaces = parse_cluster_ids(text("replaces")?)?;
             let has_log = text("log")? == "1";
             Some(Identity { bootstrap_hash, member, directory_id, cluster_id, replaces, has_log })
@@ -187,14 +189,14 @@ mod tests {
     use super::super::disk_memory::MemoryDisk;
     use super::*;
 
-    const TEXT: &str = "raftkv identity, format 4\n\
-                        cluster 00000000000000c1\n\
+    const TEXT: &str = "raftkv identity, format 5\n\
+                        bootstrap-hash 00000000000000c1\n\
                         member 3\n\
-                        nonce 0123456789abcdef\n\
-                        store 00000000000000a7\n\
+                        directory-id 0123456789abcdef\n\
+                        cluster-id 00000000000000a7\n\
                         replaces 0000000000000000\n\
                         log 1\n\
-                        crc32c 9da01e4e\n";
+                        crc32c 9cfbcc24\n";
 
     fn identity() -> Identity {
         let (directory_id, cluster_id) = (0x0123_4567_89ab_cdef, ClusterId::new(0xa7));

@@ -145,7 +145,7 @@ impl Segment {
             self.written = (end + self.zero_ahead_bytes).min(size_bytes);
             write_zeros(self.file.as_mut(), end, self.written)?;
         } else if end > self.tail.next_multiple_of(BLOCK_BYTES) && block_end <= size_bytes {
-            // Fill the frame's last block. Otherwise the system would read it first, if it is not cached.
+            // Fill the frame's last block. Otherwise the system would first read an uncached block.
             frame.resize((block_end - self.tail) as usize, 0);
         }
         self.file.write_at(self.tail, frame)?;

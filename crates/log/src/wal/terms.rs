@@ -1,6 +1,6 @@
 //! The index and term of every entry in a log, in a compact form.
 //!
-//! Recovery uses it to check the log before it keeps any entry in memory.
+//! Recovery uses the terms to check the log before keeping any entry in memory.
 
 use crate::cluster::LogPosition;
 

@@ -18,16 +18,19 @@ const CASES: &[(&str, &str)] = &[
     ),
     ("return redis.call('mget', 'a', 'b')", "[nil, nil]"),
     (
-        "local function echo(x) return redis.call('echo', x) end return {echo(10.0), echo(1e15), echo(0.1), echo(1e300)}",
+        "local function echo(x) return redis.call('echo', x) end return {echo(10.0), echo(1e15), echo(0.1), \
+         echo(1e300)}",
         "['10', '1000000000000000', '0.10000000000000001', '1.0000000000000001e+300']",
     ),
     (
         "return {redis.pcall('incr', 'list').err, select(2, pcall(redis.call, 'incr', 'list'))}",
-        "['WRONGTYPE Operation against a key holding the wrong kind of value', 'WRONGTYPE Operation against a key holding the wrong kind of value']",
+        "['WRONGTYPE Operation against a key holding the wrong kind of value', 'WRONGTYPE Operation against a key \
+         holding the wrong kind of value']",
     ),
     (
         "return {redis.pcall(), redis.pcall('echo', {}), redis.pcall('echo', nil)}",
-        "[-ERR Please specify at least one argument for this redis lib call, -ERR Lua redis lib command arguments must be strings or integers, -ERR Lua redis lib command arguments must be strings or integers]",
+        "[-ERR Please specify at least one argument for this redis lib call, -ERR Lua redis lib command arguments \
+         must be strings or integers, -ERR Lua redis lib command arguments must be strings or integers]",
     ),
     (
         "redis.call('incr', 'list')",
@@ -37,7 +40,8 @@ const CASES: &[(&str, &str)] = &[
     ("error({err = 'MY error'})", "-MY error script: SHA, on @user_script:1."),
     (
         "return missing",
-        "-ERR user_script:1: Script attempted to access nonexistent global variable 'missing' script: SHA, on @user_script:1.",
+        "-ERR user_script:1: Script attempted to access nonexistent global variable 'missing' script: SHA, on \
+         @user_script:1.",
     ),
     ("x = 1", "-ERR user_script:1: Attempt to modify a readonly table script: SHA, on @user_script:1."),
     (
@@ -96,7 +100,8 @@ const CASES: &[(&str, &str)] = &[
     ),
     ("return {('THE (quick) fox'):gsub('%f[%a]%a+', '<%0>')}", "['<THE> (<quick>) <fox>', 3]"),
     (
-        "return {('abc'):gsub('%w*', 'x'), ('abc'):gsub('', '-'), ('aaa'):gsub('^a', 10/2), ('aaa'):gsub('a', '%%', 2)}",
+        "return {('abc'):gsub('%w*', 'x'), ('abc'):gsub('', '-'), ('aaa'):gsub('^a', 10/2), ('aaa'):gsub('a', '%%', \
+         2)}",
         "['xx', '-a-b-c-', '5aa', '%%a', 2]",
     ),
     (
@@ -122,12 +127,14 @@ const CASES: &[(&str, &str)] = &[
         "['1, 5, a', '203', 7]",
     ),
     (
-        "return {math.pow(2, 10), math.mod(7, 3), math.log10(1000), math.floor('3.7'), math.max('10', 9), math.ceil(0.2)}",
+        "return {math.pow(2, 10), math.mod(7, 3), math.log10(1000), math.floor('3.7'), math.max('10', 9), \
+         math.ceil(0.2)}",
         "[1024, 1, 3, 3, 10, 1]",
     ),
     ("math.randomseed(1) local a = math.random(1e9) math.randomseed(1) return a == math.random(1e9)", "1"),
     (
-        "return {bit.band(0xff, 15, 6), bit.bor(1, 2), bit.bxor(5, 1), bit.bnot(0), bit.lshift(1, 31), bit.rshift(-1, 28)}",
+        "return {bit.band(0xff, 15, 6), bit.bor(1, 2), bit.bxor(5, 1), bit.bnot(0), bit.lshift(1, 31), bit.rshift(-1, \
+         28)}",
         "[6, 3, 4, -1, -2147483648, 15]",
     ),
     (
@@ -147,7 +154,8 @@ const CASES: &[(&str, &str)] = &[
         "[2, nil, nil]",
     ),
     (
-        "local class = {} local t = setmetatable({}, class) class.__index = {a = 1} return {t.a, getmetatable(t) == class}",
+        "local class = {} local t = setmetatable({}, class) class.__index = {a = 1} return {t.a, getmetatable(t) == \
+         class}",
         "[1, 1]",
     ),
     (

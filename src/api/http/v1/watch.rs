@@ -132,7 +132,9 @@ fn events(mut reader: Reader, first: Option<Encoded>) -> impl Stream<Item = Byte
             };
             match changed {
                 Some(true) => {}
-                Some(false) if reader.period.ended.is_cancelled() => return yield (reader.progress() + RECONNECT).into(),
+                Some(false) if reader.period.ended.is_cancelled() => {
+                    return yield (reader.progress() + RECONNECT).into();
+                }
                 Some(false) => return,
                 None => yield reader.progress().into(),
             }

@@ -314,7 +314,8 @@ impl Command {
         self.flags.contains(&flag)
     }
 
-    /// Returns the optimistic transaction that runs the command, if it needs one with these arguments.
+    /// Returns the optimistic transaction that runs the command, if it needs one with these
+    /// arguments.
     pub fn optimistic(&self, arguments: &[Bytes]) -> Option<Optimistic> {
         let compares = || arguments.iter().skip(3).any(|option| is(option, "GT") || is(option, "LT"));
         match self.run {

@@ -61,8 +61,8 @@ pub fn script(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> Result<Fram
     }
 }
 
-/// Returns the reply for a script's error. If the script only passes on the error of its last failed
-/// command, the reply keeps that error's code.
+/// Returns the reply for a script's error. If the script only passes on the error of its last
+/// failed command, the reply keeps that error's code.
 fn script_error(text: String, last_error: Option<Frame>) -> Frame {
     if let Some(Frame::Error(code, reason)) = last_error
         && let Some(rest) = text.strip_prefix(code.prefix()).filter(|rest| rest.starts_with(&reason))

@@ -36,8 +36,8 @@ pub async fn run_command(
     .await
 }
 
-/// Runs `body` until its writes are committed, and returns its last reply. Slow transactions with the
-/// same `name` take turns.
+/// Runs `body` until its writes are committed, and returns its last reply. Slow transactions with
+/// the same `name` take turns.
 pub async fn run(
     kv: &Session<'_>,
     scripts: &Arc<Scripts>,
@@ -59,7 +59,7 @@ pub struct Context<'c, 't> {
 }
 
 impl Context<'_, '_> {
-    /// Runs a command that [`commands::find`] has returned. If it fails, it has changed nothing.
+    /// Runs a command that [`commands::find`] has returned. A failed command changes nothing.
     pub fn execute(&mut self, command: &Command, arguments: &[Bytes]) -> Result<Frame, Frame> {
         if let Some(kind) = command.optimistic(arguments) {
             return self.atomically(|context| match kind {

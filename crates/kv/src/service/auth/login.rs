@@ -19,7 +19,8 @@ use tracing::debug;
 use super::passwords::{Attempt, LastPassword, Passwords, random_bytes};
 use crate::command::{Command, PASSWORD_BYTES_MAX, Proof, TokenHash, is_valid_name};
 use crate::service::{Caller, Consistency, Error, Login, Result, Session};
-use crate::store::{AuthError, State, Token};
+use crate::state_machine::Store;
+use crate::store::{AuthError, Token};
 
 /// The response to a wrong password waits this long.
 const FAILURE_DELAY: Duration = Duration::from_secs(1);
@@ -32,8 +33,11 @@ const RENEWED_TOKENS_MAX: usize = 10_000;
 
 /// What a client sends to prove that it is a user.
 #[derive(Clone, Copy)]
+#[allow(missing_docs, reason = "each variant's comment covers its fields")]
 pub enum Credentials<'a> {
+    /// A user name and a password. `last` spares a connection the hashing of a repeated password.
     Password { user: &'a [u8], password: &'a [u8], last: &'a LastPassword },
+    /// A token from an earlier login.
     Token(&'a [u8]),
 }
 
@@ -62,7 +66,7 @@ impl Logins {
     }
 
     /// Renews each token that has been used when half of its time to live has passed.
-    pub async fn renew_tokens(&self, log: &Handle<State>) {
+    pub async fn renew_tokens(&self, log: &Handle<Store>) {
         loop {
             sleep(RENEWAL_INTERVAL).await;
             let (tokens, now_millis) = log.read_stale(|state| (state.auth().tokens().clone(), state.clock_millis()));

@@ -11,11 +11,12 @@ use crate::command::{
 };
 use crate::service::session::Guarded;
 use crate::service::{Consistency, Error, Result, Service, Session};
-use crate::store::{Auth, AuthError, Requirement, Role, State, User, WorkLimit};
+use crate::store::{Auth, AuthError, Requirement, Role, User, WorkLimit};
 
 /// Whether authentication is on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct AuthStatus {
+    /// Whether clients must log in.
     pub is_enabled: bool,
     /// The number of changes of users and roles so far.
     pub version: u64,
@@ -46,6 +47,7 @@ impl Session<'_> {
             .await
     }
 
+    /// Returns a user. Only `root` may read other users.
     pub async fn user(&self, name: &str) -> Result<Arc<User>> {
         self.wait_for(Consistency::Linearizable).await?;
         self.read_local(|state| {
@@ -53,6 +55,7 @@ impl Session<'_> {
         })
     }
 
+    /// Returns a role. Only `root` may read roles that it does not have.
     pub async fn role(&self, name: &str) -> Result<Arc<Role>> {
         self.wait_for(Consistency::Linearizable).await?;
         self.read_local(|state| {
@@ -91,11 +94,11 @@ impl Service {
         if !self.may_bootstrap_auth.load(Ordering::Acquire) {
             return Ok(());
         }
-        if self.log.read_stale(State::is_new) {
+        if self.log.read_stale(|store| store.is_new()) {
             let command = Command::Auth(AuthChange::Bootstrap).encode().expect("the command is small");
             // If the store rejects the command, another member has been first. If its outcome is
             // unknown, the client's own request is still not applied.
-            Box::pin(self.propose(command)).await.map(drop).map_err(|error| match error {
+            Box::pin(self.log.write(command)).await.map_err(|error| match error.into() {
                 Error::Unknown => Error::NotApplied(Rejection::NoLeader),
                 other => other,
             })?;

@@ -131,7 +131,7 @@ pub(crate) async fn commit<J: AsMut<Job>>(service: &Service, jobs: &mut [J]) -> 
             Err(error) => Outcome::Failed(error),
         };
         let written = jobs.iter().flat_map(|job| &job.effects.writes).filter_map(written_key);
-        let is_contended = result == Ok(true) && written.filter(|key| state.conflicts().take(key)).count() > 0;
+        let is_contended = result == Ok(true) && written.filter(|key| state.local.conflicts.take(key)).count() > 0;
         Commit { outcomes: jobs.iter().map(outcome).collect(), is_contended }
     })
 }

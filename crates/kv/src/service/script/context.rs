@@ -29,7 +29,7 @@ pub(crate) struct RunLimits {
     pub operations: usize,
     /// The size of its conditions and writes in the log.
     pub log_bytes: usize,
-    /// Whether it shares its transaction with other transactions. It must not use ranges then.
+    /// Whether the transaction shares a commit with others. Such a transaction must not use ranges.
     pub is_shared: bool,
 }
 
@@ -117,7 +117,10 @@ impl<'a> TxnContext<'a> {
     /// is written back more often than that would never expire. The result is a millisecond short,
     /// so that it differs from a renewal with the full TTL, but at least 1 ms, which is a valid TTL.
     pub fn show_ttl(&mut self, key: &[u8], left_millis: u64) -> u64 {
-        let sets_ttl = |op: &Op<'_>| matches!(op, Op::Put { key: written, lease: LeaseOption::TtlMillis(_), .. } if **written == *key);
+        let sets_ttl = |op: &Op<'_>| match op {
+            Op::Put { key: written, lease: LeaseOption::TtlMillis(_), .. } => **written == *key,
+            _ => false,
+        };
         if left_millis == 0 || self.effects.writes.iter().any(sets_ttl) {
             return left_millis;
         }
@@ -139,7 +142,7 @@ impl<'a> TxnContext<'a> {
         })
     }
 
-    /// Runs a block without nested blocks or historical reads. If it fails, it has changed nothing.
+    /// Runs a block without nested blocks or historical reads. A failed block changes nothing.
     ///
     /// The commit does not validate the number of keys that the deletion of a range returns.
     pub fn run(&mut self, mut block: Block<'_>) -> Result<TxnResult, Error> {
@@ -192,7 +195,7 @@ impl<'a> TxnContext<'a> {
         {
             return Err(self.exceed_limits());
         }
-        let Output::Txn(result) = self.state.transact(self.base.applied(), txn, None, &self.work_limit)? else {
+        let Output::Txn(result) = self.state.transact(self.base.applied(), txn, None, &self.work_limit, &())? else {
             unreachable!("a transaction returns its results")
         };
         for write in block.branch(result.succeeded).iter().filter_map(owned_write) {

@@ -3,7 +3,7 @@
 //!
 //! A transaction runs on a [`TxnContext`], and runs again if a key that it has read changes before
 //! the commit. It starts in the shared queue of its user, where all waiting transactions form one
-//! [`Batch`]. If it needs more time or memory, it moves on to queues in which it runs alone. See
+//! [`Batch`]. A transaction that needs more time or memory moves to a queue where it runs alone. See
 //! `docs/design/scripts.md`.
 
 mod batch;
@@ -56,7 +56,7 @@ const PAUSE_MAX: Duration = Duration::from_millis(100);
 
 /// The transactions that wait on this member. A connection has at most one, which bounds the queues.
 pub(super) struct Queues {
-    /// By encoded identity. A task serves each queue, and removes it when it is empty.
+    /// By encoded identity. A task serves each queue, and removes the queue once it is empty.
     shared: Mutex<BTreeMap<Bytes, VecDeque<Waiting>>>,
     solo: [Arc<Semaphore>; SOLO_TIMES.len()],
     /// Each name takes a striped lock first, so that many copies of an endless loop take one place in a queue.

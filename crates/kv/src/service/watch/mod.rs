@@ -28,7 +28,8 @@ use tokio::time::sleep;
 use super::budget::{Account, Charge};
 use super::{Caller, KeyRange};
 use crate::command::size_bytes;
-use crate::store::{ApplyError, Change, KeyValue, Requirement, State};
+use crate::state_machine::Store;
+use crate::store::{ApplyError, Change, KeyValue, Requirement};
 use raftkv_log::Handle;
 
 /// Maximum number of changes to read while holding the store lock.
@@ -63,18 +64,22 @@ impl WatchPosition {
 /// A change of one key.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Event {
+    /// The revision of the change. All changes of a transaction share one.
     pub revision: u64,
     /// The position of the change within its revision, from 1.
     pub number: usize,
+    /// The key that has changed.
     pub key: Bytes,
     /// `None` if the key was deleted.
     pub after: Option<KeyValue>,
+    /// `None` if the change created the key.
     pub before: Option<KeyValue>,
 }
 
 /// The result of one read by a watcher.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Events {
+    /// The changes of the watched keys, in order.
     pub events: Vec<Event>,
     /// The store's newest revision at that time.
     pub revision: u64,
@@ -224,7 +229,7 @@ impl Interests {
 }
 
 /// Reads each change of the store once, and wakes the matching watchers.
-pub async fn dispatch(log: &Handle<State>, watchers: &Watchers) {
+pub async fn dispatch(log: &Handle<Store>, watchers: &Watchers) {
     let mut changes = log.watch_state();
     loop {
         while watchers.are_none() {
@@ -240,7 +245,7 @@ pub async fn dispatch(log: &Handle<State>, watchers: &Watchers) {
 }
 
 /// Dispatches some changes. Returns whether more are left.
-fn dispatch_some(log: &Handle<State>, watchers: &Watchers) -> bool {
+fn dispatch_some(log: &Handle<Store>, watchers: &Watchers) -> bool {
     let from = {
         let interests = watchers.lock();
         if interests.watchers.is_empty() {
@@ -282,7 +287,7 @@ enum Scan {
 
 /// Passes the changes from `next` on to `take`, each with its number within its revision, until it
 /// returns false. `next` moves past those that it has taken.
-fn scan(state: &State, next: &mut WatchPosition, mut take: impl FnMut(&Change<'_>, usize) -> bool) -> Scan {
+fn scan(state: &Store, next: &mut WatchPosition, mut take: impl FnMut(&Change<'_>, usize) -> bool) -> Scan {
     let from = *next;
     let mut run = |changes: &mut dyn Iterator<Item = Change<'_>>, last_revision: u64| {
         for change in changes {
@@ -298,18 +303,19 @@ fn scan(state: &State, next: &mut WatchPosition, mut take: impl FnMut(&Change<'_
     if from.revision >= state.compacted() {
         return run(&mut state.changes(from.revision, from.offset), state.revision());
     }
-    let chunk = state.backlog().find(from.revision);
+    let chunk = state.local.backlog.find(from.revision);
     chunk.map_or(Scan::Gap, |chunk| run(&mut chunk.since(from.revision, from.offset), chunk.last()))
 }
 
 /// Releases the part of the backlog that all watchers have read, and charges the rest to the slowest.
-pub async fn release_backlog(log: &Handle<State>, watchers: &Watchers) {
+pub async fn release_backlog(log: &Handle<Store>, watchers: &Watchers) {
     let mut charged: Option<(u64, Charge)> = None;
     let mut checked_revision = 0;
     loop {
         sleep(RELEASE_INTERVAL).await;
-        let (backlog, oldest, newest) =
-            log.read_stale(|state| (state.backlog().clone(), state.compacted(), state.revision()));
+        let (local, oldest, newest) =
+            log.read_stale(|state| (state.local.clone(), state.compacted(), state.revision()));
+        let backlog = &local.backlog;
         if std::mem::replace(&mut checked_revision, newest) == newest && backlog.bytes() == 0 {
             continue;
         }
@@ -342,7 +348,7 @@ fn backlog_bytes_max(account: &Account) -> u64 {
 /// Reads the changes of a range in order.
 #[derive(Debug)]
 pub struct Watcher {
-    log: Handle<State>,
+    log: Handle<Store>,
     watchers: Arc<Watchers>,
     caller: Caller,
     keys: KeyRange<'static>,
@@ -373,7 +379,7 @@ impl Drop for Watcher {
 
 impl Watcher {
     pub(super) fn new(
-        log: Handle<State>,
+        log: Handle<Store>,
         watchers: Arc<Watchers>,
         keys: KeyRange<'static>,
         next: WatchPosition,
@@ -382,13 +388,13 @@ impl Watcher {
         let account = &caller.account;
         // The range is kept here, and twice in the index.
         let _charge = account.charge(WATCHER_BYTES + 3 * size_bytes(&keys) as usize);
-        let (newest, explicitly_compacted, backlog) =
-            log.read_stale(|state| (state.revision(), state.explicitly_compacted(), state.backlog().clone()));
+        let (newest, explicitly_compacted, local) =
+            log.read_stale(|state| (state.revision(), state.explicitly_compacted(), state.local.clone()));
         let (revision, waker, reading) = (AtomicU64::new(0), AtomicWaker::new(), AtomicU64::new(next.revision));
         let signal = Arc::new(Signal { revision, waker, reading, account: account.clone() });
         let id = {
             let mut interests = watchers.lock();
-            backlog.keep(next.revision.min(newest + 1), backlog_bytes_max(account));
+            local.backlog.keep(next.revision.min(newest + 1), backlog_bytes_max(account));
             interests.add(&keys, newest, signal.clone())
         };
         watchers.arrived.notify_one();
@@ -435,9 +441,9 @@ impl Watcher {
     /// Checks some more keys for changes in the gap, and skips it after the last one.
     fn cross_gap(&mut self) -> Result<(), ApplyError> {
         // On a copy, because a key may have thousands of versions to search.
-        let state = self.log.read_stale(State::clone);
+        let state = self.log.read_stale(Store::clone);
         let gap = self.gap.take().unwrap_or_else(|| Gap { end: state.compacted(), unchecked: self.keys.clone() });
-        state.backlog().keep(gap.end, backlog_bytes_max(&self.signal.account));
+        state.local.backlog.keep(gap.end, backlog_bytes_max(&self.signal.account));
         match state.check_unchanged(&gap.unchecked, self.next.revision, CHANGES_MAX) {
             Ok(Some(unchecked)) => self.gap = Some(Gap { unchecked, ..gap }),
             Ok(None) => self.next = WatchPosition::start_of(gap.end),
@@ -452,7 +458,7 @@ impl Watcher {
 
     fn check_start(&self) -> Result<(), ApplyError> {
         if self.is_rejected {
-            let (revision, oldest) = (self.next.revision, self.log.read_stale(State::compacted));
+            let (revision, oldest) = (self.next.revision, self.log.read_stale(|store| store.compacted()));
             return Err(ApplyError::Compacted { revision, oldest });
         }
         Ok(())
@@ -476,6 +482,7 @@ impl Watcher {
         Ok(())
     }
 
+    /// Returns the watched range.
     pub fn keys(&self) -> &KeyRange<'static> {
         &self.keys
     }
@@ -513,7 +520,7 @@ impl Watcher {
     pub fn seen(&mut self) -> u64 {
         let next = self.position().revision;
         // A watcher may start in the future.
-        (next - 1).min(self.log.read_stale(State::revision))
+        (next - 1).min(self.log.read_stale(|store| store.revision()))
     }
 
     /// Returns the position of the next change to read.

@@ -5,8 +5,8 @@ use tokio::task::yield_now;
 use tokio::time::timeout;
 
 use super::*;
-use crate::command::{Block, Command, LeaseOption, Op};
-use crate::store::CommandResult;
+use crate::command::{Block, Command, Envelope, LeaseOption, Op};
+use crate::store::{Results, State};
 use raftkv_log::channel::{Commit, Leadership, RequestId, Writes};
 use raftkv_log::replica::Applier;
 
@@ -14,16 +14,16 @@ fn text(text: &'static str) -> Cow<'static, [u8]> {
     text.as_bytes().into()
 }
 
-struct Store {
-    applier: Applier<State>,
-    log: Handle<State>,
+struct Fixture {
+    applier: Applier<Store>,
+    log: Handle<Store>,
     watchers: Arc<Watchers>,
 }
 
-impl Store {
+impl Fixture {
     /// Returns an empty store with a running dispatcher.
     async fn start() -> Self {
-        let applier = Applier::new(State::bootstrapped(1));
+        let applier = Applier::new(Store::from(State::bootstrapped(1)));
         let (proposals, _) = mpsc::channel(1);
         let (_, leadership) = watch::channel(Leadership::default());
         let log = Handle::new(proposals, leadership, applier.view(), Vec::new());
@@ -33,7 +33,7 @@ impl Store {
             tokio::join!(dispatch(&of_dispatcher, &watched), release_backlog(&of_dispatcher, &watched))
         });
         yield_now().await;
-        Store { applier, log, watchers }
+        Fixture { applier, log, watchers }
     }
 
     fn watch_from(&self, keys: KeyRange<'static>, next: WatchPosition) -> Watcher {
@@ -42,27 +42,27 @@ impl Store {
 
     /// Returns a watcher that has seen all changes.
     fn watch(&self, keys: KeyRange<'static>) -> Watcher {
-        let next = WatchPosition::start_of(self.log.read_stale(State::revision) + 1);
+        let next = WatchPosition::start_of(self.log.read_stale(|store| store.revision()) + 1);
         let mut watcher = self.watch_from(keys, next);
         assert_eq!(watcher.read().unwrap().events, []);
         watcher
     }
 
     /// Applies the next entry, and returns the store's revision.
-    fn append(&self, command: Command<'_>) -> u64 {
-        self.apply(self.log.read_stale(State::applied) + 1, command);
-        self.log.read_stale(State::revision)
+    fn append<'a>(&self, envelope: impl Into<Envelope<'a>>) -> u64 {
+        self.apply(self.log.read_stale(|store| store.applied()) + 1, envelope);
+        self.log.read_stale(|store| store.revision())
     }
 
     fn delete(&self, keys: KeyRange<'_>) {
         let deletion = Command::Txn(vec![Block { then: vec![Op::Delete { keys, prev: false }], ..Block::default() }]);
-        self.append(Command::Long(&deletion.encode().unwrap()));
+        self.append(Envelope { is_long: true, ..deletion.into() });
     }
 
     /// Writes another key until the history has dropped all earlier changes.
     fn flood(&self) {
-        let (value, revision) = (vec![7; 1 << 20], self.log.read_stale(State::revision));
-        while self.log.read_stale(State::compacted) <= revision + 1 {
+        let (value, revision) = (vec![7; 1 << 20], self.log.read_stale(|store| store.revision()));
+        while self.log.read_stale(|store| store.compacted()) <= revision + 1 {
             self.append(Command::Put { key: b"busy", value: &value });
         }
     }
@@ -71,10 +71,10 @@ impl Store {
         self.apply(index, Command::Put { key, value: b"v" });
     }
 
-    fn apply(&self, index: u64, command: Command<'_>) {
+    fn apply<'a>(&self, index: u64, envelope: impl Into<Envelope<'a>>) {
         let request = RequestId { node: 1, boot: 1, counter: index };
-        let writes = Writes::one(request, command.encode().unwrap());
-        self.applier.apply([Commit::<CommandResult>::Apply { index, term: 1, writes, replies: vec![None] }]).unwrap();
+        let writes = Writes::one(request, envelope.into().encode().unwrap());
+        self.applier.apply([Commit::<Results>::Apply { index, term: 1, writes, replies: vec![None] }]).unwrap();
     }
 }
 
@@ -89,7 +89,7 @@ fn count_events(watcher: &mut Watcher) -> Result<usize, ApplyError> {
 
 #[tokio::test]
 async fn change_wakes_watchers_of_its_key_only() {
-    let store = Store::start().await;
+    let store = Fixture::start().await;
     let between = |start: &'static str, end: &'static str| KeyRange::Span { start: text(start), end: Some(text(end)) };
     let concerned = [
         KeyRange::One(text("a/1")),
@@ -115,7 +115,7 @@ async fn change_wakes_watchers_of_its_key_only() {
 /// The dispatcher reads the deletion in several steps.
 #[tokio::test]
 async fn large_deletion_wakes_watcher_of_its_last_key() {
-    let store = Store::start().await;
+    let store = Fixture::start().await;
     let last = CHANGES_MAX as u64 + 9;
     (0..=last).for_each(|number| store.put(2 + number, &number.to_be_bytes()));
     let mut watcher = store.watch(KeyRange::One(last.to_be_bytes().to_vec().into()));
@@ -133,7 +133,7 @@ async fn large_deletion_wakes_watcher_of_its_last_key() {
 /// The dispatcher is at work while the watcher begins to wait on another thread.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn change_is_not_lost_as_watcher_begins_to_wait() {
-    let store = Store::start().await;
+    let store = Fixture::start().await;
     for revision in 2..1000 {
         let mut watcher = store.watch(KeyRange::One(text("a")));
         let waiting = {
@@ -155,7 +155,7 @@ async fn change_is_not_lost_as_watcher_begins_to_wait() {
 /// The history may forget changes that do not concern the watcher.
 #[tokio::test]
 async fn quiet_watcher_survives_compaction() {
-    let store = Store::start().await;
+    let store = Fixture::start().await;
     let mut watcher = store.watch(KeyRange::One(text("a")));
     assert!(timeout(Duration::from_millis(1), watcher.changed()).await.is_err());
     let value = vec![7; 64 << 10];
@@ -170,25 +170,25 @@ async fn quiet_watcher_survives_compaction() {
 /// The changes leave the history before the dispatcher has seen them.
 #[tokio::test(start_paused = true)]
 async fn connected_watchers_get_a_deletion_larger_than_the_history() {
-    let (store, value) = (Store::start().await, vec![7; 1 << 20]);
+    let (store, value) = (Fixture::start().await, vec![7; 1 << 20]);
     for key in 0..40 {
         store.append(Command::Put { key: &[b'a', key], value: &value });
     }
     let mut watchers = ["a", "c"].map(|prefix| store.watch(KeyRange::Prefix(text(prefix))));
     store.delete(KeyRange::Prefix(text("a")));
     let revision = [b"b", b"c"].map(|key| store.append(Command::Put { key, value: b"v" }))[0];
-    assert_eq!(store.log.read_stale(State::compacted), revision);
+    assert_eq!(store.log.read_stale(|store| store.compacted()), revision);
     sleep(2 * RELEASE_INTERVAL).await;
     assert!(watchers[0].signal.account.bytes() > 40 << 20, "the backlog counts toward the slowest watcher");
     assert_eq!(watchers.each_mut().map(count_events), [Ok(40), Ok(1)]);
     sleep(2 * RELEASE_INTERVAL).await;
-    assert_eq!(store.log.read_stale(|state| state.backlog().bytes()), 0);
+    assert_eq!(store.log.read_stale(|state| state.local.backlog.bytes()), 0);
     assert_eq!(watchers[0].signal.account.bytes(), watchers[1].signal.account.bytes());
 }
 
 #[tokio::test]
 async fn watch_resumes_below_the_history_only_if_it_has_missed_nothing() {
-    let store = Store::start().await;
+    let store = Fixture::start().await;
     let put = |key: &str| store.append(Command::Put { key: key.as_bytes(), value: b"v" });
     for number in 0..2 * CHANGES_MAX {
         put(&format!("quiet/{number}"));
@@ -216,7 +216,7 @@ async fn watch_resumes_below_the_history_only_if_it_has_missed_nothing() {
 
 #[tokio::test]
 async fn stalled_watcher_ends_when_the_backlog_is_full() {
-    let store = Store::start().await;
+    let store = Fixture::start().await;
     let account = crate::Budget::new(4 << 20).open();
     let watch = |key| {
         let (keys, from) = (KeyRange::One(text(key)), WatchPosition::start_of(2));
@@ -233,7 +233,7 @@ async fn stalled_watcher_ends_when_the_backlog_is_full() {
     let (mut stalled, mut quiet) = (watch("a"), watch("b"));
     store.put(2, b"a");
     (0..2).for_each(|_| store.flood());
-    assert!(store.log.read_stale(|state| state.backlog().bytes()) <= 2 << 20);
+    assert!(store.log.read_stale(|state| state.local.backlog.bytes()) <= 2 << 20);
     timeout(Duration::from_secs(20), stalled.changed()).await.expect("the watcher is woken");
     assert!(matches!(count_events(&mut stalled), Err(ApplyError::Compacted { revision: 2, .. })));
     assert_eq!(count_events(&mut quiet), Ok(0));
@@ -242,7 +242,7 @@ async fn stalled_watcher_ends_when_the_backlog_is_full() {
 /// The state is locked while a watcher reads.
 #[tokio::test]
 async fn watcher_reads_limited_number_of_changes() {
-    let store = Store::start().await;
+    let store = Fixture::start().await;
     (0..2 * CHANGES_MAX as u64).for_each(|number| store.put(2 + number, b"b"));
     let keys = KeyRange::One(text("a"));
     let mut watcher = store.watch_from(keys, WatchPosition::start_of(2));
@@ -253,7 +253,7 @@ async fn watcher_reads_limited_number_of_changes() {
 /// A slow watcher would otherwise get a thousand large values at once.
 #[tokio::test]
 async fn events_come_in_limited_chunks() {
-    let store = Store::start().await;
+    let store = Fixture::start().await;
     let value = vec![7; EVENTS_BYTES_MAX / 2];
     (2..12).for_each(|index| store.apply(index, Command::Put { key: &[index as u8], value: &value }));
     let keys = KeyRange::ALL;
@@ -263,7 +263,7 @@ async fn events_come_in_limited_chunks() {
 
 #[tokio::test]
 async fn events_of_one_revision_come_in_order() {
-    let store = Store::start().await;
+    let store = Fixture::start().await;
     let value: Cow<'_, [u8]> = vec![7; EVENTS_BYTES_MAX / 2].into();
     let put = |key: &'static str| Op::Put {
         key: text(key),
@@ -286,7 +286,7 @@ async fn events_of_one_revision_come_in_order() {
 /// arrived.
 #[tokio::test]
 async fn watcher_that_follows_another_misses_nothing() {
-    let store = Store::start().await;
+    let store = Fixture::start().await;
     let keys = KeyRange::One(text("a"));
     let watch = || store.watch_from(keys.clone(), WatchPosition::start_of(2));
     let mut first = watch();
@@ -303,7 +303,7 @@ async fn watcher_that_follows_another_misses_nothing() {
 /// The dispatcher has not seen the change yet when the second watcher arrives.
 #[tokio::test]
 async fn new_watcher_does_not_hide_changes_from_others() {
-    let store = Store::start().await;
+    let store = Fixture::start().await;
     let mut first = store.watch(KeyRange::One(text("a")));
     yield_now().await;
     store.put(2, b"a");

@@ -1,6 +1,6 @@
 //! Decides what a client may do. [`Auth::authorize`] decides for all protocols.
 //!
-//! It never filters: a request gets all the keys that it asks for, or is denied. A user's roles
+//! Results are never filtered: a request gets all the keys that it asks for, or is denied. A user's roles
 //! together must cover the whole range, including the keys that do not exist.
 
 use std::collections::BTreeSet;
@@ -22,11 +22,13 @@ pub enum Requirement<'a> {
     OwnUser(&'a str),
     /// To have this role.
     OwnRole(&'a str),
+    /// To read all keys of this range.
     Read(&'a KeyRange<'a>),
     /// To read all keys of this lease.
     ReadLease(u64),
     /// Everything that a transaction may do, whichever branches run.
     Txn(&'a [Block<'a>]),
+    /// Everything that a command may do.
     Command(&'a Command<'a>),
 }
 
@@ -75,22 +77,19 @@ struct Rights<'s> {
 
 impl Rights<'_> {
     fn permit_command(&self, command: &Command<'_>) -> bool {
-        let permit_inner = |inner| Command::decode(inner).is_ok_and(|inner| self.permit_command(&inner));
         match command {
             Command::Put { key, .. } => self.find(Role::writable, key).is_some(),
             Command::Txn(blocks) => self.permit_txn(blocks),
             Command::Grant { .. } | Command::IssueToken(_) => true,
             Command::Revoke { lease } => self.cover_lease(Role::writable, *lease),
             Command::Renew { leases } => self.permit_leases(leases.iter().copied()),
-            Command::Once { command, .. } | Command::Long(command) => permit_inner(command),
-            Command::Batch(commands) => commands.iter().all(|command| permit_inner(command)),
             Command::Compact { .. } | Command::Bump { .. } | Command::Alarm { .. } | Command::Auth(_) => false,
             // Only members send these.
             Command::Clock { .. }
             | Command::RequestClock
             | Command::Settings { .. }
             | Command::RenewTokens(_)
-            | Command::As { .. } => false,
+            | Command::RecordBackup { .. } => false,
         }
     }
 

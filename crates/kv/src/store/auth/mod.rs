@@ -15,15 +15,18 @@ use super::result::AuthError;
 use super::tree::Tree;
 use crate::command::{AuthChange, PasswordHash, ROOT};
 
+/// A user's password and roles.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct User {
     /// Without one, the user needs a client certificate.
     pub password: Option<PasswordHash>,
+    /// The names of the user's roles.
     pub roles: BTreeSet<String>,
     /// Logins that were verified before this version have ended.
     pub(super) logins_since: u64,
 }
 
+/// The replicated users, roles and tokens.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Auth {
     pub(super) is_enabled: bool,
@@ -35,6 +38,7 @@ pub struct Auth {
 }
 
 impl Auth {
+    /// Returns whether clients must log in.
     pub fn is_enabled(&self) -> bool {
         self.is_enabled
     }
@@ -44,10 +48,12 @@ impl Auth {
         self.version
     }
 
+    /// Looks up a user.
     pub fn user(&self, name: &str) -> Option<&Arc<User>> {
         self.users.get(name.as_bytes())
     }
 
+    /// Looks up a role.
     pub fn role(&self, name: &str) -> Option<&Arc<Role>> {
         self.roles.get(name.as_bytes())
     }
@@ -62,6 +68,7 @@ impl Auth {
         named(&self.roles)
     }
 
+    /// Returns the tokens that have not expired.
     pub fn tokens(&self) -> &Tokens {
         &self.tokens
     }

@@ -4,8 +4,10 @@ use std::collections::BTreeMap;
 
 use crate::command::{Access, Bounds};
 
+/// What a role may do with each range of keys. Ranges may overlap.
 pub type Permissions = BTreeMap<Bounds, Access>;
 
+/// A set of permissions, indexed for lookups by key.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Role {
     permissions: Permissions,
@@ -15,12 +17,14 @@ pub struct Role {
 }
 
 impl Role {
+    /// Builds the index of `permissions`.
     pub fn new(permissions: Permissions) -> Self {
         let union_without =
             |other: Access| union(permissions.iter().filter(|(_, access)| **access != other).map(|(keys, _)| keys));
         Role { readable: union_without(Access::Write), writable: union_without(Access::Read), permissions }
     }
 
+    /// Returns the permissions as they were granted.
     pub fn permissions(&self) -> &Permissions {
         &self.permissions
     }

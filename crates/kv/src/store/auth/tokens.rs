@@ -11,13 +11,16 @@ pub const TOKEN_TTL_MILLIS: u64 = 3_600_000;
 /// A further login of a user ends its oldest token. Clients of etcd log in for each new stream.
 const TOKENS_PER_USER_MAX: usize = 10_000;
 
+/// A login. The store knows only the hash of the token itself.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Token {
+    /// The user that has logged in.
     pub user: String,
     /// The index of the entry that has issued it.
     pub issued: u64,
     /// The version of the users and roles at that time.
     pub auth_version: u64,
+    /// When the token expires unless it is renewed.
     pub ends: Ends,
 }
 

@@ -4,12 +4,13 @@
 use std::cell::Cell;
 use std::sync::LazyLock;
 
-use bytes::Bytes;
 use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
 
 use super::Cost;
-use crate::command::{Block, Command, Compare, KeyRange, LeaseOption, Op, Operand, Order, OrderBy, Query, Relation};
+use crate::command::{
+    Block, Command, Compare, Envelope, KeyRange, LeaseOption, Op, Operand, Order, OrderBy, Query, Relation,
+};
 use crate::store::State;
 
 thread_local!(static STEPS: Cell<usize> = const { Cell::new(0) });
@@ -19,13 +20,15 @@ pub fn count_step() {
     STEPS.set(STEPS.get() + 1);
 }
 
+/// Its prefixes serve as idempotency keys.
+const IDS: &[u8] = &[b'i'; 300];
 const KEYS: [&[u8]; 5] = [b"hot", b"large", b"medium/1", b"number", b"small/1"];
 
 /// A store with something expensive of each kind: many keys, large values, many versions of one key, a
 /// long number and a lease with many keys.
 static STORE: LazyLock<State> = LazyLock::new(|| {
     let mut state = State::bootstrapped(1);
-    let mut apply = |command: Command<'_>| state.apply_one(&command.encode().unwrap()).unwrap().result.unwrap();
+    let mut apply = |command: Command<'_>| state.apply_one(command).remove(0).result.unwrap();
     apply(Command::Grant { lease: 7, ttl_millis: 1000 });
     apply(Command::Put { key: b"large", value: &vec![b'v'; 3 << 20] });
     apply(Command::Put { key: b"number", value: &vec![b'0'; 1 << 20] });
@@ -62,14 +65,15 @@ fn op() -> impl Strategy<Value = Op<'static>> {
     prop_oneof![
         4 => query.prop_map(Op::Get),
         1 => (keys, any::<bool>()).prop_map(|(keys, prev)| Op::Delete { keys, prev }),
-        1 => (key(), any::<bool>()).prop_map(|(key, prev)| Op::Put { key, value: None, lease: LeaseOption::None, prev }),
+        1 => (key(), any::<bool>())
+            .prop_map(|(key, prev)| Op::Put { key, value: None, lease: LeaseOption::None, prev }),
         1 => key().prop_map(|key| Op::Append { key, value: b"x".into() }),
         1 => key().prop_map(|key| Op::Add { key, by: 1 }),
     ]
 }
 
-/// Returns commands that repeat a few operations up to 300 times, in every wrapper.
-fn command() -> impl Strategy<Value = Bytes> {
+/// Returns commands that repeat a few operations up to 300 times, in every kind of envelope.
+fn command() -> impl Strategy<Value = Envelope<'static>> {
     (prop::collection::vec(op(), 1..3), prop_oneof![Just(1), 1..300_usize], 0..5_u8, any::<[bool; 3]>()).prop_map(
         |(ops, times, shape, [compares, fails, is_long])| {
             let all = Compare { keys: KeyRange::ALL, relation: Relation::Greater, operand: Operand::Version(0) };
@@ -78,42 +82,53 @@ fn command() -> impl Strategy<Value = Bytes> {
                 let then =
                     ops.iter().cycle().take(times * ops.len()).cloned().chain(fails.then(|| failing.clone())).collect();
                 let when = vec![all.clone(); if compares { 16 } else { 0 }];
-                Command::Txn(vec![Block { when, then, or_else: Vec::new() }]).encode().unwrap()
+                Command::Txn(vec![Block { when, then, or_else: Vec::new() }])
             };
-            let command = match shape {
-                0 => Command::Batch(vec![serde_bytes::Bytes::new(&txn(1)); times]).encode(),
-                1 => Command::Once { id: &times.to_le_bytes(), command: &txn(times) }.encode(),
-                2 if times == 1 => Command::Revoke { lease: 7 }.encode(),
-                _ => Some(txn(times)),
+            let envelope = match shape {
+                0 => Envelope { commands: vec![txn(1); times].into(), ..Envelope::default() },
+                1 => Envelope { idempotency_key: Some(&IDS[..times]), ..txn(times).into() },
+                2 if times == 1 => Command::Revoke { lease: 7 }.into(),
+                _ => txn(times).into(),
             };
-            if is_long { Command::Long(&command.unwrap()).encode() } else { command }.unwrap()
+            Envelope { is_long, ..envelope }
         },
     )
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 100, rng_seed: RngSeed::Fixed(1), max_shrink_iters: 50, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig {
+        cases: 100,
+        rng_seed: RngSeed::Fixed(1),
+        max_shrink_iters: 50,
+        ..ProptestConfig::default()
+    })]
 
     #[test]
     fn any_command_has_bounded_steps_and_memory(commands in prop::collection::vec(command(), 1..5)) {
         let mut state = STORE.clone();
-        for encoded in commands {
-            let command = Command::decode(&encoded).unwrap();
-            let operations = command.operations();
-            let is_long = matches!(command, Command::Long(_));
+        for envelope in commands {
+            let (operations, is_long) = (envelope.operations(), envelope.is_long);
             let limit = if is_long { Cost::LONG } else { Cost::ordinary(operations) };
             let keys_before = state.len();
             STEPS.set(0);
-            let memory = allocation_counter::measure(|| drop(state.apply_one(&encoded).unwrap()));
+            let memory = allocation_counter::measure(|| drop(state.apply_one(envelope)));
             // Only a long command may delete keys without a limit. Their writes have paid for that.
             let deleted = if is_long { keys_before.saturating_sub(state.len()) } else { 0 };
             let steps_max = 10 * (operations + deleted) + if is_long { 2 } else { 10 } * limit.keys;
             prop_assert!(STEPS.get() <= steps_max, "{} steps, at most {steps_max}", STEPS.get());
             // The first write to a clone copies the last chunk of the history.
             let bytes_max = (2 << 20) + 2 * limit.bytes + 1000 * (operations + deleted);
-            prop_assert!(memory.bytes_max as usize <= bytes_max, "{} bytes at once, at most {bytes_max}", memory.bytes_max);
+            prop_assert!(
+                memory.bytes_max as usize <= bytes_max,
+                "{} bytes at once, at most {bytes_max}",
+                memory.bytes_max
+            );
             let total_max = 2 * bytes_max + 200 * limit.keys;
-            prop_assert!(memory.bytes_total as usize <= total_max, "{} bytes in all, at most {total_max}", memory.bytes_total);
+            prop_assert!(
+                memory.bytes_total as usize <= total_max,
+                "{} bytes in all, at most {total_max}",
+                memory.bytes_total
+            );
         }
     }
 }

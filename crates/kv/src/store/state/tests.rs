@@ -1,19 +1,24 @@
 //! What happens at the limits of the store. `tests/simulation/store.rs` covers the rest.
 
+use raftkv_log::Entry;
+use raftkv_log::channel::{RequestId, Writes};
+
 use super::*;
-use crate::command::{Block, Command, KEY_BYTES_MAX, KeyRange, LeaseOption, Op, Query, VALUE_BYTES_MAX};
+use crate::command::{Block, Command, Envelope, KEY_BYTES_MAX, KeyRange, LeaseOption, Op, Query, VALUE_BYTES_MAX};
 use crate::store::apply::EXPIRED_KEYS_MAX;
 use crate::store::{KEPT_MILLIS, OpResult, Output, read_snapshot, stored_results, write_snapshot};
 
 const MEBIBYTE: &[u8] = &[7; 1 << 20];
 
 /// Applies a command as the service does: again as a long one if it is deferred.
-fn apply(state: &mut State, command: Command<'_>) -> CommandResult {
-    let command = command.encode().unwrap();
-    match state.apply_one(&command).unwrap() {
-        CommandResult { result: Err(ApplyError::Deferred), .. } => apply(state, Command::Long(&command)),
-        result => result,
-    }
+fn apply<'a>(state: &mut State, envelope: impl Into<Envelope<'a>>) -> CommandResult {
+    let envelope = envelope.into();
+    let result = state.apply_one(envelope.clone()).pop();
+    result.unwrap_or_else(|| state.apply_one(Envelope { is_long: true, ..envelope }).remove(0))
+}
+
+fn once<'a>(key: &'a [u8], command: &Command<'a>) -> Envelope<'a> {
+    Envelope { idempotency_key: Some(key), ..command.clone().into() }
 }
 
 fn txn(op: Op<'_>) -> Command<'_> {
@@ -43,8 +48,8 @@ fn restored(state: &State) -> State {
 #[test]
 fn retried_write_gets_its_first_result() {
     let mut state = State::bootstrapped(1);
-    let put = Command::Put { key: b"a", value: b"1" }.encode().unwrap();
-    let first = apply(&mut state, Command::Once { id: b"first", command: &put });
+    let put = Command::Put { key: b"a", value: b"1" };
+    let first = apply(&mut state, once(b"first", &put));
     let others = stored_results::StoredResult {
         command: 0,
         result: vec![0; 64 << 20].into(),
@@ -52,9 +57,9 @@ fn retried_write_gets_its_first_result() {
     };
     state.stored_results.add(b"others", others);
     let full = Err(ApplyError::TooManyResults);
-    assert_eq!(apply(&mut state, Command::Once { id: b"new", command: &put }).result, full);
+    assert_eq!(apply(&mut state, once(b"new", &put)).result, full);
     apply(&mut state, Command::Put { key: b"b", value: b"1" });
-    assert_eq!(apply(&mut state, Command::Once { id: b"first", command: &put }), first);
+    assert_eq!(apply(&mut state, once(b"first", &put)), first);
 }
 
 /// One client reads large values in its transactions, and others write.
@@ -62,8 +67,8 @@ fn retried_write_gets_its_first_result() {
 fn large_results_leave_space_for_plain_writes() {
     let mut state = State::bootstrapped(1);
     apply(&mut state, Command::Put { key: b"a", value: MEBIBYTE });
-    let replace = txn(put(b"a", MEBIBYTE, LeaseOption::None)).encode().unwrap();
-    let once = |state: &mut State, id: &[u8], command: &[u8]| apply(state, Command::Once { id, command }).result;
+    let replace = txn(put(b"a", MEBIBYTE, LeaseOption::None));
+    let once = |state: &mut State, id: &[u8], command: &Command<'_>| apply(state, once(id, command)).result;
     let full = Err(ApplyError::TooManyLargeResults);
     let first = (0..=u8::MAX).find(|id| once(&mut state, &[*id], &replace) == full).expect("one is rejected");
     assert!((31..=32).contains(&first), "{first} MiB are kept");
@@ -72,11 +77,11 @@ fn large_results_leave_space_for_plain_writes() {
         let (revision, content) = (state.revision(), state.content_hash());
         assert!(once(&mut state, b"rejected", &replace) == full);
         assert_eq!((state.revision(), state.content_hash()), (revision, content), "a rejected write changes nothing");
-        let medium = txn(put(b"b", &[7; 1000], LeaseOption::None)).encode().unwrap();
+        let medium = txn(put(b"b", &[7; 1000], LeaseOption::None));
         for id in [b"medium 1", b"medium 2"] {
             assert!(matches!(once(&mut state, id, &medium), Ok(Output::Txn(_))));
         }
-        let small = Command::Put { key: b"b", value: b"1" }.encode().unwrap();
+        let small = Command::Put { key: b"b", value: b"1" };
         assert_eq!(once(&mut state, b"small", &small), Ok(Output::Put));
         for now_millis in [1, KEPT_MILLIS + 2] {
             read_clock(&mut state, now_millis);
@@ -100,11 +105,11 @@ fn history_within_its_limit_never_expires() {
 #[test]
 fn clusters_grant_different_lease_ids() {
     let [one, other] = [1, 2].map(|boot| {
-        let request = raftkv_log::channel::RequestId { node: 1, boot, counter: 1 };
-        let writes =
-            raftkv_log::channel::Writes::one(request, Command::Grant { lease: 0, ttl_millis: 1 }.encode().unwrap());
+        let envelope = Envelope::from(Command::Grant { lease: 0, ttl_millis: 1 });
+        let writes = Writes::one(RequestId { node: 1, boot, counter: 1 }, envelope.encode().unwrap());
         let mut state = State::bootstrapped(1);
-        raftkv_log::state_machine::apply_entry(&mut state, &raftkv_log::Entry::new(2, 1, &writes), drop).unwrap();
+        state.before_entry(&Entry::new(2, 1, &writes), &[], &());
+        state.apply(LogPosition { index: 2, term: 1 }, &envelope, &());
         state.leases().iter().map(|(id, _)| id).next()
     });
     assert_ne!(one, other);
@@ -179,10 +184,10 @@ fn large_result_is_complete_unless_it_is_kept() {
     let mut state = State::bootstrapped(1);
     (0..5).for_each(|name| drop(apply(&mut state, Command::Put { key: &[name], value: MEBIBYTE })));
     let then = vec![Op::Get(Query::new(KeyRange::ALL)), Op::Delete { keys: KeyRange::ALL, prev: true }];
-    let command = all(then).encode().unwrap();
-    let rejected = apply(&mut state, Command::Once { id: b"id", command: &command }).result;
+    let command = all(then);
+    let rejected = apply(&mut state, once(b"id", &command)).result;
     assert_eq!((rejected, state.len()), (Err(ApplyError::ResultTooLarge), 5));
-    let result = apply(&mut state, Command::decode(&command).unwrap()).result;
+    let result = apply(&mut state, command).result;
     let Ok(Output::Txn(result)) = result else { panic!("the transaction was rejected") };
     let [OpResult::Got(page), OpResult::Deleted { count: 5, prev }] = &result.results[..] else { panic!("{result:?}") };
     assert_eq!((page.entries.len(), page.more, prev.len(), state.len()), (5, false, 5, 0));
@@ -216,8 +221,8 @@ fn only_deletion_that_cannot_fail_is_unlimited() {
     let delete = Op::Delete { keys: KeyRange::ALL, prev: false };
     let rejected = apply(&mut state, all(vec![delete.clone(), put(b"a", b"", LeaseOption::Lease(8))])).result;
     assert_eq!((rejected, state.len()), (Err(ApplyError::TooManyKeys { max: 100_000 }), names.len()));
-    let (deletion, revocation) = (txn(delete).encode().unwrap(), Command::Revoke { lease: 7 });
-    for command in [Command::Once { id: b"id", command: &deletion }, revocation] {
+    let (deletion, revocation) = (txn(delete), Command::Revoke { lease: 7 });
+    for command in [once(b"id", &deletion), revocation.into()] {
         let mut state = state.clone();
         assert!(apply(&mut state, command).result.is_ok() && state.is_empty());
     }
@@ -250,8 +255,8 @@ fn failed_transaction_restores_first_value() {
 #[test]
 fn kept_results_expire_together() {
     let mut state = State::bootstrapped(1);
-    let put = Command::Put { key: b"a", value: b"1" }.encode().unwrap();
-    (0..150).for_each(|id| drop(apply(&mut state, Command::Once { id: &[id], command: &put })));
+    let put = Command::Put { key: b"a", value: b"1" };
+    (0..150).for_each(|id| drop(apply(&mut state, once(&[id], &put))));
     for now_millis in [1, KEPT_MILLIS + 2] {
         assert!(state.uses_clock());
         read_clock(&mut state, now_millis);
@@ -298,4 +303,14 @@ fn keys_that_wait_to_expire_survive_snapshot() {
         read_clock(&mut state, now_millis);
         assert_eq!(state.leases().len(), left);
     }
+}
+
+#[test]
+fn backup_record_belongs_to_current_leader() {
+    let mut state = State::bootstrapped(1);
+    apply(&mut state, Command::RecordBackup { term: 1, record: "current" });
+    apply(&mut state, Command::RecordBackup { term: 0, record: "deposed" });
+    assert_eq!((restored(&state).backup_record(), state.revision()), ("current", 1));
+    state.begin_new_cluster(9);
+    assert_eq!(state.backup_record(), "");
 }

@@ -138,7 +138,7 @@ impl Core {
 
     /// Sends the messages that waited for writes that are durable now.
     fn release_messages(&mut self, effects: &mut Effects) {
-        // They are not sorted by write: a leader's messages wait for its vote only.
+        // The waiting messages are not sorted by write: a leader's messages wait for its vote only.
         self.waiting_messages.retain_mut(|(write, messages)| {
             let is_durable = *write <= self.durable_write;
             if is_durable {

@@ -288,7 +288,8 @@ proptest! {
             cluster.act(event, choice);
         }
         cluster.settle();
-        let leaders: Vec<u64> = cluster.voters.iter().copied().filter(|id| cluster.nodes[id].core.is_leader()).collect();
+        let leaders: Vec<u64> =
+            cluster.voters.iter().copied().filter(|id| cluster.nodes[id].core.is_leader()).collect();
         prop_assert_eq!(leaders.len(), 1, "leaders after the faults");
         cluster.proposed += 1;
         let last = request(cluster.proposed);

@@ -39,8 +39,6 @@ pub struct Members {
     unwritten_directory_ids: BTreeMap<u64, u64>,
     /// The newest command format in the log.
     command_format: u32,
-    /// The last note in the log.
-    note: Option<String>,
     /// The last rejected directory ID of each member.
     rejected: BTreeMap<u64, u64>,
     /// Peers that this node accepts although its log does not list them yet.
@@ -80,7 +78,6 @@ impl Members {
             logged: BTreeMap::new(),
             unwritten_directory_ids: BTreeMap::new(),
             command_format: 0,
-            note: None,
             rejected: BTreeMap::new(),
             unlisted_peers: BTreeSet::new(),
             vote_guard: VoteGuard::new(id, fresh),
@@ -98,7 +95,6 @@ impl Members {
         (self.held, self.removed) = (meta.held.clone(), meta.removed.clone());
         self.command_format = meta.command_format;
         self.logged = meta.processes.clone();
-        self.note = self.logged.values_mut().find_map(|process| process.note.take());
         for (id, process) in &self.logged {
             self.processes.entry(*id).or_insert_with(|| process.clone());
         }
@@ -111,10 +107,6 @@ impl Members {
 
     /// Returns the metadata for a snapshot at this index and term.
     pub fn meta(&self, index: u64, term: u64, conf_state: &ConfState) -> Meta {
-        let mut processes = self.logged.clone();
-        if let Some(first) = processes.values_mut().next() {
-            first.note.clone_from(&self.note);
-        }
         Meta {
             index,
             term,
@@ -126,7 +118,7 @@ impl Members {
             auto_leave: conf_state.auto_leave,
             members: self.list(),
             initial_members: self.initial_members.clone(),
-            processes,
+            processes: self.logged.clone(),
             command_format: self.command_format,
             held: self.held.clone(),
             removed: self.removed.clone(),
@@ -147,10 +139,6 @@ impl Members {
         let is_first = self.cluster_id.is_none();
         self.cluster_id.get_or_insert(cluster_id);
         is_first
-    }
-
-    pub fn note(&self) -> Option<&str> {
-        self.note.as_deref()
     }
 
     pub fn own_id(&self) -> u64 {
@@ -311,8 +299,7 @@ impl Members {
     }
 
     /// Records a member's process from the log. Ignores earlier boots and other data directories.
-    pub fn learn(&mut self, id: u64, mut process: Process) {
-        self.note = process.note.take().or(self.note.take());
+    pub fn learn(&mut self, id: u64, process: Process) {
         let replaces = |logged: &Process| logged.directory_id == process.directory_id && logged.boot <= process.boot;
         if self.members.contains_key(&id) && self.logged.get(&id).is_none_or(replaces) {
             self.processes.entry(id).or_insert_with(|| process.clone());
@@ -329,9 +316,7 @@ impl Members {
     pub fn pending_update(&self) -> Option<(u64, &Process)> {
         let is_outdated = |(id, process): &(&u64, &Process)| {
             let differs = |logged: &Process| {
-                // A leader of an older version drops the addresses when it appends a profile.
-                let lacks_addresses = logged.boot == process.boot && logged.profile.addresses.is_empty();
-                (logged.boot < process.boot || lacks_addresses && !process.profile.addresses.is_empty())
+                logged.boot < process.boot
                     && logged.profile != process.profile
                     && logged.directory_id == process.directory_id
             };
@@ -379,7 +364,7 @@ impl Members {
                 if let Some(Directory { directory_id, command_format }) = join_request.directory {
                     // The member's first boot replaces this partial profile.
                     let profile = Profile { command_format, ..Profile::default() };
-                    self.learn(id, Process { directory_id, boot: 0, profile, note: None });
+                    self.learn(id, Process { directory_id, boot: 0, profile });
                 }
             }
             Change::Promote(id) => {

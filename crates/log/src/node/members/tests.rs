@@ -274,7 +274,6 @@ fn started(id: u64, boot: u64, name: &str, command_format: u32) -> Process {
         directory_id: 10 + id,
         boot,
         profile: Profile { name: name.to_owned(), command_format, ..Profile::default() },
-        note: None,
     }
 }
 
@@ -306,19 +305,6 @@ fn log_tracks_member_profiles() {
     );
     two.learn(2, Process { directory_id: 5, ..started(2, 9, "e", 1) });
     assert_eq!(two.profile(2).name, "d", "another data directory");
-}
-
-/// A leader of an older version has appended the profile without the field that it does not know.
-#[test]
-fn addresses_dropped_by_old_leader_are_restored() {
-    let (mut one, logged) = (members(1, 1, false), started(1, 1, "a", 1));
-    let mut own = logged.clone();
-    own.profile.addresses.insert("other".to_owned(), "a:1".to_owned());
-    one.set_own(own.clone());
-    one.learn(1, logged);
-    assert_eq!(one.pending_update(), Some((1, &own)));
-    one.learn(1, own);
-    assert_eq!(one.pending_update(), None);
 }
 
 /// A member that is down counts, too.
@@ -356,15 +342,4 @@ fn new_format_is_used_once_all_members_know_it() {
     let mut other = members(2, 3, true);
     other.restore(&three.meta(9, 2, &(vec![2, 3], vec![4]).into()));
     assert_eq!((other.command_format(), other.profile(4)), (6, three.profile(4)));
-}
-
-#[test]
-fn note_survives_profiles_and_snapshots() {
-    let mut two = members(1, 2, false);
-    two.learn(2, Process { note: Some("old".to_owned()), ..started(2, 1, "b", 1) });
-    two.learn(1, Process { note: Some("new".to_owned()), ..started(1, 1, "a", 1) });
-    two.learn(1, started(1, 2, "renamed", 1));
-    let mut other = members(2, 2, true);
-    other.restore(&two.meta(9, 2, &(vec![1, 2], vec![]).into()));
-    assert_eq!((two.note(), other.note()), (Some("new"), Some("new")));
 }

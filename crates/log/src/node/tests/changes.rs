@@ -4,6 +4,7 @@ use super::leader::Leader;
 use super::*;
 use crate::channel::{Conflict, Directory, JoinRequest};
 use crate::cluster::Process;
+use crate::node::call::{Call, to_json};
 use crate::transport::PeerCheck;
 
 impl TestNode {
@@ -22,7 +23,7 @@ impl TestNode {
     async fn forwarded_change(&self, counter: u64, change: Change) -> String {
         let logged = LoggedChange { request: RequestId { node: 2, boot: 5, counter }, change };
         let (reply, response) = oneshot::channel();
-        self.others.emit(Event::Reconfigure { body: serde_json::to_vec(&logged).unwrap().into(), reply });
+        self.others.emit(Event::Call { body: to_json(&Call::Change(logged)), reply });
         let response = String::from_utf8(response.await.unwrap().into()).unwrap();
         // Time to commit the change.
         sleep(TICK / 2).await;
@@ -178,12 +179,12 @@ async fn retried_change_is_applied_once() {
     let mut node = TestNode::leader().await;
     let (first, second) =
         tokio::join!(node.forwarded_change(1, Change::Remove(3)), node.forwarded_change(1, Change::Remove(3)));
-    assert_eq!([first, second], ["\"Taken\""; 2], "the change is in progress");
+    assert_eq!([first, second], ["\"Accepted\""; 2], "the change is in progress");
     for _ in 0..2 {
         let commit = node.status().await.commit;
-        assert_eq!(node.forwarded_change(1, Change::Remove(3)).await, r#"{"Made":3}"#);
+        assert_eq!(node.forwarded_change(1, Change::Remove(3)).await, r#"{"Applied":3}"#);
         assert_eq!(node.status().await.commit, commit, "the change is in the log once");
-        assert!(node.forwarded_change(2, Change::Add(member(3))).await.contains("Refused"), "another request");
+        assert!(node.forwarded_change(2, Change::Add(member(3))).await.contains("Rejected"), "another request");
         node = node.restart(Policy::default()).await;
         node.lead().await;
     }
@@ -338,12 +339,8 @@ async fn member_that_is_too_old_stops() {
     let node = TestNode::start(&MemoryDisk::new(), 3, Policy::default());
     let mut leader = Leader::of(&node);
     for id in 1..=3 {
-        let process = Process {
-            directory_id: id,
-            boot: 1,
-            profile: Profile { command_format: 2, ..Profile::default() },
-            note: None,
-        };
+        let process =
+            Process { directory_id: id, boot: 1, profile: Profile { command_format: 2, ..Profile::default() } };
         leader.append(Bytes::new(), Notice::Member { id, process }.to_bytes().into());
     }
     leader.commit();
@@ -368,26 +365,26 @@ async fn leader_transfers_leadership_before_removal() {
     let asked = tokio::spawn(async move { requests.reconfigure(change).await });
     let Some(Forwarded::Change(body, reply)) = node.forwarded.recv().await else { panic!("a forwarded change") };
     assert_ne!(node.handle.leadership().leader, 1);
-    assert_eq!(serde_json::from_slice::<LoggedChange>(&body).unwrap().change, Change::Remove(1));
-    reply.send(Ok(Bytes::from_static(br#"{"Made":1}"#))).unwrap();
+    assert!(matches!(serde_json::from_slice(&body), Ok(Call::Change(logged)) if logged.change == Change::Remove(1)));
+    reply.send(Ok(Bytes::from_static(br#"{"Applied":1}"#))).unwrap();
     assert_eq!(asked.await.unwrap(), Ok(1));
 }
 
 /// Checks the result that a follower returns for each leader response.
 #[tokio::test(start_paused = true)]
 async fn forwarded_change_gets_correct_response() {
-    let rejected = br#"{"Refused":{"Conflict":{"NoMember":9}}}"#;
+    let rejected = br#"{"Rejected":{"Conflict":{"NoMember":9}}}"#;
     let conflict = Err(Conflict::NoMember(9).into());
     let unknown = || Err(ForwardError::Unknown(String::new()));
     let not_sent = || Err(ForwardError::NotSent(String::new()));
     let said = |body: &'static [u8]| -> Result<Bytes, ForwardError> { Ok(Bytes::from_static(body)) };
     for (responses, expected) in [
-        (vec![said(br#"{"Made":4}"#)], Ok(())),
+        (vec![said(br#"{"Applied":4}"#)], Ok(())),
         (vec![said(rejected)], conflict.clone()),
         (vec![said(b"\"NotLeader\""), not_sent(), said(rejected)], conflict),
         // The first request may have reached a log, and the retry then conflicts with it.
         (vec![unknown(), said(rejected)], Err(ChangeFailure::Unknown)),
-        (vec![said(b"\"Taken\""), said(rejected)], Err(ChangeFailure::Unknown)),
+        (vec![said(b"\"Accepted\""), said(rejected)], Err(ChangeFailure::Unknown)),
         (vec![not_sent()], Err(ChangeFailure::Rejected(Rejection::NoLeader))),
     ] {
         let mut node = TestNode::start(&MemoryDisk::new(), 3, Policy::default());
@@ -417,12 +414,12 @@ async fn change_is_retried_on_new_leader_immediately() {
     let handle = node.handle.clone();
     let asked = tokio::spawn(async move { handle.reconfigure(Change::Add(member(4))).await });
     let Some(Forwarded::Change(first, reply)) = node.forwarded.recv().await else { panic!("a forwarded change") };
-    reply.send(Ok(Bytes::from_static(b"\"Taken\""))).unwrap();
+    reply.send(Ok(Bytes::from_static(b"\"Accepted\""))).unwrap();
     sleep(TICK / 10).await;
     leader.replace(false);
     sleep(TICK / 10).await;
     let Ok(Forwarded::Change(second, reply)) = node.forwarded.try_recv() else { panic!("a forwarded change") };
     assert_eq!(first, second, "the same request");
-    reply.send(Ok(Bytes::from_static(br#"{"Made":4}"#))).unwrap();
+    reply.send(Ok(Bytes::from_static(br#"{"Applied":4}"#))).unwrap();
     assert_eq!(asked.await.unwrap(), Ok(4));
 }

@@ -228,7 +228,7 @@ impl Peers for FakePeers {
         self.forward(|reply| Forwarded::Writes(proposals, reply))
     }
 
-    fn reconfigure(&self, _: u64, body: Bytes) -> ForwardFuture<Bytes> {
+    fn call(&self, _: u64, body: Bytes) -> ForwardFuture<Bytes> {
         self.forward(|reply| Forwarded::Change(body, reply))
     }
 

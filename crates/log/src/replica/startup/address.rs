@@ -101,8 +101,8 @@ impl Startup {
                 return wait(
                     Address,
                     format!(
-                        "no entry of {list} matches the host name {name} or an address of this machine; correct the list, or \
-                     set the member ID"
+                        "no entry of {list} matches the host name {name} or an address of this machine; correct the \
+                         list, or set the member ID"
                     ),
                 );
             }

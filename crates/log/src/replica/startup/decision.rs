@@ -2,9 +2,10 @@
 //! `docs/design/startup.md` presents it as a table.
 //!
 //! For example, the machine of member 3 starts with an empty disk and the usual list of three URLs.
-//! `find_cluster` sees that members 1 and 2 report the same cluster ID. `enter` finds that their log
-//! lists member 3 at this URL, with another directory ID, and returns a [`Step::Join`] that replaces
-//! member 3. If no member had responded, `bootstrap` would wait for the initial members instead.
+//! `find_cluster` sees that members 1 and 2 report the same cluster ID. `enter` finds that their
+//! log lists member 3 at this URL, with another directory ID, and returns a [`Step::Join`] that
+//! replaces member 3. If no member had responded, `bootstrap` would wait for the initial members
+//! instead.
 
 use self::WaitsFor::{FreeUrl, InitialMembers, Leader, Operator, OtherCluster, OwnCluster, PeerWithData};
 use super::survey::Survey;
@@ -83,8 +84,9 @@ impl Startup {
             return wait(
                 OtherCluster,
                 format!(
-                    "this member was restored, but {url} belongs to a working cluster, which may have newer data. To join that \
-                 cluster, move this data directory aside and start again. If that cluster is obsolete, stop its members"
+                    "this member was restored, but {url} belongs to a working cluster, which may have newer data. To \
+                     join that cluster, move this data directory aside and start again. If that cluster is obsolete, \
+                     stop its members"
                 ),
             );
         }
@@ -143,8 +145,8 @@ impl Startup {
             return wait(
                 OwnCluster,
                 format!(
-                    "{marked}. The cluster of {url} does not list this member; to join it, move the data directory aside and \
-                 start again"
+                    "{marked}. The cluster of {url} does not list this member; to join it, move the data directory \
+                     aside and start again"
                 ),
             );
         }
@@ -237,8 +239,8 @@ impl Startup {
             return wait(
                 OwnCluster,
                 format!(
-                    "{url} belongs to a cluster of {}, and the member list does not name a majority of its voters. Correct the list, or \
-                 add --join to join that cluster",
+                    "{url} belongs to a cluster of {}, and the member list does not name a majority of its voters. \
+                     Correct the list, or add --join to join that cluster",
                     format_members(&view.members)
                 ),
             );
@@ -291,7 +293,8 @@ impl Startup {
             return wait(
                 FreeUrl,
                 format!(
-                    "{} belongs to member {id}; to replace that member, pass this URL in --advertise-peer. Otherwise, pass one with another port",
+                    "{} belongs to member {id}; to replace that member, pass this URL in --advertise-peer. Otherwise, \
+                     pass one with another port",
                     own.urls[0]
                 ),
             );
@@ -300,8 +303,9 @@ impl Startup {
             return wait(
                 Operator,
                 format!(
-                    "member {id} has lost its data, and automatic rejoining is off. If its volume is not mounted, mount it \
-                     and start again. To admit this machine under a new ID, run `raftkv member remove {id}` at another member"
+                    "member {id} has lost its data, and automatic rejoining is off. If its volume is not mounted, \
+                     mount it and start again. To admit this machine under a new ID, run `raftkv member remove {id}` \
+                     at another member"
                 ),
             );
         }
@@ -335,8 +339,8 @@ impl Startup {
                     return wait(
                         PeerWithData,
                         format!(
-                            "{url} belongs to an existing cluster; add it to the member list to join that cluster, or stop it \
-                         and use a new data directory if the cluster is obsolete"
+                            "{url} belongs to an existing cluster; add it to the member list to join that cluster, or \
+                             stop it and use a new data directory if the cluster is obsolete"
                         ),
                     );
                 }
@@ -359,8 +363,8 @@ impl Startup {
                 return wait(
                     InitialMembers,
                     format!(
-                        "{url} was started with the members [{theirs}], and this member with [{ours}]; give all members the \
-                     same list, in the same order"
+                        "{url} was started with the members [{theirs}], and this member with [{ours}]; give all \
+                         members the same list, in the same order"
                     ),
                 );
             }
@@ -418,7 +422,8 @@ fn choose_join_url(url: &PeerUrl, view: &ClusterView, views: &[(&PeerUrl, &Clust
         None => wait(
             Leader,
             format!(
-                "the member at {url} advertises {}, which this machine cannot reach; restart it with a reachable peer URL",
+                "the member at {url} advertises {}, which this machine cannot reach; restart it with a reachable peer \
+                 URL",
                 format_urls(&view.urls)
             ),
         ),

@@ -35,7 +35,7 @@ pub(super) enum Origin {
     /// It joined a cluster, or bootstrapped one with others.
     Cluster,
     BootstrappedAlone,
-    /// An operator restored it, or recovered it from the clusters in `replaces`.
+    /// An operator restored this cluster, or recovered it from the clusters in `replaces`.
     Restored {
         replaces: Vec<ClusterId>,
     },
@@ -85,7 +85,8 @@ impl Monitor {
             for (url, view) in survey.views() {
                 if view.cluster_id.is_some() && !own.is_same_cluster(view) && foreign.insert(url.clone()) {
                     warn!(
-                        "{url} belongs to another cluster. Check which of the two is current before you stop or delete anything"
+                        "{url} belongs to another cluster. Check which of the two is current before you stop or \
+                         delete anything"
                     );
                 }
             }

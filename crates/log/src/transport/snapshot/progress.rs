@@ -65,7 +65,7 @@ impl Transfers {
     }
 }
 
-/// Counts the bytes of one transfer. The transfer holds it until it ends.
+/// Counts the bytes of one transfer, which holds this counter until its end.
 pub struct Meter {
     peer: u64,
     action: &'static str,

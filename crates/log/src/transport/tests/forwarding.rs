@@ -56,9 +56,9 @@ async fn proposal_without_a_response_is_unknown() {
 async fn membership_change_returns_the_leaders_response() {
     let (one, mut two) = pair().await;
     let change = Bytes::from_static(b"{\"remove\":3}");
-    let asked = tokio::spawn(one.transport.reconfigure(2, change.clone()));
+    let asked = tokio::spawn(one.transport.call(2, change.clone()));
     let wanted = |event| match event {
-        Event::Reconfigure { body, reply } => Some((body, reply)),
+        Event::Call { body, reply } => Some((body, reply)),
         _ => None,
     };
     let (body, reply) = two.event("a membership change", wanted).await;
@@ -67,8 +67,8 @@ async fn membership_change_returns_the_leaders_response() {
     reply.send(response.clone()).unwrap();
     assert_eq!(asked.await.unwrap(), Ok(response));
     // The leader accepts the change and drops the reply, or sends a response that is too large.
-    for response in [None, Some(vec![0; RECONFIGURE_BYTES_MAX + 1])] {
-        let asked = tokio::spawn(one.transport.reconfigure(2, change.clone()));
+    for response in [None, Some(vec![0; CALL_BYTES_MAX + 1])] {
+        let asked = tokio::spawn(one.transport.call(2, change.clone()));
         let (_, reply) = two.event("a membership change", wanted).await;
         if let Some(response) = response {
             reply.send(response.into()).unwrap();
@@ -83,8 +83,8 @@ async fn membership_change_returns_the_leaders_response() {
 async fn membership_change_too_large_or_undeliverable_fails() {
     let (one, two) = pair().await;
     one.transport.set_peers(vec![member(2, &two.url), member(3, &dead_url())]);
-    for (leader, bytes) in [(2, RECONFIGURE_BYTES_MAX + 1), (3, 1), (4, 1)] {
-        let outcome = one.transport.reconfigure(leader, vec![0; bytes].into()).await;
+    for (leader, bytes) in [(2, CALL_BYTES_MAX + 1), (3, 1), (4, 1)] {
+        let outcome = one.transport.call(leader, vec![0; bytes].into()).await;
         assert!(matches!(outcome, Err(ForwardError::NotSent(_))), "leader {leader}: {outcome:?}");
     }
 }

@@ -22,9 +22,9 @@ use tokio::net::{TcpSocket, TcpStream};
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
-use super::forward::RECONFIGURE_BYTES_MAX;
+use super::forward::CALL_BYTES_MAX;
 use super::frame::{Decoder, encode};
-use super::handshake::{DISCOVERY, JOIN, LocalIdentity, PROBING, PROPOSE, RECONFIGURE, SNAPSHOT, STREAM};
+use super::handshake::{CALL, DISCOVERY, JOIN, LocalIdentity, PROBING, PROPOSE, SNAPSHOT, STREAM};
 use super::snapshot::NoSnapshots;
 use super::*;
 use crate::metrics::Reason;
@@ -239,8 +239,8 @@ fn identity_at(id: u64, boot: u64, url: &PeerUrl) -> LocalIdentity {
 /// Returns the headers of a member's response, without the status line.
 fn response_headers(id: u64) -> String {
     format!(
-        "X-Raft-From: {id}\r\nX-Raft-Cluster-ID: {BOOTSTRAP_HASH:016x}\r\n\
-         X-Raft-Nonce: {:016x}\r\nX-Raft-Boot: 1\r\n\r\n",
+        "X-Raft-From: {id}\r\nX-Raft-Bootstrap-Hash: {BOOTSTRAP_HASH:016x}\r\n\
+         X-Raft-Directory-ID: {:016x}\r\nX-Raft-Boot: 1\r\n\r\n",
         directory_id(id)
     )
 }
@@ -253,7 +253,7 @@ async fn call(url: &PeerUrl, request: Request<Full<Bytes>>) -> Response<Incoming
 }
 
 fn rejection(headers: &HeaderMap) -> &str {
-    headers.get("x-raft-refusal").map_or("", |token| token.to_str().unwrap())
+    headers.get("x-raft-rejection").map_or("", |token| token.to_str().unwrap())
 }
 
 /// Reads the request line and the headers.

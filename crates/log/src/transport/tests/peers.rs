@@ -159,7 +159,7 @@ async fn probe_measures_round_trip_and_clock_drift() {
     let request = Request::get("/raft/probing").body(Full::default()).unwrap();
     let body = call(&one.url, request).await.into_body().collect().await.unwrap().to_bytes();
     let probe: serde_json::Value = serde_json::from_slice(&body).unwrap();
-    assert_eq!((&probe["id"], &probe["cluster"]), (&1.into(), &format!("{BOOTSTRAP_HASH:016x}").into()));
+    assert_eq!((&probe["id"], &probe["bootstrap_hash"]), (&1.into(), &format!("{BOOTSTRAP_HASH:016x}").into()));
 }
 
 #[tokio::test]
@@ -170,11 +170,11 @@ async fn removed_peer_is_disconnected_and_rejected() {
     two.unreachable(1).await;
     two.until("the end of the stream to member 1", |two| !two.transport.status()[0].stream_out).await;
     assert_eq!(two.rejected().await, (1, PeerRejection::Removed));
-    let change = two.transport.reconfigure(1, Bytes::new()).await;
+    let change = two.transport.call(1, Bytes::new()).await;
     assert!(matches!(&change, Err(ForwardError::NotSent(text)) if text.contains("410")), "{change:?}");
     assert!(one.transport.status().is_empty());
     while let Ok(event) = one.events.try_recv() {
-        assert!(!matches!(event, Event::Reconfigure { .. }), "{event:?}");
+        assert!(!matches!(event, Event::Call { .. }), "{event:?}");
     }
 }
 

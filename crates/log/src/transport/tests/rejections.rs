@@ -22,19 +22,19 @@ async fn rejected_request_gets_status_and_token() {
     let post = |path, bytes| identity(2, &url).request(Method::POST, path, 1, bytes);
     let get_at = |path| identity(2, &url).request(Method::GET, path, 1, Bytes::new());
     for (request, status, token) in [
-        (with("x-raft-cluster-id", "00000000000000ff"), 412, "cluster-mismatch"),
+        (with("x-raft-bootstrap-hash", "00000000000000ff"), 412, "bootstrap-mismatch"),
         (get(2, 9), 412, "wrong-receiver"),
         (with("x-raft-version", "1"), 412, "version"),
-        (get(3, 1), 412, "other-nonce"),
+        (get(3, 1), 412, "other-directory"),
         (get(4, 1), 403, "not-a-member"),
         (get(5, 1), 410, "removed"),
-        (with("x-raft-nonce", "xyz"), 400, "malformed"),
+        (with("x-raft-directory-id", "xyz"), 400, "malformed"),
         (post(STREAM, Bytes::new()), 405, "method"),
         (post(PROBING, Bytes::new()), 405, "method"),
         (get_at(SNAPSHOT), 405, "method"),
-        (get_at(RECONFIGURE), 405, "method"),
+        (get_at(CALL), 405, "method"),
         (post(DISCOVERY, Bytes::new()), 405, "method"),
-        (post(RECONFIGURE, Bytes::from(vec![0; RECONFIGURE_BYTES_MAX + 1])), 413, "too-large"),
+        (post(CALL, Bytes::from(vec![0; CALL_BYTES_MAX + 1])), 413, "too-large"),
         (post("/raft/snapshots", Bytes::new()), 404, "not-found"),
         (post(PROPOSE, Bytes::from_static(b"\x02")), 400, "malformed"),
     ] {
@@ -42,7 +42,7 @@ async fn rejected_request_gets_status_and_token() {
         let response = call(&one.url, request).await;
         assert_eq!((response.status().as_u16(), rejection(response.headers())), (status, token));
         assert_eq!(response.headers()["x-raft-from"], "1");
-        assert_eq!(response.headers()["x-raft-cluster-id"], format!("{BOOTSTRAP_HASH:016x}"));
+        assert_eq!(response.headers()["x-raft-bootstrap-hash"], format!("{BOOTSTRAP_HASH:016x}"));
         assert_eq!(response.headers().contains_key("allow"), status == 405);
         assert_eq!(one.rejected_total(token), before + 1, "{token}");
         if status != 413 {
@@ -90,7 +90,7 @@ async fn other_member_at_peer_address_is_not_used() {
 #[tokio::test]
 async fn removal_is_trusted_only_from_the_peer() {
     for (id, expected) in [(3, None), (2, Some((2, PeerRejection::Removed)))] {
-        let (fake_url, serving) = fake_peer(id, "410 Gone\r\nX-Raft-ConnectionRejection: removed", Bytes::new());
+        let (fake_url, serving) = fake_peer(id, "410 Gone\r\nX-Raft-Rejection: removed", Bytes::new());
         let (listener, url) = listen();
         let mut one = Node::start(1, 1, listener, &url, vec![member(2, &fake_url)]);
         match expected {
@@ -113,7 +113,7 @@ async fn peer_with_wiped_directory_is_not_used() {
     let mut one = Node::start(1, 1, listener, &url, vec![]);
     one.peer_checks.lock().unwrap().insert(2, PeerCheck::OtherDirectory);
     one.transport.set_peers(vec![member(2, &wiped.url)]);
-    one.until_rejected("other-nonce").await;
+    one.until_rejected("other-directory").await;
     while let Ok(event) = one.events.try_recv() {
         assert!(!matches!(event, Event::Accepted { .. }), "{event:?}");
     }

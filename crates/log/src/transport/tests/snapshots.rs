@@ -330,10 +330,10 @@ async fn peer_that_cannot_be_dialed_gets_everything() {
     assert_eq!((received(&mut two).await, sent(&mut one).await), (snapshot(1, 2), (2, true)));
 
     // Each concurrent request needs a connection of its own.
-    let forwards = [(); 4].map(|()| tokio::spawn(one.transport.reconfigure(2, Bytes::new())));
+    let forwards = [(); 4].map(|()| tokio::spawn(one.transport.call(2, Bytes::new())));
     let mut replies = Vec::new();
     while replies.len() < forwards.len() {
-        let wanted = |event| if let Event::Reconfigure { reply, .. } = event { Some(reply) } else { None };
+        let wanted = |event| if let Event::Call { reply, .. } = event { Some(reply) } else { None };
         replies.push(two.event("a forwarded request", wanted).await);
     }
     replies.into_iter().for_each(|reply| reply.send("done".into()).unwrap());
@@ -492,7 +492,7 @@ async fn invalid_snapshot_request_is_rejected() {
     let mut long = frame(1, 1, &snapshot(2, 1)).to_vec();
     long[5] = 2;
     for (sender, to, body, status, token) in [
-        (&other_cluster, 1, body(&snapshot(2, 1)), 412, "cluster-mismatch"),
+        (&other_cluster, 1, body(&snapshot(2, 1)), 412, "bootstrap-mismatch"),
         (&identity(2, &dead), 3, body(&snapshot(2, 1)), 412, "wrong-receiver"),
         (&identity(3, &dead), 1, body(&snapshot(3, 1)), 410, "removed"),
         (&identity(2, &dead), 1, body(&snapshot(4, 1)), 400, "frame-wrong-sender"),

@@ -15,7 +15,6 @@ pub struct Meta {
     /// The term of that entry.
     pub term: u64,
     /// `None` only before the first leader's first entry.
-    #[serde(rename = "store")]
     pub cluster_id: Option<ClusterId>,
     /// The voter IDs.
     pub voters: Vec<u64>,
@@ -30,7 +29,6 @@ pub struct Meta {
     /// The members and their URLs.
     pub members: Vec<Member>,
     /// The members that bootstrapped the cluster.
-    #[serde(rename = "founders")]
     pub initial_members: Vec<Member>,
     /// The process that each member has announced, by member ID.
     pub processes: BTreeMap<u64, Process>,

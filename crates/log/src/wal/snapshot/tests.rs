@@ -106,10 +106,11 @@ fn snapshot_encoding_matches_golden_bytes() {
 }
 
 const GOLDEN: &str = concat!(
-    r"raftkvS\n\x02\x00\x00\x00\x17Z\x00\x00\x00\x00\x00\x00\x11\x01\x00\x00!\xe3\x84\xa9",
-    r#"{\"index\":3,\"term\":2,\"store\":null,\"voters\":[1],\"voters_outgoing\":[],\"learners\":[],\"learners_next\":[],"#,
-    r#"\"auto_leave\":false,\"members\":[],\"founders\":[],\"processes\":{\"1\":{\"nonce\":7,\"boot\":0,\"name\":\"\","#,
-    r#"\"client_urls\":[],\"command_format\":0}},\"command_format\":0,\"held\":[],\"removed\":[]}"#,
+    r"raftkvS\n\x03\x00\x00\x00\x17Z\x00\x00\x00\x00\x00\x00$\x01\x00\x00\x8b+<\xc2",
+    r#"{\"index\":3,\"term\":2,\"cluster_id\":null,\"voters\":[1],\"voters_outgoing\":[],\"learners\":[],"#,
+    r#"\"learners_next\":[],\"auto_leave\":false,\"members\":[],\"initial_members\":[],"#,
+    r#"\"processes\":{\"1\":{\"directory_id\":7,\"boot\":0,\"name\":\"\",\"client_urls\":[],\"command_format\":0}},"#,
+    r#"\"command_format\":0,\"held\":[],\"removed\":[]}"#,
     r"\x05\x00\x00\x00L\xb5\\\xecimage",
     r#"\x00\x00\x00\x00\x0cU\x1d\"\x05\x00\x00\x00\x00\x00\x00\x00\xbe\xfc\xfb\x95"#,
 );

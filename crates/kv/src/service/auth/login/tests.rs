@@ -2,7 +2,7 @@ use raftkv_log::Rejection;
 use raftkv_log::channel::Proposal;
 
 use super::*;
-use crate::command::{AuthChange, Identity, ROOT};
+use crate::command::{AuthChange, Envelope, Identity, ROOT};
 use crate::store::TOKEN_TTL_MILLIS;
 use crate::testing::{Member, caller};
 use crate::{ApplyError, Denial, Requirement};
@@ -12,8 +12,8 @@ const ADMIN: Identity<'_> = Identity { user: ROOT, proof: Proof::Certificate, ha
 impl Member {
     /// Applies a command that `root` has sent to another member.
     fn apply_as_root(&self, command: Command<'_>) {
-        let command = Command::As { identity: ADMIN, command: &command.encode().unwrap() };
-        self.apply(self.service.position().index + 1, command);
+        let envelope = Envelope { identity: Some(ADMIN), ..command.into() };
+        self.apply(self.service.position().index + 1, envelope);
     }
 
     fn issue(&self, token: &str) {

@@ -1,6 +1,7 @@
 use proptest::prelude::*;
 
 use super::*;
+use crate::command::Envelope;
 use crate::command::{Access, AuthChange, Compare, Operand, PasswordHash, Query, Relation};
 use crate::store::{ApplyError, AuthError, Output, State};
 
@@ -32,8 +33,7 @@ impl State {
     }
 
     fn run_as(&mut self, identity: Identity<'_>, command: &Command<'_>) -> Result<Output, ApplyError> {
-        let attributed = Command::As { identity, command: &command.encode().unwrap() };
-        self.apply_one(&attributed.encode().unwrap()).unwrap().result
+        self.apply_one(Envelope { identity: Some(identity), ..command.clone().into() }).remove(0).result
     }
 
     fn change(&mut self, change: AuthChange) {
@@ -130,12 +130,12 @@ fn write_is_checked_when_it_is_applied() {
     ] {
         let mut state = State::with_app();
         let login = Identity { proof: Proof::Login { auth_version: state.auth.version() }, ..APP };
-        let encoded = write.encode().unwrap();
-        let once = Command::Once { id: b"i", command: &encoded };
-        assert_eq!(state.run_as(login, &once), Ok(Output::Put));
+        let plain = Envelope { identity: Some(login), ..write.clone().into() };
+        let once = Envelope { idempotency_key: Some(b"i"), ..plain.clone() };
+        assert_eq!(state.apply_one(once.clone())[0].result, Ok(Output::Put));
         changes.into_iter().for_each(|change| state.change(change));
-        for command in [&write, &once, &Command::Long(&encoded)] {
-            assert_eq!(state.run_as(login, command), Err(denial.into()), "{command:?}");
+        for envelope in [plain.clone(), once, Envelope { is_long: true, ..plain }] {
+            assert_eq!(state.apply_one(envelope.clone())[0].result, Err(denial.into()), "{envelope:?}");
         }
         assert_eq!(state.revision(), 2);
     }
@@ -143,9 +143,8 @@ fn write_is_checked_when_it_is_applied() {
 
 #[test]
 fn denied_write_of_batch_fails_alone() {
-    let writes = [b"w/1", b"r/1", b"w/2"].map(|key| Command::Put { key, value: b"v" }.encode().unwrap());
-    let batch = Command::Batch(writes.iter().map(|write| serde_bytes::Bytes::new(write)).collect());
-    let Ok(Output::Batch(results)) = State::with_app().run_as(APP, &batch) else { panic!("the batch is rejected") };
+    let commands = [b"w/1", b"r/1", b"w/2"].into_iter().map(|key| Command::Put { key, value: b"v" }).collect();
+    let results = State::with_app().apply_one(Envelope { identity: Some(APP), commands, ..Envelope::default() });
     assert_eq!(
         Vec::from_iter(results.into_iter().map(|done| done.result)),
         [Ok(Output::Put), FORBIDDEN, Ok(Output::Put)]
@@ -156,9 +155,9 @@ fn denied_write_of_batch_fails_alone() {
 #[test]
 fn anonymous_write_after_enable_is_denied() {
     let mut state = State::with_app();
-    let write = Command::Put { key: b"k", value: b"v" }.encode().unwrap();
-    assert_eq!(state.apply_one(&write).unwrap().result, Err(Denial::NoCredentials.into()));
-    assert_eq!(state.apply_one(&Command::RequestClock.encode().unwrap()).unwrap().result, Ok(Output::ClockRead));
+    let write = Command::Put { key: b"k", value: b"v" };
+    assert_eq!(state.apply_one(write)[0].result, Err(Denial::NoCredentials.into()));
+    assert_eq!(state.apply_one(Command::RequestClock)[0].result, Ok(Output::ClockRead));
 }
 
 #[test]
@@ -219,11 +218,15 @@ proptest! {
         let all = all.flat_map(|(a, b)| [None, Some(0)].map(|c| Vec::from_iter([a, b, c].into_iter().flatten())));
         let asked: Vec<Vec<u8>> = all.filter(|key| !key.is_empty() && keys.contains(key)).collect();
         let delete = [Block { then: vec![Op::Delete { keys: keys.clone(), prev: false }], ..Block::default() }];
-        for (requirement, other) in [(Requirement::Read(&keys), Access::Write), (Requirement::Txn(&delete), Access::Read)] {
+        for (requirement, other) in
+            [(Requirement::Read(&keys), Access::Write), (Requirement::Txn(&delete), Access::Read)]
+        {
             let is_permitted = |key: &Vec<u8>| {
                 roles.iter().any(|role| {
                     // A later permission for the same keys replaces an earlier one.
-                    let is_last = |nth: usize| role[nth + 1..].iter().all(|later| Bounds::of(&later.1) != Bounds::of(&role[nth].1));
+                    let is_last = |nth: usize| {
+                        role[nth + 1..].iter().all(|later| Bounds::of(&later.1) != Bounds::of(&role[nth].1))
+                    };
                     (0..role.len()).any(|nth| is_last(nth) && role[nth].0 != other && role[nth].1.contains(key))
                 })
             };

@@ -33,9 +33,3 @@ impl Default for Conflicts {
         Conflicts([const { AtomicBool::new(false) }; FLAGS])
     }
 }
-
-impl PartialEq for Conflicts {
-    fn eq(&self, _: &Self) -> bool {
-        true
-    }
-}

@@ -2,25 +2,18 @@
 //!
 //! One large deletion can push everything out of the history, and the next write drops the deletion
 //! itself. The backlog keeps these chunks until the watchers have caught up. It is local to a member:
-//! no command reads it, and it never delays one.
+//! no command reads the backlog or waits for it.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
 
-use super::history::{Chunk, DROPPED_CHANGES_MAX};
+use crate::store::{Chunk, DROPPED_CHANGES_MAX};
 
 /// The dropped chunks that watchers still need. By default it keeps nothing.
 #[derive(Debug, Default)]
 pub struct Backlog(Mutex<Kept>);
-
-/// States that differ only in their backlogs are equal.
-impl PartialEq for Backlog {
-    fn eq(&self, _: &Self) -> bool {
-        true
-    }
-}
 
 #[derive(Debug, Default)]
 struct Kept {
@@ -63,13 +56,8 @@ impl Backlog {
     /// Keeps the chunks that leave the history, if a watcher needs them.
     pub(super) fn offer(&self, chunks: &[Arc<Chunk>]) {
         let mut kept = self.0.lock();
-        for chunk in chunks {
-            // The copy of the state that a snapshot is written from may have dropped it first.
-            if kept.chunks.back().is_none_or(|newest| newest.last() < chunk.last()) {
-                kept.bytes += chunk.size_bytes();
-                kept.chunks.push_back(chunk.clone());
-            }
-        }
+        kept.bytes += chunks.iter().map(|chunk| chunk.size_bytes()).sum::<u64>();
+        kept.chunks.extend(chunks.iter().cloned());
         let unneeded = kept.take_unneeded();
         // Freeing a large one here would delay the command.
         if kept.from.is_some() {

@@ -1,0 +1,40 @@
+//! The encoding of commands, and of the parts of the state that are stored like them. No other file
+//! uses bincode, so another codec can replace it here.
+
+use std::io::Write;
+
+use bincode::Options;
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+use xxhash_rust::xxh3::Xxh3;
+
+const INFALLIBLE: &str = "plain data can be encoded";
+
+fn options() -> impl Options {
+    bincode::DefaultOptions::new().with_fixint_encoding().reject_trailing_bytes()
+}
+
+/// Encodes `value` into memory.
+pub(super) fn write(value: &impl Serialize, out: impl Write) {
+    options().serialize_into(out, value).expect(INFALLIBLE);
+}
+
+pub fn to_bytes(value: &impl Serialize) -> Bytes {
+    options().serialize(value).expect(INFALLIBLE).into()
+}
+
+pub fn from_bytes<'a, T: Deserialize<'a>>(bytes: &'a [u8]) -> Option<T> {
+    options().deserialize(bytes).ok()
+}
+
+/// Returns the length of what [`to_bytes`] returns.
+pub fn size_bytes(value: &impl Serialize) -> u64 {
+    options().serialized_size(value).expect(INFALLIBLE)
+}
+
+/// Returns the hash of what [`to_bytes`] returns.
+pub fn hash(value: &impl Serialize) -> u64 {
+    let mut hasher = Xxh3::new();
+    write(value, &mut hasher);
+    hasher.digest()
+}

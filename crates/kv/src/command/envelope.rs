@@ -1,0 +1,96 @@
+//! What a member proposes to the log: commands, with who sent them and how they run.
+
+use bytes::Bytes;
+use raftkv_log::{COMMAND_BYTES_MAX, Space};
+use serde::{Deserialize, Serialize};
+use smallvec::SmallVec;
+
+use super::{Command, Identity, codec};
+
+/// The first byte of an encoded envelope. Lower formats were never released.
+pub const FORMAT: u8 = 8;
+
+/// Commands that run one after the other. Each succeeds or fails alone, at a revision of its own.
+///
+/// Most envelopes have one command. A pipeline sends several, so that a retry cannot reorder them.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Envelope<'a> {
+    /// The client in whose name the commands run, or `None` for [`Identity::ANONYMOUS`]. The store
+    /// checks permissions when it applies a command, so a revocation takes effect at one position
+    /// in the log.
+    #[serde(borrow)]
+    pub identity: Option<Identity<'a>>,
+    /// Makes the only command run once. For 60 seconds, a retry with the same key gets the original
+    /// result, and another command with that key is rejected.
+    #[serde(with = "serde_bytes")]
+    pub idempotency_key: Option<&'a [u8]>,
+    /// Whether the commands share the largest work limit, `Cost::LONG`. A member proposes only one
+    /// long envelope at a time, so that ordinary commands never wait behind many.
+    pub is_long: bool,
+    /// The commands, in order.
+    pub commands: SmallVec<[Command<'a>; 1]>,
+}
+
+/// Why this version cannot apply an envelope from the log. The member stops before its entry.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[allow(missing_docs, reason = "the messages describe the variants")]
+pub enum DecodeError {
+    #[error("a command has format {0}, which a newer version of raftkv wrote: upgrade this node")]
+    NewerFormat(u8),
+    #[error("a command has format {0}, which no release reads: copy the keys with the build that wrote it")]
+    OlderFormat(u8),
+    #[error("an unknown command: a newer version of raftkv may have written it, so upgrade this node")]
+    Unknown,
+}
+
+impl<'a> From<Command<'a>> for Envelope<'a> {
+    fn from(command: Command<'a>) -> Self {
+        Envelope { commands: SmallVec::from_buf([command]), ..Envelope::default() }
+    }
+}
+
+impl<'a> Envelope<'a> {
+    /// Encodes the envelope for the log. Returns `None` if it exceeds a limit, so every member can
+    /// decode the result.
+    pub fn encode(&self) -> Option<Bytes> {
+        let size = 1 + codec::size_bytes(self) as usize;
+        (size <= COMMAND_BYTES_MAX && self.is_valid()).then(|| {
+            let mut bytes = Vec::with_capacity(size);
+            bytes.push(FORMAT);
+            codec::write(self, &mut bytes);
+            bytes.into()
+        })
+    }
+
+    /// Decodes an envelope that this or another member encoded. Keys and values are not copied.
+    pub fn decode(bytes: &'a [u8]) -> Result<Self, DecodeError> {
+        match bytes {
+            [FORMAT, body @ ..] => codec::from_bytes(body).filter(Envelope::is_valid).ok_or(DecodeError::Unknown),
+            [format @ ..FORMAT, ..] => Err(DecodeError::OlderFormat(*format)),
+            [format, ..] => Err(DecodeError::NewerFormat(*format)),
+            [] => Err(DecodeError::Unknown),
+        }
+    }
+
+    fn is_valid(&self) -> bool {
+        (self.idempotency_key.is_none() || self.commands.len() == 1) && self.commands.iter().all(Command::is_valid)
+    }
+
+    /// Returns what the commands do to the size of the store.
+    pub fn space(&self) -> Space {
+        let has = |space| self.commands.iter().any(|command| command.space() == space);
+        [Space::Takes, Space::Frees].into_iter().find(|space| has(*space)).unwrap_or(Space::Keeps)
+    }
+
+    /// Returns the number of conditions and operations that may run.
+    pub fn operations(&self) -> usize {
+        self.commands.iter().map(Command::operations).sum()
+    }
+}
+
+impl Command<'_> {
+    /// Encodes the command in an envelope of its own, without a client. See [`Envelope::encode`].
+    pub fn encode(self) -> Option<Bytes> {
+        Envelope::from(self).encode()
+    }
+}

@@ -1,0 +1,180 @@
+use proptest::prelude::*;
+use raftkv_log::COMMAND_BYTES_MAX;
+
+use super::*;
+
+fn text(text: &str) -> Cow<'_, [u8]> {
+    text.as_bytes().into()
+}
+
+/// Encodes an envelope without checking it, as a hostile peer would.
+fn forge(envelope: &Envelope<'_>) -> Vec<u8> {
+    [&[FORMAT], &to_bytes(envelope)[..]].concat()
+}
+
+/// Logs on disks contain these bytes, so they must never change.
+#[test]
+fn envelope_keeps_its_format() {
+    let text = |byte| [1, 0, 0, 0, 0, 0, 0, 0, byte];
+    let plain = Envelope::from(Command::Put { key: b"k", value: b"v" });
+    let commands = [&1_u64.to_le_bytes()[..], &[0; 4], &text(b'k'), &text(b'v')].concat();
+    assert_eq!(plain.encode().unwrap(), [&[8, 0, 0, 0], &commands[..]].concat());
+
+    let identity = Some(Identity { user: "u", proof: Proof::Login { auth_version: 9 }, has_open_access: true });
+    let full = Envelope { identity, idempotency_key: Some(b"i"), is_long: true, ..plain };
+    let identity = [&[1][..], &text(b'u'), &[3, 0, 0, 0], &9_u64.to_le_bytes(), &[1]].concat();
+    let bytes = [&[8][..], &identity, &[1], &text(b'i'), &[1], &commands].concat();
+    assert_eq!(full.encode().unwrap(), bytes);
+    assert_eq!(Envelope::decode(&bytes).unwrap().encode(), full.encode());
+}
+
+#[test]
+fn parts_of_commands_keep_their_numbers() {
+    fn numbers<T: Serialize, const N: usize>(parts: [T; N]) -> Vec<u8> {
+        parts.iter().map(|part| to_bytes(part)[0]).collect()
+    }
+    let lease = 7;
+    assert_eq!(numbers([Relation::Equal, Relation::NotEqual, Relation::Less, Relation::Greater]), [0, 1, 2, 3]);
+    let operands = [
+        Operand::Value(text("")),
+        Operand::CreateRevision(1),
+        Operand::ModRevision(1),
+        Operand::Version(1),
+        Operand::Lease(lease),
+    ];
+    assert_eq!(numbers(operands), [0, 1, 2, 3, 4]);
+    let leases = [
+        LeaseOption::None,
+        LeaseOption::Keep { must_exist: true },
+        LeaseOption::Lease(lease),
+        LeaseOption::TtlMillis(5),
+    ];
+    assert_eq!(numbers(leases), [0, 1, 2, 3]);
+    let ranges = [KeyRange::One(text("a")), KeyRange::ALL, KeyRange::Span { start: text("a"), end: None }];
+    assert_eq!(numbers(ranges), [0, 1, 2]);
+    let orders = [OrderBy::Key, OrderBy::Value, OrderBy::CreateRevision, OrderBy::ModRevision, OrderBy::Version];
+    assert_eq!(numbers(orders), [0, 1, 2, 3, 4]);
+    let ops = [
+        Op::Put { key: text("k"), value: None, lease: LeaseOption::None, prev: true },
+        Op::Delete { keys: KeyRange::ALL, prev: false },
+        Op::Get(Query::new(KeyRange::ALL)),
+        Op::Add { key: text("n"), by: -1 },
+        Op::Append { key: text("k"), value: text("v") },
+        Op::Txn(1),
+        Op::Step(1),
+    ];
+    assert_eq!(numbers(ops), [0, 1, 2, 3, 4, 5, 6]);
+    let proofs = [Proof::None, Proof::Invalid, Proof::Certificate, Proof::Login { auth_version: 1 }];
+    assert_eq!(numbers(proofs), [0, 1, 2, 3]);
+    assert_eq!(numbers([Access::Read, Access::Write, Access::ReadWrite]), [0, 1, 2]);
+    let (name, keys) = (String::new, || Bounds::of(&KeyRange::ALL));
+    let changes = [
+        AuthChange::Bootstrap,
+        AuthChange::Enable,
+        AuthChange::Disable,
+        AuthChange::AddUser { user: name(), password: None },
+        AuthChange::DeleteUser { user: name() },
+        AuthChange::SetPassword { user: name(), password: None },
+        AuthChange::GrantRole { user: name(), role: name() },
+        AuthChange::RevokeRole { user: name(), role: name() },
+        AuthChange::AddRole { role: name() },
+        AuthChange::DeleteRole { role: name() },
+        AuthChange::GrantPermission { role: name(), keys: keys(), access: Access::Read },
+        AuthChange::RevokePermission { role: name(), keys: keys() },
+    ];
+    assert_eq!(numbers(changes), Vec::from_iter(0..12));
+}
+
+#[test]
+fn every_command_keeps_its_number() {
+    let span = KeyRange::Span { start: text("a"), end: Some(text("b")) };
+    let compare = Compare { keys: span.clone(), relation: Relation::Less, operand: Operand::Value(text("v")) };
+    let block = Block {
+        when: vec![compare],
+        then: vec![Op::Delete { keys: span, prev: false }],
+        or_else: vec![Op::Get(Query { revision: Some(3), ..Query::new(KeyRange::ALL) })],
+    };
+    let commands = [
+        Command::Put { key: b"k", value: b"v" },
+        Command::Txn(vec![block]),
+        Command::Compact { revision: 1 },
+        Command::Grant { lease: 1, ttl_millis: 2 },
+        Command::Revoke { lease: 1 },
+        Command::Renew { leases: vec![1, 2] },
+        Command::Clock { term: 1, applied: 2, now_millis: 3, grace_millis: 0 },
+        Command::Settings { history_bytes_max: 1 },
+        Command::Bump { revision: 1 },
+        Command::RequestClock,
+        Command::Alarm { member: Some(1) },
+        Command::Auth(AuthChange::Enable),
+        Command::IssueToken([7; 32]),
+        Command::RenewTokens(vec![[7; 32]]),
+        Command::RecordBackup { term: 1, record: "{}" },
+    ];
+    for (number, command) in (0..).zip(commands) {
+        assert_eq!(to_bytes(&command)[0], number);
+        assert_eq!(Envelope::decode(&command.clone().encode().unwrap()), Ok(command.into()));
+    }
+}
+
+#[test]
+fn unknown_command_is_not_skipped() {
+    assert_eq!(Envelope::decode(&[FORMAT + 1, 0]), Err(DecodeError::NewerFormat(FORMAT + 1)));
+    assert_eq!(Envelope::decode(&[FORMAT - 1, 0]), Err(DecodeError::OlderFormat(FORMAT - 1)));
+    let known = forge(&Command::RequestClock.into());
+    let (trailing, mut unknown) = ([&known[..], &[0]].concat(), known.clone());
+    unknown[known.len() - 4] = 99;
+    for bytes in [&[][..], &[FORMAT], &trailing, &unknown] {
+        assert_eq!(Envelope::decode(bytes), Err(DecodeError::Unknown));
+    }
+}
+
+/// The leader does not decode its own commands before it appends them.
+#[test]
+fn invalid_envelope_is_not_encoded() {
+    let commands = vec![Command::RequestClock; 2].into();
+    let shared_key = Envelope { idempotency_key: Some(b"i"), commands, ..Envelope::default() };
+    for invalid in [shared_key, Command::Bump { revision: u64::MAX }.into(), Command::Txn(Vec::new()).into()] {
+        assert_eq!((invalid.encode(), Envelope::decode(&forge(&invalid))), (None, Err(DecodeError::Unknown)));
+    }
+}
+
+/// Otherwise a small command could run forever, or overflow the stack.
+#[test]
+fn txn_runs_each_block_once_at_most() {
+    let block = |named: &[u32]| Block { then: named.iter().map(|n| Op::Txn(*n)).collect(), ..Block::default() };
+    let is_accepted = |blocks: Vec<Block<'static>>| Envelope::decode(&forge(&Command::Txn(blocks).into())).is_ok();
+    assert!(is_accepted(vec![block(&[1, 3]), block(&[2]), block(&[]), block(&[])]));
+    let chain = |len: u32| (1..=len).map(|n| block(if n < len { std::slice::from_ref(&n) } else { &[] })).collect();
+    assert!(is_accepted(chain(DEPTH_MAX as u32 + 1)));
+    for rejected in [
+        vec![],
+        vec![block(&[0])],
+        vec![block(&[1])],
+        vec![block(&[]), block(&[])],
+        vec![block(&[1, 1]), block(&[])],
+        vec![block(&[1]), block(&[1])],
+        chain(DEPTH_MAX as u32 + 2),
+        vec![Block { then: vec![Op::Add { key: text("n"), by: 1 }; OPS_MAX + 1], ..Block::default() }],
+    ] {
+        assert!(!is_accepted(rejected));
+    }
+}
+
+#[test]
+fn largest_put_fits_into_log_entry() {
+    let (key, value) = (vec![7; KEY_BYTES_MAX], vec![7; VALUE_BYTES_MAX]);
+    let put = Command::Put { key: &key, value: &value };
+    assert!(Envelope { idempotency_key: Some(&[7; 255]), ..put.into() }.encode().is_some());
+    assert_eq!(Command::Put { key: &key, value: &vec![0; COMMAND_BYTES_MAX] }.encode(), None);
+}
+
+proptest! {
+    #[test]
+    fn random_bytes_decode_without_panic(variant in 0..16_u32, body in prop::collection::vec(0..3_u8, 0..64)) {
+        let bytes = [&[FORMAT, 0, 0, 0][..], &1_u64.to_le_bytes(), &variant.to_le_bytes(), &body].concat();
+        if let Ok(envelope) = Envelope::decode(&bytes) {
+            assert_eq!(envelope.encode().unwrap(), bytes);
+        }
+    }
+}
