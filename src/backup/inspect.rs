@@ -41,6 +41,7 @@ fn directory(path: &Path) -> Result<Findings, Error> {
         }
         Ok(None) if !lines.is_empty() => return Ok(Findings { lines, state: None, is_corrupt: true }),
         Ok(None) => return Err(StartError::NothingToResume { data_dir: path.to_owned() }.into()),
+        Err(error @ StartError::Wal(WalError::OtherFormat { .. })) => return Err(error.into()),
         Err(error) => {
             lines.push(format!("identity: {error}"));
             false

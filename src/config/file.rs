@@ -91,7 +91,7 @@ fn argument(flag: &Arg, name: &str, value: &DeValue<'_>) -> Result<Option<String
 }
 
 /// Whether a flag takes `true` or `false`, alone or besides other values.
-fn is_boolean(flag: &Arg) -> bool {
+pub fn is_boolean(flag: &Arg) -> bool {
     flag.get_value_parser().type_id() == clap::value_parser!(bool).type_id() || flag.get_default_values() == ["false"]
 }
 

@@ -25,6 +25,8 @@ pub struct Setting {
     pub name: String,
     /// `None` if the setting is unset and has no fixed default.
     pub value: Option<String>,
+    /// Whether the file takes the value as a TOML boolean.
+    pub is_boolean: bool,
     pub source: Source,
 }
 
@@ -73,7 +75,7 @@ pub fn parse(definition: Command, mut args: Vec<OsString>) -> Result<(ArgMatches
         } else {
             Source::Default
         };
-        settings.push(Setting { name, value: None, source });
+        settings.push(Setting { name, value: None, is_boolean: file::is_boolean(flag), source });
     }
 
     let matches = definition.try_get_matches_from_mut(args).map_err(|error| name_source(error, &settings))?;

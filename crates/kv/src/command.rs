@@ -84,8 +84,8 @@ pub enum Command<'a> {
     /// Raises the `NOSPACE` alarm in the name of a member, or clears it. During the alarm, commands
     /// that take space are rejected.
     Alarm { member: Option<u64> },
-    /// Changes users or roles.
-    Auth(AuthChange),
+    /// Changes users or roles. It is boxed, because it is twice as large as the frequent commands.
+    Auth(Box<AuthChange>),
     /// Stores a new token for the user in whose name the command runs.
     IssueToken(TokenHash),
     /// Restarts the time to live of these tokens.

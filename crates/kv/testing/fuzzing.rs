@@ -44,7 +44,7 @@ fn state(u: &mut Unstructured<'_>) -> Result<State> {
             6 => Command::Revoke { lease: number },
             7 => Command::Clock { term: 1, applied: number, now_millis: counter, grace_millis: number as u32 },
             8 => Command::RecordBackup { term: number % 2, record: name(counter) },
-            10 => Command::Auth(auth_change(counter, key)),
+            10 => Command::Auth(auth_change(counter, key).into()),
             11 => Command::IssueToken([len; 32]),
             _ => Command::Renew { leases: vec![number] },
         };
@@ -125,7 +125,8 @@ pub fn seeds() -> [Vec<Vec<u8>>; 2] {
     let txn = Command::Txn(vec![Block { then: vec![put_with_ttl], ..Block::default() }])
         .encode()
         .expect("the command is small");
-    let add_role = Command::Auth(AuthChange::AddRole { role: "app".into() }).encode().expect("the command is small");
+    let add_role =
+        Command::Auth(AuthChange::AddRole { role: "app".into() }.into()).encode().expect("the command is small");
     let mut snapshots = vec![encode(&state)];
     for command in [&put, &txn, &add_role] {
         state.apply_one(Envelope::decode(command).expect("the command is known"));

@@ -6,6 +6,7 @@
 use std::io::Read;
 use std::path::Path;
 use std::sync::Arc;
+use std::time::Duration;
 
 use raftkv_log::{Error, LogPosition, StateMachine, WriteSnapshot};
 use raftkv_log::{Failure, Handle, Member, Options, PeerUrl, Rejection, Replica, Startup};
@@ -15,7 +16,7 @@ use serde::{Deserialize, Serialize};
 
 /// The state that every member holds. A clone of a persistent map takes constant time, so a
 /// snapshot does not delay writes.
-#[derive(Clone, Default, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 struct Counters {
     totals: RedBlackTreeMapSync<String, i64>,
     /// The sequence number of each client's last command.
@@ -64,8 +65,8 @@ impl StateMachine for Counters {
 
 /// Starts the member at `position` in the list, or restarts it from its directory.
 async fn start(members: &[Member], position: usize, root: &Path) -> Result<Replica<Counters>, Error> {
-    // Without `Startup::id`, only all members together can bootstrap a cluster, so lost disks never
-    // lead to a second one. On its own machine, a member finds its entry without `advertise`.
+    // Only all members together can bootstrap a cluster, so lost disks never lead to a second one.
+    // The members share this machine, so `advertise` says which entry of the list is ours.
     let advertise = Some(members[position].urls.clone());
     let startup = Startup { members: members.to_vec(), advertise, ..Startup::default() };
     // Members that share a secret authenticate each other and encrypt their traffic.
@@ -85,7 +86,9 @@ async fn visit(log: Handle<Counters>, client: &str) -> Result<(), Error> {
             match log.write(command.clone().into()).await {
                 Ok(_) => break,
                 // After `Unknown`, only the sequence number makes the retry safe.
-                Err(Failure::Rejected(Rejection::NoLeader | Rejection::Busy) | Failure::Unknown) => {}
+                Err(Failure::Rejected(Rejection::NoLeader | Rejection::Busy) | Failure::Unknown) => {
+                    tokio::time::sleep(Duration::from_millis(50)).await;
+                }
                 Err(failure) => return Err(failure.into()),
             }
         }

@@ -107,7 +107,8 @@ pub struct Entry<'a> {
 }
 
 impl<'a> Entry<'a> {
-    #[doc(hidden)]
+    /// Returns the entry that holds these writes.
+    #[cfg(any(test, feature = "testing"))]
     pub fn new(index: u64, term: u64, writes: &'a Writes) -> Self {
         Entry { index, term, writes }
     }
@@ -115,7 +116,11 @@ impl<'a> Entry<'a> {
     /// Decodes all commands before the first is applied, so that no entry is partly applied.
     #[doc(hidden)]
     pub fn decode<S: StateMachine>(&self) -> Result<Vec<S::Command<'a>>, Error> {
-        self.writes.iter().map(|(_, command)| S::decode(command)).collect()
+        let mut commands = Vec::with_capacity(self.writes.count());
+        for (_, command) in self.writes.iter() {
+            commands.push(S::decode(command)?);
+        }
+        Ok(commands)
     }
 
     /// Returns the hash of the log through this entry, given the `previous` hash. Members compare

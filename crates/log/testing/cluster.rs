@@ -9,7 +9,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use raft::eraftpb::Message;
 use tokio::sync::{mpsc, oneshot};
-use tokio::task::JoinSet;
+use tokio::task::{JoinError, JoinSet};
 use tokio_util::sync::CancellationToken;
 
 use crate::channel::{Rejection, RequestId};
@@ -39,6 +39,13 @@ pub struct TestCluster<S: StateMachine> {
     network: Arc<Mutex<Network>>,
 }
 
+/// Fails the test with the panic of a member's task.
+fn resume_panic(ended: Result<(), JoinError>) {
+    if let Err(Ok(panic)) = ended.map_err(JoinError::try_into_panic) {
+        std::panic::resume_unwind(panic);
+    }
+}
+
 impl<S: StateMachine> TestCluster<S> {
     /// Starts a new cluster of `size` members.
     pub fn start(size: u64) -> Self {
@@ -62,10 +69,12 @@ impl<S: StateMachine> TestCluster<S> {
     ///
     /// # Panics
     ///
-    /// Panics if they elect none within a few request timeouts.
-    pub async fn leader(&self) -> u64 {
+    /// Panics if they elect none within a few request timeouts, or if a state machine has panicked.
+    pub async fn leader(&mut self) -> u64 {
         for handle in self.connected().iter().cycle().take(10) {
-            if handle.barrier().await.is_ok() && handle.leadership().leader != 0 {
+            let is_caught_up = handle.barrier().await.is_ok();
+            self.running.values_mut().filter_map(|(_, tasks)| tasks.try_join_next()).for_each(resume_panic);
+            if is_caught_up && handle.leadership().leader != 0 {
                 return handle.leadership().leader;
             }
         }
@@ -76,11 +85,14 @@ impl<S: StateMachine> TestCluster<S> {
     pub async fn crash(&mut self, id: u64) {
         self.network.lock().ports.remove(&id);
         let (_, mut tasks) = self.running.remove(&id).expect("the member is running");
-        tasks.shutdown().await;
+        tasks.abort_all();
+        while let Some(ended) = tasks.join_next().await {
+            resume_panic(ended);
+        }
         self.disks[&id].crash(&mut || false);
     }
 
-    /// Starts a crashed member from its disk.
+    /// Starts a crashed member from its disk, and ends its isolation.
     pub fn restart(&mut self, id: u64) {
         assert!(!self.running.contains_key(&id), "member {id} is running");
         let data_dir = DataDir {
@@ -131,7 +143,7 @@ impl<S: StateMachine> TestCluster<S> {
 
     /// Asserts that the members that are neither crashed nor isolated reach equal states. No write
     /// may be in progress.
-    pub async fn assert_equal_states(&self)
+    pub async fn assert_equal_states(&mut self)
     where
         S: PartialEq + Debug,
     {
@@ -295,7 +307,8 @@ mod tests {
 
         cluster.isolate(second);
         assert!(cluster.handle(second).barrier().await.is_err());
-        write(cluster.handle(cluster.leader().await)).await;
+        let third = cluster.leader().await;
+        write(cluster.handle(third)).await;
         cluster.reconnect(second);
         cluster.assert_equal_states().await;
         assert_eq!(cluster.handle(second).read(|journal| journal.0.len()).await, Ok(15_000));
@@ -304,8 +317,9 @@ mod tests {
     #[tokio::test(start_paused = true)]
     #[should_panic = "the states differ"]
     async fn nondeterministic_state_machine_is_caught() {
-        let cluster = TestCluster::<Journal>::start(3);
-        cluster.handle(cluster.leader().await).write(Bytes::new()).await.unwrap();
+        let mut cluster = TestCluster::<Journal>::start(3);
+        let leader = cluster.leader().await;
+        cluster.handle(leader).write(Bytes::new()).await.unwrap();
         cluster.assert_equal_states().await;
     }
 }

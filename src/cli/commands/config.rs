@@ -58,12 +58,14 @@ impl ShowConfig {
     }
 
     /// Formats a setting. Defaults are commented out, so that a saved file keeps following them.
-    fn line(&self, Setting { name, value, source }: &Setting) -> String {
+    fn line(&self, Setting { name, value, is_boolean, source }: &Setting) -> String {
         let Some(value) = value.clone().or_else(|| self.derived(name)) else {
             return format!("{:COMMENT_COLUMN$} # not set", format!("# {name}"));
         };
-        let is_bare = value.parse::<bool>().is_ok() || value.parse::<i64>().is_ok_and(|n| n.to_string() == value);
-        let value = if is_bare { value } else { serde_json::Value::from(value).to_string() };
+        let is_bare =
+            *is_boolean && value.parse::<bool>().is_ok() || value.parse::<i64>().is_ok_and(|n| n.to_string() == value);
+        // TOML's strings are JSON's, except that DEL needs an escape.
+        let value = if is_bare { value } else { serde_json::Value::from(value).to_string().replace('\x7f', "\\u007f") };
         let marker = if *source == Source::Default { "# " } else { "" };
         format!("{:COMMENT_COLUMN$} # {source}", format!("{marker}{name} = {value}"))
     }

@@ -89,6 +89,15 @@ fn every_setting_survives_the_round_trip() {
 }
 
 #[test]
+fn text_that_resembles_another_type_stays_text() {
+    for text in ["true", "7", "007", "1.5", "[a]", "a\x7f"] {
+        let printed = config("", &["--data-dir", text], &[]).unwrap();
+        let value = |printed: &str| Some(printed.split_once("\ndata-dir = ")?.1.split_once(' ')?.0.to_owned());
+        assert_eq!(value(&config(&printed, &[], &[]).unwrap()), Some(value(&printed).unwrap()), "{text}");
+    }
+}
+
+#[test]
 fn flags_that_belong_together_may_be_split() {
     let error = config("tls-key = 'key.pem'", &["--tls-cert", "cert.pem"], &[]).unwrap_err();
     assert!(error.contains("cert.pem") && !error.contains("--tls-key"), "{error}");

@@ -1,8 +1,6 @@
 //! The encoding of commands, and of the parts of the state that are stored like them. No other file
 //! uses bincode, so another codec can replace it here.
 
-use std::io::Write;
-
 use bincode::Options;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -14,15 +12,11 @@ fn options() -> impl Options {
     bincode::DefaultOptions::new().with_fixint_encoding().reject_trailing_bytes()
 }
 
-/// Encodes `value` into memory.
-pub(super) fn write(value: &impl Serialize, out: impl Write) {
-    options().serialize_into(out, value).expect(INFALLIBLE);
-}
-
 pub fn to_bytes(value: &impl Serialize) -> Bytes {
     options().serialize(value).expect(INFALLIBLE).into()
 }
 
+#[inline]
 pub fn from_bytes<'a, T: Deserialize<'a>>(bytes: &'a [u8]) -> Option<T> {
     options().deserialize(bytes).ok()
 }
@@ -35,6 +29,6 @@ pub fn size_bytes(value: &impl Serialize) -> u64 {
 /// Returns the hash of what [`to_bytes`] returns.
 pub fn hash(value: &impl Serialize) -> u64 {
     let mut hasher = Xxh3::new();
-    write(value, &mut hasher);
+    options().serialize_into(&mut hasher, value).expect(INFALLIBLE);
     hasher.digest()
 }

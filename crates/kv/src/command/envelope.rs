@@ -53,16 +53,11 @@ impl<'a> Envelope<'a> {
     /// Encodes the envelope for the log. Returns `None` if it exceeds a limit, so every member can
     /// decode the result.
     pub fn encode(&self) -> Option<Bytes> {
-        let size = 1 + codec::size_bytes(self) as usize;
-        (size <= COMMAND_BYTES_MAX && self.is_valid()).then(|| {
-            let mut bytes = Vec::with_capacity(size);
-            bytes.push(FORMAT);
-            codec::write(self, &mut bytes);
-            bytes.into()
-        })
+        self.is_valid().then(|| codec::to_bytes(&(FORMAT, self))).filter(|bytes| bytes.len() <= COMMAND_BYTES_MAX)
     }
 
     /// Decodes an envelope that this or another member encoded. Keys and values are not copied.
+    #[inline]
     pub fn decode(bytes: &'a [u8]) -> Result<Self, DecodeError> {
         match bytes {
             [FORMAT, body @ ..] => codec::from_bytes(body).filter(Envelope::is_valid).ok_or(DecodeError::Unknown),

@@ -106,7 +106,7 @@ fn every_command_keeps_its_number() {
         Command::Bump { revision: 1 },
         Command::RequestClock,
         Command::Alarm { member: Some(1) },
-        Command::Auth(AuthChange::Enable),
+        Command::Auth(AuthChange::Enable.into()),
         Command::IssueToken([7; 32]),
         Command::RenewTokens(vec![[7; 32]]),
         Command::RecordBackup { term: 1, record: "{}" },

@@ -11,9 +11,9 @@ use tokio::time::{MissedTickBehavior, interval};
 use tracing::{info, warn};
 
 use super::Error;
-use crate::command::{Command, Op};
+use crate::command::Command;
 use crate::state_machine::Store;
-use crate::store::{ApplyError, KEY_OVERHEAD_BYTES};
+use crate::store::{ApplyError, added_bytes};
 
 const MONITOR_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -101,30 +101,13 @@ impl Quota {
     }
 }
 
-/// Returns how much a command that takes space can add to the store, as if each key were new.
-fn added_bytes(command: &Command<'_>) -> u64 {
-    let of_key = |key: &[u8], value: &[u8]| (key.len() + value.len()) as u64 + KEY_OVERHEAD_BYTES;
-    let of_op = |op: &Op<'_>| match op {
-        Op::Put { key, value: Some(value), .. } | Op::Append { key, value } => of_key(key, value),
-        Op::Add { key, .. } | Op::Put { key, value: None, .. } => of_key(key, &[]),
-        Op::Delete { .. } | Op::Get(_) | Op::Txn(_) | Op::Step(_) => 0,
-    };
-    let of_ops = |ops: &[Op<'_>]| ops.iter().map(of_op).sum::<u64>();
-    match command {
-        Command::Put { key, value } => of_key(key, value),
-        Command::Txn(blocks) => blocks.iter().map(|block| of_ops(&block.then).max(of_ops(&block.or_else))).sum(),
-        // A lease is about as large as an empty key.
-        _ => KEY_OVERHEAD_BYTES,
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use futures_util::future::join;
 
     use super::*;
     use crate::testing::{Member, caller};
-    use crate::{Block, LeaseOption};
+    use crate::{Block, LeaseOption, Op};
 
     /// Any key of this length fits once.
     const KEY: &[u8] = &[b'k'; 600];

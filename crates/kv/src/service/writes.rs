@@ -108,7 +108,7 @@ impl Session<'_> {
         if self.checks_writes_early() {
             self.authorize(Requirement::Command(&command)).await?;
         }
-        let key = idempotency_key.map(|key| self.own_id(key));
+        let key = idempotency_key.map(|key| self.scoped_key(key));
         // The history may have a million changes.
         let is_long = matches!(command, Command::Compact { .. } | Command::Bump { .. });
         let mut envelope = Envelope { idempotency_key: key.as_deref(), is_long, ..self.envelope([command].into()) };
@@ -137,27 +137,27 @@ impl Session<'_> {
         }
     }
 
-    /// Returns whether this member checks a write before the store does, to spare the log. The front
-    /// end has just found that an anonymous client may do everything, and a second check would make
-    /// each write wait for the store's lock again.
+    /// Returns whether to check permissions before proposing, so that denied writes stay out of the
+    /// log. Anonymous clients skip this, because the front end has just checked them.
     pub(super) fn checks_writes_early(&self) -> bool {
         self.caller.identity() != Identity::ANONYMOUS
     }
 
     /// Qualifies an `Idempotency-Key` with its user. Neither a name nor a key contains a zero byte.
-    fn own_id<'i>(&self, id: &'i [u8]) -> Cow<'i, [u8]> {
+    fn scoped_key<'i>(&self, key: &'i [u8]) -> Cow<'i, [u8]> {
         match self.caller.identity().user {
-            "" => id.into(),
-            user => [user.as_bytes(), &[0], id].concat().into(),
+            "" => key.into(),
+            user => [user.as_bytes(), &[0], key].concat().into(),
         }
     }
 
     /// Returns the result of an earlier request with this `Idempotency-Key`.
-    async fn stored_result(&self, id: &[u8], command: &Command<'_>) -> Option<Committed> {
+    async fn stored_result(&self, key: &[u8], command: &Command<'_>) -> Option<Committed> {
         self.wait_for(Consistency::Linearizable).await.ok()?;
         let (hash, work_limit) = (hash(command), WorkLimit::new(Cost::LONG));
-        let stored = self
-            .read_local(|state| Ok(state.require(Requirement::Command(command))?.stored_result(id, hash, &work_limit)));
+        let stored = self.read_local(|state| {
+            Ok(state.require(Requirement::Command(command))?.stored_result(key, hash, &work_limit))
+        });
         let Revisioned { header, value } = stored.ok()?;
         value.map(|CommandResult { revision, result }| Revisioned {
             header: Header { revision, ..header },

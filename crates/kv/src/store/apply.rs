@@ -15,8 +15,8 @@ use super::txn::Draft;
 use super::value::Value;
 use crate::command::{self, AuthChange, Command, Envelope, Identity, KeyRange};
 
-/// A timestamp stops expiring leases after this many keys or empty leases, because other writes
-/// wait meanwhile. The next timestamp expires the rest.
+/// One [`Command::Clock`] stops expiring leases after this many keys or empty leases, because other
+/// writes wait meanwhile. The next one expires the rest.
 pub(super) const EXPIRED_KEYS_MAX: u64 = 5000;
 
 /// What the commands of an envelope share.
@@ -46,8 +46,9 @@ impl State {
         self.shorten_history(usize::MAX, observer);
     }
 
-    /// Runs the commands of an envelope, until one exceeds a work limit that a long envelope would
-    /// raise. That command and the rest are deferred: they change nothing, and have no result.
+    /// Runs the commands of an envelope in order. If one exceeds the work limit, it and the rest
+    /// change nothing and have no result. The member proposes them again, with the limit of
+    /// `is_long`.
     pub(crate) fn apply(&mut self, position: LogPosition, envelope: &Envelope<'_>, observer: &dyn Observer) -> Results {
         let Envelope { identity, idempotency_key, is_long, ref commands } = *envelope;
         let identity = identity.unwrap_or(Identity::ANONYMOUS);
@@ -146,9 +147,11 @@ impl State {
                 self.history_bytes_max = history_bytes_max;
                 Ok(Output::SettingsChanged)
             }
-            Command::Auth(AuthChange::Bootstrap) if !self.is_new() => Ok(Output::SettingsChanged),
+            Command::Auth(ref change) if **change == AuthChange::Bootstrap && !self.is_new() => {
+                Ok(Output::SettingsChanged)
+            }
             Command::Auth(ref change) => {
-                self.auth.change(change.clone()).map(|()| Output::SettingsChanged).map_err(ApplyError::Auth)
+                self.auth.change(AuthChange::clone(change)).map(|()| Output::SettingsChanged).map_err(ApplyError::Auth)
             }
             Command::IssueToken(_) if !self.auth.is_enabled() => Err(AuthError::NotEnabled.into()),
             Command::IssueToken(hash) => {

@@ -12,8 +12,8 @@ use super::key::Key;
 use super::tree::Tree;
 
 /// Memory for a lease, and for each of its keys besides the name.
-const LEASE_BYTES: u64 = 128;
-const ATTACHED_KEY_BYTES: u64 = 48;
+pub(super) const LEASE_BYTES: u64 = 128;
+pub(super) const ATTACHED_KEY_BYTES: u64 = 48;
 
 /// The most that elections add to a lease between two renewals. So a lease whose owner is gone
 /// expires even if elections never stop.

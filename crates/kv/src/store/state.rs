@@ -14,13 +14,13 @@ use super::auth::tokens::Tokens;
 use super::cost::{Cost, WorkLimit};
 use super::deletions::Deletions;
 use super::history::{Before, Change, Chunk, History};
-use super::leases::{Lease, Leases};
+use super::leases::{ATTACHED_KEY_BYTES, LEASE_BYTES, Lease, Leases};
 use super::observer::Observer;
 use super::result::{ApplyError, CommandResult, Denial, KeyCount, Output};
 use super::stored_results::{Lookup, StoredResults};
 use super::tree::Tree;
 use super::value::{KeyValue, Revisions, Value, hash};
-use crate::command::{self, Identity, KeyRange};
+use crate::command::{self, Command, Identity, KeyRange, LeaseOption, Op};
 
 /// The history keeps at least this much, whatever its limit is.
 pub const HISTORY_BYTES_MIN: u64 = 32 << 20;
@@ -28,7 +28,7 @@ pub const HISTORY_BYTES_MIN: u64 = 32 << 20;
 const HISTORY_DIVISOR: u64 = 8;
 
 /// Memory for each key besides its name and its value.
-pub const KEY_OVERHEAD_BYTES: u64 = 88;
+const KEY_OVERHEAD_BYTES: u64 = 88;
 /// The part of that which is in the tree.
 const KEY_SLOT_BYTES: u64 = 48;
 
@@ -472,6 +472,30 @@ impl State {
     /// Returns a hash of all entries applied, in order.
     pub fn log_hash(&self) -> u64 {
         self.log_hash
+    }
+}
+
+/// Returns how much a command can add to the live data in [`State::size_bytes`], if each key is
+/// new.
+pub fn added_bytes(command: &Command<'_>) -> u64 {
+    let of_key = |key: &[u8], value: &[u8]| (key.len() + value.len()) as u64 + KEY_OVERHEAD_BYTES;
+    let of_lease = |key: &[u8], lease| match lease {
+        LeaseOption::None | LeaseOption::Keep { .. } => 0,
+        LeaseOption::Lease(_) => key.len() as u64 + ATTACHED_KEY_BYTES,
+        LeaseOption::TtlMillis(_) => key.len() as u64 + ATTACHED_KEY_BYTES + LEASE_BYTES,
+    };
+    let of_op = |op: &Op<'_>| match op {
+        Op::Put { key, value, lease, .. } => of_key(key, value.as_deref().unwrap_or_default()) + of_lease(key, *lease),
+        Op::Append { key, value } => of_key(key, value),
+        Op::Add { key, .. } => of_key(key, b"-9223372036854775808"),
+        Op::Delete { .. } | Op::Get(_) | Op::Txn(_) | Op::Step(_) => 0,
+    };
+    let of_ops = |ops: &[Op<'_>]| ops.iter().map(of_op).sum::<u64>();
+    match command {
+        Command::Put { key, value } => of_key(key, value),
+        Command::Txn(blocks) => blocks.iter().map(|block| of_ops(&block.then).max(of_ops(&block.or_else))).sum(),
+        Command::Grant { .. } => LEASE_BYTES,
+        _ => 0,
     }
 }
 

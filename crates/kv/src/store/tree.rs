@@ -13,6 +13,9 @@ use triomphe::Arc;
 use super::key::Key;
 use super::value::CACHE_LINE_BYTES;
 
+/// The usual number of keys in a log entry under load.
+const PREFETCHED_KEYS: usize = 64;
+
 /// A node takes about a kilobyte. For leaves, this holds if a value is a pointer.
 const LEAF_SLOTS: usize = 31;
 const INNER_SLOTS: usize = 25;
@@ -112,7 +115,8 @@ impl<V> Tree<V> {
     /// Loads everything that [`Tree::get_mut`] will read for these keys into the caches. `touch`
     /// reads the memory of a value.
     pub fn prefetch<'k>(&self, keys: impl Iterator<Item = &'k [u8]>, touch: impl Fn(&V)) {
-        let mut cursors: Vec<_> = keys.map(|key| (key, &self.root)).collect();
+        let mut cursors = Vec::with_capacity(PREFETCHED_KEYS);
+        keys.for_each(|key| cursors.push((key, &self.root)));
         while let Some((_, Node::Inner(_))) = cursors.first() {
             for (key, node) in &mut cursors {
                 if let Node::Inner(inner) = node {

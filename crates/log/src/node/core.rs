@@ -462,7 +462,7 @@ impl Core {
         }
     }
 
-    /// Whether a received snapshot is being made durable, or will be from the next turn on.
+    /// Whether a received snapshot is being made durable, or will be from the next iteration on.
     pub fn is_restoring(&self) -> bool {
         self.restoring.is_some() || self.raw.raft.raft_log.unstable.snapshot.is_some()
     }

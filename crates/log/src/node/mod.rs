@@ -3,7 +3,7 @@
 //! It receives client proposals and peer messages, persists entries, sends messages, and publishes
 //! commits. It only waits for events, and never blocks on the disk, a peer or the service.
 //!
-//! Each concern has an owner, and `Node::iterate` calls them in order:
+//! `Node::serve` is the event loop. Each concern has its own file:
 //!
 //! | file | owns |
 //! |---|---|
@@ -11,7 +11,9 @@
 //! | `election`, `failure_detector` | the current leader, member liveness, early elections |
 //! | `durable_log` | in-flight appends, free disk space |
 //! | `hung_disk` | hung disk detection, and the leader's reaction |
-//! | `proposals` | pending writes, group commit, forwarding to the leader |
+//! | `messages`, `call` | requests and messages from peers |
+//! | `memory_log` | the recent entries, for raft |
+//! | `proposals`, `pending`, `group_commit` | pending writes, group commit, forwarding to the leader |
 //! | `commits` | the commit channel, commit notifications |
 //! | `reads` | linearizable reads |
 //! | `members` | the membership, directory IDs and profiles |
@@ -97,7 +99,7 @@ use crate::wal::mark::Mark;
 use crate::wal::snapshot::Snapshots;
 use crate::wal::writer::{self, Writer};
 
-/// Limit per turn on peer messages, and on client requests, so that neither starves the other.
+/// Limit per iteration on peer messages, and on client requests, so that neither starves the other.
 const EVENTS_PER_ITERATION: usize = 1024;
 
 /// Fast ticks per tick. They drive the election clock once the leader is presumed dead. A vote

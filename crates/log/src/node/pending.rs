@@ -9,7 +9,7 @@
 //! Until then, the node retries each failed attempt under the same request ID. A write may appear
 //! in the log more than once, and every member skips the duplicates. Times are in ticks.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 
 use bytes::Bytes;
 
@@ -25,8 +25,8 @@ const BYTES_MAX: usize = 64 << 20;
 pub struct Pending<A> {
     node: u64,
     boot: u64,
-    /// Keyed by counter, which is also deadline order.
-    writes: BTreeMap<u64, PendingWrite<A>>,
+    /// Sorted by counter, which is also deadline order. Writes almost always complete in that order.
+    writes: VecDeque<PendingWrite<A>>,
     last_counter: u64,
     /// Counters of the writes to propose, oldest first. Some may have completed since.
     waiting: VecDeque<u64>,
@@ -36,6 +36,7 @@ pub struct Pending<A> {
 
 /// A write and the client that waits for it.
 struct PendingWrite<A> {
+    counter: u64,
     command: Bytes,
     reply: Responder<A>,
     /// The tick at which the write times out.
@@ -58,7 +59,7 @@ pub type Proposed = (RequestId, Bytes);
 
 impl<A> Pending<A> {
     pub fn new(node: u64, boot: u64) -> Self {
-        Pending { node, boot, writes: BTreeMap::new(), last_counter: 0, waiting: VecDeque::new(), bytes: 0 }
+        Pending { node, boot, writes: VecDeque::new(), last_counter: 0, waiting: VecDeque::new(), bytes: 0 }
     }
 
     pub fn len(&self) -> usize {
@@ -72,7 +73,7 @@ impl<A> Pending<A> {
 
     /// Returns the counter of the oldest pending write, or of the next write if none is pending.
     pub fn oldest(&self) -> u64 {
-        self.writes.first_key_value().map_or(self.last_counter + 1, |(counter, _)| *counter)
+        self.writes.front().map_or(self.last_counter + 1, |write| write.counter)
     }
 
     /// Returns the number of writes queued for proposal. Some may have completed since.
@@ -91,8 +92,9 @@ impl<A> Pending<A> {
         self.last_counter += 1;
         self.bytes += command.len();
         self.waiting.push_back(self.last_counter);
-        let write = PendingWrite { command, reply, deadline, open_attempts: 0, is_waiting: true };
-        self.writes.insert(self.last_counter, write);
+        let write =
+            PendingWrite { counter: self.last_counter, command, reply, deadline, open_attempts: 0, is_waiting: true };
+        self.writes.push_back(write);
     }
 
     /// Returns the oldest waiting writes, to propose them together.
@@ -103,9 +105,9 @@ impl<A> Pending<A> {
     /// Opens an attempt for each, which [`Pending::not_proposed`] or [`Pending::rejected`] closes.
     pub fn take(&mut self, count: usize, bytes: usize) -> Vec<Proposed> {
         let mut taken = Vec::with_capacity(count.min(self.waiting.len()));
-        let mut size = 0;
-        while let Some(counter) = self.waiting.front() {
-            let Some(write) = self.writes.get_mut(counter) else {
+        let (node, boot, mut size) = (self.node, self.boot, 0);
+        while let Some(&counter) = self.waiting.front() {
+            let Some(write) = self.find(counter) else {
                 self.waiting.pop_front();
                 continue;
             };
@@ -113,7 +115,7 @@ impl<A> Pending<A> {
             if taken.len() == count || (size > bytes && !taken.is_empty()) {
                 break;
             }
-            let request = RequestId { node: self.node, boot: self.boot, counter: *counter };
+            let request = RequestId { node, boot, counter };
             taken.push((request, write.command.clone()));
             write.open_attempts += 1;
             write.is_waiting = false;
@@ -125,7 +127,7 @@ impl<A> Pending<A> {
     /// Closes attempts that definitely reached no log, and requeues their writes at the front.
     pub fn not_proposed(&mut self, proposed: &[Proposed]) {
         for (request, _) in proposed.iter().rev() {
-            if let Some(write) = self.writes.get_mut(&request.counter) {
+            if let Some(write) = self.find(request.counter) {
                 write.open_attempts -= 1;
             }
             self.wait_again(request.counter);
@@ -137,7 +139,7 @@ impl<A> Pending<A> {
     /// Rejects the write, or requeues it if an earlier attempt may have reached a log.
     pub fn rejected(&mut self, (request, _): &Proposed, rejection: Rejection) {
         let counter = request.counter;
-        let Some(write) = self.writes.get_mut(&counter) else {
+        let Some(write) = self.find(counter) else {
             return;
         };
         write.open_attempts -= 1;
@@ -151,7 +153,7 @@ impl<A> Pending<A> {
     /// Rejects all waiting writes, except for those that may already be in a log.
     pub fn reject_waiting(&mut self, rejection: Rejection) {
         for counter in std::mem::take(&mut self.waiting) {
-            if self.writes.get(&counter).is_some_and(|write| write.open_attempts > 0) {
+            if self.find(counter).is_some_and(|write| write.open_attempts > 0) {
                 self.waiting.push_back(counter);
             } else {
                 self.reject(counter, rejection);
@@ -168,12 +170,12 @@ impl<A> Pending<A> {
 
     /// Requeues all writes, oldest first. The new leader may lack what the previous one accepted.
     pub fn leader_changed(&mut self) {
-        self.waiting = self.writes.keys().copied().collect();
-        self.writes.values_mut().for_each(|write| write.is_waiting = true);
+        self.waiting = self.writes.iter().map(|write| write.counter).collect();
+        self.writes.iter_mut().for_each(|write| write.is_waiting = true);
     }
 
     fn wait_again(&mut self, counter: u64) {
-        if let Some(write) = self.writes.get_mut(&counter).filter(|write| !write.is_waiting) {
+        if let Some(write) = self.find(counter).filter(|write| !write.is_waiting) {
             write.is_waiting = true;
             self.waiting.push_front(counter);
         }
@@ -194,8 +196,7 @@ impl<A> Pending<A> {
     /// `rejection` is the reason for those that reached no log.
     pub fn expire(&mut self, now: u64, rejection: Rejection) -> Expired {
         let (mut rejected, mut unknown) = (0, 0);
-        while let Some(entry) = self.writes.first_entry().filter(|entry| entry.get().deadline <= now) {
-            let write = entry.remove();
+        while let Some(write) = self.writes.pop_front_if(|write| write.deadline <= now) {
             self.bytes -= write.command.len();
             let failure = if write.open_attempts > 0 {
                 unknown += 1;
@@ -207,7 +208,7 @@ impl<A> Pending<A> {
             channel::respond(write.reply, Err(failure));
         }
         // Without a leader, nothing else removes them from the queue.
-        while self.waiting.pop_front_if(|counter| !self.writes.contains_key(counter)).is_some() {}
+        while self.waiting.pop_front_if(|counter| position(&self.writes, *counter).is_none()).is_some() {}
         Expired { rejected, unknown }
     }
 
@@ -217,15 +218,30 @@ impl<A> Pending<A> {
         }
     }
 
+    fn find(&mut self, counter: u64) -> Option<&mut PendingWrite<A>> {
+        self.writes.get_mut(position(&self.writes, counter)?)
+    }
+
     fn remove(&mut self, counter: u64) -> Option<PendingWrite<A>> {
-        let write = self.writes.remove(&counter)?;
+        let write = self.writes.remove(position(&self.writes, counter)?)?;
         self.bytes -= write.command.len();
         Some(write)
     }
 }
 
+/// Finds a write. That needs a search only if a later write has completed before an earlier one.
+fn position<A>(writes: &VecDeque<PendingWrite<A>>, counter: u64) -> Option<usize> {
+    let offset = usize::try_from(counter.checked_sub(writes.front()?.counter)?).ok()?;
+    match writes.get(offset) {
+        Some(write) if write.counter == counter => Some(offset),
+        _ => writes.binary_search_by_key(&counter, |write| write.counter).ok(),
+    }
+}
+
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeMap;
+
     use proptest::prelude::*;
     use tokio::sync::oneshot;
     use tokio::sync::oneshot::error::TryRecvError;

@@ -213,7 +213,8 @@ impl<S: StateMachine> Applier<S> {
         responses: &mut Vec<Response<S::Output>>,
         copy_for: fn(&S, &[S::Command<'_>]) -> Option<S>,
     ) -> Result<Option<SlowCommit<S>>, ApplyStopped> {
-        let mut skip = |index, term| apply_entry(state, &Entry::new(index, term, &Writes::none()), Vec::new(), drop);
+        let mut skip =
+            |index, term| apply_entry(state, &Entry { index, term, writes: &Writes::none() }, Vec::new(), drop);
         match commit {
             Commit::Skip { index, term } => skip(index, term),
             Commit::Identify { index, term, cluster_id } => {
@@ -223,7 +224,7 @@ impl<S: StateMachine> Applier<S> {
             Commit::Joined => self.set_joining(false),
             Commit::Barrier { replies } => responses.push(Response::Reads(replies)),
             Commit::Apply { index, term, writes, mut replies } => {
-                let entry = Entry::new(index, term, &writes);
+                let entry = Entry { index, term, writes: &writes };
                 let mut commands = entry.decode::<S>().map_err(|source| ApplyStopped::Apply { index, source })?;
                 if let Some(copy) = copy_for(state, &commands) {
                     drop(commands);

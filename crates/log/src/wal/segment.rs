@@ -31,7 +31,7 @@ const ZERO_AHEAD_BYTES_MIN: u64 = 16 << 10;
 const ZERO_AHEAD_BYTES_MAX: u64 = 1 << 20;
 
 const MAGIC: [u8; 8] = *b"raftkvW\n";
-const VERSION: u32 = 2;
+const VERSION: u32 = 3;
 /// Offset of the checksum. It covers the other bytes of the header.
 const CRC_AT: usize = 12;
 const CRC_END: usize = CRC_AT + 4;

@@ -78,7 +78,7 @@ impl Session<'_> {
         self.authorize(Requirement::Root).await?;
         validate(&change).map_err(|error| self.reject(error))?;
         let description = change.to_string();
-        let result = self.write(Command::Auth(change), None).await;
+        let result = self.write(Command::Auth(change.into()), None).await;
         match &result {
             Ok(_) => info!(caller = %self.caller, "{description}"),
             Err(error) => info!(caller = %self.caller, "failed to {description}: {}", error.value),
@@ -95,7 +95,7 @@ impl Service {
             return Ok(());
         }
         if self.log.read_stale(|store| store.is_new()) {
-            let command = Command::Auth(AuthChange::Bootstrap).encode().expect("the command is small");
+            let command = Command::Auth(AuthChange::Bootstrap.into()).encode().expect("the command is small");
             // If the store rejects the command, another member has been first. If its outcome is
             // unknown, the client's own request is still not applied.
             Box::pin(self.log.write(command)).await.map_err(|error| match error.into() {

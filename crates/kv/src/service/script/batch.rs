@@ -32,7 +32,7 @@ pub(crate) struct Job {
 
 /// How a batch has ended for a job.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Outcome {
+pub(crate) enum JobResult {
     /// Its output is valid, and its writes are applied.
     Done,
     Failed(Error),
@@ -48,7 +48,7 @@ pub(crate) enum Outcome {
 pub(crate) struct Batch<J> {
     /// The jobs whose outcome depends on the commit.
     pub pending: Vec<J>,
-    pub ended: Vec<(J, Outcome)>,
+    pub ended: Vec<(J, JobResult)>,
     /// The jobs for which the batch had no space.
     pub rest: VecDeque<J>,
 }
@@ -65,7 +65,7 @@ impl<J: AsMut<Job>> Batch<J> {
             let mut context = TxnContext::new(service.session(&job.caller), &base, state.without_history(), limits);
             (job.body)(&mut context);
             if context.needs_more && !is_last {
-                batch.ended.push((next, Outcome::NeedsMore));
+                batch.ended.push((next, JobResult::NeedsMore));
             } else {
                 (state, job.effects) = (context.state, context.effects);
                 job.charge.resize(job.effects.log_bytes + job.effects.output_bytes);
@@ -74,7 +74,7 @@ impl<J: AsMut<Job>> Batch<J> {
                 has_writes |= !job.effects.writes.is_empty();
                 // The job has seen a current state, and nothing that is uncommitted.
                 if job.is_caught_up && !has_writes {
-                    batch.ended.push((next, Outcome::Done));
+                    batch.ended.push((next, JobResult::Done));
                 } else {
                     batch.pending.push(next);
                 }
@@ -90,7 +90,7 @@ impl<J: AsMut<Job>> Batch<J> {
 /// The result of a commit.
 pub(crate) struct Commit {
     /// One for each job.
-    pub outcomes: Vec<Outcome>,
+    pub outcomes: Vec<JobResult>,
     /// Whether the batch has written a key on which other transactions have failed.
     pub is_contended: bool,
 }
@@ -121,14 +121,14 @@ pub(crate) async fn commit<J: AsMut<Job>>(service: &Service, jobs: &mut [J]) -> 
         // A missing key may have been created and deleted again, or a range may have a new key.
         let knows_cause = result == Ok(false) && jobs.iter().any(|job| is_stale(job));
         let outcome = |job: &&mut Job| match result {
-            Ok(true) => Outcome::Done,
-            Ok(false) if knows_cause && !is_stale(job) => Outcome::Aborted,
-            Ok(false) => Outcome::Conflict,
-            Err(Error::Unknown) if job.effects.writes.is_empty() => Outcome::Aborted,
-            Err(error @ (Error::Unknown | Error::NotApplied(_))) => Outcome::Failed(error),
+            Ok(true) => JobResult::Done,
+            Ok(false) if knows_cause && !is_stale(job) => JobResult::Aborted,
+            Ok(false) => JobResult::Conflict,
+            Err(Error::Unknown) if job.effects.writes.is_empty() => JobResult::Aborted,
+            Err(error @ (Error::Unknown | Error::NotApplied(_))) => JobResult::Failed(error),
             // The store has rejected the transaction, perhaps because of only one job.
-            Err(_) if jobs.len() > 1 => Outcome::NeedsMore,
-            Err(error) => Outcome::Failed(error),
+            Err(_) if jobs.len() > 1 => JobResult::NeedsMore,
+            Err(error) => JobResult::Failed(error),
         };
         let written = jobs.iter().flat_map(|job| &job.effects.writes).filter_map(written_key);
         let is_contended = result == Ok(true) && written.filter(|key| state.local.conflicts.take(key)).count() > 0;

@@ -1,10 +1,10 @@
-//! Optimistic transactions: code that reads keys and then decides what to write, as one atomic step.
-//! Redis scripts run this way.
+//! Optimistic transactions: code that reads keys and then decides what to write, as one atomic
+//! step. Redis scripts run this way.
 //!
 //! A transaction runs on a [`TxnContext`], and runs again if a key that it has read changes before
 //! the commit. It starts in the shared queue of its user, where all waiting transactions form one
-//! [`Batch`]. A transaction that needs more time or memory moves to a queue where it runs alone. See
-//! `docs/design/scripts.md`.
+//! [`Batch`]. A transaction that needs more time or memory moves to a queue where it runs alone.
+//! See `docs/design/scripts.md`.
 
 mod batch;
 pub(super) mod context;
@@ -22,7 +22,7 @@ use tokio::sync::{Semaphore, oneshot};
 use tokio::time::{Instant, sleep, timeout};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
-use self::batch::{Batch, Job, Outcome, commit};
+use self::batch::{Batch, Job, JobResult, commit};
 use self::context::{Effects, RunLimits, TxnContext};
 use super::budget::QUEUE_TIMEOUT;
 use super::writes::ENCODED_BYTES_MAX;
@@ -38,8 +38,8 @@ const SHARED: RunLimits = RunLimits {
     is_shared: true,
 };
 
-/// The time limit of each further queue. The first keeps large but quick transactions, and those that
-/// were only preempted, from waiting behind endless loops.
+/// The time limit of each further queue. The first keeps large but quick transactions, and those
+/// that were only preempted, from waiting behind endless loops.
 const SOLO_TIMES: [Duration; 2] = [Duration::from_millis(50), Duration::from_secs(1)];
 
 /// The memory limit in these queues, unless the client memory budget is small.
@@ -54,12 +54,14 @@ const CONFLICT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The longest pause between two batches.
 const PAUSE_MAX: Duration = Duration::from_millis(100);
 
-/// The transactions that wait on this member. A connection has at most one, which bounds the queues.
+/// The transactions that wait on this member. A connection has at most one, which bounds the
+/// queues.
 pub(super) struct Queues {
     /// By encoded identity. A task serves each queue, and removes the queue once it is empty.
     shared: Mutex<BTreeMap<Bytes, VecDeque<Waiting>>>,
     solo: [Arc<Semaphore>; SOLO_TIMES.len()],
-    /// Each name takes a striped lock first, so that many copies of an endless loop take one place in a queue.
+    /// Each name takes a striped lock first, so that many copies of an endless loop take one place
+    /// in a queue.
     name_locks: [[tokio::sync::Mutex<()>; LOCK_STRIPES]; SOLO_TIMES.len()],
 }
 
@@ -68,15 +70,16 @@ struct Waiting {
     job: Job,
     arrived: Instant,
     first_conflict: Option<Instant>,
-    reply: oneshot::Sender<(Job, Outcome)>,
+    reply: oneshot::Sender<(Job, JobResult)>,
 }
 
 impl Session<'_> {
     /// Runs `body` atomically and linearizably, and returns the output of the run that counts.
     /// Returns `None` if other writes kept changing its keys. Nothing was applied then.
     ///
-    /// The transaction runs on a thread that may block, possibly many times. It never runs again after
-    /// a commit with an unknown outcome. Slow transactions with the same `name` and user take turns.
+    /// The transaction runs on a thread that may block, possibly many times. It never runs again
+    /// after a commit with an unknown outcome. Slow transactions with the same `name` and user take
+    /// turns.
     pub async fn run_optimistic<T: Send + 'static>(
         &self,
         name: &[u8],
@@ -95,34 +98,35 @@ impl Session<'_> {
             charge: self.account().charge(0),
         };
         let (mut job, mut outcome) = self.run_shared(job).await?;
-        if outcome == Outcome::NeedsMore {
-            // The thread may only have been preempted. Alone, the job would conflict with the shared queue.
+        if outcome == JobResult::NeedsMore {
+            // The thread may only have been preempted. Alone, the job would conflict with the
+            // shared queue.
             output.lock().take();
             (job, outcome) = self.run_shared(job).await?;
         }
         let (mut queue, mut first_conflict) = (0, None);
-        if outcome == Outcome::NeedsMore {
+        if outcome == JobResult::NeedsMore {
             output.lock().take();
             self.wait_for(Consistency::Linearizable).await?;
             job.is_caught_up = true;
         }
-        while outcome == Outcome::NeedsMore {
+        while outcome == JobResult::NeedsMore {
             (job, outcome) = self.run_solo(job, name, queue).await?;
             match outcome {
-                Outcome::NeedsMore => queue += 1,
-                Outcome::Conflict if !has_timed_out(&mut first_conflict) => outcome = Outcome::NeedsMore,
+                JobResult::NeedsMore => queue += 1,
+                JobResult::Conflict if !has_timed_out(&mut first_conflict) => outcome = JobResult::NeedsMore,
                 _ => break,
             }
             output.lock().take();
         }
         match outcome {
-            Outcome::Done => Ok(output.lock().take()),
-            Outcome::Failed(error) => Err(error),
-            Outcome::Conflict | Outcome::Aborted | Outcome::NeedsMore => Ok(None),
+            JobResult::Done => Ok(output.lock().take()),
+            JobResult::Failed(error) => Err(error),
+            JobResult::Conflict | JobResult::Aborted | JobResult::NeedsMore => Ok(None),
         }
     }
 
-    async fn run_shared(&self, job: Job) -> Result<(Job, Outcome), Error> {
+    async fn run_shared(&self, job: Job) -> Result<(Job, JobResult), Error> {
         let (identity, (reply, ended)) = (to_bytes(&self.caller.identity()), oneshot::channel());
         let waiting = Waiting { job, arrived: Instant::now(), first_conflict: None, reply };
         let start = |identity: &Bytes| {
@@ -135,7 +139,7 @@ impl Session<'_> {
     }
 
     /// Runs a job once, in a batch of its own.
-    async fn run_solo(&self, mut job: Job, name: &[u8], queue: usize) -> Result<(Job, Outcome), Error> {
+    async fn run_solo(&self, mut job: Job, name: &[u8], queue: usize) -> Result<(Job, JobResult), Error> {
         job.effects = Effects::default();
         job.charge.resize(0);
         let queues = &self.service.script_queues;
@@ -159,7 +163,7 @@ impl Session<'_> {
         drop((name_lock, lock));
         let started = Instant::now();
         let outcomes = commit(self.service, &mut batch.pending).await.outcomes;
-        if outcomes == [Outcome::Conflict] {
+        if outcomes == [JobResult::Conflict] {
             pause(started.elapsed(), 0.0, 1.0).await;
         }
         Ok(batch.pending.into_iter().zip(outcomes).chain(batch.ended).next().expect("the batch has one job"))
@@ -183,7 +187,7 @@ async fn serve_queue(service: Service, identity: Bytes) {
         jobs.retain(|waiting| !waiting.reply.is_closed());
         let (late, mut jobs): (VecDeque<_>, _) =
             jobs.into_iter().partition(|waiting| waiting.arrived.elapsed() > QUEUE_TIMEOUT);
-        late.into_iter().for_each(|waiting| waiting.end(Outcome::Failed(Error::NotApplied(Rejection::Busy))));
+        late.into_iter().for_each(|waiting| waiting.end(JobResult::Failed(Error::NotApplied(Rejection::Busy))));
         // A reader needs no commit if it has caught up and runs before all writers.
         jobs.make_contiguous().sort_by_key(|Waiting { job, .. }| !(job.is_caught_up && job.effects.writes.is_empty()));
         let runner = service.clone();
@@ -195,8 +199,8 @@ async fn serve_queue(service: Service, identity: Bytes) {
         let mut losers = Vec::new();
         for (mut waiting, outcome) in pending.into_iter().zip(commit.outcomes) {
             match outcome {
-                Outcome::Aborted => aborted.push_back(waiting),
-                Outcome::Conflict if !has_timed_out(&mut waiting.first_conflict) => losers.push(waiting),
+                JobResult::Aborted => aborted.push_back(waiting),
+                JobResult::Conflict if !has_timed_out(&mut waiting.first_conflict) => losers.push(waiting),
                 outcome => waiting.end(outcome),
             }
         }
@@ -228,7 +232,7 @@ async fn pause(commit_time: Duration, factor_min: f64, factor_max: f64) {
 }
 
 impl Waiting {
-    fn end(self, outcome: Outcome) {
+    fn end(self, outcome: JobResult) {
         // The client may have disconnected.
         drop(self.reply.send((self.job, outcome)));
     }

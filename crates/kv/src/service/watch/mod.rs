@@ -8,7 +8,7 @@
 //! revision 8, where it continues in the history.
 //!
 //! If the history has dropped a watcher's next change, the watcher continues in the
-//! [`Backlog`](crate::store::Backlog). If it is not there either, the watcher skips to the start of the
+//! backlog. If the change is not there either, the watcher skips to the start of the
 //! history, provided that the store can prove that its keys did not change in between.
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -314,3 +314,22 @@ fn backup_record_belongs_to_current_leader() {
     state.begin_new_cluster(9);
     assert_eq!(state.backup_record(), "");
 }
+
+/// The quota relies on this to count a write in advance.
+#[test]
+fn no_write_adds_more_than_its_estimate() {
+    let mut state = State::bootstrapped(1);
+    for command in [
+        Command::Grant { lease: 7, ttl_millis: 9 },
+        Command::Put { key: b"plain", value: b"v" },
+        txn(put(b"leased", b"v", LeaseOption::Lease(7))),
+        txn(put(b"expiring", b"v", LeaseOption::TtlMillis(9))),
+        txn(Op::Put { key: b"plain".into(), value: None, lease: LeaseOption::TtlMillis(9), prev: false }),
+        txn(Op::Add { key: b"number".into(), by: i64::MIN }),
+        txn(Op::Append { key: b"text".into(), value: b"v".into() }),
+    ] {
+        let before = state.size_bytes();
+        apply(&mut state, command.clone()).result.unwrap();
+        assert!((1..=added_bytes(&command)).contains(&(state.size_bytes() - before)), "{command:?}");
+    }
+}

@@ -36,7 +36,7 @@ async fn token_expires_unless_it_is_used() {
     let (service, anonymous) = (member.service.clone(), caller());
     let log_in =
         async |token: &str| service.session(&anonymous).log_in(Credentials::Token(token.as_bytes())).await.unwrap();
-    member.apply_as_root(Command::Auth(AuthChange::Bootstrap));
+    member.apply_as_root(Command::Auth(AuthChange::Bootstrap.into()));
     let tokens = ["early", "late", "streaming", "idle"];
     tokens.into_iter().for_each(|token| member.issue(token));
     member.set_clock(0);
@@ -60,7 +60,7 @@ async fn token_expires_unless_it_is_used() {
 async fn member_catches_up_before_it_rejects_a_token() {
     let mut member = Member::start();
     let (service, anonymous) = (member.service.clone(), caller());
-    member.apply_as_root(Command::Auth(AuthChange::Bootstrap));
+    member.apply_as_root(Command::Auth(AuthChange::Bootstrap.into()));
     let request = async |token: &str| {
         let caller = service.session(&anonymous).log_in(Credentials::Token(token.as_bytes())).await?;
         Ok::<_, Error>(service.session(&caller).authorize(Requirement::Root).await?)
@@ -84,12 +84,12 @@ async fn member_catches_up_before_it_rejects_a_token() {
 async fn read_is_checked_on_the_state_that_answers() {
     let mut member = Member::start();
     let (service, anonymous) = (member.service.clone(), caller());
-    member.apply_as_root(Command::Auth(AuthChange::Bootstrap));
+    member.apply_as_root(Command::Auth(AuthChange::Bootstrap.into()));
     member.issue("token");
     let root = service.session(&anonymous).log_in(Credentials::Token(b"token")).await.unwrap();
     let session = service.session(&root);
     let read = member.serve(session.get(b"k", None, Consistency::Linearizable), |member, barrier| {
-        member.apply_as_root(Command::Auth(AuthChange::SetPassword { user: ROOT.into(), password: None }));
+        member.apply_as_root(Command::Auth(AuthChange::SetPassword { user: ROOT.into(), password: None }.into()));
         member.commit(barrier);
     });
     assert_eq!(read.await.unwrap_err().value, ApplyError::Denied(Denial::InvalidCredentials).into());

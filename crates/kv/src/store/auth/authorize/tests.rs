@@ -37,7 +37,7 @@ impl State {
     }
 
     fn change(&mut self, change: AuthChange) {
-        self.run_as(ADMIN, &Command::Auth(change)).unwrap();
+        self.run_as(ADMIN, &Command::Auth(change.into())).unwrap();
     }
 }
 
@@ -163,7 +163,7 @@ fn anonymous_write_after_enable_is_denied() {
 #[test]
 fn only_root_manages_and_root_stays() {
     let mut state = State::with_app();
-    let grant = Command::Auth(AuthChange::GrantRole { user: "app".into(), role: ROOT.into() });
+    let grant = Command::Auth(AuthChange::GrantRole { user: "app".into(), role: ROOT.into() }.into());
     for command in
         [grant, Command::Compact { revision: 1 }, Command::Bump { revision: 9 }, Command::Alarm { member: None }]
     {
@@ -175,7 +175,7 @@ fn only_root_manages_and_root_stays() {
         AuthChange::DeleteRole { role: root() },
         AuthChange::RevokeRole { user: root(), role: root() },
     ] {
-        assert_eq!(state.run_as(ADMIN, &Command::Auth(change)), Err(AuthError::RootRequired.into()));
+        assert_eq!(state.run_as(ADMIN, &Command::Auth(change.into())), Err(AuthError::RootRequired.into()));
     }
 }
 
