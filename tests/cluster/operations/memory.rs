@@ -1,7 +1,7 @@
 //! A member with little memory stays within it, with a full store and a careless client.
 #![cfg(target_os = "linux")]
 
-use crate::harness::{Cluster, request};
+use crate::harness::{Cluster, DEADLINE, request_with};
 
 const LIMIT_BYTES: u64 = 256 << 20;
 
@@ -11,7 +11,11 @@ fn full_store_stays_within_256_mib() {
     cluster.start_all();
     let (leader, follower) = (cluster.leader(), cluster.follower());
     let (port, value) = (cluster.nodes[leader].port, vec![b'v'; 500_000]);
-    let send = |method: &str, path: &str, body: &str| request(method, port, path, body.as_bytes()).unwrap();
+    // A debug build needs about 20 CPU seconds to encode the whole store as JSON.
+    let config = ureq::Agent::config_builder().timeout_global(Some(10 * DEADLINE)).http_status_as_error(false);
+    let agent = config.build().new_agent();
+    let send =
+        |method: &str, path: &str, body: &str| request_with(&agent, method, port, path, body.as_bytes()).unwrap();
     let fill = |cluster: &Cluster| {
         let statuses = (0..).map(|key| cluster.nodes[leader].put(&format!("k{key}"), &value).unwrap().status);
         statuses.take_while(|status| *status != 507).count()
