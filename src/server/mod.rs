@@ -140,7 +140,7 @@ async fn serve(config: Config, shares: Shares, raft: &Handle, started: Instant) 
     let api = Api::new(service.clone(), Availability::track(service.clone()), metrics, origins, limits);
     let clients = ports.serve(api, tls, redis_address);
     tokio::spawn(systemd::report_running(id, leadership));
-    run_until_stopped(replica, &service, clients, signals, config.request_timeout + GRACE).await
+    run_until_stopped(replica, clients, signals, config.request_timeout + GRACE).await
 }
 
 /// Opens the data directory and binds the client ports.
@@ -191,7 +191,6 @@ async fn prepare(
 
 async fn run_until_stopped(
     mut replica: Replica<Store>,
-    service: &Service,
     mut clients: Clients,
     mut signals: Signals,
     grace: Duration,
@@ -207,7 +206,6 @@ async fn run_until_stopped(
                     // Without the replica, requests in flight cannot complete.
                     outcome = replica.ended() => return outcome,
                 }
-                service.prepare_to_stop().await;
                 replica.stop();
                 replica.ended().await
             };

@@ -165,7 +165,7 @@ impl World {
         }
     }
 
-    fn wall_clock_micros(&self, id: u64) -> u64 {
+    pub fn wall_clock_micros(&self, id: u64) -> u64 {
         // The world starts in 2026.
         (1_780_000_000_000_000 + self.now() as i64 * 1000 + self.hosts[&id].clock_micros) as u64
     }

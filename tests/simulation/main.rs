@@ -12,6 +12,7 @@ mod commands;
 mod corruption;
 mod costs;
 mod event_log;
+mod expiry;
 mod faults;
 #[path = "../history/mod.rs"]
 #[expect(clippy::disallowed_types, reason = "the checker runs after the simulation")]
@@ -26,7 +27,9 @@ mod operations;
 mod oracle;
 mod panics;
 mod process;
+mod programs;
 mod progress;
+mod redis_model;
 mod run;
 mod script;
 mod settings;

@@ -8,13 +8,14 @@ use raftkv_kv::command::{
     Block, Command, Compare, Envelope, KeyRange, LeaseOption, Op, Operand, OrderBy, Query, Relation,
 };
 use raftkv_kv::store::{
-    ApplyError, CommandResult, Ends, Entry, KEPT_MILLIS, KeyValue, OpResult, Output, Page, Results, Revisions,
-    TxnResult,
+    ApplyError, CommandResult, Entry, KEPT_MILLIS, KeyValue, OpResult, Output, Page, Results, Revisions, TxnResult,
 };
+use raftkv_log::Timestamp;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 /// These mirror the store's limits.
-const EXPIRED_KEYS_MAX: usize = 5000;
+const GAP_MILLIS_MAX: u64 = 6000;
+const GRACE_MILLIS: u32 = 5000;
 const GRACE_MILLIS_MAX: u32 = 15_000;
 
 type Keyspace = BTreeMap<Vec<u8>, KeyValue>;
@@ -23,16 +24,16 @@ type Keyspace = BTreeMap<Vec<u8>, KeyValue>;
 pub struct Lease {
     pub ttl_millis: u64,
     pub is_of_key: bool,
-    pub ends: Ends,
+    pub deadline: u64,
     pub term: u64,
-    /// The grace that elections have added since the last renewal, and the part that `ends` includes.
+    /// The grace that elections have added since the last renewal, and the part that the deadline includes.
     pub earned_millis: u32,
     pub claimed_millis: u32,
 }
 
 impl Lease {
-    fn new(ttl_millis: u64, is_of_key: bool, index: u64, term: u64) -> Self {
-        Lease { ttl_millis, is_of_key, ends: Ends::AfterEntry(index), term, earned_millis: 0, claimed_millis: 0 }
+    fn new(ttl_millis: u64, is_of_key: bool, now: u64, term: u64) -> Self {
+        Lease { ttl_millis, is_of_key, deadline: now + ttl_millis, term, earned_millis: 0, claimed_millis: 0 }
     }
 }
 
@@ -43,7 +44,10 @@ pub struct Model {
     /// The revisions up to which clients have compacted the history.
     pub compactions: BTreeSet<u64>,
     pub history_bytes_max: u64,
-    pub clock_millis: u64,
+    pub time: Timestamp,
+    /// The time and the term of the last entry with commands.
+    log_time: Timestamp,
+    term: u64,
     /// All versions of each key, by revision. `None` is a deletion.
     versions: BTreeMap<Vec<u8>, BTreeMap<u64, Option<KeyValue>>>,
     /// The keys that each revision changed, in the order of the operations.
@@ -52,12 +56,10 @@ pub struct Model {
     pub leases: BTreeMap<u64, Lease>,
     /// How many lease IDs the store has chosen.
     chosen_leases: u64,
-    /// The hash of the log up to the current entry. The caller sets it.
-    pub log_hash: u64,
-    /// The last term whose election has extended the leases.
-    graced_term: u64,
+    /// The hash of the log up to the current entry.
+    log_hash: u64,
     has_alarm: bool,
-    pub outcomes: BTreeMap<Vec<u8>, (Bytes, CommandResult, Ends)>,
+    pub outcomes: BTreeMap<Vec<u8>, (Bytes, CommandResult, u64)>,
 }
 
 /// One key that a revision changed, with its value before and after.
@@ -70,14 +72,15 @@ impl Default for Model {
             compacted: 1,
             compactions: BTreeSet::new(),
             history_bytes_max: 32 << 20,
-            clock_millis: 0,
+            time: Timestamp::default(),
+            log_time: Timestamp::default(),
+            term: 0,
             versions: BTreeMap::new(),
             changed: BTreeMap::new(),
             newest: Keyspace::new(),
             leases: BTreeMap::new(),
             chosen_leases: 0,
             log_hash: 0,
-            graced_term: 0,
             has_alarm: false,
             outcomes: BTreeMap::new(),
         }
@@ -85,38 +88,79 @@ impl Default for Model {
 }
 
 impl Model {
-    /// Applies an envelope of the entry at this index and term.
-    pub fn apply(&mut self, index: u64, term: u64, envelope: &Envelope<'_>) -> Results {
-        envelope
-            .commands
-            .iter()
-            .map(|command| self.apply_command(index, term, envelope.idempotency_key, command))
-            .collect()
+    /// Advances the time to that of an entry, and expires everything that is overdue. No simulated
+    /// store has enough leases to reach its limit for one entry.
+    pub fn begin_entry(&mut self, entry: &raftkv_log::Entry<'_>) {
+        self.log_hash = entry.chain_hash(self.log_hash);
+        let Some(stamped) = entry.time() else { return };
+        let log_time = self.log_time.advance_to(stamped);
+        let gap = log_time.clock_millis - self.log_time.clock_millis;
+        let counted = if self.leases.is_empty() { gap } else { gap.min(GAP_MILLIS_MAX) };
+        if entry.term > self.term + u64::from(entry.is_transferred()) {
+            for lease in self.leases.values_mut().filter(|lease| !lease.is_of_key) {
+                lease.earned_millis = GRACE_MILLIS_MAX.min(lease.earned_millis + GRACE_MILLIS + counted as u32);
+            }
+        }
+        let now = self.time.clock_millis + counted;
+        (self.time, self.log_time, self.term) = (Timestamp { clock_millis: now, ..log_time }, log_time, entry.term);
+        self.outcomes.retain(|_, (_, _, deadline)| *deadline >= now);
+        for lease in self.leases.values_mut().filter(|lease| lease.deadline < now) {
+            lease.deadline += u64::from(lease.earned_millis - lease.claimed_millis);
+            lease.claimed_millis = lease.earned_millis;
+        }
+        let deadlines = BTreeSet::from_iter(self.leases.iter().map(|(id, lease)| (lease.deadline, *id)));
+        deadlines.range(..(now, 0)).for_each(|(_, id)| self.end_lease(*id));
     }
 
-    fn apply_command(&mut self, index: u64, term: u64, key: Option<&[u8]>, command: &Command<'_>) -> CommandResult {
+    /// Applies an envelope of the current entry.
+    pub fn apply(&mut self, envelope: &Envelope<'_>) -> Results {
+        // An earlier script of the entry may have written a key whose TTL had already passed.
+        let blocks = || envelope.commands.iter().flat_map(Command::blocks);
+        let written = envelope.commands.iter().flat_map(Command::written_keys);
+        let compared = blocks().flat_map(|block| &block.when).map(|compare| compare.keys.clone());
+        let read = blocks().flat_map(Block::ops).filter_map(Op::keys);
+        for keys in written.chain(compared).chain(read) {
+            let leases =
+                self.newest.iter().filter(|(key, _)| keys.contains(key)).map(|(_, found)| found.revisions.lease);
+            let is_overdue =
+                |id: &u64| self.leases.get(id).is_some_and(|lease| lease.deadline < self.time.clock_millis);
+            Vec::from_iter(leases.filter(is_overdue)).into_iter().for_each(|id| self.end_lease(id));
+        }
+        let mut results = Results::new();
+        for command in &envelope.commands {
+            results.push(self.apply_command(envelope.idempotency_key, command));
+            if matches!(command, Command::Script(_)) && !results[results.len() - 1].has_succeeded() {
+                break;
+            }
+        }
+        results
+    }
+
+    fn apply_command(&mut self, key: Option<&[u8]>, command: &Command<'_>) -> CommandResult {
         let encoded = || command.clone().encode().expect("it was decoded");
         if let Some((known, first, _)) = key.and_then(|key| self.outcomes.get(key)) {
             let other = CommandResult { revision: self.revision, result: Err(ApplyError::OtherCommand) };
             return if *known == encoded() { first.clone() } else { other };
         }
-        let result = self.run_command(index, term, command);
+        let result = self.run_command(command);
         let result = CommandResult { revision: self.revision, result };
         if let Some(key) = key.filter(|_| result.result != Err(ApplyError::NoSpace)) {
-            self.outcomes.insert(key.to_vec(), (encoded(), result.clone(), Ends::AfterEntry(index)));
+            self.outcomes.insert(key.to_vec(), (encoded(), result.clone(), self.time.clock_millis + KEPT_MILLIS));
         }
         result
     }
 
-    fn run_command(&mut self, index: u64, term: u64, command: &Command<'_>) -> Result<Output, ApplyError> {
+    fn run_command(&mut self, command: &Command<'_>) -> Result<Output, ApplyError> {
+        let (now, term) = (self.time.clock_millis, self.term);
         match command {
             _ if self.has_alarm && command.space() == raftkv_log::Space::Takes => Err(ApplyError::NoSpace),
             Command::Put { key, value } => {
                 let (key, value) = ((*key).into(), Some((*value).into()));
                 let put = Op::Put { key, value, lease: LeaseOption::None, prev: false };
-                self.transact(index, &[Block { then: vec![put], ..Block::default() }]).map(|_| Output::Put)
+                self.transact(self.time, &[Block { then: vec![put], ..Block::default() }]).map(|_| Output::Put)
             }
-            Command::Txn(blocks) => self.transact(index, blocks),
+            Command::Txn(blocks) => self.transact(self.time, blocks),
+            Command::Script(script) => self.transact(script.time, command.blocks()),
             Command::Compact { revision } => {
                 if *revision > self.revision {
                     return Err(ApplyError::FutureRevision { revision: *revision, newest: self.revision });
@@ -139,7 +183,7 @@ impl Model {
                     return Err(ApplyError::LeaseExists(*lease));
                 }
                 let id = if *lease == 0 { self.choose_lease() } else { *lease };
-                let lease = Lease::new(*ttl_millis, false, index, term);
+                let lease = Lease::new(*ttl_millis, false, now, term);
                 self.leases.insert(id, lease);
                 Ok(Output::Granted { lease: id, ttl_millis: *ttl_millis })
             }
@@ -153,22 +197,14 @@ impl Model {
                     .iter()
                     .map(|id| {
                         let lease = self.leases.get_mut(id)?;
-                        *lease = Lease::new(lease.ttl_millis, lease.is_of_key, index, term);
+                        *lease = Lease::new(lease.ttl_millis, lease.is_of_key, now, term);
                         Some(lease.ttl_millis)
                     })
                     .collect(),
             )),
-            Command::Clock { term: proposed_in, applied, now_millis, grace_millis } => {
-                if *proposed_in == term {
-                    self.add_grace(term, *grace_millis);
-                    self.set_clock(*applied, *now_millis);
-                }
-                Ok(Output::ClockRead)
-            }
             Command::Auth(_) | Command::IssueToken(_) | Command::RenewTokens(_) => {
                 unreachable!("the store's own tests cover users")
             }
-            Command::RequestClock => Ok(Output::ClockRead),
             Command::Alarm { member } => {
                 self.has_alarm = member.is_some();
                 Ok(Output::SettingsChanged)
@@ -185,14 +221,14 @@ impl Model {
     pub fn read_txn_at(&self, revision: u64, blocks: &[Block<'_>]) -> Result<Output, ApplyError> {
         let newest = self.all_at(revision).into_iter().collect();
         let mut past = Model { newest, revision, compacted: 0, ..self.clone() };
-        past.transact(0, blocks)
+        past.transact(self.time, blocks)
     }
 
-    fn transact(&mut self, index: u64, blocks: &[Block<'_>]) -> Result<Output, ApplyError> {
+    fn transact(&mut self, now: Timestamp, blocks: &[Block<'_>]) -> Result<Output, ApplyError> {
         let before = self.clone();
         let mut draft = Draft { keys: self.newest.clone(), changed: Vec::new() };
         let succeeded = holds_all(&before.newest, &blocks[0]);
-        match self.run_block(index, (blocks, 0), succeeded, &before, &mut draft) {
+        match self.run_block(now, (blocks, 0), succeeded, &before, &mut draft) {
             Ok(result) => {
                 self.commit(draft);
                 Ok(Output::Txn(result))
@@ -208,7 +244,7 @@ impl Model {
     /// see the draft.
     fn run_block(
         &mut self,
-        index: u64,
+        now: Timestamp,
         (blocks, nth): (&[Block<'_>], usize),
         succeeded: bool,
         before: &Model,
@@ -220,7 +256,7 @@ impl Model {
                 Op::Txn(later) | Op::Step(later) => {
                     let seen = if let Op::Step(_) = op { &draft.keys } else { &before.newest };
                     let succeeded = holds_all(seen, &blocks[*later as usize]);
-                    OpResult::Txn(self.run_block(index, (blocks, *later as usize), succeeded, before, draft)?)
+                    OpResult::Txn(self.run_block(now, (blocks, *later as usize), succeeded, before, draft)?)
                 }
                 Op::Get(query @ Query { revision: Some(revision), .. }) => {
                     before.check_revision(*revision)?;
@@ -229,13 +265,13 @@ impl Model {
                 Op::Get(query) => {
                     OpResult::Got(read(draft.keys.iter().map(|(key, found)| (key.clone(), found.clone())), query))
                 }
-                change => self.change(index, change, draft)?,
+                change => self.change(now, change, draft)?,
             });
         }
         Ok(TxnResult { succeeded, results })
     }
 
-    fn change(&mut self, index: u64, op: &Op<'_>, draft: &mut Draft) -> Result<OpResult, ApplyError> {
+    fn change(&mut self, now: Timestamp, op: &Op<'_>, draft: &mut Draft) -> Result<OpResult, ApplyError> {
         match op {
             Op::Put { key, value, lease, prev } => {
                 let found = draft.keys.get(&**key).cloned();
@@ -250,11 +286,15 @@ impl Model {
                     LeaseOption::Keep { .. } => found.as_ref().map_or(0, |found| found.revisions.lease),
                     LeaseOption::Lease(id) if self.leases.get(&id).is_some_and(|lease| !lease.is_of_key) => id,
                     LeaseOption::Lease(id) => return Err(ApplyError::LeaseNotFound(id)),
-                    LeaseOption::TtlMillis(ttl_millis) => {
-                        let id = self.choose_lease();
-                        let lease = Lease::new(ttl_millis, true, index, 0);
-                        self.leases.insert(id, lease);
-                        id
+                    LeaseOption::TtlMillis(ttl_millis) => self.grant_to_key(ttl_millis, now),
+                    LeaseOption::UnixMillis(until) if until > now.unix_millis => {
+                        self.grant_to_key(until - now.unix_millis, now)
+                    }
+                    LeaseOption::UnixMillis(_) => {
+                        if found.is_some() {
+                            draft.delete(key);
+                        }
+                        return Ok(OpResult::Put { prev: found.filter(|_| *prev) });
                     }
                 };
                 self.write(draft, key, &value, lease);
@@ -285,6 +325,12 @@ impl Model {
             }
             Op::Get(_) | Op::Txn(_) | Op::Step(_) => unreachable!("these change nothing by themselves"),
         }
+    }
+
+    fn grant_to_key(&mut self, ttl_millis: u64, now: Timestamp) -> u64 {
+        let id = self.choose_lease();
+        self.leases.insert(id, Lease::new(ttl_millis, true, now.clock_millis, 0));
+        id
     }
 
     /// Writes a key at the next revision.
@@ -333,58 +379,12 @@ impl Model {
         }
     }
 
-    fn end_lease(&mut self, id: u64) -> usize {
+    fn end_lease(&mut self, id: u64) {
         let mut draft = Draft { keys: self.newest.clone(), changed: Vec::new() };
         let of_lease = self.newest.iter().filter(|(_, found)| found.revisions.lease == id);
         of_lease.for_each(|(key, _)| draft.delete(key));
-        let count = draft.changed.len();
         self.commit(draft);
         self.leases.remove(&id);
-        count
-    }
-
-    fn add_grace(&mut self, term: u64, millis: u32) {
-        if millis > 0 && term > self.graced_term {
-            self.graced_term = term;
-            for lease in self.leases.values_mut().filter(|lease| !lease.is_of_key && lease.term < term) {
-                lease.earned_millis = GRACE_MILLIS_MAX.min(lease.earned_millis + millis);
-            }
-        }
-    }
-
-    fn set_clock(&mut self, applied: u64, now_millis: u64) {
-        self.clock_millis = self.clock_millis.max(now_millis);
-        let now = self.clock_millis;
-        let start = |ends: &mut Ends, ttl_millis: u64| {
-            if matches!(ends, Ends::AfterEntry(index) if *index <= applied) {
-                *ends = Ends::At(now + ttl_millis);
-            }
-        };
-        self.outcomes.values_mut().for_each(|(_, _, ends)| start(ends, KEPT_MILLIS));
-        self.leases.values_mut().for_each(|lease| start(&mut lease.ends, lease.ttl_millis));
-        self.outcomes.retain(|_, (_, _, ends)| !is_due(ends, now));
-        for lease in self.leases.values_mut().filter(|lease| is_due(&lease.ends, now)) {
-            if let Ends::At(deadline) = &mut lease.ends {
-                *deadline += u64::from(lease.earned_millis - lease.claimed_millis);
-                lease.claimed_millis = lease.earned_millis;
-            }
-        }
-        let mut due: Vec<_> = self
-            .leases
-            .iter()
-            .filter_map(|(id, lease)| match lease.ends {
-                Ends::At(deadline) if deadline <= now => Some((deadline, *id)),
-                _ => None,
-            })
-            .collect();
-        due.sort_unstable();
-        let mut keys = 0;
-        for (_, id) in due {
-            if keys >= EXPIRED_KEYS_MAX {
-                break;
-            }
-            keys += self.end_lease(id).max(1);
-        }
     }
 
     pub fn check_revision(&self, revision: u64) -> Result<(), ApplyError> {
@@ -400,6 +400,13 @@ impl Model {
     /// Returns the value of a key at a revision.
     pub fn get_at(&self, key: &[u8], revision: u64) -> Option<KeyValue> {
         self.versions.get(key)?.range(..=revision).next_back()?.1.clone()
+    }
+
+    /// Returns the revisions at which a key got this value.
+    pub fn revisions_of(&self, key: &[u8], value: &[u8]) -> Vec<u64> {
+        let versions = self.versions.get(key).into_iter().flatten();
+        let written = versions.filter(|(_, found)| found.as_ref().is_some_and(|found| found.value == value));
+        written.map(|(revision, _)| *revision).collect()
     }
 
     /// Returns all keys at a revision.
@@ -431,10 +438,6 @@ impl Draft {
     }
 }
 
-fn is_due(ends: &Ends, now: u64) -> bool {
-    matches!(ends, Ends::At(deadline) if *deadline <= now)
-}
-
 fn entries(keys: impl IntoIterator<Item = (Vec<u8>, KeyValue)>, range: &KeyRange<'_>) -> Vec<Entry> {
     let found = keys.into_iter().filter(|(key, _)| range.contains(key));
     found.map(|(key, found)| Entry { key: key.into(), found }).collect()
@@ -463,7 +466,7 @@ pub fn read(keys: impl IntoIterator<Item = (Vec<u8>, KeyValue)>, query: &Query<'
     if query.keys_only {
         entries.iter_mut().for_each(|entry| entry.found.value.clear());
     }
-    Page { entries, more, count, expiry: None }
+    Page { entries, more, count, deadline_millis: None }
 }
 
 /// Clears the lease expiries that reads return. The model keeps no lease history to predict them.
@@ -471,7 +474,7 @@ pub fn clear_expiries(result: &mut CommandResult) {
     fn clear(txn: &mut TxnResult) {
         for result in &mut txn.results {
             match result {
-                OpResult::Got(page) => page.expiry = None,
+                OpResult::Got(page) => page.deadline_millis = None,
                 OpResult::Txn(nested) => clear(nested),
                 _ => {}
             }

@@ -247,6 +247,16 @@ impl Peers for SimulatedPeers {
         peers.into_iter().map(status).collect()
     }
 
+    fn system_clocks(&self) -> Vec<u64> {
+        let mut clocks = Vec::new();
+        self.with(|world| {
+            let peers = Vec::from_iter(world.peer_table(self.id).peers.keys().copied());
+            let hosts = [self.id].into_iter().chain(peers).filter(|id| world.hosts.contains_key(id));
+            clocks.extend(hosts.map(|id| world.wall_clock_micros(id) / 1000));
+        });
+        clocks
+    }
+
     fn close(&self) -> Pin<Box<dyn Future<Output = ()> + Send + '_>> {
         Box::pin(async {})
     }

@@ -14,22 +14,14 @@ use tokio::time::{sleep, timeout};
 
 use crate::faults::pick;
 use crate::model::clear_expiries;
-use crate::world::{Millis, Shared, lock, run_until};
+use crate::world::{Millis, Shared, lock};
 
 /// Few keys, to cause contention. Other clients do not use them.
 const KEYS: [&[u8]; 5] = [b"m/a", b"m/b", b"m/c", b"m/n", b"m/o"];
 const VALUES: [&[u8]; 4] = [b"", b"one", b"7", b"\xff"];
-const PAUSE_MILLIS: Millis = 300;
-const CLIENT_TIMEOUT: Duration = Duration::from_secs(8);
+pub const PAUSE_MILLIS: Millis = 300;
+pub const CLIENT_TIMEOUT: Duration = Duration::from_secs(8);
 const WAKE_TIMEOUT: Duration = Duration::from_millis(200);
-/// The longest TTL is 20 s, and the store's clock pauses for 5 s after an election.
-const LEASE_MILLIS_MAX: Millis = 40_000;
-/// How long the store's clock pauses after an election.
-const PAUSE_AFTER_ELECTION_MILLIS: Millis = 5000;
-/// No other client uses this lease.
-const PROBE_LEASE: u64 = 5000;
-/// The clock is sampled every 100 ms, and the timestamp must be committed.
-const LATE_MILLIS_MAX: Millis = 1000;
 
 /// Starts some clients and a watcher. They stop at the time `until`.
 pub fn start(world: &Shared, clients: u64, until: Millis) {
@@ -40,8 +32,6 @@ pub fn start(world: &Shared, clients: u64, until: Millis) {
     if clients > 0 {
         let (watched, rng) = (world.clone(), lock(world).rng.fork());
         tokio::spawn(async move { watch(&watched, until, rng).await });
-        let (world, rng) = (world.clone(), lock(world).rng.fork());
-        tokio::spawn(async move { hold_leases(&world, until, rng).await });
     }
 }
 
@@ -233,90 +223,6 @@ async fn read(world: &Shared, service: &Service, rng: &mut Rng) -> Result<u64, E
         // The revision was compacted, or this member is behind.
         Err(Error::Apply(ApplyError::Compacted { .. } | ApplyError::FutureRevision { .. })) => Ok(0),
         outcome => outcome,
-    }
-}
-
-/// Holds a series of leases and renews each a few times. No lease may expire early, whatever
-/// happens to the leaders.
-async fn hold_leases(world: &Shared, until: Millis, mut rng: Rng) {
-    for id in 1000.. {
-        sleep(Duration::from_millis(rng.u64(1..2 * PAUSE_MILLIS))).await;
-        let ttl_millis = rng.u64(500..8000);
-        let Some(granting) = service(world, until, &mut rng).await else { return };
-        // The client sent its last successful request at this time. A pause of all members does not
-        // count, because no client can renew its lease.
-        let now = |world: &Shared| {
-            let world = lock(world);
-            world.now() - world.paused_millis
-        };
-        let mut renewed_at = now(world);
-        if !matches!(timeout(CLIENT_TIMEOUT, granting.session(&caller()).grant(id, ttl_millis, None)).await, Ok(Ok(_)))
-        {
-            continue;
-        }
-        loop {
-            sleep(Duration::from_millis(rng.u64(1..ttl_millis + 1000))).await;
-            let Some(renewing) = service(world, until, &mut rng).await else { return };
-            let sent_at = now(world);
-            match timeout(CLIENT_TIMEOUT, renewing.session(&caller()).renew(id, None)).await {
-                Ok(Ok(_)) => renewed_at = sent_at,
-                Ok(Err(Revisioned { value: Error::Apply(ApplyError::LeaseNotFound(_)), .. })) => {
-                    let held_millis = now(world) - renewed_at;
-                    if held_millis < ttl_millis {
-                        let why = format!("lease {id} ended after {held_millis} ms instead of {ttl_millis} ms");
-                        lock(world).oracle.fail(why);
-                    }
-                    break;
-                }
-                _ => {}
-            }
-        }
-    }
-}
-
-/// Checks that all leases expire after the clients have left, and that a new one expires on time.
-pub async fn check_leases_end(world: &Shared) {
-    let began = lock(world).now();
-    while !lock(world).oracle.model().leases.is_empty() && !lock(world).oracle.has_failed() {
-        let now = lock(world).now();
-        if now > began + LEASE_MILLIS_MAX {
-            return lock(world).oracle.fail(format!("leases are left {LEASE_MILLIS_MAX} ms after their last renewal"));
-        }
-        run_until(world, now + 500).await;
-    }
-    check_timely_expiry(world).await;
-}
-
-/// In a healthy cluster, a lease expires soon after its TTL.
-async fn check_timely_expiry(world: &Shared) {
-    let now = lock(world).now();
-    run_until(world, now + PAUSE_AFTER_ELECTION_MILLIS).await;
-    let (service, ttl_millis) = {
-        let mut world = lock(world);
-        let (running, ttl_millis) = (world.running(), world.rng.u64(500..5000));
-        let Some(process) = running.first().and_then(|id| world.hosts[id].process.as_ref()) else { return };
-        (process.service.clone(), ttl_millis)
-    };
-    let (before, granting) = (service.leadership(), service.clone());
-    let granted = tokio::spawn(async move { granting.session(&caller()).grant(PROBE_LEASE, ttl_millis, None).await });
-    let has_lease = || lock(world).oracle.model().leases.contains_key(&PROBE_LEASE);
-    let (mut granted_at, mut now) = (None, lock(world).now());
-    while !lock(world).oracle.has_failed() && (!granted.is_finished() || has_lease()) {
-        if has_lease() {
-            granted_at = granted_at.or(Some(now));
-        }
-        let held_millis = granted_at.map_or(0, |granted_at| now - granted_at);
-        if held_millis > ttl_millis + LATE_MILLIS_MAX && service.leadership() == before {
-            let why = format!("a lease of {ttl_millis} ms is still there after {held_millis} ms, without any fault");
-            return lock(world).oracle.fail(why);
-        }
-        run_until(world, now + 20).await;
-        now = lock(world).now();
-    }
-    if granted.is_finished()
-        && let Ok(Err(error)) = granted.await
-    {
-        lock(world).oracle.fail(format!("a healthy cluster rejects a lease: {}", error.value));
     }
 }
 

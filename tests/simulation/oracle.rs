@@ -119,7 +119,7 @@ struct Reference {
 impl Reference {
     /// Applies a command unless it is a duplicate. `window` is the size of the deduplication
     /// window. Returns the value of a plain write.
-    fn apply(&mut self, index: u64, term: u64, request: RequestId, command: &Bytes, window: u64) -> Option<Bytes> {
+    fn apply(&mut self, index: u64, request: RequestId, command: &Bytes, window: u64) -> Option<Bytes> {
         let NewestBoot { boot, highest } = self.newest.entry(request.node).or_default();
         // The process of an older boot is gone. The state machine skips its remaining writes.
         if request.boot < *boot {
@@ -134,7 +134,7 @@ impl Reference {
         }
         *highest = request.counter.max(*highest);
         let decoded = Envelope::decode(command).expect("the leader has checked the command");
-        let result = self.model.apply(index, term, &decoded);
+        let result = self.model.apply(&decoded);
         self.results.entry(index).or_default().extend(result);
         let (None, [Command::Put { value, .. }]) = (decoded.idempotency_key, &decoded.commands[..]) else {
             return None;
@@ -318,9 +318,8 @@ impl Oracle {
         });
         if index > self.last() {
             self.expect(index == self.last() + 1, || format!("entry {index} is committed before {}", index - 1));
-            let (none, model) = (raftkv_log::channel::Writes::none(), &mut self.reference.model);
-            model.log_hash =
-                raftkv_log::Entry::new(index, entry_term, what.unwrap_or(&none)).chain_hash(model.log_hash);
+            let none = raftkv_log::channel::Writes::none();
+            self.reference.model.begin_entry(&raftkv_log::Entry::new(index, entry_term, what.unwrap_or(&none)));
             for (request, command) in what.iter().flat_map(|writes| writes.iter()) {
                 self.apply(index, entry_term, request, &Bytes::copy_from_slice(command));
             }
@@ -406,7 +405,7 @@ impl Oracle {
     }
 
     fn apply(&mut self, index: u64, term: u64, request: RequestId, command: &Bytes) {
-        let Some(value) = self.reference.apply(index, term, request, command, self.window) else { return };
+        let Some(value) = self.reference.apply(index, request, command, self.window) else { return };
         let written = Header { index, term, revision: self.reference.model.revision };
         self.writes.entry(value.clone()).or_default().applied.push(written);
         self.check_count(&value);
@@ -459,10 +458,10 @@ impl Oracle {
         if index == self.last() {
             let model = &self.reference.model;
             let leases = state.leases().iter();
-            let leases = leases.map(|(id, lease)| (id, (lease.ttl_millis, lease.is_of_key, lease.ends)));
+            let leases = leases.map(|(id, lease)| (id, (lease.ttl_millis, lease.is_of_key, lease.deadline_millis)));
             let expected =
-                model.leases.iter().map(|(id, lease)| (*id, (lease.ttl_millis, lease.is_of_key, lease.ends)));
-            let same = (state.compacted(), state.clock_millis()) == (model.compacted, model.clock_millis)
+                model.leases.iter().map(|(id, lease)| (*id, (lease.ttl_millis, lease.is_of_key, lease.deadline)));
+            let same = (state.compacted(), state.time()) == (model.compacted, model.time)
                 && leases.eq(expected)
                 && state.len() == model.newest.len()
                 && state.iter().all(|(key, found)| Some(&found) == model.newest.get(key));
@@ -501,7 +500,8 @@ impl Oracle {
 
     /// Checks the result of a query at a revision.
     pub fn listed(&mut self, query: &Query<'_>, revision: u64, page: &Page) {
-        let expected = Page { expiry: page.expiry, ..model::read(self.reference.model.all_at(revision), query) };
+        let expected =
+            Page { deadline_millis: page.deadline_millis, ..model::read(self.reference.model.all_at(revision), query) };
         self.expect(*page == expected, || format!("{query:?} at revision {revision} finds {page:?}, not {expected:?}"));
     }
 

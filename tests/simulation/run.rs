@@ -15,7 +15,7 @@ use raftkv_log::status::Queues;
 use crate::clients::{self, read, write};
 use crate::faults::{self, Parameters};
 use crate::world::{Millis, Shared, World, lock, run_until};
-use crate::{costs, locks, operations, panics, progress};
+use crate::{costs, expiry, locks, operations, panics, programs, progress};
 
 /// After the faults end, the cluster must work again within this time.
 pub const RECOVERY_MILLIS_MAX: Millis = 60_000;
@@ -95,6 +95,10 @@ pub fn run(seed: u64, fault_millis: Millis, keep_events: bool) -> RunResult {
             faults::inject_until(&mut lock(&world), parameters.clone(), fault_millis);
             clients::start(&world, parameters.client_load, fault_millis);
             operations::start(&world, parameters.operations, fault_millis);
+            if parameters.operations > 0 {
+                expiry::start(&world, fault_millis);
+                programs::start(&world, fault_millis);
+            }
             locks::start(&world, parameters.contenders, fault_millis);
             progress::watch(&mut lock(&world), fault_millis);
             run_until(&world, fault_millis).await;
@@ -104,7 +108,8 @@ pub fn run(seed: u64, fault_millis: Millis, keep_events: bool) -> RunResult {
             progress::check_slow_disks(&world, parameters.sync_millis).await;
             check_recovery(&world, parameters.client_load.keys).await;
             faults::check_addition(&world).await;
-            operations::check_leases_end(&world).await;
+            programs::check_turn(&world, &parameters).await;
+            expiry::check_latest(&world, &parameters).await;
             check_recovery(&world, parameters.client_load.keys).await;
         })
     }));

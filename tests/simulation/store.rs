@@ -3,11 +3,12 @@
 use proptest::prelude::*;
 use raftkv_kv::Store;
 use raftkv_kv::command::{
-    Block, Command, Compare, Envelope, KeyRange, LeaseOption, Op, Operand, Order, OrderBy, Query, Relation,
+    Block, Command, Compare, Envelope, KeyRange, LeaseOption, Op, Operand, Order, OrderBy, Query, Relation, Script,
 };
-use raftkv_kv::store::{Cost, State, WorkLimit, read_snapshot, write_snapshot};
+use raftkv_kv::store::{Cost, Results, State, WorkLimit, read_snapshot, write_snapshot};
 use raftkv_log::channel::{RequestId, Writes};
 use raftkv_log::state_machine::{Entry, StateMachine, apply_entry};
+use raftkv_log::{Stamp, Timestamp};
 
 use crate::model::{self, Model};
 
@@ -40,14 +41,20 @@ enum Step {
     Alarm {
         member: Option<u64>,
     },
-    /// The first timestamp of a new term.
+    /// The first entry of a later term.
     Election {
-        grace_millis: u32,
+        terms: u64,
+        is_transferred: bool,
     },
-    Clock {
-        wrong_term: bool,
-        behind: u64,
-        passed: u64,
+    /// Either clock may be behind the last entry.
+    Tick {
+        clock_millis: i64,
+        unix_millis: i64,
+    },
+    /// Scripts that have run this long before their entry.
+    Scripts {
+        age_millis: u64,
+        blocks: Vec<Block<'static>>,
     },
     Once {
         id: u8,
@@ -123,6 +130,7 @@ fn op() -> impl Strategy<Value = Op<'static>> {
         2 => Just(LeaseOption::None),
         1 => any::<bool>().prop_map(|must_exist| LeaseOption::Keep { must_exist }),
         1 => Just(LeaseOption::TtlMillis(500)),
+        1 => (0..3000u64).prop_map(LeaseOption::UnixMillis),
         1 => (1..3u64).prop_map(LeaseOption::Lease),
     ];
     let by = prop_oneof![Just(i64::MAX), -3..3i64];
@@ -138,13 +146,16 @@ fn op() -> impl Strategy<Value = Op<'static>> {
     ]
 }
 
-/// Returns a transaction in which each block but the first is nested in an earlier one.
-fn txn() -> impl Strategy<Value = Vec<Block<'static>>> {
+fn block() -> impl Strategy<Value = Block<'static>> {
     let ops = || prop::collection::vec(op(), 0..4);
     let block = (prop::collection::vec(compare(), 0..3), ops(), ops());
-    let block = block.prop_map(|(when, then, or_else)| Block { when, then, or_else });
+    block.prop_map(|(when, then, or_else)| Block { when, then, or_else })
+}
+
+/// Returns a transaction in which each block but the first is nested in an earlier one.
+fn txn() -> impl Strategy<Value = Vec<Block<'static>>> {
     let parent = (any::<prop::sample::Index>(), any::<bool>(), any::<bool>());
-    (prop::collection::vec(block, 1..4), prop::collection::vec(parent, 3)).prop_map(|(mut blocks, parents)| {
+    (prop::collection::vec(block(), 1..4), prop::collection::vec(parent, 3)).prop_map(|(mut blocks, parents)| {
         for (later, (parent, is_then, is_step)) in (1..blocks.len()).zip(parents) {
             let parent = &mut blocks[parent.index(later)];
             let ops = if is_then { &mut parent.then } else { &mut parent.or_else };
@@ -164,19 +175,19 @@ fn step() -> impl Strategy<Value = Step> {
         2 => (0..4u64, 1..2000u64).prop_map(|(id, ttl)| Step::Grant { id, ttl }),
         1 => (0..5u64).prop_map(|id| Step::Revoke { id }),
         2 => (0..5u64).prop_map(|id| Step::Renew { id }),
-        4 => (prop::bool::weighted(0.1), 0..4u64, 0..70_000u64)
-            .prop_map(|(wrong_term, behind, passed)| {
-                Step::Clock { wrong_term, behind, passed: passed % 900 + passed / 69_000 * 60_000 }
-            }),
+        4 => (prop_oneof![20 => -100..900i64, 1 => Just(60_000)], -1500..1500i64)
+            .prop_map(|(clock_millis, unix_millis)| Step::Tick { clock_millis, unix_millis }),
+        2 => (0..900u64, prop::collection::vec(block(), 1..4))
+            .prop_map(|(age_millis, blocks)| Step::Scripts { age_millis, blocks }),
         2 => (0..3u8, key(), value()).prop_map(|(id, key, value)| Step::Once { id, key, value }),
         1 => any::<u64>().prop_map(|history_bytes_max| Step::Settings { history_bytes_max }),
         1 => prop::option::weighted(0.3, 0..3u64).prop_map(|member| Step::Alarm { member }),
-        2 => prop_oneof![0..900u32, 0..20_000u32].prop_map(|grace_millis| Step::Election { grace_millis }),
+        2 => (1..3u64, any::<bool>()).prop_map(|(terms, is_transferred)| Step::Election { terms, is_transferred }),
         1 => Just(Step::Restore),
     ]
 }
 
-fn envelope<'a>(step: &'a Step, state: &State, term: u64) -> Option<Envelope<'a>> {
+fn envelope<'a>(step: &'a Step, state: &State) -> Option<Envelope<'a>> {
     let command = match step {
         Step::Put { key, value } => Command::Put { key, value },
         Step::Once { id, key, value } => {
@@ -194,18 +205,14 @@ fn envelope<'a>(step: &'a Step, state: &State, term: u64) -> Option<Envelope<'a>
         Step::Grant { id, ttl } => Command::Grant { lease: *id, ttl_millis: *ttl },
         Step::Revoke { id } => Command::Revoke { lease: *id },
         Step::Renew { id } => Command::Renew { leases: vec![*id, 77] },
-        Step::Clock { wrong_term, behind, passed } => Command::Clock {
-            term: term - u64::from(*wrong_term),
-            applied: state.applied().saturating_sub(*behind),
-            now_millis: state.clock_millis() + passed,
-            grace_millis: 0,
-        },
-        Step::Election { grace_millis } => Command::Clock {
-            term,
-            applied: state.applied(),
-            now_millis: state.clock_millis(),
-            grace_millis: *grace_millis,
-        },
+        Step::Tick { .. } | Step::Election { .. } => return Some(Envelope::default()),
+        Step::Scripts { age_millis, blocks } => {
+            let time =
+                Timestamp { clock_millis: state.time().clock_millis.saturating_sub(*age_millis), ..state.time() };
+            let script = |block| Command::Script(Script { time, block, ..Script::default() }.into());
+            let commands = blocks.iter().cloned().map(script).collect();
+            return Some(Envelope { is_long: true, commands, ..Envelope::default() });
+        }
         Step::Alarm { member } => Command::Alarm { member: *member },
         Step::Settings { history_bytes_max } => Command::Settings { history_bytes_max: *history_bytes_max },
         Step::Restore => return None,
@@ -214,10 +221,7 @@ fn envelope<'a>(step: &'a Step, state: &State, term: u64) -> Option<Envelope<'a>
 }
 
 fn check(state: &State, model: &Model) {
-    assert_eq!(
-        (state.revision(), state.compacted(), state.clock_millis()),
-        (model.revision, model.compacted, model.clock_millis)
-    );
+    assert_eq!((state.revision(), state.compacted(), state.time()), (model.revision, model.compacted, model.time));
     for revision in model.compacted..=model.revision {
         let work_limit = WorkLimit::new(Cost::LONG);
         let found = state.range_at(&KeyRange::ALL, revision, &work_limit).map(Result::unwrap);
@@ -256,13 +260,14 @@ fn check(state: &State, model: &Model) {
         *before = None;
     }
     assert_eq!(changes.collect::<Vec<_>>(), expected);
-    let leases = state.leases().iter().map(|(id, lease)| (id, lease.ttl_millis, lease.is_of_key, lease.ends));
-    let expected = model.leases.iter().map(|(id, lease)| (*id, lease.ttl_millis, lease.is_of_key, lease.ends));
+    let leases =
+        state.leases().iter().map(|(id, lease)| (id, lease.ttl_millis, lease.is_of_key, lease.deadline_millis));
+    let expected = model.leases.iter().map(|(id, lease)| (*id, lease.ttl_millis, lease.is_of_key, lease.deadline));
     assert!(leases.eq(expected), "{:?}", model.leases);
     for (key, found) in &model.newest {
         let query = Query { keys_only: true, ..Query::new(KeyRange::One(key[..].into())) };
-        let expected = state.leases().expiry(found.revisions.lease);
-        assert_eq!(state.read(&query, 10, &work_limit).map(|page| page.expiry), Ok(expected), "{key:?}");
+        let expected = state.leases().deadline_millis(found.revisions.lease);
+        assert_eq!(state.read(&query, 10, &work_limit).map(|page| page.deadline_millis), Ok(expected), "{key:?}");
     }
 }
 
@@ -272,10 +277,17 @@ proptest! {
     #[test]
     fn store_agrees_with_model(steps in prop::collection::vec(step(), 1..60)) {
         let (mut state, mut model) = (Store::initial(1), Model::default());
-        let mut term = 1;
+        let (mut term, mut time) = (1, Timestamp::default());
         for (counter, step) in (1..).zip(&steps) {
-            term += u64::from(matches!(step, Step::Election { .. }));
-            let Some(envelope) = envelope(step, &state, term) else {
+            match *step {
+                Step::Election { terms, .. } => term += terms,
+                Step::Tick { clock_millis, unix_millis } => {
+                    time.clock_millis = time.clock_millis.saturating_add_signed(clock_millis);
+                    time.unix_millis = time.unix_millis.saturating_add_signed(unix_millis);
+                }
+                _ => {}
+            }
+            let Some(envelope) = envelope(step, &state) else {
                 let mut snapshot = Vec::new();
                 write_snapshot(&state, &mut snapshot).unwrap();
                 let restored = read_snapshot(&snapshot[..]).unwrap();
@@ -283,20 +295,22 @@ proptest! {
                 state = restored.into();
                 continue;
             };
-            let apply = |state: &mut Store, envelope: &Envelope<'_>| {
-                let writes = Writes::one(RequestId { node: 1, boot: 1, counter }, envelope.encode().unwrap());
-                let (entry, mut results) = (Entry::new(state.applied() + 1, term, &writes), None);
-                apply_entry(state, &entry, entry.decode::<Store>().unwrap(), |output| results = Some(output));
-                results.unwrap()
-            };
-            let mut results = apply(&mut state, &envelope);
-            if results.is_empty() {
+            let is_transferred = matches!(step, Step::Election { is_transferred: true, .. });
+            let mut results = Results::new();
+            // The store defers what is too much work for an ordinary envelope.
+            for envelope in [envelope.clone(), Envelope { is_long: true, ..envelope.clone() }] {
+                let write = (RequestId { node: 1, boot: 1, counter }, envelope.encode().unwrap());
+                let writes = Writes::pack(Stamp { time, is_transferred }, &[write]).remove(0);
+                let entry = Entry::new(state.applied() + 1, term, &writes);
+                apply_entry(&mut state, &entry, entry.decode::<Store>().unwrap(), |output| results = output);
+                model.begin_entry(&entry);
+                if !results.is_empty() || envelope.commands.is_empty() {
+                    break;
+                }
                 check(&state, &model);
-                results = apply(&mut state, &Envelope { is_long: true, ..envelope.clone() });
             }
-            model.log_hash = state.log_hash();
             results.iter_mut().for_each(model::clear_expiries);
-            prop_assert_eq!(results, model.apply(state.applied(), term, &envelope));
+            prop_assert_eq!(results, model.apply(&envelope));
             check(&state, &model);
         }
     }

@@ -53,7 +53,7 @@ impl Leader {
         self.proposals.clear();
         self.proposals.extend((self.proposed + 1..=self.proposed + count).map(|n| (request(n), command.clone())));
         self.proposed += count;
-        self.core.propose(Writes::pack(&self.proposals)).expect("this member is the leader");
+        self.core.propose(Writes::pack(Default::default(), &self.proposals)).expect("this member is the leader");
         let committed = self.run_until_idle();
         let position = self.core.status();
         if position.commit - self.compacted >= COMPACT_EVERY {

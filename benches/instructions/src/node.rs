@@ -172,6 +172,10 @@ impl Peers for NoPeers {
         Vec::new()
     }
 
+    fn system_clocks(&self) -> Vec<u64> {
+        Vec::new()
+    }
+
     fn close(&self) -> Pin<Box<dyn Future<Output = ()> + Send + '_>> {
         Box::pin(ready(()))
     }

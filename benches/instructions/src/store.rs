@@ -27,7 +27,7 @@ const WRITES_PER_ENTRY: usize = 25;
 fn apply_all(state: &mut Store, commands: &[Bytes]) {
     for commands in commands.chunks(WRITES_PER_ENTRY) {
         let writes = (state.revision()..).map(request).zip(commands.iter().cloned());
-        for writes in Writes::pack(&writes.collect::<Vec<_>>()) {
+        for writes in Writes::pack(Default::default(), &writes.collect::<Vec<_>>()) {
             let entry = Entry::new(state.applied() + 1, TERM, &writes);
             let envelopes = entry.decode::<Store>().expect("the commands are valid");
             apply_entry(state, &entry, envelopes, |results| drop(black_box(results)));

@@ -16,7 +16,7 @@ use std::borrow::Cow;
 
 use serde::{Deserialize, Serialize};
 
-use raftkv_log::Space;
+use raftkv_log::{Space, Timestamp};
 
 pub use self::auth::{
     Access, AuthChange, Bounds, Identity, NAME_BYTES_MAX, PASSWORD_BYTES_MAX, PasswordHash, Proof, ROOT, TokenHash,
@@ -71,16 +71,14 @@ pub enum Command<'a> {
     Revoke { lease: u64 },
     /// Restarts the time to live of these leases.
     Renew { leases: Vec<u64> },
-    /// Advances the replicated clock. The leader of `term` proposes it, and had applied the entries
-    /// up to `applied` when it read its own clock. After an unplanned election, `grace_millis`
-    /// extends the leases that were last renewed in an earlier term.
-    Clock { term: u64, applied: u64, now_millis: u64, grace_millis: u32 },
+    /// Commits what a script has done. If it fails, the rest of its envelope does not run, because
+    /// later scripts have seen its writes.
+    #[serde(borrow)]
+    Script(Box<Script<'a>>),
     /// Limits the size of the history.
     Settings { history_bytes_max: u64 },
     /// Raises the store's revision to at least this one, and discards the history before it.
     Bump { revision: u64 },
-    /// Asks the leader for a timestamp. A member that was down or cut off needs one to set its clock.
-    RequestClock,
     /// Raises the `NOSPACE` alarm in the name of a member, or clears it. During the alarm, commands
     /// that take space are rejected.
     Alarm { member: Option<u64> },
@@ -93,6 +91,28 @@ pub enum Command<'a> {
     /// Replaces the record of scheduled backups. It is ignored unless its entry has the proposer's
     /// `term`, so that a deposed leader cannot overwrite its successor's record.
     RecordBackup { term: u64, record: &'a str },
+}
+
+/// The effects of a script that a member has run on a copy of the state.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Script<'a> {
+    /// The store's time as the script has seen it. Its TTLs start then.
+    pub time: Timestamp,
+    /// Its writes, on the condition that the keys that it has read are unchanged.
+    #[serde(borrow)]
+    pub block: Block<'a>,
+    /// What the members do if a condition fails.
+    pub claim: Claim,
+}
+
+/// Asks all members to hold back writes to the keys that scripts have read, until those scripts have
+/// run again. A claim is not part of the replicated state.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Claim {
+    /// Identifies the queue of the scripts. Its next successful commit releases the claim.
+    pub id: u64,
+    /// The claim ends after this time, because its member may fail. 0 claims nothing.
+    pub timeout_millis: u32,
 }
 
 /// Runs `then` if all compares hold, and `or_else` otherwise.
@@ -201,6 +221,20 @@ pub enum Op<'a> {
 }
 
 impl Op<'_> {
+    /// Returns the keys that this operation reads or writes.
+    pub fn keys(&self) -> Option<KeyRange<'_>> {
+        match self {
+            Op::Put { key, .. } | Op::Add { key, .. } | Op::Append { key, .. } => Some(KeyRange::One(key[..].into())),
+            Op::Delete { keys, .. } | Op::Get(Query { keys, .. }) => Some(keys.clone()),
+            Op::Txn(_) | Op::Step(_) => None,
+        }
+    }
+
+    /// Returns whether this operation may change a key.
+    pub fn is_write(&self) -> bool {
+        !matches!(self, Op::Get(_) | Op::Txn(_) | Op::Step(_))
+    }
+
     /// Returns the block that this operation runs.
     pub fn block(&self) -> Option<usize> {
         match self {
@@ -222,6 +256,8 @@ pub enum LeaseOption {
     Lease(u64),
     /// A lease of this key alone, which ends when the key is written again.
     TtlMillis(u64),
+    /// Like `TtlMillis`, until this Unix time of the cluster. If it has passed, the key is deleted.
+    UnixMillis(u64),
 }
 
 impl<'a> Block<'a> {
@@ -264,11 +300,27 @@ pub fn is_valid_txn(blocks: &[Block<'_>]) -> bool {
     !depths.contains(&0)
 }
 
-impl Command<'_> {
+impl<'a> Command<'a> {
+    /// Returns the blocks of a transaction or a script. Other commands have none.
+    pub fn blocks(&self) -> &[Block<'a>] {
+        match self {
+            Command::Txn(blocks) => blocks,
+            Command::Script(script) => std::slice::from_ref(&script.block),
+            _ => &[],
+        }
+    }
+
+    /// Returns the keys that the command may write by name, and not through a lease.
+    pub fn written_keys(&self) -> impl Iterator<Item = KeyRange<'_>> {
+        let put = if let Command::Put { key, .. } = *self { Some(KeyRange::One(key.into())) } else { None };
+        let writes = self.blocks().iter().flat_map(Block::ops).filter(|op| op.is_write());
+        put.into_iter().chain(writes.filter_map(Op::keys))
+    }
+
     /// Returns whether every member can apply the command in bounded time.
     fn is_valid(&self) -> bool {
         match self {
-            Command::Txn(blocks) => is_valid_txn(blocks),
+            Command::Txn(_) | Command::Script(_) => is_valid_txn(self.blocks()),
             Command::Bump { revision } => *revision <= BUMPED_REVISION_MAX,
             _ => true,
         }
@@ -278,8 +330,8 @@ impl Command<'_> {
     pub fn space(&self) -> Space {
         match self {
             Command::Put { .. } | Command::Grant { .. } => Space::Takes,
-            Command::Txn(blocks) => {
-                let has = |kind: fn(&Op<'_>) -> bool| blocks.iter().flat_map(Block::ops).any(kind);
+            Command::Txn(_) | Command::Script(_) => {
+                let has = |kind: fn(&Op<'_>) -> bool| self.blocks().iter().flat_map(Block::ops).any(kind);
                 if has(|op| matches!(op, Op::Put { .. } | Op::Add { .. } | Op::Append { .. })) {
                     Space::Takes
                 } else if has(|op| matches!(op, Op::Delete { .. })) {
@@ -289,10 +341,7 @@ impl Command<'_> {
                 }
             }
             Command::Compact { .. } | Command::Bump { .. } | Command::Revoke { .. } => Space::Frees,
-            // `Clock` can free space, because it ends leases. But `Clock` must not pass where
-            // `Renew` is rejected: clients could not keep their leases.
-            Command::Clock { .. } | Command::Renew { .. } => Space::Keeps,
-            Command::Settings { .. } | Command::RequestClock | Command::Alarm { .. } | Command::RecordBackup { .. } => {
+            Command::Renew { .. } | Command::Settings { .. } | Command::Alarm { .. } | Command::RecordBackup { .. } => {
                 Space::Keeps
             }
             // An operator must be able to log in to free space, and to lock out the user that has taken it.
@@ -303,8 +352,8 @@ impl Command<'_> {
     /// Returns the number of conditions and operations that may run.
     pub fn operations(&self) -> usize {
         match self {
-            Command::Txn(blocks) => {
-                blocks.iter().map(|block| block.when.len() + block.then.len().max(block.or_else.len())).sum()
+            Command::Txn(_) | Command::Script(_) => {
+                self.blocks().iter().map(|block| block.when.len() + block.then.len().max(block.or_else.len())).sum()
             }
             Command::Renew { leases } => leases.len(),
             Command::RenewTokens(tokens) => tokens.len(),

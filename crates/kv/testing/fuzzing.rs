@@ -6,6 +6,7 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::state::State;
 use super::{read_snapshot, write_snapshot};
+use crate::command::Script;
 use crate::command::{
     Access, AuthChange, Block, Bounds, Command, Envelope, Identity, KeyRange, LeaseOption, Op, Proof, ROOT,
 };
@@ -42,7 +43,12 @@ fn state(u: &mut Unstructured<'_>) -> Result<State> {
             4 => Command::Compact { revision: number },
             5 => Command::Grant { lease: number, ttl_millis: counter },
             6 => Command::Revoke { lease: number },
-            7 => Command::Clock { term: 1, applied: number, now_millis: counter, grace_millis: number as u32 },
+            7 => {
+                let (value, lease) = (Some(bytes.into()), LeaseOption::UnixMillis(counter));
+                let block =
+                    Block { then: vec![Op::Put { key: key.into(), value, lease, prev: false }], ..Block::default() };
+                Command::Script(Script { time: one.time(), block, ..Script::default() }.into())
+            }
             8 => Command::RecordBackup { term: number % 2, record: name(counter) },
             10 => Command::Auth(auth_change(counter, key).into()),
             11 => Command::IssueToken([len; 32]),
@@ -52,7 +58,7 @@ fn state(u: &mut Unstructured<'_>) -> Result<State> {
         let (identity, idempotency_key) = ((kind >= 128).then_some(identity), (kind & 64 != 0).then_some(key));
         // The bytes may be any envelope.
         let envelope = Envelope::decode(bytes).unwrap_or(Envelope { identity, idempotency_key, ..command.into() });
-        assert_eq!(one.apply_one(envelope.clone()), other.apply_one(envelope));
+        assert_eq!(one.apply_after(number, envelope.clone()), other.apply_after(number, envelope));
     }
     assert_eq!(one, other);
     assert_eq!(read_snapshot(&encode(&one)[..]).expect("a new snapshot is valid"), one);

@@ -3,9 +3,9 @@
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use bytes::Bytes;
-use raftkv_log::Handle;
 use raftkv_log::channel::{Commit, Proposal, RequestId, Responder, Writes};
 use raftkv_log::replica::Applier;
+use raftkv_log::{Handle, Stamp, Timestamp};
 use tokio::sync::{mpsc, watch};
 
 use crate::command::Envelope;
@@ -23,6 +23,12 @@ pub fn caller() -> Caller {
         login: None,
         has_open_access: true,
     }
+}
+
+/// Returns the writes of an entry with one envelope.
+pub fn writes(counter: u64, time: Timestamp, envelope: &Envelope<'_>) -> Writes {
+    let write = (RequestId { node: 1, boot: 1, counter }, envelope.encode().expect("the envelope is valid"));
+    Writes::pack(Stamp { time, is_transferred: false }, &[write]).remove(0)
 }
 
 /// A member whose log is the test. It accepts values of one byte.

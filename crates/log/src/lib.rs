@@ -72,6 +72,11 @@
 //! The log never applies a write twice, but a client's retry is a new write. So only a rejected
 //! write is always safe to retry.
 //!
+//! # Time
+//!
+//! A state machine must not read a system clock. Instead, each entry with writes carries the
+//! leader's [`Timestamp`], and [`Handle::now`] returns the current one.
+//!
 //! # Members and snapshots
 //!
 //! Members are added and removed through the log as well, one change at a time. A new member joins
@@ -108,6 +113,7 @@
 #![cfg_attr(not(any(test, feature = "testing")), warn(missing_docs, unnameable_types, clippy::missing_errors_doc))]
 #![warn(clippy::disallowed_types)]
 
+mod clock;
 pub mod discovery;
 pub mod metrics;
 pub mod status;
@@ -160,6 +166,10 @@ pub use channel::{
     Applied, COMMAND_BYTES_MAX, Change, ChangeFailure, Conflict, Directory, Failure, JoinRequest, Leadership,
     Rejection, ServiceGone, Space, WriteSnapshot,
 };
+#[cfg(any(test, feature = "testing"))]
+#[doc(hidden)]
+pub use clock::Stamp;
+pub use clock::Timestamp;
 pub use cluster::{
     ClientUrl, ClusterId, HOST_BYTES_MAX, InvalidPeerUrl, LogPosition, Member, PeerUrl, Profile, URLS_MAX,
 };

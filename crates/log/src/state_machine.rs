@@ -5,6 +5,7 @@ use std::io::Read;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::channel::{Space, WriteSnapshot, Writes};
+use crate::clock::Timestamp;
 use crate::cluster::LogPosition;
 
 /// Why a state machine cannot decode a command or restore a snapshot.
@@ -13,7 +14,8 @@ pub type Error = Box<dyn std::error::Error + Send + Sync>;
 /// A replicated state. Every member applies the same commands in the same order.
 ///
 /// All changes must be deterministic: they may depend on the state and the log, but never on a
-/// clock, randomness or local settings. Otherwise the members diverge.
+/// system clock, randomness or local settings. Otherwise the members diverge. [`Entry::time`] is a
+/// deterministic source of time.
 pub trait StateMachine: Sized + Send + Sync + 'static {
     /// A decoded command. It may borrow from the log entry.
     type Command<'a>;
@@ -84,7 +86,7 @@ pub trait StateMachine: Sized + Send + Sync + 'static {
     ///
     /// Their entry is then applied to the copy on another thread, while clients read the current
     /// state. By default, all requests wait for a slow write.
-    fn copy_for(&self, _commands: &[Self::Command<'_>]) -> Option<Self> {
+    fn copy_for(&self, _entry: &Entry<'_>, _commands: &[Self::Command<'_>]) -> Option<Self> {
         None
     }
 
@@ -94,6 +96,16 @@ pub trait StateMachine: Sized + Send + Sync + 'static {
 
     /// Runs after the commands of each entry, before readers see their effects.
     fn after_entry(&mut self) {}
+
+    /// Returns the time of the last entry. A state that uses [`Entry::time`] stores it with
+    /// [`Timestamp::advance_to`], so that the cluster's time continues from there after a restart.
+    fn time(&self) -> Timestamp {
+        Timestamp::default()
+    }
+
+    /// Runs before this restored state replaces the `old` one, for example to take over what the
+    /// member shares with its other tasks.
+    fn on_replace(&mut self, _old: &Self) {}
 }
 
 /// A committed log entry: a batch of zero or more commands.
@@ -113,6 +125,17 @@ impl<'a> Entry<'a> {
         Entry { index, term, writes }
     }
 
+    /// Returns when the leader appended the entry, or `None` if the entry has no commands.
+    pub fn time(&self) -> Option<Timestamp> {
+        self.writes.stamp().map(|stamp| stamp.time)
+    }
+
+    /// Returns whether the entry's term began with a leadership transfer, so that clients had no
+    /// outage. It is false for an entry without commands.
+    pub fn is_transferred(&self) -> bool {
+        self.writes.stamp().is_some_and(|stamp| stamp.is_transferred)
+    }
+
     /// Decodes all commands before the first is applied, so that no entry is partly applied.
     #[doc(hidden)]
     pub fn decode<S: StateMachine>(&self) -> Result<Vec<S::Command<'a>>, Error> {
@@ -126,7 +149,7 @@ impl<'a> Entry<'a> {
     /// Returns the hash of the log through this entry, given the `previous` hash. Members compare
     /// it to verify that they applied the same log.
     pub fn chain_hash(&self, previous: u64) -> u64 {
-        let seed = xxh3_64_with_seed(self.writes.request_ids(), previous.rotate_left(1) ^ self.term);
+        let seed = xxh3_64_with_seed(self.writes.context(), previous.rotate_left(1) ^ self.term);
         xxh3_64_with_seed(self.writes.commands(), seed)
     }
 }

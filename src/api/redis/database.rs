@@ -113,13 +113,13 @@ impl Prefix {
         self.add_to_block(&mut block);
         Step {
             block,
-            reply: Box::new(move |kv, mut done| {
+            reply: Box::new(move |context, mut done| {
                 for result in &mut done.results {
                     if let OpResult::Got(page) = result {
                         self.strip_all(&mut page.entries);
                     }
                 }
-                reply(kv, done)
+                reply(context, done)
             }),
         }
     }

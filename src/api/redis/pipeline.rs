@@ -4,19 +4,20 @@
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-use std::{io, mem};
+use std::{io, mem, slice};
 
 use bytes::Bytes;
-use raftkv_kv::{Pipeline, Requirement, Session};
+use raftkv_kv::{Pipeline, PipelineError, Requirement, Session, TxnResult};
 
-use super::client::Client;
-use super::commands::{self, Command, Flag, Run, Standalone, connection, failover, server};
+use super::client::{Client, Transaction};
+use super::commands::{self, Command, Flag, Optimistic, Run, Standalone, connection, failover, server};
+use super::database::Database;
 use super::errors::{error_reply, outcome};
 use super::outbox::Outbox;
 use super::resp::{Frame, Replies};
 use super::scan::{self, Cursors};
-use super::script::Scripts;
-use super::step::ToReply;
+use super::script::{Call, Scripts};
+use super::step::{ReplyContext, ToReply, is};
 use super::{script, transaction};
 use crate::api::Api;
 use crate::metrics::{Measurement, Operation, Protocol};
@@ -41,6 +42,8 @@ pub async fn run(
         // A pipeline belongs to one caller, so it ends with a command that may change the login.
         let caller = client.caller.clone();
         let kv = api.session(&caller);
+        let execs = rest.iter().filter(|arguments| is(&arguments[0], "EXEC"));
+        let mut transactions = Vec::from_iter(execs.map(|_| None));
         let (pipeline, pending, output) = (kv.pipeline(), Vec::new(), Replies::default());
         let mut runner = Runner {
             api,
@@ -51,6 +54,9 @@ pub async fn run(
             outbox,
             pipeline,
             pending,
+            calls: Vec::new(),
+            transactions: transactions.iter_mut(),
+            exec_database: None,
             output,
             is_admitted: false,
             sending: Duration::ZERO,
@@ -74,6 +80,12 @@ struct Runner<'a> {
     outbox: &'a Outbox,
     pipeline: Pipeline<'a>,
     pending: Vec<(PendingReply<'a>, Measurement<'a>)>,
+    /// Scripts that have not run. While there are any, the pipeline's queue is empty.
+    calls: Vec<Call>,
+    /// A place for the transaction of each `EXEC`, which its queued operation borrows.
+    transactions: slice::IterMut<'a, Option<Transaction>>,
+    /// The database that the last pending command, an `EXEC`, selects if it succeeds.
+    exec_database: Option<Database>,
     /// Encoded replies that have not been sent.
     output: Replies,
     /// Whether the caller has turned out to be a user, or to need no login.
@@ -87,6 +99,10 @@ struct Runner<'a> {
 enum PendingReply<'a> {
     /// Needs the next result of the pipeline.
     Queued(ToReply<'a>),
+    /// The same for an `EXEC`, with the reply function of each command.
+    Transaction(Vec<ToReply<'a>>),
+    /// Needs the reply of the next call.
+    Script,
     Ready(Frame),
 }
 
@@ -114,7 +130,7 @@ impl<'a> Runner<'a> {
             if is_public {
                 break;
             }
-            if self.pending.len() >= Pipeline::OPERATIONS_MAX {
+            if self.pending.len() >= Pipeline::OPERATIONS_MAX || self.exec_database.is_some() {
                 self.drain().await?;
             }
         }
@@ -159,25 +175,16 @@ impl<'a> Runner<'a> {
                 self.enqueue(command, arguments).await
             }
             Ok(command) => match command.run {
-                Run::Keys(_) | Run::Expire(_) if command.optimistic(arguments).is_none() => {
-                    match command.step(arguments, self.client.database) {
-                        Ok(step) => {
-                            self.pipeline.push(step.block);
-                            return Ok(PendingReply::Queued(step.reply));
-                        }
-                        Err(error) => Err(error),
-                    }
-                }
                 Run::Keys(_) | Run::Expire(_) | Run::Optimistic(_) | Run::Script(_) => {
-                    self.drain().await?;
-                    self.flush().await?;
-                    let reply = script::run_command(&self.kv, self.scripts, self.client.database, command, arguments);
-                    self.pipeline.run(reply).await.map_err(error_reply)
+                    return self.queue_command(command, arguments).await;
                 }
+                Run::Exec => return self.queue_transaction().await,
                 Run::Stateless(run) => Ok(run(arguments)),
                 Run::Client(run) => {
-                    // `RESET` changes the encoding of later replies only.
-                    self.drain().await?;
+                    if !command.has(Flag::Pipelined) {
+                        // `RESET` changes the encoding of later replies only.
+                        self.drain().await?;
+                    }
                     Ok(run(self.client, arguments))
                 }
                 Run::Standalone(kind) => {
@@ -197,15 +204,64 @@ impl<'a> Runner<'a> {
         Ok(PendingReply::Ready(reply))
     }
 
+    async fn queue_command(
+        &mut self,
+        command: &'static Command,
+        arguments: &'a [Bytes],
+    ) -> io::Result<PendingReply<'a>> {
+        let database = self.client.database;
+        if matches!(command.run, Run::Script(Optimistic::Script)) {
+            // An earlier script that runs again must not see this change of the cache.
+            self.drain().await?;
+        }
+        if command.optimistic(arguments).is_some() || !self.calls.is_empty() && command.may_join_scripts(arguments) {
+            return self.queue_call(script::command_call(database, command, arguments)).await;
+        }
+        if !self.calls.is_empty() {
+            self.drain().await?;
+        }
+        Ok(command.step(arguments, database).map_or_else(PendingReply::Ready, |step| {
+            self.pipeline.push(vec![step.block]);
+            PendingReply::Queued(step.reply)
+        }))
+    }
+
+    async fn queue_transaction(&mut self) -> io::Result<PendingReply<'a>> {
+        let Some(transaction) = self.client.take_transaction() else {
+            return Ok(PendingReply::Ready(Frame::error("EXEC without MULTI")));
+        };
+        let selected = transaction.queue.selected;
+        let reply = if let Some(rejection) = transaction.rejection() {
+            PendingReply::Ready(rejection)
+        } else if transaction.is_optimistic() || !self.calls.is_empty() && transaction.may_join_scripts() {
+            self.queue_call(transaction.into_call(self.client.database)).await?
+        } else {
+            if !self.calls.is_empty() {
+                self.drain().await?;
+            }
+            let transaction = self.transactions.next().expect("each EXEC has a place").insert(transaction);
+            transaction.steps().map_or_else(PendingReply::Ready, |(blocks, replies)| {
+                self.pipeline.push(blocks);
+                PendingReply::Transaction(replies)
+            })
+        };
+        self.exec_database = selected;
+        Ok(reply)
+    }
+
+    async fn queue_call(&mut self, call: Call) -> io::Result<PendingReply<'a>> {
+        if !self.pipeline.is_empty() {
+            self.drain().await?;
+        }
+        self.calls.push(call);
+        Ok(PendingReply::Script)
+    }
+
     async fn run_standalone(&mut self, kind: Standalone, arguments: &[Bytes]) -> Frame {
-        // `EXEC` ends the transaction even if the pipeline skips it.
-        let transaction = if kind == Standalone::Exec { self.client.take_transaction() } else { None };
-        let selected = transaction.as_ref().and_then(|transaction| transaction.queue.selected);
         let command = async {
             match kind {
                 Standalone::Auth => connection::auth(self.api, self.client, arguments).await,
                 Standalone::Hello => connection::hello(self.api, self.client, arguments).await,
-                Standalone::Exec => transaction::exec(&self.kv, self.scripts, self.client.database, transaction).await,
                 Standalone::Watch => transaction::watch(&self.kv, self.client, &arguments[1..]).await,
                 Standalone::Scan => scan::scan(&self.kv, self.cursors, self.client.database, arguments).await,
                 Standalone::RandomKey => scan::random_key(&self.kv, self.client.database).await,
@@ -216,11 +272,6 @@ impl<'a> Runner<'a> {
             }
         };
         let reply = self.pipeline.run(command).await.unwrap_or_else(error_reply);
-        match (selected, &reply) {
-            (Some(database), Frame::Array(_)) => self.client.database = database,
-            (Some(database), Frame::Error(..)) if database != self.client.database => self.client.database.deselect(),
-            _ => {}
-        }
         if kind == Standalone::Watch && self.client.queue.is_none() {
             self.client.watched.has_failed |= reply != Frame::OK;
         }
@@ -229,18 +280,35 @@ impl<'a> Runner<'a> {
 
     /// Waits for the queued operations, and encodes all pending replies.
     async fn drain(&mut self) -> io::Result<()> {
-        for (pending, mut measurement) in mem::take(&mut self.pending) {
+        let context = ReplyContext { kv: self.kv, script_time: None };
+        let calls = (!self.calls.is_empty()).then(|| Arc::from(mem::take(&mut self.calls)));
+        let (mut replied_calls, mut call_replies) = (0, Vec::new().into_iter());
+        let mut all_pending = mem::take(&mut self.pending).into_iter();
+        while let Some((pending, mut measurement)) = all_pending.next() {
             let reply = match pending {
                 PendingReply::Ready(reply) => reply,
                 PendingReply::Queued(to_reply) => {
-                    if self.pipeline.will_write() {
-                        // Earlier replies need not wait for the commit.
+                    self.next_result().await?.map_or_else(error_reply, |result| to_reply(context, result))
+                }
+                PendingReply::Transaction(replies) => transaction::reply(context, replies, self.next_result().await?),
+                PendingReply::Script => {
+                    if call_replies.len() == 0 {
                         self.flush().await?;
+                        let calls = calls.as_ref().expect("a script has its call");
+                        call_replies =
+                            script::run(&mut self.pipeline, self.scripts, calls, replied_calls).await.into_iter();
                     }
-                    let result = self.pipeline.next().await.expect("each operation has a result");
-                    result.map_or_else(error_reply, |result| to_reply(&self.kv, result))
+                    replied_calls += 1;
+                    call_replies.next().expect("at least one call has run")
                 }
             };
+            match (self.exec_database.take_if(|_| all_pending.len() == 0), &reply) {
+                (Some(database), Frame::Array(_)) => self.client.database = database,
+                (Some(database), Frame::Error(..)) if database != self.client.database => {
+                    self.client.database.deselect()
+                }
+                _ => {}
+            }
             measurement.conclude(outcome(&reply));
             measurement.exclude(self.sending);
             drop(measurement);
@@ -251,6 +319,14 @@ impl<'a> Runner<'a> {
             self.share_thread().await;
         }
         Ok(())
+    }
+
+    async fn next_result(&mut self) -> io::Result<Result<TxnResult, PipelineError>> {
+        if self.pipeline.will_write() {
+            // Earlier replies need not wait for the commit.
+            self.flush().await?;
+        }
+        Ok(self.pipeline.next().await.expect("each operation has a result"))
     }
 
     /// Yields at the end of a time slice. A pipeline of reads never waits, and would keep the thread.

@@ -1,12 +1,11 @@
 //! Translates a command into a [`Step`]: one block of a transaction, and its reply.
 
-use std::time::{Duration, UNIX_EPOCH};
-
 use bytes::Bytes;
 
 use super::resp::Frame;
 use raftkv_kv::{
-    Block, Compare, KeyRange, KeyValue, LeaseOption, Op, OpResult, Operand, Query, Relation, Session, TxnResult,
+    Block, Compare, KeyRange, KeyValue, LeaseOption, Op, OpResult, Operand, Query, Relation, Session, Timestamp,
+    TxnResult,
 };
 
 /// The operations of a command, and the function that builds its reply.
@@ -15,15 +14,37 @@ pub struct Step<'a> {
     pub reply: ToReply<'a>,
 }
 
-/// Converts a block's result to a reply. `TTL` needs the session for the current time.
-pub type ToReply<'a> = Box<dyn FnOnce(&Session<'_>, TxnResult) -> Frame + Send + 'a>;
+/// Converts a block's result to a reply.
+pub type ToReply<'a> = Box<dyn FnOnce(ReplyContext<'_>, TxnResult) -> Frame + Send + 'a>;
+
+/// What a reply may depend on besides its result.
+#[derive(Clone, Copy)]
+pub struct ReplyContext<'a> {
+    pub kv: Session<'a>,
+    /// The time, if the command runs in a script.
+    pub script_time: Option<Timestamp>,
+}
+
+impl ReplyContext<'_> {
+    pub fn now(&self) -> Timestamp {
+        self.script_time.unwrap_or_else(|| self.kv.time())
+    }
+}
 
 /// A step, or the error reply for invalid arguments.
 pub type Parsed<'a> = Result<Step<'a>, Frame>;
 
 impl<'a> Step<'a> {
     pub fn new(ops: Vec<Op<'a>>, reply: impl FnOnce(TxnResult) -> Frame + Send + 'a) -> Self {
-        Step { block: Block { then: ops, ..Block::default() }, reply: Box::new(|_, result| reply(result)) }
+        Step::with_context(ops, |_, result| reply(result))
+    }
+
+    /// Like [`Step::new`], for a reply that needs a context.
+    pub fn with_context(
+        ops: Vec<Op<'a>>,
+        reply: impl FnOnce(ReplyContext<'_>, TxnResult) -> Frame + Send + 'a,
+    ) -> Self {
+        Step { block: Block { then: ops, ..Block::default() }, reply: Box::new(reply) }
     }
 
     /// Does nothing unless the key exists.
@@ -58,14 +79,6 @@ pub fn put<'a>(key: &'a [u8], value: Option<&'a [u8]>, lease: LeaseOption, prev:
 
 pub fn delete(key: &[u8], prev: bool) -> Op<'_> {
     Op::Delete { keys: KeyRange::One(key.into()), prev }
-}
-
-/// Writes a key, or deletes it if its expiry is in the past.
-pub fn put_until<'a>(key: &'a [u8], value: Option<&'a [u8]>, lease: Option<LeaseOption>, prev: bool) -> Op<'a> {
-    match lease {
-        Some(lease) => put(key, value, lease, prev),
-        None => delete(key, prev),
-    }
 }
 
 /// Returns the value that each operation of a block has read or replaced.
@@ -120,10 +133,8 @@ pub fn quote(argument: &[u8]) -> String {
     format!("'{}'", argument[..argument.len().min(64)].escape_ascii())
 }
 
-/// Returns the time on the clock of this member.
-pub fn unix_time() -> Duration {
-    UNIX_EPOCH.elapsed().unwrap_or_default()
-}
+/// As in Redis, the end of a TTL must fit into a 64-bit Unix time. This one does until 2109.
+const TTL_MILLIS_MAX: i64 = i64::MAX - (1 << 42);
 
 /// The unit of a time argument in milliseconds, and whether it is a Unix time.
 #[derive(Debug, Clone, Copy)]
@@ -145,26 +156,25 @@ impl TimeUnit {
         units.into_iter().find(|(word, _)| is(argument, word)).map(|(_, unit)| unit)
     }
 
-    /// Returns the time that is left, in milliseconds. It is not positive if the time has passed.
-    ///
-    /// A Unix time is compared with the clock of this member.
-    pub fn millis_left(self, text: &[u8]) -> Result<i64, Frame> {
-        let millis = integer(text)?.checked_mul(self.millis).ok_or_else(invalid_expire_time)?;
-        let now = unix_time().as_millis() as i64;
-        if self.is_timestamp {
-            return Ok(millis.saturating_sub(now));
-        }
-        // As in Redis, the expiry must fit into a 64-bit Unix time.
-        now.checked_add(millis).map(|_| millis).ok_or_else(invalid_expire_time)
+    /// Returns the time that is left at `now`, in milliseconds. It is not positive if it has passed.
+    pub fn millis_left(self, text: &[u8], now: Timestamp) -> Result<i64, Frame> {
+        Ok(self.millis(text)?.saturating_sub_unsigned(if self.is_timestamp { now.unix_millis } else { 0 }))
     }
 
-    /// Returns the lease of a key that is written now, or `None` for a Unix time that has passed.
-    /// The number must be positive.
+    /// Returns the lease of a key, or `None` if the number is not positive.
     pub fn lease(self, text: &[u8]) -> Result<Option<LeaseOption>, Frame> {
-        match self.millis_left(text)? {
-            left @ 1.. => Ok(Some(LeaseOption::TtlMillis(left as u64))),
-            _ if self.is_timestamp && integer(text)? > 0 => Ok(None),
-            _ => Err(invalid_expire_time()),
-        }
+        let lease = if self.is_timestamp { LeaseOption::UnixMillis } else { LeaseOption::TtlMillis };
+        let millis = self.millis(text)?;
+        Ok((millis > 0).then(|| lease(millis as u64)))
+    }
+
+    /// Like [`TimeUnit::lease`], but the number must be positive.
+    pub fn positive_lease(self, text: &[u8]) -> Result<LeaseOption, Frame> {
+        self.lease(text)?.ok_or_else(invalid_expire_time)
+    }
+
+    fn millis(self, text: &[u8]) -> Result<i64, Frame> {
+        let millis = integer(text)?.checked_mul(self.millis);
+        millis.filter(|millis| self.is_timestamp || *millis <= TTL_MILLIS_MAX).ok_or_else(invalid_expire_time)
     }
 }

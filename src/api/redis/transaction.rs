@@ -1,19 +1,18 @@
 //! `WATCH` and `EXEC`: commands that are applied atomically.
 
-use std::sync::Arc;
-
 use bytes::Bytes;
 use raftkv_kv::{
-    ApplyError, Block, Compare, Error, KeyRange, OPS_MAX, Op, OpResult, Operand, Relation, Session, check_key,
+    ApplyError, Block, Compare, Error, KeyRange, OPS_MAX, Op, OpResult, Operand, PipelineError, Relation, Session,
+    TxnResult, check_key,
 };
 
 use super::client::{Client, TRANSACTION_BYTES_MAX, Transaction, too_large_error};
-use super::commands::{self, Flag};
+use super::commands::{self, Command, Flag};
 use super::database::Database;
 use super::errors::error_reply;
 use super::resp::{ErrorCode, Frame};
-use super::script::{self, Context, Scripts};
-use super::step::{ToReply, found, names};
+use super::script::{Call, Context};
+use super::step::{ReplyContext, ToReply, found, names};
 
 /// Remembers the revisions of keys. `EXEC` does nothing if one has changed.
 pub async fn watch(kv: &Session<'_>, client: &mut Client, keys: &[Bytes]) -> Result<Frame, Error> {
@@ -41,72 +40,84 @@ pub async fn watch(kv: &Session<'_>, client: &mut Client, keys: &[Bytes]) -> Res
     Ok(Frame::OK)
 }
 
-/// Runs the commands of a transaction at one revision.
-pub async fn exec(
-    kv: &Session<'_>,
-    scripts: &Arc<Scripts>,
-    database: Database,
-    transaction: Option<Transaction>,
-) -> Result<Frame, Error> {
-    let Some(Transaction { queue, watched }) = transaction else { return Ok(Frame::error("EXEC without MULTI")) };
-    if queue.is_aborted {
-        return Ok(ErrorCode::ExecAbort.reply("Transaction discarded because of previous errors."));
+/// A transaction with more commands does not join the scripts around it.
+const JOINING_COMMANDS_MAX: usize = 16;
+
+impl Transaction {
+    /// Returns the reply of `EXEC` if the transaction must not run.
+    pub fn rejection(&self) -> Option<Frame> {
+        if self.queue.is_aborted {
+            return Some(ErrorCode::ExecAbort.reply("Transaction discarded because of previous errors."));
+        }
+        self.watched.has_failed.then_some(Frame::NilArray)
     }
-    if watched.has_failed {
-        return Ok(Frame::NilArray);
+
+    /// Returns whether the transaction can only run as a script.
+    pub fn is_optimistic(&self) -> bool {
+        self.commands().any(|(command, arguments)| command.optimistic(arguments).is_some())
     }
-    // The first block runs the others. Each sees the effects of the earlier ones.
-    let is_unchanged = |(key, revision): &(Bytes, u64)| Compare {
-        keys: KeyRange::One(key.to_vec().into()),
-        relation: Relation::Equal,
-        operand: Operand::ModRevision(*revision),
-    };
-    let when: Vec<_> = watched.keys.iter().map(is_unchanged).collect();
-    let is_optimistic =
-        |arguments: &[Bytes]| commands::find(arguments).is_ok_and(|found| found.optimistic(arguments).is_some());
-    if queue.commands.iter().any(|(_, arguments)| is_optimistic(arguments)) {
-        let run = move |context: &mut Context<'_, '_>| match context
-            .txn
-            .run(Block { when: when.clone(), ..Block::default() })
-        {
+
+    /// Like [`Command::may_join_scripts`].
+    pub fn may_join_scripts(&self) -> bool {
+        self.queue.commands.len() + self.watched.keys.len() <= JOINING_COMMANDS_MAX
+            && self.commands().all(|(command, arguments)| command.may_join_scripts(arguments))
+    }
+
+    /// Returns the call that runs the transaction as a script.
+    pub fn into_call(self, database: Database) -> Call {
+        let run = move |context: &mut Context<'_, '_>| match context.txn.run(self.watch_block()) {
             Ok(watch) if watch.succeeded => {
-                context.atomically(|context| run_all(context, &queue.commands)).unwrap_or_else(abort)
+                context.atomically(|context| run_all(context, &self.queue.commands)).unwrap_or_else(abort)
             }
             Ok(_) => Frame::NilArray,
             Err(error) => error_reply(error.into()),
         };
-        return script::run(kv, scripts, database, b"EXEC", run).await;
+        (database, Box::new(run))
     }
-    let steps = (1..=queue.commands.len() as u32).map(Op::Step).collect();
-    let mut blocks = vec![Block { when, then: steps, or_else: Vec::new() }];
-    let mut replies = Vec::new();
-    for (database, arguments) in &queue.commands {
-        let step = commands::find(arguments).and_then(|command| command.step(arguments, *database));
-        match step {
-            Ok(step) => {
-                blocks.push(step.block);
-                replies.push(step.reply);
-            }
-            Err(error) => return Ok(error),
+
+    /// Returns the blocks that run all commands at one revision, and the commands' reply functions.
+    pub fn steps(&self) -> Result<(Vec<Block<'_>>, Vec<ToReply<'_>>), Frame> {
+        // The first block runs the others. Each sees the effects of the earlier ones.
+        let then = (1..=self.queue.commands.len() as u32).map(Op::Step).collect();
+        let (mut blocks, mut replies) = (vec![Block { then, ..self.watch_block() }], Vec::new());
+        for (database, arguments) in &self.queue.commands {
+            let step = commands::find(arguments)?.step(arguments, *database)?;
+            blocks.push(step.block);
+            replies.push(step.reply);
         }
+        Ok((blocks, replies))
     }
-    let done = match kv.transact(blocks, None).await {
-        Ok(done) => done.value,
-        Err(error) => match error.value {
-            denied @ Error::Apply(ApplyError::Denied(_)) => return Err(denied),
-            Error::Apply(error) => return Ok(ErrorCode::ExecAbort.reply(format!("not applied: {error}"))),
-            Error::TxnTooLarge => return Ok(too_large_error()),
-            error => return Err(error),
-        },
-    };
-    if !done.succeeded {
-        return Ok(Frame::NilArray);
+
+    /// Returns a block whose conditions hold if no watched key has changed.
+    fn watch_block(&self) -> Block<'_> {
+        let when = self.watched.keys.iter().map(|(key, revision)| Compare {
+            keys: KeyRange::One(key[..].into()),
+            relation: Relation::Equal,
+            operand: Operand::ModRevision(*revision),
+        });
+        Block { when: when.collect(), ..Block::default() }
     }
+
+    fn commands(&self) -> impl Iterator<Item = (&'static Command, &[Bytes])> {
+        self.queue.commands.iter().filter_map(|(_, arguments)| Some((commands::find(arguments).ok()?, &arguments[..])))
+    }
+}
+
+/// Returns the reply of `EXEC` for the result of [`Transaction::steps`].
+pub fn reply(context: ReplyContext<'_>, replies: Vec<ToReply<'_>>, result: Result<TxnResult, PipelineError>) -> Frame {
     let reply = |(to_reply, result): (ToReply<'_>, OpResult)| match result {
-        OpResult::Txn(done) => to_reply(kv, done),
+        OpResult::Txn(done) => to_reply(context, done),
         other => unreachable!("each operation runs a block: {other:?}"),
     };
-    Ok(Frame::Array(replies.into_iter().zip(done.results).map(reply).collect()))
+    match result {
+        Ok(done) if done.succeeded => Frame::Array(replies.into_iter().zip(done.results).map(reply).collect()),
+        Ok(_) => Frame::NilArray,
+        Err(PipelineError::Failed(Error::Apply(error))) if !matches!(error, ApplyError::Denied(_)) => {
+            ErrorCode::ExecAbort.reply(format!("not applied: {error}"))
+        }
+        Err(PipelineError::Failed(Error::TxnTooLarge)) => too_large_error(),
+        Err(error) => error_reply(error),
+    }
 }
 
 /// Runs the commands of a transaction that contains an optimistic command. Stops at the first that

@@ -269,7 +269,6 @@ fn start_redis_server() -> (KillOnDrop, u16) {
     (redis, port)
 }
 
-/// The store counts a TTL from its next clock tick, so the expiry may be slightly late.
 #[test]
 fn long_ttl_is_reported_as_set() {
     let (_cluster, ports) = start(1);

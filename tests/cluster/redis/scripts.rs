@@ -168,3 +168,73 @@ fn runaway_script_applies_nothing_and_stalls_none() {
         assert!(other.join().unwrap() > Some(10), "other scripts ran meanwhile");
     });
 }
+
+/// Most applications send all their requests over one connection.
+#[test]
+fn pipelined_scripts_and_execs_share_commits() {
+    let (cluster, ports) = start(1);
+    let applied = || cluster.nodes[0].status().unwrap()["applied"].as_u64().unwrap();
+    let script = ["EVAL return(redis.call('INCR','n')) 0"];
+    let exec = ["MULTI", "INCR n", "PTTL n", "EXEC"];
+    let mut counted = 0;
+    for request in [&script[..], &exec, &[&script[..], &["GET n"], &exec].concat()] {
+        let mut requests = redis::pipe();
+        for line in request.iter().cycle().take(100 * request.len()) {
+            let mut words = line.split(' ');
+            requests.cmd(words.next().unwrap()).arg(Vec::from_iter(words));
+            counted += u64::from(line.contains("INCR"));
+        }
+        let (mut connection, before) = (connect(ports[0]), applied());
+        requests.exec(&mut connection).unwrap();
+        assert!(applied() - before < 50, "{} entries for {request:?}", applied() - before);
+        assert_eq!(query(&mut connection, "GET n"), counted.to_string());
+    }
+}
+
+#[test]
+fn script_gets_its_turn_among_plain_writers() {
+    let (_cluster, ports) = start(3);
+    let has_ended = AtomicBool::new(false);
+    let counts = thread::scope(|scope| {
+        for port in ports.iter().cycle().take(9) {
+            scope.spawn(|| {
+                let mut connection = connect(*port);
+                while !has_ended.load(Ordering::Relaxed) {
+                    query(&mut connection, "INCR hits");
+                }
+            });
+        }
+        let counts = Vec::from_iter(ports.iter().cycle().take(9).map(|port| count(&mut connect(*port), "hits")));
+        has_ended.store(true, Ordering::Relaxed);
+        counts
+    });
+    assert!(counts.iter().all(Result::is_ok), "{counts:?}");
+}
+
+#[test]
+fn script_writes_a_deadline_back_unchanged() {
+    let (_cluster, ports) = start(3);
+    let mut connection = connect(ports[0]);
+    query(&mut connection, "SET a 1 EX 600");
+    for write_back in [
+        "redis.call('PEXPIRE', 'a', redis.call('PTTL', 'a'))",
+        "redis.call('PSETEX', 'a', redis.call('PTTL', 'a'), 2)",
+        "redis.call('SET', 'a', 3, 'PXAT', redis.call('PEXPIRETIME', 'a'))",
+        "redis.call('RENAME', 'a', 'b') redis.call('RENAME', 'b', 'a')",
+    ] {
+        let script = format!(
+            "local old = redis.call('PEXPIRETIME', 'a') {write_back} return redis.call('PEXPIRETIME', 'a') - old"
+        );
+        assert_eq!(redis::cmd("EVAL").arg(script).arg(0).query(&mut connection), Ok(0), "{write_back}");
+    }
+}
+
+#[test]
+fn time_never_runs_backwards_between_members() {
+    let (_cluster, ports) = start(3);
+    let mut connections = Vec::from_iter(ports.iter().map(|port| connect(*port)));
+    let times = Vec::from_iter(
+        (0..300).map(|round| redis::cmd("TIME").query::<(u64, u32)>(&mut connections[round % 3]).unwrap()),
+    );
+    assert!(times.is_sorted() && times[0] < times[299], "{times:?}");
+}

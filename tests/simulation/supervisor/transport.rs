@@ -330,6 +330,10 @@ impl Peers for Transport {
         Vec::new()
     }
 
+    fn system_clocks(&self) -> Vec<u64> {
+        Vec::new()
+    }
+
     fn close(&self) -> Pin<Box<dyn Future<Output = ()> + Send + '_>> {
         Box::pin(async {})
     }

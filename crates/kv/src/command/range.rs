@@ -35,6 +35,16 @@ impl KeyRange<'_> {
         }
     }
 
+    /// Returns a copy that owns its bytes.
+    pub fn to_static(&self) -> KeyRange<'static> {
+        let owned = |bytes: &[u8]| Cow::Owned(bytes.to_vec());
+        match self {
+            KeyRange::One(key) => KeyRange::One(owned(key)),
+            KeyRange::Prefix(prefix) => KeyRange::Prefix(owned(prefix)),
+            KeyRange::Span { start, end } => KeyRange::Span { start: owned(start), end: end.as_deref().map(owned) },
+        }
+    }
+
     /// Returns the first key that may be in the range.
     pub fn start(&self) -> &[u8] {
         match self {

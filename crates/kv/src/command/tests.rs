@@ -18,12 +18,12 @@ fn envelope_keeps_its_format() {
     let text = |byte| [1, 0, 0, 0, 0, 0, 0, 0, byte];
     let plain = Envelope::from(Command::Put { key: b"k", value: b"v" });
     let commands = [&1_u64.to_le_bytes()[..], &[0; 4], &text(b'k'), &text(b'v')].concat();
-    assert_eq!(plain.encode().unwrap(), [&[8, 0, 0, 0], &commands[..]].concat());
+    assert_eq!(plain.encode().unwrap(), [&[9, 0, 0, 0], &commands[..]].concat());
 
     let identity = Some(Identity { user: "u", proof: Proof::Login { auth_version: 9 }, has_open_access: true });
     let full = Envelope { identity, idempotency_key: Some(b"i"), is_long: true, ..plain };
     let identity = [&[1][..], &text(b'u'), &[3, 0, 0, 0], &9_u64.to_le_bytes(), &[1]].concat();
-    let bytes = [&[8][..], &identity, &[1], &text(b'i'), &[1], &commands].concat();
+    let bytes = [&[9][..], &identity, &[1], &text(b'i'), &[1], &commands].concat();
     assert_eq!(full.encode().unwrap(), bytes);
     assert_eq!(Envelope::decode(&bytes).unwrap().encode(), full.encode());
 }
@@ -48,8 +48,9 @@ fn parts_of_commands_keep_their_numbers() {
         LeaseOption::Keep { must_exist: true },
         LeaseOption::Lease(lease),
         LeaseOption::TtlMillis(5),
+        LeaseOption::UnixMillis(5),
     ];
-    assert_eq!(numbers(leases), [0, 1, 2, 3]);
+    assert_eq!(numbers(leases), [0, 1, 2, 3, 4]);
     let ranges = [KeyRange::One(text("a")), KeyRange::ALL, KeyRange::Span { start: text("a"), end: None }];
     assert_eq!(numbers(ranges), [0, 1, 2]);
     let orders = [OrderBy::Key, OrderBy::Value, OrderBy::CreateRevision, OrderBy::ModRevision, OrderBy::Version];
@@ -96,15 +97,14 @@ fn every_command_keeps_its_number() {
     };
     let commands = [
         Command::Put { key: b"k", value: b"v" },
-        Command::Txn(vec![block]),
+        Command::Txn(vec![block.clone()]),
         Command::Compact { revision: 1 },
         Command::Grant { lease: 1, ttl_millis: 2 },
         Command::Revoke { lease: 1 },
         Command::Renew { leases: vec![1, 2] },
-        Command::Clock { term: 1, applied: 2, now_millis: 3, grace_millis: 0 },
+        Command::Script(Script { block, ..Script::default() }.into()),
         Command::Settings { history_bytes_max: 1 },
         Command::Bump { revision: 1 },
-        Command::RequestClock,
         Command::Alarm { member: Some(1) },
         Command::Auth(AuthChange::Enable.into()),
         Command::IssueToken([7; 32]),
@@ -121,9 +121,9 @@ fn every_command_keeps_its_number() {
 fn unknown_command_is_not_skipped() {
     assert_eq!(Envelope::decode(&[FORMAT + 1, 0]), Err(DecodeError::NewerFormat(FORMAT + 1)));
     assert_eq!(Envelope::decode(&[FORMAT - 1, 0]), Err(DecodeError::OlderFormat(FORMAT - 1)));
-    let known = forge(&Command::RequestClock.into());
+    let known = forge(&Command::Alarm { member: None }.into());
     let (trailing, mut unknown) = ([&known[..], &[0]].concat(), known.clone());
-    unknown[known.len() - 4] = 99;
+    unknown[known.len() - 5] = 99;
     for bytes in [&[][..], &[FORMAT], &trailing, &unknown] {
         assert_eq!(Envelope::decode(bytes), Err(DecodeError::Unknown));
     }
@@ -132,7 +132,7 @@ fn unknown_command_is_not_skipped() {
 /// The leader does not decode its own commands before it appends them.
 #[test]
 fn invalid_envelope_is_not_encoded() {
-    let commands = vec![Command::RequestClock; 2].into();
+    let commands = vec![Command::Alarm { member: None }; 2].into();
     let shared_key = Envelope { idempotency_key: Some(b"i"), commands, ..Envelope::default() };
     for invalid in [shared_key, Command::Bump { revision: u64::MAX }.into(), Command::Txn(Vec::new()).into()] {
         assert_eq!((invalid.encode(), Envelope::decode(&forge(&invalid))), (None, Err(DecodeError::Unknown)));

@@ -2,9 +2,9 @@
 
 use super::session::Guarded;
 use super::writes::unexpected;
-use super::{Consistency, Error, Result, Revisioned, Session};
+use super::{Consistency, Error, Result, Revisioned, Session, Timestamp};
 use crate::command::Command;
-use crate::store::{ApplyError, Entry, Expiry, Output, Requirement, WorkLimit};
+use crate::store::{ApplyError, Entry, Output, Requirement, WorkLimit};
 
 /// Memory for a lease ID in a response.
 const LISTED_LEASE_BYTES: usize = 32;
@@ -57,12 +57,14 @@ impl Session<'_> {
 
     /// Returns a lease, or `None` if it does not exist. Its `keys` are empty unless `with_keys` is set.
     pub async fn lease(&self, id: u64, with_keys: bool) -> Result<Option<LeaseStatus>> {
-        let clock = self.service.clock.clone();
         self.wait_for(Consistency::Linearizable).await?;
+        let log = self.service.log.clone();
         self.read(move |state: Guarded<'_>, work_limit: &WorkLimit| {
             let state = state.require(if with_keys { Requirement::ReadLease(id) } else { Requirement::User })?;
-            let Some((lease, expiry)) = state.leases().get(id).zip(state.leases().expiry(id)) else { return Ok(None) };
-            let left_millis = expiry.left_millis(clock.now_millis(state.clock_millis()));
+            let Some((lease, deadline)) = state.leases().get(id).zip(state.leases().deadline_millis(id)) else {
+                return Ok(None);
+            };
+            let left_millis = deadline.saturating_sub(state.time_at(log.now()).clock_millis);
             let keys = state.leases().keys(id).take_while(|_| with_keys).map(|key| {
                 work_limit.visit(1)?;
                 work_limit.copy(Entry::OVERHEAD_BYTES + key.len()).map(|()| key.to_vec())
@@ -73,16 +75,14 @@ impl Session<'_> {
         .await
     }
 
-    /// Converts the expiry that a read has returned to the remaining TTL, in milliseconds.
-    pub fn millis_until(&self, expiry: Expiry) -> u64 {
-        let clock_millis = self.service.log.read_stale(|store| store.clock_millis());
-        expiry.left_millis(self.service.clock.now_millis(clock_millis))
+    /// Returns the store's time, to which the deadline in a [`Page`](crate::Page) refers.
+    pub fn time(&self) -> Timestamp {
+        self.service.now()
     }
 
     /// Returns the IDs of all leases that clients created, in the order in which they expire.
     pub async fn leases(&self) -> Result<Vec<u64>> {
         self.wait_for(Consistency::Linearizable).await?;
-        let clock = self.service.clock.clone();
         self.read(move |guarded: Guarded<'_>, work_limit: &WorkLimit| {
             let state = guarded.require(Requirement::User)?;
             let leases = state.leases();
@@ -93,8 +93,7 @@ impl Session<'_> {
                 work_limit.copy(LISTED_LEASE_BYTES).map(|()| id)
             });
             let mut ids = granted.collect::<std::result::Result<Vec<_>, _>>()?;
-            let now_millis = clock.now_millis(state.clock_millis());
-            ids.sort_by_cached_key(|id| leases.expiry(*id).map(|expiry| expiry.left_millis(now_millis)));
+            ids.sort_by_cached_key(|id| leases.deadline_millis(*id));
             Ok(ids)
         })
         .await

@@ -4,20 +4,19 @@
 //! session.rs   the operations of one caller   revisioned.rs  a result and its revision
 //! writes.rs    put, transact, compact         error.rs       why an operation failed
 //! reads.rs     get, list, watch               quota.rs       rejects writes to a full store
-//! lists.rs     long lists, in parts           clock.rs       advances the store's clock
+//! lists.rs     long lists, in parts           ticks.rs       the leader's own entries
 //! pipeline.rs  many operations, in order      members.rs     cluster membership
 //! leases.rs    keys that expire               backup.rs      a copy of the store
 //! lock.rs      locks and elections            caller.rs      the client of a request
 //! budget.rs    the memory of all clients      counts.rs      key counts for monitoring
 //! auth/        users, roles and logins        watch/         delivers changes to watchers
-//! script/      optimistic transactions
+//! script/      scripts, as optimistic transactions
 //! ```
 
 mod auth;
 mod backup;
 mod budget;
 mod caller;
-mod clock;
 mod counts;
 mod error;
 mod leases;
@@ -30,6 +29,7 @@ mod reads;
 mod revisioned;
 mod script;
 mod session;
+mod ticks;
 mod watch;
 mod writes;
 
@@ -39,7 +39,7 @@ use std::sync::atomic::AtomicBool;
 use serde::Serialize;
 use tokio::sync::Semaphore;
 
-use crate::state_machine::Store;
+use crate::state_machine::{Claims, Store};
 use crate::store::{HISTORY_BYTES_MIN, State};
 use raftkv_log::Handle;
 pub use raftkv_log::status::{MemberStatus, NodeStatus};
@@ -51,7 +51,6 @@ pub use self::auth::users::AuthStatus;
 pub use self::backup::Backup;
 pub use self::budget::{Account, Budget, Charge, SMALL_BYTES_MAX};
 pub use self::caller::{Caller, Login};
-use self::clock::Clock;
 use self::counts::Counts;
 pub use self::error::{Error, Outcome};
 pub use self::leases::LeaseStatus;
@@ -71,12 +70,12 @@ pub use crate::command::{
     Operand, Order, OrderBy, PasswordHash, Query, Relation,
 };
 pub use crate::store::{
-    ApplyError, AuthError, Denial, Entry, Expiry, KeyCount, KeyValue, OpResult, Page, Requirement, Revisions, Role,
-    TxnResult, User,
+    ApplyError, AuthError, Denial, Entry, KeyCount, KeyValue, OpResult, Page, Requirement, Revisions, Role, TxnResult,
+    User,
 };
 pub use raftkv_log::{
-    Change, ChangeFailure, ClusterId, Conflict, JoinRequest, Leadership, Member, PeerUrl, Profile, Rejection, URLS_MAX,
-    etcd_padding,
+    Change, ChangeFailure, ClusterId, Conflict, JoinRequest, Leadership, Member, PeerUrl, Profile, Rejection,
+    Timestamp, URLS_MAX, etcd_padding,
 };
 
 /// Concurrent long reads. Further ones wait, so that they cannot occupy every CPU.
@@ -129,7 +128,7 @@ pub struct Service {
     watchers: Arc<watch::Watchers>,
     quota: Arc<Quota>,
     history_bytes_max: u64,
-    clock: Arc<Clock>,
+    claims: Arc<Claims>,
     counts: Arc<Counts>,
     logins: Arc<Logins>,
     /// Whether this member must still enable authentication if the cluster turns out to be new.
@@ -137,7 +136,7 @@ pub struct Service {
     long_reads: Arc<Semaphore>,
     long_writes: Arc<Semaphore>,
     backups: Arc<Semaphore>,
-    script_queues: Arc<script::Queues>,
+    scheduler: Arc<script::Scheduler>,
 }
 
 impl Service {
@@ -145,6 +144,7 @@ impl Service {
     /// watches do not wake and leases do not expire.
     pub fn new(id: u64, log: Handle<Store>, value_bytes_max: usize) -> Self {
         let quota = Arc::new(Quota::new(u64::MAX));
+        let claims = log.read_stale(|store| store.claims.clone());
         let limits = [LONG_READS_MAX, LONG_WRITES_MAX, BACKUPS_MAX];
         let [long_reads, long_writes, backups] = limits.map(|max| Arc::new(Semaphore::new(max)));
         Service {
@@ -154,14 +154,14 @@ impl Service {
             watchers: Arc::default(),
             quota,
             history_bytes_max: HISTORY_BYTES_MIN,
-            clock: Arc::default(),
+            claims,
             counts: Arc::default(),
             logins: Logins::new(),
             may_bootstrap_auth: Arc::default(),
             long_reads,
             long_writes,
             backups,
-            script_queues: Arc::default(),
+            scheduler: Arc::default(),
         }
     }
 
@@ -180,24 +180,25 @@ impl Service {
         Service { may_bootstrap_auth: Arc::new(is_enabled.into()), ..self }
     }
 
-    /// Wakes watchers, monitors the quota, renews tokens, and advances the store's clock while this member leads.
+    /// Wakes watchers, monitors the quota, renews tokens, and writes ticks while this member leads.
     pub async fn run(&self) {
         tokio::select! {
             biased;
             () = watch::dispatch(&self.log, &self.watchers) => {}
             () = watch::release_backlog(&self.log, &self.watchers) => {}
-            () = self.clock.run(self.id, &self.log, self.history_bytes_max) => {}
+            () = async {
+                self.log.while_leading(|term| ticks::run(&self.log, term, self.history_bytes_max)).await;
+                // Watchers still read the last changes after the node has stopped.
+                std::future::pending().await
+            } => {}
             () = self.quota.monitor(&self.log) => {}
             () = self.logins.renew_tokens(&self.log) => {}
         }
     }
 
-    /// Prepares a leader for a graceful shutdown. Its successor may have just restarted, and then needs a
-    /// fresh timestamp to continue the store's clock without a loss.
-    pub async fn prepare_to_stop(&self) {
-        if self.leadership().leader == self.id {
-            clock::synchronize(&self.log).await;
-        }
+    /// Returns the store's time. See [`Handle::now`] for its precision.
+    pub fn now(&self) -> Timestamp {
+        self.log.read_stale(|store| store.time_at(self.log.now()))
     }
 
     /// Returns the ID of this member.

@@ -8,9 +8,9 @@
 use std::collections::VecDeque;
 
 use super::quota::Reservation;
-use super::writes::{txn_command, txn_result};
-use super::{Consistency, Error, Session};
-use crate::command::{Block, Command, Envelope, Op, size_bytes};
+use super::writes::{is_read_only, txn_command, txn_result};
+use super::{Consistency, Error, Session, TxnContext};
+use crate::command::{Block, Command, Envelope, size_bytes};
 use crate::store::{ApplyError, Requirement, TxnResult};
 
 /// Size of a batch. A larger write is a batch of its own.
@@ -37,7 +37,7 @@ pub enum PipelineError {
 pub struct Pipeline<'a> {
     session: Session<'a>,
     /// Operations that have not started.
-    queue: VecDeque<Block<'a>>,
+    queue: VecDeque<Vec<Block<'a>>>,
     /// The remaining results of the last batch.
     results: VecDeque<Result<TxnResult, PipelineError>>,
     /// Whether this member has applied every write that was acknowledged before the pipeline began.
@@ -69,9 +69,14 @@ impl<'a> Pipeline<'a> {
     /// Number of queued operations at which the caller must collect the results.
     pub const OPERATIONS_MAX: usize = 1000;
 
-    /// Queues an operation: a transaction of one block.
-    pub fn push(&mut self, operation: Block<'a>) {
+    /// Queues an operation, which is a transaction.
+    pub fn push(&mut self, operation: Vec<Block<'a>>) {
         self.queue.push_back(operation);
+    }
+
+    /// Returns whether no operation is queued.
+    pub fn is_empty(&self) -> bool {
+        self.queue.is_empty()
     }
 
     /// Returns the result of the oldest operation, or `None` if none is left.
@@ -81,7 +86,7 @@ impl<'a> Pipeline<'a> {
             if let Some(failure) = self.failure {
                 return Some(Err(failure));
             }
-            if is_read(&first) {
+            if is_read_only(&first) {
                 let result = self.read(first).await;
                 return Some(self.record(result));
             }
@@ -92,7 +97,7 @@ impl<'a> Pipeline<'a> {
 
     /// Returns whether [`next`](Self::next) may wait for a write to commit.
     pub fn will_write(&self) -> bool {
-        self.results.is_empty() && self.queue.front().is_some_and(|operation| !is_read(operation))
+        self.results.is_empty() && self.queue.front().is_some_and(|operation| !is_read_only(operation))
     }
 
     /// Runs an operation that cannot be queued, such as a scan, unless the pipeline has failed.
@@ -106,6 +111,31 @@ impl<'a> Pipeline<'a> {
             Some(failure) => Err(failure),
             None => self.record(operation.await),
         }
+    }
+
+    /// Runs the scripts with the numbers `0..count` in order, each atomically. They share commits.
+    /// Returns the results of at least the first one. The others have not been applied.
+    ///
+    /// `script` runs on a thread that may block, possibly many times for one number. Only its last
+    /// output counts. It never runs again after a commit with an unknown outcome.
+    ///
+    /// # Panics
+    ///
+    /// Panics if the queue is not empty.
+    pub async fn run_scripts<T: Send + 'static>(
+        &mut self,
+        count: usize,
+        script: impl Fn(&mut TxnContext<'_>, usize) -> T + Send + Sync + 'static,
+    ) -> Vec<Result<T, PipelineError>> {
+        assert!(self.queue.is_empty(), "{} operations are still queued", self.queue.len());
+        if let Some(failure) = self.failure {
+            return vec![Err(failure)];
+        }
+        let results = match self.catch_up().await {
+            Ok(()) => self.session.run_scripts(count, script).await,
+            Err(error) => vec![Err(error)],
+        };
+        results.into_iter().map(|result| self.record(result)).collect()
     }
 
     /// Like [`Session::authorize`], but catches up at most once for the whole pipeline.
@@ -136,29 +166,33 @@ impl<'a> Pipeline<'a> {
         Ok(result?)
     }
 
-    async fn read(&mut self, operation: Block<'a>) -> Result<TxnResult, Error> {
+    async fn catch_up(&mut self) -> Result<(), Error> {
         if !self.is_caught_up {
             self.session.wait_for(Consistency::Linearizable).await?;
             self.is_caught_up = true;
         }
-        Ok(self.session.read_stale(vec![operation]).await?.value)
+        Ok(())
+    }
+
+    async fn read(&mut self, operation: Vec<Block<'a>>) -> Result<TxnResult, Error> {
+        self.catch_up().await?;
+        Ok(self.session.read_stale(operation).await?.value)
     }
 
     /// Runs `first` together with the writes that follow it, and stores their results.
-    async fn write_batch(&mut self, first: Block<'a>) {
+    async fn write_batch(&mut self, first: Vec<Block<'a>>) {
         let mut batch_bytes = size_bytes(&first);
-        let mut fits = |operation: &mut Block<'_>| {
+        let mut fits = |operation: &mut Vec<Block<'_>>| {
             batch_bytes += size_bytes(operation);
-            can_batch(operation) && batch_bytes <= BATCH_BYTES_MAX
+            !is_read_only(operation) && batch_bytes <= BATCH_BYTES_MAX
         };
-        let is_batch = can_batch(&first);
         let (mut next, mut commands, mut admissions) = (Some(first), Vec::new(), Vec::new());
         while let Some(operation) = next {
             admissions.push(self.admit(operation).await.map(|(command, reservation)| {
                 commands.push(command);
                 reservation
             }));
-            next = self.queue.pop_front_if(|operation| is_batch && fits(operation));
+            next = self.queue.pop_front_if(&mut fits);
         }
         let mut results = self.run_commands(&commands).await.into_iter();
         self.results.extend(admissions.into_iter().map(|admission| {
@@ -168,8 +202,8 @@ impl<'a> Pipeline<'a> {
     }
 
     /// Checks each write separately, so that a full store still accepts the deletions in a batch.
-    async fn admit(&mut self, operation: Block<'a>) -> Result<(Command<'a>, Reservation<'a>), PipelineError> {
-        let (service, txn) = (self.session.service, vec![operation]);
+    async fn admit(&mut self, txn: Vec<Block<'a>>) -> Result<(Command<'a>, Reservation<'a>), PipelineError> {
+        let service = self.session.service;
         service.check_txn(&txn)?;
         if self.session.checks_writes_early() {
             self.authorize(Requirement::Txn(&txn)).await?;
@@ -217,16 +251,6 @@ impl<'a> Pipeline<'a> {
     }
 }
 
-fn is_read(operation: &Block<'_>) -> bool {
-    operation.ops().all(|op| matches!(op, Op::Get(_)))
-}
-
-/// Returns whether an operation can share a batch. One that returns values cannot, because all
-/// results of a batch are in memory together.
-fn can_batch(operation: &Block<'_>) -> bool {
-    !operation.ops().any(|op| matches!(op, Op::Get(_) | Op::Put { prev: true, .. } | Op::Delete { prev: true, .. }))
-}
-
 #[cfg(test)]
 mod tests {
     use raftkv_log::channel::Proposal;
@@ -234,7 +258,7 @@ mod tests {
 
     use super::*;
     use crate::testing::{Member, caller};
-    use crate::{KeyRange, LeaseOption, OpResult, Query};
+    use crate::{KeyRange, LeaseOption, Op, OpResult, Query};
 
     fn put(value: &[u8]) -> Op<'_> {
         Op::Put { key: b"k".into(), value: Some(value.into()), lease: LeaseOption::None, prev: false }
@@ -252,7 +276,7 @@ mod tests {
     ) -> Vec<Result<Option<u8>, PipelineError>> {
         let (service, caller) = (member.service.clone(), caller());
         let mut pipeline = service.session(&caller).pipeline();
-        ops.into_iter().for_each(|op| pipeline.push(Block { then: vec![op], ..Block::default() }));
+        ops.into_iter().for_each(|op| pipeline.push(vec![Block { then: vec![op], ..Block::default() }]));
         let client = async {
             let mut values = Vec::new();
             while let Some(result) = pipeline.next().await {

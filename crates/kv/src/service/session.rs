@@ -222,6 +222,22 @@ mod tests {
     use super::{Guarded, WorkLimit};
     use crate::service::LONG_READS_MAX;
     use crate::testing::Member;
+    use crate::{Block, Compare, Error, KEY_BYTES_MAX, KeyRange, Op, Operand, Query, Relation};
+
+    #[tokio::test]
+    async fn long_read_has_the_size_limit_of_a_write() {
+        let get = Op::Get(Query::new(KeyRange::One(vec![7; KEY_BYTES_MAX].into())));
+        let when =
+            vec![
+                Compare { keys: KeyRange::One(b"k".into()), relation: Relation::Equal, operand: Operand::Version(0) };
+                3000
+            ];
+        let read = Member::start()
+            .session()
+            .read_stale(vec![Block { when, then: vec![get; 1100], or_else: Vec::new() }])
+            .await;
+        assert_eq!(read.unwrap_err().value, Error::TxnTooLarge);
+    }
 
     /// Their clients have stopped reading, so nothing polls these reads again.
     #[tokio::test(start_paused = true)]

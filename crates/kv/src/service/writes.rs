@@ -38,9 +38,7 @@ impl Session<'_> {
     /// Runs a transaction. Without an `Idempotency-Key`, one that only reads needs no log entry.
     pub async fn transact(&self, txn: Vec<Block<'_>>, idempotency_key: Option<&[u8]>) -> Result<TxnResult> {
         self.service.check_txn(&txn).map_err(|error| self.reject(error))?;
-        if idempotency_key.is_none()
-            && txn.iter().flat_map(Block::ops).all(|op| matches!(op, Op::Get(_) | Op::Txn(_) | Op::Step(_)))
-        {
+        if idempotency_key.is_none() && is_read_only(&txn) {
             return self.read_txn(txn, Consistency::Linearizable).await;
         }
         // A stored result is matched by the encoded command, so a retry must keep the same form.
@@ -69,6 +67,9 @@ impl Session<'_> {
             self.read_short(|state, work_limit| state.require(Requirement::Txn(&txn))?.read_blocks(&txn, work_limit))
         {
             return result;
+        }
+        if size_bytes(&txn) >= ENCODED_BYTES_MAX as u64 {
+            return Err(self.reject(Error::TxnTooLarge));
         }
         // The read runs on another thread, which cannot borrow the keys of the request.
         let encoded = to_bytes(&txn);
@@ -174,6 +175,10 @@ impl Session<'_> {
     /// Replicates an envelope, and waits until this member has applied it.
     pub(super) async fn propose(&self, envelope: &Envelope<'_>) -> std::result::Result<Applied<Results>, Error> {
         self.service.bootstrap_auth().await?;
+        // A script waits for claims before it runs.
+        if self.service.claims.exist() && !matches!(envelope.commands[..], [Command::Script(_), ..]) {
+            Box::pin(self.service.claims.wait(&envelope.commands, None)).await;
+        }
         if envelope.is_long {
             // Boxed, so that this rare branch does not enlarge every request's future.
             return Box::pin(self.propose_long(envelope)).await;
@@ -197,10 +202,8 @@ impl Session<'_> {
         // The task keeps the permit if the client leaves, because the commands still run.
         let proposed = tokio::spawn(async move { (log.write(encoded).await, permit).0 });
         let mut applied = proposed.await.map_err(|_| Error::Unknown)??;
-        if let [CommandResult { result: Ok(Output::Txn(TxnResult { results, .. })), .. }] = &mut applied.output[..] {
-            charge.resize(entries(results).map(|entry| entry.size_bytes()).sum());
-            charge.attach_to_result(entries(results).next());
-        }
+        charge.resize(all_entries(&mut applied.output).map(|entry| entry.size_bytes()).sum());
+        charge.attach_to_result(all_entries(&mut applied.output).last());
         Ok(applied)
     }
 }
@@ -279,7 +282,19 @@ pub(super) fn unexpected(output: &Output) -> ! {
 /// Returns whether a command is a transaction whose result may contain many keys.
 fn returns_entries(command: &Command<'_>) -> bool {
     let reads = |op: &Op<'_>| matches!(op, Op::Get(_) | Op::Delete { prev: true, .. });
-    matches!(command, Command::Txn(blocks) if blocks.iter().flat_map(Block::ops).any(reads))
+    command.blocks().iter().flat_map(Block::ops).any(reads)
+}
+
+pub(super) fn is_read_only(txn: &[Block<'_>]) -> bool {
+    !txn.iter().flat_map(Block::ops).any(Op::is_write)
+}
+
+/// Returns the entries that the transactions of an envelope have read or deleted.
+fn all_entries(results: &mut Results) -> impl Iterator<Item = &mut Entry> {
+    results.iter_mut().flat_map(|done| match &mut done.result {
+        Ok(Output::Txn(txn)) => entries(&mut txn.results),
+        _ => entries(&mut []),
+    })
 }
 
 /// Returns the entries that a transaction has read or deleted.

@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 
-use crate::store::{Chunk, DROPPED_CHANGES_MAX};
+use crate::store::{Chunk, DROPPED_CHANGES_MAX, Observer};
 
 /// The dropped chunks that watchers still need. By default it keeps nothing.
 #[derive(Debug, Default)]
@@ -52,9 +52,11 @@ impl Backlog {
     pub fn bytes(&self) -> u64 {
         self.0.lock().bytes
     }
+}
 
-    /// Keeps the chunks that leave the history, if a watcher needs them.
-    pub(super) fn offer(&self, chunks: &[Arc<Chunk>]) {
+impl Observer for Backlog {
+    /// Keeps the chunks if a watcher needs them.
+    fn on_dropped(&self, chunks: &[Arc<Chunk>]) {
         let mut kept = self.0.lock();
         kept.bytes += chunks.iter().map(|chunk| chunk.size_bytes()).sum::<u64>();
         kept.chunks.extend(chunks.iter().cloned());

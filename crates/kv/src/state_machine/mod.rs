@@ -1,47 +1,36 @@
 //! Connects the store to the log: the implementation of [`StateMachine`].
 
 mod backlog;
-mod conflicts;
+mod claims;
 
 use std::io::Read;
 use std::ops::Deref;
 use std::sync::Arc;
 
-use raftkv_log::{Entry, Error, LogPosition, Space, StateMachine, WriteSnapshot};
+use raftkv_log::{Entry, Error, LogPosition, Space, StateMachine, Timestamp, WriteSnapshot};
+use tokio::sync::watch;
 
 use self::backlog::Backlog;
-use self::conflicts::Conflicts;
-use crate::command::{Envelope, FORMAT};
-use crate::store::{Chunk, Observer, Results, State, read_snapshot, write_snapshot};
+pub(crate) use self::claims::Claims;
+use crate::command::{Command, Envelope, FORMAT};
+use crate::store::{Results, State, read_snapshot, write_snapshot};
 
-/// A member's store: the replicated [`State`], and what only this member keeps beside it.
+/// A member's store: the replicated [`State`], and what only this member keeps beside it. No command
+/// reads the latter.
 #[derive(Debug, Clone)]
 pub struct Store {
     /// Equal on all members that have applied the same entries.
     pub state: State,
-    pub(crate) local: Arc<Local>,
-}
-
-/// Differs between members. No command reads it.
-#[derive(Debug, Default)]
-pub(crate) struct Local {
-    pub backlog: Backlog,
-    pub conflicts: Conflicts,
-}
-
-impl Observer for Local {
-    fn on_dropped(&self, chunks: &[Arc<Chunk>]) {
-        self.backlog.offer(chunks);
-    }
-
-    fn on_conflict(&self, key: &[u8]) {
-        self.conflicts.record(key);
-    }
+    pub(crate) backlog: Arc<Backlog>,
+    pub(crate) claims: Arc<Claims>,
+    /// [`State::next_tick_millis`]. Receivers wake only when it becomes earlier.
+    pub(crate) next_tick: watch::Sender<Option<u64>>,
 }
 
 impl From<State> for Store {
     fn from(state: State) -> Self {
-        Store { state, local: Arc::default() }
+        let next_tick = watch::Sender::new(state.next_tick_millis());
+        Store { state, backlog: Arc::default(), claims: Arc::default(), next_tick }
     }
 }
 
@@ -75,20 +64,38 @@ impl StateMachine for Store {
         Envelope::decode(bytes).map_or(Space::Takes, |envelope| envelope.space())
     }
 
-    fn copy_for(&self, envelopes: &[Envelope<'_>]) -> Option<Self> {
-        self.state.is_slow(envelopes).then(|| self.clone())
+    fn copy_for(&self, entry: &Entry<'_>, envelopes: &[Envelope<'_>]) -> Option<Self> {
+        self.state.is_slow(entry.time()?, envelopes).then(|| self.clone())
     }
 
     fn before_entry(&mut self, entry: &Entry<'_>, envelopes: &[Envelope<'_>]) {
-        self.state.before_entry(entry, envelopes, &*self.local);
+        self.state.before_entry(entry, envelopes, &*self.backlog);
     }
 
     fn apply(&mut self, position: LogPosition, envelope: Envelope<'_>) -> Results {
-        self.state.apply(position, &envelope, &*self.local)
+        let results = self.state.apply(position, &envelope, &*self.backlog);
+        if let [Command::Script(first), ..] = &envelope.commands[..] {
+            self.claims.on_applied(first.claim, &envelope.commands, &results);
+        }
+        results
     }
 
     fn after_entry(&mut self) {
-        self.state.after_entry(&*self.local);
+        self.state.after_entry(&*self.backlog);
+        let next = self.state.next_tick_millis();
+        self.next_tick.send_if_modified(|known| {
+            let previous = std::mem::replace(known, next);
+            next.is_some_and(|next| previous.is_none_or(|previous| next < previous))
+        });
+    }
+
+    fn time(&self) -> Timestamp {
+        self.state.log_time()
+    }
+
+    fn on_replace(&mut self, old: &Self) {
+        old.next_tick.send_replace(self.state.next_tick_millis());
+        (self.claims, self.next_tick) = (old.claims.clone(), old.next_tick.clone());
     }
 
     fn snapshot(&self) -> WriteSnapshot {

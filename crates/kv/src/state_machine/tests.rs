@@ -65,7 +65,7 @@ async fn each_write_of_entry_gets_its_own_result() {
         replies.push((counter != 3).then_some(reply));
         results.push(result);
     }
-    let writes = Writes::pack(&writes).remove(0);
+    let writes = Writes::pack(Default::default(), &writes).remove(0);
     store.apply([Commit::Apply { index: 2, term: 1, writes, replies }]).unwrap();
     for (nth, result) in (0..).zip(results) {
         let revision = 2 + nth;
@@ -78,8 +78,8 @@ async fn each_write_of_entry_gets_its_own_result() {
 #[test]
 fn leader_rejects_unknown_command() {
     let put = Command::Put { key: b"k", value: b"v" }.encode().unwrap();
-    assert_eq!(Store::format(&put), Some(8));
-    assert_eq!(Store::format(&[9, 0]), None);
+    assert_eq!(Store::format(&put), Some(9));
+    assert_eq!(Store::format(&[10, 0]), None);
 }
 
 /// Later writes do not change the snapshot, and another store continues from it.

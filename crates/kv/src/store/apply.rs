@@ -3,9 +3,8 @@
 use raftkv_log::{Entry, LogPosition, Space};
 
 use super::auth::authorize::Requirement;
-use super::auth::tokens::Token;
+use super::auth::tokens::{TOKEN_TTL_MILLIS, Token};
 use super::cost::{Cost, WorkLimit};
-use super::deadlines::Ends;
 use super::history::DROPPED_CHANGES_MAX;
 use super::key::Key;
 use super::observer::Observer;
@@ -14,10 +13,6 @@ use super::state::State;
 use super::txn::Draft;
 use super::value::Value;
 use crate::command::{self, AuthChange, Command, Envelope, Identity, KeyRange};
-
-/// One [`Command::Clock`] stops expiring leases after this many keys or empty leases, because other
-/// writes wait meanwhile. The next one expires the rest.
-pub(super) const EXPIRED_KEYS_MAX: u64 = 5000;
 
 /// What the commands of an envelope share.
 #[derive(Clone, Copy)]
@@ -34,6 +29,7 @@ impl State {
         assert_eq!(entry.index, self.applied + 1, "entries are applied in order and without a gap");
         self.applied = entry.index;
         self.log_hash = entry.chain_hash(self.log_hash);
+        self.advance_time(entry);
         let [first, others @ ..] = envelopes else { return };
         // Loads the keys of all writes into the CPU cache at the same time.
         if first.commands.len() + others.len() > 1 {
@@ -54,11 +50,16 @@ impl State {
         let identity = identity.unwrap_or(Identity::ANONYMOUS);
         let work_limit = &WorkLimit::new(if is_long { Cost::LONG } else { Cost::ordinary(envelope.operations()) });
         let context = Context { position, identity, idempotency_key, work_limit, observer };
+        self.expire_named(envelope);
         let mut results = Results::new();
         for command in commands {
             let has_largest_limit = is_long && work_limit.spent() == Cost::default();
             match self.apply_command(context, command) {
                 CommandResult { result: Err(error), .. } if error.exceeds_work_limit() && !has_largest_limit => break,
+                result if matches!(command, Command::Script(_)) && !result.has_succeeded() => {
+                    results.push(result);
+                    break;
+                }
                 result => results.push(result),
             }
         }
@@ -82,11 +83,7 @@ impl State {
     fn check(&self, identity: Identity<'_>, command: &Command<'_>) -> Result<(), Denial> {
         match command {
             // Members send these in their own name.
-            Command::Clock { .. }
-            | Command::RequestClock
-            | Command::Settings { .. }
-            | Command::RenewTokens(_)
-            | Command::RecordBackup { .. } => Ok(()),
+            Command::Settings { .. } | Command::RenewTokens(_) | Command::RecordBackup { .. } => Ok(()),
             command => self.authorize(identity, Requirement::Command(command)),
         }
     }
@@ -101,7 +98,7 @@ impl State {
             if self.stored_results.is_full() { Err(ApplyError::TooManyResults) } else { self.run(context, command) };
         let result = CommandResult { revision: self.revision, result };
         if !result.result.as_ref().is_err_and(ApplyError::is_temporary) {
-            self.stored_results.keep(key, hash, command::to_bytes(&result), context.position.index);
+            self.stored_results.keep(key, hash, command::to_bytes(&result), self.clock_millis);
         }
         result
     }
@@ -115,30 +112,19 @@ impl State {
                 self.put(key, value);
                 Ok(Output::Put)
             }
-            Command::Txn(ref blocks) => {
+            Command::Txn(_) | Command::Script(_) => {
                 // Many transactions may share an entry, and each may copy values into the history.
                 self.shorten_history(DROPPED_CHANGES_MAX, observer);
-                self.transact(index, blocks, idempotency_key, work_limit, observer)
+                let now = if let Command::Script(script) = command { script.time } else { self.time() };
+                self.transact(now, command.blocks(), idempotency_key, work_limit)
             }
             Command::Compact { revision } => self.compact(revision, observer),
             Command::Bump { revision } => self.bump(revision, observer),
-            Command::Grant { lease, ttl_millis } => self.grant(position, lease, ttl_millis),
+            Command::Grant { lease, ttl_millis } => self.grant(term, lease, ttl_millis),
             Command::Revoke { lease } => self.revoke(lease, work_limit),
-            Command::Renew { ref leases } => {
-                Ok(Output::Renewed(leases.iter().map(|lease| self.leases.renew(*lease, position)).collect()))
-            }
-            Command::Clock { term: proposed_in, applied, now_millis, grace_millis } => {
-                // A deposed leader's timestamp is ignored: its successor has its own clock.
-                if proposed_in == term {
-                    self.leases.on_election(term, grace_millis);
-                    self.set_clock(applied, now_millis);
-                }
-                Ok(Output::ClockRead)
-            }
-            Command::RequestClock => {
-                self.is_clock_requested = true;
-                Ok(Output::ClockRead)
-            }
+            Command::Renew { ref leases } => Ok(Output::Renewed(
+                leases.iter().map(|lease| self.leases.renew(*lease, self.clock_millis, term)).collect(),
+            )),
             Command::Alarm { member } => {
                 self.alarm = member;
                 Ok(Output::SettingsChanged)
@@ -156,12 +142,12 @@ impl State {
             Command::IssueToken(_) if !self.auth.is_enabled() => Err(AuthError::NotEnabled.into()),
             Command::IssueToken(hash) => {
                 let (user, auth_version) = (identity.user.to_owned(), self.auth.version());
-                let token = Token { user, issued: index, auth_version, ends: Ends::AfterEntry(index) };
-                self.auth.tokens.add(hash, token);
+                let deadline_millis = self.clock_millis.saturating_add(TOKEN_TTL_MILLIS);
+                self.auth.tokens.add(hash, Token { user, issued: index, auth_version, deadline_millis });
                 Ok(Output::SettingsChanged)
             }
             Command::RenewTokens(ref hashes) => {
-                hashes.iter().for_each(|hash| self.auth.tokens.renew(*hash, index));
+                hashes.iter().for_each(|hash| self.auth.tokens.renew(*hash, self.clock_millis));
                 Ok(Output::SettingsChanged)
             }
             Command::RecordBackup { term: proposed_in, record } => {
@@ -183,10 +169,10 @@ impl State {
     }
 
     /// Removes a lease and its keys, in one revision. Returns the number of keys.
-    fn end_lease(&mut self, lease: u64) -> u64 {
+    pub(super) fn end_lease(&mut self, lease: u64) -> usize {
         let keys: Vec<Key> = self.leases.keys(lease).map(Key::from).collect();
-        let count = keys.len() as u64;
-        let mut draft = Draft::new(self, 0);
+        let count = keys.len();
+        let mut draft = Draft::new(self, self.time());
         for key in keys {
             draft.delete(&KeyRange::One(key[..].into()));
         }
@@ -198,27 +184,17 @@ impl State {
         count
     }
 
-    fn set_clock(&mut self, applied: u64, now_millis: u64) {
-        self.clock_millis = self.clock_millis.max(now_millis);
-        self.is_clock_requested = false;
-        self.stored_results.on_clock(applied, self.clock_millis);
-        self.auth.tokens.on_clock(applied, self.clock_millis);
-        self.leases.on_clock(applied, self.clock_millis);
-        let mut keys = 0;
-        while let Some(lease) = self.leases.due(self.clock_millis).filter(|_| keys < EXPIRED_KEYS_MAX) {
-            // A lease without keys takes time, too.
-            keys += if self.leases.claim_grace(lease) { 1 } else { self.end_lease(lease).max(1) };
-        }
-    }
-
-    /// Applies an entry with one envelope.
+    /// Applies an entry with one envelope, at the time of the last entry.
     #[cfg(any(test, feature = "testing"))]
     pub(super) fn apply_one<'a>(&mut self, envelope: impl Into<Envelope<'a>>) -> Results {
-        use raftkv_log::channel::{RequestId, Writes};
+        self.apply_after(0, envelope)
+    }
 
+    /// Applies an entry with one envelope, `millis` after the last entry.
+    #[cfg(any(test, feature = "testing"))]
+    pub(super) fn apply_after<'a>(&mut self, millis: u64, envelope: impl Into<Envelope<'a>>) -> Results {
         let (envelope, index) = (envelope.into(), self.applied + 1);
-        let request = RequestId { node: 1, boot: 1, counter: self.applied };
-        let writes = Writes::one(request, envelope.encode().expect("the envelope is valid"));
+        let writes = crate::testing::writes(index, self.log_time.after(millis), &envelope);
         self.before_entry(&Entry::new(index, 1, &writes), std::slice::from_ref(&envelope), &());
         let results = self.apply(LogPosition { index, term: 1 }, &envelope, &());
         self.after_entry(&());

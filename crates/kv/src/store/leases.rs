@@ -4,10 +4,9 @@
 //! extends the leases that exist by a grace period. A lease claims it only when its deadline has
 //! passed, so an election takes no time per lease.
 
-use raftkv_log::LogPosition;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use super::deadlines::{Deadlines, Ends, prefixed};
+use super::deadlines::{Deadlines, prefixed};
 use super::key::Key;
 use super::tree::Tree;
 
@@ -26,43 +25,24 @@ pub struct Lease {
     pub ttl_millis: u64,
     /// The lease is the time to live of one key, and ends with the next write of that key.
     pub is_of_key: bool,
-    /// When the lease expires unless it is renewed.
-    pub ends: Ends,
+    /// When the lease expires unless it is renewed, on the store's clock.
+    pub deadline_millis: u64,
     /// The term of the last renewal. Only later elections extend the lease.
     pub term: u64,
-    /// The grace that `ends` already includes.
+    /// The grace that the deadline already includes.
     pub grace_millis: u32,
 }
 
 impl Lease {
-    /// Returns a lease that the entry at this position grants or renews.
-    pub fn renewable(ttl_millis: u64, LogPosition { index, term }: LogPosition) -> Self {
-        Lease { ttl_millis, is_of_key: false, ends: Ends::AfterEntry(index), term, grace_millis: 0 }
+    /// Returns a lease that an entry of this term grants or renews at the time `now`.
+    pub fn renewable(ttl_millis: u64, now: u64, term: u64) -> Self {
+        Lease { is_of_key: false, term, ..Lease::of_key(ttl_millis, now) }
     }
 
-    /// Returns the time to live of a key that the entry at `index` writes. No election extends it.
-    pub fn of_key(ttl_millis: u64, index: u64) -> Self {
-        Lease { ttl_millis, is_of_key: true, ends: Ends::AfterEntry(index), term: u64::MAX, grace_millis: 0 }
-    }
-}
-
-/// When a lease and its keys expire.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[allow(missing_docs, reason = "each variant's comment covers its fields")]
-pub enum Expiry {
-    /// The countdown starts with the next timestamp.
-    Pending { ttl_millis: u64 },
-    /// At this time of the replicated clock.
-    At { deadline_millis: u64 },
-}
-
-impl Expiry {
-    /// Returns the remaining time to live at this time of the replicated clock.
-    pub fn left_millis(self, now_millis: u64) -> u64 {
-        match self {
-            Expiry::Pending { ttl_millis } => ttl_millis,
-            Expiry::At { deadline_millis } => deadline_millis.saturating_sub(now_millis),
-        }
+    /// Returns the time to live of a key that is written at the time `now`. No election extends it.
+    pub fn of_key(ttl_millis: u64, now: u64) -> Self {
+        let deadline_millis = now.saturating_add(ttl_millis);
+        Lease { ttl_millis, is_of_key: true, deadline_millis, term: u64::MAX, grace_millis: 0 }
     }
 }
 
@@ -110,13 +90,8 @@ impl Leases {
     }
 
     /// Returns when a lease expires, including the grace that it has not claimed yet.
-    pub fn expiry(&self, id: u64) -> Option<Expiry> {
-        let lease = self.get(id)?;
-        let unclaimed = u64::from(self.unclaimed_grace_millis(lease));
-        Some(match lease.ends {
-            Ends::AfterEntry(_) => Expiry::Pending { ttl_millis: lease.ttl_millis.saturating_add(unclaimed) },
-            Ends::At(deadline) => Expiry::At { deadline_millis: deadline.saturating_add(unclaimed) },
-        })
+    pub fn deadline_millis(&self, id: u64) -> Option<u64> {
+        self.get(id).map(|lease| lease.deadline_millis.saturating_add(self.unclaimed_grace_millis(lease).into()))
     }
 
     fn unclaimed_grace_millis(&self, lease: Lease) -> u32 {
@@ -124,22 +99,20 @@ impl Leases {
         total_grace_millis(since_renewal).saturating_sub(lease.grace_millis)
     }
 
-    /// Records the grace period of the election that began `term`, once.
+    /// Records the grace period of the election that began `term`.
     pub fn on_election(&mut self, term: u64, grace_millis: u32) {
-        if grace_millis > 0 && self.elections.last().is_none_or(|(last, _)| *last < term) {
-            self.elections.push((term, grace_millis));
-            while total_grace_millis(self.elections.iter().skip(1)) == GRACE_MILLIS_MAX {
-                self.elections.remove(0);
-            }
+        self.elections.push((term, grace_millis));
+        while total_grace_millis(self.elections.iter().skip(1)) == GRACE_MILLIS_MAX {
+            self.elections.remove(0);
         }
     }
 
     /// Postpones the deadline of a lease by its unclaimed grace. Returns false if it has none.
     pub fn claim_grace(&mut self, id: u64) -> bool {
         let lease = self.get(id).expect("the caller has found it");
-        let (Ends::At(deadline), more @ 1..) = (lease.ends, self.unclaimed_grace_millis(lease)) else { return false };
-        let ends = Ends::At(deadline.saturating_add(more.into()));
-        self.replace(id, Lease { ends, grace_millis: lease.grace_millis + more, ..lease });
+        let more @ 1.. = self.unclaimed_grace_millis(lease) else { return false };
+        let deadline_millis = lease.deadline_millis.saturating_add(more.into());
+        self.replace(id, Lease { deadline_millis, grace_millis: lease.grace_millis + more, ..lease });
         true
     }
 
@@ -183,29 +156,28 @@ impl Leases {
     /// Adds a lease with a new ID.
     pub fn add(&mut self, id: u64, lease: Lease) {
         self.leases.insert(Key::from(&id.to_be_bytes()[..]), lease);
-        self.deadlines.add(&id.to_be_bytes(), lease.ends, lease.ttl_millis);
+        self.deadlines.add(&id.to_be_bytes(), lease.deadline_millis);
     }
 
-    /// Restarts a lease's countdown from the entry at this position. Returns its time to live.
-    pub fn renew(&mut self, id: u64, position: LogPosition) -> Option<u64> {
+    /// Restarts a lease's countdown in an entry of this term. Returns its time to live.
+    pub fn renew(&mut self, id: u64, now: u64, term: u64) -> Option<u64> {
         let Lease { ttl_millis, is_of_key, .. } = self.get(id)?;
-        let renewed =
-            if is_of_key { Lease::of_key(ttl_millis, position.index) } else { Lease::renewable(ttl_millis, position) };
+        let renewed = if is_of_key { Lease::of_key(ttl_millis, now) } else { Lease::renewable(ttl_millis, now, term) };
         self.replace(id, renewed);
         Some(ttl_millis)
     }
 
     fn replace(&mut self, id: u64, lease: Lease) {
         let old = std::mem::replace(self.leases.get_mut(&id.to_be_bytes()).expect("the caller has found it"), lease);
-        self.deadlines.remove(&id.to_be_bytes(), old.ends);
-        self.deadlines.add(&id.to_be_bytes(), lease.ends, lease.ttl_millis);
+        self.deadlines.remove(&id.to_be_bytes(), old.deadline_millis);
+        self.deadlines.add(&id.to_be_bytes(), lease.deadline_millis);
     }
 
     /// Removes a lease without keys.
     pub fn remove(&mut self, id: u64) {
         assert!(self.keys(id).next().is_none(), "lease {id} has keys");
         let lease = self.leases.remove(&id.to_be_bytes()).expect("the lease exists");
-        self.deadlines.remove(&id.to_be_bytes(), lease.ends);
+        self.deadlines.remove(&id.to_be_bytes(), lease.deadline_millis);
     }
 
     pub fn attach(&mut self, id: u64, key: &[u8]) {
@@ -223,22 +195,14 @@ impl Leases {
         }
     }
 
-    /// Handles a timestamp: starts the countdown for the leases of all entries up to `applied`.
-    pub fn on_clock(&mut self, applied: u64, now: u64) {
-        for (id, deadline) in self.deadlines.start(applied, now) {
-            self.leases.get_mut(&id).expect("a lease has its deadline while it exists").ends = Ends::At(deadline);
-        }
+    /// Returns the earliest overdue lease.
+    pub fn first_overdue(&self, now: u64) -> Option<u64> {
+        self.deadlines.first_overdue(now).map(|id| id_of(&id))
     }
 
-    /// Returns the first expired lease.
-    pub fn due(&self, now: u64) -> Option<u64> {
-        self.deadlines.due(now).map(|id| id_of(&id))
-    }
-
-    /// Returns the leases that a timestamp starts or expires, each followed by its keys.
-    pub fn affected(&self, applied: u64, now: u64) -> impl Iterator<Item = &[u8]> {
-        let leases = self.deadlines.affected(applied, now);
-        leases.flat_map(|id| std::iter::once(id).chain(self.keys(id_of(id))))
+    /// Returns the overdue leases, each followed by its keys.
+    pub fn overdue(&self, now: u64) -> impl Iterator<Item = &[u8]> {
+        self.deadlines.overdue(now).flat_map(|id| std::iter::once(id).chain(self.keys(id_of(id))))
     }
 
     pub fn deadlines(&self) -> &Deadlines {

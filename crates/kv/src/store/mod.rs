@@ -7,6 +7,7 @@
 //! cost.rs          limits their work     value.rs   its values    history.rs         recent changes
 //! slow_entries.rs  detects slow writes   result.rs  results       deletions.rs       older deletions
 //! snapshot.rs      the snapshot format   auth/      users, roles  observer.rs        side effects
+//! expiry.rs        the store's clock
 //! ```
 
 mod apply;
@@ -14,6 +15,7 @@ mod auth;
 mod cost;
 mod deadlines;
 mod deletions;
+mod expiry;
 #[cfg(any(test, feature = "testing"))]
 #[path = "../../testing/fuzzing.rs"]
 pub mod fuzzing;
@@ -36,10 +38,9 @@ pub use self::auth::role::{Permissions, Role};
 pub use self::auth::tokens::{TOKEN_TTL_MILLIS, Token};
 pub use self::auth::{Auth, User};
 pub use self::cost::{Cost, WorkLimit};
-pub use self::deadlines::Ends;
 pub use self::history::{Change, Version};
 pub(crate) use self::history::{Chunk, DROPPED_CHANGES_MAX};
-pub use self::leases::{Expiry, Lease};
+pub use self::leases::Lease;
 pub(crate) use self::observer::Observer;
 pub use self::result::{
     ApplyError, AuthError, CommandResult, Denial, Entry, KeyCount, OpResult, Output, Page, Results, TxnResult,

@@ -8,9 +8,6 @@ use super::history::Chunk;
 pub trait Observer {
     /// These changes have left the history.
     fn on_dropped(&self, _chunks: &[Arc<Chunk>]) {}
-
-    /// A condition on the revision of this key has failed.
-    fn on_conflict(&self, _key: &[u8]) {}
 }
 
 /// Ignores all events, for private copies of the state.

@@ -150,7 +150,7 @@ impl State {
             // Most reads are of one key, and need no search for its neighbours.
             if let Some(found) = self.get_at(key, revision, work_limit)? {
                 if query.keys_only && query.revision.is_none() {
-                    page.expiry = self.leases.expiry(found.revisions.lease);
+                    page.deadline_millis = self.leases.deadline_millis(found.revisions.lease);
                 }
                 let entry = Entry::new(key, found, query.keys_only);
                 work_limit.copy(entry.size_bytes())?;

@@ -5,11 +5,10 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use smallvec::SmallVec;
 
-use super::leases::Expiry;
 use super::value::KeyValue;
 
 /// The results of an envelope's commands, in order. Commands without a result were deferred, and
-/// must be proposed again in a long envelope.
+/// must be proposed again in a long envelope, or follow a script that has failed.
 pub type Results = SmallVec<[CommandResult; 1]>;
 
 /// The result of one command.
@@ -19,6 +18,13 @@ pub struct CommandResult {
     pub revision: u64,
     /// A rejected command changed nothing.
     pub result: Result<Output, ApplyError>,
+}
+
+impl CommandResult {
+    /// Returns whether this is the result of a transaction or a script whose conditions held.
+    pub fn has_succeeded(&self) -> bool {
+        matches!(self.result, Ok(Output::Txn(TxnResult { succeeded: true, .. })))
+    }
 }
 
 /// The result of a successful command.
@@ -37,8 +43,6 @@ pub enum Output {
     Revoked,
     /// Of a compaction or a bump.
     Compacted,
-    /// Of a timestamp, or a request for one.
-    ClockRead,
     /// Of any command that changes no key.
     SettingsChanged,
 }
@@ -98,10 +102,10 @@ pub struct Page {
     pub more: bool,
     /// The number of keys in the range, if the read asks for it.
     pub count: Option<u64>,
-    /// When the key expires, as of this read. It is set only by a `keys_only` read of a single key
-    /// at the current revision, and is not part of a stored result.
+    /// When the key expires, on the store's clock. It is set only by a `keys_only` read of a single
+    /// key at the current revision, and is not part of a stored result.
     #[serde(skip)]
-    pub expiry: Option<Expiry>,
+    pub deadline_millis: Option<u64>,
 }
 
 /// The number of keys in a range.

@@ -1,6 +1,8 @@
 //! Detects slow writes. They are applied to a copy of the state, so that clients can still
 //! read the current one.
 
+use raftkv_log::Timestamp;
+
 use super::state::State;
 use crate::command::{Command, Envelope};
 
@@ -8,10 +10,15 @@ use crate::command::{Command, Envelope};
 const KEYS_MAX: usize = 500;
 
 impl State {
-    /// Returns whether an entry with these envelopes is slow.
-    pub(crate) fn is_slow(&self, envelopes: &[Envelope<'_>]) -> bool {
+    /// Returns whether an entry with this time and these envelopes is slow.
+    pub(crate) fn is_slow(&self, log_time: Timestamp, envelopes: &[Envelope<'_>]) -> bool {
+        let now = self.time_at(log_time).clock_millis;
+        let has_overdue = self.leases.deadlines().has_overdue(now);
+        let expired = if has_overdue { self.leases.overdue(now).take(KEYS_MAX + 1).count() } else { 0 };
         let keys = envelopes.iter().flat_map(|envelope| &envelope.commands).map(|command| self.affected(command));
-        envelopes.iter().any(|envelope| envelope.is_long) || keys.sum::<usize>() > KEYS_MAX || self.must_drop_changes()
+        envelopes.iter().any(|envelope| envelope.is_long)
+            || expired + keys.sum::<usize>() > KEYS_MAX
+            || self.must_drop_changes()
     }
 
     /// Estimates the keys and leases that a command changes. An ordinary command cannot do much
@@ -22,11 +29,6 @@ impl State {
             Command::Put { .. } => 0,
             // One change may concern all users, or all their tokens.
             Command::Auth(_) => self.auth.users.len() + self.auth.tokens.len(),
-            Command::Clock { applied, now_millis, .. } => {
-                let stored_results = self.stored_results.deadlines().affected(applied, now_millis);
-                let tokens = self.auth.tokens.deadlines().affected(applied, now_millis);
-                self.leases.affected(applied, now_millis).chain(stored_results).chain(tokens).take(KEYS_MAX + 1).count()
-            }
             _ => command.operations(),
         }
     }
@@ -61,17 +63,16 @@ mod tests {
             let (key, value) = (number.to_be_bytes().to_vec().into(), Some(b"v"[..].into()));
             state.apply_one(txn(Op::Put { key, value, lease: LeaseOption::Lease(7), prev: false }));
         }
-        let applied = state.applied();
-        state.apply_one(Command::Clock { term: 1, applied, now_millis: 1, grace_millis: 0 });
-        let clock = |now_millis| Command::Clock { term: 1, applied, now_millis, grace_millis: 0 };
+        let (deadline, tick) = (state.log_time().after(1000), [Envelope::default()]);
+        assert!(!state.is_slow(deadline, &tick) && state.is_slow(deadline.after(1), &tick));
         let adds = |count| {
             Command::Txn(vec![Block { then: vec![Op::Add { key: b"n".into(), by: 1 }; count], ..Block::default() }])
         };
-        for slow in [long(delete(KeyRange::ALL)), adds(KEYS_MAX + 1).into(), clock(1001).into()] {
-            assert!(state.is_slow(std::slice::from_ref(&slow)), "{slow:?}");
+        for slow in [long(delete(KeyRange::ALL)), adds(KEYS_MAX + 1).into()] {
+            assert!(state.is_slow(deadline, std::slice::from_ref(&slow)), "{slow:?}");
         }
-        for short in [Command::Put { key: b"k", value: b"v" }, delete(KeyRange::ALL), adds(KEYS_MAX), clock(1000)] {
-            assert!(!state.is_slow(&[short.clone().into()]), "{short:?}");
+        for short in [Command::Put { key: b"k", value: b"v" }, delete(KeyRange::ALL), adds(KEYS_MAX)] {
+            assert!(!state.is_slow(deadline, &[short.clone().into()]), "{short:?}");
         }
     }
 
@@ -89,7 +90,7 @@ mod tests {
         // Whether the history still has the deletion, and whether the next write takes long.
         let mut next_write = || {
             state.apply_one(put.clone());
-            (state.compacted() <= deletion, state.is_slow(&[put.clone().into()]))
+            (state.compacted() <= deletion, state.is_slow(state.log_time(), &[put.clone().into()]))
         };
         assert_eq!([next_write(), next_write()], [(true, true), (false, false)]);
         assert!(!state.knows(&0_u64.to_be_bytes()));

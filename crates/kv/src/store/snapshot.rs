@@ -7,13 +7,12 @@ use std::io::{self, Read, Write};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use raftkv_log::COMMAND_BYTES_MAX;
+use raftkv_log::{COMMAND_BYTES_MAX, Timestamp};
 use xxhash_rust::xxh3::Xxh3;
 
 use super::auth::role::{Permissions, Role};
 use super::auth::tokens::Token;
 use super::auth::{Auth, User};
-use super::deadlines::Ends;
 use super::deletions::Span;
 use super::history::{Chunk, History, Start};
 use super::key::Key;
@@ -25,7 +24,7 @@ use super::value::{Revisions, Value, hash, try_unpack};
 use crate::command;
 
 /// The first byte of a snapshot. Lower formats were never released.
-const FORMAT: u8 = 6;
+const FORMAT: u8 = 7;
 /// One command contains key and value, so no state has a longer pair.
 const PAIR_BYTES_MAX: usize = COMMAND_BYTES_MAX;
 /// Memory to reserve before the bytes arrive, and bytes to read or write in one step.
@@ -66,7 +65,9 @@ pub fn write_snapshot(state: &State, out: &mut dyn Write) -> io::Result<()> {
         out.put(key)?;
         out.put(value)?;
     }
-    out.number(state.is_clock_requested.into())?;
+    for number in [state.log_time.clock_millis, state.log_time.unix_millis, state.time_term] {
+        out.number(number)?;
+    }
     out.number(state.alarm.is_some().into())?;
     out.number(state.alarm.unwrap_or(0))?;
     out.bytes(state.backup_record.as_bytes())?;
@@ -82,7 +83,7 @@ pub fn write_snapshot(state: &State, out: &mut dyn Write) -> io::Result<()> {
     for (id, stored) in state.stored_results.iter() {
         out.bytes(id)?;
         out.number(stored.command)?;
-        out.ends(stored.ends)?;
+        out.number(stored.deadline_millis)?;
         out.bytes(&stored.result)?;
     }
     out.end()
@@ -98,7 +99,7 @@ fn write_auth(auth: &Auth, out: &mut HashedWriter<'_>) -> io::Result<()> {
         out.bytes(token.user.as_bytes())?;
         out.number(token.issued)?;
         out.number(token.auth_version)?;
-        out.ends(token.ends)?;
+        out.number(token.deadline_millis)?;
     }
     Ok(())
 }
@@ -133,7 +134,7 @@ fn write_leases(leases: &Leases, out: &mut HashedWriter<'_>) -> io::Result<()> {
             out.number(number)?;
         }
         out.put(&lease.grace_millis.to_le_bytes())?;
-        out.ends(lease.ends)?;
+        out.number(lease.deadline_millis)?;
     }
     Ok(())
 }
@@ -180,7 +181,11 @@ fn read_into(state: &mut State, data: impl Read) -> Result<(), InvalidSnapshot> 
     }
     state.auth = read_auth(&mut input)?;
     read_keys(&mut input, state)?;
-    state.is_clock_requested = input.number()? != 0;
+    state.log_time = Timestamp { clock_millis: input.number()?, unix_millis: input.number()? };
+    state.time_term = input.number()?;
+    if state.clock_millis > state.log_time.clock_millis {
+        return Err(InvalidSnapshot::Corrupt("its clock is ahead of the log"));
+    }
     state.alarm = (input.number()? != 0).then_some(input.number()?);
     state.backup_record = input.text()?.into();
     read_deletions(&mut input, state)?;
@@ -215,8 +220,10 @@ fn read_auth(input: &mut HashedReader<impl Read>) -> Result<Auth, InvalidSnapsho
     }
     for _ in 0..input.number()? {
         let (hash, user) = (input.array()?, input.text()?);
-        auth.tokens
-            .add(hash, Token { user, issued: input.number()?, auth_version: input.number()?, ends: input.ends()? });
+        auth.tokens.add(
+            hash,
+            Token { user, issued: input.number()?, auth_version: input.number()?, deadline_millis: input.number()? },
+        );
     }
     Ok(auth)
 }
@@ -306,7 +313,7 @@ fn read_leases(input: &mut HashedReader<impl Read>, state: &mut State) -> Result
         }
         last = id;
         let (term, grace_millis) = (input.number()?, u32::from_le_bytes(input.array()?));
-        leases.add(id, Lease { ttl_millis, is_of_key, ends: input.ends()?, term, grace_millis });
+        leases.add(id, Lease { ttl_millis, is_of_key, deadline_millis: input.number()?, term, grace_millis });
     }
     for (key, entry) in state.keys.iter() {
         match entry.parts().0.lease {
@@ -325,11 +332,11 @@ fn read_stored_results(input: &mut HashedReader<impl Read>) -> Result<StoredResu
     let mut stored_results = StoredResults::default();
     let mut last: Option<Bytes> = None;
     for _ in 0..input.number()? {
-        let (id, command, ends, result) = (input.bytes()?, input.number()?, input.ends()?, input.bytes()?);
+        let (id, command, deadline_millis, result) = (input.bytes()?, input.number()?, input.number()?, input.bytes()?);
         if last.as_ref().is_some_and(|last| id <= *last) {
             return Err(InvalidSnapshot::Corrupt("its stored results are not in order"));
         }
-        stored_results.add(&id, StoredResult { command, result, ends });
+        stored_results.add(&id, StoredResult { command, result, deadline_millis });
         last = Some(id);
     }
     Ok(stored_results)
@@ -371,15 +378,6 @@ impl<'a> HashedWriter<'a> {
     fn bytes(&mut self, bytes: &[u8]) -> io::Result<()> {
         self.len(bytes)?;
         self.put(bytes)
-    }
-
-    fn ends(&mut self, ends: Ends) -> io::Result<()> {
-        let (tag, number) = match ends {
-            Ends::AfterEntry(index) => (0, index),
-            Ends::At(millis) => (1, millis),
-        };
-        self.number(tag)?;
-        self.number(number)
     }
 
     fn flush(&mut self) -> io::Result<()> {
@@ -474,14 +472,6 @@ impl<R: Read> HashedReader<R> {
         String::from_utf8(self.bytes()?.into()).map_err(|_| InvalidSnapshot::Corrupt("a text is not UTF-8"))
     }
 
-    fn ends(&mut self) -> Result<Ends, InvalidSnapshot> {
-        match [self.number()?, self.number()?] {
-            [0, index] => Ok(Ends::AfterEntry(index)),
-            [1, millis] => Ok(Ends::At(millis)),
-            _ => Err(InvalidSnapshot::Corrupt("a deadline is invalid")),
-        }
-    }
-
     /// Reads `len` bytes. It allocates as they arrive, and never more than they need.
     fn take(&mut self, len: usize) -> Result<Bytes, InvalidSnapshot> {
         let mut bytes = Vec::new();
@@ -521,13 +511,12 @@ mod tests {
             txn(vec![Op::Delete { keys: KeyRange::One(b"a"[..].into()), prev: false }]),
             Command::RecordBackup { term: 1, record: "{}" },
             Command::Put { key: b"large", value: &large },
-            Command::Clock { term: 1, applied: 6, now_millis: 3, grace_millis: 0 },
         ];
         let mut state = State::bootstrapped(1);
         for command in commands {
             state.apply_one(command);
         }
-        state.apply_one(Envelope { idempotency_key: Some(b"id"), ..once.into() });
+        state.apply_after(3, Envelope { idempotency_key: Some(b"id"), ..once.into() });
         state
     }
 
@@ -545,7 +534,7 @@ mod tests {
         for change in changes {
             state.auth.change(change).unwrap();
         }
-        state.auth.tokens.add([7; 32], Token { user: root(), issued: 9, auth_version: 5, ends: Ends::At(5) });
+        state.auth.tokens.add([7; 32], Token { user: root(), issued: 9, auth_version: 5, deadline_millis: 5 });
         state
     }
 
@@ -563,7 +552,7 @@ mod tests {
         assert_eq!((data[0], data.len(), xxhash_rust::xxh3::xxh3_64(&data)), (FORMAT, GOLDEN.0, GOLDEN.1));
     }
 
-    const GOLDEN: (usize, u64) = (40_944, 4_116_256_552_756_573_010);
+    const GOLDEN: (usize, u64) = (40_940, 11_567_101_852_568_289_303);
 
     #[test]
     fn cut_or_flipped_snapshot_is_rejected() {

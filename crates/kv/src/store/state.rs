@@ -1,12 +1,12 @@
 //! The replicated state, and its primitive changes.
 //!
-//! It reads no system clock, randomness, I/O or local setting. Time comes from the log, in
-//! `Command::Clock`. So all members that apply the same log have the same state.
+//! It reads no system clock, randomness, I/O or local setting. Time comes from the log entries.
+//! So all members that apply the same log have the same state.
 
 use std::mem;
 use std::sync::Arc;
 
-use raftkv_log::LogPosition;
+use raftkv_log::Timestamp;
 
 use super::auth::Auth;
 use super::auth::authorize::Requirement;
@@ -59,10 +59,11 @@ pub struct State {
     pub(super) next_compaction: u64,
     /// Above this size, the history drops its oldest changes.
     pub(super) history_bytes_max: u64,
-    /// The replicated clock, in milliseconds.
+    /// The store's clock, to which all deadlines refer.
     pub(super) clock_millis: u64,
-    /// Whether a member has asked for a timestamp since the last one.
-    pub(super) is_clock_requested: bool,
+    /// The time and the term of the last entry that had a time.
+    pub(super) log_time: Timestamp,
+    pub(super) time_term: u64,
     /// The member in whose name an operator has raised the `NOSPACE` alarm.
     pub(super) alarm: Option<u64>,
     /// The outcome of scheduled backups. The store does not interpret it.
@@ -90,7 +91,8 @@ impl State {
             next_compaction: 0,
             history_bytes_max: HISTORY_BYTES_MIN,
             clock_millis: 0,
-            is_clock_requested: false,
+            log_time: Timestamp::default(),
+            time_term: 0,
             alarm: None,
             backup_record: Arc::default(),
             live_bytes: 0,
@@ -243,13 +245,13 @@ impl State {
         }
     }
 
-    pub(super) fn grant(&mut self, position: LogPosition, lease: u64, ttl_millis: u64) -> Result<Output, ApplyError> {
+    pub(super) fn grant(&mut self, term: u64, lease: u64, ttl_millis: u64) -> Result<Output, ApplyError> {
         let lease = match lease {
             0 => self.leases.choose_id(self.log_hash),
             id if self.leases.get(id).is_some() => return Err(ApplyError::LeaseExists(id)),
             id => id,
         };
-        self.leases.add(lease, Lease::renewable(ttl_millis, position));
+        self.leases.add(lease, Lease::renewable(ttl_millis, self.clock_millis, term));
         Ok(Output::Granted { lease, ttl_millis })
     }
 
@@ -264,6 +266,7 @@ impl State {
         self.auth.tokens = Tokens::default();
         self.backup_record = Arc::default();
         self.leases.begin_new_cluster();
+        self.time_term = 0;
         self.skip_to(revision);
     }
 
@@ -422,16 +425,6 @@ impl State {
         &self.leases
     }
 
-    /// Returns whether a member has asked for a timestamp since the last one.
-    pub fn is_clock_requested(&self) -> bool {
-        self.is_clock_requested
-    }
-
-    /// Returns the replicated clock, which stands still while there is no leader.
-    pub fn clock_millis(&self) -> u64 {
-        self.clock_millis
-    }
-
     /// Returns the result of the first write with this `Idempotency-Key`, if any. If that write had
     /// another command, the result is [`ApplyError::OtherCommand`].
     pub(crate) fn stored_result(&self, id: &[u8], command_hash: u64, work_limit: &WorkLimit) -> Option<CommandResult> {
@@ -444,19 +437,6 @@ impl State {
             Ok(result) => command::from_bytes(&result).expect("the result was encoded here"),
             Err(error) => CommandResult { revision: self.revision, result: Err(error) },
         })
-    }
-
-    /// Returns whether a timestamp was requested, or would start or expire anything at this time.
-    pub fn needs_clock(&self, now_millis: u64) -> bool {
-        self.is_clock_requested
-            || [self.leases.deadlines(), self.stored_results.deadlines(), self.auth.tokens.deadlines()]
-                .iter()
-                .any(|deadlines| deadlines.are_waiting() || deadlines.first().is_some_and(|first| first <= now_millis))
-    }
-
-    /// Returns whether a lease, a stored result or a token depends on the clock.
-    pub fn uses_clock(&self) -> bool {
-        !self.leases.is_empty() || !self.stored_results.is_empty() || !self.auth.tokens.is_empty()
     }
 
     /// Returns the index of the last entry applied.
@@ -482,7 +462,7 @@ pub fn added_bytes(command: &Command<'_>) -> u64 {
     let of_lease = |key: &[u8], lease| match lease {
         LeaseOption::None | LeaseOption::Keep { .. } => 0,
         LeaseOption::Lease(_) => key.len() as u64 + ATTACHED_KEY_BYTES,
-        LeaseOption::TtlMillis(_) => key.len() as u64 + ATTACHED_KEY_BYTES + LEASE_BYTES,
+        LeaseOption::TtlMillis(_) | LeaseOption::UnixMillis(_) => key.len() as u64 + ATTACHED_KEY_BYTES + LEASE_BYTES,
     };
     let of_op = |op: &Op<'_>| match op {
         Op::Put { key, value, lease, .. } => of_key(key, value.as_deref().unwrap_or_default()) + of_lease(key, *lease),
@@ -493,7 +473,9 @@ pub fn added_bytes(command: &Command<'_>) -> u64 {
     let of_ops = |ops: &[Op<'_>]| ops.iter().map(of_op).sum::<u64>();
     match command {
         Command::Put { key, value } => of_key(key, value),
-        Command::Txn(blocks) => blocks.iter().map(|block| of_ops(&block.then).max(of_ops(&block.or_else))).sum(),
+        Command::Txn(_) | Command::Script(_) => {
+            command.blocks().iter().map(|block| of_ops(&block.then).max(of_ops(&block.or_else))).sum()
+        }
         Command::Grant { .. } => LEASE_BYTES,
         _ => 0,
     }

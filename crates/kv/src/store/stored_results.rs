@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-use super::deadlines::{Deadlines, Ends};
+use super::deadlines::Deadlines;
 use super::key::Key;
 use super::tree::Tree;
 
@@ -27,7 +27,7 @@ pub struct StoredResult {
     pub command: u64,
     /// The result, in the format of `command::to_bytes`.
     pub result: Bytes,
-    pub ends: Ends,
+    pub deadline_millis: u64,
 }
 
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -71,35 +71,29 @@ impl StoredResults {
         limit.is_none_or(|(_, bytes_max)| self.bytes + bytes <= *bytes_max)
     }
 
-    /// Stores the result of a new write in the entry at `index`.
-    pub fn keep(&mut self, id: &[u8], command: u64, result: Bytes, index: u64) {
-        self.add(id, StoredResult { command, result, ends: Ends::AfterEntry(index) });
+    /// Stores the result of a new write at the time `now`.
+    pub fn keep(&mut self, id: &[u8], command: u64, result: Bytes, now: u64) {
+        self.add(id, StoredResult { command, result, deadline_millis: now.saturating_add(KEPT_MILLIS) });
     }
 
     pub fn add(&mut self, id: &[u8], stored: StoredResult) {
         self.bytes += size_bytes(id, &stored);
-        self.deadlines.add(id, stored.ends, KEPT_MILLIS);
+        self.deadlines.add(id, stored.deadline_millis);
         self.by_id.insert(Key::from(id), stored);
     }
 
-    /// Handles a timestamp: drops the expired results.
-    pub fn on_clock(&mut self, applied: u64, now: u64) {
-        for (id, deadline) in self.deadlines.start(applied, now) {
-            self.by_id.get_mut(&id).expect("a result has its deadline while it exists").ends = Ends::At(deadline);
-        }
-        while let Some(id) = self.deadlines.due(now) {
+    /// Drops up to `count_max` overdue results.
+    pub fn expire(&mut self, now: u64, count_max: usize) {
+        for _ in 0..count_max {
+            let Some(id) = self.deadlines.first_overdue(now) else { return };
             let stored = self.by_id.remove(&id).expect("a result exists until its deadline");
-            self.deadlines.remove(&id, stored.ends);
+            self.deadlines.remove(&id, stored.deadline_millis);
             self.bytes -= size_bytes(&id, &stored);
         }
     }
 
     pub fn len(&self) -> usize {
         self.by_id.len()
-    }
-
-    pub fn is_empty(&self) -> bool {
-        self.by_id.is_empty()
     }
 
     pub fn iter(&self) -> impl Iterator<Item = (&Key, &StoredResult)> {

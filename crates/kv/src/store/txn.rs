@@ -2,10 +2,11 @@
 
 use std::mem;
 
+use raftkv_log::Timestamp;
+
 use super::cost::WorkLimit;
 use super::key::Key;
 use super::leases::Lease;
-use super::observer::Observer;
 use super::result::{ApplyError, OpResult, Output, Page, TxnResult};
 use super::state::State;
 use super::tree::Tree;
@@ -45,21 +46,17 @@ impl State {
         Ok(TxnResult { succeeded, results: results.collect::<Result<_, _>>()? })
     }
 
-    /// Runs a transaction of the entry at `index`. With an `Idempotency-Key`, it fails unless there
+    /// Runs a transaction whose TTLs start at `now`. With an `Idempotency-Key`, it fails unless there
     /// is space to store its result.
     pub(crate) fn transact(
         &mut self,
-        index: u64,
+        now: Timestamp,
         blocks: &[Block<'_>],
         once: Option<&[u8]>,
         work_limit: &WorkLimit,
-        observer: &dyn Observer,
     ) -> Result<Output, ApplyError> {
         let succeeded: Vec<_> =
             blocks.iter().map(|block| self.all_hold(&block.when, work_limit)).collect::<Result<_, _>>()?;
-        if !succeeded[0] {
-            self.report_conflicts(&blocks[0].when, observer);
-        }
         let reads_past = |op: &Op<'_>| matches!(op, Op::Get(Query { revision: Some(_), .. }));
         // Operations change the state immediately, and a historical read must not see that. A long
         // transaction rolls back faster with the copy.
@@ -70,7 +67,7 @@ impl State {
         }
         let has_free_deletions = work_limit.is_long() && self.cannot_fail(blocks, once);
         let txn = EvaluatedTxn { blocks, succeeded, before, work_limit, has_free_deletions };
-        let mut draft = Draft::new(self, index);
+        let mut draft = Draft::new(self, now);
         let results = draft.run_block(&txn, 0, txn.succeeded[0]).and_then(|results| {
             let Some(id) = once else { return Ok(results) };
             match command::size_bytes(&results) {
@@ -93,16 +90,6 @@ impl State {
         }
     }
 
-    fn report_conflicts(&self, compares: &[Compare<'_>], observer: &dyn Observer) {
-        for compare in compares {
-            if let Compare { keys: KeyRange::One(key), operand: Operand::ModRevision(_), .. } = compare
-                && !holds(compare, self.keys.get(key))
-            {
-                observer.on_conflict(key);
-            }
-        }
-    }
-
     /// Returns whether a transaction commits once its conditions are evaluated.
     fn cannot_fail(&self, blocks: &[Block<'_>], once: Option<&[u8]>) -> bool {
         let ops = || blocks.iter().flat_map(Block::ops);
@@ -110,7 +97,10 @@ impl State {
         once.is_none_or(|id| self.stored_results.may_keep(id, result_bytes))
             && ops().all(|op| match op {
                 Op::Put {
-                    value: Some(_), lease: LeaseOption::None | LeaseOption::TtlMillis(_), prev: false, ..
+                    value: Some(_),
+                    lease: LeaseOption::None | LeaseOption::TtlMillis(_) | LeaseOption::UnixMillis(_),
+                    prev: false,
+                    ..
                 }
                 | Op::Delete { prev: false, .. }
                 | Op::Txn(_) => true,
@@ -149,7 +139,7 @@ impl State {
     }
 
     /// Returns the current values of a range.
-    fn newest<'s>(&'s self, keys: &'s KeyRange<'_>) -> impl Iterator<Item = &'s Value> {
+    pub(super) fn newest<'s>(&'s self, keys: &'s KeyRange<'_>) -> impl Iterator<Item = &'s Value> {
         self.keys.range(keys.start()).take_while(|(key, _)| keys.reaches(key)).map(|(_, value)| value)
     }
 }
@@ -201,7 +191,7 @@ struct EvaluatedTxn<'t> {
 /// ```
 pub(super) struct Draft<'s> {
     state: &'s mut State,
-    index: u64,
+    now: Timestamp,
     revision: u64,
     /// Each change: the key, and its value before the transaction. Only the first change of a key
     /// has it.
@@ -212,9 +202,9 @@ pub(super) struct Draft<'s> {
 }
 
 impl<'s> Draft<'s> {
-    pub fn new(state: &'s mut State, index: u64) -> Self {
+    pub fn new(state: &'s mut State, now: Timestamp) -> Self {
         let (revision, chosen_leases) = (state.revision + 1, state.leases.chosen);
-        Draft { state, index, revision, changes: Vec::new(), granted: Vec::new(), chosen_leases }
+        Draft { state, now, revision, changes: Vec::new(), granted: Vec::new(), chosen_leases }
     }
 
     /// Runs one branch of a block.
@@ -293,11 +283,11 @@ impl<'s> Draft<'s> {
                 // A single-key lease cannot be shared.
                 Some(_) | None => return Err(ApplyError::LeaseNotFound(id)),
             },
-            LeaseOption::TtlMillis(ttl_millis) => {
-                let id = self.state.leases.choose_id(self.state.log_hash);
-                self.state.leases.add(id, Lease::of_key(ttl_millis, self.index));
-                self.granted.push(id);
-                id
+            LeaseOption::TtlMillis(ttl_millis) => self.grant(ttl_millis),
+            LeaseOption::UnixMillis(until) if until > self.now.unix_millis => self.grant(until - self.now.unix_millis),
+            LeaseOption::UnixMillis(_) => {
+                self.delete(&KeyRange::One(key.into()));
+                return Ok(());
             }
         };
         let revisions = before.map_or(Revisions::first(self.revision), |before| before.next(self.revision));
@@ -305,6 +295,14 @@ impl<'s> Draft<'s> {
         let before = replace(&mut self.state.keys, key, Some(value));
         self.changes.push((key.into(), before.filter(|before| is_older(before, self.revision))));
         Ok(())
+    }
+
+    /// Creates the lease of a single key, and returns its ID.
+    fn grant(&mut self, ttl_millis: u64) -> u64 {
+        let id = self.state.leases.choose_id(self.state.log_hash);
+        self.state.leases.add(id, Lease::of_key(ttl_millis, self.now.clock_millis));
+        self.granted.push(id);
+        id
     }
 
     /// Deletes keys, and returns how many there were.
@@ -436,8 +434,8 @@ fn parse_number(value: &[u8]) -> Option<i64> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::command::Command;
-    use crate::store::{Cost, Expiry};
+    use crate::command::{Command, Envelope};
+    use crate::store::Cost;
 
     const KEY: &[u8] = b"k";
 
@@ -455,32 +453,31 @@ mod tests {
         result
     }
 
-    /// Returns the time to live that each read reports at 1,030 ms.
-    fn ttls(txn: &TxnResult) -> Vec<Option<u64>> {
+    /// Returns the deadline that each read reports.
+    fn deadlines(txn: &TxnResult) -> Vec<Option<u64>> {
         let pages = txn.results.iter().filter_map(|op| if let OpResult::Got(page) = op { Some(page) } else { None });
-        pages.map(|page| page.expiry.map(|expiry| expiry.left_millis(1030))).collect()
+        pages.map(|page| page.deadline_millis).collect()
     }
 
     #[test]
     fn read_returns_expiry_as_of_its_step() {
         let mut state = State::bootstrapped(1);
         run(&mut state, vec![put(LeaseOption::TtlMillis(100))]);
-        let clock = Command::Clock { term: 1, applied: state.applied(), now_millis: 1000, grace_millis: 0 };
-        state.apply_one(clock);
+        state.apply_after(30, Envelope::default());
         let read = state.read_blocks(&[Block { then: vec![ttl()], ..Block::default() }], &WorkLimit::new(Cost::LONG));
-        assert_eq!(ttls(&read.unwrap()), [Some(70)]);
+        assert_eq!(deadlines(&read.unwrap()), [Some(100)]);
 
         let delete = Op::Delete { keys: KeyRange::ALL, prev: false };
         let writes =
             [put(LeaseOption::TtlMillis(200)), put(LeaseOption::None), put(LeaseOption::TtlMillis(300)), delete];
         let ops = writes.into_iter().flat_map(|write| [ttl(), write]).chain([ttl()]).collect();
-        assert_eq!(ttls(&run(&mut state, ops)), [Some(70), Some(200), None, Some(300), None]);
+        assert_eq!(deadlines(&run(&mut state, ops)), [Some(100), Some(230), None, Some(330), None]);
         assert!(state.leases().is_empty());
     }
 
     #[test]
     fn expiry_is_not_part_of_stored_result() {
-        let page = Page { expiry: Some(Expiry::At { deadline_millis: 5 }), ..Page::default() };
+        let page = Page { deadline_millis: Some(5), ..Page::default() };
         assert_eq!(command::to_bytes(&page)[..], [0; 8 + 1 + 1], "no entries, no more, no count");
     }
 
@@ -498,7 +495,7 @@ mod tests {
         let work_limit = WorkLimit::new(Cost::LONG);
         assert_eq!(
             state.read_blocks(&blocks, &work_limit).map(Output::Txn),
-            state.transact(3, &blocks, None, &work_limit, &())
+            state.transact(state.time(), &blocks, None, &work_limit)
         );
     }
 }

@@ -4,14 +4,17 @@
 //! with many small writes costs as much as an entry with one.
 //!
 //! ```text
-//!                  context                                          data
-//! one write        RequestId                                        command
-//! several writes   for each: RequestId, length of command, u32 LE   all commands, without separators
+//!                  context                                                 data
+//! one write        stamp, RequestId                                        command
+//! several writes   stamp, for each: RequestId, length of command, u32 LE   all commands, joined
+//!
+//! stamp            clock and Unix time in milliseconds, u64 LE each; 1 after a transfer, u8
 //! ```
 
 use bytes::{BufMut, Bytes, BytesMut};
 
 use super::{COMMAND_BYTES_MAX, RequestId};
+use crate::clock::{Stamp, Timestamp};
 
 /// The longest command that shares an entry, in bytes.
 ///
@@ -24,6 +27,9 @@ const SHARED_BYTES_MAX: usize = 64 << 10;
 
 /// Writes that share an entry. The service applies them in one step.
 const SHARED_WRITES_MAX: usize = 512;
+
+/// Bytes of the stamp at the start of the context.
+const STAMP_BYTES: usize = 17;
 
 /// Bytes that a write takes in the context of a shared entry.
 const HEADER_BYTES: usize = RequestId::BYTES + 4;
@@ -41,24 +47,36 @@ impl Writes {
         Writes { context: Bytes::new(), data: Bytes::new() }
     }
 
-    /// Returns an entry with a single write.
+    /// Returns an entry with a single write, at time 0.
+    #[cfg(any(test, feature = "testing"))]
     pub fn one(request: RequestId, command: Bytes) -> Self {
-        Writes { context: Bytes::copy_from_slice(&request.to_bytes()), data: command }
+        Writes::single(Stamp::default(), request, command)
     }
 
     /// Packs writes into as few entries as possible, in order.
-    pub fn pack(mut writes: &[(RequestId, Bytes)]) -> Vec<Writes> {
+    pub fn pack(stamp: Stamp, mut writes: &[(RequestId, Bytes)]) -> Vec<Writes> {
         let mut packed = Vec::new();
-        while let Some((first, _)) = writes.split_first() {
+        while !writes.is_empty() {
             let (entry, rest) = writes.split_at(next_entry_len(writes));
-            packed.push(if entry.len() == 1 { Writes::one(first.0, first.1.clone()) } else { Writes::shared(entry) });
+            packed.push(match entry {
+                [(request, command)] => Writes::single(stamp, *request, command.clone()),
+                _ => Writes::shared(stamp, entry),
+            });
             writes = rest;
         }
         packed
     }
 
-    fn shared(writes: &[(RequestId, Bytes)]) -> Self {
-        let mut context = BytesMut::with_capacity(writes.len() * HEADER_BYTES);
+    fn single(stamp: Stamp, request: RequestId, command: Bytes) -> Self {
+        let mut context = [0; STAMP_BYTES + RequestId::BYTES];
+        context[..STAMP_BYTES].copy_from_slice(&write_stamp(stamp));
+        context[STAMP_BYTES..].copy_from_slice(&request.to_bytes());
+        Writes { context: Bytes::copy_from_slice(&context), data: command }
+    }
+
+    fn shared(stamp: Stamp, writes: &[(RequestId, Bytes)]) -> Self {
+        let mut context = BytesMut::with_capacity(STAMP_BYTES + writes.len() * HEADER_BYTES);
+        context.put_slice(&write_stamp(stamp));
         let mut data = BytesMut::with_capacity(writes.iter().map(|(_, command)| command.len()).sum());
         for (request, command) in writes {
             context.put_slice(&request.to_bytes());
@@ -70,13 +88,13 @@ impl Writes {
 
     /// Reads the writes of an entry. Returns `None` if [`Writes::pack`] could not have made it.
     pub fn read(context: Bytes, data: Bytes) -> Option<Self> {
-        let is_one = context.len() == RequestId::BYTES && data.len() <= COMMAND_BYTES_MAX;
+        let is_one = context.len() == STAMP_BYTES + RequestId::BYTES && data.len() <= COMMAND_BYTES_MAX;
         let writes = Writes { context, data };
         (is_one || writes.is_shared()).then_some(writes)
     }
 
     fn is_shared(&self) -> bool {
-        let (headers, rest) = self.context.as_chunks();
+        let (headers, rest) = self.request_ids().as_chunks();
         let lens = || headers.iter().map(|header| read_header(header).1);
         rest.is_empty()
             && (2..=SHARED_WRITES_MAX).contains(&headers.len())
@@ -92,19 +110,31 @@ impl Writes {
 
     /// Returns the number of writes in an entry with this context. Without writes, it is 1.
     pub fn count_in(context: &[u8]) -> usize {
-        (context.len() / HEADER_BYTES).max(1)
+        (context.len().saturating_sub(STAMP_BYTES) / HEADER_BYTES).max(1)
     }
 
-    /// Returns the encoded request IDs, which are the context of the entry.
-    pub fn request_ids(&self) -> &Bytes {
+    /// Returns the stamp, or `None` for an entry without writes.
+    pub fn stamp(&self) -> Option<Stamp> {
+        let (clock, rest) = self.context.split_first_chunk()?;
+        let (unix, rest) = rest.split_first_chunk()?;
+        let time = Timestamp { clock_millis: u64::from_le_bytes(*clock), unix_millis: u64::from_le_bytes(*unix) };
+        Some(Stamp { time, is_transferred: *rest.first()? != 0 })
+    }
+
+    /// Returns the encoded stamp and request IDs.
+    pub fn context(&self) -> &Bytes {
         &self.context
+    }
+
+    fn request_ids(&self) -> &[u8] {
+        self.context.get(STAMP_BYTES..).unwrap_or_default()
     }
 
     /// Returns the request ID and the command of each write.
     pub fn iter(&self) -> impl Iterator<Item = (RequestId, &[u8])> {
-        let one = RequestId::from_bytes(&self.context).map(|request| (request, self.data.len()));
-        // The context of a single write is shorter than a header, so it has none.
-        let (headers, _) = self.context.as_chunks();
+        let one = RequestId::from_bytes(self.request_ids()).map(|request| (request, self.data.len()));
+        // The ID of a single write is shorter than a header, so it has none.
+        let (headers, _) = self.request_ids().as_chunks();
         let mut rest = &self.data[..];
         one.into_iter().chain(headers.iter().map(read_header)).map(move |(request, len)| {
             let command;
@@ -134,6 +164,13 @@ fn next_entry_len(writes: &[(RequestId, Bytes)]) -> usize {
     writes.iter().take(SHARED_WRITES_MAX).take_while(fits).count().max(1)
 }
 
+fn write_stamp(Stamp { time, is_transferred }: Stamp) -> [u8; STAMP_BYTES] {
+    let mut bytes = [is_transferred.into(); STAMP_BYTES];
+    bytes[..8].copy_from_slice(&time.clock_millis.to_le_bytes());
+    bytes[8..16].copy_from_slice(&time.unix_millis.to_le_bytes());
+    bytes
+}
+
 /// Reads the request ID of a write and the length of its command.
 fn read_header(header: &[u8; HEADER_BYTES]) -> (RequestId, usize) {
     let (request, len) = header.split_first_chunk::<{ RequestId::BYTES }>().expect("a header starts with a request ID");
@@ -146,6 +183,8 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
+
+    const STAMP: Stamp = Stamp { time: Timestamp { clock_millis: 5, unix_millis: 6 }, is_transferred: true };
 
     fn request(counter: u64) -> RequestId {
         RequestId { node: 1, boot: 2, counter }
@@ -161,7 +200,7 @@ mod tests {
             let (context, data) = entry.clone().into_entry();
             Writes::read(context, data).is_some()
         };
-        let packed = Writes::pack(&writes(lens));
+        let packed = Writes::pack(STAMP, &writes(lens));
         assert!(packed.iter().all(is_readable), "{lens:?}");
         packed.iter().map(Writes::count).collect()
     }
@@ -169,12 +208,15 @@ mod tests {
     /// Logs on disk contain these bytes, so the format must not change.
     #[test]
     fn entry_format_is_stable() {
-        let [entry] = &Writes::pack(&[(request(3), Bytes::from_static(b"one"))])[..] else { panic!("one entry") };
+        let [entry] = &Writes::pack(STAMP, &[(request(3), Bytes::from_static(b"one"))])[..] else {
+            panic!("one entry")
+        };
         let id = |counter: u8| [&[1, 0, 0, 0, 0, 0, 0, 0, 2, 0, 0, 0, 0, 0, 0, 0, counter][..], &[0; 7]].concat();
-        assert_eq!(entry.clone().into_entry(), (id(3).into(), Bytes::from_static(b"one")));
+        let stamp = vec![5, 0, 0, 0, 0, 0, 0, 0, 6, 0, 0, 0, 0, 0, 0, 0, 1];
+        assert_eq!(entry.clone().into_entry(), ([stamp.clone(), id(3)].concat().into(), Bytes::from_static(b"one")));
         let two = [(request(3), Bytes::from_static(b"one")), (request(4), Bytes::from_static(b"more"))];
-        let [entry] = &Writes::pack(&two)[..] else { panic!("one entry") };
-        let ids = [id(3), vec![3, 0, 0, 0], id(4), vec![4, 0, 0, 0]].concat();
+        let [entry] = &Writes::pack(STAMP, &two)[..] else { panic!("one entry") };
+        let ids = [stamp, id(3), vec![3, 0, 0, 0], id(4), vec![4, 0, 0, 0]].concat();
         assert_eq!(entry.clone().into_entry(), (ids.into(), Bytes::from_static(b"onemore")));
     }
 
@@ -194,25 +236,25 @@ mod tests {
     /// The log in memory has a limit, which counts the bytes of the writes.
     #[test]
     fn shared_entry_takes_no_more_memory_than_its_writes() {
-        let (context, data) = Writes::pack(&writes(&[30; 10])).remove(0).into_entry();
+        let (context, data) = Writes::pack(STAMP, &writes(&[30; 10])).remove(0).into_entry();
         let capacity = |bytes: Bytes| bytes.try_into_mut().unwrap().capacity();
-        assert_eq!((capacity(context), capacity(data)), (10 * HEADER_BYTES, 300));
+        assert_eq!((capacity(context), capacity(data)), (STAMP_BYTES + 10 * HEADER_BYTES, 300));
     }
 
     #[test]
     fn invalid_entry_is_not_read() {
-        let (context, data) = Writes::pack(&writes(&[3, 4])).remove(0).into_entry();
+        let (context, data) = Writes::pack(STAMP, &writes(&[3, 4])).remove(0).into_entry();
         let read = |context: &[u8], data: &[u8]| Writes::read(context.to_vec().into(), data.to_vec().into());
         assert!(read(&context, &data).is_some());
         assert_eq!(read(&context, &data[1..]), None, "data too short");
         assert_eq!(read(&context, &[&data[..], b"1"].concat()), None, "data too long");
         assert_eq!(read(&context[1..], &data), None, "an incomplete header");
-        assert_eq!(read(&context[..HEADER_BYTES], &data[..3]), None, "a single write with a length");
+        assert_eq!(read(&context[..STAMP_BYTES + HEADER_BYTES], &data[..3]), None, "a single write with a length");
         assert_eq!(read(b"", &data), None, "no request ID");
         let large = vec![0; COMMAND_BYTES_MAX + 1];
-        assert_eq!(read(&context[..RequestId::BYTES], &large), None, "a command that is too long");
+        assert_eq!(read(&context[..STAMP_BYTES + RequestId::BYTES], &large), None, "a command that is too long");
         let mut lens = context.to_vec();
-        lens[RequestId::BYTES..HEADER_BYTES].copy_from_slice(&u32::MAX.to_le_bytes());
+        lens[STAMP_BYTES..][RequestId::BYTES..HEADER_BYTES].copy_from_slice(&u32::MAX.to_le_bytes());
         assert_eq!(read(&lens, &data), None, "a length beyond the data");
     }
 
@@ -222,11 +264,11 @@ mod tests {
             lens in prop::collection::vec(prop_oneof![9 => 0..200usize, 1 => 0..9000usize], 0..80),
         ) {
             let writes = writes(&lens);
-            let packed = Writes::pack(&writes);
+            let packed = Writes::pack(STAMP, &writes);
             let read: Vec<_> = packed.iter().flat_map(|entry| {
                 let (context, data) = entry.clone().into_entry();
                 assert_eq!(Writes::read(context, data).as_ref(), Some(entry));
-                assert_eq!(entry.iter().count(), entry.count());
+                assert_eq!((entry.iter().count(), entry.stamp()), (entry.count(), Some(STAMP)));
                 entry.iter().map(|(request, command)| (request, entry.commands().slice_ref(command)))
             }).collect();
             prop_assert_eq!(read, writes);

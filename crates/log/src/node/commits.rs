@@ -157,7 +157,8 @@ mod tests {
 
     fn writes(count: u64, bytes: usize) -> Entry {
         let write = |counter| (RequestId { node: 1, boot: 1, counter }, Bytes::from(vec![7; bytes]));
-        let (context, data) = Writes::pack(&(1..=count).map(write).collect::<Vec<_>>()).remove(0).into_entry();
+        let (context, data) =
+            Writes::pack(Default::default(), &(1..=count).map(write).collect::<Vec<_>>()).remove(0).into_entry();
         Entry { index: 2, term: 3, context, data, ..Entry::default() }
     }
 

@@ -12,6 +12,7 @@ use super::members::DirectoryCheck;
 use super::snapshotter::Received;
 use super::{Node, Stopped};
 use crate::channel::{self, COMMAND_BYTES_MAX, Proposal, Rejection, RequestId, Space, Writes};
+use crate::clock::Timestamp;
 use crate::cluster::Process;
 use crate::metrics::Reason;
 use crate::transport::{Event, PeerCheck, PeerRejection};
@@ -30,6 +31,24 @@ pub fn set_backpressure(messages: &mut [Message], is_full: bool, is_congested: b
         let responses = messages.iter_mut().filter(|message| is_response_to_leader(message));
         responses.for_each(|response| response.priority = flags);
     }
+}
+
+/// Adds the leader's time to its messages, in two fields that raft does not use for them.
+pub fn set_time(messages: &mut [Message], time: Timestamp) {
+    for message in messages.iter_mut().filter(|message| is_from_leader(message)) {
+        (message.reject_hint, message.deprecated_priority) = (time.clock_millis, time.unix_millis);
+    }
+}
+
+/// Returns the time that [`set_time`] has added.
+fn time_of(message: &Message) -> Option<Timestamp> {
+    let time = Timestamp { clock_millis: message.reject_hint, unix_millis: message.deprecated_priority };
+    (is_from_leader(message) && time != Timestamp::default()).then_some(time)
+}
+
+fn is_from_leader(message: &Message) -> bool {
+    use MessageType::{MsgAppend, MsgHeartbeat, MsgReadIndexResp, MsgTimeoutNow};
+    matches!(message.get_msg_type(), MsgAppend | MsgHeartbeat | MsgReadIndexResp | MsgTimeoutNow)
 }
 
 fn is_response_to_leader(message: &Message) -> bool {
@@ -162,6 +181,9 @@ impl<A: Send + 'static> Node<A> {
             return self.on_rejected(&message, rejection);
         }
         self.election.heard(message.from, self.now);
+        if let Some(time) = time_of(&message).filter(|_| message.term >= self.core.status().term) {
+            self.clock.follow(message.term, time);
+        }
         if is_response_to_leader(&message) {
             self.election.note_congestion(message.from, message.priority & CONGESTED != 0);
             let is_full = message.priority & FULL != 0;
@@ -298,7 +320,7 @@ impl<A: Send + 'static> Node<A> {
         if !self.log.reserve_commands(commands.iter().map(|(_, command)| command.len())) {
             return Err(if self.log.is_full() { Rejection::DiskFull } else { Rejection::Busy });
         }
-        self.core.propose(Writes::pack(commands))?;
+        self.core.propose(Writes::pack(self.clock.stamp(), commands))?;
         self.commits.notifier.await_commit(self.core.last_index());
         Ok(())
     }

@@ -91,6 +91,7 @@ use crate::channel::{
     self, Change, ChangeFailure, CommitSender, Failure, JoinRequest, Leadership, Proposal, Rejection, ServiceGone,
     Space, StateCopy,
 };
+use crate::clock::{Clock, ClockRole};
 use crate::cluster::{ClusterId, PeerUrl, Process};
 use crate::metrics::{Metrics, Reason};
 use crate::transport::{self, Peers};
@@ -134,6 +135,7 @@ pub struct NodeIo<A> {
     pub commits: CommitSender<A>,
     pub rules: Rules,
     pub leadership: watch::Sender<Leadership>,
+    pub clock: Arc<Clock>,
     pub wal: Writer,
     pub wal_events: mpsc::UnboundedReceiver<writer::Event>,
     pub peers: Box<dyn Peers>,
@@ -257,6 +259,7 @@ pub struct Node<A> {
     snapshotter: Snapshotter,
 
     rules: Rules,
+    clock: Arc<Clock>,
     peers: Box<dyn Peers>,
     peer_events: mpsc::Receiver<transport::Event>,
     metrics: Arc<Metrics>,
@@ -287,12 +290,13 @@ impl<A: Send + 'static> Node<A> {
             changes: Changes::new(id, boot, applied_changes),
             log: DurableLog::new(io.wal, io.wal_events, reserve_bytes),
             hung_disk: HungDisk::new(election_ticks as u64, request_ticks, metrics.clone()),
-            proposals: Proposals::new(id, boot, settings.message_bytes_max as usize, metrics.clone()),
+            proposals: Proposals::new(id, boot, settings.message_bytes_max as usize, io.clock.clone(), metrics.clone()),
             reads: Reads::new(id, boot),
             commits: Commits::new(io.commits, applied),
             snapshotter: Snapshotter::new(id, io.snapshots, origin),
             requests: io.proposals,
             rules: io.rules,
+            clock: io.clock,
             peers: io.peers,
             peer_events: io.peer_events,
             metrics,
@@ -461,6 +465,9 @@ impl<A: Send + 'static> Node<A> {
     fn tick(&mut self) {
         self.now += 1;
         let now = self.now;
+        if self.core.is_leader() {
+            self.clock.synchronize(self.peers.system_clocks());
+        }
         self.hung_disk.tick(&self.log, &mut self.core, |id| self.election.is_up(id, now), now);
         // A candidate must be able to persist its vote.
         if self.core.is_leader() || !self.hung_disk.is_late() {
@@ -489,9 +496,15 @@ impl<A: Send + 'static> Node<A> {
     }
 
     fn note_leadership(&mut self) {
-        let Some(Leadership { term, leader, .. }) = self.election.publish_change(&self.core) else {
+        let Some(Leadership { term, leader, is_transferred }) = self.election.publish_change(&self.core) else {
             return;
         };
+        if self.core.is_leader() {
+            self.clock.set_role(ClockRole::Leader { term, is_transferred });
+            self.clock.synchronize(self.peers.system_clocks());
+        } else {
+            self.clock.set_role(if leader == 0 { ClockRole::NoLeader } else { ClockRole::Follower });
+        }
         if self.core.is_leader() && self.members.cluster_id().is_none() {
             let process = &self.settings.process;
             // Each leader proposes a different ID. The first one to commit wins.
@@ -631,6 +644,9 @@ impl<A: Send + 'static> Node<A> {
             return;
         }
         messages::set_backpressure(&mut messages, self.log.is_full(), self.commits.is_congested());
+        if self.core.is_leader() {
+            messages::set_time(&mut messages, self.clock.now());
+        }
         self.peers.send(messages);
     }
 

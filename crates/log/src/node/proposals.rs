@@ -14,6 +14,7 @@ use super::group_commit::GroupCommit;
 use super::members::Members;
 use super::pending::{Expired, Pending, Proposed};
 use crate::channel::{Rejection, RequestId, Responder, Writes};
+use crate::clock::Clock;
 use crate::metrics::{Metrics, Reason};
 use crate::transport::{ForwardError, Peers};
 
@@ -40,11 +41,12 @@ pub struct Proposals<A> {
     leader_hangs: bool,
     /// Backoff after a failed attempt: nothing is proposed before this tick.
     not_before: u64,
+    clock: Arc<Clock>,
     metrics: Arc<Metrics>,
 }
 
 impl<A> Proposals<A> {
-    pub fn new(id: u64, boot: u64, batch_bytes_max: usize, metrics: Arc<Metrics>) -> Self {
+    pub fn new(id: u64, boot: u64, batch_bytes_max: usize, clock: Arc<Clock>, metrics: Arc<Metrics>) -> Self {
         Proposals {
             id,
             pending: Pending::new(id, boot),
@@ -53,6 +55,7 @@ impl<A> Proposals<A> {
             leader_hangs: false,
             batch_bytes_max,
             not_before: 0,
+            clock,
             metrics,
         }
     }
@@ -148,7 +151,7 @@ impl<A> Proposals<A> {
             }
             return false;
         }
-        match core.propose(Writes::pack(&batch)) {
+        match core.propose(Writes::pack(self.clock.stamp(), &batch)) {
             Ok(()) => return true,
             Err(Rejection::NoLeader) => self.pending.not_proposed(&batch),
             Err(rejection) => batch.iter().rev().for_each(|proposed| self.pending.rejected(proposed, rejection)),
@@ -268,7 +271,7 @@ mod tests {
         core.campaign();
         settle(&mut core, voters);
         assert!(core.is_leader());
-        (Proposals::new(1, 7, 1 << 20, Arc::default()), core)
+        (Proposals::new(1, 7, 1 << 20, Arc::default(), Arc::default()), core)
     }
 
     /// The log is still preparing its next segment, or the disk is full.

@@ -252,14 +252,13 @@ mod tests {
             6 => {
                 let write = |nth: u64| (RequestId { node: 2 + nth, ..request }, vec![kind; nth as usize].into());
                 let writes: Vec<_> = (0..2 + number % 3).map(write).collect();
-                let (context, data) = Writes::pack(&writes).remove(0).into_entry();
+                let (context, data) = Writes::pack(Default::default(), &writes).remove(0).into_entry();
                 Entry { context, data, ..Entry::default() }
             }
-            _ => Entry {
-                data: vec![kind; number as usize % 60].into(),
-                context: request.to_bytes().to_vec().into(),
-                ..Entry::default()
-            },
+            _ => {
+                let (context, data) = Writes::one(request, vec![kind; number as usize % 60].into()).into_entry();
+                Entry { context, data, ..Entry::default() }
+            }
         };
         (entry.index, entry.term) = (index, 1 + index / 7);
         entry

@@ -11,6 +11,7 @@ use tokio::sync::{oneshot, watch};
 use super::loader::Loader;
 use super::seen::SeenRequests;
 use crate::channel::{self, Applied, Commit, CommitReceiver, ReadReply, Responder, WriteSnapshot, Writes};
+use crate::clock::Clock;
 use crate::cluster::ClusterId;
 use crate::state_machine::{Entry, Error, StateMachine, apply_entry};
 
@@ -24,6 +25,7 @@ pub struct View<S> {
     cluster_id: Arc<OnceLock<ClusterId>>,
     is_joining: Arc<AtomicBool>,
     changes: watch::Receiver<()>,
+    pub(super) clock: Arc<Clock>,
 }
 
 impl<S> Clone for View<S> {
@@ -33,6 +35,7 @@ impl<S> Clone for View<S> {
             cluster_id: self.cluster_id.clone(),
             is_joining: self.is_joining.clone(),
             changes: self.changes.clone(),
+            clock: self.clock.clone(),
         }
     }
 }
@@ -89,11 +92,14 @@ pub struct Applier<S> {
 impl<S: StateMachine> Applier<S> {
     pub fn new(state: S) -> Self {
         let (changed, changes) = watch::channel(());
+        let clock = Arc::<Clock>::default();
+        clock.on_applied(0, state.time());
         let view = View {
             state: Arc::new(RwLock::new(state)),
             cluster_id: Arc::default(),
             is_joining: Arc::default(),
             changes,
+            clock,
         };
         Applier { view, seen: Mutex::default(), changed, loader: Arc::new(Loader::new()) }
     }
@@ -155,8 +161,10 @@ impl<S: StateMachine> Applier<S> {
     /// Replaces the state with a snapshot. Readers see the old state until the whole snapshot is
     /// read. This blocks on the disk.
     pub fn restore(&self, index: u64, data: &mut dyn Read) -> Result<(), ApplyStopped> {
-        let loaded = self.loader.load(index, data, |(seen, state)| {
+        let loaded = self.loader.load(index, data, |(seen, mut state)| {
             *self.seen.lock() = seen;
+            state.on_replace(&self.view.state());
+            self.view.clock.on_applied(0, state.time());
             // The old state is freed after the lock is released. That takes long for a million keys.
             let old = std::mem::replace(&mut *self.view.state_mut(), state);
             self.changed.send_replace(());
@@ -196,7 +204,7 @@ impl<S: StateMachine> Applier<S> {
     /// state until then.
     fn apply_slow(&self, SlowCommit { mut copy, commit }: SlowCommit<S>) -> Result<(), ApplyStopped> {
         let mut responses = Vec::new();
-        self.apply_one(&mut copy, &mut self.seen.lock(), commit, &mut responses, |_, _| None)?;
+        self.apply_one(&mut copy, &mut self.seen.lock(), commit, &mut responses, |_, _, _| None)?;
         let old = std::mem::replace(&mut *self.view.state_mut(), copy);
         self.notify(responses);
         // Neither readers nor clients wait while it is freed.
@@ -211,7 +219,7 @@ impl<S: StateMachine> Applier<S> {
         seen: &mut SeenRequests,
         commit: Commit<S::Output>,
         responses: &mut Vec<Response<S::Output>>,
-        copy_for: fn(&S, &[S::Command<'_>]) -> Option<S>,
+        copy_for: fn(&S, &Entry<'_>, &[S::Command<'_>]) -> Option<S>,
     ) -> Result<Option<SlowCommit<S>>, ApplyStopped> {
         let mut skip =
             |index, term| apply_entry(state, &Entry { index, term, writes: &Writes::none() }, Vec::new(), drop);
@@ -226,7 +234,7 @@ impl<S: StateMachine> Applier<S> {
             Commit::Apply { index, term, writes, mut replies } => {
                 let entry = Entry { index, term, writes: &writes };
                 let mut commands = entry.decode::<S>().map_err(|source| ApplyStopped::Apply { index, source })?;
-                if let Some(copy) = copy_for(state, &commands) {
+                if let Some(copy) = copy_for(state, &entry, &commands) {
                     drop(commands);
                     return Ok(Some(SlowCommit { copy, commit: Commit::Apply { index, term, writes, replies } }));
                 }
@@ -245,6 +253,7 @@ impl<S: StateMachine> Applier<S> {
                         responses.push(Response::Write(reply, Applied { index, term, output }));
                     }
                 });
+                self.view.clock.on_applied(term, state.time());
             }
             Commit::Snapshot { reply } => {
                 let (seen, write_state) = (seen.clone(), state.snapshot());
@@ -342,7 +351,7 @@ mod tests {
             Ok(str::from_utf8(bytes)?)
         }
 
-        fn copy_for(&self, commands: &[&str]) -> Option<Self> {
+        fn copy_for(&self, _: &Entry<'_>, commands: &[&str]) -> Option<Self> {
             (commands == ["long"]).then(|| self.clone())
         }
 
@@ -367,7 +376,7 @@ mod tests {
     async fn undecodable_entry_is_not_partly_applied() {
         let applier = Applier::new(Large::default());
         let write = |counter, command| (RequestId { node: 1, boot: 1, counter }, Bytes::from_static(command));
-        let writes = Writes::pack(&[write(1, b"x"), write(2, b"\xff"), write(3, b"x")]).remove(0);
+        let writes = Writes::pack(Default::default(), &[write(1, b"x"), write(2, b"\xff"), write(3, b"x")]).remove(0);
         let (replies, responses): (Vec<_>, Vec<_>) = (0..3).map(|_| oneshot::channel()).unzip();
         let replies = replies.into_iter().map(Some).collect();
         let stopped = applier.apply([Commit::Apply { index: 2, term: 1, writes, replies }]).unwrap_err();
@@ -420,7 +429,7 @@ mod tests {
         let entry = |index, writes: &[_], replies| Commit::Apply {
             index,
             term: 1,
-            writes: Writes::pack(writes).remove(0),
+            writes: Writes::pack(Default::default(), writes).remove(0),
             replies,
         };
         let (reply, snapshot) = oneshot::channel();

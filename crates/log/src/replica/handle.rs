@@ -10,6 +10,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 use super::apply::View;
 use super::backup::Backup;
 use crate::channel::{Applied, COMMAND_BYTES_MAX, Change, ChangeFailure, Failure, Leadership, Proposal, Rejection};
+use crate::clock::Timestamp;
 use crate::cluster::{ClusterId, PeerUrl};
 use crate::discovery::Report;
 use crate::state_machine::StateMachine;
@@ -111,6 +112,12 @@ impl<S: StateMachine> Handle<S> {
         let (reply, response) = oneshot::channel();
         self.send(Proposal::Read { reply })?;
         response.await.unwrap_or(Err(Rejection::Stopping))
+    }
+
+    /// Returns the cluster's time. A follower is behind the leader by the network's delay. After
+    /// [`Handle::barrier`], the result is not before any that a member returned before that call.
+    pub fn now(&self) -> Timestamp {
+        self.view.clock.now()
     }
 
     /// Returns the cluster ID, or `None` until this member has received it. It is always known

@@ -55,10 +55,23 @@ pub fn wire<S: StateMachine>(
     let (leadership, leadership_out) = watch::channel(Leadership::default());
 
     let (id, view, own_urls) = (settings.id, applier.view(), own_urls.into());
+    let clock = view.clock.clone();
     let handle = Handle { id, proposals: proposals_in, leadership: leadership_out, view, own_urls, tls };
     let wal = start_wal(wal, wal_events_in)?;
     let peers = start_transport(&handle, peer_events_in);
-    let io = NodeIo { proposals, commits, rules, leadership, wal, wal_events, peers, peer_events, snapshots, metrics };
+    let io = NodeIo {
+        proposals,
+        commits,
+        rules,
+        leadership,
+        clock,
+        wal,
+        wal_events,
+        peers,
+        peer_events,
+        snapshots,
+        metrics,
+    };
     Ok(Wired { handle, node: Node::new(settings, replay, io), commits: commits_out, applier })
 }
 

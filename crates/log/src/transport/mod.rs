@@ -199,6 +199,10 @@ pub trait Peers: Send {
     /// Returns the status of all peers, by ID.
     fn status(&self) -> Vec<PeerStatus>;
 
+    /// Returns the Unix time of this member's system clock, and then of each peer that has
+    /// reported one, in milliseconds.
+    fn system_clocks(&self) -> Vec<u64>;
+
     /// Stops all tasks and closes all connections. Queued messages are lost.
     fn close(&self) -> Pin<Box<dyn Future<Output = ()> + Send + '_>>;
 }
@@ -260,6 +264,11 @@ impl Peers for Transport {
 
     fn status(&self) -> Vec<PeerStatus> {
         self.supervisor.status()
+    }
+
+    fn system_clocks(&self) -> Vec<u64> {
+        let peers = self.supervisor.system_clocks();
+        std::iter::once(probe::system_clock()).chain(peers).map(|time| time.as_millis() as u64).collect()
     }
 
     fn close(&self) -> Pin<Box<dyn Future<Output = ()> + Send + '_>> {

@@ -117,6 +117,8 @@ struct Health {
     log_throttle: LogThrottle,
     round_trip: Option<Duration>,
     clock_drift_seconds: Option<f64>,
+    /// The Unix time of the peer's system clock, and when it had that time.
+    system_clock: Option<(Duration, Instant)>,
     last_error: Option<String>,
     secrets: Vec<String>,
 }
@@ -371,6 +373,15 @@ impl Peer {
         health.round_trip = Some(round_trip);
         health.clock_drift_seconds = Some(clock_drift_seconds);
         health.secrets = secrets;
+    }
+
+    pub fn record_system_clock(&self, unix_time: Duration) {
+        self.health.lock().system_clock = Some((unix_time, Instant::now()));
+    }
+
+    /// Returns the Unix time that the peer's system clock shows now, unless it was set since the last probe.
+    pub fn system_clock(&self) -> Option<Duration> {
+        self.health.lock().system_clock.map(|(unix_time, read_at)| unix_time + read_at.elapsed())
     }
 
     pub fn status(&self) -> PeerStatus {

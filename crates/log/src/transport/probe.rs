@@ -1,9 +1,9 @@
 //! Measures the round-trip time and the clock drift to each peer, and asks which secrets it has.
 //!
-//! Operators see the results. The transport itself does not use them.
+//! Operators see the results, and the leader derives the cluster's Unix time from the clocks.
 
 use std::sync::Arc;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, UNIX_EPOCH};
 
 use bytes::Bytes;
 use hyper::{Method, StatusCode};
@@ -17,8 +17,9 @@ use super::shared::Shared;
 use crate::metrics;
 
 const PROBE_INTERVAL: Duration = Duration::from_secs(4);
-/// A larger clock drift is logged as a warning, because it makes logs hard to compare. Replication
-/// does not use the peer's clock.
+/// After a longer round trip, the peer's clock is known too imprecisely for the cluster's time.
+const CLOCK_ROUND_TRIP_MAX: Duration = Duration::from_millis(500);
+/// A larger clock drift is logged as a warning. Replication does not depend on system clocks.
 const DRIFT_SECONDS_MAX: f64 = 1.0;
 
 /// The response to `GET /raft/probing`.
@@ -61,6 +62,9 @@ pub async fn run(shared: Arc<Shared>, peer: Arc<Peer>) {
         };
         let drift = drift_seconds(local_micros, probe.unix_micros, round_trip);
         peer.record_probe(round_trip, drift, probe.secrets);
+        if round_trip <= CLOCK_ROUND_TRIP_MAX {
+            peer.record_system_clock(Duration::from_micros(probe.unix_micros) + round_trip / 2);
+        }
         // The supervisor deletes the metrics of a removed peer. Do not create them again.
         if !peer.stop.is_cancelled() {
             shared.metrics.peer_round_trip_seconds.get_or_create(&label).set(round_trip.as_secs_f64());
@@ -83,9 +87,13 @@ fn drift_seconds(local_micros: u64, remote_micros: u64, round_trip: Duration) ->
     (remote_micros as f64 - local_micros as f64) / 1e6 + round_trip.as_secs_f64() / 2.0
 }
 
-/// Returns the wall-clock time. A clock before 1970 counts as 1970.
+/// Returns the Unix time of this member. A clock before 1970 counts as 1970.
+pub fn system_clock() -> Duration {
+    UNIX_EPOCH.elapsed().unwrap_or_default()
+}
+
 fn unix_micros() -> u64 {
-    SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_micros() as u64)
+    system_clock().as_micros() as u64
 }
 
 #[cfg(test)]

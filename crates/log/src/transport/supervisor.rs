@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::time::Duration;
 
 use parking_lot::Mutex;
 
@@ -37,6 +38,11 @@ impl Supervisor {
     pub fn status(&self) -> Vec<PeerStatus> {
         let peers: Vec<_> = self.peers.lock().values().cloned().collect();
         peers.iter().map(|peer| peer.status()).collect()
+    }
+
+    /// Returns the Unix time of each peer that has reported one.
+    pub fn system_clocks(&self) -> Vec<Duration> {
+        self.peers.lock().values().filter_map(|peer| peer.system_clock()).collect()
     }
 
     /// Records the leader. A former leader drops its queued appends, because on a slow link they would

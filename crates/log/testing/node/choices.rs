@@ -111,11 +111,11 @@ fn any_entry(u: &mut Unstructured<'_>, index: &mut u64, term: &mut u64, term_max
                 (request, vec![choice; usize::from(nth)].into())
             };
             let writes: Vec<_> = (0..2 + choice % 4).map(write).collect();
-            (entry.context, entry.data) = Writes::pack(&writes).remove(0).into_entry();
+            (entry.context, entry.data) = Writes::pack(Default::default(), &writes).remove(0).into_entry();
         }
         _ => {
-            entry.context = RequestId { node: 2, boot: 1, counter: *index }.to_bytes().to_vec().into();
-            entry.data = vec![choice; usize::from(choice)].into();
+            let request = RequestId { node: 2, boot: 1, counter: *index };
+            (entry.context, entry.data) = Writes::one(request, vec![choice; usize::from(choice)].into()).into_entry();
         }
     }
     Ok(entry)

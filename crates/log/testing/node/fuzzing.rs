@@ -159,7 +159,8 @@ impl TestNode {
                 let proposals: Vec<_> =
                     (0..choice % 4).map(|_| (self.request(), Bytes::from_static(b"command"))).collect();
                 let single = proposals.iter().map(|(request, command)| Writes::one(*request, command.clone()));
-                let entries = if choice < 204 { single.collect() } else { Writes::pack(&proposals) };
+                let entries =
+                    if choice < 204 { single.collect() } else { Writes::pack(Default::default(), &proposals) };
                 // The core may reject it.
                 self.core.propose(entries).ok();
             }

@@ -6,7 +6,6 @@ use raftkv_kv::{ApplyError, Error, KeyCount, Session};
 
 use crate::api::Api;
 use crate::api::redis::database::PREFIXES;
-use crate::api::redis::step::unix_time;
 use crate::metrics::{self, Protocol};
 
 /// The Redis version that clients see. They use it to choose their commands.
@@ -37,7 +36,7 @@ pub fn server(api: &Api) -> Fields {
         ("arch_bits", usize::BITS.to_string()),
         ("process_id", std::process::id().to_string()),
         ("run_id", RUN_ID.clone()),
-        ("server_time_usec", unix_time().as_micros().to_string()),
+        ("server_time_usec", api.service.now().unix_millis.saturating_mul(1000).to_string()),
         ("uptime_in_seconds", uptime_seconds.to_string()),
         ("uptime_in_days", (uptime_seconds / 86_400).to_string()),
     ];

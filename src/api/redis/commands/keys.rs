@@ -4,10 +4,8 @@ use bytes::Bytes;
 
 use crate::api::redis::glob;
 use crate::api::redis::resp::Frame;
-use crate::api::redis::step::{
-    Parsed, Step, TimeUnit, delete, found, is, names, one_if_done, put, syntax_error, unix_time,
-};
-use raftkv_kv::{KeyRange, LeaseOption, Op, OpResult, Operand, Page, Query, Relation, TxnResult};
+use crate::api::redis::step::{Parsed, Step, TimeUnit, delete, found, is, names, one_if_done, put, syntax_error};
+use raftkv_kv::{KeyRange, LeaseOption, Op, OpResult, Operand, Page, Query, Relation, Timestamp, TxnResult};
 
 fn one(key: &Bytes) -> KeyRange<'_> {
     KeyRange::One((&key[..]).into())
@@ -34,9 +32,8 @@ pub fn kind(arguments: &[Bytes]) -> Parsed<'_> {
 
 /// `EXPIRE key time [NX | XX]`
 pub fn expire(arguments: &[Bytes], unit: TimeUnit) -> Parsed<'_> {
-    let (key, left) = (&arguments[1], unit.millis_left(&arguments[2])?);
-    // A time that has passed deletes the key.
-    let change = if left > 0 { put(key, None, LeaseOption::TtlMillis(left as u64), false) } else { delete(key, false) };
+    let key = &arguments[1];
+    let change = unit.lease(&arguments[2])?.map_or_else(|| delete(key, false), |lease| put(key, None, lease, false));
     let step = Step::new(vec![change], one_if_done).if_exists(key);
     Ok(match &arguments[3..] {
         [] => step,
@@ -53,39 +50,45 @@ pub fn persist(arguments: &[Bytes]) -> Parsed<'_> {
 }
 
 pub fn ttl(arguments: &[Bytes], unit_millis: u64) -> Parsed<'_> {
-    expiry(arguments, unit_millis, || 0)
+    // An overdue key exists until its expiry is committed, and clients take 0 for no TTL.
+    expiry(arguments, unit_millis, |deadline, now| deadline.saturating_sub(now.clock_millis).max(1))
 }
 
-/// The store keeps a TTL, so the Unix time comes from the clock of this member.
 pub fn expire_time(arguments: &[Bytes], unit_millis: u64) -> Parsed<'_> {
-    expiry(arguments, unit_millis, || unix_time().as_millis() as u64)
+    expiry(arguments, unit_millis, |deadline, now| {
+        deadline.saturating_add(now.unix_millis).saturating_sub(now.clock_millis)
+    })
 }
 
-/// Replies with the sum of a key's TTL and `start_millis`.
-fn expiry(arguments: &[Bytes], unit_millis: u64, start_millis: fn() -> u64) -> Parsed<'_> {
-    let mut step = Step::new(vec![Op::Get(names(one(&arguments[1])))], |_| Frame::Nil);
-    step.reply = Box::new(move |kv, result| {
+/// Replies with the milliseconds that `convert` returns for a key's deadline, rounded to the unit.
+fn expiry(arguments: &[Bytes], unit_millis: u64, convert: fn(u64, Timestamp) -> u64) -> Parsed<'_> {
+    Ok(Step::with_context(vec![Op::Get(names(one(&arguments[1])))], move |context, result| {
         let page = page(result);
-        Frame::Integer(match page.expiry {
-            Some(expiry) => {
-                let millis = kv.millis_until(expiry).saturating_add(start_millis() + unit_millis / 2);
+        Frame::Integer(match page.deadline_millis {
+            Some(deadline) => {
+                let millis = convert(deadline, context.now()).saturating_add(unit_millis / 2);
                 i64::try_from(millis / unit_millis).unwrap_or(i64::MAX)
             }
             None if page.entries.is_empty() => -2,
             None => -1,
         })
-    });
-    Ok(step)
+    }))
+}
+
+/// Like any read, `TIME` waits at a read barrier. So it does not run backwards between members.
+pub fn time(_: &[Bytes]) -> Parsed<'_> {
+    Ok(Step::with_context(Vec::new(), |context, _| {
+        let millis = context.now().unix_millis;
+        Frame::Array([millis / 1000, millis % 1000 * 1000].map(|number| Frame::text(number.to_string())).into())
+    }))
 }
 
 pub fn keys(arguments: &[Bytes]) -> Parsed<'_> {
     let pattern = &arguments[1];
     let query = names(KeyRange::Prefix(glob::prefix(pattern).into()));
-    let mut step = Step::new(vec![Op::Get(query)], |_| Frame::Nil);
-    step.reply = Box::new(move |kv, result| {
-        glob::filter(pattern, page(result).entries, kv.account()).unwrap_or_else(|error| error)
-    });
-    Ok(step)
+    Ok(Step::with_context(vec![Op::Get(query)], move |context, result| {
+        glob::filter(pattern, page(result).entries, context.kv.account()).unwrap_or_else(|error| error)
+    }))
 }
 
 /// Returns the result of a block's only read.

@@ -9,7 +9,9 @@ mod strings;
 
 use bytes::Bytes;
 
-use self::Flag::{FlushesAll, FlushesDatabase, Pongs, Public, Selects, ShowsTtl, Subscriber, Unqueued, WithoutLeader};
+use self::Flag::{
+    FlushesAll, FlushesDatabase, Pipelined, Pongs, Public, Selects, ShowsTime, Subscriber, Unqueued, WithoutLeader,
+};
 use super::client::Client;
 use super::database::Database;
 use super::resp::Frame;
@@ -46,8 +48,10 @@ pub enum Flag {
     Pongs,
     /// Changes the database of later commands.
     Selects,
-    /// Returns a TTL that a script may write back.
-    ShowsTtl,
+    /// Returns a time that advances during a script.
+    ShowsTime,
+    /// Changes the connection, but need not wait for the commands before it.
+    Pipelined,
     FlushesDatabase,
     FlushesAll,
 }
@@ -78,6 +82,8 @@ pub enum Run {
     Stateless(fn(&[Bytes]) -> Frame),
     /// On the state of the connection.
     Client(fn(&mut Client, &[Bytes]) -> Frame),
+    /// As one transaction, or as a script if it has an optimistic command.
+    Exec,
     Standalone(Standalone),
 }
 
@@ -85,7 +91,6 @@ pub enum Run {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Standalone {
     Auth,
-    Exec,
     Hello,
     Info,
     RandomKey,
@@ -161,9 +166,7 @@ pub const COMMANDS: &[Command] = &[
     eval("EVALSHA", Optimistic::EvalSha, true, "Runs a cached script"),
     eval("EVALSHA_RO", Optimistic::EvalSha, false, "Runs a cached script that only reads"),
     eval("EVAL_RO", Optimistic::Eval, false, "Runs a Lua script that only reads"),
-    other("EXEC", 1, Run::Standalone(Standalone::Exec), "Runs the queued commands atomically")
-        .counts_as(Operation::Txn)
-        .with(&[Unqueued]),
+    other("EXEC", 1, Run::Exec, "Runs the queued commands atomically").counts_as(Operation::Txn).with(&[Unqueued]),
     read("EXISTS", -2, Keys::All, keys::exists, "Counts which of the keys exist"),
     expire("EXPIRE", TimeUnit::SECONDS, "Sets a TTL in seconds"),
     expire("EXPIREAT", TimeUnit::UNIX_SECONDS, "Sets an expiry in Unix time"),
@@ -192,7 +195,7 @@ pub const COMMANDS: &[Command] = &[
     read("MGET", -2, Keys::All, strings::mget, "Returns several values"),
     write("MSET", -3, Keys::Pairs, strings::mset, "Sets several keys"),
     write("MSETNX", -3, Keys::Pairs, strings::msetnx, "Sets several keys if none of them exists"),
-    other("MULTI", 1, Run::Client(connection::multi), "Begins a transaction").with(&[Unqueued]),
+    other("MULTI", 1, Run::Client(connection::multi), "Begins a transaction").with(&[Unqueued, Pipelined]),
     write("PERSIST", 2, Keys::First, keys::persist, "Removes a key's expiry"),
     expire("PEXPIRE", TimeUnit::MILLIS, "Sets a TTL in milliseconds"),
     expire("PEXPIREAT", TimeUnit::UNIX_MILLIS, "Sets an expiry in Unix ms"),
@@ -203,7 +206,7 @@ pub const COMMANDS: &[Command] = &[
     write("PSETEX", 4, Keys::First, |args| strings::setex(args, TimeUnit::MILLIS), "Sets a key with a TTL in ms"),
     other("PSUBSCRIBE", -2, Run::Client(failover::psubscribe), "Subscribes to Sentinel's channels by pattern")
         .with(&[Subscriber]),
-    read("PTTL", 2, Keys::First, |args| keys::ttl(args, 1), "Returns a key's TTL, in milliseconds").with(&[ShowsTtl]),
+    read("PTTL", 2, Keys::First, |args| keys::ttl(args, 1), "Returns a key's TTL, in milliseconds"),
     other("PUNSUBSCRIBE", -1, Run::Client(failover::punsubscribe), "Unsubscribes from patterns").with(&[Subscriber]),
     other("QUIT", 1, Run::Client(connection::quit), "Closes the connection").with(&[
         Public,
@@ -234,7 +237,7 @@ pub const COMMANDS: &[Command] = &[
     write("SETNX", 3, Keys::First, strings::setnx, "Sets a key if it does not exist"),
     read("STRLEN", 2, Keys::First, strings::strlen, "Returns the length of a value"),
     other("SUBSCRIBE", -2, Run::Client(failover::subscribe), "Subscribes to Sentinel's channels").with(&[Subscriber]),
-    other("TIME", 1, Run::Stateless(server::time), "Returns the Unix time of this member"),
+    other("TIME", 1, Run::Keys(keys::time), "Returns the Unix time of the cluster").with(&[ShowsTime]),
     read("TTL", 2, Keys::First, |args| keys::ttl(args, 1000), "Returns a key's TTL, in seconds"),
     read("TYPE", 2, Keys::First, keys::kind, "Returns string, the only type, or none"),
     write("UNLINK", -2, Keys::All, keys::del, "Deletes keys").counts_as(Operation::Delete),
@@ -264,6 +267,10 @@ const MISSING: &[(&str, &[&str])] = &[
 
 /// What to use instead, for the end of a sentence.
 const EXISTING: &str = "it has strings, counters, expiry, transactions, scripts, and locks with SET NX PX";
+
+/// The limits of [`Command::may_join_scripts`].
+const JOINING_ARGUMENTS_MAX: usize = 8;
+const JOINING_BYTES_MAX: usize = 4 << 10;
 
 /// Looks up a command by its name, in any case.
 pub fn named(name: &[u8]) -> Option<&'static Command> {
@@ -325,6 +332,18 @@ impl Command {
         }
     }
 
+    /// Returns whether a script may call the command.
+    pub fn is_callable(&self) -> bool {
+        matches!(self.run, Run::Keys(_) | Run::Expire(_) | Run::Optimistic(_) | Run::Stateless(_))
+    }
+
+    /// Returns whether the command is small enough to share the commit of the scripts around it.
+    pub fn may_join_scripts(&self, arguments: &[Bytes]) -> bool {
+        !matches!(self.keys, Keys::None)
+            && arguments.len() <= JOINING_ARGUMENTS_MAX
+            && arguments.iter().map(Bytes::len).sum::<usize>() <= JOINING_BYTES_MAX
+    }
+
     /// Returns what the command does to the keys of a database, as a step of a transaction.
     pub fn step<'a>(&self, arguments: &'a [Bytes], database: Database) -> Parsed<'a> {
         let in_database = |parsed: Parsed<'a>| {
@@ -344,7 +363,7 @@ impl Command {
                 error @ Frame::Error(..) => Err(error),
                 reply => Ok(Step::new(Vec::new(), |_| reply)),
             },
-            Run::Client(_) | Run::Standalone(_) | Run::Optimistic(_) | Run::Script(_) => {
+            Run::Client(_) | Run::Exec | Run::Standalone(_) | Run::Optimistic(_) | Run::Script(_) => {
                 Err(Frame::error(format!("{} is not allowed in a transaction", self.name)))
             }
         }

@@ -7,7 +7,7 @@ use crate::api::Api;
 use crate::api::redis::client::Client;
 use crate::api::redis::glob;
 use crate::api::redis::resp::Frame;
-use crate::api::redis::step::{is, unix_time, unknown_subcommand, wrong_number};
+use crate::api::redis::step::{is, unknown_subcommand, wrong_number};
 use raftkv_kv::{Error, KeyCount};
 
 /// Settings that clients ask for, as they are in effect here.
@@ -30,11 +30,6 @@ pub fn ping(arguments: &[Bytes]) -> Frame {
 
 pub fn echo(arguments: &[Bytes]) -> Frame {
     Frame::Bulk(arguments[1].clone())
-}
-
-pub fn time(_: &[Bytes]) -> Frame {
-    let now = unix_time();
-    Frame::Array(vec![Frame::text(now.as_secs().to_string()), Frame::text(now.subsec_micros().to_string())])
 }
 
 /// `INFO [section …]`

@@ -4,7 +4,7 @@ use bytes::Bytes;
 
 use crate::api::redis::resp::Frame;
 use crate::api::redis::step::{
-    Parsed, Step, TimeUnit, delete, found, get as read, integer, is, one_if_done, put, put_until, syntax_error, value,
+    Parsed, Step, TimeUnit, delete, found, get as read, integer, is, one_if_done, put, syntax_error, value,
     wrong_number,
 };
 use raftkv_kv::{LeaseOption, Op, OpResult, TxnResult};
@@ -24,17 +24,17 @@ pub fn set(arguments: &[Bytes]) -> Parsed<'_> {
     let mut options = arguments[3..].iter();
     while let Some(option) = options.next() {
         match TimeUnit::of_option(option) {
-            Some(unit) if lease.is_none() => lease = Some(unit.lease(options.next().ok_or_else(syntax_error)?)?),
-            None if is(option, "KEEPTTL") && lease.is_none() => {
-                lease = Some(Some(LeaseOption::Keep { must_exist: false }))
+            Some(unit) if lease.is_none() => {
+                lease = Some(unit.positive_lease(options.next().ok_or_else(syntax_error)?)?)
             }
+            None if is(option, "KEEPTTL") && lease.is_none() => lease = Some(LeaseOption::Keep { must_exist: false }),
             None if is(option, "GET") => returns = true,
             None if is(option, "NX") && must_exist.is_none() => must_exist = Some(false),
             None if is(option, "XX") && must_exist.is_none() => must_exist = Some(true),
             _ => return Err(syntax_error()),
         }
     }
-    let write = put_until(key, Some(new), lease.unwrap_or(Some(LeaseOption::None)), returns);
+    let write = put(key, Some(new), lease.unwrap_or(LeaseOption::None), returns);
     let mut step = match returns {
         true => Step::new(vec![write], first_value),
         false => Step::new(vec![write], |result| if result.succeeded { Frame::OK } else { Frame::Nil }),
@@ -55,7 +55,7 @@ pub fn setnx(arguments: &[Bytes]) -> Parsed<'_> {
 }
 
 pub fn setex(arguments: &[Bytes], unit: TimeUnit) -> Parsed<'_> {
-    let write = put_until(&arguments[1], Some(&arguments[3]), unit.lease(&arguments[2])?, false);
+    let write = put(&arguments[1], Some(&arguments[3]), unit.positive_lease(&arguments[2])?, false);
     Ok(Step::new(vec![write], |_| Frame::OK))
 }
 
@@ -73,11 +73,11 @@ pub fn getex(arguments: &[Bytes]) -> Parsed<'_> {
     let key = &arguments[1];
     let lease = match &arguments[2..] {
         [] => return get(arguments),
-        [option] if is(option, "PERSIST") => Some(LeaseOption::None),
-        [option, time] => TimeUnit::of_option(option).ok_or_else(syntax_error)?.lease(time)?,
+        [option] if is(option, "PERSIST") => LeaseOption::None,
+        [option, time] => TimeUnit::of_option(option).ok_or_else(syntax_error)?.positive_lease(time)?,
         _ => return Err(syntax_error()),
     };
-    let write = put_until(key, None, lease, true);
+    let write = put(key, None, lease, true);
     Ok(Step::new(vec![write], first_value).if_exists(key))
 }
 

@@ -23,7 +23,7 @@ fn move_key(context: &mut Context<'_, '_>, arguments: &[Bytes], options: &[&[u8]
     if from == to {
         return Ok(false);
     }
-    let ttl = ttl_millis(context, from)?.map(|left| left.max(1).to_string());
+    let ttl = ttl_millis(context, from)?.map(|left| left.to_string());
     let mut set = [&[b"SET", &to[..], &value], options].concat();
     set.extend(ttl.iter().flat_map(|ttl| [b"PX", ttl.as_bytes()]));
     let is_set = context.call(&set)? == Frame::OK;
@@ -77,7 +77,7 @@ pub fn expire_if(context: &mut Context<'_, '_>, arguments: &[Bytes], unit: TimeU
     if gt && lt {
         return Err(Frame::error("GT and LT options at the same time are not compatible"));
     }
-    let new = unit.millis_left(&plain[2])?;
+    let new = unit.millis_left(&plain[2], context.txn.time())?;
     let applies = match ttl_millis(context, &plain[1])? {
         Some(old) if gt => new > old,
         Some(old) => new < old,

@@ -82,7 +82,7 @@ pub fn load(context: &mut Context<'_, '_>, source: &[u8]) -> Result<Script, Fram
     if let Some(script) = context.scripts.find_source(source) {
         return Ok(script);
     }
-    if source.len() > QUICK_SOURCE_BYTES_MAX && context.txn.is_shared() || context.txn.time_left().is_zero() {
+    if source.len() > QUICK_SOURCE_BYTES_MAX && context.txn.is_fast() || context.txn.time_left().is_zero() {
         context.txn.ask_for_more();
         return Err(ErrorCode::NotApplied.reply("the script exceeded its time limit"));
     }
@@ -92,7 +92,7 @@ pub fn load(context: &mut Context<'_, '_>, source: &[u8]) -> Result<Script, Fram
 }
 
 /// Converts the reply of a command. Scripts always see RESP2.
-fn to_lua(frame: Frame) -> Reply {
+pub fn to_lua(frame: Frame) -> Reply {
     match frame {
         Frame::Simple(text) => Reply::Status(text.to_owned()),
         Frame::Status(text) => Reply::Status(text),

@@ -6,49 +6,43 @@
 mod builtins;
 mod cache;
 mod eval;
+#[cfg(feature = "testing")]
+pub mod testing;
 
 use std::sync::Arc;
 
 use bytes::Bytes;
-use raftkv_kv::{Error, Op, Session, TxnContext};
+use raftkv_kv::{Pipeline, TxnContext};
 
 pub use self::cache::Scripts;
-use super::commands::{self, Command, Flag, Optimistic, Run};
+use super::commands::{self, Command, Flag, Optimistic};
 use super::database::Database;
 use super::errors::error_reply;
-use super::resp::{ErrorCode, Frame};
+use super::resp::Frame;
+use super::step::ReplyContext;
 
-/// Runs one command atomically.
-pub async fn run_command(
-    kv: &Session<'_>,
-    scripts: &Arc<Scripts>,
-    database: Database,
-    command: &'static Command,
-    arguments: &[Bytes],
-) -> Result<Frame, Error> {
-    // The source or the hash of a script, or the first key.
-    let (name, arguments) = (&arguments[1], arguments.to_vec());
-    run(kv, scripts, database, name, move |context| {
+/// A command or a transaction that runs as a script, with its database. The function returns the reply.
+pub type Call = (Database, Box<dyn Fn(&mut Context<'_, '_>) -> Frame + Send + Sync>);
+
+/// Returns the call that runs one command.
+pub fn command_call(database: Database, command: &'static Command, arguments: &[Bytes]) -> Call {
+    let arguments = arguments.to_vec();
+    let run = move |context: &mut Context<'_, '_>| {
         let reply = context.execute(command, &arguments).unwrap_or_else(|error| error);
         context.txn.hold(reply.memory_bytes());
         reply
-    })
-    .await
+    };
+    (database, Box::new(run))
 }
 
-/// Runs `body` until its writes are committed, and returns its last reply. Slow transactions with
-/// the same `name` take turns.
-pub async fn run(
-    kv: &Session<'_>,
-    scripts: &Arc<Scripts>,
-    database: Database,
-    name: &[u8],
-    body: impl Fn(&mut Context<'_, '_>) -> Frame + Send + 'static,
-) -> Result<Frame, Error> {
-    let scripts = scripts.clone();
-    let reply = kv.run_optimistic(name, move |txn| body(&mut Context { txn, database, scripts: &scripts }));
-    let contended = || ErrorCode::TryAgain.reply("not applied: other clients kept changing the keys");
-    Ok(reply.await?.unwrap_or_else(contended))
+/// Runs the calls from `first` on, in order. Returns the replies of at least one of them.
+pub async fn run(pipeline: &mut Pipeline<'_>, scripts: &Arc<Scripts>, calls: &Arc<[Call]>, first: usize) -> Vec<Frame> {
+    let (scripts, calls) = (scripts.clone(), calls.clone());
+    let results = pipeline.run_scripts(calls.len() - first, move |txn, nth| {
+        let (database, run) = &calls[first + nth];
+        run(&mut Context { txn, database: *database, scripts: &scripts })
+    });
+    results.await.into_iter().map(|result| result.unwrap_or_else(error_reply)).collect()
 }
 
 /// What a script, or a command like it, works on.
@@ -73,15 +67,12 @@ impl Context<'_, '_> {
             });
         }
         let step = command.step(arguments, self.database)?;
-        let ttl_key = match &step.block.then[..] {
-            [Op::Get(query)] if command.has(Flag::ShowsTtl) => Some(query.keys.start().to_vec()),
-            _ => None,
-        };
         let result = self.txn.run(step.block).map_err(|error| error_reply(error.into()))?;
-        match ((step.reply)(&self.txn.session(), result), ttl_key) {
-            (error @ Frame::Error(..), _) => Err(error),
-            (Frame::Integer(left @ 0..), Some(key)) => Ok(Frame::Integer(self.txn.show_ttl(&key, left as u64) as i64)),
-            (reply, _) => Ok(reply),
+        let elapsed_millis = if command.has(Flag::ShowsTime) { self.txn.elapsed().as_millis() as u64 } else { 0 };
+        let script_time = Some(self.txn.time().after(elapsed_millis));
+        match (step.reply)(ReplyContext { kv: self.txn.session(), script_time }, result) {
+            error @ Frame::Error(..) => Err(error),
+            reply => Ok(reply),
         }
     }
 
@@ -97,7 +88,7 @@ impl Context<'_, '_> {
             return Err(Frame::error("Please specify at least one argument for this redis lib call"));
         }
         let command = commands::find(arguments)?;
-        if matches!(command.run, Run::Script(_) | Run::Client(_) | Run::Standalone(_)) {
+        if !command.is_callable() {
             return Err(Frame::error("This Redis command is not allowed from script"));
         }
         if command.writes && !may_write {

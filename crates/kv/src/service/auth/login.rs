@@ -69,7 +69,8 @@ impl Logins {
     pub async fn renew_tokens(&self, log: &Handle<Store>) {
         loop {
             sleep(RENEWAL_INTERVAL).await;
-            let (tokens, now_millis) = log.read_stale(|state| (state.auth().tokens().clone(), state.clock_millis()));
+            let (tokens, now_millis) =
+                log.read_stale(|state| (state.auth().tokens().clone(), state.time().clock_millis));
             self.tokens.lock().retain(|hash, _| tokens.get(hash).is_some());
             let is_due = |hash: &TokenHash| tokens.needs_renewal(hash, now_millis);
             let due = Vec::from_iter(self.tokens.lock().keys().copied().filter(is_due).take(RENEWED_TOKENS_MAX));

@@ -303,7 +303,7 @@ fn scan(state: &Store, next: &mut WatchPosition, mut take: impl FnMut(&Change<'_
     if from.revision >= state.compacted() {
         return run(&mut state.changes(from.revision, from.offset), state.revision());
     }
-    let chunk = state.local.backlog.find(from.revision);
+    let chunk = state.backlog.find(from.revision);
     chunk.map_or(Scan::Gap, |chunk| run(&mut chunk.since(from.revision, from.offset), chunk.last()))
 }
 
@@ -313,9 +313,9 @@ pub async fn release_backlog(log: &Handle<Store>, watchers: &Watchers) {
     let mut checked_revision = 0;
     loop {
         sleep(RELEASE_INTERVAL).await;
-        let (local, oldest, newest) =
-            log.read_stale(|state| (state.local.clone(), state.compacted(), state.revision()));
-        let backlog = &local.backlog;
+        let (backlog, oldest, newest) =
+            log.read_stale(|state| (state.backlog.clone(), state.compacted(), state.revision()));
+        let backlog = &backlog;
         if std::mem::replace(&mut checked_revision, newest) == newest && backlog.bytes() == 0 {
             continue;
         }
@@ -388,13 +388,13 @@ impl Watcher {
         let account = &caller.account;
         // The range is kept here, and twice in the index.
         let _charge = account.charge(WATCHER_BYTES + 3 * size_bytes(&keys) as usize);
-        let (newest, explicitly_compacted, local) =
-            log.read_stale(|state| (state.revision(), state.explicitly_compacted(), state.local.clone()));
+        let (newest, explicitly_compacted, backlog) =
+            log.read_stale(|state| (state.revision(), state.explicitly_compacted(), state.backlog.clone()));
         let (revision, waker, reading) = (AtomicU64::new(0), AtomicWaker::new(), AtomicU64::new(next.revision));
         let signal = Arc::new(Signal { revision, waker, reading, account: account.clone() });
         let id = {
             let mut interests = watchers.lock();
-            local.backlog.keep(next.revision.min(newest + 1), backlog_bytes_max(account));
+            backlog.keep(next.revision.min(newest + 1), backlog_bytes_max(account));
             interests.add(&keys, newest, signal.clone())
         };
         watchers.arrived.notify_one();
@@ -443,7 +443,7 @@ impl Watcher {
         // On a copy, because a key may have thousands of versions to search.
         let state = self.log.read_stale(Store::clone);
         let gap = self.gap.take().unwrap_or_else(|| Gap { end: state.compacted(), unchecked: self.keys.clone() });
-        state.local.backlog.keep(gap.end, backlog_bytes_max(&self.signal.account));
+        state.backlog.keep(gap.end, backlog_bytes_max(&self.signal.account));
         match state.check_unchanged(&gap.unchecked, self.next.revision, CHANGES_MAX) {
             Ok(Some(unchecked)) => self.gap = Some(Gap { unchecked, ..gap }),
             Ok(None) => self.next = WatchPosition::start_of(gap.end),

@@ -182,7 +182,7 @@ async fn connected_watchers_get_a_deletion_larger_than_the_history() {
     assert!(watchers[0].signal.account.bytes() > 40 << 20, "the backlog counts toward the slowest watcher");
     assert_eq!(watchers.each_mut().map(count_events), [Ok(40), Ok(1)]);
     sleep(2 * RELEASE_INTERVAL).await;
-    assert_eq!(store.log.read_stale(|state| state.local.backlog.bytes()), 0);
+    assert_eq!(store.log.read_stale(|state| state.backlog.bytes()), 0);
     assert_eq!(watchers[0].signal.account.bytes(), watchers[1].signal.account.bytes());
 }
 
@@ -233,7 +233,7 @@ async fn stalled_watcher_ends_when_the_backlog_is_full() {
     let (mut stalled, mut quiet) = (watch("a"), watch("b"));
     store.put(2, b"a");
     (0..2).for_each(|_| store.flood());
-    assert!(store.log.read_stale(|state| state.local.backlog.bytes()) <= 2 << 20);
+    assert!(store.log.read_stale(|state| state.backlog.bytes()) <= 2 << 20);
     timeout(Duration::from_secs(20), stalled.changed()).await.expect("the watcher is woken");
     assert!(matches!(count_events(&mut stalled), Err(ApplyError::Compacted { revision: 2, .. })));
     assert_eq!(count_events(&mut quiet), Ok(0));

@@ -24,6 +24,8 @@ pub enum Requirement<'a> {
     OwnRole(&'a str),
     /// To read all keys of this range.
     Read(&'a KeyRange<'a>),
+    /// To write all keys of this range.
+    Write(&'a KeyRange<'a>),
     /// To read all keys of this lease.
     ReadLease(u64),
     /// Everything that a transaction may do, whichever branches run.
@@ -60,6 +62,7 @@ impl Auth {
                 Requirement::OwnUser(name) => name == identity.user,
                 Requirement::OwnRole(name) => user.roles.contains(name),
                 Requirement::Read(keys) => rights.cover(Role::readable, keys),
+                Requirement::Write(keys) => rights.cover(Role::writable, keys),
                 Requirement::ReadLease(lease) => rights.cover_lease(Role::readable, lease),
                 Requirement::Txn(blocks) => rights.permit_txn(blocks),
                 Requirement::Command(command) => rights.permit_command(command),
@@ -79,17 +82,13 @@ impl Rights<'_> {
     fn permit_command(&self, command: &Command<'_>) -> bool {
         match command {
             Command::Put { key, .. } => self.find(Role::writable, key).is_some(),
-            Command::Txn(blocks) => self.permit_txn(blocks),
+            Command::Txn(_) | Command::Script(_) => self.permit_txn(command.blocks()),
             Command::Grant { .. } | Command::IssueToken(_) => true,
             Command::Revoke { lease } => self.cover_lease(Role::writable, *lease),
             Command::Renew { leases } => self.permit_leases(leases.iter().copied()),
             Command::Compact { .. } | Command::Bump { .. } | Command::Alarm { .. } | Command::Auth(_) => false,
             // Only members send these.
-            Command::Clock { .. }
-            | Command::RequestClock
-            | Command::Settings { .. }
-            | Command::RenewTokens(_)
-            | Command::RecordBackup { .. } => false,
+            Command::Settings { .. } | Command::RenewTokens(_) | Command::RecordBackup { .. } => false,
         }
     }
 

@@ -1,7 +1,7 @@
 //! The tokens of logins. They are replicated, so a token works on every member and after a restart.
 
 use crate::command::TokenHash;
-use crate::store::deadlines::{Deadlines, Ends, prefixed};
+use crate::store::deadlines::{Deadlines, prefixed};
 use crate::store::key::Key;
 use crate::store::tree::Tree;
 
@@ -20,8 +20,8 @@ pub struct Token {
     pub issued: u64,
     /// The version of the users and roles at that time.
     pub auth_version: u64,
-    /// When the token expires unless it is renewed.
-    pub ends: Ends,
+    /// When the token expires unless it is renewed, on the store's clock.
+    pub deadline_millis: u64,
 }
 
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -39,8 +39,7 @@ impl Tokens {
 
     /// Returns whether a token has used up half of its time to live at this time of the store's clock.
     pub fn needs_renewal(&self, hash: &TokenHash, now_millis: u64) -> bool {
-        let is_near = |deadline: u64| deadline.saturating_sub(now_millis) < TOKEN_TTL_MILLIS / 2;
-        matches!(self.get(hash), Some(Token { ends: Ends::At(deadline), .. }) if is_near(*deadline))
+        self.get(hash).is_some_and(|token| token.deadline_millis.saturating_sub(now_millis) < TOKEN_TTL_MILLIS / 2)
     }
 
     pub fn len(&self) -> usize {
@@ -69,14 +68,14 @@ impl Tokens {
         let mut owned = self.by_user.remove(user).unwrap_or_default();
         owned.insert(prefixed(token.issued, &hash), hash);
         self.by_user.insert(user.into(), owned);
-        self.deadlines.add(&hash, token.ends, TOKEN_TTL_MILLIS);
+        self.deadlines.add(&hash, token.deadline_millis);
         self.by_hash.insert(hash[..].into(), token);
     }
 
-    /// Restarts a token's countdown from the entry at `index`, unless the token has ended.
-    pub(crate) fn renew(&mut self, hash: TokenHash, index: u64) {
+    /// Restarts a token's countdown at the time `now`, unless the token has ended.
+    pub(crate) fn renew(&mut self, hash: TokenHash, now: u64) {
         if let Some(token) = self.remove(&hash) {
-            self.add(hash, Token { ends: Ends::AfterEntry(index), ..token });
+            self.add(hash, Token { deadline_millis: now.saturating_add(TOKEN_TTL_MILLIS), ..token });
         }
     }
 
@@ -88,7 +87,7 @@ impl Tokens {
 
     fn remove(&mut self, hash: &[u8]) -> Option<Token> {
         let token = self.by_hash.remove(hash)?;
-        self.deadlines.remove(hash, token.ends);
+        self.deadlines.remove(hash, token.deadline_millis);
         let owned = self.by_user.get_mut(token.user.as_bytes()).expect("each token is listed with its user");
         owned.remove(&prefixed(token.issued, hash));
         if owned.is_empty() {
@@ -97,12 +96,10 @@ impl Tokens {
         Some(token)
     }
 
-    /// Handles a timestamp: drops the expired tokens.
-    pub(crate) fn on_clock(&mut self, applied: u64, now: u64) {
-        for (hash, deadline) in self.deadlines.start(applied, now) {
-            self.by_hash.get_mut(&hash).expect("a token has its deadline while it exists").ends = Ends::At(deadline);
-        }
-        while let Some(hash) = self.deadlines.due(now) {
+    /// Drops up to `count_max` overdue tokens.
+    pub(crate) fn expire(&mut self, now: u64, count_max: usize) {
+        for _ in 0..count_max {
+            let Some(hash) = self.deadlines.first_overdue(now) else { return };
             self.remove(&hash);
         }
     }
@@ -119,10 +116,7 @@ mod tests {
     }
 
     fn issue(tokens: &mut Tokens, user: &str, index: u64) {
-        tokens.add(
-            hash(index),
-            Token { user: user.into(), issued: index, auth_version: 1, ends: Ends::AfterEntry(index) },
-        );
+        tokens.add(hash(index), Token { user: user.into(), issued: index, auth_version: 1, deadline_millis: index });
     }
 
     #[test]

@@ -1,11 +1,10 @@
 //! What happens at the limits of the store. `tests/simulation/store.rs` covers the rest.
 
-use raftkv_log::Entry;
 use raftkv_log::channel::{RequestId, Writes};
+use raftkv_log::{Entry, LogPosition};
 
 use super::*;
 use crate::command::{Block, Command, Envelope, KEY_BYTES_MAX, KeyRange, LeaseOption, Op, Query, VALUE_BYTES_MAX};
-use crate::store::apply::EXPIRED_KEYS_MAX;
 use crate::store::{KEPT_MILLIS, OpResult, Output, read_snapshot, stored_results, write_snapshot};
 
 const MEBIBYTE: &[u8] = &[7; 1 << 20];
@@ -33,11 +32,6 @@ fn put<'a>(key: &'a [u8], value: &'a [u8], lease: LeaseOption) -> Op<'a> {
     Op::Put { key: key.into(), value: Some(value.into()), lease, prev: true }
 }
 
-fn read_clock(state: &mut State, now_millis: u64) {
-    let applied = state.applied();
-    apply(state, Command::Clock { term: 1, applied, now_millis, grace_millis: 0 });
-}
-
 fn restored(state: &State) -> State {
     let mut data = Vec::new();
     write_snapshot(state, &mut data).unwrap();
@@ -50,11 +44,7 @@ fn retried_write_gets_its_first_result() {
     let mut state = State::bootstrapped(1);
     let put = Command::Put { key: b"a", value: b"1" };
     let first = apply(&mut state, once(b"first", &put));
-    let others = stored_results::StoredResult {
-        command: 0,
-        result: vec![0; 64 << 20].into(),
-        ends: crate::store::Ends::AfterEntry(1),
-    };
+    let others = stored_results::StoredResult { command: 0, result: vec![0; 64 << 20].into(), deadline_millis: 1 };
     state.stored_results.add(b"others", others);
     let full = Err(ApplyError::TooManyResults);
     assert_eq!(apply(&mut state, once(b"new", &put)).result, full);
@@ -83,9 +73,7 @@ fn large_results_leave_space_for_plain_writes() {
         }
         let small = Command::Put { key: b"b", value: b"1" };
         assert_eq!(once(&mut state, b"small", &small), Ok(Output::Put));
-        for now_millis in [1, KEPT_MILLIS + 2] {
-            read_clock(&mut state, now_millis);
-        }
+        state.apply_after(KEPT_MILLIS + 1, Envelope::default());
         assert!(once(&mut state, b"rejected", &replace) != full, "there is space again");
     }
 }
@@ -95,9 +83,7 @@ fn history_within_its_limit_never_expires() {
     let mut state = State::bootstrapped(1);
     apply(&mut state, Command::Settings { history_bytes_max: 200 << 20 });
     (0..50).for_each(|_| drop(apply(&mut state, Command::Put { key: b"a", value: MEBIBYTE })));
-    for now_millis in [1, 86_400_000] {
-        read_clock(&mut state, now_millis);
-    }
+    state.apply_after(86_400_000, Envelope::default());
     assert_eq!(state.compacted(), 1);
 }
 
@@ -253,18 +239,6 @@ fn failed_transaction_restores_first_value() {
 }
 
 #[test]
-fn kept_results_expire_together() {
-    let mut state = State::bootstrapped(1);
-    let put = Command::Put { key: b"a", value: b"1" };
-    (0..150).for_each(|id| drop(apply(&mut state, once(&[id], &put))));
-    for now_millis in [1, KEPT_MILLIS + 2] {
-        assert!(state.uses_clock());
-        read_clock(&mut state, now_millis);
-    }
-    assert!(!state.uses_clock());
-}
-
-#[test]
 fn size_counts_memory_beside_keys_and_values() {
     let mut state = State::bootstrapped(1);
     for name in 0..1000_u16 {
@@ -282,27 +256,6 @@ fn largest_writes_survive_snapshot() {
     assert!(restored(&state) == state);
     apply(&mut state, txn(Op::Delete { keys: KeyRange::ALL, prev: false }));
     assert!(restored(&state) == state);
-}
-
-/// Many keys expire in several steps. A snapshot may be taken between them.
-#[test]
-fn keys_that_wait_to_expire_survive_snapshot() {
-    let mut state = State::bootstrapped(1);
-    for name in 0..EXPIRED_KEYS_MAX as u16 + 9 {
-        apply(&mut state, txn(put(&name.to_be_bytes(), b"v", LeaseOption::TtlMillis(5))));
-    }
-    for (now_millis, left) in [(100, 5009), (200, 9)] {
-        read_clock(&mut state, now_millis);
-        assert_eq!(state.len(), left);
-    }
-    let mut state = restored(&state);
-    read_clock(&mut state, 201);
-    assert!(state.is_empty());
-    (0..EXPIRED_KEYS_MAX + 9).for_each(|_| drop(apply(&mut state, Command::Grant { lease: 0, ttl_millis: 5 })));
-    for (now_millis, left) in [(300, 5009), (400, 9)] {
-        read_clock(&mut state, now_millis);
-        assert_eq!(state.leases().len(), left);
-    }
 }
 
 #[test]

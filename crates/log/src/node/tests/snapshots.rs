@@ -1,6 +1,7 @@
 //! Tests of snapshot timing and log retention, across restarts.
 
 use super::*;
+use crate::channel::{RequestId, Writes};
 
 fn policy(writes: u64) -> Policy {
     Policy { writes, ..Policy::default() }
@@ -45,7 +46,8 @@ async fn changed_policy_counts_earlier_writes() {
 
 /// Takes a snapshot after ten writes. Memory holds six and a half entries.
 fn policy_for_six_entries_in_memory() -> Policy {
-    let entry = raft::eraftpb::Entry { context: vec![0; 24].into(), data: vec![0].into(), ..Default::default() };
+    let (context, data) = Writes::one(RequestId { node: 1, boot: 1, counter: 1 }, vec![0].into()).into_entry();
+    let entry = raft::eraftpb::Entry { context, data, ..Default::default() };
     let memory_bytes = memory_log::entry_memory_bytes(&entry) * 13 / 2;
     Policy { writes: 10, log_bytes: 8 * memory_bytes, ..Policy::default() }
 }

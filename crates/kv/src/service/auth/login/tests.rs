@@ -1,5 +1,6 @@
 use raftkv_log::Rejection;
-use raftkv_log::channel::Proposal;
+use raftkv_log::Timestamp;
+use raftkv_log::channel::{Commit, Proposal};
 
 use super::*;
 use crate::command::{AuthChange, Envelope, Identity, ROOT};
@@ -21,8 +22,9 @@ impl Member {
     }
 
     fn set_clock(&self, now_millis: u64) {
-        let applied = self.service.position().index;
-        self.apply(applied + 1, Command::Clock { term: 1, applied, now_millis, grace_millis: 0 });
+        let index = self.service.position().index + 1;
+        let writes = crate::testing::writes(index, Timestamp::default().after(now_millis), &Envelope::default());
+        self.applier.apply([Commit::Apply { index, term: 1, writes, replies: vec![None] }]).unwrap();
     }
 
     fn has_token(&self, token: &str) -> bool {
@@ -39,7 +41,6 @@ async fn token_expires_unless_it_is_used() {
     member.apply_as_root(Command::Auth(AuthChange::Bootstrap.into()));
     let tokens = ["early", "late", "streaming", "idle"];
     tokens.into_iter().for_each(|token| member.issue(token));
-    member.set_clock(0);
     let _stream = log_in("streaming").await;
     log_in("early").await;
     member.serve(sleep(2 * RENEWAL_INTERVAL), |_, proposal| panic!("an early renewal: {proposal:?}")).await;
@@ -47,7 +48,7 @@ async fn token_expires_unless_it_is_used() {
     member.set_clock(TOKEN_TTL_MILLIS * 3 / 4);
     log_in("late").await;
     member.serve(sleep(2 * RENEWAL_INTERVAL), Member::commit).await;
-    member.set_clock(TOKEN_TTL_MILLIS);
+    member.set_clock(TOKEN_TTL_MILLIS + 1);
     assert_eq!(tokens.map(|token| member.has_token(token)), [true, true, true, false]);
     member.set_clock(TOKEN_TTL_MILLIS * 7 / 4);
     member.serve(sleep(2 * RENEWAL_INTERVAL), Member::commit).await;

@@ -157,7 +157,7 @@ fn anonymous_write_after_enable_is_denied() {
     let mut state = State::with_app();
     let write = Command::Put { key: b"k", value: b"v" };
     assert_eq!(state.apply_one(write)[0].result, Err(Denial::NoCredentials.into()));
-    assert_eq!(state.apply_one(Command::RequestClock)[0].result, Ok(Output::ClockRead));
+    assert_eq!(state.apply_one(Command::RenewTokens(Vec::new()))[0].result, Ok(Output::SettingsChanged));
 }
 
 #[test]

@@ -1,0 +1,266 @@
+//! A queue of one user's scripts. It runs a batch, commits it, and repeats.
+
+use std::pin::pin;
+use std::time::Duration;
+
+use raftkv_log::Rejection;
+use raftkv_net::blocking;
+use tokio::sync::oneshot;
+use tokio::time::{Instant, timeout};
+use tracing::warn;
+
+use super::batch::{self, Body};
+use super::context::RunLimits;
+use crate::command::{Claim, Command, Envelope, OPS_MAX, Script, hash};
+use crate::service::budget::QUEUE_TIMEOUT;
+use crate::service::writes::{ENCODED_BYTES_MAX, txn_result};
+use crate::service::{Caller, Charge, Error, Requirement, Service, Session};
+use crate::store::Results;
+
+const FAST: RunLimits = RunLimits {
+    time: Duration::from_millis(20),
+    memory_bytes: 1 << 20,
+    operations: 256,
+    log_bytes: 64 << 10,
+    is_fast: true,
+};
+
+/// The memory is lower if the client memory budget is small.
+const SLOW: RunLimits = RunLimits {
+    time: Duration::from_secs(1),
+    memory_bytes: 32 << 20,
+    operations: OPS_MAX,
+    log_bytes: ENCODED_BYTES_MAX - 1024,
+    is_fast: false,
+};
+
+/// A batch that takes this long has a script that cannot be interrupted.
+const STUCK_AFTER: Duration = Duration::from_secs(5);
+
+/// A claim lasts this long, plus the time of a few attempts.
+const CLAIM_TIMEOUT_MIN: Duration = Duration::from_millis(250);
+const CLAIMED_ATTEMPTS: u32 = 4;
+
+const BUSY: Error = Error::NotApplied(Rejection::Busy);
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Lane {
+    Fast,
+    Slow,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct QueueId {
+    pub user: String,
+    pub lane: Lane,
+}
+
+/// The scripts of one connection.
+pub(super) struct Job {
+    pub caller: Caller,
+    pub body: Body,
+    /// The job ends after this many scripts. Each batch lowers it to those that have run, and the
+    /// connection submits the rest again. So connections take turns.
+    pub count: usize,
+    pub results: Vec<Result<(), Error>>,
+    pub arrived: Instant,
+    /// The memory of the scripts' effects and outputs.
+    pub charge: Charge,
+    /// `None` once the job has ended.
+    pub reply: Option<oneshot::Sender<Vec<Result<(), Error>>>>,
+}
+
+/// A script that waits for its commit, with the position of its job in the queue.
+type Pending = (usize, Command<'static>);
+
+pub(super) struct Queue {
+    service: Service,
+    id: QueueId,
+    jobs: Vec<Job>,
+    claim_id: u64,
+    /// Whether the last commit had a conflict, so that other writes wait for this queue.
+    has_claim: bool,
+    commit_time: Duration,
+}
+
+impl Queue {
+    pub fn new(service: Service, id: QueueId) -> Self {
+        let claim_id = hash(&(service.id, &id.user, id.lane as u8));
+        Queue { service, id, jobs: Vec::new(), claim_id, has_claim: false, commit_time: Duration::ZERO }
+    }
+
+    /// Runs batches until no job waits.
+    pub async fn serve(mut self) {
+        let (service, mut has_waited) = (self.service.clone(), false);
+        while let Some(caller) = self.next_caller() {
+            let (owners, scripts): (Vec<_>, Vec<_>) = self.run_batch(&caller).await.into_iter().unzip();
+            // After another queue's turn, the scripts have read stale keys.
+            has_waited = !has_waited && service.claims.wait(&scripts, Some(self.claim_id)).await;
+            if !has_waited {
+                self.commit(service.session(&caller), &owners, scripts).await;
+            }
+        }
+    }
+
+    /// Updates the jobs, and returns the caller of the oldest. Removes the queue if it is empty.
+    fn next_caller(&mut self) -> Option<Caller> {
+        let mut arrivals = self.service.scheduler.arrivals.lock();
+        self.jobs.append(arrivals.get_mut(&self.id).expect("only its task removes a queue"));
+        self.jobs.iter_mut().filter(|job| job.arrived.elapsed() > QUEUE_TIMEOUT).for_each(|job| job.fail(BUSY));
+        self.jobs.retain(|job| job.reply.as_ref().is_some_and(|reply| !reply.is_closed()));
+        if self.jobs.is_empty() {
+            arrivals.remove(&self.id);
+        }
+        self.jobs.first().map(|job| job.caller.clone())
+    }
+
+    /// Runs the jobs with the identity of `caller`, because an envelope has only one.
+    async fn run_batch(&mut self, caller: &Caller) -> Vec<Pending> {
+        let is_of_caller = |job: &Job| job.caller.identity() == caller.identity();
+        self.jobs.sort_by_key(|job| !is_of_caller(job));
+        let jobs = self.jobs.iter().take_while(|job| is_of_caller(job));
+        let jobs = Vec::from_iter(jobs.map(|job| (job.caller.clone(), job.body.clone(), job.results.len()..job.count)));
+        let (limits, memory) = match self.reserve_memory(caller).await {
+            Ok(reserved) => reserved,
+            Err(error) => {
+                self.jobs[0].fail(error);
+                return Vec::new();
+            }
+        };
+        let threads = self.service.scheduler.threads[self.id.lane as usize].clone();
+        let Ok(thread) = timeout(QUEUE_TIMEOUT, threads.acquire_owned()).await else { return Vec::new() };
+        let (service, started) = (self.service.clone(), Instant::now());
+        let run = blocking::run(move || (batch::run(&service, &jobs, limits), thread, memory).0);
+        let Some(batch) = self.unless_stuck(run).await else { return Vec::new() };
+
+        let timeout = CLAIM_TIMEOUT_MIN + CLAIMED_ATTEMPTS * (started.elapsed() + self.commit_time);
+        let mut pending = Vec::new();
+        for (position, effects) in batch.into_iter().enumerate() {
+            let job = &mut self.jobs[position];
+            job.count = job.results.len() + effects.len();
+            job.charge.resize(effects.iter().map(|effects| effects.size_bytes()).sum());
+            for mut script in effects.into_iter().map(|effects| effects.script) {
+                if pending.is_empty() && script.block.then.is_empty() {
+                    // It has only read, and only what is committed.
+                    self.jobs[position].results.push(Ok(()));
+                } else {
+                    let timeout_millis = if self.may_claim(caller, &script) { timeout.as_millis() as u32 } else { 0 };
+                    script.claim = Claim { id: self.claim_id, timeout_millis };
+                    pending.push((position, Command::Script(script.into())));
+                }
+            }
+            self.jobs[position].reply_if_done();
+        }
+        pending
+    }
+
+    /// Returns the limits of a script. The memory of the fast queues is bounded by their threads.
+    async fn reserve_memory(&self, caller: &Caller) -> Result<(RunLimits, Charge), Error> {
+        let mut charge = caller.account.charge(0);
+        if self.id.lane == Lane::Fast {
+            return Ok((FAST, charge));
+        }
+        // Each script takes at most a third of the memory for large requests.
+        let memory_bytes = SLOW.memory_bytes.min(caller.account.budget().large_bytes_max() / 6);
+        charge.grow(2 * memory_bytes).await?;
+        Ok((RunLimits { memory_bytes, ..SLOW }, charge))
+    }
+
+    /// Waits for a batch. If it is stuck, this queue rejects its scripts until the thread returns. So
+    /// it never takes a second thread.
+    async fn unless_stuck<T>(&mut self, batch: impl Future<Output = T>) -> Option<T> {
+        let mut batch = pin!(batch);
+        if let Ok(done) = timeout(STUCK_AFTER, &mut batch).await {
+            return Some(done);
+        }
+        warn!(
+            user = self.id.user,
+            "a script cannot be interrupted; it blocks other scripts of this user until it ends"
+        );
+        loop {
+            self.jobs.append(self.service.scheduler.arrivals.lock().entry(self.id.clone()).or_default());
+            self.jobs.drain(..).for_each(|mut job| job.fail(BUSY));
+            if timeout(SLOW.time, &mut batch).await.is_ok() {
+                return None;
+            }
+        }
+    }
+
+    /// A slow script delays the writers of its keys for long. Only a user that could overwrite those
+    /// keys may do that.
+    fn may_claim(&self, caller: &Caller, script: &Script<'_>) -> bool {
+        let may_write = |keys| self.service.session(caller).check(Requirement::Write(keys)).is_ok();
+        self.id.lane == Lane::Fast || script.block.when.iter().all(|compare| may_write(&compare.keys))
+    }
+
+    /// Commits scripts up to the first that fails. That one runs again after a conflict, and so do
+    /// all later ones. `owners` has the position of each script's job.
+    async fn commit(&mut self, session: Session<'_>, owners: &[usize], mut scripts: Vec<Command<'_>>) {
+        if scripts.is_empty() {
+            if !self.has_claim {
+                return;
+            }
+            // The scripts have nothing to write any more. An empty one releases the claim.
+            let claim = Claim { id: self.claim_id, timeout_millis: 0 };
+            scripts.push(Command::Script(Script { claim, ..Script::default() }.into()));
+        }
+        let (started, mut reservations) = (Instant::now(), Vec::new());
+        for script in &scripts {
+            match session.service.admit(script) {
+                Ok(reservation) => reservations.push(reservation),
+                Err(error) if reservations.is_empty() => return self.finish(owners, [Err(error)]),
+                Err(_) => break,
+            }
+        }
+        scripts.truncate(reservations.len());
+        let outcome = propose(session, session.envelope(scripts.into())).await;
+        (self.commit_time, self.has_claim) = (started.elapsed(), false);
+        match outcome {
+            Ok(mut results) => {
+                if results.last().is_some_and(|last| last.result.is_ok() && !last.has_succeeded()) {
+                    self.has_claim = true;
+                    results.pop();
+                }
+                let results = results.into_iter().map(|done| {
+                    session.log_deletions(done.revision, &txn_result(done.result?).results);
+                    Ok(())
+                });
+                self.finish(owners, results);
+            }
+            Err(error) => self.finish(owners, vec![Err(error); reservations.len()]),
+        }
+    }
+
+    fn finish(&mut self, owners: &[usize], results: impl IntoIterator<Item = Result<(), Error>>) {
+        for (position, result) in owners.iter().zip(results) {
+            self.jobs[*position].results.push(result);
+            self.jobs[*position].reply_if_done();
+        }
+    }
+}
+
+/// Proposes scripts. If the store defers the first, that one goes into a long envelope.
+async fn propose(session: Session<'_>, mut envelope: Envelope<'_>) -> Result<Results, Error> {
+    let results = session.propose(&envelope).await?.output;
+    if !results.is_empty() {
+        return Ok(results);
+    }
+    envelope.commands.truncate(1);
+    Ok(session.propose(&Envelope { is_long: true, ..envelope }).await?.output)
+}
+
+impl Job {
+    /// Ends the job with an error for its next script.
+    fn fail(&mut self, error: Error) {
+        self.results.push(Err(error));
+        self.count = self.results.len();
+        self.reply_if_done();
+    }
+
+    fn reply_if_done(&mut self) {
+        if let Some(reply) = self.reply.take_if(|_| self.results.len() == self.count) {
+            // The client may have disconnected.
+            reply.send(std::mem::take(&mut self.results)).ok();
+        }
+    }
+}

@@ -1,0 +1,83 @@
+//! The limits of the scheduler. `tests/simulation/programs.rs` checks the results of scripts.
+
+use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
+use std::sync::mpsc;
+
+use futures_util::future::{join, join_all};
+use raftkv_log::channel::Proposal;
+
+use super::*;
+use crate::testing::{Member, caller};
+use crate::{Block, Caller, Login, Op, OpResult, Service};
+
+async fn run_as<T: Send + 'static>(
+    service: &Service,
+    user: &str,
+    count: usize,
+    script: impl Fn(&mut TxnContext<'_>, usize) -> T + Send + Sync + 'static,
+) -> Vec<Result<T, Error>> {
+    let caller = Caller { login: Some(Login::certificate(user)), ..caller() };
+    service.session(&caller).run_scripts(count, script).await
+}
+
+fn increment(context: &mut TxnContext<'_>, key: u8) -> Vec<OpResult> {
+    let then = vec![Op::Add { key: vec![key].into(), by: 1 }];
+    context.run(Block { then, ..Block::default() }).unwrap().results
+}
+
+/// Another member writes the key of the second script before the batch commits.
+#[tokio::test(start_paused = true)]
+async fn conflict_repeats_only_the_rest_of_a_batch() {
+    raftkv_net::blocking::in_place();
+    let (mut member, mut proposals) = (Member::start(), 0);
+    let service = member.service.clone();
+    let scripts = run_as(&service, "", 3, |context, nth| increment(context, b"aba"[nth]));
+    let results = member.serve(scripts, |member, proposal: Proposal<_>| {
+        proposals += 1;
+        if proposals == 1 {
+            member.apply(2, crate::command::Command::Put { key: b"b", value: b"7" });
+        }
+        member.commit(proposal);
+    });
+    assert_eq!(results.await, [1, 8, 2].map(|number| Ok(vec![OpResult::Added { number }])));
+    assert_eq!((proposals, service.claims.exist()), (2, false));
+}
+
+/// One Lua instruction can run for minutes.
+#[tokio::test]
+async fn stuck_script_delays_no_other_user() {
+    let (member, (is_running, started), (release, released)) = (Member::start(), oneshot::channel(), mpsc::channel());
+    let (is_running, released) = (Mutex::new(Some(is_running)), Mutex::new(released));
+    let stuck = run_as(&member.service, "stuck", 1, move |context, _| {
+        context.ask_for_more();
+        if !context.is_fast() {
+            is_running.lock().take().unwrap().send(()).unwrap();
+            released.lock().recv().unwrap()
+        }
+    });
+    let other = async {
+        started.await.unwrap();
+        let slow = run_as(&member.service, "other", 1, |context, _| context.ask_for_more()).await;
+        release.send(()).unwrap();
+        slow
+    };
+    assert_eq!(join(stuck, other).await, (vec![Ok(())], vec![Ok(())]));
+}
+
+/// With authentication off, a client can choose any number of names.
+#[tokio::test]
+async fn many_users_share_few_threads() {
+    let (member, running) = (Member::start(), Arc::new(AtomicUsize::new(0)));
+    let names = Vec::from_iter((0..100).map(|number| format!("user{number}")));
+    let scripts = names.iter().map(|name| {
+        let running = running.clone();
+        run_as(&member.service, name, 1, move |_, _| {
+            let count = running.fetch_add(1, SeqCst) + 1;
+            (0..100).for_each(|_| std::thread::yield_now());
+            running.fetch_sub(1, SeqCst);
+            count
+        })
+    });
+    let counts = join_all(scripts).await.into_iter().flatten().map(Result::unwrap);
+    assert!(counts.max() <= Some(THREADS_MAX[0]));
+}

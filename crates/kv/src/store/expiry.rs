@@ -1,0 +1,139 @@
+//! The store's clock, and what expires with it. See `docs/design/time.md`.
+//!
+//! Each entry with commands carries the leader's time. It first advances the clock and expires what
+//! is overdue, and then runs its commands. For example:
+//!
+//! ```text
+//! entry 7, at 100.000 s   writes a key with a TTL of 5 s
+//! entry 8, at 104.000 s   writes another key
+//! entry 9, at 105.001 s   a tick, because no client writes: the first key expires
+//! ```
+
+use raftkv_log::{Entry, Timestamp};
+
+use super::state::State;
+use crate::command::{Block, Command, Envelope, LeaseOption, Op};
+
+/// An entry stops expiring leases after this many keys or empty leases, because its commands wait
+/// meanwhile. The same limit applies to stored results, and to tokens.
+pub(super) const EXPIRED_MAX: usize = 1000;
+
+/// While a deadline exists, the leader writes an entry at least this often.
+const TICK_INTERVAL_MILLIS_MAX: u64 = 5000;
+
+/// A tick follows the previous entry by at least this much, so close deadlines share an fsync.
+const TICK_INTERVAL_MILLIS_MIN: u64 = 3;
+
+/// While leases exist, no more time than this counts between two entries. After a longer gap, the
+/// log has accepted no tick, and no renewal either.
+const GAP_MILLIS_MAX: u64 = TICK_INTERVAL_MILLIS_MAX + 1000;
+
+/// After an unplanned election, clients find the new leader within this time.
+const GRACE_MILLIS: u64 = 5000;
+
+impl State {
+    /// Returns the store's time as of the last entry.
+    pub fn time(&self) -> Timestamp {
+        Timestamp { clock_millis: self.clock_millis, ..self.log_time }
+    }
+
+    /// Returns the cluster's time as of the last entry. Unlike [`State::time`], its clock includes
+    /// the gaps that did not count.
+    pub fn log_time(&self) -> Timestamp {
+        self.log_time
+    }
+
+    /// Returns the store's time for an entry with this time of the cluster.
+    pub fn time_at(&self, log_time: Timestamp) -> Timestamp {
+        let log_time = self.log_time.advance_to(log_time);
+        let gap = log_time.clock_millis - self.log_time.clock_millis;
+        let counted = if self.leases.is_empty() { gap } else { gap.min(GAP_MILLIS_MAX) };
+        Timestamp { clock_millis: self.clock_millis + counted, ..log_time }
+    }
+
+    /// Returns the term of the last entry that had a time.
+    pub fn time_term(&self) -> u64 {
+        self.time_term
+    }
+
+    /// Returns when the leader must write a tick, on the store's clock. Returns `None` if nothing
+    /// has a deadline.
+    pub fn next_tick_millis(&self) -> Option<u64> {
+        let (now, leases) = (self.clock_millis, self.leases.deadlines());
+        let all = [leases, self.stored_results.deadlines(), self.auth.tokens.deadlines()];
+        if all.iter().filter_map(|deadlines| deadlines.first()).min()? < now {
+            return Some(now);
+        }
+        // Only leases must expire on time. The others wait for the next entry.
+        let wait = leases.first().map_or(u64::MAX, |first| (first - now).saturating_add(1));
+        Some(now.saturating_add(wait.clamp(TICK_INTERVAL_MILLIS_MIN, TICK_INTERVAL_MILLIS_MAX)))
+    }
+
+    /// Sets the clock to the time of an entry, and expires a bounded part of what is overdue then.
+    pub(super) fn advance_time(&mut self, entry: &Entry<'_>) {
+        let Some(log_time) = entry.time() else { return };
+        let now = self.time_at(log_time).clock_millis;
+        let is_planned = entry.is_transferred() && entry.term == self.time_term + 1;
+        if entry.term > self.time_term && !is_planned {
+            // Since its last entry, the previous leader may have been without a quorum.
+            let grace_millis = GRACE_MILLIS + GAP_MILLIS_MAX.min(now - self.clock_millis);
+            self.leases.on_election(entry.term, grace_millis as u32);
+        }
+        (self.clock_millis, self.log_time, self.time_term) = (now, self.log_time.advance_to(log_time), entry.term);
+        self.stored_results.expire(now, EXPIRED_MAX);
+        self.auth.tokens.expire(now, EXPIRED_MAX);
+        self.expire_leases(EXPIRED_MAX);
+    }
+
+    /// Expires the overdue leases and keys that an envelope names, so that no command sees one.
+    pub(super) fn expire_named(&mut self, envelope: &Envelope<'_>) {
+        if !self.leases.deadlines().has_overdue(self.clock_millis) {
+            return;
+        }
+        let blocks = || envelope.commands.iter().flat_map(Command::blocks);
+        let compared = blocks().flat_map(|block| &block.when).map(|compare| compare.keys.clone());
+        let read = blocks().flat_map(Block::ops).filter(|op| !op.is_write()).filter_map(Op::keys);
+        let ranges =
+            Vec::from_iter(envelope.commands.iter().flat_map(Command::written_keys).chain(compared).chain(read));
+        let of_keys = ranges.iter().flat_map(|keys| self.newest(keys)).map(|value| value.parts().0.lease);
+        let keys_max = ranges.len() + EXPIRED_MAX;
+        let mut leases = Vec::from_iter(of_keys.take(keys_max + 1));
+        if leases.len() > keys_max {
+            // Searching a large range would cost each command the same again. A lease expires once.
+            return self.expire_leases(usize::MAX);
+        }
+        envelope.commands.iter().for_each(|command| add_named_leases(command, &mut leases));
+        for lease in leases {
+            while self.leases.get(lease).is_some_and(|lease| lease.deadline_millis < self.clock_millis) {
+                self.expire_lease(lease);
+            }
+        }
+    }
+
+    fn expire_leases(&mut self, keys_max: usize) {
+        let mut keys = 0;
+        while let Some(lease) = self.leases.first_overdue(self.clock_millis).filter(|_| keys < keys_max) {
+            // A lease without keys takes time, too.
+            keys += self.expire_lease(lease).max(1);
+        }
+    }
+
+    /// Ends an overdue lease, unless an election has extended it. Returns the number of deleted keys.
+    fn expire_lease(&mut self, lease: u64) -> usize {
+        if self.leases.claim_grace(lease) { 0 } else { self.end_lease(lease) }
+    }
+}
+
+fn add_named_leases(command: &Command<'_>, leases: &mut Vec<u64>) {
+    match command {
+        Command::Grant { lease, .. } | Command::Revoke { lease } => leases.push(*lease),
+        Command::Renew { leases: renewed } => leases.extend(renewed),
+        _ => leases.extend(command.blocks().iter().flat_map(Block::ops).filter_map(|op| match op {
+            Op::Put { lease: LeaseOption::Lease(lease), .. } => Some(lease),
+            _ => None,
+        })),
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,289 @@
+//! The cluster's time. The leader puts it into each entry with writes, and into each message to a
+//! follower. Every member counts on from the last time that it has received.
+//!
+//! A follower is always slightly behind the leader, because messages take time. So a new leader
+//! that continues from its own count never makes time pass too fast. See `docs/design/time.md`.
+
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+use tokio::time::Instant;
+use tracing::warn;
+
+/// A member that has neither ticked nor heard from its leader for longer was paused or cut off. The
+/// rest of that time does not count.
+const SILENCE_MILLIS_MAX: u64 = 1000;
+
+/// The Unix time steps back only if it is further ahead than this. A smaller error is slewed.
+const SLEWED_MILLIS_MAX: u64 = 1000;
+
+/// The leader uses its own system clock if it is this close to the median. The peers' clocks are
+/// known less precisely.
+const AGREEMENT_MILLIS: u64 = 100;
+
+/// A smaller error comes from rounding, and is not corrected.
+const ERROR_MILLIS_MIN: u64 = 2;
+
+/// A point in the cluster's time.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Timestamp {
+    /// A monotonic clock for deadlines. It never runs faster than real time, whatever the system
+    /// clocks do, and stands still while the cluster has no leader or is paused.
+    pub clock_millis: u64,
+    /// The wall-clock time since 1970. It follows the median of the members' system clocks.
+    pub unix_millis: u64,
+}
+
+impl Timestamp {
+    /// Returns the time after this one, given the `next` reading.
+    ///
+    /// A leader that has just restarted may be behind its own log. Time then waits for it. Only the
+    /// correction of a Unix time that is more than a second ahead is a step back.
+    #[must_use]
+    pub fn advance_to(self, next: Timestamp) -> Timestamp {
+        let is_correction = self.unix_millis.saturating_sub(next.unix_millis) > SLEWED_MILLIS_MAX;
+        Timestamp {
+            clock_millis: self.clock_millis.max(next.clock_millis),
+            unix_millis: if is_correction { next.unix_millis } else { self.unix_millis.max(next.unix_millis) },
+        }
+    }
+
+    /// Returns this time plus `millis`.
+    #[must_use]
+    pub fn after(self, millis: u64) -> Timestamp {
+        let [clock_millis, unix_millis] = [self.clock_millis, self.unix_millis].map(|time| time.saturating_add(millis));
+        Timestamp { clock_millis, unix_millis }
+    }
+}
+
+/// What a leader adds to an entry with writes.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Stamp {
+    /// When the leader appended the entry.
+    pub time: Timestamp,
+    /// Whether the leader's term began with a leadership transfer, and not with a failure.
+    pub is_transferred: bool,
+}
+
+/// This member's reading of the cluster's time. The node sets it, and the service reads it.
+#[derive(Debug)]
+pub struct Clock(Mutex<Reading>);
+
+#[derive(Debug)]
+struct Reading {
+    role: ClockRole,
+    /// The time at `read_at`.
+    time: Timestamp,
+    read_at: Instant,
+    /// The clock of the last applied entry.
+    clock_millis_min: u64,
+    /// Slewing lowers `time`, but readers must not see that.
+    unix_millis_min: u64,
+    /// The term and the clock of the newest message from a leader.
+    newest_message: (u64, u64),
+}
+
+/// Where a member's time comes from.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ClockRole {
+    Leader { term: u64, is_transferred: bool },
+    Follower,
+    NoLeader,
+}
+
+impl Default for Clock {
+    fn default() -> Self {
+        let (role, time, read_at) = (ClockRole::NoLeader, Timestamp::default(), Instant::now());
+        Clock(Mutex::new(Reading {
+            role,
+            time,
+            read_at,
+            clock_millis_min: 0,
+            unix_millis_min: 0,
+            newest_message: (0, 0),
+        }))
+    }
+}
+
+impl Clock {
+    pub fn now(&self) -> Timestamp {
+        self.stamp().time
+    }
+
+    /// Returns the stamp for an entry that this member appends now.
+    pub fn stamp(&self) -> Stamp {
+        let reading = self.0.lock();
+        let is_transferred = matches!(reading.role, ClockRole::Leader { is_transferred: true, .. });
+        Stamp { time: reading.after(reading.elapsed_millis()), is_transferred }
+    }
+
+    pub fn set_role(&self, role: ClockRole) {
+        let mut reading = self.0.lock();
+        reading.update();
+        reading.role = role;
+    }
+
+    /// Takes the time from a message of the leader of `term`, unless a later message has overtaken it.
+    pub fn follow(&self, term: u64, time: Timestamp) {
+        let mut reading = self.0.lock();
+        if (term, time.clock_millis) >= reading.newest_message {
+            reading.newest_message = (term, time.clock_millis);
+            reading.time = Timestamp { clock_millis: time.clock_millis.max(reading.clock_millis_min), ..time };
+            (reading.read_at, reading.unix_millis_min) = (Instant::now(), 0);
+        }
+    }
+
+    /// Catches up with the time of an applied entry of `term`. After a restart of all members, the
+    /// log is the only source of time.
+    pub fn on_applied(&self, term: u64, applied: Timestamp) {
+        let mut reading = self.0.lock();
+        reading.update();
+        reading.clock_millis_min = applied.clock_millis;
+        reading.time.clock_millis = reading.time.clock_millis.max(applied.clock_millis);
+        // The current leader may have corrected the Unix time since this entry.
+        let is_of_former_leader = match reading.role {
+            ClockRole::Leader { term: own, .. } => term < own,
+            ClockRole::Follower => false,
+            ClockRole::NoLeader => true,
+        };
+        if is_of_former_leader {
+            reading.time.unix_millis = reading.time.unix_millis.max(applied.unix_millis);
+        }
+    }
+
+    /// Corrects the leader's Unix time. `system_clocks` are those of all members, the leader's first.
+    /// The leader calls this at each tick.
+    pub fn synchronize(&self, system_clocks: Vec<u64>) {
+        let mut reading = self.0.lock();
+        reading.update();
+        let current = reading.time.unix_millis;
+        let target = agreed_millis(system_clocks, current);
+        if current.saturating_sub(target) > SLEWED_MILLIS_MAX {
+            let error = Duration::from_millis(current - target);
+            warn!(?error, "the cluster's time was ahead of the members' system clocks, and is set back");
+            (reading.time.unix_millis, reading.unix_millis_min) = (target, 0);
+        } else if current.saturating_sub(target) > ERROR_MILLIS_MIN {
+            (reading.time.unix_millis, reading.unix_millis_min) = (current - 1, current);
+        } else if target.saturating_sub(current) > ERROR_MILLIS_MIN {
+            reading.time.unix_millis = target;
+        }
+    }
+}
+
+impl Reading {
+    fn elapsed_millis(&self) -> u64 {
+        self.read_at.elapsed().as_millis() as u64
+    }
+
+    /// Returns the time `elapsed_millis` after `read_at`.
+    fn after(&self, elapsed_millis: u64) -> Timestamp {
+        let counted = if self.role == ClockRole::NoLeader { 0 } else { elapsed_millis.min(SILENCE_MILLIS_MAX) };
+        Timestamp {
+            clock_millis: self.time.clock_millis.saturating_add(counted),
+            unix_millis: self.time.unix_millis.saturating_add(elapsed_millis).max(self.unix_millis_min),
+        }
+    }
+
+    /// Moves `read_at` to the present. It moves by whole milliseconds, so no fraction is lost.
+    fn update(&mut self) {
+        let elapsed_millis = self.elapsed_millis();
+        self.time = self.after(elapsed_millis);
+        self.read_at += Duration::from_millis(elapsed_millis);
+    }
+}
+
+/// Returns the median of the system clocks, of which the first is the leader's. The `current` time
+/// breaks a tie, so one wrong clock of two has no effect either.
+fn agreed_millis(mut clocks: Vec<u64>, current: u64) -> u64 {
+    let own = clocks.first().copied().unwrap_or(current);
+    if clocks.len().is_multiple_of(2) {
+        clocks.push(current);
+    }
+    clocks.sort_unstable();
+    let median = clocks[clocks.len() / 2];
+    if own.abs_diff(median) <= AGREEMENT_MILLIS { own } else { median }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::time::advance;
+
+    use super::*;
+
+    const NOON: u64 = 1_780_000_000_000;
+    const HOUR: u64 = 3_600_000;
+
+    fn leader() -> Clock {
+        let clock = Clock::default();
+        clock.set_role(ClockRole::Leader { term: 2, is_transferred: false });
+        clock.synchronize(vec![NOON]);
+        clock
+    }
+
+    async fn pass(millis: u64) {
+        advance(Duration::from_millis(millis)).await;
+    }
+
+    #[test]
+    fn one_wrong_system_clock_is_outvoted() {
+        for wrong in [NOON - HOUR, NOON + HOUR] {
+            for clocks in [vec![wrong, NOON, NOON], vec![NOON, wrong, NOON], vec![wrong, NOON], vec![NOON, wrong]] {
+                assert_eq!(agreed_millis(clocks.clone(), NOON), NOON, "{clocks:?}");
+            }
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn small_error_is_slewed_without_a_step_back() {
+        let (clock, mut last) = (leader(), NOON);
+        for tick in 1..=600 {
+            pass(100).await;
+            last = last.max(clock.now().unix_millis);
+            clock.synchronize(vec![NOON - 500 + tick * 100]);
+            assert!(clock.now().unix_millis >= last, "at tick {tick}");
+        }
+        assert_eq!(clock.now(), Timestamp { clock_millis: 60_000, unix_millis: NOON + 59_500 + ERROR_MILLIS_MIN });
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn jump_of_system_clock_moves_no_deadline() {
+        let clock = leader();
+        for unix_millis in [NOON + HOUR, NOON] {
+            let before = clock.now();
+            clock.synchronize(vec![unix_millis]);
+            // An entry from before the correction is applied after it.
+            clock.on_applied(2, before);
+            assert_eq!(before.advance_to(clock.now()), Timestamp { clock_millis: 0, unix_millis });
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn clock_stands_in_a_pause_and_without_leader() {
+        let clock = leader();
+        pass(HOUR).await;
+        clock.set_role(ClockRole::NoLeader);
+        pass(HOUR).await;
+        assert_eq!(clock.now(), Timestamp { clock_millis: SILENCE_MILLIS_MAX, unix_millis: NOON + 2 * HOUR });
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn follower_counts_from_the_newest_message() {
+        let (clock, at) = (Clock::default(), |millis| Timestamp::default().after(millis));
+        clock.set_role(ClockRole::Follower);
+        clock.follow(2, at(900));
+        clock.follow(2, at(100));
+        pass(50).await;
+        assert_eq!(clock.now(), at(950));
+        // The next leader has noticed the failure sooner.
+        clock.follow(3, at(920));
+        assert_eq!(clock.now(), at(920));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn restarted_leader_continues_from_its_log() {
+        let (clock, logged) = (leader(), Timestamp { clock_millis: HOUR, unix_millis: NOON + 500 });
+        clock.on_applied(1, logged);
+        assert_eq!(clock.now(), logged);
+    }
+}
