@@ -5,10 +5,10 @@ use std::time::Instant;
 use bytes::Bytes;
 use mlua::{Error, Function, HookTriggers, Lua, LuaOptions, LuaString, StdLib, Table, Value, VmState};
 
-use crate::library;
 use crate::limits::{Deadline, OutputLimit, ScriptError, ScriptLimits, check_deadline};
 use crate::reply::{self, Reply};
 use crate::script::Script;
+use crate::{json, library};
 
 /// The instructions between two checks of the deadline. Each of them can copy or compare a string
 /// as large as the memory limit.
@@ -17,9 +17,8 @@ const HOOK_INSTRUCTIONS: u32 = 10;
 /// The garbage that a Lua state may keep between runs.
 const GARBAGE_BYTES_MAX: usize = 256 << 10;
 
-/// The Lua values that Rust holds at one time: a few for each level of a reply, or the captures of
-/// a pattern.
-const REFERENCES_MAX: usize = 8 * reply::DEPTH_MAX;
+/// The Lua values that Rust holds at one time. Decoding JSON needs the most: two for each level.
+const REFERENCES_MAX: usize = 2 * json::DEPTH_MAX + 32;
 
 /// Runs scripts, one at a time. No script can see what an earlier script did.
 #[derive(Default)]
@@ -68,7 +67,7 @@ impl State {
         let (globals, entry) = library::load(&lua)?;
         // mlua panics if the memory limit keeps its stack of references from growing. The stack
         // never shrinks, so grow it now.
-        drop((0..REFERENCES_MAX).map(|_| lua.create_table()).collect::<mlua::Result<Vec<_>>>()?);
+        drop(Vec::from_iter((0..REFERENCES_MAX).map(|_| lua.globals())));
         lua.gc_collect()?;
         lua.set_global_hook(HookTriggers::new().every_nth_instruction(HOOK_INSTRUCTIONS), |lua, _| {
             check_deadline(lua).map(|()| VmState::Continue)
@@ -90,10 +89,11 @@ impl State {
             Some(deadline) => lua.set_app_data(Deadline(deadline)),
             None => lua.remove_app_data(),
         };
+        lua.set_app_data(OutputLimit(limits.memory_bytes));
         let mut commands_budget = OutputLimit(limits.memory_bytes);
         let (status, value, line): (LuaString, Value, Option<usize>) = lua.scope(|scope| {
             let execute = scope.create_function_mut(|lua, words: Table| {
-                let words = words.sequence_values().map(|word| reply::copy(&word?, &mut commands_budget));
+                let words = words.sequence_values().map(|word| reply::argument(&word?, &mut commands_budget));
                 let words = words.collect::<mlua::Result<_>>()?;
                 check_deadline(lua)?;
                 reply::to_lua(lua, call(words))

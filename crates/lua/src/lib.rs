@@ -20,20 +20,27 @@
 //!   `__index`, `__newindex` and `__concat`, which a script can add later.
 //! - A script has at most 1 MiB, 16,384 names, keywords and literals, and about 95 operands in one
 //!   chain of `..`. A reply has at most 64 levels.
+//! - `cjson.encode` sorts the fields of an object by name. `pairs` and `next` use another order
+//!   than in Redis, but the same one in every process, unless a key is a table or a function.
+//! - A number passed to `redis.call` has the fewest digits that identify it. For about 0.2% of
+//!   floats, Redis writes other last digits with the same value.
 //! - Some error messages differ, and an error in a tail call has no line number.
 //!
 //! # Limits
 //!
 //! A hook checks the deadline between Lua instructions, but cannot interrupt a C function.
 //! Therefore scripts reach only C functions whose time is linear in the memory limit. The rest of
-//! the library is written in Lua, and the pattern matcher checks the deadline itself. A run
-//! can still overshoot its deadline by a few passes over its largest string.
+//! the library is written in Lua. The pattern matcher and `cjson` are written in Rust, and check
+//! the deadline themselves. A run can still overshoot its deadline by a few passes over its largest
+//! string or table.
 //!
 //! Lua raises errors with `longjmp`, so nothing here depends on unwinding.
 
 mod interpreter;
+mod json;
 mod library;
 mod limits;
+mod number;
 mod pattern;
 mod reply;
 mod script;

@@ -8,7 +8,8 @@ use mlua::{Error, Lua, Result};
 #[derive(Clone, Copy, Debug)]
 pub struct ScriptLimits {
     pub time: Duration,
-    /// Bounds three amounts separately: the Lua heap, the arguments of all commands, and the reply.
+    /// Bounds four amounts separately: the Lua heap, the arguments of all commands, the reply, and
+    /// the buffer of `cjson.encode`.
     pub memory_bytes: usize,
 }
 
@@ -50,6 +51,8 @@ pub fn check_deadline(lua: &Lua) -> Result<()> {
 }
 
 /// The bytes that may still be copied out of Lua, where many values can share one string or table.
+/// The Lua state stores the limit for each JSON text.
+#[derive(Clone, Copy)]
 pub struct OutputLimit(pub usize);
 
 impl OutputLimit {

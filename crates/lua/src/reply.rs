@@ -4,9 +4,10 @@ use bytes::Bytes;
 use mlua::{Error, Lua, LuaString, Result, Value};
 
 use crate::limits::{OutputLimit, ScriptError, check_deadline, one_line};
+use crate::number;
 
 /// The nesting of a script's reply. It also ends the conversion of a cyclic table.
-pub const DEPTH_MAX: usize = 64;
+const DEPTH_MAX: usize = 64;
 
 /// The reply of a command to a script, or of a script to its client.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -62,7 +63,19 @@ pub fn from_lua(lua: &Lua, value: &Value, depth: usize, budget: &mut OutputLimit
     })
 }
 
-pub fn copy(text: &LuaString, budget: &mut OutputLimit) -> Result<Bytes> {
+/// Converts a string or a number into the argument of a command.
+pub fn argument(value: &Value, budget: &mut OutputLimit) -> Result<Bytes> {
+    let text = match value {
+        Value::String(text) => return copy(text, budget),
+        Value::Integer(number) => number.to_string(),
+        Value::Number(number) => number::argument(*number),
+        other => unreachable!("`redis.lua` passed on {other:?}"),
+    };
+    budget.spend(text.len())?;
+    Ok(text.into())
+}
+
+fn copy(text: &LuaString, budget: &mut OutputLimit) -> Result<Bytes> {
     let bytes = text.as_bytes();
     budget.spend(bytes.len())?;
     Ok(Bytes::copy_from_slice(&bytes))

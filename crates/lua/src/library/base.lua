@@ -39,7 +39,14 @@ G._VERSION = 'Lua 5.1'
 G.assert, G.error, G.next, G.pairs, G.select, G.type = assert, error, next, pairs, select, type
 G.rawequal, G.rawget = rawequal, rawget
 
+local function metamethod(value, event)
+  local metatable = type(value) == 'table' and getmetatable(value)
+  return metatable and rawget(metatable, event) or nil
+end
+
 function G.tostring(value)
+  local handler = metamethod(value, '__tostring')
+  if handler then return (handler(value)) end
   return type(value) == 'number' and format('%.14g', value) or tostring(value)
 end
 
@@ -129,11 +136,6 @@ end
 
 -- Concatenation
 
-local function metamethod(value, event)
-  local metatable = type(value) == 'table' and getmetatable(value)
-  return metatable and rawget(metatable, event) or nil
-end
-
 -- The compiler turns `a .. b` into `a .. (true .. b)`. The first call saves `b` and returns the
 -- placeholder, and the second call joins the operands.
 local placeholder, saved = {}, nil
@@ -166,7 +168,6 @@ host.boolean_metatable.__concat = concat
 
 local EVENTS = {
   '__add', '__sub', '__mul', '__div', '__mod', '__pow', '__unm', '__eq', '__lt', '__le', '__call',
-  '__tostring',
 }
 
 local function stand_in(metatable)

@@ -18,11 +18,8 @@ local function try(...)
     return { err = 'ERR Please specify at least one argument for this redis lib call' }
   end
   for i = 1, count do
-    local word = words[i]
-    local kind = type(word)
-    if kind == 'number' then
-      words[i] = string.format(math.tointeger(word) and '%d' or '%.17g', word)
-    elseif kind ~= 'string' then
+    local kind = type(words[i])
+    if kind ~= 'string' and kind ~= 'number' then
       return { err = 'ERR Lua redis lib command arguments must be strings or integers' }
     end
   end

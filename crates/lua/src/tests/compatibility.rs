@@ -1,4 +1,4 @@
-//! Scripts and the replies of Redis 7.0.15.
+//! Scripts and the replies of Redis 7.2.11.
 
 use super::{evaluate, show};
 use crate::{Interpreter, Script};
@@ -20,8 +20,15 @@ const CASES: &[(&str, &str)] = &[
     (
         "local function echo(x) return redis.call('echo', x) end return {echo(10.0), echo(1e15), echo(0.1), \
          echo(1e300)}",
-        "['10', '1000000000000000', '0.10000000000000001', '1.0000000000000001e+300']",
+        "['10', '1000000000000000', '0.1', '1e+300']",
     ),
+    (
+        "local t = {20.49 - 0.5, 0.1 + 0.2, 1e-6, 1e-7, -0.0001234, 0.00123456789, 1e5 + 1/3, 2^62, 2^63, 5e18, -1/0} \
+         for i, x in ipairs(t) do t[i] = redis.call('echo', x) end return table.concat(t, ' ')",
+        "'19.99 0.30000000000000004 0.000001 1e-7 -1.234e-4 0.00123456789 1.0000033333333333e+5 4611686018427387904 \
+         9223372036854776000 5e+18 -inf'",
+    ),
+    ("return tostring(setmetatable({}, {__tostring = function() return 10/2 end})) .. ''", "'5'"),
     (
         "return {redis.pcall('incr', 'list').err, select(2, pcall(redis.call, 'incr', 'list'))}",
         "['WRONGTYPE Operation against a key holding the wrong kind of value', 'WRONGTYPE Operation against a key \
@@ -154,6 +161,30 @@ const CASES: &[(&str, &str)] = &[
         "[2, nil, nil]",
     ),
     (
+        "return {cjson.encode({0.1 + 0.2, 1e14 - 1, 1e14, 123456789012345, 1e-4, -1.5e-5}), cjson.encode({[0.5] = 1})}",
+        r#"['[0.3,99999999999999,1e+14,1.2345678901234e+14,0.0001,-1.5e-05]', '{"0.5":1}']"#,
+    ),
+    (r#"return cjson.decode(cjson.encode('\255\0\127\b\f\r\t\\')) == '\255\0\127\b\f\r\t\\'"#, "1"),
+    (
+        "return {cjson.decode('-0x10'), cjson.decode('-inf') == -1/0, cjson.decode('false') == false, cjson.decode(7)}",
+        "[-16, 1, 1, 7]",
+    ),
+    ("local json = ('['):rep(1000) .. 1 .. (']'):rep(1000) return cjson.encode(cjson.decode(json)) == json", "1"),
+    (
+        r#"cjson.decode('{"a": 1 "b"}')"#,
+        "-ERR user_script:1: Expected comma or object end but found T_STRING at character 9 script: SHA, on \
+         @user_script:1.",
+    ),
+    (
+        r#"for _, json in ipairs {'', '[1,]', '[1}', '{1:2}', '{"a" 1}', '1 2', '.5', '"a', '"\\x"', '"\\ud800"'} do
+           assert(not pcall(cjson.decode, json), json) end"#,
+        "nil",
+    ),
+    (
+        "for _, t in ipairs {{[true] = 1}, {[20] = 1}, {0/0}, {a = type}} do assert(not pcall(cjson.encode, t)) end",
+        "nil",
+    ),
+    (
         "local class = {} local t = setmetatable({}, class) class.__index = {a = 1} return {t.a, getmetatable(t) == \
          class}",
         "[1, 1]",
@@ -176,6 +207,19 @@ fn scripts_reply_as_in_redis() {
         (reply != *expected).then(|| format!("{source}\n  expected {expected}\n  got      {reply}"))
     }));
     assert!(differences.is_empty(), "\n{}", differences.join("\n"));
+}
+
+#[test]
+fn json_fields_are_sorted_by_name() {
+    let reply = evaluate(&mut Interpreter::new(), "return cjson.encode({b = {z = 1, y = {}}, c = 2, a = 3, 4})");
+    assert_eq!(show(&reply.unwrap()), r#"'{"1":4,"a":3,"b":{"y":{},"z":1},"c":2}'"#);
+}
+
+/// The literal order shows that it depends neither on the process nor on the time.
+#[test]
+fn pairs_has_the_same_order_in_every_process() {
+    let source = "local s = '' for k in pairs {a=1, b=1, c=1, d=1, ee=1, ff=1, gg=1} do s = s .. k end return s";
+    assert_eq!(show(&evaluate(&mut Interpreter::new(), source).unwrap()), "'aeecbdggff'");
 }
 
 #[test]

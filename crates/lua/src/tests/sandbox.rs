@@ -44,6 +44,7 @@ fn slow_script_hits_the_time_limit() {
         "local t = {} setmetatable(t, {__call = t}) t()",
         "local t = {} for i = 1, 60 do t = {t, t} end return t",
         "local t = {} for i = 1, 60 do t = {t, t} end cjson.encode(t)",
+        "cjson.decode('[' .. ('[],'):rep(1e3):rep(1e4) .. '1]')",
     ] {
         assert_eq!(attack(&mut interpreter, source, limits), Err(ScriptError::TimeLimit), "{source}");
     }
@@ -63,6 +64,10 @@ fn greedy_script_hits_the_memory_limit() {
         "pcall(redis.pcall, 'mget', unpack(many(big)))",
         "while true do redis.call('get', big) end",
         "return many(big)",
+        "pcall(cjson.encode, many(big))",
+        "pcall(cjson.encode, many({[big] = 1}))",
+        "local t = {[big] = 1} t.A = t pcall(cjson.encode, t)",
+        "pcall(cjson.decode, '[' .. ('[],'):rep(1e6) .. '1]')",
         "return many({err = big})",
         "local t = {big} for i = 1, 60 do t = {t, t} end return t",
     ] {
@@ -78,6 +83,8 @@ fn harmless_trick_ends_normally() {
         "return not (big .. big):find(other, 1, true)",
         "return #sparse == 2^50 and not pcall(unpack, sparse) and not pcall(table.concat, sparse)",
         "return not pcall(table.sort, sparse)",
+        "return not pcall(cjson.encode, sparse)",
+        "local t = {} for i = 1, 2e4 do t['k' .. i] = {} end return cjson.decode(cjson.encode(t)).k20000 ~= nil",
         "for i = 1, 50 do setmetatable({big .. i}, {__gc = function() while true do end end}) end return true",
         "return not pcall(function() local t <close> = setmetatable({}, {__close = type}) end)",
         "return not (string.dump or string.pack or table.move or getmetatable(true))",
@@ -115,16 +122,27 @@ fn memory_limit_at_any_point_fails_cleanly() {
         t[3] = {string.match(('a'):rep(50), ('(.)'):rep(32))}
         t[4] = setmetatable(redis.call('mget', 1, 2), {})
         t[5] = redis.sha1hex(cjson.encode(t))
+        t[6] = cjson.encode(cjson.decode(('{\"a\\\\n\":['):rep(10) .. (']}'):rep(10)))
         return t";
     let expected = evaluate(&mut Interpreter::new(), source).unwrap();
     let results =
-        Vec::from_iter((0..16_000).step_by(61).map(|memory_bytes| {
+        Vec::from_iter((0..20_000).step_by(61).map(|memory_bytes| {
             evaluate_within(&mut Interpreter::new(), source, ScriptLimits { memory_bytes, ..LIMITS })
         }));
     assert_eq!((results.first(), results.last()), (Some(&Err(ScriptError::MemoryLimit)), Some(&Ok(expected.clone()))));
     for result in results {
         assert!(result == Err(ScriptError::MemoryLimit) || result.as_ref() == Ok(&expected), "{result:?}");
     }
+}
+
+/// Each level holds references, which mlua cannot allocate once the memory is used up.
+#[test]
+fn memory_limit_in_deep_json_fails_cleanly() {
+    let source = r#"return #cjson.encode(cjson.decode(('{"a":'):rep(1000) .. 1 .. ('}'):rep(1000)))"#;
+    let run = |memory_bytes| evaluate_within(&mut Interpreter::new(), source, ScriptLimits { memory_bytes, ..LIMITS });
+    let mut results = Vec::from_iter((0..200_000).step_by(4999).map(run));
+    results.dedup();
+    assert_eq!(results, [Err(ScriptError::MemoryLimit), Ok(Reply::Integer(6001))]);
 }
 
 #[test]

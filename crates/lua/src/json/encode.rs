@@ -1,0 +1,172 @@
+//! Writes a Lua value as JSON. The fields of an object are sorted by name.
+
+use std::ops::RangeInclusive;
+use std::vec;
+
+use mlua::{Lua, LuaString, Table, Value};
+
+use super::{DEPTH_MAX, Stop};
+use crate::limits::{OutputLimit, check_deadline};
+use crate::number;
+
+pub fn encode(lua: &Lua, value: Value) -> Result<Vec<u8>, Stop> {
+    let budget = *lua.app_data_ref::<OutputLimit>().expect("each run sets the limit");
+    let mut encoder = Encoder { lua, text: Vec::new(), budget, open: Vec::new() };
+    let mut next = Some(value);
+    while let Some(value) = next {
+        check_deadline(lua)?;
+        encoder.begin(value)?;
+        next = encoder.advance()?;
+    }
+    Ok(encoder.text)
+}
+
+struct Encoder<'a> {
+    lua: &'a Lua,
+    text: Vec<u8>,
+    /// Covers the text, and the keys of the open tables.
+    budget: OutputLimit,
+    open: Vec<(Table, Keys)>,
+}
+
+/// The keys of a table that are still to be written.
+enum Keys {
+    Array(RangeInclusive<i64>),
+    Object(vec::IntoIter<Field>),
+}
+
+/// A copy of a key. A reference for each key would overflow mlua's stack of references.
+struct Field {
+    name: Vec<u8>,
+    /// The key, unless it is a string.
+    number: Option<Value>,
+}
+
+impl Field {
+    fn size_bytes(&self) -> usize {
+        size_of::<Field>() + self.name.len()
+    }
+}
+
+impl Encoder<'_> {
+    /// Writes a value, or only the opening bracket of a table.
+    fn begin(&mut self, value: Value) -> Result<(), Stop> {
+        match value {
+            Value::Nil | Value::LightUserData(_) => self.write(b"null"),
+            Value::Boolean(value) => self.write(if value { b"true" } else { b"false" }),
+            Value::String(text) => self.write_string(&text.as_bytes()),
+            Value::Table(_) if self.open.len() == DEPTH_MAX => {
+                Err(Stop::Invalid(format!("Cannot serialise, excessive nesting ({})", DEPTH_MAX + 1)))
+            }
+            Value::Table(table) => {
+                let (bracket, keys) = match array_length(self.lua, &table)? {
+                    0 => (b"{", Keys::Object(self.fields(&table)?.into_iter())),
+                    length => (b"[", Keys::Array(1..=length)),
+                };
+                self.open.push((table, keys));
+                self.write(bracket)
+            }
+            other => self.write(&number_text(&other, "type not supported")?),
+        }
+    }
+
+    /// Writes everything up to the next value, and returns that value.
+    fn advance(&mut self) -> Result<Option<Value>, Stop> {
+        while let Some((table, keys)) = self.open.last_mut() {
+            let (next, bracket) = match keys {
+                Keys::Array(indexes) => (indexes.next().map(|index| (table.raw_get(index), None)), b"]"),
+                Keys::Object(fields) => {
+                    let value = |field: &Field| match &field.number {
+                        Some(number) => table.raw_get(number),
+                        None => table.raw_get(LuaString::wrap(&field.name)),
+                    };
+                    (fields.next().map(|field| (value(&field), Some(field))), b"}")
+                }
+            };
+            let Some((value, field)) = next else {
+                self.open.pop();
+                self.write(bracket)?;
+                continue;
+            };
+            if !matches!(self.text.last(), Some(b'[' | b'{')) {
+                self.write(b",")?;
+            }
+            if let Some(field) = field {
+                self.budget.0 += field.size_bytes();
+                self.write_string(&field.name)?;
+                self.write(b":")?;
+            }
+            return Ok(Some(value?));
+        }
+        Ok(None)
+    }
+
+    fn fields(&mut self, table: &Table) -> Result<Vec<Field>, Stop> {
+        let mut fields = Vec::new();
+        for pair in table.pairs::<Value, Value>() {
+            check_deadline(self.lua)?;
+            let field = match pair?.0 {
+                Value::String(name) => Field { name: name.as_bytes().to_vec(), number: None },
+                key => Field { name: number_text(&key, "table key must be a number or string")?, number: Some(key) },
+            };
+            self.budget.spend(field.size_bytes())?;
+            fields.push(field);
+        }
+        fields.sort_by(|one, other| one.name.cmp(&other.name));
+        Ok(fields)
+    }
+
+    fn write_string(&mut self, mut rest: &[u8]) -> Result<(), Stop> {
+        let hex = |digit: u8| b"0123456789abcdef"[usize::from(digit)];
+        self.write(b"\"")?;
+        while let Some(at) = rest.iter().position(|byte| matches!(byte, ..b' ' | b'"' | b'/' | b'\\' | 0x7f)) {
+            self.write(&rest[..at])?;
+            match rest[at] {
+                0x08 => self.write(b"\\b"),
+                0x0c => self.write(b"\\f"),
+                b'\n' => self.write(b"\\n"),
+                b'\r' => self.write(b"\\r"),
+                b'\t' => self.write(b"\\t"),
+                byte @ (b'"' | b'/' | b'\\') => self.write(&[b'\\', byte]),
+                byte => self.write(&[b'\\', b'u', b'0', b'0', hex(byte >> 4), hex(byte & 15)]),
+            }?;
+            rest = &rest[at + 1..];
+        }
+        self.write(rest)?;
+        self.write(b"\"")
+    }
+
+    fn write(&mut self, bytes: &[u8]) -> Result<(), Stop> {
+        self.budget.spend(bytes.len())?;
+        self.text.extend_from_slice(bytes);
+        Ok(())
+    }
+}
+
+/// Returns the largest key if all keys are positive integers, and 0 otherwise.
+fn array_length(lua: &Lua, table: &Table) -> Result<i64, Stop> {
+    let (mut largest, mut count) = (0, 0);
+    for pair in table.pairs::<Value, Value>() {
+        let Value::Integer(index @ 1..) = pair?.0 else { return Ok(0) };
+        (largest, count) = (largest.max(index), count + 1);
+        if count % 1024 == 0 {
+            check_deadline(lua)?;
+        }
+    }
+    if largest > 10 && largest > 2 * count {
+        return Err(Stop::Invalid("Cannot serialise table: excessively sparse array".to_owned()));
+    }
+    Ok(largest)
+}
+
+/// Formats a number. Any other value fails with `reason`.
+fn number_text(value: &Value, reason: &str) -> Result<Vec<u8>, Stop> {
+    let (kind, reason) = match value {
+        Value::Integer(number) => return Ok(number::rounded(*number as f64).into()),
+        Value::Number(number) if number.is_finite() => return Ok(number::rounded(*number).into()),
+        Value::Number(_) => ("number", "must not be NaN or Inf"),
+        Value::LightUserData(_) => ("userdata", reason),
+        other => (other.type_name(), reason),
+    };
+    Err(Stop::Invalid(format!("Cannot serialise {kind}: {reason}")))
+}

@@ -1,0 +1,43 @@
+//! `cjson.encode` and `cjson.decode`, with the default settings of Redis.
+//!
+//! A JSON library would reject what `cjson` accepts, such as strings that are not UTF-8. Both
+//! directions keep their open tables in a list instead of recursing, because a script can call them
+//! when little of the thread's stack is left.
+
+mod decode;
+mod encode;
+
+use mlua::{Error, Lua, LuaString, Result, Value};
+
+/// The nesting of arrays and objects. It also ends the encoding of a cyclic table.
+pub const DEPTH_MAX: usize = 1000;
+
+/// Returns the JSON text of a value, or `nil` and a message.
+pub fn encode(lua: &Lua, value: Value) -> Result<(Value, Option<String>)> {
+    to_lua(encode::encode(lua, value).and_then(|text| Ok(Value::String(lua.create_string(text)?))))
+}
+
+/// Returns the value of a JSON text, or `nil` and a message.
+pub fn decode(lua: &Lua, text: LuaString) -> Result<(Value, Option<String>)> {
+    to_lua(decode::decode(lua, &text.as_bytes()))
+}
+
+enum Stop {
+    /// An error that the script can catch.
+    Invalid(String),
+    Limit(Error),
+}
+
+impl From<Error> for Stop {
+    fn from(error: Error) -> Self {
+        Stop::Limit(error)
+    }
+}
+
+fn to_lua(result: std::result::Result<Value, Stop>) -> Result<(Value, Option<String>)> {
+    match result {
+        Ok(value) => Ok((value, None)),
+        Err(Stop::Invalid(message)) => Ok((Value::Nil, Some(message))),
+        Err(Stop::Limit(error)) => Err(error),
+    }
+}
