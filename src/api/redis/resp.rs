@@ -170,6 +170,9 @@ pub enum ErrorCode {
     Oom,
     TryAgain,
     Unknown,
+    /// A feature of Redis that raftkv lacks. With `Err`, phpredis would return `false` instead of
+    /// throwing, and applications would lose their writes without a trace.
+    Unsupported,
     WrongPass,
     /// A script's own error. Its text has whatever prefix the script has chosen.
     Script,
@@ -193,6 +196,7 @@ impl ErrorCode {
             ErrorCode::Oom => "OOM command not allowed when used memory > 'maxmemory'. ",
             ErrorCode::TryAgain => "TRYAGAIN ",
             ErrorCode::Unknown => "UNKNOWN ",
+            ErrorCode::Unsupported => "UNSUPPORTED ",
             ErrorCode::WrongPass => "WRONGPASS ",
             ErrorCode::Script => "",
         }

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use tokio::sync::watch;
 
 use super::glob;
-use super::resp::Frame;
+use super::resp::{ErrorCode, Frame};
 use super::sentinel::{Endpoint, Sentinel};
 
 const SWITCH_MASTER: &str = "+switch-master";
@@ -94,7 +94,8 @@ impl Subscriptions {
             return Frame::error(format!("a connection has at most {SUBSCRIPTIONS_MAX} subscriptions"));
         }
         if !names.iter().all(|name| kind.is_for_sentinel(name)) {
-            return Frame::error("raftkv does not have channels, except those of Sentinel, such as +switch-master");
+            let reason = "raftkv does not have channels, except those of Sentinel, such as +switch-master";
+            return ErrorCode::Unsupported.reply(reason);
         }
         if self.is_empty() {
             let master = sentinel.watch_master();

@@ -260,6 +260,35 @@ fn errors_have_the_text_of_redis_server() {
     }
 }
 
+/// phpredis throws for `UNSUPPORTED`, but returns `false` for `ERR`.
+#[test]
+fn missing_data_commands_have_their_own_code() {
+    if !require_program("redis-server") {
+        return;
+    }
+    let ((_redis, port), (_cluster, ports)) = (start_redis_server(), start(1));
+    let list =
+        |port, words: &[&str]| -> Vec<String> { redis::cmd("COMMAND").arg(words).query(&mut connect(port)).unwrap() };
+    let supported = list(ports[0], &["LIST"]);
+    let mut missing = ["json.set", "bf.add", "ts.add", "ft.create", "vadd", "hexpire"].map(str::to_owned).to_vec();
+    for category in ["read", "write", "pubsub", "scripting"] {
+        missing.extend(list(port, &["LIST", "FILTERBY", "ACLCAT", category]));
+    }
+    // The last two read no data. A subcommand is listed as `command|subcommand`.
+    missing.retain(|name| {
+        let name = name.split('|').next().unwrap();
+        !supported.contains(&name.to_uppercase()) && !["lolwut", "memory"].contains(&name)
+    });
+    assert!(missing.len() > 100, "{missing:?}");
+    for name in missing {
+        let name = name.replace('|', " ");
+        let script = format!("EVAL redis.call(unpack(ARGV)) 0 {name} k");
+        let replies = pipeline(ports[0], &[&format!("{name} k"), &script, "MULTI", &format!("{name} k"), "EXEC"]);
+        let codes = Vec::from_iter(replies.iter().map(|reply| reply.split(' ').next().unwrap()));
+        assert_eq!(codes, ["-UNSUPPORTED", "-UNSUPPORTED", "+OK", "-UNSUPPORTED", "-EXECABORT"], "{name}: {replies:?}");
+    }
+}
+
 fn start_redis_server() -> (KillOnDrop, u16) {
     let port = free_port();
     let mut redis = command("redis-server");
@@ -548,7 +577,7 @@ print(redis.Redis(port=r.connection_pool.connection_kwargs["port"], protocol=3).
 try:
     r.lock("l").acquire() and r.lpush("list", 1)
 except redis.ResponseError as error:
-    print(str(error)[:17])
+    print(str(error)[:29])
 "#;
 
 #[test]
@@ -558,7 +587,7 @@ fn redis_py_runs_common_operations() {
     }
     let (_cluster, ports) = start(3);
     let printed = run(&format!("python3 - <<'END'{PYTHON}END"), ports[1]);
-    let expected = "True v True\n[True, 2, '2']\n100\n[True] 4\nTrue None\n12\nb'4'\nlpush needs lists\n";
+    let expected = "True v True\n[True, 2, '2']\n100\n[True] 4\nTrue None\n12\nb'4'\nUNSUPPORTED lpush needs lists\n";
     assert_eq!(printed.to_lowercase(), expected.to_lowercase());
 }
 

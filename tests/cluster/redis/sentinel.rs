@@ -79,7 +79,7 @@ fn only_sentinel_channels_can_be_subscribed() {
     let (_cluster, ports) = start(1);
     for command in ["SUBSCRIBE +sdown news", "PSUBSCRIBE news.*", "PUBLISH +sdown a"] {
         let reply = ask(ports[0], command);
-        assert!(reply.starts_with("-ERR") && reply.contains("channels"), "{command}: {reply}");
+        assert!(reply.starts_with("-UNSUPPORTED") && reply.contains("channels"), "{command}: {reply}");
     }
     let replies = ask(ports[0], "SUBSCRIBE +sdown\r\nUNSUBSCRIBE\r\nUNSUBSCRIBE\r\nGET a");
     assert!(replies.ends_with("*3 $11 unsubscribe $6 +sdown :0 *3 $11 unsubscribe $-1 :0 $-1"), "{replies}");

@@ -1,5 +1,5 @@
 <?php
-// The session handler of phpredis. tests/redis/libraries runs this job.
+// The session handler of phpredis, and its errors. tests/redis/libraries runs this job.
 
 $port = (int) getenv('REDIS_PORT');
 ini_set('session.save_handler', 'redis');
@@ -45,9 +45,18 @@ try {
         usleep(20000);
     }
     check(microtime(true) > $started + 0.99, 'the session expired early');
+    // Laravel's queue ignores the result of these calls, so they must throw if they store nothing.
+    $script = "return redis.call('RPUSH', KEYS[1], 'job')";
+    foreach ([fn () => $redis->rPush('jobs', 'job'), fn () => $redis->eval($script, ['jobs'], 1)] as $push) {
+        try {
+            check($push() !== false, 'lost a job silently');
+        } catch (RedisException $error) {
+            check(str_starts_with($error->getMessage(), 'UNSUPPORTED '), $error->getMessage());
+        }
+    }
 } catch (Exception $error) {
     fwrite(STDERR, "$error\n");
     $result = 'FAILED';
 }
-echo 'phpredis ', phpversion('redis'), ", sessions with locking: $result\n";
+echo 'phpredis ', phpversion('redis'), ", sessions with locking, and missing types: $result\n";
 exit($result === 'ok' ? 0 : 1);

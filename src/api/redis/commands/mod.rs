@@ -14,7 +14,7 @@ use self::Flag::{
 };
 use super::client::Client;
 use super::database::Database;
-use super::resp::Frame;
+use super::resp::{ErrorCode, Frame};
 use super::step::{Parsed, Step, TimeUnit, invalid_expire_time, is, quote, unknown_subcommand, wrong_number};
 use crate::metrics::Operation;
 
@@ -262,7 +262,14 @@ const MISSING: &[(&str, &[&str])] = &[
     ("hashes", &["HDEL", "HEX", "HGET", "HINCR", "HKEYS", "HLEN", "HM", "HP", "HRAND", "HS", "HTTL", "HVALS"]),
     ("streams", &["X"]),
     ("bits", &["BIT", "GETBIT", "SETBIT"]),
-    ("sketches", &["PF"]),
+    ("sketches", &["BF.", "CF.", "CMS.", "PF", "TDIGEST.", "TOPK."]),
+    ("JSON documents", &["JSON."]),
+    ("time series", &["TS."]),
+    ("search indexes", &["FT."]),
+    ("vector sets", &["VADD", "VCARD", "VDIM", "VEMB", "VGET", "VINFO", "VIS", "VLINKS", "VRAN", "VREM", "VS"]),
+    ("sorting", &["SORT"]),
+    ("more string commands", &["LCS", "SETRANGE", "SUBSTR"]),
+    ("more key commands", &["COPY", "DUMP", "MIGRATE", "MOVE", "OBJECT", "RESTORE", "SWAPDB", "TOUCH"]),
 ];
 
 /// What to use instead, for the end of a sentence.
@@ -291,13 +298,15 @@ fn unknown(name: &Bytes, arguments: &[Bytes]) -> Frame {
         |start: &&str| name.get(..start.len()).is_some_and(|begin| begin.eq_ignore_ascii_case(start.as_bytes()));
     let missing = MISSING.iter().find(|(_, starts)| starts.iter().any(begins));
     let name = String::from_utf8_lossy(&name[..name.len().min(64)]).escape_debug().to_string();
-    Frame::error(match missing {
-        Some((what, _)) => format!("{name} needs {what}, which raftkv does not have; {EXISTING}"),
+    match missing {
+        Some((what, _)) => {
+            ErrorCode::Unsupported.reply(format!("{name} needs {what}, which raftkv does not have; {EXISTING}"))
+        }
         None => {
             let first: String = arguments.iter().take(4).map(|argument| quote(argument) + " ").collect();
-            format!("unknown command '{name}', with args beginning with: {first}")
+            Frame::error(format!("unknown command '{name}', with args beginning with: {first}"))
         }
-    })
+    }
 }
 
 impl Command {
