@@ -38,6 +38,8 @@ pub struct Client {
     pub watched: Watched,
     pub has_quit: bool,
     pub sentinel: Arc<Sentinel>,
+    /// Whether the first command after the login was `SENTINEL`.
+    pub is_for_sentinel: Option<bool>,
     /// A connection ends with the period of its start, so the commands of a transaction are either
     /// all served or all rejected.
     pub period: Period,
@@ -58,6 +60,7 @@ impl Client {
             watched,
             has_quit: false,
             sentinel,
+            is_for_sentinel: None,
             period,
             subscriptions: Subscriptions::default(),
         }
@@ -72,6 +75,15 @@ impl Client {
             self.sentinel.clone(),
             self.period.clone(),
         );
+    }
+
+    /// Returns the server mode for `INFO` and `HELLO`.
+    ///
+    /// StackExchange.Redis requires `sentinel` from a Sentinel and `standalone` from a master, and
+    /// one port is both. The client sends `SENTINEL MASTERS` and `INFO` to both, but it sends
+    /// `CLIENT` and `CONFIG` before them only to a master.
+    pub fn mode(&self) -> &'static str {
+        if self.is_for_sentinel == Some(true) { "sentinel" } else { "standalone" }
     }
 
     /// Returns the memory used by watched keys, queued commands and subscriptions.

@@ -12,6 +12,9 @@ use super::sentinel::{Endpoint, Sentinel};
 
 const SWITCH_MASTER: &str = "+switch-master";
 
+/// StackExchange.Redis subscribes to this channel on every server, also on a Sentinel.
+const DOTNET_CHANNEL: &[u8] = b"__Booksleeve_MasterChanged";
+
 /// Sentinel's events. The name of a channel is `+` or `-`, and one of these.
 const EVENTS: &str = "switch-master sdown odown tilt slave replica sentinel dup-sentinel reset-master reboot monitor \
     set new-epoch try-failover vote-for-leader elected-leader selected-slave promoted-slave convert-to-slave \
@@ -39,7 +42,7 @@ impl Kind {
 
     fn is_for_sentinel(self, name: &[u8]) -> bool {
         let mut channels = EVENTS.split(' ').flat_map(|event| ['+', '-'].map(|sign| format!("{sign}{event}")));
-        channels.any(|channel| self.matches(name, channel.as_bytes()))
+        name == DOTNET_CHANNEL || channels.any(|channel| self.matches(name, channel.as_bytes()))
     }
 
     fn confirm(self, action: &str, name: Frame, count: usize) -> Frame {

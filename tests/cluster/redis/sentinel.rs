@@ -74,6 +74,58 @@ fn members_name_the_leader_and_announce_the_next() {
     resp3.expect(&format!(">4 $8 pmessage $1 * $14 +switch-master {}", switch("mymaster")));
 }
 
+/// Sends the handshake of StackExchange.Redis 2 for a Sentinel. `login` is `HELLO` or `AUTH`.
+fn dotnet_sentinel(port: u16, login: &str) -> Wire {
+    let mut wire = Wire::send(port, &format!("{login}\r\nSENTINEL MASTERS\r\nINFO replication\r\nINFO server\r\nPING"));
+    wire.expect("redis_mode:sentinel ");
+    wire.expect("+PONG ");
+    wire
+}
+
+/// Sends the handshake of StackExchange.Redis 2 for a master, then `ROLE` and `INCR`.
+fn dotnet_increment(port: u16, login: &str) -> Wire {
+    let commands = "CLIENT SETNAME app; CLIENT SETINFO lib-name SE.Redis; CLIENT SETINFO lib-ver 2.8; CLIENT ID; \
+        CONFIG GET replica-read-only; CONFIG GET databases; SENTINEL MASTERS; INFO replication; INFO server; \
+        CLUSTER NODES; GET __Booksleeve_TieBreak; ECHO tracer; ROLE; INCR count";
+    let mut wire = Wire::send(port, &format!("{login}; {commands}").replace("; ", "\r\n"));
+    for reply in ["role:master ", "redis_mode:standalone ", "$6 tracer *3 $6 master :", "*0 "] {
+        wire.expect(reply);
+    }
+    wire
+}
+
+/// Replays the commands that the client's source sends. It does not run the client itself.
+#[test]
+fn dotnet_commands_work_through_a_failover() {
+    for login in ["AUTH password", "HELLO 3 AUTH default password SETNAME app\r\nAUTH password"] {
+        let (mut cluster, ports) = start(3);
+        let old = cluster.leader();
+        ports.iter().for_each(|port| wait_named(*port, "127.0.0.1", ports[old]));
+        let port = ports[(old + 1) % 3];
+        let mut sentinel = dotnet_sentinel(port, login);
+        let mut find_master = |master: u16| {
+            sentinel.0.write_all(b"SENTINEL GET-MASTER-ADDR-BY-NAME orders\r\nSENTINEL REPLICAS orders\r\n").unwrap();
+            sentinel.expect(&format!("*2 $9 127.0.0.1 {} *0 ", bulk(master)));
+            sentinel.0.write_all(b"SENTINEL SENTINELS orders\r\nINFO server\r\n").unwrap();
+            sentinel.expect("redis_mode:sentinel ");
+        };
+        let channels = ["__Booksleeve_MasterChanged", "+switch-master", "+sentinel"];
+        let subscribe = channels.map(|channel| format!("\r\nSUBSCRIBE {channel}")).concat();
+        let mut subscriber = Wire::send(port, &format!("{login}\r\nPING{subscribe}"));
+        subscriber.expect("$9 +sentinel :3 ");
+        find_master(ports[old]);
+        dotnet_increment(ports[old], login).expect(":1 ");
+
+        cluster.nodes[old].kill();
+        let new = cluster.leader();
+        // Another member is named first if the log does not have the new leader's address yet.
+        subscriber.expect(&format!("orders 127.0.0.1 {} ", ports[old]));
+        wait_named(port, "127.0.0.1", ports[new]);
+        find_master(ports[new]);
+        dotnet_increment(ports[new], login).expect(":2 ");
+    }
+}
+
 #[test]
 fn only_sentinel_channels_can_be_subscribed() {
     let (_cluster, ports) = start(1);

@@ -68,7 +68,7 @@ pub async fn hello(api: &Api, client: &mut Client, arguments: &[Bytes]) -> Resul
         ("version", Frame::text(REDIS_VERSION)),
         ("proto", Frame::Integer(version)),
         ("id", Frame::Integer(client.id.cast_signed())),
-        ("mode", Frame::text("standalone")),
+        ("mode", Frame::text(client.mode())),
         // Any member with a leader accepts any command.
         ("role", Frame::text(if client.period.is_available { "master" } else { "replica" })),
         ("modules", Frame::Array(Vec::new())),

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use raftkv_kv::Error;
 
-use super::{Command, Flag, Operation, Run, other};
+use super::{Command, Flag, Operation, Run, Standalone, other};
 use crate::api::Api;
 use crate::api::redis::client::Client;
 use crate::api::redis::resp::{ErrorCode, Frame, Protocol};
@@ -17,8 +17,12 @@ const NAME_BYTES_MAX: usize = 128;
 const SUBSCRIBER_PING: Command =
     other("PING", -1, Run::Stateless(subscriber_ping), "Returns pong and the text").counts_as(Operation::Status);
 
-/// Returns the command to run in the connection's state, or rejects it.
+/// Returns the command to run in the connection's state, or rejects it. The first command after the
+/// login also decides [`Client::mode`].
 pub fn restrict(client: &mut Client, command: &'static Command) -> Result<&'static Command, Frame> {
+    if client.is_for_sentinel.is_none() && !command.has(Flag::Public) {
+        client.is_for_sentinel = Some(matches!(command.run, Run::Standalone(Standalone::Sentinel)));
+    }
     if !client.period.is_available && !command.has(Flag::WithoutLeader) {
         client.has_quit = true;
         return Err(ErrorCode::TryAgain.reply("not applied: this member has no leader; use another member"));

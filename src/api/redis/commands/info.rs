@@ -5,6 +5,7 @@ use std::sync::LazyLock;
 use raftkv_kv::{ApplyError, Error, KeyCount, Session};
 
 use crate::api::Api;
+use crate::api::redis::client::Client;
 use crate::api::redis::database::PREFIXES;
 use crate::metrics::{self, Protocol};
 
@@ -26,12 +27,12 @@ static RUN_ID: LazyLock<String> = LazyLock::new(|| {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 });
 
-pub fn server(api: &Api) -> Fields {
+pub fn server(api: &Api, client: &Client) -> Fields {
     let uptime_seconds = api.metrics.started.elapsed().as_secs();
     let mut fields = vec![
         ("redis_version", REDIS_VERSION.to_owned()),
         ("raftkv_version", env!("CARGO_PKG_VERSION").to_owned()),
-        ("redis_mode", "standalone".to_owned()),
+        ("redis_mode", client.mode().to_owned()),
         ("os", std::env::consts::OS.to_owned()),
         ("arch_bits", usize::BITS.to_string()),
         ("process_id", std::process::id().to_string()),

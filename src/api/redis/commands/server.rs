@@ -45,7 +45,7 @@ pub async fn info(api: &Api, client: &Client, wanted: &[Bytes]) -> Result<Frame,
     let keyspace =
         if is_wanted("Keyspace") { info::keyspace(&api.session(&client.caller), public).await? } else { Vec::new() };
     let sections = [
-        ("Server", info::server(api)),
+        ("Server", info::server(api, client)),
         ("Clients", info::clients(api)),
         ("Memory", info::memory(api)),
         ("Stats", info::stats(api)),
