@@ -20,8 +20,8 @@
 //!   `__index`, `__newindex` and `__concat`, which a script can add later.
 //! - A script has at most 1 MiB, 16,384 names, keywords and literals, and about 95 operands in one
 //!   chain of `..`. A reply has at most 64 levels.
-//! - `cjson.encode` sorts the fields of an object by name. `pairs` and `next` use another order
-//!   than in Redis, but the same one in every process, unless a key is a table or a function.
+//! - `cjson.encode` sorts the fields of an object by name. The order of `pairs` and `next` differs
+//!   between runs, as Lua permits.
 //! - A number passed to `redis.call` has the fewest digits that identify it. For about 0.2% of
 //!   floats, Redis writes other last digits with the same value.
 //! - Some error messages differ, and an error in a tail call has no line number.

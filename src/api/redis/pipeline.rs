@@ -14,7 +14,7 @@ use super::commands::{self, Command, Flag, Optimistic, Run, Standalone, connecti
 use super::database::Database;
 use super::errors::{error_reply, outcome};
 use super::outbox::Outbox;
-use super::resp::{Frame, Replies};
+use super::resp::{ErrorCode, Frame, Replies};
 use super::scan::{self, Cursors};
 use super::script::{Call, Scripts};
 use super::step::{ReplyContext, ToReply, is};
@@ -169,7 +169,7 @@ impl<'a> Runner<'a> {
         let reply = match command {
             Err(error) => Err(error),
             Ok(Command { run: Run::Script(_), .. }) if !self.scripts.is_enabled => {
-                Err(Frame::error("scripts are disabled by --redis-scripts false"))
+                Err(ErrorCode::Unsupported.reply("scripts are disabled by --redis-scripts false"))
             }
             Ok(command) if self.client.queue.is_some() && !command.has(Flag::Unqueued) => {
                 self.enqueue(command, arguments).await

@@ -99,8 +99,8 @@ fn commands_without_lua_work_with_scripts_off() {
     check(
         ports[0],
         &[
-            ("EVAL return(1) 0", "-ERR scripts are disabled"),
-            ("SCRIPT LOAD return(1)", "-ERR scripts are disabled"),
+            ("EVAL return(1) 0", "-UNSUPPORTED scripts are disabled"),
+            ("SCRIPT LOAD return(1)", "-UNSUPPORTED scripts are disabled"),
             ("RENAME a b", "-ERR no such key"),
             ("MSET a 1 c 3", "+OK"),
             ("EXPIRE a 900 GT", ":0"),

@@ -215,13 +215,6 @@ fn json_fields_are_sorted_by_name() {
     assert_eq!(show(&reply.unwrap()), r#"'{"1":4,"a":3,"b":{"y":{},"z":1},"c":2}'"#);
 }
 
-/// The literal order shows that it depends neither on the process nor on the time.
-#[test]
-fn pairs_has_the_same_order_in_every_process() {
-    let source = "local s = '' for k in pairs {a=1, b=1, c=1, d=1, ee=1, ff=1, gg=1} do s = s .. k end return s";
-    assert_eq!(show(&evaluate(&mut Interpreter::new(), source).unwrap()), "'aeecbdggff'");
-}
-
 #[test]
 fn syntax_error_names_its_line() {
     assert_eq!(
