@@ -26,7 +26,8 @@ pub struct Lease {
     pub is_of_key: bool,
     pub deadline: u64,
     pub term: u64,
-    /// The grace that elections have added since the last renewal, and the part that the deadline includes.
+    /// The grace that elections have added since the last renewal, and the part that the deadline
+    /// includes.
     pub earned_millis: u32,
     pub claimed_millis: u32,
 }

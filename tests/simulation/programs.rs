@@ -1,9 +1,9 @@
 //! Clients that run random Redis scripts on few keys, against plain writers.
 //!
-//! The serial order is that of the log. A script that commits ends with a unique marker, which shows
-//! its revision. Its replies and its writes must equal those of the model on the revision before.
-//! A script that fails writes nothing. Its replies must match some revision between its request
-//! and its response.
+//! The serial order is that of the log. A script that commits ends with a unique marker, which
+//! shows its revision. Its replies and its writes must equal those of the model on the revision
+//! before. A script that fails writes nothing. Its replies must match some revision between its
+//! request and its response.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};

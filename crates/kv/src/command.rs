@@ -105,13 +105,15 @@ pub struct Script<'a> {
     pub claim: Claim,
 }
 
-/// Asks all members to hold back writes to the keys that scripts have read, until those scripts have
-/// run again. A claim is not part of the replicated state.
+/// Asks all members to hold back writes to the keys that scripts have read, until those scripts
+/// have run again. A claim is not part of the replicated state.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Claim {
     /// Identifies the queue of the scripts. Its next successful commit releases the claim.
     pub id: u64,
-    /// The claim ends after this time, because its member may fail. 0 claims nothing.
+    /// The claim covers the keys of the script's first conditions, up to this many.
+    pub conditions: u32,
+    /// The claim ends after this time, because its member may fail.
     pub timeout_millis: u32,
 }
 

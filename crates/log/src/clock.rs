@@ -11,8 +11,8 @@ use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 use tracing::warn;
 
-/// A member that has neither ticked nor heard from its leader for longer was paused or cut off. The
-/// rest of that time does not count.
+/// A member that has had neither a raft tick nor a message from its leader for longer was paused or
+/// cut off. The rest of that time does not count.
 const SILENCE_MILLIS_MAX: u64 = 1000;
 
 /// The Unix time steps back only if it is further ahead than this. A smaller error is slewed.
@@ -77,9 +77,10 @@ struct Reading {
     time: Timestamp,
     read_at: Instant,
     /// The clock of the last applied entry.
-    clock_millis_min: u64,
-    /// Slewing lowers `time`, but readers must not see that.
-    unix_millis_min: u64,
+    applied_millis: u64,
+    /// What readers may have seen already. Slewing or a delayed message sets `time` back slightly,
+    /// and readers then get this until `time` has caught up.
+    floor: Timestamp,
     /// The term and the clock of the newest message from a leader.
     newest_message: (u64, u64),
 }
@@ -95,14 +96,7 @@ pub enum ClockRole {
 impl Default for Clock {
     fn default() -> Self {
         let (role, time, read_at) = (ClockRole::NoLeader, Timestamp::default(), Instant::now());
-        Clock(Mutex::new(Reading {
-            role,
-            time,
-            read_at,
-            clock_millis_min: 0,
-            unix_millis_min: 0,
-            newest_message: (0, 0),
-        }))
+        Clock(Mutex::new(Reading { role, time, read_at, applied_millis: 0, floor: time, newest_message: (0, 0) }))
     }
 }
 
@@ -115,7 +109,7 @@ impl Clock {
     pub fn stamp(&self) -> Stamp {
         let reading = self.0.lock();
         let is_transferred = matches!(reading.role, ClockRole::Leader { is_transferred: true, .. });
-        Stamp { time: reading.after(reading.elapsed_millis()), is_transferred }
+        Stamp { time: reading.now(), is_transferred }
     }
 
     pub fn set_role(&self, role: ClockRole) {
@@ -124,14 +118,20 @@ impl Clock {
         reading.role = role;
     }
 
-    /// Takes the time from a message of the leader of `term`, unless a later message has overtaken it.
+    /// Takes the time from a message of the leader of `term`, unless a later message has overtaken
+    /// it.
     pub fn follow(&self, term: u64, time: Timestamp) {
         let mut reading = self.0.lock();
-        if (term, time.clock_millis) >= reading.newest_message {
-            reading.newest_message = (term, time.clock_millis);
-            reading.time = Timestamp { clock_millis: time.clock_millis.max(reading.clock_millis_min), ..time };
-            (reading.read_at, reading.unix_millis_min) = (Instant::now(), 0);
+        if (term, time.clock_millis) < reading.newest_message {
+            return;
         }
+        let mut floor = reading.now().advance_to(time);
+        if term > reading.newest_message.0 {
+            // The new leader's clock has stood still for another time than this member's.
+            floor.clock_millis = 0;
+        }
+        reading.time = Timestamp { clock_millis: time.clock_millis.max(reading.applied_millis), ..time };
+        (reading.read_at, reading.floor, reading.newest_message) = (Instant::now(), floor, (term, time.clock_millis));
     }
 
     /// Catches up with the time of an applied entry of `term`. After a restart of all members, the
@@ -139,7 +139,7 @@ impl Clock {
     pub fn on_applied(&self, term: u64, applied: Timestamp) {
         let mut reading = self.0.lock();
         reading.update();
-        reading.clock_millis_min = applied.clock_millis;
+        reading.applied_millis = applied.clock_millis;
         reading.time.clock_millis = reading.time.clock_millis.max(applied.clock_millis);
         // The current leader may have corrected the Unix time since this entry.
         let is_of_former_leader = match reading.role {
@@ -152,8 +152,8 @@ impl Clock {
         }
     }
 
-    /// Corrects the leader's Unix time. `system_clocks` are those of all members, the leader's first.
-    /// The leader calls this at each tick.
+    /// Corrects the leader's Unix time. `system_clocks` are those of all members, the leader's
+    /// first. The leader calls this at each raft tick.
     pub fn synchronize(&self, system_clocks: Vec<u64>) {
         let mut reading = self.0.lock();
         reading.update();
@@ -162,9 +162,10 @@ impl Clock {
         if current.saturating_sub(target) > SLEWED_MILLIS_MAX {
             let error = Duration::from_millis(current - target);
             warn!(?error, "the cluster's time was ahead of the members' system clocks, and is set back");
-            (reading.time.unix_millis, reading.unix_millis_min) = (target, 0);
+            (reading.time.unix_millis, reading.floor.unix_millis) = (target, 0);
         } else if current.saturating_sub(target) > ERROR_MILLIS_MIN {
-            (reading.time.unix_millis, reading.unix_millis_min) = (current - 1, current);
+            reading.floor.unix_millis = reading.floor.unix_millis.max(current);
+            reading.time.unix_millis -= 1;
         } else if target.saturating_sub(current) > ERROR_MILLIS_MIN {
             reading.time.unix_millis = target;
         }
@@ -176,13 +177,18 @@ impl Reading {
         self.read_at.elapsed().as_millis() as u64
     }
 
+    fn now(&self) -> Timestamp {
+        let (time, floor) = (self.after(self.elapsed_millis()), self.floor);
+        Timestamp {
+            clock_millis: time.clock_millis.max(floor.clock_millis),
+            unix_millis: time.unix_millis.max(floor.unix_millis),
+        }
+    }
+
     /// Returns the time `elapsed_millis` after `read_at`.
     fn after(&self, elapsed_millis: u64) -> Timestamp {
         let counted = if self.role == ClockRole::NoLeader { 0 } else { elapsed_millis.min(SILENCE_MILLIS_MAX) };
-        Timestamp {
-            clock_millis: self.time.clock_millis.saturating_add(counted),
-            unix_millis: self.time.unix_millis.saturating_add(elapsed_millis).max(self.unix_millis_min),
-        }
+        Timestamp { clock_millis: self.time.after(counted).clock_millis, ..self.time.after(elapsed_millis) }
     }
 
     /// Moves `read_at` to the present. It moves by whole milliseconds, so no fraction is lost.
@@ -275,9 +281,11 @@ mod tests {
         clock.follow(2, at(100));
         pass(50).await;
         assert_eq!(clock.now(), at(950));
+        clock.follow(2, at(940));
+        assert_eq!(clock.now(), at(950), "a delayed message sets no reader back");
         // The next leader has noticed the failure sooner.
         clock.follow(3, at(920));
-        assert_eq!(clock.now(), at(920));
+        assert_eq!(clock.now(), Timestamp { clock_millis: 920, unix_millis: 950 });
     }
 
     #[tokio::test(start_paused = true)]

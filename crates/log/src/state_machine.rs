@@ -99,7 +99,7 @@ pub trait StateMachine: Sized + Send + Sync + 'static {
 
     /// Returns the time of the last entry. A state that uses [`Entry::time`] stores it with
     /// [`Timestamp::advance_to`], so that the cluster's time continues from there after a restart.
-    fn time(&self) -> Timestamp {
+    fn last_entry_time(&self) -> Timestamp {
         Timestamp::default()
     }
 

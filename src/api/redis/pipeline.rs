@@ -214,7 +214,9 @@ impl<'a> Runner<'a> {
             // An earlier script that runs again must not see this change of the cache.
             self.drain().await?;
         }
-        if command.optimistic(arguments).is_some() || !self.calls.is_empty() && command.may_join_scripts(arguments) {
+        if command.optimistic(arguments).is_some()
+            || !self.calls.is_empty() && script::may_join(self.kv, database, command, arguments)
+        {
             return self.queue_call(script::command_call(database, command, arguments)).await;
         }
         if !self.calls.is_empty() {
@@ -233,7 +235,7 @@ impl<'a> Runner<'a> {
         let selected = transaction.queue.selected;
         let reply = if let Some(rejection) = transaction.rejection() {
             PendingReply::Ready(rejection)
-        } else if transaction.is_optimistic() || !self.calls.is_empty() && transaction.may_join_scripts() {
+        } else if transaction.is_optimistic() || !self.calls.is_empty() && transaction.may_join(self.kv) {
             self.queue_call(transaction.into_call(self.client.database)).await?
         } else {
             if !self.calls.is_empty() {

@@ -156,7 +156,8 @@ impl TimeUnit {
         units.into_iter().find(|(word, _)| is(argument, word)).map(|(_, unit)| unit)
     }
 
-    /// Returns the time that is left at `now`, in milliseconds. It is not positive if it has passed.
+    /// Returns the time that is left at `now`, in milliseconds. It is not positive if it has
+    /// passed.
     pub fn millis_left(self, text: &[u8], now: Timestamp) -> Result<i64, Frame> {
         Ok(self.millis(text)?.saturating_sub_unsigned(if self.is_timestamp { now.unix_millis } else { 0 }))
     }

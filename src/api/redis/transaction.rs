@@ -11,7 +11,7 @@ use super::commands::{self, Command, Flag};
 use super::database::Database;
 use super::errors::error_reply;
 use super::resp::{ErrorCode, Frame};
-use super::script::{Call, Context};
+use super::script::{Call, Context, may_join};
 use super::step::{ReplyContext, ToReply, found, names};
 
 /// Remembers the revisions of keys. `EXEC` does nothing if one has changed.
@@ -54,13 +54,13 @@ impl Transaction {
 
     /// Returns whether the transaction can only run as a script.
     pub fn is_optimistic(&self) -> bool {
-        self.commands().any(|(command, arguments)| command.optimistic(arguments).is_some())
+        self.commands().any(|(_, command, arguments)| command.optimistic(arguments).is_some())
     }
 
-    /// Like [`Command::may_join_scripts`].
-    pub fn may_join_scripts(&self) -> bool {
+    /// Like [`may_join`], for all commands.
+    pub fn may_join(&self, kv: Session<'_>) -> bool {
         self.queue.commands.len() + self.watched.keys.len() <= JOINING_COMMANDS_MAX
-            && self.commands().all(|(command, arguments)| command.may_join_scripts(arguments))
+            && self.commands().all(|(database, command, arguments)| may_join(kv, database, command, arguments))
     }
 
     /// Returns the call that runs the transaction as a script.
@@ -98,8 +98,11 @@ impl Transaction {
         Block { when: when.collect(), ..Block::default() }
     }
 
-    fn commands(&self) -> impl Iterator<Item = (&'static Command, &[Bytes])> {
-        self.queue.commands.iter().filter_map(|(_, arguments)| Some((commands::find(arguments).ok()?, &arguments[..])))
+    fn commands(&self) -> impl Iterator<Item = (Database, &'static Command, &[Bytes])> {
+        self.queue
+            .commands
+            .iter()
+            .filter_map(|(database, arguments)| Some((*database, commands::find(arguments).ok()?, &arguments[..])))
     }
 }
 
@@ -130,7 +133,7 @@ fn run_all(context: &mut Context<'_, '_>, commands: &[(Database, Vec<Bytes>)]) -
         context.txn.hold(reply.memory_bytes());
         // Only scripts check the limits themselves.
         if context.txn.time_left().is_zero() || context.txn.memory_left_bytes() == 0 {
-            context.txn.ask_for_more();
+            context.txn.ask_for_higher_limits();
             return Err(Frame::error("the transaction exceeded its time or memory limit"));
         }
         Ok(reply)

@@ -304,7 +304,7 @@ fn versions(directory: &Directory) -> BTreeSet<(&'static str, u32)> {
         } else if name.ends_with(".wal") {
             versions.insert(("segment", u32_at(&bytes, 8)));
             for entry in entries(&bytes) {
-                let has_several_writes = u32_at(&bytes, entry + 17) > 24;
+                let has_several_writes = u32_at(&bytes, entry + 17) > 41;
                 versions.insert(("entry", has_several_writes.into()));
                 versions.insert(("command", bytes[command(&bytes, entry)].into()));
             }
@@ -458,10 +458,10 @@ fn other_format_is_rejected_for_each_file_kind() {
 
     let error = rejection(".wal", |bytes| {
         let command = command(bytes, *entries(bytes).last().unwrap());
-        bytes[command] = 9;
+        bytes[command] = 99;
         fix_frame_checksum(bytes, command);
     });
-    assert!(error.contains("a command has format 9"), "{error}");
+    assert!(error.contains("a command has format 99"), "{error}");
 }
 
 /// Recomputes the checksums of the blocks of a snapshot. The first block is at `at`.

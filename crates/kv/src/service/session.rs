@@ -98,6 +98,11 @@ impl<'a> Session<'a> {
         self.check(requirement).map_err(|denial| self.reject(ApplyError::Denied(denial)))
     }
 
+    /// Returns whether the caller may do something, as far as this member knows.
+    pub fn is_permitted(&self, requirement: Requirement<'_>) -> bool {
+        self.check(requirement).is_ok()
+    }
+
     /// Like [`Session::authorize`], on the local state.
     pub(super) fn check(&self, requirement: Requirement<'_>) -> Result<(), Denial> {
         self.service.log.read_stale(|state| state.authorize(self.caller.identity(), requirement))?;

@@ -1,7 +1,7 @@
 //! The entries that a leader writes in its own name: ticks, and the limit of the history.
 //!
-//! Every entry advances the store's clock. A tick is an entry without commands, for a deadline that
-//! is due while no client writes.
+//! Every write advances the store's clock. A tick is an envelope without commands, for a deadline
+//! that is due while no client writes.
 
 use std::time::Duration;
 

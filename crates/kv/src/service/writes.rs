@@ -175,7 +175,7 @@ impl Session<'_> {
     /// Replicates an envelope, and waits until this member has applied it.
     pub(super) async fn propose(&self, envelope: &Envelope<'_>) -> std::result::Result<Applied<Results>, Error> {
         self.service.bootstrap_auth().await?;
-        // A script waits for claims before it runs.
+        // The queue of a script waits for claims itself.
         if self.service.claims.exist() && !matches!(envelope.commands[..], [Command::Script(_), ..]) {
             Box::pin(self.service.claims.wait(&envelope.commands, None)).await;
         }

@@ -54,8 +54,12 @@ impl Claims {
 
     /// Records the results of an envelope of `scripts`, which asks for `claim`.
     pub(super) fn on_applied(&self, claim: Claim, scripts: &[Command<'_>], results: &[CommandResult]) {
+        if results.is_empty() {
+            // The store has deferred the first script. Its long envelope follows.
+            return;
+        }
         let succeeded = results.iter().take_while(|result| result.has_succeeded()).count();
-        let is_claimed = claim.timeout_millis > 0 && results.get(succeeded).is_some_and(|failed| failed.result.is_ok());
+        let is_claimed = results.get(succeeded).is_some_and(|failed| failed.result.is_ok());
         let (mut claims, now) = (self.claims.lock(), Instant::now());
         // A queue that has made progress has had its turn. Otherwise it keeps its place.
         let keeps_place = is_claimed && succeeded == 0;
@@ -66,14 +70,14 @@ impl Claims {
             let start = claims[..place].iter().map(|earlier| earlier.until).max().unwrap_or(now);
             let until = (start + Duration::from_millis(claim.timeout_millis.into())).min(now + WAIT_MAX);
             let released = if place < claims.len() { claims.remove(place).released } else { CancellationToken::new() };
-            let (keys, ranges) = read_keys(&scripts[succeeded..]);
+            let (keys, ranges) = claimed_keys(&scripts[succeeded..]);
             claims.insert(place, ClaimedKeys { id: claim.id, keys, ranges, until, released });
         }
         self.exist.store(!claims.is_empty(), Relaxed);
     }
 
-    /// Waits for the claims on keys that `commands` write, except for those that follow the claim
-    /// with the ID `own`. Returns whether there were any.
+    /// Waits for the claims on keys that `commands` write, up to the claim with the ID
+    /// `own`. Returns whether there were any.
     pub async fn wait(&self, commands: &[Command<'_>], own: Option<u64>) -> bool {
         let ahead = {
             let (mut claims, now) = (self.claims.lock(), Instant::now());
@@ -101,10 +105,12 @@ impl ClaimedKeys {
     }
 }
 
-/// Returns the single keys and the ranges that scripts have read.
-fn read_keys(scripts: &[Command<'_>]) -> (BTreeSet<Vec<u8>>, Vec<KeyRange<'static>>) {
+/// Returns the single keys and the ranges that scripts claim.
+fn claimed_keys(scripts: &[Command<'_>]) -> (BTreeSet<Vec<u8>>, Vec<KeyRange<'static>>) {
     let (mut keys, mut ranges) = (BTreeSet::new(), Vec::new());
-    for compare in scripts.iter().flat_map(Command::blocks).flat_map(|block| &block.when) {
+    let scripts =
+        scripts.iter().filter_map(|command| if let Command::Script(script) = command { Some(script) } else { None });
+    for compare in scripts.flat_map(|script| script.block.when.iter().take(script.claim.conditions as usize)) {
         match &compare.keys {
             KeyRange::One(key) => drop(keys.insert(key.to_vec())),
             range => ranges.push(range.to_static()),

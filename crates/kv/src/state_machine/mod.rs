@@ -15,8 +15,8 @@ pub(crate) use self::claims::Claims;
 use crate::command::{Command, Envelope, FORMAT};
 use crate::store::{Results, State, read_snapshot, write_snapshot};
 
-/// A member's store: the replicated [`State`], and what only this member keeps beside it. No command
-/// reads the latter.
+/// A member's store: the replicated [`State`], and what only this member keeps beside it. No
+/// command reads the latter.
 #[derive(Debug, Clone)]
 pub struct Store {
     /// Equal on all members that have applied the same entries.
@@ -89,7 +89,7 @@ impl StateMachine for Store {
         });
     }
 
-    fn time(&self) -> Timestamp {
+    fn last_entry_time(&self) -> Timestamp {
         self.state.log_time()
     }
 

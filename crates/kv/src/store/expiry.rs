@@ -56,6 +56,13 @@ impl State {
         self.time_term
     }
 
+    /// Returns whether an entry at the store's time `now` would expire a key.
+    pub fn is_overdue(&self, key: &[u8], now: Timestamp) -> bool {
+        let deadline = || self.leases.deadline_millis(self.keys.get(key)?.parts().0.lease);
+        self.leases.deadlines().has_overdue(now.clock_millis)
+            && deadline().is_some_and(|deadline| deadline < now.clock_millis)
+    }
+
     /// Returns when the leader must write a tick, on the store's clock. Returns `None` if nothing
     /// has a deadline.
     pub fn next_tick_millis(&self) -> Option<u64> {
@@ -118,7 +125,8 @@ impl State {
         }
     }
 
-    /// Ends an overdue lease, unless an election has extended it. Returns the number of deleted keys.
+    /// Ends an overdue lease, unless an election has extended it. Returns the number of deleted
+    /// keys.
     fn expire_lease(&mut self, lease: u64) -> usize {
         if self.leases.claim_grace(lease) { 0 } else { self.end_lease(lease) }
     }

@@ -46,8 +46,8 @@ impl State {
         Ok(TxnResult { succeeded, results: results.collect::<Result<_, _>>()? })
     }
 
-    /// Runs a transaction whose TTLs start at `now`. With an `Idempotency-Key`, it fails unless there
-    /// is space to store its result.
+    /// Runs a transaction whose TTLs start at `now`. With an `Idempotency-Key`, it fails unless
+    /// there is space to store its result.
     pub(crate) fn transact(
         &mut self,
         now: Timestamp,

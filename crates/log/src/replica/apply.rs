@@ -93,7 +93,7 @@ impl<S: StateMachine> Applier<S> {
     pub fn new(state: S) -> Self {
         let (changed, changes) = watch::channel(());
         let clock = Arc::<Clock>::default();
-        clock.on_applied(0, state.time());
+        clock.on_applied(0, state.last_entry_time());
         let view = View {
             state: Arc::new(RwLock::new(state)),
             cluster_id: Arc::default(),
@@ -164,7 +164,7 @@ impl<S: StateMachine> Applier<S> {
         let loaded = self.loader.load(index, data, |(seen, mut state)| {
             *self.seen.lock() = seen;
             state.on_replace(&self.view.state());
-            self.view.clock.on_applied(0, state.time());
+            self.view.clock.on_applied(0, state.last_entry_time());
             // The old state is freed after the lock is released. That takes long for a million keys.
             let old = std::mem::replace(&mut *self.view.state_mut(), state);
             self.changed.send_replace(());
@@ -253,7 +253,7 @@ impl<S: StateMachine> Applier<S> {
                         responses.push(Response::Write(reply, Applied { index, term, output }));
                     }
                 });
-                self.view.clock.on_applied(term, state.time());
+                self.view.clock.on_applied(term, state.last_entry_time());
             }
             Commit::Snapshot { reply } => {
                 let (seen, write_state) = (seen.clone(), state.snapshot());

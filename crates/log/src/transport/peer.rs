@@ -40,6 +40,8 @@ pub struct Peer {
     pub outbox: Outbox,
     /// Wakes the task that opens the stream, which then connects immediately.
     pub connect_now: Notify,
+    /// Wakes the task that probes the peer.
+    pub probe_now: Notify,
     /// The pool of idle connections.
     pub idle: Mutex<Vec<SendRequest<Full<Bytes>>>>,
     pub spare: Spare,
@@ -140,6 +142,7 @@ impl Peer {
             id,
             outbox: Outbox::default(),
             connect_now: Notify::new(),
+            probe_now: Notify::new(),
             idle: Mutex::default(),
             spare: Spare::default(),
             forwarding: Semaphore::new(FORWARDED_MAX),
@@ -345,6 +348,10 @@ impl Peer {
         let mut health = self.health.lock();
         health.stream = Some(stream);
         self.up.set((stream == StreamState::Open).into());
+        if stream == StreamState::Open {
+            // An election may follow, and its winner needs the peer's clock.
+            self.probe_now.notify_one();
+        }
         if error.is_some() {
             health.last_error = error;
         }
@@ -379,7 +386,8 @@ impl Peer {
         self.health.lock().system_clock = Some((unix_time, Instant::now()));
     }
 
-    /// Returns the Unix time that the peer's system clock shows now, unless it was set since the last probe.
+    /// Returns the Unix time that the peer's system clock shows now, unless it was set since the
+    /// last probe.
     pub fn system_clock(&self) -> Option<Duration> {
         self.health.lock().system_clock.map(|(unix_time, read_at)| unix_time + read_at.elapsed())
     }

@@ -42,14 +42,18 @@ impl Probe {
     }
 }
 
-/// Probes a peer every [`PROBE_INTERVAL`], until the task is cancelled.
+/// Probes a peer every [`PROBE_INTERVAL`] and when it connects, until the task is cancelled.
 pub async fn run(shared: Arc<Shared>, peer: Arc<Peer>) {
     let label = metrics::Peer { peer: peer.id };
     let mut was_drifting = false;
     let mut ticks = interval(PROBE_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
-        ticks.tick().await;
+        tokio::select! {
+            biased;
+            _ = ticks.tick() => {}
+            () = peer.probe_now.notified() => {}
+        }
         let request = shared.identity.request(Method::GET, PROBING, peer.id, Bytes::new());
         let Ok(PeerResponse { response, round_trip }) = exchange(&shared, &peer, request).await else { continue };
         let local_micros = unix_micros();

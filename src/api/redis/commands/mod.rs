@@ -275,10 +275,6 @@ const MISSING: &[(&str, &[&str])] = &[
 /// What to use instead, for the end of a sentence.
 const EXISTING: &str = "it has strings, counters, expiry, transactions, scripts, and locks with SET NX PX";
 
-/// The limits of [`Command::may_join_scripts`].
-const JOINING_ARGUMENTS_MAX: usize = 8;
-const JOINING_BYTES_MAX: usize = 4 << 10;
-
 /// Looks up a command by its name, in any case.
 pub fn named(name: &[u8]) -> Option<&'static Command> {
     let upper = name.to_ascii_uppercase();
@@ -344,13 +340,6 @@ impl Command {
     /// Returns whether a script may call the command.
     pub fn is_callable(&self) -> bool {
         matches!(self.run, Run::Keys(_) | Run::Expire(_) | Run::Optimistic(_) | Run::Stateless(_))
-    }
-
-    /// Returns whether the command is small enough to share the commit of the scripts around it.
-    pub fn may_join_scripts(&self, arguments: &[Bytes]) -> bool {
-        !matches!(self.keys, Keys::None)
-            && arguments.len() <= JOINING_ARGUMENTS_MAX
-            && arguments.iter().map(Bytes::len).sum::<usize>() <= JOINING_BYTES_MAX
     }
 
     /// Returns what the command does to the keys of a database, as a step of a transaction.

@@ -36,7 +36,7 @@ pub fn eval(
         Err(ScriptError::TimeLimit) => "time",
         Err(ScriptError::MemoryLimit) => "memory",
     };
-    context.txn.ask_for_more();
+    context.txn.ask_for_higher_limits();
     Err(ErrorCode::NotApplied.reply(format!("the script exceeded its {limit} limit")))
 }
 
@@ -83,7 +83,7 @@ pub fn load(context: &mut Context<'_, '_>, source: &[u8]) -> Result<Script, Fram
         return Ok(script);
     }
     if source.len() > QUICK_SOURCE_BYTES_MAX && context.txn.is_fast() || context.txn.time_left().is_zero() {
-        context.txn.ask_for_more();
+        context.txn.ask_for_higher_limits();
         return Err(ErrorCode::NotApplied.reply("the script exceeded its time limit"));
     }
     let script = Script::compile(source).map_err(|text| ErrorCode::Script.reply(text))?;

@@ -12,7 +12,7 @@ pub mod testing;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use raftkv_kv::{Pipeline, TxnContext};
+use raftkv_kv::{KeyRange, Op, Pipeline, Requirement, Session, TxnContext};
 
 pub use self::cache::Scripts;
 use super::commands::{self, Command, Flag, Optimistic};
@@ -21,7 +21,12 @@ use super::errors::error_reply;
 use super::resp::Frame;
 use super::step::ReplyContext;
 
-/// A command or a transaction that runs as a script, with its database. The function returns the reply.
+/// The limits of [`may_join`].
+const JOINING_ARGUMENTS_MAX: usize = 8;
+const JOINING_BYTES_MAX: usize = 4 << 10;
+
+/// A command or a transaction that runs as a script, with its database. The function returns the
+/// reply.
 pub type Call = (Database, Box<dyn Fn(&mut Context<'_, '_>) -> Frame + Send + Sync>);
 
 /// Returns the call that runs one command.
@@ -33,6 +38,16 @@ pub fn command_call(database: Database, command: &'static Command, arguments: &[
         reply
     };
     (database, Box::new(run))
+}
+
+/// Returns whether a plain command may share the commit of the scripts before it. It must be small,
+/// and its user must be able to read its keys, because it then runs as a script.
+pub fn may_join(kv: Session<'_>, database: Database, command: &Command, arguments: &[Bytes]) -> bool {
+    let is_readable =
+        |keys: KeyRange<'_>| matches!(keys, KeyRange::One(_)) && kv.is_permitted(Requirement::Read(&keys));
+    arguments.len() <= JOINING_ARGUMENTS_MAX
+        && arguments.iter().map(Bytes::len).sum::<usize>() <= JOINING_BYTES_MAX
+        && command.step(arguments, database).is_ok_and(|step| step.block.ops().filter_map(Op::keys).all(is_readable))
 }
 
 /// Runs the calls from `first` on, in order. Returns the replies of at least one of them.
@@ -68,8 +83,7 @@ impl Context<'_, '_> {
         }
         let step = command.step(arguments, self.database)?;
         let result = self.txn.run(step.block).map_err(|error| error_reply(error.into()))?;
-        let elapsed_millis = if command.has(Flag::ShowsTime) { self.txn.elapsed().as_millis() as u64 } else { 0 };
-        let script_time = Some(self.txn.time().after(elapsed_millis));
+        let script_time = Some(if command.has(Flag::ShowsTime) { self.txn.current_time() } else { self.txn.time() });
         match (step.reply)(ReplyContext { kv: self.txn.session(), script_time }, result) {
             error @ Frame::Error(..) => Err(error),
             reply => Ok(reply),

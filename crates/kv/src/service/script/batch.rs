@@ -25,15 +25,14 @@ pub(super) type Body = Arc<dyn Fn(&mut TxnContext<'_>, usize) + Send + Sync>;
 /// Returns the effects for each connection that the batch has reached. They end before the first
 /// script that needs higher limits, or for which the batch has no space.
 pub(super) fn run(service: &Service, jobs: &[(Caller, Body, Range<usize>)], limits: RunLimits) -> Vec<Vec<Effects>> {
-    let (mut state, time) = service.log.read_stale(|state| (state.without_history(), state.time_at(service.log.now())));
+    let mut state = service.log.read_stale(|state| state.without_history());
     let (base_revision, started, mut bytes) = (state.revision(), Instant::now(), 0);
     let is_full = |bytes| !limits.is_fast || bytes >= BYTES_MAX || started.elapsed() >= TIME_MAX;
     let mut batch = Vec::new();
     for (caller, body, scripts) in jobs {
         let mut effects = Vec::new();
         for nth in scripts.clone() {
-            let time = time.after(started.elapsed().as_millis() as u64);
-            let mut context = TxnContext::new(service.session(caller), &state, base_revision, time, limits);
+            let mut context = TxnContext::new(service.session(caller), &state, base_revision, limits);
             body(&mut context, nth);
             let Some((after, done)) = context.finish() else { break };
             (state, bytes) = (after, bytes + done.size_bytes());

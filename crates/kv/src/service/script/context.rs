@@ -37,6 +37,8 @@ pub(super) struct RunLimits {
 #[derive(Debug, Default)]
 pub(super) struct Effects {
     pub script: Script<'static>,
+    /// Its entry will expire that key, so even a script without writes needs one.
+    pub has_read_overdue_key: bool,
     log_bytes: usize,
     /// The memory of the script's output.
     output_bytes: usize,
@@ -63,17 +65,12 @@ pub struct TxnContext<'a> {
     limits: RunLimits,
     work_limit: WorkLimit,
     started: Instant,
-    needs_more: bool,
+    needs_higher_limits: bool,
 }
 
 impl<'a> TxnContext<'a> {
-    pub(super) fn new(
-        session: Session<'a>,
-        before: &'a State,
-        base_revision: u64,
-        time: Timestamp,
-        limits: RunLimits,
-    ) -> Self {
+    pub(super) fn new(session: Session<'a>, before: &'a State, base_revision: u64, limits: RunLimits) -> Self {
+        let time = before.time_at(session.service.log.now());
         TxnContext {
             session,
             before,
@@ -85,14 +82,14 @@ impl<'a> TxnContext<'a> {
             limits,
             work_limit: WorkLimit::new(Cost { keys: 8 * limits.operations, bytes: limits.memory_bytes }),
             started: Instant::now(),
-            needs_more: false,
+            needs_higher_limits: false,
         }
     }
 
-    /// Returns the state after the script and its effects, or `None` if it must run again with higher
-    /// limits.
+    /// Returns the state after the script and its effects, or `None` if it must run again with
+    /// higher limits.
     pub(super) fn finish(self) -> Option<(State, Effects)> {
-        (!(self.needs_more && self.limits.is_fast)).then_some((self.state, self.effects))
+        (!(self.needs_higher_limits && self.limits.is_fast)).then_some((self.state, self.effects))
     }
 
     /// Returns the session of the script's caller.
@@ -106,14 +103,14 @@ impl<'a> TxnContext<'a> {
         self.effects.script.time
     }
 
-    /// Returns how long the script has run.
-    pub fn elapsed(&self) -> Duration {
-        self.started.elapsed()
+    /// Returns the store's time now.
+    pub fn current_time(&self) -> Timestamp {
+        self.before.time_at(self.session.service.log.now())
     }
 
     /// Returns how much longer the script may run. The script must enforce this.
     pub fn time_left(&self) -> Duration {
-        self.limits.time.saturating_sub(self.elapsed())
+        self.limits.time.saturating_sub(self.started.elapsed())
     }
 
     /// Returns how much memory the script may allocate. The script must enforce this.
@@ -132,8 +129,8 @@ impl<'a> TxnContext<'a> {
     }
 
     /// Asks for another run with higher limits. If none exist, the output and the writes of this run count.
-    pub fn ask_for_more(&mut self) {
-        self.needs_more = true;
+    pub fn ask_for_higher_limits(&mut self) {
+        self.needs_higher_limits = true;
     }
 
     /// Runs `part`, and discards its writes if it fails. Its reads stay, because they explain the failure.
@@ -150,7 +147,7 @@ impl<'a> TxnContext<'a> {
     /// The commit does not validate the number of keys that the deletion of a range returns.
     pub fn run(&mut self, block: Block<'_>) -> Result<TxnResult, Error> {
         self.try_run(block).inspect_err(|error| {
-            self.needs_more |= match error {
+            self.needs_higher_limits |= match error {
                 Error::Apply(error) => error.exceeds_work_limit(),
                 error => *error == Error::TxnTooLarge,
             };
@@ -223,6 +220,7 @@ impl<'a> TxnContext<'a> {
         let keys = KeyRange::One(owned(key));
         self.require(Compare { keys, relation: Relation::Equal, operand: Operand::ModRevision(revision) })?;
         self.read_keys.insert(key.to_vec());
+        self.effects.has_read_overdue_key |= self.before.is_overdue(key, self.time());
         Ok(())
     }
 

@@ -24,14 +24,22 @@ use super::{Error, Session};
 
 /// The threads of all fast queues, and of all slow ones. A queue uses at most one at a time, so one
 /// user cannot take all of them.
-const THREADS_MAX: [usize; 2] = [4, 2];
+const FAST_THREADS_MAX: usize = 4;
+const SLOW_THREADS_MAX: usize = 2;
 
 /// The scripts that wait on this member. A connection has at most one job, which bounds the queues.
 pub(super) struct Scheduler {
-    /// The jobs that each queue has not seen yet. A task serves each queue, and removes it from here
-    /// once it is empty.
+    /// The jobs that each queue has not seen yet. A task serves each queue, and removes it from
+    /// here once it is empty.
     arrivals: Mutex<BTreeMap<QueueId, Vec<Job>>>,
-    threads: [Arc<Semaphore>; 2],
+    fast_threads: Arc<Semaphore>,
+    slow_threads: Arc<Semaphore>,
+}
+
+impl Scheduler {
+    fn threads(&self, lane: Lane) -> Arc<Semaphore> {
+        if lane == Lane::Fast { self.fast_threads.clone() } else { self.slow_threads.clone() }
+    }
 }
 
 impl Session<'_> {
@@ -62,6 +70,7 @@ impl Session<'_> {
         results.into_iter().map(with_output).collect()
     }
 
+    /// Returns no result if the first script needs higher limits.
     async fn submit(&self, lane: Lane, body: Body, count: usize) -> Vec<Result<(), Error>> {
         let (caller, charge, (reply, results)) = (self.caller.clone(), self.account().charge(0), oneshot::channel());
         let job = Job { caller, body, count, results: Vec::new(), arrived: Instant::now(), charge, reply: Some(reply) };
@@ -78,7 +87,9 @@ impl Session<'_> {
 
 impl Default for Scheduler {
     fn default() -> Self {
-        Scheduler { arrivals: Mutex::default(), threads: THREADS_MAX.map(|max| Arc::new(Semaphore::new(max))) }
+        let [fast_threads, slow_threads] =
+            [FAST_THREADS_MAX, SLOW_THREADS_MAX].map(|max| Arc::new(Semaphore::new(max)));
+        Scheduler { arrivals: Mutex::default(), fast_threads, slow_threads }
     }
 }
 

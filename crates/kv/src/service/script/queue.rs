@@ -10,8 +10,8 @@ use tokio::time::{Instant, timeout};
 use tracing::warn;
 
 use super::batch::{self, Body};
-use super::context::RunLimits;
-use crate::command::{Claim, Command, Envelope, OPS_MAX, Script, hash};
+use super::context::{Effects, RunLimits};
+use crate::command::{Claim, Command, Compare, Envelope, OPS_MAX, Script, hash};
 use crate::service::budget::QUEUE_TIMEOUT;
 use crate::service::writes::{ENCODED_BYTES_MAX, txn_result};
 use crate::service::{Caller, Charge, Error, Requirement, Service, Session};
@@ -43,6 +43,7 @@ const CLAIMED_ATTEMPTS: u32 = 4;
 
 const BUSY: Error = Error::NotApplied(Rejection::Busy);
 
+/// Which of a user's two queues a script is in.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Lane {
     Fast,
@@ -91,14 +92,17 @@ impl Queue {
 
     /// Runs batches until no job waits.
     pub async fn serve(mut self) {
-        let (service, mut has_waited) = (self.service.clone(), false);
+        let (service, mut may_wait) = (self.service.clone(), true);
         while let Some(caller) = self.next_caller() {
             let (owners, scripts): (Vec<_>, Vec<_>) = self.run_batch(&caller).await.into_iter().unzip();
-            // After another queue's turn, the scripts have read stale keys.
-            has_waited = !has_waited && service.claims.wait(&scripts, Some(self.claim_id)).await;
-            if !has_waited {
-                self.commit(service.session(&caller), &owners, scripts).await;
+            if may_wait && service.claims.wait(&scripts, Some(self.claim_id)).await {
+                // Another queue has had its turn, so the batch is stale. The next one does not wait
+                // again.
+                may_wait = false;
+                continue;
             }
+            self.commit(service.session(&caller), &owners, scripts).await;
+            may_wait = true;
         }
     }
 
@@ -127,25 +131,30 @@ impl Queue {
                 return Vec::new();
             }
         };
-        let threads = self.service.scheduler.threads[self.id.lane as usize].clone();
+        let threads = self.service.scheduler.threads(self.id.lane);
         let Ok(thread) = timeout(QUEUE_TIMEOUT, threads.acquire_owned()).await else { return Vec::new() };
         let (service, started) = (self.service.clone(), Instant::now());
-        let run = blocking::run(move || (batch::run(&service, &jobs, limits), thread, memory).0);
+        let run = blocking::run(move || {
+            // A stuck thread keeps its permit and its memory.
+            let _held = (thread, memory);
+            batch::run(&service, &jobs, limits)
+        });
         let Some(batch) = self.unless_stuck(run).await else { return Vec::new() };
 
-        let timeout = CLAIM_TIMEOUT_MIN + CLAIMED_ATTEMPTS * (started.elapsed() + self.commit_time);
+        let timeout_millis =
+            (CLAIM_TIMEOUT_MIN + CLAIMED_ATTEMPTS * (started.elapsed() + self.commit_time)).as_millis() as u32;
         let mut pending = Vec::new();
         for (position, effects) in batch.into_iter().enumerate() {
             let job = &mut self.jobs[position];
             job.count = job.results.len() + effects.len();
             job.charge.resize(effects.iter().map(|effects| effects.size_bytes()).sum());
-            for mut script in effects.into_iter().map(|effects| effects.script) {
-                if pending.is_empty() && script.block.then.is_empty() {
+            for Effects { mut script, has_read_overdue_key, .. } in effects {
+                if pending.is_empty() && script.block.then.is_empty() && !has_read_overdue_key {
                     // It has only read, and only what is committed.
                     self.jobs[position].results.push(Ok(()));
                 } else {
-                    let timeout_millis = if self.may_claim(caller, &script) { timeout.as_millis() as u32 } else { 0 };
-                    script.claim = Claim { id: self.claim_id, timeout_millis };
+                    let conditions = self.sort_claimable(caller, &mut script.block.when);
+                    script.claim = Claim { id: self.claim_id, conditions, timeout_millis };
                     pending.push((position, Command::Script(script.into())));
                 }
             }
@@ -166,8 +175,8 @@ impl Queue {
         Ok((RunLimits { memory_bytes, ..SLOW }, charge))
     }
 
-    /// Waits for a batch. If it is stuck, this queue rejects its scripts until the thread returns. So
-    /// it never takes a second thread.
+    /// Waits for a batch. If it is stuck, this queue rejects its scripts until the thread returns.
+    /// So it never takes a second thread.
     async fn unless_stuck<T>(&mut self, batch: impl Future<Output = T>) -> Option<T> {
         let mut batch = pin!(batch);
         if let Ok(done) = timeout(STUCK_AFTER, &mut batch).await {
@@ -186,11 +195,17 @@ impl Queue {
         }
     }
 
-    /// A slow script delays the writers of its keys for long. Only a user that could overwrite those
-    /// keys may do that.
-    fn may_claim(&self, caller: &Caller, script: &Script<'_>) -> bool {
-        let may_write = |keys| self.service.session(caller).check(Requirement::Write(keys)).is_ok();
-        self.id.lane == Lane::Fast || script.block.when.iter().all(|compare| may_write(&compare.keys))
+    /// Moves the conditions whose keys a script may claim to the front, and returns their number.
+    ///
+    /// A slow script delays the writers of these keys for long. So it claims only those that its
+    /// user could overwrite anyway.
+    fn sort_claimable(&self, caller: &Caller, conditions: &mut [Compare<'_>]) -> u32 {
+        let session = self.service.session(caller);
+        let may_claim = |compare: &Compare<'_>| {
+            self.id.lane == Lane::Fast || session.is_permitted(Requirement::Write(&compare.keys))
+        };
+        conditions.sort_by_cached_key(|compare| !may_claim(compare));
+        conditions.partition_point(may_claim) as u32
     }
 
     /// Commits scripts up to the first that fails. That one runs again after a conflict, and so do
@@ -201,7 +216,7 @@ impl Queue {
                 return;
             }
             // The scripts have nothing to write any more. An empty one releases the claim.
-            let claim = Claim { id: self.claim_id, timeout_millis: 0 };
+            let claim = Claim { id: self.claim_id, ..Claim::default() };
             scripts.push(Command::Script(Script { claim, ..Script::default() }.into()));
         }
         let (started, mut reservations) = (Instant::now(), Vec::new());
@@ -234,7 +249,13 @@ impl Queue {
     fn finish(&mut self, owners: &[usize], results: impl IntoIterator<Item = Result<(), Error>>) {
         for (position, result) in owners.iter().zip(results) {
             self.jobs[*position].results.push(result);
-            self.jobs[*position].reply_if_done();
+        }
+        for job in &mut self.jobs {
+            // No later script of a connection may overtake one whose outcome is unknown.
+            if job.results.last().is_some_and(Result::is_err) {
+                job.count = job.results.len();
+            }
+            job.reply_if_done();
         }
     }
 }

@@ -49,7 +49,7 @@ async fn stuck_script_delays_no_other_user() {
     let (member, (is_running, started), (release, released)) = (Member::start(), oneshot::channel(), mpsc::channel());
     let (is_running, released) = (Mutex::new(Some(is_running)), Mutex::new(released));
     let stuck = run_as(&member.service, "stuck", 1, move |context, _| {
-        context.ask_for_more();
+        context.ask_for_higher_limits();
         if !context.is_fast() {
             is_running.lock().take().unwrap().send(()).unwrap();
             released.lock().recv().unwrap()
@@ -57,7 +57,7 @@ async fn stuck_script_delays_no_other_user() {
     });
     let other = async {
         started.await.unwrap();
-        let slow = run_as(&member.service, "other", 1, |context, _| context.ask_for_more()).await;
+        let slow = run_as(&member.service, "other", 1, |context, _| context.ask_for_higher_limits()).await;
         release.send(()).unwrap();
         slow
     };
@@ -79,5 +79,5 @@ async fn many_users_share_few_threads() {
         })
     });
     let counts = join_all(scripts).await.into_iter().flatten().map(Result::unwrap);
-    assert!(counts.max() <= Some(THREADS_MAX[0]));
+    assert!(counts.max() <= Some(FAST_THREADS_MAX));
 }

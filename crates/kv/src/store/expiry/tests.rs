@@ -15,7 +15,8 @@ fn put(key: &[u8], lease: LeaseOption) -> Op<'_> {
     Op::Put { key: key.into(), value: Some(b"7".into()), lease, prev: false }
 }
 
-/// Returns a store in which 3,000 keys expire after 5 ms, and lease 7 with the key `LAST` after 6 ms.
+/// Returns a store in which 3,000 keys expire after 5 ms, and lease 7 with the key `LAST` after 6
+/// ms.
 fn state() -> State {
     let mut state = State::bootstrapped(1);
     for name in 0..3 * EXPIRED_MAX as u16 {
@@ -26,7 +27,8 @@ fn state() -> State {
     state
 }
 
-/// Runs a command in the first entry after all deadlines. Returns its result and the remaining keys.
+/// Runs a command in the first entry after all deadlines. Returns its result and the remaining
+/// keys.
 fn run_late(command: Command<'_>) -> (Result<Output, ApplyError>, usize) {
     let mut state = state();
     (state.apply_after(10, command).remove(0).result, state.len())
