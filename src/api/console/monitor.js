@@ -83,7 +83,12 @@ function record(level, text) {
   monitor.timeline = [{ time: Date.now(), level, text }, ...monitor.timeline].slice(0, TIMELINE_MAX);
 }
 
+/** The term of the last leader that was seen. A poll may see the next term before its leader. */
+let leaderTerm = null;
+
 function recordChanges(before, now) {
+  const isNewLeader = now.leader && now.term !== leaderTerm;
+  if (isNewLeader) leaderTerm = now.term;
   if (!before) {
     return now.leader && record('ok', `${now.leader.name} leads in term ${now.term}.`);
   }
@@ -103,7 +108,7 @@ function recordChanges(before, now) {
     }
   }
   if (before.spare >= 0 && now.spare < 0) record('error', 'The quorum is lost.');
-  if (now.leader && now.term !== before.term) {
+  if (isNewLeader) {
     record('leader', `${now.leader.name} won the election for term ${now.term}.`);
   } else if (now.leader && !before.leader) {
     record('leader', `${now.leader.name} leads in term ${now.term}.`);
