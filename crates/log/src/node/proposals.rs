@@ -92,18 +92,28 @@ impl<A> Proposals<A> {
         if !is_large && !self.group_commit.is_due(self.pending.waiting(), self.pending.len()) {
             return;
         }
+        // Writes that the leader cannot accept yet stay out of the queue meanwhile. At its front,
+        // they could fill each batch.
+        let mut held = Vec::new();
         while self.may_propose(leader, now) {
-            let batch = self.pending.take(BATCH_WRITES_MAX, self.batch_bytes_max);
+            let mut batch = self.pending.take(BATCH_WRITES_MAX, self.batch_bytes_max);
             let Some(last) = batch.last().map(|(request, _)| request.counter) else {
                 // All waiting writes have timed out.
-                return;
+                break;
             };
             if leader != self.id {
                 self.forward(batch, leader, peers);
-            } else if !self.append(batch, core, members, log, rules, now) {
-                return;
+            } else {
+                held.extend(self.filter(&mut batch, |command| rules.check(command, core, members, log), now));
+                if !self.append(batch, core, log, now) {
+                    break;
+                }
             }
             self.group_commit.sent(last);
+        }
+        if !held.is_empty() {
+            self.pending.not_proposed(&held);
+            self.not_before = now + 1;
         }
     }
 
@@ -117,32 +127,32 @@ impl<A> Proposals<A> {
         self.forwards.spawn(async move { (batch, response.await) });
     }
 
-    /// Appends a batch to the leader's own log. Returns false if that must wait.
-    fn append(
+    /// Removes the writes that fail `check` from a batch. Returns those that may pass it later.
+    fn filter(
         &mut self,
-        mut batch: Vec<Proposed>,
-        core: &mut Core,
-        members: &Members,
-        log: &mut DurableLog,
-        rules: Rules,
+        batch: &mut Vec<Proposed>,
+        check: impl Fn(&[u8]) -> Result<(), Rejection>,
         now: u64,
-    ) -> bool {
-        let mut rejected = Vec::new();
-        batch.retain(|proposed| match rules.check(&proposed.1, core, members, log) {
-            Ok(()) => true,
-            Err(rejection) => {
-                rejected.push((proposed.clone(), rejection));
-                false
+    ) -> Vec<Proposed> {
+        let (mut held, mut rejected) = (Vec::new(), Vec::new());
+        batch.retain(|proposed| {
+            let Err(rejection) = check(&proposed.1) else { return true };
+            match rejection {
+                Rejection::NoLeader => held.push(proposed.clone()),
+                _ => rejected.push((proposed.clone(), rejection)),
             }
+            false
         });
         for (proposed, rejection) in rejected.iter().rev() {
-            match rejection {
-                Rejection::NoLeader => self.pending.not_proposed(std::slice::from_ref(proposed)),
-                _ => self.pending.rejected(proposed, *rejection),
-            }
+            self.pending.rejected(proposed, *rejection);
             // The write may have been requeued. Do not retry it in this iteration.
             self.not_before = now + 1;
         }
+        held
+    }
+
+    /// Appends a batch to the leader's own log. Returns false if that must wait.
+    fn append(&mut self, batch: Vec<Proposed>, core: &mut Core, log: &mut DurableLog, now: u64) -> bool {
         if !log.reserve_commands(batch.iter().map(|(_, command)| command.len())) {
             // The next iteration retries.
             self.pending.not_proposed(&batch);
@@ -255,13 +265,13 @@ mod tests {
 
     fn write(proposals: &mut Proposals<()>, bytes: usize) -> WriteReceiver {
         let (reply, response) = oneshot::channel();
-        proposals.accept(vec![7; bytes].into(), reply, 5);
+        proposals.accept(vec![0; bytes].into(), reply, 5);
         response
     }
 
     /// Makes the leader propose the waiting writes. Its log has 4 KiB of space.
     fn propose(proposals: &mut Proposals<()>, core: &mut Core, log: &mut DurableLog, now: u64) {
-        let rules = Rules { format: |_| Some(0), is_valid: |_| true, space: |_| Space::Takes };
+        let rules = Rules { format: |command| Some(command[0].into()), is_valid: |_| true, space: |_| Space::Takes };
         let members = Members::new(1, &Meta::default(), BTreeMap::new(), false);
         proposals.propose(core, &members, log, &FakePeers::new().0, rules, now);
     }
@@ -293,6 +303,18 @@ mod tests {
             assert_eq!(response.try_recv().unwrap(), Err(Failure::Rejected(reason)), "it is in no log");
         }
         assert_eq!((core.status().last, proposals.len()), (last, 0));
+    }
+
+    /// The first write has a format that the cluster does not use yet.
+    #[test]
+    fn held_write_does_not_block_the_next_batch() {
+        let ((mut proposals, mut core), (mut log, _disk)) = (leader(&[1]), new_log(8 << 10, 0));
+        let (last, (reply, _held)) = (core.status().last, oneshot::channel());
+        proposals.batch_bytes_max = 100;
+        proposals.accept(vec![1].into(), reply, 5);
+        let _response = write(&mut proposals, 100);
+        propose(&mut proposals, &mut core, &mut log, 0);
+        assert_eq!((core.status().last, proposals.pending.waiting()), (last + 1, 1));
     }
 
     #[test]
