@@ -14,6 +14,7 @@ use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
+use raftkv_kv::{AuditEvent, AuditOutcome};
 use raftkv_log::metrics::{self as log, add};
 use raftkv_net::PlainConnections;
 
@@ -41,6 +42,7 @@ pub struct Metrics {
     pub plain_connections: PlainConnections,
     certificate_expiry: Labeled,
     login_failures: Counter,
+    audit_events: Family<[(&'static str, &'static str); 2], Counter>,
     pub redis_connections: Gauge,
     pub applied_index: Gauge,
     pub store_keys: Gauge,
@@ -95,6 +97,7 @@ impl Metrics {
                 "tls_certificate_expiry_timestamp_seconds",
                 "Unix time at which a certificate in use ends",
             ),
+            audit_events: add(to, "audit_events", "Events of the audit log, by kind and outcome"),
             login_failures: add(to, "login_failures", "Logins with a wrong user name or password"),
             redis_connections: add(to, "redis_connections", "Open Redis connections"),
             applied_index: add(to, "raft_applied_index", "Highest index applied by the store"),
@@ -125,12 +128,18 @@ impl Metrics {
         self.store_quota_bytes.set(service.quota_bytes().try_into().unwrap_or(i64::MAX));
         self.leases.set(stats.leases as i64);
         self.watchers.set(stats.watchers as i64);
-        self.login_failures.inner().store(stats.failed_logins, Ordering::Relaxed);
+        for ((event, outcome), count) in service.audit_counts() {
+            let labels = [("event", event.name()), ("outcome", outcome.name())];
+            self.audit_events.get_or_create(&labels).inner().store(count, Ordering::Relaxed);
+            if (event, outcome) == (AuditEvent::Login, AuditOutcome::Denied) {
+                self.login_failures.inner().store(count, Ordering::Relaxed);
+            }
+        }
         self.watchers_canceled.inner().store(stats.canceled_watchers, Ordering::Relaxed);
     }
 
     /// Updates the metrics of the clients' memory.
-    pub fn record_budget(&self, budget: &raftkv_kv::Budget) {
+    pub fn record_budget(&self, budget: &raftkv_net::Budget) {
         self.client_memory_bytes.set(budget.used_bytes() as i64);
         self.client_memory_limit_bytes.set(budget.bytes_max() as i64);
         self.client_evictions.inner().store(budget.evictions(), Ordering::Relaxed);

@@ -14,6 +14,7 @@ use super::Etcd;
 use super::call::{Call, Input, Reply};
 use super::encoding::{Encoding, Splitter, grpc_prefix};
 use super::methods::METHODS;
+use crate::api::body::BufferedBody;
 use crate::api::client::Client;
 use crate::api::{Api, Limits};
 
@@ -26,16 +27,19 @@ pub fn call(bytes: &[u8]) {
     let Some((selector, request)) = bytes.split_first() else { return };
     let method = &METHODS[usize::from(selector / 2) % METHODS.len()];
     let encoding = if selector % 2 == 0 { Encoding::Grpc } else { Encoding::Json };
+    let caller = caller();
+    let mut body = BufferedBody { bytes: Bytes::copy_from_slice(request), charge: caller.account.charge_request() };
     let input = if method.is_client_streaming {
         let (mut splitter, mut buffer) = (Splitter::default(), BytesMut::from(request));
         let requests = std::iter::from_fn(move || splitter.take_request(encoding, &mut buffer).transpose());
         Input::Stream(stream::iter(requests.take(100)).boxed())
-    } else if encoding == Encoding::Grpc {
-        Input::Request([&grpc_prefix(request.len() as u32), request].concat().into())
     } else {
-        Input::Request(Bytes::copy_from_slice(request))
+        if encoding == Encoding::Grpc {
+            body.bytes = [&grpc_prefix(request.len() as u32), request].concat().into();
+        }
+        Input::Request(&mut body)
     };
-    let (caller, runtime) = (caller(), tokio::runtime::Builder::new_current_thread().enable_time().build());
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build();
     let account = caller.account.clone();
     runtime.expect("a runtime can be built").block_on(async {
         let mut member = Member::start();
@@ -81,6 +85,7 @@ pub fn call(bytes: &[u8]) {
         };
         member.serve(client, log).await;
     });
+    drop(body);
     assert_eq!(account.bytes(), 0, "{} leaks a charge", method.grpc_path);
 }
 

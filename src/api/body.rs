@@ -7,30 +7,30 @@ use std::task::Poll;
 
 use bytes::Bytes;
 use http_body_util::BodyExt;
-use hyper::body::{Body, Frame, Incoming};
+use hyper::body::{Body, Frame};
 use hyper::{Method, StatusCode};
-use raftkv_kv::{self as kv, Charge, Rejection};
+use raftkv_kv as kv;
+use raftkv_net::Charge;
 use tokio::time::{Instant, Sleep, sleep_until, timeout};
 
 use super::client::Client;
 use super::error::ApiError;
+use super::request_body::RequestBody;
 use super::{Api, Limits};
 
 /// A body is in memory this many times: as it arrived, and in the command for the log.
 pub const BODY_COPIES: usize = 2;
 
-/// HTTP/2 buffers this much of a request body that nothing reads.
-pub const STREAM_WINDOW_BYTES: usize = 256 << 10;
-
 /// A complete body. It counts against the budget until it is dropped.
 #[derive(Debug)]
 pub struct BufferedBody {
     pub bytes: Bytes,
-    _charge: Charge,
+    /// It must also cover what the body is decoded into.
+    pub charge: Charge,
 }
 
 /// Reads a body that will become a value.
-pub async fn value(client: &Client, body: &mut Incoming) -> Result<BufferedBody, ApiError> {
+pub async fn value(client: &Client, body: &mut RequestBody) -> Result<BufferedBody, ApiError> {
     let max = client.api.service.value_bytes_max();
     read(client, body, max, || ApiError::write_failed(kv::Error::ValueTooLarge { max })).await
 }
@@ -40,7 +40,7 @@ pub async fn value(client: &Client, body: &mut Incoming) -> Result<BufferedBody,
 /// If the declared length is too large, the body is rejected before the client sends it.
 pub async fn read(
     client: &Client,
-    body: &mut Incoming,
+    body: &mut RequestBody,
     max: usize,
     too_large: impl Fn() -> ApiError,
 ) -> Result<BufferedBody, ApiError> {
@@ -50,17 +50,17 @@ pub async fn read(
 /// Like [`read`], for a body whose first chunk may declare its length, as in gRPC.
 pub async fn read_framed(
     client: &Client,
-    body: &mut Incoming,
+    body: &mut RequestBody,
     max: usize,
     too_large: impl Fn() -> ApiError,
     declared_length: fn(&[u8]) -> Option<usize>,
 ) -> Result<BufferedBody, ApiError> {
-    let mut charge = client.account().charge(0);
+    let mut charge = client.account().charge_request();
     let mut capacity = usize::try_from(body.size_hint().exact().unwrap_or(0)).unwrap_or(usize::MAX);
     if capacity > max {
         return Err(too_large());
     }
-    reserve(client, &mut charge, capacity).await?;
+    reserve(&mut charge, capacity).await?;
     let mut timeout = BodyTimeout::new(&client.api.limits);
     let (mut whole, mut chunks) = (Bytes::new(), Vec::new());
     while let Some(frame) = timeout.next(body).await? {
@@ -74,7 +74,9 @@ pub async fn read_framed(
             if capacity > max {
                 return Err(too_large());
             }
-            reserve(client, &mut charge, capacity).await?;
+            // The chunk is in memory while this waits.
+            charge.resize(charge.bytes() + chunk.len());
+            reserve(&mut charge, capacity).await?;
         }
         // A body that arrives in one chunk is not copied.
         if is_first {
@@ -85,28 +87,23 @@ pub async fn read_framed(
             chunks.extend_from_slice(&chunk);
         }
     }
-    Ok(BufferedBody { bytes: if chunks.is_empty() { whole } else { chunks.into() }, _charge: charge })
+    charge.set_in_transfer(false);
+    Ok(BufferedBody { bytes: if chunks.is_empty() { whole } else { chunks.into() }, charge })
 }
 
 /// Waits for the memory for a body of this length.
-async fn reserve(client: &Client, charge: &mut Charge, length: usize) -> Result<(), ApiError> {
-    if charge.try_grow(BODY_COPIES * length) {
-        return Ok(());
-    }
-    // An HTTP/2 client keeps sending meanwhile, on any number of streams.
-    let account = client.account();
-    if client.is_http2 && account.bytes() > account.budget().bytes_max() / 2 {
-        return Err(ApiError::write_failed(kv::Error::NotApplied(Rejection::Busy)));
-    }
-    let _buffered = client.is_http2.then(|| account.charge(STREAM_WINDOW_BYTES));
-    charge.grow(BODY_COPIES * length).await.map_err(ApiError::write_failed)
+async fn reserve(charge: &mut Charge, length: usize) -> Result<(), ApiError> {
+    charge.set_in_transfer(false);
+    charge.grow(BODY_COPIES * length).await.map_err(|error| ApiError::write_failed(error.into()))?;
+    charge.set_in_transfer(true);
+    Ok(())
 }
 
 /// Lets an HTTP/2 client finish its request, because curl 7 loses a response that ends the stream
 /// early.
 ///
 /// Reads return immediately: they have no body, but some clients end their stream late.
-pub async fn read_rest(api: &Api, method: &Method, body: &mut Incoming) {
+pub async fn read_rest(api: &Api, method: &Method, body: &mut RequestBody) {
     if !matches!(*method, Method::GET | Method::HEAD) && !body.is_end_stream() {
         let rest = async { while let Some(Ok(_)) = body.frame().await {} };
         timeout(api.limits.net.linger_timeout, rest).await.ok();
@@ -115,7 +112,7 @@ pub async fn read_rest(api: &Api, method: &Method, body: &mut Incoming) {
 
 /// Discards the buffered rest of a body, so that the connection can be reused. Returns false if
 /// more is to come.
-pub async fn drain(body: &mut Incoming) -> bool {
+pub async fn drain(body: &mut RequestBody) -> bool {
     poll_fn(|cx| {
         while !body.is_end_stream() {
             match Pin::new(&mut *body).poll_frame(cx) {
@@ -140,7 +137,7 @@ impl<'a> BodyTimeout<'a> {
         BodyTimeout { limits, timer: None }
     }
 
-    async fn next(&mut self, body: &mut Incoming) -> Result<Option<Frame<Bytes>>, ApiError> {
+    async fn next(&mut self, body: &mut RequestBody) -> Result<Option<Frame<Bytes>>, ApiError> {
         if body.is_end_stream() {
             return Ok(None);
         }

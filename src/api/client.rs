@@ -5,8 +5,8 @@ use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use raftkv_kv::{self as kv, Account, Caller, LastPassword, Requirement};
-use raftkv_net::Connection;
+use raftkv_kv::{self as kv, Caller, LastPassword, Requirement};
+use raftkv_net::{Account, Connection};
 use tokio_util::sync::CancellationToken;
 
 use super::Api;

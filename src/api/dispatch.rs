@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use hyper::body::{Body, Incoming};
+use hyper::body::Body;
 use hyper::header::{
     ACCESS_CONTROL_REQUEST_METHOD, CONNECTION, EXPECT, HeaderName, HeaderValue, ORIGIN, WWW_AUTHENTICATE,
 };
@@ -15,7 +15,8 @@ use super::credentials::Authorization;
 use super::error::ApiError;
 use super::etcd::{self, gateway, grpc};
 use super::http::{self, Headers, HttpRequest, SharedEvents};
-use super::origin::OriginError;
+use super::origin::{OriginError, is_from_browser};
+use super::request_body::RequestBody;
 use super::response::{HttpResponse, ResponseBuilder};
 use super::{body, console};
 use crate::metrics::{Operation, Protocol};
@@ -40,12 +41,13 @@ static X_REQUESTED_WITH: HeaderName = HeaderName::from_static("x-requested-with"
 pub async fn http(
     client: &Arc<Client>,
     events: &Arc<SharedEvents>,
-    request: Request<Incoming>,
+    request: Request<RequestBody>,
 ) -> (HttpResponse, bool) {
     let (Parts { method, uri, mut headers, .. }, body) = request.into_parts();
     let waits_for_continue = !body.is_end_stream() && headers.contains_key(EXPECT);
     let is_preflight = method == Method::OPTIONS && headers.contains_key(ACCESS_CONTROL_REQUEST_METHOD);
-    let admitted = admit(client, &headers, &uri, client.is_local);
+    // A published container port forwards local connections to an address that is not loopback.
+    let admitted = admit(client, &headers, &uri, client.is_local || is_from_browser(&headers));
     let gateway_call = gateway::recognize(&method, uri.path(), &headers);
     let mut measurement = match &gateway_call {
         Some(call) => client.api.measure(Protocol::Etcd, call.operation()),
@@ -103,7 +105,7 @@ pub async fn http(
 pub async fn grpc(
     client: &Arc<Client>,
     method: Option<&'static etcd::Method>,
-    request: Request<Incoming>,
+    request: Request<RequestBody>,
 ) -> HttpResponse {
     let mut measurement =
         client.api.measure(Protocol::Etcd, method.map_or(Operation::Other, |method| method.operation));

@@ -247,6 +247,7 @@ fn status(error: kv::Error) -> StatusCode {
                 | AuthError::RoleNotGranted
                 | AuthError::PermissionNotGranted,
             ) => StatusCode::NOT_FOUND,
+            ApplyError::Auth(AuthError::TooManyTokens) => StatusCode::TOO_MANY_REQUESTS,
             ApplyError::Auth(_) => StatusCode::CONFLICT,
             ApplyError::OtherCommand => StatusCode::UNPROCESSABLE_ENTITY,
             ApplyError::TooManyResults | ApplyError::TooManyLargeResults => StatusCode::SERVICE_UNAVAILABLE,

@@ -3,7 +3,8 @@
 use std::io::{self, Write};
 
 use bytes::Bytes;
-use raftkv_kv::{self as kv, Account, Charge, SMALL_BYTES_MAX};
+use raftkv_kv as kv;
+use raftkv_net::{Account, Charge, SMALL_BYTES_MAX};
 use serde::Serialize;
 use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::task::block_in_place;
@@ -15,19 +16,19 @@ pub const ITEMS_MAX: usize = 100_000;
 const ITEM_BYTES: usize = 400;
 
 /// Reserves the memory to decode a request with this many items, and `bytes` for their content.
-pub async fn reserve_items(account: &Account, items: usize, bytes: usize) -> Result<Charge, kv::Error> {
+pub async fn reserve_items(charge: &mut Charge, items: usize, bytes: usize) -> Result<(), kv::Error> {
     if items > ITEMS_MAX {
         return Err(kv::Error::TxnTooLarge);
     }
-    account.reserve(items * ITEM_BYTES + bytes).await
+    Ok(charge.grow(charge.bytes() + items * ITEM_BYTES + bytes).await?)
 }
 
 /// Reserves the memory to decode a JSON request.
-pub async fn reserve_json(account: &Account, json: &[u8]) -> Result<Charge, kv::Error> {
+pub async fn reserve_json(charge: &mut Charge, json: &[u8]) -> Result<(), kv::Error> {
     let mut lexer = Lexer::default();
     let begins_item = |byte: &&u8| lexer.is_outside_strings(**byte) && matches!(byte, b'{' | b'[' | b',');
     let items = offload(json.len() > SMALL_BYTES_MAX, || json.iter().filter(begins_item).count());
-    reserve_items(account, items, json.len()).await
+    reserve_items(charge, items, json.len()).await
 }
 
 /// Tells the structure of a JSON text from its strings, byte by byte.

@@ -21,6 +21,7 @@ mod json;
 pub mod origin;
 pub mod port;
 pub mod redis;
+mod request_body;
 mod response;
 #[cfg(test)]
 mod tests;
@@ -29,8 +30,8 @@ use std::io;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
-use raftkv_kv::{Budget, Caller, Login, Service, Session};
-use raftkv_net::Connection;
+use raftkv_kv::{Caller, Login, Service, Session};
+use raftkv_net::{Budget, Connection, PortLimits};
 
 pub use self::availability::Availability;
 use self::origin::OriginPolicy;
@@ -56,7 +57,6 @@ pub struct Api {
     metrics: Arc<Metrics>,
     origins: OriginPolicy,
     limits: Limits,
-    budget: Arc<Budget>,
     /// The port for Redis clients, once it is served.
     redis_port: OnceLock<u16>,
 }
@@ -69,21 +69,13 @@ impl Api {
         origins: OriginPolicy,
         limits: Limits,
     ) -> Arc<Self> {
-        Arc::new(Api {
-            budget: Budget::new(limits.memory_bytes_max),
-            service,
-            availability,
-            metrics,
-            origins,
-            limits,
-            redis_port: OnceLock::new(),
-        })
+        Arc::new(Api { service, availability, metrics, origins, limits, redis_port: OnceLock::new() })
     }
 
-    /// Identifies a connection's client by its certificate, and opens its memory account.
+    /// Identifies a connection's client by its certificate.
     fn caller(&self, protocol: &'static str, connection: &Connection) -> io::Result<Caller> {
         let login = connection.client_name().map(Login::certificate);
-        let account = self.budget.open_with(connection.is_authenticated());
+        let account = connection.account().clone();
         let has_open_access = login.is_some() || !self.limits.requires_certificate;
         Ok(Caller { protocol, address: connection.peer_addr()?, account, login, has_open_access })
     }
@@ -91,13 +83,6 @@ impl Api {
     /// Returns the operations available to `caller`.
     fn session<'a>(&'a self, caller: &'a Caller) -> Session<'a> {
         self.service.session(caller)
-    }
-
-    /// Runs a TLS handshake that holds `bytes` of the budget. Returns `None` on eviction.
-    async fn charge_handshake<F: Future>(&self, bytes: usize, handshake: F) -> Option<F::Output> {
-        let account = self.budget.open_with(Arc::default());
-        let _charge = account.charge(bytes);
-        account.until_evicted(std::pin::pin!(handshake)).await
     }
 
     /// Starts to measure a request.
@@ -109,15 +94,14 @@ impl Api {
 /// Limits on client connections and requests.
 #[derive(Debug, Clone)]
 pub struct Limits {
-    pub net: raftkv_net::PortLimits,
+    /// The limits of each port, and the budget that all clients share.
+    pub net: PortLimits,
     /// Whether only clients with a certificate get in while authentication is off.
     pub requires_certificate: bool,
     /// Whether Redis clients may delete all keys: `--redis-allow-flush`.
     pub allows_redis_flush: bool,
     /// Whether Redis clients may run Lua scripts: `--redis-scripts`.
     pub allows_redis_scripts: bool,
-    /// The size of the [`Budget`] that all clients share.
-    pub memory_bytes_max: usize,
     /// The size of an etcd transaction: `--max-txn-ops`.
     pub txn_ops_max: usize,
     /// From the end of one request to the end of the next one's headers. On expiry, the connection
@@ -137,11 +121,10 @@ pub struct Limits {
 impl Default for Limits {
     fn default() -> Self {
         Limits {
-            net: raftkv_net::PortLimits::default(),
+            net: PortLimits { budget: Budget::new(256 << 20), ..PortLimits::default() },
             requires_certificate: false,
             allows_redis_flush: false,
             allows_redis_scripts: true,
-            memory_bytes_max: 256 << 20,
             txn_ops_max: 128,
             header_timeout: Duration::from_secs(75),
             body_idle_timeout: Duration::from_secs(10),

@@ -15,12 +15,13 @@
 use std::fmt;
 use std::net::{Ipv4Addr, Ipv6Addr};
 
-use hyper::header::{HOST, HeaderName, ORIGIN};
+use hyper::header::{ACCEPT_LANGUAGE, HOST, HeaderName, ORIGIN, USER_AGENT};
 use hyper::http::uri::Authority;
 use hyper::{HeaderMap, StatusCode, Uri};
 
 use super::error::{ApiError, quoted};
 
+const SEC_FETCH_MODE: HeaderName = HeaderName::from_static("sec-fetch-mode");
 const SEC_FETCH_SITE: HeaderName = HeaderName::from_static("sec-fetch-site");
 
 /// Where a web page comes from, as browsers write it in `Origin`: `https://kv.example`.
@@ -109,9 +110,9 @@ impl OriginPolicy {
     /// Checks the head of a request. Returns whether it comes from a page that `--allow-origin`
     /// permits.
     ///
-    /// With `check_host`, `Host` must name this machine. That suits loopback connections only,
-    /// because a server cannot know all of its network names. Otherwise only the origin's host is
-    /// checked.
+    /// With `check_host`, `Host` must name this machine. Otherwise only the origin's host is
+    /// checked. A server cannot know all of its network names, so set it only for loopback
+    /// connections and for a [browser](is_from_browser).
     pub fn check(&self, headers: &HeaderMap, uri: &Uri, check_host: bool) -> Result<bool, OriginError> {
         let header = |name: &HeaderName| headers.get(name).map(|value| value.to_str().unwrap_or("?"));
         let host = uri.authority().map(Authority::as_str).or_else(|| header(&HOST));
@@ -148,6 +149,17 @@ impl OriginPolicy {
     }
 }
 
+/// Returns whether a request may come from a page that was loaded without TLS.
+///
+/// Such a page sends no `Origin` with a `GET` to its own server. It can suppress `Referer`, and
+/// some browsers let it change `User-Agent`. But it cannot remove `Accept-Language`, or add
+/// `Sec-Fetch-Mode`, as the `fetch` of Node.js does.
+pub fn is_from_browser(headers: &HeaderMap) -> bool {
+    let is_browser = |agent: &str| agent.starts_with("Mozilla/") && !agent.contains("PowerShell/");
+    headers.get(USER_AGENT).is_some_and(|agent| agent.to_str().is_ok_and(is_browser))
+        || headers.contains_key(ACCEPT_LANGUAGE) && !headers.contains_key(SEC_FETCH_MODE)
+}
+
 fn is_address(host: &str) -> bool {
     match host.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')) {
         Some(address) => address.parse::<Ipv6Addr>().is_ok(),
@@ -166,6 +178,20 @@ fn split_port(authority: &str) -> (&str, Option<&str>) {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn browser_is_told_from_client_libraries() {
+        for (headers, expected) in [
+            (&[("user-agent", "Mozilla/5.0 (X11) Firefox/140.0")][..], true),
+            (&[("user-agent", "curl/8"), ("accept-language", "*")], true),
+            (&[("user-agent", "curl/8")], false),
+            (&[("user-agent", "node"), ("accept-language", "*"), ("sec-fetch-mode", "cors")], false),
+            (&[("user-agent", "Mozilla/5.0 (Windows NT 10.0) PowerShell/7.4")], false),
+        ] {
+            let map = headers.iter().map(|(name, value)| (HeaderName::from_static(name), value.parse().unwrap()));
+            assert_eq!(is_from_browser(&map.collect()), expected, "{headers:?}");
+        }
+    }
 
     #[test]
     fn origin_is_parsed_as_browsers_write_it() {

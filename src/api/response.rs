@@ -9,7 +9,8 @@ use hyper::body::{Body, Frame, SizeHint};
 use hyper::header::{self, HeaderName};
 use hyper::http::HeaderValue;
 use hyper::{HeaderMap, Response, StatusCode};
-use raftkv_kv::{Account, Header};
+use raftkv_kv::Header;
+use raftkv_net::Account;
 
 use super::error::{ApiError, X_ERROR_CODE};
 
@@ -38,7 +39,7 @@ impl ResponseBody {
     /// Charges each chunk above `free_bytes` to the account, until the client has read it.
     pub fn charged(self, account: &Account, free_bytes: usize) -> Self {
         let charge = move |account: &Account, chunk: Bytes| match chunk.len() > free_bytes {
-            true => account.charge(chunk.len() + CHUNK_OVERHEAD_BYTES).attach(chunk),
+            true => account.charge_unsent(chunk.len() + CHUNK_OVERHEAD_BYTES).attach(chunk),
             false => chunk,
         };
         let rest = self.rest.map(|rest| {

@@ -247,10 +247,11 @@ pub struct Config {
     #[arg(help_heading = "Limits and logs")]
     pub max_txn_ops: usize,
 
-    /// Memory for all connections, requests, responses and watchers [default: an eighth of the memory,
-    /// from 32MiB to 256MiB]
+    /// Memory for all connections, requests, responses and watchers [default: a quarter of the
+    /// memory above 128MiB, from 32MiB to 1GiB]
     ///
-    /// When it is short, large requests wait, and the connections that hold the most are closed.
+    /// When it is short, large requests wait. Slow clients and the heaviest user are disconnected
+    /// last.
     #[arg(long, value_name = "BYTES", value_parser = bytes(16 << 20..=1 << 40), help_heading = "Limits and logs")]
     pub client_memory_bytes: Option<u64>,
 

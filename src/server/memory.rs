@@ -15,9 +15,10 @@ const FALLBACK_BYTES: u64 = 4 << 30;
 /// Memory for the program, its buffers and the minimum history, however small the store is.
 const FIXED_BYTES: u64 = 64 << 20;
 
-/// The smallest client budget holds the largest request. The largest one serves thousands of connections.
+/// The smallest client budget holds the largest request. The largest one holds all connections
+/// with TLS.
 const CLIENT_BYTES_MIN: u64 = 32 << 20;
-const CLIENT_BYTES_MAX: u64 = 256 << 20;
+const CLIENT_BYTES_MAX: u64 = 1 << 30;
 
 /// Up to this limit, the allocator must not keep freed memory.
 const TIGHT_BYTES_MAX: u64 = 2 << 30;
@@ -41,10 +42,10 @@ impl Shares {
             memory_bytes,
             quota_bytes,
             history_bytes: config.history_bytes.unwrap_or(HISTORY_BYTES_DEFAULT.min(quota_bytes / 4)),
-            client_bytes: config
-                .client_memory_bytes
-                .unwrap_or((memory_bytes / 8).clamp(CLIENT_BYTES_MIN, CLIENT_BYTES_MAX)),
-            log_bytes: memory_bytes.max(MEMORY_BYTES_MIN) / 8,
+            client_bytes: config.client_memory_bytes.unwrap_or(
+                (memory_bytes.saturating_sub(2 * FIXED_BYTES) / 4).clamp(CLIENT_BYTES_MIN, CLIENT_BYTES_MAX),
+            ),
+            log_bytes: (memory_bytes.max(MEMORY_BYTES_MIN) + 4 * FIXED_BYTES) / 16,
         }
     }
 

@@ -101,7 +101,8 @@ async fn serve(config: Config, shares: Shares, raft: &Handle, started: Instant) 
     info!(id, clients = ?addresses, "started in {:.1?}", started.elapsed());
     info!("web console at {console_url}/");
     shares.log();
-    protections::warn_if_open(&config, &tls, &ports.addresses().map_err(Error::Runtime)?, &own_urls);
+    let is_client_local = protections::is_local(&ports.addresses().map_err(Error::Runtime)?);
+    protections::warn_if_plain(&config, &tls, is_client_local, &own_urls);
     if config.listen.is_none() && addresses.iter().all(|address| address.ip().is_loopback()) {
         let port = addresses[0].port();
         info!("serving clients on this machine only; use --listen 0.0.0.0:{port} for remote clients or in a container");
@@ -123,17 +124,19 @@ async fn serve(config: Config, shares: Shares, raft: &Handle, started: Instant) 
             .map_err(Error::Runtime)?;
     }
 
+    if !is_client_local && !config.requires_certificate() {
+        tokio::spawn(protections::warn_while_open(service.clone()));
+    }
     let host_names = hosts.into_iter().chain(advertise::host_name().split('.').next().map(str::to_owned)).collect();
     let origins = OriginPolicy::new(config.allow_origin.clone().unwrap_or_default(), host_names);
-    let connections_max = resources::connections_max() / ports.count();
-    let net = raftkv_net::PortLimits { connections_max, ..raftkv_net::PortLimits::default() };
-    let memory_bytes_max = shares.client_bytes as usize;
+    let connections_max = resources::connections_max(ports.count());
+    let budget = raftkv_net::Budget::new(shares.client_bytes as usize);
+    let net = raftkv_net::PortLimits { connections_max, budget, ..raftkv_net::PortLimits::default() };
     let limits = Limits {
         net,
         requires_certificate: config.requires_certificate(),
         allows_redis_flush: config.redis_allow_flush,
         allows_redis_scripts: config.redis_scripts,
-        memory_bytes_max,
         txn_ops_max: config.max_txn_ops,
         ..Limits::default()
     };

@@ -6,17 +6,23 @@
 
 use std::fs::{self, File};
 use std::io::{self, Write};
+use std::mem;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
+use raftkv_kv::Service;
 use raftkv_log::PeerUrl;
 use raftkv_net::{Port, Tls};
+use tokio::time::interval;
 use tracing::warn;
 
 use super::error::Error;
 use crate::config::Config;
 
 const FILE: &str = "secured";
+
+const AUTH_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The protections of this start, and those that the data directory records.
 pub struct Protections {
@@ -77,12 +83,35 @@ fn replace(path: &Path, content: &str) -> io::Result<()> {
     File::open(path.parent().expect("the file is in the data directory"))?.sync_all()
 }
 
+/// Returns whether only this machine can reach these addresses.
+pub fn is_local(addresses: &[SocketAddr]) -> bool {
+    addresses.iter().all(|address| address.ip().to_canonical().is_loopback())
+}
+
+/// Warns at the start if authentication is off, and each time that it is turned off.
+pub async fn warn_while_open(service: Service) {
+    let mut checks = interval(AUTH_CHECK_INTERVAL);
+    // The log that this member replays may begin with authentication off.
+    while service.caught_up().await.is_err() {
+        checks.tick().await;
+    }
+    let mut was_enabled = true;
+    loop {
+        if mem::replace(&mut was_enabled, service.is_auth_enabled()) && !was_enabled {
+            warn!(
+                "authentication is off, so anyone on the network can read and write all keys; run `raftkv auth \
+                 enable`, or see --secret-file"
+            );
+        }
+        checks.tick().await;
+    }
+}
+
 /// Warns if other machines can reach a port that takes plain text.
-pub fn warn_if_open(config: &Config, tls: &Tls, client_addresses: &[SocketAddr], own_urls: &[PeerUrl]) {
+pub fn warn_if_plain(config: &Config, tls: &Tls, is_client_local: bool, own_urls: &[PeerUrl]) {
     let is_loopback =
         |address: &String| PeerUrl::parse(&format!("http://{address}")).is_ok_and(|url| url.is_loopback());
     let is_peer_local = config.listen_peer.as_ref().map_or(own_urls.iter().all(PeerUrl::is_loopback), is_loopback);
-    let is_client_local = client_addresses.iter().all(|address| address.ip().to_canonical().is_loopback());
     if tls.allows_plain {
         warn!("--allow-plain lets anyone connect without TLS; remove it once all members and clients use TLS");
     }

@@ -16,16 +16,16 @@ pub fn worker_threads() -> usize {
     available_parallelism().map_or(1, |cpus| (cpus.get() - 1).max(1))
 }
 
-/// Raises the open file limit as far as possible. Returns how many clients may connect, so that the
-/// WAL can always open its next segment.
-pub fn connections_max() -> usize {
+/// Raises the open file limit as far as possible. Returns how many clients may connect to each of
+/// the ports, so that the WAL can always open its next segment.
+pub fn connections_max(ports: usize) -> usize {
     raise_open_files_limit();
     let files = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
     let clients = files.saturating_sub(RESERVED_FILES).max(files / 4);
     let wanted = raftkv_net::PortLimits::default().connections_max;
-    let allowed = usize::try_from(clients).unwrap_or(usize::MAX).min(wanted);
+    let allowed = wanted.min(usize::try_from(clients).unwrap_or(usize::MAX) / ports);
     if allowed < wanted {
-        warn!(files, "the open file limit is low: accepting at most {allowed} client connections");
+        warn!(files, "the open file limit is low: accepting at most {allowed} client connections per port");
     }
     allowed
 }

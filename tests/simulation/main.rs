@@ -36,6 +36,8 @@ mod settings;
 mod slow_link;
 mod store;
 mod supervisor;
+#[cfg(test)]
+mod watchers;
 mod world;
 
 use std::process::{Command, Stdio};

@@ -203,7 +203,7 @@ impl Model {
                     })
                     .collect(),
             )),
-            Command::Auth(_) | Command::IssueToken(_) | Command::RenewTokens(_) => {
+            Command::Auth(_) | Command::IssueToken(_) | Command::RenewTokens(_) | Command::RevokeToken(_) => {
                 unreachable!("the store's own tests cover users")
             }
             Command::Alarm { member } => {

@@ -102,6 +102,9 @@ pub struct Lease<K = Entry> {
     pub left_ms: u64,
     /// The milliseconds that each renewal grants.
     pub ttl_ms: u64,
+    /// The user that has granted the lease. Only that user and the role `root` see it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub owner: Option<String>,
     /// The keys that expire with the lease.
     pub keys: Vec<K>,
 }

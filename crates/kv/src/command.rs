@@ -91,6 +91,8 @@ pub enum Command<'a> {
     /// Replaces the record of scheduled backups. It is ignored unless its entry has the proposer's
     /// `term`, so that a deposed leader cannot overwrite its successor's record.
     RecordBackup { term: u64, record: &'a str },
+    /// Ends a token.
+    RevokeToken(TokenHash),
 }
 
 /// The effects of a script that a member has run on a copy of the state.
@@ -347,7 +349,9 @@ impl<'a> Command<'a> {
                 Space::Keeps
             }
             // An operator must be able to log in to free space, and to lock out the user that has taken it.
-            Command::Auth(_) | Command::IssueToken(_) | Command::RenewTokens(_) => Space::Frees,
+            Command::Auth(_) | Command::IssueToken(_) | Command::RenewTokens(_) | Command::RevokeToken(_) => {
+                Space::Frees
+            }
         }
     }
 

@@ -11,7 +11,9 @@ use tokio::sync::{mpsc, watch};
 use crate::command::Envelope;
 use crate::state_machine::Store;
 use crate::store::{Results, State};
-use crate::{Budget, Caller, Leadership, Service, Session};
+use raftkv_net::Budget;
+
+use crate::{Caller, Leadership, Service, Session};
 
 /// Returns a caller with a memory budget of its own.
 pub fn caller() -> Caller {

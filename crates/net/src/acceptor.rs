@@ -3,8 +3,6 @@
 
 use std::io;
 use std::net::SocketAddr;
-use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
 
 use prometheus_client::metrics::gauge::Gauge;
 use raftkv_tls::Port;
@@ -13,6 +11,7 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, warn};
 
+use super::budget::Account;
 use super::connection::{Connection, Stream};
 use super::encrypted::{Encrypted, HANDSHAKE_MEMORY_BYTES};
 use super::limits::PortLimits;
@@ -50,12 +49,12 @@ impl Acceptor {
     pub async fn accept<P: Protocol>(
         &self,
         stream: TcpStream,
-        is_authenticated: Arc<AtomicBool>,
+        account: Account,
         protocol: &P,
         stopping: &CancellationToken,
     ) -> Option<(Connection, Option<Counted>)> {
-        let connection = |stream| Connection::new(stream, self.limits.linger_timeout, is_authenticated);
-        let socket = Socket::new(stream, self.limits.write_timeout);
+        let connection = |stream| Connection::new(stream, self.limits.linger_timeout);
+        let socket = Socket::new(stream, self.limits.write_timeout, account);
         if !self.tls.secures(P::PORT) {
             return Some((connection(Stream::Plain(socket)), None));
         }
@@ -94,11 +93,11 @@ impl Acceptor {
         if first != [TLS_FIRST_BYTE] {
             return Ok(Stream::Plain(socket));
         }
+        let _charge = socket.account.charge(HANDSHAKE_MEMORY_BYTES);
         // Boxed, so that a silent connection takes little memory.
         let handshake =
             Box::pin(Encrypted::accept(socket, P::PORT, self.tls.credentials.clone(), protocol.prefers_http1()));
-        let accepted = protocol.charge(HANDSHAKE_MEMORY_BYTES, handshake).await;
-        accepted.unwrap_or_else(|| Err(io::ErrorKind::OutOfMemory.into())).map(Stream::Tls)
+        handshake.await.map(Stream::Tls)
     }
 
     fn count_plain(&self, port: Port) -> Counted {

@@ -4,7 +4,6 @@ use std::io::{self, IoSlice};
 use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
@@ -15,6 +14,7 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tracing::debug;
 
+use super::budget::{Account, Budget};
 use super::encrypted::{self, Encrypted};
 use super::limits::PortLimits;
 use super::socket::Socket;
@@ -32,7 +32,6 @@ pub struct Connection {
     /// What [`Connection::read_ahead`] has read.
     ahead: Bytes,
     linger_timeout: Duration,
-    is_authenticated: Arc<AtomicBool>,
 }
 
 #[derive(Debug)]
@@ -72,21 +71,21 @@ impl Connection {
     }
 
     pub(crate) fn dialed(stream: Stream) -> Self {
-        Connection::new(stream, PortLimits::default().linger_timeout, Arc::default())
+        Connection::new(stream, PortLimits::default().linger_timeout)
     }
 
-    pub(crate) fn new(stream: Stream, linger_timeout: Duration, is_authenticated: Arc<AtomicBool>) -> Self {
-        Connection { stream, ahead: Bytes::new(), linger_timeout, is_authenticated }
+    pub(crate) fn new(stream: Stream, linger_timeout: Duration) -> Self {
+        Connection { stream, ahead: Bytes::new(), linger_timeout }
     }
 
     /// Returns the remote address.
     pub fn peer_addr(&self) -> io::Result<SocketAddr> {
-        self.tcp().peer_addr().map(canonical)
+        self.socket().stream.peer_addr().map(canonical)
     }
 
     /// Returns the local address.
     pub fn local_addr(&self) -> io::Result<SocketAddr> {
-        self.tcp().local_addr().map(canonical)
+        self.socket().stream.local_addr().map(canonical)
     }
 
     /// Returns whether the connection is encrypted.
@@ -103,32 +102,27 @@ impl Connection {
         }
     }
 
-    /// Keeps this connection open when a port with TLS reaches its connection limit.
-    pub fn set_authenticated(&self) {
-        self.is_authenticated.store(true, Ordering::Relaxed);
-    }
-
-    /// Returns the flag of [`Connection::set_authenticated`], for a protocol that sets it later.
-    pub fn is_authenticated(&self) -> Arc<AtomicBool> {
-        self.is_authenticated.clone()
+    /// Returns the account of this connection's memory. An eviction cancels the protocol's future.
+    pub fn account(&self) -> &Account {
+        &self.socket().account
     }
 
     /// Returns the memory that TLS needs for this connection, or 0 if it is plain.
-    pub fn tls_bytes(&self) -> usize {
+    pub(crate) fn tls_bytes(&self) -> usize {
         if self.is_tls() { encrypted::MEMORY_BYTES } else { 0 }
     }
 
-    /// Resets the connection, so that the peer sees an error instead of EOF.
-    pub fn reset(self) {
-        if let Err(error) = self.tcp().set_zero_linger() {
+    /// Makes the peer see an error instead of EOF when the connection is dropped.
+    pub fn reset(&self) {
+        if let Err(error) = self.socket().stream.set_zero_linger() {
             debug!(%error, "cannot reset a connection");
         }
     }
 
-    fn tcp(&self) -> &TcpStream {
+    fn socket(&self) -> &Socket {
         match &self.stream {
-            Stream::Plain(socket) => &socket.stream,
-            Stream::Tls(encrypted) => &encrypted.socket().stream,
+            Stream::Plain(socket) => socket,
+            Stream::Tls(encrypted) => encrypted.socket(),
         }
     }
 
@@ -194,6 +188,15 @@ impl Connection {
     }
 }
 
+impl Drop for Connection {
+    /// A client that reads until EOF must not mistake an eviction for the end of a response.
+    fn drop(&mut self) {
+        if self.account().is_evicted() {
+            self.reset();
+        }
+    }
+}
+
 impl AsyncRead for Connection {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         if !self.ahead.is_empty() {
@@ -232,7 +235,7 @@ impl AsyncWrite for Connection {
 }
 
 pub(crate) async fn dial(address: SocketAddr) -> io::Result<Socket> {
-    Ok(Socket::new(TcpStream::connect(address).await?, PortLimits::default().write_timeout))
+    Ok(Socket::new(TcpStream::connect(address).await?, PortLimits::default().write_timeout, Budget::unlimited().open()))
 }
 
 /// Converts an IPv4-mapped address, such as `::ffff:127.0.0.1`, to IPv4.

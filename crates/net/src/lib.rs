@@ -2,7 +2,8 @@
 //!
 //! [`bind()`] opens a port. [`serve()`] accepts connections within [`PortLimits`], performs the
 //! [`Tls`] handshake if the port has one, and passes each connection to a [`Protocol`]. A protocol
-//! sees only a [`Connection`], not the underlying transport.
+//! sees only a [`Connection`], not the underlying transport. Each connection has an [`Account`] in
+//! the port's memory [`Budget`].
 //!
 //! The crate also has the tools that all network code shares: [`Backoff`], [`LogThrottle`] and
 //! [`blocking`].
@@ -12,15 +13,16 @@ mod authority;
 mod backoff;
 mod bind;
 pub mod blocking;
+mod budget;
 mod connection;
 mod encrypted;
 mod limits;
 mod log_throttle;
+mod open_connections;
 mod protocol;
 mod serve;
 mod socket;
 mod tls;
-mod unauthenticated;
 
 pub use raftkv_tls::{Error as TlsError, KeyFiles, PeerFiles, Port, SecretSource, Sources as TlsSources, explain};
 
@@ -28,6 +30,7 @@ pub use self::acceptor::TLS_FIRST_BYTE;
 pub use self::authority::AuthorityFilter;
 pub use self::backoff::Backoff;
 pub use self::bind::{RETRY_INTERVAL, RETRY_TIMEOUT, bind, bind_all, bind_when_available, duplicate};
+pub use self::budget::{Account, Budget, Charge, FairSemaphore, OverBudget, SMALL_BYTES_MAX};
 pub use self::connection::Connection;
 pub use self::limits::PortLimits;
 pub use self::log_throttle::LogThrottle;

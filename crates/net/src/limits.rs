@@ -1,14 +1,19 @@
 //! Connection limits and timeouts.
 
+use std::sync::Arc;
 use std::time::Duration;
+
+use crate::Budget;
 
 /// Limits on the clients of one port.
 #[derive(Debug, Clone)]
 pub struct PortLimits {
-    /// The maximum number of open connections. Further clients are rejected, so that they get an
-    /// error instead of waiting in the listen queue. A port with TLS first closes the oldest
-    /// connection that is not [authenticated](crate::Connection::set_authenticated).
+    /// The maximum number of open connections. A further client replaces an unauthenticated
+    /// connection, or one of the user with the most. If there are no users, it is rejected, so that
+    /// it gets an error instead of waiting in the listen queue.
     pub connections_max: usize,
+    /// The memory for all connections. Clones of these limits share it. By default it is unlimited.
+    pub budget: Arc<Budget>,
     /// From a connection's start to the end of its TLS handshake.
     pub handshake_timeout: Duration,
     /// A client that reads nothing of its response for this long is disconnected.
@@ -21,7 +26,8 @@ pub struct PortLimits {
 impl Default for PortLimits {
     fn default() -> Self {
         PortLimits {
-            connections_max: 10_000,
+            connections_max: 12_000,
+            budget: Budget::unlimited(),
             handshake_timeout: Duration::from_secs(10),
             write_timeout: Duration::from_secs(30),
             linger_timeout: Duration::from_secs(1),

@@ -20,12 +20,6 @@ pub trait Protocol: Clone + Send + Sync + 'static {
     fn prefers_http1(&self) -> bool {
         false
     }
-
-    /// Runs a TLS handshake that holds up to `bytes` of memory. A protocol with a memory budget
-    /// charges them, and returns `None` if it has to abort the handshake.
-    fn charge<F: Future + Send>(&self, _bytes: usize, handshake: F) -> impl Future<Output = Option<F::Output>> + Send {
-        async { Some(handshake.await) }
-    }
 }
 
 /// Why a port does not serve a connection.

@@ -2,8 +2,8 @@
 
 use std::future::poll_fn;
 use std::io;
+use std::pin::pin;
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
 use std::task::Poll;
 use std::time::Duration;
 
@@ -12,13 +12,13 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::task::{JoinError, JoinSet, yield_now};
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
-use tracing::{debug, error, info, warn};
+use tracing::{error, info, warn};
 
 use super::acceptor::Acceptor;
 use super::limits::PortLimits;
+use super::open_connections::OpenConnections;
 use super::protocol::{ConnectionRejection, Protocol};
 use super::tls::Tls;
-use super::unauthenticated::Unauthenticated;
 
 /// How many connections over the limit can be sent a rejection concurrently. Any more are closed
 /// immediately.
@@ -38,9 +38,9 @@ pub async fn serve<P: Protocol>(
     open: Gauge,
     shutdown: CancellationToken,
 ) {
-    let (connections_max, has_tls) = (limits.connections_max, tls.secures(P::PORT));
+    let (connections_max, budget) = (limits.connections_max, limits.budget.clone());
     let acceptor = Arc::new(Acceptor::new(tls, limits));
-    let (mut connections, mut unauthenticated, mut count) = (JoinSet::new(), Unauthenticated::default(), 0);
+    let (mut connections, mut served) = (JoinSet::new(), OpenConnections::default());
     let mut accepting = true;
     loop {
         open.set(connections.len() as i64);
@@ -48,7 +48,7 @@ pub async fn serve<P: Protocol>(
             biased;
             () = shutdown.cancelled() => break,
             Some(ended) = connections.join_next() => {
-                forget(ended, &mut unauthenticated);
+                forget(ended, &mut served);
                 continue;
             }
             accepted = accept(&listeners) => accepted,
@@ -61,29 +61,29 @@ pub async fn serve<P: Protocol>(
                     info!("accepting connections again");
                     accepting = true;
                 }
-                count += 1;
-                let (acceptor, protocol, number) = (acceptor.clone(), protocol.clone(), count);
-                let (is_authenticated, stopping) = (Arc::<AtomicBool>::default(), shutdown.child_token());
                 let is_full = connections.len() >= connections_max;
-                if !is_full || unauthenticated.close_oldest() {
-                    let own = is_authenticated.clone();
-                    let task = connections.spawn(async move {
-                        if let Some((connection, _counted)) = acceptor.accept(stream, own, &protocol, &stopping).await {
-                            protocol.serve(connection, stopping).await;
-                        }
-                        number
-                    });
-                    if has_tls {
-                        unauthenticated.insert(number, is_authenticated, task);
-                    }
-                } else if connections.len() < connections_max + REJECTIONS_MAX {
+                let (is_served, account) = (!is_full || served.close_one(), budget.open());
+                if is_served {
+                    served.insert(account.clone());
+                }
+                if is_served || connections.len() < connections_max + REJECTIONS_MAX {
+                    let (acceptor, protocol, stopping) = (acceptor.clone(), protocol.clone(), shutdown.child_token());
                     connections.spawn(async move {
-                        if let Some((connection, _counted)) =
-                            acceptor.accept(stream, is_authenticated, &protocol, &stopping).await
-                        {
-                            protocol.reject(connection, ConnectionRejection::TooManyConnections).await;
-                        }
-                        number
+                        let run = pin!(async {
+                            let accepted = acceptor.accept(stream, account.clone(), &protocol, &stopping).await;
+                            let Some((connection, _counted)) = accepted else { return };
+                            let _tls = account.charge(connection.tls_bytes());
+                            match is_served {
+                                true => protocol.serve(connection, stopping).await,
+                                // Boxed, so that this rare branch does not enlarge every
+                                // connection.
+                                false => {
+                                    Box::pin(protocol.reject(connection, ConnectionRejection::TooManyConnections)).await
+                                }
+                            }
+                        });
+                        account.until_evicted(run).await;
+                        account.id()
                     });
                 }
                 if is_full {
@@ -107,7 +107,7 @@ pub async fn serve<P: Protocol>(
     }
     drop(listeners);
     while let Some(ended) = connections.join_next().await {
-        forget(ended, &mut unauthenticated);
+        forget(ended, &mut served);
         open.set(connections.len() as i64);
     }
 }
@@ -130,10 +130,9 @@ fn is_client_error(error: &io::Error) -> bool {
     matches!(error.kind(), ConnectionAborted | ConnectionReset | Interrupted)
 }
 
-fn forget(ended: Result<u64, JoinError>, unauthenticated: &mut Unauthenticated) {
+fn forget(ended: Result<u64, JoinError>, served: &mut OpenConnections) {
     match ended {
-        Ok(number) => unauthenticated.remove(number),
-        Err(error) if error.is_cancelled() => debug!("closed an unauthenticated connection at the connection limit"),
+        Ok(id) => served.remove(id),
         Err(error) => error!(%error, "a connection's task failed"),
     }
 }
@@ -160,7 +159,7 @@ mod tests {
             assert_eq!((connection.is_tls(), connection.client_name()), (true, Some("root")));
             while let Ok(byte) = connection.read_u8().await {
                 if byte == b't' {
-                    connection.set_authenticated();
+                    connection.account().set_user("");
                 }
                 connection.write_u8(byte).await.unwrap();
             }

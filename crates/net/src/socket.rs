@@ -2,7 +2,7 @@
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::BufMut;
@@ -12,6 +12,8 @@ use tokio::net::TcpStream;
 use tokio::time::{Sleep, sleep};
 use tracing::debug;
 
+use crate::Account;
+
 /// Vectored writes up to this size are copied into one buffer, which is cheaper than `writev`.
 const COALESCED_BYTES_MAX: usize = 1 << 10;
 
@@ -20,24 +22,27 @@ const COALESCED_BYTES_MAX: usize = 1 << 10;
 pub struct Socket<S = TcpStream> {
     pub stream: S,
     pub write_timeout: Duration,
+    /// Measures the peer's transfer rate.
+    pub account: Account,
     /// Runs while a write is blocked.
     stalled: Option<Pin<Box<Sleep>>>,
 }
 
 impl Socket {
-    pub fn new(stream: TcpStream, write_timeout: Duration) -> Self {
+    pub fn new(stream: TcpStream, write_timeout: Duration, account: Account) -> Self {
         // Small messages would otherwise wait for up to a round trip.
         if let Err(error) = stream.set_nodelay(true).and_then(|()| keep_alive(&stream)) {
             debug!(%error, "cannot set a socket option");
         }
-        Socket { stream, write_timeout, stalled: None }
+        Socket { stream, write_timeout, account, stalled: None }
     }
 }
 
 impl<S> Socket<S> {
     /// Returns the result of a write, or an error if it has been blocked for the write timeout.
-    fn or_stalled<T>(&mut self, written: Poll<io::Result<T>>, cx: &mut Context<'_>) -> Poll<io::Result<T>> {
-        if written.is_ready() {
+    fn or_stalled(&mut self, written: Poll<io::Result<usize>>, cx: &mut Context<'_>) -> Poll<io::Result<usize>> {
+        if let Poll::Ready(result) = &written {
+            self.account.record_transfer(*result.as_ref().unwrap_or(&0));
             self.stalled = None;
             return written;
         }
@@ -49,7 +54,10 @@ impl<S> Socket<S> {
 
 impl<S: AsyncRead + Unpin> AsyncRead for Socket<S> {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_read(cx, buffer)
+        let filled = buffer.filled().len();
+        ready!(Pin::new(&mut self.stream).poll_read(cx, buffer))?;
+        self.account.record_transfer(buffer.filled().len() - filled);
+        Poll::Ready(Ok(()))
     }
 }
 
@@ -112,7 +120,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn client_that_reads_slowly_gets_everything() {
         let (stream, mut client) = duplex(100);
-        let mut socket = Socket { stream, write_timeout: Duration::from_secs(30), stalled: None };
+        let account = crate::Budget::unlimited().open();
+        let mut socket = Socket { stream, write_timeout: Duration::from_secs(30), account, stalled: None };
         let sending = tokio::spawn(async move { socket.write_all(&[7; 1000]).await });
         for _ in 0..10 {
             // Nothing else happens for 20 s.

@@ -15,6 +15,7 @@ use tokio::sync::watch;
 use tokio::time::timeout;
 use tokio_rustls::rustls::ContentType;
 
+use super::budget::Budget;
 use super::connection::{Connection, Stream, dial};
 use super::encrypted::Encrypted;
 use super::socket::Socket;
@@ -109,7 +110,7 @@ impl Tls {
     pub async fn accept_member(&self, stream: TcpStream) -> io::Result<Connection> {
         let mut first = [0];
         let is_tls = stream.peek(&mut first).await.is_ok() && first == [u8::from(ContentType::Handshake)];
-        let socket = Socket::new(stream, MEMBER_HANDSHAKE_TIMEOUT);
+        let socket = Socket::new(stream, MEMBER_HANDSHAKE_TIMEOUT, Budget::unlimited().open());
         Ok(Connection::dialed(match is_tls {
             true => Stream::Tls(Encrypted::accept(socket, Port::Peer, self.credentials.clone(), false).await?),
             false => Stream::Plain(socket),

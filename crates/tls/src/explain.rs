@@ -152,7 +152,18 @@ pub fn describe_certificate(error: &CertificateError) -> String {
         CertificateError::InvalidPurposeContext { required, .. } => {
             format!("does not allow {required}; add that to its extended key usage")
         }
-        CertificateError::Other(error) => format!("was rejected: {error}"),
+        CertificateError::UnsupportedSignatureAlgorithmContext { .. }
+        | CertificateError::UnsupportedSignatureAlgorithmForPublicKeyContext { .. } => {
+            "uses an unsupported algorithm, such as P-521 or SHA-1; use P-256, P-384, Ed25519 or RSA".to_owned()
+        }
+        // rustls passes these errors of webpki on without a type of its own.
+        CertificateError::Other(error) => match &*error.to_string() {
+            "UnsupportedCertVersion" => {
+                "has version 1; issue it with an extension, which makes it version 3".to_owned()
+            }
+            "CaUsedAsEndEntity" => "is a CA, as a self-signed one usually is; issue it with a separate CA".to_owned(),
+            error => format!("was rejected: {error}"),
+        },
         error => format!("was rejected: {error}"),
     }
 }

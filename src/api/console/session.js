@@ -41,8 +41,14 @@ export async function logInWithCertificate() {
   remember({});
 }
 
-/** Reloads the page, which also drops all data that the user has seen. */
-export function logOut() {
+/** Revokes the token, and reloads the page, which also drops all data that the user has seen. */
+export async function logOut() {
+  try {
+    const authorization = JSON.parse(sessionStorage.getItem(STORAGE_KEY))?.authorization;
+    if (authorization) await api.send('DELETE', 'v1/auth/tokens', { login: { authorization } });
+  } catch (error) {
+    if (error.status !== 401) alert(`The token was not revoked, and expires after an hour without use. ${error.message}`);
+  }
   sessionStorage.clear();
   location.reload();
 }

@@ -6,23 +6,25 @@ use std::pin::pin;
 
 use async_stream::{stream, try_stream};
 use bytes::Bytes;
-use futures_util::stream::{Stream, StreamExt};
+use futures_util::stream::{Stream, StreamExt, empty};
 use prost::Message as _;
 use raftkv_etcd_proto::etcdserverpb::{RangeRequest, RangeResponse};
-use raftkv_kv::{Account, Charge, Parts};
+use raftkv_kv::Parts;
+use raftkv_net::{Account, Charge};
 use tonic::Status;
 
 use super::encoding::{Encoding, Message, STREAMED_BYTES_MAX, grpc_prefix};
 use super::kv::RangeResult;
 use super::{Etcd, Messages, convert, error};
+use crate::api::body::BufferedBody;
 use crate::api::json;
 use crate::metrics::Operation;
 
 /// A call before its requests are decoded.
-pub struct Call {
+pub struct Call<'a> {
     pub etcd: Etcd,
     pub encoding: Encoding,
-    pub input: Input,
+    pub input: Input<'a>,
     /// The limit for a request after its decompression.
     pub request_bytes_max: usize,
     /// Whether the request is a `TxnRequest`.
@@ -31,8 +33,9 @@ pub struct Call {
     pub needs_leader: bool,
 }
 
-pub enum Input {
-    Request(Bytes),
+pub enum Input<'a> {
+    /// The caller keeps the body, and so its charge, until the call has its reply.
+    Request(&'a mut BufferedBody),
     Stream(Messages<Bytes>),
 }
 
@@ -43,12 +46,12 @@ pub enum Reply {
     Stream(Messages<Bytes>),
 }
 
-impl Call {
+impl Call<'_> {
     pub async fn unary<Q: Message, A: Message, F>(mut self, handler: impl FnOnce(Etcd, Q) -> F) -> Result<Reply, Status>
     where
         F: Future<Output = Result<A, Status>>,
     {
-        let (request, _decoded) = self.request().await?;
+        let request = self.request().await?;
         let account = self.etcd.caller.account.clone();
         let response = handler(self.etcd, request).await?;
         self.encoding.encode(&account, &response, false).map(Reply::Response)
@@ -64,20 +67,17 @@ impl Call {
     where
         F: Future<Output = Result<RangeResult, Status>>,
     {
-        let (request, _decoded) = self.request::<RangeRequest>().await?;
+        let request = self.request::<RangeRequest>().await?;
         if !request.range_end.is_empty() {
             *operation = Operation::List;
         }
         let account = self.etcd.caller.account.clone();
         match handler(self.etcd, request).await? {
             RangeResult { first, rest: None } => self.encoding.encode(&account, &first, false).map(Reply::Response),
-            RangeResult { first, rest: Some(rest) } => {
-                let held = account.charge(2 * first.encoded_len());
-                Ok(Reply::Stream(match self.encoding {
-                    Encoding::Grpc => long_grpc_range(first, rest, held).await?,
-                    Encoding::Json => long_json_range(first, rest, held, account).boxed(),
-                }))
-            }
+            RangeResult { first, rest: Some(rest) } => Ok(Reply::Stream(match self.encoding {
+                Encoding::Grpc => long_grpc_range(first, rest).await?,
+                Encoding::Json => long_json_range(first, rest, account).boxed(),
+            })),
         }
     }
 
@@ -88,9 +88,11 @@ impl Call {
     where
         F: Future<Output = Result<Messages<A>, Status>>,
     {
-        let (request, decoded) = self.request().await?;
+        let request = self.request().await?;
         let responses = handler(self.etcd.clone(), request).await?;
-        Ok(self.stream(responses, decoded))
+        let Input::Request(body) = &mut self.input else { unreachable!("the method has one request") };
+        let charge = std::mem::replace(&mut body.charge, self.etcd.caller.account.charge(0));
+        Ok(self.stream(responses, charge))
     }
 
     pub async fn bidirectional<Q: Message, A: Message>(
@@ -98,28 +100,26 @@ impl Call {
         handler: impl FnOnce(Etcd, Messages<Q>) -> Messages<A>,
     ) -> Result<Reply, Status> {
         self.check_leader()?;
-        let Input::Stream(requests) = self.take_input() else { unreachable!("the method is client-streaming") };
+        let Input::Stream(requests) = &mut self.input else { unreachable!("the method is client-streaming") };
+        let requests = std::mem::replace(requests, empty().boxed());
         let (encoding, account) = (self.encoding, self.etcd.caller.account.clone());
         let charge = account.charge(0);
         let requests = requests.then(move |request| {
-            let account = account.clone();
-            async move { encoding.decode(encoding.decompress(&account, request?, STREAMED_BYTES_MAX).await?) }
+            let mut charge = account.charge_request();
+            async move { encoding.decode(encoding.decompress(&mut charge, request?, STREAMED_BYTES_MAX).await?) }
         });
         let responses = handler(self.etcd.clone(), requests.boxed());
         Ok(self.stream(responses, charge))
     }
 
-    fn take_input(&mut self) -> Input {
-        std::mem::replace(&mut self.input, Input::Request(Bytes::new()))
-    }
-
-    /// Decodes the only request. The charge covers its memory.
-    async fn request<Q: Message>(&mut self) -> Result<(Q, Charge), Status> {
+    /// Decodes the only request. The body's charge covers its memory.
+    async fn request<Q: Message>(&mut self) -> Result<Q, Status> {
         self.check_leader()?;
-        let Input::Request(request) = self.take_input() else { unreachable!("the method has one request") };
-        let request = self.encoding.decompress(&self.etcd.caller.account, request, self.request_bytes_max).await?;
-        let charge = self.encoding.reserve(&self.etcd.caller.account, &request, self.is_txn).await?;
-        Ok((self.encoding.decode(request)?, charge))
+        let Input::Request(body) = &mut self.input else { unreachable!("the method has one request") };
+        let request = std::mem::take(&mut body.bytes);
+        let request = self.encoding.decompress(&mut body.charge, request, self.request_bytes_max).await?;
+        self.encoding.reserve(&mut body.charge, &request, self.is_txn).await?;
+        self.encoding.decode(request)
     }
 
     fn check_leader(&self) -> Result<(), Status> {
@@ -165,7 +165,7 @@ async fn next_part(rest: &mut Parts) -> Option<Result<RangeResponse, Status>> {
 
 /// Returns one gRPC message in chunks. Concatenated protobuf messages decode as one, with their lists
 /// joined. The length comes first, so the range is read twice.
-async fn long_grpc_range(first: RangeResponse, mut rest: Parts, held: Charge) -> Result<Messages<Bytes>, Status> {
+async fn long_grpc_range(first: RangeResponse, mut rest: Parts) -> Result<Messages<Bytes>, Status> {
     let (mut length, mut measured) = (first.encoded_len(), rest.clone());
     while let Some(part) = next_part(&mut measured).await {
         length += part?.encoded_len();
@@ -173,9 +173,7 @@ async fn long_grpc_range(first: RangeResponse, mut rest: Parts, held: Charge) ->
     let length =
         u32::try_from(length).map_err(|_| Status::resource_exhausted("the response exceeds 4 GiB; set a limit"))?;
     Ok(Box::pin(try_stream! {
-        let start = [&grpc_prefix(length), &first.encode_to_vec()[..]].concat();
-        drop((first, held));
-        yield start.into();
+        yield [&grpc_prefix(length), &first.encode_to_vec()[..]].concat().into();
         while let Some(part) = next_part(&mut rest).await {
             let part = part?.encode_to_vec();
             yield part.into();
@@ -185,28 +183,24 @@ async fn long_grpc_range(first: RangeResponse, mut rest: Parts, held: Charge) ->
 
 /// Returns one JSON object in chunks.
 fn long_json_range(
-    mut first: RangeResponse,
+    first: RangeResponse,
     mut rest: Parts,
-    held: Charge,
     account: Account,
 ) -> impl Stream<Item = Result<Bytes, Status>> {
     try_stream! {
-        // Writes the items of a list, without its brackets.
-        let items = |kvs: Vec<_>| {
-            let list = json::encode_json(&account, "", &kvs, "").ok_or_else(error::evicted)?;
-            Ok::<_, Status>(list.slice(1..list.len() - 1))
-        };
-        let (first_items, mut more) = (items(std::mem::take(&mut first.kvs))?, false);
         let mut start = serde_json::to_string(&first).expect("a message can be written as JSON");
         start.replace_range(start.len() - 1.., r#","kvs":["#);
-        let start = [start.as_bytes(), &first_items].concat();
-        drop((first_items, held));
         yield start.into();
+        let (mut separator, mut more) = ("", false);
         while let Some(part) = next_part(&mut rest).await {
-            let part = part?;
-            more = part.more;
-            let part = [b",", &items(part.kvs)?[..]].concat();
-            yield part.into();
+            let RangeResponse { kvs, more: is_cut_short, .. } = part?;
+            more = is_cut_short;
+            if !kvs.is_empty() {
+                let list = json::encode_json(&account, "", &kvs, "").ok_or_else(error::evicted)?;
+                let items = [std::mem::replace(&mut separator, ",").as_bytes(), &list[1..list.len() - 1]].concat();
+                drop((kvs, list));
+                yield items.into();
+            }
         }
         yield Bytes::from(if more { r#"],"more":true}"# } else { "]}" });
     }

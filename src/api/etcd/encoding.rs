@@ -6,9 +6,8 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 use flate2::bufread::GzDecoder;
 use futures_util::stream::{StreamExt, poll_fn};
 use http_body_util::BodyExt;
-use hyper::body::Incoming;
 use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field};
-use raftkv_kv::{Account, Charge, SMALL_BYTES_MAX};
+use raftkv_net::{Account, Charge, SMALL_BYTES_MAX};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
@@ -19,6 +18,7 @@ use tonic::Status;
 use super::{Messages, error};
 use crate::api::body::BODY_COPIES;
 use crate::api::json::{self, ITEMS_MAX, offload};
+use crate::api::request_body::RequestBody;
 
 /// Maximum request size, also as JSON. The store has lower limits, which produce etcd's error.
 pub const REQUEST_BYTES_MAX: usize = 8 << 20;
@@ -49,7 +49,7 @@ pub enum Encoding {
 
 impl Encoding {
     /// Decompresses a gRPC request to at most `bytes_max`. Other requests are returned unchanged.
-    pub async fn decompress(self, account: &Account, request: Bytes, bytes_max: usize) -> Result<Bytes, Status> {
+    pub async fn decompress(self, charge: &mut Charge, request: Bytes, bytes_max: usize) -> Result<Bytes, Status> {
         if self != Encoding::Grpc || request.first() != Some(&1) {
             return Ok(request);
         }
@@ -63,7 +63,7 @@ impl Encoding {
         if total > bytes_max {
             return Err(error::too_large());
         }
-        let charge = account.reserve(BODY_COPIES * total).await.map_err(error::status)?;
+        charge.grow(charge.bytes() + BODY_COPIES * total).await.map_err(|error| error::status(error.into()))?;
         let mut plain = vec![0; total];
         plain[..PREFIX_BYTES].copy_from_slice(&grpc_prefix(length));
         let is_valid = offload(total.max(request.len()) > SMALL_BYTES_MAX, || {
@@ -73,19 +73,19 @@ impl Encoding {
                 && matches!(decoder.read(&mut [0]), Ok(0))
                 && decoder.into_inner().is_empty()
         });
-        if is_valid { Ok(charge.attach(plain.into())) } else { Err(Status::internal("the gzip request is corrupt")) }
+        if is_valid { Ok(plain.into()) } else { Err(Status::internal("the gzip request is corrupt")) }
     }
 
     /// Reserves the memory to decode a request. Two bytes on the wire can become a hundred.
-    pub async fn reserve(self, account: &Account, request: &[u8], is_txn: bool) -> Result<Charge, Status> {
+    pub async fn reserve(self, charge: &mut Charge, request: &[u8], is_txn: bool) -> Result<(), Status> {
         let reserved = match self {
             Encoding::Grpc => {
                 let mut fields = 0;
                 // Decoding reports a malformed message.
                 count_fields(request.get(PREFIX_BYTES..).unwrap_or_default(), is_txn.then_some(0), &mut fields);
-                json::reserve_items(account, fields, 0).await
+                json::reserve_items(charge, fields, 0).await
             }
-            Encoding::Json => json::reserve_json(account, request).await,
+            Encoding::Json => json::reserve_json(charge, request).await,
         };
         reserved.map_err(error::status)
     }
@@ -125,9 +125,9 @@ impl Encoding {
 
     /// Splits a request stream into its messages.
     ///
-    /// A task reads the body even while the call is busy. HTTP/2 would otherwise buffer it where no
-    /// account sees it, and close the connection after many small frames. The account bounds the queue.
-    pub fn split(self, account: Account, mut body: Incoming) -> Messages<Bytes> {
+    /// A task reads the body even while the call is busy. Many small frames would take far more
+    /// memory in h2. The account bounds the queue.
+    pub fn split(self, account: Account, mut body: RequestBody) -> Messages<Bytes> {
         let (queue, mut requests) = mpsc::unbounded_channel();
         let reading = AbortOnDropHandle::new(tokio::spawn(async move {
             let read = async {

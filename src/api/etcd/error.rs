@@ -125,6 +125,7 @@ fn auth_error(error: AuthError) -> Status {
         AuthError::PermissionNotGranted => "permission is not granted to the role",
         AuthError::NoRootUser => "root user does not exist",
         AuthError::NoRootRole => "root user does not have root role",
+        AuthError::TooManyTokens => return busy(),
         AuthError::NotEnabled => "authentication is not enabled",
     };
     etcd(Code::FailedPrecondition, text)

@@ -4,7 +4,6 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::stream::{self, StreamExt, TryStreamExt};
-use hyper::body::Incoming;
 use hyper::{HeaderMap, Request, StatusCode};
 use serde_json::json;
 use tonic::{Code, Status};
@@ -16,6 +15,7 @@ use super::{Messages, error};
 use crate::api::body;
 use crate::api::client::Client;
 use crate::api::credentials::Authorization;
+use crate::api::request_body::RequestBody;
 use crate::api::response::{HttpResponse, JSON, ResponseBody, ResponseBuilder, StreamAborted, TEXT};
 use crate::metrics::{Measurement, Operation};
 
@@ -43,7 +43,7 @@ pub fn recognize(method: &hyper::Method, path: &str, headers: &HeaderMap) -> Opt
 }
 
 /// Returns whether this is a gateway request whose responses the client may leave unread.
-pub fn may_wait(request: &Request<Incoming>) -> bool {
+pub fn may_wait(request: &Request<RequestBody>) -> bool {
     let call = recognize(request.method(), request.uri().path(), request.headers());
     call.and_then(|call| call.method).is_some_and(Method::may_wait)
 }
@@ -53,7 +53,7 @@ pub async fn respond(
     client: &Arc<Client>,
     request: GatewayRequest,
     authorization: Option<Authorization>,
-    body: &mut Option<Incoming>,
+    body: &mut Option<RequestBody>,
     builder: ResponseBuilder,
     measurement: &mut Measurement<'_>,
 ) -> HttpResponse {
@@ -64,7 +64,7 @@ pub async fn respond(
         Ok(etcd) => etcd,
         Err(error) => return failure(method, &error, builder, measurement),
     };
-    let (request_bytes_max, mut _buffered) = (method.request_bytes_max(), None);
+    let (request_bytes_max, mut buffered) = (method.request_bytes_max(), None);
     let input = match body.take_if(|_| method.is_client_streaming) {
         Some(body) => Input::Stream(Encoding::Json.split(client.account().clone(), body)),
         None => match body::read(
@@ -75,7 +75,7 @@ pub async fn respond(
         )
         .await
         {
-            Ok(whole) => Input::Request(_buffered.insert(whole).bytes.clone()),
+            Ok(whole) => Input::Request(buffered.insert(whole)),
             Err(rejection) => return builder.rejection(&rejection),
         },
     };

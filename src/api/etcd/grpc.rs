@@ -5,10 +5,10 @@ use std::task::Poll;
 
 use bytes::Bytes;
 use futures_util::stream::{self, BoxStream, StreamExt};
-use hyper::body::{Frame, Incoming};
+use hyper::body::Frame;
 use hyper::header::{CONTENT_TYPE, HeaderValue};
 use hyper::{HeaderMap, Request, Response, StatusCode};
-use raftkv_kv::Account;
+use raftkv_net::Account;
 use tonic::Status;
 
 use super::call::{Call, Input, Reply};
@@ -19,6 +19,7 @@ use crate::api::body;
 use crate::api::client::Client;
 use crate::api::credentials::Authorization;
 use crate::api::error::ApiError;
+use crate::api::request_body::RequestBody;
 use crate::api::response::{HttpResponse, ResponseBody, StreamAborted};
 use crate::metrics::{Measurement, Outcome};
 
@@ -30,7 +31,7 @@ const FRAME_BYTES: usize = 16 << 10;
 pub async fn respond(
     client: &Arc<Client>,
     method: Option<&'static Method>,
-    request: Request<Incoming>,
+    request: Request<RequestBody>,
     measurement: &mut Measurement<'_>,
 ) -> HttpResponse {
     let (head, mut body) = request.into_parts();
@@ -44,12 +45,12 @@ pub async fn respond(
         Ok(etcd) => etcd,
         Err(status) => return reject(client, body, status, measurement).await,
     };
-    let (request_bytes_max, mut _buffered) = (method.request_bytes_max(), None);
+    let (request_bytes_max, mut buffered) = (method.request_bytes_max(), None);
     let input = if method.is_client_streaming {
         Input::Stream(Encoding::Grpc.split(client.account().clone(), body))
     } else {
         match body::read_framed(client, &mut body, request_bytes_max, error::body_too_large, grpc_length).await {
-            Ok(whole) => Input::Request(_buffered.insert(whole).bytes.clone()),
+            Ok(whole) => Input::Request(buffered.insert(whole)),
             Err(rejection) => {
                 // gRPC has no code for a slow or broken request, which `status` reports as overload.
                 if rejection.status.is_client_error() {
@@ -112,7 +113,7 @@ fn trailers(error: Option<Status>) -> Frame<Bytes> {
 /// Rejects a call before it reaches its handler.
 pub async fn reject(
     client: &Client,
-    mut body: Incoming,
+    mut body: RequestBody,
     status: Status,
     measurement: &mut Measurement<'_>,
 ) -> HttpResponse {

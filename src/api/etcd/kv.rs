@@ -11,7 +11,7 @@ use tonic::{Code, Status};
 use super::convert::{consistency, delete, key_value, put, query, range_response};
 use super::{Etcd, Messages, error, txn};
 
-/// The response to a range request. If it is long, `rest` has the keys after those in `first`.
+/// The response to a range request. If it is long, `first` has no keys, and `rest` has all.
 pub struct RangeResult {
     pub first: RangeResponse,
     pub rest: Option<Parts>,
@@ -35,8 +35,12 @@ impl Etcd {
         loop {
             let Revisioned { header, value: list } = kv.list(query.clone(), consistency).await.map_err(error::of)?;
             let (mut page, mut rest) = (list.page, None);
-            if let Some(after) = rest_after(Query { revision: Some(list.revision), ..query.clone() }, &page) {
-                match kv.parts(after, Consistency::Stale).await {
+            if rest_after(query.clone(), &page).is_some() {
+                // The list must not hold its first page while it waits for the memory of the
+                // others.
+                page.entries = Vec::new();
+                let all = Query { revision: Some(list.revision), count: false, ..query.clone() };
+                match kv.parts(all, Consistency::Stale).await {
                     Ok(parts) => (page.more, rest) = (false, Some(parts.value)),
                     // A compaction has just passed the revision of the first page.
                     Err(Revisioned { value: Error::Apply(ApplyError::Compacted { .. }), .. })

@@ -34,7 +34,7 @@ pub struct Method {
     rule: Rule,
     pub(super) is_client_streaming: bool,
     pub(super) is_server_streaming: bool,
-    pub(super) run: for<'a> fn(Call, &'a mut Operation) -> BoxFuture<'a, Result<Reply, Status>>,
+    pub(super) run: for<'a> fn(Call<'a>, &'a mut Operation) -> BoxFuture<'a, Result<Reply, Status>>,
 }
 
 /// Each row has the gRPC path, the gateway paths, the operation in the metrics, the access rule, the
@@ -147,7 +147,7 @@ impl Method {
     /// Starts a call. A stream has no latency, because it lasts as long as its client wants.
     pub(super) fn start<'a>(
         &self,
-        call: Call,
+        call: Call<'a>,
         measurement: &'a mut Measurement<'_>,
     ) -> BoxFuture<'a, Result<Reply, Status>> {
         if self.is_server_streaming {

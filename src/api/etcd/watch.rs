@@ -314,7 +314,7 @@ impl WatchStream {
                 events.push(event);
             }
             // The events are in memory twice while they are encoded.
-            if charge.grow_without_timeout(2 * bytes).await.is_err() {
+            if charge.grow(2 * bytes).await.is_err() {
                 // The client must read the keys again, because this revision does not fit into a response.
                 return Ok(Some(self.end(id, revision + 1)));
             }

@@ -21,7 +21,6 @@ mod v1;
 use std::borrow::Cow;
 use std::sync::Arc;
 
-use hyper::body::Incoming;
 use hyper::{Method, Uri};
 use raftkv_kv::Requirement;
 
@@ -34,6 +33,7 @@ use super::client::Client;
 use super::credentials::Authorization;
 use super::error::ApiError;
 use super::response::{HttpResponse, ResponseBuilder};
+use crate::api::request_body::RequestBody;
 
 /// A request before it is routed.
 pub struct HttpRequest<'a> {
@@ -41,14 +41,14 @@ pub struct HttpRequest<'a> {
     pub(super) method: &'a Method,
     pub(super) uri: &'a Uri,
     pub(super) headers: Headers,
-    pub(super) body: &'a mut Incoming,
+    pub(super) body: &'a mut RequestBody,
 }
 
 /// The paths that need no credentials. All others need a user, and the store checks the rest.
 fn is_public(method: &Method, path: &str) -> bool {
     match path {
         "/livez" | "/readyz" | "/health" | "/version" | "/metrics" | "/v1/auth" => is_read(method),
-        "/v1/auth/tokens" => true,
+        "/v1/auth/tokens" => method != Method::DELETE,
         _ => false,
     }
 }

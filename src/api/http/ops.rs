@@ -56,7 +56,7 @@ async fn content(
     let (kind, content) = match service {
         Service::Metrics => {
             api.metrics.record_service(&api.service);
-            api.metrics.record_budget(&api.budget);
+            api.metrics.record_budget(&api.limits.net.budget);
             (PROMETHEUS, api.metrics.encode())
         }
         Service::Health => {

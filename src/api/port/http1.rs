@@ -6,7 +6,7 @@
 
 use std::convert::Infallible;
 use std::future::poll_fn;
-use std::pin::{Pin, pin};
+use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::Poll;
@@ -20,11 +20,12 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use raftkv_net::Connection;
 use tracing::debug;
 
-use super::socket::{READ_BUFFER_BYTES_MAX, SharedConnection, Socket};
+use super::http1_socket::{READ_BUFFER_BYTES_MAX, SharedConnection, Socket};
 use crate::api::client::Client;
 use crate::api::dispatch::{self, HEAD_BYTES_MAX};
 use crate::api::etcd::gateway;
 use crate::api::http::SharedEvents;
+use crate::api::request_body::RequestBody;
 use crate::api::response::CLOSE;
 
 pub async fn serve(client: Arc<Client>, events: &Arc<SharedEvents>, connection: Connection) {
@@ -37,6 +38,7 @@ pub async fn serve(client: Arc<Client>, events: &Arc<SharedEvents>, connection: 
     let connection = SharedConnection::new(connection);
     let limits = &client.api.limits;
     let service = service_fn(|request: Request<Incoming>| async {
+        let request = request.map(|body| RequestBody::new(body, None));
         client.is_waiting.store(false, Ordering::Relaxed);
         let write_timeout = if gateway::may_wait(&request) { limits.pause_timeout } else { limits.net.write_timeout };
         connection.lock().set_write_timeout(write_timeout);
@@ -76,17 +78,17 @@ pub async fn serve(client: Arc<Client>, events: &Arc<SharedEvents>, connection: 
         Pin::new(&mut served).graceful_shutdown();
         served.await
     };
-    let outcome = client.account().until_evicted(pin!(until_closed)).await;
+    let outcome = until_closed.await;
     let mut connection = connection.into_inner();
     let should_linger = match outcome {
-        Some(Ok(())) => unread.load(Ordering::Relaxed),
-        Some(Err(error)) if !open_ended.load(Ordering::Relaxed) => {
+        Ok(()) => unread.load(Ordering::Relaxed),
+        Err(error) if !open_ended.load(Ordering::Relaxed) => {
             debug!(%error, "client connection failed");
             !error.is_timeout()
         }
         // An HTTP/1.0 client such as nginx reads until the connection closes. It would mistake a
         // graceful close for a complete response.
-        Some(Err(_)) | None => return connection.reset(),
+        Err(_) => return connection.reset(),
     };
     if should_linger {
         connection.linger().await;

@@ -18,39 +18,41 @@ use hyper::header::HeaderValue;
 use hyper::http::request::Parts;
 use hyper::server::conn::http2::Builder;
 use hyper::service::service_fn;
-use hyper::{Method, Request};
+use hyper::{Method, Request, StatusCode};
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
-use raftkv_kv::Charge;
-use raftkv_net::{AuthorityFilter, Connection, ConnectionRejection};
+use raftkv_net::{AuthorityFilter, Charge, Connection, ConnectionRejection};
 use tokio::time::{Instant, interval_at, timeout};
 use tonic::Status;
 use tracing::debug;
 
-use super::write_buffer::{BUFFER_BYTES, WriteBuffer};
-use crate::api::body::STREAM_WINDOW_BYTES;
+use super::http2_socket::Socket;
 use crate::api::client::Client;
 use crate::api::dispatch::{self, HEAD_BYTES_MAX, HEADERS_MAX};
 use crate::api::error::{ApiError, X_ERROR_CODE};
 use crate::api::etcd::{self, gateway, grpc};
 use crate::api::http::SharedEvents;
+use crate::api::request_body::{Consumption, RequestBody};
 use crate::api::response::ResponseBuilder;
 use crate::api::{Api, Limits, body};
 
 /// Concurrent requests per connection. etcd clients send all calls and watches over one connection.
 const STREAMS_MAX: u32 = 10_000;
 
-/// Memory for a connection: its task, h2's buffers and header tables, and the write buffer.
-pub const CONNECTION_BYTES: usize = (64 << 10) + BUFFER_BYTES;
+/// Concurrent requests on a connection that is rejected.
+const REJECTED_STREAMS_MAX: u32 = 8;
+
+/// Memory for a connection: its task, and h2's buffers and header tables.
+pub const CONNECTION_BYTES: usize = 30 << 10;
 
 /// Memory for a request or a stream in progress: its task and its state in h2.
 const STREAM_BYTES: usize = 8 << 10;
 
-/// Flow-control window for the connection. h2 counts a small frame as 256 bytes, and closes the
-/// connection if such frames fill half of the window.
-///
-/// This size fits a full stream window of the smallest requests (7 bytes). A client that cancels
-/// thousands of watches in a burst then waits instead of being disconnected.
-const CONNECTION_WINDOW_BYTES: u32 = STREAM_WINDOW_BYTES as u32 / 7 * 256 * 2;
+/// h2 buffers this much of a request body that nothing reads.
+const STREAM_WINDOW_BYTES: u32 = 64 << 10;
+
+/// The largest window, so that the bodies that wait never block one that is read. The budget limits
+/// their memory.
+const CONNECTION_WINDOW_BYTES: u32 = i32::MAX as u32;
 
 /// Requests that a client may reset before the server accepts them. After a stall, all pending
 /// requests may time out together. Above this limit, the connection is closed.
@@ -68,7 +70,7 @@ fn builder(limits: &Limits) -> Builder<TokioExecutor> {
         .max_concurrent_streams(STREAMS_MAX)
         .max_header_list_size((HEAD_BYTES_MAX + HEADERS_MAX * HEADER_OVERHEAD_BYTES) as u32)
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
-        .initial_stream_window_size(STREAM_WINDOW_BYTES as u32)
+        .initial_stream_window_size(STREAM_WINDOW_BYTES)
         .max_pending_accept_reset_streams(PENDING_RESETS_MAX)
         // Pings detect a process that hangs. TCP keepalive detects a dead machine sooner, but not
         // while a ping is in flight, so pings are rare.
@@ -81,19 +83,21 @@ pub async fn serve(client: Arc<Client>, events: Arc<SharedEvents>, mut connectio
     let limits = &client.api.limits;
     // The events for a paused watcher may fill the socket. `Activity` times the other responses.
     connection.set_write_timeout(limits.pause_timeout);
-    let activity = Arc::<Activity>::default();
+    let (activity, consumption) = (Arc::<Activity>::default(), Arc::<Consumption>::default());
     let service = service_fn(|request: Request<Incoming>| {
         let (client, events) = (client.clone(), events.clone());
+        let request = request.map(|body| RequestBody::new(body, Some(consumption.clone())));
         let is_grpc = grpc::is_grpc(request.headers());
-        // Handlers do not read the body of a GET, so HTTP/2 would buffer it.
-        let has_unread_body = request.method() == Method::GET && !request.body().is_end_stream();
-        let unread_bytes = if has_unread_body { STREAM_WINDOW_BYTES } else { 0 };
         let head_bytes = dispatch::header_bytes(request.headers())
             + request.uri().path_and_query().map_or(0, |target| target.as_str().len());
-        let stream = Stream::begin(&activity, client.account().charge(STREAM_BYTES + head_bytes + unread_bytes));
+        let stream = Stream::begin(&activity, client.account().charge(STREAM_BYTES + head_bytes));
         // Boxed, because hyper and tokio move this large future several times.
         Box::pin(async move {
-            let (may_wait, response) = if is_grpc {
+            let (may_wait, response) = if request.method() == Method::CONNECT {
+                // hyper keeps the body of a CONNECT, where nothing charges it. So it must not wait.
+                let rejection = ApiError::new(StatusCode::NOT_IMPLEMENTED, "this server is not a proxy");
+                (false, ResponseBuilder::new(request.into_parts().0.headers).rejection(&rejection))
+            } else if is_grpc {
                 let method = etcd::Method::of_grpc(request.uri().path());
                 (method.is_some_and(etcd::Method::may_wait), dispatch::grpc(&client, method, request).await)
             } else {
@@ -107,16 +111,16 @@ pub async fn serve(client: Arc<Client>, events: Arc<SharedEvents>, mut connectio
             Ok::<_, Infallible>(response.map(|body| Chunks { body, rest: Bytes::new(), stream, may_wait }))
         })
     });
-    let buffer = WriteBuffer::new(connection);
+    let socket = Socket::new(connection, consumption.clone());
     let mut served =
-        pin!(builder(limits).serve_connection(TokioIo::new(AuthorityFilter::new(buffer.clone())), service));
+        pin!(builder(limits).serve_connection(TokioIo::new(AuthorityFilter::new(socket.clone())), service));
     let every = |time| interval_at(Instant::now() + time, time);
     let (mut idle, mut stuck) = (every(limits.header_timeout), every(limits.net.write_timeout));
     let mut is_closing = false;
     loop {
         let should_close = tokio::select! {
             biased;
-            outcome = drive(served.as_mut(), &buffer, &activity) => {
+            outcome = drive(served.as_mut(), &socket, &activity) => {
                 if let Err(error) = outcome {
                     debug!(%error, "client connection failed");
                 }
@@ -149,7 +153,7 @@ pub async fn serve(client: Arc<Client>, events: Arc<SharedEvents>, mut connectio
 /// Drives a connection until it ends, and writes the responses that are ready together at once.
 async fn drive(
     mut connection: Pin<&mut impl Future<Output = hyper::Result<()>>>,
-    buffer: &WriteBuffer,
+    socket: &Socket,
     activity: &Activity,
 ) -> io::Result<()> {
     let mut has_yielded = false;
@@ -164,7 +168,7 @@ async fn drive(
         if let Poll::Ready(outcome) = connection.as_mut().poll(cx) {
             return Poll::Ready(outcome.map_err(io::Error::other));
         }
-        ready!(buffer.poll_drain(cx))?;
+        ready!(socket.poll_drain(cx))?;
         Poll::Pending
     })
     .await
@@ -175,8 +179,8 @@ pub async fn reject(api: Arc<Api>, connection: Connection, why: ConnectionReject
     let service = service_fn(|request: Request<Incoming>| {
         let api = api.clone();
         async move {
-            let (Parts { method, headers, .. }, mut body) = request.into_parts();
-            body::read_rest(&api, &method, &mut body).await;
+            let (Parts { method, headers, .. }, body) = request.into_parts();
+            body::read_rest(&api, &method, &mut RequestBody::new(body, None)).await;
             let rejection = ApiError::connection_rejected(why);
             // A gRPC client does not show the body of an HTTP error.
             Ok::<_, Infallible>(match why == ConnectionRejection::NeedsTls && grpc::is_grpc(&headers) {
@@ -190,7 +194,12 @@ pub async fn reject(api: Arc<Api>, connection: Connection, why: ConnectionReject
             })
         }
     });
-    let served = builder(&api.limits).serve_connection(TokioIo::new(AuthorityFilter::new(connection)), service);
+    let _charge = connection.account().charge(CONNECTION_BYTES);
+    let served = builder(&api.limits)
+        // Nothing charges the streams and their bodies.
+        .max_concurrent_streams(REJECTED_STREAMS_MAX)
+        .initial_connection_window_size(STREAM_WINDOW_BYTES)
+        .serve_connection(TokioIo::new(AuthorityFilter::new(connection)), service);
     if let Ok(Err(error)) = timeout(api.limits.net.linger_timeout, served).await {
         debug!(%error, "rejected client connection failed");
     }

@@ -1,12 +1,12 @@
 //! The client port. It detects each connection's protocol from its first bytes.
 
 mod http1;
+mod http1_socket;
 mod http2;
-mod socket;
+mod http2_socket;
+mod receive_buffer;
 mod starting;
-mod write_buffer;
 
-use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -23,7 +23,7 @@ use super::error::ApiError;
 use super::http::SharedEvents;
 
 /// Memory for an HTTP/1 connection: its task and hyper's initial buffers.
-const CONNECTION_BYTES: usize = 20 << 10;
+const CONNECTION_BYTES: usize = 22 << 10;
 
 /// The protocol that a client speaks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -66,8 +66,7 @@ impl Protocol for Port {
 
     async fn serve(self, mut connection: Connection, stopping: CancellationToken) {
         let Ok(client) = Client::new(self.api, &connection, stopping) else { return };
-        let account = client.account().clone();
-        let mut charge = account.charge(CONNECTION_BYTES + connection.tls_bytes());
+        let mut charge = client.account().charge(CONNECTION_BYTES);
         let protocol = {
             let Api { availability, limits, .. } = &*client.api;
             let detected = async {
@@ -78,15 +77,14 @@ impl Protocol for Port {
                 }
                 Some(protocol)
             };
-            account.until_evicted(pin!(client.closing.run_until_cancelled(detected))).await.flatten().flatten()
+            client.closing.run_until_cancelled(detected).await.flatten()
         };
         // Boxed, so that a connection takes only the memory of its own protocol.
         match protocol {
             Some(WireProtocol::Http1) => Box::pin(http1::serve(Arc::new(client), &self.events, connection)).await,
             Some(WireProtocol::Http2) => {
-                charge.resize(http2::CONNECTION_BYTES + connection.tls_bytes());
-                let mut served = Box::pin(http2::serve(Arc::new(client.over_http2()), self.events, connection));
-                account.until_evicted(served.as_mut()).await;
+                charge.resize(http2::CONNECTION_BYTES);
+                Box::pin(http2::serve(Arc::new(client.over_http2()), self.events, connection)).await;
             }
             Some(WireProtocol::Tls) => {
                 debug!("client started a TLS handshake on a plaintext port");
@@ -108,10 +106,6 @@ impl Protocol for Port {
 
     fn prefers_http1(&self) -> bool {
         self.api.availability.is_starting()
-    }
-
-    async fn charge<F: Future + Send>(&self, bytes: usize, handshake: F) -> Option<F::Output> {
-        self.api.charge_handshake(bytes, handshake).await
     }
 }
 

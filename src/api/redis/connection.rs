@@ -5,7 +5,7 @@ use std::pin::pin;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use raftkv_kv::{Pipeline, Requirement};
+use raftkv_kv::{Error, Pipeline, Requirement};
 use raftkv_net::Connection;
 use tokio::io::{AsyncReadExt, ReadHalf};
 use tokio::time::timeout;
@@ -25,7 +25,7 @@ const READ_BYTES: usize = 4 << 10;
 const READ_BYTES_MAX: usize = 64 << 10;
 
 /// Memory for a connection: its task and its queue of replies.
-const CONNECTION_BYTES: usize = 8 << 10;
+const CONNECTION_BYTES: usize = 14 << 10;
 
 /// [`CONNECTION_BYTES`] covers this many arguments, so a single command needs no charge.
 const FREE_ARGUMENTS: usize = 8;
@@ -66,7 +66,8 @@ async fn run(
     stopping: &CancellationToken,
 ) -> io::Result<()> {
     let account = client.caller.account.clone();
-    let mut charge = account.charge(CONNECTION_BYTES);
+    let mut charge = account.charge_request();
+    charge.resize(CONNECTION_BYTES);
     let (mut parser, mut buffer) = (Parser::default(), BytesMut::new());
     let mut read_bytes = READ_BYTES;
     loop {
@@ -74,13 +75,15 @@ async fn run(
         let (commands, rest) = take_commands(&mut parser, &mut buffer, commands_max);
         if !commands.is_empty() {
             let arguments = commands.iter().map(Vec::len).sum::<usize>().saturating_sub(FREE_ARGUMENTS);
-            let mut running = account.charge(arguments * size_of::<Bytes>());
-            if let Err(error) = running.grow(arguments * ARGUMENT_BYTES).await {
-                return outbox.send(last_reply(&error_reply(error.into()))).await;
+            let received_bytes = charge.bytes();
+            charge.resize(received_bytes + arguments * size_of::<Bytes>());
+            if let Err(error) = charge.grow(received_bytes + arguments * ARGUMENT_BYTES).await {
+                return outbox.send(last_reply(&error_reply(Error::from(error).into()))).await;
             }
             if !pipeline::run(api, cursors, scripts, &mut client, &outbox, &commands).await? {
                 return Ok(());
             }
+            charge.resize(received_bytes);
         }
         drop(commands);
         let needed = match rest {
@@ -102,18 +105,19 @@ async fn run(
             buffer = BytesMut::from(&buffer[..]);
             charge.resize(held);
         } else if let Err(error) = charge.grow(held).await {
-            return outbox.send(last_reply(&error_reply(error.into()))).await;
+            return outbox.send(last_reply(&error_reply(Error::from(error).into()))).await;
         }
         while buffer.len() < needed {
             buffer.reserve(read_bytes.max(needed - buffer.len()));
             let spare = buffer.capacity() - buffer.len();
             let read_timeout = if buffer.is_empty() { Duration::MAX } else { READ_TIMEOUT };
+            charge.set_in_transfer(!buffer.is_empty());
             let read = tokio::select! {
                 biased;
                 // First, because a busy client always has more to read.
                 () = stopping.cancelled() => return Ok(()),
                 () = client.period.ended.cancelled() => return Ok(()),
-                messages = client.subscriptions.next_messages(&client.sentinel) => {
+                messages = client.subscriptions.next_messages(&client.sentinel, &account) => {
                     if let Err(denied) = api.session(&client.caller).authorize(Requirement::User).await {
                         return outbox.send(last_reply(&error_reply(denied.value.into()))).await;
                     }
@@ -130,6 +134,7 @@ async fn run(
             // A client that fills the buffer has more to send.
             read_bytes = if read == spare { READ_BYTES_MAX } else { READ_BYTES };
         }
+        charge.set_in_transfer(false);
     }
 }
 

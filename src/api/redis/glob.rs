@@ -2,7 +2,8 @@
 //! of these.
 
 use parking_lot::Mutex;
-use raftkv_kv::{Account, Entry};
+use raftkv_kv::Entry;
+use raftkv_net::Account;
 use tokio::sync::Semaphore;
 
 use super::resp::{ErrorCode, Frame};

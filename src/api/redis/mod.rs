@@ -30,7 +30,6 @@ mod step;
 mod subscriptions;
 mod transaction;
 
-use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -89,9 +88,7 @@ impl Protocol for RedisPort {
             self.sentinel.clone(),
             self.api.availability.period(),
         );
-        let account = client.caller.account.clone();
-        let _tls = account.charge(connection.tls_bytes());
-        account.until_evicted(pin!(connection::serve(&self, client, connection, stopping))).await;
+        connection::serve(&self, client, connection, stopping).await;
     }
 
     async fn reject(self, connection: Connection, why: ConnectionRejection) {
@@ -100,9 +97,5 @@ impl Protocol for RedisPort {
             ConnectionRejection::NeedsTls => "-ERR this port requires TLS; use redis-cli --tls or a rediss:// URL\r\n",
         };
         connection.finish(reply.as_bytes()).await;
-    }
-
-    async fn charge<F: Future + Send>(&self, bytes: usize, handshake: F) -> Option<F::Output> {
-        self.api.charge_handshake(bytes, handshake).await
     }
 }

@@ -4,7 +4,7 @@
 use std::io;
 use std::sync::Arc;
 
-use raftkv_kv::{Account, Charge};
+use raftkv_net::{Account, Charge};
 use tokio::io::{AsyncWrite, AsyncWriteExt};
 use tokio::sync::mpsc::{self, UnboundedReceiver, UnboundedSender};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -40,7 +40,7 @@ impl Outbox {
     /// Queues replies, and waits if this client is at its limit.
     pub async fn send(&self, replies: Replies) -> io::Result<()> {
         let bytes = replies.len() + OVERHEAD_BYTES;
-        let _charge = self.account.charge(bytes);
+        let _charge = self.account.charge_unsent(bytes);
         let _permit = self.reserve(bytes.min(CLIENT_BYTES_MAX)).await;
         self.queue.send(Unread { replies, _permit, _charge }).map_err(|_| io::ErrorKind::BrokenPipe)?;
         // While the budget is short, a client must read its replies before its next command runs.

@@ -1,12 +1,13 @@
 //! Tracks what clients need for failover: which member to name as the master.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::mem;
 use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
 use raftkv_kv::{MemberStatus, NodeStatus, Service};
+use raftkv_net::Account;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
@@ -19,7 +20,8 @@ pub const DEFAULT_NAME: &str = "mymaster";
 /// How often to look at addresses and connections. A new leader is noticed immediately.
 const REFRESH_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Master names that get `+switch-master` messages. A further one replaces the least recently used.
+/// Master names of each user that get `+switch-master` messages. A further one replaces the least
+/// recently used.
 const NAMES_MAX: usize = 32;
 
 /// The address of a Redis port. An IPv6 host has no brackets.
@@ -48,7 +50,8 @@ pub struct Sentinel {
     own: Endpoint,
     /// The last known master. It stays during an election.
     master: watch::Sender<Option<Endpoint>>,
-    names: Mutex<VecDeque<Bytes>>,
+    /// By user, so that no user sees or replaces the names of another.
+    names: Mutex<BTreeMap<String, VecDeque<Bytes>>>,
 }
 
 impl Sentinel {
@@ -96,17 +99,23 @@ impl Sentinel {
 
     /// Records a master name. Clients ignore messages about other names, and may subscribe on
     /// another connection than the one on which they ask.
-    pub fn remember(&self, name: &[u8]) {
-        let mut names = self.names.lock();
+    pub fn remember(&self, account: &Account, name: &[u8]) {
+        let mut users = self.names.lock();
+        let names = users.entry(account.user().unwrap_or_default().to_owned()).or_default();
         names.retain(|known| known != name);
         names.truncate(NAMES_MAX - 1);
         names.push_front(Bytes::copy_from_slice(name));
     }
 
-    /// Returns the default master name, and those that clients have asked for.
-    pub fn names(&self) -> Vec<Bytes> {
-        let names = self.names.lock();
-        let others = names.iter().filter(|name| *name != DEFAULT_NAME).cloned();
+    /// Returns the default master name, and those that the user of `account` has asked for.
+    pub fn names(&self, account: &Account) -> Vec<Bytes> {
+        let users = self.names.lock();
+        let others = users
+            .get(account.user().unwrap_or_default())
+            .into_iter()
+            .flatten()
+            .filter(|name| *name != DEFAULT_NAME)
+            .cloned();
         [Bytes::from(DEFAULT_NAME)].into_iter().chain(others).collect()
     }
 }

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::future::pending;
 
 use bytes::Bytes;
+use raftkv_net::Account;
 use tokio::sync::watch;
 
 use super::glob;
@@ -70,14 +71,14 @@ impl Subscriptions {
 
     /// Waits for a new master, and returns the messages about it. A slow client skips to the newest
     /// master, so nothing accumulates. It is cancel safe.
-    pub async fn next_messages(&mut self, sentinel: &Sentinel) -> Frame {
+    pub async fn next_messages(&mut self, sentinel: &Sentinel, account: &Account) -> Frame {
         let Some(master) = self.master.as_mut().filter(|_| !self.names.is_empty()) else { return pending().await };
         let changed = master.wait_for(|master| *master != self.announced).await;
         let new = changed.expect("the sentinel has the sender").clone().expect("a master is only ever replaced");
         let old = self.announced.replace(new.clone()).unwrap_or_else(|| new.clone());
         let addresses = format!(" {} {} {} {}", old.host, old.port, new.host, new.port);
         let mut messages = Vec::new();
-        for master_name in sentinel.names() {
+        for master_name in sentinel.names(account) {
             let text = Frame::Bulk([&master_name, addresses.as_bytes()].concat().into());
             for (kind, name) in self.names.iter().filter(|(kind, name)| kind.matches(name, SWITCH_MASTER.as_bytes())) {
                 let mut message = match kind {

@@ -295,7 +295,7 @@ async fn cancelled_lock_call_leaves_the_queue() {
 
 #[tokio::test]
 async fn lock_waiters_do_not_exhaust_request_budget() {
-    let server = Server::with(Limits { memory_bytes_max: 1 << 20, ..Limits::default() }).await;
+    let server = Server::with(limits::budget(1 << 20)).await;
     let client = Grpc::connect(&server).await;
     let queue = RangeRequest { key: "jobs/".into(), range_end: "jobs0".into(), count_only: true, ..Default::default() };
     for waiting in 1..=20 {
@@ -441,7 +441,7 @@ async fn gzip_request_is_decompressed_within_limits() {
 /// The range is larger than the budget.
 #[tokio::test]
 async fn long_range_is_one_streamed_message() {
-    let server = Server::with(Limits { memory_bytes_max: 8 << 20, ..Limits::default() }).await;
+    let server = Server::with(limits::budget(8 << 20)).await;
     for key in 0..150_u8 {
         server.other_client().put(&[b'a', key], &[b'v'; VALUE_BYTES_MAX]).await.unwrap();
     }
@@ -456,7 +456,7 @@ async fn long_range_is_one_streamed_message() {
 
 #[tokio::test]
 async fn too_many_watchers_evict_their_connection() {
-    let server = Server::with(Limits { memory_bytes_max: 4 << 20, ..Limits::default() }).await;
+    let server = Server::with(limits::budget(4 << 20)).await;
     let (other, hostile) = (Grpc::connect(&server).await, Grpc::connect(&server).await);
     let requests = |count| vec![watch(b"k", WatchCreateRequest::default()); count];
     let (_sender, mut responses) = other.begin("etcdserverpb.Watch/Watch", requests(1)).await;

@@ -1,6 +1,7 @@
 //! HTTP/2 without TLS, as gRPC and `curl --http2-prior-knowledge` speak it.
 
 use bytes::Bytes;
+use futures_util::future::join_all;
 use http_body_util::channel::Channel;
 use http_body_util::{BodyExt, Full};
 use hyper::body::Incoming;
@@ -18,8 +19,9 @@ struct Http2(SendRequest<Full<Bytes>>);
 
 impl Http2 {
     async fn connect(server: &Server) -> Self {
-        let stream = TokioIo::new(TcpStream::connect(server.address).await.unwrap());
-        let handshake = Builder::new(TokioExecutor::new()).handshake(stream).await;
+        let stream = TcpStream::connect(server.address).await.unwrap();
+        stream.set_nodelay(true).unwrap();
+        let handshake = Builder::new(TokioExecutor::new()).handshake(TokioIo::new(stream)).await;
         let (sender, connection) = handshake.unwrap();
         tokio::spawn(connection);
         Http2(sender)
@@ -80,6 +82,15 @@ async fn rejected_http2_upload_leaves_connection_open() {
         (0..200).fold(Request::get("http://localhost/k"), |request, nth| request.header(format!("x-{nth}"), "y"));
     let response = client.0.clone().send_request(headers.body(Full::default()).unwrap());
     assert_eq!(timeout(TIMEOUT, response).await.unwrap().unwrap().status(), 431);
+}
+
+#[tokio::test]
+async fn connect_is_rejected_before_its_body() {
+    let net = raftkv_net::PortLimits { linger_timeout: TIMEOUT * 2, ..Default::default() };
+    let server = Server::with(Limits { net, ..Limits::default() }).await;
+    let request = Request::connect("localhost:1").body(Full::default()).unwrap();
+    let response = timeout(TIMEOUT, Http2::connect(&server).await.0.send_request(request)).await;
+    assert_eq!(response.unwrap().unwrap().status(), 501);
 }
 
 /// curl 7 reports an error instead of the response if it cannot send everything.
@@ -160,7 +171,7 @@ async fn watch_does_not_hide_unread_response() {
 /// The client asks for the same lists again and again, and reads none.
 #[tokio::test]
 async fn unread_responses_evict_their_connection() {
-    let server = Server::with(Limits { memory_bytes_max: 16 << 20, ..Limits::default() }).await;
+    let server = Server::with(limits::budget(16 << 20)).await;
     for key in 0..20_u8 {
         server.other_client().put(&[key], &[b'v'; VALUE_BYTES_MAX]).await.unwrap();
     }
@@ -181,10 +192,35 @@ async fn unread_responses_evict_their_connection() {
     assert_eq!((unread.len() > 2, server.budget.evictions()), (true, 1));
 }
 
+/// Together, they are many times the budget. A body is in memory before its JSON is decoded.
+#[tokio::test]
+async fn burst_of_uploads_on_one_connection_finishes() {
+    let server = Server::with(limits::budget(12 << 20)).await;
+    let client = Http2::connect(&server).await;
+    // Serializable, because the test's node has no queue.
+    let range = format!(r#"{{"key":"YQ==","serializable":true{}}}"#, " ".repeat(500_000));
+    let statuses = join_all((0..50).map(async |_| client.ask("POST", "/v3/kv/range", &range).await.status())).await;
+    assert!(statuses.iter().all(|status| *status == 200), "{statuses:?}");
+}
+
+#[tokio::test]
+async fn burst_of_long_lists_finishes() {
+    let server = Server::with(limits::budget(8 << 20)).await;
+    for key in 0..24_u8 {
+        server.other_client().put(&[b'a', key], &[b'v'; VALUE_BYTES_MAX]).await.unwrap();
+    }
+    let request = r#"{"key":"YQ==","range_end":"Yg==","serializable":true}"#;
+    let list = async |_| {
+        let response = Http2::connect(&server).await.ask("POST", "/v3/kv/range", request).await;
+        text(response).await.matches("mod_revision").count()
+    };
+    assert_eq!((join_all((0..20).map(list)).await, server.budget.evictions()), (vec![24; 20], 0));
+}
+
 /// The range is larger than the budget.
 #[tokio::test]
 async fn long_json_range_is_streamed() {
-    let server = Server::with(Limits { memory_bytes_max: 8 << 20, ..Limits::default() }).await;
+    let server = Server::with(limits::budget(8 << 20)).await;
     for key in 0..150_u8 {
         server.other_client().put(&[b'a', key], &[b'v'; VALUE_BYTES_MAX]).await.unwrap();
     }

@@ -74,8 +74,8 @@ fn padded_txn(bytes: usize, declares_length: bool) -> String {
     }
 }
 
-fn budget(memory_bytes_max: usize) -> Limits {
-    Limits { memory_bytes_max, ..Limits::default() }
+pub fn budget(bytes_max: usize) -> Limits {
+    limits(raftkv_net::PortLimits { budget: Budget::new(bytes_max), ..Default::default() })
 }
 
 #[tokio::test]

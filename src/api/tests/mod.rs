@@ -18,7 +18,7 @@ use std::time::Duration;
 
 use raftkv_kv::store::{Results, State};
 use raftkv_kv::testing::caller;
-use raftkv_kv::{Budget, Caller, Service, Session};
+use raftkv_kv::{Caller, Service, Session};
 use raftkv_log::channel::{
     self, Change, ChangeFailure, Commit, CommitSender, Conflict, Failure, Leadership, Proposal, Rejection, RequestId,
     StateCopy, Writes,
@@ -26,6 +26,7 @@ use raftkv_log::channel::{
 use raftkv_log::cluster::{ClientUrl, ClusterId, Member, PeerUrl, Profile};
 use raftkv_log::replica::{Applier, Handle};
 use raftkv_log::status::{Lag, MemberStatus, NodeStatus, Queues, Role, SnapshotStatus, WalStatus};
+use raftkv_net::Budget;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{mpsc, oneshot, watch};
@@ -105,7 +106,7 @@ impl Server {
         let address = SocketAddr::from(([127, 0, 0, 1], listener.local_addr().unwrap().port()));
         let shutdown = CancellationToken::new();
         let api = Api::new(service, Availability::always(), metrics.clone(), origins, limits);
-        let budget = api.budget.clone();
+        let budget = api.limits.net.budget.clone();
         let served = tokio::spawn(port::serve(api, vec![listener], Default::default(), shutdown.clone()));
         Server {
             address,

@@ -32,7 +32,8 @@ const WRITES: [Write; 20] = [
 ];
 
 /// The changes of users and roles, in an order in which they succeed. They take no conditions.
-const AUTH_WRITES: [(&str, &str, &str); 12] = [
+const AUTH_WRITES: [(&str, &str, &str); 13] = [
+    ("DELETE", "/v1/auth/tokens", ""),
     ("POST", "/v1/roles", r#"{"name": "r"}"#),
     ("POST", "/v1/roles/r/permissions", r#"{"access": "read", "key": "k"}"#),
     ("DELETE", "/v1/roles/r/permissions?key=k", ""),

@@ -60,8 +60,12 @@ impl Request for Lease {
                 let lease = client.lease(id).await?;
                 let (left_ms, ttl_ms) = (lease.left_ms, lease.ttl_ms);
                 let keys: Vec<_> = lease.keys.iter().map(|entry| String::from_utf8_lossy(&entry.key)).collect();
-                let plain = format!("{left_ms} ms left of {ttl_ms} ms\t{}", out.text(keys.join(" ").as_bytes()));
-                out.result(&json!({ "lease": id, "left_ms": left_ms, "ttl_ms": ttl_ms, "keys": keys }), &plain)
+                let owned = lease.owner.as_ref().map(|owner| format!(", granted by {}", out.text(owner.as_bytes())));
+                let owned = owned.unwrap_or_default();
+                let plain = format!("{left_ms} ms left of {ttl_ms} ms{owned}\t{}", out.text(keys.join(" ").as_bytes()));
+                let json =
+                    json!({ "lease": id, "left_ms": left_ms, "ttl_ms": ttl_ms, "owner": lease.owner, "keys": keys });
+                out.result(&json, &plain)
             }
             Command::List => {
                 let ids = client.leases().await?;

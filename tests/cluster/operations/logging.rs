@@ -45,7 +45,8 @@ fn log_names_caller_of_destructive_request() {
         ("POST", "/v1/compact?revision=5", "compact the history"),
     ] {
         request(method, node.port, path, b"").unwrap();
-        node.wait_logged(&format!("{line} caller=127.0.0.1:"), 1);
+        node.wait_logged(line, 1);
+        assert!(node.log().lines().any(|logged| logged.contains(line) && logged.contains(" address=127.0.0.1:")));
     }
 }
 

@@ -69,7 +69,7 @@ fn log_has_audit_lines_and_no_credentials() {
     }
     node.wait_logged("login failed", 2);
     let line = node.log().lines().find(|line| line.contains("delete role \"two\"")).unwrap().to_owned();
-    assert!(line.contains("user \"root\" at 127.0.0.1"), "{line}");
+    assert!(line.contains("user=\"root\" address=127.0.0.1"), "{line}");
     let User::Token(token) = &root.user else { unreachable!() };
     for text in [node.log(), node.get("metrics").unwrap().text(), malformed.text()] {
         assert!(!text.contains("-password") && !text.contains("argon2") && !text.contains(token), "{text}");

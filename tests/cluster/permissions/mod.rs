@@ -1,8 +1,10 @@
 //! Tests users, roles and permissions through every protocol. These clusters have no TLS, so that the
 //! tests can speak each protocol directly.
 
+mod audit;
 mod clients;
 mod lifecycle;
+mod overload;
 mod rules;
 
 use serde_json::{Value, json};

@@ -35,7 +35,8 @@ fn every_http_route_has_an_access_rule() {
         "GET /v1/auth",
         "POST /v1/auth/tokens",
     ];
-    const ANY_USER: [&str; 7] = [
+    const ANY_USER: [&str; 8] = [
+        "DELETE /v1/auth/tokens",
         "GET /status",
         "GET /v1/discovery",
         "GET /v1/members",

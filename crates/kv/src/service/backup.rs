@@ -7,10 +7,9 @@ use bytes::Bytes;
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
 use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
-use tracing::info;
 
 use super::lists::{CHARGE_INTERVAL, PinnedState};
-use super::{Error, Result, Revisioned, Service, Session};
+use super::{AuditEvent, AuditOutcome, Error, Result, Revisioned, Service, Session};
 use crate::command::Command;
 use crate::store::{Requirement, State};
 
@@ -39,7 +38,7 @@ impl Session<'_> {
         self.authorize(Requirement::Root).await?;
         let (mut backup, state) = self.service.begin_backup().await.map_err(|error| self.reject(error))?;
         self.authorize(Requirement::Root).await?;
-        info!(caller = %self.caller, "backup");
+        self.record(AuditEvent::Backup, AuditOutcome::Ok, format_args!("download a backup"));
         backup.value.pinned = Some(self.pin(state, self.service.backup_bytes_max()));
         Ok(backup)
     }

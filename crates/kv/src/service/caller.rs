@@ -4,8 +4,9 @@ use std::fmt;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use super::budget::Account;
-use crate::command::{Identity, Proof, is_valid_name};
+use raftkv_net::Account;
+
+use crate::command::{Identity, Proof, TokenHash, is_valid_name};
 
 /// The client of a request, as a front end has identified it.
 #[derive(Debug, Clone)]
@@ -28,18 +29,20 @@ pub struct Login {
     /// A valid name, or empty.
     pub(super) user: String,
     pub(super) proof: Proof,
+    /// The token that the client has sent, if it is valid.
+    pub(super) token: Option<TokenHash>,
 }
 
 impl Login {
     /// Returns the login of a client whose credentials name no user.
     pub fn invalid() -> Arc<Self> {
-        Arc::new(Login { user: String::new(), proof: Proof::Invalid })
+        Arc::new(Login { user: String::new(), proof: Proof::Invalid, token: None })
     }
 
     /// Returns the login of a client whose verified certificate has this common name.
     pub fn certificate(name: &str) -> Arc<Self> {
         let user = if is_valid_name(name) { name.to_owned() } else { String::new() };
-        Arc::new(Login { user, proof: Proof::Certificate })
+        Arc::new(Login { user, proof: Proof::Certificate, token: None })
     }
 }
 
@@ -48,11 +51,17 @@ impl Caller {
         let (user, proof) = self.login.as_ref().map_or(("", Proof::None), |login| (&login.user, login.proof));
         Identity { user, proof, has_open_access: self.has_open_access }
     }
+
+    /// Returns the user that the client has proven to be.
+    pub(super) fn user(&self) -> Option<&str> {
+        let Identity { user, proof, .. } = self.identity();
+        matches!(proof, Proof::Certificate | Proof::Login { .. }).then_some(user)
+    }
 }
 
 impl fmt::Display for Caller {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        if let Identity { user, proof: Proof::Certificate | Proof::Login { .. }, .. } = self.identity() {
+        if let Some(user) = self.user() {
             write!(f, "user {user:?} at ")?;
         }
         write!(f, "{} over {}", self.address, self.protocol)

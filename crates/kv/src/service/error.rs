@@ -3,6 +3,7 @@
 use crate::command::{DEPTH_MAX, NAME_BYTES_MAX, OPS_MAX, PASSWORD_BYTES_MAX, RANGE_COMPARES_MAX};
 use crate::store::{ApplyError, AuthError};
 use raftkv_log::{Failure, Rejection};
+use raftkv_net::OverBudget;
 
 /// Why a read or a write failed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -58,6 +59,12 @@ pub enum Outcome {
     Unavailable,
     /// The write may still be applied.
     Unknown,
+}
+
+impl From<OverBudget> for Error {
+    fn from(OverBudget { max }: OverBudget) -> Self {
+        Error::OverBudget { max }
+    }
 }
 
 impl Error {

@@ -18,6 +18,8 @@ pub struct LeaseStatus {
     pub ttl_millis: u64,
     /// The time until the lease expires.
     pub left_millis: u64,
+    /// The user that has granted it. Only that user and the role `root` see it.
+    pub owner: Option<String>,
     /// The attached keys, if they were requested.
     pub keys: Vec<Vec<u8>>,
 }
@@ -58,7 +60,7 @@ impl Session<'_> {
     /// Returns a lease, or `None` if it does not exist. Its `keys` are empty unless `with_keys` is set.
     pub async fn lease(&self, id: u64, with_keys: bool) -> Result<Option<LeaseStatus>> {
         self.wait_for(Consistency::Linearizable).await?;
-        let log = self.service.log.clone();
+        let (log, caller) = (self.service.log.clone(), self.caller.clone());
         self.read(move |state: Guarded<'_>, work_limit: &WorkLimit| {
             let state = state.require(if with_keys { Requirement::ReadLease(id) } else { Requirement::User })?;
             let Some((lease, deadline)) = state.leases().get(id).zip(state.leases().deadline_millis(id)) else {
@@ -70,7 +72,9 @@ impl Session<'_> {
                 work_limit.copy(Entry::OVERHEAD_BYTES + key.len()).map(|()| key.to_vec())
             });
             let keys = keys.collect::<std::result::Result<_, _>>()?;
-            Ok(Some(LeaseStatus { id, ttl_millis: lease.ttl_millis, left_millis, keys }))
+            let is_visible = |owner: &&str| state.authorize(caller.identity(), Requirement::OwnUser(owner)).is_ok();
+            let owner = state.leases().owner(id).filter(is_visible).map(str::to_owned);
+            Ok(Some(LeaseStatus { id, ttl_millis: lease.ttl_millis, left_millis, owner, keys }))
         })
         .await
     }

@@ -1,12 +1,19 @@
 //! Cluster membership.
 
-use tracing::info;
-
-use super::{Consistency, Error, Result, Revisioned, Session};
+use super::shared_call::SharedCall;
+use super::{AuditEvent, AuditOutcome, Consistency, Error, Result, Revisioned, Session};
 use crate::store::Requirement;
 use raftkv_log::discovery::Report;
-use raftkv_log::status::{Lag, MemberStatus, Positions};
-use raftkv_log::{Change, ChangeFailure, Conflict, JoinRequest, Member, PeerUrl};
+use raftkv_log::status::{Lag, Lags, MemberStatus, Positions};
+use raftkv_log::{Change, ChangeFailure, Conflict, JoinRequest, Member, PeerUrl, Rejection};
+
+/// The questions that this member asks its peers for clients. Any user may ask, so each question is
+/// in flight only once.
+#[derive(Debug, Default)]
+pub(super) struct PeerReports {
+    lags: SharedCall<Option<Lags>>,
+    positions: SharedCall<std::result::Result<Positions, Rejection>>,
+}
 
 /// A member in a list.
 #[derive(Debug)]
@@ -28,7 +35,12 @@ impl<'a> Session<'a> {
         }
         self.authorize(Requirement::User).await?;
         let log = &self.service.log;
-        let lags = if consistency == Consistency::Linearizable { log.lags().await } else { None };
+        let lags = match (consistency, log.clone()) {
+            (Consistency::Linearizable, log) => {
+                self.service.peer_reports.lags.run(async move { log.lags().await }).await
+            }
+            (Consistency::Stale, _) => None,
+        };
         let status = log.status().await.map_err(|rejection| self.reject(Error::NotApplied(rejection)))?;
         let members = status.members.into_iter().map(|member| ListedMember {
             leads: member.id == status.leader,
@@ -41,7 +53,9 @@ impl<'a> Session<'a> {
     /// Returns the role and the log position of each member that responds. It needs no quorum.
     pub async fn positions(&self) -> Result<Positions> {
         self.authorize(Requirement::User).await?;
-        self.now(self.service.log.positions().await.map_err(Error::NotApplied)).split()
+        let log = self.service.log.clone();
+        let positions = self.service.peer_reports.positions.run(async move { log.positions().await }).await;
+        self.now(positions.map_err(Error::NotApplied)).split()
     }
 
     /// Returns what a new member needs to find the cluster. It needs no quorum.
@@ -76,8 +90,21 @@ impl Membership<'_> {
     /// It is idempotent: a change that is already in effect succeeds. The methods below reject such
     /// a change instead, as etcd does.
     pub async fn reconfigure(&self, change: Change) -> Result<u64, ChangeFailure> {
-        info!(caller = %self.0.caller, "{change}");
-        self.0.now(self.0.service.log.reconfigure(change).await).split()
+        let (service, caller) = (self.0.service.clone(), self.0.caller.clone());
+        // The change continues if the client leaves, so its own task records the outcome.
+        let task = tokio::spawn(async move {
+            let (result, session) = (service.log.reconfigure(change.clone()).await, service.session(&caller));
+            match &result {
+                Ok(_) => session.record(AuditEvent::Member, AuditOutcome::Ok, format_args!("{change}")),
+                Err(failure) => {
+                    let is_unknown = matches!(failure, ChangeFailure::Unknown);
+                    let outcome = if is_unknown { AuditOutcome::Unknown } else { AuditOutcome::Failed };
+                    session.record(AuditEvent::Member, outcome, format_args!("{change}: {failure}"));
+                }
+            }
+            result
+        });
+        self.0.now(task.await.unwrap_or(Err(ChangeFailure::Unknown))).split()
     }
 
     /// Adds a member at URLs that are not in use. It starts as a learner, and the leader promotes

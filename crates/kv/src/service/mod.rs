@@ -8,14 +8,14 @@
 //! pipeline.rs  many operations, in order      members.rs     cluster membership
 //! leases.rs    keys that expire               backup.rs      a copy of the store
 //! lock.rs      locks and elections            caller.rs      the client of a request
-//! budget.rs    the memory of all clients      counts.rs      key counts for monitoring
+//! audit.rs     who did what                   counts.rs      key counts for monitoring
 //! auth/        users, roles and logins        watch/         delivers changes to watchers
-//! script/      scripts, as optimistic transactions
+//! script/      scripts, as transactions       shared_call.rs one call for many requests
 //! ```
 
+mod audit;
 mod auth;
 mod backup;
-mod budget;
 mod caller;
 mod counts;
 mod error;
@@ -29,13 +29,16 @@ mod reads;
 mod revisioned;
 mod script;
 mod session;
+mod shared_call;
 mod ticks;
 mod watch;
 mod writes;
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
+use std::time::Duration;
 
+use raftkv_net::FairSemaphore;
 use serde::Serialize;
 use tokio::sync::Semaphore;
 
@@ -44,18 +47,20 @@ use crate::store::{HISTORY_BYTES_MIN, State};
 use raftkv_log::Handle;
 pub use raftkv_log::status::{MemberStatus, NodeStatus};
 
+use self::audit::Audit;
+pub use self::audit::{AuditCounts, AuditEvent, AuditOutcome};
 pub use self::auth::login::Credentials;
 use self::auth::login::Logins;
 pub use self::auth::passwords::LastPassword;
 pub use self::auth::users::AuthStatus;
 pub use self::backup::Backup;
-pub use self::budget::{Account, Budget, Charge, SMALL_BYTES_MAX};
 pub use self::caller::{Caller, Login};
 use self::counts::Counts;
 pub use self::error::{Error, Outcome};
 pub use self::leases::LeaseStatus;
 pub use self::lists::{Parts, rest_after};
 pub use self::lock::LockKey;
+use self::members::PeerReports;
 pub use self::members::{ListedMember, Membership};
 pub use self::pipeline::{Pipeline, PipelineError};
 use self::quota::Quota;
@@ -78,11 +83,17 @@ pub use raftkv_log::{
     Timestamp, URLS_MAX, etcd_padding,
 };
 
+/// How long a long write or a script may wait for its turn.
+const QUEUE_TIMEOUT: Duration = Duration::from_secs(10);
+
 /// Concurrent long reads. Further ones wait, so that they cannot occupy every CPU.
 const LONG_READS_MAX: usize = 2;
 
 /// Concurrent long commands. Every other write waits behind them on all members.
 const LONG_WRITES_MAX: usize = 1;
+
+/// The total size of the large writes in flight. Further ones wait.
+const LARGE_WRITE_BYTES_MAX: usize = 16 << 20;
 
 /// Concurrent backups. Each holds a copy of the state.
 const BACKUPS_MAX: usize = 1;
@@ -133,8 +144,11 @@ pub struct Service {
     logins: Arc<Logins>,
     /// Whether this member must still enable authentication if the cluster turns out to be new.
     may_bootstrap_auth: Arc<AtomicBool>,
-    long_reads: Arc<Semaphore>,
-    long_writes: Arc<Semaphore>,
+    audit: Arc<Audit>,
+    peer_reports: Arc<PeerReports>,
+    long_reads: Arc<FairSemaphore>,
+    long_writes: Arc<FairSemaphore>,
+    large_write_bytes: Arc<Semaphore>,
     backups: Arc<Semaphore>,
     scheduler: Arc<script::Scheduler>,
 }
@@ -145,8 +159,6 @@ impl Service {
     pub fn new(id: u64, log: Handle<Store>, value_bytes_max: usize) -> Self {
         let quota = Arc::new(Quota::new(u64::MAX));
         let claims = log.read_stale(|store| store.claims.clone());
-        let limits = [LONG_READS_MAX, LONG_WRITES_MAX, BACKUPS_MAX];
-        let [long_reads, long_writes, backups] = limits.map(|max| Arc::new(Semaphore::new(max)));
         Service {
             id,
             log,
@@ -158,9 +170,12 @@ impl Service {
             counts: Arc::default(),
             logins: Logins::new(),
             may_bootstrap_auth: Arc::default(),
-            long_reads,
-            long_writes,
-            backups,
+            audit: Arc::default(),
+            peer_reports: Arc::default(),
+            long_reads: Arc::new(FairSemaphore::new(LONG_READS_MAX)),
+            long_writes: Arc::new(FairSemaphore::new(LONG_WRITES_MAX)),
+            large_write_bytes: Arc::new(Semaphore::new(LARGE_WRITE_BYTES_MAX)),
+            backups: Arc::new(Semaphore::new(BACKUPS_MAX)),
             scheduler: Arc::default(),
         }
     }
@@ -193,6 +208,7 @@ impl Service {
             } => {}
             () = self.quota.monitor(&self.log) => {}
             () = self.logins.renew_tokens(&self.log) => {}
+            () = self.audit.write_summaries() => {}
         }
     }
 
@@ -312,8 +328,17 @@ impl Service {
             leases: state.leases().len(),
             watchers,
             canceled_watchers: self.watchers.canceled(),
-            failed_logins: self.logins.failures(),
         })
+    }
+
+    /// Returns how often each kind of audit event has had each outcome on this member.
+    pub fn audit_counts(&self) -> AuditCounts {
+        self.audit.counts()
+    }
+
+    /// Returns whether clients must log in, as far as this member has applied the log.
+    pub fn is_auth_enabled(&self) -> bool {
+        self.log.read_stale(|state| state.auth().is_enabled())
     }
 }
 
@@ -334,6 +359,4 @@ pub struct StoreStats {
     pub watchers: usize,
     /// Watchers that have ended so far because the history's limit dropped changes that they needed.
     pub canceled_watchers: u64,
-    /// Logins with a wrong user name or password so far.
-    pub failed_logins: u64,
 }

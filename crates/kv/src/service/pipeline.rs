@@ -244,10 +244,7 @@ impl<'a> Pipeline<'a> {
         let envelope = Envelope { is_long, ..self.session.envelope(commands.into()) };
         let applied = self.session.propose(&envelope).await?.output;
         self.is_caught_up = true;
-        let revision = applied.last().map_or(0, |last| last.revision);
-        let results: Vec<_> = applied.into_iter().map(|done| done.result.map(txn_result)).collect();
-        self.session.log_deletions(revision, results.iter().flatten().flat_map(|result| &result.results));
-        Ok(results)
+        Ok(applied.into_iter().map(|done| done.result.map(txn_result)).collect())
     }
 }
 

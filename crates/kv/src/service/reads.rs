@@ -4,7 +4,7 @@ use bytes::Bytes;
 use raftkv_log::ClusterId;
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::session::Guarded;
+use super::session::{Guarded, attach_to_result};
 use super::writes::check_key;
 use super::{Consistency, Error, KeyRange, Query, Result, Revisioned, Session, WatchPosition, Watcher};
 use crate::command::to_bytes;
@@ -101,7 +101,7 @@ impl Session<'_> {
             return result;
         }
         let (mut list, charge) = self.read_long_charged(read).await?;
-        charge.attach_to_result(list.value.page.entries.first_mut());
+        attach_to_result(charge, list.value.page.entries.first_mut());
         Ok(list)
     }
 

@@ -3,14 +3,10 @@
 use std::sync::Arc;
 
 use raftkv_log::Rejection;
-use raftkv_net::blocking;
-use tokio::sync::{MutexGuard, OwnedSemaphorePermit, Semaphore};
-use tokio::time::timeout;
+use raftkv_net::{Account, Charge, SMALL_BYTES_MAX, blocking};
 use tokio_util::task::AbortOnDropHandle;
 
-use super::budget::{Account, Charge, QUEUE_TIMEOUT};
-use super::{Caller, Error, Revisioned, Service, Status};
-use crate::command::Identity;
+use super::{Caller, Entry, Error, Revisioned, Service, Status};
 use crate::store::{ApplyError, Cost, Denial, Requirement, State, WorkLimit};
 
 /// The limit of a read under the store's lock. It covers a page of 1,000 keys, or the largest value.
@@ -24,12 +20,12 @@ const RESULT_COPIES: usize = 2;
 #[derive(Clone, Copy)]
 pub(super) struct Guarded<'a> {
     state: &'a State,
-    identity: Identity<'a>,
+    session: Session<'a>,
 }
 
 impl<'a> Guarded<'a> {
     pub fn require(self, requirement: Requirement<'_>) -> Result<&'a State, ApplyError> {
-        Ok(self.state.authorize(self.identity, requirement).map(|()| self.state)?)
+        self.session.authorize_in(self.state, requirement).map(|()| self.state)
     }
 }
 
@@ -95,7 +91,7 @@ impl<'a> Session<'a> {
         if self.caller.login.is_some() || self.service.leadership().leader != 0 {
             self.wait_for(Consistency::Linearizable).await?;
         }
-        self.check(requirement).map_err(|denial| self.reject(ApplyError::Denied(denial)))
+        self.check(requirement).map_err(|denial| self.reject(self.deny(denial, requirement)))
     }
 
     /// Returns whether the caller may do something, as far as this member knows.
@@ -105,19 +101,27 @@ impl<'a> Session<'a> {
 
     /// Like [`Session::authorize`], on the local state.
     pub(super) fn check(&self, requirement: Requirement<'_>) -> Result<(), Denial> {
-        self.service.log.read_stale(|state| state.authorize(self.caller.identity(), requirement))?;
-        self.account().set_authenticated();
-        Ok(())
+        self.service.log.read_stale(|state| {
+            let identity = self.caller.identity();
+            state.authorize(identity, requirement)?;
+            // Without authentication, the name is only a claim.
+            self.account().set_user(if state.auth().is_enabled() { identity.user } else { "" });
+            Ok(())
+        })
+    }
+
+    /// Checks that the caller may do something in `state`, and records a denial.
+    pub(super) fn authorize_in(&self, state: &State, requirement: Requirement<'_>) -> Result<(), ApplyError> {
+        state.authorize(self.caller.identity(), requirement).map_err(|denial| self.deny(denial, requirement))
     }
 
     /// Runs a lookup on the local store. Writes wait until it returns.
     pub(super) fn read_local<T>(&self, read: impl FnOnce(Guarded<'_>) -> Result<T, ApplyError>) -> super::Result<T> {
-        let identity = self.caller.identity();
         self.service
             .log
             .read_stale(|state| Revisioned {
                 header: self.service.header(state),
-                value: read(Guarded { state, identity }),
+                value: read(Guarded { state, session: *self }),
             })
             .split()
     }
@@ -179,27 +183,19 @@ impl<'a> Session<'a> {
         &self,
         read: Arc<impl Read<T>>,
     ) -> Result<(Revisioned<T>, usize), Revisioned<Error>> {
-        let acquired = timeout(QUEUE_TIMEOUT, self.acquire_permit(&self.service.long_reads)).await;
-        let (_lock, permit) = acquired.map_err(|_| self.reject(Error::NotApplied(Rejection::Busy)))?;
+        let permit = self.service.long_reads.acquire(self.account()).await;
         let state = self.service.log.read_stale(|store| store.state.clone());
         let bytes = self.account().budget().large_bytes_max() / RESULT_COPIES;
         let work_limit = WorkLimit::new(Cost { keys: state.full_read_keys(), bytes });
         let copy = Revisioned { header: self.service.header(&state), value: state };
-        let caller = self.caller.clone();
+        let (service, caller) = (self.service.clone(), self.caller.clone());
         blocking::run(move || {
-            let _permit = permit;
+            let (_permit, session) = (permit, Session { service: &service, caller: &caller });
             // This thread also drops the copy, which may be the last owner of a million keys.
-            let result =
-                copy.map(|state| read(Guarded { state: &state, identity: caller.identity() }, &work_limit)).split()?;
+            let result = copy.map(|state| read(Guarded { state: &state, session }, &work_limit)).split()?;
             Ok((result, RESULT_COPIES * work_limit.spent().bytes))
         })
         .await
-    }
-
-    /// Waits for a permit for long work. Connections take turns, however many requests each has sent.
-    pub(super) async fn acquire_permit(&self, permits: &Arc<Semaphore>) -> (MutexGuard<'a, ()>, OwnedSemaphorePermit) {
-        let lock = self.account().lock_long_work().await;
-        (lock, permits.clone().acquire_owned().await.expect("the semaphore is never closed"))
     }
 
     /// Waits at a read barrier if the read must be linearizable.
@@ -218,10 +214,19 @@ impl<'a> Session<'a> {
     }
 }
 
+/// Keeps a large charge until a front end has encoded and dropped the result that `entry` is part
+/// of.
+pub(super) fn attach_to_result(charge: Charge, entry: Option<&mut Entry>) {
+    if let Some(entry) = entry.filter(|_| charge.bytes() > SMALL_BYTES_MAX) {
+        entry.key = charge.attach(std::mem::take(&mut entry.key));
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use std::time::Duration;
 
+    use futures_util::future::join_all;
     use tokio::time::timeout;
 
     use super::{Guarded, WorkLimit};
@@ -250,7 +255,7 @@ mod tests {
         const WAIT: Duration = Duration::from_secs(1);
         let member = Member::start();
         let session = member.session();
-        let busy = member.service.long_reads.acquire_many(LONG_READS_MAX as u32).await;
+        let busy = join_all([(); LONG_READS_MAX].map(|()| member.service.long_reads.acquire(session.account()))).await;
         let mut stalled =
             [(); LONG_READS_MAX].map(|()| Box::pin(session.read_long(|_: Guarded<'_>, _: &WorkLimit| Ok(()))));
         for read in &mut stalled {

@@ -3,14 +3,15 @@
 use std::borrow::Cow;
 use std::time::Duration;
 
+use bytes::Bytes;
 use smallvec::SmallVec;
+use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::timeout;
-use tracing::info;
 
-use super::budget::QUEUE_TIMEOUT;
+use super::audit::{self, Audited};
 use super::quota::Reservation;
-use super::session::Guarded;
-use super::{Consistency, Error, Header, Result, Revisioned, Service, Session};
+use super::session::{Guarded, attach_to_result};
+use super::{Consistency, Error, Header, QUEUE_TIMEOUT, Result, Revisioned, Service, Session};
 use crate::command::{
     Block, Command, Envelope, Identity, KEY_BYTES_MAX, KeyRange, LeaseOption, Op, from_bytes, hash, is_valid_txn,
     size_bytes, to_bytes,
@@ -24,8 +25,8 @@ use raftkv_log::{Applied, COMMAND_BYTES_MAX, Rejection, Space};
 /// on the client's name or its `Idempotency-Key`.
 pub(super) const ENCODED_BYTES_MAX: usize = COMMAND_BYTES_MAX - 1024;
 
-/// A request that deletes this many keys is logged with its caller.
-const LOGGED_DELETIONS_MIN: u64 = 100;
+/// An envelope of this size counts toward the limit on large writes in flight.
+const LARGE_WRITE_BYTES: usize = 16 << 10;
 
 impl Session<'_> {
     /// Sets `key` to `value`. Returns after the write is committed and applied here.
@@ -43,16 +44,7 @@ impl Session<'_> {
         }
         // A stored result is matched by the encoded command, so a retry must keep the same form.
         let command = if idempotency_key.is_some() { Command::Txn(txn) } else { txn_command(txn) };
-        let result = self.write(command, idempotency_key).await?.map(txn_result);
-        self.log_deletions(result.header.revision, &result.value.results);
-        Ok(result)
-    }
-
-    pub(super) fn log_deletions<'r>(&self, revision: u64, results: impl IntoIterator<Item = &'r OpResult>) {
-        let deleted = deleted(results);
-        if deleted >= LOGGED_DELETIONS_MIN {
-            info!(caller = %self.caller, revision, "{deleted} keys were deleted");
-        }
+        Ok(self.write(command, idempotency_key).await?.map(txn_result))
     }
 
     /// Runs a read-only transaction on the local store, without a read barrier.
@@ -78,21 +70,19 @@ impl Session<'_> {
             state.require(Requirement::Txn(&txn))?.read_blocks(&txn, work_limit)
         };
         let (mut result, charge) = self.read_long_charged(read).await?;
-        charge.attach_to_result(entries(&mut result.value.results).next());
+        attach_to_result(charge, entries(&mut result.value.results).next());
         Ok(result)
     }
 
     /// Discards the history before `revision`.
     pub async fn compact(&self, revision: u64, idempotency_key: Option<&[u8]>) -> Result<()> {
         self.authorize(Requirement::Root).await?;
-        info!(caller = %self.caller, revision, "compact the history");
         self.write(Command::Compact { revision }, idempotency_key).await.map(|done| done.map(drop))
     }
 
     /// Raises the store's revision to at least `revision`, and discards the history before it.
     pub async fn bump(&self, revision: u64, idempotency_key: Option<&[u8]>) -> Result<()> {
         self.authorize(Requirement::Root).await?;
-        info!(caller = %self.caller, revision, "bump the revision");
         self.write(Command::Bump { revision }, idempotency_key).await.map(|done| done.map(drop))
     }
 
@@ -100,7 +90,6 @@ impl Session<'_> {
     /// members reject writes that take space.
     pub async fn set_alarm(&self, member: Option<u64>) -> Result<()> {
         self.authorize(Requirement::Root).await?;
-        info!(caller = %self.caller, "{} the NOSPACE alarm", if member.is_some() { "raise" } else { "clear" });
         self.write(Command::Alarm { member }, None).await.map(|done| done.map(drop))
     }
 
@@ -173,45 +162,77 @@ impl Session<'_> {
     }
 
     /// Replicates an envelope, and waits until this member has applied it.
-    pub(super) async fn propose(&self, envelope: &Envelope<'_>) -> std::result::Result<Applied<Results>, Error> {
+    pub(super) async fn propose(&self, envelope: &Envelope<'_>) -> Proposed {
         self.service.bootstrap_auth().await?;
         // The queue of a script waits for claims itself.
         if self.service.claims.exist() && !matches!(envelope.commands[..], [Command::Script(_), ..]) {
             Box::pin(self.service.claims.wait(&envelope.commands, None)).await;
         }
+        let audited = audit::of_commands(&envelope.commands);
+        // Boxed, so that these rare branches do not enlarge every request's future.
         if envelope.is_long {
-            // Boxed, so that this rare branch does not enlarge every request's future.
-            return Box::pin(self.propose_long(envelope)).await;
+            return Box::pin(self.propose_long(envelope, audited)).await;
+        } else if !audited.is_empty() {
+            return Box::pin(self.propose_detached(envelope, audited, None)).await;
         }
         let encoded = envelope.encode().ok_or(Error::TxnTooLarge)?;
-        Ok(self.service.log.write(encoded).await?)
+        self.service.replicate(encoded).await
     }
 
     /// Replicates a long envelope after this member's earlier ones.
-    async fn propose_long(&self, envelope: &Envelope<'_>) -> std::result::Result<Applied<Results>, Error> {
+    async fn propose_long(&self, envelope: &Envelope<'_>, audited: Vec<Audited>) -> Proposed {
         // Commands that free space must succeed, however many long commands other clients send.
         let permit_timeout = if envelope.space() == Space::Frees { Duration::MAX } else { QUEUE_TIMEOUT };
-        let acquired = timeout(permit_timeout, self.acquire_permit(&self.service.long_writes)).await;
-        let (_lock, permit) = acquired.map_err(|_| Error::NotApplied(Rejection::Busy))?;
+        let acquired = timeout(permit_timeout, self.service.long_writes.acquire(self.account())).await;
+        let permit = acquired.map_err(|_| Error::NotApplied(Rejection::Busy))?;
         // The results of earlier long commands may still be in memory.
         let result_bytes = if envelope.commands.iter().any(returns_entries) { Cost::LONG.bytes } else { 0 };
         let mut charge = self.account().charge(0);
-        charge.grow_without_timeout(result_bytes.min(self.account().budget().large_bytes_max() / 2)).await?;
+        charge.grow(result_bytes.min(self.account().budget().bytes_max() / 4)).await?;
         charge.resize(0);
-        let (log, encoded) = (self.service.log.clone(), envelope.encode().ok_or(Error::TxnTooLarge)?);
-        // The task keeps the permit if the client leaves, because the commands still run.
-        let proposed = tokio::spawn(async move { (log.write(encoded).await, permit).0 });
-        let mut applied = proposed.await.map_err(|_| Error::Unknown)??;
+        let mut applied = self.propose_detached(envelope, audited, Some(permit)).await?;
         charge.resize(all_entries(&mut applied.output).map(|entry| entry.size_bytes()).sum());
-        charge.attach_to_result(all_entries(&mut applied.output).last());
+        attach_to_result(charge, all_entries(&mut applied.output).last());
         Ok(applied)
     }
+
+    /// Replicates an envelope in its own task. If the client leaves, the commands still run, so the
+    /// task still keeps the permit and records their outcome.
+    async fn propose_detached(
+        &self,
+        envelope: &Envelope<'_>,
+        audited: Vec<Audited>,
+        permit: Option<OwnedSemaphorePermit>,
+    ) -> Proposed {
+        let (service, caller) = (self.service.clone(), self.caller.clone());
+        let encoded = envelope.encode().ok_or(Error::TxnTooLarge)?;
+        let task = tokio::spawn(async move {
+            let (proposed, _permit) = (service.replicate(encoded).await, permit);
+            service.session(&caller).record_commands(audited, proposed.as_ref().map(|applied| &applied.output[..]));
+            proposed
+        });
+        task.await.unwrap_or(Err(Error::Unknown))
+    }
 }
+
+/// The results of an envelope's commands, without those that the store has deferred.
+type Proposed = std::result::Result<Applied<Results>, Error>;
 
 /// The result of a command that went through the log.
 type Committed = Revisioned<std::result::Result<Output, ApplyError>>;
 
 impl Service {
+    /// Writes an envelope to the log. A large one waits for others, because the log rejects writes
+    /// when too many bytes are in flight.
+    async fn replicate(&self, encoded: Bytes) -> Proposed {
+        let _permit = match encoded.len() {
+            ..LARGE_WRITE_BYTES => None,
+            // Boxed, so that this rare branch does not enlarge every request's future.
+            bytes => Box::pin(self.large_write_bytes.acquire_many(bytes as u32)).await.ok(),
+        };
+        Ok(self.log.write(encoded).await?)
+    }
+
     /// Checks that a command fits into a log entry, and reserves its space in the store.
     pub(super) fn admit(&self, command: &Command<'_>) -> std::result::Result<Reservation<'_>, Error> {
         if size_bytes(command) >= ENCODED_BYTES_MAX as u64 {
@@ -304,14 +325,4 @@ fn entries(results: &mut [OpResult]) -> Box<dyn Iterator<Item = &mut Entry> + '_
         OpResult::Txn(inner) => entries(&mut inner.results),
         _ => Box::new(std::iter::empty()),
     }))
-}
-
-/// Returns how many keys a transaction has deleted.
-fn deleted<'r>(results: impl IntoIterator<Item = &'r OpResult>) -> u64 {
-    let of_op = |result: &OpResult| match result {
-        OpResult::Deleted { count, .. } => *count,
-        OpResult::Txn(inner) => deleted(&inner.results),
-        _ => 0,
-    };
-    results.into_iter().map(of_op).sum()
 }

@@ -3,7 +3,6 @@
 use raftkv_log::{Entry, LogPosition, Space};
 
 use super::auth::authorize::Requirement;
-use super::auth::tokens::{TOKEN_TTL_MILLIS, Token};
 use super::cost::{Cost, WorkLimit};
 use super::history::DROPPED_CHANGES_MAX;
 use super::key::Key;
@@ -73,8 +72,11 @@ impl State {
     fn apply_command(&mut self, context: Context<'_>, command: &Command<'_>) -> CommandResult {
         let result = match (self.check(context.identity, command), context.idempotency_key) {
             (Err(denial), _) => Err(denial.into()),
-            (Ok(()), Some(key)) => return self.run_once(context, key, command),
-            (Ok(()), None) => self.run(context, command),
+            // A user that may write nothing must not use up the space for stored results.
+            (Ok(()), Some(key)) if self.authorize(context.identity, Requirement::Writer).is_ok() => {
+                return self.run_once(context, key, command);
+            }
+            (Ok(()), _) => self.run(context, command),
         };
         CommandResult { revision: self.revision, result }
     }
@@ -105,7 +107,7 @@ impl State {
 
     fn run(&mut self, context: Context<'_>, command: &Command<'_>) -> Result<Output, ApplyError> {
         let Context { position, identity, idempotency_key, work_limit, observer } = context;
-        let LogPosition { index, term } = position;
+        let term = position.term;
         match *command {
             _ if self.alarm.is_some() && command.space() == Space::Takes => Err(ApplyError::NoSpace),
             Command::Put { key, value } => {
@@ -120,7 +122,7 @@ impl State {
             }
             Command::Compact { revision } => self.compact(revision, observer),
             Command::Bump { revision } => self.bump(revision, observer),
-            Command::Grant { lease, ttl_millis } => self.grant(term, lease, ttl_millis),
+            Command::Grant { lease, ttl_millis } => self.grant(term, lease, ttl_millis, identity.user),
             Command::Revoke { lease } => self.revoke(lease, work_limit),
             Command::Renew { ref leases } => Ok(Output::Renewed(
                 leases.iter().map(|lease| self.leases.renew(*lease, self.clock_millis, term)).collect(),
@@ -141,9 +143,11 @@ impl State {
             }
             Command::IssueToken(_) if !self.auth.is_enabled() => Err(AuthError::NotEnabled.into()),
             Command::IssueToken(hash) => {
-                let (user, auth_version) = (identity.user.to_owned(), self.auth.version());
-                let deadline_millis = self.clock_millis.saturating_add(TOKEN_TTL_MILLIS);
-                self.auth.tokens.add(hash, Token { user, issued: index, auth_version, deadline_millis });
+                self.auth.tokens.issue(hash, identity.user, self.auth.version, self.clock_millis)?;
+                Ok(Output::SettingsChanged)
+            }
+            Command::RevokeToken(hash) => {
+                self.auth.tokens.remove(&hash);
                 Ok(Output::SettingsChanged)
             }
             Command::RenewTokens(ref hashes) => {

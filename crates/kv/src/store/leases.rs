@@ -4,6 +4,8 @@
 //! extends the leases that exist by a grace period. A lease claims it only when its deadline has
 //! passed, so an election takes no time per lease.
 
+use std::sync::Arc;
+
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::deadlines::{Deadlines, prefixed};
@@ -52,8 +54,12 @@ pub struct Leases {
     leases: Tree<Lease>,
     /// The keys of all leases, each prefixed with its lease ID.
     keys: Tree<()>,
-    /// The length of the names in `keys`.
-    key_bytes: u64,
+    /// The users that have granted leases, by ID.
+    owners: Tree<Arc<str>>,
+    /// The number of leases of each of those users.
+    counts: Tree<u32>,
+    /// The length of the names in `keys` and `owners`.
+    name_bytes: u64,
     deadlines: Deadlines,
     /// Increases with each generated ID.
     pub chosen: u64,
@@ -77,7 +83,9 @@ impl Leases {
 
     /// Returns the approximate memory usage.
     pub fn size_bytes(&self) -> u64 {
-        self.leases.len() as u64 * LEASE_BYTES + self.keys.len() as u64 * ATTACHED_KEY_BYTES + self.key_bytes
+        self.leases.len() as u64 * LEASE_BYTES
+            + (self.keys.len() + self.owners.len()) as u64 * ATTACHED_KEY_BYTES
+            + self.name_bytes
     }
 
     pub fn get(&self, id: u64) -> Option<Lease> {
@@ -141,12 +149,13 @@ impl Leases {
     /// single-key leases. It has 53 bits, because many JSON parsers cannot represent larger
     /// integers.
     ///
-    /// The hash of the log differs between clusters. A client that has outlived its cluster therefore
-    /// never shares a lease with a client of the next one.
-    pub fn choose_id(&mut self, log_hash: u64) -> u64 {
+    /// The time is part of it, so a client that has outlived its cluster never shares a lease with
+    /// a client of the next one. The hash is invertible, so its input must reveal nothing about
+    /// keys.
+    pub fn choose_id(&mut self, unix_millis: u64) -> u64 {
         loop {
             self.chosen += 1;
-            let id = xxh3_64_with_seed(&self.chosen.to_le_bytes(), log_hash) >> 11;
+            let id = xxh3_64_with_seed(&self.chosen.to_le_bytes(), unix_millis) >> 11;
             if id != 0 && self.get(id).is_none() {
                 return id;
             }
@@ -157,6 +166,26 @@ impl Leases {
     pub fn add(&mut self, id: u64, lease: Lease) {
         self.leases.insert(Key::from(&id.to_be_bytes()[..]), lease);
         self.deadlines.add(&id.to_be_bytes(), lease.deadline_millis);
+    }
+
+    /// Returns the user that has granted a lease, if authentication was on.
+    pub fn owner(&self, id: u64) -> Option<&str> {
+        self.owners.get(&id.to_be_bytes()).map(|owner| &**owner)
+    }
+
+    /// Returns the number of leases that a user owns.
+    pub fn count_of(&self, user: &str) -> u32 {
+        self.counts.get(user.as_bytes()).copied().unwrap_or(0)
+    }
+
+    /// Records the user that has granted a new lease, unless the name is empty.
+    pub fn set_owner(&mut self, id: u64, user: &str) {
+        if !user.is_empty() {
+            self.owners.insert(Key::from(&id.to_be_bytes()[..]), user.into());
+            let count = self.counts.remove(user.as_bytes()).unwrap_or(0);
+            self.counts.insert(user.as_bytes().into(), count + 1);
+            self.name_bytes += user.len() as u64;
+        }
     }
 
     /// Restarts a lease's countdown in an entry of this term. Returns its time to live.
@@ -177,19 +206,25 @@ impl Leases {
     pub fn remove(&mut self, id: u64) {
         assert!(self.keys(id).next().is_none(), "lease {id} has keys");
         let lease = self.leases.remove(&id.to_be_bytes()).expect("the lease exists");
+        if let Some(owner) = self.owners.remove(&id.to_be_bytes()) {
+            self.name_bytes -= owner.len() as u64;
+            if let Some(count @ 2..) = self.counts.remove(owner.as_bytes()) {
+                self.counts.insert(owner.as_bytes().into(), count - 1);
+            }
+        }
         self.deadlines.remove(&id.to_be_bytes(), lease.deadline_millis);
     }
 
     pub fn attach(&mut self, id: u64, key: &[u8]) {
         self.keys.insert(prefixed(id, key), ());
-        self.key_bytes += key.len() as u64;
+        self.name_bytes += key.len() as u64;
     }
 
     /// Detaches a key from its lease, and removes a single-key lease.
     pub fn detach(&mut self, id: u64, key: &[u8]) {
         let removed = self.keys.remove(&prefixed(id, key));
         assert!(removed.is_some(), "the key has the lease {id}");
-        self.key_bytes -= key.len() as u64;
+        self.name_bytes -= key.len() as u64;
         if self.get(id).is_some_and(|lease| lease.is_of_key) {
             self.remove(id);
         }

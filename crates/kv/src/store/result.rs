@@ -200,6 +200,8 @@ pub enum AuthError {
     RootRequired,
     #[error("authentication is off, so there are no logins")]
     NotEnabled,
+    #[error("the user has too many tokens in use; reuse a token, or retry in a few seconds")]
+    TooManyTokens,
 }
 
 impl ApplyError {

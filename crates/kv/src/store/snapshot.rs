@@ -24,7 +24,7 @@ use super::value::{Revisions, Value, hash, try_unpack};
 use crate::command;
 
 /// The first byte of a snapshot. Lower formats were never released.
-const FORMAT: u8 = 7;
+const FORMAT: u8 = 8;
 /// One command contains key and value, so no state has a longer pair.
 const PAIR_BYTES_MAX: usize = COMMAND_BYTES_MAX;
 /// Memory to reserve before the bytes arrive, and bytes to read or write in one step.
@@ -97,7 +97,6 @@ fn write_auth(auth: &Auth, out: &mut HashedWriter<'_>) -> io::Result<()> {
     for (hash, token) in auth.tokens.iter() {
         out.put(hash)?;
         out.bytes(token.user.as_bytes())?;
-        out.number(token.issued)?;
         out.number(token.auth_version)?;
         out.number(token.deadline_millis)?;
     }
@@ -135,6 +134,7 @@ fn write_leases(leases: &Leases, out: &mut HashedWriter<'_>) -> io::Result<()> {
         }
         out.put(&lease.grace_millis.to_le_bytes())?;
         out.number(lease.deadline_millis)?;
+        out.bytes(leases.owner(id).unwrap_or_default().as_bytes())?;
     }
     Ok(())
 }
@@ -220,10 +220,7 @@ fn read_auth(input: &mut HashedReader<impl Read>) -> Result<Auth, InvalidSnapsho
     }
     for _ in 0..input.number()? {
         let (hash, user) = (input.array()?, input.text()?);
-        auth.tokens.add(
-            hash,
-            Token { user, issued: input.number()?, auth_version: input.number()?, deadline_millis: input.number()? },
-        );
+        auth.tokens.add(hash, Token { user, auth_version: input.number()?, deadline_millis: input.number()? });
     }
     Ok(auth)
 }
@@ -314,6 +311,7 @@ fn read_leases(input: &mut HashedReader<impl Read>, state: &mut State) -> Result
         last = id;
         let (term, grace_millis) = (input.number()?, u32::from_le_bytes(input.array()?));
         leases.add(id, Lease { ttl_millis, is_of_key, deadline_millis: input.number()?, term, grace_millis });
+        leases.set_owner(id, &input.text()?);
     }
     for (key, entry) in state.keys.iter() {
         match entry.parts().0.lease {
@@ -534,7 +532,7 @@ mod tests {
         for change in changes {
             state.auth.change(change).unwrap();
         }
-        state.auth.tokens.add([7; 32], Token { user: root(), issued: 9, auth_version: 5, deadline_millis: 5 });
+        state.auth.tokens.add([7; 32], Token { user: root(), auth_version: 5, deadline_millis: 5 });
         state
     }
 
@@ -552,7 +550,7 @@ mod tests {
         assert_eq!((data[0], data.len(), xxhash_rust::xxh3::xxh3_64(&data)), (FORMAT, GOLDEN.0, GOLDEN.1));
     }
 
-    const GOLDEN: (usize, u64) = (40_940, 11_567_101_852_568_289_303);
+    const GOLDEN: (usize, u64) = (40_940, 17_435_163_921_035_452_215);
 
     #[test]
     fn cut_or_flipped_snapshot_is_rejected() {

@@ -245,13 +245,15 @@ impl State {
         }
     }
 
-    pub(super) fn grant(&mut self, term: u64, lease: u64, ttl_millis: u64) -> Result<Output, ApplyError> {
+    pub(super) fn grant(&mut self, term: u64, lease: u64, ttl_millis: u64, user: &str) -> Result<Output, ApplyError> {
         let lease = match lease {
-            0 => self.leases.choose_id(self.log_hash),
+            0 => self.leases.choose_id(self.time().unix_millis),
             id if self.leases.get(id).is_some() => return Err(ApplyError::LeaseExists(id)),
             id => id,
         };
         self.leases.add(lease, Lease::renewable(ttl_millis, self.clock_millis, term));
+        // Without authentication, the name is only a claim.
+        self.leases.set_owner(lease, if self.auth.is_enabled() { user } else { "" });
         Ok(Output::Granted { lease, ttl_millis })
     }
 

@@ -299,7 +299,7 @@ impl<'s> Draft<'s> {
 
     /// Creates the lease of a single key, and returns its ID.
     fn grant(&mut self, ttl_millis: u64) -> u64 {
-        let id = self.state.leases.choose_id(self.state.log_hash);
+        let id = self.state.leases.choose_id(self.state.time().unix_millis);
         self.state.leases.add(id, Lease::of_key(ttl_millis, self.now.clock_millis));
         self.granted.push(id);
         id

@@ -51,7 +51,8 @@ async fn forward<T>(
     let Some(peer) = supervisor.peer(leader) else {
         return Err(ForwardError::NotSent(format!("member {leader} has no known address")));
     };
-    let permit = timeout(IO_TIMEOUT, peer.forwarding.acquire()).await;
+    let permits = if path == PROPOSE { &peer.forwarding } else { &peer.calling };
+    let permit = timeout(IO_TIMEOUT, permits.acquire()).await;
     let Ok(Ok(_permit)) = permit else {
         return Err(ForwardError::NotSent("too many requests are waiting for the leader".to_owned()));
     };

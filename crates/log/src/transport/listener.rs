@@ -70,7 +70,7 @@ impl Protocol for Port {
 
     /// Returns immediately if the transport closes, or if the peer is no longer a member.
     async fn serve(self, connection: Connection, stop: CancellationToken) {
-        connection.set_authenticated();
+        connection.account().set_user("");
         stop.run_until_cancelled(serve_connection(&self.0, connection, stop.clone())).await;
     }
 

@@ -47,6 +47,8 @@ pub struct Peer {
     pub spare: Spare,
     /// One permit for each request that is forwarded to this peer.
     pub forwarding: Semaphore,
+    /// Limits the calls in flight, which must not delay forwarded writes.
+    pub calling: Semaphore,
     pub snapshots: Transfers,
     pub counters: Counters,
     pub log_throttles: LogThrottles,
@@ -146,6 +148,7 @@ impl Peer {
             idle: Mutex::default(),
             spare: Spare::default(),
             forwarding: Semaphore::new(FORWARDED_MAX),
+            calling: Semaphore::new(FORWARDED_MAX),
             snapshots: Transfers::new(id, metrics),
             counters: Counters {
                 sent_bytes: metrics.peer_sent_bytes.get_or_create(&label).clone(),

@@ -1,5 +1,5 @@
-//! `/v1/auth`: turns authentication on and off, and issues tokens. Also has what the handlers of users
-//! and roles share.
+//! `/v1/auth`: turns authentication on and off, and issues and revokes tokens. Also has what the
+//! handlers of users and roles share.
 
 use hyper::{Method, StatusCode};
 use percent_encoding::percent_decode_str;
@@ -42,10 +42,13 @@ pub async fn status(mut request: Request<'_>) -> HandlerResult {
     }
 }
 
-pub async fn issue_token(mut request: Request<'_>) -> HandlerResult {
+/// Logs in, or logs out.
+pub async fn tokens(mut request: Request<'_>) -> HandlerResult {
     request.end()?;
-    if request.method != Method::POST {
-        return Err(ApiError::method("POST"));
+    if request.method == Method::DELETE {
+        return Ok(Success::done(request.kv.log_out().await.map_err(ApiError::write)?.header));
+    } else if request.method != Method::POST {
+        return Err(ApiError::method("POST, DELETE"));
     }
     let Login { user, password } = read_json(&mut request, r#"{"user": "…", "password": "…"}"#).await?;
     let issued = request.kv.issue_token(&user, &password, &request.client.last_password).await;

@@ -7,7 +7,8 @@ use std::collections::VecDeque;
 use std::io::Write;
 
 use bytes::Bytes;
-use raftkv_kv::{self as kv, Account, ClusterId, Event, Events, KeyRange, WatchPosition, Watcher};
+use raftkv_kv::{self as kv, ClusterId, Event, Events, KeyRange, WatchPosition, Watcher};
+use raftkv_net::Account;
 use serde::Serialize;
 use tokio::sync::Mutex;
 use tokio::task::yield_now;
@@ -17,6 +18,9 @@ use super::fields::{self, Field, JsonEntry};
 /// Cache size limit. The newest part stays even if it is larger.
 const BYTES_MAX: usize = 2 << 20;
 const PARTS_MAX: usize = 64;
+
+/// After watchers have got this many bytes, the thread serves other clients.
+const TURN_BYTES: usize = 64 << 10;
 
 /// The encoding of events. `prev` adds the previous versions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -43,6 +47,8 @@ pub struct SharedEvents(Mutex<Recent>);
 struct Recent {
     parts: VecDeque<Part>,
     bytes: usize,
+    /// What the watchers have got since other clients last had a turn.
+    turn_bytes: usize,
 }
 
 #[derive(Debug)]
@@ -66,6 +72,11 @@ impl SharedEvents {
     ) -> Result<Option<Encoded>, kv::Error> {
         // This lock is fair, and waiting for it keeps no thread busy.
         let mut recent = self.0.lock().await;
+        if recent.turn_bytes > TURN_BYTES {
+            recent.turn_bytes = 0;
+            // The other watchers wait for the lock meanwhile, and not in the runtime's queue.
+            yield_now().await;
+        }
         let from = watcher.position();
         // A long-poll response includes the newest revision, which may have changed.
         let may_share = matches!(format, Format::Stream { .. });
@@ -74,7 +85,9 @@ impl SharedEvents {
         let fits = |part: &&Part| account.has_space(part.events.text.len());
         if let Some(Part { next, events, .. }) = recent.parts.iter().find(is_next).filter(fits) {
             watcher.follow(*next)?;
-            return Ok(Some(events.clone()));
+            let events = events.clone();
+            recent.turn_bytes += events.text.len();
+            return Ok(Some(events));
         }
         let Events { events, revision, .. } = watcher.read()?;
         if events.is_empty() {
@@ -87,7 +100,7 @@ impl SharedEvents {
         if !charge.try_grow(bytes) {
             // Large values are shared with the store until they are encoded.
             drop(recent);
-            charge.grow_without_timeout(bytes).await?;
+            charge.grow(bytes).await?;
             recent = self.0.lock().await;
         }
         let text = match format {
@@ -95,6 +108,7 @@ impl SharedEvents {
             Format::LongPoll { prev } => encode_poll(&events, revision, watcher.position(), cluster_id, prev),
         };
         let events = Encoded { text: text.into(), revision };
+        recent.turn_bytes += events.text.len();
         let (keys, next) = (watcher.keys().clone(), watcher.position());
         if may_share {
             recent.keep(Part { keys, format, from, next, events: events.clone() });

@@ -39,9 +39,9 @@ pub async fn respond(mut request: Request<'_>, id: &str) -> HandlerResult {
         Method::GET | Method::HEAD => {
             let Revisioned { header, value: lease } = request.kv.lease(id, !ttl_only).await.map_err(ApiError::read)?;
             let missing = || ApiError::new(StatusCode::NOT_FOUND, format!("there is no lease {id}")).header(header);
-            let LeaseStatus { ttl_millis, left_millis, keys, .. } = lease.ok_or_else(missing)?;
+            let LeaseStatus { ttl_millis, left_millis, owner, keys, .. } = lease.ok_or_else(missing)?;
             let keys = keys.iter().map(|bytes| key(bytes)).collect();
-            let lease = Lease { lease: id, left_ms: left_millis, ttl_ms: ttl_millis, keys };
+            let lease = Lease { lease: id, left_ms: left_millis, ttl_ms: ttl_millis, owner, keys };
             Success::large_json(header, &lease, request.client)
         }
         Method::POST => {

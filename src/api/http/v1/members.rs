@@ -1,6 +1,5 @@
 //! `/v1/members`: the members of the cluster, their names and their URLs.
 
-use hyper::body::Incoming;
 use hyper::{Method, StatusCode};
 use raftkv_kv::{
     Change, ChangeFailure, Conflict, JoinRequest, ListedMember, Member, PeerUrl, Profile, Revisioned, URLS_MAX,
@@ -11,6 +10,7 @@ use super::{HandlerResult, Request, Success};
 use crate::api::body;
 use crate::api::client::Client;
 use crate::api::error::ApiError;
+use crate::api::request_body::RequestBody;
 
 /// Maximum size of one member's URLs. A host name has up to 253 bytes.
 const URLS_BYTES_MAX: usize = URLS_MAX * 512;
@@ -126,7 +126,7 @@ pub fn member_id(id: &[u8], usage: &'static str) -> Result<u64, ApiError> {
 }
 
 /// Reads a body with the peer URLs of a member.
-pub async fn read_urls(client: &Client, body: &mut Incoming) -> Result<Vec<PeerUrl>, ApiError> {
+pub async fn read_urls(client: &Client, body: &mut RequestBody) -> Result<Vec<PeerUrl>, ApiError> {
     let too_large = || {
         let reason = format!("not applied: the URLs of a member have up to {URLS_BYTES_MAX} bytes");
         ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, reason)

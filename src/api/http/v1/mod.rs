@@ -19,7 +19,6 @@ mod watch;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use hyper::body::Incoming;
 use hyper::header::HeaderValue;
 use hyper::{Method, StatusCode};
 use raftkv_kv::{BUMPED_REVISION_MAX, Header, Session};
@@ -37,6 +36,7 @@ use crate::api::Api;
 use crate::api::client::Client;
 use crate::api::error::ApiError;
 use crate::api::json;
+use crate::api::request_body::RequestBody;
 use crate::api::response::{BYTES, EVENTS, HttpResponse, JSON, RECONNECT, ResponseBody, ResponseBuilder};
 
 pub const PREFIX: &str = "/v1/";
@@ -53,7 +53,7 @@ struct Request<'a> {
     method: &'a Method,
     headers: Headers,
     parameters: Parameters<'a>,
-    body: &'a mut Incoming,
+    body: &'a mut RequestBody,
 }
 
 /// A successful result, before it becomes an HTTP response.
@@ -188,7 +188,7 @@ async fn route(request: Request<'_>, path: &str) -> HandlerResult {
 async fn route_auth(request: Request<'_>, path: &str) -> HandlerResult {
     match path.split('/').collect::<Vec<_>>()[..] {
         ["auth"] => auth::status(request).await,
-        ["auth", "tokens"] => auth::issue_token(request).await,
+        ["auth", "tokens"] => auth::tokens(request).await,
         ["users"] => users::all(request).await,
         ["users", user] => users::one(request, auth::name(user)?).await,
         ["users", user, "password"] => users::password(request, auth::name(user)?).await,

@@ -132,10 +132,11 @@ pub async fn post(mut request: Request<'_>) -> HandlerResult {
         let reason = "not applied: a transaction is limited to 8 MiB of JSON; base64 is more compact than escapes";
         ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, reason)
     };
-    let text = body::read(request.client, request.body, TEXT_BYTES_MAX, too_large).await?;
-    let _decoded = json::reserve_json(request.client.account(), &text.bytes).await.map_err(ApiError::write_failed)?;
-    let txn: Txn = json::offload(text.bytes.len() > kv::SMALL_BYTES_MAX, || serde_json::from_slice(&text.bytes))
-        .map_err(|error| ApiError::bad_request(format!("not applied: invalid transaction: {error}")))?;
+    let mut text = body::read(request.client, request.body, TEXT_BYTES_MAX, too_large).await?;
+    json::reserve_json(&mut text.charge, &text.bytes).await.map_err(ApiError::write_failed)?;
+    let txn: Txn =
+        json::offload(text.bytes.len() > raftkv_net::SMALL_BYTES_MAX, || serde_json::from_slice(&text.bytes))
+            .map_err(|error| ApiError::bad_request(format!("not applied: invalid transaction: {error}")))?;
     let mut blocks = Vec::new();
     add_block(&mut blocks, txn)?;
     let lists: [fn(&Block<'_>) -> usize; 3] =

@@ -88,7 +88,10 @@ pub async fn sentinel(api: &Api, client: &Client, arguments: &[Bytes]) -> Result
     let default_name = Bytes::from(DEFAULT_NAME);
     let (kind, name) = match arguments {
         [_, kind] if is(kind, "MASTERS") || is(kind, "MYID") => (kind, &default_name),
-        [_, _, name] if name.len() > NAME_BYTES_MAX => return Ok(no_such_master()),
+        // Clients split the messages about a name at spaces.
+        [_, _, name] if name.len() > NAME_BYTES_MAX || name.iter().any(|byte| *byte <= b' ') => {
+            return Ok(no_such_master());
+        }
         [_, kind, name] => (kind, name),
         _ => return Ok(unsupported()),
     };
@@ -107,12 +110,12 @@ pub async fn sentinel(api: &Api, client: &Client, arguments: &[Bytes]) -> Result
     };
     Ok(match &kind.to_ascii_uppercase()[..] {
         b"GET-MASTER-ADDR-BY-NAME" => {
-            client.sentinel.remember(name);
+            client.sentinel.remember(&client.caller.account, name);
             let address = |master: Endpoint| vec![Frame::text(master.host), Frame::text(master.port.to_string())];
             master.map(address).map_or(Frame::NilArray, Frame::Array)
         }
         b"MASTER" => {
-            client.sentinel.remember(name);
+            client.sentinel.remember(&client.caller.account, name);
             master.as_ref().map_or_else(no_such_master, describe_master)
         }
         b"MASTERS" => Frame::Array(master.iter().map(describe_master).collect()),

@@ -7,7 +7,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::{self, Write};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -18,7 +17,7 @@ use tracing::debug;
 
 use super::passwords::{Attempt, LastPassword, Passwords, random_bytes};
 use crate::command::{Command, PASSWORD_BYTES_MAX, Proof, TokenHash, is_valid_name};
-use crate::service::{Caller, Consistency, Error, Login, Result, Session};
+use crate::service::{AuditEvent, AuditOutcome, Caller, Consistency, Error, Login, Result, Session};
 use crate::state_machine::Store;
 use crate::store::{AuthError, Token};
 
@@ -46,7 +45,6 @@ pub(crate) struct Logins {
     pub passwords: Arc<Passwords>,
     /// The tokens that a request has used since their last renewal, or that an open stream holds.
     tokens: Mutex<BTreeMap<TokenHash, Arc<Login>>>,
-    failures: AtomicU64,
 }
 
 impl fmt::Debug for Logins {
@@ -57,15 +55,10 @@ impl fmt::Debug for Logins {
 
 impl Logins {
     pub fn new() -> Arc<Self> {
-        Arc::new(Logins { passwords: Passwords::new(), tokens: Mutex::default(), failures: AtomicU64::new(0) })
+        Arc::new(Logins { passwords: Passwords::new(), tokens: Mutex::default() })
     }
 
-    /// Returns the number of logins with a wrong user name or password.
-    pub fn failures(&self) -> u64 {
-        self.failures.load(Ordering::Relaxed)
-    }
-
-    /// Renews each token that has been used when half of its time to live has passed.
+    /// Renews the tokens that are in use.
     pub async fn renew_tokens(&self, log: &Handle<Store>) {
         loop {
             sleep(RENEWAL_INTERVAL).await;
@@ -99,8 +92,10 @@ impl Session<'_> {
                 let user = str::from_utf8(user).ok().filter(|user| is_valid_name(user)).unwrap_or_default();
                 // A longer password is wrong in any case, and must not take memory in the queue.
                 let password = &password[..password.len().min(PASSWORD_BYTES_MAX + 1)];
-                let proof = self.prove(Attempt { address: self.caller.address.ip(), user, password, last }).await?;
-                Arc::new(Login { user: user.to_owned(), proof })
+                let proof = self
+                    .prove(Attempt { session: *self, address: self.caller.address.ip(), user, password, last })
+                    .await?;
+                Arc::new(Login { user: user.to_owned(), proof, token: None })
             }
         };
         Ok(Caller { login: Some(login), ..self.caller.clone() })
@@ -108,7 +103,7 @@ impl Session<'_> {
 
     /// Verifies a password, and returns a new token for its user.
     pub async fn issue_token(&self, user: &str, password: &str, last: &LastPassword) -> Result<String> {
-        if !self.is_auth_enabled() && !self.auth_status(Consistency::Linearizable).await?.value.is_enabled {
+        if !self.service.is_auth_enabled() && !self.auth_status(Consistency::Linearizable).await?.value.is_enabled {
             return Err(self.reject(AuthError::NotEnabled));
         }
         let credentials = Credentials::Password { user: user.as_bytes(), password: password.as_bytes(), last };
@@ -118,6 +113,12 @@ impl Session<'_> {
         let issued =
             self.service.session(&caller).write(Command::IssueToken(Sha256::digest(&token).into()), None).await?;
         Ok(issued.map(|_| token))
+    }
+
+    /// Revokes the token that the caller has sent. Without a valid token, it does nothing.
+    pub async fn log_out(&self) -> Result<()> {
+        let Some(hash) = self.caller.login.as_ref().and_then(|login| login.token) else { return Ok(self.now(())) };
+        Ok(self.write(Command::RevokeToken(hash), None).await?.map(drop))
     }
 
     async fn token_login(&self, hash: &TokenHash) -> std::result::Result<Arc<Login>, Error> {
@@ -131,7 +132,11 @@ impl Session<'_> {
     fn find_token(&self, hash: &TokenHash) -> Option<Arc<Login>> {
         self.service.log.read_stale(|state| {
             let Token { user, auth_version, .. } = state.auth().tokens().get(hash)?;
-            let login = || Login { user: user.clone(), proof: Proof::Login { auth_version: *auth_version } };
+            let login = || Login {
+                user: user.clone(),
+                proof: Proof::Login { auth_version: *auth_version },
+                token: Some(*hash),
+            };
             Some(self.service.logins.tokens.lock().entry(*hash).or_insert_with(|| Arc::new(login())).clone())
         })
     }
@@ -144,19 +149,26 @@ impl Session<'_> {
         // The names of the users are no secret from a client that may do everything.
         let skips_hash = stored.is_none() && self.ignores_credentials();
         if !skips_hash && self.service.logins.passwords.verify(attempt, stored).await? {
-            return Ok(Proof::Login { auth_version });
+            return Ok(self.accept(attempt.user, auth_version));
         }
         self.catch_up_before_rejecting().await?;
         let (auth_version, user) = look_up();
         let current = user.as_ref().and_then(|user| user.password.as_ref());
         if current != stored && self.service.logins.passwords.verify(attempt, current).await? {
-            return Ok(Proof::Login { auth_version });
+            return Ok(self.accept(attempt.user, auth_version));
         }
-        if self.is_auth_enabled() {
-            self.service.logins.failures.fetch_add(1, Ordering::Relaxed);
+        if self.service.is_auth_enabled() {
             sleep(FAILURE_DELAY).await;
         }
         Ok(Proof::Invalid)
+    }
+
+    /// Records a login, unless the connection only repeats its user's password.
+    fn accept(&self, user: &str, auth_version: u64) -> Proof {
+        if self.account().user() != Some(user) && self.service.is_auth_enabled() {
+            self.record_for(Some(user), AuditEvent::Login, AuditOutcome::Ok, format_args!("log in"));
+        }
+        Proof::Login { auth_version }
     }
 
     /// Catches up, because another member may just have issued the token or changed the password.
@@ -170,11 +182,7 @@ impl Session<'_> {
     }
 
     fn ignores_credentials(&self) -> bool {
-        self.caller.has_open_access && !self.is_auth_enabled()
-    }
-
-    fn is_auth_enabled(&self) -> bool {
-        self.service.log.read_stale(|state| state.auth().is_enabled())
+        self.caller.has_open_access && !self.service.is_auth_enabled()
     }
 }
 

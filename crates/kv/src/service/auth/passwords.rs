@@ -27,10 +27,10 @@ use raftkv_net::blocking;
 use sha2::Sha256;
 use tokio::sync::Semaphore;
 use tokio::time::{sleep, timeout};
-use tracing::warn;
 
 use crate::command::PasswordHash;
 use crate::service::Error;
+use crate::service::{AuditEvent, AuditOutcome, Session};
 
 const CONCURRENT_HASHES_MAX: usize = 2;
 
@@ -70,6 +70,8 @@ impl LastPassword {
 /// A password that a client has sent.
 #[derive(Clone, Copy)]
 pub(crate) struct Attempt<'a> {
+    /// Records a failure.
+    pub session: Session<'a>,
     pub address: IpAddr,
     pub user: &'a str,
     pub password: &'a [u8],
@@ -124,7 +126,7 @@ impl Passwords {
 
     async fn verify_with_lock(
         self: &Arc<Self>,
-        Attempt { address, user, password, .. }: Attempt<'_>,
+        Attempt { session, address, user, password, .. }: Attempt<'_>,
         stored: Option<&PasswordHash>,
         digest: Digest,
     ) -> Result<bool, Error> {
@@ -135,6 +137,7 @@ impl Passwords {
             cached => cached.is_some(),
         };
         let (passwords, user, password, stored) = (self.clone(), user.to_owned(), password.to_vec(), stored.cloned());
+        let (service, caller) = (session.service.clone(), session.caller.clone());
         // The task keeps the lock and logs a failure even if the client leaves.
         let task = tokio::spawn(async move {
             let has_password = stored.is_some();
@@ -143,7 +146,9 @@ impl Passwords {
                 passwords.cache.lock().insert(user, digest);
             } else if verified.is_ok() || is_cached {
                 // An unknown name may be a password in the wrong field.
-                warn!(%address, user = has_password.then_some(user), "login failed: wrong user name or password");
+                let (user, action) =
+                    (has_password.then_some(&*user), format_args!("login failed: wrong user name or password"));
+                service.session(&caller).record_for(user, AuditEvent::Login, AuditOutcome::Denied, action);
                 if verified.is_err() {
                     sleep(REJECTED_LOCK_TIME).await;
                 }
@@ -227,6 +232,7 @@ mod tests {
     use tokio::task::unconstrained;
 
     use super::*;
+    use crate::testing::Member;
 
     /// Returns the verdict if it needs no waiting.
     fn at_once(verified: impl Future<Output = Result<bool, Error>>) -> Option<bool> {
@@ -236,11 +242,14 @@ mod tests {
     /// The attacker abandons each guess that is not confirmed at once.
     #[tokio::test]
     async fn abandoned_guess_delays_only_its_own_address() {
+        let member = Member::start();
+        let session = member.session();
         let (passwords, stored) = (Passwords::new(), hash(b"correct"));
         let [logged_in, attacker, other] = Default::default();
         let verify = |address: u8, password: &'static str, last| {
             let address = IpAddr::from([10, 0, 0, address]);
-            passwords.verify(Attempt { address, user: "app", password: password.as_bytes(), last }, Some(&stored))
+            passwords
+                .verify(Attempt { session, address, user: "app", password: password.as_bytes(), last }, Some(&stored))
         };
         assert!(verify(1, "correct", &logged_in).await.unwrap());
         assert_eq!(at_once(verify(1, "wrong", &attacker)), None);
@@ -254,8 +263,10 @@ mod tests {
     /// The attacker has found its own hash in a backup.
     #[tokio::test]
     async fn last_password_confirms_no_other_user() {
+        let member = Member::start();
+        let session = member.session();
         let (passwords, stored, last) = (Passwords::new(), hash(b"own"), LastPassword::default());
-        let own = Attempt { address: [10, 0, 0, 1].into(), user: "app", password: b"own", last: &last };
+        let own = Attempt { session, address: [10, 0, 0, 1].into(), user: "app", password: b"own", last: &last };
         assert_eq!(passwords.verify(own, Some(&stored)).await, Ok(true));
         let forged = format!("{}own", stored.0);
         assert_eq!(
@@ -266,11 +277,16 @@ mod tests {
 
     #[tokio::test]
     async fn full_queues_of_some_addresses_admit_another() {
+        let member = Member::start();
+        let session = member.session();
         let (passwords, last) = (Passwords::new(), LastPassword::default());
         let busy = passwords.hashing.acquire_many(CONCURRENT_HASHES_MAX as u32).await.unwrap();
         let users: Vec<String> = (0..=QUEUED_PER_ADDRESS_MAX).map(|number| number.to_string()).collect();
         let verify = |address: u8, user| {
-            passwords.verify(Attempt { address: [10, 0, 0, address].into(), user, password: b"x", last: &last }, None)
+            passwords.verify(
+                Attempt { session, address: [10, 0, 0, address].into(), user, password: b"x", last: &last },
+                None,
+            )
         };
         for address in (0..20).filter(|address| *address != 2) {
             users[1..].iter().for_each(|user| assert_eq!(at_once(verify(address, user)), None));

@@ -4,7 +4,6 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use raftkv_log::Rejection;
-use tracing::info;
 
 use crate::command::{
     Access, AuthChange, Bounds, Command, KEY_BYTES_MAX, KeyRange, PASSWORD_BYTES_MAX, PasswordHash, ROOT, is_valid_name,
@@ -73,17 +72,11 @@ impl Session<'_> {
         self.now(hash).split()
     }
 
-    /// Changes users or roles, and logs the change with its caller.
+    /// Changes users or roles.
     pub async fn change_auth(&self, change: AuthChange) -> Result<()> {
         self.authorize(Requirement::Root).await?;
         validate(&change).map_err(|error| self.reject(error))?;
-        let description = change.to_string();
-        let result = self.write(Command::Auth(change.into()), None).await;
-        match &result {
-            Ok(_) => info!(caller = %self.caller, "{description}"),
-            Err(error) => info!(caller = %self.caller, "failed to {description}: {}", error.value),
-        }
-        Ok(result?.map(drop))
+        Ok(self.write(Command::Auth(change.into()), None).await?.map(drop))
     }
 }
 

@@ -184,7 +184,7 @@ impl<'a> TxnContext<'a> {
     }
 
     fn authorize(&self, requirement: Requirement<'_>) -> Result<(), ApplyError> {
-        Ok(self.before.authorize(self.session.caller.identity(), requirement)?)
+        self.session.authorize_in(self.before, requirement)
     }
 
     fn record_read(&mut self, keys: &KeyRange<'_>) -> Result<(), Error> {

@@ -4,6 +4,7 @@ use std::pin::pin;
 use std::time::Duration;
 
 use raftkv_log::Rejection;
+use raftkv_net::Charge;
 use raftkv_net::blocking;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout};
@@ -12,9 +13,8 @@ use tracing::warn;
 use super::batch::{self, Body};
 use super::context::{Effects, RunLimits};
 use crate::command::{Claim, Command, Compare, Envelope, OPS_MAX, Script, hash};
-use crate::service::budget::QUEUE_TIMEOUT;
-use crate::service::writes::{ENCODED_BYTES_MAX, txn_result};
-use crate::service::{Caller, Charge, Error, Requirement, Service, Session};
+use crate::service::writes::ENCODED_BYTES_MAX;
+use crate::service::{Caller, Error, QUEUE_TIMEOUT, Requirement, Service, Session};
 use crate::store::Results;
 
 const FAST: RunLimits = RunLimits {
@@ -92,7 +92,7 @@ impl Queue {
 
     /// Runs batches until no job waits.
     pub async fn serve(mut self) {
-        let (service, mut may_wait) = (self.service.clone(), true);
+        let (service, mut may_wait, mut last_caller) = (self.service.clone(), true, None);
         while let Some(caller) = self.next_caller() {
             let (owners, scripts): (Vec<_>, Vec<_>) = self.run_batch(&caller).await.into_iter().unzip();
             if may_wait && service.claims.wait(&scripts, Some(self.claim_id)).await {
@@ -102,7 +102,11 @@ impl Queue {
                 continue;
             }
             self.commit(service.session(&caller), &owners, scripts).await;
-            may_wait = true;
+            (may_wait, last_caller) = (true, Some(caller));
+        }
+        // The client may have left after a conflict, while others wait for its claim.
+        if let Some(caller) = last_caller {
+            self.commit(service.session(&caller), &[], Vec::new()).await;
         }
     }
 
@@ -236,11 +240,7 @@ impl Queue {
                     self.has_claim = true;
                     results.pop();
                 }
-                let results = results.into_iter().map(|done| {
-                    session.log_deletions(done.revision, &txn_result(done.result?).results);
-                    Ok(())
-                });
-                self.finish(owners, results);
+                self.finish(owners, results.into_iter().map(|done| Ok(done.result.map(drop)?)));
             }
             Err(error) => self.finish(owners, vec![Err(error); reservations.len()]),
         }

@@ -22,10 +22,10 @@ use bytes::Bytes;
 use futures_util::task::AtomicWaker;
 use parking_lot::{Mutex, MutexGuard};
 use raftkv_net::blocking;
+use raftkv_net::{Account, Charge};
 use tokio::sync::Notify;
 use tokio::time::sleep;
 
-use super::budget::{Account, Charge};
 use super::{Caller, KeyRange};
 use crate::command::size_bytes;
 use crate::state_machine::Store;

@@ -11,11 +11,16 @@ use crate::command::{Block, Bounds, Command, Identity, KeyRange, LeaseOption, Op
 use crate::store::leases::Leases;
 use crate::store::result::Denial;
 
+/// The leases of a user that may write no key. etcd's clients grant one to observe an election.
+const READER_LEASES_MAX: u32 = 256;
+
 /// What a request needs.
 #[derive(Debug, Clone, Copy)]
 pub enum Requirement<'a> {
     /// To be any user.
     User,
+    /// To write any key.
+    Writer,
     /// The role `root`.
     Root,
     /// To be this user.
@@ -54,10 +59,11 @@ impl Auth {
             (Proof::Login { auth_version }, Some(user)) if auth_version >= user.logins_since => user,
             (Proof::Login { .. } | Proof::Invalid, _) => return Err(Denial::InvalidCredentials),
         };
-        let rights = Rights { auth: self, leases, user };
+        let rights = Rights { auth: self, leases, name: identity.user, user };
         let is_permitted = user.roles.contains(ROOT)
             || match requirement {
                 Requirement::User => true,
+                Requirement::Writer => rights.write_any_key(),
                 Requirement::Root => false,
                 Requirement::OwnUser(name) => name == identity.user,
                 Requirement::OwnRole(name) => user.roles.contains(name),
@@ -75,6 +81,7 @@ impl Auth {
 struct Rights<'s> {
     auth: &'s Auth,
     leases: &'s Leases,
+    name: &'s str,
     user: &'s User,
 }
 
@@ -83,13 +90,18 @@ impl Rights<'_> {
         match command {
             Command::Put { key, .. } => self.find(Role::writable, key).is_some(),
             Command::Txn(_) | Command::Script(_) => self.permit_txn(command.blocks()),
-            Command::Grant { .. } | Command::IssueToken(_) => true,
-            Command::Revoke { lease } => self.cover_lease(Role::writable, *lease),
+            Command::IssueToken(_) | Command::RevokeToken(_) => true,
+            Command::Grant { .. } => self.write_any_key() || self.leases.count_of(self.name) < READER_LEASES_MAX,
+            Command::Revoke { lease } => self.permit_leases([*lease].into_iter()),
             Command::Renew { leases } => self.permit_leases(leases.iter().copied()),
             Command::Compact { .. } | Command::Bump { .. } | Command::Alarm { .. } | Command::Auth(_) => false,
             // Only members send these.
             Command::Settings { .. } | Command::RenewTokens(_) | Command::RecordBackup { .. } => false,
         }
+    }
+
+    fn write_any_key(&self) -> bool {
+        self.user.roles.iter().filter_map(|name| self.auth.role(name)).any(|role| role.writes_any_key())
     }
 
     /// Nested transactions are further blocks, so this covers every depth.
@@ -115,8 +127,11 @@ impl Rights<'_> {
     }
 
     /// The user of a lease decides when all its keys are deleted, so it must be able to write them.
+    /// A user that may write nothing can use only its own leases.
     fn permit_leases(&self, leases: impl Iterator<Item = u64>) -> bool {
-        BTreeSet::from_iter(leases).into_iter().all(|lease| self.cover_lease(Role::writable, lease))
+        let is_foreign = |lease| self.leases.owner(lease).is_some_and(|owner| owner != self.name);
+        let permit = |lease| self.cover_lease(Role::writable, lease) && (!is_foreign(lease) || self.write_any_key());
+        BTreeSet::from_iter(leases).into_iter().all(permit)
     }
 
     fn cover(&self, right: Right, keys: &KeyRange<'_>) -> bool {

@@ -34,6 +34,11 @@ impl Role {
         containing(&self.readable, key)
     }
 
+    /// Returns whether any key is writable.
+    pub(crate) fn writes_any_key(&self) -> bool {
+        !self.writable.is_empty()
+    }
+
     /// Returns the largest writable range that contains `key`.
     pub(crate) fn writable(&self, key: &[u8]) -> Option<&Bounds> {
         containing(&self.writable, key)

@@ -3,31 +3,44 @@
 use crate::command::TokenHash;
 use crate::store::deadlines::{Deadlines, prefixed};
 use crate::store::key::Key;
+use crate::store::result::AuthError;
 use crate::store::tree::Tree;
 
 /// A token expires after this time without a renewal.
 pub const TOKEN_TTL_MILLIS: u64 = 3_600_000;
 
-/// A further login of a user ends its oldest token. Clients of etcd log in for each new stream.
+/// A token that is in use is renewed this often.
+const RENEWAL_MILLIS: u64 = 10_000;
+
+/// A further login of a user ends its least recently renewed token. Clients of etcd log in for each
+/// new stream.
 const TOKENS_PER_USER_MAX: usize = 10_000;
+
+/// A token that was issued or renewed within this time may be in use, so no login ends it.
+const IN_USE_MILLIS: u64 = RENEWAL_MILLIS + 5_000;
 
 /// A login. The store knows only the hash of the token itself.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Token {
     /// The user that has logged in.
     pub user: String,
-    /// The index of the entry that has issued it.
-    pub issued: u64,
-    /// The version of the users and roles at that time.
+    /// The version of the users and roles at the login.
     pub auth_version: u64,
     /// When the token expires unless it is renewed, on the store's clock.
     pub deadline_millis: u64,
 }
 
+impl Token {
+    /// Returns the time since the login or the last renewal.
+    fn age_millis(&self, now_millis: u64) -> u64 {
+        TOKEN_TTL_MILLIS.saturating_sub(self.deadline_millis.saturating_sub(now_millis))
+    }
+}
+
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Tokens {
     by_hash: Tree<Token>,
-    /// The hashes of each user's tokens, oldest first.
+    /// The hashes of each user's tokens, by deadline.
     by_user: Tree<Tree<TokenHash>>,
     deadlines: Deadlines,
 }
@@ -37,9 +50,10 @@ impl Tokens {
         self.by_hash.get(hash)
     }
 
-    /// Returns whether a token has used up half of its time to live at this time of the store's clock.
+    /// Returns whether a token that is in use is due for a renewal at this time of the store's
+    /// clock.
     pub fn needs_renewal(&self, hash: &TokenHash, now_millis: u64) -> bool {
-        self.get(hash).is_some_and(|token| token.deadline_millis.saturating_sub(now_millis) < TOKEN_TTL_MILLIS / 2)
+        self.get(hash).is_some_and(|token| token.age_millis(now_millis) >= RENEWAL_MILLIS)
     }
 
     pub fn len(&self) -> usize {
@@ -58,15 +72,25 @@ impl Tokens {
         &self.deadlines
     }
 
+    /// Adds the token of a login at the time `now`. Fails if the user has too many tokens in use.
+    pub(crate) fn issue(&mut self, hash: TokenHash, user: &str, auth_version: u64, now: u64) -> Result<(), AuthError> {
+        let full = self.by_user.get(user.as_bytes()).filter(|owned| owned.len() >= TOKENS_PER_USER_MAX);
+        if let Some(oldest) = full.and_then(|owned| owned.iter().next()).map(|(_, oldest)| *oldest) {
+            if self.get(&oldest).is_some_and(|token| token.age_millis(now) < IN_USE_MILLIS) {
+                return Err(AuthError::TooManyTokens);
+            }
+            self.remove(&oldest);
+        }
+        let deadline_millis = now.saturating_add(TOKEN_TTL_MILLIS);
+        self.add(hash, Token { user: user.to_owned(), auth_version, deadline_millis });
+        Ok(())
+    }
+
     pub(crate) fn add(&mut self, hash: TokenHash, token: Token) {
         self.remove(&hash);
         let user = token.user.as_bytes();
-        let full = self.by_user.get(user).filter(|owned| owned.len() >= TOKENS_PER_USER_MAX);
-        if let Some(oldest) = full.and_then(|owned| owned.iter().next()).map(|(_, oldest)| *oldest) {
-            self.remove(&oldest);
-        }
         let mut owned = self.by_user.remove(user).unwrap_or_default();
-        owned.insert(prefixed(token.issued, &hash), hash);
+        owned.insert(prefixed(token.deadline_millis, &hash), hash);
         self.by_user.insert(user.into(), owned);
         self.deadlines.add(&hash, token.deadline_millis);
         self.by_hash.insert(hash[..].into(), token);
@@ -85,11 +109,11 @@ impl Tokens {
         }
     }
 
-    fn remove(&mut self, hash: &[u8]) -> Option<Token> {
+    pub(crate) fn remove(&mut self, hash: &[u8]) -> Option<Token> {
         let token = self.by_hash.remove(hash)?;
         self.deadlines.remove(hash, token.deadline_millis);
         let owned = self.by_user.get_mut(token.user.as_bytes()).expect("each token is listed with its user");
-        owned.remove(&prefixed(token.issued, hash));
+        owned.remove(&prefixed(token.deadline_millis, hash));
         if owned.is_empty() {
             self.by_user.remove(token.user.as_bytes());
         }
@@ -115,16 +139,15 @@ mod tests {
         hash
     }
 
-    fn issue(tokens: &mut Tokens, user: &str, index: u64) {
-        tokens.add(hash(index), Token { user: user.into(), issued: index, auth_version: 1, deadline_millis: index });
-    }
-
     #[test]
-    fn flood_of_logins_ends_only_own_oldest_token() {
-        let mut tokens = Tokens::default();
-        issue(&mut tokens, "quiet", 1);
-        (2..=TOKENS_PER_USER_MAX as u64 + 2).for_each(|index| issue(&mut tokens, "busy", index));
-        assert_eq!([1, 2, 3].map(|index| tokens.get(&hash(index)).is_some()), [true, false, true]);
+    fn flood_of_logins_ends_only_own_unused_token() {
+        let (mut tokens, next) = (Tokens::default(), TOKENS_PER_USER_MAX as u64 + 2);
+        tokens.issue(hash(1), "quiet", 1, 1).unwrap();
+        (2..next).for_each(|number| tokens.issue(hash(number), "busy", 1, number).unwrap());
+        assert_eq!(tokens.issue(hash(next), "busy", 1, next), Err(AuthError::TooManyTokens));
+        tokens.renew(hash(2), 2 + RENEWAL_MILLIS);
+        tokens.issue(hash(next), "busy", 1, 3 + IN_USE_MILLIS).unwrap();
+        assert_eq!([1, 2, 3, 4].map(|number| tokens.get(&hash(number)).is_some()), [true, true, false, true]);
         tokens.remove_of_user("busy");
         tokens.remove_of_user("quiet");
         assert_eq!(tokens, Tokens::default());

@@ -1,8 +1,5 @@
 //! What happens at the limits of the store. `tests/simulation/store.rs` covers the rest.
 
-use raftkv_log::channel::{RequestId, Writes};
-use raftkv_log::{Entry, LogPosition};
-
 use super::*;
 use crate::command::{Block, Command, Envelope, KEY_BYTES_MAX, KeyRange, LeaseOption, Op, Query, VALUE_BYTES_MAX};
 use crate::store::{KEPT_MILLIS, OpResult, Output, read_snapshot, stored_results, write_snapshot};
@@ -87,18 +84,17 @@ fn history_within_its_limit_never_expires() {
     assert_eq!(state.compacted(), 1);
 }
 
-/// The two logs differ only in the start time of the member.
+/// Two clusters grant their first lease at different times.
 #[test]
-fn clusters_grant_different_lease_ids() {
-    let [one, other] = [1, 2].map(|boot| {
-        let envelope = Envelope::from(Command::Grant { lease: 0, ttl_millis: 1 });
-        let writes = Writes::one(RequestId { node: 1, boot, counter: 1 }, envelope.encode().unwrap());
+fn lease_id_depends_on_time_and_not_on_values() {
+    let id = |millis, value| {
         let mut state = State::bootstrapped(1);
-        state.before_entry(&Entry::new(2, 1, &writes), &[], &());
-        state.apply(LogPosition { index: 2, term: 1 }, &envelope, &());
+        state.apply_one(Command::Put { key: b"secret", value });
+        state.apply_after(millis, Command::Grant { lease: 0, ttl_millis: 1 });
         state.leases().iter().map(|(id, _)| id).next()
-    });
-    assert_ne!(one, other);
+    };
+    assert_ne!(id(1, b"a"), id(2, b"a"));
+    assert_eq!(id(1, b"a"), id(1, b"b"));
 }
 
 #[test]

@@ -6,8 +6,7 @@ use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
 use parking_lot::Mutex;
-use raftkv_kv::Charge;
-use raftkv_net::Connection;
+use raftkv_net::{Charge, Connection};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 /// hyper's read buffer is limited to this size, so larger values arrive in several chunks.

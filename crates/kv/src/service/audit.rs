@@ -1,0 +1,345 @@
+//! The audit log: who has changed users or members, logged in, been denied, or deleted a range.
+//!
+//! The member that serves a request logs its events with the target `audit`, and counts them.
+//! Events that any client can cause are summarized when they repeat.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::net::IpAddr;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::time::sleep;
+use tracing::info;
+
+use super::{Error, Session};
+use crate::command::{Block, Command, KeyRange, Op};
+use crate::store::{ApplyError, CommandResult, Denial, OpResult, Output, Requirement};
+
+const SUMMARY_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The events of one [`Source`] that get their own line in each interval.
+const LINES_MAX: u64 = 10;
+
+/// The sources in one interval. Further ones are told apart only by their user.
+const SOURCES_MAX: usize = 100;
+
+/// A transaction that names this many keys to delete is logged like the deletion of a range.
+const DELETIONS_MIN: usize = 100;
+
+/// Longer keys are truncated in a line.
+const SHOWN_KEY_BYTES_MAX: usize = 200;
+
+/// What an audit event is about.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum AuditEvent {
+    /// A change of users or roles.
+    Auth,
+    /// A change of the members or the leader.
+    Member,
+    /// A compaction, a bump or an alarm.
+    Maintenance,
+    /// The download of a backup.
+    Backup,
+    /// A check of a password, a new token, or a logout.
+    Login,
+    /// A request without the necessary permission.
+    Access,
+    /// The deletion of a range of keys.
+    Delete,
+}
+
+impl AuditEvent {
+    /// Returns the name in log lines and metrics.
+    pub fn name(self) -> &'static str {
+        match self {
+            AuditEvent::Auth => "auth",
+            AuditEvent::Member => "member",
+            AuditEvent::Maintenance => "maintenance",
+            AuditEvent::Backup => "backup",
+            AuditEvent::Login => "login",
+            AuditEvent::Access => "access",
+            AuditEvent::Delete => "delete",
+        }
+    }
+
+    /// Returns whether a client without the role `root` can cause the event.
+    fn may_flood(self) -> bool {
+        matches!(self, AuditEvent::Login | AuditEvent::Access | AuditEvent::Delete)
+    }
+}
+
+/// How an audited request has ended.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum AuditOutcome {
+    /// It has taken effect.
+    Ok,
+    /// Its credentials are wrong, or its user lacks a permission.
+    Denied,
+    /// It was not applied.
+    Failed,
+    /// It may have been applied.
+    Unknown,
+}
+
+impl AuditOutcome {
+    /// Returns the name in log lines and metrics.
+    pub fn name(self) -> &'static str {
+        match self {
+            AuditOutcome::Ok => "ok",
+            AuditOutcome::Denied => "denied",
+            AuditOutcome::Failed => "failed",
+            AuditOutcome::Unknown => "unknown",
+        }
+    }
+}
+
+/// The number of events since the member has started.
+pub type AuditCounts = BTreeMap<(AuditEvent, AuditOutcome), u64>;
+
+/// What the events in one summary have in common.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Source {
+    event: AuditEvent,
+    outcome: AuditOutcome,
+    user: Option<String>,
+    address: Option<IpAddr>,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Audit {
+    counts: Mutex<AuditCounts>,
+    /// The events of the current interval that may flood.
+    recent: Mutex<BTreeMap<Source, u64>>,
+}
+
+impl Audit {
+    pub fn counts(&self) -> AuditCounts {
+        self.counts.lock().clone()
+    }
+
+    /// Counts an event. Returns whether it gets its own line.
+    fn count(&self, mut source: Source) -> bool {
+        *self.counts.lock().entry((source.event, source.outcome)).or_default() += 1;
+        if !source.event.may_flood() {
+            return true;
+        }
+        let mut recent = self.recent.lock();
+        if recent.len() >= SOURCES_MAX && !recent.contains_key(&source) {
+            source.address = None;
+        }
+        let count = recent.entry(source).or_default();
+        *count += 1;
+        *count <= LINES_MAX
+    }
+
+    pub async fn write_summaries(&self) {
+        loop {
+            sleep(SUMMARY_INTERVAL).await;
+            self.summarize();
+        }
+    }
+
+    fn summarize(&self) {
+        let recent = std::mem::take(&mut *self.recent.lock());
+        for (Source { event, outcome, user, address }, count) in recent {
+            let count @ 1.. = count.saturating_sub(LINES_MAX) else { continue };
+            let address = address.map(tracing::field::display);
+            info!(target: "audit", event = event.name(), outcome = outcome.name(), user, address, count, "further events");
+        }
+    }
+}
+
+impl Drop for Audit {
+    fn drop(&mut self) {
+        self.summarize();
+    }
+}
+
+/// A command that the audit log records, with its position in its envelope.
+pub(super) struct Audited {
+    position: usize,
+    event: AuditEvent,
+    action: String,
+}
+
+/// Returns the commands that the audit log records.
+pub(super) fn of_commands(commands: &[Command<'_>]) -> Vec<Audited> {
+    let mut audited = Vec::new();
+    for (position, command) in commands.iter().enumerate() {
+        let event = match command {
+            Command::Auth(_) => AuditEvent::Auth,
+            Command::Compact { .. } | Command::Bump { .. } | Command::Alarm { .. } => AuditEvent::Maintenance,
+            Command::IssueToken(_) | Command::RevokeToken(_) => AuditEvent::Login,
+            Command::Txn(_) | Command::Script(_) if deleted_ranges(command.blocks()).next().is_some() => {
+                AuditEvent::Delete
+            }
+            _ => continue,
+        };
+        audited.push(Audited { position, event, action: Action(Requirement::Command(command)).to_string() });
+    }
+    audited
+}
+
+/// Returns the ranges that a transaction may delete. One key stands for a long list of them.
+fn deleted_ranges<'b>(blocks: &'b [Block<'b>]) -> impl Iterator<Item = &'b KeyRange<'b>> {
+    let deleted = blocks.iter().flat_map(Block::ops).filter_map(|op| match op {
+        Op::Delete { keys, .. } => Some(keys),
+        _ => None,
+    });
+    let numbered = deleted.zip(1..);
+    numbered.filter(|(keys, count)| !matches!(keys, KeyRange::One(_)) || *count == DELETIONS_MIN).map(|(keys, _)| keys)
+}
+
+impl Session<'_> {
+    /// Records an event of this session's caller. `action` must have its client's text escaped.
+    pub(super) fn record(&self, event: AuditEvent, outcome: AuditOutcome, action: fmt::Arguments<'_>) {
+        self.record_for(self.caller.user(), event, outcome, action);
+    }
+
+    /// Like [`Session::record`], for the user that a login names.
+    pub(super) fn record_for(
+        &self,
+        user: Option<&str>,
+        event: AuditEvent,
+        outcome: AuditOutcome,
+        action: fmt::Arguments<'_>,
+    ) {
+        let (address, protocol) = (self.caller.address, self.caller.protocol);
+        if self.service.audit.count(Source {
+            event,
+            outcome,
+            user: user.map(str::to_owned),
+            address: Some(address.ip()),
+        }) {
+            info!(target: "audit", event = event.name(), outcome = outcome.name(), user, %address, protocol, "{action}");
+        }
+    }
+
+    /// Records a denial, and returns its error.
+    #[cold]
+    pub(super) fn deny(&self, denial: Denial, requirement: Requirement<'_>) -> ApplyError {
+        self.record(AuditEvent::Access, AuditOutcome::Denied, format_args!("{}: {denial}", Action(requirement)));
+        ApplyError::Denied(denial)
+    }
+
+    /// Records the outcome of an envelope's audited commands.
+    pub(super) fn record_commands(&self, audited: Vec<Audited>, results: Result<&[CommandResult], &Error>) {
+        for Audited { position, event, action } in audited {
+            let error = match results.map(|results| results.get(position)) {
+                // The store has deferred the command, and it is proposed again.
+                Ok(None) => continue,
+                Ok(Some(CommandResult { revision, result: Ok(Output::Txn(txn)) })) => {
+                    let count = deleted(&txn.results);
+                    let action = format_args!("{action}: {count} keys were deleted at revision {revision}");
+                    self.record(event, AuditOutcome::Ok, action);
+                    continue;
+                }
+                Ok(Some(CommandResult { result: Ok(_), .. })) => {
+                    self.record(event, AuditOutcome::Ok, format_args!("{action}"));
+                    continue;
+                }
+                Ok(Some(CommandResult { result: Err(error), .. })) => Error::Apply(*error),
+                Err(error) => *error,
+            };
+            let outcome = match error {
+                Error::Apply(ApplyError::Denied(_)) => AuditOutcome::Denied,
+                Error::Unknown => AuditOutcome::Unknown,
+                _ => AuditOutcome::Failed,
+            };
+            self.record(event, outcome, format_args!("{action}: {error}"));
+        }
+    }
+}
+
+/// Returns how many keys a transaction has deleted.
+fn deleted<'r>(results: impl IntoIterator<Item = &'r OpResult>) -> u64 {
+    let of_op = |result: &OpResult| match result {
+        OpResult::Deleted { count, .. } => *count,
+        OpResult::Txn(inner) => deleted(&inner.results),
+        _ => 0,
+    };
+    results.into_iter().map(of_op).sum()
+}
+
+/// Describes a request by what it needs. It shows no value and no password.
+struct Action<'a>(Requirement<'a>);
+
+impl fmt::Display for Action<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.0 {
+            Requirement::User | Requirement::Writer => f.write_str("send a request"),
+            Requirement::Root => f.write_str("act as root"),
+            Requirement::OwnUser(_) | Requirement::OwnRole(_) => f.write_str("read a user or a role"),
+            Requirement::Read(keys) => write!(f, "read {}", Keys(keys)),
+            Requirement::Write(keys) => write!(f, "write {}", Keys(keys)),
+            Requirement::ReadLease(lease) => write!(f, "read the lease {lease}"),
+            Requirement::Txn(blocks) if deleted_ranges(blocks).count() > 1 => {
+                let mut ranges = deleted_ranges(blocks).map(Keys);
+                let first = ranges.next().expect("there are several");
+                write!(f, "delete {first} and {} more ranges", ranges.count())
+            }
+            Requirement::Txn(blocks) => {
+                match (deleted_ranges(blocks).next(), blocks.iter().flat_map(Block::ops).next()) {
+                    (Some(KeyRange::One(_)), _) => f.write_str("delete a list of keys"),
+                    (Some(keys), _) | (None, Some(Op::Delete { keys, .. })) => write!(f, "delete {}", Keys(keys)),
+                    (None, Some(Op::Get(query))) => Action(Requirement::Read(&query.keys)).fmt(f),
+                    (None, Some(Op::Put { key, .. } | Op::Add { key, .. } | Op::Append { key, .. })) => {
+                        Action(Requirement::Write(&KeyRange::One(key[..].into()))).fmt(f)
+                    }
+                    (None, Some(Op::Txn(_) | Op::Step(_)) | None) => f.write_str("run a transaction"),
+                }
+            }
+            Requirement::Command(command) => match *command {
+                Command::Put { key, .. } => Action(Requirement::Write(&KeyRange::One(key.into()))).fmt(f),
+                Command::Txn(_) | Command::Script(_) => Action(Requirement::Txn(command.blocks())).fmt(f),
+                Command::Auth(ref change) => change.fmt(f),
+                Command::Compact { revision } => write!(f, "compact the history before revision {revision}"),
+                Command::Bump { revision } => write!(f, "bump the revision to {revision}"),
+                Command::Alarm { member: Some(_) } => f.write_str("raise the NOSPACE alarm"),
+                Command::Alarm { member: None } => f.write_str("clear the NOSPACE alarm"),
+                Command::Grant { .. } | Command::Renew { .. } | Command::Revoke { .. } => f.write_str("change a lease"),
+                Command::IssueToken(_) => f.write_str("get a token"),
+                Command::RevokeToken(_) => f.write_str("log out"),
+                Command::Settings { .. } | Command::RenewTokens(_) | Command::RecordBackup { .. } => {
+                    f.write_str("act as a member")
+                }
+            },
+        }
+    }
+}
+
+/// Shows a range with its keys escaped.
+struct Keys<'a>(&'a KeyRange<'a>);
+
+impl fmt::Display for Keys<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let show = |key: &[u8]| format!("\"{}\"", key[..key.len().min(SHOWN_KEY_BYTES_MAX)].escape_ascii());
+        match self.0 {
+            KeyRange::One(key) => write!(f, "the key {}", show(key)),
+            KeyRange::Prefix(prefix) => write!(f, "the prefix {}", show(prefix)),
+            KeyRange::Span { start, end: Some(end) } => write!(f, "the keys from {} to {}", show(start), show(end)),
+            KeyRange::Span { start, end: None } => write!(f, "the keys from {}", show(start)),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn flood_hides_no_event_of_another_source() {
+        let audit = Audit::default();
+        let lines = |event, user: &str, address: u32, count| {
+            let (user, address) = (Some(user.to_owned()), Some(IpAddr::V4(address.into())));
+            let source = || Source { event, outcome: AuditOutcome::Ok, user: user.clone(), address };
+            (0..count).filter(|_| audit.count(source())).count() as u64
+        };
+        let flood: u64 = (0..1000).map(|address| lines(AuditEvent::Access, "flood", address, 20)).sum();
+        assert_eq!(flood, (SOURCES_MAX as u64 + 1) * LINES_MAX);
+        assert_eq!([lines(AuditEvent::Delete, "app", 1, 1), lines(AuditEvent::Auth, "root", 1, 1000)], [1, 1000]);
+        let summarized: u64 = audit.recent.lock().values().map(|count| count.saturating_sub(LINES_MAX)).sum();
+        assert_eq!(flood + summarized, 20_000);
+    }
+}

@@ -1,0 +1,50 @@
+//! Lets concurrent requests share one call, without a stale result.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use raftkv_net::blocking;
+use tokio::sync::Mutex;
+
+/// A call that is in flight at most once.
+#[derive(Debug)]
+pub struct SharedCall<T> {
+    started: AtomicU64,
+    /// The number and the result of the last call. The call in flight holds the lock.
+    last: Arc<Mutex<Option<(u64, T)>>>,
+}
+
+impl<T> Default for SharedCall<T> {
+    fn default() -> Self {
+        SharedCall { started: AtomicU64::new(0), last: Arc::default() }
+    }
+}
+
+impl<T: Clone + Send + 'static> SharedCall<T> {
+    /// Returns the result of a call that has started after this request. Runs `call` if there is
+    /// none.
+    pub async fn run(&self, call: impl Future<Output = T> + Send + 'static) -> T {
+        let earlier = self.started.load(Ordering::SeqCst);
+        let mut last = self.last.clone().lock_owned().await;
+        if let Some((_, result)) = last.as_ref().filter(|(number, _)| *number > earlier) {
+            return result.clone();
+        }
+        let number = self.started.fetch_add(1, Ordering::SeqCst) + 1;
+        // The task keeps the lock if the request is canceled.
+        blocking::finished(tokio::spawn(async move { last.insert((number, call.await)).1.clone() })).await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::future::join_all;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn requests_during_a_call_share_the_next_one() {
+        let shared = SharedCall::default();
+        let results = join_all((0..5).map(|request| shared.run(async move { request }))).await;
+        assert_eq!(results, [0, 1, 1, 1, 1]);
+    }
+}

@@ -1,0 +1,259 @@
+//! Charges, and the queues in which large ones wait.
+//!
+//! A queue grants memory while the total stays below its threshold. Requests that hold a part of
+//! their memory could then wait for each other forever. So one charge per queue may *overdraw*: it
+//! exceeds the threshold, as often as it needs to, and its request always finishes. If it
+//! takes long, the first in the queue may overdraw, too.
+
+use std::mem;
+use std::pin::pin;
+use std::sync::atomic::Ordering::{Relaxed, SeqCst};
+use std::sync::atomic::{AtomicU64, AtomicUsize};
+use std::time::Duration;
+
+use bytes::Bytes;
+use tokio::sync::Notify;
+use tokio::time::sleep;
+use tokio_util::task::AbortOnDropHandle;
+
+use super::{Account, FairSemaphore, SMALL_BYTES_MAX};
+use crate::blocking;
+
+/// How long the first in a queue waits for the charge that overdraws. That one may be idle, like
+/// the commands of an open `MULTI`. Slow clients are evicted earlier.
+pub(super) const OVERDRAFT_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// An allocation can never be granted, because the budget is too small.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct OverBudget {
+    /// The size of the largest allocation, in bytes.
+    pub max: usize,
+}
+
+/// The large allocations that wait for memory.
+#[derive(Debug)]
+pub(super) struct Queue {
+    /// The threshold for the budget's total.
+    pub used_bytes_max: usize,
+    /// Its holder is the first in the queue.
+    first: FairSemaphore,
+    len: AtomicUsize,
+    /// The number of the last overdraft, and of the one that is in use, or 0.
+    overdrafts: AtomicU64,
+    overdraft: AtomicU64,
+    released: Notify,
+}
+
+impl Queue {
+    pub fn new(used_bytes_max: usize) -> Self {
+        let (len, overdrafts, overdraft, released) = Default::default();
+        Queue { used_bytes_max, first: FairSemaphore::new(1), len, overdrafts, overdraft, released }
+    }
+
+    fn wake(&self) {
+        if self.len.load(SeqCst) > 0 {
+            self.released.notify_waiters();
+        }
+    }
+}
+
+/// Counts an allocation in [`Queue::len`].
+struct Waiting<'a>(&'a Queue);
+
+impl<'a> Waiting<'a> {
+    fn new(queue: &'a Queue) -> Self {
+        queue.len.fetch_add(1, SeqCst);
+        Waiting(queue)
+    }
+}
+
+impl Drop for Waiting<'_> {
+    fn drop(&mut self) {
+        self.0.len.fetch_sub(1, SeqCst);
+    }
+}
+
+impl Account {
+    /// Records memory without waiting. This may evict any connection, including this one.
+    ///
+    /// If the charge grows, it waits with the responses.
+    #[inline]
+    pub fn charge(&self, bytes: usize) -> Charge {
+        let mut charge =
+            Charge { account: self.clone(), bytes: 0, is_request: false, overdraft: 0, is_in_transfer: false };
+        charge.resize(bytes);
+        charge
+    }
+
+    /// Returns an empty charge for a request. Use it for all that the request is decoded into.
+    #[inline]
+    pub fn charge_request(&self) -> Charge {
+        Charge { account: self.clone(), bytes: 0, is_request: true, overdraft: 0, is_in_transfer: false }
+    }
+
+    /// Like [`Account::charge`], for bytes that wait until the client reads them.
+    #[inline]
+    pub fn charge_unsent(&self, bytes: usize) -> Charge {
+        let mut charge = self.charge(bytes);
+        charge.set_in_transfer(true);
+        charge
+    }
+
+    /// Returns whether a response of `bytes` may be allocated without waiting.
+    pub fn has_space(&self, bytes: usize) -> bool {
+        bytes <= SMALL_BYTES_MAX || self.is_granted_now(&self.budget().responses, bytes)
+    }
+
+    fn is_granted_now(&self, queue: &Queue, bytes: usize) -> bool {
+        queue.len.load(Relaxed) == 0 && self.budget().used_bytes() + bytes <= queue.used_bytes_max
+    }
+}
+
+/// Memory that counts toward an account until the charge is dropped.
+#[derive(Debug)]
+#[must_use = "dropping a charge releases it"]
+pub struct Charge {
+    account: Account,
+    bytes: usize,
+    is_request: bool,
+    /// The number of this charge's overdraft, or 0.
+    overdraft: u64,
+    is_in_transfer: bool,
+}
+
+impl Charge {
+    /// Returns the current size of the charge.
+    pub fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    /// Sets the size without waiting. This may evict any connection, including this one.
+    #[inline]
+    pub fn resize(&mut self, bytes: usize) {
+        if bytes < self.bytes {
+            self.shrink(bytes);
+        } else if bytes > self.bytes {
+            self.account.add(bytes - mem::replace(&mut self.bytes, bytes));
+        }
+    }
+
+    fn shrink(&mut self, bytes: usize) {
+        let (less, budget) = (mem::replace(&mut self.bytes, bytes) - bytes, self.account.budget());
+        self.account.0.bytes.fetch_sub(less, Relaxed);
+        budget.used.fetch_sub(less, SeqCst);
+        if bytes <= SMALL_BYTES_MAX
+            && let overdraft @ 1.. = mem::take(&mut self.overdraft)
+        {
+            // After a timeout, another charge has replaced it.
+            self.queue().overdraft.compare_exchange(overdraft, 0, SeqCst, Relaxed).ok();
+        }
+        budget.requests.wake();
+        budget.responses.wake();
+    }
+
+    /// Raises the size to at least `bytes` if that needs no wait.
+    #[inline]
+    pub fn try_grow(&mut self, bytes: usize) -> bool {
+        let fits =
+            bytes <= self.bytes.max(SMALL_BYTES_MAX) || self.account.is_granted_now(self.queue(), bytes - self.bytes);
+        if fits {
+            self.resize(bytes.max(self.bytes));
+        }
+        fits
+    }
+
+    /// Waits until the size may be raised to at least `bytes`. There is no timeout.
+    pub async fn grow(&mut self, bytes: usize) -> Result<(), OverBudget> {
+        if self.try_grow(bytes) {
+            return Ok(());
+        }
+        let max = self.account.budget().large_bytes_max();
+        if bytes > max {
+            return Err(OverBudget { max });
+        }
+        let mut more = self.account.charge(0);
+        more.is_request = self.is_request;
+        // A response stream is not polled while its client does not read. Without a task, it could
+        // block the queue.
+        let waiting = tokio::spawn(more.wait_in_queue(bytes - self.bytes, self.overdraft != 0));
+        let mut more = blocking::finished(AbortOnDropHandle::new(waiting)).await;
+        self.bytes += mem::take(&mut more.bytes);
+        self.overdraft = self.overdraft.max(more.overdraft);
+        Ok(())
+    }
+
+    /// Waits until this empty charge may have `bytes`. It `extends_overdraft` if it will be added
+    /// to the charge that overdraws, for which the others are waiting.
+    async fn wait_in_queue(mut self, bytes: usize, extends_overdraft: bool) -> Charge {
+        let (account, is_request) = (self.account.clone(), self.is_request);
+        let budget = account.budget();
+        let queue = if is_request { &budget.requests } else { &budget.responses };
+        let _waiting = Waiting::new(queue);
+        let _first = if extends_overdraft { None } else { Some(queue.first.acquire(&account).await) };
+        let mut evicting = pin!(account.evict_for(bytes, queue.used_bytes_max));
+        let (mut overdraft_timeout, mut is_overdue) = (pin!(sleep(OVERDRAFT_TIMEOUT)), false);
+        loop {
+            let released = queue.released.notified();
+            let total = budget.used.load(SeqCst) + bytes;
+            if total <= queue.used_bytes_max {
+                break;
+            }
+            if total <= budget.eviction_target()
+                && (extends_overdraft || is_overdue || queue.overdraft.load(SeqCst) == 0)
+            {
+                if !extends_overdraft {
+                    self.overdraft = queue.overdrafts.fetch_add(1, Relaxed) + 1;
+                    queue.overdraft.store(self.overdraft, SeqCst);
+                }
+                break;
+            }
+            tokio::select! {
+                biased;
+                () = released => {}
+                () = &mut overdraft_timeout, if !is_overdue => is_overdue = true,
+                never = &mut evicting => match never {},
+            }
+        }
+        self.resize(bytes);
+        self
+    }
+
+    fn queue(&self) -> &Queue {
+        let budget = self.account.budget();
+        if self.is_request { &budget.requests } else { &budget.responses }
+    }
+
+    /// Sets whether the memory waits for the client to send or to read. Only then must the client
+    /// keep up with the minimum rate.
+    #[inline]
+    pub fn set_in_transfer(&mut self, is_in_transfer: bool) {
+        match (mem::replace(&mut self.is_in_transfer, is_in_transfer), is_in_transfer) {
+            (false, true) => self.account.begin_transfer(),
+            (true, false) => self.account.end_transfer(),
+            _ => {}
+        }
+    }
+
+    /// Keeps the charge until the last clone of `bytes` is dropped, typically by the socket writer.
+    pub fn attach(self, bytes: Bytes) -> Bytes {
+        Bytes::from_owner(Charged { bytes, _charge: self })
+    }
+}
+
+impl Drop for Charge {
+    fn drop(&mut self) {
+        self.set_in_transfer(false);
+        self.resize(0);
+    }
+}
+
+struct Charged {
+    bytes: Bytes,
+    _charge: Charge,
+}
+
+impl AsRef<[u8]> for Charged {
+    fn as_ref(&self) -> &[u8] {
+        &self.bytes
+    }
+}

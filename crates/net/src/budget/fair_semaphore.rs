@@ -1,0 +1,74 @@
+//! A semaphore at which users take turns, and the connections of each user.
+
+use std::collections::HashMap;
+use std::sync::{Arc, Weak};
+
+use parking_lot::Mutex;
+use tokio::sync::{OwnedMutexGuard, OwnedSemaphorePermit, Semaphore};
+
+use super::Account;
+
+/// Grants permits in round-robin order, however many requests each client has sent.
+#[derive(Debug)]
+pub struct FairSemaphore {
+    permits: Arc<Semaphore>,
+    /// A request holds the locks of its connection and of its user while it waits for a permit.
+    turns: Mutex<HashMap<Waiter, Weak<tokio::sync::Mutex<()>>>>,
+}
+
+#[derive(Debug, PartialEq, Eq, Hash)]
+enum Waiter {
+    Connection(u64),
+    User(Option<String>),
+}
+
+impl FairSemaphore {
+    /// Returns a semaphore with this number of permits.
+    pub fn new(permits: usize) -> Self {
+        FairSemaphore { permits: Arc::new(Semaphore::new(permits)), turns: Mutex::default() }
+    }
+
+    /// Waits for a permit for a request on the connection of `account`.
+    pub async fn acquire(&self, account: &Account) -> OwnedSemaphorePermit {
+        let _connection = self.turn(Waiter::Connection(account.id())).await;
+        let _user = self.turn(Waiter::User(account.user().map(str::to_owned))).await;
+        self.permits.clone().acquire_owned().await.expect("the semaphore is never closed")
+    }
+
+    fn turn(&self, waiter: Waiter) -> impl Future<Output = OwnedMutexGuard<()>> + use<> {
+        let mut turns = self.turns.lock();
+        if turns.len() == turns.capacity() {
+            turns.retain(|_, turn| turn.strong_count() > 0);
+            let len = turns.len();
+            turns.reserve(len);
+        }
+        let known = turns.entry(waiter).or_default();
+        let turn = known.upgrade().unwrap_or_default();
+        *known = Arc::downgrade(&turn);
+        turn.lock_owned()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::future::join_all;
+    use tokio::task::yield_now;
+
+    use super::*;
+    use crate::Budget;
+
+    /// The user `a` has two connections, and `b` sends its request last.
+    #[tokio::test]
+    async fn users_and_connections_take_turns() {
+        let (budget, semaphore, order) = (Budget::unlimited(), FairSemaphore::new(1), Mutex::new(String::new()));
+        let accounts = ["a", "a", "b"].map(|user| (budget.open(), user));
+        accounts.iter().for_each(|(account, user)| account.set_user(user));
+        let request = async |connection: usize| {
+            let _permit = semaphore.acquire(&accounts[connection].0).await;
+            *order.lock() += &connection.to_string();
+            yield_now().await;
+        };
+        join_all([0, 0, 0, 0, 0, 1, 2].map(request)).await;
+        assert_eq!(*order.lock(), "0021000");
+    }
+}

@@ -1,0 +1,197 @@
+//! Limits the memory of connections, requests, responses and watchers.
+//!
+//! Each connection has an [`Account`], and everything that the server holds for it has a
+//! [`Charge`]. The total stays within the [`Budget`] by backpressure first, and by eviction last:
+//!
+//! - `charge`: a large allocation waits in a queue until it fits. A small one never waits.
+//! - `eviction`: connections are closed if a queue does not advance, or if the budget is exceeded.
+//!
+//! `docs/design/limits.md` explains the rules.
+
+mod charge;
+mod eviction;
+mod fair_semaphore;
+#[cfg(test)]
+mod tests;
+
+use std::future::poll_fn;
+use std::pin::Pin;
+use std::sync::atomic::Ordering::{Acquire, Relaxed, Release};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize};
+use std::sync::{Arc, OnceLock, Weak};
+use std::task::Poll;
+
+use futures_util::task::AtomicWaker;
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
+use self::charge::Queue;
+pub use self::charge::{Charge, OverBudget};
+pub use self::fair_semaphore::FairSemaphore;
+use crate::LogThrottle;
+
+/// An allocation or a connection up to this size is small.
+pub const SMALL_BYTES_MAX: usize = 128 << 10;
+
+/// The memory limit that the connections of one or more ports share.
+#[derive(Debug)]
+pub struct Budget {
+    bytes_max: usize,
+    used: AtomicUsize,
+    /// A request may wait for the memory of its response, so the two have separate queues.
+    requests: Queue,
+    responses: Queue,
+    accounts: Mutex<Vec<Weak<Usage>>>,
+    /// Counts the opened accounts. It orders them by their last use.
+    opened: AtomicU64,
+    evictions: AtomicU64,
+    created: Instant,
+    log_throttle: LogThrottle,
+}
+
+impl Budget {
+    /// Returns a budget of `bytes_max` for all clients together.
+    pub fn new(bytes_max: usize) -> Arc<Self> {
+        Arc::new(Budget {
+            bytes_max,
+            used: AtomicUsize::new(0),
+            requests: Queue::new(bytes_max / 8 * 3),
+            responses: Queue::new(bytes_max / 4 * 3),
+            accounts: Mutex::default(),
+            opened: AtomicU64::new(0),
+            evictions: AtomicU64::new(0),
+            created: Instant::now(),
+            log_throttle: LogThrottle::default(),
+        })
+    }
+
+    /// Returns a budget that only counts, for connections that have other limits.
+    pub fn unlimited() -> Arc<Self> {
+        Budget::new(usize::MAX)
+    }
+
+    /// Opens the account of a connection whose client has not authenticated yet.
+    pub fn open(self: &Arc<Self>) -> Account {
+        let id = self.opened.fetch_add(1, Relaxed) + 1;
+        let usage = Arc::new(Usage {
+            budget: self.clone(),
+            id,
+            user: OnceLock::new(),
+            bytes: AtomicUsize::new(0),
+            last_used: AtomicU64::new(id),
+            transfers: AtomicUsize::new(0),
+            transferred_bytes: AtomicUsize::new(0),
+            progress_millis: AtomicU64::new(0),
+            is_evicted: AtomicBool::new(false),
+            connection: AtomicWaker::new(),
+        });
+        let mut accounts = self.accounts.lock();
+        if accounts.len() == accounts.capacity() {
+            accounts.retain(|account| account.strong_count() > 0);
+            let len = accounts.len();
+            accounts.reserve(len);
+        }
+        accounts.push(Arc::downgrade(&usage));
+        Account(usage)
+    }
+
+    /// Returns the size of the budget.
+    pub fn bytes_max(&self) -> usize {
+        self.bytes_max
+    }
+
+    /// Returns the sum of all charges.
+    pub fn used_bytes(&self) -> usize {
+        self.used.load(Relaxed)
+    }
+
+    /// Returns the number of connections that were evicted so far.
+    pub fn evictions(&self) -> u64 {
+        self.evictions.load(Relaxed)
+    }
+
+    /// Returns the size of the largest allocation.
+    pub fn large_bytes_max(&self) -> usize {
+        self.responses.used_bytes_max
+    }
+
+    fn now_millis(&self) -> u64 {
+        self.created.elapsed().as_millis() as u64
+    }
+}
+
+/// The memory of one connection. Clones share it.
+#[derive(Debug, Clone)]
+pub struct Account(Arc<Usage>);
+
+#[derive(Debug)]
+struct Usage {
+    budget: Arc<Budget>,
+    id: u64,
+    user: OnceLock<Box<str>>,
+    bytes: AtomicUsize,
+    /// [`Budget::opened`] at the last request.
+    last_used: AtomicU64,
+    /// The number of charges that wait for the client to send or to read.
+    transfers: AtomicUsize,
+    transferred_bytes: AtomicUsize,
+    /// When the client last kept up with the minimum rate, or began to be measured.
+    progress_millis: AtomicU64,
+    is_evicted: AtomicBool,
+    connection: AtomicWaker,
+}
+
+impl Account {
+    /// Returns the budget that this account draws from.
+    pub fn budget(&self) -> &Budget {
+        &self.0.budget
+    }
+
+    /// Returns the sum of this account's charges.
+    pub fn bytes(&self) -> usize {
+        self.0.bytes.load(Relaxed)
+    }
+
+    /// Returns the user that the connection counts toward, or `None` before it has authenticated.
+    pub fn user(&self) -> Option<&str> {
+        self.0.user.get().map(|user| &**user)
+    }
+
+    /// Records that the client has authenticated. The first user of a connection stays. The name is
+    /// empty for a client that needs no authentication.
+    #[inline]
+    pub fn set_user(&self, user: &str) {
+        self.0.user.get_or_init(|| user.into());
+    }
+
+    /// Records a request.
+    #[inline]
+    pub fn touch(&self) {
+        self.0.last_used.store(self.budget().opened.load(Relaxed), Relaxed);
+    }
+
+    /// Returns whether the connection must close, because memory or connections are short.
+    pub fn is_evicted(&self) -> bool {
+        self.0.is_evicted.load(Acquire)
+    }
+
+    /// Returns a number that is higher for each later account.
+    pub(crate) fn id(&self) -> u64 {
+        self.0.id
+    }
+
+    /// Closes the connection.
+    pub(crate) fn evict(&self) {
+        self.0.is_evicted.store(true, Release);
+        self.0.connection.wake();
+    }
+
+    /// Runs the connection's task until it ends or is evicted. Only one task may call this.
+    pub(crate) async fn until_evicted(&self, mut connection: Pin<&mut impl Future<Output = ()>>) {
+        poll_fn(|cx| {
+            self.0.connection.register(cx.waker());
+            if self.is_evicted() { Poll::Ready(()) } else { connection.as_mut().poll(cx) }
+        })
+        .await;
+    }
+}

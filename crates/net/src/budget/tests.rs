@@ -1,0 +1,178 @@
+use std::future::pending;
+use std::pin::pin;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use tokio::task::yield_now;
+use tokio::time::{advance, interval, timeout};
+
+use super::charge::OVERDRAFT_TIMEOUT;
+use super::eviction::{CHECK_INTERVAL, STUCK_TIME};
+use super::*;
+
+const MIB: usize = 1 << 20;
+const SECOND: Duration = Duration::from_secs(1);
+
+fn log_in(budget: &Arc<Budget>, user: &str) -> Account {
+    let account = budget.open();
+    account.set_user(user);
+    account
+}
+
+/// Keeps a charge until its connection is evicted.
+fn hold(account: Account, charge: impl FnOnce(&Account) -> Charge) -> Account {
+    let (connection, charge) = (account.clone(), charge(&account));
+    tokio::spawn(async move {
+        connection.until_evicted(pin!(pending())).await;
+        drop(charge);
+    });
+    account
+}
+
+fn idle(budget: &Arc<Budget>, user: &str, bytes: usize) -> Account {
+    hold(log_in(budget, user), |account| account.charge(bytes))
+}
+
+fn not_reading(budget: &Arc<Budget>, user: &str, bytes: usize) -> Account {
+    hold(log_in(budget, user), |account| account.charge_unsent(bytes))
+}
+
+/// Reads a long response at 640 KiB per second.
+fn reading(budget: &Arc<Budget>, user: &str, bytes: usize) -> Account {
+    let account = not_reading(budget, user, bytes);
+    let (socket, mut packets) = (account.clone(), interval(SECOND / 10));
+    tokio::spawn(async move {
+        loop {
+            packets.tick().await;
+            socket.record_transfer(64 << 10);
+        }
+    });
+    account
+}
+
+async fn reserve(account: Account, bytes: usize) -> Charge {
+    let mut charge = account.charge(0);
+    charge.grow(bytes).await.unwrap();
+    charge
+}
+
+#[tokio::test(start_paused = true)]
+async fn large_request_waits_and_small_one_does_not() {
+    let budget = Budget::new(16 * MIB);
+    let (first, _overdraft) = (reserve(budget.open(), 12 * MIB).await, reserve(budget.open(), MIB).await);
+    let mut large = pin!(reserve(log_in(&budget, "app"), MIB));
+    assert!(timeout(CHECK_INTERVAL / 2, &mut large).await.is_err());
+    assert!(budget.open().charge(0).try_grow(SMALL_BYTES_MAX));
+    drop(first);
+    assert_eq!((large.await.bytes(), budget.evictions()), (MIB, 0));
+}
+
+#[tokio::test(start_paused = true)]
+async fn idle_overdraft_delays_only_one_request() {
+    let (budget, began) = (Budget::new(16 * MIB), Instant::now());
+    let _idle = (idle(&budget, "app", 12 * MIB), reserve(log_in(&budget, "other"), MIB).await);
+    for _ in 0..3 {
+        drop(reserve(log_in(&budget, "app"), MIB).await);
+    }
+    assert_eq!((began.elapsed(), budget.evictions()), (OVERDRAFT_TIMEOUT, 0));
+}
+
+/// Each holds its body while it waits to decode it, and both while it waits for its response.
+#[tokio::test(start_paused = true)]
+async fn requests_that_need_more_memory_all_finish() {
+    let (budget, began) = (Budget::new(16 * MIB), Instant::now());
+    let request = async || {
+        let mut charge = log_in(&budget, "app").charge_request();
+        for bytes in [MIB, 2 * MIB] {
+            charge.grow(bytes).await.unwrap();
+            yield_now().await;
+        }
+        let _response = reserve(log_in(&budget, "app"), 4 * MIB).await;
+        yield_now().await;
+        assert!(budget.used_bytes() <= budget.bytes_max());
+    };
+    join_all((0..200).map(|_| request())).await;
+    assert_eq!((budget.evictions(), budget.used_bytes(), began.elapsed()), (0, 0, Duration::ZERO));
+}
+
+#[tokio::test(start_paused = true)]
+async fn slow_client_goes_before_the_heaviest_user() {
+    let (budget, began) = (Budget::new(16 * MIB), Instant::now());
+    let accounts =
+        [reading(&budget, "app", 6 * MIB), idle(&budget, "app", 6 * MIB), not_reading(&budget, "b", 3 * MIB)];
+    let _charge = reserve(log_in(&budget, "c"), MIB).await;
+    assert_eq!((accounts.map(|account| account.is_evicted()), began.elapsed()), ([false, false, true], SECOND));
+}
+
+#[tokio::test(start_paused = true)]
+async fn stalled_server_takes_no_client_for_slow() {
+    let budget = Budget::new(16 * MIB);
+    let client = not_reading(&budget, "app", 15 * MIB);
+    let mut waiting = pin!(reserve(log_in(&budget, "app"), MIB));
+    assert!(timeout(CHECK_INTERVAL / 2, &mut waiting).await.is_err());
+    advance(2 * STUCK_TIME).await;
+    assert!(timeout(SECOND / 2, &mut waiting).await.is_err());
+    assert!(!client.is_evicted());
+}
+
+#[tokio::test(start_paused = true)]
+async fn heaviest_user_gives_way_only_to_others() {
+    for (user, is_evicted) in [("app", false), ("other", true)] {
+        let budget = Budget::new(16 * MIB);
+        let accounts = [8, 7].map(|size| reading(&budget, "app", size * MIB));
+        let granted = timeout(2 * STUCK_TIME, reserve(log_in(&budget, user), MIB)).await;
+        assert_eq!((granted.is_ok(), accounts.map(|account| account.is_evicted())), (is_evicted, [is_evicted, false]));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn large_request_evicts_few_idle_connections() {
+    let budget = Budget::new(16 * MIB);
+    let _idle = [(); 224].map(|()| idle(&budget, "app", 64 << 10));
+    drop(reserve(log_in(&budget, "app"), MIB).await);
+    assert_eq!(budget.evictions(), 0);
+    drop(reserve(log_in(&budget, "app"), 2 * MIB).await);
+    assert_eq!(budget.evictions(), 16);
+}
+
+#[tokio::test(start_paused = true)]
+async fn many_small_charges_evict_their_owner() {
+    let budget = Budget::new(16 * MIB);
+    let (innocent, hostile) = (idle(&budget, "", MIB), log_in(&budget, ""));
+    let _charges: Vec<_> = std::iter::from_fn(|| (!hostile.is_evicted()).then(|| hostile.charge(1000))).collect();
+    assert!(!innocent.is_evicted() && budget.used_bytes() <= 16 * MIB + 1000, "{}", budget.used_bytes());
+}
+
+#[tokio::test(start_paused = true)]
+async fn idle_connections_make_way_for_active_ones() {
+    let budget = Budget::new(16 * MIB);
+    let (active, oldest) = (idle(&budget, "", 32 << 10), idle(&budget, "", 16 << 10));
+    for _ in 0..5000 {
+        idle(&budget, "", 16 << 10);
+        active.touch();
+        yield_now().await;
+    }
+    assert!(oldest.is_evicted() && !active.is_evicted() && budget.used_bytes() <= 17 * MIB);
+}
+
+/// The watcher is larger than each connection of the flood, and has been idle for longer.
+#[tokio::test(start_paused = true)]
+async fn flood_of_connections_disturbs_no_other_user() {
+    for flooder in [None, Some("nobody")] {
+        let budget = Budget::new(16 * MIB);
+        let watcher = idle(&budget, "app", 100 << 10);
+        for _ in 0..5000 {
+            let account = flooder.map_or_else(|| budget.open(), |user| log_in(&budget, user));
+            hold(account, |account| account.charge(48 << 10));
+            yield_now().await;
+        }
+        let _upload = reserve(log_in(&budget, "app"), 4 * MIB).await;
+        assert!(!watcher.is_evicted());
+    }
+}
+
+#[tokio::test]
+async fn request_larger_than_the_budget_is_rejected() {
+    let rejected = Budget::new(16 * MIB).open().charge_request().grow(13 * MIB).await;
+    assert_eq!(rejected, Err(OverBudget { max: 12 * MIB }));
+}

@@ -1,0 +1,75 @@
+//! The body of a request as it arrives.
+
+use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::Ordering::Relaxed;
+use std::task::{Context, Poll};
+
+use bytes::Bytes;
+use hyper::body::{Body, Frame, Incoming, SizeHint};
+
+/// Memory for a frame that h2 buffers, besides its bytes.
+pub const FRAME_OVERHEAD_BYTES: usize = 320;
+
+/// What the bodies of one HTTP/2 connection have taken from h2's buffers.
+#[derive(Debug, Default)]
+pub struct Consumption {
+    /// The memory of the frames that were taken since the connection last looked.
+    pub bytes: AtomicUsize,
+    /// The incomplete bodies that no handler is waiting for. Only their frames stay in h2.
+    pub paused_bodies: AtomicUsize,
+}
+
+/// A body that reports its [`Consumption`], if it arrives over HTTP/2.
+pub struct RequestBody {
+    incoming: Incoming,
+    consumption: Option<Arc<Consumption>>,
+    is_paused: bool,
+}
+
+impl RequestBody {
+    pub fn new(incoming: Incoming, consumption: Option<Arc<Consumption>>) -> Self {
+        let mut body = RequestBody { incoming, consumption, is_paused: false };
+        body.set_paused(true);
+        body
+    }
+
+    fn set_paused(&mut self, is_paused: bool) {
+        let Some(consumption) = &self.consumption else { return };
+        let is_paused = is_paused && !self.incoming.is_end_stream();
+        match (std::mem::replace(&mut self.is_paused, is_paused), is_paused) {
+            (false, true) => drop(consumption.paused_bodies.fetch_add(1, Relaxed)),
+            (true, false) => drop(consumption.paused_bodies.fetch_sub(1, Relaxed)),
+            _ => {}
+        }
+    }
+}
+
+impl Drop for RequestBody {
+    fn drop(&mut self) {
+        self.set_paused(false);
+    }
+}
+
+impl Body for RequestBody {
+    type Data = Bytes;
+    type Error = hyper::Error;
+
+    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<hyper::Result<Frame<Bytes>>>> {
+        let polled = Pin::new(&mut self.incoming).poll_frame(cx);
+        if let (Poll::Ready(Some(Ok(frame))), Some(consumption)) = (&polled, &self.consumption) {
+            consumption.bytes.fetch_add(frame.data_ref().map_or(0, |data| data.len() + FRAME_OVERHEAD_BYTES), Relaxed);
+        }
+        self.set_paused(matches!(polled, Poll::Ready(Some(Ok(_)))));
+        polled
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.incoming.is_end_stream()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.incoming.size_hint()
+    }
+}
