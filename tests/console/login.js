@@ -60,6 +60,7 @@ story(async ({ page, see, click, check }) => {
   await order('kill', 2);
   await see('No quorum');
   await click('Log out');
+  await see('Your token was not revoked');
   await logIn('admin', 'password');
   await see('No quorum');
 }, /Failed to load resource/);

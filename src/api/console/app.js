@@ -10,7 +10,7 @@ import { editKeyView, keyView, newKeyView } from './key.js';
 import { keysView } from './keys.js';
 import { askForLogin } from './login.js';
 import { monitor, poll } from './monitor.js';
-import { loadPermissions, logOut, resume, session } from './session.js';
+import { loadPermissions, logOut, resume, session, takeLogoutWarning } from './session.js';
 
 const RETRY_MS = 1000;
 
@@ -111,7 +111,7 @@ async function start() {
   }
   fill(banner);
   api.onUnauthenticated(() => logIn('Your login has ended, or authentication was turned on.'));
-  if (!isLoggedIn) await logIn();
+  if (!isLoggedIn) await logIn(takeLogoutWarning());
   monitor.addEventListener('update', renderFrame);
   await Promise.all([poll(), sample()]);
   await refreshPermissions();

@@ -5,6 +5,7 @@ import * as api from './api.js';
 import { fromField, fromText } from './bytes.js';
 
 const STORAGE_KEY = 'raftkv.session';
+const WARNING_KEY = 'raftkv.logout-warning';
 
 export const session = {
   /** The user's name, if there was a login with a password. */
@@ -43,14 +44,22 @@ export async function logInWithCertificate() {
 
 /** Revokes the token, and reloads the page, which also drops all data that the user has seen. */
 export async function logOut() {
+  const authorization = JSON.parse(sessionStorage.getItem(STORAGE_KEY))?.authorization;
+  sessionStorage.clear();
   try {
-    const authorization = JSON.parse(sessionStorage.getItem(STORAGE_KEY))?.authorization;
     if (authorization) await api.send('DELETE', 'v1/auth/tokens', { login: { authorization } });
   } catch (error) {
-    if (error.status !== 401) alert(`The token was not revoked, and expires after an hour without use. ${error.message}`);
+    const warning = `Your token was not revoked, and expires after an hour without use. ${error.message}`;
+    if (error.status !== 401) sessionStorage.setItem(WARNING_KEY, warning);
   }
-  sessionStorage.clear();
   location.reload();
+}
+
+/** Returns why the last logout has not revoked its token, or undefined. It is reported once. */
+export function takeLogoutWarning() {
+  const warning = sessionStorage.getItem(WARNING_KEY) ?? undefined;
+  sessionStorage.removeItem(WARNING_KEY);
+  return warning;
 }
 
 function remember(login) {
