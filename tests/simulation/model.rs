@@ -57,8 +57,6 @@ pub struct Model {
     pub leases: BTreeMap<u64, Lease>,
     /// How many lease IDs the store has chosen.
     chosen_leases: u64,
-    /// The hash of the log up to the current entry.
-    log_hash: u64,
     has_alarm: bool,
     pub outcomes: BTreeMap<Vec<u8>, (Bytes, CommandResult, u64)>,
 }
@@ -81,7 +79,6 @@ impl Default for Model {
             newest: Keyspace::new(),
             leases: BTreeMap::new(),
             chosen_leases: 0,
-            log_hash: 0,
             has_alarm: false,
             outcomes: BTreeMap::new(),
         }
@@ -92,7 +89,6 @@ impl Model {
     /// Advances the time to that of an entry, and expires everything that is overdue. No simulated
     /// store has enough leases to reach its limit for one entry.
     pub fn begin_entry(&mut self, entry: &raftkv_log::Entry<'_>) {
-        self.log_hash = entry.chain_hash(self.log_hash);
         let Some(stamped) = entry.time() else { return };
         let log_time = self.log_time.advance_to(stamped);
         let gap = log_time.clock_millis - self.log_time.clock_millis;
@@ -369,11 +365,11 @@ impl Model {
         self.leases.retain(|id, lease| !lease.is_of_key || newest.values().any(|found| found.revisions.lease == *id));
     }
 
-    /// Returns the ID of a new lease: 53 bits of the hash of a counter.
+    /// Returns the ID of a new lease: 53 bits of the hash of a counter and the time.
     fn choose_lease(&mut self) -> u64 {
         loop {
             self.chosen_leases += 1;
-            let id = xxh3_64_with_seed(&self.chosen_leases.to_le_bytes(), self.log_hash) >> 11;
+            let id = xxh3_64_with_seed(&self.chosen_leases.to_le_bytes(), self.log_time.unix_millis) >> 11;
             if id > 0 && !self.leases.contains_key(&id) {
                 return id;
             }
