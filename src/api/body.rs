@@ -21,6 +21,11 @@ use super::{Api, Limits};
 /// A body is in memory this many times: as it arrived, and in the command for the log.
 pub const BODY_COPIES: usize = 2;
 
+/// A rejected upload gets another linger timeout while it sends this much in each. Flow control
+/// makes a large one take many round trips.
+const UPLOAD_BYTES_MIN: usize = 128 << 10;
+const LINGER_PERIODS_MAX: usize = 10;
+
 /// A complete body. It counts against the budget until it is dropped.
 #[derive(Debug)]
 pub struct BufferedBody {
@@ -105,8 +110,17 @@ async fn reserve(charge: &mut Charge, length: usize) -> Result<(), ApiError> {
 /// Reads return immediately: they have no body, but some clients end their stream late.
 pub async fn read_rest(api: &Api, method: &Method, body: &mut RequestBody) {
     if !matches!(*method, Method::GET | Method::HEAD) && !body.is_end_stream() {
-        let rest = async { while let Some(Ok(_)) = body.frame().await {} };
-        timeout(api.limits.net.linger_timeout, rest).await.ok();
+        for _ in 0..LINGER_PERIODS_MAX {
+            let mut bytes = 0;
+            let rest = async {
+                while let Some(Ok(frame)) = body.frame().await {
+                    bytes += frame.data_ref().map_or(0, Bytes::len);
+                }
+            };
+            if timeout(api.limits.net.linger_timeout, rest).await.is_ok() || bytes < UPLOAD_BYTES_MIN {
+                return;
+            }
+        }
     }
 }
 
