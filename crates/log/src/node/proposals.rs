@@ -92,9 +92,9 @@ impl<A> Proposals<A> {
         if !is_large && !self.group_commit.is_due(self.pending.waiting(), self.pending.len()) {
             return;
         }
-        // Writes that the leader cannot accept yet stay out of the queue meanwhile. At its front,
-        // they could fill each batch.
-        let mut held = Vec::new();
+        // A rejected write may be requeued. That happens last, because at the front of the queue it
+        // could fill each batch.
+        let mut rejected = Vec::new();
         while self.may_propose(leader, now) {
             let mut batch = self.pending.take(BATCH_WRITES_MAX, self.batch_bytes_max);
             let Some(last) = batch.last().map(|(request, _)| request.counter) else {
@@ -104,15 +104,21 @@ impl<A> Proposals<A> {
             if leader != self.id {
                 self.forward(batch, leader, peers);
             } else {
-                held.extend(self.filter(&mut batch, |command| rules.check(command, core, members, log), now));
+                batch.retain(|proposed| {
+                    let checked = rules.check(&proposed.1, core, members, log);
+                    checked.inspect_err(|rejection| rejected.push((proposed.clone(), *rejection))).is_ok()
+                });
                 if !self.append(batch, core, log, now) {
                     break;
                 }
             }
             self.group_commit.sent(last);
         }
-        if !held.is_empty() {
-            self.pending.not_proposed(&held);
+        for (proposed, rejection) in rejected.iter().rev() {
+            match rejection {
+                Rejection::NoLeader => self.pending.not_proposed(std::slice::from_ref(proposed)),
+                _ => self.pending.rejected(proposed, *rejection),
+            }
             self.not_before = now + 1;
         }
     }
@@ -125,30 +131,6 @@ impl<A> Proposals<A> {
     fn forward(&mut self, batch: Vec<Proposed>, leader: u64, peers: &dyn Peers) {
         let response = peers.propose(leader, batch.clone());
         self.forwards.spawn(async move { (batch, response.await) });
-    }
-
-    /// Removes the writes that fail `check` from a batch. Returns those that may pass it later.
-    fn filter(
-        &mut self,
-        batch: &mut Vec<Proposed>,
-        check: impl Fn(&[u8]) -> Result<(), Rejection>,
-        now: u64,
-    ) -> Vec<Proposed> {
-        let (mut held, mut rejected) = (Vec::new(), Vec::new());
-        batch.retain(|proposed| {
-            let Err(rejection) = check(&proposed.1) else { return true };
-            match rejection {
-                Rejection::NoLeader => held.push(proposed.clone()),
-                _ => rejected.push((proposed.clone(), rejection)),
-            }
-            false
-        });
-        for (proposed, rejection) in rejected.iter().rev() {
-            self.pending.rejected(proposed, *rejection);
-            // The write may have been requeued. Do not retry it in this iteration.
-            self.not_before = now + 1;
-        }
-        held
     }
 
     /// Appends a batch to the leader's own log. Returns false if that must wait.
