@@ -50,4 +50,4 @@ mod tests;
 pub use interpreter::Interpreter;
 pub use limits::{ScriptError, ScriptLimits};
 pub use reply::Reply;
-pub use script::Script;
+pub use script::{Script, sha1_hex};

@@ -50,6 +50,7 @@ impl Script {
     }
 }
 
+/// Returns the SHA-1 hash in lowercase hexadecimal digits, by which clients name a script.
 pub fn sha1_hex(bytes: &[u8]) -> String {
     sha1_smol::Sha1::from(bytes).digest().to_string()
 }

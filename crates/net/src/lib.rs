@@ -5,8 +5,8 @@
 //! sees only a [`Connection`], not the underlying transport. Each connection has an [`Account`] in
 //! the port's memory [`Budget`].
 //!
-//! The crate also has the tools that all network code shares: [`Backoff`], [`LogThrottle`] and
-//! [`blocking`].
+//! The crate also has the tools that all network code shares: [`Backoff`], [`KeyedLocks`],
+//! [`LogThrottle`] and [`blocking`].
 
 mod acceptor;
 mod authority;
@@ -16,6 +16,7 @@ pub mod blocking;
 mod budget;
 mod connection;
 mod encrypted;
+mod keyed_locks;
 mod limits;
 mod log_throttle;
 mod open_connections;
@@ -30,8 +31,9 @@ pub use self::acceptor::TLS_FIRST_BYTE;
 pub use self::authority::AuthorityFilter;
 pub use self::backoff::Backoff;
 pub use self::bind::{RETRY_INTERVAL, RETRY_TIMEOUT, bind, bind_all, bind_when_available, duplicate};
-pub use self::budget::{Account, Budget, Charge, FairSemaphore, OverBudget, SMALL_BYTES_MAX};
+pub use self::budget::{Account, Budget, Cache, Charge, FairSemaphore, OverBudget, SMALL_BYTES_MAX};
 pub use self::connection::Connection;
+pub use self::keyed_locks::KeyedLocks;
 pub use self::limits::PortLimits;
 pub use self::log_throttle::LogThrottle;
 pub use self::protocol::{ConnectionRejection, Protocol};

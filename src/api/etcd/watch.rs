@@ -18,7 +18,7 @@ use raftkv_etcd_proto::mvccpb::event::EventType;
 use raftkv_etcd_proto::mvccpb::{Event, KeyValue};
 use raftkv_kv::{self as kv, ApplyError, Denial, Entry, Revisioned, WatchPosition, Watcher};
 use tokio::sync::mpsc::{self, UnboundedReceiver, UnboundedSender};
-use tokio::task::{coop, yield_now};
+use tokio::task::coop;
 use tokio::time::{Instant, sleep, sleep_until};
 use tonic::Status;
 
@@ -297,6 +297,7 @@ impl WatchStream {
             last = revision;
         }
         loop {
+            watch.watcher.wait_for_turn().await;
             let found = match watch.watcher.read_until(last) {
                 Ok(found) => found,
                 Err(ApplyError::Compacted { oldest, .. }) => return Ok(Some(self.end(id, oldest))),
@@ -325,15 +326,10 @@ impl WatchStream {
                 break;
             }
             last = watch.watcher.position().revision;
-            yield_now().await;
         }
         let waker = Waker::from(watch.wake.clone());
         if watch.watcher.poll_changed(&mut Context::from_waker(&waker)).is_ready() {
             waker.wake();
-            // A watcher may scan a long history without finding an event.
-            if events.is_empty() {
-                yield_now().await;
-            }
         }
         if events.is_empty() && !was_fragmented {
             return Ok(None);

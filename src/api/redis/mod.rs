@@ -59,8 +59,9 @@ pub async fn serve(api: Arc<Api>, listener: TcpListener, advertised: String, tls
     let (sentinel, service) = (Arc::new(Sentinel::new(own)), api.service.clone());
     let tracking = sentinel.clone();
     tokio::spawn(stop.clone().run_until_cancelled_owned(async move { tracking.run(&service).await }));
-    let scripts = Arc::new(Scripts::new(api.limits.allows_redis_scripts));
-    let port = RedisPort { api, sentinel, scripts, cursors: Arc::default(), last_client_id: Arc::default() };
+    let scripts = Arc::new(Scripts::new(api.limits.allows_redis_scripts, limits.budget.clone()));
+    let cursors = Arc::new(Cursors::new(limits.budget.clone()));
+    let port = RedisPort { api, sentinel, scripts, cursors, last_client_id: Arc::default() };
     raftkv_net::serve(vec![listener], tls, port, limits, open, stop).await;
 }
 

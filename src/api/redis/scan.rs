@@ -1,9 +1,10 @@
 //! `SCAN`, which iterates over the keys with a cursor, and `RANDOMKEY`.
 
-use std::collections::{HashMap, VecDeque};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
+use raftkv_net::{Account, Budget, Cache};
 
 use super::database::{Database, Prefix};
 use super::glob;
@@ -11,23 +12,13 @@ use super::resp::Frame;
 use super::step::{integer, is, names, syntax_error};
 use raftkv_kv::{Consistency, Error, KeyRange, Query, Session};
 
-/// Open cursors, each of which stores a key. The oldest one is evicted at this limit.
-const CURSORS_MAX: usize = 10_000;
-
 /// Keys that one `SCAN` looks at.
 const COUNT_DEFAULT: u64 = 10;
 const COUNT_MAX: u64 = 1000;
 
 /// Maps each cursor to the last key that its scan visited. Cursors are local to this member.
-#[derive(Debug, Default)]
-pub struct Cursors(Mutex<Positions>);
-
-#[derive(Debug, Default)]
-struct Positions {
-    keys: HashMap<u64, Position>,
-    /// The oldest first. Some may be gone.
-    order: VecDeque<u64>,
-}
+#[derive(Debug)]
+pub struct Cursors(Mutex<Cache<u64, Position>>);
 
 #[derive(Debug)]
 struct Position {
@@ -37,29 +28,24 @@ struct Position {
 }
 
 impl Cursors {
+    pub fn new(budget: Arc<Budget>) -> Self {
+        Cursors(Mutex::new(Cache::new(budget)))
+    }
+
     /// Creates a cursor. It is random, so that it differs from the cursors before a restart.
-    fn keep(&self, last: Bytes, previous: u64) -> u64 {
+    fn keep(&self, account: &Account, last: &[u8], previous: u64) -> u64 {
         // JavaScript clients have 53-bit integers.
         let number = (getrandom::u64().expect("the system has random numbers") >> 11).max(1);
         let mut positions = self.0.lock();
-        let Positions { keys, order } = &mut *positions;
-        if let Some(Position { previous, .. }) = keys.get(&previous) {
-            let done = *previous;
-            keys.remove(&done);
+        if let Some(done) = positions.get(&previous).map(|position| position.previous) {
+            positions.remove(&done);
         }
-        while keys.len() >= CURSORS_MAX {
-            order.pop_front().and_then(|oldest| keys.remove(&oldest));
-        }
-        if order.len() >= 2 * CURSORS_MAX {
-            order.retain(|number| keys.contains_key(number));
-        }
-        order.push_back(number);
-        keys.insert(number, Position { last, previous });
+        positions.insert(account, number, Position { last: Bytes::copy_from_slice(last), previous }, last.len());
         number
     }
 
     fn find(&self, number: u64) -> Option<Bytes> {
-        self.0.lock().keys.get(&number).map(|position| position.last.clone())
+        self.0.lock().get(&number).map(|position| position.last.clone())
     }
 }
 
@@ -78,7 +64,7 @@ pub async fn scan(
     let mut page = kv.list(query, Consistency::Linearizable).await?.value.page;
     prefix.strip_all(&mut page.entries);
     let next = match page.entries.last() {
-        Some(last) if page.more => cursors.keep(last.key.clone(), previous),
+        Some(last) if page.more => cursors.keep(kv.account(), &last.key, previous),
         _ => 0,
     };
     Ok(match glob::filter(&pattern, page.entries, kv.account()) {

@@ -165,20 +165,22 @@ pub(super) struct Audited {
 
 /// Returns the commands that the audit log records.
 pub(super) fn of_commands(commands: &[Command<'_>]) -> Vec<Audited> {
-    let mut audited = Vec::new();
-    for (position, command) in commands.iter().enumerate() {
-        let event = match command {
-            Command::Auth(_) => AuditEvent::Auth,
-            Command::Compact { .. } | Command::Bump { .. } | Command::Alarm { .. } => AuditEvent::Maintenance,
-            Command::IssueToken(_) | Command::RevokeToken(_) => AuditEvent::Login,
-            Command::Txn(_) | Command::Script(_) if deleted_ranges(command.blocks()).next().is_some() => {
-                AuditEvent::Delete
-            }
-            _ => continue,
-        };
-        audited.push(Audited { position, event, action: Action(Requirement::Command(command)).to_string() });
+    let audited = commands.iter().enumerate().filter_map(|(position, command)| {
+        Some(Audited { position, event: event_of(command)?, action: Action(Requirement::Command(command)).to_string() })
+    });
+    audited.collect()
+}
+
+/// Returns the event that a command causes, if it is audited.
+#[inline]
+pub(super) fn event_of(command: &Command<'_>) -> Option<AuditEvent> {
+    match command {
+        Command::Auth(_) => Some(AuditEvent::Auth),
+        Command::Compact { .. } | Command::Bump { .. } | Command::Alarm { .. } => Some(AuditEvent::Maintenance),
+        Command::IssueToken(_) | Command::RevokeToken(_) => Some(AuditEvent::Login),
+        Command::Txn(_) | Command::Script(_) => deleted_ranges(command.blocks()).next().map(|_| AuditEvent::Delete),
+        _ => None,
     }
-    audited
 }
 
 /// Returns the ranges that a transaction may delete. One key stands for a long list of them.

@@ -8,7 +8,7 @@ use smallvec::SmallVec;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::timeout;
 
-use super::audit::{self, Audited};
+use super::audit;
 use super::quota::Reservation;
 use super::session::{Guarded, attach_to_result};
 use super::{Consistency, Error, Header, QUEUE_TIMEOUT, Result, Revisioned, Service, Session};
@@ -168,19 +168,21 @@ impl Session<'_> {
         if self.service.claims.exist() && !matches!(envelope.commands[..], [Command::Script(_), ..]) {
             Box::pin(self.service.claims.wait(&envelope.commands, None)).await;
         }
-        let audited = audit::of_commands(&envelope.commands);
         // Boxed, so that these rare branches do not enlarge every request's future.
         if envelope.is_long {
-            return Box::pin(self.propose_long(envelope, audited)).await;
-        } else if !audited.is_empty() {
-            return Box::pin(self.propose_detached(envelope, audited, None)).await;
+            return Box::pin(self.propose_long(envelope)).await;
+        } else if envelope.commands.iter().any(|command| audit::event_of(command).is_some()) {
+            return Box::pin(self.propose_detached(envelope, None)).await;
         }
         let encoded = envelope.encode().ok_or(Error::TxnTooLarge)?;
-        self.service.replicate(encoded).await
+        if encoded.len() >= LARGE_WRITE_BYTES {
+            return Box::pin(self.service.replicate(encoded)).await;
+        }
+        Ok(self.service.log.write(encoded).await?)
     }
 
     /// Replicates a long envelope after this member's earlier ones.
-    async fn propose_long(&self, envelope: &Envelope<'_>, audited: Vec<Audited>) -> Proposed {
+    async fn propose_long(&self, envelope: &Envelope<'_>) -> Proposed {
         // Commands that free space must succeed, however many long commands other clients send.
         let permit_timeout = if envelope.space() == Space::Frees { Duration::MAX } else { QUEUE_TIMEOUT };
         let acquired = timeout(permit_timeout, self.service.long_writes.acquire(self.account())).await;
@@ -190,7 +192,7 @@ impl Session<'_> {
         let mut charge = self.account().charge(0);
         charge.grow(result_bytes.min(self.account().budget().bytes_max() / 4)).await?;
         charge.resize(0);
-        let mut applied = self.propose_detached(envelope, audited, Some(permit)).await?;
+        let mut applied = self.propose_detached(envelope, Some(permit)).await?;
         charge.resize(all_entries(&mut applied.output).map(|entry| entry.size_bytes()).sum());
         attach_to_result(charge, all_entries(&mut applied.output).last());
         Ok(applied)
@@ -198,14 +200,10 @@ impl Session<'_> {
 
     /// Replicates an envelope in its own task. If the client leaves, the commands still run, so the
     /// task still keeps the permit and records their outcome.
-    async fn propose_detached(
-        &self,
-        envelope: &Envelope<'_>,
-        audited: Vec<Audited>,
-        permit: Option<OwnedSemaphorePermit>,
-    ) -> Proposed {
+    async fn propose_detached(&self, envelope: &Envelope<'_>, permit: Option<OwnedSemaphorePermit>) -> Proposed {
         let (service, caller) = (self.service.clone(), self.caller.clone());
         let encoded = envelope.encode().ok_or(Error::TxnTooLarge)?;
+        let audited = audit::of_commands(&envelope.commands);
         let task = tokio::spawn(async move {
             let (proposed, _permit) = (service.replicate(encoded).await, permit);
             service.session(&caller).record_commands(audited, proposed.as_ref().map(|applied| &applied.output[..]));
@@ -227,8 +225,7 @@ impl Service {
     async fn replicate(&self, encoded: Bytes) -> Proposed {
         let _permit = match encoded.len() {
             ..LARGE_WRITE_BYTES => None,
-            // Boxed, so that this rare branch does not enlarge every request's future.
-            bytes => Box::pin(self.large_write_bytes.acquire_many(bytes as u32)).await.ok(),
+            bytes => self.large_write_bytes.acquire_many(bytes as u32).await.ok(),
         };
         Ok(self.log.write(encoded).await?)
     }

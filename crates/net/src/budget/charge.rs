@@ -50,7 +50,7 @@ impl Queue {
         Queue { used_bytes_max, first: FairSemaphore::new(1), len, overdrafts, overdraft, released }
     }
 
-    fn wake(&self) {
+    pub fn wake(&self) {
         if self.len.load(SeqCst) > 0 {
             self.released.notify_waiters();
         }
@@ -138,17 +138,15 @@ impl Charge {
     }
 
     fn shrink(&mut self, bytes: usize) {
-        let (less, budget) = (mem::replace(&mut self.bytes, bytes) - bytes, self.account.budget());
+        let less = mem::replace(&mut self.bytes, bytes) - bytes;
         self.account.0.bytes.fetch_sub(less, Relaxed);
-        budget.used.fetch_sub(less, SeqCst);
         if bytes <= SMALL_BYTES_MAX
             && let overdraft @ 1.. = mem::take(&mut self.overdraft)
         {
             // After a timeout, another charge has replaced it.
             self.queue().overdraft.compare_exchange(overdraft, 0, SeqCst, Relaxed).ok();
         }
-        budget.requests.wake();
-        budget.responses.wake();
+        self.account.budget().release(less);
     }
 
     /// Raises the size to at least `bytes` if that needs no wait.

@@ -1,19 +1,18 @@
 //! A semaphore at which users take turns, and the connections of each user.
 
-use std::collections::HashMap;
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 
-use parking_lot::Mutex;
-use tokio::sync::{OwnedMutexGuard, OwnedSemaphorePermit, Semaphore};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::Account;
+use crate::KeyedLocks;
 
 /// Grants permits in round-robin order, however many requests each client has sent.
 #[derive(Debug)]
 pub struct FairSemaphore {
     permits: Arc<Semaphore>,
     /// A request holds the locks of its connection and of its user while it waits for a permit.
-    turns: Mutex<HashMap<Waiter, Weak<tokio::sync::Mutex<()>>>>,
+    turns: KeyedLocks<Waiter>,
 }
 
 #[derive(Debug, PartialEq, Eq, Hash)]
@@ -25,33 +24,21 @@ enum Waiter {
 impl FairSemaphore {
     /// Returns a semaphore with this number of permits.
     pub fn new(permits: usize) -> Self {
-        FairSemaphore { permits: Arc::new(Semaphore::new(permits)), turns: Mutex::default() }
+        FairSemaphore { permits: Arc::new(Semaphore::new(permits)), turns: KeyedLocks::default() }
     }
 
     /// Waits for a permit for a request on the connection of `account`.
     pub async fn acquire(&self, account: &Account) -> OwnedSemaphorePermit {
-        let _connection = self.turn(Waiter::Connection(account.id())).await;
-        let _user = self.turn(Waiter::User(account.user().map(str::to_owned))).await;
+        let _connection = self.turns.of(Waiter::Connection(account.id())).lock_owned().await;
+        let _user = self.turns.of(Waiter::User(account.user().map(str::to_owned))).lock_owned().await;
         self.permits.clone().acquire_owned().await.expect("the semaphore is never closed")
-    }
-
-    fn turn(&self, waiter: Waiter) -> impl Future<Output = OwnedMutexGuard<()>> + use<> {
-        let mut turns = self.turns.lock();
-        if turns.len() == turns.capacity() {
-            turns.retain(|_, turn| turn.strong_count() > 0);
-            let len = turns.len();
-            turns.reserve(len);
-        }
-        let known = turns.entry(waiter).or_default();
-        let turn = known.upgrade().unwrap_or_default();
-        *known = Arc::downgrade(&turn);
-        turn.lock_owned()
     }
 }
 
 #[cfg(test)]
 mod tests {
     use futures_util::future::join_all;
+    use parking_lot::Mutex;
     use tokio::task::yield_now;
 
     use super::*;

@@ -8,6 +8,7 @@
 //!
 //! `docs/design/limits.md` explains the rules.
 
+mod cache;
 mod charge;
 mod eviction;
 mod fair_semaphore;
@@ -16,7 +17,7 @@ mod tests;
 
 use std::future::poll_fn;
 use std::pin::Pin;
-use std::sync::atomic::Ordering::{Acquire, Relaxed, Release};
+use std::sync::atomic::Ordering::{Acquire, Relaxed, Release, SeqCst};
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize};
 use std::sync::{Arc, OnceLock, Weak};
 use std::task::Poll;
@@ -25,6 +26,7 @@ use futures_util::task::AtomicWaker;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
+pub use self::cache::Cache;
 use self::charge::Queue;
 pub use self::charge::{Charge, OverBudget};
 pub use self::fair_semaphore::FairSemaphore;
@@ -113,6 +115,13 @@ impl Budget {
     /// Returns the size of the largest allocation.
     pub fn large_bytes_max(&self) -> usize {
         self.responses.used_bytes_max
+    }
+
+    /// Subtracts from the total, and wakes the allocations that wait.
+    fn release(&self, bytes: usize) {
+        self.used.fetch_sub(bytes, SeqCst);
+        self.requests.wake();
+        self.responses.wake();
     }
 
     fn now_millis(&self) -> u64 {

@@ -1,26 +1,21 @@
 //! Encodes watch events. Watchers of the same keys share the encoded text.
 //!
 //! A change may affect thousands of watchers, so it is read and encoded once per key range.
-//! Watchers take turns, so that other requests wait for at most one of them.
 
 use std::collections::VecDeque;
 use std::io::Write;
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use raftkv_kv::{self as kv, ClusterId, Event, Events, KeyRange, WatchPosition, Watcher};
 use raftkv_net::Account;
 use serde::Serialize;
-use tokio::sync::Mutex;
-use tokio::task::yield_now;
 
 use super::fields::{self, Field, JsonEntry};
 
 /// Cache size limit. The newest part stays even if it is larger.
 const BYTES_MAX: usize = 2 << 20;
 const PARTS_MAX: usize = 64;
-
-/// After watchers have got this many bytes, the thread serves other clients.
-const TURN_BYTES: usize = 64 << 10;
 
 /// The encoding of events. `prev` adds the previous versions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -47,8 +42,6 @@ pub struct SharedEvents(Mutex<Recent>);
 struct Recent {
     parts: VecDeque<Part>,
     bytes: usize,
-    /// What the watchers have got since other clients last had a turn.
-    turn_bytes: usize,
 }
 
 #[derive(Debug)]
@@ -70,48 +63,32 @@ impl SharedEvents {
         cluster_id: ClusterId,
         account: &Account,
     ) -> Result<Option<Encoded>, kv::Error> {
-        // This lock is fair, and waiting for it keeps no thread busy.
-        let mut recent = self.0.lock().await;
-        if recent.turn_bytes > TURN_BYTES {
-            recent.turn_bytes = 0;
-            // The other watchers wait for the lock meanwhile, and not in the runtime's queue.
-            yield_now().await;
-        }
+        watcher.wait_for_turn().await;
         let from = watcher.position();
         // A long-poll response includes the newest revision, which may have changed.
         let may_share = matches!(format, Format::Stream { .. });
         let is_next =
             |part: &&Part| may_share && part.from == from && part.format == format && part.keys == *watcher.keys();
         let fits = |part: &&Part| account.has_space(part.events.text.len());
-        if let Some(Part { next, events, .. }) = recent.parts.iter().find(is_next).filter(fits) {
-            watcher.follow(*next)?;
-            let events = events.clone();
-            recent.turn_bytes += events.text.len();
-            return Ok(Some(events));
+        if let Some(Part { next, events, .. }) = self.0.lock().parts.iter().find(is_next).filter(fits) {
+            watcher.follow(*next, events.text.len())?;
+            return Ok(Some(events.clone()));
         }
         let Events { events, revision, .. } = watcher.read()?;
         if events.is_empty() {
-            drop(recent);
-            // Many changes of other keys may follow.
-            yield_now().await;
             return Ok(None);
         }
-        let (bytes, mut charge) = (events.iter().map(Event::size_bytes).sum(), account.charge(0));
-        if !charge.try_grow(bytes) {
-            // Large values are shared with the store until they are encoded.
-            drop(recent);
-            charge.grow(bytes).await?;
-            recent = self.0.lock().await;
-        }
+        // Large values are shared with the store until they are encoded.
+        let mut charge = account.charge(0);
+        charge.grow(events.iter().map(Event::size_bytes).sum()).await?;
         let text = match format {
             Format::Stream { prev } => encode_stream(&events, cluster_id, prev),
             Format::LongPoll { prev } => encode_poll(&events, revision, watcher.position(), cluster_id, prev),
         };
         let events = Encoded { text: text.into(), revision };
-        recent.turn_bytes += events.text.len();
         let (keys, next) = (watcher.keys().clone(), watcher.position());
         if may_share {
-            recent.keep(Part { keys, format, from, next, events: events.clone() });
+            self.0.lock().keep(Part { keys, format, from, next, events: events.clone() });
         }
         Ok(Some(events))
     }

@@ -1,16 +1,10 @@
 //! This member's cache of compiled scripts, and its idle interpreters.
 
-use std::collections::{HashMap, VecDeque};
+use std::sync::Arc;
 
-use bytes::Bytes;
 use parking_lot::Mutex;
 use raftkv_lua::{Interpreter, Script};
-
-/// The size of the cache. Above it, the oldest scripts are evicted, and clients get `NOSCRIPT`.
-const CACHE_BYTES_MAX: usize = 16 << 20;
-
-/// Memory for a cached script besides its source and its code.
-const ENTRY_BYTES: usize = 512;
+use raftkv_net::{Account, Budget, Cache};
 
 /// Interpreters that are kept for later scripts.
 const IDLE_INTERPRETERS_MAX: usize = 4;
@@ -19,22 +13,14 @@ const IDLE_INTERPRETERS_MAX: usize = 4;
 pub struct Scripts {
     /// `--redis-scripts`.
     pub is_enabled: bool,
-    cache: Mutex<Cache>,
+    /// By SHA-1. Clients get `NOSCRIPT` for an evicted script.
+    cache: Mutex<Cache<Vec<u8>, Script>>,
     idle: Mutex<Vec<Interpreter>>,
 }
 
-#[derive(Default)]
-struct Cache {
-    by_source: HashMap<Bytes, Script>,
-    by_sha1: HashMap<Vec<u8>, Script>,
-    /// The sources, oldest first.
-    order: VecDeque<Bytes>,
-    bytes: usize,
-}
-
 impl Scripts {
-    pub fn new(is_enabled: bool) -> Self {
-        Scripts { is_enabled, cache: Mutex::default(), idle: Mutex::default() }
+    pub fn new(is_enabled: bool, budget: Arc<Budget>) -> Self {
+        Scripts { is_enabled, cache: Mutex::new(Cache::new(budget)), idle: Mutex::default() }
     }
 
     /// Runs `work` with an interpreter that no other script uses.
@@ -49,60 +35,17 @@ impl Scripts {
         result
     }
 
-    pub fn insert(&self, source: &[u8], script: &Script) {
-        self.cache.lock().insert(source, script);
+    pub fn insert(&self, account: &Account, script: &Script) {
+        let heap_bytes = 2 * script.sha1().len() + script.size_bytes();
+        self.cache.lock().insert(account, script.sha1().into(), script.clone(), heap_bytes);
     }
 
-    pub fn flush(&self) {
-        *self.cache.lock() = Cache::default();
-    }
-
-    pub fn find_source(&self, source: &[u8]) -> Option<Script> {
-        self.cache.lock().by_source.get(source).cloned()
+    /// Removes the scripts that the user of `account` has loaded.
+    pub fn flush(&self, account: &Account) {
+        self.cache.lock().remove_all_of(account);
     }
 
     pub fn find(&self, sha1: &[u8]) -> Option<Script> {
-        self.cache.lock().by_sha1.get(&sha1.to_ascii_lowercase()).cloned()
-    }
-}
-
-impl Cache {
-    fn insert(&mut self, source: &[u8], script: &Script) {
-        let size_bytes = |source: &[u8], script: &Script| ENTRY_BYTES + source.len() + script.size_bytes();
-        if self.by_sha1.contains_key(script.sha1().as_bytes()) {
-            return;
-        }
-        self.bytes += size_bytes(source, script);
-        while self.bytes > CACHE_BYTES_MAX
-            && let Some(oldest) = self.order.pop_front()
-        {
-            let evicted = self.by_source.remove(&oldest).expect("each source has a script");
-            self.by_sha1.remove(evicted.sha1().as_bytes());
-            self.bytes -= size_bytes(&oldest, &evicted);
-        }
-        // A slice would keep the whole read buffer in memory.
-        let source = Bytes::copy_from_slice(source);
-        self.by_sha1.insert(script.sha1().into(), script.clone());
-        self.by_source.insert(source.clone(), script.clone());
-        self.order.push_back(source);
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn full_cache_evicts_the_oldest_script() {
-        let scripts = Scripts::new(true);
-        let load = |number: usize| {
-            let source = format!("return {number} --{}", "x".repeat(CACHE_BYTES_MAX / 32));
-            let script = Script::compile(source.as_bytes()).unwrap();
-            scripts.insert(source.as_bytes(), &script);
-            script
-        };
-        let loaded = Vec::from_iter((0..32).map(load));
-        let is_cached = |script: &Script| scripts.find(script.sha1().as_bytes()).is_some();
-        assert!(!is_cached(&loaded[0]) && loaded[1..].iter().all(is_cached));
+        self.cache.lock().get(&sha1.to_ascii_lowercase()).cloned()
     }
 }

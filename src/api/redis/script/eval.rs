@@ -1,7 +1,7 @@
 //! `EVAL`, `EVALSHA` and `SCRIPT`.
 
 use bytes::Bytes;
-use raftkv_lua::{Reply, Script, ScriptError, ScriptLimits};
+use raftkv_lua::{Reply, Script, ScriptError, ScriptLimits, sha1_hex};
 
 use super::Context;
 use crate::api::redis::resp::{ErrorCode, Frame};
@@ -52,7 +52,7 @@ pub fn script(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> Result<Fram
             if modes.len() > 1 || !modes.iter().all(|mode| is(mode, "ASYNC") || is(mode, "SYNC")) {
                 return Err(Frame::error("SCRIPT FLUSH only support SYNC|ASYNC option"));
             }
-            scripts.flush();
+            scripts.flush(context.txn.session().account());
             Ok(Frame::OK)
         }
         // The time limit ends a script, and no script blocks the server.
@@ -79,7 +79,7 @@ pub fn find(context: &mut Context<'_, '_>, sha1: &[u8]) -> Result<Script, Frame>
 
 /// Returns a script from the cache, or compiles and adds it.
 pub fn load(context: &mut Context<'_, '_>, source: &[u8]) -> Result<Script, Frame> {
-    if let Some(script) = context.scripts.find_source(source) {
+    if let Some(script) = context.scripts.find(sha1_hex(source).as_bytes()) {
         return Ok(script);
     }
     if source.len() > QUICK_SOURCE_BYTES_MAX && context.txn.is_fast() || context.txn.time_left().is_zero() {
@@ -87,7 +87,7 @@ pub fn load(context: &mut Context<'_, '_>, source: &[u8]) -> Result<Script, Fram
         return Err(ErrorCode::NotApplied.reply("the script exceeded its time limit"));
     }
     let script = Script::compile(source).map_err(|text| ErrorCode::Script.reply(text))?;
-    context.scripts.insert(source, &script);
+    context.scripts.insert(context.txn.session().account(), &script);
     Ok(script)
 }
 

@@ -6,6 +6,7 @@
 use bytes::Bytes;
 use raftkv_kv::{Pipeline, PipelineError};
 pub use raftkv_lua::Reply;
+use raftkv_net::Budget;
 
 use super::eval::to_lua;
 use super::{Context, Scripts};
@@ -27,7 +28,7 @@ pub async fn run_programs<T: Send + 'static>(
     program: impl Fn(usize, &mut dyn FnMut(&str) -> Reply) -> (T, bool) + Send + Sync + 'static,
 ) -> Vec<Result<T, PipelineError>> {
     let database = Database::new(false).select(database.to_string().as_bytes()).expect("the database exists");
-    let scripts = Scripts::new(true);
+    let scripts = Scripts::new(true, Budget::unlimited());
     let results = pipeline.run_scripts(count, move |txn, nth| {
         let mut output = None;
         let run = |context: &mut Context<'_, '_>| {

@@ -15,7 +15,7 @@
 use std::collections::BTreeMap;
 use std::fmt;
 use std::net::{IpAddr, Ipv6Addr};
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 use std::time::Duration;
 
 use argon2::Argon2;
@@ -23,7 +23,7 @@ use argon2::password_hash::{PasswordHasher, PasswordVerifier};
 use hmac::digest::CtOutput;
 use hmac::{Hmac, KeyInit, Mac};
 use parking_lot::Mutex;
-use raftkv_net::blocking;
+use raftkv_net::{KeyedLocks, blocking};
 use sha2::Sha256;
 use tokio::sync::Semaphore;
 use tokio::time::{sleep, timeout};
@@ -83,8 +83,8 @@ pub(crate) struct Passwords {
     hmac: Hmac<Sha256>,
     /// The verified password of each user that has logged in.
     cache: Mutex<BTreeMap<String, Digest>>,
-    user_locks: Locks<(IpAddr, String)>,
-    address_locks: Locks<IpAddr>,
+    user_locks: KeyedLocks<(IpAddr, String)>,
+    address_locks: KeyedLocks<IpAddr>,
     queued: Semaphore,
     hashing: Semaphore,
 }
@@ -94,8 +94,8 @@ impl Passwords {
         Arc::new(Passwords {
             hmac: Hmac::new_from_slice(&random_bytes()).expect("HMAC accepts any key length"),
             cache: Mutex::default(),
-            user_locks: Locks::default(),
-            address_locks: Locks::default(),
+            user_locks: KeyedLocks::default(),
+            address_locks: KeyedLocks::default(),
             queued: Semaphore::new(QUEUED_MAX),
             hashing: Semaphore::new(CONCURRENT_HASHES_MAX),
         })
@@ -199,29 +199,6 @@ pub(crate) fn random_bytes() -> [u8; 32] {
     let mut bytes = [0; 32];
     getrandom::fill(&mut bytes).expect("the system provides random numbers");
     bytes
-}
-
-/// A fair lock for each key that is in use.
-struct Locks<K>(Mutex<BTreeMap<K, Weak<tokio::sync::Mutex<()>>>>);
-
-impl<K> Default for Locks<K> {
-    fn default() -> Self {
-        Locks(Mutex::default())
-    }
-}
-
-impl<K: Ord> Locks<K> {
-    fn of(&self, key: K) -> Arc<tokio::sync::Mutex<()>> {
-        let mut locks = self.0.lock();
-        locks.get(&key).and_then(Weak::upgrade).unwrap_or_else(|| {
-            if locks.len().is_power_of_two() {
-                locks.retain(|_, lock| lock.strong_count() > 0);
-            }
-            let lock = Arc::default();
-            locks.insert(key, Arc::downgrade(&lock));
-            lock
-        })
-    }
 }
 
 #[cfg(test)]

@@ -11,6 +11,8 @@
 //! backlog. If the change is not there either, the watcher skips to the start of the
 //! history, provided that the store can prove that its keys did not change in between.
 
+mod turns;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::poll_fn;
 use std::sync::Arc;
@@ -26,6 +28,7 @@ use raftkv_net::{Account, Charge};
 use tokio::sync::Notify;
 use tokio::time::sleep;
 
+use self::turns::Turns;
 use super::{Caller, KeyRange};
 use crate::command::size_bytes;
 use crate::state_machine::Store;
@@ -36,6 +39,9 @@ use raftkv_log::Handle;
 const CHANGES_MAX: usize = 1000;
 /// A read stops once the total size of its events reaches this limit.
 const EVENTS_BYTES_MAX: usize = 64 << 10;
+
+/// Reading a change takes about as long as sending this many bytes.
+const CHANGE_BYTES: usize = 64;
 
 /// Memory for a watcher besides its range, including what its front end keeps.
 const WATCHER_BYTES: usize = 1 << 10;
@@ -94,6 +100,7 @@ pub struct Watchers {
     /// Wakes the dispatcher for the first watcher. Without watchers, writes do not wake it.
     arrived: Notify,
     canceled: AtomicU64,
+    turns: Arc<Turns>,
 }
 
 /// Which watcher waits for which keys.
@@ -402,6 +409,11 @@ impl Watcher {
         Watcher { log, watchers, caller, keys, id, signal, next, is_caught_up: false, is_rejected, gap: None, _charge }
     }
 
+    /// Lets other clients go first if watchers have kept the thread busy. Call it before each read.
+    pub fn wait_for_turn(&self) -> impl Future<Output = ()> {
+        self.watchers.turns.wait()
+    }
+
     /// Returns the next events. There are none if no scanned change matches the watched keys.
     ///
     /// Fails with [`ApplyError::Compacted`] if the watcher starts below an explicit compaction, or
@@ -431,6 +443,7 @@ impl Watcher {
             });
             Ok::<_, ApplyError>((scan, state.revision()))
         })?;
+        self.watchers.turns.spend(bytes + CHANGE_BYTES * if scan == Scan::Gap { CHANGES_MAX } else { read });
         if scan == Scan::Gap {
             self.cross_gap()?;
         }
@@ -472,12 +485,14 @@ impl Watcher {
     }
 
     /// Skips to `next`, which another watcher of the same keys has reached from this position.
-    pub fn follow(&mut self, next: WatchPosition) -> Result<(), ApplyError> {
+    /// The events in between take `bytes`.
+    pub fn follow(&mut self, next: WatchPosition, bytes: usize) -> Result<(), ApplyError> {
         self.check_start()?;
         let newest = self.log.read_stale(|state| {
             state.authorize(self.caller.identity(), Requirement::Read(&self.keys)).map(|()| state.revision())
         })?;
         (self.next, self.gap) = (next, None);
+        self.watchers.turns.spend(bytes);
         self.set_caught_up(next.revision > newest);
         Ok(())
     }

@@ -295,7 +295,7 @@ async fn watcher_that_follows_another_misses_nothing() {
     store.put(3, b"a");
     yield_now().await;
     let mut second = watch();
-    second.follow(first.next).unwrap();
+    second.follow(first.next, 0).unwrap();
     timeout(Duration::from_secs(20), second.changed()).await.expect("there is another change");
     assert_eq!(second.read().unwrap().events.len(), 1);
 }

@@ -1,0 +1,49 @@
+//! Watchers take turns with the other clients of their thread.
+//!
+//! One change can wake thousands of watchers. If all of them were ready to run, the next request
+//! would wait behind them. So once watchers have done some work, the rest wait in a queue that
+//! keeps no thread busy.
+
+use std::sync::Arc;
+use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::Ordering::Relaxed;
+
+use raftkv_net::blocking;
+use tokio::sync::Mutex;
+use tokio::task::yield_now;
+use tokio_util::task::AbortOnDropHandle;
+
+/// After watchers have handled this many bytes, the thread serves other clients.
+const TURN_BYTES: usize = 64 << 10;
+
+#[derive(Debug, Default)]
+pub struct Turns {
+    queue: Mutex<()>,
+    /// What the watchers have handled since other clients last had a turn.
+    spent_bytes: AtomicUsize,
+}
+
+impl Turns {
+    /// Records the work of a watcher.
+    pub fn spend(&self, bytes: usize) {
+        self.spent_bytes.fetch_add(bytes, Relaxed);
+    }
+
+    /// Waits until a watcher may read.
+    pub async fn wait(self: &Arc<Self>) {
+        if self.spent_bytes.load(Relaxed) <= TURN_BYTES {
+            return;
+        }
+        // A response stream is not polled while its client does not read. Without a task, it could
+        // block the queue.
+        let turns = self.clone();
+        let waiting = tokio::spawn(async move {
+            let _first = turns.queue.lock().await;
+            if turns.spent_bytes.load(Relaxed) > TURN_BYTES {
+                yield_now().await;
+                turns.spent_bytes.store(0, Relaxed);
+            }
+        });
+        blocking::finished(AbortOnDropHandle::new(waiting)).await;
+    }
+}
