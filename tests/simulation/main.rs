@@ -30,6 +30,8 @@ mod process;
 mod programs;
 mod progress;
 mod redis_model;
+#[cfg(test)]
+mod round_trips;
 mod run;
 mod script;
 mod settings;

@@ -183,9 +183,11 @@ impl Client {
         text.and_then(|text| text.parse().ok()).ok_or_else(|| Error::unexpected("no number"))
     }
 
-    /// Returns a page of keys with their values. The next page starts with the page's `cursor`.
-    pub async fn list(&self, range: &Range, cursor: Option<&str>) -> Result<Page, Error> {
+    /// Returns a page of keys, with their values unless `keys_only` is set. The next page starts
+    /// with the page's `cursor`.
+    pub async fn list(&self, range: &Range, keys_only: bool, cursor: Option<&str>) -> Result<Page, Error> {
         let request = Request::new(Method::GET, "/v1/kv").range(range).parameter("limit", "10000");
+        let request = if keys_only { request.parameter("keys_only", "true") } else { request };
         let request = cursor.into_iter().fold(request, |request, cursor| request.parameter("cursor", cursor));
         self.send(request).await?.json()
     }

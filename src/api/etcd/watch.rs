@@ -19,7 +19,7 @@ use raftkv_etcd_proto::mvccpb::{Event, KeyValue};
 use raftkv_kv::{self as kv, ApplyError, Denial, Entry, Revisioned, WatchPosition, Watcher};
 use tokio::sync::mpsc::{self, UnboundedReceiver, UnboundedSender};
 use tokio::task::coop;
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::time::{Instant, sleep_until};
 use tonic::Status;
 
 use super::convert::{key_value, keys};
@@ -29,9 +29,6 @@ use super::{Etcd, Messages, error};
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
 /// The minimum interval between two searches for such watchers.
 const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
-
-/// How often a progress request checks whether all watchers have started.
-const PROGRESS_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// A response ends at this size if the client accepts fragments.
 const FRAGMENT_BYTES: usize = 1 << 20;
@@ -147,6 +144,10 @@ impl WatchStream {
                 None => client.wait(pending()).await.unwrap_or(Some(Err(error::stopped()))),
             }
         };
+        let started = async {
+            let last_start = self.watches.values().map(|watch| watch.options.start_revision).max().unwrap_or(0);
+            self.etcd.api.service.wait_for_revision(last_start.cast_unsigned().saturating_sub(1)).await;
+        };
         let idle_check = self.idle_check;
         tokio::select! {
             request = request => match request.transpose()?.map(|request| request.request_union) {
@@ -161,11 +162,9 @@ impl WatchStream {
             },
             Some(id) = self.ready.recv() => if let Some(watch) = self.watches.get(&id) {
                 watch.wake.is_queued.store(false, Ordering::Release);
-                // On a busy stream, the timer below never fires.
-                self.start_progress();
                 return self.read(id).await;
             },
-            () = async { sleep(PROGRESS_RETRY_DELAY).await }, if self.waiting_progress > 0 => self.start_progress(),
+            () = started, if self.waiting_progress > 0 => self.start_progress(),
             () = async { sleep_until(idle_check.expect("it is set")).await }, if idle_check.is_some() => {
                 self.find_idle()
             }

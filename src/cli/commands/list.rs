@@ -30,7 +30,7 @@ impl Request for List {
             let count = client.count(&range).await?;
             return out.result(&json!({ "count": count }), &count.to_string());
         }
-        let mut page = client.list(&range, None).await?;
+        let mut page = client.list(&range, self.keys_only, None).await?;
         // Show progress only for several pages, and only if it does not mix with the output.
         let is_hidden = page.cursor.is_none() || out.is_terminal();
         let progress = if is_hidden { ProgressBar::hidden() } else { ProgressBar::new(page.count) };
@@ -42,7 +42,7 @@ impl Request for List {
             out.flush()?;
             progress.inc(page.kvs.len() as u64);
             let Some(cursor) = page.cursor else { break };
-            page = client.list(&range, Some(&cursor)).await?;
+            page = client.list(&range, self.keys_only, Some(&cursor)).await?;
         }
         progress.finish_and_clear();
         Ok(())

@@ -451,11 +451,11 @@ fn other_format_is_rejected_for_each_file_kind() {
 
     let error = rejection(".snap", |bytes| {
         let state = state_at(bytes);
-        bytes[state] = 9;
+        bytes[state] = 99;
         let first = block_at(bytes);
         fix_block_checksums(bytes, first);
     });
-    assert!(error.contains("the state has format 9") && !error.contains("remove"), "{error}");
+    assert!(error.contains("the state has format 99") && !error.contains("remove"), "{error}");
 
     let error = rejection(".wal", |bytes| {
         let command = command(bytes, *entries(bytes).last().unwrap());

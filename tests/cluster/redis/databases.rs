@@ -1,6 +1,5 @@
 //! Tests Redis databases, which are key prefixes, and the protection against flushing all keys.
 
-use crate::harness::wait_for;
 use crate::redis::{connect, pipeline, query, start, start_with_flags};
 
 /// Sends commands on one connection, and compares their replies.
@@ -113,15 +112,4 @@ fn info_reports_what_monitoring_reads() {
     assert!(number("total_commands_processed") >= 4 && number("used_memory") > 0 && number("uptime_in_seconds") < 600);
     let databases = ["db0", "db1", "db7"].map(|name| info.get::<String>(name).unwrap_or_default());
     assert_eq!(databases, ["keys=3,expires=2,avg_ttl=0", "", "keys=2,expires=1,avg_ttl=0"]);
-}
-
-#[test]
-fn cached_key_count_of_info_catches_up() {
-    let (_cluster, ports) = start(1);
-    let mut connection = connect(ports[0]);
-    let mset: String = (0..5000).map(|key| format!(" {key} v")).collect();
-    assert_eq!(["SELECT 1", &format!("MSET{mset}")].map(|line| query(&mut connection, line)), ["OK", "OK"]);
-    assert!(query(&mut connection, "INFO keyspace").contains("db1:keys=5000,"));
-    assert_eq!(query(&mut connection, "DEL 0"), "1");
-    wait_for("a new count", || query(&mut connection, "INFO keyspace").contains("db1:keys=4999,").then_some(()));
 }

@@ -52,6 +52,17 @@ impl KeyRange<'_> {
         }
     }
 
+    /// Returns a prefix that all keys of the range share.
+    pub fn common_prefix(&self) -> &[u8] {
+        match self {
+            KeyRange::One(prefix) | KeyRange::Prefix(prefix) => prefix,
+            KeyRange::Span { start, end } => {
+                let pairs = start.iter().zip(end.as_deref().unwrap_or_default());
+                &start[..pairs.take_while(|(one, other)| one == other).count()]
+            }
+        }
+    }
+
     /// Returns whether a key that is not before the start is in the range.
     pub fn reaches(&self, key: &[u8]) -> bool {
         match self {
@@ -108,7 +119,7 @@ pub struct Query<'a> {
     pub modified: RangeInclusive<u64>,
     /// Return no values.
     pub keys_only: bool,
-    /// Count all keys in the range, regardless of limit and filters. This takes linear time.
+    /// Count all keys in the range, regardless of limit and filters.
     pub count: bool,
 }
 

@@ -45,6 +45,7 @@ impl Session<'_> {
 
     /// Restarts the TTLs of several leases. Returns each TTL, or `None` for a lease that does not exist.
     pub async fn renew_all(&self, leases: Vec<u64>, idempotency_key: Option<&[u8]>) -> Result<Vec<Option<u64>>> {
+        let _renewal = self.service.renewals.join_batch().await;
         let done = self.write(Command::Renew { leases }, idempotency_key).await?;
         Ok(done.map(|done| match done {
             Output::Renewed(renewed) => renewed,
@@ -90,9 +91,8 @@ impl Session<'_> {
         self.read(move |guarded: Guarded<'_>, work_limit: &WorkLimit| {
             let state = guarded.require(Requirement::User)?;
             let leases = state.leases();
-            work_limit.visit(leases.len())?;
-            let granted = leases.iter().filter(|(_, lease)| !lease.is_of_key);
-            let granted = granted.map(|(id, _)| {
+            let granted = leases.granted().map(|(id, _)| {
+                work_limit.visit(1)?;
                 guarded.require(Requirement::ReadLease(id))?;
                 work_limit.copy(LISTED_LEASE_BYTES).map(|()| id)
             });

@@ -8,7 +8,7 @@
 //! pipeline.rs  many operations, in order      members.rs     cluster membership
 //! leases.rs    keys that expire               backup.rs      a copy of the store
 //! lock.rs      locks and elections            caller.rs      the client of a request
-//! audit.rs     who did what                   counts.rs      key counts for monitoring
+//! audit.rs     who did what                   renewals.rs    batches of lease renewals
 //! auth/        users, roles and logins        watch/         delivers changes to watchers
 //! script/      scripts, as transactions       shared_call.rs one call for many requests
 //! ```
@@ -17,7 +17,6 @@ mod audit;
 mod auth;
 mod backup;
 mod caller;
-mod counts;
 mod error;
 mod leases;
 mod lists;
@@ -26,6 +25,7 @@ mod members;
 mod pipeline;
 mod quota;
 mod reads;
+mod renewals;
 mod revisioned;
 mod script;
 mod session;
@@ -42,6 +42,7 @@ use raftkv_net::FairSemaphore;
 use serde::Serialize;
 use tokio::sync::Semaphore;
 
+use self::renewals::Renewals;
 use crate::state_machine::{Claims, Store};
 use crate::store::{HISTORY_BYTES_MIN, State};
 use raftkv_log::Handle;
@@ -55,7 +56,6 @@ pub use self::auth::passwords::LastPassword;
 pub use self::auth::users::AuthStatus;
 pub use self::backup::Backup;
 pub use self::caller::{Caller, Login};
-use self::counts::Counts;
 pub use self::error::{Error, Outcome};
 pub use self::leases::LeaseStatus;
 pub use self::lists::{Parts, rest_after};
@@ -137,10 +137,10 @@ pub struct Service {
     log: Handle<Store>,
     value_bytes_max: usize,
     watchers: Arc<watch::Watchers>,
+    renewals: Arc<Renewals>,
     quota: Arc<Quota>,
     history_bytes_max: u64,
     claims: Arc<Claims>,
-    counts: Arc<Counts>,
     logins: Arc<Logins>,
     /// Whether this member must still enable authentication if the cluster turns out to be new.
     may_bootstrap_auth: Arc<AtomicBool>,
@@ -164,10 +164,10 @@ impl Service {
             log,
             value_bytes_max,
             watchers: Arc::default(),
+            renewals: Arc::default(),
             quota,
             history_bytes_max: HISTORY_BYTES_MIN,
             claims,
-            counts: Arc::default(),
             logins: Logins::new(),
             may_bootstrap_auth: Arc::default(),
             audit: Arc::default(),
@@ -286,6 +286,17 @@ impl Service {
     /// Returns the position up to which this member has applied the log.
     pub fn position(&self) -> Header {
         self.log.read_stale(|state| self.header(state))
+    }
+
+    /// Waits until this member has applied a revision. After the store has stopped, it waits
+    /// forever.
+    pub async fn wait_for_revision(&self, revision: u64) {
+        let mut changes = self.log.watch_state();
+        while self.position().revision < revision {
+            if changes.changed().await.is_err() {
+                std::future::pending::<()>().await;
+            }
+        }
     }
 
     fn header(&self, state: &State) -> Header {

@@ -8,7 +8,7 @@ use super::session::{Guarded, attach_to_result};
 use super::writes::check_key;
 use super::{Consistency, Error, KeyRange, Query, Result, Revisioned, Session, WatchPosition, Watcher};
 use crate::command::to_bytes;
-use crate::store::{ApplyError, KeyValue, Page, Requirement, WorkLimit};
+use crate::store::{ApplyError, KeyCount, KeyValue, Page, Requirement, WorkLimit};
 
 /// Bytes of keys and values in one page of a list, unless the first entry is larger.
 const PAGE_BYTES_MAX: usize = 1 << 20;
@@ -69,14 +69,16 @@ impl Session<'_> {
     pub async fn random_key(&self, keys: KeyRange<'static>) -> Result<Option<Bytes>> {
         self.wait_for(Consistency::Linearizable).await?;
         let random = getrandom::u64().expect("the system provides random numbers");
-        self.read(move |state: Guarded<'_>, work_limit: &WorkLimit| {
+        self.read_local(|state| {
             let state = state.require(Requirement::Read(&keys))?;
-            let count = state.count(&keys, work_limit)?.keys;
-            let index = random.checked_rem(count as u64);
-            work_limit.visit(index.unwrap_or(0) as usize)?;
-            Ok(index.and_then(|index| state.key_at(keys.start(), index as usize)).map(Bytes::copy_from_slice))
+            let position = random.checked_rem(state.count(&keys).keys as u64);
+            Ok(position.and_then(|position| state.key_at(&keys, position as usize)).map(Bytes::copy_from_slice))
         })
-        .await
+    }
+
+    /// Counts the keys of a range on this member. It needs no quorum.
+    pub fn count_stale(&self, keys: &KeyRange<'_>) -> Result<KeyCount> {
+        self.read_local(|state| Ok(state.require(Requirement::Read(keys))?.count(keys)))
     }
 
     /// Returns the first keys that match a query, up to 1 MiB.

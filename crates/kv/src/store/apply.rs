@@ -34,6 +34,8 @@ impl State {
         if first.commands.len() + others.len() > 1 {
             let keys = envelopes.iter().flat_map(|envelope| &envelope.commands).filter_map(|command| match command {
                 Command::Put { key, .. } => Some(*key),
+                // A conditional update compares the key that it writes.
+                Command::Txn(blocks) => blocks.first()?.when.first().map(|compare| compare.keys.start()),
                 _ => None,
             });
             self.keys.prefetch(keys, Value::touch);

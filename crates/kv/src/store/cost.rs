@@ -4,7 +4,8 @@
 //! store counts keys and bytes while it works, and stops at a limit. It never measures time, because
 //! all members must stop at the same step. See `docs/design/limits.md`.
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeSet;
 
 use super::result::ApplyError;
 
@@ -37,12 +38,14 @@ pub struct WorkLimit {
     /// Cells, because nested iterators count into them.
     keys: Cell<usize>,
     bytes: Cell<usize>,
+    /// The IDs that [`WorkLimit::visit_once`] has counted.
+    visited: RefCell<BTreeSet<u64>>,
 }
 
 impl WorkLimit {
     /// Returns an unused limit.
     pub fn new(max: Cost) -> Self {
-        WorkLimit { max, keys: Cell::new(0), bytes: Cell::new(0) }
+        WorkLimit { max, keys: Cell::new(0), bytes: Cell::new(0), visited: RefCell::default() }
     }
 
     /// Returns the work so far. After a failure, it exceeds the limit.
@@ -69,6 +72,12 @@ impl WorkLimit {
         }
     }
 
+    /// Counts work that only the first use of something needs. Later uses of the same `id` count as
+    /// one key.
+    pub(super) fn visit_once(&self, id: u64, keys: usize) -> Result<(), ApplyError> {
+        self.visit(1 + if self.visited.borrow_mut().insert(id) { keys } else { 0 })
+    }
+
     /// Visits all `keys`, and stops early at the limit.
     pub(super) fn visit_all<T>(&self, mut keys: impl Iterator<Item = T>) -> Result<(), ApplyError> {
         keys.try_for_each(|_| self.visit(1))
@@ -90,4 +99,4 @@ impl WorkLimit {
 }
 
 #[cfg(test)]
-pub(super) mod tests;
+mod tests;

@@ -10,7 +10,7 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::deadlines::{Deadlines, prefixed};
 use super::key::Key;
-use super::tree::Tree;
+use super::tree::{Count, Countable, Seek, Tree};
 
 /// Memory for a lease, and for each of its keys besides the name.
 pub(super) const LEASE_BYTES: u64 = 128;
@@ -48,10 +48,17 @@ impl Lease {
     }
 }
 
+/// The tree counts the leases that clients have granted.
+impl Countable for Lease {
+    fn is_counted(&self) -> bool {
+        !self.is_of_key
+    }
+}
+
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Leases {
     /// By ID, in big-endian order.
-    leases: Tree<Lease>,
+    leases: Tree<Lease, Count>,
     /// The keys of all leases, each prefixed with its lease ID.
     keys: Tree<()>,
     /// The users that have granted leases, by ID.
@@ -76,11 +83,6 @@ impl Leases {
         self.leases.is_empty()
     }
 
-    /// Returns the number of keys that have a lease.
-    pub fn key_count(&self) -> usize {
-        self.keys.len()
-    }
-
     /// Returns the approximate memory usage.
     pub fn size_bytes(&self) -> u64 {
         self.leases.len() as u64 * LEASE_BYTES
@@ -95,6 +97,11 @@ impl Leases {
     /// Returns all leases in the order of their IDs.
     pub fn iter(&self) -> impl Iterator<Item = (u64, Lease)> {
         self.leases.iter().map(|(id, lease)| (id_of(id), *lease))
+    }
+
+    /// Returns the leases that clients have granted, without visiting those of single keys.
+    pub fn granted(&self) -> impl Iterator<Item = (u64, Lease)> {
+        self.leases.seek(Seek::From(&[]), |Count(granted)| granted > 0).map(|(id, lease)| (id_of(id), *lease))
     }
 
     /// Returns when a lease expires, including the grace that it has not claimed yet.
@@ -127,7 +134,7 @@ impl Leases {
     /// Prepares the leases for a new cluster, whose terms start over.
     pub fn begin_new_cluster(&mut self) {
         self.elections.clear();
-        for (id, lease) in self.clone().iter().filter(|(_, lease)| !lease.is_of_key) {
+        for (id, lease) in self.clone().granted() {
             self.replace(id, Lease { term: 0, grace_millis: 0, ..lease });
         }
     }

@@ -2,12 +2,12 @@
 //!
 //! ```text
 //! apply.rs         applies commands      state.rs   the data      leases.rs          leases
-//! txn.rs           transactions          tree.rs    the key map   deadlines.rs       expiry order
+//! txn.rs           transactions          tree/      the key map   deadlines.rs       expiry order
 //! range.rs         range reads           key.rs     its keys      stored_results.rs  idempotency
-//! cost.rs          limits their work     value.rs   its values    history.rs         recent changes
+//! cost.rs          limits their work     value.rs   its values    history/           recent changes
 //! slow_entries.rs  detects slow writes   result.rs  results       deletions.rs       older deletions
 //! snapshot.rs      the snapshot format   auth/      users, roles  observer.rs        side effects
-//! expiry.rs        the store's clock
+//! expiry.rs        the store's clock     steps.rs   test counter
 //! ```
 
 mod apply;
@@ -28,6 +28,7 @@ mod result;
 mod slow_entries;
 mod snapshot;
 mod state;
+mod steps;
 mod stored_results;
 mod tree;
 mod txn;

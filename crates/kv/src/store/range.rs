@@ -1,4 +1,4 @@
-//! Range reads and historical reads.
+//! Range reads and historical reads. `docs/design/state-tree.md` lists what each of them costs.
 
 use std::cmp::Ordering;
 
@@ -6,9 +6,10 @@ use bytes::Bytes;
 
 use super::cost::{Cost, WorkLimit};
 use super::history::Version;
-use super::result::{ApplyError, Entry, Page};
+use super::result::{ApplyError, Entry, KeyCount, Page};
 use super::state::State;
-use super::value::KeyValue;
+use super::tree::{Count, Max, Seek};
+use super::value::{KeyValue, Value};
 use crate::command::{KeyRange, Order, OrderBy, Query};
 
 /// Selects the newest versions, including those of a transaction in progress.
@@ -17,8 +18,25 @@ const NEWEST: u64 = u64::MAX;
 /// Searching the history for a version, or sorting a key, counts as visiting this many keys.
 const SEARCH_KEYS: usize = 4;
 
+/// After this many versions of a key, a read also searches forward from its revision.
+const BACKWARD_STEPS: usize = 16;
+
 /// A key and one of its versions.
 type Found<'s> = (&'s [u8], Version<'s>);
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Direction {
+    Ascending,
+    Descending,
+}
+
+/// The current state of a key.
+#[derive(Clone, Copy)]
+enum Newest<'s> {
+    Value(&'s Value),
+    /// The key does not exist. Holds the revision of its last deletion, or 0.
+    DeletedAt(u64),
+}
 
 impl State {
     /// Checks that this revision is readable.
@@ -35,39 +53,49 @@ impl State {
     /// Returns the value of a key at a revision that [`State::check_revision`] accepts.
     pub fn get_at(&self, key: &[u8], revision: u64, work_limit: &WorkLimit) -> Result<Option<KeyValue>, ApplyError> {
         let newest = match self.keys.get(key) {
-            Some(value) => Version::Shared(value),
-            None if revision >= self.revision => Version::Absent { deleted: 0 },
-            None => Version::Absent { deleted: self.deleted.get(key).copied().unwrap_or(0) },
+            Some(value) => Newest::Value(value),
+            None if revision >= self.revision => Newest::DeletedAt(0),
+            None => Newest::DeletedAt(self.deleted.get(key).copied().unwrap_or(0)),
         };
         Ok(self.version_at(key, newest, revision, work_limit)?.read())
     }
 
     /// Goes back from the newest version of a key to the one at a revision.
+    ///
+    /// A busy key may have a million versions in between. But then its first change after the
+    /// revision is usually near, and has the version, too. So the two searches take turns.
     fn version_at<'s>(
         &'s self,
         key: &[u8],
-        newest: Version<'s>,
+        newest: Newest<'s>,
         revision: u64,
         work_limit: &WorkLimit,
     ) -> Result<Version<'s>, ApplyError> {
         work_limit.visit(1)?;
-        // Returning early avoids a cache miss for the value's revisions.
-        if revision >= self.revision {
-            return Ok(newest);
-        }
-        let mut version = newest;
-        loop {
-            let since = match version {
-                Version::Absent { deleted } => deleted,
-                Version::Small(_) | Version::Shared(_) => version.parts().expect("the version exists").0.modify,
-            };
-            if since <= revision {
-                return Ok(version);
-            }
+        let (mut version, mut since) = match newest {
+            // Returning early avoids a cache miss for the value's revisions.
+            Newest::Value(value) if revision >= self.revision => return Ok(Version::Shared(value)),
+            Newest::Value(value) => (Version::Shared(value), value.parts().0.modify),
+            Newest::DeletedAt(deleted) => (Version::Absent, deleted),
+        };
+        let (mut steps, mut chunks) = (0, None);
+        while since > revision {
             work_limit.visit(SEARCH_KEYS)?;
-            let change = self.history.find(since, key);
-            version = change.expect("the history has all changes after the first readable revision").before;
+            let change =
+                self.history.find(since, key).expect("the history has all changes after the first readable revision");
+            (version, since) = (change.before, change.previous);
+            steps += 1;
+            if steps >= BACKWARD_STEPS
+                && since > revision
+                && let Some(chunk) = chunks.get_or_insert_with(|| self.history.chunks_from(revision + 1)).next()
+            {
+                chunk.count_search(work_limit)?;
+                if let Some(next) = chunk.next_change(key, revision) {
+                    return Ok(next.before);
+                }
+            }
         }
+        Ok(version)
     }
 
     /// Returns the keys of a range at a revision that [`State::check_revision`] accepts, in order.
@@ -78,29 +106,54 @@ impl State {
         revision: u64,
         work_limit: &'s WorkLimit,
     ) -> impl Iterator<Item = Result<Found<'s>, ApplyError>> {
-        self.versions_at(keys, revision, work_limit).filter(|found| !matches!(found, Ok((_, Version::Absent { .. }))))
+        self.versions_at(keys, revision, Direction::Ascending, work_limit).filter(exists)
     }
 
-    /// Like [`State::range_at`], including keys that did not exist then. It also accepts the revision
-    /// before the oldest one, unless a client has compacted to that one.
+    /// Like [`State::range_at`], including keys that were created later. It also accepts the
+    /// revision before the oldest one, unless a client has compacted to that one.
     fn versions_at<'s>(
         &'s self,
         keys: &'s KeyRange<'_>,
         revision: u64,
+        direction: Direction,
         work_limit: &'s WorkLimit,
     ) -> impl Iterator<Item = Result<Found<'s>, ApplyError>> {
-        let live = self.keys.range(keys.start()).map(|(key, value)| (&key[..], Version::Shared(value)));
-        let is_past = revision < self.revision;
-        let deleted = self.deleted.range(keys.start()).take_while(move |_| is_past);
-        let deleted = deleted.map(|(key, deleted)| (&key[..], Version::Absent { deleted: *deleted }));
+        let is_descending = direction == Direction::Descending;
+        let end = is_descending.then(|| keys.end());
+        let seek = end.as_ref().map_or(Seek::From(keys.start()), |end| Seek::Before(end.as_deref()));
+        let live = self.keys.seek(seek, |_| true).map(|(key, value)| (&key[..], Newest::Value(value)));
+        let deleted = self.deleted.seek(seek, move |Max(deleted)| deleted > revision);
+        let deleted = deleted.map(|(key, deleted)| (&key[..], Newest::DeletedAt(*deleted)));
         let (mut live, mut deleted) = (live.peekable(), deleted.peekable());
         let merged = std::iter::from_fn(move || match (live.peek(), deleted.peek()) {
-            (Some((one, _)), Some((other, _))) if other < one => deleted.next(),
+            (Some((one, _)), Some((other, _))) if (other < one) != is_descending => deleted.next(),
             (None, _) => deleted.next(),
             (Some(_), _) => live.next(),
         });
-        let versions = merged.take_while(|(key, _)| keys.reaches(key));
+        let versions =
+            merged.take_while(move |(key, _)| if is_descending { *key >= keys.start() } else { keys.reaches(key) });
         versions.map(move |(key, newest)| Ok((key, self.version_at(key, newest, revision, work_limit)?)))
+    }
+
+    /// Counts the current keys of a range.
+    pub fn count(&self, keys: &KeyRange<'_>) -> KeyCount {
+        let (before, Count(leased_before)) = self.keys.count_before(Some(keys.start()));
+        let (until, Count(leased_until)) = self.keys.count_before(keys.end().as_deref());
+        // A span may end before its start.
+        KeyCount { keys: until.saturating_sub(before), with_lease: leased_until.saturating_sub(leased_before) }
+    }
+
+    /// Counts the keys of a range at a revision that [`State::check_revision`] accepts.
+    fn count_at(&self, keys: &KeyRange<'_>, revision: u64, work_limit: &WorkLimit) -> Result<u64, ApplyError> {
+        work_limit.visit(SEARCH_KEYS)?;
+        let growth = self.history.growth_after(keys, revision.min(self.revision), work_limit)?;
+        Ok((self.count(keys).keys as u64).strict_sub_signed(growth))
+    }
+
+    /// Returns the key at a position in a range, or `None` if it has too few keys.
+    pub fn key_at(&self, keys: &KeyRange<'_>, position: usize) -> Option<&[u8]> {
+        let (before, _) = self.keys.count_before(Some(keys.start()));
+        self.keys.nth(before + position).map(|(key, _)| &key[..]).filter(|key| keys.reaches(key))
     }
 
     /// Checks that these keys did not change from `revision` until the history begins. It stops after
@@ -119,7 +172,7 @@ impl State {
         }
         let (work_limit, mut has_old_key, mut rest) = (WorkLimit::new(Cost::LONG), false, None);
         // The first changes in the history know the versions that they replaced.
-        for found in self.versions_at(keys, self.compacted - 1, &work_limit) {
+        for found in self.versions_at(keys, self.compacted - 1, Direction::Ascending, &work_limit) {
             let (key, version) = found.map_err(|_| compacted)?;
             if version.parts().is_some_and(|(revisions, _)| revisions.modify >= revision) {
                 return Err(compacted);
@@ -159,14 +212,21 @@ impl State {
             page.count = query.count.then_some(page.entries.len() as u64);
             return Ok(page);
         }
-        let mut found = self.range_at(&query.keys, revision, work_limit).filter(|found| {
+        let direction = match query.order {
+            Order { by: OrderBy::Key, descending: true } => Direction::Descending,
+            _ => Direction::Ascending,
+        };
+        let mut found = self.versions_at(&query.keys, revision, direction, work_limit).filter(exists).filter(|found| {
             let Some((_, version)) = found.as_ref().ok().filter(|_| has_filter) else { return true };
             let (revisions, _) = version.parts().expect("a range has only keys that exist");
             query.created.contains(&revisions.create) && query.modified.contains(&revisions.modify)
         });
-        if query.limit == 0 {
+        if query.limit == 0 && !has_filter {
+            let count = self.count_at(&query.keys, revision, work_limit)?;
+            return Ok(Page { more: count > 0, count: query.count.then_some(count), ..page });
+        } else if query.limit == 0 {
             page.more = found.next().transpose()?.is_some();
-        } else if query.order == Order::default() {
+        } else if query.order.by == OrderBy::Key {
             page.fill(found, query, bytes_max, work_limit)?;
         } else {
             let fitting = bytes_max.min(work_limit.bytes_left()) / Entry::OVERHEAD_BYTES + 1;
@@ -180,16 +240,20 @@ impl State {
             )?;
         }
         if query.count {
-            page.count = Some(match &query.keys {
-                _ if !page.more && !has_filter => page.entries.len() as u64,
-                KeyRange::Prefix(all) if all.is_empty() && revision == NEWEST => self.keys.len() as u64,
-                keys => {
-                    self.range_at(keys, revision, work_limit).try_fold(0, |count, found| found.map(|_| count + 1))?
-                }
+            let is_whole = !page.more && !has_filter;
+            page.count = Some(if is_whole {
+                page.entries.len() as u64
+            } else {
+                self.count_at(&query.keys, revision, work_limit)?
             });
         }
         Ok(page)
     }
+}
+
+/// Returns false for a key that did not exist. An error passes.
+fn exists(found: &Result<Found<'_>, ApplyError>) -> bool {
+    !matches!(found, Ok((_, Version::Absent)))
 }
 
 impl Entry {
@@ -264,3 +328,6 @@ fn compare(order: Order, (key, one): &Found<'_>, (other_key, other): &Found<'_>)
     };
     if order.descending { ordering.reverse() } else { ordering }.then_with(|| key.cmp(other_key))
 }
+
+#[cfg(test)]
+mod tests;

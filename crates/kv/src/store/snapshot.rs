@@ -24,7 +24,7 @@ use super::value::{Revisions, Value, hash, try_unpack};
 use crate::command;
 
 /// The first byte of a snapshot. Lower formats were never released.
-const FORMAT: u8 = 8;
+const FORMAT: u8 = 9;
 /// One command contains key and value, so no state has a longer pair.
 const PAIR_BYTES_MAX: usize = COMMAND_BYTES_MAX;
 /// Memory to reserve before the bytes arrive, and bytes to read or write in one step.
@@ -104,8 +104,8 @@ fn write_auth(auth: &Auth, out: &mut HashedWriter<'_>) -> io::Result<()> {
 }
 
 fn write_history(history: &History, out: &mut HashedWriter<'_>) -> io::Result<()> {
-    out.number(history.chunks().len() as u64)?;
-    for chunk in history.chunks() {
+    out.number(history.chunk_count() as u64)?;
+    for chunk in history.chunks_from(0) {
         for number in [chunk.first, chunk.starts.len() as u64, chunk.large.len() as u64] {
             out.number(number)?;
         }
@@ -267,7 +267,7 @@ fn read_deletions(input: &mut HashedReader<impl Read>, state: &mut State) -> Res
 /// Reads the history, and rebuilds the index of deleted keys from it.
 fn read_history(input: &mut HashedReader<impl Read>, state: &mut State) -> Result<(), InvalidSnapshot> {
     const CORRUPT: InvalidSnapshot = InvalidSnapshot::Corrupt("a part of its history is invalid");
-    let mut deleted: Tree<u64> = Tree::default();
+    let mut deleted = Tree::default();
     for _ in 0..input.number()? {
         let mut chunk = Chunk::default();
         chunk.first = input.number()?;
@@ -550,7 +550,7 @@ mod tests {
         assert_eq!((data[0], data.len(), xxhash_rust::xxh3::xxh3_64(&data)), (FORMAT, GOLDEN.0, GOLDEN.1));
     }
 
-    const GOLDEN: (usize, u64) = (40_940, 17_435_163_921_035_452_215);
+    const GOLDEN: (usize, u64) = (40_941, 12_724_118_101_234_767_734);
 
     #[test]
     fn cut_or_flipped_snapshot_is_rejected() {

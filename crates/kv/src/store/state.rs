@@ -13,14 +13,14 @@ use super::auth::authorize::Requirement;
 use super::auth::tokens::Tokens;
 use super::cost::{Cost, WorkLimit};
 use super::deletions::Deletions;
-use super::history::{Before, Change, Chunk, History};
+use super::history::{Change, Chunk, History};
 use super::leases::{ATTACHED_KEY_BYTES, LEASE_BYTES, Lease, Leases};
 use super::observer::Observer;
-use super::result::{ApplyError, CommandResult, Denial, KeyCount, Output};
+use super::result::{ApplyError, CommandResult, Denial, Output};
 use super::stored_results::{Lookup, StoredResults};
-use super::tree::Tree;
+use super::tree::{Count, Max, Tree};
 use super::value::{KeyValue, Revisions, Value, hash};
-use crate::command::{self, Command, Identity, KeyRange, LeaseOption, Op};
+use crate::command::{self, Command, Identity, LeaseOption, Op};
 
 /// The history keeps at least this much, whatever its limit is.
 pub const HISTORY_BYTES_MIN: u64 = 32 << 20;
@@ -41,10 +41,10 @@ const KEY_SNAPSHOT_BYTES: u64 = 40;
 /// All replicated data. A clone is cheap, however many keys there are.
 #[derive(Debug, Clone, PartialEq)]
 pub struct State {
-    /// The newest version of each key.
-    pub(super) keys: Tree<Value>,
+    /// The newest version of each key. The tree counts those with a lease.
+    pub(super) keys: Tree<Value, Count>,
     /// The revision of the deletion, for each deleted key in the history.
-    pub(super) deleted: Tree<u64>,
+    pub(super) deleted: Tree<u64, Max>,
     pub(super) history: History,
     /// Where the changes that the limit has dropped from the history deleted keys.
     pub(super) deletions: Deletions,
@@ -102,7 +102,8 @@ impl State {
         }
     }
 
-    /// Returns a copy for transactions on the current keys. Unlike a clone, it takes constant time.
+    /// Returns a copy for transactions on the current keys. Its writes copy no chunk of the
+    /// history.
     pub(crate) fn without_history(&self) -> Self {
         State {
             keys: self.keys.clone(),
@@ -129,7 +130,7 @@ impl State {
                 let (old, new) = (hash(key, old_value, before), hash(key, value, revisions));
                 self.content_hash = self.content_hash.wrapping_sub(old).wrapping_add(new);
                 self.live_bytes = self.live_bytes + value.len() as u64 - old_value.len() as u64;
-                self.history.begin(revision, key, Before::Value(entry));
+                self.history.begin(revision, key, before.modify, Some(entry));
                 entry.replace(value, revisions);
                 self.history.end(Some(entry));
                 before.lease
@@ -140,7 +141,7 @@ impl State {
                 self.live_bytes += (key.len() + value.len()) as u64;
                 let entry = Value::new(value, revisions);
                 let deleted = self.deleted.remove(key).unwrap_or(0);
-                self.history.begin(revision, key, Before::DeletedAt(deleted));
+                self.history.begin(revision, key, deleted, None);
                 self.history.end(Some(&entry));
                 self.keys.insert(key.into(), entry);
                 0
@@ -148,28 +149,26 @@ impl State {
         };
         if lease != 0 {
             self.leases.detach(lease, key);
+            self.keys.update_count(key, Count(1), Count(0));
         }
     }
 
     /// Records a change that was made in `keys` at the current revision.
     pub(super) fn record(&mut self, key: &[u8], before: Option<&Value>, after: Option<&Value>) {
         let size_bytes = |value: &[u8]| (key.len() + value.len()) as u64;
-        let (mut old_lease, mut new_lease) = (0, 0);
+        let (mut old_lease, mut new_lease, mut previous) = (0, 0, None);
         if let Some((revisions, value)) = before.map(Value::parts) {
             self.content_hash = self.content_hash.wrapping_sub(hash(key, value, revisions));
             self.live_bytes -= size_bytes(value);
-            old_lease = revisions.lease;
+            (old_lease, previous) = (revisions.lease, Some(revisions.modify));
         }
         if let Some((revisions, value)) = after.map(Value::parts) {
             self.content_hash = self.content_hash.wrapping_add(hash(key, value, revisions));
             self.live_bytes += size_bytes(value);
             new_lease = revisions.lease;
         }
-        let before = match before {
-            Some(value) => Before::Value(value),
-            None => Before::DeletedAt(self.deleted.remove(key).unwrap_or(0)),
-        };
-        self.history.begin(self.revision, key, before);
+        let previous = previous.or_else(|| self.deleted.remove(key)).unwrap_or(0);
+        self.history.begin(self.revision, key, previous, before);
         self.history.end(after);
         if after.is_none() {
             self.deleted.insert(key.into(), self.revision);
@@ -207,7 +206,7 @@ impl State {
 
     /// Returns whether the history exceeds its limit. The newest chunk always stays.
     pub(super) fn must_drop_changes(&self) -> bool {
-        self.history.bytes() > self.history_bytes_max.max(self.history_bytes_min()) && self.history.chunks().len() > 1
+        self.history.bytes() > self.history_bytes_max.max(self.history_bytes_min()) && self.history.chunk_count() > 1
     }
 
     /// Drops old chunks. Stops at a chunk with more than `changes_max` changes.
@@ -312,25 +311,6 @@ impl State {
         self.keys.get(key).is_some() || self.deleted.get(key).is_some()
     }
 
-    /// Returns the key at this position in key order, counted from `start`, in linear time.
-    pub fn key_at(&self, start: &[u8], position: usize) -> Option<&[u8]> {
-        self.keys.range(start).nth(position).map(|(key, _)| &key[..])
-    }
-
-    /// Counts the keys of a range. It takes linear time, except for all keys.
-    pub fn count(&self, keys: &KeyRange<'_>, work_limit: &WorkLimit) -> Result<KeyCount, ApplyError> {
-        if *keys == KeyRange::ALL {
-            return Ok(KeyCount { keys: self.len(), with_lease: self.leases.key_count() });
-        }
-        let mut count = KeyCount::default();
-        for (_, value) in self.keys.range(keys.start()).take_while(|(key, _)| keys.reaches(key)) {
-            work_limit.visit(1)?;
-            count.keys += 1;
-            count.with_lease += usize::from(value.parts().0.lease != 0);
-        }
-        Ok(count)
-    }
-
     /// Returns the number of keys.
     pub fn len(&self) -> usize {
         self.keys.len()
@@ -390,6 +370,11 @@ impl State {
     /// Returns the changes from this revision on, without the first `skip` of that revision.
     pub fn changes(&self, revision: u64, skip: usize) -> impl Iterator<Item = Change<'_>> {
         self.history.since(revision, skip)
+    }
+
+    /// Returns the chunks of the history that have changes from this revision on.
+    pub(crate) fn chunks_from(&self, revision: u64) -> impl Iterator<Item = &Chunk> {
+        self.history.chunks_from(revision)
     }
 
     /// Returns the record of scheduled backups, which is empty until a leader has written one.

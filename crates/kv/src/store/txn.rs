@@ -9,7 +9,7 @@ use super::key::Key;
 use super::leases::Lease;
 use super::result::{ApplyError, OpResult, Output, Page, TxnResult};
 use super::state::State;
-use super::tree::Tree;
+use super::tree::{Count, Tree};
 use super::value::{Revisions, Value};
 use crate::command::{self, Block, Compare, KeyRange, LeaseOption, Op, Operand, Query, Relation, VALUE_BYTES_MAX};
 
@@ -22,9 +22,6 @@ const PLAIN_RESULT_BYTES_MAX: u64 = 20;
 /// A revision that replaces more keys starts a chunk of the history. A compaction rewrites the chunk
 /// in which it ends, and each of the earlier revisions in that chunk could trigger one.
 const SHARED_CHUNK_CHANGES_MAX: usize = 10_000;
-
-/// Cloning the state counts as visiting one key for this many chunks of its history.
-const CLONED_CHUNKS_PER_KEY: usize = 8;
 
 impl State {
     /// Runs a read-only transaction that [`command::is_valid_txn`] accepts.
@@ -60,11 +57,8 @@ impl State {
         let reads_past = |op: &Op<'_>| matches!(op, Op::Get(Query { revision: Some(_), .. }));
         // Operations change the state immediately, and a historical read must not see that. A long
         // transaction rolls back faster with the copy.
-        let mut before = None;
-        if work_limit.is_long() || blocks.iter().flat_map(Block::ops).any(reads_past) {
-            work_limit.visit(self.history.chunks().len() / CLONED_CHUNKS_PER_KEY)?;
-            before = Some(self.clone());
-        }
+        let needs_copy = work_limit.is_long() || blocks.iter().flat_map(Block::ops).any(reads_past);
+        let before = needs_copy.then(|| self.clone());
         let has_free_deletions = work_limit.is_long() && self.cannot_fail(blocks, once);
         let txn = EvaluatedTxn { blocks, succeeded, before, work_limit, has_free_deletions };
         let mut draft = Draft::new(self, now);
@@ -230,7 +224,7 @@ impl<'s> Draft<'s> {
                 if *prev {
                     page = self.state.read(&Query::new(keys.clone()), usize::MAX, txn.work_limit)?;
                 } else if !txn.has_free_deletions && !matches!(keys, KeyRange::One(_)) {
-                    txn.work_limit.visit_all(self.state.newest(keys))?;
+                    txn.work_limit.visit(self.state.count(keys).keys)?;
                 }
                 Ok(OpResult::Deleted { count: self.delete(keys), prev: page.entries })
             }
@@ -292,7 +286,7 @@ impl<'s> Draft<'s> {
         };
         let revisions = before.map_or(Revisions::first(self.revision), |before| before.next(self.revision));
         let value = Value::new(value, Revisions { lease, ..revisions });
-        let before = replace(&mut self.state.keys, key, Some(value));
+        let before = self.state.keys.replace(key, Some(value));
         self.changes.push((key.into(), before.filter(|before| is_older(before, self.revision))));
         Ok(())
     }
@@ -382,7 +376,7 @@ impl<'s> Draft<'s> {
             return;
         }
         for (key, before) in self.changes.into_iter().rev() {
-            replace(&mut self.state.keys, &key, before);
+            self.state.keys.replace(&key, before);
         }
         self.granted.iter().for_each(|id| self.state.leases.remove(*id));
         self.state.leases.chosen = self.chosen_leases;
@@ -402,25 +396,13 @@ struct AscendingLookup {
 }
 
 impl AscendingLookup {
-    fn find(&mut self, keys: &Tree<Value>, key: &Key) -> Option<Value> {
+    fn find(&mut self, keys: &Tree<Value, Count>, key: &Key) -> Option<Value> {
         if self.next.as_ref().is_some_and(|next| next.as_ref().is_none_or(|next| key < next)) {
             return None;
         }
         let found = keys.range(key).next();
         self.next = Some(found.map(|(found, _)| found.clone()));
         found.filter(|(found, _)| found == key).map(|(_, value)| value.clone())
-    }
-}
-
-/// Sets or removes a key, and returns its previous value.
-fn replace(keys: &mut Tree<Value>, key: &[u8], value: Option<Value>) -> Option<Value> {
-    let Some(value) = value else { return keys.remove(key) };
-    match keys.get_mut(key) {
-        Some(entry) => Some(mem::replace(entry, value)),
-        None => {
-            keys.insert(key.into(), value);
-            None
-        }
     }
 }
 

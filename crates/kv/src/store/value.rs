@@ -6,6 +6,7 @@
 //! is faster than freeing and allocating memory, which is rarely cached.
 
 use std::hint::black_box;
+use std::iter::repeat_n;
 
 use bytes::Bytes;
 use integer_encoding::VarInt;
@@ -13,21 +14,18 @@ use serde::{Deserialize, Serialize};
 use triomphe::ThinArc;
 use xxhash_rust::xxh3::{Xxh3, xxh3_64};
 
+use super::tree::{CACHE_LINE_BYTES, Countable};
+
 /// Readers get a copy of a value up to this size, and share larger ones.
-pub(super) const SMALL_BYTES_MAX: usize = 4 << 10;
+const SMALL_BYTES_MAX: usize = 4 << 10;
 
 /// Allocators round sizes up to a multiple of this, and a small value keeps the padding. So it
 /// can grow a little in place.
 const ALLOCATION_STEP_BYTES: usize = 16;
 
-/// The size of a CPU cache line.
-pub(super) const CACHE_LINE_BYTES: usize = 64;
-
 /// Parts up to this size together are joined on the stack.
 const STACK_BYTES_MAX: usize = 512;
 const VARINT_BYTES_MAX: usize = 10;
-/// Steps of an allocation that may hold revisions.
-const HEAD_STEPS: usize = (1 + 4 * VARINT_BYTES_MAX).div_ceil(ALLOCATION_STEP_BYTES);
 
 /// When a key was written, and its lease. The store's revision starts at 1, as in etcd, and
 /// increases with each change.
@@ -75,49 +73,30 @@ pub struct Value(ThinArc<(), [u8; ALLOCATION_STEP_BYTES]>);
 impl Value {
     pub(super) fn new(value: &[u8], revisions: Revisions) -> Self {
         let numbers = Numbers::new(revisions);
-        let (start, padding) = (1 + numbers.len, padding(numbers.len + value.len()));
-        let mut head = [[0; ALLOCATION_STEP_BYTES]; HEAD_STEPS];
-        let (own, space) = head.as_flattened_mut().split_at_mut(start);
-        own[0] = padding as u8;
-        own[1..].copy_from_slice(numbers.bytes());
-        let first = value.len().min(space.len());
-        space[..first].copy_from_slice(&value[..first]);
-        // The value is copied once, without a buffer in between.
-        let step = |nth: usize| {
-            if nth < HEAD_STEPS {
-                return head[nth];
-            }
-            let rest = &value[nth * ALLOCATION_STEP_BYTES - start..];
-            rest.first_chunk().copied().unwrap_or_else(|| {
-                let mut last = [0; ALLOCATION_STEP_BYTES];
-                last[..rest.len()].copy_from_slice(rest);
-                last
-            })
-        };
-        let steps = (start + value.len() + padding) / ALLOCATION_STEP_BYTES;
-        Value(ThinArc::from_header_and_iter((), (0..steps).map(step)))
+        let steps = repeat_n([0; ALLOCATION_STEP_BYTES], steps(&numbers, value));
+        let mut new = Value(ThinArc::from_header_and_iter((), steps));
+        assert!(new.overwrite(value, &numbers), "the allocation is new");
+        new
     }
 
     /// Replaces this value. The result equals that of [`Value::new`].
     pub(super) fn replace(&mut self, value: &[u8], revisions: Revisions) {
-        if !self.overwrite(value, revisions) {
+        if !self.overwrite(value, &Numbers::new(revisions)) {
             *self = Value::new(value, revisions);
         }
     }
 
     /// Overwrites this value in place. Returns false if the allocation has the wrong size or is
     /// shared.
-    fn overwrite(&mut self, value: &[u8], revisions: Revisions) -> bool {
-        let numbers = Numbers::new(revisions);
-        let padding = padding(numbers.len + value.len());
-        if self.0.slice.as_flattened().len() != 1 + numbers.len + value.len() + padding {
+    fn overwrite(&mut self, value: &[u8], numbers: &Numbers) -> bool {
+        if self.0.slice.len() != steps(numbers, value) {
             return false;
         }
         self.0.with_arc_mut(|packed| {
             let Some(own) = triomphe::Arc::get_mut(packed) else { return false };
-            let (old_padding, rest) = own.slice_mut().as_flattened_mut().split_at_mut(1);
+            let (padding, rest) = own.slice_mut().as_flattened_mut().split_at_mut(1);
             let (old_numbers, rest) = rest.split_at_mut(numbers.len);
-            old_padding[0] = padding as u8;
+            padding[0] = (rest.len() - value.len()) as u8;
             old_numbers.copy_from_slice(numbers.bytes());
             rest[..value.len()].copy_from_slice(value);
             true
@@ -165,6 +144,13 @@ impl AsRef<[u8]> for Shared {
     }
 }
 
+/// The tree counts the keys with a lease.
+impl Countable for Value {
+    fn is_counted(&self) -> bool {
+        self.parts().0.lease != 0
+    }
+}
+
 impl PartialEq for Value {
     fn eq(&self, other: &Self) -> bool {
         self.packed() == other.packed()
@@ -173,10 +159,10 @@ impl PartialEq for Value {
 
 impl Eq for Value {}
 
-/// Rounds up to whole steps, together with the byte for the padding's length. The header of
-/// `ThinArc` takes one step.
-fn padding(len: usize) -> usize {
-    (1 + len).next_multiple_of(ALLOCATION_STEP_BYTES) - (1 + len)
+/// Returns the size of an allocation in steps, with the byte for the padding's length. The header
+/// of `ThinArc` takes one more.
+fn steps(numbers: &Numbers, value: &[u8]) -> usize {
+    (1 + numbers.len + value.len()).div_ceil(ALLOCATION_STEP_BYTES)
 }
 
 /// Revisions as varints.
@@ -213,8 +199,12 @@ pub(super) fn try_unpack(mut packed: &[u8]) -> Option<(Revisions, &[u8])> {
 }
 
 /// Takes a varint from the start of `bytes`.
+#[inline]
 pub(super) fn take_number(bytes: &mut &[u8]) -> Option<u64> {
-    let (number, len) = u64::decode_var(bytes)?;
+    let (number, len) = match bytes {
+        [small @ ..0x80, ..] => (u64::from(*small), 1),
+        _ => u64::decode_var(bytes)?,
+    };
     *bytes = &bytes[len..];
     Some(number)
 }

@@ -194,7 +194,8 @@ impl Changes {
         self.waiting.push_back(Waiting { logged, requester, deadline, proposed: false, open_requests: 0, retry_at: 0 });
     }
 
-    /// Proposes waiting changes if this member leads, or forwards them to the leader.
+    /// Proposes waiting changes and promotions if this member leads, or forwards changes to the
+    /// leader.
     pub fn propose(&mut self, core: &mut Core, members: &Members, election: &Election, peers: &dyn Peers, now: u64) {
         if core.is_leader() {
             for _ in 0..self.waiting.len() {
@@ -202,6 +203,9 @@ impl Changes {
                 if let Some(waiting) = self.propose_one(waiting, core, members, election, now) {
                     self.waiting.push_back(waiting);
                 }
+            }
+            if !core.conf_state().learners.is_empty() && core.may_change() && self.in_flight.is_none() {
+                self.promote_learner(core, members, election, now);
             }
         } else {
             self.forward(core.status().leader, peers, now);
@@ -367,7 +371,7 @@ impl Changes {
         self.waiting.iter_mut().for_each(|waiting| waiting.retry_at = 0);
     }
 
-    /// Fails changes that have timed out. The leader also proposes its own changes.
+    /// Fails changes that have timed out. The leader also proposes its own address and profiles.
     pub fn tick(&mut self, core: &mut Core, members: &Members, election: &Election, now: u64) {
         while let Some(index) = self.waiting.iter().position(|waiting| waiting.deadline <= now) {
             let waiting = self.waiting.remove(index).expect("the index is valid");
@@ -389,7 +393,6 @@ impl Changes {
             self.accept(Change::Move(own), oneshot::channel().0, now + RETRY_TICKS);
         }
         if core.may_change() && self.in_flight.is_none() {
-            self.promote_learner(core, members, election, now);
             // Replicate each member's directory ID and profile, so that all members can detect a
             // wiped member even if they never connected to it.
             if let Some((id, process)) = members.pending_update()

@@ -61,6 +61,8 @@ pub struct Core {
     sent_commit: u64,
     /// For each follower being probed, the index of the last unacknowledged append with entries.
     unacked_probes: BTreeMap<u64, u64>,
+    /// The last read-index request of each follower, until this leader has committed in its term.
+    early_reads: BTreeMap<u64, Message>,
     /// Whether the hard state changed since the last write. If only the commit index changed, it
     /// goes into the next write: a crash may lose it.
     has_unwritten_hard_state: bool,
@@ -152,6 +154,7 @@ impl Core {
             vote_write: 0,
             sent_commit: 0,
             unacked_probes: BTreeMap::new(),
+            early_reads: BTreeMap::new(),
             has_unwritten_hard_state: false,
             last_successor: 0,
             restoring: None,
@@ -271,8 +274,8 @@ impl Core {
     /// Steps raft with a message that `admit` has accepted.
     pub fn step(&mut self, message: Message) {
         let (from, kind) = (message.from, message.get_msg_type());
-        if kind == MessageType::MsgReadIndex && self.can_confirm_read_with(from) {
-            return self.respond_with_read_index(message);
+        if kind == MessageType::MsgReadIndex && self.is_leader() {
+            return self.on_read_index(message);
         }
         let (is_empty, committed) = (message.entries.is_empty(), self.raw.raft.raft_log.committed);
         if let Err(error) = self.raw.step(message) {

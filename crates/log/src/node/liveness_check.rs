@@ -25,7 +25,7 @@ struct Check {
     /// Tags the heartbeats, so that responses to earlier ones are ignored.
     number: u64,
     /// The tick of the last heartbeats.
-    sent_at: u64,
+    sent_at: Option<u64>,
     deadline: u64,
     responded: BTreeSet<u64>,
 }
@@ -50,7 +50,7 @@ impl LivenessCheck {
         let check = self.current.get_or_insert_with(|| {
             self.last_number += 1;
             let (change, number) = (change.clone(), self.last_number);
-            Check { change, number, sent_at: 0, deadline: now + timeout, responded: BTreeSet::new() }
+            Check { change, number, sent_at: None, deadline: now + timeout, responded: BTreeSet::new() }
         });
         if check.change != *change {
             // Drop a check that its client has abandoned.
@@ -71,8 +71,7 @@ impl LivenessCheck {
             return Liveness::Silent(silent);
         }
         // The network may lose a heartbeat, so each tick sends another one.
-        if check.sent_at < now {
-            check.sent_at = now;
+        if check.sent_at.replace(now) != Some(now) {
             core.send_liveness_probes(check.number);
         }
         Liveness::Unknown

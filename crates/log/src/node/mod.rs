@@ -339,7 +339,7 @@ impl<A: Send + 'static> Node<A> {
         fast_ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut stopped = std::pin::pin!(stop.cancelled());
         loop {
-            self.iterate()?;
+            while self.iterate()? {}
             if self.has_stopped() || until(self) {
                 return Ok(());
             }
@@ -361,6 +361,7 @@ impl<A: Send + 'static> Node<A> {
                 Some(done) = self.snapshotter.done() => self.on_snapshot(done),
                 () = self.proposals.group_commit.due() => Ok(()),
                 () = self.commits.notifier.due() => Ok(()),
+                () = self.reads.due() => Ok(()),
                 Some(request) = self.requests.recv() => { self.on_request(request); Ok(()) }
             };
             event.and_then(|()| self.drain())?;
@@ -385,7 +386,10 @@ impl<A: Send + 'static> Node<A> {
     }
 
     /// Feeds pending requests to raft and carries out its effects. The order of the steps matters.
-    fn iterate(&mut self) -> Result<(), Stopped> {
+    ///
+    /// Returns whether to iterate again, because the effects have unblocked a request. It would
+    /// otherwise wait for the next event, which may be a tick.
+    fn iterate(&mut self) -> Result<bool, Stopped> {
         let now = self.now;
         // A single voter has no peers whose events could start its election.
         self.election.campaign_at_start(&mut self.core, &self.members, false);
@@ -401,6 +405,7 @@ impl<A: Send + 'static> Node<A> {
         self.commits.notify_followers(&mut self.core);
 
         let Effects { mut messages, writes, restored, committed, changes, reads } = self.core.handle_ready();
+        let mut is_unblocked = !changes.is_empty();
         // The disk and the followers work in parallel. The core holds back any message that depends
         // on a write.
         self.log.write(writes);
@@ -442,9 +447,13 @@ impl<A: Send + 'static> Node<A> {
             self.peers.set_cluster_id(cluster_id);
             self.members.forget_older_cluster();
             self.write_directory_ids();
+            self.proposals.retry_now();
+            is_unblocked = true;
         }
         // Reads come after the writes that they must see, and a snapshot after all that it covers.
+        let has_responses = !reads.is_empty();
         self.commits.release_reads(self.reads.release(reads, self.commits.published()));
+        is_unblocked |= has_responses && self.reads.need_request(now);
         self.snapshotter.take_if_due(&self.core, &self.members, &mut self.commits, &self.log, now);
         for message in snapshot_messages {
             self.snapshotter.copy_for(message, &mut self.core, &self.members, &mut self.commits);
@@ -459,7 +468,7 @@ impl<A: Send + 'static> Node<A> {
             self.metrics.raft_commit_index.set(self.core.status().commit.cast_signed());
         }
         // A removed member stops here, after publishing everything up to its removal.
-        removed
+        removed.map(|()| is_unblocked)
     }
 
     fn tick(&mut self) {

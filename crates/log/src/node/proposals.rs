@@ -212,9 +212,14 @@ impl<A> Proposals<A> {
         self.group_commit = GroupCommit::default();
         self.leader_hangs = false;
         if leader != 0 {
-            self.not_before = 0;
+            self.retry_now();
             self.pending.leader_changed();
         }
+    }
+
+    /// Ends the pause after a rejected write.
+    pub fn retry_now(&mut self) {
+        self.not_before = 0;
     }
 
     /// Fails the writes that have timed out. `why` is the reason for those never proposed.

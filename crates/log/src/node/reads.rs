@@ -2,20 +2,27 @@
 //!
 //! The node asks the leader for its commit index. One read-index request serves all reads that
 //! arrived before it. Each request has a unique context, or a delayed response could release newer
-//! reads too early. Times are in ticks.
+//! reads too early.
+//!
+//! Reads that arrive while a request is open share the next one. It is sent when the response
+//! arrives, or after 2 ms. So a fast network carries few requests, and on a slow one, a read does
+//! not wait for the round trip of another.
 
 use std::collections::VecDeque;
+use std::time::Duration;
 
 use raft::ReadState;
+use tokio::time::Instant;
 
 use super::core::Core;
+use super::timer::Timer;
 use crate::channel::{self, ReadReply, Rejection, RequestId};
 
 /// Maximum number of reads waiting for the leader. Further reads are rejected as busy.
 const READS_MAX: usize = 65_536;
 
-/// Number of outstanding read-index requests that the node remembers.
-const REQUESTS_MAX: usize = 16;
+/// How long new reads wait for the response to an open request.
+const WAIT_MAX: Duration = Duration::from_millis(2);
 
 /// The pending reads, in arrival order.
 pub struct Reads {
@@ -23,16 +30,17 @@ pub struct Reads {
     boot: u64,
     /// Reads that have no read index yet.
     waiting: VecDeque<Waiting>,
-    /// Outstanding read-index requests, oldest first.
-    requests: VecDeque<IndexRequest>,
     last_request: u64,
+    /// That request, while its response is awaited.
+    open: Option<OpenRequest>,
+    timer: Timer,
     /// Reads waiting for the node to reach their read index.
     confirmed: VecDeque<(u64, Vec<Waiting>)>,
 }
 
-struct IndexRequest {
-    counter: u64,
-    sent_at: u64,
+struct OpenRequest {
+    tick: u64,
+    sent_at: Instant,
 }
 
 struct Waiting {
@@ -48,8 +56,9 @@ impl Reads {
             node,
             boot,
             waiting: VecDeque::new(),
-            requests: VecDeque::new(),
             last_request: 0,
+            open: None,
+            timer: Timer::default(),
             confirmed: VecDeque::new(),
         }
     }
@@ -71,11 +80,29 @@ impl Reads {
 
     /// Asks the leader for its commit index if reads wait for it.
     pub fn request_index(&mut self, core: &mut Core, now: u64) {
+        if let Some(open) = &self.open
+            && self.waiting.back().is_some_and(|newest| newest.request > self.last_request)
+        {
+            match open.sent_at + WAIT_MAX {
+                due if due <= Instant::now() => self.open = None,
+                due => self.timer.set(due),
+            }
+        }
         if let Some(context) = self.next_request(now)
             && core.read_index(context)
         {
             self.requested(now);
         }
+    }
+
+    /// Whether reads wait for a request that can be sent now.
+    pub fn need_request(&self, now: u64) -> bool {
+        self.next_request(now).is_some()
+    }
+
+    /// Waits until new reads may have waited long enough.
+    pub async fn due(&mut self) {
+        self.timer.expired().await;
     }
 
     /// Handles the leader's responses, and returns the reads that may be served now.
@@ -90,10 +117,9 @@ impl Reads {
 
     /// Returns the context of the read-index request to send now, if one is needed.
     ///
-    /// Reads that arrive while a request is outstanding share the next one. The node retries after
-    /// one tick without a response.
+    /// A request may get lost, so the node retries on the next tick.
     fn next_request(&self, now: u64) -> Option<RequestId> {
-        let is_open = self.requests.back().is_some_and(|request| request.sent_at == now);
+        let is_open = self.open.as_ref().is_some_and(|open| open.tick == now);
         let is_needed = !self.waiting.is_empty() && !is_open;
         is_needed.then_some(RequestId { node: self.node, boot: self.boot, counter: self.last_request + 1 })
     }
@@ -101,10 +127,7 @@ impl Reads {
     /// Records that the next request was sent.
     fn requested(&mut self, now: u64) {
         self.last_request += 1;
-        self.requests.push_back(IndexRequest { counter: self.last_request, sent_at: now });
-        if self.requests.len() > REQUESTS_MAX {
-            self.requests.pop_front();
-        }
+        self.open = Some(OpenRequest { tick: now, sent_at: Instant::now() });
     }
 
     /// Handles a read-index response.
@@ -113,20 +136,20 @@ impl Reads {
     fn on_response(&mut self, context: &[u8], index: u64) {
         let Some(RequestId { counter, .. }) = RequestId::from_bytes(context)
             .filter(|context| (context.node, context.boot) == (self.node, self.boot))
-            .filter(|context| self.requests.iter().any(|request| request.counter == context.counter))
+            .filter(|context| context.counter <= self.last_request)
         else {
             return;
         };
-        self.requests.retain(|request| request.counter > counter);
+        self.open.take_if(|_| counter == self.last_request);
         let served = self.waiting.partition_point(|waiting| waiting.request <= counter);
         if served > 0 {
             self.confirmed.push_back((index, self.waiting.drain(..served).collect()));
         }
     }
 
-    /// Forgets the requests sent to the previous leader.
+    /// Stops waiting for the response of the previous leader.
     pub fn leader_changed(&mut self) {
-        self.requests.clear();
+        self.open = None;
     }
 
     /// Removes and returns the reads whose index is at most `published`.
@@ -243,12 +266,10 @@ mod tests {
     fn new_leader_is_asked_immediately() {
         let mut reads = Reads::new(1, 7);
         let _read = read(&mut reads, 9);
-        let old = request(&mut reads, 0);
+        request(&mut reads, 0);
         assert_eq!(reads.next_request(0), None);
         reads.leader_changed();
         let new = request(&mut reads, 0);
-        reads.on_response(&old, 5);
-        assert_eq!(reads.ready(9).len(), 0, "the old leader's response comes too late");
         reads.on_response(&new, 5);
         assert_eq!(reads.ready(9).len(), 1);
     }
@@ -264,17 +285,6 @@ mod tests {
         assert_eq!(reads.ready(5).len(), 1);
         reads.on_response(&second, 5);
         assert_eq!(reads.ready(5).len(), 1);
-    }
-
-    #[test]
-    fn last_of_many_requests_serves_the_read() {
-        let mut reads = Reads::new(1, 7);
-        let _read = read(&mut reads, 99);
-        let requests: Vec<_> = (0..=REQUESTS_MAX as u64).map(|now| request(&mut reads, now)).collect();
-        reads.on_response(&requests[0], 5);
-        assert_eq!(reads.ready(9).len(), 0, "only the last {REQUESTS_MAX} requests are remembered");
-        reads.on_response(&requests[REQUESTS_MAX], 5);
-        assert_eq!((reads.ready(9).len(), reads.requests.len()), (1, 0));
     }
 
     #[test]

@@ -1,6 +1,5 @@
 //! A cache whose memory counts toward the budget, and that users share fairly.
 
-use std::borrow::Borrow;
 use std::collections::{BTreeMap, HashMap};
 use std::hash::Hash;
 use std::sync::Arc;
@@ -51,10 +50,7 @@ impl<K: Hash + Eq + Clone, V> Cache<K, V> {
     }
 
     /// Returns a value, whichever user has added it.
-    pub fn get<Q: Hash + Eq + ?Sized>(&self, key: &Q) -> Option<&V>
-    where
-        K: Borrow<Q>,
-    {
+    pub fn get(&self, key: &K) -> Option<&V> {
         self.entries.get(key).map(|entry| &entry.value)
     }
 

@@ -1,7 +1,7 @@
 //! `GET /v1/browse`: the keys under a prefix, grouped by `/` like the entries of a directory.
 //!
-//! The list skips over each group with a new search, and counts nothing. So the time for a page does
-//! not depend on the number of keys.
+//! The list skips over each group with a new search. So the time for a page does not depend on the
+//! number of keys.
 
 use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine};
 use raftkv_kv::{Consistency, KeyRange, Query};

@@ -2,7 +2,7 @@
 
 use std::sync::LazyLock;
 
-use raftkv_kv::{ApplyError, Error, KeyCount, Session};
+use raftkv_kv::{ApplyError, Error, KeyCount, KeyRange, Session};
 
 use crate::api::Api;
 use crate::api::redis::client::Client;
@@ -78,15 +78,16 @@ pub fn stats(api: &Api) -> Fields {
 
 /// Returns the databases that have keys and that the caller may read. Every user sees database 0,
 /// with the `public` numbers if it may not read all keys.
-pub async fn keyspace(kv: &Session<'_>, public: KeyCount) -> Result<Fields, Error> {
+pub fn keyspace(kv: &Session<'_>, public: KeyCount) -> Result<Fields, Error> {
     let mut fields = Vec::new();
     for (name, prefix) in DATABASES.into_iter().zip(PREFIXES) {
-        let KeyCount { keys, with_lease } = match kv.count_stale(prefix).await.map_err(Error::from) {
-            Ok(count) => count.value,
-            Err(Error::Apply(ApplyError::Denied(_))) if prefix.is_empty() => public,
-            Err(Error::Apply(ApplyError::Denied(_))) => continue,
-            Err(error) => return Err(error),
-        };
+        let KeyCount { keys, with_lease } =
+            match kv.count_stale(&KeyRange::Prefix(prefix.as_bytes().into())).map_err(Error::from) {
+                Ok(count) => count.value,
+                Err(Error::Apply(ApplyError::Denied(_))) if prefix.is_empty() => public,
+                Err(Error::Apply(ApplyError::Denied(_))) => continue,
+                Err(error) => return Err(error),
+            };
         if keys > 0 {
             // Redis also reports an average TTL of 0 while it has no estimate.
             fields.push((name, format!("keys={keys},expires={with_lease},avg_ttl=0")));

@@ -43,7 +43,7 @@ pub async fn info(api: &Api, client: &Client, wanted: &[Bytes]) -> Result<Frame,
     };
     let public = KeyCount { keys: status.keys, with_lease: status.leases };
     let keyspace =
-        if is_wanted("Keyspace") { info::keyspace(&api.session(&client.caller), public).await? } else { Vec::new() };
+        if is_wanted("Keyspace") { info::keyspace(&api.session(&client.caller), public)? } else { Vec::new() };
     let sections = [
         ("Server", info::server(api, client)),
         ("Clients", info::clients(api)),

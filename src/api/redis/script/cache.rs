@@ -13,8 +13,9 @@ const IDLE_INTERPRETERS_MAX: usize = 4;
 pub struct Scripts {
     /// `--redis-scripts`.
     pub is_enabled: bool,
-    /// By SHA-1. Clients get `NOSCRIPT` for an evicted script.
-    cache: Mutex<Cache<Vec<u8>, Script>>,
+    /// By user and SHA-1, so that no user learns of the scripts of another. Clients get `NOSCRIPT`
+    /// for an evicted script.
+    cache: Mutex<Cache<(String, Vec<u8>), Script>>,
     idle: Mutex<Vec<Interpreter>>,
 }
 
@@ -37,7 +38,7 @@ impl Scripts {
 
     pub fn insert(&self, account: &Account, script: &Script) {
         let heap_bytes = 2 * script.sha1().len() + script.size_bytes();
-        self.cache.lock().insert(account, script.sha1().into(), script.clone(), heap_bytes);
+        self.cache.lock().insert(account, key(account, script.sha1().as_bytes()), script.clone(), heap_bytes);
     }
 
     /// Removes the scripts that the user of `account` has loaded.
@@ -45,7 +46,11 @@ impl Scripts {
         self.cache.lock().remove_all_of(account);
     }
 
-    pub fn find(&self, sha1: &[u8]) -> Option<Script> {
-        self.cache.lock().get(&sha1.to_ascii_lowercase()).cloned()
+    pub fn find(&self, account: &Account, sha1: &[u8]) -> Option<Script> {
+        self.cache.lock().get(&key(account, sha1)).cloned()
     }
+}
+
+fn key(account: &Account, sha1: &[u8]) -> (String, Vec<u8>) {
+    (account.user().unwrap_or_default().to_owned(), sha1.to_ascii_lowercase())
 }

@@ -13,6 +13,7 @@
 
 mod turns;
 
+use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::poll_fn;
 use std::sync::Arc;
@@ -32,7 +33,7 @@ use self::turns::Turns;
 use super::{Caller, KeyRange};
 use crate::command::size_bytes;
 use crate::state_machine::Store;
-use crate::store::{ApplyError, Change, KeyValue, Requirement};
+use crate::store::{ApplyError, Change, Cost, KeyValue, Requirement, WorkLimit};
 use raftkv_log::Handle;
 
 /// Maximum number of changes to read while holding the store lock.
@@ -113,9 +114,8 @@ struct Interests {
     last_id: u64,
     watchers: BTreeMap<u64, (KeyRange<'static>, Arc<Signal>)>,
     keys: BTreeMap<Vec<u8>, BTreeSet<u64>>,
-    /// By the length of the prefix.
+    /// The watchers of ranges, by the prefix that all their keys share, and first by its length.
     prefixes: BTreeMap<usize, BTreeMap<Vec<u8>, BTreeSet<u64>>>,
-    spans: BTreeSet<u64>,
 }
 
 /// Wakes one watcher.
@@ -173,10 +173,10 @@ impl Interests {
         let id = self.last_id;
         match keys {
             KeyRange::One(key) => self.keys.entry(key.to_vec()).or_default().insert(id),
-            KeyRange::Prefix(prefix) => {
+            range => {
+                let prefix = range.common_prefix();
                 self.prefixes.entry(prefix.len()).or_default().entry(prefix.to_vec()).or_default().insert(id)
             }
-            KeyRange::Span { .. } => self.spans.insert(id),
         };
         self.watchers.insert(id, (keys.clone(), signal));
         id
@@ -194,15 +194,15 @@ impl Interests {
         let Some((keys, _)) = self.watchers.remove(&id) else { return };
         match keys {
             KeyRange::One(key) => remove(&mut self.keys, &key, id),
-            KeyRange::Prefix(prefix) => {
+            range => {
+                let prefix = range.common_prefix();
                 if let Some(prefixes) = self.prefixes.get_mut(&prefix.len()) {
-                    remove(prefixes, &prefix, id);
+                    remove(prefixes, prefix, id);
                     if prefixes.is_empty() {
                         self.prefixes.remove(&prefix.len());
                     }
                 }
             }
-            KeyRange::Span { .. } => drop(self.spans.remove(&id)),
         }
     }
 
@@ -212,24 +212,22 @@ impl Interests {
         needs.filter(|(revision, _)| available(*revision)).min().map(|(revision, id)| (id, revision))
     }
 
-    /// Wakes each watcher for its first match in `changes`. It reads the rest from the history.
+    /// Wakes each watcher that `changes` concern, at its first match or earlier. It reads the rest
+    /// from the history.
     fn wake(&self, changes: &[(Vec<u8>, u64)]) {
-        let mut woken = BTreeSet::new();
+        let (mut woken, sorted) =
+            (BTreeSet::new(), LazyCell::new(|| BTreeSet::from_iter(changes.iter().map(|(key, _)| &key[..]))));
         for (key, revision) in changes {
             let by_prefix = self.prefixes.range(..=key.len()).filter_map(|(len, prefixes)| {
                 let prefix = &key[..*len];
                 prefixes.get(prefix).filter(|_| woken.insert(prefix))
             });
-            for id in self.keys.get(key).into_iter().chain(by_prefix).flatten() {
-                self.watchers[id].1.wake(*revision);
-            }
-        }
-        let Some((_, first_revision)) = changes.first().filter(|_| !self.spans.is_empty()) else { return };
-        // One search per span. Waking it at an earlier revision than its first match is harmless.
-        let changed: BTreeSet<&[u8]> = changes.iter().map(|(key, _)| &key[..]).collect();
-        for (keys, signal) in self.spans.iter().map(|id| &self.watchers[id]) {
-            if changed.range(keys.start()..).next().is_some_and(|key| keys.reaches(key)) {
-                signal.wake(*first_revision);
+            for (keys, signal) in self.keys.get(key).into_iter().chain(by_prefix).flatten().map(|id| &self.watchers[id])
+            {
+                // A span covers only a part of its prefix.
+                if keys.contains(key) || sorted.range(keys.start()..).next().is_some_and(|key| keys.reaches(key)) {
+                    signal.wake(*revision);
+                }
             }
         }
     }
@@ -312,6 +310,25 @@ fn scan(state: &Store, next: &mut WatchPosition, mut take: impl FnMut(&Change<'_
     }
     let chunk = state.backlog.find(from.revision);
     chunk.map_or(Scan::Gap, |chunk| run(&mut chunk.since(from.revision, from.offset), chunk.last()))
+}
+
+/// Skips changes of other keys without reading them. Returns the position of the next change of
+/// `keys`, or an earlier one if that is far away.
+fn next_match(state: &Store, keys: &KeyRange<'_>, mut next: WatchPosition) -> WatchPosition {
+    let is_in_history = next.revision >= state.compacted();
+    let kept = state.backlog.find(next.revision).filter(|_| !is_in_history);
+    let work_limit = WorkLimit::new(Cost { keys: CHANGES_MAX, bytes: 0 });
+    for chunk in kept.as_deref().into_iter().chain(state.chunks_from(next.revision).take_while(|_| is_in_history)) {
+        if let Some((revision, offset)) = chunk.find_any(keys, next.revision, next.offset) {
+            return WatchPosition { revision, offset };
+        }
+        next = WatchPosition::start_of(chunk.last() + 1);
+        // A large chunk is searched in any case. Otherwise each watcher would read all of it.
+        if chunk.count_search(&work_limit).is_err() {
+            break;
+        }
+    }
+    next
 }
 
 /// Releases the part of the backlog that all watchers have read, and charges the rest to the slowest.
@@ -429,7 +446,7 @@ impl Watcher {
         let (mut events, mut bytes, mut read) = (Vec::new(), 0, 0);
         let (scan, revision) = self.log.read_stale(|state| {
             state.authorize(self.caller.identity(), Requirement::Read(&self.keys))?;
-            let scan = scan(state, &mut self.next, |change, number| {
+            let mut scan = scan(state, &mut self.next, |change, number| {
                 if read >= CHANGES_MAX || bytes >= EVENTS_BYTES_MAX || change.revision > last {
                     return false;
                 }
@@ -441,6 +458,14 @@ impl Watcher {
                 }
                 true
             });
+            if events.is_empty() && read == CHANGES_MAX && scan != Scan::CaughtUp {
+                let next = next_match(state, &self.keys, self.next);
+                // The revision in which the scan has stopped has no further events.
+                if next.revision > self.next.revision {
+                    scan = Scan::BetweenRevisions;
+                }
+                self.next = next;
+            }
             Ok::<_, ApplyError>((scan, state.revision()))
         })?;
         self.watchers.turns.spend(bytes + CHANGE_BYTES * if scan == Scan::Gap { CHANGES_MAX } else { read });

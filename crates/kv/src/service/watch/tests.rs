@@ -109,7 +109,21 @@ async fn change_wakes_watchers_of_its_key_only() {
     assert!(others.iter().all(|watcher| watcher.signal.revision.load(Ordering::Relaxed) == 0));
     drop(others);
     let interests = store.watchers.lock();
-    assert!(interests.keys.is_empty() && interests.prefixes.is_empty() && interests.spans.is_empty());
+    assert!(interests.keys.is_empty() && interests.prefixes.is_empty());
+}
+
+/// A client resumes its watch of one key after many writes of others, and one large deletion.
+#[tokio::test]
+async fn watcher_skips_changes_of_other_keys() {
+    let store = Fixture::start().await;
+    let keys = 30 * CHANGES_MAX as u64;
+    (0..keys).for_each(|number| store.put(2 + number, &number.to_be_bytes()));
+    store.delete(KeyRange::ALL);
+    let own = keys * 2 / 3;
+    let mut watcher = store.watch_from(KeyRange::One(own.to_be_bytes().to_vec().into()), WatchPosition::start_of(1));
+    let events = (0..12).flat_map(|_| watcher.read().unwrap().events);
+    let positions = Vec::from_iter(events.map(|event| (event.revision, event.number as u64)));
+    assert_eq!((positions, watcher.is_caught_up), (vec![(2 + own, 1), (2 + keys, own + 1)], true));
 }
 
 /// The dispatcher reads the deletion in several steps.
@@ -244,10 +258,8 @@ async fn stalled_watcher_ends_when_the_backlog_is_full() {
 async fn watcher_reads_limited_number_of_changes() {
     let store = Fixture::start().await;
     (0..2 * CHANGES_MAX as u64).for_each(|number| store.put(2 + number, b"b"));
-    let keys = KeyRange::One(text("a"));
-    let mut watcher = store.watch_from(keys, WatchPosition::start_of(2));
-    watcher.read().unwrap();
-    assert!(watcher.position().revision <= CHANGES_MAX as u64 + 2);
+    let mut watcher = store.watch_from(KeyRange::One(text("b")), WatchPosition::start_of(2));
+    assert_eq!(watcher.read().unwrap().events.len(), CHANGES_MAX);
 }
 
 /// A slow watcher would otherwise get a thousand large values at once.

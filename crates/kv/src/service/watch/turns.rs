@@ -1,4 +1,4 @@
-//! Watchers take turns with the other clients of their thread.
+//! Watchers take turns with the other clients of their member.
 //!
 //! One change can wake thousands of watchers. If all of them were ready to run, the next request
 //! would wait behind them. So once watchers have done some work, the rest wait in a queue that
@@ -13,7 +13,7 @@ use tokio::sync::Mutex;
 use tokio::task::yield_now;
 use tokio_util::task::AbortOnDropHandle;
 
-/// After watchers have handled this many bytes, the thread serves other clients.
+/// After watchers have handled this many bytes, other clients get a turn.
 const TURN_BYTES: usize = 64 << 10;
 
 #[derive(Debug, Default)]

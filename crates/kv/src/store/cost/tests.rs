@@ -1,7 +1,6 @@
 //! Checks that any command stays within its limits. The allocator, the tree and the history do the
 //! counting, so work that bypasses the work limit shows up here.
 
-use std::cell::Cell;
 use std::sync::LazyLock;
 
 use proptest::prelude::*;
@@ -12,13 +11,7 @@ use crate::command::{
     Block, Command, Compare, Envelope, KeyRange, LeaseOption, Op, Operand, Order, OrderBy, Query, Relation,
 };
 use crate::store::State;
-
-thread_local!(static STEPS: Cell<usize> = const { Cell::new(0) });
-
-/// Counts a visit to a key or to a past version.
-pub fn count_step() {
-    STEPS.set(STEPS.get() + 1);
-}
+use crate::store::steps::STEPS;
 
 /// Its prefixes serve as idempotency keys.
 const IDS: &[u8] = &[b'i'; 300];

@@ -39,11 +39,16 @@ impl Core {
             let progress = self.raw.raft.prs().get(id).expect("it is a member");
             let (next, has_window, lacks_entries) =
                 (progress.next_idx, self.has_window(progress), self.lacks_entries(progress));
+            let was_held = progress.ins.full();
             self.raw.raft.adjust_max_inflight_msgs(id, if has_window { APPENDS_MAX } else { 0 });
+            // A follower that was held has missed the commit notifications, even if it lacks
+            // nothing.
+            if has_window && (lacks_entries || was_held) {
+                self.raw.raft.send_append(id);
+            }
             if !has_window || !lacks_entries {
                 return;
             }
-            self.raw.raft.send_append(id);
             if self.raw.raft.prs().get(id).is_some_and(|progress| progress.next_idx == next) {
                 // Too many appends are in flight, or the follower needs a snapshot.
                 return self.raw.raft.adjust_max_inflight_msgs(id, 0);

@@ -25,15 +25,31 @@ impl Core {
         true
     }
 
-    /// Whether this node leads, knows all earlier commits, and forms a quorum with `follower`.
-    pub(super) fn can_confirm_read_with(&self, follower: u64) -> bool {
+    /// Handles a follower's request at the leader.
+    pub(super) fn on_read_index(&mut self, request: Message) {
         let raft = &self.raw.raft;
-        self.is_leader()
-            && raft.commit_to_current_term()
-            && raft.prs().has_quorum(&[raft.id, follower].into_iter().collect())
+        if !raft.commit_to_current_term() {
+            // Raft would drop it, and the follower would retry only on its next tick.
+            self.early_reads.insert(request.from, request);
+        } else if raft.prs().has_quorum(&[raft.id, request.from].into_iter().collect()) {
+            self.respond_with_read_index(request);
+        } else if let Err(error) = self.raw.step(request) {
+            tracing::debug!(%error, "raft ignored a read-index request");
+        }
     }
 
-    pub(super) fn respond_with_read_index(&mut self, request: Message) {
+    /// Handles the requests that arrived before this leader's first commit.
+    pub(super) fn retry_early_reads(&mut self) {
+        while (!self.is_leader() || self.raw.raft.commit_to_current_term())
+            && let Some((_, request)) = self.early_reads.pop_first()
+        {
+            if self.is_leader() {
+                self.on_read_index(request);
+            }
+        }
+    }
+
+    fn respond_with_read_index(&mut self, request: Message) {
         let raft = &mut self.raw.raft;
         let (from, to, term, index) = (raft.id, request.from, raft.term, raft.raft_log.committed);
         let mut response = Message { from, to, term, index, entries: request.entries, ..Message::default() };

@@ -34,6 +34,9 @@ impl Core {
         self.raw.mut_store().free_dropped();
         self.release_messages(&mut effects);
         self.send_entries();
+        if !self.early_reads.is_empty() {
+            self.retry_early_reads();
+        }
         if let Some((_, snapshot)) = self.restoring.take_if(|(write, _)| *write <= self.durable_write) {
             effects.restored = Some(snapshot);
         }
@@ -119,12 +122,14 @@ impl Core {
     /// Sends messages as soon as the write with this number is durable.
     ///
     /// Heartbeat responses depend only on the term and vote. If they waited for entries, the leader
-    /// would step down whenever all disks are slow.
+    /// would step down whenever all disks are slow. Read-index requests need no entries either.
     fn send_after(&mut self, write: u64, mut messages: Vec<Message>, effects: &mut Effects) {
         if write > self.vote_write {
-            let is_response = |message: &mut Message| message.get_msg_type() == MessageType::MsgHeartbeatResponse;
-            let responses = messages.extract_if(.., is_response).collect();
-            self.send_after(self.vote_write, responses, effects);
+            let needs_no_entries = |message: &mut Message| {
+                matches!(message.get_msg_type(), MessageType::MsgHeartbeatResponse | MessageType::MsgReadIndex)
+            };
+            let early = messages.extract_if(.., needs_no_entries).collect();
+            self.send_after(self.vote_write, early, effects);
         }
         if messages.is_empty() {
             return;

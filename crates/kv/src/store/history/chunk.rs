@@ -1,0 +1,245 @@
+//! The packed changes of consecutive revisions.
+
+use std::cmp::Ordering;
+use std::sync::OnceLock;
+
+use integer_encoding::VarIntWriter;
+
+use super::{Change, Version};
+use crate::store::steps::count_step;
+use crate::store::value::{Value, take_number, try_unpack};
+
+/// A chunk copies values up to this size. It shares larger ones with the tree and with the key's
+/// next change, which halves their memory.
+const COPIED_VALUE_BYTES_MAX: usize = 256;
+/// Beyond this size of a chunk, small values are shared, too.
+const COPIED_BYTES_MAX: usize = 1 << 20;
+
+/// Memory for a [`Start`], and for a shared value besides its bytes. These count toward the size of
+/// the history, so they must not depend on the platform.
+const START_BYTES: usize = 12;
+const SHARED_BYTES: usize = 32;
+
+/// Tags in front of a version. Higher numbers are the length of a small version, plus this number.
+const ABSENT: u64 = 0;
+const LARGE: u64 = 1;
+const SMALL: u64 = 2;
+
+#[derive(Debug, Clone, Default, PartialEq)]
+pub struct Chunk {
+    /// The first revision.
+    pub(crate) first: u64,
+    /// One for each change, in the order of the operations.
+    pub(in crate::store) starts: Vec<Start>,
+    pub(in crate::store) bytes: Vec<u8>,
+    /// Values that are too large to be copied.
+    pub(in crate::store) large: Vec<Value>,
+    pub(super) large_bytes: usize,
+    pub(super) has_deletions: bool,
+    pub(super) has_creations: bool,
+    pub(super) index: KeyIndex,
+}
+
+/// Where a change begins.
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub struct Start {
+    /// The revision minus the first one of the chunk.
+    pub revision: u32,
+    pub offset: u32,
+    /// For the nth change of a revision: the distance to the nth one in the order of keys. If one
+    /// transaction puts `b`, then `c`, then `a`, the distances are 2, -1 and -1.
+    pub sorted: i32,
+}
+
+/// The changes of a chunk by key, then by revision. `key_index.rs` builds and searches it.
+#[derive(Debug, Default)]
+pub struct KeyIndex(pub(super) OnceLock<Box<[Slot]>>);
+
+#[derive(Debug)]
+pub struct Slot {
+    /// The position of the change in its chunk.
+    pub nth: u32,
+    /// The keys that were created minus those that were deleted, up to and including this slot.
+    pub growth: i32,
+}
+
+/// A chunk is cloned only to be changed.
+impl Clone for KeyIndex {
+    fn clone(&self) -> Self {
+        KeyIndex::default()
+    }
+}
+
+/// The index is not part of the replicated state.
+impl PartialEq for KeyIndex {
+    fn eq(&self, _: &Self) -> bool {
+        true
+    }
+}
+
+impl Chunk {
+    /// Returns the last revision.
+    pub fn last(&self) -> u64 {
+        self.first + self.starts.last().map_or(0, |start| u64::from(start.revision))
+    }
+
+    /// Returns the number of changes.
+    pub fn len(&self) -> usize {
+        self.starts.len()
+    }
+
+    /// Returns the changes that delete a key.
+    pub(in crate::store) fn deletions(&self) -> impl Iterator<Item = Change<'_>> {
+        self.since(0, 0).take_while(|_| self.has_deletions).filter(|change| !change.after.exists())
+    }
+
+    pub(crate) fn size_bytes(&self) -> u64 {
+        (self.bytes.len() + self.large_bytes + self.starts.len() * START_BYTES + self.large.len() * SHARED_BYTES) as u64
+    }
+
+    fn put_number(&mut self, number: u64) {
+        match number {
+            ..0x80 => self.bytes.push(number as u8),
+            _ => drop(self.bytes.write_varint(number).expect("writing to a Vec succeeds")),
+        }
+    }
+
+    /// Starts a change. Its two versions must follow.
+    pub(super) fn put_start(&mut self, revision: u64, key: &[u8], previous: u64) {
+        let age = if previous == 0 { 0 } else { revision - previous };
+        let offset = u32::try_from(self.bytes.len()).expect("a transaction changes less than 4 GiB");
+        let revision = u32::try_from(revision - self.first).expect("a chunk is short");
+        self.index.0.take();
+        self.starts.push(Start { revision, offset, sorted: 0 });
+        self.put_number(key.len() as u64);
+        self.bytes.extend_from_slice(key);
+        self.put_number(age);
+    }
+
+    /// Puts a version of another chunk.
+    pub(super) fn put_version(&mut self, version: Version<'_>) {
+        match version {
+            Version::Absent => self.put_number(ABSENT),
+            Version::Small(packed) => self.put_small(packed),
+            Version::Shared(value) => self.put_shared(value),
+        }
+    }
+
+    fn put_small(&mut self, packed: &[u8]) {
+        self.put_number(SMALL + packed.len() as u64);
+        self.bytes.extend_from_slice(packed);
+    }
+
+    fn put_shared(&mut self, value: &Value) {
+        self.put_number(LARGE);
+        self.put_number(self.large.len() as u64);
+        self.large.push(value.clone());
+        self.large_bytes += value.packed().len();
+    }
+
+    pub(super) fn put_value(&mut self, value: Option<&Value>) {
+        let Some(value) = value else { return self.put_number(ABSENT) };
+        let packed = value.packed();
+        // A change of very many keys shares all values, so that its chunk stays small.
+        if packed.len() > COPIED_VALUE_BYTES_MAX || self.bytes.len() > COPIED_BYTES_MAX {
+            self.put_shared(value);
+        } else {
+            self.put_small(packed);
+        }
+    }
+
+    /// Returns the changes from this revision on, without the first `skip` of them.
+    pub fn since(&self, revision: u64, skip: usize) -> impl Iterator<Item = Change<'_>> {
+        (self.position(revision).saturating_add(skip)..self.starts.len()).map(|nth| self.nth(nth))
+    }
+
+    /// Returns the change at this position.
+    pub(super) fn nth(&self, nth: usize) -> Change<'_> {
+        count_step();
+        self.change(nth).expect("the chunk is valid").0
+    }
+
+    /// Returns the key of the change at this position.
+    pub(super) fn key(&self, nth: usize) -> &[u8] {
+        take_bytes(&mut &self.bytes[self.starts[nth].offset as usize..]).expect("the chunk is valid")
+    }
+
+    /// Returns the position of the first change from this revision on.
+    pub(in crate::store) fn position(&self, revision: u64) -> usize {
+        self.starts.partition_point(|start| self.first + u64::from(start.revision) < revision)
+    }
+
+    /// Returns the change of `key` at this revision.
+    pub(super) fn find(&self, revision: u64, key: &[u8]) -> Option<Change<'_>> {
+        let (mut from, mut to) = (self.position(revision), self.position(revision + 1));
+        while from < to {
+            let middle = from.midpoint(to);
+            let position = middle.wrapping_add_signed(self.starts[middle].sorted as isize);
+            match self.key(position).cmp(key) {
+                Ordering::Less => from = middle + 1,
+                Ordering::Greater => to = middle,
+                Ordering::Equal => return Some(self.nth(position)),
+            }
+        }
+        None
+    }
+
+    /// Returns the `nth` change, and the bytes after it.
+    fn change(&self, nth: usize) -> Option<(Change<'_>, &[u8])> {
+        let start = self.starts[nth];
+        let mut rest = self.bytes.get(start.offset as usize..)?;
+        let (revision, key) = (self.first + u64::from(start.revision), take_bytes(&mut rest)?);
+        let previous = match take_number(&mut rest)? {
+            0 => 0,
+            age => revision.checked_sub(age)?,
+        };
+        let (before, after) = (self.take_version(&mut rest)?, self.take_version(&mut rest)?);
+        Some((Change { revision, key, previous, before, after }, rest))
+    }
+
+    fn take_version<'a>(&'a self, bytes: &mut &'a [u8]) -> Option<Version<'a>> {
+        match take_number(bytes)? {
+            ABSENT => Some(Version::Absent),
+            LARGE => self.large.get(usize::try_from(take_number(bytes)?).ok()?).map(Version::Shared),
+            len => split(bytes, len - SMALL).map(Version::Small),
+        }
+    }
+
+    /// Sets the fields that follow from the changes.
+    pub(super) fn summarize(&mut self) {
+        self.large_bytes = self.large.iter().map(|value| value.packed().len()).sum();
+        let has_deletions = self.since(0, 0).any(|change| !change.after.exists());
+        let has_creations = self.since(0, 0).any(|change| !change.before.exists());
+        (self.has_deletions, self.has_creations) = (has_deletions, has_creations);
+    }
+
+    /// Checks a chunk from a snapshot: the changes must fill it, in order.
+    pub(super) fn is_valid(&self) -> bool {
+        let is_version = |version: &Version<'_>| match version {
+            Version::Small(packed) => try_unpack(packed).is_some(),
+            Version::Absent | Version::Shared(_) => true,
+        };
+        let is_change = |nth: usize| {
+            let sorted = nth.checked_add_signed(self.starts[nth].sorted as isize);
+            sorted.is_some_and(|sorted| sorted < self.starts.len())
+                && self.change(nth).is_some_and(|(change, rest)| {
+                    let next = self.starts.get(nth + 1).map_or(self.bytes.len(), |next| next.offset as usize);
+                    rest.len() + next == self.bytes.len() && is_version(&change.before) && is_version(&change.after)
+                })
+        };
+        self.starts.first().is_some_and(|first| (first.revision, first.offset) == (0, 0))
+            && self.starts.is_sorted_by_key(|start| start.revision)
+            && (0..self.starts.len()).all(is_change)
+    }
+}
+
+fn take_bytes<'a>(bytes: &mut &'a [u8]) -> Option<&'a [u8]> {
+    let len = take_number(bytes)?;
+    split(bytes, len)
+}
+
+fn split<'a>(bytes: &mut &'a [u8], len: u64) -> Option<&'a [u8]> {
+    let (taken, rest) = bytes.split_at_checked(usize::try_from(len).ok()?)?;
+    *bytes = rest;
+    Some(taken)
+}

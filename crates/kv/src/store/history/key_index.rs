@@ -1,0 +1,76 @@
+//! The changes of a chunk in key order. A reader can then skip the chunk with one or two searches.
+//!
+//! The first reader that needs the index builds it, so writes do not pay for it. It takes 8 bytes
+//! per change.
+
+use std::ops::Range;
+
+use super::Change;
+use super::chunk::{Chunk, Slot};
+use crate::command::KeyRange;
+use crate::store::cost::WorkLimit;
+use crate::store::result::ApplyError;
+use crate::store::steps::count_step;
+
+/// Building the index counts as visiting one key for this many changes.
+const CHANGES_PER_KEY: usize = 8;
+
+impl Chunk {
+    /// Counts a search in the index. The first one also pays for building it, whether or not this
+    /// member has it already, because all members must count the same.
+    pub(crate) fn count_search(&self, work_limit: &WorkLimit) -> Result<(), ApplyError> {
+        work_limit.visit_once(self.first, self.len() / CHANGES_PER_KEY)
+    }
+
+    /// Finds the first change of one of these keys from a revision on, without the first `skip`
+    /// changes of that revision. Returns its revision, and how many changes of that revision
+    /// precede it.
+    pub(crate) fn find_any(&self, keys: &KeyRange<'_>, revision: u64, skip: usize) -> Option<(u64, usize)> {
+        let first = self.position(revision).saturating_add(skip);
+        let matches = self.slots()[self.slots_of(keys)].iter().map(|slot| slot.nth as usize);
+        let nth = matches.filter(|nth| *nth >= first).min()?;
+        let revision = self.nth(nth).revision;
+        Some((revision, nth - self.position(revision)))
+    }
+
+    /// Returns the first change of a key after a revision.
+    pub(in crate::store) fn next_change(&self, key: &[u8], revision: u64) -> Option<Change<'_>> {
+        let (slots, first) = (self.slots(), self.position(revision + 1));
+        let next = slots.partition_point(|slot| (self.key(slot.nth as usize), slot.nth as usize) < (key, first));
+        slots.get(next).map(|slot| self.nth(slot.nth as usize)).filter(|change| change.key == key)
+    }
+
+    /// Returns how many of these keys were created after a revision, minus how many were deleted.
+    pub(super) fn growth_after(&self, keys: &KeyRange<'_>, revision: u64) -> i64 {
+        let (slots, Range { start, end }) = (self.slots(), self.slots_of(keys));
+        let before = |slot: usize| slot.checked_sub(1).map_or(0, |previous| slots[previous].growth);
+        // Only the last revision of a chunk can be large, so these take less than 64 KiB.
+        let earlier = (0..self.position(revision + 1)).filter(|nth| keys.contains(self.key(*nth)));
+        (before(end) - before(start) - earlier.map(|nth| growth(self.nth(nth))).sum::<i32>()).into()
+    }
+
+    fn slots_of(&self, keys: &KeyRange<'_>) -> Range<usize> {
+        count_step();
+        let (slots, key) = (self.slots(), |slot: &Slot| self.key(slot.nth as usize));
+        let start = slots.partition_point(|slot| key(slot) < keys.start());
+        start..start + slots[start..].partition_point(|slot| keys.reaches(key(slot)))
+    }
+
+    fn slots(&self) -> &[Slot] {
+        self.index.0.get_or_init(|| {
+            let changes = (0..self.len()).map(|nth| self.nth(nth)).zip(0..);
+            let mut sorted = Vec::from_iter(changes.map(|(change, nth)| (change.key, nth, growth(change))));
+            sorted.sort_unstable();
+            let slots = sorted.into_iter().scan(0, |total, (_, nth, growth)| {
+                *total += growth;
+                Some(Slot { nth, growth: *total })
+            });
+            slots.collect()
+        })
+    }
+}
+
+/// Returns 1 for a creation, -1 for a deletion, and 0 for an update.
+fn growth(change: Change<'_>) -> i32 {
+    i32::from(change.after.exists()) - i32::from(change.before.exists())
+}

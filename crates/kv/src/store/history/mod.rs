@@ -1,0 +1,260 @@
+//! The most recent changes in revision order, for watches and historical reads.
+//!
+//! Each change holds the key and its old and new versions. Changes are packed into chunks, so
+//! recording one allocates nothing. Large values are shared. For example, `put a 1` at revision 2
+//! and `put a 2` at revision 3 make this chunk:
+//!
+//! ```text
+//! revision 2: key a, previous: 0, before: absent, after: 1
+//! revision 3: key a, previous: 2, before: 1,      after: 2
+//! ```
+//!
+//! To read `a` at revision 2, a reader starts from its newest version, written at revision 3, and
+//! finds the version in that revision's change. For an older one, it follows `previous`.
+//!
+//! All members must drop the same chunks. So their boundaries depend on the changes alone, and a
+//! snapshot contains them.
+
+mod chunk;
+mod key_index;
+
+use std::sync::Arc;
+
+pub use self::chunk::Chunk;
+pub(super) use self::chunk::Start;
+use super::cost::WorkLimit;
+use super::result::ApplyError;
+use super::tree::Tree;
+use super::value::{KeyValue, Revisions, Value, unpack};
+use crate::command::KeyRange;
+
+/// A chunk ends with the revision that brings it to this size.
+const CHUNK_BYTES: usize = 64 << 10;
+
+/// A chunk with more changes takes long to free, so that must not happen under the store's lock.
+pub(crate) const DROPPED_CHANGES_MAX: usize = 10_000;
+
+#[derive(Debug, Clone, Default)]
+pub struct History {
+    /// All chunks but the newest, by their last revision in big-endian order.
+    older: Tree<Arc<Chunk>>,
+    newest: Option<Arc<Chunk>>,
+    bytes: u64,
+    /// Not replicated.
+    recorded_bytes: u64,
+}
+
+impl PartialEq for History {
+    fn eq(&self, other: &Self) -> bool {
+        (self.bytes, &self.older, &self.newest) == (other.bytes, &other.older, &other.newest)
+    }
+}
+
+/// A change of one key.
+#[derive(Debug, Clone, Copy)]
+pub struct Change<'a> {
+    /// The revision of the change.
+    pub revision: u64,
+    /// The key that has changed.
+    pub key: &'a [u8],
+    /// The revision of that key's previous change, or 0 if the history cannot have it.
+    pub previous: u64,
+    /// The key before the change.
+    pub before: Version<'a>,
+    /// The key after the change.
+    pub after: Version<'a>,
+}
+
+/// The state of a key before or after a change.
+#[derive(Debug, Clone, Copy)]
+pub enum Version<'a> {
+    /// The key did not exist.
+    Absent,
+    /// A packed value that the history has copied.
+    Small(&'a [u8]),
+    /// A large value that the history shares with the tree.
+    Shared(&'a Value),
+}
+
+impl<'a> Version<'a> {
+    /// Returns the value for a reader, or `None` if the key did not exist.
+    pub fn read(&self) -> Option<KeyValue> {
+        match self {
+            Version::Absent => None,
+            Version::Small(packed) => {
+                let (revisions, value) = unpack(packed);
+                Some(KeyValue { value: value.to_vec().into(), revisions })
+            }
+            Version::Shared(value) => Some(value.read()),
+        }
+    }
+
+    /// Returns the revisions and the value, or `None` if the key did not exist.
+    pub fn parts(&self) -> Option<(Revisions, &'a [u8])> {
+        match self {
+            Version::Absent => None,
+            Version::Small(packed) => Some(unpack(packed)),
+            Version::Shared(value) => Some(value.parts()),
+        }
+    }
+
+    /// Returns whether the key existed.
+    pub fn exists(&self) -> bool {
+        !matches!(self, Version::Absent)
+    }
+}
+
+impl History {
+    /// Returns the size of all changes.
+    pub fn bytes(&self) -> u64 {
+        self.bytes
+    }
+
+    /// Starts a chunk. A change at `revision` must follow.
+    pub fn start_chunk(&mut self, revision: u64) {
+        // The chunk will probably get as many small changes as the previous one.
+        let capacity = self.newest.as_ref().map_or(0, |last| last.bytes.len().min(CHUNK_BYTES) / 64 * 65);
+        self.append(Chunk { first: revision, bytes: Vec::with_capacity(capacity), ..Chunk::default() });
+    }
+
+    fn append(&mut self, chunk: Chunk) {
+        if let Some(full) = self.newest.replace(Arc::new(chunk)) {
+            self.older.insert(full.last().to_be_bytes()[..].into(), full);
+        }
+    }
+
+    /// Starts a change of a key whose last change was at `previous`. [`History::end`] must follow.
+    pub fn begin(&mut self, revision: u64, key: &[u8], previous: u64, before: Option<&Value>) {
+        let is_full = self
+            .newest
+            .as_ref()
+            .is_none_or(|chunk| chunk.bytes.len() + chunk.large_bytes >= CHUNK_BYTES && chunk.last() < revision);
+        if is_full {
+            self.start_chunk(revision);
+        }
+        let chunk = self.last_chunk();
+        let size_before = chunk.size_bytes();
+        chunk.put_start(revision, key, previous);
+        chunk.has_creations |= before.is_none();
+        chunk.put_value(before);
+        let grown = chunk.size_bytes() - size_before;
+        self.grow(grown);
+    }
+
+    /// Ends the change that was started last. `after` is the new version, or `None` if the key was
+    /// deleted.
+    pub fn end(&mut self, after: Option<&Value>) {
+        let chunk = self.last_chunk();
+        let size_before = chunk.size_bytes();
+        chunk.has_deletions |= after.is_none();
+        chunk.put_value(after);
+        let grown = chunk.size_bytes() - size_before;
+        self.grow(grown);
+    }
+
+    fn grow(&mut self, bytes: u64) {
+        self.bytes += bytes;
+        self.recorded_bytes += bytes;
+    }
+
+    /// Returns the size of the changes that this process has recorded, including dropped ones.
+    pub fn recorded_bytes(&self) -> u64 {
+        self.recorded_bytes
+    }
+
+    /// Records the key order of the last changes, which share a revision. `order` holds each
+    /// change's rank in key order.
+    pub fn sort(&mut self, order: &[usize]) {
+        let starts = &mut self.last_chunk().starts;
+        let first = starts.len() - order.len();
+        for (position, nth) in order.iter().enumerate() {
+            starts[first + nth].sorted = position as i32 - *nth as i32;
+        }
+    }
+
+    fn last_chunk(&mut self) -> &mut Chunk {
+        Arc::make_mut(self.newest.as_mut().expect("a change has begun"))
+    }
+
+    /// Returns the changes from this revision on, without the first `skip` of them. These must be
+    /// changes of that revision.
+    pub fn since(&self, revision: u64, skip: usize) -> impl Iterator<Item = Change<'_>> {
+        let mut skip = Some(skip);
+        self.chunks_from(revision).flat_map(move |chunk| chunk.since(revision, skip.take().unwrap_or(0)))
+    }
+
+    /// Returns the change of `key` at this revision.
+    pub fn find(&self, revision: u64, key: &[u8]) -> Option<Change<'_>> {
+        self.chunks_from(revision).next()?.find(revision, key)
+    }
+
+    /// Returns how many of these keys were created after a revision, minus how many were deleted.
+    pub fn growth_after(&self, keys: &KeyRange<'_>, revision: u64, work_limit: &WorkLimit) -> Result<i64, ApplyError> {
+        self.chunks_from(revision + 1).try_fold(0, |growth, chunk| {
+            if !chunk.has_creations && !chunk.has_deletions {
+                return work_limit.visit(1).map(|()| growth);
+            }
+            chunk.count_search(work_limit)?;
+            Ok(growth + chunk.growth_after(keys, revision))
+        })
+    }
+
+    /// Removes the oldest chunk if `may_drop` allows it. The newest one stays.
+    pub fn drop_oldest(&mut self, may_drop: impl FnOnce(&Chunk) -> bool) -> Option<Arc<Chunk>> {
+        let (_, oldest) = self.older.nth(0).filter(|(_, chunk)| may_drop(chunk))?;
+        let chunk = self.older.remove(&oldest.last().to_be_bytes())?;
+        self.bytes -= chunk.size_bytes();
+        Some(chunk)
+    }
+
+    /// Forgets the changes before this revision, and the versions that were replaced at the
+    /// revision itself. These may be much larger than all later changes. Returns the chunk that
+    /// held them.
+    ///
+    /// Earlier chunks must have been dropped.
+    pub fn trim(&mut self, revision: u64) -> Option<Arc<Chunk>> {
+        let last = self.chunks_from(0).next().filter(|chunk| chunk.first <= revision)?.last();
+        let oldest = self.older.get_mut(&last.to_be_bytes()).or(self.newest.as_mut())?;
+        let mut trimmed = Chunk { first: revision, ..Chunk::default() };
+        for (change, start) in oldest.since(revision, 0).zip(&oldest.starts[oldest.position(revision)..]) {
+            let (previous, before) =
+                if change.revision == revision { (0, Version::Absent) } else { (change.previous, change.before) };
+            trimmed.put_start(change.revision, change.key, previous);
+            trimmed.starts.last_mut().expect("a change has begun").sorted = start.sorted;
+            trimmed.put_version(before);
+            trimmed.put_version(change.after);
+        }
+        trimmed.summarize();
+        let trimmed_bytes = trimmed.size_bytes();
+        let whole = std::mem::replace(oldest, Arc::new(trimmed));
+        self.bytes = self.bytes + trimmed_bytes - whole.size_bytes();
+        Some(whole)
+    }
+
+    /// Returns the oldest revision in the history.
+    pub fn first(&self) -> Option<u64> {
+        self.chunks_from(0).next().map(|chunk| chunk.first)
+    }
+
+    pub(super) fn chunk_count(&self) -> usize {
+        self.older.len() + usize::from(self.newest.is_some())
+    }
+
+    /// Returns the chunks that have changes from this revision on.
+    pub(super) fn chunks_from(&self, revision: u64) -> impl Iterator<Item = &Chunk> {
+        let older = self.older.range(&revision.to_be_bytes()).map(|(_, chunk)| &**chunk);
+        older.chain(self.newest.as_deref().filter(|chunk| chunk.last() >= revision))
+    }
+
+    /// Adds a chunk that was read from a snapshot. Returns false if it is invalid.
+    pub(super) fn push(&mut self, mut chunk: Chunk, revision: u64) -> bool {
+        let after = self.newest.as_ref().map_or(0, |last| last.last());
+        let is_valid = chunk.is_valid() && chunk.first > after && chunk.last() <= revision;
+        if is_valid {
+            chunk.summarize();
+            self.bytes += chunk.size_bytes();
+            self.append(chunk);
+        }
+        is_valid
+    }
+}
