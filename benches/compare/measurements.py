@@ -2,6 +2,7 @@
 clusters unless its docstring says otherwise. It returns the markdown for its section of
 docs/performance/."""
 
+import functools
 import itertools
 import json
 import os
@@ -30,6 +31,9 @@ RETRY_SECONDS = 0.05
 # A cluster runs undisturbed for this long before its leader fails.
 STEADY_SECONDS = 1.5
 OVERLOAD_SECONDS = 600
+# The number of Kubernetes objects in a small store.
+OBJECTS = 10_000
+SLOW_SYNC_MILLIS = 4
 
 # Title, key and unit of each metric.
 LATENCIES = [
@@ -46,6 +50,12 @@ COSTS = [
     ("peak memory of a node", "memory", "MB"),
 ]
 READ_COSTS = [metric for metric in COSTS if metric[1] in ("cpu", "generator", "memory")]
+READS_OF_OBJECTS = [
+    ("read of one object", "get-p50", "ms"),
+    ("count of all objects", "count-p50", "ms"),
+    ("page of 500, with the count", "page-p50", "ms"),
+    ("the same at a revision 40,000 writes ago", "old-page-p50", "ms"),
+]
 
 
 class Bench:
@@ -87,9 +97,26 @@ class Bench:
             cluster.stop()
         self.running = []
 
-    def client(self, load, cluster):
-        """Runs a load of benches/compare/clients against the leader. Returns its results."""
-        return run_go("clients", load, f"http://127.0.0.1:{cluster.leader().port}")
+    def client(self, load, cluster, nodes=None, keys=OBJECTS):
+        """Runs a load of benches/compare/clients. Each of `nodes` gets a connection. By default, the
+        leader gets four, as in etcd's benchmark."""
+        endpoints = [f"http://127.0.0.1:{node.port}" for node in nodes or [cluster.leader()] * 4]
+        before = cluster.cost()["cpu"]
+        values = run_go("clients", f"-duration={self.seconds}s", f"-keys={keys}", load, *endpoints)
+        if "requests" in values:
+            values["cpu"] = 1e6 * (cluster.cost()["cpu"] - before) / values["requests"]
+        return values
+
+    def run_loads(self, results, cluster, loads, keys=OBJECTS):
+        """Runs Kubernetes' loads against all members, the leader first. Collects each metric as
+        `LOAD-METRIC`."""
+        leader = cluster.leader()
+        members = sorted(cluster.nodes, key=lambda node: node is not leader)
+        for name in loads:
+            load, at_follower, _ = name.partition(" at a follower")
+            values = self.client(load, cluster, members[1:] if at_follower else members, keys)
+            values["memory"] = cluster.peak_bytes() / 1e6
+            collect(results, cluster.name, {f"{name}-{metric}": value for metric, value in values.items()})
 
     def fdatasync_baseline(self, processes=1):
         """Returns the median milliseconds of one fdatasync after a write of 512 bytes, in
@@ -133,12 +160,17 @@ class Bench:
         return results, reports
 
 
+@functools.cache
+def build_go(name):
+    """Builds a program of benches/compare. Returns its path."""
+    program = HOME.resolve() / name
+    subprocess.run(["go", "build", "-C", f"benches/compare/{name}", "-o", str(program), "."], check=True)
+    return str(program)
+
+
 def run_go(name, *arguments):
     """Runs a program of benches/compare. Returns the JSON that it prints."""
-    program = HOME.resolve() / name
-    if not program.exists():
-        subprocess.run(["go", "build", "-C", f"benches/compare/{name}", "-o", str(program), "."], check=True)
-    return json.loads(subprocess.run([program, *arguments], check=True, stdout=subprocess.PIPE).stdout)
+    return json.loads(subprocess.run([build_go(name), *arguments], check=True, stdout=subprocess.PIPE).stdout)
 
 
 def collect(results, system, values):
@@ -276,6 +308,77 @@ def kubernetes(bench):
         ("CPU of all store members, 10,000 requests", "cpu", "s"),
     ]
     return "\nThree members, and one Kubernetes API server:\n\n" + pages.compare(metrics, results)
+
+
+def objects(bench):
+    """The requests that Kubernetes sends, without an API server."""
+    results = {}
+    for pair in range(bench.pairs):
+        for system in bench.systems:
+            print(f"pair {pair + 1}: {system.name}, {OBJECTS:,} objects", flush=True)
+            loads = ["create", "steady", "get", "page", "count", "old-page", "saturated", "grant", "renew"]
+            bench.run_loads(results, bench.start(system, 3), loads)
+            bench.stop()
+    metrics = [
+        ("updates, 256 in flight", "saturated-rate", "1/s"),
+        ("CPU of all servers for each", "saturated-cpu", "µs"),
+        ("p50 of 1,000 updates per second", "steady-p50", "ms"),
+        ("CPU of all servers for each", "steady-cpu", "µs"),
+        ("p50 of 1,000 lease renewals per second", "renew-p50", "ms"),
+        ("CPU of all servers for each", "renew-cpu", "µs"),
+        *READS_OF_OBJECTS,
+        ("peak memory of a node, after the updates", "saturated-memory", "MB"),
+    ]
+    return f"\nThree nodes, {OBJECTS:,} objects:\n\n" + pages.compare(metrics, results)
+
+
+def lists(bench):
+    """Pages, counts and a whole list in a large store."""
+    results = {}
+    for pair in range(bench.pairs):
+        for system in bench.systems:
+            print(f"pair {pair + 1}: {system.name}, {bench.many_keys:,} objects", flush=True)
+            cluster = bench.start(system, 3)
+            bench.run_loads(results, cluster, ["create"], bench.many_keys)
+            cluster.wait_idle()
+            bench.run_loads(results, cluster, ["get", "page", "count", "old-page", "list"], bench.many_keys)
+            bench.stop()
+    metrics = [
+        *READS_OF_OBJECTS,
+        ("whole list in pages of 500, beside 1,000 updates per second", "list-seconds", "s"),
+        ("p99 of those updates", "list-p99", "ms"),
+        ("peak memory of a node", "list-memory", "MB"),
+    ]
+    return f"\nThree nodes, {bench.many_keys:,} objects:\n\n" + pages.compare(metrics, results)
+
+
+def distance(bench):
+    """Kubernetes' requests with slow links between the members, and slow disks."""
+    text = ""
+    for round_trip_millis in (2, 30):
+        results = {}
+        for pair in range(bench.pairs):
+            for system in bench.systems:
+                print(f"pair {pair + 1}: {system.name}, {round_trip_millis} ms apart", flush=True)
+                cluster = bench.create(system, 3)
+                cluster.slow_down(SLOW_SYNC_MILLIS)
+                cluster.separate([build_go("clients"), f"-round-trip={round_trip_millis}ms", "links"])
+                lone = ["update", "update at a follower", "get", "get at a follower"]
+                bench.run_loads(results, cluster.start_ready(), ["create", *lone, "steady", "saturated"])
+                bench.stop()
+        metrics = [
+            ("p50 of one client's updates at the leader", "update-p50", "ms"),
+            ("the same at a follower", "update at a follower-p50", "ms"),
+            ("p50 of one client's reads at the leader", "get-p50", "ms"),
+            ("the same at a follower", "get at a follower-p50", "ms"),
+            ("p99 of those", "get at a follower-p99", "ms"),
+            ("p50 of 1,000 updates per second", "steady-p50", "ms"),
+            ("p99 of those", "steady-p99", "ms"),
+            ("updates, 256 in flight", "saturated-rate", "1/s"),
+        ]
+        text += f"\nThree nodes, a round trip of {round_trip_millis} ms between them, {SLOW_SYNC_MILLIS} ms more "
+        text += f"for each sync, {OBJECTS:,} objects:\n\n" + pages.compare(metrics, results)
+    return text
 
 
 def build_api_server():
@@ -567,32 +670,6 @@ def watches(bench):
     return text + "Time from sending a write to receiving its event:\n\n" + pages.compare(metrics, results)
 
 
-def lists(bench):
-    """Lists of all keys while they are overwritten."""
-    results = {}
-    load = ["--keys", str(bench.many_keys), "--value-bytes", str(SMALL_VALUE_BYTES), "--rate", "2000"]
-    for pair in range(bench.pairs):
-        for system in bench.systems:
-            print(f"pair {pair + 1}: {system.name}, lists of {bench.many_keys:,} keys", flush=True)
-            cluster = bench.start(system, 3)
-            bench.generator.fill(cluster, bench.many_keys, SMALL_VALUE_BYTES)
-            cluster.wait_idle()
-            with ThreadPoolExecutor() as pool:
-                writing = pool.submit(bench.generator.run, cluster, *load, "--duration", f"{bench.seconds}s")
-                listed = []
-                while not writing.done():
-                    listed.append(bench.client("list", cluster))
-                latency = writing.result()["writes"]["latency"]
-            bench.stop()
-            if any(one["keys"] != bench.many_keys for one in listed):
-                raise Failed(f"{system.name} lists {listed} instead of {bench.many_keys} keys")
-            rate = statistics.median(one["keys_per_second"] for one in listed)
-            collect(results, system.name, {"rate": rate, "p99": latency["p99_us"] / 1000})
-    metrics = [("keys listed per second", "rate", "1/s"), ("p99 of concurrent writes", "p99", "ms")]
-    text = f"\nThree nodes, {bench.many_keys:,} keys in pages of 10,000, all from one revision. Meanwhile, clients "
-    return text + "overwrite 2000 keys per second:\n\n" + pages.compare(metrics, results)
-
-
 def wipe_and_start(cluster, node):
     subprocess.run(["rm", "-rf", str(node.dir)], check=True)
     cluster.start(cluster.nodes.index(node))
@@ -609,6 +686,9 @@ MEASUREMENTS = {
     "api": api,
     "large-values": large_values,
     "kubernetes": kubernetes,
+    "objects": objects,
+    "lists": lists,
+    "distance": distance,
     "lone": lone,
     "memory": memory,
     "failover": failover,
@@ -617,8 +697,7 @@ MEASUREMENTS = {
     "snapshot": snapshot,
     "growth": growth,
     "watches": watches,
-    "lists": lists,
 }
 # Not part of `all`. `growth` and `overload` are slow, and etcd needs tens of gigabytes of disk for
 # `growth`. The others need Go.
-ON_REQUEST = {"growth", "overload", "api", "kubernetes", "watches", "lists"}
+ON_REQUEST = {"growth", "overload", "api", "kubernetes", "objects", "lists", "distance", "watches"}

@@ -28,6 +28,14 @@ def ratios(ours, theirs):
     return [mine / other for mine, other in zip(ours, theirs) if other]
 
 
+def ratio(ours, theirs):
+    """Formats the quotient of the two medians as they are printed, and the range of the pairs."""
+    mine, other = (float(number(statistics.median(values)).replace(",", "")) for values in (ours, theirs))
+    pairs = ratios(ours, theirs)
+    extent = f" ({number(min(pairs))}–{number(max(pairs))})" if len(pairs) > 1 else ""
+    return number(mine / other) + extent if other else ""
+
+
 def table(head, rows):
     lines = ["| " + " | ".join(head) + " |", "|:--|" + "--:|" * (len(head) - 1)]
     return "\n".join(lines + ["| " + " | ".join(row) + " |" for row in rows]) + "\n"
@@ -45,8 +53,8 @@ def compare(metrics, results, baseline=None):
         row = [f"{title}, {unit}" if unit else title]
         row += [spread(values[key]) if values.get(key) else "" for values in results.values()]
         for other in others:
-            quotients = ratios(results["raftkv"].get(key, []), results[other].get(key, []))
-            row.append(spread(quotients) if quotients else "")
+            ours, theirs = results["raftkv"].get(key), results[other].get(key)
+            row.append(ratio(ours, theirs) if ours and theirs else "")
         rows.append(row)
     return table(head, rows)
 

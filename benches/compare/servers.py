@@ -22,6 +22,9 @@ READY_SECONDS = 120
 # Servers are idle if they use less than this share of a CPU for this time.
 IDLE_SHARE = 0.15
 IDLE_SECONDS = 1
+# The distance from a node's client port to its peer port, and to the one behind a proxy.
+PEER_PORT_OFFSET = 50
+PROXIED_PORT_OFFSET = 75
 TICKS_PER_SECOND = os.sysconf("SC_CLK_TCK")
 
 
@@ -36,6 +39,27 @@ class Cluster:
 
     def __init__(self, nodes):
         self.nodes = nodes
+        self.proxy = None
+
+    def slow_down(self, sync_millis):
+        """Makes each sync of the nodes slower. Call it before they start."""
+        if not shutil.which("strace"):
+            raise Failed("a slow disk needs strace")
+        calls = "fsync,fdatasync"
+        for node in self.nodes:
+            # With --daemonize, the server stays the child process.
+            tracer = ["strace", "--daemonize", "--follow-forks", "--seccomp-bpf", "--output=/dev/null"]
+            node.command[:0] = [*tracer, f"--trace={calls}", f"--inject={calls}:delay_exit={sync_millis}ms"]
+
+    def separate(self, link_command):
+        """Routes the traffic between the nodes through a proxy. Call it before they start."""
+        links = []
+        for node in self.nodes:
+            listen = f"127.0.0.1:{node.port + PROXIED_PORT_OFFSET}"
+            links.append(f"127.0.0.1:{node.port + PEER_PORT_OFFSET}={listen}")
+            self.listen_for_peers(node, listen)
+        self.proxy = Node(f"{self.name}-links", None, [*link_command, *links])
+        self.proxy.start()
 
     def start(self, *indexes):
         """Starts the nodes at `indexes`. Without `indexes`, deletes the data of all nodes and
@@ -77,6 +101,8 @@ class Cluster:
     def stop(self):
         for node in self.nodes:
             node.end()
+        if self.proxy:
+            self.proxy.end()
 
     def leader(self):
         """Returns the leader when all running nodes agree on it."""
@@ -116,7 +142,8 @@ class Raftkv(Cluster):
 
     def __init__(self, binary, count, node_prefix=name):
         port = free_ports()
-        members = ",".join(f"{self.scheme}://127.0.0.1:{port + 50 + id}" for id in range(1, count + 1))
+        peer_port = port + PEER_PORT_OFFSET
+        members = ",".join(f"{self.scheme}://127.0.0.1:{peer_port + id}" for id in range(1, count + 1))
         nodes = []
         for id in range(1, count + 1):
             listen = f"127.0.0.1:{port + id}"
@@ -128,6 +155,9 @@ class Raftkv(Cluster):
 
     def load_flags(self, clients):
         return ["--protocol", "http", "--connections", str(clients)]
+
+    def listen_for_peers(self, node, address):
+        node.command += ["--listen-peer", address]
 
     def is_ready(self, node):
         return node.request("/readyz")[0] == 200
@@ -184,10 +214,11 @@ class Etcd(Cluster):
 
     def __init__(self, binary, count, node_prefix=name):
         port = free_ports()
-        members = ",".join(f"n{id}={self.scheme}://127.0.0.1:{port + 50 + id}" for id in range(1, count + 1))
+        peer_port = port + PEER_PORT_OFFSET
+        members = ",".join(f"n{id}={self.scheme}://127.0.0.1:{peer_port + id}" for id in range(1, count + 1))
         nodes = []
         for id in range(1, count + 1):
-            client, peer = (f"{self.scheme}://127.0.0.1:{port + offset + id}" for offset in (0, 50))
+            client, peer = (f"{self.scheme}://127.0.0.1:{port + offset + id}" for offset in (0, PEER_PORT_OFFSET))
             command = [binary, "--name", f"n{id}", "--listen-client-urls", client, "--advertise-client-urls", client]
             command += ["--listen-peer-urls", peer, "--initial-advertise-peer-urls", peer]
             command += ["--initial-cluster", members, "--initial-cluster-state", "new"]
@@ -199,6 +230,9 @@ class Etcd(Cluster):
 
     def load_flags(self, clients):
         return grpc_flags(clients)
+
+    def listen_for_peers(self, node, address):
+        node.command[node.command.index("--listen-peer-urls") + 1] = f"{self.scheme}://{address}"
 
     def is_ready(self, node):
         return json.loads(node.request("/health")[1])["health"] == "true"

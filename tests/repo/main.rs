@@ -6,4 +6,5 @@ mod imports;
 mod links;
 #[path = "../support/pages.rs"]
 mod pages;
+mod ratios;
 mod tour;

@@ -1,13 +1,13 @@
-// Measures watches, lists and ranges over the etcd API. `scripts/bench` runs it.
+// Sends loads with etcd's own client, and prints the results as JSON. `scripts/bench` runs it.
 //
-//	clients watch ENDPOINT   1000 watchers of a prefix each, and 2000 writes per second
-//	clients list ENDPOINT    lists all keys in pages of 10,000
-//	clients range ENDPOINT   64 readers of 1000 keys each, which `raftkv bench` has written
+//	clients [FLAGS] LOAD ENDPOINT...        see `loads`; each endpoint gets one connection
+//	clients [FLAGS] links LISTEN=TARGET...  delays the traffic between members
 package main
 
 import (
 	"context"
 	"encoding/json"
+	"flag"
 	"fmt"
 	"log"
 	"math/rand/v2"
@@ -21,29 +21,58 @@ import (
 )
 
 const (
-	watchers    = 1000
-	rate        = 2000
-	workers     = 64
-	duration    = 10 * time.Second
-	page        = 10_000
-	rangeKeys   = 1000
-	allKeys     = 100_000
-	connections = 4 // as in etcd's benchmark
+	watchers  = 1000
+	rate      = 2000
+	workers   = 64
+	rangeKeys = 1000
+	allKeys   = 100_000
 )
+
+var (
+	duration  = flag.Duration("duration", 10*time.Second, "how long a load runs")
+	keys      = flag.Int("keys", updatedObjects, "the number of Kubernetes objects")
+	roundTrip = flag.Duration("round-trip", 0, "the delay of a link")
+)
+
+type results map[string]float64
+
+var loads = map[string]func(store) results{
+	"watch": watch,
+	"range": ranges,
+	// Kubernetes' requests. `create` comes first, and `grant` before `renew`.
+	"create":    create,
+	"get":       get,
+	"page":      firstPage,
+	"old-page":  oldPage,
+	"count":     count,
+	"list":      list,
+	"update":    load{clients: 1}.update,
+	"steady":    load{clients: steadyClients, rate: steadyRate}.watched,
+	"saturated": load{clients: saturatingClients}.watched,
+	"grant":     grant,
+	"renew":     renew,
+}
 
 func main() {
 	log.SetFlags(0)
-	if len(os.Args) != 3 {
-		log.Fatal("usage: clients watch|list|range ENDPOINT")
+	flag.Parse()
+	if flag.Arg(0) == "links" {
+		serveLinks(flag.Args()[1:])
 	}
-	s := make(store, connections)
-	for i := range s {
-		client, err := clientv3.New(clientv3.Config{Endpoints: []string{os.Args[2]}})
-		check(err)
-		s[i] = client
+	measure, isKnown := loads[flag.Arg(0)]
+	if !isKnown || flag.NArg() < 2 {
+		log.Fatal("usage: clients [FLAGS] LOAD ENDPOINT...")
 	}
-	measure := map[string]func(store) map[string]float64{"watch": watch, "list": list, "range": ranges}[os.Args[1]]
+	var s store
+	for _, endpoint := range flag.Args()[1:] {
+		s = append(s, must(clientv3.New(clientv3.Config{Endpoints: []string{endpoint}})))
+	}
 	check(json.NewEncoder(os.Stdout).Encode(measure(s)))
+}
+
+func must[T any](value T, err error) T {
+	check(err)
+	return value
 }
 
 func check(err error) {
@@ -52,8 +81,8 @@ func check(err error) {
 	}
 }
 
-// watch measures the time from sending a write to receiving its event.
-func watch(s store) map[string]float64 {
+// watch measures the time from sending a write to receiving its event. Each watcher has a prefix.
+func watch(s store) results {
 	start := time.Now()
 	var lock sync.Mutex
 	var millis []float64
@@ -98,30 +127,15 @@ func watch(s store) map[string]float64 {
 	lock.Lock()
 	defer lock.Unlock()
 	slices.Sort(millis)
-	return map[string]float64{
+	return results{
 		"p50":  millis[len(millis)/2],
 		"p99":  millis[len(millis)*99/100],
 		"lost": float64(writes - len(millis)),
 	}
 }
 
-// list measures how fast all keys are read, as they were at one revision.
-func list(s store) map[string]float64 {
-	begin := time.Now()
-	keys, last, revision := 0, "", int64(0)
-	for {
-		n, next, at, err := s.list(last, revision)
-		check(err)
-		keys, last, revision = keys+n, next, at
-		if last == "" {
-			break
-		}
-	}
-	return map[string]float64{"keys": float64(keys), "keys_per_second": float64(keys) / time.Since(begin).Seconds()}
-}
-
-// ranges measures how many ranges of 1000 keys are read per second.
-func ranges(s store) map[string]float64 {
+// ranges measures how many ranges of 1000 keys are read per second. `raftkv bench` has written them.
+func ranges(s store) results {
 	var done sync.WaitGroup
 	var counts [workers]int
 	begin := time.Now()
@@ -129,7 +143,7 @@ func ranges(s store) map[string]float64 {
 		done.Add(1)
 		go func() {
 			defer done.Done()
-			for time.Since(begin) < duration {
+			for time.Since(begin) < *duration {
 				first := rand.IntN(allKeys/rangeKeys) * rangeKeys
 				key := func(number int) string { return fmt.Sprintf("key-%011d", number) }
 				found, err := s.any().Get(context.Background(), key(first), clientv3.WithRange(key(first+rangeKeys)))
@@ -146,7 +160,7 @@ func ranges(s store) map[string]float64 {
 	for _, count := range counts {
 		sum += count
 	}
-	return map[string]float64{"rate": float64(sum) / time.Since(begin).Seconds()}
+	return results{"rate": float64(sum) / time.Since(begin).Seconds()}
 }
 
 type store []*clientv3.Client
@@ -174,21 +188,4 @@ func (s store) watch(prefix string, seen func(string)) error {
 		}
 	}()
 	return nil
-}
-
-// list returns the size and the last key of the page that follows the given key.
-func (s store) list(after string, revision int64) (int, string, int64, error) {
-	options := []clientv3.OpOption{clientv3.WithFromKey(), clientv3.WithLimit(page), clientv3.WithRev(revision)}
-	response, err := s[0].Get(context.Background(), after+"\x00", options...)
-	if err != nil {
-		return 0, "", 0, err
-	}
-	if revision == 0 {
-		revision = response.Header.Revision
-	}
-	last := ""
-	if response.More {
-		last = string(response.Kvs[len(response.Kvs)-1].Key)
-	}
-	return len(response.Kvs), last, revision, nil
 }
