@@ -32,4 +32,5 @@ mod duration;
 pub mod fuzzing;
 pub mod logging;
 pub mod metrics;
+pub mod moment;
 pub mod server;

@@ -6,6 +6,7 @@ import functools
 import itertools
 import json
 import os
+import random
 import re
 import shutil
 import signal
@@ -670,6 +671,57 @@ def watches(bench):
     return text + "Time from sending a write to receiving its event:\n\n" + pages.compare(metrics, results)
 
 
+def undo(bench):
+    """The cost of continuous backup, the writes that it loses with all nodes, and the time of a revert."""
+    writes, copies, target = {}, {}, HOME / "backups"
+    for pair in range(bench.pairs):
+        for name, flags in (("raftkv", ["--backup-to", str(target)]), ("without backups", [])):
+            print(f"pair {pair + 1}: {name}", flush=True)
+            shutil.rmtree(target, ignore_errors=True)
+            cluster = bench.create(Raftkv, 3)
+            for node in cluster.nodes:
+                node.command += flags
+            values, _ = bench.generator.measure(cluster.start_ready(), bench.seconds)
+            collect(writes, name, values | ({"lost": seconds_lost(bench, cluster, target)} if flags else {}))
+            bench.stop()
+        source = bench.start_filled(Raftkv)
+        for program in [name for name in ("raftkv", "previous") if bench.programs.get(name)]:
+            cluster = bench.start(Raftkv, 3, f"import-{program}")
+            collect(copies, f"import by {program}", {"time": timed(bench, program, cluster, "import", url_of(source))})
+            cluster.stop()
+        revision = str(source.status(source.leader())["revision"])
+        source.leader().request("/v1/kv?prefix=", method="DELETE")
+        collect(copies, "raftkv", {"time": timed(bench, "raftkv", source, "revert", "--all", "--to", revision, "--yes")})
+        bench.stop()
+    metrics = [*LATENCIES[:3], COSTS[0], COSTS[4], ("writes lost with all nodes", "lost", "s")]
+    return ("Three nodes, 64 clients, with backups to a directory on the same disk:\n\n" + pages.compare(metrics, writes)
+            + f"\nA revert of {KEYS:,} deleted keys, beside their import from another cluster:\n\n"
+            + pages.compare([("time", "time", "s")], {"raftkv": copies.pop("raftkv"), **copies}))
+
+
+def seconds_lost(bench, cluster, target):
+    """Kills all nodes after a random time of writes. Returns the age of the last one in the backups."""
+    leader, until = cluster.leader(), time.time() + random.uniform(5, 10)
+    while time.time() < until:
+        written = time.time()
+        leader.request("/time", str(written).encode(), "PUT")
+    for node in cluster.nodes:
+        node.end(signal.SIGKILL)
+    command = [bench.programs["raftkv"], "get", "time", "--from", str(target)]
+    return written - float(subprocess.run(command, capture_output=True, check=True).stdout)
+
+
+def timed(bench, program, cluster, *arguments):
+    """Returns the seconds that a client command takes."""
+    command, began = [bench.programs[program], *arguments, "--endpoints", url_of(cluster)], time.monotonic()
+    subprocess.run(command, capture_output=True, check=True)
+    return time.monotonic() - began
+
+
+def url_of(cluster):
+    return f"http://127.0.0.1:{cluster.leader().port}"
+
+
 def wipe_and_start(cluster, node):
     subprocess.run(["rm", "-rf", str(node.dir)], check=True)
     cluster.start(cluster.nodes.index(node))
@@ -697,6 +749,7 @@ MEASUREMENTS = {
     "snapshot": snapshot,
     "growth": growth,
     "watches": watches,
+    "undo": undo,
 }
 # Not part of `all`. `growth` and `overload` are slow, and etcd needs tens of gigabytes of disk for
 # `growth`. The others need Go.

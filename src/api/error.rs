@@ -228,7 +228,8 @@ fn status(error: kv::Error) -> StatusCode {
         kv::Error::ValueTooLarge { .. } | kv::Error::TxnTooLarge | kv::Error::OverBudget { .. } => {
             StatusCode::PAYLOAD_TOO_LARGE
         }
-        kv::Error::AnotherCluster => StatusCode::GONE,
+        kv::Error::AnotherCluster | kv::Error::BeforeHistory(_) => StatusCode::GONE,
+        kv::Error::FutureTime { .. } => StatusCode::BAD_REQUEST,
         kv::Error::Apply(rejection) => match rejection {
             ApplyError::LeaseNotFound(_) | ApplyError::KeyNotFound => StatusCode::NOT_FOUND,
             ApplyError::LeaseExists(_) | ApplyError::NotANumber | ApplyError::Overflow => StatusCode::CONFLICT,

@@ -11,14 +11,14 @@ use futures_util::{Stream, StreamExt, TryStreamExt};
 use object_store::aws::AmazonS3;
 use object_store::multipart::MultipartStore;
 use object_store::path::{Path as Key, PathPart};
-use object_store::{ObjectStore, ObjectStoreExt};
+use object_store::{ObjectStore, ObjectStoreExt, PutPayload};
 use raftkv_net::blocking;
 
 use super::location::S3Url;
-use super::{Digest, Error, PARTIAL, Parts, connect};
+use super::{Checksum, Digest, Error, PARTIAL, Parts, connect};
 
 /// The smallest part that S3 accepts, except for the last. One part is in memory at a time.
-const PART_BYTES_MIN: u64 = 5 << 20;
+pub const PART_BYTES_MIN: u64 = 5 << 20;
 /// Half of S3's limit, because the size of a backup is only an estimate.
 const PARTS_MAX: u64 = 5000;
 
@@ -68,8 +68,9 @@ impl Bucket {
         Ok((object.meta.size, object.into_stream().map_err(self.failed("read", name))))
     }
 
-    /// Writes an object, reads it back and returns its size. After an error, call [`Bucket::discard`].
-    pub async fn put(&self, name: &str, about_bytes: u64, mut parts: impl Parts) -> Result<u64, Error> {
+    /// Writes an object, reads it back and returns its checksum. After an error, call
+    /// [`Bucket::discard`].
+    pub async fn put(&self, name: &str, about_bytes: u64, mut parts: impl Parts) -> Result<Checksum, Error> {
         let (key, marker, failed) = (self.key(name), format!("{name}{PARTIAL}"), self.failed("write", name));
         let upload = self.client.create_multipart(&key).await.map_err(&failed)?;
         self.client.put(&self.key(&marker), upload.clone().into()).await.map_err(&failed)?;
@@ -97,12 +98,31 @@ impl Bucket {
         }
         self.client.complete_multipart(&key, &upload, uploaded).await.map_err(&failed)?;
 
+        let checksum = written.verify(&self.digest(name).await?, self.url(name))?;
+        self.delete(&marker).await.map(|()| checksum)
+    }
+
+    /// Like [`Bucket::put`], with two requests instead of six. It needs the whole object in memory,
+    /// and writes no marker.
+    pub(super) async fn put_small(&self, name: &str, parts: impl Parts) -> Result<Checksum, Error> {
+        let parts: Vec<Bytes> =
+            parts.try_collect().await.map_err(|error| Error::new("write", self.url(name), error))?;
+        let mut written = Digest::default();
+        parts.iter().for_each(|part| written.add(part));
+        self.client.put(&self.key(name), PutPayload::from_iter(parts)).await.map_err(self.failed("write", name))?;
+        let verified = written.verify(&self.digest(name).await?, self.url(name));
+        if verified.is_err() {
+            self.delete(name).await?;
+        }
+        verified
+    }
+
+    pub(super) async fn digest(&self, name: &str) -> Result<Digest, Error> {
         let (mut read, (_, mut content)) = (Digest::default(), self.get(name).await?);
         while let Some(part) = content.try_next().await? {
             read.add(&part);
         }
-        let bytes = written.verify(&read, self.url(name))?;
-        self.delete(&marker).await.map(|()| bytes)
+        Ok(read)
     }
 
     /// Aborts the upload of `name` if it is unfinished, and deletes its unverified object.

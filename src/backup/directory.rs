@@ -14,7 +14,7 @@ use tempfile::NamedTempFile;
 use tokio::sync::Mutex;
 use tokio::time::timeout;
 
-use super::{Digest, Error, PARTIAL, Parts, read_chunks};
+use super::{Checksum, Digest, Error, PARTIAL, Parts, read_chunks};
 
 /// The limit for one step, such as a write or an fsync.
 const STEP_TIMEOUT: Duration = Duration::from_secs(30);
@@ -57,8 +57,9 @@ impl Directory {
         .await
     }
 
-    /// Writes a file and returns its size. The file gets its name once it is durable and verified.
-    pub async fn put(&self, name: &str, mut parts: impl Parts) -> Result<u64, Error> {
+    /// Writes a file and returns its checksum. The file gets its name once it is durable and
+    /// verified.
+    pub async fn put(&self, name: &str, mut parts: impl Parts) -> Result<Checksum, Error> {
         let (directory, path, partial) = (self.0.clone(), self.0.join(name), format!("{name}{PARTIAL}"));
         let mut file = step("create", &path, move || create(&directory, &partial)).await?;
         let (mut written, mut synced_bytes) = (Digest::default(), 0);
@@ -75,20 +76,29 @@ impl Directory {
             };
             file = step("write", &path, write).await?;
         }
-        let reopen = move || sync(file.as_file()).and_then(|()| Ok((read_chunks(file.reopen()?), file)));
-        let (mut chunks, file) = step("sync", &path, reopen).await?;
-        let mut read = Digest::default();
-        while let (Some(chunk), rest) = step("read", &path, move || Ok((chunks.next().transpose()?, chunks))).await? {
-            read.add(&chunk);
-            chunks = rest;
-        }
-        let bytes = written.verify(&read, path.display())?;
+        let file = step("sync", &path, move || sync(file.as_file()).map(|()| file)).await?;
+        let checksum = written.verify(&self.digest(&format!("{name}{PARTIAL}")).await?, path.display())?;
         let (directory, renamed) = (self.0.clone(), path.clone());
         let publish = move || {
             file.persist(renamed)?;
             File::open(directory)?.sync_all()
         };
-        step("rename", &path, publish).await.map(|()| bytes)
+        step("rename", &path, publish).await.map(|()| checksum)
+    }
+
+    pub(super) async fn digest(&self, name: &str) -> Result<Digest, Error> {
+        let (path, opened, mut read) = (self.0.join(name), self.0.join(name), Digest::default());
+        let mut chunks = step("read", &path, move || File::open(opened).map(read_chunks)).await?;
+        while let (Some(chunk), rest) = step("read", &path, move || Ok((chunks.next().transpose()?, chunks))).await? {
+            read.add(&chunk);
+            chunks = rest;
+        }
+        Ok(read)
+    }
+
+    pub async fn exists(&self, name: &str) -> Result<bool, Error> {
+        let path = self.0.join(name);
+        step("read", &path.clone(), move || path.try_exists()).await
     }
 
     /// Deletes a file if it exists.

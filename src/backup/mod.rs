@@ -1,19 +1,28 @@
 //! Takes, stores and restores backups. `docs/design/backups.md` has the design.
 //!
 //! ```text
-//! schedule.rs   takes one backup per interval    target.rs     a directory or an S3 prefix
-//! status.rs     the outcome, on every member     directory.rs  writes files durably
-//! location.rs   parses URLs                      bucket.rs     reads and writes S3 objects
-//! name.rs       the names of backups             connect.rs    S3 settings and errors
-//! retention.rs  deletes old backups              fetch.rs      finds and downloads a backup
-//! restore.rs    restore and disaster recovery    inspect.rs    describes a backup or a directory
+//! schedule/      writes backups and the archive   target.rs      a directory or an S3 prefix
+//! status.rs      the outcome, on every member     directory.rs   writes files durably
+//! retention.rs   deletes old files                bucket.rs      reads and writes S3 objects
+//! name.rs        the names of the files           connect.rs     S3 settings and errors
+//! listing.rs     the time spans that they cover   location.rs    parses URLs
+//! archive.rs     the format of archive files      encryption.rs  the age format
+//! fetch.rs       finds the files for a moment     restore.rs     restore and disaster recovery
+//! local.rs       replays them                     inspect.rs     describes a backup or a directory
+//! bolt.rs        etcd's database format           etcd_snapshot.rs  the keys in it
 //! ```
 
+mod archive;
+mod bolt;
 mod bucket;
 mod connect;
 mod directory;
+mod encryption;
+pub mod etcd_snapshot;
 pub mod fetch;
 pub mod inspect;
+mod listing;
+mod local;
 mod location;
 mod name;
 pub mod restore;
@@ -31,11 +40,14 @@ use futures_util::{Stream, stream};
 use xxhash_rust::xxh3::Xxh3Default;
 
 pub use self::bucket::Bucket;
+pub use self::encryption::{Identities, Recipients};
+pub use self::listing::Listing;
+pub use self::local::LocalBackup;
 pub use self::location::{Location, S3Url};
-pub use self::name::{Name, Time};
-pub use self::schedule::Schedule;
+pub use self::name::{Kind, Name};
+pub use self::schedule::{Schedule, run_without_schedule};
 pub use self::status::{Metrics, Status};
-pub use self::target::{Listing, Target};
+pub use self::target::Target;
 
 /// While a file or an object with this suffix exists, the backup of that name is unfinished.
 const PARTIAL: &str = ".partial";
@@ -79,7 +91,14 @@ fn read_chunks(mut file: impl Read) -> impl Iterator<Item = io::Result<Bytes>> {
     })
 }
 
-/// The size and the hash of what was written to a target, or read back from it.
+/// The size and the hash of a file in a target.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Checksum {
+    bytes: u64,
+    hash: u128,
+}
+
+/// Computes the checksum of what is written to a target, or read back from it.
 #[derive(Default)]
 struct Digest {
     bytes: u64,
@@ -92,10 +111,14 @@ impl Digest {
         self.hash.update(part);
     }
 
-    /// Returns the size if the target has returned exactly what was written.
-    fn verify(&self, read: &Digest, url: impl Display) -> Result<u64, Error> {
-        if self.hash.digest128() == read.hash.digest128() {
-            return Ok(self.bytes);
+    fn checksum(&self) -> Checksum {
+        Checksum { bytes: self.bytes, hash: self.hash.digest128() }
+    }
+
+    /// Checks that the target has returned exactly what was written.
+    fn verify(&self, read: &Digest, url: impl Display) -> Result<Checksum, Error> {
+        if self.checksum() == read.checksum() {
+            return Ok(self.checksum());
         }
         let why =
             format!("the {} bytes read back differ from the {} written; check the storage", read.bytes, self.bytes);

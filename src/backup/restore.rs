@@ -62,6 +62,8 @@ pub enum Error {
     #[error("cannot start the runtime: {0}")]
     Runtime(std::io::Error),
     #[error(transparent)]
+    Archive(#[from] super::Error),
+    #[error(transparent)]
     Snapshot(#[from] InvalidSnapshot),
     #[error(transparent)]
     Start(#[from] StartError),
@@ -96,7 +98,7 @@ impl fmt::Display for Summary {
 }
 
 impl Summary {
-    pub(super) fn of(state: &State) -> Self {
+    pub fn of(state: &State) -> Self {
         Summary { keys: state.len(), leases: state.leases().len(), revision: state.revision() }
     }
 }
@@ -127,9 +129,20 @@ pub fn verify_backup(backup: &Path) -> Result<BackupHeader, Error> {
     BackupHeader::read(backup)
 }
 
-/// Creates the data directory of a new cluster from a backup. `own` is its only member.
-pub fn restore(backup: &Path, data_dir: &Path, own: Member, bump: Option<u64>) -> Result<Summary, Error> {
-    match offline::restore(backup, data_dir, own, |store| begin_new_cluster(store, bump)) {
+/// Creates the data directory of a new cluster from a backup. `own` is its only member. `replay`
+/// applies the changes that followed the backup.
+pub fn restore(
+    backup: &Path,
+    replay: impl FnOnce(&mut State) -> Result<(), super::Error>,
+    data_dir: &Path,
+    own: Member,
+    bump: Option<u64>,
+) -> Result<Summary, Error> {
+    let prepare = |store: &mut Store| {
+        replay(&mut store.state)?;
+        begin_new_cluster(store, bump)
+    };
+    match offline::restore(backup, data_dir, own, prepare) {
         Ok(state) => Ok(Summary::of(&state)),
         Err(_) if backup.exists() && !backup.is_file() => Err(Error::NotAFile(backup.to_owned())),
         // If the backup is at fault, report that without advice about data directories.
@@ -138,8 +151,8 @@ pub fn restore(backup: &Path, data_dir: &Path, own: Member, bump: Option<u64>) -
 }
 
 fn begin_new_cluster(Store { state, .. }: &mut Store, bump: Option<u64>) -> Result<(), Error> {
-    let revision = first_revision(state.revision(), bump, UNIX_EPOCH.elapsed().unwrap_or_default())?;
-    state.begin_new_cluster(revision);
+    let now = UNIX_EPOCH.elapsed().unwrap_or_default();
+    state.begin_new_cluster(first_revision(state.revision(), bump, now)?, now.as_millis() as u64);
     Ok(())
 }
 

@@ -1,27 +1,17 @@
 //! A directory or an S3 prefix that holds backups.
 
-use std::collections::BTreeMap;
+use raftkv_log::Options;
 
-use raftkv_log::{ClusterId, Options};
-
-use super::bucket::Bucket;
+use super::bucket::{Bucket, PART_BYTES_MIN};
 use super::directory::Directory;
+use super::listing::Listing;
 use super::location::Location;
 use super::name::Name;
-use super::{Error, PARTIAL, Parts};
+use super::{Checksum, Error, PARTIAL, Parts};
 
 pub enum Target {
     Directory(Directory),
     Bucket(Bucket),
-}
-
-/// The backups in a target. Files with other names are left out.
-#[derive(Default)]
-pub struct Listing {
-    /// The verified backups with their sizes in bytes: by cluster, and then from old to new.
-    pub backups: Vec<(Name, u64)>,
-    /// Backups that are being written, or were abandoned before they were verified.
-    pub unfinished: Vec<Name>,
 }
 
 impl Target {
@@ -56,11 +46,31 @@ impl Target {
         }
     }
 
-    /// Writes a backup, reads it back and returns its size. Until then, it is listed as unfinished.
-    pub(super) async fn put(&self, name: Name, about_bytes: u64, parts: impl Parts) -> Result<u64, Error> {
+    /// Writes a file, reads it back and returns its checksum. Until then, a backup is listed as
+    /// unfinished.
+    pub(super) async fn put(&self, name: Name, about_bytes: u64, parts: impl Parts) -> Result<Checksum, Error> {
         match self {
             Target::Directory(directory) => directory.put(&name.to_string(), parts).await,
+            Target::Bucket(bucket) if name.is_archive() && about_bytes < PART_BYTES_MIN => {
+                bucket.put_small(&name.to_string(), parts).await
+            }
             Target::Bucket(bucket) => bucket.put(&name.to_string(), about_bytes, parts).await,
+        }
+    }
+
+    /// Reads a whole file, and returns its checksum.
+    pub(super) async fn checksum(&self, name: Name) -> Result<Checksum, Error> {
+        let digest = match self {
+            Target::Directory(directory) => directory.digest(&name.to_string()).await,
+            Target::Bucket(bucket) => bucket.digest(&name.to_string()).await,
+        };
+        Ok(digest?.checksum())
+    }
+
+    pub(super) async fn exists(&self, name: Name) -> Result<bool, Error> {
+        match self {
+            Target::Directory(directory) => directory.exists(&name.to_string()).await,
+            Target::Bucket(bucket) => bucket.exists(&name.to_string()).await,
         }
     }
 
@@ -77,25 +87,5 @@ impl Target {
             Target::Directory(directory) => directory.delete(&name.to_string()).await,
             Target::Bucket(bucket) => bucket.delete(&name.to_string()).await,
         }
-    }
-}
-
-impl Listing {
-    /// Returns the index in the name of a new backup that has the log up to `log_index`.
-    ///
-    /// That is the log index, unless an earlier backup has reached it. So the last backup always
-    /// has the highest index, even if the clock is wrong or the cluster was rolled back to a VM
-    /// snapshot.
-    pub fn next_index(&self, cluster_id: ClusterId, log_index: u64) -> u64 {
-        let earlier = self.backups.iter().filter(|(name, _)| name.cluster_id == cluster_id);
-        earlier.map(|(name, _)| name.index.saturating_add(1)).fold(log_index, u64::max)
-    }
-
-    fn new(sizes: &BTreeMap<String, u64>) -> Self {
-        let unfinished = Vec::from_iter(sizes.keys().filter_map(|file| Name::parse(file.strip_suffix(PARTIAL)?)));
-        let named = sizes.iter().filter_map(|(file, bytes)| Some((Name::parse(file)?, *bytes)));
-        let mut backups = Vec::from_iter(named.filter(|(name, _)| !unfinished.contains(name)));
-        backups.sort_by_key(|(name, _)| (name.cluster_id.get(), name.index, name.time));
-        Listing { backups, unfinished }
     }
 }

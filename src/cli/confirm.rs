@@ -1,11 +1,10 @@
 //! Asks the operator before a step that may lose data.
 
 use std::io::{self, IsTerminal, Write};
-use std::process::ExitCode;
 
 use clap::Args;
 
-use super::error::{FAILED, USAGE, fail};
+use super::error::CommandError;
 
 #[derive(Debug, Args)]
 pub struct Confirmation {
@@ -15,29 +14,27 @@ pub struct Confirmation {
 }
 
 impl Confirmation {
-    /// Asks on the terminal, unless `--yes` is set. Without a yes, it reports why `action` does not
-    /// happen and returns the exit code.
-    pub fn ask(&self, action: &str) -> Result<(), ExitCode> {
+    /// Asks on the terminal whether `action` may happen, unless `--yes` is set.
+    pub fn ask(&self, action: &str) -> Result<(), CommandError> {
         if self.yes {
             return Ok(());
         }
         if !io::stdin().is_terminal() {
-            return Err(fail(
-                format_args!("{action} requires confirmation: run it in a terminal, or add --yes"),
-                USAGE,
-            ));
+            return Err(CommandError::Usage(format!(
+                "{action} requires confirmation: run it in a terminal, or add --yes"
+            )));
         }
-        match read_answer() {
+        match read_answer(action) {
             Ok(answer) if answer.trim() == "yes" => Ok(()),
-            Ok(_) => Err(fail("nothing was changed", FAILED)),
-            Err(error) => Err(fail(format_args!("ask for confirmation: {error}"), FAILED)),
+            Ok(_) => Err(CommandError::Declined),
+            Err(error) => Err(CommandError::File(format!("ask for confirmation: {error}"))),
         }
     }
 }
 
-fn read_answer() -> io::Result<String> {
+fn read_answer(action: &str) -> io::Result<String> {
     let mut err = io::stderr().lock();
-    write!(err, "Type yes to continue: ")?;
+    write!(err, "Type yes to continue with {action}: ")?;
     err.flush()?;
     let mut answer = String::new();
     io::stdin().read_line(&mut answer)?;

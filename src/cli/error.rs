@@ -14,7 +14,7 @@ const UNKNOWN: u8 = 4;
 pub const CLIENT_EXIT_CODES: &str = "\
 Exit codes:
   0  success
-  1  the key does not exist, a condition failed, or `status` found a problem
+  1  the key does not exist, a condition failed, keys still differ, or `status` found a problem
   2  invalid arguments
   3  not applied: nothing was changed
   4  the outcome is unknown or could not be printed: a write may have been applied";
@@ -32,6 +32,12 @@ pub enum CommandError {
     /// The command failed after some of its writes were applied.
     #[error("{done} before this error: {error}. Run the command again")]
     Partial { done: String, error: Error },
+    /// The cluster is not equal to the source after a revert or an import.
+    #[error("{keys} keys still differ from the source; {advice}")]
+    Differs { keys: usize, advice: &'static str },
+    /// The user has not confirmed a step.
+    #[error("nothing was changed")]
+    Declined,
     #[error("the cluster is unhealthy: {}", .0.join("; "))]
     Unhealthy(Vec<String>),
     /// A file or an S3 object cannot be accessed. Nothing was changed in the cluster.
@@ -48,12 +54,25 @@ impl CommandError {
         Error::NotFound(format!("the key {key:?} does not exist")).into()
     }
 
+    /// Adds a hint to an error about a moment before the history.
+    pub fn suggest_backups(error: impl Into<Self>) -> Self {
+        match error.into() {
+            CommandError::Client(Error::Compacted(why)) => {
+                Error::Compacted(format!("{why}. For earlier moments, add --from with the URL of the backups")).into()
+            }
+            other => other,
+        }
+    }
+
     pub fn exit_code(&self) -> u8 {
         match self {
-            CommandError::Client(Error::NotFound(_) | Error::Condition(_)) | CommandError::Unhealthy(_) => FAILED,
+            CommandError::Client(Error::NotFound(_) | Error::Condition(_))
+            | CommandError::Unhealthy(_)
+            | CommandError::Differs { .. }
+            | CommandError::Declined => FAILED,
             CommandError::Usage(_) | CommandError::Client(Error::InvalidEndpoint(_) | Error::InvalidTls(_)) => USAGE,
             CommandError::Client(Error::Rejected(_) | Error::NotApplied(_) | Error::Handshake(..))
-            | CommandError::Client(Error::Unauthenticated(_) | Error::Forbidden(_))
+            | CommandError::Client(Error::Unauthenticated(_) | Error::Forbidden(_) | Error::Compacted(_))
             | CommandError::Source(_)
             | CommandError::File(_)
             | CommandError::Runtime(_) => NOT_APPLIED,

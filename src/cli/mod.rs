@@ -6,9 +6,12 @@ mod client;
 mod commands;
 mod confirm;
 mod error;
+mod keys;
 mod password;
 mod printer;
+mod reconcile;
 mod security;
+mod source;
 
 use std::ffi::OsString;
 use std::process::ExitCode;
@@ -26,6 +29,7 @@ Examples:
   raftkv put greeting hello       write a key
   raftkv get greeting             print its value
   raftkv watch user/              watch all keys with a prefix
+  raftkv revert greeting --to 5m  undo the changes of the last five minutes
   raftkv secret new               print a secret that secures a cluster
   raftkv bench                    measure write throughput and latency
 

@@ -183,7 +183,8 @@ fn cell(value: &Value) -> String {
     }
 }
 
-fn describe(entry: &Entry) -> Value {
+/// Returns a key with its value, as a line of `raftkv export`.
+pub fn describe(entry: &Entry) -> Value {
     let mut json = describe_key(entry);
     set_bytes(&mut json, "value", &entry.value);
     json

@@ -205,7 +205,7 @@ fn invalid_client_argument_is_explained() {
         ("completions sh", ["'sh' for '<SHELL>'", "bash, elvish, fish, powershell, zsh"]),
         ("lease revoke abc", ["'abc' for '<ID>'", "invalid digit"]),
         ("incr k x", ["'x' for '[BY]'", "invalid digit"]),
-        ("get k --revision x", ["'x' for '--revision", "invalid digit"]),
+        ("get k --at x", ["'x' for '--at", "use a revision"]),
         ("put k hello world", ["unexpected argument 'world'", "raftkv put [OPTIONS] <KEY> <VALUE>"]),
         ("put k", ["not provided:\n  <VALUE>", "raftkv put <KEY> <VALUE>"]),
         ("delete k", ["unrecognized subcommand 'delete'", "'del'"]),

@@ -32,6 +32,7 @@ pub use self::resources::raise_open_files_limit;
 use self::signals::Signals;
 use crate::api::origin::OriginPolicy;
 use crate::api::{Api, Availability, Limits, redis};
+use crate::backup;
 use crate::config::Config;
 use crate::logging;
 use crate::metrics::Metrics;
@@ -122,6 +123,8 @@ async fn serve(config: Config, shares: Shares, raft: &Handle, started: Instant) 
         schedule
             .start(service.clone(), config.log_options(shares.log_bytes, tls.clone()), metrics.backup.clone())
             .map_err(Error::Runtime)?;
+    } else {
+        tokio::spawn(backup::run_without_schedule(service.clone()));
     }
 
     if !is_client_local && !config.requires_certificate() {

@@ -19,6 +19,7 @@ mod redis;
 mod replication;
 mod security;
 mod tls;
+mod undo;
 
 #[allow(dead_code, reason = "a part of it serves only the chaos test")]
 #[path = "../support/harness.rs"]

@@ -22,7 +22,7 @@ story(async ({ page, see, click, check }) => {
     '\xff\0': '\\xff\\x00',
   };
   for (const key of Object.keys(keys)) await txn('put', key, PAGE);
-  await see('5 changes');
+  await see('5 new changes');
   await see(PAGE);
   await click('Keys');
   await page.locator('table.keys').waitFor();

@@ -56,6 +56,24 @@ story(async ({ page, see, click, check }) => {
   await see('The key has changed since you opened it');
   await see('newer');
 
+  // The history shows each change as a diff, and reverts it.
+  await page.locator('.diff ins').waitFor();
+  assert.deepEqual(await page.locator('.diff > *').allInnerTexts(), ['- mine', '+ newer']);
+  await check('history');
+  await click('Revert to before this change');
+  await see('the key may be a lock');
+  await click('Revert key');
+  await see('Reverted.');
+  await see('+ mine');
+  assert.equal(await get('app/config'), 'mine');
+
+  await click('Delete');
+  await click('Delete key');
+  await see('This key does not exist.');
+  await click('Undo');
+  await see('Restored 1 key.');
+  assert.equal(await get('app/config'), 'mine');
+
   // The keyboard is enough to create a key.
   await page.goto(`${members[0]}/#/new?prefix=app/`);
   await page.getByLabel(/^Key/).focus();
@@ -71,9 +89,16 @@ story(async ({ page, see, click, check }) => {
   await see('Deleted 120 keys.');
   await see('No keys have this prefix.');
 
-  // The feed shows changes under its prefix, and misses none while it is paused.
+  // The undo does not overwrite a key that exists again.
+  await request('PUT', '/v1/kv/user/1100', 'new');
+  await click('Undo');
+  await see('Restored 119 keys. Skipped 1 key that another write has created since.');
+  assert.deepEqual([await get('user/1100'), await get('user/1119')], ['new', 'x']);
+
+  // The feed opens with the recent changes under its prefix, and misses none while it is paused.
   await page.goto(`${members[0]}/#/changes?prefix=app/`);
   await see('live');
+  await see('theirs');
   await request('PUT', '/v1/kv/app/first', 'one');
   await request('PUT', '/v1/kv/other', 'two');
   await see('app/first');
@@ -85,8 +110,9 @@ story(async ({ page, see, click, check }) => {
     JSON.stringify({ then: puts.map(({ put }) => ({ put: { ...put, key: `app/${put.key}` } })) }),
   );
   await check('changes');
-  await see(/^1 change$/);
+  await see(/^1 new change$/);
   await click('Resume');
-  await see('122 changes, the last 100 shown');
+  await see('122 new changes');
+  await see('app/user/1119');
   assert.equal(await page.locator('tbody tr').count(), 100);
 });

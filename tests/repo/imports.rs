@@ -17,23 +17,27 @@ use proc_macro2::{Delimiter, TokenStream, TokenTree};
 /// The build without the `testing` feature checks that only public names of the log are used.
 const LAYERS: &[(&str, &str)] = &[
     ("raftkv::main", "cli"),
-    ("raftkv::cli", "backup config logging server raftkv_bench raftkv_client raftkv_etcd_proto raftkv_log raftkv_tls"),
+    (
+        "raftkv::cli",
+        "backup config logging moment server raftkv_bench raftkv_client raftkv_etcd_proto raftkv_kv raftkv_log raftkv_tls",
+    ),
     (
         "raftkv::server",
         "api api::port api::redis backup config logging metrics raftkv_kv raftkv_kv::store raftkv_log raftkv_net \
          raftkv_tls",
     ),
-    ("raftkv::backup", "raftkv_kv raftkv_kv::store raftkv_log raftkv_net raftkv_tls"),
+    ("raftkv::backup", "moment raftkv_etcd_proto raftkv_kv raftkv_kv::store raftkv_log raftkv_net raftkv_tls"),
     ("raftkv::api::port", "api api::dispatch api::etcd api::http raftkv_kv raftkv_net"),
     ("raftkv::api::dispatch", "api api::console api::etcd api::http metrics raftkv_kv"),
     ("raftkv::api::console", "api api::http"),
-    ("raftkv::api::http", "api backup duration metrics raftkv_client raftkv_kv raftkv_net"),
+    ("raftkv::api::http", "api backup duration metrics moment raftkv_client raftkv_kv raftkv_net"),
     ("raftkv::api::etcd", "api metrics raftkv_etcd_proto raftkv_kv raftkv_net"),
     ("raftkv::api::redis", "api metrics raftkv_kv raftkv_lua raftkv_net"),
     ("raftkv::api", "metrics raftkv_kv raftkv_net"),
     ("raftkv::metrics", "backup logging raftkv_kv raftkv_log raftkv_net"),
     ("raftkv::logging", ""),
     ("raftkv::config", "api backup duration logging raftkv_log raftkv_tls"),
+    ("raftkv::moment", "duration raftkv_kv"),
     ("raftkv::duration", ""),
     ("raftkv", ""),
     ("raftkv_kv::service", "command state_machine store raftkv_log raftkv_net"),

@@ -7,6 +7,7 @@
 
 #![warn(clippy::disallowed_types)]
 
+mod archive;
 mod clients;
 mod commands;
 mod corruption;

@@ -79,6 +79,8 @@ pub struct Network {
     /// A script can drop messages of these kinds.
     pub lost_kinds: BTreeSet<i32>,
     pub snapshots_lost: bool,
+    /// When each host last received a snapshot.
+    pub snapshot_received_at: BTreeMap<u64, Millis>,
 }
 
 impl Default for Network {
@@ -94,6 +96,7 @@ impl Default for Network {
             lost_at: BTreeMap::new(),
             lost_kinds: BTreeSet::new(),
             snapshots_lost: false,
+            snapshot_received_at: BTreeMap::new(),
         }
     }
 }
@@ -640,6 +643,7 @@ impl World {
         if outcome.is_err() {
             return false;
         }
+        self.net.snapshot_received_at.insert(to, now);
         self.note(format_args!("snapshot {index} goes from {from} to {to}"));
         self.send_event(to, to_generation, Event::Snapshot { message })
     }

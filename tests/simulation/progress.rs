@@ -21,7 +21,7 @@ const SETTLE_MILLIS: Millis = 10_000;
 const LED_MILLIS: Millis = 1000;
 /// Maximum write latency under a stable leader.
 const WRITE_MILLIS_MAX: Millis = 1000;
-/// Maximum write latency, including retries, if the leader changes.
+/// Maximum write latency, including retries, if the leader changes or sends a snapshot.
 const ELECTION_MILLIS_MAX: Millis = 8000;
 /// Delay before a client retries.
 const RETRY: Duration = Duration::from_millis(50);
@@ -110,7 +110,10 @@ fn demand_write(world: &mut World, majority: Majority) {
     let check = move |world: &mut World, outcome: Result<(), Error>| {
         update_majority(world);
         let took = world.now() - began;
-        let limit = match has_leader && before == leadership(world, id) {
+        // Raft sends no entries to a member while it sends a snapshot. With a log as short as in
+        // some runs, one reordered message is enough to make it do so.
+        let had_snapshot = majority.processes.keys().any(|id| world.net.snapshot_received_at.get(id) >= Some(&began));
+        let limit = match has_leader && before == leadership(world, id) && !had_snapshot {
             true => WRITE_MILLIS_MAX + store_lag,
             false => ELECTION_MILLIS_MAX,
         };

@@ -12,6 +12,7 @@ use raftkv_log::cluster::{Member, Profile};
 use raftkv_log::replica;
 use raftkv_log::status::Queues;
 
+use crate::archive;
 use crate::clients::{self, read, write};
 use crate::faults::{self, Parameters};
 use crate::world::{Millis, Shared, World, lock, run_until};
@@ -96,6 +97,7 @@ pub fn run(seed: u64, fault_millis: Millis, keep_events: bool) -> RunResult {
             clients::start(&world, parameters.client_load, fault_millis);
             operations::start(&world, parameters.operations, fault_millis);
             if parameters.operations > 0 {
+                archive::start(&world, fault_millis);
                 expiry::start(&world, fault_millis);
                 programs::start(&world, fault_millis);
             }

@@ -1,11 +1,16 @@
 //! Compares the store with the reference model on random commands.
 
+use std::collections::BTreeMap;
+
 use proptest::prelude::*;
 use raftkv_kv::Store;
 use raftkv_kv::command::{
-    Block, Command, Compare, Envelope, KeyRange, LeaseOption, Op, Operand, Order, OrderBy, Query, Relation, Script,
+    Block, Command, Compare, Envelope, JournalChange, KeyRange, LeaseOption, Op, Operand, Order, OrderBy, Query,
+    Relation, Script,
 };
-use raftkv_kv::store::{Cost, Results, State, WorkLimit, read_snapshot, write_snapshot};
+use raftkv_kv::store::{
+    Cost, HistoryCursor, HistoryQuery, Moment, Results, State, WorkLimit, read_snapshot, write_snapshot,
+};
 use raftkv_log::channel::{RequestId, Writes};
 use raftkv_log::state_machine::{Entry, StateMachine, apply_entry};
 use raftkv_log::{Stamp, Timestamp};
@@ -64,6 +69,8 @@ enum Step {
     Settings {
         history_bytes_max: u64,
     },
+    /// Take a backup, and start the journal there.
+    Backup,
     /// Take a snapshot and continue from the restored state.
     Restore,
 }
@@ -184,6 +191,7 @@ fn step() -> impl Strategy<Value = Step> {
         1 => prop::option::weighted(0.3, 0..3u64).prop_map(|member| Step::Alarm { member }),
         2 => (1..3u64, any::<bool>()).prop_map(|(terms, is_transferred)| Step::Election { terms, is_transferred }),
         1 => Just(Step::Restore),
+        1 => Just(Step::Backup),
     ]
 }
 
@@ -215,6 +223,10 @@ fn envelope<'a>(step: &'a Step, state: &State) -> Option<Envelope<'a>> {
         }
         Step::Alarm { member } => Command::Alarm { member: *member },
         Step::Settings { history_bytes_max } => Command::Settings { history_bytes_max: *history_bytes_max },
+        Step::Backup => {
+            let journal = JournalChange::Reset { bytes_max: u64::MAX }.into();
+            Command::RecordBackup { term: state.time_term(), record: "", journal }
+        }
         Step::Restore => return None,
     };
     Some(command.into())
@@ -271,6 +283,51 @@ fn check(state: &State, model: &Model) {
     }
 }
 
+/// Compares the pages of the history with the model. `times` has the Unix time of each revision.
+fn check_history(state: &State, model: &Model, times: &BTreeMap<u64, u64>) {
+    let keys = KeyRange::Prefix(b"a".into());
+    let (mut found, mut next) = (Vec::new(), Some(HistoryCursor { revision: model.revision, skip: usize::MAX }));
+    while let Some(before) = next {
+        let query = HistoryQuery { keys: keys.clone(), after: 0, before, limit: 2 };
+        let page = state.read_history(&query, &WorkLimit::new(Cost::LONG)).expect("the limit suffices");
+        found.extend(
+            page.changes.into_iter().map(|one| (one.revision, one.origin.unix_millis, one.key.to_vec(), one.after)),
+        );
+        next = page.next;
+    }
+    let changes = model.changes(model.compacted).into_iter().rev().filter(|(_, key, ..)| keys.contains(key));
+    assert_eq!(
+        found,
+        Vec::from_iter(changes.map(|(revision, key, _, after)| (revision, times[&revision], key, after)))
+    );
+    for (_, time) in times.range(model.compacted..) {
+        let expected = times.range(model.compacted..).rfind(|(_, other)| *other <= time).map(|(revision, _)| *revision);
+        assert_eq!(state.revision_at(*time), expected, "at {time} ms");
+    }
+}
+
+/// Restores each revision from a backup and the journal after it.
+fn check_replay(backup: &State, state: &State, model: &Model, times: &BTreeMap<u64, u64>) {
+    let (journal, records) = (state.journal(), Vec::from_iter(state.journal().blocks()).concat());
+    let restore = |until| {
+        let mut restored = backup.clone();
+        restored.replay([journal.start(), journal.end()], &records, until).expect("the journal continues the backup");
+        restored
+    };
+    for (revision, _) in times.range(backup.revision()..) {
+        let restored = restore(Some(Moment::Revision(*revision)));
+        assert_eq!(Vec::from_iter(restored.iter().map(|(key, found)| (key.to_vec(), found))), model.all_at(*revision));
+    }
+    // Only the TTLs of keys keep their deadlines.
+    let leases = |state: &State| {
+        let leases = state.leases().iter();
+        Vec::from_iter(
+            leases.map(|(id, lease)| (id, lease.ttl_millis, lease.is_of_key.then_some(lease.deadline_millis))),
+        )
+    };
+    assert_eq!(leases(&restore(None)), leases(state));
+}
+
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(300))]
 
@@ -278,6 +335,7 @@ proptest! {
     fn store_agrees_with_model(steps in prop::collection::vec(step(), 1..60)) {
         let (mut state, mut model) = (Store::initial(1), Model::default());
         let (mut term, mut time) = (1, Timestamp::default());
+        let (mut times, mut backup) = (BTreeMap::new(), None);
         for (counter, step) in (1..).zip(&steps) {
             match *step {
                 Step::Election { terms, .. } => term += terms,
@@ -296,7 +354,7 @@ proptest! {
                 continue;
             };
             let is_transferred = matches!(step, Step::Election { is_transferred: true, .. });
-            let mut results = Results::new();
+            let (mut results, before) = (Results::new(), model.revision);
             // The store defers what is too much work for an ordinary envelope.
             for envelope in [envelope.clone(), Envelope { is_long: true, ..envelope.clone() }] {
                 let write = (RequestId { node: 1, boot: 1, counter }, envelope.encode().unwrap());
@@ -312,6 +370,12 @@ proptest! {
             results.iter_mut().for_each(model::clear_expiries);
             prop_assert_eq!(results, model.apply(&envelope));
             check(&state, &model);
+            times.extend((before + 1..=model.revision).map(|revision| (revision, model.time.unix_millis)));
+            if matches!(step, Step::Backup) && state.journal().is_recording() {
+                backup = Some(state.for_backup());
+            }
         }
+        check_history(&state, &model, &times);
+        backup.inspect(|backup| check_replay(backup, &state, &model, &times));
     }
 }

@@ -26,6 +26,9 @@ pub enum Error {
     /// The condition did not hold. Nothing was changed.
     #[error("{0}")]
     Condition(String),
+    /// The history no longer has the revision or the time.
+    #[error("{0}")]
+    Compacted(String),
     /// The server rejected the request. Nothing was changed.
     #[error("{0}")]
     Rejected(String),

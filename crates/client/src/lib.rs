@@ -63,7 +63,7 @@ pub use self::http::Client;
 pub use self::permission::{Access, Keys, Permission, Role, User};
 pub use self::pool::is_loopback;
 use self::request::Request;
-pub use self::types::{Entry, Found, Lease, Member, Page, Range};
+pub use self::types::{Change, Entry, Found, HistoryPage, Lease, Member, Page, Range};
 pub use self::watch::{Event, Watch};
 
 /// A condition on the key that a write changes.
@@ -139,9 +139,10 @@ impl Client {
         self.read(key.as_ref(), &[]).await
     }
 
-    /// Returns the value that a key had at a revision.
-    pub async fn get_at(&self, key: impl AsRef<[u8]>, revision: u64) -> Result<Option<Found>, Error> {
-        self.read(key.as_ref(), &[("revision", &revision.to_string())]).await
+    /// Returns the value that a key had at a moment: a revision, an RFC 3339 time, or a duration
+    /// ago such as `10m`. Fails with [`Error::Compacted`] if the history begins later.
+    pub async fn get_at(&self, key: impl AsRef<[u8]>, moment: impl ToString) -> Result<Option<Found>, Error> {
+        self.read(key.as_ref(), &[("at", &moment.to_string())]).await
     }
 
     /// Returns one member's local value, which may be stale.
@@ -188,8 +189,26 @@ impl Client {
     pub async fn list(&self, range: &Range, keys_only: bool, cursor: Option<&str>) -> Result<Page, Error> {
         let request = Request::new(Method::GET, "/v1/kv").range(range).parameter("limit", "10000");
         let request = if keys_only { request.parameter("keys_only", "true") } else { request };
-        let request = cursor.into_iter().fold(request, |request, cursor| request.parameter("cursor", cursor));
-        self.send(request).await?.json()
+        self.send(request.optional("cursor", cursor)).await?.json()
+    }
+
+    /// Like [`Client::list`] with values, at a moment as for [`Client::get_at`], or else now.
+    pub async fn list_at(&self, range: &Range, moment: Option<&str>, cursor: Option<&str>) -> Result<Page, Error> {
+        let request = Request::new(Method::GET, "/v1/kv").range(range).parameter("limit", "10000");
+        self.send(request.optional("at", moment).optional("cursor", cursor)).await?.json()
+    }
+
+    /// Returns a page of up to `limit` changes, at most 10,000. `since` is a moment as for
+    /// [`Client::get_at`]. The next page starts with the page's `cursor`.
+    pub async fn history(
+        &self,
+        range: &Range,
+        since: Option<&str>,
+        limit: usize,
+        cursor: Option<&str>,
+    ) -> Result<HistoryPage, Error> {
+        let request = Request::new(Method::GET, "/v1/history").range(range).parameter("limit", &limit.to_string());
+        self.send(request.optional("since", since).optional("cursor", cursor)).await?.json()
     }
 
     /// Returns the number of keys in a range.
@@ -284,11 +303,6 @@ impl Client {
     /// Transfers leadership to a voter.
     pub async fn transfer_leadership(&self, id: u64) -> Result<(), Error> {
         self.send(Request::new(Method::POST, &format!("/v1/members/{id}/lead"))).await.map(drop)
-    }
-
-    /// Runs a transaction through the JSON gateway. A retry may apply it twice.
-    pub async fn etcd_txn(&self, txn: &Value) -> Result<(), Error> {
-        self.send(Request::new(Method::POST, "/v3/kv/txn").json(txn).without_idempotency_key()).await.map(drop)
     }
 
     /// Returns the status of one member, as `GET /status` does.

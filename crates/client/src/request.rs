@@ -70,8 +70,14 @@ impl Request {
         self
     }
 
+    /// Adds a parameter if it has a value.
+    pub fn optional(self, name: &str, value: Option<&str>) -> Self {
+        value.into_iter().fold(self, |request, value| request.parameter(name, value))
+    }
+
     pub fn range(self, range: &Range) -> Self {
         match range {
+            Range::Key(key) => self.parameter("key", key),
             Range::Prefix(prefix) => self.parameter("prefix", prefix),
             Range::Between { start, end } => self.parameter("start", start).parameter("end", end),
         }
@@ -135,6 +141,7 @@ pub(crate) fn to_error(request: &Request, status: StatusCode, code: Option<&str>
         StatusCode::UNAUTHORIZED => Error::Unauthenticated(why),
         StatusCode::FORBIDDEN => Error::Forbidden(why),
         StatusCode::NOT_FOUND => Error::NotFound(why),
+        StatusCode::GONE if code == Some("compacted") => Error::Compacted(why),
         StatusCode::PRECONDITION_FAILED => Error::Condition(why),
         // `Error::Unknown` adds this prefix itself.
         _ if status.is_server_error() && request.writes && !is_not_applied => {

@@ -18,10 +18,23 @@ pub struct Found {
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[allow(missing_docs, reason = "each variant's comment covers its fields")]
 pub enum Range {
+    /// One key.
+    Key(Vec<u8>),
     /// All keys that start with these bytes.
     Prefix(Vec<u8>),
     /// From `start` (inclusive) to `end` (exclusive).
     Between { start: Vec<u8>, end: Vec<u8> },
+}
+
+impl Range {
+    /// Returns whether the range has this key.
+    pub fn contains(&self, key: &[u8]) -> bool {
+        match self {
+            Range::Key(only) => key == only,
+            Range::Prefix(prefix) => key.starts_with(prefix),
+            Range::Between { start, end } => (&start[..]..&end[..]).contains(&key),
+        }
+    }
 }
 
 /// A key in a list.
@@ -91,6 +104,34 @@ pub struct Page<E = Entry> {
     /// Where the next page starts, or `None` if this is the last one.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub cursor: Option<String>,
+}
+
+/// A part of the history, from the newest change to the oldest.
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
+pub struct HistoryPage {
+    /// The changes of this page.
+    pub changes: Vec<Change>,
+    /// Where the next page starts, or `None` if this is the last one.
+    pub cursor: Option<String>,
+}
+
+/// A change of one key.
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
+pub struct Change {
+    /// The revision of the change.
+    pub revision: u64,
+    /// The cluster's time of the change, in RFC 3339.
+    pub time: String,
+    /// `None` for an expiry, and while authentication is off.
+    pub user: Option<String>,
+    /// `put`, `delete` or `expire`.
+    #[serde(rename = "type")]
+    pub kind: String,
+    /// The key, and its new value after a put.
+    #[serde(flatten)]
+    pub entry: Entry,
+    /// The previous value, without the key. `None` if the key did not exist, or was compacted.
+    pub prev: Option<Entry>,
 }
 
 /// A time to live that several keys can share.

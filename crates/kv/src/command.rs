@@ -10,6 +10,7 @@
 mod auth;
 mod codec;
 mod envelope;
+mod journal;
 mod range;
 
 use std::borrow::Cow;
@@ -22,8 +23,9 @@ pub use self::auth::{
     Access, AuthChange, Bounds, Identity, NAME_BYTES_MAX, PASSWORD_BYTES_MAX, PasswordHash, Proof, ROOT, TokenHash,
     is_valid_name,
 };
-pub(crate) use self::codec::{from_bytes, hash, size_bytes, to_bytes};
+pub(crate) use self::codec::{append_compact, from_bytes, hash, size_bytes, take_compact, to_bytes};
 pub use self::envelope::{DecodeError, Envelope, FORMAT};
+pub use self::journal::{JournalChange, JournalPosition};
 pub use self::range::{KeyRange, Order, OrderBy, Query};
 
 /// Largest key, in bytes. It is the same on all nodes.
@@ -88,9 +90,10 @@ pub enum Command<'a> {
     IssueToken(TokenHash),
     /// Restarts the time to live of these tokens.
     RenewTokens(Vec<TokenHash>),
-    /// Replaces the record of scheduled backups. It is ignored unless its entry has the proposer's
-    /// `term`, so that a deposed leader cannot overwrite its successor's record.
-    RecordBackup { term: u64, record: &'a str },
+    /// Replaces the record of scheduled backups, and changes the journal. It is ignored unless its
+    /// entry has the proposer's `term`, so that a deposed leader cannot interfere with its
+    /// successor.
+    RecordBackup { term: u64, record: &'a str, journal: Box<JournalChange> },
     /// Ends a token.
     RevokeToken(TokenHash),
 }

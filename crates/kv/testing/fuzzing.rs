@@ -8,7 +8,8 @@ use super::state::State;
 use super::{read_snapshot, write_snapshot};
 use crate::command::Script;
 use crate::command::{
-    Access, AuthChange, Block, Bounds, Command, Envelope, Identity, KeyRange, LeaseOption, Op, Proof, ROOT,
+    Access, AuthChange, Block, Bounds, Command, Envelope, Identity, JournalChange, KeyRange, LeaseOption, Op, Proof,
+    ROOT,
 };
 
 /// Decodes `bytes` as an envelope, which must encode to the same bytes. Then applies commands made
@@ -49,7 +50,12 @@ fn state(u: &mut Unstructured<'_>) -> Result<State> {
                     Block { then: vec![Op::Put { key: key.into(), value, lease, prev: false }], ..Block::default() };
                 Command::Script(Script { time: one.time(), block, ..Script::default() }.into())
             }
-            8 => Command::RecordBackup { term: number % 2, record: name(counter) },
+            8 => {
+                let changes =
+                    [JournalChange::Reset { bytes_max: 8 * number }, JournalChange::Release(one.journal().end())];
+                let journal = changes[counter as usize % 2].into();
+                Command::RecordBackup { term: number % 2, record: name(counter), journal }
+            }
             10 => Command::Auth(auth_change(counter, key).into()),
             11 => Command::IssueToken([len; 32]),
             _ => Command::Renew { leases: vec![number] },

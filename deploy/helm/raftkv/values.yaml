@@ -56,15 +56,20 @@ backup:
   # pods share.
   to: ""
   interval: 1h
-  keep: 48
+  retention: 7d
+  keep: 1000
+  # Encrypts the backups for these public keys from age-keygen.
+  recipients: []
   # A Secret with variables such as AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and AWS_REGION.
   credentialsSecret: ""
 
 # With one of these values, the chart starts no members. A Job prepares the first volume of a new
 # cluster instead.
 restore:
-  # The URL of a backup. A directory or an S3 prefix stands for its newest backup.
+  # The URL of a backup. A directory or an S3 prefix stands for its last covered moment.
   fromBackup: ""
+  # Further flags for `raftkv restore`, such as --to, --cluster-id or --identity.
+  args: []
   # The name of the PersistentVolumeClaim that survived the loss of a majority.
   fromVolume: ""
 

@@ -1,17 +1,18 @@
 // The live feed of changes under a prefix.
 //
-// A cluster can change keys faster than a page can show them. So the feed counts every event, but
-// parses and draws only the newest ones, a few times per second.
+// A cluster can change keys faster than a page can show them. So the feed only counts the events of a
+// watch, and reads the newest changes from the history a few times per second.
 
 import * as api from './api.js';
 import { fromField, toLabel } from './bytes.js';
 import { button, fill, h, notice, patch, table } from './dom.js';
 import { clock, count, integer } from './format.js';
 import { link, prefixForm, readableKeys } from './keys.js';
+import { read } from './monitor.js';
 import { may, prefixRange } from './session.js';
 
 const ROWS_MAX = 100;
-const RENDER_MS = 250;
+const RENDER_MS = 400;
 const RETRY_MS = 1000;
 const PREVIEW_BYTES = 120;
 
@@ -21,10 +22,9 @@ class Feed {
   /** Why the feed is interrupted or has a gap. */
   problem = null;
   total = 0;
+  connections = 0;
   #prefix;
   #lastId;
-  #unparsed = [];
-  #changes = [];
 
   constructor(prefix) {
     this.#prefix = prefix;
@@ -40,7 +40,7 @@ class Feed {
         if (error.status === 403) return Object.assign(this, { state: 'stopped', problem: error.message });
         if (error.status === 410) {
           this.#lastId = undefined;
-          this.problem = `Some changes before ${clock(Date.now())} are missing, because the history no longer had them.`;
+          this.problem = `Some changes before ${clock(Date.now())} are not counted, because the history no longer had them.`;
         }
       }
       this.state = 'reconnecting';
@@ -54,51 +54,35 @@ class Feed {
       signal,
     });
     this.state = 'live';
+    this.connections++;
     const reader = response.body.pipeThrough(new TextDecoderStream()).getReader();
     let rest = '';
     for (let chunk; !(chunk = await reader.read()).done;) {
       const events = (rest + chunk.value).split('\n\n');
       rest = events.pop();
       this.#lastId = events.findLast((event) => /^id: /m.test(event))?.match(/^id: (.*)/m)[1] ?? this.#lastId;
-      const changes = events.filter((event) => event.startsWith('event: put') || event.startsWith('event: delete'));
-      this.total += changes.length;
-      this.#unparsed = [...this.#unparsed, ...changes.slice(-ROWS_MAX)].slice(-ROWS_MAX);
+      this.total += events.filter((event) => /^event: (put|delete)/.test(event)).length;
     }
   }
-
-  /** Returns the newest changes, the newest first. */
-  changes() {
-    this.#changes = [...this.#unparsed.splice(0).reverse().map(parseEvent), ...this.#changes].slice(0, ROWS_MAX);
-    return this.#changes;
-  }
 }
 
-function parseEvent(event) {
-  const json = JSON.parse(event.slice(event.indexOf('\ndata: ') + 7));
+function row(change) {
   // Cut before decoding: a value can have megabytes. Base64 needs a multiple of four characters.
-  for (const name of ['value', 'value_base64'].filter((name) => name in json)) {
-    json[name] = json[name].slice(0, 2 * PREVIEW_BYTES);
+  for (const name of ['value', 'value_base64'].filter((name) => name in change)) {
+    change[name] = change[name].slice(0, 2 * PREVIEW_BYTES);
   }
-  const value = fromField(json, 'value');
-  return {
-    time: clock(Date.now()),
-    type: event.startsWith('event: put') ? 'put' : 'delete',
-    revision: json.revision,
-    key: fromField(json, 'key'),
-    preview: toLabel(value.slice(0, PREVIEW_BYTES)) + (value.length > PREVIEW_BYTES ? '…' : ''),
-  };
-}
-
-const row = ({ time, type, revision, key, preview }) =>
-  h(
+  const [key, value] = [fromField(change, 'key'), fromField(change, 'value')];
+  return h(
     'tr',
     {},
-    h('td.muted', {}, time),
-    h('td', {}, integer(revision)),
-    h('td', {}, h(`span.badge.${type}`, {}, type)),
+    h('td.muted', { title: change.time }, clock(change.time)),
+    h('td', {}, integer(change.revision)),
+    h('td', {}, change.user),
+    h('td', {}, h(`span.badge.${change.type}`, {}, change.type)),
     h('td.mono', {}, h('a', { href: link('key', { key }) }, toLabel(key))),
-    h('td.mono.muted', {}, preview),
+    h('td.mono.muted', {}, toLabel(value.slice(0, PREVIEW_BYTES)) + (value.length > PREVIEW_BYTES ? '…' : '')),
   );
+}
 
 export function changesView({ prefix = '' }, signal) {
   const [heading, filter] = [h('h1.grow', {}, 'Changes'), prefixForm('changes', prefix, 'Watch')];
@@ -108,7 +92,8 @@ export function changesView({ prefix = '' }, signal) {
   const [state, problem, list] = [h('span.row'), h('div', { role: 'status' }), h('section.card')];
   const toggle = button('Pause', () => (connection.signal.aborted ? resume() : pause()));
   let connection;
-  let shownTotal;
+  let shownVersion;
+  let isLoading = false;
 
   function resume() {
     connection = new AbortController();
@@ -126,20 +111,25 @@ export function changesView({ prefix = '' }, signal) {
   }
 
   function render() {
-    const shown = feed.total > ROWS_MAX ? `, the last ${ROWS_MAX} shown` : '';
-    patch(
-      state,
-      h('span.muted', {}, count(feed.total, 'change') + shown),
-      h(`span.badge.${feed.state}`, {}, feed.state),
-    );
+    patch(state, h('span.muted', {}, count(feed.total, 'new change')), h(`span.badge.${feed.state}`, {}, feed.state));
     patch(problem, feed.problem && notice('warning', feed.problem));
+    const version = `${feed.connections} ${feed.total}`;
     // A link must not change its target while it has the focus.
-    if (shownTotal === feed.total || list.contains(document.activeElement)) return;
-    shownTotal = feed.total;
+    const isBusy = isLoading || list.contains(document.activeElement);
+    if (feed.state === 'live' && version !== shownVersion && !isBusy) load(version);
+  }
+
+  async function load(version) {
+    isLoading = true;
+    // The next render retries. The state of the feed shows that the member is unavailable.
+    const page = await read('v1/history', { prefix, limit: ROWS_MAX }).catch(() => null);
+    isLoading = false;
+    if (!page) return;
+    shownVersion = version;
     patch(
       list,
-      feed.total > 0
-        ? table('table.changes', ['Seen at', 'Revision', 'Type', 'Key', 'Value'], feed.changes().map(row))
+      page.changes.length > 0
+        ? table('table.changes', ['Time', 'Revision', 'User', 'Type', 'Key', 'Value'], page.changes.map(row))
         : h('p.empty', {}, 'Changes appear here as clients write.'),
     );
   }

@@ -4,7 +4,7 @@ import * as api from './api.js';
 import { charts, quotaUsage } from './charts.js';
 import { diagram, logStrip, logWindow, roleOf } from './diagram.js';
 import { button, confirm, download, facts, h, notice, patch } from './dom.js';
-import { clock, count, duration, integer, size } from './format.js';
+import { clock, count, dateTime, duration, integer, size } from './format.js';
 import { assess } from './health.js';
 import { monitor } from './monitor.js';
 import { session } from './session.js';
@@ -169,6 +169,8 @@ function backup({ backup, cluster_id }, result, report) {
           h('span.muted', {}, `${size(last.size_bytes)}, revision ${integer(last.revision)}`),
         ),
       last && h('p.muted', {}, h('code', {}, last.url)),
+      backup?.archive && h('p.muted', {}, `Changes are archived up to revision ${integer(backup.archive.revision)}.`),
+      backup?.gap && notice('warning', `The archive has a gap${backup.gap.until ? ` before ${dateTime(backup.gap.until)}` : ''}: ${backup.gap.reason}.`),
       backup?.error && notice('error', `The last attempt failed: ${backup.error.message}`),
     ),
     h('div.actions', {}, session.isAdmin && button('Download a backup', () => downloadBackup(cluster_id, report))),

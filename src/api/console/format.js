@@ -11,6 +11,8 @@ export const short = (number) => number.toLocaleString('en-US', { notation: 'com
 
 export const clock = (time) => new Date(time).toLocaleTimeString('en-GB');
 
+export const dateTime = (time) => new Date(time).toLocaleString('sv-SE');
+
 export function size(bytes) {
   const power = Math.floor(Math.log2(Math.max(bytes, 1)) / 10);
   return `${Number((bytes / 1024 ** power).toFixed(1))} ${['B', 'KiB', 'MiB', 'GiB', 'TiB', 'PiB'][power]}`;

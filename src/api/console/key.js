@@ -7,9 +7,11 @@ import * as api from './api.js';
 import { fromField, fromHex, fromLabel, fromText, toArray, toHex, toHexDump, toLabel, toText } from './bytes.js';
 import { button, confirm, download, facts, field, fill, form, h, notice, showOutcome } from './dom.js';
 import { duration, indentJson, integer, size } from './format.js';
+import { historyCard } from './history.js';
 import { breadcrumbs, keysView, link, parentOf, staleNotice } from './keys.js';
 import { monitor, read } from './monitor.js';
 import { keyRange, may } from './session.js';
+import { deletedNotice } from './undo.js';
 
 // Browsers take seconds to lay out more.
 const SHOWN_BYTES_MAX = 256 * 1024;
@@ -26,9 +28,11 @@ async function compareAndSet(key, revision, operation, fields = {}) {
     then: [{ [operation]: { ...target, ...fields } }],
     else: [{ get: target }],
   };
-  const { succeeded, results } = await api.call('POST', 'v1/txn', { json });
-  return { succeeded, current: toEntry(results[0].get?.kvs[0]) };
+  const { succeeded, results, revision: written } = await api.call('POST', 'v1/txn', { json });
+  return { succeeded, written, current: toEntry(results[0].get?.kvs[0]) };
 }
+
+const changedNotice = () => notice('error', 'Not applied. The key has changed since you opened it.');
 
 export function keyView({ key, format }, signal) {
   if (!key) return keysView({}, signal);
@@ -39,12 +43,14 @@ export function keyView({ key, format }, signal) {
       const { kvs, isStale } = await read('v1/kv', { key });
       const entry = toEntry(kvs[0]);
       const mayWrite = may('write', keyRange(key));
+      const history = historyCard(key, mayWrite && ((version) => revert(entry, version)));
       if (!entry) {
         fill(actions, mayWrite && h('a.button.primary', { href: link('new', { prefix: key }) }, 'Create'));
         return fill(
           body,
           isStale && staleNotice(),
           h('section.card', {}, h('p.empty', {}, 'This key does not exist.')),
+          history,
         );
       }
       fill(
@@ -58,6 +64,7 @@ export function keyView({ key, format }, signal) {
         isStale && staleNotice(),
         h('section.card', {}, details(entry, isStale)),
         valueCard(key, entry.value, format),
+        history,
       );
     } catch (error) {
       fill(body, notice('error', error.message));
@@ -67,9 +74,8 @@ export function keyView({ key, format }, signal) {
   async function remove({ mod_revision }) {
     if (!(await confirm('Delete this key?', h('code', {}, toLabel(key)), 'Delete key'))) return;
     try {
-      const { succeeded } = await compareAndSet(key, mod_revision, 'delete');
-      if (succeeded) return signal.aborted || (location.hash = link('keys', { prefix: parentOf(key) }));
-      showOutcome(result, toLabel(key), notice('error', 'Not applied. The key has changed since you opened it.'));
+      const { succeeded, written } = await compareAndSet(key, mod_revision, 'delete');
+      showOutcome(result, toLabel(key), succeeded ? deletedNotice('Deleted.', { key }, written, load) : changedNotice());
       await load();
     } catch (error) {
       showOutcome(
@@ -77,6 +83,24 @@ export function keyView({ key, format }, signal) {
         toLabel(key),
         api.writeFailure(error, 'The key may still be deleted. It is safe to try again.'),
       );
+    }
+  }
+
+  /** Replaces the current `entry` with an earlier `version`. Either may be missing. */
+  async function revert(entry, version) {
+    const text = [
+      version ? 'This writes the earlier value again.' : 'The key did not exist before, so this deletes it.',
+      [entry, version].some((side) => side && side.lease !== '0') &&
+        ' One of the versions has a lease or a TTL, so the key may be a lock. A key without one never expires.',
+    ];
+    if (!(await confirm('Revert this key?', text, 'Revert key', 'primary'))) return;
+    try {
+      const write = version ? ['put', { value_base64: btoa(version.value), keep_ttl: version.lease !== '0' }] : ['delete'];
+      const { succeeded } = await compareAndSet(key, entry?.mod_revision ?? 0, ...write);
+      showOutcome(result, toLabel(key), succeeded ? notice('ok', 'Reverted.') : changedNotice());
+      await load();
+    } catch (error) {
+      showOutcome(result, toLabel(key), api.writeFailure(error, 'The key may still change. It is safe to try again.'));
     }
   }
 

@@ -6,6 +6,7 @@ import { button, confirm, fill, form, h, notice, showOutcome, table } from './do
 import { count, integer } from './format.js';
 import { monitor, read } from './monitor.js';
 import { LAST, may, prefixRange, session } from './session.js';
+import { deletedNotice } from './undo.js';
 
 const PAGE_ENTRIES = 50;
 
@@ -83,7 +84,7 @@ export function keysView({ prefix = '', cursor }, signal) {
   }
 
   async function deleteAll() {
-    showOutcome(result, toLabel(prefix), await deletePrefix(prefix));
+    showOutcome(result, toLabel(prefix), await deletePrefix(prefix, load));
     await load();
   }
 
@@ -161,8 +162,8 @@ function pages(prefix, cursor, next) {
 }
 
 /** Counts the keys, asks, and deletes them. Returns the message to show. */
-async function deletePrefix(prefix) {
-  const text = ['This deletes every key that starts with ', h('code', {}, toLabel(prefix)), ', and cannot be undone.'];
+async function deletePrefix(prefix, onUndone) {
+  const text = ['This deletes every key that starts with ', h('code', {}, toLabel(prefix)), '.'];
   const countKeys = async () => (await api.call('GET', 'v1/kv', { query: { prefix, count_only: true } })).count;
   try {
     let [confirmed, found] = [-1, await countKeys()];
@@ -176,8 +177,9 @@ async function deletePrefix(prefix) {
     return notice('error', `Not applied. Cannot count the keys. ${error.message}`);
   }
   try {
-    const { deleted } = await api.call('DELETE', 'v1/kv', { query: { prefix } });
-    return notice('ok', `Deleted ${count(deleted, 'key')}.`);
+    const { deleted, revision } = await api.call('DELETE', 'v1/kv', { query: { prefix } });
+    const text = `Deleted ${count(deleted, 'key')}.`;
+    return deleted > 0 ? deletedNotice(text, { prefix }, revision, onUndone) : notice('ok', text);
   } catch (error) {
     return api.writeFailure(error, 'The keys may still be deleted later.');
   }

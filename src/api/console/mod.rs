@@ -28,16 +28,19 @@ const FILES: &[(&str, &str)] = files![
     "charts.js",
     "cluster.js",
     "diagram.js",
+    "diff.js",
     "dom.js",
     "format.js",
     "health.js",
+    "history.js",
     "icon.svg",
     "key.js",
     "keys.js",
     "login.js",
     "monitor.js",
     "session.js",
-    "style.css"
+    "style.css",
+    "undo.js"
 ];
 
 /// A part of the console.

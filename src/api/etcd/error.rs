@@ -75,6 +75,7 @@ pub fn status(error: Error) -> Status {
         Error::EmptyRange => invalid("invalid auth management"),
         Error::InvalidName | Error::InvalidPassword => invalid(&error.to_string()),
         Error::OverBudget { .. } => etcd(Code::ResourceExhausted, &error.to_string()),
+        Error::BeforeHistory(_) | Error::FutureTime { .. } => etcd(Code::OutOfRange, &error.to_string()),
         Error::AnotherCluster => etcd(Code::FailedPrecondition, "cluster ID mismatch"),
         Error::Apply(rejection) => apply_error(rejection),
         Error::NotApplied(rejected) => rejection(rejected),

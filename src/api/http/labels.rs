@@ -24,7 +24,7 @@ pub fn operation(method: &Method, path: &str) -> Operation {
         "kv" if !is_read(method) => Operation::Put,
         "kv" if path == "kv" => Operation::List,
         "kv" => Operation::Get,
-        "browse" => Operation::List,
+        "browse" | "history" => Operation::List,
         "txn" => Operation::Txn,
         "watch" => Operation::Watch,
         "leases" => Operation::Lease,

@@ -29,6 +29,10 @@ impl<'a> Parameters<'a> {
         Ok(Parameters(parameters))
     }
 
+    pub fn has(&self, name: &str) -> bool {
+        self.0.iter().any(|(other, _)| *other == name.as_bytes())
+    }
+
     /// Consumes a parameter with an arbitrary value.
     pub fn bytes(&mut self, name: &str) -> Option<Decoded<'a>> {
         let index = self.0.iter().position(|(other, _)| *other == name.as_bytes())?;

@@ -50,7 +50,7 @@ const AUTH_WRITES: [(&str, &str, &str); 13] = [
 
 const AUTH_READS: [&str; 5] = ["/v1/auth", "/v1/users", "/v1/users/root", "/v1/roles", "/v1/roles/root"];
 
-const READS: [&str; 15] = [
+const READS: [&str; 16] = [
     "/k",
     "/status",
     "/metrics",
@@ -64,6 +64,7 @@ const READS: [&str; 15] = [
     "/v1/discovery",
     "/v1/positions",
     "/v1/browse",
+    "/v1/history",
     "/v1/backup",
     "/v1/openapi.json",
 ];

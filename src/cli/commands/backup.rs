@@ -7,6 +7,7 @@ use std::io::{self, Read, Write};
 use std::path::{self, Path};
 
 use clap::Args;
+use futures_util::TryStreamExt;
 use raftkv_client::Client;
 use raftkv_log::SNAPSHOT_MAGIC;
 use serde_json::json;
@@ -15,8 +16,9 @@ use tempfile::NamedTempFile;
 use super::{CommandError, Printer, Request};
 use crate::backup::fetch::progress;
 use crate::backup::restore::{self, BackupHeader, verify_backup};
-use crate::backup::{Bucket, Listing, Location, Name, S3Url, Target, Time, read_parts};
+use crate::backup::{Bucket, Kind, Listing, Location, Name, Recipients, S3Url, Target, read_parts};
 use crate::cli::error::warn;
+use crate::moment::Time;
 
 const EXAMPLES: &str = "\
 The backup contains all leases and every write that was acknowledged before it began. It does not block writes. An
@@ -39,17 +41,29 @@ pub struct Backup {
     /// Overwrite an S3 object, or a file that is a backup of another cluster, a newer backup, or not a backup
     #[arg(long)]
     force: bool,
+
+    /// Encrypt the backup for these public keys from `age-keygen`
+    #[arg(long, value_name = "KEY,KEY", env = "RAFTKV_BACKUP_RECIPIENTS")]
+    recipients: Option<String>,
 }
 
 impl Request for Backup {
     async fn send(self, client: &Client, out: &mut Printer) -> Result<(), CommandError> {
+        let recipients = self.recipients.as_deref().map(Recipients::parse).transpose();
+        let recipients =
+            &recipients.map_err(|why| CommandError::Usage(format!("--recipients: {why}")))?.unwrap_or_default();
         if self.url == "-" {
-            receive(client, out.raw()).await?;
+            if recipients.is_empty() {
+                receive(client, out.raw()).await?;
+            } else {
+                let (file, _) = download(client, &env::temp_dir(), recipients).await?;
+                io::copy(&mut file.reopen()?, out.raw())?;
+            }
             return out.flush();
         }
         let (url, bytes, revision) = match Location::parse(&self.url).map_err(CommandError::Usage)? {
-            Location::Path(path) => self.save(client, &path).await?,
-            Location::S3(url) => self.upload(client, &url).await?,
+            Location::Path(path) => self.save(client, &path, recipients).await?,
+            Location::S3(url) => self.upload(client, &url, recipients).await?,
         };
         let plain = format!("{url}: {bytes} bytes, revision {revision}");
         out.result(&json!({ "file": url, "bytes": bytes, "revision": revision }), &plain)
@@ -58,7 +72,12 @@ impl Request for Backup {
 
 impl Backup {
     /// Writes a file. Returns its path, size and revision.
-    async fn save(&self, client: &Client, path: &Path) -> Result<(String, u64, u64), CommandError> {
+    async fn save(
+        &self,
+        client: &Client,
+        path: &Path,
+        recipients: &Recipients,
+    ) -> Result<(String, u64, u64), CommandError> {
         let failed = |error: io::Error| CommandError::File(format!("write {}: {error}", path.display()));
         // Replace the target of a symlink, not the symlink itself.
         let mut target = fs::canonicalize(path).or_else(|_| path::absolute(path)).map_err(failed)?;
@@ -76,11 +95,11 @@ impl Backup {
         } else {
             Listing::default()
         };
-        let (partial, header) = download(client, &directory).await?;
+        let (partial, header) = download(client, &directory, recipients).await?;
         partial.as_file().sync_all().map_err(failed)?;
         let mut path = path.to_owned();
         if is_directory {
-            let name = name(&header, &earlier)?;
+            let name = name(&header, &earlier, recipients)?;
             target.push(&name);
             path.push(&name);
         }
@@ -100,7 +119,12 @@ impl Backup {
     }
 
     /// Writes an S3 object. Returns its URL, size and revision.
-    async fn upload(&self, client: &Client, url: &S3Url) -> Result<(String, u64, u64), CommandError> {
+    async fn upload(
+        &self,
+        client: &Client,
+        url: &S3Url,
+        recipients: &Recipients,
+    ) -> Result<(String, u64, u64), CommandError> {
         let (bucket, key) = Bucket::resolve(url).await?;
         let exists = match &key {
             Some(key) => bucket.exists(key).await?,
@@ -110,8 +134,8 @@ impl Backup {
             return Err(CommandError::File(format!("{url} exists; choose another key or add --force")));
         }
         let earlier = if key.is_none() { Target::Bucket(bucket.clone()).list().await? } else { Listing::default() };
-        let (file, header) = download(client, &env::temp_dir()).await?;
-        let key = key.map_or_else(|| name(&header, &earlier), Ok)?;
+        let (file, header) = download(client, &env::temp_dir(), recipients).await?;
+        let key = key.map_or_else(|| name(&header, &earlier, recipients), Ok)?;
         let failed = |error: io::Error| CommandError::File(format!("read {}: {error}", file.path().display()));
         let bytes = file.as_file().metadata().map_err(failed)?.len();
         let progress = progress("uploading", bytes);
@@ -131,22 +155,48 @@ impl Backup {
     }
 }
 
-/// Receives a backup into a temporary file, and verifies it.
-async fn download(client: &Client, directory: &Path) -> Result<(NamedTempFile, BackupHeader), CommandError> {
-    // Only the owner can read the temporary file, and it is deleted on failure.
-    let mut partial = NamedTempFile::with_prefix_in("raftkv-partial-backup-", directory)
-        .map_err(|error| CommandError::File(format!("write to {}: {error}", directory.display())))?;
-    receive(client, &mut partial).await?;
-    let header = verify_backup(partial.path()).map_err(|error| CommandError::File(error.to_string()))?;
-    Ok((partial, header))
+/// Receives a backup into a temporary file, verifies it, and encrypts it if there are recipients.
+async fn download(
+    client: &Client,
+    directory: &Path,
+    recipients: &Recipients,
+) -> Result<(NamedTempFile, BackupHeader), CommandError> {
+    let failed = |directory: &Path, error| CommandError::File(format!("write to {}: {error}", directory.display()));
+    // Only the owner can read a temporary file, and it is deleted on failure.
+    let create = |directory| {
+        NamedTempFile::with_prefix_in("raftkv-partial-backup-", directory).map_err(|error| failed(directory, error))
+    };
+    // The plaintext must not reach the target of an encrypted backup.
+    let temporary = env::temp_dir();
+    let mut plain = create(if recipients.is_empty() { directory } else { &temporary })?;
+    receive(client, &mut plain).await?;
+    let header = verify_backup(plain.path()).map_err(|error| CommandError::File(error.to_string()))?;
+    if recipients.is_empty() {
+        return Ok((plain, header));
+    }
+    let mut encrypted = create(directory)?;
+    let encrypt = async {
+        let parts = recipients.encrypt(read_parts(plain.reopen()?));
+        parts.try_for_each(|part| std::future::ready(encrypted.write_all(&part))).await
+    };
+    encrypt.await.map_err(|error| failed(directory, error))?;
+    Ok((encrypted, header))
 }
 
 /// Returns the name of a backup in a directory or under a prefix that has these `earlier` ones.
-fn name(header: &BackupHeader, earlier: &Listing) -> Result<String, CommandError> {
+fn name(header: &BackupHeader, earlier: &Listing, recipients: &Recipients) -> Result<String, CommandError> {
     let BackupHeader { cluster_id, index, revision } = *header;
     let cluster_id = cluster_id.ok_or_else(|| CommandError::File("the backup has no cluster ID".to_owned()))?;
     let index = earlier.next_index(cluster_id, index);
-    Ok(Name { cluster_id, time: Time::now(), index, revision, is_scheduled: false }.to_string())
+    Ok(Name {
+        cluster_id,
+        time: Time::now(),
+        index,
+        revision,
+        kind: Kind::Manual,
+        is_encrypted: !recipients.is_empty(),
+    }
+    .to_string())
 }
 
 /// Returns why an existing file may hold data that the `new` backup lacks.
@@ -156,7 +206,9 @@ fn reason_to_keep(file: &Path, new: &BackupHeader) -> Option<String> {
         Ok(old) if old.revision > new.revision => {
             Some(format!("is a newer backup (revision {}, but the cluster is at {})", old.revision, new.revision))
         }
-        Err(restore::Error::CorruptBackup { .. }) if !starts_like_backup(file) => Some("is not a backup".to_owned()),
+        Err(restore::Error::CorruptBackup { .. }) if !starts_like_backup(file) => {
+            Some("is not a backup, or is encrypted".to_owned())
+        }
         // Nothing can be restored from a backup without a valid header.
         Ok(_) | Err(restore::Error::CorruptBackup { .. }) => None,
         Err(error) => Some(format!("cannot be checked ({error})")),

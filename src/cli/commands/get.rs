@@ -1,9 +1,10 @@
 //! `raftkv get`.
 
 use clap::Args;
-use raftkv_client::Client;
+use raftkv_client::{Client, Found, Range};
 
 use super::{CommandError, Printer, Request};
+use crate::cli::source::{MomentArg, SourceArgs};
 
 /// Print the value of a key
 #[derive(Debug, Args)]
@@ -11,19 +12,27 @@ pub struct Get {
     /// The key to read
     key: String,
 
-    /// Print the value that the key had at this revision
-    #[arg(long, value_name = "REVISION")]
-    revision: Option<u64>,
+    /// Print the value at a revision, an RFC 3339 time, or a duration ago such as 10m
+    #[arg(long, alias = "revision", value_name = "MOMENT", value_parser = MomentArg::parse)]
+    at: Option<MomentArg>,
 
     /// Read one member's local state, which needs no leader but may be stale
-    #[arg(long, conflicts_with = "revision")]
+    #[arg(long, conflicts_with_all = ["at", "from"])]
     stale: bool,
+
+    #[command(flatten)]
+    source: SourceArgs,
 }
 
 impl Request for Get {
     async fn send(self, client: &Client, out: &mut Printer) -> Result<(), CommandError> {
-        let found = match self.revision {
-            Some(revision) => client.get_at(&self.key, revision).await?,
+        let found = match &self.at {
+            at if self.source.from.is_some() => {
+                let mut contents =
+                    self.source.read(client, at.as_ref(), &[Range::Key(self.key.clone().into())]).await?;
+                contents.entries.pop().map(|entry| Found { value: entry.value.into(), revision: entry.mod_revision })
+            }
+            Some(at) => client.get_at(&self.key, &at.text).await.map_err(CommandError::suggest_backups)?,
             None if self.stale => client.get_stale(&self.key).await?,
             None => client.get(&self.key).await?,
         };

@@ -8,20 +8,20 @@ use std::path::Path;
 use std::process::ExitCode;
 
 use clap::Args;
-use serde_json::json;
 
-use crate::backup::fetch::LocalBackup;
 use crate::backup::inspect::{Findings, inspect};
+use crate::backup::restore::Summary;
 use crate::backup::{Location, Name};
 use crate::cli::client::block_on;
-use crate::cli::error::{FAILED, USAGE, fail, printed, warn};
-use crate::cli::printer::{Output, Printer, set_bytes};
+use crate::cli::error::{FAILED, USAGE, fail, printed};
+use crate::cli::printer::{Output, Printer, describe};
+use crate::cli::source::{self, BackupAccess};
 
 const EXAMPLES: &str = "\
 Examples:
   raftkv inspect /var/lib/raftkv             check the data directory of a stopped member
   raftkv inspect monday.raftkv               verify a backup
-  raftkv inspect s3://backups/raftkv         verify the newest backup under a prefix
+  raftkv inspect s3://backups/raftkv         verify the newest backup under a prefix, and the archive after it
   raftkv inspect --keys corrupt.raftkv       print the keys and values before the corruption
 
 Exit codes:
@@ -40,6 +40,9 @@ pub struct Inspect {
     /// Bytes that are not UTF-8 are in the fields key_base64 and value_base64.
     #[arg(long)]
     keys: bool,
+
+    #[command(flatten)]
+    access: BackupAccess,
 }
 
 impl Inspect {
@@ -47,9 +50,7 @@ impl Inspect {
         let findings = match Location::parse(&self.url) {
             Err(error) => return fail(error, USAGE),
             Ok(Location::Path(path)) if is_data_directory(&path) => inspect(&path).map_err(|error| error.to_string()),
-            Ok(location) => block_on(async { Ok(LocalBackup::fetch(&location, &env::temp_dir(), warn).await?) })
-                .map_err(|error| error.to_string())
-                .and_then(|source| inspect(source.path()).map_err(|error| source.explain(&error))),
+            Ok(location) => self.inspect_backup(&location),
         };
         let findings = match findings {
             Ok(findings) => findings,
@@ -59,6 +60,25 @@ impl Inspect {
             (code, false) => code,
             (_, true) => ExitCode::from(FAILED),
         }
+    }
+
+    fn inspect_backup(&self, location: &Location) -> Result<Findings, String> {
+        let backup =
+            block_on(self.access.fetch(location, None, &env::temp_dir())).map_err(|error| error.to_string())?;
+        let mut findings = inspect(backup.path()).map_err(|error| backup.explain(&error))?;
+        if let Some(state) = findings.state.as_mut().filter(|_| !findings.is_corrupt) {
+            match (backup.replay(state), backup.archive_files()) {
+                (Ok(()), 0) => {}
+                (Ok(()), files) => {
+                    findings.lines.push(format!("intact after {files} archive files: {}", Summary::of(state)))
+                }
+                (Err(error), _) => {
+                    findings.lines.push(error.to_string());
+                    findings.is_corrupt = true;
+                }
+            }
+        }
+        Ok(findings)
     }
 }
 
@@ -76,10 +96,7 @@ fn print(findings: &Findings, keys: bool) -> io::Result<()> {
         return findings.lines.iter().try_for_each(|line| writeln!(out.raw(), "{line}"));
     };
     for (key, stored) in state.iter() {
-        let mut json = json!({ "mod_revision": stored.revisions.modify, "lease": stored.revisions.lease });
-        set_bytes(&mut json, "key", key);
-        set_bytes(&mut json, "value", &stored.value);
-        out.json(&json)?;
+        out.json(&describe(&source::entry(key, &stored)))?;
     }
     findings.lines.iter().try_for_each(|line| writeln!(io::stderr(), "{line}"))
 }

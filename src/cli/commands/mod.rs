@@ -7,19 +7,23 @@ mod cert;
 mod completions;
 mod config;
 mod del;
+mod export;
 mod get;
 mod health;
+mod history;
 mod import;
 mod incr;
 mod inspect;
 mod leader;
 mod lease;
 mod list;
+mod list_backups;
 mod man;
 mod member;
 mod put;
 mod recover;
 mod restore;
+mod revert;
 mod role;
 mod secret;
 mod serve;
@@ -46,6 +50,8 @@ pub enum Command {
     Del(Remote<del::Del>),
     List(Remote<list::List>),
     Watch(Remote<watch::Watch>),
+    History(Remote<history::History>),
+    Revert(Remote<revert::Revert>),
     Txn(Remote<txn::Txn>),
     Incr(Remote<incr::Incr>),
     Lease(Remote<lease::Lease>),
@@ -59,7 +65,9 @@ pub enum Command {
     Role(Remote<role::Role>),
     Auth(Remote<auth::Auth>),
     Backup(Remote<backup::Backup>),
+    ListBackups(list_backups::ListBackups),
     Restore(restore::Restore),
+    Export(Remote<export::Export>),
     Import(Remote<import::Import>),
     Inspect(inspect::Inspect),
     Recover(recover::Recover),
@@ -81,6 +89,8 @@ impl Command {
             Command::Del(del) => del.run(),
             Command::List(list) => list.run(),
             Command::Watch(watch) => watch.run(),
+            Command::History(history) => history.run(),
+            Command::Revert(revert) => revert.run(),
             Command::Txn(txn) => txn.run(),
             Command::Incr(incr) => incr.run(),
             Command::Lease(lease) => lease.run(),
@@ -94,7 +104,9 @@ impl Command {
             Command::Role(role) => role.run(),
             Command::Auth(auth) => auth.run(),
             Command::Backup(backup) => backup.run(),
+            Command::ListBackups(list) => list.run(),
             Command::Restore(restore) => restore.run(),
+            Command::Export(export) => export.run(),
             Command::Import(import) => import.run(),
             Command::Inspect(inspect) => inspect.run(),
             Command::Recover(recover) => recover.run(),

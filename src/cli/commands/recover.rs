@@ -106,8 +106,8 @@ impl Recover {
         if let Err(error) = explain(&survivor) {
             return fail(format_args!("print what may be lost: {error}"), FAILED);
         }
-        if let Err(code) = self.confirmation.ask("recovery") {
-            return code;
+        if let Err(error) = self.confirmation.ask("recovery") {
+            return fail(&error, error.exit_code());
         }
         match survivor.recover(self.new_cluster.bump_revision) {
             Ok((summary, old)) => {

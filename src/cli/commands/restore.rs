@@ -8,10 +8,10 @@ use clap::Args;
 use raftkv_log::{Member, PeerUrl};
 
 use crate::backup::Location;
-use crate::backup::fetch::LocalBackup;
 use crate::backup::restore;
 use crate::cli::client::block_on;
-use crate::cli::error::{FAILED, USAGE, fail, succeed, warn};
+use crate::cli::error::{FAILED, USAGE, fail, succeed};
+use crate::cli::source::{BackupAccess, MomentArg};
 use crate::config::CLUSTER_DEFAULT;
 
 const EXAMPLES: &str = "\
@@ -20,9 +20,13 @@ The new cluster has one member and a new cluster ID. No flags need to change:
   2. On one machine: raftkv restore monday.raftkv --data-dir /var/lib/raftkv
   3. Start that member with its usual flags. Once it is ready, start the others.
 
-If a directory or a prefix has backups of several clusters, the command lists them and restores nothing.
+If a restore fails, run it again. Until it succeeds, no member starts from the directory.
 
-If a restore fails, run it again. Until it succeeds, no member starts from the directory.";
+To put keys back into a running cluster, use `raftkv revert` instead.
+
+Examples:
+  raftkv restore s3://backups/prod --data-dir /var/lib/raftkv
+  raftkv restore s3://backups/prod --to 2026-03-06T17:00:00Z --data-dir /var/lib/raftkv";
 
 /// What the operator does after a restore or a recovery.
 pub const NEXT_STEPS: &str =
@@ -32,15 +36,23 @@ pub const NEXT_STEPS: &str =
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub struct Restore {
-    /// A backup: a file or s3://BUCKET/KEY. A directory or a prefix means its newest backup
+    /// The directory or the s3://BUCKET/PREFIX of --backup-to, or one backup
     ///
-    /// It was written by --backup-to, `raftkv backup` or `etcdctl snapshot save`. S3 settings come
-    /// from the AWS_* variables.
+    /// One backup is a file or s3://BUCKET/KEY from --backup-to, `raftkv backup`, or `etcdctl
+    /// snapshot save` against raftkv. S3 settings come from the AWS_* variables.
     url: OsString,
 
     /// The data directory to create
     #[arg(long, value_name = "DIR")]
     data_dir: PathBuf,
+
+    /// A revision, an RFC 3339 time, or a duration ago such as 10m [default: the last covered
+    /// moment]
+    #[arg(long, value_name = "MOMENT", value_parser = MomentArg::parse)]
+    to: Option<MomentArg>,
+
+    #[command(flatten)]
+    access: BackupAccess,
 
     #[command(flatten)]
     new_cluster: NewCluster,
@@ -71,10 +83,16 @@ impl Restore {
 
     fn restore(&self, location: &Location) -> Result<restore::Summary, String> {
         raftkv_log::offline::begin_restore(&self.data_dir).map_err(|error| error.to_string())?;
-        let source = block_on(async { Ok(LocalBackup::fetch(location, &self.data_dir, warn).await?) });
+        let source = block_on(self.access.fetch(location, self.to.as_ref(), &self.data_dir));
         let source = source.map_err(|error| error.to_string())?;
         let own = Member { id: 1, urls: vec![PeerUrl::parse(CLUSTER_DEFAULT).expect("the default is valid")] };
-        restore::restore(source.path(), &self.data_dir, own, self.new_cluster.bump_revision)
-            .map_err(|error| source.explain(&error))
+        restore::restore(
+            source.path(),
+            |state| source.replay(state),
+            &self.data_dir,
+            own,
+            self.new_cluster.bump_revision,
+        )
+        .map_err(|error| source.explain(&error))
     }
 }

@@ -46,8 +46,8 @@ impl Unmark {
             Ok(None) => return fail(format_args!("{data_dir} does not exist"), FAILED),
             Err(error) => return fail(error, FAILED),
         }
-        if let Err(code) = self.confirmation.ask("clearing the mark") {
-            return code;
+        if let Err(error) = self.confirmation.ask("clearing the mark") {
+            return fail(&error, error.exit_code());
         }
         match offline::clear_marks(&self.data_dir) {
             Ok(()) => succeed(format_args!("cleared the mark of {data_dir}")),

@@ -1,5 +1,6 @@
 //! Tests scheduled backups to a directory. [`s3`] tests them against an S3 server.
 
+mod archive;
 mod disaster_recovery;
 mod s3;
 
@@ -8,7 +9,8 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
-use raftkv::backup::{Name, Time};
+use raftkv::backup::Name;
+use raftkv::moment::Time;
 use serde_json::Value;
 use tempfile::TempDir;
 
@@ -38,32 +40,51 @@ fn wait_backup(node: &Node) -> Value {
     wait_status(node, "last", |last| last["revision"].as_u64() >= revision)
 }
 
+/// Waits for an archive file that has all writes so far.
+fn wait_archived(node: &Node) -> Value {
+    let revision = node.status().unwrap()["revision"].as_u64();
+    wait_status(node, "archive", |last| last["revision"].as_u64() >= revision)
+}
+
 fn metric(node: &Node, name: &str) -> u64 {
     let metrics = request("GET", node.address(), "/metrics", b"").unwrap().text();
     let prefix = format!("raftkv_backup_{name} ");
     metrics.lines().find_map(|line| line.strip_prefix(&prefix)).expect(name).parse().unwrap()
 }
 
-/// Each machine has a directory of its own, so a new leader cannot see the last backup.
 #[test]
-fn elections_add_no_backup_to_an_interval() {
-    let mut cluster = Cluster::new(3);
-    for node in &mut cluster.nodes {
-        node.set_flags(&["--backup-to", text(&node.dir.with_extension("backups")), "--backup-interval=4s"]);
-    }
+fn elections_add_no_backup_and_no_gap() {
+    let target = TempDir::new().unwrap();
+    let mut cluster = Cluster::with_flags(3, &["--backup-to", text(target.path()), "--backup-interval=30days"]);
     cluster.start_all();
-    let mut last = wait_status(&cluster.nodes[0], "last", Value::is_object);
-    for _ in 0..2 {
+    wait_status(&cluster.nodes[0], "last", Value::is_object);
+    for key in ["a", "b"] {
         let leader = cluster.leader();
-        last = wait_status(&cluster.nodes[leader], "last", |new| new.is_object() && *new != last);
-        assert_eq!(cluster.nodes[leader].stop(), Some(0));
+        cluster.nodes[leader].must_put(key, "value");
+        cluster.nodes[leader].kill();
         cluster.nodes[leader].start();
     }
-    wait_status(&cluster.nodes[0], "last", |new| new["time"].as_str() > last["time"].as_str());
+    cluster.nodes[0].put_with_retries("c", "value");
+    wait_archived(&cluster.nodes[0]);
+    let backups = files(target.path()).into_iter().filter(|name| name.ends_with(".backup"));
+    assert_eq!((backups.count(), &cluster.nodes[0].status().unwrap()["backup"]["gap"]), (1, &Value::Null));
+    assert!(must_run(&["inspect", text(target.path())]).contains("archive files: 3 keys"));
+}
 
-    let names = cluster.nodes.iter().flat_map(|node| files(&node.dir.with_extension("backups")));
-    let intervals = Vec::from_iter(names.filter_map(|name| Name::parse(&name)).map(|name| name.time.0 / 4));
-    assert!(intervals.len() >= 4 && BTreeSet::from_iter(&intervals).len() == intervals.len(), "{intervals:?}");
+/// Each machine has a directory of its own, so the archive of a new leader has nothing to continue.
+#[test]
+fn new_leader_backs_up_to_its_own_directory() {
+    let mut cluster = Cluster::new(3);
+    for node in &mut cluster.nodes {
+        node.set_flags(&["--backup-to", text(&node.dir.with_extension("backups")), "--backup-interval=30days"]);
+    }
+    cluster.start_all();
+    let (leader, follower) = (cluster.leader(), cluster.follower());
+    let first = wait_status(&cluster.nodes[follower], "last", |last| last["member"] == cluster.nodes[leader].id);
+    cluster.nodes[leader].kill();
+    let second = wait_status(&cluster.nodes[follower], "last", |last| last["member"] != first["member"]);
+    assert!(Name::parse(second["url"].as_str().unwrap().rsplit('/').next().unwrap()).is_some(), "{second}");
+    wait_status(&cluster.nodes[follower], "gap", |gap| gap["until"] == second["time"]);
 }
 
 #[test]
@@ -73,10 +94,8 @@ fn last_backup_is_known_everywhere_after_restart() {
     let mut cluster = Cluster::with_flags(3, &flags);
     cluster.start_all();
     let last = wait_status(&cluster.nodes[0], "last", Value::is_object);
-    // With the file gone, only the members can remember it.
     let file = last["url"].as_str().unwrap();
     assert_eq!(last["size_bytes"], fs::metadata(file).unwrap().len());
-    fs::remove_file(file).unwrap();
     let commit = cluster.nodes[0].status().unwrap()["commit"].as_u64();
     wait_for("snapshots that cover the record", || {
         cluster.nodes[0].must_put("key", "value");
@@ -85,9 +104,9 @@ fn last_backup_is_known_everywhere_after_restart() {
     cluster.nodes.iter_mut().for_each(Node::kill);
     cluster.start_all();
     for node in &cluster.nodes {
-        assert_eq!(wait_status(node, "last", Value::is_object), last);
+        assert_eq!(wait_status(node, "last", Value::is_object)["url"], last["url"]);
         let time = Time::try_from(last["time"].as_str().unwrap().to_owned()).unwrap();
-        assert_eq!(metric(node, "last_success_timestamp_seconds"), time.0);
+        assert_eq!(metric(node, "last_success_timestamp_seconds"), time.seconds());
         assert_eq!(last["size_bytes"], metric(node, "size_bytes"));
     }
 }
@@ -100,24 +119,28 @@ fn retention_deletes_only_own_scheduled_backups() {
     node.must_put("key", "value");
     must_run(&["backup", text(&target), "--endpoints", &node.endpoint()]);
     let own = node.status().unwrap()["cluster_id"].as_str().unwrap().to_owned();
-    let other = "raftkv-00000000000000aa-20200101T000000Z-i1-r1.backup";
-    for name in ["notes", other, &format!("{other}.partial"), &format!("raftkv-{own}-20200101T000000Z-i1-r1.backup.gz")]
-    {
+    let other = "raftkv-00000000000000aa-20200101T000000.000Z-i1-r1-00000000000000aa.backup";
+    for name in ["notes", other, &format!("{other}.partial"), &(other.replacen("00000000000000aa", &own, 1) + ".gz")] {
         fs::write(target.join(name), "").unwrap();
     }
     let foreign = files(&target);
     // The oldest backup is from a clock that was far ahead, and a crash has left a partial file.
-    for rest in ["20990101T000000Z-i1-r1.backup", "20200101T000000Z-i2-r1.backup.partial"] {
+    for rest in [
+        "20990101T000000.000Z-i1-r1-00000000000000aa.backup",
+        "20200101T000000.000Z-i2-r1-00000000000000bb.backup.partial",
+    ] {
         fs::write(target.join(format!("raftkv-{own}-{rest}")), "").unwrap();
     }
 
     node.stop();
     node.set_flags(&["--backup-to", &format!("file://{}", text(&target)), "--backup-interval=1s", "--backup-keep=2"]);
     node.start();
-    node.wait_logged("scheduled backup is complete", 4);
-    let kept = wait_for("two backups", || {
-        Some(&files(&target) - &foreign)
-            .filter(|kept| kept.len() == 2 && kept.iter().all(|name| name.ends_with("backup")))
+    for value in ["1", "2", "3"] {
+        node.put_with_retries("key", value);
+        wait_backup(node);
+    }
+    let kept = wait_for("two backups, and the archive file between them", || {
+        Some(&files(&target) - &foreign).filter(|kept| kept.len() == 3)
     });
     node.kill();
     let now = files(&target);
@@ -163,7 +186,10 @@ fn full_target_recovers_by_retention() {
     let mut cluster = Cluster::new(1);
     let (disk, node) = (cluster.root.path().join("disk"), &mut cluster.nodes[0]);
     let Some(()) = start_with_small_disk(node, &disk, "7m", "10") else { return };
-    node.wait_logged("deleting the oldest backup early", 2);
+    while node.log().matches("deleting the oldest backup early").count() < 2 {
+        node.must_put("small", "value");
+        wait_backup(node);
+    }
     node.must_put("later", "value");
     wait_backup(node);
 }
@@ -179,6 +205,20 @@ fn backups_leave_room_for_the_log() {
     node.must_put("later", "value");
 }
 
+/// The snapshots contain the journal, which grows while the target fails.
+#[test]
+fn unarchived_changes_give_way_to_the_log() {
+    let mut cluster = Cluster::new(1);
+    let (disk, node) = (cluster.root.path().join("disk"), &mut cluster.nodes[0]);
+    node.dir = disk.join("data");
+    let Some(()) = start_with_small_disk(node, &disk, "152m", "100") else { return };
+    wait_for("a gap", || {
+        node.must_put(&fastrand::u8(..16).to_string(), vec![0; 1 << 20]);
+        let backup = node.status()?["backup"].clone();
+        (backup["gap"]["reason"].as_str()?.contains("no room") && backup["unarchived_bytes"] == 0).then_some(())
+    });
+}
+
 /// No backup is due, as on a former leader.
 #[test]
 fn old_backups_give_way_to_a_growing_store() {
@@ -187,12 +227,13 @@ fn old_backups_give_way_to_a_growing_store() {
     let Some(unshare) = require_mount_namespace() else { return };
     let target = disk.join("backups");
     node.dir = disk.join("data");
-    node.mount_tmpfs(unshare, &disk, "140m");
+    node.mount_tmpfs(unshare, &disk, "152m");
     node.set_flags(&["--backup-to", text(&target), "--backup-interval=30days"]);
     node.start();
     let newest = node.path(wait_status(node, "last", Value::is_object)["url"].as_str().unwrap());
     let cluster_id = node.status().unwrap()["cluster_id"].as_str().unwrap().to_owned();
-    let oldest = node.path(target.join(format!("raftkv-{cluster_id}-20200101T000000Z-i1-r1.backup")));
+    let oldest =
+        node.path(target.join(format!("raftkv-{cluster_id}-20200101T000000.000Z-i1-r1-00000000000000aa.backup")));
     fs::write(&oldest, vec![0; 10 << 20]).unwrap();
 
     (0..5).for_each(|key| node.must_put(&key.to_string(), vec![0; 1 << 20]));
@@ -246,6 +287,7 @@ fn invalid_backup_settings_exit_with_2() {
         (&["--backup-to=b", "--backup-interval=0s"], "from 1s"),
         (&["--backup-to=b", "--backup-interval=1.5s"], "whole seconds"),
         (&["--backup-to=b", "--backup-keep=0"], "from 1"),
+        (&["--backup-to=b", "--backup-recipients=AGE-SECRET-KEY-hunter2"], "use public keys"),
     ] {
         let (code, _, why) = run(args);
         assert!(code == Some(2) && why.contains(message) && !why.contains("hunter2"), "{args:?}: {why}");

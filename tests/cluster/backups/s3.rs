@@ -1,18 +1,23 @@
 //! Tests backups against SeaweedFS, through a proxy that injects faults.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io::{self, Read, Write};
 use std::net::{Shutdown, TcpListener, TcpStream};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::thread;
+use std::time::Duration;
 
-use serde_json::Value;
+use raftkv_client::Client;
+use rustix::process::Signal;
+use serde_json::{Value, json};
 use tempfile::TempDir;
 
-use super::{files, text, wait_backup, wait_status};
-use crate::harness::{Cluster, KillOnDrop, Node, block_on, command, free_port, must_run, raftkv, wait_for};
+use super::{files, text, wait_archived, wait_backup, wait_status};
+use crate::harness::{Cluster, KillOnDrop, Node, StopOnDrop, block_on, command, free_port, must_run, raftkv, wait_for};
 use crate::requirements::require_program;
+use crate::undo::keys;
 
 const URL: &str = "s3://bucket/prefix";
 const SECRET_KEY: &str = "hunter2";
@@ -161,6 +166,82 @@ fn client(node: &Node, args: &[&str]) -> String {
     must_run(&[args, &["--endpoints", &node.endpoint(), "--secret-file", text(node.secret.as_ref().unwrap())]].concat())
 }
 
+fn write_until_deleted(s3: &S3, node: &Node, backup: &str) {
+    wait_for("retention", || {
+        client(node, &["put", "other", "value"]);
+        (!s3.list("").iter().any(|url| url == backup)).then_some(())
+    });
+}
+
+/// Puts and deletes the keys of one client until `stop`. Returns each change by its revision.
+fn write_changes(client: &Client, name: &str, stop: &AtomicBool) -> BTreeMap<u64, (String, Option<String>)> {
+    let (mut changes, mut live) = (BTreeMap::new(), BTreeSet::new());
+    block_on(async {
+        for count in (0..).take_while(|_| !stop.load(Relaxed)) {
+            let key = format!("{name}/{}", fastrand::u8(..20));
+            let is_deleted = fastrand::bool() && live.remove(&key);
+            live.extend((!is_deleted).then(|| key.clone()));
+            let value = (!is_deleted).then(|| format!("{count}"));
+            let op = match &value {
+                Some(value) => json!({ "put": { "key": key, "value": value } }),
+                None => json!({ "delete": { "key": key } }),
+            };
+            let revision = client.txn(&json!({ "then": [op] })).await.unwrap()["revision"].as_u64().unwrap();
+            changes.insert(revision, (key, value));
+            // This compacts the history, because the store has reached that revision.
+            if count % 50 == 0 {
+                client.bump_revision(revision).await.unwrap();
+            }
+        }
+    });
+    changes
+}
+
+#[test]
+fn any_revision_is_restored_despite_kills_and_pauses() {
+    let Some(s3) = S3::start() else { return };
+    let mut cluster = Cluster::start(3);
+    s3.schedule(&mut cluster, &["--backup-interval=7s"]);
+    wait_backup(&cluster.nodes[0]);
+    let endpoints = Vec::from_iter(cluster.nodes.iter().map(Node::endpoint)).join(",");
+    let (client, stop) =
+        (|| Client::new(&endpoints).unwrap().timeout(Duration::from_secs(30)), &AtomicBool::new(false));
+    let changes: BTreeMap<_, _> = thread::scope(|scope| {
+        let writers = ["a", "b"].map(|name| scope.spawn(move || write_changes(&client(), name, stop)));
+        let stopper = StopOnDrop(stop);
+        for is_paused in [false, true, false] {
+            let (leader, follower) = (cluster.leader(), cluster.follower());
+            let id = cluster.nodes[leader].id;
+            cluster.nodes[leader].signal(Signal::STOP);
+            if !is_paused {
+                cluster.nodes[leader].kill();
+            }
+            wait_status(&cluster.nodes[follower], "archive", |last| last.is_object() && last["member"] != id);
+            match is_paused {
+                true => cluster.nodes[leader].signal(Signal::CONT),
+                false => cluster.nodes[leader].start(),
+            }
+            wait_archived(&cluster.nodes[follower]);
+        }
+        drop(stopper);
+        writers.into_iter().flat_map(|writer| writer.join().unwrap()).collect()
+    });
+    let leader = cluster.leader();
+    wait_archived(&cluster.nodes[leader]);
+    assert_eq!(cluster.nodes[leader].status().unwrap()["backup"]["gap"], Value::Null);
+    cluster.nodes.iter_mut().for_each(Node::wipe);
+
+    let last = *changes.last_key_value().unwrap().0;
+    for revision in (0..10).map(|_| fastrand::u64(1..last)).chain([last]) {
+        let (is_restored, printed) = s3.run(&["export", "--from", URL, "--at", &revision.to_string()], &[]);
+        assert!(is_restored, "{printed}");
+        let newest = BTreeMap::from_iter(changes.range(..=revision).map(|(_, change)| change.clone()));
+        let expected = BTreeMap::from_iter(newest.into_iter().filter_map(|(key, value)| Some((key, value?))));
+        let exported = Vec::from_iter(printed.lines().filter(|line| line.starts_with('{'))).join("\n");
+        assert_eq!(keys(&exported), expected, "at revision {revision}");
+    }
+}
+
 /// The machines come back empty and bootstrap a new cluster, which takes backups, too.
 #[test]
 fn secured_cluster_is_restored_after_total_loss() {
@@ -169,24 +250,24 @@ fn secured_cluster_is_restored_after_total_loss() {
     client(&cluster.nodes[0], &["put", "key", "precious"]);
     s3.schedule(&mut cluster, &["--backup-interval=1s", "--backup-keep=2"]);
     let first = wait_backup(&cluster.nodes[0])["url"].as_str().unwrap().to_owned();
-    wait_for("retention", || (!s3.list("").contains(&first)).then_some(()));
+    write_until_deleted(&s3, &cluster.nodes[0], &first);
     let lost = cluster.nodes[0].status().unwrap()["cluster_id"].as_str().unwrap().to_owned();
     cluster.nodes.iter_mut().for_each(Node::wipe);
     let old = s3.list("");
     let (is_intact, printed) = s3.run(&["inspect", URL], &[]);
-    assert!(is_intact && printed.contains("intact: 1 keys"), "{printed}");
+    assert!(is_intact && printed.contains("intact: 2 keys"), "{printed}");
 
     cluster.start_all();
     let first = wait_backup(&cluster.nodes[0])["url"].as_str().unwrap().to_owned();
-    wait_for("retention", || (!s3.list("").contains(&first)).then_some(()));
+    write_until_deleted(&s3, &cluster.nodes[0], &first);
     cluster.nodes.iter_mut().for_each(Node::wipe);
     assert_eq!(Vec::from_iter(s3.list("").into_iter().filter(|url| url.contains(&lost))), old);
 
     let data_dir = cluster.nodes[0].dir.clone();
     let (is_restored, printed) = s3.run(&["restore", URL, "--data-dir", text(&data_dir)], &[]);
     assert!(!is_restored && printed.contains("backups of 2 clusters"), "{printed}");
-    let url = printed.lines().rfind(|line| line.contains(&lost)).unwrap().trim();
-    let (is_restored, printed) = s3.run(&["restore", url, "--data-dir", text(&data_dir)], &[]);
+    assert!(printed.contains(&format!("--cluster-id {lost}")), "{printed}");
+    let (is_restored, printed) = s3.run(&["restore", URL, "--cluster-id", &lost, "--data-dir", text(&data_dir)], &[]);
     assert!(is_restored && !files(&data_dir).iter().any(|name| name.contains("download")), "{printed}");
     for node in &mut cluster.nodes {
         node.start();
@@ -217,11 +298,12 @@ fn interval_gets_its_backup_despite_faults() {
     wait_status(follower, "error", |error| error["message"].as_str().is_some_and(|why| why.contains("cannot verify")));
     assert_eq!(follower.status().unwrap()["backup"]["last"], Value::Null);
     let (is_found, printed) = s3.run(&["inspect", URL], &[]);
-    assert!(!is_found && !printed.contains("the newest backup is"), "{printed}");
+    assert!(!is_found && !printed.contains("starting from"), "{printed}");
 
     s3.faults.corrupts.store(false, Relaxed);
     let last = wait_backup(follower);
-    assert_eq!((s3.list(""), s3.list("?uploads=")), (vec![last["url"].as_str().unwrap().to_owned()], vec![]));
+    let backups = Vec::from_iter(s3.list("").into_iter().filter(|url| !url.ends_with(".archive")));
+    assert_eq!((backups, s3.list("?uploads=")), (vec![last["url"].as_str().unwrap().to_owned()], vec![]));
     let (is_intact, printed) = s3.run(&["inspect", URL], &[]);
     assert!(is_intact && printed.contains("intact: 12 keys"), "{printed}");
 }
@@ -260,7 +342,7 @@ fn commands_take_s3_urls_and_explain_errors() {
     assert_eq!(s3.list(""), ["s3://bucket/monday"]);
     check(&["backup", "s3://bucket/prefix/", &endpoint], &[], true, ".manual.backup: ");
     check(&["inspect", "s3://bucket/monday"], &[], true, "intact: 0 keys");
-    check(&["inspect", URL], &[], true, "the newest backup is s3://bucket/prefix/raftkv-");
+    check(&["inspect", URL], &[], true, "starting from s3://bucket/prefix/raftkv-");
     check(&["inspect", "s3://bucket/tuesday"], &[], false, "NoSuchKey");
     check(&["backup", "s3://missing/monday", &endpoint], &[], false, "NoSuchBucket");
     let no_credentials = [("AWS_ACCESS_KEY_ID", ""), ("AWS_SECRET_ACCESS_KEY", ""), ("AWS_METADATA_ENDPOINT", &closed)];

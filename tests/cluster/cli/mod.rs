@@ -54,10 +54,7 @@ fn help_and_version_print_to_stdout() {
         (&["--id", "1", "--help"], &["--election-ticks", "Exit codes:"]),
         (&["serve", "--help"], &["raftkv --cluster http://kv1:9021,http://kv2:9021,http://kv3:9021"]),
         (&["serve", "-h"], &["--election-ticks"]),
-        (
-            &["get", "--help"],
-            &["Print the value of a key", "--revision", "for all commands except bench", "Exit codes:"],
-        ),
+        (&["get", "--help"], &["Print the value of a key", "--at", "for all commands except bench", "Exit codes:"]),
         (&["help", "lease", "grant"], &["Create a lease", "--output"]),
         (&["bench", "--help"], &["--consistency", "raftkv bench --preload", "Exit codes:", "closed loop"]),
     ] {
@@ -93,7 +90,7 @@ fn invalid_argument_exits_2_and_is_named() {
         (&["--electionticks", "5"], ["'--electionticks'", "'--election-ticks'"]),
         (&["putt", "my-key"], ["unrecognized subcommand 'putt'", "'put'"]),
         (&["put", "my-key"], ["not provided:\n  <VALUE>", "Usage: raftkv put"]),
-        (&["get", "my-key", "--revision", "x"], ["'x' for '--revision ", "invalid digit"]),
+        (&["get", "my-key", "--at", "x"], ["'x' for '--at ", "use a revision"]),
         (&["del", "a/", "--prefix", "--if-revision", "1"], ["--prefix", "cannot be used with"]),
         (&["--timeout", "1", "get", "my-key"], ["'1' for '--timeout ", "100ms, 5s or 1h30m"]),
         (&["bench", "--rate", "0"], ["'0' for '--rate ", "from 1"]),

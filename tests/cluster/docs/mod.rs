@@ -191,6 +191,7 @@ impl Checkout {
             .args(["-euo", "pipefail", "-c", &self.map_ports(commands)])
             .current_dir(self.dir.path())
             .env("PATH", path)
+            .env("RAFTKV_ENDPOINTS", self.map_ports("127.0.0.1:9121"))
             .env("RAFTKV_BIN", env!("CARGO_BIN_EXE_raftkv"))
             .envs(self.ports.iter().map(|(documented, reserved)| (format!("PORT_{documented}"), reserved)));
         command

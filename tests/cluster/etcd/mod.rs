@@ -446,7 +446,7 @@ fn import_copies_all_keys_without_a_lease() {
     let client = |node: &Node| format!("http://127.0.0.1:{}", node.port);
     let endpoints = format!("--endpoints={}", client(to));
     let printed = must_run(&["import", &client(from), "--prefix", "n/", &endpoints]);
-    assert_eq!(printed, "201 keys copied, and 1 with a lease left out\n");
+    assert!(printed.ends_with("201 created, 0 updated, 0 deleted, 1 with a lease left alone\n"), "{printed}");
     assert_eq!((to.must_get("n/0"), to.must_get("n/199")), (b"0".to_vec(), b"199".to_vec()));
     assert_eq!((to.must_get("n/large").len(), to.get("other").unwrap().status), (1_500_000, 404));
 }

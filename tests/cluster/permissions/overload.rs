@@ -99,7 +99,9 @@ fn idle_connection_is_charged_what_it_takes() {
     if !require_open_files() {
         return;
     }
-    let secured = Secured::start(1, &[]);
+    // With this limit, the allocator returns the memory of password hashes, and cannot reuse it
+    // here.
+    let secured = Secured::start(1, &["--memory-bytes=2GiB"]);
     let (node, app) = (&secured.cluster.nodes[0], secured.client(0, APP).with_token());
     let authorization = app.authorization();
     let watch = format!("GET /v1/watch?key=m HTTP/1.1\r\nhost: localhost\r\nauthorization: {authorization}\r\n\r\n");
@@ -109,14 +111,14 @@ fn idle_connection_is_charged_what_it_takes() {
         ("HTTP/1", app.port, watch.into_bytes()),
         ("Redis", app.redis_port, b"PING\r\n".to_vec()),
     ] {
-        let before = (charged_bytes(node), node.peak_memory_bytes());
+        let before = (charged_bytes(node), node.memory_bytes());
         open.extend(
             (0..CONNECTIONS)
                 .map(|_| stall(port, &bytes))
                 .inspect(|socket| assert_eq!(socket.peek(&mut [0]).unwrap(), 1)),
         );
         let charged = (charged_bytes(node) - before.0) / CONNECTIONS;
-        let taken = (node.peak_memory_bytes() - before.1) / CONNECTIONS;
+        let taken = (node.memory_bytes() - before.1) / CONNECTIONS;
         println!("{protocol}: {charged} bytes are charged, and {taken} are taken");
         assert!(taken < charged * 5 / 4 && charged < 3 * taken, "{protocol}: {charged} charged, {taken} taken");
     }

@@ -160,7 +160,10 @@ fn import_has_credentials_for_source_and_target() {
     let import = format!("import {url} --prefix app/ --from-cacert {dir}/ca.crt");
     target.must_fail(&import, 3, &["cannot read the source", "--from-user"]);
     let printed = target.must_run(&format!("{import} --from-cert {dir}/ann.crt --from-key {dir}/ann.key"));
-    assert_eq!((&*printed, &*target.must_run("get app/color")), ("1 keys copied\n", "blue"));
+    assert_eq!(
+        (&*printed, &*target.must_run("get app/color")),
+        ("create\tapp/color\n1 created, 0 updated, 0 deleted\n", "blue")
+    );
     source.must_run("put app/color red");
     by_password.with("RAFTKV_FROM_PASSWORD", PASSWORD).must_run(&format!("{import} --from-user ann"));
     assert_eq!(target.must_run("get app/color"), "red");

@@ -13,31 +13,31 @@ use crate::harness::{Cluster, Node, raftkv, write_private};
 
 /// Runs `raftkv` in the directory of a cluster, with environment variables.
 #[derive(Clone)]
-struct Shell {
+pub struct Shell {
     dir: PathBuf,
     variables: Vec<(&'static str, String)>,
 }
 
 impl Shell {
     /// Returns a shell without credentials whose endpoints are all members.
-    fn new(cluster: &Cluster) -> Self {
+    pub fn new(cluster: &Cluster) -> Self {
         let endpoints = Vec::from_iter(cluster.nodes.iter().map(Node::endpoint)).join(",");
         Shell { dir: cluster.root.path().to_owned(), variables: vec![("RAFTKV_ENDPOINTS", endpoints)] }
     }
 
     /// Returns a shell that has the file `secret`.
-    fn root(cluster: &Cluster) -> Self {
+    pub fn root(cluster: &Cluster) -> Self {
         Shell::new(cluster).with("RAFTKV_SECRET_FILE", "secret")
     }
 
-    fn with(&self, variable: &'static str, value: &str) -> Self {
+    pub fn with(&self, variable: &'static str, value: &str) -> Self {
         let mut shell = self.clone();
         shell.variables.push((variable, value.to_owned()));
         shell
     }
 
     /// Returns the exit code, stdout and stderr.
-    fn run(&self, line: &str) -> (Option<i32>, String, String) {
+    pub fn run(&self, line: &str) -> (Option<i32>, String, String) {
         let mut command = raftkv(&Vec::from_iter(line.split(' ')));
         let output = command.current_dir(&self.dir).envs(self.variables.clone()).output().unwrap();
         let text = |bytes| String::from_utf8(bytes).unwrap();
@@ -45,7 +45,7 @@ impl Shell {
     }
 
     #[track_caller]
-    fn must_run(&self, line: &str) -> String {
+    pub fn must_run(&self, line: &str) -> String {
         let (code, out, err) = self.run(line);
         assert_eq!(code, Some(0), "{line}: {out}{err}");
         out
@@ -54,7 +54,7 @@ impl Shell {
     /// Checks that a command fails without a retry, and that its error has these parts. Returns the
     /// error.
     #[track_caller]
-    fn must_fail(&self, line: &str, code: i32, parts: &[&str]) -> String {
+    pub fn must_fail(&self, line: &str, code: i32, parts: &[&str]) -> String {
         let (found, out, err) = self.run(line);
         assert_eq!(found, Some(code), "{line}: {out}{err}");
         assert!(parts.iter().all(|part| err.contains(part)) && !err.contains("retrying"), "{line}: {err}");
@@ -63,7 +63,7 @@ impl Shell {
 
     /// Adds a role that may read and write a prefix, and a user of the same name with that role.
     /// Writes the user's password to the file `password`.
-    fn add_user(&self, name: &str, prefix: &str) {
+    pub fn add_user(&self, name: &str, prefix: &str) {
         self.write("password", &format!("{PASSWORD}\n"));
         self.must_run(&format!("role add {name}"));
         self.must_run(&format!("role grant {name} readwrite {prefix} --prefix"));
@@ -72,17 +72,17 @@ impl Shell {
     }
 
     /// Writes the client CAs to the file `ca.crt`.
-    fn export_ca(&self) {
+    pub fn export_ca(&self) {
         self.write("ca.crt", &self.must_run("cert ca"));
     }
 
-    fn write(&self, file: &str, text: &str) {
+    pub fn write(&self, file: &str, text: &str) {
         write_private(&self.dir.join(file), text);
     }
 
-    fn read(&self, file: &str) -> String {
+    pub fn read(&self, file: &str) -> String {
         fs::read_to_string(self.dir.join(file)).unwrap()
     }
 }
 
-const PASSWORD: &str = "correct: horse é";
+pub const PASSWORD: &str = "correct: horse é";

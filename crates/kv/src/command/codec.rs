@@ -32,3 +32,19 @@ pub fn hash(value: &impl Serialize) -> u64 {
     options().serialize_into(&mut hasher, value).expect(INFALLIBLE);
     hasher.digest()
 }
+
+/// Appends a value with variable-length integers, for long sequences of small records.
+pub fn append_compact(out: &mut Vec<u8>, value: &impl Serialize) {
+    compact_options().serialize_into(out, value).expect(INFALLIBLE);
+}
+
+/// Removes the first value that [`append_compact`] has written from `bytes`, and returns it.
+pub fn take_compact<'a, T: Serialize + Deserialize<'a>>(bytes: &mut &'a [u8]) -> Option<T> {
+    let value = compact_options().deserialize(bytes).ok()?;
+    *bytes = bytes.get(compact_options().serialized_size(&value).ok()? as usize..)?;
+    Some(value)
+}
+
+fn compact_options() -> impl Options {
+    bincode::DefaultOptions::new().with_varint_encoding().allow_trailing_bytes()
+}

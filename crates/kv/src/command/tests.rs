@@ -18,12 +18,12 @@ fn envelope_keeps_its_format() {
     let text = |byte| [1, 0, 0, 0, 0, 0, 0, 0, byte];
     let plain = Envelope::from(Command::Put { key: b"k", value: b"v" });
     let commands = [&1_u64.to_le_bytes()[..], &[0; 4], &text(b'k'), &text(b'v')].concat();
-    assert_eq!(plain.encode().unwrap(), [&[10, 0, 0, 0], &commands[..]].concat());
+    assert_eq!(plain.encode().unwrap(), [&[11, 0, 0, 0], &commands[..]].concat());
 
     let identity = Some(Identity { user: "u", proof: Proof::Login { auth_version: 9 }, has_open_access: true });
     let full = Envelope { identity, idempotency_key: Some(b"i"), is_long: true, ..plain };
     let identity = [&[1][..], &text(b'u'), &[3, 0, 0, 0], &9_u64.to_le_bytes(), &[1]].concat();
-    let bytes = [&[10][..], &identity, &[1], &text(b'i'), &[1], &commands].concat();
+    let bytes = [&[11][..], &identity, &[1], &text(b'i'), &[1], &commands].concat();
     assert_eq!(full.encode().unwrap(), bytes);
     assert_eq!(Envelope::decode(&bytes).unwrap().encode(), full.encode());
 }
@@ -109,7 +109,7 @@ fn every_command_keeps_its_number() {
         Command::Auth(AuthChange::Enable.into()),
         Command::IssueToken([7; 32]),
         Command::RenewTokens(vec![[7; 32]]),
-        Command::RecordBackup { term: 1, record: "{}" },
+        Command::RecordBackup { term: 1, record: "{}", journal: JournalChange::None.into() },
     ];
     for (number, command) in (0..).zip(commands) {
         assert_eq!(to_bytes(&command)[0], number);

@@ -10,8 +10,8 @@ use tokio::time::{sleep, timeout};
 
 use super::lists::{CHARGE_INTERVAL, PinnedState};
 use super::{AuditEvent, AuditOutcome, Error, Result, Revisioned, Service, Session};
-use crate::command::Command;
-use crate::store::{Requirement, State};
+use crate::command::{Command, JournalChange};
+use crate::store::{HISTORY_BYTES_MIN, Journal, Requirement, State, write_snapshot};
 
 /// Chunks that are buffered for the client. The writer waits when the buffer is full.
 const CHUNKS_MAX: usize = 4;
@@ -33,7 +33,7 @@ impl Session<'_> {
     /// Returns a copy of the store with every write that was acknowledged before. Fails with
     /// [`Error::BackupRuns`] if another one is still running after 1 s.
     ///
-    /// The copy has all writes up to the revision in the header, and possibly later ones.
+    /// The copy has the revision in the header, and no history.
     pub async fn backup(&self) -> Result<Backup> {
         self.authorize(Requirement::Root).await?;
         let (mut backup, state) = self.service.begin_backup().await.map_err(|error| self.reject(error))?;
@@ -47,9 +47,11 @@ impl Session<'_> {
 impl Service {
     /// Like [`Session::backup`] and [`Backup::parts`], for the member itself. If the reader is so
     /// slow that the copy takes too much memory, the copy is released and the parts end with an error.
-    pub async fn backup(&self) -> std::result::Result<Revisioned<mpsc::Receiver<io::Result<Bytes>>>, Error> {
-        let (Revisioned { header, value: backup }, state) = self.begin_backup().await?;
-        let (service, mut parts) = (self.clone(), backup.parts());
+    ///
+    /// Also returns the journal as of the copy.
+    pub async fn backup(&self) -> std::result::Result<(mpsc::Receiver<io::Result<Bytes>>, Journal), Error> {
+        let (backup, state) = self.begin_backup().await?;
+        let (service, mut parts, journal) = (self.clone(), backup.value.parts(), state.journal().clone());
         let (sender, receiver) = mpsc::channel(1);
         tokio::spawn(async move {
             let forward = async {
@@ -72,7 +74,7 @@ impl Service {
                 }
             }
         });
-        Ok(Revisioned { header, value: receiver })
+        Ok((receiver, journal))
     }
 
     /// Returns a backup, and a clone of the state that shares its memory.
@@ -80,10 +82,12 @@ impl Service {
         let permit = timeout(PERMIT_TIMEOUT, self.backups.clone().acquire_owned()).await;
         let permit = permit.map_err(|_| Error::BackupRuns)?.expect("the semaphore is never closed");
         self.caught_up().await?;
-        let header = self.position();
-        let copy = self.log.backup().await.map_err(Error::NotApplied)?;
         let state = self.log.read_stale(|store| store.state.clone());
-        let backup = Backup { copy, about_bytes: state.snapshot_bytes(), permit, pinned: None };
+        let (header, content) = (self.header(&state), state.for_backup());
+        let about_bytes = content.snapshot_bytes();
+        let copy = self.log.backup().await.map_err(Error::NotApplied)?;
+        let copy = copy.with_state(header.index, Box::new(move |out| write_snapshot(&content, out)));
+        let backup = Backup { copy, about_bytes, permit, pinned: None };
         Ok((Revisioned { header, value: backup }, state))
     }
 
@@ -97,10 +101,33 @@ impl Service {
         self.log.read_stale(|store| store.backup_record().to_owned())
     }
 
-    /// Replicates the record of scheduled backups. It has no effect unless `term` is still current.
-    pub async fn record_backup(&self, term: u64, record: &str) -> std::result::Result<(), Error> {
-        let command = Command::RecordBackup { term, record }.encode().ok_or(Error::TxnTooLarge)?;
-        Ok(self.log.write(command).await.map(drop)?)
+    /// Returns the changes that are waiting for the archive, as far as this member has applied the
+    /// log.
+    pub fn journal(&self) -> Journal {
+        self.log.read_stale(|store| store.journal().clone())
+    }
+
+    /// Returns a copy of the local state.
+    #[cfg(any(test, feature = "testing"))]
+    pub fn state(&self) -> State {
+        self.log.read_stale(|store| store.state.clone())
+    }
+
+    /// Returns the change that starts the journal. It may grow as large as the history.
+    pub fn journal_reset(&self) -> JournalChange {
+        JournalChange::Reset { bytes_max: self.history_bytes_max.max(HISTORY_BYTES_MIN) }
+    }
+
+    /// Replicates the record of scheduled backups, and a change of the journal. It has no effect
+    /// unless `term` is still current.
+    pub async fn record_backup(
+        &self,
+        term: u64,
+        record: &str,
+        journal: JournalChange,
+    ) -> std::result::Result<(), Error> {
+        let command = Command::RecordBackup { term, record, journal: journal.into() };
+        Ok(self.log.write(command.encode().ok_or(Error::TxnTooLarge)?).await.map(drop)?)
     }
 }
 

@@ -1,7 +1,10 @@
 //! Why an operation failed.
 
+use std::fmt::Display;
+use std::time::{Duration, UNIX_EPOCH};
+
 use crate::command::{DEPTH_MAX, NAME_BYTES_MAX, OPS_MAX, PASSWORD_BYTES_MAX, RANGE_COMPARES_MAX};
-use crate::store::{ApplyError, AuthError};
+use crate::store::{ApplyError, AuthError, OldestMoment};
 use raftkv_log::{Failure, Rejection};
 use raftkv_net::OverBudget;
 
@@ -32,6 +35,10 @@ pub enum Error {
          different one; retry without the position"
     )]
     AnotherCluster,
+    #[error("that moment is before the history; the oldest one is revision {}, at {}", .0.revision, rfc3339(.0.unix_millis))]
+    BeforeHistory(OldestMoment),
+    #[error("that time is in the future; the cluster's time is {}", rfc3339(*now_millis))]
+    FutureTime { now_millis: u64 },
     #[error("the name of a user or a role must have 1 to {NAME_BYTES_MAX} bytes, and no control characters")]
     InvalidName,
     #[error("a password must have 1 to {PASSWORD_BYTES_MAX} bytes")]
@@ -84,12 +91,18 @@ impl Error {
             | Error::TxnTooLarge
             | Error::OverBudget { .. }
             | Error::AnotherCluster
+            | Error::BeforeHistory(_)
+            | Error::FutureTime { .. }
             | Error::InvalidName
             | Error::InvalidPassword
             | Error::EmptyRange
             | Error::Apply(_) => Outcome::Rejected,
         }
     }
+}
+
+fn rfc3339(unix_millis: u64) -> impl Display {
+    humantime::format_rfc3339_millis(UNIX_EPOCH + Duration::from_millis(unix_millis))
 }
 
 impl From<AuthError> for Error {

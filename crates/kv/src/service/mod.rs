@@ -11,6 +11,7 @@
 //! audit.rs     who did what                   renewals.rs    batches of lease renewals
 //! auth/        users, roles and logins        watch/         delivers changes to watchers
 //! script/      scripts, as transactions       shared_call.rs one call for many requests
+//! history.rs   who changed what, and when
 //! ```
 
 mod audit;
@@ -18,6 +19,7 @@ mod auth;
 mod backup;
 mod caller;
 mod error;
+mod history;
 mod leases;
 mod lists;
 mod lock;
@@ -71,12 +73,12 @@ pub use self::session::{Consistency, Session};
 pub use self::watch::{Event, Events, WatchPosition, Watcher};
 pub use self::writes::check_key;
 pub use crate::command::{
-    Access, AuthChange, BUMPED_REVISION_MAX, Block, Bounds, Compare, KEY_BYTES_MAX, KeyRange, LeaseOption, OPS_MAX, Op,
-    Operand, Order, OrderBy, PasswordHash, Query, Relation,
+    Access, AuthChange, BUMPED_REVISION_MAX, Block, Bounds, Compare, JournalChange, JournalPosition, KEY_BYTES_MAX,
+    KeyRange, LeaseOption, OPS_MAX, Op, Operand, Order, OrderBy, PasswordHash, Query, Relation,
 };
 pub use crate::store::{
-    ApplyError, AuthError, Denial, Entry, KeyCount, KeyValue, OpResult, Page, Requirement, Revisions, Role, TxnResult,
-    User,
+    ApplyError, AuthError, Author, Denial, Entry, HistoryCursor, HistoryQuery, Journal, KeyCount, KeyValue, Moment,
+    OldestMoment, OpResult, Page, PastChange, Requirement, Revisions, Role, TxnResult, User,
 };
 pub use raftkv_log::{
     Change, ChangeFailure, ClusterId, Conflict, JoinRequest, Leadership, Member, PeerUrl, Profile, Rejection,

@@ -4,7 +4,7 @@ use raftkv_log::{Entry, LogPosition, Space};
 
 use super::auth::authorize::Requirement;
 use super::cost::{Cost, WorkLimit};
-use super::history::DROPPED_CHANGES_MAX;
+use super::history::{Author, DROPPED_CHANGES_MAX};
 use super::key::Key;
 use super::observer::Observer;
 use super::result::{ApplyError, AuthError, CommandResult, Denial, Output, Results};
@@ -78,7 +78,7 @@ impl State {
             (Ok(()), Some(key)) if self.authorize(context.identity, Requirement::Writer).is_ok() => {
                 return self.run_once(context, key, command);
             }
-            (Ok(()), _) => self.run(context, command),
+            (Ok(()), _) => self.run_recorded(context, command),
         };
         CommandResult { revision: self.revision, result }
     }
@@ -98,11 +98,32 @@ impl State {
         if let Some(first) = self.stored_result(key, hash, context.work_limit) {
             return first;
         }
-        let result =
-            if self.stored_results.is_full() { Err(ApplyError::TooManyResults) } else { self.run(context, command) };
+        let result = if self.stored_results.is_full() {
+            Err(ApplyError::TooManyResults)
+        } else {
+            self.run_recorded(context, command)
+        };
         let result = CommandResult { revision: self.revision, result };
         if !result.result.as_ref().is_err_and(ApplyError::is_temporary) {
             self.stored_results.keep(key, hash, command::to_bytes(&result), self.clock_millis);
+        }
+        result
+    }
+
+    /// Runs a command, and records its origin in the history and its effects in the journal.
+    fn run_recorded(&mut self, context: Context<'_>, command: &Command<'_>) -> Result<Output, ApplyError> {
+        // Without authentication, the name is only a claim.
+        let user = if self.auth.is_enabled() { context.identity.user } else { "" };
+        let (revision, auth_version) = (self.revision, self.auth.version);
+        let result = self.run(context, command);
+        if self.revision != revision {
+            self.history.attribute(self.revision, self.log_time.unix_millis, Author::Client(user));
+        }
+        if self.journal.is_recording()
+            && let Ok(output) = &result
+            && (self.auth.version != auth_version || !matches!(command, Command::Auth(_)))
+        {
+            self.journal_command(command, output, user);
         }
         result
     }
@@ -156,9 +177,10 @@ impl State {
                 hashes.iter().for_each(|hash| self.auth.tokens.renew(*hash, self.clock_millis));
                 Ok(Output::SettingsChanged)
             }
-            Command::RecordBackup { term: proposed_in, record } => {
+            Command::RecordBackup { term: proposed_in, record, ref journal } => {
                 if proposed_in == term {
                     self.backup_record = record.into();
+                    self.change_journal(**journal);
                 }
                 Ok(Output::SettingsChanged)
             }

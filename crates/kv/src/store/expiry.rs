@@ -11,6 +11,8 @@
 
 use raftkv_log::{Entry, Timestamp};
 
+use super::history::Author;
+use super::journal::Record;
 use super::state::State;
 use crate::command::{Block, Command, Envelope, LeaseOption, Op};
 
@@ -86,6 +88,9 @@ impl State {
             let grace_millis = GRACE_MILLIS + GAP_MILLIS_MAX.min(now - self.clock_millis);
             self.leases.on_election(entry.term, grace_millis as u32);
         }
+        if (self.revision, self.time_term) == (1, 0) {
+            self.history_start_millis = log_time.unix_millis;
+        }
         (self.clock_millis, self.log_time, self.time_term) = (now, self.log_time.advance_to(log_time), entry.term);
         self.stored_results.expire(now, EXPIRED_MAX);
         self.auth.tokens.expire(now, EXPIRED_MAX);
@@ -128,7 +133,15 @@ impl State {
     /// Ends an overdue lease, unless an election has extended it. Returns the number of deleted
     /// keys.
     fn expire_lease(&mut self, lease: u64) -> usize {
-        if self.leases.claim_grace(lease) { 0 } else { self.end_lease(lease) }
+        if self.leases.claim_grace(lease) {
+            return 0;
+        }
+        let keys = self.end_lease(lease);
+        if keys > 0 {
+            self.history.attribute(self.revision, self.log_time.unix_millis, Author::Expiry);
+        }
+        self.journal_changes(vec![Record::LeaseEnd(lease)]);
+        keys
     }
 }
 

@@ -6,6 +6,7 @@
 
 use std::sync::Arc;
 
+use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::deadlines::{Deadlines, prefixed};
@@ -21,7 +22,7 @@ pub(super) const ATTACHED_KEY_BYTES: u64 = 48;
 const GRACE_MILLIS_MAX: u32 = 15_000;
 
 /// A time to live that keys share.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Lease {
     /// The time that each renewal grants.
     pub ttl_millis: u64,
@@ -203,7 +204,8 @@ impl Leases {
         Some(ttl_millis)
     }
 
-    fn replace(&mut self, id: u64, lease: Lease) {
+    /// Replaces a lease that exists.
+    pub fn replace(&mut self, id: u64, lease: Lease) {
         let old = std::mem::replace(self.leases.get_mut(&id.to_be_bytes()).expect("the caller has found it"), lease);
         self.deadlines.remove(&id.to_be_bytes(), old.deadline_millis);
         self.deadlines.add(&id.to_be_bytes(), lease.deadline_millis);

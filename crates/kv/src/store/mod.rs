@@ -7,7 +7,8 @@
 //! cost.rs          limits their work     value.rs   its values    history/           recent changes
 //! slow_entries.rs  detects slow writes   result.rs  results       deletions.rs       older deletions
 //! snapshot.rs      the snapshot format   auth/      users, roles  observer.rs        side effects
-//! expiry.rs        the store's clock     steps.rs   test counter
+//! expiry.rs        the store's clock     steps.rs   test counter  past.rs            who and when
+//! journal.rs       unarchived changes    replay.rs  restores them
 //! ```
 
 mod apply;
@@ -20,10 +21,13 @@ mod expiry;
 #[path = "../../testing/fuzzing.rs"]
 pub mod fuzzing;
 mod history;
+mod journal;
 mod key;
 mod leases;
 mod observer;
+mod past;
 mod range;
+mod replay;
 mod result;
 mod slow_entries;
 mod snapshot;
@@ -39,10 +43,13 @@ pub use self::auth::role::{Permissions, Role};
 pub use self::auth::tokens::{TOKEN_TTL_MILLIS, Token};
 pub use self::auth::{Auth, User};
 pub use self::cost::{Cost, WorkLimit};
-pub use self::history::{Change, Version};
+pub use self::history::{Author, Change, Origin, Version};
 pub(crate) use self::history::{Chunk, DROPPED_CHANGES_MAX};
+pub use self::journal::Journal;
 pub use self::leases::Lease;
 pub(crate) use self::observer::Observer;
+pub use self::past::{HistoryCursor, HistoryPage, HistoryQuery, Moment, OldestMoment, PastChange};
+pub use self::replay::ReplayError;
 pub use self::result::{
     ApplyError, AuthError, CommandResult, Denial, Entry, KeyCount, OpResult, Output, Page, Results, TxnResult,
 };

@@ -14,7 +14,8 @@ use super::auth::role::{Permissions, Role};
 use super::auth::tokens::Token;
 use super::auth::{Auth, User};
 use super::deletions::Span;
-use super::history::{Chunk, History, Start};
+use super::history::{Author, Chunk, History, Origin, Start};
+use super::journal::Journal;
 use super::key::Key;
 use super::leases::{Lease, Leases};
 use super::state::State;
@@ -24,7 +25,7 @@ use super::value::{Revisions, Value, hash, try_unpack};
 use crate::command;
 
 /// The first byte of a snapshot. Lower formats were never released.
-const FORMAT: u8 = 9;
+const FORMAT: u8 = 10;
 /// One command contains key and value, so no state has a longer pair.
 const PAIR_BYTES_MAX: usize = COMMAND_BYTES_MAX;
 /// Memory to reserve before the bytes arrive, and bytes to read or write in one step.
@@ -65,12 +66,14 @@ pub fn write_snapshot(state: &State, out: &mut dyn Write) -> io::Result<()> {
         out.put(key)?;
         out.put(value)?;
     }
-    for number in [state.log_time.clock_millis, state.log_time.unix_millis, state.time_term] {
+    for number in [state.log_time.clock_millis, state.log_time.unix_millis, state.time_term, state.history_start_millis]
+    {
         out.number(number)?;
     }
     out.number(state.alarm.is_some().into())?;
     out.number(state.alarm.unwrap_or(0))?;
     out.bytes(state.backup_record.as_bytes())?;
+    write_journal(&state.journal, &mut out)?;
     out.number(state.deletions.len() as u64)?;
     for Span { first, last, revision } in state.deletions.range(&[]) {
         out.bytes(first)?;
@@ -103,6 +106,12 @@ fn write_auth(auth: &Auth, out: &mut HashedWriter<'_>) -> io::Result<()> {
     Ok(())
 }
 
+fn write_journal(journal: &Journal, out: &mut HashedWriter<'_>) -> io::Result<()> {
+    out.bytes(&command::to_bytes(journal))?;
+    out.number(journal.sealed.len() as u64)?;
+    journal.blocks().try_for_each(|block| out.bytes(&block))
+}
+
 fn write_history(history: &History, out: &mut HashedWriter<'_>) -> io::Result<()> {
     out.number(history.chunk_count() as u64)?;
     for chunk in history.chunks_from(0) {
@@ -116,6 +125,15 @@ fn write_history(history: &History, out: &mut HashedWriter<'_>) -> io::Result<()
         }
         chunk.large.iter().try_for_each(|value| out.bytes(value.packed()))?;
         out.bytes(&chunk.bytes)?;
+        out.number(chunk.origins.len() as u64)?;
+        for Origin { first, unix_millis, author } in &chunk.origins {
+            out.number(*first)?;
+            out.number(*unix_millis)?;
+            out.put(&[u8::from(*author == Author::Expiry)])?;
+            if let Author::Client(user) = author {
+                out.bytes(user.as_bytes())?;
+            }
+        }
     }
     Ok(())
 }
@@ -182,12 +200,13 @@ fn read_into(state: &mut State, data: impl Read) -> Result<(), InvalidSnapshot> 
     state.auth = read_auth(&mut input)?;
     read_keys(&mut input, state)?;
     state.log_time = Timestamp { clock_millis: input.number()?, unix_millis: input.number()? };
-    state.time_term = input.number()?;
+    (state.time_term, state.history_start_millis) = (input.number()?, input.number()?);
     if state.clock_millis > state.log_time.clock_millis {
         return Err(InvalidSnapshot::Corrupt("its clock is ahead of the log"));
     }
     state.alarm = (input.number()? != 0).then_some(input.number()?);
     state.backup_record = input.text()?.into();
+    state.journal = read_journal(&mut input)?;
     read_deletions(&mut input, state)?;
     read_history(&mut input, state)?;
     read_leases(&mut input, state)?;
@@ -253,6 +272,16 @@ fn read_keys(input: &mut HashedReader<impl Read>, state: &mut State) -> Result<(
     Ok(())
 }
 
+fn read_journal(input: &mut HashedReader<impl Read>) -> Result<Journal, InvalidSnapshot> {
+    const CORRUPT: InvalidSnapshot = InvalidSnapshot::Corrupt("its journal is invalid");
+    let mut journal: Journal = command::from_bytes(&input.bytes()?).ok_or(CORRUPT)?;
+    for _ in 0..input.number()? {
+        Arc::make_mut(&mut journal.sealed).push_back(input.bytes()?);
+    }
+    journal.open = Arc::new(input.bytes()?.into());
+    if journal.is_valid() { Ok(journal) } else { Err(CORRUPT) }
+}
+
 fn read_deletions(input: &mut HashedReader<impl Read>, state: &mut State) -> Result<(), InvalidSnapshot> {
     for _ in 0..input.number()? {
         let (first, last, revision) = (input.bytes()?, input.bytes()?, input.number()?);
@@ -282,6 +311,11 @@ fn read_history(input: &mut HashedReader<impl Read>, state: &mut State) -> Resul
             chunk.large.push(Value::new(value, revisions));
         }
         chunk.bytes = input.bytes()?.into();
+        for _ in 0..input.number()? {
+            let (first, unix_millis) = (input.number()?, input.number()?);
+            let author = if input.array()? == [0] { Author::Client(input.text()?.into()) } else { Author::Expiry };
+            chunk.put_origin(Origin { first, unix_millis, author });
+        }
         if !state.history.push(chunk, state.revision) {
             return Err(CORRUPT);
         }
@@ -490,7 +524,8 @@ mod tests {
 
     use super::*;
     use crate::command::{
-        Access, AuthChange, Block, Bounds, Command, Envelope, KeyRange, LeaseOption, Op, PasswordHash, ROOT,
+        Access, AuthChange, Block, Bounds, Command, Envelope, JournalChange, KeyRange, LeaseOption, Op, PasswordHash,
+        ROOT,
     };
 
     fn state() -> State {
@@ -507,7 +542,11 @@ mod tests {
             Command::Grant { lease: 1, ttl_millis: 9 },
             txn(vec![put("c", LeaseOption::Lease(1)), put("b", LeaseOption::TtlMillis(500))]),
             txn(vec![Op::Delete { keys: KeyRange::One(b"a"[..].into()), prev: false }]),
-            Command::RecordBackup { term: 1, record: "{}" },
+            Command::RecordBackup {
+                term: 1,
+                record: "{}",
+                journal: JournalChange::Reset { bytes_max: 1 << 20 }.into(),
+            },
             Command::Put { key: b"large", value: &large },
         ];
         let mut state = State::bootstrapped(1);
@@ -550,7 +589,7 @@ mod tests {
         assert_eq!((data[0], data.len(), xxhash_rust::xxh3::xxh3_64(&data)), (FORMAT, GOLDEN.0, GOLDEN.1));
     }
 
-    const GOLDEN: (usize, u64) = (40_941, 12_724_118_101_234_767_734);
+    const GOLDEN: (usize, u64) = (51_156, 2_793_380_819_117_701_629);
 
     #[test]
     fn cut_or_flipped_snapshot_is_rejected() {

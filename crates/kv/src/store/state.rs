@@ -14,6 +14,7 @@ use super::auth::tokens::Tokens;
 use super::cost::{Cost, WorkLimit};
 use super::deletions::Deletions;
 use super::history::{Change, Chunk, History};
+use super::journal::Journal;
 use super::leases::{ATTACHED_KEY_BYTES, LEASE_BYTES, Lease, Leases};
 use super::observer::Observer;
 use super::result::{ApplyError, CommandResult, Denial, Output};
@@ -46,6 +47,8 @@ pub struct State {
     /// The revision of the deletion, for each deleted key in the history.
     pub(super) deleted: Tree<u64, Max>,
     pub(super) history: History,
+    /// The Unix time of the store's first revision, or of the last one that it has skipped to.
+    pub(super) history_start_millis: u64,
     /// Where the changes that the limit has dropped from the history deleted keys.
     pub(super) deletions: Deletions,
     pub(super) leases: Leases,
@@ -68,6 +71,7 @@ pub struct State {
     pub(super) alarm: Option<u64>,
     /// The outcome of scheduled backups. The store does not interpret it.
     pub(super) backup_record: Arc<str>,
+    pub(super) journal: Journal,
     /// Bytes of all keys and values.
     pub(super) live_bytes: u64,
     pub(super) applied: u64,
@@ -95,6 +99,8 @@ impl State {
             time_term: 0,
             alarm: None,
             backup_record: Arc::default(),
+            journal: Journal::default(),
+            history_start_millis: 0,
             live_bytes: 0,
             applied,
             content_hash: 0,
@@ -111,12 +117,20 @@ impl State {
             history: History::default(),
             deletions: Deletions::default(),
             backup_record: self.backup_record.clone(),
+            journal: Journal::default(),
             leases: self.leases.clone(),
             stored_results: StoredResults::default(),
             auth: self.auth.clone(),
             compacted: self.revision,
             ..*self
         }
+    }
+
+    /// Returns a copy without the values that were replaced or deleted, which no restore uses.
+    pub fn for_backup(&self) -> Self {
+        let mut copy = State { journal: Journal::at(self.journal.end()), ..self.clone() };
+        copy.forget_history();
+        copy
     }
 
     /// Sets a key. This is the fast path for a transaction with a single `Put`.
@@ -256,19 +270,21 @@ impl State {
         Ok(Output::Granted { lease, ttl_millis })
     }
 
-    /// Prepares the state for a new cluster that starts at a higher `revision`.
+    /// Prepares the state for a new cluster that starts at a higher `revision`, at the time
+    /// `unix_millis`.
     ///
     /// Clients of the old cluster may have seen later revisions. So the revision jumps past any
     /// that the old cluster can have reached, and all earlier ones count as compacted. Clients then
     /// cannot mistake an old result for a new one, and watchers learn that they missed events.
     ///
     /// All tokens end, because a backup does not know which of them have been revoked since.
-    pub fn begin_new_cluster(&mut self, revision: u64) {
+    pub fn begin_new_cluster(&mut self, revision: u64, unix_millis: u64) {
         self.auth.tokens = Tokens::default();
-        self.backup_record = Arc::default();
+        (self.backup_record, self.journal) = Default::default();
         self.leases.begin_new_cluster();
         self.time_term = 0;
         self.skip_to(revision);
+        self.history_start_millis = unix_millis;
     }
 
     pub(super) fn bump(&mut self, revision: u64, observer: &dyn Observer) -> Result<Output, ApplyError> {
@@ -281,7 +297,12 @@ impl State {
     fn skip_to(&mut self, revision: u64) {
         assert!(revision > self.revision, "revision {revision} does not follow {}", self.revision);
         self.revision = revision;
-        self.compacted = self.revision;
+        self.forget_history();
+    }
+
+    /// Makes the current revision the only readable one.
+    pub(super) fn forget_history(&mut self) {
+        (self.compacted, self.history_start_millis) = (self.revision, self.log_time.unix_millis);
         self.next_compaction = self.revision + 1;
         (self.history, self.deleted, self.deletions) = Default::default();
     }
@@ -293,7 +314,7 @@ impl State {
 
     /// Returns the approximate size of a snapshot.
     pub fn snapshot_bytes(&self) -> u64 {
-        self.live_bytes + self.keys.len() as u64 * KEY_SNAPSHOT_BYTES + self.history.bytes()
+        self.live_bytes + self.keys.len() as u64 * KEY_SNAPSHOT_BYTES + self.history.bytes() + self.journal.size_bytes()
     }
 
     /// Returns the current version of a key.

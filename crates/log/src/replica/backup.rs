@@ -4,6 +4,7 @@
 
 use std::io::Write;
 
+use super::seen::SeenRequests;
 use crate::channel::{StateCopy, WriteSnapshot};
 use crate::wal;
 use crate::wal::snapshot::{self, Meta};
@@ -29,6 +30,16 @@ impl Backup {
             ..Meta::default()
         };
         Backup { meta, write_data }
+    }
+
+    /// Replaces the state with one that `write` produces, for example without data that a restore
+    /// does not need. It must be a state from before this backup began, with the entries up to
+    /// `index`.
+    #[must_use]
+    pub fn with_state(self, index: u64, write: WriteSnapshot) -> Self {
+        // A restore discards the request IDs.
+        let write_data = move |out: &mut dyn Write| SeenRequests::default().write(out).and_then(|()| write(out));
+        Backup { meta: Meta { index, ..self.meta }, write_data: Box::new(write_data) }
     }
 
     /// Writes a file for [`offline::restore`](crate::offline::restore). This blocks.

@@ -34,7 +34,7 @@ spec:
       containers:
         - {{ include "raftkv.container" . | indent 10 | trim }}
           {{- if .Values.restore.fromBackup }}
-          args: [restore, {{ quote .Values.restore.fromBackup }}, --data-dir=/var/lib/raftkv]
+          args: [restore, {{ quote .Values.restore.fromBackup }}, --data-dir=/var/lib/raftkv{{ range .Values.restore.args }}, {{ quote . }}{{ end }}]
           {{- else }}
           args: [recover, --yes, --data-dir=/var/lib/raftkv]
           {{- end }}

@@ -60,7 +60,11 @@ spec:
             {{- if .Values.backup.to }}
             - {{ print "--backup-to=" .Values.backup.to | quote }}
             - --backup-interval={{ .Values.backup.interval }}
+            - --backup-retention={{ .Values.backup.retention }}
             - --backup-keep={{ int .Values.backup.keep }}
+            {{- with .Values.backup.recipients }}
+            - --backup-recipients={{ join "," . }}
+            {{- end }}
             {{- end }}
             {{- range $flag, $value := .Values.settings }}
             {{- if kindIs "string" $value }}

@@ -23,7 +23,8 @@ pub async fn respond(request: Request<'_>, path: &str) -> HandlerResult {
 }
 
 async fn get(mut request: Request<'_>, key: &[u8]) -> HandlerResult {
-    let (revision, consistency) = (request.parameters.number("revision")?, request.parameters.consistency()?);
+    let consistency = request.parameters.consistency()?;
+    let revision = request.revision(&KeyRange::One(key.into())).await?;
     request.end()?;
     let Revisioned { header, value } = request.kv.get(key, revision, consistency).await.map_err(ApiError::read)?;
     let found = value.ok_or_else(|| missing(header))?;

@@ -25,9 +25,13 @@ pub async fn get(mut request: Request<'_>) -> HandlerResult {
     }
     let cursor = parameters.bytes("cursor");
     let (keys_only, count_only) = (parameters.flag("keys_only")?, parameters.flag("count_only")?);
-    let revision = parameters.number("revision")?;
     let consistency = parameters.consistency()?;
-    parameters.end()?;
+    if cursor.is_some() {
+        // The cursor has the revision, because a duration means a later one with each page.
+        parameters.bytes("at");
+    }
+    let revision = request.revision(&keys).await?;
+    request.parameters.end()?;
     let accept = request.headers.accept.as_ref().and_then(|accept| accept.to_str().ok()).unwrap_or_default();
     let query = |limit| Query { revision, limit, keys_only, count: true, ..Query::new(keys.clone()) };
     if count_only {

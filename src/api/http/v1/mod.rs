@@ -7,6 +7,7 @@ mod backup;
 mod browse;
 mod events;
 mod fields;
+mod history;
 mod keys;
 mod leases;
 mod list;
@@ -156,6 +157,7 @@ async fn route(request: Request<'_>, path: &str) -> HandlerResult {
         ("kv", &Method::GET | &Method::HEAD) => list::get(request).await,
         ("kv", &Method::DELETE) => keys::delete_range(request).await,
         ("browse", &Method::GET) => Box::pin(browse::get(request)).await,
+        ("history", &Method::GET) => Box::pin(history::get(request)).await,
         ("txn", &Method::POST) => txn::post(request).await,
         ("watch", &Method::GET) => watch::get(request).await,
         ("leases", &Method::GET | &Method::HEAD) => leases::list(request).await,
@@ -171,7 +173,7 @@ async fn route(request: Request<'_>, path: &str) -> HandlerResult {
         }
         ("kv", _) => Err(ApiError::method("GET, HEAD, DELETE")),
         ("txn" | "compact", _) => Err(ApiError::method("POST")),
-        ("watch" | "backup" | "browse" | "discovery" | "positions", _) => Err(ApiError::method("GET")),
+        ("watch" | "backup" | "browse" | "history" | "discovery" | "positions", _) => Err(ApiError::method("GET")),
         ("leases" | "members", _) => Err(ApiError::method("GET, HEAD, POST")),
         ("openapi.json", _) => Err(ApiError::method("GET, HEAD")),
         _ => match path.split_once('/') {

@@ -35,9 +35,33 @@ pub struct Chunk {
     /// Values that are too large to be copied.
     pub(in crate::store) large: Vec<Value>,
     pub(super) large_bytes: usize,
+    /// In the order of their revisions. `origin.rs` records and searches them.
+    pub(in crate::store) origins: Vec<Origin>,
+    pub(super) origin_bytes: u64,
+    /// The lowest time in `origins`.
+    pub(super) earliest_millis: Option<u64>,
     pub(super) has_deletions: bool,
     pub(super) has_creations: bool,
     pub(super) index: KeyIndex,
+}
+
+/// The time and the cause of the revisions from this one to the next origin.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Origin {
+    pub(in crate::store) first: u64,
+    /// The cluster's time, in milliseconds since 1970.
+    pub unix_millis: u64,
+    /// What made the changes.
+    pub author: Author<Box<str>>,
+}
+
+/// What made a change.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Author<Name> {
+    /// A client with this user name, which is empty while authentication is off.
+    Client(Name),
+    /// The store has deleted the key, because its lease or TTL has expired.
+    Expiry,
 }
 
 /// Where a change begins.
@@ -94,7 +118,8 @@ impl Chunk {
     }
 
     pub(crate) fn size_bytes(&self) -> u64 {
-        (self.bytes.len() + self.large_bytes + self.starts.len() * START_BYTES + self.large.len() * SHARED_BYTES) as u64
+        let changes = self.bytes.len() + self.starts.len() * START_BYTES;
+        (changes + self.large_bytes + self.large.len() * SHARED_BYTES) as u64 + self.origin_bytes
     }
 
     fn put_number(&mut self, number: u64) {
@@ -154,13 +179,13 @@ impl Chunk {
     }
 
     /// Returns the change at this position.
-    pub(super) fn nth(&self, nth: usize) -> Change<'_> {
+    pub(in crate::store) fn nth(&self, nth: usize) -> Change<'_> {
         count_step();
         self.change(nth).expect("the chunk is valid").0
     }
 
     /// Returns the key of the change at this position.
-    pub(super) fn key(&self, nth: usize) -> &[u8] {
+    pub(in crate::store) fn key(&self, nth: usize) -> &[u8] {
         take_bytes(&mut &self.bytes[self.starts[nth].offset as usize..]).expect("the chunk is valid")
     }
 
@@ -229,6 +254,8 @@ impl Chunk {
         };
         self.starts.first().is_some_and(|first| (first.revision, first.offset) == (0, 0))
             && self.starts.is_sorted_by_key(|start| start.revision)
+            && self.origins.first().is_some_and(|origin| origin.first == self.first)
+            && self.origins.is_sorted_by(|one, next| one.first < next.first && next.first <= self.last())
             && (0..self.starts.len()).all(is_change)
     }
 }

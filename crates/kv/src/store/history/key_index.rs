@@ -33,6 +33,11 @@ impl Chunk {
         Some((revision, nth - self.position(revision)))
     }
 
+    /// Returns whether any of these keys has a change.
+    pub(in crate::store) fn has_any(&self, keys: &KeyRange<'_>) -> bool {
+        !self.slots_of(keys).is_empty()
+    }
+
     /// Returns the first change of a key after a revision.
     pub(in crate::store) fn next_change(&self, key: &[u8], revision: u64) -> Option<Change<'_>> {
         let (slots, first) = (self.slots(), self.position(revision + 1));

@@ -17,14 +17,15 @@
 
 mod chunk;
 mod key_index;
+mod origin;
 
 use std::sync::Arc;
 
-pub use self::chunk::Chunk;
 pub(super) use self::chunk::Start;
+pub use self::chunk::{Author, Chunk, Origin};
 use super::cost::WorkLimit;
 use super::result::ApplyError;
-use super::tree::Tree;
+use super::tree::{Seek, Tree};
 use super::value::{KeyValue, Revisions, Value, unpack};
 use crate::command::KeyRange;
 
@@ -91,10 +92,16 @@ impl<'a> Version<'a> {
 
     /// Returns the revisions and the value, or `None` if the key did not exist.
     pub fn parts(&self) -> Option<(Revisions, &'a [u8])> {
+        self.packed().map(unpack)
+    }
+
+    /// Returns the revisions and the value in their packed form, or `None` if the key did not
+    /// exist.
+    pub(super) fn packed(&self) -> Option<&'a [u8]> {
         match self {
             Version::Absent => None,
-            Version::Small(packed) => Some(unpack(packed)),
-            Version::Shared(value) => Some(value.parts()),
+            Version::Small(packed) => Some(packed),
+            Version::Shared(value) => Some(value.packed()),
         }
     }
 
@@ -183,6 +190,12 @@ impl History {
         self.chunks_from(revision).flat_map(move |chunk| chunk.since(revision, skip.take().unwrap_or(0)))
     }
 
+    /// Returns the changes of the newest revision, if that is this one. It needs no search for
+    /// their chunk.
+    pub fn of_newest(&self, revision: u64) -> impl Iterator<Item = Change<'_>> {
+        self.newest.iter().flat_map(move |chunk| chunk.since(revision, 0))
+    }
+
     /// Returns the change of `key` at this revision.
     pub fn find(&self, revision: u64, key: &[u8]) -> Option<Change<'_>> {
         self.chunks_from(revision).next()?.find(revision, key)
@@ -224,6 +237,12 @@ impl History {
             trimmed.put_version(before);
             trimmed.put_version(change.after);
         }
+        trimmed.put_origin(Origin { first: revision, ..oldest.origin(revision).clone() });
+        oldest
+            .origins
+            .iter()
+            .filter(|origin| origin.first > revision)
+            .for_each(|later| trimmed.put_origin(later.clone()));
         trimmed.summarize();
         let trimmed_bytes = trimmed.size_bytes();
         let whole = std::mem::replace(oldest, Arc::new(trimmed));
@@ -244,6 +263,14 @@ impl History {
     pub(super) fn chunks_from(&self, revision: u64) -> impl Iterator<Item = &Chunk> {
         let older = self.older.range(&revision.to_be_bytes()).map(|(_, chunk)| &**chunk);
         older.chain(self.newest.as_deref().filter(|chunk| chunk.last() >= revision))
+    }
+
+    /// Returns the chunks that have changes up to this revision, from the newest to the oldest.
+    pub(super) fn chunks_back_from(&self, revision: u64) -> impl Iterator<Item = &Chunk> {
+        let older = self.older.seek(Seek::Before(Some(&revision.to_be_bytes())), |_| true).map(|(_, chunk)| &**chunk);
+        // The chunk that ends at the revision or later may begin before it.
+        let reaching = self.chunks_from(revision).next().or(self.newest.as_deref());
+        reaching.filter(|chunk| chunk.first <= revision).into_iter().chain(older)
     }
 
     /// Adds a chunk that was read from a snapshot. Returns false if it is invalid.

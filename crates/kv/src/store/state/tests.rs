@@ -257,10 +257,16 @@ fn largest_writes_survive_snapshot() {
 #[test]
 fn backup_record_belongs_to_current_leader() {
     let mut state = State::bootstrapped(1);
-    apply(&mut state, Command::RecordBackup { term: 1, record: "current" });
-    apply(&mut state, Command::RecordBackup { term: 0, record: "deposed" });
+    apply(
+        &mut state,
+        Command::RecordBackup { term: 1, record: "current", journal: command::JournalChange::None.into() },
+    );
+    apply(
+        &mut state,
+        Command::RecordBackup { term: 0, record: "deposed", journal: command::JournalChange::None.into() },
+    );
     assert_eq!((restored(&state).backup_record(), state.revision()), ("current", 1));
-    state.begin_new_cluster(9);
+    state.begin_new_cluster(9, 0);
     assert_eq!(state.backup_record(), "");
 }
 

@@ -1,0 +1,62 @@
+//! When each revision was written, and by which user.
+//!
+//! The revisions of one log entry share their time, and often their user. So a chunk stores an
+//! origin only where one of these changes.
+
+use super::History;
+use super::chunk::{Author, Chunk, Origin};
+
+/// Memory for an [`Origin`] besides the name of its user.
+const ORIGIN_BYTES: u64 = 32;
+
+impl Origin {
+    pub(super) fn size_bytes(&self) -> u64 {
+        ORIGIN_BYTES + if let Author::Client(user) = &self.author { user.len() as u64 } else { 0 }
+    }
+
+    fn has_author(&self, author: Author<&str>) -> bool {
+        match (&self.author, author) {
+            (Author::Client(own), Author::Client(other)) => **own == *other,
+            (own, other) => matches!((own, other), (Author::Expiry, Author::Expiry)),
+        }
+    }
+}
+
+impl Chunk {
+    /// Returns the origin of a revision in this chunk.
+    pub(in crate::store) fn origin(&self, revision: u64) -> &Origin {
+        &self.origins[self.origins.partition_point(|origin| origin.first <= revision) - 1]
+    }
+
+    pub(in crate::store) fn put_origin(&mut self, origin: Origin) {
+        let earliest = self.earliest_millis.get_or_insert(origin.unix_millis);
+        *earliest = origin.unix_millis.min(*earliest);
+        self.origin_bytes += origin.size_bytes();
+        self.origins.push(origin);
+    }
+
+    /// Returns the last revision of this chunk that was written at or before a time.
+    pub(in crate::store) fn revision_at(&self, unix_millis: u64) -> Option<u64> {
+        self.earliest_millis.filter(|earliest| *earliest <= unix_millis)?;
+        // The times are not sorted if the leader has corrected the cluster's time.
+        let position = self.origins.iter().rposition(|origin| origin.unix_millis <= unix_millis)?;
+        Some(self.origins.get(position + 1).map_or(self.last(), |next| next.first - 1))
+    }
+}
+
+impl History {
+    /// Records the origin of the newest revision, if it has changes.
+    pub fn attribute(&mut self, revision: u64, unix_millis: u64, author: Author<&str>) {
+        let Some(newest) = &self.newest else { return };
+        if newest.origins.last().is_some_and(|last| last.unix_millis == unix_millis && last.has_author(author)) {
+            return;
+        }
+        let author = match author {
+            Author::Client(user) => Author::Client(user.into()),
+            Author::Expiry => Author::Expiry,
+        };
+        let origin = Origin { first: revision, unix_millis, author };
+        self.grow(origin.size_bytes());
+        self.last_chunk().put_origin(origin);
+    }
+}

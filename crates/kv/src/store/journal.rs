@@ -1,0 +1,146 @@
+//! The changes that the leader has not archived yet. See `docs/design/backups.md`.
+//!
+//! The journal is part of the replicated state. So a new leader continues where its predecessor
+//! stopped, and neither a compaction nor a restart loses a change. Unlike the history, it also has
+//! the changes of leases, users and roles. An entry that puts a key with a TTL appends:
+//!
+//! ```text
+//! Time, Revision, Lease, Key
+//! ```
+
+use std::collections::VecDeque;
+use std::mem;
+use std::sync::Arc;
+
+use bytes::{Buf, Bytes};
+use raftkv_log::Timestamp;
+use serde::{Deserialize, Serialize};
+
+use super::leases::Lease;
+use crate::command::{self, AuthChange, JournalPosition};
+
+/// The open block is sealed at this size. A write copies it if a reader shares it.
+const BLOCK_BYTES: usize = 64 << 10;
+
+/// One step from a state to the next. Archive files contain these, so variants are only appended.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) enum Record<'a> {
+    /// The following records come from a log entry with this time.
+    Time {
+        clock_millis: u64,
+        log_time: Timestamp,
+    },
+    /// The following changes of keys have this revision.
+    Revision(u64),
+    /// A key has this packed value now, or was deleted.
+    Key {
+        #[serde(with = "serde_bytes")]
+        key: &'a [u8],
+        #[serde(borrow, with = "serde_bytes")]
+        packed: Option<&'a [u8]>,
+    },
+    Lease {
+        id: u64,
+        lease: Lease,
+        owner: &'a str,
+    },
+    LeaseEnd(u64),
+    Auth(Box<AuthChange>),
+}
+
+/// A queue of encoded records. A clone is cheap.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+pub struct Journal {
+    /// A command that would exceed this size stops the journal, which sets this to 0.
+    bytes_max: u64,
+    start: JournalPosition,
+    end: JournalPosition,
+    #[serde(skip)]
+    pub(super) sealed: Arc<VecDeque<Bytes>>,
+    #[serde(skip)]
+    pub(super) open: Arc<Vec<u8>>,
+}
+
+impl Journal {
+    /// Returns whether new changes are appended. If not, the store may be ahead of
+    /// [`Journal::end`].
+    pub fn is_recording(&self) -> bool {
+        self.bytes_max > 0
+    }
+
+    /// Returns the position before the first record. The archive ends there.
+    pub fn start(&self) -> JournalPosition {
+        self.start
+    }
+
+    /// Returns the position after the last record.
+    pub fn end(&self) -> JournalPosition {
+        self.end
+    }
+
+    /// Returns the size of the records.
+    pub fn size_bytes(&self) -> u64 {
+        self.end.offset - self.start.offset
+    }
+
+    /// Returns the records in blocks. Joined, they are the input of
+    /// [`State::replay`](super::State::replay).
+    pub fn blocks(&self) -> impl Iterator<Item = Bytes> + use<> {
+        VecDeque::clone(&self.sealed).into_iter().chain([Bytes::copy_from_slice(&self.open)])
+    }
+
+    /// Returns an empty journal that is stopped at `position`.
+    pub(super) fn at(position: JournalPosition) -> Self {
+        Journal { start: position, end: position, ..Journal::default() }
+    }
+
+    /// Discards all records, and continues from the state at `position` with a new limit.
+    pub(super) fn reset(&mut self, position: JournalPosition, bytes_max: u64) {
+        *self = Journal { bytes_max, ..Journal::at(JournalPosition { offset: self.end.offset, ..position }) };
+    }
+
+    /// Appends the records of one command, which lead to the state at `position`. If they do not
+    /// fit, it appends none and stops.
+    pub(super) fn append<'a>(&mut self, records: impl Iterator<Item = Record<'a>>, position: JournalPosition) {
+        let room_bytes = self.bytes_max - self.size_bytes();
+        let open = Arc::make_mut(&mut self.open);
+        let before = open.len();
+        for record in records {
+            command::append_compact(open, &record);
+            if (open.len() - before) as u64 > room_bytes {
+                open.truncate(before);
+                open.shrink_to_fit();
+                self.bytes_max = 0;
+                return;
+            }
+        }
+        self.end = JournalPosition { offset: self.end.offset + (open.len() - before) as u64, ..position };
+        if open.len() >= BLOCK_BYTES {
+            let full = mem::take(open).into_boxed_slice();
+            Arc::make_mut(&mut self.sealed).push_back(full.into());
+        }
+    }
+
+    /// Discards the records before `position`, which was the end of this journal earlier.
+    pub(super) fn release(&mut self, position: JournalPosition) {
+        if position.offset <= self.start.offset || position.offset > self.end.offset {
+            return;
+        }
+        let (mut bytes, sealed) = ((position.offset - self.start.offset) as usize, Arc::make_mut(&mut self.sealed));
+        while let Some(block) = sealed.pop_front_if(|block| block.len() <= bytes) {
+            bytes -= block.len();
+        }
+        match sealed.front_mut() {
+            Some(block) => block.advance(bytes),
+            None => drop(Arc::make_mut(&mut self.open).drain(..bytes)),
+        }
+        self.start = position;
+    }
+
+    /// Checks a journal from a snapshot: its blocks must fill the space between its positions.
+    pub(super) fn is_valid(&self) -> bool {
+        let bytes = (self.sealed.iter().map(Bytes::len).sum::<usize>() + self.open.len()) as u64;
+        self.end.offset.checked_sub(self.start.offset) == Some(bytes)
+            && (!self.is_recording() || bytes <= self.bytes_max)
+    }
+}

@@ -1,0 +1,131 @@
+//! Answers questions about the past: which revision a time means, and who changed which keys.
+
+use bytes::Bytes;
+
+use super::cost::WorkLimit;
+use super::history::Origin;
+use super::result::ApplyError;
+use super::state::State;
+use super::value::KeyValue;
+use crate::command::KeyRange;
+
+/// A page ends with the change that brings its keys and values to this size.
+const PAGE_BYTES: usize = 1 << 20;
+
+/// A point in the store's past.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Moment {
+    /// Right after this revision was written.
+    Revision(u64),
+    /// A time of the cluster, in milliseconds since 1970.
+    UnixMillis(u64),
+}
+
+/// The oldest moment that the history has.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct OldestMoment {
+    /// The oldest readable revision.
+    pub revision: u64,
+    /// Its time, or 0 before the cluster's first write.
+    pub unix_millis: u64,
+}
+
+/// A position between two changes: after `skip` changes of `revision`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[allow(missing_docs, reason = "the type's comment covers its fields")]
+pub struct HistoryCursor {
+    pub revision: u64,
+    pub skip: usize,
+}
+
+/// Selects changes, from the newest to the oldest.
+#[derive(Debug, Clone)]
+pub struct HistoryQuery {
+    /// The keys whose changes are returned.
+    pub keys: KeyRange<'static>,
+    /// Only changes after this revision are returned.
+    pub after: u64,
+    /// Only changes before this position are returned.
+    pub before: HistoryCursor,
+    /// The largest number of changes in a page.
+    pub limit: usize,
+}
+
+/// The result of a [`HistoryQuery`].
+#[derive(Debug, Clone, Default)]
+pub struct HistoryPage {
+    /// From the newest to the oldest.
+    pub changes: Vec<PastChange>,
+    /// Where the next page starts, or `None` if this is the last one.
+    pub next: Option<HistoryCursor>,
+}
+
+/// A change of one key, with its time and its author.
+#[derive(Debug, Clone)]
+pub struct PastChange {
+    /// The revision of the change.
+    pub revision: u64,
+    /// When it was made, and by which user.
+    pub origin: Origin,
+    /// The key that has changed.
+    pub key: Bytes,
+    /// The key before the change. It is `None` if the key did not exist, or if a client has
+    /// compacted the history to this revision.
+    pub before: Option<KeyValue>,
+    /// The key after the change, or `None` if it was deleted.
+    pub after: Option<KeyValue>,
+}
+
+impl State {
+    /// Returns the oldest readable revision with its time.
+    pub fn oldest_moment(&self) -> OldestMoment {
+        let revision = self.compacted;
+        let oldest = self.history.chunks_from(revision).next().filter(|chunk| chunk.first <= revision);
+        let unix_millis = oldest.map_or(self.history_start_millis, |chunk| chunk.origin(revision).unix_millis);
+        OldestMoment { revision, unix_millis }
+    }
+
+    /// Returns the revision that the store had at a time, or `None` if the history begins later.
+    pub fn revision_at(&self, unix_millis: u64) -> Option<u64> {
+        let found = self.history.chunks_back_from(self.revision).find_map(|chunk| chunk.revision_at(unix_millis));
+        found.or((self.oldest_moment().unix_millis <= unix_millis).then_some(self.compacted))
+    }
+
+    /// Returns a page of changes, which ends early after 1 MiB.
+    pub fn read_history(&self, query: &HistoryQuery, work_limit: &WorkLimit) -> Result<HistoryPage, ApplyError> {
+        let HistoryQuery { keys, after, before, limit } = query;
+        let (mut changes, mut page_bytes) = (Vec::new(), 0);
+        for chunk in self.history.chunks_back_from(before.revision).take_while(|chunk| chunk.last() > *after) {
+            chunk.count_search(work_limit)?;
+            if !chunk.has_any(keys) {
+                continue;
+            }
+            let end = chunk.position(before.revision).saturating_add(before.skip);
+            let end = end.min(chunk.position(before.revision + 1));
+            for nth in (chunk.position(after + 1)..end).rev() {
+                work_limit.visit(1)?;
+                if !keys.contains(chunk.key(nth)) {
+                    continue;
+                }
+                let change = chunk.nth(nth);
+                let revision = change.revision;
+                if changes.len() == *limit || page_bytes >= PAGE_BYTES {
+                    let next = HistoryCursor { revision, skip: nth + 1 - chunk.position(revision) };
+                    return Ok(HistoryPage { changes, next: Some(next) });
+                }
+                let versions = [change.before, change.after].map(|version| version.packed().map_or(0, <[u8]>::len));
+                let bytes = change.key.len() + versions[0] + versions[1];
+                work_limit.copy(bytes)?;
+                page_bytes += bytes;
+                changes.push(PastChange {
+                    revision,
+                    origin: chunk.origin(revision).clone(),
+                    key: Bytes::copy_from_slice(change.key),
+                    before: change.before.read(),
+                    after: change.after.read(),
+                });
+            }
+        }
+        Ok(HistoryPage { changes, next: None })
+    }
+}

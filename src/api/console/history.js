@@ -1,0 +1,79 @@
+// The history of one key: who changed it and when, with a diff of each change.
+
+import { fromField, toHexDump, toLabel, toText } from './bytes.js';
+import { diffLines } from './diff.js';
+import { button, fill, h, notice } from './dom.js';
+import { dateTime, indentJson, integer, size } from './format.js';
+import { read } from './monitor.js';
+
+const PAGE_CHANGES = 20;
+// Browsers take seconds to lay out more.
+const COMPARED_BYTES_MAX = 64 * 1024;
+const LINE_TAGS = { '-': 'del', '+': 'ins', ' ': 'span' };
+
+/**
+ * Creates the card. `revert` gets an earlier version to write, or null to delete the key. Without
+ * `revert`, the card has no buttons.
+ */
+export function historyCard(key, revert) {
+  const [list, more] = [h('ol.history'), h('div.row')];
+
+  async function load(cursor) {
+    fill(more);
+    try {
+      const page = await read('v1/history', { key, cursor, limit: PAGE_CHANGES });
+      list.append(...page.changes.map((change, index) => item(change, !cursor && index === 0, revert)));
+      const start = `The history begins at revision ${integer(page.oldest.revision)}.`;
+      fill(more, page.cursor ? button('Older changes', () => load(page.cursor), 'small') : h('small.muted', {}, start));
+    } catch (error) {
+      fill(more, notice('error', error.message));
+    }
+  }
+
+  load();
+  return h('section.card', {}, h('h2', {}, 'History'), list, more);
+}
+
+function item(change, isNewest, revert) {
+  const version = (json) => (json?.version ? { value: fromField(json, 'value'), lease: json.lease } : null);
+  const [before, after] = [version(change.prev), version(change)];
+  // After a compaction, the oldest change lacks the value that it has replaced.
+  const isBeforeKnown = before !== null || change.version === 1;
+  const body = h('div');
+  const show = () =>
+    fill(
+      body,
+      diff(before?.value ?? null, after?.value ?? null),
+      revert && isBeforeKnown && button('Revert to before this change', () => revert(before), 'small'),
+    );
+  if (isNewest) show();
+  const summary = h(
+    'summary',
+    { onclick: show },
+    h(`span.badge.${change.type}`, {}, change.type),
+    h('time', {}, dateTime(change.time)),
+    change.user && h('strong', {}, change.user),
+    h('span.muted', {}, `revision ${integer(change.revision)}`),
+  );
+  return h('li', {}, h('details', { open: isNewest }, summary, body));
+}
+
+function diff(before, after) {
+  const lines = diffLines(...[before, after].map((value) => (value === null ? null : toLines(value))));
+  const isCut = [before, after].some((value) => value?.length > COMPARED_BYTES_MAX);
+  return [
+    h(
+      'div.diff.mono',
+      { tabindex: 0, role: 'group', 'aria-label': 'Difference' },
+      lines.map(([sign, line]) => h(LINE_TAGS[sign], {}, `${sign} ${line}`)),
+    ),
+    isCut && h('p.muted', {}, `This compares the first ${size(COMPARED_BYTES_MAX)}.`),
+  ];
+}
+
+/** Returns a value as lines that compare well: indented JSON, text with visible control characters, or hex. */
+function toLines(value) {
+  const start = value.slice(0, COMPARED_BYTES_MAX);
+  if (toText(value) === null) return toHexDump(start);
+  return (start === value && indentJson(toText(value))) || start.split('\n').map(toLabel).join('\n');
+}

@@ -1,0 +1,131 @@
+//! Encrypts and decrypts files in the [age format](https://age-encryption.org/v1).
+//!
+//! Members have only the public keys, which age calls recipients. The commands that read backups
+//! get a file with the private keys, which age calls identities.
+
+use std::cell::RefCell;
+use std::fmt;
+use std::fs::File;
+use std::io::{self, BufRead, BufReader, Read, Write};
+use std::path::Path;
+use std::rc::Rc;
+use std::sync::Arc;
+
+use age::{DecryptError, Decryptor, Encryptor, IdentityFile};
+use bytes::Bytes;
+use futures_util::StreamExt;
+use xxhash_rust::xxh3::xxh3_64;
+
+use super::{Error, Parts};
+
+const MAGIC: &[u8] = b"age-encryption.org/";
+
+/// The public keys to encrypt with. Without any, files stay as they are.
+#[derive(Clone, Default)]
+pub struct Recipients {
+    keys: Vec<Arc<dyn age::Recipient + Send + Sync>>,
+    /// The sum of the keys' hashes, so that their order does not matter.
+    hash: u64,
+}
+
+impl Recipients {
+    /// Parses comma-separated keys. The error never quotes them, because one may be private.
+    #[expect(deprecated, reason = "age-keygen generates X25519 keys by default")]
+    pub fn parse(text: &str) -> Result<Self, String> {
+        let mut recipients = Recipients::default();
+        for key in text.split(',').map(str::trim) {
+            recipients.hash = recipients.hash.wrapping_add(xxh3_64(key.as_bytes()));
+            recipients.keys.push(match (key.parse::<age::x25519::Recipient>(), key.parse::<age::pq::Recipient>()) {
+                (Ok(key), _) => Arc::new(key),
+                (_, Ok(key)) => Arc::new(key),
+                _ => return Err("use public keys that start with age1, as `age-keygen -y FILE` prints them".to_owned()),
+            });
+        }
+        // age rejects a mix of classic and post-quantum keys.
+        recipients.encryptor().map(|_| recipients).map_err(|error| error.to_string())
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.keys.is_empty()
+    }
+
+    /// Identifies the keys, so that a leader notices when they change.
+    pub fn fingerprint(&self) -> Option<String> {
+        (!self.is_empty()).then(|| format!("{:016x}", self.hash))
+    }
+
+    /// Returns the file that these parts form, encrypted if there is a recipient.
+    pub fn encrypt(&self, mut parts: impl Parts) -> impl Parts {
+        if self.is_empty() {
+            return parts.left_stream();
+        }
+        let encrypted = async_stream::try_stream! {
+            let ciphertext = Buffer::default();
+            let mut writer = self.encryptor()?.wrap_output(ciphertext.clone())?;
+            while let Some(part) = parts.next().await {
+                writer.write_all(&part?)?;
+                yield Bytes::from(ciphertext.0.take());
+            }
+            writer.finish()?;
+            yield Bytes::from(ciphertext.0.take());
+        };
+        Box::pin(encrypted).right_stream()
+    }
+
+    fn encryptor(&self) -> io::Result<Encryptor> {
+        Encryptor::with_recipients(self.keys.iter().map(|key| &**key as _)).map_err(io::Error::other)
+    }
+}
+
+impl fmt::Debug for Recipients {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} recipients", self.keys.len())
+    }
+}
+
+/// Lets the stream take the output of a writer that age owns.
+#[derive(Clone, Default)]
+struct Buffer(Rc<RefCell<Vec<u8>>>);
+
+impl Write for Buffer {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.0.borrow_mut().write(bytes)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+/// The private keys to decrypt with.
+#[derive(Default)]
+pub struct Identities(Vec<Box<dyn age::Identity + Send + Sync>>);
+
+impl Identities {
+    /// Reads a file as `age-keygen` writes it. It may have several keys.
+    pub fn read(path: &Path) -> Result<Self, Error> {
+        let read = || {
+            let file = IdentityFile::from_buffer(BufReader::new(File::open(path)?))?;
+            file.into_identities().map(Identities).map_err(io::Error::other)
+        };
+        read().map_err(|error| Error::new("read the private key in", path.display(), error))
+    }
+
+    /// Returns the plaintext of a file, or `None` if the file is not encrypted. Reading the
+    /// plaintext fails where the file was altered or truncated.
+    pub(super) fn decrypt(&self, path: &Path) -> io::Result<Option<impl Read + use<>>> {
+        let mut file = BufReader::new(File::open(path)?);
+        if !file.fill_buf()?.starts_with(MAGIC) {
+            return Ok(None);
+        }
+        let keys = self.0.iter().map(|key| &**key as _);
+        match Decryptor::new_buffered(file).and_then(|decryptor| decryptor.decrypt(keys)) {
+            Ok(plaintext) => Ok(Some(plaintext)),
+            Err(DecryptError::NoMatchingKeys) => Err(io::Error::other(match self.0.is_empty() {
+                true => "it is encrypted; add --identity with the file of the private key",
+                false => "it is encrypted for another key than those in --identity",
+            })),
+            Err(error) => Err(io::Error::other(format!("its header is corrupt: {error}"))),
+        }
+    }
+}

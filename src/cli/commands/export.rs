@@ -1,0 +1,47 @@
+//! `raftkv export`.
+
+use clap::Args;
+use raftkv_client::{Client, Entry};
+
+use super::{CommandError, Output, Printer, Request};
+use crate::cli::keys::Keys;
+use crate::cli::source::{self, MomentArg, SourceArgs};
+
+const EXAMPLES: &str = "\
+All keys are from one revision. Bytes that are not UTF-8 are in the fields key_base64 and value_base64. `raftkv import`
+and `raftkv revert --from` read the output.
+
+Examples:
+  raftkv export > all.jsonl
+  raftkv export config/ --prefix --at 1h > config.jsonl
+  raftkv export config/ --prefix --at 2026-03-06T17:00:00Z --from s3://backups/prod";
+
+/// Print keys and values as JSON lines, by default all of them
+#[derive(Debug, Args)]
+#[command(after_help = EXAMPLES)]
+pub struct Export {
+    #[command(flatten)]
+    keys: Keys,
+
+    /// Print the keys as they were at a revision, an RFC 3339 time, or a duration ago such as 10m
+    #[arg(long, value_name = "MOMENT", value_parser = MomentArg::parse)]
+    at: Option<MomentArg>,
+
+    #[command(flatten)]
+    source: SourceArgs,
+}
+
+impl Request for Export {
+    fn default_output(&self) -> Output {
+        Output::Json
+    }
+
+    async fn send(self, client: &Client, out: &mut Printer) -> Result<(), CommandError> {
+        let (ranges, at) = (self.keys.ranges()?, self.at.as_ref());
+        let mut print = |page: Vec<Entry>| page.iter().try_for_each(|entry| out.entry(entry, false));
+        if self.source.from.is_some() {
+            return print(self.source.read(client, at, &ranges).await?.entries);
+        }
+        source::list(client, at, &ranges, print).await.map(drop).map_err(CommandError::suggest_backups)
+    }
+}

@@ -1,0 +1,83 @@
+//! `raftkv history`.
+
+use clap::Args;
+use raftkv_client::{Change, Client, Error, Range};
+use serde_json::json;
+
+use super::{CommandError, Printer, Request};
+use crate::cli::printer::{escape, set_bytes};
+use crate::cli::source::MomentArg;
+
+const EXAMPLES: &str = "\
+Each line has the revision, the time, the user, the change (put, delete or expire), the key and the new value. The user
+is - for an expiry, and while authentication is off. JSON output also has the previous value.
+
+The history reaches back to the last compaction, and is limited by --history-bytes.
+
+Examples:
+  raftkv history config/db
+  raftkv history config/ --prefix --since 2m
+  raftkv history --limit 20";
+
+const PAGE_CHANGES: usize = 1000;
+
+/// Show who changed a key and when, the newest change first
+#[derive(Debug, Args)]
+#[command(after_help = EXAMPLES)]
+pub struct History {
+    /// The key. Omit it to show the changes of all keys
+    key: Option<String>,
+
+    /// Show the changes of all keys that start with KEY
+    #[arg(long)]
+    prefix: bool,
+
+    /// Show only the changes after a revision, an RFC 3339 time, or a duration ago such as 10m
+    #[arg(long, value_name = "MOMENT", value_parser = MomentArg::parse)]
+    since: Option<MomentArg>,
+
+    /// Show at most this many changes
+    #[arg(long, value_name = "N")]
+    limit: Option<usize>,
+}
+
+impl Request for History {
+    async fn send(self, client: &Client, out: &mut Printer) -> Result<(), CommandError> {
+        let range = match self.key {
+            Some(key) if !self.prefix => Range::Key(key.into_bytes()),
+            prefix => Range::Prefix(prefix.unwrap_or_default().into_bytes()),
+        };
+        let since = self.since.map(|since| since.text);
+        let (mut left, mut cursor) = (self.limit.unwrap_or(usize::MAX), None);
+        while left > 0 {
+            let page = client.history(&range, since.as_deref(), left.min(PAGE_CHANGES), cursor.as_deref()).await;
+            let page = page.map_err(suggest_alternatives)?;
+            page.changes.iter().try_for_each(|change| print(out, change))?;
+            out.flush()?;
+            left = if page.cursor.is_some() { left - page.changes.len() } else { 0 };
+            cursor = page.cursor;
+        }
+        Ok(())
+    }
+}
+
+fn suggest_alternatives(error: Error) -> Error {
+    let Error::Compacted(why) = error else { return error };
+    Error::Compacted(format!("{why}. Omit --since, or read earlier values from backups with `raftkv export --from`"))
+}
+
+fn print(out: &mut Printer, Change { revision, time, user, kind, entry, prev }: &Change) -> Result<(), CommandError> {
+    let mut json = json!({ "revision": revision, "time": time, "user": user, "type": kind });
+    set_bytes(&mut json, "key", &entry.key);
+    let mut plain =
+        format!("{revision}\t{time}\t{}\t{kind}\t{}", user.as_deref().unwrap_or("-"), escape(&entry.key, &[]));
+    if entry.version > 0 {
+        set_bytes(&mut json, "value", &entry.value);
+        // A value must not be able to forge the next line.
+        plain += &format!("\t{}", escape(&entry.value, &[]));
+    }
+    if let Some(prev) = prev {
+        set_bytes(&mut json, "prev_value", &prev.value);
+    }
+    out.row(&json, &["revision", "time", "user", "type", "key", "value"], &plain)
+}

@@ -1,0 +1,67 @@
+//! `raftkv revert`.
+
+use clap::{ArgGroup, Args};
+use raftkv_client::Client;
+
+use super::{CommandError, Printer, Request};
+use crate::cli::error::warn;
+use crate::cli::keys::Keys;
+use crate::cli::reconcile::{Options, Reconcile};
+use crate::cli::source::{MomentArg, SourceArgs};
+
+const EXAMPLES: &str = "\
+It shows the differences, asks, and then writes only the keys that differ. It also deletes the keys that were created
+since. These are ordinary writes: watchers see them, and another revert undoes them.
+
+Up to 128 keys and 4 MB change atomically. If a larger revert is interrupted, run it again with the revision that it has
+printed. Keys that another client changes meanwhile are reported and not overwritten, and the exit code is then 1.
+
+Examples:
+  raftkv revert config/db --to 4711
+  raftkv revert config/ --prefix --to 10m --dry-run
+  raftkv revert config/ users/ --prefix --to 2026-03-06T17:00:00Z --from s3://backups/prod --yes
+  raftkv revert config/ --prefix --from config.jsonl";
+
+/// Set keys back to their values at an earlier moment
+#[derive(Debug, Args)]
+#[command(after_help = EXAMPLES)]
+#[command(group(ArgGroup::new("selection").args(["names", "all"]).required(true)))]
+pub struct Revert {
+    #[command(flatten)]
+    keys: Keys,
+
+    /// Revert the whole store, instead of KEY
+    #[arg(long)]
+    all: bool,
+
+    /// A revision, an RFC 3339 time, or a duration ago such as 10m [default with --from: the last
+    /// one]
+    #[arg(long, value_name = "MOMENT", value_parser = MomentArg::parse, required_unless_present = "from")]
+    to: Option<MomentArg>,
+
+    #[command(flatten)]
+    options: Options,
+
+    #[command(flatten)]
+    source: SourceArgs,
+}
+
+impl Request for Revert {
+    async fn send(self, client: &Client, out: &mut Printer) -> Result<(), CommandError> {
+        let ranges = self.keys.ranges()?;
+        let source = self.source.read(client, self.to.as_ref(), &ranges).await?;
+        if self.to.is_some() {
+            // A duration means another moment each time.
+            warn(format_args!("reverting to revision {}", source.revision));
+        }
+        let reconcile =
+            Reconcile { client, ranges: &ranges, wanted: &source.entries, deletes: true, options: &self.options };
+        let Some(plan) = reconcile.plan(out).await? else { return Ok(()) };
+        if plan.has_writes() {
+            reconcile.confirm(&plan)?;
+            warn(format_args!("to undo this, revert the same keys with --to {}", plan.revision));
+        }
+        let counts = reconcile.write(&plan).await?;
+        reconcile.verify(out, &plan, counts).await
+    }
+}

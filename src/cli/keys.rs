@@ -1,0 +1,36 @@
+//! The arguments that select keys.
+
+use clap::Args;
+use raftkv_client::Range;
+
+use super::error::CommandError;
+
+#[derive(Debug, Args)]
+pub struct Keys {
+    /// Keys, or with --prefix, key prefixes
+    #[arg(value_name = "KEY")]
+    names: Vec<String>,
+
+    /// Select all keys that start with a KEY
+    #[arg(long, requires = "names")]
+    prefix: bool,
+}
+
+impl Keys {
+    /// Returns disjoint ranges in key order. Without a key, they cover the whole store.
+    pub fn ranges(&self) -> Result<Vec<Range>, CommandError> {
+        let mut names = Vec::from_iter(self.names.iter().map(|name| name.clone().into_bytes()));
+        // An unset variable in a script must not select the whole store.
+        if names.iter().any(Vec::is_empty) {
+            return Err(CommandError::Usage(
+                "a key or a prefix is empty; check the variables in the command".to_owned(),
+            ));
+        }
+        names.sort();
+        names.dedup_by(|later, first| if self.prefix { later.starts_with(first) } else { later == first });
+        if names.is_empty() {
+            return Ok(vec![Range::Prefix(Vec::new())]);
+        }
+        Ok(names.into_iter().map(if self.prefix { Range::Prefix } else { Range::Key }).collect())
+    }
+}

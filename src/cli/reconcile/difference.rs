@@ -1,0 +1,87 @@
+//! Compares the keys of a source with those of the cluster.
+
+use base64::prelude::{BASE64_STANDARD, Engine};
+use raftkv_client::{Client, Entry, Error, Range};
+use serde_json::{Value, json};
+
+use crate::cli::source;
+
+/// A key that differs between the source and the cluster. At least one of them has it.
+#[derive(Debug)]
+pub struct Difference<'s> {
+    pub wanted: Option<&'s Entry>,
+    pub found: Option<Entry>,
+}
+
+/// Returns the differences in key order, and the cluster's revision. `wanted` is in key order, too.
+pub async fn compare<'s>(
+    client: &Client,
+    ranges: &[Range],
+    wanted: &'s [Entry],
+) -> Result<(Vec<Difference<'s>>, u64), Error> {
+    let (mut wanted, mut differences) = (wanted.iter().peekable(), Vec::new());
+    let missing = |entry| Difference { wanted: Some(entry), found: None };
+    let compare_page = |page: Vec<Entry>| {
+        for found in page {
+            differences.extend(std::iter::from_fn(|| wanted.next_if(|entry| entry.key < found.key)).map(missing));
+            let wanted = wanted.next_if(|entry| entry.key == found.key);
+            if !wanted.is_some_and(|wanted| is_equal(wanted, &found)) {
+                differences.push(Difference { wanted, found: Some(found) });
+            }
+        }
+        Ok::<_, Error>(())
+    };
+    let revision = source::list(client, None, ranges, compare_page).await?;
+    differences.extend(wanted.map(missing));
+    Ok((differences, revision))
+}
+
+/// A lease cannot be copied, so a key without one is as equal as it can get.
+fn is_equal(wanted: &Entry, found: &Entry) -> bool {
+    wanted.value == found.value && (wanted.lease != 0 || found.lease == 0)
+}
+
+impl Difference<'_> {
+    pub fn key(&self) -> &[u8] {
+        &self.wanted.or(self.found.as_ref()).expect("one side has the key").key
+    }
+
+    /// Returns what removes the difference: `create`, `update` or `delete`.
+    pub fn action(&self) -> &'static str {
+        match (self.wanted, &self.found) {
+            (Some(_), None) => "create",
+            (Some(_), Some(_)) => "update",
+            (None, _) => "delete",
+        }
+    }
+
+    /// Whether the key has a lease or a TTL on either side.
+    pub fn has_lease(&self) -> bool {
+        self.wanted.into_iter().chain(&self.found).any(|entry| entry.lease != 0)
+    }
+
+    /// Returns the revision of the key in the cluster, or 0 if it is missing there.
+    pub fn found_revision(&self) -> u64 {
+        self.found.as_ref().map_or(0, |found| found.mod_revision)
+    }
+
+    /// Returns how much the condition and the operation add to a transaction.
+    pub fn size_bytes(&self) -> usize {
+        2 * self.key().len() + self.wanted.map_or(0, |wanted| wanted.value.len())
+    }
+
+    /// Returns the condition that the key is still as it was found, for `/v1/txn`.
+    pub fn condition(&self) -> Value {
+        json!({ "key_base64": BASE64_STANDARD.encode(self.key()), "mod_revision": self.found_revision() })
+    }
+
+    /// Returns the operation that removes the difference, for `/v1/txn`.
+    pub fn operation(&self) -> Value {
+        let mut fields = json!({ "key_base64": BASE64_STANDARD.encode(self.key()) });
+        let Some(wanted) = self.wanted else { return json!({ "delete": fields }) };
+        // Unlike escapes, base64 always fits into a request.
+        fields["value_base64"] = BASE64_STANDARD.encode(&wanted.value).into();
+        fields["keep_ttl"] = (wanted.lease != 0).into();
+        json!({ "put": fields })
+    }
+}

@@ -1,0 +1,55 @@
+//! Prints differences.
+
+use raftkv_client::Entry;
+use serde_json::json;
+
+use super::difference::Difference;
+use crate::cli::error::{CommandError, warn};
+use crate::cli::printer::{Output, Printer, escape, set_bytes};
+
+/// The number of keys that a command prints for each reason, unless it is a dry run.
+const SHOWN_MAX: usize = 50;
+
+/// Longer values are truncated.
+const PREVIEW_CHARS_MAX: usize = 60;
+
+/// Prints one line for each difference. `skipped` says why the command does not remove them.
+pub fn print(
+    out: &mut Printer,
+    differences: &[Difference<'_>],
+    skipped: Option<&str>,
+    is_dry_run: bool,
+) -> Result<(), CommandError> {
+    // Deletions come first, so that a confirmation never hides them behind other lines.
+    let with_deletion = |is_deletion| differences.iter().filter(move |one| one.wanted.is_none() == is_deletion);
+    let shown = if is_dry_run || out.output() == Output::Json { usize::MAX } else { SHOWN_MAX };
+    for difference in with_deletion(true).chain(with_deletion(false)).take(shown) {
+        let (action, key) = (difference.action(), difference.key());
+        let mut json = json!({ "action": action, "skipped": skipped });
+        set_bytes(&mut json, "key", key);
+        let mut plain = format!("{}\t{}", skipped.map_or(action, |_| "skip"), escape(key, &[]));
+        if let Some(why) = skipped {
+            plain += &format!("\tnot {action}d: {why}");
+        } else if is_dry_run || out.is_terminal() {
+            // Values stay out of the log of a script, because they may be secrets.
+            let values = difference.found.iter().chain(difference.wanted).map(preview);
+            plain += &format!("\t{}", Vec::from_iter(values).join(" -> "));
+        }
+        out.row(&json, &["action", "key", "skipped"], &plain)?;
+    }
+    out.flush()?;
+    if let Some(more @ 1..) = differences.len().checked_sub(shown) {
+        warn(format_args!("… and {more} more; --dry-run lists all"));
+    }
+    Ok(())
+}
+
+fn preview(Entry { value, .. }: &Entry) -> String {
+    match str::from_utf8(value).ok().filter(|text| !text.contains('\0')) {
+        Some(text) => match text.char_indices().nth(PREVIEW_CHARS_MAX) {
+            Some((end, _)) => format!("{:?}… ({} bytes)", &text[..end], text.len()),
+            None => format!("{text:?}"),
+        },
+        None => format!("({} bytes)", value.len()),
+    }
+}

@@ -1,0 +1,76 @@
+//! Reads the keys of a running etcd.
+
+use bytes::Bytes;
+use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
+use raftkv_client::{Entry, Error, Etcd};
+use raftkv_etcd_proto::etcdserverpb::RangeRequest;
+use raftkv_etcd_proto::mvccpb::KeyValue;
+
+use super::Contents;
+
+/// Target size of a page, in bytes. A single key may exceed it.
+const PAGE_BYTES: usize = 768 << 10;
+
+/// The first page is small, because the size of the values is not known yet.
+const FIRST_PAGE_KEYS: usize = 16;
+const PAGE_KEYS_MAX: usize = 1000;
+
+/// The keys with a prefix in an etcd cluster.
+pub struct EtcdSource {
+    etcd: Etcd,
+    start: Bytes,
+    end: Bytes,
+}
+
+impl EtcdSource {
+    pub fn new(etcd: Etcd, prefix: &[u8]) -> Self {
+        let end = match prefix.iter().rposition(|byte| *byte < 0xff) {
+            Some(last) => [&prefix[..last], &[prefix[last] + 1]].concat(),
+            None => vec![0],
+        };
+        let start = if prefix.is_empty() { vec![0] } else { prefix.to_vec() };
+        EtcdSource { etcd, start: start.into(), end: end.into() }
+    }
+
+    /// Returns etcd's current revision.
+    pub async fn revision(&self) -> Result<u64, Error> {
+        // The user may read this key, if it may read the range.
+        let request = RangeRequest { key: self.start.clone(), count_only: true, ..RangeRequest::default() };
+        let header = self.etcd.range(&request).await?.header;
+        Ok(header.ok_or_else(|| Error::Rejected("etcd sent no revision".to_owned()))?.revision.unsigned_abs())
+    }
+
+    /// Reads the keys page by page, all at the current revision.
+    pub async fn read(&self) -> Result<Contents, Error> {
+        let mut contents = Contents { entries: Vec::new(), revision: self.revision().await? };
+        let (mut key, mut limit) = (self.start.clone(), FIRST_PAGE_KEYS);
+        let style =
+            ProgressStyle::with_template("reading {bar:40} {pos} of {len} keys").expect("the template is valid");
+        let progress = ProgressBar::no_length().with_style(style).with_finish(ProgressFinish::AndClear);
+        loop {
+            let (range_end, revision) = (self.end.clone(), contents.revision.cast_signed());
+            let request = RangeRequest { key, range_end, limit: limit as i64, revision, ..RangeRequest::default() };
+            let page = match self.etcd.range(&request).await {
+                // The limit is based on the previous page. A page with much larger values can time
+                // out.
+                Err(Error::NotApplied(_)) if limit > 1 => {
+                    self.etcd.range(&RangeRequest { limit: 1, ..request }).await?
+                }
+                response => response?,
+            };
+            progress.set_length(progress.position() + page.count.unsigned_abs());
+            progress.inc(page.kvs.len() as u64);
+            let page_bytes: usize = page.kvs.iter().map(|kv| kv.key.len() + kv.value.len()).sum();
+            limit = (page.kvs.len() * PAGE_BYTES / page_bytes.max(1)).clamp(1, PAGE_KEYS_MAX);
+            contents.entries.extend(page.kvs.into_iter().map(entry));
+            let Some(last) = contents.entries.last().filter(|_| page.more) else { return Ok(contents) };
+            key = [&last.key[..], &[0]].concat().into();
+        }
+    }
+}
+
+pub fn entry(kv: KeyValue) -> Entry {
+    let [create_revision, mod_revision, version, lease] =
+        [kv.create_revision, kv.mod_revision, kv.version, kv.lease].map(i64::cast_unsigned);
+    Entry { key: kv.key.into(), value: kv.value.into(), create_revision, mod_revision, version, lease }
+}

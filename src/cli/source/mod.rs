@@ -1,0 +1,165 @@
+//! Reads keys from a source: the cluster or its history, backups, etcd, or a file of JSON lines.
+
+mod etcd;
+mod json_lines;
+
+use std::ffi::{OsStr, OsString};
+use std::fs::File;
+use std::io::{self, BufReader, Read};
+use std::path::{Path, PathBuf};
+
+use clap::Args;
+use raftkv_client::{Client, Entry, Error, Range};
+use raftkv_kv::{KeyValue, Moment};
+use raftkv_log::{ClusterId, SNAPSHOT_MAGIC};
+
+pub use self::etcd::EtcdSource;
+use super::error::{CommandError, warn};
+use crate::backup::fetch::Fetch;
+use crate::backup::{Identities, LocalBackup, Location, etcd_snapshot};
+use crate::moment::{self, Time};
+
+/// The keys of a source within some ranges.
+#[derive(Debug, Default)]
+pub struct Contents {
+    /// In key order.
+    pub entries: Vec<Entry>,
+    /// The source's revision, or 0 if it has none.
+    pub revision: u64,
+}
+
+/// A moment as the user wrote it. A cluster resolves a duration with its own time.
+#[derive(Debug, Clone)]
+pub struct MomentArg {
+    pub text: String,
+    /// For backups, resolved with the local clock.
+    pub moment: Moment,
+}
+
+impl MomentArg {
+    pub fn parse(text: &str) -> Result<Self, String> {
+        let moment = moment::parse(text, Time::now()).ok_or_else(|| format!("use {}", moment::FORMS))?;
+        Ok(MomentArg { text: text.to_owned(), moment })
+    }
+}
+
+// The flags of the commands that read backups.
+#[derive(Debug, Args)]
+pub struct BackupAccess {
+    /// Decrypt backups with the private keys in this file from `age-keygen`
+    #[arg(long, value_name = "FILE", env = "RAFTKV_IDENTITY")]
+    identity: Option<PathBuf>,
+
+    /// Use the backups of this cluster, if there are several
+    #[arg(long, value_name = "ID")]
+    #[arg(value_parser = |text: &str| ClusterId::parse(text).ok_or("use the 16 digits that `raftkv list-backups` shows"))]
+    cluster_id: Option<ClusterId>,
+}
+
+impl BackupAccess {
+    /// Finds the files for a moment. Downloads and decrypted files go to `directory`.
+    pub async fn fetch(
+        &self,
+        location: &Location,
+        until: Option<&MomentArg>,
+        directory: &Path,
+    ) -> Result<LocalBackup, CommandError> {
+        let identities = self.identity.as_deref().map(Identities::read).transpose()?.unwrap_or_default();
+        let until = until.map(|until| until.moment);
+        Ok(Fetch { until, cluster_id: self.cluster_id, identities, directory, notify: warn }.run(location).await?)
+    }
+
+    /// Reads backups, a snapshot of etcd or JSON lines. The URL `-` means JSON lines on stdin.
+    pub async fn read(&self, url: &OsStr, at: Option<&MomentArg>, ranges: &[Range]) -> Result<Contents, CommandError> {
+        let is_wanted = |key: &[u8]| ranges.iter().any(|range| range.contains(key));
+        if url == "-" && at.is_none() {
+            let contents = json_lines::read(io::stdin().lock(), is_wanted);
+            return contents.map_err(|why| CommandError::File(format!("cannot read stdin: {why}")));
+        }
+        let location = Location::parse(url).map_err(CommandError::Usage)?;
+        let local = self.fetch(&location, at, &std::env::temp_dir()).await?;
+        let unreadable = |why: io::Error| CommandError::File(format!("cannot read {}: {why}", local.url()));
+        let (mut file, mut start) = (File::open(local.path()).map_err(unreadable)?, Vec::new());
+        file.by_ref().take(SNAPSHOT_MAGIC.len() as u64).read_to_end(&mut start).map_err(unreadable)?;
+        if start == SNAPSHOT_MAGIC || local.is_listed() {
+            let state = local.load().map_err(CommandError::File)?;
+            let entries = state.iter().filter(|(key, _)| is_wanted(key)).map(|(key, found)| entry(key, &found));
+            Ok(Contents { entries: entries.collect(), revision: state.revision() })
+        } else if etcd_snapshot::is_snapshot(local.path()) {
+            let (revision, keys) = etcd_snapshot::read(local.path(), is_wanted).map_err(unreadable)?;
+            Ok(Contents { entries: keys.into_iter().map(etcd::entry).collect(), revision })
+        } else {
+            json_lines::read(BufReader::new(start.chain(file)), is_wanted).map_err(unreadable)
+        }
+    }
+}
+
+// The flags of the commands that read either the cluster or backups.
+#[derive(Debug, Args)]
+#[command(next_help_heading = "Backups")]
+pub struct SourceArgs {
+    /// Read from backups instead of the cluster's history
+    ///
+    /// This is the directory or the s3://BUCKET/PREFIX of --backup-to, or one file: a backup, a
+    /// snapshot of etcd, or the output of `raftkv export`.
+    #[arg(long, value_name = "URL")]
+    pub from: Option<OsString>,
+
+    #[command(flatten)]
+    access: BackupAccess,
+}
+
+impl SourceArgs {
+    /// Returns the keys at the moment `at`, or the latest keys if it is `None`.
+    pub async fn read(
+        &self,
+        client: &Client,
+        at: Option<&MomentArg>,
+        ranges: &[Range],
+    ) -> Result<Contents, CommandError> {
+        if let Some(url) = &self.from {
+            return self.access.read(url, at, ranges).await;
+        }
+        let mut entries = Vec::new();
+        let revision = list(client, at, ranges, |page| {
+            entries.extend(page);
+            Ok::<_, Error>(())
+        })
+        .await;
+        Ok(Contents { revision: revision.map_err(CommandError::suggest_backups)?, entries })
+    }
+}
+
+/// Lists the keys of the cluster page by page, all at one revision, which it returns.
+pub async fn list<E: From<Error>>(
+    client: &Client,
+    at: Option<&MomentArg>,
+    ranges: &[Range],
+    mut on_page: impl FnMut(Vec<Entry>) -> Result<(), E>,
+) -> Result<u64, E> {
+    let (mut at, mut revision) = (at.map(|at| at.text.clone()), 0);
+    for range in ranges {
+        let mut cursor = None;
+        loop {
+            let page = client.list_at(range, at.as_deref(), cursor.as_deref()).await?;
+            (at, revision, cursor) = (Some(page.revision.to_string()), page.revision, page.cursor);
+            on_page(page.kvs)?;
+            if cursor.is_none() {
+                break;
+            }
+        }
+    }
+    Ok(revision)
+}
+
+/// Converts a key of a store that was loaded into this process.
+pub fn entry(key: &[u8], KeyValue { value, revisions }: &KeyValue) -> Entry {
+    Entry {
+        key: key.to_vec(),
+        value: value.to_vec(),
+        create_revision: revisions.create,
+        mod_revision: revisions.modify,
+        version: revisions.version,
+        lease: revisions.lease,
+    }
+}

@@ -1,0 +1,209 @@
+//! Tests continuous backup: restores to a moment, corrupt archives, gaps and encryption.
+
+use std::fs;
+use std::path::PathBuf;
+
+use serde_json::Value;
+
+use super::{files, text, wait_archived, wait_status};
+use crate::harness::{Cluster, Node, command, copy_dir, stdout_of, wait_for};
+use crate::requirements::require_program;
+use crate::security::{PASSWORD, Shell};
+
+/// Restarts the only member with backups to the directory `backups`, and waits for the first.
+fn schedule(cluster: &mut Cluster, flags: &[&str]) -> PathBuf {
+    let (target, node) = (cluster.root.path().join("backups"), &mut cluster.nodes[0]);
+    node.stop();
+    node.set_flags(&[&["--backup-to", text(&target), "--backup-interval=30days"], flags].concat());
+    node.start();
+    wait_status(node, "last", Value::is_object);
+    target
+}
+
+/// Writes a key, and returns the archive file that has it.
+fn put_archived(node: &Node, key: &str, value: &str) -> String {
+    node.put_with_retries(key, value);
+    wait_archived(node)["url"].as_str().unwrap().to_owned()
+}
+
+#[test]
+fn restore_to_a_time_has_its_users_and_roles() {
+    let mut cluster = Cluster::start_secured(1, &[]);
+    let target = schedule(&mut cluster, &[]);
+    let root = Shell::root(&cluster);
+    root.add_user("ann", "app/");
+    root.must_run("put app/k kept --ttl 1h");
+    let moment = root.must_run("history app/k").split('\t').nth(1).unwrap().to_owned();
+    for line in ["user delete ann", "role delete ann", "role add later", "del app/k"] {
+        root.must_run(line);
+    }
+    let last = wait_archived(&cluster.nodes[0]);
+    let (last, listed) = (last["time"].as_str().unwrap(), root.must_run("list-backups backups"));
+    assert!(listed.contains(&format!(" to {last}\trevision 1 to 3\t")), "{listed}");
+
+    cluster.nodes[0].wipe();
+    let restore = format!("restore {} --data-dir {} --to", text(&target), text(&cluster.nodes[0].dir));
+    root.must_fail(&format!("{restore} 0s"), 1, &["does not cover", last]);
+    root.must_fail(&format!("{restore} 1h"), 1, &["its oldest moment is"]);
+    root.must_run(&format!("{restore} {moment}"));
+    cluster.nodes[0].start();
+    cluster.nodes[0].wait_ready();
+    let ann = root.with("RAFTKV_USER", "ann").with("RAFTKV_PASSWORD", PASSWORD);
+    assert_eq!(ann.must_run("get app/k"), "kept");
+    assert!(!root.must_run("role list").contains("later") && !root.must_run("export").contains("\"lease\":0"));
+}
+
+#[test]
+fn bad_archive_file_is_named_and_changes_nothing() {
+    let mut cluster = Cluster::start(1);
+    schedule(&mut cluster, &[]);
+    let (node, shell) = (&cluster.nodes[0], Shell::new(&cluster));
+    let [first, second] = ["one", "two"].map(|value| put_archived(node, "k", value));
+    let (intact, other) = (fs::read(&first).unwrap(), fs::read(&second).unwrap());
+    let mut flipped = intact.clone();
+    flipped[intact.len() - 18] ^= 1;
+    put_archived(node, "k", "three");
+    let name = first.rsplit('/').next().unwrap();
+    for (content, why) in [
+        (None, "is missing"),
+        (Some(&intact[..100]), "truncated"),
+        (Some(&flipped), "checksum"),
+        (Some(&other), "renamed"),
+    ] {
+        content.map_or_else(|| fs::remove_file(&first), |content| fs::write(&first, content)).unwrap();
+        shell.must_fail("revert k --to 3 --from backups --yes", 3, &[name, why]);
+        shell.must_fail("restore backups --data-dir new", 1, &[name, why]);
+        assert_eq!(shell.run("inspect backups").0, Some(1));
+    }
+    assert_eq!(node.must_get("k"), b"three");
+    fs::write(&first, intact).unwrap();
+    shell.must_run("revert k --to 3 --from backups --yes");
+    assert_eq!(node.must_get("k"), b"two");
+}
+
+#[test]
+fn gap_shows_in_status_and_a_full_backup_follows() {
+    let mut cluster = Cluster::start(1);
+    let target = schedule(&mut cluster, &["--history-bytes=1MiB"]);
+    let (node, shell, moved) = (&cluster.nodes[0], Shell::new(&cluster), target.with_extension("moved"));
+    fs::rename(&target, &moved).unwrap();
+    fs::write(&target, "not a directory").unwrap();
+    node.must_put("k", "before the gap");
+    (0..34).for_each(|_| node.must_put("large", vec![b'v'; 1 << 20]));
+    node.must_put("k", "in the gap");
+    let gap = wait_status(node, "gap", Value::is_object);
+    assert!(gap["until"].is_null() && gap["reason"].as_str().unwrap().contains("--history-bytes"), "{gap}");
+    wait_status(node, "error", Value::is_object);
+
+    fs::remove_file(&target).unwrap();
+    // The member may have created the directory again.
+    fs::create_dir_all(&target).unwrap();
+    files(&moved).iter().for_each(|name| fs::rename(moved.join(name), target.join(name)).unwrap());
+    wait_status(node, "gap", |gap| gap["until"].is_string());
+    assert_eq!(shell.must_run("get k --from backups --at 2"), "before the gap");
+    assert_eq!(shell.must_run("get k --from backups"), "in the gap");
+    shell.must_fail("get k --from backups --at 36", 3, &["does not cover revision 36"]);
+}
+
+#[test]
+fn vanished_file_or_rollback_starts_a_new_chain() {
+    let mut cluster = Cluster::start(1);
+    schedule(&mut cluster, &[]);
+    let (shell, earlier) = (Shell::new(&cluster), cluster.root.path().join("earlier"));
+    let node = &mut cluster.nodes[0];
+    let wait_gap = |node: &Node, reason| {
+        wait_status(node, "gap", |gap| gap["until"].is_string() && gap["reason"].as_str().unwrap().contains(reason))
+    };
+    fs::remove_file(put_archived(node, "k", "vanished")).unwrap();
+    node.must_put("k", "old");
+    wait_gap(node, "lacks the last backup");
+
+    node.stop();
+    copy_dir(&node.dir, &earlier);
+    node.start();
+    put_archived(node, "k", "lost");
+    let moment = shell.must_run("history k").split('\t').nth(1).unwrap().to_owned();
+    node.wipe();
+    copy_dir(&earlier, &node.dir);
+    node.start();
+    wait_gap(node, "rolled back");
+    assert_eq!(shell.must_run("get k --from backups"), "old");
+    assert_eq!(shell.must_run(&format!("get k --from backups --at {moment}")), "lost");
+}
+
+#[test]
+fn idle_cluster_uploads_nothing() {
+    let mut cluster = Cluster::start(1);
+    let shell = Shell::new(&cluster);
+    let lease = shell.must_run("lease grant 1h");
+    let target = schedule(&mut cluster, &["--backup-interval=1s", "--backup-retention=1s"]);
+    let (node, before) = (&cluster.nodes[0], files(&target));
+    for _ in 0..3 {
+        shell.must_run(&format!("lease renew {}", lease.trim()));
+        let last = wait_status(node, "last", Value::is_object);
+        wait_status(node, "last", |next| next["time"] != last["time"]);
+    }
+    assert_eq!((files(&target), before.len()), (before, 1));
+
+    // It still replaces a backup that the storage has corrupted.
+    let corrupt = wait_status(node, "last", Value::is_object)["url"].clone();
+    fs::write(corrupt.as_str().unwrap(), "").unwrap();
+    wait_status(node, "last", |last| last["url"] != corrupt);
+
+    // Once the next backup is older than the retention, it is the only one that is needed.
+    node.must_put("k", "v");
+    wait_for("the retention", || {
+        (files(&target).len() == 1 && shell.run("get k --from backups").1 == "v").then_some(())
+    });
+}
+
+#[test]
+fn encrypted_backups_need_the_private_key() {
+    if !require_program("age-keygen") {
+        return;
+    }
+    let mut cluster = Cluster::start(1);
+    let shell = Shell::new(&cluster);
+    let [public, other] = ["key", "wrong"].map(|file| {
+        let file = cluster.root.path().join(file);
+        stdout_of(command("age-keygen").arg("-o").arg(&file));
+        stdout_of(command("age-keygen").arg("-y").arg(&file)).trim().to_owned()
+    });
+    cluster.nodes[0].must_put("first", "plaintext");
+    let target = schedule(&mut cluster, &["--backup-recipients", &public]);
+    let archived = put_archived(&cluster.nodes[0], "second", "plaintext");
+    for name in files(&target) {
+        let content = fs::read(target.join(&name)).unwrap();
+        assert!(name.ends_with(".age") && !content.windows(9).any(|bytes| bytes == b"plaintext"), "{name}");
+    }
+    assert!(
+        stdout_of(command("age").args(["-d", "-i", "key", &archived]).current_dir(&cluster.root)).contains("plaintext")
+    );
+    assert!(shell.must_run("list-backups backups").contains("revision 2 to 3"));
+
+    shell.must_fail("restore backups --data-dir new", 1, &[".backup.age", "add --identity"]);
+    shell.must_fail("inspect backups --identity wrong", 1, &[".backup.age", "another key"]);
+    assert!(shell.must_run("restore backups --data-dir new --identity key").starts_with("2 keys"));
+    shell.must_run(&format!("backup manual --recipients {public}"));
+    assert_eq!(shell.must_run("get second --from manual --identity key"), "plaintext");
+    let whole = fs::read(&archived).unwrap();
+    fs::write(&archived, &whole[..whole.len() - 1]).unwrap();
+    shell.must_fail("revert --all --from backups --identity key", 3, &["cannot decrypt", ".archive.age"]);
+
+    let first = wait_status(&cluster.nodes[0], "last", Value::is_object);
+    schedule(&mut cluster, &["--backup-recipients", &other]);
+    wait_status(&cluster.nodes[0], "last", |last| last.is_object() && last["recipients"] != first["recipients"]);
+    assert_eq!(shell.must_run("get second --from backups --identity wrong"), "plaintext");
+}
+
+#[test]
+fn backup_lacks_replaced_and_deleted_values() {
+    let cluster = Cluster::start(1);
+    let shell = Shell::new(&cluster);
+    for line in ["put a withdrawn", "put a current", "put b withdrawn", "del b", "backup file"] {
+        shell.must_run(line);
+    }
+    let content = fs::read(cluster.root.path().join("file")).unwrap();
+    let content = String::from_utf8_lossy(&content);
+    assert!(content.contains("current") && !content.contains("withdrawn"));
+}

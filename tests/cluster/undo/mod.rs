@@ -1,0 +1,159 @@
+//! Tests `history`, `revert`, `export` and `import` as a user runs them.
+
+mod migration;
+
+use std::collections::BTreeMap;
+use std::io::{BufRead, BufReader, Read, Write};
+use std::process::Stdio;
+
+use serde_json::{Value, json};
+
+use crate::harness::{Cluster, KillOnDrop, Node, block_on, command, request, wait_for};
+use crate::requirements::require_program;
+use crate::security::{PASSWORD, Shell};
+
+/// Returns all keys with their values.
+pub fn keys(exported: &str) -> BTreeMap<String, String> {
+    let lines = exported.lines().map(|line| serde_json::from_str::<Value>(line).unwrap());
+    lines.map(|line| ["key", "value"].map(|field| line[field].as_str().unwrap().to_owned()).into()).collect()
+}
+
+fn revision(node: &Node) -> u64 {
+    node.status().unwrap()["revision"].as_u64().unwrap()
+}
+
+/// Writes `count` keys with a prefix.
+fn fill(node: &Node, prefix: &str, count: usize) {
+    let puts =
+        Vec::from_iter((0..count).map(|n| json!({ "put": { "key": format!("{prefix}{n:04}"), "value": "old" } })));
+    puts.chunks(128).for_each(|puts| drop(block_on(node.client().txn(&json!({ "then": puts }))).unwrap()));
+}
+
+#[test]
+fn history_names_time_and_user_within_permissions() {
+    let cluster = Cluster::start_secured(1, &[]);
+    let root = Shell::root(&cluster);
+    root.add_user("ann", "app/");
+    let ann = root.with("RAFTKV_USER", "ann").with("RAFTKV_PASSWORD", PASSWORD);
+    ann.must_run("put app/k one");
+    root.must_run("put private secret");
+    root.must_run("del app/k");
+    ann.must_run("put app/session two --ttl 1ms");
+    let printed =
+        wait_for("the expiry", || Some(ann.must_run("history app/ --prefix")).filter(|out| out.contains("expire")));
+    let rows = Vec::from_iter(printed.lines().map(|line| Vec::from_iter(line.split('\t'))));
+    let changes = Vec::from_iter(rows.iter().map(|row| format!("{} {}", row[0], row[2..].join(" "))));
+    assert_eq!(
+        changes,
+        ["6 - expire app/session", "5 ann put app/session two", "4 root delete app/k", "2 ann put app/k one"]
+    );
+
+    let written = rows[3][1];
+    assert_eq!(ann.must_run(&format!("get app/k --at {written}")), "one");
+    assert_eq!(ann.must_run(&format!("history app/k --since {written}")).lines().count(), 1);
+    ann.must_fail(&format!("get app/k --at {}", rows[2][1]), 1, &["does not exist"]);
+    for forbidden in ["history", "history private", "get private --at 3", "revert private --to 1 --yes"] {
+        ann.must_fail(forbidden, 3, &["permission"]);
+    }
+    root.must_fail("get app/k --at 1h", 3, &["the oldest one is revision 1, at 2", "--from"]);
+    root.must_fail("get app/k --at 2999-01-01T00:00:00Z", 3, &["in the future"]);
+    root.must_fail("get app/k --at yesterday", 2, &["a duration ago"]);
+}
+
+#[test]
+fn history_pages_notice_a_compaction() {
+    let cluster = Cluster::start(1);
+    let (node, shell) = (&cluster.nodes[0], Shell::new(&cluster));
+    fill(node, "k/", 1200);
+    assert_eq!(shell.must_run("history k/ --prefix").lines().count(), 1200);
+    let page = node.get("v1/history?prefix=k/&limit=500").unwrap().json();
+    request("POST", node.port, &format!("/v1/compact?revision={}", revision(node)), b"").unwrap();
+    let next = node.get(&format!("v1/history?prefix=k/&cursor={}", page["cursor"].as_str().unwrap())).unwrap();
+    assert_eq!((next.status, next.json()["code"].as_str()), (410, Some("compacted")));
+    shell.must_fail("revert k/ --prefix --to 2 --yes", 3, &["the oldest one is revision 11", "--from"]);
+}
+
+#[test]
+fn small_revert_is_atomic_and_can_be_reverted() {
+    let cluster = Cluster::start(1);
+    let (node, shell) = (&cluster.nodes[0], Shell::new(&cluster));
+    for line in ["put a/deleted 1", "put a/same 1", "put b/changed 1", "put a/lock 1 --ttl 1h", "put other 1"] {
+        shell.must_run(line);
+    }
+    for line in ["del a/deleted", "del a/lock", "put b/changed 2", "put b/new 2", "put other 2"] {
+        shell.must_run(line);
+    }
+    let (revert, damaged) = ("revert b/ a/ a/s --prefix --to 6", shell.must_run("export"));
+    assert_eq!(
+        shell.must_run(&format!("{revert} --dry-run")),
+        "delete\tb/new\t\"2\"\ncreate\ta/deleted\t\"1\"\nupdate\tb/changed\t\"2\" -> \"1\"\n\
+         skip\ta/lock\tnot created: it has a lease or a TTL; see --include-leased\n\
+         dry run: 1 created, 1 updated, 1 deleted, 1 with a lease left alone\n"
+    );
+    shell.must_fail(revert, 2, &["deleting 1 keys requires confirmation"]);
+    shell.must_fail("revert  --prefix --to 6 --yes", 2, &["is empty"]);
+    shell.must_fail("revert --to 6 --yes", 2, &["--all"]);
+    assert_eq!(revision(node), 11);
+
+    shell.must_run(&format!("{revert} --yes"));
+    let expected = [("a/deleted", "1"), ("a/same", "1"), ("b/changed", "1"), ("other", "2")];
+    assert_eq!(
+        (keys(&shell.must_run("export")), revision(node)),
+        (expected.map(|(k, v)| (k.into(), v.into())).into(), 12)
+    );
+    let (_, _, warning) = shell.run(&format!("{revert} --yes --include-leased"));
+    assert!(warning.contains("If one is a lock") && node.must_get("a/lock") == b"1", "{warning}");
+    shell.must_run("revert --all --to 11 --yes");
+    assert_eq!(keys(&shell.must_run("export")), keys(&damaged));
+}
+
+/// Another client writes while the user reads the differences.
+#[test]
+fn revert_never_overwrites_an_unseen_change() {
+    if !require_program("script") {
+        return;
+    }
+    let cluster = Cluster::start(1);
+    let (node, shell) = (&cluster.nodes[0], Shell::new(&cluster));
+    for (prefix, count, written) in [("small/", 3, 0), ("large/", 300, 299)] {
+        fill(node, prefix, count);
+        let revert = format!("revert {prefix} --prefix --to {}", revision(node));
+        shell.must_run(&format!("del {prefix} --prefix"));
+        let mut terminal = command("script");
+        terminal.args(["-qec", &format!("'{}' {revert}", env!("CARGO_BIN_EXE_raftkv")), "/dev/null"]);
+        terminal.env("RAFTKV_ENDPOINTS", node.endpoint()).stdin(Stdio::piped()).stdout(Stdio::piped());
+        let mut terminal = KillOnDrop(terminal.spawn().unwrap());
+        let (mut screen, mut printed) = (BufReader::new(terminal.0.stdout.take().unwrap()), Vec::new());
+        while !String::from_utf8_lossy(&printed).contains("Type yes") {
+            assert!(screen.read_until(b':', &mut printed).unwrap() > 0, "{}", printed.escape_ascii());
+        }
+        node.must_put(&format!("{prefix}0001"), "theirs");
+        writeln!(terminal.0.stdin.as_mut().unwrap(), "yes").unwrap();
+        let mut printed = String::new();
+        screen.read_to_string(&mut printed).unwrap();
+        assert_eq!(terminal.0.wait().unwrap().code(), Some(1), "{printed}");
+        assert!(printed.contains("0001\tnot updated: another client has changed it"), "{printed}");
+        assert_eq!(node.must_get(&format!("{prefix}0001")), b"theirs");
+        assert_eq!(keys(&shell.must_run(&format!("export {prefix} --prefix"))).len(), written + 1);
+        shell.must_run(&format!("{revert} --yes"));
+        assert_eq!(node.must_get(&format!("{prefix}0001")), b"old");
+    }
+}
+
+#[test]
+fn import_deletes_only_when_asked() {
+    let (from, to) = (Cluster::start(1), Cluster::start(1));
+    let (source, target) = (Shell::new(&from), Shell::new(&to));
+    block_on(from.nodes[0].client().put(b"\xff", &b"\0\xfe"[..])).unwrap();
+    target.write("all.jsonl", &source.must_run("export"));
+    target.must_run("put revoked token");
+    let (code, printed, why) = target.run("import all.jsonl");
+    assert!(code == Some(1) && printed.contains("revoked\tnot deleted") && why.contains("--delete"), "{printed}{why}");
+    assert_eq!(block_on(to.nodes[0].client().get(b"\xff")).unwrap().unwrap().value, &b"\0\xfe"[..]);
+    target.must_fail("import all.jsonl --delete", 2, &["requires confirmation"]);
+    assert_eq!(
+        target.must_run("import all.jsonl --delete --yes"),
+        "delete\trevoked\n0 created, 0 updated, 1 deleted\n"
+    );
+    target.must_fail("import missing.jsonl", 3, &["missing.jsonl", "No such file"]);
+}
