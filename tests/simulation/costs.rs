@@ -162,7 +162,13 @@ pub fn check_disks(world: &World) -> Result<(), String> {
         // waits until the log has four times its size, and the last member twice as long.
         let log_bytes_max = 8 * (host.settings.snapshot_log_bytes + host.settings.segment_bytes);
         let is_long = size("/data/wal", &log) > log_bytes_max + 8 * size("/data/snap", &snapshots);
-        let has_taken_one = host.process.as_ref().is_some_and(|process| process.snapshots_taken > 0);
+        // A snapshot for another member is not written to a file, and so replaces none.
+        let index = |name: &String| u64::from_str_radix(name.strip_suffix(".snap")?.rsplit('-').next()?, 16).ok();
+        let newest = snapshots.iter().filter_map(index).max().unwrap_or(0);
+        let has_taken_one = host
+            .process
+            .as_ref()
+            .is_some_and(|process| process.snapshots_taken > 0 && newest > process.applied_at_start);
         // After a failed deletion or snapshot, the files stay until the next start or the next
         // snapshot.
         let keeps_old = has_taken_one && (has_old || is_long) && !host.disk_limited;

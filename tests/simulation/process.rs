@@ -66,6 +66,7 @@ pub struct Process {
     pub gate: Arc<Gate>,
     pub metrics: Arc<Metrics>,
     pub started: Millis,
+    pub applied_at_start: u64,
     /// Writes and membership changes that the node has published, snapshots that it has requested,
     /// and snapshots that it has sent to other members.
     pub writes: u64,
@@ -235,6 +236,7 @@ impl World {
             gate,
             metrics: data_dir.metrics.clone(),
             started: now,
+            applied_at_start: applied,
             writes: 0,
             snapshots_taken: 0,
             snapshots_sent: 0,
