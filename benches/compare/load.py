@@ -22,7 +22,7 @@ class Generator:
     def run(self, cluster, *flags, clients=64):
         """Runs a load against the leader. Returns the report of `raftkv bench`."""
         seed = ["--seed", str(next(self.seeds))]
-        command = [self.binary, "bench", "--output", "json", *seed, *cluster.load_flags(clients), *flags]
+        command = [self.binary, "bench", "--keep-keys", "--output", "json", *seed, *cluster.load_flags(clients), *flags]
         command.append(f"{cluster.scheme}://127.0.0.1:{cluster.leader().port}")
         done = subprocess.run(command, capture_output=True, text=True, timeout=TIMEOUT_SECONDS)
         if done.returncode != 0:

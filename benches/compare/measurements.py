@@ -26,7 +26,7 @@ VALUE_BYTES = 128
 # For the measurements with `--keys` and more keys.
 SMALL_VALUE_BYTES = 100
 # The length of the keys of `raftkv bench`.
-KEY_BYTES = 15
+KEY_BYTES = 18
 # While a cluster starts or elects a leader, a write without a response is retried after this timeout.
 RETRY_SECONDS = 0.05
 # A cluster runs undisturbed for this long before its leader fails.
@@ -690,7 +690,7 @@ def undo(bench):
             collect(copies, f"import by {program}", {"time": timed(bench, program, cluster, "import", url_of(source))})
             cluster.stop()
         revision = str(source.status(source.leader())["revision"])
-        source.leader().request("/v1/kv?prefix=", method="DELETE")
+        source.leader().request("/v1/kv?all=true", method="DELETE")
         collect(copies, "raftkv", {"time": timed(bench, "raftkv", source, "revert", "--all", "--to", revision, "--yes")})
         bench.stop()
     metrics = [*LATENCIES[:3], COSTS[0], COSTS[4], ("writes lost with all nodes", "lost", "s")]

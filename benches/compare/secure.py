@@ -10,7 +10,7 @@ import subprocess
 
 from .servers import HOME, Etcd, Failed, Raftkv, grpc_flags
 
-USER, PREFIX = "bench", "key-"
+USER, PREFIX = "bench", "_bench/"
 
 
 class Files:

@@ -40,7 +40,7 @@ impl ApiError {
     pub fn condition(revision: Option<u64>) -> Self {
         let reason = match revision {
             Some(revision) => {
-                format!("not applied: the condition does not hold; the ETag of the key is \"{revision}\"")
+                format!("not applied: the condition does not hold; the key was last modified at revision {revision}")
             }
             None => "not applied: the key does not exist".to_owned(),
         };
@@ -51,7 +51,7 @@ impl ApiError {
         ApiError { header: Some(header), ..self }
     }
 
-    fn with_code(self, code: &'static str) -> Self {
+    pub fn with_code(self, code: &'static str) -> Self {
         ApiError { code: Some(code), ..self }
     }
 

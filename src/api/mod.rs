@@ -39,7 +39,7 @@ use crate::metrics::{Measurement, Metrics, Operation, Protocol};
 
 /// The etcd version that clients see. Kubernetes requests watch progress only from 3.5.13 on, and
 /// Patroni accepts only digits and dots.
-const ETCD_VERSION: &str = "3.5.21";
+const ETCD_VERSION: &str = "3.5.24";
 
 /// The upper limit of `--max-txn-ops`. The store rejects larger transactions.
 pub const TXN_OPS_MAX: usize = raftkv_kv::OPS_MAX;

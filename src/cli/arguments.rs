@@ -4,6 +4,7 @@
 use std::ffi::OsString;
 
 use clap::Args;
+use clap::error::{ContextKind, ContextValue};
 
 use super::client::Connection;
 
@@ -17,8 +18,12 @@ pub const DEFAULT_COMMAND: &str = "serve";
 /// | `raftkv --id 1` | `raftkv serve --id 1` |
 /// | `raftkv -id 1` | `raftkv serve --id 1` |
 /// | `raftkv -ojson get my-key` | `raftkv get -ojson my-key` |
+/// | `raftkv put k -- @v` | `raftkv put --literal k -- @v` |
 pub fn normalize(typed: impl Iterator<Item = OsString>) -> Vec<OsString> {
     let mut args = two_dashes(typed.skip(1));
+    if args == ["version"] {
+        args[0] = "--version".into();
+    }
     let flags = client_flags(&args);
     let is_top_level_flag =
         args.first().is_some_and(|arg| ["-h", "--help", "-V", "--version"].iter().any(|flag| arg == flag));
@@ -27,8 +32,28 @@ pub fn normalize(typed: impl Iterator<Item = OsString>) -> Vec<OsString> {
     } else if !is_top_level_flag {
         args.insert(0, DEFAULT_COMMAND.into());
     }
+    // The value is the last argument, so it follows any `--` that is not the last one itself.
+    if ["put", "set"].iter().any(|put| args[0] == *put) && args[..args.len() - 1].contains(&"--".into()) {
+        args.insert(1, "--literal".into());
+    }
     args.insert(0, "raftkv".into());
     args
+}
+
+/// Makes an error about an unknown flag name it as it was typed, if that had a single dash.
+pub fn restore_single_dash(mut error: clap::Error, typed: &[OsString]) -> clap::Error {
+    let Some(ContextValue::String(flag)) = error.get(ContextKind::InvalidArg) else { return error };
+    let Some(flag) =
+        flag.strip_prefix('-').filter(|flag| flag.starts_with('-') && typed.contains(&flag.into())).map(str::to_owned)
+    else {
+        return error;
+    };
+    if error.get(ContextKind::Suggested).is_some() {
+        let tip = format!("to pass '{flag}' as a value, use '-- {flag}'");
+        error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![tip.into()]));
+    }
+    error.insert(ContextKind::InvalidArg, ContextValue::String(flag));
+    error
 }
 
 /// Adds a second dash to flags such as `-id`, because Go programs like etcd accept both. `-ojson`

@@ -108,6 +108,7 @@ fn exit_code(outcome: Result<(), CommandError>) -> ExitCode {
         Ok(()) => ExitCode::SUCCESS,
         // The reader closed the pipe, as in `raftkv list | head`.
         Err(CommandError::Output(error)) if error.kind() == io::ErrorKind::BrokenPipe => ExitCode::SUCCESS,
+        Err(CommandError::Child(code)) => ExitCode::from(code),
         Err(failure) => fail(&failure, failure.exit_code()),
     }
 }
@@ -119,6 +120,12 @@ pub fn block_on<T>(requests: impl Future<Output = Result<T, CommandError>>) -> R
     // Do not wait for a DNS lookup that is still running.
     runtime.shutdown_background();
     outcome
+}
+
+/// Parses a lease ID. etcdctl prints them in hexadecimal.
+pub fn lease_id(text: &str) -> Result<u64, String> {
+    let parsed = text.strip_prefix("0x").map_or_else(|| text.parse(), |hex| u64::from_str_radix(hex, 16));
+    parsed.map_err(|_| format!("use a decimal ID, or write an ID from etcdctl as 0x{text}"))
 }
 
 /// Returns the argument itself, the contents of `@FILE`, or stdin for `-`.

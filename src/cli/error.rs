@@ -10,6 +10,7 @@ pub const FAILED: u8 = 1;
 pub const USAGE: u8 = 2;
 const NOT_APPLIED: u8 = 3;
 const UNKNOWN: u8 = 4;
+const LOCK_LOST: u8 = 5;
 
 pub const CLIENT_EXIT_CODES: &str = "\
 Exit codes:
@@ -35,6 +36,11 @@ pub enum CommandError {
     /// The cluster is not equal to the source after a revert or an import.
     #[error("{keys} keys still differ from the source; {advice}")]
     Differs { keys: usize, advice: &'static str },
+    /// A command that this one has run failed, and has printed its own error.
+    #[error("the command has exited with {0}")]
+    Child(u8),
+    #[error("the lock is lost, so the command was stopped: {0}")]
+    LockLost(Error),
     /// The user has not confirmed a step.
     #[error("nothing was changed")]
     Declined,
@@ -66,6 +72,8 @@ impl CommandError {
 
     pub fn exit_code(&self) -> u8 {
         match self {
+            CommandError::Child(code) => *code,
+            CommandError::LockLost(_) => LOCK_LOST,
             CommandError::Client(Error::NotFound(_) | Error::Condition(_))
             | CommandError::Unhealthy(_)
             | CommandError::Differs { .. }

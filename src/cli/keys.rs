@@ -16,6 +16,26 @@ pub struct Keys {
     prefix: bool,
 }
 
+// Like `Keys`, for a command that takes only one.
+#[derive(Debug, Args)]
+pub struct OneKey {
+    /// The key. Omit it for all keys
+    key: Option<String>,
+
+    /// Select all keys that start with KEY
+    #[arg(long)]
+    prefix: bool,
+}
+
+impl OneKey {
+    pub fn range(self) -> Range {
+        match self.key {
+            Some(key) if !self.prefix => Range::Key(key.into_bytes()),
+            prefix => Range::Prefix(prefix.unwrap_or_default().into_bytes()),
+        }
+    }
+}
+
 impl Keys {
     /// Returns disjoint ranges in key order. Without a key, they cover the whole store.
     pub fn ranges(&self) -> Result<Vec<Range>, CommandError> {

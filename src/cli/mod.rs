@@ -6,9 +6,11 @@ mod client;
 mod commands;
 mod confirm;
 mod error;
+mod keep_alive;
 mod keys;
 mod password;
 mod printer;
+mod process_group;
 mod reconcile;
 mod security;
 mod source;
@@ -28,8 +30,9 @@ Examples:
   raftkv                          start one node, with its data in ./raftkv-1
   raftkv put greeting hello       write a key
   raftkv get greeting             print its value
-  raftkv watch user/              watch all keys with a prefix
+  raftkv watch user/ --prefix     watch all keys with a prefix
   raftkv revert greeting --to 5m  undo the changes of the last five minutes
+  raftkv demo                     try a cluster of three members on this machine
   raftkv secret new               print a secret that secures a cluster
   raftkv bench                    measure write throughput and latency
 
@@ -59,7 +62,9 @@ pub fn main(args: impl Iterator<Item = OsString>) -> ExitCode {
 }
 
 fn parse(args: impl Iterator<Item = OsString>) -> Result<Command, clap::Error> {
-    let (matches, settings) = sources::parse(Cli::command(), arguments::normalize(args))?;
+    let typed = Vec::from_iter(args);
+    let parsed = sources::parse(Cli::command(), arguments::normalize(typed.iter().cloned()));
+    let (matches, settings) = parsed.map_err(|error| arguments::restore_single_dash(error, &typed))?;
     let mut command = Cli::from_arg_matches(&matches)?.command;
     if let Command::Config(show) = &mut command {
         show.settings = settings;

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::io::{self, IsTerminal, Write};
+use std::str::Utf8Chunk;
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use comfy_table::Table;
@@ -17,7 +18,7 @@ const CELL_CHARS_MAX: usize = 200;
 /// How to print results.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 pub enum Output {
-    /// Raw values, for scripts.
+    /// For scripts: one value as it is, or one escaped line for each key.
     Plain,
     /// Aligned columns with a header.
     Table,
@@ -46,6 +47,15 @@ pub fn escape(text: &[u8], kept: &[char]) -> String {
     escaped
 }
 
+/// Escapes a key or a value so that it fits into one line and loses nothing: backslashes, control
+/// characters, and `\xNN` for each byte that is not UTF-8.
+pub fn escape_line(bytes: &[u8]) -> String {
+    let escape_chunk = |chunk: Utf8Chunk<'_>| {
+        format!("{}{}", escape(chunk.valid().replace('\\', "\\\\").as_bytes(), &[]), chunk.invalid().escape_ascii())
+    };
+    bytes.utf8_chunks().map(escape_chunk).collect()
+}
+
 impl Printer {
     pub fn new(output: Output) -> Self {
         Printer { output, is_terminal: io::stdout().is_terminal(), out: io::stdout().lock(), table: None }
@@ -57,11 +67,6 @@ impl Printer {
 
     pub fn is_terminal(&self) -> bool {
         self.is_terminal
-    }
-
-    /// Formats a key or a value for use within a line.
-    pub fn text(&self, text: &[u8]) -> String {
-        if self.is_terminal { escape(text, &[]) } else { String::from_utf8_lossy(text).into_owned() }
     }
 
     /// Prints JSON as one line. On a terminal, also escapes the control characters that JSON
@@ -110,7 +115,7 @@ impl Printer {
 
     /// Prints one line of a list.
     pub fn entry(&mut self, entry: &Entry, keys_only: bool) -> Result<(), CommandError> {
-        let [key, value] = [&entry.key, &entry.value].map(|bytes| self.text(bytes));
+        let [key, value] = [&entry.key, &entry.value].map(|bytes| escape_line(bytes));
         match self.output {
             Output::Json if keys_only => self.json(&describe_key(entry))?,
             Output::Json => self.json(&describe(entry))?,
@@ -130,7 +135,7 @@ impl Printer {
             (json["type"], json["revision"]) = (kind.into(), event.revision.into());
             self.json(&json)?;
         } else {
-            let [key, value] = [&event.entry.key, &event.entry.value].map(|bytes| self.text(bytes));
+            let [key, value] = [&event.entry.key, &event.entry.value].map(|bytes| escape_line(bytes));
             let colored = self.is_terminal && std::env::var_os("NO_COLOR").is_none_or(|value| value.is_empty());
             let (start, end) = match (colored, event.is_delete) {
                 (false, _) => ("", ""),
@@ -225,6 +230,11 @@ mod tests {
             lines,
             ["| KEY      | MOD REVISION |", "| greeting | 7            |", "| a        |              |"]
         );
+    }
+
+    #[test]
+    fn escaped_line_loses_nothing() {
+        assert_eq!(escape_line(b"\xfe\\xfe\t\xc3\xa9\n"), r"\xfe\\xfe\té\n");
     }
 
     #[test]

@@ -29,7 +29,7 @@ use self::listen::{Clients, Ports};
 pub use self::memory::Shares;
 use self::protections::Protections;
 pub use self::resources::raise_open_files_limit;
-use self::signals::Signals;
+pub use self::signals::{Signals, hangup};
 use crate::api::origin::OriginPolicy;
 use crate::api::{Api, Availability, Limits, redis};
 use crate::backup;
@@ -66,7 +66,7 @@ fn runtime(name: &str, threads: usize) -> Result<Runtime, Error> {
 
 async fn serve(config: Config, shares: Shares, raft: &Handle, started: Instant) -> Result<(), Error> {
     let mut signals = Signals::listen().map_err(Error::Runtime)?;
-    let hangup = signals::hangup().map_err(Error::Runtime)?;
+    let hangup = hangup().map_err(Error::Runtime)?;
     let metrics = Arc::new(Metrics::new());
     metrics.memory_limit_bytes.set(shares.memory_bytes.try_into().unwrap_or(i64::MAX));
     let (certificates, tls) = Reloader::load(&config, metrics.clone())?;

@@ -145,7 +145,7 @@ func ranges(s store) results {
 			defer done.Done()
 			for time.Since(begin) < *duration {
 				first := rand.IntN(allKeys/rangeKeys) * rangeKeys
-				key := func(number int) string { return fmt.Sprintf("key-%011d", number) }
+				key := func(number int) string { return fmt.Sprintf("_bench/%011d", number) }
 				found, err := s.any().Get(context.Background(), key(first), clientv3.WithRange(key(first+rangeKeys)))
 				check(err)
 				if len(found.Kvs) != rangeKeys {

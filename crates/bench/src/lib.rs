@@ -41,8 +41,8 @@ pub use self::server::Authorization;
 use self::server::Server;
 use self::source::{Load, Remaining};
 use self::stats::{Progress, Stats};
-pub use self::template::KEYS_MAX;
 use self::template::Templates;
+pub use self::template::{KEY_PREFIX, KEYS_MAX};
 use self::worker::Worker;
 
 /// Longer than any run. Used when only the number of operations ends the run.

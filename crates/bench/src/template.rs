@@ -10,9 +10,13 @@ use raftkv_etcd_proto::etcdserverpb::{PutRequest, RangeRequest};
 use super::source::{Operation, OperationKind};
 use super::{Consistency, Protocol};
 
-/// The length of `key-` and the digits. A multiple of three, so that its base64 needs no padding.
-const KEY_BYTES: usize = 15;
-const PREFIX: &[u8] = b"key-";
+/// All keys of a load start with this.
+pub const KEY_PREFIX: &str = "_bench/";
+
+/// The length of the prefix and the digits. A multiple of three, so that its base64 needs no
+/// padding.
+const KEY_BYTES: usize = 18;
+const PREFIX: &[u8] = KEY_PREFIX.as_bytes();
 const DIGITS: usize = KEY_BYTES - PREFIX.len();
 const KEY_BASE64_BYTES: usize = KEY_BYTES / 3 * 4;
 
@@ -133,36 +137,36 @@ mod tests {
     #[test]
     fn http_requests_have_path_head_and_value() {
         let write = request(Protocol::Http, Consistency::Stale, OperationKind::Write, b"abc");
-        assert_eq!(write, b"PUT /key-00000001234 HTTP/1.1\r\nHost: h:1\r\nContent-Length: 3\r\n\r\nabc");
+        assert_eq!(write, b"PUT /_bench/00000001234 HTTP/1.1\r\nHost: h:1\r\nContent-Length: 3\r\n\r\nabc");
         let read = request(Protocol::Http, Consistency::Stale, OperationKind::Read, b"abc");
-        assert_eq!(read, b"GET /key-00000001234?consistency=stale HTTP/1.1\r\nHost: h:1\r\n\r\n");
+        assert_eq!(read, b"GET /_bench/00000001234?consistency=stale HTTP/1.1\r\nHost: h:1\r\n\r\n");
         let read = request(Protocol::Plain, Consistency::Linearizable, OperationKind::Read, b"abc");
-        assert_eq!(read, b"GET /key-00000001234 HTTP/1.1\r\nHost: h:1\r\n\r\n");
+        assert_eq!(read, b"GET /_bench/00000001234 HTTP/1.1\r\nHost: h:1\r\n\r\n");
     }
 
     #[test]
     fn etcd_json_content_length_matches_the_body() {
         for (kind, consistency, expected) in [
-            (OperationKind::Write, Consistency::Linearizable, r#"{"key":"a2V5LTAwMDAwMDAxMjM0","value":"YWJj"}"#),
-            (OperationKind::Read, Consistency::Linearizable, r#"{"key":"a2V5LTAwMDAwMDAxMjM0"}"#),
-            (OperationKind::Read, Consistency::Stale, r#"{"key":"a2V5LTAwMDAwMDAxMjM0","serializable":true}"#),
+            (OperationKind::Write, Consistency::Linearizable, r#"{"key":"X2JlbmNoLzAwMDAwMDAxMjM0","value":"YWJj"}"#),
+            (OperationKind::Read, Consistency::Linearizable, r#"{"key":"X2JlbmNoLzAwMDAwMDAxMjM0"}"#),
+            (OperationKind::Read, Consistency::Stale, r#"{"key":"X2JlbmNoLzAwMDAwMDAxMjM0","serializable":true}"#),
         ] {
             let text = String::from_utf8(request(Protocol::EtcdJson, consistency, kind, b"abc")).unwrap();
             let (head, body) = text.split_once("\r\n\r\n").unwrap();
             assert_eq!(body, expected);
             assert!(head.ends_with(&format!("Content-Length: {}", body.len())), "{head}");
-            assert_eq!(BASE64_STANDARD.decode("a2V5LTAwMDAwMDAxMjM0").unwrap(), b"key-00000001234");
+            assert_eq!(BASE64_STANDARD.decode("X2JlbmNoLzAwMDAwMDAxMjM0").unwrap(), b"_bench/00000001234");
         }
     }
 
     #[test]
     fn grpc_messages_follow_the_proto() {
         let write = request(Protocol::Etcd, Consistency::Linearizable, OperationKind::Write, &[b'v'; 300]);
-        // The key field has 17 bytes. Then come the tag, two bytes of length, and the value.
-        assert_eq!(write[..7], [0, 0, 0, 1, 64, 0x0a, 15]);
-        assert_eq!(&write[7..22], b"key-00000001234");
-        assert_eq!((&write[22..25], write.len()), (&[0x12, 0xac, 0x02][..], 5 + 320));
+        // The key field has 20 bytes. Then come the tag, two bytes of length, and the value.
+        assert_eq!(write[..7], [0, 0, 0, 1, 67, 0x0a, 18]);
+        assert_eq!(&write[7..25], b"_bench/00000001234");
+        assert_eq!((&write[25..28], write.len()), (&[0x12, 0xac, 0x02][..], 5 + 323));
         let read = request(Protocol::Etcd, Consistency::Stale, OperationKind::Read, b"");
-        assert_eq!((&read[..7], &read[22..]), (&[0, 0, 0, 0, 19, 0x0a, 15][..], &[0x38, 1][..]));
+        assert_eq!((&read[..7], &read[25..]), (&[0, 0, 0, 0, 22, 0x0a, 18][..], &[0x38, 1][..]));
     }
 }

@@ -1,11 +1,13 @@
-//! Reads from etcd over gRPC. etcd's JSON gateway would be simpler, but it rejects client
+//! Calls etcd over gRPC. etcd's JSON gateway would be simpler, but it rejects client
 //! certificates once authentication is enabled.
 
 use bytes::Bytes;
 use hyper::Method;
 use hyper::header::{CONTENT_TYPE, TE};
 use prost::Message;
-use raftkv_etcd_proto::etcdserverpb::{AuthenticateRequest, AuthenticateResponse, RangeRequest, RangeResponse};
+use raftkv_etcd_proto::etcdserverpb::{
+    AuthenticateRequest, AuthenticateResponse, DeleteRangeRequest, DeleteRangeResponse, RangeRequest, RangeResponse,
+};
 
 use crate::credentials::Credentials;
 use crate::error::Error;
@@ -60,6 +62,11 @@ impl Etcd {
     /// Reads a key or a range.
     pub async fn range(&self, request: &RangeRequest) -> Result<RangeResponse, Error> {
         self.call("/etcdserverpb.KV/Range", request).await
+    }
+
+    /// Deletes a key or a range. After any error, the keys may have been deleted.
+    pub async fn delete_range(&self, request: &DeleteRangeRequest) -> Result<DeleteRangeResponse, Error> {
+        self.call("/etcdserverpb.KV/DeleteRange", request).await
     }
 
     /// Returns a token, or `None` while authentication is disabled.

@@ -37,6 +37,7 @@ mod credentials;
 mod error;
 mod etcd;
 mod http;
+mod lock;
 mod permission;
 mod pool;
 mod request;
@@ -60,10 +61,11 @@ pub use self::credentials::Credentials;
 pub use self::error::Error;
 pub use self::etcd::Etcd;
 pub use self::http::Client;
+pub use self::lock::Lock;
 pub use self::permission::{Access, Keys, Permission, Role, User};
 pub use self::pool::is_loopback;
 use self::request::Request;
-pub use self::types::{Change, Entry, Found, HistoryPage, Lease, Member, Page, Range};
+pub use self::types::{Change, Entry, Found, HistoryPage, Lease, Level, Member, Page, Range};
 pub use self::watch::{Event, Watch};
 
 /// A condition on the key that a write changes.
@@ -171,9 +173,18 @@ impl Client {
         }
     }
 
-    /// Deletes a range atomically. Returns the number of deleted keys.
+    /// Deletes a range atomically. Returns the number of deleted keys. An empty prefix is rejected.
     pub async fn delete_range(&self, range: &Range) -> Result<u64, Error> {
-        let response = self.send(Request::new(Method::DELETE, "/v1/kv").range(range)).await?;
+        self.delete_keys(Request::new(Method::DELETE, "/v1/kv").range(range)).await
+    }
+
+    /// Deletes every key of the store. Returns their number.
+    pub async fn delete_all(&self) -> Result<u64, Error> {
+        self.delete_keys(Request::new(Method::DELETE, "/v1/kv").parameter("all", "true")).await
+    }
+
+    async fn delete_keys(&self, request: Request) -> Result<u64, Error> {
+        let response = self.send(request).await?;
         response.json::<Value>()?["deleted"].as_u64().ok_or_else(|| Error::unexpected("no number of deleted keys"))
     }
 
@@ -223,6 +234,26 @@ impl Client {
         self.send(Request::new(Method::POST, "/v1/txn").json(txn)).await?.json()
     }
 
+    /// Discards the history before a revision.
+    pub async fn compact(&self, revision: u64) -> Result<(), Error> {
+        self.send(Request::new(Method::POST, "/v1/compact").parameter("revision", &revision.to_string()))
+            .await
+            .map(drop)
+    }
+
+    /// Returns a page of one level under a prefix, like the entries of a directory.
+    pub async fn browse(&self, prefix: &[u8], cursor: Option<&str>) -> Result<Level, Error> {
+        let request = Request::new(Method::GET, "/v1/browse").parameter("prefix", prefix).parameter("limit", "1000");
+        self.send(request.optional("cursor", cursor)).await?.json()
+    }
+
+    /// Returns the time until a lease or the TTL of a key ends. It needs no permission for the
+    /// keys.
+    pub async fn time_left(&self, lease: u64) -> Result<Duration, Error> {
+        let request = Request::new(Method::GET, &format!("/v1/leases/{lease}")).parameter("ttl_only", "true");
+        Ok(Duration::from_millis(self.send(request).await?.json::<Lease>()?.left_ms))
+    }
+
     /// Raises the store's revision to at least `revision`, and compacts the history before it.
     pub async fn bump_revision(&self, revision: u64) -> Result<(), Error> {
         let request = Request::new(Method::POST, "/v1/compact").parameter("revision", &revision.to_string());
@@ -235,9 +266,10 @@ impl Client {
         response["lease"].as_u64().ok_or_else(|| Error::unexpected("no lease"))
     }
 
-    /// Renews a lease for its full TTL.
-    pub async fn renew(&self, lease: u64) -> Result<(), Error> {
-        self.send(Request::new(Method::POST, &format!("/v1/leases/{lease}"))).await.map(drop)
+    /// Renews a lease for its full TTL, and returns that.
+    pub async fn renew(&self, lease: u64) -> Result<Duration, Error> {
+        let response: Value = self.send(Request::new(Method::POST, &format!("/v1/leases/{lease}"))).await?.json()?;
+        response["ttl_ms"].as_u64().map(Duration::from_millis).ok_or_else(|| Error::unexpected("no TTL"))
     }
 
     /// Revokes a lease and deletes its keys.

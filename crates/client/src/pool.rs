@@ -14,6 +14,9 @@ use raftkv_tls::ClientConfig;
 
 use crate::error::Error;
 
+/// The port of an endpoint that is only a host name.
+const DEFAULT_PORT: u16 = 9121;
+
 /// Timeout for all addresses of one host name together. A lost packet costs 1 s.
 const HOST_CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -64,6 +67,9 @@ pub(crate) fn parse_endpoints(list: &str, default: &str) -> Result<Vec<String>, 
         match (uri.scheme_str(), uri.authority(), uri.path()) {
             (_, Some(authority), _) if authority.as_str().contains('@') => {
                 Err(Error::InvalidEndpoint("an endpoint must not contain a user or a password".to_owned()))
+            }
+            (_, Some(authority), "/") if !endpoint.contains("://") && authority.as_str() == authority.host() => {
+                Ok(format!("{default}://{authority}:{DEFAULT_PORT}"))
             }
             (Some(scheme @ ("http" | "https")), Some(authority), "/") => Ok(format!("{scheme}://{authority}")),
             _ => Err(Error::InvalidEndpoint(format!(

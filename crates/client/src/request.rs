@@ -140,7 +140,13 @@ pub(crate) fn to_error(request: &Request, status: StatusCode, code: Option<&str>
         StatusCode::BAD_REQUEST if code == Some("tls_required") => Error::Handshake(HandshakeFailure::Other, why),
         StatusCode::UNAUTHORIZED => Error::Unauthenticated(why),
         StatusCode::FORBIDDEN => Error::Forbidden(why),
-        StatusCode::NOT_FOUND => Error::NotFound(why),
+        StatusCode::NOT_FOUND if code == Some("not_found") => Error::NotFound(why),
+        StatusCode::NOT_FOUND => Error::Rejected(
+            "this is not a client port of raftkv: it does not know the path. Check that the endpoint is not a peer URL \
+             from --cluster, or a proxy without a route"
+                .to_owned(),
+        ),
+        StatusCode::CONFLICT if code == Some("locked") => Error::Condition(why),
         StatusCode::GONE if code == Some("compacted") => Error::Compacted(why),
         StatusCode::PRECONDITION_FAILED => Error::Condition(why),
         // `Error::Unknown` adds this prefix itself.

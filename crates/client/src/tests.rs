@@ -60,7 +60,7 @@ async fn busy_login_is_retried_and_wrong_one_is_not() {
 /// The lost attempt may have deleted the user.
 #[tokio::test]
 async fn rejected_retry_of_user_change_is_unknown() {
-    let (client, requests) = member([String::new(), empty_response("404 Not Found")]).await;
+    let (client, requests) = member([String::new(), empty_response("404 Not Found\r\nx-error-code: not_found")]).await;
     assert!(matches!(client.delete_user("ann").await, Err(Error::Unknown(_))));
     assert!(!requests.await.unwrap()[0].contains("idempotency-key"));
 }

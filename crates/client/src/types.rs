@@ -106,6 +106,17 @@ pub struct Page<E = Entry> {
     pub cursor: Option<String>,
 }
 
+/// A part of one level of keys. Its entries have no values.
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
+pub struct Level {
+    /// The common prefixes of the keys that have a further `/`, each with that slash.
+    pub prefixes: Vec<Entry>,
+    /// The other keys.
+    pub kvs: Vec<Entry>,
+    /// Where the next page starts, or `None` if this is the last one.
+    pub cursor: Option<String>,
+}
+
 /// A part of the history, from the newest change to the oldest.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 pub struct HistoryPage {

@@ -28,6 +28,7 @@ pub fn operation(method: &Method, path: &str) -> Operation {
         "txn" => Operation::Txn,
         "watch" => Operation::Watch,
         "leases" => Operation::Lease,
+        "locks" => Operation::Lock,
         "compact" => Operation::Compact,
         "backup" => Operation::Backup,
         "members" | "discovery" => Operation::Members,
@@ -43,6 +44,7 @@ pub fn outcome(operation: Operation, status: StatusCode) -> Outcome {
         // A missing key and a false condition are regular results, as with etcd and Redis.
         StatusCode::NOT_FOUND if matches!(operation, Operation::Get | Operation::Delete) => Outcome::Ok,
         StatusCode::PRECONDITION_FAILED => Outcome::Ok,
+        StatusCode::CONFLICT if operation == Operation::Lock => Outcome::Ok,
         StatusCode::GATEWAY_TIMEOUT => Outcome::Unknown,
         _ if status.is_server_error() || status == StatusCode::TOO_MANY_REQUESTS => Outcome::ServerError,
         _ if status.is_client_error() => Outcome::ClientError,

@@ -10,14 +10,18 @@ use crate::api::error::{ApiError, quoted};
 
 type Decoded<'a> = Cow<'a, [u8]>;
 
-/// The names and values that no handler has consumed yet.
-#[derive(Debug)]
-pub struct Parameters<'a>(Vec<(Decoded<'a>, Decoded<'a>)>);
+#[derive(Debug, Default)]
+pub struct Parameters<'a> {
+    /// The names and values that no handler has consumed yet.
+    rest: Vec<(Decoded<'a>, Decoded<'a>)>,
+    /// The names that the handler has asked for, if the request has any parameter.
+    accepted: Option<Vec<&'static str>>,
+}
 
 impl<'a> Parameters<'a> {
     pub fn parse(query: Option<&'a str>) -> Result<Self, ApiError> {
         let mut parameters = Vec::new();
-        let Some(query) = query else { return Ok(Parameters(parameters)) };
+        let Some(query) = query else { return Ok(Parameters::default()) };
         for pair in query.split('&').filter(|pair| !pair.is_empty()) {
             let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
             let name = decode(name);
@@ -26,37 +30,39 @@ impl<'a> Parameters<'a> {
             }
             parameters.push((name, decode(value)));
         }
-        Ok(Parameters(parameters))
-    }
-
-    pub fn has(&self, name: &str) -> bool {
-        self.0.iter().any(|(other, _)| *other == name.as_bytes())
+        Ok(Parameters { rest: parameters, accepted: Some(Vec::new()) })
     }
 
     /// Consumes a parameter with an arbitrary value.
-    pub fn bytes(&mut self, name: &str) -> Option<Decoded<'a>> {
-        let index = self.0.iter().position(|(other, _)| *other == name.as_bytes())?;
-        Some(self.0.swap_remove(index).1)
+    pub fn bytes(&mut self, name: &'static str) -> Option<Decoded<'a>> {
+        self.accepted.iter_mut().for_each(|accepted| accepted.push(name));
+        let index = self.rest.iter().position(|(other, _)| *other == name.as_bytes())?;
+        Some(self.rest.swap_remove(index).1)
     }
 
-    fn parsed<T>(&mut self, name: &str, what: &str, parse: impl Fn(&str) -> Option<T>) -> Result<Option<T>, ApiError> {
+    fn parsed<T>(
+        &mut self,
+        name: &'static str,
+        what: &str,
+        parse: impl Fn(&str) -> Option<T>,
+    ) -> Result<Option<T>, ApiError> {
         let Some(value) = self.bytes(name) else { return Ok(None) };
         let parsed = std::str::from_utf8(&value).ok().and_then(parse);
         parsed.map(Some).ok_or_else(|| ApiError::bad_request(format!("{name}= must be {what}, not {}", quoted(&value))))
     }
 
     /// Consumes a number from 0 to 2^63 - 1.
-    pub fn number(&mut self, name: &str) -> Result<Option<u64>, ApiError> {
+    pub fn number(&mut self, name: &'static str) -> Result<Option<u64>, ApiError> {
         let is_valid = |text: &str, number: u64| !text.starts_with('+') && i64::try_from(number).is_ok();
         self.parsed(name, "a whole number", |text| text.parse().ok().filter(|number| is_valid(text, *number)))
     }
 
-    pub fn signed(&mut self, name: &str) -> Result<Option<i64>, ApiError> {
+    pub fn signed(&mut self, name: &'static str) -> Result<Option<i64>, ApiError> {
         self.parsed(name, "a whole number", |text| text.parse().ok())
     }
 
     /// Consumes `name`, `name=true` or `name=false`.
-    pub fn flag(&mut self, name: &str) -> Result<bool, ApiError> {
+    pub fn flag(&mut self, name: &'static str) -> Result<bool, ApiError> {
         let flag = self.parsed(name, "true or false", |text| match text {
             "" | "true" | "1" => Some(true),
             "false" | "0" => Some(false),
@@ -66,7 +72,7 @@ impl<'a> Parameters<'a> {
     }
 
     /// Consumes a duration like `30s`, and returns it in milliseconds.
-    pub fn millis(&mut self, name: &str) -> Result<Option<u64>, ApiError> {
+    pub fn millis(&mut self, name: &'static str) -> Result<Option<u64>, ApiError> {
         self.parsed(name, "a duration like 30s, 5m or 2h, up to 3660d", parse_millis)
     }
 
@@ -92,8 +98,12 @@ impl<'a> Parameters<'a> {
 
     /// Rejects the parameters that no handler consumed.
     pub fn end(&self) -> Result<(), ApiError> {
-        let Some((name, _)) = self.0.first() else { return Ok(()) };
-        Err(ApiError::bad_request(format!("unknown parameter {}; a question mark in a key is %3F", quoted(name))))
+        let Some((name, _)) = self.rest.first() else { return Ok(()) };
+        let advice = match self.accepted.as_deref().unwrap_or_default() {
+            [] => "this request has none, and a question mark in a key is %3F".to_owned(),
+            accepted => format!("this request accepts {}", accepted.join(", ")),
+        };
+        Err(ApiError::bad_request(format!("unknown parameter {}; {advice}", quoted(name))))
     }
 }
 

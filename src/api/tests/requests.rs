@@ -44,10 +44,10 @@ async fn short_path_honors_conditions() {
     let with = |headers: &str, value: &str| put("lock", value).replacen("host", &format!("{headers}\r\nhost"), 1);
     assert_eq!(server.ask(with("if-none-match: *", "first")).await.status, 204);
     let late = server.ask(with("if-none-match: *", "second")).await;
-    late.rejects(412, "not applied: the condition does not hold; the ETag of the key is \"2\"");
+    late.rejects(412, "not applied: the condition does not hold; the key was last modified at revision 2");
     assert_eq!((late.header("etag"), late.header("x-raft-index")), (Some("\"2\""), Some("3")));
     assert_eq!(server.ask(with("if-match: \"2\"", "third")).await.status, 204);
-    server.ask(with("if-match: \"2\"", "fourth")).await.rejects(412, "\"3\"");
+    server.ask(with("if-match: \"2\"", "fourth")).await.rejects(412, "at revision 3");
     server.ask(with("if-match: \"0\"", "fourth")).await.rejects(400, "one ETag of this key");
     for value in ["A", "B", "A"] {
         let headers = if value == "A" { "idempotency-key: 7" } else { "x: y" };

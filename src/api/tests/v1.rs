@@ -219,7 +219,15 @@ async fn pages_show_one_revision() {
         assert!(lines.contains(header), "{lines}");
     }
     assert_eq!(client.json("GET", "kv?start=b&end=d&count_only", "").await["count"], 2);
-    assert_eq!(client.json("DELETE", "kv?prefix=", "").await, json!({ "deleted": 5, "revision": 8 }));
+    for (method, target, body) in [
+        ("DELETE", "kv?prefix=", ""),
+        ("DELETE", "kv?start=", ""),
+        ("DELETE", "kv?all=true&prefix=a", ""),
+        ("POST", "txn", r#"{"then": [{"delete": {"prefix": ""}}]}"#),
+    ] {
+        assert_eq!(client.v1(method, target, "", body).await.status, 400, "{target}");
+    }
+    assert_eq!(client.json("DELETE", "kv?all=true", "").await, json!({ "deleted": 5, "revision": 8 }));
     assert_eq!(client.v1("DELETE", "kv", "", "").await.status, 400, "nothing says which keys");
     assert_eq!(client.v1("POST", "compact?revision=7", "", "").await.status, 204);
     let late = client.v1("GET", &format!("kv?cursor={cursor}"), "", "").await;

@@ -50,6 +50,10 @@ const AUTH_WRITES: [(&str, &str, &str); 13] = [
 
 const AUTH_READS: [&str; 5] = ["/v1/auth", "/v1/users", "/v1/users/root", "/v1/roles", "/v1/roles/root"];
 
+/// The requests of a lock, in an order in which they succeed. They take no conditions.
+const LOCK_REQUESTS: [(&str, &str); 3] =
+    [("POST", "/v1/locks/l?lease=7"), ("GET", "/v1/locks/l"), ("DELETE", "/v1/locks/l?lease=7")];
+
 const READS: [&str; 16] = [
     "/k",
     "/status",
@@ -109,7 +113,8 @@ fn tables_have_every_request_of_the_api() {
     let tested =
         WRITES.map(|(method, target, ..)| (method, target)).into_iter().chain(READS.map(|target| ("GET", target)));
     let auth = AUTH_WRITES.map(|(method, target, _)| (method, target));
-    let tested: Vec<_> = tested.chain(auth).chain(AUTH_READS.map(|target| ("GET", target))).collect();
+    let tested: Vec<_> =
+        tested.chain(auth).chain(LOCK_REQUESTS).chain(AUTH_READS.map(|target| ("GET", target))).collect();
     for (path, operations) in api["paths"].as_object().unwrap() {
         let is_path = |target: &str| {
             let parts: Vec<&str> = target.split('?').next().unwrap().split('/').collect();
@@ -179,6 +184,17 @@ async fn condition_on_users_and_roles_is_rejected() {
         let condition = if method == "GET" { "if-match: *\r\n" } else { "idempotency-key: 1\r\n" };
         assert_eq!(server.ask(with_headers(method, target, condition, body)).await.status, 400, "{method} {target}");
         let response = server.ask(with_headers(method, target, "", body)).await;
+        assert!(response.status < 300, "{method} {target}: {}", response.text());
+    }
+}
+
+#[tokio::test]
+async fn condition_on_a_lock_is_rejected() {
+    let server = Server::start().await;
+    prepare(&server).await;
+    for (method, target) in LOCK_REQUESTS {
+        assert_eq!(server.ask(with_headers(method, target, "if-match: *\r\n", "")).await.status, 400, "{method}");
+        let response = server.ask(with_headers(method, target, "", "")).await;
         assert!(response.status < 300, "{method} {target}: {}", response.text());
     }
 }

@@ -6,12 +6,15 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::Args;
-use raftkv_bench::{Arrivals, Authorization, Consistency, Distribution, Format, KEYS_MAX, Output, Protocol, Settings};
-use raftkv_client::{Client, Credentials};
+use raftkv_bench::{
+    Arrivals, Authorization, Consistency, Distribution, Format, KEY_PREFIX, KEYS_MAX, Output, Protocol, Settings,
+};
+use raftkv_client::{Client, Credentials, Error, Range};
+use raftkv_etcd_proto::etcdserverpb::DeleteRangeRequest;
 use raftkv_log::ClientUrl;
 
 use crate::cli::client::{DEFAULT_ENDPOINT, block_on};
-use crate::cli::error::{CommandError, FAILED, USAGE, fail};
+use crate::cli::error::{CommandError, FAILED, USAGE, fail, warn};
 use crate::cli::security::Security;
 use crate::config::VALUE_BYTES_MAX;
 use crate::config::values::{bytes, duration, number, value};
@@ -33,16 +36,18 @@ Examples:
   Send one write at a time, and print the results as JSON:
     raftkv bench --connections 1 --output json
   Write a million keys once:
-    raftkv bench --keys 1000000 --distribution sequential --stop-after 1000000 --warm-up 0s
+    raftkv bench --keys 1000000 --distribution sequential --stop-after 1000000 --warm-up 0s --keep-keys
   Put the same load on etcd over gRPC, where 64 clients share four HTTP/2 connections:
     raftkv bench --protocol etcd --connections 4 --pipeline 16 http://127.0.0.1:2379
-  Load a secured cluster as a user who may write the prefix key-:
+  Load a secured cluster as a user who may write the prefix _bench/:
     raftkv bench --cacert ca.crt --user bench https://kv1:9121
 
 Exit codes: 0 at least one operation succeeded; 1 no operation succeeded, or a server could not be reached at the \
 start; 2 a flag is invalid.";
 
 /// Send writes and reads to servers, and report throughput and latency
+///
+/// The load uses the keys under _bench/, and deletes all keys with that prefix at the end.
 ///
 /// Without --rate, each connection sends its next request when it has the response to the last one
 /// (a closed loop). This measures the highest throughput.
@@ -135,6 +140,10 @@ pub struct Bench {
     #[arg(long, help_heading = "Operations")]
     preload: bool,
 
+    /// Do not delete the keys under _bench/ at the end
+    #[arg(long, help_heading = "Operations")]
+    keep_keys: bool,
+
     /// Random seed; the same seed gives the same operations
     #[arg(long, value_name = "N", default_value = "1", value_parser = number(0..=u64::MAX))]
     #[arg(help_heading = "Operations")]
@@ -154,18 +163,29 @@ pub struct Bench {
 
 impl Bench {
     pub fn run(self) -> ExitCode {
-        let (settings, output) = match self.settings() {
+        let keep_keys = self.keep_keys;
+        let (settings, output, client) = match self.settings() {
             Ok(valid) => valid,
             Err(failure) => return fail(&failure, if failure.exit_code() == USAGE { USAGE } else { FAILED }),
         };
         crate::server::raise_open_files_limit();
-        match raftkv_bench::run(&settings).map_err(anyhow::Error::from).and_then(|report| output.write(&report)) {
+        let report = raftkv_bench::run(&settings);
+        // A failed run has written nothing, unless it has failed during the preload.
+        let has_written = settings.preload || report.is_ok() && settings.reads_percent < 100;
+        let outcome = report.map_err(anyhow::Error::from).and_then(|report| output.write(&report));
+        if has_written
+            && !keep_keys
+            && let Err(error) = block_on(delete_keys(client, settings.protocol))
+        {
+            warn(format_args!("cannot delete the keys of the load: {error}. Run: raftkv del {KEY_PREFIX} --prefix"));
+        }
+        match outcome {
             Ok(()) => ExitCode::SUCCESS,
             Err(error) => fail(format_args!("{error:#}"), FAILED),
         }
     }
 
-    fn settings(self) -> Result<(Settings, Output), CommandError> {
+    fn settings(self) -> Result<(Settings, Output, Client), CommandError> {
         let (connections, servers) = (self.connections, self.endpoints.len());
         if connections < servers {
             return Err(CommandError::Usage(format!(
@@ -178,7 +198,7 @@ impl Bench {
         let settings = Settings {
             endpoints: addresses.collect(),
             tls: client.tls().cloned(),
-            authorization: block_on(authorize(client, self.protocol))?.map(Authorization),
+            authorization: block_on(authorize(client.clone(), self.protocol))?.map(Authorization),
             protocol: self.protocol,
             connections,
             pipeline: self.pipeline,
@@ -197,7 +217,7 @@ impl Bench {
             timeout: self.timeout,
             seed: self.seed,
         };
-        Ok((settings, Output { format: self.output, json: self.json }))
+        Ok((settings, Output { format: self.output, json: self.json }, client))
     }
 }
 
@@ -212,6 +232,18 @@ async fn authorize(client: Client, protocol: Protocol) -> Result<Option<String>,
         client.members_stale().await?;
     }
     Ok(authorization)
+}
+
+async fn delete_keys(client: Client, protocol: Protocol) -> Result<(), CommandError> {
+    let deleted: Result<(), Error> = match protocol {
+        Protocol::Etcd | Protocol::EtcdJson => {
+            let range_end = raftkv_kv::KeyRange::Prefix(KEY_PREFIX.as_bytes().into()).end().unwrap_or_default();
+            let request = DeleteRangeRequest { key: KEY_PREFIX.into(), range_end: range_end.into(), prev_kv: false };
+            client.etcd().await?.delete_range(&request).await.map(drop)
+        }
+        Protocol::Http | Protocol::Plain => client.delete_range(&Range::Prefix(KEY_PREFIX.into())).await.map(drop),
+    };
+    Ok(deleted?)
 }
 
 fn endpoint(text: &str) -> Result<String, String> {
@@ -233,7 +265,7 @@ mod tests {
     fn try_parse(line: &str) -> Result<(Settings, Output), String> {
         let args = crate::cli::arguments::normalize(format!("raftkv bench {line}").split_whitespace().map(Into::into));
         let cli: Cli = clap::Parser::try_parse_from(&args[1..]).map_err(|error| error.to_string())?;
-        cli.bench.settings().map_err(|failure| failure.to_string())
+        cli.bench.settings().map(|(settings, output, _)| (settings, output)).map_err(|failure| failure.to_string())
     }
 
     #[test]

@@ -9,13 +9,19 @@ use super::{CommandError, Printer, Request};
 
 /// Delete a key, or all keys with a prefix
 #[derive(Debug, Args)]
+#[command(aliases = ["delete", "rm"])]
 pub struct Del {
     /// The key to delete
-    key: String,
+    #[arg(required_unless_present = "all")]
+    key: Option<String>,
 
     /// Delete all keys that start with KEY
     #[arg(long, conflicts_with = "When")]
     prefix: bool,
+
+    /// Delete every key of the store
+    #[arg(long, conflicts_with_all = ["key", "prefix", "When"])]
+    all: bool,
 
     #[command(flatten)]
     when: When,
@@ -23,13 +29,17 @@ pub struct Del {
 
 impl Request for Del {
     async fn send(self, client: &Client, out: &mut Printer) -> Result<(), CommandError> {
-        if self.prefix {
-            let deleted = client.delete_range(&Range::Prefix(self.key.into_bytes())).await?;
-            return out.result(&json!({ "deleted": deleted }), &deleted.to_string());
-        }
-        match client.delete(&self.key, self.when.condition()).await? {
-            true => out.result(&json!({ "deleted": 1 }), ""),
-            false => Err(CommandError::no_key(&self.key)),
-        }
+        let deleted = match self.key {
+            None => client.delete_all().await?,
+            Some(key) if key.is_empty() => {
+                return Err(CommandError::Usage("KEY is empty; to delete every key, use --all".to_owned()));
+            }
+            Some(prefix) if self.prefix => client.delete_range(&Range::Prefix(prefix.into_bytes())).await?,
+            Some(key) if client.delete(&key, self.when.condition()).await? => {
+                return out.result(&json!({ "deleted": 1 }), "");
+            }
+            Some(key) => return Err(CommandError::no_key(&key)),
+        };
+        out.result(&json!({ "deleted": deleted }), &deleted.to_string())
     }
 }

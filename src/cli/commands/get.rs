@@ -12,6 +12,10 @@ pub struct Get {
     /// The key to read
     key: String,
 
+    /// Print all keys that start with KEY, as `list` does
+    #[arg(long, conflicts_with = "stale")]
+    prefix: bool,
+
     /// Print the value at a revision, an RFC 3339 time, or a duration ago such as 10m
     #[arg(long, alias = "revision", value_name = "MOMENT", value_parser = MomentArg::parse)]
     at: Option<MomentArg>,
@@ -26,6 +30,10 @@ pub struct Get {
 
 impl Request for Get {
     async fn send(self, client: &Client, out: &mut Printer) -> Result<(), CommandError> {
+        if self.prefix {
+            let contents = self.source.read(client, self.at.as_ref(), &[Range::Prefix(self.key.into())]).await?;
+            return contents.entries.iter().try_for_each(|entry| out.entry(entry, false));
+        }
         let found = match &self.at {
             at if self.source.from.is_some() => {
                 let mut contents =

@@ -1,11 +1,12 @@
 //! `raftkv history`.
 
 use clap::Args;
-use raftkv_client::{Change, Client, Error, Range};
+use raftkv_client::{Change, Client, Error};
 use serde_json::json;
 
 use super::{CommandError, Printer, Request};
-use crate::cli::printer::{escape, set_bytes};
+use crate::cli::keys::OneKey;
+use crate::cli::printer::{escape_line, set_bytes};
 use crate::cli::source::MomentArg;
 
 const EXAMPLES: &str = "\
@@ -25,12 +26,8 @@ const PAGE_CHANGES: usize = 1000;
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub struct History {
-    /// The key. Omit it to show the changes of all keys
-    key: Option<String>,
-
-    /// Show the changes of all keys that start with KEY
-    #[arg(long)]
-    prefix: bool,
+    #[command(flatten)]
+    key: OneKey,
 
     /// Show only the changes after a revision, an RFC 3339 time, or a duration ago such as 10m
     #[arg(long, value_name = "MOMENT", value_parser = MomentArg::parse)]
@@ -43,10 +40,7 @@ pub struct History {
 
 impl Request for History {
     async fn send(self, client: &Client, out: &mut Printer) -> Result<(), CommandError> {
-        let range = match self.key {
-            Some(key) if !self.prefix => Range::Key(key.into_bytes()),
-            prefix => Range::Prefix(prefix.unwrap_or_default().into_bytes()),
-        };
+        let range = self.key.range();
         let since = self.since.map(|since| since.text);
         let (mut left, mut cursor) = (self.limit.unwrap_or(usize::MAX), None);
         while left > 0 {
@@ -70,11 +64,11 @@ fn print(out: &mut Printer, Change { revision, time, user, kind, entry, prev }: 
     let mut json = json!({ "revision": revision, "time": time, "user": user, "type": kind });
     set_bytes(&mut json, "key", &entry.key);
     let mut plain =
-        format!("{revision}\t{time}\t{}\t{kind}\t{}", user.as_deref().unwrap_or("-"), escape(&entry.key, &[]));
+        format!("{revision}\t{time}\t{}\t{kind}\t{}", user.as_deref().unwrap_or("-"), escape_line(&entry.key));
     if entry.version > 0 {
         set_bytes(&mut json, "value", &entry.value);
         // A value must not be able to forge the next line.
-        plain += &format!("\t{}", escape(&entry.value, &[]));
+        plain += &format!("\t{}", escape_line(&entry.value));
     }
     if let Some(prev) = prev {
         set_bytes(&mut json, "prev_value", &prev.value);

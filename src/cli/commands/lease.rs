@@ -5,9 +5,12 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 use raftkv_client::Client;
 use serde_json::json;
+use tokio::time::Instant;
 
 use super::{CommandError, Printer, Request};
-use crate::cli::client::{TTL_MAX, TTL_MIN};
+use crate::cli::client::{TTL_MAX, TTL_MIN, lease_id};
+use crate::cli::keep_alive::until_lost;
+use crate::cli::printer::escape_line;
 use crate::config::values::duration;
 
 /// Manage leases, which delete their keys when they expire
@@ -26,7 +29,14 @@ enum Command {
         ttl: Duration,
     },
     /// Reset the TTL of a lease
-    Renew(Id),
+    Renew {
+        #[command(flatten)]
+        id: Id,
+
+        /// Keep renewing it until this command is stopped, or the lease is lost
+        #[arg(long)]
+        keep_alive: bool,
+    },
     /// Revoke a lease and delete its keys
     Revoke(Id),
     /// Print a lease with its keys
@@ -38,6 +48,7 @@ enum Command {
 #[derive(Debug, Args)]
 struct Id {
     /// The lease ID, as printed by `lease grant`
+    #[arg(value_parser = lease_id)]
     id: u64,
 }
 
@@ -48,8 +59,12 @@ impl Request for Lease {
                 let id = client.grant(ttl).await?;
                 out.result(&json!({ "lease": id }), &id.to_string())
             }
-            Command::Renew(Id { id }) => {
-                client.renew(id).await?;
+            Command::Renew { id: Id { id }, keep_alive } => {
+                let sent = Instant::now();
+                let ttl = client.renew(id).await?;
+                if keep_alive {
+                    return Err(until_lost(client, id, ttl, sent).await.into());
+                }
                 out.result(&json!({ "lease": id }), "")
             }
             Command::Revoke(Id { id }) => {
@@ -60,9 +75,10 @@ impl Request for Lease {
                 let lease = client.lease(id).await?;
                 let (left_ms, ttl_ms) = (lease.left_ms, lease.ttl_ms);
                 let keys: Vec<_> = lease.keys.iter().map(|entry| String::from_utf8_lossy(&entry.key)).collect();
-                let owned = lease.owner.as_ref().map(|owner| format!(", granted by {}", out.text(owner.as_bytes())));
+                let owned = lease.owner.as_ref().map(|owner| format!(", granted by {}", escape_line(owner.as_bytes())));
                 let owned = owned.unwrap_or_default();
-                let plain = format!("{left_ms} ms left of {ttl_ms} ms{owned}\t{}", out.text(keys.join(" ").as_bytes()));
+                let plain =
+                    format!("{left_ms} ms left of {ttl_ms} ms{owned}\t{}", escape_line(keys.join(" ").as_bytes()));
                 let json =
                     json!({ "lease": id, "left_ms": left_ms, "ttl_ms": ttl_ms, "owner": lease.owner, "keys": keys });
                 out.result(&json, &plain)

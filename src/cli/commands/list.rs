@@ -6,9 +6,11 @@ use raftkv_client::{Client, Range};
 use serde_json::json;
 
 use super::{CommandError, Printer, Request};
+use crate::cli::printer::{escape_line, set_bytes};
 
 /// Print all keys with a prefix
 #[derive(Debug, Args)]
+#[command(alias = "ls")]
 pub struct List {
     /// The key prefix. Omit it to list all keys
     #[arg(default_value = "")]
@@ -21,10 +23,26 @@ pub struct List {
     /// Print the keys without their values
     #[arg(long)]
     keys_only: bool,
+
+    /// Print the names of one level, like the entries of a directory: keys with a further / appear
+    /// as their prefix
+    #[arg(long, conflicts_with_all = ["count", "limit"])]
+    shallow: bool,
+
+    /// Print at most this many keys
+    #[arg(long, value_name = "N", conflicts_with = "count")]
+    limit: Option<usize>,
+
+    /// Has no effect, because the argument is always a prefix
+    #[arg(long = "prefix", hide = true)]
+    _is_prefix: bool,
 }
 
 impl Request for List {
     async fn send(self, client: &Client, out: &mut Printer) -> Result<(), CommandError> {
+        if self.shallow {
+            return list_level(client, self.prefix.as_bytes(), out).await;
+        }
         let range = Range::Prefix(self.prefix.into_bytes());
         if self.count {
             let count = client.count(&range).await?;
@@ -34,17 +52,35 @@ impl Request for List {
         // Show progress only for several pages, and only if it does not mix with the output.
         let is_hidden = page.cursor.is_none() || out.is_terminal();
         let progress = if is_hidden { ProgressBar::hidden() } else { ProgressBar::new(page.count) };
+        let mut left = self.limit.unwrap_or(usize::MAX);
         loop {
-            for entry in &page.kvs {
-                out.entry(entry, self.keys_only)?;
-            }
+            page.kvs.iter().take(left).try_for_each(|entry| out.entry(entry, self.keys_only))?;
+            left = left.saturating_sub(page.kvs.len());
             // One table per page keeps memory bounded.
             out.flush()?;
             progress.inc(page.kvs.len() as u64);
-            let Some(cursor) = page.cursor else { break };
+            let Some(cursor) = page.cursor.filter(|_| left > 0) else { break };
             page = client.list(&range, self.keys_only, Some(&cursor)).await?;
         }
         progress.finish_and_clear();
         Ok(())
+    }
+}
+
+async fn list_level(client: &Client, prefix: &[u8], out: &mut Printer) -> Result<(), CommandError> {
+    let mut cursor = None;
+    loop {
+        let level = client.browse(prefix, cursor.as_deref()).await?;
+        let mut names = Vec::from_iter(level.prefixes.iter().chain(&level.kvs).map(|entry| &entry.key));
+        names.sort();
+        for name in names {
+            let mut json = json!({});
+            set_bytes(&mut json, "key", name);
+            out.row(&json, &["key"], &escape_line(name))?;
+        }
+        cursor = level.cursor;
+        if cursor.is_none() {
+            return Ok(());
+        }
     }
 }

@@ -4,9 +4,11 @@ mod auth;
 mod backup;
 mod bench;
 mod cert;
+mod compact;
 mod completions;
 mod config;
 mod del;
+mod demo;
 mod export;
 mod get;
 mod health;
@@ -18,6 +20,7 @@ mod leader;
 mod lease;
 mod list;
 mod list_backups;
+mod lock;
 mod man;
 mod member;
 mod put;
@@ -28,6 +31,7 @@ mod role;
 mod secret;
 mod serve;
 mod status;
+mod ttl;
 mod txn;
 mod unmark;
 mod user;
@@ -44,6 +48,7 @@ use super::printer::{Output, Printer};
 #[derive(Debug, Subcommand)]
 pub enum Command {
     Serve(Box<serve::Serve>),
+    Demo(demo::Demo),
     Config(Box<config::ShowConfig>),
     Put(Remote<put::Put>),
     Get(Remote<get::Get>),
@@ -54,7 +59,10 @@ pub enum Command {
     Revert(Remote<revert::Revert>),
     Txn(Remote<txn::Txn>),
     Incr(Remote<incr::Incr>),
+    Ttl(Remote<ttl::Ttl>),
     Lease(Remote<lease::Lease>),
+    Lock(Remote<lock::Lock>),
+    Compact(Remote<compact::Compact>),
     Member(Remote<member::Member>),
     Leader(Remote<leader::Leader>),
     Status(Remote<status::Status>),
@@ -83,6 +91,7 @@ impl Command {
     pub fn run(self, definition: fn() -> clap::Command) -> ExitCode {
         match self {
             Command::Serve(serve) => serve.run(),
+            Command::Demo(demo) => demo.run(),
             Command::Config(config) => config.run(),
             Command::Put(put) => put.run(),
             Command::Get(get) => get.run(),
@@ -93,7 +102,10 @@ impl Command {
             Command::Revert(revert) => revert.run(),
             Command::Txn(txn) => txn.run(),
             Command::Incr(incr) => incr.run(),
+            Command::Ttl(ttl) => ttl.run(),
             Command::Lease(lease) => lease.run(),
+            Command::Lock(lock) => lock.run(),
+            Command::Compact(compact) => compact.run(),
             Command::Member(member) => member.run(),
             Command::Leader(leader) => leader.run(),
             Command::Status(status) => status.run(),

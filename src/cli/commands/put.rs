@@ -7,7 +7,7 @@ use raftkv_client::{Client, Condition};
 use serde_json::json;
 
 use super::{CommandError, Printer, Request};
-use crate::cli::client::{TTL_MAX, TTL_MIN, content};
+use crate::cli::client::{TTL_MAX, TTL_MIN, content, lease_id};
 use crate::config::values::duration;
 
 /// Write a key
@@ -15,9 +15,10 @@ use crate::config::values::duration;
 /// Examples:
 ///   raftkv put greeting hello
 ///   raftkv put config @app.toml                 write a file
-///   raftkv put lock me --if-absent --ttl 30s    acquire a lock for 30 seconds
+///   raftkv put handle -- "$value"               write any value as it is
+///   raftkv put job me --if-absent --ttl 30s     write a new key that expires
 #[derive(Debug, Args)]
-#[command(verbatim_doc_comment)]
+#[command(verbatim_doc_comment, alias = "set")]
 pub struct Put {
     /// The key, 1 to 4096 bytes
     key: String,
@@ -28,13 +29,21 @@ pub struct Put {
     #[arg(allow_negative_numbers = true)]
     value: String,
 
+    /// Write VALUE as it is, even if it is - or starts with @. A -- before the value implies this
+    #[arg(long)]
+    literal: bool,
+
     /// Delete the key after this time, for example 30s. Up to 3660d
     #[arg(long, value_name = "TIME", conflicts_with = "lease", value_parser = duration(TTL_MIN..=TTL_MAX))]
     ttl: Option<Duration>,
 
     /// Delete the key when this lease expires or is revoked
-    #[arg(long, value_name = "ID")]
+    #[arg(long, value_name = "ID", value_parser = lease_id)]
     lease: Option<u64>,
+
+    /// Only if the key does not exist
+    #[arg(long, conflicts_with = "When")]
+    if_absent: bool,
 
     #[command(flatten)]
     when: When,
@@ -44,15 +53,11 @@ pub struct Put {
 #[derive(Debug, Clone, Copy, Args)]
 #[group(multiple = false)]
 pub struct When {
-    /// Only if the key does not exist
-    #[arg(long)]
-    if_absent: bool,
-
     /// Only if the key exists
     #[arg(long)]
     if_exists: bool,
 
-    /// Only if the key was last modified at this revision
+    /// Only if the key was last modified at this revision. 0 means that it does not exist
     #[arg(long, value_name = "REVISION")]
     if_revision: Option<u64>,
 }
@@ -60,7 +65,7 @@ pub struct When {
 impl When {
     pub fn condition(self) -> Option<Condition> {
         match self {
-            When { if_absent: true, .. } => Some(Condition::Absent),
+            When { if_revision: Some(0), .. } => Some(Condition::Absent),
             When { if_exists: true, .. } => Some(Condition::Exists),
             When { if_revision, .. } => if_revision.map(Condition::Revision),
         }
@@ -69,8 +74,8 @@ impl When {
 
 impl Request for Put {
     async fn send(self, client: &Client, out: &mut Printer) -> Result<(), CommandError> {
-        let mut put = client.put(&self.key, content(&self.value)?);
-        if let Some(condition) = self.when.condition() {
+        let mut put = client.put(&self.key, if self.literal { self.value.into() } else { content(&self.value)? });
+        if let Some(condition) = self.if_absent.then_some(Condition::Absent).or(self.when.condition()) {
             put = put.when(condition);
         }
         if let Some(ttl) = self.ttl {

@@ -6,7 +6,7 @@ use raftkv_client::{Access, Client, Keys, Permission, Role as Listed};
 use serde_json::json;
 
 use super::{CommandError, Output, Printer, Request};
-use crate::cli::printer::escape;
+use crate::cli::printer::escape_line;
 
 const EXAMPLES: &str = "\
 A request is permitted if the roles of its user together cover all its keys. The role `root` is built in, and permits
@@ -123,14 +123,14 @@ fn print(role: &Listed, out: &mut Printer) -> Result<(), CommandError> {
         return out.result(&json!(role), "");
     }
     let permissions = Vec::from_iter(role.permissions.iter().map(describe));
-    let plain = format!("{}\t{}", out.text(role.name.as_bytes()), permissions.join("\t"));
+    let plain = format!("{}\t{}", escape_line(role.name.as_bytes()), permissions.join("\t"));
     out.result(&json!({ "name": role.name, "permissions": permissions }), &plain)
 }
 
 /// Returns the arguments of `role grant` for a permission.
 fn describe(permission: &Permission) -> String {
     let (access, _) = ACCESSES.iter().find(|(_, access)| *access == permission.access).expect("all are listed");
-    let text = |key: &[u8]| if key.is_empty() { "''".to_owned() } else { escape(key, &[]) };
+    let text = |key: &[u8]| if key.is_empty() { "''".to_owned() } else { escape_line(key) };
     match &permission.keys {
         Keys::Key(key) => format!("{access} {}", text(key)),
         Keys::Prefix(prefix) => format!("{access} {} --prefix", text(prefix)),

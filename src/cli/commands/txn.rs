@@ -7,8 +7,16 @@ use serde_json::Value;
 use super::{CommandError, Printer, Request};
 use crate::cli::client::content;
 
+const EXAMPLES: &str = r#"The exit code is 1 if a condition has failed, and the operations in "else" have run instead.
+
+Example:
+  raftkv txn '{"if": [{"key": "stock", "value": "1"}],
+    "then": [{"delete": {"key": "stock"}}, {"put": {"key": "order/7", "value": "sold"}}],
+    "else": [{"get": {"key": "stock"}}]}'"#;
+
 /// Run a transaction, in the JSON format of `POST /v1/txn`
 #[derive(Debug, Args)]
+#[command(after_help = EXAMPLES)]
 pub struct Txn {
     /// The transaction, @FILE, or - for stdin. Keys and values may total 4 MiB
     #[arg(default_value = "-")]

@@ -8,6 +8,7 @@ use serde_json::json;
 
 use super::{CommandError, Output, Printer, Request};
 use crate::cli::password::PasswordSource;
+use crate::cli::printer::escape_line;
 
 const EXAMPLES: &str = "\
 A user may do what its roles permit: see `raftkv help role`. The role `root` permits everything, including these
@@ -106,6 +107,6 @@ impl Request for User {
 }
 
 fn print(user: &Listed, out: &mut Printer) -> Result<(), CommandError> {
-    let [name, roles] = [&user.name, &user.roles.join(" ")].map(|text| out.text(text.as_bytes()));
+    let [name, roles] = [&user.name, &user.roles.join(" ")].map(|text| escape_line(text.as_bytes()));
     out.row(&json!(user), &["name", "roles", "has_password"], &format!("{name}\t{roles}"))
 }

@@ -16,7 +16,7 @@ use serde_json::{Value, json};
 use self::difference::{Difference, compare};
 use super::confirm::Confirmation;
 use super::error::{CommandError, warn};
-use super::printer::{Printer, escape};
+use super::printer::{Printer, escape_line};
 
 /// The server's limits on a transaction. A single value may exceed the size.
 const TXN_KEYS_MAX: usize = 128;
@@ -76,7 +76,7 @@ impl<'a> Reconcile<'a> {
         let plan = self.compare().await?;
         if let Some(key) = plan.writes.iter().map(Difference::key).find(|key| !(1..=KEY_BYTES_MAX).contains(&key.len()))
         {
-            let (start, len) = (escape(&key[..key.len().min(64)], &[]), key.len());
+            let (start, len) = (escape_line(&key[..key.len().min(64)]), key.len());
             let why = format!("the key \"{start}\" has {len} bytes; keys have 1 to {KEY_BYTES_MAX}");
             return Err(Error::Rejected(why).into());
         }
@@ -228,7 +228,7 @@ fn batches<'p, 's>(mut writes: &'p [Difference<'s>]) -> Vec<&'p [Difference<'s>]
 fn name_largest(error: Error, batch: &[Difference<'_>]) -> Error {
     match (error, batch.iter().max_by_key(|write| write.wanted.map(|wanted| wanted.value.len()))) {
         (Error::Rejected(why), Some(largest)) => {
-            Error::Rejected(format!("{why} (the largest value is that of \"{}\")", escape(largest.key(), &[])))
+            Error::Rejected(format!("{why} (the largest value is that of \"{}\")", escape_line(largest.key())))
         }
         (error, _) => error,
     }

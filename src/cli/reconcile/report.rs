@@ -5,7 +5,7 @@ use serde_json::json;
 
 use super::difference::Difference;
 use crate::cli::error::{CommandError, warn};
-use crate::cli::printer::{Output, Printer, escape, set_bytes};
+use crate::cli::printer::{Output, Printer, escape_line, set_bytes};
 
 /// The number of keys that a command prints for each reason, unless it is a dry run.
 const SHOWN_MAX: usize = 50;
@@ -27,7 +27,7 @@ pub fn print(
         let (action, key) = (difference.action(), difference.key());
         let mut json = json!({ "action": action, "skipped": skipped });
         set_bytes(&mut json, "key", key);
-        let mut plain = format!("{}\t{}", skipped.map_or(action, |_| "skip"), escape(key, &[]));
+        let mut plain = format!("{}\t{}", skipped.map_or(action, |_| "skip"), escape_line(key));
         if let Some(why) = skipped {
             plain += &format!("\tnot {action}d: {why}");
         } else if is_dry_run || out.is_terminal() {

@@ -25,12 +25,12 @@ fn sequential_load_writes_each_key_once() {
     let urls: Vec<String> = cluster.nodes.iter().map(|node| format!("http://127.0.0.1:{}", node.port)).collect();
     let urls: Vec<&str> = urls.iter().map(String::as_str).collect();
     let load = ["--connections", "5", "--pipeline", "3", "--threads", "2", "--keys", "500", "--value-bytes", "77"];
-    let once = ["--distribution", "sequential", "--stop-after", "500", "--warm-up", "0s"];
+    let once = ["--distribution", "sequential", "--stop-after", "500", "--warm-up", "0s", "--keep-keys"];
     let report = run_load(&[&load, &once[..], &urls].concat());
     assert_eq!((&report["operations"], &report["writes"]["count"]), (&500.into(), &500.into()), "{report}");
     assert_eq!((&report["failed"], &report["load"]["keys"]), (&0.into(), &500.into()), "{report}");
     for node in &cluster.nodes {
-        assert_eq!(node.must_get("key-00000000499").len(), 77);
+        assert_eq!(node.must_get("_bench/00000000499").len(), 77);
         assert_eq!(node.status().unwrap()["keys"], 500);
     }
     cluster.must_agree();
@@ -44,6 +44,7 @@ fn sequential_load_writes_each_key_once() {
         ["p50_us", "p90_us", "p99_us", "max_us"].iter().map(|at| writes["latency"][at].as_f64().unwrap()).collect();
     assert!(order.is_sorted() && order[0] > 0.0, "{report}");
     assert!(writes["corrected"]["p50_us"].as_f64().unwrap() >= order[0], "{report}");
+    assert_eq!(cluster.nodes[0].get("v1/kv?count_only=true").unwrap().json()["count"], 0, "the keys are deleted");
 }
 
 #[test]
@@ -133,7 +134,7 @@ fn preload_continues_after_server_restart() {
     let url = format!("http://127.0.0.1:{}", cluster.nodes[0].port);
     let keys = "3000";
     let mut load = raftkv(&["bench", "--preload", "--keys", keys, "--connections", "2", "--warm-up", "0s"])
-        .args(["--stop-after", "300", "--timeout", "60s", "--reads", "100", "--output", "json", &url])
+        .args(["--stop-after", "300", "--timeout", "60s", "--reads", "100", "--keep-keys", "--output", "json", &url])
         .stdout(Stdio::piped())
         .spawn()
         .unwrap();

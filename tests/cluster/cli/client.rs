@@ -57,7 +57,8 @@ fn terminal_gets_no_control_characters() {
     let (escape, value) = ("\\u{1b}", "\\u{1b}]0;title\\u{7}");
     assert_eq!(run(true, "list"), format!("a{escape}[2J\t{value}\\n\\tx\n"));
     assert_eq!(run(true, "get $(printf 'a\\033[2J')"), format!("{value}\n\tx\n"));
-    assert_eq!(run(false, "list"), "a\u{1b}[2J\t\u{1b}]0;title\u{7}\n\tx\n", "a script gets the bytes");
+    assert_eq!(run(false, "list"), run(true, "list"), "a script gets one line for each key");
+    assert_eq!(run(false, "get $(printf 'a\\033[2J')"), "\u{1b}]0;title\u{7}\n\tx", "and the bytes of one value");
     let mut watch = client(true, "watch --revision 1").stdout(Stdio::piped()).stderr(Stdio::null()).spawn().unwrap();
     let line = BufReader::new(watch.stdout.as_mut().unwrap()).lines().next().unwrap().unwrap();
     // `script` forwards SIGTERM to the watch.

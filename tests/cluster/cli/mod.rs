@@ -4,6 +4,8 @@
 mod bench;
 mod client;
 mod configuration;
+mod everyday;
+mod lock;
 
 use std::io;
 use std::process::{Command, Output, Stdio};

@@ -90,7 +90,7 @@ fn disk_filled_under_load_can_be_freed() {
     let status = || request("GET", port, "/status", b"").unwrap().json();
     assert_eq!((&status()["wal"]["full"], status()["keys"].as_u64() > Some(0)), (&true.into(), true), "{}", status());
     // The log still has space for the operator's deletion and compaction.
-    let deleted = request("DELETE", port, "/v1/kv?start=", b"").unwrap();
+    let deleted = request("DELETE", port, "/v1/kv?all=true", b"").unwrap();
     assert_eq!(deleted.status, 200, "{}", deleted.text());
     let compact = format!("/v1/compact?revision={}", status()["revision"]);
     assert_eq!(request("POST", port, &compact, b"").unwrap().status, 204);

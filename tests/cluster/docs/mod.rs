@@ -30,7 +30,7 @@ use crate::requirements::{require, require_loopback_addresses, require_program, 
 
 #[test]
 fn documented_commands_print_what_is_shown() {
-    if !require_shell_tools() {
+    if !require_shell_tools() || !require_program("jq") {
         return;
     }
     let mut pages_with_commands = Vec::new();

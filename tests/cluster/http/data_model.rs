@@ -55,7 +55,7 @@ fn operations_work_everywhere_and_after_failover() {
         }
     }
     let port = cluster.nodes.iter_mut().find_map(|node| node.is_running().then_some(node.port)).unwrap();
-    assert_eq!(must("DELETE", port, "kv?prefix=", "").json()["deleted"], 6);
+    assert_eq!(must("DELETE", port, "kv?all=true", "").json()["deleted"], 6);
 }
 
 /// Clients retry each increment until it is acknowledged, while leaders are killed. A watcher that
@@ -213,7 +213,7 @@ fn full_store_rejects_writes_until_space_is_freed() {
     assert_eq!(idempotent_put().status, 204, "a retry of an applied write succeeds");
     must("POST", port, "leases/7", "");
     // The history keeps the deleted values.
-    let deleted = must("DELETE", port, "kv?prefix=", "").json();
+    let deleted = must("DELETE", port, "kv?all=true", "").json();
     must("POST", port, &format!("compact?revision={}", deleted["revision"]), "");
     must("PUT", port, "kv/c", "1");
 }

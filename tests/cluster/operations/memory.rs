@@ -26,7 +26,7 @@ fn full_store_stays_within_256_mib() {
 
     // The follower misses a whole new store, and loads it beside its old one.
     assert_eq!(cluster.nodes[follower].stop(), Some(0));
-    let deleted = send("DELETE", "/v1/kv?prefix=", "").json();
+    let deleted = send("DELETE", "/v1/kv?all=true", "").json();
     assert_eq!(send("POST", &format!("/v1/compact?revision={}", deleted["revision"]), "").status, 204);
     assert_eq!(fill(&cluster), keys);
     cluster.nodes[follower].start();

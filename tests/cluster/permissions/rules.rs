@@ -57,7 +57,9 @@ fn every_http_route_has_an_access_rule() {
     let status = |user: User, route: &str| {
         // A valid request, so that it is not rejected before the check.
         let (query, body) = match route {
-            "DELETE /v1/kv" | "DELETE /v1/roles/1/permissions" => ("?prefix=", ""),
+            "DELETE /v1/kv" => ("?all=true", ""),
+            "DELETE /v1/roles/1/permissions" => ("?prefix=", ""),
+            "POST /v1/locks/1" | "DELETE /v1/locks/1" => ("?lease=1", ""),
             "POST /v1/kv/1" => ("?add=1", ""),
             "POST /v1/leases" => ("?ttl=1s", ""),
             "POST /v1/compact" => ("?revision=1", ""),

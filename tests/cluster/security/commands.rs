@@ -131,7 +131,7 @@ fn bench_uses_tls_and_credentials() {
     let cluster = Cluster::start_secured(1, &[]);
     let (shell, root) = (Shell::new(&cluster), Shell::root(&cluster));
     root.export_ca();
-    root.add_user("bench", "key-");
+    root.add_user("bench", "_bench/");
     let load =
         "--connections 2 --pipeline 2 --reads 50 --value-bytes 100KiB --stop-after 40 --warm-up 0s --output json";
     for protocol in ["http", "etcd", "etcd-json"] {

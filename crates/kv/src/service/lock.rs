@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use raftkv_log::Rejection;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep, timeout_at};
 
 use super::{Caller, Consistency, Error, Event, Result, Revisioned, Service, Session, WatchPosition};
 use crate::command::{Block, Compare, KeyRange, LeaseOption, Op, Operand, Order, OrderBy, Query, Relation};
@@ -44,16 +44,50 @@ impl Session<'_> {
     /// Dropping the future removes the caller from the queue, unless a retry has taken its place. Fails
     /// with [`ApplyError::LeaseNotFound`] if the caller's key was deleted during the wait.
     pub async fn lock(&self, name: &[u8], lease: u64, value: Bytes) -> Result<LockKey> {
+        let mut waiter = self.enqueue(name, lease, value).await?;
+        Ok(self.wait_in_queue(name, &mut waiter, None).await?.map(|held| held.expect("there is no deadline")))
+    }
+
+    /// Like [`Session::lock`], but returns `None` if other clients are still ahead after `wait`.
+    ///
+    /// Unless `wait` is zero, the caller then stays in the queue, so that it can poll. It leaves
+    /// with [`Session::leave_queue`], or when its lease ends.
+    pub async fn try_lock(&self, name: &[u8], lease: u64, wait: Duration) -> Result<Option<LockKey>> {
+        let mut waiter = self.enqueue(name, lease, Bytes::new()).await?;
+        waiter.keeps_key |= !wait.is_zero();
+        self.wait_in_queue(name, &mut waiter, Some(Instant::now() + wait)).await
+    }
+
+    /// Releases the lock that a lease holds or waits for.
+    pub async fn leave_queue(&self, name: &[u8], lease: u64) -> Result<()> {
+        self.unlock(&queue_key(name, lease), None).await
+    }
+
+    async fn enqueue(&self, name: &[u8], lease: u64, value: Bytes) -> std::result::Result<Waiter, Revisioned<Error>> {
         // The task completes the write even if this future is dropped, and then drops the waiter.
         let enqueued =
             tokio::spawn(Waiter::enqueue(self.service.clone(), self.caller.clone(), name.to_vec(), lease, value));
-        let mut waiter = enqueued.await.map_err(|_| self.reject(Error::Unknown))??;
+        enqueued.await.map_err(|_| self.reject(Error::Unknown))?
+    }
+
+    async fn wait_in_queue(
+        &self,
+        name: &[u8],
+        waiter: &mut Waiter,
+        deadline: Option<Instant>,
+    ) -> Result<Option<LockKey>> {
         let own = waiter.key.clone();
         let order = Order { by: OrderBy::CreateRevision, descending: true };
         let previous = Query { created: 0..=own.create_revision - 1, order, ..holder_query(name) };
         while let Revisioned { header, value: Some(previous) } = self.first(previous.clone()).await? {
             let key = KeyRange::One(previous.key.to_vec().into());
-            self.wait_for_event(key, header.revision, |event| event.after.is_none()).await?;
+            let deleted = self.wait_for_event(key, header.revision, |event| event.after.is_none());
+            let outcome = match deadline {
+                Some(deadline) => timeout_at(deadline, deleted).await,
+                None => Ok(deleted.await),
+            };
+            let Ok(outcome) = outcome else { return Ok(self.now(None)) };
+            outcome?;
         }
         // The lease may have expired, or another call may have re-created the key at the back.
         let found = self.get(&own.key, None, Consistency::Stale).await?;
@@ -70,7 +104,7 @@ impl Session<'_> {
             return Err(is_held.map(|_| ApplyError::LeaseNotFound(own.lease).into()));
         }
         waiter.keeps_key = true;
-        Ok(is_held.map(|_| own))
+        Ok(is_held.map(|_| Some(own)))
     }
 
     /// Releases a lock. With `create_revision`, a later key with the same name is kept.

@@ -17,6 +17,9 @@ use super::fields::{self, Field, JsonEntry};
 const BYTES_MAX: usize = 2 << 20;
 const PARTS_MAX: usize = 64;
 
+/// A long poll ends within a revision only if its events exceed this size.
+const POLL_BYTES_MAX: usize = 4 << 20;
+
 /// The encoding of events. `prev` adds the previous versions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Format {
@@ -30,7 +33,7 @@ pub enum Format {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Encoded {
     pub text: Bytes,
-    /// The store's newest revision when they were read.
+    /// The last revision whose changes the watcher has returned completely.
     pub revision: u64,
 }
 
@@ -65,7 +68,7 @@ impl SharedEvents {
     ) -> Result<Option<Encoded>, kv::Error> {
         watcher.wait_for_turn().await;
         let from = watcher.position();
-        // A long-poll response includes the newest revision, which may have changed.
+        // A long-poll response ends at another position than a part of a stream.
         let may_share = matches!(format, Format::Stream { .. });
         let is_next =
             |part: &&Part| may_share && part.from == from && part.format == format && part.keys == *watcher.keys();
@@ -74,13 +77,26 @@ impl SharedEvents {
             watcher.follow(*next, events.text.len())?;
             return Ok(Some(events.clone()));
         }
-        let Events { events, revision, .. } = watcher.read()?;
+        let Events { mut events, mut continues, .. } = watcher.read()?;
         if events.is_empty() {
             return Ok(None);
         }
         // Large values are shared with the store until they are encoded.
         let mut charge = account.charge(0);
-        charge.grow(events.iter().map(Event::size_bytes).sum()).await?;
+        let (Format::Stream { prev } | Format::LongPoll { prev }) = format;
+        let omitted = |event: &Event| event.before.as_ref().filter(|_| !prev).map_or(0, |before| before.value.len());
+        let size = |events: &[Event]| events.iter().map(|event| event.size_bytes() - omitted(event)).sum::<usize>();
+        let mut bytes = size(&events);
+        // A client may continue a long poll at the next revision, so this one must be complete.
+        while continues && !may_share && bytes < POLL_BYTES_MAX {
+            watcher.wait_for_turn().await;
+            let rest = watcher.read_until(events[events.len() - 1].revision)?;
+            bytes += size(&rest.events);
+            events.extend(rest.events);
+            continues = rest.continues && watcher.position().revision == events[events.len() - 1].revision;
+        }
+        charge.grow(bytes).await?;
+        let revision = watcher.seen();
         let text = match format {
             Format::Stream { prev } => encode_stream(&events, cluster_id, prev),
             Format::LongPoll { prev } => encode_poll(&events, revision, watcher.position(), cluster_id, prev),

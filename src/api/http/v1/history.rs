@@ -118,24 +118,25 @@ impl Request<'_> {
     /// Consumes `revision=` or `at=`, and returns the revision at which to read `keys`.
     pub(super) async fn revision(&mut self, keys: &KeyRange<'_>) -> Result<Option<u64>, ApiError> {
         let revision = self.parameters.number("revision")?;
-        if !self.parameters.has("at") {
-            return Ok(revision);
+        match (revision, self.moment("at", keys).await?) {
+            (Some(_), Some(_)) => Err(ApiError::bad_request("use either revision= or at=")),
+            (revision, at) => Ok(revision.or(at)),
         }
-        if revision.is_some() {
-            return Err(ApiError::bad_request("use either revision= or at="));
-        }
-        // Boxed, so that this rare case does not enlarge every request's future.
-        Box::pin(self.moment("at", keys)).await
     }
 
     /// Consumes a moment, and returns its revision.
-    async fn moment(&mut self, name: &str, keys: &KeyRange<'_>) -> Result<Option<u64>, ApiError> {
+    async fn moment(&mut self, name: &'static str, keys: &KeyRange<'_>) -> Result<Option<u64>, ApiError> {
         let Some(text) = self.parameters.bytes(name) else { return Ok(None) };
+        // Boxed, so that this rare case does not enlarge every request's future.
+        Box::pin(self.resolve(name, &text, keys)).await.map(Some)
+    }
+
+    async fn resolve(&mut self, name: &str, text: &[u8], keys: &KeyRange<'_>) -> Result<u64, ApiError> {
         // A duration counts from the cluster's time, which a member knows after a read barrier.
         self.api.service.caught_up().await.map_err(ApiError::read_failed)?;
         let now = Time(self.api.service.now().unix_millis);
-        let moment = str::from_utf8(&text).ok().and_then(|text| moment::parse(text, now));
-        let invalid = || ApiError::bad_request(format!("{name}= must be {}, not {}", moment::FORMS, quoted(&text)));
-        Ok(Some(self.kv.revision_at(keys, moment.ok_or_else(invalid)?).await.map_err(ApiError::read)?.value))
+        let moment = str::from_utf8(text).ok().and_then(|text| moment::parse(text, now));
+        let invalid = || ApiError::bad_request(format!("{name}= must be {}, not {}", moment::FORMS, quoted(text)));
+        Ok(self.kv.revision_at(keys, moment.ok_or_else(invalid)?).await.map_err(ApiError::read)?.value)
     }
 }

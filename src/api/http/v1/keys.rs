@@ -97,15 +97,25 @@ async fn add(mut request: Request<'_>, key: &[u8]) -> HandlerResult {
 /// `DELETE /v1/kv?prefix=`
 pub async fn delete_range(mut request: Request<'_>) -> HandlerResult {
     let range = request.parameters.range()?;
+    let all = request.parameters.bytes("all").is_some_and(|all| *all == *b"true");
     let when = Preconditions { once: request.headers.once()?, ..Preconditions::default() };
     request.end()?;
-    let range = range.ok_or_else(|| {
-        ApiError::bad_request("specify the keys to delete: prefix=, or start= and end=; an empty prefix= deletes all")
-    })?;
-    let delete = Op::Delete { keys: range, prev: false };
+    let delete = Op::Delete { keys: keys_to_delete(range, all)?, prev: false };
     let Revisioned { header, value } = transact(request.kv, b"", when, delete).await?;
     let OpResult::Deleted { count, .. } = value else { unreachable!("the operation deletes") };
     Ok(Success::json(header, &serde_json::json!({ "revision": header.revision, "deleted": count })))
+}
+
+/// Returns a range, or with `all` the whole store. A range must not mean the whole store, because
+/// an unset variable in a script looks the same.
+pub fn keys_to_delete(range: Option<KeyRange<'static>>, all: bool) -> Result<KeyRange<'static>, ApiError> {
+    match (range, all) {
+        (None, true) => Ok(KeyRange::ALL),
+        (Some(range), false) if !range.start().is_empty() => Ok(range),
+        _ => Err(ApiError::bad_request(
+            "not applied: specify a key, a prefix or a start that is not empty; all=true deletes every key",
+        )),
+    }
 }
 
 /// Runs one operation if the preconditions hold. Otherwise the error has the key's current

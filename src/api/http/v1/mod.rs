@@ -11,6 +11,7 @@ mod history;
 mod keys;
 mod leases;
 mod list;
+mod locks;
 mod members;
 mod roles;
 mod txn;
@@ -179,7 +180,8 @@ async fn route(request: Request<'_>, path: &str) -> HandlerResult {
         _ => match path.split_once('/') {
             Some(("kv", key)) => keys::respond(request, key).await,
             Some(("leases", id)) => leases::respond(request, id).await,
-            // Boxed, so that this rare branch does not enlarge every request's future.
+            // Boxed, so that these rare branches do not enlarge every request's future.
+            Some(("locks", name)) => Box::pin(locks::respond(request, name)).await,
             Some(("members", path)) => Box::pin(members::respond(request, path)).await,
             _ => Box::pin(route_auth(request, path)).await,
         },

@@ -13,7 +13,7 @@ use raftkv_kv::{self as kv, Block, KeyRange, LeaseOption, OpResult, Operand, Que
 use serde::{Deserialize, Serialize};
 
 use super::fields::{self, Field, JsonEntry, bytes};
-use super::keys::attach;
+use super::keys::{attach, keys_to_delete};
 use super::{HandlerResult, Request, Success};
 use crate::api::error::ApiError;
 use crate::api::http::parameters::parse_millis;
@@ -104,6 +104,8 @@ struct Range {
     start: Option<String>,
     end: Option<String>,
     limit: Option<u64>,
+    #[serde(default)]
+    all: bool,
     #[serde(default)]
     prev: bool,
 }
@@ -201,7 +203,7 @@ impl Compare {
             ));
         };
         let Compare { key, key_base64, prefix, start, end, .. } = self;
-        let keys = Range { key, key_base64, prefix, start, end, limit: None, prev: false }.read()?;
+        let keys = Range { key, key_base64, prefix, start, end, limit: None, all: false, prev: false }.read()?;
         Ok(kv::Compare { keys, relation, operand })
     }
 }
@@ -212,8 +214,15 @@ impl Op {
         match self {
             Op::Put(put) => put.read(),
             Op::Delete(Range { limit: Some(_), .. }) => Err(ApiError::bad_request("delete does not accept limit")),
-            Op::Delete(range) => Ok(kv::Op::Delete { prev: range.prev, keys: range.read()? }),
+            Op::Delete(range @ Range { all, prev, .. }) => {
+                let names = [&range.key, &range.key_base64, &range.prefix, &range.start, &range.end];
+                let keys = if names.iter().any(|name| name.is_some()) { Some(range.read()?) } else { None };
+                Ok(kv::Op::Delete { keys: keys_to_delete(keys, all)?, prev })
+            }
             Op::Get(Range { prev: true, .. }) => Err(ApiError::bad_request("get does not accept prev")),
+            Op::Get(Range { all: true, .. }) => {
+                Err(ApiError::bad_request("get does not accept all; use an empty prefix"))
+            }
             Op::Get(range) => {
                 let limit = range.limit.unwrap_or(u64::MAX);
                 Ok(kv::Op::Get(Query { limit, ..Query::new(range.read()?) }))

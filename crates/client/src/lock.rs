@@ -1,0 +1,36 @@
+//! Locks, which are shared with etcd's clients.
+
+use std::time::Duration;
+
+use hyper::Method;
+use serde::Deserialize;
+
+use crate::error::Error;
+use crate::http::Client;
+use crate::request::{Request, encode};
+
+/// A lock that a lease holds. Revoke the lease to release it.
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
+pub struct Lock {
+    /// The holder's key in the queue of the lock.
+    pub key: String,
+    /// The fencing token. Each later holder has a higher one.
+    pub token: u64,
+}
+
+impl Client {
+    /// Acquires a lock for a lease, or returns `None` if other clients are still ahead after
+    /// `wait`.
+    ///
+    /// Unless `wait` is zero, the lease then stays in the queue, and the next call keeps its
+    /// position. `wait` must be shorter than the request timeout divided by the number of
+    /// endpoints.
+    pub async fn lock(&self, name: &str, lease: u64, wait: Duration) -> Result<Option<Lock>, Error> {
+        let request = Request::new(Method::POST, &format!("/v1/locks/{}", encode(name))).without_idempotency_key();
+        let wait = (wait.as_millis() > 0).then(|| format!("{}ms", wait.as_millis()));
+        match self.send(request.parameter("lease", &lease.to_string()).optional("wait", wait.as_deref())).await {
+            Err(Error::Condition(_)) => Ok(None),
+            response => response?.json().map(Some),
+        }
+    }
+}

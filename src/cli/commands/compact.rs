@@ -1,0 +1,33 @@
+//! `raftkv compact`.
+
+use clap::Args;
+use raftkv_client::{Client, Range};
+use serde_json::json;
+
+use super::{CommandError, Printer, Request};
+use crate::cli::source::MomentArg;
+
+const EXAMPLES: &str = "\
+This frees the space of replaced and deleted values. Earlier moments can then be read or reverted only from backups.
+
+Examples:
+  raftkv compact 4711
+  raftkv compact 0s         discard the whole history";
+
+/// Discard the history before a moment
+#[derive(Debug, Args)]
+#[command(after_help = EXAMPLES)]
+pub struct Compact {
+    /// A revision, an RFC 3339 time, or a duration ago such as 10m
+    #[arg(value_parser = MomentArg::parse)]
+    moment: MomentArg,
+}
+
+impl Request for Compact {
+    async fn send(self, client: &Client, out: &mut Printer) -> Result<(), CommandError> {
+        // Any read returns the revision of the moment.
+        let revision = client.list_at(&Range::Key(vec![0]), Some(&self.moment.text), None).await?.revision;
+        client.compact(revision).await?;
+        out.result(&json!({ "revision": revision }), &format!("compacted to revision {revision}"))
+    }
+}

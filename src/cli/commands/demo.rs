@@ -1,0 +1,160 @@
+//! `raftkv demo`.
+
+use std::fs::File;
+use std::io::{self, Write};
+use std::net::TcpListener;
+use std::path::Path;
+use std::process::{Child, Command, ExitCode, Stdio};
+use std::time::Duration;
+use std::{env, thread};
+
+use clap::Args;
+use raftkv_client::Client;
+use tempfile::TempDir;
+use tokio::sync::mpsc;
+
+use super::CommandError;
+use crate::cli::client::block_on;
+use crate::cli::error::{FAILED, fail};
+use crate::cli::process_group::ProcessGroup;
+use crate::server::{Signals, hangup};
+
+const MEMBERS: usize = 3;
+
+/// The first member gets the default port if that is free, so that commands need no --endpoints.
+const FIRST_CLIENT_PORT: u16 = 9121;
+
+const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
+
+const COMMANDS: &str = "Commands: status, kill N, start N, quit";
+
+/// Start a temporary cluster of three members on this machine
+///
+/// It prints their URLs, and reads commands from stdin: status, kill N, start N and quit. At the
+/// end, it stops the members and deletes their data.
+#[derive(Debug, Args)]
+pub struct Demo {}
+
+struct Member {
+    id: usize,
+    url: String,
+    command: Command,
+    process: Option<(ProcessGroup, Child)>,
+}
+
+impl Demo {
+    pub fn run(self) -> ExitCode {
+        match block_on(run()) {
+            Ok(()) => ExitCode::SUCCESS,
+            Err(error) => fail(error, FAILED),
+        }
+    }
+}
+
+async fn run() -> Result<(), CommandError> {
+    let failed = |error: io::Error| CommandError::File(format!("cannot start the demo: {error}"));
+    let mut signals = Signals::listen().map_err(failed)?;
+    let mut hangup = hangup().map_err(failed)?;
+    // The members are dropped first, so they stop before their directory is deleted.
+    let directory = TempDir::with_prefix("raftkv-demo-").map_err(failed)?;
+    let mut members = configure(directory.path()).map_err(failed)?;
+    members.iter_mut().try_for_each(Member::start).map_err(failed)?;
+    let endpoints = Vec::from_iter(members.iter().map(|member| &*member.url)).join(",");
+    Client::new(&endpoints)?.members().await?;
+    print_status(&mut members).await?;
+    let (first, logs) = (&members[0].url, directory.path().display());
+    writeln!(
+        io::stdout(),
+        "\nOpen {first}/ for the web console, or try this in another terminal:\n\n  \
+         export RAFTKV_ENDPOINTS={endpoints}\n  raftkv put greeting hello\n  raftkv get greeting\n\n\
+         The data and the logs are in {logs}, until you quit.\n{COMMANDS}"
+    )?;
+
+    let (sender, mut lines) = mpsc::channel(1);
+    thread::spawn(move || io::stdin().lines().map_while(Result::ok).try_for_each(|line| sender.blocking_send(line)));
+    loop {
+        // Without stdin, the demo runs until it gets a signal.
+        let line = tokio::select! {
+            Some(line) = lines.recv() => line,
+            _ = signals.next() => return Ok(()),
+            _ = hangup.recv() => return Ok(()),
+        };
+        let position =
+            |id: &str| id.parse::<usize>().ok().and_then(|id| id.checked_sub(1)).filter(|nth| *nth < MEMBERS);
+        match Vec::from_iter(line.split_whitespace())[..] {
+            ["quit" | "exit"] => return Ok(()),
+            [] | ["status"] => print_status(&mut members).await?,
+            [action @ ("kill" | "start"), id] => match position(id).map(|nth| &mut members[nth]) {
+                Some(member) if action == "kill" => {
+                    member.kill();
+                    writeln!(io::stdout(), "member {id} killed")?;
+                }
+                Some(member) => {
+                    member.start().map_err(failed)?;
+                    writeln!(io::stdout(), "member {id} started")?;
+                }
+                None => writeln!(io::stdout(), "there is no member {id}; use 1 to {MEMBERS}")?,
+            },
+            _ => writeln!(io::stdout(), "{COMMANDS}")?,
+        }
+    }
+}
+
+fn configure(directory: &Path) -> io::Result<Vec<Member>> {
+    let reserve = |port| TcpListener::bind(("127.0.0.1", port)).or_else(|_| TcpListener::bind("127.0.0.1:0"));
+    // The listeners stay open until all ports are chosen, so that they differ.
+    let listeners = (FIRST_CLIENT_PORT..).take(2 * MEMBERS).map(reserve).collect::<io::Result<Vec<_>>>()?;
+    let addresses = listeners.iter().map(TcpListener::local_addr).collect::<io::Result<Vec<_>>>()?;
+    let (clients, peers) = addresses.split_at(MEMBERS);
+    let cluster = Vec::from_iter(peers.iter().map(|peer| format!("http://{peer}"))).join(",");
+    let member = |(id, client): (usize, _)| {
+        let mut command = Command::new(env::current_exe()?);
+        command.args([format!("--id={id}"), format!("--cluster={cluster}"), format!("--listen={client}")]);
+        command.arg("--wal-segment-bytes=16MiB").arg("--data-dir").arg(directory.join(id.to_string()));
+        // The user's variables may name the data, the secret or the backups of a real cluster.
+        command.env_clear().stdin(Stdio::null()).stderr(File::create(directory.join(format!("{id}.log")))?);
+        Ok(Member { id, url: format!("http://{client}"), command, process: None })
+    };
+    (1..).zip(clients).map(member).collect()
+}
+
+async fn print_status(members: &mut [Member]) -> Result<(), CommandError> {
+    for member in members {
+        let state = match Client::new(&member.url)?.timeout(STATUS_TIMEOUT).status(0).await {
+            Ok(status) => {
+                let role = status["role"].as_str().unwrap_or_default();
+                format!("{role}, term {}, revision {}", status["term"], status["revision"])
+            }
+            Err(_) if member.is_running() => "starting".to_owned(),
+            Err(_) => "down".to_owned(),
+        };
+        writeln!(io::stdout(), "member {}  {}  {state}", member.id, member.url)?;
+    }
+    Ok(())
+}
+
+impl Member {
+    fn is_running(&mut self) -> bool {
+        self.process.as_mut().is_some_and(|(_, process)| matches!(process.try_wait(), Ok(None)))
+    }
+
+    fn start(&mut self) -> io::Result<()> {
+        if !self.is_running() {
+            self.process = Some(ProcessGroup::spawn(&mut self.command)?);
+        }
+        Ok(())
+    }
+
+    fn kill(&mut self) {
+        if let Some((group, mut process)) = self.process.take() {
+            drop(group);
+            process.wait().ok();
+        }
+    }
+}
+
+impl Drop for Member {
+    fn drop(&mut self) {
+        self.kill();
+    }
+}

@@ -1,0 +1,178 @@
+//! `raftkv lock`.
+
+use std::ffi::OsString;
+use std::io::{self, IsTerminal};
+use std::os::unix::process::ExitStatusExt;
+use std::pin::pin;
+use std::process::{Command, Stdio};
+use std::sync::Once;
+use std::time::Duration;
+
+use clap::Args;
+use raftkv_client::{Client, Error};
+use rustix::process::Signal;
+use tokio::signal::unix::{SignalKind, signal};
+use tokio::task::spawn_blocking;
+use tokio::time::{Instant, sleep, timeout};
+
+use super::{CommandError, Printer, Request};
+use crate::cli::client::TTL_MAX;
+use crate::cli::error::warn;
+use crate::cli::keep_alive::until_lost;
+use crate::cli::process_group::ProcessGroup;
+use crate::config::values::duration;
+use crate::server::Signals;
+
+const EXAMPLES: &str = "\
+The command runs in a process group of its own, and cannot read from the terminal. It gets RAFTKV_LOCK_TOKEN, a fencing
+token that is higher for each later holder, and RAFTKV_LOCK_KEY. The lock is the same as that of `etcdctl lock NAME`.
+
+If renewals fail, the group gets SIGTERM after 3/4 of the TTL and SIGKILL after 7/8, so it ends before the lease does.
+That cannot help if this process is paused, or the lock is taken away: another holder may then start first. Only
+the fencing token protects against that, if the resource rejects lower tokens than it has seen.
+
+The exit code is that of the command, 1 if --wait has passed, and 5 if the lock was lost.
+
+Examples:
+  raftkv lock nightly -- ./report.sh
+  raftkv lock deploy --wait 0s -- make deploy        fail if another deployment runs";
+
+const TTL_MIN: Duration = Duration::from_secs(1);
+
+/// The timeout of a request for the lock. Each member gets an equal share, and may wait for half of
+/// it.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
+const RETRY_DELAY: Duration = Duration::from_millis(100);
+
+/// Run a command while holding a lock
+#[derive(Debug, Args)]
+#[command(after_help = EXAMPLES)]
+pub struct Lock {
+    /// The name of the lock. Its queue is the keys under NAME/
+    #[arg(value_parser = clap::builder::NonEmptyStringValueParser::new())]
+    name: String,
+
+    /// How long the lock outlives a holder that has crashed
+    #[arg(long, value_name = "TIME", default_value = "15s", value_parser = duration(TTL_MIN..=TTL_MAX))]
+    ttl: Duration,
+
+    /// Give up if another client still holds the lock after this time [default: wait forever]
+    #[arg(long, value_name = "TIME", value_parser = duration(Duration::ZERO..=TTL_MAX))]
+    wait: Option<Duration>,
+
+    /// The command and its arguments
+    #[arg(last = true, required = true)]
+    command: Vec<OsString>,
+}
+
+impl Request for Lock {
+    async fn send(self, client: &Client, _: &mut Printer) -> Result<(), CommandError> {
+        let mut signals = Signals::listen().map_err(CommandError::Runtime)?;
+        // Ctrl-Z would stop the renewals, but not the command.
+        let _ignored = signal(SignalKind::from_raw(Signal::TSTP.as_raw())).map_err(CommandError::Runtime)?;
+        let lease = client.grant(self.ttl).await?;
+        // The grant may have waited for an election, which would use up the time for renewals.
+        let sent = Instant::now();
+        client.renew(lease).await?;
+        let mut lost = pin!(until_lost(client, lease, self.ttl, sent));
+        let acquired = tokio::select! {
+            biased;
+            error = &mut lost => Err(Error::NotApplied(format!("the lease was lost while waiting for the lock: {error}")).into()),
+            signal = signals.next() => Err(CommandError::Child(128 + signal as u8)),
+            lock = self.acquire(client, lease) => lock,
+        };
+        let outcome = match acquired {
+            Ok(lock) => {
+                let lost = async {
+                    tokio::select! {
+                        error = lost => error,
+                        error = until_deleted(client, &lock.key, self.ttl / 4) => error,
+                    }
+                };
+                self.run(&lock, lost, &mut signals).await
+            }
+            Err(error) => Err(error),
+        };
+        if !matches!(outcome, Err(CommandError::LockLost(_)))
+            && let Err(error) = client.revoke(lease).await
+        {
+            warn(format_args!("cannot release the lock, so it expires with its lease: {error}"));
+        }
+        outcome
+    }
+}
+
+impl Lock {
+    async fn acquire(&self, client: &Client, lease: u64) -> Result<raftkv_client::Lock, CommandError> {
+        let (client, began) = (client.clone().timeout(REQUEST_TIMEOUT), Instant::now());
+        let poll_time = REQUEST_TIMEOUT / client.endpoints().len() as u32 / 2;
+        let has_waited = Once::new();
+        loop {
+            let left = self.wait.map_or(poll_time, |wait| wait.saturating_sub(began.elapsed()));
+            match client.lock(&self.name, lease, left.min(poll_time)).await {
+                Ok(Some(lock)) => return Ok(lock),
+                Ok(None) if left.is_zero() => {
+                    return Err(Error::Condition(format!("another client holds the lock {:?}", self.name)).into());
+                }
+                Ok(None) => has_waited.call_once(|| {
+                    warn(format_args!("waiting for the lock; `raftkv list {}/` shows who is ahead", self.name));
+                }),
+                // The request is safe to repeat. If the cluster stays unavailable, the lease is
+                // lost.
+                Err(Error::Unknown(_) | Error::NotApplied(_)) if !left.is_zero() => sleep(RETRY_DELAY).await,
+                Err(error) => return Err(error.into()),
+            }
+        }
+    }
+
+    /// Runs the command until it exits or the lease is `lost`, and forwards signals to it.
+    async fn run(
+        &self,
+        lock: &raftkv_client::Lock,
+        lost: impl Future<Output = Error>,
+        signals: &mut Signals,
+    ) -> Result<(), CommandError> {
+        let mut command = Command::new(&self.command[0]);
+        command
+            .args(&self.command[1..])
+            .env("RAFTKV_LOCK_KEY", &lock.key)
+            .env("RAFTKV_LOCK_TOKEN", lock.token.to_string());
+        // A background process group would stop at its first read from the terminal, and keep the
+        // lock.
+        if io::stdin().is_terminal() {
+            command.stdin(Stdio::null());
+        }
+        let failed = |error| CommandError::Usage(format!("cannot run {}: {error}", self.command[0].display()));
+        let (group, mut child) = ProcessGroup::spawn(&mut command).map_err(failed)?;
+        let mut lost = pin!(lost);
+        let mut exited = spawn_blocking(move || child.wait());
+        let status = loop {
+            tokio::select! {
+                biased;
+                error = &mut lost => {
+                    group.signal(Signal::TERM);
+                    timeout(self.ttl / 8, exited).await.ok();
+                    return Err(CommandError::LockLost(error));
+                }
+                status = &mut exited => break status.expect("waiting does not panic").map_err(failed)?,
+                signal = signals.next() => group.signal(Signal::from_named_raw(signal).unwrap_or(Signal::TERM)),
+            }
+        };
+        match status.code().unwrap_or_else(|| 128 + status.signal().unwrap_or(0)) {
+            0 => Ok(()),
+            code => Err(CommandError::Child(code as u8)),
+        }
+    }
+}
+
+/// Returns when the key of a lock has been deleted, which releases the lock and leaves the lease.
+async fn until_deleted(client: &Client, key: &str, period: Duration) -> Error {
+    let client = client.clone().on_retry(|_| {});
+    loop {
+        sleep(period).await;
+        // The renewals notice if the cluster is unavailable.
+        if let Ok(None) = client.get(key).await {
+            return Error::NotFound(format!("the key {key:?} was deleted"));
+        }
+    }
+}

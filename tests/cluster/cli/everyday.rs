@@ -1,0 +1,81 @@
+//! Tests the commands that scripts use, and the demo.
+
+use std::io::{BufRead, BufReader, Write};
+use std::path::Path;
+use std::process::Stdio;
+
+use serde_json::json;
+
+use crate::harness::{Cluster, KillOnDrop, block_on, must_run, raftkv, wait_for};
+use crate::security::Shell;
+
+#[test]
+fn commands_neither_mislead_nor_destroy() {
+    let cluster = Cluster::start(1);
+    let shell = Shell::new(&cluster);
+    shell.write("file", "content");
+    for line in ["put a/b/1 @file", "set a/b/2 -- @file", "put a/c --if-revision 0 --ttl 1h -- -"] {
+        shell.must_run(line);
+    }
+    assert_eq!(shell.must_run("get a/ --prefix"), "a/b/1\tcontent\na/b/2\t@file\na/c\t-\n");
+    assert_eq!(shell.must_run("ls a/ --shallow"), "a/b/\na/c\n");
+    assert_eq!(shell.must_run("list --prefix a/ --limit 1"), "a/b/1\tcontent\n");
+    assert!(
+        shell.must_run("ttl a/c").trim().parse::<f64>().unwrap() > 3000.0 && shell.must_run("ttl a/b/1") == "none\n"
+    );
+    shell.must_fail("put a/c v --if-revision 2", 1, &["last modified at revision 4"]);
+    shell.must_fail(&format!("get a/c --endpoints {}", cluster.nodes[0].url()), 3, &["not a client port"]);
+    shell.must_fail("del  --prefix", 2, &["--all"]);
+    assert_eq!((&*shell.must_run("del --all"), &*shell.must_run("compact 0s")), ("3\n", "compacted to revision 5\n"));
+    shell.must_fail("get a/c --at 4", 3, &["before the history"]);
+}
+
+/// A script continues at the revision after that of each response.
+#[test]
+fn long_poll_reports_only_delivered_revisions() {
+    let cluster = Cluster::start(1);
+    let node = &cluster.nodes[0];
+    for batch in 0..12 {
+        let puts = Vec::from_iter((0..120).map(|n| json!({ "put": { "key": format!("{batch}/{n}"), "value": "v" } })));
+        block_on(node.client().txn(&json!({ "then": puts }))).unwrap();
+    }
+    let (mut revision, mut events) = (1, 0);
+    while revision < 13 {
+        let poll = node.get(&format!("v1/watch?revision={}&wait=1s", revision + 1)).unwrap().json();
+        (revision, events) = (poll["revision"].as_u64().unwrap(), events + poll["events"].as_array().unwrap().len());
+        assert_eq!(events as u64, (revision - 1) * 120);
+    }
+}
+
+#[test]
+fn watch_runs_a_command_for_one_key() {
+    let cluster = Cluster::start(1);
+    let (node, shell) = (&cluster.nodes[0], Shell::new(&cluster));
+    node.must_put("a", "first");
+    let script = "echo $RAFTKV_EVENT $RAFTKV_EVENT_KEY $RAFTKV_EVENT_REVISION $(cat); false";
+    let mut watch = raftkv(&["watch", "a", "--initial", "--endpoints", &node.endpoint(), "--", "sh", "-c", script]);
+    let mut watch = KillOnDrop(watch.stdout(Stdio::piped()).stderr(Stdio::null()).spawn().unwrap());
+    let mut lines = BufReader::new(watch.0.stdout.take().unwrap()).lines().map(Result::unwrap);
+    assert_eq!(lines.next().unwrap(), "put a 2 first");
+    shell.must_run("put a+b other");
+    shell.must_run("del a");
+    assert_eq!(lines.next().unwrap(), "delete a 4");
+}
+
+#[test]
+fn demo_survives_a_kill_and_cleans_up() {
+    let mut demo = KillOnDrop(raftkv(&["demo"]).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap());
+    let (mut input, mut lines) = (demo.0.stdin.take().unwrap(), BufReader::new(demo.0.stdout.take().unwrap()).lines());
+    let mut after = |text: &str| lines.find_map(|line| Some(line.unwrap().split_once(text)?.1.to_owned())).unwrap();
+    let (endpoints, directory) = (after("RAFTKV_ENDPOINTS="), after("the logs are in "));
+    writeln!(input, "kill 1").unwrap();
+    after("member 1 killed");
+    must_run(&["put", "k", "v", "--endpoints", &endpoints, "--timeout=30s"]);
+    writeln!(input, "start 1").unwrap();
+    wait_for("member 1 has the key", || {
+        writeln!(input, "status").unwrap();
+        after("member 1  ").ends_with("revision 2").then_some(())
+    });
+    writeln!(input, "quit").unwrap();
+    assert!(demo.0.wait().unwrap().success() && !Path::new(directory.split_once(", until").unwrap().0).exists());
+}
