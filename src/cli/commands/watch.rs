@@ -52,13 +52,9 @@ impl Request for Watch {
         if self.initial {
             let put = |entry: Entry| Event { revision: entry.mod_revision, is_delete: false, entry, prev: None };
             // Slow commands could otherwise let a compaction overtake the list.
-            let mut entries = Vec::new();
-            let collect = |page| {
-                entries.extend(page);
-                Ok::<_, CommandError>(())
-            };
-            revision = Some(source::list(client, None, std::slice::from_ref(&range), collect).await? + 1);
-            entries.into_iter().try_for_each(|entry| handle(&put(entry)))?;
+            let current = source::collect(client, None, std::slice::from_ref(&range)).await?;
+            revision = Some(current.revision + 1);
+            current.entries.into_iter().try_for_each(|entry| handle(&put(entry)))?;
         }
         let mut watch = client.watch(range, revision);
         loop {

@@ -5,6 +5,7 @@ use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
 use raftkv_client::{Entry, Error, Etcd};
 use raftkv_etcd_proto::etcdserverpb::RangeRequest;
 use raftkv_etcd_proto::mvccpb::KeyValue;
+use raftkv_kv::KeyRange;
 
 use super::Contents;
 
@@ -24,10 +25,7 @@ pub struct EtcdSource {
 
 impl EtcdSource {
     pub fn new(etcd: Etcd, prefix: &[u8]) -> Self {
-        let end = match prefix.iter().rposition(|byte| *byte < 0xff) {
-            Some(last) => [&prefix[..last], &[prefix[last] + 1]].concat(),
-            None => vec![0],
-        };
+        let end = KeyRange::Prefix(prefix.into()).end().unwrap_or_else(|| vec![0]);
         let start = if prefix.is_empty() { vec![0] } else { prefix.to_vec() };
         EtcdSource { etcd, start: start.into(), end: end.into() }
     }

@@ -120,14 +120,19 @@ impl SourceArgs {
         if let Some(url) = &self.from {
             return self.access.read(url, at, ranges).await;
         }
-        let mut entries = Vec::new();
-        let revision = list(client, at, ranges, |page| {
-            entries.extend(page);
-            Ok::<_, Error>(())
-        })
-        .await;
-        Ok(Contents { revision: revision.map_err(CommandError::suggest_backups)?, entries })
+        collect(client, at, ranges).await.map_err(CommandError::suggest_backups)
     }
+}
+
+/// Like [`list`], but returns all keys at once.
+pub async fn collect(client: &Client, at: Option<&MomentArg>, ranges: &[Range]) -> Result<Contents, Error> {
+    let mut entries = Vec::new();
+    let add = |page| {
+        entries.extend(page);
+        Ok::<_, Error>(())
+    };
+    let revision = list(client, at, ranges, add).await?;
+    Ok(Contents { entries, revision })
 }
 
 /// Lists the keys of the cluster page by page, all at one revision, which it returns.

@@ -1,4 +1,4 @@
-//! Answers questions about the past: which revision a time means, and who changed which keys.
+//! Reads the history: the revision at a time, and the changes of keys with their authors.
 
 use bytes::Bytes;
 
