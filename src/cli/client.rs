@@ -32,10 +32,18 @@ pub trait Request: Args {
     async fn send(self, client: &Client, out: &mut Printer) -> Result<(), CommandError>;
 }
 
+/// Returns the end of a command's `--help`: its own examples, and the exit codes of all clients.
+fn long_help<R: Args>() -> String {
+    match R::augment_args(clap::Command::new("")).get_after_help() {
+        Some(examples) => format!("{examples}\n\n{CLIENT_EXIT_CODES}"),
+        None => CLIENT_EXIT_CODES.to_owned(),
+    }
+}
+
 // `Remote` and `Connection` have no doc comments, because clap would print them instead of the
 // command's.
 #[derive(Debug, Args)]
-#[command(after_long_help = CLIENT_EXIT_CODES)]
+#[command(after_long_help = long_help::<R>())]
 pub struct Remote<R: Request> {
     #[command(flatten)]
     request: R,

@@ -42,7 +42,12 @@ where
 
 /// Accepts a duration within a range, such as `100ms` or `1h30m`.
 pub fn duration(range: RangeInclusive<Duration>) -> impl TypedValueParser<Value = Duration> {
-    let [min, max] = [*range.start(), *range.end()].map(humantime::format_duration);
+    const DAY_SECONDS: u64 = 24 * 3600;
+    // humantime would print 3660 days as "10years 7days 12h".
+    let [min, max] = [*range.start(), *range.end()].map(|limit| match limit.as_secs() {
+        seconds if seconds > 0 && seconds % DAY_SECONDS == 0 => format!("{}d", seconds / DAY_SECONDS),
+        _ => humantime::format_duration(limit).to_string(),
+    });
     value(move |text| match crate::duration::parse(text) {
         Some(duration) if !duration.subsec_nanos().is_multiple_of(1_000_000) => {
             Err("use whole milliseconds".to_owned())

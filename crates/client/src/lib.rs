@@ -196,17 +196,17 @@ impl Client {
     }
 
     /// Returns a page of keys, with their values unless `keys_only` is set. The next page starts
-    /// with the page's `cursor`.
-    pub async fn list(&self, range: &Range, keys_only: bool, cursor: Option<&str>) -> Result<Page, Error> {
+    /// with the page's `cursor`. `at` is a moment as for [`Client::get_at`], or `None` for now.
+    pub async fn list(
+        &self,
+        range: &Range,
+        keys_only: bool,
+        at: Option<&str>,
+        cursor: Option<&str>,
+    ) -> Result<Page, Error> {
         let request = Request::new(Method::GET, "/v1/kv").range(range).parameter("limit", "10000");
         let request = if keys_only { request.parameter("keys_only", "true") } else { request };
-        self.send(request.optional("cursor", cursor)).await?.json()
-    }
-
-    /// Like [`Client::list`] with values, at a moment as for [`Client::get_at`], or else now.
-    pub async fn list_at(&self, range: &Range, moment: Option<&str>, cursor: Option<&str>) -> Result<Page, Error> {
-        let request = Request::new(Method::GET, "/v1/kv").range(range).parameter("limit", "10000");
-        self.send(request.optional("at", moment).optional("cursor", cursor)).await?.json()
+        self.send(request.optional("at", at).optional("cursor", cursor)).await?.json()
     }
 
     /// Returns a page of up to `limit` changes, at most 10,000. `since` is a moment as for

@@ -1,7 +1,7 @@
 //! `raftkv compact`.
 
 use clap::Args;
-use raftkv_client::{Client, Range};
+use raftkv_client::{Client, Error, Range};
 use serde_json::json;
 
 use super::{CommandError, Printer, Request};
@@ -25,9 +25,15 @@ pub struct Compact {
 
 impl Request for Compact {
     async fn send(self, client: &Client, out: &mut Printer) -> Result<(), CommandError> {
-        // Any read returns the revision of the moment.
-        let revision = client.list_at(&Range::Key(vec![0]), Some(&self.moment.text), None).await?.revision;
-        client.compact(revision).await?;
-        out.result(&json!({ "revision": revision }), &format!("compacted to revision {revision}"))
+        let compact = async {
+            // Any read returns the revision of the moment.
+            let revision = client.list(&Range::Key(vec![0]), true, Some(&self.moment.text), None).await?.revision;
+            client.compact(revision).await.map(|()| revision)
+        };
+        match compact.await {
+            Ok(revision) => out.result(&json!({ "revision": revision }), &format!("compacted to revision {revision}")),
+            Err(Error::Compacted(_)) => out.result(&json!({ "revision": null }), "there is no earlier history"),
+            Err(error) => Err(error.into()),
+        }
     }
 }

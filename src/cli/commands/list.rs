@@ -7,6 +7,7 @@ use serde_json::json;
 
 use super::{CommandError, Printer, Request};
 use crate::cli::printer::{escape_line, set_bytes};
+use crate::cli::source::MomentArg;
 
 /// Print all keys with a prefix
 #[derive(Debug, Args)]
@@ -26,12 +27,20 @@ pub struct List {
 
     /// Print the names of one level, like the entries of a directory: keys with a further / appear
     /// as their prefix
-    #[arg(long, conflicts_with_all = ["count", "limit"])]
+    #[arg(long, conflicts_with_all = ["count", "limit", "at", "print_revision"])]
     shallow: bool,
 
     /// Print at most this many keys
     #[arg(long, value_name = "N", conflicts_with = "count")]
     limit: Option<usize>,
+
+    /// List the keys at a revision, an RFC 3339 time, or a duration ago such as 10m
+    #[arg(long, alias = "revision", value_name = "MOMENT", value_parser = MomentArg::parse, conflicts_with = "count")]
+    at: Option<MomentArg>,
+
+    /// First print the revision of the list. A watch from the next revision misses no change
+    #[arg(long, conflicts_with = "count")]
+    print_revision: bool,
 
     /// Has no effect, because the argument is always a prefix
     #[arg(long = "prefix", hide = true)]
@@ -48,7 +57,12 @@ impl Request for List {
             let count = client.count(&range).await?;
             return out.result(&json!({ "count": count }), &count.to_string());
         }
-        let mut page = client.list(&range, self.keys_only, None).await?;
+        let at = self.at.as_ref().map(|at| at.text.as_str());
+        let mut page = client.list(&range, self.keys_only, at, None).await.map_err(CommandError::suggest_backups)?;
+        if self.print_revision {
+            out.result(&json!({ "revision": page.revision }), &format!("revision {}", page.revision))?;
+            out.flush()?;
+        }
         // Show progress only for several pages, and only if it does not mix with the output.
         let is_hidden = page.cursor.is_none() || out.is_terminal();
         let progress = if is_hidden { ProgressBar::hidden() } else { ProgressBar::new(page.count) };
@@ -60,7 +74,7 @@ impl Request for List {
             out.flush()?;
             progress.inc(page.kvs.len() as u64);
             let Some(cursor) = page.cursor.filter(|_| left > 0) else { break };
-            page = client.list(&range, self.keys_only, Some(&cursor)).await?;
+            page = client.list(&range, self.keys_only, None, Some(&cursor)).await?;
         }
         progress.finish_and_clear();
         Ok(())

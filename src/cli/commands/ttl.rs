@@ -16,7 +16,7 @@ pub struct Ttl {
 impl Request for Ttl {
     async fn send(self, client: &Client, out: &mut Printer) -> Result<(), CommandError> {
         let (lease, left) = loop {
-            let page = client.list(&Range::Key(self.key.clone().into()), true, None).await?;
+            let page = client.list(&Range::Key(self.key.clone().into()), true, None, None).await?;
             match page.kvs.first().ok_or_else(|| CommandError::no_key(&self.key))?.lease {
                 0 => break (0, None),
                 lease => match client.time_left(lease).await {

@@ -146,7 +146,7 @@ pub async fn list<E: From<Error>>(
     for range in ranges {
         let mut cursor = None;
         loop {
-            let page = client.list_at(range, at.as_deref(), cursor.as_deref()).await?;
+            let page = client.list(range, false, at.as_deref(), cursor.as_deref()).await?;
             (at, revision, cursor) = (Some(page.revision.to_string()), page.revision, page.cursor);
             on_page(page.kvs)?;
             if cursor.is_none() {

@@ -27,6 +27,9 @@ fn commands_neither_mislead_nor_destroy() {
     shell.must_fail(&format!("get a/c --endpoints {}", cluster.nodes[0].url()), 3, &["not a client port"]);
     shell.must_fail("del  --prefix", 2, &["--all"]);
     assert_eq!((&*shell.must_run("del --all"), &*shell.must_run("compact 0s")), ("3\n", "compacted to revision 5\n"));
+    for line in ["compact 0s", "compact 1h"] {
+        assert_eq!(shell.must_run(line), "there is no earlier history\n");
+    }
     shell.must_fail("get a/c --at 4", 3, &["before the history"]);
 }
 
@@ -78,4 +81,21 @@ fn demo_survives_a_kill_and_cleans_up() {
     });
     writeln!(input, "quit").unwrap();
     assert!(demo.0.wait().unwrap().success() && !Path::new(directory.split_once(", until").unwrap().0).exists());
+}
+
+#[test]
+fn list_tells_its_revision_and_reads_the_past() {
+    let cluster = Cluster::start(1);
+    let shell = Shell::new(&cluster);
+    shell.must_run("put app/a old");
+    shell.must_run("put app/a new");
+    assert_eq!(shell.must_run("list app/ --print-revision"), "revision 3\napp/a\tnew\n");
+    assert_eq!(shell.must_run("list app/ --print-revision --revision 2"), "revision 2\napp/a\told\n");
+    shell.must_fail("put k v --ttl 4000d", 2, &["to 3660d"]);
+}
+
+#[test]
+fn long_help_has_examples_and_exit_codes() {
+    let help = must_run(&["help", "lock"]);
+    assert!(help.contains("RAFTKV_LOCK_TOKEN") && help.contains("Exit codes:"), "{help}");
 }
