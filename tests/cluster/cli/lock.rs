@@ -7,6 +7,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use serde_json::json;
 
 use crate::harness::{Cluster, KillOnDrop, Node, block_on, command, raftkv, stdout_of, wait_for};
+use crate::machines::{shell_on, three_machines};
 use crate::requirements::require_program;
 use crate::security::Shell;
 
@@ -19,7 +20,11 @@ struct Job {
 
 impl Job {
     fn start(cluster: &Cluster, ttl: &str) -> Self {
-        let endpoints = Vec::from_iter(cluster.nodes.iter().map(Node::endpoint)).join(",");
+        Job::through(&cluster.nodes, ttl)
+    }
+
+    fn through(nodes: &[Node], ttl: &str) -> Self {
+        let endpoints = Vec::from_iter(nodes.iter().map(Node::endpoint)).join(",");
         let script = "trap '' TERM; echo $RAFTKV_LOCK_KEY $RAFTKV_LOCK_TOKEN; read code; exit $code";
         let mut lock = raftkv(&["lock", "job", "--ttl", ttl, "--endpoints", &endpoints, "--"]);
         // GNU timeout tries to start a process group of its own.
@@ -98,6 +103,26 @@ fn job_is_killed_without_its_lock_or_its_parent() {
     orphan.acquired();
     orphan.signal(Signal::KILL);
     assert_eq!(orphan.ended(), None);
+}
+
+/// The holder still reaches its member, which leads until it misses the others.
+#[test]
+fn job_in_a_minority_ends_before_the_next_starts() {
+    let flags = ["--cluster=http://10.0.0.1:9021,http://10.0.0.2:9021,http://10.0.0.3:9021"];
+    let Some(mut cluster) = three_machines(&flags) else { return };
+    cluster.start_all();
+    let leader = cluster.leader();
+    cluster.nodes.swap(0, leader);
+    let (minority, majority) = cluster.nodes.split_at(1);
+    let mut cut_off = Job::through(minority, "8s");
+    let (_, token) = cut_off.acquired();
+    let mut next = Job::through(majority, "30s");
+    wait_queue(&majority[0], 2);
+    majority.iter().for_each(|peer| shell_on(&minority[0], &format!("ip route add blackhole {}", peer.host)));
+    assert!(next.acquired().1 > token);
+    // A command that still ran would read this, and exit with it.
+    writeln!(cut_off.process.0.stdin.as_mut().unwrap(), "0").ok();
+    assert_eq!((cut_off.ended(), next.finish(0)), (Some(5), Some(0)));
 }
 
 /// Both commands run at the same time, and only the token tells them apart.

@@ -3,7 +3,6 @@
 
 mod healing;
 mod joining;
-mod machines;
 mod rejections;
 mod startup;
 

@@ -9,7 +9,7 @@ use std::sync::atomic::AtomicBool;
 use serde_json::Value;
 
 use crate::harness::*;
-use crate::membership::machines::{publish_names, remove_address, set_address, shell_on, three_machines};
+use crate::machines::{publish_names, remove_address, set_address, shell_on, three_machines};
 use crate::requirements::require_mount_namespace;
 
 const NAMES: &str = "--cluster=http://kv-0:9021,http://kv-1:9021,http://kv-2:9021";
