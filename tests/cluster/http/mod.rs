@@ -3,5 +3,6 @@
 mod connections;
 mod console;
 mod data_model;
+mod openapi;
 mod proxy;
 mod requests;
