@@ -75,6 +75,15 @@ jobs:
           name: compatibility
           path: target/compatibility/*/*.log
 
+  upgrade:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 30
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          fetch-depth: 0
+      - run: scripts/upgrade
+
   redis:
     runs-on: ubuntu-24.04
     timeout-minutes: 45

@@ -27,7 +27,7 @@ fn files(directory: &Path) -> BTreeSet<String> {
 }
 
 /// Waits until `last` or `error` in a member's backup status meets a condition, and returns it.
-fn wait_status(node: &Node, field: &str, condition: impl Fn(&Value) -> bool) -> Value {
+pub fn wait_status(node: &Node, field: &str, condition: impl Fn(&Value) -> bool) -> Value {
     wait_for_or(
         || format!("backup.{field} of node {}: {:?}\n{}", node.id, node.status(), node.log()),
         || Some(node.status()?["backup"][field].clone()).filter(&condition),
@@ -41,7 +41,7 @@ fn wait_backup(node: &Node) -> Value {
 }
 
 /// Waits for an archive file that has all writes so far.
-fn wait_archived(node: &Node) -> Value {
+pub fn wait_archived(node: &Node) -> Value {
     let revision = node.status().unwrap()["revision"].as_u64();
     wait_status(node, "archive", |last| last["revision"].as_u64() >= revision)
 }

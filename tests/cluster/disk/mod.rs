@@ -1,7 +1,6 @@
-//! Tests corrupt, full and hung disks, and the formats of the files.
+//! Tests corrupt, full and hung disks.
 
 mod corruption;
-mod data_directory;
-mod formats;
+pub mod data_directory;
 mod full;
 mod hung;

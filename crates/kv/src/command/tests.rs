@@ -110,6 +110,7 @@ fn every_command_keeps_its_number() {
         Command::IssueToken([7; 32]),
         Command::RenewTokens(vec![[7; 32]]),
         Command::RecordBackup { term: 1, record: "{}", journal: JournalChange::None.into() },
+        Command::RevokeToken([7; 32]),
     ];
     for (number, command) in (0..).zip(commands) {
         assert_eq!(to_bytes(&command)[0], number);

@@ -101,7 +101,7 @@ impl Waiting {
 
 /// The leader's response to a forwarded change.
 #[derive(Debug, Serialize, Deserialize)]
-enum LeaderResponse {
+pub(super) enum LeaderResponse {
     /// The change is in the log, or the leadership transfer has begun.
     Accepted,
     /// The change is already in effect. Holds the member ID.

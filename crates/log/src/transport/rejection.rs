@@ -52,7 +52,7 @@ pub enum PeerRejection {
 }
 
 impl PeerRejection {
-    const ALL: [PeerRejection; 9] = [
+    pub(super) const ALL: [PeerRejection; 9] = [
         PeerRejection::BootstrapMismatch,
         PeerRejection::AnotherCluster,
         PeerRejection::Replaced,

@@ -4,6 +4,7 @@
 mod changes;
 mod first_start;
 mod leader;
+mod recorded;
 mod replacement;
 mod requests;
 mod slow_link;

@@ -5,6 +5,7 @@ mod forwarding;
 mod joining;
 mod messages;
 mod peers;
+mod recorded;
 mod rejections;
 mod snapshots;
 

@@ -1,15 +1,7 @@
-//! Tests that this version reads the data directories of every earlier version.
+//! Tests that this version reads the data directories of every release.
 //!
-//! `tests/formats/<version>/<scenario>/` holds directories that earlier versions wrote: a manifest
-//! of their content, and the files of each member as text. A test fails if this version writes a
-//! format that no recorded directory has. Then, and before each release, record the directories of
-//! the current version:
-//!
-//! ```text
-//! RECORD_FORMATS=v0.2 cargo test --test cluster formats::
-//! ```
-//!
-//! Never record a released version again.
+//! `tests/formats/<version>/<scenario>/` has a manifest of the content, and the files of each
+//! member as text.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -18,6 +10,7 @@ use std::path::{Path, PathBuf};
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
+use super::subdirectories;
 use crate::disk::data_directory::{Content, Directory};
 use crate::harness::{Node, free_port, lock_port, request, wait_for};
 use crate::requirements::require_loopback_addresses;
@@ -122,25 +115,13 @@ fn ids(status: &serde_json::Value) -> Vec<u64> {
     ids
 }
 
-fn formats() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/formats")
-}
-
 /// Returns everything recorded, oldest version first.
 fn recorded() -> Vec<Recorded> {
-    let below = |dir: &Path| {
-        let mut dirs: Vec<PathBuf> = fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path()).collect();
-        dirs.sort();
-        dirs
-    };
-    below(&formats()).iter().flat_map(|version| below(version)).map(Recorded::read).collect()
+    super::versions().iter().flat_map(|version| subdirectories(version)).map(Recorded::read).collect()
 }
 
 #[test]
 fn directories_of_all_versions_are_readable() {
-    if let Ok(version) = std::env::var("RECORD_FORMATS") {
-        record(&formats().join(version));
-    }
     let recorded = recorded();
     let scenarios: BTreeSet<_> =
         recorded.iter().map(|recorded| recorded.dir.file_name().unwrap().to_str().unwrap()).collect();
@@ -184,8 +165,7 @@ fn directories_of_all_versions_are_readable() {
 }
 
 /// Records the directories of the current version.
-fn record(version: &Path) {
-    assert!(!version.exists(), "{} exists; a version is recorded only once", version.display());
+pub fn record(version: &Path) {
     let root = tempfile::tempdir().unwrap();
     record_single_node(&root.path().join("segments"), &version.join("segments"), LARGE, 7);
     record_single_node(&root.path().join("snapshot"), &version.join("snapshot"), SMALL, 1);
@@ -382,7 +362,7 @@ fn every_written_format_has_been_recorded() {
     let missing: Vec<_> = written.difference(&recorded).collect();
     assert!(
         missing.is_empty(),
-        "no recorded directory has {missing:?}: record this version as the head of this file explains"
+        "no recorded directory has {missing:?}: record this version as formats/mod.rs explains"
     );
 }
 

@@ -1,0 +1,65 @@
+//! Compares the headers and the binary messages with those that version 0.1 sends.
+
+use std::fmt::Write as _;
+
+use super::*;
+use crate::cluster::{ClusterId, Profile};
+use crate::transport::frame::KEEP_ALIVE;
+use crate::transport::handshake::{invitation, join_request};
+use crate::transport::propose::{encode_proposals, encode_results};
+
+fn head(first_line: &str, headers: &HeaderMap) -> String {
+    let lines = headers.iter().map(|(name, value)| format!("  {name}: {}\n", value.to_str().unwrap()));
+    format!("{first_line}\n{}", String::from_iter(BTreeSet::from_iter(lines)))
+}
+
+fn request_head(request: &Request<Full<Bytes>>) -> String {
+    head(&format!("{} {}", request.method(), request.uri()), request.headers())
+}
+
+fn body(name: &str, bytes: &[u8]) -> String {
+    let hex = |line: &[u8]| line.iter().fold("  ".to_owned(), |text, byte| format!("{text}{byte:02x}")) + "\n";
+    format!("{name}\n{}", String::from_iter(bytes.chunks(32).map(hex)))
+}
+
+/// Other tests check that a member decodes what it encodes.
+#[test]
+fn headers_and_frames_match_recorded_bytes() {
+    let url = PeerUrl::parse("http://kv1:9021").unwrap();
+    let [cluster_id, replaced] = [0xa7, 0xa6].map(|id| ClusterId::new(id).unwrap());
+    let profile = Profile { name: "kv1".to_owned(), command_format: 11, ..Profile::default() };
+    let urls = std::slice::from_ref(&url);
+    let identity = LocalIdentity::new(1, BOOTSTRAP_HASH, &Process { profile, ..process(1, 5) }, urls);
+    let identity = identity.replacing(vec![replaced]);
+    identity.set_cluster_id(cluster_id);
+    let mut response = HeaderMap::new();
+    identity.insert_response_headers(&mut response, 3);
+
+    let proposals = [(RequestId { node: 1, boot: 2, counter: 3 }, Bytes::from_static(b"command"))];
+    let rejections = [
+        Rejection::NoLeader,
+        Rejection::Busy,
+        Rejection::DiskFull,
+        Rejection::Stopping,
+        Rejection::Behind,
+        Rejection::NotUnderstood { member: 3 },
+        Rejection::DiskHung,
+        Rejection::TooLarge,
+    ];
+    let mut text = [
+        request_head(&identity.request(Method::POST, PROPOSE, 2, Bytes::new())),
+        request_head(&invitation(&url, cluster_id, urls)),
+        request_head(&join_request(Bytes::new())),
+        head("response", &response),
+        body("frame", &frame(5, 6, &append(1, 2, 7, 3))),
+        body("keep-alive", &KEEP_ALIVE),
+        body("proposals", &encode_proposals(&proposals)),
+        body("results", &encode_results(&Vec::from_iter([Ok(())].into_iter().chain(rejections.map(Err))))),
+    ]
+    .concat();
+    writeln!(text, "paths\n  {STREAM} {CALL} {SNAPSHOT} {JOIN} {DISCOVERY} {PROBING}\nrejections").unwrap();
+    PeerRejection::ALL.iter().for_each(|rejection| writeln!(text, "  {}", rejection.token()).unwrap());
+
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/formats/v0.1/peer-frames.txt");
+    assert!(text == std::fs::read_to_string(path).unwrap(), "the peer protocol has changed to:\n{text}");
+}
