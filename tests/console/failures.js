@@ -26,11 +26,19 @@ story(async ({ page, see, click, check }) => {
     .getByText(/member-[12]/)
     .waitFor();
   assert.match(await page.locator('.timeline').innerText(), /member-[12] won the election[^]*member-3 won/);
+  await see(/last seen \d/);
+  // Each leader has appended entries, so the log has the colors of several terms.
+  await page.locator('.cells').first().locator(`i[title*="term ${await fact('Term').innerText()},"]`).first().waitFor();
+  assert(new Set(await page.locator('.cells').first().locator('i.committed').allInnerTexts()).size > 1);
   await check('member-down');
 
   await order('kill', 1);
-  await see('No quorum: member-1 reaches 1 of 3 voters');
+  await see('No quorum: member-1 is cut off from all other members');
+  assert.equal(await page.getByRole('link', { name: 'member-3' }).getAttribute('href'), `${members[2]}/#/`);
   await check('no-quorum');
+  await click('Changes');
+  await see('reconnecting');
+  await see('Stale: this member has no quorum');
   await page.goto(`${members[0]}/#/key?key=color`);
   await page.reload();
   await see('Stale: this member has no quorum');
@@ -57,6 +65,7 @@ story(async ({ page, see, click, check }) => {
   await see('the key already has this value');
 
   await click('Cluster');
+  await click('Discard');
   await order('start', 2);
   await see('tolerates 1 failure');
   await order('kill', 0);

@@ -35,17 +35,17 @@ story(async ({ page, see, click, check }) => {
     await click('Edit');
     await page.getByLabel('Value').fill('edited');
     await click('Save');
-    await see('Created at');
+    await see('Last changed');
     assert.equal((await txn('get', key)).get.kvs[0].value, 'edited', label);
     await click('Keys');
   }
 
   // Saving changes no byte, although a text area would change the line ends.
-  for (const value of ['\xfe\xff\0', 'a\r\nb', '\xef\xbb\xbf\nBOM']) {
+  for (const value of ['\xfe\xff\0', 'a\r\nb', 'a\r\nb\n', '{"a": [1, 2]}', '{"a":" "}', '\xef\xbb\xbf\nBOM']) {
     await txn('put', 'binary', value);
     await page.goto(`${members[0]}/#/edit?key=binary`);
     await click('Save');
-    await see('Created at');
+    await see('Last changed');
     assert.equal((await request('GET', '/binary')).toString('latin1'), value);
   }
 

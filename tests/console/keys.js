@@ -16,7 +16,7 @@ story(async ({ page, see, click, check }) => {
   await request('POST', '/v1/txn', JSON.stringify({ then: puts }));
   await page.reload();
   await see('motd');
-  assert.deepEqual(await page.locator('tbody a').allInnerTexts(), ['app/', 'user/', 'motd']);
+  assert.deepEqual(await page.locator('.folder, .file').allInnerTexts(), ['app/', 'user/', 'motd']);
   await check('keys');
 
   // Each page has a URL.
@@ -41,6 +41,7 @@ story(async ({ page, see, click, check }) => {
   await page.getByLabel('Value').fill('mine');
   await request('PUT', '/v1/kv/app/config?ttl=30m', 'theirs');
   await click('Save');
+  await click('Save anyway');
   await see('Another client wrote this value');
   await see('theirs');
   assert.equal(await get('app/config'), 'theirs');
@@ -50,15 +51,15 @@ story(async ({ page, see, click, check }) => {
   assert.equal(await get('app/config'), 'mine');
 
   // Neither does a delete.
-  await request('PUT', '/v1/kv/app/config', 'newer');
   await click('Delete');
+  await request('PUT', '/v1/kv/app/config', 'newer');
   await click('Delete key');
   await see('The key has changed since you opened it');
   await see('newer');
 
   // The history shows each change as a diff, and reverts it.
-  await page.locator('.diff ins').waitFor();
-  assert.deepEqual(await page.locator('.diff > *').allInnerTexts(), ['- mine', '+ newer']);
+  await see('+ newer');
+  assert.deepEqual(await page.locator('details[open] .diff > *').allInnerTexts(), ['- mine', '+ newer']);
   await check('history');
   await click('Revert to before this change');
   await see('the key may be a lock');
@@ -78,7 +79,7 @@ story(async ({ page, see, click, check }) => {
   await page.goto(`${members[0]}/#/new?prefix=app/`);
   await page.getByLabel(/^Key/).focus();
   for (const key of ['End', 'k', 'Tab', 'v', 'Tab', 'Tab', 'Enter']) await page.keyboard.press(key);
-  await see('Created at');
+  await see('Last changed');
   assert.equal(await get('app/k'), 'v');
 
   await page.goto(`${members[0]}/#/keys?prefix=user/`);

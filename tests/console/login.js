@@ -36,7 +36,7 @@ story(async ({ page, see, click, check }) => {
   await see('Your login has ended');
   await logIn('ann', 'password');
   await click('Save');
-  await see('Created at');
+  await see('Last changed');
   await see('draft');
 
   // The server decides, whatever the URL says.
@@ -46,6 +46,10 @@ story(async ({ page, see, click, check }) => {
   await page.goto(`${url}/#/new?prefix=shared/mine`);
   await click('Save');
   await see('Not applied.');
+  await click('Users');
+  await see('These are your own.');
+  await see('app/…');
+  await lacks('admin');
   await click('Cluster');
   await see('tolerates 1 failure');
   await lacks('Make leader');
@@ -54,6 +58,11 @@ story(async ({ page, see, click, check }) => {
   await click('Log out');
   await logIn('admin', 'password');
   await see('Download a backup');
+  await click('Users');
+  await see('All keys, and administration');
+  await see('shared/…');
+  await check('users');
+  await click('Cluster');
 
   // An operator needs the console most when there is no quorum.
   await order('kill', 1);

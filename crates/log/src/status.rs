@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use crate::cluster::{PeerUrl, Profile};
+use crate::cluster::{LogPosition, PeerUrl, Profile};
 
 /// The status of a node, and what it knows about the other members.
 #[derive(Debug, Clone, Serialize)]
@@ -23,6 +23,8 @@ pub struct NodeStatus {
     pub leader: u64,
     /// Index of the last committed entry.
     pub commit: u64,
+    /// The first entry in memory of each of the log's last 16 terms, the newest first.
+    pub log_terms: Vec<LogPosition>,
     /// All members, including this one.
     pub members: Vec<MemberStatus>,
     /// The newest snapshot.

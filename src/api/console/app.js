@@ -5,12 +5,15 @@ import { fromQuery } from './bytes.js';
 import { changesView } from './changes.js';
 import { sample } from './charts.js';
 import { clusterView } from './cluster.js';
-import { button, fill, h, notice, patch } from './dom.js';
-import { editKeyView, keyView, newKeyView } from './key.js';
+import { button, confirm, fill, h, notice, patch } from './dom.js';
+import { editKeyView, hasUnsavedEdit, newKeyView } from './editor.js';
+import { keyView } from './key.js';
 import { keysView } from './keys.js';
+import { leasesView, leaseView } from './leases.js';
 import { askForLogin } from './login.js';
 import { monitor, poll } from './monitor.js';
 import { loadPermissions, logOut, resume, session, takeLogoutWarning } from './session.js';
+import { usersView } from './users.js';
 
 const RETRY_MS = 1000;
 
@@ -23,8 +26,11 @@ const VIEWS = new Map([
   ['edit', ['Keys', editKeyView]],
   ['new', ['Keys', newKeyView]],
   ['changes', ['Changes', changesView]],
+  ['leases', ['Leases', leasesView]],
+  ['lease', ['Leases', leaseView]],
+  ['users', ['Users', usersView]],
 ]);
-const TABS = { Cluster: '#/', Keys: '#/keys', Changes: '#/changes' };
+const TABS = { Cluster: '#/', Keys: '#/keys', Changes: '#/changes', Leases: '#/leases', Users: '#/users' };
 
 const [nav, account, main, banner, login, view] = ['header nav', '#account', 'main', '#banner', '#login', '#view'].map(
   (selector) => document.querySelector(selector),
@@ -53,10 +59,16 @@ function renderFrame() {
     h(`span.connection.${state}`, {}, self?.name),
     session.user && [h('span.muted', {}, session.user), button('Log out', logOut, 'small')],
   );
-  patch(banner, !monitor.isConnected && disconnected());
+  patch(banner, !monitor.isConnected ? disconnected() : monitor.cluster.spare < 0 && withoutQuorum());
 }
 
-function disconnected() {
+const disconnected = () => outage('does not respond.', 'What you see is stale. Reconnecting…');
+
+const withoutQuorum = () =>
+  outage(monitor.cluster.isIsolated ? 'reaches no other member.' : 'has no quorum.', 'The others may still be working.');
+
+/** Says what is wrong with this member, and links to the same view on the others. */
+function outage(problem, advice) {
   const { self, members = [] } = monitor.cluster ?? {};
   const others = members
     .filter((member) => member !== self && member.clientUrl)
@@ -70,12 +82,7 @@ function disconnected() {
     h(
       'div.row',
       {},
-      h(
-        'span.grow',
-        {},
-        h('strong', {}, `${self?.name ?? 'This member'} does not respond.`),
-        ' What you see is stale. Reconnecting…',
-      ),
+      h('span.grow', {}, h('strong', {}, `${self?.name ?? 'This member'} ${problem}`), ` ${advice}`),
       others.length > 0 && ['Open another member:', others],
     ),
   );
@@ -116,7 +123,14 @@ async function start() {
   await Promise.all([poll(), sample()]);
   await refreshPermissions();
   monitor.addEventListener('change', refreshPermissions);
-  addEventListener('hashchange', async () => {
+  addEventListener('beforeunload', (event) => hasUnsavedEdit() && !view.hidden && event.preventDefault());
+  addEventListener('hashchange', async ({ oldURL, newURL }) => {
+    if (hasUnsavedEdit()) {
+      // The browser has already navigated, so the editor's URL returns until the user has decided.
+      history.replaceState(null, '', oldURL);
+      if (!(await confirm('Discard your changes?', 'This edit is not saved.', 'Discard'))) return;
+      history.replaceState(null, '', newURL);
+    }
     if (!session.isAdmin) await refreshPermissions();
     route();
     // Keyboard users continue in the new view, unless they are moving through the tabs.

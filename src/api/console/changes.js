@@ -7,8 +7,8 @@ import * as api from './api.js';
 import { fromField, toLabel } from './bytes.js';
 import { button, fill, h, notice, patch, table } from './dom.js';
 import { clock, count, integer } from './format.js';
-import { link, prefixForm, readableKeys } from './keys.js';
-import { read } from './monitor.js';
+import { monitor, read } from './monitor.js';
+import { link, prefixForm, readableKeys, staleNotice } from './paths.js';
 import { may, prefixRange } from './session.js';
 
 const ROWS_MAX = 100;
@@ -86,10 +86,10 @@ function row(change) {
 
 export function changesView({ prefix = '' }, signal) {
   const [heading, filter] = [h('h1.grow', {}, 'Changes'), prefixForm('changes', prefix, 'Watch')];
-  if (!may('read', prefixRange(prefix))) return h('div.stack', {}, heading, filter, readableKeys('changes'));
+  if (!may('read', prefixRange(prefix))) return h('div.stack', {}, heading, h('div.row', {}, filter), readableKeys('changes'));
 
   const feed = new Feed(prefix);
-  const [state, problem, list] = [h('span.row'), h('div', { role: 'status' }), h('section.card')];
+  const [state, problem, list] = [h('span.row'), h('div', { role: 'status' }), h('section.card.list')];
   const toggle = button('Pause', () => (connection.signal.aborted ? resume() : pause()));
   let connection;
   let shownVersion;
@@ -111,12 +111,14 @@ export function changesView({ prefix = '' }, signal) {
   }
 
   function render() {
-    patch(state, h('span.muted', {}, count(feed.total, 'new change')), h(`span.badge.${feed.state}`, {}, feed.state));
-    patch(problem, feed.problem && notice('warning', feed.problem));
+    // The member ends the watch only some seconds after it has lost its leader.
+    const shown = monitor.isStale && feed.state === 'live' ? 'reconnecting' : feed.state;
+    patch(state, h('span.muted', {}, count(feed.total, 'new change')), h(`span.badge.${shown}`, {}, shown));
+    patch(problem, monitor.isStale ? staleNotice() : feed.problem && notice('warning', feed.problem));
     const version = `${feed.connections} ${feed.total}`;
     // A link must not change its target while it has the focus.
     const isBusy = isLoading || list.contains(document.activeElement);
-    if (feed.state === 'live' && version !== shownVersion && !isBusy) load(version);
+    if ((feed.state === 'live' || shownVersion === undefined) && feed.state !== 'stopped' && version !== shownVersion && !isBusy) load(version);
   }
 
   async function load(version) {
@@ -141,5 +143,5 @@ export function changesView({ prefix = '' }, signal) {
   });
   resume();
   render();
-  return h('div.stack', {}, h('div.row', {}, heading, state, toggle), filter, problem, list);
+  return h('div.stack', {}, h('div.row', {}, heading, state, toggle), h('div.row', {}, filter), problem, list);
 }

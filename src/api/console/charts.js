@@ -6,6 +6,8 @@ import { duration, short, size } from './format.js';
 
 const SAMPLE_MS = 2000;
 const SPAN_MS = 180_000;
+// Slower buckets are too wide to interpolate in: a timeout after 5 s would read as 9.9 s.
+const SLOW_SECONDS = 1;
 const [WIDTH, HEIGHT] = [300, 64];
 
 let samples = [];
@@ -26,8 +28,12 @@ export async function sample() {
 /** Returns the used share of the quota. */
 export const quotaUsage = () => (samples.length ? samples.at(-1).bytes / samples.at(-1).quota : 0);
 
+/** Returns when this member's process started, if its system reports that. */
+export const startTime = () => samples.at(-1)?.started;
+
 function summarize(text) {
-  const sums = { time: Date.now(), requests: 0, errors: 0, buckets: new Map() };
+  const started = 1000 * text.match(/^process_start_time_seconds (\S+)$/m)?.[1];
+  const sums = { time: Date.now(), started, requests: 0, errors: 0, buckets: new Map() };
   for (const [, name, labels = '', digits] of text.matchAll(/^raftkv_(\w+)(\{.*\})? (\S+)$/gm)) {
     const value = Number(digits);
     if (name === 'store_size_bytes') sums.bytes = value;
@@ -64,12 +70,13 @@ function quantile(buckets, share) {
   if (rank <= 0) return undefined;
   const index = buckets.findIndex(([, count]) => count >= rank);
   const [[low, below], [high, count]] = [buckets[index - 1] ?? [0, 0], buckets[index]];
-  return high === Infinity ? low : low + ((high - low) * (rank - below)) / (count - below);
+  return low >= SLOW_SECONDS ? low : low + ((high - low) * (rank - below)) / (count - below);
 }
 
 export function charts(member) {
   const { rate, errorRate, p50, p99, bytes, quota } = samples.at(-1) ?? {};
   const perSecond = (number) => `${short(Math.round(number * 10) / 10)}/s`;
+  const latency = (seconds) => (seconds >= SLOW_SECONDS ? '≥ ' : '') + duration(seconds);
   return [
     chart(
       `Requests to ${member}`,
@@ -81,18 +88,18 @@ export function charts(member) {
     chart(
       'Latency',
       ['p99', 'p50'],
-      duration,
-      p99 ? duration(p99) : '–',
-      p99 ? `p99, median ${duration(p50)}` : 'idle',
+      latency,
+      p99 ? latency(p99) : '–',
+      p99 ? `p99, median ${latency(p50)}` : 'idle',
     ),
-    chart('Store memory', ['bytes'], size, quota ? size(bytes) : '–', quota && `of the ${size(quota)} quota`, quota),
+    chart('Store memory', ['bytes'], size, quota ? size(bytes) : '–', quota && `of the ${size(quota)} quota`),
   ];
 }
 
-/** Draws some fields of the samples. The scale ends at `limit`, or a little above the peak. */
-function chart(title, fields, format, value, note, limit) {
+/** Draws some fields of the samples. The scale ends a little above the peak. */
+function chart(title, fields, format, value, note) {
   const peak = Math.max(0, ...samples.flatMap((sample) => fields.map((field) => sample[field] ?? 0)));
-  const top = limit ? Math.max(limit, peak) : peak * 1.15 || 1;
+  const top = peak * 1.15 || 1;
   const end = samples.at(-1)?.time;
   const span = Math.max(end - samples[0]?.time, 10 * SAMPLE_MS);
   const x = ({ time }) => (WIDTH * (1 - (end - time) / span)).toFixed(1);
@@ -115,7 +122,6 @@ function chart(title, fields, format, value, note, limit) {
     h(
       'svg',
       { viewBox: `0 0 ${WIDTH} ${HEIGHT}`, preserveAspectRatio: 'none', 'aria-hidden': 'true' },
-      limit && h('line.limit', { x2: WIDTH }),
       h('line.axis', { x2: WIDTH, y1: HEIGHT, y2: HEIGHT }),
       series,
     ),

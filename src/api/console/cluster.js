@@ -1,11 +1,12 @@
 // The cluster view: health, members, charts, timeline and backup.
 
 import * as api from './api.js';
-import { charts, quotaUsage } from './charts.js';
-import { diagram, logStrip, logWindow, roleOf } from './diagram.js';
+import { charts, quotaUsage, startTime } from './charts.js';
+import { diagram, roleOf } from './diagram.js';
 import { button, confirm, download, facts, h, notice, patch } from './dom.js';
 import { clock, count, dateTime, duration, integer, size } from './format.js';
 import { assess } from './health.js';
+import { logStrip, logWindow } from './log.js';
 import { monitor } from './monitor.js';
 import { session } from './session.js';
 
@@ -13,6 +14,7 @@ export function clusterView(_parameters, signal) {
   const view = h('div.stack');
   // The message about the last action in each card. `patch` takes elements apart, so it gets copies.
   const results = {};
+  let version;
   const reporter = (name) => (result) => {
     results[name] = result;
     render();
@@ -33,7 +35,7 @@ export function clusterView(_parameters, signal) {
           'section.card',
           {},
           h('h2', {}, 'Members', (monitor.isStale || !monitor.isConnected) && h('span.badge.warning', {}, 'stale')),
-          h('div.members', {}, diagram(cluster), members(cluster, reportTransfer)),
+          h('div.members', {}, diagram(cluster), members(cluster, version, reportTransfer)),
           h('div', { role: 'status' }, results.transfer?.cloneNode(true)),
         ),
         h('div.columns', {}, charts(cluster.self.name)),
@@ -42,6 +44,10 @@ export function clusterView(_parameters, signal) {
     );
   }
 
+  // The banner reports a member that does not respond.
+  const loadVersion = () => api.call('GET', 'version').then((json) => (version = json.version), console.warn);
+  monitor.addEventListener('change', () => monitor.isConnected && loadVersion(), { signal });
+  loadVersion();
   monitor.addEventListener('update', render, { signal });
   render();
   return view;
@@ -75,7 +81,7 @@ function health(cluster) {
   );
 }
 
-function members(cluster, report) {
+function members(cluster, version, report) {
   const { leader, self } = cluster;
   const shown = logWindow(cluster.members);
   const row = (member) => {
@@ -84,11 +90,15 @@ function members(cluster, report) {
       position && leader?.position && member !== leader ? Math.max(0, leader.position.stored - position.stored) : null;
     const details = [
       `ID ${member.id}`,
+      member.clientUrl && new URL(member.clientUrl).host,
+      !position && member.lastSeen && `last seen ${clock(member.lastSeen.time)}`,
       !member.votes && !member.isUp && 'learner',
       position && `term ${position.term}`,
       lag !== null && `lag ${integer(lag)}`,
       position?.round_trip_seconds != null && `round trip ${duration(position.round_trip_seconds)}`,
       member === self && 'serves this page',
+      member === self && version && `version ${version}`,
+      member === self && startTime() && `started ${dateTime(startTime())}`,
     ];
     const canLead = session.isAdmin && leader && member !== leader && member.votes && member.isUp;
     return h(
@@ -111,7 +121,7 @@ function members(cluster, report) {
             'Make leader',
           ),
       ),
-      logStrip(position, shown),
+      logStrip(member, cluster, shown),
     );
   };
   return h(
@@ -121,8 +131,8 @@ function members(cluster, report) {
     h(
       'small.muted',
       {},
-      `Each cell is ${count(shown.step, 'log entry', 'log entries')}. A member stores an entry on its disk. `,
-      'Once a majority has it, the entry is committed, and each member applies it to its keys.',
+      `Each cell is ${count(shown.step, 'log entry', 'log entries')}, colored by its term, or gray if that is unknown. `,
+      'An outlined entry is stored on this member. A filled one is committed: a majority has stored it.',
     ),
   );
 }

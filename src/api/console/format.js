@@ -31,16 +31,25 @@ export const list = (items) => new Intl.ListFormat('en-GB').format(items);
 /** Turns a message of the server into a sentence. */
 export const sentence = (text) => text.charAt(0).toUpperCase() + text.slice(1).replace(/\.?\s*$/, '.');
 
+/** Returns why a text is not JSON, or null. */
+export function jsonError(text) {
+  try {
+    JSON.parse(text);
+    return null;
+  } catch (error) {
+    return sentence(error.message);
+  }
+}
+
+/** Removes the white space between the tokens of JSON, or returns null if the text is not JSON. */
+export const compactJson = (text) => (jsonError(text) ? null : text.replace(/("[^"\\]*(?:\\.[^"\\]*)*")|\s+/g, '$1'));
+
 /**
  * Indents JSON, or returns null if the text is not JSON. It keeps every token as it is, whereas
  * `JSON.stringify` would round large numbers and drop duplicate names.
  */
 export function indentJson(text) {
-  try {
-    JSON.parse(text);
-  } catch {
-    return null;
-  }
+  if (jsonError(text)) return null;
   let depth = 0;
   const newline = (level) => `\n${'  '.repeat(Math.min(level, INDENT_MAX))}`;
   return text.replace(/"[^"\\]*(?:\\.[^"\\]*)*"|\{\s*\}|\[\s*\]|[{}[\],:]|\s+/g, (token) => {

@@ -7,12 +7,20 @@ const QUOTA_WARNING = 0.9;
 const QUOTA_ADVICE = 'Delete keys and compact the history, or raise `--quota-bytes`.';
 
 /** Returns `{level, summary, advice}` for the worst problem. `usage` is the used share of the quota. */
-export function assess({ status, members, voters, self, leader, spare }, usage) {
+export function assess({ status, members, voters, self, leader, spare, isIsolated }, usage) {
   const verdict = (level, summary, advice) => ({ level, summary, advice });
   const down = members.filter((member) => !member.isUp).map((member) => member.name);
   const names = list(down);
   const tolerates = spare > 0 ? `tolerates ${count(spare, 'failure')}` : 'tolerates no failure';
 
+  if (isIsolated) {
+    return verdict(
+      'error',
+      `No quorum: ${self.name} is cut off from all other members, so it cannot accept writes.`,
+      `It cannot tell whether ${names} ${down.length > 1 ? 'are' : 'is'} down. If another member's console works, ` +
+        `repair the network of ${self.name}. Otherwise start the other members.`,
+    );
+  }
   if (spare < 0) {
     const up = voters.filter((member) => member.isUp).length;
     return verdict(

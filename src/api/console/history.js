@@ -12,17 +12,31 @@ const COMPARED_BYTES_MAX = 64 * 1024;
 const LINE_TAGS = { '-': 'del', '+': 'ins', ' ': 'span' };
 
 /**
- * Creates the card. `revert` gets an earlier version to write, or null to delete the key. Without
- * `revert`, the card has no buttons.
+ * Returns the card's `element`, and `update`, which shows the newest changes. `revert` gets an earlier
+ * version to write, or null to delete the key. Without `revert`, the card has no buttons.
  */
 export function historyCard(key, revert) {
   const [list, more] = [h('ol.history'), h('div.row')];
+  const element = h('section.card', { hidden: true }, h('h2', {}, 'History'), list, more);
+  let newest = null;
 
   async function load(cursor) {
-    fill(more);
+    if (cursor) fill(more);
+    element.hidden = false;
     try {
       const page = await read('v1/history', { key, cursor, limit: PAGE_CHANGES });
-      list.append(...page.changes.map((change, index) => item(change, !cursor && index === 0, revert)));
+      const items = page.changes.map((change, index) => item(change, !cursor && index === 0, revert));
+      if (cursor) list.append(...items);
+      else {
+        // The changes that the user has opened stay, unless more than a page of new ones has come.
+        const known = page.changes.findIndex(({ revision }) => revision === newest);
+        newest = page.changes[0]?.revision;
+        if (known >= 0 && more.querySelector('.error') === null) {
+          if (known > 0 && !list.contains(document.activeElement)) list.querySelector('details').open = false;
+          return list.prepend(...items.slice(0, known));
+        }
+        fill(list, items);
+      }
       const start = `The history begins at revision ${integer(page.oldest.revision)}.`;
       fill(more, page.cursor ? button('Older changes', () => load(page.cursor), 'small') : h('small.muted', {}, start));
     } catch (error) {
@@ -30,8 +44,7 @@ export function historyCard(key, revert) {
     }
   }
 
-  load();
-  return h('section.card', {}, h('h2', {}, 'History'), list, more);
+  return { element, update: () => load() };
 }
 
 function item(change, isNewest, revert) {

@@ -24,7 +24,7 @@ export function askForLogin(parent, reason) {
         h('button.primary', {}, 'Log in'),
         location.protocol === 'https:' && button('Use a client certificate', () => attempt(logInWithCertificate())),
         h('p.muted', {}, 'No user yet? Create one with the cluster secret:'),
-        h('pre', {}, 'raftkv user add admin\nraftkv user grant admin root'),
+        h('pre', {}, 'export RAFTKV_SECRET_FILE=secret\nraftkv user add admin\nraftkv user grant admin root'),
       ),
     );
     user.focus();

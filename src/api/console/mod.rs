@@ -30,17 +30,24 @@ const FILES: &[(&str, &str)] = files![
     "diagram.js",
     "diff.js",
     "dom.js",
+    "editor.js",
     "format.js",
     "health.js",
     "history.js",
     "icon.svg",
     "key.js",
     "keys.js",
+    "leases.js",
+    "listing.js",
+    "log.js",
     "login.js",
     "monitor.js",
+    "paths.js",
     "session.js",
     "style.css",
-    "undo.js"
+    "undo.js",
+    "users.js",
+    "value.js"
 ];
 
 /// A part of the console.

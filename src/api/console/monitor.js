@@ -1,10 +1,12 @@
 // Polls the member for the state of the cluster, and derives the timeline from its changes.
 
 import * as api from './api.js';
+import { fill, notice } from './dom.js';
 
 const POLL_MS = 500;
 const TIMEOUT_MS = 4000;
 const TIMELINE_MAX = 100;
+const [FOLLOW_MS_MIN, FOLLOW_MS_MAX] = [1000, 20_000];
 
 /** Dispatches `update` after each poll, and `change` when `isStale` or `isConnected` has changed. */
 export const monitor = Object.assign(new EventTarget(), {
@@ -51,9 +53,47 @@ export async function read(path, query) {
   return { ...(await api.call('GET', path, { query: { ...query, consistency: 'stale' } })), isStale: true };
 }
 
+/**
+ * Keeps a view up to date: calls `load` now, and then repeatedly until `signal` aborts. An expensive
+ * load runs less often. Errors appear in `parent`, and a denial ends the repetition, with the text
+ * from `explainDenial` if there is one. Returns a function that loads again at once.
+ */
+export function follow(parent, load, signal, explainDenial) {
+  let [wake, isDue] = [() => {}, false];
+  const reload = () => {
+    isDue = true;
+    wake();
+  };
+  // An update must not replace a link that has the keyboard focus.
+  const isPaused = () => document.hidden || parent.querySelector('a:focus-visible');
+  async function run() {
+    for (isDue = true; !signal.aborted; ) {
+      const [started, isWanted] = [performance.now(), isDue || (monitor.isConnected && !isPaused())];
+      isDue = false;
+      try {
+        if (isWanted) await load();
+      } catch (error) {
+        if (!(error instanceof api.ApiError)) throw error;
+        if (error.status === 403) return fill(parent, notice('error', explainDenial?.() ?? error.message));
+        // The banner reports a lost connection, and marks the view as stale.
+        if (error.status !== 0 || !parent.hasChildNodes()) fill(parent, notice('error', error.message));
+      }
+      const delay = Math.min(FOLLOW_MS_MAX, Math.max(FOLLOW_MS_MIN, 10 * (performance.now() - started)));
+      if (!isDue) await new Promise((resolve) => setTimeout((wake = resolve), delay));
+    }
+  }
+  monitor.addEventListener('change', () => monitor.isConnected && reload(), { signal });
+  run();
+  return reload;
+}
+
+/** The last position of each member and its time, by ID. */
+const lastSeen = new Map();
+
 /** Combines the member's status with the positions that all members report. */
 function describe(status, positions) {
   const own = positions[status.id];
+  for (const [id, position] of Object.entries(positions)) lastSeen.set(id, { position, time: Date.now() });
   const followers = positions[own.leader]?.followers ?? [];
   const members = status.members.map(({ id, name, votes, client_urls, connection }) => ({
     id,
@@ -61,6 +101,7 @@ function describe(status, positions) {
     votes,
     clientUrl: client_urls?.[0],
     position: positions[id],
+    lastSeen: lastSeen.get(String(id)),
     // The leader may reach a member that this one does not. An older version reports no position.
     isUp: id in positions || followers.includes(id) || (id === own.leader && Boolean(connection?.stream_in)),
   }));
@@ -76,6 +117,8 @@ function describe(status, positions) {
     leader: spare >= 0 ? members.find((member) => member.id === own.leader && member.isUp) : undefined,
     /** How many more voters may fail. Negative without a quorum. */
     spare,
+    /** Whether this member lacks a quorum and reaches no other member. */
+    isIsolated: spare < 0 && members.every((member) => member.id === status.id || !member.isUp),
   };
 }
 

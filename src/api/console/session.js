@@ -75,14 +75,19 @@ function begin({ user = null, authorization = null }) {
 /** Reads the user's roles. This needs a quorum. */
 export async function loadPermissions() {
   if (session.user === null) return;
-  const { roles } = await api.call('GET', `v1/users/${encodeURIComponent(session.user)}`);
-  session.isAdmin = roles.includes('root');
-  if (session.isAdmin) return;
-  const found = await Promise.all(roles.map((role) => api.call('GET', `v1/roles/${encodeURIComponent(role)}`)));
-  session.permissions = found.flatMap((role) => role.permissions).map(toPermission);
+  const { users, roles } = await readOwnUser();
+  session.isAdmin = users[0].roles.includes('root');
+  session.permissions = session.isAdmin ? null : roles.flatMap((role) => role.permissions).map(toPermission);
 }
 
-function toPermission(json) {
+/** Returns the user and its roles, in the form of the lists of all users and roles. */
+export async function readOwnUser() {
+  const user = await api.call('GET', `v1/users/${encodeURIComponent(session.user)}`);
+  const roles = await Promise.all(user.roles.map((role) => api.call('GET', `v1/roles/${encodeURIComponent(role)}`)));
+  return { users: [user], roles };
+}
+
+export function toPermission(json) {
   const read = (name) => (name in json || `${name}_base64` in json ? fromField(json, name) : null);
   const [key, prefix] = [read('key'), read('prefix')];
   const range = key !== null ? keyRange(key) : prefix !== null ? prefixRange(prefix) : null;

@@ -244,6 +244,7 @@ fn status(commit: u64) -> NodeStatus {
         term: 3,
         leader: 7,
         commit,
+        log_terms: Vec::new(),
         members: vec![MemberStatus {
             stays_learner: false,
             id: 7,

@@ -40,6 +40,11 @@ fn keys_are_browsed_edited_and_watched() {
 }
 
 #[test]
+fn folders_leases_and_edits_are_visible() {
+    run_story("overview", || Cluster::start(1));
+}
+
+#[test]
 fn hostile_keys_and_values_stay_data() {
     run_story("hostile", || Cluster::start(1));
 }
@@ -98,10 +103,25 @@ fn browse_pages_through_keys_and_groups() {
     }
     let expected = json!([
         [["p/", "p/a", "p/b"], []],
-        [["p/b0"], [{"key": "p/b/"}, {"key": "p/c/"}]],
-        [[], [{"key_base64": "cC//Lw=="}]],
+        [["p/b0"], [{"key": "p/b/", "count": 40}, {"key": "p/c/", "count": 1}]],
+        [[], [{"key_base64": "cC//Lw==", "count": 1}]],
     ]);
     assert_eq!(Value::from(pages), expected);
+}
+
+#[test]
+fn browse_filters_and_previews() {
+    let cluster = Cluster::start(1);
+    let node = &cluster.nodes[0];
+    let browse = |query: &str| node.get(&format!("v1/browse?{query}")).unwrap().json();
+    node.must_put("a", &"v".repeat(1000));
+    node.must_put("b:Needle", "");
+    let folders = browse("delimiters=/:&only=prefixes");
+    assert_eq!(folders, json!({"count": 2, "remaining": 0, "prefixes": [{"key": "b:", "count": 1}], "kvs": []}));
+    let page = browse("preview&limit=1");
+    assert_eq!((&page["remaining"], &page["kvs"][0]["size_bytes"]), (&json!(1), &json!(1000)));
+    assert_eq!(page["kvs"][0]["value"], "v".repeat(256));
+    assert_eq!(browse("delimiters=:&search=nEE")["kvs"][0]["key"], "b:Needle");
 }
 
 #[test]

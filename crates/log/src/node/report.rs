@@ -9,11 +9,13 @@ use tokio::time::timeout;
 use super::Node;
 use super::call::{Call, to_json};
 use crate::channel;
-use crate::cluster::ClusterId;
+use crate::cluster::{ClusterId, LogPosition};
 use crate::status::{Lag, Lags, MemberStatus, NodeStatus, Position, Positions, Queues, WalStatus};
 
 /// How long to wait for the positions. A member that does not respond is left out.
 const POSITION_TIMEOUT: Duration = Duration::from_secs(1);
+
+const LOG_TERMS_MAX: usize = 16;
 
 impl<A: Send + 'static> Node<A> {
     pub(super) fn status(&self) -> NodeStatus {
@@ -37,6 +39,7 @@ impl<A: Send + 'static> Node<A> {
             term: core.term,
             leader: core.leader,
             commit: core.commit,
+            log_terms: self.log_terms(),
             members: members.collect(),
             snapshot: self.snapshotter.status(),
             wal: WalStatus { hung: self.hung_disk.hangs(), ..self.log.status() },
@@ -47,6 +50,24 @@ impl<A: Send + 'static> Node<A> {
                 unapplied_bytes: self.commits.backlog_bytes(),
             },
         }
+    }
+
+    /// Finds where the last terms begin. Terms never decrease in a log, so each takes a binary search.
+    fn log_terms(&self) -> Vec<LogPosition> {
+        let start_of_term = |mut index: u64| {
+            let (term, mut low) = (self.core.term_at(index)?, 0);
+            while low < index {
+                let middle = low.midpoint(index);
+                if self.core.term_at(middle) == Some(term) {
+                    index = middle;
+                } else {
+                    low = middle + 1;
+                }
+            }
+            Some(LogPosition { term, index })
+        };
+        let newest = start_of_term(self.core.last_index());
+        std::iter::successors(newest, |next| start_of_term(next.index.checked_sub(1)?)).take(LOG_TERMS_MAX).collect()
     }
 
     /// Serves a lag request from a local client.

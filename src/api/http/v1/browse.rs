@@ -1,10 +1,11 @@
-//! `GET /v1/browse`: the keys under a prefix, grouped by `/` like the entries of a directory.
+//! `GET /v1/browse`: the keys under a prefix, grouped like the entries of a directory.
 //!
-//! The list skips over each group with a new search. So the time for a page does not depend on the
-//! number of keys.
+//! The list skips over each group with a new search, and the counts come from the tree. So the time
+//! for a page does not depend on the number of keys. With a filter, a page may end early, even
+//! without entries. It then has a cursor, and `remaining` tells how many keys are left to examine.
 
 use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine};
-use raftkv_kv::{Consistency, KeyRange, Query};
+use raftkv_kv::{Consistency, Entry, KeyRange, Query, Session};
 use serde::Serialize;
 
 use super::fields::{self, Field, JsonEntry};
@@ -17,13 +18,45 @@ const LIMIT_MAX: u64 = 1000;
 /// Keys in one search. The rest of a batch is wasted once it reaches a group.
 const BATCH_KEYS: u64 = 16;
 
+/// Searches for one page. A page without a filter never needs more.
+const BATCHES_MAX: u64 = LIMIT_MAX + 1;
+
+const PREVIEW_BYTES: usize = 256;
+
 #[derive(Serialize)]
 struct Page<'a> {
-    /// The common prefixes, each with its `/`.
-    prefixes: Vec<Field<'a>>,
-    kvs: Vec<JsonEntry<'a>>,
+    /// The number of keys with the prefix.
+    count: usize,
+    /// The number of those keys from the cursor on.
+    remaining: usize,
+    prefixes: Vec<Group<'a>>,
+    kvs: Vec<Listed<'a>>,
     #[serde(skip_serializing_if = "Option::is_none")]
     cursor: Option<String>,
+}
+
+/// A common prefix, with its delimiter.
+#[derive(Serialize)]
+struct Group<'a> {
+    #[serde(flatten)]
+    key: Field<'a>,
+    count: usize,
+}
+
+#[derive(Serialize)]
+struct Listed<'a> {
+    #[serde(flatten)]
+    entry: JsonEntry<'a>,
+    #[serde(flatten)]
+    preview: Option<Preview>,
+}
+
+/// What `preview` adds to an entry, besides the start of its value.
+#[derive(Serialize, Clone, Copy)]
+struct Preview {
+    size_bytes: usize,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    left_ms: Option<u64>,
 }
 
 pub async fn get(mut request: Request<'_>) -> HandlerResult {
@@ -36,38 +69,98 @@ pub async fn get(mut request: Request<'_>) -> HandlerResult {
     let cursor = BASE64_URL_SAFE_NO_PAD
         .decode(parameters.bytes("cursor").unwrap_or_default())
         .map_err(|_| ApiError::bad_request("invalid cursor; pass the cursor from the last response unchanged"))?;
-    let mut consistency = parameters.consistency()?;
+    let mut is_delimiter = [false; 256];
+    let search = parameters.bytes("search").map(|search| lowercase(&search));
+    // A search covers all levels.
+    for byte in parameters.bytes("delimiters").as_deref().unwrap_or(b"/") {
+        is_delimiter[usize::from(*byte)] = search.is_none();
+    }
+    let (wants_prefixes, wants_kvs) = match parameters.bytes("only").as_deref() {
+        None => (true, true),
+        Some(b"prefixes") => (true, false),
+        Some(b"kvs") => (false, true),
+        Some(_) => return Err(ApiError::bad_request("only= must be prefixes or kvs")),
+    };
+    let (wants_preview, mut consistency) = (parameters.flag("preview")?, parameters.consistency()?);
     parameters.end()?;
 
-    let end = KeyRange::Prefix(prefix[..].into()).end();
+    let (kv, all) = (request.kv, KeyRange::Prefix(prefix[..].into()));
+    let end = all.end();
+    let from = |start: &[u8]| KeyRange::Span { start: start.to_vec().into(), end: end.clone().map(Into::into) };
     let mut start = cursor.max(prefix.clone());
-    let (mut prefixes, mut entries) = (Vec::new(), Vec::new());
-    let (header, cursor) = 'page: loop {
-        let keys = KeyRange::Span { start: start.clone().into(), end: end.clone().map(Into::into) };
-        let query = Query { limit: BATCH_KEYS, keys_only: true, count: false, ..Query::new(keys) };
-        let batch = request.kv.list(query, consistency).await.map_err(ApiError::read)?;
+    let (mut groups, mut entries, mut batches) = (Vec::new(), Vec::new(), 0);
+    let (header, has_more) = 'page: loop {
+        let query = Query { limit: BATCH_KEYS, keys_only: true, count: false, ..Query::new(from(&start)) };
+        let batch = kv.list(query, consistency).await.map_err(ApiError::read)?;
         // One read barrier covers the later searches, too.
         consistency = Consistency::Stale;
         for entry in batch.value.page.entries {
             if entry.key < start {
                 continue;
             }
-            if (prefixes.len() + entries.len()) as u64 == limit {
-                break 'page (batch.header, Some(BASE64_URL_SAFE_NO_PAD.encode(start)));
+            let name = &entry.key[prefix.len()..];
+            let delimiter = name.iter().position(|byte| is_delimiter[usize::from(*byte)]);
+            let is_wanted = match delimiter {
+                Some(_) => wants_prefixes,
+                None => wants_kvs && search.as_deref().is_none_or(|search| lowercase(name).contains(search)),
+            };
+            if is_wanted && (groups.len() + entries.len()) as u64 == limit {
+                break 'page (batch.header, true);
             }
-            if let Some(at) = entry.key[prefix.len()..].iter().position(|byte| *byte == b'/') {
+            if let Some(at) = delimiter {
                 let group = entry.key.slice(..=prefix.len() + at);
-                start = KeyRange::Prefix(group[..].into()).end().expect("a key follows all that end with a slash");
-                prefixes.push(group);
+                let next = KeyRange::Prefix(group[..].into()).end();
+                groups.extend(is_wanted.then_some(group));
+                let Some(next) = next else { break 'page (batch.header, false) };
+                start = next;
             } else {
                 start = [&entry.key[..], &[0]].concat();
-                entries.push(entry);
+                entries.extend(is_wanted.then_some((entry, None)));
             }
         }
-        if !batch.value.page.more || end.as_ref().is_some_and(|end| start >= *end) {
-            break (batch.header, None);
+        batches += 1;
+        let has_more = batch.value.page.more && end.as_ref().is_none_or(|end| start < *end);
+        if !has_more || batches == BATCHES_MAX {
+            break (batch.header, has_more);
         }
+        tokio::task::consume_budget().await;
     };
-    let prefixes = prefixes.iter().map(|prefix| fields::key(prefix)).collect();
-    Success::large_json(header, &Page { prefixes, kvs: fields::entries(&entries, false), cursor }, request.client)
+    if wants_preview {
+        for (entry, _) in std::mem::take(&mut entries) {
+            entries.extend(preview(kv, entry).await?.map(|(entry, preview)| (entry, Some(preview))));
+        }
+    }
+    let count = |keys: &KeyRange<'_>| kv.count_stale(keys).map(|count| count.value.keys).map_err(ApiError::read);
+    let mut prefixes = Vec::new();
+    for group in &groups {
+        prefixes.push(Group { key: fields::key(group), count: count(&KeyRange::Prefix(group[..].into()))? });
+    }
+    let kvs = entries.iter().map(|(entry, preview)| Listed {
+        entry: fields::entry(&entry.key, &entry.found, wants_preview),
+        preview: *preview,
+    });
+    let page = Page {
+        count: count(&all)?,
+        remaining: if has_more { count(&from(&start))? } else { 0 },
+        prefixes,
+        kvs: kvs.collect(),
+        cursor: has_more.then(|| BASE64_URL_SAFE_NO_PAD.encode(&start)),
+    };
+    Success::large_json(header, &page, request.client)
+}
+
+fn lowercase(bytes: &[u8]) -> String {
+    String::from_utf8_lossy(bytes).to_lowercase()
+}
+
+/// Reads the start of a key's value and its remaining TTL. Returns `None` if it was just deleted.
+async fn preview(kv: Session<'_>, Entry { key, .. }: Entry) -> Result<Option<(Entry, Preview)>, ApiError> {
+    let found = kv.get(&key, None, Consistency::Stale).await.map_err(ApiError::read)?.value;
+    let Some(mut found) = found else { return Ok(None) };
+    let query = Query { keys_only: true, ..Query::new(KeyRange::One(key.to_vec().into())) };
+    let deadline = kv.list(query, Consistency::Stale).await.map_err(ApiError::read)?.value.page.deadline_millis;
+    let left_ms = deadline.map(|deadline| deadline.saturating_sub(kv.time().clock_millis));
+    let size_bytes = found.value.len();
+    found.value = found.value[..size_bytes.min(PREVIEW_BYTES)].to_vec().into();
+    Ok(Some((Entry { key, found }, Preview { size_bytes, left_ms })))
 }

@@ -1,0 +1,177 @@
+// Creates or edits a key.
+//
+// Every write is a transaction that compares the revision which the user has seen. So it never
+// overwrites another client's change, and it is safe to repeat after an unknown outcome.
+
+import * as api from './api.js';
+import { fromField, fromHex, fromLabel, fromText, toHex, toLabel, toText } from './bytes.js';
+import { button, confirm, field, fill, form, h, notice, showOutcome } from './dom.js';
+import { compactJson, indentJson, integer, jsonError } from './format.js';
+import { read } from './monitor.js';
+import { breadcrumbs, link, parentOf, staleNotice } from './paths.js';
+import { formatsOf, isPlain, usesCrlf } from './value.js';
+
+/** Returns whether the page has an editor with changes that are not saved. */
+export const hasUnsavedEdit = () => document.querySelector('form.unsaved') !== null;
+
+export const toEntry = (json) => json && { ...json, value: fromField(json, 'value') };
+
+/** Runs `operation` if the key is still at `revision`; 0 means missing. Otherwise returns the key as it is. */
+export async function compareAndSet(key, revision, operation, fields = {}) {
+  const target = { key_base64: btoa(key) };
+  const json = {
+    if: [{ ...target, mod_revision: revision }],
+    then: [{ [operation]: { ...target, ...fields } }],
+    else: [{ get: target }],
+  };
+  const { succeeded, results, revision: written } = await api.call('POST', 'v1/txn', { json });
+  return { succeeded, written, current: toEntry(results[0].get?.kvs[0]) };
+}
+
+export const newKeyView = ({ prefix = '' }) => h('div.stack', {}, h('h1', {}, 'New key'), editor(prefix, null));
+
+export function editKeyView({ key }) {
+  if (!key) return newKeyView({});
+  const body = h('div.stack');
+  read('v1/kv', { key }).then(
+    ({ kvs, isStale }) => fill(body, isStale && staleNotice(), editor(key, toEntry(kvs[0]))),
+    (error) => fill(body, notice('error', error.message)),
+  );
+  return h('div.stack', {}, h('div.row', {}, breadcrumbs(key)), body);
+}
+
+/** Creates the form for an existing `entry`, or for a new key if there is none. */
+function editor(key, entry) {
+  const text = toText(entry?.value ?? '');
+  const isBinary = !isPlain(text);
+  const indented = !isBinary && formatsOf(entry?.value ?? '').best === 'json' ? indentJson(text) : null;
+  // Compact JSON is indented for editing, and saved compact again. Any other layout stays as it is.
+  const isCompact = indented !== null && compactJson(text) === text;
+  let hasCrlf = !isBinary && usesCrlf(text);
+  const name = h('input.mono', {
+    value: toLabel(key),
+    oninput: () => fill(result),
+    required: true,
+    spellcheck: 'false',
+    autocapitalize: 'none',
+  });
+  const value = h('textarea.mono', { rows: 14, spellcheck: 'false' });
+  value.value = isBinary ? toHex(entry.value) : isCompact ? indented : text;
+  const isHex = h('input', { type: 'checkbox', checked: isBinary, oninput: convert });
+  const ttl = h('input', {
+    placeholder: entry && entry.lease !== '0' ? 'unchanged' : 'none',
+    pattern: '([0-9]+(ms|s|m|h|d))+',
+  });
+  const result = h('div.stack', { role: 'alert' });
+
+  const syntax = h('div', { role: 'status' });
+  const inputs = () => JSON.stringify([name.value, toBytes(), ttl.value]);
+  const initial = inputs();
+
+  function typedBytes() {
+    const typed = (isCompact && compactJson(value.value)) || value.value;
+    return fromText(hasCrlf ? typed.replaceAll('\n', '\r\n') : typed);
+  }
+
+  /** Returns null if the hex digits are invalid. */
+  function toBytes() {
+    return isHex.checked ? fromHex(value.value) : typedBytes();
+  }
+
+  /** Returns the syntax error of a value that was JSON, or that begins like it. */
+  function syntaxError() {
+    const isJson = indented !== null || /^\s*(\{\s*"|\[\s*[{"])/.test(value.value);
+    return !isHex.checked && isJson ? jsonError(value.value) : null;
+  }
+
+  function onInput() {
+    element.classList.toggle('unsaved', inputs() !== initial);
+    const error = syntaxError();
+    fill(syntax, error && notice('warning', `This is not valid JSON. ${error}`));
+  }
+
+  async function submit() {
+    const error = syntaxError();
+    if (error && !(await confirm('Save invalid JSON?', error, 'Save anyway'))) return;
+    await save(entry ? key : fromLabel(name.value), entry?.mod_revision ?? 0);
+  }
+
+  /** Converts the value when the checkbox changes, or reverts the checkbox if that would lose bytes. */
+  function convert() {
+    if (isHex.checked) return (value.value = toHex(typedBytes()));
+    const bytes = fromHex(value.value);
+    const converted = bytes === null ? null : toText(bytes);
+    if (!isPlain(converted)) {
+      isHex.checked = true;
+      return fill(result, notice('error', 'These bytes are not plain text, so edit them as hex.'));
+    }
+    [value.value, hasCrlf] = [converted, usesCrlf(converted)];
+    fill(result);
+  }
+
+  async function save(target, revision) {
+    const bytes = toBytes();
+    if (bytes === null) return fill(result, notice('error', 'Write two hex digits for each byte.'));
+    const expiry = ttl.value ? { ttl: ttl.value } : { keep_ttl: true };
+    fill(result);
+    try {
+      const { succeeded, current } = await compareAndSet(target, revision, 'put', {
+        value_base64: btoa(bytes),
+        ...expiry,
+      });
+      if (!succeeded)
+        return showOutcome(
+          result,
+          toLabel(target),
+          conflict(current, revision, bytes, () => save(target, current?.mod_revision ?? 0)),
+        );
+      element.classList.remove('unsaved');
+      // The user may have left while the write was waiting.
+      if (result.isConnected) location.hash = link('key', { key: target });
+    } catch (error) {
+      showOutcome(
+        result,
+        toLabel(target),
+        api.writeFailure(error, 'The value may still be saved. It is safe to save again.'),
+      );
+    }
+  }
+
+  const element = form(
+    'form.card.stack',
+    submit,
+    !entry && field('Key', name, 'Write \\xNN for any byte, and \\\\ for a backslash.'),
+    field('Value', value, isCompact && 'The JSON is indented for editing, and saved on one line again.'),
+    syntax,
+    h('label.row', {}, isHex, 'Edit as hex'),
+    field('TTL', ttl, 'Deletes the key after this time, for example 30s or 1h30m.'),
+    result,
+    h(
+      'div.actions',
+      {},
+      h('a.button', { href: entry ? link('key', { key }) : link('keys', { prefix: parentOf(key) }) }, 'Cancel'),
+      h('button.primary', {}, 'Save'),
+    ),
+  );
+  element.oninput = onInput;
+  return element;
+}
+
+/** Shows the change that the user has not seen, and offers to overwrite it. */
+function conflict(current, expectedRevision, ownValue, overwrite) {
+  if (!current) return notice('error', 'Not applied. The key has been deleted. ', button('Create it again', overwrite));
+  const { formats, best } = formatsOf(current.value);
+  const revision = integer(current.mod_revision);
+  const message =
+    current.value === ownValue
+      ? `Not applied, but the key already has this value, since revision ${revision}.`
+      : expectedRevision === 0
+        ? 'Not applied. This key already exists, with this value.'
+        : `Not applied. Another client wrote this value at revision ${revision}.`;
+  return notice(
+    'error',
+    h('p', {}, message),
+    h(`pre.value.${best}`, { tabindex: 0 }, formats[best]()),
+    button('Overwrite it', overwrite, 'danger'),
+  );
+}

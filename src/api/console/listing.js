@@ -1,0 +1,116 @@
+// The folders and the keys under a prefix. Each list has its own pages, so neither hides the other.
+
+import { fromField, toLabel, toText } from './bytes.js';
+import { h, table } from './dom.js';
+import { count, duration, integer, size } from './format.js';
+import { read } from './monitor.js';
+import { DELIMITERS, link, parentOf, staleNotice } from './paths.js';
+
+const PAGE_ENTRIES = 50;
+// The server examines up to 16,000 keys per request. After this many requests, the user decides.
+const REQUESTS_MAX = 8;
+
+/** Reads and draws the page that the URL's parameters name. */
+export async function listing(parameters) {
+  const { prefix = '', search, cursor, folders_cursor } = parameters;
+  const [folders, keys] = await Promise.all([
+    !search && scan('prefixes', { prefix, cursor: folders_cursor }),
+    scan('kvs', { prefix, search, cursor, preview: true }),
+  ]);
+  const hasFolders = folders && (folders.entries.length > 0 || Boolean(folders.cursor || folders_cursor));
+  const hasKeys = !hasFolders || keys.entries.length > 0 || Boolean(keys.cursor || cursor);
+  // The keys outside of folders are the rest, if all folders are known.
+  const isRestKnown = folders && !folders.cursor && !folders_cursor;
+  const rest = isRestKnown && folders.entries.reduce((left, folder) => left - folder.count, folders.count);
+  const name = (key) => toLabel(key.slice(parentOf(prefix).length) || key);
+  const empty = search ? 'No key name matches.' : prefix ? 'No keys have this prefix.' : 'The store is empty.';
+  return [
+    h('div', {}, keys.isStale && staleNotice()),
+    h('p.muted', {}, `${count(keys.count, 'key')} ${prefix ? 'with this prefix' : 'in the store'}`),
+    hasFolders &&
+      h(
+        'section.card',
+        {},
+        heading('Folders', folders, parameters, 'folders_'),
+        h('ul.folders', {}, folders.entries.map((json) => folder(json, name))),
+      ),
+    hasKeys &&
+      h(
+        'section.card.list',
+        {},
+        heading(search ? 'Matches' : 'Keys', keys, parameters, '', rest),
+        keys.entries.length > 0
+          ? table('table.keys', ['Name', 'Value', 'TTL', 'Size', 'Revision'], keys.entries.map((json) => row(json, name)))
+          : !keys.cursor && h('p.empty', {}, cursor ? 'There are no more keys.' : empty),
+      ),
+  ];
+}
+
+/** Collects one page of `prefixes` or `kvs`. It has a cursor unless it has reached the last key. */
+async function scan(only, { cursor, ...query }) {
+  const entries = [];
+  for (let requests = 1; ; requests++) {
+    const limit = PAGE_ENTRIES - entries.length;
+    const page = await read('v1/browse', { ...query, delimiters: DELIMITERS, only, cursor, limit });
+    entries.push(...page[only]);
+    cursor = page.cursor;
+    if (!cursor || entries.length === PAGE_ENTRIES || requests === REQUESTS_MAX) return { ...page, entries };
+  }
+}
+
+// The URL of the page before each page that this tab has seen. The API only pages forward.
+const previous = new Map();
+
+/** Says what a list has covered, and links to its other pages. `stem` begins the names of its parameters. */
+function heading(title, page, parameters, stem, total) {
+  const [cursor, offset] = [parameters[`${stem}cursor`], Number(parameters[`${stem}offset`]) || 0];
+  const to = (cursor, offset) => link('keys', { ...parameters, [`${stem}cursor`]: cursor, [`${stem}offset`]: offset });
+  const end = offset + page.entries.length;
+  if (page.cursor) previous.set(to(page.cursor, end), to(cursor, offset));
+  const back = cursor && previous.get(to(cursor, offset));
+  const known = page.cursor ? total : end;
+  const range = `${integer(offset + 1)}–${integer(end)}${known ? ` of ${integer(known)}` : ''}`;
+  const isPartial = page.cursor && (parameters.search || page.entries.length < PAGE_ENTRIES);
+  const coverage = `searched ${integer(page.count - page.remaining)} of ${count(page.count, 'key')} so far`;
+  const notes = [end > offset && (cursor || page.cursor ? range : integer(end)), isPartial && coverage];
+  return h(
+    'div.row',
+    {},
+    h('h2.grow', {}, title, h('span.muted', {}, notes.filter(Boolean).join(', '))),
+    cursor && h('a.button.small', { href: to() }, 'First'),
+    back && h('a.button.small', { href: back }, 'Previous'),
+    page.cursor && h('a.button.small', { href: to(page.cursor, end) }, isPartial ? 'Continue' : 'Next'),
+  );
+}
+
+function folder(json, name) {
+  const prefix = fromField(json, 'key');
+  return h(
+    'li',
+    {},
+    h('a.folder.mono', { href: link('keys', { prefix }) }, name(prefix)),
+    h('small.muted', {}, count(json.count, 'key')),
+  );
+}
+
+function row(json, name) {
+  const key = fromField(json, 'key');
+  return h(
+    'tr',
+    {},
+    h('td.mono', {}, h('a.file', { href: link('key', { key }) }, name(key))),
+    h('td.mono.preview', {}, preview(fromField(json, 'value'), json.size_bytes)),
+    h('td', {}, json.left_ms !== undefined && h('span.badge', {}, duration(json.left_ms / 1000))),
+    h('td.muted', {}, size(json.size_bytes)),
+    h('td.muted', {}, integer(json.mod_revision)),
+  );
+}
+
+/** Returns the start of a value as one line. */
+function preview(start, length) {
+  const isCut = start.length < length;
+  // The cut may have split a character.
+  const whole = isCut ? start.replace(/[\xc2-\xf4][\x80-\xbf]*$/, '') : start;
+  if (length === 0 || toText(whole) === null) return h('em.muted', {}, length ? 'binary' : 'empty');
+  return toLabel(whole.replace(/[\t\r\n][\t\r\n ]*/g, ' ')) + (isCut ? '…' : '');
+}

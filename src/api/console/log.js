@@ -1,0 +1,55 @@
+// Draws the end of each member's log, colored by term.
+
+import { h } from './dom.js';
+import { integer } from './format.js';
+
+const CELLS = 32;
+const CELLS_PER_LABEL = 8;
+const COLORS = 5;
+
+/**
+ * Returns the log indexes that the strips show: `step` entries for each cell, after `first`. All
+ * members share them, so that a member that lags has a shorter strip.
+ */
+export function logWindow(members) {
+  const positions = members.flatMap(({ position }) => position ?? []);
+  const last = Math.max(...positions.map(({ stored, committed }) => Math.max(stored, committed)));
+  const behind = last - Math.min(...positions.map(({ applied }) => applied));
+  const step = 2 ** Math.max(0, Math.ceil(Math.log2(behind / (CELLS / 2))));
+  // The window moves in jumps, so that new entries visibly fill the cells at its end.
+  const end = (Math.floor(last / step / CELLS_PER_LABEL) + 1) * CELLS_PER_LABEL;
+  return { first: Math.max(0, end - CELLS) * step, step };
+}
+
+/**
+ * Returns the term of a member's entry, or undefined. Only the member that serves the page reports
+ * its terms. They apply to another member where raft guarantees that both logs are equal.
+ */
+function termAt(index, position, isSelf, { log_terms, commit }) {
+  const isCommitted = index <= position.committed;
+  const sharesLeader = position.term === log_terms[0]?.term && (isCommitted || position.role === 'leader');
+  const isEqual = isSelf || sharesLeader || (isCommitted && index <= commit);
+  return isEqual ? log_terms.find((start) => start.index <= index)?.term : undefined;
+}
+
+/** Draws one member's log. For an unreachable member, that is the log as it was last seen. */
+export function logStrip(member, { self, status }, { first, step }) {
+  const position = member.position ?? member.lastSeen?.position;
+  const indexes = Array.from({ length: CELLS }, (_, cell) => first + cell * step + 1);
+  const cell = (index) => {
+    if (!position || index > position.stored) return h('i.missing');
+    const term = termAt(index, position, member === self, status);
+    const state = index <= position.committed ? 'committed' : 'stored';
+    const title = `Index ${integer(index)}, term ${term ?? 'unknown'}, ${state}`;
+    return h(`i.${state}${term === undefined ? '' : `.term-${term % COLORS}`}`, { title }, term < 100 && term);
+  };
+  const labels = indexes.filter((_, cell) => cell % CELLS_PER_LABEL === 0);
+  const number = (name) => h('span', {}, `${name} `, h('b', {}, integer(position[name])));
+  return h(
+    member.position ? 'div.log' : 'div.log.frozen',
+    {},
+    h('div.cells', { 'aria-hidden': 'true' }, indexes.map(cell)),
+    h('div.scale', { 'aria-hidden': 'true' }, labels.map((index) => h('span', {}, integer(index)))),
+    h('div.indexes', {}, position && ['stored', 'committed', 'applied'].map(number)),
+  );
+}

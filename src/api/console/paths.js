@@ -1,0 +1,66 @@
+// Links, headings and forms for keys and prefixes, which several views share.
+
+import { fromLabel, toLabel, toQuery } from './bytes.js';
+import { form, h, notice, table } from './dom.js';
+import { LAST, session } from './session.js';
+
+/** Each of these ends the name of a folder. Redis applications use the colon. */
+export const DELIMITERS = '/:';
+
+export const ACCESS = { read: 'read', write: 'write', readwrite: 'read and write' };
+
+export const link = (view, parameters = {}) => `#/${view}${toQuery(parameters)}`;
+
+/** Returns the prefix up to the last delimiter. */
+export const parentOf = (key) => key.slice(0, Math.max(...[...DELIMITERS].map((it) => key.lastIndexOf(it))) + 1);
+
+export const staleNotice = () => notice('warning', 'Stale: this member has no quorum, so this may be out of date.');
+
+/** Creates the heading for a key or a prefix, with a link to each level above it. */
+export function breadcrumbs(path) {
+  const parts = [...path.matchAll(/[^/:]*[/:]|[^/:]+/g)].map(({ 0: part, index }) => [
+    toLabel(part),
+    path.slice(0, index) + part,
+  ]);
+  const crumb = ([label, prefix]) =>
+    prefix === path ? h('span', {}, label) : h('a', { href: link('keys', { prefix }) }, label);
+  return h('h1.breadcrumbs', {}, [['Keys', ''], ...parts].map(crumb));
+}
+
+/** Creates a form with one input, which opens a view with that input as the parameter `name`. */
+export function parameterForm(view, parameters, name, label, action) {
+  const input = h('input.mono.grow', {
+    value: toLabel(parameters[name] ?? ''),
+    placeholder: label,
+    'aria-label': label,
+    spellcheck: 'false',
+    autocapitalize: 'none',
+  });
+  const go = () => (location.hash = link(view, { ...parameters, [name]: fromLabel(input.value) }));
+  return form('form.row.parameter', go, input, h('button', {}, action));
+}
+
+export const prefixForm = (view, prefix, action) => parameterForm(view, { prefix }, 'prefix', 'Key prefix', action);
+
+/** Links to the keys of a permission. */
+export function permissionLink({ key, prefix, start, end }, view) {
+  const [label, href] =
+    key !== null
+      ? [toLabel(key), link('key', { key })]
+      : prefix !== null
+        ? [prefix ? `${toLabel(prefix)}…` : 'all keys', link(view, { prefix })]
+        : [`${toLabel(start)} to ${end === LAST ? 'the end' : toLabel(end)}`, link(view, { prefix: start })];
+  return h('a.mono', { href }, label);
+}
+
+/** Explains that the user may not read a whole prefix, and links to what the user may read. */
+export function readableKeys(view) {
+  const readable = session.permissions.filter(({ access }) => access.includes('read'));
+  const item = (it) => h('tr', {}, h('td', {}, permissionLink(it, view)), h('td', {}, ACCESS[it.access]));
+  return h(
+    'section.card.list',
+    {},
+    h('p', {}, `The user ${session.user} may not read all keys here.`),
+    readable.length > 0 && table('table', ['Readable keys', 'Access'], readable.map(item)),
+  );
+}

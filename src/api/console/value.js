@@ -1,0 +1,60 @@
+// Shows a value as text, JSON or hex.
+
+import { toHexDump, toLabel, toText } from './bytes.js';
+import { h } from './dom.js';
+import { indentJson, size } from './format.js';
+import { link } from './paths.js';
+
+// Browsers take seconds to lay out more.
+const SHOWN_BYTES_MAX = 256 * 1024;
+/** A text area changes line ends, and hides other control characters. */
+const CONTROL = /[\0-\x08\x0b-\x1f\x7f]/;
+
+/** Returns whether all lines of a text end with CRLF. */
+export const usesCrlf = (text) => text.includes('\r\n') && !/(?<!\r)\n/.test(text);
+
+/** Returns whether a text area can hold a text, given that the editor restores CRLF. */
+export const isPlain = (text) => text !== null && !CONTROL.test(usesCrlf(text) ? text.replaceAll('\r\n', '') : text);
+
+/** Returns the name for a download: the end of the key, with an extension that suits the value. */
+export function fileName(key, value) {
+  const name = (toText(key) ?? '').split(/[/:]/).at(-1).replace(/[^\p{L}\p{N}._-]/gu, '_').replace(/^\.+/, '');
+  const extension = { json: 'json', text: 'txt', hex: 'bin' }[formatsOf(value).best];
+  return name.includes('.') ? name : `${name || 'value'}.${extension}`;
+}
+
+/** Returns the formats that suit a value, the best one first. Each has a function that returns its text. */
+export function formatsOf(value) {
+  const text = toText(value);
+  const json = text !== null && value.length <= SHOWN_BYTES_MAX ? indentJson(text) : null;
+  const start = value.slice(0, SHOWN_BYTES_MAX);
+  const formats = {
+    text: () => (isPlain(text) ? text.slice(0, SHOWN_BYTES_MAX) : start.split('\n').map(toLabel).join('\n')),
+    json: json !== null && (() => json),
+    hex: () => toHexDump(start),
+  };
+  return { formats, best: text === null ? 'hex' : json?.includes('\n') ? 'json' : 'text' };
+}
+
+export function valueCard(key, value, wanted) {
+  const { formats, best } = formatsOf(value);
+  const format = Object.hasOwn(formats, wanted) && formats[wanted] ? wanted : best;
+  const tab = ([name, label]) =>
+    formats[name] &&
+    h('a', { href: link('key', { key, format: name }), 'aria-current': name === format && 'true' }, label);
+  return h(
+    'section.card',
+    {},
+    h(
+      'div.row',
+      {},
+      h('h2.grow', {}, 'Value'),
+      h('nav.tabs', { 'aria-label': 'Format' }, Object.entries({ text: 'Text', json: 'JSON', hex: 'Hex' }).map(tab)),
+    ),
+    value === ''
+      ? h('p.empty', {}, 'The value is empty.')
+      : h(`pre.value.${format}`, { tabindex: 0 }, formats[format]()),
+    value.length > SHOWN_BYTES_MAX &&
+      h('small.muted', {}, `This is the first ${size(SHOWN_BYTES_MAX)}. Download the value to see all of it.`),
+  );
+}

@@ -1,0 +1,82 @@
+// An operator looks around in a store with many keys, follows a key and a lock, and edits JSON.
+
+const { assert, members, request, story } = require('./browser');
+
+const put = (key, value) => request('PUT', `/v1/kv/${key}`, value);
+
+async function putMany(length, key, value) {
+  for (let first = 0; first < length; first += 100) {
+    const then = Array.from({ length: 100 }, (_, n) => ({ put: { key: key(1000 + first + n), value } }));
+    await request('POST', '/v1/txn', JSON.stringify({ then }));
+  }
+}
+
+story(async ({ page, see, click, check }) => {
+  await putMany(600, (n) => `session:${n}`, 'token');
+  await putMany(900, (n) => `users/${n}`, '{"name":"Ann","plan":"team"}');
+  await putMany(100, (n) => `flag-${n}`, 'on');
+  await put('config/limits', '{"max":10}');
+  await put('config/max_connections?ttl=90m', '250');
+  await put('config/notes', 'first\r\nsecond');
+
+  // `users/` sorts after two pages of keys.
+  await page.goto(`${members[0]}/#/keys`);
+  await see('1,603 keys in the store');
+  await see('1–50 of 100');
+  assert.deepEqual(await page.locator('.folders li').allTextContents(), ['config/3 keys', 'session:600 keys', 'users/900 keys']);
+  await check('folders');
+  await page.getByLabel('Part of a key name').fill('S/189');
+  await click('Search');
+  await see('users/1899');
+  assert.equal(await page.locator('tbody tr').count(), 10);
+  await page.goto(`${members[0]}/#/keys?prefix=config/`);
+  await see('{"max":10}');
+  await see(/^8\d min$/);
+  await check('values');
+
+  // The page of a key follows other clients.
+  await click('limits');
+  await see('"max": 10');
+  await put('config/limits', '{"max":20}');
+  await page.locator('pre', { hasText: '"max": 20' }).waitFor();
+  const [download] = await Promise.all([page.waitForEvent('download'), click('Download')]);
+  assert.equal(download.suggestedFilename(), 'limits.json');
+
+  await click('Edit');
+  assert.equal(await page.getByLabel('Value').inputValue(), '{\n  "max": 20\n}');
+  await page.getByLabel('Value').fill('{\n  "max": 30,\n}');
+  await see('This is not valid JSON.');
+  await check('editor');
+  await click('Leases');
+  await see('Discard your changes?');
+  await click('Cancel');
+  await page.locator('dialog').waitFor({ state: 'detached' });
+  await page.getByLabel('Value').fill('{\n  "max": 30\n}');
+  await click('Save');
+  await see('Last changed');
+  assert.equal(String(await request('GET', '/v1/kv/config/limits')), '{"max":30}');
+
+  await page.goto(`${members[0]}/#/edit?key=config/notes`);
+  await page.getByLabel('Value').fill('one\ntwo');
+  await click('Save');
+  await see('Last changed');
+  assert.equal(String(await request('GET', '/v1/kv/config/notes')), 'one\r\ntwo');
+
+  // The oldest key holds a lock, although it sorts last here. Its lease ID is too large for a number.
+  const [holder, waiter] = ['9007199254740993', '17'];
+  for (const id of [holder, waiter]) await request('POST', `/v1/leases?ttl=1h&id=${id}`);
+  await request('POST', `/v1/locks/jobs/backup?lease=${holder}`);
+  await put(`jobs/backup/11?lease=${waiter}`, '');
+  await click('Leases');
+  await see('Waiting');
+  assert.deepEqual(await page.locator('.locks td').allTextContents(), ['jobs/backup', holder, waiter]);
+  await check('leases');
+  await click('jobs/backup/20000000000001');
+  await see('Last changed');
+  await click(holder);
+  await see('Waiting');
+  await check('lease');
+  await click('Revoke');
+  await click('Revoke lease');
+  await see('This lease has ended');
+}, /status of 404/);
