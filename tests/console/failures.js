@@ -34,7 +34,7 @@ story(async ({ page, see, click, check }) => {
 
   await order('kill', 1);
   await see('No quorum: member-1 is cut off from all other members');
-  assert.equal(await page.getByRole('link', { name: 'member-3' }).getAttribute('href'), `${members[2]}/#/`);
+  assert.equal(await page.getByRole('link', { name: 'member-3' }).getAttribute('href'), `${members[2]}/`);
   await check('no-quorum');
   await click('Changes');
   await see('reconnecting');
