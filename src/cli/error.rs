@@ -39,7 +39,7 @@ pub enum CommandError {
     /// A command that this one has run failed, and has printed its own error.
     #[error("the command has exited with {0}")]
     Child(u8),
-    #[error("the lock is lost, so the command was stopped: {0}")]
+    #[error("the lock was lost while the command ran: {0}")]
     LockLost(Error),
     /// The user has not confirmed a step.
     #[error("nothing was changed")]

@@ -3,8 +3,16 @@
 use std::io::{self, Write};
 use std::os::unix::process::CommandExt;
 use std::process::{Child, Command, Stdio};
+use std::time::Duration;
 
-use rustix::process::{Pid, Signal, kill_process_group};
+use rustix::io::retry_on_intr;
+use rustix::process::{Pid, Signal, WaitOptions, kill_process_group, test_kill_process_group, waitpid};
+use tokio::task::spawn_blocking;
+use tokio::time::{Instant, sleep};
+
+use super::error::warn;
+
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Reads the ID of a process group, and kills it when stdin ends, which it does even if `raftkv`
 /// gets SIGKILL.
@@ -29,6 +37,32 @@ impl ProcessGroup {
             pipe.write_all(format!("{}\n", child.id()).as_bytes())?;
         }
         Ok((group, child))
+    }
+
+    /// Waits until the command exits, and returns its exit code as a shell would.
+    pub async fn wait(&self) -> io::Result<u8> {
+        let id = self.id;
+        loop {
+            let changed = spawn_blocking(move || retry_on_intr(|| waitpid(Some(id), WaitOptions::UNTRACED)));
+            let (_, status) = changed.await??.expect("the call blocks until there is a status");
+            if let Some(code) = status.exit_status().or(status.terminating_signal().map(|signal| 128 + signal)) {
+                return Ok(code as u8);
+            }
+            // A background process group would stay stopped forever, for example at a password
+            // prompt.
+            if [Signal::TTIN, Signal::TTOU].iter().any(|signal| status.stopping_signal() == Some(signal.as_raw())) {
+                warn(format_args!("killing the command, because it cannot use the terminal"));
+                self.signal(Signal::KILL);
+            }
+        }
+    }
+
+    /// Waits until all processes have exited, or for `grace`.
+    pub async fn wait_empty(&self, grace: Duration) {
+        let deadline = Instant::now() + grace;
+        while test_kill_process_group(self.id).is_ok() && Instant::now() < deadline {
+            sleep(POLL_INTERVAL).await;
+        }
     }
 
     /// Also resumes stopped processes, which would not handle the signal.

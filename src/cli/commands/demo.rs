@@ -1,7 +1,7 @@
 //! `raftkv demo`.
 
 use std::fs::File;
-use std::io::{self, Write};
+use std::io::{self, BufRead, Write};
 use std::net::TcpListener;
 use std::path::Path;
 use std::process::{Child, Command, ExitCode, Stdio};
@@ -11,13 +11,14 @@ use std::{env, thread};
 use clap::Args;
 use raftkv_client::Client;
 use tempfile::TempDir;
+use tokio::signal::unix::SignalKind;
 use tokio::sync::mpsc;
 
 use super::CommandError;
 use crate::cli::client::block_on;
 use crate::cli::error::{FAILED, fail};
 use crate::cli::process_group::ProcessGroup;
-use crate::server::{Signals, hangup};
+use crate::server::Signals;
 
 const MEMBERS: usize = 3;
 
@@ -53,8 +54,7 @@ impl Demo {
 
 async fn run() -> Result<(), CommandError> {
     let failed = |error: io::Error| CommandError::File(format!("cannot start the demo: {error}"));
-    let mut signals = Signals::listen().map_err(failed)?;
-    let mut hangup = hangup().map_err(failed)?;
+    let mut signals = Signals::listen().and_then(|signals| signals.and(SignalKind::hangup())).map_err(failed)?;
     // The members are dropped first, so they stop before their directory is deleted.
     let directory = TempDir::with_prefix("raftkv-demo-").map_err(failed)?;
     let mut members = configure(directory.path()).map_err(failed)?;
@@ -71,13 +71,15 @@ async fn run() -> Result<(), CommandError> {
     )?;
 
     let (sender, mut lines) = mpsc::channel(1);
-    thread::spawn(move || io::stdin().lines().map_while(Result::ok).try_for_each(|line| sender.blocking_send(line)));
+    thread::spawn(move || {
+        let mut lines = io::stdin().lock().split(b'\n').map_while(Result::ok);
+        lines.try_for_each(|line| sender.blocking_send(String::from_utf8_lossy(&line).into_owned()))
+    });
     loop {
         // Without stdin, the demo runs until it gets a signal.
         let line = tokio::select! {
             Some(line) = lines.recv() => line,
             _ = signals.next() => return Ok(()),
-            _ = hangup.recv() => return Ok(()),
         };
         let position =
             |id: &str| id.parse::<usize>().ok().and_then(|id| id.checked_sub(1)).filter(|nth| *nth < MEMBERS);

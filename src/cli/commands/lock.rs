@@ -2,17 +2,14 @@
 
 use std::ffi::OsString;
 use std::io::{self, IsTerminal};
-use std::os::unix::process::ExitStatusExt;
 use std::pin::pin;
 use std::process::{Command, Stdio};
-use std::sync::Once;
 use std::time::Duration;
 
 use clap::Args;
 use raftkv_client::{Client, Error};
 use rustix::process::Signal;
 use tokio::signal::unix::{SignalKind, signal};
-use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::{CommandError, Printer, Request};
@@ -26,12 +23,13 @@ use crate::server::Signals;
 const EXAMPLES: &str = "\
 The command runs in a process group of its own, and cannot read from the terminal. It gets RAFTKV_LOCK_TOKEN, a fencing
 token that is higher for each later holder, and RAFTKV_LOCK_KEY. The lock is the same as that of `etcdctl lock NAME`.
+Processes that the command leaves behind are killed after 1/8 of the TTL, and at most 10s.
 
 If renewals fail, the group gets SIGTERM after 3/4 of the TTL and SIGKILL after 7/8, so it ends before the lease does.
 That cannot help if this process is paused, or the lock is taken away: another holder may then start first. Only
 the fencing token protects against that, if the resource rejects lower tokens than it has seen.
 
-The exit code is that of the command, 1 if --wait has passed, and 5 if the lock was lost.
+The exit code is that of the command, 1 if the --wait timeout expires, and 5 if the lock was lost.
 
 Examples:
   raftkv lock nightly -- ./report.sh
@@ -39,9 +37,14 @@ Examples:
 
 const TTL_MIN: Duration = Duration::from_secs(1);
 
-/// The timeout of a request for the lock. Each member gets an equal share, and may wait for half of
-/// it.
+/// The timeout of one lock request, split evenly among the endpoints. A member waits for half of
+/// its share: with three endpoints, for 5 s out of 10 s.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
+/// The first request returns early, so that the user learns about the wait.
+const FIRST_POLL_TIME: Duration = Duration::from_secs(1);
+/// How long the last request may run past `--wait`.
+const WAIT_MARGIN: Duration = Duration::from_secs(3);
+const LEFTOVER_GRACE_MAX: Duration = Duration::from_secs(10);
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// Run a command while holding a lock
@@ -67,19 +70,22 @@ pub struct Lock {
 
 impl Request for Lock {
     async fn send(self, client: &Client, _: &mut Printer) -> Result<(), CommandError> {
-        let mut signals = Signals::listen().map_err(CommandError::Runtime)?;
-        // Ctrl-Z would stop the renewals, but not the command.
-        let _ignored = signal(SignalKind::from_raw(Signal::TSTP.as_raw())).map_err(CommandError::Runtime)?;
         let lease = client.grant(self.ttl).await?;
         // The grant may have waited for an election, which would use up the time for renewals.
         let sent = Instant::now();
         client.renew(lease).await?;
+        let mut signals = forwarded_signals().map_err(CommandError::Runtime)?;
+        // Ctrl-Z would stop the renewals, but not the command.
+        let _ignored = signal(SignalKind::from_raw(Signal::TSTP.as_raw())).map_err(CommandError::Runtime)?;
         let mut lost = pin!(until_lost(client, lease, self.ttl, sent));
+        let wait_max = self.wait.map_or(Duration::MAX, |wait| wait + WAIT_MARGIN);
         let acquired = tokio::select! {
             biased;
             error = &mut lost => Err(Error::NotApplied(format!("the lease was lost while waiting for the lock: {error}")).into()),
             signal = signals.next() => Err(CommandError::Child(128 + signal as u8)),
-            lock = self.acquire(client, lease) => lock,
+            lock = timeout(wait_max, self.acquire(client, lease)) => lock.unwrap_or_else(|_| {
+                Err(Error::Condition(format!("the cluster did not grant the lock {:?} in time", self.name)).into())
+            }),
         };
         let outcome = match acquired {
             Ok(lock) => {
@@ -89,7 +95,7 @@ impl Request for Lock {
                         error = until_deleted(client, &lock.key, self.ttl / 4) => error,
                     }
                 };
-                self.run(&lock, lost, &mut signals).await
+                self.run(client, &lock, lost, &mut signals).await
             }
             Err(error) => Err(error),
         };
@@ -106,17 +112,25 @@ impl Lock {
     async fn acquire(&self, client: &Client, lease: u64) -> Result<raftkv_client::Lock, CommandError> {
         let (client, began) = (client.clone().timeout(REQUEST_TIMEOUT), Instant::now());
         let poll_time = REQUEST_TIMEOUT / client.endpoints().len() as u32 / 2;
-        let has_waited = Once::new();
+        let mut has_waited = false;
         loop {
             let left = self.wait.map_or(poll_time, |wait| wait.saturating_sub(began.elapsed()));
-            match client.lock(&self.name, lease, left.min(poll_time)).await {
+            let wait = left.min(if has_waited { poll_time } else { poll_time.min(FIRST_POLL_TIME) });
+            match client.lock(&self.name, lease, wait).await {
                 Ok(Some(lock)) => return Ok(lock),
                 Ok(None) if left.is_zero() => {
                     return Err(Error::Condition(format!("another client holds the lock {:?}", self.name)).into());
                 }
-                Ok(None) => has_waited.call_once(|| {
+                Ok(None) if has_waited => {}
+                Ok(None) => {
                     warn(format_args!("waiting for the lock; `raftkv list {}/` shows who is ahead", self.name));
-                }),
+                    has_waited = true;
+                }
+                Err(Error::NotFound(_)) => {
+                    return Err(
+                        Error::NotApplied("this client's key was deleted from the lock's queue".to_owned()).into()
+                    );
+                }
                 // The request is safe to repeat. If the cluster stays unavailable, the lease is
                 // lost.
                 Err(Error::Unknown(_) | Error::NotApplied(_)) if !left.is_zero() => sleep(RETRY_DELAY).await,
@@ -128,6 +142,7 @@ impl Lock {
     /// Runs the command until it exits or the lease is `lost`, and forwards signals to it.
     async fn run(
         &self,
+        client: &Client,
         lock: &raftkv_client::Lock,
         lost: impl Future<Output = Error>,
         signals: &mut Signals,
@@ -137,42 +152,60 @@ impl Lock {
             .args(&self.command[1..])
             .env("RAFTKV_LOCK_KEY", &lock.key)
             .env("RAFTKV_LOCK_TOKEN", lock.token.to_string());
-        // A background process group would stop at its first read from the terminal, and keep the
-        // lock.
+        // A background process group cannot read from the terminal.
         if io::stdin().is_terminal() {
             command.stdin(Stdio::null());
         }
         let failed = |error| CommandError::Usage(format!("cannot run {}: {error}", self.command[0].display()));
-        let (group, mut child) = ProcessGroup::spawn(&mut command).map_err(failed)?;
-        let mut lost = pin!(lost);
-        let mut exited = spawn_blocking(move || child.wait());
-        let status = loop {
+        let (group, _) = ProcessGroup::spawn(&mut command).map_err(failed)?;
+        let (mut lost, mut exited, grace) = (pin!(lost), pin!(group.wait()), self.ttl / 8);
+        let code = loop {
             tokio::select! {
                 biased;
                 error = &mut lost => {
                     group.signal(Signal::TERM);
-                    timeout(self.ttl / 8, exited).await.ok();
+                    let ended = async {
+                        exited.await.ok();
+                        group.wait_empty(grace).await;
+                    };
+                    timeout(grace, ended).await.ok();
                     return Err(CommandError::LockLost(error));
                 }
-                status = &mut exited => break status.expect("waiting does not panic").map_err(failed)?,
+                code = &mut exited => break code.map_err(failed)?,
                 signal = signals.next() => group.signal(Signal::from_named_raw(signal).unwrap_or(Signal::TERM)),
             }
         };
-        match status.code().unwrap_or_else(|| 128 + status.signal().unwrap_or(0)) {
-            0 => Ok(()),
-            code => Err(CommandError::Child(code as u8)),
+        // Its children may still be cleaning up, or writing its output.
+        group.wait_empty(grace.min(LEFTOVER_GRACE_MAX)).await;
+        group.signal(Signal::KILL);
+        match (deletion(client, &lock.key).await, code) {
+            (Some(error), _) => Err(CommandError::LockLost(error)),
+            (None, 0) => Ok(()),
+            (None, code) => Err(CommandError::Child(code)),
         }
     }
 }
 
-/// Returns when the key of a lock has been deleted, which releases the lock and leaves the lease.
+fn forwarded_signals() -> io::Result<Signals> {
+    // Under nohup, the command must inherit the ignored SIGHUP, and a handler would reset that.
+    let ignores_hangup =
+        Command::new("sh").args(["-c", "kill -s HUP $$"]).status().is_ok_and(|status| status.success());
+    let kinds = [SignalKind::quit(), SignalKind::user_defined1(), SignalKind::user_defined2()];
+    kinds.into_iter().chain((!ignores_hangup).then(SignalKind::hangup)).try_fold(Signals::listen()?, Signals::and)
+}
+
 async fn until_deleted(client: &Client, key: &str, period: Duration) -> Error {
-    let client = client.clone().on_retry(|_| {});
     loop {
         sleep(period).await;
-        // The renewals notice if the cluster is unavailable.
-        if let Ok(None) = client.get(key).await {
-            return Error::NotFound(format!("the key {key:?} was deleted"));
+        if let Some(error) = deletion(client, key).await {
+            return error;
         }
     }
+}
+
+/// Returns an error if the key of a lock is known to be deleted, which releases the lock and leaves
+/// the lease. The renewals notice if the cluster is unavailable.
+async fn deletion(client: &Client, key: &str) -> Option<Error> {
+    let found = client.clone().on_retry(|_| {}).get(key).await;
+    matches!(found, Ok(None)).then(|| Error::NotFound(format!("the key {key:?} was deleted")))
 }

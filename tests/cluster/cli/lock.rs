@@ -74,7 +74,7 @@ fn job_keeps_its_lock_through_a_failover() {
     let mut second = Job::start(&cluster, "30s");
     let (leader, follower) = (cluster.leader(), cluster.follower());
     wait_queue(&cluster.nodes[follower], 2);
-    Shell::new(&cluster).must_fail("lock job --wait 0s -- true", 1, &["another client holds the lock"]);
+    Shell::new(&cluster).must_fail("lock job --wait 0s -- true", 1, &["the lock \"job\""]);
     cluster.nodes[leader].kill();
     let holder =
         wait_for("a leader", || cluster.nodes[follower].get("v1/locks/job").ok().filter(|got| got.status == 200));
@@ -142,6 +142,25 @@ fn paused_holder_is_fenced_by_its_token() {
     assert!(stale.1 < current.1 && !write(&stale) && write(&current));
     paused.signal(Signal::CONT);
     assert_eq!((paused.ended(), next.finish(0)), (Some(5), Some(0)));
+}
+
+#[test]
+fn job_may_clean_up_and_reports_a_late_loss() {
+    let cluster = Cluster::start(1);
+    let lock = |script: &str| {
+        let mut lock = raftkv(&["lock", "job", "--ttl", "80s", "--", "sh", "-c", script]);
+        lock.env("RAFTKV_ENDPOINTS", cluster.nodes[0].endpoint()).env("RAFTKV", env!("CARGO_BIN_EXE_raftkv"));
+        let output = lock.output().unwrap();
+        (output.status.code(), String::from_utf8(output.stdout).unwrap())
+    };
+    let signaled = lock("trap 'echo cleanup; exit 3' USR1; kill -s USR1 $PPID; while :; do :; done");
+    assert_eq!(signaled, (Some(3), "cleanup\n".to_owned()));
+    assert_eq!(
+        lock("(while kill -s 0 $$; do :; done; $RAFTKV put k v; echo child) &"),
+        (Some(0), "child\n".to_owned())
+    );
+    assert_eq!(lock("kill -s TTIN $$").0, Some(137));
+    assert_eq!(lock("$RAFTKV del $RAFTKV_LOCK_KEY").0, Some(5));
 }
 
 #[test]
