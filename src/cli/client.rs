@@ -1,7 +1,9 @@
 //! What all client commands share: the connection flags, the runtime and the printer.
 
+use std::ffi::OsStr;
 use std::fs;
 use std::io::{self, Read};
+use std::os::unix::ffi::OsStrExt;
 use std::process::ExitCode;
 use std::time::Duration;
 
@@ -133,18 +135,21 @@ pub fn block_on<T>(requests: impl Future<Output = Result<T, CommandError>>) -> R
 /// Parses a lease ID. etcdctl prints them in hexadecimal.
 pub fn lease_id(text: &str) -> Result<u64, String> {
     let parsed = text.strip_prefix("0x").map_or_else(|| text.parse(), |hex| u64::from_str_radix(hex, 16));
-    parsed.map_err(|_| format!("use a decimal ID, or write an ID from etcdctl as 0x{text}"))
+    match parsed {
+        Ok(0) => Err("no lease has the ID 0".to_owned()),
+        parsed => parsed.map_err(|_| format!("use a decimal ID, or write an ID from etcdctl as 0x{text}")),
+    }
 }
 
 /// Returns the argument itself, the contents of `@FILE`, or stdin for `-`.
-pub fn content(argument: &str) -> Result<Vec<u8>, CommandError> {
+pub fn content(argument: &OsStr) -> Result<Vec<u8>, CommandError> {
     if argument == "-" {
         let mut content = Vec::new();
         let read = io::stdin().lock().read_to_end(&mut content);
         return read.map(|_| content).map_err(|error| CommandError::Usage(format!("read stdin: {error}")));
     }
-    match argument.strip_prefix('@') {
-        Some(path) => fs::read(path).map_err(|error| CommandError::Usage(format!("read {path}: {error}"))),
+    match argument.as_bytes().strip_prefix(b"@").map(OsStr::from_bytes) {
+        Some(path) => fs::read(path).map_err(|error| CommandError::Usage(format!("read {}: {error}", path.display()))),
         None => Ok(argument.as_bytes().to_vec()),
     }
 }

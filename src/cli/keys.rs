@@ -20,6 +20,7 @@ pub struct Keys {
 #[derive(Debug, Args)]
 pub struct OneKey {
     /// The key. Omit it for all keys
+    #[arg(value_parser = clap::builder::NonEmptyStringValueParser::new())]
     key: Option<String>,
 
     /// Select all keys that start with KEY

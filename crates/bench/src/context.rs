@@ -124,6 +124,7 @@ pub mod fixture {
             rate: None,
             arrivals: Arrivals::Fixed,
             budget: Arc::new(Remaining::new(limit)),
+            interrupted: Arc::default(),
             retry_failures: false,
             seed: 1,
         };

@@ -23,7 +23,7 @@ mod worker;
 use std::io::{self, IsTerminal, Write};
 use std::net::{TcpStream, ToSocketAddrs};
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::thread;
 use std::time::{Duration, Instant};
@@ -79,6 +79,8 @@ pub struct Settings {
     /// How long a request may wait for its response.
     pub timeout: Duration,
     pub seed: u64,
+    /// Ends the load early when it is set. The report of such a run is meaningless.
+    pub interrupted: Arc<AtomicBool>,
 }
 
 /// The protocol of the servers.
@@ -167,6 +169,7 @@ fn run_load(settings: &Settings, name: &str, retry_failures: bool) -> Result<Fin
         rate: settings.rate,
         arrivals: settings.arrivals,
         budget: Arc::new(Remaining::new(settings.stop_after)),
+        interrupted: settings.interrupted.clone(),
         retry_failures,
         seed: settings.seed,
     };

@@ -362,6 +362,7 @@ mod tests {
             duration: None,
             warm_up: Duration::ZERO,
             stop_after: None,
+            interrupted: Default::default(),
             preload: false,
             timeout: Duration::from_secs(1),
             seed: 1,

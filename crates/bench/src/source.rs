@@ -4,7 +4,7 @@
 
 use std::collections::VecDeque;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use super::keys::KeyChooser;
@@ -58,6 +58,7 @@ pub struct Load {
     pub rate: Option<f64>,
     pub arrivals: Arrivals,
     pub budget: Arc<Remaining>,
+    pub interrupted: Arc<AtomicBool>,
     /// Whether a source sends failed operations again. A preload needs this to write every key.
     pub retry_failures: bool,
     pub seed: u64,
@@ -93,7 +94,8 @@ impl Source {
         if due > now {
             return Next::WaitUntil(due);
         }
-        if due >= self.timeline.measured_from && self.load.budget.take_up_to(1) == 0 {
+        let is_spent = due >= self.timeline.measured_from && self.load.budget.take_up_to(1) == 0;
+        if is_spent || self.load.interrupted.load(Ordering::Relaxed) {
             self.done = true;
             return Next::Done;
         }
@@ -173,7 +175,16 @@ mod tests {
     fn load(rate: Option<f64>, arrivals: Arrivals, limit: Option<u64>) -> Load {
         let keys = KeyChooser::new(Distribution::Sequential, 1000);
         let budget = Arc::new(Remaining::new(limit));
-        Load { keys, reads_percent: 25, rate, arrivals, budget, retry_failures: false, seed: 1 }
+        Load {
+            keys,
+            reads_percent: 25,
+            rate,
+            arrivals,
+            budget,
+            interrupted: Arc::default(),
+            retry_failures: false,
+            seed: 1,
+        }
     }
 
     /// One second of warm-up, then ten seconds that are measured.

@@ -3,7 +3,10 @@
 
 use std::path::PathBuf;
 use std::process::ExitCode;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
+use std::{process, thread};
 
 use clap::Args;
 use raftkv_bench::{
@@ -18,6 +21,7 @@ use crate::cli::error::{CommandError, FAILED, USAGE, fail, warn};
 use crate::cli::security::Security;
 use crate::config::VALUE_BYTES_MAX;
 use crate::config::values::{bytes, duration, number, value};
+use crate::server::Signals;
 
 const DURATION_DEFAULT: Duration = Duration::from_secs(10);
 const DURATION_MIN: Duration = Duration::from_millis(100);
@@ -169,10 +173,15 @@ impl Bench {
             Err(failure) => return fail(&failure, if failure.exit_code() == USAGE { USAGE } else { FAILED }),
         };
         crate::server::raise_open_files_limit();
+        interrupt_on_signal(settings.interrupted.clone());
         let report = raftkv_bench::run(&settings);
         // A failed run has written nothing, unless it has failed during the preload.
         let has_written = settings.preload || report.is_ok() && settings.reads_percent < 100;
-        let outcome = report.map_err(anyhow::Error::from).and_then(|report| output.write(&report));
+        let outcome = if settings.interrupted.load(Ordering::Relaxed) {
+            Err(anyhow::anyhow!("the load was interrupted"))
+        } else {
+            report.map_err(anyhow::Error::from).and_then(|report| output.write(&report))
+        };
         if has_written
             && !keep_keys
             && let Err(error) = block_on(delete_keys(client, settings.protocol))
@@ -216,9 +225,24 @@ impl Bench {
             preload: self.preload,
             timeout: self.timeout,
             seed: self.seed,
+            interrupted: Arc::default(),
         };
         Ok((settings, Output { format: self.output, json: self.json }, client))
     }
+}
+
+/// The first signal ends the load, so that its keys can be deleted. The second one exits.
+fn interrupt_on_signal(interrupted: Arc<AtomicBool>) {
+    let listen = async move {
+        let mut signals = Signals::listen().map_err(CommandError::Runtime)?;
+        signals.next().await;
+        interrupted.store(true, Ordering::Relaxed);
+        Ok(signals.next().await)
+    };
+    thread::spawn(|| match block_on(listen) {
+        Ok(signal) => process::exit(128 + signal),
+        Err(error) => warn(format_args!("a signal will leave the keys of the load behind: {error}")),
+    });
 }
 
 /// Returns the `Authorization` of each request. The load only counts its failures, so a request

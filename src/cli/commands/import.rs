@@ -43,8 +43,8 @@ pub struct Import {
     source: OsString,
 
     /// Copy only keys with this prefix
-    #[arg(long, default_value = "", hide_default_value = true)]
-    prefix: String,
+    #[arg(long, value_parser = clap::builder::NonEmptyStringValueParser::new())]
+    prefix: Option<String>,
 
     /// Also delete the keys that the source lacks, after a confirmation
     #[arg(long)]
@@ -62,11 +62,12 @@ pub struct Import {
 
 impl Request for Import {
     async fn send(self, client: &Client, out: &mut Printer) -> Result<(), CommandError> {
-        let ranges = [Range::Prefix(self.prefix.clone().into_bytes())];
+        let prefix = self.prefix.as_deref().unwrap_or_default().as_bytes();
+        let ranges = [Range::Prefix(prefix.to_vec())];
         let (source, etcd) = match self.source.to_str().filter(|source| is_endpoint(source)) {
             Some(endpoints) => {
                 let etcd = self.security.client(endpoints)?.etcd().await.map_err(CommandError::Source)?;
-                let etcd = EtcdSource::new(etcd, self.prefix.as_bytes());
+                let etcd = EtcdSource::new(etcd, prefix);
                 (etcd.read().await.map_err(CommandError::Source)?, Some(etcd))
             }
             None => (self.access.read(&self.source, None, &ranges).await?, None),

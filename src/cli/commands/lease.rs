@@ -3,14 +3,14 @@
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use raftkv_client::Client;
+use raftkv_client::{Client, Entry};
 use serde_json::json;
 use tokio::time::Instant;
 
 use super::{CommandError, Printer, Request};
 use crate::cli::client::{TTL_MAX, TTL_MIN, lease_id};
 use crate::cli::keep_alive::until_lost;
-use crate::cli::printer::escape_line;
+use crate::cli::printer::{escape_line, set_bytes};
 use crate::config::values::duration;
 
 /// Manage leases, which delete their keys when they expire
@@ -74,11 +74,16 @@ impl Request for Lease {
             Command::Get(Id { id }) => {
                 let lease = client.lease(id).await?;
                 let (left_ms, ttl_ms) = (lease.left_ms, lease.ttl_ms);
-                let keys: Vec<_> = lease.keys.iter().map(|entry| String::from_utf8_lossy(&entry.key)).collect();
+                let as_json = |entry: &Entry| {
+                    let mut json = json!({});
+                    set_bytes(&mut json, "key", &entry.key);
+                    json
+                };
+                let keys = Vec::from_iter(lease.keys.iter().map(as_json));
+                let names = Vec::from_iter(lease.keys.iter().map(|entry| escape_line(&entry.key))).join("\t");
                 let owned = lease.owner.as_ref().map(|owner| format!(", granted by {}", escape_line(owner.as_bytes())));
                 let owned = owned.unwrap_or_default();
-                let plain =
-                    format!("{left_ms} ms left of {ttl_ms} ms{owned}\t{}", escape_line(keys.join(" ").as_bytes()));
+                let plain = format!("{left_ms} ms left of {ttl_ms} ms{owned}\t{names}");
                 let json =
                     json!({ "lease": id, "left_ms": left_ms, "ttl_ms": ttl_ms, "owner": lease.owner, "keys": keys });
                 out.result(&json, &plain)

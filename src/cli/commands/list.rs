@@ -58,7 +58,7 @@ impl Request for List {
             return out.result(&json!({ "count": count }), &count.to_string());
         }
         let at = self.at.as_ref().map(|at| at.text.as_str());
-        let mut page = client.list(&range, self.keys_only, at, None).await.map_err(CommandError::suggest_backups)?;
+        let mut page = client.list(&range, self.keys_only, at, None).await?;
         if self.print_revision {
             out.result(&json!({ "revision": page.revision }), &format!("revision {}", page.revision))?;
             out.flush()?;

@@ -1,5 +1,6 @@
 //! `raftkv put`.
 
+use std::ffi::OsString;
 use std::time::Duration;
 
 use clap::Args;
@@ -27,7 +28,7 @@ pub struct Put {
     ///
     /// The server's --max-value-bytes limits its size, to 1.5 MiB by default.
     #[arg(allow_negative_numbers = true)]
-    value: String,
+    value: OsString,
 
     /// Write VALUE as it is, even if it is - or starts with @. A -- before the value implies this
     #[arg(long)]
@@ -74,7 +75,8 @@ impl When {
 
 impl Request for Put {
     async fn send(self, client: &Client, out: &mut Printer) -> Result<(), CommandError> {
-        let mut put = client.put(&self.key, if self.literal { self.value.into() } else { content(&self.value)? });
+        let mut put =
+            client.put(&self.key, if self.literal { self.value.into_encoded_bytes() } else { content(&self.value)? });
         if let Some(condition) = self.if_absent.then_some(Condition::Absent).or(self.when.condition()) {
             put = put.when(condition);
         }

@@ -16,7 +16,7 @@ Examples:
   raftkv role add app
   raftkv role grant app readwrite app/ --prefix    all keys that start with app/
   raftkv role grant app read config                one key
-  raftkv role grant app read '' --prefix           all keys
+  raftkv role grant app read --all                 all keys
   raftkv role revoke app config
   raftkv user grant ann app";
 
@@ -69,7 +69,11 @@ struct Name {
 #[derive(Debug, Args)]
 struct Selection {
     /// The key, the prefix, or the start of the range
-    key: String,
+    #[arg(required_unless_present = "all")]
+    key: Option<String>,
+    /// Every key of the store
+    #[arg(long, group = "range", conflicts_with = "key")]
+    all: bool,
     /// All keys that start with KEY
     #[arg(long, group = "range")]
     prefix: bool,
@@ -82,12 +86,17 @@ struct Selection {
 }
 
 impl Selection {
-    fn keys(self) -> Keys {
-        match self {
-            Selection { key, prefix: true, .. } => Keys::Prefix(key.into()),
-            Selection { key, end: None, no_end: false, .. } => Keys::Key(key.into()),
-            Selection { key, end, .. } => Keys::Range { start: key.into(), end: end.map(Vec::from) },
+    fn keys(self) -> Result<Keys, CommandError> {
+        let Some(key) = self.key.map(Vec::from) else { return Ok(Keys::Prefix(Vec::new())) };
+        // An unset variable in a script must not select the whole store.
+        if key.is_empty() && self.end.is_none() {
+            return Err(CommandError::Usage("the key is empty; use --all for every key".to_owned()));
         }
+        Ok(match self.end {
+            _ if self.prefix => Keys::Prefix(key),
+            None if !self.no_end => Keys::Key(key),
+            end => Keys::Range { start: key, end: end.map(Vec::from) },
+        })
     }
 }
 
@@ -108,10 +117,10 @@ impl Request for Role {
             Command::Add(Name { name }) => client.add_role(&name).await.map(|()| name)?,
             Command::Delete(Name { name }) => client.delete_role(&name).await.map(|()| name)?,
             Command::Grant { role: Name { name }, access, selection } => {
-                client.grant_permission(&name, &Permission { access, keys: selection.keys() }).await.map(|()| name)?
+                client.grant_permission(&name, &Permission { access, keys: selection.keys()? }).await.map(|()| name)?
             }
             Command::Revoke { role: Name { name }, selection } => {
-                client.revoke_permission(&name, &selection.keys()).await.map(|()| name)?
+                client.revoke_permission(&name, &selection.keys()?).await.map(|()| name)?
             }
         };
         out.result(&json!({ "name": name }), "")
@@ -133,6 +142,7 @@ fn describe(permission: &Permission) -> String {
     let text = |key: &[u8]| if key.is_empty() { "''".to_owned() } else { escape_line(key) };
     match &permission.keys {
         Keys::Key(key) => format!("{access} {}", text(key)),
+        Keys::Prefix(prefix) if prefix.is_empty() => format!("{access} --all"),
         Keys::Prefix(prefix) => format!("{access} {} --prefix", text(prefix)),
         Keys::Range { start, end: Some(end) } => format!("{access} {} --end {}", text(start), text(end)),
         Keys::Range { start, end: None } => format!("{access} {} --no-end", text(start)),

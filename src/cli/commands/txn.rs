@@ -25,7 +25,7 @@ pub struct Txn {
 
 impl Request for Txn {
     async fn send(self, client: &Client, out: &mut Printer) -> Result<(), CommandError> {
-        let txn: Value = serde_json::from_slice(&content(&self.txn)?)
+        let txn: Value = serde_json::from_slice(&content(self.txn.as_ref())?)
             .map_err(|error| CommandError::Usage(format!("the transaction is not valid JSON: {error}")))?;
         let response = client.txn(&txn).await?;
         out.json(&response)?;

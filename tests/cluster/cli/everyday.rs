@@ -6,6 +6,8 @@ use std::process::Stdio;
 
 use serde_json::json;
 
+use rustix::process::{Pid, Signal, kill_process};
+
 use crate::harness::{Cluster, KillOnDrop, block_on, must_run, raftkv, wait_for};
 use crate::security::Shell;
 
@@ -26,6 +28,10 @@ fn commands_neither_mislead_nor_destroy() {
     shell.must_fail("put a/c v --if-revision 2", 1, &["last modified at revision 4"]);
     shell.must_fail(&format!("get a/c --endpoints {}", cluster.nodes[0].url()), 3, &["not a client port"]);
     shell.must_fail("del  --prefix", 2, &["--all"]);
+    shell.must_fail("role grant app read  --prefix", 2, &["--all"]);
+    for line in ["import file --prefix  --delete --yes", "watch  --prefix", "put k v --lease 0"] {
+        shell.must_fail(line, 2, &[]);
+    }
     assert_eq!((&*shell.must_run("del --all"), &*shell.must_run("compact 0s")), ("3\n", "compacted to revision 5\n"));
     for line in ["compact 0s", "compact 1h"] {
         assert_eq!(shell.must_run(line), "there is no earlier history\n");
@@ -98,4 +104,16 @@ fn list_tells_its_revision_and_reads_the_past() {
 fn long_help_has_examples_and_exit_codes() {
     let help = must_run(&["help", "lock"]);
     assert!(help.contains("RAFTKV_LOCK_TOKEN") && help.contains("Exit codes:"), "{help}");
+}
+
+#[test]
+fn interrupted_bench_deletes_its_keys() {
+    let cluster = Cluster::start(1);
+    let node = &cluster.nodes[0];
+    let mut bench =
+        KillOnDrop(raftkv(&["bench", &node.endpoint(), "--connections=1", "--duration=1h"]).spawn().unwrap());
+    wait_for("keys", || (node.status()?["keys"].as_u64()? > 10).then_some(()));
+    kill_process(Pid::from_child(&bench.0), Signal::TERM).unwrap();
+    assert_eq!(wait_for("the exit", || bench.0.try_wait().unwrap()).code(), Some(1));
+    assert_eq!(Shell::new(&cluster).must_run("list --count"), "0\n");
 }

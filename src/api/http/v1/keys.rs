@@ -97,7 +97,12 @@ async fn add(mut request: Request<'_>, key: &[u8]) -> HandlerResult {
 /// `DELETE /v1/kv?prefix=`
 pub async fn delete_range(mut request: Request<'_>) -> HandlerResult {
     let range = request.parameters.range()?;
-    let all = request.parameters.bytes("all").is_some_and(|all| *all == *b"true");
+    // Unlike other flags, this one is not set by an empty value, which may be an unset variable.
+    let all = match request.parameters.bytes("all").as_deref() {
+        None | Some(b"false") => false,
+        Some(b"true") => true,
+        Some(_) => return Err(ApiError::bad_request("all= must be true or false")),
+    };
     let when = Preconditions { once: request.headers.once()?, ..Preconditions::default() };
     request.end()?;
     let delete = Op::Delete { keys: keys_to_delete(range, all)?, prev: false };
