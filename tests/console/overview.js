@@ -62,6 +62,24 @@ story(async ({ page, see, click, check }) => {
   await see('Last changed');
   assert.equal(String(await request('GET', '/v1/kv/config/notes')), 'one\r\ntwo');
 
+  // A key that has gone during an edit does not silently return without its TTL.
+  await put('config/token?ttl=1h', 'old');
+  await page.goto(`${members[0]}/#/edit?key=config/token`);
+  await page.getByLabel('Value').fill('new');
+  await request('DELETE', '/v1/kv/config/token');
+  await click('Save');
+  await click('Create it again');
+  await see('Create it without a TTL?');
+  await click('Create it');
+  await see('Last changed');
+
+  // A list updates while one of its links has the focus, and the focus stays on that key.
+  await page.goto(`${members[0]}/#/keys?prefix=config/`);
+  await page.getByRole('link', { name: 'notes', exact: true }).focus();
+  await put('config/first', 'shifts the rows');
+  await see('shifts the rows');
+  await page.locator('a:focus', { hasText: 'notes' }).waitFor();
+
   // The oldest key holds a lock, although it sorts last here. Its lease ID is too large for a number.
   const [holder, waiter] = ['9007199254740993', '17'];
   for (const id of [holder, waiter]) await request('POST', `/v1/leases?ttl=1h&id=${id}`);

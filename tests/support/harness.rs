@@ -35,8 +35,9 @@ pub fn wait_for_or<T>(what: impl Fn() -> String, mut condition: impl FnMut() -> 
     }
 }
 
-/// Below the ephemeral ports, which start at 32768 on Linux and at 49152 on macOS.
-const PORTS: Range<u16> = 10_000..32_000;
+/// Above 10080, which browsers block, and below the ephemeral ports, which start at 32768 on Linux
+/// and at 49152 on macOS.
+const PORTS: Range<u16> = 10_100..32_000;
 const PORTS_PER_BLOCK: u16 = 100;
 /// The blocks that contain ports of the `Procfile`.
 const PROCFILE_BLOCKS: [u16; 2] = [12_300, 22_300];

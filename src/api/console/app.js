@@ -127,7 +127,8 @@ async function start() {
   addEventListener('hashchange', async ({ oldURL, newURL }) => {
     if (hasUnsavedEdit()) {
       // The browser has already navigated, so the editor's URL returns until the user has decided.
-      history.replaceState(null, '', oldURL);
+      // After Back, replacing the URL would overwrite the previous page in the history.
+      history.pushState(null, '', oldURL);
       if (!(await confirm('Discard your changes?', 'This edit is not saved.', 'Discard'))) return;
       history.replaceState(null, '', newURL);
     }

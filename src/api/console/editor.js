@@ -46,7 +46,7 @@ function editor(key, entry) {
   const isBinary = !isPlain(text);
   const indented = !isBinary && formatsOf(entry?.value ?? '').best === 'json' ? indentJson(text) : null;
   // Compact JSON is indented for editing, and saved compact again. Any other layout stays as it is.
-  const isCompact = indented !== null && compactJson(text) === text;
+  let isCompact = indented !== null && compactJson(text) === text;
   let hasCrlf = !isBinary && usesCrlf(text);
   const name = h('input.mono', {
     value: toLabel(key),
@@ -90,11 +90,7 @@ function editor(key, entry) {
     fill(syntax, error && notice('warning', `This is not valid JSON. ${error}`));
   }
 
-  async function submit() {
-    const error = syntaxError();
-    if (error && !(await confirm('Save invalid JSON?', error, 'Save anyway'))) return;
-    await save(entry ? key : fromLabel(name.value), entry?.mod_revision ?? 0);
-  }
+  const submit = () => save(entry ? key : fromLabel(name.value), entry?.mod_revision ?? 0);
 
   /** Converts the value when the checkbox changes, or reverts the checkbox if that would lose bytes. */
   function convert() {
@@ -105,6 +101,7 @@ function editor(key, entry) {
       isHex.checked = true;
       return fill(result, notice('error', 'These bytes are not plain text, so edit them as hex.'));
     }
+    isCompact &&= compactJson(converted) === converted;
     [value.value, hasCrlf] = [converted, usesCrlf(converted)];
     fill(result);
   }
@@ -112,8 +109,16 @@ function editor(key, entry) {
   async function save(target, revision) {
     const bytes = toBytes();
     if (bytes === null) return fill(result, notice('error', 'Write two hex digits for each byte.'));
+    const error = syntaxError();
+    if (error && !(await confirm('Save invalid JSON?', error, 'Save anyway'))) return;
+    const dropsTtl = revision === 0 && entry && entry.lease !== '0' && !ttl.value;
+    const warning = 'The old key had a TTL or a lease. The new one will never expire, unless you enter a TTL.';
+    if (dropsTtl && !(await confirm('Create it without a TTL?', warning, 'Create it'))) return;
     const expiry = ttl.value ? { ttl: ttl.value } : { keep_ttl: true };
     fill(result);
+    // Text that is typed during the write would be lost.
+    const setReadOnly = (readOnly) => [name, value, ttl].forEach((input) => (input.readOnly = readOnly));
+    setReadOnly(true);
     try {
       const { succeeded, current } = await compareAndSet(target, revision, 'put', {
         value_base64: btoa(bytes),
@@ -134,6 +139,8 @@ function editor(key, entry) {
         toLabel(target),
         api.writeFailure(error, 'The value may still be saved. It is safe to save again.'),
       );
+    } finally {
+      setReadOnly(false);
     }
   }
 

@@ -19,9 +19,9 @@ export async function listing(parameters) {
   ]);
   const hasFolders = folders && (folders.entries.length > 0 || Boolean(folders.cursor || folders_cursor));
   const hasKeys = !hasFolders || keys.entries.length > 0 || Boolean(keys.cursor || cursor);
-  // The keys outside of folders are the rest, if all folders are known.
-  const isRestKnown = folders && !folders.cursor && !folders_cursor;
-  const rest = isRestKnown && folders.entries.reduce((left, folder) => left - folder.count, folders.count);
+  // If this page lists every folder, the keys at this level are the total minus those in folders.
+  const hasAllFolders = folders && !folders.cursor && !folders_cursor;
+  const directKeys = hasAllFolders && folders.entries.reduce((left, folder) => left - folder.count, folders.count);
   const name = (key) => toLabel(key.slice(parentOf(prefix).length) || key);
   const empty = search ? 'No key name matches.' : prefix ? 'No keys have this prefix.' : 'The store is empty.';
   return [
@@ -38,7 +38,7 @@ export async function listing(parameters) {
       h(
         'section.card.list',
         {},
-        heading(search ? 'Matches' : 'Keys', keys, parameters, '', rest),
+        heading(search ? 'Matches' : 'Keys', keys, parameters, '', directKeys),
         keys.entries.length > 0
           ? table('table.keys', ['Name', 'Value', 'TTL', 'Size', 'Revision'], keys.entries.map((json) => row(json, name)))
           : !keys.cursor && h('p.empty', {}, cursor ? 'There are no more keys.' : empty),

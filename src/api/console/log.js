@@ -8,8 +8,9 @@ const CELLS_PER_LABEL = 8;
 const COLORS = 5;
 
 /**
- * Returns the log indexes that the strips show: `step` entries for each cell, after `first`. All
- * members share them, so that a member that lags has a shorter strip.
+ * Returns the range of log indexes to draw. Each member's log is a strip of cells that starts at
+ * index `first + 1`, with `step` entries per cell. All strips use the same range, so a lagging
+ * member's strip is shorter.
  */
 export function logWindow(members) {
   const positions = members.flatMap(({ position }) => position ?? []);

@@ -64,14 +64,21 @@ export function follow(parent, load, signal, explainDenial) {
     isDue = true;
     wake();
   };
-  // An update must not replace a link that has the keyboard focus.
-  const isPaused = () => document.hidden || parent.querySelector('a:focus-visible');
+  // An update may shift the rows, so the keyboard focus follows the link's target.
+  async function update() {
+    const focused = parent.querySelector('a:focus');
+    const target = focused?.href;
+    await load();
+    const isUnmoved = [focused, document.body].includes(document.activeElement);
+    if (!focused || !isUnmoved || (focused.isConnected && focused.href === target)) return;
+    [...parent.querySelectorAll('a')].find(({ href }) => href === target)?.focus({ preventScroll: true });
+  }
   async function run() {
     for (isDue = true; !signal.aborted; ) {
-      const [started, isWanted] = [performance.now(), isDue || (monitor.isConnected && !isPaused())];
+      const [started, isWanted] = [performance.now(), isDue || (monitor.isConnected && !document.hidden)];
       isDue = false;
       try {
-        if (isWanted) await load();
+        if (isWanted) await update();
       } catch (error) {
         if (!(error instanceof api.ApiError)) throw error;
         if (error.status === 403) return fill(parent, notice('error', explainDenial?.() ?? error.message));

@@ -114,7 +114,7 @@ fn browse_filters_and_previews() {
     let cluster = Cluster::start(1);
     let node = &cluster.nodes[0];
     let browse = |query: &str| node.get(&format!("v1/browse?{query}")).unwrap().json();
-    node.must_put("a", &"v".repeat(1000));
+    node.must_put("a", "v".repeat(1000));
     node.must_put("b:Needle", "");
     let folders = browse("delimiters=/:&only=prefixes");
     assert_eq!(folders, json!({"count": 2, "remaining": 0, "prefixes": [{"key": "b:", "count": 1}], "kvs": []}));

@@ -1,8 +1,9 @@
 //! `GET /v1/browse`: the keys under a prefix, grouped like the entries of a directory.
 //!
-//! The list skips over each group with a new search, and the counts come from the tree. So the time
-//! for a page does not depend on the number of keys. With a filter, a page may end early, even
-//! without entries. It then has a cursor, and `remaining` tells how many keys are left to examine.
+//! The handler skips each group with a new range read, and takes the counts from the store's tree
+//! without a scan. So the time for a page does not depend on the number of keys. With `search=` or
+//! `only=`, a page may end early, even without entries. It then has a cursor, and `remaining` tells
+//! how many keys are left to examine.
 
 use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine};
 use raftkv_kv::{Consistency, Entry, KeyRange, Query, Session};
@@ -15,10 +16,10 @@ use crate::api::error::ApiError;
 const LIMIT_DEFAULT: u64 = 100;
 const LIMIT_MAX: u64 = 1000;
 
-/// Keys in one search. The rest of a batch is wasted once it reaches a group.
+/// Keys per range read. The rest of a batch is wasted once it reaches a group.
 const BATCH_KEYS: u64 = 16;
 
-/// Searches for one page. A page without a filter never needs more.
+/// Range reads per page. Only a page with `search=` or `only=` can need more.
 const BATCHES_MAX: u64 = LIMIT_MAX + 1;
 
 const PREVIEW_BYTES: usize = 256;
@@ -71,8 +72,10 @@ pub async fn get(mut request: Request<'_>) -> HandlerResult {
         .map_err(|_| ApiError::bad_request("invalid cursor; pass the cursor from the last response unchanged"))?;
     let mut is_delimiter = [false; 256];
     let search = parameters.bytes("search").map(|search| lowercase(&search));
-    // A search covers all levels.
-    for byte in parameters.bytes("delimiters").as_deref().unwrap_or(b"/") {
+    let delimiters = parameters.bytes("delimiters").unwrap_or(b"/".into());
+    // `search=` matches what follows the folder of the prefix, at any depth.
+    let folder_bytes = prefix.iter().rposition(|byte| delimiters.contains(byte)).map_or(0, |at| at + 1);
+    for byte in delimiters.iter() {
         is_delimiter[usize::from(*byte)] = search.is_none();
     }
     let (wants_prefixes, wants_kvs) = match parameters.bytes("only").as_deref() {
@@ -92,7 +95,7 @@ pub async fn get(mut request: Request<'_>) -> HandlerResult {
     let (header, has_more) = 'page: loop {
         let query = Query { limit: BATCH_KEYS, keys_only: true, count: false, ..Query::new(from(&start)) };
         let batch = kv.list(query, consistency).await.map_err(ApiError::read)?;
-        // One read barrier covers the later searches, too.
+        // One read barrier covers the later range reads, too.
         consistency = Consistency::Stale;
         for entry in batch.value.page.entries {
             if entry.key < start {
@@ -102,7 +105,10 @@ pub async fn get(mut request: Request<'_>) -> HandlerResult {
             let delimiter = name.iter().position(|byte| is_delimiter[usize::from(*byte)]);
             let is_wanted = match delimiter {
                 Some(_) => wants_prefixes,
-                None => wants_kvs && search.as_deref().is_none_or(|search| lowercase(name).contains(search)),
+                None => {
+                    wants_kvs
+                        && search.as_deref().is_none_or(|search| lowercase(&entry.key[folder_bytes..]).contains(search))
+                }
             };
             if is_wanted && (groups.len() + entries.len()) as u64 == limit {
                 break 'page (batch.header, true);
@@ -150,7 +156,7 @@ pub async fn get(mut request: Request<'_>) -> HandlerResult {
 }
 
 fn lowercase(bytes: &[u8]) -> String {
-    String::from_utf8_lossy(bytes).to_lowercase()
+    String::from_utf8_lossy(bytes).chars().flat_map(char::to_lowercase).collect()
 }
 
 /// Reads the start of a key's value and its remaining TTL. Returns `None` if it was just deleted.
