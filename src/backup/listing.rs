@@ -74,10 +74,11 @@ impl Listing {
 
     /// Returns the archive files that lead from a file toward a moment, or to the newest state.
     pub fn chain(&self, file: &Name, moment: Option<Moment>) -> impl Iterator<Item = Name> {
-        let is_current = move |end: &End| matches!(moment, Some(Moment::UnixMillis(millis)) if end.time.0 >= millis);
+        let reaches_moment =
+            move |end: &End| matches!(moment, Some(Moment::UnixMillis(millis)) if end.time.0 >= millis);
         let next = move |name: &Name| {
             let branches = self.successors.get(&name.hash()?)?;
-            branches.iter().find(|(end, _)| is_current(end)).or(branches.last_key_value()).map(|(_, name)| *name)
+            branches.iter().find(|(end, _)| reaches_moment(end)).or(branches.last_key_value()).map(|(_, name)| *name)
         };
         // Only renamed files can form a cycle.
         iter::successors(next(file), next).take(self.archives.len())
@@ -100,8 +101,8 @@ impl Listing {
         let newest = || self.backups.iter().rev().map(|(name, _)| *name).filter(|name| name.cluster_id == cluster_id);
         let Some(moment) = moment else {
             let last = newest().next()?;
-            // The last backup may be a manual one. A scheduled one with a higher revision was
-            // rolled back.
+            // A manual backup has no archive, so prefer the newest scheduled backup if its archive
+            // ends later. If its revision is higher, the cluster has since been rolled back.
             let is_ahead = |name: &Name| {
                 let end = self.end(name);
                 name.revision <= last.revision && (end.revision, end.time) > (last.revision, last.time)
@@ -114,8 +115,8 @@ impl Listing {
             let End { time, revision, .. } = self.end(name);
             compare(time, revision, moment).is_ge()
         };
-        // Changes of users do not raise the revision, so a backup at the exact revision may have
-        // later ones.
+        // Prefer an earlier backup with its archive. Changes to users do not raise the revision, so
+        // a backup at exactly this revision may include some from after the moment.
         newest()
             .find(|name| starts(name).is_lt() && reaches(name))
             .or_else(|| newest().find(|name| starts(name).is_eq()))
