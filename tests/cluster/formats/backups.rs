@@ -3,7 +3,7 @@
 //!
 //! A secured node gets the same changes twice. Those under `full/` are in its snapshot and its full
 //! backup. Those under `archived/` are only in its log and its archive. The recording includes
-//! the secret and the private keys, which protect nothing else.
+//! the secret and the private keys, which only these tests use.
 
 use std::fs;
 use std::path::Path;
@@ -53,8 +53,9 @@ fn must_have(cluster: &Cluster, name: &str) {
     user.must_fail("put other value", 3, &["permission"]);
 }
 
-/// Returns a secured node that is not started. Its directory holds the recorded files of a version.
-fn recorded(version: Option<&Path>) -> Cluster {
+/// Returns a secured node that is not started, with the recorded files of `version` if there is
+/// one.
+fn cluster_with_files(version: Option<&Path>) -> Cluster {
     let mut cluster = Cluster::secured(1, &[]);
     if let Some(version) = version {
         let files = Directory::from_text(&fs::read_to_string(version.join("backups.hex")).unwrap());
@@ -68,7 +69,7 @@ fn recorded(version: Option<&Path>) -> Cluster {
 }
 
 pub fn record(version: &Path) {
-    let mut cluster = recorded(None);
+    let mut cluster = cluster_with_files(None);
     let (root, directory) = (Shell::root(&cluster), cluster.root.path().to_owned());
     let node = &mut cluster.nodes[0];
     let start = |node: &mut Node, flag: &str| {
@@ -105,7 +106,7 @@ pub fn record(version: &Path) {
 #[test]
 fn users_leases_and_history_are_readable() {
     for version in versions() {
-        let mut cluster = recorded(Some(&version));
+        let mut cluster = cluster_with_files(Some(&version));
         cluster.start_all();
         let client = Shell::new(&cluster).with("RAFTKV_CACERT", "ca.crt");
         for name in PARTS {
@@ -122,7 +123,7 @@ fn users_leases_and_history_are_readable() {
 fn backups_and_archives_are_restorable() {
     for version in versions() {
         for source in ["backups", "encrypted --identity age.key"] {
-            let mut cluster = recorded(Some(&version));
+            let mut cluster = cluster_with_files(Some(&version));
             fs::remove_dir_all(&cluster.nodes[0].dir).unwrap();
             Shell::root(&cluster).must_run(&format!("restore {source} --data-dir raftkv-1"));
             cluster.start_all();

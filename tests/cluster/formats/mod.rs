@@ -1,15 +1,15 @@
 //! Tests the compatibility promise of `docs/compatibility.md`.
 //!
-//! `tests/formats/<version>/` holds what each release wrote, as text, and this version must read all
-//! of it. A test fails if this version writes a format that is not recorded. Then, and before each
-//! release, record the current version:
+//! `tests/formats/<version>/` holds what each release wrote, as text, and this version must read
+//! all of it. A test fails if this version writes a format that is not recorded. Then, and before
+//! each release, record the current version:
 //!
 //! ```text
 //! RECORD_FORMATS=v0.2 cargo test --test cluster formats::record -- --ignored
 //! ```
 //!
-//! Never record a released version again. The tests of `raftkv-log` check the recorded messages of
-//! the peer protocol.
+//! Never record a released version again. The tests of `raftkv-log` check the `peer-*.txt` files,
+//! which are written by hand and only for a new version of the peer protocol.
 
 mod backups;
 mod directories;

@@ -52,7 +52,8 @@ impl<A: Send + 'static> Node<A> {
         }
     }
 
-    /// Finds where the last terms begin. Terms never decrease in a log, so each takes a binary search.
+    /// Finds where the last terms begin. Terms never decrease in a log, so each takes a binary
+    /// search.
     fn log_terms(&self) -> Vec<LogPosition> {
         let start_of_term = |mut index: u64| {
             let (term, mut low) = (self.core.term_at(index)?, 0);
