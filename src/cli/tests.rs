@@ -214,7 +214,7 @@ fn invalid_client_argument_is_explained() {
         ("lease --timeout 5s", ["requires a subcommand", "grant"]),
         ("put a -abc", ["unexpected argument '-abc'", "use '-- -abc'"]),
         ("put k v --ttl 5", ["'5' for '--ttl", "use a duration like 100ms"]),
-        ("lease grant 3661d", ["'3661d' for '<TTL>'", "from 1ms to 10years"]),
+        ("lease grant 3661d", ["'3661d' for '<TTL>'", "from 1ms to 3660d"]),
         ("put k v --ttl 5s --lease 3", ["'--ttl <TIME>' cannot be used with", "'--lease <ID>'"]),
         ("get k --endpoint x", ["unexpected argument '--endpoint'", "'--endpoints'"]),
     ] {
