@@ -47,6 +47,7 @@ story(async ({ page, see, click, check }) => {
   assert.equal(await get('app/config'), 'theirs');
   await check('conflict');
   await click('Overwrite it');
+  await click('Save anyway');
   await see(/min left of 30 min/);
   assert.equal(await get('app/config'), 'mine');
 
