@@ -21,7 +21,6 @@ use raftkv_net::PlainConnections;
 use self::process::Process;
 pub use self::process::resident_bytes;
 pub use self::requests::{Measurement, Operation, Outcome, Protocol, Requests};
-use crate::logging;
 
 /// A gauge with one label.
 type Labeled = Family<[(&'static str, &'static str); 1], Gauge>;
@@ -32,7 +31,6 @@ pub struct Metrics {
     registry: Registry,
     pub started: Instant,
     pub log: Arc<log::Metrics>,
-    pub backup: Arc<crate::backup::Metrics>,
     pub requests: Requests,
     pub memory_limit_bytes: Gauge,
     pub client_connections: Gauge,
@@ -60,12 +58,11 @@ pub struct Metrics {
 }
 
 impl Metrics {
-    pub fn new() -> Self {
-        let mut registry = Registry::default();
+    /// Adds these metrics to `registry`, which has those of the server's other parts.
+    pub fn new(mut registry: Registry) -> Self {
         let has_leader = add(&mut registry, "etcd_server_has_leader", "1 if this member knows a leader");
         let process = Process::new(&mut registry);
         let to = registry.sub_registry_with_prefix("raftkv");
-        to.register("log_lines_dropped", "Log lines dropped because stderr was not read", logging::DROPPED.clone());
         let build: Labeled = add(to, "build_info", "Always 1, with the version as a label");
         build.get_or_create(&[("version", env!("CARGO_PKG_VERSION"))]).set(1);
         let requests = Requests::default();
@@ -73,7 +70,6 @@ impl Metrics {
         Metrics {
             started: Instant::now(),
             log: Arc::new(log::Metrics::new(to)),
-            backup: Arc::new(crate::backup::Metrics::new(to)),
             requests,
             memory_limit_bytes: add(to, "memory_limit_bytes", "The detected memory limit, or --memory-bytes"),
             client_connections: add(to, "client_connections", "Open client connections"),
@@ -182,7 +178,7 @@ fn to_text_format(open_metrics: &str) -> String {
 
 impl Default for Metrics {
     fn default() -> Self {
-        Metrics::new()
+        Metrics::new(Registry::default())
     }
 }
 
@@ -197,13 +193,13 @@ mod tests {
         let expected = "\n# HELP raftkv_wal_written_bytes_total Bytes written to the log.\n\
                         # TYPE raftkv_wal_written_bytes_total counter\n\
                         raftkv_wal_written_bytes_total 0\n";
-        let text = Metrics::new().encode();
+        let text = Metrics::default().encode();
         assert!(text.contains(expected), "{text}");
     }
 
     #[test]
     fn servers_in_one_process_have_separate_metrics() {
-        let (one, other) = (Metrics::new(), Metrics::new());
+        let (one, other) = (Metrics::default(), Metrics::default());
         one.log.raft_term.set(7);
         one.log.peer_sent_bytes.get_or_create(&Peer { peer: 2 }).inc_by(10);
         assert!(one.encode().contains("raftkv_raft_term 7\n"));

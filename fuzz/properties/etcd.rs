@@ -46,16 +46,12 @@ pub fn call(bytes: &[u8]) {
         member.apply(2, Command::Put { key: b"a", value: b"1" });
         member.apply(3, Command::Put { key: b"b", value: b"2" });
         member.apply(4, Command::Grant { lease: 1, ttl_millis: 60_000 });
-        let api = Api::new(
-            member.service.clone(),
-            crate::api::Availability::always(),
-            Arc::default(),
-            Default::default(),
-            Limits::default(),
-        );
+        let api =
+            Api::new(member.service.clone(), crate::api::Availability::always(), Arc::default(), Limits::default());
         let (closing, is_waiting, last_password) = Default::default();
         let client = Arc::new(Client {
             api,
+            options: Arc::default(),
             caller,
             last_password,
             is_local: true,

@@ -11,10 +11,11 @@ use tokio_util::sync::CancellationToken;
 
 use super::Api;
 use super::credentials::Authorization;
+use super::options::Options;
 
-#[derive(Debug)]
 pub struct Client {
     pub api: Arc<Api>,
+    pub options: Arc<Options>,
     /// The client as its certificate identifies it. A request may name another user.
     pub caller: Caller,
     pub last_password: LastPassword,
@@ -29,11 +30,17 @@ pub struct Client {
 }
 
 impl Client {
-    pub fn new(api: Arc<Api>, connection: &Connection, stopping: CancellationToken) -> io::Result<Self> {
+    pub fn new(
+        api: Arc<Api>,
+        options: Arc<Options>,
+        connection: &Connection,
+        stopping: CancellationToken,
+    ) -> io::Result<Self> {
         let caller = api.caller("HTTP/1", connection)?;
         let is_local = connection.local_addr()?.ip().is_loopback();
         Ok(Client {
             api,
+            options,
             caller,
             last_password: LastPassword::default(),
             is_local,

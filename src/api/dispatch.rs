@@ -129,7 +129,7 @@ fn admit(client: &Client, headers: &HeaderMap, uri: &Uri, check_host: bool) -> R
         let reason = format!("more than {HEADERS_MAX} headers, or more than {HEADER_BYTES_MAX} bytes of headers");
         return Err(ApiError::new(StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE, reason));
     }
-    match client.api.origins.check(headers, uri, check_host && !client.is_tls) {
+    match client.options.origins.check(headers, uri, check_host && !client.is_tls) {
         // DNS rebinding fails with TLS, because the certificate does not have the page's name.
         Err(OriginError::UnknownHost(_)) if client.is_tls => Ok(None),
         checked => Ok(checked?.then(|| headers[ORIGIN].clone())),

@@ -4,10 +4,9 @@ use std::io::{self, Write};
 
 use bytes::Bytes;
 use raftkv_kv as kv;
+use raftkv_net::blocking::offload;
 use raftkv_net::{Account, Charge, SMALL_BYTES_MAX};
 use serde::Serialize;
-use tokio::runtime::{Handle, RuntimeFlavor};
-use tokio::task::block_in_place;
 
 /// The fields and list items in a request. The largest valid transaction has fewer.
 pub const ITEMS_MAX: usize = 100_000;
@@ -77,14 +76,6 @@ pub fn encode_json(account: &Account, prefix: &str, value: &impl Serialize, suff
 /// second half already covers its encoding.
 pub fn charge_encoding(account: &Account, bytes: usize) -> Charge {
     account.charge(bytes.saturating_sub(account.bytes() / 2))
-}
-
-/// Runs `work`. If it is long, this thread first hands its other tasks to another one, so that the
-/// raft node and other clients do not wait.
-pub fn offload<T>(is_long: bool, work: impl FnOnce() -> T) -> T {
-    let has_other_threads =
-        || Handle::try_current().is_ok_and(|runtime| runtime.runtime_flavor() == RuntimeFlavor::MultiThread);
-    if is_long && has_other_threads() { block_in_place(work) } else { work() }
 }
 
 /// A buffer that fails when it would become large.

@@ -18,6 +18,7 @@ mod error;
 pub mod etcd;
 pub mod http;
 mod json;
+mod options;
 pub mod origin;
 pub mod port;
 pub mod redis;
@@ -34,7 +35,7 @@ use raftkv_kv::{Caller, Login, Service, Session};
 use raftkv_net::{Budget, Connection, PortLimits};
 
 pub use self::availability::Availability;
-use self::origin::OriginPolicy;
+pub use self::options::Options;
 use crate::metrics::{Measurement, Metrics, Operation, Protocol};
 
 /// The etcd version that clients see. Kubernetes requests watch progress only from 3.5.13 on, and
@@ -55,21 +56,14 @@ pub struct Api {
     service: Service,
     availability: Arc<Availability>,
     metrics: Arc<Metrics>,
-    origins: OriginPolicy,
     limits: Limits,
     /// The port for Redis clients, once it is served.
     redis_port: OnceLock<u16>,
 }
 
 impl Api {
-    pub fn new(
-        service: Service,
-        availability: Arc<Availability>,
-        metrics: Arc<Metrics>,
-        origins: OriginPolicy,
-        limits: Limits,
-    ) -> Arc<Self> {
-        Arc::new(Api { service, availability, metrics, origins, limits, redis_port: OnceLock::new() })
+    pub fn new(service: Service, availability: Arc<Availability>, metrics: Arc<Metrics>, limits: Limits) -> Arc<Self> {
+        Arc::new(Api { service, availability, metrics, limits, redis_port: OnceLock::new() })
     }
 
     /// Identifies a connection's client by its certificate.

@@ -12,7 +12,7 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 use tracing::warn;
 
 use super::error::Error;
-use crate::api::{Api, port, redis};
+use crate::api::{Api, Options, port, redis};
 use crate::config::Config;
 
 /// Client ports that are bound but not yet served.
@@ -54,12 +54,12 @@ impl Ports {
         self.http.iter().chain(&self.redis).map(TcpListener::local_addr).collect()
     }
 
-    pub fn serve(self, api: Arc<Api>, tls: Tls, advertised_redis: Option<String>) -> Clients {
+    pub fn serve(self, api: Arc<Api>, options: Options, tls: Tls, advertised_redis: Option<String>) -> Clients {
         let stop = CancellationToken::new();
         let redis = self.redis.zip(advertised_redis);
         let redis =
             redis.map(|(listener, address)| redis::serve(api.clone(), listener, address, tls.clone(), stop.clone()));
-        let http = port::serve(api, self.http, tls, stop.clone());
+        let http = port::serve(api, options, self.http, tls, stop.clone());
         let task = tokio::spawn(async {
             match redis {
                 Some(redis) => drop(tokio::join!(http, redis)),

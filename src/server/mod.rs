@@ -16,8 +16,8 @@ mod systemd;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use raftkv_kv::Service;
-use raftkv_kv::Store;
+use prometheus_client::registry::Registry;
+use raftkv_kv::{Service, Store};
 use raftkv_log::{NodeStopped, PeerUrl, Prepared, Replica, Stopped};
 use raftkv_net::{Port, Tls};
 use tokio::runtime::{Builder, Handle, Runtime};
@@ -32,7 +32,7 @@ pub use self::resources::raise_open_files_limit;
 pub use self::signals::Signals;
 use self::signals::hangup;
 use crate::api::origin::OriginPolicy;
-use crate::api::{Api, Availability, Limits, redis};
+use crate::api::{Api, Availability, Limits, Options, redis};
 use crate::backup;
 use crate::config::Config;
 use crate::logging;
@@ -68,7 +68,7 @@ fn runtime(name: &str, threads: usize) -> Result<Runtime, Error> {
 async fn serve(config: Config, shares: Shares, raft: &Handle, started: Instant) -> Result<(), Error> {
     let mut signals = Signals::listen().map_err(Error::Runtime)?;
     let hangup = hangup().map_err(Error::Runtime)?;
-    let metrics = Arc::new(Metrics::new());
+    let (metrics, backup_metrics) = register_metrics();
     metrics.memory_limit_bytes.set(shares.memory_bytes.try_into().unwrap_or(i64::MAX));
     let (certificates, tls) = Reloader::load(&config, metrics.clone())?;
     // The task runs until the runtime shuts down.
@@ -122,7 +122,7 @@ async fn serve(config: Config, shares: Shares, raft: &Handle, started: Instant) 
 
     if let Some(schedule) = config.backups.schedule().map_err(Error::Usage)? {
         schedule
-            .start(service.clone(), config.log_options(shares.log_bytes, tls.clone()), metrics.backup.clone())
+            .start(service.clone(), config.log_options(shares.log_bytes, tls.clone()), backup_metrics.clone())
             .map_err(Error::Runtime)?;
     } else {
         tokio::spawn(backup::run_without_schedule(service.clone()));
@@ -144,10 +144,20 @@ async fn serve(config: Config, shares: Shares, raft: &Handle, started: Instant) 
         txn_ops_max: config.max_txn_ops,
         ..Limits::default()
     };
-    let api = Api::new(service.clone(), Availability::track(service.clone()), metrics, origins, limits);
-    let clients = ports.serve(api, tls, redis_address);
+    let api = Api::new(service.clone(), Availability::track(service.clone()), metrics, limits);
+    let backup_status = Box::new(move || serde_json::json!(backup_metrics.status()));
+    let clients = ports.serve(api, Options { origins, backup_status }, tls, redis_address);
     tokio::spawn(systemd::report_running(id, leadership));
     run_until_stopped(replica, clients, signals, config.request_timeout + GRACE).await
+}
+
+/// Returns the metrics behind `/metrics`, and the part of them that the backups update.
+fn register_metrics() -> (Arc<Metrics>, Arc<backup::Metrics>) {
+    let mut registry = Registry::default();
+    let prefixed = registry.sub_registry_with_prefix("raftkv");
+    prefixed.register("log_lines_dropped", "Log lines dropped because stderr was not read", logging::DROPPED.clone());
+    let backup_metrics = backup::Metrics::new(prefixed);
+    (Arc::new(Metrics::new(registry)), Arc::new(backup_metrics))
 }
 
 /// Opens the data directory and binds the client ports.

@@ -3,7 +3,8 @@
 use std::cell::Cell;
 use std::future::pending;
 
-use tokio::task::{JoinError, spawn_blocking};
+use tokio::runtime::{Handle, RuntimeFlavor};
+use tokio::task::{JoinError, block_in_place, spawn_blocking};
 
 thread_local! {
     static IN_PLACE: Cell<bool> = const { Cell::new(false) };
@@ -21,6 +22,14 @@ pub async fn run<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -
         return work();
     }
     finished(spawn_blocking(work)).await
+}
+
+/// Runs `work`. If it is long, this thread first hands its other tasks to another one, so that the
+/// raft node and other clients do not wait.
+pub fn offload<T>(is_long: bool, work: impl FnOnce() -> T) -> T {
+    let has_other_threads =
+        || Handle::try_current().is_ok_and(|runtime| runtime.runtime_flavor() == RuntimeFlavor::MultiThread);
+    if is_long && has_other_threads() { block_in_place(work) } else { work() }
 }
 
 /// Drops a value on a thread that may block, because freeing it takes long.

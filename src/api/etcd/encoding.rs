@@ -7,6 +7,7 @@ use flate2::bufread::GzDecoder;
 use futures_util::stream::{StreamExt, poll_fn};
 use http_body_util::BodyExt;
 use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field};
+use raftkv_net::blocking::offload;
 use raftkv_net::{Account, Charge, SMALL_BYTES_MAX};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -17,7 +18,7 @@ use tonic::Status;
 
 use super::{Messages, error};
 use crate::api::body::BODY_COPIES;
-use crate::api::json::{self, ITEMS_MAX, offload};
+use crate::api::json::{self, ITEMS_MAX};
 use crate::api::request_body::RequestBody;
 
 /// Maximum request size, also as JSON. The store has lower limits, which produce etcd's error.

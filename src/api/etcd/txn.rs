@@ -11,10 +11,10 @@ use raftkv_etcd_proto::etcdserverpb::{
     TxnResponse,
 };
 use raftkv_kv::{Block, Compare, Entry, Header, KeyRange, OPS_MAX, Op, OpResult, Operand, Relation, TxnResult};
+use raftkv_net::blocking::offload;
 use tonic::Status;
 
 use super::{convert, error};
-use crate::api::json::offload;
 
 /// All levels and branches together may have this many times `--max-txn-ops` operations.
 const ALL_OPS_FACTOR: usize = 32;

@@ -78,8 +78,8 @@ pub(super) async fn respond(
     match Route::of(&key) {
         Route::Key => raftexample::respond(request, kv, &key, builder).await,
         Route::Service(service) => {
-            ops::respond(&client.api, kv, method, Some(service), uri.query(), &request.headers, builder).await
+            ops::respond(client, kv, method, Some(service), uri.query(), &request.headers, builder).await
         }
-        Route::Reserved => ops::respond(&client.api, kv, method, None, None, &request.headers, builder).await,
+        Route::Reserved => ops::respond(client, kv, method, None, None, &request.headers, builder).await,
     }
 }

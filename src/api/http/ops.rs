@@ -9,17 +9,17 @@ use tokio::time::timeout;
 
 use super::headers::Headers;
 use super::target::{RESERVED, Service};
+use crate::api::client::Client;
 use crate::api::error::ApiError;
 use crate::api::response::{HttpResponse, JSON, ResponseBuilder, TEXT};
 use crate::api::{Api, ETCD_VERSION};
-use crate::backup;
 
 const ALLOW: &str = "GET, HEAD";
 const PROMETHEUS: HeaderValue = HeaderValue::from_static("text/plain; version=0.0.4; charset=utf-8");
 
 /// Responds to a request for a reserved path. `service` is `None` if the path is unused.
 pub async fn respond(
-    api: &Api,
+    client: &Client,
     kv: Session<'_>,
     method: &Method,
     service: Option<Service>,
@@ -33,7 +33,7 @@ pub async fn respond(
             format!("not applied: reserved for services: {RESERVED}; choose another key"),
         )),
         (&Method::GET | &Method::HEAD, Some(service)) => match headers.end() {
-            Ok(()) => content(api, kv, service, query).await,
+            Ok(()) => content(client, kv, service, query).await,
             Err(rejection) => Err(rejection),
         },
         (&Method::GET | &Method::HEAD, None) => {
@@ -48,11 +48,12 @@ pub async fn respond(
 }
 
 async fn content(
-    api: &Api,
+    client: &Client,
     kv: Session<'_>,
     service: Service,
     query: Option<&str>,
 ) -> Result<(StatusCode, HeaderValue, String), ApiError> {
+    let api = &*client.api;
     let (kind, content) = match service {
         Service::Metrics => {
             api.metrics.record_service(&api.service);
@@ -78,7 +79,7 @@ async fn content(
             });
             (JSON, format!("{version}\n"))
         }
-        Service::Status => (JSON, status(api, kv).await?),
+        Service::Status => (JSON, status(client, kv).await?),
     };
     Ok((StatusCode::OK, kind, content))
 }
@@ -124,13 +125,14 @@ async fn ready(api: &Api) -> Result<(), ApiError> {
 struct Status<M> {
     #[serde(flatten)]
     member: M,
-    backup: Option<backup::Status>,
+    backup: serde_json::Value,
 }
 
-async fn status(api: &Api, kv: Session<'_>) -> Result<String, ApiError> {
+async fn status(client: &Client, kv: Session<'_>) -> Result<String, ApiError> {
+    let api = &client.api;
     match timeout(api.limits.probe_timeout, kv.status()).await {
         Ok(Ok(member)) => {
-            let status = Status { member, backup: api.metrics.backup.status() };
+            let status = Status { member, backup: (client.options.backup_status)() };
             serde_json::to_string(&status).map(|json| json + "\n").map_err(|error| {
                 ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, format!("cannot serialize the status: {error}"))
             })

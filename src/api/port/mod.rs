@@ -21,6 +21,7 @@ use super::Api;
 use super::client::Client;
 use super::error::ApiError;
 use super::http::SharedEvents;
+use super::options::Options;
 
 /// Memory for an HTTP/1 connection: its task and hyper's initial buffers.
 const CONNECTION_BYTES: usize = 22 << 10;
@@ -50,14 +51,16 @@ impl WireProtocol {
 }
 
 /// Serves clients until `stop` is cancelled. Returns when the requests in flight have finished.
-pub async fn serve(api: Arc<Api>, listeners: Vec<TcpListener>, tls: Tls, stop: CancellationToken) {
+pub async fn serve(api: Arc<Api>, options: Options, listeners: Vec<TcpListener>, tls: Tls, stop: CancellationToken) {
     let (limits, open) = (api.limits.net.clone(), api.metrics.client_connections.clone());
-    raftkv_net::serve(listeners, tls, Port { api, events: Arc::default() }, limits, open, stop).await;
+    let port = Port { api, options: Arc::new(options), events: Arc::default() };
+    raftkv_net::serve(listeners, tls, port, limits, open, stop).await;
 }
 
 #[derive(Clone)]
 struct Port {
     api: Arc<Api>,
+    options: Arc<Options>,
     events: Arc<SharedEvents>,
 }
 
@@ -65,7 +68,7 @@ impl Protocol for Port {
     const PORT: raftkv_net::Port = raftkv_net::Port::Client;
 
     async fn serve(self, mut connection: Connection, stopping: CancellationToken) {
-        let Ok(client) = Client::new(self.api, &connection, stopping) else { return };
+        let Ok(client) = Client::new(self.api, self.options, &connection, stopping) else { return };
         let mut charge = client.account().charge(CONNECTION_BYTES);
         let protocol = {
             let Api { availability, limits, .. } = &*client.api;

@@ -4,10 +4,10 @@
 use parking_lot::Mutex;
 use raftkv_kv::Entry;
 use raftkv_net::Account;
+use raftkv_net::blocking::offload;
 use tokio::sync::Semaphore;
 
 use super::resp::{ErrorCode, Frame};
-use crate::api::json::offload;
 
 /// Bytes of a pattern that are read for each byte of a key, on average. Without a limit, one command
 /// could keep a thread of the server busy for hours.

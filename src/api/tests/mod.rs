@@ -35,7 +35,7 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
 use super::origin::OriginPolicy;
-use super::{Api, Availability, Limits, port};
+use super::{Api, Availability, Limits, Options, port};
 use crate::metrics::Metrics;
 
 /// A test that waits longer is considered hung.
@@ -87,7 +87,7 @@ impl Server {
     }
 
     pub async fn with_quota(limits: Limits, origins: OriginPolicy, quota_bytes: u64) -> Self {
-        let metrics = Arc::new(Metrics::new());
+        let metrics = Arc::new(Metrics::default());
         let applier = Applier::new(raftkv_kv::Store::from(State::bootstrapped(1)));
         applier.identify(ClusterId::parse(CLUSTER_ID).unwrap());
         let (proposals, proposed) = mpsc::channel(1);
@@ -105,9 +105,10 @@ impl Server {
         let listener = TcpListener::bind("[::]:0").await.unwrap();
         let address = SocketAddr::from(([127, 0, 0, 1], listener.local_addr().unwrap().port()));
         let shutdown = CancellationToken::new();
-        let api = Api::new(service, Availability::always(), metrics.clone(), origins, limits);
+        let api = Api::new(service, Availability::always(), metrics.clone(), limits);
         let budget = api.limits.net.budget.clone();
-        let served = tokio::spawn(port::serve(api, vec![listener], Default::default(), shutdown.clone()));
+        let options = Options { origins, ..Options::default() };
+        let served = tokio::spawn(port::serve(api, options, vec![listener], Default::default(), shutdown.clone()));
         Server {
             address,
             mode,

@@ -56,19 +56,19 @@ async fn dropped_server_closes_connections() {
 async fn all_listeners_serve_requests() {
     let server = Server::start().await;
     assert_eq!(server.ask(put("k", "v")).await.status, 204);
-    let metrics = Arc::new(Metrics::new());
+    let metrics = Arc::new(Metrics::default());
     let applier = Applier::new(raftkv_kv::Store::from(State::bootstrapped(1)));
     let (proposals, _proposed) = mpsc::channel(1);
     let (_, leads) = watch::channel(Leadership::default());
     let service = Service::new(1, Handle::new(proposals, leads, applier.view(), Vec::new()), 1);
-    let api = Api::new(service, Availability::always(), metrics, OriginPolicy::default(), Limits::default());
+    let api = Api::new(service, Availability::always(), metrics, Limits::default());
     let mut listeners = Vec::new();
     for _ in 0..3 {
         listeners.push(TcpListener::bind("127.0.0.1:0").await.unwrap());
     }
     let addresses: Vec<_> = listeners.iter().map(|listener| listener.local_addr().unwrap()).collect();
     let shutdown = CancellationToken::new();
-    let served = tokio::spawn(port::serve(api, listeners, Default::default(), shutdown.clone()));
+    let served = tokio::spawn(port::serve(api, Options::default(), listeners, Default::default(), shutdown.clone()));
     for address in addresses {
         let mut client = Client { stream: TcpStream::connect(address).await.unwrap(), read: Vec::new() };
         assert_eq!(client.ask(get("livez")).await.status, 200);

@@ -10,6 +10,7 @@
 
 use hyper::StatusCode;
 use raftkv_kv::{self as kv, Block, KeyRange, LeaseOption, OpResult, Operand, Query, Relation, Revisioned, TxnResult};
+use raftkv_net::blocking::offload;
 use serde::{Deserialize, Serialize};
 
 use super::fields::{self, Field, JsonEntry, bytes};
@@ -136,9 +137,8 @@ pub async fn post(mut request: Request<'_>) -> HandlerResult {
     };
     let mut text = body::read(request.client, request.body, TEXT_BYTES_MAX, too_large).await?;
     json::reserve_json(&mut text.charge, &text.bytes).await.map_err(ApiError::write_failed)?;
-    let txn: Txn =
-        json::offload(text.bytes.len() > raftkv_net::SMALL_BYTES_MAX, || serde_json::from_slice(&text.bytes))
-            .map_err(|error| ApiError::bad_request(format!("not applied: invalid transaction: {error}")))?;
+    let txn: Txn = offload(text.bytes.len() > raftkv_net::SMALL_BYTES_MAX, || serde_json::from_slice(&text.bytes))
+        .map_err(|error| ApiError::bad_request(format!("not applied: invalid transaction: {error}")))?;
     let mut blocks = Vec::new();
     add_block(&mut blocks, txn)?;
     let lists: [fn(&Block<'_>) -> usize; 3] =
