@@ -96,8 +96,8 @@ impl From<raftkv_tls::Error> for CommandError {
     }
 }
 
-impl From<crate::backup::Error> for CommandError {
-    fn from(error: crate::backup::Error) -> Self {
+impl From<raftkv_backup::Error> for CommandError {
+    fn from(error: raftkv_backup::Error) -> Self {
         CommandError::File(error.to_string())
     }
 }

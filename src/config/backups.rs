@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use clap::Args;
+use raftkv_backup::{Location, Recipients, Schedule};
 
 use super::values::{duration, number, value};
-use crate::backup::{Location, Recipients, Schedule};
 
 const INTERVAL_MIN: Duration = Duration::from_secs(1);
 const RETENTION_MAX: Duration = Duration::from_secs(3660 * 24 * 3600);

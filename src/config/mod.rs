@@ -13,6 +13,8 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{ArgAction, Args};
+use raftkv_api::TXN_OPS_MAX;
+use raftkv_http::origin::Origin;
 use raftkv_log::{ClientUrl, Member, Options, PeerUrl, SnapshotPolicy, Startup, Tls};
 
 use self::backups::BackupFlags;
@@ -22,8 +24,6 @@ use self::values::{
     advertised_address, bytes, client_urls, duration, host_port, id, join, members, name, number, origins, own_urls,
     peer_urls, value,
 };
-use crate::api::TXN_OPS_MAX;
-use crate::api::origin::Origin;
 use crate::logging::LogFormat;
 
 /// The upper limit of `--max-value-bytes`. Such a value fits in a WAL frame and in a peer frame on

@@ -7,10 +7,9 @@ use std::time::Duration;
 
 use bytesize::ByteSize;
 use clap::builder::{OsStringValueParser, TypedValueParser};
+use raftkv_http::origin::Origin;
 use raftkv_log::{ClientUrl, HOST_BYTES_MAX, Member, PeerUrl, URLS_MAX};
 use raftkv_tls::NamePattern;
-
-use crate::api::origin::Origin;
 
 /// The longest member name. The default name is the host name.
 const NAME_BYTES_MAX: usize = HOST_BYTES_MAX;
@@ -48,7 +47,7 @@ pub fn duration(range: RangeInclusive<Duration>) -> impl TypedValueParser<Value 
         seconds if seconds > 0 && seconds % DAY_SECONDS == 0 => format!("{}d", seconds / DAY_SECONDS),
         _ => humantime::format_duration(limit).to_string(),
     });
-    value(move |text| match crate::duration::parse(text) {
+    value(move |text| match raftkv_kv::duration::parse(text) {
         Some(duration) if !duration.subsec_nanos().is_multiple_of(1_000_000) => {
             Err("use whole milliseconds".to_owned())
         }

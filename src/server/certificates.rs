@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use parking_lot::Mutex;
+use raftkv_api::metrics::Metrics;
 use raftkv_net::Tls;
 use raftkv_net::blocking;
 use raftkv_tls::{Keyring, MemberCredentials, PeerNames, Trigger};
@@ -15,7 +16,6 @@ use tracing::{error, info, warn};
 use super::advertise;
 use super::error::Error;
 use crate::config::Config;
-use crate::metrics::Metrics;
 
 /// How often the files are read. Polling also works on network file systems and with symlinks. A
 /// change takes two polls.

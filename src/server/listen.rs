@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use std::{io, iter};
 
+use raftkv_api::Api;
 use raftkv_net::Tls;
 use tokio::net::TcpListener;
 use tokio::task::JoinHandle;
@@ -12,7 +13,6 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 use tracing::warn;
 
 use super::error::Error;
-use crate::api::{Api, Options, port, redis};
 use crate::config::Config;
 
 /// Client ports that are bound but not yet served.
@@ -33,7 +33,7 @@ impl Ports {
     /// Rejects HTTP requests until the guard is dropped.
     pub fn reject(&self, tls: Tls) -> io::Result<DropGuard> {
         let (listeners, stop) = (raftkv_net::duplicate(&self.http)?, CancellationToken::new());
-        tokio::spawn(port::serve_while_starting(listeners, tls, stop.clone()));
+        tokio::spawn(raftkv_http::serve_while_starting(listeners, tls, stop.clone()));
         Ok(stop.drop_guard())
     }
 
@@ -54,12 +54,18 @@ impl Ports {
         self.http.iter().chain(&self.redis).map(TcpListener::local_addr).collect()
     }
 
-    pub fn serve(self, api: Arc<Api>, options: Options, tls: Tls, advertised_redis: Option<String>) -> Clients {
+    pub fn serve(
+        self,
+        api: Arc<Api>,
+        options: raftkv_http::Options,
+        tls: Tls,
+        advertised_redis: Option<String>,
+    ) -> Clients {
         let stop = CancellationToken::new();
         let redis = self.redis.zip(advertised_redis);
-        let redis =
-            redis.map(|(listener, address)| redis::serve(api.clone(), listener, address, tls.clone(), stop.clone()));
-        let http = port::serve(api, options, self.http, tls, stop.clone());
+        let redis = redis
+            .map(|(listener, address)| raftkv_redis::serve(api.clone(), listener, address, tls.clone(), stop.clone()));
+        let http = raftkv_http::serve(api, options, self.http, tls, stop.clone());
         let task = tokio::spawn(async {
             match redis {
                 Some(redis) => drop(tokio::join!(http, redis)),

@@ -17,6 +17,10 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use prometheus_client::registry::Registry;
+use raftkv_api::metrics::Metrics;
+use raftkv_api::{Api, Availability, Limits};
+use raftkv_backup as backup;
+use raftkv_http::origin::OriginPolicy;
 use raftkv_kv::{Service, Store};
 use raftkv_log::{NodeStopped, PeerUrl, Prepared, Replica, Stopped};
 use raftkv_net::{Port, Tls};
@@ -31,12 +35,8 @@ use self::protections::Protections;
 pub use self::resources::raise_open_files_limit;
 pub use self::signals::Signals;
 use self::signals::hangup;
-use crate::api::origin::OriginPolicy;
-use crate::api::{Api, Availability, Limits, Options, redis};
-use crate::backup;
 use crate::config::Config;
 use crate::logging;
-use crate::metrics::Metrics;
 
 /// Time for the last responses to reach their clients at shutdown, on top of the request timeout.
 const GRACE: Duration = Duration::from_secs(1);
@@ -92,7 +92,7 @@ async fn serve(config: Config, shares: Shares, raft: &Handle, started: Instant) 
     let redis_address = config.advertise_redis.clone().or(redis_address);
     if let Some(address) = &redis_address {
         hosts.extend(address.rsplit_once(':').map(|(host, _)| host.to_owned()));
-        prepared.advertise(redis::PROTOCOL, address.clone());
+        prepared.advertise(raftkv_redis::PROTOCOL, address.clone());
     }
     certificates.add_hosts(hosts.clone()).await?;
     let client_urls = config.advertise_client.clone().unwrap_or_else(|| vec![client_url]);
@@ -146,7 +146,7 @@ async fn serve(config: Config, shares: Shares, raft: &Handle, started: Instant) 
     };
     let api = Api::new(service.clone(), Availability::track(service.clone()), metrics, limits);
     let backup_status = Box::new(move || serde_json::json!(backup_metrics.status()));
-    let clients = ports.serve(api, Options { origins, backup_status }, tls, redis_address);
+    let clients = ports.serve(api, raftkv_http::Options { origins, backup_status }, tls, redis_address);
     tokio::spawn(systemd::report_running(id, leadership));
     run_until_stopped(replica, clients, signals, config.request_timeout + GRACE).await
 }

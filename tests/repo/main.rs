@@ -1,10 +1,10 @@
-//! Checks the repository itself: its import rules, and that the documentation matches the code.
+//! Checks the repository itself: its coding rules, and that the documentation matches the code.
 
 #![allow(clippy::unwrap_used, reason = "a failed unwrap fails the test")]
 
-mod imports;
 mod links;
 #[path = "../support/pages.rs"]
 mod pages;
 mod ratios;
+mod selects;
 mod tour;

@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use fastrand::Rng;
-use raftkv::api::redis::testing::run_programs;
 use raftkv_kv::testing::caller;
 use raftkv_kv::{ApplyError, Block, Error, LeaseOption, Op, Revisioned, Service};
 use raftkv_log::Change;
+use raftkv_redis::testing::run_programs;
 use tokio::time::{sleep, timeout};
 
 use crate::clients::reconfigure;

@@ -10,9 +10,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use fastrand::Rng;
-use raftkv::api::redis::testing::{Reply, run_programs};
 use raftkv_kv::testing::caller;
 use raftkv_kv::{Block, Error, LeaseOption, Op, PipelineError, Service};
+use raftkv_redis::testing::{Reply, run_programs};
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 use xxhash_rust::xxh3::xxh3_64;

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use raftkv::api::redis::testing::Reply;
+use raftkv_redis::testing::Reply;
 
 /// Each command of the table in the forms that programs use. `K` is a key, `V` a unique number, and
 /// `T` a TTL in milliseconds. The Unix time 1 has passed.
@@ -137,5 +137,5 @@ fn error() -> Reply {
 fn programs_use_every_callable_command() {
     let mut names = Vec::from_iter(COMMANDS.split("; ").filter_map(|form| form.split(' ').next()));
     names.dedup();
-    assert_eq!(names, Vec::from_iter(raftkv::api::redis::testing::callable_commands()));
+    assert_eq!(names, Vec::from_iter(raftkv_redis::testing::callable_commands()));
 }

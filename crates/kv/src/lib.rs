@@ -15,6 +15,8 @@
 #![warn(missing_docs, clippy::disallowed_types)]
 
 pub mod command;
+pub mod duration;
+pub mod moment;
 mod service;
 mod state_machine;
 pub mod store;

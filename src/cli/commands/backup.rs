@@ -8,17 +8,17 @@ use std::path::{self, Path};
 
 use clap::Args;
 use futures_util::TryStreamExt;
+use raftkv_backup::fetch::progress;
+use raftkv_backup::restore::{self, BackupHeader, verify_backup};
+use raftkv_backup::{Bucket, Kind, Listing, Location, Name, Recipients, S3Url, Target, read_parts};
 use raftkv_client::Client;
+use raftkv_kv::moment::Time;
 use raftkv_log::SNAPSHOT_MAGIC;
 use serde_json::json;
 use tempfile::NamedTempFile;
 
 use super::{CommandError, Printer, Request};
-use crate::backup::fetch::progress;
-use crate::backup::restore::{self, BackupHeader, verify_backup};
-use crate::backup::{Bucket, Kind, Listing, Location, Name, Recipients, S3Url, Target, read_parts};
 use crate::cli::error::warn;
-use crate::moment::Time;
 
 const EXAMPLES: &str = "\
 The backup contains all leases and every write that was acknowledged before it began. It does not block writes. An

@@ -8,10 +8,10 @@ use std::path::Path;
 use std::process::ExitCode;
 
 use clap::Args;
+use raftkv_backup::inspect::{Findings, inspect};
+use raftkv_backup::restore::Summary;
+use raftkv_backup::{Location, Name};
 
-use crate::backup::inspect::{Findings, inspect};
-use crate::backup::restore::Summary;
-use crate::backup::{Location, Name};
 use crate::cli::client::block_on;
 use crate::cli::error::{FAILED, USAGE, fail, printed};
 use crate::cli::printer::{Output, Printer, describe};

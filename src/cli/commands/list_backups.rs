@@ -5,10 +5,10 @@ use std::process::ExitCode;
 
 use bytesize::ByteSize;
 use clap::Args;
+use raftkv_backup::{Location, Target};
 use serde_json::json;
 
 use super::{CommandError, Printer};
-use crate::backup::{Location, Target};
 use crate::cli::client::{Local, block_on};
 use crate::cli::error::warn;
 

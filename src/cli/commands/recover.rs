@@ -7,12 +7,12 @@ use std::process::ExitCode;
 use std::sync::Arc;
 
 use clap::Args;
+use raftkv_backup::restore::Survivor;
 use raftkv_log::Tls;
 use raftkv_tls::{KeyFiles, Keyring, PeerFiles, PeerNames, SecretSource, Sources};
 use tokio::sync::watch;
 
 use super::restore::{NEXT_STEPS, NewCluster};
-use crate::backup::restore::Survivor;
 use crate::cli::confirm::Confirmation;
 use crate::cli::error::{FAILED, USAGE, fail, succeed};
 

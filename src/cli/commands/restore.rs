@@ -5,10 +5,10 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::Args;
+use raftkv_backup::Location;
+use raftkv_backup::restore;
 use raftkv_log::{Member, PeerUrl};
 
-use crate::backup::Location;
-use crate::backup::restore;
 use crate::cli::client::block_on;
 use crate::cli::error::{FAILED, USAGE, fail, succeed};
 use crate::cli::source::{BackupAccess, MomentArg};

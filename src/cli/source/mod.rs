@@ -9,15 +9,15 @@ use std::io::{self, BufReader, Read};
 use std::path::{Path, PathBuf};
 
 use clap::Args;
+use raftkv_backup::fetch::Fetch;
+use raftkv_backup::{Identities, LocalBackup, Location, etcd_snapshot};
 use raftkv_client::{Client, Entry, Error, Range};
+use raftkv_kv::moment::{self, Time};
 use raftkv_kv::{KeyValue, Moment};
 use raftkv_log::{ClusterId, SNAPSHOT_MAGIC};
 
 pub use self::etcd::EtcdSource;
 use super::error::{CommandError, warn};
-use crate::backup::fetch::Fetch;
-use crate::backup::{Identities, LocalBackup, Location, etcd_snapshot};
-use crate::moment::{self, Time};
 
 /// The keys of a source within some ranges.
 #[derive(Debug, Default)]

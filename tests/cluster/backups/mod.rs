@@ -9,8 +9,8 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
-use raftkv::backup::Name;
-use raftkv::moment::Time;
+use raftkv_backup::Name;
+use raftkv_kv::moment::Time;
 use serde_json::Value;
 use tempfile::TempDir;
 

@@ -1,0 +1,138 @@
+//! Decides for all protocols whether this member should have clients.
+//!
+//! A member becomes *unavailable* when it has no leader or lags behind its cluster for [`GRACE`].
+//! The member is available again once it has caught up. Meanwhile, each front end makes its clients
+//! fail over to another member:
+//!
+//! | Clients | While the member is unavailable |
+//! |---|---|
+//! | Redis | Connections end, and new ones get no data. |
+//! | `/v1` watches, etcd streams that require a leader | They end, and new ones are rejected. |
+//! | gRPC | The HTTP/2 handshake waits, from the start until the member has first caught up. |
+//!
+//! Single HTTP/1.1 requests are always served. They wait for a leader if they need one.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use raftkv_kv::Service;
+use tokio::sync::watch;
+use tokio::time::{sleep, timeout};
+use tokio_util::sync::CancellationToken;
+use tracing::{info, warn};
+
+/// How long a member keeps its clients without a leader. A normal election is shorter.
+const GRACE: Duration = Duration::from_secs(2);
+
+/// The interval between read barriers while the member is available.
+const CHECK_INTERVAL: Duration = Duration::from_secs(5);
+
+/// The pause after a failed read barrier.
+const RETRY_DELAY: Duration = Duration::from_millis(100);
+
+/// A period in which the member is available, or is not.
+#[derive(Debug, Clone)]
+pub struct Period {
+    pub is_available: bool,
+    pub ended: CancellationToken,
+}
+
+impl Period {
+    /// Waits until the member is unavailable.
+    pub async fn until_unavailable(&self) {
+        if self.is_available {
+            self.ended.cancelled().await;
+        }
+    }
+}
+
+#[derive(Debug)]
+pub struct Availability {
+    period: watch::Sender<Period>,
+    /// Cancelled when the member has caught up for the first time.
+    caught_up_once: CancellationToken,
+}
+
+impl Availability {
+    /// Follows a member that has just started, until its log stops.
+    pub fn track(service: Service) -> Arc<Self> {
+        let availability = Availability::new();
+        let tracked = availability.clone();
+        tokio::spawn(async move { tracked.run(&service).await });
+        availability
+    }
+
+    /// Returns the availability of a member that never loses its cluster.
+    #[cfg(any(test, feature = "testing"))]
+    pub fn always() -> Arc<Self> {
+        let availability = Availability::new();
+        availability.caught_up_once.cancel();
+        availability
+    }
+
+    fn new() -> Arc<Self> {
+        // Requests wait for the first election as for any other.
+        let period = watch::Sender::new(Period { is_available: true, ended: CancellationToken::new() });
+        Arc::new(Availability { period, caught_up_once: CancellationToken::new() })
+    }
+
+    pub fn period(&self) -> Period {
+        self.period.borrow().clone()
+    }
+
+    /// Whether the member has not yet caught up with its cluster since its start.
+    pub fn is_starting(&self) -> bool {
+        !self.caught_up_once.is_cancelled()
+    }
+
+    /// Waits until the member has caught up with its cluster for the first time.
+    pub async fn until_started(&self) {
+        self.caught_up_once.cancelled().await;
+    }
+
+    async fn run(&self, service: &Service) -> Option<()> {
+        let mut leadership = service.watch_leadership();
+        let catch_up = async || {
+            while service.caught_up().await.is_err() {
+                sleep(RETRY_DELAY).await;
+            }
+        };
+        let mut is_available = timeout(GRACE, catch_up()).await.is_ok();
+        loop {
+            if !is_available {
+                warn!(
+                    "no leader or not caught up for {GRACE:?}: ending watches and Redis connections, so that clients \
+                     fail over"
+                );
+                self.begin_period(false);
+                catch_up().await;
+                info!("caught up with the cluster: serving all clients");
+                self.begin_period(true);
+            }
+            self.caught_up_once.cancel();
+            let has_lost_leader = tokio::select! {
+                biased;
+                lost = leadership.wait_for(|now| now.leader == 0) => lost.map(|_| true).ok()?,
+                () = until_behind(service) => false,
+            };
+            is_available = match has_lost_leader {
+                true => timeout(GRACE, leadership.wait_for(|now| now.leader != 0)).await.is_ok(),
+                false => timeout(GRACE, catch_up()).await.is_ok(),
+            };
+        }
+    }
+
+    fn begin_period(&self, is_available: bool) {
+        self.period.send_replace(Period { is_available, ended: CancellationToken::new() }).ended.cancel();
+    }
+}
+
+/// Waits until a read barrier fails. A member with a full or hung disk still hears its leader.
+async fn until_behind(service: &Service) {
+    loop {
+        sleep(CHECK_INTERVAL).await;
+        if service.caught_up().await.is_err() {
+            return;
+        }
+    }
+}

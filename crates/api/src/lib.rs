@@ -1,0 +1,112 @@
+//! What the front ends of raftkv share: the limits, the metrics, and the way to a [`Session`].
+//!
+//! ```text
+//!   client port ──▶ raftkv_http ───┬─▶ Api::session ──▶ raftkv_kv
+//!   Redis port ───▶ raftkv_redis ──┘
+//! ```
+//!
+//! Each front end translates one protocol into calls on a session.
+
+mod availability;
+pub mod metrics;
+
+use std::io;
+use std::sync::{Arc, OnceLock};
+use std::time::{Duration, Instant};
+
+use raftkv_kv::{Caller, Login, Service, Session};
+use raftkv_net::{Budget, Connection, PortLimits};
+
+pub use self::availability::{Availability, Period};
+use self::metrics::{Measurement, Metrics, Operation, Protocol};
+
+/// The etcd version that clients see. Kubernetes requests watch progress only from 3.5.13 on, and
+/// Patroni accepts only digits and dots.
+pub const ETCD_VERSION: &str = "3.5.24";
+
+/// The upper limit of `--max-txn-ops`. The store rejects larger transactions.
+pub const TXN_OPS_MAX: usize = raftkv_kv::OPS_MAX;
+
+/// The largest request body or Redis command of a client that has not logged in.
+pub const UNAUTHENTICATED_BYTES_MAX: usize = 16 << 10;
+
+/// The entry point for requests of every protocol. It identifies callers, opens their sessions,
+/// holds the limits and counts requests.
+#[derive(Debug)]
+pub struct Api {
+    /// Front ends read only the member's status from it. Data access needs [`Api::session`].
+    pub service: Service,
+    pub availability: Arc<Availability>,
+    pub metrics: Arc<Metrics>,
+    pub limits: Limits,
+    /// The port for Redis clients, once it is served.
+    pub redis_port: OnceLock<u16>,
+}
+
+impl Api {
+    pub fn new(service: Service, availability: Arc<Availability>, metrics: Arc<Metrics>, limits: Limits) -> Arc<Self> {
+        Arc::new(Api { service, availability, metrics, limits, redis_port: OnceLock::new() })
+    }
+
+    /// Identifies a connection's client by its certificate.
+    pub fn caller(&self, protocol: &'static str, connection: &Connection) -> io::Result<Caller> {
+        let login = connection.client_name().map(Login::certificate);
+        let account = connection.account().clone();
+        let has_open_access = login.is_some() || !self.limits.requires_certificate;
+        Ok(Caller { protocol, address: connection.peer_addr()?, account, login, has_open_access })
+    }
+
+    /// Returns the operations available to `caller`.
+    pub fn session<'a>(&'a self, caller: &'a Caller) -> Session<'a> {
+        self.service.session(caller)
+    }
+
+    /// Starts to measure a request.
+    pub fn measure(&self, protocol: Protocol, operation: Operation) -> Measurement<'_> {
+        self.metrics.requests.measure(protocol, operation, Instant::now())
+    }
+}
+
+/// Limits on client connections and requests.
+#[derive(Debug, Clone)]
+pub struct Limits {
+    /// The limits of each port, and the budget that all clients share.
+    pub net: PortLimits,
+    /// Whether only clients with a certificate get in while authentication is off.
+    pub requires_certificate: bool,
+    /// Whether Redis clients may delete all keys: `--redis-allow-flush`.
+    pub allows_redis_flush: bool,
+    /// Whether Redis clients may run Lua scripts: `--redis-scripts`.
+    pub allows_redis_scripts: bool,
+    /// The size of an etcd transaction: `--max-txn-ops`.
+    pub txn_ops_max: usize,
+    /// From the end of one request to the end of the next one's headers. On expiry, the connection
+    /// is closed.
+    pub header_timeout: Duration,
+    /// Between two chunks of a body. On expiry, the request gets 408.
+    pub body_idle_timeout: Duration,
+    /// From the first to the last chunk of a body. On expiry, the request gets 408.
+    pub body_timeout: Duration,
+    /// How long a client may leave an etcd stream unread, or an HTTP/2 ping unanswered. On expiry,
+    /// the connection is closed.
+    pub pause_timeout: Duration,
+    /// How long `/readyz` and `/status` wait for the node.
+    pub probe_timeout: Duration,
+}
+
+impl Default for Limits {
+    fn default() -> Self {
+        Limits {
+            net: PortLimits { budget: Budget::new(256 << 20), ..PortLimits::default() },
+            requires_certificate: false,
+            allows_redis_flush: false,
+            allows_redis_scripts: true,
+            txn_ops_max: 128,
+            header_timeout: Duration::from_secs(75),
+            body_idle_timeout: Duration::from_secs(10),
+            body_timeout: Duration::from_secs(60),
+            pause_timeout: Duration::from_secs(300),
+            probe_timeout: Duration::from_secs(1),
+        }
+    }
+}

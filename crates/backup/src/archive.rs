@@ -1,0 +1,70 @@
+//! The format of archive files, which hold the journal between two positions.
+//!
+//! ```text
+//! magic      8 bytes: "raftkvA\n"
+//! header     one line of JSON
+//! records    as in the journal
+//! checksum   XXH3-128 of all bytes before it, little-endian
+//! ```
+
+use bytes::Bytes;
+use raftkv_kv::moment::Time;
+use raftkv_kv::{Journal, JournalPosition};
+use raftkv_log::ClusterId;
+use serde::{Deserialize, Serialize};
+use xxhash_rust::xxh3::{Xxh3Default, xxh3_128};
+
+use super::name::{Hash, Kind, Name};
+
+const MAGIC: &[u8] = b"raftkvA\n";
+const FORMAT: u32 = 1;
+
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Header {
+    format: u32,
+    pub start: JournalPosition,
+    pub end: JournalPosition,
+    /// The name of the archive file before this one, so that an error can name a missing file.
+    pub previous: Option<String>,
+}
+
+/// Returns the name of the file that has the journal between two positions, if it is not encrypted.
+pub fn name(cluster_id: ClusterId, start: JournalPosition, end: JournalPosition) -> Name {
+    let kind = Kind::Archive { previous: Hash::of(start), hash: Hash::of(end) };
+    Name {
+        cluster_id,
+        time: Time(end.unix_millis),
+        index: end.index,
+        revision: end.revision,
+        kind,
+        is_encrypted: false,
+    }
+}
+
+/// Returns the file for a journal, in parts that share the journal's memory.
+pub fn encode(journal: &Journal, previous: Option<String>) -> Vec<Bytes> {
+    let header = Header { format: FORMAT, start: journal.start(), end: journal.end(), previous };
+    let header = serde_json::to_vec(&header).expect("a header is serializable");
+    let mut parts = vec![Bytes::from([MAGIC, &header, b"\n"].concat())];
+    parts.extend(journal.blocks());
+    let mut checksum = Xxh3Default::new();
+    parts.iter().for_each(|part| checksum.update(part));
+    parts.push(checksum.digest128().to_le_bytes().to_vec().into());
+    parts
+}
+
+/// Verifies a decrypted file, and returns its header and its records. The error says what is wrong.
+pub fn decode<'a>(file_name: &Name, file: &'a [u8]) -> Result<(Header, &'a [u8]), String> {
+    let content = file.split_last_chunk().filter(|(content, sum)| xxh3_128(content).to_le_bytes() == **sum);
+    let (content, _) = content.ok_or("it is truncated or corrupt: its checksum does not match")?;
+    let content = content.strip_prefix(MAGIC).ok_or("it is not an archive file")?;
+    let mut parts = content.splitn(2, |byte| *byte == b'\n');
+    let (header, records) = parts.next().zip(parts.next()).ok_or("it has no header")?;
+    let header = serde_json::from_slice(header).ok().filter(|header: &Header| header.format == FORMAT);
+    let header = header.ok_or("it has another format; use the version of raftkv that wrote it")?;
+    let own = Name { is_encrypted: file_name.is_encrypted, ..name(file_name.cluster_id, header.start, header.end) };
+    if own != *file_name {
+        return Err(format!("it was renamed or replaced, and has the content of {own}"));
+    }
+    Ok((header, records))
+}

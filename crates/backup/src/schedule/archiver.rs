@@ -1,0 +1,145 @@
+//! Uploads the journal as archive files, and releases what is verified.
+
+use std::time::Duration;
+
+use futures_util::stream;
+use raftkv_kv::moment::Time;
+use raftkv_kv::{Journal, JournalChange};
+use raftkv_net::Backoff;
+use tokio::sync::{Mutex, MutexGuard, OnceCell};
+use tokio::time::{Instant, sleep};
+use tracing::{debug, warn};
+
+use super::leader::{FILES_MISSING, Leader};
+use super::{POLL_INTERVAL, Scheduler};
+use crate::directory::Directory;
+use crate::name::Hash;
+use crate::status::{Record, Success};
+use crate::target::Target;
+use crate::{Error, archive};
+
+/// The time between two files. It leaves half of the promised 10 s for an election and the upload.
+const INTERVAL: Duration = Duration::from_secs(5);
+
+/// A journal of this size is uploaded early, so that it stays far below its limit.
+pub const FILE_BYTES: u64 = 4 << 20;
+
+/// The delay after a failure doubles between these.
+const RETRY_DELAY_MIN: Duration = Duration::from_millis(500);
+const RETRY_DELAY_MAX: Duration = Duration::from_secs(8);
+
+const DISK_SHORT: &str = "the target failed, and the disk of the log had no room for the unarchived changes";
+
+pub struct Archiver<'a> {
+    leader: &'a Leader<'a>,
+    target: OnceCell<Target>,
+    /// Held from reading the journal until its records are released, so that each file starts where
+    /// the previous one ends.
+    uploads: Mutex<()>,
+}
+
+impl<'a> Archiver<'a> {
+    pub fn new(leader: &'a Leader<'a>) -> Self {
+        Archiver { leader, target: OnceCell::new(), uploads: Mutex::new(()) }
+    }
+
+    pub async fn run(&self) {
+        let (service, mut due) = (&self.leader.scheduler.service, Instant::now());
+        let mut backoff = Backoff::new(RETRY_DELAY_MIN, RETRY_DELAY_MAX);
+        loop {
+            let bytes = service.journal().size_bytes();
+            if bytes == 0 || bytes < FILE_BYTES && Instant::now() < due {
+                sleep(POLL_INTERVAL).await;
+                continue;
+            }
+            let began = Instant::now();
+            match self.upload_current().await {
+                Ok(()) => {
+                    due = began + INTERVAL;
+                    backoff.reset();
+                }
+                Err(error) => {
+                    warn!(%error, "cannot archive the latest changes; retrying");
+                    self.leader.archive_error.replace(Some(self.leader.failure(&error)));
+                    sleep(backoff.next_delay()).await;
+                }
+            }
+        }
+    }
+
+    /// Waits for the current upload, and keeps [`Archiver::run`] from starting another.
+    pub async fn lock_uploads(&self) -> MutexGuard<'_, ()> {
+        self.uploads.lock().await
+    }
+
+    async fn upload_current(&self) -> Result<(), Error> {
+        let Leader { scheduler, cluster_id, .. } = *self.leader;
+        let target = self.target.get_or_try_init(|| Target::open(&scheduler.schedule.location)).await?;
+        let guard = self.lock_uploads().await;
+        let journal = scheduler.service.journal();
+        // Only the next full backup can make archive files obsolete, so they must leave room for
+        // it.
+        let bytes = journal.size_bytes() + scheduler.service.size_bytes();
+        if !scheduler.has_room(target, bytes).await? {
+            scheduler.retention(target, &target.list().await?, cluster_id).make_room(bytes).await?;
+        }
+        self.check_predecessor(target, &journal).await?;
+        match self.upload(&guard, target, &journal).await {
+            // A storage limit shows only when a write fails. Make room for the retry.
+            Err(error) if error.is_full => {
+                scheduler.retention(target, &target.list().await?, cluster_id).delete_oldest().await.and(Err(error))
+            }
+            uploaded => uploaded,
+        }
+    }
+
+    /// Discards the journal if uploads fail and the log needs its space. Each snapshot contains the
+    /// journal, so a failing target could otherwise fill the disk and stop writes.
+    pub async fn protect_log(&self) {
+        let (leader, Scheduler { service, log, .. }) = (self.leader, self.leader.scheduler);
+        let disk = Directory(log.data_dir.clone());
+        loop {
+            sleep(POLL_INTERVAL).await;
+            let (start, bytes) = (service.journal().start(), service.journal().size_bytes());
+            let is_stuck = bytes >= FILE_BYTES && leader.archive_error.borrow().is_some();
+            if is_stuck && disk.room_bytes(log, leader.scheduler.snapshot_bytes()).await.is_ok_and(i64::is_negative) {
+                leader.open_gap(Some(Time(start.unix_millis)), DISK_SHORT);
+                if let Err(error) = leader.replicate(JournalChange::Reset { bytes_max: 0 }).await {
+                    debug!(%error, "cannot discard the journal; retrying");
+                }
+            }
+        }
+    }
+
+    /// Opens a gap if the file that ends at the start of the journal has vanished from the target.
+    async fn check_predecessor(&self, target: &Target, journal: &Journal) -> Result<(), Error> {
+        let Record { last, archive, .. } = self.leader.record.borrow().clone();
+        let names = [last, archive].into_iter().flatten().filter_map(|file| file.name());
+        let predecessors = Vec::from_iter(names.filter(|name| name.hash() == Some(Hash::of(journal.start()))));
+        for name in &predecessors {
+            if target.exists(*name).await? {
+                return Ok(());
+            }
+        }
+        if !predecessors.is_empty() {
+            self.leader.open_gap(None, FILES_MISSING);
+        }
+        Ok(())
+    }
+
+    /// Uploads a journal. The caller must have read it while holding the guard.
+    pub async fn upload(&self, _guard: &MutexGuard<'_, ()>, target: &Target, journal: &Journal) -> Result<(), Error> {
+        let leader = self.leader;
+        if journal.size_bytes() > 0 {
+            let previous = leader.record.borrow().archive.as_ref().and_then(Success::name).map(|name| name.to_string());
+            let parts = stream::iter(archive::encode(journal, previous).into_iter().map(Ok));
+            let name = archive::name(leader.cluster_id, journal.start(), journal.end());
+            let success = leader.success(target, leader.put(target, name, journal.size_bytes(), parts).await?);
+            debug!(success.url, success.size_bytes, "archived the latest changes");
+            leader.record.borrow_mut().archive = Some(success);
+            leader.replicate(JournalChange::Release(journal.end())).await?;
+        }
+        leader.archive_error.take();
+        Ok(())
+    }
+}

@@ -1,0 +1,138 @@
+//! What the leader's backup tasks share during one term: the record, and the proof of leadership.
+
+use std::cell::RefCell;
+use std::fmt::Display;
+use std::io;
+
+use raftkv_kv::moment::Time;
+use raftkv_kv::{ClusterId, JournalChange};
+use tokio::time::sleep;
+use tracing::{debug, warn};
+
+use super::{POLL_INTERVAL, Scheduler};
+use crate::name::Name;
+use crate::status::{FailedAttempt, Gap, Record, Success};
+use crate::target::Target;
+use crate::{Checksum, Error, Parts};
+
+/// Keeps the record small, because it is in the log and in every snapshot.
+const MESSAGE_CHARS_MAX: usize = 1000;
+
+pub const FILES_MISSING: &str = "the target lacks the last backup, or an archive file after it";
+
+pub struct Leader<'a> {
+    pub scheduler: &'a Scheduler,
+    pub cluster_id: ClusterId,
+    term: u64,
+    /// Its `error` is that of the last full backup.
+    pub record: RefCell<Record>,
+    pub archive_error: RefCell<Option<FailedAttempt>>,
+}
+
+impl<'a> Leader<'a> {
+    /// Waits at a read barrier, after which this member has the last record of the previous leader.
+    pub async fn begin(scheduler: &'a Scheduler, term: u64) -> Self {
+        let cluster_id = loop {
+            match scheduler.service.caught_up().await.ok().and(scheduler.service.known_cluster_id()) {
+                Some(cluster_id) => break cluster_id,
+                None => sleep(POLL_INTERVAL).await,
+            }
+        };
+        Leader {
+            scheduler,
+            cluster_id,
+            term,
+            record: scheduler.read_record().into(),
+            archive_error: RefCell::default(),
+        }
+    }
+
+    /// Returns the cluster's time, which the changes in the archive have, too.
+    pub fn now(&self) -> Time {
+        Time(self.scheduler.service.now().unix_millis)
+    }
+
+    /// Confirms with a quorum that this member still leads in its term.
+    pub async fn confirm(&self) -> io::Result<()> {
+        let service = &self.scheduler.service;
+        service.caught_up().await.map_err(io::Error::other)?;
+        let leadership = service.leadership();
+        match (leadership.term, leadership.leader) == (self.term, service.id()) {
+            true => Ok(()),
+            false => Err(io::Error::other("this member is no longer the leader")),
+        }
+    }
+
+    /// Replicates each change of the record.
+    pub async fn replicate_record(&self) {
+        loop {
+            if self.scheduler.read_record() != self.public_record()
+                && let Err(error) = self.replicate(JournalChange::None).await
+            {
+                debug!(%error, "cannot replicate the backup record; retrying");
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Replicates the record, together with a change of the journal.
+    pub async fn replicate(&self, change: JournalChange) -> Result<(), Error> {
+        let json = serde_json::to_string(&self.public_record()).expect("a record is serializable");
+        self.scheduler.service.record_backup(self.term, &json, change).await.map_err(|error| self.not_taken(error))
+    }
+
+    fn public_record(&self) -> Record {
+        let record = self.record.borrow().clone();
+        Record { error: record.error.or_else(|| self.archive_error.borrow().clone()), ..record }
+    }
+
+    /// Records a gap, unless one is open, or the cluster has never had a backup.
+    pub fn open_gap(&self, after: Option<Time>, reason: &str) {
+        let mut record = self.record.borrow_mut();
+        if record.last.is_some() && !record.has_open_gap() {
+            warn!(after = after.map(String::from), reason, "the archive has a gap; a full backup follows");
+            record.gap = Some(Gap { after, until: None, reason: reason.to_owned() });
+        }
+    }
+
+    /// Encrypts a file if the schedule says so, writes it and verifies it.
+    pub async fn put(
+        &self,
+        target: &Target,
+        name: Name,
+        about_bytes: u64,
+        parts: impl Parts,
+    ) -> Result<(Name, Checksum), Error> {
+        let recipients = &self.scheduler.schedule.recipients;
+        let name = Name { is_encrypted: !recipients.is_empty(), ..name };
+        let written = target.put(name, about_bytes, recipients.encrypt(parts)).await;
+        if written.is_err() {
+            warn_if_not_discarded(target.discard(name).await);
+        }
+        Ok((name, written?))
+    }
+
+    pub fn success(&self, target: &Target, (name, checksum): (Name, Checksum)) -> Success {
+        let (url, member) = (target.url(&name.to_string()), self.scheduler.service.id());
+        let (size_bytes, checksum) = (checksum.bytes, format!("{:032x}", checksum.hash));
+        let recipients = self.scheduler.schedule.recipients.fingerprint();
+        Success { time: name.time, member, url, size_bytes, revision: name.revision, checksum, recipients }
+    }
+
+    pub fn failure(&self, error: &Error) -> FailedAttempt {
+        self.scheduler.metrics.failures.inc();
+        let message = error.to_string().chars().take(MESSAGE_CHARS_MAX).collect();
+        FailedAttempt { time: self.now(), member: self.scheduler.service.id(), message }
+    }
+
+    pub fn not_taken(&self, why: impl Display) -> Error {
+        Error::new("back up to", &self.scheduler.schedule.location, why)
+    }
+}
+
+/// An unfinished file that remains must not prevent a new one. The next full backup removes it.
+pub fn warn_if_not_discarded(discarded: Result<(), Error>) {
+    if let Err(error) = discarded {
+        warn!(%error, "cannot remove an unfinished backup");
+    }
+}

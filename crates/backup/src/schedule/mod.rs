@@ -1,0 +1,194 @@
+//! Runs scheduled backups. The leader takes full backups and archives the changes between them, and
+//! every member shows the outcome.
+//!
+//! ```text
+//! full_backups.rs  takes one backup per interval, and one after each gap
+//! archiver.rs      uploads the journal every few seconds
+//! leader.rs        what both share during a term
+//! ```
+
+mod archiver;
+mod full_backups;
+mod leader;
+
+use std::sync::Arc;
+use std::time::Duration;
+use std::{io, thread};
+
+use raftkv_kv::moment::Time;
+use raftkv_kv::{ClusterId, JournalChange, Service};
+use raftkv_log::Options;
+use tokio::time::sleep;
+use tracing::debug;
+
+use self::archiver::Archiver;
+use self::full_backups::FullBackups;
+use self::leader::Leader;
+use super::Error;
+use super::encryption::Recipients;
+use super::listing::Listing;
+use super::location::Location;
+use super::retention::Retention;
+use super::status::{Metrics, Record, Status};
+use super::target::Target;
+
+/// How often a member looks at the clock, the record and the journal.
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+/// How often a member checks that its backups leave room for the log.
+const SPACE_CHECK_INTERVAL: Duration = Duration::from_secs(5);
+
+/// How often a leader without a schedule checks that the journal is off.
+const JOURNAL_CHECK_INTERVAL: Duration = Duration::from_secs(10);
+
+/// The values of the `--backup-*` flags.
+#[derive(Debug)]
+pub struct Schedule {
+    pub location: Location,
+    /// Whole seconds.
+    pub interval: Duration,
+    pub retention: Duration,
+    pub keep: usize,
+    pub recipients: Recipients,
+}
+
+impl Schedule {
+    /// Runs the schedule until the process exits. It has a thread and a runtime of its own, so that
+    /// hashing, encryption and a hung target never hold up clients or the shutdown.
+    pub fn start(self, service: Service, log: Options, metrics: Arc<Metrics>) -> io::Result<()> {
+        let scheduler = Scheduler { schedule: self, service, log, metrics };
+        scheduler.show(Record::default());
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+        let run = async move || {
+            let lead = scheduler.service.while_leading(|term| scheduler.lead(term));
+            tokio::join!(scheduler.observe(), scheduler.protect_log(), lead);
+        };
+        thread::Builder::new().name("backup".to_owned()).spawn(move || runtime.block_on(run())).map(drop)
+    }
+
+    /// Whether the interval that contains `now` lacks a backup. Intervals count from the Unix
+    /// epoch.
+    ///
+    /// A last backup in the near future comes from a leader whose clock is ahead. One that is more
+    /// than an interval ahead proves a wrong clock, which must not stop the backups.
+    fn is_due(&self, last: Time, now: Time) -> bool {
+        let (interval, last, now) = (self.interval.as_secs(), last.seconds(), now.seconds());
+        now / interval > last / interval || last > now + interval
+    }
+}
+
+/// Runs on a member without a schedule. While it leads, it turns the journal off, because nothing
+/// would archive and release its records.
+pub async fn run_without_schedule(service: Service) {
+    let lead = async |term| loop {
+        sleep(JOURNAL_CHECK_INTERVAL).await;
+        let journal = service.journal();
+        if (journal.is_recording() || journal.size_bytes() > 0)
+            && let Err(error) =
+                service.record_backup(term, &service.backup_record(), JournalChange::Reset { bytes_max: 0 }).await
+        {
+            debug!(%error, "cannot turn the journal off; retrying");
+        }
+    };
+    service.while_leading(lead).await;
+}
+
+struct Scheduler {
+    schedule: Schedule,
+    service: Service,
+    log: Options,
+    metrics: Arc<Metrics>,
+}
+
+impl Scheduler {
+    /// Keeps the status and the metrics in line with the replicated record.
+    async fn observe(&self) {
+        loop {
+            self.show(self.read_record());
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    fn show(&self, record: Record) {
+        let Schedule { location, interval, retention, keep, recipients } = &self.schedule;
+        self.metrics.show(Status {
+            to: location.to_string(),
+            interval_seconds: interval.as_secs(),
+            retention_seconds: retention.as_secs(),
+            keep: *keep,
+            encrypted: !recipients.is_empty(),
+            unarchived_bytes: self.service.journal().size_bytes(),
+            record,
+        });
+    }
+
+    /// Returns the replicated record. An unreadable one counts as empty.
+    fn read_record(&self) -> Record {
+        serde_json::from_str(&self.service.backup_record()).unwrap_or_default()
+    }
+
+    /// Deletes old backups when the store has grown and the log needs their space. Followers do so
+    /// too, because they keep the backups from their time as leader.
+    async fn protect_log(&self) {
+        if !matches!(self.schedule.location, Location::Path(_)) {
+            return;
+        }
+        loop {
+            sleep(SPACE_CHECK_INTERVAL).await;
+            if let Ok(cluster_id) = self.service.cluster_id().await
+                && let Err(error) = self.make_room_for_log(cluster_id).await
+            {
+                debug!(%error, "cannot check the space for the log; the next backup reports why");
+            }
+        }
+    }
+
+    async fn make_room_for_log(&self, cluster_id: ClusterId) -> Result<(), Error> {
+        let target = Target::open(&self.schedule.location).await?;
+        if self.has_room(&target, 0).await? {
+            return Ok(());
+        }
+        self.retention(&target, &target.list().await?, cluster_id).make_room_for_log().await
+    }
+
+    /// Whether the target can take `bytes` more. This needs no listing, which may be long.
+    async fn has_room(&self, target: &Target, bytes: u64) -> Result<bool, Error> {
+        let room_bytes = target.room_bytes(&self.log, self.snapshot_bytes()).await?;
+        Ok(room_bytes.is_none_or(|room| room >= bytes.cast_signed()))
+    }
+
+    fn retention<'a>(&'a self, target: &'a Target, listing: &Listing, cluster_id: ClusterId) -> Retention<'a> {
+        Retention::new(target, listing, cluster_id, &self.log, self.snapshot_bytes())
+    }
+
+    /// Estimates the size of a snapshot, which also contains the journal.
+    fn snapshot_bytes(&self) -> u64 {
+        self.service.size_bytes() + self.service.journal().size_bytes().max(archiver::FILE_BYTES)
+    }
+
+    async fn lead(&self, term: u64) {
+        let leader = Leader::begin(self, term).await;
+        let archiver = Archiver::new(&leader);
+        let full_backups = FullBackups { leader: &leader, archiver: &archiver };
+        tokio::join!(full_backups.run(), archiver.run(), archiver.protect_log(), leader.replicate_record());
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn backup_is_due_once_per_interval_despite_skew() {
+        let (location, interval) = (Location::Path("b".into()), Duration::from_secs(100));
+        let schedule = Schedule { location, interval, retention: interval, keep: 1, recipients: Recipients::default() };
+        for (now, is_due, story) in [
+            (1099, false, "the same interval"),
+            (1100, true, "the next interval"),
+            (990, false, "a new leader's clock is behind"),
+            (900, true, "the clock has jumped back"),
+        ] {
+            assert_eq!(schedule.is_due(Time(1_001_000), Time(now * 1000)), is_due, "{story}");
+        }
+    }
+}

@@ -1,0 +1,129 @@
+//! The outcome of scheduled backups, for `/status` and the metrics.
+
+use parking_lot::Mutex;
+use prometheus_client::metrics::counter::Counter;
+use prometheus_client::metrics::gauge::Gauge;
+use prometheus_client::registry::Registry;
+use raftkv_kv::moment::Time;
+use raftkv_log::metrics::add;
+use serde::{Deserialize, Serialize};
+
+use super::name::Name;
+
+/// What the leader replicates to all members, as JSON in the store.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Record {
+    pub last: Option<Success>,
+    /// The last failure, unless an attempt has succeeded since.
+    pub error: Option<FailedAttempt>,
+    /// The newest archive file.
+    pub archive: Option<Success>,
+    /// The last gap in the archive, until it is older than the retention.
+    pub gap: Option<Gap>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Success {
+    /// The file has all changes up to this time.
+    pub time: Time,
+    pub member: u64,
+    pub url: String,
+    pub size_bytes: u64,
+    pub revision: u64,
+    /// The XXH3-128 of the file.
+    pub checksum: String,
+    /// A fingerprint of the public keys, if the file is encrypted.
+    pub recipients: Option<String>,
+}
+
+impl Success {
+    pub(super) fn name(&self) -> Option<Name> {
+        Name::parse(self.url.rsplit_once('/')?.1)
+    }
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FailedAttempt {
+    pub time: Time,
+    pub member: u64,
+    pub message: String,
+}
+
+/// A time span that cannot be restored.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Gap {
+    /// The last covered moment before it, if it is known.
+    pub after: Option<Time>,
+    /// The time of the full backup that has ended it, or `None` while the gap is open.
+    pub until: Option<Time>,
+    pub reason: String,
+}
+
+impl Record {
+    pub fn has_open_gap(&self) -> bool {
+        self.gap.as_ref().is_some_and(|gap| gap.until.is_none())
+    }
+}
+
+/// The field `backup` of `/status`.
+#[derive(Debug, Clone, Serialize)]
+pub struct Status {
+    pub to: String,
+    pub interval_seconds: u64,
+    pub retention_seconds: u64,
+    pub keep: usize,
+    pub encrypted: bool,
+    /// The size of the changes that are not archived yet.
+    pub unarchived_bytes: u64,
+    #[serde(flatten)]
+    pub record: Record,
+}
+
+/// The metrics of scheduled backups, and the status that they show.
+#[derive(Debug)]
+pub struct Metrics {
+    /// `None` without `--backup-to`.
+    status: Mutex<Option<Status>>,
+    pub(super) failures: Counter,
+    failing: Gauge,
+    interval: Gauge,
+    last_success: Gauge,
+    size: Gauge,
+    gap: Gauge,
+    unarchived: Gauge,
+}
+
+impl Metrics {
+    pub fn new(to: &mut Registry) -> Self {
+        Metrics {
+            status: Mutex::default(),
+            failures: add(to, "backup_failures", "Scheduled backups and archive files that failed on this member"),
+            failing: add(to, "backup_failing", "1 if the cluster's last attempt at a backup or an archive file failed"),
+            interval: add(to, "backup_interval_seconds", "The value of --backup-interval, or 0 without --backup-to"),
+            last_success: add(
+                to,
+                "backup_last_success_timestamp_seconds",
+                "Unix time of the cluster's last scheduled backup, or 0 if none is known",
+            ),
+            size: add(to, "backup_size_bytes", "Size of the cluster's last scheduled backup"),
+            gap: add(to, "backup_gap", "1 while changes are missing from the archive, until the next full backup"),
+            unarchived: add(to, "backup_unarchived_bytes", "Size of the changes that are not archived yet"),
+        }
+    }
+
+    pub(super) fn show(&self, status: Status) {
+        let Record { last, error, .. } = &status.record;
+        self.gap.set(status.record.has_open_gap().into());
+        self.unarchived.set(status.unarchived_bytes.cast_signed());
+        self.failing.set(error.is_some().into());
+        self.interval.set(status.interval_seconds.cast_signed());
+        self.last_success.set(last.as_ref().map_or(0, |last| last.time.seconds().cast_signed()));
+        self.size.set(last.as_ref().map_or(0, |last| last.size_bytes.cast_signed()));
+        *self.status.lock() = Some(status);
+    }
+
+    /// Returns the status, or `None` without `--backup-to`.
+    pub fn status(&self) -> Option<Status> {
+        self.status.lock().clone()
+    }
+}

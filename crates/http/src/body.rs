@@ -1,0 +1,193 @@
+//! Reads request bodies, subject to a size limit, timeouts and the memory budget.
+
+use std::error::Error;
+use std::future::poll_fn;
+use std::pin::Pin;
+use std::task::Poll;
+
+use bytes::Bytes;
+use http_body_util::BodyExt;
+use hyper::body::{Body, Frame};
+use hyper::{Method, StatusCode};
+use raftkv_api::{Api, Limits};
+use raftkv_kv as kv;
+use raftkv_net::Charge;
+use tokio::time::{Instant, Sleep, sleep_until, timeout};
+
+use super::client::Client;
+use super::error::ApiError;
+use super::request_body::RequestBody;
+
+/// A body is in memory this many times: as it arrived, and in the command for the log.
+pub const BODY_COPIES: usize = 2;
+
+/// A rejected upload gets another linger timeout while it sends this much in each. Flow control
+/// makes a large one take many round trips.
+const UPLOAD_BYTES_MIN: usize = 128 << 10;
+const LINGER_PERIODS_MAX: usize = 10;
+
+/// A complete body. It counts against the budget until it is dropped.
+#[derive(Debug)]
+pub struct BufferedBody {
+    pub bytes: Bytes,
+    /// It must also cover what the body is decoded into.
+    pub charge: Charge,
+}
+
+/// Reads a body that will become a value.
+pub async fn value(client: &Client, body: &mut RequestBody) -> Result<BufferedBody, ApiError> {
+    let max = client.api.service.value_bytes_max();
+    read(client, body, max, || ApiError::write_failed(kv::Error::ValueTooLarge { max })).await
+}
+
+/// Reads a body of up to `max` bytes.
+///
+/// If the declared length is too large, the body is rejected before the client sends it.
+pub async fn read(
+    client: &Client,
+    body: &mut RequestBody,
+    max: usize,
+    too_large: impl Fn() -> ApiError,
+) -> Result<BufferedBody, ApiError> {
+    read_framed(client, body, max, too_large, |_| None).await
+}
+
+/// Like [`read`], for a body whose first chunk may declare its length, as in gRPC.
+pub async fn read_framed(
+    client: &Client,
+    body: &mut RequestBody,
+    max: usize,
+    too_large: impl Fn() -> ApiError,
+    declared_length: fn(&[u8]) -> Option<usize>,
+) -> Result<BufferedBody, ApiError> {
+    let mut charge = client.account().charge_request();
+    let mut capacity = usize::try_from(body.size_hint().exact().unwrap_or(0)).unwrap_or(usize::MAX);
+    if capacity > max {
+        return Err(too_large());
+    }
+    reserve(&mut charge, capacity).await?;
+    let mut timeout = BodyTimeout::new(&client.api.limits);
+    let (mut whole, mut chunks) = (Bytes::new(), Vec::new());
+    while let Some(frame) = timeout.next(body).await? {
+        // Trailers have no meaning here.
+        let Ok(chunk) = frame.into_data() else { continue };
+        let length = whole.len() + chunks.len() + chunk.len();
+        let is_first = length == chunk.len();
+        if length > capacity {
+            let declared = if is_first { declared_length(&chunk).unwrap_or(0) } else { max.min(2 * length) };
+            capacity = declared.max(length);
+            if capacity > max {
+                return Err(too_large());
+            }
+            // The chunk is in memory while this waits.
+            charge.resize(charge.bytes() + chunk.len());
+            reserve(&mut charge, capacity).await?;
+        }
+        // A body that arrives in one chunk is not copied.
+        if is_first {
+            whole = chunk;
+        } else {
+            chunks.reserve_exact(capacity - chunks.len());
+            chunks.extend_from_slice(&std::mem::take(&mut whole));
+            chunks.extend_from_slice(&chunk);
+        }
+    }
+    charge.set_in_transfer(false);
+    Ok(BufferedBody { bytes: if chunks.is_empty() { whole } else { chunks.into() }, charge })
+}
+
+/// Waits for the memory for a body of this length.
+async fn reserve(charge: &mut Charge, length: usize) -> Result<(), ApiError> {
+    charge.set_in_transfer(false);
+    charge.grow(BODY_COPIES * length).await.map_err(|error| ApiError::write_failed(error.into()))?;
+    charge.set_in_transfer(true);
+    Ok(())
+}
+
+/// Lets an HTTP/2 client finish its request, because curl 7 loses a response that ends the stream
+/// early.
+///
+/// Reads return immediately: they have no body, but some clients end their stream late.
+pub async fn read_rest(api: &Api, method: &Method, body: &mut RequestBody) {
+    if !matches!(*method, Method::GET | Method::HEAD) && !body.is_end_stream() {
+        for _ in 0..LINGER_PERIODS_MAX {
+            let mut bytes = 0;
+            let rest = async {
+                while let Some(Ok(frame)) = body.frame().await {
+                    bytes += frame.data_ref().map_or(0, Bytes::len);
+                }
+            };
+            if timeout(api.limits.net.linger_timeout, rest).await.is_ok() || bytes < UPLOAD_BYTES_MIN {
+                return;
+            }
+        }
+    }
+}
+
+/// Discards the buffered rest of a body, so that the connection can be reused. Returns false if
+/// more is to come.
+pub async fn drain(body: &mut RequestBody) -> bool {
+    poll_fn(|cx| {
+        while !body.is_end_stream() {
+            match Pin::new(&mut *body).poll_frame(cx) {
+                Poll::Ready(Some(Ok(_))) => {}
+                Poll::Ready(None) => return Poll::Ready(true),
+                Poll::Ready(Some(Err(_))) | Poll::Pending => return Poll::Ready(false),
+            }
+        }
+        Poll::Ready(true)
+    })
+    .await
+}
+
+/// The timeouts for one body. The timer is created on the first wait.
+struct BodyTimeout<'a> {
+    limits: &'a Limits,
+    timer: Option<(Instant, Pin<Box<Sleep>>)>,
+}
+
+impl<'a> BodyTimeout<'a> {
+    fn new(limits: &'a Limits) -> Self {
+        BodyTimeout { limits, timer: None }
+    }
+
+    async fn next(&mut self, body: &mut RequestBody) -> Result<Option<Frame<Bytes>>, ApiError> {
+        if body.is_end_stream() {
+            return Ok(None);
+        }
+        let mut waiting = false;
+        poll_fn(|cx| {
+            match Pin::new(&mut *body).poll_frame(cx) {
+                Poll::Ready(Some(Ok(frame))) => return Poll::Ready(Ok(Some(frame))),
+                Poll::Ready(Some(Err(error))) => return Poll::Ready(Err(broken(&error))),
+                Poll::Ready(None) => return Poll::Ready(Ok(None)),
+                Poll::Pending => {}
+            }
+            if !waiting {
+                waiting = true;
+                self.wait();
+            }
+            let (_, sleep) = self.timer.as_mut().expect("waiting sets the timer");
+            sleep.as_mut().poll(cx).map(|()| Err(stalled()))
+        })
+        .await
+    }
+
+    /// Sets the timer for the next chunk.
+    fn wait(&mut self) {
+        let now = Instant::now();
+        let gap_end = now + self.limits.body_idle_timeout;
+        let (end, sleep) =
+            self.timer.get_or_insert_with(|| (now + self.limits.body_timeout, Box::pin(sleep_until(gap_end))));
+        sleep.as_mut().reset(gap_end.min(*end));
+    }
+}
+
+fn stalled() -> ApiError {
+    ApiError::new(StatusCode::REQUEST_TIMEOUT, "not applied: timed out reading the request body")
+}
+
+fn broken(error: &hyper::Error) -> ApiError {
+    let cause = error.source().map_or_else(|| error.to_string(), ToString::to_string);
+    ApiError::bad_request(format!("not applied: malformed request body: {}", cause.escape_debug())).close()
+}

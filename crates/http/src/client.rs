@@ -1,0 +1,91 @@
+//! The state that all requests on one HTTP or gRPC connection share.
+
+use std::borrow::Cow;
+use std::io;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use raftkv_api::Api;
+use raftkv_kv::{self as kv, Caller, LastPassword, Requirement};
+use raftkv_net::{Account, Connection};
+use tokio_util::sync::CancellationToken;
+
+use super::credentials::Authorization;
+use super::options::Options;
+
+pub struct Client {
+    pub api: Arc<Api>,
+    pub options: Arc<Options>,
+    /// The client as its certificate identifies it. A request may name another user.
+    pub caller: Caller,
+    pub last_password: LastPassword,
+    /// Whether the client connected to a loopback address.
+    pub is_local: bool,
+    pub is_http2: bool,
+    pub is_tls: bool,
+    /// Ends waiting calls and streams: on shutdown, or when an HTTP/1 client has left.
+    pub closing: CancellationToken,
+    /// Whether the current HTTP/1 request may wait indefinitely.
+    pub is_waiting: AtomicBool,
+}
+
+impl Client {
+    pub fn new(
+        api: Arc<Api>,
+        options: Arc<Options>,
+        connection: &Connection,
+        stopping: CancellationToken,
+    ) -> io::Result<Self> {
+        let caller = api.caller("HTTP/1", connection)?;
+        let is_local = connection.local_addr()?.ip().is_loopback();
+        Ok(Client {
+            api,
+            options,
+            caller,
+            last_password: LastPassword::default(),
+            is_local,
+            is_http2: false,
+            is_tls: connection.is_tls(),
+            closing: stopping,
+            is_waiting: AtomicBool::new(false),
+        })
+    }
+
+    /// Returns this client after it has turned out to speak HTTP/2.
+    pub fn over_http2(self) -> Self {
+        Client { caller: Caller { protocol: "HTTP/2", ..self.caller }, is_http2: true, ..self }
+    }
+
+    /// Returns the caller of one request. A proxy may send those of several users on one connection.
+    pub async fn identify(&self, authorization: Option<Authorization>) -> Result<Cow<'_, Caller>, kv::Error> {
+        let Some(authorization) = authorization else { return Ok(Cow::Borrowed(&self.caller)) };
+        let credentials = authorization.credentials(&self.last_password);
+        // Boxed, so that requests without credentials have a small future.
+        Box::pin(self.api.session(&self.caller).log_in(credentials)).await.map(Cow::Owned)
+    }
+
+    /// Returns the caller of a request if it has what the route needs. Call this before reading the body.
+    pub async fn admit(
+        &self,
+        authorization: Option<Authorization>,
+        need: Requirement<'_>,
+    ) -> Result<Cow<'_, Caller>, kv::Error> {
+        let caller = self.identify(authorization).await?;
+        self.api.session(&caller).authorize(need).await?;
+        Ok(caller)
+    }
+
+    pub fn account(&self) -> &Account {
+        &self.caller.account
+    }
+
+    /// Runs an operation that may wait indefinitely. Returns `None` if the server stops or the client
+    /// leaves. The request body must have been read to its end.
+    ///
+    /// HTTP/1 cannot tell a client that has left from one that only closed its sending side. Other
+    /// requests of such a client still get their response.
+    pub async fn wait<T>(&self, operation: impl Future<Output = T>) -> Option<T> {
+        self.is_waiting.store(true, Ordering::Relaxed);
+        self.closing.run_until_cancelled(operation).await
+    }
+}

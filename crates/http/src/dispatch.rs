@@ -1,0 +1,137 @@
+//! Checks each request on the client port, passes it to its front end, and counts it.
+
+use std::sync::Arc;
+
+use hyper::body::Body;
+use hyper::header::{
+    ACCESS_CONTROL_REQUEST_METHOD, CONNECTION, EXPECT, HeaderName, HeaderValue, ORIGIN, WWW_AUTHENTICATE,
+};
+use hyper::http::request::Parts;
+use hyper::{HeaderMap, Method, Request, StatusCode, Uri};
+use raftkv_api::metrics::{Operation, Protocol};
+use raftkv_kv::KEY_BYTES_MAX;
+
+use super::client::Client;
+use super::credentials::Authorization;
+use super::error::ApiError;
+use super::etcd::{self, gateway, grpc};
+use super::origin::{OriginError, is_from_browser};
+use super::request_body::RequestBody;
+use super::response::{HttpResponse, ResponseBuilder};
+use super::rest::{self, Headers, HttpRequest, SharedEvents};
+use super::{body, console};
+
+/// Maximum number of request headers. For HTTP/1, hyper enforces it.
+pub const HEADERS_MAX: usize = 100;
+
+/// Maximum total size of the request headers.
+const HEADER_BYTES_MAX: usize = 16 << 10;
+
+/// Fits the longest key, fully escaped, and a host name.
+const REQUEST_LINE_BYTES_MAX: usize = 3 * KEY_BYTES_MAX + 1024;
+
+pub const HEAD_BYTES_MAX: usize = HEADER_BYTES_MAX + REQUEST_LINE_BYTES_MAX;
+
+/// HTTP/1 buffers only a few responses, so the connection's own charge covers those up to this size.
+const FREE_RESPONSE_BYTES_MAX: usize = 1 << 10;
+
+static X_REQUESTED_WITH: HeaderName = HeaderName::from_static("x-requested-with");
+
+/// Serves an HTTP request. Also returns whether the client may still be sending the request body.
+pub async fn http(
+    client: &Arc<Client>,
+    events: &Arc<SharedEvents>,
+    request: Request<RequestBody>,
+) -> (HttpResponse, bool) {
+    let (Parts { method, uri, mut headers, .. }, body) = request.into_parts();
+    let waits_for_continue = !body.is_end_stream() && headers.contains_key(EXPECT);
+    let is_preflight = method == Method::OPTIONS && headers.contains_key(ACCESS_CONTROL_REQUEST_METHOD);
+    // A published container port forwards local connections to an address that is not loopback.
+    let admitted = admit(client, &headers, &uri, client.is_local || is_from_browser(&headers));
+    let gateway_call = gateway::recognize(&method, uri.path(), &headers);
+    let mut measurement = match &gateway_call {
+        Some(call) => client.api.measure(Protocol::Etcd, call.operation()),
+        None => client.api.measure(Protocol::Http, rest::operation(&method, uri.path())),
+    };
+    let conditions = Headers::take(&method, &mut headers);
+    // The gateway has no preconditions, and must not ignore one.
+    let admitted =
+        admitted.and_then(|origin| gateway_call.as_ref().map_or(Ok(()), |_| conditions.end()).map(|()| origin));
+    let is_script = headers.contains_key(&X_REQUESTED_WITH);
+    let authorization = Authorization::of_http(&mut headers);
+    let builder = ResponseBuilder::new(headers);
+    // A streaming call takes the body.
+    let mut body = Some(body);
+    let mut response = match (console::Resource::find(&method, uri.path(), &conditions), admitted) {
+        (Some(resource), _) => {
+            measurement.operation = Operation::Status;
+            resource.respond(builder)
+        }
+        (None, Err(rejection)) => builder.rejection(&rejection),
+        (None, Ok(Some(origin))) if is_preflight => builder.preflight(origin),
+        (None, Ok(origin)) => {
+            let builder = if let Some(origin) = origin { builder.readable_by(origin) } else { builder };
+            match gateway_call {
+                None => {
+                    let body = body.as_mut().expect("it was just set");
+                    let request = HttpRequest { client, method: &method, uri: &uri, headers: conditions, body };
+                    rest::respond(request, authorization, events, builder).await
+                }
+                // Boxed, because hyper moves each request's future, and this branch is large.
+                Some(call) => {
+                    Box::pin(gateway::respond(client, call, authorization, &mut body, builder, &mut measurement)).await
+                }
+            }
+        }
+    };
+    // A browser responds to a Basic challenge with its own prompt, and the script never sees the 401.
+    if is_script && response.status() == StatusCode::UNAUTHORIZED {
+        response.headers_mut().insert(WWW_AUTHENTICATE, HeaderValue::from_static(r#"Bearer realm="raftkv""#));
+    }
+    measurement.conclude(rest::outcome(measurement.operation, response.status()));
+    drop(measurement);
+    let free_bytes = if client.is_http2 { 0 } else { FREE_RESPONSE_BYTES_MAX };
+    let response = response.map(|body| body.charged(client.account(), free_bytes));
+    let Some(body) = &mut body else { return (response, false) };
+    if client.is_http2 {
+        body::read_rest(&client.api, &method, body).await;
+    }
+    let is_unread = response.headers().contains_key(CONNECTION)
+        || !body.is_end_stream() && (waits_for_continue || !body::drain(body).await);
+    (response, is_unread)
+}
+
+/// Serves a gRPC call. A stream is counted when it opens.
+pub async fn grpc(
+    client: &Arc<Client>,
+    method: Option<&'static etcd::Method>,
+    request: Request<RequestBody>,
+) -> HttpResponse {
+    let mut measurement =
+        client.api.measure(Protocol::Etcd, method.map_or(Operation::Other, |method| method.operation));
+    // gRPC clients put arbitrary names in `:authority`, so it is not checked. DNS rebinding still
+    // fails, because a browser sends `Origin` with every request that has a body.
+    let response = match admit(client, request.headers(), request.uri(), false) {
+        Ok(_) => grpc::respond(client, method, request, &mut measurement).await,
+        Err(rejection) => grpc::reject(client, request.into_body(), grpc::status(rejection), &mut measurement).await,
+    };
+    response.map(|body| body.charged(client.account(), 0))
+}
+
+/// Returns the size of these headers on the wire.
+pub fn header_bytes(headers: &HeaderMap) -> usize {
+    headers.iter().map(|(name, value)| name.as_str().len() + value.len() + 4).sum()
+}
+
+/// Checks the header limits and the origin. Returns the origin if the response needs CORS headers.
+fn admit(client: &Client, headers: &HeaderMap, uri: &Uri, check_host: bool) -> Result<Option<HeaderValue>, ApiError> {
+    if headers.len() > HEADERS_MAX || header_bytes(headers) > HEADER_BYTES_MAX {
+        let reason = format!("more than {HEADERS_MAX} headers, or more than {HEADER_BYTES_MAX} bytes of headers");
+        return Err(ApiError::new(StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE, reason));
+    }
+    match client.options.origins.check(headers, uri, check_host && !client.is_tls) {
+        // DNS rebinding fails with TLS, because the certificate does not have the page's name.
+        Err(OriginError::UnknownHost(_)) if client.is_tls => Ok(None),
+        checked => Ok(checked?.then(|| headers[ORIGIN].clone())),
+    }
+}

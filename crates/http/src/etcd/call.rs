@@ -1,0 +1,207 @@
+//! Runs one call in either encoding: decodes its requests, calls the handler, and encodes the
+//! responses.
+
+use std::future::pending;
+use std::pin::pin;
+
+use async_stream::{stream, try_stream};
+use bytes::Bytes;
+use futures_util::stream::{Stream, StreamExt, empty};
+use prost::Message as _;
+use raftkv_api::metrics::Operation;
+use raftkv_etcd_proto::etcdserverpb::{RangeRequest, RangeResponse};
+use raftkv_kv::Parts;
+use raftkv_net::{Account, Charge};
+use tonic::Status;
+
+use super::encoding::{Encoding, Message, STREAMED_BYTES_MAX, grpc_prefix};
+use super::kv::RangeResult;
+use super::{Etcd, Messages, convert, error};
+use crate::body::BufferedBody;
+use crate::json;
+
+/// A call before its requests are decoded.
+pub struct Call<'a> {
+    pub etcd: Etcd,
+    pub encoding: Encoding,
+    pub input: Input<'a>,
+    /// The limit for a request after its decompression.
+    pub request_bytes_max: usize,
+    /// Whether the request is a `TxnRequest`.
+    pub is_txn: bool,
+    /// Whether the client wants to fail fast without a leader, to try another member.
+    pub needs_leader: bool,
+}
+
+pub enum Input<'a> {
+    /// The caller keeps the body, and so its charge, until the call has its reply.
+    Request(&'a mut BufferedBody),
+    Stream(Messages<Bytes>),
+}
+
+/// The encoded result of a call.
+pub enum Reply {
+    Response(Bytes),
+    /// A stream of responses, or the chunks of one long response.
+    Stream(Messages<Bytes>),
+}
+
+impl Call<'_> {
+    pub async fn unary<Q: Message, A: Message, F>(mut self, handler: impl FnOnce(Etcd, Q) -> F) -> Result<Reply, Status>
+    where
+        F: Future<Output = Result<A, Status>>,
+    {
+        let request = self.request().await?;
+        let account = self.etcd.caller.account.clone();
+        let response = handler(self.etcd, request).await?;
+        self.encoding.encode(&account, &response, false).map(Reply::Response)
+    }
+
+    /// Like [`Call::unary`], but sends a long range while it is read. Sets `operation` if the
+    /// request is for more than one key.
+    pub async fn range<F>(
+        mut self,
+        handler: impl FnOnce(Etcd, RangeRequest) -> F,
+        operation: &mut Operation,
+    ) -> Result<Reply, Status>
+    where
+        F: Future<Output = Result<RangeResult, Status>>,
+    {
+        let request = self.request::<RangeRequest>().await?;
+        if !request.range_end.is_empty() {
+            *operation = Operation::List;
+        }
+        let account = self.etcd.caller.account.clone();
+        match handler(self.etcd, request).await? {
+            RangeResult { first, rest: None } => self.encoding.encode(&account, &first, false).map(Reply::Response),
+            RangeResult { first, rest: Some(rest) } => Ok(Reply::Stream(match self.encoding {
+                Encoding::Grpc => long_grpc_range(first, rest).await?,
+                Encoding::Json => long_json_range(first, rest, account).boxed(),
+            })),
+        }
+    }
+
+    pub async fn server_streaming<Q: Message, A: Message, F>(
+        mut self,
+        handler: impl FnOnce(Etcd, Q) -> F,
+    ) -> Result<Reply, Status>
+    where
+        F: Future<Output = Result<Messages<A>, Status>>,
+    {
+        let request = self.request().await?;
+        let responses = handler(self.etcd.clone(), request).await?;
+        let Input::Request(body) = &mut self.input else { unreachable!("the method has one request") };
+        let charge = std::mem::replace(&mut body.charge, self.etcd.caller.account.charge(0));
+        Ok(self.stream(responses, charge))
+    }
+
+    pub async fn bidirectional<Q: Message, A: Message>(
+        mut self,
+        handler: impl FnOnce(Etcd, Messages<Q>) -> Messages<A>,
+    ) -> Result<Reply, Status> {
+        self.check_leader()?;
+        let Input::Stream(requests) = &mut self.input else { unreachable!("the method is client-streaming") };
+        let requests = std::mem::replace(requests, empty().boxed());
+        let (encoding, account) = (self.encoding, self.etcd.caller.account.clone());
+        let charge = account.charge(0);
+        let requests = requests.then(move |request| {
+            let mut charge = account.charge_request();
+            async move { encoding.decode(encoding.decompress(&mut charge, request?, STREAMED_BYTES_MAX).await?) }
+        });
+        let responses = handler(self.etcd.clone(), requests.boxed());
+        Ok(self.stream(responses, charge))
+    }
+
+    /// Decodes the only request. The body's charge covers its memory.
+    async fn request<Q: Message>(&mut self) -> Result<Q, Status> {
+        self.check_leader()?;
+        let Input::Request(body) = &mut self.input else { unreachable!("the method has one request") };
+        let request = std::mem::take(&mut body.bytes);
+        let request = self.encoding.decompress(&mut body.charge, request, self.request_bytes_max).await?;
+        self.encoding.reserve(&mut body.charge, &request, self.is_txn).await?;
+        self.encoding.decode(request)
+    }
+
+    fn check_leader(&self) -> Result<(), Status> {
+        if self.needs_leader && self.etcd.api.service.leadership().leader == 0 {
+            Err(error::no_leader())
+        } else {
+            Ok(())
+        }
+    }
+
+    /// Encodes responses until they end, the server stops, or a required leader is missing.
+    fn stream<A: Message>(self, mut responses: Messages<A>, request: Charge) -> Reply {
+        let Call { etcd, encoding, needs_leader, .. } = self;
+        let period = etcd.api.availability.period();
+        Reply::Stream(Box::pin(stream! {
+            let _request = request;
+            let mut closing = pin!(etcd.client.closing.cancelled());
+            let mut leaderless = pin!(async {
+                if needs_leader { period.until_unavailable().await } else { pending().await }
+            });
+            loop {
+                let next = tokio::select! {
+                    biased;
+                    () = &mut closing => Some(Err(error::stopped())),
+                    () = &mut leaderless => Some(Err(error::no_leader())),
+                    next = responses.next() => next,
+                };
+                match next.map(|next| encoding.encode(&etcd.caller.account, &next?, true)) {
+                    Some(Ok(encoded)) => yield Ok(encoded),
+                    Some(Err(error)) => return yield Err(error),
+                    None => return,
+                }
+            }
+        }))
+    }
+}
+
+/// Returns the next keys of a range, with `more` set if they are the last and the limit cut it short.
+async fn next_part(rest: &mut Parts) -> Option<Result<RangeResponse, Status>> {
+    let page = rest.next().await?.map_err(error::status);
+    Some(page.map(|page| RangeResponse { more: page.more && rest.is_done(), ..convert::range_response(None, page) }))
+}
+
+/// Returns one gRPC message in chunks. Concatenated protobuf messages decode as one, with their lists
+/// joined. The length comes first, so the range is read twice.
+async fn long_grpc_range(first: RangeResponse, mut rest: Parts) -> Result<Messages<Bytes>, Status> {
+    let (mut length, mut measured) = (first.encoded_len(), rest.clone());
+    while let Some(part) = next_part(&mut measured).await {
+        length += part?.encoded_len();
+    }
+    let length =
+        u32::try_from(length).map_err(|_| Status::resource_exhausted("the response exceeds 4 GiB; set a limit"))?;
+    Ok(Box::pin(try_stream! {
+        yield [&grpc_prefix(length), &first.encode_to_vec()[..]].concat().into();
+        while let Some(part) = next_part(&mut rest).await {
+            let part = part?.encode_to_vec();
+            yield part.into();
+        }
+    }))
+}
+
+/// Returns one JSON object in chunks.
+fn long_json_range(
+    first: RangeResponse,
+    mut rest: Parts,
+    account: Account,
+) -> impl Stream<Item = Result<Bytes, Status>> {
+    try_stream! {
+        let mut start = serde_json::to_string(&first).expect("a message can be written as JSON");
+        start.replace_range(start.len() - 1.., r#","kvs":["#);
+        yield start.into();
+        let (mut separator, mut more) = ("", false);
+        while let Some(part) = next_part(&mut rest).await {
+            let RangeResponse { kvs, more: is_cut_short, .. } = part?;
+            more = is_cut_short;
+            if !kvs.is_empty() {
+                let list = json::encode_json(&account, "", &kvs, "").ok_or_else(error::evicted)?;
+                let items = [std::mem::replace(&mut separator, ",").as_bytes(), &list[1..list.len() - 1]].concat();
+                drop((kvs, list));
+                yield items.into();
+            }
+        }
+        yield Bytes::from(if more { r#"],"more":true}"# } else { "]}" });
+    }
+}

@@ -1,0 +1,286 @@
+//! Reads and writes etcd's messages as protobuf or JSON. Limits apply before anything is decoded.
+
+use std::io::Read;
+
+use bytes::{Buf, BufMut, Bytes, BytesMut};
+use flate2::bufread::GzDecoder;
+use futures_util::stream::{StreamExt, poll_fn};
+use http_body_util::BodyExt;
+use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field};
+use raftkv_net::blocking::offload;
+use raftkv_net::{Account, Charge, SMALL_BYTES_MAX};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use serde_json::Value;
+use tokio::sync::mpsc;
+use tokio_util::task::AbortOnDropHandle;
+use tonic::Status;
+
+use super::{Messages, error};
+use crate::body::BODY_COPIES;
+use crate::json::{self, ITEMS_MAX};
+use crate::request_body::RequestBody;
+
+/// Maximum request size, also as JSON. The store has lower limits, which produce etcd's error.
+pub const REQUEST_BYTES_MAX: usize = 8 << 20;
+
+/// Maximum size of a request in a stream. The largest valid one has two keys in base64.
+pub const STREAMED_BYTES_MAX: usize = 16 << 10;
+
+/// Memory for a request that waits in a stream, besides its bytes.
+const QUEUED_BYTES: usize = 192;
+
+/// Memory for the task and the queue of a request stream.
+const STREAM_BYTES: usize = 3 << 10;
+
+/// A gRPC message starts with a compression flag and its length.
+const PREFIX_BYTES: usize = 5;
+
+/// A request or a response of the etcd API.
+pub trait Message: prost::Message + Default + Serialize + DeserializeOwned + 'static {}
+
+impl<T: prost::Message + Default + Serialize + DeserializeOwned + 'static> Message for T {}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Encoding {
+    /// Length-prefixed protobuf messages.
+    Grpc,
+    Json,
+}
+
+impl Encoding {
+    /// Decompresses a gRPC request to at most `bytes_max`. Other requests are returned unchanged.
+    pub async fn decompress(self, charge: &mut Charge, request: Bytes, bytes_max: usize) -> Result<Bytes, Status> {
+        if self != Encoding::Grpc || request.first() != Some(&1) {
+            return Ok(request);
+        }
+        check_grpc_length(&request)?;
+        // gzip ends with the original length, so the memory can be reserved first.
+        let compressed @ &[0x1f, 0x8b, .., a, b, c, d] = &request[PREFIX_BYTES..] else {
+            return Err(Status::unimplemented("the request is not compressed with gzip; use gzip or no compression"));
+        };
+        let length = u32::from_le_bytes([a, b, c, d]);
+        let total = PREFIX_BYTES.saturating_add(length as usize);
+        if total > bytes_max {
+            return Err(error::too_large());
+        }
+        charge.grow(charge.bytes() + BODY_COPIES * total).await.map_err(|error| error::status(error.into()))?;
+        let mut plain = vec![0; total];
+        plain[..PREFIX_BYTES].copy_from_slice(&grpc_prefix(length));
+        let is_valid = offload(total.max(request.len()) > SMALL_BYTES_MAX, || {
+            let mut decoder = GzDecoder::new(compressed);
+            // The read at the end verifies the checksum.
+            decoder.read_exact(&mut plain[PREFIX_BYTES..]).is_ok()
+                && matches!(decoder.read(&mut [0]), Ok(0))
+                && decoder.into_inner().is_empty()
+        });
+        if is_valid { Ok(plain.into()) } else { Err(Status::internal("the gzip request is corrupt")) }
+    }
+
+    /// Reserves the memory to decode a request. Two bytes on the wire can become a hundred.
+    pub async fn reserve(self, charge: &mut Charge, request: &[u8], is_txn: bool) -> Result<(), Status> {
+        let reserved = match self {
+            Encoding::Grpc => {
+                let mut fields = 0;
+                // Decoding reports a malformed message.
+                count_fields(request.get(PREFIX_BYTES..).unwrap_or_default(), is_txn.then_some(0), &mut fields);
+                json::reserve_items(charge, fields, 0).await
+            }
+            Encoding::Json => json::reserve_json(charge, request).await,
+        };
+        reserved.map_err(error::status)
+    }
+
+    pub fn decode<T: Message>(self, request: Bytes) -> Result<T, Status> {
+        let invalid = |error: serde_json::Error| Status::invalid_argument(error.to_string());
+        match self {
+            Encoding::Grpc => {
+                check_grpc_length(&request)?;
+                T::decode(request.slice(PREFIX_BYTES..)).map_err(|error| Status::internal(error.to_string()))
+            }
+            Encoding::Json if request.is_empty() => Ok(T::default()),
+            Encoding::Json => offload(request.len() > SMALL_BYTES_MAX, || {
+                serde_json::from_value(normalized(serde_json::from_slice(&request).map_err(invalid)?)).map_err(invalid)
+            }),
+        }
+    }
+
+    /// Encodes a response. As JSON, one of a stream is a line with the field `result`.
+    pub fn encode(self, account: &Account, response: &impl Message, is_in_stream: bool) -> Result<Bytes, Status> {
+        let encoded = match self {
+            Encoding::Grpc => {
+                let length = response.encoded_len();
+                let _charge = (length > SMALL_BYTES_MAX).then(|| json::charge_encoding(account, length));
+                (!account.is_evicted()).then(|| {
+                    let mut encoded = Vec::with_capacity(PREFIX_BYTES + length);
+                    encoded.put_slice(&grpc_prefix(length as u32));
+                    response.encode(&mut encoded).expect("the buffer is large enough");
+                    encoded.into()
+                })
+            }
+            Encoding::Json if is_in_stream => json::encode_json(account, r#"{"result":"#, response, "}\n"),
+            Encoding::Json => json::encode_json(account, "", response, ""),
+        };
+        encoded.ok_or_else(error::evicted)
+    }
+
+    /// Splits a request stream into its messages.
+    ///
+    /// A task reads the body even while the call is busy. Many small frames would take far more
+    /// memory in h2. The account bounds the queue.
+    pub fn split(self, account: Account, mut body: RequestBody) -> Messages<Bytes> {
+        let (queue, mut requests) = mpsc::unbounded_channel();
+        let reading = AbortOnDropHandle::new(tokio::spawn(async move {
+            let read = async {
+                let (mut buffer, mut charge) = (BytesMut::new(), account.charge(STREAM_BYTES));
+                let mut splitter = Splitter::default();
+                while let Some(frame) = body.frame().await.filter(|_| !account.is_evicted()) {
+                    let frame = frame.map_err(|error| Status::cancelled(error.to_string()))?;
+                    buffer.extend_from_slice(frame.data_ref().map_or(&[], |data| data));
+                    let received_bytes = buffer.len();
+                    while let Some(request) = splitter.take_request(self, &mut buffer)? {
+                        queue.send(Ok(account.charge(request.len() + QUEUED_BYTES).attach(request))).ok();
+                    }
+                    // An idle stream would keep the memory of its largest chunk.
+                    if buffer.len() < received_bytes {
+                        buffer = BytesMut::from(&buffer[..]);
+                    }
+                    charge.resize(STREAM_BYTES + buffer.capacity());
+                }
+                let is_complete = buffer.is_empty() || self == Encoding::Json && buffer.trim_ascii().is_empty();
+                if is_complete { Ok(()) } else { Err(Status::invalid_argument("the last request is incomplete")) }
+            };
+            if let Err(error) = read.await {
+                // The call may have ended.
+                queue.send(Err(error)).ok();
+            }
+        }));
+        poll_fn(move |cx| {
+            let _ends_with_the_stream = &reading;
+            requests.poll_recv(cx)
+        })
+        .boxed()
+    }
+}
+
+/// Finds the requests in a stream. It examines each byte once, however the bytes arrive.
+#[derive(Debug, Default)]
+pub struct Splitter {
+    /// The length of the JSON that has been examined, and the objects that are open at its end.
+    scanned: usize,
+    depth: usize,
+    lexer: json::Lexer,
+}
+
+impl Splitter {
+    /// Takes the first request from `buffer`, if it is complete.
+    pub fn take_request(&mut self, encoding: Encoding, buffer: &mut BytesMut) -> Result<Option<Bytes>, Status> {
+        let length = match encoding {
+            Encoding::Grpc => grpc_length(buffer),
+            Encoding::Json => self.json_length(buffer)?,
+        };
+        if length.unwrap_or(buffer.len()) > STREAMED_BYTES_MAX {
+            return Err(error::too_large());
+        }
+        let request = length.and_then(|length| buffer.get(..length)).map(Bytes::copy_from_slice);
+        buffer.advance(request.as_ref().map_or(0, Bytes::len));
+        Ok(request)
+    }
+
+    /// Returns the length of the first object once it is complete. Decoding checks its content.
+    fn json_length(&mut self, buffer: &[u8]) -> Result<Option<usize>, Status> {
+        for &byte in &buffer[self.scanned..] {
+            self.scanned += 1;
+            match (self.lexer.is_outside_strings(byte), byte, self.depth) {
+                (true, b'{', _) => self.depth += 1,
+                (true, b'}', 1) => return Ok(Some(std::mem::take(self).scanned)),
+                (true, b'}', 2..) => self.depth -= 1,
+                (_, _, 0) if !byte.is_ascii_whitespace() => {
+                    return Err(Status::invalid_argument("expected a JSON object"));
+                }
+                _ => {}
+            }
+        }
+        Ok(None)
+    }
+}
+
+/// Returns the length that a gRPC message claims, including its prefix.
+pub fn grpc_length(start: &[u8]) -> Option<usize> {
+    let [_, length @ ..] = start.first_chunk::<PREFIX_BYTES>()?;
+    Some(PREFIX_BYTES.saturating_add(u32::from_be_bytes(*length) as usize))
+}
+
+fn check_grpc_length(request: &[u8]) -> Result<(), Status> {
+    match grpc_length(request) == Some(request.len()) {
+        true => Ok(()),
+        false => Err(Status::internal("the length of the request differs from its prefix")),
+    }
+}
+
+pub fn grpc_prefix(length: u32) -> [u8; PREFIX_BYTES] {
+    let [a, b, c, d] = length.to_be_bytes();
+    [0, a, b, c, d]
+}
+
+/// Counts the fields of a protobuf message, up to one more than [`ITEMS_MAX`]. Returns `None` if it
+/// stops early.
+///
+/// Only transactions have nested lists. With `txn_depth`, the message is a `TxnRequest` at an even depth,
+/// and a `RequestOp` at an odd one.
+fn count_fields(mut message: &[u8], txn_depth: Option<u32>, count: &mut usize) -> Option<()> {
+    /// prost rejects deeper messages.
+    const DEPTH_MAX: u32 = 100;
+    while !message.is_empty() {
+        *count = Some(*count + 1).filter(|_| *count <= ITEMS_MAX)?;
+        let (tag, wire_type) = decode_key(&mut message).ok()?;
+        match txn_depth.map(|depth| (depth, depth % 2, tag, wire_type)) {
+            // `success` and `failure`, or `request_txn`.
+            Some(
+                (depth @ ..DEPTH_MAX, 0, 2 | 3, WireType::LengthDelimited)
+                | (depth @ ..DEPTH_MAX, 1, 4, WireType::LengthDelimited),
+            ) => {
+                let length = usize::try_from(decode_varint(&mut message).ok()?).ok()?;
+                count_fields(message.split_off(..length)?, Some(depth + 1), count)?;
+            }
+            _ => skip_field(wire_type, tag, &mut message, DecodeContext::default()).ok()?,
+        }
+    }
+    Some(())
+}
+
+/// Removes the fields that are null, which count as absent, and writes `1.0` as `1`.
+fn normalized(value: Value) -> Value {
+    match value {
+        Value::Number(number) => match number.as_f64() {
+            Some(float) if number.is_f64() && float.fract() == 0.0 && float.abs() < 2f64.powi(63) => {
+                (float as i64).into()
+            }
+            _ => number.into(),
+        },
+        Value::Object(fields) => {
+            let fields = fields.into_iter().filter(|(_, value)| !value.is_null());
+            Value::Object(fields.map(|(name, value)| (name, normalized(value))).collect())
+        }
+        Value::Array(values) => values.into_iter().map(normalized).collect(),
+        other => other,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn json_stream_is_split_byte_by_byte() {
+        let requests = [r#"{"a":{"b":"}\"{\\"}}"#, "\n {}"];
+        let (mut splitter, mut buffer, mut taken) = (Splitter::default(), BytesMut::new(), Vec::new());
+        for byte in requests.concat().bytes() {
+            buffer.put_u8(byte);
+            taken.extend(splitter.take_request(Encoding::Json, &mut buffer).unwrap());
+            assert_eq!(splitter.scanned, buffer.len(), "no byte is left to be examined again");
+        }
+        assert_eq!(taken, requests);
+        assert!(splitter.take_request(Encoding::Json, &mut BytesMut::from("[")).is_err());
+    }
+}

@@ -1,0 +1,170 @@
+//! etcd's error codes and messages. Clients compare both.
+
+use std::error::Error as _;
+use std::sync::Arc;
+
+use hyper::StatusCode;
+use raftkv_api::metrics::Outcome;
+use raftkv_kv::{ApplyError, AuthError, ChangeFailure, Conflict, Denial, Error, Rejection, Revisioned};
+use tonic::{Code, Status};
+
+use crate::error::{ApiError, SEPARATED_HINT};
+
+/// Returns an error with etcd's message prefix.
+pub fn etcd(code: Code, text: &str) -> Status {
+    Status::new(code, format!("etcdserver: {text}"))
+}
+
+pub fn invalid(text: &str) -> Status {
+    etcd(Code::InvalidArgument, text)
+}
+
+/// The request is larger than any that the store accepts.
+pub fn too_large() -> Status {
+    etcd(Code::ResourceExhausted, "request is too large")
+}
+
+pub fn body_too_large() -> ApiError {
+    ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, "not applied: etcdserver: request is too large")
+}
+
+/// The response exceeds the memory budget, and the connection is being closed.
+pub fn evicted() -> Status {
+    status(Error::Unknown)
+}
+
+pub fn busy() -> Status {
+    status(Error::NotApplied(Rejection::Busy))
+}
+
+pub fn no_leader() -> Status {
+    etcd(Code::Unavailable, "no leader")
+}
+
+/// Ends a watch stream that cannot create a watcher. Clients then resume their watchers on a new
+/// stream, but would give up after [`no_leader`].
+pub fn behind() -> Status {
+    rejection(Rejection::Behind)
+}
+
+/// Ends a stream when the server stops.
+pub fn stopped() -> Status {
+    etcd(Code::Unavailable, "server stopped")
+}
+
+/// Returns the outcome of a failed call. Some of etcd's codes stand for several outcomes.
+pub fn outcome(error: &Status) -> Outcome {
+    match (error.source().and_then(|source| source.downcast_ref::<Error>()), error.code()) {
+        (Some(error), _) => error.outcome().into(),
+        (None, Code::Unavailable | Code::Internal) => Outcome::ServerError,
+        (None, _) => Outcome::ClientError,
+    }
+}
+
+pub fn of(rejection: Revisioned<Error>) -> Status {
+    status(rejection.value)
+}
+
+/// Returns etcd's status for an error, which stays attached as its source.
+pub fn status(error: Error) -> Status {
+    let mut status = match error {
+        Error::EmptyKey => invalid("key is not provided"),
+        Error::KeyTooLong { .. } | Error::ValueTooLarge { .. } | Error::TxnTooLarge => invalid("request is too large"),
+        Error::StoreFull => rejection(Rejection::DiskFull),
+        Error::BackupRuns | Error::TooManyLogins => busy(),
+        Error::EmptyRange => invalid("invalid auth management"),
+        Error::InvalidName | Error::InvalidPassword => invalid(&error.to_string()),
+        Error::OverBudget { .. } => etcd(Code::ResourceExhausted, &error.to_string()),
+        Error::BeforeHistory(_) | Error::FutureTime { .. } => etcd(Code::OutOfRange, &error.to_string()),
+        Error::AnotherCluster => etcd(Code::FailedPrecondition, "cluster ID mismatch"),
+        Error::Apply(rejection) => apply_error(rejection),
+        Error::NotApplied(rejected) => rejection(rejected),
+        // On this error, clientv3 retries reads but not writes.
+        Error::Unknown => etcd(Code::Unavailable, "request timed out"),
+    };
+    status.set_source(Arc::new(error));
+    status
+}
+
+fn apply_error(rejection: ApplyError) -> Status {
+    match rejection {
+        ApplyError::LeaseNotFound(_) => etcd(Code::NotFound, "requested lease not found"),
+        ApplyError::LeaseExists(_) => etcd(Code::FailedPrecondition, "lease already exists"),
+        ApplyError::NoSpace => status(Error::StoreFull),
+        ApplyError::KeyNotFound => invalid("key not found"),
+        ApplyError::Compacted { .. } => etcd(Code::OutOfRange, "mvcc: required revision has been compacted"),
+        ApplyError::FutureRevision { .. } => etcd(Code::OutOfRange, "mvcc: required revision is a future revision"),
+        ApplyError::ValueTooLarge => invalid("request is too large"),
+        ApplyError::TooManyBytes { .. } | ApplyError::TooManyKeys { .. } => {
+            invalid(&format!("not applied: {rejection}"))
+        }
+        ApplyError::Denied(Denial::NoCredentials) => invalid("user name is empty"),
+        ApplyError::Denied(Denial::InvalidCredentials) => etcd(Code::Unauthenticated, "invalid auth token"),
+        ApplyError::Denied(Denial::NoCertificate) => etcd(Code::Unauthenticated, &rejection.to_string()),
+        ApplyError::Denied(Denial::Forbidden | Denial::UnknownUser) => {
+            etcd(Code::PermissionDenied, "permission denied")
+        }
+        ApplyError::Auth(error) => auth_error(error),
+        // No etcd call can cause these.
+        ApplyError::NotANumber
+        | ApplyError::Overflow
+        | ApplyError::OtherCommand
+        | ApplyError::ResultTooLarge
+        | ApplyError::TooManyResults
+        | ApplyError::TooManyLargeResults => Status::internal(rejection.to_string()),
+    }
+}
+
+fn auth_error(error: AuthError) -> Status {
+    let text = match error {
+        AuthError::RootRequired => return invalid("invalid auth management"),
+        AuthError::UserExists => "user name already exists",
+        AuthError::UserNotFound => "user name not found",
+        AuthError::RoleExists => "role name already exists",
+        AuthError::RoleNotFound => "role name not found",
+        AuthError::RoleNotGranted => "role is not granted to the user",
+        AuthError::PermissionNotGranted => "permission is not granted to the role",
+        AuthError::NoRootUser => "root user does not exist",
+        AuthError::NoRootRole => "root user does not have root role",
+        AuthError::TooManyTokens => return busy(),
+        AuthError::NotEnabled => "authentication is not enabled",
+    };
+    etcd(Code::FailedPrecondition, text)
+}
+
+fn rejection(rejection: Rejection) -> Status {
+    match rejection {
+        Rejection::NoLeader => no_leader(),
+        Rejection::Busy => etcd(Code::ResourceExhausted, "too many requests"),
+        Rejection::DiskFull => etcd(Code::ResourceExhausted, "mvcc: database space exceeded"),
+        Rejection::DiskHung | Rejection::Behind => {
+            etcd(Code::Unavailable, "request timed out, waiting for the applied index took too long")
+        }
+        Rejection::NotUnderstood { .. } => etcd(Code::FailedPrecondition, "not capable"),
+        Rejection::Stopping => stopped(),
+        Rejection::TooLarge => too_large(),
+    }
+}
+
+pub fn change(failure: ChangeFailure) -> Status {
+    let precondition = |text| etcd(Code::FailedPrecondition, text);
+    match failure {
+        ChangeFailure::Invalid(_) => invalid("given member URLs are invalid"),
+        ChangeFailure::Rejected(rejected) => status(Error::NotApplied(rejected)),
+        ChangeFailure::Unknown => status(Error::Unknown),
+        ChangeFailure::Conflict(conflict) => match conflict {
+            Conflict::NoMember(_) | Conflict::RemovedId(_) => etcd(Code::NotFound, "member not found"),
+            Conflict::AddressInUse { .. } => precondition("Peer URLs already exists"),
+            Conflict::NotALearner(_) => precondition("can only promote a learner member"),
+            Conflict::Behind(_) => precondition("can only promote a learner member which is in sync with leader"),
+            Conflict::CannotLead(_) | Conflict::DoesNotTakeOver(_) => precondition("bad leader transferee"),
+            Conflict::LastVoter(_) | Conflict::NoQuorum { .. } => {
+                precondition("re-configuration failed due to not enough started members")
+            }
+            Conflict::Separated(_) => etcd(Code::FailedPrecondition, &format!("{conflict}{SEPARATED_HINT}")),
+            Conflict::TooOld { .. } | Conflict::JoinerUnreachable(_) | Conflict::ReplacementInProgress(_) => {
+                precondition(&conflict.to_string())
+            }
+        },
+    }
+}

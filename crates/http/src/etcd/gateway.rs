@@ -1,0 +1,147 @@
+//! etcd's JSON gateway: gRPC calls as JSON over HTTP, for example `POST /v3/kv/range`.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures_util::stream::{self, StreamExt, TryStreamExt};
+use hyper::{HeaderMap, Request, StatusCode};
+use raftkv_api::metrics::{Measurement, Operation};
+use serde_json::json;
+use tonic::{Code, Status};
+
+use super::call::{Call, Input, Reply};
+use super::encoding::Encoding;
+use super::methods::Method;
+use super::{Messages, error};
+use crate::body;
+use crate::client::Client;
+use crate::credentials::Authorization;
+use crate::request_body::RequestBody;
+use crate::response::{HttpResponse, JSON, ResponseBody, ResponseBuilder, StreamAborted, TEXT};
+
+/// What the head of a gateway request says.
+pub struct GatewayRequest {
+    /// `None` if there is no such method.
+    method: Option<&'static Method>,
+    needs_leader: bool,
+}
+
+impl GatewayRequest {
+    pub fn operation(&self) -> Operation {
+        self.method.map_or(Operation::Other, |method| method.operation)
+    }
+}
+
+/// Returns `None` unless the request is for the gateway. Older clients use `v3beta`.
+pub fn recognize(method: &hyper::Method, path: &str, headers: &HeaderMap) -> Option<GatewayRequest> {
+    let path = path
+        .strip_prefix("/v3/")
+        .or_else(|| path.strip_prefix("/v3beta/"))
+        .filter(|_| method == hyper::Method::POST)?;
+    let needs_leader = headers.get("grpc-metadata-hasleader").is_some_and(|value| value == "true");
+    Some(GatewayRequest { method: Method::of_gateway(path), needs_leader })
+}
+
+/// Returns whether this is a gateway request whose responses the client may leave unread.
+pub fn may_wait(request: &Request<RequestBody>) -> bool {
+    let call = recognize(request.method(), request.uri().path(), request.headers());
+    call.and_then(|call| call.method).is_some_and(Method::may_wait)
+}
+
+/// Serves a call. A client-streaming one takes the `body`.
+pub async fn respond(
+    client: &Arc<Client>,
+    request: GatewayRequest,
+    authorization: Option<Authorization>,
+    body: &mut Option<RequestBody>,
+    builder: ResponseBuilder,
+    measurement: &mut Measurement<'_>,
+) -> HttpResponse {
+    let GatewayRequest { method: Some(method), needs_leader } = request else {
+        return builder.content(StatusCode::NOT_FOUND, TEXT, "Not Found\n");
+    };
+    let etcd = match method.admit(client, authorization).await {
+        Ok(etcd) => etcd,
+        Err(error) => return failure(method, &error, builder, measurement),
+    };
+    let (request_bytes_max, mut buffered) = (method.request_bytes_max(), None);
+    let input = match body.take_if(|_| method.is_client_streaming) {
+        Some(body) => Input::Stream(Encoding::Json.split(client.account().clone(), body)),
+        None => match body::read(
+            client,
+            body.as_mut().expect("only a stream takes it"),
+            request_bytes_max,
+            error::body_too_large,
+        )
+        .await
+        {
+            Ok(whole) => Input::Request(buffered.insert(whole)),
+            Err(rejection) => return builder.rejection(&rejection),
+        },
+    };
+    let call = Call { etcd, encoding: Encoding::Json, input, request_bytes_max, is_txn: method.is_txn(), needs_leader };
+    let reply = match method.start(call, measurement).await {
+        Ok(Reply::Stream(lines)) if method.is_client_streaming => with_first_line(lines).await,
+        reply => reply,
+    };
+    match reply {
+        Ok(Reply::Response(json)) => builder.content(StatusCode::OK, JSON, json),
+        Ok(Reply::Stream(lines)) if method.is_server_streaming => {
+            let lines = lines.map(|line| Ok(line.unwrap_or_else(|error| error_line(&error))));
+            builder.stream(StatusCode::OK, JSON, ResponseBody::stream(lines))
+        }
+        Ok(Reply::Stream(chunks)) => builder.stream(
+            StatusCode::OK,
+            JSON,
+            ResponseBody::stream(chunks.map_err(|error| StreamAborted(error.to_string()))),
+        ),
+        Err(error) => failure(method, &error, builder, measurement),
+    }
+}
+
+fn failure(
+    method: &Method,
+    error: &Status,
+    builder: ResponseBuilder,
+    measurement: &mut Measurement<'_>,
+) -> HttpResponse {
+    measurement.conclude(error::outcome(error));
+    let json = match method.is_server_streaming {
+        true => error_line(error),
+        false => json!({ "error": error.message(), "code": error.code() as i32, "message": error.message() })
+            .to_string()
+            .into(),
+    };
+    builder.content(http_status(error.code()), JSON, json)
+}
+
+/// Waits for the first line, so that an error in its place sets the HTTP status.
+async fn with_first_line(mut lines: Messages<Bytes>) -> Result<Reply, Status> {
+    Ok(match lines.try_next().await? {
+        Some(first) => Reply::Stream(stream::iter([Ok(first)]).chain(lines).boxed()),
+        None => Reply::Response(Bytes::new()),
+    })
+}
+
+/// Returns the last line of a stream that has failed.
+fn error_line(error: &Status) -> Bytes {
+    let (status, code) = (http_status(error.code()), error.code() as i32);
+    let line = json!({ "error": {
+        "grpc_code": code, "http_code": status.as_u16(), "http_status": status.canonical_reason(),
+        "code": code, "message": error.message(),
+    } });
+    format!("{line}\n").into()
+}
+
+fn http_status(code: Code) -> StatusCode {
+    match code {
+        Code::InvalidArgument | Code::FailedPrecondition | Code::OutOfRange => StatusCode::BAD_REQUEST,
+        Code::Unauthenticated => StatusCode::UNAUTHORIZED,
+        Code::PermissionDenied => StatusCode::FORBIDDEN,
+        Code::NotFound => StatusCode::NOT_FOUND,
+        Code::ResourceExhausted => StatusCode::TOO_MANY_REQUESTS,
+        Code::Unimplemented => StatusCode::NOT_IMPLEMENTED,
+        Code::Unavailable => StatusCode::SERVICE_UNAVAILABLE,
+        _ => StatusCode::INTERNAL_SERVER_ERROR,
+    }
+}

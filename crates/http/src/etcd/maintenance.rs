@@ -1,0 +1,160 @@
+//! The maintenance and health services.
+
+use async_stream::try_stream;
+use futures_util::stream::{self, StreamExt};
+use raftkv_api::ETCD_VERSION;
+use raftkv_etcd_proto::etcdserverpb::alarm_request::AlarmAction;
+use raftkv_etcd_proto::etcdserverpb::downgrade_request::DowngradeAction;
+use raftkv_etcd_proto::etcdserverpb::*;
+use raftkv_etcd_proto::health::health_check_response::ServingStatus;
+use raftkv_etcd_proto::health::{HealthCheckRequest, HealthCheckResponse};
+use raftkv_kv::{Change, ChangeFailure, Revisioned, etcd_padding};
+use sha2::{Digest, Sha256};
+use tonic::{Code, Status};
+
+use super::{Etcd, Messages, error};
+
+impl Etcd {
+    /// Lists, raises or clears the `NOSPACE` alarm. The alarm of a store above its quota cannot be
+    /// cleared: it ends once there is space.
+    pub async fn alarm(self, request: AlarmRequest) -> Result<AlarmResponse, Status> {
+        let service = &self.api.service;
+        // Without a leader, the local alarm is still worth reporting.
+        if service.leadership().leader != 0 {
+            service.caught_up().await.map_err(error::status)?;
+        }
+        let member = match (request.action(), request.alarm()) {
+            (AlarmAction::Get, AlarmType::None | AlarmType::Nospace) => service.alarm(),
+            (AlarmAction::Activate, AlarmType::Nospace) => {
+                self.kv().set_alarm(Some(request.member_id)).await.map_err(error::of)?;
+                Some(request.member_id)
+            }
+            (AlarmAction::Activate, AlarmType::Corrupt) => {
+                return Err(error::invalid("only the NOSPACE alarm can be raised"));
+            }
+            (AlarmAction::Deactivate, AlarmType::Nospace) => {
+                let raised = service.alarm();
+                self.kv().set_alarm(None).await.map_err(error::of)?;
+                raised.filter(|_| !service.is_full())
+            }
+            _ => None,
+        };
+        let alarms = member.map(|member_id| AlarmMember { member_id, alarm: AlarmType::Nospace as i32 });
+        Ok(AlarmResponse { header: self.header(service.position()), alarms: alarms.into_iter().collect() })
+    }
+
+    pub async fn status(self, _: StatusRequest) -> Result<StatusResponse, Status> {
+        let status = self.api.service.status().await.map_err(error::status)?;
+        // etcdctl divides by the size.
+        let (node, size) = (status.node, self.api.service.size_bytes().max(1).cast_signed());
+        let errors = [(node.leader == 0, "etcdserver: no leader"), (self.api.service.is_full(), "NOSPACE")];
+        Ok(StatusResponse {
+            header: self.header(self.api.service.position()),
+            version: ETCD_VERSION.to_owned(),
+            db_size: size,
+            db_size_in_use: size,
+            db_size_quota: self.api.service.quota_bytes().cast_signed(),
+            leader: node.leader,
+            raft_index: node.commit,
+            raft_term: node.term,
+            raft_applied_index: status.applied,
+            errors: errors.into_iter().filter(|(holds, _)| *holds).map(|(_, text)| text.to_owned()).collect(),
+            is_learner: node.members.iter().any(|member| member.id == node.id && !member.votes),
+            ..StatusResponse::default()
+        })
+    }
+
+    pub async fn defragment(self, _: DefragmentRequest) -> Result<DefragmentResponse, Status> {
+        // The memory is never fragmented in etcd's sense.
+        Ok(DefragmentResponse::default())
+    }
+
+    pub async fn hash(self, _: HashRequest) -> Result<HashResponse, Status> {
+        let Revisioned { header, value } = self.kv().hash(None).await.map_err(error::of)?;
+        Ok(HashResponse { header: self.header(header), hash: value as u32 })
+    }
+
+    pub async fn hash_kv(self, request: HashKvRequest) -> Result<HashKvResponse, Status> {
+        let revision = request.revision.max(0).cast_unsigned();
+        let status = self.api.service.status().await.map_err(error::status)?;
+        let revision = if revision == 0 { status.revision } else { revision };
+        let Revisioned { header, value } = self.kv().hash(Some(revision)).await.map_err(error::of)?;
+        Ok(HashKvResponse {
+            header: self.header(header),
+            hash: value as u32,
+            // A new store was never compacted.
+            compact_revision: if status.compacted > 1 { status.compacted.cast_signed() } else { -1 },
+            hash_revision: revision.cast_signed(),
+        })
+    }
+
+    /// Streams a backup as etcdctl expects it: zero-padded to a multiple of 512 bytes, and followed
+    /// by its SHA-256.
+    pub async fn snapshot(self, _: SnapshotRequest) -> Result<Messages<SnapshotResponse>, Status> {
+        let backup = self.kv().backup().await.map_err(error::of)?.value;
+        let (about_bytes, mut parts) = (backup.about_bytes, backup.parts());
+        Ok(Box::pin(try_stream! {
+            let (mut hash, mut sent_bytes, mut is_padded) = (Sha256::new(), 0, false);
+            while !is_padded {
+                let part = parts.recv().await.transpose().map_err(|error| Status::internal(error.to_string()))?;
+                is_padded = part.is_none();
+                let blob = part.unwrap_or_else(|| vec![0; etcd_padding(sent_bytes)].into());
+                hash.update(&blob);
+                sent_bytes += blob.len() as u64;
+                // The size is an estimate, and only the last message may report 0.
+                let remaining_bytes = about_bytes.saturating_sub(sent_bytes).max(1);
+                yield SnapshotResponse { remaining_bytes, blob, ..Default::default() };
+            }
+            yield SnapshotResponse { blob: hash.finalize().to_vec().into(), ..Default::default() };
+        }))
+    }
+
+    pub async fn move_leader(self, request: MoveLeaderRequest) -> Result<MoveLeaderResponse, Status> {
+        let target = request.target_id;
+        if self.api.service.leadership().leader != self.api.service.id() {
+            return Err(error::etcd(Code::FailedPrecondition, "not leader"));
+        }
+        let changed = self.membership().await?.reconfigure(Change::Lead(target)).await;
+        changed.map_err(|rejection| match rejection.value {
+            ChangeFailure::Conflict(_) => error::etcd(Code::FailedPrecondition, "bad leader transferee"),
+            failure => error::change(failure),
+        })?;
+        // etcd sends no header here.
+        Ok(MoveLeaderResponse::default())
+    }
+
+    /// Validates the request as etcd does. There is no etcd storage format to convert.
+    pub async fn downgrade(self, request: DowngradeRequest) -> Result<DowngradeResponse, Status> {
+        let DowngradeRequest { action, version } = request;
+        let (major, minor) = major_and_minor(ETCD_VERSION).expect("the version is valid");
+        if action != DowngradeAction::Cancel as i32 {
+            let target =
+                major_and_minor(&version).ok_or_else(|| error::invalid("wrong downgrade target version format"))?;
+            if target != (major, minor - 1) {
+                return Err(error::invalid("invalid downgrade target version"));
+            }
+        }
+        let header = self.header(self.api.service.position());
+        Ok(DowngradeResponse { header, version: format!("{major}.{minor}") })
+    }
+}
+
+fn major_and_minor(version: &str) -> Option<(u32, u32)> {
+    let mut numbers = version.split('.').map(|number| number.parse().ok());
+    Some((numbers.next()??, numbers.next()??))
+}
+
+impl Etcd {
+    pub async fn check_health(self, request: HealthCheckRequest) -> Result<HealthCheckResponse, Status> {
+        match &request.service[..] {
+            "" => Ok(HealthCheckResponse { status: ServingStatus::Serving as i32 }),
+            _ => Err(Status::not_found("unknown service")),
+        }
+    }
+
+    pub async fn watch_health(self, request: HealthCheckRequest) -> Result<Messages<HealthCheckResponse>, Status> {
+        let known = request.service.is_empty();
+        let status = if known { ServingStatus::Serving } else { ServingStatus::ServiceUnknown } as i32;
+        Ok(stream::iter([Ok(HealthCheckResponse { status })]).chain(stream::pending()).boxed())
+    }
+}

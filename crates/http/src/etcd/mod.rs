@@ -1,0 +1,78 @@
+//! The etcd v3 API. It translates etcd's messages into calls on a [`Session`].
+//!
+//! ```text
+//! grpc.rs      calls over gRPC               kv.rs, txn.rs   keys and transactions
+//! gateway.rs   the same calls as JSON        watch.rs        watches
+//! methods.rs   the table of all methods      lease.rs        leases
+//! call.rs      runs one, in either format    lock.rs         locks and elections
+//! encoding.rs  reads and writes messages     cluster.rs      membership
+//! convert.rs   messages to and from kv       maintenance.rs  Status, HashKV, Alarm, …
+//! error.rs     etcd's codes and messages     auth.rs         users and roles
+//! ```
+
+mod auth;
+mod call;
+mod cluster;
+mod convert;
+mod encoding;
+mod error;
+#[cfg(any(test, feature = "testing"))]
+#[path = "../../testing/etcd.rs"]
+pub mod fuzzing;
+pub mod gateway;
+pub mod grpc;
+mod kv;
+mod lease;
+mod lock;
+mod maintenance;
+mod methods;
+mod txn;
+mod watch;
+
+use std::sync::Arc;
+
+use futures_util::stream::BoxStream;
+use raftkv_api::Api;
+use raftkv_etcd_proto::etcdserverpb::ResponseHeader;
+use raftkv_kv::{Caller, Header, Session};
+use tonic::Status;
+
+pub use self::methods::Method;
+use crate::client::Client;
+
+/// A stream of requests or responses.
+type Messages<T> = BoxStream<'static, Result<T, Status>>;
+
+/// The etcd services for one call.
+#[derive(Clone)]
+struct Etcd {
+    api: Arc<Api>,
+    client: Arc<Client>,
+    caller: Caller,
+}
+
+impl Etcd {
+    fn new(client: &Arc<Client>, caller: Caller) -> Self {
+        let caller = Caller { protocol: "the etcd API", ..caller };
+        Etcd { api: client.api.clone(), client: client.clone(), caller }
+    }
+
+    fn kv(&self) -> Session<'_> {
+        self.api.session(&self.caller)
+    }
+
+    /// Returns the response header for a result at this position.
+    fn header(&self, header: Header) -> Option<ResponseHeader> {
+        Some(ResponseHeader { revision: header.revision.cast_signed(), ..self.header_without_revision() })
+    }
+
+    fn header_without_revision(&self) -> ResponseHeader {
+        ResponseHeader {
+            cluster_id: self.api.service.known_cluster_id().map_or(0, |id| id.get()),
+            member_id: self.api.service.id(),
+            revision: 0,
+            // The entry's term may be older, and clients abandon a member whose term decreases.
+            raft_term: self.api.service.leadership().term,
+        }
+    }
+}

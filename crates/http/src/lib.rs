@@ -1,0 +1,31 @@
+//! The client port, with the HTTP API, the etcd API and the web console.
+//!
+//! ```text
+//!                       ┌─▶ console
+//!   port ──▶ dispatch ──┼─▶ rest ──┬─▶ Api::session ──▶ raftkv_kv
+//!                       └─▶ etcd ──┘
+//! ```
+//!
+//! [`rest`] and [`etcd`] each translate one protocol into calls on a
+//! [`Session`](raftkv_kv::Session). They never import each other, and share the other files in this
+//! directory.
+
+mod body;
+mod client;
+mod console;
+mod credentials;
+mod dispatch;
+mod error;
+pub mod etcd;
+mod json;
+mod options;
+pub mod origin;
+mod port;
+mod request_body;
+mod response;
+pub mod rest;
+#[cfg(test)]
+mod tests;
+
+pub use self::options::Options;
+pub use self::port::{serve, serve_while_starting};

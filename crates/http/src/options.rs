@@ -1,0 +1,17 @@
+//! What the client port needs besides the [`Api`](raftkv_api::Api) that all front ends share.
+
+use super::origin::OriginPolicy;
+
+/// The options of the client port.
+pub struct Options {
+    /// The web pages that may send requests.
+    pub origins: OriginPolicy,
+    /// Returns the field `backup` of `/status`, which is `null` without scheduled backups.
+    pub backup_status: Box<dyn Fn() -> serde_json::Value + Send + Sync>,
+}
+
+impl Default for Options {
+    fn default() -> Self {
+        Options { origins: OriginPolicy::default(), backup_status: Box::new(|| serde_json::Value::Null) }
+    }
+}

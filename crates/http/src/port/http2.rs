@@ -1,0 +1,314 @@
+//! Serves HTTP/2 on one client connection.
+//!
+//! A connection multiplexes many requests. hyper has no timeouts for idle connections or unread
+//! responses, so [`serve`] enforces both.
+
+use std::convert::Infallible;
+use std::future::poll_fn;
+use std::io;
+use std::pin::{Pin, pin};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::task::{Context, Poll, ready};
+
+use bytes::Bytes;
+use hyper::body::{Body, Frame, Incoming, SizeHint};
+use hyper::header::CONNECTION;
+use hyper::header::HeaderValue;
+use hyper::http::request::Parts;
+use hyper::server::conn::http2::Builder;
+use hyper::service::service_fn;
+use hyper::{Method, Request, StatusCode};
+use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use raftkv_api::{Api, Limits};
+use raftkv_net::{AuthorityFilter, Charge, Connection, ConnectionRejection};
+use tokio::time::{Instant, interval_at, timeout};
+use tonic::Status;
+use tracing::debug;
+
+use super::http2_socket::Socket;
+use crate::body;
+use crate::client::Client;
+use crate::dispatch::{self, HEAD_BYTES_MAX, HEADERS_MAX};
+use crate::error::{ApiError, X_ERROR_CODE};
+use crate::etcd::{self, gateway, grpc};
+use crate::request_body::{Consumption, RequestBody};
+use crate::response::ResponseBuilder;
+use crate::rest::SharedEvents;
+
+/// Concurrent requests per connection. etcd clients send all calls and watches over one connection.
+const STREAMS_MAX: u32 = 10_000;
+
+/// Concurrent requests on a connection that is rejected.
+const REJECTED_STREAMS_MAX: u32 = 8;
+
+/// Memory for a connection: its task, and h2's buffers and header tables.
+pub const CONNECTION_BYTES: usize = 30 << 10;
+
+/// Memory for a request or a stream in progress: its task and its state in h2.
+const STREAM_BYTES: usize = 8 << 10;
+
+/// h2 buffers this much of a request body that nothing reads.
+const STREAM_WINDOW_BYTES: u32 = 64 << 10;
+
+/// The largest window, so that the bodies that wait never block one that is read. The budget limits
+/// their memory.
+const CONNECTION_WINDOW_BYTES: u32 = i32::MAX as u32;
+
+/// Requests that a client may reset before the server accepts them. After a stall, all pending
+/// requests may time out together. Above this limit, the connection is closed.
+const PENDING_RESETS_MAX: usize = 1000;
+
+/// Maximum size of a response chunk passed to hyper.
+const CHUNK_BYTES_MAX: usize = 64 << 10;
+
+/// HTTP/2 counts this much for each header, in addition to its name and its value.
+const HEADER_OVERHEAD_BYTES: usize = 32;
+
+fn builder(limits: &Limits) -> Builder<TokioExecutor> {
+    let mut http = Builder::new(TokioExecutor::new());
+    http.timer(TokioTimer::new())
+        .max_concurrent_streams(STREAMS_MAX)
+        .max_header_list_size((HEAD_BYTES_MAX + HEADERS_MAX * HEADER_OVERHEAD_BYTES) as u32)
+        .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
+        .initial_stream_window_size(STREAM_WINDOW_BYTES)
+        .max_pending_accept_reset_streams(PENDING_RESETS_MAX)
+        // Pings detect a process that hangs. TCP keepalive detects a dead machine sooner, but not
+        // while a ping is in flight, so pings are rare.
+        .keep_alive_interval(limits.pause_timeout)
+        .keep_alive_timeout(limits.pause_timeout);
+    http
+}
+
+pub async fn serve(client: Arc<Client>, events: Arc<SharedEvents>, mut connection: Connection) {
+    let limits = &client.api.limits;
+    // The events for a paused watcher may fill the socket. `Activity` times the other responses.
+    connection.set_write_timeout(limits.pause_timeout);
+    let (activity, consumption) = (Arc::<Activity>::default(), Arc::<Consumption>::default());
+    let service = service_fn(|request: Request<Incoming>| {
+        let (client, events) = (client.clone(), events.clone());
+        let request = request.map(|body| RequestBody::new(body, Some(consumption.clone())));
+        let is_grpc = grpc::is_grpc(request.headers());
+        let head_bytes = dispatch::header_bytes(request.headers())
+            + request.uri().path_and_query().map_or(0, |target| target.as_str().len());
+        let stream = Stream::begin(&activity, client.account().charge(STREAM_BYTES + head_bytes));
+        // Boxed, because hyper and tokio move this large future several times.
+        Box::pin(async move {
+            let (may_wait, response) = if request.method() == Method::CONNECT {
+                // hyper keeps the body of a CONNECT, where nothing charges it. So it must not wait.
+                let rejection = ApiError::new(StatusCode::NOT_IMPLEMENTED, "this server is not a proxy");
+                (false, ResponseBuilder::new(request.into_parts().0.headers).rejection(&rejection))
+            } else if is_grpc {
+                let method = etcd::Method::of_grpc(request.uri().path());
+                (method.is_some_and(etcd::Method::may_wait), dispatch::grpc(&client, method, request).await)
+            } else {
+                let may_wait = gateway::may_wait(&request);
+                // Boxed, or the task of every gRPC call would be as large as this future.
+                let (mut response, _) = Box::pin(dispatch::http(&client, &events, request)).await;
+                // HTTP/2 forbids this header.
+                response.headers_mut().remove(CONNECTION);
+                (may_wait, response)
+            };
+            Ok::<_, Infallible>(response.map(|body| Chunks { body, rest: Bytes::new(), stream, may_wait }))
+        })
+    });
+    let socket = Socket::new(connection, consumption.clone());
+    let mut served =
+        pin!(builder(limits).serve_connection(TokioIo::new(AuthorityFilter::new(socket.clone())), service));
+    let every = |time| interval_at(Instant::now() + time, time);
+    let (mut idle, mut stuck) = (every(limits.header_timeout), every(limits.net.write_timeout));
+    let mut is_closing = false;
+    loop {
+        let should_close = tokio::select! {
+            biased;
+            outcome = drive(served.as_mut(), &socket, &activity) => {
+                if let Err(error) = outcome {
+                    debug!(%error, "client connection failed");
+                }
+                return;
+            }
+            () = client.closing.cancelled(), if !is_closing => true,
+            _ = idle.tick() => activity.was_idle(),
+            _ = stuck.tick() => {
+                if activity.is_stuck() {
+                    return debug!("client is not reading its response; disconnecting");
+                }
+                false
+            }
+        };
+        if !should_close {
+            continue;
+        }
+        if is_closing {
+            return debug!("idle client did not close its connection; disconnecting");
+        }
+        served.as_mut().graceful_shutdown();
+        is_closing = true;
+        // hyper waits for a ping acknowledgement, which some clients never send.
+        idle = every(limits.net.linger_timeout);
+        // Forgets the requests that ended before.
+        activity.was_idle();
+    }
+}
+
+/// Drives a connection until it ends, and writes the responses that are ready together at once.
+async fn drive(
+    mut connection: Pin<&mut impl Future<Output = hyper::Result<()>>>,
+    socket: &Socket,
+    activity: &Activity,
+) -> io::Result<()> {
+    let mut has_yielded = false;
+    poll_fn(|cx| {
+        // A response wakes this task, and tokio would run it next. After a yield, it runs behind the
+        // other requests that the same commit has completed.
+        if !std::mem::take(&mut has_yielded) && activity.streams.load(Ordering::Relaxed) > 1 {
+            has_yielded = true;
+            cx.waker().wake_by_ref();
+            return Poll::Pending;
+        }
+        if let Poll::Ready(outcome) = connection.as_mut().poll(cx) {
+            return Poll::Ready(outcome.map_err(io::Error::other));
+        }
+        ready!(socket.poll_drain(cx))?;
+        Poll::Pending
+    })
+    .await
+}
+
+/// Rejects all requests on a connection, then closes it.
+pub async fn reject(api: Arc<Api>, connection: Connection, why: ConnectionRejection) {
+    let service = service_fn(|request: Request<Incoming>| {
+        let api = api.clone();
+        async move {
+            let (Parts { method, headers, .. }, body) = request.into_parts();
+            body::read_rest(&api, &method, &mut RequestBody::new(body, None)).await;
+            let rejection = ApiError::connection_rejected(why);
+            // A gRPC client does not show the body of an HTTP error.
+            Ok::<_, Infallible>(match why == ConnectionRejection::NeedsTls && grpc::is_grpc(&headers) {
+                true => {
+                    let code = HeaderValue::from_static(rejection.code());
+                    let mut response = Status::failed_precondition(rejection.reason).into_http();
+                    response.headers_mut().insert(&X_ERROR_CODE, code);
+                    response
+                }
+                false => ResponseBuilder::new(headers).rejection(&rejection),
+            })
+        }
+    });
+    let _charge = connection.account().charge(CONNECTION_BYTES);
+    let served = builder(&api.limits)
+        // Nothing charges the streams and their bodies.
+        .max_concurrent_streams(REJECTED_STREAMS_MAX)
+        .initial_connection_window_size(STREAM_WINDOW_BYTES)
+        .serve_connection(TokioIo::new(AuthorityFilter::new(connection)), service);
+    if let Ok(Err(error)) = timeout(api.limits.net.linger_timeout, served).await {
+        debug!(%error, "rejected client connection failed");
+    }
+}
+
+/// Counts a connection's requests and unread responses, to detect idle and stuck clients.
+#[derive(Debug, Default)]
+struct Activity {
+    /// Requests in progress.
+    streams: AtomicUsize,
+    /// Whether a request has ended since the last call of [`Activity::was_idle`].
+    has_ended: AtomicBool,
+    /// The number of calls of [`Activity::is_stuck`].
+    checks: AtomicUsize,
+    /// Unread response chunks, indexed by the parity of `checks` when they began to wait.
+    unread: [AtomicUsize; 2],
+}
+
+impl Activity {
+    /// Returns whether there was no request since the last call.
+    fn was_idle(&self) -> bool {
+        !self.has_ended.swap(false, Ordering::Relaxed) && self.streams.load(Ordering::Relaxed) == 0
+    }
+
+    /// Returns whether a chunk has waited since before the last call.
+    ///
+    /// For example, a chunk that begins to wait after check 4 is counted in `unread[0]`. Check 5
+    /// looks at `unread[1]`, and check 6 finds the chunk if it is still unread.
+    fn is_stuck(&self) -> bool {
+        let checks = self.checks.fetch_add(1, Ordering::Relaxed) + 1;
+        self.unread[checks % 2].load(Ordering::Relaxed) > 0
+    }
+}
+
+/// A request in progress.
+struct Stream {
+    activity: Arc<Activity>,
+    /// The index in [`Activity::unread`] that counts this response's pending chunk.
+    unread: Option<usize>,
+    _charge: Charge,
+}
+
+impl Stream {
+    fn begin(activity: &Arc<Activity>, _charge: Charge) -> Self {
+        activity.streams.fetch_add(1, Ordering::Relaxed);
+        Stream { activity: activity.clone(), unread: None, _charge }
+    }
+
+    /// Records that a chunk is waiting for the client.
+    fn offer(&mut self) {
+        let index = self.activity.checks.load(Ordering::Relaxed) % 2;
+        self.activity.unread[index].fetch_add(1, Ordering::Relaxed);
+        self.unread = Some(index);
+    }
+
+    /// Records that the client has read the pending chunk, if any.
+    fn taken(&mut self) {
+        if let Some(index) = self.unread.take() {
+            self.activity.unread[index].fetch_sub(1, Ordering::Relaxed);
+        }
+    }
+}
+
+impl Drop for Stream {
+    fn drop(&mut self) {
+        self.taken();
+        self.activity.has_ended.store(true, Ordering::Relaxed);
+        self.activity.streams.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
+/// A response body in chunks. hyper polls for the next one when flow control admits the last.
+struct Chunks<B> {
+    body: B,
+    rest: Bytes,
+    stream: Stream,
+    /// Whether the client may leave the response unread without being disconnected.
+    may_wait: bool,
+}
+
+impl<B: Body<Data = Bytes> + Unpin> Body for Chunks<B> {
+    type Data = Bytes;
+    type Error = B::Error;
+
+    fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Self::Error>>> {
+        let this = self.get_mut();
+        this.stream.taken();
+        if this.rest.is_empty() {
+            match ready!(Pin::new(&mut this.body).poll_frame(cx)).map(|frame| frame.map(Frame::into_data)) {
+                Some(Ok(Ok(data))) => this.rest = data,
+                // Trailers carry the gRPC status.
+                Some(Ok(Err(trailers))) => return Poll::Ready(Some(Ok(trailers))),
+                Some(Err(error)) => return Poll::Ready(Some(Err(error))),
+                None => return Poll::Ready(None),
+            }
+        }
+        if !this.may_wait {
+            this.stream.offer();
+        }
+        let chunk = this.rest.split_to(this.rest.len().min(CHUNK_BYTES_MAX));
+        Poll::Ready(Some(Ok(Frame::data(chunk))))
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.rest.is_empty() && self.body.is_end_stream()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.body.size_hint()
+    }
+}

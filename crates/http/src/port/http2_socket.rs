@@ -1,0 +1,115 @@
+//! An HTTP/2 connection as hyper sees it. It collects writes, so that many frames share a system
+//! call.
+//!
+//! h2 flushes after each DATA frame of more than 256 bytes. A gRPC response then takes two writes,
+//! because its trailers follow the data. So this socket ignores h2's flushes, and the connection's
+//! task calls [`Socket::poll_drain`] once, when h2 has nothing more to write.
+
+use std::io::{self, IoSlice};
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+
+use bytes::{Buf, BytesMut};
+use parking_lot::Mutex;
+use raftkv_net::{Charge, Connection};
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+
+use super::receive_buffer::ReceiveBuffer;
+use crate::request_body::Consumption;
+
+/// A full buffer is written to the connection. A frame of this size bypasses it.
+const UNSENT_BYTES_MAX: usize = 16 << 10;
+
+/// Clones share the connection within one task, so the lock is never contended.
+#[derive(Clone)]
+pub struct Socket(Arc<Mutex<Shared>>);
+
+struct Shared {
+    connection: Connection,
+    received: ReceiveBuffer,
+    /// An idle connection has no memory for this.
+    unsent: BytesMut,
+    /// Covers `unsent` while the client does not read.
+    blocked: Charge,
+}
+
+impl Socket {
+    pub fn new(connection: Connection, consumption: Arc<Consumption>) -> Self {
+        let received = ReceiveBuffer::new(consumption, connection.account().charge(0));
+        let blocked = connection.account().charge(0);
+        Socket(Arc::new(Mutex::new(Shared { connection, received, unsent: BytesMut::new(), blocked })))
+    }
+
+    /// Charges what h2 has received, and writes the buffered bytes to the connection.
+    pub fn poll_drain(&self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        let shared = &mut *self.0.lock();
+        shared.received.update();
+        let written = shared.poll_write_unsent(cx);
+        shared.blocked.resize(if written.is_pending() { UNSENT_BYTES_MAX } else { 0 });
+        ready!(written)?;
+        shared.unsent = BytesMut::new();
+        Pin::new(&mut shared.connection).poll_flush(cx)
+    }
+}
+
+impl Shared {
+    fn poll_write_unsent(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        while !self.unsent.is_empty() {
+            match ready!(Pin::new(&mut self.connection).poll_write(cx, &self.unsent))? {
+                0 => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
+                written => self.unsent.advance(written),
+            }
+        }
+        Poll::Ready(Ok(()))
+    }
+}
+
+impl AsyncRead for Socket {
+    fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        let (mut shared, filled) = (self.0.lock(), buffer.filled().len());
+        ready!(Pin::new(&mut shared.connection).poll_read(cx, buffer))?;
+        shared.received.receive(&buffer.filled()[filled..]);
+        Poll::Ready(Ok(()))
+    }
+}
+
+impl AsyncWrite for Socket {
+    fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        self.poll_write_vectored(cx, &[IoSlice::new(bytes)])
+    }
+
+    fn poll_write_vectored(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        slices: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        let (mut shared, len) = (self.0.lock(), slices.iter().map(|slice| slice.len()).sum::<usize>());
+        if shared.unsent.len() + len > UNSENT_BYTES_MAX {
+            ready!(shared.poll_write_unsent(cx))?;
+        }
+        if len >= UNSENT_BYTES_MAX {
+            return Pin::new(&mut shared.connection).poll_write_vectored(cx, slices);
+        }
+        if shared.unsent.is_empty() {
+            shared.unsent.reserve(UNSENT_BYTES_MAX);
+        }
+        slices.iter().for_each(|slice| shared.unsent.extend_from_slice(slice));
+        Poll::Ready(Ok(len))
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        true
+    }
+
+    /// Does nothing. The connection's task must drain the buffer before it waits.
+    fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Poll::Ready(Ok(()))
+    }
+
+    /// Drains the buffer first.
+    fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        ready!(self.poll_drain(cx))?;
+        Pin::new(&mut self.0.lock().connection).poll_shutdown(cx)
+    }
+}

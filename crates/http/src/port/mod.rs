@@ -1,0 +1,153 @@
+//! The client port. It detects each connection's protocol from its first bytes.
+
+mod http1;
+mod http1_socket;
+mod http2;
+mod http2_socket;
+mod receive_buffer;
+mod starting;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use raftkv_api::Api;
+use raftkv_net::{Connection, ConnectionRejection, Protocol, TLS_FIRST_BYTE, Tls};
+use tokio::net::TcpListener;
+use tokio::time::timeout;
+use tokio_util::sync::CancellationToken;
+use tracing::debug;
+
+pub use self::starting::serve_while_starting;
+use super::client::Client;
+use super::error::ApiError;
+use super::options::Options;
+use super::rest::SharedEvents;
+
+/// Memory for an HTTP/1 connection: its task and hyper's initial buffers.
+const CONNECTION_BYTES: usize = 22 << 10;
+
+/// The protocol that a client speaks.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum WireProtocol {
+    Http1,
+    /// HTTP/2 with prior knowledge, as gRPC uses it.
+    Http2,
+    /// A client that expects encryption.
+    Tls,
+}
+
+impl WireProtocol {
+    /// Returns the protocol, or `None` if more bytes are needed. Unknown bytes count as HTTP/1.
+    fn of(first: &[u8]) -> Option<Self> {
+        /// Start of the HTTP/2 preface. No HTTP/1 method has this name.
+        const HTTP2: &[u8] = b"PRI ";
+        match first {
+            [TLS_FIRST_BYTE, ..] => Some(WireProtocol::Tls),
+            _ if first.starts_with(HTTP2) => Some(WireProtocol::Http2),
+            _ if HTTP2.starts_with(first) => None,
+            _ => Some(WireProtocol::Http1),
+        }
+    }
+}
+
+/// Serves clients until `stop` is cancelled. Returns when the requests in flight have finished.
+pub async fn serve(api: Arc<Api>, options: Options, listeners: Vec<TcpListener>, tls: Tls, stop: CancellationToken) {
+    let (limits, open) = (api.limits.net.clone(), api.metrics.client_connections.clone());
+    let port = Port { api, options: Arc::new(options), events: Arc::default() };
+    raftkv_net::serve(listeners, tls, port, limits, open, stop).await;
+}
+
+#[derive(Clone)]
+struct Port {
+    api: Arc<Api>,
+    options: Arc<Options>,
+    events: Arc<SharedEvents>,
+}
+
+impl Protocol for Port {
+    const PORT: raftkv_net::Port = raftkv_net::Port::Client;
+
+    async fn serve(self, mut connection: Connection, stopping: CancellationToken) {
+        let Ok(client) = Client::new(self.api, self.options, &connection, stopping) else { return };
+        let mut charge = client.account().charge(CONNECTION_BYTES);
+        let protocol = {
+            let Api { availability, limits, .. } = &*client.api;
+            let detected = async {
+                let protocol = detect_protocol(&mut connection, limits.header_timeout).await?;
+                // A gRPC balancer skips this member until the server has sent its HTTP/2 settings.
+                if protocol == WireProtocol::Http2 {
+                    timeout(limits.header_timeout, availability.until_started()).await.ok()?;
+                }
+                Some(protocol)
+            };
+            client.closing.run_until_cancelled(detected).await.flatten()
+        };
+        // Boxed, so that a connection takes only the memory of its own protocol.
+        match protocol {
+            Some(WireProtocol::Http1) => Box::pin(http1::serve(Arc::new(client), &self.events, connection)).await,
+            Some(WireProtocol::Http2) => {
+                charge.resize(http2::CONNECTION_BYTES);
+                Box::pin(http2::serve(Arc::new(client.over_http2()), self.events, connection)).await;
+            }
+            Some(WireProtocol::Tls) => {
+                debug!("client started a TLS handshake on a plaintext port");
+                // Go clients recognize a plaintext response. Others at least report a TLS error.
+                let error = ApiError::bad_request("this port speaks HTTP without TLS; use http:// instead of https://");
+                connection.finish(error.raw().as_bytes()).await;
+            }
+            None => {}
+        }
+    }
+
+    async fn reject(self, mut connection: Connection, why: ConnectionRejection) {
+        match detect_protocol(&mut connection, self.api.limits.net.linger_timeout).await {
+            Some(WireProtocol::Http2) => http2::reject(self.api, connection, why).await,
+            Some(_) => connection.finish(ApiError::connection_rejected(why).raw().as_bytes()).await,
+            None => {}
+        }
+    }
+
+    fn prefers_http1(&self) -> bool {
+        self.api.availability.is_starting()
+    }
+}
+
+/// Waits for the first bytes. Returns `None` if the client sends nothing in time, or closes the
+/// connection.
+async fn detect_protocol(connection: &mut Connection, time: Duration) -> Option<WireProtocol> {
+    let first = async {
+        let mut known = 0;
+        loop {
+            let first = connection.read_ahead().await.ok()?;
+            match WireProtocol::of(first) {
+                None if first.is_empty() => return None,
+                // The client half-closed in the middle of the prefix.
+                None if first.len() == known => return Some(WireProtocol::Http1),
+                None => known = first.len(),
+                protocol => return protocol,
+            }
+        }
+    };
+    timeout(time, first).await.ok().flatten()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn protocol_is_known_from_few_bytes() {
+        for (first, protocol) in [
+            ("", None),
+            ("P", None),
+            ("PRI", None),
+            ("PRI * HTTP/2.0", Some(WireProtocol::Http2)),
+            ("PU", Some(WireProtocol::Http1)),
+            ("G", Some(WireProtocol::Http1)),
+            ("\u{16}\u{3}", Some(WireProtocol::Tls)),
+            ("\r\n", Some(WireProtocol::Http1)),
+        ] {
+            assert_eq!(WireProtocol::of(first.as_bytes()), protocol, "{first:?}");
+        }
+    }
+}

@@ -1,0 +1,65 @@
+//! Serves the client port while a member loads its data, or waits to bootstrap or join a cluster.
+
+use std::time::Duration;
+
+use hyper::StatusCode;
+use raftkv_net::{Connection, ConnectionRejection, Port, PortLimits, Protocol, Tls};
+use tokio::net::TcpListener;
+use tokio::time::timeout;
+use tokio_util::sync::CancellationToken;
+
+use super::WireProtocol;
+use crate::error::ApiError;
+use crate::response::RECONNECT;
+
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
+/// A gRPC client gives up on a connection attempt after this time.
+const HTTP2_WAIT_MAX: Duration = Duration::from_secs(20);
+
+/// Bounds the memory of connections, which have no budget yet.
+const CONNECTIONS_MAX: usize = 1024;
+
+const WAITING: &str =
+    "not applied: this member is loading its data, or waiting to bootstrap or join a cluster; its log says why";
+
+/// Rejects every request except `/livez`, until `started`.
+pub async fn serve_while_starting(listeners: Vec<TcpListener>, tls: Tls, started: CancellationToken) {
+    let limits = PortLimits { connections_max: CONNECTIONS_MAX, ..PortLimits::default() };
+    raftkv_net::serve(listeners, tls, Starting, limits, Default::default(), started).await;
+}
+
+#[derive(Clone)]
+struct Starting;
+
+impl Protocol for Starting {
+    const PORT: Port = Port::Client;
+
+    async fn serve(self, mut connection: Connection, started: CancellationToken) {
+        match timeout(REQUEST_TIMEOUT, connection.read_ahead()).await {
+            // A supervisor must not restart a member that is only waiting.
+            Ok(Ok(request)) if request.starts_with(b"GET /livez") => {
+                connection.finish(b"HTTP/1.1 200 OK\r\nconnection: close\r\ncontent-length: 3\r\n\r\nok\n").await;
+            }
+            // Without a handshake, a gRPC balancer skips this member.
+            Ok(Ok(first)) if WireProtocol::of(first) == Some(WireProtocol::Http2) => {
+                timeout(HTTP2_WAIT_MAX, started.cancelled()).await.ok();
+            }
+            Ok(Ok(request)) if String::from_utf8_lossy(request).contains(": text/event-stream\r\n") => {
+                let head = "HTTP/1.1 200 OK\r\nconnection: close\r\ncontent-type: text/event-stream\r\n\r\n";
+                connection.finish([head, RECONNECT].concat().as_bytes()).await;
+            }
+            _ => {
+                let error = ApiError::new(StatusCode::SERVICE_UNAVAILABLE, WAITING).retry();
+                connection.finish(error.raw().as_bytes()).await;
+            }
+        }
+    }
+
+    async fn reject(self, connection: Connection, why: ConnectionRejection) {
+        connection.finish(ApiError::connection_rejected(why).raw().as_bytes()).await;
+    }
+
+    fn prefers_http1(&self) -> bool {
+        true
+    }
+}

@@ -1,0 +1,151 @@
+//! The headers that change what a request means.
+//!
+//! A handler consumes the conditions that it supports. [`Headers::end`] then rejects the others, so
+//! that none is silently ignored.
+
+use hyper::header::{ACCEPT, HeaderMap, HeaderName, HeaderValue, IF_MATCH, IF_NONE_MATCH};
+use hyper::{Method, StatusCode};
+use raftkv_kv::{Compare, KeyRange, Operand, Relation};
+
+use crate::error::ApiError;
+
+/// Longest `Idempotency-Key`, in bytes.
+const IDEMPOTENCY_KEY_BYTES_MAX: usize = 255;
+
+static IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
+static LAST_EVENT_ID: HeaderName = HeaderName::from_static("last-event-id");
+
+/// The headers that handlers use. The header map itself is reused for the response.
+#[derive(Debug, Default)]
+pub struct Headers {
+    pub accept: Option<HeaderValue>,
+    pub last_event_id: Option<HeaderValue>,
+    /// A read's `If-None-Match`: the ETags that the client has cached.
+    known: Option<HeaderValue>,
+    conditions: Vec<(HeaderName, HeaderValue)>,
+    is_read: bool,
+}
+
+/// The preconditions for writing a key.
+#[derive(Debug, Default)]
+pub struct Preconditions<'k> {
+    pub compares: Vec<Compare<'k>>,
+    /// The idempotency key.
+    pub once: Option<Vec<u8>>,
+}
+
+impl Preconditions<'_> {
+    pub fn is_unconditional(&self) -> bool {
+        self.compares.is_empty() && self.once.is_none()
+    }
+}
+
+impl Headers {
+    pub fn take(method: &Method, headers: &mut HeaderMap) -> Self {
+        let is_read = is_read(method);
+        let conditions = headers.iter().filter(|(name, value)| is_condition(name, value, is_read));
+        Headers {
+            conditions: conditions.map(|(name, value)| (name.clone(), value.clone())).collect(),
+            known: headers.remove(IF_NONE_MATCH).filter(|_| is_read),
+            accept: headers.remove(ACCEPT),
+            last_event_id: headers.remove(&LAST_EVENT_ID),
+            is_read,
+        }
+    }
+
+    /// Returns whether the client has cached the value with this ETag.
+    pub fn has_etag(&self, revision: u64) -> bool {
+        let Some(known) = self.known.as_ref().and_then(|known| known.to_str().ok()) else { return false };
+        known.trim() == "*" || known.split(',').any(|tag| parse_tag(tag) == Some(revision))
+    }
+
+    /// Returns whether the request has an `Idempotency-Key`.
+    pub fn is_idempotent(&self) -> bool {
+        self.conditions.iter().any(|(name, _)| *name == IDEMPOTENCY_KEY)
+    }
+
+    /// Consumes the preconditions for writing `key`.
+    pub fn when<'k>(&mut self, key: &'k [u8]) -> Result<Preconditions<'k>, ApiError> {
+        let mut compares = Vec::new();
+        for (name, same, other) in
+            [(IF_MATCH, Relation::Equal, Relation::NotEqual), (IF_NONE_MATCH, Relation::NotEqual, Relation::Equal)]
+        {
+            let Some(value) = self.condition(&name) else { continue };
+            let text = value.to_str().unwrap_or_default().trim();
+            let (relation, operand) = match parse_tag(text) {
+                Some(revision) => (same, Operand::ModRevision(revision)),
+                // Any version of the key. A missing one has version 0.
+                None if text == "*" => (other, Operand::Version(0)),
+                None => {
+                    let reason =
+                        "not applied: If-Match and If-None-Match accept * or one ETag of this key, such as \"7\"";
+                    return Err(ApiError::bad_request(reason));
+                }
+            };
+            compares.push(Compare { keys: KeyRange::One(key.into()), relation, operand });
+        }
+        Ok(Preconditions { compares, once: self.once()? })
+    }
+
+    /// Consumes the `Idempotency-Key`.
+    pub fn once(&mut self) -> Result<Option<Vec<u8>>, ApiError> {
+        match self.condition(&IDEMPOTENCY_KEY) {
+            None => Ok(None),
+            Some(id)
+                if (1..=IDEMPOTENCY_KEY_BYTES_MAX).contains(&id.len())
+                    && id.as_bytes().iter().all(u8::is_ascii_graphic) =>
+            {
+                Ok(Some(id.as_bytes().to_vec()))
+            }
+            Some(_) => Err(ApiError::bad_request(format!(
+                "not applied: an Idempotency-Key has 1 to {IDEMPOTENCY_KEY_BYTES_MAX} visible ASCII characters"
+            ))),
+        }
+    }
+
+    /// Consumes `If-Match: *`, for a resource without ETags. Returns whether it was present.
+    pub fn must_exist(&mut self) -> bool {
+        self.conditions.extract_if(.., |(name, value)| *name == IF_MATCH && *value == "*").count() > 0
+    }
+
+    fn condition(&mut self, name: &HeaderName) -> Option<HeaderValue> {
+        let index = self.conditions.iter().position(|(other, _)| other == name)?;
+        Some(self.conditions.swap_remove(index).1)
+    }
+
+    /// Rejects the conditions that no handler consumed.
+    pub fn end(&self) -> Result<(), ApiError> {
+        let Some((name, _)) = self.conditions.first() else { return Ok(()) };
+        let outcome = if self.is_read { "not read" } else { "not applied" };
+        let status = if *name == "expect" { StatusCode::EXPECTATION_FAILED } else { StatusCode::BAD_REQUEST };
+        let reason = format!("{outcome}: the header {name} is duplicated or unsupported for this request; omit it");
+        Err(ApiError::new(status, reason))
+    }
+}
+
+pub fn is_read(method: &Method) -> bool {
+    matches!(*method, Method::GET | Method::HEAD)
+}
+
+/// Returns whether a client relies on the server to honor this header.
+fn is_condition(name: &HeaderName, value: &HeaderValue, is_read: bool) -> bool {
+    match name.as_str() {
+        // A read may ignore these and return the whole value, as its status then shows.
+        "if-none-match" | "if-modified-since" | "if-range" | "range" => !is_read,
+        "idempotency-key" | "content-range" | "if" => !is_read,
+        "expect" => !is_read && !value.as_bytes().eq_ignore_ascii_case(b"100-continue"),
+        name => name.starts_with("if-"),
+    }
+}
+
+/// Parses an ETag, which is never 0. Proxies mark it as weak when they compress a response.
+fn parse_tag(tag: &str) -> Option<u64> {
+    let tag = tag.trim();
+    let tag = tag.strip_prefix("W/").unwrap_or(tag);
+    tag.strip_prefix('"')
+        .and_then(|rest| rest.strip_suffix('"'))
+        .unwrap_or(tag)
+        .parse()
+        .ok()
+        .filter(|revision| *revision > 0)
+}

@@ -1,0 +1,85 @@
+//! The HTTP API.
+//!
+//! ```text
+//! raftexample.rs  PUT, GET /{key}          target.rs      the path: a key or a service
+//! v1/             everything under /v1     parameters.rs  the query string
+//! ops.rs          /metrics, /readyz, …     headers.rs     preconditions and idempotency keys
+//!                                          labels.rs      operation and outcome, for metrics
+//! ```
+
+#[cfg(any(test, feature = "testing"))]
+#[path = "../../testing/rest.rs"]
+pub mod fuzzing;
+pub(super) mod headers;
+mod labels;
+mod ops;
+mod parameters;
+mod raftexample;
+mod target;
+mod v1;
+
+use std::borrow::Cow;
+use std::sync::Arc;
+
+use hyper::{Method, Uri};
+use raftkv_kv::Requirement;
+
+pub(super) use self::headers::Headers;
+use self::headers::is_read;
+pub(super) use self::labels::{operation, outcome};
+use self::target::Route;
+pub(super) use self::v1::SharedEvents;
+use super::client::Client;
+use super::credentials::Authorization;
+use super::error::ApiError;
+use super::response::{HttpResponse, ResponseBuilder};
+use crate::request_body::RequestBody;
+
+/// A request before it is routed.
+pub struct HttpRequest<'a> {
+    pub(super) client: &'a Arc<Client>,
+    pub(super) method: &'a Method,
+    pub(super) uri: &'a Uri,
+    pub(super) headers: Headers,
+    pub(super) body: &'a mut RequestBody,
+}
+
+/// The paths that need no credentials. All others need a user, and the store checks the rest.
+fn is_public(method: &Method, path: &str) -> bool {
+    match path {
+        "/livez" | "/readyz" | "/health" | "/version" | "/metrics" | "/v1/auth" => is_read(method),
+        "/v1/auth/tokens" => method != Method::DELETE,
+        _ => false,
+    }
+}
+
+/// Admits the client, and calls the handler for the request's path.
+pub(super) async fn respond(
+    request: HttpRequest<'_>,
+    authorization: Option<Authorization>,
+    events: &Arc<SharedEvents>,
+    builder: ResponseBuilder,
+) -> HttpResponse {
+    let HttpRequest { client, method, uri, .. } = request;
+    let caller = match is_public(method, uri.path()) {
+        true => Ok(Cow::Borrowed(&client.caller)),
+        false => client.admit(authorization, Requirement::User).await,
+    };
+    let failed = if is_read(method) { ApiError::read_failed } else { ApiError::write_failed };
+    let kv = caller.as_ref().map(|caller| client.api.session(caller)).map_err(|error| failed(*error));
+    // Matched before decoding, so that escapes in a key cannot change the route.
+    if uri.path().starts_with(v1::PREFIX) {
+        return v1::respond(request, kv, events, builder).await;
+    }
+    let (kv, key) = match kv.and_then(|kv| Ok((kv, target::key(uri)?))) {
+        Ok(admitted) => admitted,
+        Err(rejection) => return raftexample::reject(&client.api, method, builder, rejection),
+    };
+    match Route::of(&key) {
+        Route::Key => raftexample::respond(request, kv, &key, builder).await,
+        Route::Service(service) => {
+            ops::respond(client, kv, method, Some(service), uri.query(), &request.headers, builder).await
+        }
+        Route::Reserved => ops::respond(client, kv, method, None, None, &request.headers, builder).await,
+    }
+}

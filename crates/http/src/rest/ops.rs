@@ -1,0 +1,147 @@
+//! Operational endpoints: `/version`, `/status`, `/health`, `/livez`, `/readyz` and `/metrics`.
+//! Also rejects requests for reserved names.
+
+use hyper::http::HeaderValue;
+use hyper::{Method, StatusCode};
+use raftkv_api::{Api, ETCD_VERSION};
+use raftkv_kv::{self as kv, Rejection, Session};
+use serde::Serialize;
+use tokio::time::timeout;
+
+use super::headers::Headers;
+use super::target::{RESERVED, Service};
+use crate::client::Client;
+use crate::error::ApiError;
+use crate::response::{HttpResponse, JSON, ResponseBuilder, TEXT};
+
+const ALLOW: &str = "GET, HEAD";
+const PROMETHEUS: HeaderValue = HeaderValue::from_static("text/plain; version=0.0.4; charset=utf-8");
+
+/// Responds to a request for a reserved path. `service` is `None` if the path is unused.
+pub async fn respond(
+    client: &Client,
+    kv: Session<'_>,
+    method: &Method,
+    service: Option<Service>,
+    query: Option<&str>,
+    headers: &Headers,
+    builder: ResponseBuilder,
+) -> HttpResponse {
+    let result = match (method, service) {
+        (&Method::PUT, _) => Err(ApiError::new(
+            StatusCode::CONFLICT,
+            format!("not applied: reserved for services: {RESERVED}; choose another key"),
+        )),
+        (&Method::GET | &Method::HEAD, Some(service)) => match headers.end() {
+            Ok(()) => content(client, kv, service, query).await,
+            Err(rejection) => Err(rejection),
+        },
+        (&Method::GET | &Method::HEAD, None) => {
+            Err(ApiError::new(StatusCode::NOT_FOUND, "this path is reserved for future services"))
+        }
+        _ => Err(ApiError::method(ALLOW)),
+    };
+    match result {
+        Ok((status, kind, content)) => builder.content(status, kind, content),
+        Err(rejection) => builder.rejection(&rejection),
+    }
+}
+
+async fn content(
+    client: &Client,
+    kv: Session<'_>,
+    service: Service,
+    query: Option<&str>,
+) -> Result<(StatusCode, HeaderValue, String), ApiError> {
+    let api = &*client.api;
+    let (kind, content) = match service {
+        Service::Metrics => {
+            api.metrics.record_service(&api.service);
+            api.metrics.record_budget(&api.limits.net.budget);
+            (PROMETHEUS, api.metrics.encode())
+        }
+        Service::Health => {
+            let reason = unhealthy_reason(api, query.unwrap_or_default()).await;
+            let status = if reason.is_empty() { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
+            let health = serde_json::json!({ "health": reason.is_empty().to_string(), "reason": reason });
+            return Ok((status, JSON, format!("{health}\n")));
+        }
+        // Any response proves liveness.
+        Service::Livez => (TEXT, "ok\n".into()),
+        Service::Readyz => {
+            ready(api).await?;
+            (TEXT, "ok\n".into())
+        }
+        Service::Version => {
+            let version = serde_json::json!({
+                "version": env!("CARGO_PKG_VERSION"), "api": ["raftexample", "v1", "etcd v3"],
+                "etcdserver": ETCD_VERSION, "etcdcluster": ETCD_VERSION,
+            });
+            (JSON, format!("{version}\n"))
+        }
+        Service::Status => (JSON, status(client, kv).await?),
+    };
+    Ok((StatusCode::OK, kind, content))
+}
+
+/// Returns etcd's reason for an unhealthy member, or an empty string.
+async fn unhealthy_reason(api: &Api, query: &str) -> &'static str {
+    let asks = |parameter| query.split('&').any(|asked| asked == parameter);
+    if api.service.is_full() && !asks("exclude=NOSPACE") {
+        "ALARM NOSPACE"
+    } else if asks("serializable=true") || ready(api).await.is_ok() {
+        ""
+    } else {
+        "RAFT NO LEADER"
+    }
+}
+
+/// Checks that there is a leader, that this member has caught up with it, and that its disk works.
+async fn ready(api: &Api) -> Result<(), ApiError> {
+    let checks = async {
+        if api.service.status().await?.node.wal.hung {
+            return Err(kv::Error::NotApplied(Rejection::DiskHung));
+        }
+        api.service.caught_up().await?;
+        // A rolling replacement must not continue while the new member is still a learner.
+        let node = api.service.status().await?.node;
+        Ok(node.members.iter().any(|member| member.id == node.id && (member.votes || member.stays_learner)))
+    };
+    match timeout(api.limits.probe_timeout, checks).await {
+        Ok(Ok(true)) => Ok(()),
+        Ok(Ok(false)) => {
+            Err(unavailable("not ready: this member is a learner, and waits for its promotion".to_owned()))
+        }
+        Ok(Err(error)) => Err(unavailable(format!("not ready: {}", ApiError::read_failed(error).reason))),
+        Err(_) => Err(unavailable(format!(
+            "not ready: no leader, or this member has not caught up, within {:?}",
+            api.limits.probe_timeout
+        ))),
+    }
+}
+
+/// The body of `/status`.
+#[derive(Serialize)]
+struct Status<M> {
+    #[serde(flatten)]
+    member: M,
+    backup: serde_json::Value,
+}
+
+async fn status(client: &Client, kv: Session<'_>) -> Result<String, ApiError> {
+    let api = &client.api;
+    match timeout(api.limits.probe_timeout, kv.status()).await {
+        Ok(Ok(member)) => {
+            let status = Status { member, backup: (client.options.backup_status)() };
+            serde_json::to_string(&status).map(|json| json + "\n").map_err(|error| {
+                ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, format!("cannot serialize the status: {error}"))
+            })
+        }
+        Ok(Err(error)) => Err(ApiError::read_failed(error)),
+        Err(_) => Err(unavailable(format!("the node did not respond within {:?}", api.limits.probe_timeout))),
+    }
+}
+
+fn unavailable(reason: String) -> ApiError {
+    ApiError::new(StatusCode::SERVICE_UNAVAILABLE, reason).retry()
+}

@@ -1,0 +1,132 @@
+//! The API of etcd's raftexample: `PUT` and `GET /{key}`, and `POST` and `DELETE /{id}` to change
+//! the members.
+//!
+//! It has the same statuses with stronger guarantees. 204 means that the write is committed,
+//! durable on a majority and applied. Reads are linearizable. Keys and values are arbitrary bytes.
+//!
+//! `/3` means member 3 or key `3`, depending on the method. A membership change is therefore
+//! rejected if such a key is known. `/v1/members/3` and `/v1/kv/3` are unambiguous.
+//!
+//! Each response carries the index and term of the write, or of the state that was read. `ETag` is
+//! the revision of the key's last write.
+
+use hyper::{Method, StatusCode};
+use raftkv_api::Api;
+use raftkv_kv::{self as kv, Change, Header, KeyValue, LeaseOption, Member, Session};
+
+use super::HttpRequest;
+use super::parameters::Parameters;
+use super::v1::{self, member_id, read_urls};
+use crate::body;
+use crate::error::ApiError;
+use crate::response::{BYTES, HttpResponse, ResponseBuilder};
+
+const ALLOW: &str = "PUT, GET, HEAD, POST, DELETE";
+
+pub async fn respond(
+    mut request: HttpRequest<'_>,
+    kv: Session<'_>,
+    key: &[u8],
+    builder: ResponseBuilder,
+) -> HttpResponse {
+    let (api, method) = (&request.client.api, request.method);
+    let rejection = match *method {
+        Method::PUT => match put(&mut request, kv, key).await {
+            Ok(header) => return done(api, builder.revision(header.revision), header),
+            Err(rejection) => rejection,
+        },
+        Method::GET | Method::HEAD => match get(&request, kv, key).await {
+            Ok(read) => return value(&request, read, builder),
+            Err(rejection) => rejection,
+        },
+        Method::POST | Method::DELETE => match change_member(&mut request, kv, key).await {
+            Ok(header) => return done(api, builder, header),
+            Err(rejection) => rejection,
+        },
+        _ => ApiError::method(ALLOW),
+    };
+    reject(api, method, builder, rejection)
+}
+
+/// Returns the error response for a key request.
+pub fn reject(api: &Api, method: &Method, builder: ResponseBuilder, rejection: ApiError) -> HttpResponse {
+    let header = rejection.header.unwrap_or_else(|| api.service.position());
+    let builder = builder.raft(header, api.service.leadership().leader);
+    match *method {
+        Method::PUT | Method::GET | Method::HEAD | Method::POST | Method::DELETE => builder.rejection(&rejection),
+        // An unsupported method takes precedence over a bad path: `OPTIONS *` has no path.
+        _ => builder.rejection(&ApiError::method(ALLOW)),
+    }
+}
+
+async fn put(request: &mut HttpRequest<'_>, kv: Session<'_>, key: &[u8]) -> Result<Header, ApiError> {
+    let HttpRequest { client, uri, headers, body, .. } = request;
+    Parameters::parse(uri.query())?.end()?;
+    let when = headers.when(key)?;
+    headers.end()?;
+    let value = body::value(client, body).await?;
+    if when.is_unconditional() {
+        // The hot path: it avoids allocating a transaction.
+        return kv.put(key, &value.bytes).await.map(|done| done.header).map_err(ApiError::write);
+    }
+    v1::write(kv, key, &value.bytes, LeaseOption::None, when).await
+}
+
+async fn get(
+    request: &HttpRequest<'_>,
+    kv: Session<'_>,
+    key: &[u8],
+) -> Result<kv::Revisioned<Option<KeyValue>>, ApiError> {
+    let consistency = Parameters::parse(request.uri.query())?.only_consistency()?;
+    request.headers.end()?;
+    kv.get(key, None, consistency).await.map_err(ApiError::read)
+}
+
+fn value(request: &HttpRequest<'_>, read: kv::Revisioned<Option<KeyValue>>, builder: ResponseBuilder) -> HttpResponse {
+    let builder = builder.raft(read.header, request.client.api.service.leadership().leader);
+    let Some(entry) = read.value else {
+        return builder.rejection(&ApiError::new(StatusCode::NOT_FOUND, "Failed to GET"));
+    };
+    let builder = builder.revision(entry.revisions.modify);
+    if request.headers.has_etag(entry.revisions.modify) {
+        builder.empty(StatusCode::NOT_MODIFIED)
+    } else if request.method == Method::HEAD {
+        builder.value_length(entry.value.len())
+    } else {
+        builder.content(StatusCode::OK, BYTES, entry.value)
+    }
+}
+
+fn done(api: &Api, builder: ResponseBuilder, header: Header) -> HttpResponse {
+    builder.raft(header, api.service.leadership().leader).empty(StatusCode::NO_CONTENT)
+}
+
+/// `POST` adds a member or changes its URLs. `DELETE` removes it.
+async fn change_member(request: &mut HttpRequest<'_>, kv: Session<'_>, id: &[u8]) -> Result<Header, ApiError> {
+    Parameters::parse(request.uri.query())?.end()?;
+    request.headers.end()?;
+    let change = if request.method == Method::POST {
+        let usage =
+            "not applied: POST /{id} adds the member with that numeric ID; POST /v1/kv/{key}?add=1 adds to a number";
+        Change::Add(Member { id: member_id(id, usage)?, urls: read_urls(request.client, request.body).await? })
+    } else {
+        let usage =
+            "not applied: DELETE /{id} removes the member with that numeric ID; DELETE /v1/kv/{key} deletes a key";
+        Change::Remove(member_id(id, usage)?)
+    };
+    let membership = kv.membership().await.map_err(ApiError::write)?;
+    reject_if_key(kv, id).await?;
+    membership.reconfigure(change).await.map(|done| done.header).map_err(ApiError::change)
+}
+
+/// Rejects a membership change if the client may have meant a current or deleted key of that name.
+async fn reject_if_key(kv: Session<'_>, id: &[u8]) -> Result<(), ApiError> {
+    if !kv.knows(id).await.map_err(ApiError::write)?.value {
+        return Ok(());
+    }
+    let id = String::from_utf8_lossy(id);
+    let reason = format!(
+        "not applied: there is or was a key {id}; use /v1/kv/{id} for the key, or /v1/members/{id} for the member"
+    );
+    Err(ApiError::new(StatusCode::CONFLICT, reason))
+}

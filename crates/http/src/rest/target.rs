@@ -1,0 +1,152 @@
+//! Parses a request path into a key or a service.
+//!
+//! The key is the path without its first slash, percent-decoded once. It can contain any bytes,
+//! also `..` and empty segments. Some prefixes and names are reserved for services. A name is
+//! reserved only as a whole: `metrics/x` is a key.
+
+use std::borrow::Cow;
+
+use hyper::Uri;
+use raftkv_kv::{self as kv, KEY_BYTES_MAX};
+
+use crate::error::ApiError;
+
+const PREFIXES: [&[u8]; 7] = [b"api/", b"v1/", b"v2/", b"v3/", b"v3beta/", b"raft/", b"ui/"];
+
+/// The reserved names, for error messages.
+pub const RESERVED: &str = "api/… v1/… v2/… v3/… v3beta/… raft/… ui/… metrics health livez readyz version status";
+
+/// What a path names.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Route {
+    Key,
+    Service(Service),
+    /// A reserved name without a service.
+    Reserved,
+}
+
+/// The services for operators.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Service {
+    Metrics,
+    /// Compatible with etcd's `/health`.
+    Health,
+    Livez,
+    Readyz,
+    Version,
+    Status,
+}
+
+impl Route {
+    pub fn of(key: &[u8]) -> Self {
+        match key {
+            b"metrics" => Route::Service(Service::Metrics),
+            b"health" => Route::Service(Service::Health),
+            b"livez" => Route::Service(Service::Livez),
+            b"readyz" => Route::Service(Service::Readyz),
+            b"version" => Route::Service(Service::Version),
+            b"status" => Route::Service(Service::Status),
+            _ if PREFIXES.iter().any(|prefix| key.starts_with(prefix)) => Route::Reserved,
+            _ => Route::Key,
+        }
+    }
+}
+
+/// Returns the key that a target names, with 1 to [`KEY_BYTES_MAX`] bytes.
+pub fn key(uri: &Uri) -> Result<Cow<'_, [u8]>, ApiError> {
+    let Some(path) = uri.path().strip_prefix('/') else {
+        return Err(ApiError::bad_request("the request target has no path"));
+    };
+    decode_key(path)
+}
+
+/// Decodes a key in a path.
+pub fn decode_key(path: &str) -> Result<Cow<'_, [u8]>, ApiError> {
+    let key = decode(path.as_bytes()).ok_or_else(|| {
+        ApiError::bad_request("malformed percent escape in the key; a percent sign itself is written %25")
+    })?;
+    match key.len() {
+        0 => Err(ApiError::read_failed(kv::Error::EmptyKey)),
+        1..=KEY_BYTES_MAX => Ok(key),
+        _ => Err(ApiError::read_failed(kv::Error::KeyTooLong { max: KEY_BYTES_MAX })),
+    }
+}
+
+/// Decodes `%` and two hexadecimal digits to one byte. Returns `None` if an escape is malformed.
+fn decode(path: &[u8]) -> Option<Cow<'_, [u8]>> {
+    let Some(plain) = path.iter().position(|&byte| byte == b'%') else {
+        return Some(Cow::Borrowed(path));
+    };
+    let mut key = Vec::with_capacity(path.len());
+    let (head, mut rest) = path.split_at(plain);
+    key.extend_from_slice(head);
+    while let Some((&byte, after)) = rest.split_first() {
+        if byte == b'%' {
+            let (&[high, low], tail) = after.split_first_chunk::<2>()?;
+            key.push(hex(high)? << 4 | hex(low)?);
+            rest = tail;
+        } else {
+            key.push(byte);
+            rest = after;
+        }
+    }
+    Some(Cow::Owned(key))
+}
+
+fn hex(digit: u8) -> Option<u8> {
+    (digit as char).to_digit(16).map(|value| value as u8)
+}
+
+#[cfg(test)]
+mod tests {
+    use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
+    use proptest::prelude::*;
+
+    use super::*;
+
+    #[test]
+    fn escapes_are_decoded_once_and_strictly() {
+        let cases: [(&str, Option<&[u8]>); 11] = [
+            ("", Some(b"")),
+            ("a/../b//c", Some(b"a/../b//c")),
+            ("%00", Some(&[0])),
+            ("%ff%FE", Some(&[0xff, 0xfe])),
+            ("%2541", Some(b"%41")),
+            ("a%2Fb+c", Some(b"a/b+c")),
+            ("%", None),
+            ("%4", None),
+            ("a%zz", None),
+            ("%+1", None),
+            ("%%41", None),
+        ];
+        for (path, key) in cases {
+            assert_eq!(decode(path.as_bytes()).as_deref(), key, "{path}");
+        }
+    }
+
+    #[test]
+    fn reserved_key_is_rejected_in_any_spelling() {
+        let named = |path: &str| Route::of(&key(&path.parse().unwrap()).unwrap());
+        assert_eq!(named("/metrics"), Route::Service(Service::Metrics));
+        assert_eq!(named("/%6detrics"), Route::Service(Service::Metrics));
+        assert_eq!(named("/%61pi/v1"), Route::Reserved);
+        assert_eq!(named("/raft/stream"), Route::Reserved);
+        for key in ["/metricsx", "/metrics/", "/api", "//api/", "/v4/", "/API/", "/x/api/"] {
+            assert_eq!(named(key), Route::Key, "{key}");
+        }
+    }
+
+    proptest! {
+        #[test]
+        fn encoded_key_is_decoded(bytes in prop::collection::vec(any::<u8>(), 0..99)) {
+            let path = percent_encode(&bytes, NON_ALPHANUMERIC).to_string();
+            let decoded = decode(path.as_bytes());
+            prop_assert_eq!(decoded.as_deref(), Some(&bytes[..]));
+        }
+
+        #[test]
+        fn random_path_does_not_panic(bytes in prop::collection::vec(any::<u8>(), 0..64)) {
+            prop_assert!(decode(&bytes).is_none_or(|key| key.len() <= bytes.len()));
+        }
+    }
+}

@@ -1,0 +1,17 @@
+//! `/v1/backup`: a copy of the whole store.
+
+use futures_util::stream::{TryStreamExt, poll_fn};
+use raftkv_kv::Revisioned;
+
+use super::{HandlerResult, Request, Success};
+use crate::error::ApiError;
+use crate::response::{BYTES, ResponseBody, StreamAborted};
+
+/// Streams the file. On failure, the client sees a broken connection.
+pub async fn get(request: Request<'_>) -> HandlerResult {
+    request.end()?;
+    let Revisioned { header, value: backup } = request.kv.backup().await.map_err(ApiError::read)?;
+    let (about_bytes, mut parts) = (Some(backup.about_bytes), backup.parts());
+    let parts = poll_fn(move |cx| parts.poll_recv(cx)).map_err(|error| StreamAborted(error.to_string()));
+    Ok(Success::stream(header, BYTES, ResponseBody::stream(parts), about_bytes))
+}

@@ -1,0 +1,142 @@
+//! `GET /v1/history`: the changes of a range with their time and user, from the newest to the
+//! oldest. Also resolves the moments that other reads accept.
+
+use raftkv_kv::moment::{self, Time};
+use raftkv_kv::{Author, HistoryCursor, HistoryQuery, KeyRange, KeyValue, PastChange, Revisioned};
+use serde::Serialize;
+
+use super::fields::{self, Field};
+use super::{HandlerResult, Request, Success};
+use crate::error::{ApiError, quoted};
+
+const LIMIT_DEFAULT: u64 = 100;
+const LIMIT_MAX: u64 = 10_000;
+
+#[derive(Serialize)]
+struct Page<'a> {
+    revision: u64,
+    oldest: Oldest,
+    changes: Vec<Change<'a>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    cursor: Option<String>,
+}
+
+#[derive(Serialize)]
+struct Oldest {
+    revision: u64,
+    time: Time,
+}
+
+#[derive(Serialize)]
+struct Change<'a> {
+    revision: u64,
+    time: Time,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    user: Option<&'a str>,
+    r#type: &'static str,
+    #[serde(flatten)]
+    key: Field<'a>,
+    #[serde(flatten)]
+    after: Option<Version<'a>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    prev: Option<Version<'a>>,
+}
+
+#[derive(Serialize)]
+struct Version<'a> {
+    #[serde(flatten)]
+    value: Field<'a>,
+    mod_revision: u64,
+    version: u64,
+    lease: u64,
+}
+
+pub async fn get(mut request: Request<'_>) -> HandlerResult {
+    let keys = request.parameters.range()?.unwrap_or(KeyRange::ALL);
+    let limit = request.parameters.number("limit")?.unwrap_or(LIMIT_DEFAULT);
+    if !(1..=LIMIT_MAX).contains(&limit) {
+        return Err(ApiError::bad_request(format!("limit= must be from 1 to {LIMIT_MAX}")));
+    }
+    let cursor = request.parameters.bytes("cursor").map(|cursor| decode(&cursor)).transpose()?;
+    let consistency = request.parameters.consistency()?;
+    let (after, before) = match cursor {
+        // The cursor has the revisions, because a duration means a later one with each page.
+        Some(cursor) => {
+            drop(["since", "at"].map(|name| request.parameters.bytes(name)));
+            cursor
+        }
+        None => {
+            let (since, at) = (request.moment("since", &keys).await?, request.moment("at", &keys).await?);
+            (since.unwrap_or(0), HistoryCursor { revision: at.unwrap_or(i64::MAX as u64), skip: usize::MAX })
+        }
+    };
+    request.end()?;
+    let query = HistoryQuery { keys, after, before, limit: limit as usize };
+    let Revisioned { header, value: (page, oldest) } =
+        request.kv.history(query, consistency).await.map_err(ApiError::read)?;
+    // A compaction between two pages must not look like the end.
+    if oldest.revision > before.revision || (1..oldest.revision).contains(&after) {
+        return Err(ApiError::read_failed(raftkv_kv::Error::BeforeHistory(oldest)).header(header));
+    }
+    let response = Page {
+        revision: header.revision,
+        oldest: Oldest { revision: oldest.revision, time: Time(oldest.unix_millis) },
+        changes: page.changes.iter().map(Change::new).collect(),
+        cursor: page.next.map(|HistoryCursor { revision, skip }| format!("{after}-{revision}-{skip}")),
+    };
+    Success::large_json(header, &response, request.client)
+}
+
+/// Returns the revision after which the changes begin, and the position at which they end.
+fn decode(cursor: &[u8]) -> Result<(u64, HistoryCursor), ApiError> {
+    let number = |part: &[u8]| str::from_utf8(part).ok()?.parse::<i64>().ok().map(i64::unsigned_abs);
+    match Vec::from_iter(cursor.split(|byte| *byte == b'-').map(number))[..] {
+        [Some(after), Some(revision), Some(skip)] => Ok((after, HistoryCursor { revision, skip: skip as usize })),
+        _ => Err(ApiError::bad_request("invalid cursor; pass the cursor from the last response unchanged")),
+    }
+}
+
+impl<'a> Change<'a> {
+    fn new(PastChange { revision, origin, key, before, after }: &'a PastChange) -> Self {
+        let version = |KeyValue { value, revisions }: &'a KeyValue| Version {
+            value: fields::value(value),
+            mod_revision: revisions.modify,
+            version: revisions.version,
+            lease: revisions.lease,
+        };
+        let (r#type, user) = match &origin.author {
+            Author::Expiry => ("expire", ""),
+            Author::Client(user) => (if after.is_some() { "put" } else { "delete" }, &**user),
+        };
+        let (time, user) = (Time(origin.unix_millis), Some(user).filter(|user| !user.is_empty()));
+        let [after, prev] = [after, before].map(|found| found.as_ref().map(version));
+        Change { revision: *revision, time, user, r#type, key: fields::key(key), after, prev }
+    }
+}
+
+impl Request<'_> {
+    /// Consumes `revision=` or `at=`, and returns the revision at which to read `keys`.
+    pub(super) async fn revision(&mut self, keys: &KeyRange<'_>) -> Result<Option<u64>, ApiError> {
+        let revision = self.parameters.number("revision")?;
+        match (revision, self.moment("at", keys).await?) {
+            (Some(_), Some(_)) => Err(ApiError::bad_request("use either revision= or at=")),
+            (revision, at) => Ok(revision.or(at)),
+        }
+    }
+
+    /// Consumes a moment, and returns its revision.
+    async fn moment(&mut self, name: &'static str, keys: &KeyRange<'_>) -> Result<Option<u64>, ApiError> {
+        let Some(text) = self.parameters.bytes(name) else { return Ok(None) };
+        // Boxed, so that this rare case does not enlarge every request's future.
+        Box::pin(self.resolve(name, &text, keys)).await.map(Some)
+    }
+
+    async fn resolve(&mut self, name: &str, text: &[u8], keys: &KeyRange<'_>) -> Result<u64, ApiError> {
+        // A duration counts from the cluster's time, which a member knows after a read barrier.
+        self.api.service.caught_up().await.map_err(ApiError::read_failed)?;
+        let now = Time(self.api.service.now().unix_millis);
+        let moment = str::from_utf8(text).ok().and_then(|text| moment::parse(text, now));
+        let invalid = || ApiError::bad_request(format!("{name}= must be {}, not {}", moment::FORMS, quoted(text)));
+        Ok(self.kv.revision_at(keys, moment.ok_or_else(invalid)?).await.map_err(ApiError::read)?.value)
+    }
+}

@@ -1,0 +1,150 @@
+//! `/v1/kv/{key}`: one key, as raw bytes.
+
+use hyper::{Method, StatusCode};
+use raftkv_kv::{Block, Consistency, Header, KeyRange, LeaseOption, Op, OpResult, Revisioned, Session};
+
+use super::{Content, HandlerResult, Request, Success};
+use crate::body;
+use crate::error::ApiError;
+use crate::rest::headers::Preconditions;
+use crate::rest::target;
+
+const ALLOW: &str = "GET, HEAD, PUT, POST, DELETE";
+
+pub async fn respond(request: Request<'_>, path: &str) -> HandlerResult {
+    let key = target::decode_key(path)?;
+    match *request.method {
+        Method::GET | Method::HEAD => get(request, &key).await,
+        Method::PUT => put(request, &key).await,
+        Method::DELETE => delete(request, &key).await,
+        Method::POST => add(request, &key).await,
+        _ => Err(ApiError::method(ALLOW)),
+    }
+}
+
+async fn get(mut request: Request<'_>, key: &[u8]) -> HandlerResult {
+    let consistency = request.parameters.consistency()?;
+    let revision = request.revision(&KeyRange::One(key.into())).await?;
+    request.end()?;
+    let Revisioned { header, value } = request.kv.get(key, revision, consistency).await.map_err(ApiError::read)?;
+    let found = value.ok_or_else(|| missing(header))?;
+    let etag = found.revisions.modify;
+    let (status, content) = match *request.method {
+        _ if request.headers.has_etag(etag) => (StatusCode::NOT_MODIFIED, Content::None),
+        Method::HEAD => (StatusCode::OK, Content::Length(found.value.len())),
+        _ => (StatusCode::OK, Content::Value(found.value)),
+    };
+    Ok(Success { etag: Some(etag), ..Success::new(status, header, content) })
+}
+
+async fn put(mut request: Request<'_>, key: &[u8]) -> HandlerResult {
+    let (ttl_millis, lease) = (request.parameters.millis("ttl")?, request.parameters.number("lease")?);
+    let when = request.headers.when(key)?;
+    request.end()?;
+    let attach = attach(ttl_millis, lease)?;
+    let value = body::value(request.client, request.body).await?;
+    let header = write(request.kv, key, &value.bytes, attach, when).await?;
+    Ok(Success { etag: Some(header.revision), ..Success::done(header) })
+}
+
+/// Combines the mutually exclusive `ttl` and `lease` options of a put.
+pub fn attach(ttl_millis: Option<u64>, lease: Option<u64>) -> Result<LeaseOption, ApiError> {
+    match (ttl_millis, lease) {
+        (None, None | Some(0)) => Ok(LeaseOption::None),
+        (Some(ttl_millis), None) => Ok(LeaseOption::TtlMillis(ttl_millis)),
+        (None, Some(lease)) => Ok(LeaseOption::Lease(lease)),
+        (Some(_), Some(_)) => Err(ApiError::bad_request("use either ttl or lease")),
+    }
+}
+
+/// Writes a key if the conditions hold.
+pub async fn write(
+    kv: Session<'_>,
+    key: &[u8],
+    value: &[u8],
+    lease: LeaseOption,
+    when: Preconditions<'_>,
+) -> Result<Header, ApiError> {
+    let put = Op::Put { key: key.into(), value: Some(value.into()), lease, prev: false };
+    transact(kv, key, when, put).await.map(|done| done.header)
+}
+
+async fn delete(mut request: Request<'_>, key: &[u8]) -> HandlerResult {
+    let when = request.headers.when(key)?;
+    request.end()?;
+    let delete = Op::Delete { keys: KeyRange::One(key.into()), prev: false };
+    let Revisioned { header, value } = transact(request.kv, key, when, delete).await?;
+    match value {
+        OpResult::Deleted { count: 0, .. } => Err(missing(header)),
+        _ => Ok(Success::done(header)),
+    }
+}
+
+fn missing(header: Header) -> ApiError {
+    ApiError::new(StatusCode::NOT_FOUND, "the key does not exist").header(header)
+}
+
+async fn add(mut request: Request<'_>, key: &[u8]) -> HandlerResult {
+    let (by, when) = (request.parameters.signed("add")?, request.headers.when(key)?);
+    request.end()?;
+    let by = by.ok_or_else(|| ApiError::bad_request("POST adds to a number: use ?add=1"))?;
+    let Revisioned { header, value } = transact(request.kv, key, when, Op::Add { key: key.into(), by }).await?;
+    let OpResult::Added { number } = value else { unreachable!("the operation adds") };
+    let content = Content::Value(number.to_string().into());
+    Ok(Success { etag: Some(header.revision), ..Success::new(StatusCode::OK, header, content) })
+}
+
+/// `DELETE /v1/kv?prefix=`
+pub async fn delete_range(mut request: Request<'_>) -> HandlerResult {
+    let range = request.parameters.range()?;
+    // Unlike other flags, this one is not set by an empty value, which may be an unset variable.
+    let all = match request.parameters.bytes("all").as_deref() {
+        None | Some(b"false") => false,
+        Some(b"true") => true,
+        Some(_) => return Err(ApiError::bad_request("all= must be true or false")),
+    };
+    let when = Preconditions { once: request.headers.once()?, ..Preconditions::default() };
+    request.end()?;
+    let delete = Op::Delete { keys: keys_to_delete(range, all)?, prev: false };
+    let Revisioned { header, value } = transact(request.kv, b"", when, delete).await?;
+    let OpResult::Deleted { count, .. } = value else { unreachable!("the operation deletes") };
+    Ok(Success::json(header, &serde_json::json!({ "revision": header.revision, "deleted": count })))
+}
+
+/// Returns a range, or with `all` the whole store. A range must not mean the whole store, because
+/// an unset variable in a script looks the same.
+pub fn keys_to_delete(range: Option<KeyRange<'static>>, all: bool) -> Result<KeyRange<'static>, ApiError> {
+    match (range, all) {
+        (None, true) => Ok(KeyRange::ALL),
+        (Some(range), false) if !range.start().is_empty() => Ok(range),
+        _ => Err(ApiError::bad_request(
+            "not applied: specify a key, a prefix or a start that is not empty; all=true deletes every key",
+        )),
+    }
+}
+
+/// Runs one operation if the preconditions hold. Otherwise the error has the key's current
+/// revision.
+async fn transact(
+    kv: Session<'_>,
+    key: &[u8],
+    when: Preconditions<'_>,
+    op: Op<'_>,
+) -> Result<Revisioned<OpResult>, ApiError> {
+    let txn = vec![Block { when: when.compares, then: vec![op], or_else: Vec::new() }];
+    let Revisioned { header, value: mut result } =
+        kv.transact(txn, when.once.as_deref()).await.map_err(ApiError::write)?;
+    match result.results.pop() {
+        Some(value) => Ok(Revisioned { header, value }),
+        None => {
+            // This member has applied the transaction, so its own state is new enough.
+            let read = match kv.get(key, Some(header.revision), Consistency::Stale).await {
+                Ok(read) => read,
+                // That revision may have been compacted.
+                Err(_) => kv.get(key, None, Consistency::Stale).await.map_err(ApiError::read)?,
+            };
+            let revision = read.value.map(|found| found.revisions.modify);
+            Err(ApiError::condition(revision).header(header))
+        }
+    }
+}

@@ -1,0 +1,57 @@
+//! `/v1/leases`: keys that expire together.
+
+use std::collections::BTreeMap;
+
+use hyper::{Method, StatusCode};
+use raftkv_client::Lease;
+use raftkv_kv::{LeaseStatus, Revisioned};
+use serde_json::json;
+
+use super::fields::key;
+use super::{HandlerResult, Request, Success};
+use crate::error::ApiError;
+use crate::rest::headers::is_read;
+
+pub async fn list(request: Request<'_>) -> HandlerResult {
+    request.parameters.end()?;
+    let leases = request.kv.leases().await.map_err(ApiError::read)?;
+    Success::large_json(leases.header, &BTreeMap::from([("leases", leases.value)]), request.client)
+}
+
+pub async fn grant(mut request: Request<'_>) -> HandlerResult {
+    let (ttl_millis, id) = (request.parameters.millis("ttl")?, request.parameters.number("id")?);
+    let once = request.headers.once()?;
+    request.end()?;
+    let ttl_millis = ttl_millis.ok_or_else(|| ApiError::bad_request("specify the lease TTL: ?ttl=30s"))?;
+    let lease = request.kv.grant(id.unwrap_or(0), ttl_millis, once.as_deref()).await.map_err(ApiError::write)?;
+    let json = json!({ "lease": lease.value, "ttl_ms": ttl_millis });
+    Ok(Success { status: StatusCode::CREATED, ..Success::json(lease.header, &json) })
+}
+
+pub async fn respond(mut request: Request<'_>, id: &str) -> HandlerResult {
+    let digits = Some(id).filter(|id| id.bytes().all(|byte| byte.is_ascii_digit()));
+    let id = digits.and_then(|id| id.parse().ok()).filter(|id| *id != 0);
+    let id = id.ok_or_else(|| ApiError::bad_request("a lease ID must be a positive integer"))?;
+    let once = request.headers.once()?;
+    let ttl_only = is_read(request.method) && request.parameters.flag("ttl_only")?;
+    request.end()?;
+    match *request.method {
+        Method::GET | Method::HEAD => {
+            let Revisioned { header, value: lease } = request.kv.lease(id, !ttl_only).await.map_err(ApiError::read)?;
+            let missing = || ApiError::new(StatusCode::NOT_FOUND, format!("there is no lease {id}")).header(header);
+            let LeaseStatus { ttl_millis, left_millis, owner, keys, .. } = lease.ok_or_else(missing)?;
+            let keys = keys.iter().map(|bytes| key(bytes)).collect();
+            let lease = Lease { lease: id, left_ms: left_millis, ttl_ms: ttl_millis, owner, keys };
+            Success::large_json(header, &lease, request.client)
+        }
+        Method::POST => {
+            let renewed = request.kv.renew(id, once.as_deref()).await.map_err(ApiError::write)?;
+            Ok(Success::json(renewed.header, &json!({ "lease": id, "ttl_ms": renewed.value })))
+        }
+        Method::DELETE => {
+            let revoked = request.kv.revoke(id, once.as_deref()).await.map_err(ApiError::write)?;
+            Ok(Success::done(revoked.header))
+        }
+        _ => Err(ApiError::method("GET, HEAD, POST, DELETE")),
+    }
+}

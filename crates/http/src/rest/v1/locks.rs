@@ -1,0 +1,73 @@
+//! `/v1/locks/{name}`: the locks that etcd's clients use, too.
+
+use std::time::Duration;
+
+use hyper::{Method, StatusCode};
+use raftkv_kv::{Header, LockKey, Rejection, Revisioned};
+use serde::Serialize;
+
+use super::fields::{self, Field};
+use super::{HandlerResult, Request, Success};
+use crate::error::ApiError;
+use crate::rest::target;
+
+#[derive(Serialize)]
+struct Holder<'a> {
+    #[serde(flatten)]
+    key: Field<'a>,
+    lease: u64,
+    /// The revision that created the key. Each later holder has a higher one.
+    token: u64,
+}
+
+pub async fn respond(request: Request<'_>, path: &str) -> HandlerResult {
+    let name = target::decode_key(path)?;
+    match *request.method {
+        Method::GET => holder(request, &name).await,
+        Method::POST => acquire(request, &name).await,
+        Method::DELETE => release(request, &name).await,
+        _ => Err(ApiError::method("GET, POST, DELETE")),
+    }
+}
+
+async fn holder(request: Request<'_>, name: &[u8]) -> HandlerResult {
+    request.end()?;
+    let Revisioned { header, value } = request.kv.holder(name).await.map_err(ApiError::read)?;
+    let holder = value.ok_or_else(|| ApiError::new(StatusCode::NOT_FOUND, "the lock is free").header(header))?;
+    let revisions = holder.found.revisions;
+    Ok(describe(header, &LockKey { key: holder.key, create_revision: revisions.create, lease: revisions.lease }))
+}
+
+async fn acquire(mut request: Request<'_>, name: &[u8]) -> HandlerResult {
+    let wait = Duration::from_millis(request.parameters.millis("wait")?.unwrap_or(0));
+    let lease = lease(&mut request)?;
+    let period = request.api.availability.period();
+    if !period.is_available {
+        return Err(ApiError::write_failed(raftkv_kv::Error::NotApplied(Rejection::NoLeader)));
+    }
+    // A member without a leader would not see the release. The client may be in the queue by then.
+    let acquire = period.ended.run_until_cancelled(request.kv.try_lock(name, lease, wait));
+    let acquired = request.client.wait(acquire).await.flatten();
+    let acquired = acquired.ok_or_else(|| ApiError::write_failed(raftkv_kv::Error::Unknown))?;
+    let Revisioned { header, value } = acquired.map_err(ApiError::write)?;
+    let advice =
+        if wait.is_zero() { "" } else { "; this lease stays in the queue, so repeat the request or send DELETE" };
+    let locked = || ApiError::new(StatusCode::CONFLICT, format!("another client holds the lock{advice}"));
+    Ok(describe(header, &value.ok_or_else(|| locked().with_code("locked").header(header))?))
+}
+
+async fn release(mut request: Request<'_>, name: &[u8]) -> HandlerResult {
+    let lease = lease(&mut request)?;
+    Ok(Success::done(request.kv.leave_queue(name, lease).await.map_err(ApiError::write)?.header))
+}
+
+/// Consumes `lease=`, and rejects all other parameters.
+fn lease(request: &mut Request<'_>) -> Result<u64, ApiError> {
+    let lease = request.parameters.number("lease")?.filter(|lease| *lease != 0);
+    request.end()?;
+    lease.ok_or_else(|| ApiError::bad_request("not applied: lease= is missing; get one with POST /v1/leases?ttl=15s"))
+}
+
+fn describe(header: Header, LockKey { key, create_revision, lease }: &LockKey) -> Success {
+    Success::json(header, &Holder { key: fields::key(key), lease: *lease, token: *create_revision })
+}

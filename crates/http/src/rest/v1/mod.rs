@@ -1,0 +1,226 @@
+//! The native API under `/v1`, described by `docs/http-api.md` and `openapi.json`.
+//!
+//! Handlers only translate between HTTP and [`Session`]. Errors are RFC 9457 problem details.
+
+mod auth;
+mod backup;
+mod browse;
+mod events;
+mod fields;
+mod history;
+mod keys;
+mod leases;
+mod list;
+mod locks;
+mod members;
+mod roles;
+mod txn;
+mod users;
+mod watch;
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use hyper::header::HeaderValue;
+use hyper::{Method, StatusCode};
+use raftkv_api::Api;
+use raftkv_kv::{BUMPED_REVISION_MAX, Header, Session};
+use serde::Serialize;
+
+pub use self::events::SharedEvents;
+pub use self::keys::write;
+#[cfg(any(test, feature = "testing"))]
+pub use self::members::addresses;
+pub use self::members::{member_id, read_urls};
+use super::HttpRequest;
+use super::headers::{Headers, is_read};
+use super::parameters::Parameters;
+use crate::client::Client;
+use crate::error::ApiError;
+use crate::json;
+use crate::request_body::RequestBody;
+use crate::response::{BYTES, EVENTS, HttpResponse, JSON, RECONNECT, ResponseBody, ResponseBuilder};
+
+pub const PREFIX: &str = "/v1/";
+
+/// Describes this API. A test compares it with the handlers.
+const OPENAPI: &str = include_str!("openapi.json");
+
+/// A request under `/v1`.
+struct Request<'a> {
+    api: &'a Api,
+    client: &'a Arc<Client>,
+    kv: Session<'a>,
+    events: &'a Arc<SharedEvents>,
+    method: &'a Method,
+    headers: Headers,
+    parameters: Parameters<'a>,
+    body: &'a mut RequestBody,
+}
+
+/// A successful result, before it becomes an HTTP response.
+struct Success {
+    status: StatusCode,
+    header: Header,
+    /// The revision of the key.
+    etag: Option<u64>,
+    content: Content,
+}
+
+enum Content {
+    None,
+    Json(Bytes),
+    /// The value of a key.
+    Value(Bytes),
+    /// The length of a value, for HEAD.
+    Length(usize),
+    Stream {
+        kind: HeaderValue,
+        body: ResponseBody,
+        /// The estimated size, if known.
+        about_bytes: Option<u64>,
+    },
+}
+
+impl Success {
+    fn new(status: StatusCode, header: Header, content: Content) -> Self {
+        Success { status, header, etag: None, content }
+    }
+
+    fn done(header: Header) -> Self {
+        Success::new(StatusCode::NO_CONTENT, header, Content::None)
+    }
+
+    fn json(header: Header, value: &impl Serialize) -> Self {
+        Success::new(StatusCode::OK, header, Content::Json(fields::line(value).into()))
+    }
+
+    /// Like [`Success::json`], for a value that contains stored data.
+    fn large_json(header: Header, value: &impl Serialize, client: &Client) -> HandlerResult {
+        let json = json::encode_json(client.account(), "", value, "\n").ok_or_else(ApiError::evicted)?;
+        Ok(Success::new(StatusCode::OK, header, Content::Json(json)))
+    }
+
+    fn stream(header: Header, kind: HeaderValue, body: ResponseBody, about_bytes: Option<u64>) -> Self {
+        Success::new(StatusCode::OK, header, Content::Stream { kind, body, about_bytes })
+    }
+}
+
+type HandlerResult = Result<Success, ApiError>;
+
+/// Responds to a request whose path starts with [`PREFIX`]. `kv` is an error if the client was not admitted.
+pub async fn respond(
+    request: HttpRequest<'_>,
+    kv: Result<Session<'_>, ApiError>,
+    events: &Arc<SharedEvents>,
+    builder: ResponseBuilder,
+) -> HttpResponse {
+    let HttpRequest { client, method, uri, headers, body } = request;
+    let (api, path) = (&*client.api, &uri.path()[PREFIX.len()..]);
+    let is_idempotent = headers.is_idempotent();
+    let is_event_source = path == "watch" && headers.accept.as_ref() == Some(&EVENTS);
+    let result = match kv.and_then(|kv| Ok((kv, Parameters::parse(uri.query())?))) {
+        Ok((kv, parameters)) => {
+            route(Request { api, client, kv, events, method, headers, parameters, body }, path).await
+        }
+        Err(rejection) => Err(rejection),
+    };
+    let at = |header: Header| builder.raft(header, api.service.leadership().leader).store_revision(header.revision);
+    let Success { status, header, etag, content } = match result {
+        Ok(success) => success,
+        Err(rejection) if is_event_source && rejection.status == StatusCode::SERVICE_UNAVAILABLE => {
+            return at(api.service.position()).content(StatusCode::OK, EVENTS, RECONNECT);
+        }
+        Err(rejection) => {
+            let header = rejection.header.unwrap_or_else(|| api.service.position());
+            return at(header).problem(&rejection, !is_read(method), is_idempotent);
+        }
+    };
+    let builder = etag.into_iter().fold(at(header), ResponseBuilder::revision);
+    match content {
+        Content::None => builder.empty(status),
+        Content::Json(json) => builder.content(status, JSON, json),
+        Content::Value(value) => builder.content(status, BYTES, value),
+        Content::Length(length) => builder.value_length(length),
+        Content::Stream { kind, body, about_bytes } => {
+            about_bytes.into_iter().fold(builder, ResponseBuilder::estimated_length).stream(status, kind, body)
+        }
+    }
+}
+
+async fn route(request: Request<'_>, path: &str) -> HandlerResult {
+    let method = request.method;
+    if is_read(method) {
+        // Only write handlers consume conditions.
+        request.headers.end()?;
+    }
+    match (path, method) {
+        ("kv", &Method::GET | &Method::HEAD) => list::get(request).await,
+        ("kv", &Method::DELETE) => keys::delete_range(request).await,
+        ("browse", &Method::GET) => Box::pin(browse::get(request)).await,
+        ("history", &Method::GET) => Box::pin(history::get(request)).await,
+        ("txn", &Method::POST) => txn::post(request).await,
+        ("watch", &Method::GET) => watch::get(request).await,
+        ("leases", &Method::GET | &Method::HEAD) => leases::list(request).await,
+        ("leases", &Method::POST) => leases::grant(request).await,
+        ("members", &Method::GET | &Method::HEAD) => members::list(request).await,
+        ("members", &Method::POST) => members::add(request).await,
+        ("positions", &Method::GET) => members::positions(request).await,
+        ("discovery", &Method::GET) => members::discover(request).await,
+        ("backup", &Method::GET) => backup::get(request).await,
+        ("compact", &Method::POST) => compact(request).await,
+        ("openapi.json", &Method::GET | &Method::HEAD) => {
+            Ok(Success::new(StatusCode::OK, request.api.service.position(), Content::Json(OPENAPI.into())))
+        }
+        ("kv", _) => Err(ApiError::method("GET, HEAD, DELETE")),
+        ("txn" | "compact", _) => Err(ApiError::method("POST")),
+        ("watch" | "backup" | "browse" | "history" | "discovery" | "positions", _) => Err(ApiError::method("GET")),
+        ("leases" | "members", _) => Err(ApiError::method("GET, HEAD, POST")),
+        ("openapi.json", _) => Err(ApiError::method("GET, HEAD")),
+        _ => match path.split_once('/') {
+            Some(("kv", key)) => keys::respond(request, key).await,
+            Some(("leases", id)) => leases::respond(request, id).await,
+            // Boxed, so that these rare branches do not enlarge every request's future.
+            Some(("locks", name)) => Box::pin(locks::respond(request, name)).await,
+            Some(("members", path)) => Box::pin(members::respond(request, path)).await,
+            _ => Box::pin(route_auth(request, path)).await,
+        },
+    }
+}
+
+/// Routes the paths of users and roles. A name in a path is percent-encoded.
+async fn route_auth(request: Request<'_>, path: &str) -> HandlerResult {
+    match path.split('/').collect::<Vec<_>>()[..] {
+        ["auth"] => auth::status(request).await,
+        ["auth", "tokens"] => auth::tokens(request).await,
+        ["users"] => users::all(request).await,
+        ["users", user] => users::one(request, auth::name(user)?).await,
+        ["users", user, "password"] => users::password(request, auth::name(user)?).await,
+        ["users", user, "roles", role] => users::role(request, auth::name(user)?, auth::name(role)?).await,
+        ["roles"] => roles::all(request).await,
+        ["roles", role] => roles::one(request, auth::name(role)?).await,
+        ["roles", role, "permissions"] => roles::permissions(request, auth::name(role)?).await,
+        _ => Err(ApiError::no_path()),
+    }
+}
+
+async fn compact(mut request: Request<'_>) -> HandlerResult {
+    let bump = request.parameters.flag("bump")?;
+    let (revision, once) = (request.parameters.number("revision")?, request.headers.once()?);
+    request.end()?;
+    let revision = revision.ok_or_else(|| ApiError::bad_request("revision= is missing"))?;
+    if bump && revision > BUMPED_REVISION_MAX {
+        return Err(ApiError::bad_request(format!("not applied: a bump is limited to revision {BUMPED_REVISION_MAX}")));
+    }
+    let (kv, once) = (request.kv, once.as_deref());
+    let compacted = if bump { kv.bump(revision, once).await } else { kv.compact(revision, once).await };
+    Ok(Success::done(compacted.map_err(ApiError::write)?.header))
+}
+
+impl Request<'_> {
+    /// Rejects the parameters and conditions that the handler did not consume.
+    fn end(&self) -> Result<(), ApiError> {
+        self.parameters.end()?;
+        self.headers.end()
+    }
+}

@@ -1,0 +1,109 @@
+//! `/v1/roles`: roles and their permissions.
+
+use base64::prelude::{BASE64_STANDARD, Engine};
+use hyper::Method;
+use raftkv_kv::{Access, AuthChange, Bounds, KeyRange, Revisioned, Role};
+use serde::Deserialize;
+use serde_json::{Value, json};
+
+use super::auth::{change, read_json};
+use super::fields::bytes;
+use super::{HandlerResult, Request, Success};
+use crate::error::ApiError;
+use crate::rest::parameters::range;
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct NewRole {
+    name: String,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Permission {
+    access: Access,
+    key: Option<String>,
+    key_base64: Option<String>,
+    prefix: Option<String>,
+    prefix_base64: Option<String>,
+    start: Option<String>,
+    start_base64: Option<String>,
+    end: Option<String>,
+    end_base64: Option<String>,
+}
+
+pub async fn all(mut request: Request<'_>) -> HandlerResult {
+    request.end()?;
+    match *request.method {
+        Method::GET | Method::HEAD => {
+            let Revisioned { header, value: roles } = request.kv.roles().await.map_err(ApiError::read)?;
+            let roles: Vec<Value> = roles.iter().map(|(name, role)| describe(name, role)).collect();
+            Success::large_json(header, &json!({ "roles": roles }), request.client)
+        }
+        Method::POST => {
+            let NewRole { name } = read_json(&mut request, r#"{"name": "…"}"#).await?;
+            change(&request, AuthChange::AddRole { role: name }).await
+        }
+        _ => Err(ApiError::method("GET, HEAD, POST")),
+    }
+}
+
+pub async fn one(request: Request<'_>, role: String) -> HandlerResult {
+    request.end()?;
+    match *request.method {
+        Method::GET | Method::HEAD => {
+            let Revisioned { header, value } = request.kv.role(&role).await.map_err(ApiError::read)?;
+            Success::large_json(header, &describe(&role, &value), request.client)
+        }
+        Method::DELETE => change(&request, AuthChange::DeleteRole { role }).await,
+        _ => Err(ApiError::method("GET, HEAD, DELETE")),
+    }
+}
+
+pub async fn permissions(mut request: Request<'_>, role: String) -> HandlerResult {
+    match *request.method {
+        Method::POST => {
+            request.end()?;
+            let form = r#"{"access": "read", "prefix": "…"}; the access may also be write or readwrite"#;
+            let permission: Permission = read_json(&mut request, form).await?;
+            let keys = range([
+                bytes("key", permission.key, permission.key_base64)?,
+                bytes("prefix", permission.prefix, permission.prefix_base64)?,
+                bytes("start", permission.start, permission.start_base64)?,
+                bytes("end", permission.end, permission.end_base64)?,
+            ])?;
+            change(&request, AuthChange::GrantPermission { role, keys: bounds(keys)?, access: permission.access }).await
+        }
+        Method::DELETE => {
+            let keys = bounds(request.parameters.range()?)?;
+            request.end()?;
+            change(&request, AuthChange::RevokePermission { role, keys }).await
+        }
+        _ => Err(ApiError::method("POST, DELETE")),
+    }
+}
+
+fn bounds(keys: Option<KeyRange<'_>>) -> Result<Bounds, ApiError> {
+    let usage = "not applied: specify a key, a prefix, or a start and an end; an empty prefix means all keys";
+    keys.map(|keys| Bounds::of(&keys)).ok_or_else(|| ApiError::bad_request(usage))
+}
+
+fn describe(name: &str, role: &Role) -> Value {
+    let permissions = role.permissions().iter().map(|(keys, access)| {
+        let mut permission = json!({ "access": access });
+        let mut add = |field: &str, bytes: &[u8]| match str::from_utf8(bytes) {
+            Ok(text) => permission[field] = text.into(),
+            Err(_) => permission[format!("{field}_base64")] = BASE64_STANDARD.encode(bytes).into(),
+        };
+        match keys.to_range() {
+            KeyRange::One(key) => add("key", &key),
+            KeyRange::Prefix(prefix) => add("prefix", &prefix),
+            KeyRange::Span { start, end } => {
+                add("start", &start);
+                end.iter().for_each(|end| add("end", end));
+            }
+        }
+        permission
+    });
+    json!({ "name": name, "permissions": Vec::from_iter(permissions) })
+}

@@ -1,0 +1,322 @@
+//! `POST /v1/txn`: runs several operations atomically, depending on conditions.
+//!
+//! ```json
+//! {
+//!   "if":   [{"key": "stock", "value": "1"}, {"key": "order/7", "exists": false}],
+//!   "then": [{"delete": {"key": "stock"}}, {"put": {"key": "order/7", "value": "sold"}}],
+//!   "else": [{"get": {"key": "stock"}}]
+//! }
+//! ```
+
+use hyper::StatusCode;
+use raftkv_kv::{self as kv, Block, KeyRange, LeaseOption, OpResult, Operand, Query, Relation, Revisioned, TxnResult};
+use raftkv_net::blocking::offload;
+use serde::{Deserialize, Serialize};
+
+use super::fields::{self, Field, JsonEntry, bytes};
+use super::keys::{attach, keys_to_delete};
+use super::{HandlerResult, Request, Success};
+use crate::error::ApiError;
+use crate::rest::parameters::parse_millis;
+use crate::{body, json};
+
+/// Maximum JSON size. Keys and values are limited to half of this, so base64 always fits.
+const TEXT_BYTES_MAX: usize = 8 << 20;
+
+/// Maximum number of conditions, including nested transactions. The same limit applies to all
+/// `then` operations, and to all `else` operations.
+const ITEMS_MAX: usize = 128;
+
+#[derive(Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Txn {
+    #[serde(default, rename = "if")]
+    when: Vec<Compare>,
+    #[serde(default)]
+    then: Vec<Op>,
+    #[serde(default, rename = "else")]
+    or_else: Vec<Op>,
+}
+
+#[derive(Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Compare {
+    key: Option<String>,
+    key_base64: Option<String>,
+    prefix: Option<String>,
+    start: Option<String>,
+    end: Option<String>,
+    #[serde(default)]
+    is: Is,
+    value: Option<String>,
+    value_base64: Option<String>,
+    exists: Option<bool>,
+    create_revision: Option<u64>,
+    mod_revision: Option<u64>,
+    version: Option<u64>,
+    lease: Option<u64>,
+}
+
+#[derive(Debug, Clone, Copy, Default, Deserialize)]
+enum Is {
+    #[default]
+    #[serde(rename = "=")]
+    Equal,
+    #[serde(rename = "!=")]
+    NotEqual,
+    #[serde(rename = "<")]
+    Less,
+    #[serde(rename = ">")]
+    Greater,
+}
+
+#[derive(Debug, Deserialize)]
+#[serde(rename_all = "lowercase")]
+enum Op {
+    Put(Put),
+    Delete(Range),
+    Get(Range),
+    Add(Add),
+    Append(Append),
+    Txn(Txn),
+}
+
+#[derive(Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Put {
+    key: Option<String>,
+    key_base64: Option<String>,
+    value: Option<String>,
+    value_base64: Option<String>,
+    ttl: Option<String>,
+    lease: Option<u64>,
+    #[serde(default)]
+    keep_ttl: bool,
+    #[serde(default)]
+    prev: bool,
+}
+
+#[derive(Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Range {
+    key: Option<String>,
+    key_base64: Option<String>,
+    prefix: Option<String>,
+    start: Option<String>,
+    end: Option<String>,
+    limit: Option<u64>,
+    #[serde(default)]
+    all: bool,
+    #[serde(default)]
+    prev: bool,
+}
+
+#[derive(Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Add {
+    key: Option<String>,
+    key_base64: Option<String>,
+    by: i64,
+}
+
+#[derive(Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Append {
+    key: Option<String>,
+    key_base64: Option<String>,
+    value: Option<String>,
+    value_base64: Option<String>,
+}
+
+pub async fn post(mut request: Request<'_>) -> HandlerResult {
+    let once = request.headers.once()?;
+    request.end()?;
+    let too_large = || {
+        let reason = "not applied: a transaction is limited to 8 MiB of JSON; base64 is more compact than escapes";
+        ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, reason)
+    };
+    let mut text = body::read(request.client, request.body, TEXT_BYTES_MAX, too_large).await?;
+    json::reserve_json(&mut text.charge, &text.bytes).await.map_err(ApiError::write_failed)?;
+    let txn: Txn = offload(text.bytes.len() > raftkv_net::SMALL_BYTES_MAX, || serde_json::from_slice(&text.bytes))
+        .map_err(|error| ApiError::bad_request(format!("not applied: invalid transaction: {error}")))?;
+    let mut blocks = Vec::new();
+    add_block(&mut blocks, txn)?;
+    let lists: [fn(&Block<'_>) -> usize; 3] =
+        [|block| block.when.len(), |block| block.then.len(), |block| block.or_else.len()];
+    if lists.iter().any(|len| blocks.iter().map(len).sum::<usize>() > ITEMS_MAX) {
+        let reason =
+            format!("not applied: a transaction is limited to {ITEMS_MAX} conditions and {ITEMS_MAX} operations");
+        return Err(ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, reason));
+    }
+    let Revisioned { header, value: result } =
+        request.kv.transact(blocks, once.as_deref()).await.map_err(ApiError::write)?;
+    let response = TxnResponse { revision: Some(header.revision), ..TxnResponse::new(&result) };
+    Success::large_json(header, &response, request.client)
+}
+
+/// Adds a transaction's block, followed by its nested blocks. Returns its index.
+fn add_block(blocks: &mut Vec<Block<'static>>, txn: Txn) -> Result<u32, ApiError> {
+    let index = blocks.len();
+    blocks.push(Block::default());
+    let when = txn.when.into_iter().map(Compare::read).collect::<Result<_, _>>()?;
+    let then = txn.then.into_iter().map(|op| op.read(blocks)).collect::<Result<_, _>>()?;
+    let or_else = txn.or_else.into_iter().map(|op| op.read(blocks)).collect::<Result<_, _>>()?;
+    blocks[index] = Block { when, then, or_else };
+    Ok(index as u32)
+}
+
+fn key(text: Option<String>, base64: Option<String>) -> Result<Vec<u8>, ApiError> {
+    bytes("key", text, base64)?.ok_or_else(|| ApiError::bad_request("key is missing"))
+}
+
+fn value(text: Option<String>, base64: Option<String>) -> Result<Vec<u8>, ApiError> {
+    bytes("value", text, base64)?.ok_or_else(|| ApiError::bad_request("value is missing"))
+}
+
+impl Compare {
+    fn read(self) -> Result<kv::Compare<'static>, ApiError> {
+        let mut relation = match self.is {
+            Is::Equal => Relation::Equal,
+            Is::NotEqual => Relation::NotEqual,
+            Is::Less => Relation::Less,
+            Is::Greater => Relation::Greater,
+        };
+        let value = bytes("value", self.value, self.value_base64)?;
+        let mut operands = vec![
+            value.map(|value| Operand::Value(value.into())),
+            self.create_revision.map(Operand::CreateRevision),
+            self.mod_revision.map(Operand::ModRevision),
+            self.version.map(Operand::Version),
+            self.lease.map(Operand::Lease),
+        ];
+        if let Some(exists) = self.exists {
+            if !matches!(self.is, Is::Equal) {
+                return Err(ApiError::bad_request("exists supports only the relation ="));
+            }
+            relation = if exists { Relation::NotEqual } else { Relation::Equal };
+            operands.push(Some(Operand::Version(0)));
+        }
+        let mut operands = operands.into_iter().flatten();
+        let (Some(operand), None) = (operands.next(), operands.next()) else {
+            return Err(ApiError::bad_request(
+                "a compare has exactly one of value, exists, create_revision, mod_revision, version and lease",
+            ));
+        };
+        let Compare { key, key_base64, prefix, start, end, .. } = self;
+        let keys = Range { key, key_base64, prefix, start, end, limit: None, all: false, prev: false }.read()?;
+        Ok(kv::Compare { keys, relation, operand })
+    }
+}
+
+impl Op {
+    /// Converts the operation. A nested transaction becomes another block.
+    fn read(self, blocks: &mut Vec<Block<'static>>) -> Result<kv::Op<'static>, ApiError> {
+        match self {
+            Op::Put(put) => put.read(),
+            Op::Delete(Range { limit: Some(_), .. }) => Err(ApiError::bad_request("delete does not accept limit")),
+            Op::Delete(range @ Range { all, prev, .. }) => {
+                let names = [&range.key, &range.key_base64, &range.prefix, &range.start, &range.end];
+                let keys = if names.iter().any(|name| name.is_some()) { Some(range.read()?) } else { None };
+                Ok(kv::Op::Delete { keys: keys_to_delete(keys, all)?, prev })
+            }
+            Op::Get(Range { prev: true, .. }) => Err(ApiError::bad_request("get does not accept prev")),
+            Op::Get(Range { all: true, .. }) => {
+                Err(ApiError::bad_request("get does not accept all; use an empty prefix"))
+            }
+            Op::Get(range) => {
+                let limit = range.limit.unwrap_or(u64::MAX);
+                Ok(kv::Op::Get(Query { limit, ..Query::new(range.read()?) }))
+            }
+            Op::Add(add) => Ok(kv::Op::Add { key: key(add.key, add.key_base64)?.into(), by: add.by }),
+            Op::Append(append) => Ok(kv::Op::Append {
+                key: key(append.key, append.key_base64)?.into(),
+                value: value(append.value, append.value_base64)?.into(),
+            }),
+            Op::Txn(txn) => Ok(kv::Op::Txn(add_block(blocks, txn)?)),
+        }
+    }
+}
+
+impl Put {
+    fn read(self) -> Result<kv::Op<'static>, ApiError> {
+        let ttl = self.ttl.map(|ttl| {
+            parse_millis(&ttl)
+                .ok_or_else(|| ApiError::bad_request("ttl must be a duration like 30s, 5m or 2h, up to 3660d"))
+        });
+        let lease = match attach(ttl.transpose()?, self.lease)? {
+            LeaseOption::None if self.keep_ttl => LeaseOption::Keep { must_exist: false },
+            _ if self.keep_ttl => return Err(ApiError::bad_request("use either keep_ttl, or ttl or lease")),
+            lease => lease,
+        };
+        let value = value(self.value, self.value_base64)?.into();
+        Ok(kv::Op::Put { key: key(self.key, self.key_base64)?.into(), value: Some(value), lease, prev: self.prev })
+    }
+}
+
+impl Range {
+    /// Returns the keys that the object names.
+    fn read(self) -> Result<KeyRange<'static>, ApiError> {
+        match (bytes("key", self.key, self.key_base64)?, self.prefix, self.start, self.end) {
+            (Some(key), None, None, None) => Ok(KeyRange::One(key.into())),
+            (None, Some(prefix), None, None) => Ok(KeyRange::Prefix(prefix.into_bytes().into())),
+            (None, None, start, end) if start.is_some() || end.is_some() => {
+                let end = end.map(|end| end.into_bytes().into());
+                Ok(KeyRange::Span { start: start.unwrap_or_default().into_bytes().into(), end })
+            }
+            _ => Err(ApiError::bad_request("use either key, or prefix, or start and end")),
+        }
+    }
+}
+
+#[derive(Serialize)]
+struct TxnResponse<'a> {
+    /// Absent in a nested transaction.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    revision: Option<u64>,
+    succeeded: bool,
+    results: Vec<OpResponse<'a>>,
+}
+
+#[derive(Serialize)]
+#[serde(rename_all = "lowercase")]
+enum OpResponse<'a> {
+    Put(PutResponse<'a>),
+    Delete { deleted: u64, prev: Vec<JsonEntry<'a>> },
+    Get { kvs: Vec<JsonEntry<'a>>, more: bool },
+    Add { value: i64 },
+    Append { length: u64 },
+    Txn(TxnResponse<'a>),
+}
+
+#[derive(Serialize)]
+struct PutResponse<'a> {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    prev: Option<PrevValue<'a>>,
+}
+
+#[derive(Serialize)]
+struct PrevValue<'a> {
+    #[serde(flatten)]
+    value: Field<'a>,
+    mod_revision: u64,
+}
+
+impl<'a> TxnResponse<'a> {
+    fn new(txn: &'a TxnResult) -> Self {
+        let value = |prev: &'a kv::KeyValue| PrevValue {
+            value: fields::value(&prev.value),
+            mod_revision: prev.revisions.modify,
+        };
+        let results = txn.results.iter().map(|result| match result {
+            OpResult::Put { prev } => OpResponse::Put(PutResponse { prev: prev.as_ref().map(value) }),
+            OpResult::Deleted { count, prev } => {
+                OpResponse::Delete { deleted: *count, prev: fields::entries(prev, true) }
+            }
+            OpResult::Got(page) => OpResponse::Get { kvs: fields::entries(&page.entries, true), more: page.more },
+            OpResult::Added { number } => OpResponse::Add { value: *number },
+            OpResult::Appended { length } => OpResponse::Append { length: *length },
+            OpResult::Txn(nested) => OpResponse::Txn(TxnResponse::new(nested)),
+        });
+        TxnResponse { revision: None, succeeded: txn.succeeded, results: results.collect() }
+    }
+}

@@ -1,0 +1,80 @@
+//! `/v1/users`: users, their passwords and their roles.
+
+use hyper::Method;
+use raftkv_kv::{AuthChange, PasswordHash, Revisioned, User};
+use serde::Deserialize;
+use serde_json::{Value, json};
+
+use super::auth::{change, read_json};
+use super::{HandlerResult, Request, Success};
+use crate::error::ApiError;
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct NewUser {
+    name: String,
+    password: Option<String>,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct NewPassword {
+    password: String,
+}
+
+pub async fn all(mut request: Request<'_>) -> HandlerResult {
+    request.end()?;
+    match *request.method {
+        Method::GET | Method::HEAD => {
+            let Revisioned { header, value: users } = request.kv.users().await.map_err(ApiError::read)?;
+            let users: Vec<Value> = users.iter().map(|(name, user)| describe(name, user)).collect();
+            Success::large_json(header, &json!({ "users": users }), request.client)
+        }
+        Method::POST => {
+            let NewUser { name, password } = read_json(&mut request, r#"{"name": "…", "password": "…"}"#).await?;
+            let password = hash(&request, password).await?;
+            change(&request, AuthChange::AddUser { user: name, password }).await
+        }
+        _ => Err(ApiError::method("GET, HEAD, POST")),
+    }
+}
+
+pub async fn one(request: Request<'_>, user: String) -> HandlerResult {
+    request.end()?;
+    match *request.method {
+        Method::GET | Method::HEAD => {
+            let Revisioned { header, value } = request.kv.user(&user).await.map_err(ApiError::read)?;
+            Ok(Success::json(header, &describe(&user, &value)))
+        }
+        Method::DELETE => change(&request, AuthChange::DeleteUser { user }).await,
+        _ => Err(ApiError::method("GET, HEAD, DELETE")),
+    }
+}
+
+pub async fn password(mut request: Request<'_>, user: String) -> HandlerResult {
+    request.end()?;
+    if request.method != Method::PUT {
+        return Err(ApiError::method("PUT"));
+    }
+    let NewPassword { password } = read_json(&mut request, r#"{"password": "…"}"#).await?;
+    let password = hash(&request, Some(password)).await?;
+    change(&request, AuthChange::SetPassword { user, password }).await
+}
+
+pub async fn role(request: Request<'_>, user: String, role: String) -> HandlerResult {
+    request.end()?;
+    match *request.method {
+        Method::PUT => change(&request, AuthChange::GrantRole { user, role }).await,
+        Method::DELETE => change(&request, AuthChange::RevokeRole { user, role }).await,
+        _ => Err(ApiError::method("PUT, DELETE")),
+    }
+}
+
+async fn hash(request: &Request<'_>, password: Option<String>) -> Result<Option<PasswordHash>, ApiError> {
+    let Some(password) = password else { return Ok(None) };
+    Ok(Some(request.kv.hash_password(&password).await.map_err(ApiError::write)?.value))
+}
+
+fn describe(name: &str, user: &User) -> Value {
+    json!({ "name": name, "roles": user.roles, "has_password": user.password.is_some() })
+}

@@ -1,0 +1,75 @@
+//! Requests that a browser sends for web pages. `crate::origin` has the rules.
+
+use super::*;
+use crate::origin::Origin;
+
+/// Returns a request with a body of one byte and these headers, one per line.
+fn request_with(method: &str, target: &str, headers: &str) -> String {
+    let headers = headers.replace('\n', "\r\n");
+    format!("{method} {target} HTTP/1.1\r\n{headers}\r\ncontent-length: 1\r\n\r\nv")
+}
+
+async fn allowing(origin: &str) -> Server {
+    let origins = OriginPolicy::new(vec![Origin::parse(origin).unwrap()], Vec::new());
+    Server::with_origins(Limits::default(), origins).await
+}
+
+/// A new member receives all data. Without these rules, any web page could add one.
+#[tokio::test]
+async fn foreign_page_cannot_change_members_or_keys() {
+    let server = Server::start().await;
+    assert_eq!(server.ask(put("k", "kept")).await.status, 204);
+    let mut client = server.client().await;
+    for (method, target) in [("POST", "/5"), ("PUT", "/k"), ("DELETE", "/5"), ("GET", "/k"), ("GET", "/status")] {
+        for headers in [
+            "host: localhost:9121\norigin: http://evil.example\ncontent-type: text/plain",
+            "host: localhost:9121\norigin: null",
+            "host: localhost:9121\nsec-fetch-site: cross-site",
+        ] {
+            let response = client.ask(request_with(method, target, headers)).await;
+            response.rejects(403, "not applied: ");
+            assert_eq!(response.header("access-control-allow-origin"), None);
+        }
+        let rebound = client.ask(request_with(method, target, "host: evil.example:9121")).await;
+        rebound.rejects(421, "'evil.example' is not a name of this server");
+    }
+    assert_eq!(client.ask(get("k")).await.text(), "kept");
+}
+
+#[tokio::test]
+async fn own_page_is_served() {
+    let server = Server::start().await;
+    let headers = "host: localhost:9121\norigin: http://localhost:9121\nsec-fetch-site: same-origin";
+    assert_eq!(server.ask(request_with("PUT", "/k", headers)).await.status, 204);
+}
+
+/// A browser sends a preflight request before a cross-origin PUT. The page sees the response only
+/// if that names its origin.
+#[tokio::test]
+async fn allowed_page_can_write_and_read() {
+    let server = allowing("https://kv.example").await;
+    let page = "host: localhost:9121\norigin: https://kv.example\nsec-fetch-site: cross-site";
+    let asked = server.ask(request_with("OPTIONS", "/k", &format!("{page}\naccess-control-request-method: PUT"))).await;
+    assert_eq!((asked.status, asked.header("access-control-allow-methods")), (204, Some("*")));
+    for (method, status) in [("PUT", 204), ("GET", 200)] {
+        let response = server.ask(request_with(method, "/k", page)).await;
+        assert_eq!(
+            (response.status, response.header("access-control-allow-origin")),
+            (status, Some("https://kv.example"))
+        );
+        assert_eq!(response.header("access-control-expose-headers"), Some("*"));
+    }
+    server
+        .ask(request_with("PUT", "/k", &page.replace("kv.", "other.")))
+        .await
+        .rejects(403, "--allow-origin https://other.example permits");
+}
+
+#[tokio::test]
+async fn reverse_proxy_is_served_by_allowed_name() {
+    let server = allowing("https://kv.example").await;
+    for headers in ["host: kv.example", "host: kv.example\norigin: https://kv.example\nsec-fetch-site: same-origin"] {
+        assert_eq!(server.ask(request_with("PUT", "/k", headers)).await.status, 204, "{headers}");
+    }
+    server.ask(request_with("PUT", "/k", "host: other.example")).await.rejects(421, "--allow-origin");
+}

@@ -1,0 +1,89 @@
+//! Parses and prints the moments in flags and requests.
+
+use std::fmt;
+use std::time::{Duration, UNIX_EPOCH};
+
+use chrono::DateTime;
+use serde::{Deserialize, Serialize};
+
+use crate::Moment;
+
+/// Completes an error message.
+pub const FORMS: &str = "a revision, a time like 2026-03-06T17:00:00Z, or a duration ago like 10m";
+
+/// The last time that RFC 3339 can express.
+const MILLIS_MAX: u64 = 253_402_300_799_999;
+
+/// Parses a revision, an RFC 3339 time, or a duration before `now`.
+pub fn parse(text: &str, now: Time) -> Option<Moment> {
+    if text.bytes().all(|byte| byte.is_ascii_digit()) {
+        return text.parse::<i64>().ok().map(|revision| Moment::Revision(revision.unsigned_abs()));
+    }
+    let ago = || {
+        let millis = crate::duration::parse(text.strip_suffix(" ago").unwrap_or(text))?.as_millis();
+        Some(now.0.saturating_sub(millis.try_into().ok()?))
+    };
+    Time::try_from(text.to_owned()).ok().map(|time| time.0).or_else(ago).map(Moment::UnixMillis)
+}
+
+/// Returns a moment for use in a sentence.
+pub fn describe(moment: Moment) -> String {
+    match moment {
+        Moment::Revision(revision) => format!("revision {revision}"),
+        Moment::UnixMillis(millis) => Time(millis).to_string(),
+    }
+}
+
+/// Unix time in milliseconds. It is displayed and serialized as RFC 3339.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(into = "String", try_from = "String")]
+pub struct Time(pub u64);
+
+impl Time {
+    /// Returns the time of this machine.
+    pub fn now() -> Self {
+        Time(UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as u64)
+    }
+
+    /// Returns the whole seconds since 1970.
+    pub fn seconds(self) -> u64 {
+        self.0 / 1000
+    }
+}
+
+impl fmt::Display for Time {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        humantime::format_rfc3339_millis(UNIX_EPOCH + Duration::from_millis(self.0.min(MILLIS_MAX))).fmt(f)
+    }
+}
+
+impl From<Time> for String {
+    fn from(time: Time) -> Self {
+        time.to_string()
+    }
+}
+
+impl TryFrom<String> for Time {
+    type Error = chrono::ParseError;
+
+    fn try_from(text: String) -> Result<Self, Self::Error> {
+        Ok(Time(DateTime::parse_from_rfc3339(&text)?.timestamp_millis().try_into().unwrap_or(0)))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn moment_is_a_revision_a_time_or_a_duration() {
+        let now = Time(1_772_816_400_250);
+        assert_eq!(parse("600", now), Some(Moment::Revision(600)));
+        for text in ["2026-03-06T16:50:00.250Z", "2026-03-06T17:50:00.2509+01:00", "10m", "10m ago"] {
+            assert_eq!(parse(text, now), Some(Moment::UnixMillis(now.0 - 600_000)), "{text}");
+        }
+        for text in ["", "-5", "2026-03-06", "2026-03-06T17:00:00", "10M", "9223372036854775808", "yesterday"] {
+            assert_eq!(parse(text, now), None, "{text}");
+        }
+    }
+}

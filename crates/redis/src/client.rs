@@ -1,0 +1,178 @@
+//! The state of one connection: its settings, watched keys and queued transaction.
+
+use std::mem;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use raftkv_api::Period;
+use raftkv_kv::{Caller, OPS_MAX};
+
+use super::database::Database;
+use super::resp::{ErrorCode, Frame, Protocol};
+use super::sentinel::Sentinel;
+use super::subscriptions::Subscriptions;
+
+/// Length of a client name.
+const NAME_BYTES_MAX: usize = 256;
+
+/// Size of the queued commands, and of the watched keys. The log accepts no larger transaction.
+pub const TRANSACTION_BYTES_MAX: usize = 4 << 20;
+
+/// Arguments of all commands of a transaction. `SET key value NX GET EX 10` has the most for one key.
+const ARGUMENTS_MAX: usize = 7 * OPS_MAX;
+
+/// Memory for an argument besides its bytes, with its share of the operation and the result.
+pub const ARGUMENT_BYTES: usize = 192;
+
+#[derive(Debug)]
+pub struct Client {
+    pub id: u64,
+    /// The client as its certificate identifies it, and as `AUTH` has identified it since.
+    connected: Caller,
+    pub caller: Caller,
+    pub protocol: Protocol,
+    pub name: Bytes,
+    pub database: Database,
+    /// The commands since `MULTI`.
+    pub queue: Option<Queue>,
+    pub watched: Watched,
+    pub has_quit: bool,
+    pub sentinel: Arc<Sentinel>,
+    /// Whether the first command after the login was `SENTINEL`.
+    pub is_for_sentinel: Option<bool>,
+    /// A connection ends with the period of its start, so the commands of a transaction are either
+    /// all served or all rejected.
+    pub period: Period,
+    pub subscriptions: Subscriptions,
+}
+
+impl Client {
+    pub fn new(id: u64, caller: Caller, database: Database, sentinel: Arc<Sentinel>, period: Period) -> Self {
+        let (protocol, name, watched) = Default::default();
+        Client {
+            id,
+            connected: caller.clone(),
+            caller,
+            protocol,
+            name,
+            database,
+            queue: None,
+            watched,
+            has_quit: false,
+            sentinel,
+            is_for_sentinel: None,
+            period,
+            subscriptions: Subscriptions::default(),
+        }
+    }
+
+    /// Logs out, and discards all settings.
+    pub fn reset(&mut self) {
+        *self = Client::new(
+            self.id,
+            self.connected.clone(),
+            self.database.reset(),
+            self.sentinel.clone(),
+            self.period.clone(),
+        );
+    }
+
+    /// Returns the server mode for `INFO` and `HELLO`.
+    ///
+    /// StackExchange.Redis requires `sentinel` from a Sentinel and `standalone` from a master, and
+    /// one port is both. The client sends `SENTINEL MASTERS` and `INFO` to both, but it sends
+    /// `CLIENT` and `CONFIG` before them only to a master.
+    pub fn mode(&self) -> &'static str {
+        if self.is_for_sentinel == Some(true) { "sentinel" } else { "standalone" }
+    }
+
+    /// Returns the memory used by watched keys, queued commands and subscriptions.
+    pub fn memory_bytes(&self) -> usize {
+        self.watched.memory_bytes()
+            + self.queue.as_ref().map_or(0, Queue::memory_bytes)
+            + self.subscriptions.memory_bytes()
+    }
+
+    /// Ends `MULTI` and `WATCH`. Returns the commands to run, or `None` without `MULTI`.
+    pub fn take_transaction(&mut self) -> Option<Transaction> {
+        self.queue.take().map(|queue| Transaction { queue, watched: mem::take(&mut self.watched) })
+    }
+
+    pub fn set_name(&mut self, name: &Bytes) -> Frame {
+        if !name.iter().all(u8::is_ascii_graphic) {
+            return Frame::error("Client names cannot contain spaces, newlines or special characters.");
+        }
+        if name.len() > NAME_BYTES_MAX {
+            return Frame::error(format!("a client name must have at most {NAME_BYTES_MAX} characters"));
+        }
+        // A slice would keep the whole command in memory.
+        self.name = Bytes::copy_from_slice(name);
+        Frame::OK
+    }
+}
+
+/// The commands after `MULTI`.
+#[derive(Debug, Default)]
+pub struct Queue {
+    /// Each command with the database in which it runs.
+    pub commands: Vec<(Database, Vec<Bytes>)>,
+    /// The database of the last queued `SELECT`.
+    pub selected: Option<Database>,
+    /// The number of all arguments, and their bytes.
+    arguments: usize,
+    bytes: usize,
+    /// A command was rejected, so `EXEC` will apply nothing.
+    pub is_aborted: bool,
+}
+
+/// What `EXEC` runs.
+#[derive(Debug)]
+pub struct Transaction {
+    pub queue: Queue,
+    pub watched: Watched,
+}
+
+/// The keys that must not change before `EXEC`.
+#[derive(Debug, Default)]
+pub struct Watched {
+    /// Each stored key with its revision at `WATCH`, or 0 if it did not exist.
+    pub keys: Vec<(Bytes, u64)>,
+    pub bytes: usize,
+    /// A `WATCH` has failed, so `EXEC` will apply nothing. The client may not have read the error yet.
+    pub has_failed: bool,
+}
+
+impl Watched {
+    pub fn memory_bytes(&self) -> usize {
+        self.bytes + self.keys.len() * ARGUMENT_BYTES
+    }
+}
+
+impl Queue {
+    pub fn memory_bytes(&self) -> usize {
+        self.bytes + self.arguments * ARGUMENT_BYTES
+    }
+
+    /// Queues a valid command, and returns its reply.
+    pub fn add(&mut self, database: Database, arguments: &[Bytes]) -> Result<Frame, Frame> {
+        if self.is_aborted {
+            return Ok(Frame::Simple("QUEUED"));
+        }
+        self.arguments += arguments.len();
+        self.bytes += arguments.iter().map(Bytes::len).sum::<usize>();
+        if self.bytes > TRANSACTION_BYTES_MAX || self.arguments > ARGUMENTS_MAX || self.commands.len() >= OPS_MAX {
+            *self = Queue { is_aborted: true, selected: self.selected, ..Queue::default() };
+            return Err(too_large_error());
+        }
+        // A slice would keep the whole read buffer in memory.
+        let arguments = arguments.iter().map(|argument| Bytes::copy_from_slice(argument)).collect();
+        self.commands.push((database, arguments));
+        Ok(Frame::Simple("QUEUED"))
+    }
+}
+
+pub fn too_large_error() -> Frame {
+    let reason =
+        format!("a transaction has at most {OPS_MAX} keys to read or write, and {} MiB", TRANSACTION_BYTES_MAX >> 20);
+    ErrorCode::ExecAbort.reply(format!("not applied: {reason}"))
+}

@@ -1,0 +1,112 @@
+//! Commands on keys and their expiry.
+
+use bytes::Bytes;
+use raftkv_kv::{KeyRange, LeaseOption, Op, OpResult, Operand, Page, Query, Relation, Timestamp, TxnResult};
+
+use crate::glob;
+use crate::resp::Frame;
+use crate::step::{Parsed, Step, TimeUnit, delete, found, is, names, one_if_done, put, syntax_error};
+
+fn one(key: &Bytes) -> KeyRange<'_> {
+    KeyRange::One((&key[..]).into())
+}
+
+pub fn del(arguments: &[Bytes]) -> Parsed<'_> {
+    let deleted = |result: &OpResult| if let OpResult::Deleted { count, .. } = result { *count as i64 } else { 0 };
+    let count = move |result: TxnResult| Frame::Integer(result.results.iter().map(deleted).sum());
+    Ok(Step::new(arguments[1..].iter().map(|key| delete(key, false)).collect(), count))
+}
+
+/// A key that is named twice counts twice.
+pub fn exists(arguments: &[Bytes]) -> Parsed<'_> {
+    let reads = arguments[1..].iter().map(|key| Op::Get(names(one(key)))).collect();
+    Ok(Step::new(reads, |result| Frame::Integer(found(result).flatten().count() as i64)))
+}
+
+pub fn kind(arguments: &[Bytes]) -> Parsed<'_> {
+    Ok(Step::new(vec![Op::Get(names(one(&arguments[1])))], |result| match found(result).next().flatten() {
+        Some(_) => Frame::Simple("string"),
+        None => Frame::Simple("none"),
+    }))
+}
+
+/// `EXPIRE key time [NX | XX]`
+pub fn expire(arguments: &[Bytes], unit: TimeUnit) -> Parsed<'_> {
+    let key = &arguments[1];
+    let change = unit.lease(&arguments[2])?.map_or_else(|| delete(key, false), |lease| put(key, None, lease, false));
+    let step = Step::new(vec![change], one_if_done).if_exists(key);
+    Ok(match &arguments[3..] {
+        [] => step,
+        [option] if is(option, "NX") => step.when(key, Relation::Equal, Operand::Lease(0)),
+        [option] if is(option, "XX") => step.when(key, Relation::Greater, Operand::Lease(0)),
+        _ => return Err(syntax_error()),
+    })
+}
+
+pub fn persist(arguments: &[Bytes]) -> Parsed<'_> {
+    let key = &arguments[1];
+    let step = Step::new(vec![put(key, None, LeaseOption::None, false)], one_if_done);
+    Ok(step.when(key, Relation::Greater, Operand::Lease(0)))
+}
+
+pub fn ttl(arguments: &[Bytes], unit_millis: u64) -> Parsed<'_> {
+    // An overdue key exists until its expiry is committed, and clients take 0 for no TTL.
+    expiry(arguments, unit_millis, |deadline, now| deadline.saturating_sub(now.clock_millis).max(1))
+}
+
+pub fn expire_time(arguments: &[Bytes], unit_millis: u64) -> Parsed<'_> {
+    expiry(arguments, unit_millis, |deadline, now| {
+        deadline.saturating_add(now.unix_millis).saturating_sub(now.clock_millis)
+    })
+}
+
+/// Replies with the milliseconds that `convert` returns for a key's deadline, rounded to the unit.
+fn expiry(arguments: &[Bytes], unit_millis: u64, convert: fn(u64, Timestamp) -> u64) -> Parsed<'_> {
+    Ok(Step::with_context(vec![Op::Get(names(one(&arguments[1])))], move |context, result| {
+        let page = page(result);
+        Frame::Integer(match page.deadline_millis {
+            Some(deadline) => {
+                let millis = convert(deadline, context.now()).saturating_add(unit_millis / 2);
+                i64::try_from(millis / unit_millis).unwrap_or(i64::MAX)
+            }
+            None if page.entries.is_empty() => -2,
+            None => -1,
+        })
+    }))
+}
+
+/// Like any read, `TIME` waits at a read barrier. So it does not run backwards between members.
+pub fn time(_: &[Bytes]) -> Parsed<'_> {
+    Ok(Step::with_context(Vec::new(), |context, _| {
+        let millis = context.now().unix_millis;
+        Frame::Array([millis / 1000, millis % 1000 * 1000].map(|number| Frame::text(number.to_string())).into())
+    }))
+}
+
+pub fn keys(arguments: &[Bytes]) -> Parsed<'_> {
+    let pattern = &arguments[1];
+    let query = names(KeyRange::Prefix(glob::prefix(pattern).into()));
+    Ok(Step::with_context(vec![Op::Get(query)], move |context, result| {
+        glob::filter(pattern, page(result).entries, context.kv.account()).unwrap_or_else(|error| error)
+    }))
+}
+
+/// Returns the result of a block's only read.
+fn page(result: TxnResult) -> Page {
+    match result.results.into_iter().next() {
+        Some(OpResult::Got(page)) => page,
+        _ => unreachable!("the operation reads"),
+    }
+}
+
+pub fn dbsize(_: &[Bytes]) -> Parsed<'_> {
+    let query = Query { count: true, limit: 0, ..names(KeyRange::ALL) };
+    Ok(Step::new(vec![Op::Get(query)], |result| Frame::Integer(page(result).count.unwrap_or(0) as i64)))
+}
+
+pub fn flush(arguments: &[Bytes]) -> Parsed<'_> {
+    if arguments.len() > 2 || !arguments[1..].iter().all(|option| is(option, "ASYNC") || is(option, "SYNC")) {
+        return Err(syntax_error());
+    }
+    Ok(Step::new(vec![Op::Delete { keys: KeyRange::ALL, prev: false }], |_| Frame::OK))
+}

@@ -1,0 +1,439 @@
+//! The command table. Each command has one row in [`COMMANDS`].
+
+pub mod connection;
+pub mod failover;
+mod info;
+mod keys;
+pub mod server;
+mod strings;
+
+use bytes::Bytes;
+use raftkv_api::metrics::Operation;
+
+use self::Flag::{
+    FlushesAll, FlushesDatabase, Pipelined, Pongs, Public, Selects, ShowsTime, Subscriber, Unqueued, WithoutLeader,
+};
+use super::client::Client;
+use super::database::Database;
+use super::resp::{ErrorCode, Frame};
+use super::step::{Parsed, Step, TimeUnit, invalid_expire_time, is, quote, unknown_subcommand, wrong_number};
+
+#[derive(Debug)]
+pub struct Command {
+    pub name: &'static str,
+    /// The number of arguments including the name. A negative number is a minimum.
+    pub arguments: i64,
+    pub keys: Keys,
+    pub writes: bool,
+    pub summary: &'static str,
+    pub run: Run,
+    /// The operation under which the metrics count the command.
+    pub operation: Operation,
+    flags: &'static [Flag],
+}
+
+/// A property that only a few commands have.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Flag {
+    /// Needs no login. All other commands do, and the store checks their keys.
+    Public,
+    /// Runs immediately after `MULTI`.
+    Unqueued,
+    /// Works on a member without a leader. Some clients try the next Sentinel after a reply without
+    /// an address, but not after an error, so their handshake must work.
+    WithoutLeader,
+    /// Works while a RESP2 client is subscribed.
+    Subscriber,
+    /// Replies to a RESP2 subscriber in the form of a message.
+    Pongs,
+    /// Changes the database of later commands.
+    Selects,
+    /// Returns a time that advances during a script.
+    ShowsTime,
+    /// Changes the connection, but need not wait for the commands before it.
+    Pipelined,
+    FlushesDatabase,
+    FlushesAll,
+}
+
+/// Commands that read keys and then decide what to write, as an optimistic transaction.
+#[derive(Debug, Clone, Copy)]
+pub enum Optimistic {
+    Eval,
+    EvalSha,
+    Script,
+    ExpireIf(TimeUnit),
+    IncrByFloat,
+    Rename,
+    RenameNx,
+}
+
+/// How a command runs.
+#[derive(Debug, Clone, Copy)]
+pub enum Run {
+    /// As a step of a transaction. Consecutive writes in a pipeline share a log entry.
+    Keys(Parse),
+    /// Like `Keys`, or like `Optimistic` with the option `GT` or `LT`.
+    Expire(TimeUnit),
+    Optimistic(Optimistic),
+    /// Like `Optimistic`, but needs `--redis-scripts`, and a script cannot call it.
+    Script(Optimistic),
+    /// Without keys and without the connection.
+    Stateless(fn(&[Bytes]) -> Frame),
+    /// On the state of the connection.
+    Client(fn(&mut Client, &[Bytes]) -> Frame),
+    /// As one transaction, or as a script if it has an optimistic command.
+    Exec,
+    Standalone(Standalone),
+}
+
+/// Commands that the pipeline runs one by one.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Standalone {
+    Auth,
+    Hello,
+    Info,
+    RandomKey,
+    Role,
+    Scan,
+    Sentinel,
+    Wait,
+    Watch,
+}
+
+/// Which arguments are keys.
+#[derive(Debug, Clone, Copy)]
+pub enum Keys {
+    None,
+    First,
+    All,
+    /// Every other one.
+    Pairs,
+}
+
+impl Keys {
+    /// Returns the positions of the first and the last key, and the step between two. -1 is the last
+    /// argument.
+    pub fn positions(self) -> (i64, i64, i64) {
+        match self {
+            Keys::None => (0, 0, 0),
+            Keys::First => (1, 1, 1),
+            Keys::All => (1, -1, 1),
+            Keys::Pairs => (1, -1, 2),
+        }
+    }
+}
+
+type Parse = for<'a> fn(&'a [Bytes]) -> Parsed<'a>;
+
+const fn other(name: &'static str, arguments: i64, run: Run, summary: &'static str) -> Command {
+    Command { name, arguments, keys: Keys::None, writes: false, summary, run, operation: Operation::Other, flags: &[] }
+}
+
+const fn read(name: &'static str, arguments: i64, keys: Keys, parse: Parse, summary: &'static str) -> Command {
+    Command { keys, operation: Operation::Get, ..other(name, arguments, Run::Keys(parse), summary) }
+}
+
+const fn write(name: &'static str, arguments: i64, keys: Keys, parse: Parse, summary: &'static str) -> Command {
+    other(name, arguments, Run::Keys(parse), summary).writing(keys)
+}
+
+const fn expire(name: &'static str, unit: TimeUnit, summary: &'static str) -> Command {
+    other(name, -3, Run::Expire(unit), summary).writing(Keys::First)
+}
+
+const fn eval(name: &'static str, kind: Optimistic, writes: bool, summary: &'static str) -> Command {
+    Command { writes, operation: Operation::Txn, ..other(name, -3, Run::Script(kind), summary) }
+}
+
+/// Sorted by name.
+pub const COMMANDS: &[Command] = &[
+    write("APPEND", 3, Keys::First, strings::append, "Appends to a value"),
+    other("AUTH", -2, Run::Standalone(Standalone::Auth), "Logs in")
+        .counts_as(Operation::Auth)
+        .with(&[Public, WithoutLeader]),
+    other("CLIENT", -2, Run::Client(connection::client), "Names the connection").with(&[WithoutLeader]),
+    // Its reply is large, so it must not accumulate in a pipeline or a transaction.
+    other("COMMAND", -1, Run::Client(|_, arguments| command(arguments)), "Lists the commands"),
+    other("CONFIG", -2, Run::Stateless(server::config), "Shows settings"),
+    read("DBSIZE", 1, Keys::None, keys::dbsize, "Counts the keys of the database").counts_as(Operation::List),
+    write("DECR", 2, Keys::First, |args| strings::add(&args[1], -1), "Subtracts 1 from a number"),
+    write("DECRBY", 3, Keys::First, strings::decrby, "Subtracts from a number"),
+    write("DEL", -2, Keys::All, keys::del, "Deletes keys").counts_as(Operation::Delete),
+    other("DISCARD", 1, Run::Client(connection::discard), "Discards the queued commands").with(&[Unqueued]),
+    other("ECHO", 2, Run::Stateless(server::echo), "Returns the text"),
+    eval("EVAL", Optimistic::Eval, true, "Runs a Lua script atomically"),
+    eval("EVALSHA", Optimistic::EvalSha, true, "Runs a cached script"),
+    eval("EVALSHA_RO", Optimistic::EvalSha, false, "Runs a cached script that only reads"),
+    eval("EVAL_RO", Optimistic::Eval, false, "Runs a Lua script that only reads"),
+    other("EXEC", 1, Run::Exec, "Runs the queued commands atomically").counts_as(Operation::Txn).with(&[Unqueued]),
+    read("EXISTS", -2, Keys::All, keys::exists, "Counts which of the keys exist"),
+    expire("EXPIRE", TimeUnit::SECONDS, "Sets a TTL in seconds"),
+    expire("EXPIREAT", TimeUnit::UNIX_SECONDS, "Sets an expiry in Unix time"),
+    read("EXPIRETIME", 2, Keys::First, |args| keys::expire_time(args, 1000), "Returns a key's expiry in Unix time"),
+    write("FLUSHALL", -1, Keys::None, keys::flush, "Deletes all keys").counts_as(Operation::Delete).with(&[FlushesAll]),
+    write("FLUSHDB", -1, Keys::None, keys::flush, "Deletes the keys of the database")
+        .counts_as(Operation::Delete)
+        .with(&[FlushesDatabase]),
+    read("GET", 2, Keys::First, strings::get, "Returns a value"),
+    write("GETDEL", 2, Keys::First, strings::getdel, "Returns a value and deletes the key")
+        .counts_as(Operation::Delete),
+    write("GETEX", -2, Keys::First, strings::getex, "Returns a value and sets its expiry"),
+    read("GETRANGE", 4, Keys::First, strings::getrange, "Returns a part of a value"),
+    write("GETSET", 3, Keys::First, strings::getset, "Sets a key and returns its previous value"),
+    other("HELLO", -1, Run::Standalone(Standalone::Hello), "Selects the protocol version, and logs in")
+        .counts_as(Operation::Auth)
+        .with(&[Public, WithoutLeader]),
+    write("INCR", 2, Keys::First, |args| strings::add(&args[1], 1), "Adds 1 to a number"),
+    write("INCRBY", 3, Keys::First, strings::incrby, "Adds to a number"),
+    other("INCRBYFLOAT", 3, Run::Optimistic(Optimistic::IncrByFloat), "Adds to a floating-point number")
+        .writing(Keys::First),
+    other("INFO", -1, Run::Standalone(Standalone::Info), "Returns server information")
+        .counts_as(Operation::Status)
+        .with(&[WithoutLeader]),
+    read("KEYS", 2, Keys::None, keys::keys, "Lists the keys that match a pattern").counts_as(Operation::List),
+    read("MGET", -2, Keys::All, strings::mget, "Returns several values"),
+    write("MSET", -3, Keys::Pairs, strings::mset, "Sets several keys"),
+    write("MSETNX", -3, Keys::Pairs, strings::msetnx, "Sets several keys if none of them exists"),
+    other("MULTI", 1, Run::Client(connection::multi), "Begins a transaction").with(&[Unqueued, Pipelined]),
+    write("PERSIST", 2, Keys::First, keys::persist, "Removes a key's expiry"),
+    expire("PEXPIRE", TimeUnit::MILLIS, "Sets a TTL in milliseconds"),
+    expire("PEXPIREAT", TimeUnit::UNIX_MILLIS, "Sets an expiry in Unix ms"),
+    read("PEXPIRETIME", 2, Keys::First, |args| keys::expire_time(args, 1), "Returns a key's expiry in Unix ms"),
+    other("PING", -1, Run::Stateless(server::ping), "Returns PONG, or the text")
+        .counts_as(Operation::Status)
+        .with(&[Pongs]),
+    write("PSETEX", 4, Keys::First, |args| strings::setex(args, TimeUnit::MILLIS), "Sets a key with a TTL in ms"),
+    other("PSUBSCRIBE", -2, Run::Client(failover::psubscribe), "Subscribes to Sentinel's channels by pattern")
+        .with(&[Subscriber]),
+    read("PTTL", 2, Keys::First, |args| keys::ttl(args, 1), "Returns a key's TTL, in milliseconds"),
+    other("PUNSUBSCRIBE", -1, Run::Client(failover::punsubscribe), "Unsubscribes from patterns").with(&[Subscriber]),
+    other("QUIT", 1, Run::Client(connection::quit), "Closes the connection").with(&[
+        Public,
+        Unqueued,
+        WithoutLeader,
+        Subscriber,
+    ]),
+    other("RANDOMKEY", 1, Run::Standalone(Standalone::RandomKey), "Returns a random key").counts_as(Operation::List),
+    other("RENAME", 3, Run::Optimistic(Optimistic::Rename), "Renames a key").writing(Keys::All),
+    other("RENAMENX", 3, Run::Optimistic(Optimistic::RenameNx), "Renames a key if the new name is free")
+        .writing(Keys::All),
+    other("RESET", 1, Run::Client(connection::reset), "Resets the connection").with(&[
+        Public,
+        Unqueued,
+        WithoutLeader,
+        Subscriber,
+    ]),
+    other("ROLE", 1, Run::Standalone(Standalone::Role), "Returns master if the member has a leader")
+        .counts_as(Operation::Status),
+    other("SCAN", -2, Run::Standalone(Standalone::Scan), "Iterates over the keys").counts_as(Operation::List),
+    other("SCRIPT", -2, Run::Script(Optimistic::Script), "Manages the script cache of this member"),
+    other("SELECT", 2, Run::Client(connection::select), "Selects a database, 0 to 15").with(&[Selects]),
+    other("SENTINEL", -2, Run::Standalone(Standalone::Sentinel), "Names the leader and the other members")
+        .counts_as(Operation::Status)
+        .with(&[WithoutLeader]),
+    write("SET", -3, Keys::First, strings::set, "Sets a key"),
+    write("SETEX", 4, Keys::First, |args| strings::setex(args, TimeUnit::SECONDS), "Sets a key with a TTL"),
+    write("SETNX", 3, Keys::First, strings::setnx, "Sets a key if it does not exist"),
+    read("STRLEN", 2, Keys::First, strings::strlen, "Returns the length of a value"),
+    other("SUBSCRIBE", -2, Run::Client(failover::subscribe), "Subscribes to Sentinel's channels").with(&[Subscriber]),
+    other("TIME", 1, Run::Keys(keys::time), "Returns the Unix time of the cluster").with(&[ShowsTime]),
+    read("TTL", 2, Keys::First, |args| keys::ttl(args, 1000), "Returns a key's TTL, in seconds"),
+    read("TYPE", 2, Keys::First, keys::kind, "Returns string, the only type, or none"),
+    write("UNLINK", -2, Keys::All, keys::del, "Deletes keys").counts_as(Operation::Delete),
+    other("UNSUBSCRIBE", -1, Run::Client(failover::unsubscribe), "Unsubscribes from channels").with(&[Subscriber]),
+    other("UNWATCH", 1, Run::Client(connection::unwatch), "Forgets the watched keys"),
+    other("WAIT", 3, Run::Standalone(Standalone::Wait), "Returns how many other members have the last write, at least"),
+    other("WATCH", -2, Run::Standalone(Standalone::Watch), "Aborts the next EXEC if one of these keys changes")
+        .with_keys(Keys::All)
+        .with(&[Unqueued]),
+];
+
+/// Redis features that raftkv lacks, with the prefixes of their commands.
+const MISSING: &[(&str, &[&str])] = &[
+    ("functions", &["FCALL", "FUNCTION"]),
+    ("channels", &["PUB", "SPUB", "SSUB", "SUNSUB"]),
+    ("lists", &["BL", "BRPOP", "LI", "LLEN", "LM", "LP", "LR", "LSET", "LTRIM", "RPOP", "RPUSH"]),
+    (
+        "sets",
+        &["SADD", "SCARD", "SDIFF", "SINTER", "SIS", "SME", "SMI", "SMO", "SPOP", "SRAND", "SREM", "SSCAN", "SUNION"],
+    ),
+    ("sorted sets", &["BZ", "GEO", "Z"]),
+    ("hashes", &["HDEL", "HEX", "HGET", "HINCR", "HKEYS", "HLEN", "HM", "HP", "HRAND", "HS", "HTTL", "HVALS"]),
+    ("streams", &["X"]),
+    ("bits", &["BIT", "GETBIT", "SETBIT"]),
+    ("sketches", &["BF.", "CF.", "CMS.", "PF", "TDIGEST.", "TOPK."]),
+    ("JSON documents", &["JSON."]),
+    ("time series", &["TS."]),
+    ("search indexes", &["FT."]),
+    ("vector sets", &["VADD", "VCARD", "VDIM", "VEMB", "VGET", "VINFO", "VIS", "VLINKS", "VRAN", "VREM", "VS"]),
+    ("sorting", &["SORT"]),
+    ("more string commands", &["LCS", "SETRANGE", "SUBSTR"]),
+    ("more key commands", &["COPY", "DUMP", "MIGRATE", "MOVE", "OBJECT", "RESTORE", "SWAPDB", "TOUCH"]),
+];
+
+/// What to use instead, for the end of a sentence.
+const EXISTING: &str = "it has strings, counters, expiry, transactions, scripts, and locks with SET NX PX";
+
+/// Looks up a command by its name, in any case.
+pub fn named(name: &[u8]) -> Option<&'static Command> {
+    let upper = name.to_ascii_uppercase();
+    COMMANDS.binary_search_by(|command| command.name.as_bytes().cmp(&upper)).ok().map(|index| &COMMANDS[index])
+}
+
+/// Looks up a command and checks its number of arguments.
+pub fn find(arguments: &[Bytes]) -> Result<&'static Command, Frame> {
+    let command = named(&arguments[0]).ok_or_else(|| unknown(&arguments[0], &arguments[1..]))?;
+    let given = arguments.len() as i64;
+    let fits = if command.arguments < 0 { given >= -command.arguments } else { given == command.arguments };
+    if fits { Ok(command) } else { Err(wrong_number(command.name)) }
+}
+
+fn unknown(name: &Bytes, arguments: &[Bytes]) -> Frame {
+    let begins =
+        |start: &&str| name.get(..start.len()).is_some_and(|begin| begin.eq_ignore_ascii_case(start.as_bytes()));
+    let missing = MISSING.iter().find(|(_, starts)| starts.iter().any(begins));
+    let name = String::from_utf8_lossy(&name[..name.len().min(64)]).escape_debug().to_string();
+    match missing {
+        Some((what, _)) => {
+            ErrorCode::Unsupported.reply(format!("{name} needs {what}, which raftkv does not have; {EXISTING}"))
+        }
+        None => {
+            let first: String = arguments.iter().take(4).map(|argument| quote(argument) + " ").collect();
+            Frame::error(format!("unknown command '{name}', with args beginning with: {first}"))
+        }
+    }
+}
+
+impl Command {
+    const fn with(self, flags: &'static [Flag]) -> Self {
+        Command { flags, ..self }
+    }
+
+    const fn with_keys(self, keys: Keys) -> Self {
+        Command { keys, ..self }
+    }
+
+    const fn counts_as(self, operation: Operation) -> Self {
+        Command { operation, ..self }
+    }
+
+    const fn writing(self, keys: Keys) -> Self {
+        Command { keys, writes: true, operation: Operation::Put, ..self }
+    }
+
+    pub fn has(&self, flag: Flag) -> bool {
+        self.flags.contains(&flag)
+    }
+
+    /// Returns the optimistic transaction that runs the command, if it needs one with these
+    /// arguments.
+    pub fn optimistic(&self, arguments: &[Bytes]) -> Option<Optimistic> {
+        let compares = || arguments.iter().skip(3).any(|option| is(option, "GT") || is(option, "LT"));
+        match self.run {
+            Run::Optimistic(kind) | Run::Script(kind) => Some(kind),
+            Run::Expire(unit) if compares() => Some(Optimistic::ExpireIf(unit)),
+            _ => None,
+        }
+    }
+
+    /// Returns whether a script may call the command.
+    pub fn is_callable(&self) -> bool {
+        matches!(self.run, Run::Keys(_) | Run::Expire(_) | Run::Optimistic(_) | Run::Stateless(_))
+    }
+
+    /// Returns what the command does to the keys of a database, as a step of a transaction.
+    pub fn step<'a>(&self, arguments: &'a [Bytes], database: Database) -> Parsed<'a> {
+        let in_database = |parsed: Parsed<'a>| {
+            let step = parsed.map_err(|error| self.name_in(error))?;
+            let database = if self.has(FlushesAll) { database.reset() } else { database };
+            if self.has(FlushesAll) || self.has(FlushesDatabase) {
+                database.check_flush()?;
+            }
+            Ok(database.prefix()?.step(step))
+        };
+        match self.run {
+            Run::Keys(parse) => in_database(parse(arguments)),
+            Run::Expire(unit) => in_database(keys::expire(arguments, unit)),
+            // The later commands of the transaction were queued with the new database.
+            Run::Client(_) if self.has(Selects) => Ok(Step::new(Vec::new(), |_| Frame::OK)),
+            Run::Stateless(run) => match run(arguments) {
+                error @ Frame::Error(..) => Err(error),
+                reply => Ok(Step::new(Vec::new(), |_| reply)),
+            },
+            Run::Client(_) | Run::Exec | Run::Standalone(_) | Run::Optimistic(_) | Run::Script(_) => {
+                Err(Frame::error(format!("{} is not allowed in a transaction", self.name)))
+            }
+        }
+    }
+
+    /// Adds the command's name to the error in which Redis has it.
+    fn name_in(&self, error: Frame) -> Frame {
+        match &error {
+            Frame::Error(_, text) if error == invalid_expire_time() => {
+                Frame::error(format!("{text} in '{}' command", self.name.to_lowercase()))
+            }
+            _ => error,
+        }
+    }
+}
+
+/// `COMMAND [COUNT | LIST | INFO [name …] | DOCS [name …]]`
+fn command(arguments: &[Bytes]) -> Frame {
+    let listed = |names: &[Bytes]| -> Vec<Option<&Command>> {
+        match names {
+            [] => COMMANDS.iter().map(Some).collect(),
+            names => names.iter().map(|name| named(name)).collect(),
+        }
+    };
+    let details =
+        |names| Frame::Array(listed(names).into_iter().map(|found| found.map_or(Frame::Nil, detail)).collect());
+    match &arguments[1..] {
+        [] => details(&[]),
+        [kind, names @ ..] if is(kind, "INFO") => details(names),
+        [kind] if is(kind, "COUNT") => Frame::Integer(COMMANDS.len() as i64),
+        [kind] if is(kind, "LIST") => Frame::Array(COMMANDS.iter().map(|command| Frame::text(command.name)).collect()),
+        [kind, names @ ..] if is(kind, "DOCS") => Frame::Map(listed(names).into_iter().flatten().map(docs).collect()),
+        _ => unknown_subcommand(arguments, "COMMAND supports only COUNT, LIST, INFO and DOCS"),
+    }
+}
+
+/// Returns the details of a command in the order of Redis 7: name, arguments, flags, positions of the
+/// keys, and four lists that are empty here.
+fn detail(command: &Command) -> Frame {
+    let (first, last, step) = command.keys.positions();
+    let flag = Frame::Simple(if command.writes { "write" } else { "readonly" });
+    let mut detail =
+        vec![Frame::text(command.name.to_lowercase()), Frame::Integer(command.arguments), Frame::Array(vec![flag])];
+    detail.extend([first, last, step].map(Frame::Integer));
+    detail.extend((0..4).map(|_| Frame::Array(Vec::new())));
+    Frame::Array(detail)
+}
+
+fn docs(command: &Command) -> (Frame, Frame) {
+    let facts = [("summary", command.summary), ("since", "1.0.0"), ("group", "raftkv")];
+    let facts = facts.map(|(name, value)| (Frame::text(name), Frame::text(value)));
+    (Frame::text(command.name.to_lowercase()), Frame::Map(facts.into()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn commands_are_found_in_any_case() {
+        assert!(COMMANDS.is_sorted_by_key(|command| command.name));
+        let find = |text: &str| {
+            let words: Vec<Bytes> = text.split(' ').map(|word| Bytes::copy_from_slice(word.as_bytes())).collect();
+            find(&words).map(|command| command.name)
+        };
+        assert_eq!((find("get a"), find("mSet a b c d")), (Ok("GET"), Ok("MSET")));
+        for (text, reason) in [
+            ("get", "wrong number of arguments for 'get' command"),
+            ("hset a b c", "hset needs hashes, which raftkv does not have; it has strings, counters, "),
+            ("constructor", "unknown command 'constructor', with args beginning with: "),
+        ] {
+            assert!(matches!(find(text), Err(Frame::Error(_, error)) if error.starts_with(reason)), "{text}");
+        }
+    }
+}

@@ -1,0 +1,150 @@
+//! Commands on string values.
+
+use bytes::Bytes;
+use raftkv_kv::{LeaseOption, Op, OpResult, TxnResult};
+
+use crate::resp::Frame;
+use crate::step::{
+    Parsed, Step, TimeUnit, delete, found, get as read, integer, is, one_if_done, put, syntax_error, value,
+    wrong_number,
+};
+
+fn first_value(result: TxnResult) -> Frame {
+    value(found(result).next().flatten())
+}
+
+pub fn get(arguments: &[Bytes]) -> Parsed<'_> {
+    Ok(Step::new(vec![read(&arguments[1])], first_value))
+}
+
+/// `SET key value [NX | XX] [GET] [EX seconds | PX milliseconds | EXAT … | PXAT … | KEEPTTL]`
+pub fn set(arguments: &[Bytes]) -> Parsed<'_> {
+    let (key, new) = (&arguments[1], &arguments[2]);
+    let (mut must_exist, mut lease, mut returns) = (None, None, false);
+    let mut options = arguments[3..].iter();
+    while let Some(option) = options.next() {
+        match TimeUnit::of_option(option) {
+            Some(unit) if lease.is_none() => {
+                lease = Some(unit.positive_lease(options.next().ok_or_else(syntax_error)?)?)
+            }
+            None if is(option, "KEEPTTL") && lease.is_none() => lease = Some(LeaseOption::Keep { must_exist: false }),
+            None if is(option, "GET") => returns = true,
+            None if is(option, "NX") && must_exist.is_none() => must_exist = Some(false),
+            None if is(option, "XX") && must_exist.is_none() => must_exist = Some(true),
+            _ => return Err(syntax_error()),
+        }
+    }
+    let write = put(key, Some(new), lease.unwrap_or(LeaseOption::None), returns);
+    let mut step = match returns {
+        true => Step::new(vec![write], first_value),
+        false => Step::new(vec![write], |result| if result.succeeded { Frame::OK } else { Frame::Nil }),
+    };
+    if returns && must_exist.is_some() {
+        step.block.or_else.push(read(key));
+    }
+    Ok(match must_exist {
+        None => step,
+        Some(true) => step.if_exists(key),
+        Some(false) => step.if_missing(key),
+    })
+}
+
+pub fn setnx(arguments: &[Bytes]) -> Parsed<'_> {
+    let write = put(&arguments[1], Some(&arguments[2]), LeaseOption::None, false);
+    Ok(Step::new(vec![write], one_if_done).if_missing(&arguments[1]))
+}
+
+pub fn setex(arguments: &[Bytes], unit: TimeUnit) -> Parsed<'_> {
+    let write = put(&arguments[1], Some(&arguments[3]), unit.positive_lease(&arguments[2])?, false);
+    Ok(Step::new(vec![write], |_| Frame::OK))
+}
+
+pub fn getset(arguments: &[Bytes]) -> Parsed<'_> {
+    let write = put(&arguments[1], Some(&arguments[2]), LeaseOption::None, true);
+    Ok(Step::new(vec![write], first_value))
+}
+
+pub fn getdel(arguments: &[Bytes]) -> Parsed<'_> {
+    Ok(Step::new(vec![delete(&arguments[1], true)], first_value))
+}
+
+/// `GETEX key [EX seconds | PX milliseconds | EXAT … | PXAT … | PERSIST]`
+pub fn getex(arguments: &[Bytes]) -> Parsed<'_> {
+    let key = &arguments[1];
+    let lease = match &arguments[2..] {
+        [] => return get(arguments),
+        [option] if is(option, "PERSIST") => LeaseOption::None,
+        [option, time] => TimeUnit::of_option(option).ok_or_else(syntax_error)?.positive_lease(time)?,
+        _ => return Err(syntax_error()),
+    };
+    let write = put(key, None, lease, true);
+    Ok(Step::new(vec![write], first_value).if_exists(key))
+}
+
+pub fn mget(arguments: &[Bytes]) -> Parsed<'_> {
+    let reads = arguments[1..].iter().map(|key| read(key)).collect();
+    Ok(Step::new(reads, |result| Frame::Array(found(result).map(value).collect())))
+}
+
+fn set_many(arguments: &[Bytes], reply: fn(TxnResult) -> Frame) -> Parsed<'_> {
+    let (pairs, []) = arguments[1..].as_chunks::<2>() else {
+        return Err(wrong_number(&String::from_utf8_lossy(&arguments[0])));
+    };
+    Ok(Step::new(pairs.iter().map(|[key, new]| put(key, Some(new), LeaseOption::None, false)).collect(), reply))
+}
+
+pub fn mset(arguments: &[Bytes]) -> Parsed<'_> {
+    set_many(arguments, |_| Frame::OK)
+}
+
+pub fn msetnx(arguments: &[Bytes]) -> Parsed<'_> {
+    let step = set_many(arguments, one_if_done)?;
+    Ok(arguments[1..].iter().step_by(2).fold(step, |step, key| step.if_missing(key)))
+}
+
+pub fn append(arguments: &[Bytes]) -> Parsed<'_> {
+    let append = Op::Append { key: (&arguments[1][..]).into(), value: (&arguments[2][..]).into() };
+    Ok(Step::new(vec![append], |result| match result.results[..] {
+        [OpResult::Appended { length }] => Frame::Integer(length as i64),
+        _ => unreachable!("the operation appends"),
+    }))
+}
+
+pub fn strlen(arguments: &[Bytes]) -> Parsed<'_> {
+    Ok(Step::new(vec![read(&arguments[1])], |result| {
+        Frame::Integer(found(result).next().flatten().map_or(0, |found| found.value.len() as i64))
+    }))
+}
+
+/// `GETRANGE key start end`, both included. Negative numbers count from the end.
+pub fn getrange(arguments: &[Bytes]) -> Parsed<'_> {
+    let (start, end) = (integer(&arguments[2])?, integer(&arguments[3])?);
+    Ok(Step::new(vec![read(&arguments[1])], move |result| {
+        let whole = found(result).next().flatten().map(|found| found.value).unwrap_or_default();
+        let len = whole.len() as i64;
+        if start < 0 && end < start {
+            return Frame::Bulk(Bytes::new());
+        }
+        let offset = |index: i64| if index < 0 { (len + index).max(0) } else { index };
+        let (start, end) = (offset(start), offset(end).saturating_add(1).min(len));
+        // -100 is before the first byte, and an end there selects nothing but that byte.
+        let part = if start < end { whole.slice(start as usize..end as usize) } else { Bytes::new() };
+        Frame::Bulk(part)
+    }))
+}
+
+pub fn add(key: &Bytes, by: i64) -> Parsed<'_> {
+    Ok(Step::new(vec![Op::Add { key: (&key[..]).into(), by }], |result| match result.results[..] {
+        [OpResult::Added { number }] => Frame::Integer(number),
+        _ => unreachable!("the operation adds"),
+    }))
+}
+
+pub fn incrby(arguments: &[Bytes]) -> Parsed<'_> {
+    add(&arguments[1], integer(&arguments[2])?)
+}
+
+pub fn decrby(arguments: &[Bytes]) -> Parsed<'_> {
+    let by = integer(&arguments[2])?.checked_neg();
+    add(&arguments[1], by.ok_or_else(|| Frame::error("decrement would overflow"))?)
+}

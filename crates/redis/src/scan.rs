@@ -1,0 +1,110 @@
+//! `SCAN`, which iterates over the keys with a cursor, and `RANDOMKEY`.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+use raftkv_kv::{Consistency, Error, KeyRange, Query, Session};
+use raftkv_net::{Account, Budget, Cache};
+
+use super::database::{Database, Prefix};
+use super::glob;
+use super::resp::Frame;
+use super::step::{integer, is, names, syntax_error};
+
+/// Keys that one `SCAN` looks at.
+const COUNT_DEFAULT: u64 = 10;
+const COUNT_MAX: u64 = 1000;
+
+/// Maps each cursor to the last key that its scan visited. Cursors are local to this member.
+#[derive(Debug)]
+pub struct Cursors(Mutex<Cache<u64, Position>>);
+
+#[derive(Debug)]
+struct Position {
+    last: Bytes,
+    /// The previous cursor. It stays valid for one more call, so that a client can retry.
+    previous: u64,
+}
+
+impl Cursors {
+    pub fn new(budget: Arc<Budget>) -> Self {
+        Cursors(Mutex::new(Cache::new(budget)))
+    }
+
+    /// Creates a cursor. It is random, so that it differs from the cursors before a restart.
+    fn keep(&self, account: &Account, last: &[u8], previous: u64) -> u64 {
+        // JavaScript clients have 53-bit integers.
+        let number = (getrandom::u64().expect("the system has random numbers") >> 11).max(1);
+        let mut positions = self.0.lock();
+        if let Some(done) = positions.get(&previous).map(|position| position.previous) {
+            positions.remove(&done);
+        }
+        positions.insert(account, number, Position { last: Bytes::copy_from_slice(last), previous }, last.len());
+        number
+    }
+
+    fn find(&self, number: u64) -> Option<Bytes> {
+        self.0.lock().get(&number).map(|position| position.last.clone())
+    }
+}
+
+/// `SCAN cursor [MATCH pattern] [COUNT count] [TYPE type]`
+pub async fn scan(
+    kv: &Session<'_>,
+    cursors: &Cursors,
+    database: Database,
+    arguments: &[Bytes],
+) -> Result<Frame, Error> {
+    let parsed = database.prefix().and_then(|prefix| Ok((prefix, parse(cursors, prefix, arguments)?)));
+    let (prefix, (query, pattern, previous)) = match parsed {
+        Ok(parsed) => parsed,
+        Err(error) => return Ok(error),
+    };
+    let mut page = kv.list(query, Consistency::Linearizable).await?.value.page;
+    prefix.strip_all(&mut page.entries);
+    let next = match page.entries.last() {
+        Some(last) if page.more => cursors.keep(kv.account(), &last.key, previous),
+        _ => 0,
+    };
+    Ok(match glob::filter(&pattern, page.entries, kv.account()) {
+        Ok(keys) => Frame::Array(vec![Frame::text(next.to_string()), keys]),
+        Err(error) => error,
+    })
+}
+
+pub async fn random_key(kv: &Session<'_>, database: Database) -> Result<Frame, Error> {
+    let prefix = match database.prefix() {
+        Ok(prefix) => prefix,
+        Err(error) => return Ok(error),
+    };
+    let key = kv.random_key(KeyRange::Prefix(prefix.key(b"").into())).await?.value;
+    Ok(key.map_or(Frame::Nil, |key| Frame::Bulk(prefix.strip(&key))))
+}
+
+fn parse(cursors: &Cursors, prefix: Prefix, arguments: &[Bytes]) -> Result<(Query<'static>, Bytes, u64), Frame> {
+    let (mut pattern, mut count, mut has_type) = (Bytes::from_static(b"*"), COUNT_DEFAULT, true);
+    let (options, []) = arguments[2..].as_chunks::<2>() else { return Err(syntax_error()) };
+    for [option, value] in options {
+        if is(option, "MATCH") {
+            pattern = value.clone();
+        } else if is(option, "COUNT") {
+            count =
+                u64::try_from(integer(value)?).ok().filter(|count| *count > 0).ok_or_else(syntax_error)?.min(COUNT_MAX);
+        } else if is(option, "TYPE") {
+            has_type = is(value, "string");
+        } else {
+            return Err(syntax_error());
+        }
+    }
+    let keys = KeyRange::Prefix(prefix.key(glob::prefix(&pattern)).into());
+    let previous = integer(&arguments[1]).map_err(|_| Frame::error("invalid cursor"))?.cast_unsigned();
+    let keys = match previous {
+        0 => keys,
+        number => match cursors.find(number) {
+            Some(last) => keys.after(&prefix.key(&last)),
+            None => return Err(Frame::error("this member does not know the cursor; start the scan again with 0")),
+        },
+    };
+    Ok((Query { limit: if has_type { count } else { 0 }, ..names(keys) }, pattern, previous))
+}

@@ -1,0 +1,139 @@
+//! `EVAL`, `EVALSHA` and `SCRIPT`.
+
+use bytes::Bytes;
+use raftkv_lua::{Reply, Script, ScriptError, ScriptLimits, sha1_hex};
+
+use super::Context;
+use crate::resp::{ErrorCode, Frame};
+use crate::step::{integer, is, unknown_subcommand};
+
+/// Compiling cannot be interrupted, so a larger script does not compile while others wait.
+const QUICK_SOURCE_BYTES_MAX: usize = 8 << 10;
+
+/// `EVAL script numkeys [key …] [argument …]`, `EVALSHA` and their read-only forms.
+pub fn eval(
+    context: &mut Context<'_, '_>,
+    arguments: &[Bytes],
+    get_script: fn(&mut Context<'_, '_>, &[u8]) -> Result<Script, Frame>,
+    may_write: bool,
+) -> Result<Frame, Frame> {
+    let count =
+        usize::try_from(integer(&arguments[2])?).map_err(|_| Frame::error("Number of keys can't be negative"))?;
+    let too_many = || Frame::error("Number of keys can't be greater than number of args");
+    let (keys, values) = arguments[3..].split_at_checked(count).ok_or_else(too_many)?;
+    let script = get_script(context, &arguments[1])?;
+    let scripts = context.scripts;
+    let limits = ScriptLimits { time: context.txn.time_left(), memory_bytes: context.txn.memory_left_bytes() };
+    let mut last_error = None;
+    let mut call = |arguments: Vec<Bytes>| {
+        to_lua(context.dispatch(&arguments, may_write).unwrap_or_else(|error| last_error.insert(error).clone()))
+    };
+    let result = scripts.with_interpreter(|interpreter| interpreter.run(&script, keys, values, limits, &mut call));
+    let limit = match result {
+        Ok(Reply::Error(text)) => return Ok(script_error(text, last_error)),
+        Ok(reply) => return Ok(from_lua(reply)),
+        Err(ScriptError::Error(text)) => return Err(script_error(text, last_error)),
+        Err(ScriptError::TimeLimit) => "time",
+        Err(ScriptError::MemoryLimit) => "memory",
+    };
+    context.txn.ask_for_higher_limits();
+    Err(ErrorCode::NotApplied.reply(format!("the script exceeded its {limit} limit")))
+}
+
+/// `SCRIPT LOAD script | EXISTS sha1 … | FLUSH [ASYNC | SYNC] | KILL`
+pub fn script(context: &mut Context<'_, '_>, arguments: &[Bytes]) -> Result<Frame, Frame> {
+    let (scripts, account) = (context.scripts, context.txn.session().account());
+    match &arguments[1..] {
+        [kind, source] if is(kind, "LOAD") => Ok(Frame::text(load(context, source)?.sha1())),
+        [kind, hashes @ ..] if is(kind, "EXISTS") && !hashes.is_empty() => Ok(Frame::Array(
+            hashes.iter().map(|sha1| Frame::Integer(scripts.find(account, sha1).is_some().into())).collect(),
+        )),
+        [kind, modes @ ..] if is(kind, "FLUSH") => {
+            if modes.len() > 1 || !modes.iter().all(|mode| is(mode, "ASYNC") || is(mode, "SYNC")) {
+                return Err(Frame::error("SCRIPT FLUSH only support SYNC|ASYNC option"));
+            }
+            scripts.flush(account);
+            Ok(Frame::OK)
+        }
+        // The time limit ends a script, and no script blocks the server.
+        [kind] if is(kind, "KILL") => Err(ErrorCode::NotBusy.reply("No scripts in execution right now.")),
+        _ => Err(unknown_subcommand(arguments, "SCRIPT supports only LOAD, EXISTS, FLUSH and KILL")),
+    }
+}
+
+/// Returns the reply for a script's error. If the script only passes on the error of its last
+/// failed command, the reply keeps that error's code.
+fn script_error(text: String, last_error: Option<Frame>) -> Frame {
+    if let Some(Frame::Error(code, reason)) = last_error
+        && let Some(rest) = text.strip_prefix(code.prefix()).filter(|rest| rest.starts_with(&reason))
+    {
+        return code.reply(rest);
+    }
+    ErrorCode::Script.reply(text)
+}
+
+/// Returns the cached script with this hash.
+pub fn find(context: &mut Context<'_, '_>, sha1: &[u8]) -> Result<Script, Frame> {
+    let script = context.scripts.find(context.txn.session().account(), sha1);
+    script.ok_or_else(|| ErrorCode::NoScript.reply("No matching script. Please use EVAL."))
+}
+
+/// Returns a script from the cache, or compiles and adds it.
+pub fn load(context: &mut Context<'_, '_>, source: &[u8]) -> Result<Script, Frame> {
+    let account = context.txn.session().account();
+    if let Some(script) = context.scripts.find(account, sha1_hex(source).as_bytes()) {
+        return Ok(script);
+    }
+    if source.len() > QUICK_SOURCE_BYTES_MAX && context.txn.is_fast() || context.txn.time_left().is_zero() {
+        context.txn.ask_for_higher_limits();
+        return Err(ErrorCode::NotApplied.reply("the script exceeded its time limit"));
+    }
+    let script = Script::compile(source).map_err(|text| ErrorCode::Script.reply(text))?;
+    context.scripts.insert(account, &script);
+    Ok(script)
+}
+
+/// Converts the reply of a command. Scripts always see RESP2.
+pub fn to_lua(frame: Frame) -> Reply {
+    match frame {
+        Frame::Simple(text) => Reply::Status(text.to_owned()),
+        Frame::Status(text) => Reply::Status(text),
+        Frame::Error(code, text) => Reply::Error(format!("{}{text}", code.prefix())),
+        Frame::Integer(number) => Reply::Integer(number),
+        Frame::Bulk(bytes) => Reply::Bulk(bytes),
+        Frame::Nil | Frame::NilArray => Reply::Nil,
+        Frame::Array(frames) | Frame::Push(frames) | Frame::Sequence(frames) => {
+            Reply::Array(frames.into_iter().map(to_lua).collect())
+        }
+        Frame::Map(pairs) => Reply::Array(pairs.into_iter().flat_map(<[Frame; 2]>::from).map(to_lua).collect()),
+    }
+}
+
+fn from_lua(reply: Reply) -> Frame {
+    match reply {
+        Reply::Nil => Frame::Nil,
+        Reply::Integer(number) => Frame::Integer(number),
+        Reply::Bulk(bytes) => Frame::Bulk(bytes),
+        Reply::Status(text) => Frame::Status(text),
+        Reply::Error(text) => ErrorCode::Script.reply(text),
+        Reply::Array(replies) => Frame::Array(replies.into_iter().map(from_lua).collect()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::errors::outcome;
+    use raftkv_api::metrics::Outcome;
+
+    /// Server errors raise an alert, so a script must not be able to fake one.
+    #[test]
+    fn only_a_failed_command_is_a_server_error() {
+        let full = ErrorCode::Oom.reply("the store is full");
+        let Reply::Error(passed_on) = to_lua(full.clone()) else { panic!("the error is lost") };
+        assert_eq!(script_error(passed_on.clone(), Some(full.clone())), full);
+        for (text, last_error) in [(passed_on, None), ("TRYAGAIN later".to_owned(), Some(full))] {
+            assert_eq!(outcome(&script_error(text, last_error)), Outcome::ClientError);
+        }
+    }
+}

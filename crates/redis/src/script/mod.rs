@@ -1,0 +1,118 @@
+//! Commands that read keys and then decide what to write: scripts, `RENAME` and a few others.
+//!
+//! They call other commands on a [`TxnContext`], which the service commits as one optimistic
+//! transaction.
+
+mod builtins;
+mod cache;
+mod eval;
+#[cfg(feature = "testing")]
+#[path = "../../testing/programs.rs"]
+pub mod testing;
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use raftkv_kv::{KeyRange, Op, Pipeline, Requirement, Session, TxnContext};
+
+pub use self::cache::Scripts;
+use super::commands::{self, Command, Flag, Optimistic};
+use super::database::Database;
+use super::errors::error_reply;
+use super::resp::Frame;
+use super::step::ReplyContext;
+
+/// The limits of [`may_join`].
+const JOINING_ARGUMENTS_MAX: usize = 8;
+const JOINING_BYTES_MAX: usize = 4 << 10;
+
+/// A command or a transaction that runs as a script, with its database. The function returns the
+/// reply.
+pub type Call = (Database, Box<dyn Fn(&mut Context<'_, '_>) -> Frame + Send + Sync>);
+
+/// Returns the call that runs one command.
+pub fn command_call(database: Database, command: &'static Command, arguments: &[Bytes]) -> Call {
+    let arguments = arguments.to_vec();
+    let run = move |context: &mut Context<'_, '_>| {
+        let reply = context.execute(command, &arguments).unwrap_or_else(|error| error);
+        context.txn.hold(reply.memory_bytes());
+        reply
+    };
+    (database, Box::new(run))
+}
+
+/// Returns whether a plain command may share the commit of the scripts before it. It must be small,
+/// and its user must be able to read its keys, because it then runs as a script.
+pub fn may_join(kv: Session<'_>, database: Database, command: &Command, arguments: &[Bytes]) -> bool {
+    let is_readable =
+        |keys: KeyRange<'_>| matches!(keys, KeyRange::One(_)) && kv.is_permitted(Requirement::Read(&keys));
+    arguments.len() <= JOINING_ARGUMENTS_MAX
+        && arguments.iter().map(Bytes::len).sum::<usize>() <= JOINING_BYTES_MAX
+        && command.step(arguments, database).is_ok_and(|step| step.block.ops().filter_map(Op::keys).all(is_readable))
+}
+
+/// Runs the calls from `first` on, in order. Returns the replies of at least one of them.
+pub async fn run(pipeline: &mut Pipeline<'_>, scripts: &Arc<Scripts>, calls: &Arc<[Call]>, first: usize) -> Vec<Frame> {
+    let (scripts, calls) = (scripts.clone(), calls.clone());
+    let results = pipeline.run_scripts(calls.len() - first, move |txn, nth| {
+        let (database, run) = &calls[first + nth];
+        run(&mut Context { txn, database: *database, scripts: &scripts })
+    });
+    results.await.into_iter().map(|result| result.unwrap_or_else(error_reply)).collect()
+}
+
+/// What a script, or a command like it, works on.
+pub struct Context<'c, 't> {
+    pub txn: &'c mut TxnContext<'t>,
+    pub database: Database,
+    scripts: &'c Scripts,
+}
+
+impl Context<'_, '_> {
+    /// Runs a command that [`commands::find`] has returned. A failed command changes nothing.
+    pub fn execute(&mut self, command: &Command, arguments: &[Bytes]) -> Result<Frame, Frame> {
+        if let Some(kind) = command.optimistic(arguments) {
+            return self.atomically(|context| match kind {
+                Optimistic::Eval => eval::eval(context, arguments, eval::load, command.writes),
+                Optimistic::EvalSha => eval::eval(context, arguments, eval::find, command.writes),
+                Optimistic::Script => eval::script(context, arguments),
+                Optimistic::ExpireIf(unit) => builtins::expire_if(context, arguments, unit),
+                Optimistic::IncrByFloat => builtins::incrbyfloat(context, arguments),
+                Optimistic::Rename => builtins::rename(context, arguments),
+                Optimistic::RenameNx => builtins::renamenx(context, arguments),
+            });
+        }
+        let step = command.step(arguments, self.database)?;
+        let result = self.txn.run(step.block).map_err(|error| error_reply(error.into()))?;
+        let script_time = Some(if command.has(Flag::ShowsTime) { self.txn.current_time() } else { self.txn.time() });
+        match (step.reply)(ReplyContext { kv: self.txn.session(), script_time }, result) {
+            error @ Frame::Error(..) => Err(error),
+            reply => Ok(reply),
+        }
+    }
+
+    /// Runs `part`, and discards its writes if it fails.
+    pub fn atomically<T>(&mut self, part: impl FnOnce(&mut Context<'_, '_>) -> Result<T, Frame>) -> Result<T, Frame> {
+        let (database, scripts) = (self.database, self.scripts);
+        self.txn.atomically(|txn| part(&mut Context { txn, database, scripts }))
+    }
+
+    /// Looks up a command and runs it, as `redis.call` does.
+    fn dispatch(&mut self, arguments: &[Bytes], may_write: bool) -> Result<Frame, Frame> {
+        if arguments.is_empty() {
+            return Err(Frame::error("Please specify at least one argument for this redis lib call"));
+        }
+        let command = commands::find(arguments)?;
+        if !command.is_callable() {
+            return Err(Frame::error("This Redis command is not allowed from script"));
+        }
+        if command.writes && !may_write {
+            return Err(Frame::error("Write commands are not allowed from read-only scripts."));
+        }
+        self.execute(command, arguments)
+    }
+
+    fn call(&mut self, arguments: &[&[u8]]) -> Result<Frame, Frame> {
+        self.dispatch(&Vec::from_iter(arguments.iter().map(|argument| Bytes::copy_from_slice(argument))), true)
+    }
+}

@@ -1,0 +1,181 @@
+//! Translates a command into a [`Step`]: one block of a transaction, and its reply.
+
+use bytes::Bytes;
+use raftkv_kv::{
+    Block, Compare, KeyRange, KeyValue, LeaseOption, Op, OpResult, Operand, Query, Relation, Session, Timestamp,
+    TxnResult,
+};
+
+use super::resp::Frame;
+
+/// The operations of a command, and the function that builds its reply.
+pub struct Step<'a> {
+    pub block: Block<'a>,
+    pub reply: ToReply<'a>,
+}
+
+/// Converts a block's result to a reply.
+pub type ToReply<'a> = Box<dyn FnOnce(ReplyContext<'_>, TxnResult) -> Frame + Send + 'a>;
+
+/// What a reply may depend on besides its result.
+#[derive(Clone, Copy)]
+pub struct ReplyContext<'a> {
+    pub kv: Session<'a>,
+    /// The time, if the command runs in a script.
+    pub script_time: Option<Timestamp>,
+}
+
+impl ReplyContext<'_> {
+    pub fn now(&self) -> Timestamp {
+        self.script_time.unwrap_or_else(|| self.kv.time())
+    }
+}
+
+/// A step, or the error reply for invalid arguments.
+pub type Parsed<'a> = Result<Step<'a>, Frame>;
+
+impl<'a> Step<'a> {
+    pub fn new(ops: Vec<Op<'a>>, reply: impl FnOnce(TxnResult) -> Frame + Send + 'a) -> Self {
+        Step::with_context(ops, |_, result| reply(result))
+    }
+
+    /// Like [`Step::new`], for a reply that needs a context.
+    pub fn with_context(
+        ops: Vec<Op<'a>>,
+        reply: impl FnOnce(ReplyContext<'_>, TxnResult) -> Frame + Send + 'a,
+    ) -> Self {
+        Step { block: Block { then: ops, ..Block::default() }, reply: Box::new(reply) }
+    }
+
+    /// Does nothing unless the key exists.
+    pub fn if_exists(self, key: &'a [u8]) -> Self {
+        self.when(key, Relation::Greater, Operand::Version(0))
+    }
+
+    /// Does nothing if the key exists.
+    pub fn if_missing(self, key: &'a [u8]) -> Self {
+        self.when(key, Relation::Equal, Operand::Version(0))
+    }
+
+    /// Does nothing unless this holds for the key.
+    pub fn when(mut self, key: &'a [u8], relation: Relation, operand: Operand<'a>) -> Self {
+        self.block.when.push(Compare { keys: KeyRange::One(key.into()), relation, operand });
+        self
+    }
+}
+
+pub fn get(key: &[u8]) -> Op<'_> {
+    Op::Get(Query::new(KeyRange::One(key.into())))
+}
+
+/// Returns a read of keys without their values.
+pub fn names(keys: KeyRange<'_>) -> Query<'_> {
+    Query { keys_only: true, ..Query::new(keys) }
+}
+
+pub fn put<'a>(key: &'a [u8], value: Option<&'a [u8]>, lease: LeaseOption, prev: bool) -> Op<'a> {
+    Op::Put { key: key.into(), value: value.map(Into::into), lease, prev }
+}
+
+pub fn delete(key: &[u8], prev: bool) -> Op<'_> {
+    Op::Delete { keys: KeyRange::One(key.into()), prev }
+}
+
+/// Returns the value that each operation of a block has read or replaced.
+pub fn found(result: TxnResult) -> impl Iterator<Item = Option<KeyValue>> {
+    result.results.into_iter().map(|result| match result {
+        OpResult::Got(page) => page.entries.into_iter().next().map(|entry| entry.found),
+        OpResult::Put { prev } => prev,
+        OpResult::Deleted { prev, .. } => prev.into_iter().next().map(|entry| entry.found),
+        _ => None,
+    })
+}
+
+pub fn value(found: Option<KeyValue>) -> Frame {
+    found.map_or(Frame::Nil, |found| Frame::Bulk(found.value))
+}
+
+/// Returns 1 if the block ran an operation, and 0 otherwise.
+pub fn one_if_done(result: TxnResult) -> Frame {
+    Frame::Integer(i64::from(!result.results.is_empty()))
+}
+
+pub fn integer(text: &[u8]) -> Result<i64, Frame> {
+    let number =
+        std::str::from_utf8(text).ok().filter(|text| !text.starts_with('+')).and_then(|text| text.parse().ok());
+    number.ok_or_else(|| Frame::error("value is not an integer or out of range"))
+}
+
+/// Returns whether an argument is this word, in any case.
+pub fn is(argument: &Bytes, word: &str) -> bool {
+    argument.eq_ignore_ascii_case(word.as_bytes())
+}
+
+pub fn wrong_number(name: &str) -> Frame {
+    Frame::error(format!("wrong number of arguments for '{}' command", name.to_lowercase()))
+}
+
+pub fn syntax_error() -> Frame {
+    Frame::error("syntax error")
+}
+
+pub fn invalid_expire_time() -> Frame {
+    Frame::error("invalid expire time")
+}
+
+/// Returns the error for a subcommand that is unknown or has the wrong arguments.
+pub fn unknown_subcommand(arguments: &[Bytes], supported: &str) -> Frame {
+    Frame::error(format!("unknown subcommand {}. {supported}", quote(&arguments[1])))
+}
+
+/// Returns the start of an argument, for an error message.
+pub fn quote(argument: &[u8]) -> String {
+    format!("'{}'", argument[..argument.len().min(64)].escape_ascii())
+}
+
+/// As in Redis, the end of a TTL must fit into a 64-bit Unix time. This one does until 2109.
+const TTL_MILLIS_MAX: i64 = i64::MAX - (1 << 42);
+
+/// The unit of a time argument in milliseconds, and whether it is a Unix time.
+#[derive(Debug, Clone, Copy)]
+pub struct TimeUnit {
+    millis: i64,
+    is_timestamp: bool,
+}
+
+impl TimeUnit {
+    pub const SECONDS: TimeUnit = TimeUnit { millis: 1000, is_timestamp: false };
+    pub const MILLIS: TimeUnit = TimeUnit { millis: 1, is_timestamp: false };
+    pub const UNIX_SECONDS: TimeUnit = TimeUnit { millis: 1000, is_timestamp: true };
+    pub const UNIX_MILLIS: TimeUnit = TimeUnit { millis: 1, is_timestamp: true };
+
+    /// Returns the unit of an option of `SET` or `GETEX`.
+    pub fn of_option(argument: &Bytes) -> Option<Self> {
+        let units =
+            [("EX", Self::SECONDS), ("PX", Self::MILLIS), ("EXAT", Self::UNIX_SECONDS), ("PXAT", Self::UNIX_MILLIS)];
+        units.into_iter().find(|(word, _)| is(argument, word)).map(|(_, unit)| unit)
+    }
+
+    /// Returns the time that is left at `now`, in milliseconds. It is not positive if it has
+    /// passed.
+    pub fn millis_left(self, text: &[u8], now: Timestamp) -> Result<i64, Frame> {
+        Ok(self.millis(text)?.saturating_sub_unsigned(if self.is_timestamp { now.unix_millis } else { 0 }))
+    }
+
+    /// Returns the lease of a key, or `None` if the number is not positive.
+    pub fn lease(self, text: &[u8]) -> Result<Option<LeaseOption>, Frame> {
+        let lease = if self.is_timestamp { LeaseOption::UnixMillis } else { LeaseOption::TtlMillis };
+        let millis = self.millis(text)?;
+        Ok((millis > 0).then(|| lease(millis as u64)))
+    }
+
+    /// Like [`TimeUnit::lease`], but the number must be positive.
+    pub fn positive_lease(self, text: &[u8]) -> Result<LeaseOption, Frame> {
+        self.lease(text)?.ok_or_else(invalid_expire_time)
+    }
+
+    fn millis(self, text: &[u8]) -> Result<i64, Frame> {
+        let millis = integer(text)?.checked_mul(self.millis);
+        millis.filter(|millis| self.is_timestamp || *millis <= TTL_MILLIS_MAX).ok_or_else(invalid_expire_time)
+    }
+}

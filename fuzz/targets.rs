@@ -1,0 +1,164 @@
+//! The fuzz targets. Each function accepts any input and must not panic. The checks are in the
+//! `fuzzing` module of each tested module.
+//!
+//! `main.rs` passes them to the fuzzer. `cargo test` runs them with all inputs in `corpus` and
+//! `regressions`, so a fixed bug stays fixed without a fuzzer.
+
+use raftkv_http::{etcd, rest};
+use raftkv_kv::store;
+use raftkv_log::{node, transport, wal};
+
+/// A target's name, which is also its directory in `fuzz/corpus`, and its function.
+type Target = (&'static str, fn(&[u8]));
+
+pub const TARGETS: [Target; 11] = [
+    ("admit_step", admit_step),
+    ("api_body", api_body),
+    ("etcd_request", etcd_request),
+    ("http_target", http_target),
+    ("propose_body", propose_body),
+    ("redis_commands", redis_commands),
+    ("snapshot_file", snapshot_file),
+    ("tls_handshake", tls_handshake),
+    ("transport_frame", transport_frame),
+    ("wal_frame", wal_frame),
+    ("wal_recover", wal_recover),
+];
+
+/// Reads WAL frames and whole segments.
+fn wal_frame(bytes: &[u8]) {
+    wal::fuzzing::frame(bytes);
+}
+
+/// Recovers the log from corrupt segments.
+fn wal_recover(bytes: &[u8]) {
+    wal::fuzzing::recover(bytes);
+}
+
+/// Reads TLS handshakes and certificates.
+fn tls_handshake(bytes: &[u8]) {
+    raftkv_tls::fuzzing::handshake(bytes);
+    raftkv_tls::fuzzing::certificate(bytes);
+}
+
+/// Reads peer frames and handshake headers.
+fn transport_frame(bytes: &[u8]) {
+    transport::fuzzing::frame(bytes);
+    transport::fuzzing::handshake(bytes);
+}
+
+/// Sends arbitrary peer messages to a node in a random state.
+fn admit_step(bytes: &[u8]) {
+    node::fuzzing::admit_step(bytes);
+}
+
+/// Reads snapshot files and the states in them.
+fn snapshot_file(bytes: &[u8]) {
+    wal::fuzzing::snapshot(bytes);
+    store::fuzzing::state_snapshot(bytes);
+    node::fuzzing::start_from_meta(bytes);
+}
+
+/// Parses HTTP request heads: paths, keys, queries and credentials.
+fn http_target(bytes: &[u8]) {
+    rest::fuzzing::authorization(bytes);
+    rest::fuzzing::target(bytes);
+}
+
+/// Parses HTTP request bodies and store commands.
+fn api_body(bytes: &[u8]) {
+    rest::fuzzing::addresses_body(bytes);
+    store::fuzzing::command(bytes);
+}
+
+/// Reads what members send each other outside of raft: proposals, membership changes and
+/// discovery reports.
+fn propose_body(bytes: &[u8]) {
+    transport::fuzzing::proposals(bytes);
+    node::fuzzing::foreign_change(bytes);
+}
+
+/// Decodes etcd requests as protobuf or JSON, and runs them on a store.
+fn etcd_request(bytes: &[u8]) {
+    etcd::fuzzing::call(bytes);
+}
+
+/// Parses Redis commands.
+fn redis_commands(bytes: &[u8]) {
+    raftkv_redis::fuzzing::commands(bytes);
+}
+
+#[cfg(test)]
+mod tests {
+    //! Runs the fuzz targets with the stored inputs.
+
+    use std::fs;
+    use std::path::{Path, PathBuf};
+
+    use xxhash_rust::xxh3::xxh3_64;
+
+    use super::*;
+
+    fn fuzz_dir(name: &str) -> PathBuf {
+        Path::new(env!("CARGO_MANIFEST_DIR")).join("fuzz").join(name)
+    }
+
+    /// Returns the files of a directory, sorted by name. A missing directory has no files.
+    fn files(dir: &Path) -> Vec<PathBuf> {
+        let entries = fs::read_dir(dir).into_iter().flatten();
+        let mut files: Vec<PathBuf> = entries.map(|entry| entry.unwrap().path()).collect();
+        files.sort();
+        files
+    }
+
+    /// Runs a target with its stored inputs. If one panics, its name is the line before the panic
+    /// message.
+    fn replay((name, target): Target) {
+        let corpus = files(&fuzz_dir("corpus").join(name));
+        assert!(!corpus.is_empty(), "{name} has no corpus");
+        for path in corpus.iter().chain(&files(&fuzz_dir("regressions").join(name))) {
+            eprintln!("{}", path.display());
+            target(&fs::read(path).unwrap());
+        }
+    }
+
+    #[test]
+    fn stored_inputs_pass() {
+        TARGETS.into_iter().for_each(replay);
+    }
+
+    /// `RAFTKV_RECORD_CORPUS=1 cargo test --test fuzz` also writes the inputs into the corpus.
+    /// The file names are hashes, like those of the fuzzer, so each input is stored once.
+    #[test]
+    fn initial_inputs_pass() {
+        let [admit_step, metas, changes] = node::fuzzing::seeds();
+        let [wal_frame, wal_recover, files] = wal::fuzzing::seeds();
+        let [commands, states] = store::fuzzing::seeds();
+        let [frames, proposals, headers] = transport::fuzzing::seeds();
+        let [http_target, addresses] = rest::fuzzing::seeds();
+        let seeds = [
+            ("admit_step", admit_step),
+            ("api_body", [addresses, commands].concat()),
+            ("etcd_request", etcd::fuzzing::seeds()),
+            ("http_target", http_target),
+            ("propose_body", [proposals, changes].concat()),
+            ("redis_commands", raftkv_redis::fuzzing::seeds()),
+            ("snapshot_file", [files, states, metas].concat()),
+            ("tls_handshake", raftkv_tls::fuzzing::seeds()),
+            ("transport_frame", [frames, headers].concat()),
+            ("wal_frame", wal_frame),
+            ("wal_recover", wal_recover),
+        ];
+        for ((name, target), (recorded, seeds)) in TARGETS.into_iter().zip(seeds) {
+            assert_eq!(name, recorded);
+            for seed in seeds {
+                target(&seed);
+                if std::env::var_os("RAFTKV_RECORD_CORPUS").is_some() {
+                    let dir = fuzz_dir("corpus").join(name);
+                    fs::create_dir_all(&dir).unwrap();
+                    fs::write(dir.join(format!("{:016x}", xxh3_64(&seed))), &seed).unwrap();
+                }
+            }
+        }
+    }
+}
