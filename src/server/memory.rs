@@ -4,7 +4,6 @@ use std::fs;
 use std::path::Path;
 
 use rustix::process::{Resource, getrlimit};
-use sysinfo::System;
 use tracing::{info, warn};
 
 use crate::config::{Config, HISTORY_BYTES_DEFAULT, MEMORY_BYTES_MIN};
@@ -78,9 +77,7 @@ fn safe_quota_bytes(memory_bytes: u64) -> u64 {
 
 /// Returns the lowest of the machine's memory and the limits of a container or a service manager.
 fn limit_bytes() -> u64 {
-    let mut system = System::new();
-    system.refresh_memory();
-    let machine = Some(system.total_memory()).filter(|bytes| *bytes > 0);
+    let machine = Some(machine_bytes()).filter(|bytes| *bytes > 0);
     let own_cgroups = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
     let cgroup = cgroup_limit_bytes(Path::new("/sys/fs/cgroup"), &own_cgroups);
     let limits = [machine, cgroup, getrlimit(Resource::Data).current, getrlimit(Resource::As).current];
@@ -88,6 +85,21 @@ fn limit_bytes() -> u64 {
         warn!(memory_bytes = FALLBACK_BYTES, "cannot determine the memory size; set --memory-bytes");
         FALLBACK_BYTES
     })
+}
+
+/// Returns the size of the machine's memory, or 0 if it is unknown.
+#[cfg(target_os = "linux")]
+fn machine_bytes() -> u64 {
+    let meminfo = fs::read_to_string("/proc/meminfo").unwrap_or_default();
+    let total = meminfo.lines().find_map(|line| line.strip_prefix("MemTotal:")?.strip_suffix(" kB"));
+    total.and_then(|kibibytes| kibibytes.trim().parse::<u64>().ok()).unwrap_or(0) * 1024
+}
+
+#[cfg(not(target_os = "linux"))]
+fn machine_bytes() -> u64 {
+    let mut system = sysinfo::System::new();
+    system.refresh_memory();
+    system.total_memory()
 }
 
 /// Returns the lowest limit of this process' cgroup and its ancestors, in cgroup v1 or v2.
