@@ -167,8 +167,7 @@ impl Checkout {
             mapped += self.ports.get(number).map_or(number, String::as_str);
             mapped += &word[number.len()..];
         }
-        // `scripts/cluster` computes these from a node number. `bash` below sets the variables.
-        mapped.replace("${node}2380", "$((PORT_${node}2380))").replace("${1}2380", "$((PORT_${1}2380))")
+        mapped
     }
 
     fn path(&self, name: &str) -> PathBuf {
@@ -192,8 +191,7 @@ impl Checkout {
             .current_dir(self.dir.path())
             .env("PATH", path)
             .env("RAFTKV_ENDPOINTS", self.map_ports("127.0.0.1:9121"))
-            .env("RAFTKV_BIN", env!("CARGO_BIN_EXE_raftkv"))
-            .envs(self.ports.iter().map(|(documented, reserved)| (format!("PORT_{documented}"), reserved)));
+            .env("RAFTKV_BIN", env!("CARGO_BIN_EXE_raftkv"));
         command
     }
 
