@@ -102,7 +102,7 @@ jobs:
           name: redis
           path: |
             target/libraries/*.log
-            target/failover/*.log
+            target/failover/**/*.log
 
   packaging:
     runs-on: ubuntu-24.04

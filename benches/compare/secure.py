@@ -6,9 +6,8 @@ import json
 import secrets
 import shutil
 import ssl
-import subprocess
 
-from .servers import HOME, Etcd, Failed, Raftkv, grpc_flags
+from .servers import HOME, Etcd, Failed, Raftkv, grpc_flags, run
 
 USER, PREFIX = "bench", "_bench/"
 
@@ -113,11 +112,3 @@ class SecureEtcd(Etcd):
 
     def load_flags(self, clients):
         return super().load_flags(clients) + self.files.login_flags
-
-
-def run(*command):
-    """Returns the output of a command."""
-    done = subprocess.run(command, capture_output=True, text=True)
-    if done.returncode != 0:
-        raise Failed(f"{' '.join(map(str, command))}: {done.stderr.strip()}")
-    return done.stdout

@@ -136,21 +136,23 @@ class Cluster:
 
 
 class Raftkv(Cluster):
-    """raftkv with its default settings."""
+    """raftkv with its default settings.
+
+    The command lines come from scripts/cluster, but the nodes are child processes, like those of
+    etcd. Otherwise the time of a start would include the script's own."""
 
     name = program = "raftkv"
 
     def __init__(self, binary, count, node_prefix=name):
         port = free_ports()
-        peer_port = port + PEER_PORT_OFFSET
-        members = ",".join(f"{self.scheme}://127.0.0.1:{peer_port + id}" for id in range(1, count + 1))
+        ids = range(1, count + 1)
+        endpoints = ",".join(f"{self.scheme}://127.0.0.1:{port + id}" for id in ids)
+        peers = ",".join(f"{self.scheme}://127.0.0.1:{port + PEER_PORT_OFFSET + id}" for id in ids)
+        script = ["scripts/cluster", "--dir", HOME / node_prefix, "--cluster", peers, "--endpoints", endpoints]
         nodes = []
-        for id in range(1, count + 1):
-            listen = f"127.0.0.1:{port + id}"
-            command = [binary, "--id", str(id), "--cluster", members, "--listen", listen]
-            node = Node(f"{node_prefix}-{id}", port + id, command)
-            node.command += ["--data-dir", str(node.dir)]
-            nodes.append(node)
+        for id in ids:
+            command = run(*script, "command", id, env=os.environ | {"RAFTKV_BIN": binary}).splitlines()
+            nodes.append(Node(f"{node_prefix}/raftkv-{id}", port + id, command))
         super().__init__(nodes)
 
     def load_flags(self, clients):
@@ -415,6 +417,15 @@ class Node:
             return response.status, response.read()
         finally:
             connection.close()
+
+
+def run(*arguments, env=None):
+    """Returns the output of a command."""
+    command = [str(argument) for argument in arguments]
+    done = subprocess.run(command, capture_output=True, text=True, env=env)
+    if done.returncode != 0:
+        raise Failed(f"{' '.join(command)}: {done.stderr.strip()}")
+    return done.stdout
 
 
 def wait_for(what, condition, seconds=READY_SECONDS, pause=0.01):
