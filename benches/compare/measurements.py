@@ -16,7 +16,7 @@ import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
 
-from . import pages
+from . import pages, redis
 from .load import Generator
 from .secure import SecureEtcd, SecureRaftkv, SecureRaftkvGrpc
 from .servers import HOME, ApiServer, Echo, Etcd, EtcdJson, Failed, Previous, PreviousGrpc, Raftkv, RaftkvGrpc, wait_for
@@ -62,9 +62,9 @@ READS_OF_OBJECTS = [
 class Bench:
     """The programs and settings that all measurements share, and the running clusters."""
 
-    def __init__(self, programs, pairs, seconds, trials, many_keys):
+    def __init__(self, programs, pairs, seconds, trials, many_keys, requests):
         self.programs, self.pairs, self.seconds = programs, pairs, seconds
-        self.trials, self.many_keys = trials, many_keys
+        self.trials, self.many_keys, self.requests = trials, many_keys, requests
         self.generator = Generator(programs["raftkv"])
         self.systems = [system for system in (Raftkv, Previous, Etcd) if programs.get(system.program)]
         self.grpc_systems = [system for system in (RaftkvGrpc, PreviousGrpc, Etcd) if programs.get(system.program)]
@@ -722,6 +722,22 @@ def url_of(cluster):
     return f"http://127.0.0.1:{cluster.leader().port}"
 
 
+def scripts(bench):
+    """A rate-limit script on one hot key, in raftkv and in Redis. Both stay up."""
+    if not bench.programs["Redis"]:
+        raise Failed("the measurement `scripts` needs redis-server, redis-cli and redis-benchmark")
+    clusters, results = [bench.start(redis.RaftkvRedis, 3), bench.start(redis.Redis)], {}
+    for pair in range(bench.pairs):
+        print(f"pair {pair + 1}: scripts", flush=True)
+        for cluster in clusters:
+            rate = redis.script_rate(cluster.redis_port(), f"hits-{pair}", bench.requests)
+            collect(results, cluster.name, {"rate": rate})
+    bench.stop()
+    text = f"\nThe leader of three nodes, and one Redis with `appendfsync always`. {redis.CLIENTS} clients run "
+    text += f"{bench.requests:,} scripts on one key. All counts are exact, and no request failed:\n\n"
+    return text + pages.compare([("scripts", "rate", "1/s")], results)
+
+
 def wipe_and_start(cluster, node):
     subprocess.run(["rm", "-rf", str(node.dir)], check=True)
     cluster.start(cluster.nodes.index(node))
@@ -750,7 +766,8 @@ MEASUREMENTS = {
     "growth": growth,
     "watches": watches,
     "undo": undo,
+    "scripts": scripts,
 }
 # Not part of `all`. `growth` and `overload` are slow, and etcd needs tens of gigabytes of disk for
-# `growth`. The others need Go.
-ON_REQUEST = {"growth", "overload", "api", "kubernetes", "objects", "lists", "distance", "watches"}
+# `growth`. `scripts` needs Redis, and the others need Go.
+ON_REQUEST = {"growth", "overload", "api", "kubernetes", "objects", "lists", "distance", "watches", "scripts"}

@@ -1,0 +1,68 @@
+"""raftkv and Redis under the same load from redis-benchmark: a rate-limit script on one hot key."""
+
+import csv
+import shutil
+import socket
+
+from .servers import Cluster, Failed, Node, Raftkv, free_ports, run
+
+# A fixed window: the first request starts it, and each request learns the count and the time left.
+SCRIPT = """
+local count = redis.call('INCR', KEYS[1])
+if count == 1 then redis.call('PEXPIRE', KEYS[1], ARGV[1]) end
+return {count, redis.call('PTTL', KEYS[1])}
+"""
+WINDOW_MILLIS = 3_600_000
+CLIENTS = 50
+# The distance from a member's client port to its Redis port.
+REDIS_PORT_OFFSET = 20
+
+
+class RaftkvRedis(Raftkv):
+    """raftkv with Redis clients."""
+
+    def __init__(self, binary, count):
+        super().__init__(binary, count)
+        for node in self.nodes:
+            node.command += ["--listen-redis", f"127.0.0.1:{node.port + REDIS_PORT_OFFSET}"]
+
+    def redis_port(self):
+        return self.leader().port + REDIS_PORT_OFFSET
+
+
+class Redis(Cluster):
+    """One Redis server that syncs each write before it replies."""
+
+    name = program = "Redis"
+
+    def __init__(self, binary):
+        port = free_ports()
+        node = Node("redis", port, [binary, "--bind", "127.0.0.1", "--port", str(port), "--save", ""])
+        node.command += ["--appendonly", "yes", "--appendfsync", "always", "--dir", str(node.dir)]
+        super().__init__([node])
+
+    def start_ready(self):
+        node = self.nodes[0]
+        shutil.rmtree(node.dir, ignore_errors=True)
+        node.dir.mkdir(parents=True)
+        node.start()
+        self.wait_ready(node)
+        return self
+
+    def is_ready(self, node):
+        socket.create_connection(("127.0.0.1", node.port)).close()
+        return True
+
+    def redis_port(self):
+        return self.nodes[0].port
+
+
+def script_rate(port, key, requests):
+    """Returns the scripts per second. redis-benchmark fails at the first error reply."""
+    sha1 = run("redis-cli", "-p", port, "SCRIPT", "LOAD", SCRIPT).strip()
+    load = ["-c", CLIENTS, "-n", requests, "EVALSHA", sha1, 1, key, WINDOW_MILLIS]
+    table = run("redis-benchmark", "-p", port, "--csv", *load)
+    count = run("redis-cli", "-p", port, "GET", key).strip()
+    if count != str(requests):
+        raise Failed(f"port {port} counted {count!r} of {requests} requests")
+    return float(next(csv.DictReader(table.splitlines()))["rps"])
