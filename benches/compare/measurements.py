@@ -1,5 +1,5 @@
 """The measurements of `scripts/bench`. Each one alternates between the systems (A B A B …), on new
-clusters unless its docstring says otherwise. It returns the markdown for its section of
+clusters unless its docstring says otherwise. It returns the markdown for its page in
 docs/performance/."""
 
 import functools

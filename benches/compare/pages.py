@@ -59,16 +59,11 @@ def compare(metrics, results, baseline=None):
     return table(head, rows)
 
 
-def write_section(name, text):
-    """Replaces the text between the markers of a measurement. The rest of the page is written by
-    hand."""
-    begin, end = f"<!-- bench:{name} -->", f"<!-- /bench:{name} -->"
-    path = PAGES / f"{name}.md"
-    page = path.read_text() if path.exists() else f"# {name.capitalize()}\n"
-    if begin not in page or end not in page:
-        page = f"{page.rstrip()}\n\n{begin}\n{end}\n"
-    before, rest = page.split(begin, 1)
-    path.write_text(before + begin + "\n" + text.strip() + "\n" + end + rest.split(end, 1)[1])
+def write_page(name, text):
+    """Replaces the whole page of a measurement. method.md describes it under the same name."""
+    title = f"# Results of `scripts/bench {name}`"
+    note = f"The script generates this page. The [method](method.md#{name}) page describes the measurement."
+    (PAGES / f"{name}.md").write_text(f"{title}\n\n{note}\n\n{text.strip()}\n")
 
 
 def bars(name, title, groups):
