@@ -15,8 +15,6 @@ mod full_store;
 #[allow(dead_code, reason = "the chaos test uses only a part of it")]
 #[path = "../support/harness.rs"]
 mod harness;
-#[path = "../history/mod.rs"]
-mod history;
 mod member_faults;
 mod network;
 mod network_faults;
@@ -35,6 +33,7 @@ use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use clap::Parser as _;
+use raftkv_history as history;
 
 use crate::clients::{Client, Command, Protocol};
 use crate::cluster::Cluster;

@@ -26,9 +26,9 @@ mod undo;
 #[allow(dead_code, reason = "a part of it serves only the chaos test")]
 #[path = "../support/harness.rs"]
 mod harness;
-#[path = "../history/mod.rs"]
-mod history;
 #[path = "../support/pages.rs"]
 mod pages;
 #[path = "../support/requirements.rs"]
 mod requirements;
+
+use raftkv_history as history;

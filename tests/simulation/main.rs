@@ -3,7 +3,7 @@
 //!
 //! `cargo test` runs the seeds in `seeds.txt` and the scripts in `scripts/`. `scripts/simulate`
 //! runs new seeds. [`supervisor`] simulates startup. This binary also tests the store against its
-//! model, and the linearizability checker.
+//! model.
 
 #![warn(clippy::disallowed_types)]
 
@@ -15,11 +15,6 @@ mod costs;
 mod event_log;
 mod expiry;
 mod faults;
-#[path = "../history/mod.rs"]
-#[expect(clippy::disallowed_types, reason = "the checker runs after the simulation")]
-mod history;
-#[path = "../history/tests/mod.rs"]
-mod history_tests;
 mod host;
 mod locks;
 mod model;
@@ -46,6 +41,7 @@ mod world;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
+use raftkv_history as history;
 use run::{Batch, run, run_batch};
 use tracing_subscriber::filter::Targets;
 use tracing_subscriber::layer::SubscriberExt;

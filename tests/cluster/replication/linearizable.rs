@@ -35,7 +35,7 @@ fn history_with_killed_leader_is_linearizable() {
         drop(load);
         clients.into_iter().for_each(|client| history.merge(client.join().unwrap()));
     });
-    let report = history.must_be_linearizable("the-leader-is-killed");
+    let report = history.must_be_linearizable(env!("CARGO_TARGET_TMPDIR"), "the-leader-is-killed");
     assert_eq!(report.keys, KEYS);
     println!("{report:?}");
 }

@@ -58,7 +58,7 @@ impl Load {
             drop(running);
             clients.into_iter().for_each(|client| history.merge(client.join().unwrap()));
         });
-        println!("{:?}", history.must_be_linearizable(name));
+        println!("{:?}", history.must_be_linearizable(env!("CARGO_TARGET_TMPDIR"), name));
         let acknowledged = history.operations().iter().filter(|op| op.call != Call::Get && op.returned().is_some());
         let acknowledged = BTreeSet::from_iter(acknowledged.map(|op| op.key.clone()));
         for node in &cluster.nodes {

@@ -2,7 +2,7 @@
 //! violation with the operations that contradict each other.
 
 use super::{delete, get, history, operation, put};
-use crate::history::{Call, Operation, Outcome, Violation, http, pipelines};
+use crate::{Call, Operation, Outcome, Violation, http, pipelines};
 
 #[track_caller]
 fn passes(operations: &[Operation]) {

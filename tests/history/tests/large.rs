@@ -5,7 +5,7 @@
 use std::time::Instant;
 
 use super::history;
-use crate::history::{Call, Operation, Outcome, pipelines};
+use crate::{Call, Operation, Outcome, pipelines};
 
 /// Parameters of a simulated history.
 #[derive(Debug, Clone, Copy)]

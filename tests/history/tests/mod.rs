@@ -2,14 +2,12 @@
 //! of violation is found and explained. Small histories get the same result as from a brute-force
 //! search, and large ones take few steps.
 
-#![allow(clippy::unwrap_used, reason = "a failed unwrap fails the test")]
-
 mod examples;
 mod large;
 mod revisions;
 mod small;
 
-use crate::history::{Call, History, Operation, Outcome};
+use crate::{Call, History, Operation, Outcome};
 
 fn history(operations: &[Operation]) -> History {
     let mut history = History::new();

@@ -1,6 +1,6 @@
 //! Checks small histories of requests whose responses include a revision.
 
-use crate::history::revisions::{Changes, Exchange, Operation, Request, TxnOutcome, check};
+use crate::revisions::{Changes, Exchange, Operation, Request, TxnOutcome, check};
 
 /// Returns a request with one operation, and its only result.
 fn one(operation: Operation, result: Option<&str>, revision: u64, invoked: u64, at: u64) -> Exchange {

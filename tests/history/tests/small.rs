@@ -4,7 +4,7 @@
 use proptest::prelude::*;
 
 use super::{history, operation};
-use crate::history::{Call, Operation, Outcome, pipelines};
+use crate::{Call, Operation, Outcome, pipelines};
 
 /// Returns whether the operations `left` have a valid order from `value` on. Tries every order in
 /// which each client's completed operations stay in sequence.

@@ -4,17 +4,14 @@
 //! Each key is a register that starts empty. Registers are independent, so the checker handles each
 //! key alone (locality, Herlihy and Wing). `search` looks for a valid order, `violation` explains
 //! why there is none, and `drawing` draws it. `pipelines` also checks each client's own order.
-//!
-//! The simulation and the process tests include this module with `#[path]`. Only the simulation
-//! includes its tests, which are in `tests/`.
-
-#![allow(dead_code, reason = "no test binary uses all of it")]
 
 mod drawing;
 pub mod http;
 pub mod pipelines;
 pub mod revisions;
 mod search;
+#[cfg(test)]
+mod tests;
 mod violation;
 
 use std::collections::{BTreeMap, HashMap};
@@ -151,10 +148,10 @@ impl History {
         gave_up.map_or(Ok(report), Err)
     }
 
-    /// Like `check`, but panics with the violation and writes a drawing of it to a file.
-    pub fn must_be_linearizable(&self, name: &str) -> Report {
+    /// Like `check`, but panics with the violation and writes a drawing of it into `directory`.
+    pub fn must_be_linearizable(&self, directory: &str, name: &str) -> Report {
         self.check().unwrap_or_else(|violation| {
-            let drawing = std::path::Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("{name}.svg"));
+            let drawing = std::path::Path::new(directory).join(format!("{name}.svg"));
             std::fs::write(&drawing, violation.svg()).expect("write the drawing");
             panic!("{violation}\nDrawing: {}", drawing.display())
         })
