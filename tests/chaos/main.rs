@@ -12,18 +12,12 @@ mod cluster;
 mod disk;
 mod flip;
 mod full_store;
-#[allow(dead_code, reason = "the chaos test uses only a part of it")]
-#[path = "../support/harness.rs"]
-mod harness;
 mod member_faults;
 mod network;
 mod network_faults;
 mod options;
 mod random;
 mod records;
-#[allow(dead_code, reason = "the chaos test uses only a part of it")]
-#[path = "../support/requirements.rs"]
-mod requirements;
 mod run;
 mod tools;
 
@@ -34,6 +28,7 @@ use std::time::{Duration, Instant};
 
 use clap::Parser as _;
 use raftkv_history as history;
+use raftkv_test_support::{harness, requirements};
 
 use crate::clients::{Client, Command, Protocol};
 use crate::cluster::Cluster;

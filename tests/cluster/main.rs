@@ -23,12 +23,5 @@ mod security;
 mod tls;
 mod undo;
 
-#[allow(dead_code, reason = "a part of it serves only the chaos test")]
-#[path = "../support/harness.rs"]
-mod harness;
-#[path = "../support/pages.rs"]
-mod pages;
-#[path = "../support/requirements.rs"]
-mod requirements;
-
 use raftkv_history as history;
+use raftkv_test_support::{harness, pages, requirements};

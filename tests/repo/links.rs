@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use crate::pages::{headings, pages, root};
+use raftkv_test_support::pages::{headings, pages, root};
 
 #[test]
 fn readme_has_at_most_150_lines() {

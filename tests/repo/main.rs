@@ -3,8 +3,6 @@
 #![allow(clippy::unwrap_used, reason = "a failed unwrap fails the test")]
 
 mod links;
-#[path = "../support/pages.rs"]
-mod pages;
 mod ratios;
 mod selects;
 mod tour;

@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use crate::pages::root;
+use raftkv_test_support::pages::root;
 
 /// A ratio has three significant digits.
 const TOLERANCE: f64 = 0.005;

@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use crate::pages::root;
+use raftkv_test_support::pages::root;
 
 fn read(path: &str) -> String {
     fs::read_to_string(root().join(path)).unwrap_or_else(|error| panic!("read {path}: {error}"))

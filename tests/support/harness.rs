@@ -201,9 +201,21 @@ pub fn must_run(args: &[&str]) -> String {
     out
 }
 
+/// Returns the path of the `raftkv` binary that Cargo has built for this test.
+fn binary() -> String {
+    // Cargo sets this variable for a running test since version 1.94.
+    if let Ok(path) = std::env::var("CARGO_BIN_EXE_raftkv") {
+        return path;
+    }
+    // For example, target/debug/deps/cluster-1a2b runs target/debug/raftkv.
+    let test = std::env::current_exe().unwrap();
+    let deps = test.parent().unwrap();
+    deps.with_file_name("raftkv").to_str().unwrap().to_owned()
+}
+
 /// Returns a command that runs `raftkv` with these arguments.
 pub fn raftkv(args: &[&str]) -> Command {
-    let mut command = command(env!("CARGO_BIN_EXE_raftkv"));
+    let mut command = command(&binary());
     command.args(args);
     command
 }
@@ -268,7 +280,7 @@ impl Node {
             peer_port: 0,
             dir: dir.to_owned(),
             launcher: Vec::new(),
-            program: env!("CARGO_BIN_EXE_raftkv").to_owned(),
+            program: binary(),
             secret: None,
             cluster: cluster.to_owned(),
             extra: flags.iter().map(ToString::to_string).collect(),

@@ -3,8 +3,10 @@
 use std::fs;
 use std::path::Path;
 
+/// Returns the root of the repository.
 pub fn root() -> &'static Path {
-    Path::new(env!("CARGO_MANIFEST_DIR"))
+    let support = Path::new(env!("CARGO_MANIFEST_DIR"));
+    support.ancestors().nth(2).expect("this crate is in tests/support")
 }
 
 /// The Markdown files that users and contributors read, as paths from the root.

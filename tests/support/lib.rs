@@ -1,0 +1,7 @@
+//! Code that several test binaries share.
+
+#![allow(clippy::unwrap_used, reason = "a failed unwrap fails the test")]
+
+pub mod harness;
+pub mod pages;
+pub mod requirements;
