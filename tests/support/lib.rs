@@ -2,6 +2,7 @@
 
 #![allow(clippy::unwrap_used, reason = "a failed unwrap fails the test")]
 
+pub mod grpc;
 pub mod harness;
 pub mod pages;
 pub mod requirements;

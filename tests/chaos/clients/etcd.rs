@@ -48,11 +48,7 @@ impl Transport<'_> {
         T: Message + DeserializeOwned + Default,
     {
         match self {
-            Transport::Grpc(pool) => {
-                let response = pool.call(port, &format!("/etcdserverpb.KV/{method}"), &request.encode_to_vec())?;
-                let message = response.map_err(|status| failure(status.code(), status.message()))?;
-                Ok(T::decode(message).expect("a valid response"))
-            }
+            Transport::Grpc(pool) => pool.call(port, &format!("/etcdserverpb.KV/{method}"), request),
             Transport::Gateway(agent) => {
                 let body = serde_json::to_vec(request).expect("a valid request");
                 let response = request_with(agent, "POST", port, &format!("/v3/kv/{}", method.to_lowercase()), &body)?;
@@ -87,7 +83,7 @@ fn value(response: Response) -> Option<Vec<u8>> {
 
 /// Interprets an error by its code and text, like an etcd client. Panics on an error that no fault
 /// explains.
-fn failure(code: Code, message: &str) -> Failure {
+pub fn failure(code: Code, message: &str) -> Failure {
     match (code, message.trim_start_matches("etcdserver: ")) {
         (Code::Unavailable, "request timed out") => Failure::Unknown,
         (Code::ResourceExhausted, "mvcc: database space exceeded") => Failure::NoSpace,

@@ -1,64 +1,40 @@
-//! A blocking client for unary gRPC calls. It never retries, and it knows whether a failed request
-//! was sent.
+//! Makes blocking gRPC calls, and knows whether a failed request was sent.
 
 use std::collections::HashMap;
 
-use bytes::Bytes;
-use http_body_util::{BodyExt as _, Full};
-use hyper::client::conn::http2::{SendRequest, handshake};
-use hyper_util::rt::{TokioExecutor, TokioIo};
-use tokio::net::TcpStream;
+use prost::Message;
+use raftkv_test_support::grpc::{Client, Error};
 use tokio::runtime::Runtime;
 use tokio::time::timeout;
-use tonic::{Code, Status};
 
-use super::{Failure, TIMEOUT};
-
-/// Each message starts with a compression flag and its length.
-const PREFIX_BYTES: usize = 5;
-
-type Connection = SendRequest<Full<Bytes>>;
+use super::{Failure, TIMEOUT, etcd};
 
 /// Open connections, by port.
 pub struct Pool {
-    connections: HashMap<u16, Connection>,
+    clients: HashMap<u16, Client>,
     runtime: Runtime,
 }
 
 impl Pool {
     pub fn new() -> Self {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("start a runtime");
-        Pool { connections: HashMap::new(), runtime }
+        Pool { clients: HashMap::new(), runtime }
     }
 
-    /// Returns the server's message or error status. The outer error is a connection failure.
-    pub fn call(&mut self, port: u16, path: &str, message: &[u8]) -> Result<Result<Bytes, Status>, Failure> {
-        let body = [&[0][..], &(message.len() as u32).to_be_bytes(), message].concat();
-        let request = hyper::Request::post(format!("http://127.0.0.1:{port}{path}"))
-            .header("content-type", "application/grpc")
-            .header("te", "trailers")
-            .body(Full::from(body))
-            .expect("a valid request");
+    pub fn call<R: Message + Default>(&mut self, port: u16, path: &str, request: &impl Message) -> Result<R, Failure> {
         let call = async {
-            let mut connection = match self.connections.remove(&port) {
-                Some(connection) if !connection.is_closed() => connection,
-                _ => connect(port).await.map_err(|_| Failure::NotApplied)?,
+            let client = match self.clients.remove(&port) {
+                Some(client) if !client.is_closed() => client,
+                _ => Client::connect(port).await.map_err(|_| Failure::NotApplied)?,
             };
-            let (head, body) = connection.send_request(request).await.map_err(|_| Failure::Unknown)?.into_parts();
-            let body = body.collect().await.map_err(|_| Failure::Unknown)?;
-            // A response without a message has its status in the headers.
-            let status = Status::from_header_map(body.trailers().unwrap_or(&head.headers)).ok_or(Failure::Unknown)?;
-            self.connections.insert(port, connection);
-            Ok(if status.code() == Code::Ok { Ok(body.to_bytes().slice(PREFIX_BYTES..)) } else { Err(status) })
+            let result = match client.call(path, request).await {
+                Ok(response) => Ok(response),
+                Err(Error::Status(code, message)) => Err(etcd::failure(i32::from(code).into(), &message)),
+                Err(Error::Connection(_)) => return Err(Failure::Unknown),
+            };
+            self.clients.insert(port, client);
+            result
         };
         self.runtime.block_on(async { timeout(TIMEOUT, call).await.unwrap_or(Err(Failure::Unknown)) })
     }
-}
-
-async fn connect(port: u16) -> anyhow::Result<Connection> {
-    let stream = TcpStream::connect(("127.0.0.1", port)).await?;
-    stream.set_nodelay(true)?;
-    let (connection, driver) = handshake(TokioExecutor::new(), TokioIo::new(stream)).await?;
-    tokio::spawn(driver);
-    Ok(connection)
 }

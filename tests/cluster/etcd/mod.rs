@@ -2,14 +2,15 @@
 
 use std::io::{BufRead, BufReader, Write};
 use std::net::TcpStream;
-use std::process::{Command, Stdio};
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
+use raftkv_etcd_proto::etcdserverpb::{PutRequest, RangeRequest};
+use raftkv_test_support::grpc;
 use serde_json::{Value, json};
 
 use crate::harness::*;
-use crate::requirements::{require, require_node_module, require_program, require_python_module, succeeds};
+use crate::requirements::{require, require_node_module, require_program, require_python_module};
 
 /// Calls the JSON gateway.
 fn call(node: &Node, path: &str, body: &Value) -> (u16, Value) {
@@ -180,31 +181,21 @@ fn max_txn_ops_sets_the_size_of_a_transaction() {
     }
 }
 
-/// Makes a gRPC call with an extra header, and returns its error code and message.
-fn failed_grpc_call(node: &Node, method: &str, header: &str, message: &[u8]) -> (String, String) {
-    let mut curl = Command::new("curl");
-    curl.args(["-sS", "-i", "--http2-prior-knowledge", "-H", "content-type: application/grpc", "-H", "te: trailers"]);
-    curl.args(["-H", header, "--data-binary", "@-", &format!("http://127.0.0.1:{}/etcdserverpb.{method}", node.port)]);
-    let mut curl = curl.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
-    curl.stdin.take().unwrap().write_all(message).unwrap();
-    let response = String::from_utf8(curl.wait_with_output().unwrap().stdout).unwrap();
-    let field = |name| response.lines().find_map(|line| line.strip_prefix(name)).unwrap_or_default().trim().to_owned();
-    (field("grpc-status: "), field("grpc-message: ").replace("%20", " "))
-}
-
 /// Clients handle errors by their status code.
 #[test]
 fn grpc_status_codes_match_etcd() {
-    if !require("curl with HTTP/2", succeeds("curl --version | grep HTTP2")) {
-        return;
-    }
     let mut cluster = Cluster::start(2);
-    let large = failed_grpc_call(&cluster.nodes[0], "KV/Put", "x: y", &vec![0; 9 << 20]);
-    assert_eq!(large, ("8".to_owned(), "etcdserver: request is too large".to_owned()));
+    let port = cluster.nodes[0].port;
+    let put = PutRequest { key: "k".into(), value: vec![0; 9 << 20].into(), ..Default::default() };
+    let large = block_on(async { grpc::Client::connect(port).await?.call::<()>("/etcdserverpb.KV/Put", &put).await });
+    assert_eq!(large, Err(grpc::Error::Status(8, "etcdserver: request is too large".to_owned())));
     cluster.nodes[1].kill();
     wait_for("the member to notice", || (cluster.nodes[0].status()?["leader"] == 0).then_some(()));
-    let leaderless = failed_grpc_call(&cluster.nodes[0], "KV/Range", "hasleader: true", &[0; 5]);
-    assert_eq!(leaderless, ("14".to_owned(), "etcdserver: no leader".to_owned()));
+    let leaderless = block_on(async {
+        let client = grpc::Client::connect(port).await?.with_header("hasleader", "true");
+        client.call::<()>("/etcdserverpb.KV/Range", &RangeRequest::default()).await
+    });
+    assert_eq!(leaderless, Err(grpc::Error::Status(14, "etcdserver: no leader".to_owned())));
 }
 
 /// With `"TTL":"0"`, Patroni would consider an expired lease alive.

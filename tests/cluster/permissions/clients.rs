@@ -4,11 +4,9 @@ use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpStream;
 
 use base64::prelude::{BASE64_STANDARD, Engine};
-use bytes::Bytes;
-use http_body_util::{BodyExt, Full};
-use hyper_util::rt::{TokioExecutor, TokioIo};
 use prost::Message;
 use raftkv_etcd_proto::etcdserverpb::{PutRequest, RangeRequest};
+use raftkv_test_support::grpc;
 use serde_json::json;
 
 use crate::harness::*;
@@ -62,7 +60,8 @@ impl Client {
     }
 
     pub fn request_with(&self, method: &str, path: &str, headers: &[(&str, &str)], body: &str) -> Response {
-        let request = hyper::Request::builder().method(method).uri(format!("http://127.0.0.1:{}{path}", self.port));
+        let request =
+            ureq::http::Request::builder().method(method).uri(format!("http://127.0.0.1:{}{path}", self.port));
         let request = headers.iter().fold(request, |request, (name, value)| request.header(*name, *value));
         let request = request.header("authorization", self.authorization()).body(body).unwrap();
         read_response(agent().run(request).unwrap()).unwrap()
@@ -91,27 +90,15 @@ impl Client {
 
     /// Makes a gRPC call, and returns its status code.
     pub fn grpc(&self, path: &str, message: &impl Message) -> u8 {
-        let body = [&[0][..], &(message.encoded_len() as u32).to_be_bytes(), &message.encode_to_vec()].concat();
-        let request =
-            hyper::Request::post(format!("http://localhost{path}")).header("content-type", "application/grpc");
-        let request = match &self.user {
-            User::Token(token) => request.header("token", token),
-            _ => request.header("authorization", self.authorization()),
-        };
-        tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(async {
-            let socket = TokioIo::new(tokio::net::TcpStream::connect(("127.0.0.1", self.port)).await.unwrap());
-            let (mut sender, connection) =
-                hyper::client::conn::http2::handshake(TokioExecutor::new(), socket).await.unwrap();
-            tokio::spawn(connection);
-            let response = sender.send_request(request.body(Full::new(Bytes::from(body))).unwrap()).await.unwrap();
-            let (head, mut body) = response.into_parts();
+        grpc::code(block_on(async {
+            let client = grpc::Client::connect(self.port).await?;
+            let client = match &self.user {
+                User::Token(token) => client.with_header("token", token),
+                _ => client.with_header("authorization", &self.authorization()),
+            };
             // A stream may never end. Its first message shows that the call was accepted.
-            let trailers = body.frame().await.and_then(|frame| frame.unwrap().into_trailers().ok());
-            trailers
-                .unwrap_or(head.headers)
-                .get("grpc-status")
-                .map_or(0, |code| code.to_str().unwrap().parse().unwrap())
-        })
+            client.send(path, grpc::frame(message)).await?.next::<()>().await
+        }))
     }
 
     /// Connects to the Redis port, which has no tokens. It uses the password of `app` for one.

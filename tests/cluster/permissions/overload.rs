@@ -4,6 +4,10 @@
 use std::io::{Read, Write};
 use std::net::TcpStream;
 
+use raftkv_etcd_proto::etcdserverpb::watch_request::RequestUnion::CreateRequest;
+use raftkv_etcd_proto::etcdserverpb::{WatchCreateRequest, WatchRequest};
+use raftkv_test_support::grpc;
+
 use super::*;
 use crate::requirements::require_open_files;
 
@@ -13,7 +17,8 @@ fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
     [&(payload.len() as u32).to_be_bytes()[1..], &[kind, flags], &stream.to_be_bytes(), payload].concat()
 }
 
-/// Returns an HTTP/2 connection's bytes with one gRPC call, whose request stream stays open.
+/// Returns an HTTP/2 connection's bytes with one gRPC call, whose request stream stays open. Unlike
+/// a client, raw bytes can stop within a message.
 fn grpc_call(path: &str, authorization: &str, chunks: &[&[u8]]) -> Vec<u8> {
     let headers = [(":method", "POST"), (":scheme", "http"), (":path", path), (":authority", "localhost")];
     let headers = headers.into_iter().chain([("content-type", "application/grpc"), ("authorization", authorization)]);
@@ -105,9 +110,11 @@ fn idle_connection_is_charged_what_it_takes() {
     let (node, app) = (&secured.cluster.nodes[0], secured.client(0, APP).with_token());
     let authorization = app.authorization();
     let watch = format!("GET /v1/watch?key=m HTTP/1.1\r\nhost: localhost\r\nauthorization: {authorization}\r\n\r\n");
+    let create = CreateRequest(WatchCreateRequest { key: "m".into(), ..Default::default() });
+    let create = grpc::frame(&WatchRequest { request_union: Some(create) });
     let mut open = Vec::new();
     for (protocol, port, bytes) in [
-        ("gRPC", app.port, grpc_call("/etcdserverpb.Watch/Watch", &authorization, &[b"\0\0\0\0\x05\n\x03\n\x01m"])),
+        ("gRPC", app.port, grpc_call("/etcdserverpb.Watch/Watch", &authorization, &[&create])),
         ("HTTP/1", app.port, watch.into_bytes()),
         ("Redis", app.redis_port, b"PING\r\n".to_vec()),
     ] {

@@ -1,12 +1,5 @@
 //! gRPC calls, as etcd clients make them.
 
-use bytes::{Buf, BufMut, Bytes, BytesMut};
-use http_body_util::BodyExt;
-use http_body_util::channel::{Channel, Sender};
-use hyper::Request;
-use hyper::body::Incoming;
-use hyper::client::conn::http2::{Builder, SendRequest};
-use hyper_util::rt::{TokioExecutor, TokioIo};
 use prost::Message;
 use raftkv_etcd_proto::etcdserverpb::watch_request::RequestUnion;
 use raftkv_etcd_proto::etcdserverpb::{
@@ -15,106 +8,30 @@ use raftkv_etcd_proto::etcdserverpb::{
 };
 use raftkv_etcd_proto::v3lockpb::{LockRequest, LockResponse, UnlockRequest, UnlockResponse};
 use raftkv_kv::{Block, Consistency, KeyRange, Op};
+use raftkv_test_support::grpc::{Client, Error, code, frame};
 
 use super::*;
 
-/// A connection. Its clones share it.
-#[derive(Clone)]
-struct Grpc(SendRequest<Channel<Bytes>>);
+const PUT: &str = "/etcdserverpb.KV/Put";
+const RANGE: &str = "/etcdserverpb.KV/Range";
+const RANGE_STREAM: &str = "/etcdserverpb.KV/RangeStream";
+const WATCH: &str = "/etcdserverpb.Watch/Watch";
+const KEEP_ALIVE: &str = "/etcdserverpb.Lease/LeaseKeepAlive";
+const LOCK: &str = "/v3lockpb.Lock/Lock";
 
-struct Responses {
-    body: Incoming,
-    read: BytesMut,
+async fn connect(server: &Server) -> Client {
+    Client::connect(server.address).await.unwrap()
 }
 
-impl Grpc {
-    async fn connect(server: &Server) -> Self {
-        let stream = TokioIo::new(TcpStream::connect(server.address).await.unwrap());
-        // With a smaller window, h2 closes a connection with thousands of small unread responses.
-        let mut builder = Builder::new(TokioExecutor::new());
-        let (sender, connection) = builder.initial_connection_window_size(16 << 20).handshake(stream).await.unwrap();
-        tokio::spawn(connection);
-        Grpc(sender)
-    }
-
-    /// Sends messages. More can follow until the sender is dropped.
-    async fn send(
-        &self,
-        method: &str,
-        messages: Vec<impl Message>,
-    ) -> (Sender<Bytes>, impl Future<Output = Responses>) {
-        let (mut sender, body) = Channel::new(messages.len());
-        for message in messages {
-            sender.send_data(frame(&message)).await.unwrap();
-        }
-        let request = Request::post(format!("http://localhost/{method}")).header("content-type", "application/grpc");
-        let response = self.0.clone().send_request(request.body(body).unwrap());
-        (sender, async { Responses { body: response.await.unwrap().into_body(), read: BytesMut::new() } })
-    }
-
-    /// Puts a key with one extra header. Returns the status code.
-    async fn put_with(&self, authority: &str, header: &str, value: &str) -> String {
-        let (mut sender, body) = Channel::new(1);
-        sender.send_data(frame(&PutRequest { key: "k".into(), ..Default::default() })).await.unwrap();
-        drop(sender);
-        let request = Request::post(format!("http://{authority}/etcdserverpb.KV/Put"));
-        let request = request.header("content-type", "application/grpc").header(header, value);
-        status(self.0.clone().send_request(request.body(body).unwrap()).await.unwrap()).await
-    }
-
-    /// Sends these bytes as a call's whole body. Returns the status code.
-    async fn send_raw(&self, method: &str, bytes: Vec<u8>) -> String {
-        let (mut sender, body) = Channel::new(1);
-        sender.send_data(bytes.into()).await.unwrap();
-        drop(sender);
-        let request = Request::post(format!("http://localhost/{method}")).header("content-type", "application/grpc");
-        status(self.0.clone().send_request(request.body(body).unwrap()).await.unwrap()).await
-    }
-
-    /// Opens a bidirectional stream.
-    async fn begin(&self, method: &str, messages: Vec<impl Message>) -> (Sender<Bytes>, Responses) {
-        let (sender, responses) = self.send(method, messages).await;
-        (sender, responses.await)
-    }
-
-    /// Makes a unary call. Returns `None` if it fails.
-    async fn call<A: Message + Default>(self, method: &'static str, message: impl Message) -> Option<A> {
-        let (sender, responses) = self.send(method, vec![message]).await;
-        drop(sender);
-        responses.await.next().await
-    }
+/// Puts the key `k`, and returns the status code.
+async fn put_key(client: Client) -> u8 {
+    code(client.call::<()>(PUT, &PutRequest { key: "k".into(), ..Default::default() }).await)
 }
 
-async fn status(response: hyper::Response<Incoming>) -> String {
-    let (head, body) = response.into_parts();
-    let body = body.collect().await.unwrap();
-    body.trailers().unwrap_or(&head.headers)["grpc-status"].to_str().unwrap().to_owned()
-}
-
-fn frame(message: &impl Message) -> Bytes {
-    let mut frame = BytesMut::new();
-    let is_compressed = 0;
-    frame.put_u8(is_compressed);
-    frame.put_u32(message.encoded_len() as u32);
-    message.encode(&mut frame).unwrap();
-    frame.freeze()
-}
-
-impl Responses {
-    async fn next<A: Message + Default>(&mut self) -> Option<A> {
-        loop {
-            if let Some((mut head, rest)) = self.read.split_at_checked(5) {
-                head.advance(1);
-                let length = head.get_u32() as usize;
-                if rest.len() >= length {
-                    self.read.advance(5);
-                    return Some(A::decode(self.read.split_to(length)).unwrap());
-                }
-            }
-            let frame = timeout(TIMEOUT, self.body.frame()).await.expect("a response arrives in time")?;
-            self.read.extend_from_slice(&frame.unwrap().into_data().ok()?);
-        }
-    }
+/// Sends these bytes as a call's whole body, and returns the status code.
+async fn send_raw(client: &Client, path: &str, body: Vec<u8>) -> u8 {
+    let responses = client.send(path, body).await.unwrap();
+    code(responses.end().await)
 }
 
 fn watch(key: &[u8], request: WatchCreateRequest) -> WatchRequest {
@@ -128,10 +45,10 @@ async fn burst_of_keep_alives_renews_all_leases() {
     let server = Server::start().await;
     let id = server.other_client().grant(0, 60_000, None).await.unwrap().value.cast_signed();
     let requests = vec![LeaseKeepAliveRequest { id }; 2000];
-    let client = Grpc::connect(&server).await;
-    let (_sender, mut responses) = client.begin("etcdserverpb.Lease/LeaseKeepAlive", requests.clone()).await;
+    let client = connect(&server).await;
+    let mut responses = client.open(KEEP_ALIVE, &requests).await.unwrap();
     for _ in requests {
-        let response: LeaseKeepAliveResponse = responses.next().await.unwrap();
+        let response: LeaseKeepAliveResponse = responses.must_next().await;
         assert_eq!((response.id, response.ttl), (id, 60));
     }
 }
@@ -141,10 +58,10 @@ async fn burst_of_keep_alives_renews_all_leases() {
 async fn burst_of_watch_requests_keeps_the_connection() {
     let server = Server::start().await;
     let requests = vec![watch(b"k", WatchCreateRequest::default()); 5000];
-    let client = Grpc::connect(&server).await;
-    let (_sender, mut responses) = client.begin("etcdserverpb.Watch/Watch", requests.clone()).await;
+    let client = connect(&server).await;
+    let mut responses = client.open(WATCH, &requests).await.unwrap();
     for _ in requests {
-        assert!(responses.next::<WatchResponse>().await.unwrap().created);
+        assert!(responses.must_next::<WatchResponse>().await.created);
     }
 }
 
@@ -156,18 +73,18 @@ async fn watch_fragments_are_not_interleaved() {
     for key in 0..60_u8 {
         kv.put(&[b'a', key], &[b'v'; VALUE_BYTES_MAX]).await.unwrap();
     }
-    let client = Grpc::connect(&server).await;
+    let client = connect(&server).await;
     let asked = WatchCreateRequest { range_end: "b".into(), prev_kv: true, fragment: true, ..Default::default() };
     let requests = [watch(b"a", asked.clone()), watch(b"a", asked)];
-    let (_sender, mut responses) = client.begin("etcdserverpb.Watch/Watch", requests.to_vec()).await;
+    let mut responses = client.open(WATCH, &requests).await.unwrap();
     for _ in &requests {
-        assert!(responses.next::<WatchResponse>().await.unwrap().created);
+        assert!(responses.must_next::<WatchResponse>().await.created);
     }
     let delete = Op::Delete { keys: KeyRange::ALL, prev: false };
     kv.transact(vec![Block { then: vec![delete], ..Block::default() }], None).await.unwrap();
     let (mut events, mut unfinished) = ([0, 0], None);
     while events != [60, 60] {
-        let response: WatchResponse = responses.next().await.unwrap();
+        let response: WatchResponse = responses.must_next().await;
         assert!(unfinished.is_none_or(|id| id == response.watch_id), "watcher {unfinished:?} has not sent everything");
         unfinished = response.fragment.then_some(response.watch_id);
         events[response.watch_id as usize] += response.events.len();
@@ -181,13 +98,13 @@ async fn watch_header_has_the_revision_of_the_last_event() {
     for _ in 0..20 {
         server.other_client().put(b"k", &[b'v'; VALUE_BYTES_MAX]).await.unwrap();
     }
-    let client = Grpc::connect(&server).await;
+    let client = connect(&server).await;
     let request = watch(b"k", WatchCreateRequest { start_revision: 2, ..Default::default() });
-    let (_sender, mut responses) = client.begin("etcdserverpb.Watch/Watch", vec![request]).await;
-    assert!(responses.next::<WatchResponse>().await.unwrap().created);
+    let mut responses = client.open(WATCH, &[request]).await.unwrap();
+    assert!(responses.must_next::<WatchResponse>().await.created);
     let mut seen = 1;
     while seen < 21 {
-        let response: WatchResponse = responses.next().await.unwrap();
+        let response: WatchResponse = responses.must_next().await;
         seen = response.events.last().unwrap().kv.as_ref().unwrap().mod_revision;
         assert_eq!(response.header.unwrap().revision, seen);
     }
@@ -201,8 +118,8 @@ async fn progress_is_in_order_with_the_events() {
     let create = |key| watch(key, WatchCreateRequest { start_revision: 2, ..Default::default() });
     // Writes arrive while the stream asks all these watchers. The last request marks the end.
     let requests = [vec![create(b"k")], vec![create(b"quiet"); 50], vec![progress; 300], vec![create(b"end")]];
-    let client = Grpc::connect(&server).await;
-    let (_sender, mut responses) = client.begin("etcdserverpb.Watch/Watch", requests.concat()).await;
+    let client = connect(&server).await;
+    let mut responses = client.open(WATCH, &requests.concat()).await.unwrap();
     let writes = async {
         for _ in 0..200 {
             server.other_client().put(b"k", b"v").await.unwrap();
@@ -211,7 +128,7 @@ async fn progress_is_in_order_with_the_events() {
     let reads = async {
         let mut last_event = 1;
         loop {
-            let response: WatchResponse = responses.next().await.unwrap();
+            let response: WatchResponse = responses.must_next().await;
             last_event = response.events.last().map_or(last_event, |event| event.kv.as_ref().unwrap().mod_revision);
             match response.watch_id {
                 -1 => assert_eq!(response.header.unwrap().revision, last_event),
@@ -230,10 +147,10 @@ async fn progress_includes_changes_of_other_keys() {
     server.other_client().put(b"other", b"v").await.unwrap();
     let create = watch(b"k", WatchCreateRequest { start_revision: 1, ..Default::default() });
     let progress = WatchRequest { request_union: Some(RequestUnion::ProgressRequest(Default::default())) };
-    let client = Grpc::connect(&server).await;
-    let (_sender, mut responses) = client.begin("etcdserverpb.Watch/Watch", vec![create, progress]).await;
-    assert!(responses.next::<WatchResponse>().await.unwrap().created);
-    let response: WatchResponse = responses.next().await.unwrap();
+    let client = connect(&server).await;
+    let mut responses = client.open(WATCH, &[create, progress]).await.unwrap();
+    assert!(responses.must_next::<WatchResponse>().await.created);
+    let response: WatchResponse = responses.must_next().await;
     assert_eq!((response.watch_id, response.header.unwrap().revision), (-1, 2));
 }
 
@@ -243,14 +160,14 @@ async fn progress_waits_for_the_start_of_all_watchers() {
     let server = Server::start().await;
     let create = |key| watch(key, WatchCreateRequest { start_revision: 3, ..Default::default() });
     let progress = WatchRequest { request_union: Some(RequestUnion::ProgressRequest(Default::default())) };
-    let client = Grpc::connect(&server).await;
+    let client = connect(&server).await;
     let requests = vec![create(b"a"), progress, create(b"b")];
-    let (_sender, mut responses) = client.begin("etcdserverpb.Watch/Watch", requests).await;
+    let mut responses = client.open(WATCH, &requests).await.unwrap();
     for _ in 0..2 {
-        assert!(responses.next::<WatchResponse>().await.unwrap().created);
+        assert!(responses.must_next::<WatchResponse>().await.created);
     }
     server.other_client().put(b"other", b"v").await.unwrap();
-    let response: WatchResponse = responses.next().await.unwrap();
+    let response: WatchResponse = responses.must_next().await;
     assert_eq!((response.watch_id, response.header.unwrap().revision), (-1, 2));
 }
 
@@ -259,13 +176,14 @@ async fn progress_waits_for_the_start_of_all_watchers() {
 async fn cancelled_lock_call_leaves_the_queue() {
     let server = Server::start().await;
     let kv = server.other_client();
-    let client = Grpc::connect(&server).await;
+    let client = connect(&server).await;
     let lock = async |lease: i64| {
         let request = LockRequest { name: "jobs".into(), lease };
         loop {
             // The test node queues only one proposal.
-            if let Some(response) = client.clone().call::<LockResponse>("v3lockpb.Lock/Lock", request.clone()).await {
-                return response;
+            match client.call::<LockResponse>(LOCK, &request).await {
+                Ok(response) => return response,
+                Err(error) => assert!(matches!(error, Error::Status(..)), "{error:?}"),
             }
         }
     };
@@ -288,7 +206,8 @@ async fn cancelled_lock_call_leaves_the_queue() {
         };
     }
     kv.grant(3, 60_000, None).await.unwrap();
-    let unlock = client.clone().call::<UnlockResponse>("v3lockpb.Lock/Unlock", UnlockRequest { key: owner.key });
+    let request = UnlockRequest { key: owner.key };
+    let unlock = client.call::<UnlockResponse>("/v3lockpb.Lock/Unlock", &request);
     let (next, _) = tokio::join!(lock(3), unlock);
     assert_eq!(next.key, "jobs/3");
 }
@@ -296,16 +215,13 @@ async fn cancelled_lock_call_leaves_the_queue() {
 #[tokio::test]
 async fn lock_waiters_do_not_exhaust_request_budget() {
     let server = Server::with(limits::budget(1 << 20)).await;
-    let client = Grpc::connect(&server).await;
+    let client = connect(&server).await;
     let queue = RangeRequest { key: "jobs/".into(), range_end: "jobs0".into(), count_only: true, ..Default::default() };
     for waiting in 1..=20 {
         let request = LockRequest { name: "jobs".into(), lease: 0 };
-        tokio::spawn(client.clone().call::<LockResponse>("v3lockpb.Lock/Lock", request));
-        let is_in_queue = async {
-            while client.clone().call::<RangeResponse>("etcdserverpb.KV/Range", queue.clone()).await.unwrap().count
-                < waiting
-            {}
-        };
+        let waiter = client.clone();
+        tokio::spawn(async move { waiter.call::<LockResponse>(LOCK, &request).await });
+        let is_in_queue = async { while client.call::<RangeResponse>(RANGE, &queue).await.unwrap().count < waiting {} };
         timeout(TIMEOUT, is_in_queue).await.unwrap();
     }
 }
@@ -313,14 +229,15 @@ async fn lock_waiters_do_not_exhaust_request_budget() {
 #[tokio::test]
 async fn grpc_calls_are_counted_in_metrics() {
     let server = Server::start().await;
-    let client = Grpc::connect(&server).await;
-    let range = "etcdserverpb.KV/Range";
-    for (method, key) in [(range, "a"), (range, "b"), (range, ""), ("etcdserverpb.KV/Invented", "a")] {
-        client.clone().call::<RangeResponse>(method, RangeRequest { key: key.into(), ..Default::default() }).await;
+    let client = connect(&server).await;
+    for (method, key) in [(RANGE, "a"), (RANGE, "b"), (RANGE, ""), ("/etcdserverpb.KV/Invented", "a")] {
+        let request = RangeRequest { key: key.into(), ..Default::default() };
+        let is_valid = method == RANGE && !key.is_empty();
+        assert_eq!(code(client.call::<RangeResponse>(method, &request).await) == 0, is_valid);
     }
     let list = RangeRequest { key: "a".into(), range_end: "b".into(), ..Default::default() };
-    client.clone().call::<RangeResponse>(range, list.clone()).await;
-    client.clone().call::<RangeStreamResponse>("etcdserverpb.KV/RangeStream", list).await;
+    client.call::<RangeResponse>(RANGE, &list).await.unwrap();
+    client.call::<RangeStreamResponse>(RANGE_STREAM, &list).await.unwrap();
     let expected = ["etcd get ok 2", "etcd get client_error 1", "etcd list ok 2", "etcd other client_error 1"];
     assert_eq!(metrics::counted(&server), expected);
     assert_eq!(metrics::timed(&server), ["etcd get 2", "etcd list 1"]);
@@ -330,8 +247,7 @@ async fn grpc_calls_are_counted_in_metrics() {
 async fn abandoned_call_is_counted_as_canceled() {
     let mut server = Server::start().await;
     server.mode.send_replace(Mode::Hold);
-    let put = PutRequest { key: "a".into(), ..Default::default() };
-    let call = Grpc::connect(&server).await.call::<()>("etcdserverpb.KV/Put", put);
+    let call = put_key(connect(&server).await);
     tokio::select! {
         _ = call => panic!("the node holds the write"),
         () = server.holds(1) => {}
@@ -348,21 +264,23 @@ async fn abandoned_call_is_counted_as_canceled() {
 #[tokio::test]
 async fn grpc_from_foreign_origin_is_rejected() {
     let server = Server::start().await;
-    let client = Grpc::connect(&server).await;
-    let permission_denied = "7";
+    let client = connect(&server).await;
+    let permission_denied = 7;
     // A cross-site request, then DNS rebinding.
     for authority in ["localhost", "evil.example"] {
-        assert_eq!(client.put_with(authority, "origin", "http://evil.example").await, permission_denied);
+        let page = client.with_authority(authority).with_header("origin", "http://evil.example");
+        assert_eq!(put_key(page).await, permission_denied);
     }
     assert_eq!(server.ask(get("k")).await.status, 404);
-    assert_eq!(client.put_with("any-name.example", "user-agent", "grpc-go").await, "0");
+    assert_eq!(put_key(client.with_authority("any-name.example").with_header("user-agent", "grpc-go")).await, 0);
 }
 
 #[tokio::test]
 async fn grpc_with_oversized_headers_is_rejected() {
     let server = Server::start().await;
-    let resource_exhausted = "8";
-    assert_eq!(Grpc::connect(&server).await.put_with("localhost", "x", &"y".repeat(17_000)).await, resource_exhausted);
+    let resource_exhausted = 8;
+    let client = connect(&server).await.with_header("x", &"y".repeat(17_000));
+    assert_eq!(put_key(client).await, resource_exhausted);
 }
 
 #[tokio::test]
@@ -371,13 +289,12 @@ async fn range_stream_has_totals_in_last_part() {
     for key in 0..40_u8 {
         server.other_client().put(&[b'a', key], &[b'v'; VALUE_BYTES_MAX]).await.unwrap();
     }
-    let client = Grpc::connect(&server).await;
+    let client = connect(&server).await;
     for (start, limit, keys, count) in [("a", 0, 40, 40), ("a", 30, 30, 40), ("b", 0, 0, 0)] {
         let request = RangeRequest { key: start.into(), range_end: "c".into(), limit, ..Default::default() };
-        let (sender, responses) = client.send("etcdserverpb.KV/RangeStream", vec![request]).await;
-        drop(sender);
-        let (mut responses, mut parts) = (responses.await, Vec::new());
-        while let Some(RangeStreamResponse { range_response }) = responses.next().await {
+        let mut responses = client.send(RANGE_STREAM, frame(&request)).await.unwrap();
+        let mut parts = Vec::new();
+        while let Some(RangeStreamResponse { range_response }) = responses.next().await.unwrap() {
             parts.push(range_response.unwrap());
         }
         assert_eq!(parts.iter().map(|part| part.kvs.len()).sum::<usize>(), keys);
@@ -391,16 +308,16 @@ async fn range_stream_has_totals_in_last_part() {
 #[tokio::test]
 async fn oversized_request_is_rejected_before_decoding() {
     let server = Server::start().await;
-    let client = Grpc::connect(&server).await;
-    let (invalid_argument, resource_exhausted) = ("3", "8");
-    for method in ["etcdserverpb.KV/Range", "etcdserverpb.Watch/Watch"] {
-        assert_eq!(client.send_raw(method, b"\0\xff\xff\xff\xff".to_vec()).await, resource_exhausted, "{method}");
+    let client = connect(&server).await;
+    let (invalid_argument, resource_exhausted) = (3, 8);
+    for method in [RANGE, WATCH] {
+        assert_eq!(send_raw(&client, method, b"\0\xff\xff\xff\xff".to_vec()).await, resource_exhausted, "{method}");
     }
     // Each empty operation has two bytes. The nesting must not hide their number.
     let inner = TxnRequest { failure: vec![RequestOp::default(); 600_000], ..Default::default() };
     let nested = RequestOp { request: Some(request_op::Request::RequestTxn(inner)) };
     let txn = frame(&TxnRequest { success: vec![nested], ..Default::default() }).to_vec();
-    assert_eq!(client.send_raw("etcdserverpb.KV/Txn", txn).await, invalid_argument);
+    assert_eq!(send_raw(&client, "/etcdserverpb.KV/Txn", txn).await, invalid_argument);
 }
 
 fn gzip_frame(message: &impl Message) -> Vec<u8> {
@@ -413,8 +330,8 @@ fn gzip_frame(message: &impl Message) -> Vec<u8> {
 #[tokio::test]
 async fn gzip_request_is_decompressed_within_limits() {
     let server = Server::start().await;
-    let client = Grpc::connect(&server).await;
-    let (ok, resource_exhausted, unimplemented, internal) = ("0", "8", "12", "13");
+    let client = connect(&server).await;
+    let (ok, resource_exhausted, unimplemented, internal) = (0, 8, 12, 13);
     let put =
         |bytes| gzip_frame(&PutRequest { key: "k".into(), value: vec![b'v'; bytes].into(), ..Default::default() });
     let (mut understated, mut corrupt) = (put(1000), put(1000));
@@ -429,13 +346,13 @@ async fn gzip_request_is_decompressed_within_limits() {
         (vec![1], internal),
         (b"\x01\0\0\0\x04zstd".to_vec(), unimplemented),
     ] {
-        assert_eq!(client.send_raw("etcdserverpb.KV/Put", request).await, code);
+        assert_eq!(send_raw(&client, PUT, request).await, code);
     }
     assert_eq!(server.ask(get("k")).await.text(), "vvv");
     let keep_alive = gzip_frame(&LeaseKeepAliveRequest { id: 1 });
-    assert_eq!(client.send_raw("etcdserverpb.Lease/LeaseKeepAlive", keep_alive).await, ok);
+    assert_eq!(send_raw(&client, KEEP_ALIVE, keep_alive).await, ok);
     let long_watch = gzip_frame(&watch(&[b'k'; 20_000], Default::default()));
-    assert_eq!(client.send_raw("etcdserverpb.Watch/Watch", long_watch).await, resource_exhausted);
+    assert_eq!(send_raw(&client, WATCH, long_watch).await, resource_exhausted);
 }
 
 /// The range is larger than the budget.
@@ -445,10 +362,10 @@ async fn long_range_is_one_streamed_message() {
     for key in 0..150_u8 {
         server.other_client().put(&[b'a', key], &[b'v'; VALUE_BYTES_MAX]).await.unwrap();
     }
-    let client = Grpc::connect(&server).await;
+    let client = connect(&server).await;
     for (limit, keys) in [(0, 150), (40, 40), (150, 150)] {
         let request = RangeRequest { key: "a".into(), range_end: "b".into(), limit, ..Default::default() };
-        let range: RangeResponse = client.clone().call("etcdserverpb.KV/Range", request).await.unwrap();
+        let range: RangeResponse = client.call(RANGE, &request).await.unwrap();
         assert_eq!((range.header.unwrap().revision, range.count, range.more), (151, 150, keys < 150));
         assert!(range.kvs.iter().map(|found| found.key[1]).eq(0..keys));
     }
@@ -457,12 +374,12 @@ async fn long_range_is_one_streamed_message() {
 #[tokio::test]
 async fn too_many_watchers_evict_their_connection() {
     let server = Server::with(limits::budget(4 << 20)).await;
-    let (other, hostile) = (Grpc::connect(&server).await, Grpc::connect(&server).await);
+    let (other, hostile) = (connect(&server).await, connect(&server).await);
     let requests = |count| vec![watch(b"k", WatchCreateRequest::default()); count];
-    let (_sender, mut responses) = other.begin("etcdserverpb.Watch/Watch", requests(1)).await;
-    assert!(responses.next::<WatchResponse>().await.unwrap().created);
-    let (_sender, flood) = hostile.begin("etcdserverpb.Watch/Watch", requests(5000)).await;
-    assert!(timeout(TIMEOUT, flood.body.collect()).await.unwrap().is_err());
+    let mut responses = other.open(WATCH, &requests(1)).await.unwrap();
+    assert!(responses.must_next::<WatchResponse>().await.created);
+    let flood = hostile.open(WATCH, &requests(5000)).await.unwrap();
+    assert!(matches!(flood.end().await, Err(Error::Connection(_))));
     server.other_client().put(b"k", b"v").await.unwrap();
-    assert_eq!(responses.next::<WatchResponse>().await.unwrap().events.len(), 1);
+    assert_eq!(responses.must_next::<WatchResponse>().await.events.len(), 1);
 }

@@ -8,7 +8,9 @@ use hyper::body::Incoming;
 use hyper::client::conn::http2::{Builder, SendRequest};
 use hyper::{Request, Response};
 use hyper_util::rt::{TokioExecutor, TokioIo};
-use raftkv_etcd_proto::etcdserverpb::RangeResponse;
+use raftkv_etcd_proto::etcdserverpb::watch_request::RequestUnion::CreateRequest;
+use raftkv_etcd_proto::etcdserverpb::{RangeRequest, RangeResponse, WatchCreateRequest, WatchRequest};
+use raftkv_test_support::grpc;
 
 use super::*;
 
@@ -326,8 +328,9 @@ async fn grpc_call_with_invalid_authority_succeeds() {
     let mut client = server.client().await;
     client.send(HELLO).await;
     let first = b"\x83\x86\x44\x16/etcdserverpb.KV/Range\x41\x07a:1,b:2\x5f\x10application/grpc";
+    let range = grpc::frame(&RangeRequest { key: "k".into(), ..Default::default() });
     for (stream, fields) in [(1, &first[..]), (3, b"\x83\x86\xc0\xbf\xbe")] {
-        let response = ask_raw(&mut client, stream, fields, b"\0\0\0\0\x03\x0a\x01k").await;
+        let response = ask_raw(&mut client, stream, fields, &range).await;
         assert!(response.windows(5).any(|bytes| bytes == b"value"), "{response:?}");
     }
 }
@@ -350,7 +353,8 @@ async fn paused_watcher_stays_connected_for_minutes() {
     let mut client = server.client().await;
     client.send(HELLO).await;
     let watch = b"\x83\x86\x44\x19/etcdserverpb.Watch/Watch\x41\x01a\x5f\x10application/grpc";
-    ask_raw(&mut client, 1, watch, b"\0\0\0\0\x05\x0a\x03\x0a\x01k").await;
+    let create = CreateRequest(WatchCreateRequest { key: "k".into(), ..Default::default() });
+    ask_raw(&mut client, 1, watch, &grpc::frame(&WatchRequest { request_union: Some(create) })).await;
     tokio::time::pause();
     for seconds in (0..700).step_by(10) {
         assert!(seconds > 580 || server.metrics.client_connections.get() == 1, "closed after {seconds} s");
