@@ -264,3 +264,17 @@ pub fn quoted(text: &[u8]) -> String {
     let text = String::from_utf8_lossy(text);
     format!("'{}'", text.chars().take(64).flat_map(char::escape_debug).collect::<String>())
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn write_without_space_states_its_outcome_once() {
+        for error in [ApplyError::NoSpace.into(), kv::Error::StoreFull, kv::Error::NotApplied(Rejection::DiskFull)] {
+            let reason = ApiError::write_failed(error).reason;
+            assert!(reason.starts_with("not applied: "), "{reason}");
+            assert_eq!(reason.matches("not applied").count(), 1, "{reason}");
+        }
+    }
+}

@@ -152,7 +152,7 @@ pub enum ApplyError {
     TooManyLargeResults,
     #[error("the request would visit more than {max} keys; narrow its ranges, or send a large deletion on its own")]
     TooManyKeys { max: u64 },
-    #[error("not applied: an operator has raised the NOSPACE alarm; clear it with `etcdctl alarm disarm`")]
+    #[error("an operator has raised the NOSPACE alarm; clear it with `etcdctl alarm disarm`")]
     NoSpace,
     #[error(transparent)]
     Denied(#[from] Denial),
