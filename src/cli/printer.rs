@@ -4,10 +4,9 @@ use std::collections::BTreeSet;
 use std::io::{self, IsTerminal, Write};
 use std::str::Utf8Chunk;
 
-use base64::prelude::{BASE64_STANDARD, Engine as _};
 use comfy_table::Table;
 use comfy_table::presets::ASCII_FULL_CONDENSED;
-use raftkv_client::{Entry, Event, Found};
+use raftkv_client::{Entry, Event, Field, Found};
 use serde_json::{Value, json};
 
 use super::error::CommandError;
@@ -208,10 +207,8 @@ fn describe_key(entry: &Entry) -> Value {
 
 /// Adds a field as the server does: as text, or as base64 under another name.
 pub fn set_bytes(json: &mut Value, name: &str, bytes: &[u8]) {
-    match std::str::from_utf8(bytes) {
-        Ok(text) => json[name] = text.into(),
-        Err(_) => json[format!("{name}_base64")] = BASE64_STANDARD.encode(bytes).into(),
-    }
+    let (name, text) = Field::new(name, bytes).encode();
+    json[name.as_ref()] = text.into();
 }
 
 #[cfg(test)]

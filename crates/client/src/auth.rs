@@ -9,7 +9,8 @@ use serde_json::{Value, json};
 
 use crate::error::Error;
 use crate::http::Client;
-use crate::permission::{Keys, Permission, Role, User};
+use crate::permission::{Permission, Role, User};
+use crate::range::Range;
 use crate::request::{Request, encode};
 
 impl Client {
@@ -94,10 +95,8 @@ impl Client {
     }
 
     /// Takes the permission for exactly these keys from a role.
-    pub async fn revoke_permission(&self, name: &str, keys: &Keys) -> Result<(), Error> {
-        let request = role(Method::DELETE, name, "/permissions");
-        let request = keys.fields().into_iter().fold(request, |request, (name, key)| request.parameter(name, key));
-        self.change(request).await
+    pub async fn revoke_permission(&self, name: &str, keys: &Range) -> Result<(), Error> {
+        self.change(role(Method::DELETE, name, "/permissions").range(keys)).await
     }
 
     async fn change(&self, request: Request) -> Result<(), Error> {

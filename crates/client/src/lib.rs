@@ -36,10 +36,12 @@ mod backup;
 mod credentials;
 mod error;
 mod etcd;
+mod field;
 mod http;
 mod lock;
 mod permission;
 mod pool;
+mod range;
 mod request;
 #[cfg(test)]
 mod tests;
@@ -60,12 +62,14 @@ pub use self::backup::Backup;
 pub use self::credentials::Credentials;
 pub use self::error::Error;
 pub use self::etcd::Etcd;
+pub use self::field::{Field, FieldError};
 pub use self::http::Client;
 pub use self::lock::Lock;
-pub use self::permission::{Access, Keys, Permission, Role, User};
+pub use self::permission::{Access, Permission, Role, User};
 pub use self::pool::is_loopback;
+pub use self::range::Range;
 use self::request::Request;
-pub use self::types::{Change, Entry, Found, HistoryPage, Lease, Level, Member, Page, Range};
+pub use self::types::{Change, Entry, Found, HistoryPage, Lease, Level, Member, Page};
 pub use self::watch::{Event, Watch};
 
 /// A condition on the key that a write changes.

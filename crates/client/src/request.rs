@@ -12,7 +12,7 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 use crate::error::Error;
-use crate::types::Range;
+use crate::range::Range;
 
 /// A request before it is sent. It lacks `Debug`, because its body may hold a password.
 pub(crate) struct Request {
@@ -75,12 +75,11 @@ impl Request {
         value.into_iter().fold(self, |request, value| request.parameter(name, value))
     }
 
-    pub fn range(self, range: &Range) -> Self {
-        match range {
-            Range::Key(key) => self.parameter("key", key),
-            Range::Prefix(prefix) => self.parameter("prefix", prefix),
-            Range::Between { start, end } => self.parameter("start", start).parameter("end", end),
+    pub fn range(mut self, range: &Range) -> Self {
+        for field in range.fields() {
+            self = self.parameter(field.name, field.bytes);
         }
+        self
     }
 
     pub fn header(mut self, name: HeaderName, value: &str) -> Self {

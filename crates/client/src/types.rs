@@ -1,9 +1,9 @@
 //! Request and response types. The server serializes the generic ones with borrowed entries.
 
-use base64::Engine;
-use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
-use serde::{Deserialize, Deserializer, Serialize};
+use serde::{Deserialize, Serialize};
+
+use crate::field::{Field, FieldError};
 
 /// The value of a key, and the revision of its last write.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -14,31 +14,9 @@ pub struct Found {
     pub revision: u64,
 }
 
-/// A range of keys.
-#[derive(Debug, Clone, PartialEq, Eq)]
-#[allow(missing_docs, reason = "each variant's comment covers its fields")]
-pub enum Range {
-    /// One key.
-    Key(Vec<u8>),
-    /// All keys that start with these bytes.
-    Prefix(Vec<u8>),
-    /// From `start` (inclusive) to `end` (exclusive).
-    Between { start: Vec<u8>, end: Vec<u8> },
-}
-
-impl Range {
-    /// Returns whether the range has this key.
-    pub fn contains(&self, key: &[u8]) -> bool {
-        match self {
-            Range::Key(only) => key == only,
-            Range::Prefix(prefix) => key.starts_with(prefix),
-            Range::Between { start, end } => (&start[..]..&end[..]).contains(&key),
-        }
-    }
-}
-
 /// A key in a list.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
+#[serde(try_from = "EntryFields")]
 pub struct Entry {
     /// 1 to 4096 arbitrary bytes.
     pub key: Vec<u8>,
@@ -57,10 +35,10 @@ pub struct Entry {
 /// The fields of a key as the server writes them: as text, or as base64.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
-pub(crate) struct Fields {
-    key: String,
+struct EntryFields {
+    key: Option<String>,
     key_base64: Option<String>,
-    value: String,
+    value: Option<String>,
     value_base64: Option<String>,
     create_revision: u64,
     mod_revision: u64,
@@ -68,27 +46,14 @@ pub(crate) struct Fields {
     lease: u64,
 }
 
-impl Fields {
-    pub(crate) fn entry(self) -> Option<Entry> {
-        let bytes = |text: String, base64: Option<String>| match base64 {
-            Some(base64) => BASE64_STANDARD.decode(base64).ok(),
-            None => Some(text.into_bytes()),
-        };
-        Some(Entry {
-            key: bytes(self.key, self.key_base64)?,
-            value: bytes(self.value, self.value_base64)?,
-            create_revision: self.create_revision,
-            mod_revision: self.mod_revision,
-            version: self.version,
-            lease: self.lease,
-        })
-    }
-}
+impl TryFrom<EntryFields> for Entry {
+    type Error = FieldError;
 
-impl<'de> Deserialize<'de> for Entry {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        let fields = Fields::deserialize(deserializer)?;
-        fields.entry().ok_or_else(|| serde::de::Error::custom("invalid base64"))
+    fn try_from(fields: EntryFields) -> Result<Self, FieldError> {
+        let EntryFields { create_revision, mod_revision, version, lease, .. } = fields;
+        let key = Field::decode("key", fields.key, fields.key_base64)?.unwrap_or_default();
+        let value = Field::decode("value", fields.value, fields.value_base64)?.unwrap_or_default();
+        Ok(Entry { key, value, create_revision, mod_revision, version, lease })
     }
 }
 

@@ -11,8 +11,9 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::error::Error;
 use crate::http::{Client, Failures};
+use crate::range::Range;
 use crate::request::Request;
-use crate::types::{Entry, Fields, Range};
+use crate::types::Entry;
 
 /// The server sends something at least every 10 s.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(25);
@@ -35,7 +36,7 @@ pub struct Event {
 struct EventFields {
     revision: u64,
     #[serde(flatten)]
-    fields: Fields,
+    entry: Entry,
     prev: Option<Entry>,
 }
 
@@ -145,9 +146,8 @@ impl Watch {
         let (kind, data) = (field("event").unwrap_or_default(), field("data").unwrap_or_default());
         match kind {
             "put" | "delete" => {
-                let EventFields { revision, fields, prev } =
+                let EventFields { revision, entry, prev } =
                     serde_json::from_str(data).map_err(|error| Error::unexpected(&error.to_string()))?;
-                let entry = fields.entry().ok_or_else(|| Error::unexpected("invalid base64"))?;
                 Ok(Some(Event { revision, is_delete: kind == "delete", entry, prev }))
             }
             "error" => Err(Error::Rejected(data.to_owned())),

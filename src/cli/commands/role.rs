@@ -2,7 +2,7 @@
 
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use clap::{Args, Subcommand};
-use raftkv_client::{Access, Client, Keys, Permission, Role as Listed};
+use raftkv_client::{Access, Client, Permission, Range, Role as Listed};
 use serde_json::json;
 
 use super::{CommandError, Output, Printer, Request};
@@ -86,16 +86,16 @@ struct Selection {
 }
 
 impl Selection {
-    fn keys(self) -> Result<Keys, CommandError> {
-        let Some(key) = self.key.map(Vec::from) else { return Ok(Keys::Prefix(Vec::new())) };
+    fn keys(self) -> Result<Range, CommandError> {
+        let Some(key) = self.key.map(Vec::from) else { return Ok(Range::Prefix(Vec::new())) };
         // An unset variable in a script must not select the whole store.
         if key.is_empty() && self.end.is_none() {
             return Err(CommandError::Usage("the key is empty; use --all for every key".to_owned()));
         }
         Ok(match self.end {
-            _ if self.prefix => Keys::Prefix(key),
-            None if !self.no_end => Keys::Key(key),
-            end => Keys::Range { start: key, end: end.map(Vec::from) },
+            _ if self.prefix => Range::Prefix(key),
+            None if !self.no_end => Range::Key(key),
+            end => Range::Between { start: key, end: end.map(Vec::from) },
         })
     }
 }
@@ -141,10 +141,10 @@ fn describe(permission: &Permission) -> String {
     let (access, _) = ACCESSES.iter().find(|(_, access)| *access == permission.access).expect("all are listed");
     let text = |key: &[u8]| if key.is_empty() { "''".to_owned() } else { escape_line(key) };
     match &permission.keys {
-        Keys::Key(key) => format!("{access} {}", text(key)),
-        Keys::Prefix(prefix) if prefix.is_empty() => format!("{access} --all"),
-        Keys::Prefix(prefix) => format!("{access} {} --prefix", text(prefix)),
-        Keys::Range { start, end: Some(end) } => format!("{access} {} --end {}", text(start), text(end)),
-        Keys::Range { start, end: None } => format!("{access} {} --no-end", text(start)),
+        Range::Key(key) => format!("{access} {}", text(key)),
+        Range::Prefix(prefix) if prefix.is_empty() => format!("{access} --all"),
+        Range::Prefix(prefix) => format!("{access} {} --prefix", text(prefix)),
+        Range::Between { start, end: Some(end) } => format!("{access} {} --end {}", text(start), text(end)),
+        Range::Between { start, end: None } => format!("{access} {} --no-end", text(start)),
     }
 }

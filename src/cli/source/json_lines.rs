@@ -43,7 +43,7 @@ fn parse(line: &[u8]) -> Result<Entry, String> {
     let json: Value = serde_json::from_slice(line).map_err(|_| "is not a complete JSON object")?;
     // A list without values would otherwise empty all keys.
     for field in ["key", "value"] {
-        if json.get(field).is_some() == json.get(format!("{field}_base64")).is_some() {
+        if json[field].is_null() == json[format!("{field}_base64")].is_null() {
             return Err(format!("needs either {field} or {field}_base64"));
         }
     }
@@ -63,6 +63,7 @@ mod tests {
         assert_eq!(read(&b"\n"[..], |_| true).unwrap_err().to_string(), "it is empty");
         for (second, why) in [
             (r#"{"key":"a"}"#, "line 3 needs either value"),
+            (r#"{"key":"a","value":null}"#, "line 3 needs either value"),
             (r#"{"key":"a","value":"cut"#, "line 3 is not a complete"),
             (r#"{"key":"a","value":5}"#, "line 3 is invalid"),
             (first, "the key \"b\" twice"),

@@ -1,27 +1,17 @@
 //! Keys and values as JSON. UTF-8 is sent as a string, and other bytes in a `_base64` field.
 
-use base64::prelude::{BASE64_STANDARD, Engine};
+pub use raftkv_client::Field;
 use raftkv_kv::{Entry, KeyValue, Revisions};
 use serde::Serialize;
 
 use crate::error::ApiError;
 
-/// A key or a value. The variant determines the field name.
-#[derive(Serialize)]
-#[serde(rename_all = "snake_case")]
-pub enum Field<'a> {
-    Key(&'a str),
-    KeyBase64(String),
-    Value(&'a str),
-    ValueBase64(String),
-}
-
 pub fn key(bytes: &[u8]) -> Field<'_> {
-    str::from_utf8(bytes).map_or_else(|_| Field::KeyBase64(BASE64_STANDARD.encode(bytes)), Field::Key)
+    Field::new("key", bytes)
 }
 
 pub fn value(bytes: &[u8]) -> Field<'_> {
-    str::from_utf8(bytes).map_or_else(|_| Field::ValueBase64(BASE64_STANDARD.encode(bytes)), Field::Value)
+    Field::new("value", bytes)
 }
 
 #[derive(Serialize)]
@@ -47,16 +37,8 @@ pub fn entries(entries: &[Entry], with_values: bool) -> Vec<JsonEntry<'_>> {
 }
 
 /// Returns the bytes of a field that is given as text or as base64.
-pub fn bytes(name: &str, text: Option<String>, base64: Option<String>) -> Result<Option<Vec<u8>>, ApiError> {
-    match (text, base64) {
-        (None, None) => Ok(None),
-        (Some(text), None) => Ok(Some(text.into_bytes())),
-        (None, Some(base64)) => match BASE64_STANDARD.decode(base64) {
-            Ok(bytes) => Ok(Some(bytes)),
-            Err(_) => Err(ApiError::bad_request(format!("{name}_base64 is not valid base64"))),
-        },
-        (Some(_), Some(_)) => Err(ApiError::bad_request(format!("use either {name} or {name}_base64"))),
-    }
+pub fn bytes(name: &'static str, text: Option<String>, base64: Option<String>) -> Result<Option<Vec<u8>>, ApiError> {
+    Field::decode(name, text, base64).map_err(|error| ApiError::bad_request(error.to_string()))
 }
 
 /// Appends `value` and a newline.

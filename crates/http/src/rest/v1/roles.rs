@@ -1,7 +1,7 @@
 //! `/v1/roles`: roles and their permissions.
 
-use base64::prelude::{BASE64_STANDARD, Engine};
 use hyper::Method;
+use raftkv_client::Range;
 use raftkv_kv::{Access, AuthChange, Bounds, KeyRange, Revisioned, Role};
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -89,21 +89,15 @@ fn bounds(keys: Option<KeyRange<'_>>) -> Result<Bounds, ApiError> {
 }
 
 fn describe(name: &str, role: &Role) -> Value {
-    let permissions = role.permissions().iter().map(|(keys, access)| {
-        let mut permission = json!({ "access": access });
-        let mut add = |field: &str, bytes: &[u8]| match str::from_utf8(bytes) {
-            Ok(text) => permission[field] = text.into(),
-            Err(_) => permission[format!("{field}_base64")] = BASE64_STANDARD.encode(bytes).into(),
-        };
-        match keys.to_range() {
-            KeyRange::One(key) => add("key", &key),
-            KeyRange::Prefix(prefix) => add("prefix", &prefix),
-            KeyRange::Span { start, end } => {
-                add("start", &start);
-                end.iter().for_each(|end| add("end", end));
-            }
-        }
-        permission
-    });
-    json!({ "name": name, "permissions": Vec::from_iter(permissions) })
+    let mut permissions = Vec::new();
+    for (keys, access) in role.permissions() {
+        let mut permission = json!(match keys.to_range() {
+            KeyRange::One(key) => Range::Key(key.into()),
+            KeyRange::Prefix(prefix) => Range::Prefix(prefix.into()),
+            KeyRange::Span { start, end } => Range::Between { start: start.into(), end: end.map(Vec::from) },
+        });
+        permission["access"] = json!(access);
+        permissions.push(permission);
+    }
+    json!({ "name": name, "permissions": permissions })
 }

@@ -17,7 +17,7 @@ use super::fields::{self, Field, JsonEntry, bytes};
 use super::keys::{attach, keys_to_delete};
 use super::{HandlerResult, Request, Success};
 use crate::error::ApiError;
-use crate::rest::parameters::parse_millis;
+use crate::rest::parameters::{parse_millis, range};
 use crate::{body, json};
 
 /// Maximum JSON size. Keys and values are limited to half of this, so base64 always fits.
@@ -215,9 +215,7 @@ impl Op {
             Op::Put(put) => put.read(),
             Op::Delete(Range { limit: Some(_), .. }) => Err(ApiError::bad_request("delete does not accept limit")),
             Op::Delete(range @ Range { all, prev, .. }) => {
-                let names = [&range.key, &range.key_base64, &range.prefix, &range.start, &range.end];
-                let keys = if names.iter().any(|name| name.is_some()) { Some(range.read()?) } else { None };
-                Ok(kv::Op::Delete { keys: keys_to_delete(keys, all)?, prev })
+                Ok(kv::Op::Delete { keys: keys_to_delete(range.keys()?, all)?, prev })
             }
             Op::Get(Range { prev: true, .. }) => Err(ApiError::bad_request("get does not accept prev")),
             Op::Get(Range { all: true, .. }) => {
@@ -254,18 +252,20 @@ impl Put {
 }
 
 impl Range {
-    /// Returns the keys that the object names.
-    fn read(self) -> Result<KeyRange<'static>, ApiError> {
-        match (bytes("key", self.key, self.key_base64)?, self.prefix, self.start, self.end) {
-            (Some(key), None, None, None) => Ok(KeyRange::One(key.into())),
-            (None, Some(prefix), None, None) => Ok(KeyRange::Prefix(prefix.into_bytes().into())),
-            (None, None, start, end) if start.is_some() || end.is_some() => {
-                let end = end.map(|end| end.into_bytes().into());
-                Ok(KeyRange::Span { start: start.unwrap_or_default().into_bytes().into(), end })
-            }
-            _ => Err(ApiError::bad_request("use either key, or prefix, or start and end")),
-        }
+    /// Returns the keys that the object names, if any.
+    fn keys(self) -> Result<Option<KeyRange<'static>>, ApiError> {
+        let key = bytes("key", self.key, self.key_base64)?;
+        let [prefix, start, end] = [self.prefix, self.start, self.end].map(|text| text.map(String::into_bytes));
+        range([key, prefix, start, end]).map_err(|_| invalid_range())
     }
+
+    fn read(self) -> Result<KeyRange<'static>, ApiError> {
+        self.keys()?.ok_or_else(invalid_range)
+    }
+}
+
+fn invalid_range() -> ApiError {
+    ApiError::bad_request("use either key, or prefix, or start and end")
 }
 
 #[derive(Serialize)]

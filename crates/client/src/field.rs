@@ -1,0 +1,60 @@
+//! Keys and values in JSON, for the server and its clients.
+
+use std::borrow::Cow;
+
+use base64::prelude::{BASE64_STANDARD, Engine};
+use serde::{Serialize, Serializer};
+
+/// Arbitrary bytes under a name: `{"key": "a"}` if they are UTF-8, and otherwise
+/// `{"key_base64": "/w=="}`.
+#[derive(Debug, Clone, Copy)]
+pub struct Field<'a> {
+    pub(crate) name: &'a str,
+    pub(crate) bytes: &'a [u8],
+}
+
+/// Why the field with this name cannot be decoded.
+#[derive(Debug, thiserror::Error)]
+#[allow(missing_docs, reason = "the messages describe the variants")]
+pub enum FieldError {
+    #[error("use either {0} or {0}_base64")]
+    GivenTwice(&'static str),
+    #[error("{0}_base64 is not valid base64")]
+    InvalidBase64(&'static str),
+}
+
+impl<'a> Field<'a> {
+    /// Returns a field. `name` is without `_base64`.
+    pub fn new(name: &'a str, bytes: &'a [u8]) -> Self {
+        Field { name, bytes }
+    }
+
+    /// Returns the name and the string that JSON has for this field.
+    pub fn encode(self) -> (Cow<'a, str>, Cow<'a, str>) {
+        match str::from_utf8(self.bytes) {
+            Ok(text) => (self.name.into(), text.into()),
+            Err(_) => (format!("{}_base64", self.name).into(), BASE64_STANDARD.encode(self.bytes).into()),
+        }
+    }
+
+    /// Returns the bytes of a field that is given as text or as base64, or `None` if it is absent.
+    pub fn decode(
+        name: &'static str,
+        text: Option<String>,
+        base64: Option<String>,
+    ) -> Result<Option<Vec<u8>>, FieldError> {
+        match (text, base64) {
+            (text, None) => Ok(text.map(String::into_bytes)),
+            (None, Some(base64)) => {
+                BASE64_STANDARD.decode(base64).map(Some).map_err(|_| FieldError::InvalidBase64(name))
+            }
+            (Some(_), Some(_)) => Err(FieldError::GivenTwice(name)),
+        }
+    }
+}
+
+impl Serialize for Field<'_> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_map([self.encode()])
+    }
+}
