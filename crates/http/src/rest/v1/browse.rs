@@ -5,12 +5,11 @@
 //! `only=`, a page may end early, even without entries. It then has a cursor, and `remaining` tells
 //! how many keys are left to examine.
 
-use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine};
 use raftkv_kv::{Consistency, Entry, KeyRange, Query, Session};
 use serde::Serialize;
 
 use super::fields::{self, Field, JsonEntry};
-use super::{HandlerResult, Request, Success};
+use super::{HandlerResult, Request, Success, cursor};
 use crate::error::ApiError;
 
 const LIMIT_DEFAULT: u64 = 100;
@@ -67,9 +66,7 @@ pub async fn get(mut request: Request<'_>) -> HandlerResult {
     if !(1..=LIMIT_MAX).contains(&limit) {
         return Err(ApiError::bad_request(format!("limit= must be from 1 to {LIMIT_MAX}")));
     }
-    let cursor = BASE64_URL_SAFE_NO_PAD
-        .decode(parameters.bytes("cursor").unwrap_or_default())
-        .map_err(|_| ApiError::bad_request("invalid cursor; pass the cursor from the last response unchanged"))?;
+    let ([], next_key) = cursor::decode(&parameters.bytes("cursor").unwrap_or_default())?;
     let mut is_delimiter = [false; 256];
     let search = parameters.bytes("search").map(|search| lowercase(&search));
     let delimiters = parameters.bytes("delimiters").unwrap_or(b"/".into());
@@ -90,7 +87,7 @@ pub async fn get(mut request: Request<'_>) -> HandlerResult {
     let (kv, all) = (request.kv, KeyRange::Prefix(prefix[..].into()));
     let end = all.end();
     let from = |start: &[u8]| KeyRange::Span { start: start.to_vec().into(), end: end.clone().map(Into::into) };
-    let mut start = cursor.max(prefix.clone());
+    let mut start = next_key.max(prefix.clone());
     let (mut groups, mut entries, mut batches) = (Vec::new(), Vec::new(), 0);
     let (header, has_more) = 'page: loop {
         let query = Query { limit: BATCH_KEYS, keys_only: true, count: false, ..Query::new(from(&start)) };
@@ -150,7 +147,7 @@ pub async fn get(mut request: Request<'_>) -> HandlerResult {
         remaining: if has_more { count(&from(&start))? } else { 0 },
         prefixes,
         kvs: kvs.collect(),
-        cursor: has_more.then(|| BASE64_URL_SAFE_NO_PAD.encode(&start)),
+        cursor: has_more.then(|| cursor::encode([], &start)),
     };
     Success::large_json(header, &page, request.client)
 }

@@ -6,7 +6,7 @@ use raftkv_kv::{Author, HistoryCursor, HistoryQuery, KeyRange, KeyValue, PastCha
 use serde::Serialize;
 
 use super::fields::{self, Field};
-use super::{HandlerResult, Request, Success};
+use super::{HandlerResult, Request, Success, cursor};
 use crate::error::{ApiError, quoted};
 
 const LIMIT_DEFAULT: u64 = 100;
@@ -82,18 +82,18 @@ pub async fn get(mut request: Request<'_>) -> HandlerResult {
         revision: header.revision,
         oldest: Oldest { revision: oldest.revision, time: Time(oldest.unix_millis) },
         changes: page.changes.iter().map(Change::new).collect(),
-        cursor: page.next.map(|HistoryCursor { revision, skip }| format!("{after}-{revision}-{skip}")),
+        cursor: page.next.map(|HistoryCursor { revision, skip }| cursor::encode([after, revision, skip as u64], &[])),
     };
     Success::large_json(header, &response, request.client)
 }
 
 /// Returns the revision after which the changes begin, and the position at which they end.
 fn decode(cursor: &[u8]) -> Result<(u64, HistoryCursor), ApiError> {
-    let number = |part: &[u8]| str::from_utf8(part).ok()?.parse::<i64>().ok().map(i64::unsigned_abs);
-    match Vec::from_iter(cursor.split(|byte| *byte == b'-').map(number))[..] {
-        [Some(after), Some(revision), Some(skip)] => Ok((after, HistoryCursor { revision, skip: skip as usize })),
-        _ => Err(ApiError::bad_request("invalid cursor; pass the cursor from the last response unchanged")),
+    let (numbers @ [after, revision, skip], key) = cursor::decode(cursor)?;
+    if !key.is_empty() || numbers.iter().any(|number| i64::try_from(*number).is_err()) {
+        return Err(cursor::invalid());
     }
+    Ok((after, HistoryCursor { revision, skip: skip as usize }))
 }
 
 impl<'a> Change<'a> {

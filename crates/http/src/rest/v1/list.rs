@@ -1,14 +1,13 @@
 //! `GET /v1/kv`: the keys of a range, in pages or line by line. All of them are from one revision.
 
 use async_stream::try_stream;
-use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine};
 use bytes::Bytes;
 use futures_util::Stream;
 use hyper::header::HeaderValue;
 use raftkv_client::Page;
 use raftkv_kv::{ClusterId, KeyRange, List, Parts, Query, Revisioned};
 
-use super::{HandlerResult, Request, Success, fields};
+use super::{HandlerResult, Request, Success, cursor, fields};
 use crate::error::ApiError;
 use crate::response::{ResponseBody, StreamAborted};
 
@@ -47,16 +46,17 @@ pub async fn get(mut request: Request<'_>) -> HandlerResult {
         let parts = request.kv.parts(query, consistency).await.map_err(ApiError::read)?;
         return Ok(Success::stream(parts.header, LINES, ResponseBody::stream(lines(parts.value, keys_only)), None));
     }
-    let (mut query, mut count_before) = (query(limit.unwrap_or(LIMIT_DEFAULT)), None);
+    let mut query = query(limit.unwrap_or(LIMIT_DEFAULT));
+    let mut count_before = None;
     if let Some(cursor) = cursor {
-        let cursor = Cursor::decode(&cursor)
-            .ok_or_else(|| ApiError::bad_request("invalid cursor; pass the cursor from the last response unchanged"))?;
-        if revision.is_some_and(|revision| revision != cursor.revision) {
+        let ([cluster_id, first_revision, count], last_key) = cursor::decode(&cursor)?;
+        let cluster_id = ClusterId::new(cluster_id).ok_or_else(cursor::invalid)?;
+        if revision.is_some_and(|revision| revision != first_revision) {
             return Err(ApiError::bad_request("the cursor belongs to another revision"));
         }
-        request.kv.check_cluster_id(cursor.cluster_id).await.map_err(ApiError::read)?;
-        query = Query { keys: keys.after(&cursor.last), revision: Some(cursor.revision), count: false, ..query };
-        count_before = Some(cursor.count);
+        request.kv.check_cluster_id(cluster_id).await.map_err(ApiError::read)?;
+        query = Query { keys: keys.after(&last_key), revision: Some(first_revision), count: false, ..query };
+        count_before = Some(count);
     }
     let Revisioned { header, value: list } = request.kv.list(query, consistency).await.map_err(ApiError::read)?;
     let List { revision, page } = list;
@@ -64,35 +64,9 @@ pub async fn get(mut request: Request<'_>) -> HandlerResult {
     let mut response = Page { revision, count, kvs: fields::entries(&page.entries, !keys_only), cursor: None };
     if let Some(last) = page.entries.last().filter(|_| page.more) {
         let cluster_id = request.api.service.cluster_id().await.map_err(ApiError::read_failed)?;
-        response.cursor = Some(Cursor { cluster_id, revision, count, last: last.key.to_vec() }.encode());
+        response.cursor = Some(cursor::encode([cluster_id.get(), revision, count], &last.key));
     }
     Success::large_json(header, &response, request.client)
-}
-
-/// Where the next page starts.
-#[derive(Debug, Clone, PartialEq, Eq)]
-struct Cursor {
-    cluster_id: ClusterId,
-    revision: u64,
-    /// The number of keys in the whole range.
-    count: u64,
-    /// The last key of this page.
-    last: Vec<u8>,
-}
-
-impl Cursor {
-    fn encode(&self) -> String {
-        let numbers = [self.cluster_id.get(), self.revision, self.count].map(u64::to_be_bytes);
-        BASE64_URL_SAFE_NO_PAD.encode([numbers.as_flattened(), &self.last[..]].concat())
-    }
-
-    fn decode(text: &[u8]) -> Option<Self> {
-        let bytes = BASE64_URL_SAFE_NO_PAD.decode(text).ok()?;
-        let (numbers, last) = bytes.split_first_chunk::<24>()?;
-        let mut numbers = numbers.as_chunks().0.iter().map(|number| u64::from_be_bytes(*number));
-        let mut number = || numbers.next().expect("the chunk has three numbers");
-        Some(Cursor { cluster_id: ClusterId::new(number())?, revision: number(), count: number(), last: last.to_vec() })
-    }
 }
 
 /// Returns one key per line.
@@ -104,20 +78,6 @@ fn lines(mut parts: Parts, keys_only: bool) -> impl Stream<Item = Result<Bytes, 
                 fields::write_line(&mut lines, &fields::entry(&entry.key, &entry.found, !keys_only));
             }
             yield lines.into();
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn cursor_is_read_as_written() {
-        let cursor = Cursor { cluster_id: ClusterId::new(5).unwrap(), revision: 7, count: 9, last: vec![0, 255, b'a'] };
-        assert_eq!(Cursor::decode(cursor.encode().as_bytes()), Some(cursor));
-        for wrong in [&b""[..], b"abc", b"!!!!!!!!!!!!!!!!!!!!!!!!!!!!"] {
-            assert_eq!(Cursor::decode(wrong), None);
         }
     }
 }

@@ -5,6 +5,7 @@
 mod auth;
 mod backup;
 mod browse;
+mod cursor;
 mod events;
 mod fields;
 mod history;
