@@ -7,6 +7,7 @@
 use std::borrow::Cow;
 
 use hyper::Uri;
+use percent_encoding::percent_decode;
 use raftkv_kv::{self as kv, KEY_BYTES_MAX};
 
 use crate::error::ApiError;
@@ -74,27 +75,14 @@ pub fn decode_key(path: &str) -> Result<Cow<'_, [u8]>, ApiError> {
 
 /// Decodes `%` and two hexadecimal digits to one byte. Returns `None` if an escape is malformed.
 fn decode(path: &[u8]) -> Option<Cow<'_, [u8]>> {
-    let Some(plain) = path.iter().position(|&byte| byte == b'%') else {
+    let escapes = path.iter().filter(|byte| **byte == b'%').count();
+    if escapes == 0 {
         return Some(Cow::Borrowed(path));
-    };
-    let mut key = Vec::with_capacity(path.len());
-    let (head, mut rest) = path.split_at(plain);
-    key.extend_from_slice(head);
-    while let Some((&byte, after)) = rest.split_first() {
-        if byte == b'%' {
-            let (&[high, low], tail) = after.split_first_chunk::<2>()?;
-            key.push(hex(high)? << 4 | hex(low)?);
-            rest = tail;
-        } else {
-            key.push(byte);
-            rest = after;
-        }
     }
-    Some(Cow::Owned(key))
-}
-
-fn hex(digit: u8) -> Option<u8> {
-    (digit as char).to_digit(16).map(|value| value as u8)
+    let mut key = Vec::with_capacity(path.len());
+    key.extend(percent_decode(path));
+    // The decoder keeps a malformed escape as it is. Each valid one saves two bytes.
+    (key.len() + 2 * escapes == path.len()).then_some(Cow::Owned(key))
 }
 
 #[cfg(test)]
