@@ -3,13 +3,21 @@
 use hyper::{Method, StatusCode};
 use raftkv_kv::{Block, Consistency, Header, KeyRange, LeaseOption, Op, OpResult, Revisioned, Session};
 
-use super::{Content, HandlerResult, Request, Success};
+use super::{Content, HandlerResult, Request, Success, list};
 use crate::body;
 use crate::error::ApiError;
 use crate::rest::headers::Preconditions;
 use crate::rest::target;
 
 const ALLOW: &str = "GET, HEAD, PUT, POST, DELETE";
+
+pub async fn all(request: Request<'_>) -> HandlerResult {
+    match *request.method {
+        Method::GET | Method::HEAD => list::get(request).await,
+        Method::DELETE => delete_range(request).await,
+        _ => Err(ApiError::method("GET, HEAD, DELETE")),
+    }
+}
 
 pub async fn respond(request: Request<'_>, path: &str) -> HandlerResult {
     let key = target::decode_key(path)?;
@@ -95,7 +103,7 @@ async fn add(mut request: Request<'_>, key: &[u8]) -> HandlerResult {
 }
 
 /// `DELETE /v1/kv?prefix=`
-pub async fn delete_range(mut request: Request<'_>) -> HandlerResult {
+async fn delete_range(mut request: Request<'_>) -> HandlerResult {
     let range = request.parameters.range()?;
     // Unlike other flags, this one is not set by an empty value, which may be an unset variable.
     let all = match request.parameters.bytes("all").as_deref() {

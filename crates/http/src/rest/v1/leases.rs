@@ -12,13 +12,21 @@ use super::{HandlerResult, Request, Success};
 use crate::error::ApiError;
 use crate::rest::headers::is_read;
 
-pub async fn list(request: Request<'_>) -> HandlerResult {
+pub async fn all(request: Request<'_>) -> HandlerResult {
+    match *request.method {
+        Method::GET | Method::HEAD => list(request).await,
+        Method::POST => grant(request).await,
+        _ => Err(ApiError::method("GET, HEAD, POST")),
+    }
+}
+
+async fn list(request: Request<'_>) -> HandlerResult {
     request.parameters.end()?;
     let leases = request.kv.leases().await.map_err(ApiError::read)?;
     Success::large_json(leases.header, &BTreeMap::from([("leases", leases.value)]), request.client)
 }
 
-pub async fn grant(mut request: Request<'_>) -> HandlerResult {
+async fn grant(mut request: Request<'_>) -> HandlerResult {
     let (ttl_millis, id) = (request.parameters.millis("ttl")?, request.parameters.number("id")?);
     let once = request.headers.once()?;
     request.end()?;

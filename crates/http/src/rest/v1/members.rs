@@ -15,7 +15,15 @@ use crate::request_body::RequestBody;
 /// Maximum size of one member's URLs. A host name has up to 253 bytes.
 const URLS_BYTES_MAX: usize = URLS_MAX * 512;
 
-pub async fn list(mut request: Request<'_>) -> HandlerResult {
+pub async fn all(request: Request<'_>) -> HandlerResult {
+    match *request.method {
+        Method::GET | Method::HEAD => list(request).await,
+        Method::POST => add(request).await,
+        _ => Err(ApiError::method("GET, HEAD, POST")),
+    }
+}
+
+async fn list(mut request: Request<'_>) -> HandlerResult {
     let Revisioned { header, value: members } = members(&mut request).await?;
     let members: Vec<Value> = members.iter().map(|member| describe(member, request.client.is_tls)).collect();
     Ok(Success::json(header, &json!({ "members": members })))
@@ -36,7 +44,7 @@ pub async fn discover(request: Request<'_>) -> HandlerResult {
 }
 
 /// Adds a member whose ID the cluster chooses.
-pub async fn add(mut request: Request<'_>) -> HandlerResult {
+async fn add(mut request: Request<'_>) -> HandlerResult {
     let stays_learner = request.parameters.flag("learner")?;
     request.headers.once()?;
     request.end()?;

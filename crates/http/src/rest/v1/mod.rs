@@ -15,6 +15,7 @@ mod list;
 mod locks;
 mod members;
 mod roles;
+mod routes;
 mod txn;
 mod users;
 mod watch;
@@ -33,6 +34,7 @@ pub use self::keys::write;
 #[cfg(any(test, feature = "testing"))]
 pub use self::members::addresses;
 pub use self::members::{member_id, read_urls};
+pub use self::routes::operation;
 use super::HttpRequest;
 use super::headers::{Headers, is_read};
 use super::parameters::Parameters;
@@ -122,7 +124,7 @@ pub async fn respond(
     let is_event_source = path == "watch" && headers.accept.as_ref() == Some(&EVENTS);
     let result = match kv.and_then(|kv| Ok((kv, Parameters::parse(uri.query())?))) {
         Ok((kv, parameters)) => {
-            route(Request { api, client, kv, events, method, headers, parameters, body }, path).await
+            routes::respond(Request { api, client, kv, events, method, headers, parameters, body }, path).await
         }
         Err(rejection) => Err(rejection),
     };
@@ -149,60 +151,11 @@ pub async fn respond(
     }
 }
 
-async fn route(request: Request<'_>, path: &str) -> HandlerResult {
-    let method = request.method;
-    if is_read(method) {
-        // Only write handlers consume conditions.
-        request.headers.end()?;
+async fn openapi(request: Request<'_>) -> HandlerResult {
+    if !is_read(request.method) {
+        return Err(ApiError::method("GET, HEAD"));
     }
-    match (path, method) {
-        ("kv", &Method::GET | &Method::HEAD) => list::get(request).await,
-        ("kv", &Method::DELETE) => keys::delete_range(request).await,
-        ("browse", &Method::GET) => Box::pin(browse::get(request)).await,
-        ("history", &Method::GET) => Box::pin(history::get(request)).await,
-        ("txn", &Method::POST) => txn::post(request).await,
-        ("watch", &Method::GET) => watch::get(request).await,
-        ("leases", &Method::GET | &Method::HEAD) => leases::list(request).await,
-        ("leases", &Method::POST) => leases::grant(request).await,
-        ("members", &Method::GET | &Method::HEAD) => members::list(request).await,
-        ("members", &Method::POST) => members::add(request).await,
-        ("positions", &Method::GET) => members::positions(request).await,
-        ("discovery", &Method::GET) => members::discover(request).await,
-        ("backup", &Method::GET) => backup::get(request).await,
-        ("compact", &Method::POST) => compact(request).await,
-        ("openapi.json", &Method::GET | &Method::HEAD) => {
-            Ok(Success::new(StatusCode::OK, request.api.service.position(), Content::Json(OPENAPI.into())))
-        }
-        ("kv", _) => Err(ApiError::method("GET, HEAD, DELETE")),
-        ("txn" | "compact", _) => Err(ApiError::method("POST")),
-        ("watch" | "backup" | "browse" | "history" | "discovery" | "positions", _) => Err(ApiError::method("GET")),
-        ("leases" | "members", _) => Err(ApiError::method("GET, HEAD, POST")),
-        ("openapi.json", _) => Err(ApiError::method("GET, HEAD")),
-        _ => match path.split_once('/') {
-            Some(("kv", key)) => keys::respond(request, key).await,
-            Some(("leases", id)) => leases::respond(request, id).await,
-            // Boxed, so that these rare branches do not enlarge every request's future.
-            Some(("locks", name)) => Box::pin(locks::respond(request, name)).await,
-            Some(("members", path)) => Box::pin(members::respond(request, path)).await,
-            _ => Box::pin(route_auth(request, path)).await,
-        },
-    }
-}
-
-/// Routes the paths of users and roles. A name in a path is percent-encoded.
-async fn route_auth(request: Request<'_>, path: &str) -> HandlerResult {
-    match path.split('/').collect::<Vec<_>>()[..] {
-        ["auth"] => auth::status(request).await,
-        ["auth", "tokens"] => auth::tokens(request).await,
-        ["users"] => users::all(request).await,
-        ["users", user] => users::one(request, auth::name(user)?).await,
-        ["users", user, "password"] => users::password(request, auth::name(user)?).await,
-        ["users", user, "roles", role] => users::role(request, auth::name(user)?, auth::name(role)?).await,
-        ["roles"] => roles::all(request).await,
-        ["roles", role] => roles::one(request, auth::name(role)?).await,
-        ["roles", role, "permissions"] => roles::permissions(request, auth::name(role)?).await,
-        _ => Err(ApiError::no_path()),
-    }
+    Ok(Success::new(StatusCode::OK, request.api.service.position(), Content::Json(OPENAPI.into())))
 }
 
 async fn compact(mut request: Request<'_>) -> HandlerResult {

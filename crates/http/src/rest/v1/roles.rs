@@ -6,7 +6,7 @@ use raftkv_kv::{Access, AuthChange, Bounds, KeyRange, Revisioned, Role};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::auth::{change, read_json};
+use super::auth::{self, change, read_json};
 use super::fields::bytes;
 use super::{HandlerResult, Request, Success};
 use crate::error::ApiError;
@@ -48,7 +48,16 @@ pub async fn all(mut request: Request<'_>) -> HandlerResult {
     }
 }
 
-pub async fn one(request: Request<'_>, role: String) -> HandlerResult {
+/// Responds to a request for a path under `roles/`.
+pub async fn respond(request: Request<'_>, path: &str) -> HandlerResult {
+    match path.split_once('/') {
+        None => one(request, auth::name(path)?).await,
+        Some((role, "permissions")) => permissions(request, auth::name(role)?).await,
+        Some(_) => Err(ApiError::no_path()),
+    }
+}
+
+async fn one(request: Request<'_>, role: String) -> HandlerResult {
     request.end()?;
     match *request.method {
         Method::GET | Method::HEAD => {
@@ -60,7 +69,7 @@ pub async fn one(request: Request<'_>, role: String) -> HandlerResult {
     }
 }
 
-pub async fn permissions(mut request: Request<'_>, role: String) -> HandlerResult {
+async fn permissions(mut request: Request<'_>, role: String) -> HandlerResult {
     match *request.method {
         Method::POST => {
             request.end()?;

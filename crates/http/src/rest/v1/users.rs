@@ -5,7 +5,7 @@ use raftkv_kv::{AuthChange, PasswordHash, Revisioned, User};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::auth::{change, read_json};
+use super::auth::{self, change, read_json};
 use super::{HandlerResult, Request, Success};
 use crate::error::ApiError;
 
@@ -39,7 +39,17 @@ pub async fn all(mut request: Request<'_>) -> HandlerResult {
     }
 }
 
-pub async fn one(request: Request<'_>, user: String) -> HandlerResult {
+/// Responds to a request for a path under `users/`.
+pub async fn respond(request: Request<'_>, path: &str) -> HandlerResult {
+    match path.split('/').collect::<Vec<_>>()[..] {
+        [user] => one(request, auth::name(user)?).await,
+        [user, "password"] => password(request, auth::name(user)?).await,
+        [user, "roles", name] => role(request, auth::name(user)?, auth::name(name)?).await,
+        _ => Err(ApiError::no_path()),
+    }
+}
+
+async fn one(request: Request<'_>, user: String) -> HandlerResult {
     request.end()?;
     match *request.method {
         Method::GET | Method::HEAD => {
@@ -51,7 +61,7 @@ pub async fn one(request: Request<'_>, user: String) -> HandlerResult {
     }
 }
 
-pub async fn password(mut request: Request<'_>, user: String) -> HandlerResult {
+async fn password(mut request: Request<'_>, user: String) -> HandlerResult {
     request.end()?;
     if request.method != Method::PUT {
         return Err(ApiError::method("PUT"));
@@ -61,7 +71,7 @@ pub async fn password(mut request: Request<'_>, user: String) -> HandlerResult {
     change(&request, AuthChange::SetPassword { user, password }).await
 }
 
-pub async fn role(request: Request<'_>, user: String, role: String) -> HandlerResult {
+async fn role(request: Request<'_>, user: String, role: String) -> HandlerResult {
     request.end()?;
     match *request.method {
         Method::PUT => change(&request, AuthChange::GrantRole { user, role }).await,
