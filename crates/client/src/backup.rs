@@ -29,7 +29,8 @@ impl Client {
     /// Requests a backup from each member in turn, until one sends it.
     pub async fn backup(&self) -> Result<Backup, Error> {
         let request = Request::new(Method::GET, "/v1/backup");
-        let (first, mut last) = (self.current(), None);
+        let first = self.current();
+        let mut last = None;
         for nth in 0..self.endpoints().len() {
             let connect_by = Instant::now() + self.connect_timeout(nth);
             let opening = self.open((first + nth) % self.endpoints().len(), &request, connect_by);

@@ -120,7 +120,8 @@ impl Client {
         let first = self.current();
         // A hung member must not use up the whole timeout.
         let share = self.timeout / self.endpoints.len() as u32;
-        let (mut last, mut unknown) = (request.not_sent("request timed out"), None);
+        let mut last = request.not_sent("request timed out");
+        let mut unknown = None;
         let mut failures = Failures::default();
         for nth in 0.. {
             let at = (first + nth) % self.endpoints.len();
@@ -138,7 +139,10 @@ impl Client {
                 // retry without a key may fail because of it.
                 let is_replayed =
                     request.has_idempotency_key && matches!(error, Error::NotFound(_) | Error::Condition(_));
-                return Err(unknown.filter(|_| !is_replayed).map_or(error, Error::Unknown));
+                return match unknown {
+                    Some(why) if !is_replayed => Err(Error::Unknown(why)),
+                    _ => Err(error),
+                };
             }
             if Instant::now() < deadline {
                 self.report(&failures, &error);

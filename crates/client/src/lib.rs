@@ -142,23 +142,21 @@ impl Client {
 
     /// Returns the value of a key, or `None` if it does not exist.
     pub async fn get(&self, key: impl AsRef<[u8]>) -> Result<Option<Found>, Error> {
-        self.read(key.as_ref(), &[]).await
+        self.read(Request::key(Method::GET, key.as_ref())).await
     }
 
     /// Returns the value that a key had at a moment: a revision, an RFC 3339 time, or a duration
     /// ago such as `10m`. Fails with [`Error::Compacted`] if the history begins later.
     pub async fn get_at(&self, key: impl AsRef<[u8]>, moment: impl ToString) -> Result<Option<Found>, Error> {
-        self.read(key.as_ref(), &[("at", &moment.to_string())]).await
+        self.read(Request::key(Method::GET, key.as_ref()).parameter("at", &moment.to_string())).await
     }
 
     /// Returns one member's local value, which may be stale.
     pub async fn get_stale(&self, key: impl AsRef<[u8]>) -> Result<Option<Found>, Error> {
-        self.read(key.as_ref(), &[("consistency", "stale")]).await
+        self.read(Request::key(Method::GET, key.as_ref()).parameter("consistency", "stale")).await
     }
 
-    async fn read(&self, key: &[u8], parameters: &[(&str, &str)]) -> Result<Option<Found>, Error> {
-        let request = Request::key(Method::GET, key);
-        let request = parameters.iter().fold(request, |request, (name, value)| request.parameter(name, value));
+    async fn read(&self, request: Request) -> Result<Option<Found>, Error> {
         match self.send(request).await {
             Ok(response) => Ok(Some(Found { revision: response.revision(), value: response.body })),
             Err(Error::NotFound(_)) => Ok(None),
@@ -168,8 +166,10 @@ impl Client {
 
     /// Deletes a key. Returns whether it existed.
     pub async fn delete(&self, key: impl AsRef<[u8]>, condition: Option<Condition>) -> Result<bool, Error> {
-        let request = Request::key(Method::DELETE, key.as_ref());
-        let request = condition.into_iter().fold(request, Request::when);
+        let mut request = Request::key(Method::DELETE, key.as_ref());
+        if let Some(condition) = condition {
+            request = request.when(condition);
+        }
         match self.send(request).await {
             Ok(_) => Ok(true),
             Err(Error::NotFound(_)) => Ok(false),
@@ -240,9 +240,8 @@ impl Client {
 
     /// Discards the history before a revision.
     pub async fn compact(&self, revision: u64) -> Result<(), Error> {
-        self.send(Request::new(Method::POST, "/v1/compact").parameter("revision", &revision.to_string()))
-            .await
-            .map(drop)
+        let request = Request::new(Method::POST, "/v1/compact").parameter("revision", &revision.to_string());
+        self.send(request).await.map(drop)
     }
 
     /// Returns a page of one level under a prefix, like the entries of a directory.

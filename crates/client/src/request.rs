@@ -72,7 +72,10 @@ impl Request {
 
     /// Adds a parameter if it has a value.
     pub fn optional(self, name: &str, value: Option<&str>) -> Self {
-        value.into_iter().fold(self, |request, value| request.parameter(name, value))
+        match value {
+            Some(value) => self.parameter(name, value),
+            None => self,
+        }
     }
 
     pub fn range(mut self, range: &Range) -> Self {

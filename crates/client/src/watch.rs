@@ -87,7 +87,8 @@ impl Watch {
             }
             if !self.receive().await? {
                 self.stream = None;
-                (self.received, self.scanned) = Default::default();
+                self.received.clear();
+                self.scanned = 0;
                 self.endpoint = (self.endpoint + 1) % self.client.endpoints().len();
                 sleep(PAUSE).await;
             }
@@ -130,8 +131,13 @@ impl Watch {
 
     /// Takes a message, which ends with an empty line.
     fn take_message(&mut self) -> Option<String> {
-        let from = std::mem::replace(&mut self.scanned, self.received.len().saturating_sub(1));
-        let end = from + self.received[from..].windows(2).position(|pair| pair == b"\n\n")? + 2;
+        let start = self.scanned;
+        let Some(offset) = self.received[start..].windows(2).position(|pair| pair == b"\n\n") else {
+            // The last byte may be the first of the two line breaks.
+            self.scanned = self.received.len().saturating_sub(1);
+            return None;
+        };
+        let end = start + offset + 2;
         let message = self.received.split_to(end);
         self.scanned = 0;
         Some(String::from_utf8_lossy(&message).into_owned())

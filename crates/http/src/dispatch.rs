@@ -47,7 +47,7 @@ pub async fn http(
     let waits_for_continue = !body.is_end_stream() && headers.contains_key(EXPECT);
     let is_preflight = method == Method::OPTIONS && headers.contains_key(ACCESS_CONTROL_REQUEST_METHOD);
     // A published container port forwards local connections to an address that is not loopback.
-    let admitted = admit(client, &headers, &uri, client.is_local || is_from_browser(&headers));
+    let mut admitted = admit(client, &headers, &uri, client.is_local || is_from_browser(&headers));
     let gateway_call = gateway::recognize(&method, uri.path(), &headers);
     let mut measurement = match &gateway_call {
         Some(call) => client.api.measure(Protocol::Etcd, call.operation()),
@@ -55,8 +55,12 @@ pub async fn http(
     };
     let conditions = Headers::take(&method, &mut headers);
     // The gateway has no preconditions, and must not ignore one.
-    let admitted =
-        admitted.and_then(|origin| gateway_call.as_ref().map_or(Ok(()), |_| conditions.end()).map(|()| origin));
+    if gateway_call.is_some()
+        && admitted.is_ok()
+        && let Err(rejection) = conditions.end()
+    {
+        admitted = Err(rejection);
+    }
     let is_script = headers.contains_key(&X_REQUESTED_WITH);
     let authorization = Authorization::of_http(&mut headers);
     let builder = ResponseBuilder::new(headers);

@@ -142,10 +142,7 @@ fn is_condition(name: &HeaderName, value: &HeaderValue, is_read: bool) -> bool {
 fn parse_tag(tag: &str) -> Option<u64> {
     let tag = tag.trim();
     let tag = tag.strip_prefix("W/").unwrap_or(tag);
-    tag.strip_prefix('"')
-        .and_then(|rest| rest.strip_suffix('"'))
-        .unwrap_or(tag)
-        .parse()
-        .ok()
-        .filter(|revision| *revision > 0)
+    let unquoted = tag.strip_prefix('"').and_then(|rest| rest.strip_suffix('"'));
+    let revision = unquoted.unwrap_or(tag).parse().ok()?;
+    (revision > 0).then_some(revision)
 }

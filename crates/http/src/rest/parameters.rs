@@ -35,7 +35,9 @@ impl<'a> Parameters<'a> {
 
     /// Consumes a parameter with an arbitrary value.
     pub fn bytes(&mut self, name: &'static str) -> Option<Decoded<'a>> {
-        self.accepted.iter_mut().for_each(|accepted| accepted.push(name));
+        if let Some(accepted) = &mut self.accepted {
+            accepted.push(name);
+        }
         let index = self.rest.iter().position(|(other, _)| *other == name.as_bytes())?;
         Some(self.rest.swap_remove(index).1)
     }

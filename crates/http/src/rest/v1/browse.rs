@@ -72,6 +72,7 @@ pub async fn get(mut request: Request<'_>) -> HandlerResult {
     let delimiters = parameters.bytes("delimiters").unwrap_or(b"/".into());
     // `search=` matches what follows the folder of the prefix, at any depth.
     let folder_bytes = prefix.iter().rposition(|byte| delimiters.contains(byte)).map_or(0, |at| at + 1);
+    let is_match = |key: &[u8]| search.as_deref().is_none_or(|search| lowercase(&key[folder_bytes..]).contains(search));
     for byte in delimiters.iter() {
         is_delimiter[usize::from(*byte)] = search.is_none();
     }
@@ -81,10 +82,12 @@ pub async fn get(mut request: Request<'_>) -> HandlerResult {
         Some(b"kvs") => (false, true),
         Some(_) => return Err(ApiError::bad_request("only= must be prefixes or kvs")),
     };
-    let (wants_preview, mut consistency) = (parameters.flag("preview")?, parameters.consistency()?);
+    let wants_preview = parameters.flag("preview")?;
+    let mut consistency = parameters.consistency()?;
     parameters.end()?;
 
-    let (kv, all) = (request.kv, KeyRange::Prefix(prefix[..].into()));
+    let kv = request.kv;
+    let all = KeyRange::Prefix(prefix[..].into());
     let end = all.end();
     let from = |start: &[u8]| KeyRange::Span { start: start.to_vec().into(), end: end.clone().map(Into::into) };
     let mut start = next_key.max(prefix.clone());
@@ -102,10 +105,7 @@ pub async fn get(mut request: Request<'_>) -> HandlerResult {
             let delimiter = name.iter().position(|byte| is_delimiter[usize::from(*byte)]);
             let is_wanted = match delimiter {
                 Some(_) => wants_prefixes,
-                None => {
-                    wants_kvs
-                        && search.as_deref().is_none_or(|search| lowercase(&entry.key[folder_bytes..]).contains(search))
-                }
+                None => wants_kvs && is_match(&entry.key),
             };
             if is_wanted && (groups.len() + entries.len()) as u64 == limit {
                 break 'page (batch.header, true);
@@ -113,12 +113,16 @@ pub async fn get(mut request: Request<'_>) -> HandlerResult {
             if let Some(at) = delimiter {
                 let group = entry.key.slice(..=prefix.len() + at);
                 let next = KeyRange::Prefix(group[..].into()).end();
-                groups.extend(is_wanted.then_some(group));
+                if is_wanted {
+                    groups.push(group);
+                }
                 let Some(next) = next else { break 'page (batch.header, false) };
                 start = next;
             } else {
                 start = [&entry.key[..], &[0]].concat();
-                entries.extend(is_wanted.then_some((entry, None)));
+                if is_wanted {
+                    entries.push((entry, None));
+                }
             }
         }
         batches += 1;
@@ -130,7 +134,9 @@ pub async fn get(mut request: Request<'_>) -> HandlerResult {
     };
     if wants_preview {
         for (entry, _) in std::mem::take(&mut entries) {
-            entries.extend(preview(kv, entry).await?.map(|(entry, preview)| (entry, Some(preview))));
+            if let Some((entry, preview)) = preview(kv, entry).await? {
+                entries.push((entry, Some(preview)));
+            }
         }
     }
     let count = |keys: &KeyRange<'_>| kv.count_stale(keys).map(|count| count.value.keys).map_err(ApiError::read);

@@ -150,8 +150,10 @@ struct LongPollResponse<'a> {
 
 fn to_json(event: &Event, label: Option<Label>, prev: bool) -> JsonEvent<'_> {
     let entry = |found| fields::entry(&event.key, found, true);
-    let (put, prev) = (event.after.as_ref().map(entry), event.before.as_ref().filter(|_| prev).map(entry));
-    JsonEvent { label, revision: event.revision, deleted: put.is_none().then(|| fields::key(&event.key)), put, prev }
+    let put = event.after.as_ref().map(entry);
+    let deleted = put.is_none().then(|| fields::key(&event.key));
+    let prev = if prev { event.before.as_ref().map(entry) } else { None };
+    JsonEvent { label, revision: event.revision, put, deleted, prev }
 }
 
 fn label(event: &Event, cluster_id: ClusterId) -> Label {

@@ -62,11 +62,13 @@ pub async fn get(mut request: Request<'_>) -> HandlerResult {
     let (after, before) = match cursor {
         // The cursor has the revisions, because a duration means a later one with each page.
         Some(cursor) => {
-            drop(["since", "at"].map(|name| request.parameters.bytes(name)));
+            request.parameters.bytes("since");
+            request.parameters.bytes("at");
             cursor
         }
         None => {
-            let (since, at) = (request.moment("since", &keys).await?, request.moment("at", &keys).await?);
+            let since = request.moment("since", &keys).await?;
+            let at = request.moment("at", &keys).await?;
             (since.unwrap_or(0), HistoryCursor { revision: at.unwrap_or(i64::MAX as u64), skip: usize::MAX })
         }
     };
@@ -104,11 +106,16 @@ impl<'a> Change<'a> {
             version: revisions.version,
             lease: revisions.lease,
         };
-        let (r#type, user) = match &origin.author {
-            Author::Expiry => ("expire", ""),
-            Author::Client(user) => (if after.is_some() { "put" } else { "delete" }, &**user),
+        let r#type = match &origin.author {
+            Author::Expiry => "expire",
+            Author::Client(_) if after.is_some() => "put",
+            Author::Client(_) => "delete",
         };
-        let (time, user) = (Time(origin.unix_millis), Some(user).filter(|user| !user.is_empty()));
+        let user = match &origin.author {
+            Author::Client(user) if !user.is_empty() => Some(&**user),
+            _ => None,
+        };
+        let time = Time(origin.unix_millis);
         let [after, prev] = [after, before].map(|found| found.as_ref().map(version));
         Change { revision: *revision, time, user, r#type, key: fields::key(key), after, prev }
     }

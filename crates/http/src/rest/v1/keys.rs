@@ -46,7 +46,8 @@ async fn get(mut request: Request<'_>, key: &[u8]) -> HandlerResult {
 }
 
 async fn put(mut request: Request<'_>, key: &[u8]) -> HandlerResult {
-    let (ttl_millis, lease) = (request.parameters.millis("ttl")?, request.parameters.number("lease")?);
+    let ttl_millis = request.parameters.millis("ttl")?;
+    let lease = request.parameters.number("lease")?;
     let when = request.headers.when(key)?;
     request.end()?;
     let attach = attach(ttl_millis, lease)?;
@@ -93,7 +94,8 @@ fn missing(header: Header) -> ApiError {
 }
 
 async fn add(mut request: Request<'_>, key: &[u8]) -> HandlerResult {
-    let (by, when) = (request.parameters.signed("add")?, request.headers.when(key)?);
+    let by = request.parameters.signed("add")?;
+    let when = request.headers.when(key)?;
     request.end()?;
     let by = by.ok_or_else(|| ApiError::bad_request("POST adds to a number: use ?add=1"))?;
     let Revisioned { header, value } = transact(request.kv, key, when, Op::Add { key: key.into(), by }).await?;

@@ -27,7 +27,8 @@ async fn list(request: Request<'_>) -> HandlerResult {
 }
 
 async fn grant(mut request: Request<'_>) -> HandlerResult {
-    let (ttl_millis, id) = (request.parameters.millis("ttl")?, request.parameters.number("id")?);
+    let ttl_millis = request.parameters.millis("ttl")?;
+    let id = request.parameters.number("id")?;
     let once = request.headers.once()?;
     request.end()?;
     let ttl_millis = ttl_millis.ok_or_else(|| ApiError::bad_request("specify the lease TTL: ?ttl=30s"))?;
@@ -37,9 +38,11 @@ async fn grant(mut request: Request<'_>) -> HandlerResult {
 }
 
 pub async fn respond(mut request: Request<'_>, id: &str) -> HandlerResult {
-    let digits = Some(id).filter(|id| id.bytes().all(|byte| byte.is_ascii_digit()));
-    let id = digits.and_then(|id| id.parse().ok()).filter(|id| *id != 0);
-    let id = id.ok_or_else(|| ApiError::bad_request("a lease ID must be a positive integer"))?;
+    let has_only_digits = id.bytes().all(|byte| byte.is_ascii_digit());
+    let id = match id.parse() {
+        Ok(id) if has_only_digits && id != 0 => id,
+        _ => return Err(ApiError::bad_request("a lease ID must be a positive integer")),
+    };
     let once = request.headers.once()?;
     let ttl_only = is_read(request.method) && request.parameters.flag("ttl_only")?;
     request.end()?;

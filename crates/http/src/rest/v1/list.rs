@@ -23,7 +23,8 @@ pub async fn get(mut request: Request<'_>) -> HandlerResult {
         return Err(ApiError::bad_request("limit= must be a positive integer"));
     }
     let cursor = parameters.bytes("cursor");
-    let (keys_only, count_only) = (parameters.flag("keys_only")?, parameters.flag("count_only")?);
+    let keys_only = parameters.flag("keys_only")?;
+    let count_only = parameters.flag("count_only")?;
     let consistency = parameters.consistency()?;
     if cursor.is_some() {
         // The cursor has the revision, because a duration means a later one with each page.

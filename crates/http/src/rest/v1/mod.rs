@@ -139,14 +139,18 @@ pub async fn respond(
             return at(header).problem(&rejection, !is_read(method), is_idempotent);
         }
     };
-    let builder = etag.into_iter().fold(at(header), ResponseBuilder::revision);
+    let builder = match etag {
+        Some(revision) => at(header).revision(revision),
+        None => at(header),
+    };
     match content {
         Content::None => builder.empty(status),
         Content::Json(json) => builder.content(status, JSON, json),
         Content::Value(value) => builder.content(status, BYTES, value),
         Content::Length(length) => builder.value_length(length),
-        Content::Stream { kind, body, about_bytes } => {
-            about_bytes.into_iter().fold(builder, ResponseBuilder::estimated_length).stream(status, kind, body)
+        Content::Stream { kind, body, about_bytes: None } => builder.stream(status, kind, body),
+        Content::Stream { kind, body, about_bytes: Some(bytes) } => {
+            builder.estimated_length(bytes).stream(status, kind, body)
         }
     }
 }
@@ -160,13 +164,15 @@ async fn openapi(request: Request<'_>) -> HandlerResult {
 
 async fn compact(mut request: Request<'_>) -> HandlerResult {
     let bump = request.parameters.flag("bump")?;
-    let (revision, once) = (request.parameters.number("revision")?, request.headers.once()?);
+    let revision = request.parameters.number("revision")?;
+    let once = request.headers.once()?;
     request.end()?;
     let revision = revision.ok_or_else(|| ApiError::bad_request("revision= is missing"))?;
     if bump && revision > BUMPED_REVISION_MAX {
         return Err(ApiError::bad_request(format!("not applied: a bump is limited to revision {BUMPED_REVISION_MAX}")));
     }
-    let (kv, once) = (request.kv, once.as_deref());
+    let kv = request.kv;
+    let once = once.as_deref();
     let compacted = if bump { kv.bump(revision, once).await } else { kv.compact(revision, once).await };
     Ok(Success::done(compacted.map_err(ApiError::write)?.header))
 }

@@ -30,7 +30,8 @@ pub async fn get(mut request: Request<'_>) -> HandlerResult {
     let parameters = &mut request.parameters;
     let range = parameters.range()?.unwrap_or(KeyRange::ALL);
     let revision = parameters.number("revision")?;
-    let (prev, wait_millis) = (parameters.flag("prev")?, parameters.millis("wait")?);
+    let prev = parameters.flag("prev")?;
+    let wait_millis = parameters.millis("wait")?;
     let last = parameters.bytes("last_event_id");
     parameters.end()?;
     let period = request.api.availability.period();
@@ -152,6 +153,7 @@ fn encode_error(error: kv::Error) -> Bytes {
 /// Parses an event ID.
 fn parse_id(id: &[u8]) -> Option<(WatchPosition, ClusterId)> {
     let mut parts = std::str::from_utf8(id).ok()?.splitn(3, '.');
-    let (revision, offset) = (parts.next()?.parse().ok()?, parts.next()?.parse::<u32>().ok()?);
+    let revision = parts.next()?.parse().ok()?;
+    let offset = parts.next()?.parse::<u32>().ok()?;
     Some((WatchPosition { revision, offset: offset as usize }, ClusterId::parse(parts.next()?)?))
 }
