@@ -122,7 +122,7 @@ async fn ready(api: &Api) -> Result<(), ApiError> {
 
 /// The body of `/status`.
 #[derive(Serialize)]
-struct Status<M> {
+struct StatusBody<M> {
     #[serde(flatten)]
     member: M,
     backup: serde_json::Value,
@@ -132,7 +132,7 @@ async fn status(client: &Client, kv: Session<'_>) -> Result<String, ApiError> {
     let api = &client.api;
     match timeout(api.limits.probe_timeout, kv.status()).await {
         Ok(Ok(member)) => {
-            let status = Status { member, backup: (client.options.backup_status)() };
+            let status = StatusBody { member, backup: (client.options.backup_status)() };
             serde_json::to_string(&status).map(|json| json + "\n").map_err(|error| {
                 ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, format!("cannot serialize the status: {error}"))
             })

@@ -15,7 +15,7 @@ use crate::error::ApiError;
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Status {
+struct AuthSetting {
     enabled: bool,
 }
 
@@ -36,7 +36,7 @@ pub async fn status(mut request: Request<'_>) -> HandlerResult {
         }
         Method::PUT => {
             request.end()?;
-            let Status { enabled } = read_json(&mut request, r#"{"enabled": true}"#).await?;
+            let AuthSetting { enabled } = read_json(&mut request, r#"{"enabled": true}"#).await?;
             change(&request, if enabled { AuthChange::Enable } else { AuthChange::Disable }).await
         }
         _ => Err(ApiError::method("GET, HEAD, PUT")),
