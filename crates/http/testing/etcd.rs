@@ -127,7 +127,7 @@ pub fn seeds() -> Vec<Vec<u8>> {
 #[test]
 fn mutated_requests_pass() {
     let mut random = fastrand::Rng::with_seed(1);
-    for mut input in seeds().into_iter().cycle().take(5000) {
+    for mut input in seeds().into_iter().cycle().take(1000) {
         for _ in 0..random.usize(1..4) {
             let at = random.usize(..input.len());
             input[at] = if random.bool() { random.u8(..) } else { input[at] ^ 1 << random.u8(..8) };

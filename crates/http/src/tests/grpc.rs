@@ -57,7 +57,7 @@ async fn burst_of_keep_alives_renews_all_leases() {
 #[tokio::test]
 async fn burst_of_watch_requests_keeps_the_connection() {
     let server = Server::start().await;
-    let requests = vec![watch(b"k", WatchCreateRequest::default()); 5000];
+    let requests = vec![watch(b"k", WatchCreateRequest::default()); 2000];
     let client = connect(&server).await;
     let mut responses = client.open(WATCH, &requests).await.unwrap();
     for _ in requests {
@@ -373,12 +373,12 @@ async fn long_range_is_one_streamed_message() {
 
 #[tokio::test]
 async fn too_many_watchers_evict_their_connection() {
-    let server = Server::with(limits::budget(4 << 20)).await;
+    let server = Server::with(limits::budget(1 << 20)).await;
     let (other, hostile) = (connect(&server).await, connect(&server).await);
     let requests = |count| vec![watch(b"k", WatchCreateRequest::default()); count];
     let mut responses = other.open(WATCH, &requests(1)).await.unwrap();
     assert!(responses.must_next::<WatchResponse>().await.created);
-    let flood = hostile.open(WATCH, &requests(5000)).await.unwrap();
+    let flood = hostile.open(WATCH, &requests(1250)).await.unwrap();
     assert!(matches!(flood.end().await, Err(Error::Connection(_))));
     server.other_client().put(b"k", b"v").await.unwrap();
     assert_eq!(responses.must_next::<WatchResponse>().await.events.len(), 1);

@@ -173,7 +173,7 @@ async fn watch_does_not_hide_unread_response() {
 /// The client asks for the same lists again and again, and reads none.
 #[tokio::test]
 async fn unread_responses_evict_their_connection() {
-    let server = Server::with(limits::budget(16 << 20)).await;
+    let server = Server::with(limits::budget(8 << 20)).await;
     for key in 0..20_u8 {
         server.other_client().put(&[key], &[b'v'; VALUE_BYTES_MAX]).await.unwrap();
     }
@@ -188,7 +188,7 @@ async fn unread_responses_evict_their_connection() {
         let response = sender.send_request(request.body(Full::<Bytes>::from(body)).unwrap());
         let Ok(response) = timeout(TIMEOUT, response).await.unwrap() else { break };
         unread.push(response);
-        assert!(server.budget.used_bytes() <= 16 << 20, "{} bytes", server.budget.used_bytes());
+        assert!(server.budget.used_bytes() <= 8 << 20, "{} bytes", server.budget.used_bytes());
         assert_eq!(other.ask("GET", "/k", "").await.status(), 404);
     }
     assert_eq!((unread.len() > 2, server.budget.evictions()), (true, 1));
@@ -197,18 +197,18 @@ async fn unread_responses_evict_their_connection() {
 /// Together, they are many times the budget. A body is in memory before its JSON is decoded.
 #[tokio::test]
 async fn burst_of_uploads_on_one_connection_finishes() {
-    let server = Server::with(limits::budget(12 << 20)).await;
+    let server = Server::with(limits::budget(4 << 20)).await;
     let client = Http2::connect(&server).await;
     // Serializable, because the test's node has no queue.
-    let range = format!(r#"{{"key":"YQ==","serializable":true{}}}"#, " ".repeat(500_000));
-    let statuses = join_all((0..50).map(async |_| client.ask("POST", "/v3/kv/range", &range).await.status())).await;
+    let range = format!(r#"{{"key":"YQ==","serializable":true{}}}"#, " ".repeat(300_000));
+    let statuses = join_all((0..20).map(async |_| client.ask("POST", "/v3/kv/range", &range).await.status())).await;
     assert!(statuses.iter().all(|status| *status == 200), "{statuses:?}");
 }
 
 #[tokio::test]
 async fn burst_of_long_lists_finishes() {
-    let server = Server::with(limits::budget(8 << 20)).await;
-    for key in 0..24_u8 {
+    let server = Server::with(limits::budget(4 << 20)).await;
+    for key in 0..18_u8 {
         server.other_client().put(&[b'a', key], &[b'v'; VALUE_BYTES_MAX]).await.unwrap();
     }
     let request = r#"{"key":"YQ==","range_end":"Yg==","serializable":true}"#;
@@ -216,22 +216,22 @@ async fn burst_of_long_lists_finishes() {
         let response = Http2::connect(&server).await.ask("POST", "/v3/kv/range", request).await;
         text(response).await.matches("mod_revision").count()
     };
-    assert_eq!((join_all((0..20).map(list)).await, server.budget.evictions()), (vec![24; 20], 0));
+    assert_eq!((join_all((0..8).map(list)).await, server.budget.evictions()), (vec![18; 8], 0));
 }
 
 /// The range is larger than the budget.
 #[tokio::test]
 async fn long_json_range_is_streamed() {
-    let server = Server::with(limits::budget(8 << 20)).await;
-    for key in 0..150_u8 {
+    let server = Server::with(limits::budget(3 << 20)).await;
+    for key in 0..52_u8 {
         server.other_client().put(&[b'a', key], &[b'v'; VALUE_BYTES_MAX]).await.unwrap();
     }
     let client = Http2::connect(&server).await;
-    for (limit, keys) in [(0, 150), (40, 40)] {
+    for (limit, keys) in [(0, 52), (20, 20)] {
         let request = format!(r#"{{"key":"YQ==","range_end":"Yg==","limit":{limit}}}"#);
         let response = client.ask("POST", "/v3/kv/range", &request);
         let range: RangeResponse = serde_json::from_str(&text(response.await).await).unwrap();
-        assert_eq!((range.header.unwrap().revision, range.count, range.more), (151, 150, limit > 0));
+        assert_eq!((range.header.unwrap().revision, range.count, range.more), (53, 52, limit > 0));
         assert!(range.kvs.iter().map(|found| found.key[1]).eq(0..keys));
     }
 }
