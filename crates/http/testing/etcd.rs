@@ -91,8 +91,8 @@ pub fn seeds() -> Vec<Vec<u8>> {
     use raftkv_etcd_proto::v3electionpb::CampaignRequest;
 
     fn both<T: super::encoding::Message>(name: &str, json: &str) -> [Vec<u8>; 2] {
-        let nth = METHODS.iter().position(|method| method.name() == name).unwrap();
-        let message = serde_json::from_str::<T>(json).unwrap().encode_to_vec();
+        let nth = METHODS.iter().position(|method| method.name() == name).expect("the method exists");
+        let message = serde_json::from_str::<T>(json).expect("the seed is valid").encode_to_vec();
         let prefix =
             if METHODS[nth].is_client_streaming { grpc_prefix(message.len() as u32).to_vec() } else { Vec::new() };
         [[vec![2 * nth as u8], prefix, message].concat(), [&[2 * nth as u8 + 1], json.as_bytes()].concat()]
