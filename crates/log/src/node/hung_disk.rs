@@ -72,8 +72,8 @@ impl HungDisk {
     }
 
     /// Checks the write in progress. A leader that is left behind starts a leadership transfer.
-    pub fn tick(&mut self, log: &DurableLog, core: &mut Core, is_up: impl Fn(u64) -> bool, now: u64) {
-        let number = log.current_write();
+    pub fn tick(&mut self, wal: &DurableLog, core: &mut Core, is_up: impl Fn(u64) -> bool, now: u64) {
+        let number = wal.current_write();
         if number != self.write.number {
             if self.write.is_late {
                 info!("the disk is responding again");
@@ -86,7 +86,7 @@ impl HungDisk {
         if number != 0 && ticks >= self.timeout {
             if !write.is_late {
                 warn!(
-                    directory = %log.directory().display(),
+                    directory = %wal.directory().display(),
                     "the disk is not responding: a write has exceeded the election timeout. If other members are \
                      faster, this one rejects writes and leadership until the disk recovers"
                 );
@@ -132,21 +132,21 @@ mod tests {
     /// The leader writes an entry, and its disk stalls for `ticks`. The others commit the entry
     /// just before tick `committed`.
     async fn write(committed: Option<u64>, ticks: u64) -> (HungDisk, Core) {
-        let ((mut log, mut disk), mut core) = (new_log(64 << 10, 0), new_core(&[1, 2, 3], &[]));
+        let ((mut wal, mut disk), mut core) = (new_log(64 << 10, 0), new_core(&[1, 2, 3], &[]));
         core.campaign();
         settle(&mut core, &[2, 3]);
         let mut hung_disk = HungDisk::new(10, 50, Arc::default());
-        hung_disk.tick(&log, &mut core, |_| true, 0);
+        hung_disk.tick(&wal, &mut core, |_| true, 0);
         let request = RequestId { node: 1, boot: 1, counter: 1 };
         core.propose(vec![Writes::one(request, Bytes::from_static(b"x"))]).unwrap();
         let effects = core.handle_ready();
-        log.write(effects.writes);
+        wal.write(effects.writes);
         disk.work().await;
         for now in 1..=ticks {
             if committed == Some(now) {
                 effects.messages.iter().filter_map(agree).for_each(|response| core.step(response));
             }
-            hung_disk.tick(&log, &mut core, |_| true, now);
+            hung_disk.tick(&wal, &mut core, |_| true, now);
         }
         (hung_disk, core)
     }
@@ -173,14 +173,14 @@ mod tests {
     /// Each write is timed on its own, however long the queue is.
     #[tokio::test]
     async fn time_of_finished_write_does_not_count() {
-        let ((log, mut disk), mut core) = (new_log(64 << 10, 0), new_core(&[1], &[]));
+        let ((wal, mut disk), mut core) = (new_log(64 << 10, 0), new_core(&[1], &[]));
         let mut hung_disk = HungDisk::new(10, 50, Arc::default());
         for now in 0..100 {
             if now % 9 == 0 {
-                log.compact(now, 1);
+                wal.compact(now, 1);
                 disk.work().await;
             }
-            hung_disk.tick(&log, &mut core, |_| true, now);
+            hung_disk.tick(&wal, &mut core, |_| true, now);
             assert!(!hung_disk.is_late(), "tick {now}");
         }
     }

@@ -187,7 +187,7 @@ impl<A: Send + 'static> Node<A> {
         if is_response_to_leader(&message) {
             self.election.note_congestion(message.from, message.priority & CONGESTED != 0);
             let is_full = message.priority & FULL != 0;
-            self.log.note_follower(message.from, is_full, &self.core.conf_state().voters);
+            self.wal.note_follower(message.from, is_full, &self.core.conf_state().voters);
         }
         match message.get_msg_type() {
             MessageType::MsgRequestVote | MessageType::MsgRequestPreVote if !self.members.may_vote() => {
@@ -195,7 +195,7 @@ impl<A: Send + 'static> Node<A> {
             }
             MessageType::MsgTimeoutNow if !self.members.may_vote() => self.count_rejected("no vote yet"),
             // As leader, this member would reject all writes. The current leader tries another one.
-            MessageType::MsgTimeoutNow if self.log.is_full() => self.count_rejected("log full"),
+            MessageType::MsgTimeoutNow if self.wal.is_full() => self.count_rejected("log full"),
             MessageType::MsgTimeoutNow if self.hung_disk.is_late() => self.count_rejected("disk slow"),
             MessageType::MsgTimeoutNow => {
                 self.election.note_transfer(message.term);
@@ -251,8 +251,8 @@ impl<A: Send + 'static> Node<A> {
     fn has_space_for(&mut self, append: &Message) -> bool {
         // Uncommitted entries do not count, because only a later entry may be able to commit them.
         let has_memory =
-            self.log.queued_bytes() + self.commits.backlog_bytes() as u64 <= self.snapshotter.memory_bytes_max();
-        append.entries.is_empty() || has_memory && self.log.reserve(append.entries.iter().map(entry_bytes).sum())
+            self.wal.queued_bytes() + self.commits.backlog_bytes() as u64 <= self.snapshotter.memory_bytes_max();
+        append.entries.is_empty() || has_memory && self.wal.reserve(append.entries.iter().map(entry_bytes).sum())
     }
 
     /// Steps raft with a received snapshot once its file is open.
@@ -298,7 +298,7 @@ impl<A: Send + 'static> Node<A> {
             return vec![Err(Rejection::NotUnderstood { member: self.settings.id }); proposals.len()];
         }
         let check = |(_, command): &(_, Bytes)| match (self.rules.is_valid)(command) {
-            true => self.rules.check(command, &self.core, &self.members, &self.log),
+            true => self.rules.check(command, &self.core, &self.members, &self.wal),
             false => Err(Rejection::NotUnderstood { member: self.settings.id }),
         };
         let checked: Vec<_> = proposals.iter().map(check).collect();
@@ -317,8 +317,8 @@ impl<A: Send + 'static> Node<A> {
         if let Some(rejection) = self.write_rejection(|| Space::Frees) {
             return Err(rejection);
         }
-        if !self.log.reserve_commands(commands.iter().map(|(_, command)| command.len())) {
-            return Err(if self.log.is_full() { Rejection::DiskFull } else { Rejection::Busy });
+        if !self.wal.reserve_commands(commands.iter().map(|(_, command)| command.len())) {
+            return Err(if self.wal.is_full() { Rejection::DiskFull } else { Rejection::Busy });
         }
         self.core.propose(Writes::pack(self.clock.stamp(), commands))?;
         self.commits.notifier.await_commit(self.core.last_index());
@@ -330,7 +330,7 @@ impl<A: Send + 'static> Node<A> {
     pub(super) fn write_directory_ids(&mut self) {
         let directory_ids = self.members.take_directory_ids_to_write();
         if !directory_ids.is_empty() {
-            self.log.append(Append { directory_ids, ..Append::default() }, OnDurable::Nothing);
+            self.wal.append(Append { directory_ids, ..Append::default() }, OnDurable::Nothing);
         }
     }
 
@@ -343,10 +343,10 @@ impl<A: Send + 'static> Node<A> {
                 // A recent handshake may have queued this directory ID. Other appends must not
                 // delay the handshake: a leader with a hung disk needs this peer to elect a
                 // successor.
-                if directory_ids.is_empty() && self.log.are_directory_ids_durable() {
+                if directory_ids.is_empty() && self.wal.are_directory_ids_durable() {
                     channel::respond(reply, PeerCheck::Known);
                 } else {
-                    self.log.append(Append { directory_ids, ..Append::default() }, OnDurable::AcceptPeer(reply));
+                    self.wal.append(Append { directory_ids, ..Append::default() }, OnDurable::AcceptPeer(reply));
                 }
             }
             DirectoryCheck::Other => {

@@ -250,7 +250,7 @@ pub struct Node<A> {
     core: Core,
     election: Election,
     members: Members,
-    log: DurableLog,
+    wal: DurableLog,
     hung_disk: HungDisk,
     proposals: Proposals<A>,
     reads: Reads,
@@ -288,7 +288,7 @@ impl<A: Send + 'static> Node<A> {
             election: Election::new(id, election_ticks, settings.tick, io.leadership, metrics.clone()),
             members,
             changes: Changes::new(id, boot, applied_changes),
-            log: DurableLog::new(io.wal, io.wal_events, reserve_bytes),
+            wal: DurableLog::new(io.wal, io.wal_events, reserve_bytes),
             hung_disk: HungDisk::new(election_ticks as u64, request_ticks, metrics.clone()),
             proposals: Proposals::new(id, boot, settings.message_bytes_max as usize, io.clock.clone(), metrics.clone()),
             reads: Reads::new(id, boot),
@@ -351,7 +351,7 @@ impl<A: Send + 'static> Node<A> {
                     self.election.fast_tick(&mut self.core);
                     Ok(())
                 }
-                Some(event) = self.log.next_event() => self.log.on_event(event, &mut self.core),
+                Some(event) = self.wal.next_event() => self.wal.on_event(event, &mut self.core),
                 Some(event) = self.peer_events.recv() => self.on_peer(event),
                 Some(done) = self.proposals.forwards.join_next() => {
                     self.proposals.on_forwarded(done, self.now);
@@ -370,8 +370,8 @@ impl<A: Send + 'static> Node<A> {
 
     /// Handles the other queued events, so that one iteration serves them all.
     fn drain(&mut self) -> Result<(), Stopped> {
-        while let Some(event) = self.log.try_next_event() {
-            self.log.on_event(event, &mut self.core)?;
+        while let Some(event) = self.wal.try_next_event() {
+            self.wal.on_event(event, &mut self.core)?;
         }
         self.proposals.drain_forwards(self.now);
         for _ in 0..EVENTS_PER_ITERATION {
@@ -395,7 +395,7 @@ impl<A: Send + 'static> Node<A> {
         self.election.campaign_at_start(&mut self.core, &self.members, false);
         // The next steps forward requests to the leader.
         self.note_leadership();
-        self.proposals.propose(&mut self.core, &self.members, &mut self.log, &*self.peers, self.rules, now);
+        self.proposals.propose(&mut self.core, &self.members, &mut self.wal, &*self.peers, self.rules, now);
         self.changes.propose(&mut self.core, &self.members, &self.election, &*self.peers, now);
         // Reads wait for the cluster ID, because a reader may need it.
         let had_cluster_id = self.members.cluster_id().is_some();
@@ -408,7 +408,7 @@ impl<A: Send + 'static> Node<A> {
         let mut is_unblocked = !changes.is_empty();
         // The disk and the followers work in parallel. The core holds back any message that depends
         // on a write.
-        self.log.write(writes);
+        self.wal.write(writes);
         let is_snapshot = |message: &mut Message| message.get_msg_type() == MessageType::MsgSnapshot;
         let snapshot_messages = Vec::from_iter(messages.extract_if(.., is_snapshot));
         self.send(messages);
@@ -432,7 +432,7 @@ impl<A: Send + 'static> Node<A> {
                 self.changes.on_change_ignored();
             }
             self.snapshotter.count_published(entry_writes(&entry));
-            if self.log.is_full() && self.rules.may_free_space(&entry) {
+            if self.wal.is_full() && self.rules.may_free_space(&entry) {
                 self.snapshotter.note_free_space();
             }
             self.commits.add(entry, &mut self.members, |request| self.proposals.committed(request))?;
@@ -454,7 +454,7 @@ impl<A: Send + 'static> Node<A> {
         let has_responses = !reads.is_empty();
         self.commits.release_reads(self.reads.release(reads, self.commits.published()));
         is_unblocked |= has_responses && self.reads.need_request(now);
-        self.snapshotter.take_if_due(&self.core, &self.members, &mut self.commits, &self.log, now);
+        self.snapshotter.take_if_due(&self.core, &self.members, &mut self.commits, &self.wal, now);
         for message in snapshot_messages {
             self.snapshotter.copy_for(message, &mut self.core, &self.members, &mut self.commits);
         }
@@ -477,7 +477,7 @@ impl<A: Send + 'static> Node<A> {
         if self.core.is_leader() {
             self.clock.synchronize(self.peers.system_clocks());
         }
-        self.hung_disk.tick(&self.log, &mut self.core, |id| self.election.is_up(id, now), now);
+        self.hung_disk.tick(&self.wal, &mut self.core, |id| self.election.is_up(id, now), now);
         // A candidate must be able to persist its vote.
         if self.core.is_leader() || !self.hung_disk.is_late() {
             self.election.tick(&mut self.core, &self.members);
@@ -486,7 +486,7 @@ impl<A: Send + 'static> Node<A> {
         self.snapshotter.tick(&mut self.core, now);
         self.snapshotter.snapshot_stuck_members(&mut self.core, &self.election, self.commits.published(), now);
         // Another member may have free space. If not, it rejects the transfer.
-        if self.log.is_full() && now >= self.next_transfer && self.transfer_leadership() {
+        if self.wal.is_full() && now >= self.next_transfer && self.transfer_leadership() {
             self.next_transfer = now + FULL_TIMEOUTS * self.settings.election_ticks as u64;
         }
         let why = if self.election.leader() == 0 { Rejection::NoLeader } else { Rejection::Busy };
@@ -524,7 +524,7 @@ impl<A: Send + 'static> Node<A> {
         }
         self.peers.set_leader(leader);
         self.changes.leader_changed();
-        self.log.leader_changed();
+        self.wal.leader_changed();
         self.proposals.leader_changed(leader);
         if leader != 0 {
             self.reads.leader_changed();
@@ -571,11 +571,11 @@ impl<A: Send + 'static> Node<A> {
     fn write_rejection(&self, space: impl FnOnce() -> Space) -> Option<Rejection> {
         if self.stop_by.is_some() {
             Some(Rejection::Stopping)
-        } else if self.log.is_full_for(space) {
+        } else if self.wal.is_full_for(space) {
             Some(Rejection::DiskFull)
         } else if self.hung_disk.hangs() {
             Some(Rejection::DiskHung)
-        } else if self.commits.is_congested() || self.log.is_congested() || self.exceeds_memory() {
+        } else if self.commits.is_congested() || self.wal.is_congested() || self.exceeds_memory() {
             Some(Rejection::Busy)
         } else {
             None
@@ -596,7 +596,7 @@ impl<A: Send + 'static> Node<A> {
                 if taken.is_err() {
                     self.metrics.snapshot_failures.inc();
                 }
-                self.snapshotter.on_taken(taken, &self.core, &self.log, self.now);
+                self.snapshotter.on_taken(taken, &self.core, &self.wal, self.now);
             }
             Finished::Copied(message, snapshot) => self.peers.send_snapshot(*message, snapshot),
             Finished::Removed(removed) => {
@@ -652,7 +652,7 @@ impl<A: Send + 'static> Node<A> {
         if messages.is_empty() {
             return;
         }
-        messages::set_backpressure(&mut messages, self.log.is_full(), self.commits.is_congested());
+        messages::set_backpressure(&mut messages, self.wal.is_full(), self.commits.is_congested());
         if self.core.is_leader() {
             messages::set_time(&mut messages, self.clock.now());
         }
@@ -678,12 +678,12 @@ impl<A: Send + 'static> Node<A> {
             self.changes.on_own_removal();
         }
         if let (Ok(()), Some(hard_state)) = (&outcome, self.core.unwritten_hard_state()) {
-            self.log.append_last(hard_state);
+            self.wal.append_last(hard_state);
         }
-        let (peers, log) = (self.peers, self.log);
+        let (peers, wal) = (self.peers, self.wal);
         let closed = async move {
             peers.close().await;
-            log.close().await
+            wal.close().await
         };
         match timeout(self.settings.tick * self.settings.election_ticks as u32, closed).await {
             Ok(closed) => outcome.and(closed),

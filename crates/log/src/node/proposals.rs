@@ -78,7 +78,7 @@ impl<A> Proposals<A> {
         &mut self,
         core: &mut Core,
         members: &Members,
-        log: &mut DurableLog,
+        wal: &mut DurableLog,
         peers: &dyn Peers,
         rules: Rules,
         now: u64,
@@ -105,10 +105,10 @@ impl<A> Proposals<A> {
                 self.forward(batch, leader, peers);
             } else {
                 batch.retain(|proposed| {
-                    let checked = rules.check(&proposed.1, core, members, log);
+                    let checked = rules.check(&proposed.1, core, members, wal);
                     checked.inspect_err(|rejection| rejected.push((proposed.clone(), *rejection))).is_ok()
                 });
-                if !self.append(batch, core, log, now) {
+                if !self.append(batch, core, wal, now) {
                     break;
                 }
             }
@@ -134,11 +134,11 @@ impl<A> Proposals<A> {
     }
 
     /// Appends a batch to the leader's own log. Returns false if that must wait.
-    fn append(&mut self, batch: Vec<Proposed>, core: &mut Core, log: &mut DurableLog, now: u64) -> bool {
-        if !log.reserve_commands(batch.iter().map(|(_, command)| command.len())) {
+    fn append(&mut self, batch: Vec<Proposed>, core: &mut Core, wal: &mut DurableLog, now: u64) -> bool {
+        if !wal.reserve_commands(batch.iter().map(|(_, command)| command.len())) {
             // The next iteration retries.
             self.pending.not_proposed(&batch);
-            if log.is_full() {
+            if wal.is_full() {
                 self.pending.reject_waiting(Rejection::DiskFull);
             }
             return false;
@@ -257,10 +257,10 @@ mod tests {
     }
 
     /// Makes the leader propose the waiting writes. Its log has 4 KiB of space.
-    fn propose(proposals: &mut Proposals<()>, core: &mut Core, log: &mut DurableLog, now: u64) {
+    fn propose(proposals: &mut Proposals<()>, core: &mut Core, wal: &mut DurableLog, now: u64) {
         let rules = Rules { format: |command| Some(command[0].into()), is_valid: |_| true, space: |_| Space::Takes };
         let members = Members::new(1, &Meta::default(), BTreeMap::new(), false);
-        proposals.propose(core, &members, log, &FakePeers::new().0, rules, now);
+        proposals.propose(core, &members, wal, &FakePeers::new().0, rules, now);
     }
 
     fn leader(voters: &[u64]) -> (Proposals<()>, Core) {
@@ -274,15 +274,15 @@ mod tests {
     /// The log is still preparing its next segment, or the disk is full.
     #[test]
     fn write_without_space_waits_until_disk_is_full() {
-        let ((mut proposals, mut core), (mut log, _disk)) = (leader(&[1]), new_log(8 << 10, 0));
+        let ((mut proposals, mut core), (mut wal, _disk)) = (leader(&[1]), new_log(8 << 10, 0));
         let last = core.status().last;
         for is_full in [false, true] {
             let mut response = write(&mut proposals, 5000);
-            propose(&mut proposals, &mut core, &mut log, 0);
+            propose(&mut proposals, &mut core, &mut wal, 0);
             assert!(response.try_recv().is_err(), "it waits for space");
             if is_full {
-                log.on_event(Event::FreeSpace(FreeSpace::Full), &mut core).unwrap();
-                propose(&mut proposals, &mut core, &mut log, 0);
+                wal.on_event(Event::FreeSpace(FreeSpace::Full), &mut core).unwrap();
+                propose(&mut proposals, &mut core, &mut wal, 0);
             } else {
                 proposals.expire(5, Rejection::Busy);
             }
@@ -295,21 +295,21 @@ mod tests {
     /// The first write has a format that the cluster does not use yet.
     #[test]
     fn held_write_does_not_block_the_next_batch() {
-        let ((mut proposals, mut core), (mut log, _disk)) = (leader(&[1]), new_log(8 << 10, 0));
+        let ((mut proposals, mut core), (mut wal, _disk)) = (leader(&[1]), new_log(8 << 10, 0));
         let (last, (reply, _held)) = (core.status().last, oneshot::channel());
         proposals.batch_bytes_max = 100;
         proposals.accept(vec![1].into(), reply, 5);
         let _response = write(&mut proposals, 100);
-        propose(&mut proposals, &mut core, &mut log, 0);
+        propose(&mut proposals, &mut core, &mut wal, 0);
         assert_eq!((core.status().last, proposals.pending.waiting()), (last + 1, 1));
     }
 
     #[test]
     fn write_during_transfer_waits_for_next_leader() {
-        let ((mut proposals, mut core), (mut log, _disk)) = (leader(&[1, 2]), new_log(8 << 10, 0));
+        let ((mut proposals, mut core), (mut wal, _disk)) = (leader(&[1, 2]), new_log(8 << 10, 0));
         assert!(core.transfer_leadership(|_| true));
         let mut response = write(&mut proposals, 5);
-        propose(&mut proposals, &mut core, &mut log, 0);
+        propose(&mut proposals, &mut core, &mut wal, 0);
         assert!(response.try_recv().is_err());
         proposals.expire(5, Rejection::Busy);
         assert_eq!(response.try_recv().unwrap(), Err(Failure::Rejected(Rejection::Busy)), "it is in no log");
@@ -317,12 +317,12 @@ mod tests {
 
     #[test]
     fn writes_are_rejected_if_too_much_is_uncommitted() {
-        let ((mut proposals, mut core), (mut log, _disk)) = (leader(&[1, 2]), new_log(8 << 10, 0));
+        let ((mut proposals, mut core), (mut wal, _disk)) = (leader(&[1, 2]), new_log(8 << 10, 0));
         let request = RequestId { node: 2, boot: 1, counter: 1 };
         let large = Writes::one(request, vec![7; 4 << 20].into());
         while core.propose(vec![large.clone()]).is_ok() {}
         let responses = [write(&mut proposals, 5), write(&mut proposals, 5)];
-        propose(&mut proposals, &mut core, &mut log, 0);
+        propose(&mut proposals, &mut core, &mut wal, 0);
         for mut response in responses {
             assert_eq!(response.try_recv().unwrap(), Err(Failure::Rejected(Rejection::Busy)));
         }

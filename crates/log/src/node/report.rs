@@ -42,7 +42,7 @@ impl<A: Send + 'static> Node<A> {
             log_terms: self.log_terms(),
             members: members.collect(),
             snapshot: self.snapshotter.status(),
-            wal: WalStatus { hung: self.hung_disk.hangs(), ..self.log.status() },
+            wal: WalStatus { hung: self.hung_disk.hangs(), ..self.wal.status() },
             queues: Queues {
                 proposals: self.proposals.len(),
                 proposed_bytes: self.proposals.bytes(),

@@ -19,7 +19,7 @@ pub struct Rules {
 
 impl Rules {
     /// Checks that every member can apply a command, and that the disk has space for it.
-    pub fn check(&self, command: &[u8], core: &Core, members: &Members, log: &DurableLog) -> Result<(), Rejection> {
+    pub fn check(&self, command: &[u8], core: &Core, members: &Members, wal: &DurableLog) -> Result<(), Rejection> {
         let format = (self.format)(command).ok_or(Rejection::NotUnderstood { member: core.status().id })?;
         if format > members.command_format() {
             // A new leader may not have applied the bootstrap notice or the last upgrade notice
@@ -28,7 +28,7 @@ impl Rules {
             let too_old = members.too_old_for(format).filter(|_| is_current);
             return Err(too_old.map_or(Rejection::NoLeader, |member| Rejection::NotUnderstood { member }));
         }
-        if log.is_full_for(|| (self.space)(command)) { Err(Rejection::DiskFull) } else { Ok(()) }
+        if wal.is_full_for(|| (self.space)(command)) { Err(Rejection::DiskFull) } else { Ok(()) }
     }
 
     /// Whether an entry may free space in the state.

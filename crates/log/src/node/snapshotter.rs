@@ -204,17 +204,17 @@ impl Snapshotter {
         core: &Core,
         members: &Members,
         commits: &mut Commits<A>,
-        disk: &DurableLog,
+        wal: &DurableLog,
         now: u64,
     ) {
         // Deletions from before the disk filled up count too.
-        self.may_free_space |= !disk.is_full();
+        self.may_free_space |= !wal.is_full();
         // While a received snapshot is being made durable, raft is ahead of what is published.
         if core.is_restoring() || self.taking.is_some() || self.not_before > now {
             return;
         }
         // Compacting the log up to the last snapshot may free enough space.
-        if disk.is_full() && self.compact(core, disk) {
+        if wal.is_full() && self.compact(core, wal) {
             self.not_before = now + FULL_TICKS;
             return;
         }
@@ -223,9 +223,9 @@ impl Snapshotter {
             return;
         }
         let log = self.log(core);
-        self.retention.free_bytes = disk.free_bytes();
+        self.retention.free_bytes = wal.free_bytes();
         let members_before = || members.iter().filter(|member| member.id < self.id).count() as u64;
-        let is_due = if disk.is_full() { self.may_free_space } else { self.retention.is_due(log, members_before, now) };
+        let is_due = if wal.is_full() { self.may_free_space } else { self.retention.is_due(log, members_before, now) };
         if !is_due && self.retry_at.is_none_or(|at| at > now) {
             return;
         }
@@ -233,7 +233,7 @@ impl Snapshotter {
         let copy = copy_state(core, members, commits);
         self.taking = Some((log, now));
         let (files, last) = (self.files.clone(), self.retention.index());
-        let keep = if disk.is_full() { 1 } else { self.retention.policy().files };
+        let keep = if wal.is_full() { 1 } else { self.retention.policy().files };
         self.work.spawn(async move {
             let (meta, data) = copy.await;
             let taken = blocking::run(move || take(&files, last, meta, data, keep)).await;
@@ -263,9 +263,9 @@ impl Snapshotter {
     }
 
     /// Handles the result of a local snapshot.
-    pub fn on_taken(&mut self, taken: Result<(Meta, u64), wal::Error>, core: &Core, log: &DurableLog, now: u64) {
+    pub fn on_taken(&mut self, taken: Result<(Meta, u64), wal::Error>, core: &Core, wal: &DurableLog, now: u64) {
         let (growth, start) = self.taking.take().expect("a snapshot was being taken");
-        let is_full = log.is_full() || taken.as_ref().is_err_and(wal::Error::is_disk_full);
+        let is_full = wal.is_full() || taken.as_ref().is_err_and(wal::Error::is_disk_full);
         let pause = FULL_FACTOR * (now - start);
         if is_full {
             self.not_before = now + FULL_TICKS + pause;
@@ -279,7 +279,7 @@ impl Snapshotter {
                 if !core.is_restoring() && meta.index >= self.retention.index() {
                     self.retention.on_snapshot(meta.index, bytes, growth, now);
                     self.newest = meta.position();
-                    self.compact(core, log);
+                    self.compact(core, wal);
                 }
             }
             Err(error) => {
@@ -453,12 +453,12 @@ impl Snapshotter {
     ///
     /// On a full disk, it also compacts those still in memory. Slow followers can get them from
     /// there until the next restart.
-    fn compact(&mut self, core: &Core, log: &DurableLog) -> bool {
+    fn compact(&mut self, core: &Core, wal: &DurableLog) -> bool {
         let LogPosition { term, index } =
-            if log.is_full() { self.newest } else { self.newest.min(core.compacted_to()) };
+            if wal.is_full() { self.newest } else { self.newest.min(core.compacted_to()) };
         let is_longer = index > self.log_base;
         if is_longer {
-            log.compact(index, term);
+            wal.compact(index, term);
             self.log_base = index;
         }
         is_longer
