@@ -26,7 +26,7 @@ pub struct Settings {
     pub request_timeout: Duration,
     pub election_ticks: usize,
     /// Lengths of two queues, which an operator cannot change.
-    pub proposals_max: usize,
+    pub requests_max: usize,
     pub peer_events_max: usize,
 }
 
@@ -40,7 +40,7 @@ impl Default for Settings {
             snapshot_keep: 2,
             request_timeout: Duration::from_secs(5),
             election_ticks: 10,
-            proposals_max: 256,
+            requests_max: 256,
             peer_events_max: 256,
         }
     }
@@ -49,13 +49,13 @@ impl Default for Settings {
 impl Settings {
     /// Returns the options with which a process is wired.
     pub fn wire_options(&self, opened: &Opened<Store>, profile: Profile, seed: u64, data_dir: &DataDir) -> WireOptions {
-        let Settings { election_ticks, request_timeout, proposals_max, peer_events_max, .. } = *self;
+        let Settings { election_ticks, request_timeout, requests_max, peer_events_max, .. } = *self;
         let defaults = WireOptions::new(opened, profile, seed, data_dir.metrics.clone());
         // The sizes are small, like the simulated segments.
         let (reserve_bytes, message_bytes_max) = (LOG_RESERVE_BYTES, MESSAGE_BYTES_MAX);
         let node =
             node::Settings { election_ticks, request_timeout, reserve_bytes, message_bytes_max, ..defaults.node };
-        WireOptions { node, proposals_max, peer_events_max, ..defaults }
+        WireOptions { node, requests_max, peer_events_max, ..defaults }
     }
 
     pub fn random(rng: &mut Rng) -> Self {
@@ -67,7 +67,7 @@ impl Settings {
             snapshot_keep: pick(rng, &[1, 2, 3]),
             request_timeout: Duration::from_secs(pick(rng, &[2, 5])),
             election_ticks: pick(rng, &[10, 10, 15]),
-            proposals_max: pick(rng, &[4, 256]),
+            requests_max: pick(rng, &[4, 256]),
             peer_events_max: pick(rng, &[4, 32, 256]),
         }
     }

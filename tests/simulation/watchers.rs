@@ -16,7 +16,7 @@ use raftkv_kv::{
     Access, ApplyError, AuthChange, Block, Bounds, Caller, Consistency, Credentials, KeyRange, LastPassword,
     LeaseOption, Login, Op, PasswordHash, Service, WatchPosition,
 };
-use raftkv_log::channel::Proposal;
+use raftkv_log::channel::Request;
 use raftkv_net::Budget;
 use tokio::time::{sleep, timeout};
 
@@ -59,7 +59,7 @@ impl Cluster {
                 for index in member.service.position().index + 1..log.len() as u64 + 2 {
                     member.apply(index, Envelope::decode(&log[index as usize - 2]).unwrap());
                 }
-                if let Proposal::Write { command, .. } = &proposal {
+                if let Request::Write { command, .. } = &proposal {
                     log.push(command.clone());
                 }
                 member.commit(proposal);

@@ -8,7 +8,7 @@ use futures_util::stream::{self, StreamExt};
 use raftkv_api::{Api, Limits};
 use raftkv_kv::command::Command;
 use raftkv_kv::testing::{Member, caller};
-use raftkv_log::channel::Proposal;
+use raftkv_log::channel::Request;
 use tokio::task::yield_now;
 
 use super::Etcd;
@@ -74,9 +74,9 @@ pub fn call(bytes: &[u8]) {
                 () = stream::iter(0..TURNS_MAX).for_each(|_| yield_now()) => {}
             }
         };
-        let log = |member: &Member, proposal| {
-            if let Proposal::Write { .. } | Proposal::Read { .. } = proposal {
-                member.commit(proposal);
+        let log = |member: &Member, request| {
+            if let Request::Write { .. } | Request::Read { .. } = request {
+                member.commit(request);
             }
         };
         member.serve(client, log).await;

@@ -3,7 +3,7 @@
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use bytes::Bytes;
-use raftkv_log::channel::{Commit, Proposal, RequestId, Responder, Writes};
+use raftkv_log::channel::{Commit, Request, RequestId, Responder, Writes};
 use raftkv_log::replica::Applier;
 use raftkv_log::{Handle, Stamp, Timestamp};
 use tokio::sync::{mpsc, watch};
@@ -40,17 +40,17 @@ pub struct Member {
     /// The service under test.
     pub service: Service,
     caller: Caller,
-    proposals: mpsc::Receiver<Proposal<Results>>,
+    requests: mpsc::Receiver<Request<Results>>,
 }
 
 impl Member {
     /// Returns a member with an empty store.
     pub fn start() -> Self {
         let applier = Applier::new(Store::from(State::bootstrapped(1)));
-        let (sender, proposals) = mpsc::channel(16);
+        let (sender, requests) = mpsc::channel(16);
         let (_, leadership) = watch::channel(Leadership::default());
         let service = Service::new(1, Handle::new(sender, leadership, applier.view(), Vec::new()), 1);
-        Member { applier, service, caller: caller(), proposals }
+        Member { applier, service, caller: caller(), requests }
     }
 
     /// Returns the session of an anonymous client.
@@ -63,16 +63,16 @@ impl Member {
         self.apply_encoded(index, envelope.into().encode().expect("the command is small"), None);
     }
 
-    /// Runs the service until `client` returns, and passes each proposal to `log`.
+    /// Runs the service until `client` returns, and passes each request to `log`.
     pub async fn serve<T>(
         &mut self,
         client: impl Future<Output = T>,
-        mut log: impl FnMut(&Member, Proposal<Results>),
+        mut log: impl FnMut(&Member, Request<Results>),
     ) -> T {
         let service = self.service.clone();
         let node = async {
-            while let Some(proposal) = self.proposals.recv().await {
-                log(self, proposal);
+            while let Some(request) = self.requests.recv().await {
+                log(self, request);
             }
         };
         tokio::select! {
@@ -84,13 +84,13 @@ impl Member {
     }
 
     /// Handles a write or a read barrier as a healthy cluster does.
-    pub fn commit(&self, proposal: Proposal<Results>) {
-        match proposal {
-            Proposal::Write { command, reply } => {
+    pub fn commit(&self, request: Request<Results>) {
+        match request {
+            Request::Write { command, reply } => {
                 self.apply_encoded(self.service.position().index + 1, command, Some(reply));
             }
-            Proposal::Read { reply } => raftkv_log::channel::respond(reply, Ok(())),
-            other => panic!("unexpected proposal: {other:?}"),
+            Request::Read { reply } => raftkv_log::channel::respond(reply, Ok(())),
+            other => panic!("unexpected request: {other:?}"),
         }
     }
 

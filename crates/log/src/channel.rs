@@ -1,6 +1,6 @@
 //! The two channels between a service and the node that replicates it.
 //!
-//! The service's clients send [`Proposal`]s to the node. The node sends [`Commit`]s to the service,
+//! The service's clients send [`Request`]s to the node. The node sends [`Commit`]s to the service,
 //! which applies them in log order. Commands are bytes and the service's output `A` is opaque, so
 //! the node can replicate any service.
 
@@ -82,7 +82,7 @@ pub enum Space {
 
 /// A client's request to the node.
 #[derive(Debug)]
-pub enum Proposal<A> {
+pub enum Request<A> {
     /// Replicates `command`. Completes when this node has applied it, or when it fails.
     Write { command: Bytes, reply: Responder<A> },
     /// Makes a read of the local state linearizable. Completes when this node has applied

@@ -22,7 +22,7 @@ use raftkv_kv::store::{Results, State};
 use raftkv_kv::testing::caller;
 use raftkv_kv::{Caller, Service, Session};
 use raftkv_log::channel::{
-    self, Change, ChangeFailure, Commit, CommitSender, Conflict, Failure, Leadership, Proposal, Rejection, RequestId,
+    self, Change, ChangeFailure, Commit, CommitSender, Conflict, Failure, Leadership, Rejection, Request, RequestId,
     StateCopy, Writes,
 };
 use raftkv_log::cluster::{ClientUrl, ClusterId, Member, PeerUrl, Profile};
@@ -159,13 +159,13 @@ impl Server {
 struct Node {
     commits: CommitSender<Results>,
     index: u64,
-    held: Vec<Proposal<Results>>,
+    held: Vec<Request<Results>>,
     holding: watch::Sender<usize>,
     taking: watch::Sender<usize>,
 }
 
 impl Node {
-    async fn run(mut self, mut proposals: mpsc::Receiver<Proposal<Results>>, mut mode: watch::Receiver<Mode>) {
+    async fn run(mut self, mut proposals: mpsc::Receiver<Request<Results>>, mut mode: watch::Receiver<Mode>) {
         loop {
             let now = *mode.borrow_and_update();
             tokio::select! {
@@ -190,43 +190,43 @@ impl Node {
         }
     }
 
-    fn respond(&mut self, proposal: Proposal<Results>, mode: Mode) {
+    fn respond(&mut self, proposal: Request<Results>, mode: Mode) {
         match (proposal, mode) {
-            (Proposal::Write { reply, .. }, Mode::Reject(failure)) => channel::respond(reply, Err(failure)),
+            (Request::Write { reply, .. }, Mode::Reject(failure)) => channel::respond(reply, Err(failure)),
             // Reads continue while a disk is full.
-            (Proposal::Read { reply }, Mode::Reject(Failure::Rejected(rejection)))
+            (Request::Read { reply }, Mode::Reject(Failure::Rejected(rejection)))
                 if rejection != Rejection::DiskFull =>
             {
                 channel::respond(reply, Err(rejection));
             }
-            (Proposal::Write { command, reply }, _) => {
+            (Request::Write { command, reply }, _) => {
                 self.index += 1;
                 let request = RequestId { node: 1, boot: 1, counter: self.index };
                 let (index, writes, replies) = (self.index, Writes::one(request, command), vec![Some(reply)]);
                 self.commits.publish(vec![Commit::Apply { index, term: 3, writes, replies }]).unwrap();
             }
-            (Proposal::Read { reply }, _) => {
+            (Request::Read { reply }, _) => {
                 self.commits.publish(vec![Commit::Barrier { replies: vec![reply] }]).unwrap();
             }
-            (Proposal::Reconfigure { reply, .. }, Mode::Reject(Failure::Rejected(rejection))) => {
+            (Request::Reconfigure { reply, .. }, Mode::Reject(Failure::Rejected(rejection))) => {
                 channel::respond(reply, Err(ChangeFailure::Rejected(rejection)));
             }
-            (Proposal::Reconfigure { reply, .. }, Mode::Reject(Failure::Unknown)) => {
+            (Request::Reconfigure { reply, .. }, Mode::Reject(Failure::Unknown)) => {
                 channel::respond(reply, Err(ChangeFailure::Unknown));
             }
             // It accepts odd IDs only.
-            (Proposal::Reconfigure { change: Change::Join(_), reply }, _) => channel::respond(reply, Ok(5)),
-            (Proposal::Reconfigure { change, reply }, _) => {
+            (Request::Reconfigure { change: Change::Join(_), reply }, _) => channel::respond(reply, Ok(5)),
+            (Request::Reconfigure { change, reply }, _) => {
                 let id = change.member();
                 channel::respond(reply, if id % 2 == 1 { Ok(id) } else { Err(Conflict::LastVoter(id).into()) });
             }
-            (Proposal::Describe { reply }, _) => drop(reply.send(Default::default())),
-            (Proposal::Lags { reply }, _) => {
+            (Request::Describe { reply }, _) => drop(reply.send(Default::default())),
+            (Request::Lags { reply }, _) => {
                 channel::respond(reply, Some([(7, Lag { entries: 3, is_up: true })].into()));
             }
-            (Proposal::Positions { reply }, _) => channel::respond(reply, Default::default()),
-            (Proposal::Status { reply }, _) => channel::respond(reply, status(self.index)),
-            (Proposal::Copy { reply }, _) => {
+            (Request::Positions { reply }, _) => channel::respond(reply, Default::default()),
+            (Request::Status { reply }, _) => channel::respond(reply, status(self.index)),
+            (Request::Copy { reply }, _) => {
                 let (snapshot_reply, data) = oneshot::channel();
                 self.commits.publish(vec![Commit::Snapshot { reply: snapshot_reply }]).unwrap();
                 let members = vec![Member { id: 1, urls: Vec::new() }];

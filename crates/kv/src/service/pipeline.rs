@@ -250,7 +250,7 @@ impl<'a> Pipeline<'a> {
 
 #[cfg(test)]
 mod tests {
-    use raftkv_log::channel::Proposal;
+    use raftkv_log::channel::Request;
     use raftkv_log::{Failure, Rejection};
 
     use super::*;
@@ -265,11 +265,11 @@ mod tests {
         Op::Get(Query::new(KeyRange::One(b"k".into())))
     }
 
-    /// Runs a pipeline while `log` handles the proposals. Returns the value that each operation read.
+    /// Runs a pipeline while `log` handles the requests. Returns the value that each operation read.
     async fn run(
         member: &mut Member,
         ops: Vec<Op<'_>>,
-        log: impl FnMut(&Member, Proposal<crate::store::Results>),
+        log: impl FnMut(&Member, Request<crate::store::Results>),
     ) -> Vec<Result<Option<u8>, PipelineError>> {
         let (service, caller) = (member.service.clone(), caller());
         let mut pipeline = service.session(&caller).pipeline();
@@ -289,33 +289,33 @@ mod tests {
 
     #[tokio::test]
     async fn writes_share_a_command_and_keep_their_order() {
-        let (mut member, mut proposals) = (Member::start(), 0);
+        let (mut member, mut requests) = (Member::start(), 0);
         let ops = vec![get(), get(), put(b"a"), put(b"too large"), put(b"b"), get(), put(b"c"), get()];
-        let values = run(&mut member, ops, |member, proposal| {
-            proposals += 1;
-            member.commit(proposal);
+        let values = run(&mut member, ops, |member, request| {
+            requests += 1;
+            member.commit(request);
         });
         let too_large = Err(Error::ValueTooLarge { max: 1 }.into());
         let expected = [Ok(None), Ok(None), Ok(None), too_large, Ok(None), Ok(Some(b'b')), Ok(None), Ok(Some(b'c'))];
         assert_eq!(values.await, expected);
-        assert_eq!(proposals, 3, "one barrier and two batches");
+        assert_eq!(requests, 3, "one barrier and two batches");
     }
 
     /// Each append copies the value, so one entry with all of them would take 300 MiB.
     #[tokio::test]
     async fn expensive_pipeline_is_split_in_order() {
-        let (mut member, mut proposals) = (Member::start(), 0);
+        let (mut member, mut requests) = (Member::start(), 0);
         member.apply(2, Command::Put { key: b"k", value: &vec![b'v'; 3 << 20] });
         let suffixes: Vec<u8> = (0..100).collect();
         let appends = suffixes.chunks(1).map(|value| Op::Append { key: b"k".into(), value: value.into() }).collect();
-        let values = run(&mut member, appends, |member, proposal| {
-            proposals += 1;
-            member.commit(proposal);
+        let values = run(&mut member, appends, |member, request| {
+            requests += 1;
+            member.commit(request);
         });
         assert_eq!(values.await, [Ok(None); 100]);
         let found = member.session().get(b"k", None, Consistency::Stale).await.unwrap().value.unwrap();
         assert_eq!(found.value[3 << 20..], suffixes);
-        assert!((11..20).contains(&proposals), "{proposals} entries");
+        assert!((11..20).contains(&requests), "{requests} entries");
     }
 
     /// The rejected write never reaches the log, so it does not show that the member is up to date.
@@ -324,8 +324,8 @@ mod tests {
         let mut member = Member::start();
         member.apply(2, Command::Put { key: b"k", value: b"old" });
         member.service = member.service.quota(0);
-        let values = run(&mut member, vec![put(b"a"), get()], |_, proposal| match proposal {
-            Proposal::Read { reply } => reply.send(Err(Rejection::NoLeader)).unwrap(),
+        let values = run(&mut member, vec![put(b"a"), get()], |_, request| match request {
+            Request::Read { reply } => reply.send(Err(Rejection::NoLeader)).unwrap(),
             other => panic!("{other:?}"),
         });
         assert_eq!(values.await, [Err(Error::StoreFull.into()), Err(Error::NotApplied(Rejection::NoLeader).into())]);
@@ -334,8 +334,8 @@ mod tests {
     #[tokio::test]
     async fn nothing_overtakes_write_with_unknown_outcome() {
         let mut member = Member::start();
-        let values = run(&mut member, vec![put(b"a"), put(b"b"), get(), put(b"c")], |_, proposal| match proposal {
-            Proposal::Write { reply, .. } => reply.send(Err(Failure::Unknown)).unwrap(),
+        let values = run(&mut member, vec![put(b"a"), put(b"b"), get(), put(b"c")], |_, request| match request {
+            Request::Write { reply, .. } => reply.send(Err(Failure::Unknown)).unwrap(),
             other => panic!("{other:?}"),
         });
         let (unknown, skipped) = (Err(Error::Unknown.into()), Err(PipelineError::Skipped));

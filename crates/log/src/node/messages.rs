@@ -11,7 +11,7 @@ use super::durable_log::OnDurable;
 use super::members::DirectoryCheck;
 use super::snapshotter::Received;
 use super::{Node, Stopped};
-use crate::channel::{self, COMMAND_BYTES_MAX, Proposal, Rejection, RequestId, Space, Writes};
+use crate::channel::{self, COMMAND_BYTES_MAX, Rejection, Request, RequestId, Space, Writes};
 use crate::clock::Timestamp;
 use crate::cluster::Process;
 use crate::metrics::Reason;
@@ -64,9 +64,9 @@ impl<A: Send + 'static> Node<A> {
             Event::SnapshotSent { peer, delivered } => {
                 self.snapshotter.on_sent(peer, delivered, &mut self.core, self.now);
             }
-            Event::Join { change, reply } => self.on_request(Proposal::Reconfigure { change, reply }),
+            Event::Join { change, reply } => self.on_request(Request::Reconfigure { change, reply }),
             Event::Call { body, reply } => self.on_call(&body, reply),
-            Event::Describe { reply } => self.on_request(Proposal::Describe { reply }),
+            Event::Describe { reply } => self.on_request(Request::Describe { reply }),
             Event::Located { peer, url } => {
                 if self.members.locate(peer, url.clone()) {
                     info!(peer, %url, "found a member at a new address");

@@ -1,6 +1,6 @@
 //! The node: a single task that owns raft and orders its side effects.
 //!
-//! It receives client proposals and peer messages, persists entries, sends messages, and publishes
+//! It receives client requests and peer messages, persists entries, sends messages, and publishes
 //! commits. It only waits for events, and never blocks on the disk, a peer or the service.
 //!
 //! `Node::serve` is the event loop. Each concern has its own file:
@@ -88,7 +88,7 @@ pub use self::retention::Policy;
 pub use self::rules::Rules;
 use self::snapshotter::{Finished, Snapshotter};
 use crate::channel::{
-    self, Change, ChangeFailure, CommitSender, Failure, JoinRequest, Leadership, Proposal, Rejection, ServiceGone,
+    self, Change, ChangeFailure, CommitSender, Failure, JoinRequest, Leadership, Rejection, Request, ServiceGone,
     Space, StateCopy,
 };
 use crate::clock::{Clock, ClockRole};
@@ -131,7 +131,7 @@ pub struct Settings {
 
 /// The node's connections to the service, the disk and its peers.
 pub struct NodeIo<A> {
-    pub proposals: mpsc::Receiver<Proposal<A>>,
+    pub requests: mpsc::Receiver<Request<A>>,
     pub commits: CommitSender<A>,
     pub rules: Rules,
     pub leadership: watch::Sender<Leadership>,
@@ -246,7 +246,7 @@ pub struct Node<A> {
     /// then reset to the applied membership, because overwritten entries may have listed others.
     last_index_at_start: Option<u64>,
 
-    requests: mpsc::Receiver<Proposal<A>>,
+    requests: mpsc::Receiver<Request<A>>,
     core: Core,
     election: Election,
     members: Members,
@@ -294,7 +294,7 @@ impl<A: Send + 'static> Node<A> {
             reads: Reads::new(id, boot),
             commits: Commits::new(io.commits, applied),
             snapshotter: Snapshotter::new(id, io.snapshots, origin),
-            requests: io.proposals,
+            requests: io.requests,
             rules: io.rules,
             clock: io.clock,
             peers: io.peers,
@@ -531,28 +531,28 @@ impl<A: Send + 'static> Node<A> {
         }
     }
 
-    fn on_request(&mut self, request: Proposal<A>) {
+    fn on_request(&mut self, request: Request<A>) {
         // The current tick has partly passed. Without the 1, a request could time out too early.
         let deadline = self.now + self.request_ticks + 1;
         match request {
-            Proposal::Write { command, reply } => match self.write_rejection(|| (self.rules.space)(&command)) {
+            Request::Write { command, reply } => match self.write_rejection(|| (self.rules.space)(&command)) {
                 Some(rejection) => channel::respond(reply, Err(Failure::Rejected(rejection))),
                 None => self.proposals.accept(command, reply, deadline),
             },
-            Proposal::Read { reply } if self.stop_by.is_some() => channel::respond(reply, Err(Rejection::Stopping)),
-            Proposal::Read { reply } => self.reads.accept(reply, deadline),
+            Request::Read { reply } if self.stop_by.is_some() => channel::respond(reply, Err(Rejection::Stopping)),
+            Request::Read { reply } => self.reads.accept(reply, deadline),
             // Allowed on a full disk, because it may add members with free space.
-            Proposal::Reconfigure { change, reply } => match self.write_rejection(|| Space::Frees) {
+            Request::Reconfigure { change, reply } => match self.write_rejection(|| Space::Frees) {
                 Some(rejection) => channel::respond(reply, Err(ChangeFailure::Rejected(rejection))),
                 None => self.changes.accept(change, reply, deadline),
             },
-            Proposal::Status { reply } => channel::respond(reply, self.status()),
-            Proposal::Describe { reply } => {
+            Request::Status { reply } => channel::respond(reply, self.status()),
+            Request::Describe { reply } => {
                 channel::respond(reply, self.members.view(self.election.leader(), self.core.status().commit))
             }
-            Proposal::Lags { reply } => self.find_lags(reply),
-            Proposal::Positions { reply } => self.find_positions(reply),
-            Proposal::Copy { reply } => channel::respond(reply, self.copy_state()),
+            Request::Lags { reply } => self.find_lags(reply),
+            Request::Positions { reply } => self.find_positions(reply),
+            Request::Copy { reply } => channel::respond(reply, self.copy_state()),
         }
     }
 

@@ -9,7 +9,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 
 use super::apply::View;
 use super::backup::Backup;
-use crate::channel::{Applied, COMMAND_BYTES_MAX, Change, ChangeFailure, Failure, Leadership, Proposal, Rejection};
+use crate::channel::{Applied, COMMAND_BYTES_MAX, Change, ChangeFailure, Failure, Leadership, Rejection, Request};
 use crate::clock::Timestamp;
 use crate::cluster::{ClusterId, PeerUrl};
 use crate::discovery::Report;
@@ -21,7 +21,7 @@ use crate::status::{Lags, NodeStatus, Positions};
 #[derive(Debug)]
 pub struct Handle<S: StateMachine> {
     pub(super) id: u64,
-    pub(crate) proposals: mpsc::Sender<Proposal<S::Output>>,
+    pub(crate) requests: mpsc::Sender<Request<S::Output>>,
     pub(super) leadership: watch::Receiver<Leadership>,
     pub(super) view: View<S>,
     pub(super) own_urls: Arc<[PeerUrl]>,
@@ -32,7 +32,7 @@ impl<S: StateMachine> Clone for Handle<S> {
     fn clone(&self) -> Self {
         Handle {
             id: self.id,
-            proposals: self.proposals.clone(),
+            requests: self.requests.clone(),
             leadership: self.leadership.clone(),
             view: self.view.clone(),
             own_urls: self.own_urls.clone(),
@@ -45,12 +45,12 @@ impl<S: StateMachine> Handle<S> {
     /// Creates a handle for member 1 from the ends of its channels.
     #[cfg(any(test, feature = "testing"))]
     pub fn new(
-        proposals: mpsc::Sender<Proposal<S::Output>>,
+        requests: mpsc::Sender<Request<S::Output>>,
         leadership: watch::Receiver<Leadership>,
         view: View<S>,
         own_urls: Vec<PeerUrl>,
     ) -> Self {
-        Handle { id: 1, proposals, leadership, view, own_urls: own_urls.into(), tls: Tls::default() }
+        Handle { id: 1, requests, leadership, view, own_urls: own_urls.into(), tls: Tls::default() }
     }
 
     /// Replicates a command, and returns its result once this member has applied it.
@@ -67,7 +67,7 @@ impl<S: StateMachine> Handle<S> {
             return Err(Failure::Rejected(Rejection::TooLarge));
         }
         let (reply, response) = oneshot::channel();
-        self.send(Proposal::Write { command, reply }).map_err(Failure::Rejected)?;
+        self.send(Request::Write { command, reply }).map_err(Failure::Rejected)?;
         // If the member stops first, the write may already be in a log.
         response.await.unwrap_or(Err(Failure::Unknown))
     }
@@ -98,7 +98,7 @@ impl<S: StateMachine> Handle<S> {
 
     /// Whether the node has stopped. The local state may then be unsafe to serve.
     pub fn has_stopped(&self) -> bool {
-        self.proposals.is_closed()
+        self.requests.is_closed()
     }
 
     /// Waits until this member has applied every write that any member acknowledged before this
@@ -110,7 +110,7 @@ impl<S: StateMachine> Handle<S> {
     /// request timeout.
     pub async fn barrier(&self) -> Result<(), Rejection> {
         let (reply, response) = oneshot::channel();
-        self.send(Proposal::Read { reply })?;
+        self.send(Request::Read { reply })?;
         response.await.unwrap_or(Err(Rejection::Stopping))
     }
 
@@ -139,7 +139,7 @@ impl<S: StateMachine> Handle<S> {
     /// that it was not applied.
     pub async fn reconfigure(&self, change: Change) -> Result<u64, ChangeFailure> {
         let (reply, response) = oneshot::channel();
-        self.send(Proposal::Reconfigure { change, reply }).map_err(ChangeFailure::Rejected)?;
+        self.send(Request::Reconfigure { change, reply }).map_err(ChangeFailure::Rejected)?;
         response.await.unwrap_or(Err(ChangeFailure::Unknown))
     }
 
@@ -150,7 +150,7 @@ impl<S: StateMachine> Handle<S> {
     /// Fails if the member is overloaded or stopping.
     pub async fn status(&self) -> Result<NodeStatus, Rejection> {
         let (reply, response) = oneshot::channel();
-        self.send(Proposal::Status { reply })?;
+        self.send(Request::Status { reply })?;
         let mut status = response.await.map_err(|_| Rejection::Stopping)?;
         // The node knows nothing about TLS.
         for member in &mut status.members {
@@ -172,7 +172,7 @@ impl<S: StateMachine> Handle<S> {
     pub async fn backup(&self) -> Result<Backup, Rejection> {
         self.barrier().await?;
         let (reply, response) = oneshot::channel();
-        self.send(Proposal::Copy { reply })?;
+        self.send(Request::Copy { reply })?;
         let mut copy = response.await.unwrap_or(Err(Rejection::Stopping))?;
         let write_data = (&mut copy.data).await.map_err(|_| Rejection::Stopping)?;
         Ok(Backup::new(copy, write_data))
@@ -181,7 +181,7 @@ impl<S: StateMachine> Handle<S> {
     /// Returns how far each member is behind the leader, or `None` if no leader responds.
     pub async fn lags(&self) -> Option<Lags> {
         let (reply, response) = oneshot::channel();
-        self.send(Proposal::Lags { reply }).ok()?;
+        self.send(Request::Lags { reply }).ok()?;
         response.await.ok()?
     }
 
@@ -193,7 +193,7 @@ impl<S: StateMachine> Handle<S> {
     /// Fails if the node is overloaded or has stopped.
     pub async fn positions(&self) -> Result<Positions, Rejection> {
         let (reply, response) = oneshot::channel();
-        self.send(Proposal::Positions { reply })?;
+        self.send(Request::Positions { reply })?;
         response.await.map_err(|_| Rejection::Stopping)
     }
 
@@ -244,12 +244,12 @@ impl<S: StateMachine> Handle<S> {
     /// Fails if the member is overloaded or stopping.
     pub async fn report(&self) -> Result<Report, Rejection> {
         let (reply, response) = oneshot::channel();
-        self.send(Proposal::Describe { reply })?;
+        self.send(Request::Describe { reply })?;
         response.await.map(Report::Member).map_err(|_| Rejection::Stopping)
     }
 
-    fn send(&self, proposal: Proposal<S::Output>) -> Result<(), Rejection> {
-        self.proposals.try_send(proposal).map_err(|error| match error {
+    fn send(&self, request: Request<S::Output>) -> Result<(), Rejection> {
+        self.requests.try_send(request).map_err(|error| match error {
             mpsc::error::TrySendError::Full(_) => Rejection::Busy,
             mpsc::error::TrySendError::Closed(_) => Rejection::Stopping,
         })

@@ -21,7 +21,7 @@ use crate::wal::{self, Wal};
 
 /// The connected parts of a member. The caller runs the node and the applier as two tasks.
 pub struct Wired<S: StateMachine> {
-    /// The client end of the propose channel.
+    /// The client end of the request channel.
     pub handle: Handle<S>,
     pub node: Node<S::Output>,
     /// The receiving end of the commit channel, for [`Applier::run`].
@@ -35,7 +35,7 @@ pub struct Wired<S: StateMachine> {
 ///                     start_wal      start_transport
 ///                          ▲ │        ▲ │
 ///                  appends │ ▼ events │ ▼ events
-/// Handle ──proposals──▶         Node          ──commits──▶ Applier
+/// Handle ──requests───▶         Node          ──commits──▶ Applier
 /// ```
 ///
 /// The server starts threads and sockets in the two functions. The simulations start models.
@@ -48,7 +48,7 @@ pub fn wire<S: StateMachine>(
     let Opened { wal, snapshots, replay, applier, .. } = opened;
     let WireOptions { node: settings, rules, own_urls, tls, metrics, .. } = options;
 
-    let (proposals_in, proposals) = mpsc::channel(options.proposals_max);
+    let (requests_in, requests) = mpsc::channel(options.requests_max);
     let (commits, commits_out) = channel::commits();
     let (wal_events_in, wal_events) = mpsc::unbounded_channel();
     let (peer_events_in, peer_events) = mpsc::channel(options.peer_events_max);
@@ -56,22 +56,11 @@ pub fn wire<S: StateMachine>(
 
     let (id, view, own_urls) = (settings.id, applier.view(), own_urls.into());
     let clock = view.clock.clone();
-    let handle = Handle { id, proposals: proposals_in, leadership: leadership_out, view, own_urls, tls };
+    let handle = Handle { id, requests: requests_in, leadership: leadership_out, view, own_urls, tls };
     let wal = start_wal(wal, wal_events_in)?;
     let peers = start_transport(&handle, peer_events_in);
-    let io = NodeIo {
-        proposals,
-        commits,
-        rules,
-        leadership,
-        clock,
-        wal,
-        wal_events,
-        peers,
-        peer_events,
-        snapshots,
-        metrics,
-    };
+    let io =
+        NodeIo { requests, commits, rules, leadership, clock, wal, wal_events, peers, peer_events, snapshots, metrics };
     Ok(Wired { handle, node: Node::new(settings, replay, io), commits: commits_out, applier })
 }
 
@@ -79,8 +68,8 @@ pub fn wire<S: StateMachine>(
 pub struct WireOptions {
     pub node: Settings,
     pub rules: Rules,
-    /// Proposals on their way to the node. Further ones are rejected as busy.
-    pub proposals_max: usize,
+    /// Requests on their way to the node. Further ones are rejected as busy.
+    pub requests_max: usize,
     /// Events on their way from the peers to the node. Further ones wait in TCP's buffers.
     pub peer_events_max: usize,
     pub own_urls: Vec<PeerUrl>,
@@ -107,7 +96,7 @@ impl WireOptions {
         WireOptions {
             node,
             rules,
-            proposals_max: 8192,
+            requests_max: 8192,
             peer_events_max: 4096,
             own_urls: Vec::new(),
             tls: Tls::default(),

@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
 use std::sync::mpsc;
 
 use futures_util::future::{join, join_all};
-use raftkv_log::channel::Proposal;
+use raftkv_log::channel::Request;
 
 use super::*;
 use crate::testing::{Member, caller};
@@ -29,18 +29,18 @@ fn increment(context: &mut TxnContext<'_>, key: u8) -> Vec<OpResult> {
 #[tokio::test(start_paused = true)]
 async fn conflict_repeats_only_the_rest_of_a_batch() {
     raftkv_net::blocking::in_place();
-    let (mut member, mut proposals) = (Member::start(), 0);
+    let (mut member, mut requests) = (Member::start(), 0);
     let service = member.service.clone();
     let scripts = run_as(&service, "", 3, |context, nth| increment(context, b"aba"[nth]));
-    let results = member.serve(scripts, |member, proposal: Proposal<_>| {
-        proposals += 1;
-        if proposals == 1 {
+    let results = member.serve(scripts, |member, request: Request<_>| {
+        requests += 1;
+        if requests == 1 {
             member.apply(2, crate::command::Command::Put { key: b"b", value: b"7" });
         }
-        member.commit(proposal);
+        member.commit(request);
     });
     assert_eq!(results.await, [1, 8, 2].map(|number| Ok(vec![OpResult::Added { number }])));
-    assert_eq!((proposals, service.claims.exist()), (2, false));
+    assert_eq!((requests, service.claims.exist()), (2, false));
 }
 
 /// One Lua instruction can run for minutes.

@@ -24,9 +24,9 @@ impl Fixture {
     /// Returns an empty store with a running dispatcher.
     async fn start() -> Self {
         let applier = Applier::new(Store::from(State::bootstrapped(1)));
-        let (proposals, _) = mpsc::channel(1);
+        let (requests, _) = mpsc::channel(1);
         let (_, leadership) = watch::channel(Leadership::default());
-        let log = Handle::new(proposals, leadership, applier.view(), Vec::new());
+        let log = Handle::new(requests, leadership, applier.view(), Vec::new());
         let watchers = Arc::<Watchers>::default();
         let (of_dispatcher, watched) = (log.clone(), watchers.clone());
         tokio::spawn(async move {

@@ -338,7 +338,7 @@ fn data_dir(disk: &MemoryDisk, policy: Policy, metrics: &Arc<Metrics>) -> DataDi
 /// A running member 1.
 struct TestNode {
     disk: MemoryDisk,
-    requests: mpsc::Sender<Proposal<u64>>,
+    requests: mpsc::Sender<Request<u64>>,
     handle: Handle<Counter>,
     others: FakePeers,
     forwarded: mpsc::UnboundedReceiver<Forwarded>,
@@ -359,7 +359,7 @@ impl TestNode {
         };
         let opened = opened.unwrap();
         let mut options = WireOptions::new(&opened, Profile { command_format: 1, ..Profile::default() }, 7, metrics);
-        (options.node.reserve_bytes, options.proposals_max, options.peer_events_max) = (1 << 10, 1000, 10_000);
+        (options.node.reserve_bytes, options.requests_max, options.peer_events_max) = (1 << 10, 1000, 10_000);
         let (mut log, mut peers) = (None, None);
         let wired = wire(opened, options, ManualWriter::start_into(&mut log), |_, events| {
             Box::new(peers.insert(FakePeers::sending_to(events)).0.clone())

@@ -1,6 +1,6 @@
 use raftkv_log::Rejection;
 use raftkv_log::Timestamp;
-use raftkv_log::channel::{Commit, Proposal};
+use raftkv_log::channel::{Commit, Request};
 
 use super::*;
 use crate::command::{AuthChange, Envelope, Identity, ROOT};
@@ -43,7 +43,7 @@ async fn token_expires_unless_it_is_used() {
     tokens.into_iter().for_each(|token| member.issue(token));
     let _stream = log_in("streaming").await;
     log_in("early").await;
-    member.serve(sleep(2 * RENEWAL_INTERVAL), |_, proposal| panic!("an early renewal: {proposal:?}")).await;
+    member.serve(sleep(2 * RENEWAL_INTERVAL), |_, request| panic!("an early renewal: {request:?}")).await;
 
     member.set_clock(TOKEN_TTL_MILLIS * 3 / 4);
     log_in("late").await;
@@ -74,7 +74,7 @@ async fn member_catches_up_before_it_rejects_a_token() {
     let denied = Err(ApplyError::Denied(Denial::InvalidCredentials).into());
     assert_eq!(member.serve(request("wrong"), Member::commit).await, denied);
     let no_leader = |_: &Member, barrier| match barrier {
-        Proposal::Read { reply } => reply.send(Err(Rejection::NoLeader)).unwrap(),
+        Request::Read { reply } => reply.send(Err(Rejection::NoLeader)).unwrap(),
         other => panic!("{other:?}"),
     };
     assert_eq!(member.serve(request("unknown"), no_leader).await, Err(Error::NotApplied(Rejection::NoLeader)));
