@@ -7,6 +7,7 @@
 //!
 //! | file | owns |
 //! |---|---|
+//! | `iteration` | the steps that follow each event, and their order |
 //! | `core` | raft and its `Ready`, and which message must wait for which write |
 //! | `election`, `failure_detector` | the current leader, member liveness, early elections |
 //! | `durable_log` | in-flight appends, free disk space |
@@ -38,6 +39,7 @@ mod failure_detector;
 pub mod fuzzing;
 mod group_commit;
 mod hung_disk;
+mod iteration;
 mod liveness_check;
 mod logged_change;
 mod logger;
@@ -60,25 +62,22 @@ mod timer;
 use std::sync::Arc;
 use std::time::Duration;
 
-use raft::eraftpb::{ConfChangeV2, EntryType, Message, MessageType};
 use raftkv_net::blocking;
 use tokio::runtime;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinError;
 use tokio::time::{MissedTickBehavior, timeout};
 use tokio_util::sync::CancellationToken;
-use tracing::{info, warn};
+use tracing::warn;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use self::changes::Changes;
 use self::commits::Commits;
-use self::core::{Core, Effects};
+use self::core::Core;
 use self::durable_log::DurableLog;
 use self::election::Election;
 use self::hung_disk::HungDisk;
-use self::logged_change::LoggedChange;
 use self::members::Members;
-use self::memory_log::entry_writes;
 use self::notice::Notice;
 use self::proposals::Proposals;
 use self::reads::Reads;
@@ -88,8 +87,7 @@ pub use self::retention::Policy;
 pub use self::rules::Rules;
 use self::snapshotter::{Finished, Snapshotter};
 use crate::channel::{
-    self, Change, ChangeFailure, CommitSender, Failure, JoinRequest, Leadership, Rejection, Request, ServiceGone,
-    Space, StateCopy,
+    self, ChangeFailure, CommitSender, Failure, Leadership, Rejection, Request, ServiceGone, Space, StateCopy,
 };
 use crate::clock::{Clock, ClockRole};
 use crate::cluster::{ClusterId, PeerUrl, Process};
@@ -325,9 +323,13 @@ impl<A: Send + 'static> Node<A> {
         self.members.iter().any(|member| member.id != self.settings.id)
     }
 
+    fn is_removed(&self) -> bool {
+        self.members.is_removed(self.settings.id)
+    }
+
     /// Handles events until the node has stopped, or `until` holds after an iteration.
     async fn serve(&mut self, stop: &CancellationToken, until: fn(&Self) -> bool) -> Result<(), Stopped> {
-        if self.members.is_removed(self.settings.id) {
+        if self.is_removed() {
             return Err(Stopped::Removed);
         }
         let mut ticks = tokio::time::interval(self.settings.tick);
@@ -383,92 +385,6 @@ impl<A: Send + 'static> Node<A> {
             self.on_request(request);
         }
         Ok(())
-    }
-
-    /// Feeds pending requests to raft and carries out its effects. The order of the steps matters.
-    ///
-    /// Returns whether to iterate again, because the effects have unblocked a request. It would
-    /// otherwise wait for the next event, which may be a tick.
-    fn iterate(&mut self) -> Result<bool, Stopped> {
-        let now = self.now;
-        // A single voter has no peers whose events could start its election.
-        self.election.campaign_at_start(&mut self.core, &self.members, false);
-        // The next steps forward requests to the leader.
-        self.note_leadership();
-        self.proposals.propose(&mut self.core, &self.members, &mut self.wal, &*self.peers, self.rules, now);
-        self.changes.propose(&mut self.core, &self.members, &self.election, &*self.peers, now);
-        // Reads wait for the cluster ID, because a reader may need it.
-        let had_cluster_id = self.members.cluster_id().is_some();
-        if had_cluster_id {
-            self.reads.request_index(&mut self.core, now);
-        }
-        self.commits.notify_followers(&mut self.core);
-
-        let Effects { mut messages, writes, restored, committed, changes, reads } = self.core.handle_ready();
-        let mut is_unblocked = !changes.is_empty();
-        // The disk and the followers work in parallel. The core holds back any message that depends
-        // on a write.
-        self.wal.write(writes);
-        let is_snapshot = |message: &mut Message| message.get_msg_type() == MessageType::MsgSnapshot;
-        let snapshot_messages = Vec::from_iter(messages.extract_if(.., is_snapshot));
-        self.send(messages);
-        // A received snapshot replaces the state before any later entry is applied.
-        if let Some(metadata) = restored {
-            let was_joining = self.members.is_joining();
-            self.snapshotter.restore(&metadata, &self.core, &mut self.members, &mut self.commits, now);
-            if was_joining && !self.members.is_joining() {
-                self.commits.note_joined();
-            }
-            self.connect_members();
-        }
-        self.snapshotter.drop_unused(&self.core);
-        // Update the membership entry by entry, because a snapshot records it at an exact index.
-        let mut changes = changes.into_iter().peekable();
-        let mut removed = Ok(());
-        for entry in committed {
-            if let Some((_, change)) = changes.next_if(|(index, _)| *index == entry.index) {
-                removed = removed.and(self.on_change_applied(&change));
-            } else if entry.get_entry_type() == EntryType::EntryConfChangeV2 {
-                self.changes.on_change_ignored();
-            }
-            self.snapshotter.count_published(entry_writes(&entry));
-            if self.wal.is_full() && self.rules.may_free_space(&entry) {
-                self.snapshotter.note_free_space();
-            }
-            self.commits.add(entry, &mut self.members, |request| self.proposals.committed(request))?;
-        }
-        // The removal of this member may allow the others to use newer commands.
-        if removed.is_ok() && self.members.command_format() > self.settings.process.profile.command_format {
-            return Err(Stopped::TooOld { format: self.members.command_format() });
-        }
-        self.proposals.note_committed();
-        if !had_cluster_id && let Some(cluster_id) = self.members.cluster_id() {
-            info!(%cluster_id, "cluster ID established");
-            self.peers.set_cluster_id(cluster_id);
-            self.members.forget_older_cluster();
-            self.write_directory_ids();
-            self.proposals.retry_now();
-            is_unblocked = true;
-        }
-        // Reads come after the writes that they must see, and a snapshot after all that it covers.
-        let has_responses = !reads.is_empty();
-        self.commits.release_reads(self.reads.release(reads, self.commits.published()));
-        is_unblocked |= has_responses && self.reads.need_request(now);
-        self.snapshotter.take_if_due(&self.core, &self.members, &mut self.commits, &self.wal, now);
-        for message in snapshot_messages {
-            self.snapshotter.copy_for(message, &mut self.core, &self.members, &mut self.commits);
-        }
-        let published = self.commits.published();
-        if self.last_index_at_start.is_some_and(|last| published >= last.min(self.core.last_index())) {
-            self.last_index_at_start = None;
-            self.connect_members();
-        }
-        self.snapshotter.shrink_memory(&mut self.core, &self.members, &self.election, published, now);
-        if self.commits.publish()? {
-            self.metrics.raft_commit_index.set(self.core.status().commit.cast_signed());
-        }
-        // A removed member stops here, after publishing everything up to its removal.
-        removed.map(|()| is_unblocked)
     }
 
     fn tick(&mut self) {
@@ -617,46 +533,11 @@ impl<A: Send + 'static> Node<A> {
         Ok(())
     }
 
-    /// Handles a committed membership change that raft has applied.
-    fn on_change_applied(&mut self, change: &ConfChangeV2) -> Result<(), Stopped> {
-        let Some(logged) = LoggedChange::of(change) else {
-            return Ok(());
-        };
-        let change = &logged.change;
-        let was_joining = self.members.is_joining();
-        self.members.apply(change, self.core.conf_state());
-        if was_joining && !self.members.is_joining() {
-            self.commits.note_joined();
-        }
-        info!(id = change.member(), "members changed: {change}");
-        // A new member replays the replacements of the past.
-        if let Change::Join(JoinRequest { id, replaces: Some(old), .. }) = change
-            && !was_joining
-        {
-            warn!("member {old} has lost its data, and its machine has rejoined as member {id}; check its disk");
-            self.metrics.member_replacements.inc();
-        }
-        self.connect_members();
-        self.changes.on_applied(&logged);
-        if change.removed() == Some(self.settings.id) { Err(Stopped::Removed) } else { Ok(()) }
-    }
-
     /// Connects the transport to all members and disconnects removed ones.
     fn connect_members(&mut self) {
         self.members.take_newly_listed().into_iter().for_each(|id| self.peers.drop_peer(id));
         self.peers.set_peers(self.members.addresses());
         self.members.removed().for_each(|id| self.peers.drop_peer(id));
-    }
-
-    fn send(&mut self, mut messages: Vec<Message>) {
-        if messages.is_empty() {
-            return;
-        }
-        messages::set_backpressure(&mut messages, self.wal.is_full(), self.commits.is_congested());
-        if self.core.is_leader() {
-            messages::set_time(&mut messages, self.clock.now());
-        }
-        self.peers.send(messages);
     }
 
     /// Begins a graceful shutdown. A leader first transfers leadership.

@@ -5,6 +5,7 @@ use super::*;
 use crate::channel::{Conflict, Directory, JoinRequest};
 use crate::cluster::Process;
 use crate::node::call::{Call, to_json};
+use crate::node::logged_change::LoggedChange;
 use crate::transport::PeerCheck;
 
 impl TestNode {

@@ -16,7 +16,7 @@ use std::pin::Pin;
 use std::sync::{Mutex, MutexGuard};
 
 use bytes::Bytes;
-use raft::eraftpb::HardState;
+use raft::eraftpb::{HardState, Message, MessageType};
 use raftkv_net::blocking;
 use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
@@ -24,9 +24,9 @@ use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout};
 
 use self::leader::Leader;
-use super::core::{Start, bootstrap};
+use super::core::{Effects, Start, bootstrap};
 use super::*;
-use crate::channel::{RequestId, WriteSnapshot, Writes};
+use crate::channel::{Change, RequestId, WriteSnapshot, Writes};
 use crate::cluster::{BOOTSTRAP, LogPosition, Member, PeerUrl, Profile};
 use crate::replica::Handle;
 use crate::replica::data_dir::DataDir;
@@ -373,7 +373,7 @@ impl TestNode {
         tokio::spawn(applier.run(commits));
         TestNode {
             disk: disk.clone(),
-            requests: handle.proposals.clone(),
+            requests: handle.requests.clone(),
             handle,
             others,
             forwarded,
