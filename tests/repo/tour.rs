@@ -4,6 +4,9 @@ use std::fs;
 
 use raftkv_test_support::pages::root;
 
+/// The line that stands for the omitted lines of an excerpt.
+const OMISSION: &str = "// …";
+
 fn read(path: &str) -> String {
     fs::read_to_string(root().join(path)).unwrap_or_else(|error| panic!("read {path}: {error}"))
 }
@@ -25,7 +28,37 @@ fn linked_files_define_their_names() {
     }
 }
 
-/// An excerpt comes from the file of the last link before it. It may leave lines out.
+/// Returns the lines without their indentation, each between two line breaks.
+fn unindent(code: &str) -> String {
+    let lines = Vec::from_iter(code.trim().lines().map(str::trim));
+    format!("\n{}\n", lines.join("\n"))
+}
+
+/// Returns the first part of an excerpt that is not contiguous source after the previous part.
+fn find_mismatch<'a>(excerpt: &'a str, source: &str) -> Option<&'a str> {
+    let source = unindent(source);
+    let mut rest = source.as_str();
+    for part in excerpt.split(OMISSION) {
+        // Adjacent parts would share a line break, so each mark must stand for at least one line.
+        match rest.split_once(&unindent(part)) {
+            Some((_, after)) => rest = after,
+            None => return Some(part),
+        }
+    }
+    None
+}
+
+#[test]
+fn excerpt_must_mark_exactly_its_omissions() {
+    let source = "a\n    b\nc\n";
+    assert_eq!(find_mismatch("a\nb\n", source), None);
+    assert_eq!(find_mismatch("a\n// …\nc\n", source), None);
+    assert_eq!(find_mismatch("a\nc\n", source), Some("a\nc\n"));
+    assert_eq!(find_mismatch("a\n// …\nb\n", source), Some("\nb\n"));
+    assert_eq!(find_mismatch("c\n// …\na\n", source), Some("\na\n"));
+}
+
+/// An excerpt comes from the file of the last link before it.
 #[test]
 fn excerpts_match_their_files() {
     let tour = read("ARCHITECTURE.md");
@@ -36,10 +69,9 @@ fn excerpts_match_their_files() {
             assert!(pair[1].starts_with("text\n"), "no link precedes this excerpt:\n{}", pair[1]);
             continue;
         };
-        let source = read(path);
-        let mut lines = source.lines().map(str::trim);
-        for quoted in pair[1].lines().skip(1).map(str::trim) {
-            assert!(lines.any(|line| line == quoted), "{path} lacks this line, or has it earlier: {quoted}");
+        let (_language, excerpt) = pair[1].split_once('\n').unwrap();
+        if let Some(part) = find_mismatch(excerpt, &read(path)) {
+            panic!("{path} lacks these lines, or has them earlier; mark each omission with `{OMISSION}`:\n{part}");
         }
         checked += 1;
     }

@@ -67,7 +67,8 @@ impl Core {
                 let hard_state = self.raw.store().hard_state();
                 let vote = Vote { term: hard_state.term, candidate: hard_state.vote };
                 if self.written_vote != vote {
-                    (self.written_vote, self.vote_write) = (vote, number);
+                    self.written_vote = vote;
+                    self.vote_write = number;
                 }
                 self.last_write = number;
                 let hard_state = self.unwritten_hard_state();
