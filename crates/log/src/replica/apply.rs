@@ -8,12 +8,11 @@ use parking_lot::Mutex;
 use raftkv_net::blocking;
 use tokio::sync::{oneshot, watch};
 
-use super::loader::Loader;
 use super::seen::SeenRequests;
 use crate::channel::{self, Applied, Commit, CommitReceiver, ReadReply, Responder, WriteSnapshot, Writes};
 use crate::clock::Clock;
 use crate::cluster::ClusterId;
-use crate::state_machine::{Entry, Error, StateMachine, apply_entry};
+use crate::state_machine::{Entry, Error, StateMachine, apply_entry, restore_state};
 
 /// Writes that are applied under one lock, not counting the last entry's.
 const SLICE_WRITES: usize = 512;
@@ -86,7 +85,6 @@ pub struct Applier<S> {
     /// The writes that the state contains.
     seen: Mutex<SeenRequests>,
     changed: watch::Sender<()>,
-    pub(super) loader: Arc<Loader<S>>,
 }
 
 impl<S: StateMachine> Applier<S> {
@@ -101,7 +99,7 @@ impl<S: StateMachine> Applier<S> {
             changes,
             clock,
         };
-        Applier { view, seen: Mutex::default(), changed, loader: Arc::new(Loader::new()) }
+        Applier { view, seen: Mutex::default(), changed }
     }
 
     pub fn view(&self) -> View<S> {
@@ -161,16 +159,17 @@ impl<S: StateMachine> Applier<S> {
     /// Replaces the state with a snapshot. Readers see the old state until the whole snapshot is
     /// read. This blocks on the disk.
     pub fn restore(&self, index: u64, data: &mut dyn Read) -> Result<(), ApplyStopped> {
-        let loaded = self.loader.load(index, data, |(seen, mut state)| {
-            *self.seen.lock() = seen;
-            state.on_replace(&self.view.state());
-            self.view.clock.on_applied(0, state.last_entry_time());
-            // The old state is freed after the lock is released. That takes long for a million keys.
-            let old = std::mem::replace(&mut *self.view.state_mut(), state);
-            self.changed.send_replace(());
-            drop(old);
-        });
-        loaded.map_err(|source| ApplyStopped::Restore { index, source })
+        let failed = |source| ApplyStopped::Restore { index, source };
+        let seen = SeenRequests::read(data).map_err(|error| failed(error.into()))?;
+        let mut state: S = restore_state(index, data).map_err(failed)?;
+        *self.seen.lock() = seen;
+        state.on_replace(&self.view.state());
+        self.view.clock.on_applied(0, state.last_entry_time());
+        // The old state is freed after the lock is released. That takes long for a million keys.
+        let old = std::mem::replace(&mut *self.view.state_mut(), state);
+        self.changed.send_replace(());
+        drop(old);
+        Ok(())
     }
 
     /// Applies commits, none of which may be a [`Commit::Restore`].

@@ -5,7 +5,6 @@ mod apply;
 mod backup;
 pub mod data_dir;
 mod handle;
-mod loader;
 pub mod offline;
 mod options;
 mod seen;
@@ -31,7 +30,6 @@ pub use self::handle::Handle;
 pub use self::options::{Options, Owner, StartError, Startup, owner};
 #[cfg(any(test, feature = "testing"))]
 pub use self::seen::{set_window_size, window_size};
-use self::snapshot_files::Files;
 use self::startup::Started;
 use self::startup::environment::RealEnvironment;
 use self::wiring::{WireOptions, Wired, wire};
@@ -251,7 +249,7 @@ impl<S: StateMachine> Prepared<S> {
             urls: own_urls.clone(),
             callers: environment.callers.clone(),
             tls: tls.clone(),
-            snapshots: Arc::new(Files { snapshots: opened.snapshots.clone(), loader: opened.applier.loader.clone() }),
+            snapshots: opened.snapshots.clone(),
             metrics,
         };
         let Wired { handle, node, commits, applier } = wire(

@@ -1,51 +1,29 @@
 //! The snapshot files as the transport sees them.
 
 use std::io;
-use std::sync::Arc;
 
-use super::loader::{Loader, Preload};
 use crate::cluster::LogPosition;
-use crate::state_machine::StateMachine;
 use crate::transport::{SnapshotFiles, SnapshotSink};
 use crate::wal;
 use crate::wal::snapshot::{Incoming, Snapshots};
 
-pub struct Files<S> {
-    pub snapshots: Arc<Snapshots>,
-    pub loader: Arc<Loader<S>>,
-}
-
-impl<S: StateMachine> SnapshotFiles for Files<S> {
+impl SnapshotFiles for Snapshots {
     fn receive(&self) -> io::Result<Box<dyn SnapshotSink>> {
-        let incoming = self.snapshots.receive().map_err(io::Error::other)?;
-        Ok(Box::new(Sink { preload: self.loader.preload(&incoming), incoming, loader: self.loader.clone() }))
+        let incoming = Snapshots::receive(self).map_err(io::Error::other)?;
+        Ok(Box::new(incoming))
     }
 }
 
-/// An incoming snapshot.
-struct Sink<S> {
-    incoming: Incoming,
-    preload: Option<Preload<S>>,
-    loader: Arc<Loader<S>>,
-}
-
-impl<S: StateMachine> SnapshotSink for Sink<S> {
+impl SnapshotSink for Incoming {
     fn write(&mut self, bytes: &[u8]) -> io::Result<()> {
-        self.incoming.write(bytes).map_err(io::Error::other)?;
-        if let Some(preload) = &self.preload {
-            preload.note_size(self.incoming.size_bytes());
-        }
-        Ok(())
+        Incoming::write(self, bytes).map_err(io::Error::other)
     }
 
     fn finish(self: Box<Self>) -> io::Result<LogPosition> {
-        let meta = self.incoming.finish().map_err(|error| match error {
-            wal::Error::IncomingCorrupt { .. } => io::Error::new(io::ErrorKind::InvalidData, error),
-            error => io::Error::other(error),
-        })?;
-        if let Some(preload) = self.preload {
-            self.loader.keep(meta.index, preload);
+        match Incoming::finish(*self) {
+            Ok(meta) => Ok(meta.position()),
+            Err(error @ wal::Error::IncomingCorrupt { .. }) => Err(io::Error::new(io::ErrorKind::InvalidData, error)),
+            Err(error) => Err(io::Error::other(error)),
         }
-        Ok(meta.position())
     }
 }

@@ -23,7 +23,7 @@ use self::format::SnapshotWriter;
 pub use self::format::{MAGIC, SnapshotReader, etcd_padding};
 pub use self::meta::Meta;
 use self::synced_appender::{Destination, Outgoing, SyncedAppender};
-use super::disk::{Disk, DiskFile};
+use super::disk::Disk;
 use super::error::Error;
 use super::identity::SNAPSHOT_DIR;
 use crate::cluster::{BOOTSTRAP, LogPosition};
@@ -265,27 +265,17 @@ impl Incoming {
         Ok(result?)
     }
 
-    /// Returns the number of bytes received so far.
-    pub fn size_bytes(&self) -> u64 {
-        self.unfinished.file.size_bytes()
-    }
-
-    /// Opens the file a second time, for [`SnapshotReader::follow`].
-    pub fn reopen(&self) -> Result<(Box<dyn DiskFile>, PathBuf), Error> {
-        let Unfinished { snapshots, path, .. } = &self.unfinished;
-        Ok((snapshots.disk.open(path)?, path.clone()))
-    }
-
     /// Verifies the file, and only then turns it into a snapshot. It is durable when this returns.
     pub fn finish(self) -> Result<Meta, Error> {
         if self.failed {
             return Err(Error::IncomingCorrupt {
-                offset: self.size_bytes(),
+                offset: self.unfinished.file.size_bytes(),
                 why: "it could not be written to the disk".to_owned(),
             });
         }
-        let (file, path) = self.reopen()?;
-        let verified = SnapshotReader::open(file, &path).and_then(|(meta, reader)| {
+        let Unfinished { snapshots, path, .. } = &self.unfinished;
+        let file = snapshots.disk.open(path)?;
+        let verified = SnapshotReader::open(file, path).and_then(|(meta, reader)| {
             reader.verify()?;
             Ok(meta)
         });

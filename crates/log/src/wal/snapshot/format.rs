@@ -168,9 +168,6 @@ fn block_crc(salt: u64, number: u64, len: u32, bytes: &[u8]) -> u32 {
     crc32c::crc32c_append(crc32c::crc32c(&head), bytes)
 }
 
-/// Waits until a file has grown, and returns its new size. Returns `None` if it no longer grows.
-pub type WaitForGrowth = Box<dyn FnMut() -> Option<u64> + Send>;
-
 /// Reads the data of a snapshot file.
 ///
 /// Each block is verified before its data is returned. Reading reaches the end only if the file is
@@ -179,7 +176,6 @@ pub struct SnapshotReader {
     file: Box<dyn DiskFile>,
     path: PathBuf,
     file_bytes: u64,
-    wait_for_growth: WaitForGrowth,
     /// Offset of the next block.
     offset: u64,
     salt: u64,
@@ -200,21 +196,11 @@ impl SnapshotReader {
 
     /// Opens a file and reads its metadata.
     pub fn open(file: Box<dyn DiskFile>, path: &Path) -> Result<(Meta, SnapshotReader), Error> {
-        SnapshotReader::follow(file, path, Box::new(|| None))
-    }
-
-    /// Like [`SnapshotReader::open`], for a file that is still being written.
-    pub fn follow(
-        file: Box<dyn DiskFile>,
-        path: &Path,
-        wait_for_growth: WaitForGrowth,
-    ) -> Result<(Meta, SnapshotReader), Error> {
         let file_bytes = file.size()?;
         let mut reader = SnapshotReader {
             file,
             path: path.to_owned(),
             file_bytes,
-            wait_for_growth,
             offset: 0,
             salt: 0,
             number: 0,
@@ -296,10 +282,8 @@ impl SnapshotReader {
 
     /// Reads the next `len` bytes, or fails if the file ends first. The caller bounds `len`.
     fn read_next(&mut self, len: usize) -> Result<Vec<u8>, Error> {
-        while len as u64 > self.file_bytes - self.offset {
-            let size_bytes =
-                (self.wait_for_growth)().ok_or_else(|| self.corrupt(self.file_bytes, "the file is truncated"))?;
-            self.file_bytes = self.file_bytes.max(size_bytes);
+        if len as u64 > self.file_bytes - self.offset {
+            return Err(self.corrupt(self.file_bytes, "the file is truncated"));
         }
         let mut bytes = vec![0; len];
         self.file.read_at(self.offset, &mut bytes)?;
