@@ -1,9 +1,10 @@
 //! The name and addresses that a member advertises by default, and the hosts in its certificate.
 
 use std::collections::BTreeSet;
-use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use raftkv_log::{ClientUrl, PeerUrl};
+use raftkv_net::source_address;
 use rustix::system::uname;
 
 use crate::config::Config;
@@ -58,14 +59,11 @@ pub fn host(ip: IpAddr) -> String {
 
 /// Returns the source address of the default route, or loopback if there is none.
 fn own_address() -> IpAddr {
-    // Nothing is sent. These addresses are reserved for documentation.
-    let routes = [("0.0.0.0:0", "192.0.2.1:9"), ("[::]:0", "[2001:db8::1]:9")];
-    let source = |(any, other)| {
-        let socket = UdpSocket::bind(any).ok()?;
-        socket.connect(other).ok()?;
-        Some(socket.local_addr().ok()?.ip())
-    };
-    routes.into_iter().find_map(source).unwrap_or(Ipv4Addr::LOCALHOST.into())
+    // These addresses are reserved for documentation, so only the default route leads to them.
+    let ipv4 = Ipv4Addr::new(192, 0, 2, 1);
+    let ipv6 = Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1);
+    let source = source_address(ipv4.into()).or_else(|| source_address(ipv6.into()));
+    source.unwrap_or(Ipv4Addr::LOCALHOST.into())
 }
 
 #[cfg(test)]

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::time::Duration;
 
+use raftkv_net::source_address;
 use tokio::net::{TcpListener, lookup_host};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
@@ -62,13 +63,6 @@ fn is_own(ip: IpAddr) -> bool {
         IpAddr::V4(_) => socket.connect((ip, 9)).is_ok(),
         IpAddr::V6(_) => source_address(ip) == Some(ip),
     })
-}
-
-/// Returns the source address of the route to `ip`. Nothing is sent.
-fn source_address(ip: IpAddr) -> Option<IpAddr> {
-    let socket = UdpSocket::bind(if ip.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" }).ok()?;
-    socket.connect((ip, 9)).ok()?;
-    Some(socket.local_addr().ok()?.ip())
 }
 
 /// Returns the URLs that resolve to this machine.
