@@ -229,7 +229,7 @@ impl Survivor {
         urls.retain(|url| !(url.is_loopback() && own.contains(url)));
         // The log lacks the members that joined after a corruption, but they keep calling this one.
         if let Some(port) = own.first().map(PeerUrl::port).filter(|_| !self.salvaged.corruption.is_empty()) {
-            urls.extend(raftkv_log::listen_for_callers(port, tls).await.map_err(|error| match error {
+            urls.extend(raftkv_log::listen_for_peers(port, tls).await.map_err(|error| match error {
                 ListenError::Bind(source) => Error::Listen { port, source },
                 ListenError::Handshake { .. } => Error::SecuredPeer(error.to_string()),
             })?);

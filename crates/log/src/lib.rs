@@ -175,7 +175,7 @@ pub use cluster::{
 };
 pub use node::{Policy as SnapshotPolicy, Stopped as NodeStopped};
 pub use raftkv_net::{KeyFiles, PeerFiles, SecretSource, Tls, TlsError, TlsSources};
-pub use replica::startup::{ListenError, listen_for_callers};
+pub use replica::startup::{ListenError, listen_for_peers};
 pub use replica::{
     ApplyStopped, Backup, Handle, Options, Owner, Prepared, Replica, StartError, Startup, Stopped, offline, owner,
 };

@@ -249,7 +249,7 @@ impl Environment for Process {
         Ok(())
     }
 
-    fn take_callers(&self) -> BTreeSet<PeerUrl> {
+    fn take_inbound_peers(&self) -> BTreeSet<PeerUrl> {
         std::mem::take(&mut self.world.lock().host(self.host).callers)
     }
 

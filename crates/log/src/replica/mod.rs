@@ -247,7 +247,7 @@ impl<S: StateMachine> Prepared<S> {
             cluster_id: opened.replay.cluster_id(),
             replaces: opened.identity.replaces.clone(),
             urls: own_urls.clone(),
-            callers: environment.callers.clone(),
+            inbound_peers: environment.inbound_peers.clone(),
             tls: tls.clone(),
             snapshots: opened.snapshots.clone(),
             metrics,

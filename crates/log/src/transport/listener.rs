@@ -160,7 +160,7 @@ async fn route(
             check_host_and_version(request.headers())?;
             return join(shared, request.into_body()).await;
         }
-        STREAM => shared.callers.record(request.headers()),
+        STREAM => shared.inbound_peers.record(request.headers()),
         _ => {}
     }
     let requester = shared.identity.check_request(request.headers())?;

@@ -29,7 +29,7 @@
 //!
 //! 1. Formats, without I/O: `frame`, `propose`, `rejection`, `handshake`.
 //! 2. State: `events`, `outbox`, `snapshot/progress`, `spare`, `peer`,
-//!    `known_peers`, `callers`, `tasks`, `shared`.
+//!    `known_peers`, `inbound_peers`, `tasks`, `shared`.
 //! 3. Connections to a peer: `dial`, `exchange`, `discover`, `reverse`, `stream`, `probe`.
 //! 4. The peers as a whole: `supervisor`, which starts those tasks for each peer.
 //! 5. Requests: `forward`, `send_snapshot`, `receive_snapshot`, and `listener`, which
@@ -37,7 +37,6 @@
 //!
 //! Each file imports only files that come before it.
 
-mod callers;
 mod dial;
 mod discover;
 mod events;
@@ -48,6 +47,7 @@ pub mod frame;
 #[path = "../../testing/transport/fuzzing.rs"]
 pub mod fuzzing;
 mod handshake;
+mod inbound_peers;
 mod known_peers;
 mod listener;
 mod outbox;
@@ -80,16 +80,16 @@ use tokio::net::TcpListener;
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
-pub use self::callers::Callers;
 #[cfg(feature = "testing")]
 pub use self::discover::verify_joiner;
 pub use self::discover::{discover, find_duplicate, invite, join};
 pub use self::events::{Event, PeerCheck};
 pub use self::exchange::ForwardError;
+pub use self::inbound_peers::InboundPeers;
 pub use self::rejection::PeerRejection;
 use self::shared::Shared;
 pub use self::snapshot::{OutgoingSnapshot, SnapshotFiles, SnapshotSink};
-pub use self::startup_port::{StartupPort, record_caller};
+pub use self::startup_port::{StartupPort, record_inbound_peer};
 use self::supervisor::Supervisor;
 use crate::channel::{Rejection, RequestId};
 use crate::cluster::{ClusterId, Member, PeerUrl, Process};
@@ -120,7 +120,7 @@ pub struct Settings {
     pub replaces: Vec<ClusterId>,
     pub urls: Vec<PeerUrl>,
     /// Receives the URLs of the members that try to open a stream.
-    pub callers: Callers,
+    pub inbound_peers: InboundPeers,
     pub tls: Tls,
     pub metrics: Arc<Metrics>,
     pub snapshots: Arc<dyn SnapshotFiles>,

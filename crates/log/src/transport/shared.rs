@@ -10,10 +10,10 @@ use tokio::sync::{Mutex, Semaphore, mpsc};
 use tokio_util::sync::CancellationToken;
 
 use super::Settings;
-use super::callers::Callers;
 use super::events::{Event, EventSender};
 use super::frame::{Frame, FrameError};
 use super::handshake::LocalIdentity;
+use super::inbound_peers::InboundPeers;
 use super::known_peers::KnownPeers;
 use super::peer::Peer;
 use super::snapshot::{RECEIVING_MAX, SENDING_MAX, SnapshotFiles};
@@ -42,14 +42,24 @@ pub struct Shared {
     /// One permit for each snapshot that this member receives.
     pub snapshots_receiving: Arc<Semaphore>,
     leader: AtomicU64,
-    pub callers: Callers,
+    pub inbound_peers: InboundPeers,
     pub tls: Tls,
 }
 
 impl Shared {
     pub fn new(settings: Settings, events: mpsc::Sender<Event>, stop: CancellationToken) -> Arc<Shared> {
-        let Settings { id, bootstrap_hash, process, cluster_id, replaces, urls, callers, tls, metrics, snapshots } =
-            settings;
+        let Settings {
+            id,
+            bootstrap_hash,
+            process,
+            cluster_id,
+            replaces,
+            urls,
+            inbound_peers,
+            tls,
+            metrics,
+            snapshots,
+        } = settings;
         let identity = LocalIdentity::new(id, bootstrap_hash, &process, &urls).replacing(replaces);
         cluster_id.into_iter().for_each(|cluster_id| identity.set_cluster_id(cluster_id));
         let (reversed_in, reversed) = mpsc::channel(1);
@@ -66,7 +76,7 @@ impl Shared {
             snapshots_sending: Arc::new(Semaphore::new(SENDING_MAX)),
             snapshots_receiving: Arc::new(Semaphore::new(RECEIVING_MAX)),
             leader: AtomicU64::new(0),
-            callers,
+            inbound_peers,
             tls,
         })
     }

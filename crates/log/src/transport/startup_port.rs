@@ -1,4 +1,4 @@
-//! Serves the peer port until raft starts. It only reports its state and records its callers.
+//! Serves the peer port until raft starts. It only reports its state and records its inbound peers.
 
 use std::convert::Infallible;
 use std::io;
@@ -17,8 +17,8 @@ use tokio::time::timeout;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::IO_TIMEOUT;
-use super::callers::Callers;
 use super::handshake::DISCOVERY;
+use super::inbound_peers::InboundPeers;
 use super::rejection::NEEDS_TLS_RESPONSE;
 use crate::discovery::Report;
 
@@ -34,11 +34,16 @@ pub struct StartupPort {
 
 impl StartupPort {
     /// Serves `report` on the listeners.
-    pub fn serve(listeners: Vec<TcpListener>, tls: Tls, report: Report, callers: Callers) -> io::Result<Self> {
+    pub fn serve(
+        listeners: Vec<TcpListener>,
+        tls: Tls,
+        report: Report,
+        inbound_peers: InboundPeers,
+    ) -> io::Result<Self> {
         // The task uses duplicates, so that the port stays bound when the transport takes over.
         let duplicates = raftkv_net::duplicate(&listeners)?;
         let (report, stop) = (watch::Sender::new(report), CancellationToken::new());
-        let reporter = Reporter { report: report.subscribe(), callers };
+        let reporter = Reporter { report: report.subscribe(), inbound_peers };
         let limits = PortLimits { connections_max: CONNECTIONS_MAX, ..PortLimits::default() };
         tokio::spawn(raftkv_net::serve(duplicates, tls, reporter, limits, Default::default(), stop.clone()));
         Ok(StartupPort { listeners, report, _stop: stop.drop_guard() })
@@ -54,21 +59,21 @@ impl StartupPort {
     }
 }
 
-/// Answers one connection as a member that is loading its data, and records the caller.
-pub async fn record_caller(connection: Connection, callers: Callers) {
+/// Answers one connection as a member that is loading its data, and records the peer.
+pub async fn record_inbound_peer(connection: Connection, inbound_peers: InboundPeers) {
     let report = watch::channel(Report::Loading { directory_id: 0, boot: 0 }).1;
-    Reporter { report, callers }.serve(connection, CancellationToken::new()).await;
+    Reporter { report, inbound_peers }.serve(connection, CancellationToken::new()).await;
 }
 
 #[derive(Clone)]
 struct Reporter {
     report: watch::Receiver<Report>,
-    callers: Callers,
+    inbound_peers: InboundPeers,
 }
 
 impl Reporter {
     fn respond(&self, request: &Request<Incoming>) -> Response<Full<Bytes>> {
-        self.callers.record(request.headers());
+        self.inbound_peers.record(request.headers());
         if request.uri().path() == DISCOVERY {
             return Response::new(serde_json::to_vec(&*self.report.borrow()).expect("a report is plain data").into());
         }

@@ -225,7 +225,7 @@ mod tests {
             process: Process::default(),
             cluster_id: None,
             replaces: Vec::new(),
-            callers: Default::default(),
+            inbound_peers: Default::default(),
             tls: Default::default(),
             urls: vec![],
             metrics: Arc::default(),

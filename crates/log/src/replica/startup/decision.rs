@@ -90,7 +90,7 @@ impl Startup {
                 ),
             );
         }
-        // Without a list, only its callers reveal such a cluster.
+        // Without a list, only its inbound peers reveal such a cluster.
         if seeds.iter().all(|url| own_urls.contains(url))
             && !survey.has_listened
             && !own_urls.iter().all(PeerUrl::is_loopback)
@@ -175,8 +175,8 @@ impl Startup {
         directory: &EmptyDirectory,
         survey: &'a Survey,
     ) -> Result<Option<(&'a PeerUrl, &'a ClusterView)>, Blocked> {
-        // A caller may belong to an unrelated cluster that once used this address. It blocks a
-        // bootstrap, but only a single node, which has no other source, joins it.
+        // An inbound peer may belong to an unrelated cluster that once used this address. It
+        // blocks a bootstrap, but only a single node, which has no other source, joins it.
         let is_single = self.members.len() <= 1 && self.join.is_none();
         let trusted = if is_single { directory.former_peers.clone() } else { self.seeds() };
         let mut seeds = survey.views().filter(|(url, view)| trusted.contains(url) && view.cluster_id.is_some());

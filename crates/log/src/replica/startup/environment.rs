@@ -15,7 +15,7 @@ use crate::cluster::{Member, PeerUrl};
 use crate::discovery::{ClusterView, DiscoveryError, Report};
 use crate::replica::now_micros;
 use crate::replica::options::{StartError, Startup};
-use crate::transport::{self, Callers, StartupPort};
+use crate::transport::{self, InboundPeers, StartupPort};
 
 /// What startup needs besides the disk. The simulation has its own implementation.
 pub trait Environment: Clone + Send + Sync + 'static {
@@ -27,7 +27,7 @@ pub trait Environment: Clone + Send + Sync + 'static {
 
     /// Returns the URLs of the members of any established cluster that have tried to connect to
     /// this one since the last call.
-    fn take_callers(&self) -> BTreeSet<PeerUrl>;
+    fn take_inbound_peers(&self) -> BTreeSet<PeerUrl>;
 
     /// Accepts certificates that name the hosts of these members or of the seeds, and no others.
     /// Once there are members, the hosts of join URLs count only when this member dials.
@@ -38,7 +38,7 @@ pub trait Environment: Clone + Send + Sync + 'static {
     /// Requests the report of the process at `url`.
     fn discover(self, url: PeerUrl) -> impl Future<Output = Result<Report, DiscoveryError>> + Send + 'static;
 
-    /// Calls the process at `url`, so that it finds this member among its callers.
+    /// Connects to the process at `url`, so that it finds this member among its inbound peers.
     fn invite(self, url: PeerUrl, own: ClusterView) -> impl Future<Output = ()> + Send + 'static;
 
     /// Asks the member at `url` to list this one at the URLs in the request. Returns its ID.
@@ -65,7 +65,7 @@ pub struct RealEnvironment {
     listed: Vec<Member>,
     join: Vec<PeerUrl>,
     tls: Tls,
-    pub callers: Callers,
+    pub inbound_peers: InboundPeers,
     bound: Arc<Mutex<Bound>>,
 }
 
@@ -76,7 +76,7 @@ impl RealEnvironment {
             listed: flags.members.clone(),
             join: flags.join.clone().unwrap_or_default(),
             tls,
-            callers: Callers::default(),
+            inbound_peers: InboundPeers::default(),
             bound: Arc::default(),
         }
     }
@@ -99,7 +99,7 @@ impl Environment for RealEnvironment {
             Some((_, port)) => port,
             None => {
                 let listeners = listen(self.listen.as_deref(), own_urls).await?;
-                let port = StartupPort::serve(listeners, self.tls.clone(), report.clone(), self.callers.clone());
+                let port = StartupPort::serve(listeners, self.tls.clone(), report.clone(), self.inbound_peers.clone());
                 port.map_err(|source| StartError::Bind { address: own_urls[0].authority(), source })?
             }
         };
@@ -108,8 +108,8 @@ impl Environment for RealEnvironment {
         Ok(())
     }
 
-    fn take_callers(&self) -> BTreeSet<PeerUrl> {
-        self.callers.take()
+    fn take_inbound_peers(&self) -> BTreeSet<PeerUrl> {
+        self.inbound_peers.take()
     }
 
     fn trust_hosts(&self, members: &[Member]) {

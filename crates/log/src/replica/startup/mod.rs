@@ -34,7 +34,7 @@ use crate::channel::{ChangeFailure, Conflict, Directory, JoinRequest};
 use crate::cluster::{Member, PeerUrl, bootstrap_hash};
 use crate::discovery::{EmptyDirectory, Report};
 use crate::state_machine::StateMachine;
-use crate::transport::{Callers, find_duplicate, record_caller};
+use crate::transport::{InboundPeers, find_duplicate, record_inbound_peer};
 use crate::wal::identity::Identity;
 use crate::wal::mark::{Mark, Marked};
 
@@ -94,20 +94,20 @@ pub async fn open<S: StateMachine>(
 ///
 /// # Errors
 ///
-/// Fails if the port cannot be bound, or if the TLS handshake with a caller fails.
-pub async fn listen_for_callers(port: u16, tls: &raftkv_net::Tls) -> Result<BTreeSet<PeerUrl>, ListenError> {
+/// Fails if the port cannot be bound, or if the TLS handshake with a peer fails.
+pub async fn listen_for_peers(port: u16, tls: &raftkv_net::Tls) -> Result<BTreeSet<PeerUrl>, ListenError> {
     let listener = raftkv_net::bind_all(port).await.map_err(ListenError::Bind)?;
-    let (callers, mut connections) = (Callers::default(), JoinSet::new());
+    let (inbound_peers, mut connections) = (InboundPeers::default(), JoinSet::new());
     let mut end = pin!(sleep(LISTEN_PERIOD));
     loop {
         tokio::select! {
             biased;
-            () = &mut end => return Ok(callers.take()),
+            () = &mut end => return Ok(inbound_peers.take()),
             Ok((stream, from)) = listener.accept() => {
-                let (tls, callers) = (tls.clone(), callers.clone());
+                let (tls, inbound_peers) = (tls.clone(), inbound_peers.clone());
                 connections.spawn(async move {
                     let connection = tls.accept_member(stream).await;
-                    record_caller(connection.map_err(|cause| ListenError::Handshake { from, cause })?, callers).await;
+                    record_inbound_peer(connection.map_err(|cause| ListenError::Handshake { from, cause })?, inbound_peers).await;
                     Ok(())
                 });
             }
@@ -116,16 +116,16 @@ pub async fn listen_for_callers(port: u16, tls: &raftkv_net::Tls) -> Result<BTre
     }
 }
 
-/// Why [`listen_for_callers`] cannot tell which members are running.
+/// Why [`listen_for_peers`] cannot tell which members are running.
 #[derive(Debug, thiserror::Error)]
 pub enum ListenError {
     /// The port is not available.
     #[error(transparent)]
     Bind(io::Error),
-    /// A caller uses TLS, but the handshake failed.
-    #[error("the TLS handshake with a caller from {} failed: {cause}", from.ip().to_canonical())]
+    /// A peer uses TLS, but the handshake failed.
+    #[error("the TLS handshake with a peer from {} failed: {cause}", from.ip().to_canonical())]
     Handshake {
-        /// The caller's address.
+        /// The peer's address.
         from: SocketAddr,
         /// Why the handshake failed.
         cause: io::Error,
@@ -141,7 +141,7 @@ struct Opener<'a, E> {
     environment: &'a E,
     /// The lowest boot number that this process may use.
     boot: u64,
-    /// The start of the first survey. Callers have been recorded since then.
+    /// The start of the first survey. Inbound peers have been recorded since then.
     listening_since: Option<Instant>,
     former_peers: BTreeSet<PeerUrl>,
     retry: Retry,
@@ -322,7 +322,7 @@ impl<'a, E: Environment> Opener<'a, E> {
     /// Returns the members of established clusters that have tried to connect to this process.
     fn collect_former_peers(&mut self) -> Vec<PeerUrl> {
         let capacity = FORMER_PEERS_MAX - self.former_peers.len();
-        self.former_peers.extend(self.environment.take_callers().into_iter().take(capacity));
+        self.former_peers.extend(self.environment.take_inbound_peers().into_iter().take(capacity));
         self.former_peers.iter().cloned().collect()
     }
 

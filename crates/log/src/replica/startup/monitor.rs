@@ -17,7 +17,7 @@ use crate::discovery::ClusterView;
 use crate::transport::Event;
 
 /// The interval between surveys while the member has no leader, changes its URL, is restored and
-/// still alone, or has new callers.
+/// still alone, or has new inbound peers.
 const INTERVAL: Duration = Duration::from_millis(500);
 const IDLE_INTERVAL: Duration = Duration::from_secs(10);
 
@@ -60,7 +60,7 @@ impl Monitor {
         let mut ahead = Vec::new();
         loop {
             sleep(INTERVAL).await;
-            let (own, mut urls) = (describe(node).await?, environment.take_callers());
+            let (own, mut urls) = (describe(node).await?, environment.take_inbound_peers());
             let is_restored_alone = matches!(self.origin, Origin::Restored { .. }) && own.members.len() == 1;
             if own.leader != 0 && !own.is_moving && !is_restored_alone && urls.is_empty() && Instant::now() < due {
                 trust_members(&environment, &own, &mut ahead);

@@ -25,9 +25,9 @@ fn empty(directory_id: u64) -> Report {
     Report::Empty(EmptyDirectory { directory_id, ..EmptyDirectory::default() })
 }
 
-fn startup_port(report: Report, callers: Callers) -> (StartupPort, PeerUrl) {
+fn startup_port(report: Report, inbound_peers: InboundPeers) -> (StartupPort, PeerUrl) {
     let (listener, url) = listen();
-    (StartupPort::serve(vec![listener], PLAIN.clone(), report, callers).unwrap(), url)
+    (StartupPort::serve(vec![listener], PLAIN.clone(), report, inbound_peers).unwrap(), url)
 }
 
 fn join_request(directory_id: u64, urls: Vec<PeerUrl>) -> JoinRequest {
@@ -36,7 +36,7 @@ fn join_request(directory_id: u64, urls: Vec<PeerUrl>) -> JoinRequest {
 
 #[tokio::test]
 async fn port_reports_each_stage_of_startup() {
-    let (port, url) = startup_port(LOADING, Callers::default());
+    let (port, url) = startup_port(LOADING, InboundPeers::default());
     assert_eq!(discover(&PLAIN, &url).await, Ok(LOADING));
     port.set_report(empty(7));
     assert_eq!(discover(&PLAIN, &url).await, Ok(empty(7)));
@@ -71,27 +71,27 @@ async fn only_failed_connection_counts_as_unreachable() {
 }
 
 #[tokio::test]
-async fn startup_port_records_callers_with_a_cluster() {
-    let callers = Callers::default();
-    let (_port, url) = startup_port(empty(7), callers.clone());
+async fn startup_port_records_peers_with_a_cluster() {
+    let inbound_peers = InboundPeers::default();
+    let (_port, url) = startup_port(empty(7), inbound_peers.clone());
     let peer = identity(2, &dead_url());
     let connect = || call(&url, peer.request(Method::GET, STREAM, 1, Bytes::new()));
     assert_eq!(connect().await.status(), StatusCode::SERVICE_UNAVAILABLE);
-    assert!(callers.take().is_empty(), "the peer is still bootstrapping");
+    assert!(inbound_peers.take().is_empty(), "the peer is still bootstrapping");
     peer.set_cluster_id(ClusterId::new(9).unwrap());
     assert_eq!(connect().await.status(), StatusCode::SERVICE_UNAVAILABLE);
-    assert_eq!(callers.take(), BTreeSet::from([dead_url()]));
+    assert_eq!(inbound_peers.take(), BTreeSet::from([dead_url()]));
     discover(&PLAIN, &url).await.unwrap();
-    assert!(callers.take().is_empty(), "discovery is anonymous");
+    assert!(inbound_peers.take().is_empty(), "discovery is anonymous");
     invite(&PLAIN, &url, &ClusterView { cluster_id: ClusterId::new(9), urls: vec![dead_url()], ..Default::default() })
         .await;
-    assert_eq!(callers.take(), BTreeSet::from([dead_url()]));
+    assert_eq!(inbound_peers.take(), BTreeSet::from([dead_url()]));
 }
 
 #[tokio::test]
 async fn joiner_that_responds_gets_an_id() {
     let mut one = Node::alone(1);
-    let (_port, own) = startup_port(empty(7), Callers::default());
+    let (_port, own) = startup_port(empty(7), InboundPeers::default());
     let (url, request) = (one.url.clone(), join_request(7, vec![dead_url(), own]));
     let (response, ()) = tokio::join!(join(&PLAIN, &url, &request), async {
         one.describe(Some(ClusterView::default())).await;
@@ -108,8 +108,8 @@ async fn joiner_that_responds_gets_an_id() {
 #[tokio::test]
 async fn joiner_must_respond_at_the_claimed_address() {
     let mut one = Node::alone(1);
-    let (_port, own) = startup_port(empty(7), Callers::default());
-    let (_other_port, loading) = startup_port(LOADING, Callers::default());
+    let (_port, own) = startup_port(empty(7), InboundPeers::default());
+    let (_other_port, loading) = startup_port(LOADING, InboundPeers::default());
     let (url, view) = (one.url.clone(), ClusterView { members: vec![member(2, &dead_url())], ..Default::default() });
     for (request, reason) in [
         (join_request(7, vec![]), "no URL"),

@@ -293,7 +293,7 @@ fn settings(id: u64, boot: u64, url: &PeerUrl, snapshots: Arc<dyn SnapshotFiles>
         process: process(id, boot),
         cluster_id: None,
         replaces: Vec::new(),
-        callers: Default::default(),
+        inbound_peers: Default::default(),
         tls: Default::default(),
         urls: vec![url.clone()],
         metrics: Arc::default(),

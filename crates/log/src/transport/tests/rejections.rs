@@ -147,7 +147,7 @@ async fn invalid_frame_ends_the_stream_after_valid_ones() {
 async fn copy_is_rejected_while_the_original_responds() {
     let ((listener, url), (copy_listener, copy_url)) = (listen(), listen());
     let original = Report::Loading { directory_id: directory_id(2), boot: 5 };
-    let port = StartupPort::serve(vec![listener], Tls::default(), original, Callers::default()).unwrap();
+    let port = StartupPort::serve(vec![listener], Tls::default(), original, InboundPeers::default()).unwrap();
     let mut one = Node::alone(1);
     one.transport.set_peers(vec![member(2, &url)]);
     let mut copy = Node::start(2, 6, copy_listener, &copy_url, vec![member(1, &one.url)]);

@@ -10,14 +10,14 @@ use parking_lot::Mutex;
 use super::handshake;
 use crate::cluster::PeerUrl;
 
-/// Further URLs are ignored until the next [`Callers::take`]. Their members will connect again.
+/// Further URLs are ignored until the next [`InboundPeers::take`]. Their members will connect again.
 const URLS_MAX: usize = 64;
 
-/// The URLs that callers have advertised. Clones share the set.
+/// The URLs that inbound peers have advertised. Clones share the set.
 #[derive(Debug, Clone, Default)]
-pub struct Callers(Arc<Mutex<BTreeSet<PeerUrl>>>);
+pub struct InboundPeers(Arc<Mutex<BTreeSet<PeerUrl>>>);
 
-impl Callers {
+impl InboundPeers {
     /// Records the sender of a request if it belongs to an established cluster.
     pub(super) fn record(&self, headers: &HeaderMap) {
         if handshake::check_host_and_version(headers).is_ok() && handshake::cluster_id(headers).is_some() {
