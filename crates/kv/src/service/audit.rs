@@ -273,18 +273,20 @@ impl fmt::Display for Action<'_> {
             Requirement::User | Requirement::Writer => f.write_str("send a request"),
             Requirement::Root => f.write_str("act as root"),
             Requirement::OwnUser(_) | Requirement::OwnRole(_) => f.write_str("read a user or a role"),
-            Requirement::Read(keys) => write!(f, "read {}", Keys(keys)),
-            Requirement::Write(keys) => write!(f, "write {}", Keys(keys)),
+            Requirement::Read(keys) => write!(f, "read {}", EscapedRange(keys)),
+            Requirement::Write(keys) => write!(f, "write {}", EscapedRange(keys)),
             Requirement::ReadLease(lease) => write!(f, "read the lease {lease}"),
             Requirement::Txn(blocks) if deleted_ranges(blocks).count() > 1 => {
-                let mut ranges = deleted_ranges(blocks).map(Keys);
+                let mut ranges = deleted_ranges(blocks).map(EscapedRange);
                 let first = ranges.next().expect("there are several");
                 write!(f, "delete {first} and {} more ranges", ranges.count())
             }
             Requirement::Txn(blocks) => {
                 match (deleted_ranges(blocks).next(), blocks.iter().flat_map(Block::ops).next()) {
                     (Some(KeyRange::One(_)), _) => f.write_str("delete a list of keys"),
-                    (Some(keys), _) | (None, Some(Op::Delete { keys, .. })) => write!(f, "delete {}", Keys(keys)),
+                    (Some(keys), _) | (None, Some(Op::Delete { keys, .. })) => {
+                        write!(f, "delete {}", EscapedRange(keys))
+                    }
                     (None, Some(Op::Get(query))) => Action(Requirement::Read(&query.keys)).fmt(f),
                     (None, Some(Op::Put { key, .. } | Op::Add { key, .. } | Op::Append { key, .. })) => {
                         Action(Requirement::Write(&KeyRange::One(key[..].into()))).fmt(f)
@@ -312,9 +314,9 @@ impl fmt::Display for Action<'_> {
 }
 
 /// Shows a range with its keys escaped.
-struct Keys<'a>(&'a KeyRange<'a>);
+struct EscapedRange<'a>(&'a KeyRange<'a>);
 
-impl fmt::Display for Keys<'_> {
+impl fmt::Display for EscapedRange<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let show = |key: &[u8]| format!("\"{}\"", key[..key.len().min(SHOWN_KEY_BYTES_MAX)].escape_ascii());
         match self.0 {

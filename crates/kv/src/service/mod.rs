@@ -102,7 +102,7 @@ const BACKUPS_MAX: usize = 1;
 
 /// The state of the node and of the store, for `/status`.
 #[derive(Debug, Serialize)]
-pub struct Status {
+pub struct ServiceStatus {
     /// The state of raft, the log and the peers.
     #[serde(flatten)]
     pub node: NodeStatus,
@@ -306,14 +306,14 @@ impl Service {
     }
 
     /// Returns the status of this member, without hashes. It needs no quorum.
-    pub async fn status(&self) -> std::result::Result<Status, Error> {
+    pub async fn status(&self) -> std::result::Result<ServiceStatus, Error> {
         self.status_for(None).await
     }
 
     /// Like [`Service::status`], with the hashes if the caller may see them.
-    async fn status_for(&self, caller: Option<&Caller>) -> std::result::Result<Status, Error> {
+    async fn status_for(&self, caller: Option<&Caller>) -> std::result::Result<ServiceStatus, Error> {
         let node = self.log.status().await.map_err(Error::NotApplied)?;
-        Ok(self.log.read_stale(|state| Status {
+        Ok(self.log.read_stale(|state| ServiceStatus {
             node,
             applied: state.applied(),
             hashes: caller.filter(|caller| state.authorize(caller.identity(), Requirement::Root).is_ok()).map(|_| {
@@ -355,7 +355,7 @@ impl Service {
     }
 }
 
-/// Statistics of a member's store. Unlike [`Status`], they are available while the node is busy.
+/// Statistics of a member's store. Unlike [`ServiceStatus`], they are available while the node is busy.
 #[derive(Debug, Clone, Copy)]
 pub struct StoreStats {
     /// Index of the last applied entry.

@@ -6,7 +6,7 @@ use raftkv_log::Rejection;
 use raftkv_net::{Account, Charge, SMALL_BYTES_MAX, blocking};
 use tokio_util::task::AbortOnDropHandle;
 
-use super::{Caller, Entry, Error, Revisioned, Service, Status};
+use super::{Caller, Entry, Error, Revisioned, Service, ServiceStatus};
 use crate::store::{ApplyError, Cost, Denial, Requirement, State, WorkLimit};
 
 /// The limit of a read under the store's lock. It covers a page of 1,000 keys, or the largest value.
@@ -65,7 +65,7 @@ impl<'a> Session<'a> {
     }
 
     /// Returns the status of this member, as the caller may see it. It needs no quorum.
-    pub async fn status(&self) -> Result<Status, Error> {
+    pub async fn status(&self) -> Result<ServiceStatus, Error> {
         self.service.status_for(Some(self.caller)).await
     }
 

@@ -26,7 +26,7 @@ pub struct Spare {
     disk: Arc<dyn Disk>,
     dir: PathBuf,
     segment_bytes: u64,
-    state: Mutex<State>,
+    state: Mutex<SpareState>,
     /// True if the state is `Ready`. It can be read without the lock, which is held during file
     /// operations.
     ready: AtomicBool,
@@ -38,7 +38,7 @@ pub struct Spare {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum State {
+enum SpareState {
     Absent,
     Preparing,
     Ready,
@@ -54,14 +54,14 @@ impl Spare {
             }
         }
         let state = match disk.size(&dir.join(NAME))? {
-            Some(size) if size == segment_bytes => State::Ready,
+            Some(size) if size == segment_bytes => SpareState::Ready,
             Some(_) => {
                 disk.remove(&dir.join(NAME))?;
-                State::Absent
+                SpareState::Absent
             }
-            None => State::Absent,
+            None => SpareState::Absent,
         };
-        let (ready, full) = (AtomicBool::new(state == State::Ready), AtomicBool::new(false));
+        let (ready, full) = (AtomicBool::new(state == SpareState::Ready), AtomicBool::new(false));
         let free_bytes = disk.free_bytes(&dir)?.into();
         Ok(Spare { disk, dir, segment_bytes, state: Mutex::new(state), ready, full, free_bytes, metrics })
     }
@@ -69,10 +69,10 @@ impl Spare {
     /// Takes the spare, if it is ready, and renames it to the name of an unpublished segment.
     pub fn take(&self) -> Result<Option<Box<dyn DiskFile>>, Error> {
         let mut state = self.lock();
-        if *state != State::Ready {
+        if *state != SpareState::Ready {
             return Ok(None);
         }
-        self.set_state(&mut state, State::Absent);
+        self.set_state(&mut state, SpareState::Absent);
         let draft = draft_path(&self.dir);
         self.disk.rename(&self.dir.join(NAME), &draft)?;
         Ok(Some(self.disk.open(&draft)?))
@@ -82,9 +82,9 @@ impl Spare {
     /// the directory.
     pub fn recycle(&self, old_segment: &Path) -> Result<(), Error> {
         let mut state = self.lock();
-        if *state == State::Absent && self.disk.size(old_segment)? == Some(self.segment_bytes) {
+        if *state == SpareState::Absent && self.disk.size(old_segment)? == Some(self.segment_bytes) {
             self.disk.rename(old_segment, &self.dir.join(NAME))?;
-            self.set_state(&mut state, State::Ready);
+            self.set_state(&mut state, SpareState::Ready);
             self.set_full(false);
             self.measure_free_space()?;
         } else {
@@ -97,10 +97,10 @@ impl Spare {
     pub fn prepare(&self) -> Result<(), Error> {
         {
             let mut state = self.lock();
-            if *state != State::Absent {
+            if *state != SpareState::Absent {
                 return Ok(());
             }
-            self.set_state(&mut state, State::Preparing);
+            self.set_state(&mut state, SpareState::Preparing);
         }
         let reserved = self.reserve();
         let mut state = self.lock();
@@ -108,7 +108,7 @@ impl Spare {
             self.disk.rename(&self.dir.join(PREPARED), &self.dir.join(NAME))?;
             Ok(self.disk.sync_dir(&self.dir)?)
         });
-        self.set_state(&mut state, if result.is_ok() { State::Ready } else { State::Absent });
+        self.set_state(&mut state, if result.is_ok() { SpareState::Ready } else { SpareState::Absent });
         match &result {
             Ok(()) => self.set_full(false),
             Err(error) => {
@@ -176,12 +176,12 @@ impl Spare {
         self.ready.load(Ordering::Relaxed)
     }
 
-    fn set_state(&self, state: &mut State, to: State) {
+    fn set_state(&self, state: &mut SpareState, to: SpareState) {
         *state = to;
-        self.ready.store(to == State::Ready, Ordering::Relaxed);
+        self.ready.store(to == SpareState::Ready, Ordering::Relaxed);
     }
 
-    fn lock(&self) -> MutexGuard<'_, State> {
+    fn lock(&self) -> MutexGuard<'_, SpareState> {
         self.state.lock().expect("no thread panics while it holds the lock")
     }
 }

@@ -71,10 +71,10 @@ pub struct Meter {
     action: &'static str,
     about_bytes: u64,
     counter: Counter,
-    state: Mutex<State>,
+    state: Mutex<MeterState>,
 }
 
-struct State {
+struct MeterState {
     done_bytes: u64,
     is_complete: bool,
     last_progress: Instant,
@@ -85,7 +85,7 @@ impl Meter {
     fn start(peer: u64, action: &'static str, about_bytes: u64, counter: Counter) -> Arc<Meter> {
         tracing::info!(peer, about_bytes, "{action}");
         let now = Instant::now();
-        let state = Mutex::new(State { done_bytes: 0, is_complete: false, last_progress: now, last_logged: now });
+        let state = Mutex::new(MeterState { done_bytes: 0, is_complete: false, last_progress: now, last_logged: now });
         Arc::new(Meter { peer, action, about_bytes, counter, state })
     }
 
