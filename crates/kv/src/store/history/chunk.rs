@@ -25,7 +25,7 @@ const ABSENT: u64 = 0;
 const LARGE: u64 = 1;
 const SMALL: u64 = 2;
 
-#[derive(Debug, Clone, Default, PartialEq)]
+#[derive(Debug, Clone, Default)]
 pub struct Chunk {
     /// The first revision.
     pub(crate) first: u64,
@@ -94,10 +94,19 @@ impl Clone for KeyIndex {
     }
 }
 
-/// The index is not part of the replicated state.
-impl PartialEq for KeyIndex {
-    fn eq(&self, _: &Self) -> bool {
-        true
+/// Compares all fields but the index, which is not part of the replicated state.
+impl PartialEq for Chunk {
+    fn eq(&self, other: &Self) -> bool {
+        self.first == other.first
+            && self.starts == other.starts
+            && self.bytes == other.bytes
+            && self.large == other.large
+            && self.large_bytes == other.large_bytes
+            && self.origins == other.origins
+            && self.origin_bytes == other.origin_bytes
+            && self.earliest_millis == other.earliest_millis
+            && self.has_deletions == other.has_deletions
+            && self.has_creations == other.has_creations
     }
 }
 
