@@ -362,7 +362,8 @@ pub fn separation(one: &Member, other: &Member) -> Option<String> {
     if !is_local(local) || !is_remote(remote) {
         return None;
     }
-    let (local_url, remote_url) = (local.urls.first()?, remote.urls.first()?);
+    let local_url = local.urls.first()?;
+    let remote_url = remote.urls.first()?;
     Some(format!(
         "only its own machine reaches member {} at {local_url}, but member {} is at {remote_url}",
         local.id, remote.id

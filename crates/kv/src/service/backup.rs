@@ -51,7 +51,9 @@ impl Service {
     /// Also returns the journal as of the copy.
     pub async fn backup(&self) -> std::result::Result<(mpsc::Receiver<io::Result<Bytes>>, Journal), Error> {
         let (backup, state) = self.begin_backup().await?;
-        let (service, mut parts, journal) = (self.clone(), backup.value.parts(), state.journal().clone());
+        let service = self.clone();
+        let mut parts = backup.value.parts();
+        let journal = state.journal().clone();
         let (sender, receiver) = mpsc::channel(1);
         tokio::spawn(async move {
             let forward = async {

@@ -68,11 +68,14 @@ impl Session<'_> {
                 return Ok(None);
             };
             let left_millis = deadline.saturating_sub(state.time_at(log.now()).clock_millis);
-            let keys = state.leases().keys(id).take_while(|_| with_keys).map(|key| {
-                work_limit.visit(1)?;
-                work_limit.copy(Entry::OVERHEAD_BYTES + key.len()).map(|()| key.to_vec())
-            });
-            let keys = keys.collect::<std::result::Result<_, _>>()?;
+            let mut keys = Vec::new();
+            if with_keys {
+                for key in state.leases().keys(id) {
+                    work_limit.visit(1)?;
+                    work_limit.copy(Entry::OVERHEAD_BYTES + key.len())?;
+                    keys.push(key.to_vec());
+                }
+            }
             let is_visible = |owner: &&str| state.authorize(caller.identity(), Requirement::OwnUser(owner)).is_ok();
             let owner = state.leases().owner(id).filter(is_visible).map(str::to_owned);
             Ok(Some(LeaseStatus { id, ttl_millis: lease.ttl_millis, left_millis, owner, keys }))

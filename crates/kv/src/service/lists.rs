@@ -74,14 +74,18 @@ impl Parts {
     /// Returns the next part, or `None` after the last one. Only the first part has the count.
     pub async fn next(&mut self) -> Option<std::result::Result<Page, Error>> {
         let rest = self.rest.take()?;
-        let (part, copy) = (Query { limit: rest.limit.min(PART_KEYS_MAX), ..rest.clone() }, self.copy.clone());
+        let part = Query { limit: rest.limit.min(PART_KEYS_MAX), ..rest.clone() };
+        let copy = self.copy.clone();
         let read = move |current: Guarded<'_>, work_limit: &WorkLimit| {
             current.require(Requirement::Read(&part.keys))?;
             copy.state.as_ref().expect("the copy is in use").read(&part, PART_BYTES_MAX, work_limit)
         };
         // All parts together are long work, so they take turns with those of other clients.
         let page = self.service.session(&self.caller).read_long(read).await.map(|page| page.value).map_err(Error::from);
-        Some(page.inspect(|page| self.rest = rest_after(rest, page)))
+        if let Ok(page) = &page {
+            self.rest = rest_after(rest, page);
+        }
+        Some(page)
     }
 
     /// Returns whether the last part has been returned.

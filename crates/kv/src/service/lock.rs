@@ -211,7 +211,9 @@ impl Drop for Waiter {
         if self.keeps_key {
             return;
         }
-        let (service, caller, key) = (self.service.clone(), self.caller.clone(), self.key.key.clone());
+        let service = self.service.clone();
+        let caller = self.caller.clone();
+        let key = self.key.key.clone();
         let is_unchanged = Some(Operand::ModRevision(self.mod_revision));
         tokio::spawn(async move {
             // The cluster may have no leader at the moment. Without the permission, the key stays until

@@ -93,7 +93,8 @@ impl Membership<'_> {
         let (service, caller) = (self.0.service.clone(), self.0.caller.clone());
         // The change continues if the client leaves, so its own task records the outcome.
         let task = tokio::spawn(async move {
-            let (result, session) = (service.log.reconfigure(change.clone()).await, service.session(&caller));
+            let result = service.log.reconfigure(change.clone()).await;
+            let session = service.session(&caller);
             match &result {
                 Ok(_) => session.record(AuditEvent::Member, AuditOutcome::Ok, format_args!("{change}")),
                 Err(failure) => {

@@ -144,9 +144,10 @@ impl<'a> Pipeline<'a> {
         if let Some(failure) = self.failure {
             return Err(failure);
         }
-        if std::mem::replace(&mut self.has_current_permissions, true) {
+        if self.has_current_permissions {
             return Err(Error::Apply(denial.into()).into());
         }
+        self.has_current_permissions = true;
         let authorized = self.session.authorize(requirement).await.map_err(Error::from);
         self.record(authorized)
     }
@@ -186,7 +187,9 @@ impl<'a> Pipeline<'a> {
             batch_bytes += size_bytes(operation);
             !is_read_only(operation) && batch_bytes <= BATCH_BYTES_MAX
         };
-        let (mut next, mut commands, mut admissions) = (Some(first), Vec::new(), Vec::new());
+        let mut next = Some(first);
+        let mut commands = Vec::new();
+        let mut admissions = Vec::new();
         while let Some(operation) = next {
             admissions.push(self.admit(operation).await.map(|(command, reservation)| {
                 commands.push(command);

@@ -158,7 +158,9 @@ impl<'a> Session<'a> {
         &self,
         read: impl Read<T>,
     ) -> Result<(Revisioned<T>, Charge), Revisioned<Error>> {
-        let (service, caller, read) = (self.service.clone(), self.caller.clone(), Arc::new(read));
+        let service = self.service.clone();
+        let caller = self.caller.clone();
+        let read = Arc::new(read);
         // A response stream is not polled while its client does not read. Without a task, it could
         // be granted a permit and never use or release it.
         let task = tokio::spawn(async move {

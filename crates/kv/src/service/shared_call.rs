@@ -31,7 +31,12 @@ impl<T: Clone + Send + 'static> SharedCall<T> {
         }
         let number = self.started.fetch_add(1, Ordering::SeqCst) + 1;
         // The task keeps the lock if the request is canceled.
-        blocking::finished(tokio::spawn(async move { last.insert((number, call.await)).1.clone() })).await
+        let task = tokio::spawn(async move {
+            let result = call.await;
+            *last = Some((number, result.clone()));
+            result
+        });
+        blocking::finished(task).await
     }
 }
 

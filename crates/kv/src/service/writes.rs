@@ -205,7 +205,8 @@ impl Session<'_> {
         let encoded = envelope.encode().ok_or(Error::TxnTooLarge)?;
         let audited = audit::of_commands(&envelope.commands);
         let task = tokio::spawn(async move {
-            let (proposed, _permit) = (service.replicate(encoded).await, permit);
+            let proposed = service.replicate(encoded).await;
+            let _permit = permit;
             service.session(&caller).record_commands(audited, proposed.as_ref().map(|applied| &applied.output[..]));
             proposed
         });

@@ -31,7 +31,8 @@ impl Backlog {
     /// `bytes_max`, the oldest ones are dropped.
     pub fn keep(&self, revision: u64, bytes_max: u64) {
         let mut kept = self.0.lock();
-        (kept.from, kept.bytes_max) = (Some(kept.from.map_or(revision, |from| from.min(revision))), bytes_max);
+        kept.from = Some(kept.from.map_or(revision, |from| from.min(revision)));
+        kept.bytes_max = bytes_max;
     }
 
     /// Keeps only the changes from `revision` on, or none. Returns the other chunks, which may take long

@@ -60,7 +60,8 @@ impl Claims {
         }
         let succeeded = results.iter().take_while(|result| result.has_succeeded()).count();
         let is_claimed = results.get(succeeded).is_some_and(|failed| failed.result.is_ok());
-        let (mut claims, now) = (self.claims.lock(), Instant::now());
+        let mut claims = self.claims.lock();
+        let now = Instant::now();
         // A queue that has made progress has had its turn. Otherwise it keeps its place.
         let keeps_place = is_claimed && succeeded == 0;
         let has_ended = |known: &mut ClaimedKeys| known.until <= now || known.id == claim.id && !keeps_place;
@@ -80,7 +81,8 @@ impl Claims {
     /// `own`. Returns whether there were any.
     pub async fn wait(&self, commands: &[Command<'_>], own: Option<u64>) -> bool {
         let ahead = {
-            let (mut claims, now) = (self.claims.lock(), Instant::now());
+            let mut claims = self.claims.lock();
+            let now = Instant::now();
             claims.retain(|claim| claim.until > now);
             self.exist.store(!claims.is_empty(), Relaxed);
             let is_written = |claim: &&ClaimedKeys| {
@@ -107,7 +109,8 @@ impl ClaimedKeys {
 
 /// Returns the single keys and the ranges that scripts claim.
 fn claimed_keys(scripts: &[Command<'_>]) -> (BTreeSet<Vec<u8>>, Vec<KeyRange<'static>>) {
-    let (mut keys, mut ranges) = (BTreeSet::new(), Vec::new());
+    let mut keys = BTreeSet::new();
+    let mut ranges = Vec::new();
     let scripts =
         scripts.iter().filter_map(|command| if let Command::Script(script) = command { Some(script) } else { None });
     for compare in scripts.flat_map(|script| script.block.when.iter().take(script.claim.conditions as usize)) {

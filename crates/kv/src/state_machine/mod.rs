@@ -95,7 +95,8 @@ impl StateMachine for Store {
 
     fn on_replace(&mut self, old: &Self) {
         old.next_tick.send_replace(self.state.next_tick_millis());
-        (self.claims, self.next_tick) = (old.claims.clone(), old.next_tick.clone());
+        self.claims = old.claims.clone();
+        self.next_tick = old.next_tick.clone();
     }
 
     fn snapshot(&self) -> WriteSnapshot {

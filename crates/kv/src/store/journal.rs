@@ -126,7 +126,8 @@ impl Journal {
         if position.offset <= self.start.offset || position.offset > self.end.offset {
             return;
         }
-        let (mut bytes, sealed) = ((position.offset - self.start.offset) as usize, Arc::make_mut(&mut self.sealed));
+        let mut bytes = (position.offset - self.start.offset) as usize;
+        let sealed = Arc::make_mut(&mut self.sealed);
         while let Some(block) = sealed.pop_front_if(|block| block.len() <= bytes) {
             bytes -= block.len();
         }

@@ -94,7 +94,8 @@ impl State {
     /// Returns a page of changes, which ends early after 1 MiB.
     pub fn read_history(&self, query: &HistoryQuery, work_limit: &WorkLimit) -> Result<HistoryPage, ApplyError> {
         let HistoryQuery { keys, after, before, limit } = query;
-        let (mut changes, mut page_bytes) = (Vec::new(), 0);
+        let mut changes = Vec::new();
+        let mut page_bytes = 0;
         for chunk in self.history.chunks_back_from(before.revision).take_while(|chunk| chunk.last() > *after) {
             chunk.count_search(work_limit)?;
             if !chunk.has_any(keys) {

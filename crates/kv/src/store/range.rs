@@ -83,7 +83,8 @@ impl State {
             work_limit.visit(SEARCH_KEYS)?;
             let change =
                 self.history.find(since, key).expect("the history has all changes after the first readable revision");
-            (version, since) = (change.before, change.previous);
+            version = change.before;
+            since = change.previous;
             steps += 1;
             if steps >= BACKWARD_STEPS
                 && since > revision
@@ -170,7 +171,9 @@ impl State {
         if revision < self.explicitly_compacted().max(1) {
             return Err(compacted);
         }
-        let (work_limit, mut has_old_key, mut rest) = (WorkLimit::new(Cost::LONG), false, None);
+        let work_limit = WorkLimit::new(Cost::LONG);
+        let mut has_old_key = false;
+        let mut rest = None;
         // The first changes in the history know the versions that they replaced.
         for found in self.versions_at(keys, self.compacted - 1, Direction::Ascending, &work_limit) {
             let (key, version) = found.map_err(|_| compacted)?;
@@ -195,7 +198,8 @@ impl State {
         if query.revision.is_some() {
             self.check_revision(revision)?;
         }
-        let (mut page, has_filter) = (Page::default(), query.has_filter());
+        let mut page = Page::default();
+        let has_filter = query.has_filter();
         if let KeyRange::One(key) = &query.keys
             && !has_filter
             && query.limit > 0
@@ -296,7 +300,8 @@ fn first_sorted<'s>(
     count: usize,
     work_limit: &WorkLimit,
 ) -> Result<Vec<Found<'s>>, ApplyError> {
-    let (mut first, mut first_dropped) = (Vec::new(), None);
+    let mut first = Vec::new();
+    let mut first_dropped = None;
     for found in found {
         let (key, version) = found?;
         if order.by == OrderBy::Value {

@@ -132,12 +132,14 @@ impl State {
         match record {
             Record::Time { clock_millis, log_time } => {
                 (clock_millis <= log_time.clock_millis).then_some(())?;
-                (self.clock_millis, self.log_time) = (clock_millis, log_time);
+                self.clock_millis = clock_millis;
+                self.log_time = log_time;
             }
             Record::Revision(revision) => {
                 self.revision = (revision > self.revision).then_some(revision)?;
                 // Each change of a key enters the history, which no restore uses.
-                (self.history, self.deleted) = (History::default(), Default::default());
+                self.history = History::default();
+                self.deleted = Default::default();
             }
             Record::Key { key, packed } => {
                 let after = packed.map_or(Some(None), |packed| try_unpack(packed).map(Some))?;

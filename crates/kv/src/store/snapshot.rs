@@ -192,7 +192,8 @@ fn read_into(state: &mut State, data: impl Read) -> Result<(), InvalidSnapshot> 
     state.next_compaction = input.number()?;
     state.clock_millis = input.number()?;
     state.history_bytes_max = input.number()?;
-    let (content_hash, log_hash) = (input.number()?, input.number()?);
+    let content_hash = input.number()?;
+    let log_hash = input.number()?;
     state.log_hash = log_hash;
     if state.compacted > state.revision {
         return Err(InvalidSnapshot::Corrupt("its revisions are not in order"));
@@ -200,7 +201,8 @@ fn read_into(state: &mut State, data: impl Read) -> Result<(), InvalidSnapshot> 
     state.auth = read_auth(&mut input)?;
     read_keys(&mut input, state)?;
     state.log_time = Timestamp { clock_millis: input.number()?, unix_millis: input.number()? };
-    (state.time_term, state.history_start_millis) = (input.number()?, input.number()?);
+    state.time_term = input.number()?;
+    state.history_start_millis = input.number()?;
     if state.clock_millis > state.log_time.clock_millis {
         return Err(InvalidSnapshot::Corrupt("its clock is ahead of the log"));
     }
@@ -238,7 +240,8 @@ fn read_auth(input: &mut HashedReader<impl Read>) -> Result<Auth, InvalidSnapsho
         auth.roles.insert(name.as_bytes().into(), Arc::new(Role::new(permissions)));
     }
     for _ in 0..input.number()? {
-        let (hash, user) = (input.array()?, input.text()?);
+        let hash = input.array()?;
+        let user = input.text()?;
         auth.tokens.add(hash, Token { user, auth_version: input.number()?, deadline_millis: input.number()? });
     }
     Ok(auth)
@@ -284,7 +287,9 @@ fn read_journal(input: &mut HashedReader<impl Read>) -> Result<Journal, InvalidS
 
 fn read_deletions(input: &mut HashedReader<impl Read>, state: &mut State) -> Result<(), InvalidSnapshot> {
     for _ in 0..input.number()? {
-        let (first, last, revision) = (input.bytes()?, input.bytes()?, input.number()?);
+        let first = input.bytes()?;
+        let last = input.bytes()?;
+        let revision = input.number()?;
         if first > last || state.deletions.range(&first).next().is_some() {
             return Err(InvalidSnapshot::Corrupt("its deletions are not in order"));
         }
@@ -300,9 +305,11 @@ fn read_history(input: &mut HashedReader<impl Read>, state: &mut State) -> Resul
     for _ in 0..input.number()? {
         let mut chunk = Chunk::default();
         chunk.first = input.number()?;
-        let (changes, large) = (input.number()?, input.number()?);
+        let changes = input.number()?;
+        let large = input.number()?;
         for _ in 0..changes {
-            let (revision, offset) = (u32::from_le_bytes(input.array()?), u32::from_le_bytes(input.array()?));
+            let revision = u32::from_le_bytes(input.array()?);
+            let offset = u32::from_le_bytes(input.array()?);
             chunk.starts.push(Start { revision, offset, sorted: i32::from_le_bytes(input.array()?) });
         }
         for _ in 0..large {
@@ -312,7 +319,8 @@ fn read_history(input: &mut HashedReader<impl Read>, state: &mut State) -> Resul
         }
         chunk.bytes = input.bytes()?.into();
         for _ in 0..input.number()? {
-            let (first, unix_millis) = (input.number()?, input.number()?);
+            let first = input.number()?;
+            let unix_millis = input.number()?;
             let author = if input.array()? == [0] { Author::Client(input.text()?.into()) } else { Author::Expiry };
             chunk.put_origin(Origin { first, unix_millis, author });
         }
@@ -332,18 +340,22 @@ fn read_history(input: &mut HashedReader<impl Read>, state: &mut State) -> Resul
 
 /// Reads the leases, and attaches their keys.
 fn read_leases(input: &mut HashedReader<impl Read>, state: &mut State) -> Result<(), InvalidSnapshot> {
-    let (mut leases, mut last) = (Leases::default(), 0);
+    let mut leases = Leases::default();
+    let mut last = 0;
     leases.chosen = input.number()?;
     for _ in 0..input.number()? {
         leases.elections.push((input.number()?, u32::from_le_bytes(input.array()?)));
     }
     for _ in 0..input.number()? {
-        let (id, ttl_millis, is_of_key) = (input.number()?, input.number()?, input.number()? != 0);
+        let id = input.number()?;
+        let ttl_millis = input.number()?;
+        let is_of_key = input.number()? != 0;
         if id <= last {
             return Err(InvalidSnapshot::Corrupt("its leases are not in order"));
         }
         last = id;
-        let (term, grace_millis) = (input.number()?, u32::from_le_bytes(input.array()?));
+        let term = input.number()?;
+        let grace_millis = u32::from_le_bytes(input.array()?);
         leases.add(id, Lease { ttl_millis, is_of_key, deadline_millis: input.number()?, term, grace_millis });
         leases.set_owner(id, &input.text()?);
     }
@@ -364,7 +376,10 @@ fn read_stored_results(input: &mut HashedReader<impl Read>) -> Result<StoredResu
     let mut stored_results = StoredResults::default();
     let mut last: Option<Bytes> = None;
     for _ in 0..input.number()? {
-        let (id, command, deadline_millis, result) = (input.bytes()?, input.number()?, input.number()?, input.bytes()?);
+        let id = input.bytes()?;
+        let command = input.number()?;
+        let deadline_millis = input.number()?;
+        let result = input.bytes()?;
         if last.as_ref().is_some_and(|last| id <= *last) {
             return Err(InvalidSnapshot::Corrupt("its stored results are not in order"));
         }
@@ -460,7 +475,9 @@ impl<R: Read> HashedReader<R> {
     /// Refills the buffer once it is consumed. Returns false at the end of the input.
     fn refill(&mut self) -> Result<bool, InvalidSnapshot> {
         self.hash.update(&self.step[self.hashed..self.consumed]);
-        (self.hashed, self.consumed, self.read) = (0, 0, 0);
+        self.hashed = 0;
+        self.consumed = 0;
+        self.read = 0;
         self.read = loop {
             match self.input.read(&mut self.step) {
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}

@@ -170,11 +170,14 @@ impl State {
     /// Records a change that was made in `keys` at the current revision.
     pub(super) fn record(&mut self, key: &[u8], before: Option<&Value>, after: Option<&Value>) {
         let size_bytes = |value: &[u8]| (key.len() + value.len()) as u64;
-        let (mut old_lease, mut new_lease, mut previous) = (0, 0, None);
+        let mut old_lease = 0;
+        let mut new_lease = 0;
+        let mut previous = None;
         if let Some((revisions, value)) = before.map(Value::parts) {
             self.content_hash = self.content_hash.wrapping_sub(hash(key, value, revisions));
             self.live_bytes -= size_bytes(value);
-            (old_lease, previous) = (revisions.lease, Some(revisions.modify));
+            old_lease = revisions.lease;
+            previous = Some(revisions.modify);
         }
         if let Some((revisions, value)) = after.map(Value::parts) {
             self.content_hash = self.content_hash.wrapping_add(hash(key, value, revisions));
@@ -207,7 +210,8 @@ impl State {
         self.next_compaction = revision + 1;
         // Automatic compaction may already be further ahead.
         if revision >= self.compacted {
-            (self.compacted, self.deletions) = (revision, Deletions::default());
+            self.compacted = revision;
+            self.deletions = Deletions::default();
             let mut dropped = Vec::new();
             dropped.extend(std::iter::from_fn(|| self.history.drop_oldest(|chunk| chunk.last() < revision)));
             // The changes of the revision itself stay, because a watcher may start with them.
@@ -280,7 +284,8 @@ impl State {
     /// All tokens end, because a backup does not know which of them have been revoked since.
     pub fn begin_new_cluster(&mut self, revision: u64, unix_millis: u64) {
         self.auth.tokens = Tokens::default();
-        (self.backup_record, self.journal) = Default::default();
+        self.backup_record = Arc::default();
+        self.journal = Journal::default();
         self.leases.begin_new_cluster();
         self.time_term = 0;
         self.skip_to(revision);
@@ -302,9 +307,12 @@ impl State {
 
     /// Makes the current revision the only readable one.
     pub(super) fn forget_history(&mut self) {
-        (self.compacted, self.history_start_millis) = (self.revision, self.log_time.unix_millis);
+        self.compacted = self.revision;
+        self.history_start_millis = self.log_time.unix_millis;
         self.next_compaction = self.revision + 1;
-        (self.history, self.deleted, self.deletions) = Default::default();
+        self.history = History::default();
+        self.deleted = Tree::default();
+        self.deletions = Deletions::default();
     }
 
     /// Returns the keys with their values, in order.

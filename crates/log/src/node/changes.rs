@@ -388,7 +388,10 @@ impl Changes {
         }
         // With other voters, one of them must first reach this member at its new URL.
         let is_only_voter = core.conf_state().voters == [self.id];
-        if let Some(own) = members.pending_move().filter(|_| is_only_voter && self.waiting.is_empty()) {
+        if is_only_voter
+            && self.waiting.is_empty()
+            && let Some(own) = members.pending_move()
+        {
             // The result is ignored, because a later tick retries on failure.
             self.accept(Change::Move(own), oneshot::channel().0, now + RETRY_TICKS);
         }

@@ -277,7 +277,8 @@ impl Core {
         if kind == MessageType::MsgReadIndex && self.is_leader() {
             return self.on_read_index(message);
         }
-        let (is_empty, committed) = (message.entries.is_empty(), self.raw.raft.raft_log.committed);
+        let is_empty = message.entries.is_empty();
+        let committed = self.raw.raft.raft_log.committed;
         if let Err(error) = self.raw.step(message) {
             tracing::debug!(%error, "raft ignored a message");
         }
@@ -374,7 +375,9 @@ impl Core {
     /// Sends a heartbeat to every peer. The responses echo `number` as their context.
     pub fn send_liveness_probes(&mut self, number: u64) {
         let raft = &mut self.raw.raft;
-        let (from, term, committed) = (raft.id, raft.term, raft.raft_log.committed);
+        let from = raft.id;
+        let term = raft.term;
+        let committed = raft.raft_log.committed;
         let heartbeat = |(to, progress): (&u64, &raft::Progress)| {
             // Never send a commit index beyond what the follower is known to have.
             let commit = committed.min(progress.matched);

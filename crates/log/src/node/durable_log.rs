@@ -125,7 +125,8 @@ impl DurableLog {
 
     /// Resets the follower state after a leader change.
     pub fn leader_changed(&mut self) {
-        (self.full_followers, self.needs_full_followers) = (BTreeSet::new(), false);
+        self.full_followers = BTreeSet::new();
+        self.needs_full_followers = false;
     }
 
     /// Queues raft's writes in order.

@@ -199,7 +199,8 @@ impl Election {
         self.metrics.raft_leader.set(leadership.leader.cast_signed());
         self.published.send_replace(leadership);
         if leadership.leader != 0 {
-            (self.fast_ticks, self.is_starting) = (0, false);
+            self.fast_ticks = 0;
+            self.is_starting = false;
             self.detector.watch(leadership);
         }
         Some(leadership)

@@ -58,7 +58,9 @@ impl FailureDetector {
     /// Restarts the timeout if the leader or the term has changed.
     pub fn watch(&mut self, leadership: Leadership) {
         if self.watched != leadership {
-            (self.watched, self.heard_at, self.ticks_since_heard) = (leadership, Instant::now(), 0);
+            self.watched = leadership;
+            self.heard_at = Instant::now();
+            self.ticks_since_heard = 0;
         }
     }
 
@@ -71,7 +73,8 @@ impl FailureDetector {
         if now - self.heard_at > self.gap_max {
             self.probation_ticks = PROBATION_TIMEOUTS * self.timeout_ticks;
         }
-        (self.heard_at, self.ticks_since_heard) = (now, 0);
+        self.heard_at = now;
+        self.ticks_since_heard = 0;
     }
 
     /// Begins a tick. Returns true if the leader has just become a suspect.

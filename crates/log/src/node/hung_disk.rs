@@ -116,7 +116,8 @@ impl HungDisk {
             self.write.others_took = Some(self.write.others_took.map_or(took, |least| least.min(took)));
         }
         if index <= commit || last < index {
-            (self.timed_index, self.timed_since) = (last + 1, now);
+            self.timed_index = last + 1;
+            self.timed_since = now;
         }
     }
 }

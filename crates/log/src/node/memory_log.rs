@@ -110,7 +110,8 @@ impl MemoryLog {
     /// Resets the log to a received snapshot.
     pub fn restore(&mut self, snapshot: &SnapshotMetadata) {
         self.start = LogPosition { term: snapshot.term, index: snapshot.index };
-        (self.dropped, self.start_bytes) = (self.entries.len(), self.end_bytes());
+        self.dropped = self.entries.len();
+        self.start_bytes = self.end_bytes();
         self.conf_state = snapshot.get_conf_state().clone();
     }
 
@@ -186,7 +187,8 @@ impl Storage for MemoryLog {
         }
         assert!(high <= self.last() + 1, "entries {low}..{high} of a log that ends at {}", self.last());
         let max_size = max_size.into().unwrap_or(u64::MAX);
-        let (mut size, mut taken) = (0, Vec::with_capacity(RESERVED_MAX.min((high - low) as usize)));
+        let mut size = 0;
+        let mut taken = Vec::with_capacity(RESERVED_MAX.min((high - low) as usize));
         for Held { entry, .. } in self.entries.range(self.position(low)..self.position(high)) {
             // At least one, however large.
             size += u64::from(protobuf::Message::compute_size(entry));
@@ -222,7 +224,8 @@ impl Storage for MemoryLog {
     /// Returns a placeholder. The node sends its current state instead, which is never older.
     fn snapshot(&self, _request: u64, _to: u64) -> Result<Snapshot> {
         let mut snapshot = Snapshot::default();
-        (snapshot.mut_metadata().index, snapshot.mut_metadata().term) = (self.start.index, self.start.term);
+        snapshot.mut_metadata().index = self.start.index;
+        snapshot.mut_metadata().term = self.start.term;
         Ok(snapshot)
     }
 }

@@ -36,7 +36,8 @@ pub fn set_backpressure(messages: &mut [Message], is_full: bool, is_congested: b
 /// Adds the leader's time to its messages, in two fields that raft does not use for them.
 pub fn set_time(messages: &mut [Message], time: Timestamp) {
     for message in messages.iter_mut().filter(|message| is_from_leader(message)) {
-        (message.reject_hint, message.deprecated_priority) = (time.clock_millis, time.unix_millis);
+        message.reject_hint = time.clock_millis;
+        message.deprecated_priority = time.unix_millis;
     }
 }
 
@@ -181,7 +182,9 @@ impl<A: Send + 'static> Node<A> {
             return self.on_rejected(&message, rejection);
         }
         self.election.heard(message.from, self.now);
-        if let Some(time) = time_of(&message).filter(|_| message.term >= self.core.status().term) {
+        if let Some(time) = time_of(&message)
+            && message.term >= self.core.status().term
+        {
             self.clock.follow(message.term, time);
         }
         if is_response_to_leader(&message) {

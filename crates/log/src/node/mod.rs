@@ -476,10 +476,14 @@ impl<A: Send + 'static> Node<A> {
     fn copy_state(&mut self) -> Result<StateCopy, Rejection> {
         let index = self.commits.published();
         // A snapshot from the leader may be about to replace the state.
-        let term = self.core.term_at(index).filter(|_| !self.core.is_restoring()).ok_or(Rejection::Busy)?;
+        if self.core.is_restoring() {
+            return Err(Rejection::Busy);
+        }
+        let term = self.core.term_at(index).ok_or(Rejection::Busy)?;
         let (reply, data) = oneshot::channel();
         self.commits.request_snapshot(reply);
-        let (cluster_id, command_format) = (self.members.cluster_id(), self.members.command_format());
+        let cluster_id = self.members.cluster_id();
+        let command_format = self.members.command_format();
         Ok(StateCopy { index, term, cluster_id, command_format, members: self.members.list(), data })
     }
 

@@ -105,7 +105,9 @@ impl<A> Pending<A> {
     /// Opens an attempt for each, which [`Pending::not_proposed`] or [`Pending::rejected`] closes.
     pub fn take(&mut self, count: usize, bytes: usize) -> Vec<Proposed> {
         let mut taken = Vec::with_capacity(count.min(self.waiting.len()));
-        let (node, boot, mut size) = (self.node, self.boot, 0);
+        let node = self.node;
+        let boot = self.boot;
+        let mut size = 0;
         while let Some(&counter) = self.waiting.front() {
             let Some(write) = self.find(counter) else {
                 self.waiting.pop_front();

@@ -163,7 +163,8 @@ impl Replay {
     /// Returns the node's initial state. Call it after the last entry.
     pub(super) fn finish(self, settings: &Settings) -> Replayed {
         let mut applied = metadata(&self.snapshot);
-        (applied.index, applied.term) = (self.applied.index, self.applied.term);
+        applied.index = self.applied.index;
+        applied.term = self.applied.term;
         applied.set_conf_state(self.raft.conf_state().clone());
         let core = Core::new(Start {
             id: self.id,

@@ -56,7 +56,8 @@ impl<A: Send + 'static> Node<A> {
     /// search.
     fn log_terms(&self) -> Vec<LogPosition> {
         let start_of_term = |mut index: u64| {
-            let (term, mut low) = (self.core.term_at(index)?, 0);
+            let term = self.core.term_at(index)?;
+            let mut low = 0;
             while low < index {
                 let middle = low.midpoint(index);
                 if self.core.term_at(middle) == Some(term) {

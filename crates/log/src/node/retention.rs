@@ -166,7 +166,10 @@ impl Retention {
 
     /// Records a completed snapshot. `log` is the growth that it covers.
     pub fn on_snapshot(&mut self, index: u64, file_bytes: u64, log: Growth, now: u64) {
-        (self.index, self.file_bytes, self.log, self.tick) = (index, file_bytes, log, now);
+        self.index = index;
+        self.file_bytes = file_bytes;
+        self.log = log;
+        self.tick = now;
     }
 }
 

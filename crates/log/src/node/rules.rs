@@ -25,8 +25,10 @@ impl Rules {
             // A new leader may not have applied the bootstrap notice or the last upgrade notice
             // yet. The write waits until it has.
             let is_current = core.has_applied_own_term() && members.cluster_id().is_some();
-            let too_old = members.too_old_for(format).filter(|_| is_current);
-            return Err(too_old.map_or(Rejection::NoLeader, |member| Rejection::NotUnderstood { member }));
+            return match members.too_old_for(format) {
+                Some(member) if is_current => Err(Rejection::NotUnderstood { member }),
+                _ => Err(Rejection::NoLeader),
+            };
         }
         if wal.is_full_for(|| (self.space)(command)) { Err(Rejection::DiskFull) } else { Ok(()) }
     }

@@ -229,7 +229,8 @@ impl Snapshotter {
         if !is_due && self.retry_at.is_none_or(|at| at > now) {
             return;
         }
-        (self.may_free_space, self.retry_at) = (false, None);
+        self.may_free_space = false;
+        self.retry_at = None;
         let copy = copy_state(core, members, commits);
         self.taking = Some((log, now));
         let (files, last) = (self.files.clone(), self.retention.index());
@@ -252,8 +253,9 @@ impl Snapshotter {
         if !core.begin_snapshot_transfer(&message, commits.published()) {
             return;
         }
-        let (copy, files, about_bytes) =
-            (copy_state(core, members, commits), self.files.clone(), self.retention.file_bytes());
+        let copy = copy_state(core, members, commits);
+        let files = self.files.clone();
+        let about_bytes = self.retention.file_bytes();
         self.work.spawn(async move {
             let (meta, data) = copy.await;
             message.mut_snapshot().set_metadata(metadata(&meta));
@@ -417,8 +419,11 @@ impl Snapshotter {
         info!(index = meta.index, "snapshot installed");
         members.restore(&meta);
         self.retention.on_snapshot(meta.index, size_bytes, self.log(core), now);
-        (self.newest, self.log_base) = (meta.position(), meta.index);
-        let (files, keep, index) = (self.files.clone(), self.retention.policy().files, meta.index);
+        self.newest = meta.position();
+        self.log_base = meta.index;
+        let files = self.files.clone();
+        let keep = self.retention.policy().files;
+        let index = meta.index;
         self.work.spawn(async move { Finished::Purged(blocking::run(move || files.purge(keep, index)).await) });
         commits.restore(meta.index, meta.cluster_id, data);
     }

@@ -186,8 +186,10 @@ impl<S: StateMachine> Applier<S> {
         &self,
         slice: impl IntoIterator<Item = Commit<S::Output>>,
     ) -> Result<Option<SlowCommit<S>>, ApplyStopped> {
-        let (mut responses, mut slow) = (Vec::new(), None);
-        let (mut state, mut seen) = (self.view.state_mut(), self.seen.lock());
+        let mut responses = Vec::new();
+        let mut slow = None;
+        let mut state = self.view.state_mut();
+        let mut seen = self.seen.lock();
         for commit in slice {
             slow = self.apply_one(&mut state, &mut seen, commit, &mut responses, S::copy_for)?;
             if slow.is_some() {

@@ -130,7 +130,8 @@ impl DataDir {
 
     /// Deletes a log that has no vote and no entry. The directory keeps its ID.
     pub fn discard_unused_log<S>(&self, opened: Opened<S>) -> Result<(), wal::Error> {
-        let (identity, log) = (Identity { has_log: false, ..opened.identity.clone() }, self.log().dir);
+        let identity = Identity { has_log: false, ..opened.identity.clone() };
+        let log = self.log().dir;
         drop(opened);
         identity.save(self.disk.as_ref(), &self.path)?;
         for name in self.disk.list(&log)? {
@@ -301,7 +302,8 @@ impl DataDir {
         };
         meta.cluster_id.into_iter().for_each(|cluster_id| applier.identify(cluster_id));
         let mut replay = self.replay(identity, recovered, &meta, snapshot_bytes);
-        let (mut logged, last) = (Instant::now(), recovered.entries.last());
+        let mut logged = Instant::now();
+        let last = recovered.entries.last();
         for entry in recovered.entries.read() {
             applier.apply(replay.take(entry?)?)?;
             if logged.elapsed() >= PROGRESS_INTERVAL {

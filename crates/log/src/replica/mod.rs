@@ -204,7 +204,8 @@ impl<S: StateMachine> Prepared<S> {
     /// Sets the name and the client URLs that this member advertises. The default name is
     /// `member-ID`.
     pub fn describe(&mut self, name: String, client_urls: Vec<ClientUrl>) {
-        (self.profile.name, self.profile.client_urls) = (name, client_urls);
+        self.profile.name = name;
+        self.profile.client_urls = client_urls;
     }
 
     /// Advertises the `HOST:PORT` at which clients of another protocol reach this member.

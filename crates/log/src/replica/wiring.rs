@@ -54,7 +54,9 @@ pub fn wire<S: StateMachine>(
     let (peer_events_in, peer_events) = mpsc::channel(options.peer_events_max);
     let (leadership, leadership_out) = watch::channel(Leadership::default());
 
-    let (id, view, own_urls) = (settings.id, applier.view(), own_urls.into());
+    let id = settings.id;
+    let view = applier.view();
+    let own_urls = own_urls.into();
     let clock = view.clock.clone();
     let handle = Handle { id, requests: requests_in, leadership: leadership_out, view, own_urls, tls };
     let wal = start_wal(wal, wal_events_in)?;

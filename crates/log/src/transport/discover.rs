@@ -64,7 +64,8 @@ pub async fn verify_joiner<F: Future<Output = Result<Report, DiscoveryError>>>(
     view: &ClusterView,
     discover: impl Fn(PeerUrl) -> F,
 ) -> Result<Change, Conflict> {
-    let (listed, directory_id) = (view.member_at(&request.urls), request.directory.map(|own| own.directory_id));
+    let listed = view.member_at(&request.urls);
+    let directory_id = request.directory.map(|own| own.directory_id);
     let mut why = "it has no URL".to_owned();
     for url in request.urls.iter().filter(|url| listed.is_none_or(|member| member.urls.contains(url))) {
         why = match discover(url.clone()).await {

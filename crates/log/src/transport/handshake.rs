@@ -115,7 +115,9 @@ pub struct Responder {
 
 impl LocalIdentity {
     pub fn new(id: u64, bootstrap_hash: u64, process: &Process, urls: &[PeerUrl]) -> Self {
-        let (cluster_id, sender, urls) = (OnceLock::new(), Sender::new(process), format_urls(urls));
+        let cluster_id = OnceLock::new();
+        let sender = Sender::new(process);
+        let urls = format_urls(urls);
         LocalIdentity { id, bootstrap_hash, cluster_id, replaces: Vec::new(), sender, urls }
     }
 
@@ -257,7 +259,8 @@ pub fn invitation(url: &PeerUrl, cluster_id: ClusterId, own_urls: &[PeerUrl]) ->
 /// Creates a joining member's request for an ID. It does not identify a cluster.
 pub fn join_request(body: Bytes) -> Request<Full<Bytes>> {
     let mut request = Request::new(Full::new(body));
-    (*request.method_mut(), *request.uri_mut()) = (Method::POST, hyper::Uri::from_static(JOIN));
+    *request.method_mut() = Method::POST;
+    *request.uri_mut() = hyper::Uri::from_static(JOIN);
     let headers = request.headers_mut();
     headers.insert(HOST, PEER_HOST);
     insert_versions(headers);

@@ -47,7 +47,8 @@ const CONNECTIONS_MAX: usize = 256;
 /// Serves peers until the transport closes.
 pub async fn serve(supervisor: Arc<Supervisor>, listeners: Vec<TcpListener>) {
     let limits = raftkv_net::PortLimits { connections_max: CONNECTIONS_MAX, ..raftkv_net::PortLimits::default() };
-    let (open, stop) = (supervisor.shared.connections.clone(), supervisor.shared.tasks.stop.clone());
+    let open = supervisor.shared.connections.clone();
+    let stop = supervisor.shared.tasks.stop.clone();
     supervisor.shared.tasks.spawn(serve_reversed(supervisor.clone()));
     raftkv_net::serve(listeners, supervisor.shared.tls.clone(), Port(supervisor), limits, open, stop).await;
 }

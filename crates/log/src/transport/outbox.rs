@@ -214,7 +214,9 @@ impl Queues {
     /// Drops all messages. Returns their count.
     fn clear(&mut self) -> usize {
         let dropped = self.len();
-        (self.urgent, self.bulk, self.bytes) = (VecDeque::new(), VecDeque::new(), 0);
+        self.urgent = VecDeque::new();
+        self.bulk = VecDeque::new();
+        self.bytes = 0;
         dropped
     }
 }

@@ -193,7 +193,9 @@ impl Peer {
         if *address.urls == *urls {
             return;
         }
-        (address.urls, address.preferred, address.no_connect_before) = (urls.into(), 0, None);
+        address.urls = urls.into();
+        address.preferred = 0;
+        address.no_connect_before = None;
         // Any process may listen at the old URLs from now on.
         self.reconnect(address);
     }
@@ -269,7 +271,8 @@ impl Peer {
     /// Records that the peer's stream has opened on `route`, or that it has ended.
     pub fn set_route(&self, route: Option<Route>) {
         let mut address = self.address.lock();
-        (address.route, address.no_connect_before) = (route, None);
+        address.route = route;
+        address.no_connect_before = None;
         // The other connections may lead to another process, or may have died with the stream.
         self.idle.lock().clear();
         if route.is_none() {
@@ -281,7 +284,8 @@ impl Peer {
     ///
     /// After a failed attempt, one request per [`RECONNECT_DELAY`] may retry.
     pub fn may_connect(&self) -> bool {
-        let (mut address, now) = (self.address.lock(), Instant::now());
+        let mut address = self.address.lock();
+        let now = Instant::now();
         match address.no_connect_before {
             None => true,
             Some(instant) if now < instant => false,
@@ -310,7 +314,9 @@ impl Peer {
         if received.incarnation.directory_id == incarnation.directory_id && incarnation.boot < received.incarnation.boot
         {
             if self.log_throttles.superseded.is_due() {
-                let (peer, boot, newest) = (self.id, incarnation.boot, received.incarnation.boot);
+                let peer = self.id;
+                let boot = incarnation.boot;
+                let newest = received.incarnation.boot;
                 tracing::warn!(
                     peer,
                     boot,
@@ -364,7 +370,8 @@ impl Peer {
             return;
         }
         health.logged = Some(stream);
-        let (peer, error) = (self.id, health.last_error.as_deref().unwrap_or_default());
+        let peer = self.id;
+        let error = health.last_error.as_deref().unwrap_or_default();
         match stream {
             StreamState::Open => tracing::info!(peer, "connected to peer"),
             StreamState::Unreachable => tracing::warn!(peer, error, "peer is unreachable"),

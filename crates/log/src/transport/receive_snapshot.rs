@@ -75,7 +75,8 @@ async fn receive_file(shared: &Arc<Shared>, peer: &Peer, request: Request<Incomi
 
 /// Reads the frame ahead of the file. Returns the first bytes of the file that came with it.
 async fn read_frame(body: &mut Incoming) -> Result<(Frame, Bytes), RequestError> {
-    let (mut decoder, mut read_bytes) = (Decoder::default(), 0);
+    let mut decoder = Decoder::default();
+    let mut read_bytes = 0;
     while read_bytes <= MESSAGE_FRAME_BYTES_MAX {
         let chunk = read_chunk(body).await?.ok_or(RequestError::Malformed("the body is incomplete"))?;
         read_bytes += chunk.len();

@@ -42,7 +42,8 @@ impl StartupPort {
     ) -> io::Result<Self> {
         // The task uses duplicates, so that the port stays bound when the transport takes over.
         let duplicates = raftkv_net::duplicate(&listeners)?;
-        let (report, stop) = (watch::Sender::new(report), CancellationToken::new());
+        let report = watch::Sender::new(report);
+        let stop = CancellationToken::new();
         let reporter = Reporter { report: report.subscribe(), inbound_peers };
         let limits = PortLimits { connections_max: CONNECTIONS_MAX, ..PortLimits::default() };
         tokio::spawn(raftkv_net::serve(duplicates, tls, reporter, limits, Default::default(), stop.clone()));

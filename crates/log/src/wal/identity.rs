@@ -165,9 +165,10 @@ impl Identity {
         let mut text = |name: &str| lines.next()?.strip_prefix(name)?.strip_prefix(' ');
         let mut identity = || {
             let number = |text, radix| u64::from_str_radix(text, radix).ok();
-            let (bootstrap_hash, member) = (number(text("bootstrap-hash")?, 16)?, number(text("member")?, 10)?);
-            let (directory_id, cluster_id) =
-                (number(text("directory-id")?, 16)?, ClusterId::new(number(text("cluster-id")?, 16)?));
+            let bootstrap_hash = number(text("bootstrap-hash")?, 16)?;
+            let member = number(text("member")?, 10)?;
+            let directory_id = number(text("directory-id")?, 16)?;
+            let cluster_id = ClusterId::new(number(text("cluster-id")?, 16)?);
             let replaces = parse_cluster_ids(text("replaces")?)?;
             let has_log = text("log")? == "1";
             Some(Identity { bootstrap_hash, member, directory_id, cluster_id, replaces, has_log })

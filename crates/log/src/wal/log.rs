@@ -190,22 +190,19 @@ impl Wal {
         spare: Arc<Spare>,
         checkpoint: Checkpoint,
     ) -> Wal {
-        let options = options.clone();
-        let (frame, stats) = (Vec::new(), Arc::default());
-        let (frame_last_index, frame_resets_log, stopped) = (0, false, false);
         let wal = Wal {
             disk,
-            options,
+            options: options.clone(),
             metrics,
             closed,
             active,
             spare,
-            frame,
-            frame_last_index,
-            frame_resets_log,
+            frame: Vec::new(),
+            frame_last_index: 0,
+            frame_resets_log: false,
             checkpoint,
-            stopped,
-            stats,
+            stopped: false,
+            stats: Arc::default(),
         };
         wal.update_stats();
         wal
@@ -303,8 +300,8 @@ impl Wal {
     /// Replaces the whole log with a snapshot. Entries after the snapshot's index are removed too,
     /// because they conflict with its history.
     fn reset_to_snapshot(&mut self, index: u64, term: u64) -> Result<(), Error> {
-        let (base, commit) =
-            (self.checkpoint.base.index, self.checkpoint.hard_state.as_ref().map_or(0, |state| state.commit));
+        let base = self.checkpoint.base.index;
+        let commit = self.checkpoint.hard_state.as_ref().map_or(0, |state| state.commit);
         assert!(
             base.max(commit) <= index,
             "a snapshot at {index} is older than the log, which begins after {base} and has committed {commit}"
@@ -328,7 +325,8 @@ impl Wal {
     /// Adds all state except entries to the frame, so that it survives the removal of older
     /// segments.
     fn put_checkpoint(&mut self) -> Result<(), Error> {
-        let (mut records, checkpoint) = (Vec::new(), &self.checkpoint);
+        let mut records = Vec::new();
+        let checkpoint = &self.checkpoint;
         record::put_bootstrap(&mut records, &checkpoint.initial_members);
         record::put_boot(&mut records, checkpoint.boot);
         // This record comes before the hard state, whose commit index refers to entries that are in

@@ -121,7 +121,8 @@ impl Recovered {
             Ok(whole) => (whole.replay, None),
             Err(corruption) => (recovery::read_until_corruption(disk.as_ref(), dir, &ids).0, Some(corruption)),
         };
-        let (first, last) = (ids.first().copied().unwrap_or(1), ids.last().copied().unwrap_or(0));
+        let first = ids.first().copied().unwrap_or(1);
+        let last = ids.last().copied().unwrap_or(0);
         let recovered = Recovered {
             initial_members: replay.initial_members.clone().unwrap_or_default(),
             boot: replay.boot,

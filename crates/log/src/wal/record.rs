@@ -234,7 +234,9 @@ impl<'a> Decoder<'a> {
             KIND_ENTRY => Record::Entry(body.entry()?),
             KIND_HARD_STATE => {
                 let mut state = HardState::new();
-                (state.term, state.vote, state.commit) = (body.u64()?, body.u64()?, body.u64()?);
+                state.term = body.u64()?;
+                state.vote = body.u64()?;
+                state.commit = body.u64()?;
                 Record::HardState(state)
             }
             KIND_BOOT => Record::Boot(body.u64()?),
@@ -255,7 +257,8 @@ impl<'a> Decoder<'a> {
             2 => EntryType::EntryConfChangeV2,
             _ => return Err(Malformed("an entry has an unknown type")),
         };
-        let (context, data) = (self.len()?, self.len()?);
+        let context = self.len()?;
+        let data = self.len()?;
         let mut both = Bytes::copy_from_slice(self.take(context + data)?);
         entry.context = both.split_to(context);
         entry.data = both;

@@ -193,7 +193,8 @@ impl Scanner {
                     scan.last_index = scan.last_index.max(entry.index);
                 }
                 if Replay::is_reset(&record) {
-                    (scan.last_index, scan.is_reset) = (0, true);
+                    scan.last_index = 0;
+                    scan.is_reset = true;
                 }
                 self.replay.apply(record).map_err(|why| corrupt(path, scan.tail, why))?;
             }

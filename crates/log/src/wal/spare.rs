@@ -61,7 +61,8 @@ impl Spare {
             }
             None => SpareState::Absent,
         };
-        let (ready, full) = (AtomicBool::new(state == SpareState::Ready), AtomicBool::new(false));
+        let ready = AtomicBool::new(state == SpareState::Ready);
+        let full = AtomicBool::new(false);
         let free_bytes = disk.free_bytes(&dir)?.into();
         Ok(Spare { disk, dir, segment_bytes, state: Mutex::new(state), ready, full, free_bytes, metrics })
     }

@@ -67,8 +67,11 @@ impl Writer {
 
     fn new(wal: Wal, spare_requests: Sender<()>, events: Events) -> (Writer, LogThread) {
         let (work, queue) = unbounded_channel();
-        let (stats, spare, metrics) = (wal.stats.clone(), wal.spare.clone(), wal.metrics.clone());
-        let (queued_bytes, current_write) = (Arc::<AtomicU64>::default(), Arc::<AtomicU64>::default());
+        let stats = wal.stats.clone();
+        let spare = wal.spare.clone();
+        let metrics = wal.metrics.clone();
+        let queued_bytes = Arc::<AtomicU64>::default();
+        let current_write = Arc::<AtomicU64>::default();
         let directory = wal.directory().to_owned();
         let log_thread = LogThread {
             wal,

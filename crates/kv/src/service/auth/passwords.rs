@@ -136,7 +136,10 @@ impl Passwords {
             Some(cached) if *cached == digest => return Ok(true),
             cached => cached.is_some(),
         };
-        let (passwords, user, password, stored) = (self.clone(), user.to_owned(), password.to_vec(), stored.cloned());
+        let passwords = self.clone();
+        let user = user.to_owned();
+        let password = password.to_vec();
+        let stored = stored.cloned();
         let (service, caller) = (session.service.clone(), session.caller.clone());
         // The task keeps the lock and logs a failure even if the client leaves.
         let task = tokio::spawn(async move {

@@ -26,7 +26,9 @@ pub(super) type Body = Arc<dyn Fn(&mut TxnContext<'_>, usize) + Send + Sync>;
 /// script that needs higher limits, or for which the batch has no space.
 pub(super) fn run(service: &Service, jobs: &[(Caller, Body, Range<usize>)], limits: RunLimits) -> Vec<Vec<Effects>> {
     let mut state = service.log.read_stale(|state| state.without_history());
-    let (base_revision, started, mut bytes) = (state.revision(), Instant::now(), 0);
+    let base_revision = state.revision();
+    let started = Instant::now();
+    let mut bytes = 0;
     let is_full = |bytes| !limits.is_fast || bytes >= BYTES_MAX || started.elapsed() >= TIME_MAX;
     let mut batch = Vec::new();
     for (caller, body, scripts) in jobs {
@@ -35,7 +37,8 @@ pub(super) fn run(service: &Service, jobs: &[(Caller, Body, Range<usize>)], limi
             let mut context = TxnContext::new(service.session(caller), &state, base_revision, limits);
             body(&mut context, nth);
             let Some((after, done)) = context.finish() else { break };
-            (state, bytes) = (after, bytes + done.size_bytes());
+            state = after;
+            bytes += done.size_bytes();
             effects.push(done);
             if is_full(bytes) {
                 break;

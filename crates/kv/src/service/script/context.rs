@@ -135,7 +135,8 @@ impl<'a> TxnContext<'a> {
 
     /// Runs `part`, and discards its writes if it fails. Its reads stay, because they explain the failure.
     pub fn atomically<T, E>(&mut self, part: impl FnOnce(&mut Self) -> Result<T, E>) -> Result<T, E> {
-        let (state, writes) = (self.state.without_history(), self.effects.script.block.then.len());
+        let state = self.state.without_history();
+        let writes = self.effects.script.block.then.len();
         part(self).inspect_err(|_| {
             self.state = state;
             self.effects.script.block.then.truncate(writes);

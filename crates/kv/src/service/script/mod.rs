@@ -53,7 +53,8 @@ impl Session<'_> {
         let outputs = Arc::new(Mutex::new(Vec::new()));
         let last_outputs = outputs.clone();
         let body: Body = Arc::new(move |context, nth| {
-            let (output, mut outputs) = (script(context, nth), last_outputs.lock());
+            let output = script(context, nth);
+            let mut outputs = last_outputs.lock();
             outputs.truncate(nth);
             outputs.push(output);
         });
@@ -72,7 +73,9 @@ impl Session<'_> {
 
     /// Returns no result if the first script needs higher limits.
     async fn submit(&self, lane: Lane, body: Body, count: usize) -> Vec<Result<(), Error>> {
-        let (caller, charge, (reply, results)) = (self.caller.clone(), self.account().charge(0), oneshot::channel());
+        let caller = self.caller.clone();
+        let charge = self.account().charge(0);
+        let (reply, results) = oneshot::channel();
         let job = Job { caller, body, count, results: Vec::new(), arrived: Instant::now(), charge, reply: Some(reply) };
         let start = |id: &QueueId| {
             tokio::spawn(Queue::new(self.service.clone(), id.clone()).serve());

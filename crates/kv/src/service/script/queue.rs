@@ -92,7 +92,9 @@ impl Queue {
 
     /// Runs batches until no job waits.
     pub async fn serve(mut self) {
-        let (service, mut may_wait, mut last_caller) = (self.service.clone(), true, None);
+        let service = self.service.clone();
+        let mut may_wait = true;
+        let mut last_caller = None;
         while let Some(caller) = self.next_caller() {
             let (owners, scripts): (Vec<_>, Vec<_>) = self.run_batch(&caller).await.into_iter().unzip();
             if may_wait && service.claims.wait(&scripts, Some(self.claim_id)).await {
@@ -102,7 +104,8 @@ impl Queue {
                 continue;
             }
             self.commit(service.session(&caller), &owners, scripts).await;
-            (may_wait, last_caller) = (true, Some(caller));
+            may_wait = true;
+            last_caller = Some(caller);
         }
         // The client may have left after a conflict, while others wait for its claim.
         if let Some(caller) = last_caller {
@@ -137,7 +140,8 @@ impl Queue {
         };
         let threads = self.service.scheduler.threads(self.id.lane);
         let Ok(thread) = timeout(QUEUE_TIMEOUT, threads.acquire_owned()).await else { return Vec::new() };
-        let (service, started) = (self.service.clone(), Instant::now());
+        let service = self.service.clone();
+        let started = Instant::now();
         let run = blocking::run(move || {
             // A stuck thread keeps its permit and its memory.
             let _held = (thread, memory);
@@ -223,7 +227,8 @@ impl Queue {
             let claim = Claim { id: self.claim_id, ..Claim::default() };
             scripts.push(Command::Script(Script { claim, ..Script::default() }.into()));
         }
-        let (started, mut reservations) = (Instant::now(), Vec::new());
+        let started = Instant::now();
+        let mut reservations = Vec::new();
         for script in &scripts {
             match session.service.admit(script) {
                 Ok(reservation) => reservations.push(reservation),
@@ -233,7 +238,8 @@ impl Queue {
         }
         scripts.truncate(reservations.len());
         let outcome = propose(session, session.envelope(scripts.into())).await;
-        (self.commit_time, self.has_claim) = (started.elapsed(), false);
+        self.commit_time = started.elapsed();
+        self.has_claim = false;
         match outcome {
             Ok(mut results) => {
                 if results.last().is_some_and(|last| last.result.is_ok() && !last.has_succeeded()) {

@@ -215,8 +215,8 @@ impl Interests {
     /// Wakes each watcher that `changes` concern, at its first match or earlier. It reads the rest
     /// from the history.
     fn wake(&self, changes: &[(Vec<u8>, u64)]) {
-        let (mut woken, sorted) =
-            (BTreeSet::new(), LazyCell::new(|| BTreeSet::from_iter(changes.iter().map(|(key, _)| &key[..]))));
+        let mut woken = BTreeSet::new();
+        let sorted = LazyCell::new(|| BTreeSet::from_iter(changes.iter().map(|(key, _)| &key[..])));
         for (key, revision) in changes {
             let by_prefix = self.prefixes.range(..=key.len()).filter_map(|(len, prefixes)| {
                 let prefix = &key[..*len];
@@ -258,17 +258,22 @@ fn dispatch_some(log: &Handle<Store>, watchers: &Watchers) -> bool {
         }
         interests.position
     };
-    let (mut changes, mut next) = (Vec::new(), from);
+    let mut changes = Vec::new();
+    let mut next = from;
     let (scan, oldest, auth_version) = log.read_stale(|state| {
         let scan = scan(state, &mut next, |change, _| {
             let fits = changes.len() < CHANGES_MAX;
-            changes.extend(fits.then(|| (change.key.to_vec(), change.revision)));
+            if fits {
+                changes.push((change.key.to_vec(), change.revision));
+            }
             fits
         });
         (scan, state.compacted(), state.auth().version())
     });
     let mut interests = watchers.lock();
-    if std::mem::replace(&mut interests.auth_version, auth_version) != auth_version || scan == Scan::Gap {
+    let has_auth_changed = interests.auth_version != auth_version;
+    interests.auth_version = auth_version;
+    if has_auth_changed || scan == Scan::Gap {
         // Each watcher checks whether it is still permitted, and whether missing changes concern it.
         interests.watchers.values().for_each(|(_, signal)| signal.wake(from.revision));
     }
@@ -340,28 +345,37 @@ pub async fn release_backlog(log: &Handle<Store>, watchers: &Watchers) {
         let (backlog, oldest, newest) =
             log.read_stale(|state| (state.backlog.clone(), state.compacted(), state.revision()));
         let backlog = &backlog;
-        if std::mem::replace(&mut checked_revision, newest) == newest && backlog.bytes() == 0 {
+        if checked_revision == newest && backlog.bytes() == 0 {
             continue;
         }
+        checked_revision = newest;
         let interests = watchers.lock();
         let slowest = interests.slowest(|revision| revision >= oldest || backlog.find(revision).is_some());
         let dispatched = interests.position.revision;
-        let needed = interests.watchers.values().next().map(|(_, signal)| {
+        let mut needed = None;
+        if let Some((_, signal)) = interests.watchers.values().next() {
             let revision = slowest.map_or(dispatched, |(_, revision)| revision.min(dispatched));
             // Installing a snapshot replaces the backlog with one that keeps nothing.
             backlog.keep(revision, backlog_bytes_max(&signal.account));
-            revision
-        });
+            needed = Some(revision);
+        }
         let released = backlog.release_before(needed);
         if !released.is_empty() {
             blocking::drop_later(released);
         }
-        charged = slowest.filter(|_| backlog.bytes() > 0).map(|(id, _)| {
+        if let Some((id, _)) = slowest
+            && backlog.bytes() > 0
+        {
             let known = charged.take().filter(|(charged_id, _)| *charged_id == id);
-            let (id, mut charge) = known.unwrap_or_else(|| (id, interests.watchers[&id].1.account.charge(0)));
+            let mut charge = match known {
+                Some((_, charge)) => charge,
+                None => interests.watchers[&id].1.account.charge(0),
+            };
             charge.resize(backlog.bytes() as usize);
-            (id, charge)
-        });
+            charged = Some((id, charge));
+        } else {
+            charged = None;
+        }
     }
 }
 
@@ -414,7 +428,9 @@ impl Watcher {
         let _charge = account.charge(WATCHER_BYTES + 3 * size_bytes(&keys) as usize);
         let (newest, explicitly_compacted, backlog) =
             log.read_stale(|state| (state.revision(), state.explicitly_compacted(), state.backlog.clone()));
-        let (revision, waker, reading) = (AtomicU64::new(0), AtomicWaker::new(), AtomicU64::new(next.revision));
+        let revision = AtomicU64::new(0);
+        let waker = AtomicWaker::new();
+        let reading = AtomicU64::new(next.revision);
         let signal = Arc::new(Signal { revision, waker, reading, account: account.clone() });
         let id = {
             let mut interests = watchers.lock();
@@ -443,7 +459,9 @@ impl Watcher {
     pub fn read_until(&mut self, last: u64) -> Result<Events, ApplyError> {
         self.check_start()?;
         self.skip_unrelated_changes();
-        let (mut events, mut bytes, mut read) = (Vec::new(), 0, 0);
+        let mut events = Vec::new();
+        let mut bytes = 0;
+        let mut read = 0;
         let (scan, revision) = self.log.read_stale(|state| {
             state.authorize(self.caller.identity(), Requirement::Read(&self.keys))?;
             let mut scan = scan(state, &mut self.next, |change, number| {
@@ -496,7 +514,8 @@ impl Watcher {
 
     fn check_start(&self) -> Result<(), ApplyError> {
         if self.is_rejected {
-            let (revision, oldest) = (self.next.revision, self.log.read_stale(|store| store.compacted()));
+            let revision = self.next.revision;
+            let oldest = self.log.read_stale(|store| store.compacted());
             return Err(ApplyError::Compacted { revision, oldest });
         }
         Ok(())
@@ -516,7 +535,8 @@ impl Watcher {
         let newest = self.log.read_stale(|state| {
             state.authorize(self.caller.identity(), Requirement::Read(&self.keys)).map(|()| state.revision())
         })?;
-        (self.next, self.gap) = (next, None);
+        self.next = next;
+        self.gap = None;
         self.watchers.turns.spend(bytes);
         self.set_caught_up(next.revision > newest);
         Ok(())

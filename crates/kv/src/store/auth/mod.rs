@@ -106,7 +106,8 @@ impl Auth {
             }
             AuthChange::SetPassword { user, password } => {
                 let changed = self.user_mut(&user)?;
-                (changed.password, changed.logins_since) = (password, version);
+                changed.password = password;
+                changed.logins_since = version;
                 self.tokens.remove_of_user(&user);
             }
             AuthChange::GrantRole { user, role } => {

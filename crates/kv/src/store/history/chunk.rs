@@ -222,12 +222,14 @@ impl Chunk {
     fn change(&self, nth: usize) -> Option<(Change<'_>, &[u8])> {
         let start = self.starts[nth];
         let mut rest = self.bytes.get(start.offset as usize..)?;
-        let (revision, key) = (self.first + u64::from(start.revision), take_bytes(&mut rest)?);
+        let revision = self.first + u64::from(start.revision);
+        let key = take_bytes(&mut rest)?;
         let previous = match take_number(&mut rest)? {
             0 => 0,
             age => revision.checked_sub(age)?,
         };
-        let (before, after) = (self.take_version(&mut rest)?, self.take_version(&mut rest)?);
+        let before = self.take_version(&mut rest)?;
+        let after = self.take_version(&mut rest)?;
         Some((Change { revision, key, previous, before, after }, rest))
     }
 
@@ -243,8 +245,9 @@ impl Chunk {
     pub(super) fn summarize(&mut self) {
         self.large_bytes = self.large.iter().map(|value| value.packed().len()).sum();
         let has_deletions = self.since(0, 0).any(|change| !change.after.exists());
+        self.has_deletions = has_deletions;
         let has_creations = self.since(0, 0).any(|change| !change.before.exists());
-        (self.has_deletions, self.has_creations) = (has_deletions, has_creations);
+        self.has_creations = has_creations;
     }
 
     /// Checks a chunk from a snapshot: the changes must fill it, in order.

@@ -56,7 +56,8 @@ impl Chunk {
 
     fn slots_of(&self, keys: &KeyRange<'_>) -> Range<usize> {
         count_step();
-        let (slots, key) = (self.slots(), |slot: &Slot| self.key(slot.nth as usize));
+        let slots = self.slots();
+        let key = |slot: &Slot| self.key(slot.nth as usize);
         let start = slots.partition_point(|slot| key(slot) < keys.start());
         start..start + slots[start..].partition_point(|slot| keys.reaches(key(slot)))
     }
@@ -66,11 +67,13 @@ impl Chunk {
             let changes = (0..self.len()).map(|nth| self.nth(nth)).zip(0..);
             let mut sorted = Vec::from_iter(changes.map(|(change, nth)| (change.key, nth, growth(change))));
             sorted.sort_unstable();
-            let slots = sorted.into_iter().scan(0, |total, (_, nth, growth)| {
-                *total += growth;
-                Some(Slot { nth, growth: *total })
-            });
-            slots.collect()
+            let mut slots = Vec::with_capacity(sorted.len());
+            let mut total = 0;
+            for (_, nth, growth) in sorted {
+                total += growth;
+                slots.push(Slot { nth, growth: total });
+            }
+            slots.into_boxed_slice()
         })
     }
 }

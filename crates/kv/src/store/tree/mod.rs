@@ -141,7 +141,9 @@ impl<V, S: Summary<V>> Tree<V, S> {
     pub fn count_before(&self, end: Option<&[u8]>) -> (usize, S) {
         count_step();
         let Some(end) = end else { return (self.root.len, self.root.summary) };
-        let (mut node, mut len, mut summary) = (&self.root, 0, S::default());
+        let mut node = &self.root;
+        let mut len = 0;
+        let mut summary = S::default();
         loop {
             match &node.slots {
                 Slots::Inner(inner) => {
@@ -205,7 +207,8 @@ impl<V, S: Summary<V>> Tree<V, S> {
             Seek::Before(end) => (end, true),
         };
         // The children that are left on each level.
-        let (mut node, mut levels) = (&self.root, Vec::new());
+        let mut node = &self.root;
+        let mut levels = Vec::new();
         let mut leaf = loop {
             match &node.slots {
                 Slots::Inner(inner) => {
@@ -317,7 +320,8 @@ impl<V: Clone + Countable> Tree<V, Count> {
             self.insert(key.into(), value);
             return None;
         };
-        let (new, old) = (Count::of(&value), std::mem::replace(entry, value));
+        let new = Count::of(&value);
+        let old = std::mem::replace(entry, value);
         self.update_count(key, Count::of(&old), new);
         Some(old)
     }

@@ -37,8 +37,9 @@ impl Core {
     fn send_entries_to(&mut self, id: u64) {
         loop {
             let progress = self.raw.raft.prs().get(id).expect("it is a member");
-            let (next, has_window, lacks_entries) =
-                (progress.next_idx, self.has_window(progress), self.lacks_entries(progress));
+            let next = progress.next_idx;
+            let has_window = self.has_window(progress);
+            let lacks_entries = self.lacks_entries(progress);
             let was_held = progress.ins.full();
             self.raw.raft.adjust_max_inflight_msgs(id, if has_window { APPENDS_MAX } else { 0 });
             // A follower that was held has missed the commit notifications, even if it lacks
@@ -88,7 +89,9 @@ impl Core {
         let is_full = |progress: &&Progress| progress.state == ProgressState::Replicate && progress.ins.full();
         let Some(index) = raft.prs().get(id).filter(is_full).map(|progress| progress.next_idx - 1) else { return };
         let Some(log_term) = self.term_at(index) else { return };
-        let (from, term, commit) = (raft.id, raft.term, raft.raft_log.committed);
+        let from = raft.id;
+        let term = raft.term;
+        let commit = raft.raft_log.committed;
         let mut message = Message { from, to: id, term, index, log_term, commit, ..Message::default() };
         message.set_msg_type(MessageType::MsgAppend);
         self.raw.raft.msgs.push(message);

@@ -51,7 +51,10 @@ impl Core {
 
     fn respond_with_read_index(&mut self, request: Message) {
         let raft = &mut self.raw.raft;
-        let (from, to, term, index) = (raft.id, request.from, raft.term, raft.raft_log.committed);
+        let from = raft.id;
+        let to = request.from;
+        let term = raft.term;
+        let index = raft.raft_log.committed;
         let mut response = Message { from, to, term, index, entries: request.entries, ..Message::default() };
         response.set_msg_type(MessageType::MsgReadIndexResp);
         raft.msgs.push(response);

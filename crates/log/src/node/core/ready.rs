@@ -47,7 +47,8 @@ impl Core {
             if !ready.snapshot().is_empty() {
                 let metadata = ready.snapshot().get_metadata().clone();
                 self.raw.mut_store().restore(&metadata);
-                (self.last_written_index, self.replacing_write) = (metadata.index, number);
+                self.last_written_index = metadata.index;
+                self.replacing_write = number;
                 snapshot = Some(LogPosition { term: metadata.term, index: metadata.index });
                 self.restoring = Some((number, metadata));
             }

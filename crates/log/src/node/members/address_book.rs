@@ -17,7 +17,8 @@ pub struct AddressBook {
 impl AddressBook {
     /// Sets the URLs at which this process listens.
     pub fn advertise(&mut self, urls: &[PeerUrl]) {
-        (self.advertised, self.is_moving) = (urls.to_vec(), true);
+        self.advertised = urls.to_vec();
+        self.is_moving = true;
     }
 
     /// Returns the advertised URLs until the log has listed them.

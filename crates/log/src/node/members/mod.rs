@@ -92,7 +92,8 @@ impl Members {
         self.members = meta.members.iter().map(|member| (member.id, member.clone())).collect();
         self.address_book.settle(self.id, &self.members);
         self.voters = meta.voters.iter().copied().collect();
-        (self.held, self.removed) = (meta.held.clone(), meta.removed.clone());
+        self.held = meta.held.clone();
+        self.removed = meta.removed.clone();
         self.command_format = meta.command_format;
         self.logged = meta.processes.clone();
         for (id, process) in &self.logged {

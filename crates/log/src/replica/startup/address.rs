@@ -121,8 +121,8 @@ impl Startup {
             self.members.iter().filter(|entry| entry.urls.iter().any(is_own)).collect()
         };
         let advertised = matching(&|url| self.advertise.as_ref().is_some_and(|own| own.contains(url)));
-        let (named, local) =
-            (matching(&|url| machine.is_named(url)), matching(&|url| machine.local_urls.contains(url)));
+        let named = matching(&|url| machine.is_named(url));
+        let local = matching(&|url| machine.local_urls.contains(url));
         let found = [&advertised, &named, &local].into_iter().find(|found| found.len() == 1).map(|found| found[0]);
         // A contradiction that rests on DNS may be gone at the next attempt.
         let may_be_stale = named.is_empty()
@@ -175,7 +175,8 @@ impl Machine {
 
     /// Whether the URL has this machine's name. Either name may omit its domain.
     fn is_named(&self, url: &PeerUrl) -> bool {
-        let (own, host) = (self.host_name.to_ascii_lowercase() + ".", format!("{}.", url.host()));
+        let own = self.host_name.to_ascii_lowercase() + ".";
+        let host = format!("{}.", url.host());
         url.has_name() && (own.starts_with(&host) || host.starts_with(&own))
     }
 

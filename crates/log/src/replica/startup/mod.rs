@@ -97,7 +97,8 @@ pub async fn open<S: StateMachine>(
 /// Fails if the port cannot be bound, or if the TLS handshake with a peer fails.
 pub async fn listen_for_peers(port: u16, tls: &raftkv_net::Tls) -> Result<BTreeSet<PeerUrl>, ListenError> {
     let listener = raftkv_net::bind_all(port).await.map_err(ListenError::Bind)?;
-    let (inbound_peers, mut connections) = (InboundPeers::default(), JoinSet::new());
+    let inbound_peers = InboundPeers::default();
+    let mut connections = JoinSet::new();
     let mut end = pin!(sleep(LISTEN_PERIOD));
     loop {
         tokio::select! {
@@ -149,7 +150,8 @@ struct Opener<'a, E> {
 
 impl<'a, E: Environment> Opener<'a, E> {
     fn new(flags: &'a Startup, data_dir: &'a DataDir, environment: &'a E) -> Self {
-        let (boot, former_peers) = (environment.now_micros(), BTreeSet::new());
+        let boot = environment.now_micros();
+        let former_peers = BTreeSet::new();
         Opener { flags, data_dir, environment, boot, listening_since: None, former_peers, retry: Retry::new() }
     }
 
@@ -190,8 +192,10 @@ impl<'a, E: Environment> Opener<'a, E> {
 
     async fn resume<S>(&mut self, opened: Opened<S>) -> Result<OpenedMember<S>, StartError> {
         let Opener { flags, environment, .. } = *self;
-        let (Identity { member: id, directory_id, .. }, boot) = (opened.identity.clone(), opened.recovered.boot);
-        let (is_restored, initial_members) = (opened.is_restored(), opened.recovered.initial_members.clone());
+        let Identity { member: id, directory_id, .. } = opened.identity.clone();
+        let boot = opened.recovered.boot;
+        let is_restored = opened.is_restored();
+        let initial_members = opened.recovered.initial_members.clone();
         let known = StoredMember { id, is_restored, initial_members, members: opened.replay.members_in_log() };
         environment.trust_hosts(&known.members);
         let logged = known.members.iter().find(|member| member.id == id).map_or(&[][..], |own| &own.urls);
@@ -252,7 +256,8 @@ impl<'a, E: Environment> Opener<'a, E> {
         let mut identity = data_dir.provisional_identity(None)?;
         let mut has_seen_cluster = identity.cluster_id.is_some() || data_dir.has_set_aside()?;
         loop {
-            let (own, directory_id) = (self.identify(&mut found).await?, identity.directory_id);
+            let own = self.identify(&mut found).await?;
+            let directory_id = identity.directory_id;
             let (directory, survey) = self.survey_as_empty(&own, directory_id, has_seen_cluster).await?;
             for view in survey.views().map(|(_, view)| view).filter(|view| view.cluster_id.is_some()) {
                 has_seen_cluster = true;
@@ -386,7 +391,8 @@ impl Retry {
     async fn after(&mut self, reason: String) {
         if reason != self.reason {
             info!("waiting to start: {reason}");
-            (self.reason, self.logged_at) = (reason, Instant::now());
+            self.reason = reason;
+            self.logged_at = Instant::now();
         } else if self.logged_at.elapsed() >= LOG_INTERVAL {
             warn!("still waiting to start: {reason}");
             self.logged_at = Instant::now();

@@ -52,15 +52,22 @@ impl Monitor {
     }
 
     async fn watch(self, environment: impl Environment, node: &mpsc::Sender<Event>) -> Option<()> {
-        let (mut due, mut located, mut foreign) = (Instant::now(), BTreeMap::new(), BTreeSet::new());
-        let (mut tasks, mut own_move) = (JoinSet::new(), Move::default());
-        let start = |url: &PeerUrl| (url.clone(), tasks.spawn(invite(url.clone(), environment.clone(), node.clone())));
-        let invitations: Vec<_> = self.invitations.iter().map(start).collect();
+        let mut due = Instant::now();
+        let mut located = BTreeMap::new();
+        let mut foreign = BTreeSet::new();
+        let mut tasks = JoinSet::new();
+        let mut own_move = Move::default();
+        let mut invitations = Vec::new();
+        for url in &self.invitations {
+            let task = tasks.spawn(invite(url.clone(), environment.clone(), node.clone()));
+            invitations.push((url, task));
+        }
         // The views of the peers whose logs list members that this one may not know yet.
         let mut ahead = Vec::new();
         loop {
             sleep(INTERVAL).await;
-            let (own, mut urls) = (describe(node).await?, environment.take_inbound_peers());
+            let own = describe(node).await?;
+            let mut urls = environment.take_inbound_peers();
             let is_restored_alone = matches!(self.origin, Origin::Restored { .. }) && own.members.len() == 1;
             if own.leader != 0 && !own.is_moving && !is_restored_alone && urls.is_empty() && Instant::now() < due {
                 trust_members(&environment, &own, &mut ahead);

@@ -25,8 +25,10 @@ impl Survey {
     where
         F: Future<Output = Result<Report, DiscoveryError>> + Send + 'static,
     {
-        let (mut survey, mut requests) = (Survey::default(), JoinSet::new());
-        let (mut asked, mut next) = (BTreeSet::from_iter(own_urls.iter().cloned()), Vec::from_iter(urls));
+        let mut survey = Survey::default();
+        let mut requests = JoinSet::new();
+        let mut asked = BTreeSet::from_iter(own_urls.iter().cloned());
+        let mut next = Vec::from_iter(urls);
         loop {
             for url in next.into_iter().filter(|url| asked.len() < URLS_MAX && asked.insert(url.clone())) {
                 let response = discover(url.clone());

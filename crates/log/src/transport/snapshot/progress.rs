@@ -92,7 +92,8 @@ impl Meter {
     /// Records more transferred bytes.
     pub fn add(&self, bytes: u64) {
         self.counter.inc_by(bytes);
-        let (mut state, now) = (self.state.lock(), Instant::now());
+        let mut state = self.state.lock();
+        let now = Instant::now();
         state.done_bytes += bytes;
         state.last_progress = now;
         if now - state.last_logged >= LOG_INTERVAL {

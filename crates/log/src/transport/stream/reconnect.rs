@@ -41,7 +41,8 @@ impl Reconnect {
     fn refill(&mut self) {
         let now = Instant::now();
         let added = (now - self.refilled).as_secs_f64() * ATTEMPTS_PER_SECOND_MAX;
-        (self.tokens, self.refilled) = ((self.tokens + added).min(ATTEMPTS_PER_SECOND_MAX), now);
+        self.tokens = (self.tokens + added).min(ATTEMPTS_PER_SECOND_MAX);
+        self.refilled = now;
     }
 
     /// Sleeps for a random 50 to 100 % of the current delay, and doubles the next delay.

@@ -107,7 +107,11 @@ impl<'a> SnapshotWriter<'a> {
     }
 
     fn append_block(&mut self) -> Result<(), DiskError> {
-        self.out.append(&self.block).inspect_err(|_| self.missing_bytes = self.block.len() as u64)
+        let appended = self.out.append(&self.block);
+        if appended.is_err() {
+            self.missing_bytes = self.block.len() as u64;
+        }
+        appended
     }
 
     fn write_block(&mut self) -> Result<(), DiskError> {
@@ -215,7 +219,9 @@ impl SnapshotReader {
         if checked[..8] != MAGIC {
             return Err(reader.corrupt(0, "the file is not a snapshot"));
         }
-        let (version, salt, len) = (u32_at(checked, 8), u64_at(checked, 12), u32_at(checked, 20) as usize);
+        let version = u32_at(checked, 8);
+        let salt = u64_at(checked, 12);
+        let len = u32_at(checked, 20) as usize;
         if len > META_BYTES_MAX {
             return Err(reader.corrupt(20, "the metadata is too long"));
         }
@@ -276,7 +282,8 @@ impl SnapshotReader {
         self.data_bytes += u64::from(len);
         self.data_crc = crc32c::crc32c_append(self.data_crc, &bytes);
         self.number += 1;
-        (self.block, self.consumed) = (bytes, 0);
+        self.block = bytes;
+        self.consumed = 0;
         Ok(())
     }
 
