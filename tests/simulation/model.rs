@@ -8,7 +8,7 @@ use raftkv_kv::command::{
     Block, Command, Compare, Envelope, KeyRange, LeaseOption, Op, Operand, OrderBy, Query, Relation,
 };
 use raftkv_kv::store::{
-    ApplyError, CommandResult, Entry, KEPT_MILLIS, KeyValue, OpResult, Output, Page, Results, Revisions, TxnResult,
+    ApplyError, CommandResult, KEPT_MILLIS, KeyEntry, KeyValue, OpResult, Output, Page, Results, Revisions, TxnResult,
 };
 use raftkv_log::Timestamp;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
@@ -435,16 +435,16 @@ impl Draft {
     }
 }
 
-fn entries(keys: impl IntoIterator<Item = (Vec<u8>, KeyValue)>, range: &KeyRange<'_>) -> Vec<Entry> {
+fn entries(keys: impl IntoIterator<Item = (Vec<u8>, KeyValue)>, range: &KeyRange<'_>) -> Vec<KeyEntry> {
     let found = keys.into_iter().filter(|(key, _)| range.contains(key));
-    found.map(|(key, found)| Entry { key: key.into(), found }).collect()
+    found.map(|(key, found)| KeyEntry { key: key.into(), found }).collect()
 }
 
 /// Runs a query on these keys: filters, sorts, then applies the limit.
 pub fn read(keys: impl IntoIterator<Item = (Vec<u8>, KeyValue)>, query: &Query<'_>) -> Page {
     let mut entries = entries(keys, &query.keys);
     let count = query.count.then_some(entries.len() as u64);
-    entries.retain(|Entry { found, .. }| {
+    entries.retain(|KeyEntry { found, .. }| {
         query.created.contains(&found.revisions.create) && query.modified.contains(&found.revisions.modify)
     });
     entries.sort_by(|one, other| {

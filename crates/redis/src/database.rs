@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 
 use bytes::Bytes;
-use raftkv_kv::{Block, Entry, KeyRange, Op, OpResult};
+use raftkv_kv::{Block, KeyEntry, KeyRange, Op, OpResult};
 
 use super::resp::Frame;
 use super::step::{Step, integer};
@@ -98,7 +98,7 @@ impl Prefix {
         key.slice(self.0.len()..)
     }
 
-    pub fn strip_all(self, entries: &mut [Entry]) {
+    pub fn strip_all(self, entries: &mut [KeyEntry]) {
         if !self.0.is_empty() {
             entries.iter_mut().for_each(|entry| entry.key = self.strip(&entry.key));
         }

@@ -2,7 +2,7 @@
 //! of these.
 
 use parking_lot::Mutex;
-use raftkv_kv::Entry;
+use raftkv_kv::KeyEntry;
 use raftkv_net::Account;
 use raftkv_net::blocking::offload;
 use tokio::sync::Semaphore;
@@ -30,8 +30,8 @@ pub fn prefix(pattern: &[u8]) -> &[u8] {
 }
 
 /// Returns the array of the keys that match, or an error if the pattern takes too many steps.
-pub fn filter(pattern: &[u8], entries: Vec<Entry>, account: &Account) -> Result<Frame, Frame> {
-    let bytes = entries.iter().map(Entry::size_bytes).sum();
+pub fn filter(pattern: &[u8], entries: Vec<KeyEntry>, account: &Account) -> Result<Frame, Frame> {
+    let bytes = entries.iter().map(KeyEntry::size_bytes).sum();
     let _held = account.charge(bytes);
     // A prefix costs less than the read that has found the keys.
     let is_long = bytes > INLINE_BYTES_MAX && pattern[prefix(pattern).len()..] != *b"*";
@@ -40,7 +40,7 @@ pub fn filter(pattern: &[u8], entries: Vec<Entry>, account: &Account) -> Result<
     offload(bytes > INLINE_BYTES_MAX, || {
         let _turn = is_long.then(|| LONG_MATCH.lock());
         let mut matching = Vec::new();
-        for Entry { key, .. } in entries {
+        for KeyEntry { key, .. } in entries {
             if matches(pattern, &key).ok_or_else(|| Frame::error("the pattern takes too long; use a simpler one"))? {
                 matching.push(Frame::Bulk(key));
             }

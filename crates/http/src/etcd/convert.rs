@@ -3,7 +3,7 @@
 use raftkv_etcd_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use raftkv_etcd_proto::etcdserverpb::{DeleteRangeRequest, PutRequest, RangeRequest, RangeResponse, ResponseHeader};
 use raftkv_etcd_proto::mvccpb::KeyValue;
-use raftkv_kv::{self as kv, Consistency, Entry, KeyRange, LeaseOption, Op, Order, OrderBy, Page, Query};
+use raftkv_kv::{self as kv, Consistency, KeyEntry, KeyRange, LeaseOption, Op, Order, OrderBy, Page, Query};
 use tonic::Status;
 
 use super::error;
@@ -58,7 +58,7 @@ pub fn consistency(request: &RangeRequest) -> Consistency {
     if request.serializable { Consistency::Stale } else { Consistency::Linearizable }
 }
 
-pub fn key_value(Entry { key, found }: Entry) -> KeyValue {
+pub fn key_value(KeyEntry { key, found }: KeyEntry) -> KeyValue {
     let kv::KeyValue { value, revisions } = found;
     KeyValue {
         key,

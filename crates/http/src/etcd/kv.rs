@@ -4,7 +4,7 @@ use async_stream::try_stream;
 use raftkv_etcd_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use raftkv_etcd_proto::etcdserverpb::*;
 use raftkv_kv::{
-    ApplyError, Block, Consistency, Entry, Error, Op, OpResult, Order, Page, Parts, Query, Revisioned, rest_after,
+    ApplyError, Block, Consistency, Error, KeyEntry, Op, OpResult, Order, Page, Parts, Query, Revisioned, rest_after,
 };
 use tonic::{Code, Status};
 
@@ -84,7 +84,7 @@ impl Etcd {
     pub async fn put(self, request: PutRequest) -> Result<PutResponse, Status> {
         let Revisioned { header, value } = self.run(put(&request)?).await?;
         let OpResult::Put { prev } = value else { unreachable!("a put returned {value:?}") };
-        let prev_kv = prev.map(|found| key_value(Entry { key: request.key, found }));
+        let prev_kv = prev.map(|found| key_value(KeyEntry { key: request.key, found }));
         Ok(PutResponse { header: self.header(header), prev_kv })
     }
 

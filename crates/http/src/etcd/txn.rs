@@ -10,7 +10,7 @@ use raftkv_etcd_proto::etcdserverpb::{
     Compare as EtcdCompare, DeleteRangeResponse, PutResponse, RequestOp, ResponseHeader, ResponseOp, TxnRequest,
     TxnResponse,
 };
-use raftkv_kv::{Block, Compare, Entry, Header, KeyRange, OPS_MAX, Op, OpResult, Operand, Relation, TxnResult};
+use raftkv_kv::{Block, Compare, Header, KeyEntry, KeyRange, OPS_MAX, Op, OpResult, Operand, Relation, TxnResult};
 use raftkv_net::blocking::offload;
 use tonic::Status;
 
@@ -226,7 +226,7 @@ fn response_op(op: &RequestOp, result: OpResult, at: Header, seen: &mut u64) -> 
     Some(match (op.request.as_ref()?, result) {
         (_, OpResult::Got(page)) => Response::ResponseRange(convert::range_response(header, page)),
         (Request::RequestPut(put), OpResult::Put { prev }) => {
-            let prev_kv = prev.map(|found| convert::key_value(Entry { key: put.key.clone(), found }));
+            let prev_kv = prev.map(|found| convert::key_value(KeyEntry { key: put.key.clone(), found }));
             Response::ResponsePut(PutResponse { header, prev_kv })
         }
         (_, OpResult::Deleted { count, prev }) => Response::ResponseDeleteRange(DeleteRangeResponse {

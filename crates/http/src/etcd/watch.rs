@@ -16,7 +16,7 @@ use raftkv_etcd_proto::etcdserverpb::watch_request::RequestUnion;
 use raftkv_etcd_proto::etcdserverpb::{ResponseHeader, WatchCreateRequest, WatchRequest, WatchResponse};
 use raftkv_etcd_proto::mvccpb::event::EventType;
 use raftkv_etcd_proto::mvccpb::{Event, KeyValue};
-use raftkv_kv::{self as kv, ApplyError, Denial, Entry, Revisioned, WatchPosition, Watcher};
+use raftkv_kv::{self as kv, ApplyError, Denial, KeyEntry, Revisioned, WatchPosition, Watcher};
 use tokio::sync::mpsc::{self, UnboundedReceiver, UnboundedSender};
 use tokio::task::coop;
 use tokio::time::{Instant, sleep_until};
@@ -378,9 +378,9 @@ impl Watch {
         }
         let key = event.key;
         let prev_kv = event.before.filter(|_| self.options.prev_kv);
-        let prev_kv = prev_kv.map(|found| key_value(Entry { key: key.clone(), found }));
+        let prev_kv = prev_kv.map(|found| key_value(KeyEntry { key: key.clone(), found }));
         let kv = match event.after {
-            Some(found) => key_value(Entry { key, found }),
+            Some(found) => key_value(KeyEntry { key, found }),
             None => KeyValue { key, mod_revision: event.revision.cast_signed(), ..KeyValue::default() },
         };
         Some(Event { r#type: kind as i32, kv: Some(kv), prev_kv })

@@ -4,7 +4,7 @@ use super::session::Guarded;
 use super::writes::unexpected;
 use super::{Consistency, Error, Result, Revisioned, Session, Timestamp};
 use crate::command::Command;
-use crate::store::{ApplyError, Entry, Output, Requirement, WorkLimit};
+use crate::store::{ApplyError, KeyEntry, Output, Requirement, WorkLimit};
 
 /// Memory for a lease ID in a response.
 const LISTED_LEASE_BYTES: usize = 32;
@@ -72,7 +72,7 @@ impl Session<'_> {
             if with_keys {
                 for key in state.leases().keys(id) {
                     work_limit.visit(1)?;
-                    work_limit.copy(Entry::OVERHEAD_BYTES + key.len())?;
+                    work_limit.copy(KeyEntry::OVERHEAD_BYTES + key.len())?;
                     keys.push(key.to_vec());
                 }
             }

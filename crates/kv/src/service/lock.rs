@@ -19,7 +19,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 use super::{Caller, Consistency, Error, Event, Result, Revisioned, Service, Session, WatchPosition};
 use crate::command::{Block, Compare, KeyRange, LeaseOption, Op, Operand, Order, OrderBy, Query, Relation};
-use crate::store::{ApplyError, Entry, OpResult};
+use crate::store::{ApplyError, KeyEntry, OpResult};
 
 /// TTL of the lease that a client gets if it supplies none.
 const DEFAULT_TTL_MILLIS: u64 = 60_000;
@@ -118,12 +118,12 @@ impl Session<'_> {
     }
 
     /// Returns the key that holds the lock `name`, or `None` if the lock is free.
-    pub async fn holder(&self, name: &[u8]) -> Result<Option<Entry>> {
+    pub async fn holder(&self, name: &[u8]) -> Result<Option<KeyEntry>> {
         self.first(holder_query(name)).await
     }
 
     /// Waits until the lock has a holder other than `known`, or the holder has written its key.
-    pub async fn next_holder(&self, name: &[u8], known: Option<&Entry>) -> Result<Entry> {
+    pub async fn next_holder(&self, name: &[u8], known: Option<&KeyEntry>) -> Result<KeyEntry> {
         loop {
             let Revisioned { header, value } = self.holder(name).await?;
             if let Some(value) = value.filter(|holder| Some(holder) != known) {
@@ -133,7 +133,7 @@ impl Session<'_> {
         }
     }
 
-    async fn first(&self, query: Query<'static>) -> Result<Option<Entry>> {
+    async fn first(&self, query: Query<'static>) -> Result<Option<KeyEntry>> {
         Ok(self.range(query, Consistency::Linearizable).await?.map(|list| list.page.entries.into_iter().next()))
     }
 

@@ -77,7 +77,7 @@ pub use crate::command::{
     KeyRange, LeaseOption, OPS_MAX, Op, Operand, Order, OrderBy, PasswordHash, Query, Relation,
 };
 pub use crate::store::{
-    ApplyError, AuthError, Author, Denial, Entry, HistoryCursor, HistoryQuery, Journal, KeyCount, KeyValue, Moment,
+    ApplyError, AuthError, Author, Denial, HistoryCursor, HistoryQuery, Journal, KeyCount, KeyEntry, KeyValue, Moment,
     OldestMoment, OpResult, Page, PastChange, Requirement, Revisions, Role, TxnResult, User,
 };
 pub use raftkv_log::{

@@ -6,7 +6,7 @@ use raftkv_log::Rejection;
 use raftkv_net::{Account, Charge, SMALL_BYTES_MAX, blocking};
 use tokio_util::task::AbortOnDropHandle;
 
-use super::{Caller, Entry, Error, Revisioned, Service, ServiceStatus};
+use super::{Caller, Error, KeyEntry, Revisioned, Service, ServiceStatus};
 use crate::store::{ApplyError, Cost, Denial, Requirement, State, WorkLimit};
 
 /// The limit of a read under the store's lock. It covers a page of 1,000 keys, or the largest value.
@@ -218,7 +218,7 @@ impl<'a> Session<'a> {
 
 /// Keeps a large charge until a front end has encoded and dropped the result that `entry` is part
 /// of.
-pub(super) fn attach_to_result(charge: Charge, entry: Option<&mut Entry>) {
+pub(super) fn attach_to_result(charge: Charge, entry: Option<&mut KeyEntry>) {
     if let Some(entry) = entry.filter(|_| charge.bytes() > SMALL_BYTES_MAX) {
         entry.key = charge.attach(std::mem::take(&mut entry.key));
     }

@@ -17,7 +17,7 @@ use crate::command::{
     size_bytes, to_bytes,
 };
 use crate::store::{
-    ApplyError, CommandResult, Cost, Entry, OpResult, Output, Page, Requirement, Results, TxnResult, WorkLimit,
+    ApplyError, CommandResult, Cost, KeyEntry, OpResult, Output, Page, Requirement, Results, TxnResult, WorkLimit,
 };
 use raftkv_log::{Applied, COMMAND_BYTES_MAX, Rejection, Space};
 
@@ -309,7 +309,7 @@ pub(super) fn is_read_only(txn: &[Block<'_>]) -> bool {
 }
 
 /// Returns the entries that the transactions of an envelope have read or deleted.
-fn all_entries(results: &mut Results) -> impl Iterator<Item = &mut Entry> {
+fn all_entries(results: &mut Results) -> impl Iterator<Item = &mut KeyEntry> {
     results.iter_mut().flat_map(|done| match &mut done.result {
         Ok(Output::Txn(txn)) => entries(&mut txn.results),
         _ => entries(&mut []),
@@ -317,7 +317,7 @@ fn all_entries(results: &mut Results) -> impl Iterator<Item = &mut Entry> {
 }
 
 /// Returns the entries that a transaction has read or deleted.
-fn entries(results: &mut [OpResult]) -> Box<dyn Iterator<Item = &mut Entry> + '_> {
+fn entries(results: &mut [OpResult]) -> Box<dyn Iterator<Item = &mut KeyEntry> + '_> {
     Box::new(results.iter_mut().flat_map(|result| match result {
         OpResult::Got(Page { entries, .. }) | OpResult::Deleted { prev: entries, .. } => Box::new(entries.iter_mut()),
         OpResult::Txn(inner) => entries(&mut inner.results),

@@ -51,7 +51,7 @@ pub(crate) use self::observer::Observer;
 pub use self::past::{HistoryCursor, HistoryPage, HistoryQuery, Moment, OldestMoment, PastChange};
 pub use self::replay::ReplayError;
 pub use self::result::{
-    ApplyError, AuthError, CommandResult, Denial, Entry, KeyCount, OpResult, Output, Page, Results, TxnResult,
+    ApplyError, AuthError, CommandResult, Denial, KeyCount, KeyEntry, OpResult, Output, Page, Results, TxnResult,
 };
 pub use self::snapshot::{InvalidSnapshot, read_corrupt, read_revision, read_snapshot, write_snapshot};
 pub use self::state::{HISTORY_BYTES_MIN, State, added_bytes};

@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 use super::cost::{Cost, WorkLimit};
 use super::history::Version;
-use super::result::{ApplyError, Entry, KeyCount, Page};
+use super::result::{ApplyError, KeyCount, KeyEntry, Page};
 use super::state::State;
 use super::tree::{Count, Max, Seek};
 use super::value::{KeyValue, Value};
@@ -209,7 +209,7 @@ impl State {
                 if query.keys_only && query.revision.is_none() {
                     page.deadline_millis = self.leases.deadline_millis(found.revisions.lease);
                 }
-                let entry = Entry::new(key, found, query.keys_only);
+                let entry = KeyEntry::new(key, found, query.keys_only);
                 work_limit.copy(entry.size_bytes())?;
                 page.entries = vec![entry];
             }
@@ -233,7 +233,7 @@ impl State {
         } else if query.order.by == OrderBy::Key {
             page.fill(found, query, bytes_max, work_limit)?;
         } else {
-            let fitting = bytes_max.min(work_limit.bytes_left()) / Entry::OVERHEAD_BYTES + 1;
+            let fitting = bytes_max.min(work_limit.bytes_left()) / KeyEntry::OVERHEAD_BYTES + 1;
             // One more key shows whether the page is complete.
             let count = fitting.min(usize::try_from(query.limit).unwrap_or(usize::MAX)) + 1;
             page.fill(
@@ -260,10 +260,10 @@ fn exists(found: &Result<Found<'_>, ApplyError>) -> bool {
     !matches!(found, Ok((_, Version::Absent)))
 }
 
-impl Entry {
+impl KeyEntry {
     fn new(key: &[u8], found: KeyValue, key_only: bool) -> Self {
         let found = if key_only { KeyValue { value: Bytes::new(), ..found } } else { found };
-        Entry { key: Bytes::copy_from_slice(key), found }
+        KeyEntry { key: Bytes::copy_from_slice(key), found }
     }
 }
 
@@ -279,7 +279,7 @@ impl Page {
         let mut bytes = 0;
         for found in found {
             let (key, version) = found?;
-            let entry = Entry::new(key, version.read().expect("a range has only keys that exist"), query.keys_only);
+            let entry = KeyEntry::new(key, version.read().expect("a range has only keys that exist"), query.keys_only);
             bytes += entry.size_bytes();
             if self.entries.len() as u64 >= query.limit || (bytes > bytes_max && !self.entries.is_empty()) {
                 self.more = true;

@@ -63,7 +63,7 @@ pub enum OpResult {
     /// `prev` is the replaced version, if it was requested.
     Put { prev: Option<KeyValue> },
     /// `prev` has the deleted keys, if they were requested.
-    Deleted { count: u64, prev: Vec<Entry> },
+    Deleted { count: u64, prev: Vec<KeyEntry> },
     /// The keys that were read.
     Got(Page),
     /// The sum.
@@ -76,20 +76,20 @@ pub enum OpResult {
 
 /// A key with its value.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Entry {
+pub struct KeyEntry {
     /// 1 to 4096 arbitrary bytes.
     pub key: Bytes,
     /// The value and its revisions.
     pub found: KeyValue,
 }
 
-impl Entry {
+impl KeyEntry {
     /// Two pointers with their lengths, and the revisions.
     pub const OVERHEAD_BYTES: usize = 100;
 
     /// Returns the approximate memory usage.
     pub fn size_bytes(&self) -> usize {
-        Entry::OVERHEAD_BYTES + self.key.len() + self.found.value.len()
+        KeyEntry::OVERHEAD_BYTES + self.key.len() + self.found.value.len()
     }
 }
 
@@ -97,7 +97,7 @@ impl Entry {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Page {
     /// The matching keys, in the order of the query.
-    pub entries: Vec<Entry>,
+    pub entries: Vec<KeyEntry>,
     /// Whether more keys match.
     pub more: bool,
     /// The number of keys in the range, if the read asks for it.

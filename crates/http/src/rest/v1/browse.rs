@@ -5,7 +5,7 @@
 //! `only=`, a page may end early, even without entries. It then has a cursor, and `remaining` tells
 //! how many keys are left to examine.
 
-use raftkv_kv::{Consistency, Entry, KeyRange, Query, Session};
+use raftkv_kv::{Consistency, KeyEntry, KeyRange, Query, Session};
 use serde::Serialize;
 
 use super::fields::{self, Field, JsonEntry};
@@ -163,7 +163,7 @@ fn lowercase(bytes: &[u8]) -> String {
 }
 
 /// Reads the start of a key's value and its remaining TTL. Returns `None` if it was just deleted.
-async fn preview(kv: Session<'_>, Entry { key, .. }: Entry) -> Result<Option<(Entry, Preview)>, ApiError> {
+async fn preview(kv: Session<'_>, KeyEntry { key, .. }: KeyEntry) -> Result<Option<(KeyEntry, Preview)>, ApiError> {
     let found = kv.get(&key, None, Consistency::Stale).await.map_err(ApiError::read)?.value;
     let Some(mut found) = found else { return Ok(None) };
     let query = Query { keys_only: true, ..Query::new(KeyRange::One(key.to_vec().into())) };
@@ -171,5 +171,5 @@ async fn preview(kv: Session<'_>, Entry { key, .. }: Entry) -> Result<Option<(En
     let left_ms = deadline.map(|deadline| deadline.saturating_sub(kv.time().clock_millis));
     let size_bytes = found.value.len();
     found.value = found.value[..size_bytes.min(PREVIEW_BYTES)].to_vec().into();
-    Ok(Some((Entry { key, found }, Preview { size_bytes, left_ms })))
+    Ok(Some((KeyEntry { key, found }, Preview { size_bytes, left_ms })))
 }

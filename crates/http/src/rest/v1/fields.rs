@@ -1,7 +1,7 @@
 //! Keys and values as JSON. UTF-8 is sent as a string, and other bytes in a `_base64` field.
 
 pub use raftkv_client::Field;
-use raftkv_kv::{Entry, KeyValue, Revisions};
+use raftkv_kv::{KeyEntry, KeyValue, Revisions};
 use serde::Serialize;
 
 use crate::error::ApiError;
@@ -32,7 +32,7 @@ pub fn entry<'a>(key: &'a [u8], found: &'a KeyValue, with_value: bool) -> JsonEn
     JsonEntry { key: self::key(key), value, create_revision: create, mod_revision: modify, version, lease }
 }
 
-pub fn entries(entries: &[Entry], with_values: bool) -> Vec<JsonEntry<'_>> {
+pub fn entries(entries: &[KeyEntry], with_values: bool) -> Vec<JsonEntry<'_>> {
     entries.iter().map(|listed| entry(&listed.key, &listed.found, with_values)).collect()
 }
 
