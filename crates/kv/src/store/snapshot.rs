@@ -545,14 +545,14 @@ mod tests {
         ROOT,
     };
 
-    fn state() -> State {
+    fn state(large_bytes: usize) -> State {
         let put = |key: &'static str, lease| {
             let (key, value) = (key.as_bytes().into(), Some(b"value"[..].into()));
             Op::Put { key, value, lease, prev: false }
         };
         let txn = |then| Command::Txn(vec![Block { then, ..Block::default() }]);
         let once = txn(vec![Op::Add { key: b"n"[..].into(), by: 1 }]);
-        let large = vec![7; 10_000];
+        let large = vec![7; large_bytes];
         let commands = [
             Command::Put { key: b"a", value: b"1" },
             Command::Put { key: b"large", value: &large },
@@ -574,7 +574,7 @@ mod tests {
         state
     }
 
-    fn state_with_users() -> State {
+    fn state_with_users(large_bytes: usize) -> State {
         let (root, role) = (|| ROOT.to_owned(), || "app".to_owned());
         let keys = Bounds::of(&KeyRange::Prefix(b"app/".into()));
         let changes = [
@@ -584,7 +584,7 @@ mod tests {
             AuthChange::GrantPermission { role: role(), keys, access: Access::Write },
             AuthChange::Enable,
         ];
-        let mut state = state();
+        let mut state = state(large_bytes);
         for change in changes {
             state.auth.change(change).unwrap();
         }
@@ -601,22 +601,28 @@ mod tests {
     /// Snapshots on disks contain these bytes, so the format must not change.
     #[test]
     fn snapshot_keeps_its_format() {
-        let data = encode(&state_with_users());
-        assert_eq!(read_snapshot(&data[..]).unwrap(), state_with_users());
+        let data = encode(&state_with_users(10_000));
+        assert_eq!(read_snapshot(&data[..]).unwrap(), state_with_users(10_000));
         assert_eq!((data[0], data.len(), xxhash_rust::xxh3::xxh3_64(&data)), (FORMAT, GOLDEN.0, GOLDEN.1));
     }
 
     const GOLDEN: (usize, u64) = (51_156, 2_793_380_819_117_701_629);
 
-    #[test]
-    fn cut_or_flipped_snapshot_is_rejected() {
-        let whole = encode(&state_with_users());
-        for at in (0..whole.len()).step_by(7).chain(0..400).chain(whole.len() - 600..whole.len()) {
+    fn assert_damage_is_rejected(whole: &[u8], step: usize) {
+        for at in (0..whole.len()).step_by(step) {
             assert!(read_snapshot(&whole[..at]).is_err(), "cut at {at}");
-            let mut flipped = whole.clone();
+            let mut flipped = whole.to_vec();
             flipped[at] ^= 1 << (at % 8);
             assert!(read_snapshot(&flipped[..]).is_err(), "flipped at {at}");
         }
+    }
+
+    #[test]
+    fn cut_or_flipped_snapshot_is_rejected() {
+        // The history shares values of both sizes. Nearly all of the larger snapshot is their bytes.
+        let whole = encode(&state_with_users(300));
+        assert_damage_is_rejected(&whole, 1);
+        assert_damage_is_rejected(&encode(&state_with_users(10_000)), 997);
         let longer = [&whole[..], &[0]].concat();
         assert!(read_snapshot(&longer[..]).unwrap_err().to_string().contains("bytes follow"));
         let other = [&[FORMAT + 1], &whole[1..]].concat();
@@ -625,7 +631,7 @@ mod tests {
 
     #[test]
     fn copy_does_not_change_under_later_writes() {
-        let mut state = state();
+        let mut state = state(10_000);
         let (copy, before) = (state.clone(), encode(&state));
         state.apply_one(Command::Put { key: b"large", value: b"2" });
         assert_eq!(encode(&copy), before);

@@ -281,7 +281,8 @@ impl Shared {
         if more > 0 && self.capacity_bytes.is_some_and(|capacity| (used + more) as u64 > capacity) {
             return Err(error(operation, path, io::ErrorKind::StorageFull.into()));
         }
-        content.bytes.resize(content.bytes.len() + more, 0);
+        // Unoptimized, `resize` would write a segment byte by byte.
+        content.bytes.extend_from_slice(&vec![0; more]);
         Ok(())
     }
 }

@@ -88,16 +88,10 @@ fn command() -> impl Strategy<Value = Envelope<'static>> {
     )
 }
 
-proptest! {
-    #![proptest_config(ProptestConfig {
-        cases: 100,
-        rng_seed: RngSeed::Fixed(1),
-        max_shrink_iters: 50,
-        ..ProptestConfig::default()
-    })]
-
-    #[test]
-    fn any_command_has_bounded_steps_and_memory(commands in prop::collection::vec(command(), 1..5)) {
+fn check_random_commands(cases: u32) {
+    let config =
+        ProptestConfig { cases, rng_seed: RngSeed::Fixed(1), max_shrink_iters: 50, ..ProptestConfig::default() };
+    proptest!(config, |(commands in prop::collection::vec(command(), 1..5))| {
         let mut state = STORE.clone();
         for envelope in commands {
             let (operations, is_long) = (envelope.operations(), envelope.is_long);
@@ -123,5 +117,16 @@ proptest! {
                 memory.bytes_total
             );
         }
-    }
+    });
+}
+
+#[test]
+fn any_command_has_bounded_steps_and_memory() {
+    check_random_commands(10);
+}
+
+#[test]
+#[ignore = "a long run, for scripts/check"]
+fn long_any_command_has_bounded_steps_and_memory() {
+    check_random_commands(100);
 }

@@ -1,5 +1,7 @@
 //! What happens when more is overdue than one entry expires. `tests/simulation` covers the rest.
 
+use std::sync::LazyLock;
+
 use super::*;
 use crate::command::{Compare, KeyRange, Operand, Query, Relation};
 use crate::store::{ApplyError, KEPT_MILLIS, OpResult, Output, TxnResult, read_snapshot, write_snapshot};
@@ -15,9 +17,8 @@ fn put(key: &[u8], lease: LeaseOption) -> Op<'_> {
     Op::Put { key: key.into(), value: Some(b"7".into()), lease, prev: false }
 }
 
-/// Returns a store in which 3,000 keys expire after 5 ms, and lease 7 with the key `LAST` after 6
-/// ms.
-fn state() -> State {
+/// A store in which 3,000 keys expire after 5 ms, and lease 7 with the key `LAST` after 6 ms.
+static STORE: LazyLock<State> = LazyLock::new(|| {
     let mut state = State::bootstrapped(1);
     for name in 0..3 * EXPIRED_MAX as u16 {
         state.apply_one(txn(put(&name.to_be_bytes(), LeaseOption::TtlMillis(5))));
@@ -25,18 +26,18 @@ fn state() -> State {
     state.apply_one(Command::Grant { lease: 7, ttl_millis: 6 });
     state.apply_one(txn(put(LAST, LeaseOption::Lease(7))));
     state
-}
+});
 
 /// Runs a command in the first entry after all deadlines. Returns its result and the remaining
 /// keys.
 fn run_late(command: Command<'_>) -> (Result<Output, ApplyError>, usize) {
-    let mut state = state();
+    let mut state = STORE.clone();
     (state.apply_after(10, command).remove(0).result, state.len())
 }
 
 #[test]
 fn mass_expiry_takes_several_ticks() {
-    let mut state = state();
+    let mut state = STORE.clone();
     assert_eq!(state.next_tick_millis(), Some(6));
     state.apply_after(10, Envelope::default());
     let mut data = Vec::new();

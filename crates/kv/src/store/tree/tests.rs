@@ -52,10 +52,10 @@ enum Step {
     Copy,
 }
 
-proptest! {
-    /// Writes and removes ascending and descending runs of keys. Copies do not change.
-    #[test]
-    fn tree_behaves_like_btree_map(
+/// Writes and removes ascending and descending runs of keys. Copies do not change.
+fn check_random_runs(cases: u32) {
+    let config = ProptestConfig::with_cases(cases);
+    proptest!(config, |(
         runs in prop::collection::vec(
             (
                 prop_oneof![
@@ -69,8 +69,8 @@ proptest! {
                 1..KEYS,
             ),
             1..20,
-        ),
-    ) {
+        )
+    )| {
         let (mut tree, mut plain) = (Tree::<usize, Count>::default(), BTreeMap::new());
         let mut copies = Vec::new();
         for (value, (step, start, stride, count)) in runs.into_iter().enumerate() {
@@ -127,7 +127,18 @@ proptest! {
                 prop_assert_eq!(tree.nth(position), tree.range(&bytes(start)).next());
             }
         }
-    }
+    });
+}
+
+#[test]
+fn tree_behaves_like_btree_map() {
+    check_random_runs(16);
+}
+
+#[test]
+#[ignore = "a long run, for scripts/check"]
+fn long_tree_behaves_like_btree_map() {
+    check_random_runs(256);
 }
 
 /// Otherwise a search for larger values would visit every leaf that has once held one.

@@ -158,14 +158,25 @@ async fn run(steps: Vec<(u8, u8)>) {
     assert_eq!(counts, (0, 0, 0, 0), "nothing waits any more");
 }
 
-proptest! {
-    /// Leaders reject writes, lose responses and lose their logs. Each request gets one correct
-    /// response, and all queues end up empty.
-    #[test]
-    fn each_request_gets_one_correct_response(steps in prop::collection::vec((0..9u8, 0..10u8), 1..60)) {
+/// Leaders reject writes, lose responses and lose their logs. Each request gets one correct
+/// response, and all queues end up empty.
+fn check_random_requests(cases: u32) {
+    let config = ProptestConfig::with_cases(cases);
+    proptest!(config, |(steps in prop::collection::vec((0..9u8, 0..10u8), 1..60))| {
         let runtime = runtime::Builder::new_current_thread().enable_time().start_paused(true).build().unwrap();
         runtime.block_on(run(steps));
-    }
+    });
+}
+
+#[test]
+fn each_request_gets_one_correct_response() {
+    check_random_requests(64);
+}
+
+#[test]
+#[ignore = "a long run, for scripts/check"]
+fn long_each_request_gets_one_correct_response() {
+    check_random_requests(256);
 }
 
 #[tokio::test(start_paused = true)]

@@ -55,8 +55,13 @@ impl Files {
     }
 }
 
-fn byte_at(offset: u64) -> u8 {
-    (offset % 251) as u8
+/// Returns a part of the file, which repeats the bytes from 0 to 250.
+fn bytes_at(offset: u64, len: usize) -> Vec<u8> {
+    let mut period = Vec::from_iter(0..=250);
+    period.rotate_left((offset % 251) as usize);
+    let mut bytes = period.repeat(len.div_ceil(251));
+    bytes.truncate(len);
+    bytes
 }
 
 /// [`Files`] as the transport sees them.
@@ -83,10 +88,8 @@ impl Read for Source {
     fn read(&mut self, bytes: &mut [u8]) -> io::Result<usize> {
         let left = self.files.readable_bytes.load(Ordering::SeqCst).saturating_sub(self.offset);
         let taken = left.min(bytes.len() as u64);
-        for byte in &mut bytes[..taken as usize] {
-            *byte = byte_at(self.offset);
-            self.offset += 1;
-        }
+        bytes[..taken as usize].copy_from_slice(&bytes_at(self.offset, taken as usize));
+        self.offset += taken;
         let read = self.files.read.fetch_add(taken, Ordering::SeqCst) + taken;
         let written = self.files.written.load(Ordering::SeqCst);
         self.files.in_flight.fetch_max(read - written, Ordering::SeqCst);
@@ -128,10 +131,8 @@ impl SnapshotSink for Sink {
     fn write(&mut self, bytes: &[u8]) -> io::Result<()> {
         assert!(bytes.len() <= 256 << 10, "a block of {}", bytes.len());
         self.files.writing.pass();
-        for byte in bytes {
-            self.corrupt |= *byte != byte_at(self.offset);
-            self.offset += 1;
-        }
+        self.corrupt |= bytes != bytes_at(self.offset, bytes.len());
+        self.offset += bytes.len() as u64;
         self.files.written.fetch_add(bytes.len() as u64, Ordering::SeqCst);
         Ok(())
     }
@@ -453,9 +454,12 @@ async fn snapshot_overtaken_by_messages_is_delivered() {
     files.writing.close();
     one.transport.send_snapshot(snapshot(1, 2), content(&files));
     two.until("the file", |_| files.open_sinks.load(Ordering::SeqCst) == 1).await;
-    for index in 0..10_000 {
-        one.transport.send(vec![heartbeat(1, 2, index)]);
-        assert_eq!(two.message().await.index, index);
+    for first in (0..10_000).step_by(500) {
+        let indexes = first..first + 500;
+        one.transport.send(indexes.clone().map(|index| heartbeat(1, 2, index)).collect());
+        for index in indexes {
+            assert_eq!(two.message().await.index, index);
+        }
     }
     files.writing.open();
     assert_eq!(received(&mut two).await, snapshot(1, 2));
@@ -485,7 +489,7 @@ async fn invalid_snapshot_request_is_rejected() {
     one.peer_checks.lock().unwrap().insert(3, PeerCheck::Removed);
     let dead = dead_url();
     let other_cluster = LocalIdentity::new(2, BOOTSTRAP_HASH + 1, &process(2, 1), std::slice::from_ref(&dead));
-    let file: Vec<u8> = (0..100).map(byte_at).collect();
+    let file = bytes_at(0, 100);
     let body = |message: &Message| -> Bytes { [&frame(1, 1, message)[..], &file].concat().into() };
     let mut with_data = snapshot(2, 1);
     with_data.mut_snapshot().data = vec![1].into();

@@ -20,6 +20,9 @@ use crate::wal::snapshot::{Meta, Snapshots};
 
 const DATA: &str = "/data";
 const SECTOR_BYTES: usize = 512;
+/// The short tests try one in this many truncations and flips. That reaches every field of four
+/// bytes, and each of the eight bits in turn.
+const SAMPLE_STEP: usize = 31;
 /// The two snapshots. The log is compacted up to the first one.
 const OLDER: LogPosition = position(4, 1);
 const NEWER: LogPosition = position(10, 2);
@@ -290,19 +293,21 @@ impl Directory {
         }
     }
 
-    /// Returns all kinds of corruption to test on a file.
-    fn corruptions(&self, path: &Path) -> Vec<Corruption> {
+    /// Returns all kinds of corruption to test on a file, with one in `step` truncations and flips.
+    fn corruptions(&self, path: &Path, step: usize) -> Vec<Corruption> {
         let bytes = self.disk.content(path).unwrap();
         let mut corruptions = vec![Corruption::Remove];
-        corruptions.extend((0..bytes.len()).map(Corruption::Truncate));
+        corruptions.extend((0..bytes.len()).step_by(step).map(Corruption::Truncate));
         let sectors = (0..bytes.len()).step_by(SECTOR_BYTES);
         corruptions.extend(sectors.map(|at| Corruption::Zero(at..(at + SECTOR_BYTES).min(bytes.len()))));
+        let mut flips = Vec::new();
         for at in 0..bytes.len() {
             // Flip every bit of meaningful bytes, and one bit of each padding byte.
             let padding = self.segment_of(path).is_some() && (64..HEADER_BYTES as usize).contains(&at);
             let bits = if padding && at % SECTOR_BYTES > 63 { at as u8 % 8..at as u8 % 8 + 1 } else { 0..8 };
-            corruptions.extend(bits.map(|bit| Corruption::Flip(at, bit)));
+            flips.extend(bits.map(|bit| Corruption::Flip(at, bit)));
         }
+        corruptions.extend(flips.into_iter().step_by(step));
         let replacements = self.replacements.iter().filter(|replacement| replacement.path == path);
         corruptions.extend(replacements.map(|replacement| Corruption::Replace(replacement.what)));
         corruptions
@@ -343,11 +348,11 @@ fn start(disk: &MemoryDisk) -> Result<(Wal, Started), Error> {
     Ok((wal, Started { identity, log, initial_members, compacted, cut_bytes, meta, data: bytes }))
 }
 
-/// Tests every corruption of every file, on all cores. Returns the number of cases and of
+/// Tests the corruptions of every file, on all cores. Returns the number of cases and of
 /// rejections for each file.
-fn test_all_files(directory: &Directory) -> Vec<(usize, usize)> {
+fn test_all_files(directory: &Directory, step: usize) -> Vec<(usize, usize)> {
     let test_file = |path: &PathBuf| {
-        let corruptions = directory.corruptions(path);
+        let corruptions = directory.corruptions(path, step);
         let (next, rejected) = (AtomicU64::new(0), AtomicU64::new(0));
         std::thread::scope(|scope| {
             for _ in 0..std::thread::available_parallelism().map_or(1, usize::from) {
@@ -371,28 +376,43 @@ fn intact_directory_is_recovered_exactly() {
     assert_eq!((started.meta, started.data), (meta(NEWER), data(NEWER)));
 }
 
-#[test]
-fn corruption_of_any_file_is_rejected_or_harmless() {
+fn check_any_file(step: usize) {
     let directory = directory();
-    let counts = test_all_files(&directory);
+    let counts = test_all_files(&directory, step);
     let [first, second, third, identity, older, newer] = counts[..] else { panic!("six files: {counts:?}") };
     println!("cases and rejections: {counts:?}");
     for (corruptions, rejected) in [first, second, third] {
-        assert!(corruptions > 15_000 && rejected > 5_000, "{counts:?}");
-        assert!(corruptions - rejected > 4_000, "corruption of padding and free space is harmless: {counts:?}");
+        assert!(corruptions > 15_000 / step && rejected > 5_000 / step, "{counts:?}");
+        assert!(corruptions - rejected > 4_000 / step, "corruption of padding and free space is harmless: {counts:?}");
     }
-    assert!(identity.0 > 900 && identity.1 > identity.0 - 10, "{counts:?}");
+    assert!(identity.0 > 900 / step && identity.1 > identity.0 - 10, "{counts:?}");
     assert_eq!((older.1, newer.1), (0, 0), "one of two snapshots can replace the other: {counts:?}");
 }
 
 /// The log was compacted, so it needs this snapshot.
-#[test]
-fn corruption_of_the_only_snapshot_is_rejected() {
+fn check_only_snapshot(step: usize) {
     let directory = directory();
     directory.disk.remove(&snapshot_path(NEWER)).unwrap();
-    let corruptions = directory.corruptions(&snapshot_path(OLDER));
-    assert!(corruptions.len() > 3_000, "{}", corruptions.len());
+    let corruptions = directory.corruptions(&snapshot_path(OLDER), step);
+    assert!(corruptions.len() > 3_000 / step, "{}", corruptions.len());
     for corruption in &corruptions {
         assert!(directory.is_rejected(&snapshot_path(OLDER), corruption), "{corruption:?}");
     }
+}
+
+#[test]
+fn corruption_of_any_file_is_rejected_or_harmless() {
+    check_any_file(SAMPLE_STEP);
+}
+
+#[test]
+fn corruption_of_the_only_snapshot_is_rejected() {
+    check_only_snapshot(SAMPLE_STEP);
+}
+
+#[test]
+#[ignore = "a long run, for scripts/check"]
+fn long_corruption_at_every_byte_is_handled() {
+    check_any_file(1);
+    check_only_snapshot(1);
 }

@@ -700,11 +700,10 @@ fn power_loss_at_any_operation_keeps_synced_data() {
 
 /// The process stops after a disk error, and its last writes are only in the page cache. Then the
 /// power fails during a later start, or after it.
-#[test]
-fn error_then_power_failure_keeps_synced_data() {
+fn check_errors_then_power_failures(seeds: u64) {
     for fail in 0.. {
         let mut finished = false;
-        for seed in 0..12 {
+        for seed in 0..seeds {
             let mut random = Random::new(fail * 100 + seed);
             let disk = MemoryDisk::new();
             disk.fail_at(fail);
@@ -725,4 +724,15 @@ fn error_then_power_failure_keeps_synced_data() {
             break;
         }
     }
+}
+
+#[test]
+fn error_then_power_failure_keeps_synced_data() {
+    check_errors_then_power_failures(3);
+}
+
+#[test]
+#[ignore = "a long run, for scripts/check"]
+fn long_error_then_power_failure_keeps_synced_data() {
+    check_errors_then_power_failures(12);
 }

@@ -205,12 +205,10 @@ fn role() -> impl Strategy<Value = Vec<(Access, KeyRange<'static>)>> {
     prop::collection::vec((access, range().prop_filter("empty", |keys| !Bounds::of(keys).is_empty())), 0..4)
 }
 
-proptest! {
-    #![proptest_config(ProptestConfig::with_cases(2000))]
-
-    /// GHSA-xg4h-6gfc-h4m8: etcd took a range without an end for a single key.
-    #[test]
-    fn range_is_permitted_if_each_key_is(roles in prop::collection::vec(role(), 0..4), keys in range()) {
+/// GHSA-xg4h-6gfc-h4m8: etcd took a range without an end for a single key.
+fn check_random_roles(cases: u32) {
+    let config = ProptestConfig::with_cases(cases);
+    proptest!(config, |(roles in prop::collection::vec(role(), 0..4), keys in range())| {
         let state = State::with_roles(&Vec::from_iter(roles.iter().map(Vec::as_slice)));
         // All bounds are among these keys, and so is a key of each gap between them.
         let bytes = [0, 1, 7, 8, 255].map(Some).into_iter().chain([None]);
@@ -232,8 +230,21 @@ proptest! {
             };
             prop_assert_eq!(state.authorize(APP, requirement).is_ok(), asked.iter().all(is_permitted));
         }
-    }
+    });
+}
 
+#[test]
+fn range_is_permitted_if_each_key_is() {
+    check_random_roles(256);
+}
+
+#[test]
+#[ignore = "a long run, for scripts/check"]
+fn long_range_is_permitted_if_each_key_is() {
+    check_random_roles(2000);
+}
+
+proptest! {
     #[test]
     fn bounds_keep_their_keys(keys in range()) {
         let bounds = Bounds::of(&keys);

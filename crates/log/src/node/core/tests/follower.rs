@@ -176,15 +176,13 @@ impl Follower {
     }
 }
 
-proptest! {
-    #![proptest_config(ProptestConfig::with_cases(1500))]
-
-    /// Nothing counts as durable until it would survive a power cut, and eventually everything
-    /// does.
-    #[test]
-    fn overlapping_writes_count_once_durable(
-        events in prop::collection::vec((any::<u8>(), any::<usize>()), 1..120),
-    ) {
+/// Nothing counts as durable until it would survive a power cut, and eventually everything
+/// does.
+fn check_random_writes(cases: u32) {
+    let config = ProptestConfig::with_cases(cases);
+    proptest!(config, |(
+        events in prop::collection::vec((any::<u8>(), any::<usize>()), 1..120)
+    )| {
         let mut follower = Follower::new();
         for (event, choice) in events {
             follower.act(event, choice);
@@ -198,5 +196,16 @@ proptest! {
         prop_assert!(core.log_is_durable() && !core.is_restoring());
         prop_assert_eq!(follower.published, core.status().commit);
         prop_assert!(core.waiting_messages.is_empty(), "{:?}", core.waiting_messages);
-    }
+    });
+}
+
+#[test]
+fn overlapping_writes_count_once_durable() {
+    check_random_writes(500);
+}
+
+#[test]
+#[ignore = "a long run, for scripts/check"]
+fn long_overlapping_writes_count_once_durable() {
+    check_random_writes(1500);
 }
