@@ -2,7 +2,7 @@
 //! random faults, in one thread. The same seed always gives the same run.
 //!
 //! `cargo test` runs the seeds in `seeds.txt` and the scripts in `scripts/`. `scripts/simulate`
-//! runs new seeds. [`supervisor`] simulates startup. This binary also tests the store against its
+//! runs new seeds. [`startup`] simulates startup. This binary also tests the store against its
 //! model.
 
 #![warn(clippy::disallowed_types)]
@@ -32,8 +32,8 @@ mod run;
 mod script;
 mod settings;
 mod slow_link;
+mod startup;
 mod store;
-mod supervisor;
 #[cfg(test)]
 mod watchers;
 mod world;
@@ -50,7 +50,7 @@ use tracing_subscriber::util::SubscriberInitExt;
 /// Each process has other addresses and other random keys, which must not affect a run.
 #[test]
 fn same_seed_reproduces_all_events() {
-    for (seed, simulation) in [("6054250", None), ("7", None), ("1", Some("SIMULATE_SUPERVISOR"))] {
+    for (seed, simulation) in [("6054250", None), ("7", None), ("1", Some("SIMULATE_STARTUP"))] {
         let start = || {
             let mut command = Command::new(std::env::current_exe().unwrap());
             command.args(["--ignored", "--exact", "--nocapture", "simulate"]).env("SIMULATE_SEED", seed);
@@ -109,8 +109,8 @@ fn simulate() {
     let number =
         |name: &str| std::env::var(name).ok().map(|text| text.parse::<u64>().expect("the variable is a number"));
     let fault_millis = number("SIMULATE_SECONDS").unwrap_or(300) * 1000;
-    let run = match std::env::var_os("SIMULATE_SUPERVISOR") {
-        Some(_) => |seed, fault_millis, _| supervisor::run(seed, fault_millis),
+    let run = match std::env::var_os("SIMULATE_STARTUP") {
+        Some(_) => |seed, fault_millis, _| startup::run(seed, fault_millis),
         None => run,
     };
     if let Some(seed) = number("SIMULATE_SEED") {

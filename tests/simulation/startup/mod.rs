@@ -50,7 +50,7 @@ pub fn run(seed: u64, fault_millis: Millis) -> RunResult {
         let commit = hosts.values().filter_map(|host| Some(host.directory.view.as_ref()?.commit)).max();
         RunResult {
             failure,
-            command: "scripts/simulate --supervisor",
+            command: "scripts/simulate --startup",
             digest: xxh3_64((world.events.concat() + &world.oracle.acknowledged.concat()).as_bytes()),
             events: std::mem::take(&mut world.events),
             counts: std::mem::take(&mut world.counts),
