@@ -41,7 +41,6 @@ use raftkv_kv::testing::caller;
 use raftkv_kv::{Consistency, Service};
 use raftkv_log::channel::{Change, ChangeFailure};
 use raftkv_log::status::Role;
-use raftkv_log::wal::disk_memory::MemoryDisk;
 use raftkv_log::wal::{Options, Wal};
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
@@ -336,7 +335,7 @@ impl Cluster {
                 None => match &lock(&self.world).hosts[&id] {
                     host if host.process.is_some() => "frozen".to_owned(),
                     host => match host.state {
-                        State::Healthy => "down".to_owned(),
+                        State::Healthy | State::Stopped => "down".to_owned(),
                         State::Lost(_) => "down: its data is lost".to_owned(),
                         State::Removed => "down: it was removed".to_owned(),
                     },
@@ -354,7 +353,7 @@ impl Cluster {
     /// Executes a command that concerns one host.
     fn host_command(&self, what: &str, id: u64, bytes: Option<&str>) -> StepResult {
         let mut world = lock(&self.world);
-        let generation = world.hosts.get(&id).ok_or("unknown host")?.generation;
+        world.hosts.get(&id).ok_or("unknown host")?;
         match (what, bytes) {
             ("start", None) if world.hosts[&id].process.is_some() => return Err("the host is running".to_owned()),
             ("start", None) => {
@@ -365,7 +364,7 @@ impl Cluster {
                 world.start(id);
             }
             ("stop", None) => world.stop(id),
-            ("kill", None) => world.kill(id, generation),
+            ("kill", None) => world.kill(id),
             ("freeze", None) => world.freeze(id),
             ("thaw", None) => world.thaw(id),
             ("power-cut", None) => world.cut_power(id),
@@ -375,21 +374,10 @@ impl Cluster {
                 host.tears = true;
                 host.disk.stop_at(host.disk.operations());
             }
-            ("wipe", None) => {
-                world.kill(id, generation);
-                let disk = MemoryDisk::seeded(world.rng.u64(..));
-                let host = world.host(id);
-                (host.disk, host.wiped) = (disk, true);
-                world.note(format_args!("host {id}: data directory wiped"));
-            }
+            ("wipe", None) => world.wipe(id),
             ("flip", None) => return flip(&mut world, id),
             ("full-disk", Some("off")) => world.host(id).disk.set_capacity(None),
-            ("full-disk", Some(bytes)) => {
-                let free_bytes = number(bytes)?;
-                let host = world.host(id);
-                host.disk_limited = true;
-                host.disk.set_capacity(Some(host.disk.used_bytes() + free_bytes));
-            }
+            ("full-disk", Some(bytes)) => world.host(id).limit_disk(number(bytes)?),
             _ => return Err("unknown command".to_owned()),
         }
         Ok(())

@@ -151,8 +151,7 @@ async fn probe(world: &Shared, parameters: &Parameters) -> Result<(), String> {
         Event::Nothing => {}
         Event::Transfer => drop(tokio::spawn(async move { reconfigure(&leader, Change::Lead(others[0])).await })),
         Event::Kill => {
-            let generation = lock(world).hosts[&leader.id()].generation;
-            lock(world).kill(leader.id(), generation);
+            lock(world).kill(leader.id());
         }
     }
 

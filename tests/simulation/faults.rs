@@ -8,7 +8,6 @@ use std::collections::BTreeSet;
 use fastrand::Rng;
 use raftkv_log::channel::{Change, ChangeFailure};
 use raftkv_log::cluster::Member;
-use raftkv_log::wal::disk_memory::MemoryDisk;
 
 use crate::clients::{self, ClientLoad};
 use crate::corruption;
@@ -218,8 +217,7 @@ fn inject(world: &mut World, parameters: &Parameters, fault: Fault) {
         Fault::PowerCut => cut_power_soon(world, id),
         Fault::Blackout => hosts.into_iter().for_each(|id| cut_power_soon(world, id)),
         Fault::Kill => {
-            let generation = world.hosts[&id].generation;
-            world.kill(id, generation);
+            world.kill(id);
             world.after(duration / 3, move |world| world.start(id));
         }
         Fault::Freeze => {
@@ -277,17 +275,12 @@ fn inject(world: &mut World, parameters: &Parameters, fault: Fault) {
         }
         Fault::FullDisk => {
             let free_bytes = world.rng.u64(0..2 * world.hosts[&id].settings.segment_bytes);
-            let host = world.host(id);
-            let used = host.disk.used_bytes();
-            host.disk_limited = true;
-            host.disk.set_capacity(Some(used + free_bytes));
+            world.host(id).limit_disk(free_bytes);
             world.after(duration, move |world| restore_capacity(world, id));
         }
         Fault::FailedOperation => {
             let ahead = world.rng.u64(0..20);
-            let host = world.host(id);
-            host.disk_fault = true;
-            host.disk.fail_at(host.disk.operations() + ahead);
+            world.host(id).fail_disk(ahead);
             // The process stops by itself. An operator restarts it.
             world.after(duration, move |world| world.start(id));
         }
@@ -353,8 +346,7 @@ fn flip(world: &mut World, id: u64) {
     if !can_lose_one(world) {
         return;
     }
-    let generation = world.hosts[&id].generation;
-    world.kill(id, generation);
+    world.kill(id);
     let mut rng = world.rng.fork();
     let segment_bytes = world.hosts[&id].settings.segment_bytes;
     match corruption::flip(&world.hosts[&id].disk, segment_bytes, &mut rng) {
@@ -384,14 +376,7 @@ fn wipe(world: &mut World, id: u64) {
     if only_initial_member || !is_known || !can_lose_one(world) || world.hosts[&id].generation == 0 {
         return;
     }
-    let generation = world.hosts[&id].generation;
-    world.kill(id, generation);
-    let seed = world.rng.u64(..);
-    let host = world.host(id);
-    host.disk = MemoryDisk::seeded(seed);
-    host.flipped.clear();
-    host.wiped = true;
-    world.note(format_args!("host {id}: data directory wiped"));
+    world.wipe(id);
     world.start(id);
     replace_if_lost(world, id);
 }
@@ -407,13 +392,12 @@ fn replace_if_lost(world: &mut World, id: u64) {
         State::Healthy if world.hosts[&id].wiped => {
             // An initial member with an empty directory waits, and logs which member rejects it.
             if world.hosts[&id].rejected && !world.hosts[&id].joiner {
-                let generation = world.hosts[&id].generation;
-                world.kill(id, generation);
+                world.kill(id);
                 world.host(id).state = State::Lost("its directory was rejected".to_owned());
             }
             replace_if_lost(world, id);
         }
-        State::Healthy | State::Removed => {}
+        State::Healthy | State::Removed | State::Stopped => {}
     });
 }
 
@@ -577,8 +561,7 @@ pub fn close_old_addresses(world: &mut World, members: &[Member]) -> Result<bool
         if host.urls != *urls {
             host.urls.clone_from(urls);
             host.has_moved = false;
-            let generation = host.generation;
-            world.kill(*id, generation);
+            world.kill(*id);
             world.start(*id);
             closed = true;
         }

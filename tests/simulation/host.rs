@@ -6,16 +6,20 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use raftkv_kv::Store;
+use raftkv_log::StartError;
 use raftkv_log::cluster::{Member, PeerUrl, bootstrap_hash};
 use raftkv_log::discovery::ClusterView;
 use raftkv_log::metrics::Metrics;
-use raftkv_log::replica::data_dir::DataDir;
+use raftkv_log::replica::data_dir::{DataDir, Opened};
 use raftkv_log::transport::Event;
 use raftkv_log::wal::disk_memory::MemoryDisk;
 use tokio::sync::{oneshot, watch};
 
+use crate::dns::Dns;
 use crate::process::Process;
 use crate::settings::Settings;
+use crate::startup::{Directory, Mistake, Starting};
 use crate::world::{Millis, World, lock};
 
 /// Delay before a joining host retries.
@@ -35,6 +39,8 @@ pub enum State {
     Lost(String),
     /// The member was removed from the cluster.
     Removed,
+    /// An operator keeps the host stopped.
+    Stopped,
 }
 
 pub struct Host {
@@ -49,12 +55,24 @@ pub struct Host {
     pub has_moved: bool,
     /// A move request is in flight.
     pub is_moving: bool,
+    pub dns: Dns,
+    /// A firewall drops new connections to this host.
+    pub is_firewalled: bool,
+    /// Members of established clusters that have tried to connect to the current process.
+    pub callers: BTreeSet<PeerUrl>,
     pub disk: MemoryDisk,
+    pub directory: Directory,
     pub state: State,
     /// An older version of raftkv is installed.
     pub is_old: bool,
+    pub mistake: Option<Mistake>,
+    /// Its flags have `--auto-rejoin false`.
+    pub rejoins_manually: bool,
     /// Number of process starts. Host ID and generation identify a process.
     pub generation: u64,
+    /// The process while it runs the shipped startup.
+    pub starting: Option<Starting>,
+    /// The process once it runs raft.
     pub process: Option<Process>,
     /// A request to join is in progress.
     joining: bool,
@@ -91,6 +109,33 @@ pub struct Host {
     pub tears: bool,
 }
 
+impl Host {
+    /// Whether a process accepts connections at the peer port.
+    pub fn listens(&self) -> bool {
+        self.process.is_some() || self.starting.as_ref().is_some_and(|starting| starting.report.is_some())
+    }
+
+    /// Records that a member of an established cluster has connected.
+    pub fn record_caller(&mut self, urls: Vec<PeerUrl>) {
+        self.callers.extend(urls);
+        if let Some(starting) = &mut self.starting {
+            starting.was_called = true;
+        }
+    }
+
+    /// Leaves only this much free space on the disk.
+    pub fn limit_disk(&mut self, free_bytes: u64) {
+        self.disk_limited = true;
+        self.disk.set_capacity(Some(self.disk.used_bytes() + free_bytes));
+    }
+
+    /// Makes a disk operation fail, after `ahead` others.
+    pub fn fail_disk(&mut self, ahead: u64) {
+        self.disk_fault = true;
+        self.disk.fail_at(self.disk.operations() + ahead);
+    }
+}
+
 /// Returns the address of a host after this number of moves.
 pub fn url(id: u64, moves: u64) -> PeerUrl {
     PeerUrl::parse(&format!("http://10.0.{moves}.1:{}", 10_000 + id)).expect("the URL is valid")
@@ -114,10 +159,17 @@ impl World {
             moves: 0,
             has_moved: false,
             is_moving: false,
+            dns: Dns::default(),
+            is_firewalled: false,
+            callers: BTreeSet::new(),
             disk,
+            directory: Directory::default(),
             state: State::Healthy,
             is_old,
+            mistake: None,
+            rejoins_manually: false,
             generation: 0,
+            starting: None,
             process: None,
             joining: false,
             joiner: !initial_member,
@@ -144,6 +196,11 @@ impl World {
         self.hosts.get(&id)?.process.as_ref().filter(|process| process.generation == generation)
     }
 
+    /// Whether the process of this generation is still running, and its disk has power.
+    pub fn is_up(&self, id: u64, generation: u64) -> bool {
+        self.process(id, generation).is_some() && !self.hosts[&id].disk.has_stopped()
+    }
+
     pub fn host(&mut self, id: u64) -> &mut Host {
         self.hosts.get_mut(&id).expect("the host exists")
     }
@@ -154,7 +211,7 @@ impl World {
         self.hosts.values().filter(runs).map(|host| host.id).collect()
     }
 
-    fn data_dir(&self, id: u64) -> DataDir {
+    pub fn data_dir(&self, id: u64) -> DataDir {
         DataDir {
             _lock: None,
             disk: Arc::new(self.hosts[&id].disk.clone()),
@@ -173,14 +230,21 @@ impl World {
     /// Starts the process of a healthy host, if none is running.
     pub fn start(&mut self, id: u64) {
         let host = self.host(id);
-        if host.process.is_some() || host.joining || host.state != State::Healthy {
+        if host.process.is_some() || host.starting.is_some() || host.joining || host.state != State::Healthy {
             return;
         }
         if *host.hung.borrow() {
             return self.after(HUNG_START_MILLIS, move |world| world.start(id));
         }
+        host.disk_fault = host.disk.has_pending_fault();
+        host.disk_limited = host.disk.has_capacity_limit();
+        if self.is_supervised { self.run_startup(id) } else { self.open_directory(id) }
+    }
+
+    /// Starts the member with the ID of the host, without the shipped startup.
+    fn open_directory(&mut self, id: u64) {
         // An operator upgrades one member after the other.
-        let may_be_upgraded = host.is_old && !self.scripted && self.cluster_id.is_some();
+        let may_be_upgraded = self.hosts[&id].is_old && !self.scripted && self.oracle.cluster_id.is_some();
         if may_be_upgraded && (!self.has_old_versions || self.rng.u32(0..4) == 0) {
             self.host(id).is_old = false;
         }
@@ -188,9 +252,6 @@ impl World {
             let settings = Settings::random(&mut self.rng);
             self.host(id).settings = settings;
         }
-        let host = self.host(id);
-        host.disk_fault = host.disk.has_pending_fault();
-        host.disk_limited = host.disk.has_capacity_limit();
         let _host = tracing::info_span!("host", id).entered();
         let (data_dir, clock) = (self.data_dir(id), self.wall_clock_micros(id));
         let joiner = self.hosts[&id].joiner;
@@ -204,18 +265,28 @@ impl World {
             }
             Err(error) => Err(error),
         };
-        match started {
-            Ok(opened) if !self.hosts[&id].disk.has_stopped() => {
-                let members = opened.replay.members_in_log();
-                self.run(id, &data_dir, opened, members);
-            }
-            Ok(_) => self.cut_power(id),
-            Err(error) => self.start_failed(id, &error.to_string()),
+        let members = started.as_ref().map_or(Vec::new(), |opened| opened.replay.members_in_log());
+        self.run_opened(id, &data_dir, started, members);
+    }
+
+    /// Runs raft if the directory could be opened.
+    fn run_opened(
+        &mut self,
+        id: u64,
+        data_dir: &DataDir,
+        opened: Result<Opened<Store>, StartError>,
+        members: Vec<Member>,
+    ) {
+        if self.hosts[&id].disk.has_stopped() {
+            return self.cut_power(id);
+        }
+        if let Err(error) = opened.and_then(|opened| self.run(id, data_dir, opened, members, Vec::new())) {
+            self.start_failed(id, &error.to_string());
         }
     }
 
     /// Handles a failed start. It is legal only if a fault explains it.
-    pub fn start_failed(&mut self, id: u64, why: &str) {
+    fn start_failed(&mut self, id: u64, why: &str) {
         let host = self.host(id);
         if host.disk.has_stopped() {
             return self.cut_power(id);
@@ -276,19 +347,30 @@ impl World {
     fn create_joiner(&mut self, id: u64, view: ClusterView) {
         let (data_dir, clock) = (self.data_dir(id), self.wall_clock_micros(id));
         let ClusterView { cluster_id, initial_members, members, .. } = view;
-        match data_dir.create(bootstrap_hash(&initial_members), id, cluster_id, &initial_members, clock) {
-            Ok(opened) if !self.hosts[&id].disk.has_stopped() => self.run(id, &data_dir, opened, members),
-            Ok(_) => self.cut_power(id),
-            Err(error) => self.start_failed(id, &error.to_string()),
-        }
+        let created = data_dir.create(bootstrap_hash(&initial_members), id, cluster_id, &initial_members, clock);
+        self.run_opened(id, &data_dir, created, members);
     }
 
-    /// Kills a process, as `kill -9` does. The disk keeps all written data, synced or not.
-    pub fn kill(&mut self, id: u64, generation: u64) {
-        if self.process(id, generation).is_some() {
+    /// Kills the process of a host, as `kill -9` does. The disk keeps all written data, synced or
+    /// not.
+    pub fn kill(&mut self, id: u64) {
+        self.host(id).starting = None;
+        if self.hosts[&id].process.is_some() {
             self.note(format_args!("host {id}: process ended"));
             self.host(id).process = None;
         }
+    }
+
+    /// Kills the process of a host, and deletes its data directory.
+    pub fn wipe(&mut self, id: u64) {
+        self.kill(id);
+        let disk = MemoryDisk::seeded(self.rng.u64(..));
+        let host = self.host(id);
+        host.disk = disk;
+        host.directory = Directory::default();
+        host.flipped.clear();
+        host.wiped = true;
+        self.note(format_args!("host {id}: data directory wiped"));
     }
 
     /// Cuts the power. Unsynced data may be lost, whole or in part.
@@ -297,7 +379,9 @@ impl World {
         // Probability per mille that an unsynced sector survives.
         let survives = [0, 1000, 500, 900, 100][rng.usize(0..5)];
         // Each task of the process calls this. Only the first call records the event.
-        if self.hosts[&id].process.is_some() || self.hosts[&id].disk.has_stopped() {
+        if self.host(id).starting.take().is_some() {
+            self.note(format_args!("host {id}: power lost before raft starts"));
+        } else if self.hosts[&id].process.is_some() || self.hosts[&id].disk.has_stopped() {
             self.note(format_args!("host {id}: power lost"));
         }
         let scripted = self.scripted;

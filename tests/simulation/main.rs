@@ -12,6 +12,7 @@ mod clients;
 mod commands;
 mod corruption;
 mod costs;
+mod dns;
 mod event_log;
 mod expiry;
 mod faults;
@@ -110,7 +111,7 @@ fn simulate() {
         |name: &str| std::env::var(name).ok().map(|text| text.parse::<u64>().expect("the variable is a number"));
     let fault_millis = number("SIMULATE_SECONDS").unwrap_or(300) * 1000;
     let run = match std::env::var_os("SIMULATE_STARTUP") {
-        Some(_) => |seed, fault_millis, _| startup::run(seed, fault_millis),
+        Some(_) => startup::run,
         None => run,
     };
     if let Some(seed) = number("SIMULATE_SEED") {

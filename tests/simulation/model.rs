@@ -8,7 +8,8 @@ use raftkv_kv::command::{
     Block, Command, Compare, Envelope, KeyRange, LeaseOption, Op, Operand, OrderBy, Query, Relation,
 };
 use raftkv_kv::store::{
-    ApplyError, CommandResult, KEPT_MILLIS, KeyEntry, KeyValue, OpResult, Output, Page, Results, Revisions, TxnResult,
+    ApplyError, CommandResult, KEPT_MILLIS, KeyEntry, KeyValue, OpResult, Output, Page, Results, Revisions, State,
+    TxnResult,
 };
 use raftkv_log::Timestamp;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
@@ -86,6 +87,22 @@ impl Default for Model {
 }
 
 impl Model {
+    /// Returns the model of a restored state that has only keys. It knows none of their history.
+    pub fn restored(state: &State) -> Self {
+        let newest = Keyspace::from_iter(state.iter().map(|(key, found)| (key.to_vec(), found)));
+        let only_version = |found: &KeyValue| BTreeMap::from([(found.revisions.modify, Some(found.clone()))]);
+        Model {
+            revision: state.revision(),
+            compacted: state.compacted(),
+            time: state.time(),
+            log_time: state.log_time(),
+            term: state.time_term(),
+            versions: newest.iter().map(|(key, found)| (key.clone(), only_version(found))).collect(),
+            newest,
+            ..Model::default()
+        }
+    }
+
     /// Advances the time to that of an entry, and expires everything that is overdue. No simulated
     /// store has enough leases to reach its limit for one entry.
     pub fn begin_entry(&mut self, entry: &raftkv_log::Entry<'_>) {

@@ -3,6 +3,9 @@
 //!
 //! It replaces the log's `transport` module, up to and including deduplication. It also shows every
 //! outgoing message to the oracle, because other nodes may rely on it.
+//!
+//! Links and streams connect hosts, but a process knows its peers by member ID. It dials their URLs,
+//! where any process may respond.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::future::Future;
@@ -13,12 +16,15 @@ use raft::eraftpb::{Message, MessageType};
 use raftkv_log::channel::{Rejection, RequestId};
 use raftkv_log::cluster::{ClusterId, Member, PeerUrl};
 use raftkv_log::status::PeerStatus;
-use raftkv_log::transport::{Event, ForwardError, ForwardFuture, OutgoingSnapshot, PeerCheck, PeerRejection, Peers};
+use raftkv_log::transport::{
+    Event, ForwardError, ForwardFuture, OutgoingSnapshot, PeerCheck, PeerRejection, Peers, find_duplicate,
+};
 use raftkv_log::window::{Seen, Window};
 use tokio::sync::mpsc::error::TrySendError;
 use tokio::sync::oneshot;
 
 use crate::slow_link::SlowLink;
+use crate::startup;
 use crate::world::{Millis, Shared, World, lock};
 
 /// Size of the deduplication window for reordered frames.
@@ -46,11 +52,12 @@ struct Generations {
     receiver: u64,
 }
 
-/// Identifies a process by its host.
+/// Identifies a process by its host and generation, and names its member.
 #[derive(Clone, Copy)]
 struct ProcessId {
     host: u64,
     generation: u64,
+    member: u64,
 }
 
 /// Identifies a process as its peers see it.
@@ -106,6 +113,13 @@ impl Network {
         !self.cut.contains(&Link { from, to })
     }
 
+    /// Blocks both directions between a host and each of the others.
+    pub fn separate(&mut self, host: u64, others: &[u64]) {
+        for other in others {
+            self.cut.extend([Link { from: host, to: *other }, Link { from: *other, to: host }]);
+        }
+    }
+
     /// Whether a message between these hosts was lost at this time or later.
     pub fn has_lost(&self, hosts: &BTreeMap<u64, u64>, since: Millis) -> bool {
         self.lost_at
@@ -119,8 +133,8 @@ impl Network {
 pub struct PeerTable {
     /// Peers to connect to, with their addresses.
     pub peers: BTreeMap<u64, Vec<PeerUrl>>,
-    /// Peers that connected without being on the list.
-    unlisted: BTreeSet<u64>,
+    /// Peers that connected without being on the list, with the hosts that they have announced.
+    unlisted: BTreeMap<u64, u64>,
     /// The accepted process of each peer.
     accepted: BTreeMap<u64, Handshake>,
     /// How often a peer was dropped.
@@ -138,6 +152,10 @@ pub struct PeerTable {
 }
 
 impl PeerTable {
+    fn knows(&self, peer: u64) -> bool {
+        self.peers.contains_key(&peer) || self.unlisted.contains_key(&peer)
+    }
+
     /// Records the boot of a peer. Rejects a boot that is older than a known one.
     fn check_boot(&mut self, peer: u64, boot: u64) -> Option<PeerRejection> {
         let received = self.received.entry(peer).or_insert_with(|| (boot, Window::new(WINDOW_FRAMES)));
@@ -153,13 +171,14 @@ pub struct SimulatedPeers {
     pub world: Shared,
     pub id: u64,
     pub generation: u64,
+    pub member: u64,
 }
 
 impl SimulatedPeers {
     fn with(&self, act: impl FnOnce(&mut World)) {
         let mut world = lock(&self.world);
         // Messages of a dead process are dropped.
-        if world.process(self.id, self.generation).is_some() && !world.hosts[&self.id].disk.has_stopped() {
+        if world.is_up(self.id, self.generation) {
             act(&mut world);
         }
     }
@@ -175,16 +194,16 @@ impl Peers for SimulatedPeers {
     }
 
     fn propose(&self, leader: u64, proposals: Vec<(RequestId, Bytes)>) -> ForwardFuture<Vec<Result<(), Rejection>>> {
-        let (id, (reply, response)) = (self.id, oneshot::channel());
-        let request = move |reply| Event::Propose { from: id, proposals, reply };
-        self.with(|world| world.forward(id, self.generation, leader, request, reply));
+        let (from, (reply, response)) = (self.member, oneshot::channel());
+        let request = move |reply| Event::Propose { from, proposals, reply };
+        self.with(|world| world.forward(self.id, self.generation, leader, request, reply));
         Box::pin(async move { response.await.unwrap_or(Err(no_response())) })
     }
 
     fn call(&self, peer: u64, body: Bytes) -> ForwardFuture<Bytes> {
-        let (id, (reply, response)) = (self.id, oneshot::channel());
+        let (reply, response) = oneshot::channel();
         let request = move |reply| Event::Call { body, reply };
-        self.with(|world| world.forward(id, self.generation, peer, request, reply));
+        self.with(|world| world.forward(self.id, self.generation, peer, request, reply));
         Box::pin(async move { response.await.unwrap_or(Err(no_response())) })
     }
 
@@ -194,9 +213,10 @@ impl Peers for SimulatedPeers {
 
     fn set_cluster_id(&self, cluster_id: ClusterId) {
         self.with(|world| {
-            let first = *world.cluster_id.get_or_insert(cluster_id);
-            if first != cluster_id {
-                world.oracle.fail(format!("host {} has cluster ID {cluster_id}, and others have {first}", self.id));
+            let host = world.host(self.id);
+            host.process.as_mut().expect("the process is running").cluster_id.get_or_insert(cluster_id);
+            if !host.directory.is_outside() {
+                world.oracle.identified(self.id, cluster_id);
             }
         });
     }
@@ -204,9 +224,9 @@ impl Peers for SimulatedPeers {
     fn set_peers(&self, peers: Vec<Member>) {
         self.with(|world| {
             let listed: BTreeMap<u64, Vec<PeerUrl>> =
-                peers.into_iter().filter(|peer| peer.id != self.id).map(|peer| (peer.id, peer.urls)).collect();
+                peers.into_iter().filter(|peer| peer.id != self.member).map(|peer| (peer.id, peer.urls)).collect();
             let known = world.peer_table(self.id);
-            known.unlisted.retain(|peer| !listed.contains_key(peer));
+            known.unlisted.retain(|peer, _| !listed.contains_key(peer));
             let before = std::mem::replace(&mut known.peers, listed.clone());
             for peer in before.keys().filter(|peer| !listed.contains_key(peer)) {
                 world.disconnect(self.id, *peer);
@@ -215,7 +235,11 @@ impl Peers for SimulatedPeers {
                 match before.get(peer) {
                     None => world.dial(self.id, self.generation, *peer),
                     // Close the connections to the old address. This peer's dialer keeps running.
-                    Some(known) if known != urls => drop(world.net.streams.remove(&Link { from: *peer, to: self.id })),
+                    Some(known) if known != urls => {
+                        if let Some(other) = world.connected(self.id, *peer) {
+                            world.net.streams.remove(&Link { from: other.host, to: self.id });
+                        }
+                    }
                     Some(_) => {}
                 }
             }
@@ -278,8 +302,15 @@ impl World {
         let known = self.peer_table(id);
         known.accepted.remove(&peer);
         known.dropped += 1;
-        self.net.streams.remove(&Link { from: peer, to: id });
-        self.net.streams.remove(&Link { from: id, to: peer });
+        if let Some(other) = self.connected(id, peer) {
+            self.net.streams.remove(&Link { from: other.host, to: id });
+            self.net.streams.remove(&Link { from: id, to: other.host });
+        }
+    }
+
+    /// Whether the firewall of host `to` lets host `from` open a connection.
+    pub fn passes_firewall(&self, from: u64, to: u64) -> bool {
+        from == to || !self.hosts[&to].is_firewalled
     }
 
     fn delay(&mut self) -> Millis {
@@ -341,55 +372,77 @@ impl World {
         }
     }
 
-    /// Returns the generations of both processes if the stream between them is open.
-    fn stream(&self, from: u64, to: u64) -> Option<Generations> {
-        let generations = *self.net.streams.get(&Link { from, to })?;
-        (self.process(to, generations.receiver).is_some() && self.process(from, generations.sender).is_some())
-            .then_some(generations)
+    /// Returns the process that runs raft on a host.
+    fn process_id(&self, host: u64) -> Option<ProcessId> {
+        let process = self.hosts.get(&host)?.process.as_ref()?;
+        Some(ProcessId { host, generation: process.generation, member: process.member })
     }
 
-    /// Returns the generations of both processes if either has dialed the other. One may know only
-    /// an old address of the other, and then uses reverse connections.
-    fn connected(&self, from: u64, to: u64) -> Option<Generations> {
-        let reverse = || self.stream(to, from).map(|ends| Generations { sender: ends.receiver, receiver: ends.sender });
-        self.stream(from, to).or_else(reverse)
+    /// Whether the stream from one host to another is open.
+    fn has_stream(&self, from: u64, to: u64) -> bool {
+        let Some(generations) = self.net.streams.get(&Link { from, to }) else { return false };
+        let ends = self.process(from, generations.sender).zip(self.process(to, generations.receiver));
+        ends.is_some_and(|(sender, receiver)| sender.is_same_cluster(receiver))
+    }
+
+    /// Returns the process of member `peer` if it has dialed this host, or this host has dialed it.
+    /// One may know only an old address of the other, and then uses reverse connections.
+    fn connected(&self, id: u64, peer: u64) -> Option<ProcessId> {
+        let hosts = self.hosts.values().filter(|host| host.process.as_ref().is_some_and(|other| other.member == peer));
+        let host = hosts.map(|host| host.id).find(|host| self.has_stream(id, *host) || self.has_stream(*host, id))?;
+        self.process_id(host)
+    }
+
+    /// Shows an outgoing message to the oracle.
+    fn observe(&mut self, from: u64, message: &Message) {
+        let process = self.hosts[&from].process.as_ref().expect("the sender is running");
+        let (member, directory_id) = (process.member, process.process.directory_id);
+        // Without the shipped startup, a wiped host runs under its old ID until a peer rejects it.
+        if self.is_supervised {
+            self.oracle.sent_by_directory(directory_id, message);
+        }
+        if let Some(oracle) = self.oracle_for(from) {
+            oracle.sent(member, message);
+        }
     }
 
     fn transmit(&mut self, from: u64, generation: u64, message: Message) {
-        self.oracle.sent(from, &message);
+        self.observe(from, &message);
         self.messages += 1;
-        let to = message.to;
-        let open = self.connected(from, to).filter(|ends| ends.sender == generation);
+        let peer = message.to;
+        let receiver = self.connected(from, peer);
+        let to = receiver.map_or(peer, |receiver| receiver.host);
         let kind = message.get_msg_type();
         let lost = self.is_lost(from, to) || self.net.lost_kinds.contains(&(kind as i32));
         let now = self.now();
         let sends = self.net.slow.get_mut(&to).map_or(Some(0), |link| link.queue(&message, now));
-        let Some((ends, sends)) = open.filter(|_| !lost).zip(sends) else {
+        let Some((receiver, sends)) = receiver.filter(|_| !lost).zip(sends) else {
             // The transport notices some of the losses, and reports several losses as one.
             if self.scripted || self.chance(100) {
-                self.send_event(from, generation, Event::Unreachable { peer: to });
+                self.send_event(from, generation, Event::Unreachable { peer });
             }
             return;
         };
-        let sent = self.peer_table(from).sent.entry(to).or_default();
+        let sent = self.peer_table(from).sent.entry(peer).or_default();
         *sent += 1;
         let sequence = *sent;
+        let sender = self.process_id(from).expect("the sender is running");
         let boot = self.process(from, generation).expect("the sender is running").process.boot;
         let duplicates = self.net.duplicates;
         let twice = self.chance(duplicates);
         for copy in if twice { vec![message.clone(), message] } else { vec![message] } {
             let delay = sends + self.delay();
-            self.after(delay, move |world| world.deliver(from, boot, ends.receiver, sequence, copy));
+            self.after(delay, move |world| world.deliver(sender, boot, receiver, sequence, copy));
         }
     }
 
-    fn deliver(&mut self, from: u64, boot: u64, to_generation: u64, sequence: u64, message: Message) {
-        let to = message.to;
-        if !self.net.reaches(from, to) || self.process(to, to_generation).is_none() {
+    fn deliver(&mut self, sender: ProcessId, boot: u64, receiver: ProcessId, sequence: u64, mut message: Message) {
+        let (from, to) = (sender.host, receiver.host);
+        if !self.net.reaches(from, to) || self.process(to, receiver.generation).is_none() {
             return;
         }
         // Drop duplicates and messages from an earlier boot.
-        let Some((newest, window)) = self.peer_table(to).received.get_mut(&from) else { return };
+        let Some((newest, window)) = self.peer_table(to).received.get_mut(&sender.member) else { return };
         if *newest != boot || window.mark(sequence) != Seen::New {
             return;
         }
@@ -405,46 +458,85 @@ impl World {
         ]);
         let now = self.now();
         self.digest_numbers(&[now]);
-        self.send_event(to, to_generation, Event::Message(message));
+        self.hosts[&to].directory.pretend_newer_version(&mut message);
+        self.send_event(to, receiver.generation, Event::Message(message));
     }
 
     /// Opens the message stream from a peer to a process. Retries as long as the peer is listed.
     pub fn dial(&mut self, id: u64, generation: u64, peer: u64) {
-        let Some(process) = self.process(id, generation) else { return };
-        if !process.peer_table.peers.contains_key(&peer) && !process.peer_table.unlisted.contains(&peer) {
+        if !self.process(id, generation).is_some_and(|process| process.peer_table.knows(peer)) {
             return;
         }
-        // An unlisted peer has announced its own address.
-        let listens = |urls: &Vec<PeerUrl>| urls.iter().any(|url| self.hosts[&peer].urls.contains(url));
-        let is_there = process.peer_table.peers.get(&peer).is_none_or(listens);
-        if self.stream(peer, id).is_none() {
-            let delay = self.delay();
-            let lost = self.is_lost(id, peer) || !is_there;
-            match self.hosts.get(&peer).and_then(|host| host.process.as_ref()).map(|process| process.generation) {
-                Some(peer_generation) if !lost => {
-                    let peer = ProcessId { host: peer, generation: peer_generation };
-                    self.after(delay, move |world| world.connect(ProcessId { host: id, generation }, peer));
-                }
-                // A host without power does not respond. A host without the process refuses the
-                // connection.
-                None if !lost && !self.scripted && self.rng.bool() => {
-                    self.send_event(id, generation, Event::ConnectionRefused { peer });
-                }
-                // A firewall can refuse a connection although the process is running.
-                Some(_) if lost && !self.scripted && self.chance(100) => {
-                    self.send_event(id, generation, Event::ConnectionRefused { peer });
-                }
-                _ => {
-                    self.send_event(id, generation, Event::Unreachable { peer });
-                }
-            }
+        if !self.connected(id, peer).is_some_and(|other| self.has_stream(other.host, id)) {
+            self.request_stream(self.process_id(id).expect("checked above"), peer);
         }
         let pause = DIAL_MILLIS + if self.scripted { 0 } else { self.rng.u64(0..DIAL_MILLIS) };
         self.after(pause, move |world| world.dial(id, generation, peer));
     }
 
-    /// The connection request arrives at the peer.
-    fn connect(&mut self, caller: ProcessId, peer: ProcessId) {
+    /// Sends a connection request to the address of member `peer`.
+    fn request_stream(&mut self, caller: ProcessId, peer: u64) {
+        let id = caller.host;
+        let process = self.hosts[&id].process.as_ref().expect("the caller is running");
+        let found = match process.peer_table.peers.get(&peer) {
+            Some(urls) => urls.iter().find_map(|url| self.resolve(id, url)),
+            None => process.peer_table.unlisted.get(&peer).copied(),
+        };
+        let found = found.filter(|host| self.passes_firewall(id, *host));
+        let announced = process.cluster_id.map(|_| process.handle.own_urls().to_vec());
+        let host = found.unwrap_or(peer);
+        let delay = self.delay();
+        let lost = self.is_lost(id, host) || found.is_none();
+        let is_heard = !lost && self.hosts[&host].listens();
+        if is_heard && let Some(urls) = announced {
+            self.host(host).record_caller(urls);
+        }
+        let event = match self.process_id(host) {
+            Some(responder) if !lost => return self.after(delay, move |world| world.connect(caller, peer, responder)),
+            // The startup serves no streams.
+            None if is_heard => return,
+            // A host without power does not respond. A host without the process refuses the
+            // connection.
+            None if !lost && !self.scripted && self.rng.bool() => Event::ConnectionRefused { peer },
+            // A firewall can refuse a connection although the process is running.
+            Some(_) if !self.scripted && self.chance(100) => Event::ConnectionRefused { peer },
+            _ => Event::Unreachable { peer },
+        };
+        self.send_event(id, caller.generation, event);
+    }
+
+    /// The connection request for member `wanted` arrives at a process, which may be another member
+    /// or belong to another cluster.
+    fn connect(&mut self, caller: ProcessId, wanted: u64, peer: ProcessId) {
+        let Some(calling) = self.process(caller.host, caller.generation) else { return };
+        let Some(responding) = self.process(peer.host, peer.generation) else { return };
+        if calling.cluster_id.is_some_and(|cluster_id| responding.replaces.contains(&cluster_id)) {
+            let rejected = Event::Rejected { peer: wanted, rejection: PeerRejection::Replaced };
+            self.send_event(caller.host, caller.generation, rejected);
+            return;
+        }
+        if peer.member != wanted || !calling.is_same_cluster(responding) {
+            return;
+        }
+        let (directory_id, boot) = (calling.process.directory_id, calling.process.boot);
+        let is_known = responding.peer_table.accepted.get(&caller.member) == Some(&Handshake { directory_id, boot });
+        if is_known || !self.is_supervised {
+            return self.admit(caller, peer);
+        }
+        // A new process is a copy if another one with its directory responds at its address.
+        let urls = responding.peer_table.peers.get(&caller.member).cloned().unwrap_or_default();
+        let world = self.shared();
+        tokio::spawn(async move {
+            let discover = |url| startup::discover(world.clone(), peer.host, url);
+            match find_duplicate(&urls, directory_id, boot, discover).await {
+                Some(_) => lock(&world).on_rejected(caller, peer, PeerRejection::Superseded),
+                None => lock(&world).admit(caller, peer),
+            }
+        });
+    }
+
+    /// Opens the stream if the peer accepts the caller, and the caller then accepts the peer.
+    fn admit(&mut self, caller: ProcessId, peer: ProcessId) {
         self.check_peer(peer, caller, move |world, rejection| {
             let delay = world.delay();
             if !world.net.reaches(peer.host, caller.host) {
@@ -452,17 +544,12 @@ impl World {
             }
             if let Some(rejection) = rejection {
                 world.host(caller.host).rejected |= rejection == PeerRejection::OtherDirectory;
-                world.after(delay, move |world| {
-                    world.send_event(caller.host, caller.generation, Event::Rejected { peer: peer.host, rejection });
-                });
-                return;
+                return world.after(delay, move |world| world.on_rejected(caller, peer, rejection));
             }
-            if world
-                .process(peer.host, peer.generation)
-                .is_some_and(|process| !process.peer_table.peers.contains_key(&caller.host))
-            {
-                world.peer_table(peer.host).unlisted.insert(caller.host);
-                world.dial(peer.host, peer.generation, caller.host);
+            let known = world.peer_table(peer.host);
+            if !known.peers.contains_key(&caller.member) {
+                known.unlisted.insert(caller.member, caller.host);
+                world.dial(peer.host, peer.generation, caller.member);
             }
             world.after(delay, move |world| {
                 world.check_peer(caller, peer, move |world, rejection| {
@@ -474,18 +561,32 @@ impl World {
         });
     }
 
+    /// A rejection arrives at the caller. Where any process may respond at an address, the caller
+    /// believes only a peer that it accepts.
+    fn on_rejected(&mut self, caller: ProcessId, peer: ProcessId, rejection: PeerRejection) {
+        let rejected = Event::Rejected { peer: peer.member, rejection };
+        if !self.is_supervised {
+            self.send_event(caller.host, caller.generation, rejected);
+            return;
+        }
+        self.check_peer(caller, peer, move |world, distrust| {
+            if distrust.is_none() {
+                world.send_event(caller.host, caller.generation, rejected);
+            }
+        });
+    }
+
     fn open_stream(&mut self, receiver: ProcessId, sender: ProcessId) {
         // A peer that was dropped in the meantime has to connect again.
-        let knows = |own: ProcessId, other: u64| {
-            let known = self.process(own.host, own.generation).map(|process| &process.peer_table);
-            known.is_some_and(|known| known.peers.contains_key(&other) || known.unlisted.contains(&other))
+        let knows = |own: ProcessId, other: ProcessId| {
+            self.process(own.host, own.generation).is_some_and(|process| process.peer_table.knows(other.member))
         };
-        if !knows(receiver, sender.host) || !knows(sender, receiver.host) {
+        if !knows(receiver, sender) || !knows(sender, receiver) {
             return;
         }
         let leader = self.peer_table(sender.host).leader;
-        if self.send_event(receiver.host, receiver.generation, Event::Accepted { peer: sender.host, leader })
-            && self.send_event(sender.host, sender.generation, Event::StreamOpened { peer: receiver.host })
+        if self.send_event(receiver.host, receiver.generation, Event::Accepted { peer: sender.member, leader })
+            && self.send_event(sender.host, sender.generation, Event::StreamOpened { peer: receiver.member })
         {
             self.digest_numbers(&[1, receiver.host, sender.host]);
             let generations = Generations { sender: sender.generation, receiver: receiver.generation };
@@ -497,11 +598,11 @@ impl World {
     /// the process never decides.
     fn check_peer(
         &mut self,
-        ProcessId { host: id, generation }: ProcessId,
-        ProcessId { host: peer, generation: peer_generation }: ProcessId,
+        ProcessId { host: id, generation, .. }: ProcessId,
+        ProcessId { host: peer_host, generation: peer_generation, member: peer }: ProcessId,
         then: impl FnOnce(&mut World, Option<PeerRejection>) + Send + 'static,
     ) {
-        let Some(other) = self.process(peer, peer_generation) else { return };
+        let Some(other) = self.process(peer_host, peer_generation) else { return };
         let process = other.process.clone();
         let (directory_id, boot) = (process.directory_id, process.boot);
         if self.process(id, generation).is_none() {
@@ -527,7 +628,7 @@ impl World {
             let rejection = match check {
                 PeerCheck::Known => {
                     world.peer_table(id).accepted.insert(peer, Handshake { directory_id, boot });
-                    world.witnesses.insert(Link { from: peer, to: id });
+                    world.witnesses.insert(Link { from: peer_host, to: id });
                     world.peer_table(id).check_boot(peer, boot)
                 }
                 PeerCheck::OtherDirectory => Some(PeerRejection::OtherDirectory),
@@ -547,7 +648,7 @@ impl World {
         request: impl FnOnce(oneshot::Sender<T>) -> Event + Send + 'static,
         reply: oneshot::Sender<Result<T, ForwardError>>,
     ) {
-        let Some(leader_generation) = self.connected(leader, id).map(|ends| ends.sender) else {
+        let Some(ProcessId { host: leader, generation: leader_generation, .. }) = self.connected(id, leader) else {
             // The requester may be gone.
             reply.send(Err(ForwardError::NotSent("not connected".to_owned()))).ok();
             return;
@@ -583,7 +684,7 @@ impl World {
 
     fn send_snapshot(&mut self, from: u64, generation: u64, message: Message, snapshot: OutgoingSnapshot) {
         assert_eq!(message.get_msg_type(), MessageType::MsgSnapshot);
-        self.oracle.sent(from, &message);
+        self.observe(from, &message);
         let to = message.to;
         if !self.peer_table(from).snapshots_in_flight.insert(to) {
             return self.snapshot_sent(from, generation, to, false);
@@ -607,12 +708,13 @@ impl World {
     /// Copies the snapshot to the other host and delivers the message. Returns false if any step
     /// fails.
     fn copy_snapshot(&mut self, from: u64, generation: u64, message: Message, snapshot: OutgoingSnapshot) -> bool {
-        let to = message.to;
+        let receiver = self.connected(from, message.to);
+        let to = receiver.map_or(message.to, |receiver| receiver.host);
         let lost = self.is_lost(from, to) || self.is_lost(to, from) || self.net.snapshots_lost;
         if self.net.snapshots_lost {
             self.note(format_args!("a snapshot from {from} to {to} is lost"));
         }
-        let Some(Generations { receiver: to_generation, .. }) = self.connected(from, to).filter(|_| !lost) else {
+        let Some(ProcessId { generation: to_generation, .. }) = receiver.filter(|_| !lost) else {
             return false;
         };
         let (Some(_), Some(receiver)) = (self.process(from, generation), self.process(to, to_generation)) else {

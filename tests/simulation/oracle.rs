@@ -16,25 +16,30 @@ use raftkv_kv::command::Envelope;
 use raftkv_kv::store::{CommandResult, KeyValue, Page, State};
 use raftkv_kv::{Block, Header, Query};
 use raftkv_log::channel::{Commit, RequestId};
-use raftkv_log::cluster::LogPosition;
+use raftkv_log::cluster::{BOOTSTRAP, ClusterId, LogPosition};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::model::{self, Model};
-
-/// Index of the snapshot that every initial member starts from.
-const BOOTSTRAP_INDEX: u64 = 1;
 
 #[derive(Default)]
 pub struct Oracle {
     failure: Option<String>,
     /// Tells the processes to stop after a failure.
     pub failed: Arc<AtomicBool>,
+    /// The cluster ID, from the first member that learned it.
+    pub cluster_id: Option<ClusterId>,
+    /// Index of the snapshot that the cluster was bootstrapped or restored from.
+    base: u64,
+    /// The acknowledged keys that no client changes again, in order.
+    pub permanent_keys: Vec<String>,
+    /// The directory that has counted toward a quorum under each member ID.
+    directories: BTreeMap<u64, u64>,
     /// The vote of each member in each term. A vote must survive every crash.
     votes: BTreeMap<Ballot, u64>,
     leaders: BTreeMap<u64, u64>,
     /// Every entry that a leader ever sent, by index and term.
     entries: BTreeMap<LogPosition, Sent>,
-    /// The committed entries after the bootstrap snapshot.
+    /// The committed entries after `base`.
     committed: Vec<Committed>,
     /// The next index that each host has to publish.
     next: BTreeMap<u64, u64>,
@@ -146,7 +151,20 @@ impl Reference {
 impl Oracle {
     /// `window` is the size of the state machine's deduplication window, per member.
     pub fn new(window: u64) -> Self {
-        Oracle { window, ..Oracle::default() }
+        Oracle { window, base: BOOTSTRAP.index, ..Oracle::default() }
+    }
+
+    /// Forgets the old cluster, and checks a new one that starts from `state` with these keys.
+    pub fn restored(&mut self, cluster_id: ClusterId, state: &State, permanent_keys: Vec<String>) {
+        *self = Oracle {
+            failure: self.failure.take(),
+            failed: self.failed.clone(),
+            cluster_id: Some(cluster_id),
+            base: state.applied(),
+            permanent_keys,
+            reference: Reference { model: Model::restored(state), ..Reference::default() },
+            ..Oracle::new(self.window)
+        };
     }
 
     pub fn fail(&mut self, why: String) {
@@ -188,9 +206,28 @@ impl Oracle {
         self.leaders.len()
     }
 
-    fn expect(&mut self, holds: bool, why: impl FnOnce() -> String) {
+    /// Fails the run unless a condition holds.
+    pub fn expect(&mut self, holds: bool, why: impl FnOnce() -> String) {
         if !holds {
             self.fail(why());
+        }
+    }
+
+    /// Checks that only one cluster exists. A member learns the ID before it serves.
+    pub fn identified(&mut self, host: u64, cluster_id: ClusterId) {
+        let first = *self.cluster_id.get_or_insert(cluster_id);
+        self.expect(first == cluster_id, || {
+            format!("host {host} has cluster ID {cluster_id}, and others have {first}")
+        });
+    }
+
+    /// Checks that only one directory votes or acknowledges entries under each member ID.
+    pub fn sent_by_directory(&mut self, directory_id: u64, message: &Message) {
+        use MessageType::{MsgAppendResponse, MsgRequestVote, MsgRequestVoteResponse};
+        let counts = matches!(message.get_msg_type(), MsgRequestVote | MsgRequestVoteResponse | MsgAppendResponse);
+        if counts && !message.reject {
+            let first = *self.directories.entry(message.from).or_insert(directory_id);
+            self.expect(first == directory_id, || format!("two directories vote as member {}", message.from));
         }
     }
 
@@ -283,7 +320,7 @@ impl Oracle {
     }
 
     fn at(&self, index: u64) -> Option<&Committed> {
-        self.committed.get(index.checked_sub(BOOTSTRAP_INDEX + 1)? as usize)
+        self.committed.get(index.checked_sub(self.base + 1)? as usize)
     }
 
     /// A process starts from a snapshot at this index and will publish the entries after it.
@@ -329,7 +366,7 @@ impl Oracle {
             return;
         }
         let same = {
-            let at = (index - BOOTSTRAP_INDEX - 1) as usize;
+            let at = (index - self.base - 1) as usize;
             let known = &mut self.committed[at];
             known.known_in = known.known_in.min(term.max(entry_term));
             (known.term, known.hash) == (entry_term, hash)
@@ -401,7 +438,7 @@ impl Oracle {
 
     /// Returns the index of the last entry known to be committed.
     pub fn last(&self) -> u64 {
-        BOOTSTRAP_INDEX + self.committed.len() as u64
+        self.base + self.committed.len() as u64
     }
 
     fn apply(&mut self, index: u64, term: u64, request: RequestId, command: &Bytes) {
@@ -429,7 +466,7 @@ impl Oracle {
 
     /// Checks the result of a read at a host that had applied the entries up to `index`.
     pub fn read(&mut self, host: u64, key: &[u8], index: u64, found: Option<&Bytes>) {
-        if index <= BOOTSTRAP_INDEX {
+        if index <= self.base {
             return self.expect(found.is_none(), || format!("host {host} has a value before the first write"));
         }
         let Some(revision) = self.at(index).map(|committed| committed.revision) else {
@@ -442,6 +479,13 @@ impl Oracle {
         });
     }
 
+    /// Checks a linearizable read that began after `count` permanent keys were acknowledged.
+    pub fn read_permanent_keys(&mut self, host: u64, count: usize, state: &State) {
+        if let Some(lost) = self.permanent_keys[..count].iter().find(|key| state.get(key.as_bytes()).is_none()) {
+            self.fail(format!("host {host} serves without the acknowledged key {lost}"));
+        }
+    }
+
     /// Checks the state of a host after a batch. It must equal the state of all other hosts at that
     /// index and include every write exactly once.
     pub fn applied(&mut self, host: u64, state: &State) {
@@ -449,7 +493,7 @@ impl Oracle {
         let found = StateHashes { content: state.content_hash(), log: state.log_hash() };
         let first = *self.hashes.entry(index).or_insert(found);
         self.expect(first == found, || format!("host {host} has a different state at entry {index}"));
-        if index > BOOTSTRAP_INDEX {
+        if index > self.base {
             let expected = self.at(index).map(|committed| committed.revision);
             self.expect(expected == Some(state.revision()), || {
                 format!("host {host} has revision {} at entry {index} instead of {expected:?}", state.revision())

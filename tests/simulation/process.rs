@@ -16,7 +16,7 @@ use raftkv_kv::Store;
 use raftkv_kv::command::{Command, Envelope};
 use raftkv_kv::store::Results;
 use raftkv_log::channel::{self, Commit, CommitReceiver, CommitSender};
-use raftkv_log::cluster::{self, Member, Profile};
+use raftkv_log::cluster::{self, ClusterId, Member, PeerUrl, Profile};
 use raftkv_log::metrics::Metrics;
 use raftkv_log::node::{self, Replay};
 use raftkv_log::replica::View;
@@ -26,8 +26,10 @@ use raftkv_log::state_machine::StateMachine;
 use raftkv_log::transport::Event;
 use raftkv_log::wal;
 use raftkv_log::wal::disk_memory::MemoryDisk;
+use raftkv_log::wal::identity::Identity;
 use raftkv_log::wal::snapshot::Snapshots;
 use raftkv_log::wal::writer::{self, ManualWriter};
+use raftkv_log::{Handle, StartError};
 use tokio::sync::{Notify, mpsc, oneshot, watch};
 use tokio::task::AbortHandle;
 use tokio::time::{Instant, sleep, sleep_until};
@@ -36,6 +38,7 @@ use tokio_util::sync::CancellationToken;
 use crate::costs;
 use crate::host::{Host, State};
 use crate::network::{PeerTable, SimulatedPeers};
+use crate::startup::{Defect, Mistake};
 use crate::world::{Millis, Shared, World, lock};
 
 /// Delay before the log retries preparing a spare segment.
@@ -55,7 +58,14 @@ fn format(command: &[u8]) -> Option<u32> {
 /// A running process.
 pub struct Process {
     pub generation: u64,
+    /// The member ID. Only the shipped startup makes it differ from the ID of the host.
+    pub member: u64,
     pub process: cluster::Process,
+    pub bootstrap_hash: u64,
+    pub cluster_id: Option<ClusterId>,
+    /// The clusters that a disaster recovery has replaced by this one.
+    pub replaces: Vec<ClusterId>,
+    pub handle: Handle<Store>,
     pub service: Service,
     pub snapshots: Arc<Snapshots>,
     pub peer_events: mpsc::Sender<Event>,
@@ -82,12 +92,22 @@ impl Process {
     pub fn log_bytes(&self) -> u64 {
         self.metrics.wal_written_bytes.get()
     }
+
+    /// Whether both belong to one cluster, as far as they know.
+    pub fn is_same_cluster(&self, other: &Process) -> bool {
+        let cluster_ids = self.cluster_id.zip(other.cluster_id);
+        self.bootstrap_hash == other.bootstrap_hash && cluster_ids.is_none_or(|(own, other)| own == other)
+    }
 }
 
 impl Host {
     /// Returns the newest format of commands that the version on this host can apply.
     pub fn command_format(&self) -> u32 {
-        if self.is_old { OLD_FORMAT } else { NEW_FORMAT }
+        match self.mistake {
+            Some(Mistake::OldVersion) => OLD_FORMAT - 1,
+            _ if self.is_old => OLD_FORMAT,
+            _ => NEW_FORMAT,
+        }
     }
 }
 
@@ -178,26 +198,32 @@ impl<F: Future> Future for GatedTask<F> {
 
 impl World {
     /// Starts a process with the recovered data. Connects its tasks as the server does.
-    pub fn run(&mut self, id: u64, data_dir: &DataDir, opened: Opened<Store>, members: Vec<Member>) {
-        if let Err(error) = self.replay(id, data_dir, &opened) {
-            return self.start_failed(id, &error.to_string());
-        }
+    pub fn run(
+        &mut self,
+        id: u64,
+        data_dir: &DataDir,
+        opened: Opened<Store>,
+        members: Vec<Member>,
+        own_urls: Vec<PeerUrl>,
+    ) -> Result<(), StartError> {
+        self.replay(id, data_dir, &opened)?;
         let command_format = self.hosts[&id].command_format();
         let profile = Profile { name: format!("host-{id}"), command_format, ..Profile::default() };
         let generation = self.hosts[&id].generation + 1;
         let seed = if self.scripted { id << 32 | generation } else { self.rng.u64(..) };
-        let failed = self.oracle.failed.clone();
+        let gate = self.new_gate(id);
         let host = self.host(id);
         let settings = host.settings.clone();
         host.generation = generation;
         host.corrupt = false;
         host.metrics = Arc::default();
-        let disk = host.disk.clone();
-        let turns = Mutex::new((Instant::now(), 0));
-        let gate = Arc::new(Gate { failed, turns, frozen: AtomicBool::new(false), thaw: Notify::new(), disk });
         let stop = CancellationToken::new();
         let mut options = settings.wire_options(&opened, profile, seed, data_dir);
-        (options.node.tick, options.rules.format) = (host.tick, format);
+        options.node.tick = host.tick;
+        options.rules.format = format;
+        options.own_urls = own_urls;
+        let Identity { member, bootstrap_hash, replaces, .. } = opened.identity.clone();
+        let cluster_id = opened.replay.cluster_id();
         let (process, snapshots, applied) =
             (options.node.process.clone(), opened.snapshots.clone(), opened.replay.applied());
         let (now, world) = (self.now(), self.shared());
@@ -213,7 +239,7 @@ impl World {
             },
             |_, events| {
                 peer_events = Some(events);
-                Box::new(SimulatedPeers { world: world.clone(), id, generation })
+                Box::new(SimulatedPeers { world: world.clone(), id, generation, member })
             },
         );
         let (Ok(wired), Some(log_thread), Some(wal_events), Some(peer_events)) =
@@ -223,10 +249,16 @@ impl World {
         };
         let Wired { handle, node, commits: unchecked_commits, applier } = wired;
         let (checked_commits, store_commits) = channel::commits();
-        let (view, service, node) = (applier.view(), Service::new(id, handle, VALUE_BYTES_MAX), node.run(stop.clone()));
+        let service = Service::new(member, handle.clone(), VALUE_BYTES_MAX);
+        let (view, node) = (applier.view(), node.run(stop.clone()));
         self.host(id).process = Some(Process {
             generation,
+            member,
             process,
+            bootstrap_hash,
+            cluster_id,
+            replaces,
+            handle,
             service: service.clone(),
             snapshots,
             peer_events,
@@ -245,40 +277,34 @@ impl World {
         });
         self.note(format_args!("host {id} starts, generation {generation}, applied up to entry {applied}"));
         self.end_common_pause();
-        self.oracle.applied(id, &view.state());
+        if let Some(oracle) = self.oracle_for(id) {
+            oracle.applied(id, &view.state());
+        }
         self.dial_members(id, generation, members);
-        let ended = async move {
-            let outcome = node.await;
-            lock(&world).ended(id, generation, outcome);
-        };
-        let store_world = self.shared();
-        self.spawn(id, ended);
+        self.spawn(id, run_node(world.clone(), id, generation, data_dir.clone(), node));
         self.spawn(id, async move { service.run().await });
         self.spawn(id, check_commits(self.shared(), id, generation, unchecked_commits, checked_commits, view));
         self.spawn(id, write_log(self.shared(), id, log_thread, completed, wal_events));
         self.spawn(id, async move {
             if let Err(stopped) = applier.run(store_commits).await {
-                let mut world = lock(&store_world);
-                let host = &world.hosts[&id];
-                let disk_failed = host.disk_fault || host.disk.has_stopped();
-                if !disk_failed {
-                    world.oracle.fail(format!("the store of host {id} stopped: {stopped}"));
-                }
+                lock(&world).store_stopped(id, &stopped.to_string());
             }
         });
+        Ok(())
     }
 
     /// Gives the recovered log to the oracle and to the node's replay.
     fn replay(&mut self, id: u64, data_dir: &DataDir, opened: &Opened<Store>) -> Result<(), wal::Error> {
-        let Opened { recovered, meta, .. } = opened;
+        let Some(oracle) = self.oracle_for(id) else { return Ok(()) };
+        let Opened { recovered, meta, identity, .. } = opened;
         let entries = recovered.entries.read().collect::<Result<Vec<_>, _>>()?;
-        self.oracle.recovered(id, recovered.compacted.unwrap_or(cluster::BOOTSTRAP).term, &entries);
-        self.oracle.starts(id, meta.index);
-        let mut replay = Replay::new(id, recovered, meta, 0, data_dir.policy.clone());
+        oracle.recovered(id, recovered.compacted.unwrap_or(cluster::BOOTSTRAP).term, &entries);
+        oracle.starts(id, meta.index);
+        let mut replay = Replay::new(identity.member, recovered, meta, 0, data_dir.policy.clone());
         for entry in entries {
             let commit = replay.take::<Results>(entry).expect("the store accepted the entry");
             if let Some(commit) = commit {
-                self.oracle.committed(id, recovered.hard_state.term, &commit);
+                oracle.committed(id, recovered.hard_state.term, &commit);
             }
         }
         Ok(())
@@ -286,20 +312,42 @@ impl World {
 
     /// Connects to the members in the log, as the transport does when it starts.
     fn dial_members(&mut self, id: u64, generation: u64, members: Vec<Member>) {
-        let peers = members.into_iter().filter(|member| member.id != id).map(|member| (member.id, member.urls));
         let process = self.host(id).process.as_mut().expect("the process was just created");
-        process.peer_table.peers = peers.collect();
+        let peers = members.into_iter().filter(|member| member.id != process.member);
+        process.peer_table.peers = peers.map(|member| (member.id, member.urls)).collect();
         let peers: Vec<u64> = process.peer_table.peers.keys().copied().collect();
         peers.into_iter().for_each(|peer| self.dial(id, generation, peer));
     }
 
-    fn spawn(&mut self, id: u64, task: impl Future<Output = ()> + Send + 'static) {
-        let world = self.shared();
-        let process = self.host(id).process.as_mut().expect("the process is running");
-        let (gate, span) = (process.gate.clone(), tracing::info_span!("host", id));
+    /// Returns the gate for a new process of a host.
+    pub fn new_gate(&self, id: u64) -> Arc<Gate> {
+        Arc::new(Gate {
+            failed: self.oracle.failed.clone(),
+            turns: Mutex::new((Instant::now(), 0)),
+            frozen: AtomicBool::new(false),
+            thaw: Notify::new(),
+            disk: self.hosts[&id].disk.clone(),
+        })
+    }
+
+    /// Runs a task until the process that runs raft on this host ends.
+    pub fn spawn(&mut self, id: u64, task: impl Future<Output = ()> + Send + 'static) {
+        let gate = self.hosts[&id].process.as_ref().expect("the process is running").gate.clone();
+        let task = self.spawn_gated(id, gate, task);
+        self.host(id).process.as_mut().expect("the process is running").tasks.push(task);
+    }
+
+    /// Runs a task while its gate is open. Fails the run if the task panics.
+    pub fn spawn_gated(
+        &self,
+        id: u64,
+        gate: Arc<Gate>,
+        task: impl Future<Output = ()> + Send + 'static,
+    ) -> AbortHandle {
+        let (world, span) = (self.shared(), tracing::info_span!(parent: None, "host", id));
         let gated = GatedTask { task: Box::pin(task), gate, thawed: None, world: world.clone(), id, span };
         let task = tokio::spawn(gated);
-        process.tasks.push(task.abort_handle());
+        let abort = task.abort_handle();
         tokio::spawn(async move {
             if let Err(error) = task.await
                 && error.is_panic()
@@ -308,13 +356,27 @@ impl World {
                 lock(&world).oracle.fail(format!("host {id} panicked: {why}"));
             }
         });
+        abort
+    }
+
+    /// Handles a store's exit. It is legal only if a fault explains it.
+    fn store_stopped(&mut self, id: u64, why: &str) {
+        let host = self.host(id);
+        if host.directory.defect == Some(Defect::NewerCommands) {
+            host.process.as_mut().expect("its task is running").stopping = true;
+        } else if !host.disk_fault && !host.disk.has_stopped() {
+            self.oracle.fail(format!("the store of host {id} stopped: {why}"));
+        }
     }
 
     /// Handles a node's exit. It is legal only if a request or a fault explains it.
     fn ended(&mut self, id: u64, generation: u64, outcome: Result<(), node::Stopped>) {
         // Ignore the errors that a power cut causes.
-        if self.process(id, generation).is_none() || self.hosts[&id].disk.has_stopped() {
+        if !self.is_up(id, generation) {
             return;
+        }
+        if self.is_supervised {
+            return self.on_stop(id, &outcome.expect_err("no shutdown was requested"));
         }
         let (removed, text) = match &outcome {
             Ok(()) => (false, "stopped".to_owned()),
@@ -349,8 +411,29 @@ impl World {
         }
         // Give the node time to send its last messages.
         let grace = if removed || stopping { 50 } else { 0 };
-        self.after(grace, move |world| world.kill(id, generation));
+        self.after(grace, move |world| {
+            if world.process(id, generation).is_some() {
+                world.kill(id);
+            }
+        });
     }
+}
+
+/// Runs the node to its end. Leaves a mark for the shipped startup if the directory is unsafe.
+async fn run_node(
+    world: Shared,
+    id: u64,
+    generation: u64,
+    data_dir: DataDir,
+    node: impl Future<Output = Result<(), node::Stopped>>,
+) {
+    let outcome = node.await;
+    let is_supervised = lock(&world).is_supervised;
+    if is_supervised && let Err(stopped) = &outcome {
+        let cluster_id = lock(&world).process(id, generation).and_then(|process| process.cluster_id);
+        data_dir.mark_if_unsafe(stopped, cluster_id).await;
+    }
+    lock(&world).ended(id, generation, outcome);
 }
 
 /// Passes committed entries from the node to the store, one batch at a time. The oracle checks each
@@ -371,23 +454,7 @@ async fn check_commits(
             let term = process.service.leadership().term;
             let now = world.now();
             world.digest_numbers(&[4, id, now, batch.len() as u64]);
-            let known_format = world.hosts[&id].command_format();
-            for commit in &batch {
-                world.oracle.committed(id, term, commit);
-                let process = world.host(id).process.as_mut().expect("checked above");
-                match commit {
-                    Commit::Apply { index, writes, .. } => {
-                        process.writes += writes.count() as u64;
-                        let is_too_new = |(_, command)| format(command).is_none_or(|format| format > known_format);
-                        if writes.iter().any(is_too_new) {
-                            world.oracle.fail(format!("the version of host {id} cannot apply entry {index}"));
-                        }
-                    }
-                    Commit::Skip { .. } | Commit::Identify { .. } => process.writes += 1,
-                    Commit::Snapshot { .. } => costs::count_snapshot(&mut world, id, generation),
-                    Commit::Joined | Commit::Barrier { .. } | Commit::Restore { .. } => {}
-                }
-            }
+            batch.iter().for_each(|commit| check_commit(&mut world, id, generation, term, commit));
         }
         let lag = {
             let mut world = lock(&world);
@@ -401,7 +468,29 @@ async fn check_commits(
         if store.publish(std::mem::take(&mut batch)).is_err() || applied.await.is_err() {
             return;
         }
-        lock(&world).oracle.applied(id, &view.state());
+        if let Some(oracle) = lock(&world).oracle_for(id) {
+            oracle.applied(id, &view.state());
+        }
+    }
+}
+
+/// Checks and counts what a node publishes in `term`.
+fn check_commit(world: &mut World, id: u64, generation: u64, term: u64, commit: &Commit<Results>) {
+    let Some(oracle) = world.oracle_for(id) else { return };
+    oracle.committed(id, term, commit);
+    let known_format = world.hosts[&id].command_format();
+    let process = world.host(id).process.as_mut().expect("the process is running");
+    match commit {
+        Commit::Apply { index, writes, .. } => {
+            process.writes += writes.count() as u64;
+            let is_too_new = |(_, command)| format(command).is_none_or(|format| format > known_format);
+            if writes.iter().any(is_too_new) {
+                world.oracle.fail(format!("the version of host {id} cannot apply entry {index}"));
+            }
+        }
+        Commit::Skip { .. } | Commit::Identify { .. } => process.writes += 1,
+        Commit::Snapshot { .. } => costs::count_snapshot(world, id, generation),
+        Commit::Joined | Commit::Barrier { .. } | Commit::Restore { .. } => {}
     }
 }
 

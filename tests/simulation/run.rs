@@ -15,6 +15,7 @@ use raftkv_log::status::Queues;
 use crate::archive;
 use crate::clients::{self, read, write};
 use crate::faults::{self, Parameters};
+use crate::settings::Settings;
 use crate::world::{Millis, Shared, World, lock, run_until};
 use crate::{costs, expiry, locks, operations, panics, programs, progress};
 
@@ -79,42 +80,51 @@ impl RunResult {
 /// Runs one seed on this thread. Faults are injected for `fault_millis`, then the cluster must
 /// recover. `keep_events` keeps the text of all events for the report.
 pub fn run(seed: u64, fault_millis: Millis, keep_events: bool) -> RunResult {
+    let mut rng = Rng::with_seed(seed);
+    let parameters = Parameters::random(&mut rng);
+    replica::set_window_size(parameters.window);
+    run_scenario(rng.u64(..), parameters.settings.clone(), keep_events, async |world| {
+        bootstrap_cluster(&mut lock(world), &parameters);
+        faults::inject_until(&mut lock(world), parameters.clone(), fault_millis);
+        clients::start(world, parameters.client_load, fault_millis);
+        operations::start(world, parameters.operations, fault_millis);
+        if parameters.operations > 0 {
+            archive::start(world, fault_millis);
+            expiry::start(world, fault_millis);
+            programs::start(world, fault_millis);
+        }
+        locks::start(world, parameters.contenders, fault_millis);
+        progress::watch(&mut lock(world), fault_millis);
+        run_until(world, fault_millis).await;
+        faults::repair(&mut lock(world), &parameters);
+        check_recovery(world, parameters.client_load.keys).await;
+        costs::check_steady_load(world, &parameters).await;
+        progress::check_slow_disks(world, parameters.sync_millis).await;
+        check_recovery(world, parameters.client_load.keys).await;
+        faults::check_addition(world).await;
+        programs::check_turn(world, &parameters).await;
+        expiry::check_latest(world, &parameters).await;
+        check_recovery(world, parameters.client_load.keys).await;
+    })
+}
+
+/// Runs a scenario in a new world on this thread, and then checks the client history.
+pub fn run_scenario(
+    seed: u64,
+    settings: Settings,
+    keep_events: bool,
+    scenario: impl AsyncFnOnce(&Shared),
+) -> RunResult {
     raftkv_net::blocking::in_place();
     panics::keep();
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build();
     let runtime = runtime.expect("build a runtime");
-    let mut rng = Rng::with_seed(seed);
-    let parameters = Parameters::random(&mut rng);
-    replica::set_window_size(parameters.window);
     let world = {
         let _clock = runtime.enter();
-        World::new(rng.u64(..), parameters.settings.clone())
+        World::new(seed, settings)
     };
-    let ran = catch_unwind(AssertUnwindSafe(|| {
-        runtime.block_on(async {
-            bootstrap_cluster(&mut lock(&world), &parameters, keep_events);
-            faults::inject_until(&mut lock(&world), parameters.clone(), fault_millis);
-            clients::start(&world, parameters.client_load, fault_millis);
-            operations::start(&world, parameters.operations, fault_millis);
-            if parameters.operations > 0 {
-                archive::start(&world, fault_millis);
-                expiry::start(&world, fault_millis);
-                programs::start(&world, fault_millis);
-            }
-            locks::start(&world, parameters.contenders, fault_millis);
-            progress::watch(&mut lock(&world), fault_millis);
-            run_until(&world, fault_millis).await;
-            faults::repair(&mut lock(&world), &parameters);
-            check_recovery(&world, parameters.client_load.keys).await;
-            costs::check_steady_load(&world, &parameters).await;
-            progress::check_slow_disks(&world, parameters.sync_millis).await;
-            check_recovery(&world, parameters.client_load.keys).await;
-            faults::check_addition(&world).await;
-            programs::check_turn(&world, &parameters).await;
-            expiry::check_latest(&world, &parameters).await;
-            check_recovery(&world, parameters.client_load.keys).await;
-        })
-    }));
+    lock(&world).events = keep_events.then(Vec::new);
+    let ran = catch_unwind(AssertUnwindSafe(|| runtime.block_on(scenario(&world))));
     panics::print();
     if ran.is_err() {
         lock(&world).oracle.fail(format!("the start of a host or the simulation panicked: {}", panics::last()));
@@ -123,8 +133,7 @@ pub fn run(seed: u64, fault_millis: Millis, keep_events: bool) -> RunResult {
     outcome(&world)
 }
 
-fn bootstrap_cluster(world: &mut World, parameters: &Parameters, keep_events: bool) {
-    world.events = keep_events.then(Vec::new);
+fn bootstrap_cluster(world: &mut World, parameters: &Parameters) {
     world.note(format_args!("{parameters:?}"));
     world.settings_vary = parameters.settings_vary;
     world.has_old_versions = parameters.is_upgraded;
@@ -185,8 +194,7 @@ async fn try_all_members(world: Shared, keys: u64) -> Result<(), String> {
     let old = lock(&world).hosts.values().find(|host| host.is_old && host.process.is_some()).map(|host| host.id);
     if let Some(id) = old {
         let mut world = lock(&world);
-        let generation = world.hosts[&id].generation;
-        world.kill(id, generation);
+        world.kill(id);
         world.start(id);
         return Err(format!("host {id} was upgraded"));
     }
@@ -268,14 +276,14 @@ fn outcome(world: &Shared) -> RunResult {
     let hosts = std::mem::take(&mut world.hosts);
     let outcome = RunResult {
         failure: world.oracle.failure().map(str::to_owned),
-        command: "scripts/simulate",
+        command: if world.is_supervised { "scripts/simulate --startup" } else { "scripts/simulate" },
         events: world.events.take().unwrap_or_default(),
         digest: world.digest(),
         simulated_millis: world.now(),
         operations: world.history.len(),
         commits: world.oracle.commits(),
         terms: world.oracle.elections(),
-        counts: Counts::new(),
+        counts: std::mem::take(&mut world.deployment.counts),
     };
     drop(hosts);
     outcome

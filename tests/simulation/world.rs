@@ -5,14 +5,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
+use std::ops::Range;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
 use fastrand::Rng;
-use raftkv_log::cluster::ClusterId;
 use raftkv_log::replica::window_size;
 use tokio::sync::Notify;
-use tokio::time::{Instant, sleep_until};
+use tokio::time::{Instant, sleep, sleep_until};
 use xxhash_rust::xxh3::Xxh3;
 
 use crate::history::{History, Operation};
@@ -21,6 +21,7 @@ use crate::network::{Link, Network};
 use crate::oracle::Oracle;
 use crate::progress::Majority;
 use crate::settings::Settings;
+use crate::startup::Deployment;
 
 /// Milliseconds, or the time since the start of the world in milliseconds.
 pub type Millis = u64;
@@ -42,6 +43,10 @@ pub struct World {
     /// A script controls the starts and the power cuts. Most random choices are replaced by fixed
     /// ones, so that the output of a script changes only when the behavior of the nodes changes.
     pub scripted: bool,
+    /// The processes run the shipped startup, and restart whenever they exit. Otherwise the
+    /// simulation opens their directories itself, and each host is the member with its ID.
+    pub is_supervised: bool,
+    pub deployment: Deployment,
     /// The settings of the next process of every host.
     pub settings: Settings,
     /// Each restart uses new random settings.
@@ -61,8 +66,6 @@ pub struct World {
     /// Members whose removal was acknowledged.
     pub removed: BTreeSet<u64>,
     pub net: Network,
-    /// The cluster ID, from the first member that learned it.
-    pub cluster_id: Option<ClusterId>,
     pub oracle: Oracle,
     pub history: History,
     /// The start of the current cluster-wide pause.
@@ -94,6 +97,8 @@ impl World {
                 wake: Arc::default(),
                 rng: Rng::with_seed(seed),
                 scripted: false,
+                is_supervised: false,
+                deployment: Deployment::default(),
                 settings,
                 settings_vary: false,
                 has_old_versions: false,
@@ -104,7 +109,6 @@ impl World {
                 added: BTreeSet::new(),
                 removed: BTreeSet::new(),
                 net: Network::default(),
-                cluster_id: None,
                 oracle: Oracle::new(window_size() as u64),
                 history: History::new(),
                 paused_since: None,
@@ -132,6 +136,11 @@ impl World {
     /// Returns a reference to this world that a task can keep.
     pub fn shared(&self) -> Shared {
         self.this.upgrade().expect("the caller holds a reference")
+    }
+
+    /// Returns the oracle, unless the log of this host may differ from that of the cluster.
+    pub fn oracle_for(&mut self, id: u64) -> Option<&mut Oracle> {
+        self.hosts[&id].directory.shares_log().then_some(&mut self.oracle)
     }
 
     /// Schedules an action.
@@ -197,6 +206,12 @@ impl World {
 /// Locks the world, even after a panic, so that the run can report the panic.
 pub fn lock(world: &Shared) -> MutexGuard<'_, World> {
     world.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Sleeps for a random time.
+pub async fn sleep_random(world: &Shared, millis: Range<Millis>) {
+    let millis = lock(world).rng.u64(millis);
+    sleep(Duration::from_millis(millis)).await;
 }
 
 /// Runs the world until `end`, or until the oracle has found a failure.

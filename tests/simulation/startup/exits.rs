@@ -8,7 +8,8 @@ use raftkv_log::node::Stopped;
 use raftkv_log::wal::mark::Marked;
 use raftkv_log::{StartError, wal};
 
-use super::world::{Defect, World};
+use super::Defect;
+use crate::world::World;
 
 /// What the simulation must have done to cause an exit.
 enum Cause {
@@ -43,7 +44,7 @@ impl World {
             }
             // An injected disk error can fail the state machine while it reads a snapshot.
             Stopped::ServiceGone(_) => ("State machine error", Cause::Any),
-            _ => panic!("no table has a row for this reason: {stopped}"),
+            _ => return self.oracle.fail(format!("no table has a row for this reason: {stopped}")),
         };
         self.on_exit(host, row, cause, &stopped.to_string());
     }
@@ -62,8 +63,8 @@ impl World {
 
     fn on_exit(&mut self, host: u64, row: &'static str, cause: Cause, message: &str) {
         self.count(row);
-        self.note(format_args!("host {host} exits ({row}): {message}"));
-        self.kill(host);
+        self.note_because(format_args!("host {host} exits ({row}): "), message);
+        self.restart(host);
         let is_mistaken = self.hosts[&host].mistake.is_some();
         let directory = &mut self.host(host).directory;
         let is_explained = match cause {
@@ -71,7 +72,9 @@ impl World {
             Cause::Mistake => is_mistaken,
             Cause::Any => true,
         };
-        assert!(is_explained, "host {host} exits without a cause: {message}");
+        if !is_explained {
+            return self.oracle.fail(format!("host {host} exits without a cause: {message}"));
+        }
         match cause {
             Cause::Unsafe(_) => (directory.is_unsafe, directory.view) = (true, None),
             Cause::Unusable(_) => self.move_aside(host),
@@ -80,7 +83,9 @@ impl World {
     }
 
     fn on_marked(&mut self, host: u64, marked: &Marked) {
-        let Some(defect) = self.hosts[&host].directory.defect else { panic!("host {host} is intact, but {marked}") };
+        let Some(defect) = self.hosts[&host].directory.defect else {
+            return self.oracle.fail(format!("host {host} is intact, but {marked}"));
+        };
         self.on_exit(host, "Exit: marked", Cause::Unsafe(defect), marked.mark.file_name());
         if !defect.heals() {
             self.move_aside(host);
@@ -89,7 +94,7 @@ impl World {
 
     pub fn move_aside(&mut self, host: u64) {
         self.note(format_args!("the operator moves the directory of host {host} aside"));
-        self.wipe(host);
+        self.replace_disk(host);
     }
 }
 

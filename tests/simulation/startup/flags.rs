@@ -2,13 +2,16 @@
 
 use raftkv_log::{Member, PeerUrl, Startup};
 
-use super::world::{VISITOR, World, name_url};
+use super::VISITOR;
+use crate::dns::name_url;
 use crate::faults::pick;
+use crate::world::World;
 
 /// How the hosts find each other.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum Style {
     /// The same list of host names everywhere.
+    #[default]
     List,
     /// That list, and each host's position in it.
     ListWithId,
@@ -43,8 +46,8 @@ impl World {
         if let Some(Mistake::Flags(flags)) = &self.hosts[&host].mistake {
             return Startup::clone(flags);
         }
-        let listed = Startup { members: list(self.numbers()), ..Startup::default() };
-        let flags = match self.style {
+        let listed = Startup { members: list(self.member_hosts()), ..Startup::default() };
+        let flags = match self.deployment.style {
             Style::List | Style::Aliases => listed,
             Style::ListWithId => Startup { id: Some(host), ..listed },
             Style::Join if host == 1 => Startup { advertise: Some(vec![name_url(1)]), ..Startup::default() },
@@ -53,13 +56,19 @@ impl World {
         Startup { rejoins_manually: self.hosts[&host].rejoins_manually, ..flags }
     }
 
+    /// Returns the URL that the log should list for a host.
+    pub fn advertised_url(&self, host: u64) -> PeerUrl {
+        let has_name = self.deployment.style != Style::Join || host == 1;
+        if has_name { name_url(host) } else { self.hosts[&host].urls[0].clone() }
+    }
+
     /// Returns a mistake for a host with data.
     pub fn member_mistake(&mut self, host: u64, other: u64) -> Mistake {
         let flags = self.flags(host);
         let flags = match self.rng.u32(0..5) {
             0 => return Mistake::OldVersion,
             1 => Startup { advertise: Some(vec![name_url(NOWHERE)]), ..flags },
-            2 => Startup { advertise: Some(vec![self.url(other)]), ..flags },
+            2 => Startup { advertise: Some(vec![self.advertised_url(other)]), ..flags },
             3 => Startup { id: Some(other), ..flags },
             _ => Startup { members: list([NOWHERE, NOWHERE + 1]), join: None, ..flags },
         };
@@ -69,13 +78,13 @@ impl World {
     /// Returns flags for an empty visitor that refer to `member` by mistake.
     pub fn visitor_mistake(&mut self, member: u64) -> Mistake {
         let loopback = Member { id: 2, urls: vec![PeerUrl::default()] };
-        let join = Some(vec![self.address_url(member)]);
+        let join = Some(vec![self.hosts[&member].urls[0].clone()]);
         let choices = [
             // The list of another cluster, with one wrong URL.
             Startup { members: list([VISITOR, member, NOWHERE]), ..Startup::default() },
             Startup { members: list([VISITOR]).into_iter().chain([loopback]).collect(), ..Startup::default() },
             Startup { members: list([member, NOWHERE]), ..Startup::default() },
-            Startup { advertise: Some(vec![self.url(member)]), join: join.clone(), ..Startup::default() },
+            Startup { advertise: Some(vec![self.advertised_url(member)]), join: join.clone(), ..Startup::default() },
             Startup { advertise: Some(vec![name_url(NOWHERE)]), join, ..Startup::default() },
         ];
         Mistake::Flags(pick(&mut self.rng, &choices.each_ref()).clone().into())

@@ -1,81 +1,141 @@
-//! Runs the shipped startup under a supervisor that restarts hosts with unchanged flags, whatever
-//! has happened to their disks and addresses. Partitions and power cuts interrupt every step.
+//! The startup scenarios: a supervisor restarts the hosts with unchanged flags, whatever has happened
+//! to their disks and addresses. Partitions and power cuts interrupt every step.
 //!
-//! This world is separate from the main simulation, in which a host is always the same member.
-//! Here a host changes its member ID and its address, and a second cluster may appear.
+//! The processes run the shipped startup in [`environment`]. So a host may change its member ID, and
+//! a second cluster may appear. [`faults`] and [`procedures`] cause the accidents, and [`exits`]
+//! checks how the processes react.
 
+mod client;
 mod coverage;
+mod directory;
+mod environment;
 mod exits;
 mod faults;
 mod flags;
-mod oracle;
 mod procedures;
-mod process;
-mod transport;
-mod world;
 
 use std::time::Duration;
 
-use raftkv_log::Member;
+use fastrand::Rng;
+use raftkv_log::{Member, PeerUrl};
 use tokio::time::sleep;
-use xxhash_rust::xxh3::xxh3_64;
 
 use self::coverage::table_rows;
+pub use self::directory::{Defect, Directory};
+pub use self::environment::{Starting, discover};
+pub use self::flags::Mistake;
 use self::flags::Style;
-use self::process::Port;
-use self::world::{Shared, World};
-use crate::panics;
-use crate::run::{RECOVERY_MILLIS_MAX, RunResult, add_counts, unreached};
-use crate::world::Millis;
+use crate::faults::pick;
+use crate::host::{Host, State};
+use crate::run::{Counts, RECOVERY_MILLIS_MAX, RunResult, add_counts, run_scenario, unreached};
+use crate::settings::Settings;
+use crate::world::{Millis, Shared, World, lock, run_until};
 
+/// The number of a host that must never become a member.
+const VISITOR: u64 = 100;
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// The last procedure and the recovery end within this time after the faults.
+const OVERTIME_MILLIS_MAX: Millis = 20 * RECOVERY_MILLIS_MAX;
+
+/// The part of the world that only these scenarios use.
+#[derive(Default)]
+pub struct Deployment {
+    style: Style,
+    /// Whether a host may lose power while it starts.
+    interrupts_starts: bool,
+    /// Whether an address has changed since the cluster was last healthy.
+    has_moved: bool,
+    last_address: u16,
+    pub counts: Counts,
+}
 
 /// Runs one seed on this thread. After `fault_millis`, the cluster must repair itself.
-pub fn run(seed: u64, fault_millis: Millis) -> RunResult {
-    raftkv_net::blocking::in_place();
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build();
-    runtime.expect("build a runtime").block_on(async {
-        panics::keep();
-        let world = Shared::new(seed);
-        let (scenario, mut failure) = (tokio::spawn(scenario(world.clone(), fault_millis)), None);
-        while failure.is_none() && !scenario.is_finished() {
-            world.supervise();
-            sleep(POLL_INTERVAL).await;
-            failure = Some(panics::last()).filter(|message| !message.is_empty());
-        }
-        panics::print();
-        let mut world = world.lock();
-        // The ports refer back to the world, and would keep it in memory.
-        let hosts = std::mem::take(&mut world.hosts);
-        let commit = hosts.values().filter_map(|host| Some(host.directory.view.as_ref()?.commit)).max();
-        RunResult {
-            failure,
-            command: "scripts/simulate --startup",
-            digest: xxh3_64((world.events.concat() + &world.oracle.acknowledged.concat()).as_bytes()),
-            events: std::mem::take(&mut world.events),
-            counts: std::mem::take(&mut world.counts),
-            simulated_millis: world.now(),
-            operations: world.oracle.acknowledged.len(),
-            commits: commit.unwrap_or(0) as usize,
-            terms: world.oracle.terms.len(),
+pub fn run(seed: u64, fault_millis: Millis, keep_events: bool) -> RunResult {
+    let mut rng = Rng::with_seed(seed);
+    let size = pick(&mut rng, &[3, 3, 3, 5]);
+    run_scenario(rng.u64(..), Settings::random(&mut rng), keep_events, async |world| {
+        lock(world).deploy(size, Style::of(seed));
+        let scenario = async {
+            faults::inject_until(world, fault_millis).await;
+            lock(world).repair();
+            wait_until_all_serve(world).await;
+        };
+        tokio::select! {
+            biased;
+            () = run_until(world, fault_millis + OVERTIME_MILLIS_MAX) => {
+                lock(world).oracle.fail("the scenario does not end".to_owned());
+            }
+            () = scenario => {}
         }
     })
 }
 
-async fn scenario(world: Shared, fault_millis: Millis) {
-    faults::inject_until(&world, fault_millis).await;
-    world.lock().repair();
-    wait_until_all_serve(&world).await;
+impl World {
+    fn deploy(&mut self, size: u64, style: Style) {
+        self.note(format_args!("{size} hosts, {style:?}"));
+        self.is_supervised = true;
+        self.deployment = Deployment { style, interrupts_starts: true, counts: table_rows(), ..Deployment::default() };
+        self.net.jitter = 3;
+        for host in 1..=size {
+            self.add_machine(host).directory.is_initial = true;
+        }
+    }
+
+    /// Adds an empty host at a new address. The others have it in their list from their next start.
+    fn add_machine(&mut self, id: u64) -> &mut Host {
+        if !self.hosts.contains_key(&id) {
+            self.add_host(id, false);
+        }
+        self.replace_disk(id);
+        let address = self.unused_address();
+        let host = self.host(id);
+        host.urls = vec![address];
+        host.sync_millis = 20;
+        // The startup knows only the shipped format, not the newer one of a simulated upgrade.
+        host.is_old = true;
+        host
+    }
+
+    fn unused_address(&mut self) -> PeerUrl {
+        self.deployment.last_address += 1;
+        let [high, low] = self.deployment.last_address.to_be_bytes();
+        PeerUrl::parse(&format!("http://10.0.{high}.{low}:9021")).expect("the URL is valid")
+    }
+
+    /// Returns the hosts that should be members.
+    fn member_hosts(&self) -> Vec<u64> {
+        self.hosts.keys().copied().filter(|host| *host != VISITOR).collect()
+    }
+
+    /// Kills the process of a host. The supervisor starts the next one after a pause.
+    fn restart(&mut self, host: u64) {
+        self.kill(host);
+        self.host(host).state = State::Healthy;
+        let pause_max = pick(&mut self.rng, &[500, 2000, 6000]);
+        let pause = self.rng.u64(100..pause_max);
+        self.start_later(host, pause);
+    }
+
+    fn keep_stopped(&mut self, host: u64) {
+        self.kill(host);
+        self.host(host).state = State::Stopped;
+    }
+
+    /// Restarts a host with an empty disk.
+    fn replace_disk(&mut self, host: u64) {
+        self.wipe(host);
+        self.restart(host);
+    }
 }
 
 async fn wait_until_all_serve(world: &Shared) {
     wait_until(world, check_membership).await;
     // Each host's client reads all acknowledged keys between two writes.
-    let before = world.lock().oracle.acknowledged.len();
+    let before = lock(world).oracle.permanent_keys.len();
     wait_until(world, |world| {
-        let keys = &world.oracle.acknowledged[before..];
+        let keys = &world.oracle.permanent_keys[before..];
         let writes = |host: u64| keys.iter().filter(|key| key.starts_with(&format!("{host}."))).count();
-        match world.numbers().into_iter().find(|host| writes(*host) < 2) {
+        match world.member_hosts().into_iter().find(|host| writes(*host) < 2) {
             Some(host) => Err(format!("host {host} serves no requests")),
             None => check_membership(world),
         }
@@ -88,10 +148,11 @@ async fn wait_for(world: &Shared, what: &str, holds: impl Fn(&World) -> bool) {
 }
 
 async fn wait_until(world: &Shared, check: impl Fn(&World) -> Result<(), String>) {
-    let deadline = world.lock().now() + RECOVERY_MILLIS_MAX;
+    let deadline = lock(world).now() + RECOVERY_MILLIS_MAX;
     loop {
-        let Err(reason) = check(&world.lock()) else { return };
-        assert!(world.lock().now() < deadline, "the cluster does not recover: {reason}");
+        let Err(reason) = check(&lock(world)) else { return };
+        let is_in_time = lock(world).now() < deadline;
+        lock(world).oracle.expect(is_in_time, || format!("the cluster does not recover: {reason}"));
         sleep(POLL_INTERVAL).await;
     }
 }
@@ -99,14 +160,14 @@ async fn wait_until(world: &Shared, check: impl Fn(&World) -> Result<(), String>
 /// Checks that every log lists exactly the hosts, as voters at their current addresses.
 fn check_membership(world: &World) -> Result<(), String> {
     let mut members = Vec::new();
-    for host in world.numbers() {
-        let Some(Port::Running(member)) = &world.hosts[&host].port else {
+    for host in world.member_hosts() {
+        let Some(process) = &world.hosts[&host].process else {
             return Err(format!("host {host} has not started"));
         };
-        members.push(Member { id: member.id, urls: vec![world.url(host)] });
+        members.push(Member { id: process.member, urls: vec![world.advertised_url(host)] });
     }
     members.sort_by_key(|member| member.id);
-    world.numbers().into_iter().try_for_each(|host| match &world.hosts[&host].directory.view {
+    world.member_hosts().into_iter().try_for_each(|host| match &world.hosts[&host].directory.view {
         Some(view) if view.leader != 0 && view.members == members && view.voters.len() == members.len() => Ok(()),
         view => Err(format!("host {host} has the view {view:?}")),
     })
@@ -117,11 +178,12 @@ fn check_membership(world: &World) -> Result<(), String> {
 fn unchanged_flags_survive_all_accidents() {
     const FAULT_MILLIS: Millis = 200_000;
     const RUNS_MAX: u64 = 400;
-    let accidents = ["as a voter", "as a joiner", "flip of", "move to", "swap to", "restored", "added", "before raft"];
+    let accidents =
+        ["as a voter", "as a joiner", "flip of", "moves to", "swaps to", "restored", "added", "before raft"];
     let mut missing = Vec::from_iter(Style::ALL.into_iter().flat_map(|style| accidents.map(|text| (style, text))));
     let mut counts = table_rows();
     for seed in 0..RUNS_MAX {
-        let outcome = run(seed, FAULT_MILLIS);
+        let outcome = run(seed, FAULT_MILLIS, true);
         assert!(outcome.failure.is_none(), "{}", outcome.report(seed, FAULT_MILLIS));
         missing.retain(|(style, text)| {
             *style != Style::of(seed) || !outcome.events.iter().any(|event| event.contains(text))

@@ -6,6 +6,7 @@ use std::error::Error;
 use std::path::Path;
 
 use raftkv_kv::Store;
+use raftkv_kv::store::State;
 use raftkv_log::cluster::BOOTSTRAP;
 use raftkv_log::offline::new_cluster::NewCluster;
 use raftkv_log::replica::Applier;
@@ -16,22 +17,21 @@ use raftkv_log::wal::identity::Identity;
 use raftkv_log::wal::snapshot::SnapshotReader;
 use raftkv_log::{Change, ClusterId, Member, PeerUrl, StateMachine};
 
+use super::client::check_read;
 use super::flags::{Mistake, Style};
-use super::oracle::Oracle;
-use super::process::Port;
-use super::world::{Defect, Directory, Shared, VISITOR, World};
-use super::{check_membership, wait_for, wait_until, wait_until_all_serve};
+use super::{Defect, Directory, VISITOR, check_membership, wait_for, wait_until, wait_until_all_serve};
 use crate::faults::pick;
-use crate::world::Millis;
+use crate::host;
+use crate::world::{Shared, World, lock, sleep_random};
 
 /// Repairs the cluster, and then runs a random procedure on `host`.
 pub async fn run_any(world: &Shared, host: u64, other: u64) {
-    world.lock().repair();
+    lock(world).repair();
     wait_until_all_serve(world).await;
     let (choice, is_leader, has_no_seeds) = {
-        let mut world = world.lock();
+        let mut world = lock(world);
         let is_leader = world.host(host).directory.view.as_ref().is_some_and(|view| view.leader == view.id);
-        (world.rng.u32(0..10), is_leader, world.style == Style::Join && host == 1)
+        (world.rng.u32(0..10), is_leader, world.deployment.style == Style::Join && host == 1)
     };
     match choice {
         0 => serve_without_being_dialed(world, host).await,
@@ -45,23 +45,23 @@ pub async fn run_any(world: &Shared, host: u64, other: u64) {
         7 if !has_no_seeds => remove(world, host, other).await,
         8 => swap_directory(world, host).await,
         9 if !is_leader => {
-            let defect = pick(&mut world.lock().rng, &[Defect::NewerEntries, Defect::NewerCommands]);
-            world.lock().set_defect(host, defect);
+            let defect = pick(&mut lock(world).rng, &[Defect::NewerEntries, Defect::NewerCommands]);
+            lock(world).set_defect(host, defect);
             wait_until_moved_aside(world, host).await;
         }
         _ => {}
     }
-    world.lock().interrupts_starts = true;
+    lock(world).deployment.interrupts_starts = true;
 }
 
 /// Every member serves although no peer can dial `host`, or although it can resolve no peer's name.
 async fn serve_without_being_dialed(world: &Shared, host: u64) {
     {
-        let mut world = world.lock();
+        let mut world = lock(world);
         world.note(format_args!("the connections of host {host} work in one direction only"));
         let is_firewalled = world.rng.bool();
-        (world.host(host).is_firewalled, world.host(host).lacks_dns) = (is_firewalled, !is_firewalled);
-        world.kill(host);
+        (world.host(host).is_firewalled, world.host(host).dns.is_broken) = (is_firewalled, !is_firewalled);
+        world.restart(host);
     }
     wait_until_all_serve(world).await;
 }
@@ -70,29 +70,30 @@ async fn serve_without_being_dialed(world: &Shared, host: u64) {
 /// running.
 async fn start_copy(world: &Shared, host: u64) {
     {
-        let mut world = world.lock();
-        let (disk, flags) = (world.hosts[&host].directory.disk.fork(), world.flags(host));
-        let visitor = world.add_host(VISITOR);
-        (visitor.directory.disk, visitor.mistake) = (disk, Some(Mistake::Flags(flags.into())));
+        let mut world = lock(world);
+        let (disk, flags) = (world.hosts[&host].disk.fork(), world.flags(host));
+        let visitor = world.add_machine(VISITOR);
+        (visitor.disk, visitor.mistake) = (disk, Some(Mistake::Flags(flags.into())));
         world.set_defect(VISITOR, Defect::Copy);
     }
     wait_until_moved_aside(world, VISITOR).await;
-    world.lock().repair_hosts();
+    lock(world).repair_hosts();
 }
 
 /// A follower returns to an earlier state of its disk, as after the restore of a VM snapshot.
 async fn roll_back(world: &Shared, host: u64) {
-    let earlier = world.lock().hosts[&host].directory.disk.fork();
+    let earlier = lock(world).hosts[&host].disk.fork();
     wait_until_all_serve(world).await;
-    world.lock().roll_back(host, earlier, Defect::RolledBack);
+    lock(world).roll_back(host, earlier, Defect::RolledBack);
     wait_for(world, "the rollback is noticed", |world| world.hosts[&host].directory.is_unsafe).await;
 }
 
 async fn remove(world: &Shared, host: u64, other: u64) {
-    let [port, others_port] = [host, other].map(|host| world.lock().host(host).port.clone());
-    let (Some(Port::Running(member)), Some(Port::Running(operator))) = (port, others_port) else { return };
-    world.lock().set_defect(host, Defect::Removed);
-    operator.handle.reconfigure(Change::Remove(member.id)).await.expect("a healthy cluster removes a member");
+    let member = lock(world).host(host).process.as_ref().map(|process| process.member);
+    let operator = lock(world).host(other).process.as_ref().map(|process| process.handle.clone());
+    let (Some(member), Some(operator)) = (member, operator) else { return };
+    lock(world).set_defect(host, Defect::Removed);
+    operator.reconfigure(Change::Remove(member)).await.expect("a healthy cluster removes a member");
     wait_until_moved_aside(world, host).await;
 }
 
@@ -100,8 +101,8 @@ async fn remove(world: &Shared, host: u64, other: u64) {
 /// know.
 async fn swap_directory(world: &Shared, host: u64) {
     {
-        let mut world = world.lock();
-        world.kill(host);
+        let mut world = lock(world);
+        world.restart(host);
         let DataDir { disk, path, .. } = world.data_dir(host);
         let identity = world.identity(host).expect("a voter has an identity");
         Identity { directory_id: world.rng.u64(1..), ..identity }.save(disk.as_ref(), &path).expect("the disk works");
@@ -113,12 +114,10 @@ async fn swap_directory(world: &Shared, host: u64) {
 /// All disks are full, and `host` gets a larger one.
 async fn join_full_cluster(world: &Shared, host: u64) {
     {
-        let mut world = world.lock();
+        let mut world = lock(world);
         world.note(format_args!("all disks are full, and host {host} gets a new one"));
-        for disk in world.hosts.values().map(|host| &host.directory.disk) {
-            disk.set_capacity(Some(disk.used_bytes()));
-        }
-        world.wipe(host);
+        world.hosts.values_mut().for_each(|host| host.limit_disk(0));
+        world.replace_disk(host);
     }
     wait_until(world, check_membership).await;
 }
@@ -127,74 +126,78 @@ async fn join_full_cluster(world: &Shared, host: u64) {
 async fn restore_beside_cluster(world: &Shared, host: u64) {
     let Some(backup) = back_up(world, host).await else { return };
     let is_partitioned = {
-        let mut world = world.lock();
+        let mut world = lock(world);
         world.restore(host, backup).expect("the restore succeeds");
         world.set_defect(host, Defect::Restored);
         world.rng.bool()
     };
-    let is_running = |world: &World| world.hosts[&host].is_running();
+    let is_running = |world: &World| world.hosts[&host].process.is_some();
     if is_partitioned {
-        world.lock().isolate(host);
+        lock(world).isolate(host);
         wait_for(world, "the restored member runs", is_running).await;
-        world.lock().cut.clear();
+        lock(world).net.cut.clear();
         return wait_until_moved_aside(world, host).await;
     }
-    wait_for(world, "the restored member waits", |world| world.hosts[&host].waits_for == Some(WaitsFor::OtherCluster))
-        .await;
-    world.pause(5000..10_000).await;
-    assert!(!is_running(&world.lock()), "host {host} serves a backup beside a working cluster");
-    world.lock().move_aside(host);
+    let waits_for = |world: &World| world.hosts[&host].starting.as_ref()?.waits_for;
+    wait_for(world, "the restored member waits", |world| waits_for(world) == Some(WaitsFor::OtherCluster)).await;
+    sleep_random(world, 5000..10_000).await;
+    let mut world = lock(world);
+    if is_running(&world) {
+        world.oracle.fail(format!("host {host} serves a backup beside a working cluster"));
+    }
+    world.move_aside(host);
 }
 
 /// A majority of the disks is lost. The operator recovers the cluster on `host`, and `other`
 /// returns afterwards.
 async fn recover(world: &Shared, host: u64, other: u64) {
     {
-        let mut world = world.lock();
+        let mut world = lock(world);
         world.note(format_args!("the cluster is lost, and recovered on host {host}"));
-        world.kill(host);
+        world.restart(host);
         let identity = world.identity(host).expect("a voter has an identity");
         let salvaged = world.data_dir(host).salvage::<Store>().expect("a voter has a state");
-        let mut acknowledged = std::mem::take(&mut world.oracle.acknowledged);
+        let mut acknowledged = std::mem::take(&mut world.oracle.permanent_keys);
         acknowledged.retain(|key| salvaged.state.get(key.as_bytes()).is_some());
-        let survivor = std::mem::take(&mut world.host(other).directory);
+        let survivor = world.hosts[&other].disk.clone();
+        let directory = std::mem::take(&mut world.host(other).directory);
         world.wipe_all();
-        world.host(other).directory = survivor;
-        world.set_defect(other, Defect::Replaced);
+        world.host(other).directory = directory;
+        world.roll_back(other, survivor, Defect::Replaced);
         world
             .new_cluster(host, |new_cluster| new_cluster.recover(&identity, &salvaged))
             .expect("the recovery succeeds");
-        world.adopt_cluster(host, acknowledged);
-        world.host(other).down_until = 0;
+        world.adopt_cluster(host, &salvaged.state, acknowledged);
+        world.start(other);
     }
     wait_until_moved_aside(world, other).await;
-    world.lock().host(other).down_until = Millis::MAX;
+    lock(world).keep_stopped(other);
     start_undisturbed(world, host).await;
 }
 
 /// Follows the documented restore procedure, if the host can provide a backup.
 pub async fn restore(world: &Shared, host: u64, other: u64) {
-    let acknowledged = world.lock().oracle.acknowledged.clone();
+    let acknowledged = lock(world).oracle.permanent_keys.clone();
     let Some(backup) = back_up(world, host).await else { return };
     let style = {
-        let mut world = world.lock();
+        let mut world = lock(world);
         world.repair_hosts();
         world.wipe_all();
-        world.restore(host, backup).expect("the restore succeeds");
-        world.adopt_cluster(host, acknowledged);
-        world.style
+        let state = world.restore(host, backup).expect("the restore succeeds");
+        world.adopt_cluster(host, &state, acknowledged);
+        world.deployment.style
     };
     let has_leader = |directory: &Directory| directory.view.as_ref().is_some_and(|view| view.leader != 0);
     wait_for(world, "the restored member is ready", |world| has_leader(&world.hosts[&host].directory)).await;
     if style == Style::List {
         return start_all(world);
     }
-    if style == Style::ListWithId && world.lock().rng.bool() {
+    if style == Style::ListWithId && lock(world).rng.bool() {
         bootstrap_too_late(world, host, other).await;
     }
-    let alone = world.lock().hosts[&host].directory.disk.fork();
+    let alone = lock(world).hosts[&host].disk.fork();
     start_undisturbed(world, host).await;
-    if world.lock().rng.u32(0..4) == 0 {
+    if lock(world).rng.u32(0..4) == 0 {
         roll_back_to_restore(world, host, alone).await;
     }
 }
@@ -202,60 +205,64 @@ pub async fn restore(world: &Shared, host: u64, other: u64) {
 /// The restored member returns to the state of its disk before the others joined, and starts while
 /// it cannot reach them.
 async fn roll_back_to_restore(world: &Shared, host: u64, alone: MemoryDisk) {
-    world.lock().repair();
+    lock(world).repair();
     wait_until_all_serve(world).await;
     alone.crash(&mut || true);
-    world.lock().roll_back(host, alone, Defect::Outgrown);
-    world.lock().isolate(host);
-    wait_for(world, "the rolled-back member runs", |world| world.hosts[&host].is_running()).await;
-    world.lock().cut.clear();
+    lock(world).roll_back(host, alone, Defect::Outgrown);
+    lock(world).isolate(host);
+    wait_for(world, "the rolled-back member runs", |world| world.hosts[&host].process.is_some()).await;
+    lock(world).net.cut.clear();
     wait_for(world, "the rollback is noticed", |world| world.hosts[&host].directory.is_unsafe).await;
-    world.lock().interrupts_starts = true;
+    lock(world).deployment.interrupts_starts = true;
 }
 
 /// Host `late` misses the restored member, and begins to bootstrap. The other empty hosts have no
 /// DNS, so they cannot bootstrap.
 async fn bootstrap_too_late(world: &Shared, restored: u64, late: u64) {
     {
-        let mut world = world.lock();
+        let mut world = lock(world);
         world.repair();
         world.isolate(restored);
-        world.hosts.iter_mut().for_each(|(number, host)| host.lacks_dns = *number != late);
+        for host in world.member_hosts() {
+            world.host(host).dns.is_broken = host != late;
+        }
     }
     start_all(world);
-    wait_for(world, "the late host bootstraps", |world| world.hosts[&late].is_running()).await;
-    let preempted = world.lock().counts["Preempted"];
-    world.lock().cut.clear();
-    wait_for(world, "the late host gives up", |world| world.counts["Preempted"] > preempted).await;
+    wait_for(world, "the late host bootstraps", |world| world.hosts[&late].process.is_some()).await;
+    let preempted = lock(world).deployment.counts["Preempted"];
+    lock(world).net.cut.clear();
+    wait_for(world, "the late host gives up", |world| world.deployment.counts["Preempted"] > preempted).await;
 }
 
 async fn back_up(world: &Shared, host: u64) -> Option<Vec<u8>> {
-    let Some(Port::Running(source)) = world.lock().host(host).port.clone() else { return None };
-    if source.is_outside || source.check_read().await.is_err() {
+    let source = lock(world).host(host).process.as_ref()?.handle.clone();
+    if lock(world).host(host).directory.is_outside() || check_read(world, host, &source).await.is_err() {
         return None;
     }
     let mut file = Vec::new();
-    source.handle.backup().await.ok()?.write(&mut file).expect("writing to memory succeeds");
+    source.backup().await.ok()?.write(&mut file).expect("writing to memory succeeds");
     Some(file)
 }
 
 /// Pauses the faults until each host has seen the restored member. An empty majority with explicit
 /// IDs, or a first host without a list, would bootstrap a cluster if it missed that member.
 async fn start_undisturbed(world: &Shared, restored: u64) {
-    world.lock().repair();
-    let is_up =
-        |world: &World| matches!(&world.hosts[&restored].port, Some(Port::Running(member)) if member.process.is_up());
+    lock(world).repair();
+    let is_up = |world: &World| world.is_up(restored, world.hosts[&restored].generation);
     wait_for(world, "the restored member runs", is_up).await;
     start_all(world);
-    let have_seen = |world: &World| world.numbers().into_iter().all(|host| world.stored_cluster_id(host).is_some());
+    let have_seen =
+        |world: &World| world.member_hosts().into_iter().all(|host| world.stored_cluster_id(host).is_some());
     wait_for(world, "all hosts have seen the restored member", have_seen).await;
-    world.lock().interrupts_starts = true;
+    lock(world).deployment.interrupts_starts = true;
 }
 
 fn start_all(world: &Shared) {
-    let mut world = world.lock();
-    for host in world.numbers() {
-        world.host(host).down_until = world.now() + world.rng.u64(0..2000);
+    let mut world = lock(world);
+    for host in world.member_hosts() {
+        world.host(host).state = host::State::Healthy;
+        let pause = world.rng.u64(0..2000);
+        world.start_later(host, pause);
     }
 }
 
@@ -271,14 +278,15 @@ impl World {
     }
 
     fn roll_back(&mut self, host: u64, earlier: MemoryDisk, defect: Defect) {
-        self.kill(host);
-        self.host(host).directory.disk = earlier;
+        self.restart(host);
+        self.host(host).disk = earlier;
         self.set_defect(host, defect);
     }
 
     fn isolate(&mut self, host: u64) {
-        let others = self.numbers().into_iter().filter(|other| *other != host);
-        self.cut.extend(others.map(|other| (host, other)));
+        let mut others = self.member_hosts();
+        others.retain(|other| *other != host);
+        self.net.separate(host, &others);
     }
 
     fn identity(&self, host: u64) -> Option<Identity> {
@@ -292,20 +300,21 @@ impl World {
 
     /// Stops all hosts until further notice, and moves their directories aside.
     fn wipe_all(&mut self) {
-        for host in self.numbers() {
+        for host in self.member_hosts() {
             self.wipe(host);
-            self.host(host).down_until = Millis::MAX;
+            self.keep_stopped(host);
         }
     }
 
     /// Gives a host a new directory, and lets `write` create a cluster in it.
     fn new_cluster<T>(&mut self, host: u64, write: impl FnOnce(NewCluster<'_>) -> T) -> T {
-        self.wipe(host);
+        self.replace_disk(host);
         let DataDir { disk, path, segment_bytes, .. } = self.data_dir(host);
-        write(NewCluster { disk, data_dir: &path, segment_bytes, now_micros: self.wall_clock_micros() })
+        write(NewCluster { disk, data_dir: &path, segment_bytes, now_micros: self.wall_clock_micros(host) })
     }
 
-    fn restore(&mut self, host: u64, backup: Vec<u8>) -> Result<(), Box<dyn Error>> {
+    /// Restores a backup on a host, and returns its state.
+    fn restore(&mut self, host: u64, backup: Vec<u8>) -> Result<State, Box<dyn Error>> {
         self.note(format_args!("host {host} is restored from a backup"));
         self.new_cluster(host, |new_cluster| {
             let (file, own) = (Path::new("/backup"), Member { id: 1, urls: vec![PeerUrl::default()] });
@@ -314,13 +323,16 @@ impl World {
             let applier = Applier::new(Store::initial(BOOTSTRAP.index));
             applier.restore(meta.index, &mut data)?;
             new_cluster.begin_restore()?;
-            Ok(new_cluster.bootstrap::<Store>(own, &meta, &applier.view().state(), Vec::new())?)
+            let view = applier.view();
+            let store = view.state();
+            new_cluster.bootstrap::<Store>(own, &meta, &store, Vec::new())?;
+            Ok(State::clone(&store))
         })
     }
 
     /// Makes the new cluster on `host` the one with the data.
-    fn adopt_cluster(&mut self, host: u64, acknowledged: Vec<String>) {
+    fn adopt_cluster(&mut self, host: u64, state: &State, acknowledged: Vec<String>) {
         let cluster_id = self.stored_cluster_id(host).expect("a new cluster has an ID");
-        self.oracle = Oracle::restored(cluster_id, acknowledged);
+        self.oracle.restored(cluster_id, state, acknowledged);
     }
 }

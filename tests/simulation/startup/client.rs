@@ -1,0 +1,37 @@
+//! The client and the monitoring of each process in the cluster with the data.
+
+use raftkv_kv::Store;
+use raftkv_log::{Handle, Rejection};
+
+use super::environment::describe;
+use crate::clients;
+use crate::world::{Shared, lock, sleep_random};
+
+/// Writes new keys and reads the acknowledged ones. Faults may fail any request.
+pub async fn send_requests(world: Shared, host: u64, handle: Handle<Store>) {
+    loop {
+        let key = format!("{host}.{}", lock(&world).now());
+        if check_read(&world, host, &handle).await.is_ok()
+            && clients::write(&world, host, host, key.clone().into(), key.clone().into()).await.is_ok()
+        {
+            lock(&world).oracle.permanent_keys.push(key);
+        }
+        sleep_random(&world, 1..3000).await;
+    }
+}
+
+/// Shows a linearizable read to the oracle.
+pub async fn check_read(world: &Shared, host: u64, handle: &Handle<Store>) -> Result<(), Rejection> {
+    let count = lock(world).oracle.permanent_keys.len();
+    handle.read(|store| lock(world).oracle.read_permanent_keys(host, count, store)).await
+}
+
+/// Keeps the directory's view of the cluster up to date.
+pub async fn record_views(world: Shared, host: u64) {
+    loop {
+        if let Some(view) = describe(&world, host).await.filter(|view| view.cluster_id.is_some()) {
+            lock(&world).host(host).directory.view = Some(view);
+        }
+        sleep_random(&world, 100..500).await;
+    }
+}
