@@ -50,7 +50,7 @@ use crate::host::{State, member};
 use crate::network::Link;
 use crate::settings::Settings;
 use crate::slow_link::SlowLink;
-use crate::world::{Millis, Shared, World, lock, run_until};
+use crate::world::{Millis, Shared, World, lock, run_for, run_until};
 use crate::{clients, corruption, faults, run};
 
 /// Seed of the simulated disks.
@@ -95,10 +95,7 @@ impl Cluster {
         match words[..] {
             ["cluster", count] => return self.start_cluster(number(count)?, false).await,
             ["cluster", count, "old"] => return self.start_cluster(number(count)?, true).await,
-            ["run", time] => {
-                let end = lock(&self.world).now() + millis(time)?;
-                run_until(&self.world, end).await;
-            }
+            ["run", time] => run_for(&self.world, millis(time)?).await,
             ["wait-for-leader"] => return self.wait_for_leader().await,
             ["status"] => return self.status().await,
             [ref request @ .., "&"] => {
@@ -179,8 +176,7 @@ impl Cluster {
         }
         self.wait_for_leader().await?;
         // The leader replicates the profiles of the initial members. Omit this from the output.
-        let end = lock(&self.world).now() + 1000;
-        run_until(&self.world, end).await;
+        run_for(&self.world, 1000).await;
         self.event_log.take();
         let leader = lock(&self.world).leader_of(self.term).ok_or("the new leader is gone")?;
         self.event_log.record_result(format!("node {leader} leads in term {}", self.term));
@@ -347,7 +343,7 @@ impl Cluster {
     }
 
     fn service(&self, id: u64) -> Option<Service> {
-        lock(&self.world).hosts.get(&id)?.process.as_ref().map(|process| process.service.clone())
+        lock(&self.world).service(id)
     }
 
     /// Executes a command that concerns one host.

@@ -11,7 +11,7 @@ use tokio::task::JoinHandle;
 use crate::clients::{read, write};
 use crate::faults::{self, Parameters};
 use crate::process::Process;
-use crate::world::{Millis, Shared, World, lock, run_until};
+use crate::world::{Millis, Shared, World, lock, run_for, run_while};
 
 /// Clients that write sequentially.
 #[derive(Debug, Clone, Copy)]
@@ -121,12 +121,10 @@ async fn check_load(world: &Shared, parameters: &Parameters, load: Load) {
         let before = Costs::so_far(&lock(world), &members);
         let start = |client| tokio::spawn(write_steadily(world.clone(), client, members.clone(), load.reads));
         let clients: Vec<_> = (0..load.clients).map(start).collect();
-        while !clients.iter().all(JoinHandle::is_finished) && lock(world).now() < now + ATTEMPT_MILLIS_MAX {
-            let now = lock(world).now();
-            run_until(world, now + 1).await;
-            if lock(world).oracle.has_failed() {
-                return;
-            }
+        let is_done = || clients.iter().all(JoinHandle::is_finished);
+        run_while(world, 1, |world| !is_done() && world.now() < now + ATTEMPT_MILLIS_MAX).await;
+        if lock(world).oracle.has_failed() {
+            return;
         }
         let costs = Costs::so_far(&lock(world), &members).since(before);
         let mut outcome = costs.check(parameters, members.len() as u64, load);
@@ -141,8 +139,7 @@ async fn check_load(world: &Shared, parameters: &Parameters, load: Load) {
             Ok(()) => return,
             Err(why) => last = why,
         }
-        let now = lock(world).now();
-        run_until(world, now + PAUSE_MILLIS).await;
+        run_for(world, PAUSE_MILLIS).await;
     }
     lock(world).oracle.fail(format!("under {load:?}, {last}"));
 }

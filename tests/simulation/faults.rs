@@ -16,7 +16,7 @@ use crate::network::Link;
 use crate::progress;
 use crate::settings::Settings;
 use crate::slow_link::SlowLink;
-use crate::world::{Millis, Shared, World, lock, run_until};
+use crate::world::{Millis, Shared, World, lock, run_for, run_while};
 
 /// Maximum number of members during the faults.
 const MEMBERS_MAX: usize = 7;
@@ -438,7 +438,7 @@ fn reconfigure(world: &mut World, change: Change, id: u64) {
         return;
     }
     let at = pick(&mut world.rng, &running);
-    let service = world.hosts[&at].process.as_ref().expect("the host is running").service.clone();
+    let service = world.service(at).expect("the host is running");
     let shared = world.shared();
     tokio::spawn(async move {
         let outcome = clients::reconfigure(&service, change.clone()).await;
@@ -489,13 +489,9 @@ pub async fn check_addition(world: &Shared) {
         if lock(world).oracle.has_failed() {
             return;
         }
-        let service = lock(world).hosts[at].process.as_ref().map(|process| process.service.clone());
-        let Some(service) = service else { continue };
+        let Some(service) = lock(world).service(*at) else { continue };
         let request = tokio::spawn(async move { clients::reconfigure(&service, Change::Add(member(id))).await });
-        while !request.is_finished() && !lock(world).oracle.has_failed() {
-            let now = lock(world).now();
-            run_until(world, now + 50).await;
-        }
+        run_while(world, 50, |_| !request.is_finished()).await;
         if !request.is_finished() {
             return;
         }
@@ -507,8 +503,7 @@ pub async fn check_addition(world: &Shared) {
             }
             Err(error) => last = error.to_string(),
         }
-        let now = lock(world).now();
-        run_until(world, now + 1000).await;
+        run_for(world, 1000).await;
     }
     lock(world).oracle.fail(format!("no member adds host {id} after the faults: {last}"));
 }
@@ -527,7 +522,7 @@ fn relocate(world: &mut World, id: u64) {
     let new = url(id, host.moves);
     host.urls.push(new.clone());
     host.is_moving = true;
-    let service = world.hosts[&at].process.as_ref().expect("the host is running").service.clone();
+    let service = world.service(at).expect("the host is running");
     let shared = world.shared();
     tokio::spawn(async move {
         let change = Change::Add(Member { id, urls: vec![new] });

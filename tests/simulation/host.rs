@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use raftkv_kv::Store;
+use raftkv_kv::{Service, Store};
 use raftkv_log::StartError;
 use raftkv_log::cluster::{Member, PeerUrl, bootstrap_hash};
 use raftkv_log::discovery::ClusterView;
@@ -194,6 +194,16 @@ impl World {
     /// Returns the process of this generation, if it is still running.
     pub fn process(&self, id: u64, generation: u64) -> Option<&Process> {
         self.hosts.get(&id)?.process.as_ref().filter(|process| process.generation == generation)
+    }
+
+    /// Returns the process of a host that is known to run raft.
+    pub fn process_mut(&mut self, id: u64) -> &mut Process {
+        self.host(id).process.as_mut().expect("the process is running")
+    }
+
+    /// Returns the service of a host, if it runs raft.
+    pub fn service(&self, id: u64) -> Option<Service> {
+        Some(self.hosts.get(&id)?.process.as_ref()?.service.clone())
     }
 
     /// Whether the process of this generation is still running, and its disk has power.

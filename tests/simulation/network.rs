@@ -213,9 +213,8 @@ impl Peers for SimulatedPeers {
 
     fn set_cluster_id(&self, cluster_id: ClusterId) {
         self.with(|world| {
-            let host = world.host(self.id);
-            host.process.as_mut().expect("the process is running").cluster_id.get_or_insert(cluster_id);
-            if !host.directory.is_outside() {
+            world.process_mut(self.id).cluster_id.get_or_insert(cluster_id);
+            if !world.hosts[&self.id].directory.is_outside() {
                 world.oracle.identified(self.id, cluster_id);
             }
         });
@@ -295,7 +294,7 @@ fn no_response() -> ForwardError {
 
 impl World {
     fn peer_table(&mut self, id: u64) -> &mut PeerTable {
-        &mut self.hosts.get_mut(&id).and_then(|host| host.process.as_mut()).expect("the process is running").peer_table
+        &mut self.process_mut(id).peer_table
     }
 
     fn disconnect(&mut self, id: u64, peer: u64) {
@@ -689,7 +688,7 @@ impl World {
         if !self.peer_table(from).snapshots_in_flight.insert(to) {
             return self.snapshot_sent(from, generation, to, false);
         }
-        self.host(from).process.as_mut().expect("the sender is running").snapshots_sent += 1;
+        self.process_mut(from).snapshots_sent += 1;
         let delay = self.delay() * 5;
         self.after(delay, move |world| {
             let delivered = world.copy_snapshot(from, generation, message, snapshot);

@@ -312,7 +312,7 @@ impl World {
 
     /// Connects to the members in the log, as the transport does when it starts.
     fn dial_members(&mut self, id: u64, generation: u64, members: Vec<Member>) {
-        let process = self.host(id).process.as_mut().expect("the process was just created");
+        let process = self.process_mut(id);
         let peers = members.into_iter().filter(|member| member.id != process.member);
         process.peer_table.peers = peers.map(|member| (member.id, member.urls)).collect();
         let peers: Vec<u64> = process.peer_table.peers.keys().copied().collect();
@@ -332,9 +332,9 @@ impl World {
 
     /// Runs a task until the process that runs raft on this host ends.
     pub fn spawn(&mut self, id: u64, task: impl Future<Output = ()> + Send + 'static) {
-        let gate = self.hosts[&id].process.as_ref().expect("the process is running").gate.clone();
+        let gate = self.process_mut(id).gate.clone();
         let task = self.spawn_gated(id, gate, task);
-        self.host(id).process.as_mut().expect("the process is running").tasks.push(task);
+        self.process_mut(id).tasks.push(task);
     }
 
     /// Runs a task while its gate is open. Fails the run if the task panics.
@@ -363,7 +363,7 @@ impl World {
     fn store_stopped(&mut self, id: u64, why: &str) {
         let host = self.host(id);
         if host.directory.defect == Some(Defect::NewerCommands) {
-            host.process.as_mut().expect("its task is running").stopping = true;
+            self.process_mut(id).stopping = true;
         } else if !host.disk_fault && !host.disk.has_stopped() {
             self.oracle.fail(format!("the store of host {id} stopped: {why}"));
         }
@@ -479,7 +479,7 @@ fn check_commit(world: &mut World, id: u64, generation: u64, term: u64, commit: 
     let Some(oracle) = world.oracle_for(id) else { return };
     oracle.committed(id, term, commit);
     let known_format = world.hosts[&id].command_format();
-    let process = world.host(id).process.as_mut().expect("the process is running");
+    let process = world.process_mut(id);
     match commit {
         Commit::Apply { index, writes, .. } => {
             process.writes += writes.count() as u64;

@@ -21,7 +21,7 @@ use crate::faults::{Parameters, pick};
 use crate::model::Model;
 use crate::operations::service;
 use crate::redis_model::{COMMANDS, Keys, normalize};
-use crate::world::{Millis, Shared, lock, run_until};
+use crate::world::{Millis, Shared, lock, run_while};
 
 const DATABASE: u8 = 1;
 const PREFIX: &str = "redis/db1/";
@@ -166,7 +166,7 @@ pub async fn check_turn(world: &Shared, parameters: &Parameters) {
     let (services, began) = {
         let world = lock(world);
         let members = world.running().into_iter().filter(|id| world.oracle.members().contains(id));
-        (Vec::from_iter(members.filter_map(|id| Some(world.hosts[&id].process.as_ref()?.service.clone()))), world.now())
+        (Vec::from_iter(members.filter_map(|id| world.service(id))), world.now())
     };
     let mut writers = JoinSet::new();
     for service in services.clone() {
@@ -184,10 +184,7 @@ pub async fn check_turn(world: &Shared, parameters: &Parameters) {
     });
     // A barrier and three attempts, each behind a commit of the writers.
     let commit_millis = 10 + 4 * (parameters.latency + parameters.jitter) + 2 * parameters.sync_millis;
-    while !script.is_finished() && lock(world).now() < began + 8 * commit_millis && !lock(world).oracle.has_failed() {
-        let now = lock(world).now();
-        run_until(world, now + 10).await;
-    }
+    run_while(world, 10, |world| !script.is_finished() && world.now() < began + 8 * commit_millis).await;
     let is_done = script.is_finished() && script.await.is_ok_and(|results| results[0].is_ok());
     if !is_done && service.leadership() == before {
         lock(world).oracle.fail(format!("plain writers have starved a script for {} ms", 8 * commit_millis));

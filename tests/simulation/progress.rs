@@ -12,7 +12,7 @@ use crate::clients::write;
 use crate::faults;
 use crate::host::State;
 use crate::network::FORWARD_TIMEOUT_MILLIS;
-use crate::world::{Millis, Shared, World, lock, run_until};
+use crate::world::{Millis, Shared, World, lock, run_while};
 
 /// A majority must accept writes after it has been healthy for this time. It has to notice the loss
 /// of its leader, elect another one and catch up.
@@ -160,10 +160,7 @@ pub async fn check_slow_disks(world: &Shared, sync_millis: Millis) {
             }
         }
     });
-    while !writes.is_finished() && lock(world).now() < end && !lock(world).oracle.has_failed() {
-        let now = lock(world).now();
-        run_until(world, now + 50).await;
-    }
+    run_while(world, 50, |world| !writes.is_finished() && world.now() < end).await;
     let after = newest(&lock(world));
     if !writes.is_finished() || after != before {
         let done = writes.is_finished();

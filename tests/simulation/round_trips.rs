@@ -149,7 +149,7 @@ impl Request {
 const LEASE: u64 = 1;
 
 fn service(world: &Shared, id: u64) -> Service {
-    lock(world).hosts[&id].process.as_ref().expect("the member runs").service.clone()
+    lock(world).service(id).expect("the member runs")
 }
 
 /// Returns the requests that have exceeded their bounds.

@@ -16,7 +16,7 @@ use crate::archive;
 use crate::clients::{self, read, write};
 use crate::faults::{self, Parameters};
 use crate::settings::Settings;
-use crate::world::{Millis, Shared, World, lock, run_until};
+use crate::world::{Millis, Shared, World, lock, run_until, run_while};
 use crate::{costs, expiry, locks, operations, panics, programs, progress};
 
 /// After the faults end, the cluster must work again within this time.
@@ -168,13 +168,7 @@ pub async fn check_recovery(world: &Shared, keys: u64) {
         run_until(world, now + 500).await;
         let now = lock(world).now();
         let task = tokio::spawn(try_all_members(world.clone(), keys));
-        while !task.is_finished()
-            && !lock(world).oracle.has_failed()
-            && lock(world).now() < now + 2 * RECOVERY_MILLIS_MAX
-        {
-            let now = lock(world).now();
-            run_until(world, now + 50).await;
-        }
+        run_while(world, 50, |world| !task.is_finished() && world.now() < now + 2 * RECOVERY_MILLIS_MAX).await;
         if !task.is_finished() {
             lock(world).oracle.fail("a request after the faults gets no response".to_owned());
             return;
@@ -220,8 +214,7 @@ async fn try_all_members(world: Shared, keys: u64) -> Result<(), String> {
     }
     let mut members: Option<Vec<(Member, bool, Profile)>> = None;
     for id in &expected {
-        let service = lock(&world).hosts[id].process.as_ref().map(|process| process.service.clone());
-        let Some(service) = service else { return Err(format!("host {id} is down")) };
+        let service = lock(&world).service(*id).ok_or_else(|| format!("host {id} is down"))?;
         let status = service.status().await.map_err(|error| error.to_string())?;
         let Queues { proposals, proposed_bytes, reads, unapplied_bytes } = status.node.queues;
         if proposals + proposed_bytes + reads + unapplied_bytes > 0 {

@@ -214,6 +214,19 @@ pub async fn sleep_random(world: &Shared, millis: Range<Millis>) {
     sleep(Duration::from_millis(millis)).await;
 }
 
+/// Runs the world for this time.
+pub async fn run_for(world: &Shared, millis: Millis) {
+    let end = lock(world).now() + millis;
+    run_until(world, end).await;
+}
+
+/// Runs the world in steps while a condition holds, and the oracle has found no failure.
+pub async fn run_while(world: &Shared, step: Millis, holds: impl Fn(&World) -> bool) {
+    while holds(&lock(world)) && !lock(world).oracle.has_failed() {
+        run_for(world, step).await;
+    }
+}
+
 /// Runs the world until `end`, or until the oracle has found a failure.
 pub async fn run_until(world: &Shared, end: Millis) {
     let (started, wake) = {
