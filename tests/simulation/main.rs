@@ -34,6 +34,7 @@ mod script;
 mod settings;
 mod slow_link;
 mod startup;
+#[cfg(test)]
 mod store;
 #[cfg(test)]
 mod watchers;
@@ -48,23 +49,40 @@ use tracing_subscriber::filter::Targets;
 use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
 
-/// Each process has other addresses and other random keys, which must not affect a run.
+/// Runs a seed in two processes, and compares their events. Each process has other addresses and
+/// other random keys, which must not affect a run.
+#[cfg(test)]
+fn check_reproduction(variables: &[(&str, &str)]) {
+    let start = || {
+        let mut command = Command::new(std::env::current_exe().unwrap());
+        command.args(["--ignored", "--exact", "--nocapture", "simulate"]);
+        command.envs(variables.iter().copied()).stdout(Stdio::piped()).spawn().unwrap()
+    };
+    let [first, second] = [start(), start()].map(|process| {
+        let output = String::from_utf8(process.wait_with_output().unwrap().stdout).unwrap();
+        // The last lines have the duration of the test.
+        output.split_once("test result: ok").unwrap_or_else(|| panic!("{output}")).0.to_owned()
+    });
+    assert!(first.contains("digest"), "{first}");
+    assert_eq!(first, second, "{variables:?}");
+}
+
 #[test]
 fn same_seed_reproduces_all_events() {
-    for (seed, simulation) in [("6054250", None), ("7", None), ("1", Some("SIMULATE_STARTUP"))] {
-        let start = || {
-            let mut command = Command::new(std::env::current_exe().unwrap());
-            command.args(["--ignored", "--exact", "--nocapture", "simulate"]).env("SIMULATE_SEED", seed);
-            command.envs(simulation.map(|name| (name, "1"))).stdout(Stdio::piped()).spawn().unwrap()
-        };
-        let [first, second] = [start(), start()].map(|process| {
-            let output = String::from_utf8(process.wait_with_output().unwrap().stdout).unwrap();
-            // The last lines have the duration of the test.
-            output.split_once("test result: ok").unwrap_or_else(|| panic!("{output}")).0.to_owned()
-        });
-        assert!(first.contains("digest"), "{first}");
-        assert_eq!(first, second, "seed {seed}");
-    }
+    check_reproduction(&[("SIMULATE_SEED", "7"), ("SIMULATE_SECONDS", "10")]);
+}
+
+#[test]
+fn same_startup_seed_reproduces_all_events() {
+    check_reproduction(&[("SIMULATE_SEED", "1"), ("SIMULATE_SECONDS", "30"), ("SIMULATE_STARTUP", "1")]);
+}
+
+#[test]
+#[ignore = "a long run, for scripts/check"]
+fn long_same_seed_reproduces_all_events() {
+    check_reproduction(&[("SIMULATE_SEED", "6054250")]);
+    check_reproduction(&[("SIMULATE_SEED", "7")]);
+    check_reproduction(&[("SIMULATE_SEED", "1"), ("SIMULATE_STARTUP", "1")]);
 }
 
 #[test]
@@ -94,8 +112,13 @@ fn listed_seeds_pass() {
 /// After a behavior or log change, `RAFTKV_RECORD_SCRIPTS=1` updates the scripts. Review the diff
 /// before you commit it.
 #[test]
-fn scripts_print_recorded_output() {
-    script::check_all();
+fn scripts_a_to_k_print_recorded_output() {
+    script::check_all(|name| name < "l");
+}
+
+#[test]
+fn scripts_l_to_z_print_recorded_output() {
+    script::check_all(|name| name >= "l");
 }
 
 /// Runs the simulation for `scripts/simulate`, which sets the environment variables.

@@ -1,7 +1,7 @@
 //! Checks how many round trips and fsyncs each kind of request takes in a cluster without faults.
 //!
-//! The delays are fixed, and the requests start at all offsets from a tick. So a request that waits
-//! for a tick or for a timer exceeds its bound. `docs/performance.md` has the same numbers.
+//! The delays are fixed, and the requests start at several offsets from a tick. So a request that
+//! waits for a tick or for a timer exceeds its bound. `docs/performance.md` has the same numbers.
 
 use std::time::Duration;
 
@@ -21,8 +21,8 @@ use crate::world::{Millis, Shared, World, lock, run_until};
 const ROUND_TRIP: Millis = 14;
 const FSYNC: Millis = 3;
 
-/// Each request is measured this often.
-const SAMPLES: u64 = 20;
+/// A request starts at up to this many offsets from a tick, 5 ms apart.
+const OFFSETS: u64 = 20;
 
 #[derive(Debug, Clone, Copy)]
 enum Request {
@@ -152,8 +152,8 @@ fn service(world: &Shared, id: u64) -> Service {
     lock(world).service(id).expect("the member runs")
 }
 
-/// Returns the requests that have exceeded their bounds.
-async fn measure(world: &Shared, members: u64) -> Vec<String> {
+/// Returns the requests that have exceeded their bounds. Tries only every `stride`th offset.
+async fn measure(world: &Shared, members: u64, stride: usize) -> Vec<String> {
     use Request::*;
     service(world, 1).session(&caller()).grant(LEASE, 3_600_000, None).await.unwrap();
     let (mut failures, mut number) = (Vec::new(), 100);
@@ -162,15 +162,15 @@ async fn measure(world: &Shared, members: u64) -> Vec<String> {
     for request in [&reads[..], &writes, &[AddLearner, RemoveLearner, TransferAndRead]].concat() {
         for is_leader in [true, false] {
             let (mut alone, mut overlapping) = (0, 0);
-            for sample in 0..SAMPLES {
-                sleep(Duration::from_millis(300 + sample * 100 / SAMPLES)).await;
+            for offset in (0..OFFSETS).step_by(stride) {
+                sleep(Duration::from_millis(300 + 5 * offset)).await;
                 let leader = service(world, 1).leadership().leader;
                 let at = if is_leader { leader } else { leader % 3 + 1 };
                 number += 3;
                 alone = alone.max(request.send(world, at, number).await);
                 if request.may_overlap() {
                     let later = async {
-                        sleep(Duration::from_millis(sample)).await;
+                        sleep(Duration::from_millis(offset)).await;
                         request.send(world, at, number + 1).await
                     };
                     let (first, second) = join(request.send(world, at, number + 2), later).await;
@@ -189,27 +189,41 @@ async fn measure(world: &Shared, members: u64) -> Vec<String> {
     failures
 }
 
-#[tokio::test(start_paused = true)]
-async fn requests_take_their_stated_round_trips() {
+async fn check_bounds(members: u64, stride: usize) {
     raftkv_net::blocking::in_place();
-    for members in [3, 5] {
-        let settings = Settings { snapshot_count: u64::MAX, segment_bytes: 1 << 20, ..Settings::default() };
-        let world = World::new(1, settings);
-        {
-            let mut world = lock(&world);
-            (world.scripted, world.net.latency) = (true, ROUND_TRIP / 2);
-            for id in 1..=members {
-                world.add_host(id, true);
-                world.host(id).sync_millis = FSYNC;
-            }
-            world.oracle.bootstrapped(1..=members);
-            (1..=members).for_each(|id| world.start(id));
+    let settings = Settings { snapshot_count: u64::MAX, segment_bytes: 1 << 20, ..Settings::default() };
+    let world = World::new(1, settings);
+    {
+        let mut world = lock(&world);
+        (world.scripted, world.net.latency) = (true, ROUND_TRIP / 2);
+        for id in 1..=members {
+            world.add_host(id, true);
+            world.host(id).sync_millis = FSYNC;
         }
-        run_until(&world, 5000).await;
-        tokio::select! {
-            biased;
-            failures = measure(&world, members) => assert!(failures.is_empty(), "{members} members: {failures:#?}"),
-            () = run_until(&world, 3_600_000) => panic!("{:?}", lock(&world).oracle.failure()),
-        }
+        world.oracle.bootstrapped(1..=members);
+        (1..=members).for_each(|id| world.start(id));
     }
+    run_until(&world, 5000).await;
+    tokio::select! {
+        biased;
+        failures = measure(&world, members, stride) => assert!(failures.is_empty(), "{members} members: {failures:#?}"),
+        () = run_until(&world, 3_600_000) => panic!("{:?}", lock(&world).oracle.failure()),
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn three_members_take_the_stated_round_trips() {
+    check_bounds(3, 7).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn five_members_take_the_stated_round_trips() {
+    check_bounds(5, 7).await;
+}
+
+#[tokio::test(start_paused = true)]
+#[ignore = "a long run, for scripts/check"]
+async fn long_requests_take_the_stated_round_trips() {
+    check_bounds(3, 1).await;
+    check_bounds(5, 1).await;
 }

@@ -8,6 +8,7 @@
 //! The oracle checks every script. The last command must be `agree`, which repairs all faults and
 //! checks that all members agree.
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
 use std::sync::LazyLock;
@@ -23,16 +24,18 @@ use crate::panics;
 /// Environment variable that makes the test update the scripts.
 const RECORD: &str = "RAFTKV_RECORD_SCRIPTS";
 
-/// Runs all scripts. Panics with the differences, or records the new output if [`RECORD`] is set.
-pub fn check_all() {
+/// Runs the scripts whose names are selected. Panics with the differences, or records the new output
+/// if [`RECORD`] is set.
+pub fn check_all(is_selected: impl Fn(&str) -> bool) {
     let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("scripts");
     let entries = fs::read_dir(&dir).expect("read the scripts directory");
-    let mut files: Vec<_> = entries.map(|entry| entry.expect("read the scripts directory").path()).collect();
-    files.sort();
-    assert!(!files.is_empty(), "no scripts in {}", dir.display());
+    let names = entries.map(|entry| entry.expect("read the scripts directory").file_name());
+    let names = names.map(|name| name.to_string_lossy().into_owned());
+    let names = BTreeSet::from_iter(names.filter(|name| is_selected(name)));
+    assert!(!names.is_empty(), "no scripts in {}", dir.display());
     let mut failures = Vec::new();
-    for file in files {
-        let name = file.file_name().expect("a listed file has a name").to_string_lossy().into_owned();
+    for name in names {
+        let file = dir.join(&name);
         let expected = fs::read_to_string(&file).expect("read a script");
         let (output, outcome) = run_script(&expected);
         if let Err(why) = outcome {

@@ -328,54 +328,65 @@ fn check_replay(backup: &State, state: &State, model: &Model, times: &BTreeMap<u
     assert_eq!(leases(&restore(None)), leases(state));
 }
 
-proptest! {
-    #![proptest_config(ProptestConfig::with_cases(300))]
-
-    #[test]
-    fn store_agrees_with_model(steps in prop::collection::vec(step(), 1..60)) {
-        let (mut state, mut model) = (Store::initial(1), Model::default());
-        let (mut term, mut time) = (1, Timestamp::default());
-        let (mut times, mut backup) = (BTreeMap::new(), None);
-        for (counter, step) in (1..).zip(&steps) {
-            match *step {
-                Step::Election { terms, .. } => term += terms,
-                Step::Tick { clock_millis, unix_millis } => {
-                    time.clock_millis = time.clock_millis.saturating_add_signed(clock_millis);
-                    time.unix_millis = time.unix_millis.saturating_add_signed(unix_millis);
-                }
-                _ => {}
+/// Applies the steps to the store and to the model, and compares them after each one.
+fn check_steps(steps: &[Step]) {
+    let (mut state, mut model) = (Store::initial(1), Model::default());
+    let (mut term, mut time) = (1, Timestamp::default());
+    let (mut times, mut backup) = (BTreeMap::new(), None);
+    for (counter, step) in (1..).zip(steps) {
+        match *step {
+            Step::Election { terms, .. } => term += terms,
+            Step::Tick { clock_millis, unix_millis } => {
+                time.clock_millis = time.clock_millis.saturating_add_signed(clock_millis);
+                time.unix_millis = time.unix_millis.saturating_add_signed(unix_millis);
             }
-            let Some(envelope) = envelope(step, &state) else {
-                let mut snapshot = Vec::new();
-                write_snapshot(&state, &mut snapshot).unwrap();
-                let restored = read_snapshot(&snapshot[..]).unwrap();
-                assert_eq!(restored, state.state);
-                state = restored.into();
-                continue;
-            };
-            let is_transferred = matches!(step, Step::Election { is_transferred: true, .. });
-            let (mut results, before) = (Results::new(), model.revision);
-            // The store defers what is too much work for an ordinary envelope.
-            for envelope in [envelope.clone(), Envelope { is_long: true, ..envelope.clone() }] {
-                let write = (RequestId { node: 1, boot: 1, counter }, envelope.encode().unwrap());
-                let writes = Writes::pack(Stamp { time, is_transferred }, &[write]).remove(0);
-                let entry = Entry::new(state.applied() + 1, term, &writes);
-                apply_entry(&mut state, &entry, entry.decode::<Store>().unwrap(), |output| results = output);
-                model.begin_entry(&entry);
-                if !results.is_empty() || envelope.commands.is_empty() {
-                    break;
-                }
-                check(&state, &model);
-            }
-            results.iter_mut().for_each(model::clear_expiries);
-            prop_assert_eq!(results, model.apply(&envelope));
-            check(&state, &model);
-            times.extend((before + 1..=model.revision).map(|revision| (revision, model.time.unix_millis)));
-            if matches!(step, Step::Backup) && state.journal().is_recording() {
-                backup = Some(state.for_backup());
-            }
+            _ => {}
         }
-        check_history(&state, &model, &times);
-        backup.inspect(|backup| check_replay(backup, &state, &model, &times));
+        let Some(envelope) = envelope(step, &state) else {
+            let mut snapshot = Vec::new();
+            write_snapshot(&state, &mut snapshot).unwrap();
+            let restored = read_snapshot(&snapshot[..]).unwrap();
+            assert_eq!(restored, state.state);
+            state = restored.into();
+            continue;
+        };
+        let is_transferred = matches!(step, Step::Election { is_transferred: true, .. });
+        let (mut results, before) = (Results::new(), model.revision);
+        // The store defers what is too much work for an ordinary envelope.
+        for envelope in [envelope.clone(), Envelope { is_long: true, ..envelope.clone() }] {
+            let write = (RequestId { node: 1, boot: 1, counter }, envelope.encode().unwrap());
+            let writes = Writes::pack(Stamp { time, is_transferred }, &[write]).remove(0);
+            let entry = Entry::new(state.applied() + 1, term, &writes);
+            apply_entry(&mut state, &entry, entry.decode::<Store>().unwrap(), |output| results = output);
+            model.begin_entry(&entry);
+            if !results.is_empty() || envelope.commands.is_empty() {
+                break;
+            }
+            check(&state, &model);
+        }
+        results.iter_mut().for_each(model::clear_expiries);
+        assert_eq!(results, model.apply(&envelope));
+        check(&state, &model);
+        times.extend((before + 1..=model.revision).map(|revision| (revision, model.time.unix_millis)));
+        if matches!(step, Step::Backup) && state.journal().is_recording() {
+            backup = Some(state.for_backup());
+        }
     }
+    check_history(&state, &model, &times);
+    backup.inspect(|backup| check_replay(backup, &state, &model, &times));
+}
+
+fn check_cases(cases: u32) {
+    proptest!(ProptestConfig::with_cases(cases), |(steps in prop::collection::vec(step(), 1..60))| check_steps(&steps));
+}
+
+#[test]
+fn store_agrees_with_model() {
+    check_cases(60);
+}
+
+#[test]
+#[ignore = "a long run, for scripts/check"]
+fn long_store_agrees_with_model() {
+    check_cases(300);
 }

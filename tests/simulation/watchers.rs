@@ -191,7 +191,17 @@ async fn read_as_user(cluster: &Cluster, epochs: &Epochs) {
 
 #[test]
 fn nothing_reaches_a_user_after_a_revocation() {
-    for seed in 0..8 {
+    check_revocations(2);
+}
+
+#[test]
+#[ignore = "a long run, for scripts/check"]
+fn long_nothing_reaches_a_revoked_user() {
+    check_revocations(8);
+}
+
+fn check_revocations(seeds: u64) {
+    for seed in 0..seeds {
         let epochs = Epochs::default();
         Cluster::run(seed, Command::Auth(AuthChange::Bootstrap.into()), async |cluster| {
             tokio::join!(administer(cluster, &epochs), join_all((0..3).map(|_| read_as_user(cluster, &epochs))));
@@ -251,8 +261,18 @@ async fn watch_keys(cluster: &Cluster, pause_millis_max: usize) -> (Changes, boo
 
 #[test]
 fn each_watcher_gets_all_events_or_an_error() {
+    check_watchers(3);
+}
+
+#[test]
+#[ignore = "a long run, for scripts/check"]
+fn long_each_watcher_gets_all_events_or_an_error() {
+    check_watchers(20);
+}
+
+fn check_watchers(seeds: u64) {
     let mut canceled = Vec::new();
-    for seed in 0..20 {
+    for seed in 0..seeds {
         Cluster::run(seed, Command::Alarm { member: None }, async |cluster| {
             let watchers = join_all([1, 1, 50, 500, 5000].map(|pause_millis| watch_keys(cluster, pause_millis)));
             let (changes, watchers) = tokio::join!(write_keys(cluster), watchers);

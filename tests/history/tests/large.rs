@@ -158,9 +158,15 @@ fn ten_thousand_operations_on_one_key_pass() {
 }
 
 #[test]
-fn hundred_thousand_operations_pass() {
+#[ignore = "a long run, for scripts/check"]
+fn long_hundred_thousand_operations_pass() {
     passes("100 keys", Load { operations: 100_000, clients: 64, keys: 100, ..LOAD }, 4);
     passes("1 key", Load { operations: 100_000, clients: 64, ..LOAD }, 4);
+}
+
+#[test]
+fn ten_thousand_operations_on_many_keys_pass() {
+    passes("100 keys", Load { clients: 64, keys: 100, ..LOAD }, 4);
 }
 
 #[test]

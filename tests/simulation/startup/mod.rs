@@ -173,9 +173,19 @@ fn check_membership(world: &World) -> Result<(), String> {
     })
 }
 
+#[test]
+fn each_flag_style_survives_some_accidents() {
+    const FAULT_MILLIS: Millis = 60_000;
+    for seed in 0..Style::ALL.len() as u64 {
+        let outcome = run(seed, FAULT_MILLIS, true);
+        assert!(outcome.failure.is_none(), "{}", outcome.report(seed, FAULT_MILLIS));
+    }
+}
+
 /// Runs seeds until each flag style has had each common accident, and all table rows were reached.
 #[test]
-fn unchanged_flags_survive_all_accidents() {
+#[ignore = "a long run, for scripts/check"]
+fn long_unchanged_flags_survive_all_accidents() {
     const FAULT_MILLIS: Millis = 200_000;
     const RUNS_MAX: u64 = 400;
     let accidents =
