@@ -121,11 +121,10 @@ async fn serve(config: Config, shares: Shares, raft: &Handle, started: Instant) 
     tokio::spawn(async move { background.run().await });
 
     if let Some(schedule) = config.backups.schedule().map_err(Error::Usage)? {
-        schedule
-            .start(service.clone(), config.log_options(shares.log_bytes, tls.clone()), backup_metrics.clone())
-            .map_err(Error::Runtime)?;
+        let disk_usage = config.log_options(shares.log_bytes, tls.clone()).disk_usage();
+        schedule.start(service.backup_source(), disk_usage, backup_metrics.clone()).map_err(Error::Runtime)?;
     } else {
-        tokio::spawn(backup::run_without_schedule(service.clone()));
+        tokio::spawn(backup::run_without_schedule(service.backup_source()));
     }
 
     if !is_client_local && !config.requires_certificate() {

@@ -71,6 +71,6 @@ impl Archive {
             }
         };
         // If this fails, the next leader uploads the same records again.
-        service.record_backup(term, "", change).await.ok();
+        service.backup_source().replicate(term, "", change).await.ok();
     }
 }

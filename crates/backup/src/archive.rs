@@ -8,8 +8,8 @@
 //! ```
 
 use bytes::Bytes;
+use raftkv_kv::backup::{Journal, JournalPosition};
 use raftkv_kv::moment::Time;
-use raftkv_kv::{Journal, JournalPosition};
 use raftkv_log::ClusterId;
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::{Xxh3Default, xxh3_128};

@@ -8,7 +8,7 @@ use std::path::{self, Path, PathBuf};
 use std::time::Duration;
 
 use futures_util::StreamExt;
-use raftkv_log::Options;
+use raftkv_log::DiskUsage;
 use raftkv_net::blocking;
 use tempfile::NamedTempFile;
 use tokio::sync::Mutex;
@@ -43,14 +43,14 @@ impl Directory {
 
     /// Returns the free space, less what the `log` may still need if it is on the same disk. That
     /// may be negative.
-    pub async fn room_bytes(&self, log: &Options, state_bytes: u64) -> Result<i64, Error> {
+    pub async fn room_bytes(&self, log: &DiskUsage, state_bytes: u64) -> Result<i64, Error> {
         let (path, log) = (self.0.clone(), log.clone());
         step("find the free space in", &self.0, move || {
             // The first backup creates the directory.
             let path = path::absolute(path)?;
             let existing = path.ancestors().find(|path| path.exists()).unwrap_or(&path);
             let stats = rustix::fs::statvfs(existing)?;
-            let is_shared = fs::metadata(existing)?.dev() == fs::metadata(&log.data_dir)?.dev();
+            let is_shared = fs::metadata(existing)?.dev() == fs::metadata(log.data_dir())?.dev();
             let reserved = if is_shared { log.growth_bytes_max(state_bytes).map_err(io::Error::other)? } else { 0 };
             Ok((stats.f_bavail * stats.f_frsize).cast_signed() - reserved.cast_signed())
         })

@@ -8,8 +8,7 @@ use std::path::Path;
 use bytesize::ByteSize;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
-use raftkv_kv::Moment;
-use raftkv_kv::moment;
+use raftkv_kv::moment::{self, Moment};
 use raftkv_log::ClusterId;
 use tempfile::NamedTempFile;
 

@@ -4,8 +4,7 @@ use std::fs::File;
 use std::io::Read;
 use std::path::Path;
 
-use raftkv_kv::Store;
-use raftkv_kv::store::{State, read_corrupt};
+use raftkv_kv::backup::{State, Store, read_corrupt};
 use raftkv_log::offline::{self, Contents, SnapshotFile};
 use raftkv_log::{LogPosition, StartError, WalError};
 

@@ -1,5 +1,8 @@
 //! Takes, stores and restores backups. `docs/design/backups.md` has the design.
 //!
+//! The crate sees the store only through [`raftkv_kv::backup`]. Of a running log, it knows only
+//! the [`DiskUsage`](raftkv_log::DiskUsage). A restore writes through [`raftkv_log::offline`].
+//!
 //! ```text
 //! schedule/      writes backups and the archive   target.rs      a directory or an S3 prefix
 //! status.rs      the outcome, on every member     directory.rs   writes files durably

@@ -15,8 +15,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::iter;
 
-use raftkv_kv::Moment;
-use raftkv_kv::moment::Time;
+use raftkv_kv::moment::{Moment, Time};
 use raftkv_log::ClusterId;
 
 use super::PARTIAL;

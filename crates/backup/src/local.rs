@@ -5,8 +5,8 @@ use std::fs;
 use std::io::Read;
 use std::path::{Path, PathBuf};
 
-use raftkv_kv::Moment;
-use raftkv_kv::store::{State, read_snapshot};
+use raftkv_kv::backup::{State, read_snapshot};
+use raftkv_kv::moment::Moment;
 use raftkv_log::offline;
 use tempfile::TempPath;
 

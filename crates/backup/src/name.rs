@@ -3,7 +3,7 @@
 
 use std::fmt;
 
-use raftkv_kv::JournalPosition;
+use raftkv_kv::backup::JournalPosition;
 use raftkv_kv::moment::Time;
 use raftkv_log::ClusterId;
 use sha2::{Digest, Sha256};

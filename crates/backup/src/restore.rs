@@ -7,9 +7,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, UNIX_EPOCH};
 
-use raftkv_kv::BUMPED_REVISION_MAX;
-use raftkv_kv::Store;
-use raftkv_kv::store::{InvalidSnapshot, State, read_revision};
+use raftkv_kv::backup::{BUMPED_REVISION_MAX, InvalidSnapshot, State, Store, read_revision};
 use raftkv_log::discovery::{ClusterView, DiscoveryError, Report};
 use raftkv_log::offline::{self, LockedDir, Salvaged};
 use raftkv_log::{ClusterId, ListenError, Member, PeerUrl, StartError, Tls, WalError};

@@ -6,7 +6,7 @@ use std::collections::{BTreeSet, VecDeque};
 
 use bytesize::ByteSize;
 use raftkv_kv::moment::Time;
-use raftkv_log::{ClusterId, Options};
+use raftkv_log::{ClusterId, DiskUsage};
 use tracing::warn;
 
 use super::Error;
@@ -21,7 +21,7 @@ pub struct Retention<'a> {
     pub backups: VecDeque<(Name, u64)>,
     archives: Vec<(Name, u64)>,
     /// The log, which may share its disk with the target.
-    log: &'a Options,
+    log: &'a DiskUsage,
     /// The size of the store, which determines how much the log and the snapshots may grow.
     state_bytes: u64,
 }
@@ -31,7 +31,7 @@ impl<'a> Retention<'a> {
         target: &'a Target,
         listing: &Listing,
         cluster_id: ClusterId,
-        log: &'a Options,
+        log: &'a DiskUsage,
         state_bytes: u64,
     ) -> Self {
         let [backups, archives] = [&listing.backups, &listing.archives]

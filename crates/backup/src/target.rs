@@ -1,6 +1,6 @@
 //! A directory or an S3 prefix that holds backups.
 
-use raftkv_log::Options;
+use raftkv_log::DiskUsage;
 
 use super::bucket::{Bucket, PART_BYTES_MIN};
 use super::directory::Directory;
@@ -39,7 +39,7 @@ impl Target {
 
     /// Returns how many bytes the target can take, or `None` if that is unknown. On the disk of the
     /// `log`, backups leave room for its growth.
-    pub(super) async fn room_bytes(&self, log: &Options, state_bytes: u64) -> Result<Option<i64>, Error> {
+    pub(super) async fn room_bytes(&self, log: &DiskUsage, state_bytes: u64) -> Result<Option<i64>, Error> {
         match self {
             Target::Directory(directory) => directory.room_bytes(log, state_bytes).await.map(Some),
             Target::Bucket(_) => Ok(None),

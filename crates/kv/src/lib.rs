@@ -10,10 +10,12 @@
 //! and then uses the local store.
 //!
 //! All decisions about ordering, consistency and time are made in this crate, where the simulation
-//! tests them. Front ends use only the names at the crate root.
+//! tests them. Front ends use only the names at the crate root, and the backups those in
+//! [`backup`] and [`moment`].
 
 #![warn(missing_docs, clippy::disallowed_types)]
 
+pub mod backup;
 pub mod command;
 pub mod duration;
 pub mod moment;

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use futures_util::stream;
+use raftkv_kv::backup::{Journal, JournalChange};
 use raftkv_kv::moment::Time;
-use raftkv_kv::{Journal, JournalChange};
 use raftkv_net::Backoff;
 use tokio::sync::{Mutex, MutexGuard, OnceCell};
 use tokio::time::{Instant, sleep};
@@ -44,10 +44,10 @@ impl<'a> Archiver<'a> {
     }
 
     pub async fn run(&self) {
-        let (service, mut due) = (&self.leader.scheduler.service, Instant::now());
+        let (source, mut due) = (&self.leader.scheduler.source, Instant::now());
         let mut backoff = Backoff::new(RETRY_DELAY_MIN, RETRY_DELAY_MAX);
         loop {
-            let bytes = service.journal().size_bytes();
+            let bytes = source.journal().size_bytes();
             if bytes == 0 || bytes < FILE_BYTES && Instant::now() < due {
                 sleep(POLL_INTERVAL).await;
                 continue;
@@ -76,10 +76,10 @@ impl<'a> Archiver<'a> {
         let Leader { scheduler, cluster_id, .. } = *self.leader;
         let target = self.target.get_or_try_init(|| Target::open(&scheduler.schedule.location)).await?;
         let guard = self.lock_uploads().await;
-        let journal = scheduler.service.journal();
+        let journal = scheduler.source.journal();
         // Only the next full backup can make archive files obsolete, so they must leave room for
         // it.
-        let bytes = journal.size_bytes() + scheduler.service.size_bytes();
+        let bytes = journal.size_bytes() + scheduler.source.size_bytes();
         if !scheduler.has_room(target, bytes).await? {
             scheduler.retention(target, &target.list().await?, cluster_id).make_room(bytes).await?;
         }
@@ -96,11 +96,11 @@ impl<'a> Archiver<'a> {
     /// Discards the journal if uploads fail and the log needs its space. Each snapshot contains the
     /// journal, so a failing target could otherwise fill the disk and stop writes.
     pub async fn protect_log(&self) {
-        let (leader, Scheduler { service, log, .. }) = (self.leader, self.leader.scheduler);
-        let disk = Directory(log.data_dir.clone());
+        let (leader, Scheduler { source, log, .. }) = (self.leader, self.leader.scheduler);
+        let disk = Directory(log.data_dir().to_owned());
         loop {
             sleep(POLL_INTERVAL).await;
-            let (start, bytes) = (service.journal().start(), service.journal().size_bytes());
+            let (start, bytes) = (source.journal().start(), source.journal().size_bytes());
             let is_stuck = bytes >= FILE_BYTES && leader.archive_error.borrow().is_some();
             if is_stuck && disk.room_bytes(log, leader.scheduler.snapshot_bytes()).await.is_ok_and(i64::is_negative) {
                 leader.open_gap(Some(Time(start.unix_millis)), DISK_SHORT);

@@ -4,7 +4,7 @@ use std::io;
 use std::time::Duration;
 
 use futures_util::{StreamExt, stream};
-use raftkv_kv::JournalChange;
+use raftkv_kv::backup::{JournalChange, ServiceError};
 use raftkv_kv::moment::Time;
 use raftkv_net::Backoff;
 use tokio::time::{Instant, sleep};
@@ -34,7 +34,7 @@ pub struct FullBackups<'a> {
 
 impl FullBackups<'_> {
     pub async fn run(&self) {
-        let (leader, Scheduler { schedule, service, .. }) = (self.leader, self.leader.scheduler);
+        let (leader, Scheduler { schedule, source, .. }) = (self.leader, self.leader.scheduler);
         let delay_max = (schedule.interval / 4).clamp(RETRY_DELAY_MIN, RETRY_DELAY_MAX);
         let (mut backoff, mut retry_at) = (Backoff::new(RETRY_DELAY_MIN, delay_max), Instant::now());
         // A new leader may have another directory than its predecessor.
@@ -47,7 +47,7 @@ impl FullBackups<'_> {
                 let error = self.ensure_backup(&mut has_checked_target).await.err();
                 error.iter().for_each(|error| warn!(%error, "scheduled backup failed"));
                 // If the target cannot keep up with the writes, one gap follows the other.
-                match error.is_some() || has_gap || !service.journal().is_recording() {
+                match error.is_some() || has_gap || !source.journal().is_recording() {
                     true => retry_at = Instant::now() + backoff.next_delay(),
                     false => backoff.reset(),
                 }
@@ -58,7 +58,7 @@ impl FullBackups<'_> {
     }
 
     fn note_stopped_journal(&self) {
-        let journal = self.leader.scheduler.service.journal();
+        let journal = self.leader.scheduler.source.journal();
         if !journal.is_recording() {
             // A leader without a schedule has discarded the journal, and moved its end.
             let archived = self.leader.record.borrow().archive.as_ref().map(|last| last.time);
@@ -70,9 +70,9 @@ impl FullBackups<'_> {
     /// Takes a full backup if one is needed, and applies the retention. Sets `has_checked_target`
     /// even if the retention then fails.
     async fn ensure_backup(&self, has_checked_target: &mut bool) -> Result<(), Error> {
-        let (leader, Scheduler { schedule, service, .. }) = (self.leader, self.leader.scheduler);
+        let (leader, Scheduler { schedule, source, .. }) = (self.leader, self.leader.scheduler);
         let target = Target::open(&schedule.location).await?;
-        let archived = Hash::of(service.journal().start());
+        let archived = Hash::of(source.journal().start());
         let listing = target.list().await?;
         // This proves that the listing has nothing from a later leader.
         leader.confirm().await.map_err(|error| leader.not_taken(error))?;
@@ -115,7 +115,7 @@ impl FullBackups<'_> {
     fn check_chain(&self, listing: &Listing, newest: Option<Name>, archived: Hash) {
         let leader = self.leader;
         let Some(newest) = newest else { return leader.open_gap(None, FILES_MISSING) };
-        let (after, revision) = (Some(listing.end(&newest).time), leader.scheduler.service.position().revision);
+        let (after, revision) = (Some(listing.end(&newest).time), leader.scheduler.source.revision());
         let is_later = |name: &Name| name.cluster_id == newest.cluster_id && name.index >= newest.index;
         if listing
             .archives
@@ -133,8 +133,8 @@ impl FullBackups<'_> {
     /// Returns the `newest` backup if no new one is needed: there is no gap, the public keys are
     /// the same, and the backup is from this interval or the store has not changed since.
     async fn reuse(&self, target: &Target, newest: Option<Name>) -> Result<Option<Success>, Error> {
-        let (leader, Scheduler { schedule, service, .. }) = (self.leader, self.leader.scheduler);
-        let (journal, record, now) = (service.journal(), leader.record.borrow().clone(), leader.now());
+        let (leader, Scheduler { schedule, source, .. }) = (self.leader, self.leader.scheduler);
+        let (journal, record, now) = (source.journal(), leader.record.borrow().clone(), leader.now());
         let is_usable = journal.is_recording()
             && !record.has_open_gap()
             && record.last.as_ref().is_none_or(|last| last.recipients == schedule.recipients.fingerprint());
@@ -155,22 +155,22 @@ impl FullBackups<'_> {
 
     /// Writes and verifies a new backup, and adds it to the `retention`.
     async fn take(&self, target: &Target, listing: &Listing, retention: &mut Retention<'_>) -> Result<Success, Error> {
-        let (leader, service) = (self.leader, &self.leader.scheduler.service);
-        let about_bytes = service.size_bytes();
-        retention.make_room(about_bytes + service.journal().size_bytes()).await?;
+        let (leader, source) = (self.leader, &self.leader.scheduler.source);
+        let about_bytes = source.size_bytes();
+        retention.make_room(about_bytes + source.journal().size_bytes()).await?;
 
         // An archive file must end exactly at the backup, so that the next one continues both.
         let guard = self.archiver.lock_uploads().await;
         self.note_stopped_journal();
         // A new chain has new hashes, so no file from before a gap can continue it.
-        let starts_chain = !service.journal().is_recording() || leader.record.borrow().has_open_gap();
+        let starts_chain = !source.journal().is_recording() || leader.record.borrow().has_open_gap();
         if starts_chain {
-            self.archiver.upload(&guard, target, &service.journal()).await?;
+            self.archiver.upload(&guard, target, &source.journal()).await?;
             leader.record.borrow_mut().archive = None;
-            leader.replicate(service.journal_reset()).await?;
+            leader.replicate(JournalChange::Reset { bytes_max: source.journal_bytes_max() }).await?;
         }
-        let (mut parts, journal) = service.backup().await.map_err(|error| match error {
-            raftkv_kv::Error::BackupRuns => leader.not_taken("a client is downloading a backup from the leader"),
+        let (mut parts, journal) = source.snapshot().await.map_err(|error| match error {
+            ServiceError::BackupRuns => leader.not_taken("a client is downloading a backup from the leader"),
             error => leader.not_taken(error),
         })?;
         let (time, end, cluster_id) = (leader.now(), journal.end(), leader.cluster_id);

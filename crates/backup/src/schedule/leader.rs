@@ -4,8 +4,9 @@ use std::cell::RefCell;
 use std::fmt::Display;
 use std::io;
 
+use raftkv_kv::backup::JournalChange;
 use raftkv_kv::moment::Time;
-use raftkv_kv::{ClusterId, JournalChange};
+use raftkv_log::ClusterId;
 use tokio::time::sleep;
 use tracing::{debug, warn};
 
@@ -33,10 +34,12 @@ impl<'a> Leader<'a> {
     /// Waits at a read barrier, after which this member has the last record of the previous leader.
     pub async fn begin(scheduler: &'a Scheduler, term: u64) -> Self {
         let cluster_id = loop {
-            match scheduler.service.caught_up().await.ok().and(scheduler.service.known_cluster_id()) {
-                Some(cluster_id) => break cluster_id,
-                None => sleep(POLL_INTERVAL).await,
+            if scheduler.source.leads(term).await.is_ok()
+                && let Ok(cluster_id) = scheduler.source.cluster_id().await
+            {
+                break cluster_id;
             }
+            sleep(POLL_INTERVAL).await;
         };
         Leader {
             scheduler,
@@ -49,15 +52,12 @@ impl<'a> Leader<'a> {
 
     /// Returns the cluster's time, which the changes in the archive have, too.
     pub fn now(&self) -> Time {
-        Time(self.scheduler.service.now().unix_millis)
+        self.scheduler.source.now()
     }
 
     /// Confirms with a quorum that this member still leads in its term.
     pub async fn confirm(&self) -> io::Result<()> {
-        let service = &self.scheduler.service;
-        service.caught_up().await.map_err(io::Error::other)?;
-        let leadership = service.leadership();
-        match (leadership.term, leadership.leader) == (self.term, service.id()) {
+        match self.scheduler.source.leads(self.term).await.map_err(io::Error::other)? {
             true => Ok(()),
             false => Err(io::Error::other("this member is no longer the leader")),
         }
@@ -78,7 +78,7 @@ impl<'a> Leader<'a> {
     /// Replicates the record, together with a change of the journal.
     pub async fn replicate(&self, change: JournalChange) -> Result<(), Error> {
         let json = serde_json::to_string(&self.public_record()).expect("a record is serializable");
-        self.scheduler.service.record_backup(self.term, &json, change).await.map_err(|error| self.not_taken(error))
+        self.scheduler.source.replicate(self.term, &json, change).await.map_err(|error| self.not_taken(error))
     }
 
     fn public_record(&self) -> Record {
@@ -113,7 +113,7 @@ impl<'a> Leader<'a> {
     }
 
     pub fn success(&self, target: &Target, (name, checksum): (Name, Checksum)) -> Success {
-        let (url, member) = (target.url(&name.to_string()), self.scheduler.service.id());
+        let (url, member) = (target.url(&name.to_string()), self.scheduler.source.member());
         let (size_bytes, checksum) = (checksum.bytes, format!("{:032x}", checksum.hash));
         let recipients = self.scheduler.schedule.recipients.fingerprint();
         Success { time: name.time, member, url, size_bytes, revision: name.revision, checksum, recipients }
@@ -122,7 +122,7 @@ impl<'a> Leader<'a> {
     pub fn failure(&self, error: &Error) -> FailedAttempt {
         self.scheduler.metrics.failures.inc();
         let message = error.to_string().chars().take(MESSAGE_CHARS_MAX).collect();
-        FailedAttempt { time: self.now(), member: self.scheduler.service.id(), message }
+        FailedAttempt { time: self.now(), member: self.scheduler.source.member(), message }
     }
 
     pub fn not_taken(&self, why: impl Display) -> Error {

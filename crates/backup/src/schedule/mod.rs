@@ -15,9 +15,9 @@ use std::sync::Arc;
 use std::time::Duration;
 use std::{io, thread};
 
+use raftkv_kv::backup::{BackupSource, JournalChange};
 use raftkv_kv::moment::Time;
-use raftkv_kv::{ClusterId, JournalChange, Service};
-use raftkv_log::Options;
+use raftkv_log::{ClusterId, DiskUsage};
 use tokio::time::sleep;
 use tracing::debug;
 
@@ -55,12 +55,12 @@ pub struct Schedule {
 impl Schedule {
     /// Runs the schedule until the process exits. It has a thread and a runtime of its own, so that
     /// hashing, encryption and a hung target never hold up clients or the shutdown.
-    pub fn start(self, service: Service, log: Options, metrics: Arc<Metrics>) -> io::Result<()> {
-        let scheduler = Scheduler { schedule: self, service, log, metrics };
+    pub fn start(self, source: BackupSource, log: DiskUsage, metrics: Arc<Metrics>) -> io::Result<()> {
+        let scheduler = Scheduler { schedule: self, source, log, metrics };
         scheduler.show(Record::default());
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         let run = async move || {
-            let lead = scheduler.service.while_leading(|term| scheduler.lead(term));
+            let lead = scheduler.source.while_leading(|term| scheduler.lead(term));
             tokio::join!(scheduler.observe(), scheduler.protect_log(), lead);
         };
         thread::Builder::new().name("backup".to_owned()).spawn(move || runtime.block_on(run())).map(drop)
@@ -79,24 +79,23 @@ impl Schedule {
 
 /// Runs on a member without a schedule. While it leads, it turns the journal off, because nothing
 /// would archive and release its records.
-pub async fn run_without_schedule(service: Service) {
+pub async fn run_without_schedule(source: BackupSource) {
     let lead = async |term| loop {
         sleep(JOURNAL_CHECK_INTERVAL).await;
-        let journal = service.journal();
+        let journal = source.journal();
         if (journal.is_recording() || journal.size_bytes() > 0)
-            && let Err(error) =
-                service.record_backup(term, &service.backup_record(), JournalChange::Reset { bytes_max: 0 }).await
+            && let Err(error) = source.replicate(term, &source.record(), JournalChange::Reset { bytes_max: 0 }).await
         {
             debug!(%error, "cannot turn the journal off; retrying");
         }
     };
-    service.while_leading(lead).await;
+    source.while_leading(lead).await;
 }
 
 struct Scheduler {
     schedule: Schedule,
-    service: Service,
-    log: Options,
+    source: BackupSource,
+    log: DiskUsage,
     metrics: Arc<Metrics>,
 }
 
@@ -117,14 +116,14 @@ impl Scheduler {
             retention_seconds: retention.as_secs(),
             keep: *keep,
             encrypted: !recipients.is_empty(),
-            unarchived_bytes: self.service.journal().size_bytes(),
+            unarchived_bytes: self.source.journal().size_bytes(),
             record,
         });
     }
 
     /// Returns the replicated record. An unreadable one counts as empty.
     fn read_record(&self) -> Record {
-        serde_json::from_str(&self.service.backup_record()).unwrap_or_default()
+        serde_json::from_str(&self.source.record()).unwrap_or_default()
     }
 
     /// Deletes old backups when the store has grown and the log needs their space. Followers do so
@@ -135,7 +134,7 @@ impl Scheduler {
         }
         loop {
             sleep(SPACE_CHECK_INTERVAL).await;
-            if let Ok(cluster_id) = self.service.cluster_id().await
+            if let Ok(cluster_id) = self.source.cluster_id().await
                 && let Err(error) = self.make_room_for_log(cluster_id).await
             {
                 debug!(%error, "cannot check the space for the log; the next backup reports why");
@@ -163,7 +162,7 @@ impl Scheduler {
 
     /// Estimates the size of a snapshot, which also contains the journal.
     fn snapshot_bytes(&self) -> u64 {
-        self.service.size_bytes() + self.service.journal().size_bytes().max(archiver::FILE_BYTES)
+        self.source.size_bytes() + self.source.journal().size_bytes().max(archiver::FILE_BYTES)
     }
 
     async fn lead(&self, term: u64) {

@@ -11,12 +11,13 @@
 //! audit.rs     who did what                   renewals.rs    batches of lease renewals
 //! auth/        users, roles and logins        watch/         delivers changes to watchers
 //! script/      scripts, as transactions       shared_call.rs one call for many requests
-//! history.rs   who changed what, and when
+//! history.rs   who changed what, and when     backup_source.rs  serves scheduled backups
 //! ```
 
 mod audit;
 mod auth;
 mod backup;
+pub(crate) mod backup_source;
 mod caller;
 mod error;
 mod history;
@@ -278,11 +279,6 @@ impl Service {
     /// Returns a receiver that sees each change of term or leader.
     pub fn watch_leadership(&self) -> tokio::sync::watch::Receiver<Leadership> {
         self.log.watch_leadership()
-    }
-
-    /// Runs `task` once for each term in which this member leads. See [`Handle::while_leading`].
-    pub async fn while_leading<F: Future<Output = ()>>(&self, task: impl FnMut(u64) -> F) {
-        self.log.while_leading(task).await;
     }
 
     /// Returns the position up to which this member has applied the log.

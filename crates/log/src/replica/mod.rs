@@ -4,6 +4,7 @@
 mod apply;
 mod backup;
 pub mod data_dir;
+mod disk_usage;
 mod handle;
 pub mod offline;
 mod options;
@@ -26,6 +27,7 @@ pub use self::apply::ApplyStopped;
 pub use self::apply::{Applier, View};
 pub use self::backup::Backup;
 use self::data_dir::DataDir;
+pub use self::disk_usage::DiskUsage;
 pub use self::handle::Handle;
 pub use self::options::{Options, Owner, StartError, Startup, owner};
 #[cfg(any(test, feature = "testing"))]

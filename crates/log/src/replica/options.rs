@@ -7,11 +7,12 @@ use std::time::Duration;
 use raftkv_net::Tls;
 
 use super::apply::ApplyStopped;
+use super::disk_usage::DiskUsage;
 use crate::channel::{ChangeFailure, Conflict};
 use crate::cluster::{ClusterId, Member, PeerUrl};
 use crate::node::{self, Policy};
-use crate::wal::disk::{Disk, DiskError, RealDisk};
-use crate::wal::identity::{Identity, LOG_DIR, SNAPSHOT_DIR};
+use crate::wal::disk::RealDisk;
+use crate::wal::identity::{Identity, LOG_DIR};
 use crate::wal::mark::{Mark, Marked};
 use crate::wal::{self, SEGMENT_BYTES_MIN, Wal};
 
@@ -95,21 +96,13 @@ impl Options {
         }
     }
 
-    /// Returns by how many bytes the data directory may still grow while the state has
-    /// `state_bytes`. Other files on its disk must leave that much free. This blocks on the disk.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the directory cannot be read.
-    pub fn growth_bytes_max(&self, state_bytes: u64) -> Result<u64, DiskError> {
-        let mut used_bytes = 0;
-        for dir in [LOG_DIR, SNAPSHOT_DIR].map(|name| self.data_dir.join(name)) {
-            for name in RealDisk.list(&dir)? {
-                used_bytes += RealDisk.size(&dir.join(name))?.unwrap_or(0);
-            }
+    /// Returns the options that determine how much disk space the member needs.
+    pub fn disk_usage(&self) -> DiskUsage {
+        DiskUsage {
+            data_dir: self.data_dir.clone(),
+            segment_bytes: self.segment_bytes,
+            snapshots: self.snapshots.clone(),
         }
-        // The first and the last segment are only partly used, and the next one is preallocated.
-        Ok((self.snapshots.disk_bytes_max(state_bytes) + 3 * self.segment_bytes).saturating_sub(used_bytes))
     }
 
     pub(super) fn validate(&self) -> Result<(), StartError> {

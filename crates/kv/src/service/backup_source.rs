@@ -1,0 +1,129 @@
+//! What scheduled backups can do with a running member.
+
+use std::io;
+
+use bytes::Bytes;
+use raftkv_log::ClusterId;
+use tokio::sync::mpsc;
+use tokio::time::sleep;
+
+use super::lists::CHARGE_INTERVAL;
+use super::{Error, Service};
+use crate::command::{Command, JournalChange};
+use crate::moment::Time;
+use crate::store::{HISTORY_BYTES_MIN, Journal, State};
+
+/// A running member, as scheduled backups see it. It cannot write keys.
+///
+/// Methods that are not `async` read the local store, as far as this member has applied the log.
+#[derive(Debug)]
+pub struct BackupSource(Service);
+
+impl Service {
+    /// Returns the handle for this member's scheduled backups.
+    pub fn backup_source(&self) -> BackupSource {
+        BackupSource(self.clone())
+    }
+}
+
+impl BackupSource {
+    /// Returns the ID of this member.
+    pub fn member(&self) -> u64 {
+        self.0.id()
+    }
+
+    /// Returns the cluster ID. A member that has just started may have to wait for it.
+    pub async fn cluster_id(&self) -> Result<ClusterId, Error> {
+        self.0.cluster_id().await
+    }
+
+    /// Returns the cluster's time, which the changes in the journal have, too.
+    pub fn now(&self) -> Time {
+        Time(self.0.now().unix_millis)
+    }
+
+    /// Returns the store's revision.
+    pub fn revision(&self) -> u64 {
+        self.0.position().revision
+    }
+
+    /// Returns the store's approximate size, without the journal.
+    pub fn size_bytes(&self) -> u64 {
+        self.0.size_bytes()
+    }
+
+    /// Returns the changes that are waiting for the archive.
+    pub fn journal(&self) -> Journal {
+        self.0.log.read_stale(|store| store.journal().clone())
+    }
+
+    /// Returns the limit with which to start the journal. It may grow as large as the history.
+    pub fn journal_bytes_max(&self) -> u64 {
+        self.0.history_bytes_max.max(HISTORY_BYTES_MIN)
+    }
+
+    /// Returns the last record from [`BackupSource::replicate`].
+    pub fn record(&self) -> String {
+        self.0.log.read_stale(|store| store.backup_record().to_owned())
+    }
+
+    /// Runs `task` once for each term in which this member leads. See
+    /// [`Handle::while_leading`](raftkv_log::Handle::while_leading).
+    pub async fn while_leading<F: Future<Output = ()>>(&self, task: impl FnMut(u64) -> F) {
+        self.0.log.while_leading(task).await;
+    }
+
+    /// Waits at a read barrier, and returns whether this member still leads in `term`.
+    pub async fn leads(&self, term: u64) -> Result<bool, Error> {
+        self.0.caught_up().await?;
+        let leadership = self.0.leadership();
+        Ok(leadership.term == term && leadership.leader == self.member())
+    }
+
+    /// Replicates the record of scheduled backups, and a change of the journal. It has no effect
+    /// unless `term` is still current.
+    pub async fn replicate(&self, term: u64, record: &str, journal: JournalChange) -> Result<(), Error> {
+        let command = Command::RecordBackup { term, record, journal: journal.into() };
+        let encoded = command.encode().ok_or(Error::TxnTooLarge)?;
+        self.0.log.write(encoded).await?;
+        Ok(())
+    }
+
+    /// Returns the parts of a backup file, and the journal as of that backup.
+    ///
+    /// If the reader is so slow that the copy of the store takes too much memory, the copy is
+    /// released and the parts end with an error.
+    pub async fn snapshot(&self) -> Result<(mpsc::Receiver<io::Result<Bytes>>, Journal), Error> {
+        let (backup, copy) = self.0.begin_backup().await?;
+        let journal = copy.journal().clone();
+        let mut parts = backup.value.parts();
+        let service = self.0.clone();
+        let (sender, receiver) = mpsc::channel(1);
+        tokio::spawn(async move {
+            let forward = async {
+                while let Some(part) = parts.recv().await {
+                    if sender.send(part).await.is_err() {
+                        break;
+                    }
+                }
+            };
+            tokio::select! {
+                biased;
+                () = forward => {}
+                () = until_too_large(&service, &copy) => {
+                    drop((parts, copy));
+                    let why = "clients changed more than half of --quota-bytes meanwhile; use a faster target";
+                    sender.send(Err(io::Error::other(why))).await.ok();
+                }
+            }
+        });
+        Ok((receiver, journal))
+    }
+}
+
+/// Waits until a copy of the store holds more memory of its own than a backup may.
+async fn until_too_large(service: &Service, copy: &State) {
+    while service.log.read_stale(|current| copy.unshared_bytes(current)) <= service.backup_bytes_max() {
+        sleep(CHARGE_INTERVAL).await;
+    }
+}
