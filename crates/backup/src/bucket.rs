@@ -32,7 +32,10 @@ impl Bucket {
     pub(super) async fn open(prefix: &S3Url) -> Result<Self, Error> {
         let bucket = prefix.bucket.clone();
         let client = blocking::run(move || connect::client(&bucket)).await;
-        Ok(Bucket { client: client.map_err(|why| Error::new("use", prefix, why))?, prefix: prefix.clone() })
+        Ok(Bucket {
+            client: client.map_err(|source| Error::S3 { operation: "use", url: prefix.to_string(), source })?,
+            prefix: prefix.clone(),
+        })
     }
 
     /// Opens a URL from the command line. If it names an object, also returns the object's name.
@@ -83,7 +86,7 @@ impl Bucket {
             while part.len() < part_bytes {
                 if chunk.is_empty() {
                     let Some(next) = parts.next().await else { break };
-                    chunk = next.map_err(|error| Error::new("write", self.url(name), error))?;
+                    chunk = next.map_err(|source| Error::Content { url: self.url(name), source })?;
                 }
                 part.extend_from_slice(&chunk.split_to(chunk.len().min(part_bytes - part.len())));
             }
@@ -106,7 +109,7 @@ impl Bucket {
     /// and writes no marker.
     pub(super) async fn put_small(&self, name: &str, parts: impl Parts) -> Result<Checksum, Error> {
         let parts: Vec<Bytes> =
-            parts.try_collect().await.map_err(|error| Error::new("write", self.url(name), error))?;
+            parts.try_collect().await.map_err(|source| Error::Content { url: self.url(name), source })?;
         let mut written = Digest::default();
         parts.iter().for_each(|part| written.add(part));
         self.client.put(&self.key(name), PutPayload::from_iter(parts)).await.map_err(self.failed("write", name))?;
@@ -154,10 +157,7 @@ impl Bucket {
 
     fn failed(&self, operation: &'static str, name: &str) -> impl Fn(object_store::Error) -> Error + use<> {
         let url = self.url(name);
-        move |error| Error {
-            is_full: connect::is_full(&error),
-            ..Error::new(operation, &url, connect::explain(&error))
-        }
+        move |error| Error::S3 { operation, url: url.clone(), source: error.into() }
     }
 }
 

@@ -64,7 +64,7 @@ impl Directory {
         let mut file = step("create", &path, move || create(&directory, &partial)).await?;
         let (mut written, mut synced_bytes) = (Digest::default(), 0);
         while let Some(part) = parts.next().await {
-            let part = part.map_err(|error| Error::new("write", path.display(), error))?;
+            let part = part.map_err(|source| Error::Content { url: path.display().to_string(), source })?;
             written.add(&part);
             let syncs = written.bytes - synced_bytes >= UNSYNCED_BYTES_MAX;
             if syncs {
@@ -134,7 +134,7 @@ fn if_exists<T>(result: io::Result<T>) -> io::Result<Option<T>> {
 
 /// Runs blocking work with a timeout. Steps take turns, so a hung disk holds only one thread.
 async fn step<T: Send + 'static>(
-    operation: &str,
+    operation: &'static str,
     path: &Path,
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> Result<T, Error> {
@@ -147,9 +147,8 @@ async fn step<T: Send + 'static>(
         })
         .await
     };
-    let hung = |_| Err(io::Error::other(format!("the disk did not respond within {STEP_TIMEOUT:?}")));
-    timeout(STEP_TIMEOUT, run).await.unwrap_or_else(hung).map_err(|error| {
-        let is_full = matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded);
-        Error { is_full, ..Error::new(operation, path.display(), error) }
-    })
+    match timeout(STEP_TIMEOUT, run).await {
+        Ok(result) => result.map_err(|error| Error::file(operation, path, error)),
+        Err(_) => Err(Error::Hung { operation, path: path.to_owned(), timeout: STEP_TIMEOUT }),
+    }
 }

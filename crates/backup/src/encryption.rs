@@ -108,7 +108,7 @@ impl Identities {
             let file = IdentityFile::from_buffer(BufReader::new(File::open(path)?))?;
             file.into_identities().map(Identities).map_err(io::Error::other)
         };
-        read().map_err(|error| Error::new("read the private key in", path.display(), error))
+        read().map_err(|error| Error::file("read the private key in", path, error))
     }
 
     /// Returns the plaintext of a file, or `None` if the file is not encrypted. Reading the

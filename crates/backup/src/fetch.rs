@@ -78,13 +78,7 @@ impl Fetch<'_> {
 
     fn single_file(self, file: LocalFile) -> Result<LocalBackup, Error> {
         if self.until.is_some() {
-            let url = file.url.display();
-            return Err(Error::with_message(match file.path().exists() {
-                true => format!(
-                    "{url} has only one moment; to choose another, give the directory or the prefix of --backup-to"
-                ),
-                false => format!("{url} does not exist"),
-            }));
+            return Err(if file.path().exists() { Error::OneMoment(file.url) } else { Error::Missing(file.url) });
         }
         // If the path is not a regular file, opening it later gives a clearer error.
         let file = if file.path().is_file() { self.decrypt(file)? } else { file };
@@ -120,10 +114,7 @@ impl Fetch<'_> {
         {
             let missing = self.find_predecessor(target, orphan).await?;
             let missing = missing.unwrap_or_else(|| "the full backup at the start of an archive".to_owned());
-            return Err(Error::with_message(format!(
-                "{missing} is missing, so {} cannot be applied. Put it back, or choose a moment up to {covered}",
-                url(&orphan)
-            )));
+            return Err(Error::BrokenChain { missing, next: url(&orphan), covered });
         }
         let Some(base) = base else {
             let why = match backups().find(|name| !starts_before(name) && name.kind != Kind::Manual) {
@@ -144,7 +135,7 @@ impl Fetch<'_> {
 
     fn not_covered(&self, location: &Location, why: &str) -> Error {
         let moment = self.until.map(moment::describe).unwrap_or_default();
-        Error::with_message(format!("{location} does not cover {moment}: {why}"))
+        Error::NotCovered { location: location.clone(), moment, why: why.to_owned() }
     }
 
     /// Explains why no archive file leads to a backup.
@@ -177,24 +168,18 @@ impl Fetch<'_> {
             return Ok(*only);
         }
         if clusters.is_empty() {
-            let of = self.cluster_id.map(|id| format!(" of cluster {id}")).unwrap_or_default();
-            let message = format!("{location} has no backups{of}; check the URL, or give that of one backup");
-            return Err(Error::with_message(message));
+            return Err(Error::NoBackups { location: location.clone(), cluster_id: self.cluster_id });
         }
-        let mut message = format!(
-            "{location} has backups of {} clusters, and the latest cluster may lack your data. This is the last moment \
-             of each. Run the command again with one of these flags:",
-            clusters.len()
-        );
+        let mut flags = String::new();
         let newest = |id: &ClusterId| listing.backups.iter().rfind(|(name, _)| Some(*name) == listing.base(*id, None));
         let mut newest = Vec::from_iter(clusters.iter().filter_map(newest));
         newest.sort_by_key(|(name, _)| name.time);
         for (name, bytes) in newest {
             let (End { time, revision, .. }, size) = (listing.end(name), ByteSize(*bytes));
-            write!(message, "\n  --cluster-id {}   {time}, {size}, revision {revision}", name.cluster_id)
+            write!(flags, "\n  --cluster-id {}   {time}, {size}, revision {revision}", name.cluster_id)
                 .expect("writing to a String succeeds");
         }
-        Err(Error::with_message(message))
+        Err(Error::SeveralClusters { location: location.clone(), clusters: clusters.len(), flags })
     }
 
     async fn download(&self, target: &Target, name: &str, progress: &ProgressBar) -> Result<LocalFile, Error> {
@@ -205,7 +190,7 @@ impl Fetch<'_> {
         let file = self.temporary_file()?;
         let mut out = progress.wrap_write::<&File>(file.as_file());
         while let Some(part) = parts.try_next().await? {
-            out.write_all(&part).map_err(|error| Error::new("download to", self.directory.display(), error))?;
+            out.write_all(&part).map_err(|error| Error::file("download to", self.directory, error))?;
         }
         Ok(LocalFile { url, copy: Some(file.into_temp_path()) })
     }
@@ -216,13 +201,13 @@ impl Fetch<'_> {
             return Ok(file);
         };
         let mut copy = self.temporary_file()?;
-        io::copy(&mut plaintext, &mut copy).map_err(|why| Error::new("decrypt", file.url.display(), why))?;
+        io::copy(&mut plaintext, &mut copy).map_err(|why| Error::file("decrypt", &file.url, why))?;
         Ok(LocalFile { copy: Some(copy.into_temp_path()), ..file })
     }
 
     fn temporary_file(&self) -> Result<NamedTempFile, Error> {
         NamedTempFile::with_prefix_in("raftkv-download-", self.directory)
-            .map_err(|error| Error::new("write to", self.directory.display(), error))
+            .map_err(|error| Error::file("write to", self.directory, error))
     }
 }
 

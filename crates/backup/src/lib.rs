@@ -7,12 +7,13 @@
 //! schedule/      writes backups and the archive   target.rs      a directory or an S3 prefix
 //! status.rs      the outcome, on every member     directory.rs   writes files durably
 //! retention.rs   deletes old files                bucket.rs      reads and writes S3 objects
-//! name.rs        the names of the files           connect.rs     S3 settings and errors
+//! name.rs        the names of the files           connect.rs     S3 settings
 //! listing.rs     the time spans that they cover   location.rs    parses URLs
 //! archive.rs     the format of archive files      encryption.rs  the age format
 //! fetch.rs       finds the files for a moment     restore.rs     restore and disaster recovery
 //! local.rs       replays them                     inspect.rs     describes a backup or a directory
 //! bolt.rs        etcd's database format           etcd_snapshot.rs  the keys in it
+//! error.rs       why an operation failed          s3_error.rs    why a request to S3 failed
 //! ```
 
 mod archive;
@@ -21,6 +22,7 @@ mod bucket;
 mod connect;
 mod directory;
 mod encryption;
+mod error;
 pub mod etcd_snapshot;
 pub mod fetch;
 pub mod inspect;
@@ -30,6 +32,7 @@ mod location;
 mod name;
 pub mod restore;
 mod retention;
+mod s3_error;
 mod schedule;
 mod status;
 mod target;
@@ -44,10 +47,12 @@ use xxhash_rust::xxh3::Xxh3Default;
 
 pub use self::bucket::Bucket;
 pub use self::encryption::{Identities, Recipients};
+pub use self::error::{Error, LeaderError};
 pub use self::listing::Listing;
 pub use self::local::LocalBackup;
 pub use self::location::{Location, S3Url};
 pub use self::name::{Kind, Name};
+pub use self::s3_error::S3Error;
 pub use self::schedule::{Schedule, run_without_schedule};
 pub use self::status::{Metrics, Status};
 pub use self::target::Target;
@@ -56,25 +61,6 @@ pub use self::target::Target;
 const PARTIAL: &str = ".partial";
 
 const READ_BYTES: u64 = 256 << 10;
-
-/// A failed operation on a directory or a bucket. The message never contains credentials.
-#[derive(Debug, thiserror::Error)]
-#[error("{message}")]
-pub struct Error {
-    message: String,
-    /// Whether the target has rejected a write for lack of space.
-    is_full: bool,
-}
-
-impl Error {
-    fn new(operation: &str, subject: impl Display, why: impl Display) -> Self {
-        Error::with_message(format!("cannot {operation} {subject}: {why}"))
-    }
-
-    fn with_message(message: String) -> Self {
-        Error { message, is_full: false }
-    }
-}
 
 /// The content of a backup. An error ends it.
 pub trait Parts: Stream<Item = io::Result<Bytes>> + Unpin {}
@@ -123,8 +109,6 @@ impl Digest {
         if self.checksum() == read.checksum() {
             return Ok(self.checksum());
         }
-        let why =
-            format!("the {} bytes read back differ from the {} written; check the storage", read.bytes, self.bytes);
-        Err(Error::new("verify", url, why))
+        Err(Error::Mismatch { url: url.to_string(), read_bytes: read.bytes, written_bytes: self.bytes })
     }
 }

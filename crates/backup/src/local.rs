@@ -111,11 +111,11 @@ impl LocalFile {
             return fs::read(self.path()).map_err(|why| self.unusable(why));
         };
         let mut content = Vec::new();
-        plaintext.read_to_end(&mut content).map_err(|why| Error::new("decrypt", self.url.display(), why))?;
+        plaintext.read_to_end(&mut content).map_err(|why| Error::file("decrypt", &self.url, why))?;
         Ok(content)
     }
 
     pub fn unusable(&self, why: impl Display) -> Error {
-        Error::new("use", self.url.display(), why)
+        Error::Unusable { url: self.url.clone(), why: why.to_string() }
     }
 }

@@ -91,12 +91,7 @@ impl<'a> Retention<'a> {
             let [archives, _] = self.split_archives(newest);
             let older_bytes: u64 = self.backups.iter().take(newest).chain(&archives).map(|(_, bytes)| bytes).sum();
             if older_bytes < missing_bytes {
-                let why = format!(
-                    "it needs {} more, after keeping the newest backup and the space for the log; free some space, or \
-                     choose another disk",
-                    ByteSize(missing_bytes - older_bytes)
-                );
-                return Err(Error::new("write a backup to", self.target.url(""), why));
+                return Err(Error::NoRoom { url: self.target.url(""), missing: ByteSize(missing_bytes - older_bytes) });
             }
             self.delete_oldest().await?;
         }

@@ -86,7 +86,7 @@ impl<'a> Archiver<'a> {
         self.check_predecessor(target, &journal).await?;
         match self.upload(&guard, target, &journal).await {
             // A storage limit shows only when a write fails. Make room for the retry.
-            Err(error) if error.is_full => {
+            Err(error) if error.is_full() => {
                 scheduler.retention(target, &target.list().await?, cluster_id).delete_oldest().await.and(Err(error))
             }
             uploaded => uploaded,

@@ -13,18 +13,17 @@ use tracing::{info, warn};
 use super::archiver::Archiver;
 use super::leader::{FILES_MISSING, Leader, warn_if_not_discarded};
 use super::{POLL_INTERVAL, Scheduler};
-use crate::Error;
 use crate::listing::Listing;
 use crate::name::{Hash, Kind, Name};
 use crate::retention::Retention;
 use crate::status::Success;
 use crate::target::Target;
+use crate::{Error, LeaderError};
 
 /// The delay after a failure or a gap doubles between these, up to a quarter of the interval.
 const RETRY_DELAY_MIN: Duration = Duration::from_secs(1);
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(300);
 
-const JOURNAL_STOPPED: &str = "the unarchived changes exceeded --history-bytes, or a leader had no --backup-to";
 const ROLLED_BACK: &str = "the cluster was rolled back, and lacks changes that the archive has";
 
 pub struct FullBackups<'a> {
@@ -63,7 +62,7 @@ impl FullBackups<'_> {
             // A leader without a schedule has discarded the journal, and moved its end.
             let archived = self.leader.record.borrow().archive.as_ref().map(|last| last.time);
             let after = if journal.size_bytes() > 0 { Some(Time(journal.end().unix_millis)) } else { archived };
-            self.leader.open_gap(after, JOURNAL_STOPPED);
+            self.leader.open_gap(after, &LeaderError::JournalStopped.to_string());
         }
     }
 
@@ -85,7 +84,7 @@ impl FullBackups<'_> {
             Some(success) => success,
             None => match self.take(&target, &listing, &mut retention).await {
                 // A storage limit shows only when a write fails. Make room for the retry.
-                Err(error) if error.is_full => return retention.delete_oldest().await.and(Err(error)),
+                Err(error) if error.is_full() => return retention.delete_oldest().await.and(Err(error)),
                 taken => taken?,
             },
         };
@@ -170,12 +169,12 @@ impl FullBackups<'_> {
             leader.replicate(JournalChange::Reset { bytes_max: source.journal_bytes_max() }).await?;
         }
         let (mut parts, journal) = source.snapshot().await.map_err(|error| match error {
-            ServiceError::BackupRuns => leader.not_taken("a client is downloading a backup from the leader"),
+            ServiceError::BackupRuns => leader.not_taken(LeaderError::ClientDownloads),
             error => leader.not_taken(error),
         })?;
         let (time, end, cluster_id) = (leader.now(), journal.end(), leader.cluster_id);
         if !journal.is_recording() {
-            return Err(leader.not_taken(JOURNAL_STOPPED));
+            return Err(leader.not_taken(LeaderError::JournalStopped));
         }
         match starts_chain {
             // No file precedes these records, and the backup has their effects.
@@ -187,7 +186,8 @@ impl FullBackups<'_> {
         let (index, kind) = (listing.next_index(cluster_id, end.index), Kind::Scheduled { hash: Hash::of(end) });
         let name = Name { cluster_id, time, index, revision: end.revision, kind, is_encrypted: false };
         // A deposed leader must not complete its backup, because its successor takes one.
-        let confirmed = stream::once(leader.confirm()).filter_map(async |leads| leads.err().map(Err));
+        let confirmed =
+            stream::once(leader.confirm()).filter_map(async |leads| leads.map_err(io::Error::other).err().map(Err));
         // The size is an estimate, so each part needs room, too.
         let earlier = &mut *retention;
         let parts = async_stream::try_stream! {

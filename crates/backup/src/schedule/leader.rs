@@ -1,8 +1,6 @@
 //! What the leader's backup tasks share during one term: the record, and the proof of leadership.
 
 use std::cell::RefCell;
-use std::fmt::Display;
-use std::io;
 
 use raftkv_kv::backup::JournalChange;
 use raftkv_kv::moment::Time;
@@ -14,7 +12,7 @@ use super::{POLL_INTERVAL, Scheduler};
 use crate::name::Name;
 use crate::status::{FailedAttempt, Gap, Record, Success};
 use crate::target::Target;
-use crate::{Checksum, Error, Parts};
+use crate::{Checksum, Error, LeaderError, Parts};
 
 /// Keeps the record small, because it is in the log and in every snapshot.
 const MESSAGE_CHARS_MAX: usize = 1000;
@@ -56,11 +54,11 @@ impl<'a> Leader<'a> {
     }
 
     /// Confirms with a quorum that this member still leads in its term.
-    pub async fn confirm(&self) -> io::Result<()> {
-        match self.scheduler.source.leads(self.term).await.map_err(io::Error::other)? {
-            true => Ok(()),
-            false => Err(io::Error::other("this member is no longer the leader")),
+    pub async fn confirm(&self) -> Result<(), LeaderError> {
+        if !self.scheduler.source.leads(self.term).await? {
+            return Err(LeaderError::Deposed);
         }
+        Ok(())
     }
 
     /// Replicates each change of the record.
@@ -125,8 +123,8 @@ impl<'a> Leader<'a> {
         FailedAttempt { time: self.now(), member: self.scheduler.source.member(), message }
     }
 
-    pub fn not_taken(&self, why: impl Display) -> Error {
-        Error::new("back up to", &self.scheduler.schedule.location, why)
+    pub fn not_taken(&self, why: impl Into<LeaderError>) -> Error {
+        Error::Leader { location: self.scheduler.schedule.location.to_string(), source: why.into() }
     }
 }
 

@@ -1,0 +1,135 @@
+//! Why a request to S3 failed, and what to do about it.
+
+/// Why a request to S3 failed.
+///
+/// It never quotes a response body: S3 repeats the access key ID and the session token there.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum S3Error {
+    #[error("{0} has a space, a line break or another invalid character; remove it")]
+    InvalidVariable(&'static str),
+    #[error("AWS_REGION {0:?} is invalid; use a name like eu-west-1")]
+    InvalidRegion(String),
+    #[error("AWS_ENDPOINT_URL is invalid; use https://HOST:PORT or http://HOST:PORT, without credentials")]
+    InvalidEndpoint,
+    /// The library has rejected the settings before it sent a request.
+    #[error("{0}; check the AWS_* variables")]
+    InvalidSettings(String),
+    #[error("found no credentials; set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or give the machine a role")]
+    NoCredentials,
+    #[error("{}{cause}; install ca-certificates, or set SSL_CERT_FILE to a file with the server's CA", prefix(host))]
+    Certificate { host: Option<String>, cause: String },
+    #[error("{host}: {cause}; check the S3 server, AWS_ENDPOINT_URL and AWS_REGION")]
+    Unreachable { host: String, cause: String },
+    /// The server has no space, or the bucket exceeds its quota.
+    #[error("the server responded with {code:.64}; {}", advice(code))]
+    Full { code: String },
+    /// `code` is S3's error code, or else the HTTP status.
+    #[error("the server responded with {code:.64}; {}", advice(code))]
+    Rejected { code: String },
+    /// The response has neither an error code nor a failed status.
+    #[error("{}the server responded with an error; check its log", prefix(host))]
+    RejectedWithoutCode { host: Option<String> },
+}
+
+impl From<object_store::Error> for S3Error {
+    /// This is the only place that reads the text of the library's errors. The types that hold the
+    /// URL, the status and the body of a response are private.
+    fn from(error: object_store::Error) -> Self {
+        let text = error.to_string();
+        // Without keys, the library ends up asking EC2's metadata service.
+        if text.contains("/latest/api/token") {
+            return S3Error::NoCredentials;
+        }
+
+        let status = between(&text, "status code: ", ":");
+        if let Some(code) = between(&text, "<Code>", "</Code>").or(status) {
+            // S3 has no standard code for a lack of space.
+            let has_full_code = code.ends_with("QuotaExceeded") || code.ends_with("StorageFull");
+            if has_full_code || status == Some("507 Insufficient Storage") {
+                return S3Error::Full { code: code.to_owned() };
+            }
+            return S3Error::Rejected { code: code.to_owned() };
+        }
+
+        let host = between(&text, "://", "/").map(str::to_owned);
+        let cause = root_cause(&error).to_string();
+        if cause.starts_with("Server returned") {
+            return S3Error::RejectedWithoutCode { host };
+        }
+        if cause.contains("certificate") {
+            return S3Error::Certificate { host, cause };
+        }
+        match host {
+            Some(host) => S3Error::Unreachable { host, cause },
+            None => S3Error::InvalidSettings(cause),
+        }
+    }
+}
+
+fn between<'a>(text: &'a str, start: &str, end: &str) -> Option<&'a str> {
+    let (_, rest) = text.split_once(start)?;
+    let (found, _) = rest.split_once(end)?;
+    Some(found)
+}
+
+fn root_cause(mut error: &dyn std::error::Error) -> &dyn std::error::Error {
+    while let Some(source) = error.source() {
+        error = source;
+    }
+    error
+}
+
+fn prefix(host: &Option<String>) -> String {
+    match host {
+        Some(host) => format!("{host}: "),
+        None => String::new(),
+    }
+}
+
+fn advice(code: &str) -> &'static str {
+    match code {
+        "NoSuchBucket" => "create the bucket, or correct its name",
+        "NoSuchKey" => "check the URL",
+        "InvalidAccessKeyId" => "check AWS_ACCESS_KEY_ID",
+        "SignatureDoesNotMatch" => "check AWS_SECRET_ACCESS_KEY",
+        "ExpiredToken" | "InvalidToken" => "check AWS_SESSION_TOKEN",
+        "AccessDenied" | "403 Forbidden" => "check the credentials, and that they may list, read, write and delete",
+        "AuthorizationHeaderMalformed" | "PermanentRedirect" => "check AWS_REGION",
+        "RequestTimeTooSkewed" => "correct this machine's clock",
+        _ => "check the S3 server and AWS_ENDPOINT_URL",
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn convert(text: &str) -> S3Error {
+        object_store::Error::Generic { store: "S3", source: text.into() }.into()
+    }
+
+    #[test]
+    fn quota_errors_mean_a_full_bucket() {
+        for (response, expected) in [
+            ("507 Insufficient Storage: <Code>XMinioStorageFull</Code>", true),
+            ("507 Insufficient Storage: ", true),
+            ("403 Forbidden: <Code>QuotaExceeded</Code>", true),
+            ("403 Forbidden: <Code>AccessDenied</Code>", false),
+        ] {
+            let error = convert(&format!("Server returned non-2xx status code: {response}"));
+            assert_eq!(matches!(error, S3Error::Full { .. }), expected, "{response}");
+        }
+    }
+
+    #[test]
+    fn response_body_is_never_quoted() {
+        for text in [
+            "Server returned non-2xx status code: 403 Forbidden: <Code>InvalidToken</Code><Token>hunter2</Token>",
+            "Server returned non-2xx status code: 502 Bad Gateway: x-amz-security-token: hunter2",
+            "Server returned error response: hunter2",
+        ] {
+            let explained = convert(text).to_string();
+            assert!(explained.contains("responded with") && !explained.contains("hunter2"), "{explained}");
+        }
+    }
+}
