@@ -81,6 +81,7 @@ impl CommandError {
             CommandError::Usage(_) | CommandError::Client(Error::InvalidEndpoint(_) | Error::InvalidTls(_)) => USAGE,
             CommandError::Client(Error::Rejected(_) | Error::NotApplied(_) | Error::Handshake(..))
             | CommandError::Client(Error::Unauthenticated(_) | Error::Forbidden(_) | Error::Compacted(_))
+            | CommandError::Client(Error::AuthDisabled(_))
             | CommandError::Source(_)
             | CommandError::File(_)
             | CommandError::Runtime(_) => NOT_APPLIED,

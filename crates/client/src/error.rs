@@ -17,6 +17,9 @@ pub enum Error {
     /// The credentials are missing or wrong. Nothing was changed.
     #[error("{0}")]
     Unauthenticated(String),
+    /// etcd has rejected a login, because its authentication is off.
+    #[error("{0}")]
+    AuthDisabled(String),
     /// The user lacks a permission. Nothing was changed.
     #[error("{0}")]
     Forbidden(String),

@@ -73,7 +73,7 @@ impl Etcd {
     async fn authenticate(&self, name: String, password: String) -> Result<Option<String>, Error> {
         match self.call("/etcdserverpb.Auth/Authenticate", &AuthenticateRequest { name, password }).await {
             Ok(AuthenticateResponse { token, .. }) => Ok(Some(token)),
-            Err(Error::Rejected(why)) if why.ends_with("authentication is not enabled") => Ok(None),
+            Err(Error::AuthDisabled(_)) => Ok(None),
             Err(error) => Err(error),
         }
     }

@@ -169,17 +169,26 @@ fn grpc_error(metadata: &HeaderMap) -> Option<Error> {
     let why = percent_decode(message).decode_utf8_lossy().into_owned();
     Some(match code.as_bytes() {
         b"0" => return None,
-        // etcd has no other code for these, and its own client compares the text, too.
-        b"3" if why.contains("user name is empty") || why.contains("authentication failed") => {
-            Error::Unauthenticated(why)
-        }
         b"9" if error_code(metadata) == Some("tls_required") => Error::Handshake(HandshakeFailure::Other, why),
+        // InvalidArgument and FailedPrecondition.
+        b"3" | b"9" => from_etcd_message(why),
         b"16" => Error::Unauthenticated(why),
         b"7" => Error::Forbidden(why),
         // DeadlineExceeded, ResourceExhausted and Unavailable.
         b"4" | b"8" | b"14" => Error::NotApplied(why),
         _ => Error::Rejected(why),
     })
+}
+
+/// Converts the errors that have no gRPC code of their own. etcd's client compares the text, too.
+fn from_etcd_message(message: String) -> Error {
+    if message.contains("user name is empty") || message.contains("authentication failed") {
+        Error::Unauthenticated(message)
+    } else if message.ends_with("authentication is not enabled") {
+        Error::AuthDisabled(message)
+    } else {
+        Error::Rejected(message)
+    }
 }
 
 #[cfg(test)]
