@@ -10,10 +10,10 @@ use std::time::Duration;
 use futures_util::StreamExt;
 use raftkv_log::DiskUsage;
 use raftkv_net::blocking;
-use tempfile::NamedTempFile;
 use tokio::sync::Mutex;
 use tokio::time::timeout;
 
+use super::partial_file::PartialFile;
 use super::{Checksum, Digest, Error, PARTIAL, Parts, read_chunks};
 
 /// The limit for one step, such as a write or an fsync.
@@ -60,30 +60,43 @@ impl Directory {
     /// Writes a file and returns its checksum. The file gets its name once it is durable and
     /// verified.
     pub async fn put(&self, name: &str, mut parts: impl Parts) -> Result<Checksum, Error> {
-        let (directory, path, partial) = (self.0.clone(), self.0.join(name), format!("{name}{PARTIAL}"));
-        let mut file = step("create", &path, move || create(&directory, &partial)).await?;
-        let (mut written, mut synced_bytes) = (Digest::default(), 0);
+        let path = self.0.join(name);
+        let mut file = self.create(name).await?;
+        let mut written = Digest::default();
         while let Some(part) = parts.next().await {
             let part = part.map_err(|source| Error::Content { url: path.display().to_string(), source })?;
             written.add(&part);
-            let syncs = written.bytes - synced_bytes >= UNSYNCED_BYTES_MAX;
-            if syncs {
-                synced_bytes = written.bytes;
-            }
             let write = move || {
-                file.as_file_mut().write_all(&part)?;
-                if syncs { sync(file.as_file()).map(|()| file) } else { Ok(file) }
+                file.write_all(&part)?;
+                if file.unsynced_bytes() >= UNSYNCED_BYTES_MAX {
+                    file.sync()?;
+                }
+                Ok(file)
             };
             file = step("write", &path, write).await?;
         }
-        let file = step("sync", &path, move || sync(file.as_file()).map(|()| file)).await?;
-        let checksum = written.verify(&self.digest(&format!("{name}{PARTIAL}")).await?, path.display())?;
-        let (directory, renamed) = (self.0.clone(), path.clone());
-        let publish = move || {
-            file.persist(renamed)?;
-            File::open(directory)?.sync_all()
+        let file = step("sync", &path, move || file.sync().map(|()| file)).await?;
+
+        let read = self.digest(&format!("{name}{PARTIAL}")).await?;
+        let checksum = written.verify(&read, path.display())?;
+        let published = path.clone();
+        step("rename", &path, move || file.publish(&published)).await?;
+        Ok(checksum)
+    }
+
+    /// Creates an unfinished file, and the directory if it is missing.
+    async fn create(&self, name: &str) -> Result<PartialFile, Error> {
+        let path = self.0.join(name);
+        let directory = self.0.clone();
+        let name = name.to_owned();
+        let create = move || {
+            if !directory.exists() {
+                DirBuilder::new().recursive(true).mode(0o700).create(&directory)?;
+                File::open(directory.join(".."))?.sync_all()?;
+            }
+            PartialFile::create(&directory, &name)
         };
-        step("rename", &path, publish).await.map(|()| checksum)
+        step("create", &path, create).await
     }
 
     pub(super) async fn digest(&self, name: &str) -> Result<Digest, Error> {
@@ -106,23 +119,6 @@ impl Directory {
         let path = self.0.join(name);
         step("delete", &path.clone(), move || if_exists(fs::remove_file(path)).map(drop)).await
     }
-}
-
-/// Creates a file that only its owner can read, and that is deleted when it is dropped.
-fn create(directory: &Path, name: &str) -> io::Result<NamedTempFile> {
-    if !directory.exists() {
-        DirBuilder::new().recursive(true).mode(0o700).create(directory)?;
-        File::open(directory.join(".."))?.sync_all()?;
-    }
-    tempfile::Builder::new().prefix(name).rand_bytes(0).tempfile_in(directory)
-}
-
-/// Makes a file durable, and drops it from the page cache so that verification reads the disk.
-fn sync(file: &File) -> io::Result<()> {
-    file.sync_all()?;
-    #[cfg(target_os = "linux")]
-    rustix::fs::fadvise(file, 0, None, rustix::fs::Advice::DontNeed)?;
-    Ok(())
 }
 
 fn if_exists<T>(result: io::Result<T>) -> io::Result<Option<T>> {

@@ -5,7 +5,7 @@
 //!
 //! ```text
 //! schedule/      writes backups and the archive   target.rs      a directory or an S3 prefix
-//! status.rs      the outcome, on every member     directory.rs   writes files durably
+//! status.rs      the outcome, on every member     directory.rs   reads and writes files
 //! retention.rs   deletes old files                bucket.rs      reads and writes S3 objects
 //! name.rs        the names of the files           connect.rs     S3 settings
 //! listing.rs     the time spans that they cover   location.rs    parses URLs
@@ -13,6 +13,7 @@
 //! fetch.rs       finds the files for a moment     restore.rs     restore and disaster recovery
 //! local.rs       replays them                     inspect.rs     describes a backup or a directory
 //! bolt.rs        etcd's database format           etcd_snapshot.rs  the keys in it
+//! partial_file.rs  publishes a file durably
 //! error.rs       why an operation failed          s3_error.rs    why a request to S3 failed
 //! ```
 
@@ -30,6 +31,7 @@ mod listing;
 mod local;
 mod location;
 mod name;
+mod partial_file;
 pub mod restore;
 mod retention;
 mod s3_error;
@@ -52,6 +54,7 @@ pub use self::listing::Listing;
 pub use self::local::LocalBackup;
 pub use self::location::{Location, S3Url};
 pub use self::name::{Kind, Name};
+pub use self::partial_file::PartialFile;
 pub use self::s3_error::S3Error;
 pub use self::schedule::{Schedule, run_without_schedule};
 pub use self::status::{Metrics, Status};

@@ -10,12 +10,11 @@ use clap::Args;
 use futures_util::TryStreamExt;
 use raftkv_backup::fetch::progress;
 use raftkv_backup::restore::{self, BackupHeader, verify_backup};
-use raftkv_backup::{Bucket, Kind, Listing, Location, Name, Recipients, S3Url, Target, read_parts};
+use raftkv_backup::{Bucket, Kind, Listing, Location, Name, PartialFile, Recipients, S3Url, Target, read_parts};
 use raftkv_client::Client;
 use raftkv_kv::moment::Time;
 use raftkv_log::SNAPSHOT_MAGIC;
 use serde_json::json;
-use tempfile::NamedTempFile;
 
 use super::{CommandError, Printer, Request};
 use crate::cli::error::warn;
@@ -95,8 +94,8 @@ impl Backup {
         } else {
             Listing::default()
         };
-        let (partial, header) = download(client, &directory, recipients).await?;
-        partial.as_file().sync_all().map_err(failed)?;
+        let (mut partial, header) = download(client, &directory, recipients).await?;
+        partial.sync().map_err(failed)?;
         let mut path = path.to_owned();
         if is_directory {
             let name = name(&header, &earlier, recipients)?;
@@ -112,10 +111,9 @@ impl Backup {
                 "{file} {reason}; check that the cluster has your data, then choose another file or add --force"
             )));
         }
-        let file = partial.persist(&target).map_err(|error| failed(error.into()))?;
-        // Without a directory fsync, a power failure could undo the rename.
-        File::open(directory).and_then(|directory| directory.sync_all()).map_err(failed)?;
-        Ok((path.display().to_string(), file.metadata().map_err(failed)?.len(), header.revision))
+        let bytes = partial.size_bytes();
+        partial.publish(&target).map_err(failed)?;
+        Ok((path.display().to_string(), bytes, header.revision))
     }
 
     /// Writes an S3 object. Returns its URL, size and revision.
@@ -137,7 +135,7 @@ impl Backup {
         let (file, header) = download(client, &env::temp_dir(), recipients).await?;
         let key = key.map_or_else(|| name(&header, &earlier, recipients), Ok)?;
         let failed = |error: io::Error| CommandError::File(format!("read {}: {error}", file.path().display()));
-        let bytes = file.as_file().metadata().map_err(failed)?.len();
+        let bytes = file.size_bytes();
         let progress = progress("uploading", bytes);
         let parts = read_parts(progress.wrap_read(file.reopen().map_err(failed)?));
         // An existing object stays until its replacement is verified.
@@ -160,12 +158,9 @@ async fn download(
     client: &Client,
     directory: &Path,
     recipients: &Recipients,
-) -> Result<(NamedTempFile, BackupHeader), CommandError> {
+) -> Result<(PartialFile, BackupHeader), CommandError> {
     let failed = |directory: &Path, error| CommandError::File(format!("write to {}: {error}", directory.display()));
-    // Only the owner can read a temporary file, and it is deleted on failure.
-    let create = |directory| {
-        NamedTempFile::with_prefix_in("raftkv-partial-backup-", directory).map_err(|error| failed(directory, error))
-    };
+    let create = |directory| PartialFile::create_random(directory).map_err(|error| failed(directory, error));
     // The plaintext must not reach the target of an encrypted backup.
     let temporary = env::temp_dir();
     let mut plain = create(if recipients.is_empty() { directory } else { &temporary })?;

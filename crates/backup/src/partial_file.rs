@@ -1,0 +1,81 @@
+//! Writes a backup to a local file, which gets its name only once it is complete and durable.
+
+use std::fs::File;
+use std::io::{self, Write};
+use std::path::Path;
+
+use tempfile::NamedTempFile;
+
+use super::PARTIAL;
+
+/// An unfinished backup. Only its owner can read it, and it is deleted unless it is published.
+pub struct PartialFile {
+    file: NamedTempFile,
+    size_bytes: u64,
+    unsynced_bytes: u64,
+}
+
+impl PartialFile {
+    /// Creates `NAME.partial`, which listings show as an unfinished backup.
+    pub(super) fn create(directory: &Path, name: &str) -> io::Result<Self> {
+        let file = tempfile::Builder::new().prefix(name).rand_bytes(0).suffix(PARTIAL).tempfile_in(directory)?;
+        Ok(PartialFile { file, size_bytes: 0, unsynced_bytes: 0 })
+    }
+
+    /// Creates a file with a random name, for a backup whose name depends on its content.
+    pub fn create_random(directory: &Path) -> io::Result<Self> {
+        let file = NamedTempFile::with_prefix_in("raftkv-partial-backup-", directory)?;
+        Ok(PartialFile { file, size_bytes: 0, unsynced_bytes: 0 })
+    }
+
+    pub fn path(&self) -> &Path {
+        self.file.path()
+    }
+
+    pub fn size_bytes(&self) -> u64 {
+        self.size_bytes
+    }
+
+    pub(super) fn unsynced_bytes(&self) -> u64 {
+        self.unsynced_bytes
+    }
+
+    /// Opens the file for reading from its start.
+    pub fn reopen(&self) -> io::Result<File> {
+        self.file.reopen()
+    }
+
+    /// Makes the content durable, and drops it from the page cache so that verification reads the
+    /// disk.
+    pub fn sync(&mut self) -> io::Result<()> {
+        self.file.as_file().sync_all()?;
+        #[cfg(target_os = "linux")]
+        rustix::fs::fadvise(self.file.as_file(), 0, None, rustix::fs::Advice::DontNeed)?;
+        self.unsynced_bytes = 0;
+        Ok(())
+    }
+
+    /// Makes the file durable at `path`, which is in the same directory. Replaces an existing file.
+    pub fn publish(mut self, path: &Path) -> io::Result<()> {
+        if self.unsynced_bytes > 0 {
+            self.sync()?;
+        }
+        let directory = self.path().parent().expect("a file is in a directory").to_owned();
+        self.file.persist(path)?;
+        // Without a directory fsync, a power failure could undo the rename.
+        File::open(directory)?.sync_all()
+    }
+}
+
+impl Write for PartialFile {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        let written = self.file.as_file_mut().write(bytes)?;
+        self.size_bytes += written as u64;
+        self.unsynced_bytes += written as u64;
+        Ok(written)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.file.flush()
+    }
+}
