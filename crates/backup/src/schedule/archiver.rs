@@ -10,8 +10,9 @@ use tokio::sync::{Mutex, MutexGuard, OnceCell};
 use tokio::time::{Instant, sleep};
 use tracing::{debug, warn};
 
+use super::Scheduler;
 use super::leader::{FILES_MISSING, Leader};
-use super::{POLL_INTERVAL, Scheduler};
+use super::poller::Poller;
 use crate::directory::Directory;
 use crate::name::Hash;
 use crate::status::{Record, Success};
@@ -44,14 +45,11 @@ impl<'a> Archiver<'a> {
     }
 
     pub async fn run(&self) {
-        let (source, mut due) = (&self.leader.scheduler.source, Instant::now());
+        let mut poller = Poller::new();
         let mut backoff = Backoff::new(RETRY_DELAY_MIN, RETRY_DELAY_MAX);
+        let mut due = Instant::now();
         loop {
-            let bytes = source.journal().size_bytes();
-            if bytes == 0 || bytes < FILE_BYTES && Instant::now() < due {
-                sleep(POLL_INTERVAL).await;
-                continue;
-            }
+            poller.until(|| self.needs_upload(due)).await;
             let began = Instant::now();
             match self.upload_current().await {
                 Ok(()) => {
@@ -65,6 +63,12 @@ impl<'a> Archiver<'a> {
                 }
             }
         }
+    }
+
+    fn needs_upload(&self, due: Instant) -> bool {
+        let bytes = self.leader.scheduler.source.journal().size_bytes();
+        let is_due = Instant::now() >= due;
+        bytes >= FILE_BYTES || (bytes > 0 && is_due)
     }
 
     /// Waits for the current upload, and keeps [`Archiver::run`] from starting another.
@@ -96,19 +100,26 @@ impl<'a> Archiver<'a> {
     /// Discards the journal if uploads fail and the log needs its space. Each snapshot contains the
     /// journal, so a failing target could otherwise fill the disk and stop writes.
     pub async fn protect_log(&self) {
-        let (leader, Scheduler { source, log, .. }) = (self.leader, self.leader.scheduler);
+        let Scheduler { source, log, .. } = self.leader.scheduler;
         let disk = Directory(log.data_dir().to_owned());
+        let mut poller = Poller::new();
         loop {
-            sleep(POLL_INTERVAL).await;
-            let (start, bytes) = (source.journal().start(), source.journal().size_bytes());
-            let is_stuck = bytes >= FILE_BYTES && leader.archive_error.borrow().is_some();
-            if is_stuck && disk.room_bytes(log, leader.scheduler.snapshot_bytes()).await.is_ok_and(i64::is_negative) {
-                leader.open_gap(Some(Time(start.unix_millis)), DISK_SHORT);
-                if let Err(error) = leader.replicate(JournalChange::Reset { bytes_max: 0 }).await {
+            poller.until(|| self.is_stuck()).await;
+            let archived_until = Time(source.journal().start().unix_millis);
+            let room_bytes = disk.room_bytes(log, self.leader.scheduler.snapshot_bytes()).await;
+            if room_bytes.is_ok_and(i64::is_negative) {
+                self.leader.open_gap(Some(archived_until), DISK_SHORT);
+                if let Err(error) = self.leader.replicate(JournalChange::Reset { bytes_max: 0 }).await {
                     debug!(%error, "cannot discard the journal; retrying");
                 }
             }
         }
+    }
+
+    /// Whether the journal is large, and the last upload has failed.
+    fn is_stuck(&self) -> bool {
+        let bytes = self.leader.scheduler.source.journal().size_bytes();
+        bytes >= FILE_BYTES && self.leader.archive_error.borrow().is_some()
     }
 
     /// Opens a gap if the file that ends at the start of the journal has vanished from the target.

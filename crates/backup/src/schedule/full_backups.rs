@@ -7,12 +7,13 @@ use futures_util::{StreamExt, stream};
 use raftkv_kv::backup::{JournalChange, ServiceError};
 use raftkv_kv::moment::Time;
 use raftkv_net::Backoff;
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 use tracing::{info, warn};
 
+use super::Scheduler;
 use super::archiver::Archiver;
 use super::leader::{FILES_MISSING, Leader, warn_if_not_discarded};
-use super::{POLL_INTERVAL, Scheduler};
+use super::poller::Poller;
 use crate::listing::Listing;
 use crate::name::{Hash, Kind, Name};
 use crate::retention::Retention;
@@ -38,7 +39,9 @@ impl FullBackups<'_> {
         let (mut backoff, mut retry_at) = (Backoff::new(RETRY_DELAY_MIN, delay_max), Instant::now());
         // A new leader may have another directory than its predecessor.
         let mut has_checked_target = false;
+        let mut poller = Poller::new();
         loop {
+            poller.tick().await;
             self.note_stopped_journal();
             let (last, has_gap) = (leader.record.borrow().last.clone(), leader.record.borrow().has_open_gap());
             let is_due = last.is_none_or(|last| schedule.is_due(last.time, leader.now()));
@@ -52,7 +55,6 @@ impl FullBackups<'_> {
                 }
                 leader.record.borrow_mut().error = error.map(|error| leader.failure(&error));
             }
-            sleep(POLL_INTERVAL).await;
         }
     }
 

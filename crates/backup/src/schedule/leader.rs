@@ -5,10 +5,10 @@ use std::cell::RefCell;
 use raftkv_kv::backup::JournalChange;
 use raftkv_kv::moment::Time;
 use raftkv_log::ClusterId;
-use tokio::time::sleep;
 use tracing::{debug, warn};
 
-use super::{POLL_INTERVAL, Scheduler};
+use super::Scheduler;
+use super::poller::Poller;
 use crate::name::Name;
 use crate::status::{FailedAttempt, Gap, Record, Success};
 use crate::target::Target;
@@ -31,13 +31,14 @@ pub struct Leader<'a> {
 impl<'a> Leader<'a> {
     /// Waits at a read barrier, after which this member has the last record of the previous leader.
     pub async fn begin(scheduler: &'a Scheduler, term: u64) -> Self {
+        let mut poller = Poller::new();
         let cluster_id = loop {
+            poller.tick().await;
             if scheduler.source.leads(term).await.is_ok()
                 && let Ok(cluster_id) = scheduler.source.cluster_id().await
             {
                 break cluster_id;
             }
-            sleep(POLL_INTERVAL).await;
         };
         Leader {
             scheduler,
@@ -63,13 +64,12 @@ impl<'a> Leader<'a> {
 
     /// Replicates each change of the record.
     pub async fn replicate_record(&self) {
+        let mut poller = Poller::new();
         loop {
-            if self.scheduler.read_record() != self.public_record()
-                && let Err(error) = self.replicate(JournalChange::None).await
-            {
+            poller.until(|| self.scheduler.read_record() != self.public_record()).await;
+            if let Err(error) = self.replicate(JournalChange::None).await {
                 debug!(%error, "cannot replicate the backup record; retrying");
             }
-            sleep(POLL_INTERVAL).await;
         }
     }
 

@@ -5,11 +5,13 @@
 //! full_backups.rs  takes one backup per interval, and one after each gap
 //! archiver.rs      uploads the journal every few seconds
 //! leader.rs        what both share during a term
+//! poller.rs        how they wait
 //! ```
 
 mod archiver;
 mod full_backups;
 mod leader;
+mod poller;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,6 +26,7 @@ use tracing::debug;
 use self::archiver::Archiver;
 use self::full_backups::FullBackups;
 use self::leader::Leader;
+use self::poller::Poller;
 use super::Error;
 use super::encryption::Recipients;
 use super::listing::Listing;
@@ -31,9 +34,6 @@ use super::location::Location;
 use super::retention::Retention;
 use super::status::{Metrics, Record, Status};
 use super::target::Target;
-
-/// How often a member looks at the clock, the record and the journal.
-const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// How often a member checks that its backups leave room for the log.
 const SPACE_CHECK_INTERVAL: Duration = Duration::from_secs(5);
@@ -102,9 +102,10 @@ struct Scheduler {
 impl Scheduler {
     /// Keeps the status and the metrics in line with the replicated record.
     async fn observe(&self) {
+        let mut poller = Poller::new();
         loop {
+            poller.tick().await;
             self.show(self.read_record());
-            sleep(POLL_INTERVAL).await;
         }
     }
 

@@ -1,0 +1,36 @@
+//! How the tasks of the schedule wait for the clock, the record and the journal.
+
+use std::time::Duration;
+
+use tokio::time::{Interval, MissedTickBehavior, interval};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+/// Paces one task. Each task has its own, so that a task that waits for a hung target delays no
+/// other.
+///
+/// The journal changes with every write, so notifications would cost more than polling.
+pub struct Poller(Interval);
+
+impl Poller {
+    pub fn new() -> Self {
+        let mut ticks = interval(POLL_INTERVAL);
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        Poller(ticks)
+    }
+
+    /// Waits until one poll interval has passed since the last tick. The first tick is immediate.
+    pub async fn tick(&mut self) {
+        self.0.tick().await;
+    }
+
+    /// Waits for the next tick at which `condition` holds.
+    pub async fn until(&mut self, mut condition: impl FnMut() -> bool) {
+        loop {
+            self.tick().await;
+            if condition() {
+                return;
+            }
+        }
+    }
+}
