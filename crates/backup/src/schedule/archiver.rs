@@ -99,7 +99,7 @@ impl<'a> Archiver<'a> {
 
     /// Discards the journal if uploads fail and the log needs its space. Each snapshot contains the
     /// journal, so a failing target could otherwise fill the disk and stop writes.
-    pub async fn protect_log(&self) {
+    pub async fn discard_stuck_journal(&self) {
         let Scheduler { source, log, .. } = self.leader.scheduler;
         let disk = Directory(log.data_dir().to_owned());
         let mut poller = Poller::new();

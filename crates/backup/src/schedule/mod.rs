@@ -61,7 +61,7 @@ impl Schedule {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         let run = async move || {
             let lead = scheduler.source.while_leading(|term| scheduler.lead(term));
-            tokio::join!(scheduler.observe(), scheduler.protect_log(), lead);
+            tokio::join!(scheduler.observe(), scheduler.keep_room_for_log(), lead);
         };
         thread::Builder::new().name("backup".to_owned()).spawn(move || runtime.block_on(run())).map(drop)
     }
@@ -129,7 +129,7 @@ impl Scheduler {
 
     /// Deletes old backups when the store has grown and the log needs their space. Followers do so
     /// too, because they keep the backups from their time as leader.
-    async fn protect_log(&self) {
+    async fn keep_room_for_log(&self) {
         if !matches!(self.schedule.location, Location::Path(_)) {
             return;
         }
@@ -170,7 +170,7 @@ impl Scheduler {
         let leader = Leader::begin(self, term).await;
         let archiver = Archiver::new(&leader);
         let full_backups = FullBackups { leader: &leader, archiver: &archiver };
-        tokio::join!(full_backups.run(), archiver.run(), archiver.protect_log(), leader.replicate_record());
+        tokio::join!(full_backups.run(), archiver.run(), archiver.discard_stuck_journal(), leader.replicate_record());
     }
 }
 
