@@ -6,7 +6,7 @@ use raftkv_client::Range;
 use super::error::CommandError;
 
 #[derive(Debug, Args)]
-pub struct Keys {
+pub struct KeySelection {
     /// Keys, or with --prefix, key prefixes
     #[arg(value_name = "KEY")]
     names: Vec<String>,
@@ -16,7 +16,7 @@ pub struct Keys {
     prefix: bool,
 }
 
-// Like `Keys`, for a command that takes only one.
+// Like `KeySelection`, for a command that takes only one.
 #[derive(Debug, Args)]
 pub struct OneKey {
     /// The key. Omit it for all keys
@@ -37,7 +37,7 @@ impl OneKey {
     }
 }
 
-impl Keys {
+impl KeySelection {
     /// Returns disjoint ranges in key order. Without a key, they cover the whole store.
     pub fn ranges(&self) -> Result<Vec<Range>, CommandError> {
         let mut names = Vec::from_iter(self.names.iter().map(|name| name.clone().into_bytes()));

@@ -15,7 +15,7 @@ const SIMILARITY_MIN: f64 = 0.7;
 
 /// One key of the file.
 #[derive(Debug)]
-pub struct Entry {
+pub struct FileSetting {
     pub name: String,
     /// The equivalent argument, such as `--port=9121`. A switch that is off and an empty list
     /// have none.
@@ -39,7 +39,7 @@ impl Display for Line {
 /// Reads a file whose keys are flags of `server`. clap checks the values later.
 ///
 /// An error names the line without quoting it, in case it has a secret.
-pub fn read(path: &Path, server: &Command) -> Result<Vec<Entry>, String> {
+pub fn read(path: &Path, server: &Command) -> Result<Vec<FileSetting>, String> {
     let text = fs::read_to_string(path)
         .map_err(|error| format!("cannot read the configuration file {}: {error}", path.display()))?;
     let line_at = |offset: usize| {
@@ -61,7 +61,7 @@ pub fn read(path: &Path, server: &Command) -> Result<Vec<Entry>, String> {
             None => Err(format!("unknown key {name:?}; {}", suggestion(&name, flags().filter_map(Arg::get_long)))),
         };
         let argument = argument.map_err(|error| format!("{line}: {error}"))?;
-        Ok(Entry { name, argument, line })
+        Ok(FileSetting { name, argument, line })
     });
     entries.collect()
 }

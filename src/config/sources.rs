@@ -13,7 +13,7 @@ use clap::parser::ValueSource;
 use clap::{Arg, ArgMatches, Command};
 use raftkv_tls::SECRET_VARIABLE;
 
-use super::file::{self, Entry, Line};
+use super::file::{self, FileSetting, Line};
 
 /// The commands that take the server's flags.
 const SERVER_COMMANDS: [&str; 2] = ["serve", "config"];
@@ -103,7 +103,7 @@ fn is_on(command_line: &ArgMatches, flag: &Arg) -> bool {
 }
 
 /// Returns the entries of the file in `--config`, if there is one.
-fn read_file(server: &Command, command_line: &ArgMatches) -> Result<Vec<Entry>, clap::Error> {
+fn read_file(server: &Command, command_line: &ArgMatches) -> Result<Vec<FileSetting>, clap::Error> {
     let Ok(Some(path)) = command_line.try_get_one::<PathBuf>(file::FLAG) else { return Ok(Vec::new()) };
     let mut entries =
         file::read(path, server).map_err(|error| clap::Error::raw(ErrorKind::InvalidValue, format!("{error}\n")))?;

@@ -57,7 +57,7 @@ pub use self::name::{Kind, Name};
 pub use self::partial_file::PartialFile;
 pub use self::s3_error::S3Error;
 pub use self::schedule::{Schedule, run_without_schedule};
-pub use self::status::{Metrics, Status};
+pub use self::status::{BackupStatus, Metrics};
 pub use self::target::Target;
 
 /// While a file or an object with this suffix exists, the backup of that name is unfinished.

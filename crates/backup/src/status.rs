@@ -67,7 +67,7 @@ impl Record {
 
 /// The field `backup` of `/status`.
 #[derive(Debug, Clone, Serialize)]
-pub struct Status {
+pub struct BackupStatus {
     pub to: String,
     pub interval_seconds: u64,
     pub retention_seconds: u64,
@@ -83,7 +83,7 @@ pub struct Status {
 #[derive(Debug)]
 pub struct Metrics {
     /// `None` without `--backup-to`.
-    status: Mutex<Option<Status>>,
+    status: Mutex<Option<BackupStatus>>,
     pub(super) failures: Counter,
     failing: Gauge,
     interval: Gauge,
@@ -111,7 +111,7 @@ impl Metrics {
         }
     }
 
-    pub(super) fn show(&self, status: Status) {
+    pub(super) fn show(&self, status: BackupStatus) {
         let Record { last, error, .. } = &status.record;
         self.gap.set(status.record.has_open_gap().into());
         self.unarchived.set(status.unarchived_bytes.cast_signed());
@@ -123,7 +123,7 @@ impl Metrics {
     }
 
     /// Returns the status, or `None` without `--backup-to`.
-    pub fn status(&self) -> Option<Status> {
+    pub fn status(&self) -> Option<BackupStatus> {
         self.status.lock().clone()
     }
 }

@@ -4,7 +4,7 @@ use clap::Args;
 use raftkv_client::{Client, Entry};
 
 use super::{CommandError, Output, Printer, Request};
-use crate::cli::keys::Keys;
+use crate::cli::keys::KeySelection;
 use crate::cli::source::{self, MomentArg, SourceArgs};
 
 const EXAMPLES: &str = "\
@@ -21,7 +21,7 @@ Examples:
 #[command(after_help = EXAMPLES)]
 pub struct Export {
     #[command(flatten)]
-    keys: Keys,
+    keys: KeySelection,
 
     /// Print the keys as they were at a revision, an RFC 3339 time, or a duration ago such as 10m
     #[arg(long, value_name = "MOMENT", value_parser = MomentArg::parse)]

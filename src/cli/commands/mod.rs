@@ -65,7 +65,7 @@ pub enum Command {
     Compact(Remote<compact::Compact>),
     Member(Remote<member::Member>),
     Leader(Remote<leader::Leader>),
-    Status(Remote<status::Status>),
+    Status(Remote<status::ShowStatus>),
     Health(Remote<health::Health>),
     Secret(secret::Secret),
     Cert(cert::Cert),

@@ -5,7 +5,7 @@ use raftkv_client::Client;
 
 use super::{CommandError, Printer, Request};
 use crate::cli::error::warn;
-use crate::cli::keys::Keys;
+use crate::cli::keys::KeySelection;
 use crate::cli::reconcile::{Options, Reconcile};
 use crate::cli::source::{MomentArg, SourceArgs};
 
@@ -28,7 +28,7 @@ Examples:
 #[command(group(ArgGroup::new("selection").args(["names", "all"]).required(true)))]
 pub struct Revert {
     #[command(flatten)]
-    keys: Keys,
+    keys: KeySelection,
 
     /// Revert the whole store, instead of KEY
     #[arg(long)]

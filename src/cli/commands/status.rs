@@ -23,9 +23,9 @@ const COLUMNS: &[&str] = &[
 /// Exits with 1 unless all endpoints respond and belong to one cluster that has a leader and no
 /// unreachable member.
 #[derive(Debug, Args)]
-pub struct Status {}
+pub struct ShowStatus {}
 
-impl Request for Status {
+impl Request for ShowStatus {
     fn default_output(&self) -> Output {
         Output::Table
     }

@@ -32,7 +32,7 @@ use super::encryption::Recipients;
 use super::listing::Listing;
 use super::location::Location;
 use super::retention::Retention;
-use super::status::{Metrics, Record, Status};
+use super::status::{BackupStatus, Metrics, Record};
 use super::target::Target;
 
 /// How often a member checks that its backups leave room for the log.
@@ -111,7 +111,7 @@ impl Scheduler {
 
     fn show(&self, record: Record) {
         let Schedule { location, interval, retention, keep, recipients } = &self.schedule;
-        self.metrics.show(Status {
+        self.metrics.show(BackupStatus {
             to: location.to_string(),
             interval_seconds: interval.as_secs(),
             retention_seconds: retention.as_secs(),
