@@ -42,7 +42,8 @@ pub fn name(cluster_id: ClusterId, start: JournalPosition, end: JournalPosition)
 }
 
 /// Returns the file for a journal, in parts that share the journal's memory.
-pub fn encode(journal: &Journal, previous: Option<String>) -> Vec<Bytes> {
+pub fn encode(journal: &Journal, previous: Option<Name>) -> Vec<Bytes> {
+    let previous = previous.map(|name| name.to_string());
     let header = Header { format: FORMAT, start: journal.start(), end: journal.end(), previous };
     let header = serde_json::to_vec(&header).expect("a header is serializable");
     let mut parts = vec![Bytes::from([MAGIC, &header, b"\n"].concat())];
@@ -55,16 +56,20 @@ pub fn encode(journal: &Journal, previous: Option<String>) -> Vec<Bytes> {
 
 /// Verifies a decrypted file, and returns its header and its records. The error says what is wrong.
 pub fn decode<'a>(file_name: &Name, file: &'a [u8]) -> Result<(Header, &'a [u8]), String> {
-    let content = file.split_last_chunk().filter(|(content, sum)| xxh3_128(content).to_le_bytes() == **sum);
-    let (content, _) = content.ok_or("it is truncated or corrupt: its checksum does not match")?;
+    let content = match file.split_last_chunk() {
+        Some((content, checksum)) if xxh3_128(content).to_le_bytes() == *checksum => content,
+        _ => return Err("it is truncated or corrupt: its checksum does not match".to_owned()),
+    };
     let content = content.strip_prefix(MAGIC).ok_or("it is not an archive file")?;
-    let mut parts = content.splitn(2, |byte| *byte == b'\n');
-    let (header, records) = parts.next().zip(parts.next()).ok_or("it has no header")?;
-    let header = serde_json::from_slice(header).ok().filter(|header: &Header| header.format == FORMAT);
-    let header = header.ok_or("it has another format; use the version of raftkv that wrote it")?;
-    let own = Name { is_encrypted: file_name.is_encrypted, ..name(file_name.cluster_id, header.start, header.end) };
+    let newline = content.iter().position(|byte| *byte == b'\n').ok_or("it has no header")?;
+    let header = match serde_json::from_slice::<Header>(&content[..newline]) {
+        Ok(header) if header.format == FORMAT => header,
+        _ => return Err("it has another format; use the version of raftkv that wrote it".to_owned()),
+    };
+    let mut own = name(file_name.cluster_id, header.start, header.end);
+    own.is_encrypted = file_name.is_encrypted;
     if own != *file_name {
         return Err(format!("it was renamed or replaced, and has the content of {own}"));
     }
-    Ok((header, records))
+    Ok((header, &content[newline + 1..]))
 }

@@ -1,6 +1,5 @@
 //! Finds the files that a URL and a moment mean, and downloads and decrypts them.
 
-use std::fmt::Write as _;
 use std::fs::File;
 use std::io::{self, Write};
 use std::path::Path;
@@ -14,7 +13,7 @@ use tempfile::NamedTempFile;
 
 use super::bucket::Bucket;
 use super::encryption::Identities;
-use super::listing::{End, Listing, compare};
+use super::listing::{End, ListedFile, Listing, compare};
 use super::local::{LocalBackup, LocalFile};
 use super::location::Location;
 use super::name::{Kind, Name};
@@ -41,39 +40,69 @@ impl Fetch<'_> {
     /// Returns the file at `location`. For a directory or a prefix, returns what is needed to
     /// restore the moment.
     pub async fn run(self, location: &Location) -> Result<LocalBackup, Error> {
-        let (target, file) = match location {
-            Location::Path(path) if path.is_dir() => (Target::open(location).await?, None),
-            Location::Path(path) => return self.single_file(LocalFile { url: path.clone(), copy: None }),
-            Location::S3(url) => Bucket::resolve(url).await.map(|(bucket, key)| (Target::Bucket(bucket), key))?,
-        };
-        if let Some(file) = file {
-            let file = self.download(&target, &file, &progress("downloading", 0)).await?;
-            return self.single_file(file);
+        match location {
+            Location::Path(path) if path.is_dir() => {
+                let target = Target::open(location).await?;
+                self.listed_files(location, &target).await
+            }
+            Location::Path(path) => self.single_file(LocalFile { url: path.clone(), copy: None }),
+            Location::S3(url) => {
+                let (bucket, key) = Bucket::resolve(url).await?;
+                let target = Target::Bucket(bucket);
+                let Some(key) = key else { return self.listed_files(location, &target).await };
+                let file = self.download(&target, &key, &progress("downloading", 0)).await?;
+                self.single_file(file)
+            }
         }
+    }
+
+    /// Returns a backup from the target, and the archive files that lead from it to the moment.
+    async fn listed_files(self, location: &Location, target: &Target) -> Result<LocalBackup, Error> {
         let listing = target.list().await?;
-        for name in &listing.unfinished {
-            (self.notify)(format!("ignoring {}, which is incomplete or unverified", target.url(&name.to_string())));
+        for &name in &listing.unfinished {
+            (self.notify)(format!("ignoring {}, which is incomplete or unverified", target.url_of(name)));
         }
-        let name = self.choose(location, &target, &listing).await?;
-        let (progress, target) = (&progress("downloading", 0), &target);
-        let file = self.decrypt(self.download(target, &name.to_string(), progress).await?)?;
-        // A file is named after its last change, so the first one that ends after the moment is
-        // needed, too.
-        let mut needs_next = true;
-        let needed = listing.chain(&name, self.until).take_while(|file| {
-            let is_before = |until| match until {
-                Moment::Revision(revision) => file.revision < revision,
-                Moment::UnixMillis(millis) => file.time.0 <= millis,
+        let base = self.choose(location, target, &listing).await?;
+
+        let progress = progress("downloading", 0);
+        let file = self.download(target, &base.to_string(), &progress).await?;
+        let file = self.decrypt(file)?;
+        let download = async |name: Name| -> Result<_, Error> {
+            let file = self.download(target, &name.to_string(), &progress).await?;
+            Ok((name, file))
+        };
+        let downloads = stream::iter(self.needed_archives(&listing, base)).map(download);
+        let archives = downloads.buffered(DOWNLOADS_MAX).try_collect().await?;
+
+        let previous = listing.backups_of(base.cluster_id).take_while(|name| *name != base).last();
+        Ok(LocalBackup {
+            file,
+            name: Some(base),
+            previous: previous.map(|name| target.url_of(name)),
+            archives,
+            until: self.until,
+            identities: self.identities,
+        })
+    }
+
+    /// Returns the archive files that lead from a backup to the moment.
+    fn needed_archives(&self, listing: &Listing, base: Name) -> Vec<Name> {
+        let mut needed = Vec::new();
+        for file in listing.chain(&base, self.until) {
+            // A file is named after its last change, so the one that passes the moment is
+            // needed, too.
+            needed.push(file);
+            let is_last = match self.until {
+                Some(Moment::Revision(revision)) => file.revision >= revision,
+                // The next file may have more changes from the same millisecond.
+                Some(Moment::UnixMillis(millis)) => file.time.0 > millis,
+                None => false,
             };
-            std::mem::replace(&mut needs_next, self.until.is_none_or(is_before))
-        });
-        let download =
-            async |name: Name| Ok::<_, Error>((name, self.download(target, &name.to_string(), progress).await?));
-        let archives = stream::iter(needed).map(download).buffered(DOWNLOADS_MAX).try_collect().await?;
-        let older = listing.backups.iter().take_while(|(other, _)| *other != name).last();
-        let previous = older.filter(|(older, _)| older.cluster_id == name.cluster_id);
-        let previous = previous.map(|(older, _)| target.url(&older.to_string()));
-        Ok(LocalBackup { file, name: Some(name), previous, archives, until: self.until, identities: self.identities })
+            if is_last {
+                break;
+            }
+        }
+        needed
     }
 
     fn single_file(self, file: LocalFile) -> Result<LocalBackup, Error> {
@@ -94,59 +123,71 @@ impl Fetch<'_> {
 
     /// Returns the backup to start from. Fails if the moment is not covered.
     async fn choose(&self, location: &Location, target: &Target, listing: &Listing) -> Result<Name, Error> {
-        let (cluster_id, url) = (self.choose_cluster(location, listing)?, |name: &Name| target.url(&name.to_string()));
-        let backups = || listing.backups.iter().map(|(name, _)| *name).filter(|name| name.cluster_id == cluster_id);
-        let base = listing.base(cluster_id, self.until);
-        let starts_before =
-            |name: &Name| self.until.is_none_or(|until| compare(name.time, name.revision, until).is_le());
-        let Some(end) = base
-            .map(|base| listing.end(&base))
-            .or(backups().filter(starts_before).map(|name| listing.end(&name)).max())
-        else {
-            let Name { time, revision, .. } = backups().next().expect("the cluster has a backup");
-            let why = format!("its oldest moment is {time}, at revision {revision}");
-            return Err(self.not_covered(location, &why));
+        let cluster_id = self.choose_cluster(location, listing)?;
+        let Some(base) = listing.base(cluster_id, self.until) else {
+            let why = self.explain_not_covered(target, listing, cluster_id).await?;
+            let moment = self.until.map(moment::describe).unwrap_or_default();
+            return Err(Error::NotCovered { location: location.clone(), moment, why });
         };
-        let covered = format!("{}, at revision {}", end.time, end.revision);
+        let end = listing.end(&base);
         // A file that is missing after the moment does no harm.
-        if (self.until.is_none() || base.is_none())
-            && let Some(orphan) = next_orphan(listing, cluster_id, end)
-        {
-            let missing = self.find_predecessor(target, orphan).await?;
-            let missing = missing.unwrap_or_else(|| "the full backup at the start of an archive".to_owned());
-            return Err(Error::BrokenChain { missing, next: url(&orphan), covered });
+        if self.until.is_none() {
+            self.check_nothing_missing(target, listing, cluster_id, end).await?;
         }
-        let Some(base) = base else {
-            let why = match backups().find(|name| !starts_before(name) && name.kind != Kind::Manual) {
-                Some(next) => self.explain_gap(target, listing, next).await?,
-                None => "no later change is archived, so omit the moment for the newest state".to_owned(),
-            };
-            return Err(self.not_covered(location, &format!("{why}. The last covered moment before it is {covered}")));
-        };
-        (self.notify)(format!("starting from {}; the last covered moment is {covered}", url(&base)));
-        if let Some(ahead) = backups().rfind(|old| old.index < base.index && old.revision > base.revision) {
-            (self.notify)(format!(
-                "the cluster was rolled back after {}, which has writes that this one lacks",
-                url(&ahead)
-            ));
+
+        (self.notify)(format!("starting from {}; the last covered moment is {end}", target.url_of(base)));
+        let is_abandoned = |old: &Name| old.index < base.index && old.revision > base.revision;
+        if let Some(abandoned) = listing.backups_of(cluster_id).rfind(is_abandoned) {
+            let url = target.url_of(abandoned);
+            (self.notify)(format!("the cluster was rolled back after {url}, which has writes that this one lacks"));
         }
         Ok(base)
     }
 
-    fn not_covered(&self, location: &Location, why: &str) -> Error {
-        let moment = self.until.map(moment::describe).unwrap_or_default();
-        Error::NotCovered { location: location.clone(), moment, why: why.to_owned() }
+    /// Fails if an archive file after `end` lacks its predecessor.
+    async fn check_nothing_missing(
+        &self,
+        target: &Target,
+        listing: &Listing,
+        cluster_id: ClusterId,
+        end: End,
+    ) -> Result<(), Error> {
+        let Some(orphan) = next_orphan(listing, cluster_id, end) else { return Ok(()) };
+        let missing = self.find_predecessor(target, orphan).await?;
+        let missing = missing.unwrap_or_else(|| "the full backup at the start of an archive".to_owned());
+        Err(Error::BrokenChain { missing, next: target.url_of(orphan), covered: end.to_string() })
+    }
+
+    /// Explains why no backup leads to the moment. Fails instead if the reason is a missing file.
+    async fn explain_not_covered(
+        &self,
+        target: &Target,
+        listing: &Listing,
+        cluster_id: ClusterId,
+    ) -> Result<String, Error> {
+        let starts_before =
+            |name: &Name| self.until.is_none_or(|until| compare(name.time, name.revision, until).is_le());
+        let (earlier, later): (Vec<_>, Vec<_>) = listing.backups_of(cluster_id).partition(starts_before);
+        let Some(end) = earlier.iter().map(|name| listing.end(name)).max() else {
+            let oldest = later.first().expect("the cluster has a backup");
+            return Ok(format!("its oldest moment is {}, at revision {}", oldest.time, oldest.revision));
+        };
+        self.check_nothing_missing(target, listing, cluster_id, end).await?;
+        let why = match later.iter().find(|name| name.kind != Kind::Manual) {
+            Some(&next) => self.explain_gap(target, listing, next).await?,
+            None => "no later change is archived, so omit the moment for the newest state".to_owned(),
+        };
+        Ok(format!("{why}. The last covered moment before it is {end}"))
     }
 
     /// Explains why no archive file leads to a backup.
     async fn explain_gap(&self, target: &Target, listing: &Listing, backup: Name) -> Result<String, Error> {
-        let missing = match listing.chain(&backup, None).next() {
-            Some(next) => self.find_predecessor(target, next).await?,
-            None => None,
-        };
-        let url = target.url(&backup.to_string());
-        Ok(missing
-            .map_or(format!("the archive has a gap or lacks a file before {url}"), |file| format!("{file} is missing")))
+        if let Some(next) = listing.chain(&backup, None).next()
+            && let Some(missing) = self.find_predecessor(target, next).await?
+        {
+            return Ok(format!("{missing} is missing"));
+        }
+        Ok(format!("the archive has a gap or lacks a file before {}", target.url_of(backup)))
     }
 
     /// Returns the URL of the archive file before another, or `None` if that one began its chain.
@@ -160,26 +201,24 @@ impl Fetch<'_> {
     /// Fails if there are backups of several clusters, unless only one covers the moment. The
     /// latest cluster may be an empty one that bootstrapped after all disks were lost.
     fn choose_cluster(&self, location: &Location, listing: &Listing) -> Result<ClusterId, Error> {
-        let mut clusters = Vec::from_iter(listing.backups.iter().map(|(name, _)| name.cluster_id));
+        let mut clusters = Vec::from_iter(listing.backups.iter().map(|backup| backup.name.cluster_id));
         clusters.dedup();
-        clusters.retain(|id| self.cluster_id.is_none_or(|wanted| wanted == *id));
-        let covering = Vec::from_iter(clusters.iter().copied().filter(|id| listing.base(*id, self.until).is_some()));
-        if let ([only], _) | (_, [only]) = (&clusters[..], &covering[..]) {
-            return Ok(*only);
+        if let Some(wanted) = self.cluster_id {
+            clusters.retain(|id| *id == wanted);
         }
+        let mut covering = clusters.clone();
+        covering.retain(|id| listing.base(*id, self.until).is_some());
+
         if clusters.is_empty() {
-            return Err(Error::NoBackups { location: location.clone(), cluster_id: self.cluster_id });
+            Err(Error::NoBackups { location: location.clone(), cluster_id: self.cluster_id })
+        } else if let [only] = clusters[..] {
+            Ok(only)
+        } else if let [only] = covering[..] {
+            Ok(only)
+        } else {
+            let flags = cluster_flags(listing, &clusters);
+            Err(Error::SeveralClusters { location: location.clone(), clusters: clusters.len(), flags })
         }
-        let mut flags = String::new();
-        let newest = |id: &ClusterId| listing.backups.iter().rfind(|(name, _)| Some(*name) == listing.base(*id, None));
-        let mut newest = Vec::from_iter(clusters.iter().filter_map(newest));
-        newest.sort_by_key(|(name, _)| name.time);
-        for (name, bytes) in newest {
-            let (End { time, revision, .. }, size) = (listing.end(name), ByteSize(*bytes));
-            write!(flags, "\n  --cluster-id {}   {time}, {size}, revision {revision}", name.cluster_id)
-                .expect("writing to a String succeeds");
-        }
-        Err(Error::SeveralClusters { location: location.clone(), clusters: clusters.len(), flags })
     }
 
     async fn download(&self, target: &Target, name: &str, progress: &ProgressBar) -> Result<LocalFile, Error> {
@@ -211,13 +250,30 @@ impl Fetch<'_> {
     }
 }
 
+/// Returns a line for each cluster, with the flag that selects it and with its last moment.
+fn cluster_flags(listing: &Listing, clusters: &[ClusterId]) -> String {
+    let bases = Vec::from_iter(clusters.iter().filter_map(|id| listing.base(*id, None)));
+    let mut backups = Vec::from_iter(listing.backups.iter().filter(|backup| bases.contains(&backup.name)));
+    backups.sort_by_key(|backup| backup.name.time);
+    let mut lines = String::new();
+    for ListedFile { name, size_bytes } in backups {
+        let End { time, revision, .. } = listing.end(name);
+        let size = ByteSize(*size_bytes);
+        lines += &format!("\n  --cluster-id {}   {time}, {size}, revision {revision}", name.cluster_id);
+    }
+    lines
+}
+
 /// Returns the first archive file after `end` whose predecessor is missing, unless a scheduled
 /// backup lies between them.
 fn next_orphan(listing: &Listing, cluster_id: ClusterId, end: End) -> Option<Name> {
     let is_later = |name: &Name| name.cluster_id == cluster_id && name.time >= end.time && name.index > end.index;
-    let next_backup =
-        listing.backups.iter().map(|(name, _)| *name).find(|name| is_later(name) && name.kind != Kind::Manual);
-    listing.orphans().find(is_later).filter(|orphan| next_backup.is_none_or(|backup| orphan.index <= backup.index))
+    let orphan = listing.orphans().find(is_later)?;
+    let next_backup = listing.backups_of(cluster_id).find(|name| is_later(name) && name.kind != Kind::Manual);
+    match next_backup {
+        Some(backup) if backup.index < orphan.index => None,
+        _ => Some(orphan),
+    }
 }
 
 /// Returns a progress bar that shows on a terminal until it is dropped.

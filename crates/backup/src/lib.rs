@@ -50,7 +50,7 @@ use xxhash_rust::xxh3::Xxh3Default;
 pub use self::bucket::Bucket;
 pub use self::encryption::{Identities, Recipients};
 pub use self::error::{Error, LeaderError};
-pub use self::listing::Listing;
+pub use self::listing::{ListedFile, Listing};
 pub use self::local::LocalBackup;
 pub use self::location::{Location, S3Url};
 pub use self::name::{Kind, Name};
@@ -78,8 +78,11 @@ pub fn read_parts(file: impl Read + Unpin) -> impl Parts {
 fn read_chunks(mut file: impl Read) -> impl Iterator<Item = io::Result<Bytes>> {
     iter::from_fn(move || {
         let mut chunk = Vec::new();
-        let read = file.by_ref().take(READ_BYTES).read_to_end(&mut chunk);
-        read.map(|bytes| (bytes > 0).then(|| chunk.into())).transpose()
+        match file.by_ref().take(READ_BYTES).read_to_end(&mut chunk) {
+            Ok(0) => None,
+            Ok(_) => Some(Ok(chunk.into())),
+            Err(error) => Some(Err(error)),
+        }
     })
 }
 

@@ -12,8 +12,9 @@
 //! cluster was rolled back. A restore follows the branch that ends later, unless it
 //! asks for a time that the other one covers.
 
+use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
-use std::iter;
+use std::{fmt, iter};
 
 use raftkv_kv::moment::{Moment, Time};
 use raftkv_log::ClusterId;
@@ -24,16 +25,23 @@ use super::name::{Hash, Kind, Name};
 /// The backups and archive files in a target. Files with other names are left out.
 #[derive(Debug, Default)]
 pub struct Listing {
-    /// The verified backups with their sizes in bytes: by cluster, and then from old to new.
-    pub backups: Vec<(Name, u64)>,
+    /// The verified backups: by cluster, and then from old to new.
+    pub backups: Vec<ListedFile>,
     /// The verified archive files, in the same order.
-    pub archives: Vec<(Name, u64)>,
+    pub archives: Vec<ListedFile>,
     /// Files that are being written, or were abandoned before they were verified.
     pub unfinished: Vec<Name>,
     /// By hash: the archive files that follow, by the end of their branch.
     successors: BTreeMap<Hash, BTreeMap<End, Name>>,
     /// By hash: when the last backup with that hash was taken.
     taken: BTreeMap<Hash, Time>,
+}
+
+/// A verified backup or archive file.
+#[derive(Debug, Clone, Copy)]
+pub struct ListedFile {
+    pub name: Name,
+    pub size_bytes: u64,
 }
 
 /// The last moment that a backup covers.
@@ -44,21 +52,45 @@ pub struct End {
     pub revision: u64,
 }
 
+impl fmt::Display for End {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}, at revision {}", self.time, self.revision)
+    }
+}
+
 impl Listing {
     /// Sorts files, given their names and sizes.
     pub(super) fn new(sizes: &BTreeMap<String, u64>) -> Self {
-        let unfinished = Vec::from_iter(sizes.keys().filter_map(|file| Name::parse(file.strip_suffix(PARTIAL)?)));
-        let named = sizes.iter().filter_map(|(file, bytes)| Some((Name::parse(file)?, *bytes)));
-        let mut files = Vec::from_iter(named.filter(|(name, _)| !unfinished.contains(name)));
-        files.sort_by_key(|(name, _)| (name.cluster_id.get(), name.index, name.time));
-        let (archives, backups): (Vec<_>, Vec<_>) = files.into_iter().partition(|(name, _)| name.is_archive());
-        let taken = backups.iter().filter_map(|(name, _)| Some((name.hash()?, name.time))).collect();
-        let mut listing = Listing { backups, unfinished, taken, ..Listing::default() };
-        for (name, _) in archives.iter().rev() {
-            let (previous, end) = (name.previous().expect("it is an archive file"), listing.end(name));
+        let mut listing = Listing::default();
+        let mut files = Vec::new();
+        for (file_name, &size_bytes) in sizes {
+            if let Some(unfinished) = file_name.strip_suffix(PARTIAL) {
+                listing.unfinished.extend(Name::parse(unfinished));
+            } else if let Some(name) = Name::parse(file_name) {
+                files.push(ListedFile { name, size_bytes });
+            }
+        }
+        files.retain(|file| !listing.unfinished.contains(&file.name));
+        files.sort_by_key(|file| (file.name.cluster_id.get(), file.name.index, file.name.time));
+        (listing.archives, listing.backups) = files.into_iter().partition(|file| file.name.is_archive());
+
+        listing.taken = listing.backups.iter().filter_map(|file| Some((file.name.hash()?, file.name.time))).collect();
+        // From new to old, because the end of a branch depends on the later files.
+        for ListedFile { name, .. } in listing.archives.iter().rev() {
+            let previous = name.previous().expect("it is an archive file");
+            let end = listing.end(name);
             listing.successors.entry(previous).or_default().insert(end, *name);
         }
-        Listing { archives, ..listing }
+        listing
+    }
+
+    fn names(&self) -> impl Iterator<Item = Name> {
+        self.backups.iter().chain(&self.archives).map(|file| file.name)
+    }
+
+    /// Returns the backups of one cluster, from old to new.
+    pub(super) fn backups_of(&self, cluster_id: ClusterId) -> impl DoubleEndedIterator<Item = Name> {
+        self.backups.iter().map(|file| file.name).filter(move |name| name.cluster_id == cluster_id)
     }
 
     /// Returns the index in the name of a new backup that has the log up to `log_index`.
@@ -67,70 +99,103 @@ impl Listing {
     /// backup. So the new backup sorts last, even after a clock error or a rollback to VM
     /// snapshots.
     pub fn next_index(&self, cluster_id: ClusterId, log_index: u64) -> u64 {
-        let earlier = self.backups.iter().chain(&self.archives).filter(|(name, _)| name.cluster_id == cluster_id);
-        earlier.map(|(name, _)| name.index.saturating_add((!name.is_archive()).into())).fold(log_index, u64::max)
+        let mut index = log_index;
+        for name in self.names().filter(|name| name.cluster_id == cluster_id) {
+            let index_min = if name.is_archive() { name.index } else { name.index.saturating_add(1) };
+            index = index.max(index_min);
+        }
+        index
     }
 
     /// Returns the archive files that lead from a file toward a moment, or to the newest state.
     pub fn chain(&self, file: &Name, moment: Option<Moment>) -> impl Iterator<Item = Name> {
-        let reaches_moment =
-            move |end: &End| matches!(moment, Some(Moment::UnixMillis(millis)) if end.time.0 >= millis);
-        let next = move |name: &Name| {
-            let branches = self.successors.get(&name.hash()?)?;
-            branches.iter().find(|(end, _)| reaches_moment(end)).or(branches.last_key_value()).map(|(_, name)| *name)
-        };
+        let first = self.successor(file, moment);
         // Only renamed files can form a cycle.
-        iter::successors(next(file), next).take(self.archives.len())
+        iter::successors(first, move |file| self.successor(file, moment)).take(self.archives.len())
+    }
+
+    /// Returns the next file of the first branch that reaches the time, or else of the branch that
+    /// ends last.
+    fn successor(&self, file: &Name, moment: Option<Moment>) -> Option<Name> {
+        let branches = self.successors.get(&file.hash()?)?;
+        if let Some(Moment::UnixMillis(millis)) = moment
+            && let Some((_, next)) = branches.iter().find(|(end, _)| end.time.0 >= millis)
+        {
+            return Some(*next);
+        }
+        branches.values().next_back().copied()
+    }
+
+    /// Whether a backup or one of its successors ends at `hash`.
+    pub(super) fn leads_to(&self, backup: &Name, hash: Hash) -> bool {
+        backup.hash() == Some(hash) || self.chain(backup, None).any(|file| file.hash() == Some(hash))
+    }
+
+    /// Returns the highest revision in a backup and in the later archive files, on any branch.
+    pub(super) fn highest_revision_from(&self, backup: &Name) -> u64 {
+        let is_later = |name: &Name| name.cluster_id == backup.cluster_id && name.index >= backup.index;
+        let later_archives = self.archives.iter().filter(|file| is_later(&file.name));
+        later_archives.map(|file| file.name.revision).fold(backup.revision, u64::max)
     }
 
     /// Returns the last moment that a file and its successors cover.
     pub fn end(&self, file: &Name) -> End {
-        let Name { time, index, revision, .. } = *file;
+        let mut end = End { time: file.time, index: file.index, revision: file.revision };
+        let Some(hash) = file.hash() else { return end };
         // A backup with the same hash proves that nothing has changed until it was taken.
-        let time = file.hash().and_then(|hash| self.taken.get(&hash)).map_or(time, |taken| time.max(*taken));
-        match file.hash().and_then(|hash| self.successors.get(&hash)?.last_key_value()) {
-            Some((end, _)) => End { time: end.time.max(time), ..*end },
-            None => End { time, index, revision },
+        if let Some(&taken) = self.taken.get(&hash) {
+            end.time = end.time.max(taken);
         }
+        if let Some(branches) = self.successors.get(&hash)
+            && let Some((last, _)) = branches.last_key_value()
+        {
+            end = End { time: end.time.max(last.time), ..*last };
+        }
+        end
     }
 
     /// Returns the backup of a cluster from which a moment can be restored. Without a moment,
     /// returns the one that leads to the newest state.
     pub fn base(&self, cluster_id: ClusterId, moment: Option<Moment>) -> Option<Name> {
-        let newest = || self.backups.iter().rev().map(|(name, _)| *name).filter(|name| name.cluster_id == cluster_id);
-        let Some(moment) = moment else {
-            let last = newest().next()?;
-            // A manual backup has no archive, so prefer the newest scheduled backup if its archive
-            // ends later. If its revision is higher, the cluster has since been rolled back.
-            let is_ahead = |name: &Name| {
-                let end = self.end(name);
-                name.revision <= last.revision && (end.revision, end.time) > (last.revision, last.time)
-            };
-            let scheduled = newest().find(|name| name.kind != Kind::Manual);
-            return Some(scheduled.filter(is_ahead).unwrap_or(last));
-        };
-        let starts = |name: &Name| compare(name.time, name.revision, moment);
-        let reaches = |name: &Name| {
-            let End { time, revision, .. } = self.end(name);
-            compare(time, revision, moment).is_ge()
-        };
+        let Some(moment) = moment else { return self.newest_base(cluster_id) };
         // Prefer an earlier backup with its archive. Changes to users do not raise the revision, so
         // a backup at exactly this revision may include some from after the moment.
-        newest()
-            .find(|name| starts(name).is_lt() && reaches(name))
-            .or_else(|| newest().find(|name| starts(name).is_eq()))
+        for backup in self.backups_of(cluster_id).rev() {
+            let end = self.end(&backup);
+            let starts_before = compare(backup.time, backup.revision, moment).is_lt();
+            let reaches_moment = compare(end.time, end.revision, moment).is_ge();
+            if starts_before && reaches_moment {
+                return Some(backup);
+            }
+        }
+        self.backups_of(cluster_id).rfind(|backup| compare(backup.time, backup.revision, moment).is_eq())
+    }
+
+    fn newest_base(&self, cluster_id: ClusterId) -> Option<Name> {
+        let newest = self.backups_of(cluster_id).next_back()?;
+        // A manual backup has no archive, so prefer the newest scheduled backup if its archive
+        // ends later.
+        if let Some(scheduled) = self.backups_of(cluster_id).rfind(|name| name.kind != Kind::Manual) {
+            let end = self.end(&scheduled);
+            let ends_later = (end.revision, end.time) > (newest.revision, newest.time);
+            let was_rolled_back = scheduled.revision > newest.revision;
+            if ends_later && !was_rolled_back {
+                return Some(scheduled);
+            }
+        }
+        Some(newest)
     }
 
     /// Returns the archive files whose predecessor is missing.
     pub fn orphans(&self) -> impl Iterator<Item = Name> {
-        let hashes = BTreeSet::from_iter(self.backups.iter().chain(&self.archives).filter_map(|(name, _)| name.hash()));
-        let names = self.archives.iter().map(|(name, _)| *name);
-        names.filter(move |name| name.previous().is_some_and(|previous| !hashes.contains(&previous)))
+        let hashes = BTreeSet::from_iter(self.names().filter_map(|name| name.hash()));
+        let is_orphan = move |name: &Name| name.previous().is_some_and(|previous| !hashes.contains(&previous));
+        self.archives.iter().map(|file| file.name).filter(is_orphan)
     }
 }
 
 /// Compares the time or the revision of a file with a moment.
-pub fn compare(time: Time, revision: u64, moment: Moment) -> std::cmp::Ordering {
+pub fn compare(time: Time, revision: u64, moment: Moment) -> Ordering {
     match moment {
         Moment::Revision(other) => revision.cmp(&other),
         Moment::UnixMillis(other) => time.0.cmp(&other),
@@ -168,7 +233,7 @@ mod tests {
     #[test]
     fn chain_follows_the_branch_that_ends_later() {
         let listing = listing(&[(10, "a"), (11, "ab"), (12, "ac"), (13, "cd"), (15, "ef")]);
-        let chain = |moment| Vec::from_iter(listing.chain(&listing.backups[0].0, moment).map(|name| name.index));
+        let chain = |moment| Vec::from_iter(listing.chain(&listing.backups[0].name, moment).map(|name| name.index));
         assert_eq!((chain(None), chain(Some(Moment::UnixMillis(11 * 60_000)))), (vec![12, 13], vec![11]));
         assert!(listing.orphans().map(|name| name.index).eq([15]));
     }

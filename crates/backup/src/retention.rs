@@ -2,7 +2,7 @@
 //!
 //! The newest verified backup is never deleted, and neither is a file that follows a kept backup.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::BTreeSet;
 
 use bytesize::ByteSize;
 use raftkv_kv::moment::Time;
@@ -10,16 +10,16 @@ use raftkv_log::{ClusterId, DiskUsage};
 use tracing::warn;
 
 use super::Error;
-use super::listing::Listing;
+use super::listing::{ListedFile, Listing};
 use super::name::Name;
 use super::target::Target;
 
 /// A cluster's scheduled backups and archive files in a target.
 pub struct Retention<'a> {
     target: &'a Target,
-    /// The backups with their sizes in bytes, from old to new.
-    pub backups: VecDeque<(Name, u64)>,
-    archives: Vec<(Name, u64)>,
+    /// From old to new.
+    backups: Vec<ListedFile>,
+    archives: Vec<ListedFile>,
     /// The log, which may share its disk with the target.
     log: &'a DiskUsage,
     /// The size of the store, which determines how much the log and the snapshots may grow.
@@ -34,43 +34,65 @@ impl<'a> Retention<'a> {
         log: &'a DiskUsage,
         state_bytes: u64,
     ) -> Self {
-        let [backups, archives] = [&listing.backups, &listing.archives]
-            .map(|files| Vec::from_iter(files.iter().copied().filter(|(name, _)| name.is_scheduled_by(cluster_id))));
-        Retention { target, backups: backups.into(), archives, log, state_bytes }
+        let own =
+            |files: &[ListedFile]| files.iter().copied().filter(|file| file.name.is_scheduled_by(cluster_id)).collect();
+        Retention { target, backups: own(&listing.backups), archives: own(&listing.archives), log, state_bytes }
+    }
+
+    pub fn newest(&self) -> Option<Name> {
+        self.backups.last().map(|backup| backup.name)
+    }
+
+    /// Adds a verified backup, which becomes the newest.
+    pub fn add(&mut self, name: Name, size_bytes: u64) {
+        self.backups.push(ListedFile { name, size_bytes });
     }
 
     /// Returns how many backups are needed to restore all moments from `oldest` on.
     pub fn count_since(&self, oldest: Time) -> usize {
-        self.backups.len() - self.backups.iter().rposition(|(name, _)| name.time <= oldest).unwrap_or(0)
+        let first_needed = self.backups.iter().rposition(|backup| backup.name.time <= oldest).unwrap_or(0);
+        self.backups.len() - first_needed
     }
 
     /// Deletes the oldest backups until `count` are left, and then the archive files that the
     /// others do not need. One failure does not stop the deletion of the other backups.
     pub async fn trim(&mut self, count: usize) -> Result<(), Error> {
-        let (first, mut result) = (self.backups.len().saturating_sub(count), Ok(()));
-        let [obsolete, needed] = self.split_archives(first);
+        let first_kept = self.backups.len().saturating_sub(count);
+        let (obsolete, needed) = self.split_archives(first_kept);
         self.archives = needed;
-        for (old, _) in self.backups.drain(..first) {
-            result = result.and(self.target.delete(old).await);
+        let mut outcome = Ok(());
+        for backup in self.backups.drain(..first_kept) {
+            let deleted = self.target.delete(backup.name).await;
+            outcome = outcome.and(deleted);
         }
-        result?;
-        for (old, _) in obsolete {
-            self.target.delete(old).await?;
+        outcome?;
+        for archive in obsolete {
+            self.target.delete(archive.name).await?;
         }
         Ok(())
     }
 
-    /// Returns the archive files that the backups from position `first` on do not need, and the
+    /// Returns the archive files that the backups from position `first_kept` on do not need, and the
     /// others.
-    fn split_archives(&self, first: usize) -> [Vec<(Name, u64)>; 2] {
-        let mut needed = BTreeSet::from_iter(self.backups.iter().skip(first).map(|(name, _)| name.hash()));
-        let split = self.archives.iter().partition(|(name, _)| {
-            let is_needed = needed.contains(&name.previous());
-            needed.extend(is_needed.then_some(name.hash()));
+    fn split_archives(&self, first_kept: usize) -> (Vec<ListedFile>, Vec<ListedFile>) {
+        let kept = &self.backups[first_kept..];
+        let mut kept_hashes = BTreeSet::from_iter(kept.iter().map(|backup| backup.name.hash()));
+        let mut obsolete = Vec::new();
+        let mut needed = Vec::new();
+        for &archive in &self.archives {
+            let follows_kept = kept_hashes.contains(&archive.name.previous());
+            if follows_kept {
+                kept_hashes.insert(archive.name.hash());
+            }
             // The predecessor of a later file may be unfinished, or in another member's directory.
-            !is_needed && self.backups.get(first).is_some_and(|(oldest, _)| name.time <= oldest.time)
-        });
-        split.into()
+            let is_later = kept.first().is_none_or(|oldest| archive.name.time > oldest.name.time);
+            if follows_kept || is_later {
+                needed.push(archive);
+            } else {
+                obsolete.push(archive);
+            }
+        }
+        (obsolete, needed)
     }
 
     /// Deletes the oldest backups while they take space that the log needs.
@@ -87,15 +109,24 @@ impl<'a> Retention<'a> {
         while let Some(room) = self.room_bytes().await?
             && room < bytes.cast_signed()
         {
-            let (missing_bytes, newest) = (bytes.cast_signed().abs_diff(room), self.backups.len().saturating_sub(1));
-            let [archives, _] = self.split_archives(newest);
-            let older_bytes: u64 = self.backups.iter().take(newest).chain(&archives).map(|(_, bytes)| bytes).sum();
-            if older_bytes < missing_bytes {
-                return Err(Error::NoRoom { url: self.target.url(""), missing: ByteSize(missing_bytes - older_bytes) });
+            let missing_bytes = bytes.cast_signed().abs_diff(room);
+            let deletable_bytes = self.deletable_bytes();
+            if deletable_bytes < missing_bytes {
+                return Err(Error::NoRoom {
+                    url: self.target.url(""),
+                    missing: ByteSize(missing_bytes - deletable_bytes),
+                });
             }
             self.delete_oldest().await?;
         }
         Ok(())
+    }
+
+    /// Returns the size of the files that the newest backup does not need.
+    fn deletable_bytes(&self) -> u64 {
+        let newest = self.backups.len().saturating_sub(1);
+        let (archives, _) = self.split_archives(newest);
+        self.backups[..newest].iter().chain(&archives).map(|file| file.size_bytes).sum()
     }
 
     async fn room_bytes(&self) -> Result<Option<i64>, Error> {

@@ -38,7 +38,8 @@ pub struct Success {
 
 impl Success {
     pub(super) fn name(&self) -> Option<Name> {
-        Name::parse(self.url.rsplit_once('/')?.1)
+        let (_, file_name) = self.url.rsplit_once('/')?;
+        Name::parse(file_name)
     }
 }
 
@@ -62,6 +63,27 @@ pub struct Gap {
 impl Record {
     pub fn has_open_gap(&self) -> bool {
         self.gap.as_ref().is_some_and(|gap| gap.until.is_none())
+    }
+
+    /// Ends the open gap, if there is one, with a full backup at `time`.
+    pub(super) fn close_gap(&mut self, time: Time) {
+        if let Some(gap) = &mut self.gap {
+            gap.until.get_or_insert(time);
+        }
+    }
+
+    /// Forgets the gap if it has ended before `oldest`.
+    pub(super) fn forget_gap_before(&mut self, oldest: Time) {
+        if let Some(Gap { until: Some(until), .. }) = self.gap
+            && until < oldest
+        {
+            self.gap = None;
+        }
+    }
+
+    /// Returns the names of the last backup and of the newest archive file.
+    pub(super) fn newest_files(&self) -> Vec<Name> {
+        self.last.iter().chain(&self.archive).filter_map(Success::name).collect()
     }
 }
 

@@ -30,11 +30,17 @@ impl Target {
         }
     }
 
+    /// Like [`Target::url`], for a file from a listing.
+    pub fn url_of(&self, name: Name) -> String {
+        self.url(&name.to_string())
+    }
+
     pub async fn list(&self) -> Result<Listing, Error> {
-        Ok(Listing::new(&match self {
+        let sizes = match self {
             Target::Directory(directory) => directory.list().await?,
             Target::Bucket(bucket) => bucket.list().await?,
-        }))
+        };
+        Ok(Listing::new(&sizes))
     }
 
     /// Returns how many bytes the target can take, or `None` if that is unknown. On the disk of the

@@ -5,7 +5,7 @@ use std::process::ExitCode;
 
 use bytesize::ByteSize;
 use clap::Args;
-use raftkv_backup::{Location, Target};
+use raftkv_backup::{ListedFile, Location, Target};
 use serde_json::json;
 
 use super::{CommandError, Printer};
@@ -45,8 +45,10 @@ async fn list(location: &Location, out: &mut Printer) -> Result<(), CommandError
     if listing.backups.is_empty() {
         return Err(CommandError::File(format!("{location} has no backups; check the URL")));
     }
-    for (name, bytes) in &listing.backups {
-        let (end, url, cluster_id) = (listing.end(name), target.url(&name.to_string()), name.cluster_id.to_string());
+    for ListedFile { name, size_bytes: bytes } in &listing.backups {
+        let end = listing.end(name);
+        let url = target.url_of(*name);
+        let cluster_id = name.cluster_id.to_string();
         let span = format!("{} to {}\trevision {} to {}", name.time, end.time, name.revision, end.revision);
         let json = json!({
             "cluster_id": cluster_id,
@@ -61,7 +63,7 @@ async fn list(location: &Location, out: &mut Printer) -> Result<(), CommandError
         out.row(&json, COLUMNS, &format!("{cluster_id}\t{span}\t{}\t{url}", ByteSize(*bytes)))?;
     }
     for orphan in listing.orphans() {
-        warn(format_args!("the file before {} is missing", target.url(&orphan.to_string())));
+        warn(format_args!("the file before {} is missing", target.url_of(orphan)));
     }
     Ok(())
 }

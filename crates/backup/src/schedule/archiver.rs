@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use futures_util::stream;
+use futures_util::{StreamExt, stream};
 use raftkv_kv::backup::{Journal, JournalChange};
 use raftkv_kv::moment::Time;
 use raftkv_net::Backoff;
@@ -10,12 +10,12 @@ use tokio::sync::{Mutex, MutexGuard, OnceCell};
 use tokio::time::{Instant, sleep};
 use tracing::{debug, warn};
 
-use super::Scheduler;
 use super::leader::{FILES_MISSING, Leader};
 use super::poller::Poller;
+use super::{JOURNAL_OFF, Scheduler};
 use crate::directory::Directory;
 use crate::name::Hash;
-use crate::status::{Record, Success};
+use crate::status::Success;
 use crate::target::Target;
 use crate::{Error, archive};
 
@@ -58,7 +58,8 @@ impl<'a> Archiver<'a> {
                 }
                 Err(error) => {
                     warn!(%error, "cannot archive the latest changes; retrying");
-                    self.leader.archive_error.replace(Some(self.leader.failure(&error)));
+                    let failure = self.leader.failure(&error);
+                    *self.leader.archive_error.borrow_mut() = Some(failure);
                     sleep(backoff.next_delay()).await;
                 }
             }
@@ -85,13 +86,16 @@ impl<'a> Archiver<'a> {
         // it.
         let bytes = journal.size_bytes() + scheduler.source.size_bytes();
         if !scheduler.has_room(target, bytes).await? {
-            scheduler.retention(target, &target.list().await?, cluster_id).make_room(bytes).await?;
+            let listing = target.list().await?;
+            scheduler.retention(target, &listing, cluster_id).make_room(bytes).await?;
         }
         self.check_predecessor(target, &journal).await?;
         match self.upload(&guard, target, &journal).await {
             // A storage limit shows only when a write fails. Make room for the retry.
             Err(error) if error.is_full() => {
-                scheduler.retention(target, &target.list().await?, cluster_id).delete_oldest().await.and(Err(error))
+                let listing = target.list().await?;
+                scheduler.retention(target, &listing, cluster_id).delete_oldest().await?;
+                Err(error)
             }
             uploaded => uploaded,
         }
@@ -109,7 +113,7 @@ impl<'a> Archiver<'a> {
             let room_bytes = disk.room_bytes(log, self.leader.scheduler.snapshot_bytes()).await;
             if room_bytes.is_ok_and(i64::is_negative) {
                 self.leader.open_gap(Some(archived_until), DISK_SHORT);
-                if let Err(error) = self.leader.replicate(JournalChange::Reset { bytes_max: 0 }).await {
+                if let Err(error) = self.leader.replicate(JOURNAL_OFF).await {
                     debug!(%error, "cannot discard the journal; retrying");
                 }
             }
@@ -124,9 +128,9 @@ impl<'a> Archiver<'a> {
 
     /// Opens a gap if the file that ends at the start of the journal has vanished from the target.
     async fn check_predecessor(&self, target: &Target, journal: &Journal) -> Result<(), Error> {
-        let Record { last, archive, .. } = self.leader.record.borrow().clone();
-        let names = [last, archive].into_iter().flatten().filter_map(|file| file.name());
-        let predecessors = Vec::from_iter(names.filter(|name| name.hash() == Some(Hash::of(journal.start()))));
+        let start = Hash::of(journal.start());
+        let mut predecessors = self.leader.record.borrow().newest_files();
+        predecessors.retain(|name| name.hash() == Some(start));
         for name in &predecessors {
             if target.exists(*name).await? {
                 return Ok(());
@@ -142,15 +146,16 @@ impl<'a> Archiver<'a> {
     pub async fn upload(&self, _guard: &MutexGuard<'_, ()>, target: &Target, journal: &Journal) -> Result<(), Error> {
         let leader = self.leader;
         if journal.size_bytes() > 0 {
-            let previous = leader.record.borrow().archive.as_ref().and_then(Success::name).map(|name| name.to_string());
-            let parts = stream::iter(archive::encode(journal, previous).into_iter().map(Ok));
+            let previous = leader.record.borrow().archive.as_ref().and_then(Success::name);
+            let parts = stream::iter(archive::encode(journal, previous)).map(Ok);
             let name = archive::name(leader.cluster_id, journal.start(), journal.end());
-            let success = leader.success(target, leader.put(target, name, journal.size_bytes(), parts).await?);
+            let (name, checksum) = leader.put(target, name, journal.size_bytes(), parts).await?;
+            let success = leader.success(target, name, checksum);
             debug!(success.url, success.size_bytes, "archived the latest changes");
             leader.record.borrow_mut().archive = Some(success);
             leader.replicate(JournalChange::Release(journal.end())).await?;
         }
-        leader.archive_error.take();
+        *leader.archive_error.borrow_mut() = None;
         Ok(())
     }
 }

@@ -76,12 +76,17 @@ impl<'a> Leader<'a> {
     /// Replicates the record, together with a change of the journal.
     pub async fn replicate(&self, change: JournalChange) -> Result<(), Error> {
         let json = serde_json::to_string(&self.public_record()).expect("a record is serializable");
-        self.scheduler.source.replicate(self.term, &json, change).await.map_err(|error| self.not_taken(error))
+        let replicated = self.scheduler.source.replicate(self.term, &json, change).await;
+        replicated.map_err(|error| self.not_taken(error))
     }
 
+    /// Returns the record with the error of the full backups, or else with that of the archive.
     fn public_record(&self) -> Record {
-        let record = self.record.borrow().clone();
-        Record { error: record.error.or_else(|| self.archive_error.borrow().clone()), ..record }
+        let mut record = self.record.borrow().clone();
+        if record.error.is_none() {
+            record.error = self.archive_error.borrow().clone();
+        }
+        record
     }
 
     /// Records a gap, unless one is open, or the cluster has never had a backup.
@@ -110,13 +115,20 @@ impl<'a> Leader<'a> {
         Ok((name, written?))
     }
 
-    pub fn success(&self, target: &Target, (name, checksum): (Name, Checksum)) -> Success {
-        let (url, member) = (target.url(&name.to_string()), self.scheduler.source.member());
-        let (size_bytes, checksum) = (checksum.bytes, format!("{:032x}", checksum.hash));
-        let recipients = self.scheduler.schedule.recipients.fingerprint();
-        Success { time: name.time, member, url, size_bytes, revision: name.revision, checksum, recipients }
+    /// Describes a verified file for the record.
+    pub fn success(&self, target: &Target, name: Name, checksum: Checksum) -> Success {
+        Success {
+            time: name.time,
+            member: self.scheduler.source.member(),
+            url: target.url_of(name),
+            size_bytes: checksum.bytes,
+            revision: name.revision,
+            checksum: format!("{:032x}", checksum.hash),
+            recipients: self.scheduler.schedule.recipients.fingerprint(),
+        }
     }
 
+    /// Counts a failure, and describes it for the record.
     pub fn failure(&self, error: &Error) -> FailedAttempt {
         self.scheduler.metrics.failures.inc();
         let message = error.to_string().chars().take(MESSAGE_CHARS_MAX).collect();

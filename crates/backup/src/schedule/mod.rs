@@ -41,6 +41,9 @@ const SPACE_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// How often a leader without a schedule checks that the journal is off.
 const JOURNAL_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
+/// Stops the journal, and discards its records.
+const JOURNAL_OFF: JournalChange = JournalChange::Reset { bytes_max: 0 };
+
 /// The values of the `--backup-*` flags.
 #[derive(Debug)]
 pub struct Schedule {
@@ -59,11 +62,8 @@ impl Schedule {
         let scheduler = Scheduler { schedule: self, source, log, metrics };
         scheduler.show(Record::default());
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-        let run = async move || {
-            let lead = scheduler.source.while_leading(|term| scheduler.lead(term));
-            tokio::join!(scheduler.observe(), scheduler.keep_room_for_log(), lead);
-        };
-        thread::Builder::new().name("backup".to_owned()).spawn(move || runtime.block_on(run())).map(drop)
+        thread::Builder::new().name("backup".to_owned()).spawn(move || runtime.block_on(scheduler.run()))?;
+        Ok(())
     }
 
     /// Whether the interval that contains `now` lacks a backup. Intervals count from the Unix
@@ -72,8 +72,10 @@ impl Schedule {
     /// A last backup in the near future comes from a leader whose clock is ahead. One that is more
     /// than an interval ahead proves a wrong clock, which must not stop the backups.
     fn is_due(&self, last: Time, now: Time) -> bool {
-        let (interval, last, now) = (self.interval.as_secs(), last.seconds(), now.seconds());
-        now / interval > last / interval || last > now + interval
+        let interval = self.interval.as_secs();
+        let is_later_interval = now.seconds() / interval > last.seconds() / interval;
+        let is_clock_wrong = last.seconds() > now.seconds() + interval;
+        is_later_interval || is_clock_wrong
     }
 }
 
@@ -83,9 +85,10 @@ pub async fn run_without_schedule(source: BackupSource) {
     let lead = async |term| loop {
         sleep(JOURNAL_CHECK_INTERVAL).await;
         let journal = source.journal();
-        if (journal.is_recording() || journal.size_bytes() > 0)
-            && let Err(error) = source.replicate(term, &source.record(), JournalChange::Reset { bytes_max: 0 }).await
-        {
+        if !journal.is_recording() && journal.size_bytes() == 0 {
+            continue;
+        }
+        if let Err(error) = source.replicate(term, &source.record(), JOURNAL_OFF).await {
             debug!(%error, "cannot turn the journal off; retrying");
         }
     };
@@ -100,6 +103,11 @@ struct Scheduler {
 }
 
 impl Scheduler {
+    async fn run(&self) {
+        let lead = self.source.while_leading(|term| self.lead(term));
+        tokio::join!(self.observe(), self.keep_room_for_log(), lead);
+    }
+
     /// Keeps the status and the metrics in line with the replicated record.
     async fn observe(&self) {
         let mut poller = Poller::new();
@@ -148,7 +156,8 @@ impl Scheduler {
         if self.has_room(&target, 0).await? {
             return Ok(());
         }
-        self.retention(&target, &target.list().await?, cluster_id).make_room_for_log().await
+        let listing = target.list().await?;
+        self.retention(&target, &listing, cluster_id).make_room_for_log().await
     }
 
     /// Whether the target can take `bytes` more. This needs no listing, which may be long.
