@@ -3,6 +3,8 @@
 //!
 //! ```text
 //! page      ID u64, flags u16, count u16, overflow pages u32, then the elements
+//! meta      magic u32, version u32, page size u32, flags u32, root bucket, free list u64,
+//!           pages u64, transaction ID u64, FNV-1a u64
 //! branch    offset u32, key length u32, child page u64
 //! leaf      flags u32, offset u32, key length u32, value length u32
 //! bucket    root page u64, sequence u64, then a page if the root is 0
@@ -27,6 +29,8 @@ const META_BYTES: usize = 56;
 /// Far more levels than a tree of 2^64 keys has.
 const DEPTH_MAX: usize = 64;
 
+type Meta = [u8; META_BYTES + 8];
+
 type Visit<'a> = &'a mut dyn FnMut(&[u8], &[u8]) -> io::Result<()>;
 
 pub struct Database {
@@ -40,17 +44,15 @@ pub struct Database {
 impl Database {
     /// Opens the last complete transaction, which the newer of the two valid meta pages describes.
     pub fn open(file: File) -> io::Result<Self> {
-        let meta = |offset: u64| {
-            let mut meta = [0; META_BYTES + 8];
-            file.read_exact_at(&mut meta, offset + HEADER_BYTES as u64).map(|()| meta)
-        };
-        let first = meta(0)?;
+        let first = read_meta(&file, 0)?;
         let page_bytes = number(&first, 8, 4)?;
-        let is_valid = |meta: &[u8; _]| meta.starts_with(&MAGIC) && meta[META_BYTES..] == fnv1a(&meta[..META_BYTES]);
-        let newest =
-            [first, meta(page_bytes)?].into_iter().filter(is_valid).max_by_key(|meta| number(meta, 48, 8).ok());
-        let newest = newest.filter(|_| page_bytes >= 512).ok_or_else(|| corrupt("it has no valid meta page"))?;
-        Ok(Database { file, page_bytes, root: number(&newest, 16, 8)?, pages_left: Cell::new(0) })
+        let second = read_meta(&file, page_bytes)?;
+        let transaction_id = |meta: &Meta| number(meta, 48, 8).ok();
+        let root = match [first, second].into_iter().filter(is_valid).max_by_key(transaction_id) {
+            Some(newest) if page_bytes >= 512 => number(&newest, 16, 8)?,
+            _ => return Err(corrupt("it has no valid meta page")),
+        };
+        Ok(Database { file, page_bytes, root, pages_left: Cell::new(0) })
     }
 
     /// Visits the keys and values of a top-level bucket in order. Returns whether the bucket
@@ -59,7 +61,9 @@ impl Database {
         self.pages_left.set(self.file.metadata()?.len() / self.page_bytes);
         let mut bucket = None;
         self.walk(&self.page(self.root)?, 0, &mut |key, value| {
-            bucket = bucket.take().or((key == name).then(|| value.to_vec()));
+            if bucket.is_none() && key == name {
+                bucket = Some(value.to_vec());
+            }
             Ok(())
         })?;
         let Some(bucket) = bucket else { return Ok(false) };
@@ -72,13 +76,21 @@ impl Database {
 
     fn walk(&self, page: &[u8], depth: usize, visit: Visit<'_>) -> io::Result<()> {
         let kind = number(page, 8, 2)?;
-        for at in (HEADER_BYTES..).step_by(ELEMENT_BYTES).take(number(page, 10, 2)? as usize) {
+        let count = number(page, 10, 2)? as usize;
+        for nth in 0..count {
+            let at = HEADER_BYTES + nth * ELEMENT_BYTES;
             match kind {
-                BRANCH if depth < DEPTH_MAX => self.walk(&self.page(number(page, at + 8, 8)?)?, depth + 1, visit)?,
+                BRANCH if depth < DEPTH_MAX => {
+                    let child = self.page(number(page, at + 8, 8)?)?;
+                    self.walk(&child, depth + 1, visit)?;
+                }
                 LEAF => {
-                    let [offset, key_len, value_len] = [4, 8, 12].map(|field| number(page, at + field, 4));
-                    let (start, key_len) = (at + offset? as usize, key_len? as usize);
-                    visit(slice(page, start, key_len)?, slice(page, start + key_len, value_len? as usize)?)?;
+                    let key_start = at + number(page, at + 4, 4)? as usize;
+                    let key_len = number(page, at + 8, 4)? as usize;
+                    let value_len = number(page, at + 12, 4)? as usize;
+                    let key = slice(page, key_start, key_len)?;
+                    let value = slice(page, key_start + key_len, value_len)?;
+                    visit(key, value)?;
                 }
                 _ => return Err(corrupt("a page of its tree is invalid")),
             }
@@ -88,23 +100,40 @@ impl Database {
 
     /// Reads a page with its overflow pages.
     fn page(&self, id: u64) -> io::Result<Vec<u8>> {
-        let (offset, mut header) = (id.saturating_mul(self.page_bytes), [0; HEADER_BYTES]);
+        let offset = id.saturating_mul(self.page_bytes);
+        let mut header = [0; HEADER_BYTES];
         self.file.read_exact_at(&mut header, offset).map_err(|_| corrupt("it is truncated"))?;
         let pages = 1 + number(&header, 12, 4)?;
-        let left = self.pages_left.get().checked_sub(pages).filter(|_| header[..8] == id.to_le_bytes());
-        self.pages_left.set(left.ok_or_else(|| corrupt("a page of its tree is misplaced"))?);
+        if number(&header, 0, 8)? != id || pages > self.pages_left.get() {
+            return Err(corrupt("a page of its tree is misplaced"));
+        }
+        self.pages_left.set(self.pages_left.get() - pages);
         let mut page = vec![0; (pages * self.page_bytes) as usize];
         self.file.read_exact_at(&mut page, offset).map_err(|_| corrupt("it is truncated"))?;
         Ok(page)
     }
 }
 
+fn read_meta(file: &File, page_offset: u64) -> io::Result<Meta> {
+    let mut meta = [0; _];
+    file.read_exact_at(&mut meta, page_offset + HEADER_BYTES as u64)?;
+    Ok(meta)
+}
+
+fn is_valid(meta: &Meta) -> bool {
+    let (content, checksum) = meta.split_at(META_BYTES);
+    content.starts_with(&MAGIC) && checksum == fnv1a(content)
+}
+
 fn slice(bytes: &[u8], start: usize, len: usize) -> io::Result<&[u8]> {
     bytes.get(start..start + len).ok_or_else(|| corrupt("an element exceeds its page"))
 }
 
+/// Reads a number of up to 8 bytes.
 fn number(bytes: &[u8], start: usize, len: usize) -> io::Result<u64> {
-    Ok(slice(bytes, start, len)?.iter().rev().fold(0, |number, byte| number << 8 | u64::from(*byte)))
+    let mut padded = [0; 8];
+    padded[..len].copy_from_slice(slice(bytes, start, len)?);
+    Ok(u64::from_le_bytes(padded))
 }
 
 fn fnv1a(bytes: &[u8]) -> [u8; 8] {

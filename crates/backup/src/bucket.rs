@@ -5,6 +5,7 @@
 //! with which another member can abort it.
 
 use std::collections::BTreeMap;
+use std::io;
 
 use bytes::Bytes;
 use futures_util::{Stream, StreamExt, TryStreamExt};
@@ -62,7 +63,9 @@ impl Bucket {
     }
 
     pub async fn exists(&self, name: &str) -> Result<bool, Error> {
-        Ok(if_exists(self.client.head(&self.key(name)).await).map_err(self.failed("read", name))?.is_some())
+        let head = self.client.head(&self.key(name)).await;
+        let object = if_exists(head).map_err(self.failed("read", name))?;
+        Ok(object.is_some())
     }
 
     /// Returns the size and the content of an object.
@@ -74,35 +77,36 @@ impl Bucket {
     /// Writes an object, reads it back and returns its checksum. After an error, call
     /// [`Bucket::discard`].
     pub async fn put(&self, name: &str, about_bytes: u64, mut parts: impl Parts) -> Result<Checksum, Error> {
-        let (key, marker, failed) = (self.key(name), format!("{name}{PARTIAL}"), self.failed("write", name));
+        let key = self.key(name);
+        let marker = format!("{name}{PARTIAL}");
+        let failed = self.failed("write", name);
         let upload = self.client.create_multipart(&key).await.map_err(&failed)?;
         self.client.put(&self.key(&marker), upload.clone().into()).await.map_err(&failed)?;
 
+        // Some servers require that all parts except the last have the same size.
         let part_bytes = PART_BYTES_MIN.max(about_bytes / PARTS_MAX) as usize;
-        let (mut written, mut uploaded, mut chunk) = (Digest::default(), Vec::new(), Bytes::new());
+        let mut written = Digest::default();
+        let mut part_ids = Vec::new();
+        let mut rest = Bytes::new();
         loop {
-            // Some servers require that all parts except the last have the same size.
-            let mut part = Vec::with_capacity(part_bytes);
-            while part.len() < part_bytes {
-                if chunk.is_empty() {
-                    let Some(next) = parts.next().await else { break };
-                    chunk = next.map_err(|source| Error::Content { url: self.url(name), source })?;
-                }
-                part.extend_from_slice(&chunk.split_to(chunk.len().min(part_bytes - part.len())));
-            }
+            let part = next_part(&mut parts, &mut rest, part_bytes).await;
+            let part = part.map_err(|source| Error::Content { url: self.url(name), source })?;
             written.add(&part);
             let is_last = part.len() < part_bytes;
             if !part.is_empty() {
-                uploaded.push(self.client.put_part(&key, &upload, uploaded.len(), part.into()).await.map_err(&failed)?);
+                let id = self.client.put_part(&key, &upload, part_ids.len(), part.into()).await.map_err(&failed)?;
+                part_ids.push(id);
             }
             if is_last {
                 break;
             }
         }
-        self.client.complete_multipart(&key, &upload, uploaded).await.map_err(&failed)?;
+        self.client.complete_multipart(&key, &upload, part_ids).await.map_err(&failed)?;
 
-        let checksum = written.verify(&self.digest(name).await?, self.url(name))?;
-        self.delete(&marker).await.map(|()| checksum)
+        let read = self.digest(name).await?;
+        let checksum = written.verify(&read, self.url(name))?;
+        self.delete(&marker).await?;
+        Ok(checksum)
     }
 
     /// Like [`Bucket::put`], with two requests instead of six. It needs the whole object in memory,
@@ -113,7 +117,8 @@ impl Bucket {
         let mut written = Digest::default();
         parts.iter().for_each(|part| written.add(part));
         self.client.put(&self.key(name), PutPayload::from_iter(parts)).await.map_err(self.failed("write", name))?;
-        let verified = written.verify(&self.digest(name).await?, self.url(name));
+        let read = self.digest(name).await?;
+        let verified = written.verify(&read, self.url(name));
         if verified.is_err() {
             self.delete(name).await?;
         }
@@ -121,7 +126,8 @@ impl Bucket {
     }
 
     pub(super) async fn digest(&self, name: &str) -> Result<Digest, Error> {
-        let (mut read, (_, mut content)) = (Digest::default(), self.get(name).await?);
+        let (_, mut content) = self.get(name).await?;
+        let mut read = Digest::default();
         while let Some(part) = content.try_next().await? {
             read.add(&part);
         }
@@ -130,7 +136,8 @@ impl Bucket {
 
     /// Aborts the upload of `name` if it is unfinished, and deletes its unverified object.
     pub async fn discard(&self, name: &str) -> Result<(), Error> {
-        let (marker, failed) = (format!("{name}{PARTIAL}"), self.failed("abort the upload of", name));
+        let marker = format!("{name}{PARTIAL}");
+        let failed = self.failed("abort the upload of", name);
         let read = async { self.client.get(&self.key(&marker)).await?.bytes().await };
         let Some(upload) = if_exists(read.await).map_err(&failed)? else { return Ok(()) };
         let upload = String::from_utf8_lossy(&upload).into_owned();
@@ -159,6 +166,21 @@ impl Bucket {
         let url = self.url(name);
         move |error| Error::S3 { operation, url: url.clone(), source: error.into() }
     }
+}
+
+/// Returns the next `part_bytes` of the content, or fewer at its end. `rest` holds the bytes that
+/// did not fit into the previous part.
+async fn next_part(content: &mut impl Parts, rest: &mut Bytes, part_bytes: usize) -> io::Result<Vec<u8>> {
+    let mut part = Vec::with_capacity(part_bytes);
+    while part.len() < part_bytes {
+        if rest.is_empty() {
+            let Some(chunk) = content.next().await else { break };
+            *rest = chunk?;
+        }
+        let taken_bytes = rest.len().min(part_bytes - part.len());
+        part.extend_from_slice(&rest.split_to(taken_bytes));
+    }
+    Ok(part)
 }
 
 fn if_exists<T>(result: object_store::Result<T>) -> object_store::Result<Option<T>> {

@@ -21,29 +21,20 @@ pub fn client(bucket: &str) -> Result<AmazonS3, S3Error> {
     // This fails if an earlier call has installed it.
     (*raftkv_tls::provider()).clone().install_default().ok();
     let builder = AmazonS3Builder::from_env();
+    check_settings(&builder)?;
     let get = |setting| builder.get_config_value(&setting);
-    // The library panics on values that do not fit into a URL or a header.
-    for (setting, variable) in [(Setting::AccessKeyId, "AWS_ACCESS_KEY_ID"), (Setting::Token, "AWS_SESSION_TOKEN")] {
-        if get(setting).is_some_and(|value| !value.bytes().all(|byte| byte.is_ascii_graphic())) {
-            return Err(S3Error::InvalidVariable(variable));
-        }
-    }
-    let is_region =
-        |name: &str| !name.is_empty() && name.bytes().all(|c| c.is_ascii_alphanumeric() || b"-_".contains(&c));
-    if let Some(region) = get(Setting::Region).filter(|region| !is_region(region)) {
-        return Err(S3Error::InvalidRegion(region));
-    }
-    let endpoint = get(Setting::S3Endpoint).or(get(Setting::Endpoint));
-    let is_plain = endpoint.map_or(Ok(false), |endpoint| is_plain(&endpoint))?;
+    let is_plain = match get(Setting::S3Endpoint).or(get(Setting::Endpoint)) {
+        Some(endpoint) => is_plain(&endpoint)?,
+        None => false,
+    };
     // Without this, even a plain connection fails on a machine that has no CA certificates.
     let needs_no_ca = is_plain && get(Setting::WebIdentityTokenFile).is_none();
-    let option = Setting::Client;
     builder
         .with_bucket_name(bucket)
         .with_allow_http(is_plain)
-        .with_config(option(ClientConfigKey::NoSystemCertificates), needs_no_ca.to_string())
-        .with_config(option(ClientConfigKey::ReadTimeout), READ_TIMEOUT)
-        .with_config(option(ClientConfigKey::Timeout), REQUEST_TIMEOUT)
+        .with_config(Setting::Client(ClientConfigKey::NoSystemCertificates), needs_no_ca.to_string())
+        .with_config(Setting::Client(ClientConfigKey::ReadTimeout), READ_TIMEOUT)
+        .with_config(Setting::Client(ClientConfigKey::Timeout), REQUEST_TIMEOUT)
         // Some S3 servers lack bulk deletion.
         .with_disable_bulk_delete(true)
         .with_retry(RetryConfig { max_retries: RETRIES_MAX, retry_timeout: RETRY_TIMEOUT, ..RetryConfig::default() })
@@ -51,13 +42,33 @@ pub fn client(bucket: &str) -> Result<AmazonS3, S3Error> {
         .map_err(S3Error::from)
 }
 
+/// The library panics on values that do not fit into a URL or a header.
+fn check_settings(builder: &AmazonS3Builder) -> Result<(), S3Error> {
+    for (setting, variable) in [(Setting::AccessKeyId, "AWS_ACCESS_KEY_ID"), (Setting::Token, "AWS_SESSION_TOKEN")] {
+        let value = builder.get_config_value(&setting).unwrap_or_default();
+        if !value.bytes().all(|byte| byte.is_ascii_graphic()) {
+            return Err(S3Error::InvalidVariable(variable));
+        }
+    }
+    if let Some(region) = builder.get_config_value(&Setting::Region) {
+        let is_allowed = |c: char| c.is_ascii_alphanumeric() || "-_".contains(c);
+        if region.is_empty() || !region.chars().all(is_allowed) {
+            return Err(S3Error::InvalidRegion(region));
+        }
+    }
+    Ok(())
+}
+
 /// Checks an endpoint, and returns whether it has no TLS.
 fn is_plain(endpoint: &str) -> Result<bool, S3Error> {
-    let is_valid = endpoint.parse::<hyper::Uri>().is_ok() && !endpoint.contains(['@', '?', '#']);
-    match reqwest::Url::parse(endpoint) {
-        Ok(url) if is_valid && endpoint.contains("://") && ["http", "https"].contains(&url.scheme()) => {
-            Ok(url.scheme() == "http")
-        }
+    let has_only_address = endpoint.contains("://") && !endpoint.contains(['@', '?', '#']);
+    if !has_only_address || endpoint.parse::<hyper::Uri>().is_err() {
+        return Err(S3Error::InvalidEndpoint);
+    }
+    let url = reqwest::Url::parse(endpoint).map_err(|_| S3Error::InvalidEndpoint)?;
+    match url.scheme() {
+        "http" => Ok(true),
+        "https" => Ok(false),
         _ => Err(S3Error::InvalidEndpoint),
     }
 }

@@ -30,9 +30,12 @@ impl Directory {
         let path = self.0.clone();
         step("list", &self.0, move || {
             let mut sizes = BTreeMap::new();
-            for entry in if_exists(fs::read_dir(path))?.into_iter().flatten() {
+            let Some(entries) = if_exists(fs::read_dir(path))? else { return Ok(sizes) };
+            for entry in entries {
                 let entry = entry?;
-                if let Some(file) = if_exists(entry.metadata())?.filter(|file| !file.is_dir()) {
+                if let Some(file) = if_exists(entry.metadata())?
+                    && !file.is_dir()
+                {
                     sizes.insert(entry.file_name().to_string_lossy().into_owned(), file.len());
                 }
             }
@@ -44,15 +47,17 @@ impl Directory {
     /// Returns the free space, less what the `log` may still need if it is on the same disk. That
     /// may be negative.
     pub async fn room_bytes(&self, log: &DiskUsage, state_bytes: u64) -> Result<i64, Error> {
-        let (path, log) = (self.0.clone(), log.clone());
+        let path = self.0.clone();
+        let log = log.clone();
         step("find the free space in", &self.0, move || {
             // The first backup creates the directory.
             let path = path::absolute(path)?;
             let existing = path.ancestors().find(|path| path.exists()).unwrap_or(&path);
             let stats = rustix::fs::statvfs(existing)?;
+            let free_bytes = stats.f_bavail * stats.f_frsize;
             let is_shared = fs::metadata(existing)?.dev() == fs::metadata(log.data_dir())?.dev();
             let reserved = if is_shared { log.growth_bytes_max(state_bytes).map_err(io::Error::other)? } else { 0 };
-            Ok((stats.f_bavail * stats.f_frsize).cast_signed() - reserved.cast_signed())
+            Ok(free_bytes.cast_signed() - reserved.cast_signed())
         })
         .await
     }
@@ -100,13 +105,21 @@ impl Directory {
     }
 
     pub(super) async fn digest(&self, name: &str) -> Result<Digest, Error> {
-        let (path, opened, mut read) = (self.0.join(name), self.0.join(name), Digest::default());
+        let path = self.0.join(name);
+        let opened = path.clone();
         let mut chunks = step("read", &path, move || File::open(opened).map(read_chunks)).await?;
-        while let (Some(chunk), rest) = step("read", &path, move || Ok((chunks.next().transpose()?, chunks))).await? {
-            read.add(&chunk);
+        let mut digest = Digest::default();
+        loop {
+            // Each step runs on another thread, so it takes the reader and gives it back.
+            let read = move || {
+                let chunk = chunks.next().transpose()?;
+                Ok((chunk, chunks))
+            };
+            let (chunk, rest) = step("read", &path, read).await?;
+            let Some(chunk) = chunk else { return Ok(digest) };
+            digest.add(&chunk);
             chunks = rest;
         }
-        Ok(read)
     }
 
     pub async fn exists(&self, name: &str) -> Result<bool, Error> {

@@ -35,14 +35,17 @@ impl Recipients {
         let mut recipients = Recipients::default();
         for key in text.split(',').map(str::trim) {
             recipients.hash = recipients.hash.wrapping_add(xxh3_64(key.as_bytes()));
-            recipients.keys.push(match (key.parse::<age::x25519::Recipient>(), key.parse::<age::pq::Recipient>()) {
-                (Ok(key), _) => Arc::new(key),
-                (_, Ok(key)) => Arc::new(key),
-                _ => return Err("use public keys that start with age1, as `age-keygen -y FILE` prints them".to_owned()),
-            });
+            if let Ok(classic) = key.parse::<age::x25519::Recipient>() {
+                recipients.keys.push(Arc::new(classic));
+            } else if let Ok(post_quantum) = key.parse::<age::pq::Recipient>() {
+                recipients.keys.push(Arc::new(post_quantum));
+            } else {
+                return Err("use public keys that start with age1, as `age-keygen -y FILE` prints them".to_owned());
+            }
         }
         // age rejects a mix of classic and post-quantum keys.
-        recipients.encryptor().map(|_| recipients).map_err(|error| error.to_string())
+        recipients.encryptor().map_err(|error| error.to_string())?;
+        Ok(recipients)
     }
 
     pub fn is_empty(&self) -> bool {
@@ -73,7 +76,8 @@ impl Recipients {
     }
 
     fn encryptor(&self) -> io::Result<Encryptor> {
-        Encryptor::with_recipients(self.keys.iter().map(|key| &**key as _)).map_err(io::Error::other)
+        let keys = self.keys.iter().map(|key| key.as_ref() as &dyn age::Recipient);
+        Encryptor::with_recipients(keys).map_err(io::Error::other)
     }
 }
 
@@ -118,13 +122,15 @@ impl Identities {
         if !file.fill_buf()?.starts_with(MAGIC) {
             return Ok(None);
         }
-        let keys = self.0.iter().map(|key| &**key as _);
+        let keys = self.0.iter().map(|key| key.as_ref() as &dyn age::Identity);
         match Decryptor::new_buffered(file).and_then(|decryptor| decryptor.decrypt(keys)) {
             Ok(plaintext) => Ok(Some(plaintext)),
-            Err(DecryptError::NoMatchingKeys) => Err(io::Error::other(match self.0.is_empty() {
-                true => "it is encrypted; add --identity with the file of the private key",
-                false => "it is encrypted for another key than those in --identity",
-            })),
+            Err(DecryptError::NoMatchingKeys) if self.0.is_empty() => {
+                Err(io::Error::other("it is encrypted; add --identity with the file of the private key"))
+            }
+            Err(DecryptError::NoMatchingKeys) => {
+                Err(io::Error::other("it is encrypted for another key than those in --identity"))
+            }
             Err(error) => Err(io::Error::other(format!("its header is corrupt: {error}"))),
         }
     }

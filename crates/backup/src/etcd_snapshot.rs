@@ -23,8 +23,8 @@ const REVISION_BYTES: usize = 17;
 /// Returns whether a file starts like a snapshot of etcd.
 pub fn is_snapshot(path: &Path) -> bool {
     let mut magic = [0; 4];
-    File::open(path).and_then(|file| file.read_exact_at(&mut magic, bolt::HEADER_BYTES as u64)).is_ok()
-        && magic == bolt::MAGIC
+    let read = File::open(path).and_then(|file| file.read_exact_at(&mut magic, bolt::HEADER_BYTES as u64));
+    read.is_ok() && magic == bolt::MAGIC
 }
 
 /// Returns the revision of a snapshot, and its current keys that `is_wanted`, in order.
@@ -33,7 +33,8 @@ pub fn is_snapshot(path: &Path) -> bool {
 pub fn read(path: &Path, is_wanted: impl Fn(&[u8]) -> bool) -> io::Result<(u64, Vec<KeyValue>)> {
     verify(File::open(path)?)?;
     let database = Database::open(File::open(path)?)?;
-    let (mut revision, mut keys) = (1, BTreeMap::<Bytes, KeyValue>::new());
+    let mut revision = 1;
+    let mut keys = BTreeMap::<Bytes, KeyValue>::new();
     let has_keys = database.visit(b"key", &mut |name, value| {
         revision = revision_of(name)?;
         let change = KeyValue::decode(value).map_err(|_| corrupt("a key is invalid"))?;
@@ -61,13 +62,21 @@ fn revision_of(bytes: &[u8]) -> io::Result<u64> {
 /// Checks the SHA-256, if the size of the file shows that it has one.
 fn verify(file: File) -> io::Result<()> {
     let size = file.metadata()?.len();
-    if size % 512 != SHA256_BYTES {
-        return if size % 512 == 0 { Ok(()) } else { Err(corrupt("it is truncated")) };
+    // The size of the database is a multiple of 512 bytes.
+    match size % 512 {
+        0 => return Ok(()),
+        SHA256_BYTES => {}
+        _ => return Err(corrupt("it is truncated")),
     }
-    let (mut actual, mut expected) = (Sha256::new(), [0; SHA256_BYTES as usize]);
-    file.read_exact_at(&mut expected, size - SHA256_BYTES)?;
-    for chunk in read_chunks(file.take(size - SHA256_BYTES)) {
+    let database_bytes = size - SHA256_BYTES;
+    let mut expected = [0; SHA256_BYTES as usize];
+    file.read_exact_at(&mut expected, database_bytes)?;
+    let mut actual = Sha256::new();
+    for chunk in read_chunks(file.take(database_bytes)) {
         actual.update(chunk?);
     }
-    if actual.finalize()[..] == expected { Ok(()) } else { Err(corrupt("it is corrupt: its SHA-256 does not match")) }
+    if actual.finalize()[..] != expected {
+        return Err(corrupt("it is corrupt: its SHA-256 does not match"));
+    }
+    Ok(())
 }

@@ -8,6 +8,7 @@ use raftkv_kv::backup::{State, Store, read_corrupt};
 use raftkv_log::offline::{self, Contents, SnapshotFile};
 use raftkv_log::{LogPosition, StartError, WalError};
 
+use super::error::of_cluster;
 use super::restore::{Error, Summary};
 
 /// The result of an inspection.
@@ -29,12 +30,16 @@ pub fn inspect(path: &Path) -> Result<Findings, Error> {
 
 fn directory(path: &Path) -> Result<Findings, Error> {
     let mut lines = Vec::new();
-    lines.extend(offline::marked(path)?.map(|marked| format!("mark: {marked}")));
+    if let Some(marked) = offline::marked(path)? {
+        lines.push(format!("mark: {marked}"));
+    }
     let copy = path.join(offline::SET_ASIDE);
-    lines.extend(copy.exists().then(|| format!("set aside: {} has the files from before a fault", copy.display())));
+    if copy.exists() {
+        lines.push(format!("set aside: {} has the files from before a fault", copy.display()));
+    }
     let has_identity = match raftkv_log::owner(path) {
         Ok(Some(owner)) => {
-            let cluster = owner.cluster_id.map_or_else(String::new, |id| format!(" of cluster {id}"));
+            let cluster = of_cluster(owner.cluster_id);
             lines.push(format!("member {}{cluster}, bootstrap hash {:016x}", owner.id, owner.bootstrap_hash));
             true
         }
@@ -46,6 +51,39 @@ fn directory(path: &Path) -> Result<Findings, Error> {
             false
         }
     };
+    let are_files_intact = check_files(path, &mut lines)?;
+
+    let salvaged = match offline::salvage::<Store>(path) {
+        Ok(salvaged) => salvaged,
+        Err(error) => {
+            lines.push(format!("nothing is recoverable: {error}"));
+            return Ok(Findings { lines, state: None, is_corrupt: true });
+        }
+    };
+    // All other corruption is reported above.
+    let gap = salvaged.corruption.iter().find(|error| matches!(error, WalError::SnapshotMissing { .. }));
+    if let Some(gap) = gap {
+        lines.push(format!("snapshots: {gap}"));
+    }
+    lines.push(format!("recoverable: {}", describe(salvaged.position(), &salvaged.state)));
+    let is_corrupt = !has_identity || !are_files_intact || gap.is_some();
+    if is_corrupt {
+        // Disaster recovery needs the member's identity.
+        let advice = if has_identity {
+            "see raftkv recover --help"
+        } else {
+            "raftkv inspect --keys prints all keys, to load into another cluster"
+        };
+        lines.push(format!(
+            "if the other members have a quorum, the member sets these files aside and rejoins when it restarts; if \
+             not, keep them: {advice}"
+        ));
+    }
+    Ok(Findings { lines, state: Some(salvaged.state.state), is_corrupt })
+}
+
+/// Describes the log and the snapshots of a data directory. Returns whether they are intact.
+fn check_files(path: &Path, lines: &mut Vec<String>) -> Result<bool, Error> {
     let Contents { entries, segments, corruption, snapshots, .. } = offline::contents(path)?;
     lines.push(match entries {
         Some((first, LogPosition { term, index })) => {
@@ -53,46 +91,22 @@ fn directory(path: &Path) -> Result<Findings, Error> {
         }
         None => format!("log: no entries, in {segments} files"),
     });
-    let mut is_corrupt = !has_identity || corruption.is_some();
-    lines.extend(corruption.map(|corruption| format!("log: {corruption}")));
+    let mut is_intact = true;
+    if let Some(corruption) = corruption {
+        lines.push(format!("log: {corruption}"));
+        is_intact = false;
+    }
     for (position, file) in &snapshots {
-        let state = match offline::verify_snapshot(file) {
-            Ok(()) => "intact".to_owned(),
+        let snapshot = format!("snapshot of entry {}, term {}", position.index, position.term);
+        match offline::verify_snapshot(file) {
+            Ok(()) => lines.push(format!("{snapshot}: intact")),
             Err(error) => {
-                is_corrupt = true;
-                error.to_string()
+                lines.push(format!("{snapshot}: {error}"));
+                is_intact = false;
             }
-        };
-        lines.push(format!("snapshot of entry {}, term {}: {state}", position.index, position.term));
-    }
-    match offline::salvage::<Store>(path) {
-        Ok(salvaged) => {
-            // All other corruption is reported above.
-            if let Some(gap) =
-                salvaged.corruption.iter().find(|error| matches!(error, WalError::SnapshotMissing { .. }))
-            {
-                is_corrupt = true;
-                lines.push(format!("snapshots: {gap}"));
-            }
-            lines.push(format!("recoverable: {}", describe(salvaged.position(), &salvaged.state)));
-            if is_corrupt {
-                // Disaster recovery needs the member's identity.
-                let advice = match has_identity {
-                    true => "see raftkv recover --help",
-                    false => "raftkv inspect --keys prints all keys, to load into another cluster",
-                };
-                lines.push(format!(
-                    "if the other members have a quorum, the member sets these files aside and rejoins when it \
-                     restarts; if not, keep them: {advice}"
-                ));
-            }
-            Ok(Findings { lines, state: Some(salvaged.state.state), is_corrupt })
-        }
-        Err(error) => {
-            lines.push(format!("nothing is recoverable: {error}"));
-            Ok(Findings { lines, state: None, is_corrupt: true })
         }
     }
+    Ok(is_intact)
 }
 
 fn file(path: &Path) -> Result<Findings, Error> {
@@ -103,20 +117,17 @@ fn file(path: &Path) -> Result<Findings, Error> {
     }
     let SnapshotFile { position, cluster_id, data, .. } = offline::open_snapshot(path).map_err(Error::in_backup)?;
     let (state, corruption) = read_corrupt(data);
-    let is_corrupt = corruption.is_some();
-    let cluster = cluster_id.map_or_else(String::new, |id| format!(" of cluster {id}"));
-    let mut lines = vec![format!("backup or snapshot{cluster}")];
-    lines.push(match &corruption {
-        None => format!("intact: {}", describe(position, &state)),
-        Some(corruption) => format!("{corruption}"),
-    });
-    if is_corrupt {
+    let mut lines = vec![format!("backup or snapshot{}", of_cluster(cluster_id))];
+    if let Some(corruption) = &corruption {
+        let keys = state.len();
+        lines.push(corruption.to_string());
         lines.push(format!(
-            "raftkv restore rejects it; raftkv inspect --keys prints the {} keys before the corruption",
-            state.len()
+            "raftkv restore rejects it; raftkv inspect --keys prints the {keys} keys before the corruption"
         ));
+    } else {
+        lines.push(format!("intact: {}", describe(position, &state)));
     }
-    Ok(Findings { lines, state: Some(state), is_corrupt })
+    Ok(Findings { lines, state: Some(state), is_corrupt: corruption.is_some() })
 }
 
 fn describe(position: LogPosition, state: &State) -> String {

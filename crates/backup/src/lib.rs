@@ -4,17 +4,17 @@
 //! the [`DiskUsage`](raftkv_log::DiskUsage). A restore writes through [`raftkv_log::offline`].
 //!
 //! ```text
-//! schedule/      writes backups and the archive   target.rs      a directory or an S3 prefix
-//! status.rs      the outcome, on every member     directory.rs   reads and writes files
-//! retention.rs   deletes old files                bucket.rs      reads and writes S3 objects
-//! name.rs        the names of the files           connect.rs     S3 settings
-//! listing.rs     the time spans that they cover   location.rs    parses URLs
-//! archive.rs     the format of archive files      encryption.rs  the age format
-//! fetch.rs       finds the files for a moment     restore.rs     restore and disaster recovery
-//! local.rs       replays them                     inspect.rs     describes a backup or a directory
+//! schedule/      writes backups and the archive   target.rs         a directory or an S3 prefix
+//! status.rs      the outcome, on every member     directory.rs      reads and writes files
+//! retention.rs   deletes old files                partial_file.rs   publishes a file durably
+//! name.rs        the names of the files           bucket.rs         reads and writes S3 objects
+//! listing.rs     the time spans that they cover   connect.rs        S3 settings
+//! archive.rs     the format of archive files      s3_error.rs       why a request to S3 failed
+//! encryption.rs  the age format                   location.rs       parses URLs
+//! fetch.rs       finds the files for a moment     restore.rs        restore and disaster recovery
+//! local.rs       replays them                     inspect.rs        checks a backup or a directory
 //! bolt.rs        etcd's database format           etcd_snapshot.rs  the keys in it
-//! partial_file.rs  publishes a file durably
-//! error.rs       why an operation failed          s3_error.rs    why a request to S3 failed
+//! error.rs       why an operation failed
 //! ```
 
 mod archive;

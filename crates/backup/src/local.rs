@@ -53,19 +53,27 @@ impl LocalBackup {
 
     /// Returns the state at the moment. The error is a complete message.
     pub fn load(&self) -> Result<State, String> {
-        let load = || {
-            let backup = offline::open_snapshot(self.path()).map_err(restore::Error::in_backup)?;
-            let mut state = read_snapshot(backup.data)
-                .or_else(|error| restore::verify_backup(self.path()).and(Err(error.into())))?;
-            self.replay(&mut state)?;
-            Ok(state)
+        self.try_load().map_err(|error| self.explain(&error))
+    }
+
+    fn try_load(&self) -> Result<State, restore::Error> {
+        let backup = offline::open_snapshot(self.path()).map_err(restore::Error::in_backup)?;
+        let mut state = match read_snapshot(backup.data) {
+            Ok(state) => state,
+            Err(error) => {
+                // If the file is corrupt, this error says where.
+                restore::verify_backup(self.path())?;
+                return Err(error.into());
+            }
         };
-        load().map_err(|error| self.explain(&error))
+        self.replay(&mut state)?;
+        Ok(state)
     }
 
     /// Applies the archive files to the state of the backup, up to the moment.
     pub fn replay(&self, state: &mut State) -> Result<(), Error> {
-        if self.name.and_then(|name| name.hash()).is_some_and(|hash| hash != Hash::of(state.journal().end())) {
+        let named_hash = self.name.and_then(|name| name.hash());
+        if named_hash.is_some_and(|hash| hash != Hash::of(state.journal().end())) {
             return Err(self.file.unusable("it was renamed or replaced, and has the content of another backup"));
         }
         for (name, file) in &self.archives {
@@ -74,7 +82,9 @@ impl LocalBackup {
             };
             let content = file.read(&self.identities)?;
             let (header, records) = archive::decode(name, &content).map_err(unusable)?;
-            if !state.replay([header.start, header.end], records, self.until).map_err(|why| file.unusable(why))? {
+            let replayed = state.replay([header.start, header.end], records, self.until);
+            let is_complete = replayed.map_err(|why| file.unusable(why))?;
+            if !is_complete {
                 break;
             }
         }

@@ -9,6 +9,8 @@ use object_store::path::Path as Key;
 use percent_encoding::percent_decode_str;
 
 const FORMS: &str = "use a path, file:///PATH or s3://BUCKET/PREFIX";
+const INVALID_KEY: &str =
+    "the S3 key is invalid; use up to 1024 bytes, without control characters and without empty, . or .. segments";
 
 /// Where backups are.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -35,7 +37,8 @@ impl Location {
             None if lossy.starts_with("s3:") => Err(format!("the URL lacks //; {FORMS}")),
             None => Ok(Location::Path(text.into())),
             Some(("file", path)) if path.starts_with('/') => {
-                Ok(Location::Path(OsString::from_vec(percent_decode_str(path).collect()).into()))
+                let decoded = OsString::from_vec(percent_decode_str(path).collect());
+                Ok(Location::Path(decoded.into()))
             }
             Some(("file", _)) => Err("a file URL has an absolute path and no host; use file:///PATH".to_owned()),
             Some(("s3", rest)) => S3Url::parse(rest).map(Location::S3),
@@ -60,10 +63,10 @@ impl S3Url {
             );
         }
         let is_prefix = key.is_empty() || key.ends_with('/');
-        let key = Key::parse(key).ok().filter(|_| key.len() <= 1024).ok_or(
-            "the S3 key is invalid; use up to 1024 bytes, without control characters and without empty, . or .. \
-             segments",
-        )?;
+        let key = match Key::parse(key) {
+            Ok(parsed) if key.len() <= 1024 => parsed,
+            _ => return Err(INVALID_KEY.to_owned()),
+        };
         Ok(S3Url { bucket: bucket.to_owned(), key, is_prefix })
     }
 }
@@ -79,7 +82,8 @@ impl fmt::Display for Location {
 
 impl fmt::Display for S3Url {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "s3://{}{}{}", self.bucket, if self.key.is_root() { "" } else { "/" }, self.key)
+        let separator = if self.key.is_root() { "" } else { "/" };
+        write!(f, "s3://{}{separator}{}", self.bucket, self.key)
     }
 }
 

@@ -43,7 +43,8 @@ impl Hash {
     /// Names are not encrypted, and two hashes of the log would let a reader guess the value that
     /// was written between them. So they are hashed again.
     pub fn of(position: JournalPosition) -> Self {
-        let digest = Sha256::digest([position.log_hash, position.offset].map(u64::to_le_bytes).as_flattened());
+        let input = [position.log_hash.to_le_bytes(), position.offset.to_le_bytes()];
+        let digest = Sha256::digest(input.as_flattened());
         Hash(u64::from_be_bytes(*digest.first_chunk().expect("the digest has 32 bytes")))
     }
 }
@@ -73,23 +74,18 @@ impl Name {
 
     /// Returns `None` unless raftkv would write exactly this name.
     pub fn parse(text: &str) -> Option<Self> {
-        let ["raftkv", cluster_id, time, index, revision, ref hashes @ ..] = Vec::from_iter(text.split('-'))[..] else {
-            return None;
-        };
-        let number = |part: &str, radix| u64::from_str_radix(part.split('.').next()?, radix).ok();
+        let fields = Vec::from_iter(text.split('-'));
+        let ["raftkv", cluster_id, time, index, revision, ref hashes @ ..] = fields[..] else { return None };
         let kind = match hashes {
             [] => Kind::Manual,
-            [hash] => Kind::Scheduled { hash: Hash(number(hash, 16)?) },
-            [previous, hash, ..] => {
-                Kind::Archive { previous: Hash(number(previous, 16)?), hash: Hash(number(hash, 16)?) }
-            }
+            [hash] => Kind::Scheduled { hash: parse_hash(hash)? },
+            [previous, hash, ..] => Kind::Archive { previous: parse_hash(previous)?, hash: parse_hash(hash)? },
         };
-        let [year, month, day, hour, minute, second] = [0..4, 4..6, 6..8, 9..11, 11..13, 13..19].map(|at| time.get(at));
         let name = Name {
             cluster_id: ClusterId::parse(cluster_id)?,
-            time: format!("{}-{}-{}T{}:{}:{}Z", year?, month?, day?, hour?, minute?, second?).try_into().ok()?,
-            index: number(index.strip_prefix('i')?, 10)?,
-            revision: number(revision.strip_prefix('r')?, 10)?,
+            time: parse_time(time)?,
+            index: parse_number(index.strip_prefix('i')?, 10)?,
+            revision: parse_number(revision.strip_prefix('r')?, 10)?,
             kind,
             is_encrypted: text.ends_with(".age"),
         };
@@ -97,10 +93,28 @@ impl Name {
     }
 }
 
+/// Parses a field. The last field of a name also has the extension, which this ignores.
+fn parse_number(field: &str, radix: u32) -> Option<u64> {
+    let digits = field.split('.').next()?;
+    u64::from_str_radix(digits, radix).ok()
+}
+
+fn parse_hash(field: &str) -> Option<Hash> {
+    parse_number(field, 16).map(Hash)
+}
+
+/// Parses a time like `20260301T140000.250Z`.
+fn parse_time(field: &str) -> Option<Time> {
+    let date = format!("{}-{}-{}", field.get(0..4)?, field.get(4..6)?, field.get(6..8)?);
+    let time = format!("{}:{}:{}", field.get(9..11)?, field.get(11..13)?, field.get(13..19)?);
+    format!("{date}T{time}Z").try_into().ok()
+}
+
 impl fmt::Display for Name {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Name { cluster_id, time, index, revision, kind, is_encrypted } = self;
-        write!(f, "raftkv-{cluster_id}-{}-i{index}-r{revision}", time.to_string().replace(['-', ':'], ""))?;
+        let time = time.to_string().replace(['-', ':'], "");
+        write!(f, "raftkv-{cluster_id}-{time}-i{index}-r{revision}")?;
         match kind {
             Kind::Manual => write!(f, ".manual.backup"),
             Kind::Scheduled { hash } => write!(f, "-{:016x}.backup", hash.0),

@@ -144,13 +144,17 @@ pub fn restore(
         Ok(state) => Ok(Summary::of(&state)),
         Err(_) if backup.exists() && !backup.is_file() => Err(Error::NotAFile(backup.to_owned())),
         // If the backup is at fault, report that without advice about data directories.
-        Err(error) => verify_backup(backup).and(Err(error)),
+        Err(error) => {
+            verify_backup(backup)?;
+            Err(error)
+        }
     }
 }
 
 fn begin_new_cluster(Store { state, .. }: &mut Store, bump: Option<u64>) -> Result<(), Error> {
     let now = UNIX_EPOCH.elapsed().unwrap_or_default();
-    state.begin_new_cluster(first_revision(state.revision(), bump, now)?, now.as_millis() as u64);
+    let revision = first_revision(state.revision(), bump, now)?;
+    state.begin_new_cluster(revision, now.as_millis() as u64);
     Ok(())
 }
 
@@ -205,45 +209,65 @@ impl Survivor {
         let views = runtime.block_on(self.survey(tls));
         // Do not wait for a DNS lookup that is still running.
         runtime.shutdown_background();
-        let (views, foreign): (Vec<_>, Vec<_>) =
-            views?.into_iter().partition(|view| view.cluster_id == self.salvaged.cluster_id());
-        for view in &views {
-            if ![0, self.member()].contains(&view.leader) || view.has_majority_in(views.iter()) {
+        let is_own_cluster = |view: &ClusterView| view.cluster_id == self.salvaged.cluster_id();
+        let (own, foreign): (Vec<_>, Vec<_>) = views?.into_iter().partition(is_own_cluster);
+        for view in &own {
+            let has_other_leader = view.leader != 0 && view.leader != self.member();
+            if has_other_leader || view.has_majority_in(own.iter()) {
                 return Err(Error::HasQuorum(view.id));
             }
         }
-        match foreign.iter().find(|view| view.leader != 0).and_then(|view| view.urls.first()) {
-            Some(url) => Err(Error::OtherCluster(url.clone())),
-            None => Ok(()),
+        if let Some(view) = foreign.iter().find(|view| view.leader != 0)
+            && let Some(url) = view.urls.first()
+        {
+            return Err(Error::OtherCluster(url.clone()));
         }
+        Ok(())
     }
 
     /// Returns the views of the former peers that are running.
     async fn survey(&self, tls: &Tls) -> Result<Vec<ClusterView>, Error> {
+        let mut requests = JoinSet::new();
+        for url in self.peer_urls(tls).await? {
+            let tls = tls.clone();
+            requests.spawn(async move { raftkv_log::discover(&tls, &url).await });
+        }
+        let mut views = Vec::new();
+        for report in requests.join_all().await {
+            match report {
+                Ok(Report::Member(view)) => views.push(view),
+                Err(DiscoveryError::NeedsTls(url)) => {
+                    return Err(Error::SecuredPeer(format!("{} is running and requires TLS", url.with_https(true))));
+                }
+                Err(DiscoveryError::Untrusted(why)) => return Err(Error::SecuredPeer(why)),
+                // The peer is down, or is not a member of any cluster.
+                _ => {}
+            }
+        }
+        Ok(views)
+    }
+
+    /// Returns the URLs at which former peers may run.
+    async fn peer_urls(&self, tls: &Tls) -> Result<BTreeSet<PeerUrl>, Error> {
         let members = self.salvaged.members();
-        let own = members.iter().find(|member| member.id == self.member()).map_or(&[][..], |own| &own.urls);
+        let own_urls = match members.iter().find(|member| member.id == self.member()) {
+            Some(own) => own.urls.as_slice(),
+            None => &[],
+        };
         let mut urls = BTreeSet::from_iter(members.iter().flat_map(|member| member.urls.clone()));
         // Any unrelated node may use this member's port on loopback.
-        urls.retain(|url| !(url.is_loopback() && own.contains(url)));
+        urls.retain(|url| !(url.is_loopback() && own_urls.contains(url)));
         // The log lacks the members that joined after a corruption, but they keep calling this one.
-        if let Some(port) = own.first().map(PeerUrl::port).filter(|_| !self.salvaged.corruption.is_empty()) {
-            urls.extend(raftkv_log::listen_for_peers(port, tls).await.map_err(|error| match error {
-                ListenError::Bind(source) => Error::Listen { port, source },
-                ListenError::Handshake { .. } => Error::SecuredPeer(error.to_string()),
-            })?);
-        }
-        let discover = async |tls: Tls, url| raftkv_log::discover(&tls, &url).await;
-        let requests = urls.into_iter().map(|url| discover(tls.clone(), url));
-        let reports = JoinSet::from_iter(requests).join_all().await;
-        let views = reports.into_iter().filter_map(|report| match report {
-            Ok(Report::Member(view)) => Some(Ok(view)),
-            Err(DiscoveryError::NeedsTls(url)) => {
-                Some(Err(Error::SecuredPeer(format!("{} is running and requires TLS", url.with_https(true)))))
+        if !self.salvaged.corruption.is_empty()
+            && let Some(port) = own_urls.first().map(PeerUrl::port)
+        {
+            match raftkv_log::listen_for_peers(port, tls).await {
+                Ok(peers) => urls.extend(peers),
+                Err(ListenError::Bind(source)) => return Err(Error::Listen { port, source }),
+                Err(error @ ListenError::Handshake { .. }) => return Err(Error::SecuredPeer(error.to_string())),
             }
-            Err(DiscoveryError::Untrusted(why)) => Some(Err(Error::SecuredPeer(why))),
-            _ => None,
-        });
-        views.collect()
+        }
+        Ok(urls)
     }
 
     /// Bootstraps a new cluster in the directory. Also returns where the old files were moved.
