@@ -4,13 +4,13 @@ use std::env;
 use std::ffi::OsString;
 use std::fs::{self, File};
 use std::io::{self, Read, Write};
-use std::path::{self, Path};
+use std::path::{self, Path, PathBuf};
 
 use clap::Args;
-use futures_util::TryStreamExt;
+use futures_util::StreamExt;
 use raftkv_backup::fetch::progress;
 use raftkv_backup::restore::{self, BackupHeader, verify_backup};
-use raftkv_backup::{Bucket, Kind, Listing, Location, Name, PartialFile, Recipients, S3Url, Target, read_parts};
+use raftkv_backup::{Bucket, Kind, Location, Name, PartialFile, Recipients, S3Url, Target, read_parts};
 use raftkv_client::Client;
 use raftkv_kv::moment::Time;
 use raftkv_log::SNAPSHOT_MAGIC;
@@ -46,23 +46,29 @@ pub struct Backup {
     recipients: Option<String>,
 }
 
+/// A backup that has reached its destination.
+struct Saved {
+    url: String,
+    bytes: u64,
+    revision: u64,
+}
+
 impl Request for Backup {
     async fn send(self, client: &Client, out: &mut Printer) -> Result<(), CommandError> {
-        let recipients = self.recipients.as_deref().map(Recipients::parse).transpose();
-        let recipients =
-            &recipients.map_err(|why| CommandError::Usage(format!("--recipients: {why}")))?.unwrap_or_default();
+        let parsed = self.recipients.as_deref().map_or(Ok(Recipients::default()), Recipients::parse);
+        let recipients = parsed.map_err(|why| CommandError::Usage(format!("--recipients: {why}")))?;
         if self.url == "-" {
             if recipients.is_empty() {
                 receive(client, out.raw()).await?;
             } else {
-                let (file, _) = download(client, &env::temp_dir(), recipients).await?;
+                let (file, _) = download(client, &env::temp_dir(), &recipients).await?;
                 io::copy(&mut file.reopen()?, out.raw())?;
             }
             return out.flush();
         }
-        let (url, bytes, revision) = match Location::parse(&self.url).map_err(CommandError::Usage)? {
-            Location::Path(path) => self.save(client, &path, recipients).await?,
-            Location::S3(url) => self.upload(client, &url, recipients).await?,
+        let Saved { url, bytes, revision } = match Location::parse(&self.url).map_err(CommandError::Usage)? {
+            Location::Path(path) => self.save(client, path, &recipients).await?,
+            Location::S3(url) => self.upload(client, &url, &recipients).await?,
         };
         let plain = format!("{url}: {bytes} bytes, revision {revision}");
         out.result(&json!({ "file": url, "bytes": bytes, "revision": revision }), &plain)
@@ -70,87 +76,82 @@ impl Request for Backup {
 }
 
 impl Backup {
-    /// Writes a file. Returns its path, size and revision.
-    async fn save(
-        &self,
-        client: &Client,
-        path: &Path,
-        recipients: &Recipients,
-    ) -> Result<(String, u64, u64), CommandError> {
-        let failed = |error: io::Error| CommandError::File(format!("write {}: {error}", path.display()));
+    /// Writes a file at `typed`, or in that directory.
+    async fn save(&self, client: &Client, typed: PathBuf, recipients: &Recipients) -> Result<Saved, CommandError> {
+        let failed = |error: io::Error| CommandError::File(format!("write {}: {error}", typed.display()));
         // Replace the target of a symlink, not the symlink itself.
-        let mut target = fs::canonicalize(path).or_else(|_| path::absolute(path)).map_err(failed)?;
-        let is_directory = target.is_dir() || path.as_os_str().as_encoded_bytes().ends_with(b"/");
-        if !is_directory && target.exists() && !target.is_file() {
-            return Err(CommandError::File(format!("{} is not a file; use - for stdout", path.display())));
-        }
-        if is_directory {
-            fs::create_dir_all(&target).map_err(failed)?;
-        }
-        let directory =
-            if is_directory { &target } else { target.parent().expect("a file is in a directory") }.to_owned();
-        let earlier = if is_directory {
-            Target::open(&Location::Path(directory.clone())).await?.list().await?
+        let mut resolved = fs::canonicalize(&typed).or_else(|_| path::absolute(&typed)).map_err(failed)?;
+        let mut shown = typed.clone();
+        let is_directory = resolved.is_dir() || typed.as_os_str().as_encoded_bytes().ends_with(b"/");
+
+        let (file, header) = if is_directory {
+            fs::create_dir_all(&resolved).map_err(failed)?;
+            let target = Target::open(&Location::Path(resolved.clone())).await?;
+            let (file, header, name) = download_named(client, &target, &resolved, recipients).await?;
+            resolved.push(&name);
+            shown.push(&name);
+            (file, header)
+        } else if resolved.exists() && !resolved.is_file() {
+            return Err(CommandError::File(format!("{} is not a file; use - for stdout", typed.display())));
         } else {
-            Listing::default()
+            let directory = resolved.parent().expect("a file is in a directory");
+            download(client, directory, recipients).await?
         };
-        let (mut partial, header) = download(client, &directory, recipients).await?;
-        partial.sync().map_err(failed)?;
-        let mut path = path.to_owned();
-        if is_directory {
-            let name = name(&header, &earlier, recipients)?;
-            target.push(&name);
-            path.push(&name);
-        }
+
+        let url = shown.display().to_string();
         if !self.force
-            && target.exists()
-            && let Some(reason) = reason_to_keep(&target, &header)
+            && resolved.exists()
+            && let Some(reason) = reason_to_keep(&resolved, &header)
         {
-            let file = path.display();
             return Err(CommandError::File(format!(
-                "{file} {reason}; check that the cluster has your data, then choose another file or add --force"
+                "{url} {reason}; check that the cluster has your data, then choose another file or add --force"
             )));
         }
-        let bytes = partial.size_bytes();
-        partial.publish(&target).map_err(failed)?;
-        Ok((path.display().to_string(), bytes, header.revision))
+        let bytes = file.size_bytes();
+        file.publish(&resolved).map_err(failed)?;
+        Ok(Saved { url, bytes, revision: header.revision })
     }
 
-    /// Writes an S3 object. Returns its URL, size and revision.
-    async fn upload(
-        &self,
-        client: &Client,
-        url: &S3Url,
-        recipients: &Recipients,
-    ) -> Result<(String, u64, u64), CommandError> {
+    /// Writes an S3 object at `url`, or under that prefix.
+    async fn upload(&self, client: &Client, url: &S3Url, recipients: &Recipients) -> Result<Saved, CommandError> {
         let (bucket, key) = Bucket::resolve(url).await?;
-        let exists = match &key {
-            Some(key) => bucket.exists(key).await?,
-            None => false,
+        let Some(key) = key else {
+            let target = Target::Bucket(bucket.clone());
+            let (file, header, name) = download_named(client, &target, &env::temp_dir(), recipients).await?;
+            put(&bucket, &name, &file).await?;
+            return Ok(Saved { url: bucket.url(&name), bytes: file.size_bytes(), revision: header.revision });
         };
+
+        let exists = bucket.exists(&key).await?;
         if exists && !self.force {
             return Err(CommandError::File(format!("{url} exists; choose another key or add --force")));
         }
-        let earlier = if key.is_none() { Target::Bucket(bucket.clone()).list().await? } else { Listing::default() };
         let (file, header) = download(client, &env::temp_dir(), recipients).await?;
-        let key = key.map_or_else(|| name(&header, &earlier, recipients), Ok)?;
-        let failed = |error: io::Error| CommandError::File(format!("read {}: {error}", file.path().display()));
-        let bytes = file.size_bytes();
-        let progress = progress("uploading", bytes);
-        let parts = read_parts(progress.wrap_read(file.reopen().map_err(failed)?));
-        // An existing object stays until its replacement is verified.
-        let new = if exists { format!("{key}.{}.new", Time::now().0) } else { key.clone() };
-        if let Err(error) = bucket.put(&new, bytes, parts).await {
-            if let Err(error) = bucket.discard(&new).await {
-                warn(error);
-            }
-            return Err(error.into());
-        }
         if exists {
-            bucket.rename(&new, &key).await?;
+            // An existing object stays until its replacement is verified.
+            let replacement = format!("{key}.{}.new", Time::now().0);
+            put(&bucket, &replacement, &file).await?;
+            bucket.rename(&replacement, &key).await?;
+        } else {
+            put(&bucket, &key, &file).await?;
         }
-        Ok((bucket.url(&key), bytes, header.revision))
+        Ok(Saved { url: bucket.url(&key), bytes: file.size_bytes(), revision: header.revision })
     }
+}
+
+/// Uploads a file. A failure leaves no unfinished object behind.
+async fn put(bucket: &Bucket, key: &str, file: &PartialFile) -> Result<(), CommandError> {
+    let content =
+        file.reopen().map_err(|error| CommandError::File(format!("read {}: {error}", file.path().display())))?;
+    let progress = progress("uploading", file.size_bytes());
+    let parts = read_parts(progress.wrap_read(content));
+    if let Err(error) = bucket.put(key, file.size_bytes(), parts).await {
+        if let Err(error) = bucket.discard(key).await {
+            warn(error);
+        }
+        return Err(error.into());
+    }
+    Ok(())
 }
 
 /// Receives a backup into a temporary file, verifies it, and encrypts it if there are recipients.
@@ -160,38 +161,46 @@ async fn download(
     recipients: &Recipients,
 ) -> Result<(PartialFile, BackupHeader), CommandError> {
     let failed = |directory: &Path, error| CommandError::File(format!("write to {}: {error}", directory.display()));
-    let create = |directory| PartialFile::create_random(directory).map_err(|error| failed(directory, error));
     // The plaintext must not reach the target of an encrypted backup.
-    let temporary = env::temp_dir();
-    let mut plain = create(if recipients.is_empty() { directory } else { &temporary })?;
+    let plain_directory = if recipients.is_empty() { directory.to_owned() } else { env::temp_dir() };
+    let mut plain = PartialFile::create_random(&plain_directory).map_err(|error| failed(&plain_directory, error))?;
     receive(client, &mut plain).await?;
     let header = verify_backup(plain.path()).map_err(|error| CommandError::File(error.to_string()))?;
     if recipients.is_empty() {
         return Ok((plain, header));
     }
-    let mut encrypted = create(directory)?;
-    let encrypt = async {
-        let parts = recipients.encrypt(read_parts(plain.reopen()?));
-        parts.try_for_each(|part| std::future::ready(encrypted.write_all(&part))).await
-    };
-    encrypt.await.map_err(|error| failed(directory, error))?;
+    let encrypted = encrypt(&plain, directory, recipients).await.map_err(|error| failed(directory, error))?;
     Ok((encrypted, header))
 }
 
-/// Returns the name of a backup in a directory or under a prefix that has these `earlier` ones.
-fn name(header: &BackupHeader, earlier: &Listing, recipients: &Recipients) -> Result<String, CommandError> {
-    let BackupHeader { cluster_id, index, revision } = *header;
-    let cluster_id = cluster_id.ok_or_else(|| CommandError::File("the backup has no cluster ID".to_owned()))?;
-    let index = earlier.next_index(cluster_id, index);
-    Ok(Name {
+/// Like [`download`], and also returns a name that sorts after the backups in `target`.
+async fn download_named(
+    client: &Client,
+    target: &Target,
+    directory: &Path,
+    recipients: &Recipients,
+) -> Result<(PartialFile, BackupHeader, String), CommandError> {
+    let earlier = target.list().await?;
+    let (file, header) = download(client, directory, recipients).await?;
+    let cluster_id = header.cluster_id.ok_or_else(|| CommandError::File("the backup has no cluster ID".to_owned()))?;
+    let name = Name {
         cluster_id,
         time: Time::now(),
-        index,
-        revision,
+        index: earlier.next_index(cluster_id, header.index),
+        revision: header.revision,
         kind: Kind::Manual,
         is_encrypted: !recipients.is_empty(),
+    };
+    Ok((file, header, name.to_string()))
+}
+
+async fn encrypt(plain: &PartialFile, directory: &Path, recipients: &Recipients) -> io::Result<PartialFile> {
+    let mut encrypted = PartialFile::create_random(directory)?;
+    let mut parts = recipients.encrypt(read_parts(plain.reopen()?));
+    while let Some(part) = parts.next().await {
+        encrypted.write_all(&part?)?;
     }
-    .to_string())
+    Ok(encrypted)
 }
 
 /// Returns why an existing file may hold data that the `new` backup lacks.

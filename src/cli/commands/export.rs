@@ -37,10 +37,12 @@ impl Request for Export {
     }
 
     async fn send(self, client: &Client, out: &mut Printer) -> Result<(), CommandError> {
-        let (ranges, at) = (self.keys.ranges()?, self.at.as_ref());
+        let ranges = self.keys.ranges()?;
+        let at = self.at.as_ref();
         let mut print = |page: Vec<Entry>| page.iter().try_for_each(|entry| out.entry(entry, false));
         if self.source.from.is_some() {
-            return print(self.source.read(client, at, &ranges).await?.entries);
+            let contents = self.source.read(client, at, &ranges).await?;
+            return print(contents.entries);
         }
         source::list(client, at, &ranges, print).await.map(drop).map_err(CommandError::suggest_backups)
     }

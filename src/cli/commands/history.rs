@@ -42,13 +42,17 @@ impl Request for History {
     async fn send(self, client: &Client, out: &mut Printer) -> Result<(), CommandError> {
         let range = self.key.range();
         let since = self.since.map(|since| since.text);
-        let (mut left, mut cursor) = (self.limit.unwrap_or(usize::MAX), None);
+        let mut left = self.limit.unwrap_or(usize::MAX);
+        let mut cursor = None;
         while left > 0 {
             let page = client.history(&range, since.as_deref(), left.min(PAGE_CHANGES), cursor.as_deref()).await;
             let page = page.map_err(suggest_alternatives)?;
             page.changes.iter().try_for_each(|change| print(out, change))?;
             out.flush()?;
-            left = if page.cursor.is_some() { left - page.changes.len() } else { 0 };
+            if page.cursor.is_none() {
+                break;
+            }
+            left -= page.changes.len();
             cursor = page.cursor;
         }
         Ok(())
@@ -60,11 +64,12 @@ fn suggest_alternatives(error: Error) -> Error {
     Error::Compacted(format!("{why}. Omit --since, or read earlier values from backups with `raftkv export --from`"))
 }
 
-fn print(out: &mut Printer, Change { revision, time, user, kind, entry, prev }: &Change) -> Result<(), CommandError> {
+fn print(out: &mut Printer, change: &Change) -> Result<(), CommandError> {
+    let Change { revision, time, user, kind, entry, prev } = change;
     let mut json = json!({ "revision": revision, "time": time, "user": user, "type": kind });
     set_bytes(&mut json, "key", &entry.key);
-    let mut plain =
-        format!("{revision}\t{time}\t{}\t{kind}\t{}", user.as_deref().unwrap_or("-"), escape_line(&entry.key));
+    let user = user.as_deref().unwrap_or("-");
+    let mut plain = format!("{revision}\t{time}\t{user}\t{kind}\t{}", escape_line(&entry.key));
     if entry.version > 0 {
         set_bytes(&mut json, "value", &entry.value);
         // A value must not be able to forge the next line.

@@ -64,13 +64,10 @@ impl Request for Import {
     async fn send(self, client: &Client, out: &mut Printer) -> Result<(), CommandError> {
         let prefix = self.prefix.as_deref().unwrap_or_default().as_bytes();
         let ranges = [Range::Prefix(prefix.to_vec())];
-        let (source, etcd) = match self.source.to_str().filter(|source| is_endpoint(source)) {
-            Some(endpoints) => {
-                let etcd = self.security.client(endpoints)?.etcd().await.map_err(CommandError::Source)?;
-                let etcd = EtcdSource::new(etcd, prefix);
-                (etcd.read().await.map_err(CommandError::Source)?, Some(etcd))
-            }
-            None => (self.access.read(&self.source, None, &ranges).await?, None),
+        let etcd = self.connect_to_etcd(prefix).await?;
+        let source = match &etcd {
+            Some(etcd) => etcd.read().await.map_err(CommandError::Source)?,
+            None => self.access.read(&self.source, None, &ranges).await?,
         };
         let reconcile = Reconcile {
             client,
@@ -97,19 +94,32 @@ impl Request for Import {
         }
         let counts = reconcile.write(&plan).await?;
         if let Some(etcd) = etcd {
-            let bump = async { client.bump_revision(etcd.revision().await? + REVISION_GAP).await };
-            bump.await.map_err(|error| counts.interrupted(error))?;
+            let interrupted = |error| counts.interrupted(error);
+            let revision = etcd.revision().await.map_err(interrupted)?;
+            client.bump_revision(revision + REVISION_GAP).await.map_err(interrupted)?;
         }
         reconcile.verify(out, &plan, counts).await
     }
 }
 
+impl Import {
+    /// Returns `None` unless the source is a running etcd.
+    async fn connect_to_etcd(&self, prefix: &[u8]) -> Result<Option<EtcdSource>, CommandError> {
+        let endpoints = match self.source.to_str() {
+            Some(source) if is_endpoint(source) => source,
+            _ => return Ok(None),
+        };
+        let client = self.security.client(endpoints)?;
+        let etcd = client.etcd().await.map_err(CommandError::Source)?;
+        Ok(Some(EtcdSource::new(etcd, prefix)))
+    }
+}
+
 /// Whether a source is `http://…`, `https://…` or `HOST:PORT`, and not a file or a bucket.
 fn is_endpoint(source: &str) -> bool {
-    match source.split_once("://") {
-        Some((scheme, _)) => !["s3", "file"].contains(&scheme),
-        None => {
-            source.rsplit_once(':').is_some_and(|(_, port)| port.parse::<u16>().is_ok()) && !Path::new(source).exists()
-        }
+    if let Some((scheme, _)) = source.split_once("://") {
+        return !["s3", "file"].contains(&scheme);
     }
+    let has_port = source.rsplit_once(':').is_some_and(|(_, port)| port.parse::<u16>().is_ok());
+    has_port && !Path::new(source).exists()
 }

@@ -56,26 +56,23 @@ impl Inspect {
             Ok(findings) => findings,
             Err(error) => return fail(error, FAILED),
         };
-        match (printed(print(&findings, self.keys)), findings.is_corrupt) {
-            (code, false) => code,
-            (_, true) => ExitCode::from(FAILED),
-        }
+        let code = printed(print(&findings, self.keys));
+        if findings.is_corrupt { ExitCode::from(FAILED) } else { code }
     }
 
     fn inspect_backup(&self, location: &Location) -> Result<Findings, String> {
-        let backup =
-            block_on(self.access.fetch(location, None, &env::temp_dir())).map_err(|error| error.to_string())?;
+        let fetched = block_on(self.access.fetch(location, None, &env::temp_dir()));
+        let backup = fetched.map_err(|error| error.to_string())?;
         let mut findings = inspect(backup.path()).map_err(|error| backup.explain(&error))?;
-        if let Some(state) = findings.state.as_mut().filter(|_| !findings.is_corrupt) {
-            match (backup.replay(state), backup.archive_files()) {
-                (Ok(()), 0) => {}
-                (Ok(()), files) => {
-                    findings.lines.push(format!("intact after {files} archive files: {}", Summary::of(state)))
-                }
-                (Err(error), _) => {
-                    findings.lines.push(error.to_string());
-                    findings.is_corrupt = true;
-                }
+        if !findings.is_corrupt
+            && let Some(state) = &mut findings.state
+        {
+            let files = backup.archive_files();
+            if let Err(error) = backup.replay(state) {
+                findings.lines.push(error.to_string());
+                findings.is_corrupt = true;
+            } else if files > 0 {
+                findings.lines.push(format!("intact after {files} archive files: {}", Summary::of(state)));
             }
         }
         Ok(findings)
@@ -92,11 +89,12 @@ fn is_data_directory(path: &Path) -> bool {
 /// Prints the findings to stdout. With `keys`, prints the keys there and the findings to stderr.
 fn print(findings: &Findings, keys: bool) -> io::Result<()> {
     let mut out = Printer::new(Output::Json);
-    let Some(state) = findings.state.as_ref().filter(|_| keys) else {
-        return findings.lines.iter().try_for_each(|line| writeln!(out.raw(), "{line}"));
-    };
-    for (key, stored) in state.iter() {
-        out.json(&describe(&source::entry(key, &stored)))?;
+    let report = findings.lines.join("\n");
+    if keys && let Some(state) = &findings.state {
+        for (key, stored) in state.iter() {
+            out.json(&describe(&source::entry(key, &stored)))?;
+        }
+        return writeln!(io::stderr(), "{report}");
     }
-    findings.lines.iter().try_for_each(|line| writeln!(io::stderr(), "{line}"))
+    writeln!(out.raw(), "{report}")
 }

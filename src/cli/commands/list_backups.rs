@@ -35,7 +35,10 @@ pub struct ListBackups {
 
 impl ListBackups {
     pub fn run(self) -> ExitCode {
-        self.local.run(|out| block_on(list(&Location::parse(&self.url).map_err(CommandError::Usage)?, out)))
+        self.local.run(|out| {
+            let location = Location::parse(&self.url).map_err(CommandError::Usage)?;
+            block_on(list(&location, out))
+        })
     }
 }
 

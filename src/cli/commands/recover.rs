@@ -74,11 +74,14 @@ impl PeerSecurity {
     /// Accepts plain members and all hosts: a corrupt log may lack members, and a false report can
     /// only block the recovery.
     fn load(self) -> Result<Tls, raftkv_tls::Error> {
-        let own = self.peer_tls_cert.zip(self.peer_tls_key).map(|(certificate, key)| KeyFiles { certificate, key });
-        let peer = own.zip(self.peer_tls_ca).map(|(own, ca)| PeerFiles { own, ca });
+        let peer = match (self.peer_tls_cert, self.peer_tls_key, self.peer_tls_ca) {
+            (Some(certificate), Some(key), Some(ca)) => Some(PeerFiles { own: KeyFiles { certificate, key }, ca }),
+            _ => None,
+        };
         let sources = Sources { secret: SecretSource::find(self.secret_file.as_deref()), peer, ..Sources::default() };
-        let credentials = Keyring::load(sources, Arc::new(PeerNames::all()))?.credentials(&BTreeSet::new())?;
-        Ok(Tls { credentials: watch::channel(Arc::new(credentials)).1, allows_plain: true, ..Tls::default() })
+        let keyring = Keyring::load(sources, Arc::new(PeerNames::all()))?;
+        let (_, credentials) = watch::channel(Arc::new(keyring.credentials(&BTreeSet::new())?));
+        Ok(Tls { credentials, allows_plain: true, ..Tls::default() })
     }
 }
 
@@ -120,7 +123,8 @@ impl Recover {
 
 /// Explains what may be lost.
 fn explain(survivor: &Survivor) -> io::Result<()> {
-    let (member, position) = (survivor.member(), survivor.salvaged.position());
+    let member = survivor.member();
+    let position = survivor.salvaged.position();
     let mut others: Vec<String> =
         survivor.salvaged.members().iter().filter(|other| other.id != member).map(describe).collect();
     let mut err = io::stderr().lock();

@@ -86,13 +86,8 @@ impl Restore {
         let source = block_on(self.access.fetch(location, self.to.as_ref(), &self.data_dir));
         let source = source.map_err(|error| error.to_string())?;
         let own = Member { id: 1, urls: vec![PeerUrl::parse(CLUSTER_DEFAULT).expect("the default is valid")] };
-        restore::restore(
-            source.path(),
-            |state| source.replay(state),
-            &self.data_dir,
-            own,
-            self.new_cluster.bump_revision,
-        )
-        .map_err(|error| source.explain(&error))
+        let bump = self.new_cluster.bump_revision;
+        let restored = restore::restore(source.path(), |state| source.replay(state), &self.data_dir, own, bump);
+        restored.map_err(|error| source.explain(&error))
     }
 }

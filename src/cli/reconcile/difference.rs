@@ -19,14 +19,17 @@ pub async fn compare<'s>(
     ranges: &[Range],
     wanted: &'s [Entry],
 ) -> Result<(Vec<Difference<'s>>, u64), Error> {
-    let (mut wanted, mut differences) = (wanted.iter().peekable(), Vec::new());
+    let mut wanted = wanted.iter().peekable();
+    let mut differences = Vec::new();
     let missing = |entry| Difference { wanted: Some(entry), found: None };
     let compare_page = |page: Vec<Entry>| {
         for found in page {
-            differences.extend(std::iter::from_fn(|| wanted.next_if(|entry| entry.key < found.key)).map(missing));
-            let wanted = wanted.next_if(|entry| entry.key == found.key);
-            if !wanted.is_some_and(|wanted| is_equal(wanted, &found)) {
-                differences.push(Difference { wanted, found: Some(found) });
+            while let Some(entry) = wanted.next_if(|entry| entry.key < found.key) {
+                differences.push(missing(entry));
+            }
+            let same_key = wanted.next_if(|entry| entry.key == found.key);
+            if !same_key.is_some_and(|entry| is_equal(entry, &found)) {
+                differences.push(Difference { wanted: same_key, found: Some(found) });
             }
         }
         Ok::<_, Error>(())
@@ -43,7 +46,8 @@ fn is_equal(wanted: &Entry, found: &Entry) -> bool {
 
 impl Difference<'_> {
     pub fn key(&self) -> &[u8] {
-        &self.wanted.or(self.found.as_ref()).expect("one side has the key").key
+        let entry = self.wanted.or(self.found.as_ref());
+        &entry.expect("one side has the key").key
     }
 
     /// Returns what removes the difference: `create`, `update` or `delete`.
@@ -55,9 +59,14 @@ impl Difference<'_> {
         }
     }
 
+    pub fn is_deletion(&self) -> bool {
+        self.wanted.is_none()
+    }
+
     /// Whether the key has a lease or a TTL on either side.
     pub fn has_lease(&self) -> bool {
-        self.wanted.into_iter().chain(&self.found).any(|entry| entry.lease != 0)
+        let is_leased = |entry: &Entry| entry.lease != 0;
+        self.wanted.is_some_and(is_leased) || self.found.as_ref().is_some_and(is_leased)
     }
 
     /// Returns the revision of the key in the cluster, or 0 if it is missing there.

@@ -7,6 +7,8 @@
 mod difference;
 mod report;
 
+use std::collections::VecDeque;
+
 use clap::Args;
 use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
 use raftkv_client::{Client, Entry, Error, Range};
@@ -67,23 +69,25 @@ pub struct Plan<'a> {
 
 /// How many keys were created, updated and deleted.
 #[derive(Debug, Default, Clone, Copy)]
-pub struct Counts([usize; 3]);
+pub struct Counts {
+    created: usize,
+    updated: usize,
+    deleted: usize,
+}
 
 impl<'a> Reconcile<'a> {
     /// Compares the cluster with the source, and shows the differences. Returns `None` after a dry
     /// run.
     pub async fn plan(&self, out: &mut Printer) -> Result<Option<Plan<'a>>, CommandError> {
         let plan = self.compare().await?;
-        if let Some(key) = plan.writes.iter().map(Difference::key).find(|key| !(1..=KEY_BYTES_MAX).contains(&key.len()))
-        {
-            let (start, len) = (escape_line(&key[..key.len().min(64)]), key.len());
-            let why = format!("the key \"{start}\" has {len} bytes; keys have 1 to {KEY_BYTES_MAX}");
-            return Err(Error::Rejected(why).into());
+        for write in &plan.writes {
+            check_key(write.key())?;
         }
         let is_dry_run = self.options.dry_run;
         report::print(out, &plan.writes, None, is_dry_run)?;
         report::print(out, &plan.leased, Some(HAS_LEASE), is_dry_run)?;
-        if let leased @ 1.. = plan.writes.iter().filter(|write| write.has_lease()).count() {
+        let leased = plan.writes.iter().filter(|write| write.has_lease()).count();
+        if leased > 0 {
             warn(format_args!(
                 "warning: {leased} of these keys have a lease or a TTL. If one is a lock, two clients may hold it. \
                  Those without a lease in the cluster will never expire"
@@ -91,22 +95,30 @@ impl<'a> Reconcile<'a> {
         }
         if is_dry_run {
             report::print(out, &plan.extra, Some(NEEDS_DELETE), is_dry_run)?;
-            summarize(out, "dry run: ", Counts::default().add(&plan.writes), &plan)?;
+            summarize(out, "dry run: ", Counts::of(&plan.writes), &plan)?;
+            return Ok(None);
         }
-        Ok(Some(plan).filter(|_| !is_dry_run))
+        Ok(Some(plan))
     }
 
     async fn compare(&self) -> Result<Plan<'a>, Error> {
         let (differences, revision) = compare(self.client, self.ranges, self.wanted).await?;
-        let (leased, others): (Vec<_>, Vec<_>) =
-            differences.into_iter().partition(|one| one.has_lease() && !self.options.include_leased);
-        let (writes, extra) = others.into_iter().partition(|one| self.deletes || one.wanted.is_some());
-        Ok(Plan { writes, leased, extra, revision })
+        let mut plan = Plan { writes: Vec::new(), leased: Vec::new(), extra: Vec::new(), revision };
+        for difference in differences {
+            if difference.has_lease() && !self.options.include_leased {
+                plan.leased.push(difference);
+            } else if difference.is_deletion() && !self.deletes {
+                plan.extra.push(difference);
+            } else {
+                plan.writes.push(difference);
+            }
+        }
+        Ok(plan)
     }
 
     /// Asks the user to confirm the writes of a plan.
     pub fn confirm(&self, plan: &Plan<'_>) -> Result<(), CommandError> {
-        let Counts([created, updated, deleted]) = Counts::default().add(&plan.writes);
+        let Counts { created, updated, deleted } = Counts::of(&plan.writes);
         self.options.confirmation.ask(&format!("creating {created}, updating {updated} and deleting {deleted} keys"))
     }
 
@@ -114,21 +126,21 @@ impl<'a> Reconcile<'a> {
     /// it leaves out the keys that other clients have changed.
     pub async fn write(&self, plan: &Plan<'_>) -> Result<Counts, CommandError> {
         let mut batches = batches(&plan.writes);
-        let (is_atomic, mut counts) = (batches.len() == 1, Counts::default());
+        let is_atomic = batches.len() == 1;
+        let mut counts = Counts::default();
         let style =
             ProgressStyle::with_template("writing {bar:40} {pos} of {len} keys").expect("the template is valid");
         let progress =
             ProgressBar::new(plan.writes.len() as u64).with_style(style).with_finish(ProgressFinish::AndClear);
-        batches.reverse();
-        while let Some(batch) = batches.pop() {
-            let [when, then] =
-                [Difference::condition, Difference::operation].map(|of| Value::from_iter(batch.iter().map(of)));
-            let response = self.client.txn(&json!({ "if": when, "then": then })).await;
-            if response.map_err(|error| counts.interrupted(name_largest(error, batch)))?["succeeded"] == true {
-                counts = counts.add(batch);
+        while let Some(batch) = batches.pop_front() {
+            let is_written = self.write_batch(batch).await.map_err(|error| counts.interrupted(error))?;
+            if is_written {
+                counts.add(batch);
             } else if !is_atomic && batch.len() > 1 {
                 // Halving the batch finds the changed keys.
-                batches.extend(batch.chunks(batch.len().div_ceil(2)).rev());
+                let (first, second) = batch.split_at(batch.len().div_ceil(2));
+                batches.push_front(second);
+                batches.push_front(first);
                 continue;
             }
             progress.inc(batch.len() as u64);
@@ -136,24 +148,33 @@ impl<'a> Reconcile<'a> {
         Ok(counts)
     }
 
+    /// Sends one transaction. Returns `false` if one of its keys has changed, so it wrote nothing.
+    async fn write_batch(&self, batch: &[Difference<'_>]) -> Result<bool, Error> {
+        let conditions = Value::from_iter(batch.iter().map(Difference::condition));
+        let operations = Value::from_iter(batch.iter().map(Difference::operation));
+        let txn = json!({ "if": conditions, "then": operations });
+        let response = self.client.txn(&txn).await.map_err(|error| name_largest(error, batch))?;
+        Ok(response["succeeded"] == true)
+    }
+
     /// Compares again, and prints the result. Fails if a key still differs, except for the skipped
     /// keys with a lease.
     pub async fn verify(&self, out: &mut Printer, plan: &Plan<'_>, counts: Counts) -> Result<(), CommandError> {
         let mut rest = self.compare().await.map_err(|error| counts.interrupted(error))?;
-        let planned = |left: &Difference<'_>| {
-            plan.writes.binary_search_by(|planned| planned.key().cmp(left.key())).ok().map(|nth| &plan.writes[nth])
-        };
         // Another client may have given a lease to a key that was to be written.
-        rest.writes.extend(rest.leased.extract_if(.., |left| planned(left).is_some()));
+        let newly_leased = rest.leased.extract_if(.., |left| plan.find_write(left.key()).is_some());
+        rest.writes.extend(newly_leased);
         let differing = rest.writes.len() + rest.extra.len();
         // If nothing was written and a key is unchanged, another key has failed the transaction.
         let was_aborted = |left: &Difference<'_>| {
-            counts.total() == 0 && planned(left).is_some_and(|write| write.found_revision() == left.found_revision())
+            let planned = plan.find_write(left.key());
+            let is_unchanged = planned.is_some_and(|write| write.found_revision() == left.found_revision());
+            counts.total() == 0 && is_unchanged
         };
         let (aborted, changed): (Vec<_>, Vec<_>) = rest.writes.drain(..).partition(was_aborted);
-        for (differences, why) in [(&changed, CHANGED), (&aborted, ABORTED), (&rest.extra, NEEDS_DELETE)] {
-            report::print(out, differences, Some(why), false)?;
-        }
+        report::print(out, &changed, Some(CHANGED), false)?;
+        report::print(out, &aborted, Some(ABORTED), false)?;
+        report::print(out, &rest.extra, Some(NEEDS_DELETE), false)?;
         summarize(out, "", counts, &rest)?;
         match differing {
             0 => Ok(()),
@@ -171,20 +192,36 @@ impl Plan<'_> {
     }
 
     pub fn has_deletions(&self) -> bool {
-        self.writes.iter().any(|write| write.wanted.is_none())
+        self.writes.iter().any(Difference::is_deletion)
+    }
+
+    fn find_write(&self, key: &[u8]) -> Option<&Difference<'_>> {
+        let position = self.writes.binary_search_by(|write| write.key().cmp(key)).ok()?;
+        Some(&self.writes[position])
     }
 }
 
 impl Counts {
-    fn add(mut self, written: &[Difference<'_>]) -> Self {
-        for (count, action) in self.0.iter_mut().zip(["create", "update", "delete"]) {
-            *count += written.iter().filter(|one| one.action() == action).count();
+    fn of(writes: &[Difference<'_>]) -> Self {
+        let mut counts = Counts::default();
+        counts.add(writes);
+        counts
+    }
+
+    fn add(&mut self, writes: &[Difference<'_>]) {
+        for write in writes {
+            if write.is_deletion() {
+                self.deleted += 1;
+            } else if write.found.is_some() {
+                self.updated += 1;
+            } else {
+                self.created += 1;
+            }
         }
-        self
     }
 
     pub fn total(self) -> usize {
-        self.0.iter().sum()
+        self.created + self.updated + self.deleted
     }
 
     /// Returns the failure for an error that follows these writes.
@@ -196,40 +233,56 @@ impl Counts {
     }
 }
 
-fn summarize(
-    out: &mut Printer,
-    label: &str,
-    Counts([created, updated, deleted]): Counts,
-    plan: &Plan<'_>,
-) -> Result<(), CommandError> {
+fn check_key(key: &[u8]) -> Result<(), Error> {
+    let len = key.len();
+    if (1..=KEY_BYTES_MAX).contains(&len) {
+        return Ok(());
+    }
+    let start = escape_line(&key[..len.min(64)]);
+    Err(Error::Rejected(format!("the key \"{start}\" has {len} bytes; keys have 1 to {KEY_BYTES_MAX}")))
+}
+
+fn summarize(out: &mut Printer, label: &str, counts: Counts, plan: &Plan<'_>) -> Result<(), CommandError> {
+    let Counts { created, updated, deleted } = counts;
     let leased = plan.leased.len();
-    let json = json!({ "created": created, "updated": updated, "deleted": deleted, "leased": leased, "revision": plan.revision });
+    let json = json!({
+        "created": created,
+        "updated": updated,
+        "deleted": deleted,
+        "leased": leased,
+        "revision": plan.revision,
+    });
     let leased = if leased == 0 { String::new() } else { format!(", {leased} with a lease left alone") };
     out.result(&json, &format!("{label}{created} created, {updated} updated, {deleted} deleted{leased}"))
 }
 
 /// Groups writes into transactions.
-fn batches<'p, 's>(mut writes: &'p [Difference<'s>]) -> Vec<&'p [Difference<'s>]> {
-    let mut batches = Vec::new();
+fn batches<'p, 's>(mut writes: &'p [Difference<'s>]) -> VecDeque<&'p [Difference<'s>]> {
+    let mut batches = VecDeque::new();
     while !writes.is_empty() {
-        let mut bytes = 0;
-        let fits = |write: &&Difference<'_>| {
-            bytes += write.size_bytes();
-            bytes <= TXN_BYTES_MAX
-        };
-        let (batch, rest) = writes.split_at(writes.iter().take(TXN_KEYS_MAX).take_while(fits).count().max(1));
-        batches.push(batch);
+        let (batch, rest) = writes.split_at(batch_len(writes));
+        batches.push_back(batch);
         writes = rest;
     }
     batches
 }
 
+/// Returns how many of the first writes fit into one transaction. That is at least one.
+fn batch_len(writes: &[Difference<'_>]) -> usize {
+    let mut bytes = 0;
+    for (count, write) in writes.iter().enumerate() {
+        bytes += write.size_bytes();
+        if count == TXN_KEYS_MAX || bytes > TXN_BYTES_MAX {
+            return count.max(1);
+        }
+    }
+    writes.len()
+}
+
 /// The server does not say which value exceeds its limit.
 fn name_largest(error: Error, batch: &[Difference<'_>]) -> Error {
-    match (error, batch.iter().max_by_key(|write| write.wanted.map(|wanted| wanted.value.len()))) {
-        (Error::Rejected(why), Some(largest)) => {
-            Error::Rejected(format!("{why} (the largest value is that of \"{}\")", escape_line(largest.key())))
-        }
-        (error, _) => error,
-    }
+    let Error::Rejected(why) = error else { return error };
+    let value_bytes = |write: &&Difference<'_>| write.wanted.map(|wanted| wanted.value.len());
+    let largest = batch.iter().max_by_key(value_bytes).expect("a batch is not empty");
+    Error::Rejected(format!("{why} (the largest value is that of \"{}\")", escape_line(largest.key())))
 }

@@ -21,13 +21,16 @@ pub fn print(
     is_dry_run: bool,
 ) -> Result<(), CommandError> {
     // Deletions come first, so that a confirmation never hides them behind other lines.
-    let with_deletion = |is_deletion| differences.iter().filter(move |one| one.wanted.is_none() == is_deletion);
+    let mut sorted = Vec::from_iter(differences);
+    sorted.sort_by_key(|difference| !difference.is_deletion());
     let shown = if is_dry_run || out.output() == Output::Json { usize::MAX } else { SHOWN_MAX };
-    for difference in with_deletion(true).chain(with_deletion(false)).take(shown) {
-        let (action, key) = (difference.action(), difference.key());
+    for difference in sorted.into_iter().take(shown) {
+        let action = difference.action();
+        let key = difference.key();
         let mut json = json!({ "action": action, "skipped": skipped });
         set_bytes(&mut json, "key", key);
-        let mut plain = format!("{}\t{}", skipped.map_or(action, |_| "skip"), escape_line(key));
+        let label = if skipped.is_some() { "skip" } else { action };
+        let mut plain = format!("{label}\t{}", escape_line(key));
         if let Some(why) = skipped {
             plain += &format!("\tnot {action}d: {why}");
         } else if is_dry_run || out.is_terminal() {
@@ -38,18 +41,20 @@ pub fn print(
         out.row(&json, &["action", "key", "skipped"], &plain)?;
     }
     out.flush()?;
-    if let Some(more @ 1..) = differences.len().checked_sub(shown) {
+    if differences.len() > shown {
+        let more = differences.len() - shown;
         warn(format_args!("… and {more} more; --dry-run lists all"));
     }
     Ok(())
 }
 
 fn preview(Entry { value, .. }: &Entry) -> String {
-    match str::from_utf8(value).ok().filter(|text| !text.contains('\0')) {
-        Some(text) => match text.char_indices().nth(PREVIEW_CHARS_MAX) {
-            Some((end, _)) => format!("{:?}… ({} bytes)", &text[..end], text.len()),
-            None => format!("{text:?}"),
-        },
-        None => format!("({} bytes)", value.len()),
+    let text = match str::from_utf8(value) {
+        Ok(text) if !text.contains('\0') => text,
+        _ => return format!("({} bytes)", value.len()),
+    };
+    match text.char_indices().nth(PREVIEW_CHARS_MAX) {
+        Some((end, _)) => format!("{:?}… ({} bytes)", &text[..end], text.len()),
+        None => format!("{text:?}"),
     }
 }

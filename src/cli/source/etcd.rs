@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
 use raftkv_client::{Entry, Error, Etcd};
-use raftkv_etcd_proto::etcdserverpb::RangeRequest;
+use raftkv_etcd_proto::etcdserverpb::{RangeRequest, RangeResponse};
 use raftkv_etcd_proto::mvccpb::KeyValue;
 use raftkv_kv::KeyRange;
 
@@ -34,35 +34,47 @@ impl EtcdSource {
     pub async fn revision(&self) -> Result<u64, Error> {
         // The user may read this key, if it may read the range.
         let request = RangeRequest { key: self.start.clone(), count_only: true, ..RangeRequest::default() };
-        let header = self.etcd.range(&request).await?.header;
-        Ok(header.ok_or_else(|| Error::Rejected("etcd sent no revision".to_owned()))?.revision.unsigned_abs())
+        let response = self.etcd.range(&request).await?;
+        let header = response.header.ok_or_else(|| Error::Rejected("etcd sent no revision".to_owned()))?;
+        Ok(header.revision.unsigned_abs())
     }
 
     /// Reads the keys page by page, all at the current revision.
     pub async fn read(&self) -> Result<Contents, Error> {
-        let mut contents = Contents { entries: Vec::new(), revision: self.revision().await? };
-        let (mut key, mut limit) = (self.start.clone(), FIRST_PAGE_KEYS);
+        let revision = self.revision().await?;
         let style =
             ProgressStyle::with_template("reading {bar:40} {pos} of {len} keys").expect("the template is valid");
         let progress = ProgressBar::no_length().with_style(style).with_finish(ProgressFinish::AndClear);
+        let mut entries = Vec::new();
+        let mut start = self.start.clone();
+        let mut limit = FIRST_PAGE_KEYS;
         loop {
-            let (range_end, revision) = (self.end.clone(), contents.revision.cast_signed());
-            let request = RangeRequest { key, range_end, limit: limit as i64, revision, ..RangeRequest::default() };
-            let page = match self.etcd.range(&request).await {
-                // The limit is based on the previous page. A page with much larger values can time
-                // out.
-                Err(Error::NotApplied(_)) if limit > 1 => {
-                    self.etcd.range(&RangeRequest { limit: 1, ..request }).await?
-                }
-                response => response?,
-            };
+            let page = self.read_page(start, limit, revision).await?;
             progress.set_length(progress.position() + page.count.unsigned_abs());
             progress.inc(page.kvs.len() as u64);
             let page_bytes: usize = page.kvs.iter().map(|kv| kv.key.len() + kv.value.len()).sum();
             limit = (page.kvs.len() * PAGE_BYTES / page_bytes.max(1)).clamp(1, PAGE_KEYS_MAX);
-            contents.entries.extend(page.kvs.into_iter().map(entry));
-            let Some(last) = contents.entries.last().filter(|_| page.more) else { return Ok(contents) };
-            key = [&last.key[..], &[0]].concat().into();
+            entries.extend(page.kvs.into_iter().map(entry));
+            match entries.last() {
+                // This is the first possible key after the last one.
+                Some(last) if page.more => start = [&last.key[..], &[0]].concat().into(),
+                _ => return Ok(Contents { entries, revision }),
+            }
+        }
+    }
+
+    async fn read_page(&self, start: Bytes, limit: usize, revision: u64) -> Result<RangeResponse, Error> {
+        let request = RangeRequest {
+            key: start,
+            range_end: self.end.clone(),
+            limit: limit as i64,
+            revision: revision.cast_signed(),
+            ..RangeRequest::default()
+        };
+        match self.etcd.range(&request).await {
+            // The limit is based on the previous page. A page with much larger values can time out.
+            Err(Error::NotApplied(_)) if limit > 1 => self.etcd.range(&RangeRequest { limit: 1, ..request }).await,
+            response => response,
         }
     }
 }

@@ -8,25 +8,26 @@ use serde_json::Value;
 
 use super::Contents;
 
+const FORMATS_HINT: &str = "; it must be a backup, a snapshot of etcd, or the output of `raftkv export`";
+
 /// Returns the keys that `is_wanted`. The revision is the highest one of all lines.
 pub fn read(input: impl BufRead, is_wanted: impl Fn(&[u8]) -> bool) -> io::Result<Contents> {
-    let (mut contents, mut has_lines) = (Contents::default(), false);
+    let mut contents = Contents::default();
+    let mut has_lines = false;
     for (line, number) in input.split(b'\n').zip(1..) {
         let line = line?;
         if line.trim_ascii().is_empty() {
             continue;
         }
         let entry = parse(&line).map_err(|why| {
-            let hint = if number == 1 {
-                "; it must be a backup, a snapshot of etcd, or the output of `raftkv export`"
-            } else {
-                ""
-            };
+            let hint = if number == 1 { FORMATS_HINT } else { "" };
             io::Error::other(format!("line {number} {why}{hint}"))
         })?;
         has_lines = true;
         contents.revision = contents.revision.max(entry.mod_revision);
-        contents.entries.extend(Some(entry).filter(|entry| is_wanted(&entry.key)));
+        if is_wanted(&entry.key) {
+            contents.entries.push(entry);
+        }
     }
     // A failed export or a truncated backup must not mean that all keys are to be deleted.
     if !has_lines {
@@ -43,7 +44,9 @@ fn parse(line: &[u8]) -> Result<Entry, String> {
     let json: Value = serde_json::from_slice(line).map_err(|_| "is not a complete JSON object")?;
     // A list without values would otherwise empty all keys.
     for field in ["key", "value"] {
-        if json[field].is_null() == json[format!("{field}_base64")].is_null() {
+        let has_text = !json[field].is_null();
+        let has_base64 = !json[format!("{field}_base64")].is_null();
+        if has_text == has_base64 {
             return Err(format!("needs either {field} or {field}_base64"));
         }
     }

@@ -79,7 +79,9 @@ impl BackupAccess {
         let location = Location::parse(url).map_err(CommandError::Usage)?;
         let local = self.fetch(&location, at, &std::env::temp_dir()).await?;
         let unreadable = |why: io::Error| CommandError::File(format!("cannot read {}: {why}", local.url()));
-        let (mut file, mut start) = (File::open(local.path()).map_err(unreadable)?, Vec::new());
+        let mut file = File::open(local.path()).map_err(unreadable)?;
+        // The file may be a pipe, so its start can be read only once.
+        let mut start = Vec::new();
         file.by_ref().take(SNAPSHOT_MAGIC.len() as u64).read_to_end(&mut start).map_err(unreadable)?;
         if start == SNAPSHOT_MAGIC || local.is_listed() {
             let state = local.load().map_err(CommandError::File)?;
@@ -142,13 +144,16 @@ pub async fn list<E: From<Error>>(
     ranges: &[Range],
     mut on_page: impl FnMut(Vec<Entry>) -> Result<(), E>,
 ) -> Result<u64, E> {
-    let (mut at, mut revision) = (at.map(|at| at.text.clone()), 0);
+    let mut at = at.map(|at| at.text.clone());
+    let mut revision = 0;
     for range in ranges {
         let mut cursor = None;
         loop {
             let page = client.list(range, false, at.as_deref(), cursor.as_deref()).await?;
-            (at, revision, cursor) = (Some(page.revision.to_string()), page.revision, page.cursor);
+            revision = page.revision;
+            at = Some(revision.to_string());
             on_page(page.kvs)?;
+            cursor = page.cursor;
             if cursor.is_none() {
                 break;
             }
