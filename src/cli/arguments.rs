@@ -3,13 +3,15 @@
 
 use std::ffi::OsString;
 
-use clap::Args;
 use clap::error::{ContextKind, ContextValue};
+use clap::{Arg, Args};
 
 use super::client::Connection;
 
 /// The command that runs if the arguments name none.
 pub const DEFAULT_COMMAND: &str = "serve";
+
+const TOP_LEVEL_FLAGS: [&str; 4] = ["-h", "--help", "-V", "--version"];
 
 /// Returns the program name, the command and its arguments, in this order.
 ///
@@ -25,15 +27,18 @@ pub fn normalize(typed: impl Iterator<Item = OsString>) -> Vec<OsString> {
         args[0] = "--version".into();
     }
     let flags = client_flags(&args);
-    let is_top_level_flag =
-        args.first().is_some_and(|arg| ["-h", "--help", "-V", "--version"].iter().any(|flag| arg == flag));
-    if args.get(flags).is_some_and(|arg| !arg.as_encoded_bytes().starts_with(b"-")) {
-        args[..=flags].rotate_right(1);
+    let has_command = args.get(flags).is_some_and(|arg| !arg.as_encoded_bytes().starts_with(b"-"));
+    let is_top_level_flag = args.first().is_some_and(|arg| TOP_LEVEL_FLAGS.iter().any(|flag| arg == flag));
+    if has_command {
+        let command = args.remove(flags);
+        args.insert(0, command);
     } else if !is_top_level_flag {
         args.insert(0, DEFAULT_COMMAND.into());
     }
+    let is_put = args[0] == "put" || args[0] == "set";
     // The value is the last argument, so it follows any `--` that is not the last one itself.
-    if ["put", "set"].iter().any(|put| args[0] == *put) && args[..args.len() - 1].contains(&"--".into()) {
+    let before_value = &args[..args.len() - 1];
+    if is_put && before_value.contains(&"--".into()) {
         args.insert(1, "--literal".into());
     }
     args.insert(0, "raftkv".into());
@@ -43,11 +48,11 @@ pub fn normalize(typed: impl Iterator<Item = OsString>) -> Vec<OsString> {
 /// Makes an error about an unknown flag name it as it was typed, if that had a single dash.
 pub fn restore_single_dash(mut error: clap::Error, typed: &[OsString]) -> clap::Error {
     let Some(ContextValue::String(flag)) = error.get(ContextKind::InvalidArg) else { return error };
-    let Some(flag) =
-        flag.strip_prefix('-').filter(|flag| flag.starts_with('-') && typed.contains(&flag.into())).map(str::to_owned)
-    else {
+    let Some(name) = flag.strip_prefix("--") else { return error };
+    let flag = format!("-{name}");
+    if !typed.contains(&OsString::from(&flag)) {
         return error;
-    };
+    }
     if error.get(ContextKind::Suggested).is_some() {
         let tip = format!("to pass '{flag}' as a value, use '-- {flag}'");
         error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![tip.into()]));
@@ -59,20 +64,21 @@ pub fn restore_single_dash(mut error: clap::Error, typed: &[OsString]) -> clap::
 /// Adds a second dash to flags such as `-id`, because Go programs like etcd accept both. `-ojson`
 /// is the only flag that needs its single dash.
 fn two_dashes(typed: impl Iterator<Item = OsString>) -> Vec<OsString> {
-    let mut flags_end = false;
-    let rewrite = |arg: OsString| {
+    let mut args = Vec::from_iter(typed);
+    for arg in &mut args {
         let bytes = arg.as_encoded_bytes();
-        flags_end |= bytes == b"--";
+        if bytes == b"--" {
+            break;
+        }
         let is_word = bytes.len() > 2 && bytes[0] == b'-' && bytes[1].is_ascii_alphabetic();
         let is_output = bytes.starts_with(b"-o") && !bytes.starts_with(b"-output");
-        if flags_end || !is_word || is_output {
-            return arg;
+        if is_word && !is_output {
+            let mut long = OsString::from("-");
+            long.push(&arg);
+            *arg = long;
         }
-        let mut long = OsString::from("-");
-        long.push(arg);
-        long
-    };
-    typed.map(rewrite).collect()
+    }
+    args
 }
 
 /// Returns how many leading arguments are client flags or their values.
@@ -80,15 +86,21 @@ fn client_flags(args: &[OsString]) -> usize {
     let flags = Connection::augment_args(clap::Command::new("raftkv"));
     let mut count = 0;
     while let Some(arg) = args.get(count).and_then(|arg| arg.to_str()) {
-        let flag = flags.get_arguments().find(|flag| {
-            let long = flag.get_long().zip(arg.strip_prefix("--"));
-            let short = flag.get_short().zip(arg.strip_prefix('-'));
-            long.is_some_and(|(name, typed)| typed.split('=').next() == Some(name))
-                || short.is_some_and(|(name, typed)| typed.starts_with(name))
-        });
-        let Some(flag) = flag else { break };
-        let has_value = if arg.starts_with("--") { arg.contains('=') } else { arg.len() > 2 };
-        count += if has_value || !flag.get_action().takes_values() { 1 } else { 2 };
+        let Some(flag) = flags.get_arguments().find(|flag| is_flag(arg, flag)) else { break };
+        let includes_value = if arg.starts_with("--") { arg.contains('=') } else { arg.len() > 2 };
+        let value_follows = flag.get_action().takes_values() && !includes_value;
+        count += if value_follows { 2 } else { 1 };
     }
     count
+}
+
+/// Whether `arg` is the long or the short form of `flag`, with or without a value.
+fn is_flag(arg: &str, flag: &Arg) -> bool {
+    if let Some(long) = arg.strip_prefix("--") {
+        return long.split('=').next() == flag.get_long();
+    }
+    match (arg.strip_prefix('-'), flag.get_short()) {
+        (Some(typed), Some(short)) => typed.starts_with(short),
+        _ => false,
+    }
 }

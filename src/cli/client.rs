@@ -88,8 +88,8 @@ impl<R: Request> Remote<R> {
 
     async fn send(self) -> Result<(), CommandError> {
         let Connection { endpoints, timeout, output, security } = self.connection;
-        let client =
-            security.client(&endpoints)?.timeout(timeout).on_retry(|error| warn(format_args!("{error}; retrying")));
+        let client = security.client(&endpoints)?;
+        let client = client.timeout(timeout).on_retry(|error| warn(format_args!("{error}; retrying")));
         let mut out = Printer::new(output.unwrap_or_else(|| self.request.default_output()));
         let sent = self.request.send(&client, &mut out).await;
         // A failed command may have table rows to print, too.
@@ -146,7 +146,8 @@ pub fn content(argument: &OsStr) -> Result<Vec<u8>, CommandError> {
     if argument == "-" {
         let mut content = Vec::new();
         let read = io::stdin().lock().read_to_end(&mut content);
-        return read.map(|_| content).map_err(|error| CommandError::Usage(format!("read stdin: {error}")));
+        read.map_err(|error| CommandError::Usage(format!("read stdin: {error}")))?;
+        return Ok(content);
     }
     match argument.as_bytes().strip_prefix(b"@").map(OsStr::from_bytes) {
         Some(path) => fs::read(path).map_err(|error| CommandError::Usage(format!("read {}: {error}", path.display()))),

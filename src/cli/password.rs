@@ -1,8 +1,9 @@
 //! Reads passwords. They never come from an argument, which other users can see with `ps`.
 
+use std::env::{self, VarError};
+use std::fs;
 use std::io::{self, IsTerminal};
 use std::path::Path;
-use std::{env, fs};
 
 use super::error::CommandError;
 
@@ -54,8 +55,9 @@ impl PasswordSource<'_> {
 
 /// Returns a confidential variable. An empty one counts as unset, and an error never shows it.
 pub fn variable(name: &str) -> Result<Option<String>, CommandError> {
-    let value = env::var_os(name).filter(|value| !value.is_empty());
-    value
-        .map(|value| value.into_string().map_err(|_| CommandError::Usage(format!("{name} is not valid UTF-8"))))
-        .transpose()
+    match env::var(name) {
+        Ok(value) if !value.is_empty() => Ok(Some(value)),
+        Ok(_) | Err(VarError::NotPresent) => Ok(None),
+        Err(VarError::NotUnicode(_)) => Err(CommandError::Usage(format!("{name} is not valid UTF-8"))),
+    }
 }

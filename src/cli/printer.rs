@@ -2,7 +2,6 @@
 
 use std::collections::BTreeSet;
 use std::io::{self, IsTerminal, Write};
-use std::str::Utf8Chunk;
 
 use comfy_table::Table;
 use comfy_table::presets::ASCII_FULL_CONDENSED;
@@ -49,10 +48,13 @@ pub fn escape(text: &[u8], kept: &[char]) -> String {
 /// Escapes a key or a value so that it fits into one line and loses nothing: backslashes, control
 /// characters, and `\xNN` for each byte that is not UTF-8.
 pub fn escape_line(bytes: &[u8]) -> String {
-    let escape_chunk = |chunk: Utf8Chunk<'_>| {
-        format!("{}{}", escape(chunk.valid().replace('\\', "\\\\").as_bytes(), &[]), chunk.invalid().escape_ascii())
-    };
-    bytes.utf8_chunks().map(escape_chunk).collect()
+    let mut line = String::new();
+    for chunk in bytes.utf8_chunks() {
+        let text = chunk.valid().replace('\\', "\\\\");
+        line += &escape(text.as_bytes(), &[]);
+        line += &chunk.invalid().escape_ascii().to_string();
+    }
+    line
 }
 
 impl Printer {
@@ -131,7 +133,8 @@ impl Printer {
         let kind = if event.is_delete { "delete" } else { "put" };
         if self.output == Output::Json {
             let mut json = describe(&event.entry);
-            (json["type"], json["revision"]) = (kind.into(), event.revision.into());
+            json["type"] = kind.into();
+            json["revision"] = event.revision.into();
             self.json(&json)?;
         } else {
             let [key, value] = [&event.entry.key, &event.entry.value].map(|bytes| escape_line(bytes));

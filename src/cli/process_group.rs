@@ -33,7 +33,8 @@ impl ProcessGroup {
         let watchdog = shell.process_group(0).spawn().ok();
         let child = command.process_group(0).spawn()?;
         let group = ProcessGroup { id: Pid::from_child(&child), watchdog };
-        if let Some(mut pipe) = group.watchdog.as_ref().and_then(|watchdog| watchdog.stdin.as_ref()) {
+        if let Some(watchdog) = &group.watchdog {
+            let mut pipe = watchdog.stdin.as_ref().expect("stdin is piped");
             pipe.write_all(format!("{}\n", child.id()).as_bytes())?;
         }
         Ok((group, child))
@@ -50,7 +51,8 @@ impl ProcessGroup {
             }
             // A background process group would stay stopped forever, for example at a password
             // prompt.
-            if [Signal::TTIN, Signal::TTOU].iter().any(|signal| status.stopping_signal() == Some(signal.as_raw())) {
+            let stopped_by = status.stopping_signal();
+            if stopped_by == Some(Signal::TTIN.as_raw()) || stopped_by == Some(Signal::TTOU.as_raw()) {
                 warn(format_args!("killing the command, because it cannot use the terminal"));
                 self.signal(Signal::KILL);
             }

@@ -35,14 +35,17 @@ impl<const IS_SOURCE: bool> Flags<IS_SOURCE> {
         let secrets = read_secrets(self.secret_file.as_deref(), &Self::variable("secret"))?;
         let has_credentials = self.user.is_some() || variable(&Self::variable("token"))?.is_some();
         let needs_tls = has_credentials && !is_loopback(endpoints);
-        let client = match (secrets, self.ca.clone(), self.identity()?) {
-            (None, None, None) if !needs_tls => Client::new(endpoints)?,
-            (secrets, ca, identity) => Client::with_tls(endpoints, &ClientSettings { secrets, ca, identity })?,
-        };
+        let settings = ClientSettings { secrets, ca: self.ca.clone(), identity: self.identity()? };
+        let has_tls_flags = settings.secrets.is_some() || settings.ca.is_some() || settings.identity.is_some();
+        let client =
+            if has_tls_flags || needs_tls { Client::with_tls(endpoints, &settings)? } else { Client::new(endpoints)? };
         if needs_tls && client.tls().is_none() {
             warn("http:// sends the password or the token unencrypted; use https://");
         }
-        Ok(self.credentials()?.into_iter().fold(client, Client::credentials))
+        match self.credentials()? {
+            Some(credentials) => Ok(client.credentials(credentials)),
+            None => Ok(client),
+        }
     }
 
     fn identity(&self) -> Result<Option<KeyFiles>, CommandError> {
@@ -59,9 +62,11 @@ impl<const IS_SOURCE: bool> Flags<IS_SOURCE> {
             if self.password_file.is_some() {
                 return Err(Self::needs("password-file", "user"));
             }
-            return Ok(variable(&Self::variable("token"))?.map(Credentials::Token));
+            let token = variable(&Self::variable("token"))?;
+            return Ok(token.map(Credentials::Token));
         };
-        let (flag, variable) = (&Self::flag("password-file"), &Self::variable("password"));
+        let flag = &Self::flag("password-file");
+        let variable = &Self::variable("password");
         // etcdctl and curl take NAME:PASSWORD. The error must not repeat it.
         if user.contains(':') {
             let user = Self::flag("user");
@@ -91,9 +96,10 @@ impl<const IS_SOURCE: bool> Flags<IS_SOURCE> {
 impl<const IS_SOURCE: bool> Args for Flags<IS_SOURCE> {
     fn augment_args(command: Command) -> Command {
         let arg = |name: &str, help: &str| {
-            let (flag, variable) = (Self::flag(name), Self::variable(name));
+            let variable = Self::variable(name);
+            let help = format!("{help} [env: {variable}]");
             // The ID must differ from that of the argument KEY.
-            Arg::new(&variable).long(flag).help(format!("{help} [env: {variable}]")).env(variable).global(true)
+            Arg::new(&variable).long(Self::flag(name)).help(help).env(variable).global(true)
         };
         let file = |name, help: &str| arg(name, help).value_name("FILE").value_parser(value_parser!(PathBuf));
         let [secret, password, token] = ["secret", "password", "token"].map(Self::variable);
@@ -142,6 +148,8 @@ pub fn read_secrets(file: Option<&Path>, name: &str) -> Result<Option<Secrets>, 
         return Ok(env::var_os(name).map(|text| Secrets::parse(&text.to_string_lossy(), name)).transpose()?);
     };
     let secrets = SecretSource::File(file.to_owned()).read()?;
-    permission_warning(file).into_iter().for_each(warn);
+    if let Some(warning) = permission_warning(file) {
+        warn(warning);
+    }
     Ok(Some(secrets))
 }

@@ -176,7 +176,7 @@ impl Bench {
         interrupt_on_signal(settings.interrupted.clone());
         let report = raftkv_bench::run(&settings);
         // A failed run has written nothing, unless it has failed during the preload.
-        let has_written = settings.preload || report.is_ok() && settings.reads_percent < 100;
+        let has_written = settings.preload || (report.is_ok() && settings.reads_percent < 100);
         let outcome = if settings.interrupted.load(Ordering::Relaxed) {
             Err(anyhow::anyhow!("the load was interrupted"))
         } else {
@@ -195,7 +195,8 @@ impl Bench {
     }
 
     fn settings(self) -> Result<(Settings, Output, Client), CommandError> {
-        let (connections, servers) = (self.connections, self.endpoints.len());
+        let connections = self.connections;
+        let servers = self.endpoints.len();
         if connections < servers {
             return Err(CommandError::Usage(format!(
                 "--connections \"{connections}\": use at least one for each of the {servers} endpoints"
@@ -204,10 +205,12 @@ impl Bench {
         let urls = if servers == 0 { DEFAULT_ENDPOINT.to_owned() } else { self.endpoints.join(",") };
         let client = self.security.client(&urls)?.timeout(self.timeout);
         let addresses = client.endpoints().iter().filter_map(|url| Some(url.split_once("://")?.1.to_owned()));
+        let authorization = block_on(authorize(client.clone(), self.protocol))?;
+        let default_duration = if self.stop_after.is_some() { None } else { Some(DURATION_DEFAULT) };
         let settings = Settings {
             endpoints: addresses.collect(),
             tls: client.tls().cloned(),
-            authorization: block_on(authorize(client.clone(), self.protocol))?.map(Authorization),
+            authorization: authorization.map(Authorization),
             protocol: self.protocol,
             connections,
             pipeline: self.pipeline,
@@ -219,7 +222,7 @@ impl Bench {
             value_bytes: self.value_bytes as usize,
             keys: self.keys,
             distribution: self.distribution,
-            duration: self.duration.or(self.stop_after.is_none().then_some(DURATION_DEFAULT)),
+            duration: self.duration.or(default_duration),
             warm_up: self.warm_up,
             stop_after: self.stop_after,
             preload: self.preload,

@@ -25,15 +25,18 @@ pub struct Compact {
 
 impl Request for Compact {
     async fn send(self, client: &Client, out: &mut Printer) -> Result<(), CommandError> {
-        let compact = async {
-            // Any read returns the revision of the moment.
-            let revision = client.list(&Range::Key(vec![0]), true, Some(&self.moment.text), None).await?.revision;
-            client.compact(revision).await.map(|()| revision)
-        };
-        match compact.await {
+        match compact(client, &self.moment).await {
             Ok(revision) => out.result(&json!({ "revision": revision }), &format!("compacted to revision {revision}")),
             Err(Error::Compacted(_)) => out.result(&json!({ "revision": null }), "there is no earlier history"),
             Err(error) => Err(error.into()),
         }
     }
+}
+
+/// Compacts the history, and returns the revision of the moment.
+async fn compact(client: &Client, moment: &MomentArg) -> Result<u64, Error> {
+    // Any read returns the revision of the moment.
+    let page = client.list(&Range::Key(vec![0]), true, Some(&moment.text), None).await?;
+    client.compact(page.revision).await?;
+    Ok(page.revision)
 }

@@ -62,10 +62,7 @@ impl ShowConfig {
         let Some(value) = value.clone().or_else(|| self.derived(name)) else {
             return format!("{:COMMENT_COLUMN$} # not set", format!("# {name}"));
         };
-        let is_bare =
-            *is_boolean && value.parse::<bool>().is_ok() || value.parse::<i64>().is_ok_and(|n| n.to_string() == value);
-        // TOML's strings are JSON's, except that DEL needs an escape.
-        let value = if is_bare { value } else { serde_json::Value::from(value).to_string().replace('\x7f', "\\u007f") };
+        let value = to_toml(value, *is_boolean);
         let marker = if *source == Source::Default { "# " } else { "" };
         format!("{:COMMENT_COLUMN$} # {source}", format!("{marker}{name} = {value}"))
     }
@@ -82,4 +79,15 @@ impl ShowConfig {
             _ => return None,
         })
     }
+}
+
+/// Quotes a value, unless TOML has it as a boolean or as an integer.
+fn to_toml(value: String, may_be_boolean: bool) -> String {
+    let is_boolean = may_be_boolean && value.parse::<bool>().is_ok();
+    let is_integer = value.parse::<i64>().is_ok_and(|integer| integer.to_string() == value);
+    if is_boolean || is_integer {
+        return value;
+    }
+    // TOML's strings are JSON's, except that DEL needs an escape.
+    serde_json::Value::from(value).to_string().replace('\x7f', "\\u007f")
 }

@@ -62,7 +62,8 @@ async fn run() -> Result<(), CommandError> {
     let endpoints = Vec::from_iter(members.iter().map(|member| &*member.url)).join(",");
     Client::new(&endpoints)?.members().await?;
     print_status(&mut members).await?;
-    let (first, logs) = (&members[0].url, directory.path().display());
+    let first = &members[0].url;
+    let logs = directory.path().display();
     writeln!(
         io::stdout(),
         "\nOpen {first}/ for the web console, or try this in another terminal:\n\n  \
@@ -81,12 +82,10 @@ async fn run() -> Result<(), CommandError> {
             Some(line) = lines.recv() => line,
             _ = signals.next() => return Ok(()),
         };
-        let position =
-            |id: &str| id.parse::<usize>().ok().and_then(|id| id.checked_sub(1)).filter(|nth| *nth < MEMBERS);
         match Vec::from_iter(line.split_whitespace())[..] {
             ["quit" | "exit"] => return Ok(()),
             [] | ["status"] => print_status(&mut members).await?,
-            [action @ ("kill" | "start"), id] => match position(id).map(|nth| &mut members[nth]) {
+            [action @ ("kill" | "start"), id] => match find(&mut members, id) {
                 Some(member) if action == "kill" => {
                     member.kill();
                     writeln!(io::stdout(), "member {id} killed")?;
@@ -102,22 +101,34 @@ async fn run() -> Result<(), CommandError> {
     }
 }
 
+fn find<'a>(members: &'a mut [Member], id: &str) -> Option<&'a mut Member> {
+    let id: usize = id.parse().ok()?;
+    members.iter_mut().find(|member| member.id == id)
+}
+
 fn configure(directory: &Path) -> io::Result<Vec<Member>> {
-    let reserve = |port| TcpListener::bind(("127.0.0.1", port)).or_else(|_| TcpListener::bind("127.0.0.1:0"));
     // The listeners stay open until all ports are chosen, so that they differ.
-    let listeners = (FIRST_CLIENT_PORT..).take(2 * MEMBERS).map(reserve).collect::<io::Result<Vec<_>>>()?;
-    let addresses = listeners.iter().map(TcpListener::local_addr).collect::<io::Result<Vec<_>>>()?;
+    let mut listeners = Vec::new();
+    let mut addresses = Vec::new();
+    for port in (FIRST_CLIENT_PORT..).take(2 * MEMBERS) {
+        let listener = TcpListener::bind(("127.0.0.1", port)).or_else(|_| TcpListener::bind("127.0.0.1:0"))?;
+        addresses.push(listener.local_addr()?);
+        listeners.push(listener);
+    }
     let (clients, peers) = addresses.split_at(MEMBERS);
     let cluster = Vec::from_iter(peers.iter().map(|peer| format!("http://{peer}"))).join(",");
-    let member = |(id, client): (usize, _)| {
+    let mut members = Vec::new();
+    for (id, client) in (1_usize..).zip(clients) {
         let mut command = Command::new(env::current_exe()?);
         command.args([format!("--id={id}"), format!("--cluster={cluster}"), format!("--listen={client}")]);
         command.arg("--wal-segment-bytes=16MiB").arg("--data-dir").arg(directory.join(id.to_string()));
         // The user's variables may name the data, the secret or the backups of a real cluster.
-        command.env_clear().stdin(Stdio::null()).stderr(File::create(directory.join(format!("{id}.log")))?);
-        Ok(Member { id, url: format!("http://{client}"), command, process: None })
-    };
-    (1..).zip(clients).map(member).collect()
+        command.env_clear();
+        let log = File::create(directory.join(format!("{id}.log")))?;
+        command.stdin(Stdio::null()).stderr(log);
+        members.push(Member { id, url: format!("http://{client}"), command, process: None });
+    }
+    Ok(members)
 }
 
 async fn print_status(members: &mut [Member]) -> Result<(), CommandError> {

@@ -34,15 +34,16 @@ impl Request for Get {
             let contents = self.source.read(client, self.at.as_ref(), &[Range::Prefix(self.key.into())]).await?;
             return contents.entries.iter().try_for_each(|entry| out.entry(entry, false));
         }
-        let found = match &self.at {
-            at if self.source.from.is_some() => {
-                let mut contents =
-                    self.source.read(client, at.as_ref(), &[Range::Key(self.key.clone().into())]).await?;
-                contents.entries.pop().map(|entry| Found { value: entry.value.into(), revision: entry.mod_revision })
-            }
-            Some(at) => client.get_at(&self.key, &at.text).await.map_err(CommandError::suggest_backups)?,
-            None if self.stale => client.get_stale(&self.key).await?,
-            None => client.get(&self.key).await?,
+        let found = if self.source.from.is_some() {
+            let range = Range::Key(self.key.clone().into());
+            let mut contents = self.source.read(client, self.at.as_ref(), &[range]).await?;
+            contents.entries.pop().map(|entry| Found { value: entry.value.into(), revision: entry.mod_revision })
+        } else if let Some(at) = &self.at {
+            client.get_at(&self.key, &at.text).await.map_err(CommandError::suggest_backups)?
+        } else if self.stale {
+            client.get_stale(&self.key).await?
+        } else {
+            client.get(&self.key).await?
         };
         let found = found.ok_or_else(|| CommandError::no_key(&self.key))?;
         out.value(&self.key, &found)

@@ -27,15 +27,18 @@ impl Request for Leader {
         let Command::Transfer { id } = self.command;
         let id = match id {
             Some(id) => id,
-            None => {
-                let members = client.members().await?;
-                let candidates =
-                    members.iter().filter(|member| member.votes && !member.leads && member.up == Some(true));
-                let next = candidates.min_by_key(|member| member.behind);
-                next.ok_or_else(|| Error::NotApplied("not applied: no other voter is up".to_owned()))?.id
-            }
+            None => most_current_follower(client).await?,
         };
         client.transfer_leadership(id).await?;
         out.result(&json!({ "leader": id }), &format!("member {id} is the leader"))
+    }
+}
+
+async fn most_current_follower(client: &Client) -> Result<u64, Error> {
+    let members = client.members().await?;
+    let candidates = members.iter().filter(|member| member.votes && !member.leads && member.up == Some(true));
+    match candidates.min_by_key(|member| member.behind) {
+        Some(member) => Ok(member.id),
+        None => Err(Error::NotApplied("not applied: no other voter is up".to_owned())),
     }
 }

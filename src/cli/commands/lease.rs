@@ -71,23 +71,7 @@ impl Request for Lease {
                 client.revoke(id).await?;
                 out.result(&json!({ "lease": id }), "")
             }
-            Command::Get(Id { id }) => {
-                let lease = client.lease(id).await?;
-                let (left_ms, ttl_ms) = (lease.left_ms, lease.ttl_ms);
-                let as_json = |entry: &Entry| {
-                    let mut json = json!({});
-                    set_bytes(&mut json, "key", &entry.key);
-                    json
-                };
-                let keys = Vec::from_iter(lease.keys.iter().map(as_json));
-                let names = Vec::from_iter(lease.keys.iter().map(|entry| escape_line(&entry.key))).join("\t");
-                let owned = lease.owner.as_ref().map(|owner| format!(", granted by {}", escape_line(owner.as_bytes())));
-                let owned = owned.unwrap_or_default();
-                let plain = format!("{left_ms} ms left of {ttl_ms} ms{owned}\t{names}");
-                let json =
-                    json!({ "lease": id, "left_ms": left_ms, "ttl_ms": ttl_ms, "owner": lease.owner, "keys": keys });
-                out.result(&json, &plain)
-            }
+            Command::Get(Id { id }) => get(client, id, out).await,
             Command::List => {
                 let ids = client.leases().await?;
                 let plain: Vec<String> = ids.iter().map(u64::to_string).collect();
@@ -95,4 +79,28 @@ impl Request for Lease {
             }
         }
     }
+}
+
+async fn get(client: &Client, id: u64, out: &mut Printer) -> Result<(), CommandError> {
+    let lease = client.lease(id).await?;
+    let mut plain = format!("{} ms left of {} ms", lease.left_ms, lease.ttl_ms);
+    if let Some(owner) = &lease.owner {
+        plain += &format!(", granted by {}", escape_line(owner.as_bytes()));
+    }
+    let names = Vec::from_iter(lease.keys.iter().map(|entry| escape_line(&entry.key)));
+    plain += &format!("\t{}", names.join("\t"));
+    let as_json = |entry: &Entry| {
+        let mut json = json!({});
+        set_bytes(&mut json, "key", &entry.key);
+        json
+    };
+    let keys = Vec::from_iter(lease.keys.iter().map(as_json));
+    let json = json!({
+        "lease": id,
+        "left_ms": lease.left_ms,
+        "ttl_ms": lease.ttl_ms,
+        "owner": lease.owner,
+        "keys": keys,
+    });
+    out.result(&json, &plain)
 }

@@ -73,8 +73,10 @@ impl Request for List {
             // One table per page keeps memory bounded.
             out.flush()?;
             progress.inc(page.kvs.len() as u64);
-            let Some(cursor) = page.cursor.filter(|_| left > 0) else { break };
-            page = client.list(&range, self.keys_only, None, Some(&cursor)).await?;
+            if left == 0 || page.cursor.is_none() {
+                break;
+            }
+            page = client.list(&range, self.keys_only, None, page.cursor.as_deref()).await?;
         }
         progress.finish_and_clear();
         Ok(())

@@ -110,12 +110,16 @@ impl Request for Lock {
 
 impl Lock {
     async fn acquire(&self, client: &Client, lease: u64) -> Result<raftkv_client::Lock, CommandError> {
-        let (client, began) = (client.clone().timeout(REQUEST_TIMEOUT), Instant::now());
+        let client = client.clone().timeout(REQUEST_TIMEOUT);
+        let began = Instant::now();
         let poll_time = REQUEST_TIMEOUT / client.endpoints().len() as u32 / 2;
         let mut has_waited = false;
         loop {
             let left = self.wait.map_or(poll_time, |wait| wait.saturating_sub(began.elapsed()));
-            let wait = left.min(if has_waited { poll_time } else { poll_time.min(FIRST_POLL_TIME) });
+            let mut wait = left.min(poll_time);
+            if !has_waited {
+                wait = wait.min(FIRST_POLL_TIME);
+            }
             match client.lock(&self.name, lease, wait).await {
                 Ok(Some(lock)) => return Ok(lock),
                 Ok(None) if left.is_zero() => {
@@ -158,7 +162,9 @@ impl Lock {
         }
         let failed = |error| CommandError::Usage(format!("cannot run {}: {error}", self.command[0].display()));
         let (group, _) = ProcessGroup::spawn(&mut command).map_err(failed)?;
-        let (mut lost, mut exited, grace) = (pin!(lost), pin!(group.wait()), self.ttl / 8);
+        let mut lost = pin!(lost);
+        let mut exited = pin!(group.wait());
+        let grace = self.ttl / 8;
         let code = loop {
             tokio::select! {
                 biased;
@@ -178,20 +184,25 @@ impl Lock {
         // Its children may still be cleaning up, or writing its output.
         group.wait_empty(grace.min(LEFTOVER_GRACE_MAX)).await;
         group.signal(Signal::KILL);
-        match (deletion(client, &lock.key).await, code) {
-            (Some(error), _) => Err(CommandError::LockLost(error)),
-            (None, 0) => Ok(()),
-            (None, code) => Err(CommandError::Child(code)),
+        if let Some(error) = deletion(client, &lock.key).await {
+            return Err(CommandError::LockLost(error));
         }
+        if code == 0 { Ok(()) } else { Err(CommandError::Child(code)) }
     }
 }
 
 fn forwarded_signals() -> io::Result<Signals> {
     // Under nohup, the command must inherit the ignored SIGHUP, and a handler would reset that.
-    let ignores_hangup =
-        Command::new("sh").args(["-c", "kill -s HUP $$"]).status().is_ok_and(|status| status.success());
-    let kinds = [SignalKind::quit(), SignalKind::user_defined1(), SignalKind::user_defined2()];
-    kinds.into_iter().chain((!ignores_hangup).then(SignalKind::hangup)).try_fold(Signals::listen()?, Signals::and)
+    let probe = Command::new("sh").args(["-c", "kill -s HUP $$"]).status();
+    let ignores_hangup = probe.is_ok_and(|status| status.success());
+    let mut signals = Signals::listen()?;
+    for kind in [SignalKind::quit(), SignalKind::user_defined1(), SignalKind::user_defined2()] {
+        signals = signals.and(kind)?;
+    }
+    if !ignores_hangup {
+        signals = signals.and(SignalKind::hangup())?;
+    }
+    Ok(signals)
 }
 
 async fn until_deleted(client: &Client, key: &str, period: Duration) -> Error {

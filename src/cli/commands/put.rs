@@ -75,9 +75,10 @@ impl When {
 
 impl Request for Put {
     async fn send(self, client: &Client, out: &mut Printer) -> Result<(), CommandError> {
-        let mut put =
-            client.put(&self.key, if self.literal { self.value.into_encoded_bytes() } else { content(&self.value)? });
-        if let Some(condition) = self.if_absent.then_some(Condition::Absent).or(self.when.condition()) {
+        let value = if self.literal { self.value.into_encoded_bytes() } else { content(&self.value)? };
+        let condition = if self.if_absent { Some(Condition::Absent) } else { self.when.condition() };
+        let mut put = client.put(&self.key, value);
+        if let Some(condition) = condition {
             put = put.when(condition);
         }
         if let Some(ttl) = self.ttl {

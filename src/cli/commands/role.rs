@@ -92,11 +92,13 @@ impl Selection {
         if key.is_empty() && self.end.is_none() {
             return Err(CommandError::Usage("the key is empty; use --all for every key".to_owned()));
         }
-        Ok(match self.end {
-            _ if self.prefix => Range::Prefix(key),
-            None if !self.no_end => Range::Key(key),
-            end => Range::Between { start: key, end: end.map(Vec::from) },
-        })
+        if self.prefix {
+            Ok(Range::Prefix(key))
+        } else if self.end.is_some() || self.no_end {
+            Ok(Range::Between { start: key, end: self.end.map(Vec::from) })
+        } else {
+            Ok(Range::Key(key))
+        }
     }
 }
 

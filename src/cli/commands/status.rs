@@ -31,19 +31,17 @@ impl Request for ShowStatus {
     }
 
     async fn send(self, client: &Client, out: &mut Printer) -> Result<(), CommandError> {
-        let requests = Vec::from_iter((0..client.endpoints().len()).map(|index| {
+        let mut requests = Vec::new();
+        for index in 0..client.endpoints().len() {
             let client = client.clone();
-            tokio::spawn(async move { client.status(index).await })
-        }));
-        let (mut statuses, mut problems) = (Vec::new(), Vec::new());
+            requests.push(tokio::spawn(async move { client.status(index).await }));
+        }
+        let mut statuses = Vec::new();
+        let mut problems = Vec::new();
         for (endpoint, request) in client.endpoints().iter().zip(requests) {
             match request.await.expect("a request does not panic") {
                 Ok(status) => {
-                    let field =
-                        |name: &str| status[name].as_str().map_or_else(|| status[name].to_string(), str::to_owned);
-                    let [id, role, term, revision, keys] = ["id", "role", "term", "revision", "keys"].map(field);
-                    let plain =
-                        format!("{endpoint}\tmember {id}\t{role}\tterm {term}\trevision {revision}\t{keys} keys");
+                    let plain = format!("{endpoint}\t{}", summarize(&status));
                     out.row(&json!({ "endpoint": endpoint, "status": status }), COLUMNS, &plain)?;
                     if status["leader"] == 0 {
                         problems.push(format!("{endpoint} has no leader"));
@@ -63,23 +61,35 @@ impl Request for ShowStatus {
         if cluster_ids.len() > 1 {
             problems.push("the endpoints belong to different clusters".to_owned());
         } else if !statuses.is_empty() {
-            problems
-                .extend(unreachable_members(client, &statuses).await.unwrap_or_else(|error| vec![error.to_string()]));
+            match unreachable_members(client, &statuses).await {
+                Ok(unreachable) => problems.extend(unreachable),
+                Err(error) => problems.push(error.to_string()),
+            }
         }
         if problems.is_empty() { Ok(()) } else { Err(CommandError::Unhealthy(problems)) }
     }
+}
+
+fn summarize(status: &Value) -> String {
+    let field = |name: &str| match &status[name] {
+        Value::String(text) => text.clone(),
+        other => other.to_string(),
+    };
+    let [id, role, term, revision, keys] = ["id", "role", "term", "revision", "keys"].map(field);
+    format!("member {id}\t{role}\tterm {term}\trevision {revision}\t{keys} keys")
 }
 
 /// Names the unreachable members. If there is a leader, this also confirms that it has a quorum.
 async fn unreachable_members(client: &Client, statuses: &[Value]) -> Result<Vec<String>, Error> {
     let has_leader = statuses.iter().any(|status| status["leader"] != 0);
     let members = if has_leader { client.members().await? } else { client.members_stale().await? };
-    let unreachable = members.into_iter().filter(|member| member.up == Some(false));
-    Ok(unreachable
-        .map(|member| {
+    let mut problems = Vec::new();
+    for member in members {
+        if member.up == Some(false) {
             // A member that has never started has no name.
             let name = if member.name.is_empty() { member.urls.join(" ") } else { member.name };
-            format!("member {} ({name}) is unreachable", member.id)
-        })
-        .collect())
+            problems.push(format!("member {} ({name}) is unreachable", member.id));
+        }
+    }
+    Ok(problems)
 }

@@ -1,5 +1,7 @@
 //! `raftkv ttl`.
 
+use std::time::Duration;
+
 use clap::Args;
 use raftkv_client::{Client, Error, Range};
 use serde_json::json;
@@ -15,18 +17,31 @@ pub struct Ttl {
 
 impl Request for Ttl {
     async fn send(self, client: &Client, out: &mut Printer) -> Result<(), CommandError> {
-        let (lease, left) = loop {
-            let page = client.list(&Range::Key(self.key.clone().into()), true, None, None).await?;
-            match page.kvs.first().ok_or_else(|| CommandError::no_key(&self.key))?.lease {
-                0 => break (0, None),
-                lease => match client.time_left(lease).await {
-                    // The key has just expired, or has got another TTL.
-                    Err(Error::NotFound(_)) => {}
-                    left => break (lease, Some(left?)),
-                },
-            }
+        let (lease, left) = self.read_lease(client).await?;
+        let left_ms = left.map(|left| left.as_millis() as u64);
+        let plain = match left {
+            Some(left) => format!("{:.3}", left.as_secs_f64()),
+            None => "none".to_owned(),
         };
-        let json = json!({ "key": self.key, "lease": lease, "left_ms": left.map(|left| left.as_millis() as u64) });
-        out.result(&json, &left.map_or("none".to_owned(), |left| format!("{:.3}", left.as_secs_f64())))
+        out.result(&json!({ "key": self.key, "lease": lease, "left_ms": left_ms }), &plain)
+    }
+}
+
+impl Ttl {
+    /// Returns the key's lease and its time left, or 0 and `None` if the key does not expire.
+    async fn read_lease(&self, client: &Client) -> Result<(u64, Option<Duration>), CommandError> {
+        loop {
+            let page = client.list(&Range::Key(self.key.clone().into()), true, None, None).await?;
+            let entry = page.kvs.first().ok_or_else(|| CommandError::no_key(&self.key))?;
+            if entry.lease == 0 {
+                return Ok((0, None));
+            }
+            match client.time_left(entry.lease).await {
+                Ok(left) => return Ok((entry.lease, Some(left))),
+                // The key has just expired, or has got another TTL.
+                Err(Error::NotFound(_)) => {}
+                Err(error) => return Err(error.into()),
+            }
+        }
     }
 }

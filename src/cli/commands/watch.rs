@@ -6,7 +6,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::process::{Command, Stdio};
 
 use clap::Args;
-use raftkv_client::{Client, Entry, Event};
+use raftkv_client::{Client, Event};
 
 use super::{CommandError, Printer, Request};
 use crate::cli::error::warn;
@@ -44,17 +44,19 @@ pub struct Watch {
 
 impl Request for Watch {
     async fn send(self, client: &Client, out: &mut Printer) -> Result<(), CommandError> {
-        let (range, mut revision) = (self.key.range(), self.revision);
+        let range = self.key.range();
+        let mut revision = self.revision;
         let mut handle = |event: &Event| match &self.command[..] {
             [] => out.event(event),
             [program, arguments @ ..] => run(Command::new(program).args(arguments), event),
         };
         if self.initial {
-            let put = |entry: Entry| Event { revision: entry.mod_revision, is_delete: false, entry, prev: None };
             // Slow commands could otherwise let a compaction overtake the list.
             let current = source::collect(client, None, std::slice::from_ref(&range)).await?;
             revision = Some(current.revision + 1);
-            current.entries.into_iter().try_for_each(|entry| handle(&put(entry)))?;
+            for entry in current.entries {
+                handle(&Event { revision: entry.mod_revision, is_delete: false, entry, prev: None })?;
+            }
         }
         let mut watch = client.watch(range, revision);
         loop {
@@ -67,9 +69,11 @@ fn run(command: &mut Command, event: &Event) -> Result<(), CommandError> {
     let program = command.get_program().display().to_string();
     let failed = |error: io::Error| CommandError::Usage(format!("cannot run {program}: {error}"));
     // A variable cannot hold a zero byte.
-    let key = event.entry.key.split(|byte| *byte == 0).collect::<Vec<_>>().join(&b"\\0"[..]);
+    let pieces = Vec::from_iter(event.entry.key.split(|byte| *byte == 0));
+    let key = pieces.join(&b"\\0"[..]);
     command.env("RAFTKV_EVENT", if event.is_delete { "delete" } else { "put" });
-    command.env("RAFTKV_EVENT_KEY", OsStr::from_bytes(&key)).env("RAFTKV_EVENT_REVISION", event.revision.to_string());
+    command.env("RAFTKV_EVENT_KEY", OsStr::from_bytes(&key));
+    command.env("RAFTKV_EVENT_REVISION", event.revision.to_string());
     let mut child = command.stdin(Stdio::piped()).spawn().map_err(failed)?;
     // The command need not read the value.
     child.stdin.take().expect("stdin is piped").write_all(&event.entry.value).ok();
