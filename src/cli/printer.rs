@@ -208,6 +208,13 @@ fn describe_key(entry: &Entry) -> Value {
     json
 }
 
+/// Returns an object that has only the name of a key.
+pub fn describe_name(key: &[u8]) -> Value {
+    let mut json = json!({});
+    set_bytes(&mut json, "key", key);
+    json
+}
+
 /// Adds a field as the server does: as text, or as base64 under another name.
 pub fn set_bytes(json: &mut Value, name: &str, bytes: &[u8]) {
     let (name, text) = Field::new(name, bytes).encode();

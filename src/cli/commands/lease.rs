@@ -3,14 +3,14 @@
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use raftkv_client::{Client, Entry};
+use raftkv_client::Client;
 use serde_json::json;
 use tokio::time::Instant;
 
 use super::{CommandError, Printer, Request};
 use crate::cli::client::{TTL_MAX, TTL_MIN, lease_id};
 use crate::cli::keep_alive::until_lost;
-use crate::cli::printer::{escape_line, set_bytes};
+use crate::cli::printer::{describe_name, escape_line};
 use crate::config::values::duration;
 
 /// Manage leases, which delete their keys when they expire
@@ -89,12 +89,7 @@ async fn get(client: &Client, id: u64, out: &mut Printer) -> Result<(), CommandE
     }
     let names = Vec::from_iter(lease.keys.iter().map(|entry| escape_line(&entry.key)));
     plain += &format!("\t{}", names.join("\t"));
-    let as_json = |entry: &Entry| {
-        let mut json = json!({});
-        set_bytes(&mut json, "key", &entry.key);
-        json
-    };
-    let keys = Vec::from_iter(lease.keys.iter().map(as_json));
+    let keys = Vec::from_iter(lease.keys.iter().map(|entry| describe_name(&entry.key)));
     let json = json!({
         "lease": id,
         "left_ms": lease.left_ms,

@@ -6,7 +6,7 @@ use raftkv_client::{Client, Range};
 use serde_json::json;
 
 use super::{CommandError, Printer, Request};
-use crate::cli::printer::{escape_line, set_bytes};
+use crate::cli::printer::{describe_name, escape_line};
 use crate::cli::source::MomentArg;
 
 /// Print all keys with a prefix
@@ -90,9 +90,7 @@ async fn list_level(client: &Client, prefix: &[u8], out: &mut Printer) -> Result
         let mut names = Vec::from_iter(level.prefixes.iter().chain(&level.kvs).map(|entry| &entry.key));
         names.sort();
         for name in names {
-            let mut json = json!({});
-            set_bytes(&mut json, "key", name);
-            out.row(&json, &["key"], &escape_line(name))?;
+            out.row(&describe_name(name), &["key"], &escape_line(name))?;
         }
         cursor = level.cursor;
         if cursor.is_none() {
