@@ -54,7 +54,12 @@ impl BackupFlags {
         if self.backup_interval.subsec_nanos() != 0 {
             return Err(format!("--backup-interval {:?}: use whole seconds", self.backup_interval));
         }
-        let (interval, retention, keep) = (self.backup_interval, self.backup_retention, self.backup_keep);
-        Ok(Some(Schedule { location, interval, retention, keep, recipients }))
+        Ok(Some(Schedule {
+            location,
+            interval: self.backup_interval,
+            retention: self.backup_retention,
+            keep: self.backup_keep,
+            recipients,
+        }))
     }
 }

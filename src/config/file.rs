@@ -53,17 +53,19 @@ pub fn read(path: &Path, server: &Command) -> Result<Vec<FileSetting>, String> {
     let flags = || server.get_arguments().filter(|arg| arg.get_long() != Some(FLAG));
     let mut keys = Vec::from_iter(table.get_ref());
     keys.sort_by_key(|(key, _)| key.span().start);
-    let entries = keys.into_iter().map(|(key, value)| {
-        let (name, line) = (key.get_ref().to_string(), line_at(key.span().start));
+    let mut settings = Vec::new();
+    for (key, value) in keys {
+        let name = key.get_ref().to_string();
+        let line = line_at(key.span().start);
         let argument = match flags().find(|arg| arg.get_long() == Some(&name)) {
             Some(flag) => argument(flag, &name, value.get_ref()),
             None if value.get_ref().is_table() => Err(format!("unknown table {name:?}; put all keys at the top level")),
             None => Err(format!("unknown key {name:?}; {}", suggestion(&name, flags().filter_map(Arg::get_long)))),
         };
         let argument = argument.map_err(|error| format!("{line}: {error}"))?;
-        Ok(FileSetting { name, argument, line })
-    });
-    entries.collect()
+        settings.push(FileSetting { name, argument, line });
+    }
+    Ok(settings)
 }
 
 fn argument(flag: &Arg, name: &str, value: &DeValue<'_>) -> Result<Option<String>, String> {
@@ -71,10 +73,7 @@ fn argument(flag: &Arg, name: &str, value: &DeValue<'_>) -> Result<Option<String
         let is_on = value.as_bool().ok_or_else(|| format!("{name} takes true or false, without quotes"))?;
         return Ok(is_on.then(|| format!("--{name}")));
     }
-    // The help shows how a list is separated: URL,URL or URL+URL.
-    let placeholder = flag.get_value_names().and_then(<[_]>::first);
-    let separator = [",", "+"].into_iter().find(|separator| placeholder.is_some_and(|name| name.contains(separator)));
-    let text = match (value, separator) {
+    let text = match (value, list_separator(flag)) {
         (DeValue::Array(items), Some(_)) if items.is_empty() => return Ok(None),
         (DeValue::Array(items), Some(separator)) => {
             let items: Option<Vec<_>> = items.iter().map(|item| item.get_ref().as_str()).collect();
@@ -88,6 +87,12 @@ fn argument(flag: &Arg, name: &str, value: &DeValue<'_>) -> Result<Option<String
         _ => return Err(format!("{name} takes a string or an integer, not a TOML {}", value.type_str())),
     };
     Ok(Some(format!("--{name}={text}")))
+}
+
+/// Returns the separator of a flag that takes a list. The help shows it: `URL,URL` or `URL+URL`.
+fn list_separator(flag: &Arg) -> Option<&'static str> {
+    let placeholder = flag.get_value_names()?.first()?;
+    [",", "+"].into_iter().find(|separator| placeholder.contains(separator))
 }
 
 /// Whether a flag takes `true` or `false`, alone or besides other values.

@@ -280,11 +280,21 @@ impl Config {
         if self.advertise_redis.is_some() && self.listen_redis.is_none() {
             return Err("--advertise-redis needs --listen-redis".to_owned());
         }
-        let listed = self.cluster.iter().flat_map(|member| &member.urls).map(|url| ("--cluster", url));
-        let advertised = self.advertise_peer.iter().flatten().map(|url| ("--advertise-peer", url));
-        let join = if let Join::Through(urls) = &self.join { &urls[..] } else { &[] };
-        let mut urls = listed.chain(advertised).chain(join.iter().map(|url| ("--join", url)));
-        self.tls.check(urls.find(|(_, url)| url.is_https()).map(|(flag, _)| flag))
+        self.tls.check(self.flag_with_https())
+    }
+
+    /// Returns the first flag that has an `https://` peer URL.
+    fn flag_with_https(&self) -> Option<&'static str> {
+        let has_https = |urls: &[PeerUrl]| urls.iter().any(PeerUrl::is_https);
+        if self.cluster.iter().any(|member| has_https(&member.urls)) {
+            Some("--cluster")
+        } else if self.advertise_peer.as_deref().is_some_and(has_https) {
+            Some("--advertise-peer")
+        } else if matches!(&self.join, Join::Through(urls) if has_https(urls)) {
+            Some("--join")
+        } else {
+            None
+        }
     }
 
     /// Returns whether the member has a cluster secret.

@@ -143,8 +143,9 @@ fn is_set(variable: &OsStr, value: &OsStr) -> bool {
 /// Whether Kubernetes injected this variable for a Service, like `RAFTKV_PORT=tcp://10.0.0.5:9121`.
 /// Its other variables, such as `RAFTKV_SERVICE_HOST`, match no flag.
 fn is_service_link(variable: &OsStr, value: &OsStr) -> bool {
-    variable.as_encoded_bytes().ends_with(b"_PORT")
-        && ["tcp://", "udp://", "sctp://"].iter().any(|scheme| value.as_encoded_bytes().starts_with(scheme.as_bytes()))
+    let value = value.to_string_lossy();
+    let has_scheme = ["tcp://", "udp://", "sctp://"].iter().any(|scheme| value.starts_with(scheme));
+    variable.to_string_lossy().ends_with("_PORT") && has_scheme
 }
 
 /// Makes an error name the variable or the line that holds the invalid value. clap would name a

@@ -112,10 +112,10 @@ pub fn client_urls(text: &str) -> Result<Vec<ClientUrl>, String> {
 
 /// Parses the name of a member.
 pub fn name(text: &str) -> Result<String, String> {
-    let is_valid = (1..=NAME_BYTES_MAX).contains(&text.len()) && !text.contains(char::is_control);
-    is_valid
-        .then(|| text.to_owned())
-        .ok_or_else(|| format!("use 1 to {NAME_BYTES_MAX} bytes without control characters"))
+    if text.is_empty() || text.len() > NAME_BYTES_MAX || text.contains(char::is_control) {
+        return Err(format!("use 1 to {NAME_BYTES_MAX} bytes without control characters"));
+    }
+    Ok(text.to_owned())
 }
 
 pub fn origins(text: &str) -> Result<Vec<Origin>, String> {
@@ -189,5 +189,8 @@ pub fn join(text: &str) -> Result<Join, String> {
 
 /// Parses an unsigned integer. `str::parse` alone would accept a plus sign.
 fn digits<T: FromStr>(text: &str) -> Option<T> {
-    text.bytes().all(|byte| byte.is_ascii_digit()).then(|| text.parse().ok()).flatten()
+    if !text.bytes().all(|byte| byte.is_ascii_digit()) {
+        return None;
+    }
+    text.parse().ok()
 }

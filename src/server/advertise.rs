@@ -21,15 +21,23 @@ pub fn host_name() -> String {
 
 /// Returns the hosts by which clients may reach this member, as far as the flags tell.
 pub fn hosts(config: &Config) -> BTreeSet<String> {
-    let machine = ["localhost".to_owned(), "127.0.0.1".into(), "::1".into(), host_name(), own_address().to_string()];
-    let listed = config.cluster.iter().filter(|member| Some(member.id) == config.id).flat_map(|member| &member.urls);
-    let peer = listed.chain(config.advertise_peer.iter().flatten()).map(PeerUrl::host);
-    let client = config.advertise_client.iter().flatten().map(ClientUrl::host);
-    let addresses = config.listen.iter().chain(&config.listen_redis).chain(&config.advertise_redis);
-    let bound = addresses.filter_map(|address| Some(address.rsplit_once(':')?.0));
-    let bound = bound.filter(|host| !["0.0.0.0", "[::]"].contains(host));
-    let named = config.tls.tls_name.iter().flatten().cloned();
-    peer.chain(client).chain(bound).map(str::to_owned).chain(machine).chain(named).collect()
+    let mut hosts = BTreeSet::from(["localhost", "127.0.0.1", "::1"].map(str::to_owned));
+    hosts.insert(host_name());
+    hosts.insert(own_address().to_string());
+    for member in config.cluster.iter().filter(|member| Some(member.id) == config.id) {
+        hosts.extend(member.urls.iter().map(|url| url.host().to_owned()));
+    }
+    hosts.extend(config.advertise_peer.iter().flatten().map(|url| url.host().to_owned()));
+    hosts.extend(config.advertise_client.iter().flatten().map(|url| url.host().to_owned()));
+    for address in [&config.listen, &config.listen_redis, &config.advertise_redis].into_iter().flatten() {
+        if let Some((host, _)) = address.rsplit_once(':')
+            && !["0.0.0.0", "[::]"].contains(&host)
+        {
+            hosts.insert(host.to_owned());
+        }
+    }
+    hosts.extend(config.tls.tls_name.iter().flatten().cloned());
+    hosts
 }
 
 /// Returns the URL of the client port, which listens on `local`. Its scheme is `http://`, and

@@ -41,7 +41,8 @@ impl Reloader {
             warn!("{warning}");
         }
         let (sender, credentials) = watch::channel(Arc::default());
-        let (allows_plain, plain) = (config.tls.allow_plain, metrics.plain_connections.clone());
+        let allows_plain = config.tls.allow_plain;
+        let plain = metrics.plain_connections.clone();
         let hosts = advertise::hosts(config);
         let mut publisher = Publisher { keyring, hosts, sender, metrics, published_at: UNIX_EPOCH };
         publisher.publish()?;

@@ -32,7 +32,8 @@ impl Ports {
 
     /// Rejects HTTP requests until the guard is dropped.
     pub fn reject(&self, tls: Tls) -> io::Result<DropGuard> {
-        let (listeners, stop) = (raftkv_net::duplicate(&self.http)?, CancellationToken::new());
+        let listeners = raftkv_net::duplicate(&self.http)?;
+        let stop = CancellationToken::new();
         tokio::spawn(raftkv_http::serve_while_starting(listeners, tls, stop.clone()));
         Ok(stop.drop_guard())
     }

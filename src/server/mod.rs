@@ -71,8 +71,9 @@ async fn serve(config: Config, shares: Shares, raft: &Handle, started: Instant) 
     let (metrics, backup_metrics) = register_metrics();
     metrics.memory_limit_bytes.set(shares.memory_bytes.try_into().unwrap_or(i64::MAX));
     let (certificates, tls) = Reloader::load(&config, metrics.clone())?;
+    let has_tls = tls.secures(Port::Client) || tls.secures(Port::Peer);
     // The task runs until the runtime shuts down.
-    tokio::spawn(certificates.clone().keep_current(hangup, tls.secures(Port::Client) || tls.secures(Port::Peer)));
+    tokio::spawn(certificates.clone().keep_current(hangup, has_tls));
     let (mut prepared, ports) = tokio::select! {
         prepared = prepare(&config, &tls, &shares, &metrics, raft) => prepared?,
         never = systemd::report_slow_start() => match never {},
@@ -82,11 +83,13 @@ async fn serve(config: Config, shares: Shares, raft: &Handle, started: Instant) 
             return Ok(());
         }
     };
-    let (id, own_urls) = (prepared.id(), prepared.own_urls().to_vec());
+    let id = prepared.id();
+    let own_urls = prepared.own_urls().to_vec();
     let addresses = ports.http_addresses().map_err(Error::Runtime)?;
     let client_url = advertise::client_url(addresses[0], &own_urls);
     let mut hosts = advertise::hosts(&config);
-    hosts.extend(own_urls.iter().map(PeerUrl::host).chain([client_url.host()]).map(str::to_owned));
+    hosts.extend(own_urls.iter().map(|url| url.host().to_owned()));
+    hosts.insert(client_url.host().to_owned());
     let redis_address = ports.redis_address().map_err(Error::Runtime)?;
     let redis_address = redis_address.map(|local| advertise::redis_address(local, &own_urls));
     let redis_address = config.advertise_redis.clone().or(redis_address);
@@ -97,7 +100,8 @@ async fn serve(config: Config, shares: Shares, raft: &Handle, started: Instant) 
     certificates.add_hosts(hosts.clone()).await?;
     let client_urls = config.advertise_client.clone().unwrap_or_else(|| vec![client_url]);
     let console_url = client_urls[0].for_client(tls.secures(Port::Client));
-    prepared.describe(config.name.clone().unwrap_or_else(|| advertise::name(id, &own_urls)), client_urls);
+    let name = config.name.clone().unwrap_or_else(|| advertise::name(id, &own_urls));
+    prepared.describe(name, client_urls);
     let replica = prepared.start()?;
     let log = replica.handle();
     info!(id, clients = ?addresses, "started in {:.1?}", started.elapsed());
@@ -130,7 +134,8 @@ async fn serve(config: Config, shares: Shares, raft: &Handle, started: Instant) 
     if !is_client_local && !config.requires_certificate() {
         tokio::spawn(protections::warn_while_open(service.clone()));
     }
-    let host_names = hosts.into_iter().chain(advertise::host_name().split('.').next().map(str::to_owned)).collect();
+    let short_host_name = advertise::host_name().split('.').next().map(str::to_owned);
+    let host_names = hosts.into_iter().chain(short_host_name).collect();
     let origins = OriginPolicy::new(config.allow_origin.clone().unwrap_or_default(), host_names);
     let connections_max = resources::connections_max(ports.count());
     let budget = raftkv_net::Budget::new(shares.client_bytes as usize);
@@ -198,7 +203,10 @@ async fn prepare(
     raftkv_net::blocking::run(|| protections.record()).await?;
     drop(rejecting);
     let is_local = is_local(prepared.own_urls());
-    let ports = match early.filter(|_| is_local == expects_local) {
+    if is_local != expects_local {
+        early = None;
+    }
+    let ports = match early {
         Some(ports) => ports,
         None => Ports::bind(config, is_local).await?,
     };

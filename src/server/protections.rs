@@ -6,7 +6,6 @@
 
 use std::fs::{self, File};
 use std::io::{self, Write};
-use std::mem;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -97,21 +96,24 @@ pub async fn warn_while_open(service: Service) {
     }
     let mut was_enabled = true;
     loop {
-        if mem::replace(&mut was_enabled, service.is_auth_enabled()) && !was_enabled {
+        let is_enabled = service.is_auth_enabled();
+        if was_enabled && !is_enabled {
             warn!(
                 "authentication is off, so anyone on the network can read and write all keys; run `raftkv auth \
                  enable`, or see --secret-file"
             );
         }
+        was_enabled = is_enabled;
         checks.tick().await;
     }
 }
 
 /// Warns if other machines can reach a port that takes plain text.
 pub fn warn_if_plain(config: &Config, tls: &Tls, is_client_local: bool, own_urls: &[PeerUrl]) {
-    let is_loopback =
-        |address: &String| PeerUrl::parse(&format!("http://{address}")).is_ok_and(|url| url.is_loopback());
-    let is_peer_local = config.listen_peer.as_ref().map_or(own_urls.iter().all(PeerUrl::is_loopback), is_loopback);
+    let is_peer_local = match &config.listen_peer {
+        Some(address) => PeerUrl::parse(&format!("http://{address}")).is_ok_and(|url| url.is_loopback()),
+        None => own_urls.iter().all(PeerUrl::is_loopback),
+    };
     if tls.allows_plain {
         warn!("--allow-plain lets anyone connect without TLS; remove it once all members and clients use TLS");
     }
