@@ -59,7 +59,7 @@ pub struct Host {
     /// A firewall drops new connections to this host.
     pub is_firewalled: bool,
     /// Members of established clusters that have tried to connect to the current process.
-    pub callers: BTreeSet<PeerUrl>,
+    pub inbound_peers: BTreeSet<PeerUrl>,
     pub disk: MemoryDisk,
     pub directory: Directory,
     pub state: State,
@@ -116,8 +116,8 @@ impl Host {
     }
 
     /// Records that a member of an established cluster has connected.
-    pub fn record_caller(&mut self, urls: Vec<PeerUrl>) {
-        self.callers.extend(urls);
+    pub fn record_inbound_peer(&mut self, urls: Vec<PeerUrl>) {
+        self.inbound_peers.extend(urls);
         if let Some(starting) = &mut self.starting {
             starting.was_called = true;
         }
@@ -161,7 +161,7 @@ impl World {
             is_moving: false,
             dns: Dns::default(),
             is_firewalled: false,
-            callers: BTreeSet::new(),
+            inbound_peers: BTreeSet::new(),
             disk,
             directory: Directory::default(),
             state: State::Healthy,

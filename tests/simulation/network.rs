@@ -488,7 +488,7 @@ impl World {
         let lost = self.is_lost(id, host) || found.is_none();
         let is_heard = !lost && self.hosts[&host].listens();
         if is_heard && let Some(urls) = announced {
-            self.host(host).record_caller(urls);
+            self.host(host).record_inbound_peer(urls);
         }
         let event = match self.process_id(host) {
             Some(responder) if !lost => return self.after(delay, move |world| world.connect(caller, peer, responder)),

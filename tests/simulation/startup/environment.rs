@@ -62,7 +62,7 @@ impl World {
                 world.on_start_error(host, &error);
             }
         });
-        self.host(host).callers.clear();
+        self.host(host).inbound_peers.clear();
         self.host(host).starting = Some(Starting { report: None, was_called: false, waits_for: None, task });
     }
 
@@ -110,7 +110,7 @@ impl World {
             return Err(format!("initial member {host} has ID {id}"));
         }
         directory.id = directory_id;
-        // Without a list, only a caller can tell the first host that its cluster exists.
+        // Without a list, only an inbound peer can tell the first host that its cluster exists.
         if style == Style::Join && host == 1 && !directory.is_initial {
             if cluster_id.is_none() && !was_called {
                 directory.defect = Some(Defect::Stray);
@@ -154,8 +154,8 @@ impl Environment for SimulatedEnvironment {
         Ok(())
     }
 
-    fn take_callers(&self) -> BTreeSet<PeerUrl> {
-        std::mem::take(&mut lock(&self.world).host(self.host).callers)
+    fn take_inbound_peers(&self) -> BTreeSet<PeerUrl> {
+        std::mem::take(&mut lock(&self.world).host(self.host).inbound_peers)
     }
 
     /// The simulated network has no certificates.
@@ -169,7 +169,7 @@ impl Environment for SimulatedEnvironment {
         let Ok(to) = connect(&self.world, self.host, &url).await else { return };
         let mut world = lock(&self.world);
         if world.hosts[&to].starting.is_some() {
-            world.host(to).record_caller(own.urls);
+            world.host(to).record_inbound_peer(own.urls);
         }
     }
 
