@@ -174,7 +174,11 @@ impl Model {
                 self.transact(self.time, &[Block { then: vec![put], ..Block::default() }]).map(|_| Output::Put)
             }
             Command::Txn(blocks) => self.transact(self.time, blocks),
-            Command::Script(script) => self.transact(script.time, command.blocks()),
+            Command::Script(script) => {
+                // Its TTLs began as long ago as the cluster's clock says.
+                let clock_millis = (now + script.log_time.clock_millis).saturating_sub(self.log_time.clock_millis);
+                self.transact(Timestamp { clock_millis, ..script.log_time }, command.blocks())
+            }
             Command::Compact { revision } => {
                 if *revision > self.revision {
                     return Err(ApplyError::FutureRevision { revision: *revision, newest: self.revision });

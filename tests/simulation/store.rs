@@ -215,9 +215,9 @@ fn envelope<'a>(step: &'a Step, state: &State) -> Option<Envelope<'a>> {
         Step::Renew { id } => Command::Renew { leases: vec![*id, 77] },
         Step::Tick { .. } | Step::Election { .. } => return Some(Envelope::default()),
         Step::Scripts { age_millis, blocks } => {
-            let time =
-                Timestamp { clock_millis: state.time().clock_millis.saturating_sub(*age_millis), ..state.time() };
-            let script = |block| Command::Script(Script { time, block, ..Script::default() }.into());
+            let mut log_time = state.log_time();
+            log_time.clock_millis = log_time.clock_millis.saturating_sub(*age_millis);
+            let script = |block| Command::Script(Script { log_time, block, ..Script::default() }.into());
             let commands = blocks.iter().cloned().map(script).collect();
             return Some(Envelope { is_long: true, commands, ..Envelope::default() });
         }

@@ -101,8 +101,8 @@ pub enum Command<'a> {
 /// The effects of a script that a member has run on a copy of the state.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Script<'a> {
-    /// The store's time as the script has seen it. Its TTLs start then.
-    pub time: Timestamp,
+    /// The cluster's time when the script began. Its TTLs start then.
+    pub log_time: Timestamp,
     /// Its writes, on the condition that the keys that it has read are unchanged.
     #[serde(borrow)]
     pub block: Block<'a>,

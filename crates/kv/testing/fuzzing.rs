@@ -48,7 +48,7 @@ fn state(u: &mut Unstructured<'_>) -> Result<State> {
                 let (value, lease) = (Some(bytes.into()), LeaseOption::UnixMillis(counter));
                 let block =
                     Block { then: vec![Op::Put { key: key.into(), value, lease, prev: false }], ..Block::default() };
-                Command::Script(Script { time: one.time(), block, ..Script::default() }.into())
+                Command::Script(Script { log_time: one.log_time(), block, ..Script::default() }.into())
             }
             8 => {
                 let changes =

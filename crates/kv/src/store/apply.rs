@@ -140,7 +140,10 @@ impl State {
             Command::Txn(_) | Command::Script(_) => {
                 // Many transactions may share an entry, and each may copy values into the history.
                 self.shorten_history(DROPPED_CHANGES_MAX, observer);
-                let now = if let Command::Script(script) = command { script.time } else { self.time() };
+                let now = match command {
+                    Command::Script(script) => self.time_back_at(script.log_time),
+                    _ => self.time(),
+                };
                 self.transact(now, command.blocks(), idempotency_key, work_limit)
             }
             Command::Compact { revision } => self.compact(revision, observer),

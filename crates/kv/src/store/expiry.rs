@@ -53,6 +53,16 @@ impl State {
         Timestamp { clock_millis: self.clock_millis + counted, ..log_time }
     }
 
+    /// Returns the store's time for a moment before the last entry, given in the cluster's time.
+    ///
+    /// It counts back from that entry, so a TTL that starts at the moment has lost just the time that
+    /// has really passed since. [`State::time_at`] of an earlier state would be too early if the entries
+    /// in between had made more of a gap count.
+    pub(super) fn time_back_at(&self, log_time: Timestamp) -> Timestamp {
+        let uncounted = self.log_time.clock_millis - self.clock_millis;
+        Timestamp { clock_millis: log_time.clock_millis.saturating_sub(uncounted), ..log_time }
+    }
+
     /// Returns the term of the last entry that had a time.
     pub fn time_term(&self) -> u64 {
         self.time_term

@@ -59,6 +59,8 @@ pub struct TxnContext<'a> {
     /// Later revisions are those of earlier scripts in the batch.
     base_revision: u64,
     state: State,
+    /// The store's time at the start of the script.
+    time: Timestamp,
     effects: Effects,
     read_keys: BTreeSet<Vec<u8>>,
     read_ranges: Vec<KeyRange<'static>>,
@@ -70,13 +72,14 @@ pub struct TxnContext<'a> {
 
 impl<'a> TxnContext<'a> {
     pub(super) fn new(session: Session<'a>, before: &'a State, base_revision: u64, limits: RunLimits) -> Self {
-        let time = before.time_at(session.service.log.now());
+        let log_time = before.log_time().advance_to(session.service.log.now());
         TxnContext {
             session,
             before,
             base_revision,
             state: before.without_history(),
-            effects: Effects { script: Script { time, ..Script::default() }, ..Effects::default() },
+            time: before.time_at(log_time),
+            effects: Effects { script: Script { log_time, ..Script::default() }, ..Effects::default() },
             read_keys: BTreeSet::new(),
             read_ranges: Vec::new(),
             limits,
@@ -100,7 +103,7 @@ impl<'a> TxnContext<'a> {
     /// Returns the store's time at the start of the script. All its TTLs refer to this moment, so a
     /// TTL that it reads and writes back keeps its deadline.
     pub fn time(&self) -> Timestamp {
-        self.effects.script.time
+        self.time
     }
 
     /// Returns the store's time now.

@@ -3,7 +3,7 @@
 use std::sync::LazyLock;
 
 use super::*;
-use crate::command::{Compare, KeyRange, Operand, Query, Relation};
+use crate::command::{Compare, KeyRange, Operand, Query, Relation, Script};
 use crate::store::{ApplyError, KEPT_MILLIS, OpResult, Output, TxnResult, read_snapshot, write_snapshot};
 
 /// The last key to expire.
@@ -86,4 +86,21 @@ fn minute_without_entries_ends_no_lease() {
     state.apply_one(Command::Grant { lease: 7, ttl_millis: 10_000 });
     let renewed = state.apply_after(60_000, Command::Renew { leases: vec![7] }).remove(0).result;
     assert_eq!(renewed, Ok(Output::Renewed(vec![Some(10_000)])));
+}
+
+/// The disk was full for a minute, but reads still worked. Then a tick commits before the script.
+#[test]
+fn ttl_of_script_at_end_of_gap_is_whole() {
+    let mut state = State::bootstrapped(1);
+    state.apply_one(Command::Grant { lease: 7, ttl_millis: 100_000 });
+    let mut log_time = state.log_time();
+    log_time.clock_millis += 60_000;
+    let block = Block { then: vec![put(b"lock", LeaseOption::TtlMillis(1000))], ..Block::default() };
+
+    state.apply_after(50_000, Envelope::default());
+    state.apply_after(10_100, Command::Script(Script { log_time, block, ..Script::default() }.into()));
+    state.apply_after(900, Envelope::default());
+    assert_eq!(state.len(), 1, "a second has passed since the script began");
+    state.apply_after(1, Envelope::default());
+    assert_eq!(state.len(), 0);
 }
