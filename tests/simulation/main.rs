@@ -1,9 +1,9 @@
 //! The deterministic simulation: runs clusters of the shipped node, log, store and service with
 //! random faults, in one thread. The same seed always gives the same run.
 //!
-//! `cargo test` runs the seeds in `seeds.txt` and the scripts in `scripts/`. `scripts/simulate`
-//! runs new seeds. [`startup`] simulates startup. This binary also tests the store against its
-//! model.
+//! `cargo test` runs the scripts in `scripts/` and the first seeds in `seeds.txt`, `scripts/check`
+//! the others, and `scripts/simulate` new seeds. [`startup`] simulates startup. This binary also tests
+//! the store against its model.
 
 #![warn(clippy::disallowed_types)]
 
@@ -85,10 +85,11 @@ fn long_same_seed_reproduces_all_events() {
     check_reproduction(&[("SIMULATE_SEED", "1"), ("SIMULATE_STARTUP", "1")]);
 }
 
-#[test]
-fn listed_seeds_pass() {
+/// Runs the lines of `seeds.txt` that are in `range`, on all cores.
+#[cfg(test)]
+fn check_listed_seeds(range: std::ops::Range<usize>) {
     let lines = include_str!("seeds.txt").lines().filter(|line| !line.starts_with('#'));
-    let seeds = lines.map(|line| {
+    let seeds = lines.take(range.end).skip(range.start).map(|line| {
         let mut numbers = line.split_whitespace().map(|word| word.parse::<u64>());
         let mut next = || numbers.next().and_then(Result::ok).expect("a line starts with a seed and its seconds");
         (next(), next() * 1000)
@@ -107,6 +108,17 @@ fn listed_seeds_pass() {
             });
         }
     });
+}
+
+#[test]
+fn first_listed_seeds_pass() {
+    check_listed_seeds(0..4);
+}
+
+#[test]
+#[ignore = "a long run, for scripts/check"]
+fn long_other_listed_seeds_pass() {
+    check_listed_seeds(4..usize::MAX);
 }
 
 /// After a behavior or log change, `RAFTKV_RECORD_SCRIPTS=1` updates the scripts. Review the diff
