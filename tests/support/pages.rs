@@ -13,7 +13,7 @@ pub fn root() -> &'static Path {
 pub fn pages() -> Vec<String> {
     let mut pages =
         ["README.md", "ARCHITECTURE.md", "CHANGELOG.md", "CONTRIBUTING.md", "SECURITY.md"].map(str::to_owned).to_vec();
-    let mut directories = vec!["docs".to_owned()];
+    let mut directories = ["docs", "crates/http/src/console", "tests/history"].map(str::to_owned).to_vec();
     while let Some(directory) = directories.pop() {
         for entry in fs::read_dir(root().join(&directory)).unwrap() {
             let entry = entry.unwrap();

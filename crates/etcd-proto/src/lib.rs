@@ -2,7 +2,11 @@
 //! from the JSON format of etcd's gRPC gateway.
 //!
 //! The code in `src/generated` is committed, so building this crate needs no protobuf compiler.
-//! After a change in `proto`, regenerate it with `RAFTKV_RECORD_PROTO=1 cargo test --test generate`.
+//! After a change in `proto`, regenerate it:
+//!
+//! ```sh
+//! RAFTKV_RECORD_PROTO=1 cargo test --package raftkv-etcd-proto-generate
+//! ```
 
 #![allow(clippy::all, clippy::unwrap_used, unused_qualifications, reason = "the code is generated")]
 

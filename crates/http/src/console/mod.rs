@@ -1,5 +1,4 @@
-//! Serves the web console, whose files are embedded in the binary. `docs/design/console.md` has the
-//! design.
+//! Serves the web console, whose files are embedded in the binary. `README.md` has the design.
 //!
 //! The page is at `/`, which cannot be a key, and its other files are under the reserved `/ui/`.
 //! They contain no data, so they need no login, and other sites may link to them.
