@@ -26,7 +26,10 @@ jobs:
     timeout-minutes: 45
     steps:
       - uses: actions/checkout@v5
-      - run: PROPTEST_RNG_SEED="$SEED" cargo test --locked --lib --test simulation
+      - run: |
+          export PROPTEST_RNG_SEED="$SEED"
+          cargo test --locked --lib --test simulation
+          scripts/long-tests
 
   chaos:
     runs-on: ubuntu-24.04
