@@ -118,12 +118,17 @@ fn find_later_frame(
     header: &SegmentHeader,
     tail: u64,
 ) -> Result<Option<(u64, FrameHeader)>, DiskError> {
-    let mut bytes = Vec::new();
+    let zeros = vec![0; READ_BYTES + FRAME_HEADER_BYTES];
+    let mut bytes = zeros.clone();
     for start in (tail + FRAME_ALIGN as u64..header.size_bytes).step_by(READ_BYTES) {
         // Each chunk overlaps the next one by the length of a header.
         let end = header.size_bytes.min(start + (READ_BYTES + FRAME_HEADER_BYTES) as u64);
-        bytes.resize((end - start) as usize, 0);
+        bytes.truncate((end - start) as usize);
         file.read_at(start, &mut bytes)?;
+        // The unused part of a segment is zeros, and often nearly all of it.
+        if zeros.starts_with(&bytes) {
+            continue;
+        }
         let mut offsets = (0..bytes.len()).step_by(FRAME_ALIGN);
         let found = offsets.find_map(|at| Some((at, record::read_frame_header(&bytes[at..], header.salt)?)));
         if let Some((at, later)) = found {
