@@ -37,7 +37,9 @@ fn has_set_aside(node: &Node) -> bool {
 /// member, the first could elect a leader that lacks it.
 #[test]
 fn rolled_back_member_never_votes_again() {
-    let mut cluster = Cluster::start(3);
+    // Only this leader knows what the member has acknowledged, so it must not step down while alone.
+    let mut cluster = Cluster::with_flags(3, &["--election-ticks", "600"]);
+    cluster.start_all();
     let (leader, earlier) = (cluster.leader(), cluster.root.path().join("earlier"));
     cluster.nodes.rotate_left(leader);
     let [leader, rolled_back, behind] = &mut cluster.nodes[..] else { unreachable!() };
@@ -52,6 +54,9 @@ fn rolled_back_member_never_votes_again() {
     must_exit(rolled_back, "its disk lost data");
     leader.kill();
 
+    for node in [&mut *leader, rolled_back, behind] {
+        node.set_flags(&[]);
+    }
     behind.start();
     rolled_back.start();
     rolled_back.wait_logged("The other members have no quorum", 1);
