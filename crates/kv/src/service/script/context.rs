@@ -101,7 +101,7 @@ impl<'a> TxnContext<'a> {
     }
 
     /// Returns the store's time at the start of the script. All its TTLs refer to this moment, so a
-    /// TTL that it reads and writes back keeps its deadline.
+    /// TTL that it reads and writes back keeps its deadline, unless the log has stood still meanwhile.
     pub fn time(&self) -> Timestamp {
         self.time
     }

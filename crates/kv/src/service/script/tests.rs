@@ -4,10 +4,12 @@ use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
 use std::sync::mpsc;
 
 use futures_util::future::{join, join_all};
-use raftkv_log::channel::Request;
+use raftkv_log::Timestamp;
+use raftkv_log::channel::{Commit, Request};
 
 use super::*;
-use crate::testing::{Member, caller};
+use crate::command::{Command, Envelope, LeaseOption};
+use crate::testing::{Member, caller, writes};
 use crate::{Block, Caller, Login, Op, OpResult, Service};
 
 async fn run_as<T: Send + 'static>(
@@ -35,12 +37,31 @@ async fn conflict_repeats_only_the_rest_of_a_batch() {
     let results = member.serve(scripts, |member, request: Request<_>| {
         requests += 1;
         if requests == 1 {
-            member.apply(2, crate::command::Command::Put { key: b"b", value: b"7" });
+            member.apply(2, Command::Put { key: b"b", value: b"7" });
         }
         member.commit(request);
     });
     assert_eq!(results.await, [1, 8, 2].map(|number| Ok(vec![OpResult::Added { number }])));
     assert_eq!((requests, service.claims.exist()), (2, false));
+}
+
+/// Of a minute without entries, 6 s have counted. So the store's clock is behind the cluster's.
+#[tokio::test(start_paused = true)]
+async fn ttl_of_script_after_a_gap_is_whole() {
+    raftkv_net::blocking::in_place();
+    let mut member = Member::start();
+    member.apply(2, Command::Grant { lease: 7, ttl_millis: 100_000 });
+    let writes = writes(3, Timestamp::default().after(60_000), &Envelope::default());
+    member.applier.apply([Commit::Apply { index: 3, term: 1, writes, replies: vec![None] }]).unwrap();
+
+    let service = member.service.clone();
+    let script = run_as(&service, "", 1, |context, _| {
+        let lease = LeaseOption::TtlMillis(1000);
+        let then = vec![Op::Put { key: b"k".into(), value: Some(b"v".into()), lease, prev: false }];
+        context.run(Block { then, ..Block::default() }).unwrap();
+    });
+    assert_eq!(member.serve(script, Member::commit).await, [Ok(())]);
+    assert_eq!(member.applier.view().state().next_tick_millis(), Some(6000 + 1000 + 1));
 }
 
 /// One Lua instruction can run for minutes.
