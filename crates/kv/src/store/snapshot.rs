@@ -630,6 +630,12 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "a long run, for scripts/check"]
+    fn long_cut_or_flipped_large_snapshot_is_rejected() {
+        assert_damage_is_rejected(&encode(&state_with_users(10_000)), 7);
+    }
+
+    #[test]
     fn copy_does_not_change_under_later_writes() {
         let mut state = state(10_000);
         let (copy, before) = (state.clone(), encode(&state));
