@@ -47,7 +47,7 @@ impl PartialFile {
 
     /// Makes the content durable, and drops it from the page cache so that verification reads the
     /// disk.
-    pub(super) fn sync(&mut self) -> io::Result<()> {
+    pub fn sync(&mut self) -> io::Result<()> {
         self.file.as_file().sync_all()?;
         #[cfg(target_os = "linux")]
         rustix::fs::fadvise(self.file.as_file(), 0, None, rustix::fs::Advice::DontNeed)?;

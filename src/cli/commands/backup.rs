@@ -2,6 +2,7 @@
 
 use std::env;
 use std::ffi::OsString;
+use std::fmt::Display;
 use std::fs::{self, File};
 use std::io::{self, Read, Write};
 use std::path::{self, Path, PathBuf};
@@ -59,7 +60,7 @@ impl Request for Backup {
         let recipients = parsed.map_err(|why| CommandError::Usage(format!("--recipients: {why}")))?;
         if self.url == "-" {
             if recipients.is_empty() {
-                receive(client, out.raw()).await?;
+                receive(client, out.raw(), "stdout").await?;
             } else {
                 let (file, _) = download(client, &env::temp_dir(), &recipients).await?;
                 io::copy(&mut file.reopen()?, out.raw())?;
@@ -84,7 +85,7 @@ impl Backup {
         let mut shown = typed.clone();
         let is_directory = resolved.is_dir() || typed.as_os_str().as_encoded_bytes().ends_with(b"/");
 
-        let (file, header) = if is_directory {
+        let (mut file, header) = if is_directory {
             fs::create_dir_all(&resolved).map_err(failed)?;
             let target = Target::open(&Location::Path(resolved.clone())).await?;
             let (file, header, name) = download_named(client, &target, &resolved, recipients).await?;
@@ -98,6 +99,8 @@ impl Backup {
             download(client, directory, recipients).await?
         };
 
+        // The fsync may take seconds, so it must not come between the check and the rename.
+        file.sync().map_err(failed)?;
         let url = shown.display().to_string();
         if !self.force
             && resolved.exists()
@@ -164,7 +167,7 @@ async fn download(
     // The plaintext must not reach the target of an encrypted backup.
     let plain_directory = if recipients.is_empty() { directory.to_owned() } else { env::temp_dir() };
     let mut plain = PartialFile::create_random(&plain_directory).map_err(|error| failed(&plain_directory, error))?;
-    receive(client, &mut plain).await?;
+    receive(client, &mut plain, plain_directory.display()).await?;
     let header = verify_backup(plain.path()).map_err(|error| CommandError::File(error.to_string()))?;
     if recipients.is_empty() {
         return Ok((plain, header));
@@ -226,11 +229,12 @@ fn starts_like_backup(file: &Path) -> bool {
     read.is_ok() && SNAPSHOT_MAGIC.starts_with(&start)
 }
 
-async fn receive(client: &Client, out: &mut dyn Write) -> Result<(), CommandError> {
+async fn receive(client: &Client, out: &mut dyn Write, destination: impl Display) -> Result<(), CommandError> {
     let mut backup = client.backup().await?;
     let progress = progress("receiving", backup.about_bytes.unwrap_or(0));
     while let Some(chunk) = backup.next().await? {
-        out.write_all(&chunk).map_err(|error| CommandError::File(format!("write the backup: {error}")))?;
+        out.write_all(&chunk)
+            .map_err(|error| CommandError::File(format!("write the backup to {destination}: {error}")))?;
         progress.inc(chunk.len() as u64);
     }
     Ok(())
