@@ -124,14 +124,25 @@ pub fn seeds() -> Vec<Vec<u8>> {
 }
 
 /// A short run without a fuzzer: each seed goes to random methods, with a few bytes changed.
-#[test]
-fn mutated_requests_pass() {
+#[cfg(test)]
+fn check_mutated_requests(count: usize) {
     let mut random = fastrand::Rng::with_seed(1);
-    for mut input in seeds().into_iter().cycle().take(1000) {
+    for mut input in seeds().into_iter().cycle().take(count) {
         for _ in 0..random.usize(1..4) {
             let at = random.usize(..input.len());
             input[at] = if random.bool() { random.u8(..) } else { input[at] ^ 1 << random.u8(..8) };
         }
         call(&input);
     }
+}
+
+#[test]
+fn mutated_requests_pass() {
+    check_mutated_requests(1000);
+}
+
+#[test]
+#[ignore = "a long run, for scripts/check"]
+fn long_mutated_requests_pass() {
+    check_mutated_requests(5000);
 }

@@ -57,7 +57,8 @@ async fn burst_of_keep_alives_renews_all_leases() {
 #[tokio::test]
 async fn burst_of_watch_requests_keeps_the_connection() {
     let server = Server::start().await;
-    let requests = vec![watch(b"k", WatchCreateRequest::default()); 2000];
+    // With too small a window, h2 takes about 2,100 small frames for a flood.
+    let requests = vec![watch(b"k", WatchCreateRequest::default()); 3000];
     let client = connect(&server).await;
     let mut responses = client.open(WATCH, &requests).await.unwrap();
     for _ in requests {

@@ -201,7 +201,7 @@ async fn burst_of_uploads_on_one_connection_finishes() {
     let client = Http2::connect(&server).await;
     // Serializable, because the test's node has no queue.
     let range = format!(r#"{{"key":"YQ==","serializable":true{}}}"#, " ".repeat(300_000));
-    let statuses = join_all((0..20).map(async |_| client.ask("POST", "/v3/kv/range", &range).await.status())).await;
+    let statuses = join_all((0..30).map(async |_| client.ask("POST", "/v3/kv/range", &range).await.status())).await;
     assert!(statuses.iter().all(|status| *status == 200), "{statuses:?}");
 }
 
