@@ -1,8 +1,9 @@
 //! Child processes that must not outlive `raftkv`.
 
-use std::io::{self, Write};
+use std::io::{self, PipeWriter, Write};
+use std::os::fd::AsFd;
 use std::os::unix::process::CommandExt;
-use std::process::{Child, Command, Stdio};
+use std::process::{self, Child, Command, Stdio};
 use std::time::Duration;
 
 use rustix::io::retry_on_intr;
@@ -27,17 +28,16 @@ pub struct ProcessGroup {
 
 impl ProcessGroup {
     /// The command leads the group. Otherwise `timeout` and shells would start one of their own.
-    pub fn spawn(command: &mut Command) -> io::Result<(Self, Child)> {
+    pub fn spawn(mut command: Command) -> io::Result<(Self, Child)> {
         let mut shell = Command::new("sh");
         shell.args(["-c", WATCHDOG]).stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null());
         let watchdog = shell.process_group(0).spawn().ok();
-        let child = command.process_group(0).spawn()?;
-        let group = ProcessGroup { id: Pid::from_child(&child), watchdog };
-        if let Some(watchdog) = &group.watchdog {
-            let mut pipe = watchdog.stdin.as_ref().expect("stdin is piped");
-            pipe.write_all(format!("{}\n", child.id()).as_bytes())?;
+        if let Some(watchdog) = &watchdog {
+            let pipe = watchdog.stdin.as_ref().expect("stdin is piped");
+            report_id_before_exec(&mut command, pipe.as_fd().try_clone_to_owned()?.into());
         }
-        Ok((group, child))
+        let child = command.process_group(0).spawn()?;
+        Ok((ProcessGroup { id: Pid::from_child(&child), watchdog }, child))
     }
 
     /// Waits until the command exits, and returns its exit code as a shell would.
@@ -72,6 +72,14 @@ impl ProcessGroup {
         // All processes may have exited.
         kill_process_group(self.id, signal).and_then(|()| kill_process_group(self.id, Signal::CONT)).ok();
     }
+}
+
+/// Makes the child write its ID to `pipe`. If this process did that after the spawn, it could be
+/// killed in between, and the command would run unwatched.
+#[expect(unsafe_code, reason = "std has no safe hook between fork and exec")]
+fn report_id_before_exec(command: &mut Command, mut pipe: PipeWriter) {
+    // SAFETY: The closure only calls getpid and write, and neither allocates nor locks.
+    unsafe { command.pre_exec(move || writeln!(pipe, "{}", process::id())) };
 }
 
 impl Drop for ProcessGroup {

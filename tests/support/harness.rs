@@ -353,8 +353,8 @@ impl Node {
 
     /// Waits until the process exits by itself.
     pub fn wait(&mut self) -> ExitStatus {
-        let mut child = self.process.take().expect("the node is running");
-        wait_for_or(|| format!("node {} exits\n{}", self.id, self.log()), || child.try_wait().unwrap())
+        let mut child = KillOnDrop(self.process.take().expect("the node is running"));
+        wait_for_or(|| format!("node {} exits\n{}", self.id, self.log()), || child.0.try_wait().unwrap())
     }
 
     /// Returns the peak resident memory. Works on Linux only.

@@ -1,5 +1,6 @@
 //! `raftkv demo`.
 
+use std::ffi::OsString;
 use std::fs::File;
 use std::io::{self, BufRead, Write};
 use std::net::TcpListener;
@@ -39,7 +40,8 @@ pub struct Demo {}
 struct Member {
     id: usize,
     url: String,
-    command: Command,
+    flags: Vec<OsString>,
+    log: File,
     process: Option<(ProcessGroup, Child)>,
 }
 
@@ -119,14 +121,16 @@ fn configure(directory: &Path) -> io::Result<Vec<Member>> {
     let cluster = Vec::from_iter(peers.iter().map(|peer| format!("http://{peer}"))).join(",");
     let mut members = Vec::new();
     for (id, client) in (1_usize..).zip(clients) {
-        let mut command = Command::new(env::current_exe()?);
-        command.args([format!("--id={id}"), format!("--cluster={cluster}"), format!("--listen={client}")]);
-        command.arg("--wal-segment-bytes=16MiB").arg("--data-dir").arg(directory.join(id.to_string()));
-        // The user's variables may name the data, the secret or the backups of a real cluster.
-        command.env_clear();
+        let flags = vec![
+            format!("--id={id}").into(),
+            format!("--cluster={cluster}").into(),
+            format!("--listen={client}").into(),
+            "--wal-segment-bytes=16MiB".into(),
+            "--data-dir".into(),
+            directory.join(id.to_string()).into(),
+        ];
         let log = File::create(directory.join(format!("{id}.log")))?;
-        command.stdin(Stdio::null()).stderr(log);
-        members.push(Member { id, url: format!("http://{client}"), command, process: None });
+        members.push(Member { id, url: format!("http://{client}"), flags, log, process: None });
     }
     Ok(members)
 }
@@ -153,7 +157,11 @@ impl Member {
 
     fn start(&mut self) -> io::Result<()> {
         if !self.is_running() {
-            self.process = Some(ProcessGroup::spawn(&mut self.command)?);
+            let mut command = Command::new(env::current_exe()?);
+            command.args(&self.flags).stdin(Stdio::null()).stderr(self.log.try_clone()?);
+            // The user's variables may name the data, the secret or the backups of a real cluster.
+            command.env_clear();
+            self.process = Some(ProcessGroup::spawn(command)?);
         }
         Ok(())
     }

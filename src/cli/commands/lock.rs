@@ -161,7 +161,7 @@ impl Lock {
             command.stdin(Stdio::null());
         }
         let failed = |error| CommandError::Usage(format!("cannot run {}: {error}", self.command[0].display()));
-        let (group, _) = ProcessGroup::spawn(&mut command).map_err(failed)?;
+        let (group, _) = ProcessGroup::spawn(command).map_err(failed)?;
         let mut lost = pin!(lost);
         let mut exited = pin!(group.wait());
         let grace = self.ttl / 8;
