@@ -62,9 +62,10 @@ impl FrameReader {
         let left = self.size_bytes - self.tail;
         if (self.buffered().len() as u64) < left.min(len as u64) {
             let wanted = left.min(READ_BYTES.max(len) as u64) as usize;
-            self.buffer.drain(..self.buffer.len() - self.buffered().len());
+            let have = self.buffered().len();
+            let consumed = self.buffer.len() - have;
+            self.buffer.copy_within(consumed.., 0);
             self.buffer_offset = self.tail;
-            let have = self.buffer.len();
             self.buffer.resize(wanted, 0);
             self.file.read_at(self.tail + have as u64, &mut self.buffer[have..])?;
         }
