@@ -119,6 +119,8 @@ pub fn request(method: &str, to: impl Destination, path: &str, body: &[u8]) -> R
 /// Returns an HTTP client for which every status is a response.
 pub fn agent() -> ureq::Agent {
     let config = ureq::Agent::config_builder().timeout_global(Some(DEADLINE));
+    // Each connection zeroes its buffers. With the default sizes, that takes longer than a request.
+    let config = config.input_buffer_size(16 << 10).output_buffer_size(16 << 10);
     config.http_status_as_error(false).max_redirects(0).build().into()
 }
 
@@ -726,7 +728,7 @@ impl Cluster {
                 continue;
             }
             node.must_get(acknowledged.keys().next().expect("at least one acknowledged write"));
-            let agent: ureq::Agent = ureq::Agent::config_builder().http_status_as_error(false).build().into();
+            let agent = agent();
             for (key, value) in acknowledged {
                 let path = format!("/{key}?consistency=stale");
                 let response = request_with(&agent, "GET", node.address(), &path, b"").unwrap();
