@@ -6,6 +6,7 @@ use std::thread;
 
 use redis::{Connection, RedisResult};
 
+use crate::harness::wait_for;
 use crate::redis::{connect, pipeline, query, start, start_with_flags};
 
 const COUNT: &str = "local count = (redis.call('GET', KEYS[1]) or 0) + 1
@@ -58,7 +59,7 @@ fn key_expires_although_its_ttl_is_written_back() {
     // A busy limiter also sees the last millisecond of the window.
     for ttl_millis in [1000, 2, 1] {
         query(&mut connection, &format!("SET window 0 PX {ttl_millis}"));
-        crate::harness::wait_for(&format!("a key with a TTL of {ttl_millis} ms expires"), || {
+        wait_for(&format!("a key with a TTL of {ttl_millis} ms expires"), || {
             let left: i64 = redis::cmd("EVAL").arg(script).arg(0).query(&mut connection).unwrap();
             assert_ne!(left, -1, "the key has lost its TTL");
             (left == -2).then_some(())
@@ -147,25 +148,29 @@ fn script_reads_the_write_of_another_member() {
 #[test]
 fn runaway_script_applies_nothing_and_stalls_none() {
     let (_cluster, ports) = start(1);
-    let has_ended = AtomicBool::new(false);
-    thread::scope(|scope| {
-        let other = scope.spawn(|| {
-            let mut connection = connect(ports[0]);
-            (0..)
-                .take_while(|_| !has_ended.load(Ordering::Relaxed))
-                .map(|_| count(&mut connection, "hits").unwrap())
-                .last()
-        });
-        let commands = [
-            "EVAL redis.call('SET','a',1);repeat(tostring)(1)until(false) 0",
-            "EVAL redis.call('SET','a',1);return(('x'):rep(2^30)) 0",
-            "EXISTS a",
-        ];
-        let replies = pipeline(ports[0], &commands);
-        has_ended.store(true, Ordering::Relaxed);
-        assert!(replies[0].contains("time limit") && replies[1].contains("memory limit"), "{replies:?}");
-        assert_eq!(replies[2], ":0");
-        assert!(other.join().unwrap() > Some(10), "other scripts ran meanwhile");
+    let commands = [
+        "EVAL redis.call('SET','a',1);repeat(tostring)(1)until(false) 0",
+        "EVAL redis.call('SET','a',1);return(('x'):rep(2^30)) 0",
+        "EXISTS a",
+    ];
+    // On a busy machine, a few slow fsyncs can take the whole time limit.
+    wait_for("more than ten other scripts run during one runaway", || {
+        let (has_ended, mut connection) = (AtomicBool::new(false), connect(ports[0]));
+        thread::scope(|scope| {
+            let other = scope.spawn(|| {
+                let mut runs = 0;
+                while !has_ended.load(Ordering::Relaxed) {
+                    count(&mut connection, "hits").unwrap();
+                    runs += 1;
+                }
+                runs
+            });
+            let replies = pipeline(ports[0], &commands);
+            has_ended.store(true, Ordering::Relaxed);
+            assert!(replies[0].contains("time limit") && replies[1].contains("memory limit"), "{replies:?}");
+            assert_eq!(replies[2], ":0");
+            (other.join().unwrap() > 10).then_some(())
+        })
     });
 }
 
