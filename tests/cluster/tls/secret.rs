@@ -36,6 +36,9 @@ fn secured_cluster_replicates_and_grows() {
     let first = &cluster.nodes[0];
     assert_eq!(root.members(first, "urls"), Vec::from_iter(peer_urls(&cluster).iter().map(|url| json!([url]))));
     assert_eq!(root.members(first, "client_urls")[1], json!([format!("https://127.0.0.1:{}", cluster.nodes[1].port)]));
+    if !require_program("grep") {
+        return;
+    }
     let mut grep = command("grep");
     grep.args(["-rqiE", &format!("{secret}|PRIVATE KEY")]).args([first.dir.clone(), first.dir.with_extension("log")]);
     assert_eq!(grep.status().unwrap().code(), Some(1), "neither the data directory nor the log has a key");

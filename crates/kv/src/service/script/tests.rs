@@ -86,7 +86,7 @@ async fn stuck_script_delays_no_other_user() {
 }
 
 /// With authentication off, a client can choose any number of names.
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn many_users_share_few_threads() {
     let (member, running) = (Member::start(), Arc::new(AtomicUsize::new(0)));
     let names = Vec::from_iter((0..100).map(|number| format!("user{number}")));
