@@ -1,4 +1,4 @@
-//! Finds the files that a URL and a moment mean, and downloads and decrypts them.
+//! Selects, downloads and decrypts the files that restore a given time or revision.
 
 use std::fs::File;
 use std::io::{self, Write};
@@ -139,7 +139,7 @@ impl Fetch<'_> {
         let is_abandoned = |old: &Name| old.index < base.index && old.revision > base.revision;
         if let Some(abandoned) = listing.backups_of(cluster_id).rfind(is_abandoned) {
             let url = target.url_of(abandoned);
-            (self.notify)(format!("the cluster was rolled back after {url}, which has writes that this one lacks"));
+            (self.notify)(format!("the cluster was rolled back after {url}, which has writes that this backup lacks"));
         }
         Ok(base)
     }
@@ -221,6 +221,7 @@ impl Fetch<'_> {
         }
     }
 
+    /// Downloads an S3 object to a temporary file. A file in a directory is used in place.
     async fn download(&self, target: &Target, name: &str, progress: &ProgressBar) -> Result<LocalFile, Error> {
         let url = target.url(name).into();
         let Target::Bucket(bucket) = target else { return Ok(LocalFile { url, copy: None }) };

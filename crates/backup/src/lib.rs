@@ -1,7 +1,8 @@
 //! Takes, stores and restores backups. `docs/design/backups.md` has the design.
 //!
-//! The crate sees the store only through [`raftkv_kv::backup`]. Of a running log, it knows only
-//! the [`DiskUsage`](raftkv_log::DiskUsage). A restore writes through [`raftkv_log::offline`].
+//! The crate sees the store only through [`raftkv_kv::backup`]. The schedule reads only the log's
+//! [`DiskUsage`](raftkv_log::DiskUsage). A restore writes through [`raftkv_log::offline`], and a
+//! disaster recovery also queries the former peers.
 //!
 //! ```text
 //! schedule/      writes backups and the archive   target.rs         a directory or an S3 prefix

@@ -60,7 +60,7 @@ pub enum Error {
     #[error("cannot start the runtime: {0}")]
     Runtime(std::io::Error),
     #[error(transparent)]
-    Archive(#[from] super::Error),
+    Backup(#[from] super::Error),
     #[error(transparent)]
     Snapshot(#[from] InvalidSnapshot),
     #[error(transparent)]
@@ -127,8 +127,8 @@ pub fn verify_backup(backup: &Path) -> Result<BackupHeader, Error> {
     BackupHeader::read(backup)
 }
 
-/// Creates the data directory of a new cluster from a backup. `own` is its only member. `replay`
-/// applies the changes that followed the backup.
+/// Creates the data directory of a new cluster from a backup. `own` becomes the only member.
+/// `replay` applies the archived changes, and `bump` is `--bump-revision`.
 pub fn restore(
     backup: &Path,
     replay: impl FnOnce(&mut State) -> Result<(), super::Error>,

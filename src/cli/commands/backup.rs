@@ -38,7 +38,7 @@ pub struct Backup {
     /// A file, a directory, s3://BUCKET/KEY, s3://BUCKET/PREFIX/, or - for stdout
     url: OsString,
 
-    /// Overwrite an S3 object, or a file that is a backup of another cluster, a newer backup, or not a backup
+    /// Overwrite any file or S3 object. By default, only a file with an older backup of this cluster is replaced
     #[arg(long)]
     force: bool,
 

@@ -41,7 +41,7 @@ const SPACE_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// How often a leader without a schedule checks that the journal is off.
 const JOURNAL_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Stops the journal, and discards its records.
+/// Stops the journal, and discards its changes.
 const JOURNAL_OFF: JournalChange = JournalChange::Reset { bytes_max: 0 };
 
 /// The values of the `--backup-*` flags.
@@ -80,7 +80,7 @@ impl Schedule {
 }
 
 /// Runs on a member without a schedule. While it leads, it turns the journal off, because nothing
-/// would archive and release its records.
+/// would archive and release its changes.
 pub async fn run_without_schedule(source: BackupSource) {
     let lead = async |term| loop {
         sleep(JOURNAL_CHECK_INTERVAL).await;
@@ -108,7 +108,7 @@ impl Scheduler {
         tokio::join!(self.observe(), self.keep_room_for_log(), lead);
     }
 
-    /// Keeps the status and the metrics in line with the replicated record.
+    /// Copies the replicated record of the backups to the status and the metrics.
     async fn observe(&self) {
         let mut poller = Poller::new();
         loop {
