@@ -143,10 +143,12 @@ async fn wait_until_all_serve(world: &Shared) {
     .await;
 }
 
+/// Like [`wait_until`], for a condition that `what` describes.
 async fn wait_for(world: &Shared, what: &str, holds: impl Fn(&World) -> bool) {
-    wait_until(world, |world| if holds(world) { Ok(()) } else { Err(format!("waited until {what}")) }).await;
+    wait_until(world, |world| if holds(world) { Ok(()) } else { Err(format!("timed out waiting until {what}")) }).await;
 }
 
+/// Polls until `check` passes. After [`RECOVERY_MILLIS_MAX`], the oracle fails the run.
 async fn wait_until(world: &Shared, check: impl Fn(&World) -> Result<(), String>) {
     let deadline = lock(world).now() + RECOVERY_MILLIS_MAX;
     loop {
@@ -182,7 +184,8 @@ fn each_flag_style_survives_some_accidents() {
     }
 }
 
-/// Runs seeds until each flag style has had each common accident, and all table rows were reached.
+/// Runs seeds until each flag style has had each common accident, and each row of the tables in
+/// `docs/design/startup.md` was reached.
 #[test]
 #[ignore = "a long run, for scripts/check"]
 fn long_unchanged_flags_survive_all_accidents() {

@@ -37,6 +37,7 @@ impl<A> Commits<A> {
         }
     }
 
+    /// Returns the index of the last entry for the service, including the batch that is not sent yet.
     pub fn published(&self) -> u64 {
         self.published
     }

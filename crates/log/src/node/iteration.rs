@@ -181,6 +181,7 @@ impl<A: Send + 'static> Node<A> {
             self.snapshotter.copy_for(message, &mut self.core, &self.members, &mut self.commits);
         }
         let published = self.commits.published();
+        // The entries found at startup may have listed other members, and are now committed or replaced.
         if self.last_index_at_start.is_some_and(|last| published >= last.min(self.core.last_index())) {
             self.last_index_at_start = None;
             self.connect_members();
