@@ -50,9 +50,7 @@ fn sigterm_and_sigint_exit_0_and_lose_nothing() {
 fn shutdown_waits_for_request_until_second_signal() {
     let mut cluster = Cluster::start(1);
     let node = &mut cluster.nodes[0];
-    let mut client = TcpStream::connect(("127.0.0.1", node.port)).unwrap();
-    client.write_all(b"PUT /slow HTTP/1.1\r\nHost: localhost\r\nContent-Length: 4\r\n\r\nab").unwrap();
-    wait_for_second_connection(node);
+    let mut client = start_slow_put(node);
     node.signal(Signal::TERM);
     wait_for("the node refuses new connections", || {
         TcpStream::connect(("127.0.0.1", node.port)).is_err().then_some(())
@@ -66,9 +64,7 @@ fn shutdown_waits_for_request_until_second_signal() {
     node.start();
     node.wait_ready();
     assert_eq!(node.must_get("slow"), b"abcd");
-    let mut client = TcpStream::connect(("127.0.0.1", node.port)).unwrap();
-    client.write_all(b"PUT /slow HTTP/1.1\r\nHost: localhost\r\nContent-Length: 4\r\n\r\nxy").unwrap();
-    wait_for_second_connection(node);
+    let _client = start_slow_put(node);
     node.signal(Signal::TERM);
     wait_for("the node refuses new connections", || {
         TcpStream::connect(("127.0.0.1", node.port)).is_err().then_some(())
@@ -77,12 +73,16 @@ fn shutdown_waits_for_request_until_second_signal() {
     assert_eq!(node.wait().code(), Some(128 + 2), "{}", node.log());
 }
 
-/// Waits until the node has a connection besides the one that asks for its metrics.
-fn wait_for_second_connection(node: &Node) {
-    wait_for("the request is in flight", || {
-        let metrics = request("GET", node.port, "/metrics", b"").unwrap().text();
-        metrics.contains("raftkv_client_connections 2\n").then_some(())
-    });
+/// Sends half of a value. The node has then begun the request, so its connection is not idle.
+fn start_slow_put(node: &Node) -> TcpStream {
+    let mut client = TcpStream::connect(("127.0.0.1", node.port)).unwrap();
+    let head = "PUT /slow HTTP/1.1\r\nHost: localhost\r\nContent-Length: 4\r\nExpect: 100-continue\r\n\r\n";
+    client.write_all(head.as_bytes()).unwrap();
+    let mut response = [0; 25];
+    client.read_exact(&mut response).unwrap();
+    assert_eq!(&response, b"HTTP/1.1 100 Continue\r\n\r\n");
+    client.write_all(b"ab").unwrap();
+    client
 }
 
 /// The thread protects heartbeats from client load. Without peers, it would only add latency.
