@@ -110,7 +110,10 @@ fn etcdctl_manages_users_and_roles() {
         (root, "auth disable", true, "Authentication Disabled"),
         (root, "auth enable", true, "Authentication Enabled"),
     ] {
-        let script = format!("echo new >password; etcdctl --endpoints $URL --cacert ca.crt {login} {line}");
+        // The login counts toward the dial timeout. Its default of 2 s barely covers a hash and the
+        // delay after a wrong password.
+        let etcdctl = "etcdctl --dial-timeout 30s --command-timeout 30s";
+        let script = format!("echo new >password; {etcdctl} --endpoints $URL --cacert ca.crt {login} {line}");
         server.expect(&script, succeeds, text);
     }
 }
