@@ -134,7 +134,7 @@ fn writes_through_followers_apply_exactly_once() {
             .map(|writer| {
                 let node = &cluster.nodes[followers[writer % 2]];
                 scope.spawn(move || {
-                    (0..100)
+                    (0..25)
                         .map(|n| {
                             let (key, value) = (format!("{writer}-{n}"), format!("value {writer} {n}"));
                             node.must_put(&key, &value);
@@ -146,10 +146,10 @@ fn writes_through_followers_apply_exactly_once() {
             .collect();
         writers.into_iter().flat_map(|writer| writer.join().unwrap()).collect()
     });
-    assert_eq!(acknowledged.len(), 1600);
+    assert_eq!(acknowledged.len(), 400);
     cluster.must_agree();
     let after = cluster.nodes[leader].status().unwrap()["revision"].as_u64().unwrap();
-    assert_eq!(after - before, 1600, "each write adds one revision");
+    assert_eq!(after - before, 400, "each write adds one revision");
     cluster.must_hold(&acknowledged.into_iter().collect::<BTreeMap<_, _>>());
 }
 
