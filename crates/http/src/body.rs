@@ -21,8 +21,8 @@ use super::request_body::RequestBody;
 /// A body is in memory this many times: as it arrived, and in the command for the log.
 pub const BODY_COPIES: usize = 2;
 
-/// A rejected upload gets another linger timeout while it sends this much in each. Flow control
-/// makes a large one take many round trips.
+/// A rejected upload gets another period while it sends this much in each. Flow control makes a
+/// large one take many round trips.
 const UPLOAD_BYTES_MIN: usize = 128 << 10;
 const LINGER_PERIODS_MAX: usize = 10;
 
@@ -110,6 +110,10 @@ async fn reserve(charge: &mut Charge, length: usize) -> Result<(), ApiError> {
 /// Reads return immediately: they have no body, but some clients end their stream late.
 pub async fn read_rest(api: &Api, method: &Method, body: &mut RequestBody) {
     if !matches!(*method, Method::GET | Method::HEAD) && !body.is_end_stream() {
+        // An upload may pause for as long as if it were accepted. A body without a length may instead
+        // be a stream that waits for the response.
+        let is_upload = body.size_hint().exact().is_some();
+        let period = if is_upload { api.limits.body_idle_timeout } else { api.limits.net.linger_timeout };
         for _ in 0..LINGER_PERIODS_MAX {
             let mut bytes = 0;
             let rest = async {
@@ -117,7 +121,7 @@ pub async fn read_rest(api: &Api, method: &Method, body: &mut RequestBody) {
                     bytes += frame.data_ref().map_or(0, Bytes::len);
                 }
             };
-            if timeout(api.limits.net.linger_timeout, rest).await.is_ok() || bytes < UPLOAD_BYTES_MIN {
+            if timeout(period, rest).await.is_ok() || bytes < UPLOAD_BYTES_MIN {
                 return;
             }
         }

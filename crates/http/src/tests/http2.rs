@@ -99,12 +99,15 @@ async fn connect_is_rejected_before_its_body() {
 #[tokio::test]
 async fn rejected_http2_client_may_send_the_rest() {
     let server = Server::start().await;
+    let pause = 2 * Limits::default().net.linger_timeout;
     let stream = TokioIo::new(TcpStream::connect(server.address).await.unwrap());
     let (mut sender, connection) = Builder::new(TokioExecutor::new()).handshake(stream).await.unwrap();
     tokio::spawn(connection);
     let (mut chunks, body) = Channel::<Bytes>::new(1);
-    let request = Request::put("http://localhost/metrics").body(body).unwrap();
-    let response = tokio::spawn(sender.send_request(request));
+    let request =
+        Request::put("http://localhost/metrics").header("content-length", 16 * VALUE_BYTES_MAX).body(body).unwrap();
+    let mut response = tokio::spawn(sender.send_request(request));
+    assert!(timeout(pause, &mut response).await.is_err(), "the server waits for a client that pauses");
     for _ in 0..16 {
         let sent = chunks.send_data(vec![b'v'; VALUE_BYTES_MAX].into());
         timeout(TIMEOUT, sent).await.unwrap().expect("the server still reads");
