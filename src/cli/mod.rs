@@ -6,7 +6,6 @@ mod client;
 mod commands;
 mod confirm;
 mod error;
-mod keep_alive;
 mod keys;
 mod password;
 mod printer;

@@ -5,11 +5,9 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 use raftkv_client::Client;
 use serde_json::json;
-use tokio::time::Instant;
 
 use super::{CommandError, Printer, Request};
 use crate::cli::client::{TTL_MAX, TTL_MIN, lease_id};
-use crate::cli::keep_alive::until_lost;
 use crate::cli::printer::{describe_name, escape_line};
 use crate::config::values::duration;
 
@@ -60,11 +58,11 @@ impl Request for Lease {
                 out.result(&json!({ "lease": id }), &id.to_string())
             }
             Command::Renew { id: Id { id }, keep_alive } => {
-                let sent = Instant::now();
-                let ttl = client.renew(id).await?;
                 if keep_alive {
-                    return Err(until_lost(client, id, ttl, sent).await.into());
+                    let lost = client.keep_alive(id).await?;
+                    return Err(lost.await.into());
                 }
+                client.renew(id).await?;
                 out.result(&json!({ "lease": id }), "")
             }
             Command::Revoke(Id { id }) => {

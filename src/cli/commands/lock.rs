@@ -15,7 +15,6 @@ use tokio::time::{Instant, sleep, timeout};
 use super::{CommandError, Printer, Request};
 use crate::cli::client::TTL_MAX;
 use crate::cli::error::warn;
-use crate::cli::keep_alive::until_lost;
 use crate::cli::process_group::ProcessGroup;
 use crate::config::values::duration;
 use crate::server::Signals;
@@ -72,12 +71,10 @@ impl Request for Lock {
     async fn send(self, client: &Client, _: &mut Printer) -> Result<(), CommandError> {
         let lease = client.grant(self.ttl).await?;
         // The grant may have waited for an election, which would use up the time for renewals.
-        let sent = Instant::now();
-        client.renew(lease).await?;
+        let mut lost = pin!(client.keep_alive(lease).await?);
         let mut signals = forwarded_signals().map_err(CommandError::Runtime)?;
         // Ctrl-Z would stop the renewals, but not the command.
         let _ignored = signal(SignalKind::from_raw(Signal::TSTP.as_raw())).map_err(CommandError::Runtime)?;
-        let mut lost = pin!(until_lost(client, lease, self.ttl, sent));
         let wait_max = self.wait.map_or(Duration::MAX, |wait| wait + WAIT_MARGIN);
         let acquired = tokio::select! {
             biased;

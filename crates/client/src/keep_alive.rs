@@ -1,0 +1,70 @@
+//! Renews a lease for as long as its holder needs it.
+
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep, sleep_until, timeout_at};
+
+use crate::error::Error;
+use crate::http::Client;
+
+/// A lease is renewed this many times per TTL. It counts as lost when only one such period is left.
+const PERIODS: u32 = 4;
+
+const RETRY_DELAY: Duration = Duration::from_millis(100);
+
+impl Client {
+    /// Renews a lease, and returns a future that keeps renewing it. See [`KeepAlive::until_lost`].
+    pub async fn keep_alive(&self, lease: u64) -> Result<impl Future<Output = Error>, Error> {
+        let keep_alive = KeepAlive::start(self.renew(lease)).await?;
+        let renew = move |timeout| async move { self.clone().timeout(timeout).on_retry(|_| {}).renew(lease).await };
+        Ok(keep_alive.until_lost(renew))
+    }
+}
+
+/// The timing of the renewals of one lease, independent of how they are sent.
+#[derive(Debug)]
+pub struct KeepAlive {
+    ttl: Duration,
+    /// When the last successful renewal was sent. The cluster starts the TTL after that, but
+    /// possibly long before its response arrives.
+    renewed: Instant,
+}
+
+impl KeepAlive {
+    /// Sends a renewal, which returns the TTL of the lease.
+    pub async fn start(renewal: impl Future<Output = Result<Duration, Error>>) -> Result<Self, Error> {
+        let sent = Instant::now();
+        let ttl = renewal.await?;
+        Ok(KeepAlive { ttl, renewed: sent })
+    }
+
+    /// Renews the lease until it is lost, and returns the last error. `renew` gets the request timeout.
+    ///
+    /// [`Error::NotFound`] means that the lease has ended. After any other error, the holder has a
+    /// quarter of the TTL to stop its work. For example, with a TTL of 20 s and a renewal sent at 0 s,
+    /// the attempts run from 5 s to 15 s, and the lease expires at 20 s at the earliest.
+    pub async fn until_lost<F>(mut self, mut renew: impl FnMut(Duration) -> F) -> Error
+    where
+        F: Future<Output = Result<Duration, Error>>,
+    {
+        loop {
+            let period = self.ttl / PERIODS;
+            sleep_until(self.renewed + period).await;
+            let mut last = Error::NotApplied("no renewal succeeded in time".to_owned());
+            let attempts = async {
+                loop {
+                    match KeepAlive::start(renew(period)).await {
+                        decided @ (Ok(_) | Err(Error::NotFound(_))) => return decided,
+                        Err(error) => last = error,
+                    }
+                    sleep(RETRY_DELAY).await;
+                }
+            };
+            match timeout_at(self.renewed + self.ttl - period, attempts).await {
+                Ok(Ok(renewed)) => self = renewed,
+                Ok(Err(error)) => return error,
+                Err(_) => return last,
+            }
+        }
+    }
+}
