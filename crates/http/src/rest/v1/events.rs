@@ -232,6 +232,24 @@ mod tests {
         }
     }
 
+    #[tokio::test]
+    async fn shared_events_need_the_permission_to_read() {
+        let member = Member::start();
+        let root = kv::Caller { login: Some(kv::Login::certificate("root")), ..kv::testing::caller() };
+        let watch = async |session: kv::Session<'_>| session.watch(KeyRange::ALL, Some(2)).await.unwrap().value;
+        let mut of_root = watch(member.service.session(&root)).await;
+        let mut anonymous = watch(member.session()).await;
+        member.apply(2, Command::Put { key: b"k", value: b"v" });
+        member.apply(3, Command::Auth(kv::AuthChange::AddUser { user: "root".into(), password: None }.into()));
+        member.apply(4, Command::Auth(kv::AuthChange::GrantRole { user: "root".into(), role: "root".into() }.into()));
+        member.apply(5, Command::Auth(kv::AuthChange::Enable.into()));
+
+        let (events, cluster_id) = (SharedEvents::default(), ClusterId::new(7).unwrap());
+        let next = |watcher| events.next(watcher, Format::Stream { prev: false }, cluster_id, &root.account);
+        assert!(next(&mut of_root).await.unwrap().is_some());
+        assert_eq!(next(&mut anonymous).await, Err(kv::Error::Apply(kv::Denial::NoCredentials.into())));
+    }
+
     #[test]
     fn kept_text_is_limited() {
         let mut recent = Recent::default();
