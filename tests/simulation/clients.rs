@@ -7,12 +7,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use fastrand::Rng;
-use raftkv_kv::testing::caller;
 use raftkv_kv::{Consistency, Error, Service};
 use raftkv_log::channel::{Change, ChangeFailure, Rejection};
 use tokio::time::{sleep, timeout};
 
 use crate::history::{Call, Operation, Outcome};
+use crate::users::caller;
 use crate::world::{Millis, Shared, World, lock};
 
 /// Time that a node may need to respond after its request timeout.

@@ -3,15 +3,16 @@
 use std::time::Duration;
 
 use fastrand::Rng;
-use raftkv_kv::testing::caller;
 use raftkv_kv::{ApplyError, Block, Error, LeaseOption, Op, Revisioned, Service};
 use raftkv_log::Change;
+use raftkv_net::rare_paths::mark_reached;
 use raftkv_redis::testing::run_programs;
 use tokio::time::{sleep, timeout};
 
 use crate::clients::reconfigure;
 use crate::faults::{Parameters, pick};
 use crate::operations::{CLIENT_TIMEOUT, PAUSE_MILLIS, service};
+use crate::users::caller;
 use crate::world::{Millis, Shared, World, lock, run_until};
 
 /// The longest TTL is 20 s, and elections add up to 15 s.
@@ -173,6 +174,12 @@ async fn probe(world: &Shared, parameters: &Parameters) -> Result<(), String> {
     if elections != Some(u64::from(event != Event::Nothing)) {
         return Ok(());
     }
+    // A probe that has returned above could not judge, and counts as not run.
+    match event {
+        Event::Nothing => mark_reached("probe: expiry under one leader"),
+        Event::Transfer => mark_reached("probe: expiry after a leadership transfer"),
+        Event::Kill => mark_reached("probe: expiry after the leader's death"),
+    }
     // Each of the two writes may wait for the commit before it. A follower is one message behind.
     let commit_millis = 2 * (parameters.latency + parameters.jitter) + 2 * parameters.sync_millis;
     let outage_millis = if event == Event::Nothing { 0 } else { resumed_at.unwrap_or(event_at) - event_at };
@@ -191,6 +198,7 @@ async fn probe(world: &Shared, parameters: &Parameters) -> Result<(), String> {
 /// The cluster's Unix time must be near the median of the system clocks, however they have jumped.
 fn check_unix_time(world: &World) -> Result<(), String> {
     let Some(leader) = leader(world) else { return Ok(()) };
+    mark_reached("probe: the cluster's Unix time");
     let members = world.oracle.members().iter().filter(|id| world.hosts.contains_key(id));
     let mut clocks = Vec::from_iter(members.map(|id| world.wall_clock_micros(*id) / 1000));
     clocks.sort_unstable();

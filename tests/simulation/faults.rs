@@ -88,14 +88,18 @@ pub struct Parameters {
     pub initial_members: u64,
     pub settings: Settings,
     pub settings_vary: bool,
-    /// Size of the state machine's deduplication window, per member.
-    pub window: usize,
+    /// Chooses the thresholds that are tiny.
+    pub threshold_seed: Option<u64>,
+    /// Maximum duration of blocking work.
+    pub blocking_millis: Millis,
     pub store_lag_millis: Millis,
     pub client_load: ClientLoad,
     /// Number of clients that use the whole data model.
     pub operations: u64,
     /// Number of clients that contend for a lock.
     pub contenders: u64,
+    /// Number of clients that log in as a user. Without any, authentication stays off.
+    pub users: u64,
     pub faults: Vec<Fault>,
     /// Average pause between two faults.
     pub pause_millis: Millis,
@@ -125,7 +129,8 @@ impl Parameters {
             initial_members,
             settings: Settings::random(rng),
             settings_vary: rng.bool(),
-            window: pick(rng, &[64, 64, 1 << 16]),
+            threshold_seed: (rng.u32(0..8) > 0).then(|| rng.u64(..)),
+            blocking_millis: pick(rng, &[0, 4, 40]),
             store_lag_millis: pick(rng, &[0, 0, 500]),
             client_load: ClientLoad {
                 clients: pick(rng, &[1, 2, 4]),
@@ -149,6 +154,27 @@ impl Parameters {
             skew: pick(rng, &[0, 0, 3, 10]),
             is_upgraded,
             contenders: pick(rng, &[0, 0, 2, 3]),
+            users: pick(rng, &[0, 0, 2]),
+        }
+    }
+
+    /// Returns a small cluster with many logins, slow hashes and few faults.
+    pub fn for_races(rng: &mut Rng) -> Self {
+        let random = Parameters::random(rng);
+        Parameters {
+            initial_members: 3,
+            settings: Settings::default(),
+            threshold_seed: None,
+            blocking_millis: 200,
+            client_load: ClientLoad { clients: 0, ..random.client_load },
+            operations: 0,
+            contenders: 1,
+            users: 4,
+            faults: vec![Fault::Partition],
+            pause_millis: 20_000,
+            latency: 1,
+            is_upgraded: false,
+            ..random
         }
     }
 }

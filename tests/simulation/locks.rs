@@ -10,12 +10,12 @@ use std::time::Duration;
 use bytes::Bytes;
 use fastrand::Rng;
 use raftkv_kv::LockKey;
-use raftkv_kv::testing::caller;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
 use crate::faults::pick;
 use crate::operations::service;
+use crate::users::caller;
 use crate::world::{Millis, Shared, lock};
 
 const NAME: &[u8] = b"lock";

@@ -8,6 +8,8 @@
 #![warn(clippy::disallowed_types)]
 
 mod archive;
+mod auth_model;
+mod blocking;
 mod clients;
 mod commands;
 mod corruption;
@@ -17,6 +19,7 @@ mod event_log;
 mod expiry;
 mod faults;
 mod host;
+mod jobs;
 mod locks;
 mod model;
 mod network;
@@ -26,7 +29,9 @@ mod panics;
 mod process;
 mod programs;
 mod progress;
+mod reached;
 mod redis_model;
+mod reference;
 #[cfg(test)]
 mod round_trips;
 mod run;
@@ -36,7 +41,7 @@ mod slow_link;
 mod startup;
 #[cfg(test)]
 mod store;
-#[cfg(test)]
+mod users;
 mod watchers;
 mod world;
 
@@ -44,6 +49,7 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use raftkv_history as history;
+use reached::Counts;
 use run::{Batch, run, run_batch};
 use tracing_subscriber::filter::Targets;
 use tracing_subscriber::layer::SubscriberExt;
@@ -121,6 +127,21 @@ fn long_other_listed_seeds_pass() {
     check_listed_seeds(4..usize::MAX);
 }
 
+/// The few seeds of `cargo test` would seldom have these races.
+#[test]
+fn users_and_jobs_race_with_slow_work() {
+    let mut counts = reached::marked_branches();
+    counts.retain(|name, _| name.starts_with("users:") || name.starts_with("jobs:"));
+    for seed in 0..3 {
+        let mut rng = fastrand::Rng::with_seed(seed);
+        let parameters = faults::Parameters::for_races(&mut rng);
+        let outcome = run::run_with(rng, &parameters, 30_000, false);
+        assert_eq!(outcome.failure, None, "seed {seed}");
+        reached::add_counts(&mut counts, &outcome.counts);
+    }
+    assert!(reached::unreached(&counts).is_empty(), "{counts:#?}");
+}
+
 /// After a behavior or log change, `RAFTKV_RECORD_SCRIPTS=1` updates the scripts. Review the diff
 /// before you commit it.
 #[test]
@@ -145,10 +166,8 @@ fn simulate() {
     let number =
         |name: &str| std::env::var(name).ok().map(|text| text.parse::<u64>().expect("the variable is a number"));
     let fault_millis = number("SIMULATE_SECONDS").unwrap_or(300) * 1000;
-    let run = match std::env::var_os("SIMULATE_STARTUP") {
-        Some(_) => startup::run,
-        None => run,
-    };
+    let is_startup = std::env::var_os("SIMULATE_STARTUP").is_some();
+    let run = if is_startup { startup::run } else { run };
     if let Some(seed) = number("SIMULATE_SEED") {
         let outcome = run(seed, fault_millis, true);
         outcome.events.iter().for_each(|line| println!("{line}"));
@@ -159,6 +178,8 @@ fn simulate() {
     let minutes = number("SIMULATE_MINUTES").map(|minutes| Duration::from_secs(60 * minutes));
     run_batch(&Batch {
         run,
+        required: if is_startup { Counts::new() } else { reached::marked_branches() },
+        required_millis_min: if is_startup { 100 * 300_000 } else { 300 * 20_000 },
         first_seed: number("SIMULATE_FIRST").unwrap_or(0),
         seeds_max: number("SIMULATE_SEEDS").unwrap_or(u64::MAX),
         deadline: minutes.map(|minutes| Instant::now() + minutes),

@@ -2,17 +2,21 @@
 //! speed. The oracle and the property test in `store` compare the store with it.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 
 use bytes::Bytes;
 use raftkv_kv::command::{
     Block, Command, Compare, Envelope, KeyRange, LeaseOption, Op, Operand, OrderBy, Query, Relation,
 };
 use raftkv_kv::store::{
-    ApplyError, CommandResult, KEPT_MILLIS, KeyEntry, KeyValue, OpResult, Output, Page, Results, Revisions, State,
-    TxnResult,
+    ApplyError, CommandResult, EXPIRED_MAX, KEPT_MILLIS, KeyEntry, KeyValue, OpResult, Output, Page, Results,
+    Revisions, State, TxnResult,
 };
+use raftkv_kv::{Event, WatchPosition};
 use raftkv_log::Timestamp;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
+
+use crate::auth_model::AuthModel;
 
 /// These mirror the store's limits.
 const GAP_MILLIS_MAX: u64 = 6000;
@@ -59,6 +63,7 @@ pub struct Model {
     /// How many lease IDs the store has chosen.
     chosen_leases: u64,
     has_alarm: bool,
+    pub auth: AuthModel,
     pub outcomes: BTreeMap<Vec<u8>, (Bytes, CommandResult, u64)>,
 }
 
@@ -81,6 +86,7 @@ impl Default for Model {
             leases: BTreeMap::new(),
             chosen_leases: 0,
             has_alarm: false,
+            auth: AuthModel::default(),
             outcomes: BTreeMap::new(),
         }
     }
@@ -103,8 +109,7 @@ impl Model {
         }
     }
 
-    /// Advances the time to that of an entry, and expires everything that is overdue. No simulated
-    /// store has enough leases to reach its limit for one entry.
+    /// Advances the time to that of an entry, and expires as much as one entry may.
     pub fn begin_entry(&mut self, entry: &raftkv_log::Entry<'_>) {
         let Some(stamped) = entry.time() else { return };
         let log_time = self.log_time.advance_to(stamped);
@@ -117,32 +122,83 @@ impl Model {
         }
         let now = self.time.clock_millis + counted;
         (self.time, self.log_time, self.term) = (Timestamp { clock_millis: now, ..log_time }, log_time, entry.term);
-        self.outcomes.retain(|_, (_, _, deadline)| *deadline >= now);
-        for lease in self.leases.values_mut().filter(|lease| lease.deadline < now) {
-            lease.deadline += u64::from(lease.earned_millis - lease.claimed_millis);
-            lease.claimed_millis = lease.earned_millis;
+        let by_deadline = self.outcomes.iter().map(|(key, (_, _, deadline))| (*deadline, key.clone()));
+        let overdue = BTreeSet::from_iter(by_deadline.filter(|(deadline, _)| *deadline < now));
+        for (_, key) in overdue.iter().take(EXPIRED_MAX.get()) {
+            self.outcomes.remove(key);
         }
-        let deadlines = BTreeSet::from_iter(self.leases.iter().map(|(id, lease)| (lease.deadline, *id)));
-        deadlines.range(..(now, 0)).for_each(|(_, id)| self.end_lease(*id));
+        self.expire_oldest(EXPIRED_MAX.get());
     }
 
-    /// Applies an envelope of the current entry.
-    pub fn apply(&mut self, envelope: &Envelope<'_>) -> Results {
-        // An earlier script of the entry may have written a key whose TTL had already passed.
-        let blocks = || envelope.commands.iter().flat_map(Command::blocks);
-        let written = envelope.commands.iter().flat_map(Command::written_keys);
-        let compared = blocks().flat_map(|block| &block.when).map(|compare| compare.keys.clone());
-        let read = blocks().flat_map(Block::ops).filter_map(Op::keys);
-        for keys in written.chain(compared).chain(read) {
-            let leases =
-                self.newest.iter().filter(|(key, _)| keys.contains(key)).map(|(_, found)| found.revisions.lease);
-            let is_overdue =
-                |id: &u64| self.leases.get(id).is_some_and(|lease| lease.deadline < self.time.clock_millis);
-            Vec::from_iter(leases.filter(is_overdue)).into_iter().for_each(|id| self.end_lease(id));
+    fn is_overdue(&self, id: u64) -> bool {
+        self.leases.get(&id).is_some_and(|lease| lease.deadline < self.time.clock_millis)
+    }
+
+    /// Expires overdue leases until this many keys are deleted. Each lease counts as at least one.
+    fn expire_oldest(&mut self, mut keys_left: usize) {
+        while keys_left > 0
+            && let Some((_, id)) = self.leases.iter().map(|(id, lease)| (lease.deadline, *id)).min()
+            && self.is_overdue(id)
+        {
+            let keys_before = self.newest.len();
+            self.expire(id);
+            keys_left = keys_left.saturating_sub((keys_before - self.newest.len()).max(1));
         }
+    }
+
+    /// Extends an overdue lease by the grace of elections, or else ends it.
+    fn expire(&mut self, id: u64) {
+        let lease = self.leases.get_mut(&id).expect("the lease is overdue");
+        if lease.earned_millis == lease.claimed_millis {
+            return self.end_lease(id);
+        }
+        lease.deadline += u64::from(lease.earned_millis - lease.claimed_millis);
+        lease.claimed_millis = lease.earned_millis;
+    }
+
+    /// Expires the overdue keys and leases that these commands could see.
+    fn expire_named(&mut self, commands: &[Command<'_>]) {
+        if !self.leases.keys().any(|id| self.is_overdue(*id)) {
+            return;
+        }
+        let blocks = || commands.iter().flat_map(Command::blocks);
+        let mut ranges = Vec::from_iter(commands.iter().flat_map(Command::written_keys));
+        ranges.extend(blocks().flat_map(|block| &block.when).map(|compare| compare.keys.clone()));
+        ranges.extend(blocks().flat_map(Block::ops).filter(|op| matches!(op, Op::Get(_))).filter_map(Op::keys));
+        let found = ranges.iter().flat_map(|keys| entries(self.newest.clone(), keys));
+        let mut named = Vec::from_iter(found.map(|entry| entry.found.revisions.lease));
+        if named.len() > ranges.len() + EXPIRED_MAX.get() {
+            return self.expire_oldest(usize::MAX);
+        }
+        for command in commands {
+            match command {
+                Command::Grant { lease, .. } | Command::Revoke { lease } => named.push(*lease),
+                Command::Renew { leases } => named.extend(leases),
+                _ => {}
+            }
+            for op in command.blocks().iter().flat_map(Block::ops) {
+                if let Op::Put { lease: LeaseOption::Lease(lease), .. } = op {
+                    named.push(*lease);
+                }
+            }
+        }
+        for id in named {
+            while self.is_overdue(id) {
+                self.expire(id);
+            }
+        }
+    }
+
+    /// Applies the first `count` commands of an envelope. The store has deferred the others.
+    pub fn apply(&mut self, envelope: &Envelope<'_>, count: usize) -> Results {
+        self.expire_named(&envelope.commands);
         let mut results = Results::new();
-        for command in &envelope.commands {
-            results.push(self.apply_command(envelope.idempotency_key, command));
+        // No simulated command exceeds the limit of a long envelope.
+        for command in envelope.commands.iter().take(if envelope.is_long { usize::MAX } else { count }) {
+            results.push(match self.auth.authorize(envelope.identity, command) {
+                Ok(()) => self.apply_command(envelope.idempotency_key, command),
+                Err(denial) => CommandResult { revision: self.revision, result: Err(denial.into()) },
+            });
             if matches!(command, Command::Script(_)) && !results[results.len() - 1].has_succeeded() {
                 break;
             }
@@ -220,9 +276,11 @@ impl Model {
                     })
                     .collect(),
             )),
-            Command::Auth(_) | Command::IssueToken(_) | Command::RenewTokens(_) | Command::RevokeToken(_) => {
-                unreachable!("the store's own tests cover users")
+            Command::Auth(change) => {
+                self.auth.change(*change.clone())?;
+                Ok(Output::SettingsChanged)
             }
+            Command::IssueToken(_) | Command::RenewTokens(_) | Command::RevokeToken(_) => Ok(Output::SettingsChanged),
             Command::Alarm { member } => {
                 self.has_alarm = member.is_some();
                 Ok(Output::SettingsChanged)
@@ -243,42 +301,40 @@ impl Model {
     }
 
     fn transact(&mut self, now: Timestamp, blocks: &[Block<'_>]) -> Result<Output, ApplyError> {
-        let before = self.clone();
+        let before = (self.leases.clone(), self.chosen_leases);
         let mut draft = Draft { keys: self.newest.clone(), changed: Vec::new() };
-        let succeeded = holds_all(&before.newest, &blocks[0]);
-        match self.run_block(now, (blocks, 0), succeeded, &before, &mut draft) {
+        let succeeded = holds_all(&self.newest, &blocks[0]);
+        match self.run_block(now, (blocks, 0), succeeded, &mut draft) {
             Ok(result) => {
                 self.commit(draft);
                 Ok(Output::Txn(result))
             }
             Err(error) => {
-                *self = before;
+                (self.leases, self.chosen_leases) = before;
                 Err(error)
             }
         }
     }
 
-    /// Runs one branch of a block. `before` is the state before the whole transaction. Operations
-    /// see the draft.
+    /// Runs one branch of a block. Operations see the draft, and the keys of the model stay as they are.
     fn run_block(
         &mut self,
         now: Timestamp,
         (blocks, nth): (&[Block<'_>], usize),
         succeeded: bool,
-        before: &Model,
         draft: &mut Draft,
     ) -> Result<TxnResult, ApplyError> {
         let mut results = Vec::new();
         for op in if succeeded { &blocks[nth].then } else { &blocks[nth].or_else } {
             results.push(match op {
                 Op::Txn(later) | Op::Step(later) => {
-                    let seen = if let Op::Step(_) = op { &draft.keys } else { &before.newest };
+                    let seen = if let Op::Step(_) = op { &draft.keys } else { &self.newest };
                     let succeeded = holds_all(seen, &blocks[*later as usize]);
-                    OpResult::Txn(self.run_block(now, (blocks, *later as usize), succeeded, before, draft)?)
+                    OpResult::Txn(self.run_block(now, (blocks, *later as usize), succeeded, draft)?)
                 }
                 Op::Get(query @ Query { revision: Some(revision), .. }) => {
-                    before.check_revision(*revision)?;
-                    OpResult::Got(read(before.all_at(*revision), query))
+                    self.check_revision(*revision)?;
+                    OpResult::Got(read(self.all_at(*revision), query))
                 }
                 Op::Get(query) => {
                     OpResult::Got(read(draft.keys.iter().map(|(key, found)| (key.clone(), found.clone())), query))
@@ -430,6 +486,20 @@ impl Model {
     /// Returns all keys at a revision.
     pub fn all_at(&self, revision: u64) -> Vec<(Vec<u8>, KeyValue)> {
         self.versions.keys().filter_map(|key| Some((key.clone(), self.get_at(key, revision)?))).collect()
+    }
+
+    /// Returns the changes of `keys` between two positions.
+    pub fn events(&self, keys: &KeyRange<'_>, positions: &Range<WatchPosition>) -> Vec<Event> {
+        let mut events = Vec::new();
+        for (&revision, changed) in self.changed.range(positions.start.revision..=positions.end.revision) {
+            for (offset, key) in changed.iter().enumerate() {
+                if positions.contains(&WatchPosition { revision, offset }) && keys.contains(key) {
+                    let (before, after) = (self.get_at(key, revision - 1), self.get_at(key, revision));
+                    events.push(Event { revision, number: offset + 1, key: key.clone().into(), before, after });
+                }
+            }
+        }
+        events
     }
 
     /// Returns the changes since a revision, in order, including compacted versions.

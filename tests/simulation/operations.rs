@@ -1,37 +1,32 @@
 //! Clients that use the whole data model: transactions, deletions, counters, leases, lists,
-//! historical reads, retries and watches. The oracle compares each result with its model.
+//! historical reads, retries and pipelines. The oracle compares each result with its model.
 
 use std::time::Duration;
 
 use fastrand::Rng;
 use raftkv_kv::store::{CommandResult, Output};
-use raftkv_kv::testing::caller;
 use raftkv_kv::{
-    ApplyError, Block, Compare, Consistency, Error, KeyRange, LeaseOption, Op, Operand, Order, OrderBy, Query,
-    Relation, Revisioned, Service, WatchPosition,
+    ApplyError, Block, Compare, Consistency, Error, KeyRange, LeaseOption, Op, OpResult, Operand, Order, OrderBy, Page,
+    Query, Relation, Revisioned, Service, rest_after,
 };
 use tokio::time::{sleep, timeout};
 
 use crate::faults::pick;
 use crate::model::clear_expiries;
+use crate::users::caller;
 use crate::world::{Millis, Shared, lock};
 
-/// Few keys, to cause contention. Other clients do not use them.
+/// Few keys, to cause contention.
 const KEYS: [&[u8]; 5] = [b"m/a", b"m/b", b"m/c", b"m/n", b"m/o"];
 const VALUES: [&[u8]; 4] = [b"", b"one", b"7", b"\xff"];
 pub const PAUSE_MILLIS: Millis = 300;
 pub const CLIENT_TIMEOUT: Duration = Duration::from_secs(8);
-const WAKE_TIMEOUT: Duration = Duration::from_millis(200);
 
-/// Starts some clients and a watcher. They stop at the time `until`.
+/// Starts some clients. They stop at the time `until`.
 pub fn start(world: &Shared, clients: u64, until: Millis) {
     for _ in 0..clients {
         let (world, rng) = (world.clone(), lock(world).rng.fork());
         tokio::spawn(async move { operate(&world, until, rng).await });
-    }
-    if clients > 0 {
-        let (watched, rng) = (world.clone(), lock(world).rng.fork());
-        tokio::spawn(async move { watch(&watched, until, rng).await });
     }
 }
 
@@ -41,7 +36,7 @@ pub async fn service(world: &Shared, until: Millis, rng: &mut Rng) -> Option<Ser
 }
 
 /// Returns a random running host, its generation and its service, or `None` if the run is over.
-async fn process(world: &Shared, until: Millis, rng: &mut Rng) -> Option<(u64, u64, Service)> {
+pub async fn process(world: &Shared, until: Millis, rng: &mut Rng) -> Option<(u64, u64, Service)> {
     loop {
         {
             let world = lock(world);
@@ -65,7 +60,7 @@ async fn operate(world: &Shared, until: Millis, mut rng: Rng) {
         sleep(Duration::from_millis(rng.u64(1..2 * PAUSE_MILLIS))).await;
         let Some(service) = service(world, until, &mut rng).await else { return };
         let known = lock(world).oracle.acknowledged_index();
-        let kind = rng.u32(0..10);
+        let kind = rng.u32(0..12);
         let outcome = match kind {
             0..5 => {
                 // A client that got no response retries the same request.
@@ -87,6 +82,8 @@ async fn operate(world: &Shared, until: Millis, mut rng: Rng) {
             8 => timeout(CLIENT_TIMEOUT, service.session(&caller()).renew(rng.u64(1..4), None))
                 .await
                 .map(|renewed| renewed.map(|_| 0).map_err(|error| error.value)),
+            9 => timeout(CLIENT_TIMEOUT, send_pipeline(world, &service, &mut rng)).await,
+            10 => timeout(CLIENT_TIMEOUT, transact_during_expiry(world, &service, &mut rng)).await,
             _ => {
                 let oldest = lock(world).oracle.model().revision.saturating_sub(rng.u64(0..200));
                 let compacted = timeout(CLIENT_TIMEOUT, service.session(&caller()).compact(oldest, None)).await;
@@ -109,8 +106,8 @@ fn random_key(rng: &mut Rng) -> &'static [u8] {
     pick(rng, &KEYS)
 }
 
-/// Returns some of the keys that only these clients use.
-fn random_keys(rng: &mut Rng) -> KeyRange<'static> {
+/// Returns some of the keys of these clients.
+pub fn random_keys(rng: &mut Rng) -> KeyRange<'static> {
     match rng.u32(0..3) {
         0 => KeyRange::Prefix(b"m/"[..].into()),
         1 => KeyRange::Span { start: random_key(rng).into(), end: Some(b"m/o"[..].into()) },
@@ -205,6 +202,14 @@ async fn transact(world: &Shared, service: &Service, seed: u8, once: Option<&[u8
     Ok(if once.is_some() { 0 } else { at.index })
 }
 
+/// Lets all keys expire at once, which may take several entries, and sends a transaction meanwhile.
+async fn transact_during_expiry(world: &Shared, service: &Service, rng: &mut Rng) -> Result<u64, Error> {
+    let lease = LeaseOption::TtlMillis(1);
+    let then = KEYS.map(|key| Op::Put { key: key.into(), value: Some(b"7".into()), lease, prev: false }).into();
+    service.session(&caller()).transact(vec![Block { then, ..Block::default() }], None).await?;
+    transact(world, service, rng.u8(..), None).await
+}
+
 /// Reads current or historical keys with random options. Returns the applied index if the read must
 /// include all earlier writes.
 async fn read(world: &Shared, service: &Service, rng: &mut Rng) -> Result<u64, Error> {
@@ -212,12 +217,14 @@ async fn read(world: &Shared, service: &Service, rng: &mut Rng) -> Result<u64, E
     let revision = rng.bool().then(|| newest.saturating_sub(rng.u64(0..50)).max(1));
     let consistency = pick(rng, &[Consistency::Linearizable, Consistency::Linearizable, Consistency::Stale]);
     let query = Query { revision, ..random_query(rng) };
-    let outcome = service.session(&caller()).list(query.clone(), consistency).await;
-    let outcome = outcome.map(|Revisioned { header: at, value: list }| {
-        lock(world).oracle.listed(&query, list.revision, &list.page);
-        at.index
-    });
-    let outcome = outcome.map_err(|error| error.value);
+    let outcome = match rng.u32(0..3) {
+        0 => read_parts(world, service, Query { order: Order::default(), ..query }, consistency).await,
+        1 => read_pages(world, service, Query { order: Order::default(), ..query }, consistency).await,
+        _ => service.session(&caller()).range(query.clone(), consistency).await.map_err(Error::from).map(|list| {
+            lock(world).oracle.listed(&query, list.value.revision, &list.value.page);
+            list.header.index
+        }),
+    };
     match outcome {
         Ok(_) if consistency == Consistency::Stale => Ok(0),
         // The revision was compacted, or this member is behind.
@@ -226,51 +233,72 @@ async fn read(world: &Shared, service: &Service, rng: &mut Rng) -> Result<u64, E
     }
 }
 
-/// Watches all changes, and switches members without missing an event.
-async fn watch(world: &Shared, until: Millis, mut rng: Rng) {
-    let range = KeyRange::Prefix(b"m/"[..].into());
-    let (mut next, mut seen) = (WatchPosition::start_of(2), Vec::new());
-    while let Some((host, generation, service)) = process(world, until, &mut rng).await {
-        // A joining member may not catch up in time, and a stopping one rejects at once.
-        let Ok(resumed) = service.session(&caller()).resume(range.clone(), next).await else {
-            sleep(Duration::from_millis(20)).await;
-            continue;
-        };
-        let mut watcher = resumed.value;
-        let leaves_at = lock(world).now() + rng.u64(100..5000);
-        let mut missed = 0;
-        while lock(world).now() < leaves_at {
-            match watcher.read() {
-                Ok(found) => {
-                    if found.events.first().is_some_and(|first| first.revision <= missed) {
-                        let why = format!("host {host} does not wake a watcher for revision {missed}");
-                        return lock(world).oracle.fail(why);
-                    }
-                    next = found.events.last().map_or(next, |last| last.position());
-                    seen.extend(
-                        found.events.into_iter().map(|event| (event.revision, event.key, event.before, event.after)),
-                    );
-                }
-                Err(ApplyError::Compacted { oldest, .. }) => {
-                    lock(world).oracle.watched(&seen);
-                    (next, seen) = (WatchPosition::start_of(oldest), Vec::new());
-                    break;
-                }
-                Err(error) => return lock(world).oracle.fail(format!("a watch fails: {error}")),
-            }
-            // A change must wake the watcher in time, unless the process exits or is frozen.
-            missed = 0;
-            if timeout(WAKE_TIMEOUT, watcher.changed()).await.is_err() {
-                let revision = service.position().revision;
-                let is_asleep = timeout(WAKE_TIMEOUT, watcher.changed()).await.is_err();
-                let world = lock(world);
-                let is_undisturbed =
-                    world.process(host, generation).is_some_and(|process| !process.was_frozen && !process.stopping);
-                if is_asleep && is_undisturbed {
-                    missed = revision;
-                }
-            }
-        }
+/// Reads a range in parts, as a long response does. Returns the applied index.
+async fn read_parts(
+    world: &Shared,
+    service: &Service,
+    query: Query<'static>,
+    consistency: Consistency,
+) -> Result<u64, Error> {
+    let Revisioned { header, value: mut parts } = service.session(&caller()).parts(query.clone(), consistency).await?;
+    let mut whole = Page::default();
+    while let Some(part) = parts.next().await {
+        append(&mut whole, part?);
     }
-    lock(world).oracle.watched(&seen);
+    lock(world).oracle.listed(&query, query.revision.unwrap_or(header.revision), &whole);
+    Ok(header.index)
+}
+
+/// Reads a range page by page, as a client with a cursor does. Returns the first applied index.
+async fn read_pages(
+    world: &Shared,
+    service: &Service,
+    query: Query<'static>,
+    consistency: Consistency,
+) -> Result<u64, Error> {
+    let Revisioned { header, value: first } = service.session(&caller()).list(query.clone(), consistency).await?;
+    let mut whole = first.page;
+    while let Some(rest) = rest_after(Query { revision: Some(first.revision), ..query.clone() }, &whole) {
+        append(&mut whole, service.session(&caller()).list(rest, consistency).await?.value.page);
+    }
+    lock(world).oracle.listed(&query, first.revision, &whole);
+    Ok(header.index)
+}
+
+fn append(whole: &mut Page, next: Page) {
+    whole.entries.extend(next.entries);
+    whole.more = next.more;
+    whole.count = whole.count.or(next.count);
+}
+
+/// Sends a pipeline that increments, reads and finally deletes a counter of its own. The operations
+/// must run in order, however they are batched or deferred.
+async fn send_pipeline(world: &Shared, service: &Service, rng: &mut Rng) -> Result<u64, Error> {
+    let key = format!("counter/{}", rng.u64(..)).into_bytes();
+    let counter = KeyRange::One(key[..].into());
+    let caller = caller();
+    let mut pipeline = service.session(&caller).pipeline();
+    let (mut increments, mut expected) = (0, Vec::new());
+    for _ in 0..rng.u32(2..8) {
+        let mut then = vec![Op::Get(Query::new(counter.clone())), Op::Get(random_query(rng))];
+        expected.push(increments);
+        if rng.u32(0..4) > 0 {
+            then.push(Op::Add { key: key[..].into(), by: 1 });
+            increments += 1;
+        }
+        pipeline.push(vec![Block { then, ..Block::default() }]);
+    }
+    pipeline.push(vec![Block { then: vec![Op::Delete { keys: counter, prev: false }], ..Block::default() }]);
+    for expected in expected {
+        let Some(Ok(result)) = pipeline.next().await else { return Err(Error::Unknown) };
+        let found = match &result.results[0] {
+            OpResult::Got(page) => Some(page.entries.first().map_or(0, |entry| entry.found.revisions.version)),
+            _ => None,
+        };
+        lock(world)
+            .oracle
+            .expect(found == Some(expected), || format!("a pipeline sees {found:?} of its {expected} writes"));
+    }
+    pipeline.next().await;
+    Ok(0)
 }

@@ -5,21 +5,22 @@
 //! itself.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
 use protobuf::Message as _;
 use raft::eraftpb::{ConfChangeType, ConfChangeV2, Entry, EntryType, Message, MessageType};
-use raftkv_kv::command::Command;
-use raftkv_kv::command::Envelope;
-use raftkv_kv::store::{CommandResult, KeyValue, Page, State};
-use raftkv_kv::{Block, Header, Query};
-use raftkv_log::channel::{Commit, RequestId};
+use raftkv_kv::store::{CommandResult, Page, State};
+use raftkv_kv::{Block, Event, Header, KeyRange, Query, WatchPosition};
+use raftkv_log::channel::Commit;
 use raftkv_log::cluster::{BOOTSTRAP, ClusterId, LogPosition};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
+use crate::auth_model::AuthModel;
 use crate::model::{self, Model};
+use crate::reference::Reference;
 
 #[derive(Default)]
 pub struct Oracle {
@@ -50,8 +51,6 @@ pub struct Oracle {
     acknowledged_index: u64,
     /// The writes of each value.
     writes: BTreeMap<Bytes, Writes>,
-    /// Size of the state machine's deduplication window, per member.
-    window: u64,
     /// Membership changes that a leader sent, by index and term.
     changes: BTreeMap<LogPosition, ConfChangeV2>,
     voters: BTreeSet<u64>,
@@ -85,19 +84,13 @@ struct StateHashes {
     log: u64,
 }
 
-#[derive(Default)]
-struct NewestBoot {
-    boot: u64,
-    /// The highest request counter of that boot.
-    highest: u64,
-}
-
 struct Committed {
     term: u64,
     /// The lowest term in which a node knew that the entry is committed.
     known_in: u64,
     hash: u64,
     revision: u64,
+    writes: u64,
 }
 
 /// What is known about the writes of one value. A client may write the same value again.
@@ -110,48 +103,9 @@ struct Writes {
     acknowledged: Vec<Header>,
 }
 
-/// The expected state: every command applied once, in the order of the log.
-#[derive(Default)]
-struct Reference {
-    model: Model,
-    seen: BTreeSet<RequestId>,
-    /// The newest boot of each member.
-    newest: BTreeMap<u64, NewestBoot>,
-    /// The command results of each entry.
-    results: BTreeMap<u64, Vec<CommandResult>>,
-}
-
-impl Reference {
-    /// Applies a command unless it is a duplicate. `window` is the size of the deduplication
-    /// window. Returns the value of a plain write.
-    fn apply(&mut self, index: u64, request: RequestId, command: &Bytes, window: u64) -> Option<Bytes> {
-        let NewestBoot { boot, highest } = self.newest.entry(request.node).or_default();
-        // The process of an older boot is gone. The state machine skips its remaining writes.
-        if request.boot < *boot {
-            return None;
-        }
-        if request.boot > *boot {
-            (*boot, *highest) = (request.boot, 0);
-        }
-        // The state machine also skips writes that are older than its window.
-        if request.counter + window <= *highest || !self.seen.insert(request) {
-            return None;
-        }
-        *highest = request.counter.max(*highest);
-        let decoded = Envelope::decode(command).expect("the leader has checked the command");
-        let result = self.model.apply(&decoded);
-        self.results.entry(index).or_default().extend(result);
-        let (None, [Command::Put { value, .. }]) = (decoded.idempotency_key, &decoded.commands[..]) else {
-            return None;
-        };
-        Some(command.slice_ref(value))
-    }
-}
-
 impl Oracle {
-    /// `window` is the size of the state machine's deduplication window, per member.
-    pub fn new(window: u64) -> Self {
-        Oracle { window, base: BOOTSTRAP.index, ..Oracle::default() }
+    pub fn new() -> Self {
+        Oracle { base: BOOTSTRAP.index, ..Oracle::default() }
     }
 
     /// Forgets the old cluster, and checks a new one that starts from `state` with these keys.
@@ -162,8 +116,8 @@ impl Oracle {
             cluster_id: Some(cluster_id),
             base: state.applied(),
             permanent_keys,
-            reference: Reference { model: Model::restored(state), ..Reference::default() },
-            ..Oracle::new(self.window)
+            reference: Reference::restored(state),
+            ..Oracle::new()
         };
     }
 
@@ -200,6 +154,11 @@ impl Oracle {
     /// Returns the number of entries known to be committed.
     pub fn commits(&self) -> usize {
         self.committed.len()
+    }
+
+    /// Returns the number of writes that are committed after an entry.
+    pub fn writes_after(&self, index: u64) -> u64 {
+        self.committed.iter().skip(index.saturating_sub(self.base) as usize).map(|entry| entry.writes).sum()
     }
 
     pub fn elections(&self) -> usize {
@@ -356,12 +315,10 @@ impl Oracle {
         if index > self.last() {
             self.expect(index == self.last() + 1, || format!("entry {index} is committed before {}", index - 1));
             let none = raftkv_log::channel::Writes::none();
-            self.reference.model.begin_entry(&raftkv_log::Entry::new(index, entry_term, what.unwrap_or(&none)));
-            for (request, command) in what.iter().flat_map(|writes| writes.iter()) {
-                self.apply(index, entry_term, request, &Bytes::copy_from_slice(command));
-            }
+            self.apply(LogPosition { index, term: entry_term }, what.unwrap_or(&none));
             let revision = self.reference.model.revision;
-            self.committed.push(Committed { term: entry_term, known_in: term.max(entry_term), hash, revision });
+            let writes = what.map_or(0, |writes| writes.count() as u64);
+            self.committed.push(Committed { term: entry_term, known_in: term.max(entry_term), hash, revision, writes });
             self.change(index, entry_term);
             return;
         }
@@ -441,11 +398,15 @@ impl Oracle {
         self.base + self.committed.len() as u64
     }
 
-    fn apply(&mut self, index: u64, term: u64, request: RequestId, command: &Bytes) {
-        let Some(value) = self.reference.apply(index, request, command, self.window) else { return };
-        let written = Header { index, term, revision: self.reference.model.revision };
-        self.writes.entry(value.clone()).or_default().applied.push(written);
-        self.check_count(&value);
+    fn apply(&mut self, position: LogPosition, writes: &raftkv_log::channel::Writes) {
+        let written = match self.reference.apply(position, writes) {
+            Ok(written) => written,
+            Err(why) => return self.fail(why),
+        };
+        for (value, header) in written {
+            self.writes.entry(value.clone()).or_default().applied.push(header);
+            self.check_count(&value);
+        }
     }
 
     /// A client sends a write.
@@ -505,7 +466,8 @@ impl Oracle {
             let leases = leases.map(|(id, lease)| (id, (lease.ttl_millis, lease.is_of_key, lease.deadline_millis)));
             let expected =
                 model.leases.iter().map(|(id, lease)| (*id, (lease.ttl_millis, lease.is_of_key, lease.deadline)));
-            let same = (state.compacted(), state.time()) == (model.compacted, model.time)
+            let same = self.reference.may_be_compacted_to(state.compacted())
+                && state.time() == model.time
                 && leases.eq(expected)
                 && state.len() == model.newest.len()
                 && state.iter().all(|(key, found)| Some(&found) == model.newest.get(key));
@@ -515,6 +477,11 @@ impl Oracle {
 
     pub fn model(&self) -> &Model {
         &self.reference.model
+    }
+
+    /// Returns the users and roles after an entry.
+    pub fn auth_at(&self, index: u64) -> &AuthModel {
+        self.reference.auth.range(..=index).next_back().expect("index 0 is listed").1
     }
 
     /// Returns the highest index that a client knows.
@@ -549,21 +516,17 @@ impl Oracle {
         self.expect(*page == expected, || format!("{query:?} at revision {revision} finds {page:?}, not {expected:?}"));
     }
 
-    /// Checks the sequence of changes that a watcher of the `m/` prefix saw.
-    pub fn watched(&mut self, seen: &[(u64, Bytes, Option<KeyValue>, Option<KeyValue>)]) {
-        let (Some(first), Some(last)) = (seen.first(), seen.last()) else { return };
-        let mut expected = self.reference.model.changes(first.0);
-        expected.retain(|(revision, key, ..)| *revision <= last.0 && key.starts_with(b"m/"));
-        // Compaction discards the versions before its revision.
-        let compactions = &self.reference.model.compactions;
-        let same = expected.len() == seen.len()
-            && expected.iter().zip(seen).all(|(expected, (revision, key, before, after))| {
-                (expected.0, &expected.1[..], &expected.3) == (*revision, &key[..], after)
-                    && (expected.2 == *before || before.is_none() && compactions.contains(revision))
-            });
-        self.expect(same, || {
-            format!("a watcher misses or duplicates changes between revisions {} and {}", first.0, last.0)
-        });
+    /// Checks the events that a watcher of `keys` got between two positions.
+    pub fn watched(&mut self, keys: &KeyRange<'_>, positions: Range<WatchPosition>, events: &[Event]) {
+        let model = &self.reference.model;
+        let mut expected = model.events(keys, &positions);
+        for (expected, found) in expected.iter_mut().zip(events) {
+            // Compaction discards the versions before its revision.
+            if found.before.is_none() && model.compactions.contains(&found.revision) {
+                expected.before = None;
+            }
+        }
+        self.expect(events == expected, || format!("a watcher of {positions:?} gets {events:?}, not {expected:?}"));
     }
 
     /// A client was told that its write is applied.

@@ -10,8 +10,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use fastrand::Rng;
-use raftkv_kv::testing::caller;
 use raftkv_kv::{Block, Error, LeaseOption, Op, PipelineError, Service};
+use raftkv_net::rare_paths::mark_reached;
 use raftkv_redis::testing::{Reply, run_programs};
 use tokio::task::JoinSet;
 use tokio::time::sleep;
@@ -21,6 +21,7 @@ use crate::faults::{Parameters, pick};
 use crate::model::Model;
 use crate::operations::service;
 use crate::redis_model::{COMMANDS, Keys, normalize};
+use crate::users::caller;
 use crate::world::{Millis, Shared, lock, run_while};
 
 const DATABASE: u8 = 1;
@@ -186,7 +187,11 @@ pub async fn check_turn(world: &Shared, parameters: &Parameters) {
     let commit_millis = 10 + 4 * (parameters.latency + parameters.jitter) + 2 * parameters.sync_millis;
     run_while(world, 10, |world| !script.is_finished() && world.now() < began + 8 * commit_millis).await;
     let is_done = script.is_finished() && script.await.is_ok_and(|results| results[0].is_ok());
-    if !is_done && service.leadership() == before {
+    if service.leadership() != before {
+        return;
+    }
+    mark_reached("probe: a script gets its turn");
+    if !is_done {
         lock(world).oracle.fail(format!("plain writers have starved a script for {} ms", 8 * commit_millis));
     }
 }

@@ -1,6 +1,5 @@
 //! Runs one seed, from its parameters to its [`RunResult`], or many seeds.
 
-use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -9,15 +8,16 @@ use std::time::{Duration, Instant};
 use fastrand::Rng;
 use raftkv_kv::Consistency;
 use raftkv_log::cluster::{Member, Profile};
-use raftkv_log::replica;
 use raftkv_log::status::Queues;
+use raftkv_net::rare_paths::{set_threshold_seed, take_reached};
 
 use crate::archive;
 use crate::clients::{self, read, write};
 use crate::faults::{self, Parameters};
+use crate::reached::{Counts, add_counts, unreached};
 use crate::settings::Settings;
 use crate::world::{Millis, Shared, World, lock, run_until, run_while};
-use crate::{costs, expiry, locks, operations, panics, programs, progress};
+use crate::{blocking, costs, expiry, jobs, locks, operations, panics, programs, progress, users, watchers};
 
 /// After the faults end, the cluster must work again within this time.
 pub const RECOVERY_MILLIS_MAX: Millis = 60_000;
@@ -35,20 +35,6 @@ pub struct RunResult {
     pub commits: usize,
     pub terms: usize,
     pub counts: Counts,
-}
-
-/// How often each situation that the faults must cause was reached.
-pub type Counts = BTreeMap<&'static str, u64>;
-
-/// A batch with this much time with faults must reach every counted situation.
-const COVERAGE_MILLIS_MIN: Millis = 100 * 300_000;
-
-pub fn add_counts(total: &mut Counts, run: &Counts) {
-    run.iter().for_each(|(name, count)| *total.entry(name).or_default() += count);
-}
-
-pub fn unreached(counts: &Counts) -> Vec<&'static str> {
-    counts.iter().filter(|(_, count)| **count == 0).map(|(name, _)| *name).collect()
 }
 
 impl RunResult {
@@ -82,9 +68,16 @@ impl RunResult {
 pub fn run(seed: u64, fault_millis: Millis, keep_events: bool) -> RunResult {
     let mut rng = Rng::with_seed(seed);
     let parameters = Parameters::random(&mut rng);
-    replica::set_window_size(parameters.window);
-    run_scenario(rng.u64(..), parameters.settings.clone(), keep_events, async |world| {
-        bootstrap_cluster(&mut lock(world), &parameters);
+    run_with(rng, &parameters, fault_millis, keep_events)
+}
+
+/// Like [`run`], with these parameters.
+pub fn run_with(mut rng: Rng, parameters: &Parameters, fault_millis: Millis, keep_events: bool) -> RunResult {
+    set_threshold_seed(parameters.threshold_seed);
+    users::HAS_USERS.set(parameters.users > 0);
+    let result = run_scenario(rng.u64(..), parameters.settings.clone(), keep_events, async |world| {
+        bootstrap_cluster(&mut lock(world), parameters);
+        blocking::slow_down(rng, parameters.blocking_millis);
         faults::inject_until(&mut lock(world), parameters.clone(), fault_millis);
         clients::start(world, parameters.client_load, fault_millis);
         operations::start(world, parameters.operations, fault_millis);
@@ -92,20 +85,29 @@ pub fn run(seed: u64, fault_millis: Millis, keep_events: bool) -> RunResult {
             archive::start(world, fault_millis);
             expiry::start(world, fault_millis);
             programs::start(world, fault_millis);
+            watchers::start(world, fault_millis);
+        }
+        if parameters.users > 0 {
+            users::start(world, parameters.users, fault_millis);
+        }
+        if parameters.contenders > 0 {
+            jobs::start(world, fault_millis);
         }
         locks::start(world, parameters.contenders, fault_millis);
         progress::watch(&mut lock(world), fault_millis);
         run_until(world, fault_millis).await;
-        faults::repair(&mut lock(world), &parameters);
+        raftkv_net::blocking::in_place();
+        faults::repair(&mut lock(world), parameters);
         check_recovery(world, parameters.client_load.keys).await;
-        costs::check_steady_load(world, &parameters).await;
+        costs::check_steady_load(world, parameters).await;
         progress::check_slow_disks(world, parameters.sync_millis).await;
         check_recovery(world, parameters.client_load.keys).await;
         faults::check_addition(world).await;
-        programs::check_turn(world, &parameters).await;
-        expiry::check_latest(world, &parameters).await;
+        programs::check_turn(world, parameters).await;
+        expiry::check_latest(world, parameters).await;
         check_recovery(world, parameters.client_load.keys).await;
-    })
+    });
+    RunResult { counts: take_reached(), ..result }
 }
 
 /// Runs a scenario in a new world on this thread, and then checks the client history.
@@ -286,6 +288,10 @@ fn outcome(world: &Shared) -> RunResult {
 pub struct Batch {
     /// The simulation, with the parameters of [`run`].
     pub run: fn(u64, Millis, bool) -> RunResult,
+    /// The situations that the batch must reach, besides those that its runs report with a 0.
+    pub required: Counts,
+    /// A batch with less time with faults may miss some of them.
+    pub required_millis_min: Millis,
     pub first_seed: u64,
     pub seeds_max: u64,
     /// After the deadline, no new seeds start once `seeds_min` have started.
@@ -306,7 +312,9 @@ pub fn run_batch(batch: &Batch) {
     let (next, done, simulated, operations) =
         (AtomicU64::new(first_seed), AtomicU64::new(0), AtomicU64::new(0), AtomicU64::new(0));
     let began = Instant::now();
-    let (failures, counts) = (std::sync::Mutex::new(Vec::new()), std::sync::Mutex::new(Counts::new()));
+    let (failures, counts) = (std::sync::Mutex::new(Vec::new()), std::sync::Mutex::new(batch.required.clone()));
+    // The first seed that has reached each situation.
+    let examples = std::sync::Mutex::new(Counts::new());
     std::thread::scope(|scope| {
         for _ in 0..threads {
             scope.spawn(|| {
@@ -322,6 +330,9 @@ pub fn run_batch(batch: &Batch) {
                     simulated.fetch_add(outcome.simulated_millis, Ordering::Relaxed);
                     operations.fetch_add(outcome.operations as u64, Ordering::Relaxed);
                     add_counts(&mut counts.lock().expect("no panic"), &outcome.counts);
+                    for (name, _) in outcome.counts.iter().filter(|(_, count)| **count > 0) {
+                        examples.lock().expect("no panic").entry(name).or_insert(seed);
+                    }
                     if batch.print_digests {
                         println!("seed {seed} digest {:016x}", outcome.digest);
                     }
@@ -338,7 +349,10 @@ pub fn run_batch(batch: &Batch) {
         }
     });
     let (failures, counts) = (failures.into_inner().expect("no panic"), counts.into_inner().expect("no panic"));
-    counts.iter().for_each(|(name, count)| println!("{count:>8} {name}"));
+    for (name, count) in &counts {
+        let example = examples.lock().expect("no panic").get(name).map(|seed| format!(" (seed {seed})"));
+        println!("{count:>8} {name}{}", example.unwrap_or_default());
+    }
     let done = done.into_inner();
     let (seconds, elapsed) = (simulated.into_inner() as f64 / 1000.0, began.elapsed().as_secs_f64());
     println!(
@@ -354,5 +368,8 @@ pub fn run_batch(batch: &Batch) {
         panic!("\n{}", outcome.report(*seed, fault_millis));
     }
     let unreached = unreached(&counts);
-    assert!(done * fault_millis < COVERAGE_MILLIS_MIN || unreached.is_empty(), "no seed has reached {unreached:?}");
+    assert!(
+        done * fault_millis < batch.required_millis_min || unreached.is_empty(),
+        "no seed has reached {unreached:?}"
+    );
 }

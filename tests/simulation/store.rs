@@ -187,7 +187,7 @@ fn step() -> impl Strategy<Value = Step> {
         2 => (0..900u64, prop::collection::vec(block(), 1..4))
             .prop_map(|(age_millis, blocks)| Step::Scripts { age_millis, blocks }),
         2 => (0..3u8, key(), value()).prop_map(|(id, key, value)| Step::Once { id, key, value }),
-        1 => any::<u64>().prop_map(|history_bytes_max| Step::Settings { history_bytes_max }),
+        1 => (32 << 20..u64::MAX).prop_map(|history_bytes_max| Step::Settings { history_bytes_max }),
         1 => prop::option::weighted(0.3, 0..3u64).prop_map(|member| Step::Alarm { member }),
         2 => (1..3u64, any::<bool>()).prop_map(|(terms, is_transferred)| Step::Election { terms, is_transferred }),
         1 => Just(Step::Restore),
@@ -329,11 +329,14 @@ fn check_replay(backup: &State, state: &State, model: &Model, times: &BTreeMap<u
 }
 
 /// Applies the steps to the store and to the model, and compares them after each one.
-fn check_steps(steps: &[Step]) {
+fn check_steps(threshold_seed: Option<u64>, steps: &[Step]) {
+    raftkv_net::rare_paths::set_threshold_seed(threshold_seed);
     let (mut state, mut model) = (Store::initial(1), Model::default());
     let (mut term, mut time) = (1, Timestamp::default());
     let (mut times, mut backup) = (BTreeMap::new(), None);
-    for (counter, step) in (1..).zip(steps) {
+    // The model does not know how many changes fit into a short history.
+    let first = [Step::Settings { history_bytes_max: u64::MAX }];
+    for (counter, step) in (1..).zip(first.iter().chain(steps)) {
         match *step {
             Step::Election { terms, .. } => term += terms,
             Step::Tick { clock_millis, unix_millis } => {
@@ -359,14 +362,13 @@ fn check_steps(steps: &[Step]) {
             let entry = Entry::new(state.applied() + 1, term, &writes);
             apply_entry(&mut state, &entry, entry.decode::<Store>().unwrap(), |output| results = output);
             model.begin_entry(&entry);
+            results.iter_mut().for_each(model::clear_expiries);
+            assert_eq!(results, model.apply(&envelope, results.len()));
+            check(&state, &model);
             if !results.is_empty() || envelope.commands.is_empty() {
                 break;
             }
-            check(&state, &model);
         }
-        results.iter_mut().for_each(model::clear_expiries);
-        assert_eq!(results, model.apply(&envelope));
-        check(&state, &model);
         times.extend((before + 1..=model.revision).map(|revision| (revision, model.time.unix_millis)));
         if matches!(step, Step::Backup) && state.journal().is_recording() {
             backup = Some(state.for_backup());
@@ -377,7 +379,8 @@ fn check_steps(steps: &[Step]) {
 }
 
 fn check_cases(cases: u32) {
-    proptest!(ProptestConfig::with_cases(cases), |(steps in prop::collection::vec(step(), 1..60))| check_steps(&steps));
+    let (seeds, steps) = (prop::option::weighted(0.8, any::<u64>()), prop::collection::vec(step(), 1..60));
+    proptest!(ProptestConfig::with_cases(cases), |(seed in seeds, steps in steps)| check_steps(seed, &steps));
 }
 
 #[test]

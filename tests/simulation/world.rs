@@ -10,7 +10,6 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
 use fastrand::Rng;
-use raftkv_log::replica::window_size;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, sleep_until};
 use xxhash_rust::xxh3::Xxh3;
@@ -109,7 +108,7 @@ impl World {
                 added: BTreeSet::new(),
                 removed: BTreeSet::new(),
                 net: Network::default(),
-                oracle: Oracle::new(window_size() as u64),
+                oracle: Oracle::new(),
                 history: History::new(),
                 paused_since: None,
                 paused_millis: 0,

@@ -2,12 +2,15 @@
 
 use std::cell::Cell;
 use std::future::pending;
+use std::time::Duration;
 
 use tokio::runtime::{Handle, RuntimeFlavor};
-use tokio::task::{JoinError, block_in_place, spawn_blocking};
+use tokio::task::{JoinError, block_in_place, spawn_blocking, yield_now};
+use tokio::time::sleep;
 
 thread_local! {
-    static IN_PLACE: Cell<bool> = const { Cell::new(false) };
+    /// Set if work runs on this thread. Returns the delay before or after one piece of it.
+    static IN_PLACE: Cell<Option<fn() -> Duration>> = const { Cell::new(None) };
 }
 
 /// Runs `work` on a thread that may block.
@@ -18,10 +21,22 @@ thread_local! {
 ///
 /// Panics if `work` does, or outside of a Tokio runtime.
 pub async fn run<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
-    if IN_PLACE.get() {
-        return work();
+    if let Some(delay) = IN_PLACE.get() {
+        // Boxed, so that the timers do not enlarge the futures of the server.
+        Box::pin(pause(delay())).await;
+        let output = work();
+        Box::pin(pause(delay())).await;
+        return output;
     }
     finished(spawn_blocking(work)).await
+}
+
+async fn pause(delay: Duration) {
+    if !delay.is_zero() {
+        sleep(delay).await;
+        // If the simulation has killed the process at this instant, its tasks are aborted first.
+        yield_now().await;
+    }
 }
 
 /// Runs `work`. If it is long, this thread first hands its other tasks to another one, so that the
@@ -34,7 +49,7 @@ pub fn offload<T>(is_long: bool, work: impl FnOnce() -> T) -> T {
 
 /// Drops a value on a thread that may block, because freeing it takes long.
 pub fn drop_later(value: impl Send + 'static) {
-    if !IN_PLACE.get() {
+    if IN_PLACE.get().is_none() {
         spawn_blocking(move || drop(value));
     }
 }
@@ -62,5 +77,11 @@ pub fn outcome<T>(ended: Result<T, JoinError>) -> Option<T> {
 /// disks never block.
 #[cfg(any(test, feature = "testing"))]
 pub fn in_place() {
-    IN_PLACE.set(true);
+    in_place_with_delay(|| Duration::ZERO);
+}
+
+/// Like [`in_place`], but other tasks run for `delay()` before and after each piece of work.
+#[cfg(any(test, feature = "testing"))]
+pub fn in_place_with_delay(delay: fn() -> Duration) {
+    IN_PLACE.set(Some(delay));
 }

@@ -6,7 +6,7 @@
 //! the port's memory [`Budget`].
 //!
 //! The crate also has the tools that all network code shares: [`Backoff`], [`KeyedLocks`],
-//! [`LogThrottle`] and [`blocking`].
+//! [`LogThrottle`] and [`blocking`]. The simulation controls the latter, and [`rare_paths`].
 
 mod acceptor;
 mod authority;
@@ -21,6 +21,7 @@ mod limits;
 mod log_throttle;
 mod open_connections;
 mod protocol;
+pub mod rare_paths;
 mod route;
 mod serve;
 mod socket;

@@ -5,7 +5,7 @@
 
 use raftkv_log::replica::startup::decision::WaitsFor;
 
-use crate::run::Counts;
+use crate::reached::Counts;
 use crate::world::World;
 
 /// Returns a count of 0 for each bold table cell.

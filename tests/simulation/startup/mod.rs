@@ -27,7 +27,8 @@ pub use self::flags::Mistake;
 use self::flags::Style;
 use crate::faults::pick;
 use crate::host::{Host, State};
-use crate::run::{Counts, RECOVERY_MILLIS_MAX, RunResult, add_counts, run_scenario, unreached};
+use crate::reached::{Counts, add_counts, unreached};
+use crate::run::{RECOVERY_MILLIS_MAX, RunResult, run_scenario};
 use crate::settings::Settings;
 use crate::world::{Millis, Shared, World, lock, run_until};
 

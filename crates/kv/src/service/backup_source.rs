@@ -59,7 +59,7 @@ impl BackupSource {
 
     /// Returns the limit with which to start the journal. It may grow as large as the history.
     pub fn journal_bytes_max(&self) -> u64 {
-        self.0.history_bytes_max.max(HISTORY_BYTES_MIN)
+        self.0.history_bytes_max.max(HISTORY_BYTES_MIN.get())
     }
 
     /// Returns the last record from [`BackupSource::replicate`].

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use raftkv_net::rare_paths::Threshold;
 use tokio::time::sleep;
 use tokio_util::task::AbortOnDropHandle;
 
@@ -11,8 +12,8 @@ use super::{Caller, Consistency, Error, Result, Service, Session};
 use crate::command::Query;
 use crate::store::{Page, Requirement, State, WorkLimit};
 
-const PART_KEYS_MAX: u64 = 1000;
-const PART_BYTES_MAX: usize = 256 << 10;
+const PART_KEYS_MAX: Threshold<u64> = Threshold { normal: 1000, tiny: 2 };
+const PART_BYTES_MAX: Threshold = Threshold { normal: 256 << 10, tiny: 120 };
 
 /// How often the charge for a copy of the state is updated.
 pub(super) const CHARGE_INTERVAL: Duration = Duration::from_millis(100);
@@ -74,11 +75,11 @@ impl Parts {
     /// Returns the next part, or `None` after the last one. Only the first part has the count.
     pub async fn next(&mut self) -> Option<std::result::Result<Page, Error>> {
         let rest = self.rest.take()?;
-        let part = Query { limit: rest.limit.min(PART_KEYS_MAX), ..rest.clone() };
+        let part = Query { limit: rest.limit.min(PART_KEYS_MAX.get()), ..rest.clone() };
         let copy = self.copy.clone();
         let read = move |current: Guarded<'_>, work_limit: &WorkLimit| {
             current.require(Requirement::Read(&part.keys))?;
-            copy.state.as_ref().expect("the copy is in use").read(&part, PART_BYTES_MAX, work_limit)
+            copy.state.as_ref().expect("the copy is in use").read(&part, PART_BYTES_MAX.get(), work_limit)
         };
         // All parts together are long work, so they take turns with those of other clients.
         let page = self.service.session(&self.caller).read_long(read).await.map(|page| page.value).map_err(Error::from);

@@ -169,7 +169,7 @@ impl Service {
             watchers: Arc::default(),
             renewals: Arc::default(),
             quota,
-            history_bytes_max: HISTORY_BYTES_MIN,
+            history_bytes_max: HISTORY_BYTES_MIN.get(),
             claims,
             logins: Logins::new(),
             may_bootstrap_auth: Arc::default(),

@@ -7,6 +7,8 @@
 
 use std::collections::VecDeque;
 
+use raftkv_net::rare_paths::Threshold;
+
 use super::quota::Reservation;
 use super::writes::{is_read_only, txn_command, txn_result};
 use super::{Consistency, Error, Session, TxnContext};
@@ -14,11 +16,11 @@ use crate::command::{Block, Command, Envelope, size_bytes};
 use crate::store::{ApplyError, Requirement, TxnResult};
 
 /// Size of a batch. A larger write is a batch of its own.
-const BATCH_BYTES_MAX: u64 = 1 << 20;
+const BATCH_BYTES_MAX: Threshold<u64> = Threshold { normal: 1 << 20, tiny: 150 };
 
 /// Commands in a batch that exceeded its work limit. A few of them may use up a long one, too, and
 /// the rest is then sent again.
-const LONG_BATCH_COMMANDS_MAX: usize = 64;
+const LONG_BATCH_COMMANDS_MAX: Threshold = Threshold { normal: 64, tiny: 1 };
 
 /// Why an operation in a pipeline failed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -185,7 +187,7 @@ impl<'a> Pipeline<'a> {
         let mut batch_bytes = size_bytes(&first);
         let mut fits = |operation: &mut Vec<Block<'_>>| {
             batch_bytes += size_bytes(operation);
-            !is_read_only(operation) && batch_bytes <= BATCH_BYTES_MAX
+            !is_read_only(operation) && batch_bytes <= BATCH_BYTES_MAX.get()
         };
         let mut next = Some(first);
         let mut commands = Vec::new();
@@ -220,7 +222,7 @@ impl<'a> Pipeline<'a> {
     async fn run_commands(&mut self, commands: &[Command<'_>]) -> Vec<Result<TxnResult, PipelineError>> {
         let (mut results, mut is_long) = (Vec::with_capacity(commands.len()), false);
         while let rest @ [_, ..] = &commands[results.len()..] {
-            let batch = if is_long { &rest[..rest.len().min(LONG_BATCH_COMMANDS_MAX)] } else { rest };
+            let batch = if is_long { &rest[..rest.len().min(LONG_BATCH_COMMANDS_MAX.get())] } else { rest };
             let outcome = match self.failure {
                 Some(failure) => Err(failure),
                 None => {

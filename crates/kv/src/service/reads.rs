@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 use raftkv_log::ClusterId;
+use raftkv_net::rare_paths::Threshold;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::session::{Guarded, attach_to_result};
@@ -11,7 +12,7 @@ use crate::command::to_bytes;
 use crate::store::{ApplyError, KeyCount, KeyValue, Page, Requirement, WorkLimit};
 
 /// Bytes of keys and values in one page of a list, unless the first entry is larger.
-const PAGE_BYTES_MAX: usize = 1 << 20;
+const PAGE_BYTES_MAX: Threshold = Threshold { normal: 1 << 20, tiny: 250 };
 
 /// The keys that match a query, and the revision at which they were read.
 #[derive(Debug, Clone)]
@@ -83,7 +84,7 @@ impl Session<'_> {
 
     /// Returns the first keys that match a query, up to 1 MiB.
     pub async fn list(&self, query: Query<'static>, consistency: Consistency) -> Result<List> {
-        self.read_keys(query, consistency, PAGE_BYTES_MAX).await
+        self.read_keys(query, consistency, PAGE_BYTES_MAX.get()).await
     }
 
     /// Returns all keys that match a query, or fails if they exceed the memory budget.

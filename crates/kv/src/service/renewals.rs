@@ -12,13 +12,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use raftkv_net::rare_paths::Threshold;
 use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
 
 const WAIT_MAX: Duration = Duration::from_millis(10);
 
 /// A batch of this many renewals goes ahead immediately.
-const BATCH_RENEWALS: usize = 8;
+const BATCH_RENEWALS: Threshold = Threshold { normal: 8, tiny: 2 };
 
 /// How long renewals are batched after two of them have overlapped.
 const BATCHING_TIME: Duration = Duration::from_millis(200);
@@ -64,14 +65,14 @@ impl Batching {
         let now = Instant::now();
         self.last_overlap = overlaps.then_some(now).or(self.last_overlap.filter(|last| now < *last + BATCHING_TIME));
         self.last_overlap?;
-        self.open.take_if(|batch| batch.due <= now || batch.renewals == BATCH_RENEWALS);
+        self.open.take_if(|batch| batch.due <= now || batch.renewals == BATCH_RENEWALS.get());
         let batch = self.open.get_or_insert_with(|| Batch {
             due: now + WAIT_MAX,
             renewals: 0,
             is_full: CancellationToken::new(),
         });
         batch.renewals += 1;
-        if batch.renewals == BATCH_RENEWALS {
+        if batch.renewals == BATCH_RENEWALS.get() {
             batch.is_full.cancel();
         }
         Some(batch.clone())
@@ -95,7 +96,7 @@ mod tests {
         };
         assert_eq!([wait_of(1).await, wait_of(1).await], [Duration::ZERO; 2]);
         assert_eq!([wait_of(2).await, wait_of(1).await], [WAIT_MAX; 2]);
-        assert_eq!(wait_of(BATCH_RENEWALS).await, Duration::ZERO);
+        assert_eq!(wait_of(BATCH_RENEWALS.get()).await, Duration::ZERO);
         advance(BATCHING_TIME).await;
         assert_eq!(wait_of(1).await, Duration::ZERO);
     }

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use raftkv_log::Rejection;
+use raftkv_net::rare_paths::{Threshold, mark_reached};
 use raftkv_net::{Account, Charge, SMALL_BYTES_MAX, blocking};
 use tokio_util::task::AbortOnDropHandle;
 
@@ -10,7 +11,8 @@ use super::{Caller, Error, KeyEntry, Revisioned, Service, ServiceStatus};
 use crate::store::{ApplyError, Cost, Denial, Requirement, State, WorkLimit};
 
 /// The limit of a read under the store's lock. It covers a page of 1,000 keys, or the largest value.
-const SHORT_READ: Cost = Cost { keys: 2500, bytes: 5 << 20 };
+const SHORT_READ_KEYS: Threshold = Threshold { normal: 2500, tiny: 2 };
+const SHORT_READ_BYTES: Threshold = Threshold { normal: 5 << 20, tiny: 200 };
 
 /// A result is in memory this many times while a front end encodes it.
 const RESULT_COPIES: usize = 2;
@@ -140,7 +142,7 @@ impl<'a> Session<'a> {
         &self,
         read: impl FnOnce(Guarded<'_>, &WorkLimit) -> Result<T, ApplyError>,
     ) -> Option<super::Result<T>> {
-        let work_limit = WorkLimit::new(SHORT_READ);
+        let work_limit = WorkLimit::new(Cost { keys: SHORT_READ_KEYS.get(), bytes: SHORT_READ_BYTES.get() });
         match self.read_local(|state| read(state, &work_limit)) {
             Err(Revisioned { value: Error::Apply(error), .. }) if error.exceeds_work_limit() => None,
             result => self.account().has_space(RESULT_COPIES * work_limit.spent().bytes).then_some(result),
@@ -185,6 +187,7 @@ impl<'a> Session<'a> {
         &self,
         read: Arc<impl Read<T>>,
     ) -> Result<(Revisioned<T>, usize), Revisioned<Error>> {
+        mark_reached("service: a long read uses a copy of the state");
         let permit = self.service.long_reads.acquire(self.account()).await;
         let state = self.service.log.read_stale(|store| store.state.clone());
         let bytes = self.account().budget().large_bytes_max() / RESULT_COPIES;

@@ -4,6 +4,7 @@ use std::borrow::Cow;
 use std::time::Duration;
 
 use bytes::Bytes;
+use raftkv_net::rare_paths::{Threshold, mark_reached};
 use smallvec::SmallVec;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::timeout;
@@ -26,7 +27,7 @@ use raftkv_log::{Applied, COMMAND_BYTES_MAX, Rejection, Space};
 pub(super) const ENCODED_BYTES_MAX: usize = COMMAND_BYTES_MAX - 1024;
 
 /// An envelope of this size counts toward the limit on large writes in flight.
-const LARGE_WRITE_BYTES: usize = 16 << 10;
+const LARGE_WRITE_BYTES: Threshold = Threshold { normal: 16 << 10, tiny: 64 };
 
 impl Session<'_> {
     /// Sets `key` to `value`. Returns after the write is committed and applied here.
@@ -123,6 +124,7 @@ impl Session<'_> {
             if let Some(CommandResult { revision, result }) = output.pop() {
                 return Ok(Revisioned { header: Header { index, term, revision }, value: result });
             }
+            mark_reached("service: a deferred write is proposed again");
             envelope.is_long = true;
         }
     }
@@ -175,7 +177,7 @@ impl Session<'_> {
             return Box::pin(self.propose_detached(envelope, None)).await;
         }
         let encoded = envelope.encode().ok_or(Error::TxnTooLarge)?;
-        if encoded.len() >= LARGE_WRITE_BYTES {
+        if encoded.len() >= LARGE_WRITE_BYTES.get() {
             return Box::pin(self.service.replicate(encoded)).await;
         }
         Ok(self.service.log.write(encoded).await?)
@@ -225,7 +227,7 @@ impl Service {
     /// when too many bytes are in flight.
     async fn replicate(&self, encoded: Bytes) -> Proposed {
         let _permit = match encoded.len() {
-            ..LARGE_WRITE_BYTES => None,
+            bytes if bytes < LARGE_WRITE_BYTES.get() => None,
             bytes => self.large_write_bytes.acquire_many(bytes as u32).await.ok(),
         };
         Ok(self.log.write(encoded).await?)

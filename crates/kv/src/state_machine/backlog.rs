@@ -64,7 +64,7 @@ impl Observer for Backlog {
         let unneeded = kept.take_unneeded();
         // Freeing a large one here would delay the command.
         if kept.from.is_some() {
-            kept.to_free.extend(unneeded.into_iter().filter(|chunk| chunk.len() > DROPPED_CHANGES_MAX));
+            kept.to_free.extend(unneeded.into_iter().filter(|chunk| chunk.len() > DROPPED_CHANGES_MAX.get()));
         }
     }
 }

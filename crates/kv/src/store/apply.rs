@@ -1,6 +1,7 @@
 //! Applies the commands of log entries to the state.
 
 use raftkv_log::{Entry, LogPosition, Space};
+use raftkv_net::rare_paths::mark_reached;
 
 use super::auth::authorize::Requirement;
 use super::cost::{Cost, WorkLimit};
@@ -68,7 +69,7 @@ impl State {
     }
 
     pub(crate) fn after_entry(&mut self, observer: &dyn Observer) {
-        self.shorten_history(DROPPED_CHANGES_MAX, observer);
+        self.shorten_history(DROPPED_CHANGES_MAX.get(), observer);
     }
 
     fn apply_command(&mut self, context: Context<'_>, command: &Command<'_>) -> CommandResult {
@@ -96,6 +97,7 @@ impl State {
     fn run_once(&mut self, context: Context<'_>, key: &[u8], command: &Command<'_>) -> CommandResult {
         let hash = command::hash(command);
         if let Some(first) = self.stored_result(key, hash, context.work_limit) {
+            mark_reached("store: a retry gets its stored result");
             return first;
         }
         let result = if self.stored_results.is_full() {
@@ -139,7 +141,7 @@ impl State {
             }
             Command::Txn(_) | Command::Script(_) => {
                 // Many transactions may share an entry, and each may copy values into the history.
-                self.shorten_history(DROPPED_CHANGES_MAX, observer);
+                self.shorten_history(DROPPED_CHANGES_MAX.get(), observer);
                 let now = match command {
                     Command::Script(script) => self.time_back_at(script.log_time),
                     _ => self.time(),

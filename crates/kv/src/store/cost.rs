@@ -7,10 +7,15 @@
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
 
+use raftkv_net::rare_paths::Threshold;
+
 use super::result::ApplyError;
 
 /// Comparing or parsing this many bytes of a value counts as visiting one key.
 const SCANNED_BYTES_PER_KEY: usize = 256;
+
+/// The keys that any ordinary command may visit, besides those that it names.
+const ORDINARY_KEYS: Threshold = Threshold { normal: 128, tiny: 0 };
 
 /// An amount of work.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -27,7 +32,10 @@ impl Cost {
 
     /// Returns the limit of any other command with this many conditions and operations.
     pub fn ordinary(operations: usize) -> Cost {
-        Cost { keys: 128 + 4 * operations, bytes: Cost::LONG.bytes.min((64 << 10) + (2 << 10) * operations) }
+        Cost {
+            keys: ORDINARY_KEYS.get() + 4 * operations,
+            bytes: Cost::LONG.bytes.min((64 << 10) + (2 << 10) * operations),
+        }
     }
 }
 

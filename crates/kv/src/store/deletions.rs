@@ -10,11 +10,13 @@
 
 use std::cmp::Reverse;
 
+use raftkv_net::rare_paths::{Threshold, mark_reached};
+
 use super::key::Key;
 use super::tree::Tree;
 use crate::command::KeyRange;
 
-const BYTES_MAX: usize = 512 << 10;
+const BYTES_MAX: Threshold = Threshold { normal: 512 << 10, tiny: 300 };
 /// Memory for a span besides its two keys.
 const SPAN_BYTES: usize = 64;
 
@@ -41,8 +43,9 @@ impl Deletions {
             Some(last) => self.spans.get_mut(&last).expect("it was just found").1 = revision,
             None => self.insert(Span { first: key, last: key, revision }),
         }
-        if self.bytes > BYTES_MAX {
-            while self.bytes > BYTES_MAX * 3 / 4 {
+        if self.bytes > BYTES_MAX.get() {
+            while self.bytes > BYTES_MAX.get() * 3 / 4 {
+                mark_reached("store: the summary of deletions is merged");
                 *self = self.halved();
             }
         }
@@ -102,7 +105,7 @@ mod tests {
         deletions.add(b"/c/old", 1);
         for revision in 2..50_000 {
             deletions.add(busy(revision).as_bytes(), revision);
-            assert!(deletions.bytes <= BYTES_MAX);
+            assert!(deletions.bytes <= BYTES_MAX.get());
         }
         let quiet = KeyRange::Prefix(b"/c/"[..].into());
         assert!(deletions.may_include(&quiet, 1) && !deletions.may_include(&quiet, 2));

@@ -10,6 +10,7 @@
 //! ```
 
 use raftkv_log::{Entry, Timestamp};
+use raftkv_net::rare_paths::{Threshold, mark_reached};
 
 use super::history::Author;
 use super::journal::Record;
@@ -18,7 +19,7 @@ use crate::command::{Block, Command, Envelope, LeaseOption, Op};
 
 /// An entry stops expiring leases after this many keys or empty leases, because its commands wait
 /// meanwhile. The same limit applies to stored results, and to tokens.
-pub(super) const EXPIRED_MAX: usize = 1000;
+pub const EXPIRED_MAX: Threshold = Threshold { normal: 1000, tiny: 1 };
 
 /// While a deadline exists, the leader writes an entry at least this often.
 const TICK_INTERVAL_MILLIS_MAX: u64 = 5000;
@@ -102,9 +103,9 @@ impl State {
             self.history_start_millis = log_time.unix_millis;
         }
         (self.clock_millis, self.log_time, self.time_term) = (now, self.log_time.advance_to(log_time), entry.term);
-        self.stored_results.expire(now, EXPIRED_MAX);
-        self.auth.tokens.expire(now, EXPIRED_MAX);
-        self.expire_leases(EXPIRED_MAX);
+        self.stored_results.expire(now, EXPIRED_MAX.get());
+        self.auth.tokens.expire(now, EXPIRED_MAX.get());
+        self.expire_leases(EXPIRED_MAX.get());
     }
 
     /// Expires the overdue leases and keys that an envelope names, so that no command sees one.
@@ -118,15 +119,17 @@ impl State {
         let ranges =
             Vec::from_iter(envelope.commands.iter().flat_map(Command::written_keys).chain(compared).chain(read));
         let of_keys = ranges.iter().flat_map(|keys| self.newest(keys)).map(|value| value.parts().0.lease);
-        let keys_max = ranges.len() + EXPIRED_MAX;
+        let keys_max = ranges.len() + EXPIRED_MAX.get();
         let mut leases = Vec::from_iter(of_keys.take(keys_max + 1));
         if leases.len() > keys_max {
+            mark_reached("expiry: a large range expires all overdue leases");
             // Searching a large range would cost each command the same again. A lease expires once.
             return self.expire_leases(usize::MAX);
         }
         envelope.commands.iter().for_each(|command| add_named_leases(command, &mut leases));
         for lease in leases {
             while self.leases.get(lease).is_some_and(|lease| lease.deadline_millis < self.clock_millis) {
+                mark_reached("expiry: a command names an overdue lease");
                 self.expire_lease(lease);
             }
         }
@@ -144,6 +147,7 @@ impl State {
     /// keys.
     fn expire_lease(&mut self, lease: u64) -> usize {
         if self.leases.claim_grace(lease) {
+            mark_reached("expiry: an election has extended a lease");
             return 0;
         }
         let keys = self.end_lease(lease);

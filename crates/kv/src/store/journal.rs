@@ -14,13 +14,14 @@ use std::sync::Arc;
 
 use bytes::{Buf, Bytes};
 use raftkv_log::Timestamp;
+use raftkv_net::rare_paths::Threshold;
 use serde::{Deserialize, Serialize};
 
 use super::leases::Lease;
 use crate::command::{self, AuthChange, JournalPosition};
 
 /// The open block is sealed at this size. A write copies it if a reader shares it.
-const BLOCK_BYTES: usize = 64 << 10;
+const BLOCK_BYTES: Threshold = Threshold { normal: 64 << 10, tiny: 64 };
 
 /// One step from a state to the next. Archive files contain these, so variants are only appended.
 #[derive(Debug, Serialize, Deserialize)]
@@ -115,7 +116,7 @@ impl Journal {
             }
         }
         self.end = JournalPosition { offset: self.end.offset + (open.len() - before) as u64, ..position };
-        if open.len() >= BLOCK_BYTES {
+        if open.len() >= BLOCK_BYTES.get() {
             let full = mem::take(open).into_boxed_slice();
             Arc::make_mut(&mut self.sealed).push_back(full.into());
         }

@@ -43,6 +43,8 @@ pub use self::auth::role::{Permissions, Role};
 pub use self::auth::tokens::{TOKEN_TTL_MILLIS, Token};
 pub use self::auth::{Auth, User};
 pub use self::cost::{Cost, WorkLimit};
+#[cfg(feature = "testing")]
+pub use self::expiry::EXPIRED_MAX;
 pub use self::history::{Author, Change, Origin, Version};
 pub(crate) use self::history::{Chunk, DROPPED_CHANGES_MAX};
 pub use self::journal::Journal;

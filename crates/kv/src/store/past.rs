@@ -1,6 +1,7 @@
 //! Reads the history: the revision at a time, and the changes of keys with their authors.
 
 use bytes::Bytes;
+use raftkv_net::rare_paths::Threshold;
 
 use super::cost::WorkLimit;
 use super::history::Origin;
@@ -10,7 +11,7 @@ use super::value::KeyValue;
 use crate::command::KeyRange;
 
 /// A page ends with the change that brings its keys and values to this size.
-const PAGE_BYTES: usize = 1 << 20;
+const PAGE_BYTES: Threshold = Threshold { normal: 1 << 20, tiny: 4 };
 
 /// A point in the store's past.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -110,7 +111,7 @@ impl State {
                 }
                 let change = chunk.nth(nth);
                 let revision = change.revision;
-                if changes.len() == *limit || page_bytes >= PAGE_BYTES {
+                if changes.len() == *limit || page_bytes >= PAGE_BYTES.get() {
                     let next = HistoryCursor { revision, skip: nth + 1 - chunk.position(revision) };
                     return Ok(HistoryPage { changes, next: Some(next) });
                 }

@@ -3,6 +3,7 @@
 use std::cmp::Ordering;
 
 use bytes::Bytes;
+use raftkv_net::rare_paths::{Threshold, mark_reached};
 
 use super::cost::{Cost, WorkLimit};
 use super::history::Version;
@@ -19,7 +20,7 @@ const NEWEST: u64 = u64::MAX;
 const SEARCH_KEYS: usize = 4;
 
 /// After this many versions of a key, a read also searches forward from its revision.
-const BACKWARD_STEPS: usize = 16;
+const BACKWARD_STEPS: Threshold = Threshold { normal: 16, tiny: 1 };
 
 /// A key and one of its versions.
 type Found<'s> = (&'s [u8], Version<'s>);
@@ -86,12 +87,13 @@ impl State {
             version = change.before;
             since = change.previous;
             steps += 1;
-            if steps >= BACKWARD_STEPS
+            if steps >= BACKWARD_STEPS.get()
                 && since > revision
                 && let Some(chunk) = chunks.get_or_insert_with(|| self.history.chunks_from(revision + 1)).next()
             {
                 chunk.count_search(work_limit)?;
                 if let Some(next) = chunk.next_change(key, revision) {
+                    mark_reached("store: an old version is found by the forward search");
                     return Ok(next.before);
                 }
             }
@@ -182,6 +184,7 @@ impl State {
             }
             has_old_key |= version.exists();
             if work_limit.spent().keys >= keys_max {
+                mark_reached("watch: a gap is checked in several steps");
                 rest = Some(keys.after(key));
                 break;
             }
@@ -312,6 +315,7 @@ fn first_sorted<'s>(
         }
         first.push((key, version));
         if first.len() == 2 * count {
+            mark_reached("store: a sorted read drops keys early");
             first.select_nth_unstable_by(count, |one, other| compare(order, one, other));
             first_dropped = first.drain(count..).next();
         }

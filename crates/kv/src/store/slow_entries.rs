@@ -2,22 +2,23 @@
 //! read the current one.
 
 use raftkv_log::Timestamp;
+use raftkv_net::rare_paths::Threshold;
 
 use super::state::State;
 use crate::command::{Command, Envelope};
 
 /// An entry that changes more keys is slow. This many take about a millisecond.
-const KEYS_MAX: usize = 500;
+const KEYS_MAX: Threshold = Threshold { normal: 500, tiny: 2 };
 
 impl State {
     /// Returns whether an entry with this time and these envelopes is slow.
     pub(crate) fn is_slow(&self, log_time: Timestamp, envelopes: &[Envelope<'_>]) -> bool {
         let now = self.time_at(log_time).clock_millis;
         let has_overdue = self.leases.deadlines().has_overdue(now);
-        let expired = if has_overdue { self.leases.overdue(now).take(KEYS_MAX + 1).count() } else { 0 };
+        let expired = if has_overdue { self.leases.overdue(now).take(KEYS_MAX.get() + 1).count() } else { 0 };
         let keys = envelopes.iter().flat_map(|envelope| &envelope.commands).map(|command| self.affected(command));
         envelopes.iter().any(|envelope| envelope.is_long)
-            || expired + keys.sum::<usize>() > KEYS_MAX
+            || expired + keys.sum::<usize>() > KEYS_MAX.get()
             || self.must_drop_changes()
     }
 
@@ -41,7 +42,7 @@ mod tests {
     use crate::store::history::DROPPED_CHANGES_MAX;
     use crate::store::{read_snapshot, write_snapshot};
 
-    const MANY: u64 = KEYS_MAX as u64 + 1;
+    const MANY: u64 = KEYS_MAX.normal as u64 + 1;
 
     fn long(command: Command<'_>) -> Envelope<'_> {
         Envelope { is_long: true, ..command.into() }
@@ -68,10 +69,10 @@ mod tests {
         let adds = |count| {
             Command::Txn(vec![Block { then: vec![Op::Add { key: b"n".into(), by: 1 }; count], ..Block::default() }])
         };
-        for slow in [long(delete(KeyRange::ALL)), adds(KEYS_MAX + 1).into()] {
+        for slow in [long(delete(KeyRange::ALL)), adds(KEYS_MAX.get() + 1).into()] {
             assert!(state.is_slow(deadline, std::slice::from_ref(&slow)), "{slow:?}");
         }
-        for short in [Command::Put { key: b"k", value: b"v" }, delete(KeyRange::ALL), adds(KEYS_MAX)] {
+        for short in [Command::Put { key: b"k", value: b"v" }, delete(KeyRange::ALL), adds(KEYS_MAX.get())] {
             assert!(!state.is_slow(deadline, &[short.clone().into()]), "{short:?}");
         }
     }
@@ -81,7 +82,7 @@ mod tests {
     fn large_history_drop_waits_for_next_write() {
         let (mut state, value) = (State::bootstrapped(1), [7; 4000]);
         state.apply_one(Command::Settings { history_bytes_max: 0 });
-        for number in 0..=DROPPED_CHANGES_MAX as u64 {
+        for number in 0..=DROPPED_CHANGES_MAX.get() as u64 {
             state.apply_one(Command::Put { key: &number.to_be_bytes(), value: &value });
         }
         state.apply_one(long(delete(KeyRange::ALL)));

@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use raftkv_log::{COMMAND_BYTES_MAX, Timestamp};
+use raftkv_net::rare_paths::Threshold;
 use xxhash_rust::xxh3::Xxh3;
 
 use super::auth::role::{Permissions, Role};
@@ -29,7 +30,7 @@ const FORMAT: u8 = 10;
 /// One command contains key and value, so no state has a longer pair.
 const PAIR_BYTES_MAX: usize = COMMAND_BYTES_MAX;
 /// Memory to reserve before the bytes arrive, and bytes to read or write in one step.
-const STEP_BYTES: usize = 64 << 10;
+const STEP_BYTES: Threshold = Threshold { normal: 64 << 10, tiny: 256 };
 
 /// Why snapshot data cannot be read.
 #[derive(Debug, thiserror::Error)]
@@ -399,13 +400,13 @@ struct HashedWriter<'a> {
 
 impl<'a> HashedWriter<'a> {
     fn new(out: &'a mut dyn Write) -> Self {
-        HashedWriter { out, hash: Xxh3::new(), buffer: Vec::with_capacity(STEP_BYTES) }
+        HashedWriter { out, hash: Xxh3::new(), buffer: Vec::with_capacity(STEP_BYTES.get()) }
     }
 
     fn put(&mut self, bytes: &[u8]) -> io::Result<()> {
-        if self.buffer.len() + bytes.len() > STEP_BYTES {
+        if self.buffer.len() + bytes.len() > STEP_BYTES.get() {
             self.flush()?;
-            if bytes.len() > STEP_BYTES {
+            if bytes.len() > STEP_BYTES.get() {
                 self.hash.update(bytes);
                 return self.out.write_all(bytes);
             }
@@ -454,7 +455,7 @@ struct HashedReader<R: Read> {
 
 impl<R: Read> HashedReader<R> {
     fn new(input: R) -> Self {
-        let step = vec![0; STEP_BYTES].into_boxed_slice();
+        let step = vec![0; STEP_BYTES.get()].into_boxed_slice();
         HashedReader { input, hash: Xxh3::new(), step, hashed: 0, consumed: 0, read: 0 }
     }
 
@@ -526,7 +527,7 @@ impl<R: Read> HashedReader<R> {
         let mut bytes = Vec::new();
         while bytes.len() < len {
             let start = bytes.len();
-            let step = (len - start).min(STEP_BYTES);
+            let step = (len - start).min(STEP_BYTES.get());
             bytes.reserve_exact(step.max(start.min(len - start)));
             bytes.resize(start + step, 0);
             self.fill(&mut bytes[start..])?;

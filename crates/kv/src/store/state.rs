@@ -7,6 +7,7 @@ use std::mem;
 use std::sync::Arc;
 
 use raftkv_log::Timestamp;
+use raftkv_net::rare_paths::{Threshold, mark_reached};
 
 use super::auth::Auth;
 use super::auth::authorize::Requirement;
@@ -24,7 +25,7 @@ use super::value::{KeyValue, Revisions, Value, hash};
 use crate::command::{self, Command, Identity, LeaseOption, Op};
 
 /// The history keeps at least this much, whatever its limit is.
-pub const HISTORY_BYTES_MIN: u64 = 32 << 20;
+pub const HISTORY_BYTES_MIN: Threshold<u64> = Threshold { normal: 32 << 20, tiny: 1 << 10 };
 /// It also keeps at least the size of the live data, divided by this.
 const HISTORY_DIVISOR: u64 = 8;
 
@@ -93,7 +94,7 @@ impl State {
             revision: 1,
             compacted: 1,
             next_compaction: 0,
-            history_bytes_max: HISTORY_BYTES_MIN,
+            history_bytes_max: HISTORY_BYTES_MIN.get(),
             clock_millis: 0,
             log_time: Timestamp::default(),
             time_term: 0,
@@ -237,6 +238,7 @@ impl State {
             dropped.push(chunk);
         }
         if !dropped.is_empty() {
+            mark_reached("store: the history reaches its limit");
             let first = self.history.first().expect("the newest chunk stays");
             self.compacted = self.compacted.max(first);
             observer.on_dropped(&dropped);
@@ -373,12 +375,12 @@ impl State {
 
     /// Returns how much of the history stays, whatever its limit is.
     fn history_bytes_min(&self) -> u64 {
-        HISTORY_BYTES_MIN.max(self.live_bytes / HISTORY_DIVISOR)
+        HISTORY_BYTES_MIN.get().max(self.live_bytes / HISTORY_DIVISOR)
     }
 
     /// Returns whether the history will soon need a limit, and its limit differs from this one.
     pub fn lacks_history_limit(&self, bytes_max: u64) -> bool {
-        self.history_bytes_max != bytes_max && self.history.bytes() > HISTORY_BYTES_MIN / 8
+        self.history_bytes_max != bytes_max && self.history.bytes() > HISTORY_BYTES_MIN.get() / 8
     }
 
     /// Returns whether the store has no keys.

@@ -3,6 +3,7 @@
 use std::mem;
 
 use raftkv_log::Timestamp;
+use raftkv_net::rare_paths::Threshold;
 
 use super::cost::WorkLimit;
 use super::key::Key;
@@ -21,7 +22,7 @@ const PLAIN_RESULT_BYTES_MAX: u64 = 20;
 
 /// A revision that replaces more keys starts a chunk of the history. A compaction rewrites the chunk
 /// in which it ends, and each of the earlier revisions in that chunk could trigger one.
-const SHARED_CHUNK_CHANGES_MAX: usize = 10_000;
+const SHARED_CHUNK_CHANGES_MAX: Threshold = Threshold { normal: 10_000, tiny: 1 };
 
 impl State {
     /// Runs a read-only transaction that [`command::is_valid_txn`] accepts.
@@ -311,7 +312,7 @@ impl<'s> Draft<'s> {
     /// Records the changes in the history, and increments the revision if there are any.
     pub fn commit(mut self) {
         let changes = mem::take(&mut self.changes);
-        if changes.iter().filter(|(_, before)| before.is_some()).nth(SHARED_CHUNK_CHANGES_MAX).is_some() {
+        if changes.iter().filter(|(_, before)| before.is_some()).nth(SHARED_CHUNK_CHANGES_MAX.get()).is_some() {
             self.state.history.start_chunk(self.revision);
         }
         // A deletion of a million keys is in key order already, and needs no further memory.

@@ -10,6 +10,7 @@ use std::iter::repeat_n;
 
 use bytes::Bytes;
 use integer_encoding::VarInt;
+use raftkv_net::rare_paths::Threshold;
 use serde::{Deserialize, Serialize};
 use triomphe::ThinArc;
 use xxhash_rust::xxh3::{Xxh3, xxh3_64};
@@ -17,7 +18,7 @@ use xxhash_rust::xxh3::{Xxh3, xxh3_64};
 use super::tree::{CACHE_LINE_BYTES, Countable};
 
 /// Readers get a copy of a value up to this size, and share larger ones.
-const SMALL_BYTES_MAX: usize = 4 << 10;
+const SMALL_BYTES_MAX: Threshold = Threshold { normal: 4 << 10, tiny: 2 };
 
 /// Allocators round sizes up to a multiple of this, and a small value keeps the padding. So it
 /// can grow a little in place.
@@ -116,7 +117,7 @@ impl Value {
     /// Touches each of the value's cache lines.
     pub(super) fn touch(&self) {
         let packed = self.0.slice.as_flattened();
-        let lines = packed[..packed.len().min(SMALL_BYTES_MAX)].iter().step_by(CACHE_LINE_BYTES);
+        let lines = packed[..packed.len().min(SMALL_BYTES_MAX.get())].iter().step_by(CACHE_LINE_BYTES);
         black_box(lines.chain(packed.last()).fold(0, |sum, byte| sum ^ byte));
     }
 
@@ -125,7 +126,7 @@ impl Value {
     /// A small value is copied, because reference counting would dirty its cache line.
     pub fn read(&self) -> KeyValue {
         let (revisions, value) = self.parts();
-        let value = if value.len() <= SMALL_BYTES_MAX {
+        let value = if value.len() <= SMALL_BYTES_MAX.get() {
             Bytes::copy_from_slice(value)
         } else {
             let packed = self.packed().len();
@@ -255,7 +256,7 @@ mod tests {
 
     #[test]
     fn value_is_read_as_written() {
-        for len in [0, 1, STACK_BYTES_MAX, SMALL_BYTES_MAX, SMALL_BYTES_MAX + 1, 1 << 20] {
+        for len in [0, 1, STACK_BYTES_MAX, SMALL_BYTES_MAX.get(), SMALL_BYTES_MAX.get() + 1, 1 << 20] {
             for (create, modify) in [(1, 1), (1, u64::MAX), (u64::MAX, 0)] {
                 let (value, revisions) = (vec![7; len], Revisions { create, modify, version: modify, lease: create });
                 let entry = Value::new(&value, revisions);
@@ -267,7 +268,7 @@ mod tests {
 
     #[test]
     fn reader_shares_large_value() {
-        let entry = Value::new(&[7; SMALL_BYTES_MAX + 1], REVISIONS);
+        let entry = Value::new(&[7; SMALL_BYTES_MAX.get() + 1], REVISIONS);
         assert_eq!(entry.read().value.as_ptr(), entry.parts().1.as_ptr());
     }
 
@@ -277,7 +278,7 @@ mod tests {
             let (value, revisions) = (vec![modify as u8; len], Revisions { modify, ..REVISIONS });
             (Value::new(&value, revisions), value, revisions)
         };
-        let lens = [0, 1, 100, SMALL_BYTES_MAX];
+        let lens = [0, 1, 100, SMALL_BYTES_MAX.get()];
         for (before, after) in lens.into_iter().flat_map(|before| lens.map(|after| (before, after))) {
             // The first number takes as much space as the one before, the second a byte more.
             for modify in [3, 300] {

@@ -12,6 +12,7 @@
 //! ```
 
 use bytes::{BufMut, Bytes, BytesMut};
+use raftkv_net::rare_paths::Threshold;
 
 use super::{COMMAND_BYTES_MAX, RequestId};
 use crate::clock::{Stamp, Timestamp};
@@ -23,10 +24,10 @@ use crate::clock::{Stamp, Timestamp};
 pub const SHARED_COMMAND_BYTES_MAX: usize = 4 << 10;
 
 /// Bytes of commands that share an entry. An entry is sent in one message.
-const SHARED_BYTES_MAX: usize = 64 << 10;
+const SHARED_BYTES_MAX: Threshold = Threshold { normal: 64 << 10, tiny: 512 };
 
 /// Writes that share an entry. The service applies them in one step.
-const SHARED_WRITES_MAX: usize = 512;
+const SHARED_WRITES_MAX: Threshold = Threshold { normal: 512, tiny: 8 };
 
 /// Bytes of the stamp at the start of the context.
 const STAMP_BYTES: usize = 17;
@@ -97,10 +98,10 @@ impl Writes {
         let (headers, rest) = self.request_ids().as_chunks();
         let lens = || headers.iter().map(|header| read_header(header).1);
         rest.is_empty()
-            && (2..=SHARED_WRITES_MAX).contains(&headers.len())
+            && (2..=SHARED_WRITES_MAX.get()).contains(&headers.len())
             && lens().all(|len| len <= SHARED_COMMAND_BYTES_MAX)
             && lens().sum::<usize>() == self.data.len()
-            && self.data.len() <= SHARED_BYTES_MAX
+            && self.data.len() <= SHARED_BYTES_MAX.get()
     }
 
     /// Returns the number of writes.
@@ -159,9 +160,9 @@ fn next_entry_len(writes: &[(RequestId, Bytes)]) -> usize {
     let mut bytes = 0;
     let fits = |(_, command): &&(RequestId, Bytes)| {
         bytes += command.len();
-        command.len() <= SHARED_COMMAND_BYTES_MAX && bytes <= SHARED_BYTES_MAX
+        command.len() <= SHARED_COMMAND_BYTES_MAX && bytes <= SHARED_BYTES_MAX.get()
     };
-    writes.iter().take(SHARED_WRITES_MAX).take_while(fits).count().max(1)
+    writes.iter().take(SHARED_WRITES_MAX.get()).take_while(fits).count().max(1)
 }
 
 fn write_stamp(Stamp { time, is_transferred }: Stamp) -> [u8; STAMP_BYTES] {
@@ -229,7 +230,10 @@ mod tests {
         assert_eq!(counts(&[SHARED_COMMAND_BYTES_MAX; 17]), [16, 1]);
         assert_eq!(counts(&[&[4096; 15][..], &[4000, 96, 0]].concat()), [18], "64 KiB");
         assert_eq!(counts(&[&[4096; 15][..], &[4000, 97, 0]].concat()), [16, 2], "one byte more");
-        assert_eq!(counts(&[1; 2 * SHARED_WRITES_MAX + 1]), [SHARED_WRITES_MAX, SHARED_WRITES_MAX, 1]);
+        assert_eq!(
+            counts(&[1; 2 * SHARED_WRITES_MAX.normal + 1]),
+            [SHARED_WRITES_MAX.get(), SHARED_WRITES_MAX.get(), 1]
+        );
         assert_eq!(counts(&[COMMAND_BYTES_MAX; 2]), [1, 1]);
     }
 

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use raftkv_net::rare_paths::mark_reached;
 use tokio::sync::watch;
 use tracing::info;
 
@@ -72,6 +73,7 @@ impl Election {
             core.tick();
         }
         if self.detector.tick() && self.leader() != 0 && may_campaign(core, members) {
+            mark_reached("node: the leader has fallen silent");
             info!(leader = self.leader(), "the leader has fallen silent");
             self.speed_up_election(core);
         }

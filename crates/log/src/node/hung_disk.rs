@@ -11,6 +11,7 @@
 
 use std::sync::Arc;
 
+use raftkv_net::rare_paths::mark_reached;
 use tracing::{info, warn};
 
 use super::core::{Core, CoreStatus};
@@ -76,6 +77,7 @@ impl HungDisk {
         let number = wal.current_write();
         if number != self.write.number {
             if self.write.is_late {
+                mark_reached("node: a hung disk recovers");
                 info!("the disk is responding again");
             }
             self.write = Write { number, began: now, ..Write::default() };

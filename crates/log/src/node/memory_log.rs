@@ -7,6 +7,7 @@ use std::collections::VecDeque;
 
 use raft::eraftpb::{ConfState, Entry, HardState, Snapshot, SnapshotMetadata};
 use raft::{Error, GetEntriesContext, RaftState, Result, Storage, StorageError};
+use raftkv_net::rare_paths::Threshold;
 
 use crate::channel::Writes;
 use crate::cluster::LogPosition;
@@ -14,7 +15,7 @@ use crate::wal::record::entry_bytes;
 
 /// Entries that one call of [`MemoryLog::free_dropped`] frees, unless many were appended since.
 /// Freeing everything that a snapshot covers in one go would stall writes.
-const FREED_MAX: usize = 2048;
+const FREED_MAX: Threshold = Threshold { normal: 2048, tiny: 1 };
 
 /// Maximum capacity that [`Storage::entries`] preallocates. Most iterations need less.
 const RESERVED_MAX: usize = 512;
@@ -102,7 +103,7 @@ impl MemoryLog {
 
     /// Frees the memory of some dropped entries.
     pub fn free_dropped(&mut self) {
-        let freed = self.dropped.min(FREED_MAX.max(2 * std::mem::take(&mut self.appended)));
+        let freed = self.dropped.min(FREED_MAX.get().max(2 * std::mem::take(&mut self.appended)));
         self.entries.drain(..freed);
         self.dropped -= freed;
     }

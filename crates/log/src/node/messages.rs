@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 use raft::eraftpb::{Message, MessageType};
+use raftkv_net::rare_paths::mark_reached;
 use tokio::sync::oneshot;
 use tracing::{debug, info, warn};
 
@@ -354,6 +355,7 @@ impl<A: Send + 'static> Node<A> {
             }
             DirectoryCheck::Other => {
                 if self.members.is_new_rejection(peer, directory_id) {
+                    mark_reached("node: a wiped peer is rejected");
                     warn!(peer, "peer rejected: it used another data directory before");
                 }
                 channel::respond(reply, PeerCheck::OtherDirectory);

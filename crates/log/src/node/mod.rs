@@ -63,6 +63,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use raftkv_net::blocking;
+use raftkv_net::rare_paths::Threshold;
 use tokio::runtime;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinError;
@@ -84,6 +85,8 @@ use self::reads::Reads;
 pub use self::replay::Replay;
 use self::replay::Replayed;
 pub use self::retention::Policy;
+#[cfg(feature = "testing")]
+pub use self::retention::SMALL_STATE_BYTES;
 pub use self::rules::Rules;
 use self::snapshotter::{Finished, Snapshotter};
 use crate::channel::{
@@ -99,7 +102,7 @@ use crate::wal::snapshot::Snapshots;
 use crate::wal::writer::{self, Writer};
 
 /// Limit per iteration on peer messages, and on client requests, so that neither starves the other.
-const EVENTS_PER_ITERATION: usize = 1024;
+const EVENTS_PER_ITERATION: Threshold = Threshold { normal: 1024, tiny: 2 };
 
 /// Fast ticks per tick. They drive the election clock once the leader is presumed dead. A vote
 /// needs a round trip and a sync, so a higher rate would start the next election too early.
@@ -376,11 +379,11 @@ impl<A: Send + 'static> Node<A> {
             self.wal.on_event(event, &mut self.core)?;
         }
         self.proposals.drain_forwards(self.now);
-        for _ in 0..EVENTS_PER_ITERATION {
+        for _ in 0..EVENTS_PER_ITERATION.get() {
             let Ok(event) = self.peer_events.try_recv() else { break };
             self.on_peer(event)?;
         }
-        for _ in 0..EVENTS_PER_ITERATION {
+        for _ in 0..EVENTS_PER_ITERATION.get() {
             let Ok(request) = self.requests.try_recv() else { break };
             self.on_request(request);
         }

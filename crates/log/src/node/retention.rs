@@ -11,10 +11,12 @@
 
 use std::time::Duration;
 
+use raftkv_net::rare_paths::{Threshold, mark_reached};
+
 use super::timer::ticks;
 
 /// A state up to this size is cheap to write.
-const SMALL_STATE_BYTES: u64 = 1 << 20;
+pub const SMALL_STATE_BYTES: Threshold<u64> = Threshold { normal: 1 << 20, tiny: 8 << 10 };
 
 /// Minimum log growth between snapshots of a larger state, unless [`Policy::log_bytes`] is lower.
 const GROWTH_BYTES_MIN: u64 = 32 << 20;
@@ -150,11 +152,12 @@ impl Retention {
         let new = Growth { writes: log.writes - self.log.writes, bytes: log.bytes - self.log.bytes };
         let by_time = self.interval_ticks > 0 && now - self.tick >= self.interval_ticks && new.writes > 0;
         let is_due = new.writes >= self.policy.writes || new.bytes >= self.policy.log_bytes || by_time;
-        is_due && (self.file_bytes <= SMALL_STATE_BYTES || self.is_worth_it(new, members_before()))
+        is_due && (self.file_bytes <= SMALL_STATE_BYTES.get() || self.is_worth_it(new, members_before()))
     }
 
     /// Whether the log has grown enough for a snapshot of a large state.
     fn is_worth_it(&self, new: Growth, members_before: u64) -> bool {
+        mark_reached("snapshot: a large state waits for the log to grow");
         let counted = |amount: u64| amount * STAGGER_STEPS / (STAGGER_STEPS + members_before.min(STAGGER_STEPS));
         let new = Growth { writes: counted(new.writes), bytes: counted(new.bytes) };
         let least = GROWTH_BYTES_MIN.min(self.policy.log_bytes).max(self.file_bytes);

@@ -12,6 +12,7 @@ use std::sync::Arc;
 
 use raft::eraftpb::{ConfState, Message, SnapshotMetadata};
 use raftkv_net::blocking;
+use raftkv_net::rare_paths::mark_reached;
 use tokio::sync::oneshot;
 use tokio::task::{JoinError, JoinSet};
 use tracing::{info, warn};
@@ -215,6 +216,7 @@ impl Snapshotter {
         }
         // Compacting the log up to the last snapshot may free enough space.
         if wal.is_full() && self.compact(core, wal) {
+            mark_reached("snapshot: a full log is compacted first");
             self.not_before = now + FULL_TICKS;
             return;
         }
@@ -288,6 +290,7 @@ impl Snapshotter {
                 if !has_failed_before {
                     warn!(%error, "cannot take a snapshot or purge old ones: the log grows until the next attempt");
                 }
+                mark_reached("snapshot: writing it fails");
                 self.retry_at = Some(now + RETRY_TICKS + pause);
                 if !is_full {
                     self.not_before = now + RETRY_TICKS;
@@ -305,6 +308,7 @@ impl Snapshotter {
             return;
         }
         let FailedTransfers { failures, report_at } = self.failed.entry(peer).or_default();
+        mark_reached("snapshot: a transfer fails");
         *failures += 1;
         *report_at = now + (*failures * FAILURE_TICKS).min(FAILURE_TICKS_MAX);
     }
@@ -395,6 +399,7 @@ impl Snapshotter {
         if unused.is_empty() {
             return;
         }
+        mark_reached("snapshot: raft ignores a received one");
         self.is_removing = true;
         let files = self.files.clone();
         self.work.spawn(async move { Finished::Removed(blocking::run(move || files.remove(&unused)).await) });
@@ -416,6 +421,7 @@ impl Snapshotter {
     ) {
         let Received { meta, size_bytes, data } = self.received.take().expect("raft restores what was stepped");
         assert_eq!((meta.index, meta.term), (metadata.index, metadata.term), "the snapshot that raft restored");
+        mark_reached("snapshot: a received one is installed");
         info!(index = meta.index, "snapshot installed");
         members.restore(&meta);
         self.retention.on_snapshot(meta.index, size_bytes, self.log(core), now);

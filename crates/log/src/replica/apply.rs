@@ -6,6 +6,7 @@ use std::sync::{Arc, OnceLock, PoisonError, RwLock, RwLockReadGuard, RwLockWrite
 
 use parking_lot::Mutex;
 use raftkv_net::blocking;
+use raftkv_net::rare_paths::{Threshold, mark_reached};
 use tokio::sync::{oneshot, watch};
 
 use super::seen::SeenRequests;
@@ -15,7 +16,7 @@ use crate::cluster::ClusterId;
 use crate::state_machine::{Entry, Error, StateMachine, apply_entry, restore_state};
 
 /// Writes that are applied under one lock, not counting the last entry's.
-const SLICE_WRITES: usize = 512;
+const SLICE_WRITES: Threshold = Threshold { normal: 512, tiny: 2 };
 
 /// A read-only handle on the state. Clones are cheap.
 #[derive(Debug)]
@@ -136,7 +137,7 @@ impl<S: StateMachine> Applier<S> {
                 } else {
                     let mut writes = count(&next);
                     let mut in_slice = |commit: &Commit<S::Output>| {
-                        let fits = !matches!(commit, Commit::Restore { .. }) && writes < SLICE_WRITES;
+                        let fits = !matches!(commit, Commit::Restore { .. }) && writes < SLICE_WRITES.get();
                         writes += count(commit);
                         fits
                     };
@@ -236,11 +237,13 @@ impl<S: StateMachine> Applier<S> {
                 let entry = Entry { index, term, writes: &writes };
                 let mut commands = entry.decode::<S>().map_err(|source| ApplyStopped::Apply { index, source })?;
                 if let Some(copy) = copy_for(state, &entry, &commands) {
+                    mark_reached("apply: a slow entry uses a copy of the state");
                     drop(commands);
                     return Ok(Some(SlowCommit { copy, commit: Commit::Apply { index, term, writes, replies } }));
                 }
                 let duplicates = writes.iter().enumerate().filter(|(_, (request, _))| !seen.mark(*request));
                 for offset in Vec::from_iter(duplicates.map(|(offset, _)| offset)).into_iter().rev() {
+                    mark_reached("apply: a duplicate write is skipped");
                     commands.remove(offset);
                     // Dropping a responder reports an unknown outcome. That is correct for a duplicate:
                     // the first copy may have arrived in a snapshot, which holds no results.

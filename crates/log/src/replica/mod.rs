@@ -31,7 +31,7 @@ pub use self::disk_usage::DiskUsage;
 pub use self::handle::Handle;
 pub use self::options::{Options, Owner, StartError, Startup, owner};
 #[cfg(any(test, feature = "testing"))]
-pub use self::seen::{set_window_size, window_size};
+pub use self::seen::WINDOW_SIZE;
 use self::startup::Started;
 use self::startup::environment::RealEnvironment;
 use self::wiring::{WireOptions, Wired, wire};

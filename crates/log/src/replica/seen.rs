@@ -5,32 +5,17 @@
 //! a [`RequestId`] for this reason: member 2 sends its write number 7, and every member applies
 //! "number 7 of member 2" only once.
 
-use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::io::{self, Read, Write};
+
+use raftkv_net::rare_paths::Threshold;
 
 use crate::channel::RequestId;
 use crate::window::{Seen, Window};
 
 /// Writes of one member that may overtake each other on their way into the log. All members need
 /// the same number.
-const WINDOW_SIZE: usize = 1 << 16;
-
-thread_local! {
-    static WINDOW_SIZE_OF_THREAD: Cell<usize> = const { Cell::new(WINDOW_SIZE) };
-}
-
-/// Returns the number of writes of one member that [`SeenRequests`] remembers.
-pub fn window_size() -> usize {
-    WINDOW_SIZE_OF_THREAD.get()
-}
-
-/// Makes all members on this thread remember fewer writes, so that a short simulation reaches the
-/// limit.
-#[cfg(any(test, feature = "testing"))]
-pub fn set_window_size(size: usize) {
-    WINDOW_SIZE_OF_THREAD.set(size);
-}
+pub const WINDOW_SIZE: Threshold = Threshold { normal: 1 << 16, tiny: 64 };
 
 /// The applied writes of each member. This is replicated state, so snapshots include it.
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -46,7 +31,7 @@ impl SeenRequests {
     /// Writes of an older boot count as too old. That process is gone, and no client waits for
     /// them.
     pub fn mark(&mut self, request: RequestId) -> bool {
-        let fresh = || (request.boot, Window::new(window_size()));
+        let fresh = || (request.boot, Window::new(WINDOW_SIZE.get()));
         let (boot, window) = self.members.entry(request.node).or_insert_with(fresh);
         if request.boot > *boot {
             (*boot, *window) = fresh();
@@ -76,7 +61,7 @@ impl SeenRequests {
         // The count may be corrupt, so it is not used to preallocate.
         for _ in 0..number()? {
             let [member, boot, highest] = [number()?, number()?, number()?];
-            let bits = (0..window_size() / 64).map(|_| number()).collect::<io::Result<Vec<u64>>>()?;
+            let bits = (0..WINDOW_SIZE.get() / 64).map(|_| number()).collect::<io::Result<Vec<u64>>>()?;
             let window = Window::from_parts(highest, bits);
             let window = window.ok_or_else(|| io::Error::other("the list of applied requests is corrupt"))?;
             members.insert(member, (boot, window));
@@ -106,7 +91,7 @@ mod tests {
     /// All members must agree about the edge, whether they applied the log or restored a snapshot.
     #[test]
     fn write_beyond_window_is_skipped() {
-        let size = WINDOW_SIZE as u64;
+        let size = WINDOW_SIZE.get() as u64;
         for (newest, second_is_new) in
             [(size - 1, true), (size, true), (size + 1, true), (size + 2, false), (9 * size, false)]
         {

@@ -1,12 +1,14 @@
 //! Reads the frames of a segment in order. Only a part of the file is in memory at a time.
 
+use raftkv_net::rare_paths::Threshold;
+
 use super::disk::{DiskError, DiskFile};
 use super::record::{FRAME_HEADER_BYTES, Frame, read_frame, read_frame_header};
 use super::segment::{HEADER_BYTES, SegmentHeader};
 
 /// The number of bytes to read at a time. A longer frame is still read as a whole. Tests use a
 /// small value, so that frames cross the end of the buffer in every way.
-pub const READ_BYTES: usize = if cfg!(test) { 8 } else { 1 << 20 };
+pub const READ_BYTES: Threshold = Threshold { normal: if cfg!(test) { 8 } else { 1 << 20 }, tiny: 512 };
 
 /// A reader for the frames of one segment.
 pub struct FrameReader {
@@ -61,7 +63,7 @@ impl FrameReader {
     fn fill(&mut self, len: usize) -> Result<&[u8], DiskError> {
         let left = self.size_bytes - self.tail;
         if (self.buffered().len() as u64) < left.min(len as u64) {
-            let wanted = left.min(READ_BYTES.max(len) as u64) as usize;
+            let wanted = left.min(READ_BYTES.get().max(len) as u64) as usize;
             let have = self.buffered().len();
             let consumed = self.buffer.len() - have;
             self.buffer.copy_within(consumed.., 0);

@@ -118,11 +118,11 @@ fn find_later_frame(
     header: &SegmentHeader,
     tail: u64,
 ) -> Result<Option<(u64, FrameHeader)>, DiskError> {
-    let zeros = vec![0; READ_BYTES + FRAME_HEADER_BYTES];
+    let zeros = vec![0; READ_BYTES.get() + FRAME_HEADER_BYTES];
     let mut bytes = zeros.clone();
-    for start in (tail + FRAME_ALIGN as u64..header.size_bytes).step_by(READ_BYTES) {
+    for start in (tail + FRAME_ALIGN as u64..header.size_bytes).step_by(READ_BYTES.get()) {
         // Each chunk overlaps the next one by the length of a header.
-        let end = header.size_bytes.min(start + (READ_BYTES + FRAME_HEADER_BYTES) as u64);
+        let end = header.size_bytes.min(start + (READ_BYTES.get() + FRAME_HEADER_BYTES) as u64);
         bytes.truncate((end - start) as usize);
         file.read_at(start, &mut bytes)?;
         // The unused part of a segment is zeros, and often nearly all of it.

@@ -6,6 +6,8 @@
 
 use std::path::{Path, PathBuf};
 
+use raftkv_net::rare_paths::Threshold;
+
 use super::disk::{Disk, DiskFile};
 use super::error::Error;
 use super::record::seal_frame;
@@ -19,10 +21,10 @@ pub const FIRST_ID: u64 = 1;
 /// Frames below this size zero-fill the space ahead of the tail. A sync is slower if the file
 /// system must also mark blocks as written, and zero-filling pays that cost once for many frames.
 /// With large frames, it would write each byte twice.
-const SMALL_FRAME_BYTES: u64 = 16 << 10;
+const SMALL_FRAME_BYTES: Threshold<u64> = Threshold { normal: 16 << 10, tiny: 200 };
 /// A segment leaves the page cache after this many bytes of large frames. Only a restart reads them,
 /// and the next frames reuse the freed pages, which is much faster than getting unused ones.
-const CACHED_BYTES_MAX: u64 = 4 << 20;
+const CACHED_BYTES_MAX: Threshold<u64> = Threshold { normal: 4 << 20, tiny: 4 << 10 };
 /// The usual block size of a file system.
 const BLOCK_BYTES: u64 = 4096;
 /// The zero-fill length after a large frame. It starts small because more large frames may follow,
@@ -137,7 +139,7 @@ impl Segment {
         seal_frame(frame, self.header.salt, self.next_sequence);
         let (end, size_bytes) = (self.tail + frame.len() as u64, self.header.size_bytes);
         assert!(end <= size_bytes, "a frame ends at {end} in a segment of {size_bytes} bytes");
-        let (len, is_small) = (frame.len(), (frame.len() as u64) < SMALL_FRAME_BYTES);
+        let (len, is_small) = (frame.len(), (frame.len() as u64) < SMALL_FRAME_BYTES.get());
         let block_end = end.next_multiple_of(BLOCK_BYTES);
         if end > self.written {
             let longer = (2 * self.zero_ahead_bytes).clamp(ZERO_AHEAD_BYTES_MIN, ZERO_AHEAD_BYTES_MAX);
@@ -164,7 +166,7 @@ impl Segment {
     /// Makes all written frames durable.
     pub fn sync(&mut self) -> Result<(), Error> {
         self.file.sync_data()?;
-        if self.cached_bytes >= CACHED_BYTES_MAX {
+        if self.cached_bytes >= CACHED_BYTES_MAX.get() {
             self.cached_bytes = 0;
             self.file.evict(self.tail);
         }

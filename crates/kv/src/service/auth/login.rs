@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use raftkv_log::Handle;
+use raftkv_net::rare_paths::{Threshold, mark_reached};
 use sha2::{Digest, Sha256};
 use tokio::time::sleep;
 use tracing::debug;
@@ -28,7 +29,7 @@ const FAILURE_DELAY: Duration = Duration::from_secs(1);
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Tokens in one renewal. Further ones wait for the next.
-const RENEWED_TOKENS_MAX: usize = 10_000;
+const RENEWED_TOKENS_MAX: Threshold = Threshold { normal: 10_000, tiny: 1 };
 
 /// What a client sends to prove that it is a user.
 #[derive(Clone, Copy)]
@@ -66,12 +67,13 @@ impl Logins {
                 log.read_stale(|state| (state.auth().tokens().clone(), state.time().clock_millis));
             self.tokens.lock().retain(|hash, _| tokens.get(hash).is_some());
             let is_due = |hash: &TokenHash| tokens.needs_renewal(hash, now_millis);
-            let due = Vec::from_iter(self.tokens.lock().keys().copied().filter(is_due).take(RENEWED_TOKENS_MAX));
+            let due = Vec::from_iter(self.tokens.lock().keys().copied().filter(is_due).take(RENEWED_TOKENS_MAX.get()));
             if due.is_empty() {
                 continue;
             }
             match log.write(Command::RenewTokens(due.clone()).encode().expect("the list is limited")).await {
                 Ok(_) => {
+                    mark_reached("login: tokens are renewed");
                     let due = BTreeSet::<_>::from_iter(due);
                     self.tokens.lock().retain(|hash, login| Arc::strong_count(login) > 1 || !due.contains(hash));
                 }
@@ -155,6 +157,7 @@ impl Session<'_> {
         let (auth_version, user) = look_up();
         let current = user.as_ref().and_then(|user| user.password.as_ref());
         if current != stored && self.service.logins.passwords.verify(attempt, current).await? {
+            mark_reached("login: the password is correct only after catching up");
             return Ok(self.accept(attempt.user, auth_version));
         }
         if self.service.is_auth_enabled() {

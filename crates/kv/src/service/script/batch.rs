@@ -8,6 +8,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
+use raftkv_net::rare_paths::Threshold;
 use tokio::time::Instant;
 
 use super::context::{Effects, RunLimits, TxnContext};
@@ -15,7 +16,7 @@ use crate::service::{Caller, Service};
 
 /// A batch starts no further script after this time, or above this size.
 const TIME_MAX: Duration = Duration::from_millis(20);
-const BYTES_MAX: usize = 1 << 20;
+const BYTES_MAX: Threshold = Threshold { normal: 1 << 20, tiny: 500 };
 
 /// Runs the script with the given number.
 pub(super) type Body = Arc<dyn Fn(&mut TxnContext<'_>, usize) + Send + Sync>;
@@ -29,7 +30,7 @@ pub(super) fn run(service: &Service, jobs: &[(Caller, Body, Range<usize>)], limi
     let base_revision = state.revision();
     let started = Instant::now();
     let mut bytes = 0;
-    let is_full = |bytes| !limits.is_fast || bytes >= BYTES_MAX || started.elapsed() >= TIME_MAX;
+    let is_full = |bytes| !limits.is_fast || bytes >= BYTES_MAX.get() || started.elapsed() >= TIME_MAX;
     let mut batch = Vec::new();
     for (caller, body, scripts) in jobs {
         let mut effects = Vec::new();

@@ -6,6 +6,7 @@ use std::time::Duration;
 use raftkv_log::Rejection;
 use raftkv_net::Charge;
 use raftkv_net::blocking;
+use raftkv_net::rare_paths::mark_reached;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout};
 use tracing::warn;
@@ -100,6 +101,7 @@ impl Queue {
             if may_wait && service.claims.wait(&scripts, Some(self.claim_id)).await {
                 // Another queue has had its turn, so the batch is stale. The next one does not wait
                 // again.
+                mark_reached("script: a batch has waited for a claim");
                 may_wait = false;
                 continue;
             }

@@ -25,6 +25,7 @@ use bytes::Bytes;
 use futures_util::task::AtomicWaker;
 use parking_lot::{Mutex, MutexGuard};
 use raftkv_net::blocking;
+use raftkv_net::rare_paths::{Threshold, mark_reached};
 use raftkv_net::{Account, Charge};
 use tokio::sync::Notify;
 use tokio::time::sleep;
@@ -37,9 +38,9 @@ use crate::store::{ApplyError, Change, Cost, KeyValue, Requirement, WorkLimit};
 use raftkv_log::Handle;
 
 /// Maximum number of changes to read while holding the store lock.
-const CHANGES_MAX: usize = 1000;
+const CHANGES_MAX: Threshold = Threshold { normal: 1000, tiny: 3 };
 /// A read stops once the total size of its events reaches this limit.
-const EVENTS_BYTES_MAX: usize = 64 << 10;
+const EVENTS_BYTES_MAX: Threshold = Threshold { normal: 64 << 10, tiny: 8 };
 
 /// Reading a change takes about as long as sending this many bytes.
 const CHANGE_BYTES: usize = 64;
@@ -262,7 +263,7 @@ fn dispatch_some(log: &Handle<Store>, watchers: &Watchers) -> bool {
     let mut next = from;
     let (scan, oldest, auth_version) = log.read_stale(|state| {
         let scan = scan(state, &mut next, |change, _| {
-            let fits = changes.len() < CHANGES_MAX;
+            let fits = changes.len() < CHANGES_MAX.get();
             if fits {
                 changes.push((change.key.to_vec(), change.revision));
             }
@@ -278,6 +279,7 @@ fn dispatch_some(log: &Handle<Store>, watchers: &Watchers) -> bool {
         interests.watchers.values().for_each(|(_, signal)| signal.wake(from.revision));
     }
     if scan == Scan::Gap {
+        mark_reached("watch: the dispatcher skips a gap");
         next = WatchPosition::start_of(oldest);
     }
     interests.wake(&changes);
@@ -313,8 +315,9 @@ fn scan(state: &Store, next: &mut WatchPosition, mut take: impl FnMut(&Change<'_
     if from.revision >= state.compacted() {
         return run(&mut state.changes(from.revision, from.offset), state.revision());
     }
-    let chunk = state.backlog.find(from.revision);
-    chunk.map_or(Scan::Gap, |chunk| run(&mut chunk.since(from.revision, from.offset), chunk.last()))
+    let Some(chunk) = state.backlog.find(from.revision) else { return Scan::Gap };
+    mark_reached("watch: changes are read from the backlog");
+    run(&mut chunk.since(from.revision, from.offset), chunk.last())
 }
 
 /// Skips changes of other keys without reading them. Returns the position of the next change of
@@ -322,7 +325,7 @@ fn scan(state: &Store, next: &mut WatchPosition, mut take: impl FnMut(&Change<'_
 fn next_match(state: &Store, keys: &KeyRange<'_>, mut next: WatchPosition) -> WatchPosition {
     let is_in_history = next.revision >= state.compacted();
     let kept = state.backlog.find(next.revision).filter(|_| !is_in_history);
-    let work_limit = WorkLimit::new(Cost { keys: CHANGES_MAX, bytes: 0 });
+    let work_limit = WorkLimit::new(Cost { keys: CHANGES_MAX.get(), bytes: 0 });
     for chunk in kept.as_deref().into_iter().chain(state.chunks_from(next.revision).take_while(|_| is_in_history)) {
         if let Some((revision, offset)) = chunk.find_any(keys, next.revision, next.offset) {
             return WatchPosition { revision, offset };
@@ -465,7 +468,7 @@ impl Watcher {
         let (scan, revision) = self.log.read_stale(|state| {
             state.authorize(self.caller.identity(), Requirement::Read(&self.keys))?;
             let mut scan = scan(state, &mut self.next, |change, number| {
-                if read >= CHANGES_MAX || bytes >= EVENTS_BYTES_MAX || change.revision > last {
+                if read >= CHANGES_MAX.get() || bytes >= EVENTS_BYTES_MAX.get() || change.revision > last {
                     return false;
                 }
                 read += 1;
@@ -476,7 +479,8 @@ impl Watcher {
                 }
                 true
             });
-            if events.is_empty() && read == CHANGES_MAX && scan != Scan::CaughtUp {
+            if events.is_empty() && read == CHANGES_MAX.get() && scan != Scan::CaughtUp {
+                mark_reached("watch: the index skips changes of other keys");
                 let next = next_match(state, &self.keys, self.next);
                 // The revision in which the scan has stopped has no further events.
                 if next.revision > self.next.revision {
@@ -486,7 +490,7 @@ impl Watcher {
             }
             Ok::<_, ApplyError>((scan, state.revision()))
         })?;
-        self.watchers.turns.spend(bytes + CHANGE_BYTES * if scan == Scan::Gap { CHANGES_MAX } else { read });
+        self.watchers.turns.spend(bytes + CHANGE_BYTES * if scan == Scan::Gap { CHANGES_MAX.get() } else { read });
         if scan == Scan::Gap {
             self.cross_gap()?;
         }
@@ -500,10 +504,14 @@ impl Watcher {
         let state = self.log.read_stale(Store::clone);
         let gap = self.gap.take().unwrap_or_else(|| Gap { end: state.compacted(), unchecked: self.keys.clone() });
         state.backlog.keep(gap.end, backlog_bytes_max(&self.signal.account));
-        match state.check_unchanged(&gap.unchecked, self.next.revision, CHANGES_MAX) {
+        match state.check_unchanged(&gap.unchecked, self.next.revision, CHANGES_MAX.get()) {
             Ok(Some(unchecked)) => self.gap = Some(Gap { unchecked, ..gap }),
-            Ok(None) => self.next = WatchPosition::start_of(gap.end),
+            Ok(None) => {
+                mark_reached("watch: a watcher skips a gap");
+                self.next = WatchPosition::start_of(gap.end);
+            }
             Err(error) => {
+                mark_reached("watch: a gap cancels a watcher");
                 let is_limit = self.next.revision >= state.explicitly_compacted();
                 self.watchers.canceled.fetch_add(is_limit.into(), Ordering::Relaxed);
                 return Err(error);

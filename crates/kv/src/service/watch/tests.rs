@@ -116,7 +116,7 @@ async fn change_wakes_watchers_of_its_key_only() {
 #[tokio::test]
 async fn watcher_skips_changes_of_other_keys() {
     let store = Fixture::start().await;
-    let keys = 30 * CHANGES_MAX as u64;
+    let keys = 30 * CHANGES_MAX.get() as u64;
     (0..keys).for_each(|number| store.put(2 + number, &number.to_be_bytes()));
     store.delete(KeyRange::ALL);
     let own = keys * 2 / 3;
@@ -130,7 +130,7 @@ async fn watcher_skips_changes_of_other_keys() {
 #[tokio::test]
 async fn large_deletion_wakes_watcher_of_its_last_key() {
     let store = Fixture::start().await;
-    let last = CHANGES_MAX as u64 + 9;
+    let last = CHANGES_MAX.get() as u64 + 9;
     (0..=last).for_each(|number| store.put(2 + number, &number.to_be_bytes()));
     let mut watcher = store.watch(KeyRange::One(last.to_be_bytes().to_vec().into()));
     yield_now().await;
@@ -204,7 +204,7 @@ async fn connected_watchers_get_a_deletion_larger_than_the_history() {
 async fn watch_resumes_below_the_history_only_if_it_has_missed_nothing() {
     let store = Fixture::start().await;
     let put = |key: &str| store.append(Command::Put { key: key.as_bytes(), value: b"v" });
-    for number in 0..2 * CHANGES_MAX {
+    for number in 0..2 * CHANGES_MAX.get() {
         put(&format!("quiet/{number}"));
         put(&format!("written/{number}"));
     }
@@ -257,16 +257,16 @@ async fn stalled_watcher_ends_when_the_backlog_is_full() {
 #[tokio::test]
 async fn watcher_reads_limited_number_of_changes() {
     let store = Fixture::start().await;
-    (0..2 * CHANGES_MAX as u64).for_each(|number| store.put(2 + number, b"b"));
+    (0..2 * CHANGES_MAX.get() as u64).for_each(|number| store.put(2 + number, b"b"));
     let mut watcher = store.watch_from(KeyRange::One(text("b")), WatchPosition::start_of(2));
-    assert_eq!(watcher.read().unwrap().events.len(), CHANGES_MAX);
+    assert_eq!(watcher.read().unwrap().events.len(), CHANGES_MAX.get());
 }
 
 /// A slow watcher would otherwise get a thousand large values at once.
 #[tokio::test]
 async fn events_come_in_limited_chunks() {
     let store = Fixture::start().await;
-    let value = vec![7; EVENTS_BYTES_MAX / 2];
+    let value = vec![7; EVENTS_BYTES_MAX.get() / 2];
     (2..12).for_each(|index| store.apply(index, Command::Put { key: &[index as u8], value: &value }));
     let keys = KeyRange::ALL;
     let mut watcher = store.watch_from(keys, WatchPosition::start_of(2));
@@ -276,7 +276,7 @@ async fn events_come_in_limited_chunks() {
 #[tokio::test]
 async fn events_of_one_revision_come_in_order() {
     let store = Fixture::start().await;
-    let value: Cow<'_, [u8]> = vec![7; EVENTS_BYTES_MAX / 2].into();
+    let value: Cow<'_, [u8]> = vec![7; EVENTS_BYTES_MAX.get() / 2].into();
     let put = |key: &'static str| Op::Put {
         key: text(key),
         value: Some(value.clone()),

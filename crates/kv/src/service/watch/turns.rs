@@ -9,12 +9,13 @@ use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::Relaxed;
 
 use raftkv_net::blocking;
+use raftkv_net::rare_paths::Threshold;
 use tokio::sync::Mutex;
 use tokio::task::yield_now;
 use tokio_util::task::AbortOnDropHandle;
 
 /// After watchers have handled this many bytes, other clients get a turn.
-const TURN_BYTES: usize = 64 << 10;
+const TURN_BYTES: Threshold = Threshold { normal: 64 << 10, tiny: 100 };
 
 #[derive(Debug, Default)]
 pub struct Turns {
@@ -31,7 +32,7 @@ impl Turns {
 
     /// Waits until a watcher may read.
     pub async fn wait(self: &Arc<Self>) {
-        if self.spent_bytes.load(Relaxed) <= TURN_BYTES {
+        if self.spent_bytes.load(Relaxed) <= TURN_BYTES.get() {
             return;
         }
         // A response stream is not polled while its client does not read. Without a task, it could
@@ -39,7 +40,7 @@ impl Turns {
         let turns = self.clone();
         let waiting = tokio::spawn(async move {
             let _first = turns.queue.lock().await;
-            if turns.spent_bytes.load(Relaxed) > TURN_BYTES {
+            if turns.spent_bytes.load(Relaxed) > TURN_BYTES.get() {
                 yield_now().await;
                 turns.spent_bytes.store(0, Relaxed);
             }

@@ -20,7 +20,7 @@ fn put(key: &[u8], lease: LeaseOption) -> Op<'_> {
 /// A store in which 3,000 keys expire after 5 ms, and lease 7 with the key `LAST` after 6 ms.
 static STORE: LazyLock<State> = LazyLock::new(|| {
     let mut state = State::bootstrapped(1);
-    for name in 0..3 * EXPIRED_MAX as u16 {
+    for name in 0..3 * EXPIRED_MAX.get() as u16 {
         state.apply_one(txn(put(&name.to_be_bytes(), LeaseOption::TtlMillis(5))));
     }
     state.apply_one(Command::Grant { lease: 7, ttl_millis: 6 });
@@ -43,7 +43,7 @@ fn mass_expiry_takes_several_ticks() {
     let mut data = Vec::new();
     write_snapshot(&state, &mut data).unwrap();
     let mut state = read_snapshot(&data[..]).unwrap();
-    for left in [2 * EXPIRED_MAX + 1, EXPIRED_MAX + 1, 1] {
+    for left in [2 * EXPIRED_MAX.get() + 1, EXPIRED_MAX.get() + 1, 1] {
         assert_eq!((state.len(), state.next_tick_millis()), (left, Some(10)));
         state.apply_one(Envelope::default());
     }
@@ -52,7 +52,7 @@ fn mass_expiry_takes_several_ticks() {
 
 #[test]
 fn no_command_sees_an_overdue_key_or_lease() {
-    let left = 2 * EXPIRED_MAX;
+    let left = 2 * EXPIRED_MAX.get();
     let done = |succeeded, results| Ok(Output::Txn(TxnResult { succeeded, results }));
     let add = txn(Op::Add { key: LAST.into(), by: 1 });
     assert_eq!(run_late(add), (done(true, vec![OpResult::Added { number: 1 }]), left + 1));
@@ -68,7 +68,7 @@ fn no_command_sees_an_overdue_key_or_lease() {
 #[test]
 fn stored_results_expire_without_other_writes() {
     let (mut state, put) = (State::bootstrapped(1), Command::Put { key: b"a", value: b"1" });
-    for id in 0..=EXPIRED_MAX as u16 {
+    for id in 0..=EXPIRED_MAX.get() as u16 {
         state.apply_one(Envelope { idempotency_key: Some(&id.to_be_bytes()), ..put.clone().into() });
     }
     let mut ticks = 0;

@@ -4,6 +4,7 @@ use std::cmp::Ordering;
 use std::sync::OnceLock;
 
 use integer_encoding::VarIntWriter;
+use raftkv_net::rare_paths::Threshold;
 
 use super::{Change, Version};
 use crate::store::steps::count_step;
@@ -11,9 +12,9 @@ use crate::store::value::{Value, take_number, try_unpack};
 
 /// A chunk copies values up to this size. It shares larger ones with the tree and with the key's
 /// next change, which halves their memory.
-const COPIED_VALUE_BYTES_MAX: usize = 256;
+const COPIED_VALUE_BYTES_MAX: Threshold = Threshold { normal: 256, tiny: 8 };
 /// Beyond this size of a chunk, small values are shared, too.
-const COPIED_BYTES_MAX: usize = 1 << 20;
+const COPIED_BYTES_MAX: Threshold = Threshold { normal: 1 << 20, tiny: 60 };
 
 /// Memory for a [`Start`], and for a shared value besides its bytes. These count toward the size of
 /// the history, so they must not depend on the platform.
@@ -175,7 +176,7 @@ impl Chunk {
         let Some(value) = value else { return self.put_number(ABSENT) };
         let packed = value.packed();
         // A change of very many keys shares all values, so that its chunk stays small.
-        if packed.len() > COPIED_VALUE_BYTES_MAX || self.bytes.len() > COPIED_BYTES_MAX {
+        if packed.len() > COPIED_VALUE_BYTES_MAX.get() || self.bytes.len() > COPIED_BYTES_MAX.get() {
             self.put_shared(value);
         } else {
             self.put_small(packed);

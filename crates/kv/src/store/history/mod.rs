@@ -21,6 +21,8 @@ mod origin;
 
 use std::sync::Arc;
 
+use raftkv_net::rare_paths::Threshold;
+
 pub(super) use self::chunk::Start;
 pub use self::chunk::{Author, Chunk, Origin};
 use super::cost::WorkLimit;
@@ -30,10 +32,10 @@ use super::value::{KeyValue, Revisions, Value, unpack};
 use crate::command::KeyRange;
 
 /// A chunk ends with the revision that brings it to this size.
-const CHUNK_BYTES: usize = 64 << 10;
+const CHUNK_BYTES: Threshold = Threshold { normal: 64 << 10, tiny: 128 };
 
 /// A chunk with more changes takes long to free, so that must not happen under the store's lock.
-pub(crate) const DROPPED_CHANGES_MAX: usize = 10_000;
+pub(crate) const DROPPED_CHANGES_MAX: Threshold = Threshold { normal: 10_000, tiny: 3 };
 
 #[derive(Debug, Clone, Default)]
 pub struct History {
@@ -120,7 +122,7 @@ impl History {
     /// Starts a chunk. A change at `revision` must follow.
     pub fn start_chunk(&mut self, revision: u64) {
         // The chunk will probably get as many small changes as the previous one.
-        let capacity = self.newest.as_ref().map_or(0, |last| last.bytes.len().min(CHUNK_BYTES) / 64 * 65);
+        let capacity = self.newest.as_ref().map_or(0, |last| last.bytes.len().min(CHUNK_BYTES.get()) / 64 * 65);
         self.append(Chunk { first: revision, bytes: Vec::with_capacity(capacity), ..Chunk::default() });
     }
 
@@ -135,7 +137,7 @@ impl History {
         let is_full = self
             .newest
             .as_ref()
-            .is_none_or(|chunk| chunk.bytes.len() + chunk.large_bytes >= CHUNK_BYTES && chunk.last() < revision);
+            .is_none_or(|chunk| chunk.bytes.len() + chunk.large_bytes >= CHUNK_BYTES.get() && chunk.last() < revision);
         if is_full {
             self.start_chunk(revision);
         }

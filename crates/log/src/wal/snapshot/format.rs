@@ -9,13 +9,15 @@
 use std::io::{self, Read, Write};
 use std::path::{Path, PathBuf};
 
+use raftkv_net::rare_paths::Threshold;
+
 use super::meta::Meta;
 use super::synced_appender::Destination;
 use crate::wal::disk::{DiskError, DiskFile};
 use crate::wal::error::Error;
 
 /// The maximum length of the data in a block.
-pub const BLOCK_BYTES_MAX: usize = 256 << 10;
+pub const BLOCK_BYTES_MAX: Threshold = Threshold { normal: 256 << 10, tiny: 500 };
 /// The maximum length of the metadata. It allows about 100,000 removed members.
 const META_BYTES_MAX: usize = 4 << 20;
 
@@ -137,7 +139,7 @@ impl Write for SnapshotWriter<'_> {
             Some(_) => return Err(io::Error::other("an earlier write to the snapshot failed")),
             None => {}
         }
-        let capacity = BLOCK_HEADER_BYTES + BLOCK_BYTES_MAX - self.block.len();
+        let capacity = BLOCK_HEADER_BYTES + BLOCK_BYTES_MAX.get() - self.block.len();
         let accepted = bytes.len().min(capacity);
         self.block.extend_from_slice(&bytes[..accepted]);
         if accepted == capacity
@@ -261,7 +263,7 @@ impl SnapshotReader {
     fn read_block(&mut self, start: u64) -> Result<(), Error> {
         let header = self.read_next(BLOCK_HEADER_BYTES)?;
         let (len, crc) = (u32_at(&header, 0), u32_at(&header, 4));
-        if len as usize > BLOCK_BYTES_MAX {
+        if len as usize > BLOCK_BYTES_MAX.get() {
             return Err(self.corrupt(start, "a block is too long"));
         }
         let bytes = self.read_next(if len == 0 { END_BYTES } else { len as usize })?;

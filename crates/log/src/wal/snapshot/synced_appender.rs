@@ -2,10 +2,12 @@
 
 use std::io::Write;
 
+use raftkv_net::rare_paths::Threshold;
+
 use crate::wal::disk::{DiskError, DiskFile};
 
 /// The number of bytes written between two syncs. The log's own sync may have to wait for them.
-const SYNC_EVERY_BYTES: u64 = 8 << 20;
+const SYNC_EVERY_BYTES: Threshold<u64> = Threshold { normal: 8 << 20, tiny: 32 << 10 };
 
 /// A file or stream to which a snapshot is written sequentially.
 pub trait Destination {
@@ -55,7 +57,7 @@ impl Destination for SyncedAppender {
     fn append(&mut self, bytes: &[u8]) -> Result<(), DiskError> {
         self.file.write_at(self.len, bytes)?;
         self.len += bytes.len() as u64;
-        if self.len - self.synced >= SYNC_EVERY_BYTES { self.sync() } else { Ok(()) }
+        if self.len - self.synced >= SYNC_EVERY_BYTES.get() { self.sync() } else { Ok(()) }
     }
 
     fn size_bytes(&self) -> u64 {

@@ -119,7 +119,14 @@ const GOLDEN: &str = concat!(
 fn snapshot_of_any_size_is_read_back() {
     let disk = MemoryDisk::new();
     let snapshots = open(&disk);
-    for size in [0, 1, BLOCK_BYTES_MAX - 1, BLOCK_BYTES_MAX, BLOCK_BYTES_MAX + 1, 3 * BLOCK_BYTES_MAX + 7] {
+    for size in [
+        0,
+        1,
+        BLOCK_BYTES_MAX.get() - 1,
+        BLOCK_BYTES_MAX.get(),
+        BLOCK_BYTES_MAX.get() + 1,
+        3 * BLOCK_BYTES_MAX.get() + 7,
+    ] {
         let bytes: Vec<u8> = (0..size).map(|at| (at % 251) as u8).collect();
         let written =
             snapshots.write(&meta(5, 1), |out| bytes.chunks(70_001).try_for_each(|chunk| out.write_all(chunk)));
@@ -159,7 +166,7 @@ fn corrupt_snapshot_is_rejected_by_read_and_receive() {
 
 #[test]
 fn moved_or_foreign_blocks_are_rejected() {
-    let bytes: Vec<u8> = (0..2 * BLOCK_BYTES_MAX).map(|at| (at % 253) as u8).collect();
+    let bytes: Vec<u8> = (0..2 * BLOCK_BYTES_MAX.get()).map(|at| (at % 253) as u8).collect();
     let file = |seed| {
         let disk = MemoryDisk::seeded(seed);
         open(&disk).write(&meta(5, 1), |out| out.write_all(&bytes)).unwrap();
@@ -167,7 +174,7 @@ fn moved_or_foreign_blocks_are_rejected() {
     };
     let (whole, other) = (file(1), file(2));
     // The end block is 20 bytes long. Both data blocks have an 8-byte header.
-    let block = 8 + BLOCK_BYTES_MAX;
+    let block = 8 + BLOCK_BYTES_MAX.get();
     let start = whole.len() - 20 - 2 * block;
     let (front, first, second, end) = (
         &whole[..start],

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::Sender;
 
+use raftkv_net::rare_paths::Threshold;
 use tokio::sync::mpsc::UnboundedReceiver;
 
 use crate::metrics::Metrics;
@@ -11,7 +12,7 @@ use crate::wal::segment::{FIRST_ID, HEADER_BYTES};
 use crate::wal::{Append, Error, FreeSpace, Wal};
 
 /// The maximum size of a batch. A longer queue is written in several batches.
-const BATCH_BYTES_MAX: u64 = 4 << 20;
+const BATCH_BYTES_MAX: Threshold<u64> = Threshold { normal: 4 << 20, tiny: 2 << 10 };
 
 /// The state of the log thread.
 pub struct LogThread {
@@ -90,7 +91,7 @@ impl LogThread {
                 Work::NeedSpare => self.request_spare(),
                 Work::Close => return (bytes, Next::Close),
             }
-            if bytes >= BATCH_BYTES_MAX {
+            if bytes >= BATCH_BYTES_MAX.get() {
                 return (bytes, Next::Continue);
             }
             match self.queue.try_recv() {
