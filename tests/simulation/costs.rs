@@ -5,12 +5,15 @@ use std::collections::BTreeSet;
 use std::path::Path;
 
 use raftkv_kv::Consistency;
+use raftkv_log::node::SMALL_STATE_BYTES;
 use raftkv_log::wal::disk::Disk as _;
+use raftkv_net::rare_paths::mark_reached;
 use tokio::task::JoinHandle;
 
 use crate::clients::{read, write};
 use crate::faults::{self, Parameters};
 use crate::process::Process;
+use crate::reached::mark_exempt;
 use crate::world::{Millis, Shared, World, lock, run_for, run_while};
 
 /// Clients that write sequentially.
@@ -144,10 +147,13 @@ async fn check_load(world: &Shared, parameters: &Parameters, load: Load) {
     lock(world).oracle.fail(format!("under {load:?}, {last}"));
 }
 
-/// Checks that no member keeps temporary files, or files that its last snapshot made obsolete.
+/// Checks that each member has stored the snapshot that is due, and keeps neither temporary files nor
+/// those that its last snapshot made obsolete.
 pub fn check_disks(world: &World) -> Result<(), String> {
     for id in faults::expected(world) {
         let host = &world.hosts[&id];
+        let Some(process) = host.process.as_ref().filter(|_| !host.disk_fault) else { continue };
+        mark_reached("probe: the files of a member");
         let list = |dir: &str| host.disk.list(Path::new(dir)).map_err(|error| error.to_string());
         let (log, snapshots) = (list("/data/wal")?, list("/data/snap")?);
         let has_unfinished = log.iter().chain(&snapshots).any(|name| name.ends_with(".new"));
@@ -159,17 +165,21 @@ pub fn check_disks(world: &World) -> Result<(), String> {
         // waits until the log has four times its size, and the last member twice as long.
         let log_bytes_max = 8 * (host.settings.snapshot_log_bytes + host.settings.segment_bytes);
         let is_long = size("/data/wal", &log) > log_bytes_max + 8 * size("/data/snap", &snapshots);
-        // A snapshot for another member is not written to a file, and so replaces none.
         let index = |name: &String| u64::from_str_radix(name.strip_suffix(".snap")?.rsplit('-').next()?, 16).ok();
         let newest = snapshots.iter().filter_map(index).max().unwrap_or(0);
-        let has_taken_one = host
-            .process
-            .as_ref()
-            .is_some_and(|process| process.snapshots_taken > 0 && newest > process.applied_at_start);
-        // After a failed deletion or snapshot, the files stay until the next start or the next
-        // snapshot.
-        let keeps_old = has_taken_one && (has_old || is_long) && !host.disk_limited;
-        if !host.disk_fault && (has_unfinished || keeps_old) {
+        let is_small = size("/data/snap", &snapshots) <= SMALL_STATE_BYTES.get();
+        let writes = world.oracle.writes_after(newest);
+        if is_small && writes >= host.settings.snapshot_count {
+            return Err(format!("host {id} has stored no snapshot for {writes} writes, with {:?}", host.settings));
+        }
+        // The files that a power loss, other settings or a full disk have left stay until the next
+        // snapshot is stored. One that is only sent to another member replaces none.
+        let has_stored_one = process.snapshots_taken > 0 && newest > process.applied_at_start;
+        if has_old && !has_stored_one {
+            mark_exempt("exempt: old snapshots stay until the next one is stored");
+        }
+        let keeps_old = (is_long || has_old && has_stored_one) && !host.disk_limited;
+        if has_unfinished || keeps_old {
             return Err(format!("host {id} keeps the files {log:?} and {snapshots:?}, with {:?}", host.settings));
         }
     }

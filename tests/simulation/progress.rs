@@ -6,12 +6,14 @@ use std::time::Duration;
 
 use raftkv_kv::Error;
 use raftkv_log::channel::Leadership;
+use raftkv_net::rare_paths::mark_reached;
 use tokio::time::sleep;
 
 use crate::clients::write;
 use crate::faults;
 use crate::host::State;
 use crate::network::FORWARD_TIMEOUT_MILLIS;
+use crate::reached::mark_exempt;
 use crate::world::{Millis, Shared, World, lock, run_while};
 
 /// A majority must accept writes after it has been healthy for this time. It has to notice the loss
@@ -21,7 +23,7 @@ const SETTLE_MILLIS: Millis = 10_000;
 const LED_MILLIS: Millis = 1000;
 /// Maximum write latency under a stable leader.
 const WRITE_MILLIS_MAX: Millis = 1000;
-/// Maximum write latency, including retries, if the leader changes or sends a snapshot.
+/// Maximum write latency, including retries, if the leader changes or the write needs a snapshot.
 const ELECTION_MILLIS_MAX: Millis = 8000;
 /// Delay before a client retries.
 const RETRY: Duration = Duration::from_millis(50);
@@ -110,14 +112,15 @@ fn demand_write(world: &mut World, majority: Majority) {
     let check = move |world: &mut World, outcome: Result<(), Error>| {
         update_majority(world);
         let took = world.now() - began;
-        // Raft sends no entries to a member while it sends a snapshot. With a log as short as in
-        // some runs, one reordered message is enough to make it do so.
-        let had_snapshot = majority.processes.keys().any(|id| world.net.snapshot_received_at.get(id) >= Some(&began));
-        let limit = match has_leader && before == leadership(world, id) && !had_snapshot {
-            true => WRITE_MILLIS_MAX + store_lag,
-            false => ELECTION_MILLIS_MAX,
-        };
+        let has_stable_leader = has_leader && before == leadership(world, id);
         let is_healthy = world.majority.as_ref() == Some(&majority);
+        let mut limit = ELECTION_MILLIS_MAX;
+        if is_healthy && has_stable_leader && !needed_snapshot(world, &majority, id, began) {
+            mark_reached("probe: a write under a stable leader");
+            limit = WRITE_MILLIS_MAX + store_lag;
+        } else if is_healthy && has_stable_leader && took > WRITE_MILLIS_MAX + store_lag {
+            mark_exempt("exempt: a slow write has needed a snapshot");
+        }
         if is_healthy && took > limit {
             let (processes, healthy) = (majority.processes.keys(), began - majority.since);
             world.oracle.fail(format!(
@@ -137,6 +140,17 @@ fn demand_write(world: &mut World, majority: Majority) {
             sleep(RETRY).await;
         }
     });
+}
+
+/// Returns whether a write at member `id` had to wait for a snapshot: that member has received one
+/// since the write began, or the members without one are no quorum.
+///
+/// Raft sends no entries to a member while it sends a snapshot. With a log as short as in some runs,
+/// one reordered message is enough to make it do so.
+fn needed_snapshot(world: &World, majority: &Majority, id: u64, began: Millis) -> bool {
+    let mut undelayed = majority.processes.clone();
+    undelayed.retain(|id, _| world.net.snapshot_received_at.get(id) < Some(&began));
+    !undelayed.contains_key(&id) || !is_majority(world, &undelayed)
 }
 
 /// Makes all disks equally slow. No other leader would be faster, so the current one must stay, and
