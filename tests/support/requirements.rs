@@ -16,8 +16,10 @@ use crate::harness::command;
 /// Returns `is_met`. If it is false, panics in CI, and elsewhere reports the test as skipped.
 #[must_use = "the test must not continue without its requirement"]
 pub fn require(what: &str, is_met: bool) -> bool {
+    let test = thread::current().name().unwrap_or("a test").to_owned();
+    raftkv_tests_skipped::record(&test, what, is_met).unwrap();
     if !is_met {
-        let message = format!("{} needs {what}", thread::current().name().unwrap_or("a test"));
+        let message = format!("{test} needs {what}");
         assert!(env::var_os("CI").is_none_or(|value| value.is_empty()), "{message}, and CI must not skip tests");
         // libtest captures `eprintln!`, but not direct writes.
         io::stderr().write_all(format!("skipped: {message}\n").as_bytes()).unwrap();
