@@ -146,6 +146,15 @@ jobs:
       - uses: actions/checkout@v5
       - run: scripts/mutants
 
+  random-mutants:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 240
+    steps:
+      - uses: actions/checkout@v5
+      # The share leaves room for chance, and for mutants that do not change the behavior. Without
+      # CI, the tests of third-party clients are skipped.
+      - run: CI='' scripts/mutants --sample 40 --shuffle "$SEED" --percent 75
+
   instructions:
     runs-on: ubuntu-24.04
     timeout-minutes: 30
