@@ -68,7 +68,13 @@ impl FrameReader {
             let consumed = self.buffer.len() - have;
             self.buffer.copy_within(consumed.., 0);
             self.buffer_offset = self.tail;
-            self.buffer.resize(wanted, 0);
+            if wanted > self.buffer.len() {
+                // Unoptimized, `resize` would write the zeros one by one.
+                let mut larger = vec![0; wanted];
+                larger[..have].copy_from_slice(&self.buffer[..have]);
+                self.buffer = larger;
+            }
+            self.buffer.truncate(wanted);
             self.file.read_at(self.tail + have as u64, &mut self.buffer[have..])?;
         }
         Ok(self.buffered())
