@@ -24,9 +24,10 @@ pub struct Outgoing<'a> {
 
 impl Destination for Outgoing<'_> {
     fn append(&mut self, bytes: &[u8]) -> Result<(), DiskError> {
-        self.len += bytes.len() as u64;
         let failed = |source| DiskError { operation: "send", path: "the backup".into(), source };
-        self.stream.write_all(bytes).map_err(failed)
+        self.stream.write_all(bytes).map_err(failed)?;
+        self.len += bytes.len() as u64;
+        Ok(())
     }
 
     fn size_bytes(&self) -> u64 {
