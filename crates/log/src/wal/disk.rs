@@ -239,4 +239,46 @@ mod tests {
         assert!(error(io::ErrorKind::StorageFull).is_disk_full() && error(io::ErrorKind::QuotaExceeded).is_disk_full());
         assert!(!error(io::ErrorKind::PermissionDenied).is_disk_full());
     }
+
+    #[test]
+    fn only_a_missing_path_counts_as_empty() {
+        let root = tempfile::tempdir().unwrap();
+        let path = root.path().join("file");
+        assert!(RealDisk.list(&path).unwrap().is_empty());
+        assert_eq!(RealDisk.size(&path).unwrap(), None);
+        assert_eq!(RealDisk.sync_dir(&path).unwrap_err().operation, "sync directory");
+        fs::write(&path, "abc").unwrap();
+        assert_eq!(RealDisk.size(&path).unwrap(), Some(3));
+        assert_eq!(RealDisk.list(&path).unwrap_err().operation, "list");
+        assert_eq!(RealDisk.size(&path.join("below")).unwrap_err().operation, "stat");
+        assert!(RealDisk.open(root.path()).is_err(), "a directory is not a read-only file");
+    }
+
+    #[test]
+    fn file_errors_name_the_operation_and_new_path() {
+        let root = tempfile::tempdir().unwrap();
+        let mut file = RealDisk.create(&root.path().join("old")).unwrap();
+        file.allocate(10).unwrap();
+        assert_eq!(read_all(file.as_ref()).unwrap(), [0; 10]);
+        file.renamed(Path::new("new"));
+        let error = file.read_at(10, &mut [0]).unwrap_err().to_string();
+        assert!(error.starts_with("read new: "), "{error}");
+    }
+
+    #[test]
+    fn free_space_is_whole_blocks_in_bytes() {
+        let root = tempfile::tempdir().unwrap();
+        let free_bytes = RealDisk.free_bytes(root.path()).unwrap();
+        assert!(free_bytes > 1 << 20, "{free_bytes}");
+        assert_eq!(free_bytes % 512, 0);
+    }
+
+    #[test]
+    fn only_a_mounted_directory_is_a_mount_point() {
+        let root = tempfile::tempdir().unwrap();
+        assert!(!RealDisk.is_mount_point(root.path()));
+        if cfg!(target_os = "linux") {
+            assert!(RealDisk.is_mount_point(Path::new("/proc")));
+        }
+    }
 }

@@ -305,4 +305,26 @@ mod tests {
             }
         }
     }
+
+    #[test]
+    fn identity_without_any_one_line_is_corrupt() {
+        let (fields, _) = TEXT.split_once("crc32c").unwrap();
+        for line in fields.split_inclusive('\n') {
+            let lines = fields.replace(line, "");
+            let text = format!("{lines}crc32c {:08x}\n", crc32c::crc32c(lines.as_bytes()));
+            let error = Identity::parse(text.as_bytes(), "identity".into()).unwrap_err();
+            assert!(error.to_string().contains("a line is missing or invalid"), "{line}: {error}");
+            assert_eq!(error.mark(), Some(crate::wal::mark::Mark::Corrupt));
+        }
+    }
+
+    #[test]
+    fn new_identity_keeps_its_fields_and_records_log() {
+        let (disk, data_dir) = (MemoryDisk::new(), Path::new("/data"));
+        let created = Identity::create(&disk, data_dir, 0xc1, 3, ClusterId::new(0xa7)).unwrap();
+        assert!(!created.has_log);
+        let expected = Identity { directory_id: created.directory_id, ..identity() };
+        assert_eq!(created.record_log(&disk, data_dir).unwrap(), expected);
+        assert_eq!(Identity::load(&disk, data_dir).unwrap(), Some(expected));
+    }
 }

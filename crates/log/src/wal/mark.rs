@@ -172,4 +172,30 @@ mod tests {
         Mark::clear_all(&disk, data_dir).unwrap();
         assert_eq!(Marked::find(&disk, data_dir).unwrap(), None);
     }
+
+    #[test]
+    fn mark_decides_the_message_and_the_next_step() {
+        for (mark, is_unfinished, may_heal, ending) in [
+            (Mark::UnfinishedRestore, true, false, "restore the backup again"),
+            (Mark::UnfinishedRecovery, true, false, "recovery of /data was interrupted"),
+            (Mark::UnfinishedSetAside, true, false, "/data aside; start it again"),
+            (Mark::Superseded, false, false, "(mark.superseded): why"),
+            (Mark::DataLost, false, true, "(mark.data-lost): why"),
+            (Mark::Corrupt, false, true, "(mark.corrupt): why"),
+        ] {
+            let message = Marked { mark, data_dir: "/data".into(), details: "why".to_owned() }.to_string();
+            assert!(message.ends_with(ending), "{message}");
+            assert_eq!((mark.is_unfinished(), mark.may_heal()), (is_unfinished, may_heal), "{mark:?}");
+        }
+    }
+
+    #[test]
+    fn disk_error_while_marking_is_reported() {
+        for (number, operation) in (0..).zip(["stat", "create", "sync directory", "write", "sync"]) {
+            let disk = MemoryDisk::new();
+            disk.fail_at(number);
+            let error = Mark::Corrupt.set(&disk, Path::new("/data"), "why").unwrap_err();
+            assert_eq!(error.operation, operation);
+        }
+    }
 }

@@ -217,4 +217,15 @@ mod tests {
             "entry 7 is missing"
         );
     }
+
+    #[test]
+    fn compaction_that_goes_backwards_is_an_error() {
+        let compacted = |index, last| Record::Compacted { index, term: 2, last };
+        assert_eq!(replay(true, vec![compacted(5, 5), compacted(5, 5)]).unwrap(), []);
+        for (index, last) in [(4, 4), (7, 6)] {
+            let error = replay(true, vec![compacted(5, 5), compacted(index, last)]).unwrap_err();
+            let ending = format!("{index} to {last} does not fit a log that begins after entry 5 of term 2");
+            assert!(error.ends_with(&ending), "{error}");
+        }
+    }
 }

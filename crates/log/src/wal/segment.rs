@@ -284,6 +284,9 @@ fn write_zeros(file: &mut dyn DiskFile, from: u64, to: u64) -> Result<(), Error>
 
 #[cfg(test)]
 mod tests {
+    use std::sync::mpsc::{self, Receiver, Sender};
+
+    use super::super::disk::DiskError;
     use super::super::disk_memory::MemoryDisk;
     use super::*;
 
@@ -350,5 +353,92 @@ mod tests {
         }
         assert_eq!(ids(&disk, Path::new("/wal")).unwrap(), [2, 255]);
         assert_eq!(path(Path::new("/wal"), 255), Path::new("/wal/00000000000000ff.wal"));
+    }
+
+    #[derive(Debug, PartialEq)]
+    enum Call {
+        Write(u64, u64),
+        Evict(u64),
+    }
+
+    /// A file that reports the start and end of each write, and each eviction.
+    struct TracedFile(Sender<Call>);
+
+    impl DiskFile for TracedFile {
+        fn size(&self) -> Result<u64, DiskError> {
+            unreachable!("the header has the size")
+        }
+
+        fn read_at(&self, _: u64, _: &mut [u8]) -> Result<(), DiskError> {
+            unreachable!("an append reads nothing")
+        }
+
+        fn write_at(&mut self, offset: u64, bytes: &[u8]) -> Result<(), DiskError> {
+            self.0.send(Call::Write(offset, offset + bytes.len() as u64)).unwrap();
+            Ok(())
+        }
+
+        fn allocate(&mut self, _: u64) -> Result<(), DiskError> {
+            Ok(())
+        }
+
+        fn sync_data(&mut self) -> Result<(), DiskError> {
+            Ok(())
+        }
+
+        fn evict(&mut self, len: u64) {
+            self.0.send(Call::Evict(len)).unwrap();
+        }
+
+        fn renamed(&mut self, _: &Path) {}
+    }
+
+    fn traced_segment() -> (Segment, Receiver<Call>) {
+        let (sender, calls) = mpsc::channel();
+        let header = SegmentHeader { size_bytes: SEGMENT_BYTES_MIN, ..HEADER };
+        (Segment::resume(Box::new(TracedFile(sender)), header, HEADER_BYTES, 1, 0), calls)
+    }
+
+    #[test]
+    fn frame_size_decides_zero_fill_and_padding() {
+        use Call::Write;
+
+        let (mut segment, calls) = traced_segment();
+        for (frame_bytes, expected, case) in [
+            (1000, vec![Write(5096, 21_480), Write(4096, 5096)], "16 KiB of zeros ahead"),
+            (1000, vec![Write(5096, 6096)], "within a block"),
+            (15_384, vec![Write(6096, 24_576)], "up to the last zero, padded to a block"),
+            (1000, vec![Write(22_480, 55_248), Write(21_480, 22_480)], "twice as many zeros"),
+            (40_000, vec![Write(22_480, 62_480)], "a large frame"),
+            (16_384, vec![Write(62_480, 78_864)], "the shortest large frame"),
+            (16_376, vec![Write(95_240, 111_624), Write(78_864, 95_240)], "16 KiB of zeros again"),
+        ] {
+            segment.write(&mut vec![7; frame_bytes]).unwrap();
+            assert_eq!(Vec::from_iter(calls.try_iter()), expected, "{case}");
+        }
+    }
+
+    #[test]
+    fn cache_is_evicted_after_4_mib_of_large_frames() {
+        let (mut segment, calls) = traced_segment();
+        for (kib, evicts) in [(4080, false), (8, false), (8, false), (16, true), (16, false)] {
+            segment.write(&mut vec![7; kib * 1024]).unwrap();
+            segment.sync().unwrap();
+            let last = calls.try_iter().last().unwrap();
+            assert_eq!(last == Call::Evict(segment.tail), evicts, "{kib} KiB: {last:?}");
+        }
+    }
+
+    #[test]
+    fn recycled_segment_needs_no_zero_fill() {
+        for (content, writes) in [(HEADER.encode(), 1), (vec![0; 4096], 2)] {
+            let (disk, dir) = (MemoryDisk::new(), Path::new("/wal"));
+            disk.set_content(&draft_path(dir), content.repeat(2));
+            let spare = disk.open(&draft_path(dir)).unwrap();
+            let mut segment = Segment::draft(&disk, dir, Some(spare), 8192, 3, 1).unwrap();
+            let before = disk.operations();
+            segment.write(&mut vec![7; 64]).unwrap();
+            assert_eq!(disk.operations() - before, writes);
+        }
     }
 }

@@ -414,4 +414,71 @@ mod tests {
         writer.append(append(2));
         assert_capacity(1000, whole - writer.queued_bytes());
     }
+
+    fn manual(disk: &MemoryDisk) -> (Writer, ManualWriter) {
+        let options = Options { dir: "/data/wal".into(), segment_bytes: SEGMENT_BYTES };
+        let (wal, _) = Wal::create(Arc::new(disk.clone()), &options, &[], 1, Arc::default()).unwrap();
+        ManualWriter::new(wal, |_| {})
+    }
+
+    /// Returns an append whose frame has this size.
+    fn append_of_frame(index: u64, frame_bytes: u64) -> Append {
+        let mut append = append(index);
+        append.entries[0].data = vec![7; frame_bytes as usize - 54].into();
+        append
+    }
+
+    /// The first frame starts segment 2, the second fills exactly a quarter of it, and the third
+    /// causes the request for a spare.
+    #[tokio::test]
+    async fn status_follows_rotation_and_the_next_spare() {
+        let disk = MemoryDisk::new();
+        disk.set_capacity(Some(10 * SEGMENT_BYTES));
+        let (writer, mut log) = manual(&disk);
+        // Fill segment 1. Its spare becomes segment 2.
+        writer.append(append_of_frame(2, writer.status().available_bytes));
+        log.work().await;
+        assert!(log.iterate());
+        log.prepare_spare(false);
+
+        let mut used_bytes = 0;
+        for (index, frame_bytes, spares) in [(3, 512, 0), (4, 512, 0), (5, 56, 1)] {
+            writer.append(append_of_frame(index, frame_bytes));
+            assert_eq!(writer.metrics.wal_queued_bytes.get(), writer.queued_bytes().cast_signed());
+            log.work().await;
+            assert_eq!(writer.current_write(), index - 1);
+            assert!(log.iterate());
+            assert_eq!(writer.metrics.wal_queued_bytes.get(), 0);
+            log.prepare_spare(false);
+            used_bytes += frame_bytes;
+            let status = writer.status();
+            assert_eq!((status.segments, status.disk_bytes), (2, (2 + spares) * SEGMENT_BYTES));
+            assert_eq!(status.active_bytes, HEADER_BYTES + used_bytes);
+            assert_eq!(status.available_bytes, (1 + spares) * 4096 - used_bytes);
+            assert_eq!((status.syncs, status.written_bytes, status.full), (index, 4096 + used_bytes, false));
+            assert_eq!(writer.free_bytes(), (8 - spares) * SEGMENT_BYTES);
+        }
+    }
+
+    #[tokio::test]
+    async fn waiting_appends_share_one_sync() {
+        let disk = MemoryDisk::new();
+        let (writer, mut log) = manual(&disk);
+        let before = disk.syncs();
+        (2..8).for_each(|index| writer.append(append(index)));
+        log.work().await;
+        assert!(log.iterate());
+        assert_eq!((disk.syncs() - before, writer.queued_bytes()), (1, 0));
+    }
+
+    #[test]
+    fn dropped_writer_ends_its_idle_thread() {
+        let (writer, events) = spawn(&MemoryDisk::new());
+        writer.append(append(2));
+        assert!(matches!(wait(&events), Event::Persisted { number: 2 }));
+        until("an idle log", || writer.current_write() == 0);
+        drop(writer);
+        let ended = events.recv_timeout(Duration::from_secs(20)).unwrap_err();
+        assert_eq!(ended, mpsc::RecvTimeoutError::Disconnected);
+    }
 }

@@ -164,6 +164,92 @@ fn corrupt_snapshot_is_rejected_by_read_and_receive() {
     assert_eq!(read(&snapshots, 5, 1).unwrap(), data(5));
 }
 
+fn assert_corrupt_at(file: &[u8], at: usize, reason: &str) {
+    match receive(&open(&MemoryDisk::new()), file) {
+        Err(Error::IncomingCorrupt { offset, why }) => assert_eq!((offset, why.as_str()), (at as u64, reason)),
+        result => panic!("{reason}: {result:?}"),
+    }
+}
+
+#[test]
+fn length_above_its_limit_is_rejected_unread() {
+    let whole = file_of(5, 1);
+    let block_at = whole.len() - 20 - data(5).len() - 8;
+    for (at, max, reason) in
+        [(20, 4u32 << 20, "the metadata is too long"), (block_at, 256 << 10, "a block is too long")]
+    {
+        let mut file = whole.clone();
+        file[at..at + 4].copy_from_slice(&max.to_le_bytes());
+        assert_corrupt_at(&file, file.len(), "the file is truncated");
+        file[at..at + 4].copy_from_slice(&(max + 1).to_le_bytes());
+        assert_corrupt_at(&file, at, reason);
+    }
+}
+
+#[test]
+fn metadata_is_written_up_to_4_mib() {
+    let name_bytes_max = (4 << 20) - serde_json::to_vec(&meta(5, 1)).unwrap().len();
+    let send = |name_bytes: usize| {
+        let mut large = meta(5, 1);
+        large.processes.get_mut(&1).unwrap().profile.name = "n".repeat(name_bytes);
+        super::send(&large, 7, &mut std::io::sink(), |_| Ok(()))
+    };
+    send(name_bytes_max).unwrap();
+    let error = send(name_bytes_max + 1).unwrap_err().to_string();
+    assert!(error.ends_with("has 4194305 bytes, but at most 4194304 are allowed"), "{error}");
+}
+
+/// etcdctl saves a snapshot padded to a multiple of 512 bytes, followed by its SHA-256.
+#[test]
+fn only_the_etcdctl_trailer_may_follow_the_end() {
+    assert_eq!([0, 1, 511, 512, 513].map(super::etcd_padding), [0, 511, 1, 0, 511]);
+    let mut file = file_of(5, 1);
+    let end = file.len();
+    let saved_bytes = end.next_multiple_of(512) + 32;
+    file.resize(saved_bytes, 0);
+    assert_eq!(receive(&open(&MemoryDisk::new()), &file).unwrap(), meta(5, 1));
+    for len in [saved_bytes - 1, saved_bytes + 1, saved_bytes + 512] {
+        file.resize(len, 0);
+        assert_corrupt_at(&file, end, "the file does not end after its end block");
+    }
+}
+
+/// Both files have the same salt, so each block's own checksum is valid.
+#[test]
+fn end_block_of_other_data_is_rejected() {
+    let file = |bytes: &[u8]| {
+        let mut file: Vec<u8> = Vec::new();
+        super::send(&meta(5, 1), 7, &mut file, |out| out.write_all(bytes)).unwrap();
+        file
+    };
+    let (mut mixed, other) = (file(b"one"), file(b"two"));
+    let end_at = mixed.len() - 20;
+    mixed[end_at..].copy_from_slice(&other[end_at..]);
+    assert_corrupt_at(&mixed, end_at, "the end block does not match the data before it");
+}
+
+#[test]
+fn ignored_disk_error_still_fails_the_snapshot() {
+    let disk = MemoryDisk::new();
+    let written = open(&disk).write(&meta(5, 1), |out| {
+        disk.fail_at(disk.operations());
+        let error = out.write_all(&vec![7; BLOCK_BYTES_MAX.get()]).unwrap_err();
+        assert_eq!(error.to_string(), "write /data/snap/0.new: input/output error (injected)");
+        let error = out.write_all(b"more").unwrap_err();
+        assert_eq!(error.to_string(), "an earlier write to the snapshot failed");
+        out.flush()
+    });
+    assert!(matches!(written, Err(Error::Disk(_))), "{written:?}");
+}
+
+#[test]
+fn remove_is_durable_and_ignores_missing_files() {
+    let disk = before();
+    open(&disk).remove(&[position(5, 2), position(20, 2)]).unwrap();
+    disk.crash(&mut || false);
+    assert_eq!(open(&disk).list().unwrap(), [position(10, 2)]);
+}
+
 #[test]
 fn moved_or_foreign_blocks_are_rejected() {
     let bytes: Vec<u8> = (0..2 * BLOCK_BYTES_MAX.get()).map(|at| (at % 253) as u8).collect();
@@ -209,6 +295,8 @@ fn other_format_and_invalid_meta_are_rejected() {
 
     for wrong in [
         Meta { index: 0, ..meta(5, 1) },
+        Meta { term: 0, ..meta(5, 1) },
+        Meta { voters_outgoing: vec![4], ..meta(5, 1) },
         Meta { voters: vec![], ..meta(5, 1) },
         Meta { voters: vec![0], ..meta(5, 1) },
         Meta { learners: vec![2], ..meta(5, 1) },
@@ -393,6 +481,23 @@ fn full_disk_leaves_no_unfinished_snapshot() {
             disk.set_capacity(None);
             check(&disk, false, name, &format!("{name}, with {free_space} bytes left"));
         }
+    }
+}
+
+#[test]
+fn stream_to_full_disk_counts_each_byte_once() {
+    struct Full;
+    impl Write for Full {
+        fn write(&mut self, _: &[u8]) -> std::io::Result<usize> {
+            Err(std::io::ErrorKind::StorageFull.into())
+        }
+        fn flush(&mut self) -> std::io::Result<()> {
+            Ok(())
+        }
+    }
+    match super::send(&meta(20, 3), 1, &mut Full, |out| out.write_all(&data(20))).unwrap_err() {
+        Error::SnapshotTooLarge { needed_bytes, missing_bytes, .. } => assert_eq!(needed_bytes, missing_bytes),
+        error => panic!("{error}"),
     }
 }
 

@@ -9,6 +9,7 @@ mod history;
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::path::PathBuf;
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};
 
 use raft::eraftpb::{Entry, HardState};
@@ -258,6 +259,63 @@ fn batch_larger_than_a_frame_is_split() {
     assert!(matches!(error, Error::RecordTooLarge { .. }), "{error}");
 }
 
+/// A frame of these segments has at most 1016 bytes. Its header needs 24, and each entry 30.
+#[test]
+fn frame_is_filled_exactly_to_its_limit() {
+    let frames = |sizes: &[usize]| -> Result<u64, Error> {
+        let mut wal = create(&MemoryDisk::new())?;
+        let before = wal.stats.syncs.load(Ordering::Relaxed);
+        let entries = (2..).zip(sizes).map(|(index, size)| entry(1, index, vec![7; *size])).collect();
+        wal.append(&[Append { entries, ..Append::default() }])?;
+        Ok(wal.stats.syncs.load(Ordering::Relaxed) - before)
+    };
+    assert_eq!(frames(&[900, 32]).unwrap(), 1);
+    assert_eq!(frames(&[900, 33]).unwrap(), 2);
+    assert_eq!(frames(&[962]).unwrap(), 1);
+    assert!(matches!(frames(&[963]), Err(Error::RecordTooLarge { bytes: 993, max: 1016 })));
+}
+
+#[test]
+fn append_size_is_the_size_of_its_records() {
+    let append = Append { snapshot: Some(position(5, 1)), directory_ids: [(2, 7), (3, 7)].into(), ..append(1, 6..7) };
+    let mut records = Vec::new();
+    record::put_compacted(&mut records, 5, 1, 5);
+    record::put_entry(&mut records, &append.entries[0]);
+    record::put_hard_state(&mut records, &HardState::new());
+    record::put_directory_id(&mut records, 2, 7);
+    record::put_directory_id(&mut records, 3, 7);
+    assert_eq!(append.size_bytes(), records.len() as u64);
+}
+
+#[test]
+fn offline_read_returns_the_log_before_a_gap() {
+    let Sample { disk, .. } = sample();
+    let (wal, _) = open(&disk.fork()).unwrap();
+    for (missing, last) in [(2, wal.closed[0].last_index), (3, wal.closed[1].last_index)] {
+        let disk = disk.fork();
+        disk.remove(&segment_path(missing)).unwrap();
+        let (recovered, corruption) = Recovered::read(Arc::new(disk), &options().dir).unwrap();
+        assert!(matches!(corruption, Some(Error::Corrupt { file, .. }) if file == segment_path(missing)));
+        assert_eq!((recovered.entries.last(), recovered.compacted), (Some(last), None));
+        assert_eq!(read(&recovered).len() as u64, last - 1);
+    }
+}
+
+#[test]
+fn entries_continue_only_a_state_of_their_history() {
+    let disk = MemoryDisk::new();
+    let mut wal = create(&disk).unwrap();
+    wal.append(&[append(2, 2..7)]).unwrap();
+    wal.compact(4, 2).unwrap();
+    let mut entries = open(&disk).unwrap().1.entries;
+    for (index, term, continues) in [(3, 2, false), (4, 2, true), (5, 1, false), (6, 2, true), (7, 2, false)] {
+        assert_eq!(entries.continues(index, term), continues, "entry {index} of term {term}");
+    }
+    assert!(!entries.is_empty());
+    entries.clear();
+    assert!(entries.is_empty() && entries.continues(7, 2));
+}
+
 #[test]
 fn last_frame_torn_at_any_byte_is_discarded() {
     let Sample { disk, before, after, last_frame } = sample();
@@ -419,7 +477,7 @@ fn corruption_before_a_torn_frame_is_rejected() {
     bytes[start - 1 - record::FRAME_ALIGN] ^= 1;
     disk.set_content(&segment_path(1), bytes);
     let error = open(&disk).err().unwrap().to_string();
-    assert!(error.contains("frame 2 is invalid, but frame 3 follows"), "{error}");
+    assert!(error.contains(&format!("frame 2 is invalid, but frame 3 follows at byte {start};")), "{error}");
 }
 
 #[test]
