@@ -369,3 +369,6 @@ pub struct StoreStats {
     /// Watchers that have ended so far because the history's limit dropped changes that they needed.
     pub canceled_watchers: u64,
 }
+
+#[cfg(test)]
+mod tests;

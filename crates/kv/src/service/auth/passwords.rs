@@ -278,4 +278,9 @@ mod tests {
         assert_eq!(other.await, Ok(false));
         assert!(passwords.queued.available_permits() < QUEUED_MAX * 3 / 4, "it has not waited for the whole queue");
     }
+
+    #[test]
+    fn ipv6_client_is_known_by_its_network() {
+        assert_eq!(network("1:2:3:4:5:6:7:8".parse().unwrap()).to_string(), "1:2:3:4::");
+    }
 }

@@ -102,3 +102,23 @@ async fn many_users_share_few_threads() {
     let counts = join_all(scripts).await.into_iter().flatten().map(Result::unwrap);
     assert!(counts.max() <= Some(FAST_THREADS_MAX));
 }
+
+#[tokio::test(start_paused = true)]
+async fn script_without_a_thread_fails_as_busy() {
+    let member = Member::start();
+    let _busy = member.service.scheduler.fast_threads.acquire_many(FAST_THREADS_MAX as u32).await.unwrap();
+    let results = run_as(&member.service, "", 2, |_, _| ()).await;
+    assert_eq!(results, [Err(Error::NotApplied(crate::Rejection::Busy))]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn script_during_alarm_cannot_write() {
+    let mut member = Member::start();
+    let service = member.service.clone();
+    member.apply(2, Command::Alarm { member: Some(1) });
+    let script = run_as(&service, "", 1, |context, _| {
+        let then = vec![Op::Add { key: b"k".into(), by: 1 }];
+        context.run(Block { then, ..Block::default() }).err()
+    });
+    assert_eq!(member.serve(script, Member::commit).await, [Ok(Some(Error::Apply(crate::ApplyError::NoSpace)))]);
+}

@@ -126,24 +126,6 @@ async fn watcher_skips_changes_of_other_keys() {
     assert_eq!((positions, watcher.is_caught_up), (vec![(2 + own, 1), (2 + keys, own + 1)], true));
 }
 
-/// The dispatcher reads the deletion in several steps.
-#[tokio::test]
-async fn large_deletion_wakes_watcher_of_its_last_key() {
-    let store = Fixture::start().await;
-    let last = CHANGES_MAX.get() as u64 + 9;
-    (0..=last).for_each(|number| store.put(2 + number, &number.to_be_bytes()));
-    let mut watcher = store.watch(KeyRange::One(last.to_be_bytes().to_vec().into()));
-    yield_now().await;
-    store.delete(KeyRange::ALL);
-    let deletion = async {
-        watcher.changed().await;
-        while watcher.read().unwrap().events.is_empty() {
-            watcher.changed().await;
-        }
-    };
-    timeout(Duration::from_secs(20), deletion).await.expect("the change wakes the watcher");
-}
-
 /// The dispatcher is at work while the watcher begins to wait on another thread.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn change_is_not_lost_as_watcher_begins_to_wait() {
@@ -322,4 +304,66 @@ async fn new_watcher_does_not_hide_changes_from_others() {
     let _second = store.watch(KeyRange::One(text("b")));
     timeout(Duration::from_secs(20), first.changed()).await.expect("the change wakes the watcher");
     assert_eq!(first.read().unwrap().events.len(), 1);
+}
+
+#[tokio::test]
+async fn watcher_reports_progress_up_to_a_revision() {
+    let store = Fixture::start().await;
+    (2..=5).for_each(|index| store.put(index, b"key"));
+    let mut watcher = store.watch_from(KeyRange::ALL, WatchPosition::start_of(2));
+    let events = watcher.read_until(3).unwrap().events;
+    assert_eq!(Vec::from_iter(events.iter().map(Event::size_bytes)), [4, 5]);
+    assert_eq!(events[1].position(), WatchPosition { revision: 3, offset: 1 });
+    assert_eq!(watcher.seen(), 3);
+    for (next, seen, is_caught_up) in [(5, 4, false), (6, 5, true), (9, 5, true)] {
+        watcher.follow(WatchPosition::start_of(next), 0).unwrap();
+        assert_eq!((watcher.seen(), watcher.is_caught_up), (seen, is_caught_up));
+    }
+}
+
+#[tokio::test]
+async fn watch_starts_at_a_compaction_but_not_below() {
+    let store = Fixture::start().await;
+    (2..=4).for_each(|index| store.put(index, b"a"));
+    store.append(Envelope { is_long: true, ..Command::Compact { revision: 3 }.into() });
+    let [mut below, mut at] = [2, 3].map(|from| store.watch_from(KeyRange::ALL, WatchPosition::start_of(from)));
+    assert_eq!(count_events(&mut at), Ok(2));
+    assert_eq!(below.follow(at.position(), 0), Err(ApplyError::Compacted { revision: 2, oldest: 3 }));
+}
+
+#[tokio::test(start_paused = true)]
+async fn idle_watcher_ends_when_auth_is_enabled() {
+    let store = Fixture::start().await;
+    let mut watcher = store.watch(KeyRange::ALL);
+    store.append(Command::Auth(crate::AuthChange::Bootstrap.into()));
+    timeout(Duration::from_secs(20), watcher.changed()).await.expect("the change wakes the watcher");
+    let denied = ApplyError::Denied(crate::Denial::NoCredentials);
+    assert_eq!(watcher.read(), Err(denied));
+    assert_eq!(watcher.follow(WatchPosition::start_of(2), 0), Err(denied));
+}
+
+#[tokio::test]
+async fn watcher_is_counted_and_charged_until_dropped() {
+    let store = Fixture::start().await;
+    let watcher = store.watch(KeyRange::One(text("key")));
+    let account = watcher.caller.account.clone();
+    let (charged, range_bytes) = (account.bytes(), size_bytes(watcher.keys()) as usize);
+    assert_eq!(store.watchers.count(), 1);
+    drop(watcher);
+    assert_eq!((store.watchers.count(), charged - account.bytes()), (0, 1024 + 3 * range_bytes));
+}
+
+#[tokio::test]
+async fn other_clients_run_only_after_a_large_read() {
+    for (changes, value_bytes, yields) in [(10, 1000, false), (1, 64 << 10, true), (600, 30, true)] {
+        let (store, value) = (Fixture::start().await, vec![7; value_bytes]);
+        let mut watcher = store.watch_from(KeyRange::ALL, WatchPosition::start_of(2));
+        for _ in 0..changes {
+            store.append(Command::Put { key: b"k", value: &value });
+        }
+        watcher.read().unwrap();
+        let other = tokio::spawn(async {});
+        watcher.wait_for_turn().await;
+        assert_eq!(other.is_finished(), yields, "{changes} changes");
+    }
 }

@@ -1,9 +1,12 @@
+use argon2::password_hash::PasswordHasher;
+use argon2::{Argon2, Params};
 use raftkv_log::Rejection;
 use raftkv_log::Timestamp;
 use raftkv_log::channel::{Commit, Request};
+use tokio::time::Instant;
 
 use super::*;
-use crate::command::{AuthChange, Envelope, Identity, ROOT};
+use crate::command::{AuthChange, Envelope, Identity, PasswordHash, ROOT};
 use crate::store::TOKEN_TTL_MILLIS;
 use crate::testing::{Member, caller};
 use crate::{ApplyError, Denial, Requirement};
@@ -19,6 +22,13 @@ impl Member {
 
     fn issue(&self, token: &str) {
         self.apply_as_root(Command::IssueToken(Sha256::digest(token).into()));
+    }
+
+    /// Sets the password of `root`, with the cheapest hash.
+    fn set_password(&self, password: &str) {
+        let argon2 = Argon2::from(Params::new(8, 1, 1, None).unwrap());
+        let password = Some(PasswordHash(argon2.hash_password(password.as_bytes()).unwrap().to_string()));
+        self.apply_as_root(Command::Auth(AuthChange::SetPassword { user: ROOT.into(), password }.into()));
     }
 
     fn set_clock(&self, now_millis: u64) {
@@ -104,4 +114,70 @@ async fn new_cluster_enables_auth_before_first_write() {
     let (service, app) = (member.service.clone(), Caller { login: Some(Login::certificate("app")), ..caller() });
     let written = member.serve(service.session(&app).put(b"k", b"v"), Member::commit).await;
     assert_eq!(written.unwrap_err().value, ApplyError::Denied(Denial::UnknownUser).into());
+}
+
+/// This member learns of the new password when it catches up.
+#[tokio::test(start_paused = true)]
+async fn only_wrong_password_is_delayed_and_denied() {
+    let new = "x".repeat(PASSWORD_BYTES_MAX);
+    let longer = format!("{new}x");
+    for (password, proof, outcome, delay) in [
+        ("old", Proof::Login { auth_version: 2 }, AuditOutcome::Ok, Duration::ZERO),
+        (&new[..], Proof::Login { auth_version: 3 }, AuditOutcome::Ok, Duration::ZERO),
+        (&longer[..], Proof::Invalid, AuditOutcome::Denied, FAILURE_DELAY),
+    ] {
+        let mut member = Member::start();
+        let (service, anonymous, last) = (member.service.clone(), caller(), LastPassword::default());
+        let session = service.session(&anonymous);
+        member.apply_as_root(Command::Auth(AuthChange::Bootstrap.into()));
+        member.set_password("old");
+        let start = Instant::now();
+        let credentials = Credentials::Password { user: b"root", password: password.as_bytes(), last: &last };
+        let login = member.serve(session.log_in(credentials), |member, barrier| {
+            member.set_password(&new);
+            member.commit(barrier);
+        });
+        let caller = login.await.unwrap();
+        assert_eq!((caller.identity().proof, start.elapsed()), (proof, delay));
+        assert!(service.audit_counts().contains_key(&(AuditEvent::Login, outcome)));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn token_needs_auth_and_ends_with_logout() {
+    let mut member = Member::start();
+    let (service, anonymous, last) = (member.service.clone(), caller(), LastPassword::default());
+    let session = service.session(&anonymous);
+    let early = member.serve(session.issue_token(ROOT, "secret", &last), Member::commit).await;
+    assert_eq!(early.unwrap_err().value, Error::from(AuthError::NotEnabled));
+
+    let issued = member.serve(session.issue_token(ROOT, "secret", &last), |member, request| {
+        if !service.is_auth_enabled() {
+            member.apply_as_root(Command::Auth(AuthChange::Bootstrap.into()));
+            member.set_password("secret");
+        }
+        member.commit(request);
+    });
+    let first = issued.await.unwrap().value;
+    let second = member.serve(session.issue_token(ROOT, "secret", &last), Member::commit).await.unwrap().value;
+    let root = session.log_in(Credentials::Token(first.as_bytes())).await.unwrap();
+    member.serve(service.session(&root).log_out(), Member::commit).await.unwrap();
+    assert_eq!([member.has_token(&first), member.has_token(&second)], [false, true]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn password_without_auth_needs_no_leader() {
+    let mut member = Member::start();
+    let (service, anonymous, last) = (member.service.clone(), caller(), LastPassword::default());
+    let session = service.session(&anonymous);
+    member.apply_as_root(Command::Auth(AuthChange::AddUser { user: ROOT.into(), password: None }.into()));
+    member.set_password("secret");
+    let start = Instant::now();
+    for (user, proof) in [(ROOT, Proof::Login { auth_version: 2 }), ("unknown", Proof::Invalid)] {
+        let credentials = Credentials::Password { user: user.as_bytes(), password: b"secret", last: &last };
+        let caller = member.serve(session.log_in(credentials), |_, request| panic!("{request:?}")).await.unwrap();
+        assert_eq!(caller.identity().proof, proof);
+    }
+    assert_eq!(start.elapsed(), Duration::ZERO);
+    assert!(service.audit_counts().is_empty());
 }
