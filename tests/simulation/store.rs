@@ -9,7 +9,8 @@ use raftkv_kv::command::{
     Relation, Script,
 };
 use raftkv_kv::store::{
-    Cost, HistoryCursor, HistoryQuery, Moment, Results, State, WorkLimit, read_snapshot, write_snapshot,
+    Cost, HISTORY_BYTES_MIN, HistoryCursor, HistoryQuery, Moment, Results, State, WorkLimit, read_snapshot,
+    write_snapshot,
 };
 use raftkv_log::channel::{RequestId, Writes};
 use raftkv_log::state_machine::{Entry, StateMachine, apply_entry};
@@ -280,26 +281,52 @@ fn check(state: &State, model: &Model) {
         let query = Query { keys_only: true, ..Query::new(KeyRange::One(key[..].into())) };
         let expected = state.leases().deadline_millis(found.revisions.lease);
         assert_eq!(state.read(&query, 10, &work_limit).map(|page| page.deadline_millis), Ok(expected), "{key:?}");
+        let deadline = Timestamp { clock_millis: expected.unwrap_or(u64::MAX), ..state.time() };
+        assert!(!state.is_overdue(key, deadline), "{key:?}");
+        assert_eq!(state.is_overdue(key, deadline.after(1)), expected.is_some(), "{key:?}");
+        assert_eq!((state.knows(key), state.mod_revision(key)), (true, found.revisions.modify));
     }
 }
 
+/// Recomputes the sizes and counts that the store updates with each write.
+fn check_totals(state: &State, model: &Model) {
+    let (mut live_bytes, mut lease_bytes, mut with_lease) = (0, 128 * model.leases.len() as u64, 0);
+    for (key, found) in &model.newest {
+        live_bytes += (key.len() + found.value.len()) as u64;
+        if found.revisions.lease != 0 {
+            lease_bytes += 48 + key.len() as u64;
+            with_lease += 1;
+        }
+    }
+    let keys = model.newest.len() as u64;
+    let history_bytes = state.snapshot_bytes() - live_bytes - 40 * keys - state.journal().size_bytes();
+    let compactable_bytes = history_bytes.saturating_sub(HISTORY_BYTES_MIN.get().max(live_bytes / 8));
+    assert_eq!(state.size_bytes(), live_bytes + 88 * keys + lease_bytes + compactable_bytes);
+    assert_eq!((state.is_empty(), state.count(&KeyRange::ALL).with_lease), (keys == 0, with_lease));
+    assert_eq!(state.leases().granted().count(), model.leases.values().filter(|lease| !lease.is_of_key).count());
+}
+
 /// Compares the pages of the history with the model. `times` has the Unix time of each revision.
-fn check_history(state: &State, model: &Model, times: &BTreeMap<u64, u64>) {
+fn check_history(state: &State, model: &Model, times: &BTreeMap<u64, u64>, after: u64) {
     let keys = KeyRange::Prefix(b"a".into());
     let (mut found, mut next) = (Vec::new(), Some(HistoryCursor { revision: model.revision, skip: usize::MAX }));
     while let Some(before) = next {
-        let query = HistoryQuery { keys: keys.clone(), after: 0, before, limit: 2 };
+        let query = HistoryQuery { keys: keys.clone(), after, before, limit: 2 };
         let page = state.read_history(&query, &WorkLimit::new(Cost::LONG)).expect("the limit suffices");
         found.extend(
             page.changes.into_iter().map(|one| (one.revision, one.origin.unix_millis, one.key.to_vec(), one.after)),
         );
         next = page.next;
     }
-    let changes = model.changes(model.compacted).into_iter().rev().filter(|(_, key, ..)| keys.contains(key));
+    let changes = model.changes(model.compacted).into_iter().rev();
+    let changes = changes.filter(|(revision, key, ..)| *revision > after && keys.contains(key));
     assert_eq!(
         found,
         Vec::from_iter(changes.map(|(revision, key, _, after)| (revision, times[&revision], key, after)))
     );
+    if let Some(time) = times.get(&model.compacted) {
+        assert_eq!(state.oldest_moment().unix_millis, *time);
+    }
     for (_, time) in times.range(model.compacted..) {
         let expected = times.range(model.compacted..).rfind(|(_, other)| *other <= time).map(|(revision, _)| *revision);
         assert_eq!(state.revision_at(*time), expected, "at {time} ms");
@@ -365,6 +392,7 @@ fn check_steps(threshold_seed: Option<u64>, steps: &[Step]) {
             results.iter_mut().for_each(model::clear_expiries);
             assert_eq!(results, model.apply(&envelope, results.len()));
             check(&state, &model);
+            check_totals(&state, &model);
             if !results.is_empty() || envelope.commands.is_empty() {
                 break;
             }
@@ -374,7 +402,8 @@ fn check_steps(threshold_seed: Option<u64>, steps: &[Step]) {
             backup = Some(state.for_backup());
         }
     }
-    check_history(&state, &model, &times);
+    check_history(&state, &model, &times, 0);
+    check_history(&state, &model, &times, model.compacted.midpoint(model.revision));
     backup.inspect(|backup| check_replay(backup, &state, &model, &times));
 }
 

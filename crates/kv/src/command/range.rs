@@ -174,6 +174,7 @@ mod tests {
         let prefix = KeyRange::Prefix(b"a"[..].into()).after(b"ab");
         let one = KeyRange::One(b"a"[..].into()).after(b"a");
         assert_eq!([&b"ab"[..], b"ab\0", b"ac", b"b"].map(|key| prefix.contains(key)), [false, true, true, false]);
+        assert_eq!(prefix.to_static(), prefix);
         assert!(!one.contains(b"a") && !one.contains(b"a\0"));
         assert!(KeyRange::ALL.after(b"a").contains(&[255; 9]));
     }

@@ -148,8 +148,12 @@ fn txn_runs_each_block_once_at_most() {
     assert!(is_accepted(vec![block(&[1, 3]), block(&[2]), block(&[]), block(&[])]));
     let chain = |len: u32| (1..=len).map(|n| block(if n < len { std::slice::from_ref(&n) } else { &[] })).collect();
     assert!(is_accepted(chain(DEPTH_MAX as u32 + 1)));
+    let range = Compare { keys: KeyRange::ALL, relation: Relation::Equal, operand: Operand::Version(0) };
+    let ranges = |count| vec![Block { when: vec![range.clone(); count], ..Block::default() }];
+    assert!(is_accepted(ranges(RANGE_COMPARES_MAX)));
     for rejected in [
         vec![],
+        ranges(RANGE_COMPARES_MAX + 1),
         vec![block(&[0])],
         vec![block(&[1])],
         vec![block(&[]), block(&[])],

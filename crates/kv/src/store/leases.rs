@@ -261,3 +261,46 @@ fn total_grace_millis<'e>(elections: impl Iterator<Item = &'e (u64, u32)>) -> u3
 fn id_of(bytes: &[u8]) -> u64 {
     u64::from_be_bytes(bytes.try_into().expect("an ID has eight bytes"))
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn owner_is_counted_until_its_leases_end() {
+        let mut leases = Leases::default();
+        for id in 1..=3 {
+            leases.add(id, Lease::renewable(5, 0, 1));
+            leases.set_owner(id, "app");
+        }
+        for left in [2, 1, 0] {
+            leases.remove(left + 1);
+            assert_eq!(u64::from(leases.count_of("app")), left);
+            assert_eq!(leases.size_bytes(), left * (LEASE_BYTES + ATTACHED_KEY_BYTES + 3));
+        }
+    }
+
+    #[test]
+    fn grace_is_limited_and_restarts_in_new_cluster() {
+        let mut leases = Leases::default();
+        leases.add(7, Lease::renewable(100, 0, 1));
+        leases.attach(7, b"key");
+        for (term, deadline) in (1..).zip([100, 6100, 12_100, 15_100, 15_100]) {
+            leases.on_election(term, 6000);
+            assert_eq!(leases.deadline_millis(7), Some(deadline));
+            leases.claim_grace(7);
+            assert_eq!([deadline, deadline + 1].map(|now| leases.overdue(now).count()), [0, 2]);
+        }
+        leases.begin_new_cluster();
+        leases.on_election(1, 6000);
+        assert_eq!(leases.deadline_millis(7), Some(21_100));
+    }
+
+    #[test]
+    fn chosen_id_skips_an_existing_lease() {
+        let mut leases = Leases::default();
+        let taken = leases.clone().choose_id(0);
+        leases.add(taken, Lease::renewable(5, 0, 1));
+        assert_ne!(leases.choose_id(0), taken);
+    }
+}

@@ -644,4 +644,16 @@ mod tests {
         assert_eq!(encode(&copy), before);
         assert_ne!(encode(&state), before);
     }
+
+    #[test]
+    fn unordered_results_or_deletions_are_rejected() {
+        let mut state = state(1);
+        state.stored_results.keep(b"later ID", 0, Bytes::new(), 0);
+        let mut data = encode(&state);
+        let at = data.windows(8).position(|bytes| bytes == b"later ID").unwrap();
+        data[at] = b'a';
+        assert!(read_snapshot(&data[..]).unwrap_err().to_string().contains("stored results are not in order"));
+        state.deletions.insert(Span { first: b"b", last: b"a", revision: 1 });
+        assert!(read_snapshot(&encode(&state)[..]).unwrap_err().to_string().contains("deletions are not in order"));
+    }
 }

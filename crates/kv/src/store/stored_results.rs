@@ -108,3 +108,31 @@ impl StoredResults {
 fn size_bytes(id: &[u8], stored: &StoredResult) -> u64 {
     (id.len() + stored.result.len()) as u64
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn larger_results_run_out_of_space_earlier() {
+        for (used, largest) in [((32 << 20) - 5000, 5000), (32 << 20, 4096), ((48 << 20) - 200, 200), (48 << 20, 128)] {
+            let results = StoredResults { bytes: used, ..StoredResults::default() };
+            assert_eq!(
+                [largest, largest + 1].map(|bytes| results.may_keep(b"key", bytes - 3)),
+                [true, false],
+                "{used}"
+            );
+        }
+    }
+
+    #[test]
+    fn result_takes_space_until_past_its_deadline() {
+        let mut results = StoredResults::default();
+        results.keep(b"one", 0, "first".into(), 0);
+        results.keep(b"two", 0, "other".into(), 1);
+        for (late_millis, left) in [(0, 2), (1, 1), (2, 0)] {
+            results.expire(KEPT_MILLIS + late_millis, 9);
+            assert_eq!(results.size_bytes(), left * (8 + OVERHEAD_BYTES));
+        }
+    }
+}

@@ -481,4 +481,22 @@ mod tests {
             state.transact(state.time(), &blocks, None, &work_limit)
         );
     }
+
+    #[test]
+    fn txn_can_fail_if_its_result_may_not_fit() {
+        let mut state = State::bootstrapped(1);
+        state.stored_results.keep(b"others", 0, vec![0; 48 << 20].into(), 0);
+        let mut then = vec![put(LeaseOption::None); 4];
+        then.push(Op::Step(1));
+        let blocks = [Block { then, ..Block::default() }, Block::default()];
+        // The result takes up to 120 bytes, and 128 always fit.
+        assert!(state.cannot_fail(&blocks, Some(&[0; 8])));
+        assert!(!state.cannot_fail(&blocks, Some(&[0; 9])));
+    }
+
+    #[test]
+    fn number_has_only_digits_and_a_minus_sign() {
+        let numbers = ["7", "-7", "+7", "-", ""].map(|text| parse_number(text.as_bytes()));
+        assert_eq!(numbers, [Some(7), Some(-7), None, None, None]);
+    }
 }

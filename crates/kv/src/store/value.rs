@@ -268,7 +268,7 @@ mod tests {
 
     #[test]
     fn reader_shares_large_value() {
-        let entry = Value::new(&[7; SMALL_BYTES_MAX.get() + 1], REVISIONS);
+        let entry = Value::new(&[7; SMALL_BYTES_MAX.normal + 1], REVISIONS);
         assert_eq!(entry.read().value.as_ptr(), entry.parts().1.as_ptr());
     }
 

@@ -144,12 +144,25 @@ mod tests {
         let (mut tokens, next) = (Tokens::default(), TOKENS_PER_USER_MAX as u64 + 2);
         tokens.issue(hash(1), "quiet", 1, 1).unwrap();
         (2..next).for_each(|number| tokens.issue(hash(number), "busy", 1, number).unwrap());
-        assert_eq!(tokens.issue(hash(next), "busy", 1, next), Err(AuthError::TooManyTokens));
+        assert_eq!(tokens.issue(hash(next), "busy", 1, 15_001), Err(AuthError::TooManyTokens));
         tokens.renew(hash(2), 2 + RENEWAL_MILLIS);
-        tokens.issue(hash(next), "busy", 1, 3 + IN_USE_MILLIS).unwrap();
+        tokens.issue(hash(next), "busy", 1, 15_003).unwrap();
         assert_eq!([1, 2, 3, 4].map(|number| tokens.get(&hash(number)).is_some()), [true, true, false, true]);
         tokens.remove_of_user("busy");
         tokens.remove_of_user("quiet");
         assert_eq!(tokens, Tokens::default());
+    }
+
+    #[test]
+    fn token_is_renewed_and_expires_on_time() {
+        let mut tokens = Tokens::default();
+        tokens.issue(hash(1), "app", 1, 5).unwrap();
+        assert_eq!([10_004, 10_005].map(|now| tokens.needs_renewal(&hash(1), now)), [false, true]);
+        tokens.renew(hash(1), 20);
+        assert_eq!(tokens.deadlines().first(), Some(TOKEN_TTL_MILLIS + 20));
+        for (millis, has_expired) in [(20, false), (21, true)] {
+            tokens.expire(TOKEN_TTL_MILLIS + millis, 1);
+            assert_eq!(tokens.is_empty(), has_expired);
+        }
     }
 }

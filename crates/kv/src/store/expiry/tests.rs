@@ -62,6 +62,7 @@ fn no_command_sees_an_overdue_key_or_lease() {
     let list = txn(Op::Get(Query::new(KeyRange::ALL)));
     assert_eq!(run_late(list), (done(true, vec![OpResult::Got(Default::default())]), 0));
     assert_eq!(run_late(Command::Renew { leases: vec![7] }), (Ok(Output::Renewed(vec![None])), left));
+    assert_eq!(run_late(Command::Revoke { lease: 7 }), (Err(ApplyError::LeaseNotFound(7)), left));
     assert_eq!(run_late(txn(put(b"new", LeaseOption::Lease(7)))), (Err(ApplyError::LeaseNotFound(7)), left));
 }
 
@@ -103,4 +104,21 @@ fn ttl_of_script_at_end_of_gap_is_whole() {
     assert_eq!(state.len(), 1, "a second has passed since the script began");
     state.apply_after(1, Envelope::default());
     assert_eq!(state.len(), 0);
+}
+
+#[test]
+fn tick_follows_deadline_within_its_intervals() {
+    for (ttl_millis, due) in [(0, 103), (50, 151), (9000, 5100)] {
+        let mut state = State::bootstrapped(1);
+        state.apply_after(100, Command::Grant { lease: 7, ttl_millis });
+        assert_eq!(state.next_tick_millis(), Some(due));
+    }
+}
+
+#[test]
+fn history_begins_at_time_of_first_entry() {
+    let mut state = State::bootstrapped(1);
+    state.apply_after(100, Envelope::default());
+    state.apply_after(100, Command::Put { key: b"a", value: b"1" });
+    assert_eq!([99, 100, 199, 200].map(|millis| state.revision_at(millis)), [None, Some(1), Some(1), Some(2)]);
 }

@@ -287,3 +287,6 @@ impl History {
         is_valid
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -1,8 +1,13 @@
 //! What happens at the limits of the store. `tests/simulation/store.rs` covers the rest.
 
 use super::*;
-use crate::command::{Block, Command, Envelope, KEY_BYTES_MAX, KeyRange, LeaseOption, Op, Query, VALUE_BYTES_MAX};
-use crate::store::{KEPT_MILLIS, OpResult, Output, read_snapshot, stored_results, write_snapshot};
+use crate::command::{
+    Block, Command, Envelope, KEY_BYTES_MAX, KeyRange, LeaseOption, Op, Order, OrderBy, Query, VALUE_BYTES_MAX,
+};
+use crate::store::{
+    Author, HistoryCursor, HistoryQuery, KEPT_MILLIS, OpResult, Output, ReplayError, read_snapshot, stored_results,
+    write_snapshot,
+};
 
 const MEBIBYTE: &[u8] = &[7; 1 << 20];
 
@@ -27,6 +32,21 @@ fn all(then: Vec<Op<'_>>) -> Command<'_> {
 
 fn put<'a>(key: &'a [u8], value: &'a [u8], lease: LeaseOption) -> Op<'a> {
     Op::Put { key: key.into(), value: Some(value.into()), lease, prev: true }
+}
+
+fn delete(key: &[u8]) -> Op<'_> {
+    Op::Delete { keys: KeyRange::One(key.into()), prev: false }
+}
+
+/// Adds a revision with changes of 1 MiB each to the history. It is much faster than real writes.
+fn grow_history(state: &mut State, changes: u8) {
+    state.revision += 1;
+    let value = Value::new(MEBIBYTE, Revisions::first(state.revision));
+    for name in 0..changes {
+        state.history.begin(state.revision, &[name], 0, None);
+        state.history.end(Some(&value));
+    }
+    state.history.attribute(state.revision, 0, Author::Client(""));
 }
 
 fn restored(state: &State) -> State {
@@ -224,23 +244,18 @@ fn append_beyond_largest_value_is_rejected() {
 }
 
 #[test]
-fn failed_transaction_restores_first_value() {
+fn copy_holds_more_memory_as_the_store_changes() {
     let mut state = State::bootstrapped(1);
-    apply(&mut state, Command::Put { key: b"a", value: b"1" });
-    let before = state.get(b"a");
-    let put = |value| put(b"a", value, LeaseOption::None);
-    let missing = Op::Put { key: b"b"[..].into(), value: None, lease: LeaseOption::None, prev: false };
-    let result = apply(&mut state, all(vec![put(b"2"), put(b"3"), missing]));
-    assert_eq!((result.result, state.get(b"a")), (Err(ApplyError::KeyNotFound), before));
-}
-
-#[test]
-fn size_counts_memory_beside_keys_and_values() {
-    let mut state = State::bootstrapped(1);
-    for name in 0..1000_u16 {
-        apply(&mut state, Command::Put { key: &name.to_be_bytes(), value: b"" });
-    }
-    assert!(state.size_bytes() >= 50_000, "{}", state.size_bytes());
+    (0..100).for_each(|name| drop(apply(&mut state, Command::Put { key: &[name], value: b"1" })));
+    let (copy, history_bytes) = (state.clone(), state.history.bytes());
+    assert_eq!((copy.size_bytes(), copy.snapshot_bytes()), (9000, 4200 + history_bytes));
+    assert_eq!(copy.full_read_keys(), Cost::LONG.keys + 9000 / 8 + history_bytes as usize / 4);
+    // Each update takes 27 bytes in the history.
+    state.put(&[0], b"2");
+    assert_eq!(copy.unshared_bytes(&state), 27 + 27 * COPIED_NODE_FACTOR);
+    (1..10).for_each(|name| state.put(&[name], b"2"));
+    assert_eq!(copy.unshared_bytes(&state), 270 + 100 * KEY_SLOT_BYTES);
+    assert_eq!(copy.unshared_bytes(&restored(&state)), 9000 + history_bytes);
 }
 
 #[test]
@@ -279,12 +294,151 @@ fn no_write_adds_more_than_its_estimate() {
         Command::Put { key: b"plain", value: b"v" },
         txn(put(b"leased", b"v", LeaseOption::Lease(7))),
         txn(put(b"expiring", b"v", LeaseOption::TtlMillis(9))),
-        txn(Op::Put { key: b"plain".into(), value: None, lease: LeaseOption::TtlMillis(9), prev: false }),
+        Command::Compact { revision: 1 },
         txn(Op::Add { key: b"number".into(), by: i64::MIN }),
         txn(Op::Append { key: b"text".into(), value: b"v".into() }),
     ] {
         let before = state.size_bytes();
         apply(&mut state, command.clone()).result.unwrap();
-        assert!((1..=added_bytes(&command)).contains(&(state.size_bytes() - before)), "{command:?}");
+        assert_eq!(state.size_bytes() - before, added_bytes(&command), "{command:?}");
     }
+    let update = txn(Op::Put { key: b"plain".into(), value: None, lease: LeaseOption::TtlMillis(9), prev: false });
+    let before = state.size_bytes();
+    apply(&mut state, update.clone()).result.unwrap();
+    assert!((1..=added_bytes(&update)).contains(&(state.size_bytes() - before)));
+}
+
+#[test]
+fn history_drops_chunks_only_above_its_limit() {
+    let mut state = State::bootstrapped(1);
+    grow_history(&mut state, 33);
+    assert!(!state.must_drop_changes(), "the newest chunk stays");
+    grow_history(&mut state, 3);
+    state.history_bytes_max = state.history.bytes();
+    assert!(!state.must_drop_changes());
+    assert!(!state.lacks_history_limit(state.history_bytes_max));
+    state.history_bytes_max -= 1;
+    for (changes_max, oldest) in [(32, 1), (33, 3)] {
+        state.shorten_history(changes_max, &());
+        assert_eq!(state.compacted(), oldest);
+    }
+    assert!(!state.lacks_history_limit(0), "3 MiB need no limit yet");
+}
+
+#[test]
+fn gap_before_history_is_checked_for_changes() {
+    let mut state = State::bootstrapped(1);
+    let set = |key: &'static [u8]| put(key, b"1", LeaseOption::None);
+    for op in [set(b"a"), set(b"b"), delete(b"b"), set(b"c")] {
+        apply(&mut state, txn(op));
+    }
+    grow_history(&mut state, 33);
+    apply(&mut state, txn(set(b"d")));
+    let [a, b, d] = [b"a", b"b", b"d"].map(|key| KeyRange::One(key.into()));
+    let a_and_b = KeyRange::between(b"a".to_vec(), Some(b"c".to_vec()));
+    for (keys, revision) in [(a, 2), (b, 4), (d, 0), (a_and_b, 4), (KeyRange::ALL, 5)] {
+        assert_eq!(state.check_unchanged(&keys, revision, 99), Err(ApplyError::Compacted { revision, oldest: 7 }));
+        assert_eq!(state.check_unchanged(&keys, revision + 1, 99), Ok(None), "{keys:?}");
+    }
+    assert_eq!(state.check_unchanged(&KeyRange::ALL, 6, 2), Ok(Some(KeyRange::ALL.after(b"c"))));
+}
+
+#[test]
+fn small_compaction_keeps_later_deletions() {
+    let mut state = State::bootstrapped(1);
+    let come_and_go = |state: &mut State, name: u8| {
+        apply(state, Command::Put { key: &[name], value: b"1" });
+        apply(state, txn(delete(&[name])));
+    };
+    [0, 1, 2].into_iter().for_each(|name| come_and_go(&mut state, name));
+    let revision = state.revision();
+    grow_history(&mut state, 1);
+    (3..40).chain([1]).for_each(|name| come_and_go(&mut state, name));
+    apply(&mut state, Command::Compact { revision });
+    assert_eq!([0, 1, 2].map(|name| state.knows(&[name])), [false, true, true]);
+    assert_eq!(state.explicitly_compacted(), revision);
+}
+
+/// Returns a store with three keys whose entries in a page take 613 bytes each.
+fn three_keys() -> State {
+    let mut state = State::bootstrapped(1);
+    for key in [b"a", b"b", b"c", b"a"] {
+        apply(&mut state, Command::Put { key, value: &[b'0'; 512] });
+    }
+    state
+}
+
+fn sorted(by: OrderBy) -> Query<'static> {
+    Query { order: Order { by, descending: false }, ..Query::new(KeyRange::ALL) }
+}
+
+/// Members that count differently would defer different commands.
+#[test]
+fn operations_keep_their_exact_cost() {
+    let one = Query::new(KeyRange::One(b"a".into()));
+    for (op, keys, bytes) in [
+        (Op::Get(one.clone()), 1, 613),
+        (Op::Get(Query { revision: Some(4), ..one }), 5, 613),
+        (Op::Get(Query { count: true, ..sorted(OrderBy::Key) }), 3, 3 * 613),
+        (Op::Get(Query { count: true, limit: 1, ..sorted(OrderBy::Key) }), 6, 613),
+        (Op::Get(Query { limit: 0, ..sorted(OrderBy::Key) }), 4, 0),
+        (Op::Get(Query { limit: 0, revision: Some(3), ..sorted(OrderBy::Key) }), 5, 0),
+        (Op::Get(Query { limit: 1, ..sorted(OrderBy::Version) }), 11, 613),
+        (Op::Get(sorted(OrderBy::Value)), 21, 3 * 613),
+        (delete(b"a"), 0, 0),
+        (Op::Delete { keys: KeyRange::ALL, prev: false }, 3, 0),
+        (Op::Add { key: b"a".into(), by: 1 }, 2, 0),
+        (put(b"a", b"1", LeaseOption::None), 0, 512),
+    ] {
+        let (command, work_limit) = (txn(op), WorkLimit::new(Cost { keys, bytes }));
+        three_keys().transact(Timestamp::default(), command.blocks(), None, &work_limit).unwrap();
+        assert_eq!(work_limit.spent(), Cost { keys, bytes }, "{command:?}");
+    }
+}
+
+#[test]
+fn history_read_counts_keys_and_both_versions() {
+    let query =
+        HistoryQuery { keys: KeyRange::ALL, after: 0, before: HistoryCursor { revision: 5, skip: 1 }, limit: 3 };
+    let work_limit = WorkLimit::new(Cost::LONG);
+    let page = three_keys().read_history(&query, &work_limit).unwrap();
+    assert_eq!(page.next, Some(HistoryCursor { revision: 2, skip: 1 }));
+    assert_eq!(work_limit.spent(), Cost { keys: 5, bytes: 3 + 4 * 516 });
+}
+
+#[test]
+fn page_ends_at_its_byte_limit() {
+    let state = three_keys();
+    for query in [OrderBy::Key, OrderBy::Version].map(sorted) {
+        for (bytes_max, entries) in [(0, 1), (2 * 613 - 1, 1), (2 * 613, 2), (3 * 613, 3)] {
+            let page = state.read(&query, bytes_max, &WorkLimit::new(Cost::LONG)).unwrap();
+            assert_eq!((page.entries.len(), page.more), (entries, entries < 3), "{bytes_max} bytes");
+        }
+        let work_limit = WorkLimit::new(Cost { bytes: 612, ..Cost::LONG });
+        assert_eq!(state.read(&query, usize::MAX, &work_limit), Err(ApplyError::TooManyBytes { max: 612 }));
+    }
+}
+
+#[test]
+fn old_reads_pass_over_chunks_of_updates() {
+    let mut state = State::bootstrapped(1);
+    // The first value fills a chunk, and so does its replacement.
+    state.put(b"a", &MEBIBYTE[..64 << 10]);
+    state.put(b"a", b"1");
+    (0..40).for_each(|_| state.put(b"b", b"1"));
+    let work_limit = WorkLimit::new(Cost::LONG);
+    assert_eq!(state.history.growth_after(&KeyRange::ALL, 2, &work_limit), Ok(1));
+    assert_eq!(work_limit.spent().keys, 2 + 40 / 8, "only the last chunk needs its index");
+    let work_limit = WorkLimit::new(Cost::LONG);
+    assert_eq!(state.get_at(b"b", 2, &work_limit), Ok(None));
+    assert_eq!(work_limit.spent().keys, 1 + 17 * 4 + 2 + 40 / 8, "17 steps back, and 2 chunks forward");
+}
+
+#[test]
+fn replay_of_another_journal_is_rejected() {
+    let mut state = three_keys();
+    let start = state.journal().end();
+    let other = command::JournalPosition { revision: 9, ..start };
+    assert_eq!(state.replay([other, other], &[], None), Err(ReplayError::Discontinuity));
+    assert_eq!(state.replay([start, other], &[], None), Err(ReplayError::StateMismatch));
 }

@@ -187,6 +187,54 @@ fn bootstrap_leaves_a_used_store_alone() {
     assert!(!state.auth.is_enabled());
 }
 
+#[test]
+fn user_meets_only_its_own_requirements() {
+    let state = State::with_app();
+    let (writable, readable, renewal) = (one("w/k"), one("r/k"), Command::RenewTokens(Vec::new()));
+    for (met, unmet) in [
+        (Requirement::User, Requirement::Root),
+        (Requirement::OwnUser("app"), Requirement::OwnUser(ROOT)),
+        (Requirement::OwnRole("0"), Requirement::OwnRole(ROOT)),
+        (Requirement::Write(&writable), Requirement::Write(&readable)),
+        (Requirement::Writer, Requirement::Command(&renewal)),
+    ] {
+        assert_eq!(state.authorize(APP, met), Ok(()), "{met:?}");
+        assert_eq!(state.authorize(APP, unmet), Err(Denial::Forbidden), "{unmet:?}");
+    }
+}
+
+#[test]
+fn reader_has_few_leases_and_no_stored_results() {
+    for (access, is_writer) in [(Access::Read, false), (Access::Write, true)] {
+        let mut state = State::with_roles(&[&[(access, KeyRange::ALL)]]);
+        let grant = |lease| Command::Grant { lease, ttl_millis: 9 };
+        for lease in 1..=READER_LEASES_MAX {
+            state.run_as(APP, &grant(u64::from(lease))).unwrap();
+        }
+        assert_eq!(state.run_as(APP, &grant(0)).is_ok(), is_writer);
+        state.run_as(ADMIN, &grant(999)).unwrap();
+        assert_eq!(state.run_as(APP, &Command::Revoke { lease: 999 }).is_ok(), is_writer);
+        let own = Envelope { identity: Some(APP), idempotency_key: Some(b"i"), ..Command::Revoke { lease: 1 }.into() };
+        assert_eq!(state.apply_one(own)[0].result, Ok(Output::Revoked));
+        assert_eq!(state.stored_results_bytes() > 0, is_writer);
+    }
+}
+
+#[test]
+fn rejected_auth_change_changes_nothing() {
+    let mut state = State::with_app();
+    let before = state.auth.clone();
+    for (change, error) in [
+        (AuthChange::AddUser { user: "app".into(), password: None }, AuthError::UserExists),
+        (AuthChange::AddRole { role: "0".into() }, AuthError::RoleExists),
+        (AuthChange::GrantRole { user: "app".into(), role: "1".into() }, AuthError::RoleNotFound),
+        (AuthChange::RevokeRole { user: "app".into(), role: ROOT.into() }, AuthError::RoleNotGranted),
+    ] {
+        assert_eq!(state.auth.change(change), Err(error));
+        assert_eq!(state.auth, before);
+    }
+}
+
 /// Keys of up to two bytes, from an alphabet with both extremes.
 fn key() -> impl Strategy<Value = Vec<u8>> {
     prop::collection::vec(prop::sample::select(&[0, 7, 255][..]), 0..3)
