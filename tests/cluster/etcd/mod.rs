@@ -72,6 +72,21 @@ fn duplicate_membership_change_is_rejected() {
 }
 
 #[test]
+fn learner_can_change_its_url_but_cannot_lead() {
+    let cluster = Cluster::start(1);
+    let node = &cluster.nodes[0];
+    let [old, new] = [free_port(), free_port()].map(|port| format!("http://127.0.0.1:{port}"));
+    must_call(node, "cluster/member/add", &json!({ "peerURLs": [old], "isLearner": true }));
+    let updated = must_call(node, "cluster/member/update", &json!({ "ID": 2, "peerURLs": [new] }));
+    assert_eq!(updated["members"][1]["peerURLs"], json!([new]));
+    let (_, rejection) = call(node, "maintenance/transfer-leadership", &json!({ "targetID": 2 }));
+    assert_eq!(rejection["message"], "etcdserver: bad leader transferee");
+    must_call(node, "maintenance/transfer-leadership", &json!({ "targetID": 1 }));
+    let (_, rejection) = call(node, "cluster/member/remove", &json!({ "ID": 1 }));
+    assert_eq!(rejection["message"], "etcdserver: re-configuration failed due to not enough started members");
+}
+
+#[test]
 fn etcd_metrics_and_downgrade_are_served() {
     let cluster = Cluster::start(1);
     let node = &cluster.nodes[0];

@@ -172,6 +172,80 @@ async fn progress_waits_for_the_start_of_all_watchers() {
     assert_eq!((response.watch_id, response.header.unwrap().revision), (-1, 2));
 }
 
+#[tokio::test]
+async fn idle_watcher_gets_progress_only_if_it_asks() {
+    let server = Server::start().await;
+    let notified = WatchCreateRequest { progress_notify: true, ..Default::default() };
+    let requests = [watch(b"a", WatchCreateRequest::default()), watch(b"b", notified)];
+    let client = connect(&server).await;
+    let mut responses = client.open(WATCH, &requests).await.unwrap();
+    for _ in &requests {
+        assert!(responses.must_next::<WatchResponse>().await.created);
+    }
+    for revision in [1, 2] {
+        tokio::time::pause();
+        tokio::time::advance(Duration::from_secs(10)).await;
+        tokio::time::resume();
+        let progress: WatchResponse = responses.must_next().await;
+        assert_eq!((progress.watch_id, progress.header.unwrap().revision), (1, revision));
+        server.other_client().put(b"a", b"v").await.unwrap();
+        assert_eq!(responses.must_next::<WatchResponse>().await.events.len(), 1);
+    }
+}
+
+#[tokio::test]
+async fn invalid_watch_request_keeps_the_stream() {
+    let server = Server::start().await;
+    let named = WatchCreateRequest { watch_id: 1, ..Default::default() };
+    let cases = [
+        (named.clone(), 1, ""),
+        (named, -1, "mvcc: duplicate watch ID provided on the WatchStream"),
+        (WatchCreateRequest { range_end: "k".into(), ..Default::default() }, -1, "mvcc: watcher range is empty"),
+        (WatchCreateRequest::default(), 0, ""),
+        (WatchCreateRequest::default(), 2, ""),
+    ];
+    let requests = cases.clone().map(|(request, ..)| watch(b"k", request));
+    let client = connect(&server).await;
+    let mut responses = client.open(WATCH, &requests).await.unwrap();
+    for (_, id, reason) in cases {
+        let response: WatchResponse = responses.must_next().await;
+        assert_eq!((response.watch_id, response.canceled, response.cancel_reason.as_str()), (id, id == -1, reason));
+    }
+}
+
+#[tokio::test]
+async fn watch_replays_filtered_history_unless_compacted() {
+    let server = Server::start().await;
+    for _ in 0..3 {
+        server.other_client().put(b"k", b"v").await.unwrap();
+    }
+    assert_eq!(server.ask(request("DELETE", "/v1/kv/k")).await.status, 204);
+    server.other_client().compact(3, None).await.unwrap();
+    let client = connect(&server).await;
+    let (no_put, no_delete) = (0, 1);
+    for (start_revision, filter, expected, compacted) in
+        [(4, no_put, vec![5], 0), (4, no_delete, vec![4], 0), (2, no_put, vec![], 3)]
+    {
+        let create = WatchCreateRequest { start_revision, filters: vec![filter], ..Default::default() };
+        let mut responses = client.open(WATCH, &[watch(b"k", create)]).await.unwrap();
+        assert!(responses.must_next::<WatchResponse>().await.created);
+        let response: WatchResponse = responses.must_next().await;
+        let revisions: Vec<i64> = response.events.iter().map(|event| event.kv.as_ref().unwrap().mod_revision).collect();
+        assert_eq!((revisions, response.canceled, response.compact_revision), (expected, compacted > 0, compacted));
+    }
+}
+
+/// After "no leader", clientv3 would give up instead of resuming its watchers.
+#[tokio::test]
+async fn watch_without_leader_reports_a_timeout() {
+    let server = Server::start().await;
+    server.mode.send_replace(rejected(Rejection::NoLeader));
+    let client = connect(&server).await;
+    let responses = client.send(WATCH, frame(&watch(b"k", WatchCreateRequest::default()))).await.unwrap();
+    let message = "etcdserver: request timed out, waiting for the applied index took too long";
+    assert_eq!(responses.end().await, Err(Error::Status(14, message.to_owned())));
+}
+
 /// A client times out, retries, and then disconnects.
 #[tokio::test]
 async fn cancelled_lock_call_leaves_the_queue() {
@@ -304,6 +378,9 @@ async fn range_stream_has_totals_in_last_part() {
         assert_eq!(parts.is_empty(), keys == 0);
         assert!(parts.iter().all(|part| (part.header, part.count, part.more) == (None, 0, false)));
     }
+    let filtered = RangeRequest { key: "a".into(), min_mod_revision: 5, ..Default::default() };
+    let unimplemented = 12;
+    assert_eq!(send_raw(&client, RANGE_STREAM, frame(&filtered).to_vec()).await, unimplemented);
 }
 
 #[tokio::test]

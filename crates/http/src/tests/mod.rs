@@ -1,6 +1,7 @@
 //! Tests the client port with raw bytes over real sockets. A fake node applies proposals to a real
 //! store, rejects them, or holds them.
 
+mod gateway;
 mod grpc;
 mod hostile;
 mod http2;

@@ -212,6 +212,10 @@ async fn pages_show_one_revision() {
     let second = client.json("GET", &format!("kv?limit=2&cursor={cursor}"), "").await;
     assert_eq!((&second["revision"], &second["count"], &second["cursor"]), (&json!(5), &json!(4), &Value::Null));
     assert_eq!((&second["kvs"][0]["value"], &second["kvs"][1]["key_base64"]), (&json!("old"), &json!("/w==")));
+    for (path, headers) in [("kv?revision=6&", ""), ("kv?", "accept: application/x-ndjson\r\n"), ("history?", "")] {
+        let misused = client.v1("GET", &format!("{path}cursor={cursor}"), headers, "").await;
+        assert_eq!((misused.status, misused.text().contains("cursor")), (400, true), "{path}");
+    }
     client.send(request_with("GET", "kv?keys_only", "accept: application/x-ndjson\r\n", "")).await;
     let lines = client.read_until("\r\n0\r\n\r\n").await;
     assert_eq!(lines.matches("{\"key").count(), 5, "{lines}");
@@ -251,6 +255,12 @@ async fn txn_runs_one_branch() {
         (r#"{"if": [{"key": "a"}]}"#, "exactly one of"),
         (r#"{"then": [{"put": {"value": "a"}}]}"#, "key is missing"),
         (r#"{"then": [{"put": {"key": "", "value": "a"}}]}"#, "the key is empty"),
+        (r#"{"if": [{"key": "a", "is": "<", "exists": true}]}"#, "only the relation ="),
+        (r#"{"then": [{"get": {"key": "a", "prev": true}}]}"#, "get does not accept prev"),
+        (r#"{"then": [{"get": {"all": true}}]}"#, "get does not accept all"),
+        (r#"{"then": [{"get": {"key": "a", "prefix": "a"}}]}"#, "either key, or prefix"),
+        (r#"{"then": [{"put": {"key": "a", "value": "", "ttl": "soon"}}]}"#, "ttl must be a duration"),
+        (r#"{"then": [{"put": {"key": "a", "value": "", "ttl": "5s", "keep_ttl": true}}]}"#, "either keep_ttl"),
         (r#"{"then": [{"delete": {"prefix": "job/", "limit": 1}}]}"#, "delete does not accept limit"),
     ] {
         let response = client.json("POST", "txn", wrong).await;
@@ -260,6 +270,39 @@ async fn txn_runs_one_branch() {
     let failed = r#"{"then": [{"put": {"key": "new", "value": "1"}}, {"add": {"key": "text", "by": 1}}]}"#;
     assert_eq!(client.v1("POST", "txn", "", failed).await.status, 409);
     assert_eq!(client.v1("GET", "kv/new", "", "").await.status, 404, "nothing of it happened");
+}
+
+#[tokio::test]
+async fn txn_condition_uses_its_relation() {
+    let server = Server::start().await;
+    let mut client = server.client().await;
+    client.v1("PUT", "kv/a", "", "x").await;
+    for version in 0..3 {
+        for (is, holds) in [("=", version == 1), ("!=", version != 1), ("<", 1 < version), (">", 1 > version)] {
+            let txn = json!({ "if": [{ "key": "a", "is": is, "version": version }] }).to_string();
+            assert_eq!(client.json("POST", "txn", &txn).await["succeeded"], holds, "{txn}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn invalid_target_is_rejected_with_a_reason() {
+    let server = Server::start().await;
+    for (method, target, status, why) in [
+        ("GET", "kv?limit=0", 400, "limit= must be a positive integer"),
+        ("GET", "kv?revision=1&at=5m", 400, "either revision= or at="),
+        ("GET", "browse?limit=0", 400, "limit= must be from 1"),
+        ("GET", "browse?only=values", 400, "only= must be prefixes or kvs"),
+        ("GET", "history?limit=0", 400, "limit= must be from 1"),
+        ("PUT", "kv/a?ttl=5s&lease=7", 400, "either ttl or lease"),
+        ("DELETE", "kv?all=yes", 400, "all= must be true or false"),
+        ("GET", "leases/0", 400, "a lease ID must be a positive integer"),
+        ("GET", "users/a/invented", 404, "no such path"),
+        ("GET", "roles/a/invented", 404, "no such path"),
+    ] {
+        let response = server.ask(request_with(method, target, "", "")).await;
+        assert_eq!((response.status, response.text().contains(why)), (status, true), "{target}: {}", response.text());
+    }
 }
 
 /// It writes nothing, so it also works while the disk is full.
@@ -349,6 +392,19 @@ async fn watch_resumes_after_last_event() {
     assert_eq!(ahead["last_event_id"], event_id(100, 2));
     client.v1("POST", "compact?revision=5", "", "").await;
     assert_eq!(client.v1("GET", "watch?revision=4", "", "").await.status, 410);
+}
+
+/// A browser reconnects after a stream has ended, but not after an error status.
+#[tokio::test]
+async fn watch_on_starting_member_is_told_to_reconnect() {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let stream = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+    let mut watcher = Client { stream, read: Vec::new() };
+    watcher.send(request_with("GET", "watch", "accept: text/event-stream\r\n", "")).await;
+    tokio::spawn(port::serve_while_starting(vec![listener], Default::default(), CancellationToken::new()));
+    let head = watcher.head().await;
+    assert_eq!((head.status, head.header("content-type")), (200, Some("text/event-stream")));
+    watcher.read_until("retry: 1000\n\n").await;
 }
 
 /// Progress must not include the revision that a watcher is waiting for. A later start revision is

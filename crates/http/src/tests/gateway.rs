@@ -1,0 +1,180 @@
+//! etcd's methods, called through the JSON gateway. Keys and values have four characters, which
+//! makes them valid base64.
+
+use serde_json::Value;
+
+use super::*;
+
+/// Runs the calls of a script. Each is `> path request => response`, and may span several lines. The
+/// actual response may have more fields, and `null` stands for an absent one.
+async fn run(server: &Server, script: &str) {
+    let mut client = server.client().await;
+    for call in script.split(" > ").skip(1) {
+        let (path, rest) = call.split_once(' ').unwrap();
+        let (body, expected) = rest.split_once("=>").unwrap();
+        let received = client.ask(post(&format!("/v3/{path}"), body.trim())).await;
+        let actual: Value = serde_json::from_str(received.text()).unwrap();
+        let expected: Value = serde_json::from_str(expected).unwrap();
+        assert_eq!(actual["code"], expected["code"], "{call}got {actual}");
+        assert!(includes(&actual, &expected), "{call}got {actual}");
+    }
+}
+
+fn includes(actual: &Value, expected: &Value) -> bool {
+    match (actual, expected) {
+        (_, Value::Object(fields)) => fields.iter().all(|(name, field)| includes(&actual[name], field)),
+        (Value::Array(found), Value::Array(items)) => {
+            found.len() == items.len() && found.iter().zip(items).all(|(found, item)| includes(found, item))
+        }
+        _ => actual == expected,
+    }
+}
+
+/// Clients compare both the code and the message.
+#[tokio::test]
+async fn invalid_call_gets_the_error_of_etcd() {
+    let script = r#"
+        > kv/deleterange {} => {"code": 3, "message": "etcdserver: key is not provided"}
+        > kv/txn {"compare": [{}]} => {"code": 3, "message": "etcdserver: key is not provided"}
+        > lock/unlock {} => {"code": 2, "message": "etcdserver: key is not provided"}
+        > kv/put {"key": "key1", "ignore_lease": true} => {"code": 3, "message": "etcdserver: key not found"}
+        > kv/put {"key": "key1", "ignore_lease": true, "lease": 7}
+            => {"code": 3, "message": "etcdserver: lease is provided"}
+        > lease/grant {"TTL": 9000000001} => {"code": 11, "message": "etcdserver: too large lease TTL"}
+        > lease/grant {"TTL": 60, "ID": 7} => {}
+        > lease/grant {"TTL": 60, "ID": 7} => {"code": 9, "message": "etcdserver: lease already exists"}
+        > kv/compaction {"revision": -1}
+            => {"code": 11, "message": "etcdserver: mvcc: required revision has been compacted"}
+        > auth/user/add {} => {"code": 3, "message": "etcdserver: user name is empty"}
+        > auth/role/add {} => {"code": 3, "message": "etcdserver: role name is empty"}
+    "#;
+    run(&Server::start().await, script).await;
+}
+
+#[tokio::test]
+async fn range_is_sorted_by_its_target() {
+    let script = r#"
+        > kv/put {"key": "key2"} => {}
+        > kv/put {"key": "key3", "value": "valC"} => {}
+        > kv/put {"key": "key1"} => {}
+        > kv/put {"key": "key1"} => {}
+        > kv/put {"key": "key1", "value": "valA"} => {}
+        > kv/put {"key": "key2", "value": "valD"} => {}
+        > kv/range {"key": "key1", "range_end": "key9", "sort_order": "ASCEND", "sort_target": "VERSION"}
+            => {"kvs": [{"key": "key3"}, {"key": "key2"}, {"key": "key1"}]}
+        > kv/range {"key": "key1", "range_end": "key9", "sort_order": "ASCEND", "sort_target": "MOD"}
+            => {"kvs": [{"key": "key3"}, {"key": "key1"}, {"key": "key2"}]}
+        > kv/range {"key": "key1", "range_end": "key9", "sort_order": "ASCEND", "sort_target": "VALUE"}
+            => {"kvs": [{"key": "key1"}, {"key": "key3"}, {"key": "key2"}]}
+    "#;
+    run(&Server::start().await, script).await;
+}
+
+#[tokio::test]
+async fn compare_reads_the_field_of_its_target() {
+    let script = r#"
+        > lease/grant {"TTL": 60.0, "ID": 7} => {"TTL": "60"}
+        > kv/put {"key": "key1", "lease": 7} => {}
+        > kv/put {"key": "key1", "value": "valA", "ignore_lease": true} => {}
+        > kv/txn {"compare": [{"key": "key1", "target": "MOD", "mod_revision": 3}]} => {"succeeded": true}
+        > kv/txn {"compare": [{"key": "key1", "target": "MOD", "mod_revision": 2}]} => {"succeeded": null}
+        > kv/txn {"compare": [{"key": "key1", "target": "LEASE", "lease": 7}]} => {"succeeded": true}
+        > kv/txn {"compare": [{"key": "key1", "target": "VALUE", "result": "NOT_EQUAL"}]} => {"succeeded": true}
+        > kv/txn {"compare": [{"key": "none", "target": "VALUE"}]} => {"succeeded": null}
+    "#;
+    run(&Server::start().await, script).await;
+}
+
+#[tokio::test]
+async fn serializable_txn_needs_no_leader() {
+    let server = Server::start().await;
+    server.mode.send_replace(rejected(Rejection::NoLeader));
+    let script = r#"
+        > kv/txn {"success": [{"request_range": {"key": "key1", "serializable": true}}]} => {"succeeded": true}
+        > kv/txn {"success": [{"request_range": {"key": "key1"}}]} => {"code": 14}
+    "#;
+    run(&server, script).await;
+}
+
+/// The key of a candidate is the name, a slash and its lease ID.
+#[tokio::test]
+async fn election_leader_proclaims_until_it_resigns() {
+    let script = r#"
+        > lease/grant {"TTL": 60, "ID": 7} => {}
+        > election/campaign {"name": "jobs", "lease": 7, "value": "valA"} => {"leader": {"key": "jobsLzc=", "rev": "2"}}
+        > election/proclaim {"leader": {"key": "jobsLzc=", "rev": 2}, "value": "valB"} => {}
+        > election/proclaim {"leader": {"key": "jobsLzc=", "rev": 1}, "value": "valC"}
+            => {"code": 2, "message": "election: not leader"}
+        > election/resign {"leader": {"key": "jobsLzc=", "rev": 1}} => {}
+        > election/leader {"name": "jobs"} => {"kv": {"value": "valB", "lease": "7"}}
+        > election/resign {"leader": {"key": "jobsLzc=", "rev": 2}} => {}
+        > election/leader {"name": "jobs"} => {"code": 2, "message": "election: no leader"}
+    "#;
+    run(&Server::start().await, script).await;
+}
+
+#[tokio::test]
+async fn role_lists_only_valid_grants() {
+    let script = r#"
+        > auth/role/add {"name": "app"} => {}
+        > auth/role/grant {"name": "app", "perm": {"permType": "READ", "key": "key1"}} => {}
+        > auth/role/grant {"name": "app", "perm": {"permType": "WRITE", "key": "key3", "range_end": "key5"}} => {}
+        > auth/role/grant {"name": "app", "perm": {"range_end": "AA=="}} => {"code": 3}
+        > auth/role/get {"role": "app"} => {"perm": [
+            {"permType": null, "key": "key1", "range_end": null},
+            {"permType": "WRITE", "key": "key3", "range_end": "key5"}]}
+    "#;
+    run(&Server::start().await, script).await;
+}
+
+#[tokio::test]
+async fn bcrypt_hash_is_rejected_unless_unused() {
+    let script = r#"
+        > auth/user/add {"name": "a", "hashedPassword": "$2a$"} => {"code": 3}
+        > auth/user/add {"name": "b", "hashedPassword": "$2a$", "options": {"no_password": true}} => {}
+        > auth/user/list {} => {"users": ["b"]}
+    "#;
+    run(&Server::start().await, script).await;
+}
+
+#[tokio::test]
+async fn hash_depends_on_the_revision() {
+    let server = Server::start().await;
+    let script = r#"
+        > kv/put {"key": "key1", "value": "valA"} => {}
+        > kv/put {"key": "key1", "value": "valB"} => {}
+        > maintenance/hashkv {} => {"hash_revision": "3", "compact_revision": "-1"}
+        > kv/compaction {"revision": 2} => {}
+        > maintenance/hashkv {"revision": 2} => {"hash_revision": "2", "compact_revision": "2"}
+        > maintenance/hashkv {"revision": 1}
+            => {"code": 11, "message": "etcdserver: mvcc: required revision has been compacted"}
+    "#;
+    run(&server, script).await;
+    for (method, body, revision) in [("hash", "{}", None), ("hashkv", r#"{"revision": 2}"#, Some(2))] {
+        let expected = server.other_client().hash(revision).await.unwrap().value as u32;
+        run(&server, &format!(r#" > maintenance/{method} {body} => {{"hash": {expected}}}"#)).await;
+    }
+}
+
+#[tokio::test]
+async fn nospace_alarm_fails_the_health_check() {
+    let server = Server::start().await;
+    let script = r#"
+        > maintenance/alarm {"action": "ACTIVATE", "memberID": 1, "alarm": "CORRUPT"} => {"code": 3}
+        > maintenance/alarm {"action": "ACTIVATE", "memberID": 1, "alarm": "NOSPACE"} => {}
+        > maintenance/alarm {"action": "DEACTIVATE", "alarm": "CORRUPT"} => {"alarms": null}
+    "#;
+    run(&server, script).await;
+    let health = server.ask(get("health")).await;
+    assert_eq!((health.status, health.text().contains("ALARM NOSPACE")), (503, true));
+    assert_eq!(server.ask(get("health?exclude=NOSPACE&serializable=true")).await.status, 200);
+}
+
+#[tokio::test]
+async fn unknown_method_or_precondition_is_rejected() {
+    let server = Server::start().await;
+    assert_eq!(server.ask(post("/v3/kv/invented", "{}")).await.status, 404);
+    let conditional = post("/v3/kv/put", r#"{"key": "key1"}"#).replacen("\r\n", "\r\nif-match: *\r\n", 1);
+    assert_eq!(server.ask(conditional).await.status, 400);
+    assert_eq!(server.other_member.position().revision, 1);
+}
