@@ -101,6 +101,46 @@ fn list_tells_its_revision_and_reads_the_past() {
 }
 
 #[test]
+fn lease_is_listed_until_it_is_revoked() {
+    let cluster = Cluster::start(1);
+    let shell = Shell::new(&cluster);
+    let id: u64 = shell.must_run("lease grant 1h").trim().parse().unwrap();
+    shell.must_run(&format!("put k v --lease {id}"));
+    assert_eq!(shell.must_run("lease list"), format!("{id}\n"));
+    let plain = shell.must_run(&format!("lease get {id}"));
+    assert!(plain.ends_with(" ms left of 3600000 ms\tk\n"), "{plain}");
+    let lease: serde_json::Value = shell.must_run(&format!("lease get {id} --output json")).parse().unwrap();
+    assert_eq!(lease["ttl_ms"], 3_600_000);
+    assert_eq!(lease["keys"], json!([{ "key": "k" }]));
+
+    shell.must_run(&format!("lease revoke {id}"));
+    assert_eq!(shell.must_run("lease list"), "");
+    shell.must_fail("get k", 1, &["does not exist"]);
+    shell.must_fail(&format!("lease get {id}"), 1, &["there is no lease"]);
+}
+
+#[test]
+fn keep_alive_renews_until_the_lease_is_revoked() {
+    let cluster = Cluster::start(1);
+    let (node, shell) = (&cluster.nodes[0], Shell::new(&cluster));
+    let granted = shell.must_run("lease grant 8s");
+    let id = granted.trim();
+    let mut renew = raftkv(&["lease", "renew", id, "--keep-alive", "--endpoints", &node.endpoint()]);
+    let mut renew = KillOnDrop(renew.stderr(Stdio::piped()).spawn().unwrap());
+    let requests = r#"raftkv_requests_total{protocol="http",operation="lease",outcome="ok"}"#;
+    wait_for("the grant and two renewals", || {
+        let metrics = node.get("metrics").unwrap().text();
+        let count: u64 = metrics.lines().find_map(|line| line.strip_prefix(requests))?.trim().parse().unwrap();
+        (count >= 3).then_some(())
+    });
+
+    shell.must_run(&format!("lease revoke {id}"));
+    assert_eq!(wait_for("the exit", || renew.0.try_wait().unwrap()).code(), Some(1));
+    let error = std::io::read_to_string(renew.0.stderr.take().unwrap()).unwrap();
+    assert!(error.contains("there is no lease"), "{error}");
+}
+
+#[test]
 fn long_help_has_examples_and_exit_codes() {
     let help = must_run(&["help", "lock"]);
     assert!(help.contains("RAFTKV_LOCK_TOKEN") && help.contains("Exit codes:"), "{help}");

@@ -1,6 +1,7 @@
 //! Tests the Redis protocol with raw sockets, the Redis tools and client libraries.
 
 mod databases;
+mod limits;
 mod scripts;
 pub mod sentinel;
 
@@ -40,6 +41,16 @@ pub fn pipeline(port: u16, commands: &[&str]) -> Vec<String> {
     socket.set_read_timeout(Some(DEADLINE)).unwrap();
     socket.write_all((commands.join("\r\n") + "\r\n").as_bytes()).unwrap();
     BufReader::new(socket).lines().take(commands.len()).map(Result::unwrap).collect()
+}
+
+/// Sends commands in one pipeline. Each reply must start with the expected text.
+fn check(port: u16, steps: &[(&str, &str)]) {
+    let commands: Vec<_> = steps.iter().map(|(command, _)| *command).collect();
+    let replies = pipeline(port, &commands);
+    assert_eq!(replies.len(), steps.len(), "the connection closed after {:?}", replies.last());
+    for ((command, expected), reply) in steps.iter().zip(replies) {
+        assert!(reply.starts_with(expected), "{command}: {reply}");
+    }
 }
 
 /// Formats a reply as in [`REPLIES`].
@@ -151,6 +162,9 @@ const REPLIES: &str = "
     KEYS ?1                     [m1]
     KEYS m[^1-3]                [m4]
     SCAN 0 MATCH m2 COUNT 1000  [0 [m2]]
+    SCAN 0 COUNT 99 TYPE list   [0 []]
+    SCAN 0 COUNT 99 TYPE string MATCH m2  [0 [m2]]
+    EVAL return{1,false,{2}} 0  [1 nil [2]]
     SCAN x                      error
     DEL m1 m2 none              2
     UNLINK m3                   1
@@ -244,6 +258,8 @@ const ERRORS: &str = "SET text x; SET big 9223372036854775807; INCR text; INCR b
     GETEX text EX 0; GETEX text KEEPTTL; EXPIRE text x; EXPIRE text 9223372036854775807; GETRANGE text a 1; \
     PEXPIRE text 9223372036854775807; EXPIRETIME; TIME 1; SCAN x; SCAN 0 COUNT 0; SCAN 0 MATCH; FLUSHDB x; \
     FLUSHDB SYNC ASYNC; NOSUCH; NOSUCH a b; EXEC; DISCARD; HELLO 4; HELLO x; HELLO 2 x; CONFIG GET; \
+    AUTH a b c; SCAN 0 x y; EXPIRE text 1 GT x; EXPIRE text 1 NX GT; EXPIRE text 1 GT LT; SCRIPT FLUSH x; \
+    SCRIPT FLUSH SYNC ASYNC; \
     CLIENT SETNAME é; SELECT x; SELECT 16; SELECT -1";
 
 #[test]
@@ -258,6 +274,16 @@ fn errors_have_the_text_of_redis_server() {
     for (ours, theirs) in replies(ports[0]).into_iter().zip(replies(port)) {
         assert_eq!(ours, theirs);
     }
+}
+
+/// redis-cli builds its hints from these replies.
+#[test]
+fn command_describes_the_named_commands() {
+    let (_cluster, ports) = start(1);
+    let mut connection = connect(ports[0]);
+    assert_eq!(query(&mut connection, "COMMAND INFO get nosuch"), "[[get 2 [readonly] 1 1 1 [] [] [] []] nil]");
+    let docs = query(&mut connection, "COMMAND DOCS get nosuch");
+    assert!(docs.starts_with("[get [summary ") && docs.ends_with(" since 1.0.0 group raftkv]]"), "{docs}");
 }
 
 /// phpredis throws for `UNSUPPORTED`, but returns `false` for `ERR`.
@@ -325,6 +351,23 @@ fn transaction_is_applied_whole_or_not_at_all() {
     let before = cluster.nodes[0].status().unwrap()["revision"].as_u64();
     assert_eq!(query(&mut connection, "EXEC"), "[OK OK]");
     assert_eq!(cluster.nodes[0].status().unwrap()["revision"].as_u64(), before.map(|before| before + 1));
+}
+
+#[test]
+fn command_in_the_wrong_state_is_rejected() {
+    let (_cluster, ports) = start(1);
+    check(
+        ports[0],
+        &[
+            ("MULTI", "+OK"),
+            ("PING a b", "-ERR wrong number of arguments"),
+            ("SCAN 0", "-ERR SCAN is not allowed in a transaction"),
+            ("EXEC", "-EXECABORT"),
+            ("SELECT 99", "-ERR DB index is out of range"),
+            ("WATCH a", "-ERR no database is selected"),
+            ("RANDOMKEY", "-ERR no database is selected"),
+        ],
+    );
 }
 
 /// Each `EXPIRE` replaces the key's lease, so `TTL` must not look the lease up after the

@@ -7,7 +7,7 @@ use std::thread;
 use redis::{Connection, RedisResult};
 
 use crate::harness::wait_for;
-use crate::redis::{connect, pipeline, query, start, start_with_flags};
+use crate::redis::{check, connect, pipeline, query, start, start_with_flags};
 
 const COUNT: &str = "local count = (redis.call('GET', KEYS[1]) or 0) + 1
     redis.call('SET', KEYS[1], count, 'EX', 600)
@@ -15,14 +15,6 @@ const COUNT: &str = "local count = (redis.call('GET', KEYS[1]) or 0) + 1
 
 fn count(connection: &mut Connection, key: &str) -> RedisResult<u64> {
     redis::cmd("EVAL").arg(COUNT).arg(1).arg(key).query(connection)
-}
-
-/// Sends commands in one pipeline. Each reply must start with the expected text.
-fn check(port: u16, steps: &[(&str, &str)]) {
-    let commands: Vec<_> = steps.iter().map(|(command, _)| *command).collect();
-    for ((command, expected), reply) in steps.iter().zip(pipeline(port, &commands)) {
-        assert!(reply.starts_with(expected), "{command}: {reply}");
-    }
 }
 
 #[test]
@@ -40,6 +32,7 @@ fn script_sees_its_writes_and_fails_as_a_whole() {
             ("EVAL redis.pcall('MSET','a','9','','9');return(redis.call('INCR','a')) 0", ":4"),
             ("EVAL redis.call('INCR','a');return{err='MINE'} 0", "-MINE"),
             ("INCR a", ":6"),
+            (&format!("EVAL return(redis.call('INCR','long'))--{} 0", "x".repeat(9000)), ":1"),
             ("SELECT 1", "+OK"),
             ("EVAL return(redis.call('MSET',KEYS[1],ARGV[1],'b',1)) 1 a 7", "+OK"),
             ("EVAL return(redis.call('DEL',unpack(redis.call('KEYS','*')))) 0", ":2"),
@@ -194,6 +187,16 @@ fn pipelined_scripts_and_execs_share_commits() {
         assert!(applied() - before < 50, "{} entries for {request:?}", applied() - before);
         assert_eq!(query(&mut connection, "GET n"), counted.to_string());
     }
+}
+
+/// The `MSET` has too many arguments to share the commit of a script.
+#[test]
+fn large_command_runs_after_the_script_before_it() {
+    let (_cluster, ports) = start(1);
+    let (script, mset) = ("EVAL return(redis.call('INCR','n')) 0", "MSET n 10 a 1 b 1 c 1");
+    assert_eq!(pipeline(ports[0], &[script, mset, "INCR n"]), [":1", "+OK", ":11"]);
+    assert_eq!(pipeline(ports[0], &[script, "MULTI", mset, "EXEC"]), [":12", "+OK", "+QUEUED", "*1"]);
+    assert_eq!(pipeline(ports[0], &["INCR n"]), [":11"]);
 }
 
 #[test]

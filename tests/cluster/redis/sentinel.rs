@@ -133,6 +133,8 @@ fn only_sentinel_channels_can_be_subscribed() {
         let reply = ask(ports[0], command);
         assert!(reply.starts_with("-UNSUPPORTED") && reply.contains("channels"), "{command}: {reply}");
     }
+    let pongs = ask(ports[0], "SUBSCRIBE +sdown\r\nPING a\r\nPING a b");
+    assert!(pongs.ends_with("*2 $4 pong $1 a -ERR wrong number of arguments for 'ping' command"), "{pongs}");
     let replies = ask(ports[0], "SUBSCRIBE +sdown\r\nUNSUBSCRIBE\r\nUNSUBSCRIBE\r\nGET a");
     assert!(replies.ends_with("*3 $11 unsubscribe $6 +sdown :0 *3 $11 unsubscribe $-1 :0 $-1"), "{replies}");
 }

@@ -16,6 +16,7 @@ const CASES: &[(&str, &str)] = &[
         "return {redis.call('ping').ok, redis.call('get', 'k') == false, redis.call('exists', 'k') .. ''}",
         "['PONG', 1, '0']",
     ),
+    ("return redis.call('echo', #'abc')", "'3'"),
     ("return redis.call('mget', 'a', 'b')", "[nil, nil]"),
     (
         "local function echo(x) return redis.call('echo', x) end return {echo(10.0), echo(1e15), echo(0.1), \
@@ -105,6 +106,18 @@ const CASES: &[(&str, &str)] = &[
         r"return {('a]-'):match('[]-]+'), ('ab1'):match('[^a-b]'), ('a\0'):find('%z'), ('color'):match('colou?r')}",
         "[']-', '1', 2, 'color']",
     ),
+    (
+        r"local t = {} for c in ('clpux'):gmatch('.') do t[#t + 1] = ('\t fgFG1!'):gsub('[^%' .. c .. ']', '') end
+          return t",
+        "['\t', 'fg', '!', 'FG', 'fF1']",
+    ),
+    ("return {('aa'):find('()%1') == nil, select('#', ('a'):match(('()'):rep(32)))}", "[1, 32]"),
+    ("string.find('a', ('()'):rep(33))", "-ERR user_script:1: too many captures script: SHA, on @user_script:1."),
+    ("string.find('a', '(a)%2')", "-ERR user_script:1: invalid capture index script: SHA, on @user_script:1."),
+    (
+        "string.find('a', '%fa')",
+        "-ERR user_script:1: missing '[' after '%f' in pattern script: SHA, on @user_script:1.",
+    ),
     ("return {('THE (quick) fox'):gsub('%f[%a]%a+', '<%0>')}", "['<THE> (<quick>) <fox>', 3]"),
     (
         "return {('abc'):gsub('%w*', 'x'), ('abc'):gsub('', '-'), ('aaa'):gsub('^a', 10/2), ('aaa'):gsub('a', '%%', \
@@ -179,6 +192,17 @@ const CASES: &[(&str, &str)] = &[
         r#"for _, json in ipairs {'', '[1,]', '[1}', '{1:2}', '{"a" 1}', '1 2', '.5', '"a', '"\\x"', '"\\ud800"'} do
            assert(not pcall(cjson.decode, json), json) end"#,
         "nil",
+    ),
+    (
+        "local t = {} for i, token in ipairs {'true', 'null', '[', '{', ':', ','} do \
+         t[i] = select(2, pcall(cjson.decode, '1 ' .. token)):match('T_%S+') end return table.concat(t, ' ')",
+        "'T_BOOLEAN T_NULL T_ARR_BEGIN T_OBJ_BEGIN T_COLON T_COMMA'",
+    ),
+    ("local t = {} for i = 1, 2000 do t[i] = 7 end return cjson.encode(t) == '[' .. table.concat(t, ',') .. ']'", "1"),
+    (
+        "cjson.encode({[cjson.null] = 1})",
+        "-ERR user_script:1: Cannot serialise userdata: table key must be a number or string script: SHA, on \
+         @user_script:1.",
     ),
     (
         "for _, t in ipairs {{[true] = 1}, {[20] = 1}, {0/0}, {a = type}} do assert(not pcall(cjson.encode, t)) end",

@@ -51,6 +51,13 @@ fn slow_script_hits_the_time_limit() {
 }
 
 #[test]
+fn script_runs_with_the_largest_time_limit() {
+    let limits = ScriptLimits { time: Duration::MAX, ..LIMITS };
+    let reply = evaluate_within(&mut Interpreter::new(), "return redis.call('exists', 'k')", limits);
+    assert_eq!(reply, Ok(Reply::Integer(0)));
+}
+
+#[test]
 fn greedy_script_hits_the_memory_limit() {
     let mut interpreter = Interpreter::new();
     for source in [
