@@ -6,7 +6,7 @@ use std::net::TcpStream;
 
 use rustix::process::Signal;
 
-use crate::harness::{Cluster, Node, request, wait_for};
+use crate::harness::{Cluster, Node, wait_for};
 use crate::requirements::require_path;
 
 #[test]
