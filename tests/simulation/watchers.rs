@@ -126,7 +126,10 @@ impl CheckedWatcher {
     async fn read_as_other_client(&mut self) -> Option<(Vec<Event>, WatchPosition)> {
         let from = self.watcher.position();
         let mut other = self.service.session(&caller()).resume(self.watcher.keys().clone(), from).await.ok()?.value;
-        let events = other.read().ok()?.events;
-        Some((events, other.position()))
+        let read = other.read().ok()?;
+        let next = other.position();
+        // Following it would discard this watcher's own progress in the gap.
+        let is_in_gap = next == from && from.revision <= read.revision;
+        (!is_in_gap).then_some((read.events, next))
     }
 }
