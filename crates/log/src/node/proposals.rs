@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use raftkv_net::blocking;
-use raftkv_net::rare_paths::{Threshold, mark_reached};
+use raftkv_net::rare_paths::mark_reached;
 use tokio::task::{JoinError, JoinSet};
 use tracing::debug;
 
@@ -20,7 +20,7 @@ use crate::metrics::{Metrics, Reason};
 use crate::transport::{ForwardError, Peers};
 
 /// Maximum number of writes per batch.
-const BATCH_WRITES_MAX: Threshold = Threshold { normal: 1024, tiny: 16 };
+const BATCH_WRITES_MAX: usize = 1024;
 
 /// Maximum number of forwarded batches in flight. Later writes wait and share the next batch.
 const FORWARDS_MAX: usize = 4;
@@ -97,7 +97,7 @@ impl<A> Proposals<A> {
         // could fill each batch.
         let mut rejected = Vec::new();
         while self.may_propose(leader, now) {
-            let mut batch = self.pending.take(BATCH_WRITES_MAX.get(), self.batch_bytes_max);
+            let mut batch = self.pending.take(BATCH_WRITES_MAX, self.batch_bytes_max);
             let Some(last) = batch.last().map(|(request, _)| request.counter) else {
                 // All waiting writes have timed out.
                 break;
