@@ -294,4 +294,61 @@ mod tests {
         clock.on_applied(1, logged);
         assert_eq!(clock.now(), logged);
     }
+
+    #[test]
+    fn leader_clock_near_the_median_is_preferred() {
+        assert_eq!(agreed_millis(vec![NOON + 100, NOON, NOON], NOON), NOON + 100);
+        assert_eq!(agreed_millis(vec![NOON + 101, NOON, NOON], NOON), NOON);
+        assert_eq!(agreed_millis(vec![0, HOUR, NOON, NOON + 1, NOON + 2], 0), NOON);
+    }
+
+    #[test]
+    fn unix_time_steps_back_only_beyond_a_second() {
+        let last = Timestamp { clock_millis: 9, unix_millis: NOON };
+        for (unix_millis, expected) in [(NOON - 1000, NOON), (NOON - 1001, NOON - 1001)] {
+            let next = last.advance_to(Timestamp { clock_millis: 8, unix_millis });
+            assert_eq!(next, Timestamp { clock_millis: 9, unix_millis: expected });
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn correction_depends_on_size_of_error() {
+        for (offset, correction) in [(-1001, -1001), (-1000, -1), (-3, -1), (-2, 0), (2, 0), (3, 3)] {
+            let clock = leader();
+            clock.synchronize(vec![NOON.saturating_add_signed(offset)]);
+            pass(10).await;
+            assert_eq!(clock.now().unix_millis, NOON.saturating_add_signed(correction) + 10, "{offset} ms");
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn message_of_the_same_millisecond_is_followed() {
+        let clock = Clock::default();
+        for unix_millis in [NOON, NOON + HOUR] {
+            let time = Timestamp { clock_millis: 900, unix_millis };
+            clock.follow(2, time);
+            assert_eq!(clock.now(), time);
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_former_leaders_entry_moves_unix_time() {
+        let leading = |term| ClockRole::Leader { term, is_transferred: false };
+        for (role, unix_millis) in
+            [(leading(3), NOON), (leading(2), 0), (ClockRole::Follower, 0), (ClockRole::NoLeader, NOON)]
+        {
+            let clock = Clock::default();
+            clock.set_role(role);
+            clock.on_applied(2, Timestamp { clock_millis: HOUR, unix_millis: NOON });
+            assert_eq!(clock.now(), Timestamp { clock_millis: HOUR, unix_millis }, "{role:?}");
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn follower_is_never_behind_its_log() {
+        let clock = Clock::default();
+        clock.on_applied(1, Timestamp { clock_millis: 900, unix_millis: NOON });
+        clock.follow(2, Timestamp { clock_millis: 100, unix_millis: NOON });
+        assert_eq!(clock.now().clock_millis, 900);
+    }
 }

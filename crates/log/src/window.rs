@@ -126,6 +126,16 @@ mod tests {
         }
     }
 
+    #[test]
+    fn counter_zero_is_never_new() {
+        let mut window = Window::new(64);
+        assert_eq!(window.mark(0), Seen::Duplicate);
+        for (highest, expected) in [(63, Seen::Duplicate), (64, Seen::TooOld), (65, Seen::TooOld)] {
+            window.mark(highest);
+            assert_eq!(window.mark(0), expected, "the highest counter is {highest}");
+        }
+    }
+
     proptest! {
         /// Compares the window with a set of all counters.
         #[test]

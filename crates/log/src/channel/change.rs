@@ -171,3 +171,14 @@ impl From<Conflict> for ChangeFailure {
         ChangeFailure::Conflict(conflict)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn lost_quorum_names_all_silent_members() {
+        let message = Conflict::NoQuorum { change: Box::new(Change::Remove(1)), silent: vec![4, 5] }.to_string();
+        assert!(message.contains("because members 4 and 5 do not respond"), "{message}");
+    }
+}

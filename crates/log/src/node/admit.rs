@@ -217,6 +217,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::super::core::{Start, bootstrap};
+    use super::super::tests::settle;
     use super::*;
 
     fn core() -> Core {
@@ -267,11 +268,27 @@ mod tests {
         let conflict = Entry { index: 4, term: 3, ..Entry::default() };
         let append = Message { index: 3, log_term: 1, entries: vec![conflict].into(), ..message(MsgAppend) };
         assert_eq!(rejection(append), "committed entry");
+        let legacy = Entry { entry_type: EntryType::EntryConfChange, index: 6, term: 3, ..Entry::default() };
+        let append = Message { index: 5, log_term: 2, entries: vec![legacy].into(), ..message(MsgAppend) };
+        assert_eq!(rejection(append), "entry type");
         let mut snapshot = message(MsgSnapshot);
         let metadata = snapshot.mut_snapshot().mut_metadata();
         (metadata.index, metadata.term) = (4, 3);
         metadata.mut_conf_state().voters = vec![1, 2];
         assert_eq!(rejection(snapshot), "committed entry");
+    }
+
+    #[test]
+    fn response_beyond_log_of_leader_is_rejected() {
+        let mut core = core();
+        core.campaign();
+        settle(&mut core, &[2]);
+        let (term, last) = (core.status().term, core.status().last);
+        let rejected = Err(AdmitError::Invalid("response index"));
+        for (index, reject_hint, expected) in [(last, last, Ok(())), (last + 1, 0, rejected), (0, last + 1, rejected)] {
+            let response = Message { term, index, reject_hint, ..message(MessageType::MsgAppendResponse) };
+            assert_eq!(admit(&response, &core), expected);
+        }
     }
 
     /// A change may list 16 addresses with long host names.

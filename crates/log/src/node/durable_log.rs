@@ -245,10 +245,13 @@ impl DurableLog {
 
 #[cfg(test)]
 mod tests {
+    use std::io;
+
     use raft::eraftpb::Entry;
 
     use super::super::tests::{new_core, new_log};
     use super::*;
+    use crate::wal::disk::DiskError;
 
     const RESERVE_BYTES: u64 = 100;
     const SEGMENT_BYTES: u64 = 16 << 10;
@@ -277,6 +280,7 @@ mod tests {
         log.on_event(event, &mut core).unwrap();
         assert_eq!(first.try_recv(), Ok(PeerCheck::Known));
         assert!(second.try_recv().is_err());
+        assert!(!log.are_directory_ids_durable());
         disk.work().await;
         assert!(disk.iterate());
         let event = log.next_event().await.unwrap();
@@ -315,11 +319,13 @@ mod tests {
         let ((mut log, _disk), mut core) = (new_log(SEGMENT_BYTES, RESERVE_BYTES), new_core(&[1], &[]));
         let available = (log.status().available_bytes - RESERVE_BYTES) as usize - COMMAND_OVERHEAD_BYTES;
         assert!(!log.reserve_commands([available].into_iter()) && !log.is_full_for(|| Space::Takes));
+        assert!(!log.reserve_commands([available - RESERVE_BYTES as usize + 1].into_iter()));
         assert!(log.reserve_commands([available - RESERVE_BYTES as usize].into_iter()));
         log.on_event(Event::FreeSpace(FreeSpace::Full), &mut core).unwrap();
         let is_full_for = [Space::Takes, Space::Keeps, Space::Frees].map(|space| log.is_full_for(|| space));
         assert_eq!(is_full_for, [true, false, false]);
-        assert!(log.reserve(RESERVE_BYTES as usize) && log.is_full_for(|| Space::Keeps));
+        assert!(log.reserve(1) && log.is_full_for(|| Space::Keeps));
+        assert!(log.reserve(RESERVE_BYTES as usize - 1));
         log.write(Vec::new());
         assert!(log.reserve_commands([available].into_iter()));
     }
@@ -344,5 +350,45 @@ mod tests {
             log.on_event(Event::FreeSpace(free_space), &mut core).unwrap();
             assert_eq!(log.is_full(), full);
         }
+    }
+
+    #[tokio::test]
+    async fn directory_ids_wait_for_their_own_append_only() {
+        let ((mut log, mut disk), mut core) = (new_log(SEGMENT_BYTES, RESERVE_BYTES), new_core(&[1], &[]));
+        log.append(Append { directory_ids: [(2, 7)].into(), ..Append::default() }, OnDurable::Nothing);
+        assert!(!log.are_directory_ids_durable());
+        disk.work().await;
+        assert!(disk.iterate());
+        log.append_last(HardState { term: 2, ..HardState::default() });
+        assert!(log.queued_bytes() > Append::default().size_bytes(), "the hard state is queued");
+        while let Some(event) = log.try_next_event() {
+            log.on_event(event, &mut core).unwrap();
+        }
+        assert!(log.are_directory_ids_durable());
+    }
+
+    #[test]
+    fn full_followers_block_from_half_of_the_voters() {
+        for (count, tolerated) in [(2, 0), (3, 1), (4, 1), (5, 2), (7, 3)] {
+            let (mut log, _disk) = new_log(SEGMENT_BYTES, RESERVE_BYTES);
+            let voters: Vec<u64> = (1..=count).collect();
+            log.note_follower(9, true, &voters);
+            assert!(!log.is_full_for(|| Space::Takes), "a learner does not count");
+            for full in 1..count {
+                log.note_follower(1 + full, true, &voters);
+                assert_eq!(log.is_full_for(|| Space::Takes), full > tolerated, "{full} of {count}");
+            }
+        }
+    }
+
+    #[tokio::test]
+    async fn close_reports_failure_of_last_write() {
+        let (log, _disk) = new_log(SEGMENT_BYTES, RESERVE_BYTES);
+        let (sender, events) = mpsc::unbounded_channel();
+        let error = DiskError { operation: "write", path: "/data/wal".into(), source: io::Error::other("bad sector") };
+        sender.send(Event::Persisted { number: 1 }).unwrap();
+        sender.send(Event::Failed(error.into())).unwrap();
+        let stopped = DurableLog { events, ..log }.close().await.unwrap_err();
+        assert!(format!("{stopped:?}").contains("bad sector"), "{stopped}");
     }
 }

@@ -187,7 +187,9 @@ mod tests {
     use proptest::prelude::*;
     use tokio::sync::oneshot;
     use tokio::sync::oneshot::error::TryRecvError;
+    use tokio::time::timeout;
 
+    use super::super::tests::{new_core, settle};
     use super::*;
 
     type ReadReceiver = oneshot::Receiver<Result<(), Rejection>>;
@@ -293,6 +295,30 @@ mod tests {
         let mut responses: Vec<_> = (0..=READS_MAX).map(|_| read(&mut reads, 3)).collect();
         assert_eq!(responses.pop().unwrap().try_recv().unwrap(), Err(Rejection::Busy));
         assert_eq!((reads.len(), reads.expire(3), reads.len()), (READS_MAX, READS_MAX as u64, 0));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn new_read_waits_2_ms_for_open_request() {
+        let mut core = new_core(&[1, 2, 3], &[]);
+        let mut reads = Reads::new(1, 7);
+        let _first = read(&mut reads, 9);
+        reads.request_index(&mut core, 0);
+        assert!(reads.need_request(0), "no leader is known");
+        core.campaign();
+        settle(&mut core, &[2]);
+        reads.request_index(&mut core, 0);
+        assert!(!reads.need_request(0));
+
+        let _second = read(&mut reads, 9);
+        reads.request_index(&mut core, 0);
+        assert_eq!(reads.last_request, 1);
+        timeout(2 * WAIT_MAX, reads.due()).await.unwrap();
+        reads.request_index(&mut core, 0);
+        assert_eq!(reads.last_request, 2);
+
+        timeout(2 * WAIT_MAX, reads.due()).await.unwrap_err();
+        reads.request_index(&mut core, 0);
+        assert_eq!(reads.last_request, 2, "no read has arrived since");
     }
 
     proptest! {

@@ -322,6 +322,43 @@ mod tests {
         }
     }
 
+    #[test]
+    fn directory_is_fresh_without_term_and_entries() {
+        let bootstrap = Meta::bootstrap(&[member(1), member(2), member(3)]);
+        for (term, last, base, is_fresh) in [(0, 1, 1, true), (1, 1, 1, false), (0, 2, 1, false), (0, 2, 2, false)] {
+            let entries: Vec<Entry> = (2..=last).map(|index| entry(0, 0, index)).collect();
+            let mut recovered = recovered(&entries, last, base);
+            recovered.hard_state.term = term;
+            let replay = Replay::new(ID, &recovered, &bootstrap, 0, policy(1000));
+            assert_eq!(replay.is_fresh(), is_fresh, "term {term}, log from {base} to {last}");
+        }
+    }
+
+    /// Member 4 replays a log that adds it, then member 5. A malformed change and the removal of
+    /// member 2 are not committed.
+    #[test]
+    fn uncommitted_addition_only_provides_address() {
+        let cluster_id = ClusterId::new(7);
+        let meta = Meta { cluster_id, ..Meta::bootstrap(&[member(1), member(2), member(3)]) };
+        let entries = [entry(2, 3, 2), entry(2, 4, 3), entry(5, 0, 4), entry(4, 1, 5)];
+        for (commit, is_joining) in [(1, true), (2, false)] {
+            let mut replay = Replay::new(4, &recovered(&entries, commit, 1), &meta, 0, policy(1000));
+            for entry in &entries {
+                replay.take::<()>(entry.clone()).unwrap();
+            }
+            assert_eq!((replay.is_joining(), replay.cluster_id()), (is_joining, cluster_id));
+            assert_eq!(replay.members_in_log(), [1, 2, 3, 4, 5].map(member));
+        }
+    }
+
+    #[test]
+    fn change_of_raft_legacy_type_fails_startup() {
+        let bootstrap = Meta::bootstrap(&[member(1)]);
+        let mut replay = Replay::new(ID, &recovered(&[entry(0, 0, 2)], 2, 1), &bootstrap, 0, policy(1000));
+        let legacy = Entry { entry_type: EntryType::EntryConfChange, ..entry(0, 0, 2) };
+        assert!(matches!(replay.take::<()>(legacy), Err(Stopped::NewerEntry { index: 2 })));
+    }
+
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(256))]
 
@@ -354,7 +391,7 @@ mod tests {
             let (expected, members) = by_raft(&recovered, entries.clone(), &meta);
             prop_assert_eq!(commits, expected);
             let conf_state = replay.raft.conf_state().clone();
-            prop_assert_eq!(replay.members.meta(replay.applied.index, replay.applied.term, &conf_state), members);
+            prop_assert_eq!((replay.applied(), replay.meta()), (commit, members));
             let after = || entries.iter().filter(|entry| entry.index > meta.index);
             let bytes = after().map(|entry| entry_bytes(entry) as u64).sum();
             let writes = after().filter(|entry| entry.index <= commit).map(entry_writes).sum();
@@ -363,7 +400,8 @@ mod tests {
             let kept = replay.kept.len() as u64;
             prop_assert_eq!(replay.kept_bytes, replay.kept.iter().map(entry_memory_bytes).sum::<u64>());
             prop_assert!(replay.kept_bytes <= memory || kept <= last - commit, "{} bytes kept", replay.kept_bytes);
-            let is_full = replay.base.index == base || replay.kept_bytes + 1000 > memory;
+            let dropped = entries.iter().find(|entry| entry.index == replay.base.index && entry.index > base);
+            let is_full = dropped.is_none_or(|entry| replay.kept_bytes + entry_memory_bytes(entry) > memory);
             prop_assert!(is_full, "followers may need more than {} bytes", replay.kept_bytes);
             let settings = Settings {
                 id: ID,

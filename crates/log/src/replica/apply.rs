@@ -315,7 +315,9 @@ impl<A> Response<A> {
 
 #[cfg(test)]
 mod tests {
+    use std::pin::pin;
     use std::sync::OnceLock;
+    use std::task::{Context, Waker};
 
     use bytes::Bytes;
 
@@ -462,5 +464,64 @@ mod tests {
         assert!(view.state().view.set(applier.view()).is_ok());
         applier.restore(5, &mut &NONE_SEEN[..]).unwrap();
         assert!(view.state().view.get().is_none(), "the new state");
+    }
+
+    #[test]
+    fn view_learns_cluster_id_and_end_of_joining() {
+        let applier = Applier::new(Large::default());
+        let view = applier.view();
+        applier.set_joining(true);
+        assert_eq!((view.cluster_id(), view.is_joining()), (None, true));
+        let cluster_id = ClusterId::new(7).unwrap();
+        applier.apply([Commit::Identify { index: 2, term: 1, cluster_id }, Commit::Joined]).unwrap();
+        assert_eq!((view.cluster_id(), view.is_joining()), (Some(cluster_id), false));
+        assert!(view.changes().has_changed().unwrap());
+    }
+
+    #[tokio::test]
+    async fn backlog_is_applied_in_slices() {
+        let applier = Applier::new(Large::default());
+        let view = applier.view();
+        let slice = SLICE_WRITES.get();
+        let write = |counter| (RequestId { node: 1, boot: 1, counter }, Bytes::from_static(b"x"));
+        let (sender, receiver) = channel::commits();
+        // Two writes per entry: two slices and one more entry.
+        for index in (2..).take(slice + 1) {
+            let writes = Writes::pack(Default::default(), &[write(2 * index), write(2 * index + 1)]).remove(0);
+            sender.publish(vec![Commit::Apply { index, term: 1, writes, replies: Vec::new() }]).unwrap();
+        }
+        let mut running = pin!(applier.run(receiver));
+        for expected in [slice, 2 * slice, 2 * slice + 2] {
+            assert!(running.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending());
+            assert_eq!(view.state().commands, expected);
+        }
+    }
+
+    /// Returns an entry with `len` writes, for which no client waits.
+    fn replayed(index: u64, len: usize) -> Commit<()> {
+        let write = |counter| (RequestId { node: 1, boot: index, counter }, Bytes::from_static(b"x"));
+        let writes: Vec<_> = (1..=len as u64).map(write).collect();
+        let writes = Writes::pack(Default::default(), &writes).remove(0);
+        Commit::Apply { index, term: 1, writes, replies: Vec::new() }
+    }
+
+    #[test]
+    fn duplicate_without_client_is_skipped() {
+        let applier = Applier::new(Large::default());
+        applier.apply([replayed(2, 2), replayed(2, 3)]).unwrap();
+        assert_eq!(applier.into_state().commands, 3);
+    }
+
+    #[tokio::test]
+    async fn snapshot_in_backlog_replaces_earlier_writes() {
+        let applier = Applier::new(Large::default());
+        let view = applier.view();
+        let (sender, receiver) = channel::commits();
+        let restore = Commit::Restore { index: 5, cluster_id: ClusterId::new(7), data: Box::new(NONE_SEEN) };
+        sender.publish(vec![replayed(2, 1), restore, replayed(6, 2)]).unwrap();
+        drop(sender);
+        applier.run(receiver).await.unwrap();
+        assert_eq!(view.state().commands, 2);
+        assert_eq!(view.cluster_id(), ClusterId::new(7));
     }
 }

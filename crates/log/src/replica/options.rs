@@ -215,3 +215,27 @@ pub fn owner(data_dir: &Path) -> Result<Option<Owner>, StartError> {
     let Identity { member: id, bootstrap_hash, cluster_id, .. } = identity;
     Ok(has_log.then_some(Owner { id, bootstrap_hash, cluster_id }))
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn invalid_option_is_named() {
+        let check = |expected: &str, change: fn(&mut Options)| {
+            let mut options = Options::new(Startup::default(), "/data".into());
+            options.snapshots.memory_bytes_max = 8 << 20;
+            options.validate().unwrap();
+            change(&mut options);
+            let error = options.validate().unwrap_err().to_string();
+            assert!(error.contains(expected), "{error}");
+        };
+        check("request_timeout", |options| options.request_timeout = Duration::ZERO);
+        check("writes: 0", |options| options.snapshots.writes = 0);
+        check("log_bytes: 0", |options| options.snapshots.log_bytes = 0);
+        check("files: 0", |options| options.snapshots.files = 0);
+        check("at least 8 MiB", |options| options.snapshots.memory_bytes_max -= 1);
+        check("nonzero ID", |options| options.startup.id = Some(0));
+        check("at least one URL", |options| options.startup.advertise = Some(Vec::new()));
+    }
+}

@@ -321,8 +321,18 @@ mod tests {
         let new = outbox.attach(CancellationToken::new());
         assert!(connection.is_cancelled());
         assert!(matches!(outbox.take(old, Waker::noop()), Taken::Detached));
+        assert!(matches!(outbox.record_progress(old), Taken::Detached));
         assert_eq!(outbox.detach(old), None);
         assert_eq!(types(outbox.take(new, Waker::noop())).len(), 1);
         assert_eq!(outbox.queued(), (0, 0));
+    }
+
+    #[test]
+    fn stream_of_removed_peer_is_closed() {
+        let (outbox, connection) = (Outbox::default(), CancellationToken::new());
+        outbox.close();
+        outbox.attach(connection.clone());
+        assert!(connection.is_cancelled());
+        assert!(!outbox.is_attached());
     }
 }

@@ -157,7 +157,7 @@ mod tests {
         }
 
         #[test]
-        fn results_are_decoded(tags in prop::collection::vec(0u8..7, 0..10)) {
+        fn results_are_decoded(tags in prop::collection::vec(0u8..9, 0..10)) {
             let results: Vec<ProposalResult> = tags.iter().map(|tag| match tag {
                 0 => Ok(()),
                 1 => Err(Rejection::NoLeader),
@@ -165,6 +165,8 @@ mod tests {
                 3 => Err(Rejection::DiskFull),
                 4 => Err(Rejection::DiskHung),
                 5 => Err(Rejection::NotUnderstood { member: 7 }),
+                6 => Err(Rejection::Behind),
+                7 => Err(Rejection::TooLarge),
                 _ => Err(Rejection::Stopping),
             }).collect();
             prop_assert_eq!(decode_results(&encode_results(&results)), Some(results));

@@ -580,3 +580,17 @@ fn follower_reaches_snapshot_while_it_is_sent() {
         assert_eq!(core.progress(3).unwrap().next, if delivered { 3 } else { 1 });
     }
 }
+
+#[test]
+fn leader_steps_down_only_for_its_own_removal() {
+    use ConfChangeType::{AddNode, RemoveNode};
+    for (change_type, node_id, leads) in [(RemoveNode, 1, false), (RemoveNode, 3, true), (AddNode, 1, true)] {
+        let mut core = new_core(&[1, 2, 3], &[]);
+        core.campaign();
+        settle(&mut core, &[2, 3]);
+        let single = ConfChangeSingle { change_type, node_id, ..ConfChangeSingle::default() };
+        core.propose_change(ConfChangeV2 { changes: vec![single].into(), ..ConfChangeV2::default() }).unwrap();
+        settle(&mut core, &[2, 3]);
+        assert_eq!(core.is_leader(), leads, "{change_type:?} {node_id}");
+    }
+}
