@@ -125,7 +125,7 @@ impl Parameters {
             // A lost member's version stays unknown until an operator removes it.
             faults.retain(|fault| !matches!(fault, Fault::Wipe | Fault::FlippedBit));
         }
-        Parameters {
+        let mut parameters = Parameters {
             initial_members,
             settings: Settings::random(rng),
             settings_vary: rng.bool(),
@@ -155,7 +155,13 @@ impl Parameters {
             is_upgraded,
             contenders: pick(rng, &[0, 0, 2, 3]),
             users: pick(rng, &[0, 0, 2]),
+        };
+        // If a link reorders messages, a follower accepts only about two appends per round trip. On a
+        // long link, the largest bursts would overload a cluster without faults.
+        if parameters.latency >= 60 && parameters.jitter > 0 {
+            parameters.client_load.burst = parameters.client_load.burst.min(20);
         }
+        parameters
     }
 
     /// Returns a small cluster with many logins, slow hashes and few faults.
