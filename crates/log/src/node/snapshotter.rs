@@ -604,6 +604,18 @@ mod tests {
         }
     }
 
+    /// Otherwise a member would get a snapshot as soon as it returns.
+    #[test]
+    fn downtime_does_not_count_as_being_stuck() {
+        let (mut snapshotter, mut core) = (new_snapshotter(1, 5, 0), leader());
+        let mut election =
+            Election::new(1, 10, Duration::from_millis(100), watch::channel(Leadership::default()).0, Arc::default());
+        snapshotter.snapshot_stuck_members(&mut core, &election, 72, 100);
+        election.heard(3, 500);
+        snapshotter.snapshot_stuck_members(&mut core, &election, 72, 500);
+        assert_eq!(snapshotter.lagging[&3].since, 500);
+    }
+
     #[test]
     fn delivered_snapshot_resets_backoff() {
         let mut snapshotter = new_snapshotter(1, 5, 0);
