@@ -511,3 +511,18 @@ impl Requester {
 fn respond(reply: oneshot::Sender<Bytes>, response: &LeaderResponse) {
     channel::respond(reply, serde_json::to_vec(response).expect("a response is serializable").into());
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn applied_change_beyond_limit_evicts_the_oldest() {
+        let mut applied = VecDeque::new();
+        for counter in 0..=APPLIED_MAX as u64 {
+            let request = RequestId { node: 1, boot: 1, counter };
+            remember(&mut applied, &LoggedChange { request, change: Change::Remove(2) });
+        }
+        assert_eq!((applied.len(), applied[0].0.counter), (APPLIED_MAX, 1));
+    }
+}

@@ -173,6 +173,22 @@ mod tests {
         }
     }
 
+    /// The disk hangs in a compaction, so no entry shows whether the other disks work.
+    #[tokio::test]
+    async fn idle_leader_with_hung_disk_proposes_one_probe() {
+        let ((wal, mut disk), mut core) = (new_log(64 << 10, 0), new_core(&[1, 2, 3], &[]));
+        core.campaign();
+        settle(&mut core, &[2, 3]);
+        let last = core.status().last;
+        let mut hung_disk = HungDisk::new(10, 50, Arc::default());
+        wal.compact(1, 1);
+        disk.work().await;
+        for now in 0..60 {
+            hung_disk.tick(&wal, &mut core, |_| true, now);
+            assert_eq!(core.status().last, last + u64::from(now >= 50), "tick {now}");
+        }
+    }
+
     /// Each write is timed on its own, however long the queue is.
     #[tokio::test]
     async fn time_of_finished_write_does_not_count() {

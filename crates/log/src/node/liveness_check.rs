@@ -144,6 +144,16 @@ mod tests {
         );
     }
 
+    #[test]
+    fn abandoned_check_blocks_others_until_deadline() {
+        let (mut core, mut liveness_check) = (leader(), LivenessCheck::default());
+        assert_eq!(liveness_check.poll(&Change::Remove(2), &[1, 3], &mut core, 0, TIMEOUT), Liveness::Unknown);
+        let mut poll_next = |now| liveness_check.poll(&Change::Remove(3), &[1], &mut core, now, TIMEOUT);
+        assert_eq!(poll_next(TIMEOUT), Liveness::Unknown);
+        assert_eq!(poll_next(TIMEOUT + 1), Liveness::Unknown, "this poll drops the abandoned check");
+        assert_eq!(poll_next(TIMEOUT + 1), Liveness::Majority);
+    }
+
     /// Member 3 responded to the heartbeats for an earlier change, and then died.
     #[test]
     fn response_to_earlier_check_is_ignored() {

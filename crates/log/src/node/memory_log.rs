@@ -260,6 +260,7 @@ mod tests {
     fn append_replaces_a_conflicting_suffix() {
         let mut log = memory_log(vec![entry(2, 1), entry(3, 1), entry(4, 1)]);
         log.append(vec![entry(3, 2)]);
+        log.append(Vec::new());
         assert_eq!(log.last_index().unwrap(), 3);
         assert_eq!((log.term(1).unwrap(), log.term(2).unwrap(), log.term(3).unwrap()), (1, 1, 2));
         assert!(log.term(0).is_err() && log.term(4).is_err());

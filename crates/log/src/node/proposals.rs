@@ -260,7 +260,8 @@ mod tests {
 
     /// Makes the leader propose the waiting writes. Its log has 4 KiB of space.
     fn propose(proposals: &mut Proposals<()>, core: &mut Core, wal: &mut DurableLog, now: u64) {
-        let rules = Rules { format: |command| Some(command[0].into()), is_valid: |_| true, space: |_| Space::Takes };
+        let space = |command: &[u8]| if command.ends_with(b"free") { Space::Frees } else { Space::Takes };
+        let rules = Rules { format: |command| Some(command[0].into()), is_valid: |_| true, space };
         let members = Members::new(1, &Meta::default(), BTreeMap::new(), false);
         proposals.propose(core, &members, wal, &FakePeers::new().0, rules, now);
     }
@@ -292,6 +293,16 @@ mod tests {
             assert_eq!(response.try_recv().unwrap(), Err(Failure::Rejected(reason)), "it is in no log");
         }
         assert_eq!((core.status().last, proposals.len()), (last, 0));
+    }
+
+    #[test]
+    fn freeing_write_beyond_reserve_is_rejected() {
+        let ((mut proposals, mut core), (mut wal, _disk)) = (leader(&[1]), new_log(8 << 10, 0));
+        wal.on_event(Event::FreeSpace(FreeSpace::Full), &mut core).unwrap();
+        let (reply, mut response) = oneshot::channel();
+        proposals.accept([&[0; 5000][..], b"free"].concat().into(), reply, 5);
+        propose(&mut proposals, &mut core, &mut wal, 0);
+        assert_eq!(response.try_recv().unwrap(), Err(Failure::Rejected(Rejection::DiskFull)));
     }
 
     /// The first write has a format that the cluster does not use yet.

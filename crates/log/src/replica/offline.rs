@@ -308,3 +308,53 @@ fn real_dir(path: &Path) -> DataDir {
 fn disk_error(operation: &'static str, path: &Path) -> impl FnOnce(io::Error) -> wal::Error {
     move |source| wal::Error::Disk(DiskError { operation, path: path.to_owned(), source })
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn directory_without_member_cannot_be_recovered() {
+        let dir = tempfile::tempdir().unwrap();
+        assert!(matches!(LockedDir::open(dir.path()), Err(StartError::NothingToResume { .. })));
+    }
+
+    #[test]
+    fn recovery_interrupted_at_any_rename_finishes() {
+        for renames_done in 0..=6 {
+            let dir = tempfile::tempdir().unwrap();
+            let (path, new) = (dir.path(), dir.path().join(NEW_CLUSTER));
+            create_files(path, 1);
+            let directory_id = create_files(&new, 2).directory_id;
+            let old = path.join(format!("old-cluster-{directory_id:016x}"));
+            fs::create_dir(&old).unwrap();
+            Mark::UnfinishedRecovery.set(&RealDisk, path, "").unwrap();
+            let renames = [SNAPSHOT_DIR, LOG_DIR, IDENTITY]
+                .map(|name| [(path.join(name), old.join(name)), (new.join(name), path.join(name))]);
+            for (from, to) in renames.into_iter().flatten().take(renames_done) {
+                fs::rename(from, to).unwrap();
+            }
+
+            assert_eq!(finish_recovery(path).unwrap().as_ref(), Some(&old), "after {renames_done} renames");
+            assert_has_files(&old, 1);
+            assert_has_files(path, 2);
+            assert_eq!(finish_recovery(path).unwrap(), None);
+        }
+    }
+
+    fn create_files(dir: &Path, member: u64) -> Identity {
+        fs::create_dir_all(dir).unwrap();
+        let identity = Identity::create(&RealDisk, dir, 7, member, None).unwrap();
+        for name in [SNAPSHOT_DIR, LOG_DIR] {
+            fs::create_dir_all(dir.join(name).join(member.to_string())).unwrap();
+        }
+        identity
+    }
+
+    fn assert_has_files(dir: &Path, member: u64) {
+        assert_eq!(Identity::load(&RealDisk, dir).unwrap().unwrap().member, member);
+        for name in [SNAPSHOT_DIR, LOG_DIR] {
+            assert!(dir.join(name).join(member.to_string()).exists(), "{name} of member {member}");
+        }
+    }
+}

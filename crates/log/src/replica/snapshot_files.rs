@@ -27,3 +27,25 @@ impl SnapshotSink for Incoming {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use super::*;
+    use crate::wal::disk::RealDisk;
+    use crate::wal::identity::SNAPSHOT_DIR;
+
+    #[test]
+    fn sink_tells_corruption_from_a_disk_error() {
+        let dir = tempfile::tempdir().unwrap();
+        let snapshots = Snapshots::open(Arc::new(RealDisk), dir.path()).unwrap();
+        let mut corrupt = SnapshotFiles::receive(&snapshots).unwrap();
+        corrupt.write(b"x").unwrap();
+        assert_eq!(corrupt.finish().unwrap_err().kind(), io::ErrorKind::InvalidData);
+
+        let deleted = SnapshotFiles::receive(&snapshots).unwrap();
+        std::fs::remove_dir_all(dir.path().join(SNAPSHOT_DIR)).unwrap();
+        assert_eq!(deleted.finish().unwrap_err().kind(), io::ErrorKind::Other);
+    }
+}

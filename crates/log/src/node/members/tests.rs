@@ -343,3 +343,15 @@ fn new_format_is_used_once_all_members_know_it() {
     other.restore(&three.meta(9, 2, &(vec![2, 3], vec![4]).into()));
     assert_eq!((other.command_format(), other.profile(4)), (6, three.profile(4)));
 }
+
+#[test]
+fn logged_process_replaces_leftover_member() {
+    let mut members = members(1, 5, true);
+    members.check_process(5, process(55));
+    members.vote_guard.rejected(5);
+    members.learn_cluster_id(ClusterId::new(7).unwrap(), 1);
+    members.learn(5, process(56));
+    members.forget_older_cluster();
+    assert_eq!(members.processes[&5].directory_id, 56);
+    assert_eq!(members.check_process(5, process(55)), DirectoryCheck::Other);
+}

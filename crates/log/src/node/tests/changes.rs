@@ -258,6 +258,24 @@ async fn operator_chooses_the_next_leader() {
     assert_eq!(node.handle.leadership().leader, 3);
 }
 
+#[tokio::test(start_paused = true)]
+async fn transfer_to_silent_member_is_rejected() {
+    let node = TestNode::leader().await;
+    node.others.state().up.remove(&3);
+    sleep(20 * TICK).await;
+    assert_eq!(node.change(Change::Lead(3)).await, Err(ChangeFailure::Conflict(Conflict::DoesNotTakeOver(3))));
+    assert_eq!(node.handle.leadership().leader, 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn replacement_at_two_members_urls_is_rejected() {
+    let node = TestNode::leader().await;
+    let urls = [member(2).urls, member(3).urls].concat();
+    let conflict = Conflict::AddressInUse { url: urls[0].clone(), id: 2 };
+    let join_request = JoinRequest { id: 0, urls, stays_learner: false, directory: None, replaces: Some(3) };
+    assert_eq!(node.change(Change::Join(join_request)).await, Err(ChangeFailure::Conflict(conflict)));
+}
+
 /// The successor may still receive the message that makes it the leader.
 #[tokio::test(start_paused = true)]
 async fn late_leadership_transfer_has_unknown_outcome() {

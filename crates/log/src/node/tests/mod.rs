@@ -4,6 +4,7 @@
 mod changes;
 mod first_start;
 mod leader;
+mod peer_events;
 mod recorded;
 mod replacement;
 mod requests;
@@ -65,7 +66,7 @@ impl StateMachine for Counter {
     }
 
     fn decode(bytes: &[u8]) -> Result<&[u8], Error> {
-        Ok(bytes)
+        if bytes == b"malformed" { Err("malformed command".into()) } else { Ok(bytes) }
     }
 
     fn apply(&mut self, _: LogPosition, command: &[u8]) -> u64 {

@@ -88,3 +88,13 @@ async fn membership_change_too_large_or_undeliverable_fails() {
         assert!(matches!(outcome, Err(ForwardError::NotSent(_))), "leader {leader}: {outcome:?}");
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn call_behind_too_many_others_is_not_sent() {
+    let one = Node::alone(1);
+    one.transport.set_peers(vec![member(2, &dead_url())]);
+    let peer = one.transport.supervisor.peer(2).unwrap();
+    let _others = peer.calling.try_acquire_many(peer.calling.available_permits() as u32).unwrap();
+    let outcome = one.transport.call(2, Bytes::new()).await;
+    assert!(matches!(&outcome, Err(ForwardError::NotSent(why)) if why.contains("too many")), "{outcome:?}");
+}

@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::discovery::Report;
+use crate::transport::frame::FRAME_ENTRIES_MAX;
 
 #[tokio::test]
 async fn rejected_request_gets_status_and_token() {
@@ -119,12 +120,24 @@ async fn peer_with_wiped_directory_is_not_used() {
     }
 }
 
+/// Returns the second frame of boot 1, with a valid checksum and any bytes as its message.
+fn raw_frame(message: &[u8]) -> Bytes {
+    let header = [1u64.to_be_bytes(), 2u64.to_be_bytes()].concat();
+    let checksum = crc32c::crc32c_append(crc32c::crc32c(&header), message).to_be_bytes();
+    let body = [&header[..], &checksum[..], message].concat();
+    let length = (body.len() as u64).to_be_bytes();
+    [&length[..], &body[..]].concat().into()
+}
+
 #[tokio::test]
 async fn invalid_frame_ends_the_stream_after_valid_ones() {
     let mut corrupt = frame(1, 2, &heartbeat(2, 1, 1)).to_vec();
     *corrupt.last_mut().unwrap() ^= 1;
+    let empty_entry = b"\x3a\0";
     for (invalid, token) in [
         (corrupt.into(), "frame-checksum"),
+        (raw_frame(b"\xff"), "frame-undecodable"),
+        (raw_frame(&empty_entry.repeat(FRAME_ENTRIES_MAX + 1)), "frame-too-many-entries"),
         (frame(1, 2, &heartbeat(2, 3, 1)), "frame-wrong-receiver"),
         (Bytes::from_static(b"\xff\xff\xff\xff\xff\xff\xff\xff"), "frame-too-long"),
         (Bytes::from_static(b"\0\0\0\0\0\0\0\x01x"), "frame-too-short"),
@@ -220,4 +233,39 @@ async fn members_of_different_clusters_reject_each_other() {
     let mut same = Node::start(3, 1, listener, &url, vec![member(1, &old.url)]);
     same.transport.set_cluster_id(cluster_id(7));
     same.connected(1).await;
+}
+
+#[tokio::test]
+async fn chunked_body_too_large_or_broken_is_rejected() {
+    let mut one = Node::alone(1);
+    let request = identity(2, &dead_url()).request(Method::POST, CALL, 1, Bytes::new());
+    let headers = request.headers().iter();
+    let headers: String = headers.map(|(name, value)| format!("{name}: {}\r\n", value.to_str().unwrap())).collect();
+    let oversized = format!("{:x}\r\n{}", CALL_BYTES_MAX + 1, "a".repeat(CALL_BYTES_MAX + 1));
+    for (body, token) in [(oversized.as_str(), "too-large"), ("1\r\na\r\nno size\r\n", "malformed")] {
+        let request = format!("POST {CALL} HTTP/1.1\r\n{headers}Transfer-Encoding: chunked\r\n\r\n{body}");
+        let mut stream = TcpStream::connect(one.url.authority()).await.unwrap();
+        stream.write_all(request.as_bytes()).await.unwrap();
+        one.until_rejected(token).await;
+    }
+    assert!(one.has_no_event(), "the node receives no call");
+}
+
+#[tokio::test]
+async fn unlisted_peers_are_limited_and_expire() {
+    let one = Node::alone(1);
+    one.transport.set_peers(vec![member(2, &dead_url())]);
+    // The transport admits the sender before it reads the malformed body.
+    let request = |id| identity(id, &dead_url()).request(Method::POST, PROPOSE, 1, Bytes::from_static(b"\x02"));
+    for id in 100..164 {
+        assert_eq!(rejection(call(&one.url, request(id)).await.headers()), "malformed");
+    }
+    assert_eq!(rejection(call(&one.url, request(164)).await.headers()), "busy");
+
+    tokio::time::pause();
+    tokio::time::advance(Duration::from_secs(31)).await;
+    tokio::time::resume();
+    one.until("the removal of the unlisted peers", |one| one.transport.status().len() == 1).await;
+    assert_eq!(one.transport.status()[0].id, 2);
+    assert_eq!(rejection(call(&one.url, request(164)).await.headers()), "malformed");
 }

@@ -537,3 +537,14 @@ async fn third_incoming_snapshot_is_rejected() {
         .await;
     assert_eq!(status(begin("Content-Length: 1000").await).await, "HTTP/1.1 503");
 }
+
+#[tokio::test]
+async fn snapshot_with_oversized_message_is_not_sent() {
+    let files = Files::new(100);
+    let (mut one, _two, _) = pair(&files).await;
+    let mut oversized = snapshot(1, 2);
+    oversized.context = vec![0; 64 << 10].into();
+    one.transport.send_snapshot(oversized, content(&files));
+    assert_eq!(sent(&mut one).await, (2, false));
+    assert_eq!(files.read.load(Ordering::SeqCst), 0);
+}

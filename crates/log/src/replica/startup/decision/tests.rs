@@ -480,3 +480,10 @@ fn only_removal_while_it_waits_admits_corrupt_member() {
     check(manual().running(view(2, 2)).running(view(3, 2)).check_healing(&mut old), Waits("member remove 1"));
     check(removed().check_healing(&mut old), Is(()));
 }
+
+#[test]
+fn corrupt_member_at_new_address_awaits_removal() {
+    let moved = |id| ClusterView { members: members("kv9 kv2 kv3"), ..view(id, 2) };
+    let facts = without_id().running(moved(2)).running(moved(3));
+    check(facts.check_healing(&mut corrupt()), Waits("lists it at http://kv9:9021"));
+}
