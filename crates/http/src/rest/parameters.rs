@@ -172,6 +172,7 @@ mod tests {
     #[test]
     fn wrong_parameter_is_rejected() {
         assert!(Parameters::parse(Some("a=1&a=2")).is_err());
+        assert!(Parameters::parse(Some("prev=yes")).unwrap().flag("prev").is_err());
         assert!(Parameters::parse(Some("prefix=a&key=b")).unwrap().range().is_err());
         for number in ["", "-1", "+1", "x", "99999999999999999999"] {
             assert!(

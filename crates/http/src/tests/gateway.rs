@@ -178,3 +178,32 @@ async fn unknown_method_or_precondition_is_rejected() {
     assert_eq!(server.ask(conditional).await.status, 400);
     assert_eq!(server.other_member.position().revision, 1);
 }
+
+#[tokio::test]
+async fn alarm_is_listed_without_a_leader() {
+    let server = Server::start().await;
+    server.other_client().set_alarm(Some(1)).await.unwrap();
+    server.leadership.send_modify(|leadership| leadership.leader = 0);
+    server.mode.send_replace(rejected(Rejection::NoLeader));
+    run(&server, r#" > maintenance/alarm {} => {"alarms": [{"alarm": "NOSPACE"}]}"#).await;
+}
+
+#[tokio::test]
+async fn downgrade_cancel_needs_no_version() {
+    run(&Server::start().await, r#" > maintenance/downgrade {"action": "CANCEL"} => {"version": "3.5"}"#).await;
+}
+
+#[tokio::test]
+async fn lost_leader_transfer_is_unavailable() {
+    let server = Server::start().await;
+    server.leadership.send_modify(|leadership| leadership.leader = 1);
+    server.mode.send_replace(Mode::Reject(Failure::Unknown));
+    run(&server, r#" > maintenance/transfer-leadership {"targetID": 7} => {"code": 14}"#).await;
+}
+
+#[tokio::test]
+async fn stream_without_requests_gets_empty_response() {
+    let server = Server::start().await;
+    let received = server.ask(post("/v3/lease/keepalive", "")).await;
+    assert_eq!((received.status, received.header("content-length")), (200, Some("0")));
+}

@@ -65,3 +65,9 @@ async fn metrics_are_served_while_the_node_is_stalled() {
     assert_eq!(server.ask(get("status")).await.status, 503);
     assert!(server.ask(get("metrics")).await.text().contains("\nraftkv_store_keys 0\n"));
 }
+
+#[test]
+fn preflight_is_not_counted_as_a_write() {
+    let operation = crate::rest::operation(&hyper::Method::OPTIONS, "/v1/kv/k");
+    assert!(matches!(operation, raftkv_api::metrics::Operation::Other));
+}

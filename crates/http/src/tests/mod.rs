@@ -71,6 +71,7 @@ pub struct Server {
     other_caller: Caller,
     pub metrics: Arc<Metrics>,
     pub budget: Arc<Budget>,
+    pub availability: Arc<Availability>,
     pub shutdown: CancellationToken,
     pub served: JoinHandle<()>,
 }
@@ -107,7 +108,8 @@ impl Server {
         let listener = TcpListener::bind("[::]:0").await.unwrap();
         let address = SocketAddr::from(([127, 0, 0, 1], listener.local_addr().unwrap().port()));
         let shutdown = CancellationToken::new();
-        let api = Api::new(service, Availability::always(), metrics.clone(), limits);
+        let availability = Availability::always();
+        let api = Api::new(service, availability.clone(), metrics.clone(), limits);
         let budget = api.limits.net.budget.clone();
         let options = Options { origins, ..Options::default() };
         let served = tokio::spawn(port::serve(api, options, vec![listener], Default::default(), shutdown.clone()));
@@ -121,6 +123,7 @@ impl Server {
             other_caller: caller(),
             metrics,
             budget,
+            availability,
             shutdown,
             served,
         }

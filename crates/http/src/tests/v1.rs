@@ -511,3 +511,18 @@ async fn txn_returns_previous_values() {
     let prev = json!({ "key": "k", "value": "v", "create_revision": 2, "mod_revision": 3, "version": 2, "lease": 0 });
     assert_eq!(results[1], json!({ "delete": { "deleted": 1, "prev": [prev] } }));
 }
+
+#[tokio::test]
+async fn long_poll_fails_once_availability_ends() {
+    let server = Server::start().await;
+    server.availability.period().ended.cancel();
+    assert_eq!(server.ask(get("v1/watch?wait=1m")).await.status, 503);
+}
+
+#[tokio::test]
+async fn permission_with_key_and_prefix_is_rejected() {
+    let server = Server::start().await;
+    let permission = r#"{"access": "read", "key": "a", "prefix": "b"}"#;
+    let received = server.ask(post("/v1/roles/app/permissions", permission)).await;
+    assert_eq!((received.status, received.text().contains("use either key=")), (400, true));
+}

@@ -336,6 +336,16 @@ mod tests {
         assert_eq!(values.await, [Err(Error::StoreFull.into()), Err(Error::NotApplied(Rejection::NoLeader).into())]);
     }
 
+    #[tokio::test(start_paused = true)]
+    async fn batch_after_unknown_outcome_is_not_proposed() {
+        let member = Member::start();
+        let mut pipeline = member.session().pipeline();
+        pipeline.run(async { Err::<(), _>(Error::Unknown) }).await.unwrap_err();
+        let command = txn_command(vec![Block { then: vec![put(b"a")], ..Block::default() }]);
+        let results = pipeline.run_commands(&[command]).await;
+        assert!(matches!(results[..], [Err(PipelineError::Skipped)]));
+    }
+
     #[tokio::test]
     async fn nothing_overtakes_write_with_unknown_outcome() {
         let mut member = Member::start();

@@ -8,7 +8,7 @@ use raftkv_net::SMALL_BYTES_MAX;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::Consistency::Stale;
-use crate::command::{Command, PASSWORD_BYTES_MAX, ROOT};
+use crate::command::{Command, OPS_MAX, PASSWORD_BYTES_MAX, ROOT};
 use crate::testing::{Member, caller};
 use crate::{
     Access, ApplyError, AuthChange, AuthError, AuthStatus, Block, Bounds, Caller, Denial, Error, KEY_BYTES_MAX,
@@ -320,6 +320,27 @@ async fn write_after_lost_auth_bootstrap_is_not_applied() {
     let (service, caller) = (member.service.clone().auth_in_new_cluster(true), caller());
     let written = member.serve(service.session(&caller).put(b"k", b"v"), |_, _| {}).await;
     assert_eq!(written.unwrap_err().value, Error::NotApplied(Rejection::NoLeader));
+}
+
+#[tokio::test(start_paused = true)]
+async fn rejected_auth_bootstrap_reports_its_reason() {
+    let mut member = Member::start();
+    let (service, caller) = (member.service.clone().auth_in_new_cluster(true), caller());
+    let session = service.session(&caller);
+    let written = member.serve(session.put(b"k", b"v"), |_, request| match request {
+        Request::Write { reply, .. } => drop(reply.send(Err(raftkv_log::Failure::Rejected(Rejection::DiskFull)))),
+        other => panic!("{other:?}"),
+    });
+    assert_eq!(written.await.unwrap_err().value, Error::NotApplied(Rejection::DiskFull));
+}
+
+#[tokio::test]
+async fn txn_with_too_many_operations_is_rejected() {
+    let member = Member::start();
+    for (count, expected) in [(OPS_MAX, Ok(())), (OPS_MAX + 1, Err(Error::TxnTooLarge))] {
+        let then = vec![Op::Add { key: b"k".into(), by: 1 }; count];
+        assert_eq!(member.service.check_txn(&[Block { then, ..Block::default() }]), expected);
+    }
 }
 
 #[tokio::test]

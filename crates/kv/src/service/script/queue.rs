@@ -293,3 +293,47 @@ impl Job {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use tokio::time::sleep;
+
+    use super::*;
+    use crate::testing::{Member, caller};
+    use crate::{Block, Op};
+
+    #[tokio::test(start_paused = true)]
+    async fn stuck_queue_rejects_scripts_until_batch_ends() {
+        let (member, started) = (Member::start(), Instant::now());
+        let id = QueueId { user: caller().identity().user.to_owned(), lane: Lane::Fast };
+        member.service.scheduler.arrivals.lock().insert(id.clone(), Vec::new());
+        let mut queue = Queue::new(member.service.clone(), id);
+        let client = async {
+            for expected in [STUCK_AFTER, STUCK_AFTER + SLOW.time] {
+                assert_eq!(member.session().run_scripts(1, |_, _| ()).await, [Err(BUSY)]);
+                assert_eq!(started.elapsed(), expected);
+            }
+        };
+        let (batch, ()) = tokio::join!(queue.unless_stuck(sleep(2 * STUCK_AFTER)), client);
+        assert_eq!((batch, started.elapsed()), (None, 2 * STUCK_AFTER));
+    }
+
+    /// Each append copies the value.
+    #[tokio::test(start_paused = true)]
+    async fn deferred_script_is_proposed_again_alone() {
+        let (mut member, mut requests) = (Member::start(), 0);
+        member.apply(2, Command::Put { key: b"k", value: &vec![b'v'; 3 << 20] });
+        let (service, caller) = (member.service.clone(), caller());
+        let session = service.session(&caller);
+        let then = vec![Op::Append { key: b"k".into(), value: b"v".into() }; 3];
+        let script = Script { block: Block { then, ..Block::default() }, ..Script::default() };
+        let envelope = session.envelope(vec![Command::Script(script.into()); 2].into());
+        let proposed = member.serve(propose(session, envelope), |member, request| {
+            requests += 1;
+            member.commit(request);
+        });
+        let results = proposed.await.unwrap();
+        assert_eq!((requests, results.len()), (2, 1));
+        assert!(results[0].has_succeeded());
+    }
+}

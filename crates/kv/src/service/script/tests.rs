@@ -8,9 +8,9 @@ use raftkv_log::Timestamp;
 use raftkv_log::channel::{Commit, Request};
 
 use super::*;
-use crate::command::{Command, Envelope, LeaseOption};
+use crate::command::{Command, Envelope, LeaseOption, RANGE_COMPARES_MAX};
 use crate::testing::{Member, caller, writes};
-use crate::{Block, Caller, Login, Op, OpResult, Service};
+use crate::{Block, Caller, KeyRange, Login, Op, OpResult, Query, Service};
 
 async fn run_as<T: Send + 'static>(
     service: &Service,
@@ -121,4 +121,17 @@ async fn script_during_alarm_cannot_write() {
         context.run(Block { then, ..Block::default() }).err()
     });
     assert_eq!(member.serve(script, Member::commit).await, [Ok(Some(Error::Apply(crate::ApplyError::NoSpace)))]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn script_cannot_read_too_many_ranges() {
+    raftkv_net::blocking::in_place();
+    let member = Member::start();
+    let first_failure = run_as(&member.service, "", 1, |context, _| {
+        (0..=RANGE_COMPARES_MAX).find_map(|nth| {
+            let then = vec![Op::Get(Query::new(KeyRange::Prefix(format!("{nth}/").into_bytes().into())))];
+            context.run(Block { then, ..Block::default() }).err().map(|error| (nth, error))
+        })
+    });
+    assert_eq!(first_failure.await, [Ok(Some((RANGE_COMPARES_MAX, Error::TxnTooLarge)))]);
 }
