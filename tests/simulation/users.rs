@@ -212,14 +212,15 @@ impl Client {
     fn check(&self, index: u64, password: &PasswordHash, access: Access, key: &[u8], was_permitted: bool) {
         let mut world = lock(&self.world);
         let auth = world.oracle.auth_at(index);
-        // This entry also changes users or roles, so its index does not tell which permissions applied to
-        // the write. `Reference::apply` checks each command in order.
+        // This entry also changes users or roles, so its index does not tell which permissions
+        // applied to the write. `Reference::apply` checks each command in order.
         if access == Access::Write && world.oracle.auth_at(index - 1).version != auth.version {
             return;
         }
         let is_wrong = if was_permitted {
             mark_reached("users: a request is permitted");
-            // The client may have logged in at a member that is ahead of `index`, so a newer password is valid.
+            // The client may have logged in at a member that is ahead of `index`, so a newer
+            // password is valid.
             auth.is_revoked(USER, password) || !auth.permits(USER, access, key)
         } else {
             mark_reached("users: a request is denied");
