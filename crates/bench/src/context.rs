@@ -106,7 +106,7 @@ pub mod fixture {
         let progress = Arc::new(Progress::default());
         ConnectionContext {
             protocol,
-            server: Server::plain(address),
+            server: Server { address: address.to_owned(), tls: None, authorization: None },
             templates: Arc::new(Templates::new(protocol, Consistency::Linearizable, "", &value)),
             pipeline,
             timeout,

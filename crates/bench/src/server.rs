@@ -32,11 +32,6 @@ impl Server {
         Server { address: address.to_owned(), tls, authorization }
     }
 
-    #[cfg(test)]
-    pub fn plain(address: &str) -> Self {
-        Server { address: address.to_owned(), tls: None, authorization: None }
-    }
-
     pub async fn connect(&self) -> io::Result<Stream> {
         let stream = TcpStream::connect(&self.address).await?;
         // Connections write whole requests, so Nagle's algorithm would only delay them.

@@ -2,10 +2,11 @@
 //! tests and the fuzzer compile this file.
 
 use arbitrary::{Result, Unstructured};
+use raftkv_log::{Entry, LogPosition};
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::state::State;
-use super::{read_snapshot, write_snapshot};
+use super::{Results, read_snapshot, write_snapshot};
 use crate::command::Script;
 use crate::command::{
     Access, AuthChange, Block, Bounds, Command, Envelope, Identity, JournalChange, KeyRange, LeaseOption, Op, Proof,
@@ -147,4 +148,21 @@ pub fn seeds() -> [Vec<Vec<u8>>; 2] {
     let commands = [&put, &txn, &add_role]
         .map(|command| [&[1, 0, 0, 0, 0, 0, 0, 0, command.len() as u8, 9], &command[..]].concat());
     [[vec![put.to_vec(), txn.to_vec()], commands.to_vec()].concat(), snapshots]
+}
+
+impl State {
+    /// Applies an entry with one envelope, at the time of the last entry.
+    pub(super) fn apply_one<'a>(&mut self, envelope: impl Into<Envelope<'a>>) -> Results {
+        self.apply_after(0, envelope)
+    }
+
+    /// Applies an entry with one envelope, `millis` after the last entry.
+    pub(super) fn apply_after<'a>(&mut self, millis: u64, envelope: impl Into<Envelope<'a>>) -> Results {
+        let (envelope, index) = (envelope.into(), self.applied + 1);
+        let writes = crate::testing::writes(index, self.log_time.after(millis), &envelope);
+        self.before_entry(&Entry::new(index, 1, &writes), std::slice::from_ref(&envelope), &());
+        let results = self.apply(LogPosition { index, term: 1 }, &envelope, &());
+        self.after_entry(&());
+        results
+    }
 }

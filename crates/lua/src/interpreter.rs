@@ -27,10 +27,6 @@ pub struct Interpreter {
 }
 
 impl Interpreter {
-    pub fn new() -> Self {
-        Self::default()
-    }
-
     /// Runs `script` and returns its reply. `call` executes the script's commands, each of which
     /// has at least one word.
     pub fn run(

@@ -3,12 +3,10 @@
 use std::io::{self, IoSlice};
 use std::net::SocketAddr;
 use std::pin::Pin;
-use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use raftkv_tls::ClientConfig;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadBuf};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
@@ -60,14 +58,6 @@ impl Connection {
     /// Connects to a server without TLS.
     pub async fn connect(address: SocketAddr) -> io::Result<Self> {
         Ok(Connection::dialed(Stream::Plain(dial(address).await?)))
-    }
-
-    /// Connects to a server whose certificate must name `host`. The caller sets the timeout.
-    ///
-    /// The errors of the handshake and of later reads say what is wrong with TLS.
-    pub async fn connect_tls(address: SocketAddr, host: &str, config: Arc<ClientConfig>) -> io::Result<Self> {
-        let name = raftkv_tls::server_name(host).map_err(io::Error::other)?;
-        Ok(Connection::dialed(Stream::Tls(Encrypted::connect(dial(address).await?, name, config).await?)))
     }
 
     pub(crate) fn dialed(stream: Stream) -> Self {

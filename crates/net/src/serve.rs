@@ -140,13 +140,20 @@ fn forget(ended: Result<u64, JoinError>, served: &mut OpenConnections) {
 #[cfg(test)]
 mod tests {
     use std::collections::BTreeSet;
+    use std::net::SocketAddr;
 
-    use raftkv_tls::{ClientSettings, Keyring, Port, Secret, SecretSource, Sources};
+    use raftkv_tls::{ClientConfig, ClientSettings, Keyring, Port, Secret, SecretSource, Sources};
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
     use tokio::sync::watch;
 
     use super::*;
-    use crate::connection::Connection;
+    use crate::connection::{Connection, Stream, dial};
+    use crate::encrypted::Encrypted;
+
+    async fn connect_tls(address: SocketAddr, host: &str, config: Arc<ClientConfig>) -> io::Result<Connection> {
+        let name = raftkv_tls::server_name(host).map_err(io::Error::other)?;
+        Ok(Connection::dialed(Stream::Tls(Encrypted::connect(dial(address).await?, name, config).await?)))
+    }
 
     /// Authenticates a client that sends `t`, and echoes each byte.
     #[derive(Clone)]
@@ -191,14 +198,14 @@ mod tests {
         let config = Arc::new(ClientSettings { secrets: Some(secret.into()), ..Default::default() }.config().unwrap());
         let mut clients = Vec::new();
         for byte in *b"tsst" {
-            let mut client = Connection::connect_tls(address, "kv", config.clone()).await.unwrap();
+            let mut client = connect_tls(address, "kv", config.clone()).await.unwrap();
             assert_eq!(echo(&mut client, byte).await, Some(byte));
             clients.push(client);
         }
         for (client, expected) in clients.iter_mut().zip([Some(b't'), None, Some(b't'), Some(b't')]) {
             assert_eq!(echo(client, b't').await, expected);
         }
-        let mut late = Connection::connect_tls(address, "kv", config).await.unwrap();
+        let mut late = connect_tls(address, "kv", config).await.unwrap();
         assert_eq!(echo(&mut late, b't').await, Some(b'!'), "all others are authenticated");
     }
 }

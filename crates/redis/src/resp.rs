@@ -306,11 +306,6 @@ impl Replies {
         self.earlier.iter().map(|chunk| &chunk[..]).chain([&self.last[..]])
     }
 
-    #[cfg(any(test, feature = "testing"))]
-    pub fn to_vec(&self) -> Vec<u8> {
-        self.chunks().flatten().copied().collect()
-    }
-
     fn push(&mut self, value: &Bytes) {
         if self.last.len() + value.len() < Self::CHUNK_BYTES {
             return self.last.extend_from_slice(value);

@@ -60,3 +60,9 @@ pub fn seeds() -> Vec<Vec<u8>> {
     seeds.extend([&b"GET k\r\nPING\n"[..], b"GET / HTTP/1.1\r\n", b"*0\r\n*-1\r\n*1\r\n$4\r\nPING\r\n"].map(Vec::from));
     seeds
 }
+
+impl Replies {
+    pub fn to_vec(&self) -> Vec<u8> {
+        self.chunks().flatten().copied().collect()
+    }
+}

@@ -2,7 +2,6 @@
 
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
-use std::str::FromStr;
 use std::{env, fmt, fs};
 
 use crate::authority::{Authority, CaKind, UserCertificate};
@@ -36,20 +35,12 @@ impl Secret {
         Authority::derive(&self.0, kind)
     }
 
-    fn from_hex(text: &str) -> Option<Self> {
+    /// Accepts only 64 hex digits. A certificate lets an unauthenticated client test guesses
+    /// offline, so a passphrase would be too weak.
+    pub(crate) fn from_hex(text: &str) -> Option<Self> {
         let digits: Vec<u8> = text.chars().map(|digit| Some(digit.to_digit(16)? as u8)).collect::<Option<_>>()?;
         let digits: [u8; 64] = digits.try_into().ok()?;
         Some(Secret(std::array::from_fn(|index| digits[2 * index] << 4 | digits[2 * index + 1])))
-    }
-}
-
-impl FromStr for Secret {
-    type Err = Error;
-
-    /// Accepts only 64 hex digits. A certificate lets an unauthenticated client test guesses
-    /// offline, so a passphrase would be too weak.
-    fn from_str(text: &str) -> Result<Self, Error> {
-        Secret::from_hex(text).ok_or_else(|| Error::Secret { origin: "the text".to_owned() })
     }
 }
 

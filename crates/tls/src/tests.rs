@@ -74,7 +74,7 @@ fn connect(client: Arc<ClientConfig>, host: &str, member: &Member, port: Port) -
 /// The values come from Python's `hmac` and from `openssl ec`.
 #[test]
 fn derivation_matches_test_vector() {
-    let secret: Secret = ONE.parse().unwrap();
+    let secret = Secret::from_hex(ONE).unwrap();
     assert_eq!(secret.fingerprint(), "91bd4512f49cda4d");
     for (kind, name) in
         [(CaKind::Client, "raftkv client CA 91bd4512f49cda4d"), (CaKind::Peer, "raftkv peer CA 13060e9eb092e719")]
@@ -86,7 +86,7 @@ fn derivation_matches_test_vector() {
 #[test]
 fn secret_is_exactly_64_hex_digits() {
     let secret = Secret::generate().unwrap();
-    assert_eq!(secret.to_string().to_uppercase().parse::<Secret>().unwrap(), secret);
+    assert_eq!(Secret::from_hex(&secret.to_string().to_uppercase()).unwrap(), secret);
     assert_eq!(format!("{secret:?}"), "Secret(..)");
     for text in [&ONE[1..], &format!("{ONE}0"), &format!("+{}", &ONE[1..]), "correct horse battery staple"] {
         let error = Secrets::parse(&format!("{TWO}\r\n\n{text}\n"), "the file").unwrap_err().to_string();

@@ -216,21 +216,4 @@ impl State {
         }
         count
     }
-
-    /// Applies an entry with one envelope, at the time of the last entry.
-    #[cfg(any(test, feature = "testing"))]
-    pub(super) fn apply_one<'a>(&mut self, envelope: impl Into<Envelope<'a>>) -> Results {
-        self.apply_after(0, envelope)
-    }
-
-    /// Applies an entry with one envelope, `millis` after the last entry.
-    #[cfg(any(test, feature = "testing"))]
-    pub(super) fn apply_after<'a>(&mut self, millis: u64, envelope: impl Into<Envelope<'a>>) -> Results {
-        let (envelope, index) = (envelope.into(), self.applied + 1);
-        let writes = crate::testing::writes(index, self.log_time.after(millis), &envelope);
-        self.before_entry(&Entry::new(index, 1, &writes), std::slice::from_ref(&envelope), &());
-        let results = self.apply(LogPosition { index, term: 1 }, &envelope, &());
-        self.after_entry(&());
-        results
-    }
 }

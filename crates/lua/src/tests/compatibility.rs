@@ -224,7 +224,7 @@ const CASES: &[(&str, &str)] = &[
 
 #[test]
 fn scripts_reply_as_in_redis() {
-    let mut interpreter = Interpreter::new();
+    let mut interpreter = Interpreter::default();
     let differences = Vec::from_iter(CASES.iter().filter_map(|(source, expected)| {
         let reply = evaluate(&mut interpreter, source).map_or_else(|error| format!("-{error}"), |reply| show(&reply));
         let reply = reply.replace(Script::compile(source.as_bytes()).unwrap().sha1(), "SHA");
@@ -235,7 +235,7 @@ fn scripts_reply_as_in_redis() {
 
 #[test]
 fn json_fields_are_sorted_by_name() {
-    let reply = evaluate(&mut Interpreter::new(), "return cjson.encode({b = {z = 1, y = {}}, c = 2, a = 3, 4})");
+    let reply = evaluate(&mut Interpreter::default(), "return cjson.encode({b = {z = 1, y = {}}, c = 2, a = 3, 4})");
     assert_eq!(show(&reply.unwrap()), r#"'{"1":4,"a":3,"b":{"y":{},"z":1},"c":2}'"#);
 }
 

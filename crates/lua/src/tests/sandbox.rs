@@ -22,7 +22,7 @@ fn attack(interpreter: &mut Interpreter, source: &str, limits: ScriptLimits) -> 
 #[test]
 fn slow_script_hits_the_time_limit() {
     let limits = ScriptLimits { time: Duration::from_millis(30), memory_bytes: 1 << 30 };
-    let mut interpreter = Interpreter::new();
+    let mut interpreter = Interpreter::default();
     for source in [
         "while true do end",
         "while true do pcall(function() while true do end end) end",
@@ -53,13 +53,13 @@ fn slow_script_hits_the_time_limit() {
 #[test]
 fn script_runs_with_the_largest_time_limit() {
     let limits = ScriptLimits { time: Duration::MAX, ..LIMITS };
-    let reply = evaluate_within(&mut Interpreter::new(), "return redis.call('exists', 'k')", limits);
+    let reply = evaluate_within(&mut Interpreter::default(), "return redis.call('exists', 'k')", limits);
     assert_eq!(reply, Ok(Reply::Integer(0)));
 }
 
 #[test]
 fn greedy_script_hits_the_memory_limit() {
-    let mut interpreter = Interpreter::new();
+    let mut interpreter = Interpreter::default();
     for source in [
         "while true do big = big .. big end",
         "pcall(string.rep, 'a', 1e9)",
@@ -84,7 +84,7 @@ fn greedy_script_hits_the_memory_limit() {
 
 #[test]
 fn harmless_trick_ends_normally() {
-    let mut interpreter = Interpreter::new();
+    let mut interpreter = Interpreter::default();
     for source in [
         "return (''):rep(1e18) == ''",
         "return not (big .. big):find(other, 1, true)",
@@ -104,7 +104,7 @@ fn harmless_trick_ends_normally() {
 #[test]
 fn deep_recursion_is_an_error() {
     let limits = ScriptLimits { memory_bytes: 256 << 20, ..LIMITS };
-    let mut interpreter = Interpreter::new();
+    let mut interpreter = Interpreter::default();
     for (source, message) in [
         ("local function f(...) f(1, ...) end f(unpack(many(1)))", "stack overflow"),
         ("local function f() assert(pcall(f)) end f()", "stack overflow"),
@@ -131,11 +131,10 @@ fn memory_limit_at_any_point_fails_cleanly() {
         t[5] = redis.sha1hex(cjson.encode(t))
         t[6] = cjson.encode(cjson.decode(('{\"a\\\\n\":['):rep(10) .. (']}'):rep(10)))
         return t";
-    let expected = evaluate(&mut Interpreter::new(), source).unwrap();
-    let results =
-        Vec::from_iter((0..20_000).step_by(61).map(|memory_bytes| {
-            evaluate_within(&mut Interpreter::new(), source, ScriptLimits { memory_bytes, ..LIMITS })
-        }));
+    let expected = evaluate(&mut Interpreter::default(), source).unwrap();
+    let results = Vec::from_iter((0..20_000).step_by(61).map(|memory_bytes| {
+        evaluate_within(&mut Interpreter::default(), source, ScriptLimits { memory_bytes, ..LIMITS })
+    }));
     assert_eq!((results.first(), results.last()), (Some(&Err(ScriptError::MemoryLimit)), Some(&Ok(expected.clone()))));
     for result in results {
         assert!(result == Err(ScriptError::MemoryLimit) || result.as_ref() == Ok(&expected), "{result:?}");
@@ -146,7 +145,8 @@ fn memory_limit_at_any_point_fails_cleanly() {
 #[test]
 fn memory_limit_in_deep_json_fails_cleanly() {
     let source = r#"return #cjson.encode(cjson.decode(('{"a":'):rep(1000) .. 1 .. ('}'):rep(1000)))"#;
-    let run = |memory_bytes| evaluate_within(&mut Interpreter::new(), source, ScriptLimits { memory_bytes, ..LIMITS });
+    let run =
+        |memory_bytes| evaluate_within(&mut Interpreter::default(), source, ScriptLimits { memory_bytes, ..LIMITS });
     let mut results = Vec::from_iter((0..200_000).step_by(4999).map(run));
     results.dedup();
     assert_eq!(results, [Err(ScriptError::MemoryLimit), Ok(Reply::Integer(6001))]);
@@ -156,13 +156,13 @@ fn memory_limit_in_deep_json_fails_cleanly() {
 fn command_after_the_deadline_is_not_executed() {
     let script = Script::compile(b"redis.pcall('ping')").unwrap();
     let limits = ScriptLimits { time: Duration::ZERO, ..LIMITS };
-    let result = Interpreter::new().run(&script, &[], &[], limits, &mut |words| panic!("executed {words:?}"));
+    let result = Interpreter::default().run(&script, &[], &[], limits, &mut |words| panic!("executed {words:?}"));
     assert_eq!(result, Err(ScriptError::TimeLimit));
 }
 
 #[test]
 fn host_functions_are_missing() {
-    let mut interpreter = Interpreter::new();
+    let mut interpreter = Interpreter::default();
     for name in "load loadstring loadfile dofile require package os io debug print collectgarbage coroutine".split(' ')
     {
         let error = evaluate(&mut interpreter, &format!("return {name}")).unwrap_err().to_string();
@@ -172,7 +172,7 @@ fn host_functions_are_missing() {
 
 #[test]
 fn shared_tables_are_read_only() {
-    let mut interpreter = Interpreter::new();
+    let mut interpreter = Interpreter::default();
     for table in
         ["_G", "redis", "string", "table", "math", "bit", "cjson", "getmetatable('')", "getmetatable('').__index"]
     {
@@ -185,7 +185,7 @@ fn shared_tables_are_read_only() {
 
 #[test]
 fn script_leaves_no_state_behind() {
-    let mut interpreter = Interpreter::new();
+    let mut interpreter = Interpreter::default();
     for source in
         ["local old = KEYS.a KEYS.a = 1 return old", "local old = rawget(_ENV, 'a') _ENV = {a = 1} return old"]
     {
