@@ -1,6 +1,5 @@
 //! A key in the state's map. Short keys are stored inline, so comparing them follows no pointers.
 
-use std::borrow::Borrow;
 use std::cmp::Ordering;
 use std::ops::Deref;
 
@@ -28,12 +27,6 @@ impl PartialOrd for Key {
     }
 }
 
-impl Borrow<[u8]> for Key {
-    fn borrow(&self) -> &[u8] {
-        &self.0
-    }
-}
-
 impl Deref for Key {
     type Target = [u8];
 
@@ -53,7 +46,7 @@ mod tests {
         for (one, other) in all.iter().flat_map(|one| all.iter().map(move |other| (one, other))) {
             let (key, clone, other_key) = (Key::from(&one[..]), Key::from(&one[..]).clone(), Key::from(&other[..]));
             assert_eq!((key.cmp(&other_key), key == other_key), (one.cmp(other), one == other), "{one:?} {other:?}");
-            assert_eq!((&clone[..], clone.borrow()), (&one[..], &one[..]));
+            assert_eq!(&clone[..], &one[..]);
         }
     }
 
