@@ -8,14 +8,14 @@
 //! The replacement is not a name of this server, so it passes no check that requires one.
 
 use std::borrow::Cow;
-use std::io::{self, IoSlice};
+use std::io;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use httlib_huffman::DecoderSpeed;
 use http::uri::Authority;
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::io::{AsyncRead, ReadBuf};
 
 const PREFACE_BYTES: usize = 24;
 const FRAME_HEAD_BYTES: usize = 9;
@@ -38,7 +38,7 @@ const BLOCK_FRAMES_MAX: usize = 16;
 
 const READ_BYTES: usize = 4 << 10;
 
-/// The server side of an HTTP/2 connection, from its first byte.
+/// What a server reads from an HTTP/2 connection, from its first byte.
 ///
 /// A client uses one authority for a connection. If the first request needs no replacement, the
 /// filter turns itself off. Malformed input passes unchanged, and h2 rejects it.
@@ -115,32 +115,6 @@ impl<S: AsyncRead + Unpin> AsyncRead for AuthorityFilter<S> {
         }
         buffer.put_slice(&this.output.split_to(this.output.len().min(buffer.remaining())));
         Poll::Ready(Ok(()))
-    }
-}
-
-impl<S: AsyncWrite + Unpin> AsyncWrite for AuthorityFilter<S> {
-    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.stream).poll_write(cx, bytes)
-    }
-
-    fn poll_write_vectored(
-        mut self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-        slices: &[IoSlice<'_>],
-    ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.stream).poll_write_vectored(cx, slices)
-    }
-
-    fn is_write_vectored(&self) -> bool {
-        self.stream.is_write_vectored()
-    }
-
-    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_flush(cx)
-    }
-
-    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_shutdown(cx)
     }
 }
 

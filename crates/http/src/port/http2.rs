@@ -113,8 +113,8 @@ pub async fn serve(client: Arc<Client>, events: Arc<SharedEvents>, mut connectio
         })
     });
     let socket = Socket::new(connection, consumption.clone());
-    let mut served =
-        pin!(builder(limits).serve_connection(TokioIo::new(AuthorityFilter::new(socket.clone())), service));
+    let filtered = tokio::io::join(AuthorityFilter::new(socket.clone()), socket.clone());
+    let mut served = pin!(builder(limits).serve_connection(TokioIo::new(filtered), service));
     let every = |time| interval_at(Instant::now() + time, time);
     let (mut idle, mut stuck) = (every(limits.header_timeout), every(limits.net.write_timeout));
     let mut is_closing = false;
@@ -196,11 +196,12 @@ pub async fn reject(api: Arc<Api>, connection: Connection, why: ConnectionReject
         }
     });
     let _charge = connection.account().charge(CONNECTION_BYTES);
+    let (reader, writer) = tokio::io::split(connection);
     let served = builder(&api.limits)
         // Nothing charges the streams and their bodies.
         .max_concurrent_streams(REJECTED_STREAMS_MAX)
         .initial_connection_window_size(STREAM_WINDOW_BYTES)
-        .serve_connection(TokioIo::new(AuthorityFilter::new(connection)), service);
+        .serve_connection(TokioIo::new(tokio::io::join(AuthorityFilter::new(reader), writer)), service);
     if let Ok(Err(error)) = timeout(api.limits.net.linger_timeout, served).await {
         debug!(%error, "rejected client connection failed");
     }
