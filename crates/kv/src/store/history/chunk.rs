@@ -26,7 +26,7 @@ const ABSENT: u64 = 0;
 const LARGE: u64 = 1;
 const SMALL: u64 = 2;
 
-#[derive(Debug, Clone, Default)]
+#[derive(Debug, Clone, Default, PartialEq)]
 pub struct Chunk {
     /// The first revision.
     pub(crate) first: u64,
@@ -95,19 +95,10 @@ impl Clone for KeyIndex {
     }
 }
 
-/// Compares all fields but the index, which is not part of the replicated state.
-impl PartialEq for Chunk {
-    fn eq(&self, other: &Self) -> bool {
-        self.first == other.first
-            && self.starts == other.starts
-            && self.bytes == other.bytes
-            && self.large == other.large
-            && self.large_bytes == other.large_bytes
-            && self.origins == other.origins
-            && self.origin_bytes == other.origin_bytes
-            && self.earliest_millis == other.earliest_millis
-            && self.has_deletions == other.has_deletions
-            && self.has_creations == other.has_creations
+/// The index is not part of the replicated state, so it never makes two chunks differ.
+impl PartialEq for KeyIndex {
+    fn eq(&self, _: &Self) -> bool {
+        true
     }
 }
 
@@ -238,7 +229,7 @@ impl Chunk {
         match take_number(bytes)? {
             ABSENT => Some(Version::Absent),
             LARGE => self.large.get(usize::try_from(take_number(bytes)?).ok()?).map(Version::Shared),
-            len => split(bytes, len - SMALL).map(Version::Small),
+            len => bytes.split_off(..usize::try_from(len - SMALL).ok()?).map(Version::Small),
         }
     }
 
@@ -275,11 +266,5 @@ impl Chunk {
 
 fn take_bytes<'a>(bytes: &mut &'a [u8]) -> Option<&'a [u8]> {
     let len = take_number(bytes)?;
-    split(bytes, len)
-}
-
-fn split<'a>(bytes: &mut &'a [u8], len: u64) -> Option<&'a [u8]> {
-    let (taken, rest) = bytes.split_at_checked(usize::try_from(len).ok()?)?;
-    *bytes = rest;
-    Some(taken)
+    bytes.split_off(..usize::try_from(len).ok()?)
 }
