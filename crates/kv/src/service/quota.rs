@@ -26,7 +26,7 @@ const MARGIN_BYTES: u64 = 128 << 20;
 const RESULTS_DIVISOR: u64 = 4;
 const RESULTS_BYTES_MIN: u64 = 16 << 20;
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct Quota {
     pub bytes_max: u64,
     /// Whether the store is within [`MARGIN_BYTES`] of the quota.
@@ -50,12 +50,7 @@ impl Drop for Reservation<'_> {
 
 impl Quota {
     pub fn new(bytes_max: u64) -> Self {
-        Quota {
-            bytes_max,
-            is_near: AtomicBool::new(true),
-            reserved_bytes: AtomicU64::new(0),
-            has_too_many_results: AtomicBool::new(false),
-        }
+        Quota { bytes_max, is_near: AtomicBool::new(true), ..Quota::default() }
     }
 
     /// Reserves the space that a command may take. Keep the reservation until the command is

@@ -41,7 +41,9 @@ const COPIED_NODE_FACTOR: u64 = 32;
 const KEY_SNAPSHOT_BYTES: u64 = 40;
 
 /// All replicated data. A clone is cheap, however many keys there are.
-#[derive(Debug, Clone, PartialEq)]
+///
+/// Start with [`State::bootstrapped`]: the default has revision 0, which no cluster has.
+#[derive(Debug, Clone, Default, PartialEq)]
 pub struct State {
     /// The newest version of each key. The tree counts those with a lease.
     pub(super) keys: Tree<Value, Count>,
@@ -83,30 +85,7 @@ pub struct State {
 impl State {
     /// Returns the state of a new cluster. Its first entry follows the index `applied`.
     pub fn bootstrapped(applied: u64) -> Self {
-        State {
-            keys: Tree::default(),
-            deleted: Tree::default(),
-            history: History::default(),
-            deletions: Deletions::default(),
-            leases: Leases::default(),
-            stored_results: StoredResults::default(),
-            auth: Auth::default(),
-            revision: 1,
-            compacted: 1,
-            next_compaction: 0,
-            history_bytes_max: HISTORY_BYTES_MIN.get(),
-            clock_millis: 0,
-            log_time: Timestamp::default(),
-            time_term: 0,
-            alarm: None,
-            backup_record: Arc::default(),
-            journal: Journal::default(),
-            history_start_millis: 0,
-            live_bytes: 0,
-            applied,
-            content_hash: 0,
-            log_hash: 0,
-        }
+        State { revision: 1, compacted: 1, history_bytes_max: HISTORY_BYTES_MIN.get(), applied, ..State::default() }
     }
 
     /// Returns a copy for transactions on the current keys. Its writes copy no chunk of the
