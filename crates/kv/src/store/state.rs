@@ -19,7 +19,7 @@ use super::journal::Journal;
 use super::leases::{ATTACHED_KEY_BYTES, LEASE_BYTES, Lease, Leases};
 use super::observer::Observer;
 use super::result::{ApplyError, CommandResult, Denial, Output};
-use super::stored_results::{Lookup, StoredResults};
+use super::stored_results::StoredResults;
 use super::tree::{Count, Max, Tree};
 use super::value::{KeyValue, Revisions, Value, hash};
 use crate::command::{self, Command, Identity, LeaseOption, Op};
@@ -425,13 +425,11 @@ impl State {
     /// Returns the result of the first write with this `Idempotency-Key`, if any. If that write had
     /// another command, the result is [`ApplyError::OtherCommand`].
     pub(crate) fn stored_result(&self, id: &[u8], command_hash: u64, work_limit: &WorkLimit) -> Option<CommandResult> {
-        let result = match self.stored_results.look_up(id, command_hash) {
-            Lookup::New => return None,
-            Lookup::Duplicate(result) => work_limit.copy(result.len()).map(|()| result),
-            Lookup::OtherCommand => Err(ApplyError::OtherCommand),
-        };
-        Some(match result {
-            Ok(result) => command::from_bytes(&result).expect("the result was encoded here"),
+        let stored = self.stored_results.get(id)?;
+        let is_retry = stored.command == command_hash;
+        let copied = if is_retry { work_limit.copy(stored.result.len()) } else { Err(ApplyError::OtherCommand) };
+        Some(match copied {
+            Ok(()) => command::from_bytes(&stored.result).expect("the result was encoded here"),
             Err(error) => CommandResult { revision: self.revision, result: Err(error) },
         })
     }

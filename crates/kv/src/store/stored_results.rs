@@ -37,22 +37,9 @@ pub struct StoredResults {
     bytes: u64,
 }
 
-/// What is known about a write with an ID.
-pub enum Lookup {
-    New,
-    /// The same command was applied before. Holds its result.
-    Duplicate(Bytes),
-    /// The ID belongs to another command.
-    OtherCommand,
-}
-
 impl StoredResults {
-    pub fn look_up(&self, id: &[u8], command: u64) -> Lookup {
-        match self.by_id.get(id) {
-            None => Lookup::New,
-            Some(stored) if stored.command == command => Lookup::Duplicate(stored.result.clone()),
-            Some(_) => Lookup::OtherCommand,
-        }
+    pub fn get(&self, id: &[u8]) -> Option<&StoredResult> {
+        self.by_id.get(id)
     }
 
     /// Returns the approximate memory usage.
