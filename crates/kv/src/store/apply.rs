@@ -134,10 +134,10 @@ impl State {
         let Context { position, identity, idempotency_key, work_limit, observer } = context;
         let term = position.term;
         match *command {
-            _ if self.alarm.is_some() && command.space() == Space::Takes => Err(ApplyError::NoSpace),
+            _ if self.alarm.is_some() && command.space() == Space::Takes => return Err(ApplyError::NoSpace),
             Command::Put { key, value } => {
                 self.put(key, value);
-                Ok(Output::Put)
+                return Ok(Output::Put);
             }
             Command::Txn(_) | Command::Script(_) => {
                 // Many transactions may share an entry, and each may copy values into the history.
@@ -146,50 +146,38 @@ impl State {
                     Command::Script(script) => self.time_back_at(script.log_time),
                     _ => self.time(),
                 };
-                self.transact(now, command.blocks(), idempotency_key, work_limit)
+                return self.transact(now, command.blocks(), idempotency_key, work_limit);
             }
-            Command::Compact { revision } => self.compact(revision, observer),
-            Command::Bump { revision } => self.bump(revision, observer),
-            Command::Grant { lease, ttl_millis } => self.grant(term, lease, ttl_millis, identity.user),
-            Command::Revoke { lease } => self.revoke(lease, work_limit),
-            Command::Renew { ref leases } => Ok(Output::Renewed(
-                leases.iter().map(|lease| self.leases.renew(*lease, self.clock_millis, term)).collect(),
-            )),
-            Command::Alarm { member } => {
-                self.alarm = member;
-                Ok(Output::SettingsChanged)
+            Command::Compact { revision } => return self.compact(revision, observer),
+            Command::Bump { revision } => return self.bump(revision, observer),
+            Command::Grant { lease, ttl_millis } => return self.grant(term, lease, ttl_millis, identity.user),
+            Command::Revoke { lease } => return self.revoke(lease, work_limit),
+            Command::Renew { ref leases } => {
+                let ttls = leases.iter().map(|lease| self.leases.renew(*lease, self.clock_millis, term));
+                return Ok(Output::Renewed(ttls.collect()));
             }
-            Command::Settings { history_bytes_max } => {
-                self.history_bytes_max = history_bytes_max;
-                Ok(Output::SettingsChanged)
-            }
-            Command::Auth(ref change) if **change == AuthChange::Bootstrap && !self.is_new() => {
-                Ok(Output::SettingsChanged)
-            }
-            Command::Auth(ref change) => {
-                self.auth.change(AuthChange::clone(change)).map(|()| Output::SettingsChanged).map_err(ApplyError::Auth)
-            }
-            Command::IssueToken(_) if !self.auth.is_enabled() => Err(AuthError::NotEnabled.into()),
+            Command::Alarm { member } => self.alarm = member,
+            Command::Settings { history_bytes_max } => self.history_bytes_max = history_bytes_max,
+            Command::Auth(ref change) if **change == AuthChange::Bootstrap && !self.is_new() => {}
+            Command::Auth(ref change) => self.auth.change(AuthChange::clone(change))?,
+            Command::IssueToken(_) if !self.auth.is_enabled() => return Err(AuthError::NotEnabled.into()),
             Command::IssueToken(hash) => {
                 self.auth.tokens.issue(hash, identity.user, self.auth.version, self.clock_millis)?;
-                Ok(Output::SettingsChanged)
             }
             Command::RevokeToken(hash) => {
                 self.auth.tokens.remove(&hash);
-                Ok(Output::SettingsChanged)
             }
             Command::RenewTokens(ref hashes) => {
                 hashes.iter().for_each(|hash| self.auth.tokens.renew(*hash, self.clock_millis));
-                Ok(Output::SettingsChanged)
             }
             Command::RecordBackup { term: proposed_in, record, ref journal } => {
                 if proposed_in == term {
                     self.backup_record = record.into();
                     self.change_journal(**journal);
                 }
-                Ok(Output::SettingsChanged)
             }
         }
+        Ok(Output::SettingsChanged)
     }
 
     fn revoke(&mut self, lease: u64, work_limit: &WorkLimit) -> Result<Output, ApplyError> {
