@@ -210,9 +210,7 @@ fn describe_key(entry: &Entry) -> Value {
 
 /// Returns an object that has only the name of a key.
 pub fn describe_name(key: &[u8]) -> Value {
-    let mut json = json!({});
-    set_bytes(&mut json, "key", key);
-    json
+    json!(Field::new("key", key))
 }
 
 /// Adds a field as the server does: as text, or as base64 under another name.

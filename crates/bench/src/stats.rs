@@ -139,13 +139,9 @@ impl Stats {
 
     /// Adds the counts of another thread of the same run.
     pub fn merge(&mut self, other: &Stats) {
-        for (own, others) in [
-            (&mut self.writes, &other.writes),
-            (&mut self.reads, &other.reads),
-            (&mut self.send_delays, &other.send_delays),
-        ] {
-            own.add(others).expect("the histograms have the same bounds");
-        }
+        self.writes += &other.writes;
+        self.reads += &other.reads;
+        self.send_delays += &other.send_delays;
         self.not_found += other.not_found;
         for (failure, count) in &other.failures {
             *self.failures.entry(*failure).or_default() += count;

@@ -1,9 +1,7 @@
 //! Why an operation failed.
 
-use std::fmt::Display;
-use std::time::{Duration, UNIX_EPOCH};
-
 use crate::command::{DEPTH_MAX, NAME_BYTES_MAX, OPS_MAX, PASSWORD_BYTES_MAX, RANGE_COMPARES_MAX};
+use crate::moment::Time;
 use crate::store::{ApplyError, AuthError, OldestMoment};
 use raftkv_log::{Failure, Rejection};
 use raftkv_net::OverBudget;
@@ -35,9 +33,9 @@ pub enum Error {
          different one; retry without the position"
     )]
     AnotherCluster,
-    #[error("that moment is before the history; the oldest one is revision {}, at {}", .0.revision, rfc3339(.0.unix_millis))]
+    #[error("that moment is before the history; the oldest one is revision {}, at {}", .0.revision, Time(.0.unix_millis))]
     BeforeHistory(OldestMoment),
-    #[error("that time is in the future; the cluster's time is {}", rfc3339(*now_millis))]
+    #[error("that time is in the future; the cluster's time is {}", Time(*now_millis))]
     FutureTime { now_millis: u64 },
     #[error("the name of a user or a role must have 1 to {NAME_BYTES_MAX} bytes, and no control characters")]
     InvalidName,
@@ -99,10 +97,6 @@ impl Error {
             | Error::Apply(_) => Outcome::Rejected,
         }
     }
-}
-
-fn rfc3339(unix_millis: u64) -> impl Display {
-    humantime::format_rfc3339_millis(UNIX_EPOCH + Duration::from_millis(unix_millis))
 }
 
 impl From<AuthError> for Error {

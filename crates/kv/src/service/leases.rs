@@ -2,7 +2,7 @@
 
 use super::session::Guarded;
 use super::writes::unexpected;
-use super::{Consistency, Error, Result, Revisioned, Session, Timestamp};
+use super::{Consistency, Result, Session, Timestamp};
 use crate::command::Command;
 use crate::store::{ApplyError, KeyEntry, Output, Requirement, WorkLimit};
 
@@ -36,11 +36,8 @@ impl Session<'_> {
 
     /// Restarts the TTL of a lease, and returns it.
     pub async fn renew(&self, lease: u64, idempotency_key: Option<&[u8]>) -> Result<u64> {
-        let Revisioned { header, value } = self.renew_all(vec![lease], idempotency_key).await?;
-        match value.first().copied().flatten() {
-            Some(ttl_millis) => Ok(Revisioned { header, value: ttl_millis }),
-            None => Err(Revisioned { header, value: Error::Apply(ApplyError::LeaseNotFound(lease)) }),
-        }
+        let renewed = self.renew_all(vec![lease], idempotency_key).await?;
+        renewed.map(|ttls| ttls.first().copied().flatten().ok_or(ApplyError::LeaseNotFound(lease))).split()
     }
 
     /// Restarts the TTLs of several leases. Returns each TTL, or `None` for a lease that does not exist.

@@ -155,10 +155,6 @@ impl Watchers {
         self.lock().watchers.len()
     }
 
-    fn are_none(&self) -> bool {
-        self.lock().watchers.is_empty()
-    }
-
     fn lock(&self) -> MutexGuard<'_, Interests> {
         self.interests.lock()
     }
@@ -238,7 +234,7 @@ impl Interests {
 pub async fn dispatch(log: &Handle<Store>, watchers: &Watchers) {
     let mut changes = log.watch_state();
     loop {
-        while watchers.are_none() {
+        while watchers.count() == 0 {
             watchers.arrived.notified().await;
         }
         if changes.changed().await.is_err() {
