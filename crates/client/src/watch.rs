@@ -20,24 +20,18 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(25);
 const PAUSE: Duration = Duration::from_millis(200);
 
 /// A change of one key.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 pub struct Event {
     /// The revision of the change. All changes of a transaction share one.
     pub revision: u64,
     /// Whether the key was deleted or has expired.
+    #[serde(skip)]
     pub is_delete: bool,
     /// The key, with its new value unless it was deleted.
+    #[serde(flatten)]
     pub entry: Entry,
     /// The version before the change, if it was requested and the key existed.
     pub prev: Option<Entry>,
-}
-
-#[derive(Deserialize)]
-struct EventFields {
-    revision: u64,
-    #[serde(flatten)]
-    entry: Entry,
-    prev: Option<Entry>,
 }
 
 /// The changes to a range, in order, without gaps or duplicates.
@@ -152,9 +146,8 @@ impl Watch {
         let (kind, data) = (field("event").unwrap_or_default(), field("data").unwrap_or_default());
         match kind {
             "put" | "delete" => {
-                let EventFields { revision, entry, prev } =
-                    serde_json::from_str(data).map_err(|error| Error::unexpected(&error.to_string()))?;
-                Ok(Some(Event { revision, is_delete: kind == "delete", entry, prev }))
+                let event: Event = serde_json::from_str(data).map_err(|error| Error::unexpected(&error.to_string()))?;
+                Ok(Some(Event { is_delete: kind == "delete", ..event }))
             }
             "error" => Err(Error::Rejected(data.to_owned())),
             _ => Ok(None),

@@ -47,7 +47,7 @@ struct Compare {
     start: Option<String>,
     end: Option<String>,
     #[serde(default)]
-    is: Is,
+    is: Relation,
     value: Option<String>,
     value_base64: Option<String>,
     exists: Option<bool>,
@@ -55,19 +55,6 @@ struct Compare {
     mod_revision: Option<u64>,
     version: Option<u64>,
     lease: Option<u64>,
-}
-
-#[derive(Debug, Clone, Copy, Default, Deserialize)]
-enum Is {
-    #[default]
-    #[serde(rename = "=")]
-    Equal,
-    #[serde(rename = "!=")]
-    NotEqual,
-    #[serde(rename = "<")]
-    Less,
-    #[serde(rename = ">")]
-    Greater,
 }
 
 #[derive(Debug, Deserialize)]
@@ -175,12 +162,7 @@ fn value(text: Option<String>, base64: Option<String>) -> Result<Vec<u8>, ApiErr
 
 impl Compare {
     fn read(self) -> Result<kv::Compare<'static>, ApiError> {
-        let mut relation = match self.is {
-            Is::Equal => Relation::Equal,
-            Is::NotEqual => Relation::NotEqual,
-            Is::Less => Relation::Less,
-            Is::Greater => Relation::Greater,
-        };
+        let mut relation = self.is;
         let value = bytes("value", self.value, self.value_base64)?;
         let mut operands = vec![
             value.map(|value| Operand::Value(value.into())),
@@ -190,7 +172,7 @@ impl Compare {
             self.lease.map(Operand::Lease),
         ];
         if let Some(exists) = self.exists {
-            if !matches!(self.is, Is::Equal) {
+            if self.is != Relation::Equal {
                 return Err(ApiError::bad_request("exists supports only the relation ="));
             }
             relation = if exists { Relation::NotEqual } else { Relation::Equal };
