@@ -11,7 +11,7 @@ use raftkv_net::Backoff;
 use super::Protocol;
 use super::server::{Server, Stream};
 use super::source::{Operation, Source};
-use super::stats::{RequestError, Stats, Success};
+use super::stats::{Outcome, RequestError, Stats};
 use super::template::Templates;
 use super::timer::Timer;
 
@@ -36,14 +36,7 @@ impl ConnectionContext {
 
     /// Counts the outcome of an operation. Schedules a retry if the load retries failures and
     /// another attempt can succeed.
-    pub fn record(
-        &self,
-        source: &mut Source,
-        operation: Operation,
-        sent: Instant,
-        now: Instant,
-        outcome: Result<Success, RequestError>,
-    ) {
+    pub fn record(&self, source: &mut Source, operation: Operation, sent: Instant, now: Instant, outcome: Outcome) {
         self.stats.borrow_mut().record(&operation, sent, now, outcome);
         if outcome.is_err_and(|failure| !failure.is_permanent()) {
             source.retry(operation, now);

@@ -18,7 +18,7 @@ use super::context::{ConnectionContext, RECONNECT_BACKOFF};
 use super::response::RESPONSE_BYTES_MAX;
 use super::server::{Server, Stream};
 use super::source::{Next, Operation, OperationKind, Source};
-use super::stats::{RequestError, Success};
+use super::stats::{Outcome, RequestError, Success};
 
 /// HTTP/2's flow-control window.
 const WINDOW_BYTES: u32 = 16 << 20;
@@ -140,12 +140,7 @@ impl Connection {
     }
 }
 
-async fn call(
-    requests: &mut SendRequest<Bytes>,
-    head: Request<()>,
-    message: Bytes,
-    operation: &Operation,
-) -> Result<Success, RequestError> {
+async fn call(requests: &mut SendRequest<Bytes>, head: Request<()>, message: Bytes, operation: &Operation) -> Outcome {
     // Waits if the server allows fewer concurrent streams than there are clients.
     std::future::poll_fn(|cx| requests.poll_ready(cx)).await.map_err(|_| RequestError::Broken)?;
     let (response, mut stream) = requests.send_request(head, false).map_err(|_| RequestError::Broken)?;
@@ -198,7 +193,7 @@ fn grpc_status(headers: &HeaderMap) -> Result<Option<u32>, RequestError> {
 }
 
 /// Returns the outcome of a call from its response body: gRPC's prefix, then the message.
-fn response_outcome(kind: OperationKind, body: Vec<u8>) -> Result<Success, RequestError> {
+fn response_outcome(kind: OperationKind, body: Vec<u8>) -> Outcome {
     let mut message = Bytes::from(body);
     if message.len() < 5 || message.get_u8() != 0 || message.get_u32() as usize != message.len() {
         return Err(RequestError::Malformed);

@@ -3,7 +3,7 @@
 
 use super::Protocol;
 use super::source::OperationKind;
-use super::stats::{RequestError, Success};
+use super::stats::{Outcome, RequestError, Success};
 
 /// raftkv sends about 12 headers, and etcd's gateway a few more.
 const HEADERS_MAX: usize = 64;
@@ -60,7 +60,7 @@ impl Response {
 
     /// Returns the outcome of the operation that this response is for. `input` is the buffer that
     /// was parsed.
-    pub fn outcome(&self, protocol: Protocol, kind: OperationKind, input: &[u8]) -> Result<Success, RequestError> {
+    pub fn outcome(&self, protocol: Protocol, kind: OperationKind, input: &[u8]) -> Outcome {
         use OperationKind::{Read, Write};
         match (protocol, kind, self.status) {
             (Protocol::Http, Write, 204) | (Protocol::Plain, Write, 200..300) => Ok(Success::Written),

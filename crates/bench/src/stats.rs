@@ -43,6 +43,9 @@ pub enum Success {
     NotFound,
 }
 
+/// How a request has ended.
+pub type Outcome = Result<Success, RequestError>;
+
 /// Why an operation or an attempt to connect failed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, thiserror::Error)]
 pub enum RequestError {
@@ -91,13 +94,7 @@ impl Stats {
     }
 
     /// Counts the outcome of an operation, unless the operation was due in the warm-up.
-    pub fn record(
-        &mut self,
-        operation: &Operation,
-        sent: Instant,
-        now: Instant,
-        outcome: Result<Success, RequestError>,
-    ) {
+    pub fn record(&mut self, operation: &Operation, sent: Instant, now: Instant, outcome: Outcome) {
         let counter = if outcome.is_ok() { &self.progress.done } else { &self.progress.failed };
         counter.fetch_add(1, Ordering::Relaxed);
         match outcome {
