@@ -77,9 +77,7 @@ pub(super) async fn respond(
     };
     match Route::of(&key) {
         Route::Key => raftexample::respond(request, kv, &key, builder).await,
-        Route::Service(service) => {
-            ops::respond(client, kv, method, Some(service), uri.query(), &request.headers, builder).await
-        }
-        Route::Reserved => ops::respond(client, kv, method, None, None, &request.headers, builder).await,
+        Route::Service(service) => ops::respond(&request, kv, Some(service), builder).await,
+        Route::Reserved => ops::respond(&request, kv, None, builder).await,
     }
 }

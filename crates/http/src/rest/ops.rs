@@ -8,7 +8,7 @@ use raftkv_kv::{self as kv, Rejection, Session};
 use serde::Serialize;
 use tokio::time::timeout;
 
-use super::headers::Headers;
+use super::HttpRequest;
 use super::target::{RESERVED, Service};
 use crate::client::Client;
 use crate::error::ApiError;
@@ -19,23 +19,17 @@ const PROMETHEUS: HeaderValue = HeaderValue::from_static("text/plain; version=0.
 
 /// Responds to a request for a reserved path. `service` is `None` if the path is unused.
 pub async fn respond(
-    client: &Client,
+    request: &HttpRequest<'_>,
     kv: Session<'_>,
-    method: &Method,
     service: Option<Service>,
-    query: Option<&str>,
-    headers: &Headers,
     builder: ResponseBuilder,
 ) -> HttpResponse {
-    let result = match (method, service) {
+    let result = match (request.method, service) {
         (&Method::PUT, _) => Err(ApiError::new(
             StatusCode::CONFLICT,
             format!("not applied: reserved for services: {RESERVED}; choose another key"),
         )),
-        (&Method::GET | &Method::HEAD, Some(service)) => match headers.end() {
-            Ok(()) => content(client, kv, service, query).await,
-            Err(rejection) => Err(rejection),
-        },
+        (&Method::GET | &Method::HEAD, Some(service)) => content(request, kv, service).await,
         (&Method::GET | &Method::HEAD, None) => {
             Err(ApiError::new(StatusCode::NOT_FOUND, "this path is reserved for future services"))
         }
@@ -48,12 +42,12 @@ pub async fn respond(
 }
 
 async fn content(
-    client: &Client,
+    request: &HttpRequest<'_>,
     kv: Session<'_>,
     service: Service,
-    query: Option<&str>,
 ) -> Result<(StatusCode, HeaderValue, String), ApiError> {
-    let api = &*client.api;
+    request.headers.end()?;
+    let api = &*request.client.api;
     let (kind, content) = match service {
         Service::Metrics => {
             api.metrics.record_service(&api.service);
@@ -61,7 +55,7 @@ async fn content(
             (PROMETHEUS, api.metrics.encode())
         }
         Service::Health => {
-            let reason = unhealthy_reason(api, query.unwrap_or_default()).await;
+            let reason = unhealthy_reason(api, request.uri.query().unwrap_or_default()).await;
             let status = if reason.is_empty() { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
             let health = serde_json::json!({ "health": reason.is_empty().to_string(), "reason": reason });
             return Ok((status, JSON, format!("{health}\n")));
@@ -79,7 +73,7 @@ async fn content(
             });
             (JSON, format!("{version}\n"))
         }
-        Service::Status => (JSON, status(client, kv).await?),
+        Service::Status => (JSON, status(request.client, kv).await?),
     };
     Ok((StatusCode::OK, kind, content))
 }
