@@ -85,6 +85,10 @@ impl ApiError {
         ApiError::new(StatusCode::BAD_REQUEST, reason)
     }
 
+    pub fn too_large(reason: &str) -> Self {
+        ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, format!("not applied: {reason}"))
+    }
+
     /// The path does not exist under `/v1`.
     pub fn no_path() -> Self {
         ApiError::new(StatusCode::NOT_FOUND, "there is no such path; /v1/openapi.json lists all")

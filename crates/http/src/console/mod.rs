@@ -63,16 +63,9 @@ impl Resource {
     /// Returns the resource that a request asks for. Only a browser gets the page: other clients
     /// that request `/` have lost their key, and get an error.
     pub fn find(method: &Method, path: &str, headers: &Headers) -> Option<Self> {
-        let accepts_html = || {
-            headers
-                .accept
-                .as_ref()
-                .and_then(|accept| accept.to_str().ok())
-                .is_some_and(|accept| accept.contains("text/html"))
-        };
         match path {
             _ if !is_read(method) => None,
-            "/" if accepts_html() => {
+            "/" if headers.accepts("text/html") => {
                 Some(Resource::File { media_type: "text/html; charset=utf-8", content: include_str!("index.html") })
             }
             "/ui/" => Some(Resource::Redirect),

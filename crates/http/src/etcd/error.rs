@@ -3,7 +3,6 @@
 use std::error::Error as _;
 use std::sync::Arc;
 
-use hyper::StatusCode;
 use raftkv_api::metrics::Outcome;
 use raftkv_kv::{ApplyError, AuthError, ChangeFailure, Conflict, Denial, Error, Rejection, Revisioned};
 use tonic::{Code, Status};
@@ -25,7 +24,7 @@ pub fn too_large() -> Status {
 }
 
 pub fn body_too_large() -> ApiError {
-    ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, "not applied: etcdserver: request is too large")
+    ApiError::too_large("etcdserver: request is too large")
 }
 
 /// The response exceeds the memory budget, and the connection is being closed.

@@ -53,6 +53,11 @@ impl Headers {
         }
     }
 
+    /// Returns whether the `Accept` header contains `media_type`.
+    pub fn accepts(&self, media_type: &str) -> bool {
+        self.accept.as_ref().is_some_and(|accept| accept.to_str().is_ok_and(|accept| accept.contains(media_type)))
+    }
+
     /// Returns whether the client has cached the value with this ETag.
     pub fn has_etag(&self, revision: u64) -> bool {
         let Some(known) = self.known.as_ref().and_then(|known| known.to_str().ok()) else { return false };

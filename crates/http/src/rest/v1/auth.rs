@@ -1,7 +1,7 @@
 //! `/v1/auth`: turns authentication on and off, and issues and revokes tokens. Also has what the
 //! handlers of users and roles share.
 
-use hyper::{Method, StatusCode};
+use hyper::Method;
 use percent_encoding::percent_decode_str;
 use raftkv_api::UNAUTHENTICATED_BYTES_MAX;
 use raftkv_kv::{self as kv, AuthChange, Revisioned};
@@ -69,12 +69,7 @@ pub fn name(segment: &str) -> Result<String, ApiError> {
 
 /// Reads a small JSON body. An error shows the expected `form` and quotes no input, which may be a password.
 pub async fn read_json<T: DeserializeOwned>(request: &mut Request<'_>, form: &str) -> Result<T, ApiError> {
-    let too_large = || {
-        ApiError::new(
-            StatusCode::PAYLOAD_TOO_LARGE,
-            format!("not applied: the body exceeds {UNAUTHENTICATED_BYTES_MAX} bytes"),
-        )
-    };
+    let too_large = || ApiError::too_large(&format!("the body exceeds {UNAUTHENTICATED_BYTES_MAX} bytes"));
     let text = body::read(request.client, request.body, UNAUTHENTICATED_BYTES_MAX, too_large).await?;
     serde_json::from_slice(&text.bytes).map_err(|error| {
         let (line, column) = (error.line(), error.column());

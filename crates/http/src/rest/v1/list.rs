@@ -32,14 +32,13 @@ pub async fn get(mut request: Request<'_>) -> HandlerResult {
     }
     let revision = request.revision(&keys).await?;
     request.parameters.end()?;
-    let accept = request.headers.accept.as_ref().and_then(|accept| accept.to_str().ok()).unwrap_or_default();
     let query = |limit| Query { revision, limit, keys_only, count: true, ..Query::new(keys.clone()) };
     if count_only {
         let Revisioned { header, value: list } =
             request.kv.list(query(0), consistency).await.map_err(ApiError::read)?;
         return Ok(Success::json(header, &serde_json::json!({ "revision": list.revision, "count": list.page.count })));
     }
-    if accept.contains("ndjson") {
+    if request.headers.accepts("ndjson") {
         if cursor.is_some() {
             return Err(ApiError::bad_request("an NDJSON list does not accept a cursor"));
         }

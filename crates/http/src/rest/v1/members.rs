@@ -135,10 +135,7 @@ pub fn member_id(id: &[u8], usage: &'static str) -> Result<u64, ApiError> {
 
 /// Reads a body with the peer URLs of a member.
 pub async fn read_urls(client: &Client, body: &mut RequestBody) -> Result<Vec<PeerUrl>, ApiError> {
-    let too_large = || {
-        let reason = format!("not applied: the URLs of a member have up to {URLS_BYTES_MAX} bytes");
-        ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, reason)
-    };
+    let too_large = || ApiError::too_large(&format!("the URLs of a member have up to {URLS_BYTES_MAX} bytes"));
     addresses(&body::read(client, body, URLS_BYTES_MAX, too_large).await?.bytes)
 }
 

@@ -8,7 +8,6 @@
 //! }
 //! ```
 
-use hyper::StatusCode;
 use raftkv_kv::{self as kv, Block, KeyRange, LeaseOption, OpResult, Operand, Query, Relation, Revisioned, TxnResult};
 use raftkv_net::blocking::offload;
 use serde::{Deserialize, Serialize};
@@ -118,10 +117,8 @@ struct Append {
 pub async fn post(mut request: Request<'_>) -> HandlerResult {
     let once = request.headers.once()?;
     request.end()?;
-    let too_large = || {
-        let reason = "not applied: a transaction is limited to 8 MiB of JSON; base64 is more compact than escapes";
-        ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, reason)
-    };
+    let too_large =
+        || ApiError::too_large("a transaction is limited to 8 MiB of JSON; base64 is more compact than escapes");
     let mut text = body::read(request.client, request.body, TEXT_BYTES_MAX, too_large).await?;
     json::reserve_json(&mut text.charge, &text.bytes).await.map_err(ApiError::write_failed)?;
     let txn: Txn = offload(text.bytes.len() > raftkv_net::SMALL_BYTES_MAX, || serde_json::from_slice(&text.bytes))
@@ -131,9 +128,8 @@ pub async fn post(mut request: Request<'_>) -> HandlerResult {
     let lists: [fn(&Block<'_>) -> usize; 3] =
         [|block| block.when.len(), |block| block.then.len(), |block| block.or_else.len()];
     if lists.iter().any(|len| blocks.iter().map(len).sum::<usize>() > ITEMS_MAX) {
-        let reason =
-            format!("not applied: a transaction is limited to {ITEMS_MAX} conditions and {ITEMS_MAX} operations");
-        return Err(ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, reason));
+        let reason = format!("a transaction is limited to {ITEMS_MAX} conditions and {ITEMS_MAX} operations");
+        return Err(ApiError::too_large(&reason));
     }
     let Revisioned { header, value: result } =
         request.kv.transact(blocks, once.as_deref()).await.map_err(ApiError::write)?;
