@@ -66,7 +66,7 @@ pub async fn read_framed(
         return Err(too_large());
     }
     reserve(&mut charge, capacity).await?;
-    let mut timeout = BodyTimeout::new(&client.api.limits);
+    let mut timeout = BodyTimeout { limits: &client.api.limits, timer: None };
     let (mut whole, mut chunks) = (Bytes::new(), Vec::new());
     while let Some(frame) = timeout.next(body).await? {
         // Trailers have no meaning here.
@@ -150,11 +150,7 @@ struct BodyTimeout<'a> {
     timer: Option<(Instant, Pin<Box<Sleep>>)>,
 }
 
-impl<'a> BodyTimeout<'a> {
-    fn new(limits: &'a Limits) -> Self {
-        BodyTimeout { limits, timer: None }
-    }
-
+impl BodyTimeout<'_> {
     async fn next(&mut self, body: &mut RequestBody) -> Result<Option<Frame<Bytes>>, ApiError> {
         if body.is_end_stream() {
             return Ok(None);

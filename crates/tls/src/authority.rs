@@ -132,6 +132,10 @@ pub struct Issued {
 }
 
 impl Issued {
+    pub fn into_pem(self) -> UserCertificate {
+        UserCertificate { certificate_pem: self.certificate.pem(), key_pem: self.key.serialize_pem() }
+    }
+
     pub fn into_identity(self) -> Result<Arc<CertifiedKey>, Error> {
         let key = PrivatePkcs8KeyDer::from(self.key.serialize_der());
         Ok(Arc::new(CertifiedKey::from_der(vec![self.certificate.into()], key.into(), &provider())?))
@@ -142,10 +146,4 @@ impl Issued {
 pub struct UserCertificate {
     pub certificate_pem: String,
     pub key_pem: String,
-}
-
-impl From<Issued> for UserCertificate {
-    fn from(issued: Issued) -> Self {
-        UserCertificate { certificate_pem: issued.certificate.pem(), key_pem: issued.key.serialize_pem() }
-    }
 }

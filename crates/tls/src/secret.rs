@@ -86,7 +86,7 @@ impl Secrets {
 
     /// Creates a key and a certificate that logs in as `user` for one year.
     pub fn user_certificate(&self, user: &str) -> Result<UserCertificate, Error> {
-        self.signer(CaKind::Client).issue_user(user).map(UserCertificate::from)
+        Ok(self.signer(CaKind::Client).issue_user(user)?.into_pem())
     }
 
     pub(crate) fn signer(&self, kind: CaKind) -> Authority {

@@ -108,16 +108,12 @@ struct Source {
 
 #[derive(Debug, Default)]
 pub(super) struct Audit {
-    counts: Mutex<AuditCounts>,
+    pub counts: Mutex<AuditCounts>,
     /// The events of the current interval that may flood.
     recent: Mutex<BTreeMap<Source, u64>>,
 }
 
 impl Audit {
-    pub fn counts(&self) -> AuditCounts {
-        self.counts.lock().clone()
-    }
-
     /// Counts an event. Returns whether it gets its own line.
     fn count(&self, mut source: Source) -> bool {
         *self.counts.lock().entry((source.event, source.outcome)).or_default() += 1;

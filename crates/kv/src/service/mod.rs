@@ -342,7 +342,7 @@ impl Service {
 
     /// Returns how often each kind of audit event has had each outcome on this member.
     pub fn audit_counts(&self) -> AuditCounts {
-        self.audit.counts()
+        self.audit.counts.lock().clone()
     }
 
     /// Returns whether clients must log in, as far as this member has applied the log.

@@ -183,7 +183,7 @@ impl State {
     fn revoke(&mut self, lease: u64, work_limit: &WorkLimit) -> Result<Output, ApplyError> {
         self.leases.get(lease).ok_or(ApplyError::LeaseNotFound(lease))?;
         if !work_limit.is_long() {
-            work_limit.visit_all(self.leases.keys(lease))?;
+            self.leases.keys(lease).try_for_each(|_| work_limit.visit(1))?;
         }
         self.end_lease(lease);
         Ok(Output::Revoked)

@@ -86,11 +86,6 @@ impl WorkLimit {
         self.visit(1 + if self.visited.borrow_mut().insert(id) { keys } else { 0 })
     }
 
-    /// Visits all `keys`, and stops early at the limit.
-    pub(super) fn visit_all<T>(&self, mut keys: impl Iterator<Item = T>) -> Result<(), ApplyError> {
-        keys.try_for_each(|_| self.visit(1))
-    }
-
     /// Counts bytes of a value that are examined in place.
     pub(super) fn scan(&self, bytes: usize) -> Result<(), ApplyError> {
         self.visit(bytes / SCANNED_BYTES_PER_KEY)
