@@ -68,13 +68,8 @@ impl Client {
 
     /// Logs out, and discards all settings.
     pub fn reset(&mut self) {
-        *self = Client::new(
-            self.id,
-            self.connected.clone(),
-            self.database.reset(),
-            self.sentinel.clone(),
-            self.period.clone(),
-        );
+        let caller = self.connected.clone();
+        *self = Client::new(self.id, caller, self.database.reset(), self.sentinel.clone(), self.period.clone());
     }
 
     /// Returns the server mode for `INFO` and `HELLO`.

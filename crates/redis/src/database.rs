@@ -6,7 +6,7 @@ use bytes::Bytes;
 use raftkv_kv::{Block, KeyEntry, KeyRange, Op, OpResult};
 
 use super::resp::Frame;
-use super::step::{Step, integer};
+use super::step::{Step, ToReply, integer};
 
 /// The prefix of each database. Stored keys depend on them, so they must never change.
 pub const PREFIXES: [&str; 16] = [
@@ -111,17 +111,15 @@ impl Prefix {
         }
         let Step { mut block, reply } = step;
         self.add_to_block(&mut block);
-        Step {
-            block,
-            reply: Box::new(move |context, mut done| {
-                for result in &mut done.results {
-                    if let OpResult::Got(page) = result {
-                        self.strip_all(&mut page.entries);
-                    }
+        let reply: ToReply<'_> = Box::new(move |context, mut done| {
+            for result in &mut done.results {
+                if let OpResult::Got(page) = result {
+                    self.strip_all(&mut page.entries);
                 }
-                reply(context, done)
-            }),
-        }
+            }
+            reply(context, done)
+        });
+        Step { block, reply }
     }
 
     fn add_to_block(self, block: &mut Block<'_>) {

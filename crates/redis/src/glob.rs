@@ -94,21 +94,16 @@ fn one(pattern: &[u8], byte: u8) -> (bool, usize) {
             };
             let (mut at, mut found) = (0, false);
             while at < rest.len() && (rest[at] != b']' || at == 0) {
-                at += match &rest[at..] {
-                    [b'\\', escaped, ..] => {
-                        found |= *escaped == byte;
-                        2
-                    }
+                let (is_member, len) = match &rest[at..] {
+                    [b'\\', escaped, ..] => (*escaped == byte, 2),
                     [first, b'-', last, ..] if *last != b']' => {
-                        found |= (*first.min(last)..=*first.max(last)).contains(&byte);
-                        3
+                        ((*first.min(last)..=*first.max(last)).contains(&byte), 3)
                     }
-                    [single, ..] => {
-                        found |= *single == byte;
-                        1
-                    }
+                    [single, ..] => (*single == byte, 1),
                     [] => unreachable!("the condition of the loop"),
                 };
+                found |= is_member;
+                at += len;
             }
             // A set without an end reaches to the end of the pattern.
             let len = 1 + usize::from(is_negated) + at.min(rest.len()) + 1;

@@ -82,13 +82,8 @@ impl Protocol for RedisPort {
         // This fails if the client has already disconnected.
         let Ok(caller) = self.api.caller("the Redis protocol", &connection) else { return };
         let id = self.last_client_id.fetch_add(1, Ordering::Relaxed) + 1;
-        let client = Client::new(
-            id,
-            caller,
-            Database::new(self.api.limits.allows_redis_flush),
-            self.sentinel.clone(),
-            self.api.availability.period(),
-        );
+        let database = Database::new(self.api.limits.allows_redis_flush);
+        let client = Client::new(id, caller, database, self.sentinel.clone(), self.api.availability.period());
         connection::serve(&self, client, connection, stopping).await;
     }
 

@@ -109,12 +109,10 @@ impl Parser {
         let available = buffer.len().min(LINE_BYTES_MAX);
         let Some(end) = (self.checked..available).find(|at| buffer[*at] == b'\n') else {
             self.checked = available;
-            let is_too_long = available == LINE_BYTES_MAX;
-            return if is_too_long {
-                Err(BadInput::Malformed("too long a line"))
-            } else {
-                Ok(Input::Partial(available + 1))
-            };
+            if available == LINE_BYTES_MAX {
+                return Err(BadInput::Malformed("too long a line"));
+            }
+            return Ok(Input::Partial(available + 1));
         };
         let line = buffer.split_to(end).freeze();
         buffer.advance(1);

@@ -110,12 +110,8 @@ impl Sentinel {
     /// Returns the default master name, and those that the user of `account` has asked for.
     pub fn names(&self, account: &Account) -> Vec<Bytes> {
         let users = self.names.lock();
-        let others = users
-            .get(account.user().unwrap_or_default())
-            .into_iter()
-            .flatten()
-            .filter(|name| *name != DEFAULT_NAME)
-            .cloned();
+        let known = users.get(account.user().unwrap_or_default());
+        let others = known.into_iter().flatten().filter(|name| *name != DEFAULT_NAME).cloned();
         [Bytes::from(DEFAULT_NAME)].into_iter().chain(others).collect()
     }
 }

@@ -26,10 +26,8 @@ pub async fn watch(kv: &Session<'_>, client: &mut Client, keys: &[Bytes]) -> Res
     let watched = &mut client.watched;
     let bytes: usize = keys.iter().map(Bytes::len).sum();
     if watched.keys.len() + keys.len() > OPS_MAX || watched.bytes + bytes > TRANSACTION_BYTES_MAX {
-        return Ok(Frame::error(format!(
-            "at most {OPS_MAX} keys can be watched, with {} MiB",
-            TRANSACTION_BYTES_MAX >> 20
-        )));
+        let reason = format!("at most {OPS_MAX} keys can be watched, with {} MiB", TRANSACTION_BYTES_MAX >> 20);
+        return Ok(Frame::error(reason));
     }
     keys.iter().try_for_each(|key| check_key(key))?;
     let then = keys.iter().map(|key| Op::Get(names(KeyRange::One(key[..].into())))).collect();
@@ -99,10 +97,8 @@ impl Transaction {
     }
 
     fn commands(&self) -> impl Iterator<Item = (Database, &'static Command, &[Bytes])> {
-        self.queue
-            .commands
-            .iter()
-            .filter_map(|(database, arguments)| Some((*database, commands::find(arguments).ok()?, &arguments[..])))
+        let queued = self.queue.commands.iter();
+        queued.filter_map(|(database, arguments)| Some((*database, commands::find(arguments).ok()?, &arguments[..])))
     }
 }
 

@@ -126,6 +126,9 @@ impl KeySpec {
 
 type Parse = for<'a> fn(&'a [Bytes]) -> Parsed<'a>;
 
+/// The flags of a command that runs at once in every state of the connection.
+const ALWAYS_ALLOWED: &[Flag] = &[Public, Unqueued, WithoutLeader, Subscriber];
+
 const fn other(name: &'static str, arguments: i64, run: Run, summary: &'static str) -> Command {
     Command {
         name,
@@ -219,22 +222,12 @@ pub const COMMANDS: &[Command] = &[
         .with(&[Subscriber]),
     read("PTTL", 2, KeySpec::First, |args| keys::ttl(args, 1), "Returns a key's TTL, in milliseconds"),
     other("PUNSUBSCRIBE", -1, Run::Client(failover::punsubscribe), "Unsubscribes from patterns").with(&[Subscriber]),
-    other("QUIT", 1, Run::Client(connection::quit), "Closes the connection").with(&[
-        Public,
-        Unqueued,
-        WithoutLeader,
-        Subscriber,
-    ]),
+    other("QUIT", 1, Run::Client(connection::quit), "Closes the connection").with(ALWAYS_ALLOWED),
     other("RANDOMKEY", 1, Run::Standalone(Standalone::RandomKey), "Returns a random key").counts_as(Operation::List),
     other("RENAME", 3, Run::Optimistic(Optimistic::Rename), "Renames a key").writing(KeySpec::All),
     other("RENAMENX", 3, Run::Optimistic(Optimistic::RenameNx), "Renames a key if the new name is free")
         .writing(KeySpec::All),
-    other("RESET", 1, Run::Client(connection::reset), "Resets the connection").with(&[
-        Public,
-        Unqueued,
-        WithoutLeader,
-        Subscriber,
-    ]),
+    other("RESET", 1, Run::Client(connection::reset), "Resets the connection").with(ALWAYS_ALLOWED),
     other("ROLE", 1, Run::Standalone(Standalone::Role), "Returns master if the member has a leader")
         .counts_as(Operation::Status),
     other("SCAN", -2, Run::Standalone(Standalone::Scan), "Iterates over the keys").counts_as(Operation::List),
