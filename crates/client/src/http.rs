@@ -205,7 +205,8 @@ impl Client {
         request: &Request,
         connect_by: Instant,
     ) -> Result<(HeaderMap, Incoming), Error> {
-        let url = format!("{}{}", self.endpoints[endpoint], request.target);
+        let endpoint = &self.endpoints[endpoint];
+        let url = format!("{endpoint}{}", request.target);
         let mut sent = hyper::Request::new(Full::new(request.body.clone()));
         *sent.method_mut() = request.method.clone();
         *sent.uri_mut() = url.parse().map_err(|_| Error::Rejected(format!("{url:?} is not a valid URL")))?;
@@ -218,22 +219,18 @@ impl Client {
         let response = match timeout_at(connect_by, &mut response).await {
             Ok(response) => response,
             Err(_) if connection.connection_metadata().is_some() => response.await,
-            Err(_) => {
-                return Err(request.not_sent(&format!("{}: connection timed out", self.endpoints[endpoint])));
-            }
+            Err(_) => return Err(request.not_sent(&format!("{endpoint}: connection timed out"))),
         };
         let response = response.map_err(|error| {
             if let Some(why) = raftkv_tls::explain(&error) {
-                let why = format!("{}: {why}", self.endpoints[endpoint]);
+                let why = format!("{endpoint}: {why}");
                 // In TLS 1.3, the server rejects a certificate after the client has sent its request.
-                let is_handshake = error.is_connect() || raftkv_tls::is_rejection(&error);
-                return if is_handshake {
-                    Error::Handshake(HandshakeFailure::of(&error), why)
-                } else {
-                    request.lost(why)
-                };
+                if error.is_connect() || raftkv_tls::is_rejection(&error) {
+                    return Error::Handshake(HandshakeFailure::of(&error), why);
+                }
+                return request.lost(why);
             }
-            let why = format!("{}: {}", self.endpoints[endpoint], reason(&error));
+            let why = format!("{endpoint}: {}", reason(&error));
             if error.is_connect() { request.not_sent(&why) } else { request.lost(why) }
         })?;
         let (parts, body) = response.into_parts();
@@ -243,9 +240,7 @@ impl Client {
         let body = body.collect().await.map_err(|error| request.lost(error.to_string()))?.to_bytes();
         if error_code(&parts.headers) == Some("unknown_path") {
             // During a rolling upgrade, another member may know the request.
-            return Err(
-                request.not_sent(&format!("{} does not know this request; upgrade it", self.endpoints[endpoint]))
-            );
+            return Err(request.not_sent(&format!("{endpoint} does not know this request; upgrade it")));
         }
         Err(to_error(request, parts.status, error_code(&parts.headers), &body))
     }

@@ -132,10 +132,8 @@ pub(crate) fn error_code(headers: &HeaderMap) -> Option<&str> {
 pub(crate) fn to_error(request: &Request, status: StatusCode, code: Option<&str>, body: &[u8]) -> Error {
     let problem: Value = serde_json::from_slice(body).unwrap_or_default();
     // etcd names the field `message`.
-    let why = problem["detail"]
-        .as_str()
-        .or(problem["message"].as_str())
-        .map_or_else(|| String::from_utf8_lossy(body).trim().to_owned(), str::to_owned);
+    let detail = problem["detail"].as_str().or(problem["message"].as_str());
+    let why = detail.map_or_else(|| String::from_utf8_lossy(body).trim().to_owned(), str::to_owned);
     // A proxy may send any 5xx after the member has applied the write.
     let is_not_applied = code.is_some_and(|code| code != "outcome_unknown");
     match status {

@@ -27,12 +27,9 @@ impl Etcd {
 
     pub async fn auth_status(self, _: AuthStatusRequest) -> Result<AuthStatusResponse, Status> {
         let Revisioned { header, value } = self.kv().auth_status(Consistency::Linearizable).await.map_err(error::of)?;
+        let header = self.header(header);
         // etcd counts from 1.
-        Ok(AuthStatusResponse {
-            header: self.header(header),
-            enabled: value.is_enabled,
-            auth_revision: value.version + 1,
-        })
+        Ok(AuthStatusResponse { header, enabled: value.is_enabled, auth_revision: value.version + 1 })
     }
 
     pub async fn authenticate(self, request: AuthenticateRequest) -> Result<AuthenticateResponse, Status> {
@@ -56,10 +53,8 @@ impl Etcd {
 
     pub async fn user_list(self, _: AuthUserListRequest) -> Result<AuthUserListResponse, Status> {
         let Revisioned { header, value } = self.kv().users().await.map_err(error::of)?;
-        Ok(AuthUserListResponse {
-            header: self.header(header),
-            users: value.into_iter().map(|(name, _)| name).collect(),
-        })
+        let users = value.into_iter().map(|(name, _)| name).collect();
+        Ok(AuthUserListResponse { header: self.header(header), users })
     }
 
     pub async fn user_add(self, request: AuthUserAddRequest) -> Result<AuthUserAddResponse, Status> {
@@ -106,10 +101,8 @@ impl Etcd {
 
     pub async fn role_list(self, _: AuthRoleListRequest) -> Result<AuthRoleListResponse, Status> {
         let Revisioned { header, value } = self.kv().roles().await.map_err(error::of)?;
-        Ok(AuthRoleListResponse {
-            header: self.header(header),
-            roles: value.into_iter().map(|(name, _)| name).collect(),
-        })
+        let roles = value.into_iter().map(|(name, _)| name).collect();
+        Ok(AuthRoleListResponse { header: self.header(header), roles })
     }
 
     pub async fn role_add(self, request: AuthRoleAddRequest) -> Result<AuthRoleAddResponse, Status> {

@@ -123,11 +123,8 @@ impl Call<'_> {
     }
 
     fn check_leader(&self) -> Result<(), Status> {
-        if self.needs_leader && self.etcd.api.service.leadership().leader == 0 {
-            Err(error::no_leader())
-        } else {
-            Ok(())
-        }
+        let has_leader = || self.etcd.api.service.leadership().leader != 0;
+        if self.needs_leader && !has_leader() { Err(error::no_leader()) } else { Ok(()) }
     }
 
     /// Encodes responses until they end, the server stops, or a required leader is missing.

@@ -34,10 +34,8 @@ impl GatewayRequest {
 
 /// Returns `None` unless the request is for the gateway. Older clients use `v3beta`.
 pub fn recognize(method: &hyper::Method, path: &str, headers: &HeaderMap) -> Option<GatewayRequest> {
-    let path = path
-        .strip_prefix("/v3/")
-        .or_else(|| path.strip_prefix("/v3beta/"))
-        .filter(|_| method == hyper::Method::POST)?;
+    let path = path.strip_prefix("/v3/").or_else(|| path.strip_prefix("/v3beta/"));
+    let path = path.filter(|_| method == hyper::Method::POST)?;
     let needs_leader = headers.get("grpc-metadata-hasleader").is_some_and(|value| value == "true");
     Some(GatewayRequest { method: Method::of_gateway(path), needs_leader })
 }
@@ -67,17 +65,13 @@ pub async fn respond(
     let (request_bytes_max, mut buffered) = (method.request_bytes_max(), None);
     let input = match body.take_if(|_| method.is_client_streaming) {
         Some(body) => Input::Stream(Encoding::Json.split(client.account().clone(), body)),
-        None => match body::read(
-            client,
-            body.as_mut().expect("only a stream takes it"),
-            request_bytes_max,
-            error::body_too_large,
-        )
-        .await
-        {
-            Ok(whole) => Input::Request(buffered.insert(whole)),
-            Err(rejection) => return builder.rejection(&rejection),
-        },
+        None => {
+            let body = body.as_mut().expect("only a stream takes it");
+            match body::read(client, body, request_bytes_max, error::body_too_large).await {
+                Ok(whole) => Input::Request(buffered.insert(whole)),
+                Err(rejection) => return builder.rejection(&rejection),
+            }
+        }
     };
     let call = Call { etcd, encoding: Encoding::Json, input, request_bytes_max, is_txn: method.is_txn(), needs_leader };
     let reply = match method.start(call, measurement).await {
@@ -90,11 +84,10 @@ pub async fn respond(
             let lines = lines.map(|line| Ok(line.unwrap_or_else(|error| error_line(&error))));
             builder.stream(StatusCode::OK, JSON, ResponseBody::stream(lines))
         }
-        Ok(Reply::Stream(chunks)) => builder.stream(
-            StatusCode::OK,
-            JSON,
-            ResponseBody::stream(chunks.map_err(|error| StreamAborted(error.to_string()))),
-        ),
+        Ok(Reply::Stream(chunks)) => {
+            let chunks = chunks.map_err(|error| StreamAborted(error.to_string()));
+            builder.stream(StatusCode::OK, JSON, ResponseBody::stream(chunks))
+        }
         Err(error) => failure(method, &error, builder, measurement),
     }
 }

@@ -43,12 +43,8 @@ impl Etcd {
     pub async fn campaign(self, request: CampaignRequest) -> Result<CampaignResponse, Status> {
         let CampaignRequest { name, lease, value } = request;
         let Revisioned { header, value } = self.wait(self.kv().lock(&name, lease.cast_unsigned(), value)).await?;
-        let leader = LeaderKey {
-            name,
-            key: value.key,
-            rev: value.create_revision.cast_signed(),
-            lease: value.lease.cast_signed(),
-        };
+        let rev = value.create_revision.cast_signed();
+        let leader = LeaderKey { name, key: value.key, rev, lease: value.lease.cast_signed() };
         Ok(CampaignResponse { header: self.header(header), leader: Some(leader) })
     }
 

@@ -94,18 +94,13 @@ impl Headers {
 
     /// Consumes the `Idempotency-Key`.
     pub fn once(&mut self) -> Result<Option<Vec<u8>>, ApiError> {
-        match self.condition(&IDEMPOTENCY_KEY) {
-            None => Ok(None),
-            Some(id)
-                if (1..=IDEMPOTENCY_KEY_BYTES_MAX).contains(&id.len())
-                    && id.as_bytes().iter().all(u8::is_ascii_graphic) =>
-            {
-                Ok(Some(id.as_bytes().to_vec()))
-            }
-            Some(_) => Err(ApiError::bad_request(format!(
-                "not applied: an Idempotency-Key has 1 to {IDEMPOTENCY_KEY_BYTES_MAX} visible ASCII characters"
-            ))),
+        let Some(id) = self.condition(&IDEMPOTENCY_KEY) else { return Ok(None) };
+        if (1..=IDEMPOTENCY_KEY_BYTES_MAX).contains(&id.len()) && id.as_bytes().iter().all(u8::is_ascii_graphic) {
+            return Ok(Some(id.as_bytes().to_vec()));
         }
+        Err(ApiError::bad_request(format!(
+            "not applied: an Idempotency-Key has 1 to {IDEMPOTENCY_KEY_BYTES_MAX} visible ASCII characters"
+        )))
     }
 
     /// Consumes `If-Match: *`, for a resource without ETags. Returns whether it was present.

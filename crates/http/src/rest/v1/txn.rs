@@ -215,10 +215,8 @@ impl Op {
 
 impl Put {
     fn read(self) -> Result<kv::Op<'static>, ApiError> {
-        let ttl = self.ttl.map(|ttl| {
-            parse_millis(&ttl)
-                .ok_or_else(|| ApiError::bad_request("ttl must be a duration like 30s, 5m or 2h, up to 3660d"))
-        });
+        let invalid_ttl = || ApiError::bad_request("ttl must be a duration like 30s, 5m or 2h, up to 3660d");
+        let ttl = self.ttl.map(|ttl| parse_millis(&ttl).ok_or_else(invalid_ttl));
         let lease = match attach(ttl.transpose()?, self.lease)? {
             LeaseOption::None if self.keep_ttl => LeaseOption::Keep { must_exist: false },
             _ if self.keep_ttl => return Err(ApiError::bad_request("use either keep_ttl, or ttl or lease")),
