@@ -204,12 +204,8 @@ impl Session<'_> {
         action: fmt::Arguments<'_>,
     ) {
         let (address, protocol) = (self.caller.address, self.caller.protocol);
-        if self.service.audit.count(Source {
-            event,
-            outcome,
-            user: user.map(str::to_owned),
-            address: Some(address.ip()),
-        }) {
+        let source = Source { event, outcome, user: user.map(str::to_owned), address: Some(address.ip()) };
+        if self.service.audit.count(source) {
             info!(target: "audit", event = event.name(), outcome = outcome.name(), user, %address, protocol, "{action}");
         }
     }

@@ -66,11 +66,8 @@ impl Batching {
         self.last_overlap = overlaps.then_some(now).or(self.last_overlap.filter(|last| now < *last + BATCHING_TIME));
         self.last_overlap?;
         self.open.take_if(|batch| batch.due <= now || batch.renewals == BATCH_RENEWALS.get());
-        let batch = self.open.get_or_insert_with(|| Batch {
-            due: now + WAIT_MAX,
-            renewals: 0,
-            is_full: CancellationToken::new(),
-        });
+        let new_batch = || Batch { due: now + WAIT_MAX, renewals: 0, is_full: CancellationToken::new() };
+        let batch = self.open.get_or_insert_with(new_batch);
         batch.renewals += 1;
         if batch.renewals == BATCH_RENEWALS.get() {
             batch.is_full.cancel();

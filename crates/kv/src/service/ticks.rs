@@ -21,11 +21,8 @@ pub async fn run(log: &Handle<Store>, term: u64, history_bytes_max: u64) {
     loop {
         let due_millis = *next_tick.borrow_and_update();
         let (now_millis, is_new_term, lacks_limit) = log.read_stale(|store| {
-            (
-                store.time_at(log.now()).clock_millis,
-                store.time_term() < term,
-                store.lacks_history_limit(history_bytes_max),
-            )
+            let now_millis = store.time_at(log.now()).clock_millis;
+            (now_millis, store.time_term() < term, store.lacks_history_limit(history_bytes_max))
         });
         // The first entry of a term gives the leases their grace.
         let wait =

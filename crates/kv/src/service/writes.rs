@@ -151,10 +151,8 @@ impl Session<'_> {
             Ok(state.require(Requirement::Command(command))?.stored_result(key, hash, &work_limit))
         });
         let Revisioned { header, value } = stored.ok()?;
-        value.map(|CommandResult { revision, result }| Revisioned {
-            header: Header { revision, ..header },
-            value: result,
-        })
+        let CommandResult { revision, result } = value?;
+        Some(Revisioned { header: Header { revision, ..header }, value: result })
     }
 
     /// Returns an envelope in the caller's name.

@@ -32,10 +32,8 @@ impl Cost {
 
     /// Returns the limit of any other command with this many conditions and operations.
     pub fn ordinary(operations: usize) -> Cost {
-        Cost {
-            keys: ORDINARY_KEYS.get() + 4 * operations,
-            bytes: Cost::LONG.bytes.min((64 << 10) + (2 << 10) * operations),
-        }
+        let bytes = Cost::LONG.bytes.min((64 << 10) + (2 << 10) * operations);
+        Cost { keys: ORDINARY_KEYS.get() + 4 * operations, bytes }
     }
 }
 

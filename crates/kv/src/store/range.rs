@@ -239,12 +239,8 @@ impl State {
             let fitting = bytes_max.min(work_limit.bytes_left()) / KeyEntry::OVERHEAD_BYTES + 1;
             // One more key shows whether the page is complete.
             let count = fitting.min(usize::try_from(query.limit).unwrap_or(usize::MAX)) + 1;
-            page.fill(
-                first_sorted(found, query.order, count, work_limit)?.into_iter().map(Ok),
-                query,
-                bytes_max,
-                work_limit,
-            )?;
+            let sorted = first_sorted(found, query.order, count, work_limit)?;
+            page.fill(sorted.into_iter().map(Ok), query, bytes_max, work_limit)?;
         }
         if query.count {
             let is_whole = !page.more && !has_filter;

@@ -94,9 +94,8 @@ impl Session<'_> {
                 let user = str::from_utf8(user).ok().filter(|user| is_valid_name(user)).unwrap_or_default();
                 // A longer password is wrong in any case, and must not take memory in the queue.
                 let password = &password[..password.len().min(PASSWORD_BYTES_MAX + 1)];
-                let proof = self
-                    .prove(Attempt { session: *self, address: self.caller.address.ip(), user, password, last })
-                    .await?;
+                let attempt = Attempt { session: *self, address: self.caller.address.ip(), user, password, last };
+                let proof = self.prove(attempt).await?;
                 Arc::new(Login { user: user.to_owned(), proof, token: None })
             }
         };
@@ -134,11 +133,8 @@ impl Session<'_> {
     fn find_token(&self, hash: &TokenHash) -> Option<Arc<Login>> {
         self.service.log.read_stale(|state| {
             let Token { user, auth_version, .. } = state.auth().tokens().get(hash)?;
-            let login = || Login {
-                user: user.clone(),
-                proof: Proof::Login { auth_version: *auth_version },
-                token: Some(*hash),
-            };
+            let proof = Proof::Login { auth_version: *auth_version };
+            let login = || Login { user: user.clone(), proof, token: Some(*hash) };
             Some(self.service.logins.tokens.lock().entry(*hash).or_insert_with(|| Arc::new(login())).clone())
         })
     }

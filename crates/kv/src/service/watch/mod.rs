@@ -595,13 +595,8 @@ impl Watcher {
 }
 
 fn event(change: &Change<'_>, number: usize) -> Event {
-    Event {
-        revision: change.revision,
-        number,
-        key: Bytes::copy_from_slice(change.key),
-        after: change.after.read(),
-        before: change.before.read(),
-    }
+    let key = Bytes::copy_from_slice(change.key);
+    Event { revision: change.revision, number, key, after: change.after.read(), before: change.before.read() }
 }
 
 impl Event {

@@ -134,11 +134,8 @@ impl History {
 
     /// Starts a change of a key whose last change was at `previous`. [`History::end`] must follow.
     pub fn begin(&mut self, revision: u64, key: &[u8], previous: u64, before: Option<&Value>) {
-        let is_full = self
-            .newest
-            .as_ref()
-            .is_none_or(|chunk| chunk.bytes.len() + chunk.large_bytes >= CHUNK_BYTES.get() && chunk.last() < revision);
-        if is_full {
+        let is_full = |chunk: &Chunk| chunk.bytes.len() + chunk.large_bytes >= CHUNK_BYTES.get();
+        if self.newest.as_deref().is_none_or(|chunk| is_full(chunk) && chunk.last() < revision) {
             self.start_chunk(revision);
         }
         let chunk = self.last_chunk();
@@ -240,11 +237,9 @@ impl History {
             trimmed.put_version(change.after);
         }
         trimmed.put_origin(Origin { first: revision, ..oldest.origin(revision).clone() });
-        oldest
-            .origins
-            .iter()
-            .filter(|origin| origin.first > revision)
-            .for_each(|later| trimmed.put_origin(later.clone()));
+        for later in oldest.origins.iter().filter(|origin| origin.first > revision) {
+            trimmed.put_origin(later.clone());
+        }
         trimmed.summarize();
         let trimmed_bytes = trimmed.size_bytes();
         let whole = std::mem::replace(oldest, Arc::new(trimmed));
