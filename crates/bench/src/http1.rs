@@ -59,15 +59,9 @@ struct Connection<'a> {
 
 impl<'a> Connection<'a> {
     fn new(context: &'a ConnectionContext, source: &'a mut Source, stream: Stream) -> Self {
-        Connection {
-            context,
-            source,
-            stream,
-            in_flight: VecDeque::with_capacity(context.pipeline),
-            output: Vec::new(),
-            written: 0,
-            input: BytesMut::with_capacity(READ_BYTES_MIN),
-        }
+        let in_flight = VecDeque::with_capacity(context.pipeline);
+        let input = BytesMut::with_capacity(READ_BYTES_MIN);
+        Connection { context, source, stream, in_flight, output: Vec::new(), written: 0, input }
     }
 
     /// Returns when the source is done and has all its responses. If the connection breaks first,

@@ -105,20 +105,20 @@ impl Report {
         let clients = (settings.connections * settings.pipeline) as f64;
         let operation_report = |latencies: &Histogram<u64>| {
             let count = latencies.len();
+            let interval_seconds = seconds * clients / count as f64;
             (count > 0).then(|| OperationReport {
                 count,
                 per_second: per_second(count),
                 latency: Latency::new(latencies),
-                corrected: settings
-                    .rate
-                    .is_none()
-                    .then(|| CorrectedLatency::new(latencies, seconds * clients / count as f64)),
+                corrected: settings.rate.is_none().then(|| CorrectedLatency::new(latencies, interval_seconds)),
                 curve: curve(latencies),
             })
         };
         let operations = stats.writes.len() + stats.reads.len();
         let threads = settings.threads.min(settings.connections);
         let running = settings.warm_up.as_secs_f64() + seconds;
+        let busy = *cpu_seconds > BUSY_SHARE * running * threads as f64;
+        let send_seconds = (timeline.end - timeline.measured_from).as_secs_f64();
         Report {
             load: LoadReport::new(settings),
             seconds,
@@ -130,16 +130,8 @@ impl Report {
             lateness: (settings.rate.is_some() && operations > 0).then(|| Latency::new(&stats.send_delays)),
             failed: stats.failures.values().sum(),
             failures: stats.failures.iter().map(|(failure, count)| (failure.to_string(), *count)).collect(),
-            throughput: throughput(
-                &stats.successes_by_second,
-                seconds,
-                (timeline.end - timeline.measured_from).as_secs_f64(),
-            ),
-            generator: GeneratorReport {
-                threads,
-                cpu_seconds: *cpu_seconds,
-                busy: *cpu_seconds > BUSY_SHARE * running * threads as f64,
-            },
+            throughput: throughput(&stats.successes_by_second, seconds, send_seconds),
+            generator: GeneratorReport { threads, cpu_seconds: *cpu_seconds, busy },
         }
     }
 }
@@ -195,11 +187,8 @@ impl Latency {
 impl CorrectedLatency {
     fn new(nanos: &Histogram<u64>, interval_seconds: f64) -> Self {
         let corrected = nanos.clone_correct((interval_seconds * 1e9) as u64);
-        CorrectedLatency {
-            interval_us: interval_seconds * 1e6,
-            latency: Latency::new(&corrected),
-            curve: curve(&corrected),
-        }
+        let interval_us = interval_seconds * 1e6;
+        CorrectedLatency { interval_us, latency: Latency::new(&corrected), curve: curve(&corrected) }
     }
 }
 

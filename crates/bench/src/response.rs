@@ -50,12 +50,8 @@ impl Response {
             // Too large, or a body that ends with the connection, which no supported server sends.
             (_, Some(_) | None) => return Err(RequestError::Malformed),
         };
-        Ok(body_length.map(|length| Response {
-            status,
-            body_start: head_length,
-            closes_connection,
-            length: head_length + length,
-        }))
+        let Some(body_length) = body_length else { return Ok(None) };
+        Ok(Some(Response { status, body_start: head_length, closes_connection, length: head_length + body_length }))
     }
 
     /// Returns the outcome of the operation that this response is for. `input` is the buffer that
