@@ -250,6 +250,11 @@ async fn run_until_stopped(
             // The client that requested the removal through this member still gets its response.
             clients.close(GRACE).await;
         }
+        Err(stopped) if matches!(*stopped, Stopped::Node(NodeStopped::CorruptState { .. })) => {
+            // So does the client whose verification has found the fault.
+            clients.close(GRACE).await;
+            return Err(stopped.into());
+        }
         Err(error) => return Err(error.into()),
     }
     // Hold the data directory lock until the process exits: a thread may still be writing.

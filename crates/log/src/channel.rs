@@ -21,7 +21,7 @@ pub use self::writes::SHARED_COMMAND_BYTES_MAX;
 pub use self::writes::Writes;
 use crate::cluster::{ClusterId, Member};
 use crate::discovery::ClusterView;
-use crate::status::{Lags, NodeStatus, Positions};
+use crate::status::{Lags, NodeStatus, Positions, Verification};
 
 /// The largest command in bytes.
 ///
@@ -100,6 +100,8 @@ pub enum Request<A> {
     Lags { reply: oneshot::Sender<Option<Lags>> },
     /// Asks every member for its position in the log.
     Positions { reply: oneshot::Sender<Positions> },
+    /// Makes every member verify its memory and its files.
+    Verify { reply: oneshot::Sender<Verification> },
 }
 
 /// The service's state at one log position, and the metadata that a new cluster needs.
@@ -175,6 +177,8 @@ pub enum Rejection {
     DiskHung,
     #[error("this member is behind the leader and did not catch up in time")]
     Behind,
+    #[error("this member's data contradicts the cluster's; use another member")]
+    Diverged,
     /// The command is invalid, or the member's version is too old for it. The version of a member
     /// that has never started is unknown.
     #[error("member {member} cannot apply this command; upgrade it, or start it if it is new")]
@@ -231,7 +235,7 @@ impl<A> fmt::Debug for Commit<A> {
 
 impl<A> Commit<A> {
     /// Returns the applied index after this commit, if the commit changes it.
-    fn index(&self) -> Option<u64> {
+    pub(crate) fn index(&self) -> Option<u64> {
         match self {
             Commit::Apply { index, .. }
             | Commit::Skip { index, .. }

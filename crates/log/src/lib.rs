@@ -116,6 +116,7 @@
 mod clock;
 pub mod discovery;
 pub mod metrics;
+mod state_checks;
 pub mod status;
 #[cfg(any(test, feature = "testing"))]
 #[path = "../testing/cluster.rs"]

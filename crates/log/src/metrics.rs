@@ -26,6 +26,13 @@ pub struct Reason {
     pub reason: &'static str,
 }
 
+/// The label of an integrity finding.
+#[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
+pub struct Kind {
+    /// The name of a [`FindingKind`](crate::status::FindingKind).
+    pub kind: &'static str,
+}
+
 /// The metrics of the node, the WAL and the transport.
 #[derive(Debug)]
 #[non_exhaustive]
@@ -42,6 +49,9 @@ pub struct Metrics {
     pub proposals_unresolved: Family<Reason, Counter>,
     pub messages_rejected: Family<Reason, Counter>,
     pub snapshot_failures: Counter,
+    pub integrity_findings: Family<Kind, Counter>,
+    pub integrity_open_findings: Gauge,
+    pub integrity_verifications: Counter,
 
     pub wal_fsync_seconds: Histogram,
     pub wal_written_bytes: Counter,
@@ -79,6 +89,9 @@ impl Metrics {
             proposals_unresolved: add(to, "proposals_unresolved", "Requests rejected or timed out"),
             messages_rejected: add(to, "messages_rejected", "Peer messages rejected before reaching raft"),
             snapshot_failures: add(to, "snapshot_failures", "Snapshots that this member could not take"),
+            integrity_findings: add(to, "integrity_findings", "Failed integrity checks of any member"),
+            integrity_open_findings: add(to, "integrity_open_findings", "Findings that are not resolved yet"),
+            integrity_verifications: add(to, "integrity_verifications", "Checks of this member's memory and files"),
             wal_fsync_seconds,
             wal_written_bytes: add(to, "wal_written_bytes", "Bytes written to the log"),
             wal_queued_bytes: add(to, "wal_queued_bytes", "Bytes waiting for the log"),

@@ -53,6 +53,10 @@ pub trait StateMachine: Sized + Send + Sync + 'static {
     ///
     /// This call blocks reads and writes, so it should be cheap. The returned function runs on
     /// another thread while the state continues to change.
+    ///
+    /// If the state has a checksum, the function should verify it, and fail with
+    /// [`std::io::ErrorKind::InvalidData`] on a mismatch. The member also runs it every 30 minutes
+    /// for this purpose, and discards the output.
     fn snapshot(&self) -> WriteSnapshot;
 
     /// Restores the state from a snapshot that any member took at `index`.
@@ -62,8 +66,18 @@ pub trait StateMachine: Sized + Send + Sync + 'static {
     ///
     /// # Errors
     ///
-    /// Return an error if the data is unreadable or invalid. The member then stops.
+    /// Return an error if the data is unreadable or invalid. The member then rejects a received
+    /// snapshot, or refuses to start from its own.
     fn restore(index: u64, data: &mut dyn Read) -> Result<Self, Error>;
+
+    /// Returns a hash of the state. Members compare it, and one that differs from a quorum stops.
+    ///
+    /// It is called after each entry, so update it with each change instead of computing it here.
+    /// It must survive a snapshot, and be equal in all versions. By default, members compare only
+    /// their logs.
+    fn state_hash(&self) -> u64 {
+        0
+    }
 
     /// Returns the format that a command requires, or `None` if it cannot be decoded.
     ///

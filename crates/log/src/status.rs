@@ -33,6 +33,63 @@ pub struct NodeStatus {
     pub wal: WalStatus,
     /// The requests in progress.
     pub queues: Queues,
+    /// The open findings of all members, and those resolved within the last day.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub findings: Vec<Finding>,
+}
+
+/// A failed integrity check.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Finding {
+    /// The ID of the member that has failed the check.
+    pub member: u64,
+    /// What is wrong.
+    pub kind: FindingKind,
+    /// A description for operators, such as the name of a corrupt file.
+    pub detail: String,
+    /// When the reporting member learned of it.
+    pub unix_millis: u64,
+    /// False once the member has been repaired or removed.
+    pub is_open: bool,
+}
+
+/// What an integrity check has found to be wrong.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum FindingKind {
+    /// The log contradicts another member's.
+    Log,
+    /// The same log has led to another state than on another member.
+    State,
+    /// The state does not match its own hash.
+    Memory,
+    /// A file that a restart needs is corrupt, missing or unreadable.
+    File,
+}
+
+impl FindingKind {
+    pub(crate) const ALL: [Self; 4] = [Self::Log, Self::State, Self::Memory, Self::File];
+
+    /// Returns the name in JSON and in the metrics.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Log => "log",
+            Self::State => "state",
+            Self::Memory => "memory",
+            Self::File => "file",
+        }
+    }
+}
+
+/// The result of [`Handle::verify`](crate::Handle::verify).
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Verification {
+    /// The members that have completed their checks, with or without a finding.
+    pub verified: Vec<u64>,
+    /// The members that have not, because they do not respond or their disks hang.
+    pub unreachable: Vec<u64>,
+    /// The findings that were open at any time during the verification.
+    pub findings: Vec<Finding>,
 }
 
 /// The newest snapshot, and the start of the log after it.

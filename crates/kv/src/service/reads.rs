@@ -129,9 +129,8 @@ impl Session<'_> {
     /// Resumes a watch at the position of an earlier watcher on any member.
     pub async fn resume(&self, keys: KeyRange<'static>, position: WatchPosition) -> Result<Watcher> {
         // A joining member replays old states, in which authentication may be off.
-        if self.service.log.is_joining() {
-            self.wait_for(Consistency::Linearizable).await?;
-        }
+        self.wait_for(if self.service.log.is_joining() { Consistency::Linearizable } else { Consistency::Stale })
+            .await?;
         self.authorize(Requirement::Read(&keys)).await?;
         let (log, watchers) = (self.service.log.clone(), self.service.watchers.clone());
         Ok(self.now(Watcher::new(log, watchers, keys, position, self.caller.clone())))

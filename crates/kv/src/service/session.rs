@@ -207,14 +207,9 @@ impl<'a> Session<'a> {
     pub(super) async fn wait_for(&self, consistency: Consistency) -> Result<(), Revisioned<Error>> {
         match consistency {
             Consistency::Linearizable => self.service.caught_up().await.map_err(|error| self.reject(error)),
-            // A member that replaces a lost disk would report that existing keys are missing.
-            Consistency::Stale if self.service.log.is_joining() => {
-                Err(self.reject(Error::NotApplied(Rejection::Behind)))
+            Consistency::Stale => {
+                self.service.log.check_stale_read().await.map_err(|why| self.reject(Error::NotApplied(why)))
             }
-            Consistency::Stale if self.service.log.has_stopped() => {
-                Err(self.reject(Error::NotApplied(Rejection::Stopping)))
-            }
-            Consistency::Stale => Ok(()),
         }
     }
 }

@@ -89,6 +89,11 @@ impl StateMachine for Store {
         });
     }
 
+    /// The hash of the log covers the commands, and so the users and leases that they have created.
+    fn state_hash(&self) -> u64 {
+        self.content_hash() ^ self.log_hash().wrapping_add(self.revision())
+    }
+
     fn last_entry_time(&self) -> Timestamp {
         self.state.log_time()
     }

@@ -44,7 +44,8 @@ pub enum InvalidSnapshot {
     Read(#[from] io::Error),
 }
 
-/// Writes the whole state.
+/// Writes the whole state. Fails with [`io::ErrorKind::InvalidData`] before the end if its keys and
+/// values do not match their hash.
 pub fn write_snapshot(state: &State, out: &mut dyn Write) -> io::Result<()> {
     let mut out = HashedWriter::new(out);
     out.put(&[FORMAT])?;
@@ -56,8 +57,10 @@ pub fn write_snapshot(state: &State, out: &mut dyn Write) -> io::Result<()> {
     // Before the keys, so that no key can be salvaged without the rules that protect it.
     write_auth(&state.auth, &mut out)?;
     out.number(state.keys.len() as u64)?;
+    let mut content_hash = 0u64;
     for (key, entry) in state.keys.iter() {
         let (revisions, value) = entry.parts();
+        content_hash = content_hash.wrapping_add(hash(key, value, revisions));
         out.len(key)?;
         out.len(value)?;
         let Revisions { create, modify, version, lease } = revisions;
@@ -66,6 +69,12 @@ pub fn write_snapshot(state: &State, out: &mut dyn Write) -> io::Result<()> {
         }
         out.put(key)?;
         out.put(value)?;
+    }
+    if content_hash != state.content_hash {
+        return Err(io::Error::new(
+            io::ErrorKind::InvalidData,
+            "the keys and values in memory do not match their hash",
+        ));
     }
     for number in [state.log_time.clock_millis, state.log_time.unix_millis, state.time_term, state.history_start_millis]
     {

@@ -147,6 +147,11 @@ pub enum Conflict {
     ReplacementInProgress(u64),
     #[error("member {0} did not take over leadership; check that it is running and has free disk space")]
     DoesNotTakeOver(u64),
+    #[error(
+        "member {member} has a lower leader priority than member {preferred}, which would take the leadership back; \
+         change their priorities first"
+    )]
+    LowerPriority { member: u64, preferred: u64 },
     #[error("to {change} would leave no quorum, because {}", describe_unresponsive(silent))]
     NoQuorum { change: Box<Change>, silent: Vec<u64> },
     #[error(

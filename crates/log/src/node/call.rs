@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
+use super::integrity::IntegrityReport;
 use super::logged_change::LoggedChange;
 
 /// A request for [`Peers::call`](crate::transport::Peers::call). It and its response are JSON.
@@ -15,6 +16,8 @@ pub enum Call {
     Lags,
     /// Asks any member for its position in the log.
     Position,
+    /// Exchanges integrity reports with any member.
+    Integrity(IntegrityReport),
 }
 
 /// Encodes a call or a response.

@@ -290,7 +290,13 @@ impl Changes {
                 None
             }
             Ok(Decision::LeadershipTransfer(to)) => {
-                let begins = core.transfer_leadership(|id| election.is_up(id, now) && to.is_none_or(|to| to == id));
+                let up = election.live_voters(core, now);
+                if let Some(member) = to
+                    && let Some(preferred) = election.succession.preferred_to(member, core, &up)
+                {
+                    return waiting.reject(Conflict::LowerPriority { member, preferred }.into());
+                }
+                let begins = election.succession.transfer_to_best(core, &up, |id| to.is_none_or(|to| to == id));
                 match to {
                     Some(_) if begins => waiting.acknowledge(),
                     Some(to) => waiting.reject(Conflict::DoesNotTakeOver(to).into()),

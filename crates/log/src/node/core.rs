@@ -208,6 +208,18 @@ impl Core {
         (log.first_index() - 1 <= index && index <= log.last_index()).then(|| log.term(index).ok()).flatten()
     }
 
+    /// Returns the hash of the log through `index`, if that entry has reached the in-memory log and
+    /// is still there.
+    pub fn log_hash(&self, index: u64) -> Option<u64> {
+        let is_stored = index < self.raw.raft.raft_log.unstable.offset && !self.is_restoring();
+        if is_stored { self.raw.store().hash(index) } else { None }
+    }
+
+    /// Sets the hash of the log through `index`, at startup or after a snapshot is installed.
+    pub fn set_log_hash(&mut self, index: u64, hash: u64) {
+        self.raw.mut_store().set_hash(index, hash);
+    }
+
     /// Returns the index of the last entry in the log.
     pub fn last_index(&self) -> u64 {
         self.raw.raft.raft_log.last_index()

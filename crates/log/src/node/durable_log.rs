@@ -6,13 +6,14 @@ use std::path::Path;
 use raft::eraftpb::HardState;
 use raftkv_net::blocking;
 use tokio::sync::{mpsc, oneshot};
+use tokio::time::Instant;
 use tracing::{error, info};
 
 use super::Stopped;
 use super::core::Core;
 use crate::channel::{self, Space};
 use crate::status::WalStatus;
-use crate::transport::PeerCheck;
+use crate::transport::{DiskLatency, PeerCheck};
 use crate::wal::writer::{Event, Writer};
 use crate::wal::{Append, FreeSpace};
 
@@ -21,6 +22,9 @@ const QUEUED_BYTES_MAX: u64 = 64 << 20;
 
 /// Log overhead per command, rounded up.
 const COMMAND_OVERHEAD_BYTES: usize = 128;
+
+/// The number of timed appends that make up the disk's latency.
+const LATENCY_SAMPLES: usize = 5;
 
 /// What happens once an append is durable.
 pub enum OnDurable {
@@ -49,6 +53,41 @@ pub struct DurableLog {
     reserve_bytes: u64,
     /// Size of the entries passed to raft in this iteration but not appended yet.
     staged_bytes: u64,
+    pub latency: LatencySampler,
+}
+
+/// Times at most one append per tick.
+#[derive(Default)]
+pub struct LatencySampler {
+    is_due: bool,
+    /// The number of the append that is being timed, and its start.
+    timed: Option<(u64, Instant)>,
+    samples_millis: VecDeque<u32>,
+    pub current: Option<DiskLatency>,
+}
+
+impl LatencySampler {
+    pub fn tick(&mut self) {
+        self.is_due = true;
+    }
+
+    fn on_append(&mut self, number: u64) {
+        if self.timed.is_none() && std::mem::take(&mut self.is_due) {
+            self.timed = Some((number, Instant::now()));
+        }
+    }
+
+    fn on_persisted(&mut self, number: u64) {
+        let Some((_, start)) = self.timed.take_if(|(timed, _)| *timed <= number) else { return };
+        self.samples_millis.push_back(start.elapsed().as_millis() as u32);
+        if self.samples_millis.len() == LATENCY_SAMPLES {
+            let mut sorted = Vec::from(self.samples_millis.clone());
+            sorted.sort_unstable();
+            let (median_millis, slowest_millis) = (sorted[LATENCY_SAMPLES / 2], sorted[LATENCY_SAMPLES - 1]);
+            self.current = Some(DiskLatency { median_millis, slowest_millis });
+            self.samples_millis.pop_front();
+        }
+    }
 }
 
 impl DurableLog {
@@ -64,6 +103,7 @@ impl DurableLog {
             needs_full_followers: false,
             reserve_bytes,
             staged_bytes: 0,
+            latency: LatencySampler::default(),
         }
     }
 
@@ -78,6 +118,7 @@ impl DurableLog {
     pub fn on_event(&mut self, event: Event, core: &mut Core) -> Result<(), Stopped> {
         match event {
             Event::Persisted { number } => {
+                self.latency.on_persisted(number);
                 while let Some((_, then)) = self.in_flight.pop_front_if(|(append, _)| *append <= number) {
                     match then {
                         OnDurable::Persisted(write) => core.persisted(write),
@@ -140,6 +181,7 @@ impl DurableLog {
 
     pub fn append(&mut self, append: Append, then: OnDurable) {
         self.last_number += 1;
+        self.latency.on_append(self.last_number);
         if !append.directory_ids.is_empty() {
             self.last_directory_ids = self.last_number;
         }
@@ -219,6 +261,10 @@ impl DurableLog {
     /// Drops the entries up to `index`, whose term is `term`.
     pub fn compact(&self, index: u64, term: u64) {
         self.writer.compact(index, term);
+    }
+
+    pub fn retire_segments(&self) {
+        self.writer.retire_segments();
     }
 
     pub fn status(&self) -> WalStatus {

@@ -1,6 +1,6 @@
 //! Tracks the leader and member liveness, and starts elections early when it can.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -11,6 +11,7 @@ use tracing::info;
 use super::core::Core;
 use super::failure_detector::FailureDetector;
 use super::members::Members;
+use super::succession::Succession;
 use crate::channel::Leadership;
 use crate::metrics::Metrics;
 use crate::status::Role;
@@ -24,8 +25,7 @@ pub struct Election {
     published: watch::Sender<Leadership>,
     /// The tick of the last message from each member.
     last_heard: BTreeMap<u64, u64>,
-    /// Members with a large apply backlog.
-    congested: BTreeSet<u64>,
+    pub succession: Succession,
     detector: FailureDetector,
     /// Remaining fast ticks. The election clock runs faster until they are used up.
     fast_ticks: usize,
@@ -52,7 +52,7 @@ impl Election {
             leadership: Leadership::default(),
             published,
             last_heard: BTreeMap::new(),
-            congested: BTreeSet::new(),
+            succession: Succession::default(),
             detector: FailureDetector::new(timeout_ticks as u64, tick),
             fast_ticks: 0,
             reported_gone: Leadership::default(),
@@ -147,18 +147,14 @@ impl Election {
         self.transferred_term = term + 1;
     }
 
-    /// Records whether a follower has a large apply backlog.
-    pub fn note_congestion(&mut self, member: u64, is_congested: bool) {
-        if is_congested {
-            self.congested.insert(member);
-        } else {
-            self.congested.remove(&member);
-        }
+    /// Returns the voters that are up.
+    pub fn live_voters(&self, core: &Core, now: u64) -> Vec<u64> {
+        core.conf_state().voters.iter().copied().filter(|id| self.is_up(*id, now)).collect()
     }
 
     /// Whether a member is up and could serve as leader immediately.
     pub fn may_lead(&self, member: u64, now: u64) -> bool {
-        self.is_up(member, now) && !self.congested.contains(&member)
+        self.is_up(member, now) && !self.succession.health_of(member).is_congested
     }
 
     /// Returns the minimum election timeout in ticks.
@@ -196,7 +192,6 @@ impl Election {
             }
         }
         self.leadership = leadership;
-        self.congested.clear();
         self.metrics.raft_term.set(leadership.term.cast_signed());
         self.metrics.raft_leader.set(leadership.leader.cast_signed());
         self.published.send_replace(leadership);

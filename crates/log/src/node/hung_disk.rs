@@ -19,11 +19,6 @@ use super::durable_log::DurableLog;
 use super::notice::Notice;
 use crate::metrics::Metrics;
 
-/// Backoff between leadership transfer attempts, in election timeouts. It doubles each time,
-/// because the next leader must first persist its vote, and its disk may be slow.
-const BACKOFF_MIN: u64 = 2;
-const BACKOFF_MAX: u64 = 32;
-
 /// The hung disk detector. Times are in ticks.
 pub struct HungDisk {
     timeout: u64,
@@ -47,9 +42,6 @@ struct Write {
     is_late: bool,
     is_left_behind: bool,
     hangs: bool,
-    next_transfer: u64,
-    /// The current transfer backoff, in election timeouts.
-    backoff: u64,
 }
 
 impl HungDisk {
@@ -72,8 +64,8 @@ impl HungDisk {
         self.write.hangs
     }
 
-    /// Checks the write in progress. A leader that is left behind starts a leadership transfer.
-    pub fn tick(&mut self, wal: &DurableLog, core: &mut Core, is_up: impl Fn(u64) -> bool, now: u64) {
+    /// Checks the write in progress.
+    pub fn tick(&mut self, wal: &DurableLog, core: &mut Core, now: u64) {
         let number = wal.current_write();
         if number != self.write.number {
             if self.write.is_late {
@@ -103,10 +95,6 @@ impl HungDisk {
             // The next tick retries on failure.
             core.propose_notice(&Notice::Probe).ok();
         }
-        if write.is_left_behind && now >= write.next_transfer && core.transfer_leadership(is_up) {
-            write.backoff = (2 * write.backoff).clamp(BACKOFF_MIN, BACKOFF_MAX);
-            write.next_transfer = now + write.backoff * self.timeout;
-        }
     }
 
     /// Measures how long the others take to commit an entry that is not durable here.
@@ -130,16 +118,16 @@ mod tests {
 
     use super::super::tests::{agree, new_core, new_log, settle};
     use super::*;
-    use crate::channel::{Rejection, RequestId, Writes};
+    use crate::channel::{RequestId, Writes};
 
     /// The leader writes an entry, and its disk stalls for `ticks`. The others commit the entry
     /// just before tick `committed`.
-    async fn write(committed: Option<u64>, ticks: u64) -> (HungDisk, Core) {
+    async fn write(committed: Option<u64>, ticks: u64) -> HungDisk {
         let ((mut wal, mut disk), mut core) = (new_log(64 << 10, 0), new_core(&[1, 2, 3], &[]));
         core.campaign();
         settle(&mut core, &[2, 3]);
         let mut hung_disk = HungDisk::new(10, 50, Arc::default());
-        hung_disk.tick(&wal, &mut core, |_| true, 0);
+        hung_disk.tick(&wal, &mut core, 0);
         let request = RequestId { node: 1, boot: 1, counter: 1 };
         core.propose(vec![Writes::one(request, Bytes::from_static(b"x"))]).unwrap();
         let effects = core.handle_ready();
@@ -149,9 +137,9 @@ mod tests {
             if committed == Some(now) {
                 effects.messages.iter().filter_map(agree).for_each(|response| core.step(response));
             }
-            hung_disk.tick(&wal, &mut core, |_| true, now);
+            hung_disk.tick(&wal, &mut core, now);
         }
-        (hung_disk, core)
+        hung_disk
     }
 
     #[tokio::test]
@@ -165,11 +153,9 @@ mod tests {
             (None, 50, true, false, false),
             (None, 51, true, false, true),
         ] {
-            let (disk, mut core) = write(committed, ticks).await;
+            let disk = write(committed, ticks).await;
             let found = (disk.is_late(), disk.is_left_behind(), disk.hangs());
             assert_eq!(found, (late, left_behind, hangs), "{committed:?}, {ticks} ticks");
-            let is_transferring = core.propose(Vec::new()) == Err(Rejection::NoLeader);
-            assert_eq!(is_transferring, left_behind, "{committed:?}, {ticks} ticks");
         }
     }
 
@@ -184,7 +170,7 @@ mod tests {
         wal.compact(1, 1);
         disk.work().await;
         for now in 0..60 {
-            hung_disk.tick(&wal, &mut core, |_| true, now);
+            hung_disk.tick(&wal, &mut core, now);
             assert_eq!(core.status().last, last + u64::from(now >= 50), "tick {now}");
         }
     }
@@ -199,7 +185,7 @@ mod tests {
                 wal.compact(now, 1);
                 disk.work().await;
             }
-            hung_disk.tick(&wal, &mut core, |_| true, now);
+            hung_disk.tick(&wal, &mut core, now);
             assert!(!hung_disk.is_late(), "tick {now}");
         }
     }

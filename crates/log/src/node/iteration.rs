@@ -1,5 +1,7 @@
 //! One iteration of the node: it feeds the waiting requests to raft, and carries out the effects.
 
+use std::sync::atomic::Ordering;
+
 use raft::ReadState;
 use raft::eraftpb::{ConfChangeV2, Entry, EntryType, Message, MessageType, SnapshotMetadata};
 use tracing::{info, warn};
@@ -7,7 +9,7 @@ use tracing::{info, warn};
 use super::core::Effects;
 use super::logged_change::LoggedChange;
 use super::memory_log::entry_writes;
-use super::{Node, Stopped, messages};
+use super::{Node, Stopped};
 use crate::channel::{Change, JoinRequest};
 use crate::cluster::ClusterId;
 use crate::wal::Append;
@@ -57,17 +59,6 @@ impl<A: Send + 'static> Node<A> {
         snapshot_messages
     }
 
-    fn send(&mut self, mut messages: Vec<Message>) {
-        if messages.is_empty() {
-            return;
-        }
-        messages::set_backpressure(&mut messages, self.wal.is_full(), self.commits.is_congested());
-        if self.core.is_leader() {
-            messages::set_time(&mut messages, self.clock.now());
-        }
-        self.peers.send(messages);
-    }
-
     /// Adds a received snapshot and the committed entries to the batch for the service.
     ///
     /// Returns whether they have changed the membership or established the cluster ID.
@@ -96,7 +87,7 @@ impl<A: Send + 'static> Node<A> {
 
     fn add_snapshot(&mut self, metadata: &SnapshotMetadata) {
         let was_joining = self.members.is_joining();
-        self.snapshotter.restore(metadata, &self.core, &mut self.members, &mut self.commits, self.now);
+        self.snapshotter.restore(metadata, &mut self.core, &mut self.members, &mut self.commits, self.now);
         if was_joining && !self.members.is_joining() {
             self.commits.note_joined();
         }
@@ -116,7 +107,10 @@ impl<A: Send + 'static> Node<A> {
             if self.wal.is_full() && self.rules.may_free_space(&entry) {
                 self.snapshotter.note_free_space();
             }
-            self.commits.add(entry, &mut self.members, |request| self.proposals.committed(request))?;
+            // A diverged state gives wrong results. Without them, the outcome is unknown.
+            let has_diverged = self.integrity.has_diverged();
+            let reply_to = |request| self.proposals.committed(request).filter(|_| !has_diverged);
+            self.commits.add(entry, &mut self.members, reply_to)?;
         }
         Ok(())
     }
@@ -169,6 +163,9 @@ impl<A: Send + 'static> Node<A> {
     fn release_reads(&mut self, reads: Vec<ReadState>) -> bool {
         let has_responses = !reads.is_empty();
         let released = self.reads.release(reads, self.commits.published());
+        if !released.is_empty() {
+            self.integrity.checks.is_unconfirmed.store(false, Ordering::Relaxed);
+        }
         self.commits.release_reads(released);
         has_responses && self.reads.need_request(self.now)
     }

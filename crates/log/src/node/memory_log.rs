@@ -8,6 +8,7 @@ use std::collections::VecDeque;
 use raft::eraftpb::{ConfState, Entry, HardState, Snapshot, SnapshotMetadata};
 use raft::{Error, GetEntriesContext, RaftState, Result, Storage, StorageError};
 use raftkv_net::rare_paths::Threshold;
+use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::channel::Writes;
 use crate::cluster::LogPosition;
@@ -35,6 +36,8 @@ pub struct MemoryLog {
     appended: usize,
     /// [`Held::end_bytes`] of the entry before the first one held.
     start_bytes: u64,
+    /// The hash of the log through `start`.
+    start_hash: u64,
     /// Total on-disk size of the entries appended since startup.
     appended_bytes: u64,
     hard_state: HardState,
@@ -48,6 +51,8 @@ pub struct MemoryLog {
 struct Held {
     entry: Entry,
     end_bytes: u64,
+    /// The hash of the log through this entry.
+    hash: u64,
 }
 
 impl MemoryLog {
@@ -58,6 +63,7 @@ impl MemoryLog {
             start,
             entries: VecDeque::with_capacity(entries.len()),
             start_bytes: 0,
+            start_hash: 0,
             dropped: 0,
             appended: 0,
             appended_bytes: 0,
@@ -83,20 +89,38 @@ impl MemoryLog {
 
     fn extend(&mut self, entries: Vec<Entry>) {
         let mut end_bytes = self.end_bytes();
+        let mut hash = self.hash(self.last()).expect("the end of the log is in memory");
         self.entries.extend(entries.into_iter().map(|entry| {
             end_bytes += entry_memory_bytes(&entry);
-            Held { entry, end_bytes }
+            hash = extend_hash(hash, &entry);
+            Held { entry, end_bytes, hash }
         }));
+    }
+
+    /// Returns the hash of the log through `index`, if that is in memory.
+    pub fn hash(&self, index: u64) -> Option<u64> {
+        match index.checked_sub(self.start.index)? {
+            0 => Some(self.start_hash),
+            _ => self.entries.get(self.position(index)).map(|held| held.hash),
+        }
+    }
+
+    /// Sets the hash at `index`, from which those of all other entries follow.
+    pub fn set_hash(&mut self, index: u64, hash: u64) {
+        let offset = hash.wrapping_sub(self.hash(index).expect("the entry is in memory"));
+        self.start_hash = self.start_hash.wrapping_add(offset);
+        self.entries.iter_mut().for_each(|held| held.hash = held.hash.wrapping_add(offset));
     }
 
     /// Drops the oldest entries, up to `index`, until the log fits in `bytes_max`.
     pub fn shrink(&mut self, index: u64, bytes_max: u64) {
         while self.start.index < index
             && self.memory_bytes() > bytes_max
-            && let Some(Held { entry, end_bytes }) = self.entries.get(self.dropped)
+            && let Some(Held { entry, end_bytes, hash }) = self.entries.get(self.dropped)
         {
             self.start = LogPosition { term: entry.term, index: entry.index };
             self.start_bytes = *end_bytes;
+            self.start_hash = *hash;
             self.dropped += 1;
         }
     }
@@ -229,6 +253,15 @@ impl Storage for MemoryLog {
         snapshot.mut_metadata().term = self.start.term;
         Ok(snapshot)
     }
+}
+
+/// Returns the hash of a log through `entry`, given the hash before it. This is a frozen format.
+///
+/// The leader's time and the request IDs identify writes, so their commands are left out. The hash
+/// of the state covers those. The hash is a sum, so a snapshot's also gives those of earlier entries.
+pub fn extend_hash(previous: u64, entry: &Entry) -> u64 {
+    let identity = if entry.context.is_empty() { &entry.data } else { &entry.context };
+    previous.wrapping_add(xxh3_64_with_seed(identity, entry.term.rotate_left(40) ^ entry.index))
 }
 
 /// Estimates the memory usage of an entry.

@@ -1,4 +1,5 @@
-//! Handles peer events: raft messages, forwarded writes, handshakes and transport reports.
+//! Sends raft messages, and handles peer events: messages, forwarded writes, handshakes and
+//! transport reports.
 
 use bytes::Bytes;
 use raft::eraftpb::{Message, MessageType};
@@ -16,37 +17,9 @@ use crate::channel::{self, COMMAND_BYTES_MAX, Rejection, Request, RequestId, Spa
 use crate::clock::Timestamp;
 use crate::cluster::Process;
 use crate::metrics::Reason;
-use crate::transport::{Event, PeerCheck, PeerRejection};
+use crate::transport::{Event, Header, Health, Packet, PeerCheck, PeerRejection};
 use crate::wal::Append;
 use crate::wal::record::entry_bytes;
-
-/// Backpressure flags: a full disk and a large apply backlog. Followers send them in the `priority`
-/// field of their responses, which raft only uses for votes.
-const FULL: i64 = 1;
-const CONGESTED: i64 = 2;
-
-/// Sets this member's backpressure flags in its responses to the leader.
-pub fn set_backpressure(messages: &mut [Message], is_full: bool, is_congested: bool) {
-    let flags = if is_full { FULL } else { 0 } | if is_congested { CONGESTED } else { 0 };
-    if flags != 0 {
-        let responses = messages.iter_mut().filter(|message| is_response_to_leader(message));
-        responses.for_each(|response| response.priority = flags);
-    }
-}
-
-/// Adds the leader's time to its messages, in two fields that raft does not use for them.
-pub fn set_time(messages: &mut [Message], time: Timestamp) {
-    for message in messages.iter_mut().filter(|message| is_from_leader(message)) {
-        message.reject_hint = time.clock_millis;
-        message.deprecated_priority = time.unix_millis;
-    }
-}
-
-/// Returns the time that [`set_time`] has added.
-fn time_of(message: &Message) -> Option<Timestamp> {
-    let time = Timestamp { clock_millis: message.reject_hint, unix_millis: message.deprecated_priority };
-    (is_from_leader(message) && time != Timestamp::default()).then_some(time)
-}
 
 fn is_from_leader(message: &Message) -> bool {
     use MessageType::{MsgAppend, MsgHeartbeat, MsgReadIndexResp, MsgTimeoutNow};
@@ -58,14 +31,44 @@ fn is_response_to_leader(message: &Message) -> bool {
 }
 
 impl<A: Send + 'static> Node<A> {
+    pub(super) fn send(&self, messages: Vec<Message>) {
+        if messages.is_empty() {
+            return;
+        }
+        let header = self.header();
+        let add_header = |message: Message| {
+            // The log may have changed while a former leader's append waited for the disk.
+            let is_append = message.get_msg_type() == MessageType::MsgAppend && message.term == header.term;
+            let previous_log_hash = if is_append { self.core.log_hash(message.index) } else { None };
+            Packet { header: Header { previous_log_hash, ..header }, message }
+        };
+        self.peers.send(messages.into_iter().map(add_header).collect());
+    }
+
+    pub(super) fn header(&self) -> Header {
+        let health = Health {
+            is_hung: self.hung_disk.is_left_behind(),
+            is_full: self.wal.is_full(),
+            is_congested: self.commits.is_congested(),
+            is_corrupt: self.integrity.is_corrupt(),
+            is_on_probation: self.election.succession.is_on_probation(self.now),
+            priority: self.settings.leader_priority,
+            disk_latency: self.wal.latency.current,
+        };
+        let time = self.core.is_leader().then(|| self.clock.now());
+        let hashes = self.integrity.comparisons.hashes_at(self.commits.applied(), &self.core);
+        Header { term: self.core.status().term, time, health, hashes, previous_log_hash: None }
+    }
+
     pub(super) fn on_peer(&mut self, event: Event) -> Result<(), Stopped> {
         match event {
-            Event::Message(message) => return self.on_message(message),
+            Event::Message(packet) => return self.on_packet(packet),
             Event::PartialMessage { peer } => return self.on_partial_message(peer),
             Event::Snapshot { message } => self.snapshotter.open(message),
             Event::SnapshotSent { peer, delivered } => {
                 self.snapshotter.on_sent(peer, delivered, &mut self.core, self.now);
             }
+            Event::SnapshotRejected => self.integrity.verifier.expedite(),
             Event::Join { change, reply } => self.on_request(Request::Reconfigure { change, reply }),
             Event::Call { body, reply } => self.on_call(&body, reply),
             Event::Describe { reply } => self.on_request(Request::Describe { reply }),
@@ -92,7 +95,7 @@ impl<A: Send + 'static> Node<A> {
                 self.members.vote_guard.accepted(peer, leader);
                 self.write_directory_ids();
                 for request in self.members.release_votes() {
-                    self.on_message(request)?;
+                    self.on_message(request, None)?;
                 }
                 self.election.campaign_at_start(&mut self.core, &self.members, false);
             }
@@ -166,10 +169,21 @@ impl<A: Send + 'static> Node<A> {
         }
         let mut heartbeat = Message { from: peer, to: status.id, term: status.term, ..Message::default() };
         heartbeat.set_msg_type(MessageType::MsgHeartbeat);
-        self.on_message(heartbeat)
+        self.on_message(heartbeat, None)
     }
 
-    fn on_message(&mut self, message: Message) -> Result<(), Stopped> {
+    fn on_packet(&mut self, packet: Packet) -> Result<(), Stopped> {
+        let from = packet.message.from;
+        if !self.members.may_be_of_older_cluster(from) && !self.integrity.admit(&packet, &self.core, self.now) {
+            self.count_rejected("diverged");
+            return Ok(());
+        }
+        self.election.succession.health.insert(from, packet.header.health);
+        self.on_message(packet.message, packet.header.time)
+    }
+
+    /// `time` is the cluster's time, if the sender leads.
+    fn on_message(&mut self, message: Message, time: Option<Timestamp>) -> Result<(), Stopped> {
         if self.members.may_be_of_older_cluster(message.from) {
             match message.get_msg_type() {
                 MessageType::MsgRequestVote | MessageType::MsgRequestPreVote => {
@@ -183,14 +197,14 @@ impl<A: Send + 'static> Node<A> {
             return self.on_rejected(&message, rejection);
         }
         self.election.heard(message.from, self.now);
-        if let Some(time) = time_of(&message)
+        if let Some(time) = time
+            && is_from_leader(&message)
             && message.term >= self.core.status().term
         {
             self.clock.follow(message.term, time);
         }
         if is_response_to_leader(&message) {
-            self.election.note_congestion(message.from, message.priority & CONGESTED != 0);
-            let is_full = message.priority & FULL != 0;
+            let is_full = self.election.succession.health_of(message.from).is_full;
             self.wal.note_follower(message.from, is_full, &self.core.conf_state().voters);
         }
         match message.get_msg_type() {
@@ -261,7 +275,8 @@ impl<A: Send + 'static> Node<A> {
 
     /// Steps raft with a received snapshot once its file is open.
     pub(super) fn on_received(&mut self, message: Message, received: Received) -> Result<(), Stopped> {
-        if self.snapshotter.is_installing() {
+        // A contradicting log may hold the only copy of acknowledged writes.
+        if self.snapshotter.is_installing() || self.integrity.contradicts(message.from) {
             return Ok(());
         }
         if !received.matches(&message) {
@@ -286,6 +301,12 @@ impl<A: Send + 'static> Node<A> {
             }
             Ok(Call::Lags) => channel::respond(reply, to_json(&self.lags())),
             Ok(Call::Position) => channel::respond(reply, to_json(&self.position())),
+            Ok(Call::Integrity(report)) => {
+                if !self.members.may_be_of_older_cluster(report.member) {
+                    self.integrity.on_report(&report, &self.core, self.now);
+                }
+                channel::respond(reply, to_json(&self.integrity.report(self.header(), &self.core, self.now)));
+            }
             Err(error) => debug!(%error, "ignoring a call that this version does not know"),
         }
     }
@@ -343,6 +364,7 @@ impl<A: Send + 'static> Node<A> {
         let directory_id = process.directory_id;
         match self.members.check_process(peer, process) {
             DirectoryCheck::Known | DirectoryCheck::New => {
+                self.integrity.on_restart(peer);
                 let directory_ids = self.members.take_directory_ids_to_write();
                 // A recent handshake may have queued this directory ID. Other appends must not
                 // delay the handshake: a leader with a hung disk needs this peer to elect a

@@ -11,7 +11,8 @@
 //! | `core` | raft and its `Ready`, and which message must wait for which write |
 //! | `election`, `failure_detector` | the current leader, member liveness, early elections |
 //! | `durable_log` | in-flight appends, free disk space |
-//! | `hung_disk` | hung disk detection, and the leader's reaction |
+//! | `hung_disk`, `succession` | hung disk detection, and which member should lead |
+//! | `integrity` | comparisons with the peers, verification of memory and files, repairs |
 //! | `messages`, `call` | requests and messages from peers |
 //! | `memory_log` | the recent entries, for raft |
 //! | `proposals`, `pending`, `group_commit` | pending writes, group commit, forwarding to the leader |
@@ -39,6 +40,7 @@ mod failure_detector;
 pub mod fuzzing;
 mod group_commit;
 mod hung_disk;
+mod integrity;
 mod iteration;
 mod liveness_check;
 mod logged_change;
@@ -55,11 +57,13 @@ mod report;
 mod retention;
 mod rules;
 mod snapshotter;
+mod succession;
 #[cfg(test)]
 mod tests;
 mod timer;
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use raftkv_net::blocking;
@@ -78,6 +82,7 @@ use self::core::Core;
 use self::durable_log::DurableLog;
 use self::election::Election;
 use self::hung_disk::HungDisk;
+use self::integrity::Integrity;
 use self::members::Members;
 use self::notice::Notice;
 use self::proposals::Proposals;
@@ -95,6 +100,7 @@ use crate::channel::{
 use crate::clock::{Clock, ClockRole};
 use crate::cluster::{ClusterId, PeerUrl, Process};
 use crate::metrics::{Metrics, Reason};
+use crate::state_checks::StateChecks;
 use crate::transport::{self, Peers};
 use crate::wal;
 use crate::wal::mark::Mark;
@@ -107,9 +113,6 @@ const EVENTS_PER_ITERATION: Threshold = Threshold { normal: 1024, tiny: 2 };
 /// Fast ticks per tick. They drive the election clock once the leader is presumed dead. A vote
 /// needs a round trip and a sync, so a higher rate would start the next election too early.
 const FAST_TICKS_PER_TICK: u32 = 10;
-
-/// Election timeouts between leadership transfer attempts while the leader's disk is full.
-const FULL_TIMEOUTS: u64 = 2;
 
 /// This member's identity, timing and limits.
 #[derive(Debug)]
@@ -128,6 +131,10 @@ pub struct Settings {
     pub reserve_bytes: u64,
     /// Maximum size of the entries in one message, unless a single entry is larger.
     pub message_bytes_max: u64,
+    /// Among equally healthy voters, the one with the highest priority leads.
+    pub leader_priority: u8,
+    /// How often the member verifies its memory and its files.
+    pub verify_interval: Duration,
 }
 
 /// The node's connections to the service, the disk and its peers.
@@ -142,6 +149,8 @@ pub struct NodeIo<A> {
     pub peers: Box<dyn Peers>,
     pub peer_events: mpsc::Receiver<transport::Event>,
     pub snapshots: Arc<Snapshots>,
+    pub checks: Arc<StateChecks>,
+    pub scrubber: wal::Scrubber,
     pub metrics: Arc<Metrics>,
 }
 
@@ -175,6 +184,17 @@ pub enum Stopped {
          next start sets the files aside, and rejoins under a new ID"
     )]
     UnknownVoter { id: u64 },
+    #[error(
+        "this member's log contradicts that of member {peer} and the cluster, probably because members were restored \
+         from old copies. It may hold acknowledged writes that the cluster has lost. Save them with `raftkv export` or \
+         `raftkv revert --from`, then move the data directory aside and start again"
+    )]
+    Diverged { peer: u64 },
+    #[error(
+        "this member has failed an integrity check: {detail}. Start it again to reload its state. If the fault returns, \
+         it sets its files aside and rejoins; check this machine's memory"
+    )]
+    CorruptState { detail: String },
     #[error(
         "this member's cluster lost its quorum, and an operator has recovered it from the data of member {peer}. This \
          member's data is no longer in use: move its directory aside, because it may have newer writes, and start \
@@ -219,11 +239,13 @@ impl Stopped {
                 Some(Mark::DataLost)
             }
             Stopped::OtherDirectory { .. } => Some(Mark::OtherDirectory),
+            Stopped::Diverged { .. } => Some(Mark::Diverged),
             Stopped::Superseded { .. } => Some(Mark::Superseded),
             Stopped::Replaced { .. } => Some(Mark::Replaced),
             Stopped::Displaced { .. } => Some(Mark::Displaced),
             Stopped::Removed => Some(Mark::Removed),
             Stopped::ServiceGone(_)
+            | Stopped::CorruptState { .. }
             | Stopped::Preempted { .. }
             | Stopped::OtherCluster { .. }
             | Stopped::NewerEntry { .. }
@@ -241,8 +263,6 @@ pub struct Node<A> {
     request_ticks: u64,
     /// The tick at which shutdown completes, even if the leadership transfer has not.
     stop_by: Option<u64>,
-    /// The earliest tick at which a leader with a full disk retries a leadership transfer.
-    next_transfer: u64,
     /// The last log index at startup, until that entry is applied or overwritten. The transport is
     /// then reset to the applied membership, because overwritten entries may have listed others.
     last_index_at_start: Option<u64>,
@@ -258,6 +278,7 @@ pub struct Node<A> {
     changes: Changes,
     commits: Commits<A>,
     snapshotter: Snapshotter,
+    integrity: Integrity,
 
     rules: Rules,
     clock: Arc<Clock>,
@@ -269,6 +290,8 @@ pub struct Node<A> {
 impl<A: Send + 'static> Node<A> {
     /// Creates a node that continues where `replay` left off.
     pub fn new(settings: Settings, replay: Replay, io: NodeIo<A>) -> Self {
+        let integrity = Integrity::new(&settings, &io);
+        io.checks.is_unconfirmed.store(!replay.is_fresh(), Ordering::Relaxed);
         let metrics = io.metrics;
         let Replayed { core, mut members, applied_changes, applied, origin } = replay.finish(&settings);
         members.set_own(settings.process.clone());
@@ -284,7 +307,6 @@ impl<A: Send + 'static> Node<A> {
             now: 0,
             request_ticks,
             stop_by: None,
-            next_transfer: 0,
             core,
             election: Election::new(id, election_ticks, settings.tick, io.leadership, metrics.clone()),
             members,
@@ -295,6 +317,7 @@ impl<A: Send + 'static> Node<A> {
             reads: Reads::new(id, boot),
             commits: Commits::new(io.commits, applied),
             snapshotter: Snapshotter::new(id, io.snapshots, origin),
+            integrity,
             requests: io.requests,
             rules: io.rules,
             clock: io.clock,
@@ -351,7 +374,7 @@ impl<A: Send + 'static> Node<A> {
             let event = tokio::select! {
                 biased;
                 () = &mut stopped, if self.stop_by.is_none() => { self.begin_stop(); Ok(()) }
-                _ = ticks.tick() => { self.tick(); Ok(()) }
+                _ = ticks.tick() => self.tick(),
                 _ = fast_ticks.tick(), if self.election.has_fast_ticks() && !self.hung_disk.is_late() => {
                     self.election.fast_tick(&mut self.core);
                     Ok(())
@@ -390,13 +413,14 @@ impl<A: Send + 'static> Node<A> {
         Ok(())
     }
 
-    fn tick(&mut self) {
+    fn tick(&mut self) -> Result<(), Stopped> {
         self.now += 1;
         let now = self.now;
         if self.core.is_leader() {
             self.clock.synchronize(self.peers.system_clocks());
         }
-        self.hung_disk.tick(&self.wal, &mut self.core, |id| self.election.is_up(id, now), now);
+        self.wal.latency.tick();
+        self.hung_disk.tick(&self.wal, &mut self.core, now);
         // A candidate must be able to persist its vote.
         if self.core.is_leader() || !self.hung_disk.is_late() {
             self.election.tick(&mut self.core, &self.members);
@@ -404,10 +428,9 @@ impl<A: Send + 'static> Node<A> {
         self.changes.tick(&mut self.core, &self.members, &self.election, now);
         self.snapshotter.tick(&mut self.core, now);
         self.snapshotter.snapshot_stuck_members(&mut self.core, &self.election, self.commits.published(), now);
-        // Another member may have free space. If not, it rejects the transfer.
-        if self.wal.is_full() && now >= self.next_transfer && self.transfer_leadership() {
-            self.next_transfer = now + FULL_TIMEOUTS * self.settings.election_ticks as u64;
-        }
+        let (header, up) = (self.header(), self.election.live_voters(&self.core, now));
+        self.election.succession.health.insert(self.settings.id, header.health);
+        self.election.succession.tick(&mut self.core, &up, self.settings.election_ticks as u64, now);
         let why = if self.election.leader() == 0 { Rejection::NoLeader } else { Rejection::Busy };
         self.proposals.expire(now, why);
         self.metrics.raft_voters.set(self.core.conf_state().voters.len() as i64);
@@ -416,11 +439,22 @@ impl<A: Send + 'static> Node<A> {
         if reads > 0 {
             self.metrics.proposals_unresolved.get_or_create(&Reason { reason: "read" }).inc_by(reads);
         }
+        self.verify();
+        self.integrity.tick(header, &self.core, &self.members, &*self.peers, now)
     }
 
-    fn transfer_leadership(&mut self) -> bool {
-        self.core.transfer_leadership(|id| self.election.may_lead(id, self.now))
-            || self.core.transfer_leadership(|id| self.election.is_up(id, self.now))
+    /// Starts a verification that is due, and replaces the files if the last one found a bad one.
+    fn verify(&mut self) {
+        let verifier = &mut self.integrity.verifier;
+        if verifier.collect(self.now) {
+            self.metrics.integrity_verifications.inc();
+            if verifier.file_failures > 0 {
+                return self.snapshotter.replace_files(&self.core, &self.wal);
+            }
+        }
+        if let Some(snapshot) = self.snapshotter.settled() {
+            verifier.start_if_due(&mut self.commits, snapshot, self.now);
+        }
     }
 
     fn note_leadership(&mut self) {
@@ -459,6 +493,9 @@ impl<A: Send + 'static> Node<A> {
                 None => self.proposals.accept(command, reply, deadline),
             },
             Request::Read { reply } if self.stop_by.is_some() => channel::respond(reply, Err(Rejection::Stopping)),
+            Request::Read { reply } if self.integrity.has_diverged() => {
+                channel::respond(reply, Err(Rejection::Diverged))
+            }
             Request::Read { reply } => self.reads.accept(reply, deadline),
             // Allowed on a full disk, because it may add members with free space.
             Request::Reconfigure { change, reply } => match self.write_rejection(|| Space::Frees) {
@@ -471,6 +508,7 @@ impl<A: Send + 'static> Node<A> {
             }
             Request::Lags { reply } => self.find_lags(reply),
             Request::Positions { reply } => self.find_positions(reply),
+            Request::Verify { reply } => self.integrity.verify_all(reply, self.now),
             Request::Copy { reply } => channel::respond(reply, self.copy_state()),
         }
     }
@@ -494,6 +532,8 @@ impl<A: Send + 'static> Node<A> {
     fn write_rejection(&self, space: impl FnOnce() -> Space) -> Option<Rejection> {
         if self.stop_by.is_some() {
             Some(Rejection::Stopping)
+        } else if self.integrity.has_diverged() {
+            Some(Rejection::Diverged)
         } else if self.wal.is_full_for(space) {
             Some(Rejection::DiskFull)
         } else if self.hung_disk.hangs() {
@@ -549,7 +589,9 @@ impl<A: Send + 'static> Node<A> {
 
     /// Begins a graceful shutdown. A leader first transfers leadership.
     fn begin_stop(&mut self) {
-        let wait_ticks = if self.transfer_leadership() { self.settings.election_ticks as u64 } else { 0 };
+        let up = self.election.live_voters(&self.core, self.now);
+        let has_successor = self.election.succession.transfer_to_best(&mut self.core, &up, |_| true);
+        let wait_ticks = if has_successor { self.settings.election_ticks as u64 } else { 0 };
         self.stop_by = Some(self.now + wait_ticks);
     }
 

@@ -16,7 +16,7 @@ use super::commits::commit;
 use super::core::{Core, Start};
 use super::logged_change::{LoggedChange, members_with};
 use super::members::Members;
-use super::memory_log::{entry_memory_bytes, entry_writes};
+use super::memory_log::{entry_memory_bytes, entry_writes, extend_hash};
 use super::retention::{Growth, Retention};
 use super::snapshotter::{Origin, metadata};
 use super::{Policy, Settings, Stopped};
@@ -45,6 +45,8 @@ pub struct Replay {
     base: LogPosition,
     /// The position of the last applied entry.
     applied: LogPosition,
+    /// The hash of the log through that entry.
+    applied_hash: u64,
     /// Log growth since the snapshot. Only applied writes count.
     log: Growth,
     policy: Policy,
@@ -82,6 +84,7 @@ impl Replay {
             kept_bytes: 0,
             base,
             applied: meta.position(),
+            applied_hash: meta.log_hash,
             log: Growth::default(),
             policy,
         }
@@ -109,6 +112,7 @@ impl Replay {
             return Ok(None);
         }
         self.applied = LogPosition { term: entry.term, index: entry.index };
+        self.applied_hash = extend_hash(self.applied_hash, &entry);
         self.log.writes += entry_writes(&entry);
         if entry.get_entry_type() == EntryType::EntryConfChangeV2
             && let Some(logged) = self.raft.apply_change(&entry.data).as_ref().and_then(LoggedChange::of)
@@ -140,7 +144,7 @@ impl Replay {
 
     /// Returns the metadata for a snapshot of the current state.
     pub fn meta(&self) -> Meta {
-        self.members.meta(self.applied.index, self.applied.term, self.raft.conf_state())
+        self.members.meta(self.applied.index, self.applied.term, self.applied_hash, self.raft.conf_state())
     }
 
     /// Returns the cluster ID, if this member knows it yet.
@@ -166,7 +170,7 @@ impl Replay {
         applied.index = self.applied.index;
         applied.term = self.applied.term;
         applied.set_conf_state(self.raft.conf_state().clone());
-        let core = Core::new(Start {
+        let mut core = Core::new(Start {
             id: self.id,
             base: self.base,
             applied,
@@ -176,6 +180,7 @@ impl Replay {
             seed: settings.seed,
             message_bytes_max: settings.message_bytes_max,
         });
+        core.set_log_hash(self.applied.index, self.applied_hash);
         let retention = Retention::new(self.policy, settings.tick, self.snapshot.index, self.snapshot_bytes);
         let origin = Origin { retention, newest: self.snapshot.position(), log: self.log, log_base: self.log_base };
         let Replay { members, applied_changes, .. } = self;

@@ -8,12 +8,16 @@ use tokio::time::timeout;
 
 use super::Node;
 use super::call::{Call, to_json};
+use super::timer::ticks;
 use crate::channel;
 use crate::cluster::{ClusterId, LogPosition};
 use crate::status::{Lag, Lags, MemberStatus, NodeStatus, Position, Positions, Queues, WalStatus};
 
 /// How long to wait for the positions. A member that does not respond is left out.
 const POSITION_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// How long the status lists a finding after it was resolved.
+const FINDING_AGE_MAX: Duration = Duration::from_secs(24 * 3600);
 
 const LOG_TERMS_MAX: usize = 16;
 
@@ -49,6 +53,10 @@ impl<A: Send + 'static> Node<A> {
                 reads: self.reads.len(),
                 unapplied_bytes: self.commits.backlog_bytes(),
             },
+            findings: self
+                .integrity
+                .findings
+                .open_after(self.now.saturating_sub(ticks(FINDING_AGE_MAX, self.settings.tick))),
         }
     }
 

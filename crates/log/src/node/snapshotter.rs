@@ -100,6 +100,8 @@ pub struct Snapshotter {
     retry_at: Option<u64>,
     /// Whether the state may have shrunk since the last snapshot.
     may_free_space: bool,
+    /// While bad files are being replaced, the last entry in them.
+    replace_through: Option<u64>,
     /// Why the last attempt to take a snapshot failed.
     error: Option<String>,
     /// A received snapshot that was passed to raft but is not durable in the log yet.
@@ -158,6 +160,7 @@ impl Snapshotter {
             not_before: 0,
             retry_at: None,
             may_free_space: true,
+            replace_through: None,
             error: None,
             received: None,
             opened: Vec::new(),
@@ -181,6 +184,22 @@ impl Snapshotter {
     /// Returns the limit for the log entries in memory.
     pub fn memory_bytes_max(&self) -> u64 {
         self.retention.policy().memory_bytes_max
+    }
+
+    /// Returns the snapshot that a restart would load, or `None` while a repair replaces it.
+    pub fn settled(&self) -> Option<LogPosition> {
+        (self.replace_through.is_none() || self.taking.is_none()).then_some(self.newest)
+    }
+
+    /// Replaces all log segments and snapshots with a new snapshot, once their entries are applied.
+    pub fn replace_files(&mut self, core: &Core, wal: &DurableLog) {
+        wal.retire_segments();
+        self.replace_through = Some(core.last_index());
+    }
+
+    /// Whether a snapshot at `index` replaces bad files.
+    fn is_repair(&self, index: u64, core: &Core) -> bool {
+        index > BOOTSTRAP.index && self.replace_through.is_some_and(|last| index >= last.min(core.last_index()))
     }
 
     pub fn count_published(&mut self, writes: u64) {
@@ -215,20 +234,21 @@ impl Snapshotter {
             return;
         }
         // Compacting the log up to the last snapshot may free enough space.
-        if wal.is_full() && self.compact(core, wal) {
+        if wal.is_full() && self.compact(self.newest, wal) {
             mark_reached("snapshot: a full log is compacted first");
             self.not_before = now + FULL_TICKS;
             return;
         }
         let index = commits.published();
-        if index <= self.newest.index {
+        let is_repair = self.is_repair(index, core);
+        if index <= self.newest.index && !is_repair {
             return;
         }
         let log = self.log(core);
         self.retention.free_bytes = wal.free_bytes();
         let members_before = || members.iter().filter(|member| member.id < self.id).count() as u64;
         let is_due = if wal.is_full() { self.may_free_space } else { self.retention.is_due(log, members_before, now) };
-        if !is_due && self.retry_at.is_none_or(|at| at > now) {
+        if !is_due && !is_repair && self.retry_at.is_none_or(|at| at > now) {
             return;
         }
         self.may_free_space = false;
@@ -236,7 +256,7 @@ impl Snapshotter {
         let copy = copy_state(core, members, commits);
         self.taking = Some((log, now));
         let (files, last) = (self.files.clone(), self.retention.index());
-        let keep = if wal.is_full() { 1 } else { self.retention.policy().files };
+        let keep = if wal.is_full() || is_repair { 1 } else { self.retention.policy().files };
         self.work.spawn(async move {
             let (meta, data) = copy.await;
             let taken = blocking::run(move || take(&files, last, meta, data, keep)).await;
@@ -283,7 +303,11 @@ impl Snapshotter {
                 if !core.is_restoring() && meta.index >= self.retention.index() {
                     self.retention.on_snapshot(meta.index, bytes, growth, now);
                     self.newest = meta.position();
-                    self.compact(core, wal);
+                    let is_repair = self.is_repair(meta.index, core);
+                    self.replace_through.take_if(|_| is_repair);
+                    // Usually the entries in memory stay on disk, for slow followers after a restart.
+                    let in_memory = if is_repair || wal.is_full() { self.newest } else { core.compacted_to() };
+                    self.compact(self.newest.min(in_memory), wal);
                 }
             }
             Err(error) => {
@@ -414,7 +438,7 @@ impl Snapshotter {
     pub fn restore<A>(
         &mut self,
         metadata: &SnapshotMetadata,
-        core: &Core,
+        core: &mut Core,
         members: &mut Members,
         commits: &mut Commits<A>,
         now: u64,
@@ -424,6 +448,7 @@ impl Snapshotter {
         mark_reached("snapshot: a received one is installed");
         info!(index = meta.index, "snapshot installed");
         members.restore(&meta);
+        core.set_log_hash(meta.index, meta.log_hash);
         self.retention.on_snapshot(meta.index, size_bytes, self.log(core), now);
         self.newest = meta.position();
         self.log_base = meta.index;
@@ -459,14 +484,8 @@ impl Snapshotter {
         core.shrink(published, policy.memory_bytes_max);
     }
 
-    /// Compacts the on-disk entries that the newest snapshot covers and memory no longer holds.
-    /// Returns whether there were any.
-    ///
-    /// On a full disk, it also compacts those still in memory. Slow followers can get them from
-    /// there until the next restart.
-    fn compact(&mut self, core: &Core, wal: &DurableLog) -> bool {
-        let LogPosition { term, index } =
-            if wal.is_full() { self.newest } else { self.newest.min(core.compacted_to()) };
+    /// Compacts the on-disk entries up to a position. Returns whether there were any.
+    fn compact(&mut self, LogPosition { term, index }: LogPosition, wal: &DurableLog) -> bool {
         let is_longer = index > self.log_base;
         if is_longer {
             wal.compact(index, term);
@@ -484,7 +503,8 @@ fn copy_state<A>(
 ) -> impl Future<Output = (Meta, WriteSnapshot)> + use<A> {
     let index = commits.published();
     let term = core.term_at(index).expect("the last entry applied is held");
-    let meta = members.meta(index, term, core.conf_state());
+    let log_hash = core.log_hash(index).expect("the last entry applied is held");
+    let meta = members.meta(index, term, log_hash, core.conf_state());
     let (reply, data) = oneshot::channel();
     commits.request_snapshot(reply);
     async move {

@@ -13,6 +13,7 @@ use super::seen::SeenRequests;
 use crate::channel::{self, Applied, Commit, CommitReceiver, ReadReply, Responder, WriteSnapshot, Writes};
 use crate::clock::Clock;
 use crate::cluster::ClusterId;
+use crate::state_checks::StateChecks;
 use crate::state_machine::{Entry, Error, StateMachine, apply_entry, restore_state};
 
 /// Writes that are applied under one lock, not counting the last entry's.
@@ -26,6 +27,7 @@ pub struct View<S> {
     is_joining: Arc<AtomicBool>,
     changes: watch::Receiver<()>,
     pub(super) clock: Arc<Clock>,
+    pub(super) checks: Arc<StateChecks>,
 }
 
 impl<S> Clone for View<S> {
@@ -36,6 +38,7 @@ impl<S> Clone for View<S> {
             is_joining: self.is_joining.clone(),
             changes: self.changes.clone(),
             clock: self.clock.clone(),
+            checks: self.checks.clone(),
         }
     }
 }
@@ -61,6 +64,12 @@ impl<S> View<S> {
     /// Returns a receiver that sees a change after each batch that was applied.
     pub fn changes(&self) -> watch::Receiver<()> {
         self.changes.clone()
+    }
+
+    /// Changes the state outside of the log, as faulty memory or a bug would.
+    #[cfg(any(test, feature = "testing"))]
+    pub fn tamper<T>(&self, change: impl FnOnce(&mut S) -> T) -> T {
+        change(&mut self.state_mut())
     }
 
     fn state_mut(&self) -> RwLockWriteGuard<'_, S> {
@@ -99,6 +108,7 @@ impl<S: StateMachine> Applier<S> {
             is_joining: Arc::default(),
             changes,
             clock,
+            checks: Arc::default(),
         };
         Applier { view, seen: Mutex::default(), changed }
     }
@@ -166,11 +176,19 @@ impl<S: StateMachine> Applier<S> {
         *self.seen.lock() = seen;
         state.on_replace(&self.view.state());
         self.view.clock.on_applied(0, state.last_entry_time());
+        self.view.checks.record(index, state.state_hash());
         // The old state is freed after the lock is released. That takes long for a million keys.
         let old = std::mem::replace(&mut *self.view.state_mut(), state);
         self.changed.send_replace(());
         drop(old);
         Ok(())
+    }
+
+    /// Restores a snapshot and discards the state. Once raft has accepted a snapshot, the member
+    /// cannot continue without it.
+    pub(super) fn check_snapshot(index: u64, data: &mut dyn Read) -> Result<(), String> {
+        SeenRequests::read(data).map_err(|error| error.to_string())?;
+        restore_state::<S>(index, data).map(drop).map_err(|error| error.to_string())
     }
 
     /// Applies commits, none of which may be a [`Commit::Restore`].
@@ -225,6 +243,7 @@ impl<S: StateMachine> Applier<S> {
     ) -> Result<Option<SlowCommit<S>>, ApplyStopped> {
         let mut skip =
             |index, term| apply_entry(state, &Entry { index, term, writes: &Writes::none() }, Vec::new(), drop);
+        let applied = commit.index();
         match commit {
             Commit::Skip { index, term } => skip(index, term),
             Commit::Identify { index, term, cluster_id } => {
@@ -260,11 +279,14 @@ impl<S: StateMachine> Applier<S> {
                 self.view.clock.on_applied(term, state.last_entry_time());
             }
             Commit::Snapshot { reply } => {
-                let (seen, write_state) = (seen.clone(), state.snapshot());
+                let (seen, write_state) = (seen.clone(), self.view.checks.clone().observe(state.snapshot()));
                 let write = move |out: &mut dyn Write| seen.write(out).and_then(|()| write_state(out));
                 responses.push(Response::Snapshot(reply, Box::new(write)));
             }
             Commit::Restore { index, .. } => unreachable!("the restore at {index} cannot be part of a slice"),
+        }
+        if let Some(index) = applied {
+            self.view.checks.record(index, state.state_hash());
         }
         Ok(None)
     }

@@ -3,9 +3,11 @@
 //! The file has the format of a snapshot. `docs/design/formats.md` describes it.
 
 use std::io::Write;
+use std::sync::Arc;
 
 use super::seen::SeenRequests;
 use crate::channel::{StateCopy, WriteSnapshot};
+use crate::state_checks::StateChecks;
 use crate::wal;
 use crate::wal::snapshot::{self, Meta};
 
@@ -13,10 +15,11 @@ use crate::wal::snapshot::{self, Meta};
 pub struct Backup {
     meta: Meta,
     write_data: WriteSnapshot,
+    checks: Arc<StateChecks>,
 }
 
 impl Backup {
-    pub(super) fn new(copy: StateCopy, write_data: WriteSnapshot) -> Self {
+    pub(super) fn new(copy: StateCopy, write_data: WriteSnapshot, checks: Arc<StateChecks>) -> Self {
         let StateCopy { index, term, cluster_id, command_format, members, .. } = copy;
         let voters = members.iter().map(|member| member.id).collect();
         let meta = Meta {
@@ -29,7 +32,7 @@ impl Backup {
             members,
             ..Meta::default()
         };
-        Backup { meta, write_data }
+        Backup { meta, write_data, checks }
     }
 
     /// Replaces the state with one that `write` produces, for example without data that a restore
@@ -37,9 +40,10 @@ impl Backup {
     /// `index`.
     #[must_use]
     pub fn with_state(self, index: u64, write: WriteSnapshot) -> Self {
+        let write = self.checks.clone().observe(write);
         // A restore discards the request IDs.
         let write_data = move |out: &mut dyn Write| SeenRequests::default().write(out).and_then(|()| write(out));
-        Backup { meta: Meta { index, ..self.meta }, write_data: Box::new(write_data) }
+        Backup { meta: Meta { index, ..self.meta }, write_data: Box::new(write_data), ..self }
     }
 
     /// Writes a file for [`offline::restore`](crate::offline::restore). This blocks.

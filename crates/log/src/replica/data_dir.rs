@@ -16,7 +16,7 @@ use crate::node::{Policy, Replay, Stopped};
 use crate::state_machine::StateMachine;
 use crate::wal::disk::Disk;
 use crate::wal::identity::{IDENTITY, Identity, LOG_DIR, Lock, SNAPSHOT_DIR};
-use crate::wal::mark::{Mark, Marked};
+use crate::wal::mark::{Mark, Marked, clear_reloaded, set_reloaded};
 use crate::wal::snapshot::{Meta, Snapshots};
 use crate::wal::{self, Options, Recovered, Wal};
 
@@ -157,6 +157,14 @@ impl DataDir {
 
     /// Marks the directory if the reason why its node has stopped makes it unsafe.
     pub async fn mark_if_unsafe(&self, stopped: &Stopped, cluster_id: Option<ClusterId>) {
+        if let Stopped::CorruptState { detail } = stopped {
+            let DataDir { disk, path, .. } = self.clone();
+            match blocking::run(move || set_reloaded(disk.as_ref(), &path)).await {
+                Ok(true) => {}
+                Ok(false) => self.mark(Mark::Corrupt, format!("a restart has not repaired the member: {detail}")).await,
+                Err(cause) => error!(%cause, "cannot record this restart, so the next fault will cause another one"),
+            }
+        }
         // Without a cluster ID, the removal notice may have come from an older cluster.
         if let Some(mark) = stopped.mark().filter(|mark| *mark != Mark::Removed || cluster_id.is_some()) {
             self.mark(mark, stopped.to_string()).await;
@@ -217,6 +225,7 @@ impl DataDir {
         for name in names {
             disk.rename(&self.path.join(name), &target.join(name))?;
         }
+        clear_reloaded(disk, &self.path)?;
         disk.sync_dir(&target)?;
         disk.sync_dir(&self.path)?;
         Ok(Mark::clear_all(disk, &self.path)?)
@@ -270,7 +279,8 @@ impl DataDir {
     /// Recovers what an earlier start left.
     pub fn recover<S: StateMachine>(&self, identity: Identity, now_micros: u64) -> Result<Opened<S>, StartError> {
         let (wal, recovered) = Wal::open(self.disk.clone(), &self.log(), now_micros, self.metrics.clone())?;
-        let snapshots = Arc::new(Snapshots::open(self.disk.clone(), &self.path)?);
+        let snapshots =
+            Arc::new(Snapshots::open(self.disk.clone(), &self.path)?.checked_by(Applier::<S>::check_snapshot));
         let base = recovered.compacted.unwrap_or(BOOTSTRAP);
         let last = recovered.entries.last().unwrap_or(base.index);
         let newest = snapshots.newest(base, last, |index| recovered.entries.term(index))?;
@@ -330,7 +340,7 @@ impl DataDir {
         let (wal, recovered) =
             Wal::create(disk.clone(), &self.log(), initial_members, now_micros, self.metrics.clone())?;
         let identity = identity.record_log(disk.as_ref(), &self.path)?;
-        let snapshots = Arc::new(Snapshots::open(disk, &self.path)?);
+        let snapshots = Arc::new(Snapshots::open(disk, &self.path)?.checked_by(Applier::<S>::check_snapshot));
         let meta = Meta { cluster_id, ..Meta::bootstrap(initial_members) };
         let applier = Applier::new(S::initial(meta.index));
         cluster_id.into_iter().for_each(|cluster_id| applier.identify(cluster_id));

@@ -2,10 +2,13 @@
 
 use std::future::pending;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use bytes::Bytes;
 use raftkv_net::{Port, Tls};
 use tokio::sync::{mpsc, oneshot, watch};
+use tokio::time::timeout;
 
 use super::apply::View;
 use super::backup::Backup;
@@ -14,7 +17,10 @@ use crate::clock::Timestamp;
 use crate::cluster::{ClusterId, PeerUrl};
 use crate::discovery::Report;
 use crate::state_machine::StateMachine;
-use crate::status::{Lags, NodeStatus, Positions};
+use crate::status::{Lags, NodeStatus, Positions, Verification};
+
+/// How long the first stale reads after a restart wait for a leader.
+const COMPARISON_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A client of a running member, from [`Replica::handle`](crate::Replica::handle). Clones are
 /// cheap.
@@ -96,9 +102,26 @@ impl<S: StateMachine> Handle<S> {
         self.view.is_joining()
     }
 
-    /// Whether the node has stopped. The local state may then be unsafe to serve.
-    pub fn has_stopped(&self) -> bool {
-        self.requests.is_closed()
+    /// Checks that clients may see the result of [`Handle::read_stale`]. It needs no quorum, but
+    /// after a restart it first gives a leader 2 s to compare this member's log.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the member is still joining, has stopped, or contradicts its cluster.
+    pub async fn check_stale_read(&self) -> Result<(), Rejection> {
+        let checks = &self.view.checks;
+        if self.is_joining() {
+            return Err(Rejection::Behind);
+        }
+        if checks.is_unconfirmed.load(Ordering::Relaxed) {
+            // Boxed, so that this rare case does not enlarge the future of each read.
+            Box::pin(timeout(COMPARISON_TIMEOUT, self.barrier())).await.ok();
+            checks.is_unconfirmed.store(false, Ordering::Relaxed);
+        }
+        if checks.has_diverged.load(Ordering::Relaxed) {
+            return Err(Rejection::Diverged);
+        }
+        if self.requests.is_closed() { Err(Rejection::Stopping) } else { Ok(()) }
     }
 
     /// Waits until this member has applied every write that any member acknowledged before this
@@ -149,9 +172,7 @@ impl<S: StateMachine> Handle<S> {
     ///
     /// Fails if the member is overloaded or stopping.
     pub async fn status(&self) -> Result<NodeStatus, Rejection> {
-        let (reply, response) = oneshot::channel();
-        self.send(Request::Status { reply })?;
-        let mut status = response.await.map_err(|_| Rejection::Stopping)?;
+        let mut status = self.ask(|reply| Request::Status { reply }).await?;
         // The node knows nothing about TLS.
         for member in &mut status.members {
             member.urls.iter_mut().for_each(|url| *url = url.with_https(self.tls.secures(Port::Peer)));
@@ -171,18 +192,14 @@ impl<S: StateMachine> Handle<S> {
     /// Fails for the same reasons as [`Handle::barrier`].
     pub async fn backup(&self) -> Result<Backup, Rejection> {
         self.barrier().await?;
-        let (reply, response) = oneshot::channel();
-        self.send(Request::Copy { reply })?;
-        let mut copy = response.await.unwrap_or(Err(Rejection::Stopping))?;
+        let mut copy = self.ask(|reply| Request::Copy { reply }).await??;
         let write_data = (&mut copy.data).await.map_err(|_| Rejection::Stopping)?;
-        Ok(Backup::new(copy, write_data))
+        Ok(Backup::new(copy, write_data, self.view.checks.clone()))
     }
 
     /// Returns how far each member is behind the leader, or `None` if no leader responds.
     pub async fn lags(&self) -> Option<Lags> {
-        let (reply, response) = oneshot::channel();
-        self.send(Request::Lags { reply }).ok()?;
-        response.await.ok()?
+        self.ask(|reply| Request::Lags { reply }).await.ok()?
     }
 
     /// Returns the position of this member, and of each other one that responds within 1 s. It needs
@@ -192,9 +209,17 @@ impl<S: StateMachine> Handle<S> {
     ///
     /// Fails if the node is overloaded or has stopped.
     pub async fn positions(&self) -> Result<Positions, Rejection> {
-        let (reply, response) = oneshot::channel();
-        self.send(Request::Positions { reply })?;
-        response.await.map_err(|_| Rejection::Stopping)
+        self.ask(|reply| Request::Positions { reply }).await
+    }
+
+    /// Makes all members verify their memory and their files now, and compare their hashes. It needs
+    /// no quorum, and takes as long as the slowest member needs to read its files.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the node is overloaded or has stopped.
+    pub async fn verify(&self) -> Result<Verification, Rejection> {
+        self.ask(|reply| Request::Verify { reply }).await
     }
 
     /// Returns term and leader as this member knows them.
@@ -243,9 +268,13 @@ impl<S: StateMachine> Handle<S> {
     ///
     /// Fails if the member is overloaded or stopping.
     pub async fn report(&self) -> Result<Report, Rejection> {
+        self.ask(|reply| Request::Describe { reply }).await.map(Report::Member)
+    }
+
+    async fn ask<T>(&self, request: impl FnOnce(oneshot::Sender<T>) -> Request<S::Output>) -> Result<T, Rejection> {
         let (reply, response) = oneshot::channel();
-        self.send(Request::Describe { reply })?;
-        response.await.map(Report::Member).map_err(|_| Rejection::Stopping)
+        self.send(request(reply))?;
+        response.await.map_err(|_| Rejection::Stopping)
     }
 
     fn send(&self, request: Request<S::Output>) -> Result<(), Rejection> {

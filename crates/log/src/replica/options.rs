@@ -33,6 +33,8 @@ pub struct Options {
     pub request_timeout: Duration,
     /// When to take snapshots, and how many to keep.
     pub snapshots: Policy,
+    /// Among equally healthy voters, the one with the highest priority leads. The default is 1.
+    pub leader_priority: u8,
     /// How members authenticate each other. The default is plain text without authentication.
     pub tls: Tls,
 }
@@ -92,6 +94,7 @@ impl Options {
             election_ticks: 10,
             request_timeout: Duration::from_secs(5),
             snapshots: Policy::default(),
+            leader_priority: 1,
             tls: Tls::default(),
         }
     }

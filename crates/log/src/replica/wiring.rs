@@ -17,7 +17,7 @@ use crate::node::{Node, NodeIo, Rules, Settings};
 use crate::state_machine::StateMachine;
 use crate::transport::{self, Peers};
 use crate::wal::writer::{self, Writer};
-use crate::wal::{self, Wal};
+use crate::wal::{self, Scrubber, Wal};
 
 /// The connected parts of a member. The caller runs the node and the applier as two tasks.
 pub struct Wired<S: StateMachine> {
@@ -45,7 +45,7 @@ pub fn wire<S: StateMachine>(
     start_wal: impl FnOnce(Wal, mpsc::UnboundedSender<writer::Event>) -> Result<Writer, wal::Error>,
     start_transport: impl FnOnce(&Handle<S>, mpsc::Sender<transport::Event>) -> Box<dyn Peers>,
 ) -> Result<Wired<S>, wal::Error> {
-    let Opened { wal, snapshots, replay, applier, .. } = opened;
+    let Opened { identity, wal, snapshots, replay, applier, .. } = opened;
     let WireOptions { node: settings, rules, own_urls, tls, metrics, .. } = options;
 
     let (requests_in, requests) = mpsc::channel(options.requests_max);
@@ -58,11 +58,26 @@ pub fn wire<S: StateMachine>(
     let view = applier.view();
     let own_urls = own_urls.into();
     let clock = view.clock.clone();
+    let checks = view.checks.clone();
+    let scrubber = Scrubber::new(&wal, identity);
     let handle = Handle { id, requests: requests_in, leadership: leadership_out, view, own_urls, tls };
     let wal = start_wal(wal, wal_events_in)?;
     let peers = start_transport(&handle, peer_events_in);
-    let io =
-        NodeIo { requests, commits, rules, leadership, clock, wal, wal_events, peers, peer_events, snapshots, metrics };
+    let io = NodeIo {
+        requests,
+        commits,
+        rules,
+        leadership,
+        clock,
+        wal,
+        wal_events,
+        peers,
+        peer_events,
+        snapshots,
+        checks,
+        scrubber,
+        metrics,
+    };
     Ok(Wired { handle, node: Node::new(settings, replay, io), commits: commits_out, applier })
 }
 
@@ -93,6 +108,8 @@ impl WireOptions {
             // Enough for any number of elections.
             reserve_bytes: 1 << 20,
             message_bytes_max: 1 << 20,
+            leader_priority: 1,
+            verify_interval: Duration::from_secs(30 * 60),
         };
         let rules = Rules { format: S::format, is_valid: |command| S::decode(command).is_ok(), space: S::space };
         WireOptions {

@@ -10,6 +10,7 @@ use tokio::sync::{Notify, mpsc, oneshot};
 use tokio::time::timeout;
 
 use super::IO_TIMEOUT;
+use super::header::Packet;
 use super::rejection::PeerRejection;
 use crate::channel::{Change, ChangeReply, Rejection, RequestId};
 use crate::cluster::{PeerUrl, Process};
@@ -27,7 +28,7 @@ use crate::discovery::ClusterView;
 pub enum Event {
     /// A deduplicated raft message from a verified sender. The transport has not checked its
     /// content.
-    Message(Message),
+    Message(Packet),
     /// A part of a long message has arrived: the link is slow, but the peer is alive.
     PartialMessage { peer: u64 },
     /// Member `from` forwards writes to the leader.
@@ -45,6 +46,8 @@ pub enum Event {
     /// A [`Peers::send_snapshot`](super::Peers::send_snapshot) has finished. Sent once for each
     /// call.
     SnapshotSent { peer: u64, delivered: bool },
+    /// A peer has found the snapshot from this member corrupt.
+    SnapshotRejected,
     /// Another process, or the discovery monitor, asks for this member's view of the cluster.
     Describe { reply: oneshot::Sender<ClusterView> },
     /// Discovery found a peer at this URL.

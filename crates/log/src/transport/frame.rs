@@ -6,37 +6,40 @@
 //! 0        length    u64   bytes that follow; 0 is a keep-alive, which ends here
 //! 8        boot      u64   boot number of the sender's process
 //! 16       sequence  u64   counts the messages of this boot to this receiver, from 1
-//! 24       checksum  u32   CRC32C of boot, sequence and message
-//! 28       message   eraftpb.Message in protobuf
+//! 24       checksum  u32   CRC32C of boot, sequence, header and message
+//! 28       header    `Header` in bincode
+//!          message   eraftpb.Message in protobuf
 //! ```
 //!
-//! All numbers are big-endian. `X-Raft-Version` is the version of this format. A duplicate message
-//! has the sequence number of the original.
+//! The first four numbers are big-endian. `X-Raft-Version` is the version of this format. A
+//! duplicate message has the sequence number of the original.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use protobuf::{CodedOutputStream, Message as _};
 use raft::eraftpb::Message;
+
+use super::header::Packet;
 
 /// The largest `length` of a frame. It is not configurable, because all members must agree on it.
 pub const FRAME_BYTES_MAX: usize = 8 << 20;
 /// The maximum number of entries per frame. The decoder counts them before it parses the message:
 /// an empty entry takes 2 bytes in the frame and about 110 bytes in memory.
 pub const FRAME_ENTRIES_MAX: usize = 1 << 16;
-/// Bytes of a frame ahead of its message.
+/// Bytes of a frame ahead of its packet.
 #[cfg(any(test, feature = "testing"))]
-pub const FRAME_OVERHEAD_BYTES: usize = LENGTH_BYTES + HEADER_BYTES;
+pub const FRAME_OVERHEAD_BYTES: usize = LENGTH_BYTES + PREFIX_BYTES;
 /// Sent on an idle stream, so that the reader knows that the sender is alive.
 pub const KEEP_ALIVE: [u8; LENGTH_BYTES] = [0; LENGTH_BYTES];
 
 const LENGTH_BYTES: usize = 8;
-const HEADER_BYTES: usize = 8 + 8 + 4;
+const PREFIX_BYTES: usize = 8 + 8 + 4;
 
 /// A decoded frame.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Frame {
     pub boot: u64,
     pub sequence: u64,
-    pub message: Message,
+    pub packet: Packet,
 }
 
 /// Why a frame is rejected.
@@ -82,9 +85,10 @@ impl FrameError {
 /// Appends one frame to `buffer`.
 ///
 /// Panics if the message is too large. The node limits the size of its messages.
-pub fn encode(buffer: &mut BytesMut, boot: u64, sequence: u64, message: &Message) {
+pub fn encode(buffer: &mut BytesMut, boot: u64, sequence: u64, Packet { header, message }: &Packet) {
     let size = message.compute_size() as usize;
-    let length = HEADER_BYTES + size;
+    let header_bytes = bincode::serialized_size(header).expect("a header is serializable") as usize;
+    let length = PREFIX_BYTES + header_bytes + size;
     assert!(length <= FRAME_BYTES_MAX, "a {:?} of {size} bytes does not fit a frame", message.msg_type);
     assert!(message.entries.len() <= FRAME_ENTRIES_MAX, "{} entries do not fit a frame", message.entries.len());
     let start = buffer.len();
@@ -94,17 +98,18 @@ pub fn encode(buffer: &mut BytesMut, boot: u64, sequence: u64, message: &Message
     buffer.put_u64(sequence);
     buffer.put_u32(0);
     let body = buffer.len();
-    buffer.resize(body + size, 0);
-    let mut output = CodedOutputStream::bytes(&mut buffer[body..]);
+    buffer.resize(body + header_bytes + size, 0);
+    bincode::serialize_into(&mut buffer[body..], header).expect("the header fits its computed size");
+    let mut output = CodedOutputStream::bytes(&mut buffer[body + header_bytes..]);
     message.write_to_with_cached_sizes(&mut output).expect("the message fits its computed size");
     output.check_eof();
     let checksum = checksum(&buffer[start + LENGTH_BYTES..]);
     buffer[body - 4..body].copy_from_slice(&checksum.to_be_bytes());
 }
 
-/// Returns the CRC32C of boot, sequence and message. `frame` starts after the length.
+/// Returns the CRC32C of boot, sequence and packet. `frame` starts after the length.
 fn checksum(frame: &[u8]) -> u32 {
-    crc32c::crc32c_append(crc32c::crc32c(&frame[..HEADER_BYTES - 4]), &frame[HEADER_BYTES..])
+    crc32c::crc32c_append(crc32c::crc32c(&frame[..PREFIX_BYTES - 4]), &frame[PREFIX_BYTES..])
 }
 
 /// Decodes exactly one frame.
@@ -187,26 +192,27 @@ fn read_length(bytes: &[u8]) -> Result<Option<usize>, FrameError> {
     match field.get_u64() {
         0 => Ok(Some(0)),
         length if length > FRAME_BYTES_MAX as u64 => Err(FrameError::TooLong(length)),
-        length if length < HEADER_BYTES as u64 => Err(FrameError::TooShort(length)),
+        length if length < PREFIX_BYTES as u64 => Err(FrameError::TooShort(length)),
         length => Ok(Some(length as usize)),
     }
 }
 
 /// Checks and parses a frame.
 ///
-/// `frame` starts after the length and has at least [`HEADER_BYTES`] bytes.
+/// `frame` starts after the length and has at least [`PREFIX_BYTES`] bytes.
 fn decode_body(frame: Bytes) -> Result<Frame, FrameError> {
-    let (mut header, message) = frame.split_at(HEADER_BYTES);
-    let (boot, sequence) = (header.get_u64(), header.get_u64());
-    if header.get_u32() != checksum(&frame) {
+    let (mut prefix, mut message) = frame.split_at(PREFIX_BYTES);
+    let (boot, sequence) = (prefix.get_u64(), prefix.get_u64());
+    if prefix.get_u32() != checksum(&frame) {
         return Err(FrameError::Checksum);
     }
+    let header = bincode::deserialize_from(&mut message).map_err(|_| FrameError::Undecodable)?;
     if count_entries(message).ok_or(FrameError::Undecodable)? > FRAME_ENTRIES_MAX {
         return Err(FrameError::TooManyEntries);
     }
     let message =
-        Message::parse_from_carllerche_bytes(&frame.slice(HEADER_BYTES..)).map_err(|_| FrameError::Undecodable)?;
-    Ok(Frame { boot, sequence, message })
+        Message::parse_from_carllerche_bytes(&frame.slice_ref(message)).map_err(|_| FrameError::Undecodable)?;
+    Ok(Frame { boot, sequence, packet: Packet { header, message } })
 }
 
 /// Counts the entries of an encoded message without parsing them.
@@ -354,7 +360,7 @@ mod tests {
         /// The checksum is valid, so that the bytes reach the parser.
         #[test]
         fn parser_never_panics_on_any_message(message in prop::collection::vec(any::<u8>(), 0..200)) {
-            let mut frame = vec![0; HEADER_BYTES];
+            let mut frame = vec![0; PREFIX_BYTES];
             frame.extend_from_slice(&message);
             let checksum = checksum(&frame);
             frame[16..20].copy_from_slice(&checksum.to_be_bytes());

@@ -21,7 +21,7 @@ use crate::cluster::{ClusterId, PeerUrl, Process, Profile, URLS_MAX, format_clus
 /// Each request and response names its own version, and the newest that its sender speaks. A member
 /// uses the newest version that both speak, and the oldest of its own until it has heard from the
 /// peer.
-pub const VERSIONS: RangeInclusive<u64> = 5..=5;
+pub const VERSIONS: RangeInclusive<u64> = 6..=6;
 
 pub const STREAM: &str = "/raft/stream/message";
 pub const REVERSE: &str = "/raft/reverse";

@@ -27,7 +27,7 @@
 //!
 //! # Reading order
 //!
-//! 1. Formats, without I/O: `frame`, `propose`, `rejection`, `handshake`.
+//! 1. Formats, without I/O: `header`, `frame`, `propose`, `rejection`, `handshake`.
 //! 2. State: `events`, `outbox`, `snapshot/progress`, `spare`, `peer`,
 //!    `known_peers`, `inbound_peers`, `tasks`, `shared`.
 //! 3. Connections to a peer: `dial`, `exchange`, `discover`, `reverse`, `stream`, `probe`.
@@ -47,6 +47,7 @@ pub mod frame;
 #[path = "../../testing/transport/fuzzing.rs"]
 pub mod fuzzing;
 mod handshake;
+mod header;
 mod inbound_peers;
 mod known_peers;
 mod listener;
@@ -85,6 +86,7 @@ pub use self::discover::verify_joiner;
 pub use self::discover::{discover, find_duplicate, invite, join};
 pub use self::events::{Event, PeerCheck};
 pub use self::exchange::ForwardError;
+pub use self::header::{DiskLatency, Hashes, Header, Health, Packet};
 pub use self::inbound_peers::InboundPeers;
 pub use self::rejection::PeerRejection;
 use self::shared::Shared;
@@ -157,7 +159,7 @@ pub trait Peers: Send {
     /// A queue that is full or has no stream drops the message, and reports the peer as
     /// unreachable. A message to a member without a known address is dropped. Pass all messages of
     /// an iteration in one call: each call wakes a peer's connection at most once.
-    fn send(&self, messages: Vec<Message>);
+    fn send(&self, packets: Vec<Packet>);
 
     /// Sends a snapshot: the MsgSnapshot, and the content that its metadata names.
     ///
@@ -211,11 +213,11 @@ pub trait Peers: Send {
 pub type ForwardFuture<T> = Pin<Box<dyn Future<Output = Result<T, ForwardError>> + Send>>;
 
 impl Peers for Transport {
-    fn send(&self, mut messages: Vec<Message>) {
-        messages.sort_by_key(|message| message.to);
-        let mut messages = messages.into_iter().peekable();
-        while let Some(to) = messages.peek().map(|message| message.to) {
-            let group = std::iter::from_fn(|| messages.next_if(|message| message.to == to));
+    fn send(&self, mut packets: Vec<Packet>) {
+        packets.sort_by_key(|packet| packet.message.to);
+        let mut packets = packets.into_iter().peekable();
+        while let Some(to) = packets.peek().map(|packet| packet.message.to) {
+            let group = std::iter::from_fn(|| packets.next_if(|packet| packet.message.to == to));
             match self.supervisor.peer(to) {
                 Some(peer) => {
                     let dropped = peer.outbox.push(group);

@@ -10,11 +10,12 @@ use std::collections::VecDeque;
 use std::task::Waker;
 
 use parking_lot::Mutex;
-use raft::eraftpb::{Message, MessageType};
+use raft::eraftpb::MessageType;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use super::IO_TIMEOUT;
+use super::header::Packet;
 
 /// The queue length limit.
 pub const QUEUED_MESSAGES_MAX: usize = 4096;
@@ -31,9 +32,9 @@ pub struct Outbox {
 
 #[derive(Default)]
 struct Queues {
-    urgent: VecDeque<Message>,
+    urgent: VecDeque<Packet>,
     /// Messages with entries or a snapshot. They wait until no urgent one is left.
-    bulk: VecDeque<Message>,
+    bulk: VecDeque<Packet>,
     bytes: usize,
     /// The last sequence number that was used. The first message has number 1.
     sequence: u64,
@@ -55,7 +56,7 @@ struct Stream {
 /// The result of [`Outbox::take`].
 pub enum Taken {
     /// The first message has this sequence number. The others follow without gaps.
-    Messages { sequence: u64, messages: Vec<Message> },
+    Messages { sequence: u64, messages: Vec<Packet> },
     /// The queue is empty. The next message wakes the stream.
     Nothing,
     /// A newer stream has replaced this one, or the peer was removed.
@@ -64,20 +65,20 @@ pub enum Taken {
 
 impl Outbox {
     /// Adds messages and wakes the stream. Returns the number of dropped messages.
-    pub fn push(&self, messages: impl Iterator<Item = Message>) -> usize {
+    pub fn push(&self, messages: impl Iterator<Item = Packet>) -> usize {
         let mut queues = self.queues.lock();
         let (was_empty, mut dropped) = (queues.is_empty(), 0);
-        for message in messages {
-            let size = memory_size(&message);
+        for packet in messages {
+            let size = memory_size(&packet);
             let is_full = queues.len() >= QUEUED_MESSAGES_MAX || queues.bytes + size > QUEUED_BYTES_MAX;
             if is_full || queues.stream.is_none() {
                 dropped += 1;
                 continue;
             }
             queues.bytes += size;
-            match message.msg_type {
-                MessageType::MsgAppend | MessageType::MsgSnapshot => queues.bulk.push_back(message),
-                _ => queues.urgent.push_back(message),
+            match packet.message.msg_type {
+                MessageType::MsgAppend | MessageType::MsgSnapshot => queues.bulk.push_back(packet),
+                _ => queues.urgent.push_back(packet),
             }
         }
         let Some(stream) = &mut queues.stream else { return dropped };
@@ -203,7 +204,7 @@ impl Queues {
     }
 
     /// Removes the next message. Returns it with its size.
-    fn pop(&mut self) -> Option<(Message, usize)> {
+    fn pop(&mut self) -> Option<(Packet, usize)> {
         let message = self.urgent.pop_front().or_else(|| self.bulk.pop_front())?;
         let size = memory_size(&message);
         self.bytes -= size;
@@ -224,8 +225,8 @@ impl Queues {
 /// Returns the approximate size of a message in memory.
 ///
 /// It runs on the node's task. The exact size would require visiting every field.
-fn memory_size(message: &Message) -> usize {
-    const MESSAGE_BYTES: usize = 320;
+fn memory_size(Packet { message, .. }: &Packet) -> usize {
+    const MESSAGE_BYTES: usize = 420;
     const ENTRY_BYTES: usize = 112;
     let entries = message.entries.iter().map(|entry| ENTRY_BYTES + entry.data.len() + entry.context.len());
     MESSAGE_BYTES + entries.sum::<usize>() + message.get_snapshot().data.len() + message.context.len()

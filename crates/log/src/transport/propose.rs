@@ -68,7 +68,8 @@ pub fn encode_results(results: &[ProposalResult]) -> Bytes {
     for result in results {
         match result {
             Ok(()) => body.put_u8(0),
-            Err(Rejection::NoLeader) => body.put_u8(1),
+            // A diverged leader is about to stop, so the follower waits for the next one.
+            Err(Rejection::NoLeader | Rejection::Diverged) => body.put_u8(1),
             Err(Rejection::Busy) => body.put_u8(2),
             Err(Rejection::DiskFull) => body.put_u8(3),
             Err(Rejection::Stopping) => body.put_u8(4),

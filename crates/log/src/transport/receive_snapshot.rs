@@ -13,6 +13,7 @@ use tokio::time::timeout;
 
 use super::events::Event;
 use super::frame::{Decoder, Frame};
+use super::header::Packet;
 use super::peer::Peer;
 use super::rejection::RequestError;
 use super::shared::Shared;
@@ -50,7 +51,7 @@ async fn receive_file(shared: &Arc<Shared>, peer: &Peer, request: Request<Incomi
     let mut body = request.into_body();
     let permit = shared.snapshots_receiving.clone().try_acquire_owned().map_err(|_| RequestError::Busy)?;
     let (frame, rest) = read_frame(&mut body).await?;
-    let message =
+    let Packet { message, .. } =
         shared.check_frame(peer, frame)?.ok_or(RequestError::Malformed("the snapshot's message is a duplicate"))?;
     if message.get_msg_type() != MessageType::MsgSnapshot || message.get_snapshot().get_metadata().index == 0 {
         return Err(RequestError::Malformed("the message names no snapshot"));

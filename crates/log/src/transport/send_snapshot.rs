@@ -17,6 +17,7 @@ use super::exchange::{describe_failure, read_response, verify_response};
 use super::frame::encode;
 use super::handshake::SNAPSHOT;
 use super::peer::Peer;
+use super::rejection::{REJECTION, RequestError};
 use super::shared::Shared;
 use super::snapshot::progress::Meter;
 use super::snapshot::{ABOUT_BYTES, BLOCK_BYTES, BLOCKS_QUEUED_MAX, MESSAGE_FRAME_BYTES_MAX, OutgoingSnapshot};
@@ -94,7 +95,7 @@ async fn send_file(shared: &Shared, peer: &Peer, message: &Message, snapshot: Ou
     let connected = async { handshake(connect(&shared.tls, peer).await?).await };
     let (mut sender, connection) = connected.await.map_err(|error| error.to_string())?;
     let mut frame = BytesMut::new();
-    encode(&mut frame, shared.identity.boot(), peer.outbox.next_sequence(), message);
+    encode(&mut frame, shared.identity.boot(), peer.outbox.next_sequence(), &message.clone().into());
     if frame.len() > MESSAGE_FRAME_BYTES_MAX {
         return Err(format!("the message has {} bytes, but the limit is {MESSAGE_FRAME_BYTES_MAX}", frame.len()));
     }
@@ -116,6 +117,9 @@ async fn send_file(shared: &Shared, peer: &Peer, message: &Message, snapshot: Ou
     };
     let verified = verify_response(shared, peer, &response).await;
     verified.map_err(|error| format!("the response is not from the peer: {error}"))?;
+    if response.headers().get(REJECTION).is_some_and(|token| token == RequestError::SnapshotCorrupt.token()) {
+        shared.events.send(Event::SnapshotRejected).await;
+    }
     match response.status() {
         StatusCode::NO_CONTENT => Ok(()),
         _ => Err(describe_failure(&response)),

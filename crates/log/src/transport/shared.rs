@@ -4,7 +4,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use prometheus_client::metrics::gauge::Gauge;
-use raft::eraftpb::Message;
 use raftkv_net::{Connection, Tls};
 use tokio::sync::{Mutex, Semaphore, mpsc};
 use tokio_util::sync::CancellationToken;
@@ -13,6 +12,7 @@ use super::Settings;
 use super::events::{Event, EventSender};
 use super::frame::{Frame, FrameError};
 use super::handshake::LocalIdentity;
+use super::header::Packet;
 use super::inbound_peers::InboundPeers;
 use super::known_peers::KnownPeers;
 use super::peer::Peer;
@@ -94,8 +94,8 @@ impl Shared {
     ///
     /// Waits while the node's channel is full.
     pub async fn deliver(&self, peer: &Peer, frame: Frame) -> Result<(), FrameError> {
-        if let Some(message) = self.check_frame(peer, frame)? {
-            self.events.send(Event::Message(message)).await;
+        if let Some(packet) = self.check_frame(peer, frame)? {
+            self.events.send(Event::Message(packet)).await;
         }
         Ok(())
     }
@@ -103,8 +103,9 @@ impl Shared {
     /// Checks sender, receiver and sequence number of a peer's frame.
     ///
     /// Returns its message, or `None` for a duplicate.
-    pub fn check_frame(&self, peer: &Peer, frame: Frame) -> Result<Option<Message>, FrameError> {
-        let Frame { boot, sequence, message } = frame;
+    pub fn check_frame(&self, peer: &Peer, frame: Frame) -> Result<Option<Packet>, FrameError> {
+        let Frame { boot, sequence, packet } = frame;
+        let message = &packet.message;
         if message.from != peer.id {
             return Err(FrameError::WrongSender(message.from));
         }
@@ -115,7 +116,7 @@ impl Shared {
         if !is_new {
             self.metrics.transport_duplicates.inc();
         }
-        Ok(is_new.then_some(message))
+        Ok(is_new.then_some(packet))
     }
 
     /// Counts dropped messages to a peer. If there are any, reports the peer as unreachable.

@@ -25,6 +25,9 @@ pub trait Disk: Send + Sync {
     /// Renames a file or a directory atomically, replacing any file at `to`.
     fn rename(&self, from: &Path, to: &Path) -> Result<(), DiskError>;
     fn remove(&self, path: &Path) -> Result<(), DiskError>;
+    fn remove_if_exists(&self, path: &Path) -> Result<(), DiskError> {
+        if self.size(path)?.is_some() { self.remove(path) } else { Ok(()) }
+    }
     /// Makes the file names in a directory durable.
     fn sync_dir(&self, dir: &Path) -> Result<(), DiskError>;
     /// Returns the size in bytes, or `None` if the file does not exist.

@@ -69,6 +69,11 @@ impl Error {
         is_corrupt.then_some(Mark::Corrupt)
     }
 
+    /// Returns the message for a running member, which replaces its bad files itself.
+    pub(crate) fn without_advice(&self) -> String {
+        self.to_string().trim_end_matches(REPLACE_OR_RESTORE).trim_end_matches("; ").to_owned()
+    }
+
     /// Returns true if the disk is full or a disk quota is exceeded.
     pub fn is_disk_full(&self) -> bool {
         matches!(self, Error::Disk(error) | Error::SnapshotTooLarge { source: error, .. } if error.is_disk_full())

@@ -120,9 +120,7 @@ impl Identity {
         if let Some(parent) = data_dir.parent() {
             disk.sync_dir(if parent.as_os_str().is_empty() { Path::new(".") } else { parent })?;
         }
-        if disk.size(&new)?.is_some() {
-            disk.remove(&new)?;
-        }
+        disk.remove_if_exists(&new)?;
         let mut file = disk.create(&new)?;
         file.write_at(0, self.to_text().as_bytes())?;
         file.sync_data()?;

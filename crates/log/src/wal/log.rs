@@ -7,9 +7,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 
+use parking_lot::Mutex;
 use raft::eraftpb::HardState;
 
-use super::disk::Disk;
+use super::disk::{Disk, DiskFile};
 use super::entries::Entries;
 use super::error::Error;
 use super::record::{self, FRAME_BYTES_MAX};
@@ -24,7 +25,7 @@ use crate::metrics::Metrics;
 /// An open log. It blocks on the disk, so [`Writer`](super::writer::Writer) runs it on its own
 /// thread.
 pub struct Wal {
-    disk: Arc<dyn Disk>,
+    pub(super) disk: Arc<dyn Disk>,
     options: Options,
     pub(super) metrics: Arc<Metrics>,
     /// Oldest first.
@@ -38,6 +39,8 @@ pub struct Wal {
     /// `frame` contains a snapshot that replaces the log.
     frame_resets_log: bool,
     checkpoint: Checkpoint,
+    /// Segments with a lower ID may be corrupt or missing, so they are not recycled.
+    first_trusted: u64,
     stopped: bool,
     pub(super) stats: Arc<Stats>,
 }
@@ -64,6 +67,15 @@ pub(super) struct Stats {
     pub(super) syncs: AtomicU64,
     pub(super) written_bytes: AtomicU64,
     pub(super) cut_bytes: AtomicU64,
+    pub(super) extent: Mutex<Extent>,
+}
+
+/// The segments that the log needs, and the sequence number after its last durable frame.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct Extent {
+    pub(super) first_segment: u64,
+    pub(super) last_segment: u64,
+    pub(super) next_sequence: u64,
 }
 
 impl Wal {
@@ -201,6 +213,7 @@ impl Wal {
             frame_last_index: 0,
             frame_resets_log: false,
             checkpoint,
+            first_trusted: FIRST_ID,
             stopped: false,
             stats: Arc::default(),
         };
@@ -234,6 +247,31 @@ impl Wal {
         self.run_or_stop(|wal| {
             wal.write_compaction(index, term)?;
             wal.free_segments(index)
+        })
+    }
+
+    /// Continues in a new segment, so that a compaction can remove all present ones.
+    ///
+    /// If the disk has no space for it, the log continues where it is. The spare stays unused,
+    /// because the node may already count on its space.
+    pub fn retire_segments(&mut self) -> Result<(), Error> {
+        self.run_or_stop(|wal| {
+            wal.first_trusted = wal.active.header.id + 1;
+            let retired = match wal.rotate(None) {
+                Ok(retired) => retired,
+                Err(error) => {
+                    tracing::warn!(%error, "cannot begin a new log segment");
+                    return Ok(wal.disk.remove_if_exists(&segment::draft_path(&wal.options.dir))?);
+                }
+            };
+            wal.begin_frame();
+            wal.put_checkpoint()?;
+            wal.write_frame(Some(retired))?;
+            // Entries beyond the end of the log were overwritten, and must not keep a segment.
+            for closed in &mut wal.closed {
+                closed.last_index = closed.last_index.min(wal.checkpoint.last_index);
+            }
+            wal.free_segments(wal.checkpoint.base.index)
         })
     }
 
@@ -347,12 +385,18 @@ impl Wal {
     fn free_segments(&mut self, index: u64) -> Result<(), Error> {
         while self.closed.front().is_some_and(|oldest| oldest.last_index <= index) {
             let oldest = self.closed.pop_front().expect("the loop condition checked it");
-            self.spare.recycle(&segment::path(&self.options.dir, oldest.id))?;
+            // The scrubber must learn of this before the file changes.
+            self.update_stats();
+            let path = segment::path(&self.options.dir, oldest.id);
+            if oldest.id < self.first_trusted {
+                self.disk.remove_if_exists(&path)?
+            } else {
+                self.spare.recycle(&path)?
+            }
             // The removal of each segment is synced before the next one. Otherwise a crash could
             // leave a gap between segments.
             self.disk.sync_dir(&self.options.dir)?;
         }
-        self.update_stats();
         Ok(())
     }
 
@@ -382,7 +426,12 @@ impl Wal {
             return Ok(());
         }
         let fits = self.frame.len().next_multiple_of(record::FRAME_ALIGN) as u64 <= self.active.available_bytes();
-        let full = if fits { None } else { Some(self.rotate()?) };
+        let full = if fits { None } else { Some(self.rotate(self.spare.take()?)?) };
+        self.write_frame(full)
+    }
+
+    /// Writes and syncs the frame. If it begins a segment, `full` is the previous one.
+    fn write_frame(&mut self, full: Option<Segment>) -> Result<(), Error> {
         self.active.write(&mut self.frame)?;
         let started = Instant::now();
         match full {
@@ -404,10 +453,10 @@ impl Wal {
 
     /// Switches to a new segment and returns the full one. The caller writes the first frame and
     /// publishes the new segment.
-    fn rotate(&mut self) -> Result<Segment, Error> {
+    fn rotate(&mut self, spare: Option<Box<dyn DiskFile>>) -> Result<Segment, Error> {
         let (disk, dir) = (self.disk.as_ref(), &self.options.dir);
         let (id, sequence) = (self.active.header.id, self.active.next_sequence);
-        let next = Segment::draft(disk, dir, self.spare.take()?, self.options.segment_bytes, id + 1, sequence)?;
+        let next = Segment::draft(disk, dir, spare, self.options.segment_bytes, id + 1, sequence)?;
         let full = std::mem::replace(&mut self.active, next);
         self.closed.push_back(ClosedSegment { id, last_index: full.last_index, size_bytes: full.header.size_bytes });
         Ok(full)
@@ -421,6 +470,9 @@ impl Wal {
     }
 
     fn update_stats(&self) {
+        let last_segment = self.active.header.id;
+        let first_segment = self.closed.front().map_or(last_segment, |oldest| oldest.id);
+        *self.stats.extent.lock() = Extent { first_segment, last_segment, next_sequence: self.active.next_sequence };
         let segments = self.closed.len() as u64 + 1;
         self.stats.segments.store(segments, Ordering::Relaxed);
         let closed_bytes: u64 = self.closed.iter().map(|closed| closed.size_bytes).sum();

@@ -23,6 +23,8 @@ pub enum Mark {
     UnfinishedRecovery,
     /// The member has begun to set its files aside. Its next start completes that.
     UnfinishedSetAside,
+    /// The log contradicts the cluster's, and may hold the only copy of acknowledged writes.
+    Diverged,
     /// The member was removed from the cluster.
     Removed,
     /// A disaster recovery has replaced the member's cluster.
@@ -41,10 +43,11 @@ pub enum Mark {
 
 impl Mark {
     /// All marks, in their order.
-    pub const ALL: [Mark; 10] = [
+    pub const ALL: [Mark; 11] = [
         Mark::UnfinishedRestore,
         Mark::UnfinishedRecovery,
         Mark::UnfinishedSetAside,
+        Mark::Diverged,
         Mark::Removed,
         Mark::Replaced,
         Mark::Displaced,
@@ -60,6 +63,7 @@ impl Mark {
             Mark::UnfinishedRestore => "mark.unfinished-restore",
             Mark::UnfinishedRecovery => "mark.unfinished-recovery",
             Mark::UnfinishedSetAside => "mark.unfinished-set-aside",
+            Mark::Diverged => "mark.diverged",
             Mark::Removed => "mark.removed",
             Mark::Replaced => "mark.replaced",
             Mark::Displaced => "mark.displaced",
@@ -106,6 +110,24 @@ impl Mark {
         let names = disk.list(data_dir)?;
         Ok(Mark::ALL.into_iter().filter(|mark| names.iter().any(|name| name == mark.file_name())).collect())
     }
+}
+
+/// An empty file that records a restart because of a corrupt state. Unlike a mark, it does not keep
+/// the member from starting.
+const RELOADED: &str = "reloaded";
+
+/// Records that the member exits to reload its state. Returns false if it has done so recently.
+pub(crate) fn set_reloaded(disk: &dyn Disk, data_dir: &Path) -> Result<bool, DiskError> {
+    let is_first = disk.size(&data_dir.join(RELOADED))?.is_none();
+    if is_first {
+        disk.create(&data_dir.join(RELOADED))?;
+        disk.sync_dir(data_dir)?;
+    }
+    Ok(is_first)
+}
+
+pub(crate) fn clear_reloaded(disk: &dyn Disk, data_dir: &Path) -> Result<(), DiskError> {
+    disk.remove_if_exists(&data_dir.join(RELOADED))
 }
 
 /// A data directory with a mark. Its message tells the operator what to do.

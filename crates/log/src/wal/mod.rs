@@ -19,7 +19,7 @@
 //! 2. Read: `recovery` reads the segments back with `frame_reader`, `replay` applies their records,
 //!    and `entries` returns the entries.
 //! 3. [`snapshot`] stores the files that replace compacted entries. [`identity`] and [`mark`]
-//!    protect the data directory.
+//!    protect the data directory. `scrubber` verifies all files while the member runs.
 
 pub mod disk;
 #[cfg(any(test, feature = "testing"))]
@@ -37,6 +37,7 @@ pub mod mark;
 pub mod record;
 mod recovery;
 mod replay;
+mod scrubber;
 mod segment;
 pub mod snapshot;
 mod spare;
@@ -55,6 +56,7 @@ use self::disk::Disk;
 pub use self::entries::Entries;
 pub use self::error::Error;
 pub use self::log::Wal;
+pub use self::scrubber::Scrubber;
 pub use self::segment::SEGMENT_BYTES_MIN;
 use crate::cluster::{BOOTSTRAP, LogPosition, Member};
 

@@ -109,6 +109,18 @@ pub fn read_until_corruption(disk: &dyn Disk, dir: &Path, ids: &[u64]) -> (Repla
     (scanner.replay, None)
 }
 
+/// Checks that a segment has all frames before the sequence number `end`. Returns its first one.
+pub fn verify_segment(disk: &dyn Disk, path: &Path, id: u64, end: u64) -> Result<u64, Error> {
+    let OpenedSegment { header, header_block, mut frames } = open_segment(disk, path, id)?;
+    header.is_full(&header_block).map_err(|_| corrupt(path, 0, "the end marker in the segment header is invalid"))?;
+    for sequence in header.first_sequence..end {
+        if frames.next()?.is_none_or(|frame| frame.sequence != sequence) {
+            return Err(corrupt(path, frames.tail(), format!("frame {sequence} is invalid")));
+        }
+    }
+    Ok(header.first_sequence)
+}
+
 /// Finds a frame header after an invalid frame. Returns it with its offset.
 ///
 /// The payload does not matter. The header alone proves that the previous frame had been synced,

@@ -39,7 +39,11 @@ pub struct Snapshots {
     dir: PathBuf,
     /// The number of the next unfinished file.
     next_number: Arc<AtomicU64>,
+    check_data: CheckData,
 }
+
+/// Checks that the state machine can restore the data of the snapshot at an index.
+pub type CheckData = fn(u64, &mut dyn io::Read) -> Result<(), String>;
 
 impl Snapshots {
     /// Opens the directory, and creates it if it is missing. This removes unfinished files of an
@@ -54,7 +58,12 @@ impl Snapshots {
         // If the earlier process was killed, the name of a snapshot may not be durable yet. It must
         // be durable before the log relies on the snapshot.
         disk.sync_dir(&dir)?;
-        Ok(Snapshots { disk, dir, next_number: Arc::default() })
+        Ok(Snapshots::open_read_only(disk, data_dir))
+    }
+
+    /// Sets the check that a received snapshot must pass, besides its checksums.
+    pub fn checked_by(self, check_data: CheckData) -> Self {
+        Snapshots { check_data, ..self }
     }
 
     /// Writes a snapshot and returns its size in bytes. It is durable when this returns.
@@ -88,7 +97,7 @@ impl Snapshots {
 
     /// Opens the directory without modifying it, because a running member may be using it.
     pub fn open_read_only(disk: Arc<dyn Disk>, data_dir: &Path) -> Self {
-        Snapshots { disk, dir: data_dir.join(SNAPSHOT_DIR), next_number: Arc::default() }
+        Snapshots { disk, dir: data_dir.join(SNAPSHOT_DIR), next_number: Arc::default(), check_data: |_, _| Ok(()) }
     }
 
     /// Starts to receive a snapshot from another member.
@@ -186,10 +195,7 @@ impl Snapshots {
     /// Removes snapshots that the log does not need. Missing files are ignored.
     pub fn remove(&self, snapshots: &[LogPosition]) -> Result<(), Error> {
         for LogPosition { index, term } in snapshots {
-            let path = self.path(*index, *term);
-            if self.disk.size(&path)?.is_some() {
-                self.disk.remove(&path)?;
-            }
+            self.disk.remove_if_exists(&self.path(*index, *term))?;
         }
         Ok(self.disk.sync_dir(&self.dir)?)
     }
@@ -275,8 +281,10 @@ impl Incoming {
         }
         let Unfinished { snapshots, path, .. } = &self.unfinished;
         let file = snapshots.disk.open(path)?;
-        let verified = SnapshotReader::open(file, path).and_then(|(meta, reader)| {
+        let verified = SnapshotReader::open(file, path).and_then(|(meta, mut reader)| {
+            let checked = (snapshots.check_data)(meta.index, &mut reader);
             reader.verify()?;
+            checked.map_err(|why| Error::IncomingCorrupt { offset: 0, why })?;
             Ok(meta)
         });
         let meta = verified.map_err(|error| match error {

@@ -48,11 +48,8 @@ impl Spare {
     /// Finds the spare of an earlier run, and removes unfinished files.
     pub fn open(disk: Arc<dyn Disk>, options: &Options, metrics: Arc<Metrics>) -> Result<Spare, Error> {
         let (dir, segment_bytes) = (options.dir.clone(), options.segment_bytes);
-        for unfinished in [dir.join(PREPARED), draft_path(&dir)] {
-            if disk.size(&unfinished)?.is_some() {
-                disk.remove(&unfinished)?;
-            }
-        }
+        disk.remove_if_exists(&dir.join(PREPARED))?;
+        disk.remove_if_exists(&draft_path(&dir))?;
         let state = match disk.size(&dir.join(NAME))? {
             Some(size) if size == segment_bytes => SpareState::Ready,
             Some(_) => {
@@ -142,13 +139,7 @@ impl Spare {
 
     /// Removes an unfinished spare immediately, because the log may need the disk space.
     fn remove_unfinished(&self) {
-        let path = self.dir.join(PREPARED);
-        let removed = match self.disk.size(&path) {
-            Ok(Some(_)) => self.disk.remove(&path),
-            Ok(None) => Ok(()),
-            Err(error) => Err(error),
-        };
-        if let Err(error) = removed {
+        if let Err(error) = self.disk.remove_if_exists(&self.dir.join(PREPARED)) {
             tracing::warn!(%error, "cannot remove an unfinished spare segment; the next start removes it");
         }
     }

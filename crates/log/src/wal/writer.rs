@@ -104,6 +104,11 @@ impl Writer {
         self.send(Work::Compact { index, term });
     }
 
+    /// Queues [`Wal::retire_segments`] after the appends so far. This never blocks.
+    pub fn retire_segments(&self) {
+        self.send(Work::RetireSegments);
+    }
+
     /// Returns the number of queued bytes that are not durable yet.
     pub fn queued_bytes(&self) -> u64 {
         self.queued_bytes.load(Ordering::Relaxed)

@@ -107,10 +107,11 @@ impl Members {
     }
 
     /// Returns the metadata for a snapshot at this index and term.
-    pub fn meta(&self, index: u64, term: u64, conf_state: &ConfState) -> Meta {
+    pub fn meta(&self, index: u64, term: u64, log_hash: u64, conf_state: &ConfState) -> Meta {
         Meta {
             index,
             term,
+            log_hash,
             cluster_id: self.cluster_id,
             voters: conf_state.voters.clone(),
             voters_outgoing: conf_state.voters_outgoing.clone(),

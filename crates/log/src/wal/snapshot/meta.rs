@@ -14,6 +14,8 @@ pub struct Meta {
     pub index: u64,
     /// The term of that entry.
     pub term: u64,
+    /// The hash of the log through that entry.
+    pub log_hash: u64,
     /// `None` only before the first leader's first entry.
     pub cluster_id: Option<ClusterId>,
     /// The voter IDs.

@@ -87,6 +87,7 @@ impl LogThread {
                     self.batch.push(append);
                 }
                 Work::Compact { index, term } => return (bytes, Next::Compact { index, term }),
+                Work::RetireSegments => return (bytes, Next::RetireSegments),
                 Work::CheckSpace => {}
                 Work::NeedSpare => self.request_spare(),
                 Work::Close => return (bytes, Next::Close),
@@ -119,6 +120,7 @@ impl LogThread {
     fn compact(&mut self, next: &Next) -> Result<(), Error> {
         match next {
             Next::Compact { index, term } => self.wal.compact(*index, *term),
+            Next::RetireSegments => self.wal.retire_segments(),
             Next::Continue | Next::Close => Ok(()),
         }
     }
@@ -159,6 +161,7 @@ pub enum Work {
         index: u64,
         term: u64,
     },
+    RetireSegments,
     /// Report the free space if it has changed.
     CheckSpace,
     /// Request a spare segment: the free space is too small for the next appends.
@@ -170,5 +173,6 @@ pub enum Work {
 enum Next {
     Continue,
     Compact { index: u64, term: u64 },
+    RetireSegments,
     Close,
 }

@@ -1,0 +1,279 @@
+//! Finds a member whose log, state or files are wrong, and decides what it does about that.
+//!
+//! For example, members 1 and 2 are restored from old VM snapshots, and member 3 returns:
+//!
+//! 1. The first message from the leader has another log hash (`comparisons`). Member 3 ignores the
+//!    leader's entries, and rejects clients.
+//! 2. It exchanges reports with all members (`reports`), and learns that 1 and 2 agree. They are a
+//!    quorum, so member 3 is *outvoted*. All three record that (`findings`).
+//! 3. It asks the others to verify their memory and their files (`verifier`). They pass, and member
+//!    3 stops.
+//!
+//! A bug can make a check fail everywhere. Then no member is outvoted, and all keep running.
+//! `docs/design/integrity.md` gives the reasons for these rules.
+
+mod comparisons;
+mod findings;
+mod reports;
+mod verifier;
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+
+use raft::eraftpb::MessageType;
+use tokio::sync::oneshot;
+
+use self::comparisons::{Comparisons, Difference};
+use self::findings::{Faults, Findings};
+pub use self::reports::IntegrityReport;
+use self::reports::{Reports, is_quorum};
+use self::verifier::Verifier;
+use super::call::{Call, to_json};
+use super::core::Core;
+use super::members::Members;
+use super::{NodeIo, Settings, Stopped, timer};
+use crate::channel;
+use crate::state_checks::StateChecks;
+use crate::status::{FindingKind, Verification};
+use crate::transport::{Header, Packet, Peers};
+
+/// Election timeouts that the members get to find out which of two is wrong, or to respond at all.
+/// Requests wait meanwhile, so this is less than the request timeout.
+const VERDICT_TIMEOUTS: u64 = 3;
+
+/// The integrity checks of a member. Times are in ticks.
+pub struct Integrity {
+    id: u64,
+    boot: u64,
+    timeout: u64,
+    pub checks: Arc<StateChecks>,
+    pub comparisons: Comparisons,
+    pub verifier: Verifier,
+    pub findings: Findings,
+    reports: Reports,
+    /// This member's open findings.
+    faults: Faults,
+    is_outvoted: bool,
+    /// The number of this member's last request that all members verify themselves.
+    last_request: u64,
+    /// The request that followed a fault which this member cannot repair while it runs.
+    fault_request: Option<u64>,
+    waiting: Vec<Waiting>,
+}
+
+/// A client that waits for the verification of all members.
+struct Waiting {
+    reply: oneshot::Sender<Verification>,
+    request: u64,
+    since: u64,
+}
+
+impl Integrity {
+    pub fn new<A>(settings: &Settings, io: &NodeIo<A>) -> Self {
+        let interval_ticks = timer::ticks(settings.verify_interval, settings.tick);
+        Integrity {
+            id: settings.id,
+            boot: settings.process.boot,
+            timeout: settings.election_ticks as u64,
+            checks: io.checks.clone(),
+            comparisons: Comparisons::new(io.checks.clone()),
+            verifier: Verifier::new(io.scrubber.clone(), interval_ticks, settings.seed),
+            findings: Findings::new(io.clock.clone(), io.metrics.clone()),
+            reports: Reports::default(),
+            faults: Faults::new(),
+            is_outvoted: false,
+            last_request: 0,
+            fault_request: None,
+            waiting: Vec::new(),
+        }
+    }
+
+    /// Whether this member has a fault that it cannot repair while it runs.
+    pub fn is_corrupt(&self) -> bool {
+        self.fault_request.is_some() || self.verifier.file_failures > 2
+    }
+
+    /// Whether this member must not respond to clients from its state.
+    pub fn has_diverged(&self) -> bool {
+        self.checks.has_diverged.load(Relaxed)
+    }
+
+    /// Whether the log of a peer contradicts this member's.
+    pub fn contradicts(&self, peer: u64) -> bool {
+        self.comparisons.difference(peer).is_some_and(|difference| difference.kind == FindingKind::Log)
+    }
+
+    /// Compares the hashes in a packet. Returns whether raft may see its message.
+    pub fn admit(&mut self, Packet { header, message }: &Packet, core: &Core, now: u64) -> bool {
+        self.comparisons.compare(message.from, header, core, now);
+        if let Some(hash) = header.previous_log_hash {
+            self.comparisons.compare_append(message, hash, core, now);
+        }
+        let Some(Difference { kind, since, .. }) = self.comparisons.difference(message.from) else { return true };
+        self.update_diverged(core);
+        // Without a verdict, replication resumes, because the quorum may need both members.
+        let is_suspended = self.is_outvoted || now - since < VERDICT_TIMEOUTS * self.timeout;
+        match message.get_msg_type() {
+            MessageType::MsgHeartbeat | MessageType::MsgHeartbeatResponse => true,
+            MessageType::MsgReadIndex | MessageType::MsgReadIndexResp => kind != FindingKind::Log && !is_suspended,
+            _ => kind != FindingKind::Log || !is_suspended,
+        }
+    }
+
+    /// Forgets what an earlier process of a peer has reported or requested.
+    pub fn on_restart(&mut self, peer: u64) {
+        self.comparisons.forget(|id| id == peer);
+        self.verifier.requests.remove(&peer);
+    }
+
+    /// Makes all members verify themselves.
+    pub fn verify_all(&mut self, reply: oneshot::Sender<Verification>, now: u64) {
+        self.last_request += 1;
+        self.verifier.request(self.id, self.last_request);
+        self.waiting.push(Waiting { reply, request: self.last_request, since: now });
+    }
+
+    pub fn report(&self, header: Header, core: &Core, now: u64) -> IntegrityReport {
+        IntegrityReport {
+            member: self.id,
+            sent_at: (self.boot, now),
+            header,
+            voters: core.conf_state().voters.clone(),
+            faults: self.faults.clone(),
+            comparisons: self.comparisons.results(),
+            request: self.waiting.last().map(|waiting| waiting.request).max(self.fault_request),
+            served: self.verifier.served(),
+        }
+    }
+
+    pub fn on_report(&mut self, report: &IntegrityReport, core: &Core, now: u64) {
+        let peer = report.member;
+        if peer == self.id || !self.reports.insert(report, now) {
+            return;
+        }
+        if let Some(theirs) = report.comparisons.get(&self.id) {
+            self.comparisons.adopt(peer, *theirs, now);
+        }
+        self.comparisons.compare(peer, &report.header, core, now);
+        self.findings.update(peer, &report.faults, now);
+        if let Some(request) = report.request {
+            self.verifier.request(peer, request);
+        }
+    }
+
+    /// Updates the findings, and exchanges reports while any is open. Fails if this member must
+    /// stop.
+    pub fn tick(
+        &mut self,
+        header: Header,
+        core: &Core,
+        members: &Members,
+        peers: &dyn Peers,
+        now: u64,
+    ) -> Result<(), Stopped> {
+        if self.checks.needs_verification.swap(false, Relaxed) && !self.faults.contains_key(&FindingKind::Memory) {
+            self.verifier.expedite();
+        }
+        for response in self.reports.take_responses() {
+            self.on_report(&response, core, now);
+        }
+        self.comparisons.forget(|peer| members.is_removed(peer));
+        self.update_faults(core, now);
+        self.update_diverged(core);
+        let open = self.findings.open_after(now);
+        if open.is_empty() && self.waiting.is_empty() && self.comparisons.differences().next().is_none() {
+            return Ok(());
+        }
+        for finding in open.iter().filter(|finding| members.is_removed(finding.member)) {
+            self.findings.update(finding.member, &Faults::new(), now);
+        }
+        let own = self.report(header, core, now);
+        let verdict = self.verdict(core, now);
+        self.respond(&own, members, verdict.is_some(), now);
+        let call = to_json(&Call::Integrity(own));
+        for member in members.iter().filter(|member| member.id != self.id) {
+            self.reports.call(member.id, &call, peers);
+        }
+        verdict.map_or(Ok(()), Err)
+    }
+
+    /// A difference is this member's fault unless a quorum agrees with it.
+    fn update_faults(&mut self, core: &Core, now: u64) {
+        let outvoted = self.outvoted(&self.reports.since(now.saturating_sub(self.timeout)), core);
+        let is_unsupported = |difference: &Difference| {
+            let index = difference.index.min(self.checks.applied());
+            let agreeing = self.comparisons.results().into_iter().filter(|(_, result)| result.agrees_at(index));
+            let group: Vec<u64> = agreeing.map(|(peer, _)| peer).chain([self.id]).collect();
+            now - difference.since >= self.timeout && !is_quorum(&group, &core.conf_state().voters)
+        };
+        let difference = outvoted.or_else(|| self.comparisons.differences().find(is_unsupported));
+        self.is_outvoted = outvoted.is_some();
+        self.faults = self.verifier.faults.clone();
+        if let Some(Difference { peer, kind, index, .. }) = difference {
+            self.faults
+                .insert(kind, format!("its {} differs from that of member {peer} at entry {index}", kind.name()));
+        }
+        self.findings.update(self.id, &self.faults, now);
+        if self.faults.keys().all(|kind| *kind == FindingKind::File) {
+            self.fault_request = None;
+        } else if self.fault_request.is_none() {
+            self.last_request += 1;
+            self.fault_request = Some(self.last_request);
+        }
+    }
+
+    /// Of two contradicting logs, clients see only the leader's, unless a quorum has the other one.
+    fn update_diverged(&self, core: &Core) {
+        let has_other_log = match core.status().leader {
+            0 => self.faults.contains_key(&FindingKind::Log),
+            leader => self.contradicts(leader),
+        };
+        self.checks.has_diverged.store(has_other_log || self.is_outvoted, Relaxed);
+    }
+
+    /// Returns this member's difference from a sound quorum among the senders of `reports`.
+    fn outvoted(&self, reports: &[&IntegrityReport], core: &Core) -> Option<Difference> {
+        reports.iter().find_map(|report| {
+            let difference = self.comparisons.difference(report.member)?;
+            report.has_quorum(difference.index, reports, &core.conf_state().voters).then_some(difference)
+        })
+    }
+
+    /// Returns why this member must stop, once a quorum of others has passed its verification.
+    fn verdict(&self, core: &Core, now: u64) -> Option<Stopped> {
+        let request = self.fault_request?;
+        let mut verified = self.reports.since(now.saturating_sub(self.timeout));
+        verified.retain(|report| report.has_served(self.id, request));
+        let kind = match self.outvoted(&verified, core) {
+            Some(Difference { peer, kind: FindingKind::Log, .. }) => return Some(Stopped::Diverged { peer }),
+            Some(difference) => difference.kind,
+            None => FindingKind::Memory,
+        };
+        let detail = self.faults.get(&kind)?.clone();
+        let has_quorum = verified.iter().any(|report| report.has_quorum(0, &verified, &core.conf_state().voters));
+        has_quorum.then_some(Stopped::CorruptState { detail })
+    }
+
+    /// Responds to the clients for which every member has verified itself or is unreachable.
+    fn respond(&mut self, own: &IntegrityReport, members: &Members, is_stopping: bool, now: u64) {
+        let patience = VERDICT_TIMEOUTS * self.timeout;
+        let mut reports = self.reports.since(now.saturating_sub(patience));
+        reports.push(own);
+        for waiting in std::mem::take(&mut self.waiting) {
+            let report_of = |id: &u64| reports.iter().find(|report| report.member == *id);
+            let is_verified =
+                |id: &u64| report_of(id).is_some_and(|report| report.has_served(self.id, waiting.request));
+            let (verified, unreachable): (Vec<_>, Vec<_>) =
+                members.iter().map(|member| member.id).partition(is_verified);
+            let may_finish = |id| {
+                now - waiting.since < patience || report_of(id).is_some_and(|report| !report.header.health.is_hung)
+            };
+            if is_stopping || !unreachable.iter().any(may_finish) {
+                let findings = self.findings.open_after(waiting.since);
+                channel::respond(waiting.reply, Verification { verified, unreachable, findings });
+            } else if !waiting.reply.is_closed() {
+                self.waiting.push(waiting);
+            }
+        }
+    }
+}

@@ -1,0 +1,79 @@
+//! What the applier, the node and the handles share about the integrity of the local state.
+
+use std::collections::VecDeque;
+use std::io;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use parking_lot::Mutex;
+
+use crate::channel::WriteSnapshot;
+
+/// The number of entries whose state hashes are kept. A peer that lags by more is compared once it
+/// has caught up.
+const HASHES_MAX: usize = 16_384;
+
+/// The recent hashes of the state, and whether clients may read it.
+#[derive(Debug, Default)]
+pub struct StateChecks {
+    recent: Mutex<RecentHashes>,
+    /// The state has failed a check outside of a verification.
+    pub needs_verification: AtomicBool,
+    /// The member has just restarted, and no leader has compared its log yet.
+    pub is_unconfirmed: AtomicBool,
+    /// The state contradicts the cluster's, so that no client may see it.
+    pub has_diverged: AtomicBool,
+}
+
+#[derive(Debug, Default)]
+struct RecentHashes {
+    applied: u64,
+    newest_first: VecDeque<u64>,
+}
+
+impl StateChecks {
+    /// Records the hash of the state after an entry or a snapshot.
+    pub fn record(&self, index: u64, hash: u64) {
+        let mut recent = self.recent.lock();
+        let kept = if index == recent.applied + 1 { HASHES_MAX - 1 } else { 0 };
+        recent.newest_first.truncate(kept);
+        recent.newest_first.push_front(hash);
+        recent.applied = index;
+    }
+
+    /// Returns the hash of the state after a recent entry.
+    pub fn hash_at(&self, index: u64) -> Option<u64> {
+        let recent = self.recent.lock();
+        recent.newest_first.get(recent.applied.checked_sub(index)? as usize).copied()
+    }
+
+    /// Returns the index of the last recorded hash.
+    pub fn applied(&self) -> u64 {
+        self.recent.lock().applied
+    }
+
+    /// Makes `write` request a verification if it finds the state corrupt.
+    pub fn observe(self: Arc<Self>, write: WriteSnapshot) -> WriteSnapshot {
+        Box::new(move |out| {
+            write(out).inspect_err(|error| {
+                self.needs_verification.fetch_or(error.kind() == io::ErrorKind::InvalidData, Ordering::Relaxed);
+            })
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn hashes_reach_back_to_limit_or_snapshot() {
+        let checks = StateChecks::default();
+        let last = HASHES_MAX as u64 + 2;
+        (2..=last).for_each(|index| checks.record(index, 10 * index));
+        assert_eq!([2, 3, last, last + 1].map(|index| checks.hash_at(index)), [None, Some(30), Some(10 * last), None]);
+
+        checks.record(last + 5, 7);
+        assert_eq!([last + 4, last + 5].map(|index| checks.hash_at(index)), [None, Some(7)]);
+    }
+}

@@ -1,0 +1,66 @@
+//! The header that a node adds to each raft message. `docs/design/formats.md` has its byte map.
+
+use raft::eraftpb::Message;
+use serde::{Deserialize, Serialize};
+
+use crate::clock::Timestamp;
+
+/// A raft message with its header.
+#[derive(Debug, Clone, Default, PartialEq)]
+pub struct Packet {
+    pub header: Header,
+    pub message: Message,
+}
+
+impl From<Message> for Packet {
+    fn from(message: Message) -> Self {
+        Packet { header: Header::default(), message }
+    }
+}
+
+/// The state of the sender at the moment when a message leaves.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
+pub struct Header {
+    /// The sender's term. A message that has waited for the disk may have an older one.
+    pub term: u64,
+    /// The cluster's time, if the sender leads.
+    pub time: Option<Timestamp>,
+    pub health: Health,
+    pub hashes: Option<Hashes>,
+    /// In an append, the hash of the log before its entries.
+    pub previous_log_hash: Option<u64>,
+}
+
+/// How well a member can store entries and lead.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
+pub struct Health {
+    /// Its disk hangs, while the others commit entries.
+    pub is_hung: bool,
+    /// Its disk is full.
+    pub is_full: bool,
+    /// It has a large apply backlog.
+    pub is_congested: bool,
+    /// An integrity check has failed, and the member cannot repair the fault while it runs.
+    pub is_corrupt: bool,
+    /// It has recently given up leadership because of its health.
+    pub is_on_probation: bool,
+    /// Its leader priority.
+    pub priority: u8,
+    /// `None` until it has written enough to know.
+    pub disk_latency: Option<DiskLatency>,
+}
+
+/// How long a member's last few appends took to become durable.
+#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
+pub struct DiskLatency {
+    pub median_millis: u32,
+    pub slowest_millis: u32,
+}
+
+/// The hashes of a member's log and state after the applied entry at `index`.
+#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
+pub struct Hashes {
+    pub index: u64,
+    pub log: u64,
+    pub state: u64,
+}
