@@ -47,6 +47,7 @@ const TICK_MAX: Duration = Duration::from_secs(10);
 /// With fewer than three ticks, one delayed heartbeat would start an election.
 const ELECTION_TICKS_MIN: usize = 3;
 const SNAPSHOT_INTERVAL_MAX: Duration = Duration::from_secs(7 * 24 * 3600);
+const DEAD_VOTER_TIMEOUT_MAX: Duration = Duration::from_secs(7 * 24 * 3600);
 const REQUEST_TIMEOUT_MIN: Duration = Duration::from_millis(100);
 const REQUEST_TIMEOUT_MAX: Duration = Duration::from_secs(600);
 
@@ -91,10 +92,28 @@ pub struct Config {
 
     /// Rejoin under a new ID if the data directory is empty, corrupt or rolled back
     ///
+    /// A member that the cluster has removed automatically rejoins, too.
+    ///
     /// With false, the member waits until `raftkv member remove` has removed its old ID. Use that
     /// if a machine may start before its data volume is mounted.
     #[arg(long, value_name = "BOOL", default_value_t = true, action = ArgAction::Set, help_heading = "Membership")]
     pub auto_rejoin: bool,
+
+    /// Remove a voter that is silent for this long, once a new member has taken its place; 0 disables it
+    ///
+    /// The leader removes it only while the number of voters is even and at least four, so three
+    /// voters never shrink to two. Use the same value on all members.
+    #[arg(long, value_name = "TIME", default_value = "5m", help_heading = "Membership")]
+    #[arg(value_parser = duration(Duration::ZERO..=DEAD_VOTER_TIMEOUT_MAX))]
+    pub dead_voter_timeout: Duration,
+
+    /// Preference for this member as the leader, 0 to 255. The healthy voter with the highest value leads
+    ///
+    /// For example, use 0 for a member in a distant region. It can still win an election, and then
+    /// transfers leadership. Members with equal priorities never take leadership from a healthy leader.
+    #[arg(long, value_name = "PRIORITY", default_value = "1", value_parser = number(0..=u8::MAX))]
+    #[arg(help_heading = "Membership")]
+    pub leader_priority: u8,
 
     /// Previous peer URLs, when all URLs in --cluster have changed
     ///
@@ -335,6 +354,8 @@ impl Config {
             tick: self.tick,
             election_ticks: self.election_ticks,
             request_timeout: self.request_timeout,
+            leader_priority: self.leader_priority,
+            dead_voter_timeout: self.dead_voter_timeout,
             snapshots: SnapshotPolicy {
                 writes: self.snapshot_count,
                 log_bytes: self.snapshot_log_bytes,

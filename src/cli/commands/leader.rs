@@ -16,6 +16,8 @@ pub struct Leader {
 #[derive(Debug, Subcommand)]
 enum Command {
     /// Transfer leadership, for example before maintenance, and print the new leader
+    ///
+    /// The leader rejects a member with a lower --leader-priority than another healthy voter.
     Transfer {
         /// The next leader [default: the most up-to-date follower]
         id: Option<u64>,
