@@ -137,9 +137,9 @@ impl ApiError {
     pub fn write_failed(error: kv::Error) -> Self {
         let hint = match error {
             kv::Error::NotApplied(Rejection::NoLeader | Rejection::Busy) => "; try again",
-            kv::Error::NotApplied(Rejection::Stopping | Rejection::Behind | Rejection::DiskHung) => {
-                "; try another member"
-            }
+            kv::Error::NotApplied(
+                Rejection::Stopping | Rejection::Behind | Rejection::Diverged | Rejection::DiskHung,
+            ) => "; try another member",
             kv::Error::NotApplied(Rejection::DiskFull) => {
                 "; reads and deletes still work. Delete keys, then send POST /v1/compact?revision=N with the revision \
                  of the last delete: the history keeps deleted values until then"
@@ -163,6 +163,9 @@ impl ApiError {
                     "not read: {rejection}; try again, or read keys from this member's own state with \
                      ?consistency=stale"
                 )
+            }
+            kv::Error::NotApplied(rejection @ Rejection::Diverged) => {
+                format!("not read: {rejection}; try another member")
             }
             kv::Error::NotApplied(rejection) => format!("not read: {rejection}; try again"),
             other => other.to_string(),

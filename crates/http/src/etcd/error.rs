@@ -136,7 +136,7 @@ fn rejection(rejection: Rejection) -> Status {
         Rejection::NoLeader => no_leader(),
         Rejection::Busy => etcd(Code::ResourceExhausted, "too many requests"),
         Rejection::DiskFull => etcd(Code::ResourceExhausted, "mvcc: database space exceeded"),
-        Rejection::DiskHung | Rejection::Behind => {
+        Rejection::DiskHung | Rejection::Behind | Rejection::Diverged => {
             etcd(Code::Unavailable, "request timed out, waiting for the applied index took too long")
         }
         Rejection::NotUnderstood { .. } => etcd(Code::FailedPrecondition, "not capable"),
@@ -161,9 +161,10 @@ pub fn change(failure: ChangeFailure) -> Status {
                 precondition("re-configuration failed due to not enough started members")
             }
             Conflict::Separated(_) => etcd(Code::FailedPrecondition, &format!("{conflict}{SEPARATED_HINT}")),
-            Conflict::TooOld { .. } | Conflict::JoinerUnreachable(_) | Conflict::ReplacementInProgress(_) => {
-                precondition(&conflict.to_string())
-            }
+            Conflict::LowerPriority { .. }
+            | Conflict::TooOld { .. }
+            | Conflict::JoinerUnreachable(_)
+            | Conflict::ReplacementInProgress(_) => precondition(&conflict.to_string()),
         },
     }
 }

@@ -251,6 +251,7 @@ fn status(commit: u64) -> NodeStatus {
         leader: 7,
         commit,
         log_terms: Vec::new(),
+        findings: Vec::new(),
         members: vec![MemberStatus {
             stays_learner: false,
             id: 7,

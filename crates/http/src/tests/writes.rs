@@ -225,6 +225,7 @@ async fn every_guard_stops_every_write() {
         (rejected(Rejection::Busy), 503),
         (rejected(Rejection::Stopping), 503),
         (rejected(Rejection::Behind), 503),
+        (rejected(Rejection::Diverged), 503),
         (rejected(Rejection::DiskFull), 507),
         (Mode::Reject(Failure::Unknown), 504),
     ] {
