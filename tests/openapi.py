@@ -132,6 +132,7 @@ def keys():
     call(204, "POST", "compact?revision=4")
     call(410, "GET", "kv/a?revision=2")
     call(200, "GET", "backup")
+    call(200, "POST", "verify")
     return lease
 
 

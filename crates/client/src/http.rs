@@ -20,6 +20,8 @@ use crate::request::{Request, Response, error_code, to_error};
 
 /// The server keeps a write's result for 60 s, so retries must stop after half of that.
 const TIMEOUT_MAX: Duration = Duration::from_secs(30);
+/// Timeout for a request whose duration depends on the size of the store.
+const LONG_TIMEOUT: Duration = Duration::from_secs(3600);
 /// Pause after each member was tried once.
 const PAUSE: Duration = Duration::from_millis(100);
 /// How long to wait for a connection before trying the next member.
@@ -165,6 +167,11 @@ impl Client {
     /// Sends a request once, to one member.
     pub(crate) async fn send_to(&self, endpoint: usize, request: Request) -> Result<Response, Error> {
         self.attempt(endpoint, &request, self.timeout, Instant::now() + self.timeout).await
+    }
+
+    /// Sends a slow request once, to the member that responded last.
+    pub(crate) async fn send_long(&self, request: Request) -> Result<Response, Error> {
+        self.attempt(self.current(), &request, self.timeout, Instant::now() + LONG_TIMEOUT).await
     }
 
     /// Returns the member that responded last.

@@ -342,6 +342,15 @@ impl Client {
         self.send(Request::new(Method::POST, &format!("/v1/members/{id}/lead"))).await.map(drop)
     }
 
+    /// Makes all members verify their memory and files, and returns the JSON of `POST /v1/verify`.
+    ///
+    /// The request timeout covers only the search for a member. The check may take up to an hour.
+    pub async fn verify(&self) -> Result<Value, Error> {
+        // A hung member looks like a long check, so a short request selects the member.
+        self.members_stale().await?;
+        self.send_long(Request::new(Method::POST, "/v1/verify").reads()).await?.json()
+    }
+
     /// Returns the status of one member, as `GET /status` does.
     pub async fn status(&self, endpoint: usize) -> Result<Value, Error> {
         self.send_to(endpoint, Request::new(Method::GET, "/status")).await?.json()

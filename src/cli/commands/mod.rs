@@ -35,6 +35,7 @@ mod ttl;
 mod txn;
 mod unmark;
 mod user;
+mod verify;
 mod watch;
 
 use std::process::ExitCode;
@@ -67,6 +68,7 @@ pub enum Command {
     Leader(Remote<leader::Leader>),
     Status(Remote<status::ShowStatus>),
     Health(Remote<health::Health>),
+    Verify(Remote<verify::Verify>),
     Secret(secret::Secret),
     Cert(cert::Cert),
     User(Remote<user::User>),
@@ -110,6 +112,7 @@ impl Command {
             Command::Leader(leader) => leader.run(),
             Command::Status(status) => status.run(),
             Command::Health(health) => health.run(),
+            Command::Verify(verify) => verify.run(),
             Command::Secret(secret) => secret.run(),
             Command::Cert(cert) => cert.run(),
             Command::User(user) => user.run(),

@@ -4,7 +4,7 @@ use super::shared_call::SharedCall;
 use super::{AuditEvent, AuditOutcome, Consistency, Error, Result, Revisioned, Session};
 use crate::store::Requirement;
 use raftkv_log::discovery::Report;
-use raftkv_log::status::{Lag, Lags, MemberStatus, Positions};
+use raftkv_log::status::{Lag, Lags, MemberStatus, Positions, Verification};
 use raftkv_log::{Change, ChangeFailure, Conflict, JoinRequest, Member, PeerUrl, Rejection};
 
 /// The questions that this member asks its peers for clients. Any user may ask, so each question is
@@ -56,6 +56,13 @@ impl<'a> Session<'a> {
         let log = self.service.log.clone();
         let positions = self.service.peer_reports.positions.run(async move { log.positions().await }).await;
         self.now(positions.map_err(Error::NotApplied)).split()
+    }
+
+    /// Makes all members verify their memory and files, if the caller has the role `root`. It needs
+    /// no quorum, and takes as long as reading all files.
+    pub async fn verify(&self) -> Result<Verification> {
+        self.authorize(Requirement::Root).await?;
+        self.now(self.service.log.verify().await.map_err(Error::NotApplied)).split()
     }
 
     /// Returns what a new member needs to find the cluster. It needs no quorum.

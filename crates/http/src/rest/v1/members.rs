@@ -36,6 +36,13 @@ pub async fn positions(request: Request<'_>) -> HandlerResult {
     Ok(Success::json(header, &json!({ "positions": value })))
 }
 
+/// Responds once all members have verified themselves. A finding is a result, not an error.
+pub async fn verify(request: Request<'_>) -> HandlerResult {
+    request.end()?;
+    let Revisioned { header, value } = request.kv.verify().await.map_err(ApiError::write)?;
+    Ok(Success::json(header, &value))
+}
+
 /// Describes the cluster to a member that was started with `--join` and this client URL.
 pub async fn discover(request: Request<'_>) -> HandlerResult {
     request.end()?;

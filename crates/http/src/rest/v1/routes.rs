@@ -37,6 +37,7 @@ const ROUTES: &[Route] = &[
     ("members/", None, Operation::Members, |request, rest| Box::pin(members::respond(request, rest))),
     ("discovery", Some("GET"), Operation::Members, |request, _| Box::pin(members::discover(request))),
     ("positions", Some("GET"), Operation::Status, |request, _| Box::pin(members::positions(request))),
+    ("verify", Some("POST"), Operation::Status, |request, _| Box::pin(members::verify(request))),
     ("auth", None, Operation::Auth, |request, _| Box::pin(auth::status(request))),
     ("auth/tokens", None, Operation::Auth, |request, _| Box::pin(auth::tokens(request))),
     ("users", None, Operation::Auth, |request, _| Box::pin(users::all(request))),
