@@ -1,10 +1,16 @@
 //! `raftkv status`.
 
+use std::collections::BTreeMap;
+
 use clap::Args;
 use raftkv_client::{Client, Error};
+use raftkv_kv::moment::Time;
+use raftkv_log::status::Finding;
+use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::{CommandError, Output, Printer, Request};
+use crate::cli::error::warn;
 
 const COLUMNS: &[&str] = &[
     "endpoint",
@@ -20,8 +26,8 @@ const COLUMNS: &[&str] = &[
 
 /// Print the status of each endpoint, and check the cluster's health
 ///
-/// Exits with 1 unless all endpoints respond and belong to one cluster that has a leader and no
-/// unreachable member.
+/// Exits with 1 unless all endpoints respond and belong to one cluster that has a leader, no
+/// unreachable member and no open finding. It also reports the repaired findings of the last day.
 #[derive(Debug, Args)]
 pub struct ShowStatus {}
 
@@ -66,6 +72,7 @@ impl Request for ShowStatus {
                 Err(error) => problems.push(error.to_string()),
             }
         }
+        report_findings(&statuses, &mut problems);
         if problems.is_empty() { Ok(()) } else { Err(CommandError::Unhealthy(problems)) }
     }
 }
@@ -77,6 +84,26 @@ fn summarize(status: &Value) -> String {
     };
     let [id, role, term, revision, keys] = ["id", "role", "term", "revision", "keys"].map(field);
     format!("member {id}\t{role}\tterm {term}\trevision {revision}\t{keys} keys")
+}
+
+/// Adds the open findings to `problems`, and prints the repaired ones to stderr.
+fn report_findings(statuses: &[Value], problems: &mut Vec<String>) {
+    // Each endpoint reports the findings of all members.
+    let mut distinct = BTreeMap::new();
+    for json in statuses.iter().filter_map(|status| status["findings"].as_array()).flatten() {
+        let Ok(finding) = Finding::deserialize(json) else {
+            problems.push(format!("unknown finding {json}"));
+            continue;
+        };
+        distinct.insert((finding.member, finding.kind, finding.is_open), finding);
+    }
+    for Finding { member, detail, unix_millis, is_open, .. } in distinct.into_values() {
+        if is_open {
+            problems.push(format!("member {member}: {detail}"));
+        } else {
+            warn(format_args!("member {member} had a finding at {}, now repaired: {detail}", Time(unix_millis)));
+        }
+    }
 }
 
 /// Names the unreachable members. If there is a leader, this also confirms that it has a quorum.

@@ -5,6 +5,15 @@ import { count, list, sentence } from './format.js';
 // The share of the quota from which the console warns.
 const QUOTA_WARNING = 0.9;
 const QUOTA_ADVICE = 'Delete keys and compact the history, or raise `--quota-bytes`.';
+const DIVERGED_ADVICE =
+  'Keep its data directory, which may have the only copy of some writes. Read it with `raftkv export --from DIR`.';
+const FINDING_ADVICE = "If this lasts more than a minute, read the member's log and run `raftkv verify`.";
+
+/** Returns a sentence about an integrity finding. Its member may have been removed since. */
+export function describeFinding({ member, detail }, members) {
+  const name = members.find(({ id }) => id === member)?.name ?? `member ${member}`;
+  return sentence(`the integrity check of ${name} failed: ${detail}`);
+}
 
 /** Returns `{level, summary, advice}` for the worst problem. `usage` is the used share of the quota. */
 export function assess({ status, members, voters, self, leader, spare, isIsolated }, usage) {
@@ -35,6 +44,11 @@ export function assess({ status, members, voters, self, leader, spare, isIsolate
       'The cluster is electing a leader, and requests wait for it.',
       'If this lasts more than a few seconds, check the logs and the network between the members.',
     );
+  }
+  const finding = status.findings?.find(({ is_open }) => is_open);
+  if (finding) {
+    const advice = finding.kind === 'log' ? DIVERGED_ADVICE : FINDING_ADVICE;
+    return verdict('error', describeFinding(finding, members), advice);
   }
   if (status.wal.hung) {
     return verdict('error', `The disk of ${self.name} does not respond.`, 'Check that disk, or replace the member.');

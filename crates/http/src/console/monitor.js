@@ -2,6 +2,8 @@
 
 import * as api from './api.js';
 import { fill, notice } from './dom.js';
+import { dateTime } from './format.js';
+import { describeFinding } from './health.js';
 
 const POLL_MS = 500;
 const TIMEOUT_MS = 4000;
@@ -29,6 +31,7 @@ export async function poll() {
     const cluster = describe(await api.call('GET', 'status', options), positions);
     if (!wasConnected) record('ok', `Reconnected to ${cluster.self.name}.`);
     recordChanges(monitor.cluster, cluster);
+    recordFindings(monitor.cluster, cluster);
     Object.assign(monitor, { cluster, seenAt: Date.now(), isConnected: true, isStale: !cluster.leader });
   } catch (error) {
     if (!(error instanceof api.ApiError)) throw error;
@@ -131,6 +134,17 @@ function describe(status, positions) {
 
 function record(level, text) {
   monitor.timeline = [{ time: Date.now(), level, text }, ...monitor.timeline].slice(0, TIMELINE_MAX);
+}
+
+/** Records each finding and each repair once, also those from before the page was opened. */
+function recordFindings(before, now) {
+  const known = JSON.stringify(before?.status.findings ?? []);
+  for (const finding of now.status.findings ?? []) {
+    if (known.includes(JSON.stringify(finding))) continue;
+    const text = describeFinding(finding, now.members);
+    if (finding.is_open) record('error', text);
+    else record('warning', `${text} This finding from ${dateTime(finding.unix_millis)} is repaired.`);
+  }
 }
 
 /** The term of the last leader that was seen. A poll may see the next term before its leader. */
