@@ -342,6 +342,39 @@ tests:
         exp_samples:
           - {value: 1, labels: '{alertname="RaftkvBackupOverdue", job="raftkv"}'}
 
+  - name: one finding is repaired, and a later one stays open
+    interval: 1m
+    input_series:
+      - series: 'raftkv_integrity_findings_total{job="raftkv", instance="a", kind="file"}'
+        values: 0 1x19 2x80
+      - series: 'raftkv_integrity_open_findings{job="raftkv", instance="a"}'
+        values: 0 1 0x18 1x80
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 10m
+        exp_samples:
+          - {value: 1, labels: '{alertname="RaftkvCorruptionFound", job="raftkv"}'}
+      - expr: *firing
+        eval_time: 90m
+        exp_samples:
+          - {value: 1, labels: '{alertname="RaftkvCorruptionUnrepaired", job="raftkv"}'}
+
+  - name: a member never completes a verification
+    interval: 1m
+    input_series:
+      - series: 'raftkv_integrity_verifications_total{job="raftkv", instance="a"}'
+        values: 0x30 1x30 2x30
+      - series: 'raftkv_integrity_verifications_total{job="raftkv", instance="b"}'
+        values: 0x90
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 50m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 70m
+        exp_samples:
+          - {value: 1, labels: '{alertname="RaftkvVerificationOverdue", job="raftkv", instance="b"}'}
+
   - name: a certificate expires
     interval: 1m
     input_series:

@@ -189,6 +189,35 @@ groups:
           summary: "{{ $labels.instance }} applies entries too slowly."
           runbook_url: docs/monitoring.md#raftkvapplylagging
 
+  # Each member also reports the findings of its peers, so a member that has exited still counts.
+  - name: raftkv-integrity
+    rules:
+      - alert: RaftkvCorruptionFound
+        expr: max by (namespace, job, kind) (increase(raftkv_integrity_findings_total[1h])) > 0
+        labels:
+          severity: warning
+        annotations:
+          summary: "A member of {{ $labels.job }} failed its {{ $labels.kind }} check."
+          runbook_url: docs/monitoring.md#raftkvcorruptionfound
+
+      - alert: RaftkvCorruptionUnrepaired
+        expr: max by (namespace, job) (raftkv_integrity_open_findings) > 0
+        for: 5m
+        labels:
+          severity: critical
+        annotations:
+          summary: "A member of {{ $labels.job }} cannot repair itself."
+          runbook_url: docs/monitoring.md#raftkvcorruptionunrepaired
+
+      - alert: RaftkvVerificationOverdue
+        expr: increase(raftkv_integrity_verifications_total[1h]) == 0
+        for: 1h
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.instance }} has not verified itself for over an hour."
+          runbook_url: docs/monitoring.md#raftkvverificationoverdue
+
   - name: raftkv-backups
     rules:
       - alert: RaftkvBackupFailing
