@@ -1,4 +1,5 @@
-//! Reads keys from a source: the cluster or its history, backups, etcd, or a file of JSON lines.
+//! Reads keys from a source: the cluster or its history, backups, a data directory, etcd, or a file
+//! of JSON lines.
 
 mod etcd;
 mod json_lines;
@@ -12,9 +13,10 @@ use clap::Args;
 use raftkv_backup::fetch::Fetch;
 use raftkv_backup::{Identities, LocalBackup, Location, etcd_snapshot};
 use raftkv_client::{Client, Entry, Error, Range};
+use raftkv_kv::backup::{State, Store};
 use raftkv_kv::moment::{self, Time};
 use raftkv_kv::{KeyValue, Moment};
-use raftkv_log::{ClusterId, SNAPSHOT_MAGIC};
+use raftkv_log::{ClusterId, SNAPSHOT_MAGIC, offline};
 
 pub use self::etcd::EtcdSource;
 use super::error::{CommandError, warn};
@@ -26,6 +28,13 @@ pub struct Contents {
     pub entries: Vec<Entry>,
     /// The source's revision, or 0 if it has none.
     pub revision: u64,
+}
+
+impl Contents {
+    fn of(state: &State, is_wanted: impl Fn(&[u8]) -> bool) -> Self {
+        let entries = state.iter().filter(|(key, _)| is_wanted(key)).map(|(key, found)| entry(key, &found));
+        Contents { entries: entries.collect(), revision: state.revision() }
+    }
 }
 
 /// A moment as the user wrote it. A cluster resolves a duration with its own time.
@@ -69,7 +78,8 @@ impl BackupAccess {
         Ok(Fetch { until, cluster_id: self.cluster_id, identities, directory, notify: warn }.run(location).await?)
     }
 
-    /// Reads backups, a snapshot of etcd or JSON lines. The URL `-` means JSON lines on stdin.
+    /// Reads backups, a data directory, a snapshot of etcd or JSON lines. The URL `-` means JSON
+    /// lines on stdin.
     pub async fn read(&self, url: &OsStr, at: Option<&MomentArg>, ranges: &[Range]) -> Result<Contents, CommandError> {
         let is_wanted = |key: &[u8]| ranges.iter().any(|range| range.contains(key));
         if url == "-" && at.is_none() {
@@ -77,6 +87,11 @@ impl BackupAccess {
             return contents.map_err(|why| CommandError::File(format!("cannot read stdin: {why}")));
         }
         let location = Location::parse(url).map_err(CommandError::Usage)?;
+        if let Location::Path(path) = &location
+            && path.join(offline::IDENTITY).exists()
+        {
+            return Ok(Contents::of(&read_data_directory(path, at)?, is_wanted));
+        }
         let local = self.fetch(&location, at, &std::env::temp_dir()).await?;
         let unreadable = |why: io::Error| CommandError::File(format!("cannot read {}: {why}", local.url()));
         let mut file = File::open(local.path()).map_err(unreadable)?;
@@ -85,8 +100,7 @@ impl BackupAccess {
         file.by_ref().take(SNAPSHOT_MAGIC.len() as u64).read_to_end(&mut start).map_err(unreadable)?;
         if start == SNAPSHOT_MAGIC || local.is_listed() {
             let state = local.load().map_err(CommandError::File)?;
-            let entries = state.iter().filter(|(key, _)| is_wanted(key)).map(|(key, found)| entry(key, &found));
-            Ok(Contents { entries: entries.collect(), revision: state.revision() })
+            Ok(Contents::of(&state, is_wanted))
         } else if etcd_snapshot::is_snapshot(local.path()) {
             let (revision, keys) = etcd_snapshot::read(local.path(), is_wanted).map_err(unreadable)?;
             Ok(Contents { entries: keys.into_iter().map(etcd::entry).collect(), revision })
@@ -96,14 +110,29 @@ impl BackupAccess {
     }
 }
 
+/// Returns the state after all entries, committed or not. It ignores marks, and changes no file.
+fn read_data_directory(path: &Path, at: Option<&MomentArg>) -> Result<State, CommandError> {
+    let name = path.display();
+    if at.is_some() {
+        return Err(CommandError::Usage(format!("{name} is a data directory; omit the moment for its last state")));
+    }
+    let salvaged = offline::salvage::<Store>(path).map_err(|error| CommandError::File(error.to_string()))?;
+    // A revert to a partial state would delete the keys that are missing from it.
+    if let Some(error) = salvaged.corruption.first() {
+        return Err(CommandError::File(format!("{error}. For the readable keys, run: raftkv inspect --keys {name}")));
+    }
+    Ok(salvaged.state.state)
+}
+
 // The flags of the commands that read either the cluster or backups.
 #[derive(Debug, Args)]
 #[command(next_help_heading = "Backups")]
 pub struct SourceArgs {
-    /// Read from backups instead of the cluster's history
+    /// Read from backups or a data directory instead of the cluster's history
     ///
     /// This is the directory or the s3://BUCKET/PREFIX of --backup-to, or one file: a backup, a
-    /// snapshot of etcd, or the output of `raftkv export`.
+    /// snapshot of etcd, or the output of `raftkv export`. A stopped member's data directory
+    /// yields all writes in its log, committed or not, and stays unchanged.
     #[arg(long, value_name = "URL")]
     pub from: Option<OsString>,
 
