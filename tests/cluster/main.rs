@@ -13,6 +13,7 @@ mod docs;
 mod etcd;
 mod formats;
 mod http;
+mod integrity;
 mod machines;
 mod membership;
 mod operations;

@@ -327,7 +327,7 @@ impl Node {
         Client::with_tls(&self.endpoint(), &settings).unwrap()
     }
 
-    fn pid(&self) -> Pid {
+    pub fn pid(&self) -> Pid {
         Pid::from_child(self.process.as_ref().expect("the node is running"))
     }
 

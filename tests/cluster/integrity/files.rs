@@ -1,0 +1,78 @@
+//! Corrupts the files of a running member.
+
+use std::fs::File;
+use std::os::unix::fs::FileExt;
+use std::path::Path;
+
+use super::*;
+
+const FIRST_SEGMENT: &str = "wal/0000000000000001.wal";
+
+/// Starts a cluster whose log spans several blocks, so that appends do not rewrite its start.
+fn start(members: usize, flags: &[&str]) -> Cluster {
+    let mut cluster = Cluster::with_flags(members, flags);
+    cluster.start_all();
+    cluster.nodes[0].put_with_retries("owner", "alice");
+    for _ in 0..20 {
+        cluster.nodes[0].put_with_retries("filler", &"x".repeat(1000));
+    }
+    cluster
+}
+
+fn flip(path: &Path, offset: u64) {
+    let file = File::options().read(true).write(true).open(path).unwrap();
+    let mut byte = [0];
+    file.read_exact_at(&mut byte, offset).unwrap();
+    file.write_all_at(&[byte[0] ^ 1], offset).unwrap();
+}
+
+/// Flips a bit in a file of the first member, which must report and replace it.
+fn must_repair(mut cluster: Cluster, file: impl AsRef<Path>, offset: u64) {
+    let [faulty, peer, _] = &mut cluster.nodes[..] else { unreachable!() };
+    let path = faulty.dir.join(file);
+    flip(&path, offset);
+    let (code, _, stderr) = run_at(peer, &["verify"]);
+    assert_eq!(code, Some(1), "{stderr}");
+    assert!(stderr.contains("member 1: ") && stderr.contains(path.to_str().unwrap()), "{stderr}");
+
+    wait_exit_code(peer, "verify", 0);
+    let stderr = wait_exit_code(peer, "status", 0);
+    assert!(stderr.contains("now repaired"), "{stderr}");
+    faulty.kill();
+    must_start_without_healing(faulty);
+    assert_eq!(faulty.must_get("owner"), b"alice");
+}
+
+#[test]
+fn corrupt_segment_is_replaced_while_running() {
+    must_repair(start(3, &[]), FIRST_SEGMENT, 4096 + 30);
+}
+
+#[test]
+fn corrupt_identity_is_replaced_while_running() {
+    must_repair(start(3, &[]), "identity", 30);
+}
+
+#[test]
+fn corrupt_snapshot_is_replaced_while_running() {
+    // The writes suffice for exactly one snapshot.
+    let cluster = start(3, &["--snapshot-count=18"]);
+    let node = &cluster.nodes[0];
+    wait_for("a snapshot", || (node.status()?["snapshot"]["index"] != 0).then_some(()));
+    let (_, snapshot) = raftkv_log::offline::contents(&node.dir).unwrap().snapshots.pop().unwrap();
+    let middle = snapshot.metadata().unwrap().len() / 2;
+    must_repair(cluster, snapshot, middle);
+}
+
+#[test]
+fn export_from_corrupt_directory_prints_no_keys() {
+    let mut cluster = start(1, &[]);
+    let node = &mut cluster.nodes[0];
+    node.kill();
+    let segment = node.dir.join(FIRST_SEGMENT);
+    let filler = std::fs::read(&segment).unwrap().windows(6).position(|bytes| bytes == b"filler").unwrap();
+    flip(&segment, filler as u64);
+    let (code, stdout, stderr) = run(&["export", "--from", node.dir.to_str().unwrap()]);
+    assert_eq!((code, stdout.as_str()), (Some(3), ""), "{stderr}");
+    assert!(stderr.contains("raftkv inspect --keys"), "{stderr}");
+}

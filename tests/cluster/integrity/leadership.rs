@@ -1,0 +1,22 @@
+//! Tests `--leader-priority`.
+
+use super::*;
+
+#[test]
+fn highest_priority_leads_whenever_it_runs() {
+    let mut cluster = Cluster::with_flags(3, &["--tick=50ms", "--leader-priority=0"]);
+    let [first, second, preferred] = &mut cluster.nodes[..] else { unreachable!() };
+    first.start();
+    second.start();
+    first.wait_ready();
+    preferred.set_flags(&["--tick=50ms"]);
+    preferred.start();
+    wait_for("member 3 leads", || (first.status()?["leader"] == 3).then_some(()));
+
+    let (code, _, stderr) = run_at(first, &["leader", "transfer", "1"]);
+    assert_eq!(code, Some(3), "{stderr}");
+    assert!(stderr.contains("member 1 has a lower leader priority than member 3"), "{stderr}");
+
+    assert_eq!(preferred.stop(), Some(0));
+    first.put_with_retries("leader", "a member with priority 0");
+}
