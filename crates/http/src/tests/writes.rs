@@ -54,6 +54,9 @@ const AUTH_READS: [&str; 5] = ["/v1/auth", "/v1/users", "/v1/users/root", "/v1/r
 const LOCK_REQUESTS: [(&str, &str); 3] =
     [("POST", "/v1/locks/l?lease=7"), ("GET", "/v1/locks/l"), ("DELETE", "/v1/locks/l?lease=7")];
 
+/// It changes no data, and takes no conditions.
+const VERIFY: (&str, &str) = ("POST", "/v1/verify");
+
 const READS: [&str; 16] = [
     "/k",
     "/status",
@@ -113,8 +116,12 @@ fn tables_have_every_request_of_the_api() {
     let tested =
         WRITES.map(|(method, target, ..)| (method, target)).into_iter().chain(READS.map(|target| ("GET", target)));
     let auth = AUTH_WRITES.map(|(method, target, _)| (method, target));
-    let tested: Vec<_> =
-        tested.chain(auth).chain(LOCK_REQUESTS).chain(AUTH_READS.map(|target| ("GET", target))).collect();
+    let tested: Vec<_> = tested
+        .chain(auth)
+        .chain(LOCK_REQUESTS)
+        .chain([VERIFY])
+        .chain(AUTH_READS.map(|target| ("GET", target)))
+        .collect();
     for (path, operations) in api["paths"].as_object().unwrap() {
         let is_path = |target: &str| {
             let parts: Vec<&str> = target.split('?').next().unwrap().split('/').collect();
@@ -171,6 +178,13 @@ async fn condition_is_honored_or_rejected() {
             assert_eq!(response.status, status, "GET {target} with {condition}: {}", response.text());
         }
     }
+}
+
+#[tokio::test]
+async fn condition_on_verify_is_rejected() {
+    let server = Server::start().await;
+    let (method, target) = VERIFY;
+    assert_eq!(server.ask(with_headers(method, target, "if-match: *\r\n", "")).await.status, 400);
 }
 
 #[tokio::test]
