@@ -69,6 +69,8 @@ fn choose(disk: &MemoryDisk, rng: &mut Rng) -> Option<(PathBuf, u64)> {
         let names = disk.list(Path::new(dir)).ok()?;
         files.extend(names.into_iter().map(|name| Path::new(dir).join(name)));
     }
+    // No start reads the copy of the identity.
+    files.retain(|file| !file.ends_with("wal/identity"));
     files.retain(|file| disk.content(file).is_some_and(|content| !content.is_empty()));
     if files.is_empty() {
         return None;

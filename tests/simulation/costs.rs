@@ -156,7 +156,8 @@ pub fn check_disks(world: &World) -> Result<(), String> {
         mark_reached("probe: the files of a member");
         let list = |dir: &str| host.disk.list(Path::new(dir)).map_err(|error| error.to_string());
         let (log, snapshots) = (list("/data/wal")?, list("/data/snap")?);
-        let has_unfinished = log.iter().chain(&snapshots).any(|name| name.ends_with(".new"));
+        // Only the shipped startup deletes an interrupted copy of the identity.
+        let has_unfinished = log.iter().chain(&snapshots).any(|name| name.ends_with(".new") && name != "identity.new");
         let has_old = snapshots.len() > host.settings.snapshot_keep;
         let size = |dir: &str, names: &[String]| -> u64 {
             names.iter().filter_map(|name| host.disk.size(&Path::new(dir).join(name)).ok()?).sum()

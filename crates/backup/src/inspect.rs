@@ -68,16 +68,9 @@ fn directory(path: &Path) -> Result<Findings, Error> {
     lines.push(format!("recoverable: {}", describe(salvaged.position(), &salvaged.state)));
     let is_corrupt = !has_identity || !are_files_intact || gap.is_some();
     if is_corrupt {
-        // Disaster recovery needs the member's identity.
-        let advice = if has_identity {
-            "see raftkv recover --help"
-        } else {
-            "raftkv inspect --keys prints all keys, to load into another cluster"
-        };
-        lines.push(format!(
-            "if the other members have a quorum, the member sets these files aside and rejoins when it restarts; if \
-             not, keep them: {advice}"
-        ));
+        let advice = "if the other members have a quorum, the member sets these files aside and rejoins when it \
+                      restarts; if not, keep them: see raftkv recover --help";
+        lines.push(advice.to_owned());
     }
     Ok(Findings { lines, state: Some(salvaged.state.state), is_corrupt })
 }

@@ -183,7 +183,8 @@ impl Survivor {
         if !data_dir.exists() {
             return Err(Error::Missing(data_dir.to_owned()));
         }
-        if let Ok(file) = data_dir.join(offline::IDENTITY).metadata()
+        if let Ok(file) =
+            data_dir.join(offline::IDENTITY).metadata().or_else(|_| data_dir.join(offline::LOG_DIR).metadata())
             && file.uid() != rustix::process::geteuid().as_raw()
         {
             return Err(Error::OtherUser { data_dir: data_dir.to_owned(), uid: file.uid() });

@@ -155,10 +155,32 @@ fn recover_reads_files_that_were_set_aside() {
     cluster.nodes[0].start();
     must_wait(&cluster.nodes[0], "these members had a cluster");
     cluster.nodes[0].kill();
+    for identity in ["identity", "set-aside/identity"] {
+        fs::write(dir.join(identity), "corrupt").unwrap();
+    }
 
     must_run(&["recover", "--yes", "--data-dir", dir.to_str().unwrap()]);
     cluster.nodes[0].start();
     cluster.nodes[0].wait_ready();
     cluster.nodes[1..].iter_mut().for_each(Node::start);
     must_have_data(&cluster);
+}
+
+#[test]
+fn recover_without_identity_keeps_the_member_id() {
+    let mut cluster = Cluster::new(3);
+    start_with_data(&mut cluster);
+    cluster.must_agree();
+    cluster.nodes.iter_mut().for_each(Node::kill);
+    let node = &mut cluster.nodes[1];
+    // The second recovery reads the files of the first.
+    for _ in 0..2 {
+        fs::remove_file(node.dir.join("identity")).unwrap();
+        must_run(&["recover", "--yes", "--data-dir", node.dir.to_str().unwrap()]);
+        node.start();
+        node.wait_ready();
+        assert_eq!(node.status().unwrap()["id"], 2);
+        assert_eq!(node.must_get("k"), b"v");
+        node.kill();
+    }
 }

@@ -258,7 +258,8 @@ fn overwrites_keep_disk_use_bounded() {
     let mut cluster = Cluster::with_flags(1, &["--snapshot-log-bytes", "4MiB", "--history-bytes", "32MiB"]);
     cluster.start_all();
     let value = vec![7; 1 << 20];
-    let segments = |node: &Node| fs::read_dir(node.dir.join("wal")).unwrap().count();
+    // One file is the copy of the identity.
+    let segments = |node: &Node| fs::read_dir(node.dir.join("wal")).unwrap().count() - 1;
     let mut most = 0;
     for n in 0..320 {
         cluster.nodes[0].must_put(&format!("k{}", n % 3), &value);

@@ -198,7 +198,7 @@ impl DataDir {
     /// Returns the directory ID and the cluster ID of an unsafe directory, as far as they are
     /// known.
     pub fn identify_unsafe<S: StateMachine>(&self) -> Result<(Option<u64>, Option<ClusterId>), wal::Error> {
-        let identity = match Identity::load(self.disk.as_ref(), &self.path) {
+        let identity = match Identity::salvage(self.disk.as_ref(), &self.path) {
             Err(error) if error.mark().is_none() => return Err(error),
             loaded => loaded.ok().flatten(),
         };
@@ -238,7 +238,7 @@ impl DataDir {
         let (mut recovered, corruption) = Recovered::read(disk.clone(), &data_dir.join(LOG_DIR))?;
         let mut corruption: Vec<wal::Error> = corruption.into_iter().collect();
         // The state is the same for every member, so it can be read without the identity.
-        let identity = Identity::load(disk.as_ref(), data_dir).unwrap_or_else(|error| {
+        let identity = Identity::salvage(disk.as_ref(), data_dir).unwrap_or_else(|error| {
             corruption.push(error);
             None
         });
@@ -340,6 +340,8 @@ impl DataDir {
         let (wal, recovered) =
             Wal::create(disk.clone(), &self.log(), initial_members, now_micros, self.metrics.clone())?;
         let identity = identity.record_log(disk.as_ref(), &self.path)?;
+        // After a crash before this copy, the next start discards the unused log and creates it again.
+        identity.save(disk.as_ref(), &self.log().dir)?;
         let snapshots = Arc::new(Snapshots::open(disk, &self.path)?.checked_by(Applier::<S>::check_snapshot));
         let meta = Meta { cluster_id, ..Meta::bootstrap(initial_members) };
         let applier = Applier::new(S::initial(meta.index));

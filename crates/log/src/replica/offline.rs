@@ -27,8 +27,8 @@ use crate::cluster::{BOOTSTRAP, ClusterId, LogPosition, Member};
 use crate::node::Policy;
 use crate::state_machine::StateMachine;
 use crate::wal::disk::{Disk, DiskError, RealDisk};
-pub use crate::wal::identity::IDENTITY;
-use crate::wal::identity::{Identity, LOG_DIR, Lock, SNAPSHOT_DIR};
+pub use crate::wal::identity::{IDENTITY, LOG_DIR};
+use crate::wal::identity::{Identity, Lock, SNAPSHOT_DIR};
 use crate::wal::mark::{Mark, Marked};
 use crate::wal::snapshot::{Meta, SnapshotReader, Snapshots};
 use crate::wal::{self, Recovered};
@@ -54,12 +54,15 @@ impl LockedDir {
     ///
     /// # Errors
     ///
-    /// Fails if the member is running, or if the directory has no valid identity file.
+    /// Fails if the member is running, or if both the identity file and its copy are unreadable.
     pub fn open(path: &Path) -> Result<Self, StartError> {
         let lock = Lock::take(path)?;
         check_is_whole(path)?;
         for source in [path.to_owned(), path.join(SET_ASIDE)] {
-            if let Some(identity) = Identity::load(&RealDisk, &source)?.filter(|identity| identity.member != 0) {
+            let has_data = source.join(LOG_DIR).exists() || source.join(SNAPSHOT_DIR).exists();
+            if has_data
+                && let Some(identity) = Identity::salvage(&RealDisk, &source)?.filter(|identity| identity.member != 0)
+            {
                 return Ok(LockedDir { path: path.to_owned(), source, identity, _lock: lock });
             }
         }

@@ -3,6 +3,8 @@
 //! The file `LOCK` keeps a second process out. The file `identity` names the cluster and the member
 //! that own the directory. It also holds a directory ID, which distinguishes data directories of
 //! the same member. The replica checks both files before it opens the log.
+//!
+//! The log directory has a copy of `identity`, so that a disaster recovery survives its loss.
 
 use std::fs::{File, TryLockError};
 use std::path::{Path, PathBuf};
@@ -83,6 +85,17 @@ impl Identity {
         }
         let bytes = read_all(disk.open(&path)?.as_ref())?;
         Identity::parse(&bytes, path).map(Some)
+    }
+
+    /// Like [`Identity::load`], but reads the copy in the log directory if the file is corrupt or
+    /// missing.
+    pub fn salvage(disk: &dyn Disk, data_dir: &Path) -> Result<Option<Identity>, Error> {
+        match Identity::load(disk, data_dir) {
+            Err(error) if error.mark().is_some() => {
+                Identity::load(disk, &data_dir.join(LOG_DIR))?.ok_or(error).map(Some)
+            }
+            loaded => loaded,
+        }
     }
 
     /// Creates the identity of a directory without a log. It is durable when this returns.

@@ -105,6 +105,7 @@ impl NewCluster<'_> {
             replaces,
             has_log: true,
         };
+        identity.save(disk.as_ref(), &options.dir)?;
         identity.save(disk.as_ref(), data_dir)?;
         Ok(Mark::clear_all(disk.as_ref(), data_dir)?)
     }
